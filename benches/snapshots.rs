@@ -167,8 +167,13 @@ fn save(
         applied: (0, 0),
         sessions_opened: 0,
     };
-    let beside =
-        SnapshotMetadata { header, limits: Vec::new(), sessions: Vec::new(), cluster: Vec::new() };
+    let beside = SnapshotMetadata {
+        header,
+        limits: Vec::new(),
+        sessions: Vec::new(),
+        reservations: Vec::new(),
+        cluster: Vec::new(),
+    };
     home.write(&beside, moment, pace).expect("a disk that works")
 }
 

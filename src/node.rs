@@ -520,7 +520,7 @@ fn start_pulse(service: &Service) {
 }
 
 /// Regular work: sweeps the table, slews the wall clock, takes samples for the admin frontend, logs
-/// failed handshakes, and ends overrides and emergency answers.
+/// failed handshakes, and ends reservations, overrides and emergency answers.
 async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
     let mut cursor = SweepCursor::default();
     let mut sweeps = tokio::time::interval(SWEEP_EVERY);
@@ -529,7 +529,12 @@ async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
     slews.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            _ = sweeps.tick() => sweep(&service, &mut cursor),
+            _ = sweeps.tick() => {
+                if service.consensus.get().is_none() {
+                    service.expire_reservations();
+                }
+                sweep(&service, &mut cursor);
+            }
             _ = slews.tick() => {
                 let ahead_nanos = service.clock.slew();
                 vitals.observe(&service, ahead_nanos);

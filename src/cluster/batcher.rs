@@ -36,7 +36,7 @@ use crate::clock::{Reading, Stamper};
 use crate::engine::mutant::{Mutant, planted};
 
 use super::counts::Counts;
-use super::entry::{Action, CLOCK_RULES, EntryData};
+use super::entry::{Action, CLOCK_RULES, EntryData, ProposedGroup, TOO_NEW};
 use super::host::{Clocks, Host, monotonic};
 use super::log_budget::LogRoom;
 use super::proposals::{LEADERLESS_NANOS_MAX, Proposals};
@@ -173,6 +173,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                         self.start_leading(leader);
                     } else if is_check {
                         self.correct_clock();
+                        self.end_due_reservations();
                     }
                     // Proposals that the leader has not taken expire soon, and surely uncharged.
                     if log.has_room_for(0) {
@@ -235,6 +236,15 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         self.leading = stamper.map(|stamper| LeaderState::new(leader, stamper));
         self.proposals.requeue(leader.term);
         self.correct_clock();
+    }
+
+    /// Asks for an entry if a reservation is due. Only entries end reservations, and there may be
+    /// none while all nodes deny from their own tables.
+    fn end_due_reservations(&self) {
+        let now = self.proposals.applied().now_at(monotonic(self.clocks.read()));
+        if now.is_some_and(|now| self.host.reservations().is_due(now.time)) {
+            self.counts.fence_due.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Makes wall time follow the clocks of a majority.
@@ -362,15 +372,16 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 let now = self.proposals.applied().now.advanced_to(stamp);
                 action = leading.next_groups(&*self.host, now);
             }
-            let Some(action) = action else { return Ok(()) };
+            let Some(mut action) = action else { return Ok(()) };
             let proposed_at = monotonic(self.clocks.read());
             let now = leading.stamper.stamp(proposed_at);
-            let rules = match &action {
+            let rules = match &mut action {
                 Action::Change { change, .. } => {
                     let needed = self.host.rules_of(change);
                     if lacks_rules(&self.raft, &*self.links, needed).is_some() { 1 } else { needed }
                 }
-                Action::Groups(_) | Action::Fence | Action::Checksum => 1,
+                Action::Groups(groups) => rules_for(groups, &self.raft, &*self.links),
+                Action::Fence | Action::Checksum => 1,
                 Action::Lead(_) | Action::SetClock(_) => CLOCK_RULES,
             };
             let data = EntryData { now, rules, action };
@@ -432,6 +443,27 @@ pub(super) fn lacks_rules<SM: RaftStateMachine<TypeConfig>>(
     let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
     let members = metrics.membership_config.membership().nodes();
     members.map(|(node, _)| *node).find(|node| links.rules(*node) < rules)
+}
+
+/// The rules for an entry with these groups. Those that a connected member cannot read are marked, and
+/// all nodes skip them. A member that is down does not count, or its absence would stop them all.
+fn rules_for<SM: RaftStateMachine<TypeConfig>>(
+    groups: &mut [ProposedGroup],
+    raft: &Raft<TypeConfig, SM>,
+    links: &dyn Links,
+) -> u8 {
+    let needed = groups.iter().map(ProposedGroup::rules).max().unwrap_or(1);
+    if needed == 1 {
+        return 1;
+    }
+    let metrics = raft.metrics();
+    let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
+    let mut members = metrics.membership_config.membership().nodes();
+    if !members.any(|(node, _)| links.is_up(*node) && links.rules(*node) < needed) {
+        return needed;
+    }
+    groups.iter_mut().filter(|group| group.rules() > 1).for_each(|group| group.policy = TOO_NEW);
+    1
 }
 
 /// A planted bug: the leader answers from its own table before the entry is committed.

@@ -12,6 +12,7 @@ use crate::engine::group::{COMMANDS_MAX, Command, Group};
 use crate::engine::key::Key;
 use crate::engine::permit::PermitId;
 use crate::engine::quota::{Quota, UNITS_MAX};
+use crate::engine::reservation::Step;
 use crate::engine::session::RequestId;
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
 
@@ -22,7 +23,7 @@ pub(super) const FORMAT: u8 = 1;
 /// new kind of entry or of change gets a new number, unless this one was never released. The leader
 /// writes each entry with the lowest number that describes it, so that old nodes can read the log
 /// for as long as nobody uses anything new.
-pub(super) const RULES_MAX: u8 = 3;
+pub(super) const RULES_MAX: u8 = 4;
 
 const HEADER_BYTES: usize = 32;
 const GROUP_HEADER_BYTES: usize = 40;
@@ -146,6 +147,12 @@ const KIND_SET_CLOCK: u8 = 6;
 
 /// The rules that [`Action::Lead`] and [`Action::SetClock`] need.
 pub(super) const CLOCK_RULES: u8 = 3;
+
+/// The rules that a group needs if it [`is_newer`].
+pub(super) const NEWER_GROUP_RULES: u8 = 4;
+
+/// Stands for the policy of a group that some node could not read. So all nodes skip the group.
+pub(super) const TOO_NEW: u64 = u64::MAX - 1;
 
 fn malformed(field: &'static str, found: impl Into<u64>) -> Malformed {
     Malformed::Field { field, found: found.into() }
@@ -284,6 +291,12 @@ impl ProposedGroup {
         GROUP_HEADER_BYTES + self.refused.len() * REFUSAL_BYTES + self.body.len()
     }
 
+    /// The rules that a node must know to perform the group, or to skip it.
+    pub(super) fn rules(&self) -> u8 {
+        let is_newer = self.body.get(6).is_some_and(|newer| *newer != 0) && self.policy != TOO_NEW;
+        if is_newer { NEWER_GROUP_RULES } else { 1 }
+    }
+
     /// Appends the encoded group with its header.
     pub fn encode(&self, out: &mut BytesMut) {
         self.id.encode(out);
@@ -334,9 +347,21 @@ const OP_AMEND: u8 = 2;
 const OP_RELEASE: u8 = 3;
 const OP_RENEW: u8 = 4;
 const OP_OPEN: u8 = 5;
+const OP_RESERVATION: u8 = 6;
 
 /// The bit of an op that says that a request id follows.
 const WITH_ID: u8 = 0x80;
+
+/// Whether a group has anything that nodes with rules 1 to 3 do not know.
+fn is_newer(group: &Group) -> bool {
+    let is_newer = |command: &Command| {
+        matches!(
+            command,
+            Command::Reservation { .. } | Command::Amend { amend: Amend::Refund { .. }, .. }
+        )
+    };
+    group.commands.iter().any(is_newer) || group.charges.iter().any(|of| of.on == ChargeOn::Debt)
+}
 
 /// Encodes a group of commands.
 ///
@@ -345,7 +370,7 @@ const WITH_ID: u8 = 0x80;
 pub fn encode_group(group: &Group, out: &mut BytesMut) {
     let mut templates: Vec<[u8; TEMPLATE_BYTES]> = Vec::new();
     let mut body = BytesMut::with_capacity(group.commands.len() * 8 + group.charges.len() * 32);
-    let (mut at, mut records) = (0, 0_u32);
+    let (mut at, mut records, mut steps) = (0, 0_u32, group.steps.iter());
     // Where the last check without a request id begins in `body`, and its count.
     let mut last: Option<(usize, u16)> = None;
     for command in &group.commands {
@@ -353,6 +378,11 @@ pub fn encode_group(group: &Group, out: &mut BytesMut) {
         at += command.charges();
         let begin = body.len();
         encode_command(command, charges, &mut templates, &mut body);
+        if let Command::Reservation { .. } = command
+            && let Some(step) = steps.next()
+        {
+            step.write(&mut |words| words.iter().for_each(|word| body.put_u64_le(*word)));
+        }
         let folds = matches!(command, Command::Check { id: None, .. });
         match last {
             Some((from, count))
@@ -374,7 +404,9 @@ pub fn encode_group(group: &Group, out: &mut BytesMut) {
     }
     out.reserve(8 + templates.len() * TEMPLATE_BYTES + body.len());
     out.put_u32_le(records);
-    out.put_u32_le(templates.len() as u32);
+    // A group with more templates is too long to be proposed.
+    out.put_u16_le(templates.len() as u16);
+    out.put_u16_le(is_newer(group).into());
     for template in &templates {
         out.put_slice(template);
     }
@@ -391,6 +423,7 @@ fn encode_command(
     let (op, id) = match *command {
         Command::Check { id, .. } => (OP_CHECK, id),
         Command::Amend { id, .. } => (OP_AMEND, id),
+        Command::Reservation { id, .. } => (OP_RESERVATION, id),
         Command::Release(_) => (OP_RELEASE, None),
         Command::Untie { id, .. } => (OP_RELEASE, Some(id)),
         Command::Renew(..) => (OP_RENEW, None),
@@ -410,9 +443,13 @@ fn encode_command(
                 Amend::GiveBack(units) => (2, units),
                 Amend::Set(units) => (3, units),
                 Amend::AddCost => (4, 0),
+                Amend::Refund { units, .. } => (5, units),
             };
             out.put_u8(kind);
             out.put_u64_le(units);
+            if let Amend::Refund { charged_at, .. } = amend {
+                out.put_u64_le(charged_at.as_nanos());
+            }
         }
         Command::Release(permit) | Command::Untie { permit, .. } => out.put_slice(&permit.0),
         Command::Renew(id, lease) => {
@@ -420,7 +457,7 @@ fn encode_command(
             out.put_u64_le(lease.map_or(0, Nanos::get));
         }
         Command::Open { owner } => out.put_u64_le(owner),
-        Command::Check { .. } => {}
+        Command::Check { .. } | Command::Reservation { .. } => {}
     }
     for charge in charges {
         let template = template_of(charge);
@@ -443,6 +480,7 @@ fn template_of(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
         ChargeOn::Allow => 0,
         ChargeOn::Always => 2,
         ChargeOn::Report => 4,
+        ChargeOn::Debt => 6,
     };
     let mut template = [0; TEMPLATE_BYTES];
     (template[0], template[1]) = (code, shadow | on);
@@ -466,6 +504,7 @@ fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> {
         0 => ChargeOn::Allow,
         2 => ChargeOn::Always,
         4 => ChargeOn::Report,
+        6 => ChargeOn::Debt,
         _ => return Err(malformed("the flags of a quota", flags)),
     };
     Ok(Charge { key: Key::from_words([0; 2]), quota, cost: 0, limit, effect, on })
@@ -473,7 +512,7 @@ fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> {
 
 /// Whether an encoded group has a calendar window that is not the one at `now`.
 pub(super) fn has_other_window(group: &Bytes, now: Now) -> bool {
-    let count = group.get(4..8).map_or(0, |mut count| count.get_u32_le() as usize);
+    let count = group.get(4..6).map_or(0, |mut count| usize::from(count.get_u16_le()));
     let mut templates = group.get(8..).unwrap_or_default().chunks_exact(TEMPLATE_BYTES).take(count);
     templates.any(|template| match decode_template(template) {
         Ok(Charge { quota: Quota::Calendar(calendar), .. }) => !calendar.is_for(now),
@@ -488,15 +527,16 @@ pub(super) fn has_other_window(group: &Bytes, now: Now) -> bool {
 pub fn decode_group(mut bytes: Bytes, group: &mut Group) -> Result<(), Malformed> {
     group.clear();
     let mut header = take(&mut bytes, 8)?;
-    let (records, templates) = (header.get_u32_le(), header.get_u32_le() as usize);
-    if templates > usize::from(u16::MAX) {
-        return Err(malformed("the number of charge templates", templates as u64));
-    }
+    let (records, templates, newer) =
+        (header.get_u32_le(), header.get_u16_le(), header.get_u16_le());
     let templates: Vec<Charge> = (0..templates)
         .map(|_| decode_template(&take(&mut bytes, TEMPLATE_BYTES)?))
         .collect::<Result<_, _>>()?;
     for _ in 0..records {
         decode_command(&mut bytes, &templates, group)?;
+    }
+    if newer != u16::from(is_newer(group)) {
+        return Err(malformed("the mark for newer rules", newer));
     }
     if bytes.is_empty() { Ok(()) } else { Err(Malformed::Long(bytes.len())) }
 }
@@ -528,10 +568,15 @@ fn decode_command(
                 2 => Amend::GiveBack(units),
                 3 => Amend::Set(units),
                 4 => Amend::AddCost,
+                5 => {
+                    let charged_at = Timestamp::from_nanos(take(bytes, 8)?.get_u64_le());
+                    Amend::Refund { units, charged_at }
+                }
                 other => return Err(malformed("the kind of an amendment", other)),
             };
             Command::Amend { charges, amend, id }
         }
+        OP_RESERVATION if count == 1 => Command::Reservation { charges, id },
         OP_RELEASE => Command::after_close(permit(bytes)?, id),
         OP_RENEW => {
             let permit = permit(bytes)?;
@@ -555,6 +600,11 @@ fn decode_command(
         let template = templates.get(usize::from(place));
         let template = template.ok_or_else(|| malformed("the template of a charge", place))?;
         group.charges.push(Charge { key, cost, ..*template });
+    }
+    if let Command::Reservation { .. } = command {
+        let step = Step::read(&mut || bytes.try_get_u64_le().ok(), command.charges());
+        let place = group.commands.len() as u64;
+        group.steps.push(step.ok_or_else(|| malformed("the step of the command", place))?);
     }
     let end = group.charges.len();
     group.commands.push(command);

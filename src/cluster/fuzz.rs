@@ -7,6 +7,7 @@ use openraft::EntryPayload;
 use crate::engine::decision::Refusal;
 use crate::engine::group::{Group, Outcomes};
 use crate::engine::key::Seed;
+use crate::engine::reservation::Reservations;
 use crate::engine::session::Sessions;
 use crate::engine::table::Table;
 use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
@@ -112,6 +113,7 @@ fn group(bytes: Bytes, refused: &[(u32, Refusal)]) {
     encode_group(&found, &mut out);
     decode_group(out.freeze(), &mut again).expect("what was written reads");
     assert_eq!(again.commands, found.commands);
+    assert_eq!(again.steps, found.steps);
     assert_eq!(format!("{:?}", again.charges), format!("{:?}", found.charges));
     // A longer group only takes longer.
     if found.charges.len() > CHARGES_MAX {
@@ -123,7 +125,8 @@ fn group(bytes: Bytes, refused: &[(u32, Refusal)]) {
     let now =
         Now::new(Timestamp::from_nanos(7 * SECOND), UtcTime::from_nanos(1_714_752_907 * SECOND));
     let refusal = |place| refusal_at(refused, place);
-    found.perform(&table.pin(), &mut sessions, now, refusal, Some(&mut outcomes), &mut readings);
+    let state = (&mut sessions, &mut Reservations::new(&seed));
+    found.perform(&table.pin(), state, now, refusal, Some(&mut outcomes), &mut readings);
     assert_eq!(outcomes.list.len(), found.commands.len());
     table.hash(now);
 }

@@ -1,7 +1,7 @@
 //! What a cluster needs from the program around it: the state to which the log is applied, and the
 //! clocks. `node` implements the state; a simulation implements both.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 
@@ -9,6 +9,7 @@ use crate::clock::{Reading, SystemClock};
 use crate::disk::{Header, SnapshotMetadata, Storage};
 use crate::engine::group::{AppliedGroup, Group};
 use crate::engine::mutant::{Mutant, planted};
+use crate::engine::reservation::{Reservation, Reservations};
 use crate::engine::session::Sessions;
 use crate::engine::table::Table;
 use crate::engine::time::Now;
@@ -24,6 +25,9 @@ pub trait Host: Send + Sync + 'static {
 
     /// The sessions, which remember the request ids that were done.
     fn sessions(&self) -> &Mutex<Sessions>;
+
+    /// Locks the reservations. Whoever also needs the sessions must lock those first.
+    fn reservations(&self) -> MutexGuard<'_, Reservations>;
 
     /// The version of the policy in force. A group that was resolved by another version is not
     /// performed, but answered as stale.
@@ -100,6 +104,8 @@ pub struct SnapshotContents {
     pub table: Table,
     /// How many sessions were ever opened, and those that still exist.
     pub sessions: (u64, Vec<crate::engine::session::SavedSession>),
+    /// Its reservations.
+    pub reservations: Vec<Arc<Reservation>>,
     /// The bytes that [`Host::snapshot_metadata`] returned.
     pub opaque: Bytes,
     /// The time at which the snapshot was taken.

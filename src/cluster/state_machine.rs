@@ -19,13 +19,13 @@ use crate::disk::{
 };
 use crate::engine::group::{AppliedGroup, Group, Outcomes, Undecided};
 use crate::engine::mutant::{Mutant, planted};
-use crate::engine::table::Table;
+use crate::engine::table::{Stamp, Table};
 use crate::engine::time::{Lead, Now, SECOND, UtcTime};
 use crate::policy::ChangeResult;
 
 use super::blocking::run_blocking;
 use super::counts::{Counts, OwnSnapshot};
-use super::entry::{Action, EntryData, Malformed, decode_group, has_groups};
+use super::entry::{Action, EntryData, Malformed, TOO_NEW, decode_group, has_groups};
 use super::host::{Clocks, Disk, Host, SnapshotContents};
 use super::proposals::{Proposals, refusal_at};
 use super::types::{
@@ -187,15 +187,24 @@ impl<S: Disk> StateMachine<S> {
         // Leaders stamp rising times. If one did not, time would still not go back.
         self.now = self.now.advanced_to(data.now);
         let now = self.now;
+        // The table for another clock has been copied already, so that entry must change no counter.
+        if !matches!(data.action, Action::SetClock(_)) {
+            self.host.reservations().expire(&self.host.table().pin(), &mut Stamp::at(now));
+        }
         match data.action {
             Action::Groups(groups) => {
                 let host = Arc::clone(&self.host);
                 let table = host.table();
                 let pinned = table.pin();
                 let mut sessions = host.sessions().lock().unwrap_or_else(PoisonError::into_inner);
+                let mut reservations = host.reservations();
                 let version = host.policy_version();
                 let mut position = 0;
                 for proposed in groups {
+                    if proposed.policy == TOO_NEW {
+                        self.proposals.answer_group(&proposed.id, Err(Undecided::OlderNode));
+                        continue;
+                    }
                     if proposed.policy != version && !planted(Mutant::StaleApplied) {
                         self.proposals.answer_stale(&proposed.id, version);
                         continue;
@@ -210,7 +219,7 @@ impl<S: Disk> StateMachine<S> {
                     let mut outcomes = needs_outcomes.then(Outcomes::default);
                     self.group.perform(
                         &pinned,
-                        &mut sessions,
+                        (&mut sessions, &mut reservations),
                         now,
                         |place| refusal_at(&proposed.refused, place),
                         outcomes.as_mut(),
@@ -234,6 +243,7 @@ impl<S: Disk> StateMachine<S> {
                 let table = table.ok_or_else(|| io::Error::other("the table is in use"))?;
                 self.now = Now::new(now.time, to);
                 self.host.replace_table(table, self.now);
+                self.host.reservations().note_clock_set();
             }
             Action::Change { id, change } => {
                 let before = self.host.policy_version();
@@ -262,7 +272,7 @@ impl<S: Disk> StateMachine<S> {
                 let hash = self.host.table().hash(now);
                 // The table cannot be hashed while a snapshot is written. That is not a difference.
                 if hash != 0 {
-                    self.counts.note_checksum(log_id.index, hash);
+                    self.counts.note_checksum(log_id.index, hash ^ self.host.reservations().hash());
                 }
             }
         }
@@ -503,7 +513,9 @@ where
     if planted(Mutant::SessionsNotRestored) {
         sessions.1.clear();
     }
-    Ok((SnapshotContents { table, sessions, opaque, now }, removed, now))
+    let reservations = verified.reservations(|limit| Some(limit.id));
+    let reservations = reservations.map_err(|damage| io::Error::other(damage.to_string()))?;
+    Ok((SnapshotContents { table, sessions, reservations, opaque, now }, removed, now))
 }
 
 /// Checks that this node can use a snapshot that another one has sent: `meta` is what it announced.
@@ -523,6 +535,7 @@ where
     }
     let loaded = verified.load(&mut host.empty_table(), |limit| Some(limit.id));
     loaded.map_err(|damage| damage.to_string())?;
+    verified.reservations(|limit| Some(limit.id)).map_err(|damage| damage.to_string())?;
     host.check_snapshot(opaque)
 }
 
@@ -571,6 +584,7 @@ impl<S: Disk> SnapshotWriter<S> {
             header: self.beside.header,
             limits: core::mem::take(&mut self.beside.limits),
             sessions: core::mem::take(&mut self.beside.sessions),
+            reservations: core::mem::take(&mut self.beside.reservations),
             cluster: core::mem::take(&mut self.beside.cluster),
         };
         let written = run_blocking(move || {

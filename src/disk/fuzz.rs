@@ -6,6 +6,7 @@ use crc32c::{crc32c, crc32c_append};
 
 use crate::engine::charge::Amend;
 use crate::engine::key::Seed;
+use crate::engine::reservation::Reservations;
 use crate::engine::session::{RequestId, Sessions};
 use crate::engine::table::{Stamp, SweepCursor, Table};
 use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
@@ -58,6 +59,9 @@ pub(crate) fn snapshot(input: &[u8]) {
     }
     let mut table = Table::new(10_000, &SEED);
     if verified.load(&mut table, |limit| Some(limit.id).filter(|id| id.0 < 100)).is_ok() {
+        let mut reservations = Reservations::new(&SEED);
+        reservations.restore(verified.reservations(|limit| Some(limit.id)).unwrap_or_default());
+        reservations.expire(&table.pin(), &mut Stamp::at(now));
         table.hash(now);
         let mut cursor = SweepCursor::default();
         for _ in 0..50 {

@@ -98,12 +98,14 @@ pub enum SectionKind {
     Cluster = 8,
     /// Permits that were given to requests of sessions.
     SessionPermits = 9,
+    /// Reservations.
+    Reservations = 10,
     /// Totals.
     End = 255,
 }
 
 impl SectionKind {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Limits,
         Self::Windows,
         Self::Narrow,
@@ -113,6 +115,7 @@ impl SectionKind {
         Self::Sessions,
         Self::Cluster,
         Self::SessionPermits,
+        Self::Reservations,
         Self::End,
     ];
 
@@ -128,6 +131,7 @@ impl SectionKind {
             Self::Sessions => "sessions",
             Self::Cluster => "cluster",
             Self::SessionPermits => "permits of sessions",
+            Self::Reservations => "reservations",
             Self::End => "end",
         }
     }
@@ -135,7 +139,7 @@ impl SectionKind {
     /// Bytes of a record, or `None` if records differ in length.
     const fn record_bytes(self) -> Option<usize> {
         match self {
-            Self::Limits | Self::Rings | Self::Cluster => None,
+            Self::Limits | Self::Rings | Self::Cluster | Self::Reservations => None,
             Self::Windows => Some(WINDOW_BYTES),
             Self::Narrow => Some(NARROW_BYTES),
             Self::Cells => Some(CELL_BYTES),

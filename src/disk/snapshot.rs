@@ -15,17 +15,19 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::ops::Deref;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::clock::SystemClock;
 use crate::engine::charge::LimitId;
+use crate::engine::reservation::{RECORDS_MAX, Reservation};
 use crate::engine::session::{GivenPermit, RequestId, SavedSession};
 use crate::engine::table::{
     Counter, FoundIn, Loader, PreparedSnapshot, Snapshot, Table, TooManyChanges, WalkProgress,
 };
 use crate::engine::time::Nanos;
 
+use super::encoding::put_u64s;
 use super::layout::{
     Damage, Encoder, Header, LimitName, Outline, SECTION_BYTES, Section, SectionKind, Totals,
     put_counter, put_limit, put_session, put_session_permits, put_window, read_outline, section_of,
@@ -133,6 +135,8 @@ pub struct SnapshotMetadata {
     pub limits: Vec<LimitName>,
     /// Sessions.
     pub sessions: Vec<SavedSession>,
+    /// Reservations.
+    pub reservations: Vec<Arc<Reservation>>,
     /// Bytes that only `cluster` reads.
     pub cluster: Vec<u8>,
 }
@@ -181,6 +185,16 @@ pub(super) fn write<S: Storage, T: Deref<Target = Table>>(
         }
     }
     out.put(SectionKind::SessionPermits, false, &mut permits)?;
+    let mut reservations = Records::default();
+    for reservation in &metadata.reservations {
+        reservation.write(&mut |words| put_u64s(&mut reservations.payload, words));
+        reservations.count += 1;
+        if reservations.payload.len() >= SECTION_BYTES {
+            out.put(SectionKind::Reservations, false, &mut reservations)?;
+            pace();
+        }
+    }
+    out.put(SectionKind::Reservations, false, &mut reservations)?;
     let count = u32::from(!metadata.cluster.is_empty());
     let mut cluster = Records { payload: metadata.cluster.clone(), count };
     out.put(SectionKind::Cluster, false, &mut cluster)?;
@@ -351,6 +365,28 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             session.permits = permits.remove(&session.name).unwrap_or_default();
         }
         sessions
+    }
+
+    /// The reservations. `id_of` is as for [`VerifiedSnapshot::load`].
+    ///
+    /// # Errors
+    /// A record is malformed.
+    pub fn reservations(
+        &self,
+        id_of: impl Fn(&LimitName) -> Option<LimitId>,
+    ) -> Result<Vec<Arc<Reservation>>, Damage> {
+        let ids: BTreeMap<LimitId, LimitId> =
+            self.limits()?.iter().filter_map(|name| Some((name.id, id_of(name)?))).collect();
+        let (mut all, mut records) = (Vec::new(), 0);
+        for section in self.sections_of(SectionKind::Reservations) {
+            section.for_each_reservation(&self.bytes, |mut read| {
+                read.renumber(|old| ids.get(&old).copied().unwrap_or(LimitId::INLINE));
+                records += read.records();
+                all.push(Arc::new(read));
+                records <= RECORDS_MAX
+            })?;
+        }
+        Ok(all)
     }
 
     /// The bytes that only `cluster` reads. Empty if an earlier version wrote the snapshot on a node

@@ -123,7 +123,13 @@ fn metadata(number: u64, now: Now, snapshot: &PendingSnapshot<Arc<Table>>) -> Sn
         applied: (0, 0),
         sessions_opened: 0,
     };
-    SnapshotMetadata { header, limits: limits(), sessions: Vec::new(), cluster: Vec::new() }
+    SnapshotMetadata {
+        header,
+        limits: limits(),
+        sessions: Vec::new(),
+        reservations: Vec::new(),
+        cluster: Vec::new(),
+    }
 }
 
 fn save<S: Storage>(

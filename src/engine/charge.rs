@@ -2,6 +2,7 @@
 
 use super::key::Key;
 use super::quota::Quota;
+use super::time::Timestamp;
 
 /// The most charges in one check. (Threads in a loom model have small stacks.)
 pub const CHARGES_MAX: usize = if cfg!(table_model) { 4 } else { 64 };
@@ -37,6 +38,17 @@ pub enum ChargeOn {
     /// Requests that are reported once they were answered, by [`Amend::AddCost`]. A check charges
     /// nothing, but its cost must be left, and at least one unit.
     Report,
+    /// All requests, because their cost is what was used already. It is charged whole, also into
+    /// debt. A check passes if one unit was left before it.
+    Debt,
+}
+
+impl ChargeOn {
+    /// Whether the limit learns a cost only after the request was served.
+    #[inline]
+    pub const fn is_afterwards(self) -> bool {
+        matches!(self, Self::Report | Self::Debt)
+    }
 }
 
 /// One limit's part in a check: which counter, by which quota, how many units.
@@ -62,6 +74,23 @@ impl Charge {
     pub const fn new(key: Key, quota: Quota, cost: u64, limit: LimitId) -> Self {
         Self { key, quota, cost, limit, effect: Effect::Enforce, on: ChargeOn::Allow }
     }
+
+    /// Whether a check changes the counter even if it is denied.
+    #[inline]
+    pub fn counts_denials(&self) -> bool {
+        self.on == ChargeOn::Always || self.on == ChargeOn::Debt && self.cost > 0
+    }
+}
+
+/// An earlier charge, of which units may be refunded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PastCharge {
+    /// What was charged and not refunded yet.
+    pub units: u64,
+    /// When it was charged.
+    pub at: Timestamp,
+    /// The fixed or calendar window that counted it, if that is known.
+    pub window: Option<u64>,
 }
 
 /// A change of a counter after the fact or by an operator. It is never refused.
@@ -71,8 +100,16 @@ pub enum Amend {
     Add(u64),
     /// The same, with as many units as each charge costs.
     AddCost,
-    /// Gives units back, until the counter is fresh.
+    /// Gives units back, until the counter is fresh. They may have stopped counting since their
+    /// charge, so this can admit that many too much.
     GiveBack(u64),
+    /// Gives back the units of an earlier charge that still count.
+    Refund {
+        /// The most to give back.
+        units: u64,
+        /// When they were charged.
+        charged_at: Timestamp,
+    },
     /// Sets the units used. More than the limit counts as the whole limit, except for a level,
     /// which is set to what is really used.
     Set(u64),

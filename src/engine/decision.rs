@@ -14,7 +14,7 @@ use super::time::{Nanos, Now};
 pub enum Verdict {
     /// It may, and was charged on all its limits.
     Allow,
-    /// It may not. Only limits with [`super::charge::ChargeOn::Always`] were charged.
+    /// It may not. Only limits that count denials were charged.
     Deny,
 }
 
@@ -229,6 +229,17 @@ pub enum Refusal {
     WindowPassed,
     /// Operator: the instance has run longer than narrow counters can count time.
     HorizonPassed,
+    /// Operator: the instance has as many reservations as it may have.
+    TooManyReservations,
+    /// Caller: a request came again, and the reservation that it made has ended.
+    ReservationEnded,
+    /// Caller: the reservation does not have this meter.
+    UnknownMeter,
+    /// Caller: the lease of a reservation is too short or too long.
+    BadLease {
+        /// The lease.
+        found: Nanos,
+    },
 }
 
 impl fmt::Display for Refusal {
@@ -248,6 +259,21 @@ impl fmt::Display for Refusal {
             Self::UnlikeQuotas => write!(f, "two charges on one counter have different quotas"),
             Self::PermitsCannotBeSet { used } => {
                 write!(f, "permits can only be set to 0, which releases them, but not to {used}")
+            }
+            Self::TooManyReservations => {
+                write!(
+                    f,
+                    "too many reservations are not settled; settle them, or use shorter leases"
+                )
+            }
+            Self::ReservationEnded => {
+                write!(f, "the reservation of this request id has ended; reserve with a new id")
+            }
+            Self::UnknownMeter => {
+                write!(f, "the reservation has no such meter; name only those that were granted")
+            }
+            Self::BadLease { found } => {
+                write!(f, "the lease must be between 1 ms and 12 hours, but is {found}")
             }
             Self::WindowPassed => {
                 write!(f, "the check waited for longer than a calendar window lasts")

@@ -11,6 +11,7 @@ use super::charge::{Amend, Charge};
 use super::decision::{Decision, Reading, Refusal, Verdict, binding};
 use super::permit::{Permit, PermitId};
 use super::quota::{Quota, QuotaError};
+use super::reservation::{Receipt, Reservations, Step};
 use super::session::{GivenPermit, RequestId, SessionError, Sessions};
 use super::table::{Pinned, Stamp};
 use super::time::{Nanos, Now};
@@ -25,6 +26,8 @@ pub struct Group {
     pub commands: Vec<Command>,
     /// The charges of all commands, one command's after the other's.
     pub charges: Vec<Charge>,
+    /// The step of each [`Command::Reservation`], in their order.
+    pub steps: Vec<Step>,
 }
 
 /// One request.
@@ -43,6 +46,13 @@ pub enum Command {
         charges: u16,
         /// The change.
         amend: Amend,
+        /// Identifies the request if the client sends it again.
+        id: Option<RequestId>,
+    },
+    /// Takes the next step of the group, with the next charges. [`Reservations::perform`] does that.
+    Reservation {
+        /// How many.
+        charges: u16,
         /// Identifies the request if the client sends it again.
         id: Option<RequestId>,
     },
@@ -69,7 +79,9 @@ impl Command {
     /// How many of the group's charges belong to this command.
     pub fn charges(&self) -> usize {
         match *self {
-            Self::Check { charges, .. } | Self::Amend { charges, .. } => usize::from(charges),
+            Self::Check { charges, .. }
+            | Self::Amend { charges, .. }
+            | Self::Reservation { charges, .. } => usize::from(charges),
             Self::Release(_) | Self::Untie { .. } | Self::Renew(..) | Self::Open { .. } => 0,
         }
     }
@@ -77,7 +89,7 @@ impl Command {
     /// Identifies the request if the client sends it again.
     pub fn id(&self) -> Option<RequestId> {
         match *self {
-            Self::Check { id, .. } | Self::Amend { id, .. } => id,
+            Self::Check { id, .. } | Self::Amend { id, .. } | Self::Reservation { id, .. } => id,
             Self::Release(_) | Self::Untie { .. } | Self::Renew(..) | Self::Open { .. } => None,
         }
     }
@@ -101,6 +113,8 @@ pub enum Outcome {
     Refused(Refusal),
     /// How many counters were amended.
     Amended(usize),
+    /// A reservation was prolonged, settled or cancelled. Its receipt says what came of that.
+    FollowedUp,
     /// A permit was released. This is how many units it held. 0 if another connection has it too.
     Released(u64),
     /// A permit was renewed for this time. `None`: it holds nothing any more.
@@ -124,6 +138,8 @@ pub struct Outcomes {
     readings: Vec<Reading>,
     /// Where the readings of each command end.
     ends: Vec<usize>,
+    /// The receipts of reservations, each with its command's index.
+    receipts: Vec<(usize, Receipt)>,
 }
 
 impl Outcomes {
@@ -134,6 +150,17 @@ impl Outcomes {
         self.ends.push(self.readings.len());
     }
 
+    /// Adds the receipt of the next command, before its outcome.
+    pub fn push_receipt(&mut self, receipt: Receipt) {
+        self.receipts.push((self.list.len(), receipt));
+    }
+
+    /// The receipt of a command, by its index.
+    pub fn receipt(&self, place: usize) -> Option<&Receipt> {
+        let at = self.receipts.binary_search_by_key(&place, |(place, _)| *place).ok()?;
+        Some(&self.receipts[at].1)
+    }
+
     /// Adds the outcomes of another group.
     pub fn append(&mut self, other: Self) {
         if self.list.is_empty() {
@@ -142,6 +169,8 @@ impl Outcomes {
         }
         let before = self.readings.len();
         self.now = other.now;
+        let moved = |(place, receipt)| (self.list.len() + place, receipt);
+        self.receipts.extend(other.receipts.into_iter().map(moved));
         self.list.extend(other.list);
         self.readings.extend(other.readings);
         self.ends.extend(other.ends.into_iter().map(|end| before + end));
@@ -152,6 +181,7 @@ impl Outcomes {
         self.list.clear();
         self.readings.clear();
         self.ends.clear();
+        self.receipts.clear();
     }
 
     /// The readings of a command's counters, by the command's index.
@@ -179,6 +209,8 @@ pub enum Undecided {
     Late,
     /// Operator: the node is stopping. Nothing was charged.
     Stopping,
+    /// Operator: a node of the cluster does not know such requests yet. Nothing was charged.
+    OlderNode,
 }
 
 impl Undecided {
@@ -190,6 +222,7 @@ impl Undecided {
             Self::Unknown => "the leader did not answer in time; the request may still be charged",
             Self::Overloaded => "too many requests are waiting at this node; nothing was charged",
             Self::Late => "the request's deadline passed before it was decided",
+            Self::OlderNode => "a node runs a version that cannot do this; upgrade all nodes first",
             Self::Stopping => "the node is stopping; nothing was charged",
         }
     }
@@ -211,6 +244,7 @@ impl Group {
     pub fn clear(&mut self) {
         self.commands.clear();
         self.charges.clear();
+        self.steps.clear();
     }
 
     /// Performs all commands at one time. `refused` returns why a command, given by its index, must
@@ -218,7 +252,7 @@ impl Group {
     pub fn perform(
         &self,
         pinned: &Pinned<'_>,
-        sessions: &mut Sessions,
+        (sessions, reservations): (&mut Sessions, &mut Reservations),
         now: Now,
         refused: impl Fn(usize) -> Option<Refusal>,
         mut outcomes: Option<&mut Outcomes>,
@@ -233,7 +267,7 @@ impl Group {
             outcomes.ends.reserve(self.commands.len());
             outcomes.readings.reserve(self.charges.len());
         }
-        let mut at = 0;
+        let (mut at, mut steps) = (0, self.steps.iter());
         for (place, command) in self.commands.iter().enumerate() {
             let charges = &self.charges[at..at + command.charges()];
             at += command.charges();
@@ -246,13 +280,26 @@ impl Group {
                 })
             });
             readings.clear();
-            let outcome = match refusal {
-                Some(refusal) => Outcome::Refused(refusal),
-                None => {
-                    let stamp = &mut Stamp::at(now);
-                    command.perform(charges, pinned, Some(sessions), stamp, readings)
+            let stamp = &mut Stamp::at(now);
+            let step = if let Command::Reservation { .. } = command { steps.next() } else { None };
+            let outcome = match (refusal, step) {
+                (Some(refusal), _) => Outcome::Refused(refusal),
+                (None, None) => command.perform(charges, pinned, Some(sessions), stamp, readings),
+                (None, Some(step)) => {
+                    let once = command.id().zip(Some(&mut *sessions));
+                    let (outcome, receipt) =
+                        reservations.perform(step, charges, once, pinned, stamp, readings);
+                    if let (Some(outcomes), Some(receipt)) = (&mut outcomes, receipt) {
+                        outcomes.push_receipt(receipt);
+                    }
+                    outcome
                 }
             };
+            if let (Command::Amend { amend: Amend::Set(_), .. }, Outcome::Amended(_)) =
+                (command, &outcome)
+            {
+                reservations.note_set(charges);
+            }
             if let Some(outcomes) = &mut outcomes {
                 outcomes.push(outcome, readings);
             }
@@ -320,9 +367,8 @@ impl Command {
             (Self::Open { owner }, Some(sessions)) => {
                 Outcome::Opened(sessions.open(owner, stamp.now().time))
             }
-            (Self::Check { .. } | Self::Amend { .. } | Self::Open { .. }, None) => {
-                Outcome::BadId(SessionError::Unknown)
-            }
+            (Self::Check { .. } | Self::Amend { .. } | Self::Open { .. }, None)
+            | (Self::Reservation { .. }, _) => Outcome::BadId(SessionError::Unknown),
         }
     }
 }
@@ -452,7 +498,7 @@ fn untie<F: FnMut() -> Now>(
 }
 
 /// An earlier decision to allow, as it is reported now.
-fn allowed_before(now: Now, permit: Option<Permit>, readings: &[Reading]) -> Decision {
+pub(super) fn allowed_before(now: Now, permit: Option<Permit>, readings: &[Reading]) -> Decision {
     let verdict = Verdict::Allow;
     Decision { verdict, binding: binding(verdict, readings), now, permit }
 }

@@ -23,6 +23,8 @@ pub mod table;
 
 pub mod session;
 
+pub mod reservation;
+
 pub mod group;
 
 pub(crate) mod mutant;

@@ -58,6 +58,22 @@ pub(crate) enum Mutant {
     ReportedNeedsNothing,
     /// A check charges a limit that only reports may charge.
     ReportedIsCharged,
+    /// A bucket refunds units that have refilled already.
+    RefundOfRefilled,
+    /// A window refunds units of an earlier window.
+    RefundInLaterWindow,
+    /// A sliding window refunds from its newest sub-window.
+    RefundOfNewest,
+    /// A counter refunds units that were reserved before an operator set it.
+    RefundAfterSet,
+    /// A late settlement refunds what the expiry has returned.
+    RefundedTwice,
+    /// A settlement above the reservation charges nothing more.
+    OverrunForgotten,
+    /// An expiry returns nothing.
+    ExpiryLeaks,
+    /// A repeated request reserves again.
+    ReservedTwice,
     /// A shadow limit decides.
     ShadowDecides,
     /// If a key occurs twice in a check, only its first cost is charged.

@@ -2,12 +2,13 @@
 //! operator changes made since. It also continues the numbers of permits and sessions, so that none
 //! is used twice.
 
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 
-use crate::disk::{ChangeRecord, DataDirectory, Directory, DiskError, Restore};
+use crate::disk::{ChangeRecord, DataDirectory, Directory, DiskError, LimitName, Restore};
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::kinds::NARROW_HORIZON;
+use crate::engine::reservation::Reservation;
 use crate::engine::session::{RequestId, SavedSession};
 use crate::engine::table::{Stamp, Table};
 use crate::engine::time::{Nanos, Timestamp, UtcTime};
@@ -37,6 +38,7 @@ pub(super) struct RestoredSnapshot {
     next_permit: u64,
     sessions_opened: u64,
     sessions: Vec<SavedSession>,
+    reservations: Vec<Arc<Reservation>>,
     utc: UtcTime,
     /// Number of the last operator change that the snapshot contains.
     last_change: u64,
@@ -54,6 +56,8 @@ pub(super) struct RestoredChanges {
     records: OperatorRecords,
     /// Requests with an id that were done after the snapshot.
     done: Vec<RequestId>,
+    /// Counters that were set after the snapshot.
+    set_again: Vec<Charge>,
 }
 
 /// Loads a snapshot into an empty table. Returns `None` if there is no snapshot yet.
@@ -66,14 +70,16 @@ pub(super) fn restore_snapshot(
 ) -> Result<Option<RestoredSnapshot>, StartError> {
     let Some(verified) = home.restore(which)? else { return Ok(None) };
     let header = verified.outline().header;
-    let loaded = verified.load(table, |old| {
+    let id_of = |old: &LimitName| {
         let is_same = |new: &&LimitInfo| {
             (new.kind, &*new.api, &*new.name, &*new.window)
                 == (old.kind, &*old.api, &*old.name, &*old.window)
         };
         policy.limits().iter().find(is_same).map(|new| new.id)
-    });
-    let loaded = loaded.map_err(|damage| -> DiskError { home.damaged(header.number, damage) })?;
+    };
+    let damaged = |damage| -> DiskError { home.damaged(header.number, damage) };
+    let loaded = verified.load(table, id_of).map_err(damaged)?;
+    let reservations = verified.reservations(id_of).map_err(damaged)?;
     let down = wall - header.wall;
     let time = time_after(header.time, header.wall, wall);
     let path = home.path_of(header.number);
@@ -101,6 +107,7 @@ pub(super) fn restore_snapshot(
         next_permit: header.next_permit,
         sessions_opened: header.sessions_opened,
         sessions: verified.sessions(),
+        reservations,
         utc: header.utc,
         last_change: header.applied.0,
     }))
@@ -142,6 +149,7 @@ pub(super) fn restore_changes(
                     set += usize::from(is_set);
                     refused += usize::from(!is_set);
                     changed.done.extend(counters.id);
+                    changed.set_again.extend(counters.counters.iter().map(|of| of.charge(policy)));
                 }
                 changed.sets.push(record);
             }
@@ -177,6 +185,7 @@ impl RestoredChanges {
     /// Puts the records in force, and marks requests as done.
     pub(super) fn apply(&mut self, service: &Service) {
         service.restore_operator_state(std::mem::take(&mut self.records));
+        service.lock_reservations().note_set(&std::mem::take(&mut self.set_again));
         let mut sessions = service.sessions.lock().unwrap_or_else(PoisonError::into_inner);
         let now = service.clock.now().time;
         for id in self.done.drain(..) {
@@ -200,12 +209,15 @@ pub(super) fn unused_number(next: u64, wall: UtcTime) -> u64 {
 }
 
 /// Continues the numbers of permits and sessions after all that were ever used, and restores
-/// sessions.
+/// sessions and reservations.
 pub(super) fn continue_numbers(
     service: &Service,
-    restored: Option<RestoredSnapshot>,
+    mut restored: Option<RestoredSnapshot>,
     wall: UtcTime,
 ) {
+    if let Some(restored) = &mut restored {
+        service.lock_reservations().restore(std::mem::take(&mut restored.reservations));
+    }
     let by_time = number_at(wall);
     let after = |number: u64| number.saturating_add(SKIPPED_NUMBERS).max(by_time);
     let (next_permit, opened, sessions, taken_at) = match restored {

@@ -174,9 +174,10 @@ impl Writer {
         let prepared = PreparedTable::of(service.table.load_full());
         let prepared = prepared.ok_or("another snapshot is being taken")?;
         // These locks keep the snapshot consistent. Of a request with an id, it has both the charge
-        // and the record that the request was done, or neither. And it has the counters that
-        // operators set up to `last_change`, but no later ones.
+        // and the record that the request was done, or neither. The same holds for reservations.
+        // And it has the counters that operators set up to `last_change`, but no later ones.
         let sessions = service.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        let locked_reservations = service.lock_reservations();
         let lock = service.change_queue.lock();
         // The time is read before the snapshot is marked. A counter that is charged in between is
         // then newer than the snapshot says. It refills later than it should, never earlier.
@@ -185,7 +186,8 @@ impl Writer {
         let last_change = lock.as_ref().map_or(0, ChangeLock::last);
         drop(lock);
         let (sessions_opened, saved) = sessions.saved();
-        drop(sessions);
+        let reservations = locked_reservations.saved();
+        drop((sessions, locked_reservations));
         let identity = self.home.identity();
         let number = self.home.next_number();
         let header = Header {
@@ -204,7 +206,7 @@ impl Writer {
         // limits that the policy no longer has: a later policy may bring them back.
         let limits = limit_names(&service.numbers());
         let cluster = section_alone(service, &policy);
-        let metadata = SnapshotMetadata { header, limits, sessions: saved, cluster };
+        let metadata = SnapshotMetadata { header, limits, sessions: saved, reservations, cluster };
         let written =
             self.home.write(&metadata, snapshot, pace).map_err(|error| error.to_string())?;
         self.last_changes.push_back(last_change);

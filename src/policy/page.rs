@@ -6,6 +6,7 @@
 
 use crate::engine::charge::ChargeOn;
 use crate::engine::quota::{Align, Kind};
+use crate::engine::reservation::Unsettled;
 use crate::engine::time::Nanos;
 
 use super::compiled::Policy;
@@ -246,6 +247,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> Entry<'a> {
         mode,
         charge,
         reports,
+        unsettled,
         retry_after,
         status,
         warn,
@@ -274,11 +276,13 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> Entry<'a> {
     let charge = match (charge, reports) {
         (ChargeOn::Allow, _) => "allowed".to_owned(),
         (ChargeOn::Always, _) => "always".to_owned(),
+        (ChargeOn::Debt, _) => "debt".to_owned(),
         (ChargeOn::Report, None) => "reported".to_owned(),
         (ChargeOn::Report, Some(reports)) => {
             format!("reported if {}", matches(reports).join(" or "))
         }
     };
+    let returns = *unsettled == Some(Unsettled::Returned) && *kind != Kind::Level;
     let settings = vec![
         quotas,
         Setting::new("meter", meter.as_ref().map_or(REQUESTS, |meter| &meter.value), REQUESTS),
@@ -298,6 +302,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> Entry<'a> {
         Setting::new("block", duration((*block != Nanos::ZERO).then_some(*block)), NONE),
         Setting::new("retry_after", duration(*retry_after), NONE),
         Setting::new("charge", charge, "allowed"),
+        Setting::new("unsettled", if returns { "returned" } else { "kept" }, "kept"),
         Setting::new("status", status.to_string(), "429"),
         Setting::new("warn", warn.map_or(NONE.to_owned(), |warn| format!("{warn}%")), NONE),
         Setting::list("notify", notify.iter().map(|share| format!("{share}%")).collect(), NONE),

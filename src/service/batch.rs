@@ -11,6 +11,7 @@ use std::time::Duration;
 use crate::clock::LocalClock;
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::permit::PermitId;
+use crate::engine::reservation::{Receipt, Step};
 use crate::engine::table::Stamp;
 use crate::engine::time::{Nanos, Now, Timestamp};
 use crate::metrics::cells::Protocol;
@@ -175,6 +176,27 @@ impl Batch {
     /// See [`Requests::amend_inline`].
     pub fn amend_inline(&mut self, charge: Charge, amend: Amend) -> usize {
         self.requests.amend_inline(charge, amend, None)
+    }
+
+    /// See [`Requests::reserve`].
+    pub fn reserve(
+        &mut self,
+        handle: &Handle,
+        request: &Request<'_>,
+        at_least: &[u64],
+        lease: Option<Nanos>,
+    ) -> usize {
+        self.requests.reserve(handle, request, at_least, lease, None)
+    }
+
+    /// See [`Requests::follow_up`].
+    pub fn follow_up(&mut self, step: Step) -> usize {
+        self.requests.follow_up(step)
+    }
+
+    /// See [`Requests::receipt`].
+    pub fn receipt(&self, index: usize) -> Option<&Receipt> {
+        self.requests.receipt(index)
     }
 
     /// See [`Requests::release`].

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use tokio::runtime;
 use tokio::sync::oneshot;
 
-use crate::engine::charge::{Amend, CHARGES_MAX, ChargeOn};
+use crate::engine::charge::{Amend, CHARGES_MAX, Charge};
 use crate::engine::decision::{Reading, Refusal, Verdict};
 use crate::engine::group::{AppliedGroup, Command, Group, Outcome, Undecided};
 use crate::engine::quota::Quota;
@@ -159,7 +159,7 @@ impl Drop for PendingRequests {
                 releases.extend(awaited.filter_map(|(at, id)| release(outcome(at)?, id)));
             }
             if let Some(consensus) = service.consensus.get().filter(|_| !releases.is_empty()) {
-                let group = Group { commands: releases, charges: Vec::new() };
+                let group = Group { commands: releases, ..Group::default() };
                 consensus.perform_without_reply(&group, service.policy.load().policy.version());
             }
         });
@@ -206,8 +206,11 @@ fn submit<F: FnMut() -> Now>(
             Progress::Rejected(Problem::Refused(refusal))
         } else if may_deny
             && group.commands.is_empty()
-            && matches!(command, Command::Check { id: None, .. })
-            && !charges.iter().any(|charge| charge.on == ChargeOn::Always)
+            && matches!(
+                command,
+                Command::Check { id: None, .. } | Command::Reservation { id: None, .. }
+            )
+            && !charges.iter().any(Charge::counts_denials)
             && let Ok(decision) = pinned.peek(charges, stamp, &mut readings)
             && decision.verdict == Verdict::Deny
         {
@@ -218,6 +221,7 @@ fn submit<F: FnMut() -> Now>(
             group_deadline = deadline;
             group.commands.push(command);
             group.charges.extend_from_slice(charges);
+            group.steps.extend(item.step.map(|step| requests.steps[step as usize].clone()));
             Progress::Submitted(group.commands.len() - 1)
         } else {
             requests.has_more = true;

@@ -215,7 +215,18 @@ impl Decider {
                 // another connection too, that one waits here and is then recognized.
                 let mut sessions = command.needs_sessions().then(|| self.service.lock_sessions());
                 let sessions = sessions.as_deref_mut();
-                command.perform(charges, view.pinned, sessions, stamp, &mut self.readings)
+                let (pinned, readings) = (view.pinned, &mut self.readings);
+                match requests.items[index].step.map(|step| &requests.steps[step as usize]) {
+                    None => command.perform(charges, pinned, sessions, stamp, readings),
+                    Some(step) => {
+                        let (once, mut all) =
+                            (command.id().zip(sessions), self.service.lock_reservations());
+                        let (outcome, receipt) =
+                            all.perform(step, charges, once, pinned, stamp, readings);
+                        receipt.into_iter().for_each(|it| requests.outcomes.push_receipt(it));
+                        outcome
+                    }
+                }
             }
         };
         requests.outcomes.push(outcome, &self.readings);
@@ -237,6 +248,7 @@ impl Decider {
         let service = &self.service;
         let charges = &requests.charges[requests.items[index].charges.clone()];
         let mut sessions = id.map(|_| service.lock_sessions());
+        let mut reservations = service.lock_reservations();
         let now = stamp.now().time;
         let is_repeated = id
             .zip(sessions.as_deref_mut())
@@ -250,6 +262,9 @@ impl Decider {
         let command = requests.command(index);
         let sessions = sessions.as_deref_mut();
         let outcome = command.perform(charges, view.pinned, sessions, stamp, &mut self.readings);
+        if let group::Outcome::Amended(_) = outcome {
+            reservations.note_set(charges);
+        }
         if let (group::Outcome::Amended(_), Some(mut lock)) = (outcome, lock) {
             let policy = &view.loaded.policy;
             let counters = charges.iter().filter_map(|charge| SetCounter::of(charge, policy));
@@ -300,6 +315,7 @@ impl Decider {
         let is_closed = emergency == Some(WhenUnavailable::Deny);
         let problem = if is_closed { Problem::DeniedInEmergency } else { problem };
         let passes = match &problem {
+            _ if problem.is_caller_error() => false,
             _ if emergency.is_some() => !is_closed,
             // The client no longer waits, or must send another request.
             Problem::Undecided(Undecided::Late)

@@ -70,6 +70,7 @@ pub(crate) fn service(kind: Kind, keys_max: u64) -> Arc<Service> {
     cap_limits(&table, &service.policy.load().policy);
     service.table.store(Arc::new(table));
     *service.lock_sessions() = Sessions::new(&SEED);
+    service.lock_reservations().restore(Vec::new());
     service.clock.follow(moment());
     service
 }

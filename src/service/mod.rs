@@ -67,8 +67,9 @@ use tokio::sync::oneshot;
 use crate::clock::{Clock, SystemClock};
 use crate::engine::charge::LimitId;
 use crate::engine::key::{KeySpace, Seed};
+use crate::engine::reservation::Reservations;
 use crate::engine::session::Sessions;
-use crate::engine::table::Table;
+use crate::engine::table::{Stamp, Table};
 use crate::engine::time::Nanos;
 use crate::metrics::cells::Cells;
 use crate::policy::{OutOfNumbers, Policy};
@@ -107,8 +108,8 @@ pub struct Service {
     pub policy: ArcSwap<LoadedPolicy>,
     /// What operator changes need besides the policy in force.
     pub control: Control,
-    /// Operator changes that wait to be saved. It has a lock. Whoever also needs `control` or
-    /// `sessions` must lock those first.
+    /// Operator changes that wait to be saved. It has a lock. Whoever also needs `control`,
+    /// `sessions` or `reservations` must lock those first.
     pub change_queue: ChangeQueue,
     /// What an operator wants answered while the cluster has no majority.
     pub emergencies: Emergencies,
@@ -127,6 +128,8 @@ pub struct Service {
     /// Which requests with an id were done, so that a repeated one is recognized. Locked for one
     /// such request at a time.
     pub sessions: Mutex<Sessions>,
+    /// Reservations. Whoever also needs `sessions` must lock those first.
+    reservations: Mutex<Reservations>,
     /// Counts for metrics.
     pub cells: Arc<Cells>,
     /// Identifies the counters: a service with another id has other counters.
@@ -259,6 +262,7 @@ impl Service {
             wrong_tokens: WrongTokens::new(),
             clock,
             sessions: Mutex::new(Sessions::new(seed)),
+            reservations: Mutex::new(Reservations::new(seed)),
             cells: Cells::new(),
             id,
             inline: InlineSpaces::derive(seed),
@@ -277,6 +281,17 @@ impl Service {
     /// Locks [`Service::sessions`].
     pub fn lock_sessions(&self) -> MutexGuard<'_, Sessions> {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the reservations.
+    pub fn lock_reservations(&self) -> MutexGuard<'_, Reservations> {
+        self.reservations.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Ends reservations that are due. Only for a node that runs alone: in a cluster the log does it.
+    pub fn expire_reservations(&self) {
+        let (table, stamp) = (self.table.load(), &mut Stamp::new(|| self.clock.now()));
+        self.lock_reservations().expire(&table.pin(), stamp);
     }
 
     /// How long the service has run. Its own clock may be much older: a node that joins a cluster takes

@@ -40,10 +40,12 @@ impl Problem {
             Self::Resolve(ResolveError::BadAttribute { .. }) => "BAD_ATTRIBUTE",
             Self::Resolve(ResolveError::CostTooLarge { .. }) => "BAD_COST",
             Self::Resolve(ResolveError::TooManyLimits { .. }) => "TOO_MANY_ITEMS",
-            Self::Refused(Refusal::TableFull { .. }) => "TABLE_FULL",
+            Self::Refused(Refusal::TableFull { .. } | Refusal::TooManyReservations) => "TABLE_FULL",
             Self::Refused(Refusal::TooManyCharges { .. }) => "TOO_MANY_ITEMS",
-            Self::Refused(Refusal::UnlikeQuotas) => "BAD_LIMIT",
-            Self::Refused(Refusal::PermitsCannotBeSet { .. }) => "BAD_COST",
+            Self::Refused(Refusal::UnlikeQuotas | Refusal::BadLease { .. }) => "BAD_LIMIT",
+            Self::Refused(Refusal::PermitsCannotBeSet { .. } | Refusal::UnknownMeter) => "BAD_COST",
+            Self::Refused(Refusal::ReservationEnded) => "RESERVATION_ENDED",
+            Self::Undecided(Undecided::OlderNode) => "UNSUPPORTED_OP",
             Self::Refused(Refusal::HorizonPassed | Refusal::WindowPassed) => "INTERNAL",
             Self::Undecided(Undecided::NoQuorum) | Self::DeniedInEmergency => "NO_QUORUM",
             Self::Undecided(Undecided::Unknown) => "UNKNOWN_OUTCOME",
@@ -69,12 +71,15 @@ impl Problem {
         }
     }
 
-    /// Whether the costs or the number of limits are too large. The client must send another request,
+    /// Whether the request itself is wrong, as with a cost that is too large. The client must send another request,
     /// and gets an error instead of a denial.
     pub fn is_caller_error(&self) -> bool {
         matches!(
             self,
             Self::Resolve(ResolveError::CostTooLarge { .. } | ResolveError::TooManyLimits { .. })
+                | Self::Refused(
+                    Refusal::BadLease { .. } | Refusal::ReservationEnded | Refusal::UnknownMeter
+                )
         )
     }
 }

@@ -13,12 +13,15 @@ mod outcome;
 
 mod change;
 
+mod reservation;
+
 use core::ops::Range;
 
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::group::{Command, Group, Outcomes};
 use crate::engine::key::Key;
 use crate::engine::permit::PermitId;
+use crate::engine::reservation::Step;
 use crate::engine::session::RequestId;
 use crate::engine::time::{Nanos, Now, Timestamp};
 use crate::policy::maxima::SLOTS_MAX;
@@ -80,6 +83,8 @@ pub struct Requests {
     pub(super) charges: Vec<Charge>,
     /// For each charge that the policy found, the index of its limit in the handle.
     pub(super) limits: Vec<u16>,
+    /// The steps of reservations.
+    pub(super) steps: Vec<Step>,
     /// What the engine returned, in the order in which items were performed.
     pub(super) outcomes: Outcomes,
     /// The groups that the cluster's log has performed.
@@ -130,6 +135,8 @@ pub(super) struct Item {
     pub(super) deadline: Option<Timestamp>,
     /// Whether its permit is released when the client's connection closes.
     pub(super) is_tied: bool,
+    /// Its index in [`Requests::steps`], if it is about a reservation. A check with a step reserves.
+    pub(super) step: Option<u32>,
 }
 
 /// What an item asks for.
@@ -146,6 +153,8 @@ pub(super) enum Operation {
     Amend { part: usize, limit: Option<u16>, amend: Amend, id: Option<RequestId> },
     /// Amend the counter of a limit that the caller brought along.
     AmendInline(Amend, Option<RequestId>),
+    /// Prolong, settle or cancel a reservation.
+    FollowUp,
     /// Give a permit back.
     Release(PermitId),
     /// Renew a permit: from now on it lasts for this lease, or for as long as it was given.
@@ -205,6 +214,7 @@ impl Requests {
         limits.clear();
         outcomes.clear();
         self.logged.clear();
+        self.steps.clear();
         self.before.clear();
         (self.calendar_time, self.pending_save, self.author) = (None, None, None);
     }
@@ -351,7 +361,7 @@ impl Requests {
         self.charges.extend_from_slice(charges);
         let charges = from..self.charges.len();
         let (progress, deadline, is_tied) = (Progress::New, None, false);
-        self.items.push(Item { operation, charges, progress, deadline, is_tied });
+        self.items.push(Item { operation, charges, progress, deadline, is_tied, step: None });
         self.items.len() - 1
     }
 
@@ -392,6 +402,10 @@ impl Requests {
         let charges = u16::try_from(item.charges.len()).unwrap_or(u16::MAX);
         match item.operation {
             Operation::CheckOne { .. } => Command::Check { charges, id: None },
+            Operation::Check { intent, .. } if item.step.is_some() => {
+                Command::Reservation { charges, id: intent.id() }
+            }
+            Operation::FollowUp => Command::Reservation { charges, id: None },
             Operation::Check { intent, .. } | Operation::CheckInline(intent) => {
                 Command::Check { charges, id: intent.id() }
             }

@@ -82,7 +82,8 @@ impl Log {
             let (mut sessions, now) = (service.lock_sessions(), service.clock.passed_by_all(0));
             let outcomes_of = Some(&mut outcomes);
             let readings = &mut Vec::new();
-            group.perform(&table.pin(), &mut sessions, now, |_| None, outcomes_of, readings);
+            let state = (&mut *sessions, &mut *service.lock_reservations());
+            group.perform(&table.pin(), state, now, |_| None, outcomes_of, readings);
             Ok(AppliedGroup { outcomes, index: 7, position: 0 })
         } else {
             Err(Undecided::Stale)

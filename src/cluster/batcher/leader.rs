@@ -197,9 +197,9 @@ fn refuse_without_room(table: &Table, proposed: &mut ProposedGroup) {
         let charges = &group.charges[at..at + command.charges()];
         at += command.charges();
         // A check that charges nothing on a limit makes no counter there. Some limits have none.
-        let is_amendment = matches!(command, Command::Amend { .. });
+        let may_charge = matches!(command, Command::Amend { .. } | Command::Reservation { .. });
         let needs_counter = |charge: &&Charge| {
-            (is_amendment || charge.cost > 0) && charge.quota.storage() != Storage::None
+            (may_charge || charge.cost > 0) && charge.quota.storage() != Storage::None
         };
         let refusal = charges.iter().filter(needs_counter).find_map(|charge| {
             let room = table.room_for(charge.limit, 1).err()?;

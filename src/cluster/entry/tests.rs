@@ -34,7 +34,12 @@ fn quota() -> impl Strategy<Value = Quota> {
 }
 
 fn charge() -> impl Strategy<Value = Charge> {
-    let on = prop::sample::select(vec![ChargeOn::Allow, ChargeOn::Always, ChargeOn::Report]);
+    let on = prop::sample::select(vec![
+        ChargeOn::Allow,
+        ChargeOn::Always,
+        ChargeOn::Report,
+        ChargeOn::Debt,
+    ]);
     (0..3_u64, quota(), 0..5_u64, 0..3_u16, any::<bool>(), on).prop_map(
         |(key, quota, cost, limit, shadow, on)| Charge {
             key: Key::from_words([key, key + 7]),
@@ -60,6 +65,8 @@ fn command() -> impl Strategy<Value = (Command, Vec<Charge>)> {
         any::<u64>().prop_map(Amend::GiveBack),
         any::<u64>().prop_map(Amend::Set),
         Just(Amend::AddCost),
+        any::<(u64, u64)>()
+            .prop_map(|(units, at)| Amend::Refund { units, charged_at: Timestamp::from_nanos(at) }),
     ];
     prop_oneof![
         4 => (charges(), id()).prop_map(|(charges, id)| {
@@ -185,6 +192,7 @@ fn repeated_checks_of_one_key_take_one_record() {
     let of = |times: usize| Group {
         commands: vec![Command::Check { charges: 1, id: None }; times],
         charges: vec![charge; times],
+        ..Group::default()
     };
     assert_eq!(encoded(&of(1)).len(), encoded(&of(4000)).len());
     let mut read = Group::default();
@@ -197,8 +205,11 @@ fn repeated_checks_of_one_key_take_one_record() {
 fn the_bytes_of_format_1_never_change() {
     let quota = Quota::bucket(5, Nanos::from_secs(1), 10).unwrap();
     let charge = Charge::new(Key::from_words([1, 2]), quota, 3, LimitId(4));
-    let group =
-        Group { commands: vec![Command::Check { charges: 1, id: None }], charges: vec![charge] };
+    let group = Group {
+        commands: vec![Command::Check { charges: 1, id: None }],
+        charges: vec![charge],
+        ..Group::default()
+    };
     let id = ProposalId { node: 1, incarnation: 2, sequence: 3 };
     let proposed = ProposedGroup { id, policy: 5, refused: Vec::new(), body: encoded(&group) };
     let now = Now::new(Timestamp::from_nanos(6), UtcTime::from_nanos(7));

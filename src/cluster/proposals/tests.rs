@@ -28,7 +28,7 @@ fn new_proposals() -> (Proposals, Arc<ManualClock>) {
 }
 
 fn group() -> Group {
-    Group { commands: vec![Command::Open { owner: 7 }], charges: Vec::new() }
+    Group { commands: vec![Command::Open { owner: 7 }], ..Group::default() }
 }
 
 fn charge() -> Charge {
@@ -80,7 +80,7 @@ fn a_group_that_no_node_could_apply_is_refused() {
     let (proposals, _) = new_proposals();
     let releases = |count: usize| {
         let release = |number: usize| Command::Release(PermitId((number as u128).to_le_bytes()));
-        Group { commands: (0..count).map(release).collect(), charges: Vec::new() }
+        Group { commands: (0..count).map(release).collect(), ..Group::default() }
     };
     let mut refused = proposals.perform(&releases(COMMANDS_MAX + 1), 5, None);
     assert_eq!(refused.try_recv().unwrap().unwrap_err(), Undecided::Overloaded);
@@ -88,7 +88,7 @@ fn a_group_that_no_node_could_apply_is_refused() {
     assert_eq!(proposals.waiting(), 0);
     let charges = vec![charge(); 256];
     let commands = vec![Command::Check { charges: 256, id: None }];
-    proposals.perform_unheard(&Group { commands, charges }, 5);
+    proposals.perform_unheard(&Group { commands, charges, ..Group::default() }, 5);
     assert_eq!(proposals.waiting(), 0);
     let most = releases(COMMANDS_MAX);
     let _answer = proposals.perform(&most, 5, None);
@@ -106,7 +106,7 @@ fn a_group_that_no_node_could_apply_is_refused() {
 fn releases_that_nobody_waits_for_survive_a_change_of_the_policy() {
     let (proposals, _) = new_proposals();
     let commands = vec![Command::Release(PermitId([3; 16]))];
-    proposals.perform_unheard(&Group { commands, charges: Vec::new() }, 5);
+    proposals.perform_unheard(&Group { commands, ..Group::default() }, 5);
     let (id, Payload::Group { policy: 5, body }) = proposals.next_to_forward(1, |_| true).unwrap()
     else {
         panic!("another policy");

@@ -2,7 +2,7 @@
 //! Reports the state to the oracle after each entry.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::{Buf, Bytes};
 
@@ -11,6 +11,7 @@ use crate::cluster::host::{Audit, Host, SnapshotContents};
 use crate::disk::{Header, SnapshotMetadata};
 use crate::engine::group::{AppliedGroup, Group};
 use crate::engine::key::Seed;
+use crate::engine::reservation::Reservations;
 use crate::engine::session::Sessions;
 use crate::engine::table::Table;
 use crate::engine::time::Now;
@@ -31,6 +32,7 @@ pub(super) struct SimHost {
     is_old: bool,
     table: Mutex<Arc<Table>>,
     sessions: Mutex<Sessions>,
+    reservations: Mutex<Reservations>,
     policy: AtomicU64,
     /// The state after the last entry.
     last: Mutex<Option<State>>,
@@ -43,7 +45,8 @@ impl SimHost {
         let sessions = Mutex::new(Sessions::new(&seed));
         let table = Mutex::new(Arc::new(empty_table()));
         let policy = AtomicU64::new(limits::FIRST_POLICY);
-        Self { node, is_old, table, sessions, policy, last: Mutex::new(None), oracle }
+        let reservations = Mutex::new(Reservations::new(&seed));
+        Self { node, is_old, table, sessions, reservations, policy, last: Mutex::new(None), oracle }
     }
 
     /// The state after the last applied entry.
@@ -60,6 +63,9 @@ impl SimHost {
             hash.put(session.highest);
             hash.put(session.used_at.as_nanos());
             session.done.iter().for_each(|word| hash.put(*word));
+        }
+        for reservation in self.reservations().saved() {
+            reservation.write(&mut |words| words.iter().for_each(|word| hash.put(*word)));
         }
         hash.value()
     }
@@ -78,6 +84,10 @@ impl Host for SimHost {
 
     fn sessions(&self) -> &Mutex<Sessions> {
         &self.sessions
+    }
+
+    fn reservations(&self) -> MutexGuard<'_, Reservations> {
+        self.reservations.lock().unwrap()
     }
 
     fn policy_version(&self) -> u64 {
@@ -119,10 +129,8 @@ impl Host for SimHost {
         let (sessions_opened, sessions) = self.sessions.lock().unwrap().saved();
         let header = Header { policy: self.policy_version(), sessions_opened, ..header };
         let opaque = self.policy_version().to_le_bytes().to_vec();
-        (
-            SnapshotMetadata { header, limits: limits::names(), sessions, cluster: Vec::new() },
-            opaque,
-        )
+        let (limits, reservations) = (limits::names(), self.reservations().saved());
+        (SnapshotMetadata { header, limits, sessions, reservations, cluster: Vec::new() }, opaque)
     }
 
     fn check_snapshot(&self, opaque: Bytes) -> Result<(), String> {
@@ -130,7 +138,9 @@ impl Host for SimHost {
     }
 
     fn restore(&self, restored: SnapshotContents) -> Result<(), String> {
-        let SnapshotContents { table, sessions: (opened, saved), mut opaque, .. } = restored;
+        let SnapshotContents { table, sessions: (opened, saved), reservations, mut opaque, .. } =
+            restored;
+        self.reservations().restore(reservations);
         *self.table.lock().unwrap() = Arc::new(table);
         let mut sessions = Sessions::new(&Seed::new(limits::SEED));
         sessions.restore(opened, saved);

@@ -7,6 +7,7 @@ use core::ops::Range;
 
 use crate::disk::encoding::{Reader, checksum_mismatch, put_u64s, u32_at};
 use crate::engine::kinds::{Ring, SUB_WINDOWS};
+use crate::engine::reservation::Reservation;
 use crate::engine::session::{GivenPermit, RequestId, SavedSession};
 use crate::engine::table::Counter;
 use crate::engine::time::Nanos;
@@ -298,6 +299,26 @@ impl Section {
     pub fn session_permits(&self, bytes: &[u8]) -> Vec<(RequestId, GivenPermit)> {
         let records = bytes[self.payload.clone()].chunks_exact(SESSION_PERMIT_BYTES);
         records.map(|record| Reader(record).session_permit()).collect()
+    }
+
+    /// Calls `each` with every reservation of the section. It returns whether there is room for it.
+    pub(in crate::disk) fn for_each_reservation(
+        &self,
+        bytes: &[u8],
+        mut each: impl FnMut(Reservation) -> bool,
+    ) -> Result<(), Damage> {
+        let payload = &bytes[self.payload.clone()];
+        let mut reader = Reader(payload);
+        for _ in 0..self.records {
+            let offset = payload.len() - reader.0.len();
+            let read = Reservation::read(&mut || (reader.0.len() >= 8).then(|| reader.u64()));
+            if !read.is_some_and(&mut each) {
+                return Err(
+                    self.damage(offset, "a reservation is malformed, or one too many".to_owned())
+                );
+            }
+        }
+        self.expect_end(payload, &reader)
     }
 
     /// Checks that nothing follows after the last record.

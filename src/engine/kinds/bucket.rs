@@ -28,6 +28,9 @@ pub(crate) const NARROW_HORIZON: u64 = 7 * 365 * 86_400 * 1_000_000_000;
 /// The most ticks from empty to full for a narrow bucket: about 100 days. Debt may double it.
 const NARROW_SPAN_MAX: u64 = 100 * 86_400 * 1_000_000_000 * NARROW_TICKS;
 
+/// The most ticks that a counter holds.
+const BACKLOG_MAX: u128 = 1 << 120;
+
 const _: () = {
     let latest = NARROW_HORIZON as u128 * NARROW_TICKS as u128 + 2 * NARROW_SPAN_MAX as u128;
     assert!(latest < (1 << VALUE_BITS));
@@ -154,7 +157,7 @@ impl Bucket {
         let (whole, part) = (backlog / from, backlog % from);
         // What does not fit is 10^14 years or more, which is later than any time to come.
         let backlog = whole.saturating_mul(to).saturating_add((part * to).div_ceil(from));
-        Fill::Bucket { backlog: backlog.min(1 << 120) }
+        Fill::Bucket { backlog: backlog.min(BACKLOG_MAX) }
     }
 
     #[inline]
@@ -210,6 +213,18 @@ impl Bucket {
             deepest = u128::MAX;
         }
         backlog.max(backlog.saturating_add(self.ticks(units)).min(deepest))
+    }
+
+    /// The backlog after an overrun.
+    pub(super) fn overrun(&self, backlog: u128, units: u64) -> u128 {
+        backlog.max(backlog.saturating_add(self.ticks(units)).min(BACKLOG_MAX))
+    }
+
+    /// The ticks of a charge that count for certain after `age`. At worst, all that the bucket has
+    /// refilled since was of this charge.
+    pub(super) fn not_refilled(&self, units: u64, age: Nanos) -> u128 {
+        let age = if planted(Mutant::RefundOfRefilled) { 0 } else { age.get() };
+        self.ticks(units).saturating_sub(u128::from(age) * u128::from(self.ticks_per_ns))
     }
 
     pub(in crate::engine) fn fits_after(&self, backlog: u128, cost: u64) -> Nanos {

@@ -28,16 +28,19 @@ pub use level::Level;
 pub use sliding::Sliding;
 pub(crate) use sliding::{Packed, Ring, SUB_WINDOWS};
 
-use super::charge::Amend;
+use super::charge::{Amend, PastCharge};
 use super::mutant::{Mutant, planted};
-use super::quota::Quota;
-use super::time::{Nanos, Now};
+use super::quota::{Align, Quota};
+use super::time::{Nanos, Now, SECOND};
 
 /// Bits of a narrow value. The other three bits of the 64-bit word are the table's flags.
 pub const VALUE_BITS: u32 = 61;
 
 /// The units of a limit that counts and never denies.
 pub const UNLIMITED: u64 = u64::MAX;
+
+/// An overrun takes no counter beyond this many units. That is 128 times the largest quota.
+pub(crate) const USED_MAX: u64 = 1 << 60;
 
 /// A number of units as people and JSON read it: `None` if there is no limit.
 pub fn finite(units: u64) -> Option<u64> {
@@ -331,12 +334,15 @@ impl Quota {
 
     /// The fill after an amendment, which is never refused. Debt grows to at most one further
     /// quota, and giving back stops when the counter is fresh. `cost` is for [`Amend::AddCost`].
-    pub(crate) fn amended(&self, fill: Fill, amend: Amend, cost: u64) -> Fill {
+    pub(crate) fn amended(&self, fill: Fill, amend: Amend, cost: u64, now: Now) -> Fill {
         let full = self.limit();
         let deepest =
             if planted(Mutant::DebtUnbounded) { UNLIMITED } else { full.saturating_mul(2) };
         match (self, fill, amend) {
-            (_, _, Amend::AddCost) => self.amended(fill, Amend::Add(cost), cost),
+            (_, _, Amend::AddCost) => self.amended(fill, Amend::Add(cost), cost, now),
+            (_, _, Amend::Refund { units, charged_at: at }) => {
+                self.refunded(fill, units, PastCharge { units, at, window: None }, now)
+            }
             (Self::Bucket(bucket), Fill::Bucket { backlog }, Amend::Add(units)) => {
                 Fill::Bucket { backlog: bucket.with_debt(backlog, units) }
             }
@@ -361,6 +367,41 @@ impl Quota {
             (Self::Level(_), Fill::Level { .. }, Amend::Set(units)) => Fill::Level { used: units },
             (_, _, Amend::Set(units)) => self.with_more(fill, |_| units.min(full)),
         }
+    }
+
+    /// The fill after units were used that nobody had reserved. All of them are charged.
+    pub(crate) fn overrun(&self, fill: Fill, units: u64) -> Fill {
+        match (self, fill) {
+            (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
+                Fill::Bucket { backlog: bucket.overrun(backlog, units) }
+            }
+            _ => self.with_more(fill, |used| used.max(used.saturating_add(units).min(USED_MAX))),
+        }
+    }
+
+    /// The fill after a refund of up to `units` of an earlier charge. Only units that still count
+    /// come back. Other requests may have taken the others again.
+    pub(crate) fn refunded(&self, fill: Fill, units: u64, past: PastCharge, now: Now) -> Fill {
+        let age = now.time.since(past.at);
+        // Wall time may run a little faster than cluster time.
+        let earliest = |now: u64| now.saturating_sub(age.get()).saturating_sub(age.get() / 500);
+        let counts = match (self, fill, past.window) {
+            (Self::Bucket(bucket), Fill::Bucket { backlog }, _) => {
+                let refund = bucket.ticks(units).min(bucket.not_refilled(past.units, age));
+                return Fill::Bucket { backlog: backlog.saturating_sub(refund) };
+            }
+            (_, Fill::Window { opened, .. }, Some(window)) => opened == window,
+            (Self::Fixed(fixed), Fill::Window { opened, .. }, None) => match fixed.align() {
+                Align::First => opened <= past.at.as_nanos(),
+                Align::Clock => opened <= earliest(now.aligned().as_nanos()) / fixed.window().get(),
+            },
+            (_, Fill::Window { opened, .. }, None) => {
+                opened <= earliest(now.calendar().as_nanos()) / SECOND
+            }
+            _ => true,
+        };
+        let counts = counts || planted(Mutant::RefundInLaterWindow);
+        if counts { self.with_more(fill, |used| used.saturating_sub(units)) } else { fill }
     }
 
     /// The fill of a window or level with another number of units used. A window without charges

@@ -11,7 +11,7 @@
 //! A *lockout* is a sliding window with a block. The charge that takes the last unit moves all units
 //! to the time at which the block ends, so the counter needs no other state.
 
-use crate::engine::time::{Nanos, Now};
+use crate::engine::time::{Nanos, Now, Timestamp};
 
 use crate::engine::mutant::{Mutant, planted};
 use crate::engine::sync::{AtomicU64, Ordering};
@@ -58,6 +58,11 @@ impl Sliding {
     /// How long nothing is left after the last unit was taken. Zero: there is no block.
     pub const fn block(&self) -> Nanos {
         self.block
+    }
+
+    /// The number of the sub-window that counts a charge at this time.
+    pub(in crate::engine) const fn sub_window(&self, at: Timestamp) -> u64 {
+        at.as_nanos() / self.sub_ns
     }
 }
 
@@ -278,6 +283,24 @@ impl<'w> Packed<'w> {
             if left == 0 {
                 return self.skip_empty();
             }
+        }
+    }
+
+    /// Gives back up to `units` from the sub-window of an earlier charge, if that still counts. The
+    /// ring must have advanced to `now`.
+    pub(crate) fn refund(&self, sliding: &Sliding, units: u64, charged_at: Timestamp, now: Now) {
+        // A block takes all units. After its length, one may have come and gone.
+        let may_be_blocked =
+            sliding.block != Nanos::ZERO && now.time.since(charged_at) >= sliding.block;
+        let (newest, own) = (self.head(NEWEST), sliding.sub_window(charged_at));
+        let own = if planted(Mutant::RefundOfNewest) { newest } else { own };
+        let counts = newest.checked_sub(own).is_some_and(|age| age < SUB_WINDOWS as u64);
+        if counts && !self.is_blocked() && !may_be_blocked {
+            let place = (own % SUB_WINDOWS as u64) as usize;
+            let given = units.min(self.count(place));
+            self.set_count(place, self.count(place) - given);
+            self.set_head(TOTAL, self.total() - given);
+            self.skip_empty();
         }
     }
 

@@ -99,7 +99,7 @@ impl Pinned<'_> {
     /// The same for a fixed or calendar window and for a level. It is not inlined: these are rarer.
     #[inline(never)]
     fn try_one_window(&self, shard: &Shard, charge: &Charge, now: Now) -> Option<Reading> {
-        if charge.on == ChargeOn::Report {
+        if charge.on.is_afterwards() {
             return None;
         }
         within_window(charge, now).ok()?;
@@ -146,7 +146,8 @@ impl Pinned<'_> {
         stamp: &mut Stamp<F>,
     ) -> Result<Reading, Refusal> {
         debug_assert!(charge.quota.storage() != Storage::Permits, "a permit would be lost");
-        if charge.on == ChargeOn::Report
+        if charge.on.is_afterwards()
+            && !charge.counts_denials()
             && let Some(fill) = self.fill_unlocked(charge, stamp.now())?
         {
             let cost = needed(charge, charge.cost);
@@ -155,7 +156,7 @@ impl Pinned<'_> {
         }
         match charge.quota.storage() {
             Storage::None => return Ok(first_reading(charge)),
-            Storage::Numbers if charge.on != ChargeOn::Report => {
+            Storage::Numbers if !charge.on.is_afterwards() => {
                 shard.help_move(self.table.shape, &self.guard);
                 if let SwapOutcome::Decided(reading) =
                     self.check_one_swapping(shard, charge, stamp)?
@@ -205,9 +206,8 @@ impl Pinned<'_> {
         readings.clear();
         // One limit that denies is enough to deny the check. So most denials need no lock and
         // change nothing, unless some limit is charged for denied requests too.
-        let always = |charge: &Charge| charge.on == ChargeOn::Always;
         let is_denied = charges.iter().any(|charge| self.surely_denies(charge, stamp.now()))
-            && !charges.iter().any(always)
+            && !charges.iter().any(Charge::counts_denials)
             && !planted(Mutant::ChargeOnDenial);
         if charges.is_empty() || is_denied {
             let decision = self.read_all(charges, stamp, readings, true)?;
@@ -249,7 +249,7 @@ impl Pinned<'_> {
 
     /// Helps each shard of these charges to grow, one step each. The caller must hold no lock: a
     /// step may wait for a locked slot.
-    fn help_moves(&self, charges: &[Charge]) {
+    pub(super) fn help_moves(&self, charges: &[Charge]) {
         for charge in charges.iter().filter(|charge| charge.quota.storage() != Storage::None) {
             self.table.shard(charge.key).help_move(self.table.shape, &self.guard);
         }
@@ -541,7 +541,8 @@ impl Pinned<'_> {
         stamp: &mut Stamp<F>,
         readings: &mut [Reading],
     ) -> Result<Option<Permit>, Refusal> {
-        let is_charged = |charge: &Charge, cost| taken(charge, cost) > 0;
+        let is_charged =
+            |charge: &Charge, cost| taken(charge, cost) > 0 || owed(charges, charge) > 0;
         let permit = self.with_all_locked::<N, _, _>(charges, stamp, is_charged, |counters| {
             counters.catch_up();
             let mut allow = readings.iter().all(Reading::passes);
@@ -567,6 +568,10 @@ impl Pinned<'_> {
             for (index, &(fill, fits)) in seen.iter().enumerate().take(counters.len()) {
                 let (charge, cost) = (counters.charge(index), counters.costs[index]);
                 let fill = match (allow && fits, charge.on) {
+                    (_, ChargeOn::Debt) => match owed(charges, charge) {
+                        0 => fill,
+                        units => counters.change(index, Change::Overrun(units)),
+                    },
                     _ if taken(charge, cost) == 0 => fill,
                     (true, _) => match &mut grant {
                         Some(grant) if counters.grants_permit(index, true) => {
@@ -772,20 +777,27 @@ pub(super) fn has_stale_quota(meta: Meta, charge: &Charge) -> bool {
 }
 
 /// The units that must be left for a check of this cost to pass. That is the cost, but at least one
-/// unit if reports charge the limit.
+/// unit if reports charge the limit, and only one if it allows debt.
 #[inline]
 pub(super) fn needed(charge: &Charge, cost: u64) -> u64 {
     match charge.on {
         ChargeOn::Report if !planted(Mutant::ReportedNeedsNothing) => cost.max(1),
+        ChargeOn::Debt => 1,
         _ => cost,
     }
 }
 
-/// The units that a check of this cost takes: none from a limit that only reports charge.
+/// The units that a check of this cost takes: none from a limit that is charged afterwards.
 #[inline]
 pub(super) fn taken(charge: &Charge, cost: u64) -> u64 {
-    let is_reported = charge.on == ChargeOn::Report && !planted(Mutant::ReportedIsCharged);
+    let is_reported = charge.on.is_afterwards() && !planted(Mutant::ReportedIsCharged);
     if is_reported { 0 } else { cost }
+}
+
+/// What a check charges on this charge's counter whatever the verdict, because it allows debt.
+fn owed(charges: &[Charge], of: &Charge) -> u64 {
+    let same = |charge: &&Charge| of.on == ChargeOn::Debt && SlotId::of(charge) == SlotId::of(of);
+    charges.iter().filter(same).fold(0, |sum, charge| sum.saturating_add(charge.cost))
 }
 
 /// What all charges on this charge's counter need together. A charge without a counter is by
@@ -831,7 +843,7 @@ fn first_charges_by_key<'a>(charges: &[Charge], order: &'a mut [usize]) -> &'a [
 }
 
 #[inline]
-fn within_horizon(now: Now) -> Result<(), Refusal> {
+pub(super) fn within_horizon(now: Now) -> Result<(), Refusal> {
     if now.time.as_nanos() < NARROW_HORIZON { Ok(()) } else { Err(Refusal::HorizonPassed) }
 }
 

@@ -5,10 +5,10 @@
 //! one store. Other threads spin briefly and then yield the processor. Each function that takes a
 //! [`LockedCounter`] relies on the lock.
 
-use crate::engine::charge::{Amend, Charge, LimitId};
+use crate::engine::charge::{Amend, Charge, LimitId, PastCharge};
 use crate::engine::decision::Refusal;
 use crate::engine::key::Key;
-use crate::engine::kinds::{Fill, Storage};
+use crate::engine::kinds::{Fill, Storage, USED_MAX};
 use crate::engine::mutant::{Mutant, planted};
 use crate::engine::quota::{Kind, Quota};
 use crate::engine::sync::Backoff;
@@ -46,6 +46,10 @@ pub(super) enum Change {
     Saturate(u64),
     /// Amends the counter after the fact.
     Amend(Amend),
+    /// Charges units that were used already, also into debt.
+    Overrun(u64),
+    /// Gives back up to so many units of an earlier charge.
+    Refund(u64, PastCharge),
 }
 
 impl Pinned<'_> {
@@ -261,7 +265,9 @@ impl Pinned<'_> {
                 let fill = match change {
                     Change::Charge(cost) => quota.charged(fill, cost),
                     Change::Saturate(cost) => quota.saturated(fill, cost),
-                    Change::Amend(amend) => quota.amended(fill, amend, cost),
+                    Change::Amend(amend) => quota.amended(fill, amend, cost, now),
+                    Change::Overrun(units) => quota.overrun(fill, units),
+                    Change::Refund(units, past) => quota.refunded(fill, units, past, now),
                 };
                 self.write_numbers(locked, quota, fill, now);
                 fill
@@ -340,6 +346,14 @@ impl Pinned<'_> {
             Change::Amend(Amend::Add(units)) => (units.min(room(deepest)), 0),
             Change::Amend(Amend::AddCost) => (cost.min(room(deepest)), 0),
             Change::Amend(Amend::GiveBack(units)) => (0, units),
+            Change::Overrun(units) => (units.min(room(USED_MAX)), 0),
+            Change::Refund(units, PastCharge { at: charged_at, .. })
+            | Change::Amend(Amend::Refund { units, charged_at }) => {
+                if let Some(id) = at {
+                    rings.at(id).refund(sliding, units, charged_at, now);
+                }
+                (0, 0)
+            }
             Change::Amend(Amend::Set(used)) => {
                 let used = used.min(units);
                 (room(used), total.saturating_sub(used))

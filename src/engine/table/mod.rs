@@ -37,6 +37,7 @@
 //! | `check`, `several`, `locked` | the ways to decide a check, and locked counters |
 //! | `pool`, `cells`, `rings`, `shares` | the memory of wide counters |
 //! | `permits` | permits: give, release, renew, let expire |
+//! | `settle` | refunds and overruns of reservations |
 //! | `count`, `sweep` | caps on the number of counters, and removal of fresh ones |
 //! | `snapshot`, `before_images`, `load` | snapshots while checks go on, and loading them |
 //! | `set_clock` | a copy of the table for another wall time |
@@ -61,6 +62,7 @@ mod probe;
 mod rings;
 mod segment;
 mod set_clock;
+mod settle;
 mod several;
 mod shard;
 mod shares;

@@ -16,7 +16,7 @@ use crate::engine::kinds::{Cell, Concurrent, Fill};
 use crate::engine::mutant::{Mutant, planted};
 use crate::engine::permit::{Permit, PermitId, Serial};
 use crate::engine::quota::{Kind, QuotaError, check_lease};
-use crate::engine::sync::{Backoff, Ordering};
+use crate::engine::sync::Backoff;
 use crate::engine::time::{Nanos, Now, Timestamp};
 
 use super::before_images::BeforeImage;
@@ -241,9 +241,7 @@ impl<'t> Pinned<'t> {
                 return Err(refusal);
             }
         }
-        // Relaxed: the number only has to be unique.
-        let number = self.table.next_permit.fetch_add(1, Ordering::Relaxed);
-        let serial = Serial::new(number, limits.len() as u8);
+        let serial = Serial::new(self.next_serial(), limits.len() as u8);
         Ok(Grant { serial, given: 0, expires_after: Nanos::new(u64::MAX) })
     }
 

@@ -79,7 +79,7 @@ impl Pinned<'_> {
             // A check takes nothing from a limit that reports charge. If the units that it needs
             // are not left, the caller finds out when they are.
             let cost = needed(charge, charge.cost);
-            if charge.on == ChargeOn::Report && !charge.quota.fits(charged.fill, cost) {
+            if charge.on.is_afterwards() && !charge.quota.fits(charged.fill, cost) {
                 return None;
             }
             match slot {
@@ -178,7 +178,7 @@ impl Pinned<'_> {
     /// has another quota, or it must be charged although the cost does not fit.
     #[inline]
     fn preview<'g>(&'g self, charge: &Charge, home: Home<'g>, now: Now) -> Option<Preview<'g>> {
-        if within_window(charge, now).is_err() {
+        if within_window(charge, now).is_err() || charge.on == ChargeOn::Debt && charge.cost > 0 {
             return None;
         }
         let cost = taken(charge, charge.cost);

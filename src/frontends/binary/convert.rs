@@ -93,10 +93,16 @@ pub(super) fn problem_code(problem: &Problem) -> Code {
         Problem::Resolve(ResolveError::BadAttribute { .. }) => Code::BadAttribute,
         Problem::Resolve(ResolveError::CostTooLarge { .. }) => Code::BadCost,
         Problem::Resolve(ResolveError::TooManyLimits { .. }) => Code::TooManyItems,
-        Problem::Refused(Refusal::TableFull { .. }) => Code::TableFull,
+        Problem::Refused(Refusal::TableFull { .. } | Refusal::TooManyReservations) => {
+            Code::TableFull
+        }
         Problem::Refused(Refusal::TooManyCharges { .. }) => Code::TooManyItems,
-        Problem::Refused(Refusal::UnlikeQuotas) => Code::BadLimit,
-        Problem::Refused(Refusal::PermitsCannotBeSet { .. }) => Code::BadCost,
+        Problem::Refused(Refusal::UnlikeQuotas | Refusal::BadLease { .. }) => Code::BadLimit,
+        Problem::Refused(Refusal::PermitsCannotBeSet { .. } | Refusal::UnknownMeter) => {
+            Code::BadCost
+        }
+        Problem::Refused(Refusal::ReservationEnded) => Code::StaleSequence,
+        Problem::Undecided(Undecided::OlderNode) => Code::UnsupportedOp,
         Problem::Refused(Refusal::HorizonPassed | Refusal::WindowPassed) => Code::Internal,
         Problem::Undecided(Undecided::NoQuorum) | Problem::DeniedInEmergency => Code::NoQuorum,
         Problem::Undecided(Undecided::Unknown) => Code::UnknownOutcome,

@@ -303,7 +303,7 @@ impl Session {
         let tied = self.tied.drain(..);
         let commands = tied.map(|TiedPermit { permit, id }| Command::after_close(permit, id));
         if let Some(consensus) = service.consensus.get() {
-            let group = Group { commands: commands.collect(), charges: Vec::new() };
+            let group = Group { commands: commands.collect(), ..Group::default() };
             return consensus.perform_without_reply(&group, service.policy.load().policy.version());
         }
         let table = service.table.load();

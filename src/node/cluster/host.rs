@@ -11,6 +11,7 @@ use crate::cluster::{Audit, Host, SnapshotContents, wire};
 use crate::disk::{Header, InstanceIdentity, SnapshotMetadata, decode_change, encode_change};
 use crate::engine::key::Seed;
 use crate::engine::quota::Kind;
+use crate::engine::reservation::Reservations;
 use crate::engine::session::Sessions;
 use crate::engine::table::Table;
 use crate::engine::time::Now;
@@ -33,7 +34,9 @@ const POLICY_AHEAD: u8 = 3;
 
 /// Set in the first byte of a change with a policy that nodes of earlier versions cannot compile. They
 /// do not know such changes, so the cluster takes none while it has such nodes.
-const NEWER_LANGUAGE: u8 = 0x80;
+const NEWER_LANGUAGE: u8 = LANGUAGE_2 | LANGUAGE_3;
+const LANGUAGE_2: u8 = 0x80;
+const LANGUAGE_3: u8 = 0x40;
 
 /// Lets the cluster's log change the service.
 pub(super) struct ServiceHost {
@@ -198,7 +201,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Makes the announcement of a policy, and the change that puts it in force. `language` is that of the
 /// policy, and `change` comes from [`PolicySources::to_change`].
 pub(super) fn for_language(language: u8, change: &Bytes) -> [Bytes; 2] {
-    let newer = if language > 1 { NEWER_LANGUAGE } else { 0 };
+    let newer = match language {
+        ..=1 => 0,
+        2 => LANGUAGE_2,
+        _ => LANGUAGE_3,
+    };
     [POLICY_AHEAD, POLICY_CHANGE]
         .map(|kind| [&[kind | newer][..], change.get(1..).unwrap_or_default()].concat().into())
 }
@@ -343,6 +350,10 @@ impl Host for ServiceHost {
         &self.service.sessions
     }
 
+    fn reservations(&self) -> MutexGuard<'_, Reservations> {
+        self.service.lock_reservations()
+    }
+
     fn policy_version(&self) -> u64 {
         // Until the log brings a policy, no request may be resolved.
         if self.has_policy() { self.service.policy.load().policy.version() } else { 0 }
@@ -362,6 +373,7 @@ impl Host for ServiceHost {
     fn rules_of(&self, change: &[u8]) -> u8 {
         match change.first() {
             None | Some(&(POLICY_CHANGE | OPERATOR_CHANGE | POLICY_AHEAD)) => 1,
+            Some(kind) if kind & LANGUAGE_3 != 0 => 4,
             Some(_) => 2,
         }
     }
@@ -402,7 +414,8 @@ impl Host for ServiceHost {
         let limits = limit_names(&self.service.numbers());
         let sources = lock(&self.sources).clone();
         let opaque = sources.map_or(vec![0], |sources| sources.encode_with_state(&self.service));
-        (SnapshotMetadata { header, limits, sessions, cluster: Vec::new() }, opaque)
+        let reservations = self.reservations().saved();
+        (SnapshotMetadata { header, limits, sessions, reservations, cluster: Vec::new() }, opaque)
     }
 
     fn check_snapshot(&self, opaque: Bytes) -> Result<(), String> {
@@ -410,9 +423,11 @@ impl Host for ServiceHost {
     }
 
     fn restore(&self, restored: SnapshotContents) -> Result<(), String> {
-        let SnapshotContents { table, sessions: (opened, saved), opaque, now } = restored;
+        let SnapshotContents { table, sessions: (opened, saved), reservations, opaque, now } =
+            restored;
         let saved_policy = self.decode_saved(opaque)?;
         self.replace_table(table, now);
+        self.reservations().restore(reservations);
         let mut sessions = Sessions::new(&self.seed);
         sessions.restore(opened, saved);
         *self.service.sessions.lock().unwrap_or_else(PoisonError::into_inner) = sessions;

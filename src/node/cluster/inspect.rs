@@ -103,7 +103,7 @@ pub struct Commands {
     pub repeated: u64,
     /// Commands that the engine or the leader refused, also because of their request id.
     pub refused: u64,
-    /// Amendments.
+    /// Amendments, and reservations that were prolonged, settled or cancelled.
     pub amended: u64,
     /// Permits that clients released, including those that had expired.
     pub released: u64,
@@ -284,7 +284,7 @@ impl Found {
             Outcome::Decided(_) if is_allowed => &mut commands.allowed,
             Outcome::Decided(_) => &mut commands.denied,
             Outcome::Repeated(_) => &mut commands.repeated,
-            Outcome::Amended(_) => &mut commands.amended,
+            Outcome::Amended(_) | Outcome::FollowedUp => &mut commands.amended,
             Outcome::Released(_) => &mut commands.released,
             Outcome::Renewed(_) => &mut commands.renewed,
             Outcome::Opened(_) => &mut commands.opened,
@@ -313,6 +313,7 @@ impl Found {
             Command::Check { .. } => "check",
             Command::Amend { .. } => "amend",
             Command::Release(_) | Command::Untie { .. } => "release",
+            Command::Reservation { .. } => "reservation",
             Command::Renew(..) => "renew",
             Command::Open { .. } => "session",
         };
@@ -323,6 +324,7 @@ impl Found {
             },
             Outcome::Repeated(_) => "repeated",
             Outcome::Amended(_)
+            | Outcome::FollowedUp
             | Outcome::Released(_)
             | Outcome::Renewed(_)
             | Outcome::Opened(_) => "done",

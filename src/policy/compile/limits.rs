@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use crate::engine::charge::{ChargeOn, LimitId};
+use crate::engine::charge::LimitId;
 use crate::engine::key::LimitSpace;
 use crate::engine::kinds::{Period, UNLIMITED};
 use crate::engine::quota::{Align, Kind, Quota};
+use crate::engine::reservation::Unsettled;
 use crate::policy::compiled::{LimitInfo, Policy};
 use crate::policy::datetime::{Anchor, Zone};
 use crate::policy::fingerprint::Fingerprint;
@@ -62,7 +63,7 @@ impl<'a> Compiler<'a> {
         let same_key = self.limits.iter().position(|known| known.limit.per == per);
         let key_group = same_key.unwrap_or(self.limits.len());
         // A report is never refused, whatever it costs.
-        if text.charge != ChargeOn::Report {
+        if !text.charge.is_afterwards() {
             self.check_cost(text, &quotas, &costs);
         }
         let costs = costs.values(&mut |cost| *cost);
@@ -131,6 +132,10 @@ impl<'a> Compiler<'a> {
                 tier_slot,
                 calendar,
                 charge_on: text.charge,
+                unsettled: match text.kind {
+                    Kind::Level => Unsettled::Returned,
+                    _ => text.unsettled.unwrap_or(Unsettled::Kept),
+                },
                 reports: reports.clone(),
                 retry_after: text.retry_after,
                 per: per.clone(),

@@ -15,6 +15,7 @@ mod values;
 
 use std::sync::Arc;
 
+use crate::engine::charge::ChargeOn;
 use crate::engine::key::Seed;
 use crate::policy::compiled::{Policy, Source};
 use crate::policy::fingerprint::Fingerprint;
@@ -209,7 +210,10 @@ impl<'a> Compiler<'a> {
         let reply = self.read_reply();
         let notifies = self.text.limits.iter().any(|limit| !limit.notify.is_empty());
         if self.routes.are_ordered_by_path || notifies || reply.are_newer() {
-            policy.language = 2;
+            policy.language = policy.language.max(2);
+        }
+        if self.text.limits.iter().any(|of| of.unsettled.is_some() || of.charge == ChargeOn::Debt) {
+            policy.language = 3;
         }
         for mut handle in self.handles(reply) {
             handle.number = policy.handles.len() as u32 + 1;

@@ -6,6 +6,7 @@
 use crate::engine::charge::{ChargeOn, Effect, LimitId};
 use crate::engine::key::{Key, LimitSpace};
 use crate::engine::quota::{Kind, Quota};
+use crate::engine::reservation::Unsettled;
 use crate::engine::time::Nanos;
 use crate::policy::text::quota::{QuotaContext, WindowKind, format_quota};
 use crate::policy::text::words::{Mode, WhenUnavailable};
@@ -56,6 +57,8 @@ pub struct Limit {
     pub(in crate::policy) charge_on: ChargeOn,
     /// For [`ChargeOn::Report`], the reports that count; `None` is all of them.
     pub(in crate::policy) reports: Option<Matcher>,
+    /// What becomes of a reservation that expires.
+    pub(in crate::policy) unsettled: Unsettled,
     /// How long a denied request is told to wait, for kinds where time alone frees nothing.
     pub(in crate::policy) retry_after: Option<Nanos>,
     /// What makes the key.

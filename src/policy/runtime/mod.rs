@@ -36,6 +36,7 @@ pub(crate) mod explain;
 mod facts;
 pub(crate) mod handle;
 pub(crate) mod render;
+mod reserve;
 pub(crate) mod resolve;
 pub(crate) mod subject;
 pub(crate) mod usage;

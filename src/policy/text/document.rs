@@ -3,6 +3,7 @@
 
 use crate::engine::charge::ChargeOn;
 use crate::engine::quota::Kind;
+use crate::engine::reservation::Unsettled;
 use crate::engine::time::{Nanos, UtcTime};
 
 use super::error::Span;
@@ -108,6 +109,8 @@ pub(crate) struct LimitText {
     pub(crate) charge: ChargeOn,
     /// For [`ChargeOn::Report`], the reports that count. `None` is every report.
     pub(crate) reports: Option<Vec<MatchText>>,
+    /// `None` if the limit does not say.
+    pub(crate) unsettled: Option<Unsettled>,
     pub(crate) retry_after: Option<Nanos>,
     pub(crate) status: u16,
     /// From this percentage of the quota on, replies warn.

@@ -2,6 +2,7 @@
 
 use crate::engine::charge::ChargeOn;
 use crate::engine::quota::{Align, Kind, UNITS_MAX, WINDOW_MAX, WINDOW_MIN, check_lease};
+use crate::engine::reservation::Unsettled;
 use crate::engine::time::Nanos;
 use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, LIST_ENTRIES_MAX, NESTED_TABLES_MAX};
 
@@ -96,6 +97,10 @@ pub(super) fn limit(entry: &Entry, errors: &mut Errors) -> Option<LimitText> {
     });
     let charge_entry = keys.take("charge");
     let (charge, reports) = charge_entry.map_or_else(Default::default, |e| charge(&e.node, errors));
+    let unsettled_entry = keys.take("unsettled");
+    let unsettled = unsettled_entry.and_then(|entry| {
+        choice(&entry.node, &[("kept", Unsettled::Kept), ("returned", Unsettled::Returned)], errors)
+    });
     let status = keys.take("status").and_then(|entry| status(&entry.node, errors));
     let warn_entry = keys.take("warn");
     let warn = warn_entry.and_then(|entry| percent(&entry.node, errors));
@@ -169,6 +174,16 @@ pub(super) fn limit(entry: &Entry, errors: &mut Errors) -> Option<LimitText> {
             _ => "a cap charges nothing",
         },
     );
+    only_for(
+        unsettled_entry,
+        !matches!(kind, Kind::Concurrent | Kind::Cap) && charge != ChargeOn::Report,
+        "a reservation holds no units of this limit, so it has no `unsettled`",
+    );
+    only_for(
+        unsettled_entry,
+        kind != Kind::Level || unsettled != Some(Unsettled::Kept),
+        "a level cannot keep what nobody settles: an upload that died would hold it for ever",
+    );
     if kind == Kind::Concurrent && lease_entry.is_none() {
         let help = "if its release is lost, a permit ends after the lease: `lease = \"2min\"`";
         errors.push_with_help(
@@ -221,6 +236,7 @@ pub(super) fn limit(entry: &Entry, errors: &mut Errors) -> Option<LimitText> {
         mode: mode.unwrap_or(Mode::Enforce),
         charge,
         reports,
+        unsettled,
         retry_after,
         status: status.unwrap_or(429),
         warn,
@@ -241,6 +257,7 @@ fn charge(node: &Node, errors: &mut Errors) -> (ChargeOn, Option<Vec<MatchText>>
         ("allowed", ChargeOn::Allow),
         ("always", ChargeOn::Always),
         ("reported", ChargeOn::Report),
+        ("debt", ChargeOn::Debt),
     ];
     (choice(node, &known, errors).unwrap_or_default(), None)
 }

@@ -8,6 +8,7 @@ use crate::engine::decision::{Decision, Reading};
 use crate::engine::group::{self, AppliedGroup, Undecided};
 use crate::engine::permit::PermitId;
 use crate::engine::quota::QuotaError;
+use crate::engine::reservation::Receipt;
 use crate::engine::time::{Nanos, Now};
 use crate::policy::{Rendered, Request, Resolved, RuleEffect, WhenUnavailable};
 use crate::service::change_queue::NotSaved;
@@ -35,6 +36,8 @@ pub enum Outcome<'a> {
     /// This many counters were amended. The readings show them afterwards. If the request was a
     /// repeated one, nothing was amended now, and there are no readings.
     Amended(usize, &'a [Reading]),
+    /// What came of a [`Requests::follow_up`].
+    Reservation(&'a Receipt),
     /// A permit was released. It held this many units.
     Released(u64),
     /// A permit was renewed for this long. `None`: it had expired or been released.
@@ -159,6 +162,9 @@ impl Requests {
                 }
             },
             Some(group::Outcome::Amended(counters)) => Outcome::Amended(*counters, readings),
+            Some(group::Outcome::FollowedUp) => {
+                self.receipt(index).map_or(Outcome::Pending, Outcome::Reservation)
+            }
             Some(group::Outcome::Released(units)) => Outcome::Released(*units),
             Some(group::Outcome::Renewed(lease)) => Outcome::Renewed(*lease),
             Some(group::Outcome::BadLease(error)) => Outcome::BadLease(*error),

@@ -9,7 +9,7 @@ use crate::engine::time::Now;
 use crate::policy::{Handle, Request, ResolveError, Resolved, Scratch};
 use crate::service::{LoadedPolicy, Problem};
 
-use super::{Operation, Progress, Requests, with_values};
+use super::{Item, Operation, Progress, Requests, with_values};
 
 /// The policy and the table by which a batch of requests is resolved and decided. A change of the
 /// policy meanwhile does not affect the batch.
@@ -63,6 +63,10 @@ impl Requests {
         let resolved = resolved.map_err(Problem::Resolve);
         let item = &mut self.items[index];
         item.charges = from..self.charges.len();
+        if let (Some(step), Ok(Some(found))) = (item.step, &resolved) {
+            let (charges, limits) = (&mut self.charges[from..], &self.limits[found.limits()]);
+            handle.complete_reservation(&mut self.steps[step as usize], charges, limits);
+        }
         match (&mut item.operation, resolved) {
             (Operation::Check { resolved, .. }, Ok(found)) => *resolved = found,
             (Operation::Amend { .. }, Ok(Some(found))) if limit.is_some() => {
@@ -154,6 +158,11 @@ impl Requests {
                 Some(number) => {
                     self.items[index].progress = Progress::Rejected(Problem::StaleHandle(number));
                 }
+                // It does not depend on the policy, so a rejection stands.
+                None if matches!(
+                    self.items[index],
+                    Item { operation: Operation::FollowUp, progress: Progress::Rejected(_), .. }
+                ) => {}
                 None if self.resolve_one_again(index, before, view.loaded) => {}
                 None => {
                     self.items[index].progress = Progress::New;

@@ -12,6 +12,7 @@ use crate::engine::group::{Command, Group, Outcome, Outcomes};
 use crate::engine::kinds::UNLIMITED;
 use crate::engine::permit::PermitId;
 use crate::engine::quota::{Align, UNITS_MAX};
+use crate::engine::reservation::Reservations;
 use crate::engine::session::{RequestId, Sessions};
 use crate::engine::table::{SweepCursor, Table};
 use crate::engine::time::{Nanos, Now, SECOND};
@@ -113,8 +114,8 @@ impl Replica {
     fn perform(&mut self, group: &Group, now: Now, is_full: bool) -> (Outcome, Vec<Reading>) {
         let refusal = is_full.then_some(Refusal::TableFull { limit: None, keys_max: 1000 });
         let (pinned, mut outcomes) = (self.table.pin(), Outcomes::default());
-        let sessions = &mut self.sessions;
-        group.perform(&pinned, sessions, now, |_| refusal, Some(&mut outcomes), &mut Vec::new());
+        let state = (&mut self.sessions, &mut Reservations::new(&SEED));
+        group.perform(&pinned, state, now, |_| refusal, Some(&mut outcomes), &mut Vec::new());
         let outcome = outcomes.list[0];
         // Nobody looks at the readings of a refusal.
         let is_refused = matches!(outcome, Outcome::Refused(_));
@@ -126,7 +127,7 @@ impl Replica {
 /// Every answer is equal, and in the end so are the tables and the sessions.
 pub(super) fn replicas_stay_equal(steps: Vec<Step>) -> LawResult {
     let mut replicas = [Replica::new(), Replica::new()];
-    let open = Group { commands: Vec::from([Command::Open { owner: 7 }]), charges: Vec::new() };
+    let open = Group { commands: Vec::from([Command::Open { owner: 7 }]), ..Group::default() };
     let [Outcome::Opened(session), _] =
         replicas.each_mut().map(|replica| replica.perform(&open, moment(1), false).0)
     else {
@@ -168,7 +169,7 @@ pub(super) fn replicas_stay_equal(steps: Vec<Step>) -> LawResult {
                 (Command::Renew(*permit, lease.map(Nanos::new)), Vec::new(), false)
             }
         };
-        let group = Group { commands: Vec::from([command]), charges };
+        let group = Group { commands: Vec::from([command]), charges, ..Group::default() };
         let [one, other] = replicas.each_mut().map(|replica| replica.perform(&group, now, is_full));
         prop_assert_eq!(&one, &other, "after {:?}", group);
         if let (Outcome::Decided(decision) | Outcome::Repeated(decision), _) = one {

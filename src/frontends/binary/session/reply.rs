@@ -194,7 +194,7 @@ impl Session {
                 let (window, idle_nanos) = (session::WINDOW as u32, session::IDLE.get());
                 ReplyBody::Session(SessionAnswer { session, window, idle_nanos })
             }
-            Outcome::Pending => return,
+            Outcome::Reservation(_) | Outcome::Pending => return,
         };
         if !silent {
             take(body);

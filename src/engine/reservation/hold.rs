@@ -1,0 +1,121 @@
+//! What a reservation holds of one limit.
+
+use alloc::vec::Vec;
+
+use crate::engine::charge::{Charge, ChargeOn, Effect, PastCharge};
+use crate::engine::decision::{Reading, Refusal};
+use crate::engine::kinds::{Fill, Storage};
+use crate::engine::mutant::{Mutant, planted};
+use crate::engine::quota::{Quota, UNITS_MAX};
+use crate::engine::table::{Pinned, Stamp};
+use crate::engine::time::{Now, Timestamp};
+
+use super::step::{Amount, Terms};
+
+/// A hold remembers this many of its latest charges. Earlier ones cannot be refunded.
+pub(super) const REFUNDABLE_MAX: usize = 8;
+
+/// One limit's part in a reservation.
+#[derive(Clone, Debug)]
+pub(super) struct Hold {
+    /// The counter and its quota. The cost is what the reservation has been charged so far.
+    pub(super) charge: Charge,
+    pub(super) terms: Terms,
+    /// The charges from which units may come back, the oldest first.
+    pub(super) refundable: Vec<PastCharge>,
+}
+
+impl Hold {
+    /// A hold that has not been charged yet.
+    pub(super) fn new(charge: &Charge, terms: Terms) -> Self {
+        Self { charge: Charge { cost: 0, ..*charge }, terms, refundable: Vec::new() }
+    }
+
+    /// Whether later steps need the hold. A permit does without, and so does a limit in shadow mode
+    /// that would have denied the reservation.
+    pub(super) fn lasts(&self, reading: &Reading) -> bool {
+        reading.fits
+            && self.charge.on != ChargeOn::Report
+            && !matches!(self.charge.quota, Quota::Concurrent(_) | Quota::Unlimited(_))
+    }
+
+    /// What the limit charges for these amounts.
+    pub(super) fn units(&self, amounts: &[Amount]) -> u64 {
+        let amount = amounts.get(usize::from(self.terms.meter)).map_or(0, |of| of.amount);
+        amount.saturating_mul(self.terms.each).min(UNITS_MAX)
+    }
+
+    /// The charge that brings the hold up to these amounts.
+    pub(super) fn rest(&self, amounts: &[Amount]) -> Charge {
+        Charge { cost: self.units(amounts).saturating_sub(self.charge.cost), ..self.charge }
+    }
+
+    /// Lowers the amount of the limit's meter to what is left, but not below what the client needs.
+    pub(super) fn fit(&self, amounts: &mut [Amount], reading: &Reading) {
+        let most =
+            reading.remaining().saturating_add(self.charge.cost).checked_div(self.terms.each);
+        if let Some(wanted) = amounts.get_mut(usize::from(self.terms.meter))
+            && let Some(most) = most.filter(|_| reading.effect == Effect::Enforce)
+        {
+            wanted.amount = wanted.amount.min(most.max(wanted.at_least));
+        }
+    }
+
+    /// Notes a charge of an allowed check. A cap takes nothing, so it always sees the total.
+    pub(super) fn note(&mut self, units: u64, reading: &Reading, at: Timestamp) {
+        if units == 0 || !reading.fits || reading.quota.storage() == Storage::None {
+            return;
+        }
+        self.charge.cost += units;
+        let window = match reading.fill {
+            Fill::Window { opened, .. } => Some(opened),
+            _ => None,
+        };
+        let counts_alike = |last: &PastCharge| match &reading.quota {
+            Quota::Bucket(_) => last.at == at,
+            Quota::Sliding(sliding) => sliding.sub_window(last.at) == sliding.sub_window(at),
+            _ => last.window == window,
+        };
+        match self.refundable.last_mut() {
+            Some(last) if counts_alike(last) => last.units += units,
+            _ => {
+                if self.refundable.len() == REFUNDABLE_MAX {
+                    self.refundable.remove(0);
+                }
+                self.refundable.reserve_exact(1);
+                self.refundable.push(PastCharge { units, at, window });
+            }
+        }
+    }
+
+    /// Refunds or charges, so that the hold has cost `units` in all.
+    ///
+    /// # Errors
+    /// The table has no room for the counter. The hold is unchanged then.
+    pub(super) fn settle<F: FnMut() -> Now>(
+        &mut self,
+        units: u64,
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+    ) -> Result<(), Refusal> {
+        if units > self.charge.cost && !planted(Mutant::OverrunForgotten) {
+            pinned.overrun(&self.charge, units - self.charge.cost, stamp)?;
+        }
+        // A stream uses its first units first, so the latest ones are those that it has not used.
+        let mut unused = self.charge.cost.saturating_sub(units);
+        for past in self.refundable.iter_mut().rev() {
+            let units = unused.min(past.units);
+            if units > 0 {
+                pinned.refund(&self.charge, units, *past, stamp);
+            }
+            if !planted(Mutant::RefundedTwice) {
+                past.units -= units;
+            }
+            unused -= units;
+        }
+        if !planted(Mutant::RefundedTwice) {
+            self.charge.cost = units;
+        }
+        Ok(())
+    }
+}

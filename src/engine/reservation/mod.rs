@@ -1,0 +1,523 @@
+//! Reservations: units that are charged by an estimate, and corrected once the cost is known.
+//! `src/engine/RESERVATIONS.md` explains them to users.
+//!
+//! Reserved units are ordinary charges in the table, so checks know nothing about reservations. This
+//! module remembers who was charged what and when. The table decides how much of that still counts.
+//!
+//! ```text
+//!  reserve ─> open ── settle or cancel ───────────────────────────> gone
+//!              └─ lease ends ─> expired ── the same, or LATE_MAX ──> gone
+//! ```
+//!
+//! One thread at a time changes the reservations. Checks go on beside it.
+
+mod step;
+
+mod hold;
+
+mod words;
+
+#[cfg(all(test, not(table_model)))]
+mod tests;
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use super::charge::{Charge, ChargeOn, LimitId};
+use super::decision::{Decision, Reading, Refusal, Verdict};
+use super::group::{Outcome, allowed_before};
+use super::key::{Key, KeySpace, Seed};
+use super::mutant::{Mutant, planted};
+use super::permit::PermitId;
+use super::quota::{UNITS_MAX, WINDOW_MIN};
+use super::session::{RequestId, Sessions};
+use super::table::{Pinned, Stamp};
+use super::time::{Nanos, Now, Timestamp};
+
+use hold::Hold;
+pub use step::{
+    Amount, METERS_MAX, Meter, Receipt, ReservationId, ReservationState, Step, Terms, Unsettled,
+};
+
+/// The lease of a client that names none.
+pub const LEASE_DEFAULT: Nanos = Nanos::from_secs(600);
+
+/// No reservation is open for longer, however often it is prolonged. Its charges know only the
+/// current calendar window and the next one, so this must be less than a day.
+pub const LIFE_MAX: Nanos = Nanos::from_secs(12 * 3600);
+
+/// For how long an expired reservation can still be settled.
+pub const LATE_MAX: Nanos = Nanos::from_secs(600);
+
+/// The most records. A reservation has one, and one more for each of its limits.
+pub const RECORDS_MAX: usize = 1_000_000;
+
+/// The most reservations that one call of [`Reservations::expire`] ends or forgets.
+const EXPIRIES_MAX: usize = 1024;
+
+/// All reservations of an instance.
+pub struct Reservations {
+    /// A snapshot shares them, so that it need not copy them while others wait.
+    all: BTreeMap<ReservationId, Arc<Reservation>>,
+    by_time: BTreeSet<(Timestamp, ReservationId)>,
+    by_counter: BTreeSet<(Key, ReservationId)>,
+    ids: KeySpace,
+    counts: ReservationCounts,
+}
+
+/// One reservation, open or expired.
+#[derive(Clone, Debug)]
+pub struct Reservation {
+    id: ReservationId,
+    began_at: Timestamp,
+    /// When it expires or, if it has expired, when it is forgotten.
+    due_at: Timestamp,
+    lease: Nanos,
+    has_expired: bool,
+    permit: Option<PermitId>,
+    amounts: Vec<Amount>,
+    holds: Vec<Hold>,
+}
+
+/// Figures for operators.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReservationCounts {
+    /// Reservations that are open now.
+    pub open: u64,
+    /// Their records and those of expired ones, see [`RECORDS_MAX`].
+    pub records: usize,
+    /// Reservations that were settled in time.
+    pub settled: u64,
+    /// Those that were cancelled in time.
+    pub cancelled: u64,
+    /// Those that expired.
+    pub expired: u64,
+}
+
+/// The outcome of a step. A denied or refused reservation has no receipt.
+type Answer = (Outcome, Option<Receipt>);
+
+impl Reservations {
+    /// No reservations yet. Their ids derive from `seed`.
+    pub fn new(seed: &Seed) -> Self {
+        let (all, by_time, by_counter, counts) = Default::default();
+        let ids = KeySpace::derive(seed, [&b"reservation"[..]]);
+        Self { all, by_time, by_counter, ids, counts }
+    }
+
+    /// Performs a step. Only [`Step::Reserve`] has charges, readings, and perhaps a request id.
+    pub fn perform<F: FnMut() -> Now>(
+        &mut self,
+        step: &Step,
+        charges: &[Charge],
+        once: Option<(RequestId, &mut Sessions)>,
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+        readings: &mut Vec<Reading>,
+    ) -> Answer {
+        readings.clear();
+        let followed_up = |receipt| (Outcome::FollowedUp, Some(receipt));
+        let answer = match step {
+            Step::Reserve { lease: Some(lease), .. } | Step::Prolong { lease: Some(lease), .. }
+                if !(WINDOW_MIN..=LIFE_MAX).contains(lease) =>
+            {
+                Err(Refusal::BadLease { found: *lease })
+            }
+            // A node of a cluster does this without the log, so it must not even take a number.
+            Step::Reserve { .. } if charges.is_empty() => {
+                Ok((Outcome::Decided(allowed_before(stamp.now(), None, &[])), None))
+            }
+            Step::Reserve { amounts, terms, lease } => {
+                let holds = charges.iter().zip(terms).map(|(of, terms)| Hold::new(of, *terms));
+                let wanted = Reservation {
+                    id: self.next_id(once.as_ref().map(|(id, _)| *id), pinned),
+                    began_at: stamp.now().time,
+                    due_at: stamp.now().time,
+                    lease: lease.unwrap_or(LEASE_DEFAULT),
+                    has_expired: false,
+                    permit: None,
+                    amounts: amounts.clone(),
+                    holds: holds.collect(),
+                };
+                match once {
+                    Some(once) => self.reserve_once(wanted, once, pinned, stamp, readings),
+                    None => self.reserve(wanted, pinned, stamp, readings),
+                }
+            }
+            Step::Prolong { id, totals, lease } => {
+                self.prolong(*id, totals, *lease, pinned, stamp).map(followed_up)
+            }
+            Step::Settle { id, amounts } => {
+                self.close(*id, Some(amounts), pinned, stamp).map(followed_up)
+            }
+            Step::Cancel(id) => self.close(*id, None, pinned, stamp).map(followed_up),
+        };
+        answer.unwrap_or_else(|refusal| (Outcome::Refused(refusal), None))
+    }
+
+    /// An id derives from the request id, if there is one. So a repeat finds its reservation.
+    fn next_id(&self, request: Option<RequestId>, pinned: &Pinned<'_>) -> ReservationId {
+        let words = match request {
+            Some(RequestId { session, sequence }) => [session, sequence],
+            // No request has the sequence number 0.
+            None => [pinned.next_serial(), 0],
+        };
+        let key = self.ids.key_of_one(words.map(u64::to_le_bytes).as_flattened());
+        ReservationId(words::joined(key.words()))
+    }
+
+    fn reserve<F: FnMut() -> Now>(
+        &mut self,
+        mut new: Reservation,
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+        readings: &mut Vec<Reading>,
+    ) -> Result<Answer, Refusal> {
+        let is_full = self.counts.records + new.records() > RECORDS_MAX;
+        let mut holds: Vec<&mut Hold> = new.holds.iter_mut().collect();
+        let charges = fitted(&holds, &mut new.amounts, pinned, stamp, readings)?;
+        if is_full {
+            // A refusal may let the request pass. So limits that are used up still deny it.
+            let peeked = pinned.peek(&charges, stamp, readings)?;
+            let denial = (peeked.verdict == Verdict::Deny).then_some(Outcome::Decided(peeked));
+            return Ok((denial.ok_or(Refusal::TooManyReservations)?, None));
+        }
+        let decision = charge(&mut holds, &charges, pinned, stamp, readings)?;
+        if decision.verdict == Verdict::Deny {
+            return Ok((Outcome::Decided(decision), None));
+        }
+        let mut readings = readings.iter();
+        new.holds.retain(|hold| readings.next().is_some_and(|reading| hold.lasts(reading)));
+        new.permit = decision.permit.map(|permit| permit.id);
+        new.renew(None, pinned, stamp);
+        let receipt = new.receipt(ReservationState::Open, stamp.now());
+        self.insert(Arc::new(new));
+        Ok((Outcome::Decided(Decision { permit: None, ..decision }), Some(receipt)))
+    }
+
+    /// Reserves, unless this request did so before. A denial is not remembered.
+    fn reserve_once<F: FnMut() -> Now>(
+        &mut self,
+        new: Reservation,
+        (request, sessions): (RequestId, &mut Sessions),
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+        readings: &mut Vec<Reading>,
+    ) -> Result<Answer, Refusal> {
+        match sessions.find(request, stamp.now().time) {
+            Err(error) => Ok((Outcome::BadId(error), None)),
+            Ok(Some(_)) if !planted(Mutant::ReservedTwice) => {
+                let known = self.all.get(&new.id).filter(|known| !known.has_expired);
+                let known = known.ok_or(Refusal::ReservationEnded)?;
+                let charges: Vec<_> = new.holds.iter().map(|of| of.rest(&known.amounts)).collect();
+                let now = pinned.peek(&charges, stamp, readings)?.now;
+                readings.iter_mut().for_each(|reading| reading.fits = true);
+                let receipt = known.receipt(ReservationState::Open, now);
+                Ok((Outcome::Repeated(allowed_before(now, None, readings)), Some(receipt)))
+            }
+            Ok(_) => {
+                let (outcome, receipt) = self.reserve(new, pinned, stamp, readings)?;
+                if receipt.is_some() {
+                    sessions.mark_done(request, None);
+                }
+                Ok((outcome, receipt))
+            }
+        }
+    }
+
+    fn prolong<F: FnMut() -> Now>(
+        &mut self,
+        id: ReservationId,
+        totals: &[Amount],
+        lease: Option<Nanos>,
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+    ) -> Result<Receipt, Refusal> {
+        let Some(found) = self.all.get_mut(&id).map(Arc::make_mut) else { return Ok(unknown(id)) };
+        if found.has_expired {
+            return Ok(found.receipt(ReservationState::Expired, stamp.now()));
+        }
+        let state = found.raise(totals, pinned, stamp)?;
+        self.by_time.remove(&(found.due_at, id));
+        found.renew(lease, pinned, stamp);
+        self.by_time.insert((found.due_at, id));
+        Ok(found.receipt(state, stamp.now()))
+    }
+
+    /// Settles a reservation, or cancels it if there is no `used`. After a refusal it stays, and a
+    /// repeat does the rest.
+    fn close<F: FnMut() -> Now>(
+        &mut self,
+        id: ReservationId,
+        used: Option<&[Amount]>,
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+    ) -> Result<Receipt, Refusal> {
+        let Some(found) = self.all.get_mut(&id).map(Arc::make_mut) else { return Ok(unknown(id)) };
+        match used {
+            Some(used) => {
+                let amounts = found.amounts_with(used)?;
+                for hold in &mut found.holds {
+                    hold.settle(hold.units(&amounts), pinned, stamp)?;
+                }
+                found.amounts = amounts;
+            }
+            None => {
+                // A limit that counts denied requests counts cancelled ones too.
+                found.give_back(|hold| hold.charge.on != ChargeOn::Always, pinned, stamp);
+                found.amounts.iter_mut().for_each(|of| of.amount = 0);
+            }
+        }
+        found.release_permit(pinned, stamp);
+        let mut state = ReservationState::Closed;
+        match used {
+            _ if found.has_expired => state = ReservationState::Expired,
+            Some(_) => self.counts.settled += 1,
+            None => self.counts.cancelled += 1,
+        }
+        let receipt = found.receipt(state, stamp.now());
+        self.remove(id);
+        Ok(receipt)
+    }
+
+    /// Whether [`Reservations::expire`] has work to do.
+    pub fn is_due(&self, now: Timestamp) -> bool {
+        self.by_time.first().is_some_and(|(due_at, _)| *due_at <= now)
+    }
+
+    /// Ends reservations whose lease is over, and forgets those that ended long ago. It may leave
+    /// some for the next call.
+    pub fn expire<F: FnMut() -> Now>(&mut self, pinned: &Pinned<'_>, stamp: &mut Stamp<F>) {
+        for _ in 0..EXPIRIES_MAX {
+            let first = self.by_time.first().filter(|(due_at, _)| *due_at <= stamp.now().time);
+            let Some(mut due) = first.map(|(_, id)| *id).and_then(|id| self.remove(id)) else {
+                return;
+            };
+            if due.has_expired {
+                continue;
+            }
+            let expired = Arc::make_mut(&mut due);
+            let returns = |hold: &Hold| {
+                hold.terms.unsettled == Unsettled::Returned && !planted(Mutant::ExpiryLeaks)
+            };
+            expired.give_back(returns, pinned, stamp);
+            expired.release_permit(pinned, stamp);
+            (expired.has_expired, expired.due_at) = (true, expired.due_at.after(LATE_MAX));
+            self.counts.expired += 1;
+            self.insert(due);
+        }
+    }
+
+    /// Notes that an operator has set these counters. What they hold now is not what was reserved,
+    /// so none of it can be refunded.
+    pub fn note_set(&mut self, charges: &[Charge]) {
+        for charge in charges.iter().filter(|_| !planted(Mutant::RefundAfterSet)) {
+            for id in ids_on(&self.by_counter, charge.key) {
+                let Some(found) = self.all.get_mut(id).map(Arc::make_mut) else { continue };
+                let holds = found.holds.iter_mut().filter(|hold| hold.charge.key == charge.key);
+                holds.for_each(|hold| hold.refundable.clear());
+            }
+        }
+    }
+
+    /// Notes that an operator has set the clock. Windows have moved, so they refund nothing.
+    pub fn note_clock_set(&mut self) {
+        for hold in self.all.values_mut().flat_map(|found| &mut Arc::make_mut(found).holds) {
+            hold.refundable.retain(|past| past.window.is_none());
+        }
+    }
+
+    /// The units that open reservations were charged on a counter.
+    pub fn reserved(&self, key: Key) -> u64 {
+        let found = ids_on(&self.by_counter, key).filter_map(|id| self.all.get(id));
+        let holds = found.filter(|found| !found.has_expired).flat_map(|found| &found.holds);
+        let holds = holds.filter(|hold| hold.charge.key == key);
+        holds.fold(0, |sum, hold| sum.saturating_add(hold.charge.cost))
+    }
+
+    /// Figures for operators.
+    pub fn counts(&self) -> ReservationCounts {
+        self.counts
+    }
+
+    /// All reservations, for a snapshot.
+    pub fn saved(&self) -> Vec<Arc<Reservation>> {
+        self.all.values().cloned().collect()
+    }
+
+    /// Replaces all reservations by those of a snapshot.
+    pub fn restore(&mut self, saved: Vec<Arc<Reservation>>) {
+        (self.all, self.by_time, self.by_counter) = Default::default();
+        (self.counts.open, self.counts.records) = (0, 0);
+        saved.into_iter().for_each(|saved| self.insert(saved));
+    }
+
+    /// A hash by which replicas compare which reservations they have. Zero if there are none.
+    pub fn hash(&self) -> u64 {
+        let word = |(due_at, id): &(Timestamp, ReservationId)| {
+            words::halves(id.0)[0].wrapping_mul(due_at.as_nanos() | 1)
+        };
+        self.by_time.iter().map(word).fold(0, u64::wrapping_add)
+    }
+
+    fn insert(&mut self, new: Arc<Reservation>) {
+        // A damaged snapshot may have an id twice.
+        self.remove(new.id);
+        self.by_time.insert((new.due_at, new.id));
+        self.by_counter.extend(new.holds.iter().map(|hold| (hold.charge.key, new.id)));
+        self.counts.open += u64::from(!new.has_expired);
+        self.counts.records += new.records();
+        self.all.insert(new.id, new);
+    }
+
+    fn remove(&mut self, id: ReservationId) -> Option<Arc<Reservation>> {
+        let old = self.all.remove(&id)?;
+        self.by_time.remove(&(old.due_at, id));
+        for hold in &old.holds {
+            self.by_counter.remove(&(hold.charge.key, id));
+        }
+        self.counts.open -= u64::from(!old.has_expired);
+        self.counts.records -= old.records();
+        Some(old)
+    }
+}
+
+impl Reservation {
+    /// How much of [`RECORDS_MAX`] it takes.
+    pub fn records(&self) -> usize {
+        1 + self.holds.len()
+    }
+
+    /// Gives its limits the numbers that they have in another policy.
+    pub fn renumber(&mut self, number_of: impl Fn(LimitId) -> LimitId) {
+        self.holds.iter_mut().for_each(|hold| hold.charge.limit = number_of(hold.charge.limit));
+    }
+
+    /// Its amounts, of which some are replaced.
+    fn amounts_with(&self, named: &[Amount]) -> Result<Vec<Amount>, Refusal> {
+        let mut amounts = self.amounts.clone();
+        for new in named {
+            let known = amounts.iter_mut().find(|known| known.meter == new.meter);
+            *known.ok_or(Refusal::UnknownMeter)? =
+                Amount { amount: new.amount.min(UNITS_MAX), ..*new };
+        }
+        Ok(amounts)
+    }
+
+    /// Charges what new totals add.
+    fn raise<F: FnMut() -> Now>(
+        &mut self,
+        totals: &[Amount],
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+    ) -> Result<ReservationState, Refusal> {
+        let (mut amounts, readings) = (self.amounts_with(totals)?, &mut Vec::new());
+        for (new, old) in amounts.iter_mut().zip(&self.amounts) {
+            (new.amount, new.at_least) = (new.amount.max(old.amount), new.at_least.max(old.amount));
+        }
+        let grows = |hold: &&mut Hold| hold.units(&amounts) > hold.units(&self.amounts);
+        let mut holds: Vec<&mut Hold> = self.holds.iter_mut().filter(grows).collect();
+        // A charge by the old quota would convert the bucket back, and could cut its debt.
+        if holds.iter().any(|hold| pinned.has_other_quota(&hold.charge, stamp)) {
+            return Ok(ReservationState::Denied);
+        }
+        let mut charges = fitted(&holds, &mut amounts, pinned, stamp, readings)?;
+        // This is no new request, so a denial is not charged.
+        charges.iter_mut().for_each(|charge| charge.on = ChargeOn::Allow);
+        if charge(&mut holds, &charges, pinned, stamp, readings)?.verdict == Verdict::Deny {
+            return Ok(ReservationState::Denied);
+        }
+        self.amounts = amounts;
+        Ok(ReservationState::Open)
+    }
+
+    /// Begins a lease. The permit lasts as long.
+    fn renew<F: FnMut() -> Now>(
+        &mut self,
+        lease: Option<Nanos>,
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+    ) {
+        let lease = lease.unwrap_or(self.lease);
+        if let Some(permit) = self.permit {
+            // Each lease of a reservation is valid for a permit.
+            let _ = pinned.renew(permit, Some(lease), stamp);
+        }
+        self.due_at = stamp.now().time.after(lease).min(self.began_at.after(LIFE_MAX));
+    }
+
+    fn give_back<F: FnMut() -> Now>(
+        &mut self,
+        returns: impl Fn(&Hold) -> bool,
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+    ) {
+        for hold in self.holds.iter_mut().filter(|hold| returns(hold)) {
+            // Only an overrun can be refused.
+            let _ = hold.settle(0, pinned, stamp);
+        }
+    }
+
+    fn release_permit<F: FnMut() -> Now>(&mut self, pinned: &Pinned<'_>, stamp: &mut Stamp<F>) {
+        if let Some(permit) = self.permit.take() {
+            pinned.release(permit, stamp);
+        }
+    }
+
+    fn receipt(&self, state: ReservationState, now: Now) -> Receipt {
+        let is_open = matches!(state, ReservationState::Open | ReservationState::Denied);
+        Receipt {
+            id: self.id,
+            state,
+            granted: self.amounts.iter().map(|of| (of.meter, of.amount)).collect(),
+            expires_after: if is_open { self.due_at.since(now.time) } else { Nanos::ZERO },
+        }
+    }
+}
+
+fn unknown(id: ReservationId) -> Receipt {
+    let state = ReservationState::Unknown;
+    Receipt { id, state, granted: Vec::new(), expires_after: Nanos::ZERO }
+}
+
+fn ids_on(
+    by_counter: &BTreeSet<(Key, ReservationId)>,
+    key: Key,
+) -> impl Iterator<Item = &ReservationId> {
+    let range = (key, ReservationId([0; 16]))..=(key, ReservationId([u8::MAX; 16]));
+    by_counter.range(range).map(|(_, id)| id)
+}
+
+/// Lowers the amounts to what is left, as far as the client allows it. Returns their charges.
+fn fitted<F: FnMut() -> Now>(
+    holds: &[&mut Hold],
+    amounts: &mut [Amount],
+    pinned: &Pinned<'_>,
+    stamp: &mut Stamp<F>,
+    readings: &mut Vec<Reading>,
+) -> Result<Vec<Charge>, Refusal> {
+    let charges = |amounts: &[Amount]| holds.iter().map(|of| of.rest(amounts)).collect::<Vec<_>>();
+    if amounts.iter().any(|wanted| wanted.at_least < wanted.amount) {
+        pinned.peek(&charges(amounts), stamp, readings)?;
+        holds.iter().zip(readings).for_each(|(hold, reading)| hold.fit(amounts, reading));
+    }
+    Ok(charges(amounts))
+}
+
+/// Makes one charge for each hold, or none.
+fn charge<F: FnMut() -> Now>(
+    holds: &mut [&mut Hold],
+    charges: &[Charge],
+    pinned: &Pinned<'_>,
+    stamp: &mut Stamp<F>,
+    readings: &mut Vec<Reading>,
+) -> Result<Decision, Refusal> {
+    let decision = pinned.check(charges, stamp, readings)?;
+    if decision.verdict == Verdict::Allow {
+        for ((hold, charge), reading) in holds.iter_mut().zip(charges).zip(readings) {
+            hold.note(charge.cost, reading, decision.now.time);
+        }
+    }
+    Ok(decision)
+}

@@ -1,0 +1,96 @@
+//! Corrects a counter for a reservation: refunds units, or charges an overrun.
+//!
+//! The charge has the quota from the time of the reservation, which may be out of date. So these
+//! functions never convert a bucket, as a check would.
+
+use crate::engine::charge::{Charge, PastCharge};
+use crate::engine::decision::Refusal;
+use crate::engine::kinds::Storage;
+use crate::engine::sync::Ordering;
+use crate::engine::time::Now;
+
+use super::check::{has_stale_quota, within_horizon, within_window};
+use super::locked::{Change, LockedCounter};
+use super::slot::SlotId;
+use super::{Pinned, Stamp};
+
+impl Pinned<'_> {
+    /// Gives back up to `units` of an earlier charge: those that still count.
+    pub fn refund<F: FnMut() -> Now>(
+        &self,
+        charge: &Charge,
+        units: u64,
+        past: PastCharge,
+        stamp: &mut Stamp<F>,
+    ) {
+        if has_units(charge)
+            && let Some(locked) = self.lock_existing(SlotId::of(charge))
+        {
+            self.correct(locked, charge, Change::Refund(units, past), stamp.renew());
+        }
+    }
+
+    /// Charges units that were used already, however much debt that makes.
+    ///
+    /// # Errors
+    /// The counter is new, and the table has no room for it.
+    pub fn overrun<F: FnMut() -> Now>(
+        &self,
+        charge: &Charge,
+        units: u64,
+        stamp: &mut Stamp<F>,
+    ) -> Result<(), Refusal> {
+        if has_units(charge) {
+            self.help_moves(core::slice::from_ref(charge));
+            self.correct(self.lock(charge)?, charge, Change::Overrun(units), stamp.renew());
+        }
+        Ok(())
+    }
+
+    /// Whether the charge's counter is a bucket that is in use by another quota.
+    pub fn has_other_quota<F: FnMut() -> Now>(
+        &self,
+        charge: &Charge,
+        stamp: &mut Stamp<F>,
+    ) -> bool {
+        if !has_units(charge) || within_horizon(stamp.now()).is_err() {
+            return false;
+        }
+        self.lock_existing(SlotId::of(charge)).is_some_and(|locked| {
+            let is_other = self.is_of_other_quota(&locked, charge, stamp.now());
+            self.unlock(&locked, charge.key);
+            is_other
+        })
+    }
+
+    /// A number that no permit or reservation has had.
+    pub fn next_serial(&self) -> u64 {
+        // Relaxed: the number only has to be unique.
+        self.table.next_permit.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Changes a counter and unlocks it. Does nothing if all windows that the charge knows have ended.
+    fn correct(&self, mut locked: LockedCounter<'_>, charge: &Charge, change: Change, now: Now) {
+        if within_horizon(now).and(within_window(charge, now)).is_ok() {
+            self.save_before_change(&mut locked, charge.key, self.active_snapshot());
+            let is_other = self.is_of_other_quota(&locked, charge, now);
+            if !is_other {
+                self.catch_up(&mut locked, charge, now);
+            }
+            if !is_other || matches!(change, Change::Overrun(_)) {
+                self.change(&mut locked, charge, change, 0, now);
+            }
+        }
+        self.unlock(&locked, charge.key);
+    }
+
+    /// A full bucket has no quota, because some replicas have swept it.
+    fn is_of_other_quota(&self, locked: &LockedCounter<'_>, charge: &Charge, now: Now) -> bool {
+        has_stale_quota(locked.slot.meta(), charge)
+            && !self.fill(locked, &charge.quota, 0, now).is_fresh()
+    }
+}
+
+fn has_units(charge: &Charge) -> bool {
+    matches!(charge.quota.storage(), Storage::Numbers | Storage::Ring)
+}

@@ -1,0 +1,53 @@
+//! Turns a request into a reservation.
+//!
+//! A settlement names only amounts, so the reservation must know what each limit charges for one of
+//! its meter. The request is therefore resolved with at least 1 of every meter, and the costs are
+//! divided afterwards.
+
+use crate::engine::charge::{Charge, ChargeOn};
+use crate::engine::reservation::{self, Amount, Meter, Step, Terms};
+use crate::engine::time::Nanos;
+use crate::policy::maxima::METERS_MAX;
+use crate::policy::text::document::REQUESTS;
+
+use super::handle::Handle;
+
+const _: () = assert!(METERS_MAX <= reservation::METERS_MAX);
+
+impl Handle {
+    /// Begins a reservation of a request's costs. Returns its step, and the costs with which the
+    /// request must be resolved. `at_least` is by meter too, and may be shorter.
+    pub fn begin_reservation(
+        &self,
+        costs: &[u64],
+        at_least: &[u64],
+        lease: Option<Nanos>,
+    ) -> (Step, Vec<u64>) {
+        let amounts = self.meters.iter().enumerate().map(|(index, name)| {
+            let amount = costs.get(index).copied().unwrap_or((&**name == REQUESTS).into());
+            let at_least = at_least.get(index).map_or(amount, |least| amount.min(*least));
+            Amount { meter: Meter::named(name.as_bytes()), amount, at_least }
+        });
+        let amounts: Vec<Amount> = amounts.collect();
+        let costs = amounts.iter().map(|of| of.amount.max(1)).collect();
+        (Step::Reserve { amounts, terms: Vec::new(), lease }, costs)
+    }
+
+    /// Completes the step from the resolved request. Each charge then costs the least that the
+    /// client takes, so a table that denies the charges denies the reservation.
+    pub fn complete_reservation(&self, step: &mut Step, charges: &mut [Charge], limits: &[u16]) {
+        let Step::Reserve { amounts, terms, .. } = step else { return };
+        terms.clear();
+        for (charge, limit) in charges.iter_mut().zip(limits) {
+            let limit = &self.limits[usize::from(*limit)];
+            let wanted = amounts[usize::from(limit.meter)];
+            let each = charge.cost / wanted.amount.max(1);
+            terms.push(Terms { meter: limit.meter as u8, each, unsettled: limit.unsettled });
+            charge.cost = each * wanted.at_least;
+            // An estimate has not been used yet, so it must fit.
+            if charge.on == ChargeOn::Debt {
+                charge.on = ChargeOn::Allow;
+            }
+        }
+    }
+}

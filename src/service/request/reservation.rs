@@ -1,0 +1,54 @@
+//! Items about reservations. To reserve is a check with a [`Step`] beside it. So it is resolved,
+//! counted and answered like any other check.
+
+use crate::engine::decision::Refusal;
+use crate::engine::reservation::{METERS_MAX, Receipt, Step};
+use crate::engine::session::RequestId;
+use crate::engine::time::Nanos;
+use crate::policy::{Handle, Request};
+use crate::service::Problem;
+
+use super::{Intent, Operation, Progress, Requests};
+
+impl Requests {
+    /// Adds a check whose costs are estimates. `at_least` says by meter how little the client
+    /// takes. A meter past its end is granted whole or not at all.
+    pub fn reserve(
+        &mut self,
+        handle: &Handle,
+        request: &Request<'_>,
+        at_least: &[u64],
+        lease: Option<Nanos>,
+        id: Option<RequestId>,
+    ) -> usize {
+        let (step, costs) = handle.begin_reservation(request.costs, at_least, lease);
+        let intent = id.map_or(Intent::Charge, Intent::ChargeOnce);
+        let index = self.check(handle, &Request { costs: &costs, ..*request }, intent);
+        self.with_step(index, step)
+    }
+
+    /// Prolongs, settles or cancels a reservation.
+    pub fn follow_up(&mut self, step: Step) -> usize {
+        let index = self.push(Operation::FollowUp);
+        if let Step::Prolong { totals: amounts, .. } | Step::Settle { amounts, .. } = &step
+            && amounts.len() > METERS_MAX
+        {
+            // No reservation has so many, and no node could read them in the log.
+            let problem = Problem::Refused(Refusal::UnknownMeter);
+            self.items[index].progress = Progress::Rejected(problem);
+        }
+        self.with_step(index, step)
+    }
+
+    /// The receipt of an item. `None` if it reserved nothing: it was denied, or no limit decided.
+    pub fn receipt(&self, index: usize) -> Option<&Receipt> {
+        let Progress::Counted(outcome) = self.items.get(index)?.progress else { return None };
+        self.outcomes.receipt(outcome)
+    }
+
+    fn with_step(&mut self, index: usize, step: Step) -> usize {
+        self.items[index].step = Some(self.steps.len() as u32);
+        self.steps.push(step);
+        index
+    }
+}
