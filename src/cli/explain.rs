@@ -230,7 +230,10 @@ fn row(limit: &LimitState, why: &mut String) -> [String; 7] {
         limit.limit.clone(),
         format!("{} {}", limit.kind, limit.quota.as_deref().unwrap_or_default()),
         if key.is_empty() { "-".to_owned() } else { key },
-        number(limit.used),
+        match limit.reserved {
+            0 => number(limit.used),
+            reserved => format!("{} ({reserved} reserved)", number(limit.used)),
+        },
         match limit.of {
             None if has_counter => "unlimited".to_owned(),
             of => number(of),

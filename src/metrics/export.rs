@@ -51,6 +51,12 @@ pub struct Figures {
     pub connections_dropped: u64,
     /// Notices that were delivered, attempts that failed, and notices that were dropped.
     pub notices: [u64; 3],
+    /// Reservations that are open.
+    pub reservations_open: u64,
+    /// How much of the room for reservations is used, from 0 to 1.
+    pub reservations_fill: f64,
+    /// Reservations that were settled, were cancelled, and expired.
+    pub reservations_ended: [u64; 3],
     /// Version of the policy in force.
     pub policy_version: String,
     /// Where the policy came from.
@@ -249,6 +255,19 @@ const NOTICES: Metric = counter(
     "tollkeeper_notices_total",
     "Attempts to send a notice to the webhook, by outcome. One that failed is tried again. One that was \
      dropped is lost: the log says why.",
+);
+const RESERVATIONS_OPEN: Metric = gauge(
+    "tollkeeper_reservations_open",
+    "Reservations that wait to be settled. In a cluster, every node has all of them.",
+);
+const RESERVATIONS_FILL: Metric = gauge(
+    "tollkeeper_reservations_fill_ratio",
+    "How much of the room for reservations is used. At 1, when_unavailable answers new ones.",
+);
+const RESERVATIONS: Metric = counter(
+    "tollkeeper_reservations_total",
+    "Reservations by how they ended. If many expire, clients die or their leases are too short. In a \
+     cluster, every node counts all of them.",
 );
 const WRONG_TOKENS: Metric = counter(
     "tollkeeper_authentication_failures_total",
@@ -489,6 +508,12 @@ pub fn render(figures: &Figures) -> String {
     page.begin(&NOTICES);
     for (outcome, count) in ["delivered", "failed", "dropped"].into_iter().zip(figures.notices) {
         page.line(&NOTICES, &[("outcome", outcome)], count);
+    }
+    page.single(&RESERVATIONS_OPEN, figures.reservations_open);
+    page.single(&RESERVATIONS_FILL, figures.reservations_fill);
+    page.begin(&RESERVATIONS);
+    for (end, count) in ["settled", "cancelled", "expired"].iter().zip(figures.reservations_ended) {
+        page.line(&RESERVATIONS, &[("end", *end)], count);
     }
     page.begin(&DURATION);
     for row in protocols {

@@ -63,7 +63,7 @@ struct Changes {
     failed: usize,
     /// The policy did not compile.
     not_loaded: usize,
-    /// Numbers of limits that are off. No test can notice them, so they were not changed.
+    /// Numbers of limits that are off, and of notices. No test can notice them, so they were not changed.
     left: usize,
 }
 
@@ -75,7 +75,8 @@ fn the_tests_of_an_example_notice_every_changed_number() {
         for range in numbers(&text[..tests_at]) {
             let number: u64 = text[range.clone()].parse().unwrap();
             let line = &text[..text[range.end..].find('\n').unwrap() + range.end];
-            if line.ends_with("mode = \"off\" }") {
+            let is_notice = line.lines().last().is_some_and(|line| line.starts_with("notify"));
+            if is_notice || line.ends_with("mode = \"off\" }") {
                 changes.left += 1;
                 continue;
             }
@@ -102,6 +103,6 @@ const CHANGES: [Changes; 7] = [
     Changes { failed: 39, not_loaded: 3, left: 0 },
     Changes { failed: 72, not_loaded: 2, left: 0 },
     Changes { failed: 28, not_loaded: 2, left: 0 },
-    Changes { failed: 31, not_loaded: 3, left: 0 },
+    Changes { failed: 35, not_loaded: 3, left: 1 },
     Changes { failed: 30, not_loaded: 4, left: 0 },
 ];

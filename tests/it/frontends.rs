@@ -404,3 +404,39 @@ fn a_request_that_is_not_finished_in_time_closes_the_connection() {
     });
     daemon.assert_serves();
 }
+
+#[test]
+fn a_reservation_is_found_from_any_frontend_and_after_a_restart() {
+    let directory = Directory::new("reserve");
+    let limit = "tokens = { per = ['org'], meter = 'tokens', level = 1000, cost = 2 }";
+    let policy = directory.write("policy.toml", &format!("schema = 1\n[api.a.limit]\n{limit}\n"));
+    let data = directory.0.join("data");
+    let start = || serve_policy(&policy, &["--data", data.to_str().unwrap()]);
+    let daemon = start();
+    let reserve = json!({ "api": "a", "method": "GET", "path": "/", "attributes": { "org": "o" },
+                          "cost": { "tokens": 100 } });
+    let reserved = http::post(daemon.http(), "/v1/reserve", &reserve.to_string()).json();
+    let id = reserved["reservation"]["id"].as_str().unwrap();
+    daemon.terminate();
+    daemon.wait();
+
+    let daemon = start();
+    let redis = |command: &str| send(daemon.resp(), format!("{command}\r\nQUIT\r\n").as_bytes());
+    let usage = || {
+        let report = daemon.admin_command(&["usage", "a", "org=o", "--json"]).ok().json().remove(0);
+        ["used", "reserved"].map(|field| report["limits"][0][field].as_u64().unwrap())
+    };
+    assert_eq!(usage(), [200, 200]);
+    let prolonged = redis(&format!("TOLL.PROLONG {id} @cost.tokens 900 @at_least.tokens 1"));
+    assert!(prolonged.contains("open") && prolonged.contains("tokens\r\n:500\r"), "{prolonged}");
+    assert!(redis(&format!("TOLL.SETTLE {id} @cost.token 1")).contains("no such meter"));
+    for state in ["closed", "unknown"] {
+        let settle = json!({ "reservation": id, "cost": { "tokens": 30 } }).to_string();
+        assert_eq!(http::post(daemon.http(), "/v1/settle", &settle).json()["state"], state);
+        assert_eq!(usage(), [60, 0]);
+    }
+    assert!(redis("TOLL.RESERVE a GET / org o @lease 0").starts_with("-ERR the lease"));
+    assert!(redis("TOLL.RESERVE a GET / org o @cost.tokens 70 @lease 1").contains("reservation"));
+    until("the reservation expires", || usage() == [60, 0]);
+    assert_eq!(daemon.metric("tollkeeper_reservations_open"), 0);
+}

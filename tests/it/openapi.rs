@@ -127,8 +127,8 @@ fn the_openapi_page_describes_what_the_server_does() {
         let documented: BTreeSet<String> =
             operations["post"]["responses"].as_object().unwrap().keys().cloned().collect();
         // The answers to a request that is too slow, and to a client without rights, have their own
-        // tests.
-        let untested = ["401", "403", "408"];
+        // tests. 503 needs a cluster without a majority.
+        let untested = ["401", "403", "408", "503"];
         let documented: BTreeSet<String> =
             documented.into_iter().filter(|status| !untested.contains(&status.as_str())).collect();
         assert_eq!(seen, documented, "{path}");

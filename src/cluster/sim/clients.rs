@@ -14,12 +14,13 @@ use crate::engine::session::RequestId;
 use super::history::{FinishedCheck, KnownOutcome, RequestedCharges};
 use super::limits::{KEYS, Limit};
 use super::random::Random;
+use super::streams::Stream;
 use super::world::World;
 
 /// The longest pause between an answer and the next request, in ticks.
 const THINKS_MAX: u64 = 25;
 
-type Answer = oneshot::Receiver<Result<AppliedGroup, Undecided>>;
+pub(super) type Answer = oneshot::Receiver<Result<AppliedGroup, Undecided>>;
 
 pub(super) struct Client {
     number: usize,
@@ -33,6 +34,8 @@ pub(super) struct Client {
     permit: Option<PermitId>,
     pending: Option<Pending>,
     next_at: u64,
+    /// The first client makes reservations too.
+    pub(super) stream: Option<Stream>,
 }
 
 struct Pending {
@@ -63,7 +66,8 @@ pub(super) struct Tally {
 }
 
 impl Client {
-    pub(super) fn new(number: usize, random: Random) -> Self {
+    pub(super) fn new(number: usize, mut random: Random) -> Self {
+        let stream = (number == 0).then(|| Stream::new(Random::new(random.below(u64::MAX))));
         let next_at = 100 + number as u64;
         Self {
             number,
@@ -74,16 +78,22 @@ impl Client {
             permit: None,
             pending: None,
             next_at,
+            stream,
         }
     }
 
     /// Whether it waits for no answer and has nothing to send again.
     pub(super) fn is_done(&self) -> bool {
-        self.pending.is_none() && self.unanswered.is_none()
+        self.pending.is_none()
+            && self.unanswered.is_none()
+            && self.stream.iter().all(Stream::is_done)
     }
 
     /// Takes an answer, or sends a request. Only starts a new request if `asks` is set.
     pub(super) fn step(&mut self, world: &mut World, asks: bool) {
+        if let Some(stream) = &mut self.stream {
+            stream.step(world, asks);
+        }
         if let Some(mut pending) = self.pending.take() {
             let is_gone = world.boot(pending.node) != pending.boot;
             match pending.answer.try_recv() {

@@ -96,7 +96,10 @@ impl Host for SimHost {
 
     fn set_time(&self, now: Now) {
         // The hash is 0 while a snapshot is written, because the table cannot be hashed then.
-        let table = self.table().hash(now);
+        let table = match self.table().hash(now) {
+            0 => 0,
+            hash => hash ^ self.reservations().hash(),
+        };
         let state =
             State { table, sessions: self.hash_of_sessions(), policy: self.policy_version() };
         *self.last.lock().unwrap() = Some(state);

@@ -46,6 +46,8 @@ pub(super) enum Limit {
     TotalById,
     /// Permits.
     Permits,
+    /// A level for reservations.
+    Budget,
 }
 
 /// The guarantee of a limit: an interval admits at most `burst`, plus `units` for each `window`
@@ -70,6 +72,7 @@ impl Limit {
             Self::Day => Quota::fixed(80, DAY, Align::First),
             Self::PerKey(_) => Quota::bucket(2, second, 3),
             Self::TwinBefore | Self::TwinAfter | Self::Total | Self::TotalById => counts(),
+            Self::Budget => Quota::level(1 << 40),
             Self::Permits => Quota::concurrent(PERMITS, LEASE),
         };
         quota.unwrap()
@@ -94,9 +97,12 @@ impl Limit {
             }),
             // The window opens with the first charge, and a run is shorter than a day.
             Self::Day => Some(bucket(0, DAY, 80)),
-            Self::TwinBefore | Self::TwinAfter | Self::Total | Self::TotalById | Self::Permits => {
-                None
-            }
+            Self::TwinBefore
+            | Self::TwinAfter
+            | Self::Total
+            | Self::TotalById
+            | Self::Permits
+            | Self::Budget => None,
         }
     }
 
@@ -112,6 +118,7 @@ impl Limit {
             Self::Total => (8, 0),
             Self::TotalById => (9, 0),
             Self::Permits => (10, 0),
+            Self::Budget => (11, 0),
         }
     }
 
@@ -143,6 +150,7 @@ pub(super) fn names() -> Vec<LimitName> {
         Kind::Fixed,
         Kind::Fixed,
         Kind::Concurrent,
+        Kind::Level,
     ];
     (1..).zip(kinds).map(|(number, kind)| name(number, kind)).collect()
 }

@@ -24,6 +24,7 @@
 //! The simulation exists only in test builds, because it needs the faulty disk and plants bugs.
 
 mod clients;
+
 mod clock;
 mod faults;
 mod history;
@@ -35,6 +36,7 @@ mod node;
 mod random;
 mod runtime;
 mod strangers;
+mod streams;
 mod tests;
 mod versions;
 mod watch;

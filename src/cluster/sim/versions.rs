@@ -2,6 +2,8 @@
 
 use crate::cluster::host::Host;
 use crate::engine::dose::dose;
+use crate::engine::group::{Command, Group, Undecided};
+use crate::engine::reservation::{ReservationId, Step};
 
 use super::clients::policy_change;
 use super::host::NEW_POLICIES;
@@ -49,4 +51,27 @@ fn an_old_node_never_gets_a_change_that_it_does_not_know() {
         assert!(policy(0) >= NEW_POLICIES && policy(0) == policy(1) && policy(1) == policy(2));
         assert_eq!(cluster.oracle.lock().unwrap().violation, None);
     }
+}
+
+/// A reservation is refused while a member is older, but not because a member is down.
+#[test]
+fn an_old_node_never_gets_a_reservation() {
+    let commands = vec![Command::Reservation { charges: 0, id: None }];
+    let group =
+        Group { commands, steps: vec![Step::Cancel(ReservationId([1; 16]))], ..Group::default() };
+    let ask = |cluster: &mut Majority| {
+        cluster.run(3 * ANSWER_TICKS);
+        let up = cluster.up(0);
+        let mut answer = up.running.proposals.perform(&group, up.host.policy_version(), None);
+        cluster.run(ANSWER_TICKS);
+        answer.try_recv().unwrap().map(drop)
+    };
+    let mut cluster = Majority::start_with(1, &[false, true, true]);
+    assert_eq!(ask(&mut cluster), Err(Undecided::OlderNode));
+    for node in [1, 2] {
+        cluster.nodes[node].crash(&cluster.network);
+    }
+    cluster.nodes[1].is_old = false;
+    cluster.start_node(1);
+    assert_eq!(ask(&mut cluster), Ok(()));
 }

@@ -16,7 +16,9 @@ use super::clients::{Client, Tally, policy_change};
 use super::clock::{DRIFT_PPM_MAX, TICK_NANOS, TrueTime};
 use super::faults::{Fault, Planned, plan};
 use super::history::{Oracle, SharedOracle};
-use super::invariants::{all_or_none, lost_charges, over_admission, recovery, request_ids};
+use super::invariants::{
+    all_or_none, lost_charges, over_admission, recovery, request_ids, reservations,
+};
 use super::limits::{FIRST_POLICY, KEYS, Limit};
 use super::network::Network;
 use super::node::{Node, RunningNode, id, member};
@@ -477,7 +479,7 @@ impl World {
     }
 
     /// Checks the invariants that are about the whole run.
-    fn check_all(&self) -> Result<(), String> {
+    fn check_all(&self, clients: &[Client]) -> Result<(), String> {
         let oracle = self.oracle.lock().unwrap();
         oracle.policies.check()?;
         oracle.permits.check()?;
@@ -501,8 +503,17 @@ impl World {
                 lost_charges::check(limit, used(limit)?, &oracle.done)?;
             }
             request_ids::check(used(Limit::TotalById)?, &oracle.once)?;
+            let settled = clients.iter().flat_map(|of| &of.stream).map(|stream| stream.settled);
+            reservations::check(used(Limit::Budget)?, settled.sum())?;
         }
         Ok(())
+    }
+
+    fn has_open_reservations(&self) -> bool {
+        self.nodes
+            .iter()
+            .flat_map(|node| &node.up)
+            .any(|up| up.host.reservations().counts().open > 0)
     }
 
     fn applied(&self) -> Vec<u64> {
@@ -543,13 +554,14 @@ impl World {
             |clients: &[Client]| clients.iter().filter(|client| !client.is_done()).count();
         while !self.is_broken()
             && self.tick < until
-            && recovery::settles(&self.applied(), waiting(clients)).is_err()
+            && (recovery::settles(&self.applied(), waiting(clients)).is_err()
+                || self.has_open_reservations())
         {
             self.step(clients, false);
         }
         broken(self)?;
         recovery::settles(&self.applied(), waiting(clients))?;
-        self.check_all()?;
+        self.check_all(clients)?;
         self.check_replay()
     }
 

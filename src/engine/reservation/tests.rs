@@ -1,1 +1,432 @@
-//! Laws.
+//! The laws of reservations, on generated histories. Each law must also find its planted bugs.
+//!
+//! The model knows nothing of refunds. It is a list of what clients really used and when it was
+//! admitted, and the promise of each kind of limit is checked on that list.
+
+use alloc::vec;
+
+use proptest::prelude::*;
+use proptest::test_runner::{Config, TestCaseResult, TestRunner};
+
+use crate::engine::charge::Amend;
+use crate::engine::dose::dose;
+use crate::engine::group::{Command, Group, Outcomes};
+use crate::engine::kinds::{Boundaries, Period};
+use crate::engine::mutant::plant;
+use crate::engine::quota::{Align, Quota};
+use crate::engine::table::{SweepCursor, Table};
+use crate::engine::time::{SECOND, UtcTime};
+
+use super::*;
+
+const SEED: Seed = Seed::new([9; 16]);
+const TOKENS: Meter = Meter(1);
+const UNITS: u64 = 100;
+const WINDOW_SECONDS: u64 = 20;
+const WINDOW: Nanos = Nanos::from_secs(WINDOW_SECONDS);
+const LEASE: Nanos = Nanos::from_secs(15);
+/// A history begins one window before this second.
+const MIDNIGHT: u32 = 20_000 * 86_400;
+
+fn quotas() -> [Quota; 6] {
+    let at = Boundaries {
+        opens_at: MIDNIGHT - 86_400,
+        ends_at: MIDNIGHT,
+        next_ends_at: MIDNIGHT + 86_400,
+    };
+    [
+        Quota::bucket(UNITS, WINDOW, UNITS),
+        Quota::bucket(77, WINDOW, UNITS),
+        Quota::sliding(UNITS, WINDOW),
+        Quota::fixed(UNITS, WINDOW, Align::Clock),
+        Quota::calendar(UNITS, Period::Day, at),
+        Quota::level(UNITS),
+    ]
+    .map(Result::unwrap)
+}
+
+/// The most that a quota may admit from one second to another. `None`: it promises nothing.
+fn promise(quota: Quota, from: u64, to: u64) -> Option<u64> {
+    let is_one_window = match quota {
+        Quota::Bucket(bucket) => {
+            let (units, window) = bucket.rate();
+            return Some(UNITS + (to - from) * SECOND * units / window.get());
+        }
+        Quota::Sliding(_) => to - from <= WINDOW_SECONDS,
+        Quota::Fixed(_) => from / WINDOW_SECONDS == to / WINDOW_SECONDS,
+        Quota::Calendar(_) => (from < WINDOW_SECONDS) == (to < WINDOW_SECONDS),
+        _ => true,
+    };
+    is_one_window.then_some(UNITS)
+}
+
+/// A limit under test, and a level beside it that counts everything three times.
+struct Node {
+    table: Table,
+    sessions: Sessions,
+    reservations: Reservations,
+    session: u64,
+    charges: [Charge; 2],
+    unsettled: Unsettled,
+    second: u64,
+}
+
+impl Node {
+    fn new(quota: Quota, unsettled: Unsettled) -> Self {
+        let charge = |key, quota| Charge::new(Key::from_words([key; 2]), quota, 0, LimitId(1));
+        let charges = [charge(1 << 60, quota), charge(1 << 62, Quota::level(1 << 40).unwrap())];
+        let (table, mut sessions) = (Table::new(100, &SEED), Sessions::new(&SEED));
+        let (session, reservations) =
+            (sessions.open(0, Timestamp::default()), Reservations::new(&SEED));
+        Self { table, sessions, reservations, session, charges, unsettled, second: 0 }
+    }
+
+    fn now(&self) -> Now {
+        let utc = UtcTime::from_nanos((u64::from(MIDNIGHT) - WINDOW_SECONDS) * SECOND);
+        Now::new(Timestamp::default(), utc).after(Nanos::from_secs(self.second))
+    }
+
+    fn wait(&mut self, seconds: u64) {
+        self.second += seconds;
+        self.reservations.expire(&self.table.pin(), &mut Stamp::at(self.now()));
+    }
+
+    fn perform(&mut self, command: Command, charges: &[Charge], step: Option<Step>) -> Outcomes {
+        let mut group = Group { commands: vec![command], ..Group::default() };
+        group.charges.extend(charges);
+        group.steps.extend(step);
+        let (now, mut outcomes) = (self.now(), Outcomes::default());
+        let state = (&mut self.sessions, &mut self.reservations);
+        group.perform(&self.table.pin(), state, now, |_| None, Some(&mut outcomes), &mut vec![]);
+        outcomes
+    }
+
+    /// Takes a step as a replica does: from its words.
+    fn step(&mut self, step: &Step, id: Option<RequestId>) -> Option<Receipt> {
+        let (mut words, charges) = (Vec::<u64>::new(), self.charges);
+        let charges = if matches!(step, Step::Reserve { .. }) { &charges[..] } else { &[] };
+        step.write(&mut |more| words.extend(more));
+        let mut words = words.into_iter();
+        let read = Step::read(&mut || words.next(), charges.len());
+        assert_eq!((read.as_ref(), words.next()), (Some(step), None));
+        let command = Command::Reservation { charges: charges.len() as u16, id };
+        self.perform(command, charges, read).receipt(0).cloned()
+    }
+
+    fn reserve(&mut self, sequence: u64, amount: u64, at_least: u64) -> Option<Receipt> {
+        let terms = [1, 3].map(|each| Terms { meter: 0, each, unsettled: self.unsettled }).into();
+        let amounts = vec![Amount { meter: TOKENS, amount, at_least }];
+        let id = RequestId { session: self.session, sequence };
+        self.step(&Step::Reserve { amounts, terms, lease: Some(LEASE) }, Some(id))
+    }
+
+    fn settle(&mut self, id: ReservationId, used: u64) -> Option<Receipt> {
+        self.step(&Step::Settle { id, amounts: vec![Amount::exactly(TOKENS, used)] }, None)
+    }
+
+    fn allows(&mut self, charges: &[Charge]) -> bool {
+        let check = Command::Check { charges: charges.len() as u16, id: None };
+        let outcome = self.perform(check, charges, None).list[0];
+        matches!(outcome, Outcome::Decided(Decision { verdict: Verdict::Allow, .. }))
+    }
+
+    fn amend(&mut self, amend: Amend) {
+        self.perform(Command::Amend { charges: 1, amend, id: None }, &[self.charges[0]], None);
+    }
+
+    fn reading(&self, limit: usize) -> Reading {
+        let mut readings = Vec::new();
+        self.table.pin().peek(&self.charges, &mut Stamp::at(self.now()), &mut readings).unwrap();
+        readings[limit]
+    }
+
+    fn sweep_and_restart(&mut self) {
+        self.table.sweep(&mut SweepCursor::default(), self.now(), 1000);
+        let mut words = Vec::<u64>::new();
+        self.reservations.saved().iter().for_each(|it| it.write(&mut |more| words.extend(more)));
+        let mut words = words.into_iter();
+        let read = core::iter::from_fn(|| Reservation::read(&mut || words.next()).map(Arc::new));
+        self.reservations.restore(read.collect());
+    }
+}
+
+/// A `usize` chooses one of the latest reservations or checks.
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    Reserve(u64, u64),
+    Repeat(usize),
+    Prolong(usize, u64, u64),
+    Settle(usize, u64),
+    Cancel(usize),
+    /// A check takes all that is left.
+    Drain,
+    /// An ADJUST with the time of a check gives units of it back.
+    Refund(usize, u64),
+    Reset,
+    Wait(u64),
+}
+
+type History = (Quota, Unsettled, Vec<Event>);
+
+fn histories() -> impl Strategy<Value = History> {
+    let (which, units) = (|| 0..3_usize, || 0..90_u64);
+    let event = prop_oneof![
+        8 => (units(), units()).prop_map(|(amount, least)| Event::Reserve(amount, least)),
+        2 => which().prop_map(Event::Repeat),
+        3 => (which(), units(), units()).prop_map(|(of, to, least)| Event::Prolong(of, to, least)),
+        5 => (which(), units()).prop_map(|(of, used)| Event::Settle(of, used)),
+        3 => which().prop_map(Event::Cancel),
+        7 => Just(Event::Drain),
+        2 => (which(), units()).prop_map(|(of, units)| Event::Refund(of, units)),
+        1 => Just(Event::Reset),
+        7 => (1..14_u64).prop_map(Event::Wait),
+    ];
+    let unsettled = prop::sample::select(vec![Unsettled::Kept, Unsettled::Returned]);
+    (prop::sample::select(quotas().to_vec()), unsettled, prop::collection::vec(event, 1..40))
+}
+
+/// What clients know.
+#[derive(Default)]
+struct Model {
+    calls: Vec<Call>,
+    /// The second of each admission, and its units that nobody has said to be unused.
+    admitted: Vec<(u64, u64)>,
+    /// The admissions that were plain checks.
+    checks: Vec<usize>,
+}
+
+struct Call {
+    id: ReservationId,
+    admissions: Vec<usize>,
+    /// What the call costs as of now.
+    owes: u64,
+    /// `None` once it has expired.
+    expires_at: Option<u64>,
+    is_closed: bool,
+}
+
+impl Call {
+    fn is_open(&self) -> bool {
+        !self.is_closed && self.expires_at.is_some()
+    }
+
+    /// What it uses beyond its admissions is the stated debt.
+    fn uses(&mut self, mut units: u64, admitted: &mut [(u64, u64)]) {
+        self.owes = units;
+        for index in &self.admissions {
+            admitted[*index].1 = admitted[*index].1.min(units);
+            units -= admitted[*index].1;
+        }
+    }
+
+    fn is_granted(&mut self, total: u64, second: u64, admitted: &mut Vec<(u64, u64)>) {
+        self.admissions.push(admitted.len());
+        admitted.push((second, total - self.owes));
+        (self.owes, self.expires_at) = (total, Some(second + LEASE.as_secs_ceil()));
+    }
+}
+
+impl Model {
+    fn play(&mut self, node: &mut Node, event: Event) -> TestCaseResult {
+        let Self { calls, admitted, checks } = self;
+        let (second, left) = (node.second, node.reading(0).remaining());
+        let count = calls.len();
+        match event {
+            Event::Reserve(amount, least) => match node.reserve(count as u64 + 1, amount, least) {
+                Some(receipt) => {
+                    prop_assert_eq!(receipt.amount(TOKENS), amount.min(left));
+                    prop_assert!(left >= least.min(amount));
+                    let (id, admissions) = (receipt.id, Vec::new());
+                    calls.push(Call {
+                        id,
+                        admissions,
+                        owes: 0,
+                        expires_at: None,
+                        is_closed: false,
+                    });
+                    calls[count].is_granted(amount.min(left), second, admitted);
+                }
+                None => prop_assert!(left < least.min(amount).max(1)),
+            },
+            Event::Repeat(of) if of < count => {
+                let (call, again) =
+                    (&calls[count - 1 - of], node.reserve((count - of) as u64, 5, 5));
+                let again = again.map(|receipt| (receipt.id, receipt.amount(TOKENS)));
+                prop_assert_eq!(again, call.is_open().then_some((call.id, call.owes)));
+            }
+            Event::Prolong(of, amount, at_least) if of < count => {
+                let call = &mut calls[count - 1 - of];
+                let totals = vec![Amount { meter: TOKENS, amount, at_least }];
+                let receipt = node.step(&Step::Prolong { id: call.id, totals, lease: None }, None);
+                if call.is_open() {
+                    let most = amount.clamp(call.owes, call.owes + left);
+                    let total = if most >= at_least.min(amount) { most } else { call.owes };
+                    prop_assert_eq!(receipt.unwrap().amount(TOKENS), total);
+                    call.is_granted(total, second, admitted);
+                }
+            }
+            Event::Settle(of, _) | Event::Cancel(of) if of < count => {
+                let call = &mut calls[count - 1 - of];
+                let (used, receipt) = match event {
+                    Event::Settle(_, used) => (used, node.settle(call.id, used)),
+                    _ => (0, node.step(&Step::Cancel(call.id), None)),
+                };
+                prop_assert_eq!(receipt.unwrap().state == ReservationState::Closed, call.is_open());
+                if !core::mem::replace(&mut call.is_closed, true) {
+                    call.uses(used, admitted);
+                }
+            }
+            Event::Drain if left > 0 => {
+                let all = Charge { cost: left, ..node.charges[0] };
+                prop_assert!(node.allows(&[all]));
+                checks.push(admitted.len());
+                admitted.push((second, left));
+            }
+            Event::Refund(of, units) if of < checks.len() => {
+                let (at, charged) = &mut admitted[checks[checks.len() - 1 - of]];
+                let (units, charged_at) =
+                    (units.min(*charged), Timestamp::from_nanos(*at * SECOND));
+                node.amend(Amend::Refund { units, charged_at });
+                *charged -= units;
+            }
+            Event::Reset => {
+                node.amend(Amend::Set(0));
+                admitted.iter_mut().for_each(|(_, units)| *units = 0);
+            }
+            Event::Wait(seconds) => {
+                node.wait(seconds);
+                for call in calls.iter_mut().filter(|call| call.is_open()) {
+                    let expires = call.expires_at.take_if(|at| *at <= node.second).is_some();
+                    if expires && node.unsettled == Unsettled::Returned {
+                        call.uses(0, admitted);
+                    }
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+fn never_above_the_promise((quota, unsettled, events): History) -> TestCaseResult {
+    let (mut node, mut model) = (Node::new(quota, unsettled), Model::default());
+    for event in events {
+        model.play(&mut node, event)?;
+        // What is left could be admitted now.
+        let mut sum = node.reading(0).remaining();
+        for (from, units) in model.admitted.iter().rev() {
+            sum += units;
+            prop_assert!(promise(quota, *from, node.second).is_none_or(|most| sum <= most));
+        }
+    }
+    Ok(())
+}
+
+fn units_are_conserved((quota, unsettled, events): History) -> TestCaseResult {
+    let (mut node, mut model) = (Node::new(quota, unsettled), Model::default());
+    for event in events.into_iter().chain([Event::Wait(1000)]) {
+        model.play(&mut node, event)?;
+        let owed = |call: &Call| 3 * call.owes;
+        prop_assert_eq!(node.reading(1).fill.used(), Some(model.calls.iter().map(owed).sum()));
+        let open: u64 = model.calls.iter().filter(|call| call.is_open()).map(owed).sum();
+        prop_assert_eq!(node.reservations.reserved(node.charges[1].key), open);
+    }
+    let Reservations { all, by_time, by_counter, counts, .. } = node.reservations;
+    prop_assert_eq!(all.len() + by_time.len() + by_counter.len() + counts.records, 0);
+    Ok(())
+}
+
+fn sweeps_and_restarts_change_nothing((quota, unsettled, events): History) -> TestCaseResult {
+    let mut both = [(); 2].map(|()| (Node::new(quota, unsettled), Model::default()));
+    for event in events {
+        both.iter_mut().try_for_each(|(node, model)| model.play(node, event))?;
+        both[1].0.sweep_and_restart();
+        let state = |node: &Node| (node.reading(0), node.reading(1), node.reservations.hash());
+        prop_assert_eq!(state(&both[0].0), state(&both[1].0));
+    }
+    Ok(())
+}
+
+type Law = fn(History) -> TestCaseResult;
+
+fn runner(cases: u32) -> TestRunner {
+    TestRunner::new(Config { cases, failure_persistence: None, ..Config::default() })
+}
+
+#[test]
+fn the_laws_hold() {
+    for law in [never_above_the_promise, units_are_conserved, sweeps_and_restarts_change_nothing] {
+        runner(dose(2000, 100_000)).run(&histories(), law).unwrap();
+    }
+}
+
+#[test]
+fn the_laws_find_their_mutants() {
+    let mutants: [(Mutant, Law); 8] = [
+        (Mutant::RefundOfRefilled, never_above_the_promise),
+        (Mutant::RefundInLaterWindow, never_above_the_promise),
+        (Mutant::RefundOfNewest, never_above_the_promise),
+        (Mutant::RefundAfterSet, never_above_the_promise),
+        (Mutant::RefundedTwice, units_are_conserved),
+        (Mutant::OverrunForgotten, units_are_conserved),
+        (Mutant::ExpiryLeaks, units_are_conserved),
+        (Mutant::ReservedTwice, units_are_conserved),
+    ];
+    for (mutant, law) in mutants {
+        assert!(plant(mutant, || runner(50_000).run(&histories(), law)).is_err(), "{mutant:?}");
+    }
+}
+
+#[test]
+fn what_still_counts_is_refunded_whole_and_an_overrun_is_charged_whole() {
+    for quota in quotas().into_iter().chain(Quota::fixed(UNITS, WINDOW, Align::First)) {
+        let mut nodes = [60, 25].map(|estimate| {
+            let mut node = Node::new(quota, Unsettled::Kept);
+            node.wait(1);
+            let id = node.reserve(1, estimate, estimate).unwrap().id;
+            node.wait(2);
+            node.settle(id, 25);
+            node
+        });
+        assert_eq!(nodes[0].reading(0), nodes[1].reading(0));
+        let node = &mut nodes[0];
+        let (before, charged_at) = (node.reading(0), node.now().time);
+        assert!(node.allows(&[Charge { cost: 9, ..node.charges[0] }]));
+        node.amend(Amend::Refund { units: 9, charged_at });
+        assert_eq!(node.reading(0), before);
+        let id = node.reserve(2, 1, 1).unwrap().id;
+        node.settle(id, 1000 * UNITS);
+        node.amend(Amend::GiveBack(1000 * UNITS));
+        assert_eq!(node.reading(0).remaining(), before.remaining());
+    }
+}
+
+#[test]
+fn a_bucket_with_a_new_quota_refunds_nothing_and_grants_no_more() {
+    let mut node = Node::new(quotas()[0], Unsettled::Kept);
+    let id = node.reserve(1, 50, 50).unwrap().id;
+    node.charges[0].quota = Quota::bucket(10, WINDOW, UNITS).unwrap();
+    assert!(node.allows(&[Charge { cost: 90, ..node.charges[0] }]));
+    let (before, totals) = (node.reading(0), vec![Amount::exactly(TOKENS, 51)]);
+    let receipt = node.step(&Step::Prolong { id, totals, lease: None }, None);
+    assert_eq!(receipt.unwrap().state, ReservationState::Denied);
+    node.settle(id, 0);
+    assert_eq!(node.reading(0), before);
+}
+
+/// Gateways charge tokens after the response. A charge that did not fit used to be dropped, and the
+/// next check of cost 0 passed.
+#[test]
+fn debt_is_charged_whatever_the_verdict_and_denies_until_it_is_paid() {
+    for (quota, limits) in quotas().into_iter().flat_map(|quota| [(quota, 1), (quota, 2)]) {
+        let mut node = Node::new(quota, Unsettled::Kept);
+        let [limit, other] = node.charges;
+        let of = |cost| [Charge { cost, on: ChargeOn::Debt, ..limit }, other];
+        let verdicts = [0, 99, 0, 301, 0, 50].map(|cost| node.allows(&of(cost)[..limits]));
+        assert_eq!(verdicts, [true, true, true, true, false, false]);
+        node.amend(Amend::GiveBack(350));
+        assert!(!node.allows(&of(0)[..limits]));
+        node.amend(Amend::GiveBack(1));
+        assert!(node.allows(&of(0)[..limits]));
+    }
+}

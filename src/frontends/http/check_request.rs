@@ -9,7 +9,7 @@ use super::json::{Fields, excerpt, wrong_field};
 use super::response::HttpError;
 
 /// The fields of a check.
-const FIELDS: [&str; 6] = ["api", "method", "path", "class", "attributes", "cost"];
+pub(super) const FIELDS: [&str; 6] = ["api", "method", "path", "class", "attributes", "cost"];
 
 /// The fields of a question about a subject.
 const SUBJECT_FIELDS: [&str; 4] = ["api", "method", "path", "attributes"];
@@ -65,7 +65,7 @@ impl CheckRequest {
             api: fields.take_needed_text("api")?,
             target: target(&mut fields)?,
             attributes: attributes(fields.take("attributes"))?,
-            costs: costs(fields.take("cost"))?,
+            costs: costs(&mut fields, "cost")?,
         })
     }
 
@@ -170,15 +170,19 @@ impl CheckRequest {
         let mut costs: Vec<u64> =
             meters.iter().map(|meter| u64::from(&**meter == REQUESTS)).collect();
         for (name, cost) in &self.costs {
-            let Some(index) = handle.meter(name) else {
-                let (name, known) = (excerpt(name), list(meters.iter().map(|meter| &**meter)));
-                let message = format!("no limit reads the meter `{name}`: choose one of {known}");
-                return Err(HttpError::bad_request("BAD_COST", message));
-            };
-            costs[index] = *cost;
+            costs[meter_index(handle, name)?] = *cost;
         }
         Ok(costs)
     }
+}
+
+/// The place of a meter among a request's costs.
+pub(super) fn meter_index(handle: &Handle, name: &str) -> Result<usize, HttpError> {
+    handle.meter(name).ok_or_else(|| {
+        let (name, known) = (excerpt(name), list(handle.meters().iter().map(|meter| &**meter)));
+        let message = format!("no limit reads the meter `{name}`: choose one of {known}");
+        HttpError::bad_request("BAD_COST", message)
+    })
 }
 
 fn list<'a>(names: impl Iterator<Item = &'a str>) -> String {
@@ -218,18 +222,18 @@ fn attributes(found: Option<Value>) -> Result<Vec<(String, String)>, HttpError> 
     fields.into_iter().map(attribute).collect()
 }
 
-/// Reads a cost: a number, or a number for each meter.
-fn costs(cost: Option<Value>) -> Result<Vec<(String, u64)>, HttpError> {
-    match cost {
+/// Takes a field with a number, or with a number for each meter.
+pub(super) fn costs(fields: &mut Fields, field: &str) -> Result<Vec<(String, u64)>, HttpError> {
+    match fields.take(field) {
         None => Ok(Vec::new()),
         Some(Value::Object(fields)) => fields
             .into_iter()
             .map(|(name, found)| {
-                let cost = units(&format!("cost.{}", excerpt(&name)), &found)?;
+                let cost = units(&format!("{field}.{}", excerpt(&name)), &found)?;
                 Ok((name, cost))
             })
             .collect(),
-        Some(found) => Ok(vec![(REQUESTS.to_owned(), units("cost", &found)?)]),
+        Some(found) => Ok(vec![(REQUESTS.to_owned(), units(field, &found)?)]),
     }
 }
 

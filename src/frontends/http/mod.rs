@@ -37,4 +37,6 @@ mod json;
 
 mod checks;
 
+mod reservations;
+
 pub use hosts::Hosts;

@@ -17,6 +17,7 @@ use crate::service::{Batch, Intent, Outcome};
 use super::parse::Arguments;
 use super::queue::{QueuedReply, undecided};
 use super::reply::{self, Version};
+use super::reservation::write_receipt;
 use super::session::{shown, wrong_argument_count};
 
 /// Parses `TOLL.CHECK API METHOD PATH [name value ...]`. The names `@cost` and `@cost.METER` give
@@ -29,12 +30,48 @@ pub(super) fn check(
     intent: Option<Intent>,
     version: Version,
 ) -> Result<QueuedReply, String> {
-    if arguments.len() < 4 {
+    let pairs = pairs(arguments, 4)?;
+    with_request(arguments, &pairs, access, batch, |batch, handle, request| {
+        Ok(match intent {
+            Some(intent) => QueuedReply::Check(batch.check(handle, &request, intent), version),
+            None => {
+                let part = RequestPart { request, limits: None };
+                QueuedReply::Number(batch.amend(handle, &part, None, Amend::AddCost))
+            }
+        })
+    })
+}
+
+/// A name and its value.
+pub(super) type Pair<'a> = (&'a [u8], &'a [u8]);
+
+/// The names and values that begin at an argument.
+pub(super) fn pairs(arguments: Arguments<'_>, from: usize) -> Result<Vec<Pair<'_>>, String> {
+    if arguments.len() < from {
         return Err(wrong_argument_count(arguments));
     }
-    if !arguments.len().is_multiple_of(2) {
+    if !(arguments.len() - from).is_multiple_of(2) {
         return Err("ERR syntax error: the last name has no value".to_owned());
     }
+    let mut all: Vec<Pair<'_>> = Vec::new();
+    for at in (from..arguments.len()).step_by(2) {
+        let name = arguments.get(at);
+        if all.iter().any(|(earlier, _)| *earlier == name) {
+            return Err(format!("ERR '{}' is given twice", shown(name)));
+        }
+        all.push((name, arguments.get(at + 1)));
+    }
+    Ok(all)
+}
+
+/// Calls `add` with the request that `API METHOD PATH` and these pairs describe.
+pub(super) fn with_request(
+    arguments: Arguments<'_>,
+    pairs: &[Pair<'_>],
+    access: &Access,
+    batch: &mut Batch,
+    add: impl FnOnce(&mut Batch, &Handle, Request<'_>) -> Result<QueuedReply, String>,
+) -> Result<QueuedReply, String> {
     let loaded = Arc::clone(batch.loaded());
     let api = core::str::from_utf8(arguments.get(1)).ok();
     let handle = api.and_then(|api| loaded.policy.handle_of(api, None)).ok_or_else(|| {
@@ -45,16 +82,7 @@ pub(super) fn check(
     if !access.may_use(handle) {
         return Err(format!("NOPERM {}", access.lacks_api(handle)));
     }
-    let pairs: Vec<(&[u8], &[u8])> = (4..arguments.len())
-        .step_by(2)
-        .map(|at| (arguments.get(at), arguments.get(at + 1)))
-        .collect();
     let value = |name: &[u8]| pairs.iter().find(|pair| pair.0 == name).map(|pair| pair.1);
-    for (index, (name, _)) in pairs.iter().enumerate() {
-        if pairs[..index].iter().any(|(earlier, _)| earlier == name) {
-            return Err(format!("ERR '{}' is given twice", shown(name)));
-        }
-    }
     let values: Vec<Option<&[u8]>> = handle
         .slots()
         .iter()
@@ -64,15 +92,7 @@ pub(super) fn check(
             (_, name) => value(name.as_bytes()),
         })
         .collect();
-    let costs = costs(handle, &pairs)?;
-    let request = Request { values: &values, costs: &costs };
-    Ok(match intent {
-        Some(intent) => QueuedReply::Check(batch.check(handle, &request, intent), version),
-        None => {
-            let part = RequestPart { request, limits: None };
-            QueuedReply::Number(batch.amend(handle, &part, None, Amend::AddCost))
-        }
-    })
+    add(batch, handle, Request { values: &values, costs: &costs(handle, pairs)? })
 }
 
 /// The costs for all meters. A meter without a cost keeps its default: 1 for requests, 0 for
@@ -80,12 +100,9 @@ pub(super) fn check(
 fn costs(handle: &Handle, pairs: &[(&[u8], &[u8])]) -> Result<Vec<u64>, String> {
     let mut costs = Vec::new();
     for (name, value) in pairs {
-        let meter = match *name {
-            b"@cost" => "requests",
-            [b'@', b'c', b'o', b's', b't', b'.', meter @ ..] => {
-                core::str::from_utf8(meter).unwrap_or_default()
-            }
-            [b'@', ..] => {
+        let meter = match meter_in(name, "@cost") {
+            Some(meter) => meter,
+            None if name.starts_with(b"@") => {
                 let name = shown(name);
                 return Err(format!("ERR option must be @cost or @cost.METER, but is '{name}'"));
             }
@@ -95,18 +112,34 @@ fn costs(handle: &Handle, pairs: &[(&[u8], &[u8])]) -> Result<Vec<u64>, String> 
             let default = |meter: &str| u64::from(meter == "requests");
             costs = handle.meters().iter().map(|meter| default(meter)).collect();
         }
-        let index = handle.meter(meter).ok_or_else(|| {
-            let known: Vec<&str> = handle.meters().iter().map(|meter| &**meter).collect();
-            let known = known.join(", ");
-            format!("ERR meter is '{meter}', but must be one of {known}")
-        })?;
-        let cost = core::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-        costs[index] = cost.filter(|cost| *cost <= UNITS_MAX).ok_or_else(|| {
-            let found = shown(value);
-            format!("ERR cost must be a whole number from 0 to {UNITS_MAX}, but is '{found}'")
-        })?;
+        let index = meter_index(handle, meter)?;
+        costs[index] = number("cost", value)?;
     }
     Ok(costs)
+}
+
+/// The meter in a name such as `@cost.tokens`. The option alone is for `requests`.
+pub(super) fn meter_in<'a>(name: &'a [u8], option: &str) -> Option<&'a str> {
+    match name.strip_prefix(option.as_bytes())? {
+        [] => Some("requests"),
+        [b'.', meter @ ..] => Some(core::str::from_utf8(meter).unwrap_or_default()),
+        _ => None,
+    }
+}
+
+pub(super) fn meter_index(handle: &Handle, meter: &str) -> Result<usize, String> {
+    handle.meter(meter).ok_or_else(|| {
+        let (found, known) = (shown(meter.as_bytes()), handle.meters().join(", "));
+        format!("ERR meter is '{found}', but must be one of {known}")
+    })
+}
+
+pub(super) fn number(what: &str, value: &[u8]) -> Result<u64, String> {
+    let number = core::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
+    number.filter(|number| *number <= UNITS_MAX).ok_or_else(|| {
+        let found = shown(value);
+        format!("ERR {what} must be a whole number from 0 to {UNITS_MAX}, but is '{found}'")
+    })
 }
 
 /// Parses `TOLL.RELEASE PERMIT`.
@@ -182,7 +215,8 @@ pub(super) fn write(
     };
     let mut rendered = Rendered::default();
     batch.render(index, &mut rendered).ok_or_else(undecided)?;
-    reply::map(out, version, REPLY_NAMES.len());
+    let receipt = batch.receipt(index);
+    reply::map(out, version, REPLY_NAMES.len() + usize::from(receipt.is_some()));
     for name in REPLY_NAMES {
         reply::bulk(out, name.as_bytes());
         match name {
@@ -210,6 +244,10 @@ pub(super) fn write(
                 write_text(out, version, text);
             }
         }
+    }
+    if let Some(receipt) = receipt {
+        reply::bulk(out, b"reservation");
+        write_receipt(receipt, handle.meters(), version, out);
     }
     Ok(())
 }

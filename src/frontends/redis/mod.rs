@@ -8,6 +8,7 @@
 //! | `parse` | bytes to commands |
 //! | `throttle` | `CL.THROTTLE`, and `DEL` for its keys |
 //! | `check` | `TOLL.CHECK` and the other commands that use the policy |
+//! | `reservation` | `TOLL.RESERVE`, `TOLL.PROLONG`, `TOLL.SETTLE` and `TOLL.CANCEL` |
 //! | `builtin` | Redis' own commands, such as `PING` and `HELLO` |
 //! | `queue` | the replies to one read, in order; writes them once the service has decided |
 //! | `reply` | values to bytes, in RESP2 and RESP3 |
@@ -21,6 +22,8 @@ mod queue;
 mod throttle;
 
 mod check;
+
+mod reservation;
 
 mod builtin;
 

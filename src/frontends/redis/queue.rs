@@ -6,6 +6,7 @@ use crate::engine::time::Nanos;
 use crate::service::{Batch, Outcome, Problem, ShownToken};
 
 use super::reply::{self, Version};
+use super::reservation::write_receipt;
 use super::{CHECKS_MAX, COMMANDS_MAX, REPLY_BYTES_MAX, check, throttle};
 
 /// The replies that the client has not got yet.
@@ -29,8 +30,10 @@ pub(super) enum QueuedReply {
     Encoded(usize),
     /// The reply to `CL.THROTTLE`.
     Throttle(usize),
-    /// The reply to `TOLL.CHECK` or `TOLL.PEEK`.
+    /// The reply to `TOLL.CHECK`, `TOLL.PEEK` or `TOLL.RESERVE`.
     Check(usize, Version),
+    /// The reply to the other commands of reservations, with the meters that they named.
+    Receipt(usize, Box<[Box<str>]>, Version),
     /// The reply to `DEL`. Each of the `keys` has two requests: a peek, and then a reset.
     Deleted { first: usize, keys: usize },
     /// A single number: the reply to `TOLL.REPORT`, `TOLL.RELEASE` or `TOLL.RENEW`.
@@ -88,6 +91,14 @@ impl ReplyQueue {
                 }
                 QueuedReply::Throttle(index) => write_throttle(batch, index, out),
                 QueuedReply::Check(index, version) => check::write(batch, index, version, out),
+                QueuedReply::Receipt(index, ref meters, version) => match batch.outcome(index) {
+                    Outcome::Reservation(receipt) => {
+                        write_receipt(receipt, meters, version, out);
+                        Ok(())
+                    }
+                    Outcome::Failed(problem) => Err(problem_message(problem)),
+                    _ => Err(undecided()),
+                },
                 QueuedReply::Deleted { first, keys } => write_deleted(batch, first, keys, out),
                 QueuedReply::Number(index) => write_number(batch, index, out),
             };

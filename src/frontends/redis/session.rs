@@ -11,6 +11,7 @@ use super::check;
 use super::parse::{Arguments, Command};
 use super::queue::{QueuedReply, ReplyQueue};
 use super::reply::Version;
+use super::reservation;
 use super::throttle::{self, LastQuota, Throttle};
 
 /// The state of one connection.
@@ -122,6 +123,7 @@ impl Session {
         }
         let needed = match &upper[..] {
             b"TOLL.CHECK" | b"TOLL.REPORT" => Rights::CHECK,
+            b"TOLL.RESERVE" | b"TOLL.PROLONG" | b"TOLL.SETTLE" | b"TOLL.CANCEL" => Rights::CHECK,
             b"TOLL.PEEK" => Rights::PEEK,
             b"TOLL.RELEASE" | b"TOLL.RENEW" => Rights::PERMITS,
             b"DEL" | b"UNLINK" => Rights::ADJUST.and(Rights::INLINE),
@@ -145,6 +147,10 @@ impl Session {
             b"TOLL.CHECK" => check::check(arguments, access, batch, Some(Intent::Charge), version),
             b"TOLL.PEEK" => check::check(arguments, access, batch, Some(Intent::Peek), version),
             b"TOLL.REPORT" => check::check(arguments, access, batch, None, version),
+            b"TOLL.RESERVE" => reservation::reserve(arguments, access, batch, version),
+            b"TOLL.PROLONG" | b"TOLL.SETTLE" | b"TOLL.CANCEL" => {
+                reservation::follow_up(&upper, arguments, batch, version)
+            }
             b"TOLL.RELEASE" => check::release(arguments, batch),
             b"TOLL.RENEW" => check::renew(arguments, batch),
             _ => throttle::delete(arguments, &service.inline.bucket, batch),

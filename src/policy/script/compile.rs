@@ -11,7 +11,7 @@ use crate::policy::text::document::{ActionText, REQUESTS, StepText, TestText};
 use crate::policy::text::error::{Errors, did_you_mean};
 use crate::policy::text::tree::{Node, Text, Value};
 
-use super::test::{Action, Expected, Step, Test};
+use super::test::{Action, Expected, ReservationStep, Step, Test};
 
 /// A source with the ends of its lines. A policy may have thousands of steps, and each has a line.
 pub(crate) struct Lines<'a> {
@@ -109,14 +109,22 @@ fn compile_step(
     errors: &mut Errors,
 ) -> Option<Step> {
     let before = errors.len();
-    let mut costs = Vec::new();
-    if let ActionText::Send { costs: amounts, .. } | ActionText::Report { costs: amounts, .. } =
-        &text.action
-    {
-        for (meter, amount) in amounts {
-            add_cost(meter.as_ref(), amount, text, handle, &mut costs, errors);
-        }
-    }
+    let written = match &text.action {
+        ActionText::Send { costs, .. }
+        | ActionText::Report { costs, .. }
+        | ActionText::FollowUp { costs, .. } => &costs[..],
+        _ => &[],
+    };
+    let named = by_meter(written, text, handle, errors);
+    let costs = named.iter().zip(handle.meters());
+    let costs = costs.map(|(cost, meter)| cost.unwrap_or((&**meter == REQUESTS).into())).collect();
+    let reservation = text.reservation.as_ref().map(|written| ReservationStep {
+        verb: written.verb,
+        name: written.name.value.clone(),
+        costs: named,
+        at_least: by_meter(&written.at_least, text, handle, errors),
+        granted: by_meter(&written.granted, text, handle, errors),
+    });
     let (action, said, values) = match &text.action {
         ActionText::Send { send, permit, .. } => {
             let permit = permit.as_ref().map(|permit| permit.value.clone());
@@ -125,6 +133,7 @@ fn compile_step(
         ActionText::Report { report, .. } => {
             (Action::Report, &report.value, compile_send(report, handle, errors))
         }
+        ActionText::FollowUp { said, .. } => (Action::FollowUp, said, Some(Vec::new())),
         ActionText::Release(permit) => {
             (Action::Release(permit.value.clone()), &permit.value, Some(Vec::new()))
         }
@@ -138,7 +147,7 @@ fn compile_step(
         }
     };
     let said = match &action {
-        Action::Send { .. } => said.clone(),
+        Action::Send { .. } | Action::FollowUp => said.clone(),
         Action::Report => format!("report {said}"),
         Action::Release(_) => format!("release {said}"),
         Action::Adjust { limit, .. } => format!("adjust {limit}: {said}"),
@@ -168,6 +177,7 @@ fn compile_step(
         line,
         at: text.at,
         action,
+        reservation,
         said,
         values,
         costs,
@@ -180,32 +190,26 @@ fn compile_step(
     })
 }
 
-/// Adds the amount of one meter to a request.
-fn add_cost(
-    meter: Option<&Text>,
-    amount: &Node,
+/// The amount of each meter of the handle, if the step names it.
+fn by_meter(
+    written: &[(Option<Text>, Node)],
     text: &StepText,
     handle: &Handle,
-    costs: &mut Vec<u64>,
     errors: &mut Errors,
-) {
-    let name = meter.map_or(REQUESTS, |meter| &meter.value);
-    let Some(index) = handle.meter(name) else {
-        let span = meter.map_or(text.span, |meter| meter.span);
-        let help = format!("meters are {}", handle.meters().join(", "));
-        errors.push_with_help(
-            ErrorCode::UnknownMeter,
-            span,
-            format!("no limit reads the meter `{name}`"),
-            help,
-        );
-        return;
-    };
-    let default = |index: usize| u64::from(&*handle.meters()[index] == REQUESTS);
-    costs.extend((costs.len()..=index).map(default));
-    if let Some(amount) = unsigned(amount, Measure::of(name), errors) {
-        costs[index] = amount;
+) -> Vec<Option<u64>> {
+    let mut amounts = vec![None; handle.meters().len()];
+    for (meter, amount) in written {
+        let (name, span) = meter.as_ref().map_or((REQUESTS, text.span), |of| (&of.value, of.span));
+        match handle.meter(name) {
+            Some(index) => amounts[index] = unsigned(amount, Measure::of(name), errors),
+            None => {
+                let message = format!("no limit reads the meter `{name}`");
+                let help = format!("meters are {}", handle.meters().join(", "));
+                errors.push_with_help(ErrorCode::UnknownMeter, span, message, help);
+            }
+        }
     }
+    amounts
 }
 
 /// Reads an amount that must not be negative.

@@ -3,6 +3,7 @@
 
 pub(crate) mod compile;
 pub(crate) mod report;
+mod reservations;
 mod run;
 pub(crate) mod test;
 

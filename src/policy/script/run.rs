@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::decision::{Decision, Reading, Verdict};
+use crate::engine::group::Outcome;
 use crate::engine::key::Seed;
 use crate::engine::permit::PermitId;
 use crate::engine::table::{Pinned, Stamp, Table};
@@ -17,7 +18,8 @@ use crate::policy::runtime::resolve::{ResolveError, Resolved, Scratch};
 use crate::policy::text::words::RuleEffect;
 
 use super::report::{Failure, TestOutcome, TestReport};
-use super::test::{Action, Expected, Step, Test};
+use super::reservations::NamedReservations;
+use super::test::{Action, Expected, ReservationStep, Step, Test};
 
 /// The most counters in the table of one test.
 const KEYS_MAX: u64 = 1 << 20;
@@ -46,8 +48,13 @@ impl Policy {
                 table.set_limit_cap(limit.id, keys_max);
             }
         }
-        let mut run =
-            Run { handle, table: &table, buffers: Buffers::default(), permits: HashMap::new() };
+        let mut run = Run {
+            handle,
+            table: &table,
+            buffers: Buffers::default(),
+            permits: HashMap::new(),
+            reservations: NamedReservations::new(&SEED),
+        };
         for step in &test.steps {
             run.step(step, test, &mut outcome);
             if !outcome.failures.is_empty() {
@@ -64,6 +71,7 @@ struct Run<'a> {
     table: &'a Table,
     buffers: Buffers,
     permits: HashMap<String, PermitId>,
+    reservations: NamedReservations,
 }
 
 #[derive(Default)]
@@ -97,9 +105,17 @@ impl Run<'_> {
         let values: Vec<Option<&[u8]>> = step.values.iter().map(Option::as_deref).collect();
         let request = Request { values: &values, costs: &step.costs };
         let pinned = self.table.pin();
+        self.reservations.expire(&pinned, now);
         let mut compare = Compare { step, time: 1, outcome };
         let permit_name = match &step.action {
             Action::Send { permit } => permit.as_ref(),
+            Action::FollowUp => {
+                let Some(step) = &step.reservation else { return };
+                return match self.reservations.follow_up(step, self.handle, &pinned, now) {
+                    Ok(_) => compare.granted(self.handle, &self.reservations),
+                    Err(found) => compare.differs("reservation", found, "an open one".to_owned()),
+                };
+            }
             Action::Report => {
                 for _ in 0..step.times {
                     let reported = self.buffers.report(self.handle, &request, &at, &pinned);
@@ -131,7 +147,8 @@ impl Run<'_> {
         };
         for time in 1..=step.times {
             compare.time = time;
-            let sent = match self.buffers.decide(self.handle, &request, &at, &pinned) {
+            let reserves = step.reservation.as_ref().zip(Some(&mut self.reservations));
+            let sent = match self.buffers.decide(self.handle, &request, reserves, &at, &pinned) {
                 Ok(sent) => sent,
                 Err(found) => return compare.differs("decision", found, step.expected()),
             };
@@ -154,6 +171,7 @@ impl Run<'_> {
             }
             if time == step.times {
                 self.buffers.render(self.handle, &request, &sent);
+                compare.granted(self.handle, &self.reservations);
                 compare.answer(self.handle, &self.buffers.rendered);
                 for ((name, window), expected) in &step.remaining {
                     let of = (name.as_str(), window.as_deref());
@@ -206,9 +224,19 @@ impl Buffers {
         &mut self,
         handle: &Handle,
         request: &Request<'_>,
+        reserves: Option<(&ReservationStep, &mut NamedReservations)>,
         at: &StepContext<'_>,
         table: &Pinned<'_>,
     ) -> Result<SentRequest, String> {
+        let mut costs = Vec::new();
+        let reserves = reserves.map(|(ReservationStep { name, at_least, .. }, all)| {
+            let at_least: Vec<u64> = at_least.iter().map(|of| of.unwrap_or(u64::MAX)).collect();
+            let step;
+            (step, costs) = handle.begin_reservation(request.costs, &at_least, None);
+            (name, step, all)
+        });
+        let request =
+            if reserves.is_some() { &Request { costs: &costs, ..*request } } else { request };
         let resolved = match self.resolve(handle, request, at.context) {
             Ok(resolved) => resolved,
             Err(error @ ResolveError::BadAttribute { .. }) => {
@@ -218,9 +246,16 @@ impl Buffers {
             }
             Err(error) => return Err(format!("no decision: {}", error.describe(handle))),
         };
-        let decision = match handle.ruled(&resolved, at.now) {
-            Some(decision) => decision,
-            None => table
+        let decision = match (handle.ruled(&resolved, at.now), reserves) {
+            (Some(decision), _) => decision,
+            (None, Some((name, mut step, all))) => {
+                handle.complete_reservation(&mut step, &mut self.charges, &self.limits);
+                match all.perform(name, &step, &self.charges, table, at.now, &mut self.readings)? {
+                    Outcome::Decided(decision) => decision,
+                    _ => return Err("no decision".to_owned()),
+                }
+            }
+            (None, None) => table
                 .check(&self.charges, &mut Stamp::at(at.now), &mut self.readings)
                 .map_err(|refusal| format!("no decision: {refusal}"))?,
         };
@@ -365,6 +400,16 @@ impl Compare<'_> {
         }
         if let Some(expected) = &self.step.body {
             self.value("body", &shown(rendered.body()), &shown(expected.as_deref()));
+        }
+    }
+
+    fn granted(&mut self, handle: &Handle, reservations: &NamedReservations) {
+        let Some(ReservationStep { name, granted, .. }) = &self.step.reservation else { return };
+        for (meter, expected) in handle.meters().iter().zip(granted) {
+            if let Some(expected) = expected {
+                let found = reservations.granted(name, meter).to_string();
+                self.value(&format!("granted {meter}"), &found, &expected.to_string());
+            }
         }
     }
 

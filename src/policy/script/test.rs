@@ -3,6 +3,7 @@
 use crate::engine::charge::Amend;
 use crate::engine::time::{Nanos, UtcTime};
 use crate::policy::runtime::identities::Identities;
+use crate::policy::text::document::Verb;
 
 /// One `[[test]]` of a policy.
 #[derive(Clone, Debug)]
@@ -45,6 +46,7 @@ pub(super) struct Step {
     pub(super) line: usize,
     pub(super) at: Nanos,
     pub(super) action: Action,
+    pub(super) reservation: Option<ReservationStep>,
     /// The step in a few words, for reports.
     pub(super) said: String,
     pub(super) values: Vec<Option<Vec<u8>>>,
@@ -60,12 +62,24 @@ pub(super) struct Step {
     pub(super) body: Option<Option<String>>,
 }
 
+/// What a step does with a reservation. Amounts are by the index of the meter.
+#[derive(Clone, Debug)]
+pub(super) struct ReservationStep {
+    pub(super) verb: Verb,
+    pub(super) name: String,
+    pub(super) costs: Vec<Option<u64>>,
+    pub(super) at_least: Vec<Option<u64>>,
+    pub(super) granted: Vec<Option<u64>>,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     /// Sends the request. The permit that it gets has this name in later steps.
     Send { permit: Option<String> },
     /// Reports the request as answered.
     Report,
+    /// Prolongs, settles or cancels a reservation.
+    FollowUp,
     /// Releases the permit with this name.
     Release(String),
     /// Changes the counter that the request has in a limit, or in one of its windows.

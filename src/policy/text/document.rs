@@ -181,6 +181,7 @@ pub(crate) struct StepText {
     /// Time since the start of the test.
     pub(crate) at: Nanos,
     pub(crate) action: ActionText,
+    pub(crate) reservation: Option<ReservationText>,
     pub(crate) times: u64,
     pub(crate) expect: Option<Text>,
     pub(crate) status: Option<u16>,
@@ -192,13 +193,37 @@ pub(crate) struct StepText {
     pub(crate) body: Option<Option<String>>,
 }
 
+/// Amounts by meter. One without a name is of `requests`.
+pub(crate) type AmountsText = Vec<(Option<Text>, Node)>;
+
+/// What a step says about a reservation.
+#[derive(Debug)]
+pub(crate) struct ReservationText {
+    pub(crate) verb: Verb,
+    /// The reservation's name in the test.
+    pub(crate) name: Text,
+    pub(crate) at_least: AmountsText,
+    pub(crate) granted: AmountsText,
+}
+
+/// What a step does with a reservation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verb {
+    Reserve,
+    Prolong,
+    Settle,
+    Cancel,
+}
+
 /// What a step does.
 #[derive(Debug)]
 pub(crate) enum ActionText {
     /// Sends a request. `permit` is a name for the permit that it gets.
-    Send { send: Text, costs: Vec<(Option<Text>, Node)>, permit: Option<Text> },
+    Send { send: Text, costs: AmountsText, permit: Option<Text> },
     /// Reports a request that was answered.
-    Report { report: Text, costs: Vec<(Option<Text>, Node)> },
+    Report { report: Text, costs: AmountsText },
+    /// Prolongs, settles or cancels a reservation. `said` is the step in a few words.
+    FollowUp { said: String, costs: AmountsText },
     /// Releases the permit with this name.
     Release(Text),
     /// Changes the counter that the request has in this limit.

@@ -5,7 +5,9 @@ use crate::policy::datetime;
 use crate::policy::maxima::{LIST_ENTRIES_MAX, TEST_CHECKS_MAX};
 
 use super::code::ErrorCode;
-use super::document::{ActionText, IdentityText, StepText, TestText};
+use super::document::{
+    ActionText, AmountsText, IdentityText, ReservationText, StepText, TestText, Verb,
+};
 use super::error::Errors;
 use super::keys::{
     Hints, Keys, entries, expected_with_help, integer, table, table_or, text, too_many,
@@ -131,7 +133,16 @@ fn step(node: &Node, before: Nanos, errors: &mut Errors) -> Option<StepText> {
         let message = "the step is earlier than the one above it";
         errors.push(ErrorCode::StepOrder, entry.node.span, message);
     }
-    let action = action(node, &mut keys, errors);
+    let reservation = reservation(&mut keys, errors);
+    let action = match &reservation {
+        Some((key, ReservationText { verb, name, .. })) if *verb != Verb::Reserve => {
+            let cost = if *verb == Verb::Cancel { None } else { keys.take("cost") };
+            let said = format!("{key} {}", name.value);
+            Some(ActionText::FollowUp { said, costs: amounts(cost, errors) })
+        }
+        _ => action(node, &mut keys, errors),
+    };
+    let reservation = reservation.map(|(_, reservation)| reservation);
     let times = keys.take("times").and_then(|e| integer(&e.node, 1, TEST_CHECKS_MAX, errors));
     let expect = keys.take("expect").and_then(|entry| match entry.node.value {
         Value::Integer(Some(status)) => {
@@ -167,6 +178,7 @@ fn step(node: &Node, before: Nanos, errors: &mut Errors) -> Option<StepText> {
     let sends = matches!(action, Some(ActionText::Send { .. }));
     let reports = matches!(action, Some(ActionText::Report { .. }));
     for (key, given) in [
+        ("reserve", reservation.as_ref().is_some_and(|it| it.verb == Verb::Reserve)),
         ("expect", expect.is_some()),
         ("status", status.is_some()),
         ("body", body.is_some()),
@@ -186,6 +198,7 @@ fn step(node: &Node, before: Nanos, errors: &mut Errors) -> Option<StepText> {
         span: node.span,
         at,
         action: action?,
+        reservation,
         times: times.unwrap_or(1),
         expect,
         status: status.map(|status| status as u16),
@@ -200,6 +213,40 @@ fn listed<'t>(what: &str, node: &'t Node, errors: &mut Errors) -> &'t [Entry] {
     let list = entries(node, errors);
     too_many(what, list.len(), LIST_ENTRIES_MAX, node.span, errors);
     &list[..list.len().min(LIST_ENTRIES_MAX)]
+}
+
+/// Reads one amount, or a table of them by meter.
+fn amounts(entry: Option<&Entry>, errors: &mut Errors) -> AmountsText {
+    match entry.map(|entry| &entry.node) {
+        Some(node) if matches!(node.value, Value::Table(_)) => {
+            let list = listed("meters", node, errors);
+            list.iter().map(|entry| (Some(entry.key.clone()), entry.node.clone())).collect()
+        }
+        node => node.map(|node| (None, node.clone())).into_iter().collect(),
+    }
+}
+
+/// Reads what the step says about a reservation, and by which key. Keys that do not go with that one
+/// are left, and so they are reported.
+fn reservation(
+    keys: &mut Keys<'_>,
+    errors: &mut Errors,
+) -> Option<(&'static str, ReservationText)> {
+    let verbs = [
+        ("reserve", Verb::Reserve),
+        ("prolong", Verb::Prolong),
+        ("settle", Verb::Settle),
+        ("cancel", Verb::Cancel),
+    ];
+    let (key, verb, entry) =
+        verbs.into_iter().find_map(|(key, verb)| Some((key, verb, keys.take(key)?)))?;
+    let asks = matches!(verb, Verb::Reserve | Verb::Prolong);
+    let [at_least, granted] = ["at_least", "granted"]
+        .map(|key| amounts(if asks { keys.take(key) } else { None }, errors));
+    Some((
+        key,
+        ReservationText { verb, name: text(&entry.node, errors)?.clone(), at_least, granted },
+    ))
 }
 
 /// Reads what the step does.
@@ -254,15 +301,7 @@ fn action(node: &Node, keys: &mut Keys<'_>, errors: &mut Errors) -> Option<Actio
     if let Some(by) = by {
         errors.push(ErrorCode::Misplaced, by.key.span, "`by` is only for `adjust`");
     }
-    let mut costs = Vec::new();
-    match cost.map(|entry| &entry.node) {
-        Some(node) if matches!(node.value, Value::Table(_)) => {
-            let list = listed("meters", node, errors);
-            costs.extend(list.iter().map(|e| (Some(e.key.clone()), e.node.clone())));
-        }
-        Some(node) => costs.push((None, node.clone())),
-        None => {}
-    }
+    let costs = amounts(cost, errors);
     Some(match report {
         Some(_) => ActionText::Report { report: send, costs },
         None => ActionText::Send { send, costs, permit },

@@ -10,5 +10,6 @@ pub(super) mod permits;
 pub(super) mod policy;
 pub(super) mod recovery;
 pub(super) mod request_ids;
+pub(super) mod reservations;
 pub(super) mod same_state;
 pub(super) mod votes;

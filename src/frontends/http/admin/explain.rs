@@ -92,6 +92,9 @@ pub struct LimitState {
     pub of: Option<u64>,
     /// Units that are used, or held by permits.
     pub used: Option<u64>,
+    /// Units that open reservations were charged. While they count, they are part of `used`.
+    #[serde(default)]
+    pub reserved: u64,
     /// Units left before the request.
     pub remaining: Option<u64>,
     /// Whether there are enough units for the request. For a subject: whether one unit is left.
@@ -161,6 +164,7 @@ pub(super) fn explanation(
     for (index, explained) in explained.limits.into_iter().enumerate() {
         let limit = &handle.limits()[usize::from(explained.limit)];
         let reading = charge_of(&explained).and_then(|_| readings.next());
+        let reserved = reserved(port, charge_of(&explained));
         let counter = reading.map(|(_, reading)| reading);
         let state = LimitState::new(limit, explained.key, explained.overridden, counter);
         limits.push(LimitState {
@@ -172,6 +176,7 @@ pub(super) fn explanation(
             binds: lacking == Some(index)
                 || binding.is_some() && reading.map(|(place, _)| place) == binding,
             cost: counter.map(|reading| reading.cost),
+            reserved,
             ..state
         });
     }
@@ -187,6 +192,10 @@ pub(super) fn explanation(
         policy_version: version_text(loaded.policy.version()),
         limits,
     })
+}
+
+fn reserved(port: &AdminPort, charge: Option<Charge>) -> u64 {
+    charge.map_or(0, |charge| port.service.lock_reservations().reserved(charge.key))
 }
 
 fn charge_of(explained: &LimitExplanation) -> Option<Charge> {
@@ -258,6 +267,7 @@ pub(super) async fn usage_report(
             forecast = readings.first().map(|of| port.service.forecast(charge.key, of, now.time));
         }
         let state = LimitState::new(limit, found.key, found.overridden, readings.first());
+        let state = LimitState { reserved: reserved(port, found.charge.clone().ok()), ..state };
         let applies = found.charge.is_ok();
         let (why, needs) = match found.charge {
             Ok(_) => ("may apply".to_owned(), Vec::new()),
@@ -306,6 +316,7 @@ impl LimitState {
             place: None,
             key: key.into_iter().map(|(name, value)| (name, Value::String(value))).collect(),
             cost: None,
+            reserved: 0,
             forecast: None,
             of: reading.and_then(|reading| finite(reading.limit())),
             used: reading.and_then(used),

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::engine::charge::LimitId;
+use crate::engine::reservation::RECORDS_MAX;
 use crate::engine::time::{SECOND, UtcTime};
 use crate::metrics::cells::{Outcome, Protocol};
 use crate::metrics::export::{
@@ -20,6 +21,7 @@ use super::vitals::Vitals;
 pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
     let loaded = service.policy.load();
     let usage = service.table.load().usage();
+    let reservations = service.lock_reservations().counts();
     let reloads = &service.control.reloads;
     let limits = loaded.policy.limits().iter().map(|limit| {
         let name = match &*limit.window {
@@ -62,6 +64,9 @@ pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
         connections_dropped: service.cells.sum(|worker| &worker.connections_dropped),
         notices: [&service.notices.delivered, &service.notices.failed, &service.notices.dropped]
             .map(|count| count.load(Ordering::Relaxed)),
+        reservations_open: reservations.open,
+        reservations_fill: reservations.records as f64 / RECORDS_MAX as f64,
+        reservations_ended: [reservations.settled, reservations.cancelled, reservations.expired],
         policy_version: version_text(loaded.policy.version()),
         policy_origin: loaded.origin.clone(),
         policy_reloads: [reloads.succeeded(), reloads.failed()],

@@ -24,6 +24,7 @@ use crate::service::{Service, SharedDecider, ShownToken};
 use super::checks::{self, Decides};
 use super::connection::{Maxima, refuse, serve};
 use super::hosts::Hosts;
+use super::reservations;
 use super::router::{Port, Route};
 
 pub use forwarded::{Forwarded, header_of};
@@ -43,6 +44,10 @@ impl Port for ApiPort {
         Route::post("/v1/batch", &checks::batch::<Self>),
         Route::post("/v1/report", &checks::report::<Self>).needs(Rights::CHECK),
         Route::any_method("/v1/report/{api}", &forward_auth::report).needs(Rights::CHECK),
+        Route::post("/v1/reserve", &reservations::reserve::<Self>).needs(Rights::CHECK),
+        Route::post("/v1/prolong", &reservations::prolong::<Self>).needs(Rights::CHECK),
+        Route::post("/v1/settle", &reservations::settle::<Self>).needs(Rights::CHECK),
+        Route::post("/v1/cancel", &reservations::cancel::<Self>).needs(Rights::CHECK),
         Route::post("/v1/adjust", &checks::adjust::<Self>).needs(Rights::ADJUST),
         Route::post("/v1/release", &checks::release::<Self>).needs(Rights::PERMITS),
         Route::any_method("/v1/authorize/{api}", &forward_auth::authorize).needs(Rights::CHECK),

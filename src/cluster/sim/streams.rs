@@ -1,0 +1,106 @@
+//! Simulated clients with reservations. Each sends a step again, to any node, until it is answered.
+//! Some never settle.
+
+use tokio::sync::oneshot::error::TryRecvError;
+
+use crate::engine::decision::{Refusal, Verdict};
+use crate::engine::group::{Command, Group, Outcome, Outcomes};
+use crate::engine::reservation::{Amount, Meter, Step, Terms, Unsettled};
+use crate::engine::session::RequestId;
+
+use super::clients::Answer;
+use super::limits::{LEASE, Limit};
+use super::random::Random;
+use super::world::World;
+
+pub(super) struct Stream {
+    random: Random,
+    last_id: Option<RequestId>,
+    /// What the client sends until it is answered.
+    unanswered: Option<Group>,
+    /// The node that was asked, its boot, and its answer.
+    pending: Option<(usize, u64, Answer)>,
+    next_at: u64,
+    /// The sum of all settlements.
+    pub(super) settled: u64,
+}
+
+impl Stream {
+    pub(super) fn new(random: Random) -> Self {
+        Self { random, last_id: None, unanswered: None, pending: None, next_at: 100, settled: 0 }
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.unanswered.is_none()
+    }
+
+    /// Takes an answer, or sends a step. Only begins a new reservation if `asks` is set.
+    pub(super) fn step(&mut self, world: &mut World, asks: bool) {
+        if let Some((node, boot, answer)) = &mut self.pending {
+            match answer.try_recv() {
+                Err(TryRecvError::Empty) if world.boot(*node) == *boot => return,
+                Ok(Ok(performed)) => {
+                    let held = self.answered(&performed.outcomes);
+                    world.oracle.lock().unwrap().require(held);
+                }
+                _ => {}
+            }
+            (self.pending, self.next_at) = (None, world.tick + self.random.between(1, 40));
+        }
+        if world.tick < self.next_at {
+            return;
+        }
+        if asks && self.is_done() {
+            self.unanswered = Some(self.begin());
+        }
+        if let Some(group) = &self.unanswered
+            && let Some(node) = world.random_running_node(&mut self.random)
+        {
+            let policy = world.policy_at(node);
+            self.pending = Some((node, world.boot(node), world.ask(node, group, policy)));
+        }
+    }
+
+    fn begin(&mut self) -> Group {
+        let Some(id) = &mut self.last_id else {
+            return Group { commands: vec![Command::Open { owner: 99 }], ..Group::default() };
+        };
+        id.sequence += 1;
+        let amounts = vec![Amount::exactly(Meter(1), self.random.between(1, 100))];
+        let terms = vec![Terms { meter: 0, each: 1, unsettled: Unsettled::Returned }];
+        Group {
+            commands: vec![Command::Reservation { charges: 1, id: self.last_id }],
+            charges: vec![Limit::Budget.charge(1)],
+            steps: vec![Step::Reserve { amounts, terms, lease: Some(LEASE) }],
+        }
+    }
+
+    fn answered(&mut self, outcomes: &Outcomes) -> Result<(), String> {
+        let asked = self.unanswered.take().unwrap_or_default();
+        match (&asked.steps[..], outcomes.list[0], outcomes.receipt(0)) {
+            (_, Outcome::Opened(session), _) => {
+                self.last_id = Some(RequestId { session, sequence: 0 })
+            }
+            ([Step::Settle { amounts, .. }], Outcome::FollowedUp, _) => {
+                self.settled += amounts[0].amount
+            }
+            ([Step::Cancel(_)], Outcome::FollowedUp, _)
+            | (_, Outcome::Refused(Refusal::ReservationEnded), _) => {}
+            (_, Outcome::Decided(decision), None) if decision.verdict == Verdict::Deny => {}
+            (_, _, Some(receipt)) => {
+                let id = receipt.id;
+                let amounts = vec![Amount::exactly(Meter(1), self.random.below(200))];
+                let step = match self.random.below(8) {
+                    0 => return Ok(()),
+                    1 => Step::Cancel(id),
+                    2 | 3 => Step::Prolong { id, totals: amounts, lease: None },
+                    _ => Step::Settle { id, amounts },
+                };
+                let commands = vec![Command::Reservation { charges: 0, id: None }];
+                self.unanswered = Some(Group { commands, steps: vec![step], ..Group::default() });
+            }
+            (step, outcome, _) => return Err(format!("{step:?} was answered {outcome:?}")),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,115 @@
+//! The routes of reservations: reserve, prolong, settle and cancel.
+
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use serde_json::{Map, Value, json};
+
+use crate::engine::reservation::{Amount, Meter, Receipt, ReservationId, Step};
+use crate::engine::time::Nanos;
+use crate::policy::Rights;
+use crate::service::{Batch, Outcome};
+
+use super::check_request::{CheckRequest, FIELDS, costs, meter_index};
+use super::checks::Decides;
+use super::json::{Fields, excerpt, wrong_field};
+use super::report::Report;
+use super::response::{HttpError, HttpResult, respond_json};
+use super::router::HttpRequest;
+
+/// Decides a check whose costs are estimates. The answer is that of a check, with `reservation`.
+pub(super) async fn reserve<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+    let known = [&FIELDS[..], &["at_least", "lease_ms"]].concat();
+    let mut fields = Fields::parse(&request.body)?.only(&known)?;
+    let (least, lease) = (costs(&mut fields, "at_least")?, lease(&mut fields)?);
+    let check = CheckRequest::from_fields(fields)?;
+    let mut batch = Batch::new(port.decider());
+    let loaded = Arc::clone(batch.loaded());
+    let prepared = check.prepare(&loaded.policy)?;
+    let handle = prepared.handle;
+    request.may(Rights::CHECK, handle)?;
+    let mut at_least = vec![u64::MAX; handle.meters().len()];
+    for (name, amount) in least {
+        at_least[meter_index(handle, &name)?] = amount;
+    }
+    let index = batch.reserve(handle, &prepared.request(), &at_least, lease);
+    batch.decide().await;
+    let mut report = json!(Report::new(&batch, index)?);
+    let meters = handle.meters().iter().map(|meter| &**meter);
+    report["reservation"] = batch.receipt(index).map(|receipt| shown(receipt, meters)).into();
+    Ok(respond_json(&report))
+}
+
+/// Renews a reservation, and raises it to the totals in `cost`.
+pub(super) async fn prolong<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+    let (id, mut fields) = parse(&request, &["reservation", "cost", "at_least", "lease_ms"])?;
+    let named = costs(&mut fields, "cost")?;
+    let mut totals = amounts(&named);
+    for (name, amount) in costs(&mut fields, "at_least")? {
+        let Some(place) = named.iter().position(|(known, _)| *known == name) else {
+            let message = format!("`at_least` has `{}`, but `cost` does not", excerpt(&name));
+            return Err(HttpError::bad_request("BAD_COST", message));
+        };
+        totals[place].at_least = amount;
+    }
+    follow_up(port, Step::Prolong { id, totals, lease: lease(&mut fields)? }, &named).await
+}
+
+/// Replaces the estimate by `cost`.
+pub(super) async fn settle<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+    let (id, mut fields) = parse(&request, &["reservation", "cost"])?;
+    let named = costs(&mut fields, "cost")?;
+    follow_up(port, Step::Settle { id, amounts: amounts(&named) }, &named).await
+}
+
+/// Gives a reservation back.
+pub(super) async fn cancel<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+    let (id, _) = parse(&request, &["reservation"])?;
+    follow_up(port, Step::Cancel(id), &[]).await
+}
+
+fn parse(request: &HttpRequest, known: &[&str]) -> Result<(ReservationId, Fields), HttpError> {
+    let mut fields = Fields::parse(&request.body)?.only(known)?;
+    let found = fields.take("reservation").unwrap_or_default();
+    let id = found.as_str().and_then(|text| ReservationId::parse(text.as_bytes()));
+    Ok((id.ok_or_else(|| wrong_field("reservation", &found, "32 hexadecimal digits"))?, fields))
+}
+
+fn lease(fields: &mut Fields) -> Result<Option<Nanos>, HttpError> {
+    let Some(found) = fields.take("lease_ms") else { return Ok(None) };
+    let millis = found.as_u64().ok_or_else(|| wrong_field("lease_ms", &found, "a whole number"))?;
+    Ok(Some(Nanos::new(millis.saturating_mul(1_000_000))))
+}
+
+fn amounts(named: &[(String, u64)]) -> Vec<Amount> {
+    named.iter().map(|(name, used)| Amount::exactly(Meter::named(name.as_bytes()), *used)).collect()
+}
+
+async fn follow_up(port: &impl Decides, step: Step, named: &[(String, u64)]) -> HttpResult {
+    let mut batch = Batch::new(port.decider());
+    let index = batch.follow_up(step);
+    batch.decide().await;
+    match batch.outcome(index) {
+        Outcome::Reservation(receipt) => {
+            Ok(respond_json(&shown(receipt, named.iter().map(|(name, _)| &**name))))
+        }
+        Outcome::Failed(problem) => {
+            let status = match problem.is_caller_error() {
+                true => StatusCode::BAD_REQUEST,
+                false => StatusCode::SERVICE_UNAVAILABLE,
+            };
+            Err(HttpError::new(status, problem.code(), problem.to_string()))
+        }
+        _ => Err(HttpError::bad_request("INTERNAL", "the reservation was not changed")),
+    }
+}
+
+fn shown<'a>(receipt: &Receipt, meters: impl Iterator<Item = &'a str>) -> Value {
+    let amount = |name: &str| (name.into(), receipt.amount(Meter::named(name.as_bytes())).into());
+    json!({
+        "id": receipt.id.to_string(),
+        "state": receipt.state.name(),
+        "granted": meters.map(amount).collect::<Map<_, _>>(),
+        "expires_after_ms": receipt.expires_after.get() / 1_000_000,
+    })
+}

@@ -1,0 +1,100 @@
+//! The commands of reservations. An error is the text of the reply.
+
+use crate::engine::reservation::{Amount, Meter, Receipt, ReservationId, Step};
+use crate::engine::time::Nanos;
+use crate::frontends::access::Access;
+use crate::service::Batch;
+
+use super::check::{Pair, meter_in, meter_index, number, pairs, with_request};
+use super::parse::Arguments;
+use super::queue::QueuedReply;
+use super::reply::{self, Version};
+use super::session::shown;
+
+/// Parses `TOLL.RESERVE`: a `TOLL.CHECK` that may have `@at_least.METER` and `@lease`.
+pub(super) fn reserve(
+    arguments: Arguments<'_>,
+    access: &Access,
+    batch: &mut Batch,
+    version: Version,
+) -> Result<QueuedReply, String> {
+    let mut pairs = pairs(arguments, 4)?;
+    let (least, lease) = (take_amounts(&mut pairs, "@at_least")?, take_lease(&mut pairs)?);
+    with_request(arguments, &pairs, access, batch, |batch, handle, request| {
+        let mut at_least = vec![u64::MAX; handle.meters().len()];
+        for (meter, amount) in least {
+            at_least[meter_index(handle, meter)?] = amount;
+        }
+        Ok(QueuedReply::Check(batch.reserve(handle, &request, &at_least, lease), version))
+    })
+}
+
+/// Parses `TOLL.PROLONG`, `TOLL.SETTLE` or `TOLL.CANCEL`. `command` is its name in capitals.
+pub(super) fn follow_up(
+    command: &[u8],
+    arguments: Arguments<'_>,
+    batch: &mut Batch,
+    version: Version,
+) -> Result<QueuedReply, String> {
+    let mut pairs = pairs(arguments, 2)?;
+    let id = ReservationId::parse(arguments.get(1)).ok_or_else(|| {
+        let found = shown(arguments.get(1));
+        format!("ERR reservation must be 32 hexadecimal digits, but is '{found}'")
+    })?;
+    let named = if command == b"TOLL.CANCEL" { vec![] } else { take_amounts(&mut pairs, "@cost")? };
+    let amount = |(name, used): &(&str, u64)| Amount::exactly(Meter::named(name.as_bytes()), *used);
+    let mut amounts: Vec<Amount> = named.iter().map(amount).collect();
+    let (step, options) = match command {
+        b"TOLL.CANCEL" => (Step::Cancel(id), "none"),
+        b"TOLL.SETTLE" => (Step::Settle { id, amounts }, "@cost.METER"),
+        _ => {
+            for (meter, least) in take_amounts(&mut pairs, "@at_least")? {
+                let place = named.iter().position(|(known, _)| *known == meter);
+                amounts[place.ok_or("ERR each @at_least.METER needs its @cost.METER")?].at_least =
+                    least;
+            }
+            let step = Step::Prolong { id, totals: amounts, lease: take_lease(&mut pairs)? };
+            (step, "@cost.METER, @at_least.METER and @lease")
+        }
+    };
+    if let Some((name, _)) = pairs.first() {
+        return Err(format!("ERR unknown option '{}': this command has {options}", shown(name)));
+    }
+    let meters = named.into_iter().map(|(name, _)| name.into()).collect();
+    Ok(QueuedReply::Receipt(batch.follow_up(step), meters, version))
+}
+
+fn take_amounts<'a>(
+    pairs: &mut Vec<Pair<'a>>,
+    option: &str,
+) -> Result<Vec<(&'a str, u64)>, String> {
+    let named = pairs.iter().filter_map(|(name, value)| Some((meter_in(name, option)?, value)));
+    let amounts = named.map(|(meter, value)| Ok((meter, number(option, value)?))).collect();
+    pairs.retain(|(name, _)| meter_in(name, option).is_none());
+    amounts
+}
+
+fn take_lease(pairs: &mut Vec<Pair<'_>>) -> Result<Option<Nanos>, String> {
+    let Some(at) = pairs.iter().position(|(name, _)| *name == b"@lease") else { return Ok(None) };
+    Ok(Some(Nanos::new(number("@lease", pairs.remove(at).1)?.saturating_mul(1_000_000))))
+}
+
+/// Writes a receipt as a map, with the amounts of these meters.
+pub(super) fn write_receipt(
+    receipt: &Receipt,
+    meters: &[Box<str>],
+    version: Version,
+    out: &mut Vec<u8>,
+) {
+    reply::map(out, version, 4);
+    for text in ["id", &receipt.id.to_string(), "state", receipt.state.name(), "granted"] {
+        reply::bulk(out, text.as_bytes());
+    }
+    reply::map(out, version, meters.len());
+    for meter in meters {
+        reply::bulk(out, meter.as_bytes());
+        reply::integer(out, receipt.amount(Meter::named(meter.as_bytes())).cast_signed());
+    }
+    reply::bulk(out, b"expires_after_ms");
+    reply::integer(out, (receipt.expires_after.get() / 1_000_000).cast_signed());
+}

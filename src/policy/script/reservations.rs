@@ -1,0 +1,82 @@
+//! The reservations of one test, by the names that its steps give them.
+
+use std::collections::HashMap;
+
+use crate::engine::charge::Charge;
+use crate::engine::decision::Reading;
+use crate::engine::group::Outcome;
+use crate::engine::key::Seed;
+use crate::engine::reservation::{Amount, Meter, Receipt, ReservationState, Reservations, Step};
+use crate::engine::table::{Pinned, Stamp};
+use crate::engine::time::Now;
+use crate::policy::runtime::handle::Handle;
+use crate::policy::text::document::Verb;
+
+use super::test::ReservationStep;
+
+pub(super) struct NamedReservations {
+    all: Reservations,
+    /// The last receipt of each name.
+    receipts: HashMap<String, Receipt>,
+}
+
+impl NamedReservations {
+    pub(super) fn new(seed: &Seed) -> Self {
+        Self { all: Reservations::new(seed), receipts: HashMap::new() }
+    }
+
+    pub(super) fn expire(&mut self, table: &Pinned<'_>, now: Now) {
+        while self.all.is_due(now.time) {
+            self.all.expire(table, &mut Stamp::at(now));
+        }
+    }
+
+    pub(super) fn perform(
+        &mut self,
+        name: &str,
+        step: &Step,
+        charges: &[Charge],
+        table: &Pinned<'_>,
+        now: Now,
+        readings: &mut Vec<Reading>,
+    ) -> Result<Outcome, String> {
+        self.receipts.remove(name);
+        match self.all.perform(step, charges, None, table, &mut Stamp::at(now), readings) {
+            (Outcome::Refused(refusal), _) => Err(format!("no decision: {refusal}")),
+            (_, Some(Receipt { state: ReservationState::Unknown, .. })) => {
+                Err(format!("{name} has ended"))
+            }
+            (outcome, receipt) => {
+                self.receipts.extend(receipt.map(|receipt| (name.to_owned(), receipt)));
+                Ok(outcome)
+            }
+        }
+    }
+
+    /// Prolongs, settles or cancels.
+    pub(super) fn follow_up(
+        &mut self,
+        step: &ReservationStep,
+        handle: &Handle,
+        table: &Pinned<'_>,
+        now: Now,
+    ) -> Result<Outcome, String> {
+        let ReservationStep { verb, name, costs, at_least, .. } = step;
+        let id = self.receipts.get(name).ok_or_else(|| format!("nothing called {name}"))?.id;
+        let amounts = handle.meters().iter().enumerate().filter_map(|(index, meter)| {
+            let (meter, amount) = (Meter::named(meter.as_bytes()), costs[index]?);
+            Some(Amount { meter, amount, at_least: at_least[index].unwrap_or(amount) })
+        });
+        let step = match verb {
+            Verb::Settle => Step::Settle { id, amounts: amounts.collect() },
+            Verb::Cancel => Step::Cancel(id),
+            _ => Step::Prolong { id, totals: amounts.collect(), lease: None },
+        };
+        self.perform(name, &step, &[], table, now, &mut Vec::new())
+    }
+
+    /// How much of a meter a reservation has.
+    pub(super) fn granted(&self, name: &str, meter: &str) -> u64 {
+        self.receipts.get(name).map_or(0, |it| it.amount(Meter::named(meter.as_bytes())))
+    }
+}
