@@ -81,6 +81,9 @@ pub trait Links: Send + Sync + 'static {
 
     /// The highest rules for log entries that a node knows. Without a link they are the oldest.
     fn rules(&self, node: NodeId) -> u8;
+
+    /// The rules that a node knew when it was last connected, if it ever was.
+    fn last_rules(&self, node: NodeId) -> Option<u8>;
 }
 
 /// This node's role, as far as the batcher needs to know it.
@@ -445,8 +448,8 @@ pub(super) fn lacks_rules<SM: RaftStateMachine<TypeConfig>>(
     members.map(|(node, _)| *node).find(|node| links.rules(*node) < rules)
 }
 
-/// The rules for an entry with these groups. Those that a connected member cannot read are marked, and
-/// all nodes skip them. A member that is down does not count, or its absence would stop them all.
+/// The rules for an entry with these groups. Those that a member cannot read are marked, and
+/// all nodes skip them. A member that is down counts as it was last seen, so requests go on without it.
 fn rules_for<SM: RaftStateMachine<TypeConfig>>(
     groups: &mut [ProposedGroup],
     raft: &Raft<TypeConfig, SM>,
@@ -459,7 +462,7 @@ fn rules_for<SM: RaftStateMachine<TypeConfig>>(
     let metrics = raft.metrics();
     let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
     let mut members = metrics.membership_config.membership().nodes();
-    if !members.any(|(node, _)| links.is_up(*node) && links.rules(*node) < needed) {
+    if !members.any(|(node, _)| links.last_rules(*node).is_some_and(|rules| rules < needed)) {
         return needed;
     }
     groups.iter_mut().filter(|group| group.rules() > 1).for_each(|group| group.policy = TOO_NEW);

@@ -4,7 +4,7 @@
 //! taken it. With a data directory the outbox is also a file, so it survives a restart.
 
 use std::collections::VecDeque;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,6 +31,9 @@ const OUTBOX: &str = "notices.jsonl";
 
 /// The most notices in the outbox.
 const OUTBOX_MAX: usize = 4096;
+
+/// The most bytes that are read of the file.
+const OUTBOX_BYTES_MAX: u64 = 32 << 20;
 
 /// How long the receiver may take.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
@@ -94,7 +97,8 @@ struct Outbox {
 
 impl Outbox {
     fn load(service: Arc<Service>, file: Option<PathBuf>) -> Self {
-        let text = file.as_deref().filter(|file| file.exists()).map(std::fs::read_to_string);
+        let read = |file| io::read_to_string(std::fs::File::open(file)?.take(OUTBOX_BYTES_MAX));
+        let text = file.as_deref().filter(|file| file.exists()).map(read);
         let text = text.transpose().unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read {OUTBOX}, so its notices are lost");
             None

@@ -150,6 +150,10 @@ impl Links for PeerLinks {
 
     fn rules(&self, node: NodeId) -> u8 {
         let is_known = node == self.peers.local().node || self.is_up(node);
-        if is_known { self.peers.rules_of(node) } else { 1 }
+        self.last_rules(node).filter(|_| is_known).unwrap_or(1)
+    }
+
+    fn last_rules(&self, node: NodeId) -> Option<u8> {
+        self.peers.rules_of(node)
     }
 }

@@ -228,14 +228,14 @@ impl Peers {
     }
 
     /// The highest rules for log entries that a node knows, or knew when this node last connected
-    /// to it.
-    pub fn rules_of(&self, node: NodeId) -> u8 {
+    /// to it. `None`: it has not connected since it started.
+    pub fn rules_of(&self, node: NodeId) -> Option<u8> {
         if node == self.local().node {
-            return handshake::rules_of(self.local().version_max);
+            return Some(handshake::rules_of(self.local().version_max));
         }
         let known = self.0.known.read().unwrap_or_else(PoisonError::into_inner);
         let version = known.get(&node).map(|known| known.peer.version.load(Ordering::Relaxed));
-        handshake::rules_of(version.unwrap_or_default())
+        version.filter(|version| *version != 0).map(handshake::rules_of)
     }
 
     /// Queues a frame of at most 1 MiB for the link to `node`, over the connection that

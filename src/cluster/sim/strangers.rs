@@ -94,7 +94,7 @@ impl Majority {
             self.now.store(self.tick * TICK_NANOS, Ordering::Relaxed);
             self.oracle.lock().unwrap().now = self.tick * TICK_NANOS;
             self.network.tick(self.tick);
-            self.nodes.iter().for_each(|node| node.up.as_ref().unwrap().run(0));
+            self.nodes.iter().flat_map(|node| &node.up).for_each(|up| up.run(0));
         }
     }
 

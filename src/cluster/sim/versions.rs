@@ -70,8 +70,12 @@ fn an_old_node_never_gets_a_reservation() {
     assert_eq!(ask(&mut cluster), Err(Undecided::OlderNode));
     for node in [1, 2] {
         cluster.nodes[node].crash(&cluster.network);
+        assert_eq!(ask(&mut cluster), Err(Undecided::OlderNode));
+        cluster.nodes[node].is_old = false;
+        cluster.start_node(node);
+        cluster.run(3 * ANSWER_TICKS);
     }
-    cluster.nodes[1].is_old = false;
-    cluster.start_node(1);
+    assert_eq!(ask(&mut cluster), Ok(()));
+    cluster.nodes[2].crash(&cluster.network);
     assert_eq!(ask(&mut cluster), Ok(()));
 }

@@ -418,8 +418,8 @@ impl Reservation {
         }
         let grows = |hold: &&mut Hold| hold.units(&amounts) > hold.units(&self.amounts);
         let mut holds: Vec<&mut Hold> = self.holds.iter_mut().filter(grows).collect();
-        // A charge by the old quota would convert the bucket back, and could cut its debt.
-        if holds.iter().any(|hold| pinned.has_other_quota(&hold.charge, stamp)) {
+        // Such a charge could cut a bucket's debt, or open a window again.
+        if holds.iter().any(|hold| pinned.is_outdated(&hold.charge, stamp)) {
             return Ok(ReservationState::Denied);
         }
         let mut charges = fitted(&holds, &mut amounts, pinned, stamp, readings)?;

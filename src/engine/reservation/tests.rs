@@ -193,6 +193,8 @@ struct Model {
     admitted: Vec<(u64, u64)>,
     /// The admissions that were plain checks.
     checks: Vec<usize>,
+    /// How many admissions came before the last reset.
+    forgiven: usize,
 }
 
 struct Call {
@@ -228,7 +230,7 @@ impl Call {
 
 impl Model {
     fn play(&mut self, node: &mut Node, event: Event) -> TestCaseResult {
-        let Self { calls, admitted, checks } = self;
+        let Self { calls, admitted, checks, forgiven } = self;
         let (second, left) = (node.second, node.reading(0).remaining());
         let count = calls.len();
         match event {
@@ -291,7 +293,9 @@ impl Model {
             }
             Event::Reset => {
                 node.amend(Amend::Set(0));
-                admitted.iter_mut().for_each(|(_, units)| *units = 0);
+                *forgiven = admitted.len();
+                // An ADJUST cannot know of a reset.
+                checks.clear();
             }
             Event::Wait(seconds) => {
                 node.wait(seconds);
@@ -314,7 +318,7 @@ fn never_above_the_promise((quota, unsettled, events): History) -> TestCaseResul
         model.play(&mut node, event)?;
         // What is left could be admitted now.
         let mut sum = node.reading(0).remaining();
-        for (from, units) in model.admitted.iter().rev() {
+        for (from, units) in model.admitted[model.forgiven..].iter().rev() {
             sum += units;
             prop_assert!(promise(quota, *from, node.second).is_none_or(|most| sum <= most));
         }
@@ -411,6 +415,23 @@ fn a_bucket_with_a_new_quota_refunds_nothing_and_grants_no_more() {
     let receipt = node.step(&Step::Prolong { id, totals, lease: None }, None);
     assert_eq!(receipt.unwrap().state, ReservationState::Denied);
     node.settle(id, 0);
+    assert_eq!(node.reading(0), before);
+}
+
+/// The reservation's window then lies in the future. To charge it would wipe today's usage.
+#[test]
+fn a_reservation_from_before_the_clock_was_set_back_leaves_the_calendar_alone() {
+    let mut node = Node::new(quotas()[4], Unsettled::Kept);
+    let today = node.charges[0];
+    let [opens_at, ends_at, next_ends_at] = [60, 61, 62].map(|days| MIDNIGHT + days * 86_400);
+    let future = Boundaries { opens_at, ends_at, next_ends_at };
+    node.charges[0].quota = Quota::calendar(UNITS, Period::Day, future).unwrap();
+    let id = node.reserve(1, 0, 0).unwrap().id;
+    node.charges[0] = today;
+    assert!(node.allows(&[Charge { cost: 90, ..today }]));
+    let (before, totals) = (node.reading(0), vec![Amount::exactly(TOKENS, 5)]);
+    node.step(&Step::Prolong { id, totals, lease: None }, None);
+    node.settle(id, 7);
     assert_eq!(node.reading(0), before);
 }
 

@@ -6,10 +6,11 @@
 use crate::engine::charge::{Charge, PastCharge};
 use crate::engine::decision::Refusal;
 use crate::engine::kinds::Storage;
+use crate::engine::quota::Quota;
 use crate::engine::sync::Ordering;
 use crate::engine::time::Now;
 
-use super::check::{has_stale_quota, within_horizon, within_window};
+use super::check::{has_stale_quota, within_horizon};
 use super::locked::{Change, LockedCounter};
 use super::slot::SlotId;
 use super::{Pinned, Stamp};
@@ -47,13 +48,13 @@ impl Pinned<'_> {
         Ok(())
     }
 
-    /// Whether the charge's counter is a bucket that is in use by another quota.
-    pub fn has_other_quota<F: FnMut() -> Now>(
-        &self,
-        charge: &Charge,
-        stamp: &mut Stamp<F>,
-    ) -> bool {
-        if !has_units(charge) || within_horizon(stamp.now()).is_err() {
+    /// Whether a check must not use the charge any more: its calendar windows are not the current
+    /// ones, or its bucket is in use by another quota.
+    pub fn is_outdated<F: FnMut() -> Now>(&self, charge: &Charge, stamp: &mut Stamp<F>) -> bool {
+        if !is_for(charge, stamp.now()) {
+            return true;
+        }
+        if !matches!(charge.quota, Quota::Bucket(_)) {
             return false;
         }
         self.lock_existing(SlotId::of(charge)).is_some_and(|locked| {
@@ -69,9 +70,9 @@ impl Pinned<'_> {
         self.table.next_permit.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Changes a counter and unlocks it. Does nothing if all windows that the charge knows have ended.
+    /// Changes a counter and unlocks it. Does nothing if the charge is for another time.
     fn correct(&self, mut locked: LockedCounter<'_>, charge: &Charge, change: Change, now: Now) {
-        if within_horizon(now).and(within_window(charge, now)).is_ok() {
+        if is_for(charge, now) {
             self.save_before_change(&mut locked, charge.key, self.active_snapshot());
             let is_other = self.is_of_other_quota(&locked, charge, now);
             if !is_other {
@@ -89,6 +90,12 @@ impl Pinned<'_> {
         has_stale_quota(locked.slot.meta(), charge)
             && !self.fill(locked, &charge.quota, 0, now).is_fresh()
     }
+}
+
+/// Whether the charge knows the window at `now`. Only a jump of the clock makes it another.
+fn is_for(charge: &Charge, now: Now) -> bool {
+    let is_other = matches!(charge.quota, Quota::Calendar(calendar) if !calendar.is_for(now));
+    within_horizon(now).is_ok() && !is_other
 }
 
 fn has_units(charge: &Charge) -> bool {

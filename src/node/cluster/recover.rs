@@ -180,6 +180,7 @@ fn prepare(
         && let Some(table) = host.table().with_clock_set(old, now.utc, host.empty_table())
     {
         host.replace_table(table, now);
+        host.reservations().note_clock_set();
     }
     let snapshot = PendingSnapshot::mark(service.table.load_full(), 0);
     let snapshot = snapshot.ok_or_else(|| io::Error::other("the table is in use"));
