@@ -43,12 +43,18 @@ impl Op {
     pub const RELEASE: Self = Self(0x0020);
     /// Extends a permit.
     pub const RENEW: Self = Self(0x0021);
-    /// Reserved: replaces a reservation by the real cost.
+    /// Ends a reservation, and charges the real cost.
     pub const SETTLE: Self = Self(0x0022);
     /// Reserved: leases units to spend locally.
     pub const ALLOT: Self = Self(0x0023);
     /// Reserved: gives back the rest of leased units.
     pub const RETURN: Self = Self(0x0024);
+    /// Checks by handle, and sets estimated costs aside.
+    pub const RESERVE: Self = Self(0x0025);
+    /// Extends a reservation, and asks for more units.
+    pub const PROLONG: Self = Self(0x0026);
+    /// Ends a reservation, and gives its units back.
+    pub const CANCEL: Self = Self(0x0027);
     /// Opens a session for request ids.
     pub const SESSION: Self = Self(0x0028);
     /// First op for private use. This protocol will never assign them.
@@ -82,9 +88,10 @@ impl Op {
             Self::CHECK_INLINE => CHECK.union(CHARGE),
             Self::PEEK => CHECK.union(Flags::RENDERED),
             Self::PEEK_INLINE => CHECK,
-            Self::SET | Self::SET_INLINE | Self::ADJUST | Self::ADJUST_INLINE | Self::REPORT => {
-                CHANGE
-            }
+            Self::RESERVE => CHECK.union(CHARGE).union(Flags::RENDERED).without(Flags::TIED),
+            Self::SET | Self::SET_INLINE | Self::REPORT => CHANGE,
+            Self::ADJUST | Self::ADJUST_INLINE => CHANGE.union(Flags::CHARGED_AT),
+            Self::PROLONG | Self::SETTLE | Self::CANCEL => Flags::NO_REPLY,
             Self::BATCH | Self::RELEASE | Self::RENEW => Flags::NO_REPLY,
             _ => Flags(0),
         }
@@ -116,6 +123,9 @@ impl Op {
             Self::SETTLE => "SETTLE",
             Self::ALLOT => "ALLOT",
             Self::RETURN => "RETURN",
+            Self::RESERVE => "RESERVE",
+            Self::PROLONG => "PROLONG",
+            Self::CANCEL => "CANCEL",
             Self::SESSION => "SESSION",
             _ => "",
         }
@@ -149,6 +159,8 @@ impl Flags {
     pub const TIED: Self = Self(1 << 6);
     /// Request: a cluster node that is not the leader says so, instead of forwarding the check.
     pub const NO_FORWARD: Self = Self(1 << 7);
+    /// Request: the body of an ADJUST has the time of the charge that it gives back.
+    pub const CHARGED_AT: Self = Self(1 << 8);
     /// Answer: no limit applied to the request.
     pub const UNMATCHED: Self = Self(1 << 8);
     /// Answer: the server could not decide, and `when_unavailable` allowed the request.
@@ -157,6 +169,8 @@ impl Flags {
     pub const BODY_OMITTED: Self = Self(1 << 10);
     /// Answer: the permit block is there.
     pub const PERMIT: Self = Self(1 << 11);
+    /// Answer: the reservation block is there.
+    pub const RESERVATION: Self = Self(1 << 12);
 
     /// A server refuses a request with one of these bits if it does not know the bit.
     pub const MUST_UNDERSTAND: Self = Self(0x0FFF);

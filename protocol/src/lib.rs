@@ -21,6 +21,8 @@ pub mod request;
 
 pub mod response;
 
+pub mod reservation;
+
 pub mod error;
 
 pub mod codec;
@@ -33,5 +35,6 @@ pub use framing::{Assembler, Frame, Message, next_frame};
 pub use header::{Envelope, Flags, Header, Op};
 pub use permit::{Permit, PermitId};
 pub use request::{Form, Intent, Reply, Request, RequestId};
+pub use reservation::ReservationId;
 pub use response::Response;
-pub use status::{Capabilities, Code, Decision, Retry};
+pub use status::{Capabilities, Code, Decision, ReservationState, Retry};

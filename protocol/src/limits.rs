@@ -90,10 +90,12 @@ pub const COST_MAX: u64 = 1 << 53;
 pub const UNITS_MIN: u64 = 1;
 /// Highest units per window, and highest burst: 2^53.
 pub const UNITS_MAX: u64 = 1 << 53;
-/// Shortest window, and shortest lease of a permit: 1 ms.
+/// Shortest window, and shortest lease: 1 ms.
 pub const WINDOW_NANOS_MIN: u64 = 1_000_000;
 /// Longest window, and longest lease of a permit: 366 days.
 pub const WINDOW_NANOS_MAX: u64 = 366 * 86_400 * 1_000_000_000;
+/// Longest lease of a reservation, and its longest life: 12 hours.
+pub const RESERVATION_NANOS_MAX: u64 = 12 * 3_600 * 1_000_000_000;
 
 // How the maxima relate. Other files rely on each of these lines.
 const _: () = {
@@ -127,7 +129,7 @@ const _: () = {
         HEADER_BYTES + 4 + ITEM_HEADER_BYTES + 16 + INLINE_LIMITS_MAX * (36 + INLINE_KEY_BYTES_MAX)
             <= FRAME_BYTES_MAX
     );
-    // The largest single answer fits: numbers, header values, content type, body and permit.
+    // The largest single answer fits: numbers, header values, content type, body, permit, receipt.
     assert!(
         HEADER_BYTES
             + TERSE_BYTES
@@ -138,6 +140,7 @@ const _: () = {
             + 4
             + BODY_BYTES_MAX
             + PERMIT_BYTES
+            + (25 + METERS_MAX * 8)
             <= ANSWER_BYTES_MAX
     );
     // So does an error whose detail is the largest PREPARE answer.

@@ -32,38 +32,38 @@ impl fmt::Debug for PermitId {
 }
 
 impl FromStr for PermitId {
-    type Err = PermitIdError;
+    type Err = ParseIdError;
 
     /// Parses exactly 32 hex digits, in upper or lower case.
-    fn from_str(text: &str) -> Result<Self, PermitIdError> {
+    fn from_str(text: &str) -> Result<Self, ParseIdError> {
         // `from_str_radix` would also accept a sign.
         let digits = text.bytes().filter(u8::is_ascii_hexdigit).count();
         if digits != 32 || text.len() != 32 {
-            return Err(PermitIdError { bytes: text.len(), digits });
+            return Err(ParseIdError { bytes: text.len(), digits });
         }
         let number = u128::from_str_radix(text, 16);
-        let number = number.map_err(|_| PermitIdError { bytes: text.len(), digits })?;
+        let number = number.map_err(|_| ParseIdError { bytes: text.len(), digits })?;
         Ok(Self(number.to_be_bytes()))
     }
 }
 
-/// A text that is not the id of a permit.
+/// A text that is not the id of a permit or a reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PermitIdError {
+pub struct ParseIdError {
     /// Bytes of the text.
     pub bytes: usize,
     /// How many of them are hex digits.
     pub digits: usize,
 }
 
-impl fmt::Display for PermitIdError {
+impl fmt::Display for ParseIdError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { bytes, digits } = self;
-        write!(f, "a permit id must have 32 hex digits, but this has {digits} in {bytes} bytes")
+        write!(f, "an id must have 32 hex digits, but this has {digits} in {bytes} bytes")
     }
 }
 
-impl core::error::Error for PermitIdError {}
+impl core::error::Error for ParseIdError {}
 
 #[cfg(test)]
 mod tests {

@@ -1,4 +1,4 @@
-//! All requests: decoding and encoding.
+//! Requests: decoding and encoding. Those of reservations are in [`crate::reservation`].
 //!
 //! A decoded request borrows from its frame and allocates nothing. Its lengths and ranges are
 //! checked; its names are not looked up yet.
@@ -15,6 +15,7 @@ use crate::limits::{
     UNITS_MAX, UNITS_MIN, VALUE_BYTES_MAX, WINDOW_NANOS_MAX, WINDOW_NANOS_MIN,
 };
 use crate::permit::PermitId;
+use crate::reservation::{FollowUp, Reserve};
 use crate::status::{Align, Code, Kind};
 
 /// The first four bytes of the body of HELLO.
@@ -49,6 +50,10 @@ pub enum Request<'a> {
     Release(Release),
     /// Extends a permit.
     Renew(Renew),
+    /// Opens a reservation.
+    Reserve(Reserve<'a>),
+    /// PROLONG, SETTLE or CANCEL.
+    FollowUp(FollowUp<'a>),
     /// Opens a session for request ids. It has no fields.
     Session,
     /// Several requests.
@@ -79,6 +84,8 @@ impl<'a> Request<'a> {
             Op::REPORT => Self::Report(Report::decode(message)?),
             Op::RELEASE => Self::Release(Release::decode(message)?),
             Op::RENEW => Self::Renew(Renew::decode(message)?),
+            Op::RESERVE => Self::Reserve(Reserve::decode(message)?),
+            Op::PROLONG | Op::SETTLE | Op::CANCEL => Self::FollowUp(FollowUp::decode(message)?),
             Op::SESSION => {
                 open(message)?.finish()?;
                 Self::Session
@@ -105,6 +112,8 @@ impl<'a> Request<'a> {
             Self::Report(request) => request.encode(envelope, out),
             Self::Release(request) => request.encode(envelope, out),
             Self::Renew(request) => request.encode(envelope, out),
+            Self::Reserve(request) => request.encode(envelope, out),
+            Self::FollowUp(request) => request.encode(envelope, out),
             Self::Session => {
                 let writer = Writer::begin(out, envelope, Op::SESSION, Flags::default());
                 writer.finish(FRAME_BYTES_MAX)
@@ -116,7 +125,7 @@ impl<'a> Request<'a> {
 
 /// Checks that the op allows the message's must-understand flags, and returns a reader of its body.
 #[inline]
-fn open<'a>(message: &Message<'a>) -> Result<Reader<'a>, DecodeError> {
+pub(crate) fn open<'a>(message: &Message<'a>) -> Result<Reader<'a>, DecodeError> {
     let allowed = message.op.flags_allowed();
     let needed = message.flags.0 & Flags::MUST_UNDERSTAND.0;
     if Flags(needed).without(allowed) == Flags::default() {
@@ -140,11 +149,11 @@ pub enum Reply {
 
 impl Reply {
     #[inline]
-    fn from_flags(flags: Flags) -> Self {
+    pub(crate) fn from_flags(flags: Flags) -> Self {
         if flags.contains(Flags::NO_REPLY) { Self::None } else { Self::Wanted }
     }
 
-    fn to_flags(self, envelope: Envelope) -> Flags {
+    pub(crate) fn to_flags(self, envelope: Envelope) -> Flags {
         let in_frame = matches!(envelope, Envelope::Call(_));
         Flags::NO_REPLY.only_if(in_frame && self == Self::None)
     }
@@ -429,7 +438,7 @@ impl<'a> Check<'a> {
         let costs = usize::from(reader.u8("count of costs")?);
         let deadline_nanos = read_deadline(&mut reader, flags)?;
         let id = RequestId::read(&mut reader, flags)?;
-        let costs = if costs == 0 { List::EMPTY } else { read_costs(&mut reader, costs)? };
+        let costs = if costs == 0 { List::EMPTY } else { read_costs(&mut reader, costs, "cost")? };
         let values = reader.sparse(u64::from(presence), "value", VALUE_BYTES_MAX)?;
         reader.finish()?;
         let (form, tied) = (Form::from_flags(flags), flags.contains(Flags::TIED));
@@ -453,27 +462,22 @@ impl<'a> Check<'a> {
     /// # Errors
     /// The field that does not fit. Then nothing is appended.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
-        let op = match self.intent {
-            Intent::Charge => Op::CHECK,
-            Intent::Peek => Op::PEEK,
+        let (op, check) = match self.intent {
+            Intent::Charge => (Op::CHECK, *self),
+            Intent::Peek => (Op::PEEK, Self { id: None, tied: false, no_forward: false, ..*self }),
         };
-        let id = self.id.filter(|_| self.intent == Intent::Charge);
-        let charging = Flags::TIED
-            .only_if(self.tied)
-            .union(Flags::NO_FORWARD.only_if(self.no_forward))
-            .only_if(self.intent == Intent::Charge);
-        let options = charging.union(options(self.deadline_nanos, id));
-        Self { id, ..*self }.write(op, self.form.to_flags().union(options), envelope, out)
+        check.write(Writer::begin(out, envelope, op, check.flags()))
     }
 
-    fn write(
-        &self,
-        op: Op,
-        flags: Flags,
-        envelope: Envelope,
-        out: &mut Vec<u8>,
-    ) -> Result<(), EncodeError> {
-        let mut writer = Writer::begin(out, envelope, op, flags);
+    pub(crate) fn flags(&self) -> Flags {
+        options(self.deadline_nanos, self.id)
+            .union(self.form.to_flags())
+            .union(Flags::TIED.only_if(self.tied))
+            .union(Flags::NO_FORWARD.only_if(self.no_forward))
+    }
+
+    /// Ends a message with the body of this check.
+    pub(crate) fn write(&self, mut writer: Writer<'_>) -> Result<(), EncodeError> {
         writer.u32(self.handle);
         write_presence(&mut writer, &self.values);
         writer.u64(self.layout);
@@ -504,20 +508,24 @@ fn read_deadline(reader: &mut Reader<'_>, flags: Flags) -> Result<Option<u64>, D
     if flags.contains(Flags::DEADLINE) { reader.u64("deadline").map(Some) } else { Ok(None) }
 }
 
-fn read_costs<'a>(reader: &mut Reader<'a>, count: usize) -> Result<List<'a, u64>, DecodeError> {
+pub(crate) fn read_costs<'a>(
+    reader: &mut Reader<'a>,
+    count: usize,
+    field: &'static str,
+) -> Result<List<'a, u64>, DecodeError> {
     if count > METERS_MAX {
         let max = METERS_MAX as u64;
         return Err(reader.out_of_range(Code::BadCost, "count of costs", count as u64, 0, max));
     }
     let mut walk = *reader;
     for _ in 0..count {
-        read_cost(&mut walk, "cost")?;
+        read_cost(&mut walk, field)?;
     }
     reader.list(count)
 }
 
 #[inline]
-fn read_cost(reader: &mut Reader<'_>, field: &'static str) -> Result<u64, DecodeError> {
+pub(crate) fn read_cost(reader: &mut Reader<'_>, field: &'static str) -> Result<u64, DecodeError> {
     let at = *reader;
     let cost = reader.u64(field)?;
     if cost > COST_MAX {
@@ -895,6 +903,9 @@ pub struct Adjust<'a> {
     pub layout: u64,
     /// Units to charge, or to give back if negative; at most [`COST_MAX`] in both directions.
     pub units: i64,
+    /// The cluster time of the answer that charged the units. With it, the server gives back only
+    /// what still counts.
+    pub charged_at: Option<u64>,
     /// The limit's index in the handle, or `None` for every limit that applies.
     pub limit: Option<u16>,
     /// With a request id, the request is performed at most once.
@@ -914,10 +925,11 @@ impl<'a> Adjust<'a> {
         let units = read_amount(&mut reader)?;
         let limit = index_or_none(reader.u16("limit")?);
         let id = RequestId::read(&mut reader, message.flags)?;
+        let charged_at = read_charged_at(&mut reader, message.flags)?;
         let values = reader.sparse(u64::from(presence), "value", VALUE_BYTES_MAX)?;
         reader.finish()?;
         let reply = Reply::from_flags(message.flags);
-        Ok(Self { handle, layout, units, limit, id, reply, values })
+        Ok(Self { handle, layout, units, charged_at, limit, id, reply, values })
     }
 
     /// Appends the request.
@@ -925,7 +937,8 @@ impl<'a> Adjust<'a> {
     /// # Errors
     /// The field that does not fit. Then nothing is appended.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
-        let flags = change_flags(self.id, self.reply, envelope);
+        let flags = change_flags(self.id, self.reply, envelope)
+            .union(Flags::CHARGED_AT.only_if(self.charged_at.is_some()));
         let mut writer = Writer::begin(out, envelope, Op::ADJUST, flags);
         writer.u32(self.handle);
         write_presence(&mut writer, &self.values);
@@ -933,6 +946,9 @@ impl<'a> Adjust<'a> {
         write_amount(&mut writer, self.units);
         writer.u16(self.limit.unwrap_or(NO_LIMIT));
         RequestId::write(self.id, &mut writer);
+        if let Some(nanos) = self.charged_at {
+            writer.u64(nanos);
+        }
         self.values.write(&mut writer, "value", VALUE_BYTES_MAX);
         writer.finish(FRAME_BYTES_MAX)
     }
@@ -943,6 +959,9 @@ impl<'a> Adjust<'a> {
 pub struct AdjustInline<'a> {
     /// Units to charge, or to give back if negative; at most [`COST_MAX`] in both directions.
     pub units: i64,
+    /// The cluster time of the answer that charged the units. With it, the server gives back only
+    /// what still counts.
+    pub charged_at: Option<u64>,
     /// With a request id, the request is performed at most once.
     pub id: Option<RequestId>,
     /// Whether to answer.
@@ -956,13 +975,14 @@ impl<'a> AdjustInline<'a> {
         let mut reader = open(message)?;
         let units = read_amount(&mut reader)?;
         let id = RequestId::read(&mut reader, message.flags)?;
+        let charged_at = read_charged_at(&mut reader, message.flags)?;
         let at = reader;
         let limit = InlineLimit::read(&mut reader)?;
         reader.finish()?;
         if limit.cost != 0 {
             return Err(at.out_of_range(Code::BadCost, "cost", limit.cost, 0, 0));
         }
-        Ok(Self { units, id, reply: Reply::from_flags(message.flags), limit })
+        Ok(Self { units, charged_at, id, reply: Reply::from_flags(message.flags), limit })
     }
 
     /// Appends the request.
@@ -970,10 +990,14 @@ impl<'a> AdjustInline<'a> {
     /// # Errors
     /// The field that does not fit. Then nothing is appended.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
-        let flags = change_flags(self.id, self.reply, envelope);
+        let flags = change_flags(self.id, self.reply, envelope)
+            .union(Flags::CHARGED_AT.only_if(self.charged_at.is_some()));
         let mut writer = Writer::begin(out, envelope, Op::ADJUST_INLINE, flags);
         write_amount(&mut writer, self.units);
         RequestId::write(self.id, &mut writer);
+        if let Some(nanos) = self.charged_at {
+            writer.u64(nanos);
+        }
         writer.check("cost", self.limit.cost, 0);
         self.limit.write(&mut writer);
         writer.finish(FRAME_BYTES_MAX)
@@ -1023,8 +1047,12 @@ impl<'a> Report<'a> {
             costs,
             values,
         };
-        check.write(Op::REPORT, change_flags(id, reply, envelope), envelope, out)
+        check.write(Writer::begin(out, envelope, Op::REPORT, change_flags(id, reply, envelope)))
     }
+}
+
+fn read_charged_at(reader: &mut Reader<'_>, flags: Flags) -> Result<Option<u64>, DecodeError> {
+    flags.contains(Flags::CHARGED_AT).then(|| reader.u64("charged at")).transpose()
 }
 
 /// Reads a signed number. An error has it without its sign, because errors have unsigned numbers.
@@ -1087,11 +1115,7 @@ impl Renew {
     fn decode(message: &Message<'_>) -> Result<Self, DecodeError> {
         let mut reader = open(message)?;
         let permit = PermitId(reader.bytes("permit")?);
-        let at = reader;
-        let lease_nanos = Some(reader.u64("lease")?).filter(|nanos| *nanos != 0);
-        if let Some(nanos) = lease_nanos {
-            in_range(&at, "lease", nanos, WINDOW_NANOS_MIN, WINDOW_NANOS_MAX)?;
-        }
+        let lease_nanos = read_lease(&mut reader, WINDOW_NANOS_MAX)?;
         reader.finish()?;
         Ok(Self { permit, lease_nanos, reply: Reply::from_flags(message.flags) })
     }
@@ -1103,11 +1127,23 @@ impl Renew {
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let mut writer = Writer::begin(out, envelope, Op::RENEW, self.reply.to_flags(envelope));
         writer.raw(&self.permit.0);
-        let nanos = self.lease_nanos.unwrap_or(0);
-        writer.check("lease", nanos, WINDOW_NANOS_MAX);
-        writer.u64(nanos);
+        write_lease(&mut writer, self.lease_nanos, WINDOW_NANOS_MAX);
         writer.finish(FRAME_BYTES_MAX)
     }
+}
+
+pub(crate) fn read_lease(reader: &mut Reader<'_>, max: u64) -> Result<Option<u64>, DecodeError> {
+    let at = *reader;
+    match reader.u64("lease")? {
+        0 => Ok(None),
+        nanos => in_range(&at, "lease", nanos, WINDOW_NANOS_MIN, max).map(|()| Some(nanos)),
+    }
+}
+
+pub(crate) fn write_lease(writer: &mut Writer<'_>, lease_nanos: Option<u64>, max: u64) {
+    let nanos = lease_nanos.unwrap_or(0);
+    writer.check("lease", nanos, max);
+    writer.u64(nanos);
 }
 
 #[inline]

@@ -1,4 +1,4 @@
-//! All answers: decoding and encoding.
+//! Answers: decoding and encoding. Those of reservations are in [`crate::reservation`].
 //!
 //! Decoders ignore bytes after the last field that they know, so that later versions can add
 //! fields.
@@ -17,6 +17,7 @@ use crate::limits::{
 };
 use crate::permit::{Permit, PermitId};
 use crate::request::{Form, NO_LIMIT, index_or_none};
+use crate::reservation::{FollowUpAnswer, Receipt};
 use crate::status::{Capabilities, Code, Decision, Kind, Mode, Retry, SlotUse, WhenUnavailable};
 
 /// Stands for a duration that does not exist or is not known.
@@ -37,7 +38,7 @@ pub enum Response<'a> {
     Ping(PingAnswer<'a>),
     /// To PREPARE.
     Prepare(PrepareAnswer<'a>),
-    /// To a check or a peek, by handle or inline.
+    /// To a check or a peek, by handle or inline, and to RESERVE.
     Check(Answer<'a>),
     /// To SET and ADJUST, by handle or inline, and to REPORT.
     Set(SetAnswer),
@@ -45,6 +46,8 @@ pub enum Response<'a> {
     Release(ReleaseAnswer),
     /// To RENEW.
     Renew(RenewAnswer),
+    /// To PROLONG, SETTLE and CANCEL.
+    FollowUp(FollowUpAnswer<'a>),
     /// To SESSION.
     Session(SessionAnswer),
     /// To BATCH.
@@ -72,7 +75,7 @@ impl<'a> Response<'a> {
             return Err(message.unsupported_op());
         }
         match op {
-            Op::CHECK | Op::PEEK | Op::CHECK_INLINE | Op::PEEK_INLINE => {
+            Op::CHECK | Op::PEEK | Op::CHECK_INLINE | Op::PEEK_INLINE | Op::RESERVE => {
                 Answer::decode(&mut reader, message.flags).map(Self::Check)
             }
             Op::BATCH => BatchAnswer::decode(&mut reader).map(Self::Batch),
@@ -84,6 +87,9 @@ impl<'a> Response<'a> {
             }
             Op::RELEASE => ReleaseAnswer::decode(&mut reader).map(Self::Release),
             Op::RENEW => RenewAnswer::decode(&mut reader).map(Self::Renew),
+            Op::PROLONG | Op::SETTLE | Op::CANCEL => {
+                FollowUpAnswer::decode(&mut reader).map(Self::FollowUp)
+            }
             Op::SESSION => SessionAnswer::decode(&mut reader).map(Self::Session),
             Op::GOAWAY => GoAway::decode(&mut reader).map(Self::GoAway),
             _ => Err(message.unsupported_op()),
@@ -105,6 +111,7 @@ impl<'a> Response<'a> {
             Self::Ping(answer) => answer.encode(envelope, out),
             Self::Prepare(answer) => answer.encode(envelope, out),
             Self::Check(answer) => answer.encode(request, envelope, out),
+            Self::FollowUp(answer) => answer.encode(request, envelope, out),
             Self::Set(answer) => {
                 answer.encode(request, envelope, out);
                 Ok(())
@@ -217,6 +224,8 @@ maxima! {
     session_window = 34: crate::limits::SESSION_WINDOW_MAX,
     /// Sessions that the server remembers.
     sessions = 35: crate::limits::SESSIONS_MAX,
+    /// Longest lease of a reservation in nanoseconds, and its longest life.
+    reservation_nanos = 36: crate::limits::RESERVATION_NANOS_MAX,
 }
 
 impl Default for Maxima {
@@ -602,7 +611,7 @@ pub struct Provenance {
 
 impl Provenance {
     #[inline]
-    fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let position = reader.u32("position")?;
         let policy_version = reader.u64("policy version")?;
         let log_index = reader.u64("log index")?;
@@ -610,7 +619,7 @@ impl Provenance {
         Ok(Self { policy_version, log_index, position, cluster_nanos })
     }
 
-    fn write(&self, writer: &mut Writer<'_>) {
+    pub(crate) fn write(&self, writer: &mut Writer<'_>) {
         writer.u32(self.position);
         writer.u64(self.policy_version);
         writer.u64(self.log_index);
@@ -793,7 +802,7 @@ pub struct Rendered<'a> {
     pub body: Option<&'a [u8]>,
 }
 
-/// The answer to CHECK and PEEK, by handle or inline.
+/// The answer to CHECK and PEEK, by handle or inline, and to RESERVE.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Answer<'a> {
     /// Decision, binding limit, retry time, and where it was decided.
@@ -806,11 +815,20 @@ pub struct Answer<'a> {
     pub body_omitted: bool,
     /// The permit of concurrency limits, if the check got one. It is never left out.
     pub permit: Option<Permit>,
+    /// The reservation, if a RESERVE got one. It is never left out.
+    pub receipt: Option<Receipt<'a>>,
 }
 
 impl<'a> From<Terse> for Answer<'a> {
     fn from(terse: Terse) -> Self {
-        Self { terse, numbers: None, rendered: None, body_omitted: false, permit: None }
+        Self {
+            terse,
+            numbers: None,
+            rendered: None,
+            body_omitted: false,
+            permit: None,
+            receipt: None,
+        }
     }
 }
 
@@ -852,8 +870,10 @@ impl<'a> Answer<'a> {
             let id = PermitId(reader.bytes("permit")?);
             permit = Some(Permit { id, expires_nanos: reader.u64("expires")? });
         }
+        let receipt =
+            flags.contains(Flags::RESERVATION).then(|| Receipt::read(reader)).transpose()?;
         let body_omitted = flags.contains(Flags::BODY_OMITTED);
-        Ok(Self { terse, numbers, rendered, body_omitted, permit })
+        Ok(Self { terse, numbers, rendered, body_omitted, permit, receipt })
     }
 
     /// Appends the answer to a request of this op. If the body is too long, it is left out and the
@@ -868,7 +888,10 @@ impl<'a> Answer<'a> {
         envelope: Envelope,
         out: &mut Vec<u8>,
     ) -> Result<(), EncodeError> {
-        let has_blocks = self.numbers.is_some() || self.rendered.is_some() || self.permit.is_some();
+        let has_blocks = self.numbers.is_some()
+            || self.rendered.is_some()
+            || self.permit.is_some()
+            || self.receipt.is_some();
         if !has_blocks && !self.body_omitted {
             self.terse.encode(request, envelope, out);
             return Ok(());
@@ -888,7 +911,8 @@ impl<'a> Answer<'a> {
         let too_long = body.is_some_and(|body| body.len() > BODY_BYTES_MAX);
         let omitted = Flags::BODY_OMITTED.only_if(self.body_omitted || too_long);
         let permit = Flags::PERMIT.only_if(self.permit.is_some());
-        let flags = self.terse.to_flags().union(form).union(omitted).union(permit);
+        let receipt = Flags::RESERVATION.only_if(self.receipt.is_some());
+        let flags = self.terse.to_flags().union(form).union(omitted).union(permit).union(receipt);
         let mut writer = Writer::begin(out, envelope, request.answer(), flags);
         writer.raw(&self.terse.to_bytes());
         if let Some(numbers) = &self.numbers {
@@ -916,13 +940,16 @@ impl<'a> Answer<'a> {
             writer.raw(&permit.id.0);
             writer.u64(permit.expires_nanos);
         }
+        if let Some(receipt) = &self.receipt {
+            receipt.write(&mut writer);
+        }
         writer.finish(ANSWER_BYTES_MAX)
     }
 
-    /// The answer without its optional blocks. The permit remains, because without its id it could
-    /// not be given back.
-    pub fn shortest(&self) -> Answer<'static> {
-        Answer { permit: self.permit, ..self.terse.into() }
+    /// The answer without its optional blocks. Permit and receipt remain, because without their ids
+    /// the units could not be given back.
+    pub fn shortest(&self) -> Self {
+        Self { permit: self.permit, receipt: self.receipt, ..self.terse.into() }
     }
 }
 

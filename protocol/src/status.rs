@@ -113,6 +113,22 @@ wire_numbers! {
 }
 
 wire_numbers! {
+    /// What a request has made of a reservation.
+    ReservationState: u8 {
+        /// The units are granted, wholly or in part.
+        Open = 1,
+        /// More units do not fit. The reservation keeps its totals, and its lease starts again.
+        Denied = 2,
+        /// It is now settled or cancelled.
+        Closed = 3,
+        /// Its lease had ended. A PROLONG came too late; a SETTLE or CANCEL was still performed.
+        Expired = 4,
+        /// Nothing changed: it was closed before, is forgotten, or never existed.
+        Unknown = 5,
+    }
+}
+
+wire_numbers! {
     /// Why a request failed. The high byte says who must act: 1 the client, 2 the operator, 3 the
     /// authors of the server.
     Code: u16 {
@@ -156,6 +172,8 @@ wire_numbers! {
         /// The sequence is older than those that the server remembers. This try did nothing; an
         /// earlier try may have been performed.
         StaleSequence = 0x0112,
+        /// A RESERVE with this request id was performed, and its reservation has ended since.
+        ReservationEnded = 0x0113,
         /// The first frame was not HELLO, or the server refused the credential.
         Unauthenticated = 0x0201,
         /// The principal lacks a capability; the detail says which.
@@ -213,7 +231,7 @@ impl Code {
     }
 
     /// Whether this request certainly charged nothing. An earlier try with the same request id may
-    /// have charged something, after `UNKNOWN_SESSION` and `STALE_SEQUENCE`.
+    /// have charged something, after `UNKNOWN_SESSION`, `STALE_SEQUENCE` and `RESERVATION_ENDED`.
     pub const fn charged_nothing(self) -> bool {
         !matches!(self, Self::UnknownOutcome | Self::Internal)
     }
@@ -256,6 +274,7 @@ impl Code {
             Self::UnknownOutcome => "UNKNOWN_OUTCOME",
             Self::UnknownSession => "UNKNOWN_SESSION",
             Self::StaleSequence => "STALE_SEQUENCE",
+            Self::ReservationEnded => "RESERVATION_ENDED",
             Self::Unauthenticated => "UNAUTHENTICATED",
             Self::Forbidden => "FORBIDDEN",
             Self::TableFull => "TABLE_FULL",
@@ -297,6 +316,24 @@ impl Mode {
             Self::Enforce => "enforce",
             Self::Shadow => "shadow",
             Self::Off => "off",
+        }
+    }
+}
+
+impl ReservationState {
+    /// Whether the reservation still holds its units.
+    pub const fn is_open(self) -> bool {
+        matches!(self, Self::Open | Self::Denied)
+    }
+
+    /// The name in `SPEC.md`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Open => "open",
+            Self::Denied => "denied",
+            Self::Closed => "closed",
+            Self::Expired => "expired",
+            Self::Unknown => "unknown",
         }
     }
 }
@@ -348,7 +385,7 @@ impl Retry {
 pub struct Capabilities(pub u32);
 
 impl Capabilities {
-    /// CHECK by handle, and SESSION.
+    /// CHECK by handle, REPORT, SESSION, and the requests of reservations.
     pub const CHECK: Self = Self(1);
     /// PEEK by handle.
     pub const PEEK: Self = Self(1 << 1);

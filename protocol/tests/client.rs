@@ -13,6 +13,7 @@ use tollkeeper_protocol::client::{
 use tollkeeper_protocol::codec::{List, Sparse};
 use tollkeeper_protocol::limits::FRAME_BYTES_MAX;
 use tollkeeper_protocol::request::{InlineLimit, InlineQuota, Release, Renew, decode_item};
+use tollkeeper_protocol::reservation::{FollowUpAnswer, Receipt, Step, Usage};
 use tollkeeper_protocol::response::{
     Answer, BatchResponse, Detail, ErrorAnswer, GoAway, HelloAnswer, LimitInfo, Maxima, PingAnswer,
     PrepareAnswer, Provenance, ReleaseAnswer, Rendered, RenewAnswer, SessionAnswer, SetAnswer,
@@ -21,7 +22,7 @@ use tollkeeper_protocol::response::{
 use tollkeeper_protocol::status::{Kind, Mode, SlotUse, WhenUnavailable};
 use tollkeeper_protocol::{
     Assembler, Capabilities, Code, Decision, Envelope, Form, Intent, Op, Permit, PermitId, Reply,
-    Request, RequestId, Response, Retry,
+    Request, RequestId, ReservationId, ReservationState, Response, Retry,
 };
 
 const ALLOW: Terse = Terse {
@@ -126,6 +127,18 @@ impl Peer {
         let mut out = Vec::new();
         response.encode(asked.op, Envelope::Call(asked.call), &mut out).unwrap();
         self.write(&out).await;
+    }
+
+    /// Reads the next request, which must be this step of [`RESERVATION`].
+    async fn expect_step(&mut self, step: Step<'_>) -> ReceivedRequest {
+        let asked = self.next().await.unwrap();
+        asked.request(|request| match request {
+            Request::FollowUp(sent) => {
+                assert_eq!((sent.reservation, sent.step), (RESERVATION, step))
+            }
+            other => panic!("{other:?}"),
+        });
+        asked
     }
 
     async fn write(&mut self, bytes: &[u8]) {
@@ -608,11 +621,11 @@ async fn changes_keep_their_request_id_when_sent_again() {
     let done = client.set(handle, args, Some(0), 9, Some(session.next_id())).await.unwrap();
     assert_eq!(done.counters, 1);
     let limit = InlineLimit { cost: 0, quota: InlineQuota::Level { units: 10 }, key: b"k" };
-    match client.adjust_inline(limit, 4, Some(session.next_id())).await {
+    match client.adjust_inline(limit, 4, None, Some(session.next_id())).await {
         Err(ClientError::Refused(error)) => assert_eq!(error.code, Code::UnknownSession),
         other => panic!("{other:?}"),
     }
-    let far = client.adjust_inline(limit, i64::MIN, None).await;
+    let far = client.adjust_inline(limit, i64::MIN, None, None).await;
     assert!(matches!(far, Err(ClientError::BadArgument(_))), "{far:?}");
     server.await.unwrap();
 }
@@ -763,4 +776,79 @@ async fn a_session_never_has_more_requests_in_progress_than_the_server_remembers
     ids.dedup();
     assert_eq!(ids.len(), 10);
     assert!(ids.iter().all(|id| id.sequence <= 4), "{ids:?}");
+}
+
+const RESERVATION: ReservationId = ReservationId([9; 16]);
+
+fn reserved() -> Response<'static> {
+    let receipt = Some(Receipt { id: RESERVATION, expires_nanos: 1, granted: List::from(&[10]) });
+    Response::Check(Answer { receipt, ..ALLOW.into() })
+}
+
+fn patient() -> Options {
+    let minute = Duration::from_secs(60);
+    Options { deadline: minute, connect_within: minute, ..Options::default() }
+}
+
+#[tokio::test]
+async fn a_dropped_reservation_is_settled_or_cancelled_even_if_the_connection_breaks() {
+    let (listener, addr) = listen().await;
+    let (client, mut peer) =
+        tokio::join!(Client::connect(addr, patient()), Peer::accept(&listener, 256, 1));
+    let client = client.unwrap();
+    let (handle, ()) =
+        tokio::join!(client.prepare("media", None), peer.prepare(1, &[], WhenUnavailable::Allow));
+    let (handle, args) = (handle.unwrap(), CheckArgs::new());
+    let seven = Step::Settle(List::from(&[Usage { meter: "requests", amount: 7 }]));
+    for (notes, step) in [
+        (&[][..], Step::Cancel),
+        (&[("requests", 3), ("requests", 4)], seven),
+        (&[("not_limited", 3)], Step::Settle(List::EMPTY)),
+    ] {
+        let (answer, ()) = tokio::join!(client.reserve(&handle, &args), async {
+            let asked = peer.next().await.unwrap();
+            peer.answer(&asked, &reserved()).await;
+        });
+        let mut reservation = answer.unwrap().1.unwrap();
+        assert_eq!(reservation.granted("requests"), 10);
+        notes.iter().for_each(|&(meter, units)| reservation.note(meter, units));
+        std::thread::spawn(|| drop(reservation)).join().unwrap();
+        peer.expect_step(step).await;
+        drop(peer);
+        peer = Peer::accept(&listener, 256, 1).await;
+        let asked = peer.expect_step(step).await;
+        let (state, provenance) = (ReservationState::Closed, ALLOW.provenance);
+        let closed = FollowUpAnswer { state, provenance, expires_nanos: 0, granted: List::EMPTY };
+        peer.answer(&asked, &Response::FollowUp(closed)).await;
+    }
+}
+
+/// A gateway drops the future of a request if its caller hangs up.
+#[tokio::test]
+async fn a_reservation_that_nobody_waits_for_is_cancelled() {
+    let (listener, addr) = listen().await;
+    let accept = || Peer::accept(&listener, 256, 1);
+    let (client, mut peer) = tokio::join!(Client::connect(&addr, patient()), accept());
+    let client = client.unwrap();
+    let (handle, ()) =
+        tokio::join!(client.prepare("media", None), peer.prepare(1, &[], WhenUnavailable::Allow));
+    let (handle, args) = (handle.unwrap(), CheckArgs::new());
+    let asked = tokio::select! {
+        _ = client.reserve(&handle, &args) => panic!("the server has not answered"),
+        asked = peer.next() => asked.unwrap(),
+    };
+    peer.answer(&asked, &reserved()).await;
+    peer.expect_step(Step::Cancel).await;
+
+    let (cluster, mut peer) = tokio::join!(Cluster::connect([&addr], patient()), accept());
+    let cluster = cluster.unwrap();
+    let asked = tokio::select! {
+        _ = cluster.reserve(&handle, &args) => panic!("the server has not answered"),
+        asked = peer.next() => asked.unwrap(),
+    };
+    let session = SessionAnswer { session: 5, window: 1_024, idle_nanos: 3_600_000_000_000 };
+    peer.answer(&asked, &Response::Session(session)).await;
+    let asked = peer.next().await.unwrap();
+    peer.answer(&asked, &reserved()).await;
+    peer.expect_step(Step::Cancel).await;
 }

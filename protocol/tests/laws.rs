@@ -1,14 +1,19 @@
 //! Properties of the codec, tested with generated input.
 
-use proptest::collection::vec;
+use proptest::collection::{btree_map, vec};
 use proptest::option;
 use proptest::prelude::*;
 
 use tollkeeper_protocol::codec::{List, Sparse};
-use tollkeeper_protocol::limits::{ANSWER_BYTES_MAX, COST_MAX, FRAME_BYTES_MAX};
+use tollkeeper_protocol::limits::{
+    ANSWER_BYTES_MAX, COST_MAX, FRAME_BYTES_MAX, RESERVATION_NANOS_MAX,
+};
 use tollkeeper_protocol::request::{
     Adjust, AdjustInline, Batch, BatchRequest, Check, CheckInline, InlineLimit, InlineQuota,
     Release, Renew, Report, Set, SetInline, decode_item,
+};
+use tollkeeper_protocol::reservation::{
+    FollowUp, FollowUpAnswer, Receipt, Reserve, Step, Total, Usage,
 };
 use tollkeeper_protocol::response::{
     Answer, BatchResponse, LimitInfo, LimitNumbers, Numbers, PrepareAnswer, Provenance,
@@ -17,7 +22,7 @@ use tollkeeper_protocol::response::{
 use tollkeeper_protocol::status::{Align, Kind, Mode, SlotUse, WhenUnavailable};
 use tollkeeper_protocol::{
     Assembler, Decision, Envelope, Flags, Form, Intent, Op, Permit, PermitId, Reply, Request,
-    RequestId, Response, Retry, next_frame,
+    RequestId, ReservationId, ReservationState, Response, Retry, next_frame,
 };
 
 fn bytes(max: usize) -> impl Strategy<Value = Vec<u8>> {
@@ -184,6 +189,8 @@ proptest! {
         tied: bool,
         no_forward: bool,
         id in request_id(),
+        lease_nanos in option::of(1_000_000..=RESERVATION_NANOS_MAX),
+        at_least in vec(0..=COST_MAX, 0..=16),
     ) {
         let values = borrowed(&values);
         let (costs, values) = (List::from(&costs[..]), Sparse::from(&values[..]));
@@ -195,6 +202,36 @@ proptest! {
         };
         assert_request_round_trips(Request::Check(check));
         assert_item_round_trips(Request::Check(check));
+        let check = Check { intent: Intent::Charge, tied: false, ..check };
+        let at_least = at_least[..].into();
+        assert_request_round_trips(Request::Reserve(Reserve { lease_nanos, at_least, check }));
+    }
+
+    #[test]
+    fn follow_ups_decode_to_what_was_encoded(
+        reservation in any::<[u8; 16]>().prop_map(ReservationId),
+        lease_nanos in option::of(1_000_000..=RESERVATION_NANOS_MAX),
+        amounts in btree_map("[a-z_]{1,64}", (0..=COST_MAX, 0..=COST_MAX), 0..=16),
+        reply in reply(),
+        state in proptest::sample::select(ReservationState::ALL),
+        provenance in provenance(),
+        expires_nanos: u64,
+    ) {
+        let totals: Vec<_> = amounts
+            .iter()
+            .map(|(meter, &(amount, at_least))| Total { meter, amount, at_least })
+            .collect();
+        let used: Vec<_> =
+            totals.iter().map(|&Total { meter, amount, .. }| Usage { meter, amount }).collect();
+        let prolong = Step::Prolong { lease_nanos, totals: totals[..].into() };
+        for step in [prolong, Step::Settle(used[..].into()), Step::Cancel] {
+            assert_request_round_trips(Request::FollowUp(FollowUp { reservation, step, reply }));
+        }
+        let granted: Vec<_> = totals.iter().map(|total| total.amount).collect();
+        let granted = granted[..].into();
+        let answer = FollowUpAnswer { state, provenance, expires_nanos, granted };
+        assert_response_round_trips(Response::FollowUp(answer), Op::PROLONG);
+        prop_assert_eq!(reservation.to_string().parse(), Ok(reservation));
     }
 
     #[test]
@@ -203,6 +240,7 @@ proptest! {
         layout: u64,
         used in 0..=COST_MAX,
         units in amount(),
+        charged_at: Option<u64>,
         limit in option::of(0..0xFFFFu16),
         id in request_id(),
         reply in reply(),
@@ -217,10 +255,10 @@ proptest! {
         let inline = |cost| InlineLimit { cost, quota, key: &key };
         let changes = |reply| [
             Request::Set(Set { handle, layout, used, limit, id, reply, values }),
-            Request::Adjust(Adjust { handle, layout, units, limit, id, reply, values }),
+            Request::Adjust(Adjust { handle, layout, units, charged_at, limit, id, reply, values }),
             Request::Report(Report { handle, layout, id, reply, costs, values }),
             Request::SetInline(SetInline { id, reply, limit: inline(cost) }),
-            Request::AdjustInline(AdjustInline { units, id, reply, limit: inline(0) }),
+            Request::AdjustInline(AdjustInline { units, charged_at, id, reply, limit: inline(0) }),
         ];
         changes(reply).into_iter().for_each(assert_request_round_trips);
         changes(Reply::Wanted).into_iter().for_each(assert_item_round_trips);
@@ -282,6 +320,7 @@ proptest! {
         numbers in option::of((any::<u64>(), vec(limit_numbers(), 0..10))),
         rendered in option::of((any::<u16>(), values(), "[ -~]{0,30}", option::of(bytes(300)))),
         permit in permit(),
+        receipt in option::of((any::<([u8; 16], u64)>(), vec(0..=COST_MAX, 0..=16))),
     ) {
         let headers = rendered.as_ref().map(|(_, headers, _, _)| borrowed(headers));
         let answer = Answer {
@@ -298,6 +337,9 @@ proptest! {
             }),
             body_omitted: false,
             permit,
+            receipt: receipt.as_ref().map(|&((id, expires_nanos), ref granted)| {
+                Receipt { id: ReservationId(id), expires_nanos, granted: granted[..].into() }
+            }),
         };
         assert_response_round_trips(Response::Check(answer), Op::CHECK);
     }
@@ -416,7 +458,7 @@ proptest! {
 
     /// Most random bytes are not a frame, so this test puts a valid header before them.
     #[test]
-    fn decoding_random_bodies_never_panics(op in 0..0x30u16, top: bool, flags in 0..0x1000u16, body in bytes(300)) {
+    fn decoding_random_bodies_never_panics(op in 0..0x30u16, top: bool, flags in 0..0x2000u16, body in bytes(300)) {
         let mut frame = Vec::new();
         frame.extend_from_slice(&(body.len() as u32 + 16).to_le_bytes());
         let op = if top { op | 0x8000 } else { op };

@@ -9,6 +9,9 @@ use tollkeeper_protocol::request::{
     Adjust, AdjustInline, Batch, Check, CheckInline, Hello, InlineLimit, InlineQuota, Prepare,
     Release, Renew, Report, Set, SetInline, decode_item,
 };
+use tollkeeper_protocol::reservation::{
+    FollowUp, FollowUpAnswer, Receipt, Reserve, Step, Total, Usage,
+};
 use tollkeeper_protocol::response::{
     Answer, Detail, ErrorAnswer, GoAway, HelloAnswer, Maxima, NO_TIME, Numbers, PrepareAnswer,
     Provenance, ReleaseAnswer, Rendered, RenewAnswer, SessionAnswer, SetAnswer, Terse, UNLIMITED,
@@ -16,7 +19,7 @@ use tollkeeper_protocol::response::{
 use tollkeeper_protocol::status::Align;
 use tollkeeper_protocol::{
     Capabilities, Code, Decision, DecodeError, Envelope, Form, Intent, Op, Permit, PermitId, Reply,
-    Request, RequestId, Response, Retry, next_frame,
+    Request, RequestId, ReservationState, Response, Retry, next_frame,
 };
 
 struct Vector {
@@ -246,8 +249,16 @@ fn changes_decode_to_the_expected_values() {
     assert_request("set", Request::Set(set));
     assert_request("set_no_reply", Request::Set(Set { reply: Reply::None, ..set }));
     assert_request("set_once", Request::Set(Set { used: 5, limit: None, id: id(9), ..set }));
-    let adjust =
-        Adjust { handle: 3, layout: LAYOUT, units: 250, limit: None, id: None, reply, values };
+    let adjust = Adjust {
+        handle: 3,
+        layout: LAYOUT,
+        units: 250,
+        charged_at: None,
+        limit: None,
+        id: None,
+        reply,
+        values,
+    };
     assert_request("adjust", Request::Adjust(adjust));
     let costs = List::from(&[5]);
     let report = Report { handle: 3, layout: LAYOUT, id: None, reply, costs, values };
@@ -261,11 +272,12 @@ fn changes_decode_to_the_expected_values() {
     assert_request("set_inline_once", Request::SetInline(set));
     let quota = InlineQuota::Level { units: 25_000_000_000 };
     let stored = InlineLimit { cost: 0, quota, key: b"bytes:t1" };
-    let adjust = AdjustInline { units: -1_048_576, id: None, reply, limit: stored };
+    let adjust =
+        AdjustInline { units: -1_048_576, charged_at: None, id: None, reply, limit: stored };
     assert_request("adjust_inline", Request::AdjustInline(adjust));
     let quota = InlineQuota::Bucket { units: 60, window_nanos: MINUTE, burst: 120 };
     let limit = InlineLimit { cost: 0, quota, key: b"team=t1" };
-    let adjust = AdjustInline { units: -(1 << 53), id: id(11), reply, limit };
+    let adjust = AdjustInline { units: -(1 << 53), charged_at: None, id: id(11), reply, limit };
     assert_request("adjust_inline_once", Request::AdjustInline(adjust));
     let limits = [
         InlineLimit {
@@ -313,6 +325,56 @@ fn changes_decode_to_the_expected_values() {
     let renew = Renew { lease_nanos: Some(5 * MINUTE), reply: Reply::None, ..renew };
     assert_request("renew_lease", Request::Renew(renew));
     assert_request("session", Request::Session);
+}
+
+#[test]
+fn reservations_decode_to_the_expected_values() {
+    let values: [Option<&[u8]>; 3] = [None, None, Some(b"t1")];
+    let (values, id) = (values[..].into(), Some(RequestId { session: SESSION, sequence: 14 }));
+    let (handle, layout, costs) = (3, LAYOUT, List::from(&[1, 4_000]));
+    let check = Check {
+        intent: Intent::Charge,
+        form: Form::TERSE,
+        tied: false,
+        no_forward: false,
+        handle,
+        layout,
+        id,
+        deadline_nanos: Some(50_000_000),
+        costs,
+        values,
+    };
+    let (lease_nanos, at_least) = (Some(MINUTE), List::from(&[1, 500]));
+    assert_request("reserve_full", Request::Reserve(Reserve { lease_nanos, at_least, check }));
+    let (reservation, reply) = ("2a000000000000005d1c07e9b3f8a641".parse().unwrap(), Reply::Wanted);
+    let totals = List::from(&[Total { meter: "tokens", amount: 6_000, at_least: 5_000 }]);
+    for (name, step) in [
+        ("prolong", Step::Prolong { lease_nanos, totals }),
+        ("settle", Step::Settle(List::from(&[Usage { meter: "tokens", amount: 1_234 }]))),
+        ("cancel", Step::Cancel),
+    ] {
+        assert_request(name, Request::FollowUp(FollowUp { reservation, step, reply }));
+    }
+    let (units, charged_at, limit) = (-1_000, Some(5_000_000_000), Some(0));
+    let adjust = Adjust { handle, layout, units, charged_at, limit, id, reply, values };
+    assert_request("adjust_charged_at", Request::Adjust(adjust));
+
+    let provenance =
+        Provenance { policy_version: 7, log_index: 0, position: 0, cluster_nanos: 5_000_000_000 };
+    let terse = Terse {
+        decision: Decision::Allow,
+        unmatched: false,
+        failed_open: false,
+        binding: Some(0),
+        retry: Retry::None,
+        provenance,
+    };
+    let receipt = Some(Receipt { id: reservation, expires_nanos: 10 * MINUTE, granted: costs });
+    let answer = Answer { receipt, ..terse.into() };
+    assert_response("reserve_answer", Op::RESERVE, Response::Check(answer));
+    let (state, granted) = (ReservationState::Denied, List::from(&[4_000]));
+    let answer = FollowUpAnswer { state, provenance, expires_nanos: MINUTE, granted };
+    assert_response("prolong_answer_denied", Op::PROLONG, Response::FollowUp(answer));
 }
 
 #[test]

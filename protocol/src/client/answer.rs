@@ -1,5 +1,6 @@
 //! Answers that own their data, made from the borrowed ones of `response`.
 
+use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -7,10 +8,11 @@ use alloc::vec::Vec;
 use super::error::ClientError;
 use super::handle::Description;
 use crate::permit::Permit;
+use crate::reservation::ReservationId;
 use crate::response::{self, LimitNumbers, Provenance};
-use crate::status::{Decision, Retry};
+use crate::status::{Decision, ReservationState, Retry};
 
-/// The answer to a check or a peek.
+/// The answer to a check, a peek, or a request for a reservation.
 #[derive(Clone, Debug)]
 pub struct Answer {
     /// Allow or deny.
@@ -33,9 +35,24 @@ pub struct Answer {
     /// The permit of concurrency limits, if the check got one. Give it back with
     /// [`Client::release`](super::Client::release).
     pub permit: Option<Permit>,
+    /// What [`Client::reserve`](super::Client::reserve) has reserved, if anything.
+    pub receipt: Option<Receipt>,
     /// Why this client made the answer itself, by [`Description::without_decision`]. `None` if the
     /// server made it.
     pub unavailable: Option<Arc<ClientError>>,
+}
+
+/// What the server says about a reservation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Receipt {
+    /// Its id.
+    pub id: ReservationId,
+    /// What the request has made of it.
+    pub state: ReservationState,
+    /// Nanoseconds until its lease ends; 0 if it is not open.
+    pub expires_nanos: u64,
+    /// The reserved units by meter. After a prolong, only of the meters that it named.
+    pub granted: BTreeMap<String, u64>,
 }
 
 /// The numbers of all limits that applied.
@@ -71,6 +88,7 @@ impl Answer {
         description: Option<&Description>,
     ) -> Self {
         let names = description.map(|description| &description.headers[..]).unwrap_or_default();
+        let meters = description.iter().flat_map(|description| &description.meters);
         let terse = answer.terse;
         Self {
             decision: terse.decision,
@@ -94,6 +112,12 @@ impl Answer {
                 body: rendered.body.map(<[u8]>::to_vec),
             }),
             permit: answer.permit,
+            receipt: answer.receipt.map(|receipt| Receipt {
+                id: receipt.id,
+                state: ReservationState::Open,
+                expires_nanos: receipt.expires_nanos,
+                granted: meters.cloned().zip(receipt.granted).collect(),
+            }),
             unavailable: None,
         }
     }
@@ -118,6 +142,7 @@ impl Answer {
             numbers: None,
             rendered: Some(rendered),
             permit: None,
+            receipt: None,
             unavailable: Some(Arc::new(error)),
         }
     }

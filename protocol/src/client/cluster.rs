@@ -15,9 +15,13 @@ use core::time::Duration;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{Answer, CheckArgs, Client, ClientError, Counters, Handle, Options, ServerInfo};
+use super::{
+    Answer, CheckArgs, Client, ClientError, Counters, Handle, Options, Question, Receipt,
+    Reservation, ServerInfo,
+};
 use crate::permit::PermitId;
 use crate::request::{Form, InlineLimit, Intent, RequestId};
+use crate::reservation::{ReservationId, Step};
 use crate::response::{ReleaseAnswer, RenewAnswer, SetAnswer};
 use crate::status::Code;
 use ids::{IdGuard, Ids, NextId};
@@ -82,7 +86,6 @@ impl Cluster {
         addrs: impl IntoIterator<Item = impl Into<String>>,
         options: Options,
     ) -> Result<Self, ClientError> {
-        let (deadline, pause) = (options.deadline, options.backoff_min);
         let begun: Vec<_> = addrs
             .into_iter()
             .map(|addr| tokio::spawn(Client::begin(addr.into(), options.clone())))
@@ -98,8 +101,18 @@ impl Cluster {
             nodes.push(node);
         }
         let Some(preferred) = preferred else { return Err(refused) };
+        Ok(Self::new(nodes, preferred))
+    }
+
+    /// Sends all tries of a request to the same node.
+    pub(super) fn of_one(node: Client) -> Self {
+        Self::new(alloc::vec![node], 0)
+    }
+
+    fn new(nodes: Vec<Client>, preferred: usize) -> Self {
+        let Options { deadline, backoff_min: pause, .. } = nodes[preferred].shared.options;
         let preferred = AtomicUsize::new(preferred);
-        Ok(Self(Arc::new(Inner { nodes, preferred, ids: Ids::default(), deadline, pause })))
+        Self(Arc::new(Inner { nodes, preferred, ids: Ids::default(), deadline, pause }))
     }
 
     /// What the node that answered last sent in the handshake.
@@ -116,7 +129,7 @@ impl Cluster {
         })
     }
 
-    fn preferred(&self) -> &Client {
+    pub(super) fn preferred(&self) -> &Client {
         &self.0.nodes[self.0.preferred.load(Ordering::Relaxed)]
     }
 
@@ -134,18 +147,51 @@ impl Cluster {
     /// # Errors
     /// Those of [`Client::check`].
     pub async fn check(&self, handle: &Handle, args: &CheckArgs) -> Result<Answer, ClientError> {
-        let outcome = self.check_or_fail(handle, args).await;
-        self.preferred().settle(handle, outcome)
+        let outcome = self.charge_or_fail(handle, args, Question::Check(Intent::Charge)).await;
+        self.preferred().or_fallback(handle, outcome)
     }
 
-    async fn check_or_fail(
+    /// Like [`Client::reserve`]. The units are reserved once, however often the request is sent. If
+    /// the caller drops this future, the client still awaits the answer and cancels the reservation.
+    ///
+    /// # Errors
+    /// Those of [`Client::reserve`].
+    pub async fn reserve(
         &self,
         handle: &Handle,
         args: &CheckArgs,
+    ) -> Result<(Answer, Option<Reservation>), ClientError> {
+        let (cluster, handle, args) = (self.clone(), handle.clone(), args.clone());
+        let task = tokio::spawn(async move {
+            let outcome = cluster.charge_or_fail(&handle, &args, Question::Reserve).await;
+            let answer = cluster.preferred().or_fallback(&handle, outcome)?;
+            Ok(Reservation::guard(answer, cluster))
+        });
+        task.await.map_err(|_| ClientError::Closed)?
+    }
+
+    /// Like [`Client::follow_up`].
+    ///
+    /// # Errors
+    /// Those of [`Client::follow_up`].
+    pub async fn follow_up(
+        &self,
+        id: ReservationId,
+        step: Step<'_>,
+    ) -> Result<Receipt, ClientError> {
+        let mut tries = self.tries(self.until(None));
+        at_any_node!(tries, |node, _within| node.follow_up(id, step))
+    }
+
+    async fn charge_or_fail(
+        &self,
+        handle: &Handle,
+        args: &CheckArgs,
+        question: Question,
     ) -> Result<Answer, ClientError> {
         once!(self, self.until(args.deadline), |node, within, id| {
             let args = args.clone().once(id).deadline(within);
-            async move { node.decide_or_fail(handle, &args, Intent::Charge).await }
+            async move { node.decide_or_fail(handle, &args, question).await }
         })
     }
 
@@ -157,9 +203,9 @@ impl Cluster {
         let mut tries = self.tries(self.until(args.deadline));
         let outcome = at_any_node!(tries, |node, within| {
             let args = args.clone().deadline(within);
-            async move { node.decide_or_fail(handle, &args, Intent::Peek).await }
+            async move { node.decide_or_fail(handle, &args, Question::Check(Intent::Peek)).await }
         });
-        self.preferred().settle(handle, outcome)
+        self.preferred().or_fallback(handle, outcome)
     }
 
     /// Like [`Client::check_inline`]. The check is charged once, however often it is sent.

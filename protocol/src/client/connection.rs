@@ -3,7 +3,8 @@
 //! It takes requests from the queue while fewer than the maximum are in flight, and writes them
 //! together. It passes each answer to the caller that waits for it. If the connection is lost, it
 //! connects again; until then, requests fail at once, so that callers do not wait. If an answer
-//! brings a permit and its caller has given up, the driver releases the permit.
+//! brings a permit and its caller has given up, the driver releases the permit. It cancels such a
+//! reservation too.
 
 use alloc::boxed::Box;
 use alloc::string::{String, ToString};
@@ -29,8 +30,9 @@ use crate::framing::next_frame;
 use crate::header::{Envelope, Flags, Op};
 use crate::limits::{ANSWER_BYTES_MAX, IN_FLIGHT_MAX, VERSION_MAX, VERSION_MIN};
 use crate::permit::Permit;
-use crate::request::{Hello, Ping, Release, Reply};
-use crate::response::Response;
+use crate::request::{Hello, Ping, Release, Reply, Request};
+use crate::reservation::{FollowUp, Receipt, Step};
+use crate::response::{Answer, Response};
 
 /// The driver takes no more requests from the queue while this many bytes wait for the socket.
 const WRITE_BYTES_MAX: usize = 128 * 1024;
@@ -464,14 +466,14 @@ impl<'s> Driver<'s> {
         }
     }
 
-    /// Releases the permits in an answer whose caller has given up.
+    /// Ends the permits and the reservation in an answer whose caller has given up.
     fn give_back(&mut self, frame: &[u8]) {
         match super::response(frame) {
-            Ok(Response::Check(answer)) => self.release(answer.permit),
+            Ok(Response::Check(answer)) => self.release(&answer),
             Ok(Response::Batch(batch)) => {
                 for item in batch.items {
                     if let Ok(Response::Check(answer)) = Response::decode(&item) {
-                        self.release(answer.permit);
+                        self.release(&answer);
                     }
                 }
             }
@@ -479,11 +481,17 @@ impl<'s> Driver<'s> {
         }
     }
 
-    fn release(&mut self, permit: Option<Permit>) {
-        let Some(Permit { id: permit, .. }) = permit else { return };
+    fn release(&mut self, answer: &Answer<'_>) {
+        let reply = Reply::None;
+        let request = match (answer.permit, answer.receipt) {
+            (Some(Permit { id: permit, .. }), _) => Request::Release(Release { permit, reply }),
+            (_, Some(Receipt { id: reservation, .. })) => {
+                Request::FollowUp(FollowUp { reservation, step: Step::Cancel, reply })
+            }
+            (None, None) => return,
+        };
         let mut frame = Vec::new();
-        let release = Release { permit, reply: Reply::None };
-        if release.encode(Envelope::Call(UNANSWERED_CALL), &mut frame).is_ok() {
+        if request.encode(Envelope::Call(UNANSWERED_CALL), &mut frame).is_ok() {
             self.output.extend_from_slice(&frame);
         }
     }

@@ -173,6 +173,9 @@ pub struct CheckArgs {
     no_forward: bool,
     id: Option<RequestId>,
     pub(super) deadline: Option<Duration>,
+    pub(super) at_least: Vec<u64>,
+    pub(super) lease: Option<Duration>,
+    pub(super) charged_at: Option<u64>,
 }
 
 impl CheckArgs {
@@ -230,6 +233,25 @@ impl CheckArgs {
     /// Sets a deadline for this check. The server gets it too, and does not decide later than that.
     pub fn deadline(mut self, after: Duration) -> Self {
         self.deadline = Some(after);
+        self
+    }
+
+    /// For `reserve`: accepts less than the costs, down to these units of the meters in order.
+    pub fn at_least(mut self, units: impl Into<Vec<u64>>) -> Self {
+        self.at_least = units.into();
+        self
+    }
+
+    /// For `reserve`: sets the lease, from 1 ms to 12 hours. The default is 10 minutes.
+    pub fn lease(mut self, lease: Duration) -> Self {
+        self.lease = Some(lease);
+        self
+    }
+
+    /// For `adjust`: gives back only what still counts of a charge. `cluster_nanos` is in the
+    /// `provenance` of its answer. Without it, units that time has given back return twice.
+    pub fn charged_at(mut self, cluster_nanos: u64) -> Self {
+        self.charged_at = Some(cluster_nanos);
         self
     }
 

@@ -15,15 +15,17 @@ mod connection;
 mod error;
 mod handle;
 mod options;
+mod reservation;
 mod session;
 #[cfg(feature = "tls")]
 pub mod tls;
 
-pub use answer::{Answer, Numbers, Rendered};
+pub use answer::{Answer, Numbers, Receipt, Rendered};
 pub use cluster::Cluster;
 pub use error::{ClientError, ServerError};
 pub use handle::{BatchItem, CheckArgs, Description, Handle, LimitDescription, SlotDescription};
 pub use options::{Counters, Event, OnEvent, OnUnavailable, Options, ServerInfo};
+pub use reservation::Reservation;
 pub use session::Session;
 
 use alloc::string::{String, ToString};
@@ -46,6 +48,7 @@ use crate::request::{
     Adjust, AdjustInline, BatchRequest, CheckInline, Form, InlineLimit, Intent, Ping, Prepare,
     Release, Renew, Reply, Report, Request, RequestId, Set, SetInline,
 };
+use crate::reservation::{FollowUp, ReservationId, Reserve, Step};
 use crate::response::{PrepareAnswer, ReleaseAnswer, RenewAnswer, Response, SetAnswer};
 use crate::status::{Code, Decision};
 use connection::{Command, Shared};
@@ -131,7 +134,7 @@ impl Client {
     /// [`ClientError`]. Without [`OnUnavailable::Report`], only those that are the caller's
     /// mistake.
     pub async fn check(&self, handle: &Handle, args: &CheckArgs) -> Result<Answer, ClientError> {
-        self.decide(handle, args, Intent::Charge).await
+        self.decide(handle, args, Question::Check(Intent::Charge)).await
     }
 
     /// Like [`check`](Self::check), but charges nothing.
@@ -139,22 +142,56 @@ impl Client {
     /// # Errors
     /// Those of [`check`](Self::check).
     pub async fn peek(&self, handle: &Handle, args: &CheckArgs) -> Result<Answer, ClientError> {
-        self.decide(handle, args, Intent::Peek).await
+        self.decide(handle, args, Question::Check(Intent::Peek)).await
+    }
+
+    /// Like [`check`](Self::check), but the costs are estimates, which the [`Reservation`] corrects.
+    /// Only the answer says whether the request may pass. An allowed request has no reservation if no
+    /// limit applies, or if it failed open.
+    ///
+    /// # Errors
+    /// Those of [`check`](Self::check); with a request id also `RESERVATION_ENDED`.
+    pub async fn reserve(
+        &self,
+        handle: &Handle,
+        args: &CheckArgs,
+    ) -> Result<(Answer, Option<Reservation>), ClientError> {
+        let answer = self.decide(handle, args, Question::Reserve).await?;
+        Ok(Reservation::guard(answer, Cluster::of_one(self.clone())))
+    }
+
+    /// Prolongs, settles or cancels a reservation by its id. It is safe to do so twice.
+    ///
+    /// # Errors
+    /// [`ClientError`]; `BAD_COST` if the step names a meter that the reservation does not have.
+    pub async fn follow_up(
+        &self,
+        id: ReservationId,
+        step: Step<'_>,
+    ) -> Result<Receipt, ClientError> {
+        let request = Request::FollowUp(FollowUp { reservation: id, step, reply: Reply::Wanted });
+        let frame = self.call(&request, None).await?;
+        let Response::FollowUp(answer) = response(&frame)? else {
+            return Err(ClientError::WrongAnswer);
+        };
+        let totals = if let Step::Prolong { totals, .. } = step { totals } else { List::EMPTY };
+        let granted = totals.iter().map(|total| total.meter.into()).zip(answer.granted).collect();
+        Ok(Receipt { id, state: answer.state, expires_nanos: answer.expires_nanos, granted })
     }
 
     async fn decide(
         &self,
         handle: &Handle,
         args: &CheckArgs,
-        intent: Intent,
+        question: Question,
     ) -> Result<Answer, ClientError> {
-        let outcome = self.decide_or_fail(handle, args, intent).await;
-        self.settle(handle, outcome)
+        let outcome = self.decide_or_fail(handle, args, question).await;
+        self.or_fallback(handle, outcome)
     }
 
     /// If the server did not decide, makes the answer by the handle's `when_unavailable`, unless
     /// the caller wants the error.
-    fn settle(
+    fn or_fallback(
         &self,
         handle: &Handle,
         outcome: Result<Answer, ClientError>,
@@ -183,16 +220,16 @@ impl Client {
         &self,
         handle: &Handle,
         args: &CheckArgs,
-        intent: Intent,
+        question: Question,
     ) -> Result<Answer, ClientError> {
         let known = handle.description();
-        let outcome = self.decide_once(&known, &known, args, intent).await;
+        let outcome = self.decide_once(&known, &known, args, question).await;
         let Err(ClientError::Refused(error)) = &outcome else { return outcome };
         if !matches!(error.code, Code::StaleHandle | Code::UnknownHandle) {
             return outcome;
         }
         let fresh = self.refresh(handle, &known, error).await?;
-        self.decide_once(&known, &fresh, args, intent).await
+        self.decide_once(&known, &fresh, args, question).await
     }
 
     /// Gets the new description of a handle, after `error` said that `known` is stale.
@@ -218,11 +255,19 @@ impl Client {
         written_for: &Description,
         description: &Description,
         args: &CheckArgs,
-        intent: Intent,
+        question: Question,
     ) -> Result<Answer, ClientError> {
         let values = args.values_for(written_for, description)?;
-        let check = args.request(description, intent, &values);
-        let frame = self.call(&Request::Check(check), args.deadline).await?;
+        let check = |intent| args.request(description, intent, &values);
+        let request = match question {
+            Question::Check(intent) => Request::Check(check(intent)),
+            Question::Reserve => Request::Reserve(Reserve {
+                lease_nanos: args.lease.map(lease_nanos),
+                at_least: args.at_least[..].into(),
+                check: check(Intent::Charge),
+            }),
+        };
+        let frame = self.call(&request, args.deadline).await?;
         answer(&frame, Some(description))
     }
 
@@ -300,7 +345,7 @@ impl Client {
 
     /// Charges more units, or gives some back if `units` is negative: of the limit at index
     /// `limit`, or of all limits that apply. `units` is at most 2^53 in both directions. Otherwise
-    /// this is like [`set`](Self::set).
+    /// this is like [`set`](Self::set). Give units back with [`CheckArgs::charged_at`].
     ///
     /// # Errors
     /// Those of [`set`](Self::set).
@@ -365,7 +410,17 @@ impl Client {
                 Request::Set(Set { handle, layout, used, limit, id, reply, values })
             }
             Change::Adjust(units) => {
-                Request::Adjust(Adjust { handle, layout, units, limit, id, reply, values })
+                let charged_at = args.charged_at;
+                Request::Adjust(Adjust {
+                    handle,
+                    layout,
+                    units,
+                    charged_at,
+                    limit,
+                    id,
+                    reply,
+                    values,
+                })
             }
             Change::Report => {
                 let costs = args.costs[..].into();
@@ -389,6 +444,7 @@ impl Client {
     }
 
     /// Charges more units to an inline limit, or gives some back. The limit's `cost` must be 0.
+    /// [`CheckArgs::charged_at`] says what `charged_at` is for.
     ///
     /// # Errors
     /// Those of [`set`](Self::set).
@@ -396,10 +452,12 @@ impl Client {
         &self,
         limit: InlineLimit<'_>,
         units: i64,
+        charged_at: Option<u64>,
         id: Option<RequestId>,
     ) -> Result<SetAnswer, ClientError> {
         let reply = Reply::Wanted;
-        self.call_set(&Request::AdjustInline(AdjustInline { units, id, reply, limit })).await
+        self.call_set(&Request::AdjustInline(AdjustInline { units, charged_at, id, reply, limit }))
+            .await
     }
 
     async fn call_set(&self, request: &Request<'_>) -> Result<SetAnswer, ClientError> {
@@ -452,8 +510,7 @@ impl Client {
         permit: PermitId,
         lease: Option<Duration>,
     ) -> Result<RenewAnswer, ClientError> {
-        let lease_nanos =
-            lease.map(|lease| u64::try_from(lease.as_nanos()).unwrap_or(u64::MAX).max(1));
+        let lease_nanos = lease.map(lease_nanos);
         let request = Request::Renew(Renew { permit, lease_nanos, reply: Reply::Wanted });
         let frame = self.call(&request, None).await?;
         match response(&frame)? {
@@ -521,13 +578,15 @@ impl Client {
                 if matches!(error.code, Code::StaleHandle | Code::UnknownHandle) =>
             {
                 match self.refresh(handle, known, &error).await {
-                    Ok(fresh) => self.decide_once(known, &fresh, args, *intent).await,
+                    Ok(fresh) => {
+                        self.decide_once(known, &fresh, args, Question::Check(*intent)).await
+                    }
                     Err(error) => Err(error),
                 }
             }
             outcome => outcome,
         };
-        self.settle(handle, outcome)
+        self.or_fallback(handle, outcome)
     }
 
     /// Sends a PING and returns how long the answer took.
@@ -588,6 +647,13 @@ impl Client {
     }
 }
 
+/// A request by handle whose answer is a decision.
+#[derive(Clone, Copy)]
+enum Question {
+    Check(Intent),
+    Reserve,
+}
+
 /// How a request changes the used units.
 #[derive(Clone, Copy)]
 enum Change {
@@ -600,6 +666,11 @@ impl From<EncodeError> for ClientError {
     fn from(error: EncodeError) -> Self {
         Self::BadArgument(error)
     }
+}
+
+/// A lease in nanoseconds. It is never 0, because that would ask for the default.
+fn lease_nanos(lease: Duration) -> u64 {
+    u64::try_from(lease.as_nanos()).unwrap_or(u64::MAX).max(1)
 }
 
 /// Decodes the answer in a complete frame.

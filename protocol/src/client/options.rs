@@ -5,6 +5,7 @@ use alloc::sync::Arc;
 use core::fmt;
 use core::time::Duration;
 
+use crate::reservation::ReservationId;
 use crate::response::Maxima;
 use crate::status::Capabilities;
 
@@ -107,6 +108,13 @@ pub enum Event {
     HandleChanged {
         /// The handle's API.
         api: String,
+    },
+    /// The client could not settle or cancel a reservation that was dropped. It ends with its lease.
+    NotSettled {
+        /// Its id.
+        reservation: ReservationId,
+        /// Why.
+        reason: String,
     },
     /// A request was allowed without a decision.
     FailedOpen {

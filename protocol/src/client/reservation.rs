@@ -1,0 +1,148 @@
+//! The guard that ends a reservation on every path of its owner's code.
+
+use alloc::collections::BTreeMap;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use tokio::runtime;
+
+use super::{Answer, ClientError, Cluster, Event, Receipt, lease_nanos};
+use crate::reservation::{ReservationId, Step, Total, Usage};
+use crate::status::ReservationState;
+
+/// An open reservation. If it is dropped, a task settles it with the usage that was
+/// [noted](Self::note), or cancels it if none was. If that task fails, the client reports
+/// [`Event::NotSettled`]. The task needs the runtime, so [`settle`](Self::settle) before the program
+/// ends.
+///
+/// ```no_run
+/// # use tollkeeper_protocol::client::{CheckArgs, ClientError, Cluster, Handle};
+/// # async fn next_chunk() -> Result<Option<u64>, ClientError> { Ok(None) }
+/// # async fn stream(cluster: Cluster, handle: Handle) -> Result<(), ClientError> {
+/// let args = CheckArgs::new().value("org", "o1").costs([1, 4_000]);
+/// let (answer, mut reservation) = cluster.reserve(&handle, &args).await?;
+/// if answer.is_allowed() {
+///     // However this loop ends, the tokens so far are charged and the others return.
+///     while let Some(tokens) = next_chunk().await? {
+///         if let Some(reservation) = &mut reservation {
+///             reservation.note("tokens", tokens);
+///         }
+///     }
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+#[must_use = "a reservation that is dropped at once is cancelled"]
+pub struct Reservation {
+    cluster: Cluster,
+    /// The guard may be dropped on a thread outside of the runtime.
+    runtime: runtime::Handle,
+    receipt: Receipt,
+    /// The units to settle, by meter. `None` means to cancel.
+    used: Option<BTreeMap<String, u64>>,
+    ends_on_drop: bool,
+}
+
+impl Reservation {
+    /// Pairs an answer with the guard of its reservation, if it has one.
+    pub(super) fn guard(answer: Answer, cluster: Cluster) -> (Answer, Option<Self>) {
+        let guard = answer.receipt.clone().map(|receipt| {
+            let runtime = runtime::Handle::current();
+            Self { cluster, runtime, receipt, used: None, ends_on_drop: true }
+        });
+        (answer, guard)
+    }
+
+    /// The units of a meter that are reserved now; 0 if the handle has no such meter.
+    pub fn granted(&self, meter: &str) -> u64 {
+        self.receipt.granted.get(meter).copied().unwrap_or(0)
+    }
+
+    /// Adds to the units of a meter that the request has used. This sends nothing. Once any usage
+    /// is noted, a meter without a note costs what was reserved.
+    ///
+    /// A meter that the handle does not have is ignored, because no limit counts it.
+    pub fn note(&mut self, meter: &str, units: u64) {
+        let used = self.used.get_or_insert_default();
+        if let Some(total) = used.get_mut(meter) {
+            *total = total.saturating_add(units);
+        } else if self.receipt.granted.contains_key(meter) {
+            used.insert(meter.into(), units);
+        }
+    }
+
+    /// Starts the lease again, or a new one, and asks for these totals.
+    /// [`granted`](Self::granted) then has the result.
+    ///
+    /// # Errors
+    /// Those of [`Client::follow_up`](super::Client::follow_up).
+    pub async fn prolong(
+        &mut self,
+        totals: &[Total<'_>],
+        lease: Option<Duration>,
+    ) -> Result<ReservationState, ClientError> {
+        let step = Step::Prolong { lease_nanos: lease.map(lease_nanos), totals: totals.into() };
+        let receipt = self.cluster.follow_up(self.receipt.id, step).await?;
+        self.receipt.granted.extend(receipt.granted);
+        Ok(receipt.state)
+    }
+
+    /// Charges the noted usage, and waits for the answer. A meter without a note costs what was
+    /// reserved. The state is `Unknown` if the answer to an earlier try was lost.
+    ///
+    /// # Errors
+    /// Those of [`Client::follow_up`](super::Client::follow_up). A task then tries once more, as
+    /// after a drop.
+    pub async fn settle(mut self) -> Result<ReservationState, ClientError> {
+        self.used.get_or_insert_default();
+        self.end().await
+    }
+
+    /// Gives all units back, also the noted ones, and waits for the answer.
+    ///
+    /// # Errors
+    /// Those of [`settle`](Self::settle).
+    pub async fn cancel(mut self) -> Result<ReservationState, ClientError> {
+        self.used = None;
+        self.end().await
+    }
+
+    /// Leaves the reservation open, so that another process can end it by its id.
+    pub fn detach(mut self) -> ReservationId {
+        self.ends_on_drop = false;
+        self.receipt.id
+    }
+
+    async fn end(mut self) -> Result<ReservationState, ClientError> {
+        let receipt = settle_or_cancel(&self.cluster, self.receipt.id, self.used.as_ref()).await?;
+        self.ends_on_drop = false;
+        Ok(receipt.state)
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        if !self.ends_on_drop {
+            return;
+        }
+        let (cluster, reservation, used) =
+            (self.cluster.clone(), self.receipt.id, self.used.take());
+        self.runtime.spawn(async move {
+            if let Err(error) = settle_or_cancel(&cluster, reservation, used.as_ref()).await {
+                let event = Event::NotSettled { reservation, reason: error.to_string() };
+                cluster.preferred().shared.tell(&event);
+            }
+        });
+    }
+}
+
+async fn settle_or_cancel(
+    cluster: &Cluster,
+    id: ReservationId,
+    used: Option<&BTreeMap<String, u64>>,
+) -> Result<Receipt, ClientError> {
+    let Some(used) = used else { return cluster.follow_up(id, Step::Cancel).await };
+    let used: Vec<_> = used.iter().map(|(meter, &amount)| Usage { meter, amount }).collect();
+    cluster.follow_up(id, Step::Settle(used[..].into())).await
+}
