@@ -536,7 +536,7 @@ fn an_invalid_request_gets_an_error_and_the_connection_stays_open() {
         (frame(BATCH, NUMBERS, 9, &batch(&[item(CHECK, 0, &good)])), UNSUPPORTED_FLAG),
     ];
     // GOAWAY, and ops that are reserved, private, unassigned or for answers.
-    for op in [0, 3, 5, 0x19, 0x22, 0x23, 0x24, 0x29, 0x7000, 0x7FFF, 0x8001, 0x8010, ERROR] {
+    for op in [0, 3, 5, 0x19, 0x23, 0x24, 0x29, 0x7000, 0x7FFF, 0x8001, 0x8010, ERROR] {
         wrongs.push((frame(op, 0, 9, &good), UNSUPPORTED_OP));
     }
     for bit in 0..12 {

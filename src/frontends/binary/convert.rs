@@ -2,6 +2,7 @@
 //! the only file where a problem of the service becomes a code of the protocol.
 
 use tollkeeper_protocol::request::{InlineLimit, InlineQuota};
+use tollkeeper_protocol::reservation::{self as wire, FollowUp};
 use tollkeeper_protocol::response::{
     LimitInfo, LimitNumbers, NO_TIME, PrepareAnswer, Provenance, Slot, StaticHeader, Terse,
 };
@@ -14,8 +15,9 @@ use crate::engine::group::Undecided;
 use crate::engine::kinds::NextUnit;
 use crate::engine::permit::Permit;
 use crate::engine::quota::{Align, Kind, Quota, QuotaError};
+use crate::engine::reservation::{Amount, LIFE_MAX, Meter, ReservationId, ReservationState, Step};
 use crate::engine::session::{RequestId, SessionError};
-use crate::engine::time::Nanos;
+use crate::engine::time::{Nanos, Timestamp};
 use crate::policy::{Handle, Mode, Need, ResolveError, Rights, SlotUse, WhenUnavailable};
 use crate::service::{InlineSpaces, LogPosition, Problem};
 
@@ -36,6 +38,7 @@ const _: () = {
     assert!(quota::UNITS_MAX == limits::UNITS_MAX && quota::UNITS_MAX == limits::COST_MAX);
     assert!(quota::WINDOW_MIN.get() == limits::WINDOW_NANOS_MIN);
     assert!(quota::WINDOW_MAX.get() == limits::WINDOW_NANOS_MAX);
+    assert!(LIFE_MAX.get() == limits::RESERVATION_NANOS_MAX);
 };
 
 // Rights have the protocol's bits.
@@ -75,9 +78,43 @@ pub(super) fn permit(permit: Permit) -> tollkeeper_protocol::Permit {
 }
 
 /// An adjustment: positive units are charged, negative ones given back.
-pub(super) fn amend(units: i64) -> Amend {
-    let amount = units.unsigned_abs();
-    if units < 0 { Amend::GiveBack(amount) } else { Amend::Add(amount) }
+pub(super) fn amend(signed: i64, charged_at: Option<u64>) -> Amend {
+    let units = signed.unsigned_abs();
+    match charged_at.map(Timestamp::from_nanos) {
+        _ if signed >= 0 => Amend::Add(units),
+        Some(charged_at) => Amend::Refund { units, charged_at },
+        None => Amend::GiveBack(units),
+    }
+}
+
+/// The engine's form of PROLONG, SETTLE and CANCEL.
+pub(super) fn step(follow_up: &FollowUp<'_>) -> Step {
+    let id = ReservationId(follow_up.reservation.0);
+    let exactly = |meter: &str, amount| Amount::exactly(Meter::named(meter.as_bytes()), amount);
+    match follow_up.step {
+        wire::Step::Prolong { lease_nanos, totals } => {
+            let totals = totals.iter().map(|total| Amount {
+                at_least: total.at_least.min(total.amount),
+                ..exactly(total.meter, total.amount)
+            });
+            Step::Prolong { id, totals: totals.collect(), lease: lease_nanos.map(Nanos::new) }
+        }
+        wire::Step::Settle(used) => {
+            let amounts = used.iter().map(|used| exactly(used.meter, used.amount)).collect();
+            Step::Settle { id, amounts }
+        }
+        wire::Step::Cancel => Step::Cancel(id),
+    }
+}
+
+pub(super) fn reservation_state(state: ReservationState) -> status::ReservationState {
+    match state {
+        ReservationState::Open => status::ReservationState::Open,
+        ReservationState::Denied => status::ReservationState::Denied,
+        ReservationState::Closed => status::ReservationState::Closed,
+        ReservationState::Expired => status::ReservationState::Expired,
+        ReservationState::Unknown => status::ReservationState::Unknown,
+    }
 }
 
 /// By which policy, when, and where in the cluster's log a request was decided. Index and position
@@ -101,7 +138,7 @@ pub(super) fn problem_code(problem: &Problem) -> Code {
         Problem::Refused(Refusal::PermitsCannotBeSet { .. } | Refusal::UnknownMeter) => {
             Code::BadCost
         }
-        Problem::Refused(Refusal::ReservationEnded) => Code::StaleSequence,
+        Problem::Refused(Refusal::ReservationEnded) => Code::ReservationEnded,
         Problem::Undecided(Undecided::OlderNode) => Code::UnsupportedOp,
         Problem::Refused(Refusal::HorizonPassed | Refusal::WindowPassed) => Code::Internal,
         Problem::Undecided(Undecided::NoQuorum) | Problem::DeniedInEmergency => Code::NoQuorum,
@@ -296,6 +333,7 @@ pub(super) fn request_id(id: tollkeeper_protocol::RequestId) -> RequestId {
 pub(super) fn rights(op: Op) -> Rights {
     match op {
         Op::CHECK | Op::REPORT | Op::SESSION => Rights::CHECK,
+        Op::RESERVE | Op::PROLONG | Op::SETTLE | Op::CANCEL => Rights::CHECK,
         Op::PEEK => Rights::PEEK,
         Op::CHECK_INLINE => Rights::CHECK.and(Rights::INLINE),
         Op::PEEK_INLINE => Rights::PEEK.and(Rights::INLINE),

@@ -2,7 +2,7 @@
 //! counted and answered like any other check.
 
 use crate::engine::decision::Refusal;
-use crate::engine::reservation::{METERS_MAX, Receipt, Step};
+use crate::engine::reservation::{Amount, METERS_MAX, Receipt, Step};
 use crate::engine::session::RequestId;
 use crate::engine::time::Nanos;
 use crate::policy::{Handle, Request};
@@ -44,6 +44,14 @@ impl Requests {
     pub fn receipt(&self, index: usize) -> Option<&Receipt> {
         let Progress::Counted(outcome) = self.items.get(index)?.progress else { return None };
         self.outcomes.receipt(outcome)
+    }
+
+    /// The totals that an item asks for, if it prolongs a reservation.
+    pub fn totals(&self, index: usize) -> &[Amount] {
+        match self.items.get(index).and_then(|item| self.steps.get(item.step? as usize)) {
+            Some(Step::Prolong { totals, .. }) => totals,
+            _ => &[],
+        }
     }
 
     fn with_step(&mut self, index: usize, step: Step) -> usize {

@@ -29,6 +29,8 @@ pub(super) enum RequestError {
     UnknownSlot { presence: u64, slots: usize },
     /// There are more costs than the handle has meters.
     TooManyCosts { found: usize, max: usize },
+    /// A RESERVE has more minimums than the handle has meters.
+    TooManyMinimums { found: usize, max: usize },
     /// The service could not decide a request of the handle with this number.
     Problem(u32, Problem),
     /// The engine refuses the numbers of an inline limit. The codec lets through only what the
@@ -55,7 +57,7 @@ impl RequestError {
             Self::Leaving => Code::ShuttingDown,
             Self::UnknownHandle(_) => Code::UnknownHandle,
             Self::StaleHandle(_) => Code::StaleHandle,
-            Self::TooManyCosts { .. } => Code::BadCost,
+            Self::TooManyCosts { .. } | Self::TooManyMinimums { .. } => Code::BadCost,
             Self::Problem(_, problem) => convert::problem_code(problem),
             Self::Quota(_) => Code::BadLimit,
             Self::Forbidden(_) | Self::OtherApi => Code::Forbidden,
@@ -124,10 +126,12 @@ impl RequestError {
                 let detail = Detail::Range { field: "presence", found: presence, min: 0, max };
                 encode(&ErrorAnswer::new(Code::BadFrame, &message).with_detail(detail))
             }
-            Self::TooManyCosts { found, max } => {
+            Self::TooManyCosts { found, max } | Self::TooManyMinimums { found, max } => {
+                let what = if let Self::TooManyCosts { .. } = self { "costs" } else { "minimums" };
+                let field = &format!("count of {what}");
                 let (found, max) = (found as u64, max as u64);
-                let message = format!("the handle has {max} meters, but there are {found} costs");
-                let detail = Detail::Range { field: "count of costs", found, min: 0, max };
+                let message = format!("the handle has {max} meters, but there are {found} {what}");
+                let detail = Detail::Range { field, found, min: 0, max };
                 encode(&ErrorAnswer::new(Code::BadCost, &message).with_detail(detail))
             }
             Self::Problem(number, Problem::Resolve(error)) => {

@@ -10,6 +10,7 @@
 use tollkeeper_protocol::codec::{List, Sparse};
 use tollkeeper_protocol::limits::{METERS_MAX, PROTOCOL_ERRORS_MAX, SLOTS_MAX, TIED_PERMITS_MAX};
 use tollkeeper_protocol::request::{self, Check, Form, Release, Renew, Request, decode_item};
+use tollkeeper_protocol::reservation::Reserve;
 use tollkeeper_protocol::response::{ErrorAnswer, PingAnswer};
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::{Envelope, Flags, Frame, Message, Op, RequestId};
@@ -182,7 +183,7 @@ impl Session {
             Request::Adjust(adjust) => {
                 let handle = handle_of(adjust.handle, adjust.layout)?;
                 let id = adjust.id.map(convert::request_id);
-                let amend = convert::amend(adjust.units);
+                let amend = convert::amend(adjust.units, adjust.charged_at);
                 with_values(handle, &adjust.values, |values| {
                     requests.amend(handle, &part(values), adjust.limit, amend, id)
                 })?
@@ -206,12 +207,26 @@ impl Session {
             Request::AdjustInline(adjust) => {
                 let charge = context.charge(&adjust.limit)?;
                 let id = adjust.id.map(convert::request_id);
-                requests.amend_inline(charge, convert::amend(adjust.units), id)
+                requests.amend_inline(charge, convert::amend(adjust.units, adjust.charged_at), id)
             }
             Request::Release(Release { permit, .. }) => requests.release(PermitId(permit.0)),
             Request::Renew(Renew { permit, lease_nanos, .. }) => {
                 requests.renew(PermitId(permit.0), lease_nanos.map(Nanos::new))
             }
+            Request::Reserve(Reserve { lease_nanos, at_least, ref check }) => {
+                context.check_forwarding(check.no_forward)?;
+                let handle = handle_of(check.handle, check.layout)?;
+                let mut costs = [0; METERS_MAX];
+                let costs = costs_of(check.costs, handle, &mut costs)?;
+                let at_least = minimums_of(at_least, handle)?;
+                let (lease, id) = (lease_nanos.map(Nanos::new), check.id.map(convert::request_id));
+                (form, deadline_nanos) = (check.form, check.deadline_nanos);
+                with_values(handle, &check.values, |values| {
+                    let request = policy::Request { values, costs };
+                    requests.reserve(handle, &request, &at_least, lease, id)
+                })?
+            }
+            Request::FollowUp(ref follow_up) => requests.follow_up(convert::step(follow_up)),
             Request::Session => requests.open_session(self.client.number()),
             _ => return Err(RequestError::Decode(message.unsupported_op())),
         };
@@ -363,6 +378,14 @@ fn costs_of<'c>(
     }
     // If the check names some costs, the others are zero.
     Ok(&costs[..max])
+}
+
+fn minimums_of(named: List<'_, u64>, handle: &Handle) -> Result<Vec<u64>, RequestError> {
+    let (found, max) = (named.len(), handle.meters().len());
+    if found > max {
+        return Err(RequestError::TooManyMinimums { found, max });
+    }
+    Ok(named.iter().collect())
 }
 
 /// Most handles have no more slots than this.

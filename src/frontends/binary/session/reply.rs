@@ -4,16 +4,18 @@
 use core::slice::Iter;
 
 use tollkeeper_protocol::request::Form;
+use tollkeeper_protocol::reservation::{FollowUpAnswer, Receipt as WireReceipt};
 use tollkeeper_protocol::response::{
     Answer, BatchResponse, ErrorAnswer, Numbers, Provenance, ReleaseAnswer,
     Rendered as WireRendered, RenewAnswer, SessionAnswer, SetAnswer, Terse,
 };
 use tollkeeper_protocol::status::{Code, Decision as WireDecision, Retry as WireRetry};
-use tollkeeper_protocol::{Envelope, Op};
+use tollkeeper_protocol::{Envelope, Op, ReservationId};
 
 use crate::engine::charge::Charge;
 use crate::engine::decision::Decision;
 use crate::engine::key::Key;
+use crate::engine::reservation::Receipt;
 use crate::engine::session;
 use crate::engine::time::{Nanos, Now};
 use crate::policy::{self, ResolveError};
@@ -30,6 +32,7 @@ enum ReplyBody<'a> {
     Amend(SetAnswer),
     Release(ReleaseAnswer),
     Renew(RenewAnswer),
+    FollowUp(&'a FollowUpAnswer<'a>),
     Session(SessionAnswer),
     Error(&'a ErrorAnswer<'a>),
 }
@@ -49,6 +52,8 @@ impl ReplyBody<'_> {
             Self::Amend(answer) => answer.encode(op, envelope, out),
             Self::Release(answer) => answer.encode(envelope, out),
             Self::Renew(answer) => answer.encode(envelope, out),
+            // It has no more amounts than its request, so it fits.
+            Self::FollowUp(answer) => _ = answer.encode(op, envelope, out),
             Self::Session(answer) => answer.encode(envelope, out),
             Self::Error(error) => encode_error(error, envelope, out),
         }
@@ -62,8 +67,8 @@ impl ReplyBody<'_> {
             Self::Release(answer) => response.release(answer),
             Self::Renew(answer) => response.renew(answer),
             Self::Error(error) => response.error(error),
-            Self::Session(_) => {
-                let message = "a batch cannot open a session";
+            Self::Session(_) | Self::FollowUp(_) => {
+                let message = "this op cannot be an item of a batch";
                 response.error(&ErrorAnswer::new(Code::Internal, message));
             }
         }
@@ -148,7 +153,8 @@ impl Session {
                 if let Some(permit) = decision.permit.filter(|_| requests.is_tied(at)) {
                     self.tied.push(TiedPermit { permit: permit.id, id: requests.id(at) });
                 }
-                return context.reply_to_check(requests, at, form, decision, take);
+                let receipt = if reply.op == Op::RESERVE { requests.receipt(at) } else { None };
+                return context.reply_to_check(requests, at, form, (decision, receipt), take);
             }
             // After an error, the client would follow the handle's `when_unavailable`.
             Outcome::FailedOpen(_) | Outcome::Failed(Problem::DeniedInEmergency) => {
@@ -178,6 +184,15 @@ impl Session {
                     }
                 });
             }
+            Outcome::Reservation(_) if silent => return,
+            Outcome::Reservation(receipt) => {
+                let state = convert::reservation_state(receipt.state);
+                let totals = requests.totals(at).iter().filter(|_| state.is_open());
+                let granted: Vec<u64> = totals.map(|total| receipt.amount(total.meter)).collect();
+                let (expires_nanos, granted) = (receipt.expires_after.get(), granted[..].into());
+                let answer = FollowUpAnswer { state, provenance, expires_nanos, granted };
+                return take(ReplyBody::FollowUp(&answer));
+            }
             Outcome::Amended(counters, _) => {
                 ReplyBody::Amend(SetAnswer { counters: counters as u32, provenance })
             }
@@ -194,7 +209,7 @@ impl Session {
                 let (window, idle_nanos) = (session::WINDOW as u32, session::IDLE.get());
                 ReplyBody::Session(SessionAnswer { session, window, idle_nanos })
             }
-            Outcome::Reservation(_) | Outcome::Pending => return,
+            Outcome::Pending => return,
         };
         if !silent {
             take(body);
@@ -260,7 +275,7 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         requests: &Requests,
         at: usize,
         form: Form,
-        decision: &Decision,
+        (decision, receipt): (&Decision, Option<&Receipt>),
         take: impl FnOnce(ReplyBody<'_>),
     ) {
         let readings = requests.readings(at);
@@ -273,6 +288,13 @@ impl<F: FnMut() -> Now> Context<'_, F> {
             permit: decision.permit.map(convert::permit),
             ..Terse { unmatched, ..terse }.into()
         };
+        if let Some(receipt) = receipt {
+            let granted: Vec<u64> = receipt.granted.iter().map(|(_, units)| *units).collect();
+            let (id, expires_nanos) = (ReservationId(receipt.id.0), receipt.expires_after.get());
+            let receipt = Some(WireReceipt { id, expires_nanos, granted: granted[..].into() });
+            let answer = Answer { receipt, ..answer };
+            return self.reply_in_full(requests, at, form, (answer, decision.now), take);
+        }
         if form == Form::TERSE {
             return take(ReplyBody::Check(&answer));
         }

@@ -3,6 +3,9 @@
 
 pub(crate) mod fuzz;
 
+#[cfg(test)]
+mod reservations;
+
 use core::pin::Pin;
 use core::task::{Context, Poll, Waker};
 use std::collections::BTreeMap;
@@ -351,6 +354,7 @@ fn with_request(service: &Service, request: &TestRequest, take: impl FnOnce(&Req
                 handle: handle.number(),
                 layout: handle.layout(),
                 units: *units,
+                charged_at: (units % 2 == 0).then(|| moment().time.as_nanos()),
                 limit: None,
                 id: None,
                 reply: reply(*wanted),
@@ -362,6 +366,7 @@ fn with_request(service: &Service, request: &TestRequest, take: impl FnOnce(&Req
             let limit = InlineLimit { cost: 0, quota: inline_quota(*kind), key: &key };
             take(&Request::AdjustInline(AdjustInline {
                 units: *units,
+                charged_at: (units % 2 == 0).then(|| moment().time.as_nanos()),
                 id: None,
                 reply: Reply::Wanted,
                 limit,

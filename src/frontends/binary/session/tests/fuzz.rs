@@ -97,11 +97,18 @@ fn assert_same(one: &TestClient, other: &TestClient, when: &str) {
 }
 
 /// Fills in values that a client learns from replies, where the frame has zeros: the layout of a
-/// handle, a permit, and a session of request ids.
+/// handle, a permit, a reservation, and a session of request ids.
 fn fill_in(client: &TestClient, frame: &mut [u8], compares_cluster: bool) {
     let op = Op(u16::from_le_bytes([frame[4], frame[5]]));
-    let (permit, session) = last_ids(&client.out);
+    let (permit, reservation, session) = last_ids(&client.out);
     let fill_in = |op, flags: u16, body: &mut [u8]| {
+        // A RESERVE ends with the body of a check.
+        let (op, body) = match (op, body.get(8)) {
+            (Op::RESERVE, Some(&minimums)) => {
+                (Op::CHECK, body.get_mut(9 + 8 * usize::from(minimums)..).unwrap_or_default())
+            }
+            _ => (op, body),
+        };
         let mut put = |at: usize, value: &[u8]| {
             let field = body.get_mut(at..at + value.len());
             if let Some(field) = field.filter(|field| field.iter().all(|byte| *byte == 0)) {
@@ -120,6 +127,7 @@ fn fill_in(client: &TestClient, frame: &mut [u8], compares_cluster: bool) {
         }
         match op {
             Op::RELEASE | Op::RENEW => put(0, &permit),
+            Op::PROLONG | Op::SETTLE | Op::CANCEL => put(0, &reservation),
             Op::CHECK | Op::PEEK | Op::SET | Op::ADJUST => {
                 let number = body.first_chunk().map_or(0, |number| u32::from_le_bytes(*number));
                 let loaded = client.workspace.decider.service.policy.load();
@@ -160,11 +168,14 @@ fn fill_in(client: &TestClient, frame: &mut [u8], compares_cluster: bool) {
     }
 }
 
-/// The last permit and the last session of request ids in the replies.
-fn last_ids(out: &[u8]) -> ([u8; 16], u64) {
-    let (mut rest, mut permit, mut session) = (out, [0; 16], 0);
+/// The last permit, reservation and session of request ids in the replies.
+fn last_ids(out: &[u8]) -> ([u8; 16], [u8; 16], u64) {
+    let (mut rest, mut permit, mut reservation, mut session) = (out, [0; 16], [0; 16], 0);
     let mut see = |response: &Response<'_>| match response {
-        Response::Check(answer) => permit = answer.permit.map_or(permit, |permit| permit.id.0),
+        Response::Check(answer) => {
+            permit = answer.permit.map_or(permit, |permit| permit.id.0);
+            reservation = answer.receipt.map_or(reservation, |receipt| receipt.id.0);
+        }
         Response::Session(answer) => session = answer.session,
         _ => {}
     };
@@ -182,5 +193,5 @@ fn last_ids(out: &[u8]) -> ([u8; 16], u64) {
         }
         rest = &rest[bytes..];
     }
-    (permit, session)
+    (permit, reservation, session)
 }
