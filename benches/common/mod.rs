@@ -171,6 +171,7 @@ pub(crate) fn checks(servers: &[SocketAddr], in_flight: usize, keys: u64) -> Loa
         in_flight,
         keys,
         is_zipf: false,
+        reserves: false,
         until,
         target,
     }

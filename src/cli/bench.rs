@@ -20,9 +20,15 @@ use super::load::{self, Load, Progress, Report, Target, Until};
 /// answered with an error, or let through without a decision.
 #[derive(Args)]
 pub(super) struct Bench {
-    /// Address of the server's binary protocol
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7440", env = "TOLLKEEPER_SERVER")]
-    server: SocketAddr,
+    /// Address of the server's binary protocol. Connections take turns at several: A,B,C
+    #[arg(
+        long,
+        value_delimiter = ',',
+        value_name = "ADDR",
+        default_value = "127.0.0.1:7440",
+        env = "TOLLKEEPER_SERVER"
+    )]
+    server: Vec<SocketAddr>,
     #[command(flatten)]
     tls: Tls,
     #[command(flatten)]
@@ -45,6 +51,9 @@ pub(super) struct Bench {
     /// Make a few keys very busy, as in real traffic: the n-th has about 1/n of the chance of the first
     #[arg(long)]
     zipf: bool,
+    /// Reserve 2 requests and settle 1, instead of each check. Both together count as one answer
+    #[arg(long)]
+    reserve: bool,
     /// Stop after this many checks
     #[arg(long, value_name = "N", conflicts_with = "seconds")]
     requests: Option<u64>,
@@ -68,13 +77,14 @@ impl Bench {
             Err(why) => return super::fail(&why),
         };
         let load = Load {
-            servers: vec![self.server],
+            servers: self.server.clone(),
             tls,
             token,
             connections: self.connections.max(1),
             in_flight: self.in_flight,
             keys: self.keys,
             is_zipf: self.zipf,
+            reserves: self.reserve,
             until,
             target: Some(Target { api: self.api.clone(), class: self.class.clone() }),
         };
@@ -87,7 +97,10 @@ impl Bench {
         }
         let report = match report {
             Ok(report) => report,
-            Err(error) => return super::unreachable(&self.server.to_string(), &error),
+            Err(error) => {
+                let servers: Vec<_> = self.server.iter().map(SocketAddr::to_string).collect();
+                return super::unreachable(&servers.join(" or "), &error);
+            }
         };
         let text = if self.json { self.as_json(&report) } else { self.as_text(&report) };
         let _ = writeln!(std::io::stdout().lock(), "{text}");

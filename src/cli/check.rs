@@ -97,10 +97,7 @@ impl PreparedCheck {
         };
         let report = self.report(outcome)?;
         let line = if self.json { as_json(&report) } else { text::answer(&report) };
-        let _ = print_lines(&mut io::stdout().lock(), &line);
-        let mut tally = Tally::default();
-        tally.add(&report);
-        Ok(exit_code(&tally))
+        Ok(print_decision(&report, &line))
     }
 
     /// Sends many checks, which the server decides in the order in which they were sent.
@@ -144,7 +141,10 @@ impl PreparedCheck {
 
     /// Turns an outcome into a report. If the server could not decide, the report has the error, and
     /// what a gateway would do.
-    fn report(&self, outcome: Result<Answer, ClientError>) -> Result<Report, CommandError> {
+    pub(super) fn report(
+        &self,
+        outcome: Result<Answer, ClientError>,
+    ) -> Result<Report, CommandError> {
         let description = self.handle.description();
         match outcome {
             Ok(answer) => Ok(report(&answer, &description)),
@@ -154,6 +154,14 @@ impl PreparedCheck {
             Err(error) => Err(error.into()),
         }
     }
+}
+
+/// Prints the text of one decision, and returns the exit code for it.
+pub(super) fn print_decision(report: &Report, text: &str) -> ExitCode {
+    let _ = print_lines(&mut io::stdout().lock(), text);
+    let mut tally = Tally::default();
+    tally.add(report);
+    exit_code(&tally)
 }
 
 fn exit_code(tally: &Tally) -> ExitCode {

@@ -16,7 +16,10 @@ use tokio::net::TcpStream;
 use tollkeeper_protocol::client::tls::{self, ClientConfig};
 use tollkeeper_protocol::limits::{ANSWER_BYTES_MAX, IN_FLIGHT_MAX};
 use tollkeeper_protocol::request::{Check, Form, Hello, Intent, Prepare};
-use tollkeeper_protocol::{Decision, Envelope, Flags, Op, Request, Response, next_frame};
+use tollkeeper_protocol::reservation::{FollowUp, Reserve, Step, Usage};
+use tollkeeper_protocol::{
+    Decision, Envelope, Flags, Frame, Op, Reply, Request, ReservationState, Response, next_frame,
+};
 
 use crate::tls::Stream;
 
@@ -37,6 +40,8 @@ pub struct Load {
     pub keys: u64,
     /// Whether the n-th key has about 1/n of the chance of the first. Otherwise all have the same.
     pub is_zipf: bool,
+    /// Whether a reservation and its settlement take the place of each check.
+    pub reserves: bool,
     /// When to stop.
     pub until: Until,
     /// The class to check. `None` sends frames of the same size to a server that echoes them.
@@ -209,7 +214,15 @@ impl Connection {
             costs: [][..].into(),
             values: values[..].into(),
         };
-        check.encode(Envelope::Call(0), &mut frame).map_err(io::Error::other)?;
+        let request = match load.reserves {
+            true => Request::Reserve(Reserve {
+                lease_nanos: None,
+                at_least: [][..].into(),
+                check: Check { costs: [2][..].into(), ..check },
+            }),
+            false => Request::Check(check),
+        };
+        request.encode(Envelope::Call(0), &mut frame).map_err(io::Error::other)?;
         let requests_max = match load.until {
             Until::Requests(requests) => Some(requests),
             Until::Elapsed(_) => None,
@@ -236,7 +249,6 @@ impl Connection {
         loop {
             let now = Instant::now();
             let ended = ends_at.is_some_and(|ends_at| now >= ends_at);
-            out.clear();
             while !ended && !free.is_empty() && self.may_send() {
                 let Some(call) = free.pop() else { break };
                 sent_at[call as usize] = now;
@@ -249,6 +261,7 @@ impl Connection {
             if !out.is_empty() {
                 self.stream.write_all(&out).await?;
                 self.stream.flush().await?;
+                out.clear();
             }
             let stream = &mut self.stream;
             let read = poll_fn(|context| {
@@ -267,13 +280,21 @@ impl Connection {
                 next_frame(&input[done..held], ANSWER_BYTES_MAX).map_err(io::Error::other)?
             {
                 done += bytes;
-                // The first byte of an answer to a check is its decision.
-                match (frame.header.op == Op::CHECK.answer(), frame.body.first()) {
+                if frame.header.flags.contains(Flags::RESERVATION) {
+                    push_settle(&frame, &mut out)?;
+                    continue;
+                }
+                // The first byte of an answer is its decision, or the state of its reservation.
+                let (op, first) = (frame.header.op, frame.body.first().copied().unwrap_or(0));
+                match op == Op::CHECK.answer() || op == Op::RESERVE.answer() {
                     _ if frame.header.flags.contains(Flags::FAILED_OPEN) => counts.errors += 1,
-                    (true, Some(&decision)) if decision == Decision::Allow.to_wire() => {
+                    true if first == Decision::Allow.to_wire() => counts.allowed += 1,
+                    true => counts.denied += 1,
+                    _ if op == Op::SETTLE.answer()
+                        && first == ReservationState::Closed.to_wire() =>
+                    {
                         counts.allowed += 1;
                     }
-                    (true, _) => counts.denied += 1,
                     _ => counts.errors += 1,
                 }
                 let call = frame.header.call;
@@ -314,6 +335,19 @@ impl Connection {
         self.frame[8..16].copy_from_slice(&call.to_le_bytes());
         out.extend_from_slice(&self.frame);
     }
+}
+
+/// Appends a SETTLE of the reservation in an answer, with the same call id. It uses less than was
+/// reserved, so that the server has a refund to make.
+fn push_settle(answer: &Frame<'_>, out: &mut Vec<u8>) -> io::Result<()> {
+    let receipt = match Response::decode(&answer.message()) {
+        Ok(Response::Check(answer)) => answer.receipt,
+        _ => None,
+    };
+    let reservation = receipt.ok_or(io::ErrorKind::InvalidData)?.id;
+    let step = Step::Settle([Usage { meter: "requests", amount: 1 }][..].into());
+    let settle = FollowUp { reservation, step, reply: Reply::Wanted };
+    settle.encode(Envelope::Call(answer.header.call), out).map_err(io::Error::other)
 }
 
 /// Does the handshake and prepares the target's handle.

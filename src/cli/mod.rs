@@ -16,6 +16,8 @@ mod counters;
 
 mod permit;
 
+mod reservation;
+
 mod policy;
 
 mod http;
@@ -83,6 +85,14 @@ enum Command {
     Release(permit::Release),
     #[command(about = "Extend a permit of a concurrency limit")]
     Renew(permit::Renew),
+    #[command(about = "Set the estimated costs of a request aside")]
+    Reserve(reservation::Reserve),
+    #[command(about = "Extend a reservation, and ask for more units")]
+    Prolong(reservation::Prolong),
+    #[command(about = "End a reservation with the real costs")]
+    Settle(reservation::Settle),
+    #[command(about = "End a reservation, and give its units back")]
+    Cancel(reservation::Cancel),
     #[command(about = "Check, test, compare, import and apply policies")]
     Policy(policy::PolicyCommand),
     #[command(about = "Show which limits apply to a request, and why")]
@@ -131,6 +141,10 @@ pub fn run() -> ExitCode {
         Command::Reset(reset) => reset.run(),
         Command::Release(release) => release.run(),
         Command::Renew(renew) => renew.run(),
+        Command::Reserve(reserve) => reserve.run(),
+        Command::Prolong(prolong) => prolong.run(),
+        Command::Settle(settle) => settle.run(),
+        Command::Cancel(cancel) => cancel.run(),
         Command::Policy(policy) => policy.run(),
         Command::Explain(explain) => explain.run(),
         Command::Usage(usage) => usage.run(),

@@ -97,9 +97,9 @@ fn read_value(value: &str) -> Result<String, String> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Cost {
-    meter: String,
-    units: u64,
+pub(super) struct Cost {
+    pub(super) meter: String,
+    pub(super) units: u64,
 }
 
 impl std::str::FromStr for Cost {
@@ -177,22 +177,30 @@ impl Costs {
     /// The costs in the order of the meters of `description`; empty if none were given. A meter
     /// without a cost is charged its default: 1 for `requests`, 0 for any other.
     fn by_meter(&self, description: &Description) -> Result<Vec<u64>, String> {
-        let Self { costs } = self;
-        if costs.is_empty() {
-            return Ok(Vec::new());
-        }
-        let meters: Vec<&str> = description.meters.iter().map(String::as_str).collect();
-        let mut by_meter: Vec<u64> =
-            meters.iter().map(|meter| u64::from(*meter == REQUESTS)).collect();
-        for (place, Cost { meter, units }) in costs.iter().enumerate() {
-            let index = description.meter(meter).ok_or_else(|| unknown("meter", meter, &meters))?;
-            if costs[..place].iter().any(|before| before.meter == *meter) {
-                return Err(format!("the cost of meter `{meter}` is given twice"));
-            }
-            by_meter[index] = *units;
-        }
-        Ok(by_meter)
+        in_order_of_meters(&self.costs, description, |meter| u64::from(meter == REQUESTS))
     }
+}
+
+/// One number for each meter of `description`, or none if there are no costs. `unnamed` gives that of
+/// a meter without a cost.
+pub(super) fn in_order_of_meters(
+    costs: &[Cost],
+    description: &Description,
+    unnamed: fn(&str) -> u64,
+) -> Result<Vec<u64>, String> {
+    if costs.is_empty() {
+        return Ok(Vec::new());
+    }
+    let meters: Vec<&str> = description.meters.iter().map(String::as_str).collect();
+    let mut by_meter: Vec<u64> = meters.iter().copied().map(unnamed).collect();
+    for (place, Cost { meter, units }) in costs.iter().enumerate() {
+        let index = description.meter(meter).ok_or_else(|| unknown("meter", meter, &meters))?;
+        if costs[..place].iter().any(|before| before.meter == *meter) {
+            return Err(format!("the cost of meter `{meter}` is given twice"));
+        }
+        by_meter[index] = *units;
+    }
+    Ok(by_meter)
 }
 
 fn unknown(thing: &str, name: &str, known: &[&str]) -> String {

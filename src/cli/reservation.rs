@@ -1,0 +1,216 @@
+//! `tollkeeper reserve`, `prolong`, `settle` and `cancel`: the life of a reservation, over the binary
+//! protocol.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::{Value, json};
+use tollkeeper_protocol::client::{Receipt, Reservation};
+use tollkeeper_protocol::limits::COST_MAX;
+use tollkeeper_protocol::reservation::{Step, Total, Usage};
+use tollkeeper_protocol::{ReservationId, ReservationState};
+
+use crate::engine::quota::WINDOW_MIN;
+use crate::engine::reservation::LIFE_MAX;
+use crate::policy::parse_duration;
+
+use super::check::print_decision;
+use super::connection::{CommandError, Server, block_on};
+use super::request::{Cost, Costs, RequestArgs, in_order_of_meters};
+use super::{fail, succeed, text};
+
+/// Exit code if the server did not do what the command asked for.
+const NOT_DONE: u8 = 1;
+
+/// Sets the estimated costs of a request aside, on all its limits or on none.
+///
+/// Prints the decision, and the id that `prolong`, `settle` and `cancel` need. There is no id if no
+/// limit applies. Exits 0 if allowed, 1 if denied, and 2 on an error or if the server could not
+/// decide.
+#[derive(Args)]
+#[command(after_help = "Examples:
+  tollkeeper reserve llm models org=o1 api_key=k1 --cost tokens=4000
+  tollkeeper reserve llm models org=o1 api_key=k1 --cost tokens=4000 --at-least tokens=500")]
+pub(super) struct Reserve {
+    #[command(flatten)]
+    request: RequestArgs,
+    #[command(flatten)]
+    costs: Costs,
+    /// If a cost does not fit, take what is left, down to this
+    #[arg(long, value_name = "N|METER=N")]
+    at_least: Vec<Cost>,
+    /// Time until the reservation expires: 90s, 2min [default: 10min]
+    #[arg(long, value_name = "DURATION", value_parser = lease_nanos)]
+    lease: Option<u64>,
+}
+
+/// Starts the lease of a reservation again, and asks for more units.
+///
+/// Exits 0 if they are granted, 1 if they are denied or the reservation is not open, and 2 on an
+/// error.
+#[derive(Args)]
+#[command(after_help = "Examples:
+  tollkeeper prolong 2a000000000000005d1c07e9b3f8a641 --cost tokens=6000
+      prolonged · tokens=6000 · expires in 10 min")]
+pub(super) struct Prolong {
+    #[command(flatten)]
+    reservation: ReservationArgs,
+    /// The new total of a meter, with what is already reserved. Repeat it for several meters
+    #[arg(long = "cost", value_name = "N|METER=N")]
+    costs: Vec<Cost>,
+    /// If a total does not fit, take what is left, down to this total
+    #[arg(long, value_name = "N|METER=N")]
+    at_least: Vec<Cost>,
+    /// New lease, counted from now: 90s, 2min [default: the first lease]
+    #[arg(long, value_name = "DURATION", value_parser = lease_nanos)]
+    lease: Option<u64>,
+}
+
+/// Ends a reservation, and charges what the request has really used.
+///
+/// An overrun that does not fit becomes debt. It is safe to settle twice. Exits 0 if this call has
+/// settled the reservation, 1 if it was closed before or is unknown, and 2 on an error.
+#[derive(Args)]
+#[command(after_help = "Examples:
+  tollkeeper settle 2a000000000000005d1c07e9b3f8a641 --cost tokens=1234
+      settled")]
+pub(super) struct Settle {
+    #[command(flatten)]
+    reservation: ReservationArgs,
+    /// The real cost of a meter [default: what is reserved]. Repeat it for several meters
+    #[arg(long = "cost", value_name = "N|METER=N")]
+    costs: Vec<Cost>,
+}
+
+/// Ends a reservation, and gives its units back.
+///
+/// It is safe to cancel twice. Exits 0 if this call has cancelled the reservation, 1 if it was closed
+/// before or is unknown, and 2 on an error.
+#[derive(Args)]
+#[command(after_help = "Examples:
+  tollkeeper cancel 2a000000000000005d1c07e9b3f8a641
+      cancelled")]
+pub(super) struct Cancel {
+    #[command(flatten)]
+    reservation: ReservationArgs,
+}
+
+#[derive(Args)]
+struct ReservationArgs {
+    /// The reservation's id, as `tollkeeper reserve` printed it
+    id: ReservationId,
+    #[command(flatten)]
+    server: Server,
+    /// Print one JSON object instead of text
+    #[arg(long)]
+    json: bool,
+}
+
+fn lease_nanos(text: &str) -> Result<u64, String> {
+    let lease = Some(parse_duration(text)?).filter(|lease| (WINDOW_MIN..=LIFE_MAX).contains(lease));
+    Ok(lease.ok_or("must be between 1 ms and 12 hours")?.get())
+}
+
+impl Reserve {
+    pub(super) fn run(self) -> ExitCode {
+        block_on(async {
+            let prepared = self.request.prepare(&self.costs).await?;
+            let description = prepared.handle.description();
+            let at_least = in_order_of_meters(&self.at_least, &description, |_| COST_MAX);
+            let mut args =
+                prepared.args.clone().at_least(at_least.map_err(CommandError::BadArgument)?);
+            if let Some(nanos) = self.lease {
+                args = args.lease(Duration::from_nanos(nanos));
+            }
+            let outcome = prepared.client.reserve(&prepared.handle, &args).await;
+            let mut receipt = None;
+            let report = prepared.report(outcome.map(|(mut answer, guard)| {
+                let _ = guard.map(Reservation::detach);
+                receipt = answer.receipt.take();
+                answer
+            }))?;
+            let mut lines = text::answer(&report);
+            if prepared.json {
+                let mut object = json!(report);
+                object["reservation"] = receipt.as_ref().map(as_json).into();
+                lines = object.to_string();
+            } else if let Some(receipt) = &receipt {
+                lines += &format!("\nreservation {} · {}", receipt.id, as_text(receipt));
+            }
+            Ok(print_decision(&report, &lines))
+        })
+    }
+}
+
+impl Prolong {
+    pub(super) fn run(self) -> ExitCode {
+        let mut totals: Vec<_> = self
+            .costs
+            .iter()
+            .map(|cost| Total { meter: &cost.meter, amount: cost.units, at_least: cost.units })
+            .collect();
+        for Cost { meter, units } in &self.at_least {
+            match totals.iter_mut().find(|total| total.meter == meter) {
+                Some(total) => total.at_least = *units,
+                None => return fail(&format!("--at-least {meter}=N needs --cost {meter}=N")),
+            }
+        }
+        let step = Step::Prolong { lease_nanos: self.lease, totals: totals[..].into() };
+        self.reservation.send(step, "prolonged")
+    }
+}
+
+impl Settle {
+    pub(super) fn run(self) -> ExitCode {
+        let used = self.costs.iter().map(|cost| Usage { meter: &cost.meter, amount: cost.units });
+        let used: Vec<_> = used.collect();
+        self.reservation.send(Step::Settle(used[..].into()), "settled")
+    }
+}
+
+impl Cancel {
+    pub(super) fn run(self) -> ExitCode {
+        self.reservation.send(Step::Cancel, "cancelled")
+    }
+}
+
+impl ReservationArgs {
+    /// Sends a step and prints the answer. `done` is the command's word for success.
+    fn send(&self, step: Step<'_>, done: &str) -> ExitCode {
+        block_on(async {
+            let receipt = self.server.connect().await?.follow_up(self.id, step).await?;
+            let held = as_text(&receipt);
+            let (code, line) = match receipt.state {
+                ReservationState::Open => (0, format!("{done} · {held}")),
+                ReservationState::Denied => (NOT_DONE, format!("more is denied · {held}")),
+                ReservationState::Closed => (0, done.to_owned()),
+                ReservationState::Expired if matches!(step, Step::Prolong { .. }) => {
+                    (NOT_DONE, format!("not {done} · the reservation has expired"))
+                }
+                ReservationState::Expired => (0, format!("{done} · the reservation had expired")),
+                ReservationState::Unknown => {
+                    (NOT_DONE, format!("not {done} · the reservation is closed or unknown"))
+                }
+            };
+            succeed(&if self.json { as_json(&receipt).to_string() } else { line });
+            Ok(ExitCode::from(code))
+        })
+    }
+}
+
+/// What an open reservation holds: `requests=1 · tokens=4000 · expires in 10 min`.
+fn as_text(receipt: &Receipt) -> String {
+    let granted = receipt.granted.iter().map(|(meter, units)| format!("{meter}={units} · "));
+    granted.chain([format!("expires in {}", text::duration(receipt.expires_nanos))]).collect()
+}
+
+/// A receipt with the fields that it has over HTTP.
+fn as_json(receipt: &Receipt) -> Value {
+    json!({
+        "id": receipt.id.to_string(),
+        "state": receipt.state.name(),
+        "granted": receipt.granted,
+        "expires_after_ms": receipt.expires_nanos / 1_000_000,
+    })
+}
