@@ -42,6 +42,7 @@ mod power;
 mod principals;
 mod quorum;
 mod reports;
+mod reservations;
 mod runbook;
 mod snapshot;
 mod strangers;
