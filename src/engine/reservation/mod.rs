@@ -131,7 +131,8 @@ impl Reservations {
             Step::Reserve { amounts, terms, lease } => {
                 let holds = charges.iter().zip(terms).map(|(of, terms)| Hold::new(of, *terms));
                 let wanted = Reservation {
-                    id: self.next_id(once.as_ref().map(|(id, _)| *id), pinned),
+                    // It gets its id if it is allowed.
+                    id: ReservationId([0; 16]),
                     began_at: stamp.now().time,
                     due_at: stamp.now().time,
                     lease: lease.unwrap_or(LEASE_DEFAULT),
@@ -142,7 +143,7 @@ impl Reservations {
                 };
                 match once {
                     Some(once) => self.reserve_once(wanted, once, pinned, stamp, readings),
-                    None => self.reserve(wanted, pinned, stamp, readings),
+                    None => self.reserve(wanted, None, pinned, stamp, readings),
                 }
             }
             Step::Prolong { id, totals, lease } => {
@@ -170,6 +171,7 @@ impl Reservations {
     fn reserve<F: FnMut() -> Now>(
         &mut self,
         mut new: Reservation,
+        request: Option<RequestId>,
         pinned: &Pinned<'_>,
         stamp: &mut Stamp<F>,
         readings: &mut Vec<Reading>,
@@ -189,6 +191,8 @@ impl Reservations {
         }
         let mut readings = readings.iter();
         new.holds.retain(|hold| readings.next().is_some_and(|reading| hold.lasts(reading)));
+        // A denial takes no number, because a node may deny without the log.
+        new.id = self.next_id(request, pinned);
         new.permit = decision.permit.map(|permit| permit.id);
         new.renew(None, pinned, stamp);
         let receipt = new.receipt(ReservationState::Open, stamp.now());
@@ -208,7 +212,8 @@ impl Reservations {
         match sessions.find(request, stamp.now().time) {
             Err(error) => Ok((Outcome::BadId(error), None)),
             Ok(Some(_)) if !planted(Mutant::ReservedTwice) => {
-                let known = self.all.get(&new.id).filter(|known| !known.has_expired);
+                let id = self.next_id(Some(request), pinned);
+                let known = self.all.get(&id).filter(|known| !known.has_expired);
                 let known = known.ok_or(Refusal::ReservationEnded)?;
                 let charges: Vec<_> = new.holds.iter().map(|of| of.rest(&known.amounts)).collect();
                 let now = pinned.peek(&charges, stamp, readings)?.now;
@@ -217,7 +222,8 @@ impl Reservations {
                 Ok((Outcome::Repeated(allowed_before(now, None, readings)), Some(receipt)))
             }
             Ok(_) => {
-                let (outcome, receipt) = self.reserve(new, pinned, stamp, readings)?;
+                let (outcome, receipt) =
+                    self.reserve(new, Some(request), pinned, stamp, readings)?;
                 if receipt.is_some() {
                     sessions.mark_done(request, None);
                 }
