@@ -45,7 +45,10 @@ const ARROWS: &[(&str, &str)] = &[
     // Commands print the HTTP frontend's answers, and inspect files without a server.
     ("src/cli", "cli node frontends::http disk policy engine clock config tls"),
     // The codec does not know the client.
-    ("protocol/src", "codec error framing header limits permit request reservation response status"),
+    (
+        "protocol/src",
+        "codec error framing header limits permit request reservation response status",
+    ),
     (
         "protocol/src/client",
         "client codec error framing header limits permit request reservation response status",

@@ -93,9 +93,7 @@ impl Future for PendingRequests {
             let performed = performed.unwrap_or(Err(Undecided::Unknown));
             let is_stale = matches!(performed, Err(Undecided::Stale));
             let mut stamp = Stamp::new(|| this.service.clock.now());
-            // Outcomes of an earlier group belong to the policy by which it was resolved. So once
-            // there are any, the requests keep that policy.
-            if is_stale && this.tries < TRIES_MAX && !this.requests.has_logged_outcomes() {
+            if is_stale && this.tries < TRIES_MAX {
                 this.tries += 1;
                 let loaded = this.service.policy.load_full();
                 let table = this.service.table.load();
@@ -133,19 +131,13 @@ impl Drop for PendingRequests {
                 continue;
             }
             let charges = &self.requests.charges[item.charges.clone()];
-            match item.progress {
-                Progress::Performed(outcome) => {
-                    releases.extend(release(&self.requests.outcomes.list[outcome], id));
-                }
-                Progress::Submitted(number)
-                    if charges.iter().any(|of| matches!(of.quota, Quota::Concurrent(_))) =>
-                {
-                    awaited.push((number, id));
-                }
-                _ => {}
+            if let Progress::Submitted(number) = item.progress
+                && charges.iter().any(|of| matches!(of.quota, Quota::Concurrent(_)))
+            {
+                awaited.push((number, id));
             }
         }
-        if releases.is_empty() && awaited.is_empty() {
+        if awaited.is_empty() {
             return;
         }
         // Without a runtime the thread is ending. The permits then end with their leases.
@@ -171,8 +163,8 @@ impl Drop for PendingRequests {
 /// A check that this node's table already denies is denied at once, unless an item before it must
 /// go to the log: that one could free units.
 ///
-/// A group has one deadline. An item with another deadline goes with the next group, so that no
-/// item is refused because of another one's shorter deadline.
+/// A group has the earliest deadline of its items. If it misses that, the items with more time go with
+/// the next group. So no item is refused because of another one's shorter deadline.
 fn submit<F: FnMut() -> Now>(
     service: &Service,
     loaded: &LoadedPolicy,
@@ -217,15 +209,12 @@ fn submit<F: FnMut() -> Now>(
             denied += 1;
             requests.outcomes.push(Outcome::Decided(decision), &readings);
             Progress::Performed(requests.outcomes.list.len() - 1)
-        } else if group.commands.is_empty() || group_deadline == deadline {
-            group_deadline = deadline;
+        } else {
+            group_deadline = deadline.into_iter().chain(group_deadline).min();
             group.commands.push(command);
             group.charges.extend_from_slice(charges);
             group.steps.extend(item.step.map(|step| requests.steps[step as usize].clone()));
             Progress::Submitted(group.commands.len() - 1)
-        } else {
-            requests.has_more = true;
-            break;
         };
         requests.items[index].progress = progress;
     }

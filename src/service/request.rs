@@ -91,7 +91,7 @@ pub struct Requests {
     logged: Vec<LoggedGroup>,
     /// The commands that go to the cluster's log next.
     pub(super) group: Group,
-    /// Whether some items did not fit into `group` and must go with the next one.
+    /// Whether `group` came too late, and some of its items have time to go with the next one.
     pub(super) has_more: bool,
     /// The time by which calendar windows and overrides were chosen. Read when an item first needs
     /// it, then used for all.

@@ -12,7 +12,6 @@ use crate::engine::reservation::Receipt;
 use crate::engine::time::{Nanos, Now};
 use crate::policy::{Rendered, Request, Resolved, RuleEffect, WhenUnavailable};
 use crate::service::change_queue::NotSaved;
-use crate::service::consensus::changes_counters;
 use crate::service::{LoadedPolicy, Problem};
 
 use super::{Item, LoggedGroup, Operation, Progress, Requests, StoredPart, with_values};
@@ -78,11 +77,6 @@ pub struct LogPosition {
 }
 
 impl Requests {
-    /// Whether the cluster's log has performed any of the items.
-    pub(in crate::service) fn has_logged_outcomes(&self) -> bool {
-        !self.logged.is_empty()
-    }
-
     /// Records the outcomes of the group that was submitted last.
     pub(in crate::service) fn record_performed(
         &mut self,
@@ -96,25 +90,26 @@ impl Requests {
             self.logged.push(LoggedGroup { outcomes: range.clone(), begin });
             range
         });
+        let missed_deadline = matches!(performed, Err(Undecided::Late)).then(|| {
+            let submitted =
+                self.items.iter().filter(|item| matches!(item.progress, Progress::Submitted(_)));
+            submitted.filter_map(|item| item.deadline).min()
+        });
         for item in &mut self.items {
             let undecided = |why| Progress::Rejected(Problem::Undecided(why));
-            let must_be_logged = || changes_counters(&item.operation, item.charges.len());
             item.progress = match (item.progress, &performed) {
                 (Progress::Submitted(number), Ok(range)) if range.contains(&(from + number)) => {
                     Progress::Performed(from + number)
                 }
                 (Progress::Submitted(_), Ok(_)) => undecided(Undecided::Unknown),
-                (Progress::Submitted(_), Err(why)) => undecided(*why),
-                // This item waits for the next group, because it has another deadline. If this
-                // group was only too late, the next one can still succeed. After any other error it
-                // would fail too, so the item fails now. It was never submitted, so its outcome is
-                // not unknown.
-                (Progress::New, Err(why)) if *why != Undecided::Late && must_be_logged() => {
-                    match why {
-                        Undecided::Unknown => undecided(Undecided::NoQuorum),
-                        why => undecided(*why),
-                    }
+                // The group was not performed, and this item has more time.
+                (Progress::Submitted(_), _)
+                    if missed_deadline.is_some_and(|at| at != item.deadline) =>
+                {
+                    self.has_more = true;
+                    Progress::New
                 }
+                (Progress::Submitted(_), Err(why)) => undecided(*why),
                 (progress, _) => progress,
             };
         }

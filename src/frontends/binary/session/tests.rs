@@ -1015,7 +1015,9 @@ fn a_deadline_applies_to_its_own_request_only() {
     client.send(&input);
     let late = Err(Code::DeadlineExceeded);
     assert_eq!(allowed_or_code(&client.out), [Ok(true), Ok(true), late, Ok(true), Ok(true), late]);
-    assert_eq!((log.groups(), log.commands()), (3, 4), "a late check was charged");
+    assert_eq!(log.commands(), 4, "a late check was charged");
+    // Regression: each deadline had a group of its own, and waited for the one before.
+    assert_eq!(log.groups(), 1);
 }
 
 /// Regression: only a deadline of 0 ever passed. A check with 50 ms was charged although the process
@@ -1141,9 +1143,7 @@ fn a_waiting_check_is_resolved_again_if_the_policy_changes() {
     }
 }
 
-/// A connection that closes while its checks wait releases the permits that they get. Regression:
-/// checks with different deadlines go to the log one after the other, and the first one's permit
-/// was lost.
+/// A connection that closes while its checks wait releases the permits that they get.
 #[tokio::test]
 async fn permits_granted_after_the_connection_closed_are_released() {
     let service = service();
@@ -1157,13 +1157,10 @@ async fn permits_granted_after_the_connection_closed_are_released() {
     inline_check(CONCURRENT, false, 2, &mut input);
     inline_check_within(Some(1 << 40), CONCURRENT, false, 3, &mut input);
     client.send(&input);
-    log.resume();
-    log.pause();
-    assert!(client.poll_wait(&mut Vec::new()).is_none(), "the third waits");
-    assert_eq!((log.groups(), log.commands()), (2, 3));
+    assert_eq!((log.groups(), log.commands()), (1, 3));
     drop(client);
     log.resume();
-    while log.groups() < 3 {
+    while log.groups() < 2 {
         tokio::task::yield_now().await;
     }
     assert_eq!(log.commands(), 3 + 3);
