@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::engine::key::Seed;
 use crate::frontends::http::api::header_of;
 use crate::node;
+use crate::policy::import::Overrun;
 use crate::policy::{
     self, ChangeSort, CounterFate, Failure, Handle, LoadError, LoadErrors, Need, Policy, Slot,
     SlotUse, Source, TestOutcome, TestReport, version_text,
@@ -121,6 +122,10 @@ enum ImportFrom {
         /// YAML file with the rules
         #[arg(value_name = "FILE")]
         path: PathBuf,
+        /// Charge costs that do not fit as debt. Use it if Envoy sends costs after the response, as
+        /// for the token limits of Envoy AI Gateway
+        #[arg(long)]
+        debt: bool,
     },
 }
 
@@ -142,7 +147,9 @@ impl PolicyCommand {
             Action::Test(sources) => sources.test(),
             Action::Show { path } => show(path),
             Action::Diff { old, new, json } => diff(&old, &new, json),
-            Action::Import { from: ImportFrom::Envoy { path } } => import_envoy(&path),
+            Action::Import { from: ImportFrom::Envoy { path, debt } } => {
+                import_envoy(&path, if debt { Overrun::Debt } else { Overrun::Deny })
+            }
             Action::Apply { path, node } => apply(&path, &node),
         }
     }
@@ -373,13 +380,13 @@ fn load(path: &Path) -> Result<Policy, PolicyError> {
     compile(&sources)
 }
 
-fn import_envoy(path: &Path) -> ExitCode {
+fn import_envoy(path: &Path, overrun: Overrun) -> ExitCode {
     let name = path.display();
     let text = match node::read_text(path) {
         Ok(text) => text,
         Err(error) => return fail(&format!("cannot read {name}: {error}")),
     };
-    let imported = match policy::import::envoy(&text) {
+    let imported = match policy::import::envoy(&text, overrun) {
         Ok(imported) => imported,
         Err(error) => return fail(&format!("{name}:{error}")),
     };

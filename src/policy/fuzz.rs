@@ -75,7 +75,7 @@ pub(crate) fn policy(input: &[u8]) {
 /// Imported rules of envoyproxy/ratelimit are a valid policy, unless they are too large for one.
 pub(crate) fn import(input: &[u8]) {
     let Ok(text) = core::str::from_utf8(input) else { return };
-    let Ok(imported) = import::envoy(text) else { return };
+    let Ok(imported) = import::envoy(text, import::Overrun::Deny) else { return };
     match compile(&imported.policy) {
         Ok(policy) => World::new(&policy, &imported.policy, &[]).run(),
         Err(errors) => {

@@ -20,7 +20,7 @@ use crate::policy::{Handle, Principals, Rendered, Request, RequestPart};
 use super::consensus::PendingRequests;
 use super::decide::Decider;
 use super::request::{Intent, Outcome, PartOutcome, Requests, ServiceView};
-use super::{Author, LoadedPolicy, Service, ShownToken};
+use super::{Author, LoadedPolicy, Service, ShownToken, StatedRate};
 
 /// The most buffers that a thread keeps for later batches.
 const SPARE_MAX: usize = 16;
@@ -120,6 +120,11 @@ impl Batch {
     /// See [`Requests::set_deadline`].
     pub fn set_deadline(&mut self, index: usize, deadline: Timestamp) {
         self.requests.set_deadline(index, deadline);
+    }
+
+    /// See [`Requests::set_rate`].
+    pub fn set_rate(&mut self, index: usize, part: usize, rate: StatedRate) {
+        self.requests.set_rate(index, part, rate);
     }
 
     /// Says who changes counters, see [`Requests::set_author`].

@@ -90,7 +90,7 @@ pub use loaded_policy::LoadedPolicy;
 pub use notices::{Notice, Notices};
 pub use operator_changes::{ChangeError, Control, OperatorState, OverrideStatus, Reloads};
 pub use problem::Problem;
-pub use request::{Intent, LogPosition, Outcome, PartOutcome, Requests, ServiceView};
+pub use request::{Intent, LogPosition, Outcome, PartOutcome, Requests, ServiceView, StatedRate};
 
 use wrong_tokens::WrongTokens;
 pub use wrong_tokens::{ShownToken, client_number};

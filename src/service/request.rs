@@ -15,6 +15,8 @@ mod change;
 
 mod reservation;
 
+mod stated_rate;
+
 use core::ops::Range;
 
 use crate::engine::charge::{Amend, Charge};
@@ -32,6 +34,7 @@ use super::{Author, LoadedPolicy, Problem};
 
 pub use outcome::{LogPosition, Outcome, PartOutcome};
 pub use resolve::ServiceView;
+pub use stated_rate::StatedRate;
 
 /// Whether a check is charged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -196,6 +199,7 @@ struct StoredPart {
     picked: Option<Range<usize>>,
     /// Whether the request was answered already, and is now reported.
     is_report: bool,
+    rate: Option<StatedRate>,
     resolved: Option<Result<Resolved, ResolveError>>,
 }
 
@@ -384,6 +388,7 @@ impl Requests {
             costs: costs..self.costs.len(),
             picked,
             is_report: false,
+            rate: None,
             resolved: None,
         });
         self.parts.len() - 1

@@ -147,7 +147,7 @@ fn an_invalid_call_gets_a_status_and_a_message() {
             call("media", vec![descriptor(&[("", "x")])]),
             "a key must have 1 to 256 bytes, but has 0",
         ),
-        (call("media", vec![limit]), "`limit` must not be set"),
+        (call("media", vec![limit]), "`limit.unit` must be one of SECOND to YEAR, but is 0"),
         (call("media", vec![hits]), "but is 18446744073709551615"),
         (
             call("media", vec![descriptor(&[("limit", "x")])]),

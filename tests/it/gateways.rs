@@ -8,6 +8,7 @@
 #![allow(clippy::print_stdout)]
 
 mod envoy;
+mod envoy_ai;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -342,19 +343,21 @@ fn refuse_forged_headers(gateway: &Gateway, program: &Path) {
 const NGINX: &[&str] =
     &["-p", "DIR", "-c", "DIR/nginx.conf", "-e", "DIR/error.log", "-g", "daemon off;"];
 
+const ENVOY: Gateway = Gateway {
+    folder: "envoy",
+    program: "envoy",
+    needs: &[],
+    arguments: &["-c", "envoy.yaml", "--use-dynamic-base-id", "--log-level", "warning"],
+    also: &[],
+    has_headers_when_allowed: true,
+    applies_when_unavailable: false,
+    status_without_server: 200,
+    also_try: Some(envoy::try_out),
+};
+
 #[test]
 fn envoy() {
-    try_out(&Gateway {
-        folder: "envoy",
-        program: "envoy",
-        needs: &[],
-        arguments: &["-c", "envoy.yaml", "--use-dynamic-base-id", "--log-level", "warning"],
-        also: &[],
-        has_headers_when_allowed: true,
-        applies_when_unavailable: false,
-        status_without_server: 200,
-        also_try: Some(envoy::try_out),
-    });
+    try_out(&ENVOY);
 }
 
 /// `auth_request` passes on no body, so there is less to test.

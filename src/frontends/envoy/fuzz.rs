@@ -13,7 +13,7 @@ use crate::service::fuzz::{Kind, service, wait};
 
 use super::proto::RateLimitResponse;
 use super::session::{SHOULD_RATE_LIMIT, answer};
-use super::{grpc, health};
+use super::{grpc, health, kuadrant};
 
 /// The most calls of one input.
 const CALLS_MAX: usize = 8;
@@ -24,7 +24,11 @@ pub(crate) fn envoy(input: &[u8]) {
     let _ = grpc::parse_timeout(&rest[..rest.len().min(12)]);
     let kind = Kind { is_clustered: flags & 0x40 != 0, is_overridden: flags & 0x20 != 0 };
     let decider = SharedDecider::new(Protocol::Envoy, &service(kind, 100));
-    let path = if flags & 8 == 0 { SHOULD_RATE_LIMIT } else { health::CHECK };
+    let path = &match flags & 0x18 {
+        0x18 => format!("{}{}", kuadrant::SERVICE, kuadrant::METHODS[usize::from(flags & 3)]),
+        0x08 => health::CHECK.to_owned(),
+        _ => SHOULD_RATE_LIMIT.to_owned(),
+    };
     let access = Access::of_everybody(Rights::ALL);
     for _ in 0..CALLS_MAX {
         let Some((length, after)) = rest.split_first_chunk() else { return };

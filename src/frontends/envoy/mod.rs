@@ -6,6 +6,8 @@
 //! | method | replies |
 //! | --- | --- |
 //! | `RateLimitService/ShouldRateLimit` | a status for each descriptor, and headers and a body |
+//! | Kuadrant's `CheckRateLimit`, `Report` | the same, for one descriptor |
+//! | Kuadrant's `Reserve`, `Commit` | the id of a reservation; whether it was still open |
 //! | `grpc.health.v1.Health/Check` | whether this node serves |
 //! | `grpc.health.v1.Health/Watch` | the same, and again whenever it changes |
 //!
@@ -13,6 +15,7 @@
 //! | --- | --- |
 //! | `connection` | the loop on one socket: HTTP/2 streams and their deadlines |
 //! | `session` | a function of bytes: the path and body of a call in, its reply out |
+//! | `kuadrant` | the same for the methods of Kuadrant's service |
 //! | `parse` | a decoded message to requests for the service |
 //! | `reply` | outcomes to a message |
 //! | `proto`, `grpc` | the messages in Protobuf, and gRPC's frame and errors around them |
@@ -25,6 +28,8 @@
 mod connection;
 
 mod session;
+
+mod kuadrant;
 
 mod parse;
 

@@ -17,15 +17,16 @@ use std::borrow::Cow;
 use crate::engine::charge::Amend;
 use crate::engine::permit::PermitId;
 use crate::engine::quota::UNITS_MAX;
-use crate::policy::import::attribute_name;
-use crate::policy::{Handle, Policy, Request, RequestPart};
+use crate::policy::import::{api_name, attribute_name};
+use crate::policy::{Handle, Limit, Policy, Request, RequestPart};
+use crate::service::StatedRate;
 
 use super::grpc::{CallError, shown};
-use super::proto::{RateLimitDescriptor, RateLimitRequest};
+use super::proto::{RateLimitDescriptor, RateLimitOverride, RateLimitRequest, UNITS};
 use super::{DESCRIPTORS_MAX, ENTRIES_MAX, KEY_BYTES_MAX};
 
 /// The meter of `hits_addend`, if the descriptor names no limit.
-const REQUESTS: &str = "requests";
+pub(super) const REQUESTS: &str = "requests";
 
 /// An attribute that this frontend adds: the descriptor's keys in their order, with commas between.
 /// With it a policy can tell the kinds of descriptors apart.
@@ -43,10 +44,20 @@ pub(super) struct Call<'a> {
     pub(super) descriptors: Vec<Descriptor<'a>>,
 }
 
+impl Call<'_> {
+    /// Whether the call may bring costs that were already spent. Such a call looks like a check.
+    pub(super) fn may_charge_afterwards(&self) -> bool {
+        self.descriptors.iter().flat_map(|descriptor| &descriptor.costs).any(|cost| *cost > 0)
+            && self.handle.limits().iter().any(Limit::makes_debt)
+    }
+}
+
 /// A parsed descriptor.
 #[derive(Debug, PartialEq)]
 pub(super) struct Descriptor<'a> {
     pub(super) action: Action,
+    /// The rate that it states in place of the policy's.
+    pub(super) rate: Option<StatedRate>,
     values: Vec<Option<Cow<'a, [u8]>>>,
     costs: Vec<u64>,
     /// The limits that it names, by their index in the handle. `None` means all that apply.
@@ -84,13 +95,7 @@ pub(super) fn call<'a>(
     message: &'a RateLimitRequest,
     policy: &'a Policy,
 ) -> Result<Call<'a>, CallError> {
-    let domain = &message.domain;
-    let Some(handle) = policy.handle_of(domain, None) else {
-        let known: Vec<&str> = policy.apis().collect();
-        let (found, known) = (shown(domain), known.join(", "));
-        let message = format!("`domain` is `{found}`, but must be one of {known}");
-        return Err(CallError::invalid(message));
-    };
+    let handle = handle(&message.domain, policy)?;
     let found = message.descriptors.len();
     if !(1..=DESCRIPTORS_MAX).contains(&found) {
         let message =
@@ -99,24 +104,62 @@ pub(super) fn call<'a>(
     }
     let descriptors = message.descriptors.iter().enumerate();
     let descriptors = descriptors.map(|(index, descriptor)| {
-        parse_descriptor(descriptor, message.hits_addend, handle)
+        let hits = match (descriptor.hits_addend, message.hits_addend) {
+            (Some(hits), _) => Some(hits.value),
+            (None, 0) => None,
+            (None, hits) => Some(u64::from(hits)),
+        };
+        parse_descriptor(descriptor, hits, handle)
             .map_err(|error| CallError::invalid(format!("descriptors[{index}]: {error}")))
     });
     Ok(Call { handle, descriptors: descriptors.collect::<Result<_, _>>()? })
 }
 
+/// The API of a domain.
+pub(super) fn handle<'a>(domain: &str, policy: &'a Policy) -> Result<&'a Handle, CallError> {
+    let handle = policy.handle_of(domain, None);
+    handle.or_else(|| policy.handle_of(&api_name(domain), None)).ok_or_else(|| {
+        let known: Vec<&str> = policy.apis().collect();
+        let (found, known) = (shown(domain), known.join(", "));
+        CallError::invalid(format!("`domain` is `{found}`, but must be one of {known}"))
+    })
+}
+
+/// Parses the first descriptor as a request with this cost. It must have only attributes.
+pub(super) fn first_descriptor<'a>(
+    descriptors: &'a [RateLimitDescriptor],
+    hits: u64,
+    handle: &Handle,
+) -> Result<Descriptor<'a>, String> {
+    let first = descriptors.first().ok_or("is missing")?;
+    let has_reserved = first.entries.iter().any(|entry| is_reserved(&entry.key));
+    if has_reserved || first.limit.is_some() || first.is_negative_hits {
+        return Err("must have only attributes in a call of this method".to_owned());
+    }
+    parse_descriptor(first, Some(hits), handle)
+}
+
+/// The id of a permit or a reservation, from 32 hexadecimal digits.
+pub(super) fn id(value: &[u8]) -> Option<[u8; 16]> {
+    let digits = core::str::from_utf8(value).ok().filter(|text| text.len() == 32)?;
+    u128::from_str_radix(digits, 16).ok().map(u128::to_be_bytes)
+}
+
+fn stated_rate(limit: RateLimitOverride) -> Result<StatedRate, String> {
+    let Some((secs, _)) = UNITS.iter().find(|(_, unit)| *unit as i32 == limit.unit) else {
+        return Err(format!("`limit.unit` must be one of SECOND to YEAR, but is {}", limit.unit));
+    };
+    Ok(StatedRate { units: limit.requests_per_unit, window_secs: *secs as u32 })
+}
+
 fn parse_descriptor<'a>(
     descriptor: &'a RateLimitDescriptor,
-    hits_of_call: u32,
+    hits: Option<u64>,
     handle: &Handle,
 ) -> Result<Descriptor<'a>, String> {
     let entries = Entries::parse(descriptor)?;
     let limits = entries.limits(handle)?;
-    let hits = match (descriptor.hits_addend, hits_of_call) {
-        (Some(hits), _) => Some(hits.value),
-        (None, 0) => None,
-        (None, hits) => Some(u64::from(hits)),
-    };
+    let rate = descriptor.limit.map(stated_rate).transpose()?;
     if let Some(found) = hits.filter(|hits| *hits > UNITS_MAX) {
         return Err(format!("`hits_addend` must be between 0 and {UNITS_MAX}, but is {found}"));
     }
@@ -143,7 +186,7 @@ fn parse_descriptor<'a>(
         (DESCRIPTOR, None) => Some(Cow::Owned(entries.joined_keys().into_bytes())),
         (_, None) => None,
     });
-    Ok(Descriptor { action, values: values.collect(), costs, limits })
+    Ok(Descriptor { action, rate, values: values.collect(), costs, limits })
 }
 
 /// The entries of a descriptor.
@@ -157,10 +200,6 @@ impl<'a> Entries<'a> {
         let found = descriptor.entries.len();
         if !(1..=ENTRIES_MAX).contains(&found) {
             return Err(format!("must have 1 to {ENTRIES_MAX} entries, but has {found}"));
-        }
-        if descriptor.limit.is_some() {
-            return Err("`limit` must not be set: name a limit of the policy in an entry `limit`"
-                .to_owned());
         }
         let mut list: Vec<(Cow<'a, str>, &str, &[u8])> = Vec::with_capacity(found);
         for entry in &descriptor.entries {
@@ -196,10 +235,7 @@ impl<'a> Entries<'a> {
 
     fn permit(&self) -> Result<Option<PermitId>, String> {
         let Some(value) = self.reserved(PERMIT) else { return Ok(None) };
-        let digits = core::str::from_utf8(value).ok().filter(|text| text.len() == 32);
-        let number = digits.and_then(|text| u128::from_str_radix(text, 16).ok());
-        let permit = number.map(|number| PermitId(number.to_be_bytes()));
-        permit.map(Some).ok_or_else(|| {
+        id(value).map(PermitId).map(Some).ok_or_else(|| {
             let found = shown(&String::from_utf8_lossy(value));
             format!("entry `permit` must be 32 hexadecimal digits, but is `{found}`")
         })

@@ -1,5 +1,5 @@
-//! The Protobuf messages of Envoy's rate limit service v3 and of gRPC's health service. They have
-//! only the fields that this frontend uses; the decoder skips the others.
+//! The Protobuf messages of Envoy's rate limit service v3, of Kuadrant's, and of gRPC's health
+//! service. They have only the fields that this frontend uses; the decoder skips the others.
 //!
 //! Values of descriptors are bytes here, although Envoy's definition says text. A client of the
 //! proxy can choose them. With text, a single byte that is not UTF-8 would fail the whole call, and
@@ -44,9 +44,14 @@ pub(super) struct Entry {
     pub(super) value: Bytes,
 }
 
-/// `RateLimitDescriptor.RateLimitOverride`. The frontend only checks whether it is there.
+/// `RateLimitDescriptor.RateLimitOverride`.
 #[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct RateLimitOverride {}
+pub(super) struct RateLimitOverride {
+    #[prost(uint32, tag = "1")]
+    pub(super) requests_per_unit: u32,
+    #[prost(enumeration = "Unit", tag = "2")]
+    pub(super) unit: i32,
+}
 
 /// `google.protobuf.UInt64Value`.
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -118,6 +123,17 @@ pub(super) enum Unit {
     Week = 7,
 }
 
+/// The units with their seconds. A month has 30 days, and a year 365.
+pub(super) const UNITS: [(u64, Unit); 7] = [
+    (1, Unit::Second),
+    (60, Unit::Minute),
+    (3600, Unit::Hour),
+    (86_400, Unit::Day),
+    (7 * 86_400, Unit::Week),
+    (30 * 86_400, Unit::Month),
+    (365 * 86_400, Unit::Year),
+];
+
 /// `google.protobuf.Duration`, in whole seconds.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(super) struct Duration {
@@ -162,6 +178,49 @@ impl TextStruct {
     pub(super) fn into_bytes(self) -> Vec<u8> {
         self.0
     }
+}
+
+/// `kuadrant.service.ratelimit.v1.ReserveRequest`.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct ReserveRequest {
+    #[prost(string, tag = "1")]
+    pub(super) domain: String,
+    #[prost(message, repeated, tag = "2")]
+    pub(super) descriptors: Vec<RateLimitDescriptor>,
+    #[prost(uint64, tag = "3")]
+    pub(super) amount: u64,
+    #[prost(message, optional, tag = "4")]
+    pub(super) ttl: Option<Duration>,
+}
+
+/// `kuadrant.service.ratelimit.v1.ReserveResponse`.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct ReserveResponse {
+    #[prost(enumeration = "Code", tag = "1")]
+    pub(super) code: i32,
+    #[prost(string, optional, tag = "2")]
+    pub(super) reservation_id: Option<String>,
+}
+
+/// `kuadrant.service.ratelimit.v1.CommitRequest`.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct CommitRequest {
+    #[prost(string, tag = "1")]
+    pub(super) domain: String,
+    #[prost(message, repeated, tag = "2")]
+    pub(super) descriptors: Vec<RateLimitDescriptor>,
+    #[prost(string, tag = "3")]
+    pub(super) reservation_id: String,
+    #[prost(uint64, tag = "4")]
+    pub(super) actual_amount: u64,
+}
+
+/// `kuadrant.service.ratelimit.v1.CommitResponse`.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct CommitResponse {
+    /// Always sent, because Kuadrant takes a reply without it for a failure.
+    #[prost(bool, optional, tag = "1")]
+    pub(super) reservation_released: Option<bool>,
 }
 
 /// `grpc.health.v1.HealthCheckRequest`.

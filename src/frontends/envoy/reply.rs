@@ -12,19 +12,9 @@ use crate::service::{Batch, Outcome, PartOutcome, Problem};
 
 use super::grpc::{self, CallError};
 use super::proto::{
-    Code, DescriptorStatus, Duration, HeaderValue, RateLimit, RateLimitResponse, TextStruct, Unit,
+    Code, DescriptorStatus, Duration, HeaderValue, RateLimit, RateLimitResponse, TextStruct, UNITS,
+    Unit,
 };
-
-/// The units with their seconds. A month has 30 days, and a year 365.
-const UNITS: [(u64, Unit); 7] = [
-    (1, Unit::Second),
-    (60, Unit::Minute),
-    (3600, Unit::Hour),
-    (86_400, Unit::Day),
-    (7 * 86_400, Unit::Week),
-    (30 * 86_400, Unit::Month),
-    (365 * 86_400, Unit::Year),
-];
 
 /// Where the outcome of a descriptor is in the batch.
 #[derive(Clone, Copy, Debug)]
@@ -100,7 +90,7 @@ pub(super) fn write(
 }
 
 /// The error for an outcome that does not belong to the request. This should not happen.
-fn undecided() -> CallError {
+pub(super) fn undecided() -> CallError {
     CallError::new(grpc::Code::Unavailable, "the call was not decided")
 }
 

@@ -14,6 +14,7 @@ use crate::service::{Author, Batch, Intent, SharedDecider};
 
 use super::grpc::{CallError, Code, decode, frame, unframe};
 use super::health;
+use super::kuadrant::{self, Caller};
 use super::parse::{self, Action};
 use super::proto::RateLimitRequest;
 use super::reply::{self, OutcomeIndex};
@@ -39,6 +40,11 @@ pub(super) async fn answer(
     body: &Bytes,
     late_at: Option<Timestamp>,
 ) -> Result<Reply, CallError> {
+    if let Some(method) = path.strip_prefix(kuadrant::SERVICE) {
+        let caller = Caller { decider, access, from, late_at };
+        // Boxed, so that other calls do not reserve this space.
+        return Ok(Reply { body: Box::pin(caller.answer(method, body)).await?, permit: None });
+    }
     match path {
         SHOULD_RATE_LIMIT => should_rate_limit(decider, access, from, body, late_at).await,
         health::CHECK => health::check(decider, body).map(|body| Reply { body, permit: None }),
@@ -67,7 +73,8 @@ async fn should_rate_limit(
         Action::Amend(_) => Rights::ADJUST,
         Action::Release(_) => Rights::PERMITS,
     });
-    let needed = needed.fold(Rights::NONE, Rights::and);
+    let rates = call.descriptors.iter().filter_map(|descriptor| descriptor.rate);
+    let needed = needed.chain(rates.map(|_| Rights::INLINE)).fold(Rights::NONE, Rights::and);
     access
         .check(needed, call.handle)
         .map_err(|message| CallError::new(Code::PermissionDenied, message))?;
@@ -95,9 +102,20 @@ async fn should_rate_limit(
     }
     let check =
         (!checked.is_empty()).then(|| batch.check_together(call.handle, &checked, Intent::Charge));
+    for (descriptor, outcome) in call.descriptors.iter().zip(&outcomes) {
+        match (descriptor.rate, *outcome, check) {
+            (Some(rate), OutcomeIndex::Part(part), Some(check)) => {
+                batch.set_rate(check, part, rate)
+            }
+            (Some(rate), OutcomeIndex::Request(index), _) => batch.set_rate(index, 0, rate),
+            _ => {}
+        }
+    }
     // Only the check has a deadline. Adjustments and releases are performed however late they are,
-    // because the proxy would not send them again.
-    if let (Some(late_at), Some(check)) = (late_at, check) {
+    // because the proxy would not send them again. So are costs that were already spent.
+    if let (Some(late_at), Some(check)) = (late_at, check)
+        && !call.may_charge_afterwards()
+    {
         batch.set_deadline(check, late_at);
     }
     batch.decide().await;

@@ -3,6 +3,8 @@
 
 mod connections;
 
+mod tokens;
+
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -26,6 +28,7 @@ use crate::engine::table::Stamp;
 use crate::engine::time::{Now, Timestamp, UtcTime};
 use crate::frontends::access::Access;
 use crate::metrics::cells::Protocol;
+use crate::policy::import::{self, Overrun};
 use crate::policy::{Policy, RequestPart, Rights, Source};
 use crate::service::{Batch, Intent, LoadedPolicy, Outcome, Service, SharedDecider};
 
@@ -91,7 +94,7 @@ fn descriptor(entries: &[(&str, &str)]) -> RateLimitDescriptor {
 }
 
 fn imported(yaml: &str) -> TestClient {
-    let imported = crate::policy::import::envoy(yaml).unwrap();
+    let imported = import::envoy(yaml, Overrun::Deny).unwrap();
     TestClient::new(&imported.policy)
 }
 
@@ -229,7 +232,7 @@ mod reference {
         for index in 0..6 {
             assert_eq!(client.ask("example7", &call)[0], index < 5, "{index}");
         }
-        let notes = crate::policy::import::envoy(yaml).unwrap().notes;
+        let notes = import::envoy(yaml, Overrun::Deny).unwrap().notes;
         assert!(notes.len() == 1 && notes[0].text.contains("`replaces` is left out"));
 
         let client = imported(
@@ -374,7 +377,7 @@ proptest! {
 fn full_call() -> Vec<u8> {
     let mut call = message(&[(Some(0), Some(1), Some(2)), (Some(2), None, None)]);
     call.hits_addend = 3;
-    call.descriptors[0].limit = Some(RateLimitOverride {});
+    call.descriptors[0].limit = Some(RateLimitOverride { requests_per_unit: 9, unit: 2 });
     call.descriptors[1].is_negative_hits = true;
     call.encode_to_vec()
 }

@@ -8,11 +8,10 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use super::names::attribute_name;
+use super::names::{api_name, attribute_name};
 use super::yaml::{Node, Value, read};
 use super::{Imported, Note};
 use crate::policy::maxima::{HANDLE_LIMITS_MAX, POLICY_BYTES_MAX, RULES_MAX};
-use crate::policy::text::api::is_reserved;
 use crate::policy::text::attribute_value;
 use crate::policy::text::keys::is_name;
 use crate::policy::text::limit::NOT_FOR_LIMITS;
@@ -23,11 +22,20 @@ const KEPT: [&str; 7] = ["limit", "permit", "settle", "report", "tier", "account
 /// The longest name that is made here. A number may be appended.
 const NAME_BYTES: usize = 56;
 
+/// What the imported limits do with a cost that does not fit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Overrun {
+    /// They deny it and charge nothing.
+    Deny,
+    /// They charge it as debt. This is for gateways that send the cost after the response.
+    Debt,
+}
+
 /// Imports the rules of one domain from YAML. The policy has one API with the name of the domain.
 ///
 /// # Errors
 /// The first line that is wrong.
-pub fn envoy(text: &str) -> Result<Imported, Note> {
+pub fn envoy(text: &str, overrun: Overrun) -> Result<Imported, Note> {
     let root = read(text)?;
     let mut import = Import { rules: Vec::new(), notes: Vec::new(), replaced: Vec::new() };
     let mut root = Fields::of(&root, "the file")?;
@@ -38,21 +46,13 @@ pub fn envoy(text: &str) -> Result<Imported, Note> {
     if let Some(descriptors) = root.take("descriptors") {
         import.walk(descriptors, &[])?;
     }
+    // The name of the xDS resource means nothing for requests.
+    root.take("name");
     for key in root.rest() {
         import.leave_out(key);
     }
-    let mut api =
-        if is_name(&domain) { domain.clone() } else { attribute_name(&domain, 0).into_owned() };
-    if is_reserved(&api) {
-        api.push('_');
-    }
-    if api != domain {
-        let text =
-            format!("`{domain}` cannot be the name of an API: have Envoy say domain `{api}`");
-        import.note(root.line, text);
-    }
     import.tell_replaced();
-    let policy = import.write(&api, &domain)?;
+    let policy = import.write(&domain, overrun)?;
     import.notes.sort_by_key(|note| note.line);
     Ok(Imported { policy, notes: import.notes })
 }
@@ -177,7 +177,8 @@ impl Import {
                 self.note(line, format!("`{name}` is left out: {why}"));
             }
         }
-        let rate = fields.take("rate_limit");
+        let is_null = |node: &Node| matches!(&node.value, Value::Text(text) if text == "null");
+        let rate = fields.take("rate_limit").filter(|node| !is_null(node));
         let nested = fields.take("descriptors");
         for key in fields.rest() {
             self.leave_out(key);
@@ -197,6 +198,7 @@ impl Import {
     fn rule(&mut self, node: &Node, levels: &[Level], shadow: bool) -> Result<(), Note> {
         let mut fields = Fields::of(node, "rate_limit")?;
         let name = fields.take("name").map(|node| text_of(node, "name")).transpose()?;
+        let name = name.filter(|name| !name.is_empty());
         if let Some(replaces) = fields.take("replaces") {
             self.replaces(replaces, name.as_deref())?;
         }
@@ -299,10 +301,20 @@ impl Import {
         }
     }
 
-    fn write(&mut self, api: &str, domain: &str) -> Result<String, Note> {
+    fn write(&mut self, domain: &str, overrun: Overrun) -> Result<String, Note> {
+        let api = api_name(domain);
+        let (charge, meaning) = match overrun {
+            Overrun::Deny => (
+                "",
+                "A denied request costs nothing. If Envoy sends costs after the response, use `--debt`",
+            ),
+            Overrun::Debt => (
+                ", charge = \"debt\"",
+                "A request passes while a unit is left. Each cost is charged, also into debt",
+            ),
+        };
         let mut out = format!(
-            "# The domain `{}` of envoyproxy/ratelimit, imported. A denied request costs nothing\n\
-             # here, and descriptors of one call pass together or not at all.\n\
+            "# The domain `{}` of envoyproxy/ratelimit, imported.\n# {meaning}.\n\
              schema = 1\n\n[api.{api}]\n",
             domain.replace(|c: char| c.is_control(), " "),
         );
@@ -322,7 +334,9 @@ impl Import {
                 Rate::Unlimited | Rate::Fixed(..) => {
                     let except = except.map_or(String::new(), |it| format!(", except = {it}"));
                     let kind = match rule.rate {
-                        Rate::Fixed(units, window) => format!("fixed = \"{units}/{window}\""),
+                        Rate::Fixed(units, window) => {
+                            format!("fixed = \"{units}/{window}\"{charge}")
+                        }
                         Rate::Unlimited => "bucket = \"unlimited\"".to_owned(),
                     };
                     let mode = if rule.shadow { ", mode = \"shadow\"" } else { "" };

@@ -9,8 +9,8 @@ mod envoy;
 
 use core::fmt;
 
-pub use envoy::envoy;
-pub use names::attribute_name;
+pub use envoy::{Overrun, envoy};
+pub use names::{api_name, attribute_name};
 
 /// An imported policy.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use alloc::borrow::Cow;
 
 use crate::policy::maxima::NAME_BYTES_MAX;
-use crate::policy::text::api::NOT_ATTRIBUTES;
+use crate::policy::text::api::{NOT_ATTRIBUTES, is_reserved};
 use crate::policy::text::keys::is_name;
 
 /// Names that have another meaning in conditions and keys.
@@ -23,14 +23,24 @@ pub fn attribute_name(key: &str, earlier: usize) -> Cow<'_, str> {
         return Cow::Borrowed(key);
     }
     let number = if earlier == 0 { String::new() } else { format!("_{}", earlier + 1) };
+    Cow::Owned(valid_name(key, NAME_BYTES_MAX - number.len()) + &number)
+}
+
+/// The API for an Envoy domain, by the same rules. Gateways make up domains such as
+/// `default/gateway/http`, and their users cannot change them.
+pub fn api_name(domain: &str) -> String {
+    let name = valid_name(domain, NAME_BYTES_MAX);
+    if is_reserved(&name) { name + "_" } else { name }
+}
+
+fn valid_name(text: &str, bytes_max: usize) -> String {
     let fine = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
-    let mut name: String = key.chars().map(|c| if fine(c) { c } else { '_' }).collect();
+    let mut name: String = text.chars().map(|c| if fine(c) { c } else { '_' }).collect();
     if !name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') {
         name.insert(0, '_');
     }
-    name.truncate(NAME_BYTES_MAX - number.len());
-    name.push_str(&number);
-    Cow::Owned(name)
+    name.truncate(bytes_max);
+    name
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ impl Net {
         (prefix <= bits).then_some(Self { address, prefix })
     }
 
-    /// Whether `value` is an address in this network.
+    /// Whether `value` is an address in this network, or the network itself.
     pub(crate) fn holds(&self, value: &[u8]) -> bool {
         match (parse(value), self.address) {
             (Some(IpAddr::V4(found)), IpAddr::V4(net)) => {
@@ -82,6 +82,8 @@ impl Net {
             (Some(IpAddr::V6(found)), IpAddr::V6(net)) => {
                 masked(found, self.prefix) == masked(net, self.prefix)
             }
+            // Envoy's `masked_remote_address` is a network.
+            (None, _) => core::str::from_utf8(value).ok().and_then(Self::parse) == Some(*self),
             _ => false,
         }
     }

@@ -91,6 +91,11 @@ impl Limit {
         self.quota.kind()
     }
 
+    /// Whether a check is charged even if its cost does not fit.
+    pub fn makes_debt(&self) -> bool {
+        self.charge_on == ChargeOn::Debt
+    }
+
     /// Its name, with that of the window if it has one: `plan.day`.
     pub fn full_name(&self) -> String {
         match &*self.window {

@@ -103,7 +103,10 @@ impl Requests {
         for index in parts.clone() {
             let resolved = self.resolve_part(handle, index, loaded, calendar_time, scratch);
             self.parts[index].resolved = Some(resolved);
-            resolved?;
+            let charges = resolved?.charges();
+            if let Some(rate) = self.parts[index].rate {
+                rate.apply(&mut self.charges[charges]);
+            }
         }
         if let [part] = &self.parts[parts.clone()] {
             return part.resolved.transpose();

@@ -8,6 +8,10 @@ use crate::engine::time::UtcTime;
 use crate::policy::testing::compile_text;
 use crate::policy::{Context, Policy, Request, Scratch, Slot, Source};
 
+fn envoy(text: &str) -> Result<Imported, Note> {
+    super::envoy(text, Overrun::Deny)
+}
+
 fn notes(text: &str) -> String {
     let imported = envoy(text).unwrap();
     compiled(&imported.policy);
@@ -51,7 +55,6 @@ fn the_importer_notes_what_a_policy_cannot_say() {
                 - key: ip\n  value: 10.0.0.5/8\n  rate_limit: { unlimited: true }\n";
     let found = notes(text);
     for expected in [
-        "1: `a.b` cannot be the name of an API: have Envoy say domain `a_b`\n",
         "2: `unknown` is left out: policies have nothing like it\n",
         "4: `detailed_metric` is left out: metrics are by limit",
         "`replaces` is left out: no rule is called `x`\n",
@@ -67,8 +70,9 @@ fn the_importer_notes_what_a_policy_cannot_say() {
 #[test]
 fn a_domain_that_no_api_can_be_called_gets_another_name() {
     for domain in ["inline", "limit", "headers"] {
-        let found = notes(&format!("domain: {domain}\n"));
-        assert!(found.contains(&format!("have Envoy say domain `{domain}_`")), "{found}");
+        let found = envoy(&format!("domain: {domain}\n")).unwrap().policy;
+        compiled(&found);
+        assert!(found.contains(&format!("[api.{domain}_]")), "{found}");
     }
 }
 

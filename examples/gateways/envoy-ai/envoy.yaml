@@ -1,0 +1,93 @@
+# Limits on tokens, in the shape that Envoy Gateway generates for Envoy AI Gateway. The rule in the
+# BackendTrafficPolicy counts by the header `x-tenant-id`. Its request costs 0, its response costs the
+# tokens, and metadata can replace its limit. `ratelimit.yaml` has the commands to run this.
+static_resources:
+  listeners:
+  - name: default/ai/http
+    address: { socket_address: { address: 127.0.0.1, port_value: 8080 } }
+    filter_chains:
+    - filters:
+      - name: envoy.filters.network.http_connection_manager
+        typed_config:
+          "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
+          stat_prefix: front
+          route_config:
+            virtual_hosts:
+            - name: models
+              domains: ["*"]
+              routes:
+              - match: { prefix: / }
+                route: { cluster: upstream, timeout: 600s }
+                typed_per_filter_config:
+                  envoy.filters.http.ratelimit:
+                    "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimitPerRoute
+                    domain: default/ai/http
+                    rate_limits:
+                    - actions: &actions
+                      - generic_key:
+                          descriptor_key: httproute/default/models/rule/0/match/0/*
+                          descriptor_value: httproute/default/models/rule/0/match/0/*
+                      - request_headers: { header_name: x-tenant-id, descriptor_key: rule-0-match-0 }
+                      hits_addend: { number: 0 }
+                      limit: &limit
+                        dynamic_metadata:
+                          metadata_key: { key: envoy.filters.http.ext_authz, path: [{ key: token_limit }] }
+                    # Tollkeeper cannot tell this call from a check. So the limit needs `charge = "debt"`.
+                    - actions: *actions
+                      apply_on_stream_done: true
+                      hits_addend: { format: "%DYNAMIC_METADATA(io.envoy.ai_gateway:llm_total_token)%" }
+                      limit: *limit
+          http_filters:
+          # This filter stands in for two servers of a real gateway: the one that authenticates tenants
+          # and knows their limits, and the one that reads the tokens from the model's answer.
+          - name: envoy.filters.http.lua
+            typed_config:
+              "@type": type.googleapis.com/envoy.extensions.filters.http.lua.v3.Lua
+              default_source_code:
+                inline_string: |
+                  function envoy_on_request(stream)
+                    if stream:headers():get("x-tenant-id") == "premium" then
+                      local limit = { requests_per_unit = 5000, unit = "DAY" }
+                      stream:streamInfo():dynamicMetadata():set("envoy.filters.http.ext_authz", "token_limit", limit)
+                    end
+                  end
+                  function envoy_on_response(stream)
+                    for chunk in stream:bodyChunks() do
+                      local tokens = chunk:getBytes(0, chunk:length()):match('"total_tokens": ?(%d+)')
+                      if tokens then
+                        stream:streamInfo():dynamicMetadata():set("io.envoy.ai_gateway", "llm_total_token", tonumber(tokens))
+                      end
+                    end
+                  end
+          - name: envoy.filters.http.ratelimit
+            typed_config:
+              "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit
+              domain: default/ai/http
+              timeout: 0.25s
+              enable_x_ratelimit_headers: DRAFT_VERSION_03
+              rate_limit_service:
+                transport_api_version: V3
+                grpc_service:
+                  envoy_grpc: { cluster_name: ratelimit_cluster }
+          - name: envoy.filters.http.router
+            typed_config:
+              "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
+  clusters:
+  - name: ratelimit_cluster
+    connect_timeout: 1s
+    typed_extension_protocol_options:
+      envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
+        "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
+        explicit_http_config: { http2_protocol_options: {} }
+    load_assignment:
+      cluster_name: ratelimit_cluster
+      endpoints:
+      - lb_endpoints:
+        - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 8081 } } }
+  - name: upstream
+    connect_timeout: 1s
+    load_assignment:
+      cluster_name: upstream
+      endpoints:
+      - lb_endpoints:
+        - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 9000 } } }

@@ -1,0 +1,167 @@
+//! Kuadrant's service for limits on tokens, `kuadrant.service.ratelimit.v1.RateLimitService`.
+//! Kuadrant's RFC 0021 defines `Reserve` and `Commit`.
+//!
+//! The first descriptor of a call is the request. Kuadrant puts labels for metrics into a second
+//! one, which is ignored.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::engine::charge::Amend;
+use crate::engine::reservation::{Amount, LIFE_MAX, Meter, ReservationId, ReservationState, Step};
+use crate::engine::time::{Nanos, Timestamp};
+use crate::frontends::access::Access;
+use crate::policy::{Handle, RequestPart, Rights};
+use crate::service::{Author, Batch, Intent, Outcome, SharedDecider};
+
+use super::grpc::{CallError, Code, decode, frame, unframe};
+use super::parse;
+use super::proto::{
+    CommitRequest, CommitResponse, RateLimitDescriptor, RateLimitRequest, RateLimitResponse,
+    ReserveRequest, ReserveResponse,
+};
+use super::reply::{self, OutcomeIndex};
+
+/// How the paths of the service's methods begin.
+pub(super) const SERVICE: &str = "/kuadrant.service.ratelimit.v1.RateLimitService/";
+
+/// The names of its methods.
+pub(super) const METHODS: [&str; 4] = ["CheckRateLimit", "Report", "Reserve", "Commit"];
+
+/// Who calls, and how long it waits.
+pub(super) struct Caller<'a> {
+    pub(super) decider: &'a Arc<SharedDecider>,
+    pub(super) access: &'a Access,
+    pub(super) from: IpAddr,
+    pub(super) late_at: Option<Timestamp>,
+}
+
+/// What all methods say: a request and its cost.
+#[derive(Clone, Copy)]
+struct Usage<'a> {
+    domain: &'a str,
+    descriptors: &'a [RateLimitDescriptor],
+    amount: u64,
+}
+
+impl Caller<'_> {
+    /// Answers a call of one of the [`METHODS`] with a framed message.
+    pub(super) async fn answer(&self, method: &str, body: &Bytes) -> Result<Vec<u8>, CallError> {
+        let message = body.slice_ref(unframe(body)?);
+        Ok(match method {
+            "CheckRateLimit" => {
+                let RateLimitRequest { domain, descriptors, .. } = &decode(message)?;
+                frame(&self.peek(Usage { domain, descriptors, amount: 1 }).await?)
+            }
+            "Report" => {
+                let RateLimitRequest { domain, descriptors, hits_addend } = &decode(message)?;
+                let amount = u64::from(*hits_addend).max(1);
+                frame(&self.report(Usage { domain, descriptors, amount }).await?)
+            }
+            "Reserve" => frame(&self.reserve(&decode(message)?).await?),
+            "Commit" => frame(&self.commit(&decode(message)?).await?),
+            _ => {
+                let message = format!("the method must be one of {}", METHODS.join(", "));
+                return Err(CallError::new(Code::Unimplemented, message));
+            }
+        })
+    }
+
+    async fn peek(&self, usage: Usage<'_>) -> Result<RateLimitResponse, CallError> {
+        let decided = self.decide(usage, Rights::PEEK, |batch, handle, part| {
+            batch.check(handle, &part.request, Intent::Peek)
+        });
+        let (batch, index) = decided.await?;
+        response(&batch, usage, Some(index), OutcomeIndex::Part(0))
+    }
+
+    async fn report(&self, usage: Usage<'_>) -> Result<RateLimitResponse, CallError> {
+        let decided = self.decide(usage, Rights::ADJUST, |batch, handle, part| {
+            batch.set_author(Author { who: Arc::clone(&self.access.name), from: self.from });
+            batch.amend(handle, part, None, Amend::Add(usage.amount))
+        });
+        let (batch, index) = decided.await?;
+        response(&batch, usage, None, OutcomeIndex::Request(index))
+    }
+
+    async fn reserve(&self, message: &ReserveRequest) -> Result<ReserveResponse, CallError> {
+        let ReserveRequest { domain, descriptors, amount, ttl } = message;
+        // At least one unit must be left, as for `CheckRateLimit`.
+        let usage = Usage { domain, descriptors, amount: (*amount).max(1) };
+        // An error would let the request pass, so a lease that is out of range is cut.
+        let secs = ttl.map(|ttl| u64::try_from(ttl.seconds).unwrap_or(0));
+        let lease = secs.map(|secs| Nanos::from_secs(secs.clamp(1, LIFE_MAX.as_secs_ceil())));
+        let decided = self.decide(usage, Rights::CHECK, |batch, handle, part| {
+            let index = batch.reserve(handle, &part.request, &[], lease);
+            if let Some(late_at) = self.late_at {
+                batch.set_deadline(index, late_at);
+            }
+            index
+        });
+        let (batch, index) = decided.await?;
+        let code = response(&batch, usage, Some(index), OutcomeIndex::Part(0))?.overall_code;
+        let reservation_id = batch.receipt(index).map(|receipt| receipt.id.to_string());
+        Ok(ReserveResponse { code, reservation_id })
+    }
+
+    /// Settles a reservation. If there is none, the amount is charged as by `Report`.
+    async fn commit(&self, message: &CommitRequest) -> Result<CommitResponse, CallError> {
+        let CommitRequest { domain, descriptors, reservation_id, actual_amount } = message;
+        let usage = Usage { domain, descriptors, amount: *actual_amount };
+        let state = match parse::id(reservation_id.as_bytes()) {
+            Some(id) => self.settle(ReservationId(id), usage).await?,
+            None => ReservationState::Unknown,
+        };
+        if state == ReservationState::Unknown {
+            self.report(usage).await?;
+        }
+        Ok(CommitResponse { reservation_released: Some(state == ReservationState::Closed) })
+    }
+
+    async fn settle(
+        &self,
+        id: ReservationId,
+        usage: Usage<'_>,
+    ) -> Result<ReservationState, CallError> {
+        let meter = Meter::named(parse::REQUESTS.as_bytes());
+        let step = Step::Settle { id, amounts: vec![Amount::exactly(meter, usage.amount)] };
+        let decided = self.decide(usage, Rights::CHECK, |batch, _, _| batch.follow_up(step));
+        let (batch, index) = decided.await?;
+        match batch.outcome(index) {
+            Outcome::Reservation(receipt) => Ok(receipt.state),
+            Outcome::Failed(problem) => Err(CallError::new(Code::Unavailable, problem.to_string())),
+            _ => Err(reply::undecided()),
+        }
+    }
+
+    /// Parses a request, checks the caller's right, and decides the item that `add` makes of it.
+    async fn decide(
+        &self,
+        usage: Usage<'_>,
+        right: Rights,
+        add: impl FnOnce(&mut Batch, &Handle, &RequestPart<'_>) -> usize,
+    ) -> Result<(Batch, usize), CallError> {
+        let mut batch = Batch::new(self.decider);
+        let loaded = Arc::clone(batch.loaded());
+        let handle = parse::handle(usage.domain, &loaded.policy)?;
+        let allowed = self.access.check(right, handle);
+        allowed.map_err(|message| CallError::new(Code::PermissionDenied, message))?;
+        let descriptor = parse::first_descriptor(usage.descriptors, usage.amount, handle)
+            .map_err(|error| CallError::invalid(format!("descriptors[0]: {error}")))?;
+        let index = add(&mut batch, handle, &descriptor.part(&descriptor.values()));
+        batch.decide().await;
+        Ok((batch, index))
+    }
+}
+
+fn response(
+    batch: &Batch,
+    usage: Usage<'_>,
+    check: Option<usize>,
+    outcome: OutcomeIndex,
+) -> Result<RateLimitResponse, CallError> {
+    let handle = parse::handle(usage.domain, &batch.loaded().policy)?;
+    Ok(reply::write(batch, handle, check, &[outcome])?.0)
+}

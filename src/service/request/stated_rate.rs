@@ -1,0 +1,50 @@
+//! A rate that a request states in place of the policy's. The policy still says which limits apply,
+//! by which keys they count, and when they are charged.
+
+use crate::engine::charge::Charge;
+use crate::engine::key::Key;
+use crate::engine::quota::{Kind, Quota};
+use crate::engine::time::Nanos;
+
+use super::{Operation, Requests};
+
+/// So many units in each fixed window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StatedRate {
+    /// The units. 0 blocks the request.
+    pub units: u32,
+    /// The length of the window.
+    pub window_secs: u32,
+}
+
+impl StatedRate {
+    /// Replaces the quotas of fixed windows. Other kinds and blocked keys stay as they are.
+    #[cold]
+    pub(super) fn apply(self, charges: &mut [Charge]) {
+        let window = Nanos::from_secs(self.window_secs.into());
+        for charge in charges {
+            let Quota::Fixed(fixed) = charge.quota else { continue };
+            let quota = Quota::fixed(self.units.into(), window, fixed.align());
+            charge.quota = quota.unwrap_or(Quota::Blocked(Kind::Fixed));
+            // A counter stays valid if its units change, but not if its window does.
+            if window != fixed.window() {
+                charge.key = Key::from_words(charge.key.words().map(|word| word ^ window.get()));
+            }
+        }
+    }
+}
+
+impl Requests {
+    /// Sets the rate of one part of a check, or of an amendment, whose only part is 0. The item
+    /// must not be resolved yet.
+    pub fn set_rate(&mut self, index: usize, part: usize, rate: StatedRate) {
+        let parts = match self.items.get(index).map(|item| &item.operation) {
+            Some(Operation::Check { parts, .. }) => parts.clone(),
+            Some(Operation::Amend { part, .. }) => *part..part + 1,
+            _ => return,
+        };
+        if let Some(part) = self.parts[parts].get_mut(part) {
+            part.rate = Some(rate);
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Limits on tokens in a real Envoy, configured as Envoy AI Gateway does it. A request is checked at
+//! cost 0, and an ordinary call charges its tokens when the stream has ended.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpListener};
+use std::time::{Duration, Instant};
+
+use super::{ENVOY, Gateway, ROOT, ask, daemon, front, installed};
+use crate::machine::turn;
+use crate::support::{Directory, command, run, until};
+
+const WINDOW: Duration = Duration::from_secs(10);
+
+/// A model that streams its answer, and says at the end that it took 700 tokens.
+fn model() -> SocketAddr {
+    const TEXT: &str = "data: {\"choices\":[{\"delta\":{\"content\":\"hello\"}}]}\n\n";
+    const END: &str = "data: {\"usage\":{\"total_tokens\":700}}\n\ndata: [DONE]\n\n";
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            let head = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nConnection: close";
+            let _ = write!(stream, "{head}\r\n\r\n{TEXT}");
+            std::thread::sleep(Duration::from_millis(10));
+            let _ = stream.write_all(END.as_bytes());
+        }
+    });
+    address
+}
+
+#[test]
+fn tokens_are_charged_when_the_stream_ends_and_deny_until_the_window_ends() {
+    let gateway = Gateway { folder: "envoy-ai", ..ENVOY };
+    let Some(program) = installed(&gateway) else { return };
+    let _turn = turn();
+    let rules = format!("{ROOT}/examples/gateways/envoy-ai/ratelimit.yaml");
+    let imported = run(&mut command(["policy", "import", "envoy", "--debt", &rules])).ok();
+    assert_eq!(imported.stderr, "");
+    // The window is short, and it opens with the first charge, so the test knows when it ends.
+    let window = format!("/{}s\", align = \"first\"", WINDOW.as_secs());
+    let directory = Directory::new("envoy-ai");
+    let daemon = daemon(&directory.write("p.toml", &imported.stdout.replace("/min\"", &window)));
+    let front = front(&gateway, &program, &daemon, model());
+    let calls = || daemon.metric("tollkeeper_requests_total{protocol=\"envoy\"}");
+    // The tokens that were left when the request began, or `None` if it is denied.
+    let chat = |tenant: &str| {
+        let before = calls();
+        let headers = ["host: ai.example", &format!("x-tenant-id: {tenant}")];
+        let response = ask(front.address, "/v1/chat/completions", &headers).unwrap();
+        if response.status == 429 {
+            return None;
+        }
+        assert!(response.body.contains("[DONE]"), "{response:?}");
+        until("Envoy charges the tokens", || calls() >= before + 2);
+        Some(response.header("x-ratelimit-remaining").unwrap().parse::<u64>().unwrap())
+    };
+
+    // The second answer does not fit. Without debt it is not charged, and all later requests pass.
+    let began = Instant::now();
+    let basic = [(); 3].map(|()| chat("basic"));
+    assert!(basic == [Some(1000), Some(300), None] || began.elapsed() > WINDOW, "{basic:?}");
+    assert_eq!(chat("other"), Some(1000));
+    // The descriptors of this tenant bring their own limit, of 5,000 a day.
+    let premium: Vec<u64> = (0..20).map_while(|_| chat("premium")).collect();
+    assert_eq!(premium, [5000, 4300, 3600, 2900, 2200, 1500, 800, 100]);
+    until("the window ends", || {
+        std::thread::sleep(Duration::from_millis(100));
+        chat("basic").is_some()
+    });
+    let took = began.elapsed();
+    assert!(took >= WINDOW, "{took:?}");
+    assert_eq!(chat("premium"), None);
+    println!(
+        "envoy-ai: tokens left {basic:?}, allowed again after {took:.1?}; own limit {premium:?}"
+    );
+    drop(front.process);
+    let _ = std::fs::remove_dir_all(&front.folder);
+}
