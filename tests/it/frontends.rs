@@ -204,19 +204,16 @@ fn the_admin_api_answers_a_peek_like_the_http_frontend() {
     assert_eq!(daemon.metric("tollkeeper_requests_total{protocol=\"http\"}"), 1);
 }
 
-/// The example client is written from `SPEC.md` alone, and checks the answers itself.
+/// The Python client is written from `SPEC.md` alone. Its own tests start the server.
 #[test]
 fn the_python_client_agrees_with_the_server() {
-    let daemon = Daemon::start();
-    let client = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/clients/python/tollkeeper.py");
-    let address = daemon.address.to_string();
-    for target in [&["method=POST", "path=/v1/images", "team=t1"][..], &["--class=read", "team=t1"]]
-    {
-        let mut python = Command::new("python3");
-        let run = python.args(["-B", client, &address, "--api=media"]).args(target).output();
-        let Ok(run) = run else { return skipped("there is no python3") };
-        assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
-    }
+    let run = Command::new("python3")
+        .args(["-B", "-m", "unittest"])
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/clients/python"))
+        .env("TOLLKEEPER", env!("CARGO_BIN_EXE_tollkeeper"))
+        .output();
+    let Ok(run) = run else { return skipped("there is no python3") };
+    assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
 }
 
 #[test]

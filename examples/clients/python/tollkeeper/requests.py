@@ -1,0 +1,220 @@
+"""The requests of `SPEC.md` as bytes. No I/O. Durations are in seconds."""
+
+import math
+import struct
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import IntEnum
+from typing import Generic, TypeVar
+
+from .answers import NO_LIMIT, SECOND, Answer, BadAnswer, Handle, Reader, Receipt, Refused
+
+HELLO, GOAWAY, PREPARE = 0x01, 0x03, 0x04
+CHECK, CHECK_INLINE, PEEK, SET, ADJUST, REPORT = 0x10, 0x11, 0x12, 0x14, 0x16, 0x1A
+RELEASE, RENEW, SETTLE, RESERVE, PROLONG, CANCEL, SESSION = 0x20, 0x21, 0x22, 0x25, 0x26, 0x27, 0x28
+ANSWER, ERROR = 0x8000, 0xFFFF
+DEADLINE, REQUEST_ID, CHARGED_AT = 0x0004, 0x0008, 0x0100
+
+HEADER = struct.Struct("<IHHQ")
+VALUE_BYTES_MAX = 1024
+
+Attributes = Mapping[str, str | bytes | None]
+Amounts = Mapping[str, int]
+RequestId = tuple[int, int]  # A session, and a sequence in it.
+T = TypeVar("T", covariant=True)
+
+
+@dataclass(frozen=True)
+class Request(Generic[T]):
+    """A request, and how to read its answer. Optional fields go between `head` and `tail`."""
+
+    op: int
+    read: Callable[[Reader], T]
+    head: bytes = b""
+    tail: bytes = b""
+    flags: int = 0
+
+    @property
+    def takes_id(self) -> bool:
+        return self.op in (CHECK, CHECK_INLINE, SET, ADJUST, REPORT, RESERVE)
+
+    def frame(self, call_id: int, once: RequestId | None = None, deadline: float | None = None) -> bytes:
+        flags, body = self.flags, self.head
+        if deadline is not None and self.op in (CHECK, CHECK_INLINE, RESERVE):
+            flags, body = flags | DEADLINE, body + _pack("Q", _nanos(deadline))
+        if once:
+            flags, body = flags | REQUEST_ID, body + _pack("QQ", *once)
+        body += self.tail
+        return HEADER.pack(HEADER.size + len(body), self.op, flags, call_id) + body
+
+    def answer(self, frame: bytes) -> T:
+        _, op, flags, _ = HEADER.unpack_from(frame)
+        reader = Reader(frame[HEADER.size :], flags)
+        if op == ERROR:
+            raise Refused(reader)
+        if op != self.op | ANSWER:
+            raise BadAnswer(f"the answer to op {self.op:#06x} has op {op:#06x}")
+        return self.read(reader)
+
+
+class Kind(IntEnum):
+    BUCKET = 1
+    SLIDING = 2
+    FIXED = 3
+    CONCURRENT = 5
+    LEVEL = 6
+    CAP = 7
+
+
+@dataclass(frozen=True)
+class Inline:
+    """A limit that a request brings along. For `CONCURRENT`, `window` is the lease of a permit."""
+
+    key: str | bytes
+    units: int
+    window: float
+    kind: Kind = Kind.BUCKET
+    burst: int = 0  # A bucket without a burst holds `units`.
+    from_first_charge: bool = False
+    cost: int = 1
+
+
+def hello(client: str, token: str | None) -> Request[None]:
+    credential = _pack("B", bool(token)) + _counted(token or "")
+    return Request(HELLO, lambda _: None, b"TOLL" + _pack("HH", 1, 1) + _name(client) + credential)
+
+
+def prepare(api: str) -> Request[Handle]:
+    name, _, class_name = api.partition("/")
+    return Request(PREPARE, Handle.read, _name(name) + _name(class_name))
+
+
+def session() -> Request[int]:
+    return Request(SESSION, lambda reader: reader.number("Q"))
+
+
+def check(handle: Handle, attributes: Attributes, costs: Amounts, flags: int = 0) -> Request[Answer]:
+    head, values = _subject(handle, attributes)
+    amounts = _by_meter(handle, costs)
+    head, tail = head + _pack("B", len(amounts)), _pack(f"{len(amounts)}Q", *amounts) + values
+    return Request(CHECK, lambda reader: Answer.read(reader, handle), head, tail, flags)
+
+
+def peek(handle: Handle, attributes: Attributes, costs: Amounts, flags: int = 0) -> Request[Answer]:
+    return replace(check(handle, attributes, costs, flags), op=PEEK)
+
+
+def check_inline(limits: Sequence[Inline], flags: int = 0) -> Request[Answer]:
+    tail = b""
+    for limit in limits:
+        burst = limit.burst or (limit.units if limit.kind == Kind.BUCKET else 0)
+        tail += _pack("QQQQ", limit.cost, limit.units, _nanos(limit.window), burst)
+        tail += _pack("BB", limit.kind, limit.from_first_charge) + _counted(limit.key)
+    return Request(CHECK_INLINE, Answer.read, _pack("B", len(limits)), tail, flags)
+
+
+def report(handle: Handle, attributes: Attributes, costs: Amounts) -> Request[int]:
+    checked = check(handle, attributes, costs)
+    return Request(REPORT, _counters, checked.head, checked.tail)
+
+
+def set_used(handle: Handle, attributes: Attributes, used: int, limit: str | None) -> Request[int]:
+    head, values = _subject(handle, attributes)
+    return Request(SET, _counters, head + _pack("QH", used, _index(handle, limit)), values)
+
+
+def adjust(
+    handle: Handle, attributes: Attributes, units: int, limit: str | None, charged_at: int | None
+) -> Request[int]:
+    head, values = _subject(handle, attributes)
+    head += _pack("qH", units, _index(handle, limit))
+    if charged_at is None:
+        return Request(ADJUST, _counters, head, values)
+    return Request(ADJUST, _counters, head, _pack("Q", charged_at) + values, CHARGED_AT)
+
+
+def release(permit: bytes) -> Request[bool]:
+    return Request(RELEASE, _was_held, permit)
+
+
+def renew(permit: bytes, lease: float | None) -> Request[bool]:
+    return Request(RENEW, _was_held, permit + _pack("Q", _nanos(lease)))
+
+
+def reserve(
+    handle: Handle, attributes: Attributes, costs: Amounts, at_least: Amounts, lease: float | None, flags: int = 0
+) -> Request[Answer]:
+    checked = check(handle, attributes, costs, flags)
+    least = _by_meter(handle, {**costs, **at_least}) if at_least else []
+    head = _pack(f"QB{len(least)}Q", _nanos(lease), len(least), *least)
+    return replace(checked, op=RESERVE, head=head + checked.head)
+
+
+def prolong(reservation: bytes, totals: Amounts, at_least: Amounts, lease: float | None) -> Request[Receipt]:
+    body = reservation + _pack("QB", _nanos(lease), len(totals))
+    for meter, total in totals.items():
+        body += _pack("QQ", total, at_least.get(meter, total)) + _name(meter)
+    return Request(PROLONG, lambda reader: Receipt.read(reader, list(totals)), body)
+
+
+def settle(reservation: bytes, costs: Amounts) -> Request[Receipt]:
+    body = reservation + _pack("B", len(costs))
+    body += b"".join(_pack("Q", cost) + _name(meter) for meter, cost in costs.items())
+    return Request(SETTLE, lambda reader: Receipt.read(reader, []), body)
+
+
+def cancel(reservation: bytes) -> Request[Receipt]:
+    return Request(CANCEL, lambda reader: Receipt.read(reader, []), reservation)
+
+
+def _subject(handle: Handle, attributes: Attributes) -> tuple[bytes, bytes]:
+    """The first fields of a request of a handle, and its values."""
+    presence, values = 0, b""
+    for bit, name in enumerate(handle.attributes):
+        if (value := attributes.get(name)) is not None:
+            data = value.encode() if isinstance(value, str) else value
+            # The server would close the connection, and other requests share it.
+            if len(data) > VALUE_BYTES_MAX:
+                raise ValueError(f"`{name}` may have {VALUE_BYTES_MAX} bytes, but has {len(data)}")
+            presence, values = presence | 1 << bit, values + _counted(data)
+    return _pack("IIQ", handle.number, presence, handle.layout), values
+
+
+def _by_meter(handle: Handle, costs: Amounts) -> list[int]:
+    return [costs.get(meter, int(meter == "requests")) for meter in handle.meters] if costs else []
+
+
+def _index(handle: Handle, limit: str | None) -> int:
+    if limit is None:
+        return NO_LIMIT
+    if limit not in handle.limits:
+        raise ValueError(f"the limit must be one of {', '.join(handle.limits)}, but is `{limit}`")
+    return handle.limits.index(limit)
+
+
+def _counters(reader: Reader) -> int:
+    return reader.number("I")
+
+
+def _was_held(reader: Reader) -> bool:
+    return reader.number("Q") > 0
+
+
+def _nanos(seconds: float | None) -> int:
+    return math.ceil((seconds or 0) * SECOND)
+
+
+def _name(name: str) -> bytes:
+    return _pack("B", len(name.encode())) + name.encode()
+
+
+def _counted(value: str | bytes) -> bytes:
+    data = value.encode() if isinstance(value, str) else value
+    return _pack("H", len(data)) + data
+
+
+def _pack(form: str, *numbers: int) -> bytes:
+    try:
+        return struct.pack(f"<{form}", *numbers)
+    except struct.error as error:
+        raise ValueError(f"cannot send the numbers {numbers}: {error}") from None
