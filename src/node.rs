@@ -14,6 +14,7 @@ mod change_writer;
 mod cluster;
 mod doors;
 mod log;
+mod redis_nodes;
 mod reload;
 mod restore;
 mod signals;
@@ -61,6 +62,9 @@ const BEAT_EVERY: Duration = Duration::from_millis(20);
 
 /// How many slots the sweeper looks at each time: 0.4 million a second.
 const SWEEP_SLOTS: usize = 8192;
+
+/// How many pages of the store it looks at each time: all of them in ten seconds.
+const SWEEP_PAGES: usize = 8;
 
 /// The sweeper uses a time that is this much earlier than now. A batch of checks uses the time at
 /// which it began, and no batch takes this long.
@@ -301,6 +305,7 @@ async fn serve(
     let listen = |frontend, address| move |source| StartError::Listen { frontend, address, source };
 
     let config = setup.config;
+    service.redis.bytes_max.store(config.resp_bytes_max, Ordering::Relaxed);
     let hosts = hosts(config)?;
     let door = setup.door("admin")?;
     let vitals = Arc::new(admin::Vitals::start(&service, Arc::clone(&door)));
@@ -437,7 +442,8 @@ fn open_redis(
     let Some(address) = config.resp else { return Ok(None) };
     let (threads, grace) = (config.workers, config.drain_grace);
     let frontend = redis::open(address, setup.door("resp")?, threads, grace, service);
-    opened("Redis clients", address, frontend)
+    let opened = opened("Redis clients", address, frontend)?;
+    Ok(opened.inspect(|(_, address)| redis_nodes::start(config, *address, Arc::clone(service))))
 }
 
 /// Opens the HTTP frontend, if it has an address.
@@ -551,6 +557,7 @@ fn sweep(service: &Service, cursor: &mut SweepCursor) {
     // The table before the time: see `replace_table` in `cluster/host.rs`.
     let table = service.table.load();
     let passed = service.clock.passed_by_all(SWEEP_LAG_NANOS);
+    table.store().sweep(passed.time, SWEEP_PAGES);
     let mut slots = 0;
     // One step stays within a shard, so small shards take several.
     for _ in 0..64 {

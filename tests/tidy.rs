@@ -99,7 +99,8 @@ const CRATES: &[(&str, &str)] = &[
     ("ratatui", "src/cli/top"),
     ("rcgen", "src/tls/issue.rs"),
     // The client only names the module of rustls that has the same name.
-    ("ring", "src/node/webhook.rs protocol/src/client/tls.rs"),
+    // Redis clients name scripts by their SHA-1.
+    ("ring", "src/node/webhook.rs src/frontends/redis/scripts.rs protocol/src/client/tls.rs"),
     ("rustls_native_certs", "src/node/webhook.rs"),
     ("saphyr_parser", "src/policy/import/yaml.rs"),
     // The config file, JSON, messages between peers, and reports for operators. Templates of bodies
@@ -108,7 +109,7 @@ const CRATES: &[(&str, &str)] = &[
         "serde",
         "src/config/raw.rs src/frontends/http src/policy/compile/template.rs src/cluster \
          src/service/mod.rs src/service/cluster_control.rs src/service/activity \
-         src/policy/runtime/subject.rs",
+         src/service/redis.rs src/policy/runtime/subject.rs",
     ),
     (
         "serde_json",
@@ -138,7 +139,7 @@ const CRATES: &[(&str, &str)] = &[
 /// loom's models can replace them.
 const PURE: &[(&str, &str)] = &[
     ("src/engine", "std::collections"),
-    ("src/engine/sync.rs", "core::sync std::thread::yield_now"),
+    ("src/engine/sync.rs", "core::sync std::sync std::thread::yield_now"),
     ("src/engine/mutant.rs", "std::thread_local"),
     ("src/engine/dose.rs", "std::env"),
     ("src/engine/table/loom.rs", "core::sync std::env"),

@@ -48,6 +48,7 @@ pub(super) struct Explain {
 #[command(after_help = "Examples:
   tollkeeper usage media team=t1
   tollkeeper usage media @hash=5f0c2a9be17d4c33
+  tollkeeper usage redis project=express-rate-limit key=192.0.2.
   tollkeeper usage studio account=a7 tier=pro --json
   tollkeeper usage shop user=u method=GET path=/orders/7")]
 pub(super) struct Usage {
@@ -193,7 +194,11 @@ fn explained(report: &ExplainReport) -> String {
 pub(super) fn used(report: &UsageReport) -> String {
     let mut text = head(report.api.clone(), report.tier.as_deref(), report.account.as_deref());
     if report.limits.is_empty() {
-        text.push_str(" · no limit applies");
+        text.push_str(if report.api == "redis" {
+            " · no such key"
+        } else {
+            " · no limit applies"
+        });
         return text;
     }
     let mut rows =
@@ -235,7 +240,7 @@ fn row(limit: &LimitState, why: &mut String) -> [String; 7] {
             reserved => format!("{} ({reserved} reserved)", number(limit.used)),
         },
         match limit.of {
-            None if has_counter => "unlimited".to_owned(),
+            None if has_counter && limit.kind != "redis" => "unlimited".to_owned(),
             of => number(of),
         },
         number(limit.remaining),

@@ -176,6 +176,7 @@ fn report(inspected: &Inspected) -> Value {
             "released": commands.released,
             "renewed": commands.renewed,
             "sessions": commands.opened,
+            "redis": commands.called,
         },
         "limits": limits,
         "cluster_time_ns": replayed.now.time.as_nanos(),

@@ -43,12 +43,20 @@ pub(super) struct Serve {
     /// 127.0.0.1:7442]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_ADMIN")]
     admin: Option<SocketAddr>,
-    /// Listen here for Redis clients (CL.THROTTLE, TOLL.CHECK) [default: off]
+    /// Listen here for Redis clients (known limiters, CL.THROTTLE, TOLL.CHECK) [default: off]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_RESP")]
     resp: Option<SocketAddr>,
     /// File with the password that Redis clients must send [default: no password]
     #[arg(long, value_name = "FILE", env = "TOLLKEEPER_RESP_PASSWORD_FILE")]
     resp_password_file: Option<PathBuf>,
+    /// Where Redis clients reach this node when they fail over [default: --resp; if that is 0.0.0.0, with
+    /// the host that its peers use]
+    #[arg(long, value_name = "HOST:PORT", env = "TOLLKEEPER_RESP_ADVERTISE")]
+    resp_advertise: Option<String>,
+    /// Maximum memory for the keys of limiters that were written for Redis. Near it, new keys are
+    /// refused [default: 256MB]
+    #[arg(long, value_name = "SIZE", env = "TOLLKEEPER_RESP_MAX_BYTES")]
+    resp_max_bytes: Option<String>,
     /// Listen here for checks over HTTP: JSON, and forward-auth for proxies [default: off]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_HTTP")]
     http: Option<SocketAddr>,
@@ -186,6 +194,8 @@ impl Serve {
             admin: self.admin,
             resp: self.resp,
             resp_password_file: self.resp_password_file.clone(),
+            resp_advertise: self.resp_advertise.clone(),
+            resp_max_bytes: self.resp_max_bytes.clone(),
             webhook: self.webhook.clone(),
             webhook_secret_file: self.webhook_secret_file.clone(),
             http: self.http,

@@ -141,6 +141,7 @@ pub(super) fn report<B: std::ops::Deref<Target = [u8]> + Sync>(
             "wide": totals.cells,
             "sliding": totals.rings,
             "permits": totals.shares,
+            "redis": totals.stored,
             "all": totals.counters(),
             "changed_meanwhile": totals.before_images,
         },
@@ -165,6 +166,7 @@ fn as_text(report: &Value) -> String {
          taken at   {} of its own time, {} since 1970\n\
          policy     version {} · {limits} limits\n\
          counters   {} narrow, {} wide, {} sliding, {} permits; {} changed meanwhile\n\
+         redis      {} keys\n\
          sessions   {}\n\
          file       {} bytes in {} sections\n",
         word("/number"),
@@ -178,6 +180,7 @@ fn as_text(report: &Value) -> String {
         word("/counters/sliding"),
         word("/counters/permits"),
         word("/counters/changed_meanwhile"),
+        word("/counters/redis"),
         word("/sessions"),
         word("/bytes"),
         word("/sections"),

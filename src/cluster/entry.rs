@@ -14,6 +14,7 @@ use crate::engine::permit::PermitId;
 use crate::engine::quota::{Quota, UNITS_MAX};
 use crate::engine::reservation::Step;
 use crate::engine::session::RequestId;
+use crate::engine::store::Call;
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
 
 /// The number of the layout.
@@ -348,6 +349,7 @@ const OP_RELEASE: u8 = 3;
 const OP_RENEW: u8 = 4;
 const OP_OPEN: u8 = 5;
 const OP_RESERVATION: u8 = 6;
+const OP_CALL: u8 = 16;
 
 /// The bit of an op that says that a request id follows.
 const WITH_ID: u8 = 0x80;
@@ -357,7 +359,9 @@ fn is_newer(group: &Group) -> bool {
     let is_newer = |command: &Command| {
         matches!(
             command,
-            Command::Reservation { .. } | Command::Amend { amend: Amend::Refund { .. }, .. }
+            Command::Call { .. }
+                | Command::Reservation { .. }
+                | Command::Amend { amend: Amend::Refund { .. }, .. }
         )
     };
     group.commands.iter().any(is_newer) || group.charges.iter().any(|of| of.on == ChargeOn::Debt)
@@ -373,6 +377,7 @@ pub fn encode_group(group: &Group, out: &mut BytesMut) {
     let (mut at, mut records, mut steps) = (0, 0_u32, group.steps.iter());
     // Where the last check without a request id begins in `body`, and its count.
     let mut last: Option<(usize, u16)> = None;
+    let mut calls = &group.calls[..];
     for command in &group.commands {
         let charges = &group.charges[at..at + command.charges()];
         at += command.charges();
@@ -382,6 +387,9 @@ pub fn encode_group(group: &Group, out: &mut BytesMut) {
             && let Some(step) = steps.next()
         {
             step.write(&mut |words| words.iter().for_each(|word| body.put_u64_le(*word)));
+        }
+        if let Command::Call { bytes, .. } = *command {
+            body.put_slice(calls.split_off(..bytes as usize).unwrap_or_default());
         }
         let folds = matches!(command, Command::Check { id: None, .. });
         match last {
@@ -428,6 +436,7 @@ fn encode_command(
         Command::Untie { id, .. } => (OP_RELEASE, Some(id)),
         Command::Renew(..) => (OP_RENEW, None),
         Command::Open { .. } => (OP_OPEN, None),
+        Command::Call { .. } => (OP_CALL, None),
     };
     let flag = if id.is_some() { WITH_ID } else { 0 };
     out.put_slice(&[op | flag, charges.len() as u8]);
@@ -455,6 +464,10 @@ fn encode_command(
         Command::Renew(id, lease) => {
             out.put_slice(&id.0);
             out.put_u64_le(lease.map_or(0, Nanos::get));
+        }
+        Command::Call { bytes, bytes_max } => {
+            out.put_u64_le(bytes_max);
+            out.put_u32_le(bytes);
         }
         Command::Open { owner } => out.put_u64_le(owner),
         Command::Check { .. } | Command::Reservation { .. } => {}
@@ -583,6 +596,7 @@ fn decode_command(
             let lease = take(bytes, 8)?.get_u64_le();
             Command::Renew(permit, (lease != 0).then(|| Nanos::new(lease)))
         }
+        OP_CALL if count == 1 => decode_calls(bytes, &mut group.calls)?,
         OP_OPEN => Command::Open { owner: take(bytes, 8)?.get_u64_le() },
         other => return Err(malformed("the op of a command", other)),
     };
@@ -613,6 +627,17 @@ fn decode_command(
         group.charges.extend_from_within(begin..end);
     }
     Ok(())
+}
+
+fn decode_calls(bytes: &mut Bytes, all: &mut Vec<u8>) -> Result<Command, Malformed> {
+    let mut front = take(bytes, 12)?;
+    let (bytes_max, length) = (front.get_u64_le(), front.get_u32_le());
+    let mut calls = &take(bytes, length as usize)?[..];
+    all.extend_from_slice(calls);
+    while let Some(&program) = calls.first() {
+        Call::decode(&mut calls).ok_or_else(|| malformed("a call of the store", program))?;
+    }
+    Ok(Command::Call { bytes: length, bytes_max })
 }
 
 fn permit(bytes: &mut Bytes) -> Result<PermitId, Malformed> {

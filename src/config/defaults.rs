@@ -47,3 +47,6 @@ pub const SNAPSHOT_INTERVAL_MAX: Duration = Duration::from_secs(86_400);
 /// At shutdown, how long clients have to finish and disconnect. The process exits at most a second
 /// later.
 pub const DRAIN_GRACE: Duration = Duration::from_secs(3);
+
+/// The most memory for the keys of Redis clients: enough for more than a million.
+pub const RESP_BYTES_MAX: u64 = 256_000_000;

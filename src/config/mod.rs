@@ -12,11 +12,11 @@ use std::time::Duration;
 
 pub use defaults::{
     ADMIN, CLUSTER_NAME_BYTES_MAX, CONNECTIONS_MAX, DRAIN_GRACE, KEYS_MAX, KEYS_MAX_HIGHEST,
-    LISTEN, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST, PEER_LISTEN, SNAPSHOT_INTERVAL,
+    LISTEN, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST, PEER_LISTEN, RESP_BYTES_MAX, SNAPSHOT_INTERVAL,
     SNAPSHOT_INTERVAL_MAX, SNAPSHOT_INTERVAL_MIN, WORKERS_MAX,
 };
 pub use network::Port;
-pub use raw::{ConfigError, Raw};
+pub use raw::{ConfigError, Raw, host_and_port};
 
 /// The settings of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +29,10 @@ pub struct Config {
     pub resp: Option<SocketAddr>,
     /// File with the password that Redis clients must give.
     pub resp_password_file: Option<PathBuf>,
+    /// The host and port that Redis clients are told for this node.
+    pub resp_advertise: Option<(String, u16)>,
+    /// The most memory for the keys of Redis clients.
+    pub resp_bytes_max: u64,
     /// Address of the HTTP frontend. `None`: it is not opened.
     pub http: Option<SocketAddr>,
     /// Addresses and networks of the proxies that may say, by HTTP headers, where a request came
@@ -200,10 +204,16 @@ impl Config {
         if cluster.is_some() && data.is_none() {
             return Err(raw::error("`cluster` needs `data`, a directory for the node's log"));
         }
+        let resp_advertise = flags.resp_advertise.or(file.resp_advertise);
+        let resp_bytes_max = flags.resp_max_bytes.or(file.resp_max_bytes);
         let config = Self {
             listen: flags.listen.or(file.listen).unwrap_or(LISTEN),
             admin: flags.admin.or(file.admin).unwrap_or(ADMIN),
             resp: flags.resp.or(file.resp),
+            resp_advertise: resp_advertise.as_deref().map(raw::resp_advertise).transpose()?,
+            resp_bytes_max: resp_bytes_max
+                .as_deref()
+                .map_or(Ok(RESP_BYTES_MAX), raw::resp_bytes_max)?,
             resp_password_file: flags.resp_password_file.or(file.resp_password_file),
             webhook: flags.webhook.or(file.webhook),
             webhook_secret_file: flags.webhook_secret_file.or(file.webhook_secret_file),

@@ -24,6 +24,10 @@ pub struct Raw {
     pub resp: Option<SocketAddr>,
     /// File with the password that Redis clients must give.
     pub resp_password_file: Option<PathBuf>,
+    /// The address that Redis clients are told for this node.
+    pub resp_advertise: Option<String>,
+    /// The most memory for the keys of Redis clients, such as `1GB`.
+    pub resp_max_bytes: Option<String>,
     /// Address of the HTTP frontend.
     pub http: Option<SocketAddr>,
     /// Addresses and networks of trusted proxies.
@@ -145,4 +149,23 @@ pub(super) fn in_range(name: &str, found: u64, min: u64, max: u64) -> Result<(),
         return Ok(());
     }
     Err(ConfigError(format!("`{name}` must be between {min} and {max}, but is {found}")))
+}
+
+/// Splits `HOST:PORT`. An IPv6 address loses its brackets.
+pub fn host_and_port(text: &str) -> Option<(String, u16)> {
+    let (host, port) = text.rsplit_once(':')?;
+    let is_host =
+        (1..=255).contains(&host.len()) && host.bytes().all(|byte| byte.is_ascii_graphic());
+    is_host.then(|| host.trim_matches(['[', ']']).to_owned()).zip(port.parse().ok())
+}
+
+pub(super) fn resp_advertise(text: &str) -> Result<(String, u16), ConfigError> {
+    host_and_port(text)
+        .ok_or_else(|| ConfigError(format!("`resp-advertise` must be HOST:PORT, but is `{text}`")))
+}
+
+pub(super) fn resp_bytes_max(text: &str) -> Result<u64, ConfigError> {
+    parse_amount("resp_bytes", text).map_err(|_| {
+        ConfigError(format!("`resp-max-bytes` must be a size such as 500MB, but is `{text}`"))
+    })
 }

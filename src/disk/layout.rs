@@ -100,12 +100,14 @@ pub enum SectionKind {
     SessionPermits = 9,
     /// Reservations.
     Reservations = 10,
+    /// Keys of Redis clients.
+    Stored = 16,
     /// Totals.
     End = 255,
 }
 
 impl SectionKind {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Limits,
         Self::Windows,
         Self::Narrow,
@@ -116,6 +118,7 @@ impl SectionKind {
         Self::Cluster,
         Self::SessionPermits,
         Self::Reservations,
+        Self::Stored,
         Self::End,
     ];
 
@@ -132,6 +135,7 @@ impl SectionKind {
             Self::Cluster => "cluster",
             Self::SessionPermits => "permits of sessions",
             Self::Reservations => "reservations",
+            Self::Stored => "keys of Redis clients",
             Self::End => "end",
         }
     }
@@ -146,6 +150,7 @@ impl SectionKind {
             Self::Shares => Some(SHARE_BYTES),
             Self::Sessions => Some(SESSION_BYTES),
             Self::SessionPermits => Some(SESSION_PERMIT_BYTES),
+            Self::Stored => None,
             Self::End => Some(END_BYTES),
         }
     }
@@ -162,6 +167,8 @@ pub struct Totals {
     pub rings: u64,
     /// Shares of permits.
     pub shares: u64,
+    /// Keys of Redis clients. Only the headers of their sections have this number.
+    pub stored: u64,
     /// Sessions.
     pub sessions: u64,
     /// Counters and shares that changed while the snapshot was written. The snapshot has their
@@ -176,7 +183,7 @@ pub struct Totals {
 impl Totals {
     /// Number of counters and shares.
     pub const fn counters(&self) -> u64 {
-        self.narrow + self.cells + self.rings + self.shares
+        self.narrow + self.cells + self.rings + self.shares + self.stored
     }
 
     fn add_section(&mut self, kind: SectionKind, is_before_image: bool, records: u64) {
@@ -185,6 +192,7 @@ impl Totals {
             SectionKind::Cells => self.cells += records,
             SectionKind::Rings => self.rings += records,
             SectionKind::Shares => self.shares += records,
+            SectionKind::Stored => self.stored += records,
             SectionKind::Sessions => self.sessions += records,
             _ => {}
         }

@@ -22,6 +22,7 @@ use crate::clock::SystemClock;
 use crate::engine::charge::LimitId;
 use crate::engine::reservation::{RECORDS_MAX, Reservation};
 use crate::engine::session::{GivenPermit, RequestId, SavedSession};
+use crate::engine::store::Store;
 use crate::engine::table::{
     Counter, FoundIn, Loader, PreparedSnapshot, Snapshot, Table, TooManyChanges, WalkProgress,
 };
@@ -91,7 +92,7 @@ impl From<TooManyChanges> for WriteError {
 }
 
 /// A table that is ready for a snapshot. The time of the snapshot is not set yet.
-pub struct PreparedTable<T: Deref<Target = Table>>(PreparedSnapshot<T>);
+pub struct PreparedTable<T: Deref<Target = Table>>(PreparedSnapshot<T>, T);
 
 impl<T: Deref<Target = Table> + Clone> PreparedTable<T> {
     /// Prepares a table. Returns `None` if another snapshot of it is being written.
@@ -99,19 +100,20 @@ impl<T: Deref<Target = Table> + Clone> PreparedTable<T> {
     /// This waits for threads that are in the table. So the caller must not be in the table itself,
     /// nor hold a lock for which such a thread may wait.
     pub fn of(table: T) -> Option<Self> {
-        PreparedSnapshot::take(table).map(Self)
+        PreparedSnapshot::take(table.clone()).map(|prepared| Self(prepared, table))
     }
 
-    /// Makes this moment the time of the snapshot. Waits for nothing. If more than `changes_max`
+    /// Makes this moment the time of the snapshot. Waits only for the lock of the store.
+    /// If more than `changes_max`
     /// counters change before the writer has reached them, writing fails.
     pub fn mark(self, changes_max: u64) -> PendingSnapshot<T> {
-        PendingSnapshot(self.0.begin(changes_max))
+        PendingSnapshot(self.0.begin(changes_max), self.1.store().clone())
     }
 }
 
 /// A snapshot whose time is set, and whose counters are not written yet. To abandon the snapshot,
 /// drop this.
-pub struct PendingSnapshot<T: Deref<Target = Table>>(Snapshot<T>);
+pub struct PendingSnapshot<T: Deref<Target = Table>>(Snapshot<T>, Store);
 
 impl<T: Deref<Target = Table> + Clone> PendingSnapshot<T> {
     /// Prepares a table, and makes this moment the time of the snapshot. See [`PreparedTable`].
@@ -150,7 +152,7 @@ pub(super) fn write<S: Storage, T: Deref<Target = Table>>(
     storage: &S,
     name: &str,
     metadata: &SnapshotMetadata,
-    PendingSnapshot(mut snapshot): PendingSnapshot<T>,
+    PendingSnapshot(mut snapshot, store): PendingSnapshot<T>,
     pace: &mut dyn FnMut(),
 ) -> Result<WrittenSnapshot, WriteError> {
     while !snapshot.can_walk() {
@@ -211,6 +213,16 @@ pub(super) fn write<S: Storage, T: Deref<Target = Table>>(
     }
     let before_images = snapshot.changes();
     drop(snapshot);
+    let mut stored = Records::default();
+    for entry in store.live(metadata.header.time) {
+        entry.encode(&mut stored.payload);
+        stored.count += 1;
+        if stored.payload.len() >= SECTION_BYTES {
+            out.put(SectionKind::Stored, false, &mut stored)?;
+            pace();
+        }
+    }
+    out.put(SectionKind::Stored, false, &mut stored)?;
     let (totals, end) = out.encoder.end();
     out.file.write_all(&end)?;
     out.file.sync()?;
@@ -425,7 +437,11 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             .sections_of(SectionKind::Windows)
             .flat_map(|section| section.windows(&self.bytes))
             .collect();
-        table.reserve(self.outline.totals.counters());
+        for section in self.sections_of(SectionKind::Stored) {
+            section.load_stored(&self.bytes, &mut table.store())?;
+        }
+        let totals = self.outline.totals;
+        table.reserve(totals.counters() - totals.stored);
         let table = &*table;
         let sections: Vec<Section> = self
             .outline
@@ -434,7 +450,7 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             .filter(|section| COUNTER_KINDS.contains(&section.kind))
             .cloned()
             .collect();
-        let sums = Mutex::new(LoadCounts::default());
+        let sums = Mutex::new(LoadCounts { counters: totals.stored, of_unknown_limits: 0 });
         in_parallel(&sections, |section| {
             let loader = Loader::new(table, &limits, &windows);
             let mut loader = loader.map_err(|invalid| section.damage(0, invalid.to_string()))?;

@@ -13,6 +13,7 @@ use super::permit::{Permit, PermitId};
 use super::quota::{Quota, QuotaError};
 use super::reservation::{Receipt, Reservations, Step};
 use super::session::{GivenPermit, RequestId, SessionError, Sessions};
+use super::store::{Call, Called};
 use super::table::{Pinned, Stamp};
 use super::time::{Nanos, Now};
 
@@ -28,6 +29,8 @@ pub struct Group {
     pub charges: Vec<Charge>,
     /// The step of each [`Command::Reservation`], in their order.
     pub steps: Vec<Step>,
+    /// The encoded calls of all commands that call the store.
+    pub calls: Vec<u8>,
 }
 
 /// One request.
@@ -68,6 +71,13 @@ pub enum Command {
     },
     /// Renews a permit, for this long or for as long as it was first given.
     Renew(PermitId, Option<Nanos>),
+    /// Performs the next calls of the group on the store, with nothing between them.
+    Call {
+        /// The length of the encoded calls.
+        bytes: u32,
+        /// The store's maximum.
+        bytes_max: u64,
+    },
     /// Opens a session.
     Open {
         /// Who asked for it, see [`Sessions::open`].
@@ -83,6 +93,7 @@ impl Command {
             | Self::Amend { charges, .. }
             | Self::Reservation { charges, .. } => usize::from(charges),
             Self::Release(_) | Self::Untie { .. } | Self::Renew(..) | Self::Open { .. } => 0,
+            Self::Call { .. } => 0,
         }
     }
 
@@ -91,6 +102,7 @@ impl Command {
         match *self {
             Self::Check { id, .. } | Self::Amend { id, .. } | Self::Reservation { id, .. } => id,
             Self::Release(_) | Self::Untie { .. } | Self::Renew(..) | Self::Open { .. } => None,
+            Self::Call { .. } => None,
         }
     }
 
@@ -121,6 +133,13 @@ pub enum Outcome {
     Renewed(Option<Nanos>),
     /// The lease that the caller asked for is out of range.
     BadLease(QuotaError),
+    /// The store was called. The replies are in [`Outcomes::called`].
+    Called {
+        /// The index of the first one.
+        from: usize,
+        /// The index after the last one.
+        to: usize,
+    },
     /// A session with this name was opened.
     Opened(u64),
     /// The request id is unknown or too old. Nothing was charged.
@@ -134,6 +153,8 @@ pub struct Outcomes {
     pub now: Now,
     /// The outcome of each command.
     pub list: Vec<Outcome>,
+    /// What came of each call of the store.
+    pub called: Vec<Called>,
     /// The readings of all commands, one command's after the other's.
     readings: Vec<Reading>,
     /// Where the readings of each command end.
@@ -161,6 +182,13 @@ impl Outcomes {
         Some(&self.receipts[at].1)
     }
 
+    /// Performs encoded calls and keeps their replies. The caller then pushes the outcome.
+    pub fn call(&mut self, pinned: &Pinned<'_>, calls: &[u8], now: Now, bytes_max: u64) -> Outcome {
+        let (from, mut store) = (self.called.len(), pinned.store());
+        self.called.extend(Call::all(calls).map(|call| store.perform(&call, now, bytes_max)));
+        Outcome::Called { from, to: self.called.len() }
+    }
+
     /// Adds the outcomes of another group.
     pub fn append(&mut self, other: Self) {
         if self.list.is_empty() {
@@ -171,7 +199,12 @@ impl Outcomes {
         self.now = other.now;
         let moved = |(place, receipt)| (self.list.len() + place, receipt);
         self.receipts.extend(other.receipts.into_iter().map(moved));
-        self.list.extend(other.list);
+        let calls = self.called.len();
+        self.list.extend(other.list.into_iter().map(|outcome| match outcome {
+            Outcome::Called { from, to } => Outcome::Called { from: calls + from, to: calls + to },
+            outcome => outcome,
+        }));
+        self.called.extend(other.called);
         self.readings.extend(other.readings);
         self.ends.extend(other.ends.into_iter().map(|end| before + end));
     }
@@ -179,6 +212,7 @@ impl Outcomes {
     /// Removes everything and keeps the memory.
     pub fn clear(&mut self) {
         self.list.clear();
+        self.called.clear();
         self.readings.clear();
         self.ends.clear();
         self.receipts.clear();
@@ -242,6 +276,7 @@ pub struct AppliedGroup {
 impl Group {
     /// Empties the group and keeps the memory.
     pub fn clear(&mut self) {
+        self.calls.clear();
         self.commands.clear();
         self.charges.clear();
         self.steps.clear();
@@ -268,6 +303,7 @@ impl Group {
             outcomes.readings.reserve(self.charges.len());
         }
         let (mut at, mut steps) = (0, self.steps.iter());
+        let (mut calls, mut unheard) = (&self.calls[..], Outcomes::default());
         for (place, command) in self.commands.iter().enumerate() {
             let charges = &self.charges[at..at + command.charges()];
             at += command.charges();
@@ -284,6 +320,11 @@ impl Group {
             let step = if let Command::Reservation { .. } = command { steps.next() } else { None };
             let outcome = match (refusal, step) {
                 (Some(refusal), _) => Outcome::Refused(refusal),
+                _ if let Command::Call { bytes, bytes_max } = *command => {
+                    let calls = calls.split_off(..bytes as usize).unwrap_or_default();
+                    let outcomes = outcomes.as_deref_mut().unwrap_or(&mut unheard);
+                    outcomes.call(pinned, calls, now, bytes_max)
+                }
                 (None, None) => command.perform(charges, pinned, Some(sessions), stamp, readings),
                 (None, Some(step)) => {
                     let once = command.id().zip(Some(&mut *sessions));
@@ -360,6 +401,8 @@ impl Command {
             (Self::Release(permit) | Self::Untie { permit, .. }, _) => {
                 Outcome::Released(pinned.release(permit, stamp))
             }
+            // The calls are not among the arguments. Whoever has them uses `Outcomes::call`.
+            (Self::Call { .. }, _) => Outcome::Called { from: 0, to: 0 },
             (Self::Renew(id, lease), _) => match pinned.renew(id, lease, stamp) {
                 Ok(kept) => Outcome::Renewed(kept),
                 Err(error) => Outcome::BadLease(error),

@@ -21,6 +21,8 @@ pub mod decision;
 
 pub mod table;
 
+pub mod store;
+
 pub mod session;
 
 pub mod reservation;

@@ -9,6 +9,9 @@ pub(crate) use loom::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, AtomicU64}
 
 pub(crate) use core::sync::atomic::Ordering;
 
+// For the store, which no model uses.
+pub(crate) use std::sync::{Mutex, MutexGuard, PoisonError};
+
 pub(crate) use crossbeam_epoch as epoch;
 
 /// Waits for another thread that should be done soon: spins briefly, then yields the processor at

@@ -70,6 +70,11 @@ impl Access {
         self.rights.contains(needed)
     }
 
+    /// Whether the client may use every API.
+    pub(super) fn may_use_all(&self) -> bool {
+        self.apis.is_empty()
+    }
+
     /// Whether the client may use the API of a handle.
     #[inline]
     pub(super) fn may_use(&self, handle: &Handle) -> bool {

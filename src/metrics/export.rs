@@ -43,6 +43,10 @@ pub struct Figures {
     pub keys_max: u64,
     /// Memory of the table of counters.
     pub table_bytes: u64,
+    /// Memory of the keys of Redis clients, and its maximum.
+    pub redis_bytes: [u64; 2],
+    /// Requests of limiters for Redis: the project, the outcome, and how many.
+    pub redis_requests: Vec<(&'static str, &'static str, u64)>,
     /// The files with certificates, and when the first certificate in each expires, in seconds since
     /// 1970.
     pub certificates: Vec<(&'static str, u64)>,
@@ -240,6 +244,20 @@ const KEYS_MAX: Metric = gauge(
     "tollkeeper_keys_max",
     "The most counters that the table may hold (--max-keys). Raise it before the sum of \
      tollkeeper_keys comes close: a full table refuses new keys with TABLE_FULL.",
+);
+const REDIS_BYTES: Metric = gauge(
+    "tollkeeper_redis_bytes",
+    "Memory that the keys of Redis clients use, in bytes. Expired ones are removed after a while.",
+);
+const REDIS_BYTES_MAX: Metric = gauge(
+    "tollkeeper_redis_bytes_max",
+    "The most memory for the keys of Redis clients (--resp-max-bytes). From seven eighths of it on, \
+     new keys are refused.",
+);
+const REDIS_REQUESTS: Metric = counter(
+    "tollkeeper_redis_requests_total",
+    "Requests of limiters that were written for Redis, by project and outcome. If a limiter keeps \
+     its quota to itself, all its requests count as allowed.",
 );
 const TABLE_BYTES: Metric = gauge(
     "tollkeeper_table_bytes",
@@ -495,6 +513,11 @@ pub fn render(figures: &Figures) -> String {
     page.each(&KEYS, limits, |row| (row.labels(), row.keys));
     page.single(&KEYS_MAX, figures.keys_max);
     page.single(&TABLE_BYTES, figures.table_bytes);
+    page.single(&REDIS_BYTES, figures.redis_bytes[0]);
+    page.single(&REDIS_BYTES_MAX, figures.redis_bytes[1]);
+    page.each(&REDIS_REQUESTS, &figures.redis_requests, |&(project, outcome, count)| {
+        ([("project", project), ("outcome", outcome)], count)
+    });
 
     let of = |row: &ProtocolFigures, value: u64| ([("protocol", row.protocol)], value);
     page.each(&REQUESTS, protocols, |row| of(row, row.requests));

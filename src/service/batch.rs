@@ -5,6 +5,7 @@
 //! [`Decider`] and [`PendingRequests`] directly.
 
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use crate::clock::LocalClock;
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::permit::PermitId;
 use crate::engine::reservation::{Receipt, Step};
+use crate::engine::store::Called;
 use crate::engine::table::Stamp;
 use crate::engine::time::{Nanos, Now, Timestamp};
 use crate::metrics::cells::Protocol;
@@ -20,7 +22,7 @@ use crate::policy::{Handle, Principals, Rendered, Request, RequestPart};
 use super::consensus::PendingRequests;
 use super::decide::Decider;
 use super::request::{Intent, Outcome, PartOutcome, Requests, ServiceView};
-use super::{Author, LoadedPolicy, Service, ShownToken, StatedRate};
+use super::{Author, LoadedPolicy, Problem, Service, ShownToken, StatedRate};
 
 /// The most buffers that a thread keeps for later batches.
 const SPARE_MAX: usize = 16;
@@ -202,6 +204,17 @@ impl Batch {
     /// See [`Requests::receipt`].
     pub fn receipt(&self, index: usize) -> Option<&Receipt> {
         self.requests.receipt(index)
+    }
+
+    /// See [`Requests::call`].
+    pub fn call(&mut self, calls: &[u8]) -> usize {
+        let bytes_max = self.decider.with(|of| of.service.redis.bytes_max.load(Ordering::Relaxed));
+        self.requests.call(calls, bytes_max)
+    }
+
+    /// See [`Requests::called`].
+    pub fn called(&self, index: usize) -> Result<&[Called], Problem> {
+        self.requests.called(index)
     }
 
     /// See [`Requests::release`].

@@ -211,6 +211,9 @@ fn submit<F: FnMut() -> Now>(
             Progress::Performed(requests.outcomes.list.len() - 1)
         } else {
             group_deadline = deadline.into_iter().chain(group_deadline).min();
+            if let Command::Call { .. } = command {
+                group.calls.extend_from_slice(requests.calls(index));
+            }
             group.commands.push(command);
             group.charges.extend_from_slice(charges);
             group.steps.extend(item.step.map(|step| requests.steps[step as usize].clone()));

@@ -205,6 +205,10 @@ impl Decider {
                 let peeked = view.pinned.peek(charges, stamp, &mut self.readings);
                 group::Outcome::Decided(peeked.map_err(Problem::Refused)?)
             }
+            Operation::Call { calls, bytes_max } => {
+                self.readings.clear();
+                requests.perform_calls(calls, view.pinned, stamp.now(), bytes_max)
+            }
             Operation::Amend { amend: Amend::Set(used), id, .. }
             | Operation::AmendInline(Amend::Set(used), id) => {
                 self.set_counters(requests, index, view, stamp, (used, id))?
@@ -288,7 +292,10 @@ impl Decider {
         problem: Problem,
         now: Timestamp,
     ) -> Progress {
-        if matches!(problem, Problem::Undecided(Undecided::Unknown)) {
+        let may_be_done = matches!(problem, Problem::Undecided(Undecided::Unknown));
+        let author = requests.author.as_ref().filter(|_| may_be_done);
+        self.service.count_calls(requests.calls(index), &[], author);
+        if may_be_done {
             self.log_change(requests, index, None, loaded);
         }
         let Some(handle) = requests.handle(loaded, index) else {
@@ -413,6 +420,11 @@ impl Decider {
                     .log_position(index)
                     .map_or_else(|| self.service.clock.now(), |at| at.now);
                 self.note_subjects(requests, index, loaded, now);
+            }
+            (_, group::Outcome::Called { from, to }) => {
+                let (calls, called) = (requests.calls(index), &requests.outcomes.called[from..to]);
+                self.service.count_calls(calls, called, requests.author.as_ref());
+                self.service.note_offenders(calls, called, &mut self.offenders);
             }
             (_, group::Outcome::Amended(_)) => {
                 self.log_change(requests, index, Some(outcome), loaded);

@@ -44,6 +44,8 @@ mod cluster_control;
 
 mod emergency;
 
+mod redis;
+
 pub mod activity;
 
 mod notices;
@@ -90,6 +92,7 @@ pub use loaded_policy::LoadedPolicy;
 pub use notices::{Notice, Notices};
 pub use operator_changes::{ChangeError, Control, OperatorState, OverrideStatus, Reloads};
 pub use problem::Problem;
+pub use redis::{Project, RedisNode, RedisState};
 pub use request::{Intent, LogPosition, Outcome, PartOutcome, Requests, ServiceView, StatedRate};
 
 use wrong_tokens::WrongTokens;
@@ -136,6 +139,8 @@ pub struct Service {
     pub id: [u8; 16],
     /// Key spaces of inline limits.
     pub inline: InlineSpaces,
+    /// What concerns limiters that were written for Redis.
+    pub redis: Box<RedisState>,
     /// Open connections of the binary frontend.
     pub connections: Arc<Connections>,
     /// Open connections of the Redis frontend.
@@ -266,6 +271,7 @@ impl Service {
             cells: Cells::new(),
             id,
             inline: InlineSpaces::derive(seed),
+            redis: Box::new(RedisState::new()),
             connections: Connections::new(connections_max),
             redis_connections: Connections::new(connections_max),
             http_connections: Connections::new(connections_max),

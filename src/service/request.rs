@@ -11,6 +11,8 @@ mod resolve;
 
 mod outcome;
 
+mod calls;
+
 mod change;
 
 mod reservation;
@@ -102,7 +104,7 @@ pub struct Requests {
     /// Resolves once the counters that items have set are on disk. No answer may be sent before.
     pub(super) pending_save: Option<PendingSave>,
     /// Who changes counters with these requests, for the audit log.
-    author: Option<Author>,
+    pub(super) author: Option<Author>,
     /// For items that change counters, the index of the outcome with their readings before.
     before: Vec<(usize, usize)>,
 }
@@ -164,6 +166,8 @@ pub(super) enum Operation {
     Renew(PermitId, Option<Nanos>),
     /// Open a session of request ids.
     OpenSession { owner: u64 },
+    /// Call the store of Redis clients.
+    Call { calls: ValueRange, bytes_max: u64 },
 }
 
 /// How far an item has come.
@@ -420,6 +424,7 @@ impl Requests {
             Operation::Release(permit) => Command::Release(permit),
             Operation::Renew(permit, lease) => Command::Renew(permit, lease),
             Operation::OpenSession { owner } => Command::Open { owner },
+            Operation::Call { calls, bytes_max } => Command::Call { bytes: calls.bytes, bytes_max },
         }
     }
 

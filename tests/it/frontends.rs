@@ -227,7 +227,7 @@ fn invalid_redis_commands_get_an_error() {
         ("*1\r\n$99999999999\r\n", "-ERR Protocol error: invalid bulk length\r\n"),
         (&huge, "-ERR Protocol error: invalid bulk length\r\n"),
         (&long, "-ERR Protocol error: a command has at most 32768 bytes\r\n"),
-        ("GET / HTTP/1.1\r\nHost: x\r\n", "-ERR unknown command 'GET'"),
+        ("GET / HTTP/1.1\r\nHost: x\r\n", "-ERR wrong number of arguments for 'get'"),
         ("\x16\x03\x01\x02\r\nQUIT\r\n", "-ERR unknown command"),
     ] {
         let answer = send(daemon.resp(), bytes.as_bytes());

@@ -45,7 +45,7 @@ const PEOPLE: [(&str, &str); 9] = [
 ];
 
 /// A frontend, what is asked there, and the rights that it needs.
-const REQUESTS: [(&str, &str, &str); 24] = [
+const REQUESTS: [(&str, &str, &str); 27] = [
     ("binary", "check", "check"),
     ("binary", "peek", "peek"),
     ("binary", "release", "permits"),
@@ -57,6 +57,9 @@ const REQUESTS: [(&str, &str, &str); 24] = [
     ("resp", "CL.THROTTLE k 9 9 9", "check,inline"),
     ("resp", "CL.THROTTLE k 9 9 9 -1", "adjust,inline"),
     ("resp", "DEL k", "adjust,inline"),
+    ("resp", "INCR n", "check,inline"),
+    ("resp", "GET n", "peek,inline"),
+    ("resp", "FLUSHDB", "adjust,inline"),
     ("http", "/v1/check", "check"),
     ("http", "/v1/peek", "peek"),
     ("http", "/v1/adjust", "adjust"),
@@ -215,7 +218,7 @@ fn each_principal_may_do_what_its_rights_say_at_every_frontend() {
             let found = server.may(frontend, what, name, &tokens[person]);
             let has = |right: &str| rights == "all" || rights.split(',').any(|it| it == right);
             // All but these requests are about the API `shop`, which is not that of `mails`.
-            let is_free = ["permits", "admin", "check,inline", "adjust,inline"].contains(&needs);
+            let is_free = ["permits", "admin"].contains(&needs) || needs.ends_with("inline");
             let expected = needs.split(',').all(has) && (name != "mails" || is_free);
             if found != expected {
                 wrong.push(format!("{name}: {frontend} {what}: {found}"));

@@ -258,3 +258,27 @@ fn times_out_of_range_are_refused() {
         assert!(matches!(decode(times), Err(Malformed::Field { found, .. }) if found == late));
     }
 }
+
+#[test]
+fn calls_of_the_store_come_back_and_malformed_ones_are_refused() {
+    let (mut group, mut decoded) = (Group::default(), Group::default());
+    for program in crate::engine::store::Program::ALL {
+        let before = group.calls.len();
+        Call { program, project: 1, names: [b"a", b"b"], numbers: [7; 5] }.encode(&mut group.calls);
+        group
+            .commands
+            .push(Command::Call { bytes: (group.calls.len() - before) as u32, bytes_max: 9 });
+    }
+    let bytes = |group: &Group| {
+        let mut out = BytesMut::new();
+        encode_group(group, &mut out);
+        out.freeze()
+    };
+    decode_group(bytes(&group), &mut decoded).unwrap();
+    assert_eq!((&decoded.commands, &decoded.calls), (&group.commands, &group.calls));
+    group.calls[0] = 200;
+    assert_eq!(
+        decode_group(bytes(&group), &mut decoded),
+        Err(malformed("a call of the store", 200_u8))
+    );
+}

@@ -69,6 +69,7 @@ impl Stream {
         let amounts = vec![Amount::exactly(Meter(1), self.random.between(1, 100))];
         let terms = vec![Terms { meter: 0, each: 1, unsettled: Unsettled::Returned }];
         Group {
+            calls: Vec::new(),
             commands: vec![Command::Reservation { charges: 1, id: self.last_id }],
             charges: vec![Limit::Budget.charge(1)],
             steps: vec![Step::Reserve { amounts, terms, lease: Some(LEASE) }],

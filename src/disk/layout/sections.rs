@@ -9,6 +9,7 @@ use crate::disk::encoding::{Reader, checksum_mismatch, put_u64s, u32_at};
 use crate::engine::kinds::{Ring, SUB_WINDOWS};
 use crate::engine::reservation::Reservation;
 use crate::engine::session::{GivenPermit, RequestId, SavedSession};
+use crate::engine::store::{Entry, Store};
 use crate::engine::table::Counter;
 use crate::engine::time::Nanos;
 
@@ -127,7 +128,7 @@ pub(in crate::disk) fn read_outline(bytes: &[u8]) -> Result<Outline, Damage> {
             continue;
         }
         section.verify(bytes)?;
-        let totals = read_totals(&bytes[section.payload.clone()]);
+        let totals = read_totals(&bytes[section.payload.clone()], counted.stored);
         counted.bytes = offset as u64;
         if totals != counted {
             let what = format!("the totals are {totals:?}, but the file has {counted:?}");
@@ -203,13 +204,14 @@ fn read_section(
     Ok(Section { number, kind, is_before_image, records, payload: start..end, checksum })
 }
 
-fn read_totals(payload: &[u8]) -> Totals {
+fn read_totals(payload: &[u8], stored: u64) -> Totals {
     let mut reader = Reader(payload);
     Totals {
         narrow: reader.u64(),
         cells: reader.u64(),
         rings: reader.u64(),
         shares: reader.u64(),
+        stored,
         sessions: reader.u64(),
         before_images: reader.u64(),
         sections: reader.u64(),
@@ -261,6 +263,22 @@ impl Section {
             counter
                 .and_then(|counter| each(&counter))
                 .map_err(|what| self.damage(offset, what.to_owned()))?;
+        }
+        self.expect_end(payload, &reader)
+    }
+
+    /// Loads a section with keys of Redis clients.
+    pub(in crate::disk) fn load_stored(
+        &self,
+        bytes: &[u8],
+        store: &mut Store,
+    ) -> Result<(), Damage> {
+        let payload = &bytes[self.payload.clone()];
+        let mut reader = Reader(payload);
+        for _ in 0..self.records {
+            let offset = payload.len() - reader.0.len();
+            let damage = || self.damage(offset, "the key is malformed".to_owned());
+            store.load(Entry::decode(&mut reader.0).ok_or_else(damage)?);
         }
         self.expect_end(payload, &reader)
     }

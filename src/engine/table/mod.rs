@@ -83,8 +83,9 @@ use super::charge::{Charge, LimitId};
 use super::decision::Refusal;
 use super::key::{Key, Seed};
 use super::permit::PermitSpaces;
+use super::store::Store;
 use super::sync::epoch::{self, Guard};
-use super::sync::{AtomicU64, Ordering};
+use super::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 use super::time::Now;
 
 use before_images::SnapshotState;
@@ -128,6 +129,8 @@ pub struct Table {
     snapshots: SnapshotState,
     /// The number of the next permit.
     next_permit: AtomicU64,
+    /// Boxed, so that its lock shares no cache line with what checks read.
+    store: Box<Mutex<Store>>,
 }
 
 /// How keys are spread over shards.
@@ -217,6 +220,7 @@ impl Table {
             permits: PermitSpaces::derive(seed),
             snapshots: SnapshotState::new(),
             next_permit: AtomicU64::new(1),
+            store: Box::new(Mutex::new(Store::new(seed))),
         }
     }
 
@@ -251,6 +255,11 @@ impl Table {
         self.counts.surely_has_room(more)
     }
 
+    /// Locks the counters of Redis clients. They are saved, hashed and replaced with the table.
+    pub fn store(&self) -> MutexGuard<'_, Store> {
+        self.store.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Enters the table for a batch of checks.
     #[inline]
     pub fn pin(&self) -> Pinned<'_> {
@@ -279,6 +288,11 @@ impl Table {
 }
 
 impl Pinned<'_> {
+    /// See [`Table::store`].
+    pub fn store(&self) -> MutexGuard<'_, Store> {
+        self.table.store()
+    }
+
     /// Whether there is a counter for this charge, which may be fresh. May say `false` while the
     /// shard grows.
     pub fn has_counter(&self, charge: &Charge) -> bool {

@@ -43,6 +43,8 @@ impl Table {
             }
         })?;
         drop(loader);
+        // Its keys expire by cluster time, which does not change.
+        *empty.store() = self.store().clone();
         Some(empty)
     }
 }

@@ -78,7 +78,7 @@ impl Table {
     /// wherever they are in the table, so replicas can compare what they have. The caller must not
     /// have entered the table, and no other thread may change it meanwhile.
     pub fn hash(&self, now: Now) -> u64 {
-        let mut sum = 0_u64;
+        let mut sum = self.store().hash(now.time);
         // A sum, since counters come in no fixed order.
         let walked = self.for_each_in_use(now, &mut |counter, _| {
             sum = sum.wrapping_add(counter.hash(now));

@@ -12,6 +12,7 @@ use super::parse::Arguments;
 use super::queue::ReplyQueue;
 use super::reply::{self, Version};
 use super::session::{Session, Then, shown, wrong_argument_count};
+use super::{scripts, topology, transaction};
 
 /// The version of Redis that this frontend claims to be. Clients use it to decide which commands to
 /// send.
@@ -20,29 +21,35 @@ const REDIS_VERSION: &str = "7.2.0";
 /// The most bytes of a connection's name.
 const NAME_BYTES_MAX: usize = 128;
 
-/// All commands of this frontend, for `COMMAND LIST`.
-const COMMANDS: [&str; 21] = [
+/// The commands of this frontend, except for those in [`transaction::COMMANDS`].
+pub(super) const COMMANDS: [&str; 27] = [
     "auth",
     "cl.throttle",
     "client",
+    "cluster",
     "command",
     "config",
-    "del",
     "echo",
     "hello",
     "info",
     "ping",
     "quit",
     "readonly",
+    "readwrite",
     "reset",
+    "role",
+    "script",
     "select",
-    "time",
+    "sentinel",
+    "toll.cancel",
     "toll.check",
     "toll.peek",
+    "toll.prolong",
     "toll.release",
     "toll.renew",
     "toll.report",
-    "unlink",
+    "toll.reserve",
+    "toll.settle",
 ];
 
 /// The user of clients that only give a password.
@@ -50,7 +57,7 @@ const DEFAULT_USER: &[u8] = b"default";
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 
-const NOT_A_NUMBER: &str = "ERR value is not an integer or out of range";
+pub(super) const NOT_A_NUMBER: &str = "ERR value is not an integer or out of range";
 
 impl Session {
     /// Runs one of Redis's own commands. `name` is in capitals.
@@ -90,7 +97,11 @@ impl Session {
                     reply::bulk(out, (nanos % SECOND / 1000).to_string().as_bytes());
                 });
             }
-            b"READONLY" if count == 1 => ok(queue),
+            b"SCRIPT" => scripts::script(arguments, queue),
+            b"CLUSTER" | b"SENTINEL" | b"ROLE" => {
+                topology::run(name, service, arguments, self.version, queue)
+            }
+            b"READONLY" | b"READWRITE" if count == 1 => ok(queue),
             b"RESET" if count == 1 => {
                 self.reset();
                 queue.push_encoded(|out| reply::simple(out, "RESET"));
@@ -268,16 +279,31 @@ impl Session {
     }
 
     fn command(&self, arguments: Arguments<'_>, queue: &mut ReplyQueue) {
+        // The first argument of our own commands serves as their key.
+        let own = COMMANDS.into_iter().map(|name| (name, -1, i64::from(name.contains('.'))));
+        let all = own.chain(transaction::COMMANDS);
         let version = self.version;
         match (&arguments.get(1).to_ascii_uppercase()[..], arguments.len()) {
-            // Clients use COMMAND, DOCS and INFO to complete what people type, or to find the keys
-            // in a command. They also work with these empty replies.
-            (b"", 1) => queue.push_encoded(|out| reply::array(out, 0)),
-            (b"COUNT", 2) => queue.push_encoded(|out| reply::integer(out, COMMANDS.len() as i64)),
-            (b"LIST", 2) => queue.push_encoded(|out| {
-                reply::array(out, COMMANDS.len());
-                COMMANDS.iter().for_each(|name| reply::bulk(out, name.as_bytes()));
+            // Clients in cluster mode find the keys of a command by this.
+            (b"", 1) => queue.push_encoded(|out| {
+                reply::array(out, all.clone().count());
+                for (name, words, last_key) in all {
+                    reply::array(out, 7);
+                    reply::bulk(out, name.as_bytes());
+                    reply::integer(out, words);
+                    reply::array(out, 0);
+                    [last_key.abs(), last_key, last_key.abs()]
+                        .into_iter()
+                        .for_each(|at| reply::integer(out, at));
+                    reply::array(out, 0);
+                }
             }),
+            (b"COUNT", 2) => queue.push_encoded(|out| reply::integer(out, all.count() as i64)),
+            (b"LIST", 2) => queue.push_encoded(|out| {
+                reply::array(out, all.clone().count());
+                all.for_each(|(name, ..)| reply::bulk(out, name.as_bytes()));
+            }),
+            // Clients use these to complete what people type. They also work with empty replies.
             (b"DOCS", _) => queue.push_encoded(|out| reply::map(out, version, 0)),
             (b"INFO", count) => queue.push_encoded(|out| {
                 reply::array(out, count - 2);
@@ -310,7 +336,7 @@ impl Session {
     }
 }
 
-fn ok(queue: &mut ReplyQueue) {
+pub(super) fn ok(queue: &mut ReplyQueue) {
     queue.push_encoded(|out| reply::simple(out, "OK"));
 }
 
@@ -324,12 +350,12 @@ fn wrong_subcommand_arguments(arguments: Arguments<'_>) -> String {
     format!("ERR wrong number of arguments for '{}|{}' command", name(0), name(1))
 }
 
-fn unknown_subcommand(arguments: Arguments<'_>) -> String {
+pub(super) fn unknown_subcommand(arguments: Arguments<'_>) -> String {
     let (name, sub) = (shown(arguments.get(0)).to_ascii_uppercase(), shown(arguments.get(1)));
     format!("ERR unknown subcommand '{sub}'. Try {name} HELP.")
 }
 
-fn unknown_command(arguments: Arguments<'_>) -> String {
+pub(super) fn unknown_command(arguments: Arguments<'_>) -> String {
     let mut text =
         format!("ERR unknown command '{}', with args beginning with: ", shown(arguments.get(0)));
     for argument in arguments.from(1) {
@@ -338,27 +364,29 @@ fn unknown_command(arguments: Arguments<'_>) -> String {
         }
         let _ = write!(text, "'{}' ", shown(argument));
     }
-    text
+    text + "(Tollkeeper is a rate limiter. It has counters such as INCR, GET, SET and EXPIRE, MULTI, \
+            the scripts of known limiters, CL.THROTTLE and TOLL.CHECK. COMMAND LIST names all.)"
 }
 
 /// The reply to `INFO`. It is the same for every section.
 fn info(service: &Service) -> String {
     let uptime = service.uptime().get() / SECOND;
     let (connections, usage) = (&service.redis_connections, service.table.load().usage());
+    let keys = usage.keys + service.table.load().store().size().keys.iter().sum::<u64>();
+    let (replicas, is_cluster) =
+        (topology::replicas(service), u8::from(service.consensus.get().is_some()));
     format!(
         "# Server\r\nredis_version:{REDIS_VERSION}\r\nserver_name:tollkeeper\r\n\
          tollkeeper_version:{}\r\nredis_mode:standalone\r\nprocess_id:{}\r\n\
          uptime_in_seconds:{uptime}\r\n\r\n\
          # Clients\r\nconnected_clients:{}\r\nmaxclients:{}\r\n\r\n\
          # Persistence\r\nloading:0\r\n\r\n\
-         # Replication\r\nrole:master\r\nconnected_slaves:0\r\n\r\n\
-         # Cluster\r\ncluster_enabled:0\r\n\r\n\
-         # Keyspace\r\ndb0:keys={},expires={},avg_ttl=0\r\n",
+         # Replication\r\nrole:master\r\n{replicas}\r\n\
+         # Cluster\r\ncluster_enabled:{is_cluster}\r\n\r\n\
+         # Keyspace\r\ndb0:keys={keys},expires={keys},avg_ttl=0\r\n",
         env!("CARGO_PKG_VERSION"),
         std::process::id(),
         connections.open(),
         connections.max,
-        usage.keys,
-        usage.keys,
     )
 }

@@ -9,6 +9,9 @@
 //! | `throttle` | `CL.THROTTLE`, and `DEL` for its keys |
 //! | `check` | `TOLL.CHECK` and the other commands that use the policy |
 //! | `reservation` | `TOLL.RESERVE`, `TOLL.PROLONG`, `TOLL.SETTLE` and `TOLL.CANCEL` |
+//! | `counters`, `scripts` | `INCR`, `EVALSHA` and the like, for limiters that were written for Redis |
+//! | `transaction` | makes one request of one or several of those, and writes their replies |
+//! | `topology` | `CLUSTER` and `SENTINEL`, by which clients find the other nodes |
 //! | `builtin` | Redis' own commands, such as `PING` and `HELLO` |
 //! | `queue` | the replies to one read, in order; writes them once the service has decided |
 //! | `reply` | values to bytes, in RESP2 and RESP3 |
@@ -24,6 +27,14 @@ mod throttle;
 mod check;
 
 mod reservation;
+
+mod counters;
+
+mod scripts;
+
+mod transaction;
+
+mod topology;
 
 mod builtin;
 
@@ -59,6 +70,9 @@ pub const KEY_BYTES_MAX: usize = 512;
 
 /// The most commands that are answered with one write.
 pub const COMMANDS_MAX: usize = 1024;
+
+/// A transaction takes no more commands once they have this many bytes.
+pub const TRANSACTION_BYTES_MAX: usize = 32 * 1024;
 
 /// The most checks of the policy that are answered with one write. Their replies may be long.
 pub const CHECKS_MAX: usize = 16;

@@ -7,6 +7,7 @@ use crate::service::{Batch, Outcome, Problem, ShownToken};
 
 use super::reply::{self, Version};
 use super::reservation::write_receipt;
+use super::transaction::{self, Shape};
 use super::{CHECKS_MAX, COMMANDS_MAX, REPLY_BYTES_MAX, check, throttle};
 
 /// The replies that the client has not got yet.
@@ -15,6 +16,10 @@ pub(super) struct ReplyQueue {
     /// Replies that were known at once, as bytes.
     pub(super) encoded: Vec<u8>,
     replies: Vec<QueuedReply>,
+    /// The shapes of the replies from the store.
+    pub(super) shapes: Vec<Shape>,
+    /// Whether the last command reads all keys. Other connections go first after it.
+    pub(super) is_slow: bool,
     /// How many commands are answered.
     pub(super) commands: u64,
     /// How many of the encoded replies are errors.
@@ -34,8 +39,11 @@ pub(super) enum QueuedReply {
     Check(usize, Version),
     /// The reply to the other commands of reservations, with the meters that they named.
     Receipt(usize, Box<[Box<str>]>, Version),
-    /// The reply to `DEL`. Each of the `keys` has two requests: a peek, and then a reset.
-    Deleted { first: usize, keys: usize },
+    /// The reply to `DEL`. Each of the `keys` has two requests: a check, and then a reset.
+    /// A request to the store may follow them.
+    Deleted { first: usize, keys: usize, has_calls: bool },
+    /// A reply from the store, and where its shapes begin and end.
+    Stored(usize, [u16; 2], Version),
     /// A single number: the reply to `TOLL.REPORT`, `TOLL.RELEASE` or `TOLL.RENEW`.
     Number(usize),
 }
@@ -46,12 +54,14 @@ impl ReplyQueue {
         self.encoded.clear();
         self.replies.clear();
         (self.commands, self.errors, self.checks) = (0, 0, 0);
-        self.token = None;
+        self.shapes.clear();
+        (self.token, self.is_slow) = (None, false);
     }
 
     /// Whether the replies must be sent before more commands are parsed.
     pub(super) fn is_full(&self) -> bool {
         self.token.is_some()
+            || self.is_slow
             || self.checks >= CHECKS_MAX
             || self.commands >= COMMANDS_MAX as u64
             || self.encoded.len() >= REPLY_BYTES_MAX
@@ -99,7 +109,13 @@ impl ReplyQueue {
                     Outcome::Failed(problem) => Err(problem_message(problem)),
                     _ => Err(undecided()),
                 },
-                QueuedReply::Deleted { first, keys } => write_deleted(batch, first, keys, out),
+                QueuedReply::Deleted { first, keys, has_calls } => {
+                    write_deleted(batch, first, keys, has_calls.then_some(first + 2 * keys), out)
+                }
+                QueuedReply::Stored(index, [from, to], version) => {
+                    let shapes = &self.shapes[from.into()..to.into()];
+                    transaction::write(batch, index, shapes, version, out)
+                }
                 QueuedReply::Number(index) => write_number(batch, index, out),
             };
             if let Err(message) = written {
@@ -113,7 +129,7 @@ impl ReplyQueue {
 
 /// The error for a request that got no decision. Its first word is Redis' own where Redis has one
 /// for the case, because clients know how to react to it.
-fn problem_message(problem: Problem) -> String {
+pub(super) fn problem_message(problem: Problem) -> String {
     match problem {
         // Like Redis when its memory is full: new keys are refused, and the others go on.
         Problem::Refused(refusal @ Refusal::TableFull { .. }) => format!("OOM {refusal}"),
@@ -147,15 +163,19 @@ fn write_deleted(
     batch: &Batch,
     first: usize,
     keys: usize,
+    calls: Option<usize>,
     out: &mut Vec<u8>,
 ) -> Result<(), String> {
+    let called = calls.map_or(Ok(&[][..]), |index| batch.called(index)).map_err(problem_message)?;
     let mut deleted = 0;
     for key in 0..keys {
-        let (peek, reset) = (first + 2 * key, first + 2 * key + 1);
+        let (check, reset) = (first + 2 * key, first + 2 * key + 1);
         if let Outcome::Failed(problem) = batch.outcome(reset) {
             return Err(problem_message(problem));
         }
-        if let Outcome::Decided { readings: [reading], .. } = batch.outcome(peek) {
+        if called.get(key).is_some_and(|called| called.reply == Ok(1.into())) {
+            deleted += 1;
+        } else if let Outcome::Decided { readings: [reading], .. } = batch.outcome(check) {
             deleted += i64::from(reading.full_after().is_some_and(|span| span > Nanos::ZERO));
         }
     }

@@ -13,6 +13,7 @@ use super::queue::{QueuedReply, ReplyQueue};
 use super::reply::Version;
 use super::reservation;
 use super::throttle::{self, LastQuota, Throttle};
+use super::transaction::Transaction;
 
 /// The state of one connection.
 pub(super) struct Session {
@@ -22,6 +23,7 @@ pub(super) struct Session {
     /// The name that the client has given to the connection.
     pub(super) name: Vec<u8>,
     last_quota: LastQuota,
+    pub(super) transaction: Transaction,
 }
 
 /// How far a session got with the bytes that it was given.
@@ -45,7 +47,14 @@ pub(super) enum Then {
 impl Session {
     pub(super) fn new(id: u64, client: Client) -> Self {
         let (name, last_quota) = (Vec::new(), LastQuota::default());
-        Self { id, version: Version::Two, client, name, last_quota }
+        Self {
+            id,
+            version: Version::Two,
+            client,
+            name,
+            last_quota,
+            transaction: Transaction::default(),
+        }
     }
 
     /// Sets everything back to how it was when the client connected.
@@ -53,6 +62,7 @@ impl Session {
         self.client.forget_token();
         (self.version, self.last_quota) = (Version::Two, LastQuota::default());
         self.name.clear();
+        self.transaction.discard();
     }
 
     /// Parses the commands of `input` until the queue is full. Requests go to the `batch`, and for
@@ -103,7 +113,7 @@ impl Session {
     ) -> Then {
         let name = arguments.get(0);
         let is_known = self.client.access(&batch.loaded().principals).is_known();
-        if is_known && name.eq_ignore_ascii_case(b"CL.THROTTLE") {
+        if is_known && !self.transaction.is_open && name.eq_ignore_ascii_case(b"CL.THROTTLE") {
             match self.throttle(service, arguments, batch) {
                 Ok(index) => queue.push(QueuedReply::Throttle(index)),
                 Err(message) => queue.push_error(&message),
@@ -115,6 +125,10 @@ impl Session {
         if name.eq_ignore_ascii_case(b"POST") || name.eq_ignore_ascii_case(b"HOST:") {
             queue.push_error("ERR this is not an HTTP server");
             return Then::Close;
+        }
+        let may_be_stored = self.transaction.is_open || name.get("TOLL".len()) != Some(&b'.');
+        if is_known && may_be_stored && self.run_stored(arguments, batch, queue) {
+            return Then::Continue;
         }
         let upper = name.to_ascii_uppercase();
         if !is_known && !matches!(&upper[..], b"AUTH" | b"HELLO" | b"QUIT" | b"RESET") {
@@ -153,7 +167,7 @@ impl Session {
             }
             b"TOLL.RELEASE" => check::release(arguments, batch),
             b"TOLL.RENEW" => check::renew(arguments, batch),
-            _ => throttle::delete(arguments, &service.inline.bucket, batch),
+            _ => throttle::delete(arguments, service, batch, queue),
         };
         match added {
             Ok(reply) => queue.push(reply),

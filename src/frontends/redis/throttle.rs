@@ -6,12 +6,13 @@ use crate::engine::decision::{Reading, Retry, Verdict};
 use crate::engine::key::{Key, KeySpace};
 use crate::engine::quota::{Quota, UNITS_MAX, WINDOW_MAX};
 use crate::engine::time::{Nanos, SECOND};
-use crate::service::{Batch, Intent};
+use crate::service::{Batch, Intent, Service};
 
 use super::parse::Arguments;
-use super::queue::QueuedReply;
+use super::queue::{QueuedReply, ReplyQueue};
 use super::session::wrong_argument_count;
-use super::{KEY_BYTES_MAX, reply};
+use super::transaction::Calls;
+use super::{KEY_BYTES_MAX, counters, reply};
 
 /// The numbers as the client sent them: `max_burst`, which is the burst less one, units, and
 /// seconds.
@@ -75,12 +76,13 @@ pub(super) fn parse(
     Ok(Throttle::Take(Charge::new(key, quota, cost, LimitId::INLINE)))
 }
 
-/// Parses `DEL key ...`. Each key gets two requests: a peek, which shows whether there was a
-/// counter, and a reset.
+/// Parses `DEL key ...`. Each key gets two requests: a free check, which shows whether there
+/// was a counter, and a reset. One more request deletes the keys from the store.
 pub(super) fn delete(
     arguments: Arguments<'_>,
-    space: &KeySpace,
+    service: &Service,
     batch: &mut Batch,
+    queue: &ReplyQueue,
 ) -> Result<QueuedReply, String> {
     if arguments.len() < 2 {
         return Err(wrong_argument_count(arguments));
@@ -89,14 +91,20 @@ pub(super) fn delete(
     // `DEL` does not know the key's quota. This one refills so slowly that any used counter still
     // shows some use.
     let quota = Quota::bucket(1, WINDOW_MAX, UNITS_MAX).map_err(|error| format!("ERR {error}"))?;
-    let keys: Result<Vec<Key>, String> = arguments.from(1).map(|name| key(name, space)).collect();
-    let keys = keys?;
-    for key in &keys {
-        let charge = Charge::new(*key, quota, 0, LimitId::INLINE);
-        batch.inline(&[charge], Intent::Peek);
+    let mut calls = Calls::default();
+    counters::parse("del", arguments, &mut calls)?;
+    for name in arguments.from(1) {
+        let charge = Charge::new(service.inline.bucket.key_of_one(name), quota, 0, LimitId::INLINE);
+        // Not a peek: in a cluster that would come after the reset.
+        batch.inline(&[charge], Intent::Charge);
         batch.amend_inline(charge, Amend::Set(0));
     }
-    Ok(QueuedReply::Deleted { first, keys: keys.len() })
+    // Until somebody uses the store, `DEL` must work in a cluster with nodes that do not know it.
+    let has_calls = !queue.shapes.is_empty() || service.table.load().store().was_used();
+    if has_calls {
+        batch.call(&calls.bytes);
+    }
+    Ok(QueuedReply::Deleted { first, keys: arguments.len() - 1, has_calls })
 }
 
 /// The counter's key for the name that the client gave.

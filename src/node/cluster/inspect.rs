@@ -111,6 +111,8 @@ pub struct Commands {
     pub renewed: u64,
     /// Sessions that were opened.
     pub opened: u64,
+    /// Commands and transactions on the keys of Redis clients.
+    pub called: u64,
 }
 
 /// Totals of the checks of one limit.
@@ -232,6 +234,7 @@ pub fn inspect(data: &Path, inspection: Inspection) -> Result<Inspected, StartEr
         })
         .collect();
     inspected.keys = service.table.load().usage().keys;
+    inspected.keys += service.table.load().store().live(inspected.replayed.now.time).count() as u64;
     inspected.policy = service.policy.load().policy.version();
     Ok(inspected)
 }
@@ -288,6 +291,7 @@ impl Found {
             Outcome::Released(_) => &mut commands.released,
             Outcome::Renewed(_) => &mut commands.renewed,
             Outcome::Opened(_) => &mut commands.opened,
+            Outcome::Called { .. } => &mut commands.called,
             Outcome::Refused(_) | Outcome::BadLease(_) | Outcome::BadId(_) => &mut commands.refused,
         } += 1;
         if !matches!((command, outcome), (Command::Check { .. }, Outcome::Decided(_))) {
@@ -316,6 +320,7 @@ impl Found {
             Command::Reservation { .. } => "reservation",
             Command::Renew(..) => "renew",
             Command::Open { .. } => "session",
+            Command::Call { .. } => "redis",
         };
         let outcome = match outcome {
             Outcome::Decided(decision) => match decision.verdict {
@@ -327,6 +332,7 @@ impl Found {
             | Outcome::FollowedUp
             | Outcome::Released(_)
             | Outcome::Renewed(_)
+            | Outcome::Called { .. }
             | Outcome::Opened(_) => "done",
             Outcome::Refused(_) | Outcome::BadLease(_) | Outcome::BadId(_) => "refused",
         };

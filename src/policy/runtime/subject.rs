@@ -47,6 +47,19 @@ pub struct Subject {
 }
 
 impl Subject {
+    /// The owner of a Redis client's key. It keeps as much of the name as fits.
+    pub fn of_name(limit: LimitId, key: Key, name: &[u8]) -> Self {
+        let mut subject = Self { limit: limit.0, hash: key.words(), ..Self::default() };
+        subject.values.as_flattened_mut().iter_mut().zip(name).for_each(|(to, byte)| *to = *byte);
+        subject
+    }
+
+    /// The name that [`Subject::of_name`] has kept, in printable characters.
+    pub fn name(&self) -> String {
+        let name = self.values.as_flattened().split(|byte| *byte == 0).next();
+        name.unwrap_or_default().escape_ascii().to_string()
+    }
+
     /// The limit that has the counter.
     pub fn limit(&self) -> LimitId {
         LimitId(self.limit)

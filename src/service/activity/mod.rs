@@ -34,7 +34,7 @@ use crate::engine::key::Key;
 use crate::engine::time::{SECOND, Timestamp};
 use crate::policy::Subject;
 
-use super::Service;
+use super::{Project, RedisNode, Service};
 
 pub use forecast::Forecast;
 pub(super) use offenders::Recorder;
@@ -70,6 +70,8 @@ pub enum Question {
     Subject(u64),
     /// How often was the subject with this hash denied?
     Denials(Span, u64),
+    /// Where do Redis clients reach it?
+    RedisNode,
 }
 
 /// The answer to a [`Question`].
@@ -79,6 +81,8 @@ pub enum Answer {
     Report(NodeReport),
     /// The offenders that were asked for.
     Offenders(TopList),
+    /// Where Redis clients reach it, if they do.
+    RedisNode(Option<RedisNode>),
 }
 
 /// How one node is doing.
@@ -124,7 +128,12 @@ impl Service {
     /// Takes samples, and collects offenders. The node calls it once a second.
     pub fn observe(&self) {
         let uptime = self.uptime();
-        lock(&self.activity.traffic).observe(&self.cells, &self.policy.load().policy, uptime);
+        lock(&self.activity.traffic).observe(
+            &self.cells,
+            &self.redis,
+            &self.policy.load().policy,
+            uptime,
+        );
         self.activity.offenders.collect(uptime.get() / SECOND);
     }
 
@@ -132,6 +141,7 @@ impl Service {
     pub fn answer(&self, question: Question) -> Answer {
         let offenders = &self.activity.offenders;
         match question {
+            Question::RedisNode => Answer::RedisNode(self.redis.own.get().cloned()),
             Question::Report => Answer::Report(self.report()),
             Question::Offenders(span, ranking, limit) => {
                 Answer::Offenders(offenders.summary(span, ranking).top(limit.map(LimitId)))
@@ -169,7 +179,7 @@ impl Service {
 
     /// The answers of all nodes, by their numbers. A node that runs alone has number 0.
     async fn ask_all(&self, question: Question) -> Survey<BTreeMap<u64, Answer>> {
-        let own = self.consensus.get().map_or(0, |log| log.node());
+        let own = self.node();
         let mut survey =
             Survey { found: BTreeMap::from([(own, self.answer(question))]), silent: Vec::new() };
         let Some(cluster) = self.cluster_control.get() else { return survey };
@@ -187,7 +197,7 @@ impl Service {
         let Survey { found, silent } = self.ask_all(Question::Report).await;
         let reports = found.into_iter().filter_map(|(node, answer)| match answer {
             Answer::Report(report) => Some((node, report)),
-            Answer::Offenders(_) => None,
+            _ => None,
         });
         Survey { found: reports.collect(), silent }
     }
@@ -217,7 +227,7 @@ impl Service {
         let Survey { found, silent } = self.ask_all(question).await;
         let lists = found.into_values().filter_map(|answer| match answer {
             Answer::Offenders(list) => Some(list),
-            Answer::Report(_) => None,
+            _ => None,
         });
         let mut found = TopList::merge(ranking, &lists.collect::<Vec<_>>()).offenders;
         // A new policy may have removed a limit, or given it other keys.
@@ -225,7 +235,10 @@ impl Service {
         let limits: BTreeMap<_, _> =
             loaded.policy.api_limits().map(|(_, of)| (of.id, of)).collect();
         found.retain(|Offender { key, subject, .. }| {
-            limits.get(&subject.limit()).is_some_and(|limit| subject.key(limit).short() == *key)
+            Project::of_limit(subject.limit()).is_some()
+                || limits
+                    .get(&subject.limit())
+                    .is_some_and(|limit| subject.key(limit).short() == *key)
         });
         Survey { found, silent }
     }

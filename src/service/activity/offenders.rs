@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::decision::Reading;
 use crate::engine::quota::Kind;
+use crate::engine::store::Standing;
 use crate::policy::Subject;
 
 use super::lock;
@@ -96,6 +97,19 @@ impl Recorder {
             true => {
                 nearest.raise(charge.limit, charge.key.short(), reading.percent_used(), subject)
             }
+        }
+    }
+
+    /// Notes a key of a Redis client.
+    pub(in crate::service) fn note_stored(&mut self, subject: &Subject, standing: Standing) {
+        if self.tally.is_none() {
+            self.begin_batch();
+        }
+        let Some([denied, nearest]) = self.tally.as_deref_mut() else { return };
+        let percent = (standing.used.saturating_mul(100) / standing.quota.max(1)).min(100) as u8;
+        match standing.is_denied {
+            true => denied.count(subject.limit(), subject.hash(), &|| *subject),
+            false => nearest.raise(subject.limit(), subject.hash(), percent, &|| *subject),
         }
     }
 

@@ -8,6 +8,7 @@ use crate::engine::charge::LimitId;
 use crate::engine::time::Nanos;
 use crate::metrics::cells::{Cells, Outcome};
 use crate::policy::Policy;
+use crate::service::{Project, RedisState};
 
 /// How many seconds the history has.
 pub const HISTORY_SECONDS: usize = 180;
@@ -89,7 +90,13 @@ pub(super) struct Traffic {
 
 impl Traffic {
     /// Takes a sample. The node does so once a second.
-    pub(super) fn observe(&mut self, cells: &Cells, policy: &Policy, uptime: Nanos) {
+    pub(super) fn observe(
+        &mut self,
+        cells: &Cells,
+        redis: &RedisState,
+        policy: &Policy,
+        uptime: Nanos,
+    ) {
         let of_limit = |LimitId(id)| {
             let denied =
                 cells.sum(|of| &of.limit(id).deny) + cells.sum(|of| &of.limit(id).shadow_deny);
@@ -101,7 +108,10 @@ impl Traffic {
             checks(Outcome::Deny) + inline[1],
             checks(Outcome::Unavailable) + checks(Outcome::Error),
         ];
-        let limits = policy.limits().iter().map(|limit| (limit.id, of_limit(limit.id))).collect();
+        let projects = || Project::all().map(|project| (project.limit(), redis.requests(project)));
+        let all = projects().fold(all, |all, (_, more)| [0, 1, 2].map(|at| all[at] + more[at]));
+        let limits = policy.limits().iter().map(|limit| (limit.id, of_limit(limit.id)));
+        let limits = limits.chain(projects()).collect();
         let uptime = uptime.get();
         if let Some(last) = self.samples.back() {
             self.history.push_back(Rates::between(

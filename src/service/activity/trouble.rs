@@ -1,5 +1,8 @@
 //! What is wrong with a node right now, in sentences that say what to do.
 
+use std::sync::atomic::Ordering;
+
+use crate::engine::store::bytes_for_new_keys;
 use crate::engine::time::Nanos;
 use crate::policy::Slot;
 use crate::service::{Service, default_limit_keys_max};
@@ -27,6 +30,14 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
              `--max-keys`",
             usage.keys, usage.keys_max
         ));
+    }
+    let room = bytes_for_new_keys(service.redis.bytes_max.load(Ordering::Relaxed));
+    if is_full(table.store().size().bytes, room) {
+        all.push(
+            "the keys of Redis clients have little room left, and new ones are refused when it is \
+             used up: raise `--resp-max-bytes`"
+                .to_owned(),
+        );
     }
     for limit in loaded.policy.limits() {
         let keys = table.keys_of(limit.id);

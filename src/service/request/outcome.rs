@@ -166,7 +166,8 @@ impl Requests {
             Some(group::Outcome::Opened(name)) => Outcome::Opened(*name),
             Some(group::Outcome::Refused(refusal)) => Outcome::Failed(Problem::Refused(*refusal)),
             Some(group::Outcome::BadId(error)) => Outcome::Failed(Problem::BadId(*error)),
-            None => Outcome::Pending,
+            // `Requests::called` has the replies of the store.
+            Some(group::Outcome::Called { .. }) | None => Outcome::Pending,
         }
     }
 

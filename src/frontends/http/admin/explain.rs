@@ -21,8 +21,8 @@ use crate::policy::{
 use crate::service::LoadedPolicy;
 use crate::service::activity::{Forecast, Survey};
 
-use super::AdminPort;
 use super::top::visible;
+use super::{AdminPort, redis};
 
 /// Why a request would be allowed or denied.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -61,7 +61,7 @@ pub struct UsageReport {
 }
 
 /// One limit, and the counter that it has for a request or subject.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LimitState {
     /// Its name, with that of its window.
     pub limit: String,
@@ -207,7 +207,14 @@ fn charge_of(explained: &LimitExplanation) -> Option<Charge> {
 
 /// Reports what a subject has used of every limit.
 pub(super) async fn usage(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    Ok(respond_json(&usage_report(port, &request, Fields::parse(&request.body)?).await?))
+    let subject = Fields::parse(&request.body)?;
+    let is_redis = subject.0.get("api").is_some_and(|api| api == redis::API);
+    Ok(respond_json(&match subject.0.get("attributes").unwrap_or(&Map::new().into()) {
+        Value::Object(attributes) if is_redis && redis::is_visible(port, &request) => {
+            redis::usage(port, &request, attributes).await?
+        }
+        _ => usage_report(port, &request, subject).await?,
+    }))
 }
 
 /// Finds the counters of a subject, which the fields name by its attributes or by its hash.

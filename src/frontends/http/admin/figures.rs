@@ -13,12 +13,17 @@ use crate::metrics::export::{
 };
 use crate::metrics::process::Process;
 use crate::policy::{Slot, SlotUse, version_text};
-use crate::service::{LoadedPolicy, Service};
+use crate::service::{LoadedPolicy, Project, Service};
 
 use super::vitals::Vitals;
 
 /// Collects all figures.
 pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
+    let stored = service.table.load().store().size();
+    let of_project = |project: Project| {
+        let counts = ["allow", "deny", "error"].into_iter().zip(service.redis.requests(project));
+        counts.map(move |(outcome, count)| (project.name(), outcome, count))
+    };
     let loaded = service.policy.load();
     let usage = service.table.load().usage();
     let reservations = service.lock_reservations().counts();
@@ -56,6 +61,8 @@ pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
             .collect(),
         keys_max: usage.keys_max,
         table_bytes: usage.bytes,
+        redis_bytes: [stored.bytes, service.redis.bytes_max.load(Ordering::Relaxed)],
+        redis_requests: Project::all().flat_map(of_project).collect(),
         certificates: vitals
             .certificates()
             .into_iter()

@@ -21,6 +21,8 @@ mod status;
 
 mod top;
 
+mod redis;
+
 mod console;
 
 mod figures;

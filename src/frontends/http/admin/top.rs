@@ -11,14 +11,14 @@ use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::frontends::http::words::{bytes, grouped, rate};
 use crate::policy::{Handle, Limit, Rights, Subject, format_time};
-use crate::service::MemberStatus;
 use crate::service::activity::{
     DiskReport, HISTORY_SECONDS, Load, NodeReport, Offender, Ranking, Rates, Span, Survey,
 };
+use crate::service::{MemberStatus, Project};
 
-use super::AdminPort;
 use super::changes::wrong;
 use super::cluster::parse;
+use super::{AdminPort, redis};
 
 /// The most limits in a report. A filter finds the others.
 const LIMITS_MAX: usize = 100;
@@ -135,9 +135,13 @@ impl TopReport {
         let (service, loaded) = (&port.service, port.service.policy.load_full());
         let limits = loaded.policy.api_limits().filter(|(api, _)| request.access.may_use(api));
         let mut limits: Vec<_> = limits.filter(|of| query.takes(&name_of(*of))).collect();
+        let is_meant =
+            |of: &Project| redis::is_visible(port, request) && query.takes(&redis::name_of(*of));
+        let projects: Vec<_> = Project::all().filter(is_meant).collect();
         let only = match (&*query.limit, &limits[..]) {
             ("", _) => None,
             (_, [(_, limit)]) => Some(limit.id),
+            _ if let [project] = projects[..] => Some(project.limit()),
             (name, _) => {
                 let name = excerpt(name);
                 return Err(wrong(format!(
@@ -153,8 +157,12 @@ impl TopReport {
         );
         let rows = |offenders: &[Offender], score: fn(&Offender) -> u64| {
             let rows = offenders.iter().filter(|of| of.stands_out()).filter_map(|of| {
+                let (subject, figures) = (visible(of.subject, request), [score(of), of.error]);
+                if let Some(project) = projects.iter().find(|of| of.limit() == subject.limit()) {
+                    return Some(redis::offender_row(*project, &subject, figures));
+                }
                 let limit = limits.iter().find(|(_, limit)| limit.id == of.subject.limit())?;
-                Some(OffenderRow::new(*limit, &visible(of.subject, request), [score(of), of.error]))
+                Some(OffenderRow::new(*limit, &subject, figures))
             });
             rows.take(OFFENDERS_MAX).collect()
         };
@@ -174,12 +182,21 @@ impl TopReport {
             keys: service.table.load().keys_of(limit.id),
             load: load_of(limit),
         };
+        let of_project = |of: &Project| {
+            redis::limit_row(port, *of, loads.get(&of.limit()).copied().unwrap_or_default())
+        };
+        let mut listed: Vec<_> = projects.iter().map(of_project).collect();
+        listed.retain(|row| only.is_some() || row.keys > 0 || row.load != Load::default());
+        let limits_total = listed.len() + limits.len();
+        listed.extend(limits.iter().take(LIMITS_MAX).map(row));
+        listed.sort_by_key(|row| row.load.urgency());
+        listed.truncate(LIMITS_MAX);
         Ok(Self {
             trouble: trouble(port, &reports, rates),
             rates,
             history,
-            limits: limits.iter().take(LIMITS_MAX).map(row).collect(),
-            limits_total: limits.len(),
+            limits: listed,
+            limits_total,
             denied,
             nearest,
             nodes: nodes(port, &reports.found).await,
@@ -275,6 +292,7 @@ impl LimitLoad {
             _ if self.load.rates.denied > 0.0 => "none".to_owned(),
             100.. => "none".to_owned(),
             0 if self.load.rates.allowed == 0.0 => "idle".to_owned(),
+            0 if self.quota == redis::QUOTA => "unknown".to_owned(),
             0 => "over 50%".to_owned(),
             peak => format!("{}%", 100 - peak),
         }

@@ -1,6 +1,9 @@
 //! Tests of a session without a socket. `CL.THROTTLE` must reply like redis-cell, and any bytes
 //! must get whole replies, wherever the stream is cut.
 
+#[cfg(test)]
+mod stored;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -315,8 +318,7 @@ fn wrong_arguments_get_the_errors_of_redis_and_redis_cell() {
             "-ERR quantity must be between 0 and 9007199254740992, but is 9223372036854775807\r\n",
         ),
         ("CL.THROTTLE k 1 1 1 -9223372036854775808", "-ERR quantity must be between"),
-        ("GET", "-ERR unknown command 'GET', with args beginning with: \r\n"),
-        ("get a b", "-ERR unknown command 'get', with args beginning with: 'a' 'b' \r\n"),
+        ("GET", "-ERR wrong number of arguments for 'get' command\r\n"),
         ("ECHO", "-ERR wrong number of arguments for 'echo' command\r\n"),
         ("SELECT 1", "-ERR DB index is out of range\r\n"),
         ("SELECT x", "-ERR value is not an integer or out of range\r\n"),
@@ -434,6 +436,15 @@ fn piece() -> impl Strategy<Value = Vec<u8>> {
         "DOCS",
         "INFO",
         "CONFIG",
+        "INCR",
+        "DECRBY",
+        "SET",
+        "EX",
+        "EXPIRE",
+        "MULTI",
+        "EXEC",
+        "EVALSHA",
+        "895b92e1712734e1b464999be23953485475357b",
         "GET",
         "SELECT",
         "RESET",

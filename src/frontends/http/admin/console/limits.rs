@@ -2,21 +2,23 @@
 
 use maud::{Markup, html};
 
+use crate::frontends::http::admin::redis::QUOTA;
 use crate::frontends::http::admin::top::name_of;
 use crate::frontends::http::admin::{LimitLoad, TopReport};
 use crate::frontends::http::words::{grouped, rate};
 use crate::policy::Rights;
 
-use super::Visit;
 use super::parts::{figure, mode, offenders, overrides};
+use super::{Page, Visit, redis};
 
 /// The most values of one setting. The policy's text has all.
 const VALUES_MAX: usize = 12;
 
-pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
+pub(super) async fn page(visit: &Visit<'_>, top: &TopReport) -> Page {
     match top.limits.first().filter(|_| !visit.query.limit.is_empty()) {
-        Some(limit) => one(visit, top, limit),
-        None => list(visit, top),
+        Some(limit) if limit.quota == QUOTA => redis::project(visit, top, limit).await,
+        Some(limit) => Ok(one(visit, top, limit)),
+        None => Ok(list(visit, top)),
     }
 }
 

@@ -11,6 +11,8 @@ mod limits;
 
 mod subject;
 
+mod redis;
+
 mod policy;
 
 mod cluster;
@@ -86,7 +88,7 @@ pub(super) async fn page(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let visit = Visit { port, request: &request, query: parse(&request)? };
     let page = match &*visit.query.page {
         "overview" => overview::page(&visit, &visit.top().await?),
-        "limits" => limits::page(&visit, &visit.top().await?),
+        "limits" => limits::page(&visit, &visit.top().await?).await?,
         "subject" => subject::page(&visit).await?,
         "policy" => policy::page(&visit),
         "explain" => policy::explain(&visit)?,

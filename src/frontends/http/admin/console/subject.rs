@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use crate::engine::time::Nanos;
 use crate::frontends::http::admin::explain::usage_report;
-use crate::frontends::http::admin::{LimitState, UsageReport};
+use crate::frontends::http::admin::{LimitState, UsageReport, redis};
 use crate::frontends::http::check_request::CheckRequest;
 use crate::frontends::http::json::Fields;
 use crate::frontends::http::response::HttpError;
@@ -28,6 +28,9 @@ const HASHES_MAX: usize = 4;
 const COUNTERS_MAX: usize = 50;
 
 pub(super) async fn page(visit: &Visit<'_>) -> Page {
+    if visit.query.api == redis::API && redis::is_visible(visit.port, visit.request) {
+        return super::redis::subject(visit).await;
+    }
     let loaded = visit.port.service.policy.load_full();
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
     let apis: Vec<_> = apis.filter(|api| visit.request.access.may_use(api)).collect();

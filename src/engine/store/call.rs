@@ -1,0 +1,248 @@
+//! A call of a program, as a value and as bytes, and its reply. Log entries contain these bytes, so
+//! the number and the behaviour of a released program never change.
+
+use alloc::vec::Vec;
+
+use super::{NAME_BYTES_MAX, PROJECTS_MAX};
+
+/// What a call does. Each says which numbers it takes. Times are in milliseconds, unless it says
+/// otherwise. A *float* is the bits of an `f64`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Program {
+    /// `INCRBY`: the increment.
+    Add = 0,
+    /// `GET`.
+    Get = 1,
+    /// `SET`: the value, the time to live or 0, [`option`]s.
+    Set = 2,
+    /// `DEL`.
+    Delete = 3,
+    /// `EXISTS`.
+    Exists = 4,
+    /// `PEXPIRE`: the time to live, [`option`]s.
+    Expire = 5,
+    /// `TTL` and `PTTL`: the unit of the reply.
+    TimeToLive = 6,
+    /// `TIME`.
+    Time = 7,
+    /// Deletes all keys whose names begin with the given one.
+    Clear = 8,
+    /// rate-limit-redis: the window, whether each request renews it.
+    Express = 9,
+    /// Its earlier form: the same, and the time to live below which the window is renewed.
+    ExpressEarly = 10,
+    /// Reads its count and time to live.
+    ExpressRead = 11,
+    /// rate-limiter-flexible: the cost, the window in seconds, the quota or -1.
+    Flexible = 12,
+    /// @fastify/rate-limit: the window, the quota, whether denials renew it, or double it.
+    Fastify = 13,
+    /// Its earlier form, which knows a new key by its missing expiry: the same.
+    FastifyEarly = 14,
+    /// Its first form: the same, and after how many denials it bans.
+    FastifyBan = 15,
+    /// Reads its count and time to live.
+    FastifyRead = 16,
+    /// Gives one request back: the window.
+    FastifyRefund = 17,
+    /// @nestjs/throttler, with keys for count and block: the window, the quota, the time of a block.
+    Throttler = 18,
+    /// The fixed window of Python's limits: the window in seconds, the cost.
+    FixedWindow = 19,
+    /// Its moving window: the quota, the window in seconds, the cost.
+    MovingWindow = 20,
+    /// Reads it: its start in microseconds by the caller's clock, the quota, and which time to reply.
+    /// 0 is the oldest as text, 1 the oldest in whole seconds, and 2 the newest in whole seconds.
+    MovingWindowRead = 21,
+    /// Its sliding window, with keys for the last and this one: quota, window in seconds, cost.
+    SlidingWindow = 22,
+    /// Reads it, and moves it on: the window in seconds.
+    SlidingWindowRead = 23,
+    /// Traefik: floats for tokens a microsecond, burst and longest delay; the seconds to live.
+    Traefik = 24,
+    /// Spring Cloud Gateway: floats for tokens a second, burst and cost.
+    Spring = 25,
+}
+
+use Program::*;
+
+impl Program {
+    /// All programs, by their numbers.
+    #[rustfmt::skip]
+    pub const ALL: [Self; 26] = [
+        Add, Get, Set, Delete, Exists, Expire, TimeToLive, Time, Clear, Express, ExpressEarly,
+        ExpressRead, Flexible, Fastify, FastifyEarly, FastifyBan, FastifyRead, FastifyRefund,
+        Throttler, FixedWindow, MovingWindow, MovingWindowRead, SlidingWindow, SlidingWindowRead,
+        Traefik, Spring,
+    ];
+
+    /// How many names it takes.
+    pub const fn keys(self) -> usize {
+        match self {
+            Time => 0,
+            Throttler | SlidingWindow | SlidingWindowRead => 2,
+            _ => 1,
+        }
+    }
+
+    /// Whether it changes nothing.
+    pub const fn only_reads(self) -> bool {
+        matches!(
+            self,
+            Get | Exists | TimeToLive | Time | ExpressRead | FastifyRead | MovingWindowRead
+        )
+    }
+
+    /// Whether a call stands for a request that a limiter counts.
+    pub const fn counts_request(self) -> bool {
+        self.adds_keys() && !matches!(self, Set | SlidingWindowRead)
+    }
+
+    pub(super) const fn adds_keys(self) -> bool {
+        !self.only_reads() && !matches!(self, Delete | Expire | Clear | FastifyRefund)
+    }
+}
+
+/// The options of `SET` and `PEXPIRE`, as bits.
+pub mod option {
+    /// Only if there is no key, or no expiry.
+    pub const NX: i64 = 1;
+    /// Only if there is one.
+    pub const XX: i64 = 2;
+    /// Only if the new expiry is later.
+    pub const GT: i64 = 4;
+    /// Only if it is earlier.
+    pub const LT: i64 = 8;
+    /// Keep the expiry.
+    pub const KEEPTTL: i64 = 16;
+}
+
+/// A program with its arguments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Call<'a> {
+    /// What it does.
+    pub program: Program,
+    /// Under which project operators see its keys, below [`PROJECTS_MAX`]. 0 leaves that as it is.
+    pub project: u8,
+    /// The names of its keys, each of at most [`NAME_BYTES_MAX`].
+    pub names: [&'a [u8]; 2],
+    /// See [`Program`].
+    pub numbers: [i64; 5],
+}
+
+impl<'a> Call<'a> {
+    /// Appends the call's bytes.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let count = self.numbers.iter().rposition(|number| *number != 0).map_or(0, |last| last + 1);
+        out.extend([self.program as u8, self.project, count as u8]);
+        self.numbers[..count].iter().for_each(|number| out.extend(number.to_le_bytes()));
+        self.names[..self.program.keys()].iter().for_each(|name| put_name(out, name));
+    }
+
+    /// Takes a call from the front of `bytes`. `None`: they do not begin with a valid one.
+    pub fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
+        let [program, project, count] = take(bytes)?;
+        let program = *Program::ALL.get(usize::from(program))?;
+        let mut call = Self { program, project, names: [&[]; 2], numbers: [0; 5] };
+        for number in call.numbers.get_mut(..usize::from(count))? {
+            *number = i64::from_le_bytes(take(bytes)?);
+        }
+        for name in &mut call.names[..program.keys()] {
+            *name = take_name(bytes)?;
+        }
+        (usize::from(project) < PROJECTS_MAX).then_some(call)
+    }
+
+    /// The calls in `bytes`, up to the first that is not valid.
+    pub fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
+        core::iter::from_fn(move || Self::decode(&mut bytes))
+    }
+}
+
+pub(super) fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    bytes.split_off(..N)?.try_into().ok()
+}
+
+pub(super) fn put_name(out: &mut Vec<u8>, name: &[u8]) {
+    out.extend((name.len() as u16).to_le_bytes());
+    out.extend_from_slice(name);
+}
+
+pub(super) fn take_name<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::from(u16::from_le_bytes(take(bytes)?));
+    bytes.split_off(..length).filter(|_| length <= NAME_BYTES_MAX)
+}
+
+/// What came of a call.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Called {
+    /// What the client is told.
+    pub reply: Result<Reply, StoreError>,
+    /// What operators are told. `None`: only the client knows the quota.
+    pub standing: Option<Standing>,
+}
+
+/// How a key stands to its quota after a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Standing {
+    /// The units that it has used.
+    pub used: i64,
+    /// The units that it may use.
+    pub quota: i64,
+    /// Whether the limiter denies the request.
+    pub is_denied: bool,
+}
+
+/// A reply as Redis gives it.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Reply {
+    /// A single value.
+    One(Field),
+    /// An array of the values that are there.
+    List([Option<Field>; 4]),
+}
+
+impl Reply {
+    pub(super) fn list(fields: &[Field]) -> Self {
+        Self::List(core::array::from_fn(|at| fields.get(at).copied()))
+    }
+}
+
+impl From<i64> for Reply {
+    fn from(number: i64) -> Self {
+        Self::One(Field::Integer(number))
+    }
+}
+
+/// A value in a reply.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Field {
+    /// Nothing.
+    Null,
+    /// The status `OK`.
+    Done,
+    /// The text `true`.
+    True,
+    /// An integer.
+    Integer(i64),
+    /// An integer as text.
+    Digits(i64),
+    /// A number as the text that Lua makes of it.
+    Decimal(f64),
+}
+
+/// Why a call failed. As in Redis, what a script has done before the error stays.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreError {
+    /// Caller: another kind of limiter uses the key.
+    WrongType,
+    /// Caller: the counter would not fit 64 bits.
+    Overflow,
+    /// Caller: a script got a window, a rate or a cost that it cannot use.
+    OutOfRange,
+    /// Operator: there is no room for more.
+    Full {
+        /// The maximum.
+        bytes_max: u64,
+    },
+}

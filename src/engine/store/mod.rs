@@ -1,0 +1,252 @@
+//! The store: counters with a name and an expiry, for limiters that were written for Redis.
+//!
+//! Such a limiter sends plain commands or a Lua script. Each of them is a [`Program`] here, and gives
+//! the reply that Redis would give. Only cluster time decides, never a client's clock.
+//!
+//! | file | owns |
+//! | --- | --- |
+//! | `call` | a program with its arguments, and its reply |
+//! | `entry` | what a key holds |
+//! | `commands` | Redis' own commands on one key |
+//! | `scripts` | the scripts, made of these commands |
+//!
+//! The store has one lock, so that a transaction is atomic. Its keys are spread over pages. A clone
+//! shares these pages until one of them changes, so a snapshot begins without a copy.
+//!
+//! An expired key and a missing one mean the same, also for the maximum. So replicas decide alike,
+//! whenever each of them sweeps.
+
+mod call;
+
+mod entry;
+
+mod commands;
+
+mod scripts;
+
+#[cfg(all(test, not(table_model)))]
+mod tests;
+
+use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use super::key::{Key, KeySpace, Seed};
+use super::time::{Now, Timestamp};
+
+pub use call::{Call, Called, Field, Program, Reply, Standing, StoreError, option};
+pub use entry::Entry;
+
+use commands::OpenKey;
+
+/// The most bytes of a key's name.
+pub const NAME_BYTES_MAX: usize = 1024;
+
+/// The most projects whose keys are counted apart.
+pub const PROJECTS_MAX: usize = 32;
+
+/// How many pages a store has. With a million keys, a page is copied in some microseconds.
+pub const PAGES: usize = 4096;
+
+/// All counters of Redis clients.
+#[derive(Clone)]
+pub struct Store {
+    space: KeySpace,
+    /// Empty until the first key comes.
+    pages: Vec<Page>,
+    size: Size,
+    /// The time of the last call. Threads may get the lock in another order than they read the clock.
+    latest: Timestamp,
+    next_swept: usize,
+}
+
+#[derive(Clone, Default)]
+struct Page {
+    entries: Arc<BTreeMap<Key, Entry>>,
+    /// No entry expires before this millisecond.
+    earliest: i64,
+}
+
+/// How much a store holds, with expired keys that were not swept yet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Size {
+    /// About the memory that the keys take. All machines count the same.
+    pub bytes: u64,
+    /// The keys of each project.
+    pub keys: [u64; PROJECTS_MAX],
+}
+
+impl Size {
+    fn remove(&mut self, entry: &Entry) {
+        self.bytes -= entry.bytes();
+        self.keys[usize::from(entry.project())] -= 1;
+    }
+}
+
+/// From this size on, new clients are refused. The rest is for those that have a key already.
+pub const fn bytes_for_new_keys(bytes_max: u64) -> u64 {
+    bytes_max - bytes_max / 8
+}
+
+fn micros(time: Timestamp) -> i64 {
+    (time.as_nanos() / 1000) as i64
+}
+
+fn millis(time: Timestamp) -> i64 {
+    micros(time) / 1000
+}
+
+impl Store {
+    /// An empty store.
+    pub fn new(seed: &Seed) -> Self {
+        let space = KeySpace::derive(seed, [&b"store"[..]]);
+        let (pages, size, latest, next_swept) = Default::default();
+        Self { space, pages, size, latest, next_swept }
+    }
+
+    /// Performs a call. It adds nothing if the live keys take `bytes_max` already.
+    pub fn perform(&mut self, call: &Call<'_>, now: Now, bytes_max: u64) -> Called {
+        self.latest = self.latest.max(now.time);
+        let now = Now { time: self.latest, ..now };
+        if call.program == Program::Clear {
+            return Called { reply: Ok(self.clear(call.names[0]).into()), standing: None };
+        }
+        let count = call.program.keys();
+        let keys = [0, 1].map(|at| (at < count).then(|| self.key(call.names[at])));
+        let mut open = [0, 1].map(|at| {
+            OpenKey::new(call.names[at], keys[at].and_then(|key| self.take(key)), now.time)
+        });
+        let found = || open.iter().filter_map(|key| key.entry.as_ref());
+        let room = match found().count() {
+            _ if !call.program.adds_keys() => u64::MAX,
+            0 => bytes_for_new_keys(bytes_max),
+            found if found < count || call.program == Program::MovingWindow => bytes_max,
+            _ => u64::MAX,
+        };
+        let mut standing = None;
+        let reply = match self.is_below(room.saturating_sub(found().map(Entry::bytes).sum())) {
+            true => scripts::run(call, &mut open, now, &mut standing),
+            false => Err(StoreError::Full { bytes_max }),
+        };
+        for (key, open) in keys.into_iter().zip(open) {
+            if let (Some(key), Some(mut entry)) = (key, open.entry) {
+                if reply.is_ok() && !call.program.only_reads() {
+                    entry.label(call.project, standing);
+                }
+                self.put(key, entry);
+            }
+        }
+        Called { reply, standing }
+    }
+
+    /// Adds an entry of a snapshot.
+    pub fn load(&mut self, entry: Entry) {
+        self.put(self.key(entry.name()), entry);
+    }
+
+    /// Frees the expired keys of the next pages. No later call may have a time before `now`.
+    pub fn sweep(&mut self, now: Timestamp, pages: usize) {
+        for _ in 0..pages.min(self.pages.len()) {
+            self.next_swept = (self.next_swept + 1) % PAGES;
+            if self.pages[self.next_swept].earliest < millis(now) {
+                self.retain(self.next_swept, |entry| entry.is_live(now));
+            }
+        }
+    }
+
+    /// How much it holds.
+    pub fn size(&self) -> Size {
+        self.size
+    }
+
+    /// Whether it has ever had a key.
+    pub fn was_used(&self) -> bool {
+        !self.pages.is_empty()
+    }
+
+    /// The key with this name.
+    pub fn key(&self, name: &[u8]) -> Key {
+        self.space.key_of_one(name)
+    }
+
+    /// The entries of one of the [`PAGES`], expired ones too. They can be read without the lock.
+    pub fn page(&self, index: usize) -> Option<Arc<BTreeMap<Key, Entry>>> {
+        self.pages.get(index).map(|page| Arc::clone(&page.entries))
+    }
+
+    /// The entries that have not expired.
+    pub fn live(&self, now: Timestamp) -> impl Iterator<Item = &Entry> {
+        let all = self.pages.iter().flat_map(|page| page.entries.values());
+        all.filter(move |entry| entry.is_live(now))
+    }
+
+    /// A hash of the live entries, by which replicas compare them. 0 if there are none.
+    pub fn hash(&self, now: Timestamp) -> u64 {
+        let mut bytes = Vec::new();
+        self.live(now).fold(0, |sum, entry| {
+            bytes.clear();
+            entry.encode(&mut bytes);
+            sum.wrapping_add(self.key(&bytes).short())
+        })
+    }
+
+    /// Whether the live keys take less than this. Sweeps until that is known.
+    fn is_below(&mut self, bytes: u64) -> bool {
+        for _ in 0..self.pages.len() {
+            if self.size.bytes < bytes {
+                break;
+            }
+            self.sweep(self.latest, 1);
+        }
+        self.size.bytes < bytes
+    }
+
+    /// Deletes the keys whose names begin so. Returns how many were live.
+    fn clear(&mut self, prefix: &[u8]) -> i64 {
+        let (now, mut deleted) = (self.latest, 0);
+        for page in 0..self.pages.len() {
+            self.retain(page, |entry| {
+                let is_meant = entry.name().starts_with(prefix);
+                deleted += i64::from(is_meant && entry.is_live(now));
+                !is_meant
+            });
+        }
+        deleted
+    }
+
+    fn retain(&mut self, page: usize, mut keeps: impl FnMut(&Entry) -> bool) {
+        let Page { entries, earliest } = &mut self.pages[page];
+        *earliest = entry::NEVER;
+        if entries.is_empty() {
+            return;
+        }
+        Arc::make_mut(entries).retain(|_, entry| {
+            let is_kept = keeps(entry);
+            match is_kept {
+                true => *earliest = entry.expires_at.min(*earliest),
+                false => self.size.remove(entry),
+            }
+            is_kept
+        });
+    }
+
+    fn take(&mut self, key: Key) -> Option<Entry> {
+        let page = self.pages.get_mut(key.short() as usize % PAGES)?;
+        let entry = Arc::make_mut(&mut page.entries).remove(&key)?;
+        self.size.remove(&entry);
+        Some(entry)
+    }
+
+    fn put(&mut self, key: Key, entry: Entry) {
+        if self.pages.is_empty() {
+            self.pages.resize(PAGES, Page::default());
+        }
+        self.size.bytes += entry.bytes();
+        self.size.keys[usize::from(entry.project())] += 1;
+        let page = &mut self.pages[key.short() as usize % PAGES];
+        page.earliest = page.earliest.min(entry.expires_at);
+        if let Some(old) = Arc::make_mut(&mut page.entries).insert(key, entry) {
+            self.size.remove(&old);
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Laws of the store. `tests/redis/replies.py` compares its replies with those of Redis.
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::select;
+
+use crate::engine::table::Table;
+use crate::engine::time::{Nanos, UtcTime};
+
+use super::*;
+
+const SEED: Seed = Seed::new([3; 16]);
+const NAMES: &[&[u8]] = &[b"", b"a", b"ab", b"b", b"c", b"d", b"e", b"f"];
+
+fn at(millis: u64) -> Now {
+    Now::default().after(Nanos::new(millis * 1_000_000))
+}
+
+fn call(program: Program, name: &[u8], [one, two, three]: [i64; 3]) -> Call<'_> {
+    Call { program, project: 0, names: [name, b""], numbers: [one, two, three, 0, 0] }
+}
+
+fn any_call() -> impl Strategy<Value = Call<'static>> {
+    let floats = select(&[0.001, 1.0, 5.0, -0.0, 1e19, f64::NAN, f64::INFINITY][..]);
+    let number = prop_oneof![
+        6 => -1_i64..6,
+        2 => floats.prop_map(|float| float.to_bits() as i64),
+        1 => select(&[i64::MIN, i64::MAX, i64::MAX / 1000, 2000][..]),
+    ];
+    let numbers = proptest::array::uniform5(number);
+    (select(Program::ALL.to_vec()), 0_u8..3, [select(NAMES), select(NAMES)], numbers).prop_map(
+        |(program, project, mut names, numbers)| {
+            names[program.keys()..].fill(b"");
+            Call { program, project, names, numbers }
+        },
+    )
+}
+
+fn reloaded(store: &Store, now: Timestamp) -> Store {
+    let (mut bytes, mut copy) = (Vec::new(), Store::new(&SEED));
+    store.live(now).for_each(|entry| entry.encode(&mut bytes));
+    let mut bytes = &bytes[..];
+    while !bytes.is_empty() {
+        copy.load(Entry::decode(&mut bytes).unwrap());
+    }
+    copy
+}
+
+proptest! {
+    #[test]
+    fn replicas_reply_alike_whenever_they_sweep_or_restart(
+        steps in vec((any_call(), 0_u64..900, 0..12), 1..60),
+        bytes_max in 300_u64..2000,
+    ) {
+        let (mut one, mut other, mut millis) = (Store::new(&SEED), Store::new(&SEED), 0);
+        for (call, passed, event) in steps {
+            millis += passed;
+            let (now, mut bytes) = (at(millis), Vec::new());
+            call.encode(&mut bytes);
+            prop_assert_eq!(Call::all(&bytes).collect::<Vec<_>>(), [call]);
+            match event {
+                0 => other.sweep(now.time, PAGES),
+                1 => other = reloaded(&other, now.time),
+                _ => {}
+            }
+            prop_assert_eq!(one.perform(&call, now, bytes_max), other.perform(&call, now, bytes_max));
+            // The last call that finds room may add two keys.
+            prop_assert!(one.size().bytes < bytes_max + 400);
+        }
+        let now = at(millis).time;
+        prop_assert_eq!(one.hash(now), other.hash(now));
+        one.sweep(now, PAGES);
+        prop_assert_eq!(one.size(), reloaded(&one, now).size());
+    }
+
+    #[test]
+    fn a_clone_keeps_its_moment(before in vec(any_call(), 9), after in vec(any_call(), 9)) {
+        let mut store = Store::new(&SEED);
+        before.iter().for_each(|call| _ = store.perform(call, at(0), u64::MAX));
+        let (clone, hash) = (store.clone(), store.hash(at(0).time));
+        after.iter().for_each(|call| _ = store.perform(call, at(1500), u64::MAX));
+        prop_assert_eq!(clone.hash(at(0).time), hash);
+    }
+
+    #[test]
+    fn a_moving_window_admits_what_a_list_of_times_admits(
+        steps in vec((0_u64..5, 0_i64..4), 1..80),
+        quota in 1_i64..9,
+    ) {
+        let (mut store, mut admitted, mut millis) = (Store::new(&SEED), Vec::new(), 0);
+        for (passed, cost) in steps {
+            millis += passed * 250;
+            admitted.retain(|then| then + 2000 >= millis);
+            let fits = admitted.len() as i64 + cost <= quota;
+            admitted.extend((0..cost).filter(|_| fits).map(|_| millis));
+            let call = call(Program::MovingWindow, b"k", [quota, 2, cost]);
+            prop_assert_eq!(store.perform(&call, at(millis), u64::MAX).reply == Ok(1.into()), fits);
+        }
+    }
+}
+
+#[test]
+fn a_full_store_refuses_new_keys_until_one_expires() {
+    let mut store = Store::new(&SEED);
+    let mut count = |name: &[u8], millis| {
+        store.perform(&call(Program::FixedWindow, name, [1, 1, 0]), at(millis), 300).reply
+    };
+    assert_eq!([count(b"a", 0), count(b"b", 500)], [Ok(1.into()); 2]);
+    assert_eq!(count(b"c", 1000), Err(StoreError::Full { bytes_max: 300 }));
+    assert_eq!(count(b"a", 1000), Ok(2.into()));
+    assert_eq!([count(b"c", 1001), count(b"b", 1001)], [Ok(1.into()), Ok(2.into())]);
+}
+
+#[test]
+fn the_hash_of_a_table_and_a_new_wall_time_cover_the_store() {
+    let table = Table::new(9, &SEED);
+    let empty = table.hash(at(0));
+    table.store().perform(&call(Program::Set, b"k", [7, 1000, 0]), at(0), u64::MAX);
+    assert_ne!(table.hash(at(0)), empty);
+    let copy = table.with_clock_set(at(9), UtcTime::default(), Table::new(9, &SEED)).unwrap();
+    assert_eq!([copy.hash(at(1000)), copy.hash(at(1001))], [table.hash(at(0)), empty]);
+}

@@ -1,0 +1,122 @@
+//! The keys of Redis clients in `usage`, `top` and the console. They appear as the API `redis`, with
+//! one limit for each project.
+
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use serde_json::{Map, Value};
+
+use crate::engine::key::Key;
+use crate::engine::store::Entry;
+use crate::engine::time::Nanos;
+use crate::frontends::http::json::excerpt;
+use crate::frontends::http::response::HttpError;
+use crate::frontends::http::router::HttpRequest;
+use crate::policy::{HASH, Rights, Subject, parse_hash, version_text};
+use crate::service::Project;
+use crate::service::activity::Load;
+
+use super::{AdminPort, LimitLoad, LimitState, OffenderRow, UsageReport};
+
+pub(super) const API: &str = "redis";
+
+/// What stands in the place of a project's quota.
+pub(super) const QUOTA: &str = "set by its clients";
+
+/// The most keys in a report.
+pub(super) const KEYS_MAX: usize = 20;
+
+/// Whether the client sees the API. If the policy has one of this name, that one is meant.
+pub(super) fn is_visible(port: &AdminPort, request: &HttpRequest) -> bool {
+    request.access.may_use_all()
+        && request.access.may(Rights::PEEK)
+        && port.service.policy.load().policy.handle_of(API, None).is_none()
+}
+
+pub(super) fn name_of(project: Project) -> String {
+    format!("{API}.{}", project.name())
+}
+
+pub(super) fn limit_row(port: &AdminPort, project: Project, load: Load) -> LimitLoad {
+    let keys = port.service.table.load().store().size().keys[usize::from(project.number())];
+    LimitLoad { name: name_of(project), quota: QUOTA.into(), mode: "enforce".into(), keys, load }
+}
+
+pub(super) fn offender_row(
+    project: Project,
+    subject: &Subject,
+    [score, error]: [u64; 2],
+) -> OffenderRow {
+    let (api, limit) = (API.to_owned(), project.name().to_owned());
+    OffenderRow { api, limit, name: subject.name(), hash: subject.hash_text(), score, error }
+}
+
+/// The fullest keys that have all the attributes: `project`, a part of the `key`, or the hash.
+pub(super) async fn usage(
+    port: &AdminPort,
+    request: &HttpRequest,
+    attributes: &Map<String, Value>,
+) -> Result<UsageReport, HttpError> {
+    let wrong = |message| HttpError::bad_request("BAD_ATTRIBUTE", message);
+    let (mut project, mut part, mut hash) = (None, None, None);
+    for (name, value) in attributes {
+        match (&**name, value.as_str()) {
+            ("project", Some(value)) => {
+                project = Some(Project::all().find(|of| of.name() == value).ok_or_else(|| {
+                    let known = Project::all().map(Project::name).collect::<Vec<_>>().join(", ");
+                    wrong(format!("`project` must be one of {known}, but is `{}`", excerpt(value)))
+                })?);
+            }
+            ("key", Some(value)) => part = Some(value.to_owned()),
+            (HASH, Some(value)) => hash = Some(parse_hash(value.as_bytes()).map_err(wrong)?),
+            _ => {
+                let name = excerpt(name);
+                return Err(wrong(format!(
+                    "`{API}` takes texts for `project`, `key` and `{HASH}`, not `{name}`"
+                )));
+            }
+        }
+    }
+    let is_admin = request.access.may(Rights::ADMIN);
+    let is_meant = move |key: Key, entry: &Entry| {
+        // With parts, a client could spell out the names that it may not see.
+        let has = |part: &str| match is_admin {
+            true => String::from_utf8_lossy(entry.name()).contains(part),
+            false => entry.name() == part.as_bytes(),
+        };
+        project.is_none_or(|project| project.number() == entry.project())
+            && hash.is_none_or(|hash| hash == key.short())
+            && part.as_deref().is_none_or(has)
+    };
+    let service = Arc::clone(&port.service);
+    let found = tokio::task::spawn_blocking(move || service.fullest_keys(KEYS_MAX, is_meant)).await;
+    let stopping = |_| {
+        HttpError::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "SHUTTING_DOWN",
+            "the node is stopping".to_owned(),
+        )
+    };
+    let now = port.service.clock.now().time;
+    let state = |(key, entry): (Key, Entry)| {
+        let (name, value) = match is_admin {
+            true => ("key", entry.name().escape_ascii().to_string()),
+            false => (HASH, format!("{:016x}", key.short())),
+        };
+        LimitState {
+            limit: Project::of_number(entry.project()).name().to_owned(),
+            kind: API.to_owned(),
+            mode: "enforce".to_owned(),
+            applies: true,
+            key: Map::from_iter([(name.to_owned(), value.into())]),
+            of: entry.quota(),
+            used: Some(entry.used(now)),
+            remaining: entry.quota().map(|quota| quota.saturating_sub(entry.used(now))),
+            full_ns: entry.expires_after(now).map(Nanos::get),
+            ..LimitState::default()
+        }
+    };
+    let limits = found.map_err(stopping)?.into_iter().map(state).collect();
+    let policy_version = version_text(port.service.policy.load().policy.version());
+    Ok(UsageReport { api: API.to_owned(), tier: None, account: None, policy_version, limits })
+}

@@ -1,0 +1,75 @@
+//! Counters, scripts and transactions: what `tests/redis/replies.py` cannot learn from Redis.
+
+use super::*;
+
+/// The start of a call of the newest script with this program.
+fn script(program: &str) -> String {
+    let mut lines = include_str!("../../scripts.txt").lines();
+    let line = lines.rfind(|line| line.split(' ').nth(1) == Some(program)).unwrap();
+    format!("EVALSHA {}", &line[..40])
+}
+
+proptest! {
+    #[test]
+    fn the_clock_of_a_caller_changes_no_decision(steps in vec((0..SECOND, any::<u32>()), 1..20)) {
+        let mut clients = [TestClient::new(None), TestClient::new(None)];
+        for (passed, wrong) in steps {
+            clients.iter_mut().for_each(|client| client.nanos += passed);
+            for (program, rest) in [
+                ("traefik", "1 a 0.000001 3 9 NOW000000 500000"),
+                ("spring", "2 b c 1 3 NOW 1"),
+                ("moving", "1 d NOW 3 5 1"),
+            ] {
+                let call = |now: u32| format!("{} {rest}", script(program)).replace("NOW", &now.to_string());
+                let reply = clients[0].ask(&call(1));
+                prop_assert!(!reply.starts_with('-'), "{}", reply);
+                prop_assert_eq!(reply, clients[1].ask(&call(wrong)));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_time_in_a_reply_is_on_the_clock_of_the_caller() {
+    let mut client = TestClient::new(None);
+    client.ask(&format!("{} 1 k 77 5 60 2", script("moving")));
+    client.nanos += 10 * SECOND;
+    // For this caller it is 1060.5, so the request came at 1050.5.
+    let reply = client.ask(&format!("{} 1 k 1000.5 5", script("moving-read")));
+    assert_eq!(reply, "*2\r\n$6\r\n1050.5\r\n:2\r\n");
+}
+
+#[test]
+fn what_a_rate_limiter_cannot_do_gets_an_error_that_says_so() {
+    let mut client = TestClient::new(None);
+    for (line, expected) in [
+        ("EVAL 'return 1' 0", "-ERR script e0e1f9fabfc9d4800c877a703b823ac0578ff8db is unknown"),
+        ("EVALSHA e0e1 0", "-NOSCRIPT"),
+        ("SET k text", "this is a rate limiter"),
+        ("HSET k a 1", "Tollkeeper is a rate limiter"),
+        (&format!("INCR {}", "k".repeat(1025)), "at most 1024 bytes, but has 1025"),
+        (&format!("{} 1 k nan 1 1 1 1", script("traefik")), "ARGV[1] must be a number"),
+        (&format!("{} 1 k inf 1 1 1 1", script("traefik")), "check the limiter's settings"),
+        (&format!("{} 1 k 9", script("express").replace(' ', "_RO ")), "read-only"),
+        (&format!("{} 1 a*b*", script("clear")), "pattern must be PREFIX*"),
+        ("MULTI\nINCR k\nCL.THROTTLE k 1 1 1\nEXEC", "by itself\r\n-EXECABORT"),
+        ("MULTI\nINCR k\nFLUSHALL\nEXEC", "by itself\r\n-EXECABORT"),
+        (&format!("MULTI\n{}EXEC", "INCR k\n".repeat(COMMANDS_MAX + 1)), "split it\r\n-EXECABORT"),
+        ("MULTI\nINCR k\nRESET\nEXEC", "-ERR EXEC without MULTI"),
+    ] {
+        let reply = client.ask(line);
+        assert!(reply.contains(expected), "{line}: {reply}");
+        assert_eq!(client.ask("EXISTS k"), ":0\r\n", "{line}");
+    }
+}
+
+#[test]
+fn one_read_may_mix_counters_with_buckets_alone_and_in_a_cluster() {
+    for is_clustered in [false, true] {
+        let service = fuzz::service(Kind { is_clustered, is_overridden: false }, 50);
+        let lines =
+            "INCRBY a 5\nCL.THROTTLE b 0 1 3600\nMULTI\nINCR a\nTTL a\nEXEC\nDEL a b c\nINCR a";
+        let numbers = TestClient::of(service, None).integers(lines);
+        assert_eq!(numbers, [5, 0, 1, 0, -1, 3600, 6, -1, 2, 1]);
+    }
+}

@@ -1,0 +1,154 @@
+//! How Redis clients find the other nodes: `CLUSTER`, `SENTINEL`, `ROLE` and `INFO replication`.
+//!
+//! The nodes look like one shard with all slots. Its master is the leader, because the leader answers
+//! soonest. But every node takes every command. So none ever redirects, and each calls itself a master
+//! when a client asks for its role.
+
+use crate::service::{RedisNode, Service};
+
+use super::builtin::unknown_subcommand;
+use super::parse::Arguments;
+use super::queue::ReplyQueue;
+use super::reply::{self, Version};
+use super::session::shown;
+
+const LAST_SLOT: i64 = 16_383;
+
+/// What `SENTINEL MASTERS` lists. The other commands of Sentinel take any name.
+const MASTER_NAMES: [&str; 2] = ["tollkeeper", "mymaster"];
+
+enum Tree {
+    Text(String),
+    Number(i64),
+    List(Vec<Tree>),
+    Map(Vec<(&'static str, Tree)>),
+}
+
+use Tree::{List, Map, Number};
+
+fn text(of: impl ToString) -> Tree {
+    Tree::Text(of.to_string())
+}
+
+impl Tree {
+    fn write(&self, version: Version, out: &mut Vec<u8>) {
+        match self {
+            Self::Text(text) => reply::bulk(out, text.as_bytes()),
+            Number(number) => reply::integer(out, *number),
+            List(trees) => {
+                reply::array(out, trees.len());
+                trees.iter().for_each(|tree| tree.write(version, out));
+            }
+            Map(pairs) => {
+                reply::map(out, version, pairs.len());
+                for (name, tree) in pairs {
+                    reply::bulk(out, name.as_bytes());
+                    tree.write(version, out);
+                }
+            }
+        }
+    }
+}
+
+/// Runs `CLUSTER`, `SENTINEL` or `ROLE`. `name` is in capitals.
+pub(super) fn run(
+    name: &[u8],
+    service: &Service,
+    arguments: Arguments<'_>,
+    version: Version,
+    queue: &mut ReplyQueue,
+) {
+    let (nodes, own) = (service.redis_nodes(), service.node());
+    let others = nodes.iter().filter(|node| node.number != own);
+    let asked = shown(arguments.get(2));
+    let tree = match (name, &arguments.get(1).to_ascii_uppercase()[..], &nodes[..]) {
+        (b"ROLE", ..) => {
+            let replicas = others.map(|of| List(vec![text(&of.host), text(of.port), text(0)]));
+            List(vec![text("master"), Number(0), List(replicas.collect())])
+        }
+        (.., []) => return queue.push_error("CLUSTERDOWN this node is cut off: ask another one"),
+        (b"CLUSTER", b"SLOTS", _) => {
+            let node = |of: &RedisNode| {
+                List(vec![text(&of.host), Number(of.port.into()), text(id(of.number))])
+            };
+            let slots = [Number(0), Number(LAST_SLOT)].into_iter();
+            List(vec![List(slots.chain(nodes.iter().map(node)).collect())])
+        }
+        (b"CLUSTER", b"SHARDS", [master, ..]) => List(vec![Map(vec![
+            ("slots", List(vec![Number(0), Number(LAST_SLOT)])),
+            ("nodes", List(nodes.iter().map(|node| in_shard(node, master)).collect())),
+        ])]),
+        (b"CLUSTER", b"NODES", [master, ..]) => {
+            text(nodes.iter().map(|node| line(node, master, own)).collect::<String>())
+        }
+        (b"CLUSTER", b"INFO", _) => text(format!(
+            "cluster_state:ok\r\ncluster_slots_assigned:16384\r\ncluster_slots_ok:16384\r\n\
+             cluster_known_nodes:{}\r\ncluster_size:1\r\n",
+            nodes.len()
+        )),
+        (b"CLUSTER", b"MYID", _) => text(id(own)),
+        (b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", [master, ..]) => {
+            List(vec![text(&master.host), text(master.port)])
+        }
+        (b"SENTINEL", b"MASTER", [master, ..]) => watched(master, &asked, "master", &nodes),
+        (b"SENTINEL", b"MASTERS", [master, ..]) => {
+            List(MASTER_NAMES.map(|name| watched(master, name, "master", &nodes)).into())
+        }
+        (b"SENTINEL", b"REPLICAS" | b"SLAVES", [_, replicas @ ..]) => {
+            List(replicas.iter().map(|of| watched(of, &id(of.number), "slave", &nodes)).collect())
+        }
+        (b"SENTINEL", b"SENTINELS", _) => {
+            List(others.map(|of| watched(of, &id(of.number), "sentinel", &nodes)).collect())
+        }
+        _ => return queue.push_error(&unknown_subcommand(arguments)),
+    };
+    queue.push_encoded(|out| tree.write(version, out));
+}
+
+/// The lines of `INFO` about the other nodes.
+pub(super) fn replicas(service: &Service) -> String {
+    let mut others = service.redis_nodes();
+    others.retain(|node| node.number != service.node());
+    let lines = others.iter().enumerate().map(|(index, RedisNode { host, port, .. })| {
+        format!("slave{index}:ip={host},port={port},state=online,offset=0,lag=0\r\n")
+    });
+    format!("connected_slaves:{}\r\n{}", others.len(), lines.collect::<String>())
+}
+
+fn id(node: u64) -> String {
+    format!("{node:040x}")
+}
+
+fn line(node: &RedisNode, master: &RedisNode, own: u64) -> String {
+    let myself = if node.number == own { "myself," } else { "" };
+    let role = match node.number == master.number {
+        true => format!("master - 0 0 1 connected 0-{LAST_SLOT}"),
+        false => format!("slave {} 0 0 1 connected", id(master.number)),
+    };
+    format!("{} {}:{}@0 {myself}{role}\n", id(node.number), node.host, node.port)
+}
+
+fn in_shard(node: &RedisNode, master: &RedisNode) -> Tree {
+    Map(vec![
+        ("id", text(id(node.number))),
+        ("port", Number(node.port.into())),
+        ("ip", text(&node.host)),
+        ("endpoint", text(&node.host)),
+        ("role", text(if node.number == master.number { "master" } else { "replica" })),
+        ("replication-offset", Number(0)),
+        ("health", text("online")),
+    ])
+}
+
+/// A node as Sentinel describes it.
+fn watched(node: &RedisNode, name: &str, role: &str, all: &[RedisNode]) -> Tree {
+    Map(vec![
+        ("name", text(name)),
+        ("ip", text(&node.host)),
+        ("port", text(node.port)),
+        ("runid", text(id(node.number))),
+        ("flags", text(role)),
+        ("num-slaves", text(all.len() - 1)),
+        ("num-other-sentinels", text(all.len() - 1)),
+    ])
+}

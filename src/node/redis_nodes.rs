@@ -1,0 +1,37 @@
+//! Keeps the list of nodes that Redis clients are told, so that they can fail over.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::config::{Config, host_and_port};
+use crate::service::{RedisNode, Service};
+
+/// How often the other nodes are asked. A new leader is told to clients at once.
+const ASK_EVERY: Duration = Duration::from_millis(500);
+
+/// Starts to keep the list. `address` is where this node listens for Redis clients.
+pub(super) fn start(config: &Config, address: SocketAddr, service: Arc<Service>) {
+    let listened =
+        (!address.ip().is_unspecified()).then(|| (address.ip().to_string(), address.port()));
+    let alone = config.cluster.is_none().then(|| (String::new(), address.port()));
+    let number = service.node();
+    if let Some((host, port)) = config.resp_advertise.clone().or(listened).or(alone) {
+        let _ = service.redis.own.set(RedisNode { number, host, port });
+    }
+    let Some(cluster) = service.cluster_control.get().cloned() else { return };
+    tokio::spawn(async move {
+        while !service.is_draining() {
+            // This node listens on all its addresses. Clients get the one that its peers use.
+            if service.redis.own.get().is_none()
+                && let Ok(status) = cluster.status().await
+                && let Some(own) = status.nodes.iter().find(|member| member.node == number)
+                && let Some((host, _)) = host_and_port(&own.peer)
+            {
+                let _ = service.redis.own.set(RedisNode { number, host, port: address.port() });
+            }
+            service.find_redis_nodes().await;
+            tokio::time::sleep(ASK_EVERY).await;
+        }
+    });
+}

@@ -1,0 +1,53 @@
+//! Items that call the store of Redis clients.
+
+use crate::engine::group::{self, Undecided};
+use crate::engine::store::Called;
+use crate::engine::table::Pinned;
+use crate::engine::time::Now;
+use crate::service::Problem;
+
+use super::{Operation, Progress, Requests, ValueRange};
+
+impl Requests {
+    /// Adds encoded [calls](crate::engine::store::Call), which are performed with nothing between them.
+    /// `bytes_max` is the store's maximum.
+    pub fn call(&mut self, calls: &[u8], bytes_max: u64) -> usize {
+        let calls = self.store_value(calls);
+        self.push(Operation::Call { calls, bytes_max })
+    }
+
+    /// The calls of an item, if it has any.
+    pub(in crate::service) fn calls(&self, index: usize) -> &[u8] {
+        match self.items[index].operation {
+            Operation::Call { calls, .. } => calls.of(&self.text),
+            _ => &[],
+        }
+    }
+
+    /// Performs the calls of an item on this node's store.
+    pub(in crate::service) fn perform_calls(
+        &mut self,
+        calls: ValueRange,
+        pinned: &Pinned<'_>,
+        now: Now,
+        bytes_max: u64,
+    ) -> group::Outcome {
+        self.outcomes.call(pinned, calls.of(&self.text), now, bytes_max)
+    }
+
+    /// What came of each call of an item.
+    ///
+    /// # Errors
+    /// Why they got no decision.
+    pub fn called(&self, index: usize) -> Result<&[Called], Problem> {
+        match self.items.get(index).map(|item| item.progress) {
+            Some(Progress::Counted(outcome))
+                if let group::Outcome::Called { from, to } = self.outcomes.list[outcome] =>
+            {
+                Ok(&self.outcomes.called[from..to])
+            }
+            Some(Progress::Failed(problem)) => Err(problem),
+            _ => Err(Problem::Undecided(Undecided::Unknown)),
+        }
+    }
+}
