@@ -5,7 +5,7 @@
 //! | step | what happens | may wait |
 //! | --- | --- | --- |
 //! | [`PreparedTable::of`] | the table gets ready for a snapshot | for threads in the table |
-//! | [`PreparedTable::mark`] | this moment becomes the time of the snapshot | no |
+//! | [`PreparedTable::mark`] | this moment becomes the time of the snapshot | for the store's lock |
 //! | `write` | the counters are written with their state of that time | for the disk |
 //!
 //! After the mark, the table saves the old state of each counter that changes before the writer has

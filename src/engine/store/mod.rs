@@ -58,6 +58,8 @@ pub struct Store {
     /// The time of the last call. Threads may get the lock in another order than they read the clock.
     latest: Timestamp,
     next_swept: usize,
+    /// No entry of any page expires before this millisecond.
+    earliest: i64,
 }
 
 #[derive(Clone, Default)]
@@ -100,8 +102,8 @@ impl Store {
     /// An empty store.
     pub fn new(seed: &Seed) -> Self {
         let space = KeySpace::derive(seed, [&b"store"[..]]);
-        let (pages, size, latest, next_swept) = Default::default();
-        Self { space, pages, size, latest, next_swept }
+        let (pages, size, latest, next_swept, earliest) = Default::default();
+        Self { space, pages, size, latest, next_swept, earliest }
     }
 
     /// Performs a call. It adds nothing if the live keys take `bytes_max` already.
@@ -120,7 +122,7 @@ impl Store {
         let room = match found().count() {
             _ if !call.program.adds_keys() => u64::MAX,
             0 => bytes_for_new_keys(bytes_max),
-            found if found < count || call.program == Program::MovingWindow => bytes_max,
+            found if found < count || scripts::grows(call, &open[0], now) => bytes_max,
             _ => u64::MAX,
         };
         let mut standing = None;
@@ -159,11 +161,6 @@ impl Store {
         self.size
     }
 
-    /// Whether it has ever had a key.
-    pub fn was_used(&self) -> bool {
-        !self.pages.is_empty()
-    }
-
     /// The key with this name.
     pub fn key(&self, name: &[u8]) -> Key {
         self.space.key_of_one(name)
@@ -192,11 +189,15 @@ impl Store {
 
     /// Whether the live keys take less than this. Sweeps until that is known.
     fn is_below(&mut self, bytes: u64) -> bool {
-        for _ in 0..self.pages.len() {
-            if self.size.bytes < bytes {
-                break;
+        if self.size.bytes >= bytes && self.earliest < millis(self.latest) {
+            for _ in 0..self.pages.len() {
+                self.sweep(self.latest, 1);
+                if self.size.bytes < bytes {
+                    return true;
+                }
             }
-            self.sweep(self.latest, 1);
+            // So a flood of new keys does not walk all pages for each refusal.
+            self.earliest = self.pages.iter().map(|page| page.earliest).min().unwrap_or_default();
         }
         self.size.bytes < bytes
     }
@@ -241,6 +242,7 @@ impl Store {
         if self.pages.is_empty() {
             self.pages.resize(PAGES, Page::default());
         }
+        self.earliest = self.earliest.min(entry.expires_at);
         self.size.bytes += entry.bytes();
         self.size.keys[usize::from(entry.project())] += 1;
         let page = &mut self.pages[key.short() as usize % PAGES];

@@ -24,6 +24,17 @@ const FLOAT_MAX: f64 = 1e19;
 
 type Decided = Result<(Reply, Standing), StoreError>;
 
+/// Whether a call makes an existing key larger. Only a moving window can, by a request that it allows.
+/// So a full store still denies, and a window may replace the requests that have left it.
+pub(super) fn grows(call: &Call<'_>, key: &OpenKey<'_>, now: Now) -> bool {
+    let (Program::MovingWindow, Some(Value::Hits(hits))) = (call.program, key.value()) else {
+        return false;
+    };
+    let ([quota, seconds, cost, ..], (gone, used)) = (call.numbers, hits.current(micros(now.time)));
+    hits.window != seconds.saturating_mul(SECOND)
+        || gone == 0 && !acquired(used, cost, quota).1.is_denied
+}
+
 /// Runs a call on its keys. Sets `standing` if the call has a quota.
 pub(super) fn run(
     call: &Call<'_>,

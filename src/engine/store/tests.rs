@@ -111,6 +111,21 @@ fn a_full_store_refuses_new_keys_until_one_expires() {
     assert_eq!([count(b"c", 1001), count(b"b", 1001)], [Ok(1.into()), Ok(2.into())]);
 }
 
+/// It used to answer with an error, and limiters that fail open let the request pass.
+#[test]
+fn a_full_store_still_denies_a_moving_window() {
+    let mut store = Store::new(&SEED);
+    let mut hit = |quota, millis, bytes_max| {
+        store
+            .perform(&call(Program::MovingWindow, b"a", [quota, 1, 1]), at(millis), bytes_max)
+            .reply
+    };
+    let [allowed, _, denied] = [0, 500, 600].map(|millis| hit(2, millis, 9000));
+    assert_ne!(allowed, denied);
+    let full = Err(StoreError::Full { bytes_max: 1 });
+    assert_eq!([hit(2, 700, 1), hit(3, 700, 1), hit(2, 1200, 1)], [denied, full, allowed]);
+}
+
 #[test]
 fn the_hash_of_a_table_and_a_new_wall_time_cover_the_store() {
     let table = Table::new(9, &SEED);

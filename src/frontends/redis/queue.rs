@@ -41,7 +41,7 @@ pub(super) enum QueuedReply {
     Receipt(usize, Box<[Box<str>]>, Version),
     /// The reply to `DEL`. Each of the `keys` has two requests: a check, and then a reset.
     /// A request to the store may follow them.
-    Deleted { first: usize, keys: usize, has_calls: bool },
+    Deleted { first: usize, keys: usize },
     /// A reply from the store, and where its shapes begin and end.
     Stored(usize, [u16; 2], Version),
     /// A single number: the reply to `TOLL.REPORT`, `TOLL.RELEASE` or `TOLL.RENEW`.
@@ -109,9 +109,7 @@ impl ReplyQueue {
                     Outcome::Failed(problem) => Err(problem_message(problem)),
                     _ => Err(undecided()),
                 },
-                QueuedReply::Deleted { first, keys, has_calls } => {
-                    write_deleted(batch, first, keys, has_calls.then_some(first + 2 * keys), out)
-                }
+                QueuedReply::Deleted { first, keys } => write_deleted(batch, first, keys, out),
                 QueuedReply::Stored(index, [from, to], version) => {
                     let shapes = &self.shapes[from.into()..to.into()];
                     transaction::write(batch, index, shapes, version, out)
@@ -163,14 +161,16 @@ fn write_deleted(
     batch: &Batch,
     first: usize,
     keys: usize,
-    calls: Option<usize>,
     out: &mut Vec<u8>,
 ) -> Result<(), String> {
-    let called = calls.map_or(Ok(&[][..]), |index| batch.called(index)).map_err(problem_message)?;
+    let called = batch.called(first + 2 * keys).map_err(problem_message)?;
     let mut deleted = 0;
     for key in 0..keys {
         let (check, reset) = (first + 2 * key, first + 2 * key + 1);
-        if let Outcome::Failed(problem) = batch.outcome(reset) {
+        // If the table has no room for the counter, there was none to reset.
+        if let Outcome::Failed(problem) = batch.outcome(reset)
+            && !matches!(problem, Problem::Refused(Refusal::TableFull { .. }))
+        {
             return Err(problem_message(problem));
         }
         if called.get(key).is_some_and(|called| called.reply == Ok(1.into())) {

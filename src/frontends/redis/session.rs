@@ -77,7 +77,8 @@ impl Session {
     ) -> Progress {
         let mut consumed = 0;
         loop {
-            if queue.is_full() {
+            // One `DEL` makes many requests, and all of a batch must fit one group of the log.
+            if queue.is_full() || batch.len() >= super::COMMANDS_MAX {
                 let more = consumed < input.len();
                 return Progress { consumed, more, closes: false };
             }
@@ -167,7 +168,7 @@ impl Session {
             }
             b"TOLL.RELEASE" => check::release(arguments, batch),
             b"TOLL.RENEW" => check::renew(arguments, batch),
-            _ => throttle::delete(arguments, service, batch, queue),
+            _ => throttle::delete(arguments, service, batch),
         };
         match added {
             Ok(reply) => queue.push(reply),

@@ -9,7 +9,7 @@ use crate::engine::time::{Nanos, SECOND};
 use crate::service::{Batch, Intent, Service};
 
 use super::parse::Arguments;
-use super::queue::{QueuedReply, ReplyQueue};
+use super::queue::QueuedReply;
 use super::session::wrong_argument_count;
 use super::transaction::Calls;
 use super::{KEY_BYTES_MAX, counters, reply};
@@ -82,7 +82,6 @@ pub(super) fn delete(
     arguments: Arguments<'_>,
     service: &Service,
     batch: &mut Batch,
-    queue: &ReplyQueue,
 ) -> Result<QueuedReply, String> {
     if arguments.len() < 2 {
         return Err(wrong_argument_count(arguments));
@@ -99,12 +98,8 @@ pub(super) fn delete(
         batch.inline(&[charge], Intent::Charge);
         batch.amend_inline(charge, Amend::Set(0));
     }
-    // Until somebody uses the store, `DEL` must work in a cluster with nodes that do not know it.
-    let has_calls = !queue.shapes.is_empty() || service.table.load().store().was_used();
-    if has_calls {
-        batch.call(&calls.bytes);
-    }
-    Ok(QueuedReply::Deleted { first, keys: arguments.len() - 1, has_calls })
+    batch.call(&calls.bytes);
+    Ok(QueuedReply::Deleted { first, keys: arguments.len() - 1 })
 }
 
 /// The counter's key for the name that the client gave.
