@@ -261,8 +261,11 @@ fn figures(visit: &Visit<'_>, api: &Handle, counter: &LimitState, denials: u64) 
         }
         (gauge(percent))
         dl .facts {
-            div { dt { "Used" } dd { (grouped(used)) } }
-            @if counter.reserved > 0 { div { dt { "Reserved" } dd { (grouped(counter.reserved)) } } }
+            div {
+                dt { "Used" }
+                dd { (grouped(used)) }
+                @if counter.reserved > 0 { dd .muted { (grouped(counter.reserved)) " reserved" } }
+            }
             div { dt { "Left" } dd { (counter.remaining.map_or("unlimited".to_owned(), grouped)) } }
             div {
                 dt { @if counter.mode == "shadow" { "Would deny" } @else { "Denied" } ", last hour" }
