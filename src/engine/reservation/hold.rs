@@ -31,8 +31,8 @@ impl Hold {
         Self { charge: Charge { cost: 0, ..*charge }, terms, refundable: Vec::new() }
     }
 
-    /// Whether later steps need the hold. A permit does without, and so does a limit in shadow mode
-    /// that would have denied the reservation.
+    /// Whether later steps need the hold. They do not for concurrency limits, unlimited quotas,
+    /// limits that are charged by report, and shadow limits that would have denied the reservation.
     pub(super) fn lasts(&self, reading: &Reading) -> bool {
         reading.fits
             && self.charge.on != ChargeOn::Report
@@ -61,7 +61,8 @@ impl Hold {
         }
     }
 
-    /// Notes a charge of an allowed check. A cap takes nothing, so it always sees the total.
+    /// Records a charge of an allowed check. A cap has no counter, so nothing is recorded for it,
+    /// and each step compares the whole total with the cap.
     pub(super) fn note(&mut self, units: u64, reading: &Reading, at: Timestamp) {
         if units == 0 || !reading.fits || reading.quota.storage() == Storage::None {
             return;
@@ -101,7 +102,7 @@ impl Hold {
         if units > self.charge.cost && !planted(Mutant::OverrunForgotten) {
             pinned.overrun(&self.charge, units - self.charge.cost, stamp)?;
         }
-        // A stream uses its first units first, so the latest ones are those that it has not used.
+        // A stream uses its units in the order of the charges, so refunds begin with the latest.
         let mut unused = self.charge.cost.saturating_sub(units);
         for past in self.refundable.iter_mut().rev() {
             let units = unused.min(past.units);

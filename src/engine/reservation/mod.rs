@@ -1,15 +1,16 @@
 //! Reservations: units that are charged by an estimate, and corrected once the cost is known.
 //! `src/engine/RESERVATIONS.md` explains them to users.
 //!
-//! Reserved units are ordinary charges in the table, so checks know nothing about reservations. This
-//! module remembers who was charged what and when. The table decides how much of that still counts.
+//! Reserved units are ordinary charges in the table, so checks know nothing about reservations.
+//! This module remembers who was charged what and when. The table decides how much of that still
+//! counts.
 //!
 //! ```text
 //!  reserve ─> open ── settle or cancel ───────────────────────────> gone
 //!              └─ lease ends ─> expired ── the same, or LATE_MAX ──> gone
 //! ```
 //!
-//! One thread at a time changes the reservations. Checks go on beside it.
+//! One thread at a time changes the reservations. Checks run concurrently with it.
 
 mod step;
 
@@ -40,17 +41,17 @@ pub use step::{
     Amount, METERS_MAX, Meter, Receipt, ReservationId, ReservationState, Step, Terms, Unsettled,
 };
 
-/// The lease of a client that names none.
+/// The lease if the client does not ask for one.
 pub const LEASE_DEFAULT: Nanos = Nanos::from_secs(600);
 
-/// No reservation is open for longer, however often it is prolonged. Its charges know only the
-/// current calendar window and the next one, so this must be less than a day.
+/// The longest time that a reservation stays open, however often it is prolonged. Its charges know
+/// only the current calendar window and the next one, so this must be less than a day.
 pub const LIFE_MAX: Nanos = Nanos::from_secs(12 * 3600);
 
 /// For how long an expired reservation can still be settled.
 pub const LATE_MAX: Nanos = Nanos::from_secs(600);
 
-/// The most records. A reservation has one, and one more for each of its limits.
+/// The maximum number of records. A reservation takes one, and one more for each of its limits.
 pub const RECORDS_MAX: usize = 1_000_000;
 
 /// The most reservations that one call of [`Reservations::expire`] ends or forgets.
@@ -58,7 +59,7 @@ const EXPIRIES_MAX: usize = 1024;
 
 /// All reservations of an instance.
 pub struct Reservations {
-    /// A snapshot shares them, so that it need not copy them while others wait.
+    /// A snapshot shares the reservations, so that it need not copy them while other threads wait.
     all: BTreeMap<ReservationId, Arc<Reservation>>,
     by_time: BTreeSet<(Timestamp, ReservationId)>,
     by_counter: BTreeSet<(Key, ReservationId)>,
@@ -85,7 +86,7 @@ pub struct Reservation {
 pub struct ReservationCounts {
     /// Reservations that are open now.
     pub open: u64,
-    /// Their records and those of expired ones, see [`RECORDS_MAX`].
+    /// The records of open and expired reservations, see [`RECORDS_MAX`].
     pub records: usize,
     /// Reservations that were settled in time.
     pub settled: u64,
@@ -95,7 +96,8 @@ pub struct ReservationCounts {
     pub expired: u64,
 }
 
-/// The outcome of a step. A denied or refused reservation has no receipt.
+/// The outcome of a step. There is no receipt if the step is refused, or if a new reservation is
+/// denied or has no charges.
 type Answer = (Outcome, Option<Receipt>);
 
 impl Reservations {
@@ -124,7 +126,7 @@ impl Reservations {
             {
                 Err(Refusal::BadLease { found: *lease })
             }
-            // A node of a cluster does this without the log, so it must not even take a number.
+            // A cluster node does this without the log, so it must not take a serial number.
             Step::Reserve { .. } if charges.is_empty() => {
                 Ok((Outcome::Decided(allowed_before(stamp.now(), None, &[])), None))
             }
@@ -191,7 +193,7 @@ impl Reservations {
         }
         let mut readings = readings.iter();
         new.holds.retain(|hold| readings.next().is_some_and(|reading| hold.lasts(reading)));
-        // A denial takes no number, because a node may deny without the log.
+        // A denial takes no serial number, because a node may deny without the log.
         new.id = self.next_id(request, pinned);
         new.permit = decision.permit.map(|permit| permit.id);
         new.renew(None, pinned, stamp);
@@ -251,8 +253,8 @@ impl Reservations {
         Ok(found.receipt(state, stamp.now()))
     }
 
-    /// Settles a reservation, or cancels it if there is no `used`. After a refusal it stays, and a
-    /// repeat does the rest.
+    /// Settles a reservation, or cancels it if `used` is `None`. If the table refuses an overrun,
+    /// the reservation stays, and a retry settles the remaining limits.
     fn close<F: FnMut() -> Now>(
         &mut self,
         id: ReservationId,
@@ -327,7 +329,8 @@ impl Reservations {
         }
     }
 
-    /// Notes that an operator has set the clock. Windows have moved, so they refund nothing.
+    /// Notes that an operator has set the clock. Fixed and calendar windows have moved, so earlier
+    /// charges in them can no longer be refunded.
     pub fn note_clock_set(&mut self) {
         for hold in self.all.values_mut().flat_map(|found| &mut Arc::make_mut(found).holds) {
             hold.refundable.retain(|past| past.window.is_none());
@@ -400,7 +403,7 @@ impl Reservation {
         self.holds.iter_mut().for_each(|hold| hold.charge.limit = number_of(hold.charge.limit));
     }
 
-    /// Its amounts, of which some are replaced.
+    /// Returns its amounts, with those in `named` replaced.
     fn amounts_with(&self, named: &[Amount]) -> Result<Vec<Amount>, Refusal> {
         let mut amounts = self.amounts.clone();
         for new in named {
@@ -411,7 +414,7 @@ impl Reservation {
         Ok(amounts)
     }
 
-    /// Charges what new totals add.
+    /// Raises the amounts to new totals, and charges the difference.
     fn raise<F: FnMut() -> Now>(
         &mut self,
         totals: &[Amount],
@@ -424,7 +427,7 @@ impl Reservation {
         }
         let grows = |hold: &&mut Hold| hold.units(&amounts) > hold.units(&self.amounts);
         let mut holds: Vec<&mut Hold> = self.holds.iter_mut().filter(grows).collect();
-        // Such a charge could cut a bucket's debt, or open a window again.
+        // An outdated charge could reduce a bucket's debt, or open a window again.
         if holds.iter().any(|hold| pinned.is_outdated(&hold.charge, stamp)) {
             return Ok(ReservationState::Denied);
         }
@@ -511,7 +514,7 @@ fn fitted<F: FnMut() -> Now>(
     Ok(charges(amounts))
 }
 
-/// Makes one charge for each hold, or none.
+/// Charges all holds, or none of them.
 fn charge<F: FnMut() -> Now>(
     holds: &mut [&mut Hold],
     charges: &[Charge],

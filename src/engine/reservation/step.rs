@@ -27,7 +27,8 @@ impl fmt::Display for ReservationId {
     }
 }
 
-/// A hash of a meter's name. It does not depend on the policy, which may change before a settlement.
+/// A hash of a meter's name. It does not depend on the policy, which may change before the
+/// reservation is settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Meter(pub u64);
 
@@ -45,7 +46,7 @@ pub struct Amount {
     pub meter: Meter,
     /// How much the client wants, or has used.
     pub amount: u64,
-    /// If less is left, the client takes what is left, down to this.
+    /// The least that the client accepts. If less than `amount` is left, it takes what is left.
     pub at_least: u64,
 }
 
@@ -70,7 +71,7 @@ pub enum Unsettled {
 pub struct Terms {
     /// The limit's meter, as an index in the reservation's amounts.
     pub meter: u8,
-    /// The units that the limit charges for one of the meter.
+    /// The units that the limit charges for each unit of the meter.
     pub each: u64,
     /// What happens at the expiry.
     pub unsettled: Unsettled,
@@ -83,7 +84,7 @@ pub enum Step {
     Reserve {
         /// The estimate, for every meter that later steps may name.
         amounts: Vec<Amount>,
-        /// One for each charge of the command. They replace its cost.
+        /// The terms for each charge of the command. The cost comes from them, not from the charge.
         terms: Vec<Terms>,
         /// Time until the expiry. `None` is [`LEASE_DEFAULT`](super::LEASE_DEFAULT).
         lease: Option<Nanos>,
@@ -128,7 +129,7 @@ impl Receipt {
     }
 }
 
-/// What came of a step.
+/// The state of a reservation after a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReservationState {
     /// It is reserved or prolonged.
@@ -137,7 +138,7 @@ pub enum ReservationState {
     Denied,
     /// It is settled or cancelled now.
     Closed,
-    /// It had expired. It cannot be prolonged, but a settlement or cancellation was still made.
+    /// It had expired. It can still be settled or cancelled, but not prolonged.
     Expired,
     /// It was closed before, expired long ago, or never existed. Nothing has changed.
     Unknown,

@@ -101,7 +101,7 @@ impl Node {
         outcomes
     }
 
-    /// Takes a step as a replica does: from its words.
+    /// Performs a step as a replica does: encodes it, and decodes it first.
     fn step(&mut self, step: &Step, id: Option<RequestId>) -> Option<Receipt> {
         let (mut words, charges) = (Vec::<u64>::new(), self.charges);
         let charges = if matches!(step, Step::Reserve { .. }) { &charges[..] } else { &[] };
@@ -189,7 +189,7 @@ fn histories() -> impl Strategy<Value = History> {
 #[derive(Default)]
 struct Model {
     calls: Vec<Call>,
-    /// The second of each admission, and its units that nobody has said to be unused.
+    /// For each admission: its second, and its units minus those that were reported as unused.
     admitted: Vec<(u64, u64)>,
     /// The admissions that were plain checks.
     checks: Vec<usize>,
@@ -212,7 +212,8 @@ impl Call {
         !self.is_closed && self.expires_at.is_some()
     }
 
-    /// What it uses beyond its admissions is the stated debt.
+    /// Sets what the call has really used. Units beyond its admissions are debt, and do not count
+    /// as admitted.
     fn uses(&mut self, mut units: u64, admitted: &mut [(u64, u64)]) {
         self.owes = units;
         for index in &self.admissions {

@@ -1,5 +1,6 @@
 //! Steps and reservations as 64-bit words, for logs and snapshots. `cluster/FORMAT.md` and
-//! `disk/FORMAT.md` describe them. Readers return `None` for words that no writer makes.
+//! `disk/FORMAT.md` describe them. Readers return `None` if words are missing, or if a tag, length,
+//! cost or quota is invalid.
 
 use alloc::vec::Vec;
 
@@ -46,7 +47,7 @@ impl Step {
         }
     }
 
-    /// Reads a step whose command has so many charges.
+    /// Reads a step. `charges` is the number of charges in its command.
     pub fn read(next: &mut Reader<'_>, charges: usize) -> Option<Self> {
         Some(match (next()?, charges) {
             (1, _) => Self::Reserve {

@@ -1,16 +1,16 @@
-//! The order in which sessions go if there are too many of them.
+//! The order in which sessions are evicted if there are too many of them.
 //!
-//! Each request moves its session back in this order, but that is noted only when the session comes
-//! to the front. So a request costs nothing here. It makes at most one later opening of a session
-//! take one step more.
+//! Each request moves its session back in this order. The order is updated lazily, when the session
+//! comes to the front. So a request costs nothing here. At most, it adds one step when a later
+//! session is opened.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::cmp::Reverse;
 
 use crate::engine::time::{Nanos, Timestamp};
 
-/// The place of a session among those of its owner. The least one goes first: a session that
-/// remembers no request, then the one used least recently.
+/// The place of a session among those of its owner. The lowest is evicted first: sessions that
+/// remember no request, then the least recently used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
     pub(super) remembers: bool,
@@ -19,13 +19,13 @@ pub(super) struct Place {
     pub(super) name: u64,
 }
 
-/// All sessions. A place may be outdated. Then the true one is behind it.
+/// All sessions. A stored place may be outdated. Then the true place is further back.
 #[derive(Default)]
 pub(super) struct Order {
     by_use: BTreeSet<(Timestamp, u64)>,
     by_owner: BTreeMap<u64, BTreeSet<Place>>,
-    /// For each owner: how many sessions it has, the first of them, and its number. The greatest
-    /// owner loses sessions.
+    /// For each owner: how many sessions it has, the first of them, and its number. The owner with
+    /// the most sessions loses some.
     owners: BTreeSet<(usize, Reverse<Place>, u64)>,
 }
 
@@ -52,7 +52,8 @@ impl Order {
         }
     }
 
-    /// The name of a session without a request for longer than `idle`, if there may be one.
+    /// The name of a session that seems to have had no request for longer than `idle`. Its place
+    /// may be outdated.
     pub(super) fn idle(&self, idle: Nanos, now: Timestamp) -> Option<u64> {
         let (used_at, name) = self.by_use.first()?;
         (now.since(*used_at) > idle).then_some(*name)

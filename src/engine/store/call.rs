@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 
 use super::{NAME_BYTES_MAX, PROJECTS_MAX};
 
-/// What a call does. Each says which numbers it takes. Times are in milliseconds, unless it says
-/// otherwise. A *float* is the bits of an `f64`.
+/// What a call does. Each variant lists its numeric arguments after a colon. Times are in
+/// milliseconds, unless it says otherwise. A *float* is the bits of an `f64`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Program {
     /// `INCRBY`: the increment.
@@ -29,34 +29,38 @@ pub enum Program {
     Clear = 8,
     /// rate-limit-redis: the window, whether each request renews it.
     Express = 9,
-    /// Its earlier form: the same, and the time to live below which the window is renewed.
+    /// Earlier rate-limit-redis: as `Express`, then the time to live below which it renews the
+    /// window.
     ExpressEarly = 10,
-    /// Reads its count and time to live.
+    /// Reads the count and time to live for rate-limit-redis.
     ExpressRead = 11,
     /// rate-limiter-flexible: the cost, the window in seconds, the quota or -1.
     Flexible = 12,
     /// @fastify/rate-limit: the window, the quota, whether denials renew it, or double it.
     Fastify = 13,
-    /// Its earlier form, which knows a new key by its missing expiry: the same.
+    /// Earlier @fastify/rate-limit, where a key without an expiry is new: as `Fastify`.
     FastifyEarly = 14,
-    /// Its first form: the same, and after how many denials it bans.
+    /// The earliest @fastify/rate-limit: as `Fastify`, then after how many denials it bans.
     FastifyBan = 15,
-    /// Reads its count and time to live.
+    /// Reads the count and time to live for @fastify/rate-limit.
     FastifyRead = 16,
-    /// Gives one request back: the window.
+    /// Gives one request back for @fastify/rate-limit: the window.
     FastifyRefund = 17,
-    /// @nestjs/throttler, with keys for count and block: the window, the quota, the time of a block.
+    /// @nestjs/throttler, with one key for the count and one for the block: the window, the quota,
+    /// the duration of a block.
     Throttler = 18,
     /// The fixed window of Python's limits: the window in seconds, the cost.
     FixedWindow = 19,
-    /// Its moving window: the quota, the window in seconds, the cost.
+    /// The moving window of Python's limits: the quota, the window in seconds, the cost.
     MovingWindow = 20,
-    /// Reads it: its start in microseconds by the caller's clock, the quota, and which time to reply.
-    /// 0 is the oldest as text, 1 the oldest in whole seconds, and 2 the newest in whole seconds.
+    /// Reads a moving window: its start in microseconds by the caller's clock, the quota, and which
+    /// request's time to return. 0 is the oldest as text, 1 the oldest in whole seconds, and 2 the
+    /// newest in whole seconds.
     MovingWindowRead = 21,
-    /// Its sliding window, with keys for the last and this one: quota, window in seconds, cost.
+    /// The sliding window of Python's limits, with keys for the previous and the current window:
+    /// the quota, the window in seconds, the cost.
     SlidingWindow = 22,
-    /// Reads it, and moves it on: the window in seconds.
+    /// Reads a sliding window, and advances it if it is due: the window in seconds.
     SlidingWindowRead = 23,
     /// Traefik: floats for tokens a microsecond, burst and longest delay; the seconds to live.
     Traefik = 24,
@@ -122,7 +126,8 @@ pub mod option {
 pub struct Call<'a> {
     /// What it does.
     pub program: Program,
-    /// Under which project operators see its keys, below [`PROJECTS_MAX`]. 0 leaves that as it is.
+    /// The project under which operators see its keys. It is less than [`PROJECTS_MAX`]. With 0, a
+    /// key keeps its project.
     pub project: u8,
     /// The names of its keys, each of at most [`NAME_BYTES_MAX`].
     pub names: [&'a [u8]; 2],
@@ -173,7 +178,7 @@ pub(super) fn take_name<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     bytes.split_off(..length).filter(|_| length <= NAME_BYTES_MAX)
 }
 
-/// What came of a call.
+/// The result of a call.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Called {
     /// What the client is told.
@@ -182,7 +187,7 @@ pub struct Called {
     pub standing: Option<Standing>,
 }
 
-/// How a key stands to its quota after a request.
+/// A key's usage and quota after a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Standing {
     /// The units that it has used.
@@ -198,7 +203,7 @@ pub struct Standing {
 pub enum Reply {
     /// A single value.
     One(Field),
-    /// An array of the values that are there.
+    /// An array of the values that are not `None`.
     List([Option<Field>; 4]),
 }
 

@@ -67,7 +67,7 @@ impl<'a> OpenKey<'a> {
         Ok(())
     }
 
-    /// `SET` with options. Returns whether they let it happen.
+    /// `SET` with options. Returns whether it has set the value.
     pub(super) fn set_if(&mut self, number: i64, ttl: i64, options: i64) -> bool {
         if options & if self.entry.is_some() { option::NX } else { option::XX } != 0 {
             return false;
@@ -81,7 +81,7 @@ impl<'a> OpenKey<'a> {
         true
     }
 
-    /// `PEXPIRE`. Returns `ttl`, which most scripts reply then.
+    /// `PEXPIRE`. Returns `ttl`, because most scripts put it into their reply.
     pub(super) fn expire(&mut self, ttl: i64) -> i64 {
         match &mut self.entry {
             Some(entry) if ttl > 0 => {
@@ -92,7 +92,7 @@ impl<'a> OpenKey<'a> {
         ttl
     }
 
-    /// `PEXPIRE` with options. Returns whether they let it happen.
+    /// `PEXPIRE` with options. Returns whether the key exists and meets their conditions.
     pub(super) fn expire_if(&mut self, ttl: i64, options: i64) -> bool {
         let met = match self.ttl() {
             -2 => return false,

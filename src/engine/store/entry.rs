@@ -12,10 +12,10 @@ use super::{PROJECTS_MAX, micros, millis};
 /// The expiry of a key that has none.
 pub(super) const NEVER: i64 = i64::MAX;
 
-/// What an entry takes besides its name, with the unused room in its page.
+/// The bytes that an entry takes besides its name, including unused room in its page.
 const ENTRY_BYTES: usize = 160;
 
-/// What a request in a moving window takes, with the unused room in its list.
+/// The bytes that a request in a moving window takes, including unused room in its list.
 const HIT_BYTES: usize = 32;
 
 /// One key of the store.
@@ -74,7 +74,7 @@ impl Entry {
         self.project
     }
 
-    /// Its quota, if a script has said it.
+    /// Its quota, if a script has passed one.
     pub fn quota(&self) -> Option<u64> {
         u64::try_from(self.quota).ok()
     }
@@ -89,7 +89,7 @@ impl Entry {
         u64::try_from(used).unwrap_or_default()
     }
 
-    /// How long it lives, unless it stays for ever.
+    /// The time until it expires. `None` if it has no expiry.
     pub fn expires_after(&self, now: Timestamp) -> Option<Nanos> {
         let left = u64::try_from(self.expires_at.saturating_sub(millis(now))).unwrap_or_default();
         (self.expires_at != NEVER).then(|| Nanos::new(left.saturating_mul(1_000_000)))

@@ -1,7 +1,7 @@
 //! The store: counters with a name and an expiry, for limiters that were written for Redis.
 //!
-//! Such a limiter sends plain commands or a Lua script. Each of them is a [`Program`] here, and gives
-//! the reply that Redis would give. Only cluster time decides, never a client's clock.
+//! Such a limiter sends plain commands or a Lua script. Each of them is a [`Program`] here, and
+//! gives the reply that Redis would give. Only cluster time decides, never a client's clock.
 //!
 //! | file | owns |
 //! | --- | --- |
@@ -13,8 +13,8 @@
 //! The store has one lock, so that a transaction is atomic. Its keys are spread over pages. A clone
 //! shares these pages until one of them changes, so a snapshot begins without a copy.
 //!
-//! An expired key and a missing one mean the same, also for the maximum. So replicas decide alike,
-//! whenever each of them sweeps.
+//! An expired key counts as a missing one, also for the memory limit. So replicas decide alike, no
+//! matter when each of them sweeps.
 
 mod call;
 
@@ -55,7 +55,8 @@ pub struct Store {
     /// Empty until the first key comes.
     pages: Vec<Page>,
     size: Size,
-    /// The time of the last call. Threads may get the lock in another order than they read the clock.
+    /// The time of the last call. Threads may get the lock in another order than they read the
+    /// clock.
     latest: Timestamp,
     next_swept: usize,
     /// No entry of any page expires before this millisecond.
@@ -85,7 +86,8 @@ impl Size {
     }
 }
 
-/// From this size on, new clients are refused. The rest is for those that have a key already.
+/// From this size on, the store refuses a call that adds keys if none of its keys exists yet. The
+/// remaining room is for calls that have a key already.
 pub const fn bytes_for_new_keys(bytes_max: u64) -> u64 {
     bytes_max - bytes_max / 8
 }
@@ -196,13 +198,13 @@ impl Store {
                     return true;
                 }
             }
-            // So a flood of new keys does not walk all pages for each refusal.
+            // With this bound, a flood of new keys does not walk all pages for each refusal.
             self.earliest = self.pages.iter().map(|page| page.earliest).min().unwrap_or_default();
         }
         self.size.bytes < bytes
     }
 
-    /// Deletes the keys whose names begin so. Returns how many were live.
+    /// Deletes the keys whose names begin with `prefix`. Returns how many were live.
     fn clear(&mut self, prefix: &[u8]) -> i64 {
         let (now, mut deleted) = (self.latest, 0);
         for page in 0..self.pages.len() {

@@ -1,7 +1,9 @@
-//! What each [`Program`] does. `tests/redis/replies.py` compares them with the real scripts in Redis.
+//! What each [`Program`] does. `tests/redis/replies.py` compares them with the real scripts in
+//! Redis.
 //!
-//! Lua computes with floats, and some replies show every digit. So three programs use floats too.
-//! They only add, subtract, multiply, divide and compare, which gives the same bits on all machines.
+//! Lua computes with floats, and some replies show every digit. So three programs decide with
+//! floats too. They only add, subtract, multiply, divide, round down and compare, which gives the
+//! same bits on all machines.
 
 use alloc::sync::Arc;
 
@@ -24,8 +26,9 @@ const FLOAT_MAX: f64 = 1e19;
 
 type Decided = Result<(Reply, Standing), StoreError>;
 
-/// Whether a call makes an existing key larger. Only a moving window can, by a request that it allows.
-/// So a full store still denies, and a window may replace the requests that have left it.
+/// Whether a call may make an existing key larger. Only a moving window grows: when it allows a
+/// request, and no old one has left it. So a full store still denies, and still replaces old
+/// requests with new ones. A call that changes the window's length always counts as growing.
 pub(super) fn grows(call: &Call<'_>, key: &OpenKey<'_>, now: Now) -> bool {
     let (Program::MovingWindow, Some(Value::Hits(hits))) = (call.program, key.value()) else {
         return false;
@@ -53,7 +56,7 @@ pub(super) fn run(
         (Program::Set, [number, ttl, options, ..]) => {
             Reply::One(if key.set_if(number, ttl, options) { Field::Done } else { Null })
         }
-        // The store itself clears, because that takes all keys.
+        // `Clear` never gets here: the store does it, because it needs all keys.
         (Program::Delete | Program::Clear, _) => i64::from(key.entry.take().is_some()).into(),
         (Program::Exists, _) => i64::from(key.entry.is_some()).into(),
         (Program::Expire, [ttl, options, ..]) => i64::from(key.expire_if(ttl, options)).into(),
@@ -109,7 +112,7 @@ fn integers<const N: usize>(numbers: [i64; N]) -> Reply {
     Reply::list(&numbers.map(Integer))
 }
 
-/// How Redis replies a boolean of Lua.
+/// The reply that Redis makes of a Lua boolean.
 fn boolean(value: bool) -> Field {
     if value { Integer(1) } else { Null }
 }
@@ -121,7 +124,7 @@ fn window(seconds: i64) -> Result<i64, StoreError> {
 
 fn float(bits: i64) -> Result<f64, StoreError> {
     let number = f64::from_bits(bits as u64);
-    // Without the sign of a zero, because machines differ in which zero is the smaller one.
+    // `abs` turns -0 into 0, because machines disagree about which zero is smaller.
     (0.0..=FLOAT_MAX).contains(&number).then_some(number.abs()).ok_or(StoreError::OutOfRange)
 }
 
@@ -226,7 +229,8 @@ fn read_moving_window(
     Ok(Reply::list(&[at, Integer(used.min(quota))]))
 }
 
-/// A window's key lives for two windows. In the second one it becomes the last window.
+/// A window's key lives for two windows. In the second one, its count moves to the key of the
+/// previous window.
 fn slide(last: &mut OpenKey<'_>, this: &mut OpenKey<'_>, window: i64) -> Result<(), StoreError> {
     let ttl = this.ttl();
     if (1..window).contains(&ttl) {

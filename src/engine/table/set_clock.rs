@@ -1,8 +1,8 @@
 //! Setting the clock: copies a table for another wall time.
 //!
-//! It is a copy, because the sweeper may still judge the old table by the old time. Counters that were
-//! fresh at the old time are left out. Some replicas have swept them already, and at an earlier time
-//! they would count again at the others.
+//! It is a copy, because the sweeper may still be working on the old table with the old time.
+//! Counters that were fresh at the old time are left out. Some replicas have swept them already. On
+//! the others, they would count again at an earlier time.
 
 use alloc::vec::Vec;
 
@@ -16,8 +16,8 @@ use super::CounterState::{Cell, Narrow};
 use super::{Counter, LIMITS_MAX, Loader, Table};
 
 impl Table {
-    /// Copies the counters that are in use at `now` into `empty`, for the wall time `to`. Windows that
-    /// would lie in the future become the current ones, and keep their usage.
+    /// Copies the counters that are in use at `now` into `empty`, for the wall time `to`. Windows
+    /// that would lie in the future become the current ones, and keep their usage.
     ///
     /// Returns `None` if a snapshot is in progress. The rules of [`Table::hash`] apply.
     pub fn with_clock_set(&self, now: Now, to: UtcTime, mut empty: Self) -> Option<Self> {
@@ -25,7 +25,8 @@ impl Table {
         empty.reserve(self.usage().keys);
         empty.number_permits_from(self.next_permit.load(Ordering::Relaxed));
         let limits: Vec<LimitId> = (0..LIMITS_MAX as u16).map(LimitId).collect();
-        // A loader enters the table. Before the walk has begun, this thread would wait for itself.
+        // The loader is made late, because it enters the table. If it did so before the walk began,
+        // this thread would wait for itself.
         let mut loader = None;
         self.for_each_in_use(now, &mut |counter, window| {
             let state = match (counter.state, counter.kind) {
@@ -35,7 +36,7 @@ impl Table {
                 (Cell(cell), Kind::Calendar) => Cell(Calendar::wide_moved_back(cell, to)),
                 (state, _) => state,
             };
-            // A loader refuses only what no table has, such as an unused window of 1970.
+            // The loader refuses only counters that no table has, such as an unused window of 1970.
             if let Ok(loader) =
                 loader.get_or_insert_with(|| Loader::new(&empty, &limits, &self.windows.lengths()))
             {
@@ -43,7 +44,7 @@ impl Table {
             }
         })?;
         drop(loader);
-        // Its keys expire by cluster time, which does not change.
+        // The store's keys expire by cluster time, which does not change.
         *empty.store() = self.store().clone();
         Some(empty)
     }

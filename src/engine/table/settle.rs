@@ -70,7 +70,7 @@ impl Pinned<'_> {
         self.table.next_permit.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Changes a counter and unlocks it. Does nothing if the charge is for another time.
+    /// Changes a counter and unlocks it. Changes nothing if the charge is not valid at `now`.
     fn correct(&self, mut locked: LockedCounter<'_>, charge: &Charge, change: Change, now: Now) {
         if is_for(charge, now) {
             self.save_before_change(&mut locked, charge.key, self.active_snapshot());
@@ -85,14 +85,17 @@ impl Pinned<'_> {
         self.unlock(&locked, charge.key);
     }
 
-    /// A full bucket has no quota, because some replicas have swept it.
+    /// Whether the bucket is in use by another quota. A full bucket never is, because some replicas
+    /// may have swept it already, and all must decide alike.
     fn is_of_other_quota(&self, locked: &LockedCounter<'_>, charge: &Charge, now: Now) -> bool {
         has_stale_quota(locked.slot.meta(), charge)
             && !self.fill(locked, &charge.quota, 0, now).is_fresh()
     }
 }
 
-/// Whether the charge knows the window at `now`. Only a jump of the clock makes it another.
+/// Whether the charge is valid at `now`: cluster time is within the table's horizon, and a calendar
+/// charge knows the window at `now`. Only a jump of the clock leads to a window that it does not
+/// know.
 fn is_for(charge: &Charge, now: Now) -> bool {
     let is_other = matches!(charge.quota, Quota::Calendar(calendar) if !calendar.is_for(now));
     within_horizon(now).is_ok() && !is_other

@@ -1,5 +1,5 @@
 //! All nodes of a cluster perform the same commands at the same times, but each sweeps its table
-//! when it likes. Their answers and their tables must be equal all the same.
+//! when it likes. Their answers and their tables must still be equal.
 
 use alloc::vec::Vec;
 
@@ -39,8 +39,8 @@ pub(super) enum Step {
     Renew(usize, Option<u64>),
 }
 
-/// What policies, overrides and tiers may make of one key: quotas of one kind, in windows of the
-/// same length.
+/// The quotas that policies, overrides and tiers may give one key. They are of one kind, and have
+/// windows of the same length.
 fn quota(key: u64, which: usize) -> QuotaSpec {
     let window = 10 * SECOND;
     match key {
