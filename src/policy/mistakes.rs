@@ -1,7 +1,7 @@
 //! Policies as tired people write them. Each must be refused or cause a warning.
 //! Each error must show the line and say what to write instead.
 //!
-//! Below each text are its errors after `!`: line, message and help.
+//! Each text is followed by its errors, on lines that begin with `!`: line, message and help.
 
 use super::testing::compile_text;
 use super::{Policy, Source};
@@ -60,7 +60,7 @@ fixed = '60/min'
 ! 3: expected a table, but found a string; a limit is a table with a name, as in `orders = { fixed = "60/min" }`
 "#;
 
-/// What follows `[api.shop]`, the second line.
+/// Texts that follow `[api.shop]`, which is line 2.
 const APIS: &str = r#"tiers = 'free, pro'
 ! 3: `free, pro` is not a valid name for a tier; write a list: ["free", "pro"]
 class.orders = 'POST /orders, GET /orders'
@@ -107,7 +107,7 @@ steps = [{ at = 60, send = 'GET /orders', expect = 429 }]
 ! 6: expected a decision, but found an integer; write `expect = "deny"`, and `status = 429` beside it
 "#;
 
-/// What follows `orders =`, on the third line.
+/// Texts that follow `orders =` on line 3.
 const LIMITS: &str = r#"{ fixed = “60/min” }
 ! 3: string values must be quoted, expected literal string; use straight quotes: "60/min"
 { fixed = 60/min }
@@ -233,7 +233,8 @@ fn helps_for(setting: &str) -> Vec<String> {
     policy.warnings().iter().map(|it| it.help.as_deref().unwrap().to_owned()).collect()
 }
 
-/// Regression: these limits loaded without a word, and never denied anything or sent a wrong header.
+/// Regression: these limits loaded without a word, and never denied anything or sent a wrong
+/// header.
 #[test]
 fn a_likely_mistake_causes_a_warning() {
     for (setting, help) in [

@@ -1,8 +1,8 @@
 //! The page of an API: everything that its callers can notice, in the words of the policy.
 //!
-//! `policy show` prints pages, and `policy diff` compares them. So neither can leave out what the
-//! other knows. The texts of a policy are taken apart without `..`: a new field does not compile
-//! until it is on the page.
+//! `policy show` prints pages, and `policy diff` compares them, so both cover the same settings.
+//! This file destructures the parsed policy without `..`. So a new field does not compile until it
+//! is handled here.
 
 use crate::engine::charge::ChargeOn;
 use crate::engine::quota::{Align, Kind};
@@ -67,11 +67,11 @@ impl Section {
 /// A limit, a rule, a header and so on.
 pub(super) struct Entry<'a> {
     pub(super) section: Section,
-    /// Its name. A rule without a code is called by what it is for.
+    /// Its name. A rule without a code is named by its conditions.
     pub(super) name: String,
     /// All entries of a section have the same settings in the same order.
     pub(super) settings: Vec<Setting>,
-    /// The windows of a limit that count.
+    /// The windows of a limit. Empty for a cap, and for a limit that is off.
     pub(super) windows: Vec<&'a Limit>,
 }
 
@@ -80,14 +80,14 @@ pub(super) struct Setting {
     pub(super) name: &'static str,
     /// There is at least one.
     pub(super) rows: Vec<Row>,
-    /// Whether it is as without a word in the policy. Then `policy show` leaves it out.
+    /// Whether it has its default value. Then `policy show` leaves it out.
     pub(super) is_default: bool,
 }
 
-/// A value, and what it is for.
+/// A value, and the requests that it applies to.
 pub(super) struct Row {
-    /// Some requests, such as those of a tier. Empty if the value is for all of them. In a list, it
-    /// is the item.
+    /// The requests that the value applies to, such as those of a tier. Empty if it applies to all.
+    /// In a list, this is the item.
     pub(super) case: String,
     /// Empty in a list.
     pub(super) value: String,
@@ -381,7 +381,7 @@ fn rows<T>(tree: &ValueTree<T>, write: &impl Fn(&T) -> String) -> Vec<Row> {
     all
 }
 
-/// Texts by what denied.
+/// One row for each cause of a denial that has a text.
 fn by_denial(texts: &TextsByDenial) -> Setting {
     let row = |(key, text): &(Option<Text>, Text)| {
         let key = key.as_ref().map_or("", |key| &key.value);
@@ -390,7 +390,7 @@ fn by_denial(texts: &TextsByDenial) -> Setting {
     Setting { name: "", rows: texts.iter().map(row).collect(), is_default: false }
 }
 
-/// Writes compiled templates as a policy could have them.
+/// Writes compiled templates in policy syntax.
 struct Templates<'a> {
     handle: &'a Handle,
     texts: &'a [(Text, TextsByDenial)],

@@ -11,8 +11,8 @@ pub const ANONYMOUS: &str = "anonymous";
 /// The fewest bytes of a token. A shorter one could be guessed.
 const TOKEN_BYTES_MIN: usize = 16;
 
-/// The most bytes of a principal's name. As many fit into a part of a DNS name, so that a
-/// certificate can have it.
+/// The most bytes of a principal's name. That is the length of a DNS label, so the name fits into a
+/// certificate.
 const NAME_BYTES_MAX: usize = 63;
 
 /// The SHA-256 hash of a token. Only this is stored.
@@ -29,7 +29,7 @@ impl Rights {
     pub const CHECK: Self = Self(1);
     /// Peek, and ask what was used.
     pub const PEEK: Self = Self(1 << 1);
-    /// Bring limits along. The request itself needs its own right too.
+    /// Send inline limits with a request. The request itself needs its own right too.
     pub const INLINE: Self = Self(1 << 2);
     /// Release and renew permits.
     pub const PERMITS: Self = Self(1 << 3);
@@ -59,7 +59,7 @@ impl Rights {
         Some(Self(bits)).filter(|rights| Self::ALL.contains(*rights))
     }
 
-    /// Whether all of these rights are there.
+    /// Whether it includes all rights in `needed`.
     #[inline]
     pub const fn contains(self, needed: Self) -> bool {
         self.0 & needed.0 == needed.0
@@ -109,7 +109,7 @@ pub struct Principal {
     pub token: Option<TokenHash>,
     /// What it may do.
     pub rights: Rights,
-    /// The only APIs that it may use. Empty: all.
+    /// The APIs that it may use. If the list is empty, it may use all.
     pub apis: Box<[Box<str>]>,
 }
 
@@ -177,7 +177,7 @@ impl Principals {
         self.0.iter().fold(None, |found, of| if has_it(of) { Some(of) } else { found })
     }
 
-    /// Adds a principal. Returns the one that had the name before.
+    /// Adds a principal. Returns the one that it replaces, if the name was taken.
     pub fn put(&mut self, principal: Principal) -> Option<Principal> {
         match self.place(&principal.name) {
             Ok(place) => Some(core::mem::replace(&mut self.0[place], principal)),

@@ -25,16 +25,16 @@ pub(super) const LIMIT_STEPS: usize = 100;
 /// Steps for one prepared charge of a handle.
 pub(super) const CHARGE_STEPS: usize = 15;
 
-/// Counts the steps of compiling a policy. One takes about 10 bytes, or a tenth of a microsecond in a
-/// build without optimization.
+/// Counts the steps of compiling a policy. A step stands for about 10 bytes of memory, or a tenth
+/// of a microsecond in a build without optimization.
 #[derive(Default)]
 pub(super) struct Budget {
     /// The steps so far.
     pub(super) steps: u64,
-    /// The steps of looking for limits that no request can reach. They are counted apart, because nodes
-    /// of earlier versions do not take them, and must refuse the same policies.
+    /// The steps of the search for unreachable limits. They are counted separately, because earlier
+    /// versions do not take them, and all nodes must refuse the same policies.
     pub(super) reach_steps: u64,
-    /// What went beyond the maximum: its place, and how to need fewer steps.
+    /// The place in the text that exceeded the maximum, and help on how to need fewer steps.
     excess: Option<(Span, String)>,
 }
 

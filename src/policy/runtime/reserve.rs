@@ -1,8 +1,8 @@
 //! Turns a request into a reservation.
 //!
-//! A settlement names only amounts, so the reservation must know what each limit charges for one of
-//! its meter. The request is therefore resolved with at least 1 of every meter, and the costs are
-//! divided afterwards.
+//! A settlement names only amounts, so the reservation must know what each limit charges for one
+//! unit of its meter. The request is therefore resolved with at least 1 of every meter, and each
+//! cost is then divided by the amount.
 
 use crate::engine::charge::{Charge, ChargeOn};
 use crate::engine::reservation::{self, Amount, Meter, Step, Terms};
@@ -16,7 +16,7 @@ const _: () = assert!(METERS_MAX <= reservation::METERS_MAX);
 
 impl Handle {
     /// Begins a reservation of a request's costs. Returns its step, and the costs with which the
-    /// request must be resolved. `at_least` is by meter too, and may be shorter.
+    /// request must be resolved. Like `costs`, `at_least` is indexed by meter. It may be shorter.
     pub fn begin_reservation(
         &self,
         costs: &[u64],
@@ -34,7 +34,7 @@ impl Handle {
     }
 
     /// Completes the step from the resolved request. Each charge then costs the least that the
-    /// client takes, so a table that denies the charges denies the reservation.
+    /// client accepts. So if the table denies these charges, it would deny the reservation too.
     pub fn complete_reservation(&self, step: &mut Step, charges: &mut [Charge], limits: &[u16]) {
         let Step::Reserve { amounts, terms, .. } = step else { return };
         terms.clear();

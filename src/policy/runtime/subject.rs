@@ -1,7 +1,7 @@
-//! Whose a counter is, as far as people may know it.
+//! Who a counter belongs to, as far as operators may see it.
 //!
-//! The table knows keys only as hashes. A [`Subject`] has what it takes to show a counter to an
-//! operator, and to find it again. Of the key's values it has only those that `log_attrs` lists.
+//! The table knows keys only as hashes. A [`Subject`] has enough to show a counter to an operator,
+//! and to find it again. It keeps only the values of attributes that `log_attrs` lists.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ pub const HASH: &str = "@hash";
 /// Reads the value of [`HASH`].
 ///
 /// # Errors
-/// What a hash looks like.
+/// The text is not 16 hexadecimal digits.
 pub fn parse_hash(text: &[u8]) -> Result<u64, String> {
     let digits = core::str::from_utf8(text).ok().filter(|digits| digits.len() == 16);
     digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).ok_or_else(|| {
@@ -41,8 +41,9 @@ pub struct Subject {
     hash: [u64; 2],
     /// The quota of its request, if the tier alone does not say which it is.
     quota: Option<(u8, [u64; 3])>,
-    /// For each entry of `per`, a byte with a length and then the value. The length is 0 if the value
-    /// is secret or does not fit. These are 72 bytes in a row: serde takes no longer arrays than 32.
+    /// For each entry of `per`, a length byte and then the value. The length is 0 if the value is
+    /// secret or does not fit. This is one buffer of 72 bytes. It is nested because serde supports
+    /// arrays of at most 32 elements.
     values: [[u8; 24]; 3],
 }
 
@@ -65,7 +66,7 @@ impl Subject {
         LimitId(self.limit)
     }
 
-    /// The hash that people see. All limits with the same `per` have the same for one subject.
+    /// The hash that operators see. A subject has the same hash in all limits with the same `per`.
     pub fn hash(&self) -> u64 {
         self.hash[1]
     }
@@ -98,7 +99,8 @@ impl Subject {
         })
     }
 
-    /// Its key as an override takes it: all attributes if they are known, or else the hash.
+    /// Its key in the form that an override takes: all attributes if they are known, or else the
+    /// hash.
     fn named_key(&self, limit: &Limit) -> Vec<(String, String)> {
         let known = self.attributes(limit).map(|(name, value)| (name.into(), value.into()));
         let known: Vec<_> = known.collect();
@@ -107,7 +109,7 @@ impl Subject {
 }
 
 impl Handle {
-    /// Whose counter a request has charged.
+    /// The owner of a counter that a request has charged.
     pub fn subject(
         &self,
         charge: &Charge,
@@ -141,7 +143,8 @@ impl Handle {
         subject
     }
 
-    /// The hashes of the subject with these attributes: one for each `per` for which they are enough.
+    /// The hashes of the subject with these attributes: one for each `per` that needs no other
+    /// attributes.
     pub fn hashes_of(&self, request: &Request<'_>, context: &Context<'_>) -> BTreeSet<u64> {
         let facts = self.subject_facts(request, context);
         let has_only_attributes = |limit: &&Limit| {
@@ -157,8 +160,8 @@ impl Handle {
         own.find_map(|subject| self.tiers().nth(subject.tier?.into()))
     }
 
-    /// Like [`Handle::usage`], for a subject that is known by its hash. `seen` has it once for each
-    /// limit that lists it.
+    /// Like [`Handle::usage`], for a subject that is known by its hash. `seen` has one entry for
+    /// each limit that lists the subject as an offender.
     pub fn usage_of(&self, seen: &[Subject], context: &Context<'_>) -> Usage {
         let tier = self.tier_in(seen);
         let seen = || seen.iter().filter_map(|of| Some((of, self.limit(of.limit())?)));

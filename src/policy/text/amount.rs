@@ -1,6 +1,6 @@
 //! Reads and writes numbers with their units: amounts such as `10MB`, and durations such as `90s`.
 //!
-//! Spaces never matter, and many units have several spellings. What is written has the first one.
+//! A space before a unit is optional. Many units have several spellings, and output uses the first.
 
 use core::ops::Range;
 
@@ -45,10 +45,10 @@ const SIZES: [(&str, u64); 9] = [
     ("TiB", 1 << 40),
 ];
 
-/// Which unit `m` means is a question that nobody else can answer.
+/// The help for the unit `m`. Only the author knows which one was meant.
 pub(super) const MINUTE_OR_MONTH: &str = "did you mean `min` or `month`?";
 
-/// Why a text is not what it should be: the place, what is wrong, and what to write instead.
+/// An error in a text: where it is, what is wrong, and what to write instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct QuotaTextError {
     pub(crate) at: Range<usize>,
@@ -205,7 +205,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Nanos, String> {
     span(text).map_err(QuotaTextError::in_words)
 }
 
-/// Writes a duration as a policy could have it, in the longest unit that fits: `90s`, `2min`.
+/// Writes a duration in policy syntax, in the longest unit that fits: `90s`, `2min`.
 pub(crate) fn format_duration(duration: Nanos) -> String {
     let (count, unit) = in_longest_unit(duration);
     format!("{count}{}", TIME_UNITS[unit].written[0])
@@ -220,13 +220,13 @@ pub(super) fn in_longest_unit(duration: Nanos) -> (u64, usize) {
     (nanos / TIME_UNITS[unit].nanos, unit)
 }
 
-/// Reads a text piece by piece: numbers, words, and single signs.
+/// A tokenizer. It splits a text into numbers, words, and single other characters.
 pub(super) struct Reader<'t> {
     text: &'t str,
     at: usize,
 }
 
-/// A piece of a text and its place. It is empty at the end of the text.
+/// A token and its position. It is empty at the end of the text.
 #[derive(Clone, Copy)]
 pub(super) struct Piece<'t> {
     pub(super) at: usize,

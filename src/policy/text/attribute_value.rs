@@ -37,8 +37,8 @@ pub(crate) fn check(attribute: &str, value: &str) -> Result<(), Problem> {
     }
 }
 
-/// Refuses what is meant as an address or a network and is none. The attribute `ip` is always an
-/// address, so for it this refuses all other texts, too.
+/// Refuses a value that looks like an address or a network, but is not a valid one. The attribute
+/// `ip` is always an address, so for it this refuses all other texts, too.
 fn check_address(attribute: &str, value: &str) -> Result<(), Problem> {
     if let Ok(address) = value.parse::<IpAddr>() {
         let usual = address.to_canonical().to_string();
@@ -66,7 +66,7 @@ fn check_address(attribute: &str, value: &str) -> Result<(), Problem> {
     }
 }
 
-/// Whether somebody who writes `address/length` must mean a network, right or wrong.
+/// Whether `address/length` is clearly meant as a network, even if it is not a valid one.
 fn is_like_network(address: &str, length: &str) -> bool {
     let is_address = match address.matches(':').count() {
         0 => address.contains('.') && address.bytes().all(|b| b.is_ascii_digit() || b == b'.'),
@@ -97,8 +97,8 @@ fn check_network(address: &str, length: &str, problem: Problem) -> Result<(), Pr
     }
 }
 
-/// The network that somebody means who writes `10.0.0/24`, `10.0.0.0/255.0.0.0` or `10.0.0.5/24`,
-/// and how many bits it has.
+/// The network that is meant by `10.0.0/24`, `10.0.0.0/255.0.0.0` or `10.0.0.5/24`, and its prefix
+/// length.
 fn meant_network(address: &str, length: &str) -> Option<(IpAddr, u32)> {
     let missing = 3_usize.saturating_sub(address.matches('.').count());
     let completed = || format!("{address}{}", ".0".repeat(missing)).parse();
@@ -120,7 +120,7 @@ fn meant_network(address: &str, length: &str) -> Option<(IpAddr, u32)> {
     })
 }
 
-/// The networks that together have exactly the addresses of a range, as a policy lists them.
+/// The networks that cover exactly a range of addresses, written as the items of a policy's list.
 fn networks_between(from: Ipv4Addr, to: Ipv4Addr) -> String {
     let (mut next, end) = (u64::from(from.to_bits()), u64::from(to.to_bits()) + 1);
     let mut networks = Vec::new();

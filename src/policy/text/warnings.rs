@@ -24,7 +24,8 @@ pub(super) fn check_condition(key: &Text, values: &[Text], errors: &mut Errors) 
     }
 }
 
-/// Warns of an HTTP status in the `on` of a limit. Checks come before the answer, so they have none.
+/// Warns of an HTTP status in the `on` of a limit. A check comes before the response, so it has no
+/// status.
 pub(super) fn check_on(on: &[MatchText], errors: &mut Errors) {
     let is_failure = |value: &Text| value.value.starts_with(['4', '5']);
     for entry in on {
@@ -49,7 +50,8 @@ pub(super) fn check_meter(meter: &Text, errors: &mut Errors) {
     }
 }
 
-/// Warns of a segment such as `$id`. Others with a `$` are real, such as `$batch` in OData.
+/// Warns of a segment such as `$id`. Other segments with a `$` may be intended, such as `$batch` in
+/// OData.
 pub(super) fn check_route(route: &Text, errors: &mut Errors) {
     for name in route.value.split('/').filter_map(|segment| segment.strip_prefix('$')) {
         if name.to_ascii_lowercase().ends_with("id") {
@@ -60,7 +62,8 @@ pub(super) fn check_route(route: &Text, errors: &mut Errors) {
     }
 }
 
-/// Warns of `{ a.remaining }`, and of `${a.remaining}` alone. In a sentence, that may be a price.
+/// Warns of `{ a.remaining }`, and of a text that is only `${a.remaining}`. Within a sentence, the
+/// `$` may be part of a price.
 pub(crate) fn check_template(text: &Text, errors: &mut Errors) {
     let is_dollar = text.value.starts_with("${") && text.value.ends_with('}');
     for (inner, _) in text.value.split('{').skip(1).filter_map(|rest| rest.split_once('}')) {
