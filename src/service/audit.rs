@@ -1,9 +1,9 @@
 //! The audit log: who has changed what. `node` writes its lines.
 //!
-//! Each change of the policy, overrides, identities, principals and members has a line of its own. So
-//! has a change of counters. But gateways may correct thousands of charges a second, so a principal
-//! gets at most [`COUNTER_LINES_MAX`] such lines a minute. One more line then says how many changes have
-//! none.
+//! Each change of the policy, overrides, identities, principals, members or counters gets a line of
+//! its own, unless the queue is full. Gateways may correct thousands of charges a second, so a
+//! principal gets at most [`COUNTER_LINES_MAX`] lines about counters a minute. One more line then
+//! says how many of its changes got no line.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-/// The most changes that wait for their lines.
+/// The most changes that wait in the queue to be written.
 const WAITING_MAX: usize = 4096;
 
 /// The most lines about counters that each principal gets between two calls of
@@ -60,7 +60,7 @@ struct State {
     principals: HashMap<Arc<str>, Lines>,
 }
 
-/// The lines that a principal gets.
+/// How many of a principal's changes got a line, and how many did not.
 struct Lines {
     from: IpAddr,
     listed: u32,
@@ -99,10 +99,11 @@ impl AuditLog {
         self.filled.notify_one();
     }
 
-    /// Logs a change of counters. `describe` says what was changed, and how it was before and after.
+    /// Logs a change of counters. `describe` says what was changed, and how it was before and
+    /// after.
     pub fn push_counters(&self, by: &Author, describe: impl FnOnce() -> [String; 3]) {
         let mut state = self.lock();
-        // Other changes have the rest of the room.
+        // The other half of the queue is kept for other kinds of changes.
         let has_room = state.waiting.len() < WAITING_MAX / 2;
         let lines = state.lines_of(by);
         if lines.listed >= COUNTER_LINES_MAX || !has_room {
@@ -174,7 +175,7 @@ mod tests {
         }
     }
 
-    /// Who corrects many counters must not hide what others do.
+    /// A principal that corrects many counters must not hide what others do.
     #[test]
     fn a_busy_principal_takes_no_lines_from_others() {
         let log = AuditLog::default();

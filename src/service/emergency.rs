@@ -1,7 +1,8 @@
-//! Emergency answers. Without a majority nobody can change the policy. But an operator can tell one
-//! node to allow or deny the requests of an API that it cannot decide, for a while.
+//! Emergency answers. Without a majority, nobody can change the policy. But an operator can tell
+//! one node, for a limited time, to allow or deny an API's requests when it cannot decide them.
 //!
-//! They are in memory, and end by this machine's monotonic clock. There is at most one for each API.
+//! These answers are only in memory, and expire by this machine's monotonic clock. There is at most
+//! one for each API.
 
 use std::collections::BTreeMap;
 

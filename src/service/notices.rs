@@ -1,9 +1,10 @@
 //! Notices that a subject has used a share of its quota: `notify` in a policy. Threads that decide
 //! requests queue them here, and `node` delivers them.
 //!
-//! A notice is due at every request that finds the share used, unless this node remembers having
-//! queued it. So if a notice finds the queue full, the subject's next request brings it again. Its id
-//! depends only on the counter, the share and the window, so receivers can recognize repeats.
+//! Every request that finds the share used queues a notice, unless this node remembers having
+//! queued it. So if the queue is full, the subject's next request tries again. A notice's id
+//! depends only on the counter, its limit in units, the share and the window, so receivers can
+//! recognize repeats.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -23,10 +24,11 @@ const QUEUED_MAX: usize = 1024;
 const SETS: usize = 1 << 15;
 const SET_IDS: usize = 8;
 
-/// Limits without fixed windows notify at most once in this many seconds.
+/// A limit without fixed windows notifies once in each period of wall time. A period is as long as
+/// the limit's window, but at least this many seconds.
 const PERIOD_SECONDS_MIN: u64 = 60;
 
-/// The same for limits that time does not refill.
+/// The period for limits that time does not refill.
 const LEVEL_PERIOD_SECONDS: u64 = 86_400;
 
 /// A subject has used a share of its quota.
@@ -59,7 +61,7 @@ pub struct Notices {
 
 struct Queue {
     sender: SyncSender<Notice>,
-    /// Half of the id of notices that were queued.
+    /// The low 64 bits of the ids of notices that were queued. The high bits choose the set.
     known: Box<[[AtomicU64; SET_IDS]]>,
 }
 

@@ -15,7 +15,8 @@ use crate::policy::Subject;
 use super::activity::{Answer, Question, Recorder};
 use super::{Author, Service};
 
-/// The name of each project, and its packages. Logs and snapshots have the index, so add to the end.
+/// The name of each project, and its packages. Logs and snapshots store the index, so add new
+/// projects at the end.
 const PROJECTS: [(&str, &[&str]); 8] = [
     ("counters", &[]),
     ("express-rate-limit", &["rate-limit-redis"]),
@@ -42,7 +43,8 @@ impl Project {
         (0..PROJECTS.len() as u8).map(Self)
     }
 
-    /// The project with this number, or the first one if a later version has added it.
+    /// The project with this number. An unknown number, from a later version, gives the first
+    /// project.
     pub fn of_number(number: u8) -> Self {
         Self::all().nth(number.into()).unwrap_or_default()
     }
@@ -86,7 +88,8 @@ pub struct RedisNode {
 
 /// The service's state for Redis clients.
 pub struct RedisState {
-    /// The most bytes of the store. Each request takes it along, so all nodes apply the same number.
+    /// The store's memory limit in bytes. Each request carries it, so all nodes apply the same
+    /// limit.
     pub bytes_max: AtomicU64,
     /// This node, once its port is open.
     pub own: OnceLock<RedisNode>,
@@ -101,7 +104,8 @@ impl RedisState {
         Self { bytes_max: AtomicU64::new(u64::MAX), own, others, requests }
     }
 
-    /// How many requests of a project this node has allowed or only counted, denied, and not decided.
+    /// Three counts of a project's requests on this node: allowed or only counted, denied, and
+    /// undecided.
     pub fn requests(&self, project: Project) -> [u64; 3] {
         self.requests[usize::from(project.0)].each_ref().map(|count| count.load(Ordering::Relaxed))
     }
@@ -124,8 +128,8 @@ impl Service {
         *self.redis.others.lock().unwrap_or_else(PoisonError::into_inner) = found.collect();
     }
 
-    /// The nodes that Redis clients can use. The leader comes first, or else this node. Empty if this
-    /// node is cut off, so that its clients ask another one.
+    /// The nodes that Redis clients can use. The leader comes first, or else this node. Empty if
+    /// this node is cut off, so that its clients ask another one.
     pub fn redis_nodes(&self) -> Vec<RedisNode> {
         let mut nodes = self.redis.others.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let log = self.consensus.get();
@@ -137,8 +141,8 @@ impl Service {
         nodes
     }
 
-    /// The keys of the store that have used most, among those that are meant. It reads all keys, and
-    /// holds the lock only between two pages.
+    /// The `count` keys with the highest usage, among those that `is_meant` accepts. It reads all
+    /// keys, but holds the store's lock only to fetch each page.
     pub fn fullest_keys(
         &self,
         count: usize,

@@ -1,6 +1,6 @@
 //! Slows down clients that guess tokens. Each wrong token costs its address a pause, and the pauses
-//! of an address add up. Until they are over, no token from there is answered, whether it is right or
-//! wrong. So a client that hears nothing learns nothing, and gains no time if it hangs up.
+//! of an address add up. Until they are over, no token from that address is answered, right or
+//! wrong. So silence tells a client nothing, and it gains no time by hanging up.
 //!
 //! Honest clients at the same address wait too, but at most [`PAUSE_MAX`], and only for the first
 //! answer on a connection.
@@ -14,10 +14,10 @@ use crate::engine::time::{Nanos, Timestamp};
 const SLOTS: usize = 1 << SLOT_BITS;
 const SLOT_BITS: u32 = 12;
 
-/// What one wrong token costs.
+/// The pause for one wrong token, in nanoseconds.
 const PAUSE: u64 = 100_000_000;
 
-/// The longest pause. Clients that connect often give up after three seconds.
+/// The longest pause, in nanoseconds. Many clients stop trying to connect after three seconds.
 const PAUSE_MAX: u64 = 2_000_000_000;
 
 /// A token that a client has shown.
@@ -50,8 +50,8 @@ impl WrongTokens {
     }
 }
 
-/// A number for a client's address. All addresses in a /64 network of IPv6 have the same one, because
-/// one machine can use all of them.
+/// A number for a client's address. All addresses in a /64 network of IPv6 have the same one,
+/// because one machine can use all of them.
 pub fn client_number(client: IpAddr) -> u64 {
     match client.to_canonical() {
         IpAddr::V4(address) => address.to_bits().into(),
@@ -60,7 +60,7 @@ pub fn client_number(client: IpAddr) -> u64 {
 }
 
 fn slot_of(client: IpAddr) -> usize {
-    // Spreads neighbours: the golden ratio as a fraction of 2^64.
+    // Fibonacci hashing spreads neighbouring addresses. The factor is 2^64 over the golden ratio.
     (client_number(client).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> (u64::BITS - SLOT_BITS)) as usize
 }
 

@@ -1,10 +1,10 @@
-//! When a counter will run out if its subject goes on as now. Pure.
+//! Predicts when a counter will run out at its subject's current rate. Pure.
 //!
 //! Counters have no history, so the rate comes from one of two sources:
 //!
 //! | when | rate |
 //! | --- | --- |
-//! | somebody has looked at the counter in the last minute, as the console does | the change since then |
+//! | usage has grown since a reading in the last minute, as by the console | that growth |
 //! | otherwise, for fixed and calendar windows | the average since the window opened |
 
 use std::collections::{HashMap, VecDeque};
@@ -17,13 +17,13 @@ use crate::engine::kinds::{Fill, finite};
 use crate::engine::quota::Quota;
 use crate::engine::time::{Nanos, SECOND, Timestamp};
 
-/// The most counters whose past is kept.
+/// The most counters whose earlier readings are kept.
 const WATCHED_MAX: usize = 1024;
 
-/// A look is forgotten after this time.
+/// A reading is forgotten after this time.
 const MEMORY: Nanos = Nanos::from_secs(60);
 
-/// Two looks must be this far apart.
+/// Two readings must be at least this far apart to give a rate.
 const GAP: Nanos = Nanos::from_secs(1);
 
 /// A smaller change is no trend. A bucket that is used at its own rate goes up and down by one.
@@ -38,7 +38,7 @@ pub enum Forecast {
     Unknown,
     /// It does not run out.
     Lasts,
-    /// It runs out after this many nanoseconds. Zero: it has.
+    /// It runs out after this many nanoseconds. Zero means that it has run out.
     RunsOutNs(u64),
 }
 
@@ -54,7 +54,7 @@ struct Look {
 pub(super) struct Forecasts(HashMap<Key, VecDeque<Look>>);
 
 impl Forecasts {
-    /// Notes a look at a counter, and returns its forecast.
+    /// Records a reading of a counter, and returns its forecast.
     pub(super) fn look(&mut self, key: Key, reading: &Reading, now: Timestamp) -> Forecast {
         let Some(remaining) = finite(reading.remaining()) else { return Forecast::Lasts };
         let first = self.remember(key, Look { at: now, remaining, limit: reading.limit() });
@@ -80,7 +80,7 @@ impl Forecasts {
         }
     }
 
-    /// Returns the earliest look with which this one can be compared.
+    /// Records a reading, and returns the earliest one that it can be compared with.
     fn remember(&mut self, key: Key, look: Look) -> Option<Look> {
         let age = |earlier: &Look| look.at.since(earlier.at);
         if self.0.len() >= WATCHED_MAX && !self.0.contains_key(&key) {

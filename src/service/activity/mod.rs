@@ -1,4 +1,5 @@
-//! What is going on: the figures behind the console and `tollkeeper top`. No decision depends on them.
+//! What is going on: the figures behind the console and `tollkeeper top`. No decision depends on
+//! them.
 //!
 //! | file | question |
 //! | --- | --- |
@@ -7,8 +8,8 @@
 //! | `forecast` | When will a subject run out? |
 //! | `trouble` | What is wrong? |
 //!
-//! Each node counts the requests that it has answered, in memory only. When an operator looks, the node
-//! asks the others a [`Question`], and adds up their answers.
+//! Each node counts the requests that it has answered, in memory only. When an operator looks, the
+//! node asks the others a [`Question`], and adds up their answers.
 
 mod traffic;
 
@@ -59,7 +60,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What one node asks another. Its layout is sent as it is, so a change needs a new variant.
+/// What one node asks another. Its layout is the wire format, so a change needs a new variant.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Question {
     /// How is it doing?
@@ -90,9 +91,9 @@ pub enum Answer {
 pub struct NodeReport {
     /// Its checks in each second, the oldest first.
     pub history: Vec<Rates>,
-    /// The load of its limits, by their numbers. The busiest come first.
+    /// The load of its limits, by their numbers. Those that deny most come first, then the busiest.
     pub loads: Vec<(u16, Load)>,
-    /// What is wrong with it, and how many requests that has hit, or 0.
+    /// What is wrong with it. Each sentence has the number of affected requests, or 0.
     pub trouble: Vec<(String, u64)>,
     /// Its disk, if it is in a cluster.
     pub disk: Option<DiskReport>,
@@ -112,7 +113,8 @@ pub struct DiskReport {
 pub struct Load {
     /// Its checks.
     pub rates: Rates,
-    /// The most that a key has used of its quota in the last minute. 0: no key is known to be over half.
+    /// The most that a key has used of its quota in the last minute. 0: no key is known to be over
+    /// half.
     pub peak_percent: u8,
 }
 
@@ -243,15 +245,16 @@ impl Service {
         Survey { found, silent }
     }
 
-    /// When a counter will run out. Each call also helps the next ones to know its rate.
+    /// When a counter will run out. Each call also records a sample, from which later calls get the
+    /// rate.
     pub fn forecast(&self, key: Key, reading: &Reading, now: Timestamp) -> Forecast {
         lock(&self.activity.forecasts).look(key, reading, now)
     }
 }
 
 impl Load {
-    /// Sorts limits: first those that deny, then those that are busy. Only powers of ten count, so that
-    /// the rows of a table rarely change places.
+    /// Sorts limits: first those that deny, then those that are busy. Only powers of ten count, so
+    /// that the rows of a table rarely change places.
     pub fn urgency(&self) -> [i32; 2] {
         [self.rates.denied, self.rates.allowed].map(|rate| -rate.log10().floor() as i32)
     }

@@ -1,7 +1,7 @@
 //! Who was denied most, and who came nearest to a quota: in the last minute, hour and day.
 //!
-//! Each thread that decides requests counts in a tally of its own. Once a second the node collects the
-//! tallies, and adds them to the newest slice of each span of time.
+//! Each thread that decides requests counts in a tally of its own. Once a second the node collects
+//! the tallies, and adds them to the newest slice of each span of time.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -17,7 +17,8 @@ use crate::policy::Subject;
 use super::lock;
 use super::summary::{LISTED_MAX, Offender, Ranking, Summary, TopList};
 
-/// A span has this many whole slices, and one that has begun. So "the last minute" is 60 to 70 seconds.
+/// A span has this many whole slices, and the current one. So "the last minute" is 60 to 70
+/// seconds.
 const SLICES: u64 = 6;
 
 const RANKINGS: [Ranking; 2] = [Ranking::Denied, Ranking::Nearest];
@@ -123,7 +124,7 @@ impl Recorder {
     pub(in crate::service) fn end_batch(&mut self) {
         if let Some(tally) = self.tally.take() {
             let Mailbox { next, late } = &mut *lock(&self.mailbox);
-            // Only `collect` can have filled `next`, and it has emptied `late` then.
+            // If `next` is full, `collect` has filled it, and has emptied `late` at the same time.
             *(if next.is_none() { next } else { late }) = Some(tally);
         }
     }

@@ -1,14 +1,16 @@
 //! The keys with the highest scores of each limit, in fixed memory. Pure.
 //!
-//! This is Space-Saving (Metwally, Agrawal and El Abbadi, 2005), with one change: a full summary drops
-//! half of its keys at once. Each limit has a *floor*, the highest score that was dropped. So:
+//! This is Space-Saving (Metwally, Agrawal and El Abbadi, 2005), with one change: a full summary
+//! drops at least half of its keys at once. Each limit has a *floor*, the highest score that was
+//! dropped. So:
 //!
 //! - No key that is missing has a score above the floor.
-//! - A key that comes back counts on from the floor. Its count is never too low, and is too high by at
-//!   most its `error`.
+//! - A key that comes back counts on from the floor. Its count is never too low, and is too high by
+//!   at most its `error`.
 //! - Both still hold after summaries are merged.
 //!
-//! Limits share the memory evenly. So an attack on one limit does not hide the offenders of another.
+//! Limits share the memory evenly. So an attack on one limit does not hide the offenders of
+//! another.
 
 use core::cmp::Reverse;
 
@@ -28,7 +30,7 @@ pub enum Ranking {
 }
 
 impl Ranking {
-    /// How many keys are left after a trim. A summary has room for twice as many.
+    /// The most keys that are left after a trim. A summary has room for twice as many.
     const fn kept(self) -> usize {
         match self {
             Self::Denied => 512,
@@ -58,8 +60,8 @@ pub struct Offender {
 }
 
 impl Offender {
-    /// The score of [`Ranking::Nearest`]. The key breaks ties: if many keys are at 100 %, a trim would
-    /// otherwise drop them all.
+    /// The score of [`Ranking::Nearest`]. The key breaks ties: if many keys are at 100 %, a trim
+    /// would otherwise drop them all.
     fn score_of(percent: u8, key: u64) -> u64 {
         u64::from(percent) << 32 | key >> 32
     }
@@ -69,13 +71,13 @@ impl Offender {
         (self.score >> 32) as u8
     }
 
-    /// Whether at least a tenth of its score is certain. If a million keys are denied equally often, the
-    /// summary has those that came last, and nobody should blame them.
+    /// Whether at least a tenth of its score is certain. If a million keys are denied equally
+    /// often, the summary has those that came last, and nobody should blame them.
     pub fn stands_out(&self) -> bool {
         self.score.saturating_sub(self.error) >= self.score / 10
     }
 
-    /// Adds the denials that the key may have had where it is not listed.
+    /// Adds the denials that the key may have had while it was not listed.
     fn with_unseen(self, ranking: Ranking, floor: u64) -> Self {
         let unseen = if ranking == Ranking::Denied { floor } else { 0 };
         let [score, error] = [self.score, self.error].map(|of| of.saturating_add(unseen));
@@ -88,7 +90,8 @@ impl Offender {
 pub(super) struct Summary {
     ranking: Ranking,
     offenders: Vec<Offender>,
-    /// For each key its index in `offenders`. Keys are secret hashes, so clients cannot choose them.
+    /// For each key its index in `offenders`. Keys are secret hashes, so clients cannot choose
+    /// them.
     indexes: AHashMap<u64, usize>,
     floors: AHashMap<LimitId, u64>,
     /// A buffer for [`Summary::trim`].
@@ -101,7 +104,7 @@ impl Summary {
         Self { ranking, offenders, indexes, floors, ranks }
     }
 
-    /// A summary that has its memory already, for a thread that decides requests.
+    /// A summary with preallocated memory, for a thread that decides requests.
     pub(super) fn with_room(ranking: Ranking) -> Self {
         let (mut summary, room) = (Self::new(ranking), 2 * ranking.kept());
         summary.offenders.reserve_exact(room);
@@ -183,8 +186,8 @@ impl Summary {
         }
     }
 
-    /// Drops keys until few enough are left. First the best key of each limit gets a place, then the
-    /// second best, and so on.
+    /// Drops keys until few enough are left. First the best key of each limit gets a place, then
+    /// the second best, and so on.
     fn trim(&mut self) {
         let Self { ranking, offenders, indexes, floors, ranks } = self;
         if offenders.len() <= ranking.kept() {
@@ -218,7 +221,7 @@ impl Summary {
         self.ranks = Vec::new();
     }
 
-    /// The worst offenders of one limit, or of all. Only what is certain counts for the order.
+    /// The worst offenders of one limit, or of all. They are sorted by score minus error.
     pub(super) fn top(self, limit: Option<LimitId>) -> TopList {
         let is_meant = |of: LimitId| limit.is_none_or(|limit| of == limit);
         let mut offenders = self.offenders;
@@ -245,7 +248,7 @@ impl Summary {
     }
 }
 
-/// The most offenders in a list. So many fit into an answer to another node.
+/// The most offenders in a list. This many fit into an answer to another node.
 pub(super) const LISTED_MAX: usize = 96;
 
 /// Offenders, the worst first.

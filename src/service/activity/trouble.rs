@@ -13,7 +13,7 @@ const RECENT: Nanos = Nanos::from_secs(60);
 /// From this share of its counters on, the table or a limit is nearly full.
 const FULL_PERCENT: u64 = 90;
 
-/// Sentences, the worst first. Each has the number of requests that were hit, or 0.
+/// The node's problems, the worst first. Each has the number of affected requests, or 0.
 pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
     let mut all = Vec::new();
     let (loaded, table) = (service.policy.load(), service.table.load());

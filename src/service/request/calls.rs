@@ -9,8 +9,8 @@ use crate::service::Problem;
 use super::{Operation, Progress, Requests, ValueRange};
 
 impl Requests {
-    /// Adds encoded [calls](crate::engine::store::Call), which are performed with nothing between them.
-    /// `bytes_max` is the store's maximum.
+    /// Adds encoded [calls](crate::engine::store::Call), which are performed atomically.
+    /// `bytes_max` is the store's memory limit.
     pub fn call(&mut self, calls: &[u8], bytes_max: u64) -> usize {
         let calls = self.store_value(calls);
         self.push(Operation::Call { calls, bytes_max })
@@ -35,7 +35,7 @@ impl Requests {
         self.outcomes.call(pinned, calls.of(&self.text), now, bytes_max)
     }
 
-    /// What came of each call of an item.
+    /// The result of each call of an item.
     ///
     /// # Errors
     /// Why they got no decision.

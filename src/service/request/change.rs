@@ -15,12 +15,13 @@ use super::{Operation, Requests, with_values};
 const VALUE_BYTES_MAX: usize = 128;
 
 impl Requests {
-    /// Says who changes counters with these requests. Without it, the audit log does not have them.
+    /// Sets who sends these requests. Without an author, the audit log omits their changes.
     pub fn set_author(&mut self, author: Author) {
         self.author = Some(author);
     }
 
-    /// Who changes counters with an item. `None`: it does not, or reports a request.
+    /// The author of an item that changes counters. `None` for other items, and for a report of a
+    /// request's cost.
     pub(in crate::service) fn author_of(&self, index: usize) -> Option<&Author> {
         match self.items.get(index)?.operation {
             Operation::Amend { amend: Amend::AddCost, .. } => None,
@@ -29,8 +30,8 @@ impl Requests {
         }
     }
 
-    /// Reads the counters that an item is about to change, if the audit log needs them. In a cluster,
-    /// that is as this node knows them.
+    /// Reads the counters that an item is about to change, if the audit log needs them. In a
+    /// cluster, they come from this node's table, which may lag.
     pub(in crate::service) fn note_before<F: FnMut() -> Now>(
         &mut self,
         index: usize,
@@ -48,7 +49,7 @@ impl Requests {
     }
 
     /// Says which counters an item has changed, and how they were before and after. `outcome` is
-    /// `None` if the cluster did not answer, so that the item may have changed them or not.
+    /// `None` if the cluster did not answer. Then the item may or may not have changed them.
     pub(in crate::service) fn describe_change(
         &self,
         loaded: &LoadedPolicy,
@@ -76,7 +77,8 @@ impl Requests {
     }
 
     /// Names the counters of a part by its attributes. Values may be secret or personal, so only
-    /// those that the policy allows to be logged are shown. Of all others there is a hash.
+    /// those that the policy allows to be logged are shown. A method or path that the router needs
+    /// is otherwise left out, and all other values appear as hashes.
     fn describe_counters(&self, loaded: &LoadedPolicy, part: usize, limit: Option<u16>) -> String {
         let part = &self.parts[part];
         let Some(handle) = loaded.policy.handle(part.handle) else { return String::new() };

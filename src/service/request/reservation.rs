@@ -1,5 +1,5 @@
-//! Items about reservations. To reserve is a check with a [`Step`] beside it. So it is resolved,
-//! counted and answered like any other check.
+//! Items about reservations. A new reservation is a check with a [`Step`] attached. So it is
+//! resolved, counted and answered like any other check.
 
 use crate::engine::decision::Refusal;
 use crate::engine::reservation::{Amount, METERS_MAX, Receipt, Step};
@@ -11,8 +11,8 @@ use crate::service::Problem;
 use super::{Intent, Operation, Progress, Requests};
 
 impl Requests {
-    /// Adds a check whose costs are estimates. `at_least` says by meter how little the client
-    /// takes. A meter past its end is granted whole or not at all.
+    /// Adds a check whose costs are estimates. `at_least` has, for each meter, the least that the
+    /// client accepts. A meter without an entry there is granted whole or not at all.
     pub fn reserve(
         &mut self,
         handle: &Handle,
@@ -33,7 +33,7 @@ impl Requests {
         if let Step::Prolong { totals: amounts, .. } | Step::Settle { amounts, .. } = &step
             && amounts.len() > METERS_MAX
         {
-            // No reservation has so many, and no node could read them in the log.
+            // No reservation has this many meters, and no node could read the step from the log.
             let problem = Problem::Refused(Refusal::UnknownMeter);
             self.items[index].progress = Progress::Rejected(problem);
         }

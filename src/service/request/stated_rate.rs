@@ -8,7 +8,7 @@ use crate::engine::time::Nanos;
 
 use super::{Operation, Requests};
 
-/// So many units in each fixed window.
+/// A number of units per fixed window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StatedRate {
     /// The units. 0 blocks the request.
@@ -35,7 +35,7 @@ impl StatedRate {
 }
 
 impl Requests {
-    /// Sets the rate of one part of a check, or of an amendment, whose only part is 0. The item
+    /// Sets the rate of one part of a check or an amendment. An amendment has only part 0. The item
     /// must not be resolved yet.
     pub fn set_rate(&mut self, index: usize, part: usize, rate: StatedRate) {
         let parts = match self.items.get(index).map(|item| &item.operation) {
