@@ -1,13 +1,14 @@
 //! How the wall time of a cluster follows the clocks of its machines. Pure.
 //!
-//! Wall time runs on from one log entry to the next, whoever leads. It moves only as far as each node
-//! of some majority says. So a minority of wrong clocks can neither push it nor hold it back.
+//! Wall time runs on from one log entry to the next, whoever leads. The leader corrects it only as
+//! far as all clocks of some majority agree. So a minority of wrong clocks can neither push it nor
+//! hold it back.
 //!
 //! | the clocks of a majority are | wall time |
 //! | --- | --- |
 //! | ahead or behind | is slewed towards them, by 0.1 % |
 //! | ahead, and a node has counted time that the leader missed | skips that time |
-//! | ahead, and all nodes have restarted | skips the downtime; a long one only if the clocks stay so |
+//! | ahead, and all nodes have restarted | skips the downtime; a long one only after 30 s |
 //! | more than a minute behind | is theirs, and windows get a [lead](crate::engine::time::Lead) |
 
 use crate::engine::time::{Now, SECOND};
@@ -15,10 +16,10 @@ use crate::engine::time::{Now, SECOND};
 /// Windows get a lead if they are further ahead of the clocks than this.
 pub const LEAD_NANOS_MIN: u64 = 60 * SECOND;
 
-/// Less than this is slewed, and not skipped.
+/// A smaller gap is slewed, not skipped.
 const SKIP_NANOS_MIN: u64 = SECOND / 10;
 
-/// A longer downtime may be an error: machines often boot with a wrong clock.
+/// A longer downtime is not believed at once, because machines often boot with a wrong clock.
 const BELIEVED_NANOS_MAX: u64 = 600 * SECOND;
 
 /// How long NTP has to correct such clocks. After that they are believed.
@@ -32,8 +33,8 @@ const REPORT_NANOS_MAX: u64 = 3 * SECOND;
 pub struct ClockReport {
     /// The clock of its machine.
     pub system: u64,
-    /// The wall time of the last log entry, plus the time since. `None` if the node has restarted,
-    /// and may have missed time.
+    /// The wall time of the last log entry, plus its lead and the time since. `None` if the node
+    /// has restarted, and may have missed time.
     pub counted: Option<u64>,
     /// When the report arrived, by the raw clock of the node that has it.
     pub raw: u64,
@@ -44,11 +45,11 @@ pub struct ClockReport {
 pub struct Correction {
     /// Skip to this time.
     pub skip_to: Option<u64>,
-    /// The nearest time that the clocks allow. Slew towards it.
+    /// The time nearest to wall time that a majority of the clocks supports. Slew towards it.
     pub target: u64,
     /// How many seconds windows are ahead, if they need a lead. Otherwise 0.
     pub lead_seconds: u32,
-    /// Whether the clocks leave less than a minute of doubt about the time.
+    /// Whether the clocks of a majority determine the time to within a minute.
     pub is_certain: bool,
 }
 
@@ -58,7 +59,7 @@ pub struct MajorityClock {
     reports: Vec<ClockReport>,
     voters: usize,
     has_caught_up: bool,
-    /// The raw time since which the clocks would make the calendar leap.
+    /// The raw time since which following the clocks would make the calendar jump.
     doubts_since: Option<u64>,
 }
 
@@ -73,13 +74,15 @@ struct Agreement {
 }
 
 impl Agreement {
-    /// The end of the time that a node has missed, if it is at `own`.
+    /// The time to which a node should skip if its own time is `own`. `None` if it has missed too
+    /// little to skip.
     fn missed_until(&self, own: u64) -> Option<u64> {
         let until = self.counted.unwrap_or(u64::MAX).min(self.earliest);
         (until.saturating_sub(own) > SKIP_NANOS_MIN).then_some(until)
     }
 
-    /// Whether the calendar would leap if it followed the clocks: over a downtime, or through a lead.
+    /// Whether the calendar would jump far ahead if it followed the clocks, because it skips a
+    /// downtime or a lead ends.
     fn is_doubtful(&self, now: Now) -> bool {
         let reach = if self.counted.is_none() { u64::MAX } else { now.aligned().as_nanos() };
         self.earliest.min(reach).saturating_sub(now.calendar().as_nanos()) > BELIEVED_NANOS_MAX
@@ -87,8 +90,8 @@ impl Agreement {
 }
 
 impl MajorityClock {
-    /// Replaces the reports: one for each of the `voters` that has answered. If these are too few, the
-    /// old ones stay for a moment: busy nodes miss a question now and then.
+    /// Replaces the reports: one for each of the `voters` that has answered. Without a majority,
+    /// the old reports stay until they expire, because busy nodes sometimes fail to answer.
     pub fn note_reports(&mut self, reports: Vec<ClockReport>, voters: usize) {
         if reports.len() > voters / 2 {
             (self.reports, self.voters) = (reports, voters);
@@ -99,7 +102,7 @@ impl MajorityClock {
     pub fn note_own(&mut self, now: Now, raw: u64) {
         let (Some(agreed), own) = (self.agreement(raw), now.aligned().as_nanos()) else { return };
         self.doubts_since = agreed.is_doubtful(now).then(|| self.doubts_since.unwrap_or(raw));
-        // Clocks that have booted in 1970 will know the downtime only once they are set.
+        // If machines boot with their clocks in 1970, the downtime is unknown until they are set.
         let is_known =
             agreed.counted.is_some() || own.saturating_sub(agreed.earliest) < LEAD_NANOS_MIN;
         self.has_caught_up |= is_known && agreed.missed_until(own).is_none();
@@ -163,7 +166,8 @@ mod tests {
         clocks.iter().map(|&system| ClockReport { system, counted, raw }).collect()
     }
 
-    /// All three nodes have restarted at noon, by their log. `raw` later their clocks are `system`.
+    /// All three nodes have restarted, and their log ends at noon. `raw` nanoseconds later, their
+    /// clocks show `system`. Returns the time to skip to.
     fn restarted(clock: &mut MajorityClock, system: u64, raw: u64) -> Option<u64> {
         clock.note_reports(reports(&[system; 3], None, raw), 3);
         clock.note_own(at(NOON + raw), raw);
@@ -184,7 +188,8 @@ mod tests {
             prop_assert_eq!(found, (clocks.len() >= 3).then_some((None, NOON, lead)));
         }
 
-        /// Regression: each new leader jumped to the time of the clocks, and so granted a day again.
+        /// Regression: each new leader jumped to the time of the clocks, and so granted a day
+        /// again.
         #[test]
         fn no_clocks_make_wall_time_skip_more_than_a_node_has_counted(
             clocks in vec(0..2 * NOON, 3), missed in 0..HOUR,

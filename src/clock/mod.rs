@@ -4,8 +4,8 @@
 //! There are two kinds of time. *Cluster time* counts from the start of the instance, and decides
 //! almost everything. *Wall time* is for windows that follow the calendar or the clock, and for
 //! people. On a node that runs alone, neither goes back. In a cluster the leader stamps both into
-//! each log entry, and each node follows the stamps. `majority.rs` says how these follow the machines'
-//! clocks.
+//! each log entry, and each node follows the stamps. `majority.rs` says how the stamps follow the
+//! machines' clocks.
 
 mod majority;
 mod os;
@@ -106,8 +106,8 @@ impl Clock {
         self.pulse.beat(SystemClock::raw());
     }
 
-    /// When the bytes that were read at `read_at` may have arrived: then, or earlier if the process
-    /// stood still just before.
+    /// The earliest time at which bytes that were read at `read_at` may have arrived. That is
+    /// `read_at`, unless the process was paused just before.
     pub fn arrival(&self, read_at: Timestamp) -> Timestamp {
         let waited = self.pulse.waited_nanos(SystemClock::raw());
         Timestamp::from_nanos(read_at.as_nanos().saturating_sub(waited))

@@ -1,23 +1,23 @@
-//! Notices when the process stood still, for example because it was stopped or the machine was
-//! suspended. Pure.
+//! Detects when the process was paused, for example by SIGSTOP or a container's CPU limit. Pure. It
+//! cannot see a suspend of the machine, because the raw clock stops then too.
 //!
-//! What a client sent meanwhile waited in the kernel, and nobody can say since when. So a request
-//! with a deadline counts as sent when the process was last seen running.
+//! Requests that arrive during a pause wait in the kernel, and nobody can say for how long. So a
+//! request with a deadline counts as sent when the process was last seen running.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The process beats every 20 ms. It stood still if there was no beat for this long.
+/// The process has a heartbeat every 20 ms. It counts as paused if there was none for this long.
 const SILENCE_NANOS: u64 = 60_000_000;
 
-/// For this long after the process runs again, it reads what had waited.
+/// For this long after a pause, the process may still read requests that arrived during it.
 const CATCH_UP_NANOS: u64 = 100_000_000;
 
 /// When the process was last seen running, in raw nanoseconds. Zero means never.
 #[derive(Debug, Default)]
 pub(super) struct Pulse {
     last: AtomicU64,
-    /// Between these two times the process last stood still.
+    /// The start and the end of the last pause.
     stopped: AtomicU64,
     resumed: AtomicU64,
     /// Until this time the process reads what has waited since `stopped`.
@@ -25,7 +25,7 @@ pub(super) struct Pulse {
 }
 
 impl Pulse {
-    /// The process runs. Only one thread may call this.
+    /// Records a heartbeat. Only one thread may call this.
     pub(super) fn beat(&self, raw: u64) {
         let last = self.last.load(Ordering::Relaxed);
         if last != 0 && raw.saturating_sub(last) > SILENCE_NANOS {
@@ -39,14 +39,14 @@ impl Pulse {
         self.last.store(raw, Ordering::Release);
     }
 
-    /// How long bytes that are read at `raw` may have waited because the process stood still.
+    /// How long bytes that are read at `raw` may have waited because the process was paused.
     pub(super) fn waited_nanos(&self, raw: u64) -> u64 {
         let last = self.last.load(Ordering::Acquire);
         let since_last = raw.saturating_sub(last);
         if last == 0 {
             return 0;
         }
-        // This thread may run again before the one that beats.
+        // After a pause, this thread may run before the heartbeat thread does.
         let is_silent = since_last > SILENCE_NANOS;
         if is_silent && !self.interrupts_catching_up(last..raw) {
             return since_last;
@@ -57,9 +57,9 @@ impl Pulse {
         0
     }
 
-    /// Whether requests from the last pause may still wait after this new one. A pause is extended to
-    /// twice its length at most. Otherwise a process that pauses all the time would find every request
-    /// too late.
+    /// Whether requests from the last pause may still be waiting after this new one. Then both
+    /// count as one pause, of at most twice the length of the first. Without that bound, a process
+    /// that pauses all the time would find every request too late.
     fn interrupts_catching_up(&self, pause: Range<u64>) -> bool {
         let [stopped, resumed, caught_up] =
             [&self.stopped, &self.resumed, &self.caught_up].map(|at| at.load(Ordering::Relaxed));
@@ -74,7 +74,7 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    /// A check with a deadline of 50 ms was charged after the process had stood still for 600 ms.
+    /// Regression: a check with a deadline of 50 ms was charged after a pause of 600 ms.
     #[test]
     fn what_waited_while_the_process_stood_still_is_old() {
         let pulse = Pulse::default();
@@ -103,7 +103,7 @@ mod tests {
         assert_eq!(pulse.waited_nanos(1_752 * MS), 752 * MS);
     }
 
-    /// A container that is over its share of the processor stands still ten times a second.
+    /// A container that exceeds its CPU limit is paused ten times a second.
     #[test]
     fn pauses_that_never_end_do_not_add_up() {
         let pulse = Pulse::default();

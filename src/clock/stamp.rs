@@ -2,7 +2,8 @@
 //!
 //! Cluster time advances by raw monotonic time, so no change of the wall clock affects it. Wall
 //! time is read once at the start. From then on it advances with cluster time, and is slewed
-//! towards the system's wall clock by at most 0.1 %. So it never jumps and never goes back.
+//! towards the system's wall clock by at most 0.1 %. So it never goes back here. It jumps only when
+//! a cluster's leader skips time that it has missed.
 
 use crate::engine::time::{Lead, Now, Timestamp, UtcTime};
 
@@ -81,9 +82,9 @@ impl Scale {
 
 /// Stamps log entries with the time, while this node leads.
 ///
-/// A new leader continues both times from the stamp of the last entry, and adds the raw time since it
-/// received that entry. Entries arrive later than they are stamped. So a change of leaders loses a
-/// little time and never adds any.
+/// A new leader continues both times from the stamp of the last entry, and adds the raw time since
+/// it received that entry. Entries arrive later than they are stamped. So a change of leaders loses
+/// a little time and never adds any.
 #[derive(Clone, Copy, Debug)]
 pub struct Stamper {
     scale: Scale,
