@@ -10,8 +10,9 @@
 //!
 //! While there are no principals, `anonymous` may do everything that its port offers.
 //!
-//! A connection finds this out once, and again if the principals have changed. So a
-//! principal that was removed has no rights from the next request on. Each request only tests bits.
+//! A connection looks its rights up once, and again when the principals or its token change. So a
+//! principal that was removed has no rights from the next request on. Other requests only test
+//! bits, and the name of their API.
 
 use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};
@@ -34,8 +35,8 @@ const DEFAULT: &str = "default";
 /// Tells a client that its token is wrong.
 pub(super) const WRONG_TOKEN: &str = "no principal has this token";
 
-/// How long a stranger's connection lives. A health probe needs less, and so does a client that is
-/// going to show a token.
+/// How long a stranger may stay connected. A *stranger* has shown neither a certificate nor a
+/// token, at a port that needs one. This is enough time for a health probe, or to show a token.
 const STRANGER_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// What a client may do.
@@ -59,7 +60,7 @@ impl Access {
         Self { name: name.into(), rights, apis }
     }
 
-    /// What the client may do, whichever API it is about.
+    /// The client's rights. They do not say which APIs it may use.
     pub(super) fn rights(&self) -> Rights {
         self.rights
     }
@@ -121,18 +122,19 @@ impl Access {
 
 /// The client of a connection.
 pub struct Client {
-    /// Its address, or that of a proxy between.
+    /// Its address, or that of a proxy in between.
     pub(super) address: SocketAddr,
     door: Arc<Door>,
     /// The certificate of our CA that it has shown.
     certificate: Option<CertificateDer<'static>>,
     token: Option<TokenHash>,
-    /// The last right token that was answered. Its next request need not wait.
+    /// The last valid token for which `identify` has returned. Requests with it skip the pause.
     answered: Option<TokenHash>,
-    /// Its place among strangers, which it may lose to others. `None`: it is no stranger.
+    /// Its place among the strangers' connections, which a newer one may take. `None`: it is not a
+    /// stranger.
     pub(super) place: Option<Rc<Place>>,
     access: Arc<Access>,
-    /// The principals by which `access` was found. `None`: it must be found again.
+    /// The principals in which `access` was looked up. `None`: it must be looked up again.
     found_by: Option<Arc<Principals>>,
 }
 
@@ -165,7 +167,7 @@ impl Client {
         Author { who: Arc::clone(&self.access.name), from: self.address.ip() }
     }
 
-    /// Whether the client has shown nothing, at a port where it must.
+    /// Whether the client has shown neither a certificate nor a token, at a port that needs one.
     pub(super) fn is_stranger(&self) -> bool {
         !self.door.is_open && self.certificate.is_none() && self.token.is_none()
     }
@@ -215,14 +217,14 @@ impl Client {
         self.found_by = Some(Arc::clone(principals));
     }
 
-    /// Whether any token would be right.
+    /// Whether a valid token exists for this port.
     pub(super) fn can_show_token(&self, principals: &Principals) -> bool {
         self.door.takes_tokens(principals)
     }
 
-    /// Takes the token that the client shows. Returns false if it is wrong, and the client then
-    /// stays who it was. Where no tokens exist, none is wrong: so clients can have theirs before the
-    /// server knows them.
+    /// Takes the token that the client shows. If it is wrong, this returns false and the client
+    /// keeps its identity. While the server has no tokens, it ignores the token and returns true.
+    /// So operators can give clients their tokens before the server knows them.
     pub(super) fn show_token(&mut self, token: &[u8], principals: &Arc<Principals>) -> bool {
         if !self.door.takes_tokens(principals) {
             self.forget_token();
@@ -322,8 +324,9 @@ mod tests {
         (RefCell::new(client), Arc::new([principal("a"), principal("b")].into_iter().collect()))
     }
 
-    /// While others at the address guess, each token waits for its first answer. If the next request
-    /// did not wait too, a client could ask twice and hang up on the first.
+    /// While somebody at an address guesses tokens, the first answer to each token is delayed. A
+    /// second request with that token must wait too. Otherwise a client could ask twice, and read
+    /// only the second answer.
     #[tokio::test(start_paused = true)]
     async fn a_token_waits_until_it_was_answered_once() {
         const PAUSE: Duration = Duration::from_secs(2);

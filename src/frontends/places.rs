@@ -14,10 +14,11 @@ use tokio::time::sleep;
 
 use crate::service::client_number;
 
-/// The most addresses that are remembered as familiar.
+/// The most familiar addresses: those from which a client has shown a certificate.
 const FAMILIAR_MAX: usize = 1024;
 
-/// So many connections of a familiar address do not count against it. A gateway opens a pool at once.
+/// This many connections of a familiar address do not count against it, because a gateway opens its
+/// whole pool at once.
 const FAMILIAR_PLACES: usize = 32;
 
 /// Connections of one thread that can lose their place.
@@ -34,7 +35,8 @@ pub(super) struct Places {
 pub(super) struct Place {
     /// Whether the server works on a request. Otherwise it waits for the client.
     pub(super) is_working: Cell<bool>,
-    /// Whether the last answer may take long. The connection then lives until the client has it.
+    /// Whether the answer to the latest request may take long. The connection then stays open until
+    /// the client has it.
     pub(super) stays: Cell<bool>,
     taken: Rc<Notify>,
 }
@@ -49,9 +51,10 @@ impl Places {
         familiar.insert(client_number(client));
     }
 
-    /// Gives a new connection a place. If there are `max` others, one loses its place: if possible one
-    /// that waits for its client, and of those the oldest from the address with the most. So a flood
-    /// pushes out its own connections, and not that of a distant client with a slow handshake.
+    /// Gives a new connection a place. If there are `max` others, one of them is evicted.
+    /// Connections that wait for their client go first, then those from the address with the most
+    /// connections, then the oldest. So a flood evicts its own connections, and not that of a
+    /// distant client with a slow handshake.
     pub(super) fn take(&self, max: usize, client: IpAddr) -> Rc<Place> {
         let (mut places, familiar) = (self.places.borrow_mut(), self.familiar.borrow());
         places.retain(|(_, place)| place.strong_count() > 0);
@@ -78,7 +81,7 @@ impl Places {
 }
 
 impl Place {
-    /// Completes once the connection need not stay for its last answer. Looks every `interval`.
+    /// Completes once `stays` is false. Checks it every `interval`.
     pub(super) async fn may_end(&self, interval: Duration) {
         while self.stays.get() {
             sleep(interval).await;

@@ -38,7 +38,7 @@ pub(super) struct Caller<'a> {
     pub(super) late_at: Option<Timestamp>,
 }
 
-/// What all methods say: a request and its cost.
+/// What the messages of all methods have in common: a request and its cost.
 #[derive(Clone, Copy)]
 struct Usage<'a> {
     domain: &'a str,
@@ -90,7 +90,7 @@ impl Caller<'_> {
         let ReserveRequest { domain, descriptors, amount, ttl } = message;
         // At least one unit must be left, as for `CheckRateLimit`.
         let usage = Usage { domain, descriptors, amount: (*amount).max(1) };
-        // An error would let the request pass, so a lease that is out of range is cut.
+        // A lease that is out of range is clamped, because an error would let the request pass.
         let secs = ttl.map(|ttl| u64::try_from(ttl.seconds).unwrap_or(0));
         let lease = secs.map(|secs| Nanos::from_secs(secs.clamp(1, LIFE_MAX.as_secs_ceil())));
         let decided = self.decide(usage, Rights::CHECK, |batch, handle, part| {

@@ -15,7 +15,7 @@ use super::response::HttpError;
 /// The most names in the settings.
 const NAMES_MAX: usize = 256;
 
-/// Ends of names that nobody can own on the internet. Containers and clusters have such names.
+/// Domain suffixes that nobody can own on the internet. Containers and clusters have such names.
 const PRIVATE: [&str; 3] = [".localhost", ".internal", ".cluster.local"];
 
 /// The names by which clients may address a server. Addresses are always allowed, and so are names
@@ -101,7 +101,7 @@ pub(super) fn host_of(head: &request::Parts) -> Result<Option<&str>, HttpError> 
     Err(HttpError::bad_request("BAD_REQUEST", message))
 }
 
-/// A host without its port, and without the dot that a complete name may end in.
+/// A host without its port, and without the trailing dot of a fully qualified name.
 fn name_of(host: &str) -> &str {
     let name = host.split(':').next().unwrap_or_default();
     name.strip_suffix('.').unwrap_or(name)

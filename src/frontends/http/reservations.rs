@@ -62,7 +62,7 @@ pub(super) async fn settle<P: Decides>(port: &P, request: HttpRequest) -> HttpRe
     follow_up(port, Step::Settle { id, amounts: amounts(&named) }, &named).await
 }
 
-/// Gives a reservation back.
+/// Ends a reservation, and gives its units back.
 pub(super) async fn cancel<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
     let (id, _) = parse(&request, &["reservation"])?;
     follow_up(port, Step::Cancel(id), &[]).await

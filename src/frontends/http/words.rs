@@ -18,7 +18,7 @@ pub fn duration(nanos: u64) -> String {
         (2 * HOUR, (HOUR, "h"), (MINUTE, "min")),
         (2 * MINUTE + 1, (MINUTE, "min"), (SECOND, "s")),
     ];
-    /// Shorter ones have two digits, or a whole number of the unit if that is more precise.
+    /// Units of shorter durations. These have two significant digits, or three from 100 s on.
     const SHORT: [Unit; 3] = [(SECOND, "s"), (MILLISECOND, "ms"), (MICROSECOND, "µs")];
     if let Some((_, (unit, name), (part, part_name))) =
         LONG.into_iter().find(|(from, ..)| nanos >= *from)

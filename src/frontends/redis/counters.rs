@@ -1,5 +1,5 @@
-//! Redis' commands for counters, such as `INCR` and `EXPIRE`: arguments become calls of the store.
-//! Errors have Redis' words.
+//! Redis' commands for counters, such as `INCR` and `EXPIRE`: their arguments become calls to the
+//! store. Errors use Redis' own messages where it has them.
 
 use crate::engine::store::{Call, NAME_BYTES_MAX, Program, option};
 
@@ -13,8 +13,8 @@ const SYNTAX: &str = "ERR syntax error";
 /// The longest time to live. Redis refuses one that overflows when it adds the time since 1970.
 const TTL_MILLIS_MAX: i64 = i64::MAX - (1 << 42);
 
-/// Adds the calls of a command whose number of arguments is right. `name` is in small letters. An
-/// error is the text of the reply.
+/// Adds the calls for a command. The caller has checked the number of arguments. `name` is in lower
+/// case. An `Err` has the text of the error reply.
 pub(super) fn parse(
     name: &str,
     arguments: Arguments<'_>,
@@ -75,7 +75,7 @@ pub(super) fn key(name: &[u8]) -> Result<&[u8], String> {
     }
 }
 
-/// Reads an integer as strictly as Redis: without a plus sign, and without zeros in front.
+/// Reads an integer as strictly as Redis: without a plus sign, and without leading zeros.
 pub(super) fn integer(text: &[u8]) -> Result<i64, &'static str> {
     let is_plain = matches!(text, b"0" | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
     let text = core::str::from_utf8(text).ok().filter(|_| is_plain);

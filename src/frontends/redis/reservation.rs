@@ -1,4 +1,4 @@
-//! The commands of reservations. An error is the text of the reply.
+//! The commands for reservations. An `Err` has the text of the error reply.
 
 use crate::engine::reservation::{Amount, Meter, Receipt, ReservationId, Step};
 use crate::engine::time::Nanos;

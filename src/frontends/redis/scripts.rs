@@ -19,13 +19,13 @@ use super::transaction::{Calls, Shape};
 
 use Source::{Fixed, Float, Is, Micros, Quota, QuotaIfAny, Whole};
 
-/// Where a number of a call comes from. Indexes are those of Lua's `ARGV`, from 1.
+/// Where one of a call's `numbers` comes from. Indexes are those of Lua's `ARGV`, from 1.
 #[derive(Clone, Copy)]
 enum Source {
     Whole(usize),
     /// A number that is only compared with counts. It may have a fraction, or be infinite.
     Quota(usize),
-    /// The same, or -1: the script does not read it.
+    /// A quota that the script itself does not read. -1 if it is missing or not a number.
     QuotaIfAny(usize),
     Float(usize),
     /// Seconds with a fraction, as microseconds.
@@ -35,7 +35,8 @@ enum Source {
     Fixed(i64),
 }
 
-/// What a name in `scripts.txt` stands for. No call that decides takes the client's clock along.
+/// The program for a name in `scripts.txt`, and the sources of its numbers. No program that decides
+/// gets the client's time.
 #[rustfmt::skip]
 fn program(name: &str) -> Option<(Program, &'static [Source])> {
     Some(match name {
@@ -126,7 +127,8 @@ impl LastScript {
     }
 }
 
-/// Adds the call of `EVAL` or one of its relatives. An error is the text of the reply.
+/// Adds the call for `EVAL`, `EVALSHA` or their `_RO` forms. An `Err` has the text of the error
+/// reply.
 pub(super) fn parse(
     name: &str,
     arguments: Arguments<'_>,

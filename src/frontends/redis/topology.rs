@@ -1,8 +1,8 @@
 //! How Redis clients find the other nodes: `CLUSTER`, `SENTINEL`, `ROLE` and `INFO replication`.
 //!
-//! The nodes look like one shard with all slots. Its master is the leader, because the leader answers
-//! soonest. But every node takes every command. So none ever redirects, and each calls itself a master
-//! when a client asks for its role.
+//! The nodes look like one shard with all slots. Its master is the leader, because the leader
+//! answers soonest. But every node takes every command. So no node redirects a client, and each
+//! answers `ROLE` as a master.
 
 use crate::service::{RedisNode, Service};
 

@@ -1,7 +1,7 @@
 //! Commands that use the store: their rights, `MULTI` and `EXEC`, and their replies.
 //!
 //! The calls of one command, or of all between `MULTI` and `EXEC`, become one request. The store
-//! performs them at one time, with nothing between them.
+//! performs them atomically, and all see the same time.
 
 use crate::engine::store::{Call, Called, Field, Program, Reply, StoreError};
 use crate::policy::Rights;
@@ -15,8 +15,8 @@ use super::scripts::{self, LastScript};
 use super::session::{Session, shown, wrong_argument_count};
 use super::{COMMANDS_MAX, TRANSACTION_BYTES_MAX, counters};
 
-/// The commands as `COMMAND` describes them: the name, the number of words (negative: at least so
-/// many), and the index of the last key (0: none at a fixed place, -1: the last word).
+/// The commands as `COMMAND` describes them: the name, the arity (words with the name; negative: at
+/// least this many), and the index of the last key (0: none at a fixed place, -1: the last word).
 #[rustfmt::skip]
 pub(super) const COMMANDS: [(&str, i64, i64); 26] = [
     ("evalsha", -3, 0), ("eval", -3, 0), ("incr", 2, 1), ("incrby", 3, 1), ("decr", 2, 1),
@@ -27,7 +27,7 @@ pub(super) const COMMANDS: [(&str, i64, i64); 26] = [
     ("flushdb", -1, 0), ("flushall", -1, 0),
 ];
 
-/// How the replies of a command's calls make its reply.
+/// How to build a command's reply from the replies of its calls.
 pub(super) enum Shape {
     One,
     /// One call, and the reply `OK`.
@@ -36,7 +36,7 @@ pub(super) enum Shape {
     List(usize),
     /// No call: an argument is wrong.
     Error(String),
-    /// No call: the replies of so many commands follow.
+    /// No call: the replies of this many commands follow.
     Transaction(usize),
 }
 
@@ -79,7 +79,7 @@ pub(super) struct Transaction {
     has_failed: bool,
     calls: Calls,
     shapes: Vec<Shape>,
-    /// The bytes of the errors among the shapes.
+    /// The total length of the error messages in `shapes`.
     error_bytes: usize,
     last_script: LastScript,
 }
@@ -217,8 +217,8 @@ impl Session {
     }
 }
 
-/// Writes the reply to a command or a transaction. An error is the text of an error reply, and nothing
-/// is written then.
+/// Writes the reply to a command or a transaction. An `Err` has the text of the error reply, and
+/// nothing is written then.
 pub(super) fn write(
     batch: &Batch,
     index: usize,

@@ -5,7 +5,7 @@ use crate::policy::{
 };
 use crate::service::Service;
 
-/// What a change is about, what is there before it, and what it makes of that.
+/// Three texts: what is changed, its state before, and its state after.
 pub(super) fn describe(service: &Service, change: &OperatorChange) -> [String; 3] {
     let loaded = service.policy.load();
     let override_of = |api: &str, limit: &str, key: Option<&[(String, String)]>| {

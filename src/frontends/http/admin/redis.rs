@@ -1,5 +1,5 @@
-//! The keys of Redis clients in `usage`, `top` and the console. They appear as the API `redis`, with
-//! one limit for each project.
+//! The keys of Redis clients in `usage`, `top` and the console. They appear as the API `redis`,
+//! with one limit for each project: the limiter that uses the keys, such as express-rate-limit.
 
 use std::sync::Arc;
 
@@ -20,13 +20,13 @@ use super::{AdminPort, LimitLoad, LimitState, OffenderRow, UsageReport};
 
 pub(super) const API: &str = "redis";
 
-/// What stands in the place of a project's quota.
+/// Shown instead of a quota, because the policy has none for a project.
 pub(super) const QUOTA: &str = "set by its clients";
 
 /// The most keys in a report.
 pub(super) const KEYS_MAX: usize = 20;
 
-/// Whether the client sees the API. If the policy has one of this name, that one is meant.
+/// Whether the client may see the API `redis`. An API of that name in the policy hides it.
 pub(super) fn is_visible(port: &AdminPort, request: &HttpRequest) -> bool {
     request.access.may_use_all()
         && request.access.may(Rights::PEEK)
@@ -51,7 +51,8 @@ pub(super) fn offender_row(
     OffenderRow { api, limit, name: subject.name(), hash: subject.hash_text(), score, error }
 }
 
-/// The fullest keys that have all the attributes: `project`, a part of the `key`, or the hash.
+/// The fullest keys that match all given attributes: `project`, `key` and the hash. With the right
+/// `admin`, `key` may be a part of a name.
 pub(super) async fn usage(
     port: &AdminPort,
     request: &HttpRequest,
@@ -79,7 +80,7 @@ pub(super) async fn usage(
     }
     let is_admin = request.access.may(Rights::ADMIN);
     let is_meant = move |key: Key, entry: &Entry| {
-        // With parts, a client could spell out the names that it may not see.
+        // If a part were enough, a client could guess hidden names letter by letter.
         let has = |part: &str| match is_admin {
             true => String::from_utf8_lossy(entry.name()).contains(part),
             false => entry.name() == part.as_bytes(),

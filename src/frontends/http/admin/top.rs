@@ -26,7 +26,7 @@ const LIMITS_MAX: usize = 100;
 /// The most offenders in each list.
 const OFFENDERS_MAX: usize = 20;
 
-/// A certificate is trouble from this long before it expires.
+/// The report warns of a certificate this long before it expires.
 const CERTIFICATE_NOTICE: Nanos = Nanos::from_secs(30 * 86_400);
 
 /// What a report is about.
@@ -70,9 +70,9 @@ pub struct LimitLoad {
     pub quota: String,
     /// `enforce`, `shadow` or `off`, as the policy has it.
     pub mode: String,
-    /// Its counters.
+    /// How many counters it has.
     pub keys: u64,
-    /// Its checks.
+    /// Its checks a second, and how full its fullest key was.
     pub load: Load,
 }
 
@@ -83,13 +83,13 @@ pub struct OffenderRow {
     pub api: String,
     /// Name of the limit.
     pub limit: String,
-    /// The attributes that may be shown: `team=red`. Often there are none.
+    /// The key's attributes that the client may see: `team=red`. Often there are none.
     pub name: String,
     /// Stands for all attributes in `usage` and `override`, as `@hash=…`.
     pub hash: String,
     /// Denials, or the percentage of the quota.
     pub score: u64,
-    /// By how much the denials may be too high. They are never too low.
+    /// The number of denials is an estimate. It is never too low, and at most this much too high.
     pub error: u64,
 }
 
@@ -229,7 +229,7 @@ fn add_up(reports: &BTreeMap<u64, NodeReport>) -> (Rates, Vec<Rates>, BTreeMap<L
     (rates, history.split_off(HISTORY_SECONDS.saturating_sub(known)), loads)
 }
 
-/// What several nodes say alike is said once.
+/// What is wrong right now. A problem that several nodes report appears once.
 fn trouble(
     port: &AdminPort,
     reports: &Survey<BTreeMap<u64, NodeReport>>,

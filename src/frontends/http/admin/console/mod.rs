@@ -1,9 +1,9 @@
 //! The console: pages for operators, at `/` of the admin address. `README.md` beside this file shows them.
 //!
-//! The browser loads an empty frame, which is the same for everybody. Then `console.js` asks
-//! `POST /v1/console` for the page's HTML, again every two seconds, and changes what differs. Forms that
-//! change something use the same routes as the commands. So the console has no rights of its own, and no
-//! cookie that another site could use.
+//! The browser loads an empty page, which is the same for everybody. Every two seconds,
+//! `console.js` gets the content as HTML from `POST /v1/console`, and updates what has changed.
+//! Forms that change something use the same routes as the commands. So the console has no rights of
+//! its own, and no cookie that another site could use.
 
 mod overview;
 
@@ -37,7 +37,8 @@ use super::top::{TopQuery, TopReport};
 
 pub(super) use policy::compare;
 
-/// The browser may load nothing from other hosts, run no script in a page, and show no page in a frame.
+/// The Content-Security-Policy: nothing from other hosts, no inline scripts, and no embedding in a
+/// frame.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
                               connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 

@@ -9,10 +9,10 @@ use crate::service::activity::Rates;
 use super::Visit;
 use super::parts::{figure, offenders, overrides, trouble};
 
-/// The page of a limit lists more offenders.
+/// The most offenders in each list. The page of a limit shows more.
 const OFFENDERS_MAX: usize = 6;
 
-/// The chart has at least this many seconds. It grows in such steps while a new node fills it.
+/// The chart spans a multiple of this many seconds. So it grows in steps after a node starts.
 const STEP_SECONDS: usize = 30;
 
 pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
@@ -32,7 +32,7 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
     }
 }
 
-/// Checks a second, with the outcomes on top of each other.
+/// Checks a second, as a stacked chart of the outcomes.
 fn chart(history: &[Rates]) -> Markup {
     let seconds = history.len().max(1).next_multiple_of(STEP_SECONDS);
     let top = round_up(history.iter().map(|rates| rates.total()).fold(0.0, f32::max));

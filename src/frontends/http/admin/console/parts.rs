@@ -13,7 +13,7 @@ use super::Visit;
 /// The most overrides on a page.
 const OVERRIDES_MAX: usize = 20;
 
-/// A sentence of ours, with what it has in backticks as code.
+/// One of our messages. Text in backticks is shown as code.
 pub(super) fn prose(text: &str) -> Markup {
     html! {
         @for (index, part) in text.split('`').enumerate() {
@@ -37,7 +37,7 @@ pub(super) fn bar(percent: u64, class: &str) -> Markup {
     html! { svg .bar.(class) aria-hidden="true" { rect width={ (percent.min(100)) "%" } height="100%" {} } }
 }
 
-/// A bar for a share of a quota. Its colour says how near the end is.
+/// A bar for a share of a quota. Its colour says how close the quota is to being used up.
 pub(super) fn gauge(percent: u64) -> Markup {
     bar(
         percent,
@@ -151,7 +151,8 @@ pub(super) fn overrides(visit: &Visit<'_>, is_meant: &dyn Fn(&OverrideRecord) ->
                 @let whose = key.as_ref().map_or("everybody".to_owned(), key_text);
                 @let key = key.map_or("*".into(), Value::Object);
                 @let fields = json!({ "api": api, "limit": limit, "key": key, "who": &*visit.request.access.name });
-                // With an id, the button under the focus never becomes that of another override.
+                // With an id, a refresh never turns the focused button into that of another
+                // override.
                 form .heading id={ (api) "." (limit) "/" (whose) } data-post="v1/overrides/remove"
                     data-with=(fields) data-done="The override is removed." {
                     div {

@@ -21,7 +21,7 @@ use super::{Page, Visit};
 /// The most APIs that the help lists.
 const APIS_MAX: usize = 12;
 
-/// The most hashes of one subject about which the nodes are asked.
+/// The page asks the nodes about at most this many hashes of one subject.
 const HASHES_MAX: usize = 4;
 
 /// The most counters on the page.
@@ -71,7 +71,8 @@ pub(super) async fn page(visit: &Visit<'_>) -> Page {
     }
 }
 
-/// The attribute by which most limits of an API count. A value without a name is taken for it.
+/// The attribute by which most limits of an API count. If an operator types a value without a name,
+/// it is taken as a value of this attribute.
 fn main_attribute(api: &Handle) -> &str {
     let keys = || api.limits().iter().flat_map(|limit| limit.per());
     let uses = |name: &&str| keys().filter(|per| per.split('/').next() == Some(name)).count();
@@ -142,7 +143,7 @@ async fn found(
     subject.insert("attributes".to_owned(), typed.into());
     let Listed { hashes, seen, denials } =
         Listed::find(&visit.port.service, loaded, &subject).await?;
-    // Operators rarely know the tier, and with another one all figures would be wrong.
+    // Operators rarely know the tier, and with the wrong tier all figures would be wrong.
     let chosen = api.tiers().find(|tier| *tier == visit.query.tier);
     if let Some(tier) = chosen.or(api.tier_in(&seen)).filter(|_| asks_tier) {
         subject["attributes"]["tier"] = tier.into();

@@ -1,8 +1,9 @@
-//! Counters, scripts and transactions: what `tests/redis/replies.py` cannot learn from Redis.
+//! Counters, scripts and transactions: the cases that `tests/redis/replies.py` cannot compare with
+//! a real Redis.
 
 use super::*;
 
-/// The start of a call of the newest script with this program.
+/// `EVALSHA` and the hash of the newest script that has this program.
 fn script(program: &str) -> String {
     let mut lines = include_str!("../../scripts.txt").lines();
     let line = lines.rfind(|line| line.split(' ').nth(1) == Some(program)).unwrap();
