@@ -23,13 +23,14 @@ use super::{fail, snapshot, succeed};
 const TIME_MAX: Duration = Duration::from_secs(3600);
 
 /// Saves everything that a running server or cluster knows in one file: the policy, overrides,
-/// identities, principals, counters, permits and sessions. Any node of a cluster has all of it, and
-/// every charge that was answered before the backup is in it. The server goes on deciding meanwhile.
+/// identities, principals, counters, permits, reservations, sessions and the keys of Redis clients.
+/// You can ask any node of a cluster. The file has every charge that was answered before the
+/// backup. The server goes on deciding meanwhile.
 ///
-/// The file also has the secret from which all keys derive, so keep it like the data directory. It is
-/// checked before it gets its name, and then replaces an older one. `tollkeeper restore` uses it, and
-/// `tollkeeper snapshot inspect` shows what is in it. Needs the right `admin` and a server with
-/// --data. Exits 0, or 2 on an error.
+/// The file also has the secret from which all keys derive, so protect it like the data directory.
+/// It is written as FILE.tmp and verified, and only then replaces FILE. `tollkeeper restore` uses
+/// it, and `tollkeeper snapshot inspect` shows what is in it. Needs the right `admin` and a server
+/// with --data. Exits 0, or 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper backup shop.backup
@@ -44,9 +45,9 @@ pub(super) struct Backup {
 
 /// Prepares an empty data directory, from which a server continues with the state in a backup.
 ///
-/// The server runs alone, and finds its policy in DIR/policy. With --cluster, it is the first node of
-/// a new cluster, which begins at its first start and needs no `cluster init`; add the others with
-/// `tollkeeper cluster add`. So this is also the way from one node to a cluster, and back.
+/// By default the server runs alone: start it with `--policy DIR/policy`. With --cluster, it is the
+/// first node of a new cluster, which needs no `cluster init`. Start it, and add the others with
+/// `tollkeeper cluster add`. So you can also move from one node to a cluster, and back.
 ///
 /// Clients notice that they talk to another server. Permits and request ids from before the backup
 /// stay valid, and new ones never equal an old one. Exits 0, or 2 on an error.
@@ -105,7 +106,7 @@ impl Backup {
     }
 }
 
-/// Verifies a complete file and gives it its name. Returns what is in it.
+/// Verifies a downloaded file and renames it to `name`. Returns what is in it.
 fn finish(file: &File, unfinished: &Path, name: &Path) -> io::Result<Value> {
     file.sync_all()?;
     let verified = VerifiedSnapshot::verify(MappedFile::open(unfinished)?);

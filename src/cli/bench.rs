@@ -20,7 +20,8 @@ use super::load::{self, Load, Progress, Report, Target, Until};
 /// answered with an error, or let through without a decision.
 #[derive(Args)]
 pub(super) struct Bench {
-    /// Address of the server's binary protocol. Connections take turns at several: A,B,C
+    /// Address of the server's binary protocol. With several (A,B,C), the connections are spread
+    /// over them
     #[arg(
         long,
         value_delimiter = ',',

@@ -24,9 +24,10 @@ const CA_KEY: &str = "ca.key";
 /// Every server's certificate is also for these names, so that commands on its machine can use TLS.
 const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// Makes certificates for TLS: a private CA, and certificates of it for servers and clients.
+/// Makes certificates for TLS: a private CA, and certificates that it signs for servers and
+/// clients.
 ///
-/// Everything is written below the current directory. Existing files are never overwritten.
+/// Each certificate gets a new directory in the current one. Existing files are never overwritten.
 #[derive(Args)]
 pub(super) struct CertCommand {
     #[command(subcommand)]
@@ -37,7 +38,7 @@ pub(super) struct CertCommand {
 enum Action {
     /// Make a CA, whose certificates your servers and clients will trust
     ///
-    /// Whoever has its key can make certificates for everything. Keep it where no server runs.
+    /// Whoever has its key can make certificates for everything. Keep the key off your servers.
     Ca(Ca),
     /// Make certificates for servers, one directory for each
     #[command(after_help = "Examples:
@@ -115,7 +116,7 @@ impl FromStr for Server {
         let (node, hosts) = match text.split_once('=') {
             None => (None, text),
             Some((node, hosts)) => {
-                let wrong = || format!("`{node}` is not the number of a node, which begin at 1");
+                let wrong = || format!("a node's number must be 1 or more, but is `{node}`");
                 let node = node.parse().ok().filter(|node| *node > 0).ok_or_else(wrong)?;
                 (Some(node), hosts)
             }
@@ -174,7 +175,8 @@ impl Server {
 }
 
 impl Node {
-    /// Reports what would fail once some of the certificates are made.
+    /// Finds errors before the first certificate is written, so that the command does not fail
+    /// halfway.
     fn check(&self) -> Result<(), String> {
         for (place, server) in self.servers.iter().enumerate() {
             let is_twice = self.servers[..place].iter().any(|other| other.node == server.node);
@@ -207,7 +209,7 @@ impl Node {
             let mut names = hosts.clone();
             names.extend(LOCAL.map(str::to_owned).into_iter().filter(|name| !hosts.contains(name)));
             let directory = server.directory();
-            // `serve` takes addresses, no names.
+            // `serve` takes IP addresses, not names.
             let address = hosts.iter().find_map(|host| host.parse().ok());
             let address = address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
             let mut flags = format!("--listen {}", SocketAddr::new(address, 7440));
@@ -243,7 +245,7 @@ impl Client {
     }
 }
 
-/// The CA, as its directory has it.
+/// The CA, read from its directory.
 struct LoadedAuthority {
     ca: Vec<Vec<u8>>,
     certificate: String,

@@ -60,20 +60,20 @@ enum Action {
   tollkeeper cluster add 4=127.0.0.1:7741
   tollkeeper cluster add 4=10.0.0.4:7441 --timeout 3600 --json")]
     Add(Add),
-    /// Remove a node. Never reuse its number
+    /// Remove a node; run it against the leader. Never reuse the node's number
     Remove(Remove),
-    /// Make another node the leader
+    /// Make another node the leader; run it against the current one
     Transfer(Transfer),
-    /// Have the node take a snapshot, and delete the log entries that are in it
+    /// Have the node take a snapshot, and delete the log entries that it covers
     Snapshot(Ask),
     /// Compare the cluster's time with the clocks of its machines, and repair it
     ///
-    /// While the cluster runs, its windows follow the machines' clocks only gradually, because a jump
-    /// would grant quotas twice. After all nodes were down, it skips the downtime by these clocks, even
-    /// if they are wrong. If its time is wrong, first make sure that the clocks are right. Then run this
-    /// command with --repair against the leader.
+    /// While the cluster runs, its windows follow the machines' clocks only gradually, because a
+    /// jump would grant quotas twice. After all nodes were down, its time jumps ahead by the
+    /// downtime that these clocks report, even if they are wrong. If its time is wrong, first make
+    /// sure that the clocks are right. Then run this command with --repair against the leader.
     Clock(Clock),
-    /// Allow or deny the requests of an API that this node cannot decide without a majority
+    /// Allow or deny an API's requests while this node cannot reach a majority
     ///
     /// This replaces `when_unavailable` for a while, and works without a majority. Run it against each
     /// node that clients ask. A restart ends it.
@@ -85,8 +85,9 @@ enum Action {
     ///
     /// For a cluster that has lost most of its nodes for good. Run this command on the machine of a
     /// stopped node that is left. The new cluster has everything that this node had, and lacks what
-    /// the others have acknowledged without it. Without --lost, this command changes nothing, and
-    /// says how much the node has, and which nodes must be stopped for good.
+    /// the others have acknowledged without it. Unless --lost names all other nodes, this command
+    /// changes nothing and exits 2. It then says how much the node has, and which nodes must be
+    /// stopped for good.
     ///
     /// Then start the node as before: it decides alone. Add new nodes with `cluster add`. The new
     /// cluster has another id. So nodes of the old one are refused, and clients notice. The old files
@@ -159,7 +160,7 @@ struct Emergency {
     /// What its requests get; `off` goes back to the policy
     #[arg(value_parser = ["allow", "deny", "off"])]
     answer: String,
-    /// How long it lasts, at most a day: 90s, 30min
+    /// How long it lasts, at most a day: 90s, 30min. Required for `allow` and `deny`
     #[arg(long = "for", value_name = "DURATION")]
     span: Option<String>,
     #[command(flatten)]
@@ -174,7 +175,7 @@ struct Recover {
     /// Numbers of all other nodes, to confirm that they are stopped for good
     #[arg(long, value_name = "N,N", value_delimiter = ',')]
     lost: Vec<u64>,
-    /// Leave out this log entry and all later ones. For an entry that stops every node
+    /// Leave out this log entry and all later ones. Use it if an entry makes every node fail
     #[arg(long, value_name = "ENTRY")]
     before: Option<u64>,
     /// Print one JSON object instead of text

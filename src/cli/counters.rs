@@ -147,7 +147,7 @@ impl Reset {
 
 impl LimitArg {
     /// The index of the limit in the handle, or `None` for all limits. The protocol takes one index
-    /// or all, so of a limit with several windows the caller must name one.
+    /// or all. So if a limit has several windows, the caller must name one.
     fn index(&self, description: &Description) -> Result<Option<u16>, CommandError> {
         let Some(named) = &self.limit else { return Ok(None) };
         let full = |index: usize| {

@@ -38,8 +38,8 @@ pub(super) struct Explain {
     node: Node,
 }
 
-/// Shows how much of each limit of an API one subject has used, what is left, when all is back, and
-/// which override applies.
+/// Shows how much of each limit of an API one subject has used, what is left, when the quota is
+/// full again, and which override applies.
 ///
 /// Some limits count by method, path or a segment of the path. Add `method=GET path=/v1/x` to see
 /// their counter for that request; otherwise they are listed with the values that they need.

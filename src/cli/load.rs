@@ -40,7 +40,7 @@ pub struct Load {
     pub keys: u64,
     /// Whether the n-th key has about 1/n of the chance of the first. Otherwise all have the same.
     pub is_zipf: bool,
-    /// Whether a reservation and its settlement take the place of each check.
+    /// Whether to reserve and settle, instead of each check.
     pub reserves: bool,
     /// When to stop.
     pub until: Until,
@@ -71,7 +71,7 @@ pub enum Until {
 pub struct Report {
     /// Checks that passed.
     pub allowed: u64,
-    /// Checks that were refused.
+    /// Checks that were denied.
     pub denied: u64,
     /// Checks answered with an error, or let through without a decision.
     pub errors: u64,

@@ -46,7 +46,7 @@ struct Inspect {
     #[arg(long, value_name = "INDEX")]
     to: Option<u64>,
     /// First print one JSON object for each command, in log order: index and position (as in the
-    /// answer to the client), the command and its outcome
+    /// answer to the client), the command and its outcome. Implies --json
     #[arg(long)]
     commands: bool,
     /// Print one JSON object instead of text

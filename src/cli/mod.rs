@@ -73,7 +73,7 @@ enum Command {
     Check(check::Check),
     #[command(about = "Ask whether a request may pass, without charging it")]
     Peek(check::Peek),
-    #[command(about = "Report a request that was answered, for limits that count it then")]
+    #[command(about = "Report an answered request, for limits that charge after the response")]
     Report(counters::Report),
     #[command(about = "Charge more units to a request's limits, or give some back")]
     Adjust(counters::Adjust),
@@ -113,7 +113,7 @@ enum Command {
     Snapshot(snapshot::SnapshotCommand),
     #[command(about = "Save the state of a running server or cluster in a file")]
     Backup(backup::Backup),
-    #[command(about = "Start a server or a new cluster from a backup")]
+    #[command(about = "Prepare a data directory from a backup, for a server or a new cluster")]
     Restore(backup::Restore),
     #[command(about = "Create a cluster, show it, add and remove nodes")]
     Cluster(cluster::ClusterCommand),
@@ -192,7 +192,7 @@ fn succeed(text: &str) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Prints lines that may have text from others.
+/// Prints lines that may contain untrusted text, so that they cannot control the terminal.
 fn print_lines(out: &mut impl Write, text: &str) -> std::io::Result<()> {
     text.split('\n').try_for_each(|line| writeln!(out, "{}", text::printable(line)))
 }

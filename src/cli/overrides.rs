@@ -36,7 +36,7 @@ enum OverrideAction {
     Set(Set),
     /// List overrides: who they are for, until when, who set them, and why
     List(Node),
-    /// Remove an override; the next check uses the policy again
+    /// Remove an override; exits 1 if there is none. The next check no longer uses it
     #[command(after_help = "Examples:
   tollkeeper override remove media.images_post team=t9
   tollkeeper override remove media.images_post '*'")]
@@ -83,7 +83,7 @@ struct Remove {
 
 #[derive(Args)]
 struct By {
-    /// Your name, shown by `override list`
+    /// Your name, for the audit log. `override list` shows who set an override
     #[arg(
         long = "who",
         value_name = "NAME",

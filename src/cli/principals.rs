@@ -22,10 +22,11 @@ const ABSENT: u8 = 1;
 
 /// Says which clients may do what.
 ///
-/// A client is known by its token, or by a certificate with the principal's name (`tollkeeper cert
-/// client`). `anonymous` stands for all clients without a token. While there are no principals,
-/// whoever may connect to a port may do all that it offers. To begin without an outage, add
-/// `anonymous` with `--rights all` first, and remove it once every client has its token.
+/// A client is known by its token, or by a certificate with the principal's name
+/// (`tollkeeper cert client`). `anonymous` stands for all clients that show neither. While there
+/// are no principals, whoever may connect to a port may do all that it offers. To begin without an
+/// outage, add `anonymous` with `--rights all` first, and remove it once every client has its
+/// token.
 #[derive(Args)]
 pub(super) struct PrincipalCommand {
     #[command(subcommand)]
@@ -45,7 +46,8 @@ enum PrincipalAction {
     Add(Add),
     /// List all principals
     List(Node),
-    /// Remove a client. Its next request is refused, also on an open connection
+    /// Remove a client; exits 1 if there is none. It loses its rights at once, also on open
+    /// connections
     Remove(Remove),
 }
 
@@ -53,7 +55,7 @@ enum PrincipalAction {
 struct Add {
     /// The client's name
     name: String,
-    /// What it may do, with commas between: check, peek, inline (bring its own limits), permits
+    /// What it may do, separated by commas: check, peek, inline (bring its own limits), permits
     /// (release and renew them), adjust, admin (change the server), all
     #[arg(long, value_name = "RIGHTS", default_value = "check,peek,permits", value_parser = Rights::parse)]
     rights: Rights,

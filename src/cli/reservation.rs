@@ -37,7 +37,7 @@ pub(super) struct Reserve {
     request: RequestArgs,
     #[command(flatten)]
     costs: Costs,
-    /// If a cost does not fit, take what is left, down to this
+    /// If a cost does not fit, take what is left, provided that it is at least this much
     #[arg(long, value_name = "N|METER=N")]
     at_least: Vec<Cost>,
     /// Time until the reservation expires: 90s, 2min [default: 10min]
@@ -45,7 +45,7 @@ pub(super) struct Reserve {
     lease: Option<u64>,
 }
 
-/// Starts the lease of a reservation again, and asks for more units.
+/// Renews the lease of a reservation, and asks for more units.
 ///
 /// Exits 0 if they are granted, 1 if they are denied or the reservation is not open, and 2 on an
 /// error.
@@ -56,13 +56,13 @@ pub(super) struct Reserve {
 pub(super) struct Prolong {
     #[command(flatten)]
     reservation: ReservationArgs,
-    /// The new total of a meter, with what is already reserved. Repeat it for several meters
+    /// The new total of a meter, including what is already reserved. Repeat it for several meters
     #[arg(long = "cost", value_name = "N|METER=N")]
     costs: Vec<Cost>,
-    /// If a total does not fit, take what is left, down to this total
+    /// If a total does not fit, take what is left, provided that the total is at least this much
     #[arg(long, value_name = "N|METER=N")]
     at_least: Vec<Cost>,
-    /// New lease, counted from now: 90s, 2min [default: the first lease]
+    /// New lease, counted from now: 90s, 2min [default: the lease that it was reserved with]
     #[arg(long, value_name = "DURATION", value_parser = lease_nanos)]
     lease: Option<u64>,
 }

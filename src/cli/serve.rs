@@ -16,9 +16,9 @@ use super::fail;
 /// has read, and exits 0 within 4 seconds. A second signal exits at once.
 ///
 /// Without arguments, the server uses a built-in example policy, listens on loopback addresses
-/// only, and keeps its counters in memory. With --data it writes snapshots to disk, the last one
-/// when it stops, and a restart continues from there. A crash loses what was charged since the
-/// latest snapshot.
+/// only, and keeps its counters in memory. With --data it writes snapshots to disk, and a restart
+/// continues from there. It writes the last one when it stops, which adds to the 4 seconds. A crash
+/// loses what was charged since the latest snapshot.
 ///
 /// Exits 1 on a second signal, and 2 if it cannot start. A cluster node exits 3 if it cannot write
 /// its log, and 4 if its Raft ends with an error. Its log on
@@ -28,8 +28,8 @@ use super::fail;
 /// is silent by default: the node itself logs who leads and which nodes answer.
 #[derive(Args)]
 pub(super) struct Serve {
-    /// TOML file with any of the settings below, named with underscores: max_keys = 1000. Flags and
-    /// environment variables override it
+    /// TOML file with any of the settings below except --restore, named with underscores: max_keys
+    /// = 1000. Flags and environment variables override it
     #[arg(long, value_name = "FILE", env = "TOLLKEEPER_CONFIG")]
     config: Option<PathBuf>,
     /// Policy file, or a directory whose *.toml files together form the policy [default: a built-in
@@ -39,8 +39,8 @@ pub(super) struct Serve {
     /// Listen here for the binary protocol [default: 127.0.0.1:7440]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_LISTEN")]
     listen: Option<SocketAddr>,
-    /// Listen here for operators: metrics, health checks and the JSON admin API [default:
-    /// 127.0.0.1:7442]
+    /// Listen here for operators: the console, metrics, health checks and the JSON admin API
+    /// [default: 127.0.0.1:7442]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_ADMIN")]
     admin: Option<SocketAddr>,
     /// Listen here for Redis clients (known limiters, CL.THROTTLE, TOLL.CHECK) [default: off]
@@ -49,8 +49,8 @@ pub(super) struct Serve {
     /// File with the password that Redis clients must send [default: no password]
     #[arg(long, value_name = "FILE", env = "TOLLKEEPER_RESP_PASSWORD_FILE")]
     resp_password_file: Option<PathBuf>,
-    /// Where Redis clients reach this node when they fail over [default: --resp; if that is 0.0.0.0, with
-    /// the host that its peers use]
+    /// Where Redis clients reach this node when they fail over [default: the --resp address; if
+    /// that is 0.0.0.0, the host by which other nodes reach this one]
     #[arg(long, value_name = "HOST:PORT", env = "TOLLKEEPER_RESP_ADVERTISE")]
     resp_advertise: Option<String>,
     /// Maximum memory for the keys of limiters that were written for Redis. Near it, new keys are
@@ -60,7 +60,7 @@ pub(super) struct Serve {
     /// Listen here for checks over HTTP: JSON, and forward-auth for proxies [default: off]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_HTTP")]
     http: Option<SocketAddr>,
-    /// Proxies that may call /v1/authorize and /v1/report, as addresses or networks:
+    /// Proxies that may call /v1/authorize/API and /v1/report/API, as addresses or networks:
     /// 10.0.0.0/8,::1 [default: none]
     #[arg(long, value_name = "LIST", env = "TOLLKEEPER_HTTP_TRUSTED", value_delimiter = ',')]
     http_trusted: Option<Vec<String>>,
@@ -70,21 +70,24 @@ pub(super) struct Serve {
     /// its clients can choose them [default: no attributes but `ip`]
     #[arg(long, value_name = "LIST", env = "TOLLKEEPER_HTTP_HEADERS", value_delimiter = ',')]
     http_headers: Option<Vec<String>>,
-    /// Names by which clients may address --http and --admin: toll.example.com. Web pages must not
-    /// reach them, so other names are refused, except names without a dot, *.internal and
-    /// *.cluster.local. Health checks and /metrics take every name [default: none]
+    /// Host names by which clients may address --http and --admin: toll.example.com. Other names
+    /// are refused, to keep web pages out. IP addresses, names without a dot, *.localhost,
+    /// *.internal and *.cluster.local are always allowed. Health checks and /metrics take every
+    /// name [default: none]
     #[arg(long, value_name = "LIST", env = "TOLLKEEPER_ALLOWED_HOSTS", value_delimiter = ',')]
     allowed_hosts: Option<Vec<String>>,
     /// Listen here for Envoy's rate limit service v3 (gRPC), usually on port 8081
     /// [default: off]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_RLS")]
     rls: Option<SocketAddr>,
-    /// File with a token of at least 16 characters. Whoever sends it may do everything, at all ports,
-    /// and others can then change nothing at the admin address. `tollkeeper principal` makes tokens
-    /// with fewer rights. Without any, an --insecure admin address accepts no changes
+    /// File with a token of at least 16 characters. Whoever sends it may do everything, at all
+    /// ports. Anonymous clients can then change nothing at the admin address.
+    /// `tollkeeper principal` makes tokens with fewer rights. An --insecure admin address that the
+    /// network can reach never accepts changes from anonymous clients
     #[arg(long, value_name = "FILE", env = "TOLLKEEPER_ADMIN_TOKEN_FILE")]
     admin_token_file: Option<PathBuf>,
-    /// Send a POST here when a subject reaches a share that `notify` in the policy names
+    /// Send a POST here when a subject has used the percentage of a quota that `notify` in the
+    /// policy names
     #[arg(long, value_name = "URL", env = "TOLLKEEPER_WEBHOOK", hide_env_values = true)]
     webhook: Option<String>,
     /// File with the secret that signs webhooks, from `openssl rand -base64 32`
@@ -96,18 +99,19 @@ pub(super) struct Serve {
     /// loopback addresses, clients may go on without TLS [default: no TLS]
     #[arg(long, value_name = "DIR", env = "TOLLKEEPER_TLS")]
     tls: Option<PathBuf>,
-    /// Ports that take anybody who can reach them, with or without TLS: binary, admin, resp, http,
-    /// rls. Without this, only loopback addresses do. For networks where you trust everybody
+    /// Ports that accept clients without TLS or a certificate: binary, admin, resp, http, rls. By
+    /// default only loopback addresses do. Use it only in a network where you trust everybody
     #[arg(long, value_name = "PORTS", env = "TOLLKEEPER_INSECURE", value_delimiter = ',')]
     insecure: Option<Vec<String>>,
     /// Directory for everything that must survive a restart; created if missing [default: none, a
     /// restart loses all counters]
     #[arg(long, value_name = "DIR", env = "TOLLKEEPER_DATA")]
     data: Option<PathBuf>,
-    /// Time between snapshots: 500ms, 60s, 5min. None is taken if nothing changed [default: 60s]
+    /// Time between snapshots: 500ms, 60s, 5min. None is taken if there was no request. A cluster
+    /// node ignores this; see --log-max-bytes [default: 60s]
     #[arg(long, value_name = "DURATION", env = "TOLLKEEPER_SNAPSHOT_INTERVAL")]
     snapshot_interval: Option<String>,
-    /// Snapshot to start from
+    /// Snapshot to start from. A cluster node ignores this
     #[arg(long, value_name = "WHICH", value_enum, default_value_t = Which::Latest)]
     restore: Which,
     /// Maximum number of counters in memory. Once it is reached, requests with new keys are decided
