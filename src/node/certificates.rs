@@ -78,7 +78,7 @@ async fn warn_daily(tls: &Tls) {
                 );
             } else if left < EXPIRY_NOTICE {
                 let days = left.as_secs() / DAY.as_secs();
-                tracing::warn!(days, "a certificate in {path} expires soon: replace it before");
+                tracing::warn!(days, "a certificate in {path} expires soon: replace it");
             }
         }
     }

@@ -160,7 +160,8 @@ impl Writer {
     }
 
     /// Rewrites the file with the records in force, and the counters that snapshots do not contain
-    /// yet. Returns the batch together with the changes that were waiting.
+    /// yet. Also takes the changes that were waiting, and returns the batch with their callers
+    /// added.
     fn rewrite(&mut self, mut batch: ChangeBatch) -> (std::io::Result<()>, ChangeBatch) {
         let OperatorState { records: in_force, unsaved } = self.service.operator_state();
         batch.append(unsaved);

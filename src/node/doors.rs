@@ -1,5 +1,5 @@
-//! Who may use which port: the addresses, the certificates, and the principals that the settings name
-//! by files. All other principals are recorded while the node runs.
+//! Who may use which port: the addresses, the certificates, and the principals from the token file
+//! and the password file. Operators add all other principals while the node runs.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::tls::digest;
 use super::StartError;
 use super::certificates::Setup;
 
-/// What clients may do as long as nobody says otherwise.
+/// The default rights at all ports but the admin port.
 const USUAL: Rights = Rights::ALL.without(Rights::ADMIN);
 
 impl Setup<'_> {
@@ -29,7 +29,7 @@ impl Setup<'_> {
             own.put(principal("admin", parse_token(&text).map_err(wrong)?, Rights::ALL));
         }
         let rights = match (port, &config.resp_password_file) {
-            // Others can connect, or an operator wants changes to need the token.
+            // Read-only: there is an admin token, or anybody in the network can connect.
             ("admin", _) if own.have_tokens() || is_open && !config.admin.ip().is_loopback() => {
                 Rights::PEEK
             }
@@ -49,8 +49,8 @@ fn principal(name: &str, token: &str, rights: Rights) -> Principal {
     Principal { name: name.into(), token, rights, apis: Box::default() }
 }
 
-/// Reads the password of Redis clients. It may be shorter than a token, because clients may have it
-/// from their time with Redis.
+/// Reads the password of Redis clients. It may be shorter than a token, so that clients can keep
+/// the password that they used with Redis.
 fn read_password(path: &Path) -> Result<String, StartError> {
     let wrong = |why: String| StartError::Password { path: path.to_owned(), why };
     let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;

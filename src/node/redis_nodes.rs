@@ -1,4 +1,4 @@
-//! Keeps the list of nodes that Redis clients are told, so that they can fail over.
+//! Maintains the list of nodes that Redis clients get, so that they can fail over.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,10 +7,11 @@ use std::time::Duration;
 use crate::config::{Config, host_and_port};
 use crate::service::{RedisNode, Service};
 
-/// How often the other nodes are asked. A new leader is told to clients at once.
+/// How often this node asks the others for their addresses. Clients see a new leader without this
+/// delay.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// Starts to keep the list. `address` is where this node listens for Redis clients.
+/// Starts to maintain the list. `address` is where this node listens for Redis clients.
 pub(super) fn start(config: &Config, address: SocketAddr, service: Arc<Service>) {
     let listened =
         (!address.ip().is_unspecified()).then(|| (address.ip().to_string(), address.port()));

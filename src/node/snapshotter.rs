@@ -26,8 +26,8 @@ use crate::service::{ChangeLock, Service, SnapshotReport, TakenSnapshot};
 use super::cluster::section_alone;
 
 /// If a counter changes before the snapshot's writer has reached it, the table keeps its old value:
-/// a *before-image* of 40 bytes, besides what its slot refers to. If more counters do so than the
-/// table's maximum divided by this, the snapshot is given up.
+/// a *before-image* of 40 bytes, besides what its slot refers to. The snapshot fails if there are
+/// more before-images than `keys_max` divided by this.
 const CHANGES_DIVISOR: u64 = 2;
 
 /// This many counters may change in any case, also in a small table.
@@ -104,7 +104,8 @@ struct Writer {
     last_changes: VecDeque<u64>,
 }
 
-/// A number that grows with every request that may have changed a counter.
+/// The number of answered requests of any kind. While it stays the same, no request has changed a
+/// counter.
 fn activity(service: &Service) -> u64 {
     service.cells.sum(|worker| &worker.requests)
 }
@@ -173,9 +174,10 @@ impl Writer {
         // of the locks below. So we must take them later, or there is a deadlock.
         let prepared = PreparedTable::of(service.table.load_full());
         let prepared = prepared.ok_or("another snapshot is being taken")?;
-        // These locks keep the snapshot consistent. Of a request with an id, it has both the charge
-        // and the record that the request was done, or neither. The same holds for reservations.
-        // And it has the counters that operators set up to `last_change`, but no later ones.
+        // These locks keep the snapshot consistent. For a request with an id, it has both the
+        // charge and the record that the request was done, or neither. The same holds for
+        // reservations. And it has the counters that operators set up to `last_change`, but no
+        // later ones.
         let sessions = service.sessions.lock().unwrap_or_else(PoisonError::into_inner);
         let locked_reservations = service.lock_reservations();
         let lock = service.change_queue.lock();

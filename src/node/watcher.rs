@@ -14,7 +14,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 /// How often the files are read.
 const READ_EVERY: Duration = Duration::from_secs(1);
 
-/// Watches files whose contents, or the reason why they cannot be read, are a `T`.
+/// Watches files. A `T` holds their contents, or the reason why they cannot be read.
 pub(super) struct Watcher<T> {
     read: Arc<dyn Fn() -> T + Send + Sync>,
     current: T,

@@ -1,4 +1,5 @@
-//! Delivers notices to `--webhook`, signed as the Standard Webhooks specification says.
+//! Delivers notices (a subject has reached a `notify` threshold) to `--webhook`, signed as the
+//! Standard Webhooks specification says.
 //!
 //! One thread sends them one after the other. A notice waits in the outbox until the receiver has
 //! taken it. With a data directory the outbox is also a file, so it survives a restart.
@@ -32,7 +33,7 @@ const OUTBOX: &str = "notices.jsonl";
 /// The most notices in the outbox.
 const OUTBOX_MAX: usize = 4096;
 
-/// The most bytes that are read of the file.
+/// At most this many bytes of the file are read.
 const OUTBOX_BYTES_MAX: u64 = 32 << 20;
 
 /// How long the receiver may take.
@@ -76,7 +77,7 @@ pub(super) fn start(config: &Config, service: &Arc<Service>) -> Result<(), Start
     started.map(drop).map_err(|source| StartError::System { what: "thread for webhooks", source })
 }
 
-/// Tells the console how delivery goes, and the log if that has changed.
+/// Records for the console whether delivery fails. Logs when it begins or stops failing.
 fn report(service: &Service, failure: Option<String>) {
     match (service.notices.failure(), &failure) {
         (None, Some(why)) => tracing::warn!(why, "notices are not delivered"),
@@ -90,7 +91,8 @@ struct Outbox {
     service: Arc<Service>,
     file: Option<PathBuf>,
     bodies: VecDeque<Value>,
-    /// How many at the front were never tried. Those that the receiver refuses must not hold them up.
+    /// How many notices at the front were never tried. They go first, so that notices that keep
+    /// failing do not block them.
     untried: usize,
     is_saved: bool,
 }
@@ -134,7 +136,8 @@ impl Outbox {
         }
     }
 
-    /// Returns whether the receiver has taken the notice. If not, the others get their turns first.
+    /// Returns whether the receiver has taken the notice. If not, the notice goes to the back of
+    /// the queue, or is dropped if it is too old.
     fn deliver_next(&mut self, webhook: &Webhook) -> bool {
         let Some(body) = self.bodies.pop_front() else { return true };
         self.untried = self.untried.saturating_sub(1);
@@ -199,7 +202,7 @@ fn body(notice: &Notice, policy: &Policy) -> Option<Value> {
 
 /// The receiver.
 struct Webhook {
-    /// It may contain a secret, so no message has it.
+    /// It may contain a secret, so it must not appear in errors or logs.
     url: Uri,
     key: hmac::Key,
     agent: ureq::Agent,

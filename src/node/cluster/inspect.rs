@@ -1,5 +1,6 @@
 //! Reads the data directory of a node that is not running. Reports what its log contains, replays
-//! the log, and reports the result. Changes nothing in the directory.
+//! the log, and reports the result. Changes nothing in the directory, except that opening it
+//! deletes unfinished snapshots.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -124,7 +125,7 @@ pub struct LimitTotals {
     pub kind: &'static str,
     /// Checks to which it applied.
     pub asked: u64,
-    /// Those of these checks that were allowed.
+    /// How many of these checks were allowed.
     pub allowed: u64,
     /// Units that the allowed checks were charged.
     pub units: u64,
@@ -168,8 +169,8 @@ pub(super) fn empty_host(
 ) -> Result<(Arc<Service>, ServiceHost), StartError> {
     let seed = Seed::new(identity.seed);
     let (policy, origin) = load_policy(None, &seed)?;
-    // The largest possible table, so that it never lacks room. What had no room in the cluster was
-    // refused by the leader, and the log says so.
+    // The largest possible table, so that it never lacks room. If the cluster's table was full, the
+    // leader refused the request, and the log records that.
     let keys_max = config::KEYS_MAX_HIGHEST;
     let table = Table::new(keys_max, &seed);
     table.leave_caps_to_caller();

@@ -1,9 +1,10 @@
-//! Begins new instances that continue with the state of another one: from a backup (`tollkeeper
-//! restore`), or from the only node that is left of a cluster (`tollkeeper cluster recover`).
+//! Creates a new instance (a single server, or a cluster) from the state of an old one: from a
+//! backup (`tollkeeper restore`), or from the only node that is left of a cluster
+//! (`tollkeeper cluster recover`).
 //!
 //! Both load the state as a node does, and write it to a new data directory. The new instance keeps
 //! the seed, because all keys derive from it. It gets a new id, by which nodes and clients of the
-//! old instance notice the change. And it never uses a number of a permit or session again.
+//! old instance notice the change. It never reuses the number of a permit or session.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -113,8 +114,8 @@ pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInst
     let NodeFile { identity, node, name, .. } = joined;
     let (service, host) = empty_host(identity)?;
     let host = Arc::new(host);
-    // The node does not know whether the last entries were committed. If they were, clients have
-    // their answers.
+    // The node does not know whether the last entries were committed. It replays them too, because
+    // clients may have got answers for them.
     let to = log.last().map(|last| last.index.min(before.unwrap_or(u64::MAX).saturating_sub(1)));
     let input = ReplayInput {
         node,
@@ -173,8 +174,9 @@ fn prepare(
     let (today, seed) = (clock::wall_now(), host.identity().seed);
     let identity = InstanceIdentity { id: random_bytes()?, seed, made_at: today };
     let mut home = DataDirectory::open(&folder, identity)?;
-    // The new instance begins without a lead. This machine's clock says whether the old cluster's
-    // windows were right, or its machines' clocks.
+    // The old cluster's windows may have been ahead of its machines' clocks: a `Lead`. The new
+    // instance has no lead, so it must choose a time between the two. It takes the one nearest to
+    // this machine's clock.
     let (old, now) = (*now, Now::new(now.time, today.clamp(now.utc, now.aligned())));
     if old.lead != Lead::NONE
         && let Some(table) = host.table().with_clock_set(old, now.utc, host.empty_table())
