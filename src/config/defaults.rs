@@ -12,10 +12,11 @@ pub const PEER_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHO
 /// The maximum length of a cluster's name.
 pub const CLUSTER_NAME_BYTES_MAX: usize = 64;
 
-/// The default budget of a cluster's log, unless its disk is small.
+/// The default maximum size of a node's log, unless its disk is small.
 pub const LOG_BYTES_MAX: u64 = 1 << 30;
 
-/// The smallest budget of a log: eight segments, each for two of the largest entries.
+/// The lowest value of `log-max-bytes`: eight segments, each with room for two of the largest
+/// entries.
 pub const LOG_BYTES_MAX_LOWEST: u64 = 32 << 20;
 
 /// Address of the admin frontend.
@@ -45,7 +46,7 @@ pub const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 pub const SNAPSHOT_INTERVAL_MAX: Duration = Duration::from_secs(86_400);
 
 /// At shutdown, how long clients have to finish and disconnect. The process exits at most a second
-/// later.
+/// later, plus the time for a last snapshot.
 pub const DRAIN_GRACE: Duration = Duration::from_secs(3);
 
 /// The most memory for the keys of Redis clients: enough for more than a million.

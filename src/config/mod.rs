@@ -29,7 +29,7 @@ pub struct Config {
     pub resp: Option<SocketAddr>,
     /// File with the password that Redis clients must give.
     pub resp_password_file: Option<PathBuf>,
-    /// The host and port that Redis clients are told for this node.
+    /// The host and port that this node advertises to Redis clients.
     pub resp_advertise: Option<(String, u16)>,
     /// The most memory for the keys of Redis clients.
     pub resp_bytes_max: u64,
@@ -45,9 +45,9 @@ pub struct Config {
     pub allowed_hosts: Vec<String>,
     /// Address of the Envoy frontend. `None`: it is not opened.
     pub rls: Option<SocketAddr>,
-    /// File with the token that operators must send to change anything.
+    /// File with a token that gives all rights, at all ports.
     pub admin_token_file: Option<PathBuf>,
-    /// Where notices are sent.
+    /// The URL to which the notices of the policy's `notify` are sent.
     pub webhook: Option<String>,
     /// File with the secret that signs them.
     pub webhook_secret_file: Option<PathBuf>,
@@ -88,19 +88,19 @@ pub struct ClusterConfig {
     pub fsync: Fsync,
     /// Whether the log is never purged.
     pub keeps_log: bool,
-    /// The budget of the log. `None`: it depends on the size of the disk.
+    /// The maximum size of the log. `None`: it depends on the size of the disk.
     pub log_bytes_max: Option<u64>,
 }
 
 /// Whether the nodes of a cluster speak TLS with each other.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PeerTls {
-    /// They do not.
+    /// No TLS.
     #[default]
     Off,
-    /// With those that can.
+    /// TLS with the nodes that support it, and plain TCP with the others.
     Accept,
-    /// With all, and whoever has no certificate is refused.
+    /// Only TLS. A node without a certificate is refused.
     Require,
 }
 
@@ -169,7 +169,7 @@ impl ClusterConfig {
         let log_bytes_max = log_bytes_max.as_deref().map(raw::log_bytes_max).transpose()?;
         if keeps_log && log_bytes_max.is_some() {
             return Err(raw::error(
-                "`keep-log` keeps the whole log: leave it out, or `log-max-bytes`",
+                "`keep-log` keeps the whole log, so it cannot be used with `log-max-bytes`",
             ));
         }
         Ok(Some(Self { name, node_id, peer_listen, peer_tls, fsync, keeps_log, log_bytes_max }))

@@ -1,6 +1,6 @@
-//! Which ports the network can reach, and what that asks for. A port on a loopback address needs
-//! nothing. On any other address, clients need TLS and must show who they are, unless the operator
-//! names the port as `insecure`.
+//! Which ports the network can reach, and what their clients need. A port on a loopback address
+//! needs nothing. On any other address, clients need TLS and must show who they are, unless the
+//! operator names the port as `insecure`.
 
 use std::net::SocketAddr;
 
@@ -36,7 +36,8 @@ impl Config {
         self.insecure.iter().any(|insecure| insecure == name) || self.ports().any(is_loopback)
     }
 
-    /// Whether clients of a port can show who they are without a certificate.
+    /// Whether the settings name a token or password for a port, so that its clients need no
+    /// certificate.
     pub fn takes_secrets(&self, name: &str) -> bool {
         self.admin_token_file.is_some() || name == "resp" && self.resp_password_file.is_some()
     }

@@ -24,7 +24,7 @@ pub struct Raw {
     pub resp: Option<SocketAddr>,
     /// File with the password that Redis clients must give.
     pub resp_password_file: Option<PathBuf>,
-    /// The address that Redis clients are told for this node.
+    /// The host and port that this node advertises to Redis clients.
     pub resp_advertise: Option<String>,
     /// The most memory for the keys of Redis clients, such as `1GB`.
     pub resp_max_bytes: Option<String>,
@@ -40,7 +40,7 @@ pub struct Raw {
     pub rls: Option<SocketAddr>,
     /// File with the token for operators.
     pub admin_token_file: Option<PathBuf>,
-    /// Where notices are sent.
+    /// The URL to which the notices of the policy's `notify` are sent.
     pub webhook: Option<String>,
     /// File with the secret that signs them.
     pub webhook_secret_file: Option<PathBuf>,
@@ -72,7 +72,7 @@ pub struct Raw {
     pub fsync: Option<String>,
     /// Whether the log is never purged.
     pub keep_log: Option<bool>,
-    /// The budget of the log, such as `500MB`.
+    /// The maximum size of the log, such as `500MB`.
     pub log_max_bytes: Option<String>,
 }
 
@@ -112,7 +112,7 @@ pub(super) fn fsync_interval(text: &str) -> Result<Duration, ConfigError> {
     duration("`fsync` must be always, os, or a duration", text, FSYNC_INTERVAL)
 }
 
-/// Parses the budget of a log.
+/// Parses the maximum size of the log.
 pub(super) fn log_bytes_max(text: &str) -> Result<u64, ConfigError> {
     let bytes = parse_amount("log_bytes", text).ok().filter(|it| *it >= LOG_BYTES_MAX_LOWEST);
     bytes.ok_or_else(|| {
@@ -121,7 +121,7 @@ pub(super) fn log_bytes_max(text: &str) -> Result<u64, ConfigError> {
     })
 }
 
-/// Parses a duration as policies have it. `what` begins the error.
+/// Parses a duration, written as in a policy. `what` is the start of the error message.
 fn duration(
     what: &str,
     text: &str,
