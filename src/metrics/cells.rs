@@ -8,7 +8,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// The most APIs that have counts of their own.
+/// The most APIs that have counts of their own. Any further ones share the last.
 pub const APIS_MAX: usize = 256;
 
 /// The most limits that have counts of their own. Limit 0 stands for all inline limits.
@@ -199,8 +199,8 @@ impl Worker {
     }
 }
 
-/// Counts of snapshots, written by the thread that writes snapshots. All are zero until the first
-/// one.
+/// Counts of snapshots, written by the thread that writes snapshots. All are zero until a snapshot
+/// is written or restored.
 #[derive(Default)]
 pub struct SnapshotCells {
     /// Snapshots written.
@@ -315,7 +315,7 @@ pub struct ClusterFigures {
     pub snapshot_index: u64,
     /// Size of the log's files.
     pub log_bytes: u64,
-    /// By how much windows are ahead of the clocks of a majority.
+    /// How far the cluster's windows are ahead of the clocks of most nodes.
     pub clock_lead_seconds: f64,
     /// The name of each alarm, and whether it is raised.
     pub alarms: Vec<(&'static str, bool)>,

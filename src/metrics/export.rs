@@ -45,7 +45,8 @@ pub struct Figures {
     pub table_bytes: u64,
     /// Memory of the keys of Redis clients, and its maximum.
     pub redis_bytes: [u64; 2],
-    /// Requests of limiters for Redis: the project, the outcome, and how many.
+    /// Requests of limiters that were written for Redis: the limiter's name, the outcome, and how
+    /// many.
     pub redis_requests: Vec<(&'static str, &'static str, u64)>,
     /// The files with certificates, and when the first certificate in each expires, in seconds since
     /// 1970.
@@ -53,7 +54,7 @@ pub struct Figures {
     /// Connections that the server closed because the client broke the protocol or missed a
     /// deadline.
     pub connections_dropped: u64,
-    /// Notices that were delivered, attempts that failed, and notices that were dropped.
+    /// Webhook notices that were delivered, attempts that failed, and notices that were dropped.
     pub notices: [u64; 3],
     /// Reservations that are open.
     pub reservations_open: u64,
@@ -172,7 +173,7 @@ pub struct ProtocolFigures {
     pub errors: u64,
     /// Wrong tokens and passwords.
     pub wrong_tokens: u64,
-    /// Handshakes of TLS that failed.
+    /// TLS handshakes that failed.
     pub failed_handshakes: u64,
     /// Open connections.
     pub connections: u64,
