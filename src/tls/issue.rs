@@ -31,7 +31,7 @@ pub enum Subject<'a> {
     Client(&'a str),
 }
 
-/// When a certificate begins to be valid, and for how long it is.
+/// The period in which a certificate is valid.
 #[derive(Clone, Copy)]
 pub struct Validity {
     /// The time now, since 1970.
@@ -48,7 +48,7 @@ pub fn is_host(text: &str) -> bool {
 /// Makes a new CA.
 ///
 /// # Errors
-/// There are no random numbers.
+/// The system cannot provide random numbers.
 pub fn ca(validity: Validity) -> Result<Issued, Error> {
     let key = new_key()?;
     let certificate = ca_params(&key, validity)?.self_signed(&key)?;

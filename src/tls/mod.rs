@@ -40,7 +40,7 @@ pub const EXPIRY_NOTICE: Duration = Duration::from_secs(30 * 86_400);
 #[derive(Debug)]
 pub struct Tls {
     directory: PathBuf,
-    /// The node of a cluster that its certificate must name.
+    /// In a cluster with TLS: this node's name, which its certificate must have.
     node: Option<NodeName>,
     current: RwLock<Arc<Loaded>>,
 }
@@ -115,7 +115,7 @@ impl Tls {
     }
 
     /// Does the handshake with a client. It may then speak one of `protocols`. It need not have a
-    /// certificate, but if it shows one, that is of our CA.
+    /// certificate, but one that it shows must be from our CA.
     ///
     /// # Errors
     /// Those of the connection and of TLS.
@@ -126,7 +126,7 @@ impl Tls {
         Ok(Stream::Tls(Box::new(stream.into())))
     }
 
-    /// Does the handshake with another node of the cluster. Only the certificate of `node` counts.
+    /// Does the handshake with another node of the cluster. It must show the certificate of `node`.
     ///
     /// # Errors
     /// Why it failed, in plain words.
@@ -193,7 +193,7 @@ impl Loaded {
             builder.with_no_client_auth()
         } else {
             let roots = Arc::new(credentials.roots().map_err(|why| wrong(&why))?);
-            // The names of our CAs do not concern strangers.
+            // The handshake does not list the names of our CAs, because anybody could read them.
             let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
                 .allow_unauthenticated()
                 .clear_root_hint_subjects()
@@ -202,8 +202,8 @@ impl Loaded {
         };
         let server = builder.with_single_cert(chain.clone(), key.clone_key());
         let mut server = server.map_err(|why| wrong(&why))?;
-        // Clients keep their connections, so resuming them would only cost memory. And each new
-        // connection has its certificate checked.
+        // No session resumption: clients keep their connections, so it would only cost memory. And
+        // without it, each new connection has its certificate checked.
         server.send_tls13_tickets = 0;
         Ok(Self { credentials, server, client })
     }
@@ -214,8 +214,9 @@ pub async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
     loop {
         let mut first = [0; 3];
         let arrived = stream.peek(&mut first).await?;
-        // A record with a handshake, of any version that TLS or SSL 3 ever had. No other protocol
-        // of ours begins like this: as the length of a frame it is above all maxima.
+        // The header of a handshake record, in any version of TLS or SSL 3. Read as the length of a
+        // first frame, these bytes are above our maxima, with one exception: `16 03 00` also begins
+        // a HELLO of 790 bytes in the binary protocol.
         match first[..arrived] {
             [0x16, 0x03, 0..=4] => return Ok(true),
             [0x16] | [0x16, 0x03] => tokio::time::sleep(PEEK_PAUSE).await,
@@ -229,7 +230,8 @@ pub fn is_for(certificate: &CertificateDer<'_>, name: &str) -> bool {
     names_of(certificate)(name)
 }
 
-/// Tells of each DNS name whether a certificate is for it. Parses the certificate once.
+/// Returns a function that says whether the certificate is for a DNS name. Parses the certificate
+/// only once.
 pub fn names_of(certificate: &CertificateDer<'_>) -> impl Fn(&str) -> bool {
     let parsed = ParsedCertificate::try_from(certificate).ok();
     move |name| {
@@ -241,7 +243,8 @@ pub fn names_of(certificate: &CertificateDer<'_>) -> impl Fn(&str) -> bool {
 /// When a certificate expires, since 1970.
 fn expires_at(certificate: &CertificateDer<'_>) -> Option<Duration> {
     let parsed = ParsedCertificate::try_from(certificate).ok()?;
-    // rustls only tells it to whoever comes too late.
+    // rustls has no accessor for the date, but its error for an expired certificate has it. So we
+    // verify the certificate at a time far in the future.
     let too_late = UnixTime::since_unix_epoch(Duration::MAX);
     let nobody = RootCertStore::empty();
     let refused = verify_server_cert_signed_by_trust_anchor(&parsed, &nobody, &[], too_late, &[]);
@@ -263,8 +266,8 @@ pub fn digest(bytes: &[u8]) -> [u8; 32] {
 /// The DNS name in the certificate of a cluster's node, by which the other nodes know it.
 ///
 /// A server shows its certificate to everybody who connects, and strangers must not learn to which
-/// cluster it belongs. So the name is a hash. Only who has the certificate of the CA, which is not
-/// shown, can compute it.
+/// cluster it belongs. So the name is a hash. Computing it needs the CA's certificate, which the
+/// server does not send.
 pub fn peer_name(ca: &[u8], cluster: &str, node: u64) -> String {
     let bytes = [ca, cluster.as_bytes(), &node.to_le_bytes()].concat();
     let mut name = String::new();

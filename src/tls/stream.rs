@@ -20,7 +20,7 @@ pub enum Stream {
 }
 
 impl Stream {
-    /// Writes as much as the socket takes at once.
+    /// Writes as much as the socket takes without waiting.
     ///
     /// # Errors
     /// Those of the connection, and `WouldBlock` if it takes nothing now.
@@ -29,7 +29,7 @@ impl Stream {
         match self {
             Self::Plain(stream) => stream.try_write(bytes),
             Self::Tls(stream) => {
-                // Nobody is woken for this write. The caller flushes if it did not leave.
+                // No task is woken for this write. If TLS holds bytes back, the caller flushes.
                 let mut context = Context::from_waker(Waker::noop());
                 match Pin::new(stream).poll_write(&mut context, bytes) {
                     Poll::Ready(written) => written,
