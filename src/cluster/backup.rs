@@ -1,6 +1,6 @@
-//! The two kinds of snapshots that no running cluster has written: those of a node that runs alone,
-//! and the first one of a new cluster. All have the same layout, so each can be restored as a
-//! cluster or as a single node.
+//! Makes the cluster section for the snapshots that no running cluster writes: those of a node that
+//! runs alone, and the first one of a new cluster. All snapshots have the same layout, so each can
+//! be restored as a cluster or as a single node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

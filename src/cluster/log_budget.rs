@@ -3,10 +3,10 @@
 //! | when | the node |
 //! | --- | --- |
 //! | the log has grown by a step since the last snapshot | takes a snapshot |
-//! | there is a new snapshot | deletes the entries up to the one before it; a node that was away for a moment still finds the others |
-//! | the log has three quarters of what it may have | deletes all entries that the last snapshot has |
+//! | there is a new snapshot | deletes the entries that the previous snapshot covers; a node that was away for a moment still finds the newer ones |
+//! | the log reaches three quarters of its allowed size | deletes all entries that the last snapshot covers |
 //! | the disk is short of room | keeps only its last snapshot |
-//! | the log is full | takes no requests into it until a snapshot has made room |
+//! | the log is full | appends no requests until a snapshot has made room |
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
@@ -23,20 +23,23 @@ use super::state_machine::{SharedHome, lock};
 /// How often a node looks at its log and its disk.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A node replays this much of the log in less than a second. A step is longer only if a snapshot is
-/// larger, so that snapshots write no more than the log does.
+/// How much the log grows between two snapshots. A node replays this much in less than a second. If
+/// a snapshot is larger, the step grows to its size, so that snapshots write no more than the log
+/// does. But a step is never more than a quarter of the log's allowed or actual size, whichever is
+/// larger.
 const STEP_BYTES: u64 = 64 << 20;
 
 /// The size of a usual counter in a snapshot.
 const COUNTER_BYTES: u64 = 32;
 
-/// Room on the disk for small files, and for counters that come before the next snapshot.
+/// Room on the disk for small files, and for counters that are created before the next snapshot.
 const SPARE_BYTES: u64 = 4 << 20;
 
 /// The pause after a snapshot that could not be written.
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 
-/// A log that is full for less time only slows requests down.
+/// A log counts as stuck once it has been full for this long. Until then, requests are only
+/// delayed.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
 
 /// How long an operator waits for the log to shrink. A leader keeps entries that it is sending.
@@ -46,7 +49,7 @@ const PURGE_TIME_MAX: Duration = Duration::from_secs(3);
 pub struct LogBudget {
     /// The most bytes of its files. `None` keeps all entries, so that they can be replayed.
     pub bytes_max: Option<u64>,
-    /// Returns the bytes that are left on the disk, if it says so.
+    /// Returns the bytes that are left on the disk, if the file system reports them.
     pub free_bytes: Box<dyn Fn() -> Option<u64> + Send + Sync>,
 }
 
@@ -81,21 +84,21 @@ impl DiskUse {
 
     fn allows(&self, size: LogSize) -> bool {
         let bytes = size.bytes + size.growth;
-        // Segments from a run with a larger budget can go only once there are newer ones.
+        // Segments from a run with a larger budget can be deleted only once there are newer ones.
         let is_in_budget = size.segments <= 2 || self.log_max.is_none_or(|max| bytes <= max);
         size.growth == 0 || is_in_budget && bytes <= self.room()
     }
 
-    /// How much should be free: enough for the log to reach its budget, and for two snapshots. A log
-    /// without a budget should be able to double.
+    /// How much should be free: enough for the log to reach its budget, and for two snapshots. A
+    /// log without a budget should be able to double.
     pub fn free_min(&self) -> u64 {
         let growth = self.log_max.map_or(self.log, |max| max.saturating_sub(self.log));
         growth + 2 * (self.snapshot + SPARE_BYTES)
     }
 
     /// Sets `is_low`. One of the two snapshots of [`DiskUse::free_min`] may be on the disk already,
-    /// because it is being written. So the disk becomes low only if the other one does not fit, and
-    /// stays low until both do.
+    /// because it is being written. So `is_low` is set only if the other one does not fit, and
+    /// stays set until both fit.
     fn after(self, before: Self) -> Self {
         let written = if before.is_low { 0 } else { self.snapshot };
         Self { is_low: self.free.is_some_and(|free| free < self.free_min() - written), ..self }
@@ -158,7 +161,7 @@ impl<S: Disk> ClusterNode<S> {
         self.log.log.bytes_from(self.raft_status().snapshot.unwrap_or_default())
     }
 
-    /// Takes a snapshot, and deletes the entries that it has. This needs no majority.
+    /// Takes a snapshot, and deletes the entries that it covers. This needs no majority.
     ///
     /// # Errors
     /// The snapshot could not be written.
@@ -182,7 +185,8 @@ pub(super) async fn keep_budget<S: Disk>(node: Weak<ClusterNode<S>>, home: Share
     let Some(mut written) = node.upgrade().map(|node| node.counts.own_snapshot.subscribe()) else {
         return;
     };
-    // What the last snapshot had besides its usual counters: sliding windows, sessions, the policy.
+    // The bytes of the last snapshot besides its usual counters: sliding windows, sessions, the
+    // policy.
     let mut other_bytes = 0;
     let (mut last, mut previous) = (None, None);
     let (mut full_for, mut pause) = (Duration::ZERO, Duration::ZERO);

@@ -8,7 +8,8 @@ use crate::cluster::entry::Action;
 use crate::cluster::proposals::AppliedState;
 use crate::engine::time::{Now, SECOND, UtcTime};
 
-/// How long a leader that has just restarted waits for the clocks of a majority. Requests wait longer.
+/// How long a leader that has just restarted waits for the clocks of a majority. This is shorter
+/// than the time that requests wait.
 const RESTART_NANOS_MAX: u64 = SECOND / 5;
 
 /// How long the first leader of a cluster waits for clocks that agree.
@@ -35,8 +36,8 @@ pub(super) fn start(
         .then(|| Stamper::begin(at(found.map_or(reading.wall, |found| found.target)), raw))
 }
 
-/// Corrects wall time. Returns an entry if the other nodes must hear of it. `applied` is the time of
-/// the last applied entry.
+/// Corrects wall time. Returns the action for a log entry if the other nodes must learn of the
+/// correction. `applied` is the time of the last applied entry.
 pub(super) fn correct(
     stamper: &mut Stamper,
     applied: Now,

@@ -1,5 +1,5 @@
-//! Alarms: what an operator must act on. The log, `cluster status` and the metrics all take them from
-//! here, and `OPERATING.md` has a row for each.
+//! Alarms: what an operator must act on. The log, `cluster status` and the metrics all take them
+//! from here, and `OPERATING.md` has a row for each.
 
 use std::sync::atomic::Ordering;
 
@@ -10,7 +10,8 @@ use crate::engine::time::SECOND;
 use super::ClusterNode;
 
 impl<S: Disk> ClusterNode<S> {
-    /// The name of each alarm. If it is raised, also what is wrong and what to do.
+    /// Returns the name of each alarm. A raised alarm also has a text that says what is wrong and
+    /// what to do.
     pub fn alarms(&self) -> [(&'static str, Option<String>); 5] {
         let disk = self.disk_use();
         let disk_low = disk.free.filter(|_| disk.is_low).map(|free| {
@@ -51,7 +52,7 @@ impl<S: Disk> ClusterNode<S> {
         let way = if own > found.target { "ahead of" } else { "behind" };
         let effect =
             if now.calendar() > now.utc { ", so calendar windows stand still" } else { "" };
-        // A node that catches up has an old time, and the cluster may well have the right one.
+        // No alarm while this node catches up: its own time is old, but the cluster's may be right.
         let is_off = own.abs_diff(found.target) > LEAD_NANOS_MIN && found.skip_to.is_none();
         is_off.then(|| {
             format!(

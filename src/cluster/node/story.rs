@@ -1,28 +1,30 @@
-//! What the log says about the cluster: who leads, whether this node can decide requests, which
-//! nodes answer, and alarms. Each change is one line.
+//! Writes a log line for operators whenever one of these changes: who leads, whether this node can
+//! decide requests, which nodes answer, and which alarms are raised.
 
 use std::collections::BTreeMap;
 
 use crate::cluster::types::NodeId;
 use crate::engine::time::SECOND;
 
-/// An election stops the decisions for less than this time. Then the new leader is all there is to
-/// tell.
+/// A shorter outage is not logged. A usual election takes less time, and the line about the new
+/// leader is enough.
 const OUTAGE_NANOS_MIN: u64 = SECOND;
 
-/// A node that has missed this many questions in a row is gone. A busy one may miss a single one.
+/// A node is reported as silent once it has missed this many status requests in a row. A busy one
+/// may miss a single one.
 const MISSED_MAX: u64 = 3;
 
-/// An alarm is over once it was not seen for this long. Free space comes and goes with each snapshot.
+/// An alarm is over once it was not seen for this long. The delay keeps it from flapping, because
+/// free space rises and falls with each snapshot.
 const QUIET_NANOS: u64 = 10 * SECOND;
 
-/// What the log has said so far.
+/// What was logged so far, so that only changes are logged.
 #[derive(Default)]
 pub(super) struct Story {
     /// The last leader, and its term.
     leader: Option<(NodeId, u64)>,
     outage: Option<Outage>,
-    /// The nodes that have not answered the last question.
+    /// The nodes that have not answered the last status request.
     silent: BTreeMap<NodeId, Silence>,
     /// The alarms that are raised, and when each was seen last.
     alarms: BTreeMap<&'static str, u64>,
@@ -74,7 +76,7 @@ impl Story {
         }
     }
 
-    /// Notes whether a node has answered a question.
+    /// Notes whether a node has answered a status request.
     pub(super) fn note_answer(&mut self, now: u64, node: NodeId, has_answered: bool) {
         if !has_answered {
             let silence = self.silent.entry(node).or_insert(Silence { since: now, missed: 0 });

@@ -1,6 +1,6 @@
-//! Connections that this node cannot open, because a firewall or a wrong address is in the way. It
-//! asks the peer to open them instead, over the link that the peer keeps to this node. So any two
-//! nodes can work together if one of them can connect to the other.
+//! A firewall or a wrong address may keep this node from connecting to a peer. This node then asks
+//! the peer to connect instead. It sends that request over the link that the peer keeps to it. So
+//! any two nodes can work together if one of them can connect to the other.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,20 +22,20 @@ pub(super) const CALLBACK_VERSION: u16 = 3;
 /// The most requests that wait for the link to one peer. There are five purposes.
 const WAITING_MAX: usize = 16;
 
-/// The most requests of all peers that this node has yet to follow.
+/// The most requests to connect, from all peers together, that can wait at this node.
 const ASKED_MAX: usize = WAITING_MAX * PEERS_MAX;
 
-/// Takes what to ask a peer for.
+/// Asks a peer to open a connection for a purpose.
 pub(super) type Link = mpsc::Sender<Purpose>;
 
-/// What this node and its peers ask each other to open.
+/// The requests to connect that this node has sent and received.
 pub(super) struct Callbacks {
     /// The links that peers keep to this node.
     links: Mutex<BTreeMap<NodeId, Link>>,
     /// Who waits for a connection.
     waiting: Mutex<BTreeMap<(NodeId, Purpose), oneshot::Sender<Connection>>>,
     asks: mpsc::Sender<(Arc<Peer>, Purpose)>,
-    /// What peers ask this node for. Locked by the server, which opens the connections.
+    /// The requests from peers. The server locks this receiver and opens the connections.
     pub(super) asked: tokio::sync::Mutex<mpsc::Receiver<(Arc<Peer>, Purpose)>>,
 }
 
@@ -45,7 +45,8 @@ impl Callbacks {
         Self { links: Mutex::default(), waiting: Mutex::default(), asks, asked: asked.into() }
     }
 
-    /// Begins a link that a peer has opened. Returns what the link must ask the peer for.
+    /// Registers a link that a peer has opened. Returns the requests that the link must send to the
+    /// peer.
     pub(super) fn begin_link(&self, peer: NodeId) -> mpsc::Receiver<Purpose> {
         let (link, wanted) = mpsc::channel(WAITING_MAX);
         let mut links = lock(&self.links);
@@ -54,13 +55,13 @@ impl Callbacks {
         wanted
     }
 
-    /// The link that a peer keeps to this node. `None` also if the peer runs a version that does not
-    /// connect when it is asked.
+    /// The link that a peer keeps to this node. `None` also if the peer runs a version that does
+    /// not connect when it is asked.
     pub(super) fn link_of(&self, peer: NodeId) -> Option<Link> {
         lock(&self.links).get(&peer).filter(|link| !link.is_closed()).cloned()
     }
 
-    /// Has `peer` connect to this node, and returns the connection.
+    /// Asks `peer` to connect to this node, and returns the connection.
     ///
     /// # Errors
     /// The peer does not connect in time, or its link ends.
@@ -98,7 +99,8 @@ impl Callbacks {
         }
     }
 
-    /// Notes that `peer` asks this node to connect. The peer asks again if there is no room.
+    /// Notes that `peer` asks this node to connect. If the queue is full, the request is dropped,
+    /// and the peer asks again.
     pub(super) fn note_asked(&self, peer: &Arc<Peer>, purpose: Purpose) {
         let _ = self.asks.try_send((Arc::clone(peer), purpose));
     }

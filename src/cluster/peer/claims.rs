@@ -2,8 +2,8 @@
 //! peers: numbers that no honest node sends make it panic, end all elections, or wait for entries
 //! that do not exist.
 //!
-//! This does not find out lies that are possible. Whoever is accepted as a node can win an election
-//! and write to the log. Only certificates keep strangers from that.
+//! These checks do not catch a plausible lie. Any peer that is accepted as a node can win an
+//! election and write to the log. Only certificates keep strangers out.
 
 use std::io;
 
@@ -11,11 +11,11 @@ use crate::cluster::types::{LogEntry, LogId, NodeId, Vote};
 
 /// A message may name a term that is this far above the receiver's own. Each election raises the
 /// term by one and takes at least 150 ms, so a node would have to be away for 20 years of elections
-/// to miss more. And the terms do not run out, as they would if one message could name the last
-/// one: that takes four billion messages, each of them synced to disk.
+/// to fall further behind. Without this maximum, one message could name the last term and end all
+/// elections. With it, that takes four billion messages, each of them synced to disk.
 pub(super) const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
-/// The highest term that a new node believes. It has no term of its own to compare with.
+/// The highest term that a new node accepts. It has no term of its own to compare with.
 const FIRST_TERM_MAX: u64 = 1 << 62;
 
 /// What a node knows by itself.
@@ -28,7 +28,7 @@ pub(super) struct Known {
 }
 
 impl Known {
-    /// Checks the vote in a request of `peer`, which must be its own.
+    /// Checks the vote in a request from `peer`. A peer may only send a vote for itself.
     pub(super) fn check_vote(&self, peer: NodeId, vote: &Vote) -> io::Result<()> {
         let found = vote.leader_id.node_id;
         if found != peer {
@@ -37,8 +37,8 @@ impl Known {
         check_term(vote, self.vote.leader_id.term)
     }
 
-    /// Checks the entries of a leader, and the one before them: they must not contradict what this
-    /// node has committed.
+    /// Checks the entries that a leader sends, and `prev`, the entry before them. They must not
+    /// contradict what this node has committed.
     pub(super) fn check_log(
         &self,
         leader: &Vote,
@@ -50,15 +50,15 @@ impl Known {
         if *leader < self.vote {
             return Ok(());
         }
-        // The entries have no gap. The one that tells most is at the index of the committed one, or
-        // as near to it as there is.
+        // The entries have no gap. So it is enough to check the one whose index is nearest to that
+        // of the committed entry.
         let nearest = entries.first().and_then(|first| {
             let place = committed.index.checked_sub(first.log_id.index)?;
             let last = entries.len() - 1;
             Some(entries[usize::try_from(place).map_or(last, |place| place.min(last))].log_id)
         });
         let Some(nearest) = nearest.or(prev) else { return Ok(()) };
-        // Later entries have later leaders, or the same.
+        // A later entry must have the same leader, or a later one.
         let by_index = nearest.index.cmp(&committed.index);
         let by_leader = nearest.leader_id.cmp(&committed.leader_id);
         if by_leader.is_eq() || by_leader == by_index {
@@ -68,8 +68,8 @@ impl Known {
     }
 }
 
-/// Checks the vote in an answer to a request with the vote `sent`. It may be the vote of any node,
-/// but nobody knows a later vote of this node than the node itself.
+/// Checks the vote in an answer to a request with the vote `sent`. It may be a vote for any node.
+/// But a vote for this node cannot be later than the one that this node sent.
 pub(super) fn check_answer(sent: &Vote, found: &Vote) -> io::Result<()> {
     let (own, other) = (sent.leader_id, found.leader_id);
     if other.node_id == own.node_id && other > own {

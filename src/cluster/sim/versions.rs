@@ -24,7 +24,7 @@ fn an_old_node_never_gets_a_change_that_it_does_not_know() {
             let running = &cluster.up(node).running;
             let change = policy_change(versions.next().unwrap());
             let known = running.is_known_to_all(&change);
-            // The leader does not rely on what other nodes know.
+            // Propose it even if this node would refuse it: the leader must check for itself.
             let mut answer = running.proposals.change(change);
             cluster.run(ANSWER_TICKS);
             (known, answer.try_recv())

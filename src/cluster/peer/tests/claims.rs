@@ -1,4 +1,5 @@
-//! What no honest node says about votes and the log ends the connection, before Raft hears of it.
+//! A node closes the connection if a peer makes an impossible claim about votes or the log. Raft
+//! never sees the claim.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -81,8 +82,8 @@ async fn impossible_claims_do_not_reach_raft() {
     require_closed(send(&node, Purpose::Snapshot, &frame).await, "another snapshot").await;
     assert!(node.raft.is_leader(), "Raft has heard of none of it");
 
-    // This leader is possible, and is followed for a while. But the leader before it cannot have
-    // committed entries that come after those of the new one.
+    // This leader is plausible, so the node follows it for a while. But its commit is impossible:
+    // it names an entry of the old leader that comes after an entry of the new one.
     let next = LogId { leader_id: later, index: last.index + 1 };
     let far = LogId { index: 1 << 40, ..last };
     let frame = append(vote(later, true), Some(last), &[next], far);
