@@ -35,7 +35,7 @@ impl Directory {
     /// Opens and locks a directory. Creates it if it does not exist.
     ///
     /// # Errors
-    /// The operating system's, or that another process uses the directory.
+    /// The operating system's, or another process uses the directory.
     pub fn open(path: &Path) -> Result<Self, OpenError> {
         if !path.exists() {
             create_directory(path).map_err(OpenError::Io)?;
@@ -144,7 +144,7 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Asks the file system that has this path. Some do not say.
+    /// Asks the file system that has this path. `None` if it reports no size.
     pub fn of(path: &Path) -> Option<Self> {
         let found = rustix::fs::statvfs(path).ok().filter(|found| found.f_blocks > 0)?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);

@@ -12,8 +12,9 @@ use super::encoding::{checksum_mismatch, u32_at, u64_at};
 pub(super) const FILE_NAME: &str = "instance";
 
 const MAGIC: [u8; 8] = *b"TKINST\r\n";
-/// Versions the file, and also how keys derive from the seed. So it covers the keys in all other
-/// files of the directory. Snapshots have it too, because a backup leaves the directory.
+/// Version of the file's format, and of the way that keys derive from the seed. So it also applies
+/// to the keys in all other files of the directory. Snapshots contain it too, because a backup is
+/// used without this file.
 pub(super) const VERSION: u32 = 3;
 const BYTES: usize = 64;
 
@@ -40,7 +41,7 @@ pub fn format_id(id: [u8; 16]) -> String {
     format!("{:032x}", u128::from_be_bytes(id))
 }
 
-/// The version of a file that another version of the program wrote.
+/// The format version of an instance file, if it is not the one that this program reads.
 pub(super) fn other_version(bytes: &[u8]) -> Option<u32> {
     let is_instance = bytes.len() >= 12 && bytes[..8] == MAGIC;
     is_instance.then(|| u32_at(bytes, 8)).filter(|version| *version != VERSION)

@@ -1,7 +1,7 @@
-//! Moves whole data directories between a directory and its folders.
+//! Moves all files of a data directory into a subfolder, or out of one.
 //!
-//! No node starts from a directory that has files but no `instance`. So this file leaves first and
-//! arrives last, and a power failure in between never leaves a directory that starts with a part of
+//! No node starts from a directory that has files but no `instance`. So `instance` is moved out
+//! first and moved in last. After a power failure in between, no node can start with only a part of
 //! its state.
 
 use std::ffi::OsString;
@@ -19,11 +19,11 @@ pub fn has_instance(data: &Path) -> bool {
     data.join(INSTANCE).exists()
 }
 
-/// Moves the files of a data directory to its new folder `old`, except for a directory that is being
-/// prepared.
+/// Moves the files of a data directory to the new folder `old`. The lock, `lost+found` and a
+/// directory that is being prepared stay.
 ///
 /// # Errors
-/// The operating system's, also if there is such a folder already.
+/// The operating system's, also if `old` exists already.
 pub fn move_out(data: &Path, old: &Path) -> io::Result<()> {
     let stay = [LOCK, "lost+found", UNFINISHED_FOLDER].map(OsString::from);
     let names = names(data)?;

@@ -319,7 +319,8 @@ impl Section {
         records.map(|record| Reader(record).session_permit()).collect()
     }
 
-    /// Calls `each` with every reservation of the section. It returns whether there is room for it.
+    /// Calls `each` with every reservation of the section. `each` returns whether it has room for
+    /// the reservation.
     pub(in crate::disk) fn for_each_reservation(
         &self,
         bytes: &[u8],

@@ -24,7 +24,7 @@ use super::writer::Writer;
 pub struct Recovered {
     /// Number of records that the log has ever had, without those that were cut off.
     pub records: u64,
-    /// What was cut off, if anything. Nobody was told that it was written.
+    /// What was cut off, if anything. With `Durability::Always`, it was never acknowledged.
     pub cut: Option<UnfinishedEnd>,
     /// Whether the log has every record that the node has acknowledged.
     pub tail: Tail,
@@ -33,7 +33,8 @@ pub struct Recovered {
 /// Opens a log and returns its writer. In an empty directory, a new log begins.
 ///
 /// # Errors
-/// See [`DiskError`]. If the log is damaged, only unfinished files were removed.
+/// See [`DiskError`]. If the log is damaged, this removes unfinished files and changes nothing
+/// else.
 pub(super) fn recover<S: Storage>(
     storage: S,
     settings: Settings,
@@ -113,7 +114,7 @@ pub(super) fn recover<S: Storage>(
         storage.sync_names()
     };
     repair().map_err(failed("repair", &name))?;
-    // What is left in `numbers` was purged before.
+    // The segments that are left in `numbers` were purged earlier.
     for number in numbers {
         let name = segment_name(number);
         storage.remove(&name).map_err(failed("remove", &name))?;

@@ -54,7 +54,7 @@ pub struct Settings {
     pub durability: Durability,
     /// The kernel's boot id, see [`crate::disk::boot_id`].
     pub boot: [u8; 16],
-    /// A random number, different each time.
+    /// A random number, different each time that the log is opened.
     pub salt: u64,
     /// Is called with the first error. The log writes nothing after an error.
     pub on_failure: Option<OnFailure>,

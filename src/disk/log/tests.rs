@@ -589,7 +589,7 @@ fn a_log_with_missing_damaged_or_foreign_files_is_refused() {
     let other = Settings { id: [9; 16], ..settings(2) };
     let error = open_without_thread(disk.clone(), other).err().unwrap().to_string();
     assert!(error.contains("belongs to instance"), "{error}");
-    // A power failure may undo the removal of a segment, but not that of the next one.
+    // After a power failure, a removed segment may be back although the next one is gone.
     run.perform(&Op::Purge(13));
     run.perform(&Op::Write);
     assert!(disk.read(&segment_name(2)).is_err());
@@ -600,8 +600,8 @@ fn a_log_with_missing_damaged_or_foreign_files_is_refused() {
     assert!(left.read(&segment_name(1)).is_err());
 }
 
-/// Flips each bit of a log. Either the log is refused, or all records up to some unsynced one are
-/// unchanged.
+/// Flips each bit of a log. Either the log is refused, or it loses only unsynced records at its
+/// end. No record changes.
 #[test]
 fn no_flipped_bit_changes_a_record() {
     // A large dose flips every bit, a small one every seventh.
