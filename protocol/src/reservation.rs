@@ -43,8 +43,8 @@ impl FromStr for ReservationId {
 pub struct Reserve<'a> {
     /// The lease in nanoseconds, at most [`RESERVATION_NANOS_MAX`]. `None` means 10 minutes.
     pub lease_nanos: Option<u64>,
-    /// The smallest grant that the client accepts, for each meter in order. A meter without one gets
-    /// its whole cost, or the request is denied.
+    /// The smallest grant that the client accepts, for each meter in order. A meter that has no
+    /// minimum here must get its whole cost, or the request is denied.
     pub at_least: List<'a, u64>,
     /// The check. Its `intent` and `tied` are ignored.
     pub check: Check<'a>,
@@ -172,7 +172,8 @@ pub struct Total<'a> {
     pub meter: &'a str,
     /// The new total, at most [`COST_MAX`].
     pub amount: u64,
-    /// The lowest total that the client accepts. With `amount` here, it gets all or nothing.
+    /// The lowest total that the client accepts. If this equals `amount`, the client gets all or
+    /// nothing.
     pub at_least: u64,
 }
 

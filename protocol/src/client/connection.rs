@@ -2,9 +2,9 @@
 //!
 //! It takes requests from the queue while fewer than the maximum are in flight, and writes them
 //! together. It passes each answer to the caller that waits for it. If the connection is lost, it
-//! connects again; until then, requests fail at once, so that callers do not wait. If an answer
-//! brings a permit and its caller has given up, the driver releases the permit. It cancels such a
-//! reservation too.
+//! connects again. Requests wait during an attempt to connect, and fail at once between attempts.
+//! If an answer brings a permit or a reservation and its caller has given up, the driver releases
+//! or cancels it, unless the request has a request id.
 
 use alloc::boxed::Box;
 use alloc::string::{String, ToString};
@@ -40,8 +40,9 @@ const WRITE_BYTES_MAX: usize = 128 * 1024;
 const READ_BYTES: usize = 16 * 1024;
 /// The call id of a PING that only keeps the connection open. Its answer is ignored.
 const KEEP_ALIVE_CALL: u64 = u64::MAX;
-/// The call id of requests with NO_REPLY. Only an error that closes the connection can answer them,
-/// and such an error is treated like one about the connection, which has this id too.
+/// The call id of requests with NO_REPLY. The server answers them only with an error that closes
+/// the connection. Errors about the connection itself have this id too, so the driver treats both
+/// alike.
 const UNANSWERED_CALL: u64 = 0;
 
 /// A request for the driver: a frame whose call id is not set yet, and where to send the answer.

@@ -42,7 +42,7 @@ impl Handle {
 pub struct Description {
     /// Its number.
     pub handle: u32,
-    /// Stands for all names below and their order.
+    /// An opaque number that identifies all names below and their order.
     pub layout: u64,
     /// The version of the policy.
     pub policy_version: u64,
@@ -135,8 +135,8 @@ impl Description {
         }
     }
 
-    /// What to do with a request for which the server sent this error instead of a decision: the
-    /// decision, and the HTTP status. `None` stands for no answer.
+    /// What to do with a request that the server did not decide: the decision, and the HTTP status.
+    /// `code` is the server's error, or `None` if no answer came.
     pub fn without_decision(&self, code: Option<Code>) -> (Decision, u16) {
         match (code, self.when_unavailable) {
             // Whoever leaves out an attribute must not evade the limit that needs it.
@@ -236,7 +236,8 @@ impl CheckArgs {
         self
     }
 
-    /// For `reserve`: accepts less than the costs, down to these units of the meters in order.
+    /// For `reserve`: accepts a grant below the costs. `units` has the minimum for each meter, in
+    /// order.
     pub fn at_least(mut self, units: impl Into<Vec<u64>>) -> Self {
         self.at_least = units.into();
         self
@@ -248,8 +249,9 @@ impl CheckArgs {
         self
     }
 
-    /// For `adjust`: gives back only what still counts of a charge. `cluster_nanos` is in the
-    /// `provenance` of its answer. Without it, units that time has given back return twice.
+    /// For `adjust`: says when the units were charged, so that the server refunds only those that
+    /// still count. Take `cluster_nanos` from the `provenance` of the answer that charged them.
+    /// Without it, units that have already refilled are refunded a second time.
     pub fn charged_at(mut self, cluster_nanos: u64) -> Self {
         self.charged_at = Some(cluster_nanos);
         self

@@ -125,10 +125,10 @@ impl Client {
     /// Checks a request and charges it if it is allowed.
     ///
     /// If the server does not decide, the client makes the answer by the handle's
-    /// `when_unavailable` and sets [`Answer::unavailable`]. If the request lacks an attribute that a
-    /// limit needs, the answer is a denial. With [`OnUnavailable::Report`] it returns the error
-    /// instead. If the handle is stale, the client prepares it again and sends the check once more;
-    /// the first try charged nothing.
+    /// `when_unavailable` and sets [`Answer::unavailable`]. If the request lacks an attribute that
+    /// a limit needs, the answer is a denial. With [`OnUnavailable::Report`], the client returns
+    /// the error in both cases. If the handle is stale, the client prepares it again and sends the
+    /// check once more; the first try charged nothing.
     ///
     /// # Errors
     /// [`ClientError`]. Without [`OnUnavailable::Report`], only those that are the caller's
@@ -145,9 +145,9 @@ impl Client {
         self.decide(handle, args, Question::Check(Intent::Peek)).await
     }
 
-    /// Like [`check`](Self::check), but the costs are estimates, which the [`Reservation`] corrects.
-    /// Only the answer says whether the request may pass. An allowed request has no reservation if no
-    /// limit applies, or if it failed open.
+    /// Like [`check`](Self::check), but the costs are estimates, which the [`Reservation`]
+    /// corrects. Only the answer says whether the request may pass. An allowed request has no
+    /// reservation if no limit applies, or if it failed open.
     ///
     /// # Errors
     /// Those of [`check`](Self::check); with a request id also `RESERVATION_ENDED`.
@@ -345,7 +345,8 @@ impl Client {
 
     /// Charges more units, or gives some back if `units` is negative: of the limit at index
     /// `limit`, or of all limits that apply. `units` is at most 2^53 in both directions. Otherwise
-    /// this is like [`set`](Self::set). Give units back with [`CheckArgs::charged_at`].
+    /// this is like [`set`](Self::set). When you give units back, set [`CheckArgs::charged_at`]
+    /// too.
     ///
     /// # Errors
     /// Those of [`set`](Self::set).
@@ -361,8 +362,8 @@ impl Client {
     }
 
     /// Reports a request that was answered, so that the policy can count it now. `args` are those
-    /// of the check, with what is known since: costs, or the status as the value of `status`.
-    /// Otherwise this is like [`set`](Self::set).
+    /// of the check, plus what you have learned since: the costs, or the status as the value of
+    /// `status`. Otherwise this is like [`set`](Self::set).
     ///
     /// # Errors
     /// [`ClientError`]; `FORBIDDEN` without the capability check.
@@ -499,8 +500,8 @@ impl Client {
         })
     }
 
-    /// Extends a permit: it ends after `lease` from now (1 ms to 366 days), or after the lease with
-    /// which it was granted. The answer says when it ends; `None` if it was no longer held.
+    /// Extends a permit: it ends after `lease` from now (1 ms to 366 days). Without `lease`, its
+    /// original lease starts again. The answer says when it ends; `None` if it was no longer held.
     ///
     /// # Errors
     /// [`ClientError`]; `FORBIDDEN` without the capability permits, `BAD_LIMIT` if the lease is

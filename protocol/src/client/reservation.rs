@@ -1,4 +1,4 @@
-//! The guard that ends a reservation on every path of its owner's code.
+//! A guard that ends its reservation when it is dropped, so that no code path can leave it open.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -13,8 +13,8 @@ use crate::status::ReservationState;
 
 /// An open reservation. If it is dropped, a task settles it with the usage that was
 /// [noted](Self::note), or cancels it if none was. If that task fails, the client reports
-/// [`Event::NotSettled`]. The task needs the runtime, so [`settle`](Self::settle) before the program
-/// ends.
+/// [`Event::NotSettled`]. The task needs the runtime, so [`settle`](Self::settle) before the
+/// program ends.
 ///
 /// ```no_run
 /// # use tollkeeper_protocol::client::{CheckArgs, ClientError, Cluster, Handle};
@@ -72,7 +72,7 @@ impl Reservation {
         }
     }
 
-    /// Starts the lease again, or a new one, and asks for these totals.
+    /// Starts the lease again, and asks for these totals. `lease` sets a new length for it.
     /// [`granted`](Self::granted) then has the result.
     ///
     /// # Errors

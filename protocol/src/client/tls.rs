@@ -19,11 +19,11 @@ use tokio_rustls::rustls::{CertificateError, Error as TlsError, RootCertStore};
 
 pub use tokio_rustls::rustls::ClientConfig;
 
-/// The CA that the owner of a directory trusts.
+/// Name of the file with the CA that the directory's owner trusts.
 pub const CA: &str = "ca.crt";
-/// The owner's certificate, and then any between it and the CA.
+/// Name of the file with the owner's certificate, followed by any intermediate certificates.
 pub const CERTIFICATE: &str = "tls.crt";
-/// The key of the owner's certificate.
+/// Name of the file with the owner's private key.
 pub const KEY: &str = "tls.key";
 
 /// The most bytes of one file.
@@ -33,7 +33,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// `tollkeeper cert` makes such directories, and a Kubernetes secret for TLS has the same names.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Credentials {
-    /// Whom the owner trusts. Empty without a file.
+    /// The CA certificates that the owner trusts. Empty if there is no such file.
     pub ca: Vec<CertificateDer<'static>>,
     /// The owner's certificate and key, if the files are there.
     pub own: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
@@ -43,7 +43,8 @@ impl Credentials {
     /// Reads the files of a directory.
     ///
     /// # Errors
-    /// A file cannot be read or is not valid, or there is none of them.
+    /// A file cannot be read or is not valid, a certificate or a key lacks its partner, or the
+    /// directory has none of the files.
     pub fn read(directory: &Path) -> Result<Self> {
         let ca = certificates(&directory.join(CA))?;
         let chain = certificates(&directory.join(CERTIFICATE))?;
@@ -101,9 +102,9 @@ impl Credentials {
     }
 }
 
-/// What rustls encrypts with: ring. It compiles in seconds, with the C compiler that links Rust
-/// programs, and runs on every processor. The price is that it has no key exchange that withstands
-/// quantum computers, which is why rustls advises against it.
+/// The crypto provider for rustls: ring. It compiles in seconds, with the C compiler that links
+/// Rust programs, and runs on every processor. The price is that it has no key exchange that
+/// withstands quantum computers, which is why rustls advises against it.
 #[expect(deprecated, reason = "the others take minutes to compile, or need recent processors")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
@@ -124,9 +125,9 @@ pub async fn connect(
     TlsConnector::from(config).connect(name, stream).await.map_err(explain)
 }
 
-/// Says in plain words why TLS with another process, "it", failed. Leaves other errors as they are.
-/// If a server refuses the client's certificate, the client's first read fails, and not the
-/// handshake.
+/// Rewrites a TLS error in plain words, in which "it" is the other process. Leaves other errors as
+/// they are. If a server refuses the client's certificate, the client's first read fails, and not
+/// the handshake.
 pub fn explain(error: Error) -> Error {
     let tls = error.get_ref().and_then(|cause| cause.downcast_ref::<TlsError>());
     let text = match tls {
