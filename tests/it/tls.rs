@@ -1,5 +1,5 @@
-//! TLS on the ports for clients, with certificates that `tollkeeper cert` made. The servers listen
-//! on all addresses, because a loopback address needs no certificate.
+//! TLS on the ports for clients, with certificates that `tollkeeper cert` made. Most servers here
+//! listen on all addresses, because a loopback address needs no certificate.
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
@@ -96,7 +96,7 @@ async fn ask(port: SocketAddr, certificates: &str, request: &str) -> String {
     let mut stream = tls::connect(Arc::new(config), "127.0.0.1", stream).await.unwrap();
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = Vec::new();
-    // A server may close without a goodbye.
+    // A server may close without TLS's `close_notify`.
     let _ = stream.read_to_end(&mut answer).await;
     String::from_utf8_lossy(&answer).into_owned()
 }
@@ -245,8 +245,8 @@ fn certificates_are_secret_and_never_overwritten() {
     assert!(half.code == 2 && half.stderr.contains("--cluster"), "{half:?}");
 }
 
-/// Once, `cert node a b` made a certificate for `a`, failed at `b`, and blamed a directory that it had
-/// just made.
+/// Regression: `cert node a b` made a certificate for `a`, failed at `b`, and blamed a directory
+/// that it had just made.
 #[test]
 fn certificates_are_made_for_all_servers_or_for_none() {
     let made = Certificates(Directory::new("tls-all-or-none"));
@@ -308,8 +308,8 @@ fn new_certificates_are_used_without_a_restart() {
     assert_eq!(load.join().unwrap(), 0);
 }
 
-/// Each of these clients begins a handshake and never ends it. They are more than the server has
-/// room for, and it gives each of them five seconds.
+/// Each of these clients begins a handshake and never ends it. There are more of them than the
+/// server has room for, and its timeout for a handshake is five seconds.
 #[test]
 fn half_open_handshakes_hold_up_nobody() {
     let _turn = turn();
@@ -332,8 +332,8 @@ fn half_open_handshakes_hold_up_nobody() {
     );
 }
 
-/// Regression: strangers could hold all connections of a port, at HTTP for two minutes and at Envoy's
-/// port for half an hour.
+/// Regression: clients without a certificate could hold all connections of a port: for two minutes
+/// on the HTTP port, and for half an hour on Envoy's.
 #[test]
 fn strangers_keep_no_client_out() {
     let made = Certificates::new("tls-places");

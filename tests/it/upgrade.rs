@@ -4,7 +4,7 @@ use crate::fleet::Fleet;
 use crate::support::{BINARY, skipped};
 use crate::traffic::{POLICY, Traffic};
 
-/// Under load, each node is upgraded and then goes back. Both builds lead, and read each other's
+/// Under load, each node is upgraded and later downgraded. Both builds lead, and read each other's
 /// snapshots and logs.
 #[test]
 fn a_cluster_is_upgraded_node_by_node_and_back() {
@@ -31,7 +31,7 @@ fn a_cluster_is_upgraded_node_by_node_and_back() {
     traffic.finish(&fleet);
 }
 
-/// Waits for the next hashes of all tables.
+/// Waits until all nodes have hashed their tables at the same new entry, and compares the hashes.
 fn assert_tables_are_equal(fleet: &Fleet) {
     let since = fleet.status(0).unwrap()["applied"].as_u64();
     let nodes = fleet.until("all nodes have a new hash", |fleet| {

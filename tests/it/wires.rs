@@ -21,7 +21,7 @@ pub(crate) enum Wire {
     Whole,
     /// No bytes are passed on, but the connections stay open.
     Stalled,
-    /// Connections are closed, and new ones are refused.
+    /// Connections are closed, and new ones are closed after their greeting.
     Cut,
 }
 
@@ -29,7 +29,7 @@ pub(crate) enum Wire {
 /// connects.
 pub(crate) struct Wires([[AtomicU8; NODES]; NODES]);
 
-/// The position of the connecting node's number in the greeting (see `cluster/wire.rs`).
+/// The position of the connecting node's number in the greeting (see `cluster/wire/handshake.rs`).
 const DIALLER: std::ops::Range<usize> = 40..48;
 const GREETING: usize = 48;
 

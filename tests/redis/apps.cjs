@@ -38,7 +38,7 @@ async function main() {
   const fastify = require('fastify')()
   await fastify.register(require('@fastify/rate-limit'), { redis: ioredis, max: 5, timeWindow: 3600_000, keyGenerator })
   await fastify.get('/', async () => 'ok').listen({ host: '127.0.0.1', port: 0 })
-  // Its body has the wait in words.
+  // Ignore Fastify's body: it has the time to wait, which differs between runs.
   await ask('fastify', async (user) => ({ ...(await over(fastify.server)(user)), body: '', 'content-length': '' }))
 
   const storage = new (require('@nest-lab/throttler-storage-redis').ThrottlerStorageRedisService)(ioredis)

@@ -1,9 +1,11 @@
-"""Kills the leader while clients count, and the master of a Redis with a replica and three Sentinels.
+"""Kills Tollkeeper's leader while clients count. Then does the same to the master of a Redis with a
+replica and three Sentinels.
 
 Each client increments a key of its own, with its library's default settings. So the replies show each
-acknowledged count that is *lost*. A count is *extra* if its reply died with the server. In a second round
-the other servers stand still for the last 200 ms before the kill, and their connections to Redis' master
-break: a replica that lags. Sentinel waits 1 s for a master; its default is 30 s.
+acknowledged count that is *lost*. A count is *extra* if it was made, but its reply never arrived.
+
+A second round simulates replicas that lag: the other servers are paused for the last 200 ms before the
+kill, and Redis' master drops its replica's connection. Sentinel waits 1 s for a master; its default is 30 s.
 """
 import threading
 

@@ -49,7 +49,7 @@ for name in expected:
         for field in one.keys() - {"date", "x-retry-in"}:
             if "reset" in field.lower() or "retry" in field.lower():
                 apart = abs(float(one[field]) - float(other[field]))
-                # In the very millisecond in which a sliding window begins, limits takes its start for its end.
+                # In the first millisecond of a sliding window, the package `limits` reports its start as its end.
                 assert (min(apart, abs(apart - 3600)) if "sliding" in name else apart) <= slack, (name, one, other)
             else:
                 assert one[field] == other[field], (name, field, one, other)

@@ -1,7 +1,7 @@
 """Sends random calls to redis-server and to Tollkeeper, and compares them reply by reply.
 
-Both read a clock that only this test moves. Tollkeeper's callers have clocks that are up to an hour
-wrong, and that must change no decision. $CALLS is the number of calls of each script.
+Both read a clock that only this test moves. Tollkeeper's callers have clocks that are off by up to
+an hour, which must change no decision. $CALLS is the number of calls of each script.
 """
 import mmap
 
@@ -21,7 +21,7 @@ redis, ours = Redis(env=env), Tollkeeper(env=env)
 
 
 def pass_time():
-    # Whole quarters of a second hit the very ends of windows.
+    # A step to the next quarter of a second can land exactly on the end of a window.
     clock[0] += pick([0, 0, 0, 250_000 - clock[0] % 250_000, random.randrange(100_000)])
     clock[0] += 3_000_000 * (random.random() < 0.01)
 

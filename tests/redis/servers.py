@@ -56,7 +56,7 @@ def tollkeeper(*words):
 
 
 class Server:
-    """Replies keep their types: `:1`, `$1`, `+OK`, `-ERR …`, or a list."""
+    """Call it to send a command. Replies keep their types: `:1`, `$1`, `+OK`, `-ERR …`, or a list."""
 
     def start(self, **options):
         self.process, self.file = spawn(*self.command, stderr=subprocess.DEVNULL, **options), None
