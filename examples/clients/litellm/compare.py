@@ -1,10 +1,11 @@
-"""Runs the real LiteLLM proxy before a fake model, limited by LiteLLM itself and by Tollkeeper.
+"""Runs the real LiteLLM proxy in front of a fake model, limited by LiteLLM itself and by Tollkeeper.
 
     python3 compare.py PATH/TO/tollkeeper
 
 It needs `litellm[proxy]` and `redis-server`. Each limiter gets two proxies, which share Redis or
 Tollkeeper. Waves of 50 parallel calls run until a whole wave is denied. The model counts what it has
-served. The script fails if Tollkeeper lets more than a budget pass, or counts other than the model.
+served. The script fails if Tollkeeper lets more than a budget pass, or if its count differs from
+the model's.
 """
 
 import asyncio
@@ -79,7 +80,7 @@ async def authenticate(request, api_key):
 
 
 class Model:
-    """Answers no call of a wave before each one has arrived or was denied. So all are parallel."""
+    """Holds its answers until every call of a wave has arrived or was denied, so that all overlap."""
 
     def begin(self, case):
         self.case, self.random, self.tokens, self.arrived = case, random.Random(23), 0, 0
@@ -165,7 +166,7 @@ class Bench:
 
     def post(self, key, body, path="chat/completions", proxy=0):
         url = f"{self.proxies[key.split('-')[1]][proxy % 2]}/v1/{path}"
-        # All calls to the adapter claim the same id. It must not trust it.
+        # All calls to the adapter claim the same id. The adapter must not trust that id.
         headers = {"Authorization": f"Bearer {key}"} | ({"x-litellm-call-id": "same"} if "tollkeeper" in key else {})
         return self.http.post(url, json={"model": "fake", **body}, headers=headers)
 

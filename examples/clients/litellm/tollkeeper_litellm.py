@@ -45,7 +45,7 @@ class Call:
     is_answered: bool = False
 
 
-# Clients can choose the id of a call. In a table by id, one could cancel another's reservation.
+# Not a table by call id: clients can choose that id, so one could cancel another's reservation.
 current: ContextVar[Call | None] = ContextVar("tollkeeper_call", default=None)
 
 
@@ -117,7 +117,7 @@ class Limiter(CustomLogger):
         if isinstance(used, litellm.Usage) and used.completion_tokens:
             await end(call, costs(used.total_tokens, dollars or 0))
         elif call.is_answered or dollars or isinstance(original_exception, litellm.Timeout):
-            # The model has worked, and nobody knows how much. So the estimate counts.
+            # The model may have done work, but its usage is unknown. So charge the estimate.
             await end(call, {})
         else:
             await end(call, None)
@@ -143,12 +143,12 @@ async def end(call: Call, used: dict[str, int] | None) -> None:
 
 
 def bound_and_estimate(data: Data, call_type: str) -> dict[str, int]:
-    """The most that a call can cost. If it allows an answer of any length, this sets a length."""
+    """The most that a call can cost. If the call does not limit its answer's length, this adds a limit."""
     name, router = str(data.get("model") or ""), proxy_server.llm_router
     model = router and router.get_model_group_info(name, include_hidden=True)
     prompt, answer = prompt_tokens(name, data), 0
     if field := LENGTH_FIELDS.get(call_type):
-        # Chats know an older name too. Other calls ignore the fields of their neighbours.
+        # Chat calls also accept the older name `max_tokens`. Other calls read only their own field.
         names = (field, "max_tokens") if call_type == "acompletion" else (field,)
         answer = max(count(data, name) for name in names)
         if not answer:

@@ -130,7 +130,7 @@ class Reader:
 
 @dataclass
 class Handle:
-    """An API or one of its classes, with the order in which requests name things."""
+    """An API or one of its classes, with its attributes, meters, limits and headers in wire order."""
 
     number: int
     layout: int

@@ -27,7 +27,7 @@ def _blocking(
 
 
 class Client:
-    """Like `AsyncClient`, but its methods block. Threads may share it. Create it after a fork."""
+    """Like `AsyncClient`, but its methods block. Threads may share it. After a fork, create a new one."""
 
     def __init__(
         self,

@@ -131,21 +131,22 @@ class AsyncClient:
         return AsyncReservation(self, answer, costs)
 
     async def report(self, api: str, attributes: Attributes, costs: Amounts = {}) -> int:
-        """Charges the limits that count answered requests. Returns how many counters it found."""
+        """Charges the limits that count answered requests. Returns how many counters it charged."""
         return await self._ask(api, lambda handle: requests.report(handle, attributes, costs))
 
     async def adjust(
         self, api: str, attributes: Attributes, units: int, *, limit: str | None = None, charged: Answer | None = None
     ) -> int:
-        """Charges more units, or gives negative ones back. Returns how many counters it found.
+        """Charges more units, or refunds if `units` is negative. Returns how many counters it found.
 
-        Pass the answer that charged them as `charged`. Otherwise units can return twice.
+        For a refund, pass the answer that charged the units as `charged`. Otherwise units that have
+        already refilled are refunded a second time.
         """
         at = None if charged is None else charged.cluster_time_ns
         return await self._ask(api, lambda handle: requests.adjust(handle, attributes, units, limit, at))
 
     async def set_used(self, api: str, attributes: Attributes, used: int, *, limit: str | None = None) -> int:
-        """Sets the used units of one limit or of all. Returns how many counters it found."""
+        """Sets the used units of one limit or of all. Returns how many counters it set."""
         return await self._ask(api, lambda handle: requests.set_used(handle, attributes, used, limit))
 
     async def release(self, permit: Lease) -> bool:
@@ -164,7 +165,7 @@ class AsyncClient:
         return task
 
     async def _ask(self, api: str, request: Callable[[Handle], Request[T]]) -> T:
-        """Sends a request of a handle. Prepares the handle if it is new or the policy changed."""
+        """Sends a request that needs a handle. Prepares the handle if it is new or the policy changed."""
         ends_at, tries = time.monotonic() + self._timeout, _Tries()
         try:
             while True:
@@ -226,9 +227,9 @@ class AsyncClient:
 
 
 class AsyncReservation:
-    """Units that are set aside. The first `settle` or `cancel` counts.
+    """Units that are set aside. Only the first `settle` or `cancel` counts.
 
-    If a `with` block calls neither, an exception cancels, and its normal end charges the estimate.
+    If a `with` block calls neither, it cancels on an exception, and otherwise charges the estimate.
     If no limit applies, everything is granted and the methods send nothing.
     """
 

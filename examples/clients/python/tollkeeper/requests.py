@@ -168,12 +168,12 @@ def cancel(reservation: bytes) -> Request[Receipt]:
 
 
 def _subject(handle: Handle, attributes: Attributes) -> tuple[bytes, bytes]:
-    """The first fields of a request of a handle, and its values."""
+    """Encodes the handle's fields at the start of a request, and the attribute values at its end."""
     presence, values = 0, b""
     for bit, name in enumerate(handle.attributes):
         if (value := attributes.get(name)) is not None:
             data = value.encode() if isinstance(value, str) else value
-            # The server would close the connection, and other requests share it.
+            # The server would close the connection, which other requests share.
             if len(data) > VALUE_BYTES_MAX:
                 raise ValueError(f"`{name}` may have {VALUE_BYTES_MAX} bytes, but has {len(data)}")
             presence, values = presence | 1 << bit, values + _counted(data)
