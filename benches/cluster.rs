@@ -3,7 +3,8 @@
 //!
 //! Three processes run on loopback with the default `--fsync always`: each charge is on the disks
 //! of a majority before it is answered. Connections are spread over the nodes, so two in three ask
-//! a follower. All checks are allowed, because a node may deny without asking the others.
+//! a follower. The load has no denials, because a node may deny without asking the others, which
+//! would be too cheap.
 //!
 //! What distorts the figures:
 //!

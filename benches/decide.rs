@@ -4,8 +4,8 @@
 //! uses one thread and no sockets.
 //!
 //! It prints the nanoseconds for a decision in the fastest of eighty rounds, and the same in cycles
-//! of the processor's nominal rate. What distorts the figures: other work on the machine, which
-//! shares its caches, and a real rate above the nominal one.
+//! of the processor's nominal rate. For permits it prints means. What distorts the figures: other
+//! work on the machine, which shares its caches, and a real rate above the nominal one.
 //!
 //! ```text
 //! cargo bench --bench decide             # or a part: decide -- bucket
@@ -24,7 +24,7 @@ use tollkeeper::engine::time::{Nanos, Now, Timestamp, UtcTime};
 use tollkeeper::policy::{Context, Policy, Request, Scratch, Source};
 
 const BATCH: usize = 128;
-/// With many short rounds, one of them meets a quiet moment on a busy machine.
+/// With many short rounds, one is likely to run undisturbed, even on a busy machine.
 const DECISIONS: u64 = 100_000;
 const ROUNDS: usize = 80;
 const SEED: Seed = Seed::new([1; 16]);
@@ -321,7 +321,8 @@ fn moment() -> Now {
     at(1)
 }
 
-/// The processor's nominal rate, in MHz.
+/// The processor's rate in MHz, from `/proc/cpuinfo`. It stands in for the nominal rate, but a
+/// machine with frequency scaling reports its current one.
 fn nominal_megahertz() -> f64 {
     let cpus = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let line = cpus.lines().find(|line| line.starts_with("cpu MHz"));

@@ -59,7 +59,7 @@ fn main() {
 }
 
 fn cpu_nanos(server: &Server, requests: u64, send: impl Fn(SocketAddr, u64)) -> f64 {
-    // The first requests are not measured: they add the keys to the table, and get its memory.
+    // The first requests are not measured: they add the keys to the table, and make it allocate.
     send(server.address, requests / 10);
     let before: f64 = server.cpu().iter().sum();
     send(server.address, requests);

@@ -33,11 +33,12 @@ const KEY: &str = "00000000";
 const IN_FLIGHT: [usize; 3] = [1, 16, 128];
 const WARM_UP: Duration = Duration::from_secs(2);
 
-/// A `CL.THROTTLE` command. After the key: burst, units for each period, and its seconds.
+/// A `CL.THROTTLE` command. After the key come the burst, the units per period, and the period in
+/// seconds.
 const THROTTLE: [&str; 5] = ["CL.THROTTLE", KEY, "999999", "1000000", "60"];
 
-/// The Lua script for Redis. Its arguments are the bucket's capacity and its tokens for each
-/// second.
+/// The Lua script for Redis. Its arguments are the bucket's capacity and its refill rate in tokens
+/// per second.
 const TOKEN_BUCKET: &str = "
 local capacity, rate = tonumber(ARGV[1]), tonumber(ARGV[2])
 local time = redis.call('TIME')

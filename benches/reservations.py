@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures a reservation with its settlement beside a plain check, on one node and on three.
 
-BINARY is both the servers and the load (`tollkeeper bench`), so nothing is built. CPU time is that of
+BINARY runs the servers and the load (`tollkeeper bench`), so nothing is built. CPU time is that of
 all servers together, kernel included. Latency runs from RESERVE to the answer to SETTLE. The two loads
 take turns, and each figure is the median of the rounds.
 

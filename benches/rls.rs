@@ -79,7 +79,7 @@ fn main() {
 }
 
 fn in_time(server: Server, calls: u64, in_flight: u64) -> (Option<f64>, f64) {
-    // The first calls are not measured: they add the keys to the table, and get its memory.
+    // The first calls are not measured: they add the keys to the table, and make it allocate.
     load(server.address, calls / 10, in_flight);
     let before = server.cpu();
     let took = load(server.address, calls, in_flight);

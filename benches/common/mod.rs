@@ -112,8 +112,7 @@ impl Server {
     pub(crate) fn cpu(&self) -> [f64; 2] {
         let path = format!("/proc/{}/stat", self.child.id());
         let text = std::fs::read_to_string(path).expect("a live process");
-        // The name, in parentheses, may have spaces. User time is field 14, the third after it is
-        // 3.
+        // The name, in parentheses, may contain spaces. Field 3 follows it. User time is field 14.
         let (_, rest) = text.rsplit_once(") ").expect("a name");
         let mut fields = rest.split(' ').skip(11);
         [(); 2].map(|()| {
@@ -223,9 +222,9 @@ impl Cost {
     }
 }
 
-/// Measures servers in turns, so that all of them meet the same noise, and prints the median of
-/// each column. The last column compares a server's CPU time with that of the row above. The ratio
-/// is computed in each round, and printed as median, least and greatest.
+/// Measures servers in turns, so that all of them see the same noise, and prints the median of each
+/// column. The column `ratio` compares a server's CPU time with that of the row above. The ratio is
+/// computed in each round, and printed as median, least and greatest.
 pub(crate) fn compare(servers: &[&str], rounds: u64, measure: impl Fn(&str, usize) -> Cost) {
     println!(
         "{:>9} {:>10} {:>8} {:>8} {:>8} {:>8}   {:<20} server",
@@ -268,8 +267,8 @@ pub(crate) fn spread(values: impl Iterator<Item = f64>) -> [f64; 3] {
 /// between a run of 2N requests and one of N requests that takes as long. This leaves out the
 /// server's start and what it does while idle.
 ///
-/// `start` runs a server with the given command in front of its own. `send` sends so many requests
-/// and waits for their answers.
+/// `start` runs a server with the given command in front of its own. `send` sends the given number
+/// of requests and waits for their answers.
 pub(crate) fn instructions(
     requests: u64,
     start: impl Fn(&[&str]) -> Server,
