@@ -102,6 +102,15 @@ tests:
   - interval: 1m
     input_series:
       - *up
+      - {series: 'tollkeeper_reservations_fill_ratio{instance="a"}', values: 0.65x10 0.75x20}
+      - {series: 'tollkeeper_reservations_fill_ratio{instance="b"}', values: 0.65x10 0.75x20}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperReservationsFillUp"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - *up
       - {series: 'tollkeeper_snapshots_total{outcome="failed"}', values: 1x10 2x20}
     promql_expr_test:
       - *quiet

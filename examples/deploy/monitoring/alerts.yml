@@ -83,6 +83,13 @@ groups:
         annotations:
           summary: The table of {{ $labels.instance }} is over 70 % full, and one limit may take 80 %. Raise --max-keys.
           runbook_url: src/policy/LANGUAGE.md#limits
+      - alert: TollkeeperReservationsFillUp
+        expr: max by (job) (tollkeeper_reservations_fill_ratio) > 0.7
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Reservations take over 70 % of their room in {{ $labels.job }}. Look for clients that do not settle.
+          runbook_url: src/cluster/OPERATING.md#reservations
       - alert: TollkeeperSnapshotFailed
         expr: increase(tollkeeper_snapshots_total{outcome="failed"}[15m]) > 0
         labels: {severity: warning}
