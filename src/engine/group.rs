@@ -13,7 +13,7 @@ use super::permit::{Permit, PermitId};
 use super::quota::{Quota, QuotaError};
 use super::reservation::{Receipt, Reservations, Step};
 use super::session::{GivenPermit, RequestId, SessionError, Sessions};
-use super::store::{Call, Called};
+use super::store::{Call, CallOutcome};
 use super::table::{Pinned, Stamp};
 use super::time::{Nanos, Now};
 
@@ -154,7 +154,7 @@ pub struct Outcomes {
     /// The outcome of each command.
     pub list: Vec<Outcome>,
     /// What came of each call of the store.
-    pub called: Vec<Called>,
+    pub called: Vec<CallOutcome>,
     /// The readings of all commands, one command's after the other's.
     readings: Vec<Reading>,
     /// Where the readings of each command end.

@@ -14,7 +14,7 @@ use super::key::{KeySpace, Seed};
 use super::permit::{Permit, PermitId};
 use super::time::{Nanos, Timestamp};
 
-use order::{Order, Place};
+use order::{EvictionRank, Order};
 
 /// How many numbers of a session are remembered: the highest and those just below it.
 pub const WINDOW: u64 = 1024;
@@ -68,7 +68,7 @@ impl fmt::Display for SessionError {
 
 /// All sessions of an instance.
 pub struct Sessions {
-    sessions: BTreeMap<u64, Session>,
+    sessions: BTreeMap<u64, SessionRecord>,
     order: Order,
     names: KeySpace,
     opened: u64,
@@ -120,7 +120,7 @@ pub struct SavedSession {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Session {
+struct SessionRecord {
     owner: u64,
     highest: u64,
     /// One bit for each number that was done, at the number modulo [`WINDOW`].
@@ -128,10 +128,10 @@ struct Session {
     used_at: Timestamp,
     permits: BTreeMap<u64, GivenPermit>,
     /// Where [`Order`] has it.
-    place: Place,
+    place: EvictionRank,
 }
 
-impl Session {
+impl SessionRecord {
     fn forget(&mut self, number: u64) {
         let (word, bit) = place(number);
         self.done[word] &= !(1 << bit);
@@ -214,11 +214,11 @@ impl Sessions {
     fn insert(&mut self, saved: SavedSession) {
         let SavedSession { name, owner, highest, used_at, done, permits } = saved;
         let permits = permits.into_iter().take(PERMITS_MAX).collect();
-        let place = Place { remembers: highest > 0, used_at, name };
+        let place = EvictionRank { remembers: highest > 0, used_at, name };
         // A snapshot that another node has sent may have a name twice.
         self.remove(name);
         self.order.insert(owner, place);
-        self.sessions.insert(name, Session { owner, highest, done, used_at, permits, place });
+        self.sessions.insert(name, SessionRecord { owner, highest, done, used_at, permits, place });
     }
 
     fn remove(&mut self, name: u64) {
@@ -255,7 +255,7 @@ impl Sessions {
         // The first session of the greatest owner may have an outdated place. Then another owner
         // may be the greatest.
         let (owner, sessions) = loop {
-            let Some((owner, sessions)) = self.order.greatest_owner() else { return };
+            let Some((owner, sessions)) = self.order.owner_with_most_sessions() else { return };
             let first = self.order.first_of(owner);
             if first.is_none_or(|first| self.remove_if_in_place(first)) {
                 break (owner, sessions);
@@ -273,7 +273,8 @@ impl Sessions {
     fn remove_if_in_place(&mut self, name: u64) -> bool {
         let Some(session) = self.sessions.get_mut(&name) else { return true };
         let (remembers, used_at) = (session.highest > 0, session.used_at);
-        let before = core::mem::replace(&mut session.place, Place { remembers, used_at, name });
+        let before =
+            core::mem::replace(&mut session.place, EvictionRank { remembers, used_at, name });
         if before == session.place {
             self.remove(name);
             return true;

@@ -16,11 +16,11 @@ pub(crate) use crossbeam_epoch as epoch;
 
 /// Waits for another thread that should be done soon: spins briefly, then yields the processor at
 /// each call.
-pub(crate) struct Backoff {
+pub(crate) struct SpinWait {
     spins: u32,
 }
 
-impl Backoff {
+impl SpinWait {
     /// How often it spins before the first yield. A counter is locked for much less time than this,
     /// unless the lock's owner has lost its processor. Then only yielding helps.
     const SPINS_MAX: u32 = 64;

@@ -3,7 +3,7 @@
 
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::key::Key;
-use crate::engine::kinds::Storage;
+use crate::engine::kinds::CounterStorage;
 use crate::engine::quota::Quota;
 use crate::engine::session::RequestId;
 use crate::engine::time::{Now, UtcTime};
@@ -156,7 +156,7 @@ impl SetCounter {
     /// The counter of a charge, with the names that `policy` gives to its limit. `None` for a
     /// charge without a counter.
     pub fn of(charge: &Charge, policy: &Policy) -> Option<Self> {
-        if charge.quota.storage() == Storage::None {
+        if charge.quota.storage() == CounterStorage::None {
             return None;
         }
         let named = policy.limit(charge.limit);

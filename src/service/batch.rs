@@ -13,7 +13,7 @@ use crate::clock::LocalClock;
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::permit::PermitId;
 use crate::engine::reservation::{Receipt, Step};
-use crate::engine::store::Called;
+use crate::engine::store::CallOutcome;
 use crate::engine::table::Stamp;
 use crate::engine::time::{Nanos, Now, Timestamp};
 use crate::metrics::cells::Protocol;
@@ -213,7 +213,7 @@ impl Batch {
     }
 
     /// See [`Requests::called`].
-    pub fn called(&self, index: usize) -> Result<&[Called], Problem> {
+    pub fn called(&self, index: usize) -> Result<&[CallOutcome], Problem> {
         self.requests.called(index)
     }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::engine::charge::LimitId;
 use crate::engine::key::Key;
-use crate::engine::store::{Call, Called, Entry, PAGES, PROJECTS_MAX, Program};
+use crate::engine::store::{Call, CallOutcome, PAGES, PROJECTS_MAX, Program, StoreEntry};
 use crate::engine::table::LIMITS_MAX;
 use crate::policy::Subject;
 
@@ -146,15 +146,15 @@ impl Service {
     pub fn fullest_keys(
         &self,
         count: usize,
-        is_meant: impl Fn(Key, &Entry) -> bool,
-    ) -> Vec<(Key, Entry)> {
+        is_meant: impl Fn(Key, &StoreEntry) -> bool,
+    ) -> Vec<(Key, StoreEntry)> {
         let (table, now) = (self.table.load_full(), self.clock.now().time);
-        let mut found: Vec<(Key, Entry)> = Vec::new();
+        let mut found: Vec<(Key, StoreEntry)> = Vec::new();
         for page in (0..PAGES).map_while(|index| table.store().page(index)) {
             for (key, entry) in
                 page.iter().filter(|(key, of)| of.is_live(now) && is_meant(**key, of))
             {
-                let is_before = |(_, other): &(Key, Entry)| other.used(now) >= entry.used(now);
+                let is_before = |(_, other): &(Key, StoreEntry)| other.used(now) >= entry.used(now);
                 if found.len() < count || !found.last().is_some_and(is_before) {
                     found.insert(found.partition_point(is_before), (*key, entry.clone()));
                     found.truncate(count);
@@ -165,12 +165,16 @@ impl Service {
     }
 
     /// Counts calls for the metrics. `called` is empty if they got no decision.
-    pub(super) fn count_calls(&self, calls: &[u8], called: &[Called], author: Option<&Author>) {
+    pub(super) fn count_calls(
+        &self,
+        calls: &[u8],
+        called: &[CallOutcome],
+        author: Option<&Author>,
+    ) {
         for (index, call) in Call::all(calls).enumerate() {
             let called = called.get(index).filter(|called| called.reply.is_ok());
             if call.program.counts_request() {
-                let is_denied =
-                    |of: &Called| of.standing.is_some_and(|standing| standing.is_denied);
+                let is_denied = |of: &CallOutcome| of.usage.is_some_and(|usage| usage.is_denied);
                 let requests =
                     &self.redis.requests[usize::from(Project::of_number(call.project).0)];
                 requests[called.map_or(2, |of| is_denied(of).into())]
@@ -191,15 +195,18 @@ impl Service {
     }
 
     /// Notes the keys of calls that were denied, or are over half of their quotas.
-    pub(super) fn note_offenders(&self, calls: &[u8], called: &[Called], offenders: &mut Recorder) {
+    pub(super) fn note_offenders(
+        &self,
+        calls: &[u8],
+        called: &[CallOutcome],
+        offenders: &mut Recorder,
+    ) {
         for (call, called) in Call::all(calls).zip(called) {
-            if let Some(standing) =
-                called.standing.filter(|of| of.is_denied || of.used > of.quota / 2)
-            {
+            if let Some(usage) = called.usage.filter(|of| of.is_denied || of.used > of.quota / 2) {
                 let name = call.names[usize::from(call.program == Program::SlidingWindow)];
                 let key = self.table.load().store().key(name);
                 let limit = Project::of_number(call.project).limit();
-                offenders.note_stored(&Subject::of_name(limit, key, name), standing);
+                offenders.note_stored(&Subject::of_name(limit, key, name), usage);
             }
         }
     }

@@ -19,7 +19,7 @@ use crate::cluster::types::{LeaderId, NodeId};
 use crate::engine::charge::Charge;
 use crate::engine::decision::Refusal;
 use crate::engine::group::{Command, Group};
-use crate::engine::kinds::Storage;
+use crate::engine::kinds::CounterStorage;
 use crate::engine::table::Table;
 use crate::engine::time::Now;
 
@@ -199,7 +199,7 @@ fn refuse_without_room(table: &Table, proposed: &mut ProposedGroup) {
         // A check that charges nothing on a limit makes no counter there. Some limits have none.
         let may_charge = matches!(command, Command::Amend { .. } | Command::Reservation { .. });
         let needs_counter = |charge: &&Charge| {
-            (may_charge || charge.cost > 0) && charge.quota.storage() != Storage::None
+            (may_charge || charge.cost > 0) && charge.quota.storage() != CounterStorage::None
         };
         let refusal = charges.iter().filter(needs_counter).find_map(|charge| {
             let room = table.room_for(charge.limit, 1).err()?;

@@ -9,7 +9,7 @@ use crate::disk::encoding::{Reader, checksum_mismatch, put_u64s, u32_at};
 use crate::engine::kinds::{Ring, SUB_WINDOWS};
 use crate::engine::reservation::Reservation;
 use crate::engine::session::{GivenPermit, RequestId, SavedSession};
-use crate::engine::store::{Entry, Store};
+use crate::engine::store::{Store, StoreEntry};
 use crate::engine::table::Counter;
 use crate::engine::time::Nanos;
 
@@ -278,7 +278,7 @@ impl Section {
         for _ in 0..self.records {
             let offset = payload.len() - reader.0.len();
             let damage = || self.damage(offset, "the key is malformed".to_owned());
-            store.load(Entry::decode(&mut reader.0).ok_or_else(damage)?);
+            store.load(StoreEntry::decode(&mut reader.0).ok_or_else(damage)?);
         }
         self.expect_end(payload, &reader)
     }

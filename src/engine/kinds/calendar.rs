@@ -7,7 +7,7 @@ use crate::engine::time::{Nanos, Now, SECOND, UtcTime};
 
 use crate::engine::mutant::{Mutant, planted};
 
-use super::{Cell, Fill, VALUE_BITS, Window};
+use super::{Cell, Fill, VALUE_BITS, WindowState};
 
 /// How long a calendar window is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -128,7 +128,7 @@ impl Calendar {
     ///   has other time zone data. The first charge decides where the window lies. Otherwise nodes
     ///   with two versions of the data would open it twice.
     #[inline(always)]
-    fn window(&self, opened: u64, used: u64, now: Now) -> Window {
+    fn window(&self, opened: u64, used: u64, now: Now) -> WindowState {
         let (opens, ends) = self.current(now);
         let stays = (1..OPENINGS_APART).contains(&opens.saturating_sub(opened));
         let (opened, used, ends) = if stays && !planted(Mutant::CalendarOpensTwice) {
@@ -143,7 +143,7 @@ impl Calendar {
             (opened, used, self.resets_at(opened, (opens, ends), now))
         };
         let ends_at = UtcTime::from_nanos(ends.saturating_mul(SECOND));
-        Window { used, opened, ends_after: ends_at - now.utc }
+        WindowState { used, opened, ends_after: ends_at - now.utc }
     }
 
     /// When a counter that stays in its own window opens the next one: at the first opening, by the
@@ -161,7 +161,7 @@ impl Calendar {
     }
 
     #[inline]
-    pub(super) fn window_narrow(&self, value: u64, now: Now) -> Window {
+    pub(super) fn window_narrow(&self, value: u64, now: Now) -> WindowState {
         self.window((value >> COUNT_BITS) * 60, value & ((1 << COUNT_BITS) - 1), now)
     }
 

@@ -10,7 +10,7 @@ use crate::engine::time::{Nanos, Now};
 
 use crate::engine::mutant::{Mutant, planted};
 
-use super::{Cell, Fill, UNLIMITED, VALUE_BITS, Window};
+use super::{Cell, Fill, UNLIMITED, VALUE_BITS, WindowState};
 
 /// Bits of the latest wall time, in nanoseconds, for which narrow counters work: the year 2116.
 const UTC_BITS: u32 = 62;
@@ -58,7 +58,7 @@ impl Fixed {
     }
 
     #[inline]
-    pub(super) fn window_narrow(&self, value: u64, now: Now) -> Window {
+    pub(super) fn window_narrow(&self, value: u64, now: Now) -> WindowState {
         if matches!(self.align, Align::First) {
             // These counters are always wide. Only a fresh one has a narrow value.
             return self.unopened(now);
@@ -84,19 +84,19 @@ impl Fixed {
     /// The current window, if windows are aligned to the clock. If the clock has gone back, the
     /// latest window stays open. So no window admits its units twice.
     #[inline]
-    fn window_by_clock(&self, ordinal: u64, used: u64, now: Now) -> Window {
+    fn window_by_clock(&self, ordinal: u64, used: u64, now: Now) -> WindowState {
         let utc_ns = now.aligned().as_nanos();
         let current = (utc_ns + u64::from(planted(Mutant::FixedEndsEarly))) / self.window_ns;
         let forgets = planted(Mutant::FixedForgetsOnClockBack) && ordinal != current;
         let over = ordinal < current || forgets;
         let (opened, used) = if over { (current, 0) } else { (ordinal, used) };
         let ends_at = (opened + 1).saturating_mul(self.window_ns);
-        Window { used, opened, ends_after: Nanos::new(ends_at - utc_ns) }
+        WindowState { used, opened, ends_after: Nanos::new(ends_at - utc_ns) }
     }
 
     /// An unused window, which the next charge will open.
-    fn unopened(&self, now: Now) -> Window {
-        Window { used: 0, opened: now.time.as_nanos(), ends_after: Nanos::ZERO }
+    fn unopened(&self, now: Now) -> WindowState {
+        WindowState { used: 0, opened: now.time.as_nanos(), ends_after: Nanos::ZERO }
     }
 
     /// Time until the window ends, if the next charge is the first in it.

@@ -98,7 +98,7 @@ pub enum Fill {
 
 /// What a quota needs to store for each counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Storage {
+pub(crate) enum CounterStorage {
     /// A few numbers, in a narrow value or a [`Cell`]. A [`Fill`] has all of them.
     Numbers,
     /// A [`Ring`].
@@ -133,13 +133,13 @@ pub(crate) struct NarrowCharge {
 
 /// A fixed or calendar window at some time: the fields of [`Fill::Window`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Window {
+struct WindowState {
     used: u64,
     opened: u64,
     ends_after: Nanos,
 }
 
-impl Window {
+impl WindowState {
     #[inline]
     fn fill(self) -> Fill {
         let Self { used, opened, ends_after } = self;
@@ -178,14 +178,14 @@ fn within(used: u64, cost: u64, units: u64) -> Option<u64> {
 impl Quota {
     /// What counters of this quota store.
     #[inline]
-    pub(crate) const fn storage(&self) -> Storage {
+    pub(crate) const fn storage(&self) -> CounterStorage {
         match self {
             Self::Bucket(_) | Self::Fixed(_) | Self::Calendar(_) | Self::Level(_) => {
-                Storage::Numbers
+                CounterStorage::Numbers
             }
-            Self::Sliding(_) => Storage::Ring,
-            Self::Concurrent(_) => Storage::Permits,
-            Self::Cap(_) | Self::Unlimited(_) | Self::Blocked(_) => Storage::None,
+            Self::Sliding(_) => CounterStorage::Ring,
+            Self::Concurrent(_) => CounterStorage::Permits,
+            Self::Cap(_) | Self::Unlimited(_) | Self::Blocked(_) => CounterStorage::None,
         }
     }
 

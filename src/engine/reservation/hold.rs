@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use crate::engine::charge::{Charge, ChargeOn, Effect, PastCharge};
 use crate::engine::decision::{Reading, Refusal};
-use crate::engine::kinds::{Fill, Storage};
+use crate::engine::kinds::{CounterStorage, Fill};
 use crate::engine::mutant::{Mutant, planted};
 use crate::engine::quota::{Quota, UNITS_MAX};
 use crate::engine::table::{Pinned, Stamp};
@@ -33,7 +33,7 @@ impl Hold {
 
     /// Whether later steps need the hold. They do not for concurrency limits, unlimited quotas,
     /// limits that are charged by report, and shadow limits that would have denied the reservation.
-    pub(super) fn lasts(&self, reading: &Reading) -> bool {
+    pub(super) fn is_needed_later(&self, reading: &Reading) -> bool {
         reading.fits
             && self.charge.on != ChargeOn::Report
             && !matches!(self.charge.quota, Quota::Concurrent(_) | Quota::Unlimited(_))
@@ -46,7 +46,7 @@ impl Hold {
     }
 
     /// The charge that brings the hold up to these amounts.
-    pub(super) fn rest(&self, amounts: &[Amount]) -> Charge {
+    pub(super) fn missing_charge(&self, amounts: &[Amount]) -> Charge {
         Charge { cost: self.units(amounts).saturating_sub(self.charge.cost), ..self.charge }
     }
 
@@ -64,7 +64,7 @@ impl Hold {
     /// Records a charge of an allowed check. A cap has no counter, so nothing is recorded for it,
     /// and each step compares the whole total with the cap.
     pub(super) fn note(&mut self, units: u64, reading: &Reading, at: Timestamp) {
-        if units == 0 || !reading.fits || reading.quota.storage() == Storage::None {
+        if units == 0 || !reading.fits || reading.quota.storage() == CounterStorage::None {
             return;
         }
         self.charge.cost += units;

@@ -16,7 +16,7 @@ mod step;
 
 mod hold;
 
-mod words;
+mod encoding;
 
 #[cfg(all(test, not(table_model)))]
 mod tests;
@@ -167,7 +167,7 @@ impl Reservations {
             None => [pinned.next_serial(), 0],
         };
         let key = self.ids.key_of_one(words.map(u64::to_le_bytes).as_flattened());
-        ReservationId(words::joined(key.words()))
+        ReservationId(encoding::joined(key.words()))
     }
 
     fn reserve<F: FnMut() -> Now>(
@@ -192,7 +192,8 @@ impl Reservations {
             return Ok((Outcome::Decided(decision), None));
         }
         let mut readings = readings.iter();
-        new.holds.retain(|hold| readings.next().is_some_and(|reading| hold.lasts(reading)));
+        new.holds
+            .retain(|hold| readings.next().is_some_and(|reading| hold.is_needed_later(reading)));
         // A denial takes no serial number, because a node may deny without the log.
         new.id = self.next_id(request, pinned);
         new.permit = decision.permit.map(|permit| permit.id);
@@ -217,7 +218,8 @@ impl Reservations {
                 let id = self.next_id(Some(request), pinned);
                 let known = self.all.get(&id).filter(|known| !known.has_expired);
                 let known = known.ok_or(Refusal::ReservationEnded)?;
-                let charges: Vec<_> = new.holds.iter().map(|of| of.rest(&known.amounts)).collect();
+                let charges: Vec<_> =
+                    new.holds.iter().map(|of| of.missing_charge(&known.amounts)).collect();
                 let now = pinned.peek(&charges, stamp, readings)?.now;
                 readings.iter_mut().for_each(|reading| reading.fits = true);
                 let receipt = known.receipt(ReservationState::Open, now);
@@ -365,7 +367,7 @@ impl Reservations {
     /// A hash by which replicas compare which reservations they have. Zero if there are none.
     pub fn hash(&self) -> u64 {
         let word = |(due_at, id): &(Timestamp, ReservationId)| {
-            words::halves(id.0)[0].wrapping_mul(due_at.as_nanos() | 1)
+            encoding::halves(id.0)[0].wrapping_mul(due_at.as_nanos() | 1)
         };
         self.by_time.iter().map(word).fold(0, u64::wrapping_add)
     }
@@ -506,7 +508,8 @@ fn fitted<F: FnMut() -> Now>(
     stamp: &mut Stamp<F>,
     readings: &mut Vec<Reading>,
 ) -> Result<Vec<Charge>, Refusal> {
-    let charges = |amounts: &[Amount]| holds.iter().map(|of| of.rest(amounts)).collect::<Vec<_>>();
+    let charges =
+        |amounts: &[Amount]| holds.iter().map(|of| of.missing_charge(amounts)).collect::<Vec<_>>();
     if amounts.iter().any(|wanted| wanted.at_least < wanted.amount) {
         pinned.peek(&charges(amounts), stamp, readings)?;
         holds.iter().zip(readings).for_each(|(hold, reading)| hold.fit(amounts, reading));

@@ -9,50 +9,50 @@ use core::cmp::Reverse;
 
 use crate::engine::time::{Nanos, Timestamp};
 
-/// The place of a session among those of its owner. The lowest is evicted first: sessions that
+/// The rank of a session among those of its owner. The lowest is evicted first: sessions that
 /// remember no request, then the least recently used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct EvictionRank {
     pub(super) remembers: bool,
     pub(super) used_at: Timestamp,
     /// The name of the session.
     pub(super) name: u64,
 }
 
-/// All sessions. A stored place may be outdated. Then the true place is further back.
+/// All sessions. A stored rank may be outdated. Then the true rank is further back.
 #[derive(Default)]
 pub(super) struct Order {
     by_use: BTreeSet<(Timestamp, u64)>,
-    by_owner: BTreeMap<u64, BTreeSet<Place>>,
+    by_owner: BTreeMap<u64, BTreeSet<EvictionRank>>,
     /// For each owner: how many sessions it has, the first of them, and its number. The owner with
     /// the most sessions loses some.
-    owners: BTreeSet<(usize, Reverse<Place>, u64)>,
+    owners: BTreeSet<(usize, Reverse<EvictionRank>, u64)>,
 }
 
 impl Order {
-    pub(super) fn insert(&mut self, owner: u64, place: Place) {
-        self.by_use.insert((place.used_at, place.name));
-        self.change(owner, |places| places.insert(place));
+    pub(super) fn insert(&mut self, owner: u64, rank: EvictionRank) {
+        self.by_use.insert((rank.used_at, rank.name));
+        self.change(owner, |ranks| ranks.insert(rank));
     }
 
-    pub(super) fn remove(&mut self, owner: u64, place: Place) {
-        self.by_use.remove(&(place.used_at, place.name));
-        self.change(owner, |places| places.remove(&place));
+    pub(super) fn remove(&mut self, owner: u64, rank: EvictionRank) {
+        self.by_use.remove(&(rank.used_at, rank.name));
+        self.change(owner, |ranks| ranks.remove(&rank));
     }
 
-    fn change(&mut self, owner: u64, change: impl FnOnce(&mut BTreeSet<Place>) -> bool) {
-        let places = self.by_owner.entry(owner).or_default();
-        if let Some(first) = places.first() {
-            self.owners.remove(&(places.len(), Reverse(*first), owner));
+    fn change(&mut self, owner: u64, change: impl FnOnce(&mut BTreeSet<EvictionRank>) -> bool) {
+        let ranks = self.by_owner.entry(owner).or_default();
+        if let Some(first) = ranks.first() {
+            self.owners.remove(&(ranks.len(), Reverse(*first), owner));
         }
-        change(places);
-        match places.first() {
-            Some(first) => _ = self.owners.insert((places.len(), Reverse(*first), owner)),
+        change(ranks);
+        match ranks.first() {
+            Some(first) => _ = self.owners.insert((ranks.len(), Reverse(*first), owner)),
             None => _ = self.by_owner.remove(&owner),
         }
     }
 
-    /// The name of a session that seems to have had no request for longer than `idle`. Its place
+    /// The name of a session that seems to have had no request for longer than `idle`. Its rank
     /// may be outdated.
     pub(super) fn idle(&self, idle: Nanos, now: Timestamp) -> Option<u64> {
         let (used_at, name) = self.by_use.first()?;
@@ -61,7 +61,7 @@ impl Order {
 
     /// The owner with the most sessions, and how many it has. Among several, the one whose session
     /// would go first.
-    pub(super) fn greatest_owner(&self) -> Option<(u64, usize)> {
+    pub(super) fn owner_with_most_sessions(&self) -> Option<(u64, usize)> {
         self.owners.last().map(|(sessions, _, owner)| (*owner, *sessions))
     }
 

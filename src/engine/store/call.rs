@@ -180,16 +180,16 @@ pub(super) fn take_name<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 
 /// The result of a call.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Called {
+pub struct CallOutcome {
     /// What the client is told.
-    pub reply: Result<Reply, StoreError>,
+    pub reply: Result<StoreReply, StoreError>,
     /// What operators are told. `None`: only the client knows the quota.
-    pub standing: Option<Standing>,
+    pub usage: Option<QuotaUsage>,
 }
 
 /// A key's usage and quota after a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct QuotaUsage {
     /// The units that it has used.
     pub used: i64,
     /// The units that it may use.
@@ -200,28 +200,28 @@ pub struct Standing {
 
 /// A reply as Redis gives it.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Reply {
+pub enum StoreReply {
     /// A single value.
-    One(Field),
+    One(ReplyField),
     /// An array of the values that are not `None`.
-    List([Option<Field>; 4]),
+    List([Option<ReplyField>; 4]),
 }
 
-impl Reply {
-    pub(super) fn list(fields: &[Field]) -> Self {
+impl StoreReply {
+    pub(super) fn list(fields: &[ReplyField]) -> Self {
         Self::List(core::array::from_fn(|at| fields.get(at).copied()))
     }
 }
 
-impl From<i64> for Reply {
+impl From<i64> for StoreReply {
     fn from(number: i64) -> Self {
-        Self::One(Field::Integer(number))
+        Self::One(ReplyField::Integer(number))
     }
 }
 
 /// A value in a reply.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Field {
+pub enum ReplyField {
     /// Nothing.
     Null,
     /// The status `OK`.

@@ -2,37 +2,37 @@
 
 use crate::engine::time::Timestamp;
 
-use super::call::{Field, StoreError, option};
-use super::entry::{Entry, NEVER, Value};
+use super::call::{ReplyField, StoreError, option};
+use super::entry::{NEVER, StoreEntry, StoreValue};
 use super::millis;
 
 /// A key that was taken out of the store for one call.
 pub(super) struct OpenKey<'a> {
     name: &'a [u8],
-    pub(super) entry: Option<Entry>,
+    pub(super) entry: Option<StoreEntry>,
     now: i64,
 }
 
 impl<'a> OpenKey<'a> {
-    pub(super) fn new(name: &'a [u8], entry: Option<Entry>, now: Timestamp) -> Self {
+    pub(super) fn new(name: &'a [u8], entry: Option<StoreEntry>, now: Timestamp) -> Self {
         Self { name, entry: entry.filter(|entry| entry.is_live(now)), now: millis(now) }
     }
 
-    pub(super) fn value(&self) -> Option<&Value> {
+    pub(super) fn value(&self) -> Option<&StoreValue> {
         self.entry.as_ref().map(|entry| &entry.value)
     }
 
     pub(super) fn number(&self) -> Result<Option<i64>, StoreError> {
         match self.value() {
             None => Ok(None),
-            Some(Value::Number(number)) => Ok(Some(*number)),
+            Some(StoreValue::Number(number)) => Ok(Some(*number)),
             Some(_) => Err(StoreError::WrongType),
         }
     }
 
     /// `GET`.
-    pub(super) fn text(&self) -> Result<Field, StoreError> {
-        Ok(self.number()?.map_or(Field::Null, Field::Digits))
+    pub(super) fn text(&self) -> Result<ReplyField, StoreError> {
+        Ok(self.number()?.map_or(ReplyField::Null, ReplyField::Digits))
     }
 
     /// `PTTL`: -2 without a key, and -1 without an expiry.
@@ -45,8 +45,9 @@ impl<'a> OpenKey<'a> {
     }
 
     /// Sets the value, and keeps the expiry.
-    pub(super) fn put(&mut self, value: Value) -> &mut Entry {
-        let entry = self.entry.get_or_insert_with(|| Entry::new(self.name, Value::Number(0)));
+    pub(super) fn put(&mut self, value: StoreValue) -> &mut StoreEntry {
+        let entry =
+            self.entry.get_or_insert_with(|| StoreEntry::new(self.name, StoreValue::Number(0)));
         entry.value = value;
         entry
     }
@@ -54,7 +55,7 @@ impl<'a> OpenKey<'a> {
     /// `INCRBY`.
     pub(super) fn add(&mut self, units: i64) -> Result<i64, StoreError> {
         let sum = self.number()?.unwrap_or(0).checked_add(units).ok_or(StoreError::Overflow)?;
-        self.put(Value::Number(sum));
+        self.put(StoreValue::Number(sum));
         Ok(sum)
     }
 
@@ -72,7 +73,7 @@ impl<'a> OpenKey<'a> {
         if options & if self.entry.is_some() { option::NX } else { option::XX } != 0 {
             return false;
         }
-        let entry = self.put(Value::Number(number));
+        let entry = self.put(StoreValue::Number(number));
         if ttl > 0 {
             self.expire(ttl);
         } else if options & option::KEEPTTL == 0 {

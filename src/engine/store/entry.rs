@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use crate::engine::time::{Nanos, Timestamp};
 
-use super::call::{Standing, put_name, take, take_name};
+use super::call::{QuotaUsage, put_name, take, take_name};
 use super::{PROJECTS_MAX, micros, millis};
 
 /// The expiry of a key that has none.
@@ -20,9 +20,9 @@ const HIT_BYTES: usize = 32;
 
 /// One key of the store.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Entry {
+pub struct StoreEntry {
     name: Arc<[u8]>,
-    pub(super) value: Value,
+    pub(super) value: StoreValue,
     /// Its last millisecond of cluster time.
     pub(super) expires_at: i64,
     project: u8,
@@ -31,7 +31,7 @@ pub struct Entry {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Value {
+pub(super) enum StoreValue {
     Number(i64),
     /// A token bucket as it was at a microsecond of cluster time.
     Bucket {
@@ -59,8 +59,8 @@ impl Hits {
     }
 }
 
-impl Entry {
-    pub(super) fn new(name: &[u8], value: Value) -> Self {
+impl StoreEntry {
+    pub(super) fn new(name: &[u8], value: StoreValue) -> Self {
         Self { name: name.into(), value, expires_at: NEVER, project: 0, quota: -1 }
     }
 
@@ -82,9 +82,9 @@ impl Entry {
     /// The units that it has used. A bucket shows them as of its last request.
     pub fn used(&self, now: Timestamp) -> u64 {
         let used = match &self.value {
-            Value::Number(number) => *number,
-            Value::Bucket { tokens, .. } => self.quota.saturating_sub(*tokens as i64),
-            Value::Hits(hits) => hits.current(micros(now)).1,
+            StoreValue::Number(number) => *number,
+            StoreValue::Bucket { tokens, .. } => self.quota.saturating_sub(*tokens as i64),
+            StoreValue::Hits(hits) => hits.current(micros(now)).1,
         };
         u64::try_from(used).unwrap_or_default()
     }
@@ -100,14 +100,14 @@ impl Entry {
         self.expires_at >= millis(now)
     }
 
-    pub(super) fn label(&mut self, project: u8, standing: Option<Standing>) {
+    pub(super) fn label(&mut self, project: u8, usage: Option<QuotaUsage>) {
         self.project = if project == 0 { self.project } else { project };
-        self.quota = standing.map_or(self.quota, |standing| standing.quota);
+        self.quota = usage.map_or(self.quota, |usage| usage.quota);
     }
 
     pub(super) fn bytes(&self) -> u64 {
         let beside = match &self.value {
-            Value::Hits(hits) => ENTRY_BYTES + hits.list.len() * HIT_BYTES,
+            StoreValue::Hits(hits) => ENTRY_BYTES + hits.list.len() * HIT_BYTES,
             _ => 0,
         };
         (ENTRY_BYTES + self.name.len() + beside) as u64
@@ -116,15 +116,15 @@ impl Entry {
     /// Appends the entry's bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let (kind, numbers): (u8, &[i64]) = match &self.value {
-            Value::Number(number) => (1, &[*number]),
-            Value::Bucket { tokens, at } => (2, &[tokens.to_bits() as i64, *at]),
-            Value::Hits(hits) => (3, &[hits.window, hits.total, hits.list.len() as i64]),
+            StoreValue::Number(number) => (1, &[*number]),
+            StoreValue::Bucket { tokens, at } => (2, &[tokens.to_bits() as i64, *at]),
+            StoreValue::Hits(hits) => (3, &[hits.window, hits.total, hits.list.len() as i64]),
         };
         out.extend([kind, self.project]);
         put_name(out, &self.name);
         let mut put = |number: &i64| out.extend(number.to_le_bytes());
         [self.expires_at, self.quota].iter().chain(numbers).for_each(&mut put);
-        if let Value::Hits(hits) = &self.value {
+        if let StoreValue::Hits(hits) = &self.value {
             hits.list.iter().flatten().for_each(put);
         }
     }
@@ -136,17 +136,17 @@ impl Entry {
         let mut next = || take(bytes).map(i64::from_le_bytes);
         let (expires_at, quota) = (next()?, next()?);
         let value = match kind {
-            1 => Value::Number(next()?),
+            1 => StoreValue::Number(next()?),
             2 => {
                 let tokens = Some(f64::from_bits(next()? as u64)).filter(|of| of.is_finite())?;
-                Value::Bucket { tokens, at: next()? }
+                StoreValue::Bucket { tokens, at: next()? }
             }
             3 => {
                 let mut hits = Hits { window: next()?, total: next()?, list: VecDeque::new() };
                 for _ in 0..next()? {
                     hits.list.push_back([next()?, next()?]);
                 }
-                Value::Hits(Arc::new(hits))
+                StoreValue::Hits(Arc::new(hits))
             }
             _ => return None,
         };

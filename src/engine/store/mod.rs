@@ -34,8 +34,10 @@ use alloc::vec::Vec;
 use super::key::{Key, KeySpace, Seed};
 use super::time::{Now, Timestamp};
 
-pub use call::{Call, Called, Field, Program, Reply, Standing, StoreError, option};
-pub use entry::Entry;
+pub use call::{
+    Call, CallOutcome, Program, QuotaUsage, ReplyField, StoreError, StoreReply, option,
+};
+pub use entry::StoreEntry;
 
 use commands::OpenKey;
 
@@ -53,7 +55,7 @@ pub const PAGES: usize = 4096;
 pub struct Store {
     space: KeySpace,
     /// Empty until the first key comes.
-    pages: Vec<Page>,
+    pages: Vec<StorePage>,
     size: Size,
     /// The time of the last call. Threads may get the lock in another order than they read the
     /// clock.
@@ -64,8 +66,8 @@ pub struct Store {
 }
 
 #[derive(Clone, Default)]
-struct Page {
-    entries: Arc<BTreeMap<Key, Entry>>,
+struct StorePage {
+    entries: Arc<BTreeMap<Key, StoreEntry>>,
     /// No entry expires before this millisecond.
     earliest: i64,
 }
@@ -80,7 +82,7 @@ pub struct Size {
 }
 
 impl Size {
-    fn remove(&mut self, entry: &Entry) {
+    fn remove(&mut self, entry: &StoreEntry) {
         self.bytes -= entry.bytes();
         self.keys[usize::from(entry.project())] -= 1;
     }
@@ -109,11 +111,11 @@ impl Store {
     }
 
     /// Performs a call. It adds nothing if the live keys take `bytes_max` already.
-    pub fn perform(&mut self, call: &Call<'_>, now: Now, bytes_max: u64) -> Called {
+    pub fn perform(&mut self, call: &Call<'_>, now: Now, bytes_max: u64) -> CallOutcome {
         self.latest = self.latest.max(now.time);
         let now = Now { time: self.latest, ..now };
         if call.program == Program::Clear {
-            return Called { reply: Ok(self.clear(call.names[0]).into()), standing: None };
+            return CallOutcome { reply: Ok(self.clear(call.names[0]).into()), usage: None };
         }
         let count = call.program.keys();
         let keys = [0, 1].map(|at| (at < count).then(|| self.key(call.names[at])));
@@ -127,24 +129,24 @@ impl Store {
             found if found < count || scripts::grows(call, &open[0], now) => bytes_max,
             _ => u64::MAX,
         };
-        let mut standing = None;
-        let reply = match self.is_below(room.saturating_sub(found().map(Entry::bytes).sum())) {
-            true => scripts::run(call, &mut open, now, &mut standing),
+        let mut usage = None;
+        let reply = match self.is_below(room.saturating_sub(found().map(StoreEntry::bytes).sum())) {
+            true => scripts::run(call, &mut open, now, &mut usage),
             false => Err(StoreError::Full { bytes_max }),
         };
         for (key, open) in keys.into_iter().zip(open) {
             if let (Some(key), Some(mut entry)) = (key, open.entry) {
                 if reply.is_ok() && !call.program.only_reads() {
-                    entry.label(call.project, standing);
+                    entry.label(call.project, usage);
                 }
                 self.put(key, entry);
             }
         }
-        Called { reply, standing }
+        CallOutcome { reply, usage }
     }
 
     /// Adds an entry of a snapshot.
-    pub fn load(&mut self, entry: Entry) {
+    pub fn load(&mut self, entry: StoreEntry) {
         self.put(self.key(entry.name()), entry);
     }
 
@@ -169,12 +171,12 @@ impl Store {
     }
 
     /// The entries of one of the [`PAGES`], expired ones too. They can be read without the lock.
-    pub fn page(&self, index: usize) -> Option<Arc<BTreeMap<Key, Entry>>> {
+    pub fn page(&self, index: usize) -> Option<Arc<BTreeMap<Key, StoreEntry>>> {
         self.pages.get(index).map(|page| Arc::clone(&page.entries))
     }
 
     /// The entries that have not expired.
-    pub fn live(&self, now: Timestamp) -> impl Iterator<Item = &Entry> {
+    pub fn live(&self, now: Timestamp) -> impl Iterator<Item = &StoreEntry> {
         let all = self.pages.iter().flat_map(|page| page.entries.values());
         all.filter(move |entry| entry.is_live(now))
     }
@@ -217,8 +219,8 @@ impl Store {
         deleted
     }
 
-    fn retain(&mut self, page: usize, mut keeps: impl FnMut(&Entry) -> bool) {
-        let Page { entries, earliest } = &mut self.pages[page];
+    fn retain(&mut self, page: usize, mut keeps: impl FnMut(&StoreEntry) -> bool) {
+        let StorePage { entries, earliest } = &mut self.pages[page];
         *earliest = entry::NEVER;
         if entries.is_empty() {
             return;
@@ -233,16 +235,16 @@ impl Store {
         });
     }
 
-    fn take(&mut self, key: Key) -> Option<Entry> {
+    fn take(&mut self, key: Key) -> Option<StoreEntry> {
         let page = self.pages.get_mut(key.short() as usize % PAGES)?;
         let entry = Arc::make_mut(&mut page.entries).remove(&key)?;
         self.size.remove(&entry);
         Some(entry)
     }
 
-    fn put(&mut self, key: Key, entry: Entry) {
+    fn put(&mut self, key: Key, entry: StoreEntry) {
         if self.pages.is_empty() {
-            self.pages.resize(PAGES, Page::default());
+            self.pages.resize(PAGES, StorePage::default());
         }
         self.earliest = self.earliest.min(entry.expires_at);
         self.size.bytes += entry.bytes();

@@ -9,10 +9,10 @@ use alloc::sync::Arc;
 
 use crate::engine::time::Now;
 
-use super::call::Field::{self, Decimal, Digits, Integer, Null};
-use super::call::{Call, Program, Reply, Standing, StoreError, option};
+use super::call::ReplyField::{self, Decimal, Digits, Integer, Null};
+use super::call::{Call, Program, QuotaUsage, StoreError, StoreReply, option};
 use super::commands::OpenKey;
-use super::entry::Value;
+use super::entry::StoreValue;
 use super::micros;
 
 /// Microseconds in a second.
@@ -24,13 +24,13 @@ const BACKOFF_MAX: i64 = (1 << 53) - 1;
 /// The largest rate, burst or cost of a bucket. Products of such numbers stay finite.
 const FLOAT_MAX: f64 = 1e19;
 
-type Decided = Result<(Reply, Standing), StoreError>;
+type Decided = Result<(StoreReply, QuotaUsage), StoreError>;
 
 /// Whether a call may make an existing key larger. Only a moving window grows: when it allows a
 /// request, and no old one has left it. So a full store still denies, and still replaces old
 /// requests with new ones. A call that changes the window's length always counts as growing.
 pub(super) fn grows(call: &Call<'_>, key: &OpenKey<'_>, now: Now) -> bool {
-    let (Program::MovingWindow, Some(Value::Hits(hits))) = (call.program, key.value()) else {
+    let (Program::MovingWindow, Some(StoreValue::Hits(hits))) = (call.program, key.value()) else {
         return false;
     };
     let ([quota, seconds, cost, ..], (gone, used)) = (call.numbers, hits.current(micros(now.time)));
@@ -38,23 +38,23 @@ pub(super) fn grows(call: &Call<'_>, key: &OpenKey<'_>, now: Now) -> bool {
         || gone == 0 && !acquired(used, cost, quota).1.is_denied
 }
 
-/// Runs a call on its keys. Sets `standing` if the call has a quota.
+/// Runs a call on its keys. Sets `usage` if the call has a quota.
 pub(super) fn run(
     call: &Call<'_>,
     [key, other]: &mut [OpenKey<'_>; 2],
     now: Now,
-    standing: &mut Option<Standing>,
-) -> Result<Reply, StoreError> {
+    usage: &mut Option<QuotaUsage>,
+) -> Result<StoreReply, StoreError> {
     let (time, wall) = (micros(now.time), (now.utc.as_nanos() / 1000) as i64);
-    let mut decided = |(reply, found): (Reply, Standing)| {
-        *standing = Some(found).filter(|found| found.quota >= 0);
+    let mut decided = |(reply, found): (StoreReply, QuotaUsage)| {
+        *usage = Some(found).filter(|found| found.quota >= 0);
         reply
     };
     Ok(match (call.program, call.numbers) {
         (Program::Add, [units, ..]) => key.add(units)?.into(),
-        (Program::Get, _) => Reply::One(key.text()?),
+        (Program::Get, _) => StoreReply::One(key.text()?),
         (Program::Set, [number, ttl, options, ..]) => {
-            Reply::One(if key.set_if(number, ttl, options) { Field::Done } else { Null })
+            StoreReply::One(if key.set_if(number, ttl, options) { ReplyField::Done } else { Null })
         }
         // `Clear` never gets here: the store does it, because it needs all keys.
         (Program::Delete | Program::Clear, _) => i64::from(key.entry.take().is_some()).into(),
@@ -64,7 +64,7 @@ pub(super) fn run(
             ttl @ 0.. if unit > 1 => (ttl.saturating_add(unit / 2) / unit).into(),
             ttl => ttl.into(),
         },
-        (Program::Time, _) => Reply::list(&[Digits(wall / SECOND), Digits(wall % SECOND)]),
+        (Program::Time, _) => StoreReply::list(&[Digits(wall / SECOND), Digits(wall % SECOND)]),
         (Program::Express, [window, ..]) if key.ttl() <= 0 => {
             key.set(1, window)?;
             integers([1, window])
@@ -73,7 +73,7 @@ pub(super) fn run(
             let (count, ttl) = (key.add(1)?, key.ttl());
             integers([count, if ttl < ttl_min || renews != 0 { key.expire(window) } else { ttl }])
         }
-        (Program::ExpressRead, _) => Reply::list(&[key.text()?, Integer(key.ttl())]),
+        (Program::ExpressRead, _) => StoreReply::list(&[key.text()?, Integer(key.ttl())]),
         (Program::Flexible, numbers) => decided(flexible(key, numbers)?),
         (Program::Fastify | Program::FastifyEarly | Program::FastifyBan, _) => {
             decided(fastify(key, call)?)
@@ -101,19 +101,24 @@ pub(super) fn run(
         (Program::SlidingWindow, numbers) => decided(sliding_window(key, other, numbers)?),
         (Program::SlidingWindowRead, [seconds, ..]) => {
             slide(key, other, window(seconds)?)?;
-            Reply::list(&[key.text()?, Integer(key.ttl()), other.text()?, Integer(other.ttl())])
+            StoreReply::list(&[
+                key.text()?,
+                Integer(key.ttl()),
+                other.text()?,
+                Integer(other.ttl()),
+            ])
         }
         (Program::Traefik, numbers) => decided(traefik(key, numbers, time)?),
         (Program::Spring, numbers) => decided(spring(key, numbers, time)?),
     })
 }
 
-fn integers<const N: usize>(numbers: [i64; N]) -> Reply {
-    Reply::list(&numbers.map(Integer))
+fn integers<const N: usize>(numbers: [i64; N]) -> StoreReply {
+    StoreReply::list(&numbers.map(Integer))
 }
 
 /// The reply that Redis makes of a Lua boolean.
-fn boolean(value: bool) -> Field {
+fn boolean(value: bool) -> ReplyField {
     if value { Integer(1) } else { Null }
 }
 
@@ -128,13 +133,13 @@ fn float(bits: i64) -> Result<f64, StoreError> {
     (0.0..=FLOAT_MAX).contains(&number).then_some(number.abs()).ok_or(StoreError::OutOfRange)
 }
 
-fn counted(used: i64, quota: i64) -> Standing {
-    Standing { used, quota, is_denied: used > quota }
+fn counted(used: i64, quota: i64) -> QuotaUsage {
+    QuotaUsage { used, quota, is_denied: used > quota }
 }
 
-fn acquired(before: i64, cost: i64, quota: i64) -> (Reply, Standing) {
-    let standing = counted(before.saturating_add(cost), quota);
-    (Reply::One(boolean(!standing.is_denied)), standing)
+fn acquired(before: i64, cost: i64, quota: i64) -> (StoreReply, QuotaUsage) {
+    let usage = counted(before.saturating_add(cost), quota);
+    (StoreReply::One(boolean(!usage.is_denied)), usage)
 }
 
 fn flexible(key: &mut OpenKey<'_>, [cost, seconds, quota, ..]: [i64; 5]) -> Decided {
@@ -158,7 +163,7 @@ fn fastify(key: &mut OpenKey<'_>, call: &Call<'_>) -> Decided {
     };
     let banned = (call.program == Program::FastifyBan).then(|| boolean(ban != -1 && denials > ban));
     Ok((
-        Reply::List([Some(Integer(count)), Some(Integer(ttl)), banned, None]),
+        StoreReply::List([Some(Integer(count)), Some(Integer(ttl)), banned, None]),
         counted(count, quota),
     ))
 }
@@ -179,17 +184,20 @@ fn throttler(
         hits.set(1, window)?;
         (used, ttl) = (1, window);
     }
-    Ok((integers([used, ttl, is_denied.into(), blocked_for]), Standing { used, quota, is_denied }))
+    Ok((
+        integers([used, ttl, is_denied.into(), blocked_for]),
+        QuotaUsage { used, quota, is_denied },
+    ))
 }
 
 fn moving_window(key: &mut OpenKey<'_>, [quota, seconds, cost, ..]: [i64; 5], now: i64) -> Decided {
     let window = window(seconds)?;
     if key.entry.is_none() && cost > 0 {
-        key.put(Value::Hits(Arc::default()));
+        key.put(StoreValue::Hits(Arc::default()));
     }
     let hits = match key.entry.as_mut().map(|entry| &mut entry.value) {
         None => return Ok(acquired(0, cost, quota)),
-        Some(Value::Hits(hits)) => Arc::make_mut(hits),
+        Some(StoreValue::Hits(hits)) => Arc::make_mut(hits),
         Some(_) => return Err(StoreError::WrongType),
     };
     hits.window = window.saturating_mul(1000);
@@ -198,26 +206,26 @@ fn moving_window(key: &mut OpenKey<'_>, [quota, seconds, cost, ..]: [i64; 5], no
     if hits.list.capacity() / 4 > hits.list.len() {
         hits.list.shrink_to_fit();
     }
-    let (reply, standing) = acquired(before, cost, quota);
-    if !standing.is_denied {
+    let (reply, usage) = acquired(before, cost, quota);
+    if !usage.is_denied {
         if cost > 0 {
             hits.list.push_back([now, hits.total]);
             hits.total = hits.total.wrapping_add(cost);
         }
         key.expire(window);
     }
-    Ok((reply, standing))
+    Ok((reply, usage))
 }
 
 fn read_moving_window(
     key: &OpenKey<'_>,
     [callers_start, quota, form, ..]: [i64; 5],
     now: i64,
-) -> Result<Reply, StoreError> {
-    let nothing = if form == 0 { Reply::One(Null) } else { Reply::list(&[]) };
+) -> Result<StoreReply, StoreError> {
+    let nothing = if form == 0 { StoreReply::One(Null) } else { StoreReply::list(&[]) };
     let hits = match key.value() {
         None => return Ok(nothing),
-        Some(Value::Hits(hits)) => hits,
+        Some(StoreValue::Hits(hits)) => hits,
         Some(_) => return Err(StoreError::WrongType),
     };
     let (first, used) = hits.current(now);
@@ -226,7 +234,7 @@ fn read_moving_window(
     // The request is as far from the window's start on the caller's clock as on ours.
     let at = callers_start.saturating_add(at.saturating_sub(now.saturating_sub(hits.window)));
     let at = if form == 0 { Decimal(at as f64 / SECOND as f64) } else { Integer(at / SECOND) };
-    Ok(Reply::list(&[at, Integer(used.min(quota))]))
+    Ok(StoreReply::list(&[at, Integer(used.min(quota))]))
 }
 
 /// A window's key lives for two windows. In the second one, its count moves to the key of the
@@ -249,26 +257,26 @@ fn sliding_window(
     slide(last, this, window)?;
     let share = last.number()?.unwrap_or(0) as f64 * last.ttl().max(0) as f64 / window as f64;
     let before = (share.floor() as i64).saturating_add(this.number()?.unwrap_or(0));
-    let (reply, standing) = acquired(before, cost, quota);
+    let (reply, usage) = acquired(before, cost, quota);
     match this.entry {
-        _ if standing.is_denied => {}
+        _ if usage.is_denied => {}
         Some(_) => _ = this.add(cost)?,
         None => this.set(cost, window.saturating_mul(2))?,
     }
-    Ok((reply, standing))
+    Ok((reply, usage))
 }
 
 /// The tokens in a bucket. `refill` says how many have come since a time.
 fn tokens(key: &OpenKey<'_>, burst: f64, refill: impl Fn(i64) -> f64) -> Result<f64, StoreError> {
     match key.value() {
         None => Ok(burst),
-        Some(Value::Bucket { tokens, at }) => Ok((tokens + refill(*at)).min(burst)),
+        Some(StoreValue::Bucket { tokens, at }) => Ok((tokens + refill(*at)).min(burst)),
         Some(_) => Err(StoreError::WrongType),
     }
 }
 
-fn of_bucket(tokens: f64, burst: f64) -> Standing {
-    Standing { used: (burst - tokens) as i64, quota: burst as i64, is_denied: false }
+fn of_bucket(tokens: f64, burst: f64) -> QuotaUsage {
+    QuotaUsage { used: (burst - tokens) as i64, quota: burst as i64, is_denied: false }
 }
 
 /// A request may borrow its token. Traefik then delays it until the token has come.
@@ -278,10 +286,10 @@ fn traefik(key: &mut OpenKey<'_>, [rate, burst, delay_max, ttl, _]: [i64; 5], no
     let delay = if left < 0.0 { -left / rate } else { 0.0 };
     let is_denied = delay > delay_max;
     let tokens = if is_denied { (left + 1.0).min(burst) } else { left };
-    key.put(Value::Bucket { tokens, at: now });
+    key.put(StoreValue::Bucket { tokens, at: now });
     key.expire(ttl.saturating_mul(1000));
-    let reply = Reply::list(&[Field::True, Decimal(delay), Decimal(tokens)]);
-    Ok((reply, Standing { is_denied, ..of_bucket(tokens, burst) }))
+    let reply = StoreReply::list(&[ReplyField::True, Decimal(delay), Decimal(tokens)]);
+    Ok((reply, QuotaUsage { is_denied, ..of_bucket(tokens, burst) }))
 }
 
 /// Tokens come once in each whole second.
@@ -295,9 +303,9 @@ fn spring(key: &mut OpenKey<'_>, [rate, burst, cost, ..]: [i64; 5], now: i64) ->
     let tokens = if is_denied { found } else { found - cost };
     let ttl = (burst / rate * 2.0) as i64;
     if ttl > 0 {
-        key.put(Value::Bucket { tokens, at: now });
+        key.put(StoreValue::Bucket { tokens, at: now });
         key.expire(ttl.saturating_mul(1000));
     }
     let reply = integers([(!is_denied).into(), tokens as i64]);
-    Ok((reply, Standing { is_denied, ..of_bucket(tokens, burst) }))
+    Ok((reply, QuotaUsage { is_denied, ..of_bucket(tokens, burst) }))
 }

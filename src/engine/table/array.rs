@@ -9,7 +9,7 @@ use alloc::sync::Arc;
 
 use crate::engine::key::Key;
 use crate::engine::sync::epoch::{Atomic, Guard, Owned, Shared};
-use crate::engine::sync::{AtomicU32, Backoff, Ordering};
+use crate::engine::sync::{AtomicU32, Ordering, SpinWait};
 
 use super::probe;
 use super::segment::{Segments, Slots};
@@ -204,7 +204,7 @@ fn slot_has_key(slot: &Slot, key: Key) -> bool {
 /// another slot.
 #[cold]
 fn wait_for_key(slot: &Slot, key: Key) -> bool {
-    let mut backoff = Backoff::new();
+    let mut backoff = SpinWait::new();
     loop {
         match slot.word().state() {
             WordState::Unpublished if backoff.is_long() => {

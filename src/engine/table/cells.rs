@@ -8,7 +8,7 @@ use crate::engine::sync::{AtomicU64, Ordering};
 use super::pool::{Piece, Pool};
 
 /// The cells of a table.
-pub(super) struct Cells(Pool<Cell>);
+pub(super) struct CellPool(Pool<Cell>);
 
 struct Cell([AtomicU64; 4]);
 
@@ -29,7 +29,7 @@ unsafe impl Piece for Cell {
     fn clear(&self) {}
 }
 
-impl Cells {
+impl CellPool {
     pub(super) fn new() -> Self {
         Self(Pool::new())
     }

@@ -20,14 +20,14 @@ use alloc::vec::Vec;
 
 use crate::engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn, Effect, LimitId};
 use crate::engine::decision::{Decision, Reading, Refusal, Verdict, binding};
-use crate::engine::kinds::{Fill, NARROW_HORIZON, NarrowCharge, Storage};
+use crate::engine::kinds::{CounterStorage, Fill, NARROW_HORIZON, NarrowCharge};
 use crate::engine::mutant::{Mutant, planted};
 use crate::engine::permit::Permit;
 use crate::engine::quota::Quota;
-use crate::engine::sync::Backoff;
+use crate::engine::sync::SpinWait;
 use crate::engine::time::Now;
 
-use super::locked::{Change, LockedCounter};
+use super::locked::{CounterChange, LockedCounter};
 use super::permits::Grant;
 use super::shard::{KeySlot, Shard};
 use super::slot::{Meta, Payload, Slot, SlotId, SnapshotTag, Word, WordState};
@@ -145,7 +145,7 @@ impl Pinned<'_> {
         charge: &Charge,
         stamp: &mut Stamp<F>,
     ) -> Result<Reading, Refusal> {
-        debug_assert!(charge.quota.storage() != Storage::Permits, "a permit would be lost");
+        debug_assert!(charge.quota.storage() != CounterStorage::Permits, "a permit would be lost");
         if charge.on.is_afterwards()
             && !charge.counts_denials()
             && let Some(fill) = self.fill_unlocked(charge, stamp.now())?
@@ -155,8 +155,8 @@ impl Pinned<'_> {
             return Ok(Reading { cost, fits, ..reading(charge, fill) });
         }
         match charge.quota.storage() {
-            Storage::None => return Ok(first_reading(charge)),
-            Storage::Numbers if !charge.on.is_afterwards() => {
+            CounterStorage::None => return Ok(first_reading(charge)),
+            CounterStorage::Numbers if !charge.on.is_afterwards() => {
                 shard.help_move(self.table.shape, &self.guard);
                 if let SwapOutcome::Decided(reading) =
                     self.check_one_swapping(shard, charge, stamp)?
@@ -186,7 +186,7 @@ impl Pinned<'_> {
     ) -> Result<Decision, Refusal> {
         readings.clear();
         if let [charge] = charges
-            && charge.quota.storage() != Storage::Permits
+            && charge.quota.storage() != CounterStorage::Permits
         {
             readings.push(self.check_one(charge, stamp)?);
             return Ok(decision(readings, stamp.now(), None));
@@ -230,7 +230,7 @@ impl Pinned<'_> {
     /// locked. `false` means "perhaps not".
     #[inline]
     fn surely_denies(&self, charge: &Charge, now: Now) -> bool {
-        if charge.effect == Effect::Shadow || charge.quota.storage() != Storage::Numbers {
+        if charge.effect == Effect::Shadow || charge.quota.storage() != CounterStorage::Numbers {
             return false;
         }
         let shard = self.table.shard(charge.key);
@@ -250,7 +250,8 @@ impl Pinned<'_> {
     /// Helps each shard of these charges to grow, one step each. The caller must hold no lock: a
     /// step may wait for a locked slot.
     pub(super) fn help_moves(&self, charges: &[Charge]) {
-        for charge in charges.iter().filter(|charge| charge.quota.storage() != Storage::None) {
+        for charge in charges.iter().filter(|charge| charge.quota.storage() != CounterStorage::None)
+        {
             self.table.shard(charge.key).help_move(self.table.shape, &self.guard);
         }
     }
@@ -376,12 +377,12 @@ impl Pinned<'_> {
         within_horizon(stamp.now())?;
         within_charges(charges)?;
         let can = |charge: &&Charge| match charge.quota.storage() {
-            Storage::Numbers | Storage::Ring => true,
-            Storage::Permits => amend == Amend::Set(0),
-            Storage::None => false,
+            CounterStorage::Numbers | CounterStorage::Ring => true,
+            CounterStorage::Permits => amend == Amend::Set(0),
+            CounterStorage::None => false,
         };
         if let Amend::Set(used @ 1..) = amend
-            && charges.iter().any(|charge| charge.quota.storage() == Storage::Permits)
+            && charges.iter().any(|charge| charge.quota.storage() == CounterStorage::Permits)
         {
             return Err(Refusal::PermitsCannotBeSet { used });
         }
@@ -399,7 +400,7 @@ impl Pinned<'_> {
             |counters| {
                 counters.catch_up();
                 for index in 0..counters.len() {
-                    let fill = counters.change(index, Change::Amend(amend));
+                    let fill = counters.change(index, CounterChange::Amend(amend));
                     counters.set_readings(readings, index, fill, true);
                 }
                 Ok((counters.len(), counters.now))
@@ -410,7 +411,7 @@ impl Pinned<'_> {
     /// How full a counter is at `now`. `None`: it must be locked to be read, because it is wide, its
     /// quota has changed, or another thread has locked it and may charge it at a later time.
     fn fill_unlocked(&self, charge: &Charge, now: Now) -> Result<Option<Fill>, Refusal> {
-        if charge.quota.storage() == Storage::None {
+        if charge.quota.storage() == CounterStorage::None {
             return Ok(Some(Fill::Stateless));
         }
         within_window(charge, now)?;
@@ -450,7 +451,7 @@ impl Pinned<'_> {
     ) -> Result<SwapOutcome, Refusal> {
         let Charge { ref quota, cost, on, .. } = *charge;
         let mut search = shard.search(SlotId::of(charge), self.table.shape, &self.guard);
-        let mut backoff = Backoff::new();
+        let mut backoff = SpinWait::new();
         loop {
             let (slot, word) = match search.locate() {
                 KeySlot::Found(slot) => (slot, Some(slot.word())),
@@ -570,18 +571,20 @@ impl Pinned<'_> {
                 let fill = match (allow && fits, charge.on) {
                     (_, ChargeOn::Debt) => match owed(charges, charge) {
                         0 => fill,
-                        units => counters.change(index, Change::Overrun(units)),
+                        units => counters.change(index, CounterChange::Overrun(units)),
                     },
                     _ if taken(charge, cost) == 0 => fill,
                     (true, _) => match &mut grant {
                         Some(grant) if counters.grants_permit(index, true) => {
                             counters.grant(index, grant)
                         }
-                        _ => counters.change(index, Change::Charge(cost)),
+                        _ => counters.change(index, CounterChange::Charge(cost)),
                     },
-                    (false, ChargeOn::Always) => counters.change(index, Change::Saturate(cost)),
+                    (false, ChargeOn::Always) => {
+                        counters.change(index, CounterChange::Saturate(cost))
+                    }
                     _ if planted(Mutant::ChargeOnDenial) && fits => {
-                        counters.change(index, Change::Charge(cost))
+                        counters.change(index, CounterChange::Charge(cost))
                     }
                     _ => fill,
                 };
@@ -708,7 +711,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
         }
     }
 
-    fn change(&mut self, index: usize, change: Change) -> Fill {
+    fn change(&mut self, index: usize, change: CounterChange) -> Fill {
         let (charge, cost) = (self.charge(index), self.costs[index]);
         let (pinned, now) = (self.pinned, self.now);
         pinned.change(self.at(index), charge, change, cost, now)
@@ -718,7 +721,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
     fn grants_permit(&self, index: usize, fits: bool) -> bool {
         let charge = self.charge(index);
         let is_charged = taken(charge, self.costs[index]) > 0;
-        charge.quota.storage() == Storage::Permits && is_charged && fits
+        charge.quota.storage() == CounterStorage::Permits && is_charged && fits
     }
 
     fn grant(&mut self, index: usize, grant: &mut Grant) -> Fill {
@@ -740,7 +743,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
             return;
         }
         for (charge, entry) in self.charges.iter().zip(readings) {
-            if charge.quota.storage() != Storage::None && SlotId::of(charge) == id {
+            if charge.quota.storage() != CounterStorage::None && SlotId::of(charge) == id {
                 *entry = Reading { cost, fits, ..reading(charge, fill) };
             }
         }
@@ -756,7 +759,7 @@ pub(super) fn reading(charge: &Charge, fill: Fill) -> Reading {
 /// The reading of a charge before its counter was read. If the limit keeps no counter, it is final.
 pub(super) fn first_reading(charge: &Charge) -> Reading {
     let cost = needed(charge, charge.cost);
-    let keeps_none = charge.quota.storage() == Storage::None;
+    let keeps_none = charge.quota.storage() == CounterStorage::None;
     let fits = !keeps_none || charge.quota.fits(Fill::Stateless, cost);
     Reading { cost, fits, ..reading(charge, Fill::Stateless) }
 }
@@ -803,12 +806,13 @@ fn owed(charges: &[Charge], of: &Charge) -> u64 {
 /// What all charges on this charge's counter need together. A charge without a counter is by
 /// itself.
 fn total_cost(charges: &[Charge], of: &Charge) -> Result<u64, Refusal> {
-    if of.quota.storage() == Storage::None {
+    if of.quota.storage() == CounterStorage::None {
         return Ok(needed(of, of.cost));
     }
     let id = SlotId::of(of);
-    let same =
-        |charge: &&Charge| charge.quota.storage() != Storage::None && SlotId::of(charge) == id;
+    let same = |charge: &&Charge| {
+        charge.quota.storage() != CounterStorage::None && SlotId::of(charge) == id
+    };
     let mut cost = 0_u64;
     for charge in charges.iter().filter(same) {
         if charge.quota != of.quota || charge.effect != of.effect || charge.on != of.on {
@@ -827,7 +831,7 @@ fn total_cost(charges: &[Charge], of: &Charge) -> Result<u64, Refusal> {
 fn first_charges_by_key<'a>(charges: &[Charge], order: &'a mut [usize]) -> &'a [usize] {
     let mut len = 0;
     for (index, charge) in charges.iter().enumerate() {
-        if charge.quota.storage() == Storage::None {
+        if charge.quota.storage() == CounterStorage::None {
             continue;
         }
         let id = SlotId::of(charge);

@@ -14,10 +14,10 @@ use super::LIMITS_MAX;
 /// The number of counters that are not fresh, and its caps. A counter is counted before it is
 /// inserted and uncounted after it was removed, so no cap is ever exceeded. All operations are
 /// relaxed: no other memory depends on a count.
-pub(super) struct Counts {
+pub(super) struct KeyCounts {
     all: Count,
     limits: Box<[Count]>,
-    /// How many limits have a cap below [`Counts::ample_cap`].
+    /// How many limits have a cap below [`KeyCounts::ample_cap`].
     low_caps: AtomicU64,
     /// Whether the caller respects the caps itself, so that nothing is refused here.
     is_enforced_elsewhere: AtomicBool,
@@ -56,7 +56,7 @@ impl Count {
     }
 }
 
-impl Counts {
+impl KeyCounts {
     pub(super) fn new(keys_max: u64) -> Self {
         let limits = if cfg!(table_model) { 4 } else { LIMITS_MAX };
         Self {

@@ -14,9 +14,9 @@
 
 use crate::engine::key::Key;
 use crate::engine::sync::epoch::Guard;
-use crate::engine::sync::{Backoff, Ordering};
+use crate::engine::sync::{Ordering, SpinWait};
 
-use super::Shape;
+use super::ShardLayout;
 use super::array::Array;
 use super::probe;
 use super::segment::nearest_whole;
@@ -51,7 +51,7 @@ impl Shard {
     /// Moves a few slots if the shard is growing. The caller must have locked no slot: a step may
     /// wait for slots that other threads have locked.
     #[inline]
-    pub(super) fn help_move(&self, shape: Shape, guard: &Guard) {
+    pub(super) fn help_move(&self, shape: ShardLayout, guard: &Guard) {
         let array = self.array(guard);
         if array.next(guard).is_some() {
             self.step_move(array, shape, guard);
@@ -59,7 +59,7 @@ impl Shard {
     }
 
     #[cold]
-    fn step_move(&self, array: &Array, shape: Shape, guard: &Guard) {
+    fn step_move(&self, array: &Array, shape: ShardLayout, guard: &Guard) {
         if array.cursor.load(Ordering::Relaxed) >= array.len() {
             return;
         }
@@ -75,9 +75,9 @@ impl Shard {
     /// Retires one slot of an array that has a next: moves its counter, or makes the slot unusable.
     /// Any number of threads may do this to one slot at the same time. Only the one whose last swap
     /// succeeds counts the slot as retired.
-    pub(super) fn move_slot(&self, array: &Array, slot: &Slot, shape: Shape, guard: &Guard) {
+    pub(super) fn move_slot(&self, array: &Array, slot: &Slot, shape: ShardLayout, guard: &Guard) {
         let next = array.next(guard).expect("only an array with a next one is moved");
-        let mut backoff = Backoff::new();
+        let mut backoff = SpinWait::new();
         loop {
             if slot.meta() == Meta::SEALED {
                 return;
@@ -135,7 +135,7 @@ impl Shard {
         key: Key,
         meta: Meta,
         payload: Payload,
-        shape: Shape,
+        shape: ShardLayout,
         guard: &Guard,
     ) {
         let mut search = self.search_from(next, meta.slot_id(key), shape, guard);

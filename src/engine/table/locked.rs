@@ -8,10 +8,10 @@
 use crate::engine::charge::{Amend, Charge, LimitId, PastCharge};
 use crate::engine::decision::Refusal;
 use crate::engine::key::Key;
-use crate::engine::kinds::{Fill, Storage, USED_MAX};
+use crate::engine::kinds::{CounterStorage, Fill, USED_MAX};
 use crate::engine::mutant::{Mutant, planted};
 use crate::engine::quota::{Kind, Quota};
-use crate::engine::sync::Backoff;
+use crate::engine::sync::SpinWait;
 use crate::engine::time::{Nanos, Now};
 
 use super::before_images::BeforeImage;
@@ -39,7 +39,7 @@ impl<'g> LockedCounter<'g> {
 
 /// A change of a locked counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum CounterChange {
     /// Charges units, which are known to fit.
     Charge(u64),
     /// Charges units until nothing is left.
@@ -58,7 +58,7 @@ impl Pinned<'_> {
         let shard = self.table.shard(charge.key);
         let mut search: Search<'_> =
             shard.search(SlotId::of(charge), self.table.shape, &self.guard);
-        let mut backoff = Backoff::new();
+        let mut backoff = SpinWait::new();
         loop {
             match search.locate() {
                 KeySlot::Vacant(slot) => {
@@ -96,7 +96,7 @@ impl Pinned<'_> {
     pub(super) fn lock_existing(&self, id: SlotId) -> Option<LockedCounter<'_>> {
         let shard = self.table.shard(id.key);
         let mut search: Search<'_> = shard.search(id, self.table.shape, &self.guard);
-        let mut backoff = Backoff::new();
+        let mut backoff = SpinWait::new();
         loop {
             let slot = search.find()?;
             match slot.word().state() {
@@ -229,13 +229,13 @@ impl Pinned<'_> {
         now: Now,
     ) -> Fill {
         match quota.storage() {
-            Storage::Numbers => self.read_numbers(locked.payload, quota, now),
-            Storage::Ring => match locked.payload.ring_id() {
+            CounterStorage::Numbers => self.read_numbers(locked.payload, quota, now),
+            CounterStorage::Ring => match locked.payload.ring_id() {
                 Some(id) => self.table.rings.at(id).fill(quota.limit(), cost, now),
                 None => Fill::EMPTY_SLIDING,
             },
-            Storage::Permits => self.heap(locked).fill(self, now),
-            Storage::None => Fill::Stateless,
+            CounterStorage::Permits => self.heap(locked).fill(self, now),
+            CounterStorage::None => Fill::Stateless,
         }
     }
 
@@ -245,13 +245,13 @@ impl Pinned<'_> {
         &self,
         locked: &mut LockedCounter<'_>,
         charge: &Charge,
-        change: Change,
+        change: CounterChange,
         cost: u64,
         now: Now,
     ) -> Fill {
         let quota = &charge.quota;
         match quota.storage() {
-            Storage::Numbers => {
+            CounterStorage::Numbers => {
                 let fill = self.read_numbers(locked.payload, quota, now);
                 // If the sweep could have removed the counter, a new one begins, which may be
                 // narrow. So replicas stay equal, whenever they sweep.
@@ -263,28 +263,28 @@ impl Pinned<'_> {
                     locked.payload = Payload::FRESH;
                 }
                 let fill = match change {
-                    Change::Charge(cost) => quota.charged(fill, cost),
-                    Change::Saturate(cost) => quota.saturated(fill, cost),
-                    Change::Amend(amend) => quota.amended(fill, amend, cost, now),
-                    Change::Overrun(units) => quota.overrun(fill, units),
-                    Change::Refund(units, past) => quota.refunded(fill, units, past, now),
+                    CounterChange::Charge(cost) => quota.charged(fill, cost),
+                    CounterChange::Saturate(cost) => quota.saturated(fill, cost),
+                    CounterChange::Amend(amend) => quota.amended(fill, amend, cost, now),
+                    CounterChange::Overrun(units) => quota.overrun(fill, units),
+                    CounterChange::Refund(units, past) => quota.refunded(fill, units, past, now),
                 };
                 self.write_numbers(locked, quota, fill, now);
                 fill
             }
-            Storage::Ring => {
+            CounterStorage::Ring => {
                 self.change_ring(locked, quota, change, cost, now);
                 self.fill(locked, quota, cost, now)
             }
-            Storage::Permits => {
-                if change == Change::Amend(Amend::Set(0)) {
+            CounterStorage::Permits => {
+                if change == CounterChange::Amend(Amend::Set(0)) {
                     let mut heap = self.heap(locked);
                     self.release_all(locked, &mut heap);
                     self.write_heap(locked, heap);
                 }
                 self.heap(locked).fill(self, now)
             }
-            Storage::None => Fill::Stateless,
+            CounterStorage::None => Fill::Stateless,
         }
     }
 
@@ -323,7 +323,7 @@ impl Pinned<'_> {
         &self,
         locked: &mut LockedCounter<'_>,
         quota: &Quota,
-        change: Change,
+        change: CounterChange,
         cost: u64,
         now: Now,
     ) {
@@ -339,22 +339,22 @@ impl Pinned<'_> {
         let room = |most: u64| most.saturating_sub(total);
         let deepest = units.saturating_mul(2);
         let (more, less) = match change {
-            Change::Charge(cost) => (cost, 0),
-            Change::Saturate(cost) if planted(Mutant::AlwaysIntoDebt) => (cost, 0),
-            Change::Saturate(cost) => (cost.min(room(units)), 0),
-            Change::Amend(Amend::Add(units)) if planted(Mutant::DebtUnbounded) => (units, 0),
-            Change::Amend(Amend::Add(units)) => (units.min(room(deepest)), 0),
-            Change::Amend(Amend::AddCost) => (cost.min(room(deepest)), 0),
-            Change::Amend(Amend::GiveBack(units)) => (0, units),
-            Change::Overrun(units) => (units.min(room(USED_MAX)), 0),
-            Change::Refund(units, PastCharge { at: charged_at, .. })
-            | Change::Amend(Amend::Refund { units, charged_at }) => {
+            CounterChange::Charge(cost) => (cost, 0),
+            CounterChange::Saturate(cost) if planted(Mutant::AlwaysIntoDebt) => (cost, 0),
+            CounterChange::Saturate(cost) => (cost.min(room(units)), 0),
+            CounterChange::Amend(Amend::Add(units)) if planted(Mutant::DebtUnbounded) => (units, 0),
+            CounterChange::Amend(Amend::Add(units)) => (units.min(room(deepest)), 0),
+            CounterChange::Amend(Amend::AddCost) => (cost.min(room(deepest)), 0),
+            CounterChange::Amend(Amend::GiveBack(units)) => (0, units),
+            CounterChange::Overrun(units) => (units.min(room(USED_MAX)), 0),
+            CounterChange::Refund(units, PastCharge { at: charged_at, .. })
+            | CounterChange::Amend(Amend::Refund { units, charged_at }) => {
                 if let Some(id) = at {
                     rings.at(id).refund(sliding, units, charged_at, now);
                 }
                 (0, 0)
             }
-            Change::Amend(Amend::Set(used)) => {
+            CounterChange::Amend(Amend::Set(used)) => {
                 let used = used.min(units);
                 (room(used), total.saturating_sub(used))
             }

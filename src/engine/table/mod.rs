@@ -89,8 +89,8 @@ use super::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 use super::time::Now;
 
 use before_images::SnapshotState;
-use cells::Cells;
-use count::{Counts, Windows};
+use cells::CellPool;
+use count::{KeyCounts, Windows};
 use rings::Rings;
 use segment::Segments;
 use shard::Shard;
@@ -119,11 +119,11 @@ pub const LIMITS_MAX: usize = 4096;
 /// All counters of an instance.
 pub struct Table {
     shards: Box<[Shard]>,
-    cells: Cells,
+    cells: CellPool,
     rings: Rings,
     shares: Shares,
-    shape: Shape,
-    counts: Counts,
+    shape: ShardLayout,
+    counts: KeyCounts,
     windows: Windows,
     permits: PermitSpaces,
     snapshots: SnapshotState,
@@ -135,14 +135,14 @@ pub struct Table {
 
 /// How keys are spread over shards.
 #[derive(Clone, Copy, Debug)]
-struct Shape {
+struct ShardLayout {
     /// There are `1 << shard_bits` shards.
     shard_bits: u32,
 }
 
 /// How much the table holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Usage {
+pub struct TableUsage {
     /// Counters that are not fresh, and shares of permits, as of the last sweep.
     pub keys: u64,
     /// The most of them that the table takes.
@@ -211,11 +211,11 @@ impl Table {
         let shard = |index| Shard::new(slots(index), &pool);
         Self {
             shards: (0..shards).map(shard).collect(),
-            cells: Cells::new(),
+            cells: CellPool::new(),
             rings: Rings::new(),
             shares: Shares::new(),
-            shape: Shape { shard_bits: shards.ilog2() },
-            counts: Counts::new(keys_max),
+            shape: ShardLayout { shard_bits: shards.ilog2() },
+            counts: KeyCounts::new(keys_max),
             windows: Windows::new(),
             permits: PermitSpaces::derive(seed),
             snapshots: SnapshotState::new(),
@@ -272,13 +272,13 @@ impl Table {
     }
 
     /// How much the table holds.
-    pub fn usage(&self) -> Usage {
+    pub fn usage(&self) -> TableUsage {
         let guard = epoch::pin();
         let slots = self.shards.iter().map(|shard| shard.slots(&guard)).sum();
         let beside = self.cells.bytes() + self.rings.bytes() + self.shares.bytes();
         let beside = beside + self.snapshots.bytes();
         let bytes = slots * size_of::<slot::Slot>() as u64 + beside;
-        Usage { keys: self.counts.all(), keys_max: self.counts.keys_max(), slots, bytes }
+        TableUsage { keys: self.counts.all(), keys_max: self.counts.keys_max(), slots, bytes }
     }
 
     #[inline]

@@ -16,7 +16,7 @@ use crate::engine::kinds::{Cell, Concurrent, Fill};
 use crate::engine::mutant::{Mutant, planted};
 use crate::engine::permit::{Permit, PermitId, Serial};
 use crate::engine::quota::{Kind, QuotaError, check_lease};
-use crate::engine::sync::Backoff;
+use crate::engine::sync::SpinWait;
 use crate::engine::time::{Nanos, Now, Timestamp};
 
 use super::before_images::BeforeImage;
@@ -174,7 +174,7 @@ impl<'t> Pinned<'t> {
         let Some(serial) = self.table.permits.serial(id) else { return };
         for number in 0..serial.shares() {
             let share = self.table.permits.key(serial, number);
-            let mut backoff = Backoff::new();
+            let mut backoff = SpinWait::new();
             while let Some(link) = self.find_share(share) {
                 // This reads without a lock. Another thread may release this share now, and the
                 // record may already belong to another share. The check under the lock decides.

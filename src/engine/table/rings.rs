@@ -13,7 +13,7 @@ use super::pool::{Piece, Pool};
 /// How many bits each count of a ring has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-pub(super) enum Class {
+pub(super) enum CountWidth {
     /// 16 bits.
     Small = 0,
     /// 32 bits.
@@ -22,7 +22,7 @@ pub(super) enum Class {
     Large = 2,
 }
 
-impl Class {
+impl CountWidth {
     const fn bits(self) -> u32 {
         match self {
             Self::Small => 16,
@@ -55,13 +55,13 @@ impl Class {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RingId {
     pub(super) number: u32,
-    class: Class,
+    class: CountWidth,
 }
 
 impl RingId {
     /// The ring with this number and class, as a payload stores them.
     pub(super) const fn new(number: u32, class: u8) -> Self {
-        Self { number, class: Class::of(class) }
+        Self { number, class: CountWidth::of(class) }
     }
 
     pub(super) const fn class(self) -> u8 {
@@ -90,9 +90,9 @@ unsafe impl<const N: usize> Piece for Words<N> {
 
 /// The rings of a table.
 pub(super) struct Rings {
-    small: Pool<Words<{ Packed::words(Class::Small.bits()) }>>,
-    medium: Pool<Words<{ Packed::words(Class::Medium.bits()) }>>,
-    large: Pool<Words<{ Packed::words(Class::Large.bits()) }>>,
+    small: Pool<Words<{ Packed::words(CountWidth::Small.bits()) }>>,
+    medium: Pool<Words<{ Packed::words(CountWidth::Medium.bits()) }>>,
+    large: Pool<Words<{ Packed::words(CountWidth::Large.bits()) }>>,
 }
 
 impl Rings {
@@ -102,9 +102,9 @@ impl Rings {
 
     fn words(&self, id: RingId) -> &[AtomicU64] {
         match id.class {
-            Class::Small => &self.small.piece(id.number).0,
-            Class::Medium => &self.medium.piece(id.number).0,
-            Class::Large => &self.large.piece(id.number).0,
+            CountWidth::Small => &self.small.piece(id.number).0,
+            CountWidth::Medium => &self.medium.piece(id.number).0,
+            CountWidth::Large => &self.large.piece(id.number).0,
         }
     }
 
@@ -115,14 +115,14 @@ impl Rings {
 
     /// A fresh ring for this limit. Debt may reach twice the limit, all of it in one sub-window.
     pub(super) fn take_for(&self, sliding: &Sliding) -> RingId {
-        let id = self.take(Class::holding(sliding.units().saturating_mul(2)));
+        let id = self.take(CountWidth::holding(sliding.units().saturating_mul(2)));
         self.at(id).clear(sliding);
         id
     }
 
     /// A ring whose counts have room for `more` units: this one, or a wider one that replaces it.
     pub(super) fn with_room(&self, id: RingId, more: u64) -> RingId {
-        let most = Class::holding(self.at(id).total().saturating_add(more));
+        let most = CountWidth::holding(self.at(id).total().saturating_add(more));
         if most <= id.class {
             return id;
         }
@@ -134,7 +134,7 @@ impl Rings {
 
     /// A new ring with these counts.
     pub(super) fn take_copy(&self, ring: &Ring) -> RingId {
-        let id = self.take(Class::holding(ring.total));
+        let id = self.take(CountWidth::holding(ring.total));
         self.at(id).write(ring);
         id
     }
@@ -148,11 +148,11 @@ impl Rings {
         copy
     }
 
-    fn take(&self, class: Class) -> RingId {
+    fn take(&self, class: CountWidth) -> RingId {
         let number = match class {
-            Class::Small => self.small.take(),
-            Class::Medium => self.medium.take(),
-            Class::Large => self.large.take(),
+            CountWidth::Small => self.small.take(),
+            CountWidth::Medium => self.medium.take(),
+            CountWidth::Large => self.large.take(),
         };
         RingId { number, class }
     }
@@ -160,9 +160,9 @@ impl Rings {
     /// Puts a ring back. The caller has locked its slot, and the slot no longer refers to the ring.
     pub(super) fn put_back(&self, id: RingId) {
         match id.class {
-            Class::Small => self.small.put_back(id.number),
-            Class::Medium => self.medium.put_back(id.number),
-            Class::Large => self.large.put_back(id.number),
+            CountWidth::Small => self.small.put_back(id.number),
+            CountWidth::Medium => self.medium.put_back(id.number),
+            CountWidth::Large => self.large.put_back(id.number),
         }
     }
 

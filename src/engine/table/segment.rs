@@ -26,12 +26,12 @@ pub(super) const fn nearest_whole(slots: u32) -> u32 {
 const _: () = assert!(SEGMENT_SLOTS.is_power_of_two());
 
 /// The pool from which all arrays of a table get their segments.
-pub(super) type Segments = Pool<Segment>;
+pub(super) type Segments = Pool<SlotSegment>;
 
-pub(super) struct Segment([Slot; SEGMENT_SLOTS]);
+pub(super) struct SlotSegment([Slot; SEGMENT_SLOTS]);
 
 // Safety: a slot is four atomic words. Zero is valid for them, and there is nothing to drop.
-unsafe impl Piece for Segment {
+unsafe impl Piece for SlotSegment {
     const FIRST_BLOCK: u32 = if cfg!(table_model) { 2 } else { 64 };
 
     #[cfg(table_model)]
@@ -50,7 +50,7 @@ unsafe impl Piece for Segment {
 
 /// The slots of one array.
 pub(super) struct Slots {
-    segments: Box<[NonNull<Segment>]>,
+    segments: Box<[NonNull<SlotSegment>]>,
     /// The numbers of the segments in the pool. They are apart from the addresses, so that a search
     /// keeps only half as much in its cache.
     numbers: Box<[u32]>,

@@ -5,13 +5,13 @@
 
 use crate::engine::charge::{Charge, PastCharge};
 use crate::engine::decision::Refusal;
-use crate::engine::kinds::Storage;
+use crate::engine::kinds::CounterStorage;
 use crate::engine::quota::Quota;
 use crate::engine::sync::Ordering;
 use crate::engine::time::Now;
 
 use super::check::{has_stale_quota, within_horizon};
-use super::locked::{Change, LockedCounter};
+use super::locked::{CounterChange, LockedCounter};
 use super::slot::SlotId;
 use super::{Pinned, Stamp};
 
@@ -27,7 +27,7 @@ impl Pinned<'_> {
         if has_units(charge)
             && let Some(locked) = self.lock_existing(SlotId::of(charge))
         {
-            self.correct(locked, charge, Change::Refund(units, past), stamp.renew());
+            self.correct(locked, charge, CounterChange::Refund(units, past), stamp.renew());
         }
     }
 
@@ -43,7 +43,7 @@ impl Pinned<'_> {
     ) -> Result<(), Refusal> {
         if has_units(charge) {
             self.help_moves(core::slice::from_ref(charge));
-            self.correct(self.lock(charge)?, charge, Change::Overrun(units), stamp.renew());
+            self.correct(self.lock(charge)?, charge, CounterChange::Overrun(units), stamp.renew());
         }
         Ok(())
     }
@@ -51,14 +51,14 @@ impl Pinned<'_> {
     /// Whether a check must not use the charge any more: its calendar windows are not the current
     /// ones, or its bucket is in use by another quota.
     pub fn is_outdated<F: FnMut() -> Now>(&self, charge: &Charge, stamp: &mut Stamp<F>) -> bool {
-        if !is_for(charge, stamp.now()) {
+        if !is_valid_at(charge, stamp.now()) {
             return true;
         }
         if !matches!(charge.quota, Quota::Bucket(_)) {
             return false;
         }
         self.lock_existing(SlotId::of(charge)).is_some_and(|locked| {
-            let is_other = self.is_of_other_quota(&locked, charge, stamp.now());
+            let is_other = self.is_used_by_other_quota(&locked, charge, stamp.now());
             self.unlock(&locked, charge.key);
             is_other
         })
@@ -71,14 +71,20 @@ impl Pinned<'_> {
     }
 
     /// Changes a counter and unlocks it. Changes nothing if the charge is not valid at `now`.
-    fn correct(&self, mut locked: LockedCounter<'_>, charge: &Charge, change: Change, now: Now) {
-        if is_for(charge, now) {
+    fn correct(
+        &self,
+        mut locked: LockedCounter<'_>,
+        charge: &Charge,
+        change: CounterChange,
+        now: Now,
+    ) {
+        if is_valid_at(charge, now) {
             self.save_before_change(&mut locked, charge.key, self.active_snapshot());
-            let is_other = self.is_of_other_quota(&locked, charge, now);
+            let is_other = self.is_used_by_other_quota(&locked, charge, now);
             if !is_other {
                 self.catch_up(&mut locked, charge, now);
             }
-            if !is_other || matches!(change, Change::Overrun(_)) {
+            if !is_other || matches!(change, CounterChange::Overrun(_)) {
                 self.change(&mut locked, charge, change, 0, now);
             }
         }
@@ -87,7 +93,12 @@ impl Pinned<'_> {
 
     /// Whether the bucket is in use by another quota. A full bucket never is, because some replicas
     /// may have swept it already, and all must decide alike.
-    fn is_of_other_quota(&self, locked: &LockedCounter<'_>, charge: &Charge, now: Now) -> bool {
+    fn is_used_by_other_quota(
+        &self,
+        locked: &LockedCounter<'_>,
+        charge: &Charge,
+        now: Now,
+    ) -> bool {
         has_stale_quota(locked.slot.meta(), charge)
             && !self.fill(locked, &charge.quota, 0, now).is_fresh()
     }
@@ -96,11 +107,11 @@ impl Pinned<'_> {
 /// Whether the charge is valid at `now`: cluster time is within the table's horizon, and a calendar
 /// charge knows the window at `now`. Only a jump of the clock leads to a window that it does not
 /// know.
-fn is_for(charge: &Charge, now: Now) -> bool {
+fn is_valid_at(charge: &Charge, now: Now) -> bool {
     let is_other = matches!(charge.quota, Quota::Calendar(calendar) if !calendar.is_for(now));
     within_horizon(now).is_ok() && !is_other
 }
 
 fn has_units(charge: &Charge) -> bool {
-    matches!(charge.quota.storage(), Storage::Numbers | Storage::Ring)
+    matches!(charge.quota.storage(), CounterStorage::Numbers | CounterStorage::Ring)
 }

@@ -20,7 +20,7 @@ use alloc::vec::Vec;
 
 use crate::engine::charge::{Charge, ChargeOn};
 use crate::engine::decision::{Reading, Verdict};
-use crate::engine::kinds::{NarrowCharge, Storage};
+use crate::engine::kinds::{CounterStorage, NarrowCharge};
 use crate::engine::mutant::{Mutant, planted};
 use crate::engine::time::Now;
 
@@ -69,7 +69,7 @@ impl Pinned<'_> {
         let mut writes: StackVec<_, COUNTERS_MAX> = StackVec::new();
         let (mut allow, mut any_absent) = (true, false);
         for (index, charge) in charges.iter().enumerate() {
-            if charge.quota.storage() == Storage::None {
+            if charge.quota.storage() == CounterStorage::None {
                 let reading = first_reading(charge);
                 allow &= reading.passes();
                 readings.push(reading);
@@ -141,14 +141,14 @@ impl Pinned<'_> {
     ) -> Option<()> {
         for charge in charges {
             match charge.quota.storage() {
-                Storage::Numbers => {
+                CounterStorage::Numbers => {
                     let shard = self.table.shard(charge.key);
                     let home = shard.home(charge.key, self.table.shape, &self.guard);
                     home.prefetch_near();
                     homes.push(home)?;
                 }
-                Storage::Ring | Storage::Permits => return None,
-                Storage::None => {}
+                CounterStorage::Ring | CounterStorage::Permits => return None,
+                CounterStorage::None => {}
             }
         }
         Some(())
@@ -208,7 +208,7 @@ impl Pinned<'_> {
 
 /// Whether two charges are on one counter.
 fn has_duplicate_key(charges: &[Charge]) -> bool {
-    let keeps = |charge: &&Charge| charge.quota.storage() != Storage::None;
+    let keeps = |charge: &&Charge| charge.quota.storage() != CounterStorage::None;
     let mut kept = charges.iter().enumerate().filter(|(_, charge)| keeps(charge));
     kept.any(|(at, charge)| {
         let id = SlotId::of(charge);

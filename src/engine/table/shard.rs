@@ -8,7 +8,7 @@ use crate::engine::key::Key;
 use crate::engine::sync::epoch::{self, Atomic, Guard, Owned, Shared};
 use crate::engine::sync::{AtomicU32, Ordering};
 
-use super::Shape;
+use super::ShardLayout;
 use super::array::{Array, Home, Located};
 use super::before_images::BeforeImageList;
 use super::probe;
@@ -44,7 +44,7 @@ pub(super) struct Search<'g> {
     shard: &'g Shard,
     array: &'g Array,
     id: SlotId,
-    shape: Shape,
+    shape: ShardLayout,
     guard: &'g Guard,
 }
 
@@ -100,7 +100,7 @@ impl Shard {
     pub(super) fn find_unless_growing<'g>(
         &self,
         id: SlotId,
-        shape: Shape,
+        shape: ShardLayout,
         guard: &'g Guard,
     ) -> Option<&'g Slot> {
         match self.home(id.key, shape, guard).locate_unless_growing(id, guard)? {
@@ -111,7 +111,7 @@ impl Shard {
 
     /// Where the search for a key begins.
     #[inline(always)]
-    pub(super) fn home<'g>(&self, key: Key, shape: Shape, guard: &'g Guard) -> Home<'g> {
+    pub(super) fn home<'g>(&self, key: Key, shape: ShardLayout, guard: &'g Guard) -> Home<'g> {
         self.array(guard).home(key, shape.shard_bits)
     }
 
@@ -138,7 +138,12 @@ impl Shard {
     }
 
     #[inline]
-    pub(super) fn search<'g>(&'g self, id: SlotId, shape: Shape, guard: &'g Guard) -> Search<'g> {
+    pub(super) fn search<'g>(
+        &'g self,
+        id: SlotId,
+        shape: ShardLayout,
+        guard: &'g Guard,
+    ) -> Search<'g> {
         self.search_from(self.array(guard), id, shape, guard)
     }
 
@@ -147,7 +152,7 @@ impl Shard {
         &'g self,
         array: &'g Array,
         id: SlotId,
-        shape: Shape,
+        shape: ShardLayout,
         guard: &'g Guard,
     ) -> Search<'g> {
         Search { shard: self, array, id, shape, guard }

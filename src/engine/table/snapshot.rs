@@ -19,7 +19,7 @@ use crate::engine::kinds::{Bucket, Calendar, Cell, Fixed, Ring};
 use crate::engine::mutant::{Mutant, planted};
 use crate::engine::quota::Kind;
 use crate::engine::sync::epoch::{self, Guard};
-use crate::engine::sync::{AtomicU64, Backoff, Ordering};
+use crate::engine::sync::{AtomicU64, Ordering, SpinWait};
 use crate::engine::time::{Nanos, Now, Timestamp};
 
 use super::array::Array;
@@ -94,7 +94,7 @@ impl Table {
         visit: &mut dyn FnMut(&Counter<'_>, Nanos),
     ) -> Option<()> {
         let mut snapshot = PreparedSnapshot::take(self)?.begin(u64::MAX);
-        let mut backoff = Backoff::new();
+        let mut backoff = SpinWait::new();
         while !snapshot.can_walk() {
             backoff.wait();
         }
@@ -417,7 +417,7 @@ impl Table {
         // A thread that still knows the last snapshot could set its tag again. Wait until it has
         // left.
         let all_left = when_all_left();
-        let mut backoff = Backoff::new();
+        let mut backoff = SpinWait::new();
         while !have_all_left(&all_left) {
             backoff.wait();
         }
@@ -463,7 +463,7 @@ impl<'a> Walk<'a, '_> {
         slot: &Slot,
         emit: &mut impl FnMut(FoundIn, &Counter<'_>),
     ) {
-        let mut backoff = Backoff::new();
+        let mut backoff = SpinWait::new();
         loop {
             // Read the word before `meta`. A thread that changes a counter after the instant sets
             // the tag before it publishes the new value, so this thread cannot see the value

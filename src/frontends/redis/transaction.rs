@@ -3,7 +3,7 @@
 //! The calls of one command, or of all between `MULTI` and `EXEC`, become one request. The store
 //! performs them atomically, and all see the same time.
 
-use crate::engine::store::{Call, Called, Field, Program, Reply, StoreError};
+use crate::engine::store::{Call, CallOutcome, Program, ReplyField, StoreError, StoreReply};
 use crate::policy::Rights;
 use crate::service::Batch;
 
@@ -228,13 +228,13 @@ pub(super) fn write(
 ) -> Result<(), String> {
     let mut called = batch.called(index).map_err(problem_message)?.iter();
     let mut next = || match called.next() {
-        Some(Called { reply, .. }) => reply.map_err(message),
+        Some(CallOutcome { reply, .. }) => reply.map_err(message),
         None => Err(undecided()),
     };
     for shape in shapes {
         let reply = match shape {
             Shape::One => next(),
-            Shape::Done => next().map(|_| Reply::One(Field::Done)),
+            Shape::Done => next().map(|_| StoreReply::One(ReplyField::Done)),
             Shape::Sum(keys) => {
                 Ok(((0..*keys).filter(|_| next() == Ok(1.into())).count() as i64).into())
             }
@@ -242,7 +242,7 @@ pub(super) fn write(
             Shape::List(keys) => {
                 reply::array(out, *keys);
                 for _ in 0..*keys {
-                    write_reply(next().unwrap_or(Reply::One(Field::Null)), version, out);
+                    write_reply(next().unwrap_or(StoreReply::One(ReplyField::Null)), version, out);
                 }
                 continue;
             }
@@ -277,17 +277,24 @@ fn message(error: StoreError) -> String {
     }
 }
 
-fn write_reply(reply: Reply, version: Version, out: &mut Vec<u8>) {
+fn write_reply(reply: StoreReply, version: Version, out: &mut Vec<u8>) {
     match reply {
-        Reply::One(Field::Null) => reply::null(out, version),
-        Reply::One(Field::Done) => reply::simple(out, "OK"),
-        Reply::One(Field::True) => reply::bulk(out, b"true"),
-        Reply::One(Field::Integer(number)) => reply::integer(out, number),
-        Reply::One(Field::Digits(number)) => reply::bulk(out, number.to_string().as_bytes()),
-        Reply::One(Field::Decimal(number)) => reply::bulk(out, decimal(number).as_bytes()),
-        Reply::List(fields) => {
+        StoreReply::One(ReplyField::Null) => reply::null(out, version),
+        StoreReply::One(ReplyField::Done) => reply::simple(out, "OK"),
+        StoreReply::One(ReplyField::True) => reply::bulk(out, b"true"),
+        StoreReply::One(ReplyField::Integer(number)) => reply::integer(out, number),
+        StoreReply::One(ReplyField::Digits(number)) => {
+            reply::bulk(out, number.to_string().as_bytes())
+        }
+        StoreReply::One(ReplyField::Decimal(number)) => {
+            reply::bulk(out, decimal(number).as_bytes())
+        }
+        StoreReply::List(fields) => {
             reply::array(out, fields.iter().flatten().count());
-            fields.into_iter().flatten().for_each(|of| write_reply(Reply::One(of), version, out));
+            fields
+                .into_iter()
+                .flatten()
+                .for_each(|of| write_reply(StoreReply::One(of), version, out));
         }
     }
 }

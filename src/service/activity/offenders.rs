@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::decision::Reading;
 use crate::engine::quota::Kind;
-use crate::engine::store::Standing;
+use crate::engine::store::QuotaUsage;
 use crate::policy::Subject;
 
 use super::lock;
@@ -102,13 +102,13 @@ impl Recorder {
     }
 
     /// Notes a key of a Redis client.
-    pub(in crate::service) fn note_stored(&mut self, subject: &Subject, standing: Standing) {
+    pub(in crate::service) fn note_stored(&mut self, subject: &Subject, usage: QuotaUsage) {
         if self.tally.is_none() {
             self.begin_batch();
         }
         let Some([denied, nearest]) = self.tally.as_deref_mut() else { return };
-        let percent = (standing.used.saturating_mul(100) / standing.quota.max(1)).min(100) as u8;
-        match standing.is_denied {
+        let percent = (usage.used.saturating_mul(100) / usage.quota.max(1)).min(100) as u8;
+        match usage.is_denied {
             true => denied.count(subject.limit(), subject.hash(), &|| *subject),
             false => nearest.raise(subject.limit(), subject.hash(), percent, &|| *subject),
         }

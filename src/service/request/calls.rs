@@ -1,7 +1,7 @@
 //! Items that call the store of Redis clients.
 
 use crate::engine::group::{self, Undecided};
-use crate::engine::store::Called;
+use crate::engine::store::CallOutcome;
 use crate::engine::table::Pinned;
 use crate::engine::time::Now;
 use crate::service::Problem;
@@ -39,7 +39,7 @@ impl Requests {
     ///
     /// # Errors
     /// Why they got no decision.
-    pub fn called(&self, index: usize) -> Result<&[Called], Problem> {
+    pub fn called(&self, index: usize) -> Result<&[CallOutcome], Problem> {
         match self.items.get(index).map(|item| item.progress) {
             Some(Progress::Counted(outcome))
                 if let group::Outcome::Called { from, to } = self.outcomes.list[outcome] =>

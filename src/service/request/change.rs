@@ -3,7 +3,7 @@
 use crate::engine::charge::Amend;
 use crate::engine::decision::Reading;
 use crate::engine::group;
-use crate::engine::kinds::Storage;
+use crate::engine::kinds::CounterStorage;
 use crate::engine::table::{Pinned, Stamp};
 use crate::engine::time::Now;
 use crate::policy::{SlotUse, short_hash};
@@ -102,7 +102,7 @@ impl Requests {
 }
 
 fn left(readings: &[Reading]) -> String {
-    let counters = readings.iter().filter(|of| of.quota.storage() != Storage::None);
+    let counters = readings.iter().filter(|of| of.quota.storage() != CounterStorage::None);
     let counters = counters.map(|of| format!("{} of {} left", of.remaining(), of.limit()));
     counters.collect::<Vec<_>>().join(", ")
 }

@@ -7,7 +7,7 @@ use hyper::StatusCode;
 use serde_json::{Map, Value};
 
 use crate::engine::key::Key;
-use crate::engine::store::Entry;
+use crate::engine::store::StoreEntry;
 use crate::engine::time::Nanos;
 use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::HttpError;
@@ -79,7 +79,7 @@ pub(super) async fn usage(
         }
     }
     let is_admin = request.access.may(Rights::ADMIN);
-    let is_meant = move |key: Key, entry: &Entry| {
+    let is_meant = move |key: Key, entry: &StoreEntry| {
         // If a part were enough, a client could guess hidden names letter by letter.
         let has = |part: &str| match is_admin {
             true => String::from_utf8_lossy(entry.name()).contains(part),
@@ -99,7 +99,7 @@ pub(super) async fn usage(
         )
     };
     let now = port.service.clock.now().time;
-    let state = |(key, entry): (Key, Entry)| {
+    let state = |(key, entry): (Key, StoreEntry)| {
         let (name, value) = match is_admin {
             true => ("key", entry.name().escape_ascii().to_string()),
             false => (HASH, format!("{:016x}", key.short())),
