@@ -14,8 +14,8 @@ use crate::frontends::http::api::header_of;
 use crate::node;
 use crate::policy::import::Overrun;
 use crate::policy::{
-    self, ChangeSort, CounterFate, Failure, Handle, LoadError, LoadErrors, Need, Policy, Slot,
-    SlotUse, Source, TestOutcome, TestReport, version_text,
+    self, AttributeSlot, ChangeSort, CounterFate, Handle, LoadError, LoadErrors, Need, Policy,
+    SlotUse, Source, TestFailure, TestOutcome, TestReport, version_text,
 };
 
 use super::http::Node;
@@ -297,14 +297,14 @@ fn apis(policy: &Policy) -> impl Iterator<Item = &Handle> {
 }
 
 /// The attributes that requests of an API bring besides method and path.
-fn attributes_of(api: &Handle) -> impl Iterator<Item = &Slot> {
+fn attributes_of(api: &Handle) -> impl Iterator<Item = &AttributeSlot> {
     api.slots().iter().filter(|slot| slot.slot_use != SlotUse::Route)
 }
 
 /// The attributes of an API as a table, or nothing if it reads none.
 fn attributes(api: &Handle) -> String {
     let identities: Vec<&str> = api.identities().collect();
-    let row = |slot: &Slot| {
+    let row = |slot: &AttributeSlot| {
         let need = match slot.need {
             Need::Required => "yes".to_owned(),
             Need::Recorded => format!("yes, or {}", identities.join(" or ")),
@@ -481,7 +481,7 @@ fn outcome_as_json(outcome: &TestOutcome) -> Value {
     let failures: Vec<Value> = failures
         .iter()
         .map(|failure| {
-            let Failure { line, send, time: (time, times), what, found, expected } = failure;
+            let TestFailure { line, send, time: (time, times), what, found, expected } = failure;
             json!({
                 "line": line, "send": send, "time": time, "times": times, "what": what,
                 "found": found, "expected": expected,

@@ -5,7 +5,7 @@ use core::fmt::Write;
 use std::collections::{HashMap, HashSet};
 
 use super::compiled::{LimitInfo, Policy};
-use super::page::{CLASS, Entry, Page, Row, Section, Setting, classes_in};
+use super::page::{CLASS, Page, PageEntry, PageSection, PageSetting, Row, classes_in};
 use super::runtime::handle::Handle;
 use super::text::words::Mode;
 
@@ -78,18 +78,19 @@ fn count(number: usize, thing: &str) -> String {
 }
 
 fn write_page(page: &Page<'_>) -> String {
-    let of = |section: Section| page.entries.iter().filter(move |of| of.section == section);
-    let routes = |class: &Entry<'_>| class.settings.iter().map(Setting::values).collect();
+    let of = |section: PageSection| page.entries.iter().filter(move |of| of.section == section);
+    let routes = |class: &PageEntry<'_>| class.settings.iter().map(PageSetting::values).collect();
     let mut classes: Rows =
-        of(Section::Class).map(|class| (class.name.clone(), routes(class))).collect();
+        of(PageSection::Class).map(|class| (class.name.clone(), routes(class))).collect();
     let short_classes = short_classes(&page.entries);
-    let api = of(Section::Api).flat_map(|api| &api.settings).filter(|setting| !setting.is_default);
+    let api =
+        of(PageSection::Api).flat_map(|api| &api.settings).filter(|setting| !setting.is_default);
     let api = api.map(|setting| (setting.name.to_owned(), setting.values())).collect();
     let limits: Rows =
-        of(Section::Limit).map(|of| (of.name.clone(), limit(of, &short_classes))).collect();
+        of(PageSection::Limit).map(|of| (of.name.clone(), limit(of, &short_classes))).collect();
     // In the order in which they are tried.
-    let rules: Rows = of(Section::Deny)
-        .chain(of(Section::Bypass))
+    let rules: Rows = of(PageSection::Deny)
+        .chain(of(PageSection::Bypass))
         .map(|of| {
             let settings = of.settings.iter().filter(|setting| !setting.is_default);
             let settings = settings.map(|setting| phrase(setting, &short_classes));
@@ -101,13 +102,13 @@ fn write_page(page: &Page<'_>) -> String {
     let named: HashSet<&str> = texts.flat_map(|text| classes_in(text)).collect();
     classes.retain(|(name, _)| named.contains(&**name));
     let headers = |of_reply: usize| {
-        let value = |header: &Entry<'_>| {
+        let value = |header: &PageEntry<'_>| {
             let value = header.settings.get(of_reply).filter(|value| !value.is_default)?;
             Some((header.name.clone(), value.values()))
         };
-        of(Section::Header).filter_map(value).collect::<Rows>()
+        of(PageSection::Header).filter_map(value).collect::<Rows>()
     };
-    let by_denial = |of: &Entry<'_>, name: &str| -> Rows {
+    let by_denial = |of: &PageEntry<'_>, name: &str| -> Rows {
         let rows = of.settings.iter().flat_map(|setting| &setting.rows);
         let is_one = rows.clone().count() == 1;
         rows.map(|Row { case, value }| match case.as_str() {
@@ -120,11 +121,11 @@ fn write_page(page: &Page<'_>) -> String {
     let mut denials =
         vec![("status".to_owned(), "429, if the limit or rule names no other".to_owned())];
     denials.extend(headers(2));
-    denials.extend(of(Section::Body).flat_map(|body| by_denial(body, "body")));
-    if of(Section::Body).next().is_none() {
+    denials.extend(of(PageSection::Body).flat_map(|body| by_denial(body, "body")));
+    if of(PageSection::Body).next().is_none() {
         denials.push(("body".to_owned(), "none".to_owned()));
     }
-    let texts = of(Section::Text).flat_map(|text| by_denial(text, &text.name)).collect();
+    let texts = of(PageSection::Text).flat_map(|text| by_denial(text, &text.name)).collect();
     let sections: [(&str, Rows); 8] = [
         ("", api),
         ("limits", limits),
@@ -148,7 +149,7 @@ fn write_page(page: &Page<'_>) -> String {
 
 /// A limit in words: `bucket 60/min burst 120 · per team · on POST /v1/images`. If it has several
 /// quotas, they are in a table below.
-fn limit(limit: &Entry<'_>, short_classes: &HashMap<&str, String>) -> String {
+fn limit(limit: &PageEntry<'_>, short_classes: &HashMap<&str, String>) -> String {
     let Some((quota, others)) = limit.settings.split_first() else { return String::new() };
     let is_table = quota.rows.iter().any(|row| !row.case.is_empty());
     let quota_text = if is_table { quota.name.to_owned() } else { quota.phrase() };
@@ -163,16 +164,18 @@ fn limit(limit: &Entry<'_>, short_classes: &HashMap<&str, String>) -> String {
 }
 
 /// The routes of classes that are short enough to stand for the class's name.
-pub(super) fn short_classes<'p>(entries: &'p [Entry<'_>]) -> HashMap<&'p str, String> {
-    let classes = entries.iter().filter(|entry| entry.section == Section::Class);
+pub(super) fn short_classes<'p>(entries: &'p [PageEntry<'_>]) -> HashMap<&'p str, String> {
+    let classes = entries.iter().filter(|entry| entry.section == PageSection::Class);
     classes
-        .map(|class| (&*class.name, class.settings.iter().map(Setting::values).collect::<String>()))
+        .map(|class| {
+            (&*class.name, class.settings.iter().map(PageSetting::values).collect::<String>())
+        })
         .filter(|(_, routes)| routes.chars().count() <= INLINE_ROUTES_CHARS_MAX)
         .collect()
 }
 
 /// A setting in words, with the routes of short classes instead of their names.
-pub(super) fn phrase(setting: &Setting, short_classes: &HashMap<&str, String>) -> String {
+pub(super) fn phrase(setting: &PageSetting, short_classes: &HashMap<&str, String>) -> String {
     let routes = |row: &Row| {
         let class = row.case.strip_prefix(CLASS).filter(|_| row.value.is_empty())?;
         short_classes.get(class).cloned()

@@ -7,7 +7,7 @@ use crate::engine::quota::Kind;
 
 use super::compiled::Policy;
 use super::describe::{columns, phrase, short_classes};
-use super::page::{Entry, Page, Row, Section, Setting, classes_in};
+use super::page::{Page, PageEntry, PageSection, PageSetting, Row, classes_in};
 use super::runtime::limit::Limit;
 
 /// The most characters of one setting of an entry that is new or gone.
@@ -126,15 +126,15 @@ pub fn diff(old: &Policy, new: &Policy) -> Vec<Change> {
 }
 
 /// What is on the page of an API. Nothing if there is no such API.
-fn entries<'p, 'a>(pages: &'p [Page<'a>], api: &str) -> &'p [Entry<'a>] {
+fn entries<'p, 'a>(pages: &'p [Page<'a>], api: &str) -> &'p [PageEntry<'a>] {
     let index = pages.binary_search_by(|page| page.api.cmp(api));
     index.map_or(&[], |index| &pages[index].entries)
 }
 
-fn compare(api: &str, old: &[Entry<'_>], new: &[Entry<'_>], changes: &mut Vec<Change>) {
+fn compare(api: &str, old: &[PageEntry<'_>], new: &[PageEntry<'_>], changes: &mut Vec<Change>) {
     // The names of headers have no case.
-    let id = |entry: &Entry<'_>| match entry.section {
-        Section::Header => (entry.section, entry.name.to_ascii_lowercase()),
+    let id = |entry: &PageEntry<'_>| match entry.section {
+        PageSection::Header => (entry.section, entry.name.to_ascii_lowercase()),
         section => (section, entry.name.clone()),
     };
     // Rules may have the same name. They are paired in their order.
@@ -152,13 +152,13 @@ fn compare(api: &str, old: &[Entry<'_>], new: &[Entry<'_>], changes: &mut Vec<Ch
             continue;
         };
         let before = &old[index];
-        if matches!(entry.section, Section::Deny | Section::Bypass) {
+        if matches!(entry.section, PageSection::Deny | PageSection::Bypass) {
             rules.push(index);
         }
         let settings = before.settings.iter().zip(&entry.settings);
         let details: Vec<String> = settings.filter_map(|(old, new)| difference(old, new)).collect();
         if !details.is_empty() {
-            if entry.section == Section::Class {
+            if entry.section == PageSection::Class {
                 class_changes.push(changes.len());
             }
             let fate = fate(&before.windows, &entry.windows);
@@ -189,7 +189,7 @@ fn compare(api: &str, old: &[Entry<'_>], new: &[Entry<'_>], changes: &mut Vec<Ch
             let Some(users) = users.get(change.name.as_str()) else { continue };
             change.details.push(format!("used by {}", users.join(", ")));
             // A limit keeps its counters if its routes change.
-            let limits = users.iter().any(|user| user.starts_with(Section::Limit.name()));
+            let limits = users.iter().any(|user| user.starts_with(PageSection::Limit.name()));
             change.counters = limits.then_some(CounterFate::Kept);
         }
     }
@@ -197,7 +197,7 @@ fn compare(api: &str, old: &[Entry<'_>], new: &[Entry<'_>], changes: &mut Vec<Ch
 
 fn change(
     api: &str,
-    entry: &Entry<'_>,
+    entry: &PageEntry<'_>,
     sort: ChangeSort,
     details: Vec<String>,
     counters: Option<CounterFate>,
@@ -207,16 +207,16 @@ fn change(
 }
 
 /// The settings of an entry that the other policy does not have.
-fn phrases(entry: &Entry<'_>, classes: &HashMap<&str, String>) -> Vec<String> {
+fn phrases(entry: &PageEntry<'_>, classes: &HashMap<&str, String>) -> Vec<String> {
     let settings = entry.settings.iter().filter(|setting| !setting.is_default);
     settings.map(|setting| part(&phrase(setting, classes), 0, PHRASE_CHARS_MAX)).collect()
 }
 
 /// The limits and rules that are for each class.
-fn users_of_classes<'a>(entries: &'a [Entry<'_>]) -> HashMap<&'a str, Vec<String>> {
+fn users_of_classes<'a>(entries: &'a [PageEntry<'_>]) -> HashMap<&'a str, Vec<String>> {
     let mut users: HashMap<&str, Vec<String>> = HashMap::new();
     for entry in entries {
-        if !matches!(entry.section, Section::Limit | Section::Deny | Section::Bypass) {
+        if !matches!(entry.section, PageSection::Limit | PageSection::Deny | PageSection::Bypass) {
             continue;
         }
         let user = format!("{} {}", entry.section.name(), entry.name);
@@ -252,7 +252,7 @@ fn fate(old: &[&Limit], new: &[&Limit]) -> Option<CounterFate> {
 }
 
 /// How a setting differs: `status 429 → 403`. `None` if it does not.
-fn difference(old: &Setting, new: &Setting) -> Option<String> {
+fn difference(old: &PageSetting, new: &PageSetting) -> Option<String> {
     if old.name != new.name {
         return Some(contrast(&old.phrase(), &new.phrase()));
     }

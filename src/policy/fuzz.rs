@@ -14,7 +14,7 @@ use super::datetime::{Anchor, Zone, boundaries, parse_rfc3339, write_rfc3339};
 use super::path::normalize;
 use super::runtime::address;
 use super::runtime::resolve::RouteBuffers;
-use super::text::amount::{Measure, amount_alone, span};
+use super::text::amount::{Measure, amount_alone, read_duration};
 use super::text::quota::{QuotaContext, QuotaText, format_quota};
 use super::text::route::Route;
 use super::{
@@ -321,7 +321,7 @@ pub(crate) fn texts(input: &[u8]) {
         (5, Some(text)) => template(text),
         (6 | 7, _) => {
             let _ = address::parse(rest);
-            if let Some(net) = text.and_then(address::Net::parse) {
+            if let Some(net) = text.and_then(address::IpNetwork::parse) {
                 net.holds(b"1.2.3.4");
                 net.holds(b"::1");
             }
@@ -370,7 +370,7 @@ fn quota(text: &str) {
             has_place(error.at);
         }
     }
-    if let Err(error) = span(text) {
+    if let Err(error) = read_duration(text) {
         has_place(error.at);
     }
 }

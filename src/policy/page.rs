@@ -13,7 +13,7 @@ use super::compiled::Policy;
 use super::maxima::VALUE_BYTES_MAX;
 use super::runtime::handle::Handle;
 use super::runtime::limit::Limit;
-use super::runtime::reply::Header;
+use super::runtime::reply::ReplyHeader;
 use super::runtime::template::{Figure, Placeholder, ShownLimit, Template, TemplatePart};
 use super::text::amount::format_duration;
 use super::text::document::{
@@ -32,12 +32,12 @@ const NONE: &str = "none";
 /// One API.
 pub(super) struct Page<'a> {
     pub(super) api: &'a str,
-    pub(super) entries: Vec<Entry<'a>>,
+    pub(super) entries: Vec<PageEntry<'a>>,
 }
 
 /// What an entry of a page is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Section {
+pub(super) enum PageSection {
     /// The API itself, with its tiers.
     Api,
     Limit,
@@ -49,7 +49,7 @@ pub(super) enum Section {
     Body,
 }
 
-impl Section {
+impl PageSection {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Api => "api",
@@ -65,18 +65,18 @@ impl Section {
 }
 
 /// A limit, a rule, a header and so on.
-pub(super) struct Entry<'a> {
-    pub(super) section: Section,
+pub(super) struct PageEntry<'a> {
+    pub(super) section: PageSection,
     /// Its name. A rule without a code is named by its conditions.
     pub(super) name: String,
     /// All entries of a section have the same settings in the same order.
-    pub(super) settings: Vec<Setting>,
+    pub(super) settings: Vec<PageSetting>,
     /// The windows of a limit. Empty for a cap, and for a limit that is off.
     pub(super) windows: Vec<&'a Limit>,
 }
 
 /// One setting of an entry.
-pub(super) struct Setting {
+pub(super) struct PageSetting {
     pub(super) name: &'static str,
     /// There is at least one.
     pub(super) rows: Vec<Row>,
@@ -108,7 +108,7 @@ impl Row {
     }
 }
 
-impl Setting {
+impl PageSetting {
     fn new(name: &'static str, value: impl Into<String>, default: &str) -> Self {
         let value = value.into();
         Self { name, is_default: value == default, rows: vec![Row::new("", value)] }
@@ -134,8 +134,8 @@ impl Setting {
     }
 }
 
-impl Entry<'_> {
-    fn new(section: Section, name: impl Into<String>, settings: Vec<Setting>) -> Self {
+impl PageEntry<'_> {
+    fn new(section: PageSection, name: impl Into<String>, settings: Vec<PageSetting>) -> Self {
         Self { section, name: name.into(), settings, windows: Vec::new() }
     }
 }
@@ -166,23 +166,23 @@ impl<'a> Page<'a> {
             body_type,
         } = text;
         let settings = vec![
-            Setting::list("tiers", tiers.iter().map(tier).collect(), NONE),
-            Setting::new("tier_default", value_or_none(tier_default.as_ref()), NONE),
-            Setting::new("subject.account", joined(identities, NONE), NONE),
-            Setting::list("log_attrs", values(log_attributes), NONE),
-            Setting::new("denied.type", body_type.name(), BodyType::Json.name()),
+            PageSetting::list("tiers", tiers.iter().map(tier).collect(), NONE),
+            PageSetting::new("tier_default", value_or_none(tier_default.as_ref()), NONE),
+            PageSetting::new("subject.account", joined(identities, NONE), NONE),
+            PageSetting::list("log_attrs", values(log_attributes), NONE),
+            PageSetting::new("denied.type", body_type.name(), BodyType::Json.name()),
         ];
-        let mut entries = vec![Entry::new(Section::Api, "", settings)];
+        let mut entries = vec![PageEntry::new(PageSection::Api, "", settings)];
         entries.extend(limits.iter().map(|text| limit(text, handle)));
         entries.extend(rules.iter().map(rule));
         entries.extend(classes.iter().map(class));
         let templates = Templates { handle, texts };
         entries.extend(handle.reply.headers.iter().map(|header| templates.header(header)));
         for (name, texts) in texts {
-            entries.push(Entry::new(Section::Text, &name.value, vec![by_denial(texts)]));
+            entries.push(PageEntry::new(PageSection::Text, &name.value, vec![by_denial(texts)]));
         }
         if !body.is_empty() {
-            entries.push(Entry::new(Section::Body, "", vec![by_denial(body)]));
+            entries.push(PageEntry::new(PageSection::Body, "", vec![by_denial(body)]));
         }
         Self { api: &name.value, entries }
     }
@@ -208,29 +208,29 @@ fn tier(TierText { name, display }: &TierText) -> String {
     }
 }
 
-fn class<'a>(ClassText { name, routes }: &ClassText) -> Entry<'a> {
+fn class<'a>(ClassText { name, routes }: &ClassText) -> PageEntry<'a> {
     let routes = routes.iter().map(|route| route.route.text().to_owned()).collect();
-    Entry::new(Section::Class, &name.value, vec![Setting::list("", routes, NONE)])
+    PageEntry::new(PageSection::Class, &name.value, vec![PageSetting::list("", routes, NONE)])
 }
 
-fn rule<'a>(RuleText { denies, when, unless, status, code }: &RuleText) -> Entry<'a> {
-    let section = if *denies { Section::Deny } else { Section::Bypass };
-    let mut when = Setting::list("when", matches(when), "always");
-    let mut unless = Setting::list("unless", matches(unless), NONE);
+fn rule<'a>(RuleText { denies, when, unless, status, code }: &RuleText) -> PageEntry<'a> {
+    let section = if *denies { PageSection::Deny } else { PageSection::Bypass };
+    let mut when = PageSetting::list("when", matches(when), "always");
+    let mut unless = PageSetting::list("unless", matches(unless), NONE);
     let name = match code {
         Some(code) => code.value.clone(),
         None => {
             let conditions = [&when, &unless].into_iter().filter(|of| !of.is_default);
-            let name = conditions.map(Setting::phrase).collect::<Vec<_>>().join(" ");
+            let name = conditions.map(PageSetting::phrase).collect::<Vec<_>>().join(" ");
             (when.is_default, unless.is_default) = (true, true);
             name
         }
     };
     let status = if *denies { status.to_string() } else { NONE.to_owned() };
-    Entry::new(section, name, vec![when, unless, Setting::new("status", status, NONE)])
+    PageEntry::new(section, name, vec![when, unless, PageSetting::new("status", status, NONE)])
 }
 
-pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> Entry<'a> {
+pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a> {
     let LimitText {
         name,
         on,
@@ -265,7 +265,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> Entry<'a> {
             windows.collect::<Vec<_>>().join(", ")
         }
     };
-    let quotas = Setting { name: kind.name(), rows: rows(quotas, &quota), is_default: false };
+    let quotas = PageSetting { name: kind.name(), rows: rows(quotas, &quota), is_default: false };
     let costs = rows(costs, &u64::to_string);
     let is_one = costs.iter().all(|row| row.case.is_empty() && row.value == "1");
     let duration = |span: Option<Nanos>| span.map_or(NONE.to_owned(), format_duration);
@@ -285,35 +285,42 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> Entry<'a> {
     let returns = *unsettled == Some(Unsettled::Returned) && *kind != Kind::Level;
     let settings = vec![
         quotas,
-        Setting::new("meter", meter.as_ref().map_or(REQUESTS, |meter| &meter.value), REQUESTS),
+        PageSetting::new("meter", meter.as_ref().map_or(REQUESTS, |meter| &meter.value), REQUESTS),
         match per.as_slice() {
             // A cap looks at one request alone.
-            [] if *kind == Kind::Cap => Setting::new("per", "request", "request"),
-            [] => Setting::new("", "all callers together", ""),
-            per => Setting::new("per", joined(per, ""), ""),
+            [] if *kind == Kind::Cap => PageSetting::new("per", "request", "request"),
+            [] => PageSetting::new("", "all callers together", ""),
+            per => PageSetting::new("per", joined(per, ""), ""),
         },
-        Setting::list("on", on.as_deref().map_or(Vec::new(), matches), "every request"),
-        Setting::list("except", matches(except), NONE),
-        Setting { name: "cost", rows: costs, is_default: is_one },
-        Setting::new("align", align, "clock"),
-        Setting::new("tz", tz.as_ref().map_or("UTC", |tz| &tz.value), "UTC"),
-        Setting::new("anchor", value_or_none(anchor.as_ref()), NONE),
-        Setting::new("lease", duration((*kind == Kind::Concurrent).then_some(*lease)), NONE),
-        Setting::new("block", duration((*block != Nanos::ZERO).then_some(*block)), NONE),
-        Setting::new("retry_after", duration(*retry_after), NONE),
-        Setting::new("charge", charge, "allowed"),
-        Setting::new("unsettled", if returns { "returned" } else { "kept" }, "kept"),
-        Setting::new("status", status.to_string(), "429"),
-        Setting::new("warn", warn.map_or(NONE.to_owned(), |warn| format!("{warn}%")), NONE),
-        Setting::list("notify", notify.iter().map(|share| format!("{share}%")).collect(), NONE),
-        Setting::new("max_keys", keys_max.map_or(NONE.to_owned(), |max| max.to_string()), NONE),
-        Setting::new("when_unavailable", when_unavailable.name(), WhenUnavailable::Allow.name()),
-        Setting::new("missing", if *skip_missing { "skip" } else { "deny" }, "deny"),
-        Setting::new("mode", mode.name(), Mode::Enforce.name()),
+        PageSetting::list("on", on.as_deref().map_or(Vec::new(), matches), "every request"),
+        PageSetting::list("except", matches(except), NONE),
+        PageSetting { name: "cost", rows: costs, is_default: is_one },
+        PageSetting::new("align", align, "clock"),
+        PageSetting::new("tz", tz.as_ref().map_or("UTC", |tz| &tz.value), "UTC"),
+        PageSetting::new("anchor", value_or_none(anchor.as_ref()), NONE),
+        PageSetting::new("lease", duration((*kind == Kind::Concurrent).then_some(*lease)), NONE),
+        PageSetting::new("block", duration((*block != Nanos::ZERO).then_some(*block)), NONE),
+        PageSetting::new("retry_after", duration(*retry_after), NONE),
+        PageSetting::new("charge", charge, "allowed"),
+        PageSetting::new("unsettled", if returns { "returned" } else { "kept" }, "kept"),
+        PageSetting::new("status", status.to_string(), "429"),
+        PageSetting::new("warn", warn.map_or(NONE.to_owned(), |warn| format!("{warn}%")), NONE),
+        PageSetting::list("notify", notify.iter().map(|share| format!("{share}%")).collect(), NONE),
+        PageSetting::new("max_keys", keys_max.map_or(NONE.to_owned(), |max| max.to_string()), NONE),
+        PageSetting::new(
+            "when_unavailable",
+            when_unavailable.name(),
+            WhenUnavailable::Allow.name(),
+        ),
+        PageSetting::new("missing", if *skip_missing { "skip" } else { "deny" }, "deny"),
+        PageSetting::new("mode", mode.name(), Mode::Enforce.name()),
     ];
     let counts = *mode != Mode::Off && *kind != Kind::Cap;
     let windows = handle.limits().iter().filter(|limit| counts && *limit.name == *name.value);
-    Entry { windows: windows.collect(), ..Entry::new(Section::Limit, &name.value, settings) }
+    PageEntry {
+        windows: windows.collect(),
+        ..PageEntry::new(PageSection::Limit, &name.value, settings)
+    }
 }
 
 /// What each entry of `on`, `except`, `when` or `unless` matches: a route, a class, or a condition
@@ -382,12 +389,12 @@ fn rows<T>(tree: &ValueTree<T>, write: &impl Fn(&T) -> String) -> Vec<Row> {
 }
 
 /// One row for each cause of a denial that has a text.
-fn by_denial(texts: &TextsByDenial) -> Setting {
+fn by_denial(texts: &TextsByDenial) -> PageSetting {
     let row = |(key, text): &(Option<Text>, Text)| {
         let key = key.as_ref().map_or("", |key| &key.value);
         Row::new(if key == OTHERS { "" } else { key }, &*text.value)
     };
-    Setting { name: "", rows: texts.iter().map(row).collect(), is_default: false }
+    PageSetting { name: "", rows: texts.iter().map(row).collect(), is_default: false }
 }
 
 /// Writes compiled templates in policy syntax.
@@ -397,18 +404,21 @@ struct Templates<'a> {
 }
 
 impl Templates<'_> {
-    fn header<'a>(&self, Header { name, always, warned, denied }: &Header) -> Entry<'a> {
+    fn header<'a>(
+        &self,
+        ReplyHeader { name, always, warned, denied }: &ReplyHeader,
+    ) -> PageEntry<'a> {
         let value = |of: &Option<Option<Template>>| match of {
             None => NONE.to_owned(),
             Some(None) => "left out".to_owned(),
             Some(Some(template)) => template.parts.iter().map(|part| self.part(part)).collect(),
         };
         let settings = vec![
-            Setting::new("always", value(always), NONE),
-            Setting::new("warned", value(warned), NONE),
-            Setting::new("denied", value(denied), NONE),
+            PageSetting::new("always", value(always), NONE),
+            PageSetting::new("warned", value(warned), NONE),
+            PageSetting::new("denied", value(denied), NONE),
         ];
-        Entry::new(Section::Header, &**name, settings)
+        PageEntry::new(PageSection::Header, &**name, settings)
     }
 
     fn part(&self, part: &TemplatePart) -> String {

@@ -66,7 +66,7 @@ impl Rights {
     }
 
     /// These rights and more.
-    pub const fn and(self, more: Self) -> Self {
+    pub const fn union(self, more: Self) -> Self {
         Self(self.0 | more.0)
     }
 
@@ -83,7 +83,7 @@ impl Rights {
         text.split(',').map(str::trim).try_fold(Self::NONE, |rights, name| {
             let known = Self::NAMES.into_iter().chain([("all", Self::ALL)]);
             match known.clone().find(|(known, _)| *known == name) {
-                Some((_, right)) => Ok(rights.and(right)),
+                Some((_, right)) => Ok(rights.union(right)),
                 None => {
                     let known: Vec<&str> = known.map(|(name, _)| name).collect();
                     Err(format!("a right must be one of {}, but is `{name}`", known.join(", ")))

@@ -19,8 +19,8 @@ use crate::engine::table::{Pinned, Stamp};
 use crate::engine::time::{Now, Timestamp};
 use crate::metrics::cells::{self, Protocol, Worker};
 use crate::policy::{
-    Context, Handle, Lack, OperatorChange, Request, ResolveError, Resolved, Scratch, SetCounter,
-    SetCounters, SingleLimit, Slot, WhenUnavailable,
+    AttributeSlot, Context, Handle, Lack, OperatorChange, Request, ResolveError, Resolved, Scratch,
+    SetCounter, SetCounters, SingleLimit, WhenUnavailable,
 };
 
 use super::activity::Recorder;
@@ -361,7 +361,7 @@ impl Decider {
         let Problem::Resolve(ResolveError::BadAttribute { limit, slot, .. }) = *problem else {
             return false;
         };
-        if let Some(Slot { number, .. }) = handle.slots().get(usize::from(slot)) {
+        if let Some(AttributeSlot { number, .. }) = handle.slots().get(usize::from(slot)) {
             self.cells.rule(*number).add(1);
             let (cause, missing) = (Cause::Attribute(*number), Some(slot));
             let due = DueDenial { cause, index: limit, missing };

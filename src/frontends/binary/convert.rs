@@ -335,10 +335,10 @@ pub(super) fn rights(op: Op) -> Rights {
         Op::CHECK | Op::REPORT | Op::SESSION => Rights::CHECK,
         Op::RESERVE | Op::PROLONG | Op::SETTLE | Op::CANCEL => Rights::CHECK,
         Op::PEEK => Rights::PEEK,
-        Op::CHECK_INLINE => Rights::CHECK.and(Rights::INLINE),
-        Op::PEEK_INLINE => Rights::PEEK.and(Rights::INLINE),
+        Op::CHECK_INLINE => Rights::CHECK.union(Rights::INLINE),
+        Op::PEEK_INLINE => Rights::PEEK.union(Rights::INLINE),
         Op::SET | Op::ADJUST => Rights::ADJUST,
-        Op::SET_INLINE | Op::ADJUST_INLINE => Rights::ADJUST.and(Rights::INLINE),
+        Op::SET_INLINE | Op::ADJUST_INLINE => Rights::ADJUST.union(Rights::INLINE),
         Op::RELEASE | Op::RENEW => Rights::PERMITS,
         _ => Rights::NONE,
     }

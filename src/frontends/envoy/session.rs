@@ -74,7 +74,7 @@ async fn should_rate_limit(
         Action::Release(_) => Rights::PERMITS,
     });
     let rates = call.descriptors.iter().filter_map(|descriptor| descriptor.rate);
-    let needed = needed.chain(rates.map(|_| Rights::INLINE)).fold(Rights::NONE, Rights::and);
+    let needed = needed.chain(rates.map(|_| Rights::INLINE)).fold(Rights::NONE, Rights::union);
     access
         .check(needed, call.handle)
         .map_err(|message| CallError::new(Code::PermissionDenied, message))?;

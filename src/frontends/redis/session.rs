@@ -141,7 +141,7 @@ impl Session {
             b"TOLL.RESERVE" | b"TOLL.PROLONG" | b"TOLL.SETTLE" | b"TOLL.CANCEL" => Rights::CHECK,
             b"TOLL.PEEK" => Rights::PEEK,
             b"TOLL.RELEASE" | b"TOLL.RENEW" => Rights::PERMITS,
-            b"DEL" | b"UNLINK" => Rights::ADJUST.and(Rights::INLINE),
+            b"DEL" | b"UNLINK" => Rights::ADJUST.union(Rights::INLINE),
             _ => {
                 return self.run_builtin(
                     &upper,
@@ -184,7 +184,7 @@ impl Session {
         batch: &mut Batch,
     ) -> Result<usize, String> {
         let command = throttle::parse(arguments, &service.inline.bucket, &mut self.last_quota)?;
-        let needed = Rights::INLINE.and(match command {
+        let needed = Rights::INLINE.union(match command {
             Throttle::Take(_) => Rights::CHECK,
             Throttle::GiveBack(..) => Rights::ADJUST,
         });

@@ -64,9 +64,9 @@ impl Calls {
     fn rights(&self) -> Rights {
         let right = |is_needed, right| if is_needed { right } else { Rights::NONE };
         Rights::INLINE
-            .and(right(self.reads, Rights::PEEK))
-            .and(right(self.writes, Rights::CHECK))
-            .and(right(self.deletes || self.clears, Rights::ADJUST))
+            .union(right(self.reads, Rights::PEEK))
+            .union(right(self.writes, Rights::CHECK))
+            .union(right(self.deletes || self.clears, Rights::ADJUST))
     }
 }
 

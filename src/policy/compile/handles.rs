@@ -9,13 +9,13 @@ use crate::engine::charge::CHARGES_MAX;
 use crate::engine::quota::Kind;
 use crate::policy::fingerprint::Fingerprint;
 use crate::policy::maxima::{METERS_MAX, SLOTS_MAX};
-use crate::policy::runtime::handle::{AccountSlots, Handle, Need, Slot, SlotUse};
+use crate::policy::runtime::handle::{AccountSlots, AttributeSlot, Handle, Need, SlotUse};
 use crate::policy::runtime::identities::IdentityHasher;
 use crate::policy::runtime::key::KeyPart;
 use crate::policy::runtime::limit::Limit;
 use crate::policy::runtime::matcher::{Condition, Matcher};
 use crate::policy::runtime::prepared::PreparedCharges;
-use crate::policy::runtime::reply::{Header, ReplyTemplates};
+use crate::policy::runtime::reply::{ReplyHeader, ReplyTemplates};
 use crate::policy::runtime::route_index::RouteIndex;
 use crate::policy::runtime::router::{BitSet, RouteSetId, Router};
 use crate::policy::runtime::single_limit::SingleLimit;
@@ -68,7 +68,7 @@ struct Class {
 }
 
 /// What all handles of an API have in common.
-struct Shared {
+struct CommonToHandles {
     router: Arc<Router>,
     reply: Arc<ReplyTemplates>,
     /// Attributes that replies or the log show.
@@ -119,7 +119,7 @@ impl Compiler<'_> {
         shown.sort_unstable();
         shown.dedup();
         let router = Arc::new(core::mem::take(&mut self.routes).into_router());
-        let shared = Shared { router, reply: Arc::new(reply), shown, rules };
+        let shared = CommonToHandles { router, reply: Arc::new(reply), shown, rules };
         core::iter::once(None)
             .chain(classes.iter().map(Some))
             .zip(limits)
@@ -162,11 +162,11 @@ impl Compiler<'_> {
         &mut self,
         class: Option<&Class>,
         limits: &[&ApiLimit],
-        shared: &Shared,
+        shared: &CommonToHandles,
         limits_of_api: usize,
     ) -> Handle {
         let text = self.text;
-        let Shared { router, reply, .. } = shared;
+        let CommonToHandles { router, reply, .. } = shared;
         let known = match class {
             None => KnownRoutes { sets: BitSet::default(), is_complete: false },
             Some(class) => known_routes(class, limits, &shared.rules),
@@ -229,7 +229,7 @@ impl Compiler<'_> {
                 (when, unless)
             })
             .collect();
-        let constant = |header: &Header| {
+        let constant = |header: &ReplyHeader| {
             let value = header.constant_on_denial()?;
             Some((header.name.clone(), Box::from(value)))
         };
@@ -302,13 +302,13 @@ impl Compiler<'_> {
         &self,
         needs_router: bool,
         limits: &[&ApiLimit],
-        Shared { reply, shown, .. }: &Shared,
-    ) -> (Vec<Slot>, Vec<Option<u16>>) {
+        CommonToHandles { reply, shown, .. }: &CommonToHandles,
+    ) -> (Vec<AttributeSlot>, Vec<Option<u16>>) {
         let mut slots = Vec::new();
         if needs_router {
             for name in ["method", "path"] {
                 let (slot_use, need) = (SlotUse::Route, Need::Required);
-                slots.push(Slot { name: name.into(), slot_use, need, number: 0 });
+                slots.push(AttributeSlot { name: name.into(), slot_use, need, number: 0 });
             }
         }
         let selects: Vec<u16> = limits
@@ -365,7 +365,7 @@ impl Compiler<'_> {
                 (true, false) => Need::Required,
             };
             attribute_slots[usize::from(index)] = Some(slots.len() as u16);
-            slots.push(Slot { name: name.as_str().into(), slot_use, need, number: 0 });
+            slots.push(AttributeSlot { name: name.as_str().into(), slot_use, need, number: 0 });
         }
         (slots, attribute_slots)
     }

@@ -20,7 +20,7 @@ use crate::policy::runtime::router::{BitSet, RouteSetId};
 use crate::policy::runtime::values::Values;
 use crate::policy::text::code::ErrorCode;
 use crate::policy::text::document::{LimitText, MatchText, REQUESTS};
-use crate::policy::text::error::{Problem, Span, did_you_mean};
+use crate::policy::text::error::{Span, TextProblem, did_you_mean};
 use crate::policy::text::keys::is_name;
 use crate::policy::text::quota::{QuotaText, WindowKind, period_name};
 use crate::policy::text::route::Route;
@@ -453,11 +453,11 @@ impl<'a> Compiler<'a> {
 }
 
 /// Reads how many bits of an address count: `64` for IPv6, or `24/56` for IPv4 and IPv6.
-fn key_bits(name: &str, text: &str) -> Result<KeyBits, Problem> {
+fn key_bits(name: &str, text: &str) -> Result<KeyBits, TextProblem> {
     let bits: Vec<Option<u8>> = text.split('/').map(|bits| bits.parse().ok()).collect();
     match *bits {
         // So few bits are meant for IPv4. With IPv6 they would join the customers of a provider.
-        [Some(v4 @ 1..=32)] => Err(Problem::new(format!(
+        [Some(v4 @ 1..=32)] => Err(TextProblem::new(format!(
             "`{name}/{v4}` does not say how many bits of an IPv6 address count"
         ))
         .with_help(format!(
@@ -465,11 +465,13 @@ fn key_bits(name: &str, text: &str) -> Result<KeyBits, Problem> {
         ))),
         [Some(v6 @ 33..=128)] => Ok(KeyBits { v4: 32, v6 }),
         [Some(v4 @ 1..=32), Some(v6 @ 1..=128)] => Ok(KeyBits { v4, v6 }),
-        _ => Err(Problem::new(format!("`{name}/{text}` is not an address with its first bits"))
-            .with_help(format!(
-                "`{name}/64` is all of an IPv4 address and 64 bits of an IPv6 address, and \
+        _ => {
+            Err(TextProblem::new(format!("`{name}/{text}` is not an address with its first bits"))
+                .with_help(format!(
+                    "`{name}/64` is all of an IPv4 address and 64 bits of an IPv6 address, and \
                  `{name}/24/56` is 24 and 56 bits"
-            ))),
+                )))
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use crate::policy::runtime::key::{self, KeyPart};
 use crate::policy::runtime::limit::Limit;
 use crate::policy::runtime::overrides::{Override, Overrides};
 use crate::policy::runtime::subject::{HASH, parse_hash};
-use crate::policy::text::amount::QuotaTextError;
+use crate::policy::text::amount::ValueTextError;
 use crate::policy::text::error::did_you_mean;
 use crate::policy::text::quota::QuotaText;
 use crate::policy::text::words::Mode;
@@ -122,7 +122,7 @@ fn quotas(limits: &[&Limit], text: Option<&str>) -> Result<Vec<Option<Quota>>, S
     let (Some(text), Some(first)) = (text, limits.first()) else {
         return Ok(vec![None; limits.len()]);
     };
-    let read = first.quota_context.read(text).map_err(QuotaTextError::in_words)?;
+    let read = first.quota_context.read(text).map_err(ValueTextError::in_words)?;
     let windows = match read {
         QuotaText::Unlimited => {
             let unlimited = |limit: &&Limit| Some(limit.quota_context.unlimited(limit.window_kind));

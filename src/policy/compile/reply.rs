@@ -2,8 +2,10 @@
 
 use crate::engine::quota::Kind;
 use crate::policy::maxima::{HEADERS_MAX, STATIC_HEADERS_MAX};
-use crate::policy::runtime::reply::{DenialTemplates, Header, ReplyTemplates, Source};
-use crate::policy::runtime::template::{Figure, Place, Placeholder, ShownLimit, Template};
+use crate::policy::runtime::reply::{
+    DenialTemplates, LimitCandidates, ReplyHeader, ReplyTemplates,
+};
+use crate::policy::runtime::template::{Figure, Placeholder, Placement, ShownLimit, Template};
 use crate::policy::text::code::ErrorCode;
 use crate::policy::text::document::{FromText, HeaderText, HeadersText, REQUESTS, TextsByDenial};
 use crate::policy::text::error::{Errors, did_you_mean};
@@ -60,7 +62,8 @@ impl Compiler<'_> {
             .collect();
         names.texts = &text_names;
         let from = text.headers.from.iter();
-        let mut sources: Vec<Source> = from.map(|from| source(from, &names, errors)).collect();
+        let mut sources: Vec<LimitCandidates> =
+            from.map(|from| source(from, &names, errors)).collect();
         let mut headers = preset_headers(&text.headers, &names, &mut sources);
         for of in &text.headers.always {
             let value = header_value(of, &headers, &mut names, errors);
@@ -171,7 +174,7 @@ impl Compiler<'_> {
         for (index, ((_, text), template)) in texts.iter().zip(&templates.templates).enumerate() {
             // A number outside quotes becomes `null`, which is correct.
             let has_gap = template.placeholders().any(|(shown, place)| {
-                matches!(shown, Placeholder::RetryAfter(_)) && place != Place::JsonBare
+                matches!(shown, Placeholder::RetryAfter(_)) && place != Placement::JsonBare
             });
             if !has_gap {
                 continue;
@@ -207,7 +210,7 @@ impl Compiler<'_> {
 /// The value that the policy gives a header. `None` leaves the header out.
 fn header_value(
     text: &HeaderText,
-    headers: &[Header],
+    headers: &[ReplyHeader],
     names: &mut Names<'_>,
     errors: &mut Errors,
 ) -> Option<Template> {
@@ -227,7 +230,7 @@ fn header_value(
 }
 
 /// The limits of `from`, or of one of its roles.
-fn source(from: &FromText, names: &Names<'_>, errors: &mut Errors) -> Source {
+fn source(from: &FromText, names: &Names<'_>, errors: &mut Errors) -> LimitCandidates {
     let mut limits = Vec::new();
     for text in &from.limits {
         let windows = names.limits.iter().enumerate().filter(|(_, limit)| {
@@ -244,11 +247,15 @@ fn source(from: &FromText, names: &Names<'_>, errors: &mut Errors) -> Source {
         // Ties go to the first name.
         limits.sort_unstable();
     }
-    Source { pick: from.pick, limits }
+    LimitCandidates { pick: from.pick, limits }
 }
 
 /// The headers of a preset. Limits that it picks by their windows are added to `sources`.
-fn preset_headers(text: &HeadersText, names: &Names<'_>, sources: &mut Vec<Source>) -> Vec<Header> {
+fn preset_headers(
+    text: &HeadersText,
+    names: &Names<'_>,
+    sources: &mut Vec<LimitCandidates>,
+) -> Vec<ReplyHeader> {
     let of_role = |role: Option<&str>| names.roles.iter().position(|known| *known == role);
     let from = of_role(None).map_or(Vec::new(), |place| sources[place].limits.clone());
     let of_window = |window: &str| -> Vec<ShownLimit> {
@@ -293,13 +300,13 @@ fn preset_headers(text: &HeadersText, names: &Names<'_>, sources: &mut Vec<Sourc
             Err(Placeholder::Limit(shown, figure))
         });
         let always = Some(Some(Template::header_parts(pieces)));
-        headers.push(Header { always, ..Header::new(header.name) });
+        headers.push(ReplyHeader { always, ..ReplyHeader::new(header.name) });
     }
     headers
 }
 
-fn index_of(sources: &mut Vec<Source>, limits: Vec<ShownLimit>) -> u16 {
-    let source = Source { pick: Pick::First, limits };
+fn index_of(sources: &mut Vec<LimitCandidates>, limits: Vec<ShownLimit>) -> u16 {
+    let source = LimitCandidates { pick: Pick::First, limits };
     let known = sources.iter().position(|known| *known == source);
     known.unwrap_or_else(|| {
         sources.push(source);
@@ -394,10 +401,10 @@ fn check_key(key: &Text, codes: &[&str], names: &Names<'_>, errors: &mut Errors)
 }
 
 /// The header with this name. It is added if it is new.
-fn header_named<'h>(headers: &'h mut Vec<Header>, name: &str) -> &'h mut Header {
+fn header_named<'h>(headers: &'h mut Vec<ReplyHeader>, name: &str) -> &'h mut ReplyHeader {
     let known = headers.iter().position(|header| header.name.eq_ignore_ascii_case(name));
     let index = known.unwrap_or_else(|| {
-        headers.push(Header::new(name));
+        headers.push(ReplyHeader::new(name));
         headers.len() - 1
     });
     &mut headers[index]

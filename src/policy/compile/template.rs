@@ -10,7 +10,7 @@ use crate::policy::maxima::{
     VALUE_BYTES_MAX,
 };
 use crate::policy::runtime::template::{
-    Figure, Place, Placeholder, ShownLimit, Template, TemplatePart,
+    Figure, Placeholder, Placement, ShownLimit, Template, TemplatePart,
 };
 use crate::policy::text::code::ErrorCode;
 use crate::policy::text::error::{Errors, did_you_mean};
@@ -59,7 +59,7 @@ impl Template {
             errors.push(ErrorCode::Maximum, text.span, message);
             return None;
         }
-        let template = Self::read(text, |_| Place::Header, names, errors);
+        let template = Self::read(text, |_| Placement::Header, names, errors);
         (errors.len() == before).then_some(template)
     }
 
@@ -82,14 +82,14 @@ impl Template {
             errors.push(ErrorCode::Maximum, text.span, message);
             return None;
         }
-        let template = Self::read(text, |_| Place::Header, names, errors);
+        let template = Self::read(text, |_| Placement::Header, names, errors);
         (errors.len() == before).then_some(template)
     }
 
     /// Reads a body that is plain text.
     pub(crate) fn plain(text: &Text, names: &mut Names<'_>, errors: &mut Errors) -> Option<Self> {
         let before = errors.len();
-        let template = Self::read(text, |_| Place::Header, names, errors);
+        let template = Self::read(text, |_| Placement::Header, names, errors);
         template.check_size(text, errors);
         (errors.len() == before).then_some(template)
     }
@@ -105,7 +105,8 @@ impl Template {
             return None;
         }
         let within = within_strings(&text.value);
-        let place = |at: usize| if within[at] { Place::JsonString } else { Place::JsonBare };
+        let place =
+            |at: usize| if within[at] { Placement::JsonString } else { Placement::JsonBare };
         let template = Self::read(text, place, names, errors);
         if errors.len() == before {
             check_json(text, &within, errors);
@@ -118,7 +119,7 @@ impl Template {
 
     fn read(
         text: &Text,
-        place: impl Fn(usize) -> Place,
+        place: impl Fn(usize) -> Placement,
         names: &mut Names<'_>,
         errors: &mut Errors,
     ) -> Self {
@@ -149,7 +150,7 @@ impl Template {
             let place = place(found.range.start);
             match resolve(inner, names) {
                 Ok(placeholder) => {
-                    if place == Place::JsonBare && !placeholder.is_number() {
+                    if place == Placement::JsonBare && !placeholder.is_number() {
                         errors.push_with_help(
                             ErrorCode::UnquotedText,
                             text.span_of(found.range),
@@ -495,13 +496,13 @@ mod tests {
     use core::fmt::{self, Write};
 
     use crate::policy::runtime::template::PlaceholderValues;
-    use crate::policy::text::tree::{self, Value};
+    use crate::policy::text::tree::{self, TomlValue};
 
     fn text(value: &str) -> Text {
         let quoted = serde_json::to_string(value).unwrap().replace('\u{7f}', "\\u007f");
         let table = tree::read(0, &format!("k = {quoted}"), &mut Errors::default()).unwrap();
         match &table.entries[0].node.value {
-            Value::Text(text) => text.clone(),
+            TomlValue::Text(text) => text.clone(),
             other => panic!("{other:?}"),
         }
     }

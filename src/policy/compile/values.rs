@@ -3,12 +3,12 @@
 use core::cmp::Reverse;
 
 use crate::policy::maxima::VALUES_MAX;
-use crate::policy::runtime::address::Net;
+use crate::policy::runtime::address::IpNetwork;
 use crate::policy::runtime::router::RouteSetId;
 use crate::policy::runtime::values::{Choice, Next, Values};
 use crate::policy::text::attribute_value;
 use crate::policy::text::code::ErrorCode;
-use crate::policy::text::error::{Problem, Span};
+use crate::policy::text::error::{Span, TextProblem};
 use crate::policy::text::keys;
 use crate::policy::text::tree::Text;
 use crate::policy::text::value_tree::{OTHERS, Selector, ValueTable, ValueTree};
@@ -209,13 +209,15 @@ impl<'a> Compiler<'a> {
             problem
         } else if text.strip_suffix('*').unwrap_or(text).contains('*') {
             let help = "`*` at the end of a key stands for any text, as in `\"claude-*\"`";
-            Problem::new(format!("`*` before the end of the key `{text}`")).with_help(help)
-        } else if Net::parse(text).is_some() {
+            TextProblem::new(format!("`*` before the end of the key `{text}`")).with_help(help)
+        } else if IpNetwork::parse(text).is_some() {
             let help = format!(
                 "give its addresses a limit of their own: `on = {{ {attribute} = \"{text}\" }}`"
             );
-            Problem::new(format!("the key `{text}` is a network, and keys are compared as text"))
-                .with_help(help)
+            TextProblem::new(format!(
+                "the key `{text}` is a network, and keys are compared as text"
+            ))
+            .with_help(help)
         } else {
             return;
         };

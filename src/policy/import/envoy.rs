@@ -9,7 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::names::{api_name, attribute_name};
-use super::yaml::{Node, Value, read};
+use super::yaml::{YamlNode, YamlValue, read};
 use super::{Imported, Note};
 use crate::policy::maxima::{HANDLE_LIMITS_MAX, POLICY_BYTES_MAX, RULES_MAX};
 use crate::policy::text::attribute_value;
@@ -87,11 +87,11 @@ struct Rule {
     line: usize,
     levels: Vec<Level>,
     name: Option<String>,
-    rate: Rate,
+    rate: ImportedRate,
     shadow: bool,
 }
 
-enum Rate {
+enum ImportedRate {
     Unlimited,
     /// Units, and the window as a policy writes it.
     Fixed(u64, &'static str),
@@ -103,13 +103,13 @@ impl Import {
     }
 
     /// Notes a key that this importer does not know.
-    fn leave_out(&mut self, key: &Node) {
+    fn leave_out(&mut self, key: &YamlNode) {
         let text = format!("`{}` is left out: policies have nothing like it", shown(&key.value));
         self.note(key.line, text);
     }
 
-    fn walk(&mut self, list: &Node, above: &[Level]) -> Result<(), Note> {
-        let Value::List(list) = &list.value else {
+    fn walk(&mut self, list: &YamlNode, above: &[Level]) -> Result<(), Note> {
+        let YamlValue::List(list) = &list.value else {
             return Err(note(list.line, "`descriptors` is not a list"));
         };
         let mut entries = Vec::new();
@@ -177,7 +177,8 @@ impl Import {
                 self.note(line, format!("`{name}` is left out: {why}"));
             }
         }
-        let is_null = |node: &Node| matches!(&node.value, Value::Text(text) if text == "null");
+        let is_null =
+            |node: &YamlNode| matches!(&node.value, YamlValue::Text(text) if text == "null");
         let rate = fields.take("rate_limit").filter(|node| !is_null(node));
         let nested = fields.take("descriptors");
         for key in fields.rest() {
@@ -195,7 +196,7 @@ impl Import {
         }
     }
 
-    fn rule(&mut self, node: &Node, levels: &[Level], shadow: bool) -> Result<(), Note> {
+    fn rule(&mut self, node: &YamlNode, levels: &[Level], shadow: bool) -> Result<(), Note> {
         let mut fields = Fields::of(node, "rate_limit")?;
         let name = fields.take("name").map(|node| text_of(node, "name")).transpose()?;
         let name = name.filter(|name| !name.is_empty());
@@ -210,7 +211,7 @@ impl Import {
             self.leave_out(key);
         }
         let rate = if unlimited {
-            Rate::Unlimited
+            ImportedRate::Unlimited
         } else {
             let Some((line, unit)) = unit else {
                 return Err(note(node.line, "`rate_limit` without `unit`"));
@@ -231,7 +232,7 @@ impl Import {
                     u64::from(count)
                 }
             };
-            Rate::Fixed(count, window)
+            ImportedRate::Fixed(count, window)
         };
         if let Some(level) = levels.iter().find(|level| KEPT.contains(&&*level.key)) {
             let text = format!(
@@ -241,11 +242,11 @@ impl Import {
             self.note(node.line, text);
             return Ok(());
         }
-        if shadow && matches!(rate, Rate::Fixed(0, _)) {
+        if shadow && matches!(rate, ImportedRate::Fixed(0, _)) {
             self.note(node.line, "left out: a rate of 0 in shadow mode lets everything pass");
             return Ok(());
         }
-        let denies = |rate: &Rate| matches!(rate, Rate::Fixed(0, _));
+        let denies = |rate: &ImportedRate| matches!(rate, ImportedRate::Fixed(0, _));
         let alike = self.rules.iter().filter(|rule| denies(&rule.rate) == denies(&rate)).count();
         let too_many = match denies(&rate) {
             true if alike >= RULES_MAX => format!(
@@ -266,8 +267,8 @@ impl Import {
         Ok(())
     }
 
-    fn replaces(&mut self, list: &Node, own_name: Option<&str>) -> Result<(), Note> {
-        let Value::List(names) = &list.value else {
+    fn replaces(&mut self, list: &YamlNode, own_name: Option<&str>) -> Result<(), Note> {
+        let YamlValue::List(names) = &list.value else {
             return Err(note(list.line, "`replaces` is not a list"));
         };
         for node in names {
@@ -324,20 +325,20 @@ impl Import {
             let name = rule.free_name(&names);
             let (on, except) = (rule.on(), rule.except());
             match rule.rate {
-                Rate::Fixed(0, _) => {
+                ImportedRate::Fixed(0, _) => {
                     let unless = except.map_or(String::new(), |it| format!(", unless = {it}"));
                     rules.push_str(&format!(
                         "  {{ when = {on}{unless}, status = 429, code = {} }},\n",
                         quoted(&name)
                     ));
                 }
-                Rate::Unlimited | Rate::Fixed(..) => {
+                ImportedRate::Unlimited | ImportedRate::Fixed(..) => {
                     let except = except.map_or(String::new(), |it| format!(", except = {it}"));
                     let kind = match rule.rate {
-                        Rate::Fixed(units, window) => {
+                        ImportedRate::Fixed(units, window) => {
                             format!("fixed = \"{units}/{window}\"{charge}")
                         }
-                        Rate::Unlimited => "bucket = \"unlimited\"".to_owned(),
+                        ImportedRate::Unlimited => "bucket = \"unlimited\"".to_owned(),
                     };
                     let mode = if rule.shadow { ", mode = \"shadow\"" } else { "" };
                     let per = rule.per();
@@ -459,33 +460,33 @@ impl Rule {
 /// A table of the file. Keys that are not taken from it are reported.
 struct Fields<'a> {
     line: usize,
-    entries: Vec<&'a (Node, Node)>,
+    entries: Vec<&'a (YamlNode, YamlNode)>,
 }
 
 impl<'a> Fields<'a> {
-    fn of(node: &'a Node, what: &str) -> Result<Self, Note> {
+    fn of(node: &'a YamlNode, what: &str) -> Result<Self, Note> {
         match &node.value {
-            Value::Table(entries) => {
+            YamlValue::Table(entries) => {
                 Ok(Self { line: node.line, entries: entries.iter().collect() })
             }
             _ => Err(note(node.line, format!("{what} is not a table"))),
         }
     }
 
-    fn take(&mut self, name: &str) -> Option<&'a Node> {
-        let is = |(key, _): &&(Node, Node)| matches!(&key.value, Value::Text(text) if text == name);
+    fn take(&mut self, name: &str) -> Option<&'a YamlNode> {
+        let is = |(key, _): &&(YamlNode, YamlNode)| matches!(&key.value, YamlValue::Text(text) if text == name);
         let place = self.entries.iter().position(is)?;
         Some(&self.entries.remove(place).1)
     }
 
-    fn rest(&self) -> impl Iterator<Item = &'a Node> {
+    fn rest(&self) -> impl Iterator<Item = &'a YamlNode> {
         self.entries.iter().map(|(key, _)| key)
     }
 }
 
-fn text_of(node: &Node, what: &str) -> Result<String, Note> {
+fn text_of(node: &YamlNode, what: &str) -> Result<String, Note> {
     match &node.value {
-        Value::Text(text) => Ok(text.clone()),
+        YamlValue::Text(text) => Ok(text.clone()),
         _ => Err(note(node.line, format!("`{what}` is not a string"))),
     }
 }
@@ -533,10 +534,10 @@ fn note(line: usize, text: impl Into<String>) -> Note {
     Note { line, text: text.into() }
 }
 
-fn shown(value: &Value) -> String {
+fn shown(value: &YamlValue) -> String {
     match value {
-        Value::Text(text) => text.chars().take(64).collect(),
-        Value::List(_) | Value::Table(_) => "…".to_owned(),
+        YamlValue::Text(text) => text.chars().take(64).collect(),
+        YamlValue::List(_) | YamlValue::Table(_) => "…".to_owned(),
     }
 }
 

@@ -13,21 +13,21 @@ const DEPTH_MAX: usize = 64;
 
 /// A value and its line.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Node {
+pub(super) struct YamlNode {
     pub(super) line: usize,
-    pub(super) value: Value,
+    pub(super) value: YamlValue,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Value {
+pub(super) enum YamlValue {
     Text(String),
-    List(Vec<Node>),
-    Table(Vec<(Node, Node)>),
+    List(Vec<YamlNode>),
+    Table(Vec<(YamlNode, YamlNode)>),
 }
 
 /// Reads a file with one document.
-pub(super) fn read(text: &str) -> Result<Node, Note> {
-    let mut open: Vec<(Node, Option<Node>)> = Vec::new();
+pub(super) fn read(text: &str) -> Result<YamlNode, Note> {
+    let mut open: Vec<(YamlNode, Option<YamlNode>)> = Vec::new();
     let (mut root, mut nodes) = (None, 0);
     for event in Parser::new_from_str(text) {
         let (event, span) = event.map_err(|error| {
@@ -42,9 +42,9 @@ pub(super) fn read(text: &str) -> Result<Node, Note> {
                     "references such as `*name` are not supported: write the value itself".into(),
                 );
             }
-            Event::Scalar(text, ..) => Value::Text(text.into_owned()),
-            Event::SequenceStart(..) => Value::List(Vec::new()),
-            Event::MappingStart(..) => Value::Table(Vec::new()),
+            Event::Scalar(text, ..) => YamlValue::Text(text.into_owned()),
+            Event::SequenceStart(..) => YamlValue::List(Vec::new()),
+            Event::MappingStart(..) => YamlValue::Table(Vec::new()),
             Event::SequenceEnd | Event::MappingEnd => {
                 let Some((node, _)) = open.pop() else { continue };
                 close(node, &mut open, &mut root);
@@ -59,8 +59,8 @@ pub(super) fn read(text: &str) -> Result<Node, Note> {
         if nodes > NODES_MAX {
             return wrong(format!("more than {NODES_MAX} texts, lists and tables"));
         }
-        let node = Node { line, value };
-        if matches!(node.value, Value::Text(_)) {
+        let node = YamlNode { line, value };
+        if matches!(node.value, YamlValue::Text(_)) {
             close(node, &mut open, &mut root);
         } else if open.len() >= DEPTH_MAX {
             return wrong(format!("lists and tables more than {DEPTH_MAX} deep"));
@@ -72,16 +72,16 @@ pub(super) fn read(text: &str) -> Result<Node, Note> {
 }
 
 /// Adds a complete value to the list or table around it.
-fn close(node: Node, open: &mut [(Node, Option<Node>)], root: &mut Option<Node>) {
+fn close(node: YamlNode, open: &mut [(YamlNode, Option<YamlNode>)], root: &mut Option<YamlNode>) {
     let Some((parent, key)) = open.last_mut() else {
         *root = Some(node);
         return;
     };
     match (&mut parent.value, key.take()) {
-        (Value::List(list), _) => list.push(node),
-        (Value::Table(entries), Some(key)) => entries.push((key, node)),
-        (Value::Table(_), None) => *key = Some(node),
-        (Value::Text(_), _) => {}
+        (YamlValue::List(list), _) => list.push(node),
+        (YamlValue::Table(entries), Some(key)) => entries.push((key, node)),
+        (YamlValue::Table(_), None) => *key = Some(node),
+        (YamlValue::Text(_), _) => {}
     }
 }
 
@@ -94,10 +94,10 @@ mod tests {
     #[test]
     fn yaml_values_have_their_lines() {
         let node = read("a: 1\nb:\n  - 'x*'\n  - {c: d}\n").unwrap();
-        let Value::Table(entries) = node.value else { panic!() };
+        let YamlValue::Table(entries) = node.value else { panic!() };
         assert_eq!((entries[0].0.line, entries[1].1.line), (1, 3));
-        let Value::List(list) = &entries[1].1.value else { panic!() };
-        assert_eq!((list[0].value.clone(), list[1].line), (Value::Text("x*".into()), 4));
+        let YamlValue::List(list) = &entries[1].1.value else { panic!() };
+        assert_eq!((list[0].value.clone(), list[1].line), (YamlValue::Text("x*".into()), 4));
     }
 
     #[test]

@@ -58,12 +58,12 @@ fn masked(address: Ipv6Addr, prefix: u8) -> u128 {
 
 /// A network, such as `10.0.0.0/8` or `2001:db8::/32`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Net {
+pub(crate) struct IpNetwork {
     address: IpAddr,
     prefix: u8,
 }
 
-impl Net {
+impl IpNetwork {
     /// Reads a network. `None` if the text is not one.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (address, prefix) = text.split_once('/')?;
@@ -119,11 +119,11 @@ mod tests {
 
     #[test]
     fn a_network_contains_its_addresses_and_no_others() {
-        let everything = Net::parse("0.0.0.0/0").unwrap();
+        let everything = IpNetwork::parse("0.0.0.0/0").unwrap();
         assert!(everything.holds(b"255.1.2.3") && !everything.holds(b"::1"));
-        assert!(Net::parse("::/0").unwrap().holds(b"::1"));
+        assert!(IpNetwork::parse("::/0").unwrap().holds(b"::1"));
         for no_net in ["10.0.0.0", "10.0.0.0/33", "::/129", "a/b", "1/2"] {
-            assert_eq!(Net::parse(no_net), None, "{no_net}");
+            assert_eq!(IpNetwork::parse(no_net), None, "{no_net}");
         }
     }
 }

@@ -26,7 +26,7 @@ pub struct Handle {
     pub(in crate::policy) layout: u64,
     pub(in crate::policy) api: Box<str>,
     pub(in crate::policy) class: Option<Box<str>>,
-    pub(in crate::policy) slots: Box<[Slot]>,
+    pub(in crate::policy) slots: Box<[AttributeSlot]>,
     pub(in crate::policy) meters: Box<[Box<str>]>,
     pub(in crate::policy) limits: Box<[Limit]>,
     /// Finds the limits that are for a request by its route sets.
@@ -107,7 +107,7 @@ impl Rule {
 
 /// One attribute that a request brings.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Slot {
+pub struct AttributeSlot {
     /// Name of the attribute.
     pub name: Box<str>,
     /// What the attribute is needed for.
@@ -197,7 +197,7 @@ impl Handle {
 
     /// The attributes that a request brings, in their order. An API's own handle begins with
     /// `method` and `path`.
-    pub fn slots(&self) -> &[Slot] {
+    pub fn slots(&self) -> &[AttributeSlot] {
         &self.slots
     }
 

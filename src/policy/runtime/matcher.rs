@@ -5,7 +5,7 @@
 use core::net::IpAddr;
 use std::sync::Arc;
 
-use super::address::Net;
+use super::address::IpNetwork;
 use super::bytes::bytes_equal;
 use super::request::Facts;
 use super::router::{BitSet, RouteSetId};
@@ -49,7 +49,7 @@ pub(crate) enum Pattern {
     /// The pieces of text around each `*`.
     Glob(Box<[Box<[u8]>]>),
     /// An IP address in this network.
-    Net(Net),
+    Net(IpNetwork),
 }
 
 impl Pattern {
@@ -64,7 +64,7 @@ impl Pattern {
             Ok(IpAddr::V6(_)) => "/128",
             Err(_) => "",
         };
-        match Net::parse(&format!("{text}{prefix}")) {
+        match IpNetwork::parse(&format!("{text}{prefix}")) {
             Some(net) => Self::Net(net),
             None => Self::Equal(text.as_bytes().into()),
         }
@@ -99,7 +99,7 @@ fn glob(pieces: &[Box<[u8]>], value: &[u8]) -> bool {
 }
 
 #[cold]
-fn is_within(net: &Net, value: &[u8]) -> bool {
+fn is_within(net: &IpNetwork, value: &[u8]) -> bool {
     net.holds(value)
 }
 

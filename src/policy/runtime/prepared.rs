@@ -176,7 +176,7 @@ mod tests {
 
     use crate::engine::time::{SECOND, UtcTime};
     use crate::policy::maxima::SLOTS_MAX;
-    use crate::policy::runtime::handle::{Handle, Slot};
+    use crate::policy::runtime::handle::{AttributeSlot, Handle};
     use crate::policy::runtime::overrides::Overrides;
     use crate::policy::runtime::request::Request;
     use crate::policy::runtime::resolve::{ResolveError, Scratch};
@@ -213,7 +213,7 @@ size   = { meter = "bytes", cap.tier = { free = 10, pro = "unlimited" } }
     /// A value for each slot of a handle, mostly one that is allowed.
     fn values<'v>(handle: &'v Handle, picks: &[u8], path: &'v str) -> Vec<Option<&'v [u8]>> {
         let pick = |of: &[&'v str], by: u8| of.get(usize::from(by) % (of.len() + 1)).copied();
-        let value = |(slot, by): (&Slot, &u8)| match &*slot.name {
+        let value = |(slot, by): (&AttributeSlot, &u8)| match &*slot.name {
             "method" => pick(&["GET", "POST", "HEAD"], *by),
             "path" => Some(path),
             "tier" => pick(&handle.tiers().chain(["other"]).collect::<Vec<_>>(), *by),

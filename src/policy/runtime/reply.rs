@@ -9,9 +9,9 @@ use super::template::{Figure, Placeholder, ShownLimit, Template};
 /// The templates of one API. All its handles share them.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplyTemplates {
-    pub(crate) headers: Vec<Header>,
+    pub(crate) headers: Vec<ReplyHeader>,
     /// The limits from which [`ShownLimit::From`] picks one.
-    pub(crate) sources: Vec<Source>,
+    pub(crate) sources: Vec<LimitCandidates>,
     pub(crate) texts: Vec<DenialTemplates>,
     pub(crate) bodies: DenialTemplates,
     pub(crate) body_type: BodyType,
@@ -19,7 +19,7 @@ pub(crate) struct ReplyTemplates {
 
 /// Limits of which a reply shows one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Source {
+pub(crate) struct LimitCandidates {
     pub(crate) pick: Pick,
     pub(crate) limits: Vec<ShownLimit>,
 }
@@ -39,7 +39,7 @@ pub(crate) struct DenialTemplates {
 /// One header of a reply. Of the values that are for a reply, the last one counts. `Some(None)`
 /// leaves the header out.
 #[derive(Clone, Debug)]
-pub(crate) struct Header {
+pub(crate) struct ReplyHeader {
     pub(crate) name: Box<str>,
     /// For every reply.
     pub(crate) always: Option<Option<Template>>,
@@ -49,7 +49,7 @@ pub(crate) struct Header {
     pub(crate) denied: Option<Option<Template>>,
 }
 
-impl Header {
+impl ReplyHeader {
     pub(crate) fn new(name: &str) -> Self {
         Self { name: name.into(), always: None, warned: None, denied: None }
     }

@@ -681,7 +681,7 @@ o = { on = "/off", bucket = "9/s", per = ["other"], mode = "off" }
         proptest!(|(values in prop::collection::vec(value, 24))| {
         for (api, class, method, path) in WITHIN {
             let of = |handle: &Handle| {
-                let value = |slot: &crate::policy::runtime::handle::Slot| match &*slot.name {
+                let value = |slot: &crate::policy::runtime::handle::AttributeSlot| match &*slot.name {
                     "method" => Some(method.as_bytes()),
                     "path" => Some(path.as_bytes()),
                     name => {

@@ -12,14 +12,14 @@ pub(crate) struct RouteIndex {
     /// Limits that also have conditions, which must be checked for each request.
     conditional: Box<[u64]>,
     /// The changes of all route sets, one set after the other.
-    changes: Box<[Change]>,
+    changes: Box<[WordChange]>,
     /// For each route set, where its changes begin. One more entry says where the last ones end.
     begins: Box<[u32]>,
 }
 
 /// What a route set changes in one word of limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Change {
+struct WordChange {
     word: usize,
     /// Limits whose `on` names the set.
     includes: u64,
@@ -32,7 +32,7 @@ impl RouteIndex {
     pub(crate) fn new(limits: &[Limit]) -> Self {
         let nothing = vec![0; limits.len().div_ceil(64)].into_boxed_slice();
         let (mut anywhere, mut conditional) = (nothing.clone(), nothing);
-        let mut of_sets: Vec<Vec<Change>> = Vec::new();
+        let mut of_sets: Vec<Vec<WordChange>> = Vec::new();
         for (index, limit) in limits.iter().enumerate() {
             let (word, bit) = (index / 64, 1 << (index % 64));
             let on = limit.on.as_ref().filter(|on| on.conditions.is_empty());
@@ -50,7 +50,7 @@ impl RouteIndex {
                 of_sets.resize_with(of_sets.len().max(set + 1), Vec::new);
                 let changes = &mut of_sets[set];
                 if changes.last().is_none_or(|last| last.word != word) {
-                    changes.push(Change { word, ..Change::default() });
+                    changes.push(WordChange { word, ..WordChange::default() });
                 }
                 if let Some(change) = changes.last_mut() {
                     change.includes |= includes;
@@ -105,7 +105,7 @@ impl RouteIndex {
     }
 
     #[inline]
-    fn changes_of(&self, set: usize) -> &[Change] {
+    fn changes_of(&self, set: usize) -> &[WordChange] {
         match self.begins.get(set..set + 2) {
             Some(&[from, to]) => self.changes.get(from as usize..to as usize).unwrap_or(&[]),
             _ => &[],

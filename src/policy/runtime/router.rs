@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use crate::policy::maxima::STEPS_MAX;
-use crate::policy::text::route::{Route, Segment};
+use crate::policy::text::route::{PathSegment, Route};
 
 /// Number of a route set within its API.
 pub(crate) type RouteSetId = u16;
@@ -167,7 +167,7 @@ impl Router {
         for segment in &route.segments {
             let fresh = self.nodes.len() as u32;
             let next = match segment {
-                Segment::Literal(literal) => {
+                PathSegment::Literal(literal) => {
                     let literals = &mut self.nodes[node].literals;
                     match literals.binary_search_by(|(known, _)| (**known).cmp(literal)) {
                         Ok(index) => literals[index].1,
@@ -177,7 +177,7 @@ impl Router {
                         }
                     }
                 }
-                Segment::Any(_) => *self.nodes[node].any.get_or_insert(fresh),
+                PathSegment::Any(_) => *self.nodes[node].any.get_or_insert(fresh),
             };
             if next == fresh {
                 self.nodes.push(RouteNode::default());
@@ -269,7 +269,7 @@ struct Search<'r> {
 
 impl Search<'_> {
     /// Visits a node that fits the segments so far. `segments` are those that follow.
-    fn visit(&mut self, node: u32, segments: &[Segment]) {
+    fn visit(&mut self, node: u32, segments: &[PathSegment]) {
         *self.steps += 1;
         if *self.steps > STEPS_MAX {
             return;
@@ -292,7 +292,7 @@ impl Search<'_> {
             None if self.rest && overlaps => (None, segments),
             None => return,
         };
-        if let Some(Segment::Literal(literal)) = next {
+        if let Some(PathSegment::Literal(literal)) = next {
             if let Some(child) = node.after(literal) {
                 self.visit(child, after);
             }
@@ -369,8 +369,8 @@ mod tests {
             return false;
         }
         route.segments.iter().zip(segments).all(|(segment, found)| match segment {
-            Segment::Literal(literal) => literal.eq_ignore_ascii_case(found.as_bytes()),
-            Segment::Any(_) => true,
+            PathSegment::Literal(literal) => literal.eq_ignore_ascii_case(found.as_bytes()),
+            PathSegment::Any(_) => true,
         })
     }
 

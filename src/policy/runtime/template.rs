@@ -70,12 +70,12 @@ pub(crate) struct Template {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum TemplatePart {
     Literal(String),
-    Value { placeholder: Placeholder, place: Place },
+    Value { placeholder: Placeholder, place: Placement },
 }
 
 /// Where a placeholder stands. This decides how its value is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum Placement {
     Header,
     JsonString,
     JsonBare,
@@ -93,7 +93,7 @@ impl Template {
     ) -> Self {
         let part = |part| match part {
             Ok(text) => TemplatePart::Literal(str::to_owned(text)),
-            Err(placeholder) => TemplatePart::Value { placeholder, place: Place::Header },
+            Err(placeholder) => TemplatePart::Value { placeholder, place: Placement::Header },
         };
         Self { parts: parts.into_iter().map(part).collect() }
     }
@@ -113,7 +113,7 @@ impl Template {
     }
 
     /// The placeholders, each with its place.
-    pub(crate) fn placeholders(&self) -> impl Iterator<Item = (Placeholder, Place)> {
+    pub(crate) fn placeholders(&self) -> impl Iterator<Item = (Placeholder, Placement)> {
         self.parts.iter().filter_map(|part| match part {
             TemplatePart::Value { placeholder, place } => Some((*placeholder, *place)),
             TemplatePart::Literal(_) => None,
@@ -157,7 +157,7 @@ impl Template {
         for part in &self.parts {
             match part {
                 TemplatePart::Literal(literal) => out.push_str(literal),
-                TemplatePart::Value { placeholder, place: Place::JsonBare } => {
+                TemplatePart::Value { placeholder, place: Placement::JsonBare } => {
                     if !values.write(*placeholder, out).unwrap_or(false) {
                         out.push_str("null");
                     }

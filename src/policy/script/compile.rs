@@ -9,9 +9,9 @@ use crate::policy::text::amount::{Measure, amount_alone};
 use crate::policy::text::code::ErrorCode;
 use crate::policy::text::document::{ActionText, REQUESTS, StepText, TestText};
 use crate::policy::text::error::{Errors, did_you_mean};
-use crate::policy::text::tree::{Node, Text, Value};
+use crate::policy::text::tree::{Text, TomlNode, TomlValue};
 
-use super::test::{Action, Expected, ReservationStep, Step, Test};
+use super::test::{Expected, ReservationStep, StepAction, Test, TestStep};
 
 /// A source with the ends of its lines. A policy may have thousands of steps, and each has a line.
 pub(crate) struct Lines<'a> {
@@ -107,7 +107,7 @@ fn compile_step(
     handle: &Handle,
     line: usize,
     errors: &mut Errors,
-) -> Option<Step> {
+) -> Option<TestStep> {
     let before = errors.len();
     let written = match &text.action {
         ActionText::Send { costs, .. }
@@ -128,29 +128,29 @@ fn compile_step(
     let (action, said, values) = match &text.action {
         ActionText::Send { send, permit, .. } => {
             let permit = permit.as_ref().map(|permit| permit.value.clone());
-            (Action::Send { permit }, &send.value, compile_send(send, handle, errors))
+            (StepAction::Send { permit }, &send.value, compile_send(send, handle, errors))
         }
         ActionText::Report { report, .. } => {
-            (Action::Report, &report.value, compile_send(report, handle, errors))
+            (StepAction::Report, &report.value, compile_send(report, handle, errors))
         }
-        ActionText::FollowUp { said, .. } => (Action::FollowUp, said, Some(Vec::new())),
+        ActionText::FollowUp { said, .. } => (StepAction::FollowUp, said, Some(Vec::new())),
         ActionText::Release(permit) => {
-            (Action::Release(permit.value.clone()), &permit.value, Some(Vec::new()))
+            (StepAction::Release(permit.value.clone()), &permit.value, Some(Vec::new()))
         }
         ActionText::Adjust { limit, send, by } => {
             let amend = amendment(limit, by, handle, errors);
             let named = limit_of(limit, handle, errors);
             let (name, window) = named.unwrap_or_default();
             let action =
-                Action::Adjust { limit: name, window, amend: amend.unwrap_or(Amend::Add(0)) };
+                StepAction::Adjust { limit: name, window, amend: amend.unwrap_or(Amend::Add(0)) };
             (action, &send.value, compile_send(send, handle, errors))
         }
     };
     let said = match &action {
-        Action::Send { .. } | Action::FollowUp => said.clone(),
-        Action::Report => format!("report {said}"),
-        Action::Release(_) => format!("release {said}"),
-        Action::Adjust { limit, .. } => format!("adjust {limit}: {said}"),
+        StepAction::Send { .. } | StepAction::FollowUp => said.clone(),
+        StepAction::Report => format!("report {said}"),
+        StepAction::Release(_) => format!("release {said}"),
+        StepAction::Adjust { limit, .. } => format!("adjust {limit}: {said}"),
     };
     let expect = text.expect.as_ref().and_then(|expect| compile_expect(expect, handle, errors));
     let mut headers = Vec::new();
@@ -173,7 +173,7 @@ fn compile_step(
         remaining.extend(named.zip(unsigned(amount, measure_of(limit, handle), errors)));
     }
     let values = values?;
-    (errors.len() == before).then(|| Step {
+    (errors.len() == before).then(|| TestStep {
         line,
         at: text.at,
         action,
@@ -192,7 +192,7 @@ fn compile_step(
 
 /// The amount of each meter of the handle, if the step names it.
 fn by_meter(
-    written: &[(Option<Text>, Node)],
+    written: &[(Option<Text>, TomlNode)],
     text: &StepText,
     handle: &Handle,
     errors: &mut Errors,
@@ -213,7 +213,7 @@ fn by_meter(
 }
 
 /// Reads an amount that must not be negative.
-fn unsigned(node: &Node, measure: Measure, errors: &mut Errors) -> Option<u64> {
+fn unsigned(node: &TomlNode, measure: Measure, errors: &mut Errors) -> Option<u64> {
     let (amount, is_negative) = signed(node, measure, errors)?;
     if is_negative {
         let message = format!("expected an amount from 0 to 2^53, but found -{amount}");
@@ -224,10 +224,10 @@ fn unsigned(node: &Node, measure: Measure, errors: &mut Errors) -> Option<u64> {
 }
 
 /// Reads an amount that may be negative. Returns its size, and whether it is negative.
-fn signed(node: &Node, measure: Measure, errors: &mut Errors) -> Option<(u64, bool)> {
+fn signed(node: &TomlNode, measure: Measure, errors: &mut Errors) -> Option<(u64, bool)> {
     let found = match &node.value {
-        Value::Integer(Some(number)) => Some((number.unsigned_abs(), *number < 0)),
-        Value::Text(text) => {
+        TomlValue::Integer(Some(number)) => Some((number.unsigned_abs(), *number < 0)),
+        TomlValue::Text(text) => {
             let (rest, negative) = match text.value.strip_prefix('-') {
                 Some(rest) => (rest, true),
                 None => (text.value.as_str(), false),
@@ -246,7 +246,7 @@ fn signed(node: &Node, measure: Measure, errors: &mut Errors) -> Option<(u64, bo
     if found.is_none() {
         let message = format!("expected an amount up to 2^53, but found {}", node.value.kind());
         match node.value {
-            Value::Table(_) => {
+            TomlValue::Table(_) => {
                 let help = "the name of a window is in quotes, as in `\"api.minute\" = 4`";
                 errors.push_with_help(ErrorCode::Type, node.span, message, help);
             }
@@ -264,7 +264,7 @@ fn measure_of(limit: &Text, handle: &Handle) -> Measure {
     meter.map_or(Measure::Count, |meter| Measure::of(meter))
 }
 
-fn amendment(limit: &Text, by: &Node, handle: &Handle, errors: &mut Errors) -> Option<Amend> {
+fn amendment(limit: &Text, by: &TomlNode, handle: &Handle, errors: &mut Errors) -> Option<Amend> {
     Some(match signed(by, measure_of(limit, handle), errors)? {
         (units, false) => Amend::Add(units),
         (units, true) => Amend::GiveBack(units),

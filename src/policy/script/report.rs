@@ -34,12 +34,12 @@ pub struct TestOutcome {
     /// The number of values that were as expected.
     pub passed: u64,
     /// The values that were not as expected. The test ends after the first step that has any.
-    pub failures: Vec<Failure>,
+    pub failures: Vec<TestFailure>,
 }
 
 /// A value that was not as expected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
+pub struct TestFailure {
     /// Line of the step, from 1.
     pub line: usize,
     /// The request.
@@ -75,7 +75,7 @@ fn render_test(test: &TestOutcome, out: &mut String) -> core::fmt::Result {
     }
     writeln!(out, "FAIL  {name} ({source}:{line}), {passed} passed, {} failed", failures.len())?;
     for failure in failures {
-        let Failure { line, send, time: (time, times), what, found, expected } = failure;
+        let TestFailure { line, send, time: (time, times), what, found, expected } = failure;
         write!(out, "      {source}:{line}: {send}")?;
         if *times > 1 {
             write!(out, " ({time} of {times})")?;

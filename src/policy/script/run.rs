@@ -17,9 +17,9 @@ use crate::policy::runtime::request::Request;
 use crate::policy::runtime::resolve::{ResolveError, Resolved, Scratch};
 use crate::policy::text::words::RuleEffect;
 
-use super::report::{Failure, TestOutcome, TestReport};
+use super::report::{TestFailure, TestOutcome, TestReport};
 use super::reservations::NamedReservations;
-use super::test::{Action, Expected, ReservationStep, Step, Test};
+use super::test::{Expected, ReservationStep, StepAction, Test, TestStep};
 
 /// The most counters in the table of one test.
 const KEYS_MAX: u64 = 1 << 20;
@@ -97,7 +97,7 @@ struct SentRequest {
 }
 
 impl Run<'_> {
-    fn step(&mut self, step: &Step, test: &Test, outcome: &mut TestOutcome) {
+    fn step(&mut self, step: &TestStep, test: &Test, outcome: &mut TestOutcome) {
         let utc = test.start.after(step.at);
         let now = Now::new(Timestamp::from_nanos(step.at.get()), utc);
         let context = Context { identities: Some(&test.identities), ..Context::at(utc) };
@@ -108,15 +108,15 @@ impl Run<'_> {
         self.reservations.expire(&pinned, now);
         let mut compare = Compare { step, time: 1, outcome };
         let permit_name = match &step.action {
-            Action::Send { permit } => permit.as_ref(),
-            Action::FollowUp => {
+            StepAction::Send { permit } => permit.as_ref(),
+            StepAction::FollowUp => {
                 let Some(step) = &step.reservation else { return };
                 return match self.reservations.follow_up(step, self.handle, &pinned, now) {
                     Ok(_) => compare.granted(self.handle, &self.reservations),
                     Err(found) => compare.differs("reservation", found, "an open one".to_owned()),
                 };
             }
-            Action::Report => {
+            StepAction::Report => {
                 for _ in 0..step.times {
                     let reported = self.buffers.report(self.handle, &request, &at, &pinned);
                     if let Err(found) = reported {
@@ -126,7 +126,7 @@ impl Run<'_> {
                 }
                 return;
             }
-            Action::Release(name) => {
+            StepAction::Release(name) => {
                 let released = self.permits.get(name).map(|permit| {
                     let mut stamp = Stamp::at(now);
                     pinned.release(*permit, &mut stamp)
@@ -136,7 +136,7 @@ impl Run<'_> {
                 }
                 return;
             }
-            Action::Adjust { limit, window, amend } => {
+            StepAction::Adjust { limit, window, amend } => {
                 let of = (limit.as_str(), window.as_deref());
                 let adjusted = self.buffers.adjust(self.handle, &request, &at, &pinned, of, *amend);
                 if let Err(found) = adjusted {
@@ -368,7 +368,7 @@ impl Expected {
     }
 }
 
-impl Step {
+impl TestStep {
     fn expected(&self) -> String {
         match &self.expect {
             None => "a decision".to_owned(),
@@ -383,7 +383,7 @@ impl Step {
 
 /// Compares the result of a step with what the test expects.
 struct Compare<'a> {
-    step: &'a Step,
+    step: &'a TestStep,
     time: u64,
     outcome: &'a mut TestOutcome,
 }
@@ -422,7 +422,7 @@ impl Compare<'_> {
     }
 
     fn differs(&mut self, what: &str, found: String, expected: String) {
-        self.outcome.failures.push(Failure {
+        self.outcome.failures.push(TestFailure {
             line: self.step.line,
             send: self.step.said.clone(),
             time: (self.time, self.step.times),

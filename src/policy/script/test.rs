@@ -14,7 +14,7 @@ pub struct Test {
     pub(super) api: String,
     pub(super) start: UtcTime,
     pub(super) identities: Identities,
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<TestStep>,
 }
 
 impl Test {
@@ -42,10 +42,10 @@ impl Test {
 
 /// One step: a request that is sent one or more times, or a change of what an earlier one charged.
 #[derive(Clone, Debug)]
-pub(super) struct Step {
+pub(super) struct TestStep {
     pub(super) line: usize,
     pub(super) at: Nanos,
-    pub(super) action: Action,
+    pub(super) action: StepAction,
     pub(super) reservation: Option<ReservationStep>,
     /// The step in a few words, for reports.
     pub(super) said: String,
@@ -73,7 +73,7 @@ pub(super) struct ReservationStep {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(super) enum StepAction {
     /// Sends the request. The permit that it gets has this name in later steps.
     Send { permit: Option<String> },
     /// Reports the request as answered.

@@ -50,13 +50,13 @@ pub(super) const MINUTE_OR_MONTH: &str = "did you mean `min` or `month`?";
 
 /// An error in a text: where it is, what is wrong, and what to write instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct QuotaTextError {
+pub(crate) struct ValueTextError {
     pub(crate) at: Range<usize>,
     pub(crate) message: String,
     pub(crate) help: Option<String>,
 }
 
-impl QuotaTextError {
+impl ValueTextError {
     pub(super) fn new(at: Range<usize>, message: impl Into<String>) -> Self {
         Self { at, message: message.into(), help: None }
     }
@@ -175,8 +175,8 @@ fn time_unit(word: &str) -> Option<usize> {
 }
 
 /// Reads an amount of a meter: `10MB`.
-pub(crate) fn amount_alone(text: &str, measure: Measure) -> Result<u64, QuotaTextError> {
-    let amount = Reader::new(text).all(|reader| reader.amount(measure));
+pub(crate) fn amount_alone(text: &str, measure: Measure) -> Result<u64, ValueTextError> {
+    let amount = Tokenizer::new(text).all(|reader| reader.amount(measure));
     amount.map_err(|error| error.or_help("an amount is one number, as in \"10MB\""))
 }
 
@@ -185,16 +185,17 @@ pub(crate) fn amount_alone(text: &str, measure: Measure) -> Result<u64, QuotaTex
 /// # Errors
 /// What is wrong with the text, in words.
 pub(crate) fn parse_amount(meter: &str, text: &str) -> Result<u64, String> {
-    amount_alone(text, Measure::of(meter)).map_err(QuotaTextError::in_words)
+    amount_alone(text, Measure::of(meter)).map_err(ValueTextError::in_words)
 }
 
 /// Reads a duration: `1500ms`, `10s`, `2 hours`.
-pub(crate) fn span(text: &str) -> Result<Nanos, QuotaTextError> {
-    let span = Reader::new(text).all(|reader| {
+pub(crate) fn read_duration(text: &str) -> Result<Nanos, ValueTextError> {
+    let duration = Tokenizer::new(text).all(|reader| {
         let (count, unit) = (reader.number()?, reader.time_unit()?);
         Ok(Nanos::new(count.saturating_mul(TIME_UNITS[unit].nanos)))
     });
-    span.map_err(|error| error.or_help("a duration is one number and one unit, as in \"90min\""))
+    duration
+        .map_err(|error| error.or_help("a duration is one number and one unit, as in \"90min\""))
 }
 
 /// Reads a duration, such as `90s` or `2min`, from outside a policy.
@@ -202,7 +203,7 @@ pub(crate) fn span(text: &str) -> Result<Nanos, QuotaTextError> {
 /// # Errors
 /// What is wrong with the text, in words.
 pub(crate) fn parse_duration(text: &str) -> Result<Nanos, String> {
-    span(text).map_err(QuotaTextError::in_words)
+    read_duration(text).map_err(ValueTextError::in_words)
 }
 
 /// Writes a duration in policy syntax, in the longest unit that fits: `90s`, `2min`.
@@ -221,19 +222,19 @@ pub(super) fn in_longest_unit(duration: Nanos) -> (u64, usize) {
 }
 
 /// A tokenizer. It splits a text into numbers, words, and single other characters.
-pub(super) struct Reader<'t> {
+pub(super) struct Tokenizer<'t> {
     text: &'t str,
     at: usize,
 }
 
 /// A token and its position. It is empty at the end of the text.
 #[derive(Clone, Copy)]
-pub(super) struct Piece<'t> {
+pub(super) struct Token<'t> {
     pub(super) at: usize,
     pub(super) text: &'t str,
 }
 
-impl Piece<'_> {
+impl Token<'_> {
     pub(super) fn range(&self) -> Range<usize> {
         self.at..self.at + self.text.len()
     }
@@ -247,12 +248,12 @@ impl Piece<'_> {
     }
 }
 
-impl<'t> Reader<'t> {
+impl<'t> Tokenizer<'t> {
     pub(super) fn new(text: &'t str) -> Self {
         Self { text, at: 0 }
     }
 
-    /// The end of the last piece that was taken.
+    /// The end of the last token that was taken.
     pub(super) fn at(&self) -> usize {
         self.at
     }
@@ -262,8 +263,8 @@ impl<'t> Reader<'t> {
         &self.text[start..self.at]
     }
 
-    /// The next piece. It is not taken.
-    pub(super) fn peek(&self) -> Piece<'t> {
+    /// The next token. It is not taken.
+    pub(super) fn peek(&self) -> Token<'t> {
         let rest = self.text[self.at..].trim_start();
         let length = match rest.chars().next() {
             None => 0,
@@ -273,16 +274,16 @@ impl<'t> Reader<'t> {
             }
             Some(sign) => sign.len_utf8(),
         };
-        Piece { at: self.text.len() - rest.len(), text: &rest[..length] }
+        Token { at: self.text.len() - rest.len(), text: &rest[..length] }
     }
 
-    fn next(&mut self) -> Piece<'t> {
-        let piece = self.peek();
-        self.at = piece.range().end;
-        piece
+    fn next(&mut self) -> Token<'t> {
+        let token = self.peek();
+        self.at = token.range().end;
+        token
     }
 
-    /// Takes the next piece if it is one of these.
+    /// Takes the next token if it is one of these.
     pub(super) fn takes(&mut self, pieces: &[&str]) -> bool {
         let is_there = pieces.contains(&self.peek().text);
         if is_there {
@@ -294,49 +295,49 @@ impl<'t> Reader<'t> {
     /// Reads the whole text. It is an error if something is left.
     pub(super) fn all<T>(
         mut self,
-        read: impl FnOnce(&mut Self) -> Result<T, QuotaTextError>,
-    ) -> Result<T, QuotaTextError> {
+        read: impl FnOnce(&mut Self) -> Result<T, ValueTextError>,
+    ) -> Result<T, ValueTextError> {
         let value = read(&mut self)?;
         let left = self.peek();
         match left.text {
             "" => Ok(value),
             text => {
                 let message = format!("`{text}` is not expected here");
-                Err(QuotaTextError::new(left.range(), message))
+                Err(ValueTextError::new(left.range(), message))
             }
         }
     }
 
     /// Reads a whole number, at most [`UNITS_MAX`]. Its digits may be grouped: `10,000`, `10_000`.
-    pub(super) fn number(&mut self) -> Result<u64, QuotaTextError> {
-        let piece = self.next();
+    pub(super) fn number(&mut self) -> Result<u64, ValueTextError> {
+        let token = self.next();
         let error = |length: usize| {
-            let found = &self.text[piece.at..piece.at + length];
+            let found = &self.text[token.at..token.at + length];
             let message = match found {
                 "" => "a number is missing".to_owned(),
                 _ => format!("`{found}` is not a whole number"),
             };
-            QuotaTextError::new(piece.at..piece.at + length, message)
+            ValueTextError::new(token.at..token.at + length, message)
         };
-        if !piece.is_number() {
-            return Err(error(piece.text.len()));
+        if !token.is_number() {
+            return Err(error(token.text.len()));
         }
         // Decimals, and digits that are grouped in another way: `1.5`, `10.000`, `10 000`.
         let after = self.text[self.at..].strip_prefix(['.', '\'', ' ']);
         if let Some(more) = after.filter(|more| more.starts_with(|c: char| c.is_ascii_digit())) {
             let digits = number_length(more);
-            return Err(error(piece.text.len() + 1 + digits).with_help(match digits {
+            return Err(error(token.text.len() + 1 + digits).with_help(match digits {
                 3 => "digits are grouped with commas, as in `10,000`",
                 _ => "take a longer window or a smaller unit",
             }));
         }
-        let digits: String = piece.text.chars().filter(char::is_ascii_digit).collect();
+        let digits: String = token.text.chars().filter(char::is_ascii_digit).collect();
         let number = digits.parse().ok().filter(|number| *number <= UNITS_MAX);
-        number.ok_or_else(|| above_maximum(piece.range(), piece.text))
+        number.ok_or_else(|| above_maximum(token.range(), token.text))
     }
 
     /// Reads a whole number of a meter's units, at most [`UNITS_MAX`].
-    pub(super) fn amount(&mut self, measure: Measure) -> Result<u64, QuotaTextError> {
+    pub(super) fn amount(&mut self, measure: Measure) -> Result<u64, ValueTextError> {
         let start = self.peek().at;
         let number = self.number()?;
         let unit = self.peek();
@@ -346,26 +347,26 @@ impl<'t> Reader<'t> {
         self.next();
         let Some(factor) = measure.factor(unit.text) else {
             let (message, help) = measure.wrong_unit(number, unit.text);
-            return Err(QuotaTextError::new(unit.range(), message).with_help(help));
+            return Err(ValueTextError::new(unit.range(), message).with_help(help));
         };
         let units = number.checked_mul(factor).filter(|units| *units <= UNITS_MAX);
         units.ok_or_else(|| above_maximum(start..self.at, self.text_from(start)))
     }
 
     /// Reads a unit of time. Returns its index in [`TIME_UNITS`].
-    pub(super) fn time_unit(&mut self) -> Result<usize, QuotaTextError> {
-        let piece = self.peek();
+    pub(super) fn time_unit(&mut self) -> Result<usize, ValueTextError> {
+        let token = self.peek();
         let help = "a unit of time is s, min, hour, day or week";
-        if !piece.is_word() {
+        if !token.is_word() {
             let end = self.at..self.at;
-            return Err(QuotaTextError::new(end, "a unit of time is missing").with_help(help));
+            return Err(ValueTextError::new(end, "a unit of time is missing").with_help(help));
         }
         self.next();
-        time_unit(piece.text).ok_or_else(|| {
+        time_unit(token.text).ok_or_else(|| {
             let error = |message: String, help| {
-                QuotaTextError::new(piece.range(), message).with_help(help)
+                ValueTextError::new(token.range(), message).with_help(help)
             };
-            match piece.text {
+            match token.text {
                 "month" | "months" | "mo" => error(
                     "a month has no fixed length".to_owned(),
                     "write `30day` if 30 days are meant, or count by the calendar: `calendar = \"500/month\"`",
@@ -391,8 +392,8 @@ fn number_length(text: &str) -> usize {
     end
 }
 
-fn above_maximum(at: Range<usize>, found: &str) -> QuotaTextError {
-    QuotaTextError::new(at, format!("`{found}` is above {UNITS_MAX}"))
+fn above_maximum(at: Range<usize>, found: &str) -> ValueTextError {
+    ValueTextError::new(at, format!("`{found}` is above {UNITS_MAX}"))
 }
 
 #[cfg(test)]
@@ -457,7 +458,7 @@ mod tests {
             ("12µs|12us", 12_000),
         ] {
             for text in texts.split('|') {
-                assert_eq!(span(text), Ok(Nanos::new(nanos)), "{text}");
+                assert_eq!(read_duration(text), Ok(Nanos::new(nanos)), "{text}");
             }
         }
         for (text, message) in [
@@ -479,7 +480,7 @@ mod tests {
         fn a_duration_reads_back_as_written(count in 0..=UNITS_MAX, unit in 0..TIME_UNITS.len()) {
             let duration = Nanos::new(count.saturating_mul(TIME_UNITS[unit].nanos));
             let written = format_duration(duration);
-            prop_assert!(span(&written) == Ok(duration) || duration.get() == u64::MAX, "{}", written);
+            prop_assert!(read_duration(&written) == Ok(duration) || duration.get() == u64::MAX, "{}", written);
         }
     }
 }

@@ -13,7 +13,7 @@ use super::keys::{
     too_many, unknown,
 };
 use super::route::Route;
-use super::tree::{self, Entry, Node, Text, Value};
+use super::tree::{self, Text, TomlEntry, TomlNode, TomlValue};
 use super::words::BodyType;
 use super::{limit, reply, warnings};
 
@@ -55,7 +55,7 @@ pub(crate) fn is_reserved(name: &str) -> bool {
     name == INLINE || SETTINGS.contains(&name)
 }
 
-pub(super) fn api(entry: &Entry, errors: &mut Errors) -> Option<ApiText> {
+pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
     check_name("API", &entry.key, errors);
     if entry.key.value == INLINE {
         let message = format!("`{INLINE}` is the name of limits that callers bring themselves");
@@ -145,7 +145,7 @@ pub(super) fn api(entry: &Entry, errors: &mut Errors) -> Option<ApiText> {
 }
 
 /// Reads `log_attrs`: a list of attributes without duplicates.
-fn logged(node: &Node, errors: &mut Errors) -> Vec<Text> {
+fn logged(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
     let names = texts(node, errors);
     too_many("attributes", names.len(), SLOTS_MAX, node.span, errors);
     let mut known: Vec<Text> = Vec::new();
@@ -162,7 +162,7 @@ fn logged(node: &Node, errors: &mut Errors) -> Vec<Text> {
 }
 
 /// Reads `tiers`: a list of names, or a table that also has a name for people for each.
-fn tiers(node: &Node, errors: &mut Errors) -> Vec<TierText> {
+fn tiers(node: &TomlNode, errors: &mut Errors) -> Vec<TierText> {
     let mut tiers: Vec<TierText> = Vec::new();
     let mut add = |name: &Text, display: Option<String>, errors: &mut Errors| {
         check_name("tier", name, errors);
@@ -176,7 +176,7 @@ fn tiers(node: &Node, errors: &mut Errors) -> Vec<TierText> {
         tiers.push(TierText { name: name.clone(), display });
     };
     let count = match &node.value {
-        Value::Table(table) => {
+        TomlValue::Table(table) => {
             for entry in table.entries.iter().take(LIST_ENTRIES_MAX) {
                 let display = text(&entry.node, errors).map(|text| text.value.clone());
                 add(&entry.key, display, errors);
@@ -198,7 +198,7 @@ fn tiers(node: &Node, errors: &mut Errors) -> Vec<TierText> {
     tiers
 }
 
-fn identities(node: &Node, errors: &mut Errors) -> Vec<Text> {
+fn identities(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
     let help = "write `subject.account = [\"api_key\"]`";
     let Some(subject) = table_or(node, help, errors) else { return Vec::new() };
     let mut keys = Keys::new(subject);
@@ -228,7 +228,7 @@ fn identities(node: &Node, errors: &mut Errors) -> Vec<Text> {
     found
 }
 
-fn class(entry: &Entry, errors: &mut Errors) -> ClassText {
+fn class(entry: &TomlEntry, errors: &mut Errors) -> ClassText {
     check_name("class", &entry.key, errors);
     let routes = texts(&entry.node, errors);
     if routes.is_empty() {
@@ -252,9 +252,9 @@ const RULE_HINTS: Hints = Hints {
     others: Some("conditions go into `when`, as in `when = { tier = \"free\" }`"),
 };
 
-fn rules(node: &Node, denies: bool, errors: &mut Errors) -> Vec<RuleText> {
+fn rules(node: &TomlNode, denies: bool, errors: &mut Errors) -> Vec<RuleText> {
     let nodes = match &node.value {
-        Value::List(list) => list.as_slice(),
+        TomlValue::List(list) => list.as_slice(),
         _ => core::slice::from_ref(node),
     };
     too_many("rules", nodes.len(), LIST_ENTRIES_MAX, node.span, errors);
@@ -297,9 +297,9 @@ fn rules(node: &Node, denies: bool, errors: &mut Errors) -> Vec<RuleText> {
 }
 
 /// Reads `on`, `except`, `when` or `unless`: one match, or a list of them.
-pub(super) fn matches(node: &Node, errors: &mut Errors) -> Vec<MatchText> {
+pub(super) fn matches(node: &TomlNode, errors: &mut Errors) -> Vec<MatchText> {
     let nodes = match &node.value {
-        Value::List(list) => list.as_slice(),
+        TomlValue::List(list) => list.as_slice(),
         _ => core::slice::from_ref(node),
     };
     if nodes.is_empty() {
@@ -308,7 +308,7 @@ pub(super) fn matches(node: &Node, errors: &mut Errors) -> Vec<MatchText> {
     too_many("entries", nodes.len(), LIST_ENTRIES_MAX, node.span, errors);
     let mut found = Vec::new();
     for node in nodes.iter().take(LIST_ENTRIES_MAX) {
-        if let Value::Table(table) = &node.value {
+        if let TomlValue::Table(table) = &node.value {
             found.push(condition(node, table, errors));
             continue;
         }
@@ -322,7 +322,7 @@ pub(super) fn matches(node: &Node, errors: &mut Errors) -> Vec<MatchText> {
     found
 }
 
-fn condition(node: &Node, table: &tree::Table, errors: &mut Errors) -> MatchText {
+fn condition(node: &TomlNode, table: &tree::TomlTable, errors: &mut Errors) -> MatchText {
     if table.entries.is_empty() {
         errors.push(ErrorCode::Empty, node.span, "a condition needs at least one key");
     }

@@ -4,7 +4,7 @@
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::code::ErrorCode;
-use super::error::{Errors, Problem};
+use super::error::{Errors, TextProblem};
 use super::route::{check_ends, check_method, check_path};
 use super::tree::Text;
 
@@ -20,9 +20,9 @@ pub(crate) fn report(attribute: &str, value: &Text, errors: &mut Errors) {
 }
 
 /// Refuses a value that the attribute never has. `*` in it stands for any text.
-pub(crate) fn check(attribute: &str, value: &str) -> Result<(), Problem> {
+pub(crate) fn check(attribute: &str, value: &str) -> Result<(), TextProblem> {
     check_ends(value)?;
-    let literal = || Problem::new(format!("`{value}` is compared as it is written"));
+    let literal = || TextProblem::new(format!("`{value}` is compared as it is written"));
     if value.starts_with('^') {
         return Err(literal().with_help("there are no expressions, but `*` stands for any text"));
     }
@@ -39,16 +39,16 @@ pub(crate) fn check(attribute: &str, value: &str) -> Result<(), Problem> {
 
 /// Refuses a value that looks like an address or a network, but is not a valid one. The attribute
 /// `ip` is always an address, so for it this refuses all other texts, too.
-fn check_address(attribute: &str, value: &str) -> Result<(), Problem> {
+fn check_address(attribute: &str, value: &str) -> Result<(), TextProblem> {
     if let Ok(address) = value.parse::<IpAddr>() {
         let usual = address.to_canonical().to_string();
         return match usual == value {
             true => Ok(()),
-            false => Err(Problem::new(format!("requests never write an address as `{value}`"))
+            false => Err(TextProblem::new(format!("requests never write an address as `{value}`"))
                 .with_help(format!("write `{usual}`"))),
         };
     }
-    let problem = Problem::new(format!("`{value}` is not an IP address or network"));
+    let problem = TextProblem::new(format!("`{value}` is not an IP address or network"));
     if let Some((from, to)) = value.split_once('-')
         && let (Ok(from), Ok(to)) = (from.trim().parse(), to.trim().parse())
     {
@@ -77,12 +77,12 @@ fn is_like_network(address: &str, length: &str) -> bool {
 }
 
 /// Refuses a network that no address is in. `problem` is what to say if it is not a network.
-fn check_network(address: &str, length: &str, problem: Problem) -> Result<(), Problem> {
+fn check_network(address: &str, length: &str, problem: TextProblem) -> Result<(), TextProblem> {
     let parsed = address.parse::<IpAddr>().ok();
     if let Some(IpAddr::V6(address)) = parsed
         && address.to_ipv4_mapped().is_some()
     {
-        return Err(Problem::new(format!("no request is in the network `{address}/{length}`"))
+        return Err(TextProblem::new(format!("no request is in the network `{address}/{length}`"))
             .with_help("IPv4 addresses within IPv6 count as IPv4: write the IPv4 network"));
     }
     match meant_network(address, length) {

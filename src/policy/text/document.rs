@@ -11,7 +11,7 @@ use super::field::Field;
 use super::presets::Preset;
 use super::quota::{QuotaContext, QuotaText};
 use super::route::Route;
-use super::tree::{Node, Text};
+use super::tree::{Text, TomlNode};
 use super::value_tree::ValueTree;
 use super::words::{BodyType, Mode, Pick, WhenUnavailable};
 
@@ -188,13 +188,13 @@ pub(crate) struct StepText {
     /// Expected values. `None`: the header must be missing.
     pub(crate) headers: Vec<(Text, Option<String>)>,
     /// Units that limits must have left.
-    pub(crate) remaining: Vec<(Text, Node)>,
+    pub(crate) remaining: Vec<(Text, TomlNode)>,
     /// The inner `None`: there must be no body.
     pub(crate) body: Option<Option<String>>,
 }
 
 /// Amounts by meter. One without a name is of `requests`.
-pub(crate) type AmountsText = Vec<(Option<Text>, Node)>;
+pub(crate) type AmountsText = Vec<(Option<Text>, TomlNode)>;
 
 /// What a step says about a reservation.
 #[derive(Debug)]
@@ -227,5 +227,5 @@ pub(crate) enum ActionText {
     /// Releases the permit with this name.
     Release(Text),
     /// Changes the counter that the request has in this limit.
-    Adjust { limit: Text, send: Text, by: Node },
+    Adjust { limit: Text, send: Text, by: TomlNode },
 }

@@ -116,12 +116,12 @@ impl core::error::Error for LoadErrors {}
 
 /// Why a part of the text cannot be used, and what to write instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Problem {
+pub(crate) struct TextProblem {
     pub(crate) message: String,
     pub(crate) help: Option<String>,
 }
 
-impl Problem {
+impl TextProblem {
     pub(crate) fn new(message: impl Into<String>) -> Self {
         Self { message: message.into(), help: None }
     }
@@ -175,7 +175,7 @@ impl Errors {
         }
     }
 
-    pub(crate) fn push_problem(&mut self, code: ErrorCode, span: Span, problem: Problem) {
+    pub(crate) fn push_problem(&mut self, code: ErrorCode, span: Span, problem: TextProblem) {
         self.add((span, code, problem.message, problem.help));
     }
 

@@ -6,7 +6,7 @@ use super::code::ErrorCode;
 use super::document::RouteText;
 use super::error::{Errors, Span, did_you_mean};
 use super::route::Route;
-use super::tree::{Entry, Node, Table, Text, Value};
+use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
 use super::warnings;
 
 /// What to write instead of keys that a table does not have.
@@ -29,21 +29,21 @@ impl Hints {
 
 /// A table, and the keys that were asked for. All others are errors.
 pub(super) struct Keys<'t> {
-    table: &'t Table,
+    table: &'t TomlTable,
     known: Vec<&'static str>,
     hints: Hints,
 }
 
 impl<'t> Keys<'t> {
-    pub(super) fn new(table: &'t Table) -> Self {
+    pub(super) fn new(table: &'t TomlTable) -> Self {
         Self::with_hints(table, Hints::default())
     }
 
-    pub(super) fn with_hints(table: &'t Table, hints: Hints) -> Self {
+    pub(super) fn with_hints(table: &'t TomlTable, hints: Hints) -> Self {
         Self { table, known: Vec::new(), hints }
     }
 
-    pub(super) fn take(&mut self, key: &'static str) -> Option<&'t Entry> {
+    pub(super) fn take(&mut self, key: &'static str) -> Option<&'t TomlEntry> {
         self.known.push(key);
         self.table.find(key)
     }
@@ -114,13 +114,13 @@ pub(super) fn article(word: &str) -> &'static str {
     if word.starts_with(['a', 'A']) { "an" } else { "a" }
 }
 
-pub(super) fn expected(node: &Node, what: &str, errors: &mut Errors) {
+pub(super) fn expected(node: &TomlNode, what: &str, errors: &mut Errors) {
     let message = format!("expected {what}, but found {}", node.value.kind());
     errors.push(ErrorCode::Type, node.span, message);
 }
 
 pub(super) fn expected_with_help(
-    node: &Node,
+    node: &TomlNode,
     what: &str,
     help: impl Into<String>,
     errors: &mut Errors,
@@ -130,57 +130,65 @@ pub(super) fn expected_with_help(
 }
 
 /// Reads a table. If it is something else, `help` says what to write.
-pub(super) fn table_or<'t>(node: &'t Node, help: &str, errors: &mut Errors) -> Option<&'t Table> {
-    if let Value::Table(table) = &node.value {
+pub(super) fn table_or<'t>(
+    node: &'t TomlNode,
+    help: &str,
+    errors: &mut Errors,
+) -> Option<&'t TomlTable> {
+    if let TomlValue::Table(table) = &node.value {
         return Some(table);
     }
     expected_with_help(node, "a table", help, errors);
     None
 }
 
-pub(super) fn table<'t>(node: &'t Node, errors: &mut Errors) -> Option<&'t Table> {
-    if let Value::Table(table) = &node.value {
+pub(super) fn table<'t>(node: &'t TomlNode, errors: &mut Errors) -> Option<&'t TomlTable> {
+    if let TomlValue::Table(table) = &node.value {
         return Some(table);
     }
     expected(node, "a table", errors);
     None
 }
 
-pub(super) fn entries<'t>(node: &'t Node, errors: &mut Errors) -> &'t [Entry] {
+pub(super) fn entries<'t>(node: &'t TomlNode, errors: &mut Errors) -> &'t [TomlEntry] {
     table(node, errors).map_or(&[], |table| &table.entries)
 }
 
-pub(super) fn entries_or<'t>(node: &'t Node, help: &str, errors: &mut Errors) -> &'t [Entry] {
+pub(super) fn entries_or<'t>(
+    node: &'t TomlNode,
+    help: &str,
+    errors: &mut Errors,
+) -> &'t [TomlEntry] {
     table_or(node, help, errors).map_or(&[], |table| &table.entries)
 }
 
-pub(super) fn text<'t>(node: &'t Node, errors: &mut Errors) -> Option<&'t Text> {
-    if let Value::Text(text) = &node.value {
+pub(super) fn text<'t>(node: &'t TomlNode, errors: &mut Errors) -> Option<&'t Text> {
+    if let TomlValue::Text(text) = &node.value {
         return Some(text);
     }
     match node.value {
-        Value::Integer(Some(number)) => {
+        TomlValue::Integer(Some(number)) => {
             let help = format!("write it in quotes: \"{number}\"");
             expected_with_help(node, "a string", help, errors);
         }
-        Value::List(_) | Value::Table(_) => expected(node, "a string", errors),
+        TomlValue::List(_) | TomlValue::Table(_) => expected(node, "a string", errors),
         _ => expected(node, "a string, in quotes", errors),
     }
     None
 }
 
 /// Reads a string, or a list of strings.
-pub(super) fn texts<'t>(node: &'t Node, errors: &mut Errors) -> Vec<&'t Text> {
+pub(super) fn texts<'t>(node: &'t TomlNode, errors: &mut Errors) -> Vec<&'t Text> {
     match &node.value {
-        Value::List(list) => list.iter().filter_map(|node| text(node, errors)).collect(),
+        TomlValue::List(list) => list.iter().filter_map(|node| text(node, errors)).collect(),
         _ => text(node, errors).into_iter().collect(),
     }
 }
 
-pub(super) fn integer(node: &Node, min: u64, max: u64, errors: &mut Errors) -> Option<u64> {
-    let Value::Integer(integer) = node.value else {
+pub(super) fn integer(node: &TomlNode, min: u64, max: u64, errors: &mut Errors) -> Option<u64> {
+    let TomlValue::Integer(integer) = node.value else {
         let unquoted = match &node.value {
-            Value::Text(text) => text.value.replace(['_', ','], "").parse::<u64>().ok(),
+            TomlValue::Text(text) => text.value.replace(['_', ','], "").parse::<u64>().ok(),
             _ => None,
         };
         match unquoted {
@@ -208,7 +216,7 @@ pub(super) fn integer(node: &Node, min: u64, max: u64, errors: &mut Errors) -> O
 }
 
 /// Reads the HTTP status of a denial. Some APIs answer 200 and say in the body what is wrong.
-pub(super) fn status(node: &Node, errors: &mut Errors) -> Option<u16> {
+pub(super) fn status(node: &TomlNode, errors: &mut Errors) -> Option<u16> {
     let status = integer(node, 0, u16::MAX.into(), errors)? as u16;
     let is_allowed = matches!(status, 200 | 400..=599);
     if !is_allowed {
@@ -219,7 +227,11 @@ pub(super) fn status(node: &Node, errors: &mut Errors) -> Option<u16> {
 }
 
 /// Reads one of a few words.
-pub(super) fn choice<T: Copy>(node: &Node, known: &[(&str, T)], errors: &mut Errors) -> Option<T> {
+pub(super) fn choice<T: Copy>(
+    node: &TomlNode,
+    known: &[(&str, T)],
+    errors: &mut Errors,
+) -> Option<T> {
     let text = text(node, errors)?;
     let found = known.iter().find(|(word, _)| *word == text.value);
     if found.is_none() {

@@ -6,7 +6,7 @@ use crate::engine::reservation::Unsettled;
 use crate::engine::time::Nanos;
 use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, LIST_ENTRIES_MAX, NESTED_TABLES_MAX};
 
-use super::amount::{self, Measure, QuotaTextError};
+use super::amount::{self, Measure, ValueTextError};
 use super::api::matches;
 use super::code::ErrorCode;
 use super::document::{LimitText, MatchText};
@@ -17,7 +17,7 @@ use super::keys::{
 };
 use super::quota::{self, QuotaContext, QuotaText};
 use super::route::Route;
-use super::tree::{Entry, Node, Table, Text, Value};
+use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
 use super::value_tree::{Selector, ValueTable, ValueTree};
 use super::warnings;
 use super::words::{Mode, WhenUnavailable};
@@ -67,7 +67,7 @@ const HINTS: Hints = Hints {
     others: None,
 };
 
-pub(super) fn limit(entry: &Entry, errors: &mut Errors) -> Option<LimitText> {
+pub(super) fn limit(entry: &TomlEntry, errors: &mut Errors) -> Option<LimitText> {
     let name = &entry.key;
     check_name("limit", name, errors);
     if NOT_FOR_LIMITS.contains(&name.value.as_str()) {
@@ -87,7 +87,7 @@ pub(super) fn limit(entry: &Entry, errors: &mut Errors) -> Option<LimitText> {
         warnings::check_meter(meter, errors);
     }
     let costs = keys.take("cost").and_then(|entry| {
-        let mut leaf = |node: &Node, errors: &mut Errors| integer(node, 1, UNITS_MAX, errors);
+        let mut leaf = |node: &TomlNode, errors: &mut Errors| integer(node, 1, UNITS_MAX, errors);
         tree(&entry.node, NESTED_TABLES_MAX, &mut leaf, errors)
     });
     let mode_entry = keys.take("mode");
@@ -129,12 +129,12 @@ pub(super) fn limit(entry: &Entry, errors: &mut Errors) -> Option<LimitText> {
     let block_entry = keys.take("block");
     let block = block_entry.and_then(|entry| block(&entry.node, errors));
     let lease_entry = keys.take("lease");
-    let lease = lease_entry.and_then(|entry| span(&entry.node, errors));
+    let lease = lease_entry.and_then(|entry| read_duration(&entry.node, errors));
     let retry_entry = keys.take("retry_after");
-    let retry_after = retry_entry.and_then(|entry| span(&entry.node, errors));
+    let retry_after = retry_entry.and_then(|entry| read_duration(&entry.node, errors));
     keys.finish(errors);
     let (kind, quota_entry) = kind?;
-    let mut only_for = |entry: Option<&Entry>, fits: bool, message: &str| {
+    let mut only_for = |entry: Option<&TomlEntry>, fits: bool, message: &str| {
         if let Some(entry) = entry.filter(|_| !fits) {
             errors.push(ErrorCode::Misplaced, entry.key.span, message);
         }
@@ -208,7 +208,7 @@ pub(super) fn limit(entry: &Entry, errors: &mut Errors) -> Option<LimitText> {
         lease: lease.filter(|lease| check_lease(*lease).is_ok()).unwrap_or(Nanos::from_secs(60)),
         block: block.unwrap_or(Nanos::ZERO),
     };
-    let mut leaf = |node: &Node, errors: &mut Errors| quota(node, &quota_context, errors);
+    let mut leaf = |node: &TomlNode, errors: &mut Errors| quota(node, &quota_context, errors);
     let quotas = tree(&quota_entry.node, NESTED_TABLES_MAX, &mut leaf, errors)?;
     check_unlimited(&quotas, &quota_context, quota_entry, errors);
     let windows = |leaf: &&QuotaText| match leaf {
@@ -249,8 +249,8 @@ pub(super) fn limit(entry: &Entry, errors: &mut Errors) -> Option<LimitText> {
 
 /// Reads `charge`: which requests the limit is charged for and, if those are reported ones, which
 /// of them.
-fn charge(node: &Node, errors: &mut Errors) -> (ChargeOn, Option<Vec<MatchText>>) {
-    if let Value::Table(_) = node.value {
+fn charge(node: &TomlNode, errors: &mut Errors) -> (ChargeOn, Option<Vec<MatchText>>) {
+    if let TomlValue::Table(_) = node.value {
         return (ChargeOn::Report, Some(matches(node, errors)));
     }
     let known = [
@@ -262,8 +262,8 @@ fn charge(node: &Node, errors: &mut Errors) -> (ChargeOn, Option<Vec<MatchText>>
     (choice(node, &known, errors).unwrap_or_default(), None)
 }
 
-fn block(node: &Node, errors: &mut Errors) -> Option<Nanos> {
-    let block = span(node, errors)?;
+fn block(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
+    let block = read_duration(node, errors)?;
     let is_allowed = (WINDOW_MIN..=WINDOW_MAX).contains(&block);
     if !is_allowed {
         let message = "a block must last between 1ms and 366day";
@@ -273,8 +273,12 @@ fn block(node: &Node, errors: &mut Errors) -> Option<Nanos> {
 }
 
 /// The kind of a limit, and the entry with its quota. A limit has exactly one.
-fn kind<'t>(name: &Text, keys: &mut Keys<'t>, errors: &mut Errors) -> Option<(Kind, &'t Entry)> {
-    let found: Vec<(Kind, &Entry)> =
+fn kind<'t>(
+    name: &Text,
+    keys: &mut Keys<'t>,
+    errors: &mut Errors,
+) -> Option<(Kind, &'t TomlEntry)> {
+    let found: Vec<(Kind, &TomlEntry)> =
         KINDS.iter().filter_map(|(kind, key)| keys.take(key).map(|entry| (*kind, entry))).collect();
     match found.as_slice() {
         [one] => Some(*one),
@@ -298,9 +302,9 @@ fn kind<'t>(name: &Text, keys: &mut Keys<'t>, errors: &mut Errors) -> Option<(Ki
 }
 
 /// Reads one quota: a text, or a number for kinds without windows.
-fn quota(node: &Node, quota_context: &QuotaContext, errors: &mut Errors) -> Option<QuotaText> {
+fn quota(node: &TomlNode, quota_context: &QuotaContext, errors: &mut Errors) -> Option<QuotaText> {
     let amounts = matches!(quota_context.kind, Kind::Concurrent | Kind::Level | Kind::Cap);
-    if amounts && let Value::Integer(_) = node.value {
+    if amounts && let TomlValue::Integer(_) = node.value {
         let units = integer(node, 0, UNITS_MAX, errors)?;
         return match quota_context.of_number(units) {
             Ok(quota) => Some(quota),
@@ -311,8 +315,8 @@ fn quota(node: &Node, quota_context: &QuotaContext, errors: &mut Errors) -> Opti
         };
     }
     let written = match &node.value {
-        Value::Text(text) => text,
-        Value::Integer(Some(number)) if !amounts => {
+        TomlValue::Text(text) => text,
+        TomlValue::Integer(Some(number)) if !amounts => {
             let help = format!("a rate has a window, as in \"{number}/min\"");
             expected_with_help(node, "a rate", help, errors);
             return None;
@@ -326,7 +330,7 @@ fn quota(node: &Node, quota_context: &QuotaContext, errors: &mut Errors) -> Opti
     match quota_context.read(&written.value) {
         Ok(quota) => Some(quota),
         Err(error) => {
-            push_quota_error(written, error, errors);
+            push_value_error(written, error, errors);
             None
         }
     }
@@ -337,7 +341,7 @@ fn quota(node: &Node, quota_context: &QuotaContext, errors: &mut Errors) -> Opti
 fn check_unlimited(
     quotas: &ValueTree<QuotaText>,
     quota_context: &QuotaContext,
-    entry: &Entry,
+    entry: &TomlEntry,
     errors: &mut Errors,
 ) {
     let windowed = matches!(quota_context.kind, Kind::Fixed | Kind::Calendar);
@@ -359,12 +363,14 @@ fn check_unlimited(
 
 /// Reads one value, or tables of values nested in any order.
 fn tree<T>(
-    node: &Node,
+    node: &TomlNode,
     depth: usize,
-    leaf: &mut impl FnMut(&Node, &mut Errors) -> Option<T>,
+    leaf: &mut impl FnMut(&TomlNode, &mut Errors) -> Option<T>,
     errors: &mut Errors,
 ) -> Option<ValueTree<T>> {
-    let Value::Table(table) = &node.value else { return leaf(node, errors).map(ValueTree::Leaf) };
+    let TomlValue::Table(table) = &node.value else {
+        return leaf(node, errors).map(ValueTree::Leaf);
+    };
     if depth == 0 {
         errors.push(
             ErrorCode::Nesting,
@@ -408,10 +414,10 @@ fn unknown_selector(key: &Text, errors: &mut Errors) {
 
 /// By what a table of values chooses, the key that says so, and the table's entries.
 fn selector<'t>(
-    node: &Node,
-    table: &'t Table,
+    node: &TomlNode,
+    table: &'t TomlTable,
     errors: &mut Errors,
-) -> Option<(Selector, Text, &'t [Entry])> {
+) -> Option<(Selector, Text, &'t [TomlEntry])> {
     let help = "tables of values are by `.tier`, `.class`, `.route` or `.attr.NAME`";
     let entry = match table.entries.as_slice() {
         [entry] => entry,
@@ -462,8 +468,8 @@ fn selector<'t>(
 }
 
 /// Reads an anchor: a day of the month or an hour as a number, a weekday or `attr.NAME` as text.
-fn anchor(node: &Node, errors: &mut Errors) -> Option<Text> {
-    if let Value::Integer(_) = node.value {
+fn anchor(node: &TomlNode, errors: &mut Errors) -> Option<Text> {
+    if let TomlValue::Integer(_) = node.value {
         let number = integer(node, 0, 31, errors)?;
         return Some(Text::made(number.to_string(), node.span));
     }
@@ -471,13 +477,13 @@ fn anchor(node: &Node, errors: &mut Errors) -> Option<Text> {
 }
 
 /// Reads `notify`: one share of the quota or several, as `80` or `"80%"`.
-fn notify(node: &Node, errors: &mut Errors) -> Vec<u8> {
+fn notify(node: &TomlNode, errors: &mut Errors) -> Vec<u8> {
     let nodes = match &node.value {
-        Value::List(list) => list,
+        TomlValue::List(list) => list,
         _ => core::slice::from_ref(node),
     };
-    let share = |node: &Node| match node.value {
-        Value::Integer(_) => integer(node, 1, 100, errors).map(|percent| percent as u8),
+    let share = |node: &TomlNode| match node.value {
+        TomlValue::Integer(_) => integer(node, 1, 100, errors).map(|percent| percent as u8),
         _ => percent(node, errors),
     };
     let mut shares: Vec<u8> = nodes.iter().filter_map(share).collect();
@@ -487,9 +493,9 @@ fn notify(node: &Node, errors: &mut Errors) -> Vec<u8> {
 }
 
 /// Reads a share of the quota: `80%`.
-fn percent(node: &Node, errors: &mut Errors) -> Option<u8> {
+fn percent(node: &TomlNode, errors: &mut Errors) -> Option<u8> {
     let (number, found) = match &node.value {
-        Value::Text(text) => (text.value.strip_suffix('%'), format!("`{}`", text.value)),
+        TomlValue::Text(text) => (text.value.strip_suffix('%'), format!("`{}`", text.value)),
         other => (None, other.kind().to_owned()),
     };
     let percent = number.and_then(|number| number.parse::<u8>().ok());
@@ -501,23 +507,23 @@ fn percent(node: &Node, errors: &mut Errors) -> Option<u8> {
     percent
 }
 
-pub(super) fn span(node: &Node, errors: &mut Errors) -> Option<Nanos> {
-    if let Value::Integer(Some(number)) = node.value {
+pub(super) fn read_duration(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
+    if let TomlValue::Integer(Some(number)) = node.value {
         let help = format!("a duration has a unit, as in \"{number}s\"");
         expected_with_help(node, "a duration", help, errors);
         return None;
     }
     let text = text(node, errors)?;
-    match amount::span(&text.value) {
-        Ok(span) => Some(span),
+    match amount::read_duration(&text.value) {
+        Ok(duration) => Some(duration),
         Err(error) => {
-            push_quota_error(text, error, errors);
+            push_value_error(text, error, errors);
             None
         }
     }
 }
 
-fn push_quota_error(text: &Text, error: QuotaTextError, errors: &mut Errors) {
+fn push_value_error(text: &Text, error: ValueTextError, errors: &mut Errors) {
     let span = text.span_of(error.at);
     match error.help {
         Some(help) => errors.push_with_help(ErrorCode::Quota, span, error.message, help),
@@ -525,7 +531,7 @@ fn push_quota_error(text: &Text, error: QuotaTextError, errors: &mut Errors) {
     }
 }
 
-fn per(node: &Node, errors: &mut Errors) -> Vec<Text> {
+fn per(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
     let mut names: Vec<Text> = Vec::new();
     let list = texts(node, errors);
     too_many("attributes", list.len(), KEY_ATTRIBUTES_MAX, node.span, errors);

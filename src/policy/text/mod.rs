@@ -24,7 +24,7 @@ use code::ErrorCode;
 use document::Document;
 use error::{Errors, Span};
 use keys::{Hints, Keys, entries, integer};
-use tree::Value;
+use tree::TomlValue;
 
 /// Reads the text of one source. `source` is its index, by which errors say where they are.
 pub(crate) fn parse(source: usize, text: &str, errors: &mut Errors) -> Document {
@@ -51,7 +51,7 @@ pub(crate) fn parse(source: usize, text: &str, errors: &mut Errors) -> Document 
     }
     if let Some(entry) = keys.take("test") {
         match &entry.node.value {
-            Value::List(list) => {
+            TomlValue::List(list) => {
                 document.tests.extend(list.iter().filter_map(|node| script::test(node, errors)));
             }
             other => {

@@ -8,7 +8,7 @@ use crate::engine::quota::{Align, Kind, Quota, QuotaError, UNITS_MAX};
 use crate::engine::time::{Nanos, SECOND};
 
 use super::amount::{
-    MINUTE_OR_MONTH, Measure, QuotaTextError, Reader, TIME_UNITS, TimeUnit, format_duration,
+    MINUTE_OR_MONTH, Measure, TIME_UNITS, TimeUnit, Tokenizer, ValueTextError, format_duration,
     in_longest_unit,
 };
 
@@ -101,7 +101,7 @@ pub(crate) struct QuotaContext {
 
 impl QuotaContext {
     /// Reads a quota.
-    pub(crate) fn read(&self, text: &str) -> Result<QuotaText, QuotaTextError> {
+    pub(crate) fn read(&self, text: &str) -> Result<QuotaText, ValueTextError> {
         match text.trim() {
             "unlimited" => return Ok(QuotaText::Unlimited),
             "block" => return Ok(QuotaText::Blocked),
@@ -112,7 +112,7 @@ impl QuotaContext {
             Kind::Sliding | Kind::Fixed => self.rates(text),
             Kind::Calendar => self.periods(text),
             Kind::Concurrent | Kind::Level | Kind::Cap => {
-                let units = Reader::new(text).all(|reader| reader.amount(self.measure));
+                let units = Tokenizer::new(text).all(|reader| reader.amount(self.measure));
                 units.and_then(|units| {
                     self.of_number(units).map_err(|error| out_of_range(0..text.len(), error))
                 })
@@ -161,14 +161,14 @@ impl QuotaContext {
     }
 
     /// Reads `RATE [burst N]`. Without a burst, the bucket holds as many units as the rate has.
-    fn bucket(&self, text: &str) -> Result<QuotaText, QuotaTextError> {
-        let (rate, burst) = Reader::new(text).all(|reader| {
+    fn bucket(&self, text: &str) -> Result<QuotaText, ValueTextError> {
+        let (rate, burst) = Tokenizer::new(text).all(|reader| {
             let rate = Rate::read(reader, self.measure)?;
             let has_burst = reader.takes(&["burst"]);
             let burst = if has_burst { reader.amount(self.measure)? } else { rate.units };
             let next = reader.peek();
             if next.text == "," {
-                let error = QuotaTextError::new(next.range(), "a bucket has only one rate");
+                let error = ValueTextError::new(next.range(), "a bucket has only one rate");
                 return Err(error.with_help(
                     "write \"60/min burst 120\", and give each other rate a limit of its own",
                 ));
@@ -176,7 +176,7 @@ impl QuotaContext {
             Ok((rate, burst))
         })?;
         if rate.units == UNLIMITED {
-            let error = QuotaTextError::new(0..text.len(), "an unlimited bucket has no rate");
+            let error = ValueTextError::new(0..text.len(), "an unlimited bucket has no rate");
             return Err(error.with_help("write \"unlimited\""));
         }
         if (rate.units, burst) == (0, 0) {
@@ -188,7 +188,7 @@ impl QuotaContext {
     }
 
     /// Reads `RATE, RATE`, and sorts them from the shortest window.
-    fn rates(&self, text: &str) -> Result<QuotaText, QuotaTextError> {
+    fn rates(&self, text: &str) -> Result<QuotaText, ValueTextError> {
         let rates = list(text, |reader| Rate::read(reader, self.measure))?;
         if rates.iter().all(|(rate, _)| rate.units == 0) {
             return Ok(QuotaText::Blocked);
@@ -208,7 +208,7 @@ impl QuotaContext {
     }
 
     /// Reads `N/month, N/day`, and sorts them from the shortest window.
-    fn periods(&self, text: &str) -> Result<QuotaText, QuotaTextError> {
+    fn periods(&self, text: &str) -> Result<QuotaText, ValueTextError> {
         let rates = list(text, |reader| CalendarRate::read(reader, self.measure))?;
         if rates.iter().all(|(rate, _)| rate.units == 0) {
             return Ok(QuotaText::Blocked);
@@ -278,8 +278,8 @@ pub(super) fn describe(error: QuotaError) -> String {
     format!("`{name}` must be between {min} and {max}, but is {found}")
 }
 
-fn out_of_range(at: Range<usize>, error: QuotaError) -> QuotaTextError {
-    QuotaTextError::new(at, describe(error))
+fn out_of_range(at: Range<usize>, error: QuotaError) -> ValueTextError {
+    ValueTextError::new(at, describe(error))
 }
 
 /// A calendar quota without boundaries. Those depend on the time, and are set for each request.
@@ -311,9 +311,9 @@ impl fmt::Display for CalendarRate {
 /// Reads what is between commas. Each result comes with its place in the text.
 fn list<T>(
     text: &str,
-    read: impl Fn(&mut Reader<'_>) -> Result<T, QuotaTextError>,
-) -> Result<Vec<(T, Range<usize>)>, QuotaTextError> {
-    Reader::new(text).all(|reader| {
+    read: impl Fn(&mut Tokenizer<'_>) -> Result<T, ValueTextError>,
+) -> Result<Vec<(T, Range<usize>)>, ValueTextError> {
+    Tokenizer::new(text).all(|reader| {
         let mut found = Vec::new();
         loop {
             let start = reader.peek().at;
@@ -321,7 +321,7 @@ fn list<T>(
             found.push((value, start..reader.at()));
             let next = reader.peek();
             if next.text == "burst" {
-                let error = QuotaTextError::new(next.range(), "only a bucket has a burst");
+                let error = ValueTextError::new(next.range(), "only a bucket has a burst");
                 return Err(error.with_help("write `bucket = \"60/min burst 120\"`"));
             }
             if !reader.takes(&[","]) {
@@ -336,17 +336,17 @@ fn in_order<T: fmt::Display>(
     mut rates: Vec<(T, Range<usize>)>,
     length: impl Fn(&T) -> u64,
     units: impl Fn(&T) -> u64,
-) -> Result<Vec<(T, Range<usize>)>, QuotaTextError> {
+) -> Result<Vec<(T, Range<usize>)>, ValueTextError> {
     rates.sort_by_key(|(rate, _)| length(rate));
     for pair in rates.windows(2) {
         let ((short, _), (long, at)) = (&pair[0], &pair[1]);
         if length(short) == length(long) {
             let message = format!("`{short}` and `{long}` are the same window");
-            return Err(QuotaTextError::new(at.clone(), message));
+            return Err(ValueTextError::new(at.clone(), message));
         }
         if units(long) < units(short) && units(short) != UNLIMITED {
             let message = format!("the longer window allows less: `{long}` beside `{short}`");
-            return Err(QuotaTextError::new(at.clone(), message)
+            return Err(ValueTextError::new(at.clone(), message)
                 .with_help(format!("`{short}` could never be used up")));
         }
     }
@@ -355,7 +355,7 @@ fn in_order<T: fmt::Display>(
 
 impl Rate {
     /// Reads `60/min`, `60 per minute` or `10/5min`.
-    fn read(reader: &mut Reader<'_>, measure: Measure) -> Result<Self, QuotaTextError> {
+    fn read(reader: &mut Tokenizer<'_>, measure: Measure) -> Result<Self, ValueTextError> {
         let units = units_of_rate(reader, measure)?;
         let count = if reader.peek().is_number() { reader.number()? } else { 1 };
         Ok(Self { units, count, unit: reader.time_unit()? })
@@ -364,14 +364,14 @@ impl Rate {
 
 impl CalendarRate {
     /// Reads `500/month`.
-    fn read(reader: &mut Reader<'_>, measure: Measure) -> Result<Self, QuotaTextError> {
+    fn read(reader: &mut Tokenizer<'_>, measure: Measure) -> Result<Self, ValueTextError> {
         let units = units_of_rate(reader, measure)?;
         let word = reader.peek();
         let period =
             PERIODS.into_iter().find(|(name, _)| reader.takes(&[*name, &format!("{name}s")]));
         let Some((_, period)) = period else {
             let message = format!("`{}` is not a calendar period", word.text);
-            return Err(QuotaTextError::new(word.range(), message).with_help(match word.text {
+            return Err(ValueTextError::new(word.range(), message).with_help(match word.text {
                 "m" => MINUTE_OR_MONTH,
                 _ => "periods are day, week and month; `fixed` and `sliding` take other lengths",
             }));
@@ -381,14 +381,14 @@ impl CalendarRate {
 }
 
 /// Reads the units of a rate, and the `/` or `per` after them.
-fn units_of_rate(reader: &mut Reader<'_>, measure: Measure) -> Result<u64, QuotaTextError> {
+fn units_of_rate(reader: &mut Tokenizer<'_>, measure: Measure) -> Result<u64, ValueTextError> {
     let start = reader.peek().at;
     let units = if reader.takes(&["unlimited"]) { UNLIMITED } else { reader.amount(measure)? };
     if reader.takes(&["/", "per"]) {
         return Ok(units);
     }
     let message = format!("`{}` is not a rate", reader.text_from(start));
-    Err(QuotaTextError::new(start..reader.at(), message))
+    Err(ValueTextError::new(start..reader.at(), message))
 }
 
 #[cfg(test)]
@@ -396,14 +396,14 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    use crate::policy::text::amount::span;
+    use crate::policy::text::amount::read_duration;
 
     fn context(kind: Kind, measure: Measure) -> QuotaContext {
         let (lease, block) = (Nanos::from_secs(60), Nanos::ZERO);
         QuotaContext { kind, measure, align: Align::Clock, lease, block }
     }
 
-    fn windows(kind: Kind, text: &str) -> Result<Vec<Window>, QuotaTextError> {
+    fn windows(kind: Kind, text: &str) -> Result<Vec<Window>, ValueTextError> {
         match context(kind, Measure::Count).read(text)? {
             QuotaText::Windows(windows) => Ok(windows),
             QuotaText::Unlimited | QuotaText::Blocked => Ok(Vec::new()),
@@ -487,7 +487,7 @@ mod tests {
         assert_eq!(names, ["minute", "2hour", "day"]);
     }
 
-    fn bucket(text: &str) -> Result<Quota, QuotaTextError> {
+    fn bucket(text: &str) -> Result<Quota, ValueTextError> {
         windows(Kind::Bucket, text).map(|windows| windows[0].quota)
     }
 
@@ -594,7 +594,7 @@ mod tests {
         ) {
             let rate = Rate { units, count, unit };
             let text = rate.to_string();
-            prop_assert_eq!(Rate::read(&mut Reader::new(&text), Measure::Count), Ok(rate));
+            prop_assert_eq!(Rate::read(&mut Tokenizer::new(&text), Measure::Count), Ok(rate));
         }
 
         #[test]
@@ -616,7 +616,7 @@ mod tests {
         fn no_text_panics_and_errors_have_their_place_in_it(text in "[0-9a-zMB/., _éµ]{0,24}|([0-9,_.]{1,6}|/|per| |min|burst|hours|MB|,){0,9}") {
             for measure in [Measure::Count, Measure::Bytes, Measure::Seconds, Measure::Millis] {
                 let results = KINDS.map(|kind| context(kind, measure).read(&text).err());
-                for error in results.into_iter().flatten().chain(span(&text).err()) {
+                for error in results.into_iter().flatten().chain(read_duration(&text).err()) {
                     prop_assert!(text.get(error.at.clone()).is_some(), "{:?}", error);
                 }
             }

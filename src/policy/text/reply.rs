@@ -8,13 +8,13 @@ use super::error::Errors;
 use super::field::Field;
 use super::keys::{Hints, Keys, entries, table_or, text, texts, too_many, unknown};
 use super::presets;
-use super::tree::{Entry, Node, Text, Value};
+use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
 use super::words::Pick;
 
 /// In `from`: the binding one of these limits.
 const BINDING: &str = "binding";
 
-pub(super) fn headers(node: &Node, errors: &mut Errors) -> HeadersText {
+pub(super) fn headers(node: &TomlNode, errors: &mut Errors) -> HeadersText {
     let mut headers = HeadersText::default();
     let help = "write `headers.preset = \"x-ratelimit\"`";
     let Some(table) = table_or(node, help, errors) else { return headers };
@@ -38,7 +38,7 @@ pub(super) fn headers(node: &Node, errors: &mut Errors) -> HeadersText {
     }
     if let Some(entry) = keys.take("from") {
         headers.from = match &entry.node.value {
-            Value::Table(roles) if roles.find(BINDING).is_none() => roles
+            TomlValue::Table(roles) if roles.find(BINDING).is_none() => roles
                 .entries
                 .iter()
                 .map(|role| from(Some(role.key.clone()), &role.node, errors))
@@ -91,8 +91,8 @@ pub(super) fn headers(node: &Node, errors: &mut Errors) -> HeadersText {
 }
 
 /// Reads `from` or one of its roles: a limit, a list, or `{ binding = … }`.
-fn from(role: Option<Text>, node: &Node, errors: &mut Errors) -> FromText {
-    let Value::Table(table) = &node.value else {
+fn from(role: Option<Text>, node: &TomlNode, errors: &mut Errors) -> FromText {
+    let TomlValue::Table(table) = &node.value else {
         return FromText { role, pick: Pick::First, limits: names(node, errors) };
     };
     let mut keys = Keys::new(table);
@@ -101,8 +101,8 @@ fn from(role: Option<Text>, node: &Node, errors: &mut Errors) -> FromText {
     FromText { role, pick: Pick::Binding, limits }
 }
 
-fn names(node: &Node, errors: &mut Errors) -> Vec<Text> {
-    if matches!(&node.value, Value::List(list) if list.is_empty()) {
+fn names(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
+    if matches!(&node.value, TomlValue::List(list) if list.is_empty()) {
         errors.push(ErrorCode::Empty, node.span, "an empty list names no limit");
     }
     let list = texts(node, errors);
@@ -111,15 +111,15 @@ fn names(node: &Node, errors: &mut Errors) -> Vec<Text> {
 }
 
 /// Reads a text, or a table of texts by what denied.
-pub(super) fn keyed(node: &Node, errors: &mut Errors) -> TextsByDenial {
-    let Value::Table(table) = &node.value else {
+pub(super) fn keyed(node: &TomlNode, errors: &mut Errors) -> TextsByDenial {
+    let TomlValue::Table(table) = &node.value else {
         return text(node, errors).map(|text| (None, text.clone())).into_iter().collect();
     };
     too_many("entries", table.entries.len(), LIST_ENTRIES_MAX, node.span, errors);
     let mut found = TextsByDenial::new();
     // `"plan.hour" = …` has one key, and `plan.hour = …` two. They mean the same.
     for entry in table.entries.iter().take(LIST_ENTRIES_MAX) {
-        if let Value::Table(windows) = &entry.node.value {
+        if let TomlValue::Table(windows) = &entry.node.value {
             for window in windows.entries.iter().take(LIST_ENTRIES_MAX) {
                 let key = format!("{}.{}", entry.key.value, window.key.value);
                 let value = text(&window.node, errors).cloned();
@@ -133,7 +133,7 @@ pub(super) fn keyed(node: &Node, errors: &mut Errors) -> TextsByDenial {
     found
 }
 
-fn single_headers(entry: Option<&Entry>, errors: &mut Errors) -> Vec<HeaderText> {
+fn single_headers(entry: Option<&TomlEntry>, errors: &mut Errors) -> Vec<HeaderText> {
     let Some(entry) = entry else { return Vec::new() };
     let mut headers: Vec<HeaderText> = Vec::new();
     let list = entries(&entry.node, errors);
@@ -157,7 +157,7 @@ fn single_headers(entry: Option<&Entry>, errors: &mut Errors) -> Vec<HeaderText>
             );
         }
         let value = match &entry.node.value {
-            Value::Boolean(false) => None,
+            TomlValue::Boolean(false) => None,
             _ => match text(&entry.node, errors) {
                 Some(value) => Some(value.clone()),
                 None => continue,

@@ -3,7 +3,7 @@
 use crate::policy::maxima::ROUTE_SEGMENTS_MAX;
 use crate::policy::path::{METHODS, normalize};
 
-use super::error::{Problem, did_you_mean};
+use super::error::{TextProblem, did_you_mean};
 
 /// A method and a path pattern: `POST /v1/images/:id/cancel`, `GET *`, `/prompt/*`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,13 +12,13 @@ pub(crate) struct Route {
     text: String,
     /// `None` is any method.
     pub(crate) method: Option<String>,
-    pub(crate) segments: Vec<Segment>,
+    pub(crate) segments: Vec<PathSegment>,
     /// Whether the pattern ends in `*`, so that more segments may follow, or none.
     pub(crate) rest: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Segment {
+pub(crate) enum PathSegment {
     /// In lower case, since many servers ignore the case of a path.
     Literal(Vec<u8>),
     /// Any single segment. The name is for `per`.
@@ -32,7 +32,7 @@ impl Route {
     }
 
     /// Reads a route.
-    pub(crate) fn parse(text: &str) -> Result<Self, Problem> {
+    pub(crate) fn parse(text: &str) -> Result<Self, TextProblem> {
         check_ends(text)?;
         let (method, pattern) = match text.split_once(' ') {
             Some((method, pattern)) => (Some(method), pattern.trim_start()),
@@ -48,10 +48,12 @@ impl Route {
                 Some((_, path)) => format!("write only the path: `/{path}`"),
                 None => "a pattern is `*` or begins with `/`, as in `POST /v1/images`".to_owned(),
             };
-            return Err(Problem::new(format!("`{pattern}` is not a path pattern")).with_help(help));
+            return Err(
+                TextProblem::new(format!("`{pattern}` is not a path pattern")).with_help(help)
+            );
         }
         if let Some(meant) = with_colons(pattern) {
-            return Err(Problem::new(format!("`{pattern}` matches no request"))
+            return Err(TextProblem::new(format!("`{pattern}` matches no request"))
                 .with_help(format!("a segment that varies is written as `:name`: `{meant}`")));
         }
         check_normal(pattern)?;
@@ -59,35 +61,34 @@ impl Route {
         let mut rest = false;
         for segment in pattern.split('/').filter(|segment| !segment.is_empty()) {
             if rest {
-                return Err(Problem::new("`*` may only stand at the end of a pattern")
+                return Err(TextProblem::new("`*` may only stand at the end of a pattern")
                     .with_help("a single segment that varies is written as `:name`"));
             }
             if segment == "*" {
                 rest = true;
             } else if let Some(name) = segment.strip_prefix(':') {
                 if !is_segment_name(name) {
-                    return Err(Problem::new(format!(
+                    return Err(TextProblem::new(format!(
                         "`{segment}` needs a name of letters, digits and `_`"
                     ))
                     .with_help("a segment that varies is written as `:id`"));
                 }
-                segments.push(Segment::Any(name.to_owned()));
+                segments.push(PathSegment::Any(name.to_owned()));
             } else if segment == ".*" {
-                return Err(Problem::new("`.*` is a regular expression")
+                return Err(TextProblem::new("`.*` is a regular expression")
                     .with_help("write `*` for the rest of a path, or `:name` for one segment"));
             } else if segment.contains('*') {
-                return Err(Problem::new(format!("`*` within the segment `{segment}`")).with_help(
-                    format!(
+                return Err(TextProblem::new(format!("`*` within the segment `{segment}`"))
+                    .with_help(format!(
                         "`*` is the whole rest of a path, `:name` one segment; for a part of one, \
                          write `{{ path = \"{pattern}\" }}`"
-                    ),
-                ));
+                    )));
             } else {
-                segments.push(Segment::Literal(segment.to_ascii_lowercase().into_bytes()));
+                segments.push(PathSegment::Literal(segment.to_ascii_lowercase().into_bytes()));
             }
         }
         if segments.len() > ROUTE_SEGMENTS_MAX {
-            return Err(Problem::new(format!(
+            return Err(TextProblem::new(format!(
                 "{} segments, but at most {ROUTE_SEGMENTS_MAX} are allowed",
                 segments.len()
             )));
@@ -104,7 +105,8 @@ impl Route {
 
     /// The position of the segment with this name, from 0.
     pub(crate) fn place_of(&self, name: &str) -> Option<usize> {
-        let is_called = |segment: &Segment| matches!(segment, Segment::Any(known) if known == name);
+        let is_called =
+            |segment: &PathSegment| matches!(segment, PathSegment::Any(known) if known == name);
         self.segments.iter().position(is_called)
     }
 
@@ -123,9 +125,9 @@ impl Route {
             if self.rest { mine.len() <= theirs.len() } else { mine.len() == theirs.len() };
         length_fits
             && mine.iter().zip(theirs).all(|(mine, theirs)| match (mine, theirs) {
-                (Segment::Any(_), _) => true,
-                (Segment::Literal(mine), Segment::Literal(theirs)) => mine == theirs,
-                (Segment::Literal(_), Segment::Any(_)) => false,
+                (PathSegment::Any(_), _) => true,
+                (PathSegment::Literal(mine), PathSegment::Literal(theirs)) => mine == theirs,
+                (PathSegment::Literal(_), PathSegment::Any(_)) => false,
             })
     }
 
@@ -144,8 +146,8 @@ impl Route {
         }
         let mut request = format!("{method} ");
         for index in 0..length {
-            let literal = |segments: &[Segment]| match segments.get(index) {
-                Some(Segment::Literal(literal)) => Some(literal.clone()),
+            let literal = |segments: &[PathSegment]| match segments.get(index) {
+                Some(PathSegment::Literal(literal)) => Some(literal.clone()),
                 _ => None,
             };
             let segment = match (literal(a), literal(b)) {
@@ -164,26 +166,26 @@ impl Route {
 }
 
 /// Refuses spaces around a text. Requests have none there.
-pub(super) fn check_ends(text: &str) -> Result<(), Problem> {
+pub(super) fn check_ends(text: &str) -> Result<(), TextProblem> {
     let meant = text.trim();
     if meant == text {
         return Ok(());
     }
-    Err(Problem::new(format!("`{text}` begins or ends with a space"))
+    Err(TextProblem::new(format!("`{text}` begins or ends with a space"))
         .with_help(format!("write `{meant}`")))
 }
 
 /// Refuses a method that no request has.
-pub(super) fn check_method(method: &str) -> Result<(), Problem> {
+pub(super) fn check_method(method: &str) -> Result<(), TextProblem> {
     if method == "HEAD" {
         return Err(
-            Problem::new("`HEAD` counts as `GET`").with_help("write `GET`; it matches both")
+            TextProblem::new("`HEAD` counts as `GET`").with_help("write `GET`; it matches both")
         );
     }
     if METHODS.contains(&method) {
         return Ok(());
     }
-    let problem = Problem::new(format!("`{method}` is not a method"));
+    let problem = TextProblem::new(format!("`{method}` is not a method"));
     if matches!(method, "*" | "ANY" | "ALL") {
         return Err(problem.with_help("a route without a method is for all of them"));
     }
@@ -201,17 +203,19 @@ pub(super) fn check_method(method: &str) -> Result<(), Problem> {
 }
 
 /// Refuses a text that whole paths are compared with, if no path is like it. `*` is any text in it.
-pub(super) fn check_path(text: &str) -> Result<(), Problem> {
+pub(super) fn check_path(text: &str) -> Result<(), TextProblem> {
     let route = with_colons(text).or_else(|| text.contains("/:").then(|| text.to_owned()));
     if let Some(route) = route {
-        return Err(Problem::new(format!("`{text}` matches no path, since only `*` varies here"))
-            .with_help(format!("write `route = \"{route}\"`")));
+        return Err(TextProblem::new(format!(
+            "`{text}` matches no path, since only `*` varies here"
+        ))
+        .with_help(format!("write `route = \"{route}\"`")));
     }
     check_normal(text)
 }
 
 /// Refuses a pattern that is not in normal form.
-fn check_normal(pattern: &str) -> Result<(), Problem> {
+fn check_normal(pattern: &str) -> Result<(), TextProblem> {
     // A `*` at the beginning may stand for the first slash.
     let added = if pattern.starts_with('*') { "/" } else { "" };
     let (whole, mut scratch) = (format!("{added}{pattern}"), Vec::new());
@@ -220,7 +224,7 @@ fn check_normal(pattern: &str) -> Result<(), Problem> {
         return Ok(());
     }
     let normal = String::from_utf8_lossy(&normal[added.len()..]);
-    Err(Problem::new(format!(
+    Err(TextProblem::new(format!(
         "`{pattern}` matches no request, since paths are compared in normal form"
     ))
     .with_help(format!("the normal form is `{normal}`")))

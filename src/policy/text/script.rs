@@ -12,19 +12,19 @@ use super::error::Errors;
 use super::keys::{
     Hints, Keys, entries, expected_with_help, integer, table, table_or, text, too_many,
 };
-use super::limit::span;
-use super::tree::{Entry, Node, Value};
+use super::limit::read_duration;
+use super::tree::{TomlEntry, TomlNode, TomlValue};
 
 /// When a test starts if it does not say: 2000-01-01T00:00:00Z.
 const TEST_START: UtcTime = UtcTime::from_nanos(946_684_800 * crate::engine::time::SECOND);
 
-pub(super) fn test(node: &Node, errors: &mut Errors) -> Option<TestText> {
+pub(super) fn test(node: &TomlNode, errors: &mut Errors) -> Option<TestText> {
     let mut keys = Keys::new(table(node, errors)?);
     let name = keys.take("name").and_then(|entry| text(&entry.node, errors));
     let api = keys.take("api");
     let start = keys.take("start").and_then(|entry| {
         let written = match &entry.node.value {
-            Value::Datetime(written) => written.as_str(),
+            TomlValue::Datetime(written) => written.as_str(),
             _ => text(&entry.node, errors)?.value.as_str(),
         };
         let start = datetime::parse_rfc3339(written);
@@ -45,7 +45,7 @@ pub(super) fn test(node: &Node, errors: &mut Errors) -> Option<TestText> {
     keys.finish(errors);
     let mut list = Vec::new();
     match steps.map(|entry| (&entry.node, &entry.node.value)) {
-        Some((_, Value::List(nodes))) if !nodes.is_empty() => {
+        Some((_, TomlValue::List(nodes))) if !nodes.is_empty() => {
             let (mut at, mut checks) = (Nanos::ZERO, 0u64);
             for node in nodes {
                 let Some(step) = step(node, at, errors) else { continue };
@@ -79,13 +79,13 @@ pub(super) fn test(node: &Node, errors: &mut Errors) -> Option<TestText> {
 }
 
 /// Reads the identities that are recorded while the test runs.
-fn identities(node: &Node, errors: &mut Errors) -> Vec<IdentityText> {
-    let Value::List(nodes) = &node.value else {
+fn identities(node: &TomlNode, errors: &mut Errors) -> Vec<IdentityText> {
+    let TomlValue::List(nodes) = &node.value else {
         errors.push(ErrorCode::Type, node.span, "`identities` is a list of tables");
         return Vec::new();
     };
     too_many("identities", nodes.len(), LIST_ENTRIES_MAX, node.span, errors);
-    let read = |node: &Node, errors: &mut Errors| {
+    let read = |node: &TomlNode, errors: &mut Errors| {
         let table = table(node, errors)?;
         let mut found = (None, None, None);
         for entry in &table.entries {
@@ -124,11 +124,11 @@ const STEP_HINTS: Hints = Hints {
     others: None,
 };
 
-fn step(node: &Node, before: Nanos, errors: &mut Errors) -> Option<StepText> {
+fn step(node: &TomlNode, before: Nanos, errors: &mut Errors) -> Option<StepText> {
     let help = "a step is a table, as in `{ send = \"GET /orders user=u\", expect = \"allow\" }`";
     let mut keys = Keys::with_hints(table_or(node, help, errors)?, STEP_HINTS);
     let at_entry = keys.take("at");
-    let at = at_entry.and_then(|entry| span(&entry.node, errors)).unwrap_or(before);
+    let at = at_entry.and_then(|entry| read_duration(&entry.node, errors)).unwrap_or(before);
     if let Some(entry) = at_entry.filter(|_| at < before) {
         let message = "the step is earlier than the one above it";
         errors.push(ErrorCode::StepOrder, entry.node.span, message);
@@ -145,7 +145,7 @@ fn step(node: &Node, before: Nanos, errors: &mut Errors) -> Option<StepText> {
     let reservation = reservation.map(|(_, reservation)| reservation);
     let times = keys.take("times").and_then(|e| integer(&e.node, 1, TEST_CHECKS_MAX, errors));
     let expect = keys.take("expect").and_then(|entry| match entry.node.value {
-        Value::Integer(Some(status)) => {
+        TomlValue::Integer(Some(status)) => {
             let help = format!("write `expect = \"deny\"`, and `status = {status}` beside it");
             expected_with_help(&entry.node, "a decision", help, errors);
             None
@@ -157,7 +157,7 @@ fn step(node: &Node, before: Nanos, errors: &mut Errors) -> Option<StepText> {
     if let Some(entry) = keys.take("headers") {
         for entry in listed("headers", &entry.node, errors) {
             match &entry.node.value {
-                Value::Boolean(false) => headers.push((entry.key.clone(), None)),
+                TomlValue::Boolean(false) => headers.push((entry.key.clone(), None)),
                 _ => headers.extend(
                     text(&entry.node, errors)
                         .map(|value| (entry.key.clone(), Some(value.value.clone()))),
@@ -171,7 +171,7 @@ fn step(node: &Node, before: Nanos, errors: &mut Errors) -> Option<StepText> {
         remaining.extend(list.iter().map(|e| (e.key.clone(), e.node.clone())));
     }
     let body = keys.take("body").and_then(|entry| match &entry.node.value {
-        Value::Boolean(false) => Some(None),
+        TomlValue::Boolean(false) => Some(None),
         _ => text(&entry.node, errors).map(|text| Some(text.value.clone())),
     });
     keys.finish(errors);
@@ -209,16 +209,16 @@ fn step(node: &Node, before: Nanos, errors: &mut Errors) -> Option<StepText> {
 }
 
 /// The entries of a table in a step, but no more than [`LIST_ENTRIES_MAX`].
-fn listed<'t>(what: &str, node: &'t Node, errors: &mut Errors) -> &'t [Entry] {
+fn listed<'t>(what: &str, node: &'t TomlNode, errors: &mut Errors) -> &'t [TomlEntry] {
     let list = entries(node, errors);
     too_many(what, list.len(), LIST_ENTRIES_MAX, node.span, errors);
     &list[..list.len().min(LIST_ENTRIES_MAX)]
 }
 
 /// Reads one amount, or a table of them by meter.
-fn amounts(entry: Option<&Entry>, errors: &mut Errors) -> AmountsText {
+fn amounts(entry: Option<&TomlEntry>, errors: &mut Errors) -> AmountsText {
     match entry.map(|entry| &entry.node) {
-        Some(node) if matches!(node.value, Value::Table(_)) => {
+        Some(node) if matches!(node.value, TomlValue::Table(_)) => {
             let list = listed("meters", node, errors);
             list.iter().map(|entry| (Some(entry.key.clone()), entry.node.clone())).collect()
         }
@@ -250,7 +250,7 @@ fn reservation(
 }
 
 /// Reads what the step does.
-fn action(node: &Node, keys: &mut Keys<'_>, errors: &mut Errors) -> Option<ActionText> {
+fn action(node: &TomlNode, keys: &mut Keys<'_>, errors: &mut Errors) -> Option<ActionText> {
     let (send, report) = (keys.take("send"), keys.take("report"));
     let cost = keys.take("cost");
     let permit = keys.take("permit").and_then(|entry| text(&entry.node, errors)).cloned();

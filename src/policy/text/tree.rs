@@ -9,25 +9,25 @@ use super::error::{Errors, Span};
 
 /// A value and its place.
 #[derive(Clone, Debug)]
-pub(crate) struct Node {
+pub(crate) struct TomlNode {
     pub(crate) span: Span,
-    pub(crate) value: Value,
+    pub(crate) value: TomlValue,
 }
 
 /// A TOML value.
 #[derive(Clone, Debug)]
-pub(crate) enum Value {
+pub(crate) enum TomlValue {
     Text(Text),
     /// `None` if it does not fit 64 bits.
     Integer(Option<i64>),
     Float,
     Boolean(bool),
     Datetime(String),
-    List(Vec<Node>),
-    Table(Table),
+    List(Vec<TomlNode>),
+    Table(TomlTable),
 }
 
-impl Value {
+impl TomlValue {
     /// The type of value for messages, with its article.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
@@ -78,26 +78,26 @@ impl Text {
 
 /// A table, with its entries in the order of the text.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Table {
-    pub(crate) entries: Vec<Entry>,
+pub(crate) struct TomlTable {
+    pub(crate) entries: Vec<TomlEntry>,
 }
 
-impl Table {
+impl TomlTable {
     /// The entry with this key.
-    pub(crate) fn find(&self, key: &str) -> Option<&Entry> {
+    pub(crate) fn find(&self, key: &str) -> Option<&TomlEntry> {
         self.entries.iter().find(|entry| entry.key.value == key)
     }
 }
 
 /// A key and its value.
 #[derive(Clone, Debug)]
-pub(crate) struct Entry {
+pub(crate) struct TomlEntry {
     pub(crate) key: Text,
-    pub(crate) node: Node,
+    pub(crate) node: TomlNode,
 }
 
 /// Reads the text of a source. `source` is its number. `None` if the text is not TOML.
-pub(crate) fn read(source: usize, text: &str, errors: &mut Errors) -> Option<Table> {
+pub(crate) fn read(source: usize, text: &str, errors: &mut Errors) -> Option<TomlTable> {
     let (table, mut problems) = DeTable::parse_recoverable(text);
     if problems.is_empty() && is_too_deep(table.get_ref()) {
         let message = format!("tables and lists are nested more than {DEPTH_MAX} deep");
@@ -196,15 +196,15 @@ fn syntax_help(message: &str, line: &str) -> Option<&'static str> {
 
 /// Reports inline tables on several lines. TOML 1.0 does not allow them, so other programs could
 /// not read the policy.
-fn check_inline_tables(text: &str, table: &Table, errors: &mut Errors) {
+fn check_inline_tables(text: &str, table: &TomlTable, errors: &mut Errors) {
     for entry in &table.entries {
         check_inline_node(text, &entry.node, errors);
     }
 }
 
-fn check_inline_node(text: &str, node: &Node, errors: &mut Errors) {
+fn check_inline_node(text: &str, node: &TomlNode, errors: &mut Errors) {
     match &node.value {
-        Value::Table(table) => {
+        TomlValue::Table(table) => {
             let range = node.span.start as usize..node.span.end as usize;
             if text.get(range.clone()).is_some_and(|raw| raw.starts_with('{')) {
                 let mut gap_from = range.start;
@@ -227,7 +227,7 @@ fn check_inline_node(text: &str, node: &Node, errors: &mut Errors) {
             }
             check_inline_tables(text, table, errors);
         }
-        Value::List(list) => {
+        TomlValue::List(list) => {
             for node in list {
                 check_inline_node(text, node, errors);
             }
@@ -237,12 +237,12 @@ fn check_inline_node(text: &str, node: &Node, errors: &mut Errors) {
 }
 
 /// The places of an inline table's values, also under dotted keys, in the order of the text.
-fn values_within(table: &Table) -> Vec<Span> {
+fn values_within(table: &TomlTable) -> Vec<Span> {
     let mut spans = Vec::new();
     for entry in &table.entries {
         match &entry.node.value {
             // The table of a dotted key has the same place as the key.
-            Value::Table(inner) if entry.node.span == entry.key.span => {
+            TomlValue::Table(inner) if entry.node.span == entry.key.span => {
                 spans.extend(values_within(inner));
             }
             _ => spans.push(entry.node.span),
@@ -258,34 +258,34 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn table(&self, table: &DeTable<'_>) -> Table {
-        let mut entries: Vec<Entry> = table
+    fn table(&self, table: &DeTable<'_>) -> TomlTable {
+        let mut entries: Vec<TomlEntry> = table
             .iter()
-            .map(|(key, value)| Entry {
+            .map(|(key, value)| TomlEntry {
                 key: self.string(key.get_ref(), key.span()),
                 node: self.node(value.get_ref(), value.span()),
             })
             .collect();
         entries.sort_unstable_by_key(|entry| entry.key.span.start);
-        Table { entries }
+        TomlTable { entries }
     }
 
-    fn node(&self, value: &DeValue<'_>, range: core::ops::Range<usize>) -> Node {
+    fn node(&self, value: &DeValue<'_>, range: core::ops::Range<usize>) -> TomlNode {
         let span = Span::new(self.source, range.clone());
         let value = match value {
-            DeValue::String(string) => Value::Text(self.string(string, range)),
+            DeValue::String(string) => TomlValue::Text(self.string(string, range)),
             DeValue::Integer(integer) => {
-                Value::Integer(i64::from_str_radix(integer.as_str(), integer.radix()).ok())
+                TomlValue::Integer(i64::from_str_radix(integer.as_str(), integer.radix()).ok())
             }
-            DeValue::Float(_) => Value::Float,
-            DeValue::Boolean(boolean) => Value::Boolean(*boolean),
-            DeValue::Datetime(datetime) => Value::Datetime(datetime.to_string()),
-            DeValue::Array(array) => Value::List(
+            DeValue::Float(_) => TomlValue::Float,
+            DeValue::Boolean(boolean) => TomlValue::Boolean(*boolean),
+            DeValue::Datetime(datetime) => TomlValue::Datetime(datetime.to_string()),
+            DeValue::Array(array) => TomlValue::List(
                 array.iter().map(|value| self.node(value.get_ref(), value.span())).collect(),
             ),
-            DeValue::Table(table) => Value::Table(self.table(table)),
+            DeValue::Table(table) => TomlValue::Table(self.table(table)),
         };
-        Node { span, value }
+        TomlNode { span, value }
     }
 
     fn string(&self, value: &str, range: core::ops::Range<usize>) -> Text {
@@ -317,7 +317,7 @@ mod tests {
     fn text_of(toml: &str) -> Text {
         let table = read(0, toml, &mut Errors::default()).unwrap();
         match &table.entries[0].node.value {
-            Value::Text(text) => text.clone(),
+            TomlValue::Text(text) => text.clone(),
             other => panic!("{other:?}"),
         }
     }
@@ -359,6 +359,6 @@ mod tests {
         let table = read(0, "b = 1\na = 0x1_F\n", &mut Errors::default()).unwrap();
         let keys: Vec<_> = table.entries.iter().map(|entry| entry.key.value.as_str()).collect();
         assert_eq!(keys, ["b", "a"]);
-        assert!(matches!(table.entries[1].node.value, Value::Integer(Some(31))));
+        assert!(matches!(table.entries[1].node.value, TomlValue::Integer(Some(31))));
     }
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use crate::engine::store::bytes_for_new_keys;
 use crate::engine::time::Nanos;
-use crate::policy::Slot;
+use crate::policy::AttributeSlot;
 use crate::service::{Service, default_limit_keys_max};
 
 /// Something that happened longer ago is no longer trouble.
@@ -64,7 +64,7 @@ fn missing_attributes(service: &Service) -> Vec<(String, u64)> {
     let (loaded, now) = (service.policy.load(), service.clock.now().time);
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
     let slots = apis.flat_map(|api| api.slots().iter().map(|slot| (api.api(), slot)));
-    let missing = slots.filter_map(|(api, Slot { name, number, .. })| {
+    let missing = slots.filter_map(|(api, AttributeSlot { name, number, .. })| {
         service.denials.last_missing(*number).filter(|at| now.since(*at) < RECENT)?;
         let sentence = format!(
             "requests to `{api}` are denied because they lack the attribute `{name}`: have the gateway \

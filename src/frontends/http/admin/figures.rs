@@ -12,7 +12,7 @@ use crate::metrics::export::{
     SnapshotFigures,
 };
 use crate::metrics::process::Process;
-use crate::policy::{Slot, SlotUse, version_text};
+use crate::policy::{AttributeSlot, SlotUse, version_text};
 use crate::service::{LoadedPolicy, Project, Service};
 
 use super::vitals::Vitals;
@@ -112,7 +112,7 @@ fn rule_figures(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleFigures> {
 pub(super) fn missing_attributes<'l>(
     service: &Service,
     loaded: &'l LoadedPolicy,
-) -> impl Iterator<Item = (&'l str, &'l Slot, u64)> {
+) -> impl Iterator<Item = (&'l str, &'l AttributeSlot, u64)> {
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
     let slots = apis.flat_map(|api| api.slots().iter().map(|slot| (api.api(), slot)));
     slots

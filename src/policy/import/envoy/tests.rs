@@ -6,7 +6,7 @@ use super::*;
 use crate::engine::key::Seed;
 use crate::engine::time::UtcTime;
 use crate::policy::testing::compile_text;
-use crate::policy::{Context, Policy, Request, Scratch, Slot, Source};
+use crate::policy::{AttributeSlot, Context, Policy, Request, Scratch, Source};
 
 fn envoy(text: &str) -> Result<Imported, Note> {
     super::envoy(text, Overrun::Deny)
@@ -185,7 +185,7 @@ proptest! {
         let text = envoy(&format!("domain: d\ndescriptors:\n{rules}")).unwrap().policy;
         let policy = compile_text(&text);
         let handle = policy.handle_of("d", None).unwrap();
-        let of_slot = |slot: &Slot| match &*slot.name {
+        let of_slot = |slot: &AttributeSlot| match &*slot.name {
             "method" => "GET",
             "path" => "/",
             "descriptor" => "k",
