@@ -556,12 +556,12 @@ async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
 fn sweep(service: &Service, cursor: &mut SweepCursor) {
     // The table before the time: see `replace_table` in `cluster/host.rs`.
     let table = service.table.load();
-    let passed = service.clock.passed_by_all(SWEEP_LAG_NANOS);
-    table.store().sweep(passed.time, SWEEP_PAGES);
+    let sweep_at = service.clock.sweep_time(SWEEP_LAG_NANOS);
+    table.store().sweep(sweep_at.time, SWEEP_PAGES);
     let mut slots = 0;
     // One step stays within a shard, so small shards take several.
     for _ in 0..64 {
-        slots += table.sweep(cursor, passed, SWEEP_SLOTS - slots);
+        slots += table.sweep(cursor, sweep_at, SWEEP_SLOTS - slots);
         if slots >= SWEEP_SLOTS {
             break;
         }

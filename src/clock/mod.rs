@@ -9,7 +9,7 @@
 
 mod majority;
 mod os;
-mod pulse;
+mod pause_detector;
 mod stamp;
 mod watchdog;
 
@@ -21,26 +21,26 @@ use crate::engine::time::{Now, Timestamp, UtcTime};
 
 pub use majority::{ClockReport, Correction, LEAD_NANOS_MIN, MajorityClock};
 pub use os::SystemClock;
-use pulse::Pulse;
-pub use stamp::{Reading, Scale, Stamper};
+use pause_detector::PauseDetector;
+pub use stamp::{ClockReading, Stamper, TimeBase};
 pub use watchdog::Watchdog;
 
 /// The clock of a node. If the node runs alone, it follows the operating system's clocks. In a
 /// cluster it follows the leader's stamps.
 pub struct Clock {
-    scale: Mutex<Scale>,
-    /// Counts changes of `scale`. Readers take its lock only after a change.
+    base: Mutex<TimeBase>,
+    /// Counts changes of `base`. Readers take its lock only after a change.
     changes: AtomicU64,
     /// The time of the last log entry, if this node is in a cluster.
     last_entry: Mutex<Option<Now>>,
-    pulse: Pulse,
+    pauses: PauseDetector,
 }
 
 /// One thread's copy of a [`Clock`]. Reading it takes a lock only after the clock was slewed or
 /// set.
 pub struct LocalClock {
     clock: Arc<Clock>,
-    scale: Scale,
+    base: TimeBase,
     seen: u64,
 }
 
@@ -52,20 +52,20 @@ impl Clock {
 
     /// A clock whose cluster time is `time` now.
     pub fn start_at(time: Timestamp) -> Arc<Self> {
-        let scale = Mutex::new(Scale::start(time, SystemClock::read()));
-        let (changes, last_entry, pulse) = Default::default();
-        Arc::new(Self { scale, changes, last_entry, pulse })
+        let base = Mutex::new(TimeBase::start(time, SystemClock::read()));
+        let (changes, last_entry, pauses) = Default::default();
+        Arc::new(Self { base, changes, last_entry, pauses })
     }
 
     /// Slews wall time towards the operating system's wall clock. Must be called about once a
     /// second. Returns how far the system's clock is ahead of this one, in nanoseconds.
     pub fn slew(&self) -> i64 {
-        let mut scale = self.scale.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut base = self.base.lock().unwrap_or_else(PoisonError::into_inner);
         if self.last_entry().is_some() {
             // In a cluster the leader slews wall time. This only measures the offset.
-            return { *scale }.slew(SystemClock::read());
+            return { *base }.slew(SystemClock::read());
         }
-        let ahead = scale.slew(SystemClock::read());
+        let ahead = base.slew(SystemClock::read());
         self.changes.fetch_add(1, Ordering::Release);
         ahead
     }
@@ -74,8 +74,8 @@ impl Clock {
     /// on. The clock may go back a little, because it must not be ahead of the leader's clock.
     pub fn follow(&self, now: Now) {
         *self.last_entry.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
-        *self.scale.lock().unwrap_or_else(PoisonError::into_inner) =
-            Scale::at(now, SystemClock::raw());
+        *self.base.lock().unwrap_or_else(PoisonError::into_inner) =
+            TimeBase::at(now, SystemClock::raw());
         self.changes.fetch_add(1, Ordering::Release);
     }
 
@@ -90,7 +90,7 @@ impl Clock {
     /// `lag_nanos` after it has read the clock. In a cluster it is the stamp of the last log entry.
     /// A node that was disconnected still has to apply old entries, and needs the counters as they
     /// were then.
-    pub fn passed_by_all(&self, lag_nanos: u64) -> Now {
+    pub fn sweep_time(&self, lag_nanos: u64) -> Now {
         if let Some(now) = self.last_entry() {
             return now;
         }
@@ -103,25 +103,25 @@ impl Clock {
 
     /// Notes that the process runs. Must be called about every 20 ms.
     pub fn beat(&self) {
-        self.pulse.beat(SystemClock::raw());
+        self.pauses.beat(SystemClock::raw());
     }
 
     /// The earliest time at which bytes that were read at `read_at` may have arrived. That is
     /// `read_at`, unless the process was paused just before.
     pub fn arrival(&self, read_at: Timestamp) -> Timestamp {
-        let waited = self.pulse.waited_nanos(SystemClock::raw());
+        let waited = self.pauses.waited_nanos(SystemClock::raw());
         Timestamp::from_nanos(read_at.as_nanos().saturating_sub(waited))
     }
 
     /// The time now.
     pub fn now(&self) -> Now {
-        self.scale.lock().unwrap_or_else(PoisonError::into_inner).now(SystemClock::raw())
+        self.base.lock().unwrap_or_else(PoisonError::into_inner).now(SystemClock::raw())
     }
 
     /// A copy for one thread.
     pub fn local(self: &Arc<Self>) -> LocalClock {
-        let scale = *self.scale.lock().unwrap_or_else(PoisonError::into_inner);
-        LocalClock { clock: Arc::clone(self), scale, seen: u64::MAX }
+        let base = *self.base.lock().unwrap_or_else(PoisonError::into_inner);
+        LocalClock { clock: Arc::clone(self), base, seen: u64::MAX }
     }
 }
 
@@ -131,10 +131,10 @@ impl LocalClock {
     pub fn now(&mut self) -> Now {
         let changes = self.clock.changes.load(Ordering::Acquire);
         if changes != self.seen {
-            self.scale = *self.clock.scale.lock().unwrap_or_else(PoisonError::into_inner);
+            self.base = *self.clock.base.lock().unwrap_or_else(PoisonError::into_inner);
             self.seen = changes;
         }
-        self.scale.now(SystemClock::raw())
+        self.base.now(SystemClock::raw())
     }
 
     /// A stamp by this clock.
@@ -157,11 +157,11 @@ mod tests {
     #[test]
     fn in_a_cluster_the_last_entry_says_which_time_has_passed() {
         let clock = Clock::start_at(Timestamp::from_nanos(5_000));
-        assert!(clock.passed_by_all(1).time < clock.now().time);
-        assert_eq!(clock.passed_by_all(u64::MAX).time.as_nanos(), 0);
+        assert!(clock.sweep_time(1).time < clock.now().time);
+        assert_eq!(clock.sweep_time(u64::MAX).time.as_nanos(), 0);
         let now = Now::new(Timestamp::from_nanos(77), UtcTime::from_nanos(99));
         clock.follow(now);
         while clock.now().time <= now.time {}
-        assert_eq!((clock.passed_by_all(0), clock.passed_by_all(u64::MAX)), (now, now));
+        assert_eq!((clock.sweep_time(0), clock.sweep_time(u64::MAX)), (now, now));
     }
 }

@@ -2,7 +2,7 @@
 
 use rustix::time::{ClockId, clock_gettime};
 
-use super::stamp::Reading;
+use super::stamp::ClockReading;
 
 /// The operating system's clocks.
 pub struct SystemClock;
@@ -16,8 +16,8 @@ impl SystemClock {
     }
 
     /// Reads both clocks, one right after the other.
-    pub fn read() -> Reading {
-        Reading { raw: Self::raw(), wall: nanos(ClockId::Realtime) }
+    pub fn read() -> ClockReading {
+        ClockReading { raw: Self::raw(), wall: nanos(ClockId::Realtime) }
     }
 }
 

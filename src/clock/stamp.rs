@@ -9,7 +9,7 @@ use crate::engine::time::{Lead, Now, Timestamp, UtcTime};
 
 /// A reading of both clocks of the operating system, in nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Reading {
+pub struct ClockReading {
     /// Raw monotonic time, since an arbitrary point.
     pub raw: u64,
     /// Wall time since 1970.
@@ -21,7 +21,7 @@ const SLEW_PARTS: u64 = 1000;
 
 /// Converts raw monotonic time to cluster time and wall time.
 #[derive(Clone, Copy, Debug)]
-pub struct Scale {
+pub struct TimeBase {
     /// Raw time at which the other fields were set.
     raw: u64,
     /// Cluster time at `raw`.
@@ -33,9 +33,9 @@ pub struct Scale {
     lead: Lead,
 }
 
-impl Scale {
+impl TimeBase {
     /// Starts at cluster time `time` and at the reading's wall time.
-    pub fn start(time: Timestamp, reading: Reading) -> Self {
+    pub fn start(time: Timestamp, reading: ClockReading) -> Self {
         Self::at(Now::new(time, UtcTime::from_nanos(reading.wall)), reading.raw)
     }
 
@@ -71,7 +71,7 @@ impl Scale {
 
     /// Begins to slew wall time towards the reading's. Returns how far the reading is ahead, in
     /// nanoseconds.
-    pub fn slew(&mut self, reading: Reading) -> i64 {
+    pub fn slew(&mut self, reading: ClockReading) -> i64 {
         let now = self.now(reading.raw);
         let ahead = i128::from(reading.wall) - i128::from(now.utc.as_nanos());
         let ahead = ahead.clamp(i64::MIN.into(), i64::MAX.into()) as i64;
@@ -87,7 +87,7 @@ impl Scale {
 /// a little time and never adds any.
 #[derive(Clone, Copy, Debug)]
 pub struct Stamper {
-    scale: Scale,
+    base: TimeBase,
     last: Now,
 }
 
@@ -98,12 +98,12 @@ impl Stamper {
     /// Starts to stamp after an entry with the time `last`, which this node received at `raw`.
     pub fn begin(last: Now, raw: u64) -> Self {
         let last = last.with_lead(0);
-        Self { scale: Scale::at(last, raw), last }
+        Self { base: TimeBase::at(last, raw), last }
     }
 
     /// The stamp for the next entry. Each one is later than the one before.
     pub fn stamp(&mut self, raw: u64) -> Now {
-        let now = self.scale.now(raw);
+        let now = self.base.now(raw);
         let after_last = self.last.time.as_nanos().saturating_add(STAMPS_APART_NANOS);
         self.last =
             Now::new(now.time.max(Timestamp::from_nanos(after_last)), now.utc.max(self.last.utc));
@@ -112,17 +112,17 @@ impl Stamper {
 
     /// The time now, without stamping an entry.
     pub fn now(&self, raw: u64) -> Now {
-        self.last.advanced_to(self.scale.now(raw))
+        self.last.advanced_to(self.base.now(raw))
     }
 
     /// Begins to slew wall time towards the reading's.
-    pub fn slew(&mut self, reading: Reading) {
-        self.scale.slew(reading);
+    pub fn slew(&mut self, reading: ClockReading) {
+        self.base.slew(reading);
     }
 
     /// Moves wall time forward to the reading's.
-    pub fn skip(&mut self, reading: Reading) {
-        self.scale = Scale::start(self.scale.now(reading.raw).time, reading);
+    pub fn skip(&mut self, reading: ClockReading) {
+        self.base = TimeBase::start(self.base.now(reading.raw).time, reading);
     }
 }
 
@@ -141,14 +141,14 @@ mod tests {
         fn a_step_of_the_wall_clock_does_not_change_cluster_time(
             steps in prop::collection::vec((0..10_000_000_000_u64, 0..20 * YEAR), 1..50),
         ) {
-            let start = Reading { raw: 77, wall: 50 * YEAR };
-            let mut scale = Scale::start(Timestamp::from_nanos(1), start);
+            let start = ClockReading { raw: 77, wall: 50 * YEAR };
+            let mut base = TimeBase::start(Timestamp::from_nanos(1), start);
             let mut raw = start.raw;
-            let mut last = scale.now(raw);
+            let mut last = base.now(raw);
             for (elapsed, wall) in steps {
-                scale.slew(Reading { raw, wall });
+                base.slew(ClockReading { raw, wall });
                 raw += elapsed;
-                let now = scale.now(raw);
+                let now = base.now(raw);
                 prop_assert_eq!(now.time.as_nanos(), 1 + raw - start.raw);
                 let (ran, slack) = ((now.utc - last.utc).get(), elapsed / SLEW_PARTS + 1);
                 prop_assert!(now.utc >= last.utc);
@@ -159,11 +159,11 @@ mod tests {
 
         #[test]
         fn time_stands_still_while_the_raw_clock_is_behind(back in 0..10_000_u64) {
-            let mut scale = Scale::start(Timestamp::from_nanos(1), Reading { raw: 10_000, wall: YEAR });
-            let before = scale.now(10_000);
-            prop_assert_eq!(scale.now(10_000 - back), before);
-            scale.slew(Reading { raw: 10_000 - back, wall: YEAR });
-            prop_assert_eq!(scale.now(10_000), before);
+            let mut base = TimeBase::start(Timestamp::from_nanos(1), ClockReading { raw: 10_000, wall: YEAR });
+            let before = base.now(10_000);
+            prop_assert_eq!(base.now(10_000 - back), before);
+            base.slew(ClockReading { raw: 10_000 - back, wall: YEAR });
+            prop_assert_eq!(base.now(10_000), before);
         }
     }
 
@@ -187,7 +187,7 @@ mod tests {
                 let applied_raw = raw(node, applied_at + delay);
                 real = real.max(applied_at + delay) + pause;
                 let mut stamper = Stamper::begin(applied, applied_raw);
-                stamper.slew(Reading { raw: raw(node, real), wall });
+                stamper.slew(ClockReading { raw: raw(node, real), wall });
                 for _ in 0..stamps {
                     real += pause / 7 + 1;
                     let now = stamper.stamp(raw(node, real));
@@ -202,18 +202,19 @@ mod tests {
 
     #[test]
     fn a_small_offset_is_slewed_exactly() {
-        let mut scale = Scale::start(Timestamp::from_nanos(1), Reading { raw: 0, wall: YEAR });
+        let mut base =
+            TimeBase::start(Timestamp::from_nanos(1), ClockReading { raw: 0, wall: YEAR });
         let second = 1_000_000_000;
-        assert_eq!(scale.slew(Reading { raw: 0, wall: YEAR + 500_000 }), 500_000);
-        assert_eq!(scale.now(second).utc.as_nanos(), YEAR + second + 500_000);
-        assert_eq!(scale.slew(Reading { raw: second, wall: YEAR + second + 500_000 }), 0);
+        assert_eq!(base.slew(ClockReading { raw: 0, wall: YEAR + 500_000 }), 500_000);
+        assert_eq!(base.now(second).utc.as_nanos(), YEAR + second + 500_000);
+        assert_eq!(base.slew(ClockReading { raw: second, wall: YEAR + second + 500_000 }), 0);
     }
 
     /// A snapshot from another node may have any time.
     #[test]
     fn time_stands_still_at_its_end() {
         let end = Now::new(Timestamp::from_nanos(u64::MAX), UtcTime::from_nanos(u64::MAX));
-        assert_eq!(Scale::at(end, 0).now(YEAR), end);
+        assert_eq!(TimeBase::at(end, 0).now(YEAR), end);
         assert_eq!(Stamper::begin(end, 0).stamp(YEAR), end);
     }
 }

@@ -22,7 +22,7 @@ const JITTER: u64 = 20_000_000;
 
 /// The stamp of an entry, compared with this node's clock.
 #[derive(Clone, Copy, Debug)]
-struct Sample {
+struct ClockSample {
     /// This node's raw time when it applied the entry.
     raw: u64,
     /// The stamp minus `raw`.
@@ -34,9 +34,9 @@ struct Sample {
 pub struct Watchdog {
     term: u64,
     /// Raw time at which the current window began, and its entry with the least delay.
-    window: Option<(u64, Sample)>,
+    window: Option<(u64, ClockSample)>,
     /// The entry with the least delay in the previous window.
-    before: Option<Sample>,
+    before: Option<ClockSample>,
     /// In how many windows in a row, up to the previous one, the leader's clock seemed fast.
     fast: u32,
 }
@@ -49,7 +49,7 @@ impl Watchdog {
         if term != self.term {
             *self = Self { term, ..Self::default() };
         }
-        let sample = Sample { raw, offset: i128::from(stamp) - i128::from(raw) };
+        let sample = ClockSample { raw, offset: i128::from(stamp) - i128::from(raw) };
         let Some((begun, least)) = &mut self.window else {
             self.window = Some((raw, sample));
             return;

@@ -31,7 +31,7 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::storage::RaftStateMachine;
 
-use crate::clock::{Reading, Stamper};
+use crate::clock::{ClockReading, Stamper};
 #[cfg(test)]
 use crate::engine::mutant::{Mutant, planted};
 
@@ -229,7 +229,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     /// Begins to lead, once this node knows the time.
     fn start_leading(&mut self, leader: LeaderId) {
         let reading = self.clocks.read();
-        let reading = Reading { raw: monotonic(reading), ..reading };
+        let reading = ClockReading { raw: monotonic(reading), ..reading };
         if self.elected.0 != leader.term {
             self.elected = (leader.term, reading.raw);
         }

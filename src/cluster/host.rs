@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 
-use crate::clock::{Reading, SystemClock};
+use crate::clock::{ClockReading, SystemClock};
 use crate::disk::{Header, SnapshotMetadata, Storage};
 use crate::engine::group::{AppliedGroup, Group};
 use crate::engine::mutant::{Mutant, planted};
@@ -120,12 +120,12 @@ impl<S: Storage<File: Send + Sync, Bytes: Send + 'static> + Send + Sync + 'stati
 /// The clocks of a node: those of the operating system, or simulated ones.
 pub trait Clocks: Send + Sync + 'static {
     /// Reads the clocks.
-    fn read(&self) -> Reading;
+    fn read(&self) -> ClockReading;
 }
 
 /// The clock that drives cluster time. It is the raw monotonic clock, so setting the wall clock
 /// does not move cluster time.
-pub(super) fn monotonic(reading: Reading) -> u64 {
+pub(super) fn monotonic(reading: ClockReading) -> u64 {
     if planted(Mutant::StampByWall) { reading.wall } else { reading.raw }
 }
 
@@ -133,7 +133,7 @@ pub(super) fn monotonic(reading: Reading) -> u64 {
 pub struct SystemClocks;
 
 impl Clocks for SystemClocks {
-    fn read(&self) -> Reading {
+    fn read(&self) -> ClockReading {
         SystemClock::read()
     }
 }

@@ -79,7 +79,7 @@ impl Log {
         let service = self.service.upgrade().expect("a service asks");
         let performed = if service.policy.load().policy.version() == policy {
             let (table, mut outcomes) = (service.table.load(), Outcomes::default());
-            let (mut sessions, now) = (service.lock_sessions(), service.clock.passed_by_all(0));
+            let (mut sessions, now) = (service.lock_sessions(), service.clock.sweep_time(0));
             let outcomes_of = Some(&mut outcomes);
             let readings = &mut Vec::new();
             let state = (&mut *sessions, &mut *service.lock_reservations());

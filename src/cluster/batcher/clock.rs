@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::clock::{Reading, Stamper};
+use crate::clock::{ClockReading, Stamper};
 use crate::cluster::counts::Counts;
 use crate::cluster::entry::Action;
 use crate::cluster::proposals::AppliedState;
@@ -20,7 +20,7 @@ const FIRST_NANOS_MAX: u64 = 2 * SECOND;
 pub(super) fn start(
     applied: &AppliedState,
     counts: &Counts,
-    reading: Reading,
+    reading: ClockReading,
     since: u64,
 ) -> Option<Stamper> {
     let (majority, raw) = (counts.majority_clock(), reading.raw);
@@ -52,9 +52,9 @@ pub(super) fn correct(
     if let Some(wall) = found.skip_to {
         let seconds = wall.saturating_sub(now.aligned().as_nanos()) / SECOND;
         tracing::info!(seconds, "wall time skips the time that this node has missed");
-        stamper.skip(Reading { raw, wall });
+        stamper.skip(ClockReading { raw, wall });
         return Some(Action::Fence);
     }
-    stamper.slew(Reading { raw, wall: found.target });
+    stamper.slew(ClockReading { raw, wall: found.target });
     (found.lead_seconds != now.lead.seconds).then_some(Action::Lead(found.lead_seconds))
 }

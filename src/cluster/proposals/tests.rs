@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::clock::Reading;
+use crate::clock::ClockReading;
 use crate::cluster::entry::decode_group;
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::key::Key;
@@ -17,8 +17,8 @@ use super::*;
 struct ManualClock(AtomicU64);
 
 impl Clocks for ManualClock {
-    fn read(&self) -> Reading {
-        Reading { raw: self.0.load(Ordering::Relaxed), wall: 0 }
+    fn read(&self) -> ClockReading {
+        ClockReading { raw: self.0.load(Ordering::Relaxed), wall: 0 }
     }
 }
 

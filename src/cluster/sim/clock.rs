@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-use crate::clock::Reading;
+use crate::clock::ClockReading;
 use crate::cluster::host::Clocks;
 
 /// The length of a tick in nanoseconds.
@@ -31,13 +31,13 @@ pub(super) struct SimClocks {
 }
 
 impl Clocks for SimClocks {
-    fn read(&self) -> Reading {
+    fn read(&self) -> ClockReading {
         let now = self.now.load(Ordering::Relaxed);
         let passed = now - self.booted_at;
         let drifted = i128::from(passed) * i128::from(self.drift_ppm) / 1_000_000;
         let raw = self.raw_at_boot + (i128::from(passed) + drifted) as u64;
         let wall =
             (WALL_AT_FIRST + now).saturating_add_signed(self.wall_offset.load(Ordering::Relaxed));
-        Reading { raw, wall }
+        ClockReading { raw, wall }
     }
 }

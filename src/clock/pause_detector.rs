@@ -15,7 +15,7 @@ const CATCH_UP_NANOS: u64 = 100_000_000;
 
 /// When the process was last seen running, in raw nanoseconds. Zero means never.
 #[derive(Debug, Default)]
-pub(super) struct Pulse {
+pub(super) struct PauseDetector {
     last: AtomicU64,
     /// The start and the end of the last pause.
     stopped: AtomicU64,
@@ -24,7 +24,7 @@ pub(super) struct Pulse {
     caught_up: AtomicU64,
 }
 
-impl Pulse {
+impl PauseDetector {
     /// Records a heartbeat. Only one thread may call this.
     pub(super) fn beat(&self, raw: u64) {
         let last = self.last.load(Ordering::Relaxed);
@@ -77,41 +77,41 @@ mod tests {
     /// Regression: a check with a deadline of 50 ms was charged after a pause of 600 ms.
     #[test]
     fn what_waited_while_the_process_stood_still_is_old() {
-        let pulse = Pulse::default();
-        assert_eq!(pulse.waited_nanos(5_000 * MS), 0);
+        let detector = PauseDetector::default();
+        assert_eq!(detector.waited_nanos(5_000 * MS), 0);
         for beat in 1..=50 {
-            pulse.beat(beat * 20 * MS);
-            assert_eq!(pulse.waited_nanos(beat * 20 * MS + 19 * MS), 0);
+            detector.beat(beat * 20 * MS);
+            assert_eq!(detector.waited_nanos(beat * 20 * MS + 19 * MS), 0);
         }
         // The thread that reads runs again before the one that beats, and after it.
-        assert_eq!(pulse.waited_nanos(1_600 * MS), 600 * MS);
-        pulse.beat(1_601 * MS);
-        assert_eq!(pulse.waited_nanos(1_602 * MS), 602 * MS);
+        assert_eq!(detector.waited_nanos(1_600 * MS), 600 * MS);
+        detector.beat(1_601 * MS);
+        assert_eq!(detector.waited_nanos(1_602 * MS), 602 * MS);
         for beat in 1..=5 {
-            pulse.beat((1_601 + beat * 20) * MS);
+            detector.beat((1_601 + beat * 20) * MS);
         }
-        assert_eq!(pulse.waited_nanos(1_702 * MS), 0);
+        assert_eq!(detector.waited_nanos(1_702 * MS), 0);
     }
 
     #[test]
     fn a_short_pause_does_not_hide_the_long_one_before_it() {
-        let pulse = Pulse::default();
-        pulse.beat(1_000 * MS);
-        pulse.beat(1_600 * MS);
-        assert_eq!(pulse.waited_nanos(1_750 * MS), 750 * MS);
-        pulse.beat(1_751 * MS);
-        assert_eq!(pulse.waited_nanos(1_752 * MS), 752 * MS);
+        let detector = PauseDetector::default();
+        detector.beat(1_000 * MS);
+        detector.beat(1_600 * MS);
+        assert_eq!(detector.waited_nanos(1_750 * MS), 750 * MS);
+        detector.beat(1_751 * MS);
+        assert_eq!(detector.waited_nanos(1_752 * MS), 752 * MS);
     }
 
     /// A container that exceeds its CPU limit is paused ten times a second.
     #[test]
     fn pauses_that_never_end_do_not_add_up() {
-        let pulse = Pulse::default();
-        pulse.beat(400 * MS);
+        let detector = PauseDetector::default();
+        detector.beat(400 * MS);
         for period in 10..=30 {
-            pulse.beat(period * 100 * MS);
-            pulse.beat(period * 100 * MS + 20 * MS);
+            detector.beat(period * 100 * MS);
+            detector.beat(period * 100 * MS + 20 * MS);
         }
-        assert_eq!(pulse.waited_nanos(3_020 * MS), 100 * MS);
+        assert_eq!(detector.waited_nanos(3_020 * MS), 100 * MS);
     }
 }
