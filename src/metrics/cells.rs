@@ -58,7 +58,7 @@ impl Cell {
 /// The outcome of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(usize)]
-pub enum Outcome {
+pub enum OutcomeLabel {
     /// The check passed.
     Allow,
     /// The check was denied.
@@ -71,7 +71,7 @@ pub enum Outcome {
     Error,
 }
 
-impl Outcome {
+impl OutcomeLabel {
     /// All outcomes, in the order of their cells in [`Worker`].
     pub const ALL: [Self; 5] =
         [Self::Allow, Self::Deny, Self::Unmatched, Self::Unavailable, Self::Error];
@@ -135,7 +135,7 @@ pub struct LimitCells {
 /// The counts of one worker thread.
 pub struct Worker {
     protocol: Protocol,
-    checks: Box<[[Cell; Outcome::ALL.len()]]>,
+    checks: Box<[[Cell; OutcomeLabel::ALL.len()]]>,
     limits: Box<[LimitCells]>,
     rules: Box<[Cell]>,
     durations: [Cell; DURATION_BOUNDS.len() + 1],
@@ -174,7 +174,7 @@ impl Worker {
 
     /// Counts one check of an API.
     #[inline]
-    pub fn check(&self, api: usize, outcome: Outcome) {
+    pub fn check(&self, api: usize, outcome: OutcomeLabel) {
         self.checks[api.min(APIS_MAX - 1)][outcome as usize].add(1);
     }
 
@@ -215,7 +215,7 @@ pub struct SnapshotCells {
     pub bytes: AtomicU64,
     /// Counters that changed before the last snapshot had reached them, so that their old values
     /// were kept in memory.
-    pub noted: AtomicU64,
+    pub before_images: AtomicU64,
 }
 
 /// The counts of all threads.
@@ -256,13 +256,13 @@ impl Cells {
     }
 
     /// The number of checks of an API with this outcome.
-    pub fn checks(&self, api: usize, outcome: Outcome) -> u64 {
+    pub fn checks(&self, api: usize, outcome: OutcomeLabel) -> u64 {
         self.sum(|worker| &worker.checks[api.min(APIS_MAX - 1)][outcome as usize])
     }
 
     /// The number of checks with this outcome, including those of APIs that the policy no longer
     /// has.
-    pub fn checks_of_all(&self, outcome: Outcome) -> u64 {
+    pub fn checks_of_all(&self, outcome: OutcomeLabel) -> u64 {
         let workers = self.workers.lock().unwrap_or_else(PoisonError::into_inner);
         let cells = workers.iter().flat_map(|worker| worker.checks.iter());
         cells.map(|cells| cells[outcome as usize].count()).fold(0, u64::wrapping_add)
@@ -340,11 +340,11 @@ mod tests {
     fn totals_include_all_threads() {
         let cells = Cells::new();
         let (one, two) = (cells.worker(Protocol::Binary), cells.worker(Protocol::Admin));
-        one.check(3, Outcome::Deny);
-        two.check(3, Outcome::Deny);
+        one.check(3, OutcomeLabel::Deny);
+        two.check(3, OutcomeLabel::Deny);
         two.limit(7).units.add(5);
-        assert_eq!(cells.checks(3, Outcome::Deny), 2);
-        assert_eq!(cells.checks(3, Outcome::Allow), 0);
+        assert_eq!(cells.checks(3, OutcomeLabel::Deny), 2);
+        assert_eq!(cells.checks(3, OutcomeLabel::Allow), 0);
         assert_eq!(cells.sum(|worker| &worker.limit(7).units), 5);
         assert_eq!(cells.sum_of(Protocol::Admin, |worker| &worker.limit(7).units), 5);
         assert_eq!(cells.sum_of(Protocol::Binary, |worker| &worker.limit(7).units), 0);

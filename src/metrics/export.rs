@@ -99,7 +99,7 @@ pub struct SnapshotFigures {
     pub bytes: u64,
     /// Counters that changed before the last one had reached them, so that their old values were
     /// kept in memory.
-    pub noted: u64,
+    pub before_images: u64,
 }
 
 /// Counts of one API.
@@ -257,8 +257,8 @@ const REDIS_BYTES_MAX: Metric = gauge(
 );
 const REDIS_REQUESTS: Metric = counter(
     "tollkeeper_redis_requests_total",
-    "Requests of limiters that were written for Redis, by project and outcome. If a limiter keeps \
-     its quota to itself, all its requests count as allowed.",
+    "Requests of limiters that were written for Redis, by project and outcome. If a limiter does \
+     not send its quota, all its requests count as allowed.",
 );
 const TABLE_BYTES: Metric = gauge(
     "tollkeeper_table_bytes",
@@ -483,7 +483,7 @@ const START_TIME: Metric =
 
 /// Writes the page.
 pub fn render(figures: &Figures) -> String {
-    let mut page = Page::default();
+    let mut page = MetricsPage::default();
     let Figures { apis, limits, protocols, process, .. } = figures;
 
     page.begin(&CHECKS);
@@ -570,7 +570,7 @@ pub fn render(figures: &Figures) -> String {
         }
         page.single(&SNAPSHOT_DURATION, snapshots.duration_seconds);
         page.single(&SNAPSHOT_BYTES, snapshots.bytes);
-        page.single(&SNAPSHOT_NOTED, snapshots.noted);
+        page.single(&SNAPSHOT_NOTED, snapshots.before_images);
     }
 
     page.single(&RESIDENT, process.resident_bytes);
@@ -589,11 +589,11 @@ impl LimitFigures {
 
 /// The page as written so far.
 #[derive(Default)]
-struct Page {
+struct MetricsPage {
     text: String,
 }
 
-impl Page {
+impl MetricsPage {
     /// Starts a metric, with its description and type.
     fn begin(&mut self, metric: &Metric) {
         write_help_line(&mut self.text, metric.name, None, None, metric.help);
@@ -650,7 +650,7 @@ impl Page {
     }
 }
 
-fn put_cluster(page: &mut Page, cluster: &ClusterFigures) {
+fn put_cluster(page: &mut MetricsPage, cluster: &ClusterFigures) {
     page.single(&CLUSTER_LEADS, u64::from(cluster.leads));
     page.single(&CLUSTER_TERM, cluster.term);
     page.single(&CLUSTER_APPLIED, cluster.applied);

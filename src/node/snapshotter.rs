@@ -152,7 +152,7 @@ impl Writer {
                 cells.taken_at.store(now.utc.as_nanos(), Ordering::Relaxed);
                 cells.duration.store(duration, Ordering::Relaxed);
                 cells.bytes.store(report.bytes, Ordering::Relaxed);
-                cells.noted.store(before_images, Ordering::Relaxed);
+                cells.before_images.store(before_images, Ordering::Relaxed);
                 let seconds = duration as f64 / 1e9;
                 tracing::debug!(file = report.file, seconds, before_images, "snapshot");
                 Ok(SnapshotReport { seconds, ..report })

@@ -105,11 +105,11 @@ impl Decider {
         }
         let (api, cells) = (handle.api_number(), self.cells.limit(charge.limit.0));
         if reading.fits {
-            self.cells.check(api, cells::Outcome::Allow);
+            self.cells.check(api, cells::OutcomeLabel::Allow);
             cells.allow.add(1);
             cells.units.add(charge.cost);
         } else {
-            self.cells.check(api, cells::Outcome::Deny);
+            self.cells.check(api, cells::OutcomeLabel::Deny);
             cells.deny.add(1);
         }
     }
@@ -337,10 +337,10 @@ impl Decider {
         if charges {
             let outcome = match problem {
                 _ if self.count_lack(requests, index, handle, &problem, now, loaded) => {
-                    cells::Outcome::Deny
+                    cells::OutcomeLabel::Deny
                 }
-                _ if problem.is_caller_error() => cells::Outcome::Error,
-                _ => cells::Outcome::Unavailable,
+                _ if problem.is_caller_error() => cells::OutcomeLabel::Error,
+                _ => cells::OutcomeLabel::Unavailable,
             };
             self.cells.check(handle.api_number(), outcome);
         }
@@ -409,7 +409,7 @@ impl Decider {
             }
             (Operation::Check { .. }, group::Outcome::Repeated(_)) => {
                 if let Some(handle) = requests.handle(loaded, index) {
-                    self.cells.check(handle.api_number(), cells::Outcome::Allow);
+                    self.cells.check(handle.api_number(), cells::OutcomeLabel::Allow);
                 }
             }
             (Operation::Amend { amend: Amend::AddCost, .. }, group::Outcome::Amended(_)) => {
@@ -506,9 +506,9 @@ impl Decider {
         readings: &[Reading],
     ) -> bool {
         let outcome = match decision.verdict {
-            Verdict::Allow if resolved.unmatched => cells::Outcome::Unmatched,
-            Verdict::Allow => cells::Outcome::Allow,
-            Verdict::Deny => cells::Outcome::Deny,
+            Verdict::Allow if resolved.unmatched => cells::OutcomeLabel::Unmatched,
+            Verdict::Allow => cells::OutcomeLabel::Allow,
+            Verdict::Deny => cells::OutcomeLabel::Deny,
         };
         self.cells.check(handle.api_number(), outcome);
         let rule = resolved.rule.and_then(|rule| handle.rules().get(usize::from(rule)));

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::engine::charge::LimitId;
 use crate::engine::time::Nanos;
-use crate::metrics::cells::{Cells, Outcome};
+use crate::metrics::cells::{Cells, OutcomeLabel};
 use crate::policy::Policy;
 use crate::service::{Project, RedisState};
 
@@ -104,9 +104,9 @@ impl Traffic {
         };
         let (inline, checks) = (of_limit(LimitId::INLINE), |outcome| cells.checks_of_all(outcome));
         let all = [
-            checks(Outcome::Allow) + checks(Outcome::Unmatched) + inline[0],
-            checks(Outcome::Deny) + inline[1],
-            checks(Outcome::Unavailable) + checks(Outcome::Error),
+            checks(OutcomeLabel::Allow) + checks(OutcomeLabel::Unmatched) + inline[0],
+            checks(OutcomeLabel::Deny) + inline[1],
+            checks(OutcomeLabel::Unavailable) + checks(OutcomeLabel::Error),
         ];
         let projects = || Project::all().map(|project| (project.limit(), redis.requests(project)));
         let all = projects().fold(all, |all, (_, more)| [0, 1, 2].map(|at| all[at] + more[at]));

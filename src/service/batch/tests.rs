@@ -129,7 +129,7 @@ fn each_operation_has_its_outcome() {
     assert!(matches!(batch.outcome(wrong), Outcome::BadLease(_)));
     assert!(matches!(batch.outcome(released), Outcome::Released(1)));
     assert!(matches!(batch.outcome(again), Outcome::Released(0)));
-    assert_eq!(service.cells.checks(0, cells::Outcome::Deny), 1);
+    assert_eq!(service.cells.checks(0, cells::OutcomeLabel::Deny), 1);
 }
 
 /// Regression: the metric had no durations of requests that waited for the cluster's log.

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::engine::charge::LimitId;
 use crate::engine::reservation::RECORDS_MAX;
 use crate::engine::time::{SECOND, UtcTime};
-use crate::metrics::cells::{Outcome, Protocol};
+use crate::metrics::cells::{OutcomeLabel, Protocol};
 use crate::metrics::export::{
     ApiFigures, Figures, INLINE, LimitFigures, MissingFigures, ProtocolFigures, RuleFigures,
     SnapshotFigures,
@@ -131,19 +131,19 @@ fn snapshot_figures(service: &Service) -> SnapshotFigures {
         age_seconds: age.map(|age| age.get() as f64 / 1e9),
         duration_seconds: load(&cells.duration) as f64 / 1e9,
         bytes: load(&cells.bytes),
-        noted: load(&cells.noted),
+        before_images: load(&cells.before_images),
     }
 }
 
 fn api_figures(service: &Service, number: usize, name: &str) -> ApiFigures {
     let checks = |outcome| service.cells.checks(number, outcome);
-    let unmatched = checks(Outcome::Unmatched);
+    let unmatched = checks(OutcomeLabel::Unmatched);
     ApiFigures {
         api: name.to_owned(),
-        allow: checks(Outcome::Allow) + unmatched,
-        deny: checks(Outcome::Deny),
-        unavailable: checks(Outcome::Unavailable),
-        error: checks(Outcome::Error),
+        allow: checks(OutcomeLabel::Allow) + unmatched,
+        deny: checks(OutcomeLabel::Deny),
+        unavailable: checks(OutcomeLabel::Unavailable),
+        error: checks(OutcomeLabel::Error),
         unmatched,
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::engine::charge::LimitId;
 use crate::engine::time::{Nanos, Timestamp, UtcTime};
 use crate::frontends::Door;
-use crate::metrics::cells::{Outcome, Protocol};
+use crate::metrics::cells::{OutcomeLabel, Protocol};
 use crate::service::{Connections, Service};
 
 use super::CONNECTIONS_MAX;
@@ -106,11 +106,11 @@ impl Sample {
         let inline = LimitId::INLINE.0;
         let inline_allow = cells.sum(|worker| &worker.limit(inline).allow);
         let inline_deny = cells.sum(|worker| &worker.limit(inline).deny);
-        let checks: u64 = Outcome::ALL.into_iter().map(of_all).sum();
+        let checks: u64 = OutcomeLabel::ALL.into_iter().map(of_all).sum();
         Self {
             at: Timestamp::from_nanos(service.uptime().get()),
             checks: checks + inline_allow + inline_deny,
-            denials: of_all(Outcome::Deny) + inline_deny,
+            denials: of_all(OutcomeLabel::Deny) + inline_deny,
         }
     }
 }

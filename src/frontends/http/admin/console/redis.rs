@@ -19,7 +19,7 @@ pub(super) async fn project(visit: &Visit<'_>, top: &TopReport, shown: &LimitLoa
                 (figure("bad", "Denied", &rate(shown.load.rates.denied), "/s"))
                 (figure("plain", "Keys", &grouped(shown.keys), ""))
             }
-            p .muted { "If a limiter keeps its quota to itself, all its requests count as allowed here." }
+            p .muted { "If a limiter does not send its quota, all its requests count as allowed here." }
         }
         (keys)
         (offenders(visit, top, usize::MAX))
