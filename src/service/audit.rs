@@ -46,7 +46,7 @@ pub struct Changed {
 /// The changes that are not in the log yet.
 #[derive(Default)]
 pub struct AuditLog {
-    state: Mutex<State>,
+    state: Mutex<AuditState>,
     /// Notified when there is something to write.
     pub filled: Notify,
     /// Notified when another policy is in force.
@@ -54,7 +54,7 @@ pub struct AuditLog {
 }
 
 #[derive(Default)]
-struct State {
+struct AuditState {
     waiting: Vec<Changed>,
     /// By name. There are few: only principals make changes.
     principals: HashMap<Arc<str>, Lines>,
@@ -67,7 +67,7 @@ struct Lines {
     unlisted: u64,
 }
 
-impl State {
+impl AuditState {
     fn lines_of(&mut self, by: &Author) -> &mut Lines {
         let new = Lines { from: by.from, listed: 0, unlisted: 0 };
         let lines = self.principals.entry(Arc::clone(&by.who)).or_insert(new);
@@ -77,7 +77,7 @@ impl State {
 }
 
 impl AuditLog {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, AuditState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

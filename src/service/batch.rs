@@ -21,7 +21,7 @@ use crate::policy::{Handle, Principals, Rendered, Request, RequestPart};
 
 use super::consensus::PendingRequests;
 use super::decide::Decider;
-use super::request::{Intent, Outcome, PartOutcome, Requests, ServiceView};
+use super::request::{Intent, ItemOutcome, PartOutcome, Requests, ServiceView};
 use super::{Author, LoadedPolicy, Problem, Service, ShownToken, StatedRate};
 
 /// The most buffers that a thread keeps for later batches.
@@ -298,7 +298,7 @@ impl Batch {
     }
 
     /// The outcome of an item.
-    pub fn outcome(&self, index: usize) -> Outcome<'_> {
+    pub fn outcome(&self, index: usize) -> ItemOutcome<'_> {
         self.requests.outcome(index)
     }
 

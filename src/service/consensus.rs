@@ -20,7 +20,7 @@ use crate::engine::session::RequestId;
 use crate::engine::table::Stamp;
 use crate::engine::time::Now;
 
-use super::request::{Intent, Operation, Progress, Requests, ServiceView};
+use super::request::{Intent, ItemStage, Operation, Requests, ServiceView};
 use super::{LoadedPolicy, Problem, Service};
 
 /// How many times the same requests are submitted if the policy keeps changing.
@@ -131,7 +131,7 @@ impl Drop for PendingRequests {
                 continue;
             }
             let charges = &self.requests.charges[item.charges.clone()];
-            if let Progress::Submitted(number) = item.progress
+            if let ItemStage::Submitted(number) = item.progress
                 && charges.iter().any(|of| matches!(of.quota, Quota::Concurrent(_)))
             {
                 awaited.push((number, id));
@@ -181,7 +181,7 @@ fn submit<F: FnMut() -> Now>(
     requests.has_more = false;
     for index in 0..requests.len() {
         let item = &requests.items[index];
-        let is_new = matches!(item.progress, Progress::New);
+        let is_new = matches!(item.progress, ItemStage::New);
         if !is_new || !changes_counters(&item.operation, item.charges.len()) {
             continue;
         }
@@ -191,11 +191,11 @@ fn submit<F: FnMut() -> Now>(
         let command = requests.command(index);
         let deadline = item.deadline;
         let progress = if deadline.is_some_and(|deadline| stamp.renew().time >= deadline) {
-            Progress::Rejected(Problem::Undecided(Undecided::Late))
+            ItemStage::Rejected(Problem::Undecided(Undecided::Late))
         } else if charges.len() > CHARGES_MAX {
             // Refused here, because no node could apply a log entry with such a command.
             let refusal = Refusal::TooManyCharges { found: charges.len() };
-            Progress::Rejected(Problem::Refused(refusal))
+            ItemStage::Rejected(Problem::Refused(refusal))
         } else if may_deny
             && group.commands.is_empty()
             && matches!(
@@ -208,7 +208,7 @@ fn submit<F: FnMut() -> Now>(
         {
             denied += 1;
             requests.outcomes.push(Outcome::Decided(decision), &readings);
-            Progress::Performed(requests.outcomes.list.len() - 1)
+            ItemStage::Performed(requests.outcomes.list.len() - 1)
         } else {
             group_deadline = deadline.into_iter().chain(group_deadline).min();
             if let Command::Call { .. } = command {
@@ -217,7 +217,7 @@ fn submit<F: FnMut() -> Now>(
             group.commands.push(command);
             group.charges.extend_from_slice(charges);
             group.steps.extend(item.step.map(|step| requests.steps[step as usize].clone()));
-            Progress::Submitted(group.commands.len() - 1)
+            ItemStage::Submitted(group.commands.len() - 1)
         };
         requests.items[index].progress = progress;
     }

@@ -26,7 +26,7 @@ use crate::policy::{
 use super::activity::Recorder;
 use super::consensus::changes_counters;
 use super::denial_log::{Cause, DueDenial};
-use super::request::{Intent, Operation, Progress, Requests, ServiceView};
+use super::request::{Intent, ItemStage, Operation, Requests, ServiceView};
 use super::{LoadedPolicy, Problem, Service, ShownToken};
 
 /// Resolves and decides requests for one thread, with buffers and counts of its own.
@@ -142,21 +142,21 @@ impl Decider {
     ) {
         let Some(item) = requests.items.get(index) else { return };
         let performed = match item.progress {
-            Progress::Counted(_) | Progress::FailedOpen(_) | Progress::Failed(_) => return,
-            Progress::Rejected(problem) => Err(problem),
-            Progress::Performed(outcome) => Ok(outcome),
+            ItemStage::Counted(_) | ItemStage::FailedOpen(_) | ItemStage::Failed(_) => return,
+            ItemStage::Rejected(problem) => Err(problem),
+            ItemStage::Performed(outcome) => Ok(outcome),
             // A caller that waits for the log hears of every submitted item. This one did not wait.
-            Progress::Submitted(_) => Err(Problem::Undecided(Undecided::Unknown)),
+            ItemStage::Submitted(_) => Err(Problem::Undecided(Undecided::Unknown)),
             // Reads the clock again: the process may have stood still since the check arrived.
-            Progress::New
+            ItemStage::New
                 if item.deadline.is_some_and(|deadline| stamp.renew().time >= deadline) =>
             {
                 Err(Problem::Undecided(Undecided::Late))
             }
-            Progress::New if self.must_be_logged(requests, index) => {
+            ItemStage::New if self.must_be_logged(requests, index) => {
                 Err(Problem::Undecided(Undecided::Unknown))
             }
-            Progress::New => self.perform(requests, index, view, stamp),
+            ItemStage::New => self.perform(requests, index, view, stamp),
         };
         let performed = performed.and_then(|outcome| match requests.outcomes.list[outcome] {
             group::Outcome::Refused(refusal) => Err(Problem::Refused(refusal)),
@@ -164,7 +164,7 @@ impl Decider {
         });
         match performed {
             Ok(outcome) => {
-                requests.items[index].progress = Progress::Counted(outcome);
+                requests.items[index].progress = ItemStage::Counted(outcome);
                 self.count(requests, index, outcome, view.loaded);
             }
             Err(problem) => {
@@ -291,7 +291,7 @@ impl Decider {
         loaded: &LoadedPolicy,
         problem: Problem,
         now: Timestamp,
-    ) -> Progress {
+    ) -> ItemStage {
         let may_be_done = matches!(problem, Problem::Undecided(Undecided::Unknown));
         let author = requests.author.as_ref().filter(|_| may_be_done);
         self.service.count_calls(requests.calls(index), &[], author);
@@ -299,7 +299,7 @@ impl Decider {
             self.log_change(requests, index, None, loaded);
         }
         let Some(handle) = requests.handle(loaded, index) else {
-            return Progress::Failed(problem);
+            return ItemStage::Failed(problem);
         };
         let (limits, charges) = match &requests.items[index].operation {
             Operation::CheckOne { limit, .. } => (core::slice::from_ref(limit), true),
@@ -309,9 +309,9 @@ impl Decider {
             }
             Operation::Amend { amend: Amend::AddCost, .. } => {
                 self.count_lack(requests, index, handle, &problem, now, loaded);
-                return Progress::Failed(problem);
+                return ItemStage::Failed(problem);
             }
-            _ => return Progress::Failed(problem),
+            _ => return ItemStage::Failed(problem),
         };
         let emergency = match problem {
             Problem::Undecided(Undecided::NoQuorum) => {
@@ -344,7 +344,7 @@ impl Decider {
             };
             self.cells.check(handle.api_number(), outcome);
         }
-        if passes { Progress::FailedOpen(problem) } else { Progress::Failed(problem) }
+        if passes { ItemStage::FailedOpen(problem) } else { ItemStage::Failed(problem) }
     }
 
     /// Counts and logs a check or a report that lacks an attribute of a limit. Returns whether that

@@ -12,8 +12,8 @@
 //!    cluster, requests that change counters go through the replicated log (`consensus.rs`). They
 //!    are sent as one group, which every node performs. [`PendingRequests`] waits until this node
 //!    has performed it.
-//! 4. **Answer** (`request/outcome.rs`). The frontend reads each [`Outcome`], or the [`Problem`]
-//!    that prevented a decision, and writes it in its protocol.
+//! 4. **Answer** (`request/outcome.rs`). The frontend reads each [`ItemOutcome`], or the
+//!    [`Problem`] that prevented a decision, and writes it in its protocol.
 //!
 //! The binary frontend does these steps itself. All others use a [`Batch`] (`batch.rs`), which does
 //! steps 2 and 3 in one call.
@@ -90,10 +90,12 @@ pub use denial_log::{Cause, Denial, DenialLog, DeniedBy, DueDenial, LogEvent};
 pub use emergency::Emergencies;
 pub use loaded_policy::LoadedPolicy;
 pub use notices::{Notice, Notices};
-pub use operator_changes::{ChangeError, Control, OperatorState, OverrideStatus, Reloads};
+pub use operator_changes::{ChangeControl, ChangeError, OperatorState, OverrideStatus, Reloads};
 pub use problem::Problem;
-pub use redis::{Project, RedisNode, RedisState};
-pub use request::{Intent, LogPosition, Outcome, PartOutcome, Requests, ServiceView, StatedRate};
+pub use redis::{RedisLimiter, RedisNode, RedisState};
+pub use request::{
+    Intent, ItemOutcome, LogPosition, PartOutcome, Requests, ServiceView, StatedRate,
+};
 
 use wrong_tokens::WrongTokens;
 pub use wrong_tokens::{ShownToken, client_number};
@@ -110,7 +112,7 @@ pub struct Service {
     /// requests. Operator changes replace it as a whole.
     pub policy: ArcSwap<LoadedPolicy>,
     /// What operator changes need besides the policy in force.
-    pub control: Control,
+    pub control: ChangeControl,
     /// Operator changes that wait to be saved. It has a lock. Whoever also needs `control`,
     /// `sessions` or `reservations` must lock those first.
     pub change_queue: ChangeQueue,
@@ -252,7 +254,7 @@ impl Service {
         cap_inline(&table);
         // The counters of a restored table refer to limits by number. So the first policy must keep
         // the numbers that it was compiled with.
-        let control = Control::begin(&mut loaded)?;
+        let control = ChangeControl::begin(&mut loaded)?;
         cap_limits(&table, &loaded.policy);
         Ok(Arc::new(Self {
             table: ArcSwap::from_pointee(table),

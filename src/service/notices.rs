@@ -49,7 +49,7 @@ pub struct Notice {
 /// The queue of notices, and how their delivery goes.
 pub struct Notices {
     ids: KeySpace,
-    queue: OnceLock<Queue>,
+    queue: OnceLock<NoticeQueue>,
     failure: Mutex<Option<String>>,
     /// Notices that the receiver has taken.
     pub delivered: AtomicU64,
@@ -59,7 +59,7 @@ pub struct Notices {
     pub dropped: AtomicU64,
 }
 
-struct Queue {
+struct NoticeQueue {
     sender: SyncSender<Notice>,
     /// The low 64 bits of the ids of notices that were queued. The high bits choose the set.
     known: Box<[[AtomicU64; SET_IDS]]>,
@@ -75,7 +75,7 @@ impl Notices {
     /// Begins to queue notices. Only the receiver of the first call gets them.
     pub fn subscribe(&self) -> Receiver<Notice> {
         let (sender, receiver) = sync_channel(QUEUED_MAX);
-        self.queue.get_or_init(|| Queue {
+        self.queue.get_or_init(|| NoticeQueue {
             sender,
             known: (0..SETS).map(|_| Default::default()).collect(),
         });

@@ -89,20 +89,20 @@ impl Reloads {
 }
 
 /// What operator changes need besides the policy in force. Its lock admits one change at a time.
-pub struct Control {
-    state: Mutex<State>,
+pub struct ChangeControl {
+    state: Mutex<ChangeState>,
     /// Counts of policy reloads.
     pub reloads: Reloads,
 }
 
-struct State {
+struct ChangeState {
     /// The numbers of limits, APIs and handles. A name keeps its number across policies.
     numbers: Numbers,
     rule_numbers: RuleNumbers,
     overrides: Vec<OverrideStatus>,
 }
 
-impl Control {
+impl ChangeControl {
     /// Begins with the first policy of a service, and numbers its limits, APIs, handles and rules.
     pub(super) fn begin(loaded: &mut LoadedPolicy) -> Result<Self, OutOfNumbers> {
         let (mut numbers, mut rule_numbers) = (Numbers::default(), RuleNumbers::default());
@@ -111,11 +111,11 @@ impl Control {
             numbers.assign(policy)?;
             rule_numbers.assign(policy);
         }
-        let state = Mutex::new(State { numbers, rule_numbers, overrides: Vec::new() });
+        let state = Mutex::new(ChangeState { numbers, rule_numbers, overrides: Vec::new() });
         Ok(Self { state, reloads: Reloads::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ChangeState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -135,7 +135,7 @@ fn free(policy: Arc<Policy>) {
     let _ = std::thread::Builder::new().name("free policy".to_owned()).spawn(work);
 }
 
-impl State {
+impl ChangeState {
     /// Compiles all overrides for `policy`, and records the problems of those that do not fit.
     fn compile(&mut self, policy: &Policy) -> Overrides {
         let mut overrides = Overrides::default();
@@ -301,7 +301,11 @@ impl Service {
     }
 
     /// Removes the overrides for which `which` is true. Returns how many there were.
-    fn remove_where(&self, state: &mut State, which: impl Fn(&OverrideRecord) -> bool) -> usize {
+    fn remove_where(
+        &self,
+        state: &mut ChangeState,
+        which: impl Fn(&OverrideRecord) -> bool,
+    ) -> usize {
         let before = state.overrides.len();
         state.overrides.retain(|set| !which(&set.record));
         let removed = before - state.overrides.len();
@@ -371,7 +375,7 @@ impl Service {
         self.records(&self.control.lock())
     }
 
-    fn records(&self, state: &State) -> OperatorRecords {
+    fn records(&self, state: &ChangeState) -> OperatorRecords {
         let overrides = state.overrides.iter().map(|set| set.record.clone()).collect();
         let loaded = self.policy.load();
         let identities = loaded.identities.clone();

@@ -35,9 +35,9 @@ const _: () = assert!(PROJECTS.len() <= PROJECTS_MAX && LIMITS_MAX <= FIRST_LIMI
 
 /// A limiter that was written for Redis. The first one stands for all that send plain commands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Project(u8);
+pub struct RedisLimiter(u8);
 
-impl Project {
+impl RedisLimiter {
     /// All projects.
     pub fn all() -> impl Iterator<Item = Self> {
         (0..PROJECTS.len() as u8).map(Self)
@@ -54,7 +54,7 @@ impl Project {
         Self::all().find(|project| PROJECTS[usize::from(project.0)].1.contains(&package))
     }
 
-    /// The reverse of [`Project::limit`].
+    /// The reverse of [`RedisLimiter::limit`].
     pub fn of_limit(limit: LimitId) -> Option<Self> {
         Self::all().find(|project| project.limit() == limit)
     }
@@ -106,7 +106,7 @@ impl RedisState {
 
     /// Three counts of a project's requests on this node: allowed or only counted, denied, and
     /// undecided.
-    pub fn requests(&self, project: Project) -> [u64; 3] {
+    pub fn requests(&self, project: RedisLimiter) -> [u64; 3] {
         self.requests[usize::from(project.0)].each_ref().map(|count| count.load(Ordering::Relaxed))
     }
 }
@@ -176,7 +176,7 @@ impl Service {
             if call.program.counts_request() {
                 let is_denied = |of: &CallOutcome| of.usage.is_some_and(|usage| usage.is_denied);
                 let requests =
-                    &self.redis.requests[usize::from(Project::of_number(call.project).0)];
+                    &self.redis.requests[usize::from(RedisLimiter::of_number(call.project).0)];
                 requests[called.map_or(2, |of| is_denied(of).into())]
                     .fetch_add(1, Ordering::Relaxed);
             }
@@ -205,8 +205,8 @@ impl Service {
             if let Some(usage) = called.usage.filter(|of| of.is_denied || of.used > of.quota / 2) {
                 let name = call.names[usize::from(call.program == Program::SlidingWindow)];
                 let key = self.table.load().store().key(name);
-                let limit = Project::of_number(call.project).limit();
-                offenders.note_stored(&Subject::of_name(limit, key, name), usage);
+                let limit = RedisLimiter::of_number(call.project).limit();
+                offenders.note_redis_key(&Subject::of_name(limit, key, name), usage);
             }
         }
     }

@@ -34,7 +34,7 @@ use crate::policy::{Handle, Request, RequestPart, ResolveError, Resolved, Single
 use super::change_queue::PendingSave;
 use super::{Author, LoadedPolicy, Problem};
 
-pub use outcome::{LogPosition, Outcome, PartOutcome};
+pub use outcome::{ItemOutcome, LogPosition, PartOutcome};
 pub use resolve::ServiceView;
 pub use stated_rate::StatedRate;
 
@@ -135,7 +135,7 @@ pub(super) struct Item {
     pub(super) operation: Operation,
     /// Its charges in [`Requests::charges`].
     pub(super) charges: Range<usize>,
-    pub(super) progress: Progress,
+    pub(super) progress: ItemStage,
     /// From then on the client no longer waits for the outcome.
     pub(super) deadline: Option<Timestamp>,
     /// Whether its permit is released when the client's connection closes.
@@ -178,7 +178,7 @@ pub(super) enum Operation {
 /// no decision     New or Submitted ─> Rejected ─> Failed or FailedOpen
 /// ```
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Progress {
+pub(super) enum ItemStage {
     /// It waits for a decision.
     New,
     /// It cannot be decided. The metrics do not have it yet.
@@ -368,7 +368,7 @@ impl Requests {
         let from = self.charges.len();
         self.charges.extend_from_slice(charges);
         let charges = from..self.charges.len();
-        let (progress, deadline, is_tied) = (Progress::New, None, false);
+        let (progress, deadline, is_tied) = (ItemStage::New, None, false);
         self.items.push(Item { operation, charges, progress, deadline, is_tied, step: None });
         self.items.len() - 1
     }

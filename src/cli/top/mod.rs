@@ -13,7 +13,7 @@ use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, KeyCode, KeyEvent, KeyModifiers};
 use serde_json::json;
 
-use crate::frontends::http::admin::{Span, TopReport};
+use crate::frontends::http::admin::{Lookback, TopReport};
 use crate::policy::HASH;
 
 use super::http::{Node, RequestError};
@@ -39,7 +39,7 @@ pub(super) struct Top {
     /// Show only this limit: API.LIMIT, or API.LIMIT.WINDOW
     limit: Option<String>,
     /// How far offenders are counted back
-    #[arg(long, value_name = "SPAN", default_value = "minute", value_parser = Span::ALL.map(Span::name))]
+    #[arg(long, value_name = "SPAN", default_value = "minute", value_parser = Lookback::ALL.map(Lookback::name))]
     last: String,
     #[command(flatten)]
     node: Node,
@@ -48,7 +48,7 @@ pub(super) struct Top {
 /// What the server is asked.
 #[derive(Clone, Default, PartialEq)]
 struct Query {
-    span: Span,
+    span: Lookback,
     /// Empty: all limits.
     limit: String,
     /// An API and the hash of a subject whose usage is shown.
@@ -61,7 +61,7 @@ type Answer = Result<(TopReport, String), RequestError>;
 impl Top {
     pub(super) fn run(self) -> ExitCode {
         let Self { limit, last, node } = self;
-        let span = Span::ALL.into_iter().find(|span| span.name() == last).unwrap_or_default();
+        let span = Lookback::ALL.into_iter().find(|span| span.name() == last).unwrap_or_default();
         let query = Query { span, limit: limit.unwrap_or_default(), subject: None };
         let report = match query.ask(&node) {
             Ok((report, _)) if node.json => return succeed(&json!(report).to_string()),
@@ -150,9 +150,9 @@ fn press(screen: &mut Screen, key: KeyEvent) -> bool {
         KeyCode::BackTab | KeyCode::Left => turn(Tab::ALL.len() - 1),
         KeyCode::Down | KeyCode::Char('j') => *row += 1,
         KeyCode::Up | KeyCode::Char('k') => *row = row.saturating_sub(1),
-        KeyCode::Char('m') => query.span = Span::Minute,
-        KeyCode::Char('h') => query.span = Span::Hour,
-        KeyCode::Char('d') => query.span = Span::Day,
+        KeyCode::Char('m') => query.span = Lookback::Minute,
+        KeyCode::Char('h') => query.span = Lookback::Hour,
+        KeyCode::Char('d') => query.span = Lookback::Day,
         KeyCode::Enter if *tab == Tab::Limits => {
             query.limit = report.limits.get(*row).map(|of| of.name.clone()).unwrap_or_default();
             (*tab, *row) = (Tab::Denied, 0);

@@ -14,7 +14,7 @@ use crate::engine::reservation::{Amount, LIFE_MAX, Meter, ReservationId, Reserva
 use crate::engine::time::{Nanos, Timestamp};
 use crate::frontends::access::Access;
 use crate::policy::{Handle, RequestPart, Rights};
-use crate::service::{Author, Batch, Intent, Outcome, SharedDecider};
+use crate::service::{Author, Batch, Intent, ItemOutcome, SharedDecider};
 
 use super::grpc::{CallError, Code, decode, frame, unframe};
 use super::parse;
@@ -130,8 +130,10 @@ impl Caller<'_> {
         let decided = self.decide(usage, Rights::CHECK, |batch, _, _| batch.follow_up(step));
         let (batch, index) = decided.await?;
         match batch.outcome(index) {
-            Outcome::Reservation(receipt) => Ok(receipt.state),
-            Outcome::Failed(problem) => Err(CallError::new(Code::Unavailable, problem.to_string())),
+            ItemOutcome::Reservation(receipt) => Ok(receipt.state),
+            ItemOutcome::Failed(problem) => {
+                Err(CallError::new(Code::Unavailable, problem.to_string()))
+            }
             _ => Err(reply::undecided()),
         }
     }

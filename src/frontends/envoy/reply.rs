@@ -8,7 +8,7 @@ use crate::engine::permit::PermitId;
 use crate::engine::quota::Quota;
 use crate::engine::time::Nanos;
 use crate::policy::{Handle, Rendered, RuleEffect, window_secs};
-use crate::service::{Batch, Outcome, PartOutcome, Problem};
+use crate::service::{Batch, ItemOutcome, PartOutcome, Problem};
 
 use super::grpc::{self, CallError};
 use super::proto::{
@@ -38,13 +38,13 @@ pub(super) fn write(
     let mut permit = None;
     if let Some(index) = check {
         let (verdict, decision, problem) = match batch.outcome(index) {
-            Outcome::Decided { decision, .. } => (decision.verdict, Some(decision), None),
-            Outcome::FailedOpen(Problem::Undecided(Undecided::Late))
-            | Outcome::Failed(Problem::Undecided(Undecided::Late)) => {
+            ItemOutcome::Decided { decision, .. } => (decision.verdict, Some(decision), None),
+            ItemOutcome::FailedOpen(Problem::Undecided(Undecided::Late))
+            | ItemOutcome::Failed(Problem::Undecided(Undecided::Late)) => {
                 return Err(CallError::too_late());
             }
-            Outcome::FailedOpen(problem) => (Verdict::Allow, None, Some(problem)),
-            Outcome::Failed(problem) => {
+            ItemOutcome::FailedOpen(problem) => (Verdict::Allow, None, Some(problem)),
+            ItemOutcome::Failed(problem) => {
                 if let Some(error) = callers_error(problem, handle) {
                     return Err(error);
                 }
@@ -75,8 +75,8 @@ pub(super) fn write(
                 part_status(batch, index, part, handle)
             }
             OutcomeIndex::Request(index) => match batch.outcome(index) {
-                Outcome::Amended(..) | Outcome::Released(_) => ok(),
-                Outcome::Failed(problem) => {
+                ItemOutcome::Amended(..) | ItemOutcome::Released(_) => ok(),
+                ItemOutcome::Failed(problem) => {
                     return Err(callers_error(problem, handle).unwrap_or_else(|| {
                         let message = problem.describe(handle, how_to_send);
                         CallError::new(grpc::Code::Unavailable, message)
@@ -152,7 +152,7 @@ fn binding_limit(
     handle: &Handle,
     decision: &Decision,
 ) -> Option<String> {
-    let Outcome::Decided { limits, .. } = batch.outcome(index) else { return None };
+    let ItemOutcome::Decided { limits, .. } = batch.outcome(index) else { return None };
     let limit = *limits.get(decision.binding?)?;
     handle.limits().get(usize::from(limit)).map(|limit| limit.full_name())
 }
@@ -175,7 +175,7 @@ fn part_status(batch: &Batch, index: usize, part: usize, handle: &Handle) -> Des
         }
         PartOutcome::Decided { readings, limits, rule: None } => status(handle, limits, readings),
         PartOutcome::Undecided => match batch.outcome(index) {
-            Outcome::FailedOpen(_) => ok(),
+            ItemOutcome::FailedOpen(_) => ok(),
             _ => over_limit(),
         },
     }

@@ -30,7 +30,7 @@ use crate::frontends::access::Access;
 use crate::metrics::cells::Protocol;
 use crate::policy::import::{self, Overrun};
 use crate::policy::{Policy, RequestPart, Rights, Source};
-use crate::service::{Batch, Intent, LoadedPolicy, Outcome, Service, SharedDecider};
+use crate::service::{Batch, Intent, ItemOutcome, LoadedPolicy, Service, SharedDecider};
 
 /// A client of a service whose time stands still unless the test changes it.
 struct TestClient {
@@ -116,7 +116,7 @@ fn a_report_can_name_its_limit() {
     let Action::Amend(amend) = report.action else { panic!("{report:?}") };
     let index = batch.amend(call.handle, &report.part(&values), None, amend);
     batch.decide_at(&mut Stamp::new(Now::default));
-    let Outcome::Amended(1, [reading]) = batch.outcome(index) else {
+    let ItemOutcome::Amended(1, [reading]) = batch.outcome(index) else {
         panic!("{:?}", batch.outcome(index));
     };
     assert_eq!((reading.limit(), reading.remaining()), (5, 4));

@@ -9,7 +9,7 @@ use crate::engine::charge::Amend;
 use crate::engine::permit::PermitId;
 use crate::engine::quota::UNITS_MAX;
 use crate::policy::{Handle, Request, RequestPart, Rights, version_text};
-use crate::service::{Batch, Intent, Outcome, SharedDecider};
+use crate::service::{Batch, Intent, ItemOutcome, SharedDecider};
 
 use super::check_request::CheckRequest;
 use super::json::{Fields, excerpt, wrong_field};
@@ -126,8 +126,8 @@ pub(super) async fn amend(mut batch: Batch, handle: &Handle, items: &[usize]) ->
     let mut counters = 0;
     for item in items {
         match batch.outcome(*item) {
-            Outcome::Amended(count, _) => counters += count,
-            Outcome::Failed(problem) => return Err(HttpError::from_problem(problem, handle)),
+            ItemOutcome::Amended(count, _) => counters += count,
+            ItemOutcome::Failed(problem) => return Err(HttpError::from_problem(problem, handle)),
             _ => return Err(HttpError::bad_request("INTERNAL", "the counters were not changed")),
         }
     }
@@ -208,7 +208,7 @@ pub(super) async fn release<P: Decides>(port: &P, request: HttpRequest) -> HttpR
     let items: Vec<usize> = ids.into_iter().map(|id| batch.release(id)).collect();
     batch.decide().await;
     let units = items.into_iter().map(|item| match batch.outcome(item) {
-        Outcome::Released(units) => units,
+        ItemOutcome::Released(units) => units,
         _ => 0,
     });
     Ok(respond_json(&json!({ "units": units.sum::<u64>() })))

@@ -8,7 +8,7 @@ use crate::engine::decision::{Decision, Reading, Retry, Verdict};
 use crate::engine::kinds::{NextUnit, finite};
 use crate::engine::time::Nanos;
 use crate::policy::{Handle, Limit, Rendered, WhenUnavailable, version_text};
-use crate::service::{Batch, Outcome, Problem};
+use crate::service::{Batch, ItemOutcome, Problem};
 
 use super::response::HttpError;
 
@@ -97,7 +97,7 @@ impl Report {
         let undecided = || HttpError::bad_request("INTERNAL", "the check was not decided");
         let handle = batch.handle(index).ok_or_else(undecided)?;
         let mut rendered = Rendered::default();
-        if let Outcome::Failed(problem) = batch.outcome(index)
+        if let ItemOutcome::Failed(problem) = batch.outcome(index)
             && problem.is_caller_error()
         {
             return Err(HttpError::from_problem(problem, handle));
@@ -119,13 +119,13 @@ impl Report {
             error: None,
         };
         match batch.outcome(index) {
-            Outcome::Decided { decision, readings, limits } => {
+            ItemOutcome::Decided { decision, readings, limits } => {
                 Ok(report.with_decision(handle, limits, readings, decision))
             }
-            Outcome::FailedOpen(problem) => {
+            ItemOutcome::FailedOpen(problem) => {
                 Ok(Self { error: Some(ErrorReport::new(problem, handle)), ..report })
             }
-            Outcome::Failed(problem) => {
+            ItemOutcome::Failed(problem) => {
                 let error = Some(ErrorReport::new(problem, handle));
                 Ok(Self { decision: WhenUnavailable::Deny.name(), error, ..report })
             }

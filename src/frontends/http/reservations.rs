@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use crate::engine::reservation::{Amount, Meter, Receipt, ReservationId, Step};
 use crate::engine::time::Nanos;
 use crate::policy::Rights;
-use crate::service::{Batch, Outcome};
+use crate::service::{Batch, ItemOutcome};
 
 use super::check_request::{CheckRequest, FIELDS, costs, meter_index};
 use super::checks::Decides;
@@ -90,10 +90,10 @@ async fn follow_up(port: &impl Decides, step: Step, named: &[(String, u64)]) -> 
     let index = batch.follow_up(step);
     batch.decide().await;
     match batch.outcome(index) {
-        Outcome::Reservation(receipt) => {
+        ItemOutcome::Reservation(receipt) => {
             Ok(respond_json(&shown(receipt, named.iter().map(|(name, _)| &**name))))
         }
-        Outcome::Failed(problem) => {
+        ItemOutcome::Failed(problem) => {
             let status = match problem.is_caller_error() {
                 true => StatusCode::BAD_REQUEST,
                 false => StatusCode::SERVICE_UNAVAILABLE,

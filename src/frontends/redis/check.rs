@@ -12,7 +12,7 @@ use crate::engine::quota::UNITS_MAX;
 use crate::engine::time::Nanos;
 use crate::frontends::access::Access;
 use crate::policy::{Handle, Rendered, Request, RequestPart, SlotUse};
-use crate::service::{Batch, Intent, Outcome};
+use crate::service::{Batch, Intent, ItemOutcome};
 
 use super::parse::Arguments;
 use super::queue::{QueuedReply, undecided};
@@ -199,18 +199,18 @@ pub(super) fn write(
 ) -> Result<(), String> {
     let handle = batch.handle(index).ok_or_else(undecided)?;
     let (verdict, binding, permit, problem) = match batch.outcome(index) {
-        Outcome::Decided { decision, readings, limits } => {
+        ItemOutcome::Decided { decision, readings, limits } => {
             let binding = decision.binding.and_then(|at| {
                 let limit = handle.limits().get(usize::from(*limits.get(at)?))?;
                 Some((limit, readings.get(at)?))
             });
             (decision.verdict, binding, decision.permit, None)
         }
-        Outcome::FailedOpen(problem) => (Verdict::Allow, None, None, Some(problem)),
-        Outcome::Failed(problem) if problem.is_caller_error() => {
+        ItemOutcome::FailedOpen(problem) => (Verdict::Allow, None, None, Some(problem)),
+        ItemOutcome::Failed(problem) if problem.is_caller_error() => {
             return Err(format!("ERR {}", problem.describe(handle, how_to_send)));
         }
-        Outcome::Failed(problem) => (Verdict::Deny, None, None, Some(problem)),
+        ItemOutcome::Failed(problem) => (Verdict::Deny, None, None, Some(problem)),
         _ => return Err(undecided()),
     };
     let mut rendered = Rendered::default();

@@ -3,7 +3,7 @@
 
 use crate::engine::decision::{Refusal, Verdict};
 use crate::engine::time::Nanos;
-use crate::service::{Batch, Outcome, Problem, ShownToken};
+use crate::service::{Batch, ItemOutcome, Problem, ShownToken};
 
 use super::reply::{self, Version};
 use super::reservation::write_receipt;
@@ -102,11 +102,11 @@ impl ReplyQueue {
                 QueuedReply::Throttle(index) => write_throttle(batch, index, out),
                 QueuedReply::Check(index, version) => check::write(batch, index, version, out),
                 QueuedReply::Receipt(index, ref meters, version) => match batch.outcome(index) {
-                    Outcome::Reservation(receipt) => {
+                    ItemOutcome::Reservation(receipt) => {
                         write_receipt(receipt, meters, version, out);
                         Ok(())
                     }
-                    Outcome::Failed(problem) => Err(problem_message(problem)),
+                    ItemOutcome::Failed(problem) => Err(problem_message(problem)),
                     _ => Err(undecided()),
                 },
                 QueuedReply::Deleted { first, keys } => write_deleted(batch, first, keys, out),
@@ -144,15 +144,15 @@ pub(super) fn undecided() -> String {
 
 fn write_throttle(batch: &Batch, index: usize, out: &mut Vec<u8>) -> Result<(), String> {
     match batch.outcome(index) {
-        Outcome::Decided { decision, readings: [reading], .. } => {
+        ItemOutcome::Decided { decision, readings: [reading], .. } => {
             throttle::write(out, decision.verdict, reading);
             Ok(())
         }
-        Outcome::Amended(_, [reading]) => {
+        ItemOutcome::Amended(_, [reading]) => {
             throttle::write(out, Verdict::Allow, reading);
             Ok(())
         }
-        Outcome::Failed(problem) => Err(problem_message(problem)),
+        ItemOutcome::Failed(problem) => Err(problem_message(problem)),
         _ => Err(undecided()),
     }
 }
@@ -168,14 +168,14 @@ fn write_deleted(
     for key in 0..keys {
         let (check, reset) = (first + 2 * key, first + 2 * key + 1);
         // If the table has no room for the counter, there was none to reset.
-        if let Outcome::Failed(problem) = batch.outcome(reset)
+        if let ItemOutcome::Failed(problem) = batch.outcome(reset)
             && !matches!(problem, Problem::Refused(Refusal::TableFull { .. }))
         {
             return Err(problem_message(problem));
         }
         if called.get(key).is_some_and(|called| called.reply == Ok(1.into())) {
             deleted += 1;
-        } else if let Outcome::Decided { readings: [reading], .. } = batch.outcome(check) {
+        } else if let ItemOutcome::Decided { readings: [reading], .. } = batch.outcome(check) {
             deleted += i64::from(reading.full_after().is_some_and(|span| span > Nanos::ZERO));
         }
     }
@@ -185,15 +185,15 @@ fn write_deleted(
 
 fn write_number(batch: &Batch, index: usize, out: &mut Vec<u8>) -> Result<(), String> {
     let number = match batch.outcome(index) {
-        Outcome::Amended(counters, _) => Some(counters as u64),
-        Outcome::Released(units) => Some(units),
-        Outcome::Renewed(kept) => kept.map(|span| span.get().div_ceil(1_000_000)),
-        Outcome::BadLease(error) => return Err(format!("ERR {error}")),
-        Outcome::Failed(problem @ Problem::Resolve(_)) => {
+        ItemOutcome::Amended(counters, _) => Some(counters as u64),
+        ItemOutcome::Released(units) => Some(units),
+        ItemOutcome::Renewed(kept) => kept.map(|span| span.get().div_ceil(1_000_000)),
+        ItemOutcome::BadLease(error) => return Err(format!("ERR {error}")),
+        ItemOutcome::Failed(problem @ Problem::Resolve(_)) => {
             let handle = batch.handle(index).ok_or_else(undecided)?;
             return Err(format!("ERR {}", problem.describe(handle, check::how_to_send)));
         }
-        Outcome::Failed(problem) => return Err(problem_message(problem)),
+        ItemOutcome::Failed(problem) => return Err(problem_message(problem)),
         _ => return Err(undecided()),
     };
     reply::integer(out, number.map_or(-1, |number| i64::try_from(number).unwrap_or(i64::MAX)));

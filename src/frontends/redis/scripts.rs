@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use crate::engine::store::{Call, Program};
-use crate::service::Project;
+use crate::service::RedisLimiter;
 
 use super::builtin::{ok, unknown_subcommand};
 use super::counters::{integer, key};
@@ -72,7 +72,7 @@ fn program(name: &str) -> Option<(Program, &'static [Source])> {
 
 struct Script {
     hash: &'static str,
-    project: Project,
+    project: RedisLimiter,
     program: Program,
     sources: &'static [Source],
 }
@@ -91,7 +91,7 @@ impl Script {
     fn of_line(line: &'static str) -> Option<Self> {
         let mut words = line.split_whitespace();
         let (hash, (program, sources)) = (words.next()?, program(words.next()?)?);
-        Some(Self { hash, project: Project::of_package(words.next()?)?, program, sources })
+        Some(Self { hash, project: RedisLimiter::of_package(words.next()?)?, program, sources })
     }
 
     fn of_hash(hash: &[u8]) -> Option<&'static Self> {

@@ -43,7 +43,7 @@ pub enum Forecast {
 }
 
 #[derive(Clone, Copy)]
-struct Look {
+struct CounterSample {
     at: Timestamp,
     remaining: u64,
     limit: u64,
@@ -51,13 +51,14 @@ struct Look {
 
 /// What operators have seen of some counters.
 #[derive(Default)]
-pub(super) struct Forecasts(HashMap<Key, VecDeque<Look>>);
+pub(super) struct Forecasts(HashMap<Key, VecDeque<CounterSample>>);
 
 impl Forecasts {
     /// Records a reading of a counter, and returns its forecast.
     pub(super) fn look(&mut self, key: Key, reading: &Reading, now: Timestamp) -> Forecast {
         let Some(remaining) = finite(reading.remaining()) else { return Forecast::Lasts };
-        let first = self.remember(key, Look { at: now, remaining, limit: reading.limit() });
+        let first =
+            self.remember(key, CounterSample { at: now, remaining, limit: reading.limit() });
         let change =
             first.map(|of| (of.remaining.saturating_sub(remaining), now.since(of.at).get()));
         let rate = change.filter(|(units, _)| *units >= CHANGE_MIN).or_else(|| average(reading));
@@ -81,17 +82,17 @@ impl Forecasts {
     }
 
     /// Records a reading, and returns the earliest one that it can be compared with.
-    fn remember(&mut self, key: Key, look: Look) -> Option<Look> {
-        let age = |earlier: &Look| look.at.since(earlier.at);
+    fn remember(&mut self, key: Key, sample: CounterSample) -> Option<CounterSample> {
+        let age = |earlier: &CounterSample| sample.at.since(earlier.at);
         if self.0.len() >= WATCHED_MAX && !self.0.contains_key(&key) {
             self.0.clear();
         }
-        let looks = self.0.entry(key).or_default();
-        looks.retain(|earlier| age(earlier) <= MEMORY && earlier.limit == look.limit);
-        if looks.back().is_none_or(|last| age(last) >= GAP) {
-            looks.push_back(look);
+        let samples = self.0.entry(key).or_default();
+        samples.retain(|earlier| age(earlier) <= MEMORY && earlier.limit == sample.limit);
+        if samples.back().is_none_or(|last| age(last) >= GAP) {
+            samples.push_back(sample);
         }
-        looks.front().copied().filter(|first| age(first) >= GAP)
+        samples.front().copied().filter(|first| age(first) >= GAP)
     }
 }
 

@@ -35,11 +35,11 @@ use crate::engine::key::Key;
 use crate::engine::time::{SECOND, Timestamp};
 use crate::policy::Subject;
 
-use super::{Project, RedisNode, Service};
+use super::{RedisLimiter, RedisNode, Service};
 
 pub use forecast::Forecast;
+pub use offenders::Lookback;
 pub(super) use offenders::Recorder;
-pub use offenders::Span;
 pub use summary::{Offender, Ranking, TopList};
 pub use traffic::{HISTORY_SECONDS, Rates};
 
@@ -66,11 +66,11 @@ pub enum Question {
     /// How is it doing?
     Report,
     /// Who are the offenders of the limit with this number, or of all?
-    Offenders(Span, Ranking, Option<u16>),
+    Offenders(Lookback, Ranking, Option<u16>),
     /// Which limits list the subject with this hash?
     Subject(u64),
     /// How often was the subject with this hash denied?
-    Denials(Span, u64),
+    Denials(Lookback, u64),
     /// Where do Redis clients reach it?
     RedisNode,
 }
@@ -207,7 +207,7 @@ impl Service {
     /// The worst offenders of one limit, or of all limits, at all nodes together.
     pub async fn offenders(
         &self,
-        span: Span,
+        span: Lookback,
         ranking: Ranking,
         limit: Option<LimitId>,
     ) -> Survey<Vec<Offender>> {
@@ -221,7 +221,7 @@ impl Service {
     }
 
     /// How often each limit has denied the subject with this hash, as far as it is listed.
-    pub async fn denials_of(&self, span: Span, hash: u64) -> Vec<Offender> {
+    pub async fn denials_of(&self, span: Lookback, hash: u64) -> Vec<Offender> {
         self.merged(Question::Denials(span, hash), Ranking::Denied).await.found
     }
 
@@ -237,7 +237,7 @@ impl Service {
         let limits: BTreeMap<_, _> =
             loaded.policy.api_limits().map(|(_, of)| (of.id, of)).collect();
         found.retain(|Offender { key, subject, .. }| {
-            Project::of_limit(subject.limit()).is_some()
+            RedisLimiter::of_limit(subject.limit()).is_some()
                 || limits
                     .get(&subject.limit())
                     .is_some_and(|limit| subject.key(limit).short() == *key)

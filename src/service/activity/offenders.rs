@@ -33,7 +33,7 @@ fn new_tally() -> Tally {
 /// How far a list of offenders looks back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Span {
+pub enum Lookback {
     /// The last minute.
     #[default]
     Minute,
@@ -43,7 +43,7 @@ pub enum Span {
     Day,
 }
 
-impl Span {
+impl Lookback {
     /// All spans, the shortest first.
     pub const ALL: [Self; 3] = [Self::Minute, Self::Hour, Self::Day];
 
@@ -102,7 +102,7 @@ impl Recorder {
     }
 
     /// Notes a key of a Redis client.
-    pub(in crate::service) fn note_stored(&mut self, subject: &Subject, usage: QuotaUsage) {
+    pub(in crate::service) fn note_redis_key(&mut self, subject: &Subject, usage: QuotaUsage) {
         if self.tally.is_none() {
             self.begin_batch();
         }
@@ -164,7 +164,7 @@ impl Offenders {
             };
             taken.iter().flatten().for_each(|tally| add(&mut new, tally));
         }
-        for (span, slices) in Span::ALL.into_iter().zip(&self.spans) {
+        for (span, slices) in Lookback::ALL.into_iter().zip(&self.spans) {
             let (number, mut slices) = (second / span.slice_seconds(), lock(slices));
             slices.retain(|slice| slice.number + SLICES >= number);
             match slices.back_mut() {
@@ -174,7 +174,7 @@ impl Offenders {
         }
     }
 
-    pub(super) fn summary(&self, span: Span, ranking: Ranking) -> Summary {
+    pub(super) fn summary(&self, span: Lookback, ranking: Ranking) -> Summary {
         let mut all = Summary::new(ranking);
         for slice in lock(&self.spans[span as usize]).iter() {
             all.merge(&slice.summaries[ranking as usize]);
@@ -199,8 +199,8 @@ impl Offenders {
 
     /// For each listed key of the last minute, its limit and the most that it has used, in percent.
     pub(super) fn peaks(&self) -> Vec<(LimitId, u8)> {
-        let nearest = self.summary(Span::Minute, Ranking::Nearest);
-        let denied = self.summary(Span::Minute, Ranking::Denied);
+        let nearest = self.summary(Lookback::Minute, Ranking::Nearest);
+        let denied = self.summary(Lookback::Minute, Ranking::Denied);
         let peaks = nearest.offenders().iter().map(|of| (of.subject.limit(), of.percent()));
         peaks.chain(denied.offenders().iter().map(|of| (of.subject.limit(), 100))).collect()
     }

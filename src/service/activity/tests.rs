@@ -59,7 +59,7 @@ impl Node {
         self.offenders.collect(second);
     }
 
-    fn denied(&self, span: Span, limit: Option<u16>) -> TopList {
+    fn denied(&self, span: Lookback, limit: Option<u16>) -> TopList {
         self.offenders.summary(span, Ranking::Denied).top(limit.map(LimitId))
     }
 }
@@ -104,7 +104,7 @@ proptest! {
             }
         }
         nodes.iter_mut().for_each(|node| node.collect(59));
-        for span in Span::ALL {
+        for span in Lookback::ALL {
             let top = TopList::merge(Ranking::Denied, &nodes.each_ref().map(|of| of.denied(span, None)));
             for (key, count) in &truth {
                 let listed = top.offenders.iter().find(|of| of.key == *key);
@@ -133,7 +133,7 @@ fn the_top_20_of_ten_million_keys_are_found_in_8_mb() {
     }
     let mut expected: Vec<u64> = (1..100).collect();
     expected.sort_by_key(|key| core::cmp::Reverse(truth[*key as usize]));
-    let top = &node.denied(Span::Day, None).offenders[..20];
+    let top = &node.denied(Lookback::Day, None).offenders[..20];
     println!(
         "{denials} denials, {bytes} bytes, the 20th has {} with error {}",
         top[19].score, top[19].error
@@ -148,7 +148,7 @@ fn an_attack_on_one_limit_does_not_hide_the_offenders_of_another() {
     node.deny(0, 2, 0);
     zipf(1_000_000, 1).take(100_000).for_each(|key| node.deny(0, 1, key));
     node.collect(0);
-    let [only] = node.denied(Span::Minute, Some(2)).offenders[..] else { panic!() };
+    let [only] = node.denied(Lookback::Minute, Some(2)).offenders[..] else { panic!() };
     assert_eq!((only.score, only.error), (1, 0));
 }
 
@@ -158,7 +158,7 @@ fn nobody_stands_out_if_all_are_denied_alike() {
     (0..100_000).for_each(|key| node.deny(0, 1, key));
     (0..50).for_each(|_| node.deny(0, 1, 7));
     node.collect(0);
-    let listed = node.denied(Span::Minute, None).offenders.into_iter();
+    let listed = node.denied(Lookback::Minute, None).offenders.into_iter();
     assert_eq!(listed.filter(Offender::stands_out).map(|of| of.key).collect::<Vec<_>>(), [7]);
 }
 
@@ -170,7 +170,7 @@ fn each_span_forgets_what_is_older() {
         [(9, [1, 1, 1]), (69, [1, 1, 1]), (70, [0, 1, 1]), (4200, [0, 0, 1]), (100_800, [0; 3])]
     {
         node.collect(second);
-        assert_eq!(Span::ALL.map(|span| node.denied(span, None).offenders.len()), listed);
+        assert_eq!(Lookback::ALL.map(|span| node.denied(span, None).offenders.len()), listed);
     }
 }
 
@@ -181,7 +181,7 @@ fn the_nearest_keys_stay_listed_however_many_are_equally_near() {
         node.note(key, charge(1, key << 32), window(if key == 77 { 950 } else { 900 }, 1));
     }
     node.collect(0);
-    let top = node.offenders.summary(Span::Hour, Ranking::Nearest).top(None).offenders;
+    let top = node.offenders.summary(Lookback::Hour, Ranking::Nearest).top(None).offenders;
     assert_eq!((top[0].key >> 32, top[0].percent(), top[50].percent()), (77, 95, 90));
 }
 

@@ -8,7 +8,7 @@ use crate::engine::charge::LimitId;
 use crate::engine::time::Nanos;
 use crate::metrics::cells::{Cells, OutcomeLabel};
 use crate::policy::Policy;
-use crate::service::{Project, RedisState};
+use crate::service::{RedisLimiter, RedisState};
 
 /// How many seconds the history has.
 pub const HISTORY_SECONDS: usize = 180;
@@ -75,7 +75,7 @@ impl core::ops::Add for Rates {
 type Totals = [u64; 3];
 
 #[derive(Default)]
-struct Sample {
+struct TrafficSample {
     uptime: u64,
     all: Totals,
     limits: BTreeMap<LimitId, Totals>,
@@ -85,7 +85,7 @@ struct Sample {
 #[derive(Default)]
 pub(super) struct Traffic {
     pub(super) history: VecDeque<Rates>,
-    samples: VecDeque<Sample>,
+    samples: VecDeque<TrafficSample>,
 }
 
 impl Traffic {
@@ -108,7 +108,8 @@ impl Traffic {
             checks(OutcomeLabel::Deny) + inline[1],
             checks(OutcomeLabel::Unavailable) + checks(OutcomeLabel::Error),
         ];
-        let projects = || Project::all().map(|project| (project.limit(), redis.requests(project)));
+        let projects =
+            || RedisLimiter::all().map(|project| (project.limit(), redis.requests(project)));
         let all = projects().fold(all, |all, (_, more)| [0, 1, 2].map(|at| all[at] + more[at]));
         let limits = policy.limits().iter().map(|limit| (limit.id, of_limit(limit.id)));
         let limits = limits.chain(projects()).collect();
@@ -120,7 +121,7 @@ impl Traffic {
                 uptime.saturating_sub(last.uptime),
             ));
         }
-        self.samples.push_back(Sample { uptime, all, limits });
+        self.samples.push_back(TrafficSample { uptime, all, limits });
         self.history.drain(..self.history.len().saturating_sub(HISTORY_SECONDS));
         self.samples.drain(..self.samples.len().saturating_sub(LOAD_SECONDS + 1));
     }

@@ -58,7 +58,7 @@ fn check(batch: &mut Batch, team: &[u8], user: Option<&[u8]>, intent: Intent) ->
 
 fn verdict(batch: &Batch, index: usize) -> Verdict {
     match batch.outcome(index) {
-        Outcome::Decided { decision, .. } => decision.verdict,
+        ItemOutcome::Decided { decision, .. } => decision.verdict,
         other => panic!("{other:?}"),
     }
 }
@@ -77,7 +77,7 @@ fn outcomes_stay_while_another_batch_is_decided() {
     assert_eq!(verdicts, [Allow, Allow, Allow, Deny, Deny]);
     assert_eq!(verdict(&two, peeked), Deny);
     let left = |index| match one.outcome(index) {
-        Outcome::Decided { readings: [reading], limits: [_], .. } => reading.remaining(),
+        ItemOutcome::Decided { readings: [reading], limits: [_], .. } => reading.remaining(),
         other => panic!("{other:?}"),
     };
     assert_eq!(first.iter().map(|index| left(*index)).collect::<Vec<_>>(), [2, 1, 0, 0, 0]);
@@ -103,19 +103,19 @@ fn each_operation_has_its_outcome() {
     let missing = batch.check(handle, &Request::default(), Intent::Charge);
     let part = RequestPart { request: Request::default(), limits: None };
     let nobody = batch.amend(handle, &part, None, Amend::Add(1));
-    assert!(matches!(batch.outcome(held), Outcome::Pending));
+    assert!(matches!(batch.outcome(held), ItemOutcome::Pending));
     decide(&mut batch, 1_000_000_000);
 
-    let Outcome::Decided { decision, .. } = batch.outcome(held) else { panic!() };
+    let ItemOutcome::Decided { decision, .. } = batch.outcome(held) else { panic!() };
     let permit = decision.permit.unwrap().id;
-    let Outcome::Decided { readings: [reading], limits: [], .. } = batch.outcome(inline) else {
+    let ItemOutcome::Decided { readings: [reading], limits: [], .. } = batch.outcome(inline) else {
         panic!()
     };
     assert_eq!(reading.remaining(), 3);
-    let Outcome::Amended(1, [reading]) = batch.outcome(given) else { panic!() };
+    let ItemOutcome::Amended(1, [reading]) = batch.outcome(given) else { panic!() };
     assert_eq!(reading.remaining(), 4);
-    assert!(matches!(batch.outcome(missing), Outcome::Failed(Problem::Resolve(_))));
-    assert!(matches!(batch.outcome(nobody), Outcome::Failed(Problem::Resolve(_))));
+    assert!(matches!(batch.outcome(missing), ItemOutcome::Failed(Problem::Resolve(_))));
+    assert!(matches!(batch.outcome(nobody), ItemOutcome::Failed(Problem::Resolve(_))));
     assert!(batch.render(inline, &mut Rendered::default()).is_none());
 
     let mut batch = Batch::new(&decider);
@@ -124,11 +124,11 @@ fn each_operation_has_its_outcome() {
     let (released, again) = (batch.release(permit), batch.release(permit));
     decide(&mut batch, 2_000_000_000);
     assert!(
-        matches!(batch.outcome(renewed), Outcome::Renewed(Some(span)) if span.get() == 5_000_000_000)
+        matches!(batch.outcome(renewed), ItemOutcome::Renewed(Some(span)) if span.get() == 5_000_000_000)
     );
-    assert!(matches!(batch.outcome(wrong), Outcome::BadLease(_)));
-    assert!(matches!(batch.outcome(released), Outcome::Released(1)));
-    assert!(matches!(batch.outcome(again), Outcome::Released(0)));
+    assert!(matches!(batch.outcome(wrong), ItemOutcome::BadLease(_)));
+    assert!(matches!(batch.outcome(released), ItemOutcome::Released(1)));
+    assert!(matches!(batch.outcome(again), ItemOutcome::Released(0)));
     assert_eq!(service.cells.checks(0, cells::OutcomeLabel::Deny), 1);
 }
 
@@ -161,7 +161,8 @@ async fn a_check_with_too_many_charges_is_refused_before_it_reaches_the_log() {
     let index = batch.check_together(handle, &parts, Intent::Charge);
     batch.decide().await;
     assert_eq!(log.groups(), 0);
-    let (Outcome::FailedOpen(problem) | Outcome::Failed(problem)) = batch.outcome(index) else {
+    let (ItemOutcome::FailedOpen(problem) | ItemOutcome::Failed(problem)) = batch.outcome(index)
+    else {
         panic!()
     };
     let Problem::Refused(Refusal::TooManyCharges { found }) = problem else {
@@ -321,8 +322,8 @@ fn a_check_without_a_needed_attribute_is_denied_and_logged() {
         let index = batch.check(handle, &Request { values: &values, costs: &[] }, intent);
         decide(&mut batch, nanos);
         match batch.outcome(index) {
-            Outcome::Decided { decision, .. } => decision.verdict == Verdict::Allow,
-            Outcome::Failed(Problem::Resolve(_)) => false,
+            ItemOutcome::Decided { decision, .. } => decision.verdict == Verdict::Allow,
+            ItemOutcome::Failed(Problem::Resolve(_)) => false,
             other => panic!("{other:?}"),
         }
     };
@@ -380,7 +381,7 @@ fn a_report_without_a_needed_attribute_is_counted_and_logged() {
     let reported =
         batch.amend(handle, &RequestPart { request, limits: None }, None, Amend::AddCost);
     decide(&mut batch, 1_000_000_000);
-    assert!(matches!(batch.outcome(reported), Outcome::Failed(Problem::Resolve(_))));
+    assert!(matches!(batch.outcome(reported), ItemOutcome::Failed(Problem::Resolve(_))));
     let number = handle.slots()[handle.slot("user").unwrap()].number;
     assert_eq!(service.cells.sum(|worker| worker.rule(number)), 1);
     let logged = events.try_recv();

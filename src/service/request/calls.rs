@@ -6,7 +6,7 @@ use crate::engine::table::Pinned;
 use crate::engine::time::Now;
 use crate::service::Problem;
 
-use super::{Operation, Progress, Requests, ValueRange};
+use super::{ItemStage, Operation, Requests, ValueRange};
 
 impl Requests {
     /// Adds encoded [calls](crate::engine::store::Call), which are performed atomically.
@@ -41,12 +41,12 @@ impl Requests {
     /// Why they got no decision.
     pub fn called(&self, index: usize) -> Result<&[CallOutcome], Problem> {
         match self.items.get(index).map(|item| item.progress) {
-            Some(Progress::Counted(outcome))
+            Some(ItemStage::Counted(outcome))
                 if let group::Outcome::Called { from, to } = self.outcomes.list[outcome] =>
             {
                 Ok(&self.outcomes.called[from..to])
             }
-            Some(Progress::Failed(problem)) => Err(problem),
+            Some(ItemStage::Failed(problem)) => Err(problem),
             _ => Err(Problem::Undecided(Undecided::Unknown)),
         }
     }

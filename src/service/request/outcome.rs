@@ -14,11 +14,11 @@ use crate::policy::{Rendered, Request, Resolved, RuleEffect, WhenUnavailable};
 use crate::service::change_queue::NotSaved;
 use crate::service::{LoadedPolicy, Problem};
 
-use super::{Item, LoggedGroup, Operation, Progress, Requests, StoredPart, with_values};
+use super::{Item, ItemStage, LoggedGroup, Operation, Requests, StoredPart, with_values};
 
 /// The outcome of an item.
 #[derive(Clone, Copy, Debug)]
-pub enum Outcome<'a> {
+pub enum ItemOutcome<'a> {
     /// A check or a peek was decided.
     Decided {
         /// Allowed or denied, and by which charge.
@@ -92,24 +92,24 @@ impl Requests {
         });
         let missed_deadline = matches!(performed, Err(Undecided::Late)).then(|| {
             let submitted =
-                self.items.iter().filter(|item| matches!(item.progress, Progress::Submitted(_)));
+                self.items.iter().filter(|item| matches!(item.progress, ItemStage::Submitted(_)));
             submitted.filter_map(|item| item.deadline).min()
         });
         for item in &mut self.items {
-            let undecided = |why| Progress::Rejected(Problem::Undecided(why));
+            let undecided = |why| ItemStage::Rejected(Problem::Undecided(why));
             item.progress = match (item.progress, &performed) {
-                (Progress::Submitted(number), Ok(range)) if range.contains(&(from + number)) => {
-                    Progress::Performed(from + number)
+                (ItemStage::Submitted(number), Ok(range)) if range.contains(&(from + number)) => {
+                    ItemStage::Performed(from + number)
                 }
-                (Progress::Submitted(_), Ok(_)) => undecided(Undecided::Unknown),
+                (ItemStage::Submitted(_), Ok(_)) => undecided(Undecided::Unknown),
                 // The group was not performed, and this item has more time.
-                (Progress::Submitted(_), _)
+                (ItemStage::Submitted(_), _)
                     if missed_deadline.is_some_and(|at| at != item.deadline) =>
                 {
                     self.has_more = true;
-                    Progress::New
+                    ItemStage::New
                 }
-                (Progress::Submitted(_), Err(why)) => undecided(*why),
+                (ItemStage::Submitted(_), Err(why)) => undecided(*why),
                 (progress, _) => progress,
             };
         }
@@ -121,53 +121,57 @@ impl Requests {
             if let Operation::Amend { amend: Amend::Set(_), .. }
             | Operation::AmendInline(Amend::Set(_), _) = item.operation
             {
-                item.progress = Progress::Failed(Problem::NotSaved(not_saved));
+                item.progress = ItemStage::Failed(Problem::NotSaved(not_saved));
             }
         }
     }
 
     /// Where the cluster's log decided an item. `None` if the log did not decide it.
     pub fn log_position(&self, index: usize) -> Option<LogPosition> {
-        let Progress::Counted(outcome) = self.items.get(index)?.progress else { return None };
+        let ItemStage::Counted(outcome) = self.items.get(index)?.progress else { return None };
         let logged = self.logged.iter().find(|logged| logged.outcomes.contains(&outcome))?;
         let position = logged.begin.position + (outcome - logged.outcomes.start) as u32;
         Some(LogPosition { position, ..logged.begin })
     }
 
     /// The outcome of an item.
-    pub fn outcome(&self, index: usize) -> Outcome<'_> {
-        let Some(item) = self.items.get(index) else { return Outcome::Pending };
+    pub fn outcome(&self, index: usize) -> ItemOutcome<'_> {
+        let Some(item) = self.items.get(index) else { return ItemOutcome::Pending };
         let outcome = match item.progress {
-            Progress::Counted(outcome) => outcome,
-            Progress::FailedOpen(problem) => return Outcome::FailedOpen(problem),
-            Progress::Failed(problem) => return Outcome::Failed(problem),
-            _ => return Outcome::Pending,
+            ItemStage::Counted(outcome) => outcome,
+            ItemStage::FailedOpen(problem) => return ItemOutcome::FailedOpen(problem),
+            ItemStage::Failed(problem) => return ItemOutcome::Failed(problem),
+            _ => return ItemOutcome::Pending,
         };
         let readings = self.outcomes.readings(outcome);
         match self.outcomes.list.get(outcome) {
             Some(group::Outcome::Decided(decision)) => {
-                Outcome::Decided { decision, readings, limits: self.limits_of(item, readings) }
+                ItemOutcome::Decided { decision, readings, limits: self.limits_of(item, readings) }
             }
             Some(group::Outcome::Repeated(decision)) => match item.operation {
                 Operation::Amend { .. } | Operation::AmendInline(..) => {
-                    Outcome::Amended(item.charges.len(), readings)
+                    ItemOutcome::Amended(item.charges.len(), readings)
                 }
-                _ => {
-                    Outcome::Decided { decision, readings, limits: self.limits_of(item, readings) }
-                }
+                _ => ItemOutcome::Decided {
+                    decision,
+                    readings,
+                    limits: self.limits_of(item, readings),
+                },
             },
-            Some(group::Outcome::Amended(counters)) => Outcome::Amended(*counters, readings),
+            Some(group::Outcome::Amended(counters)) => ItemOutcome::Amended(*counters, readings),
             Some(group::Outcome::FollowedUp) => {
-                self.receipt(index).map_or(Outcome::Pending, Outcome::Reservation)
+                self.receipt(index).map_or(ItemOutcome::Pending, ItemOutcome::Reservation)
             }
-            Some(group::Outcome::Released(units)) => Outcome::Released(*units),
-            Some(group::Outcome::Renewed(lease)) => Outcome::Renewed(*lease),
-            Some(group::Outcome::BadLease(error)) => Outcome::BadLease(*error),
-            Some(group::Outcome::Opened(name)) => Outcome::Opened(*name),
-            Some(group::Outcome::Refused(refusal)) => Outcome::Failed(Problem::Refused(*refusal)),
-            Some(group::Outcome::BadId(error)) => Outcome::Failed(Problem::BadId(*error)),
+            Some(group::Outcome::Released(units)) => ItemOutcome::Released(*units),
+            Some(group::Outcome::Renewed(lease)) => ItemOutcome::Renewed(*lease),
+            Some(group::Outcome::BadLease(error)) => ItemOutcome::BadLease(*error),
+            Some(group::Outcome::Opened(name)) => ItemOutcome::Opened(*name),
+            Some(group::Outcome::Refused(refusal)) => {
+                ItemOutcome::Failed(Problem::Refused(*refusal))
+            }
+            Some(group::Outcome::BadId(error)) => ItemOutcome::Failed(Problem::BadId(*error)),
             // `Requests::called` has the replies of the store.
-            Some(group::Outcome::Called { .. }) | None => Outcome::Pending,
+            Some(group::Outcome::Called { .. }) | None => ItemOutcome::Pending,
         }
     }
 
@@ -192,7 +196,7 @@ impl Requests {
     /// The counters by which an item was decided.
     pub fn readings(&self, index: usize) -> &[Reading] {
         match self.items.get(index).map(|item| item.progress) {
-            Some(Progress::Counted(outcome)) => self.outcomes.readings(outcome),
+            Some(ItemStage::Counted(outcome)) => self.outcomes.readings(outcome),
             _ => &[],
         }
     }
@@ -233,7 +237,7 @@ impl Requests {
         let Some(found) = part.and_then(|part| part.resolved?.ok()) else {
             return PartOutcome::Undecided;
         };
-        let (Outcome::Decided { readings, limits, .. }, Some(whole)) =
+        let (ItemOutcome::Decided { readings, limits, .. }, Some(whole)) =
             (self.outcome(index), resolved)
         else {
             return PartOutcome::Undecided;
@@ -254,15 +258,15 @@ impl Requests {
     pub fn render(&self, loaded: &LoadedPolicy, index: usize, out: &mut Rendered) -> Option<()> {
         let handle = self.handle(loaded, index)?;
         match self.outcome(index) {
-            Outcome::Decided { decision, readings, limits } => {
+            ItemOutcome::Decided { decision, readings, limits } => {
                 let resolved = self.resolved(index)?;
                 self.with_request(index, decision.binding, |request| {
                     handle.render(resolved, limits, request, decision, readings, out);
                 });
             }
-            Outcome::FailedOpen(_) => handle.render_unavailable(WhenUnavailable::Allow, out),
-            Outcome::Failed(Problem::Resolve(_)) => handle.render_misfit(out),
-            Outcome::Failed(_) => handle.render_unavailable(WhenUnavailable::Deny, out),
+            ItemOutcome::FailedOpen(_) => handle.render_unavailable(WhenUnavailable::Allow, out),
+            ItemOutcome::Failed(Problem::Resolve(_)) => handle.render_misfit(out),
+            ItemOutcome::Failed(_) => handle.render_unavailable(WhenUnavailable::Deny, out),
             _ => return None,
         }
         Some(())

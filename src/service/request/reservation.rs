@@ -8,7 +8,7 @@ use crate::engine::time::Nanos;
 use crate::policy::{Handle, Request};
 use crate::service::Problem;
 
-use super::{Intent, Operation, Progress, Requests};
+use super::{Intent, ItemStage, Operation, Requests};
 
 impl Requests {
     /// Adds a check whose costs are estimates. `at_least` has, for each meter, the least that the
@@ -35,14 +35,14 @@ impl Requests {
         {
             // No reservation has this many meters, and no node could read the step from the log.
             let problem = Problem::Refused(Refusal::UnknownMeter);
-            self.items[index].progress = Progress::Rejected(problem);
+            self.items[index].progress = ItemStage::Rejected(problem);
         }
         self.with_step(index, step)
     }
 
     /// The receipt of an item. `None` if it reserved nothing: it was denied, or no limit decided.
     pub fn receipt(&self, index: usize) -> Option<&Receipt> {
-        let Progress::Counted(outcome) = self.items.get(index)?.progress else { return None };
+        let ItemStage::Counted(outcome) = self.items.get(index)?.progress else { return None };
         self.outcomes.receipt(outcome)
     }
 

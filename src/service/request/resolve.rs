@@ -9,7 +9,7 @@ use crate::engine::time::Now;
 use crate::policy::{Handle, Request, ResolveError, Resolved, Scratch};
 use crate::service::{LoadedPolicy, Problem};
 
-use super::{Item, Operation, Progress, Requests, with_values};
+use super::{Item, ItemStage, Operation, Requests, with_values};
 
 /// The policy and the table by which a batch of requests is resolved and decided. A change of the
 /// policy meanwhile does not affect the batch.
@@ -48,7 +48,7 @@ impl Requests {
         let Some(handle) = handle else {
             // The frontend looked the handle up in this policy, or in one with the same layout.
             let problem = Problem::StaleHandle(number.unwrap_or_default());
-            self.items[index].progress = Progress::Rejected(problem);
+            self.items[index].progress = ItemStage::Rejected(problem);
             return Err(problem);
         };
         let calendar_time = match self.calendar_time {
@@ -76,7 +76,7 @@ impl Requests {
             }
             (_, Ok(_)) => {}
             (_, Err(problem)) => {
-                item.progress = Progress::Rejected(problem);
+                item.progress = ItemStage::Rejected(problem);
                 return Err(problem);
             }
         }
@@ -159,16 +159,16 @@ impl Requests {
             let handle = self.handle(before, index).map(Handle::number);
             match handle.filter(|of| layout(before, *of) != layout(view.loaded, *of)) {
                 Some(number) => {
-                    self.items[index].progress = Progress::Rejected(Problem::StaleHandle(number));
+                    self.items[index].progress = ItemStage::Rejected(Problem::StaleHandle(number));
                 }
                 // It does not depend on the policy, so a rejection stands.
                 None if matches!(
                     self.items[index],
-                    Item { operation: Operation::FollowUp, progress: Progress::Rejected(_), .. }
+                    Item { operation: Operation::FollowUp, progress: ItemStage::Rejected(_), .. }
                 ) => {}
                 None if self.resolve_one_again(index, before, view.loaded) => {}
                 None => {
-                    self.items[index].progress = Progress::New;
+                    self.items[index].progress = ItemStage::New;
                     // If the request does not fit the policy, the item says so.
                     let _ = self.resolve(index, view, &mut scratch, || now);
                 }
@@ -197,10 +197,10 @@ impl Requests {
                 let key = one.key(value.of(&self.text));
                 *limit = one.limit_index;
                 self.charges[item.charges.start] = Charge::new(key, one.quota, one.cost, one.limit);
-                Progress::New
+                ItemStage::New
             }
             // The check now needs values that were not stored.
-            _ => Progress::Rejected(Problem::StaleHandle(*number)),
+            _ => ItemStage::Rejected(Problem::StaleHandle(*number)),
         };
         true
     }

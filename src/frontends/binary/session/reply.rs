@@ -19,7 +19,7 @@ use crate::engine::reservation::Receipt;
 use crate::engine::session;
 use crate::engine::time::{Nanos, Now};
 use crate::policy::{self, ResolveError};
-use crate::service::{LogPosition, Outcome, Problem, Requests};
+use crate::service::{ItemOutcome, LogPosition, Problem, Requests};
 
 use super::super::convert;
 use super::error::{RequestError, encode_error};
@@ -149,7 +149,7 @@ impl Session {
         context.decider.decide(requests, at, context.view, context.stamp);
         let provenance = context.provenance(requests.log_position(at));
         let body = match requests.outcome(at) {
-            Outcome::Decided { decision, .. } => {
+            ItemOutcome::Decided { decision, .. } => {
                 if let Some(permit) = decision.permit.filter(|_| requests.is_tied(at)) {
                     self.tied.push(TiedPermit { permit: permit.id, id: requests.id(at) });
                 }
@@ -157,10 +157,10 @@ impl Session {
                 return context.reply_to_check(requests, at, form, (decision, receipt), take);
             }
             // After an error, the client would follow the handle's `when_unavailable`.
-            Outcome::FailedOpen(_) | Outcome::Failed(Problem::DeniedInEmergency) => {
+            ItemOutcome::FailedOpen(_) | ItemOutcome::Failed(Problem::DeniedInEmergency) => {
                 return context.reply_to_undecided_check(requests, at, form, provenance, take);
             }
-            Outcome::Failed(problem) => {
+            ItemOutcome::Failed(problem) => {
                 context.decider.cells.errors.add(1);
                 let handle = requests.handle(context.view.loaded, at).map(policy::Handle::number);
                 let found = match problem {
@@ -176,7 +176,7 @@ impl Session {
                     }
                 });
             }
-            Outcome::BadLease(error) => {
+            ItemOutcome::BadLease(error) => {
                 context.decider.cells.errors.add(1);
                 return RequestError::Quota(error).with_reply(context.view.loaded, None, |error| {
                     if !silent {
@@ -184,8 +184,8 @@ impl Session {
                     }
                 });
             }
-            Outcome::Reservation(_) if silent => return,
-            Outcome::Reservation(receipt) => {
+            ItemOutcome::Reservation(_) if silent => return,
+            ItemOutcome::Reservation(receipt) => {
                 let state = convert::reservation_state(receipt.state);
                 let totals = requests.totals(at).iter().filter(|_| state.is_open());
                 let granted: Vec<u64> = totals.map(|total| receipt.amount(total.meter)).collect();
@@ -193,23 +193,23 @@ impl Session {
                 let answer = FollowUpAnswer { state, provenance, expires_nanos, granted };
                 return take(ReplyBody::FollowUp(&answer));
             }
-            Outcome::Amended(counters, _) => {
+            ItemOutcome::Amended(counters, _) => {
                 ReplyBody::Amend(SetAnswer { counters: counters as u32, provenance })
             }
-            Outcome::Released(units) => {
+            ItemOutcome::Released(units) => {
                 if let Some(permit) = requests.permit(at) {
                     self.tied.retain(|tied| tied.permit != permit);
                 }
                 ReplyBody::Release(ReleaseAnswer { units, provenance })
             }
-            Outcome::Renewed(kept) => {
+            ItemOutcome::Renewed(kept) => {
                 ReplyBody::Renew(RenewAnswer { expires_nanos: kept.map(Nanos::get), provenance })
             }
-            Outcome::Opened(session) => {
+            ItemOutcome::Opened(session) => {
                 let (window, idle_nanos) = (session::WINDOW as u32, session::IDLE.get());
                 ReplyBody::Session(SessionAnswer { session, window, idle_nanos })
             }
-            Outcome::Pending => return,
+            ItemOutcome::Pending => return,
         };
         if !silent {
             take(body);
@@ -311,7 +311,7 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         provenance: Provenance,
         take: impl FnOnce(ReplyBody<'_>),
     ) {
-        let failed_open = matches!(requests.outcome(at), Outcome::FailedOpen(_));
+        let failed_open = matches!(requests.outcome(at), ItemOutcome::FailedOpen(_));
         let terse = Terse {
             decision: if failed_open { WireDecision::Allow } else { WireDecision::Deny },
             unmatched: false,

@@ -13,14 +13,14 @@ use crate::metrics::export::{
 };
 use crate::metrics::process::Process;
 use crate::policy::{AttributeSlot, SlotUse, version_text};
-use crate::service::{LoadedPolicy, Project, Service};
+use crate::service::{LoadedPolicy, RedisLimiter, Service};
 
 use super::vitals::Vitals;
 
 /// Collects all figures.
 pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
     let stored = service.table.load().store().size();
-    let of_project = |project: Project| {
+    let of_project = |project: RedisLimiter| {
         let counts = ["allow", "deny", "error"].into_iter().zip(service.redis.requests(project));
         counts.map(move |(outcome, count)| (project.name(), outcome, count))
     };
@@ -62,7 +62,7 @@ pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
         keys_max: usage.keys_max,
         table_bytes: usage.bytes,
         redis_bytes: [stored.bytes, service.redis.bytes_max.load(Ordering::Relaxed)],
-        redis_requests: Project::all().flat_map(of_project).collect(),
+        redis_requests: RedisLimiter::all().flat_map(of_project).collect(),
         certificates: vitals
             .certificates()
             .into_iter()

@@ -13,7 +13,7 @@ use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::HttpError;
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::{HASH, Rights, Subject, parse_hash, version_text};
-use crate::service::Project;
+use crate::service::RedisLimiter;
 use crate::service::activity::Load;
 
 use super::{AdminPort, LimitLoad, LimitState, OffenderRow, UsageReport};
@@ -33,17 +33,17 @@ pub(super) fn is_visible(port: &AdminPort, request: &HttpRequest) -> bool {
         && port.service.policy.load().policy.handle_of(API, None).is_none()
 }
 
-pub(super) fn name_of(project: Project) -> String {
+pub(super) fn name_of(project: RedisLimiter) -> String {
     format!("{API}.{}", project.name())
 }
 
-pub(super) fn limit_row(port: &AdminPort, project: Project, load: Load) -> LimitLoad {
+pub(super) fn limit_row(port: &AdminPort, project: RedisLimiter, load: Load) -> LimitLoad {
     let keys = port.service.table.load().store().size().keys[usize::from(project.number())];
     LimitLoad { name: name_of(project), quota: QUOTA.into(), mode: "enforce".into(), keys, load }
 }
 
 pub(super) fn offender_row(
-    project: Project,
+    project: RedisLimiter,
     subject: &Subject,
     [score, error]: [u64; 2],
 ) -> OffenderRow {
@@ -63,10 +63,17 @@ pub(super) async fn usage(
     for (name, value) in attributes {
         match (&**name, value.as_str()) {
             ("project", Some(value)) => {
-                project = Some(Project::all().find(|of| of.name() == value).ok_or_else(|| {
-                    let known = Project::all().map(Project::name).collect::<Vec<_>>().join(", ");
-                    wrong(format!("`project` must be one of {known}, but is `{}`", excerpt(value)))
-                })?);
+                project =
+                    Some(RedisLimiter::all().find(|of| of.name() == value).ok_or_else(|| {
+                        let known = RedisLimiter::all()
+                            .map(RedisLimiter::name)
+                            .collect::<Vec<_>>()
+                            .join(", ");
+                        wrong(format!(
+                            "`project` must be one of {known}, but is `{}`",
+                            excerpt(value)
+                        ))
+                    })?);
             }
             ("key", Some(value)) => part = Some(value.to_owned()),
             (HASH, Some(value)) => hash = Some(parse_hash(value.as_bytes()).map_err(wrong)?),
@@ -105,7 +112,7 @@ pub(super) async fn usage(
             false => (HASH, format!("{:016x}", key.short())),
         };
         LimitState {
-            limit: Project::of_number(entry.project()).name().to_owned(),
+            limit: RedisLimiter::of_number(entry.project()).name().to_owned(),
             kind: API.to_owned(),
             mode: "enforce".to_owned(),
             applies: true,

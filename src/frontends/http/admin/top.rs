@@ -12,9 +12,9 @@ use crate::frontends::http::router::HttpRequest;
 use crate::frontends::http::words::{bytes, grouped, rate};
 use crate::policy::{Handle, Limit, Rights, Subject, format_time};
 use crate::service::activity::{
-    DiskReport, HISTORY_SECONDS, Load, NodeReport, Offender, Ranking, Rates, Span, Survey,
+    DiskReport, HISTORY_SECONDS, Load, Lookback, NodeReport, Offender, Ranking, Rates, Survey,
 };
-use crate::service::{MemberStatus, Project};
+use crate::service::{MemberStatus, RedisLimiter};
 
 use super::changes::wrong;
 use super::cluster::parse;
@@ -33,7 +33,7 @@ const CERTIFICATE_NOTICE: Nanos = Nanos::from_secs(30 * 86_400);
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct TopQuery {
-    pub(super) span: Span,
+    pub(super) span: Lookback,
     /// Only this limit and its offenders: `API.LIMIT`. Empty: all.
     pub(super) limit: String,
     /// Only limits with this in their names.
@@ -135,9 +135,10 @@ impl TopReport {
         let (service, loaded) = (&port.service, port.service.policy.load_full());
         let limits = loaded.policy.api_limits().filter(|(api, _)| request.access.may_use(api));
         let mut limits: Vec<_> = limits.filter(|of| query.takes(&name_of(*of))).collect();
-        let is_meant =
-            |of: &Project| redis::is_visible(port, request) && query.takes(&redis::name_of(*of));
-        let projects: Vec<_> = Project::all().filter(is_meant).collect();
+        let is_meant = |of: &RedisLimiter| {
+            redis::is_visible(port, request) && query.takes(&redis::name_of(*of))
+        };
+        let projects: Vec<_> = RedisLimiter::all().filter(is_meant).collect();
         let only = match (&*query.limit, &limits[..]) {
             ("", _) => None,
             (_, [(_, limit)]) => Some(limit.id),
@@ -182,7 +183,7 @@ impl TopReport {
             keys: service.table.load().keys_of(limit.id),
             load: load_of(limit),
         };
-        let of_project = |of: &Project| {
+        let of_project = |of: &RedisLimiter| {
             redis::limit_row(port, *of, loads.get(&of.limit()).copied().unwrap_or_default())
         };
         let mut listed: Vec<_> = projects.iter().map(of_project).collect();

@@ -12,7 +12,7 @@ use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::{Handle, Policy, Rendered, Request, Rights};
-use crate::service::{Batch, Intent, Outcome, Problem};
+use crate::service::{Batch, Intent, ItemOutcome, Problem};
 
 use super::ApiPort;
 
@@ -37,13 +37,13 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     let index = batch.check(handle, &Request { values: &values, costs: &costs }, Intent::Charge);
     batch.decide().await;
     let (decision, problem) = match batch.outcome(index) {
-        Outcome::Decided { decision, .. } => (Some(*decision), None),
-        Outcome::Failed(problem @ Problem::Resolve(_)) => {
+        ItemOutcome::Decided { decision, .. } => (Some(*decision), None),
+        ItemOutcome::Failed(problem @ Problem::Resolve(_)) => {
             let message =
                 problem.describe(handle, |attribute| port.forwarded.how_to_send(attribute));
             return Err(HttpError::bad_request(problem.code(), message));
         }
-        Outcome::Failed(problem) | Outcome::FailedOpen(problem) => (None, Some(problem)),
+        ItemOutcome::Failed(problem) | ItemOutcome::FailedOpen(problem) => (None, Some(problem)),
         _ => (None, None),
     };
     let mut rendered = Rendered::default();

@@ -28,7 +28,7 @@ use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult, respond};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::Rights;
-use crate::service::activity::Span;
+use crate::service::activity::Lookback;
 
 use super::AdminPort;
 use super::changes::wrong;
@@ -53,7 +53,7 @@ const ICON: &str = "data:image/svg+xml,<svg xmlns='http://www.w3.org/2000/svg' v
 #[serde(default)]
 struct Query {
     page: String,
-    span: Span,
+    span: Lookback,
     limit: String,
     filter: String,
     api: String,

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use crate::engine::time::UtcTime;
 use crate::frontends::http::admin::{OffenderRow, OverrideReport, TopReport};
 use crate::policy::{HASH, OverrideRecord, Rights, format_time};
-use crate::service::activity::Span;
+use crate::service::activity::Lookback;
 
 use super::Visit;
 
@@ -108,7 +108,7 @@ pub(super) fn offenders(visit: &Visit<'_>, top: &TopReport, count: usize) -> Mar
         div .heading {
             h2 { "Offenders" }
             div .choice role="group" aria-label="Span of time" {
-                @for other in Span::ALL {
+                @for other in Lookback::ALL {
                     button name="span" value=(other.name()) aria-pressed=(other == span) { "Last " (other.name()) }
                 }
             }

@@ -12,7 +12,7 @@ use crate::frontends::http::json::Fields;
 use crate::frontends::http::response::HttpError;
 use crate::frontends::http::words::{duration, grouped};
 use crate::policy::{HASH, Handle, OverrideRecord, Rights, Subject, parse_hash};
-use crate::service::activity::{Forecast, Offender, Span};
+use crate::service::activity::{Forecast, Lookback, Offender};
 use crate::service::{LoadedPolicy, Service};
 
 use super::parts::{attributes, gauge, key_text, mode, overrides, prose, time};
@@ -120,7 +120,7 @@ impl Listed {
         let mut listed = Self::default();
         for hash in hashes.take(HASHES_MAX) {
             let (seen, denials) =
-                tokio::join!(service.find_subject(hash), service.denials_of(Span::Hour, hash));
+                tokio::join!(service.find_subject(hash), service.denials_of(Lookback::Hour, hash));
             listed.hashes.push(format!("{hash:016x}"));
             listed.seen.extend(seen.found);
             listed.denials.extend(denials);
