@@ -13,7 +13,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use crate::clock::wall_now;
-use crate::tls::issue::{self, Issued, Subject, Validity};
+use crate::tls::issue::{self, CertificateHolder, Issued, Validity};
 use crate::tls::{CA, CERTIFICATE, Credentials, KEY, peer_name};
 
 use super::{fail, succeed};
@@ -220,7 +220,11 @@ impl Node {
                     SocketAddr::new(address, 7441)
                 );
             }
-            authority.issue(&Subject::Server(&names), self.expiry.days, directory.as_ref())?;
+            authority.issue(
+                &CertificateHolder::Server(&names),
+                self.expiry.days,
+                directory.as_ref(),
+            )?;
             text += &format!("  tollkeeper serve --tls {directory} {flags}\n");
             made.push(directory);
         }
@@ -236,7 +240,7 @@ impl Node {
 impl Client {
     fn make(&self) -> Result<String, String> {
         let Self { name, authority, expiry } = self;
-        authority.read()?.issue(&Subject::Client(name), expiry.days, name.as_ref())?;
+        authority.read()?.issue(&CertificateHolder::Client(name), expiry.days, name.as_ref())?;
         Ok(format!(
             "made {name} for {} days; copy the directory to the client\n\
              `tollkeeper` commands use it with --tls {name}",
@@ -269,7 +273,12 @@ impl Authority {
 
 impl LoadedAuthority {
     /// Makes a certificate, and writes it and all that goes with it to a new directory.
-    fn issue(&self, subject: &Subject<'_>, days: u32, directory: &Path) -> Result<(), String> {
+    fn issue(
+        &self,
+        subject: &CertificateHolder<'_>,
+        days: u32,
+        directory: &Path,
+    ) -> Result<(), String> {
         let issued = issue::certificate(subject, validity(days), &self.key);
         let Issued { certificate, key } =
             issued.map_err(|why| format!("cannot make the certificate: {why}"))?;

@@ -24,7 +24,7 @@ use tokio::time::sleep;
 
 use crate::policy::{ANONYMOUS, Handle, Principal, Principals, Rights, TokenHash};
 use crate::service::{Author, ShownToken, client_number};
-use crate::tls::{CertificateDer, digest, names_of};
+use crate::tls::{CertificateDer, digest, name_matcher};
 
 use super::listener::Door;
 use super::places::Place;
@@ -195,7 +195,7 @@ impl Client {
                 principals.with_token(token).or_else(|| self.door.own.with_token(token))
             }
             (None, Some(shown)) => {
-                let is_for = names_of(shown);
+                let is_for = name_matcher(shown);
                 principals.iter().find(|of| is_for(&of.name))
             }
             (None, None) => None,

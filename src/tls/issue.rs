@@ -24,7 +24,7 @@ pub struct Issued {
 }
 
 /// Who gets a certificate.
-pub enum Subject<'a> {
+pub enum CertificateHolder<'a> {
     /// A server. Clients reach it by these DNS names and IP addresses.
     Server(&'a [String]),
     /// A client, and its name.
@@ -60,7 +60,7 @@ pub fn ca(validity: Validity) -> Result<Issued, Error> {
 /// # Errors
 /// The CA's key is not valid, or a name has characters that a certificate cannot contain.
 pub fn certificate(
-    subject: &Subject<'_>,
+    subject: &CertificateHolder<'_>,
     validity: Validity,
     ca_key: &str,
 ) -> Result<Issued, Error> {
@@ -68,12 +68,12 @@ pub fn certificate(
     let issuer = Issuer::new(ca_params(&ca_key, validity)?, ca_key);
     let (name, names, usages) = match subject {
         // Nodes are also clients: of each other, and with the commands on their machines.
-        Subject::Server(names) => (
+        CertificateHolder::Server(names) => (
             "Tollkeeper server",
             names.to_vec(),
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
         ),
-        Subject::Client(name) => {
+        CertificateHolder::Client(name) => {
             (*name, vec![(*name).to_owned()], vec![ExtendedKeyUsagePurpose::ClientAuth])
         }
     };

@@ -227,12 +227,12 @@ pub async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
 
 /// Whether a certificate is for this DNS name.
 pub fn is_for(certificate: &CertificateDer<'_>, name: &str) -> bool {
-    names_of(certificate)(name)
+    name_matcher(certificate)(name)
 }
 
 /// Returns a function that says whether the certificate is for a DNS name. Parses the certificate
 /// only once.
-pub fn names_of(certificate: &CertificateDer<'_>) -> impl Fn(&str) -> bool {
+pub fn name_matcher(certificate: &CertificateDer<'_>) -> impl Fn(&str) -> bool {
     let parsed = ParsedCertificate::try_from(certificate).ok();
     move |name| {
         let (Some(parsed), Ok(name)) = (&parsed, ServerName::try_from(name)) else { return false };
@@ -281,7 +281,7 @@ pub fn peer_name(ca: &[u8], cluster: &str, node: u64) -> String {
 mod tests {
     use tokio_rustls::rustls::pki_types::pem::PemObject;
 
-    use super::issue::{Subject, Validity};
+    use super::issue::{CertificateHolder, Validity};
     use super::*;
 
     #[test]
@@ -291,7 +291,8 @@ mod tests {
         for days in [1, 825, 36_500] {
             let validity = Validity { now, days };
             let ca = issue::ca(validity).unwrap();
-            let ada = issue::certificate(&Subject::Client("ada"), validity, &ca.key).unwrap();
+            let ada =
+                issue::certificate(&CertificateHolder::Client("ada"), validity, &ca.key).unwrap();
             for pem in [ca.certificate, ada.certificate] {
                 let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
                 let day = Duration::from_secs(86_400);
