@@ -12,8 +12,8 @@
 mod certificates;
 mod change_writer;
 mod cluster;
-mod doors;
 mod log;
+mod port_access;
 mod redis_nodes;
 mod reload;
 mod restore;
@@ -307,13 +307,13 @@ async fn serve(
     let config = setup.config;
     service.redis.bytes_max.store(config.resp_bytes_max, Ordering::Relaxed);
     let hosts = hosts(config)?;
-    let door = setup.door("admin")?;
-    let vitals = Arc::new(admin::Vitals::start(&service, Arc::clone(&door)));
+    let port_access = setup.port_access("admin")?;
+    let vitals = Arc::new(admin::Vitals::start(&service, Arc::clone(&port_access)));
     vitals.is_replaying.store(cluster.is_some(), Ordering::Release);
-    let scheme = if door.is_open { "http" } else { "https" };
+    let scheme = if port_access.is_open { "http" } else { "https" };
     let (of, seen) = (Arc::clone(&service), Arc::clone(&vitals));
-    let admin =
-        admin::open(config.admin, door, of, seen, hosts).map_err(listen("admin", config.admin))?;
+    let admin = admin::open(config.admin, port_access, of, seen, hosts)
+        .map_err(listen("admin", config.admin))?;
     let admin_address = admin.address().map_err(listen("admin", config.admin))?;
     let stopping = |mut stopped: watch::Receiver<bool>| async move {
         let _ = stopped.wait_for(|stop| *stop).await;
@@ -335,8 +335,8 @@ async fn serve(
         () = shutdown.next() => return Ok(()),
     };
     webhook::start(config, &service)?;
-    let (door, threads) = (setup.door("binary")?, config.workers);
-    let binary = binary::open(config.listen, door, threads, config.drain_grace, &service)
+    let (port_access, threads) = (setup.port_access("binary")?, config.workers);
+    let binary = binary::open(config.listen, port_access, threads, config.drain_grace, &service)
         .map_err(listen("the binary protocol", config.listen))?;
     let binary_address = binary.address().map_err(listen("the binary protocol", config.listen))?;
 
@@ -441,7 +441,7 @@ fn open_redis(
     let config = setup.config;
     let Some(address) = config.resp else { return Ok(None) };
     let (threads, grace) = (config.workers, config.drain_grace);
-    let frontend = redis::open(address, setup.door("resp")?, threads, grace, service);
+    let frontend = redis::open(address, setup.port_access("resp")?, threads, grace, service);
     let opened = opened("Redis clients", address, frontend)?;
     Ok(opened.inspect(|(_, address)| redis_nodes::start(config, *address, Arc::clone(service))))
 }
@@ -456,8 +456,8 @@ fn open_http(
     let forwarded = forwarded.map_err(StartError::Http)?;
     let Some(address) = config.http else { return Ok(None) };
     let (threads, grace) = (config.workers, config.drain_grace);
-    let (door, hosts) = (setup.door("http")?, hosts(config)?);
-    let frontend = api::open(address, door, threads, grace, forwarded, hosts, service);
+    let (port_access, hosts) = (setup.port_access("http")?, hosts(config)?);
+    let frontend = api::open(address, port_access, threads, grace, forwarded, hosts, service);
     opened("HTTP", address, frontend)
 }
 
@@ -469,7 +469,11 @@ fn open_envoy(
     let config = setup.config;
     let Some(address) = config.rls else { return Ok(None) };
     let (threads, grace) = (config.workers, config.drain_grace);
-    opened("Envoy", address, envoy::open(address, setup.door("rls")?, threads, grace, service))
+    opened(
+        "Envoy",
+        address,
+        envoy::open(address, setup.port_access("rls")?, threads, grace, service),
+    )
 }
 
 /// Returns a frontend with the address that it has taken: the port may have been 0.

@@ -13,7 +13,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use tollkeeper_protocol::client::{Answer, ClientError};
 use tollkeeper_protocol::request::Intent;
 
-use crate::frontends::http::report::Report;
+use crate::frontends::http::report::CheckReport;
 
 use super::connection::{CommandError, block_on};
 use super::request::{Costs, PreparedCheck, RequestArgs};
@@ -144,7 +144,7 @@ impl PreparedCheck {
     pub(super) fn report(
         &self,
         outcome: Result<Answer, ClientError>,
-    ) -> Result<Report, CommandError> {
+    ) -> Result<CheckReport, CommandError> {
         let description = self.handle.description();
         match outcome {
             Ok(answer) => Ok(report(&answer, &description)),
@@ -157,7 +157,7 @@ impl PreparedCheck {
 }
 
 /// Prints the text of one decision, and returns the exit code for it.
-pub(super) fn print_decision(report: &Report, text: &str) -> ExitCode {
+pub(super) fn print_decision(report: &CheckReport, text: &str) -> ExitCode {
     let _ = print_lines(&mut io::stdout().lock(), text);
     let mut tally = Tally::default();
     tally.add(report);
@@ -172,7 +172,7 @@ fn exit_code(tally: &Tally) -> ExitCode {
     }
 }
 
-fn as_json(report: &Report) -> String {
+fn as_json(report: &CheckReport) -> String {
     serde_json::to_string(report).expect("the keys of all maps in a report are text")
 }
 

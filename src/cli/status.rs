@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Args;
 
 use crate::frontends::http::admin::{
-    CertificateStatus, LimitStatus, MissingAttribute, Rate, Status as ServerStatus, Used,
+    CertificateStatus, CountAndRate, LimitStatus, MissingAttribute, Status as ServerStatus, Used,
 };
 use crate::frontends::http::words::bytes;
 use crate::tls::EXPIRY_NOTICE;
@@ -147,7 +147,7 @@ fn used(used: &Used) -> String {
     format!("{} of {}", used.now, used.max)
 }
 
-fn rate(rate: &Rate) -> String {
+fn rate(rate: &CountAndRate) -> String {
     let per_second = rate.per_second;
     let decimals = if per_second < 100.0 { 1 } else { 0 };
     format!("{} · {per_second:.decimals$} a second", rate.total)
@@ -206,8 +206,8 @@ mod tests {
             inline_keys: Used { now: 0, max: 800 },
             keys: Used { now: 13, max: 1000 },
             table_bytes: 1_250_000,
-            checks: Rate { total: 121, per_second: 12.1 },
-            denials: Rate { total: 131, per_second: 0.1 },
+            checks: CountAndRate { total: 121, per_second: 12.1 },
+            denials: CountAndRate { total: 131, per_second: 0.1 },
             missing: vec![MissingAttribute {
                 api: "media".into(),
                 attribute: "mode".into(),

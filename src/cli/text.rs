@@ -3,11 +3,11 @@
 
 use std::fmt::Write;
 
-use crate::frontends::http::report::{LimitReport, Report};
+use crate::frontends::http::report::{CheckReport, LimitReport};
 pub(super) use crate::frontends::http::words::duration;
 
 /// An answer in one line: `deny images_post · 0 of 120 left · retry in 1 s · full in 120 s`.
-pub(super) fn answer(report: &Report) -> String {
+pub(super) fn answer(report: &CheckReport) -> String {
     let mut line = report.decision.to_owned();
     if let Some(error) = &report.error {
         // Writing to a `String` cannot fail.
@@ -72,7 +72,7 @@ pub(super) struct Tally {
 
 impl Tally {
     /// Adds one answer.
-    pub(super) fn add(&mut self, report: &Report) {
+    pub(super) fn add(&mut self, report: &CheckReport) {
         let count = match (&report.error, report.decision) {
             (Some(_), _) => &mut self.undecided,
             (None, "deny") => &mut self.denied,
@@ -166,9 +166,14 @@ mod tests {
         );
     }
 
-    fn report(decision: &'static str, remaining: u64, retry: Option<u64>, full: u64) -> Report {
+    fn report(
+        decision: &'static str,
+        remaining: u64,
+        retry: Option<u64>,
+        full: u64,
+    ) -> CheckReport {
         let (name, window) = ("images_post".to_owned(), None);
-        Report {
+        CheckReport {
             decision,
             status: 429,
             binding: Some(Binding { name: name.clone(), window: window.clone() }),
@@ -216,10 +221,13 @@ mod tests {
         allowed.limits[0].window.clone_from(&window);
         allowed.binding.as_mut().unwrap().window = window;
         assert_eq!(answer(&allowed), "allow images_post.day · 119 of 120 left · full in 1 s");
-        let unmatched = Report { binding: None, limits: Vec::new(), ..allowed.clone() };
+        let unmatched = CheckReport { binding: None, limits: Vec::new(), ..allowed.clone() };
         assert_eq!(answer(&unmatched), "allow · no limit applies");
         let error = Some(ErrorReport { code: "TABLE_FULL".into(), message: "m".into() });
-        assert_eq!(answer(&Report { error, ..unmatched }), "allow · no decision · TABLE_FULL: m");
+        assert_eq!(
+            answer(&CheckReport { error, ..unmatched }),
+            "allow · no decision · TABLE_FULL: m"
+        );
     }
 
     #[test]
@@ -233,7 +241,7 @@ mod tests {
         }
         assert_eq!(tally.line(), "5 checks · 3 allowed · 2 denied, the first was number 3");
         let error = Some(ErrorReport { code: "TABLE_FULL".into(), message: "m".into() });
-        tally.add(&Report { error, ..allow });
+        tally.add(&CheckReport { error, ..allow });
         assert!(tally.line().ends_with(" · 1 without a decision"));
     }
 }

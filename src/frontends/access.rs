@@ -26,8 +26,8 @@ use crate::policy::{ANONYMOUS, Handle, Principal, Principals, Rights, TokenHash}
 use crate::service::{Author, ShownToken, client_number};
 use crate::tls::{CertificateDer, digest, name_matcher};
 
-use super::listener::Door;
-use super::places::Place;
+use super::connection_slots::ConnectionSlot;
+use super::listener::PortAccess;
 
 /// The name of clients without a token, while there are no principals.
 const DEFAULT: &str = "default";
@@ -124,15 +124,15 @@ impl Access {
 pub struct Client {
     /// Its address, or that of a proxy in between.
     pub(super) address: SocketAddr,
-    door: Arc<Door>,
+    port_access: Arc<PortAccess>,
     /// The certificate of our CA that it has shown.
     certificate: Option<CertificateDer<'static>>,
     token: Option<TokenHash>,
     /// The last valid token for which `identify` has returned. Requests with it skip the pause.
     answered: Option<TokenHash>,
-    /// Its place among the strangers' connections, which a newer one may take. `None`: it is not a
+    /// Its slot among the strangers' connections, which a newer one may take. `None`: it is not a
     /// stranger.
-    pub(super) place: Option<Rc<Place>>,
+    pub(super) slot: Option<Rc<ConnectionSlot>>,
     access: Arc<Access>,
     /// The principals in which `access` was looked up. `None`: it must be looked up again.
     found_by: Option<Arc<Principals>>,
@@ -140,25 +140,25 @@ pub struct Client {
 
 impl Client {
     pub(super) fn new(
-        door: Arc<Door>,
+        port_access: Arc<PortAccess>,
         address: SocketAddr,
         certificate: Option<CertificateDer<'static>>,
     ) -> Self {
-        let access = Arc::clone(&door.nobody);
-        let (token, answered, place, found_by) = (None, None, None, None);
-        Self { address, door, certificate, token, answered, place, access, found_by }
+        let access = Arc::clone(&port_access.nobody);
+        let (token, answered, slot, found_by) = (None, None, None, None);
+        Self { address, port_access, certificate, token, answered, slot, access, found_by }
     }
 
     /// A client of a port where everybody has these rights.
     #[cfg(any(test, fuzzing))]
     pub(crate) fn trusted(rights: Rights) -> Self {
-        let door = Door::new(None, true, rights, Principals::default());
-        Self::new(Arc::new(door), ([127, 0, 0, 1], 9).into(), None)
+        let port_access = PortAccess::new(None, true, rights, Principals::default());
+        Self::new(Arc::new(port_access), ([127, 0, 0, 1], 9).into(), None)
     }
 
     /// A number for the client's address. All addresses in a /64 network of IPv6 have the same one,
     /// because one machine can use all of them.
-    pub(super) fn number(&self) -> u64 {
+    pub(super) fn address_key(&self) -> u64 {
         client_number(self.address.ip())
     }
 
@@ -169,7 +169,7 @@ impl Client {
 
     /// Whether the client has shown neither a certificate nor a token, at a port that needs one.
     pub(super) fn is_stranger(&self) -> bool {
-        !self.door.is_open && self.certificate.is_none() && self.token.is_none()
+        !self.port_access.is_open && self.certificate.is_none() && self.token.is_none()
     }
 
     /// What the client may do now.
@@ -192,7 +192,7 @@ impl Client {
     fn find_access(&mut self, principals: &Arc<Principals>) {
         let principal = match (&self.token, &self.certificate) {
             (Some(token), _) => {
-                principals.with_token(token).or_else(|| self.door.own.with_token(token))
+                principals.with_token(token).or_else(|| self.port_access.own.with_token(token))
             }
             (None, Some(shown)) => {
                 let is_for = name_matcher(shown);
@@ -203,7 +203,7 @@ impl Client {
         let may_be_anonymous = self.token.is_none() && !self.is_stranger();
         // `anonymous` gets no more than the port offers to everybody: an admin port with a token, or
         // a Redis port with a password, keeps asking for it.
-        let offered = self.door.everybody.rights;
+        let offered = self.port_access.everybody.rights;
         let anonymous = || {
             let access = Access::of(principals.named(ANONYMOUS).filter(|_| may_be_anonymous)?);
             let rights = access.rights.without(Rights::ALL.without(offered));
@@ -211,22 +211,24 @@ impl Client {
         };
         self.access = match principal.map(Access::of).or_else(anonymous) {
             Some(access) => Arc::new(access),
-            None if may_be_anonymous && principals.is_empty() => Arc::clone(&self.door.everybody),
-            None => Arc::clone(&self.door.nobody),
+            None if may_be_anonymous && principals.is_empty() => {
+                Arc::clone(&self.port_access.everybody)
+            }
+            None => Arc::clone(&self.port_access.nobody),
         };
         self.found_by = Some(Arc::clone(principals));
     }
 
     /// Whether a valid token exists for this port.
-    pub(super) fn can_show_token(&self, principals: &Principals) -> bool {
-        self.door.takes_tokens(principals)
+    pub(super) fn port_has_tokens(&self, principals: &Principals) -> bool {
+        self.port_access.takes_tokens(principals)
     }
 
     /// Takes the token that the client shows. If it is wrong, this returns false and the client
     /// keeps its identity. While the server has no tokens, it ignores the token and returns true.
     /// So operators can give clients their tokens before the server knows them.
     pub(super) fn show_token(&mut self, token: &[u8], principals: &Arc<Principals>) -> bool {
-        if !self.door.takes_tokens(principals) {
+        if !self.port_access.takes_tokens(principals) {
             self.forget_token();
             return true;
         }
@@ -236,7 +238,7 @@ impl Client {
         }
         let is_right = self.access(principals).is_known();
         if is_right {
-            self.place = None;
+            self.slot = None;
         } else {
             (self.token, self.found_by) = (before, None);
         }
@@ -319,8 +321,8 @@ mod tests {
             rights: Rights::CHECK,
             apis: Box::default(),
         };
-        let door = Door::new(None, false, Rights::ALL, Principals::default());
-        let client = Client::new(Arc::new(door), ([10, 0, 0, 1], 9).into(), None);
+        let port_access = PortAccess::new(None, false, Rights::ALL, Principals::default());
+        let client = Client::new(Arc::new(port_access), ([10, 0, 0, 1], 9).into(), None);
         (RefCell::new(client), Arc::new([principal("a"), principal("b")].into_iter().collect()))
     }
 

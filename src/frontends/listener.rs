@@ -3,9 +3,9 @@
 //! and the shutdown work the same for all of them.
 //!
 //! A connection counts towards the maximum only once its client has done the handshake of TLS.
-//! Until then it can lose its place to newer ones. So can a stranger: a client that has shown neither
-//! a certificate nor a token, at a port where it must. Strangers only get a few of the connections.
-//! So neither keeps anybody out, however many they are.
+//! Until then it can lose its slot to newer ones. So can a stranger: a client that has shown
+//! neither a certificate nor a token, at a port where it must. Strangers only get a few of the
+//! connections. So neither keeps anybody out, however many they are.
 
 use std::future::Future;
 use std::io;
@@ -29,7 +29,7 @@ use crate::service::{ConnectionGuard, Connections};
 use crate::tls::{Stream, Tls, begins_with_tls, explain};
 
 use super::access::{Access, Client};
-use super::places::Places;
+use super::connection_slots::ConnectionSlots;
 
 /// The most connections that wait for one thread to take them.
 const QUEUED_CONNECTIONS_MAX: usize = 1024;
@@ -39,11 +39,11 @@ const QUEUED_CONNECTIONS_MAX: usize = 1024;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 
 /// The most connections of one thread that wait for their client's handshake, or for room. One
-/// more takes the place of an older one.
+/// more takes the slot of an older one.
 const ENTERING_MAX: usize = 256;
 
 /// The most strangers of one thread, and the share of all connections that they may have: one of so
-/// many. One more takes the place of an older one.
+/// many. One more takes the slot of an older one.
 const STRANGERS_MAX: u64 = 256;
 const STRANGERS_SHARE: u64 = 4;
 
@@ -72,7 +72,7 @@ pub(super) struct AcceptedConnection {
 }
 
 /// Who may connect to a listener, and what for.
-pub struct Door {
+pub struct PortAccess {
     /// The certificates for TLS. `None`: the listener does not speak it.
     tls: Option<Arc<Tls>>,
     /// Whether clients may connect without TLS, and without a certificate or a token, because only
@@ -84,7 +84,7 @@ pub struct Door {
     pub(super) nobody: Arc<Access>,
 }
 
-impl Door {
+impl PortAccess {
     /// `rights` are those of clients without a token, while there are no principals.
     pub fn new(tls: Option<Arc<Tls>>, is_open: bool, rights: Rights, own: Principals) -> Self {
         let everybody = match rights {
@@ -108,7 +108,7 @@ impl Door {
 
 /// Why a client is turned away.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(super) enum ConnectionRefusal {
     /// There are too many connections.
     Full,
     /// The client does not speak TLS.
@@ -117,7 +117,7 @@ pub(super) enum Refusal {
     NeedsCertificate,
 }
 
-impl Refusal {
+impl ConnectionRefusal {
     /// What to tell the client.
     pub(super) fn message(self) -> &'static str {
         match self {
@@ -140,7 +140,7 @@ pub(super) struct Frontend {
     pub(super) protocols: &'static [&'static str],
     /// The last bytes for a client that is turned away. `None`: it is not. It waits for room, or
     /// may still show a token.
-    pub(super) refuse: Arc<dyn Fn(Refusal) -> Option<Vec<u8>> + Send + Sync>,
+    pub(super) refuse: Arc<dyn Fn(ConnectionRefusal) -> Option<Vec<u8>> + Send + Sync>,
     /// Runs once on each thread, and returns what serves that thread's connections. Its argument
     /// becomes true when the frontend shuts down.
     pub(super) serve: Arc<dyn Fn(watch::Receiver<bool>) -> ConnectionHandler + Send + Sync>,
@@ -158,12 +158,12 @@ pub struct Listener {
 
 /// Lets clients in, or turns them away.
 struct Entrance {
-    door: Arc<Door>,
+    port_access: Arc<PortAccess>,
     connections: Arc<Connections>,
     /// The most strangers of one thread.
     strangers_max: usize,
     protocols: &'static [&'static str],
-    refuse: Arc<dyn Fn(Refusal) -> Option<Vec<u8>> + Send + Sync>,
+    refuse: Arc<dyn Fn(ConnectionRefusal) -> Option<Vec<u8>> + Send + Sync>,
 }
 
 impl Listener {
@@ -175,14 +175,14 @@ impl Listener {
     pub(super) fn open(
         frontend: Frontend,
         address: SocketAddr,
-        door: Arc<Door>,
+        port_access: Arc<PortAccess>,
         count: NonZeroUsize,
         grace: Duration,
     ) -> io::Result<Self> {
         let Frontend { name, connections, protocols, refuse, serve } = frontend;
         let strangers_max = connections.max / STRANGERS_SHARE / count.get() as u64;
         let strangers_max = strangers_max.clamp(1, STRANGERS_MAX) as usize;
-        let entrance = Entrance { door, connections, strangers_max, protocols, refuse };
+        let entrance = Entrance { port_access, connections, strangers_max, protocols, refuse };
         let entrance = Arc::new(entrance);
         let listener = TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
@@ -220,7 +220,7 @@ impl Listener {
     pub async fn serve(self, stop: impl Future<Output = ()>) -> io::Result<()> {
         let listener = tokio::net::TcpListener::from_std(self.listener)?;
         let mut stop = pin!(stop);
-        let waits = (self.entrance.refuse)(Refusal::Full).is_none();
+        let waits = (self.entrance.refuse)(ConnectionRefusal::Full).is_none();
         let mut turn = 0;
         loop {
             let accept = async {
@@ -258,14 +258,15 @@ impl Entrance {
     /// Does the handshake of TLS if the client begins one, and finds out who the client is and
     /// whether there is room. Returns `None` if the client was turned away.
     async fn enter(&self, stream: tokio::net::TcpStream, peer: SocketAddr) -> Option<Entered> {
-        let stream = match &self.door.tls {
+        let stream = match &self.port_access.tls {
             None => Stream::Plain(stream),
             // Boxed, because the handshake needs much more memory than what comes after it.
             Some(tls) => Box::pin(self.shake_hands(tls, stream, peer)).await?,
         };
-        let client = Client::new(Arc::clone(&self.door), peer, stream.certificate().cloned());
+        let client =
+            Client::new(Arc::clone(&self.port_access), peer, stream.certificate().cloned());
         if client.is_stranger()
-            && let Some(message) = (self.refuse)(Refusal::NeedsCertificate)
+            && let Some(message) = (self.refuse)(ConnectionRefusal::NeedsCertificate)
         {
             return refuse(stream, &message).await;
         }
@@ -273,7 +274,7 @@ impl Entrance {
             if let Some(guard) = self.connections.admit() {
                 return Some(Entered { stream, client, guard });
             }
-            if let Some(message) = (self.refuse)(Refusal::Full) {
+            if let Some(message) = (self.refuse)(ConnectionRefusal::Full) {
                 return refuse(stream, &message).await;
             }
             sleep(ROOM_PAUSE).await;
@@ -297,8 +298,8 @@ impl Entrance {
         }
         // A client that has sent nothing yet may also be one that keeps a connection in reserve.
         let stream = Stream::Plain(stream);
-        match (self.refuse)(Refusal::NeedsTls) {
-            Some(message) if !self.door.is_open => refuse(stream, &message).await,
+        match (self.refuse)(ConnectionRefusal::NeedsTls) {
+            Some(message) if !self.port_access.is_open => refuse(stream, &message).await,
             _ => Some(stream),
         }
     }
@@ -335,34 +336,35 @@ async fn run(
     let serve = Rc::new(serve);
     let mut tasks = JoinSet::new();
     let mut stop = stopped.clone();
-    let (entering, strangers) = (Rc::new(Places::default()), Rc::new(Places::default()));
+    let (entering, strangers) =
+        (Rc::new(ConnectionSlots::default()), Rc::new(ConnectionSlots::default()));
     loop {
         tokio::select! {
             Some((stream, peer)) = queued.recv() => {
                 let Ok(stream) = tokio::net::TcpStream::from_std(stream) else { continue };
                 let (entrance, serve) = (Arc::clone(&entrance), Rc::clone(&serve));
                 let (entering, strangers) = (Rc::clone(&entering), Rc::clone(&strangers));
-                let place = entering.take(ENTERING_MAX, peer.ip());
+                let slot = entering.take(ENTERING_MAX, peer.ip());
                 let (mut stopping, stopped) = (stopped.clone(), stopped.clone());
                 tasks.spawn_local(async move {
                     let entered = tokio::select! {
                         biased;
-                        // A handshake is costly, so none goes on that has lost its place.
-                        () = place.taken(), if !entrance.door.is_open => None,
+                        // A handshake is costly, so none goes on that has lost its slot.
+                        () = slot.taken(), if !entrance.port_access.is_open => None,
                         entered = entrance.enter(stream, peer) => entered,
-                        () = place.taken() => None,
+                        () = slot.taken() => None,
                         // Handshakes do not hold up the shutdown.
                         _ = stopping.wait_for(|stop| *stop) => None,
                     };
-                    drop(place);
+                    drop(slot);
                     let Some(Entered { stream, mut client, guard }) = entered else { return };
                     if stream.certificate().is_some() {
-                        entering.welcome(peer.ip());
+                        entering.mark_familiar(peer.ip());
                     }
                     let take = || strangers.take(entrance.strangers_max, peer.ip());
-                    let place = client.is_stranger().then(take);
-                    let taken = place.as_ref().map(|place| place.taken());
-                    client.place = place;
+                    let slot = client.is_stranger().then(take);
+                    let taken = slot.as_ref().map(|slot| slot.taken());
+                    client.slot = slot;
                     let served = serve(AcceptedConnection { stream, client, stopped });
                     match taken {
                         None => served.await,

@@ -40,9 +40,9 @@ mod access;
 
 mod listener;
 
-mod places;
+mod connection_slots;
 
 mod socket;
 
 pub use access::Client;
-pub use listener::{Door, Listener};
+pub use listener::{Listener, PortAccess};

@@ -5,11 +5,11 @@ use tollkeeper_protocol::response::{LimitNumbers, NO_TIME};
 use tollkeeper_protocol::status::{Decision, Retry};
 
 use crate::engine::kinds::finite;
-use crate::frontends::http::report::{Binding, ErrorReport, LimitReport, Report};
+use crate::frontends::http::report::{Binding, CheckReport, ErrorReport, LimitReport};
 use crate::policy::version_text;
 
 /// The report of an answer.
-pub(super) fn report(answer: &Answer, description: &Description) -> Report {
+pub(super) fn report(answer: &Answer, description: &Description) -> CheckReport {
     let named = |index: u16| description.limits.get(usize::from(index));
     let window = |window: &str| Some(window.to_owned()).filter(|window| !window.is_empty());
     let known = |nanos: u64| (nanos != NO_TIME).then_some(nanos);
@@ -42,7 +42,7 @@ pub(super) fn report(answer: &Answer, description: &Description) -> Report {
     let mut limits: Vec<LimitReport> = numbers.filter_map(limit).collect();
     limits.sort_unstable_by(|a, b| (&a.name, &a.window).cmp(&(&b.name, &b.window)));
     let rendered = answer.rendered.as_ref();
-    Report {
+    CheckReport {
         decision: word(answer.decision),
         status: rendered.map_or(200, |rendered| rendered.status),
         binding: answer
@@ -70,7 +70,7 @@ pub(super) fn report(answer: &Answer, description: &Description) -> Report {
 
 /// The report if the server sent an error instead of a decision. The request passes or is denied, as
 /// at a gateway.
-pub(super) fn undecided(error: &ServerError, description: &Description) -> Report {
+pub(super) fn undecided(error: &ServerError, description: &Description) -> CheckReport {
     let (decision, status) = description.without_decision(Some(error.code));
     let mut message = error.message.clone();
     if let Some((_, attribute, None)) = &error.attribute {
@@ -80,7 +80,7 @@ pub(super) fn undecided(error: &ServerError, description: &Description) -> Repor
         Decision::Allow => &[][..],
         Decision::Deny => &description.static_headers[..],
     };
-    Report {
+    CheckReport {
         decision: word(decision),
         status,
         binding: None,

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use tollkeeper_protocol::status::Code;
 
-use crate::frontends::listener::{Door, Frontend, Listener, Refusal};
+use crate::frontends::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
 use crate::metrics::cells::Protocol;
 use crate::service::Service;
 
@@ -37,7 +37,7 @@ pub use session::{Progress, ReplyQueue, Session, Workspace};
 /// Those of the operating system, usually that the address is in use.
 pub fn open(
     address: SocketAddr,
-    door: Arc<Door>,
+    port_access: Arc<PortAccess>,
     count: NonZeroUsize,
     grace: Duration,
     service: &Arc<Service>,
@@ -45,10 +45,14 @@ pub fn open(
     let connections = Arc::clone(&service.connections);
     let (service, asked) = (Arc::clone(service), Arc::clone(service));
     let serve = move |stopped| worker::serve(Arc::clone(&service), grace, stopped);
-    let shown = Arc::clone(&door);
+    let shown = Arc::clone(&port_access);
     let refuse = move |why| match why {
         // The client may show a token in its HELLO.
-        Refusal::NeedsCertificate if shown.takes_tokens(&asked.policy.load().principals) => None,
+        ConnectionRefusal::NeedsCertificate
+            if shown.takes_tokens(&asked.policy.load().principals) =>
+        {
+            None
+        }
         why => Some(refuse(why)),
     };
     let frontend = Frontend {
@@ -58,13 +62,13 @@ pub fn open(
         refuse: Arc::new(refuse),
         serve: Arc::new(serve),
     };
-    Listener::open(frontend, address, door, count, grace)
+    Listener::open(frontend, address, port_access, count, grace)
 }
 
-fn refuse(why: Refusal) -> Vec<u8> {
+fn refuse(why: ConnectionRefusal) -> Vec<u8> {
     let code = match why {
-        Refusal::Full => Code::Overloaded,
-        Refusal::NeedsTls | Refusal::NeedsCertificate => Code::Unauthenticated,
+        ConnectionRefusal::Full => Code::Overloaded,
+        ConnectionRefusal::NeedsTls | ConnectionRefusal::NeedsCertificate => Code::Unauthenticated,
     };
     let mut message = Vec::new();
     session::refuse(code, why.message(), &mut message);

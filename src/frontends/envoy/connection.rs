@@ -34,7 +34,7 @@ use crate::tls::Stream;
 
 use super::grpc::{self, CallError, Code, PREFIX_BYTES};
 use super::resets::{FrameScanner, GrantedPermits};
-use super::session::{self, Reply};
+use super::session::{self, CallReply};
 use super::{
     BODY_TIME_MAX, BUFFERED_BYTES_MAX, CALLS_MAX, CLOSE_TIME_MAX, GREETING_TIME_MAX,
     HEAD_BYTES_MAX, MESSAGE_BYTES_MAX, PING_EVERY, PING_TIME_MAX, STALL_TIME_MAX, STREAMS_MAX,
@@ -230,7 +230,7 @@ async fn answer(
     head: &request::Parts,
     arrived_at: Timestamp,
     body: RecvStream,
-) -> Option<Result<Reply, CallError>> {
+) -> Option<Result<CallReply, CallError>> {
     let path = head.uri.path();
     let access = match path {
         // Anybody may ask for this node's health.
@@ -348,7 +348,7 @@ async fn read_body(mut body: RecvStream) -> Result<Bytes, BodyError> {
 
 fn send(
     responder: &mut SendResponse<Bytes>,
-    answer: Result<Reply, CallError>,
+    answer: Result<CallReply, CallError>,
 ) -> Result<(), h2::Error> {
     let mut response = grpc_response();
     match answer {

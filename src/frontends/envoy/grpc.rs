@@ -154,7 +154,7 @@ pub(super) fn decode<M: prost::Message + Default>(
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::proto::{Entry, RateLimitDescriptor, RateLimitRequest};
+    use super::super::proto::{DescriptorEntry, RateLimitDescriptor, RateLimitRequest};
     use super::*;
 
     #[test]
@@ -202,7 +202,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_framed_message_decodes_to_itself(domain in ".{0,9}", hits: u32, value: Vec<u8>) {
-            let entries = vec![Entry { key: "k".to_owned(), value: value.into() }];
+            let entries = vec![DescriptorEntry { key: "k".to_owned(), value: value.into() }];
             let descriptors = vec![RateLimitDescriptor { entries, ..Default::default() }];
             let message = RateLimitRequest { domain, descriptors, hits_addend: hits };
             let framed = frame(&message);

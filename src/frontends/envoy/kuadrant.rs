@@ -40,7 +40,7 @@ pub(super) struct Caller<'a> {
 
 /// What the messages of all methods have in common: a request and its cost.
 #[derive(Clone, Copy)]
-struct Usage<'a> {
+struct RequestWithCost<'a> {
     domain: &'a str,
     descriptors: &'a [RateLimitDescriptor],
     amount: u64,
@@ -53,12 +53,12 @@ impl Caller<'_> {
         Ok(match method {
             "CheckRateLimit" => {
                 let RateLimitRequest { domain, descriptors, .. } = &decode(message)?;
-                frame(&self.peek(Usage { domain, descriptors, amount: 1 }).await?)
+                frame(&self.peek(RequestWithCost { domain, descriptors, amount: 1 }).await?)
             }
             "Report" => {
                 let RateLimitRequest { domain, descriptors, hits_addend } = &decode(message)?;
                 let amount = u64::from(*hits_addend).max(1);
-                frame(&self.report(Usage { domain, descriptors, amount }).await?)
+                frame(&self.report(RequestWithCost { domain, descriptors, amount }).await?)
             }
             "Reserve" => frame(&self.reserve(&decode(message)?).await?),
             "Commit" => frame(&self.commit(&decode(message)?).await?),
@@ -69,7 +69,7 @@ impl Caller<'_> {
         })
     }
 
-    async fn peek(&self, usage: Usage<'_>) -> Result<RateLimitResponse, CallError> {
+    async fn peek(&self, usage: RequestWithCost<'_>) -> Result<RateLimitResponse, CallError> {
         let decided = self.decide(usage, Rights::PEEK, |batch, handle, part| {
             batch.check(handle, &part.request, Intent::Peek)
         });
@@ -77,7 +77,7 @@ impl Caller<'_> {
         response(&batch, usage, Some(index), OutcomeIndex::Part(0))
     }
 
-    async fn report(&self, usage: Usage<'_>) -> Result<RateLimitResponse, CallError> {
+    async fn report(&self, usage: RequestWithCost<'_>) -> Result<RateLimitResponse, CallError> {
         let decided = self.decide(usage, Rights::ADJUST, |batch, handle, part| {
             batch.set_author(Author { who: Arc::clone(&self.access.name), from: self.from });
             batch.amend(handle, part, None, Amend::Add(usage.amount))
@@ -89,7 +89,7 @@ impl Caller<'_> {
     async fn reserve(&self, message: &ReserveRequest) -> Result<ReserveResponse, CallError> {
         let ReserveRequest { domain, descriptors, amount, ttl } = message;
         // At least one unit must be left, as for `CheckRateLimit`.
-        let usage = Usage { domain, descriptors, amount: (*amount).max(1) };
+        let usage = RequestWithCost { domain, descriptors, amount: (*amount).max(1) };
         // A lease that is out of range is clamped, because an error would let the request pass.
         let secs = ttl.map(|ttl| u64::try_from(ttl.seconds).unwrap_or(0));
         let lease = secs.map(|secs| Nanos::from_secs(secs.clamp(1, LIFE_MAX.as_secs_ceil())));
@@ -109,7 +109,7 @@ impl Caller<'_> {
     /// Settles a reservation. If there is none, the amount is charged as by `Report`.
     async fn commit(&self, message: &CommitRequest) -> Result<CommitResponse, CallError> {
         let CommitRequest { domain, descriptors, reservation_id, actual_amount } = message;
-        let usage = Usage { domain, descriptors, amount: *actual_amount };
+        let usage = RequestWithCost { domain, descriptors, amount: *actual_amount };
         let state = match parse::id(reservation_id.as_bytes()) {
             Some(id) => self.settle(ReservationId(id), usage).await?,
             None => ReservationState::Unknown,
@@ -123,7 +123,7 @@ impl Caller<'_> {
     async fn settle(
         &self,
         id: ReservationId,
-        usage: Usage<'_>,
+        usage: RequestWithCost<'_>,
     ) -> Result<ReservationState, CallError> {
         let meter = Meter::named(parse::REQUESTS.as_bytes());
         let step = Step::Settle { id, amounts: vec![Amount::exactly(meter, usage.amount)] };
@@ -141,7 +141,7 @@ impl Caller<'_> {
     /// Parses a request, checks the caller's right, and decides the item that `add` makes of it.
     async fn decide(
         &self,
-        usage: Usage<'_>,
+        usage: RequestWithCost<'_>,
         right: Rights,
         add: impl FnOnce(&mut Batch, &Handle, &RequestPart<'_>) -> usize,
     ) -> Result<(Batch, usize), CallError> {
@@ -160,7 +160,7 @@ impl Caller<'_> {
 
 fn response(
     batch: &Batch,
-    usage: Usage<'_>,
+    usage: RequestWithCost<'_>,
     check: Option<usize>,
     outcome: OutcomeIndex,
 ) -> Result<RateLimitResponse, CallError> {

@@ -57,7 +57,7 @@ use std::time::Duration;
 
 use crate::metrics::cells::Protocol;
 
-use crate::frontends::listener::{Door, Frontend, Listener, Refusal};
+use crate::frontends::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
 use crate::service::{Service, SharedDecider};
 
 /// The most bytes of a message. That is four times the headers that Envoy accepts from a client, 60
@@ -131,7 +131,7 @@ const INADEQUATE_SECURITY: u8 = 12;
 /// Those of the operating system, usually that the address is in use.
 pub fn open(
     address: SocketAddr,
-    door: Arc<Door>,
+    port_access: Arc<PortAccess>,
     count: NonZeroUsize,
     grace: Duration,
     service: &Arc<Service>,
@@ -147,16 +147,16 @@ pub fn open(
         refuse: Arc::new(refuse),
         serve: Arc::new(serve),
     };
-    Listener::open(frontend, address, door, count, grace)
+    Listener::open(frontend, address, port_access, count, grace)
 }
 
 /// Empty settings, and then GOAWAY with the reason as a number and as text.
-fn refuse(why: Refusal) -> Option<Vec<u8>> {
+fn refuse(why: ConnectionRefusal) -> Option<Vec<u8>> {
     let (code, text) = match why {
-        Refusal::Full => (ENHANCE_YOUR_CALM, ""),
-        Refusal::NeedsTls => (INADEQUATE_SECURITY, why.message()),
+        ConnectionRefusal::Full => (ENHANCE_YOUR_CALM, ""),
+        ConnectionRefusal::NeedsTls => (INADEQUATE_SECURITY, why.message()),
         // Anybody may ask for this node's health.
-        Refusal::NeedsCertificate => return None,
+        ConnectionRefusal::NeedsCertificate => return None,
     };
     let mut message = vec![0, 0, 0, 4, 0, 0, 0, 0, 0];
     // The texts are far shorter than 247 bytes.

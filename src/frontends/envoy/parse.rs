@@ -39,12 +39,12 @@ const REPORT: &str = "report";
 const COST: &str = "@cost";
 
 /// A parsed call.
-pub(super) struct Call<'a> {
+pub(super) struct ParsedCall<'a> {
     pub(super) handle: &'a Handle,
     pub(super) descriptors: Vec<Descriptor<'a>>,
 }
 
-impl Call<'_> {
+impl ParsedCall<'_> {
     /// Whether the call may bring costs that were already spent. Such a call looks like a check.
     pub(super) fn may_charge_afterwards(&self) -> bool {
         self.descriptors.iter().flat_map(|descriptor| &descriptor.costs).any(|cost| *cost > 0)
@@ -55,7 +55,7 @@ impl Call<'_> {
 /// A parsed descriptor.
 #[derive(Debug, PartialEq)]
 pub(super) struct Descriptor<'a> {
-    pub(super) action: Action,
+    pub(super) action: DescriptorAction,
     /// The rate that it states in place of the policy's.
     pub(super) rate: Option<StatedRate>,
     values: Vec<Option<Cow<'a, [u8]>>>,
@@ -66,7 +66,7 @@ pub(super) struct Descriptor<'a> {
 
 /// What to do for a descriptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(super) enum DescriptorAction {
     /// Check it. It is charged if all checks of the call are allowed.
     Check,
     /// Correct an earlier charge.
@@ -94,7 +94,7 @@ impl Descriptor<'_> {
 pub(super) fn call<'a>(
     message: &'a RateLimitRequest,
     policy: &'a Policy,
-) -> Result<Call<'a>, CallError> {
+) -> Result<ParsedCall<'a>, CallError> {
     let handle = handle(&message.domain, policy)?;
     let found = message.descriptors.len();
     if !(1..=DESCRIPTORS_MAX).contains(&found) {
@@ -112,7 +112,7 @@ pub(super) fn call<'a>(
         parse_descriptor(descriptor, hits, handle)
             .map_err(|error| CallError::invalid(format!("descriptors[{index}]: {error}")))
     });
-    Ok(Call { handle, descriptors: descriptors.collect::<Result<_, _>>()? })
+    Ok(ParsedCall { handle, descriptors: descriptors.collect::<Result<_, _>>()? })
 }
 
 /// The API of a domain.
@@ -166,17 +166,17 @@ fn parse_descriptor<'a>(
     let units = hits.unwrap_or(1);
     let is_negative = descriptor.is_negative_hits;
     let action = match (entries.permit()?, entries.reserved(SETTLE).is_some(), is_negative) {
-        (Some(permit), ..) => Action::Release(permit),
-        _ if entries.reserved(REPORT).is_some() => Action::Amend(Amend::AddCost),
-        (None, _, true) => Action::Amend(Amend::GiveBack(units)),
-        (None, true, false) => Action::Amend(Amend::Add(units)),
-        (None, false, false) => Action::Check,
+        (Some(permit), ..) => DescriptorAction::Release(permit),
+        _ if entries.reserved(REPORT).is_some() => DescriptorAction::Amend(Amend::AddCost),
+        (None, _, true) => DescriptorAction::Amend(Amend::GiveBack(units)),
+        (None, true, false) => DescriptorAction::Amend(Amend::Add(units)),
+        (None, false, false) => DescriptorAction::Check,
     };
     let costs = match action {
-        Action::Check | Action::Amend(Amend::AddCost) => {
+        DescriptorAction::Check | DescriptorAction::Amend(Amend::AddCost) => {
             entries.costs(handle, limits.as_deref(), hits)?
         }
-        Action::Amend(_) | Action::Release(_) => Vec::new(),
+        DescriptorAction::Amend(_) | DescriptorAction::Release(_) => Vec::new(),
     };
     let is_unrouted = limits.is_none() && !entries.is_routed();
     let values = handle.slots().iter().map(|slot| match (&*slot.name, entries.value(&slot.name)) {

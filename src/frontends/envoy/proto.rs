@@ -24,7 +24,7 @@ pub(super) struct RateLimitRequest {
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct RateLimitDescriptor {
     #[prost(message, repeated, tag = "1")]
-    pub(super) entries: Vec<Entry>,
+    pub(super) entries: Vec<DescriptorEntry>,
     #[prost(message, optional, tag = "2")]
     pub(super) limit: Option<RateLimitOverride>,
     /// Replaces the one of the request. Here 0 means 0.
@@ -36,7 +36,7 @@ pub(super) struct RateLimitDescriptor {
 
 /// `RateLimitDescriptor.Entry`.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Entry {
+pub(super) struct DescriptorEntry {
     #[prost(string, tag = "1")]
     pub(super) key: String,
     /// Shares the memory of the call's body.
@@ -63,7 +63,7 @@ pub(super) struct UInt64Value {
 /// `RateLimitResponse.Code`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
-pub(super) enum Code {
+pub(super) enum ResponseCode {
     Unknown = 0,
     Ok = 1,
     OverLimit = 2,
@@ -72,7 +72,7 @@ pub(super) enum Code {
 /// `envoy.service.ratelimit.v3.RateLimitResponse`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct RateLimitResponse {
-    #[prost(enumeration = "Code", tag = "1")]
+    #[prost(enumeration = "ResponseCode", tag = "1")]
     pub(super) overall_code: i32,
     #[prost(message, repeated, tag = "2")]
     pub(super) statuses: Vec<DescriptorStatus>,
@@ -88,7 +88,7 @@ pub(super) struct RateLimitResponse {
 /// `RateLimitResponse.DescriptorStatus`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct DescriptorStatus {
-    #[prost(enumeration = "Code", tag = "1")]
+    #[prost(enumeration = "ResponseCode", tag = "1")]
     pub(super) code: i32,
     #[prost(message, optional, tag = "2")]
     pub(super) current_limit: Option<RateLimit>,
@@ -196,7 +196,7 @@ pub(super) struct ReserveRequest {
 /// `kuadrant.service.ratelimit.v1.ReserveResponse`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct ReserveResponse {
-    #[prost(enumeration = "Code", tag = "1")]
+    #[prost(enumeration = "ResponseCode", tag = "1")]
     pub(super) code: i32,
     #[prost(string, optional, tag = "2")]
     pub(super) reservation_id: Option<String>,

@@ -12,8 +12,8 @@ use crate::service::{Batch, ItemOutcome, PartOutcome, Problem};
 
 use super::grpc::{self, CallError};
 use super::proto::{
-    Code, DescriptorStatus, Duration, HeaderValue, RateLimit, RateLimitResponse, TextStruct, UNITS,
-    Unit,
+    DescriptorStatus, Duration, HeaderValue, RateLimit, RateLimitResponse, ResponseCode,
+    TextStruct, UNITS, Unit,
 };
 
 /// Where the outcome of a descriptor is in the batch.
@@ -34,7 +34,7 @@ pub(super) fn write(
     outcomes: &[OutcomeIndex],
 ) -> Result<(RateLimitResponse, Option<PermitId>), CallError> {
     let mut response =
-        RateLimitResponse { overall_code: Code::Ok as i32, ..RateLimitResponse::default() };
+        RateLimitResponse { overall_code: ResponseCode::Ok as i32, ..RateLimitResponse::default() };
     let mut permit = None;
     if let Some(index) = check {
         let (verdict, decision, problem) = match batch.outcome(index) {
@@ -53,7 +53,7 @@ pub(super) fn write(
             _ => return Err(undecided()),
         };
         if verdict == Verdict::Deny {
-            response.overall_code = Code::OverLimit as i32;
+            response.overall_code = ResponseCode::OverLimit as i32;
         }
         let mut rendered = Rendered::default();
         batch.render(index, &mut rendered).ok_or_else(undecided)?;
@@ -159,12 +159,12 @@ fn binding_limit(
 
 /// The status of a descriptor that no limit applies to, or that passes without a decision.
 fn ok() -> DescriptorStatus {
-    DescriptorStatus { code: Code::Ok as i32, ..DescriptorStatus::default() }
+    DescriptorStatus { code: ResponseCode::Ok as i32, ..DescriptorStatus::default() }
 }
 
 /// The status of a descriptor that is denied without a limit to show.
 fn over_limit() -> DescriptorStatus {
-    DescriptorStatus { code: Code::OverLimit as i32, ..DescriptorStatus::default() }
+    DescriptorStatus { code: ResponseCode::OverLimit as i32, ..DescriptorStatus::default() }
 }
 
 fn part_status(batch: &Batch, index: usize, part: usize, handle: &Handle) -> DescriptorStatus {

@@ -15,7 +15,7 @@ use crate::service::{Author, Batch, Intent, SharedDecider};
 use super::grpc::{CallError, Code, decode, frame, unframe};
 use super::health;
 use super::kuadrant::{self, Caller};
-use super::parse::{self, Action};
+use super::parse::{self, DescriptorAction};
 use super::proto::RateLimitRequest;
 use super::reply::{self, OutcomeIndex};
 
@@ -24,7 +24,7 @@ pub(super) const SHOULD_RATE_LIMIT: &str =
 
 /// The reply to a call.
 #[derive(Debug)]
-pub(super) struct Reply {
+pub(super) struct CallReply {
     /// The message with its prefix.
     pub(super) body: Vec<u8>,
     /// The permit in the message. It must be released if the client does not get the reply.
@@ -39,15 +39,15 @@ pub(super) async fn answer(
     path: &str,
     body: &Bytes,
     late_at: Option<Timestamp>,
-) -> Result<Reply, CallError> {
+) -> Result<CallReply, CallError> {
     if let Some(method) = path.strip_prefix(kuadrant::SERVICE) {
         let caller = Caller { decider, access, from, late_at };
         // Boxed, so that other calls do not reserve this space.
-        return Ok(Reply { body: Box::pin(caller.answer(method, body)).await?, permit: None });
+        return Ok(CallReply { body: Box::pin(caller.answer(method, body)).await?, permit: None });
     }
     match path {
         SHOULD_RATE_LIMIT => should_rate_limit(decider, access, from, body, late_at).await,
-        health::CHECK => health::check(decider, body).map(|body| Reply { body, permit: None }),
+        health::CHECK => health::check(decider, body).map(|body| CallReply { body, permit: None }),
         _ => {
             let (check, watch) = (health::CHECK, health::WATCH);
             let message =
@@ -63,15 +63,15 @@ async fn should_rate_limit(
     from: IpAddr,
     body: &Bytes,
     late_at: Option<Timestamp>,
-) -> Result<Reply, CallError> {
+) -> Result<CallReply, CallError> {
     let message: RateLimitRequest = decode(body.slice_ref(unframe(body)?))?;
     let mut batch = Batch::new(decider);
     let loaded = Arc::clone(batch.loaded());
     let call = parse::call(&message, &loaded.policy)?;
     let needed = call.descriptors.iter().map(|descriptor| match descriptor.action {
-        Action::Check | Action::Amend(Amend::AddCost) => Rights::CHECK,
-        Action::Amend(_) => Rights::ADJUST,
-        Action::Release(_) => Rights::PERMITS,
+        DescriptorAction::Check | DescriptorAction::Amend(Amend::AddCost) => Rights::CHECK,
+        DescriptorAction::Amend(_) => Rights::ADJUST,
+        DescriptorAction::Release(_) => Rights::PERMITS,
     });
     let rates = call.descriptors.iter().filter_map(|descriptor| descriptor.rate);
     let needed = needed.chain(rates.map(|_| Rights::INLINE)).fold(Rights::NONE, Rights::union);
@@ -90,14 +90,14 @@ async fn should_rate_limit(
     // Adjustments and releases come before the check in the batch, so the check sees their effect.
     for (descriptor, part) in call.descriptors.iter().zip(&parts) {
         outcomes.push(match descriptor.action {
-            Action::Check => {
+            DescriptorAction::Check => {
                 checked.push(*part);
                 OutcomeIndex::Part(checked.len() - 1)
             }
-            Action::Amend(amend) => {
+            DescriptorAction::Amend(amend) => {
                 OutcomeIndex::Request(batch.amend(call.handle, part, None, amend))
             }
-            Action::Release(permit) => OutcomeIndex::Request(batch.release(permit)),
+            DescriptorAction::Release(permit) => OutcomeIndex::Request(batch.release(permit)),
         });
     }
     let check =
@@ -120,7 +120,7 @@ async fn should_rate_limit(
     }
     batch.decide().await;
     let (response, permit) = reply::write(&batch, call.handle, check, &outcomes)?;
-    Ok(Reply { body: frame(&response), permit })
+    Ok(CallReply { body: frame(&response), permit })
 }
 
 /// Releases a permit whose reply the client did not get.

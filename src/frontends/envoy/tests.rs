@@ -14,10 +14,10 @@ use proptest::prelude::*;
 use prost::Message;
 
 use super::grpc::{decode, frame, unframe};
-use super::parse::{self, Action};
+use super::parse::{self, DescriptorAction};
 use super::proto::{
-    Code, Entry, RateLimitDescriptor, RateLimitOverride, RateLimitRequest, RateLimitResponse,
-    TextStruct, UInt64Value,
+    DescriptorEntry, RateLimitDescriptor, RateLimitOverride, RateLimitRequest, RateLimitResponse,
+    ResponseCode, TextStruct, UInt64Value,
 };
 use super::reply::{self, OutcomeIndex};
 use super::session;
@@ -58,7 +58,9 @@ impl TestClient {
         let values: Vec<_> = call.descriptors.iter().map(parse::Descriptor::values).collect();
         let parts: Vec<RequestPart<'_>> =
             call.descriptors.iter().zip(&values).map(|(it, values)| it.part(values)).collect();
-        assert!(call.descriptors.iter().all(|descriptor| descriptor.action == Action::Check));
+        assert!(
+            call.descriptors.iter().all(|descriptor| descriptor.action == DescriptorAction::Check)
+        );
         let check = batch.check_together(call.handle, &parts, Intent::Charge);
         let now = Now::new(
             Timestamp::from_nanos(self.nanos),
@@ -76,7 +78,7 @@ impl TestClient {
         let response = self.call(&message);
         let all = [response.overall_code].into_iter();
         let codes = all.chain(response.statuses.iter().map(|status| status.code));
-        codes.map(|code| code == Code::Ok as i32).collect()
+        codes.map(|code| code == ResponseCode::Ok as i32).collect()
     }
 
     /// How many of `times` calls with this descriptor pass.
@@ -86,7 +88,7 @@ impl TestClient {
 }
 
 fn descriptor(entries: &[(&str, &str)]) -> RateLimitDescriptor {
-    let entry = |(key, value): &(&str, &str)| Entry {
+    let entry = |(key, value): &(&str, &str)| DescriptorEntry {
         key: (*key).to_owned(),
         value: Bytes::copy_from_slice(value.as_bytes()),
     };
@@ -113,7 +115,7 @@ fn a_report_can_name_its_limit() {
     let loaded = Arc::clone(batch.loaded());
     let call = parse::call(&message, &loaded.policy).unwrap();
     let (report, values) = (&call.descriptors[0], call.descriptors[0].values());
-    let Action::Amend(amend) = report.action else { panic!("{report:?}") };
+    let DescriptorAction::Amend(amend) = report.action else { panic!("{report:?}") };
     let index = batch.amend(call.handle, &report.part(&values), None, amend);
     batch.decide_at(&mut Stamp::new(Now::default));
     let ItemOutcome::Amended(1, [reading]) = batch.outcome(index) else {
@@ -196,7 +198,7 @@ mod reference {
             hits_addend: 0,
         };
         let status = client.call(&call("ldap")).statuses.remove(0);
-        assert_eq!((status.code, status.limit_remaining), (Code::Ok as i32, u32::MAX));
+        assert_eq!((status.code, status.limit_remaining), (ResponseCode::Ok as i32, u32::MAX));
         assert_eq!(client.passes("internal", &[("azure", "x")], 120), 100);
         // A key without a rule has no limit to show.
         let status = client.call(&call("nobody")).statuses.remove(0);
@@ -337,7 +339,7 @@ proptest! {
             let response = client.call(&message(call));
             let codes = response.statuses.iter().map(|status| status.code);
             let codes = [response.overall_code].into_iter().chain(codes);
-            let found: Vec<bool> = codes.map(|code| code == Code::Ok as i32).collect();
+            let found: Vec<bool> = codes.map(|code| code == ResponseCode::Ok as i32).collect();
             prop_assert_eq!(&found, &model.call(call), "{:?}", call);
         }
     }
@@ -422,7 +424,7 @@ proptest! {
                 && method == 0
             {
                 let response: RateLimitResponse = decode(unframe(&reply.body).unwrap()).unwrap();
-                prop_assert_ne!(response.overall_code, Code::Unknown as i32);
+                prop_assert_ne!(response.overall_code, ResponseCode::Unknown as i32);
                 prop_assert_eq!(frame(&response), reply.body);
             }
         }

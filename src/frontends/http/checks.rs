@@ -13,7 +13,7 @@ use crate::service::{Batch, Intent, ItemOutcome, SharedDecider};
 
 use super::check_request::CheckRequest;
 use super::json::{Fields, excerpt, wrong_field};
-use super::report::Report;
+use super::report::CheckReport;
 use super::response::{HttpError, HttpResult, respond_json};
 use super::router::HttpRequest;
 
@@ -40,7 +40,7 @@ async fn decide(port: &impl Decides, request: &HttpRequest, intent: Intent) -> H
     let mut batch = Batch::new(port.decider());
     let index = add(&mut batch, request, &check, intent)?;
     batch.decide().await;
-    Ok(respond_json(&Report::new(&batch, index)?))
+    Ok(respond_json(&CheckReport::new(&batch, index)?))
 }
 
 /// Adds a check to a batch, and returns its place there.
@@ -90,7 +90,7 @@ pub(super) async fn batch<P: Decides>(port: &P, request: HttpRequest) -> HttpRes
         .collect();
     batch.decide().await;
     let report = |added: Result<usize, HttpError>| match added
-        .and_then(|index| Report::new(&batch, index))
+        .and_then(|index| CheckReport::new(&batch, index))
     {
         Ok(report) => json!(report),
         Err(error) => json!({ "error": error.report }),

@@ -16,8 +16,8 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use crate::frontends::access::lifetime_over;
-use crate::frontends::listener::{AcceptedConnection, ConnectionHandler, Refusal};
-use crate::frontends::places::{Place, Places};
+use crate::frontends::connection_slots::{ConnectionSlot, ConnectionSlots};
+use crate::frontends::listener::{AcceptedConnection, ConnectionHandler, ConnectionRefusal};
 use crate::frontends::socket::Socket;
 
 use super::router::{Port, answer};
@@ -52,18 +52,18 @@ pub(super) struct Maxima {
     pub(super) close_time: Duration,
     /// Whether clients may speak HTTP/2, which lets one connection send many requests at a time.
     pub(super) http2: bool,
-    /// The most connections of a thread. One more takes the place of another. `None`: only the
+    /// The most connections of a thread. One more takes the slot of another. `None`: only the
     /// listener limits them.
-    pub(super) places: Option<usize>,
+    pub(super) slots: Option<usize>,
 }
 
 /// The answer to a client that is turned away before its first request is read.
-pub(super) fn refuse(why: Refusal) -> Option<Vec<u8>> {
+pub(super) fn refuse(why: ConnectionRefusal) -> Option<Vec<u8>> {
     let status = match why {
-        Refusal::Full => "503 Service Unavailable",
-        Refusal::NeedsTls => "400 Bad Request",
+        ConnectionRefusal::Full => "503 Service Unavailable",
+        ConnectionRefusal::NeedsTls => "400 Bad Request",
         // Anybody may ask for this node's health. The router refuses the rest.
-        Refusal::NeedsCertificate => return None,
+        ConnectionRefusal::NeedsCertificate => return None,
     };
     let error = json!({ "error": { "code": "REFUSED", "message": why.message() } }).to_string();
     let length = error.len();
@@ -76,21 +76,21 @@ pub(super) fn refuse(why: Refusal) -> Option<Vec<u8>> {
 
 /// Returns what serves the connections of one thread.
 pub(super) fn serve<P: Port>(port: Arc<P>) -> ConnectionHandler {
-    let places = Rc::new(Places::default());
+    let slots = Rc::new(ConnectionSlots::default());
     Box::new(move |accepted| {
-        let (port, places) = (Arc::clone(&port), Rc::clone(&places));
+        let (port, slots) = (Arc::clone(&port), Rc::clone(&slots));
         Box::pin(async move {
             let client = accepted.client.address.ip();
-            let place = P::MAXIMA.places.map_or_else(Rc::default, |max| places.take(max, client));
+            let slot = P::MAXIMA.slots.map_or_else(Rc::default, |max| slots.take(max, client));
             tokio::select! {
-                () = connection(accepted, Arc::clone(&port), Rc::clone(&place)) => {}
-                () = place.taken() => port.count_dropped(),
+                () = connection(accepted, Arc::clone(&port), Rc::clone(&slot)) => {}
+                () = slot.taken() => port.count_dropped(),
             }
         })
     })
 }
 
-async fn connection<P: Port>(accepted: AcceptedConnection, port: Arc<P>, place: Rc<Place>) {
+async fn connection<P: Port>(accepted: AcceptedConnection, port: Arc<P>, slot: Rc<ConnectionSlot>) {
     let AcceptedConnection { stream, client, mut stopped } = accepted;
     let client = Rc::new(RefCell::new(client));
     let maxima = P::MAXIMA;
@@ -112,8 +112,8 @@ async fn connection<P: Port>(accepted: AcceptedConnection, port: Arc<P>, place: 
         builder = builder.http1_only();
     }
     let service = service_fn(|request| {
-        let (port, client, place) = (Arc::clone(&port), Rc::clone(&client), Rc::clone(&place));
-        async move { Ok::<_, Infallible>(answer(&*port, &client, &place, request).await) }
+        let (port, client, slot) = (Arc::clone(&port), Rc::clone(&client), Rc::clone(&slot));
+        async move { Ok::<_, Infallible>(answer(&*port, &client, &slot, request).await) }
     });
     // hyper would wait for the greeting forever, so the socket counts what has come.
     let received = Rc::new(Cell::new(0_usize));
@@ -129,7 +129,7 @@ async fn connection<P: Port>(accepted: AcceptedConnection, port: Arc<P>, place: 
     };
     let lived = async {
         lifetime_over(&client, maxima.connection_time).await;
-        place.may_end(maxima.connection_time).await;
+        slot.may_end(maxima.connection_time).await;
     };
     let mut served = pin!(builder.serve_connection(TokioIo::new(io), service));
     tokio::select! {

@@ -14,7 +14,7 @@ use super::response::HttpError;
 
 /// The answer to one check.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Report {
+pub struct CheckReport {
     /// `allow` or `deny`. If there is an `error` too, the limit's `when_unavailable` or `missing`
     /// chose.
     pub decision: &'static str,
@@ -91,7 +91,7 @@ impl ErrorReport {
     }
 }
 
-impl Report {
+impl CheckReport {
     /// The answer to the check at `index` of a batch that has been decided.
     pub(super) fn new(batch: &Batch, index: usize) -> Result<Self, HttpError> {
         let undecided = || HttpError::bad_request("INTERNAL", "the check was not decided");

@@ -13,7 +13,7 @@ use crate::service::{Batch, ItemOutcome};
 use super::check_request::{CheckRequest, FIELDS, costs, meter_index};
 use super::checks::Decides;
 use super::json::{Fields, excerpt, wrong_field};
-use super::report::Report;
+use super::report::CheckReport;
 use super::response::{HttpError, HttpResult, respond_json};
 use super::router::HttpRequest;
 
@@ -34,7 +34,7 @@ pub(super) async fn reserve<P: Decides>(port: &P, request: HttpRequest) -> HttpR
     }
     let index = batch.reserve(handle, &prepared.request(), &at_least, lease);
     batch.decide().await;
-    let mut report = json!(Report::new(&batch, index)?);
+    let mut report = json!(CheckReport::new(&batch, index)?);
     let meters = handle.meters().iter().map(|meter| &**meter);
     report["reservation"] = batch.receipt(index).map(|receipt| shown(receipt, meters)).into();
     Ok(respond_json(&report))

@@ -17,8 +17,8 @@ use tokio::time::timeout;
 
 use crate::frontends::Client;
 use crate::frontends::access::{self, Access, WRONG_TOKEN, bearer_token};
-use crate::frontends::listener::Refusal;
-use crate::frontends::places::Place;
+use crate::frontends::connection_slots::ConnectionSlot;
+use crate::frontends::listener::ConnectionRefusal;
 use crate::policy::{Handle, Principals, Rights};
 use crate::service::{Author, Changed, Service, ShownToken};
 
@@ -39,7 +39,7 @@ const TOKEN: HeaderName = HeaderName::from_static("tollkeeper-token");
 
 /// What a port serves. The implementor is the state that its handlers share.
 pub(super) trait Port: Sized + 'static {
-    const ROUTES: &'static [Route<Self>];
+    const ROUTES: &'static [HttpRoute<Self>];
 
     const MAXIMA: Maxima;
 
@@ -118,7 +118,7 @@ impl<P, F: AsyncFn(&P, HttpRequest) -> HttpResult + Sync> Handler<P> for F {
 }
 
 /// One method and path of a port, and who answers them.
-pub(super) struct Route<P: 'static> {
+pub(super) struct HttpRoute<P: 'static> {
     /// `None` means every method.
     method: Option<&'static str>,
     /// It may end in a parameter, as `/v1/authorize/{api}` does.
@@ -134,7 +134,7 @@ pub(super) struct Route<P: 'static> {
     handler: &'static dyn Handler<P>,
 }
 
-impl<P> Route<P> {
+impl<P> HttpRoute<P> {
     /// A route for GET. It reads no body.
     pub(super) const fn get(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
         Self {
@@ -213,7 +213,7 @@ impl<P> Route<P> {
 pub(super) async fn answer<P, B>(
     port: &P,
     client: &RefCell<Client>,
-    place: &Place,
+    slot: &ConnectionSlot,
     request: Request<B>,
 ) -> HttpResponse
 where
@@ -221,8 +221,8 @@ where
     B: Body,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
-    let answered = handle(port, client, place, request).await;
-    place.is_working.set(place.stays.get());
+    let answered = handle(port, client, slot, request).await;
+    slot.is_working.set(slot.stays.get());
     port.count_request(answered.is_err());
     answered.unwrap_or_else(HttpError::into_response)
 }
@@ -230,7 +230,7 @@ where
 async fn handle<P, B>(
     port: &P,
     client: &RefCell<Client>,
-    place: &Place,
+    slot: &ConnectionSlot,
     request: Request<B>,
 ) -> HttpResult
 where
@@ -259,8 +259,8 @@ where
             read_body(body, bytes_max).await?
         }
     };
-    place.is_working.set(true);
-    place.stays.set(route.may_take_long);
+    slot.is_working.set(true);
+    slot.stays.set(route.may_take_long);
     route.handler.call(port, HttpRequest { head, body, peer, access }).await
 }
 
@@ -268,7 +268,7 @@ where
 async fn identify<P: Port>(
     port: &P,
     client: &RefCell<Client>,
-    route: &Route<P>,
+    route: &HttpRoute<P>,
     headers: &HeaderMap,
 ) -> Result<Arc<Access>, HttpError> {
     let token = match route.method {
@@ -289,14 +289,14 @@ async fn identify<P: Port>(
         return Err(HttpError::forbidden(access.lacks(route.needs)));
     }
     let how = if route.method.is_some() { "Authorization: Bearer" } else { "Tollkeeper-Token:" };
-    Err(match client.can_show_token(&principals) {
+    Err(match client.port_has_tokens(&principals) {
         true => HttpError::unauthenticated(format!(
             "this needs the right `{}`: send the token of a principal that has it, or the one in the \
              daemon's --admin-token-file, as `{how} TOKEN`",
             route.needs
         )),
         false if client.is_stranger() => {
-            HttpError::unauthenticated(Refusal::NeedsCertificate.message())
+            HttpError::unauthenticated(ConnectionRefusal::NeedsCertificate.message())
         }
         false if !principals.is_empty() => HttpError::forbidden(access.lacks(route.needs)),
         false => HttpError::forbidden(
@@ -307,14 +307,14 @@ async fn identify<P: Port>(
 }
 
 fn find<'r, P>(
-    routes: &'r [Route<P>],
+    routes: &'r [HttpRoute<P>],
     method: &str,
     path: &str,
-) -> Result<&'r Route<P>, HttpError> {
+) -> Result<&'r HttpRoute<P>, HttpError> {
     let mut allowed = Vec::new();
     // A route with exactly this path comes before one with a parameter.
     let is_exact = routes.iter().any(|route| route.path == path);
-    let has_path = |route: &&Route<P>| match is_exact {
+    let has_path = |route: &&HttpRoute<P>| match is_exact {
         true => route.path == path,
         false => route.has_path(path),
     };

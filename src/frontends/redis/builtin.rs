@@ -193,7 +193,7 @@ impl Session {
         queue: &mut ReplyQueue,
     ) {
         let (user, token) = match arguments.len() {
-            2 if !self.client.can_show_token(principals) => {
+            2 if !self.client.port_has_tokens(principals) => {
                 let message = "ERR AUTH <password> called without any password configured for the \
                                default user. Are you sure your configuration is correct?";
                 return queue.push_error(message);

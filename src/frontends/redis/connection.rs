@@ -18,7 +18,7 @@ use crate::frontends::listener::{AcceptedConnection, ConnectionHandler};
 use crate::service::{Batch, Service, SharedDecider};
 use crate::tls::Stream;
 
-use super::parse::Command;
+use super::parse::RedisCommand;
 use super::queue::ReplyQueue;
 use super::session::{Progress, Session};
 use super::{
@@ -37,7 +37,7 @@ static IDS: AtomicU64 = AtomicU64::new(1);
 /// Buffers that the connections of a thread share. One connection at a time uses them.
 struct ReadBuffers {
     input: Box<[u8]>,
-    command: Command,
+    command: RedisCommand,
 }
 
 struct Connection {
@@ -62,7 +62,7 @@ struct Parsed {
 /// Returns what serves the connections of a thread.
 pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> ConnectionHandler {
     let input = vec![0; INPUT_BYTES].into_boxed_slice();
-    let buffers = Rc::new(RefCell::new(ReadBuffers { input, command: Command::default() }));
+    let buffers = Rc::new(RefCell::new(ReadBuffers { input, command: RedisCommand::default() }));
     Box::new(move |accepted| {
         let AcceptedConnection { stream, client, stopped } = accepted;
         let session = Session::new(IDS.fetch_add(1, Ordering::Relaxed), client);

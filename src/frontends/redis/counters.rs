@@ -6,7 +6,7 @@ use crate::engine::store::{Call, NAME_BYTES_MAX, Program, option};
 use super::builtin::NOT_A_NUMBER;
 use super::parse::Arguments;
 use super::session::shown;
-use super::transaction::{Calls, Shape};
+use super::transaction::{PendingCalls, ReplyShape};
 
 const SYNTAX: &str = "ERR syntax error";
 
@@ -18,8 +18,8 @@ const TTL_MILLIS_MAX: i64 = i64::MAX - (1 << 42);
 pub(super) fn parse(
     name: &str,
     arguments: Arguments<'_>,
-    calls: &mut Calls,
-) -> Result<Shape, String> {
+    calls: &mut PendingCalls,
+) -> Result<ReplyShape, String> {
     let number = |index| integer(arguments.get(index));
     let unit = if name.starts_with('p') { 1 } else { 1000 };
     let (program, numbers) = match name {
@@ -46,23 +46,28 @@ pub(super) fn parse(
             if arguments.len() > 2 || !matches!(&mode[..], b"" | b"SYNC" | b"ASYNC") {
                 return Err(SYNTAX.to_owned());
             }
-            return push(calls, Program::Clear, b"", [0; 3]).map(|()| Shape::Done);
+            return push(calls, Program::Clear, b"", [0; 3]).map(|()| ReplyShape::Done);
         }
         _ => {
             let keys = arguments.len() - 1;
             let (program, shape) = match name {
-                "mget" => (Program::Get, Shape::List(keys)),
-                "exists" => (Program::Exists, Shape::Sum(keys)),
-                _ => (Program::Delete, Shape::Sum(keys)),
+                "mget" => (Program::Get, ReplyShape::List(keys)),
+                "exists" => (Program::Exists, ReplyShape::Sum(keys)),
+                _ => (Program::Delete, ReplyShape::Sum(keys)),
             };
             arguments.from(1).try_for_each(|key| push(calls, program, key, [0; 3]))?;
             return Ok(shape);
         }
     };
-    push(calls, program, arguments.get(1), numbers).map(|()| Shape::One)
+    push(calls, program, arguments.get(1), numbers).map(|()| ReplyShape::One)
 }
 
-fn push(calls: &mut Calls, program: Program, name: &[u8], given: [i64; 3]) -> Result<(), String> {
+fn push(
+    calls: &mut PendingCalls,
+    program: Program,
+    name: &[u8],
+    given: [i64; 3],
+) -> Result<(), String> {
     let numbers = [given[0], given[1], given[2], 0, 0];
     calls.push(&Call { program, project: 0, names: [key(name)?, b""], numbers });
     Ok(())

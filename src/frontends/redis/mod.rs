@@ -50,7 +50,7 @@ use std::time::Duration;
 
 use crate::metrics::cells::Protocol;
 
-use crate::frontends::listener::{Door, Frontend, Listener, Refusal};
+use crate::frontends::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
 use crate::service::{Service, SharedDecider};
 
 #[cfg(any(test, fuzzing))]
@@ -100,7 +100,7 @@ pub const STALL_TIME_MAX: Duration = Duration::from_secs(10);
 /// Those of the operating system, usually that the address is in use.
 pub fn open(
     address: SocketAddr,
-    door: Arc<Door>,
+    port_access: Arc<PortAccess>,
     count: NonZeroUsize,
     grace: Duration,
     service: &Arc<Service>,
@@ -110,12 +110,16 @@ pub fn open(
     let serve = move |_| {
         connection::serve(SharedDecider::new(Protocol::Resp, &service), Arc::clone(&service))
     };
-    let shown = Arc::clone(&door);
-    let refuse = move |why: Refusal| match why {
+    let shown = Arc::clone(&port_access);
+    let refuse = move |why: ConnectionRefusal| match why {
         // In Redis' words.
-        Refusal::Full => Some(b"-ERR max number of clients reached\r\n".to_vec()),
+        ConnectionRefusal::Full => Some(b"-ERR max number of clients reached\r\n".to_vec()),
         // The client may show a token with AUTH.
-        Refusal::NeedsCertificate if shown.takes_tokens(&asked.policy.load().principals) => None,
+        ConnectionRefusal::NeedsCertificate
+            if shown.takes_tokens(&asked.policy.load().principals) =>
+        {
+            None
+        }
         why => Some(format!("-NOAUTH {}\r\n", why.message()).into_bytes()),
     };
     let frontend = Frontend {
@@ -125,5 +129,5 @@ pub fn open(
         refuse: Arc::new(refuse),
         serve: Arc::new(serve),
     };
-    Listener::open(frontend, address, door, count, grace)
+    Listener::open(frontend, address, port_access, count, grace)
 }

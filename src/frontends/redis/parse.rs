@@ -11,7 +11,7 @@ const LENGTH_BYTES_MAX: usize = 20;
 /// The arguments of one command, as ranges of bytes. Its buffers are used again for the next
 /// command.
 #[derive(Default)]
-pub(super) struct Command {
+pub(super) struct RedisCommand {
     ranges: Vec<Range<usize>>,
     /// Whether the ranges are of `words` and not of the input.
     is_inline: bool,
@@ -59,7 +59,7 @@ impl ProtocolError {
     }
 }
 
-impl Command {
+impl RedisCommand {
     /// Parses the command at the start of `input`. Returns its length in bytes, or `None` if its
     /// rest has not arrived. A command without arguments is valid; the caller skips it.
     pub(super) fn parse(&mut self, input: &[u8]) -> Result<Option<usize>, ProtocolError> {

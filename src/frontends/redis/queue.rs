@@ -7,7 +7,7 @@ use crate::service::{Batch, ItemOutcome, Problem, ShownToken};
 
 use super::reply::{self, Version};
 use super::reservation::write_receipt;
-use super::transaction::{self, Shape};
+use super::transaction::{self, ReplyShape};
 use super::{CHECKS_MAX, COMMANDS_MAX, REPLY_BYTES_MAX, check, throttle};
 
 /// The replies that the client has not got yet.
@@ -17,7 +17,7 @@ pub(super) struct ReplyQueue {
     pub(super) encoded: Vec<u8>,
     replies: Vec<QueuedReply>,
     /// The shapes of the replies from the store.
-    pub(super) shapes: Vec<Shape>,
+    pub(super) shapes: Vec<ReplyShape>,
     /// Whether the last command reads all keys. Other connections go first after it.
     pub(super) is_slow: bool,
     /// How many commands are answered.

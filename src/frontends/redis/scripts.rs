@@ -15,13 +15,13 @@ use super::parse::Arguments;
 use super::queue::ReplyQueue;
 use super::reply;
 use super::session::shown;
-use super::transaction::{Calls, Shape};
+use super::transaction::{PendingCalls, ReplyShape};
 
-use Source::{Fixed, Float, Is, Micros, Quota, QuotaIfAny, Whole};
+use Argument::{Fixed, Float, Is, Micros, Quota, QuotaIfAny, Whole};
 
 /// Where one of a call's `numbers` comes from. Indexes are those of Lua's `ARGV`, from 1.
 #[derive(Clone, Copy)]
-enum Source {
+enum Argument {
     Whole(usize),
     /// A number that is only compared with counts. It may have a fraction, or be infinite.
     Quota(usize),
@@ -38,7 +38,7 @@ enum Source {
 /// The program for a name in `scripts.txt`, and the sources of its numbers. No program that decides
 /// gets the client's time.
 #[rustfmt::skip]
-fn program(name: &str) -> Option<(Program, &'static [Source])> {
+fn program(name: &str) -> Option<(Program, &'static [Argument])> {
     Some(match name {
         "express" => (Program::Express, &[Whole(1)]),
         "express-4.2.3" => (Program::Express, &[Whole(2), Is(1, "1")]),
@@ -74,7 +74,7 @@ struct Script {
     hash: &'static str,
     project: RedisLimiter,
     program: Program,
-    sources: &'static [Source],
+    sources: &'static [Argument],
 }
 
 const TABLE: &str = include_str!("scripts.txt");
@@ -133,8 +133,8 @@ pub(super) fn parse(
     name: &str,
     arguments: Arguments<'_>,
     last: &mut LastScript,
-    calls: &mut Calls,
-) -> Result<Shape, String> {
+    calls: &mut PendingCalls,
+) -> Result<ReplyShape, String> {
     let keys = usize::try_from(integer(arguments.get(2))?);
     let keys = keys.map_err(|_| "ERR Number of keys can't be negative")?;
     if keys > arguments.len() - 3 {
@@ -162,7 +162,7 @@ pub(super) fn parse(
         *number = source.read(|index| arguments.get(2 + keys + index))?;
     }
     calls.push(&call);
-    Ok(Shape::One)
+    Ok(ReplyShape::One)
 }
 
 fn prefix(pattern: &[u8]) -> Result<&[u8], String> {
@@ -170,7 +170,7 @@ fn prefix(pattern: &[u8]) -> Result<&[u8], String> {
     prefix.ok_or_else(|| format!("ERR pattern must be PREFIX*, but is '{}'", shown(pattern)))
 }
 
-impl Source {
+impl Argument {
     fn read<'a>(self, argument: impl Fn(usize) -> &'a [u8]) -> Result<i64, String> {
         let wrong = |index, allowed| {
             format!("ERR ARGV[{index}] must be {allowed}, but is '{}'", shown(argument(index)))

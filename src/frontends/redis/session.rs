@@ -8,7 +8,7 @@ use crate::policy::Rights;
 use crate::service::{Batch, Intent, Service};
 
 use super::check;
-use super::parse::{Arguments, Command};
+use super::parse::{Arguments, RedisCommand};
 use super::queue::{QueuedReply, ReplyQueue};
 use super::reply::Version;
 use super::reservation;
@@ -71,7 +71,7 @@ impl Session {
         &mut self,
         service: &Service,
         input: &[u8],
-        command: &mut Command,
+        command: &mut RedisCommand,
         batch: &mut Batch,
         queue: &mut ReplyQueue,
     ) -> Progress {

@@ -11,7 +11,7 @@ use crate::service::{Batch, Intent, Service};
 use super::parse::Arguments;
 use super::queue::QueuedReply;
 use super::session::wrong_argument_count;
-use super::transaction::Calls;
+use super::transaction::PendingCalls;
 use super::{KEY_BYTES_MAX, counters, reply};
 
 /// The numbers as the client sent them: `max_burst`, which is the burst less one, units, and
@@ -90,7 +90,7 @@ pub(super) fn delete(
     // `DEL` does not know the key's quota. This one refills so slowly that any used counter still
     // shows some use.
     let quota = Quota::bucket(1, WINDOW_MAX, UNITS_MAX).map_err(|error| format!("ERR {error}"))?;
-    let mut calls = Calls::default();
+    let mut calls = PendingCalls::default();
     counters::parse("del", arguments, &mut calls)?;
     for name in arguments.from(1) {
         let charge = Charge::new(service.inline.bucket.key_of_one(name), quota, 0, LimitId::INLINE);

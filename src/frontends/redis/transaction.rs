@@ -28,7 +28,7 @@ pub(super) const COMMANDS: [(&str, i64, i64); 26] = [
 ];
 
 /// How to build a command's reply from the replies of its calls.
-pub(super) enum Shape {
+pub(super) enum ReplyShape {
     One,
     /// One call, and the reply `OK`.
     Done,
@@ -42,7 +42,7 @@ pub(super) enum Shape {
 
 /// Calls that wait to become a request.
 #[derive(Default)]
-pub(super) struct Calls {
+pub(super) struct PendingCalls {
     pub(super) bytes: Vec<u8>,
     reads: bool,
     writes: bool,
@@ -50,7 +50,7 @@ pub(super) struct Calls {
     clears: bool,
 }
 
-impl Calls {
+impl PendingCalls {
     pub(super) fn push(&mut self, call: &Call<'_>) {
         call.encode(&mut self.bytes);
         *match call.program {
@@ -77,8 +77,8 @@ pub(super) struct Transaction {
     pub(super) is_open: bool,
     /// Whether a command could not be queued. `EXEC` then performs none.
     has_failed: bool,
-    calls: Calls,
-    shapes: Vec<Shape>,
+    calls: PendingCalls,
+    shapes: Vec<ReplyShape>,
     /// The total length of the error messages in `shapes`.
     error_bytes: usize,
     last_script: LastScript,
@@ -88,7 +88,7 @@ impl Transaction {
     pub(super) fn discard(&mut self) {
         let mut bytes = core::mem::take(&mut self.calls.bytes);
         bytes.clear();
-        self.calls = Calls { bytes, ..Calls::default() };
+        self.calls = PendingCalls { bytes, ..PendingCalls::default() };
         self.shapes.clear();
         (self.is_open, self.has_failed, self.error_bytes) = (false, false, 0);
     }
@@ -111,7 +111,7 @@ impl Transaction {
             Err(message) if self.is_open => {
                 self.calls.bytes.truncate(before);
                 self.error_bytes += message.len();
-                Shape::Error(message)
+                ReplyShape::Error(message)
             }
             Err(message) => return Err(message),
         });
@@ -181,7 +181,7 @@ impl Session {
                         "EXECABORT Transaction discarded because of previous errors.".into()
                     );
                 }
-                transaction.shapes.insert(0, Shape::Transaction(transaction.shapes.len()));
+                transaction.shapes.insert(0, ReplyShape::Transaction(transaction.shapes.len()));
                 self.submit(batch, queue)?;
             }
             (_, true) => {
@@ -222,7 +222,7 @@ impl Session {
 pub(super) fn write(
     batch: &Batch,
     index: usize,
-    shapes: &[Shape],
+    shapes: &[ReplyShape],
     version: Version,
     out: &mut Vec<u8>,
 ) -> Result<(), String> {
@@ -233,20 +233,20 @@ pub(super) fn write(
     };
     for shape in shapes {
         let reply = match shape {
-            Shape::One => next(),
-            Shape::Done => next().map(|_| StoreReply::One(ReplyField::Done)),
-            Shape::Sum(keys) => {
+            ReplyShape::One => next(),
+            ReplyShape::Done => next().map(|_| StoreReply::One(ReplyField::Done)),
+            ReplyShape::Sum(keys) => {
                 Ok(((0..*keys).filter(|_| next() == Ok(1.into())).count() as i64).into())
             }
-            Shape::Error(message) => Err(message.clone()),
-            Shape::List(keys) => {
+            ReplyShape::Error(message) => Err(message.clone()),
+            ReplyShape::List(keys) => {
                 reply::array(out, *keys);
                 for _ in 0..*keys {
                     write_reply(next().unwrap_or(StoreReply::One(ReplyField::Null)), version, out);
                 }
                 continue;
             }
-            Shape::Transaction(commands) => {
+            ReplyShape::Transaction(commands) => {
                 reply::array(out, *commands);
                 continue;
             }

@@ -105,9 +105,9 @@ pub(super) async fn join(
     let begun: Arc<Mutex<Option<NodeFile>>> = Arc::default();
     let (begin, mut begins) = mpsc::unbounded_channel::<()>();
     let initialize = initialize(peers.clone(), cluster.clone(), Arc::clone(&begun), begin);
-    let (door, hosts) = (setup.door("admin")?, hosts(config)?);
+    let (port_access, hosts) = (setup.port_access("admin")?, hosts(config)?);
     let node = cluster.node_id;
-    let admin = admin::open_joining(config.admin, door, node, initialize, hosts)
+    let admin = admin::open_joining(config.admin, port_access, node, initialize, hosts)
         .map_err(listen("admin", config.admin))?;
     let (stop, stopped) = oneshot::channel::<()>();
     let admin = tokio::spawn(admin.serve(async move {

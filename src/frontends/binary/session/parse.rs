@@ -24,7 +24,7 @@ use crate::service::{Intent, LoadedPolicy};
 
 use super::super::convert;
 use super::error::{RequestError, cut, encode_error};
-use super::queue::{QueuedReply, ReplyQueue, Source};
+use super::queue::{QueuedReply, ReplyQueue, ReplySource};
 use super::{Context, Session, Stage, TOO_MANY_ERRORS};
 
 impl Session {
@@ -109,7 +109,7 @@ impl Session {
             }
             Request::Batch(batch) => {
                 let (items, silent) = (batch.items.len() as u32, !message.wants_reply());
-                let source = Source::Batch { items, silent };
+                let source = ReplySource::Batch { items, silent };
                 queue.replies.push(QueuedReply { call, source, op: message.op });
                 for item in batch.items {
                     let access = self.client.last_access();
@@ -227,7 +227,7 @@ impl Session {
                 })?
             }
             Request::FollowUp(ref follow_up) => requests.follow_up(convert::step(follow_up)),
-            Request::Session => requests.open_session(self.client.number()),
+            Request::Session => requests.open_session(self.client.address_key()),
             _ => return Err(RequestError::Decode(message.unsupported_op())),
         };
         // A request that does not fit the policy has its outcome now, and will get no permit.
@@ -245,7 +245,7 @@ impl Session {
             queue.tied += 1;
             queue.requests.tie(at);
         }
-        let source = Source::Request { at: at as u32, form, silent: !message.wants_reply() };
+        let source = ReplySource::Request { at: at as u32, form, silent: !message.wants_reply() };
         queue.replies.push(QueuedReply { call, source, op: message.op });
         Ok(())
     }
@@ -299,9 +299,9 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         let source = if self.is_in_cluster {
             // The request keeps its value: the policy may change while it waits for the cluster.
             let at = queue.requests.check_one(handle, one, key, value) as u32;
-            Source::Request { at, form: Form::TERSE, silent: false }
+            ReplySource::Request { at, form: Form::TERSE, silent: false }
         } else {
-            Source::CommonCheck { handle: check.handle, key }
+            ReplySource::CommonCheck { handle: check.handle, key }
         };
         queue.replies.push(QueuedReply { call, source, op: message.op });
         true

@@ -28,12 +28,12 @@ pub struct ReplyQueue {
 pub(super) struct QueuedReply {
     /// The number that the client gave its request. Unused for an item of a batch.
     pub(super) call: u64,
-    pub(super) source: Source,
+    pub(super) source: ReplySource,
     pub(super) op: Op,
 }
 
 /// Where a reply comes from.
-pub(super) enum Source {
+pub(super) enum ReplySource {
     /// A check without options, of a class with one limit on one attribute, on a node that runs
     /// alone. To save time, it skips [`Requests`].
     CommonCheck { handle: u32, key: Key },
@@ -60,7 +60,7 @@ impl ReplyQueue {
     /// Adds a reply that is known at once. Returns what `write` returns.
     pub(super) fn push_encoded<R>(&mut self, write: impl FnOnce(&mut Vec<u8>) -> R) -> R {
         let written = write(&mut self.encoded);
-        let source = Source::Encoded(self.encoded.len() as u32);
+        let source = ReplySource::Encoded(self.encoded.len() as u32);
         self.replies.push(QueuedReply { call: 0, source, op: Op::PING });
         written
     }
@@ -68,7 +68,7 @@ impl ReplyQueue {
     /// Adds an error reply.
     #[cold]
     pub(super) fn push_error(&mut self, call: u64, op: Op, error: RequestError) {
-        let source = Source::Error(self.errors.len() as u32);
+        let source = ReplySource::Error(self.errors.len() as u32);
         self.errors.push(error);
         self.replies.push(QueuedReply { call, source, op });
     }

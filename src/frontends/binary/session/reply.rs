@@ -23,7 +23,7 @@ use crate::service::{ItemOutcome, LogPosition, Problem, Requests};
 
 use super::super::convert;
 use super::error::{RequestError, encode_error};
-use super::queue::{QueuedReply, ReplyQueue, Source};
+use super::queue::{QueuedReply, ReplyQueue, ReplySource};
 use super::{Context, Session, TiedPermit};
 
 /// The body of a reply, which is sent as a frame or as an item of a batch.
@@ -88,13 +88,13 @@ impl Session {
         let mut replies = replies.iter();
         while let Some(reply) = replies.next() {
             match reply.source {
-                Source::CommonCheck { handle, key }
+                ReplySource::CommonCheck { handle, key }
                     if context.reply_to_common_check(reply, handle, key, out) => {}
-                Source::Encoded(end) => {
+                ReplySource::Encoded(end) => {
                     out.extend_from_slice(&encoded[encoded_from..end as usize]);
                     encoded_from = end as usize;
                 }
-                Source::Batch { items, silent } => {
+                ReplySource::Batch { items, silent } => {
                     let (items, begin) = (items as usize, out.len());
                     let mut response = BatchResponse::begin(reply.call, items, out);
                     for item in replies.by_ref().take(items) {
@@ -133,18 +133,18 @@ impl Session {
         take: impl FnOnce(ReplyBody<'_>),
     ) {
         let (at, form, silent) = match reply.source {
-            Source::Request { at, form, silent } => (at as usize, form, silent),
-            Source::CommonCheck { handle, key } => {
+            ReplySource::Request { at, form, silent } => (at as usize, form, silent),
+            ReplySource::CommonCheck { handle, key } => {
                 // The table refused it, or it is an item of a batch.
                 (context.add_common_check(requests, handle, key), Form::TERSE, false)
             }
-            Source::Error(index) => {
+            ReplySource::Error(index) => {
                 context.decider.cells.errors.add(1);
                 let error = errors[index as usize];
                 return error
                     .with_reply(context.view.loaded, None, |error| take(ReplyBody::Error(error)));
             }
-            Source::Encoded(_) | Source::Batch { .. } => return,
+            ReplySource::Encoded(_) | ReplySource::Batch { .. } => return,
         };
         context.decider.decide(requests, at, context.view, context.stamp);
         let provenance = context.provenance(requests.log_position(at));

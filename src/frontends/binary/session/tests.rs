@@ -33,7 +33,7 @@ use crate::engine::decision::Verdict;
 use crate::engine::key::Seed;
 use crate::engine::quota::Quota;
 use crate::engine::time::{Nanos, UtcTime};
-use crate::frontends::listener::Door;
+use crate::frontends::listener::PortAccess;
 use crate::metrics::cells::Protocol;
 use crate::policy::{Policy, Principal, Rights, Source};
 use crate::service::tests::{Log, moment, reload};
@@ -1199,9 +1199,9 @@ fn nothing_is_performed_before_a_token_is_answered() {
         rights: Rights::ALL,
         apis: Box::default(),
     };
-    let door = Door::new(None, true, Rights::NONE, [principal].into_iter().collect());
+    let port_access = PortAccess::new(None, true, Rights::NONE, [principal].into_iter().collect());
     let address = ([10, 0, 0, 1], 9).into();
-    let mut session = Session::new(Client::new(Arc::new(door), address, None));
+    let mut session = Session::new(Client::new(Arc::new(port_access), address, None));
     let mut workspace = Workspace::new(Decider::new(Protocol::Binary, service()));
     workspace.decider.token_pause(address.ip(), ShownToken::Wrong);
     let mut input = hello_with(TOKEN);

@@ -10,7 +10,7 @@ use crate::service::fuzz::wait;
 
 const DOMAIN: &str = "default/ai";
 
-const OK: i32 = Code::Ok as i32;
+const OK: i32 = ResponseCode::Ok as i32;
 
 fn client(settings: &str) -> TestClient {
     TestClient::new(&format!(
@@ -129,7 +129,7 @@ fn kuadrant_reserves_and_commits() {
     let (first, second) = (reserve(60, i64::MAX), reserve(60, -1));
     assert_eq!(
         (first.code, second.code, second.reservation_id),
-        (OK, Code::OverLimit as i32, None)
+        (OK, ResponseCode::OverLimit as i32, None)
     );
     assert_eq!(commit(first.reservation_id.unwrap(), 25), Some(true));
     assert_eq!(client.left(0, None), Some(75));

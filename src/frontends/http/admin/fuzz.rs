@@ -7,10 +7,10 @@ use http_body_util::Full;
 use hyper::Request;
 use hyper::body::Bytes;
 
+use crate::frontends::connection_slots::ConnectionSlot;
 use crate::frontends::http::hosts::Hosts;
 use crate::frontends::http::router::answer;
-use crate::frontends::places::Place;
-use crate::frontends::{Client, Door};
+use crate::frontends::{Client, PortAccess};
 use crate::policy::{Principals, Rights};
 use crate::service::fuzz::{Kind, service, wait};
 
@@ -44,8 +44,8 @@ const REQUESTS_MAX: usize = 12;
 /// byte for its path, two for the length of its body, and the body.
 pub(crate) fn admin(input: &[u8]) {
     let service = service(Kind::default(), 100);
-    let door = Door::new(None, true, Rights::ALL, Principals::default());
-    let vitals = Arc::new(Vitals::start(&service, Arc::new(door)));
+    let port_access = PortAccess::new(None, true, Rights::ALL, Principals::default());
+    let vitals = Arc::new(Vitals::start(&service, Arc::new(port_access)));
     let port = AdminPort::new(service, vitals, Hosts::default());
     let client = RefCell::new(Client::trusted(Rights::ALL));
     let mut rest = input;
@@ -67,6 +67,6 @@ pub(crate) fn admin(input: &[u8]) {
         };
         // The query may have bytes that no client can send.
         let Ok(request) = request else { continue };
-        wait(answer(&port, &client, &Place::default(), request));
+        wait(answer(&port, &client, &ConnectionSlot::default(), request));
     }
 }

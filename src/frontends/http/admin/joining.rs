@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::frontends::http::connection::Maxima;
 use crate::frontends::http::hosts::Hosts;
 use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
-use crate::frontends::http::router::{HttpRequest, Port, Route};
+use crate::frontends::http::router::{HttpRequest, HttpRoute, Port};
 use crate::policy::Principals;
 use crate::service::{InitCluster, ShownToken};
 
@@ -32,14 +32,14 @@ pub(super) struct JoiningPort {
 }
 
 impl Port for JoiningPort {
-    const ROUTES: &'static [Route<Self>] = &[
-        Route::probe("/livez", &health::live::<Self>),
-        Route::probe("/readyz", &not_ready),
-        Route::probe("/healthz", &not_ready),
-        Route::probe("/healthcheck", &not_ready),
-        Route::get("/v1/cluster", &status),
-        Route::change("/v1/cluster/init", &init),
-        Route::any_method("/v1/{path}", &not_joined),
+    const ROUTES: &'static [HttpRoute<Self>] = &[
+        HttpRoute::probe("/livez", &health::live::<Self>),
+        HttpRoute::probe("/readyz", &not_ready),
+        HttpRoute::probe("/healthz", &not_ready),
+        HttpRoute::probe("/healthcheck", &not_ready),
+        HttpRoute::get("/v1/cluster", &status),
+        HttpRoute::change("/v1/cluster/init", &init),
+        HttpRoute::any_method("/v1/{path}", &not_joined),
     ];
 
     const MAXIMA: Maxima = MAXIMA;

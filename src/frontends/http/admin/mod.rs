@@ -42,7 +42,7 @@ use std::time::Duration;
 use hyper::StatusCode;
 use hyper::body::Bytes;
 
-use crate::frontends::listener::{Door, Frontend, Listener, Refusal};
+use crate::frontends::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
 use crate::metrics::cells::Protocol;
 use crate::metrics::export;
 use crate::policy::{Principals, Rights};
@@ -52,27 +52,27 @@ use super::checks::{self, Decides};
 use super::connection::{Maxima, refuse, serve};
 use super::hosts::Hosts;
 use super::response::{HttpError, HttpResult, respond, respond_json};
-use super::router::{BODY_TIME_MAX, HttpRequest, Port, Route};
+use super::router::{BODY_TIME_MAX, HttpRequest, HttpRoute, Port};
 
 pub use crate::service::activity::{Forecast, Lookback, Rates};
 pub use changes::{IdentityReport, OverrideReport};
 pub use explain::{ExplainReport, LimitState, UsageReport};
 pub use principals::PrincipalReport;
 pub use status::{
-    CertificateStatus, LimitStatus, MissingAttribute, PolicyStatus, Rate, ReloadFailure, Status,
-    Used,
+    CertificateStatus, CountAndRate, LimitStatus, MissingAttribute, PolicyStatus, ReloadFailure,
+    Status, Used,
 };
 pub use top::{LimitLoad, NodeRow, OffenderRow, TopReport};
 pub use vitals::Vitals;
 
-/// The most connections. One more waits until another ends, which is soon: see [`PLACES`].
+/// The most connections. One more waits until another ends, which is soon: see [`SLOTS`].
 const CONNECTIONS_MAX: u64 = 256;
 
-/// The most connections that are served. One more takes the place of one that waits for its client.
-/// With fewer places, a flood of connections could take a probe's before its request arrives.
-const PLACES: usize = 240;
+/// The most connections that are served. One more takes the slot of one that waits for its client.
+/// With fewer slots, a flood of connections could take a probe's before its request arrives.
+const SLOTS: usize = 240;
 
-const _: () = assert!((PLACES as u64) < CONNECTIONS_MAX);
+const _: () = assert!((SLOTS as u64) < CONNECTIONS_MAX);
 
 /// The most bytes of a body with a policy. An entry of the cluster's log has room for fewer; the
 /// rest is for the escapes of JSON.
@@ -82,11 +82,11 @@ const MAXIMA: Maxima = Maxima {
     head_bytes: 16 * 1024,
     headers: 64,
     head_time: Duration::from_secs(5),
-    // A client that stays gives its place up soon.
+    // A client that stays gives its slot up soon.
     connection_time: Duration::from_secs(20),
     close_time: Duration::from_millis(500),
     http2: false,
-    places: Some(PLACES),
+    slots: Some(SLOTS),
 };
 
 // A head and a body that come as slowly as they may must fit into a connection's life.
@@ -105,47 +105,47 @@ struct AdminPort {
 }
 
 impl Port for AdminPort {
-    const ROUTES: &'static [Route<Self>] = &[
-        Route::get("/metrics", &metrics),
-        Route::probe("/livez", &health::live::<Self>),
-        Route::probe("/readyz", &health::ready),
-        Route::probe("/healthz", &health::ready),
-        Route::probe("/healthcheck", &health::ready),
-        Route::get("/v1/status", &status),
-        Route::post("/v1/check", &checks::check::<Self>).needs(Rights::CHECK),
-        Route::post("/v1/peek", &checks::peek::<Self>).needs(Rights::PEEK),
-        Route::post("/v1/explain", &explain::explain).needs(Rights::PEEK),
-        Route::post("/v1/usage", &explain::usage).needs(Rights::PEEK),
-        Route::post("/v1/reset", &changes::reset).needs(Rights::ADJUST),
-        Route::post("/v1/top", &top::top).needs(Rights::PEEK),
-        Route::file("/", &console::frame),
-        Route::file("/console.css", &console::style),
-        Route::file("/console.js", &console::script),
-        Route::post("/v1/console", &console::page).needs(Rights::PEEK),
-        Route::change("/v1/console/diff", &console::compare)
+    const ROUTES: &'static [HttpRoute<Self>] = &[
+        HttpRoute::get("/metrics", &metrics),
+        HttpRoute::probe("/livez", &health::live::<Self>),
+        HttpRoute::probe("/readyz", &health::ready),
+        HttpRoute::probe("/healthz", &health::ready),
+        HttpRoute::probe("/healthcheck", &health::ready),
+        HttpRoute::get("/v1/status", &status),
+        HttpRoute::post("/v1/check", &checks::check::<Self>).needs(Rights::CHECK),
+        HttpRoute::post("/v1/peek", &checks::peek::<Self>).needs(Rights::PEEK),
+        HttpRoute::post("/v1/explain", &explain::explain).needs(Rights::PEEK),
+        HttpRoute::post("/v1/usage", &explain::usage).needs(Rights::PEEK),
+        HttpRoute::post("/v1/reset", &changes::reset).needs(Rights::ADJUST),
+        HttpRoute::post("/v1/top", &top::top).needs(Rights::PEEK),
+        HttpRoute::file("/", &console::frame),
+        HttpRoute::file("/console.css", &console::style),
+        HttpRoute::file("/console.js", &console::script),
+        HttpRoute::post("/v1/console", &console::page).needs(Rights::PEEK),
+        HttpRoute::change("/v1/console/diff", &console::compare)
             .with_body_bytes_max(POLICY_BODY_BYTES_MAX),
-        Route::change("/v1/snapshot", &snapshot),
-        Route::get("/v1/backup", &backup).needs(Rights::ADMIN).may_take_long(),
-        Route::get("/v1/overrides", &changes::list_overrides).needs(Rights::ADMIN),
-        Route::change("/v1/overrides", &changes::set_override),
-        Route::change("/v1/overrides/remove", &changes::remove_override),
-        Route::get("/v1/identities", &changes::list_identities).needs(Rights::ADMIN),
-        Route::change("/v1/identities", &changes::put_identity),
-        Route::change("/v1/identities/find", &changes::find_identity),
-        Route::change("/v1/identities/remove", &changes::remove_identity),
-        Route::get("/v1/principals", &principals::list).needs(Rights::ADMIN),
-        Route::change("/v1/principals", &principals::put),
-        Route::change("/v1/principals/remove", &principals::remove),
-        Route::get("/v1/cluster", &cluster::status),
-        Route::post("/v1/cluster/init", &cluster::init),
-        Route::change("/v1/cluster/add", &cluster::add),
-        Route::change("/v1/cluster/promote", &cluster::promote),
-        Route::change("/v1/cluster/remove", &cluster::remove),
-        Route::change("/v1/cluster/transfer", &cluster::transfer),
-        Route::change("/v1/cluster/snapshot", &cluster::snapshot).may_take_long(),
-        Route::change("/v1/cluster/clock", &cluster::repair_clock),
-        Route::change("/v1/cluster/emergency", &cluster::set_emergency),
-        Route::change("/v1/policy", &cluster::set_policy)
+        HttpRoute::change("/v1/snapshot", &snapshot),
+        HttpRoute::get("/v1/backup", &backup).needs(Rights::ADMIN).may_take_long(),
+        HttpRoute::get("/v1/overrides", &changes::list_overrides).needs(Rights::ADMIN),
+        HttpRoute::change("/v1/overrides", &changes::set_override),
+        HttpRoute::change("/v1/overrides/remove", &changes::remove_override),
+        HttpRoute::get("/v1/identities", &changes::list_identities).needs(Rights::ADMIN),
+        HttpRoute::change("/v1/identities", &changes::put_identity),
+        HttpRoute::change("/v1/identities/find", &changes::find_identity),
+        HttpRoute::change("/v1/identities/remove", &changes::remove_identity),
+        HttpRoute::get("/v1/principals", &principals::list).needs(Rights::ADMIN),
+        HttpRoute::change("/v1/principals", &principals::put),
+        HttpRoute::change("/v1/principals/remove", &principals::remove),
+        HttpRoute::get("/v1/cluster", &cluster::status),
+        HttpRoute::post("/v1/cluster/init", &cluster::init),
+        HttpRoute::change("/v1/cluster/add", &cluster::add),
+        HttpRoute::change("/v1/cluster/promote", &cluster::promote),
+        HttpRoute::change("/v1/cluster/remove", &cluster::remove),
+        HttpRoute::change("/v1/cluster/transfer", &cluster::transfer),
+        HttpRoute::change("/v1/cluster/snapshot", &cluster::snapshot).may_take_long(),
+        HttpRoute::change("/v1/cluster/clock", &cluster::repair_clock),
+        HttpRoute::change("/v1/cluster/emergency", &cluster::set_emergency),
+        HttpRoute::change("/v1/policy", &cluster::set_policy)
             .with_body_bytes_max(POLICY_BODY_BYTES_MAX),
     ];
 
@@ -195,13 +195,13 @@ impl AdminPort {
 /// The operating system's: mostly that the address is taken.
 pub fn open(
     address: SocketAddr,
-    door: Arc<Door>,
+    port_access: Arc<PortAccess>,
     service: Arc<Service>,
     vitals: Arc<Vitals>,
     hosts: Hosts,
 ) -> io::Result<Listener> {
     let connections = Arc::clone(vitals.connections(&service, Protocol::Admin));
-    listen(address, door, AdminPort::new(service, vitals, hosts), connections)
+    listen(address, port_access, AdminPort::new(service, vitals, hosts), connections)
 }
 
 /// Takes the address for a node that has not joined its cluster yet.
@@ -210,18 +210,18 @@ pub fn open(
 /// The operating system's: mostly that the address is taken.
 pub fn open_joining(
     address: SocketAddr,
-    door: Arc<Door>,
+    port_access: Arc<PortAccess>,
     node: u64,
     initialize: InitCluster,
     hosts: Hosts,
 ) -> io::Result<Listener> {
     let port = joining::JoiningPort { node, initialize, principals: Arc::default(), hosts };
-    listen(address, door, port, Connections::new(CONNECTIONS_MAX))
+    listen(address, port_access, port, Connections::new(CONNECTIONS_MAX))
 }
 
 fn listen<P: Port + Send + Sync>(
     address: SocketAddr,
-    door: Arc<Door>,
+    port_access: Arc<PortAccess>,
     port: P,
     connections: Arc<Connections>,
 ) -> io::Result<Listener> {
@@ -231,10 +231,10 @@ fn listen<P: Port + Send + Sync>(
         connections,
         protocols: &["http/1.1"],
         // To refuse a probe would tell its sender that the node is ill.
-        refuse: Arc::new(|why| if why == Refusal::Full { None } else { refuse(why) }),
+        refuse: Arc::new(|why| if why == ConnectionRefusal::Full { None } else { refuse(why) }),
         serve: Arc::new(move |_| serve(Arc::clone(&port))),
     };
-    Listener::open(frontend, address, door, NonZeroUsize::MIN, 2 * MAXIMA.close_time)
+    Listener::open(frontend, address, port_access, NonZeroUsize::MIN, 2 * MAXIMA.close_time)
 }
 
 async fn metrics(port: &AdminPort, _: HttpRequest) -> HttpResult {

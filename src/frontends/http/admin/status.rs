@@ -7,7 +7,7 @@ use crate::policy::version_text;
 use crate::service::{Service, default_limit_keys_max};
 
 use super::figures::missing_attributes;
-use super::vitals::{Sample, Vitals};
+use super::vitals::{Vitals, VitalsSample};
 
 /// A node at a glance.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -31,9 +31,9 @@ pub struct Status {
     /// Bytes of the counters' table.
     pub table_bytes: u64,
     /// Checks, including those of inline limits.
-    pub checks: Rate,
+    pub checks: CountAndRate,
     /// Denied checks.
-    pub denials: Rate,
+    pub denials: CountAndRate,
     /// Attributes for lack of which checks were denied.
     pub missing: Vec<MissingAttribute>,
     /// Wrong tokens and passwords, at all ports.
@@ -129,7 +129,7 @@ pub struct Used {
 
 /// A count, and how fast it has grown over the last ten seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Rate {
+pub struct CountAndRate {
     /// Since the start.
     pub total: u64,
     /// Growth in a second.
@@ -143,7 +143,7 @@ impl Status {
         let reloads = &service.control.reloads;
         let now = service.clock.now();
         let share = default_limit_keys_max(usage.keys_max);
-        let [checks, denials] = vitals.rates(Sample::take(service));
+        let [checks, denials] = vitals.rates(VitalsSample::take(service));
         let limits = loaded.policy.limits().iter().map(|limit| LimitStatus {
             api: limit.api.to_string(),
             name: limit.name.to_string(),

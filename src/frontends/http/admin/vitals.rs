@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use crate::engine::charge::LimitId;
 use crate::engine::time::{Nanos, Timestamp, UtcTime};
-use crate::frontends::Door;
+use crate::frontends::PortAccess;
 use crate::metrics::cells::{OutcomeLabel, Protocol};
 use crate::service::{Connections, Service};
 
 use super::CONNECTIONS_MAX;
-use super::status::Rate;
+use super::status::CountAndRate;
 
 /// The time over which rates are averaged.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
@@ -30,14 +30,14 @@ pub struct Vitals {
     pub is_serving: AtomicBool,
     /// Connections of the port.
     own_connections: Arc<Connections>,
-    /// The port's door, whose certificates are those of all ports.
-    door: Arc<Door>,
-    samples: Mutex<VecDeque<Sample>>,
+    /// Who may use the port. Its certificates are those of all ports.
+    port_access: Arc<PortAccess>,
+    samples: Mutex<VecDeque<VitalsSample>>,
 }
 
 /// Totals at one time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Sample {
+pub(super) struct VitalsSample {
     /// The service's uptime.
     pub(super) at: Timestamp,
     pub(super) checks: u64,
@@ -45,15 +45,15 @@ pub(super) struct Sample {
 }
 
 impl Vitals {
-    /// Begins with a service that starts now. `door` is the port's.
-    pub fn start(service: &Service, door: Arc<Door>) -> Self {
-        let sample = Sample::take(service);
+    /// Begins with a service that starts now. `port_access` is the port's.
+    pub fn start(service: &Service, port_access: Arc<PortAccess>) -> Self {
+        let sample = VitalsSample::take(service);
         Self {
             wall_offset_nanos: AtomicI64::new(0),
             is_replaying: AtomicBool::new(false),
             is_serving: AtomicBool::new(false),
             own_connections: Connections::new(CONNECTIONS_MAX),
-            door,
+            port_access,
             samples: Mutex::new(VecDeque::from([sample])),
         }
     }
@@ -62,7 +62,7 @@ impl Vitals {
     pub fn observe(&self, service: &Service, wall_offset_nanos: i64) {
         self.wall_offset_nanos.store(wall_offset_nanos, Ordering::Relaxed);
         let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
-        add(&mut samples, Sample::take(service));
+        add(&mut samples, VitalsSample::take(service));
     }
 
     /// The connections of a protocol.
@@ -82,7 +82,7 @@ impl Vitals {
 
     /// The files with certificates, and when the first certificate in each expires.
     pub(super) fn certificates(&self) -> Vec<(&'static str, UtcTime)> {
-        self.door.certificates()
+        self.port_access.certificates()
     }
 
     /// How far the system's wall clock is ahead of the service's.
@@ -91,13 +91,13 @@ impl Vitals {
     }
 
     /// Checks and denials so far, each with its rate over the last [`RATE_WINDOW`].
-    pub(super) fn rates(&self, now: Sample) -> [Rate; 2] {
+    pub(super) fn rates(&self, now: VitalsSample) -> [CountAndRate; 2] {
         let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         rates(&samples, now)
     }
 }
 
-impl Sample {
+impl VitalsSample {
     /// The totals now. Checks of inline limits are counted with their limits, all others with their
     /// APIs.
     pub(super) fn take(service: &Service) -> Self {
@@ -120,7 +120,7 @@ fn window() -> Nanos {
 }
 
 /// Adds a sample, and drops those that no rate needs any more.
-fn add(samples: &mut VecDeque<Sample>, sample: Sample) {
+fn add(samples: &mut VecDeque<VitalsSample>, sample: VitalsSample) {
     samples.push_back(sample);
     // The window begins at the last sample that is as old as the window, so that one stays.
     while samples.len() > SAMPLES_MAX
@@ -130,10 +130,10 @@ fn add(samples: &mut VecDeque<Sample>, sample: Sample) {
     }
 }
 
-fn rates(samples: &VecDeque<Sample>, now: Sample) -> [Rate; 2] {
+fn rates(samples: &VecDeque<VitalsSample>, now: VitalsSample) -> [CountAndRate; 2] {
     let first = samples.front().copied().unwrap_or(now);
     let seconds = now.at.since(first.at).get() as f64 / 1e9;
-    let rate = |now: u64, then: u64| Rate {
+    let rate = |now: u64, then: u64| CountAndRate {
         total: now,
         per_second: if seconds > 0.0 { now.saturating_sub(then) as f64 / seconds } else { 0.0 },
     };
@@ -144,15 +144,19 @@ fn rates(samples: &VecDeque<Sample>, now: Sample) -> [Rate; 2] {
 mod tests {
     use super::*;
 
-    fn at(millis: u64, checks: u64) -> Sample {
-        Sample { at: Timestamp::from_nanos(1 + millis * 1_000_000), checks, denials: checks / 10 }
+    fn at(millis: u64, checks: u64) -> VitalsSample {
+        VitalsSample {
+            at: Timestamp::from_nanos(1 + millis * 1_000_000),
+            checks,
+            denials: checks / 10,
+        }
     }
 
     #[test]
     fn a_rate_is_that_of_the_last_ten_seconds() {
         let mut samples = VecDeque::from([at(0, 0)]);
-        assert_eq!(rates(&samples, at(0, 0))[0], Rate { total: 0, per_second: 0.0 });
-        assert_eq!(rates(&samples, at(500, 50))[0], Rate { total: 50, per_second: 100.0 });
+        assert_eq!(rates(&samples, at(0, 0))[0], CountAndRate { total: 0, per_second: 0.0 });
+        assert_eq!(rates(&samples, at(500, 50))[0], CountAndRate { total: 50, per_second: 100.0 });
         // 100 a second for 20 s, then 1,000 a second for 10 s.
         for second in 1..=20 {
             add(&mut samples, at(second * 1000, second * 100));
@@ -162,7 +166,10 @@ mod tests {
         }
         assert_eq!(
             rates(&samples, at(30_000, 12_000)),
-            [Rate { total: 12_000, per_second: 1000.0 }, Rate { total: 1200, per_second: 100.0 }]
+            [
+                CountAndRate { total: 12_000, per_second: 1000.0 },
+                CountAndRate { total: 1200, per_second: 100.0 }
+            ]
         );
     }
 

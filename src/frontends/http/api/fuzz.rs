@@ -9,9 +9,9 @@ use hyper::header::{HOST, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Request, StatusCode};
 
 use crate::frontends::Client;
+use crate::frontends::connection_slots::ConnectionSlot;
 use crate::frontends::http::hosts::Hosts;
 use crate::frontends::http::router::answer;
-use crate::frontends::places::Place;
 use crate::metrics::cells::Protocol;
 use crate::policy::Rights;
 use crate::service::SharedDecider;
@@ -39,7 +39,7 @@ pub(crate) fn http(input: &[u8]) {
         let mut request = Request::post(path).body(Full::new(body)).expect("the path is right");
         *request.headers_mut() = headers;
         request.headers_mut().entry(HOST).or_insert(HeaderValue::from_static("localhost"));
-        let response = wait(answer(&port, &client, &Place::default(), request));
+        let response = wait(answer(&port, &client, &ConnectionSlot::default(), request));
         assert_ne!(response.status(), StatusCode::NOT_FOUND, "{path}");
     };
     let paths = ["/v1/check", "/v1/peek", "/v1/batch", "/v1/adjust", "/v1/release", "/v1/report"];

@@ -16,7 +16,7 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::frontends::listener::{Door, Frontend, Listener};
+use crate::frontends::listener::{Frontend, Listener, PortAccess};
 use crate::metrics::cells::Protocol;
 use crate::policy::{Principals, Rights};
 use crate::service::{Service, SharedDecider, ShownToken};
@@ -25,7 +25,7 @@ use super::checks::{self, Decides};
 use super::connection::{Maxima, refuse, serve};
 use super::hosts::Hosts;
 use super::reservations;
-use super::router::{Port, Route};
+use super::router::{HttpRoute, Port};
 
 pub use forwarded::{Forwarded, header_of};
 
@@ -37,20 +37,20 @@ struct ApiPort {
 }
 
 impl Port for ApiPort {
-    const ROUTES: &'static [Route<Self>] = &[
-        Route::post("/v1/check", &checks::check::<Self>).needs(Rights::CHECK),
-        Route::post("/v1/peek", &checks::peek::<Self>).needs(Rights::PEEK),
+    const ROUTES: &'static [HttpRoute<Self>] = &[
+        HttpRoute::post("/v1/check", &checks::check::<Self>).needs(Rights::CHECK),
+        HttpRoute::post("/v1/peek", &checks::peek::<Self>).needs(Rights::PEEK),
         // Each check of a batch needs its own right.
-        Route::post("/v1/batch", &checks::batch::<Self>),
-        Route::post("/v1/report", &checks::report::<Self>).needs(Rights::CHECK),
-        Route::any_method("/v1/report/{api}", &forward_auth::report).needs(Rights::CHECK),
-        Route::post("/v1/reserve", &reservations::reserve::<Self>).needs(Rights::CHECK),
-        Route::post("/v1/prolong", &reservations::prolong::<Self>).needs(Rights::CHECK),
-        Route::post("/v1/settle", &reservations::settle::<Self>).needs(Rights::CHECK),
-        Route::post("/v1/cancel", &reservations::cancel::<Self>).needs(Rights::CHECK),
-        Route::post("/v1/adjust", &checks::adjust::<Self>).needs(Rights::ADJUST),
-        Route::post("/v1/release", &checks::release::<Self>).needs(Rights::PERMITS),
-        Route::any_method("/v1/authorize/{api}", &forward_auth::authorize).needs(Rights::CHECK),
+        HttpRoute::post("/v1/batch", &checks::batch::<Self>),
+        HttpRoute::post("/v1/report", &checks::report::<Self>).needs(Rights::CHECK),
+        HttpRoute::any_method("/v1/report/{api}", &forward_auth::report).needs(Rights::CHECK),
+        HttpRoute::post("/v1/reserve", &reservations::reserve::<Self>).needs(Rights::CHECK),
+        HttpRoute::post("/v1/prolong", &reservations::prolong::<Self>).needs(Rights::CHECK),
+        HttpRoute::post("/v1/settle", &reservations::settle::<Self>).needs(Rights::CHECK),
+        HttpRoute::post("/v1/cancel", &reservations::cancel::<Self>).needs(Rights::CHECK),
+        HttpRoute::post("/v1/adjust", &checks::adjust::<Self>).needs(Rights::ADJUST),
+        HttpRoute::post("/v1/release", &checks::release::<Self>).needs(Rights::PERMITS),
+        HttpRoute::any_method("/v1/authorize/{api}", &forward_auth::authorize).needs(Rights::CHECK),
     ];
 
     const MAXIMA: Maxima = Maxima {
@@ -62,7 +62,7 @@ impl Port for ApiPort {
         connection_time: Duration::from_secs(3600),
         close_time: Duration::from_secs(2),
         http2: true,
-        places: None,
+        slots: None,
     };
 
     fn principals(&self) -> Arc<Principals> {
@@ -99,7 +99,7 @@ impl Decides for ApiPort {
 /// The operating system's: mostly that the address is taken.
 pub fn open(
     address: SocketAddr,
-    door: Arc<Door>,
+    port_access: Arc<PortAccess>,
     threads: NonZeroUsize,
     grace: Duration,
     forwarded: Forwarded,
@@ -120,5 +120,5 @@ pub fn open(
         refuse: Arc::new(refuse),
         serve: Arc::new(serve_thread),
     };
-    Listener::open(frontend, address, door, threads, grace)
+    Listener::open(frontend, address, port_access, threads, grace)
 }

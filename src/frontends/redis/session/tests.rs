@@ -17,7 +17,7 @@ use crate::engine::dose::dose;
 use crate::engine::key::Seed;
 use crate::engine::table::Stamp;
 use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
-use crate::frontends::listener::Door;
+use crate::frontends::listener::PortAccess;
 use crate::metrics::cells::Protocol;
 use crate::policy::{Policy, Principal, Source};
 use crate::service::fuzz::{self, Kind, wait};
@@ -48,7 +48,7 @@ struct TestClient {
     service: Arc<Service>,
     decider: Arc<SharedDecider>,
     session: Session,
-    command: Command,
+    command: RedisCommand,
     queue: ReplyQueue,
     unread: Vec<u8>,
     nanos: u64,
@@ -69,14 +69,14 @@ impl TestClient {
             apis: Box::default(),
         });
         let everybody = if password.is_some() { Rights::NONE } else { Rights::ALL };
-        let door = Door::new(None, true, everybody, own.collect());
+        let port_access = PortAccess::new(None, true, everybody, own.collect());
         let session =
-            Session::new(1, Client::new(Arc::new(door), ([127, 0, 0, 1], 9).into(), None));
+            Session::new(1, Client::new(Arc::new(port_access), ([127, 0, 0, 1], 9).into(), None));
         Self {
             service,
             decider,
             session,
-            command: Command::default(),
+            command: RedisCommand::default(),
             queue: ReplyQueue::default(),
             unread: Vec::new(),
             nanos: 1_000_000_000,

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::frontends::Door;
+use crate::frontends::PortAccess;
 use crate::policy::{Principal, Principals, Rights, parse_token};
 use crate::tls::digest;
 
@@ -19,7 +19,7 @@ impl Setup<'_> {
     ///
     /// # Errors
     /// A file with a token or a password cannot be used.
-    pub(super) fn door(&self, port: &str) -> Result<Arc<Door>, StartError> {
+    pub(super) fn port_access(&self, port: &str) -> Result<Arc<PortAccess>, StartError> {
         let config = self.config;
         let is_open = config.is_open(port);
         let mut own = Principals::default();
@@ -40,7 +40,7 @@ impl Setup<'_> {
             }
             _ => USUAL,
         };
-        Ok(Arc::new(Door::new(self.tls.clone(), is_open, rights, own)))
+        Ok(Arc::new(PortAccess::new(self.tls.clone(), is_open, rights, own)))
     }
 }
 

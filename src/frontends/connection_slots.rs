@@ -1,6 +1,6 @@
 //! Keeps room for new connections. Whoever reaches a port can open connections and then send
 //! nothing, or half a request. If these kept others out, a health probe would get no answer, and an
-//! orchestrator would restart a healthy node. So a new connection takes the place of an old one.
+//! orchestrator would restart a healthy node. So a new connection takes the slot of an old one.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -19,20 +19,20 @@ const FAMILIAR_MAX: usize = 1024;
 
 /// This many connections of a familiar address do not count against it, because a gateway opens its
 /// whole pool at once.
-const FAMILIAR_PLACES: usize = 32;
+const FAMILIAR_SLOTS: usize = 32;
 
-/// Connections of one thread that can lose their place.
+/// Connections of one thread that can lose their slot.
 #[derive(Default)]
-pub(super) struct Places {
+pub(super) struct ConnectionSlots {
     /// The oldest first, each with the number of its client's address.
-    places: RefCell<Vec<(u64, Weak<Place>)>>,
+    slots: RefCell<Vec<(u64, Weak<ConnectionSlot>)>>,
     /// Addresses from which a client has shown a certificate.
     familiar: RefCell<BTreeSet<u64>>,
 }
 
-/// The place of one connection. Dropping it makes room.
+/// The slot of one connection. Dropping it makes room.
 #[derive(Default)]
-pub(super) struct Place {
+pub(super) struct ConnectionSlot {
     /// Whether the server works on a request. Otherwise it waits for the client.
     pub(super) is_working: Cell<bool>,
     /// Whether the answer to the latest request may take long. The connection then stays open until
@@ -41,9 +41,9 @@ pub(super) struct Place {
     taken: Rc<Notify>,
 }
 
-impl Places {
+impl ConnectionSlots {
     /// Notes that a client at this address has shown a certificate.
-    pub(super) fn welcome(&self, client: IpAddr) {
+    pub(super) fn mark_familiar(&self, client: IpAddr) {
         let mut familiar = self.familiar.borrow_mut();
         if familiar.len() >= FAMILIAR_MAX {
             familiar.clear();
@@ -51,36 +51,36 @@ impl Places {
         familiar.insert(client_number(client));
     }
 
-    /// Gives a new connection a place. If there are `max` others, one of them is evicted.
+    /// Gives a new connection a slot. If there are `max` others, one of them is evicted.
     /// Connections that wait for their client go first, then those from the address with the most
     /// connections, then the oldest. So a flood evicts its own connections, and not that of a
     /// distant client with a slow handshake.
-    pub(super) fn take(&self, max: usize, client: IpAddr) -> Rc<Place> {
-        let (mut places, familiar) = (self.places.borrow_mut(), self.familiar.borrow());
-        places.retain(|(_, place)| place.strong_count() > 0);
-        if places.len() >= max {
-            let mut all: Vec<u64> = places.iter().map(|(client, _)| *client).collect();
+    pub(super) fn take(&self, max: usize, client: IpAddr) -> Rc<ConnectionSlot> {
+        let (mut slots, familiar) = (self.slots.borrow_mut(), self.familiar.borrow());
+        slots.retain(|(_, slot)| slot.strong_count() > 0);
+        if slots.len() >= max {
+            let mut all: Vec<u64> = slots.iter().map(|(client, _)| *client).collect();
             all.sort_unstable();
             let count = |of| all.partition_point(|it| it <= of) - all.partition_point(|it| it < of);
-            let free = |of| if familiar.contains(of) { FAMILIAR_PLACES } else { 0 };
-            let oldest = places.iter().enumerate().min_by_key(|&(_, (client, place))| {
+            let free = |of| if familiar.contains(of) { FAMILIAR_SLOTS } else { 0 };
+            let oldest = slots.iter().enumerate().min_by_key(|&(_, (client, slot))| {
                 (
-                    place.upgrade().is_some_and(|place| place.is_working.get()),
+                    slot.upgrade().is_some_and(|slot| slot.is_working.get()),
                     Reverse(count(client).saturating_sub(free(client))),
                 )
             });
             let oldest = oldest.map_or(0, |(index, _)| index);
-            if let Some(oldest) = places.remove(oldest).1.upgrade() {
+            if let Some(oldest) = slots.remove(oldest).1.upgrade() {
                 oldest.taken.notify_one();
             }
         }
-        let place = Rc::new(Place::default());
-        places.push((client_number(client), Rc::downgrade(&place)));
-        place
+        let slot = Rc::new(ConnectionSlot::default());
+        slots.push((client_number(client), Rc::downgrade(&slot)));
+        slot
     }
 }
 
-impl Place {
+impl ConnectionSlot {
     /// Completes once `stays` is false. Checks it every `interval`.
     pub(super) async fn may_end(&self, interval: Duration) {
         while self.stays.get() {
@@ -88,7 +88,7 @@ impl Place {
         }
     }
 
-    /// Waits until a newer connection takes the place. Never completes if the place is dropped
+    /// Waits until a newer connection takes the slot. Never completes if the slot is dropped
     /// before.
     pub(super) fn taken(&self) -> impl Future<Output = ()> + use<> {
         let taken = Rc::clone(&self.taken);
@@ -103,9 +103,9 @@ mod tests {
 
     use super::*;
 
-    fn is_lost(place: &Place) -> bool {
+    fn is_lost(slot: &ConnectionSlot) -> bool {
         let context = &mut Context::from_waker(Waker::noop());
-        pin!(place.taken()).as_mut().poll(context).is_ready()
+        pin!(slot.taken()).as_mut().poll(context).is_ready()
     }
 
     fn address(host: u8) -> IpAddr {
@@ -115,32 +115,32 @@ mod tests {
     /// Regression: under 4,000 connections a second, no handshake of 200 ms was ever finished.
     #[test]
     fn a_flood_pushes_out_only_its_own_connections() {
-        let places = Places::default();
-        let distant = places.take(8, address(0));
-        let flood: Vec<_> = (0..100).map(|at| places.take(8, address(1 + at % 6))).collect();
+        let slots = ConnectionSlots::default();
+        let distant = slots.take(8, address(0));
+        let flood: Vec<_> = (0..100).map(|at| slots.take(8, address(1 + at % 6))).collect();
         assert!(!is_lost(&distant));
-        assert_eq!(flood.iter().filter(|place| !is_lost(place)).count(), 7);
+        assert_eq!(flood.iter().filter(|slot| !is_lost(slot)).count(), 7);
     }
 
     /// Regression: in a flood from many addresses, a gateway with four connections had the most.
     #[test]
     fn a_familiar_gateway_keeps_its_pool() {
-        let places = Places::default();
-        places.welcome(address(0));
-        let pool = [(); 4].map(|()| places.take(8, address(0)));
-        let _flood: Vec<_> = (1..100).map(|host| places.take(8, address(host))).collect();
-        assert!(!pool.iter().any(|place| is_lost(place)));
+        let slots = ConnectionSlots::default();
+        slots.mark_familiar(address(0));
+        let pool = [(); 4].map(|()| slots.take(8, address(0)));
+        let _flood: Vec<_> = (1..100).map(|host| slots.take(8, address(host))).collect();
+        assert!(!pool.iter().any(|slot| is_lost(slot)));
     }
 
     #[test]
-    fn a_new_connection_takes_the_place_of_the_oldest_that_waits() {
-        let places = Places::default();
-        let [works, leaves, waits] = [(); 3].map(|()| places.take(3, address(0)));
+    fn a_new_connection_takes_the_slot_of_the_oldest_that_waits() {
+        let slots = ConnectionSlots::default();
+        let [works, leaves, waits] = [(); 3].map(|()| slots.take(3, address(0)));
         works.is_working.set(true);
         drop(leaves);
-        let first = places.take(3, address(0));
+        let first = slots.take(3, address(0));
         assert!(!is_lost(&waits));
-        let second = places.take(3, address(0));
+        let second = slots.take(3, address(0));
         assert_eq!(
             [works, waits, first, second].map(|of| is_lost(&of)),
             [false, true, false, false]
