@@ -27,8 +27,8 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use tollkeeper::disk::{
-    DataDirectory, Directory, Header, InstanceIdentity, PendingSnapshot, Restore, SnapshotMetadata,
-    WrittenSnapshot, pacer,
+    DataDirectory, Directory, InstanceIdentity, PendingSnapshot, Restore, SnapshotHeader,
+    SnapshotMetadata, WrittenSnapshot, pacer,
 };
 use tollkeeper::engine::charge::{Charge, LimitId};
 use tollkeeper::engine::key::{KeySpace, Seed};
@@ -155,7 +155,7 @@ fn save(
 ) -> WrittenSnapshot {
     let moment = PendingSnapshot::mark(Arc::clone(table), 1 << 23).expect("one at a time");
     let identity = home.identity();
-    let header = Header {
+    let header = SnapshotHeader {
         instance: identity.id,
         seed: identity.seed,
         number: home.next_number(),

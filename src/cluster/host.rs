@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 
 use crate::clock::{ClockReading, SystemClock};
-use crate::disk::{Header, SnapshotMetadata, Storage};
+use crate::disk::{SnapshotHeader, SnapshotMetadata, Storage};
 use crate::engine::group::{AppliedGroup, Group};
 use crate::engine::mutant::{Mutant, planted};
 use crate::engine::reservation::{Reservation, Reservations};
@@ -60,7 +60,7 @@ pub trait Host: Send + Sync + 'static {
 
     /// Everything in a snapshot except the counters. Completes `header`, and returns policy,
     /// overrides and identities as bytes that only the host understands.
-    fn snapshot_metadata(&self, header: Header) -> (SnapshotMetadata, Vec<u8>);
+    fn snapshot_metadata(&self, header: SnapshotHeader) -> (SnapshotMetadata, Vec<u8>);
 
     /// Checks that [`Host::restore`] can use these bytes of a snapshot.
     ///

@@ -14,7 +14,7 @@ use openraft::{EntryPayload, OptionalSend};
 
 use crate::clock::SystemClock;
 use crate::disk::{
-    DataDirectory, Header, InstanceIdentity, PendingSnapshot, SnapshotMetadata, Totals,
+    DataDirectory, InstanceIdentity, PendingSnapshot, SnapshotHeader, SnapshotMetadata, Totals,
     VerifiedSnapshot, WriteError, pacer,
 };
 use crate::engine::group::{AppliedGroup, Group, Outcomes, Undecided};
@@ -361,7 +361,7 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
         let meta =
             SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
         let identity = self.identity;
-        let header = Header {
+        let header = SnapshotHeader {
             instance: identity.id,
             seed: identity.seed,
             number: 0,

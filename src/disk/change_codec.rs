@@ -14,7 +14,7 @@ use crate::policy::{
     SetCounters,
 };
 
-use super::encoding::{Reader, put_u64s};
+use super::encoding::{ByteReader, put_u64s};
 use super::layout::limit_kind;
 
 /// The most bytes of one change. The frontends refuse a change well before it has so many.
@@ -175,7 +175,7 @@ fn quota_numbers(quota: &Quota) -> [u64; 5] {
 /// # Errors
 /// What is wrong with the bytes.
 pub(super) fn read_change(kind: u16, payload: &[u8]) -> Result<OperatorChange, &'static str> {
-    let mut fields = Fields(Reader(payload));
+    let mut fields = FieldReader(ByteReader(payload));
     let change = match kind {
         kind::SET_OVERRIDE => OperatorChange::SetOverride(fields.override_record()?),
         kind::REMOVE_OVERRIDE => OperatorChange::RemoveOverride {
@@ -206,12 +206,13 @@ pub(super) fn read_change(kind: u16, payload: &[u8]) -> Result<OperatorChange, &
     if fields.0.0.is_empty() { Ok(change) } else { Err("bytes follow after the end of the change") }
 }
 
-/// Reads the fields of a change. Unlike [`Reader`], it returns an error at the end of the bytes.
-struct Fields<'a>(Reader<'a>);
+/// Reads the fields of a change. Unlike [`ByteReader`], it returns an error at the end of the
+/// bytes.
+struct FieldReader<'a>(ByteReader<'a>);
 
 const CUT_OFF: &str = "the change is cut off";
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], &'static str> {
         if self.0.0.len() < N { Err(CUT_OFF) } else { Ok(self.0.array()) }
     }

@@ -17,7 +17,7 @@ use crate::engine::time::{Timestamp, UtcTime};
 use crate::policy::OperatorChange;
 
 use super::change_codec::{CHANGE_BYTES_MAX, put_change, read_change};
-use super::encoding::{Reader, checksum_mismatch, put_u64s, u32_at};
+use super::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
 use super::storage::{File, Storage};
 
 /// Name of the file.
@@ -146,7 +146,7 @@ impl RecordHeader {
     /// Reads the fields without verifying a checksum.
     fn read(bytes: &[u8]) -> Option<Self> {
         let header = bytes.first_chunk::<RECORD_HEADER_BYTES>()?;
-        let mut reader = Reader(&header[4..]);
+        let mut reader = ByteReader(&header[4..]);
         let (kind, zero) = (reader.u16(), reader.u16());
         let (length, payload_checksum) = (reader.u32(), reader.u32());
         let number = reader.u64();
@@ -178,7 +178,7 @@ fn verify(bytes: &[u8], instance: [u8; 16]) -> Result<(usize, ChangeStamp), Chan
     if header[..8] != MAGIC {
         return Err(damage(0, "the file does not begin with `TKHAND`".to_owned()));
     }
-    let mut reader = Reader(&header[8..]);
+    let mut reader = ByteReader(&header[8..]);
     let version = reader.u32();
     if version != VERSION {
         let what = format!("format version is {version}, but this program reads {VERSION}");

@@ -10,9 +10,9 @@ pub(super) fn put_u64s(out: &mut Vec<u8>, numbers: &[u64]) {
 
 /// The bytes that are still to be read. Past their end it reads zeros, so the caller checks lengths
 /// first.
-pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+pub(super) struct ByteReader<'a>(pub(super) &'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> ByteReader<'a> {
     #[inline]
     pub(super) fn array<const N: usize>(&mut self) -> [u8; N] {
         let Some((array, rest)) = self.0.split_first_chunk::<N>() else {
@@ -47,11 +47,11 @@ impl<'a> Reader<'a> {
 }
 
 pub(super) fn u32_at(bytes: &[u8], offset: usize) -> u32 {
-    Reader(&bytes[offset..]).u32()
+    ByteReader(&bytes[offset..]).u32()
 }
 
 pub(super) fn u64_at(bytes: &[u8], offset: usize) -> u64 {
-    Reader(&bytes[offset..]).u64()
+    ByteReader(&bytes[offset..]).u64()
 }
 
 /// Describes a wrong checksum in an error.

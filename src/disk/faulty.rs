@@ -16,7 +16,7 @@ const SECTOR: usize = 512;
 
 /// The disk. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct FaultyDisk(Arc<Mutex<State>>);
+pub(crate) struct FaultyDisk(Arc<Mutex<DiskState>>);
 
 /// What goes wrong. Operations are numbered from 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(crate) enum Fault {
 }
 
 #[derive(Default)]
-struct State {
+struct DiskState {
     files: Vec<Inode>,
     /// The file names as programs see them, each with its index in `files`.
     names: BTreeMap<String, usize>,
@@ -118,15 +118,15 @@ impl FaultyDisk {
             }
         }
         let synced_names = names.clone();
-        Self(Arc::new(Mutex::new(State { files, names, synced_names, ..State::default() })))
+        Self(Arc::new(Mutex::new(DiskState { files, names, synced_names, ..DiskState::default() })))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock().unwrap()
     }
 
     /// Counts an operation, and fails if a fault is due.
-    fn start_operation(&self) -> io::Result<MutexGuard<'_, State>> {
+    fn start_operation(&self) -> io::Result<MutexGuard<'_, DiskState>> {
         let mut state = self.state();
         if state.has_crashed {
             return Err(io::Error::other("power is off"));
@@ -198,7 +198,7 @@ impl NameChange {
     }
 }
 
-impl State {
+impl DiskState {
     fn change(&mut self, change: NameChange) {
         change.apply(&mut self.names);
         self.changed_names.push(change);
@@ -268,8 +268,9 @@ impl FaultyFile {
     /// Writes at this offset, or at the end of the file.
     fn write_some(&self, bytes: &[u8], offset: Option<u64>) -> io::Result<usize> {
         let state = self.disk.start_operation();
-        let at =
-            |state: &State| offset.map_or(state.files[self.inode].bytes.len(), |at| at as usize);
+        let at = |state: &DiskState| {
+            offset.map_or(state.files[self.inode].bytes.len(), |at| at as usize)
+        };
         let Ok(mut state) = state else {
             // Half of the data was written to the page cache before the failure.
             let error = state.err();

@@ -15,7 +15,7 @@ use crate::engine::quota::Kind;
 use crate::engine::session::WINDOW;
 use crate::engine::time::{Timestamp, UtcTime};
 
-use super::encoding::{Reader, checksum_mismatch, put_u64s, u32_at};
+use super::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
 use super::instance;
 
 pub(super) use records::{
@@ -51,7 +51,7 @@ pub(super) const SECTION_BYTES: usize = 256 << 10;
 
 /// The first part of a snapshot: whose it is, and when it was taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Header {
+pub struct SnapshotHeader {
     /// The instance that wrote the snapshot.
     pub instance: [u8; 16],
     /// The seed from which the keys of the counters derive.
@@ -101,7 +101,7 @@ pub enum SectionKind {
     /// Reservations.
     Reservations = 10,
     /// Keys of Redis clients.
-    Stored = 16,
+    RedisKeys = 16,
     /// Totals.
     End = 255,
 }
@@ -118,7 +118,7 @@ impl SectionKind {
         Self::Cluster,
         Self::SessionPermits,
         Self::Reservations,
-        Self::Stored,
+        Self::RedisKeys,
         Self::End,
     ];
 
@@ -135,7 +135,7 @@ impl SectionKind {
             Self::Cluster => "cluster",
             Self::SessionPermits => "permits of sessions",
             Self::Reservations => "reservations",
-            Self::Stored => "keys of Redis clients",
+            Self::RedisKeys => "keys of Redis clients",
             Self::End => "end",
         }
     }
@@ -150,7 +150,7 @@ impl SectionKind {
             Self::Shares => Some(SHARE_BYTES),
             Self::Sessions => Some(SESSION_BYTES),
             Self::SessionPermits => Some(SESSION_PERMIT_BYTES),
-            Self::Stored => None,
+            Self::RedisKeys => None,
             Self::End => Some(END_BYTES),
         }
     }
@@ -192,7 +192,7 @@ impl Totals {
             SectionKind::Cells => self.cells += records,
             SectionKind::Rings => self.rings += records,
             SectionKind::Shares => self.shares += records,
-            SectionKind::Stored => self.stored += records,
+            SectionKind::RedisKeys => self.stored += records,
             SectionKind::Sessions => self.sessions += records,
             _ => {}
         }
@@ -238,7 +238,7 @@ impl fmt::Display for Damage {
     }
 }
 
-impl Header {
+impl SnapshotHeader {
     /// Encodes the header.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut out = Vec::with_capacity(HEADER_BYTES);
@@ -281,7 +281,7 @@ impl Header {
             let what = "the file is not a snapshot: it does not begin with `TKSNAP`";
             return Err(damage(0, what.to_owned()));
         }
-        let mut reader = Reader(&bytes[8..]);
+        let mut reader = ByteReader(&bytes[8..]);
         let version = reader.u32();
         if version != VERSION {
             let what = format!("format version is {version}, but this program reads {VERSION}");

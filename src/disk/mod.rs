@@ -55,7 +55,7 @@ pub use error::DiskError;
 pub use files::{Directory, DiskSpace, MappedFile, boot_id};
 pub use instance::{InstanceIdentity, format_id};
 pub use layout::{
-    Damage, Header, LimitName, Outline, Section, SectionKind, Totals, VERSION, verify,
+    Damage, LimitName, Outline, Section, SectionKind, SnapshotHeader, Totals, VERSION, verify,
 };
 pub use relocate::{UNFINISHED_FOLDER, has_instance, move_in, move_out};
 pub use snapshot::{

@@ -30,8 +30,9 @@ use crate::engine::time::Nanos;
 
 use super::encoding::put_u64s;
 use super::layout::{
-    Damage, Encoder, Header, LimitName, Outline, SECTION_BYTES, Section, SectionKind, Totals,
-    put_counter, put_limit, put_session, put_session_permits, put_window, read_outline, section_of,
+    Damage, Encoder, LimitName, Outline, SECTION_BYTES, Section, SectionKind, SnapshotHeader,
+    Totals, put_counter, put_limit, put_session, put_session_permits, put_window, read_outline,
+    section_of,
 };
 use super::storage::{File, Storage};
 
@@ -132,7 +133,7 @@ impl<T: Deref<Target = Table>> PendingSnapshot<T> {
 /// Everything in a snapshot except the counters.
 pub struct SnapshotMetadata {
     /// The header.
-    pub header: Header,
+    pub header: SnapshotHeader,
     /// Names of the limits to which counters refer by number.
     pub limits: Vec<LimitName>,
     /// Sessions.
@@ -218,11 +219,11 @@ pub(super) fn write<S: Storage, T: Deref<Target = Table>>(
         entry.encode(&mut stored.payload);
         stored.count += 1;
         if stored.payload.len() >= SECTION_BYTES {
-            out.put(SectionKind::Stored, false, &mut stored)?;
+            out.put(SectionKind::RedisKeys, false, &mut stored)?;
             pace();
         }
     }
-    out.put(SectionKind::Stored, false, &mut stored)?;
+    out.put(SectionKind::RedisKeys, false, &mut stored)?;
     let (totals, end) = out.encoder.end();
     out.file.write_all(&end)?;
     out.file.sync()?;
@@ -437,7 +438,7 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             .sections_of(SectionKind::Windows)
             .flat_map(|section| section.windows(&self.bytes))
             .collect();
-        for section in self.sections_of(SectionKind::Stored) {
+        for section in self.sections_of(SectionKind::RedisKeys) {
             section.load_stored(&self.bytes, &mut table.store())?;
         }
         let totals = self.outline.totals;

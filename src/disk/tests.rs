@@ -20,7 +20,7 @@ use super::data_directory::{DataDirectory, Restore};
 use super::error::DiskError;
 use super::faulty::{Fault, FaultyDisk};
 use super::instance::InstanceIdentity;
-use super::layout::{Header, LimitName, SectionKind, verify};
+use super::layout::{LimitName, SectionKind, SnapshotHeader, verify};
 use super::snapshot::{
     PendingSnapshot, SnapshotMetadata, VerifiedSnapshot, WriteError, WrittenSnapshot,
 };
@@ -111,7 +111,7 @@ fn remaining(table: &Table, numbers: u64, now: Now) -> Vec<u64> {
 }
 
 fn metadata(number: u64, now: Now, snapshot: &PendingSnapshot<Arc<Table>>) -> SnapshotMetadata {
-    let header = Header {
+    let header = SnapshotHeader {
         instance: [7; 16],
         seed: SEED,
         number,

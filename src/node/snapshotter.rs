@@ -14,8 +14,8 @@ use tokio::sync::oneshot;
 
 use crate::clock::{self, SystemClock};
 use crate::disk::{
-    DataDirectory, Directory, Header, LimitName, PreparedTable, SNAPSHOTS_KEPT, SnapshotMetadata,
-    pacer,
+    DataDirectory, Directory, LimitName, PreparedTable, SNAPSHOTS_KEPT, SnapshotHeader,
+    SnapshotMetadata, pacer,
 };
 use crate::engine::charge::LimitId;
 use crate::engine::quota::Kind;
@@ -192,7 +192,7 @@ impl Writer {
         drop((sessions, locked_reservations));
         let identity = self.home.identity();
         let number = self.home.next_number();
-        let header = Header {
+        let header = SnapshotHeader {
             instance: identity.id,
             seed: identity.seed,
             number,

@@ -8,7 +8,7 @@ use bytes::{Buf, Bytes};
 
 use crate::cluster::entry::ProposalId;
 use crate::cluster::host::{Audit, Host, SnapshotContents};
-use crate::disk::{Header, SnapshotMetadata};
+use crate::disk::{SnapshotHeader, SnapshotMetadata};
 use crate::engine::group::{AppliedGroup, Group};
 use crate::engine::key::Seed;
 use crate::engine::reservation::Reservations;
@@ -128,9 +128,9 @@ impl Host for SimHost {
         if change.len() == 8 { Ok(()) } else { Err("the change has another length".to_owned()) }
     }
 
-    fn snapshot_metadata(&self, header: Header) -> (SnapshotMetadata, Vec<u8>) {
+    fn snapshot_metadata(&self, header: SnapshotHeader) -> (SnapshotMetadata, Vec<u8>) {
         let (sessions_opened, sessions) = self.sessions.lock().unwrap().saved();
-        let header = Header { policy: self.policy_version(), sessions_opened, ..header };
+        let header = SnapshotHeader { policy: self.policy_version(), sessions_opened, ..header };
         let opaque = self.policy_version().to_le_bytes().to_vec();
         let (limits, reservations) = (limits::names(), self.reservations().saved());
         (SnapshotMetadata { header, limits, sessions, reservations, cluster: Vec::new() }, opaque)

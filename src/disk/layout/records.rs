@@ -1,7 +1,7 @@
 //! The records in the sections of a snapshot: counters, names of limits, lengths of windows,
 //! sessions, and the permits of sessions.
 
-use crate::disk::encoding::{Reader, put_u64s};
+use crate::disk::encoding::{ByteReader, put_u64s};
 use crate::engine::charge::LimitId;
 use crate::engine::kinds::{Ring, SUB_WINDOWS};
 use crate::engine::permit::PermitId;
@@ -108,7 +108,7 @@ pub(in crate::disk) fn put_session_permits(out: &mut Vec<u8>, session: &SavedSes
     session.permits.len() as u32
 }
 
-impl Reader<'_> {
+impl ByteReader<'_> {
     fn kind(&mut self) -> Result<Kind, &'static str> {
         limit_kind(self.u8()).ok_or("the kind of a limit is unknown")
     }

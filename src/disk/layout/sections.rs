@@ -5,7 +5,7 @@
 
 use core::ops::Range;
 
-use crate::disk::encoding::{Reader, checksum_mismatch, put_u64s, u32_at};
+use crate::disk::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
 use crate::engine::kinds::{Ring, SUB_WINDOWS};
 use crate::engine::reservation::Reservation;
 use crate::engine::session::{GivenPermit, RequestId, SavedSession};
@@ -14,8 +14,8 @@ use crate::engine::table::Counter;
 use crate::engine::time::Nanos;
 
 use super::{
-    Damage, END_BYTES, HEADER_BYTES, Header, LimitName, SECTION_HEADER_BYTES, SESSION_BYTES,
-    SESSION_PERMIT_BYTES, SectionKind, Totals, WINDOW_BYTES,
+    Damage, END_BYTES, HEADER_BYTES, LimitName, SECTION_HEADER_BYTES, SESSION_BYTES,
+    SESSION_PERMIT_BYTES, SectionKind, SnapshotHeader, Totals, WINDOW_BYTES,
 };
 
 const SECTION_MAGIC: [u8; 4] = *b"SECT";
@@ -41,7 +41,7 @@ pub struct Section {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outline {
     /// The header of the snapshot.
-    pub header: Header,
+    pub header: SnapshotHeader,
     /// All sections but the last.
     pub sections: Vec<Section>,
     /// The totals from the last section.
@@ -114,7 +114,7 @@ impl Encoder {
 /// # Errors
 /// The first damage.
 pub(in crate::disk) fn read_outline(bytes: &[u8]) -> Result<Outline, Damage> {
-    let (header, mut chain) = Header::decode(bytes)?;
+    let (header, mut chain) = SnapshotHeader::decode(bytes)?;
     let mut sections = Vec::new();
     let mut counted = Totals::default();
     let mut offset = HEADER_BYTES;
@@ -175,7 +175,7 @@ fn read_section(
         return Err(damage(None, offset, what));
     }
     *chain = found;
-    let mut reader = Reader(&header[4..]);
+    let mut reader = ByteReader(&header[4..]);
     let (kind, before_image) = (reader.u16(), reader.u16());
     let Some(kind) = SectionKind::ALL.into_iter().find(|known| *known as u16 == kind) else {
         return Err(damage(None, offset + 4, format!("kind {kind} is unknown")));
@@ -205,7 +205,7 @@ fn read_section(
 }
 
 fn read_totals(payload: &[u8], stored: u64) -> Totals {
-    let mut reader = Reader(payload);
+    let mut reader = ByteReader(payload);
     Totals {
         narrow: reader.u64(),
         cells: reader.u64(),
@@ -249,7 +249,7 @@ impl Section {
         mut each: impl FnMut(&Counter<'_>) -> Result<(), &'static str>,
     ) -> Result<(), Damage> {
         let payload = &bytes[self.payload.clone()];
-        let mut reader = Reader(payload);
+        let mut reader = ByteReader(payload);
         let mut ring = Ring { sub_ns: 0, newest: 0, counts: [0; SUB_WINDOWS], total: 0 };
         for _ in 0..self.records {
             let offset = payload.len() - reader.0.len();
@@ -274,7 +274,7 @@ impl Section {
         store: &mut Store,
     ) -> Result<(), Damage> {
         let payload = &bytes[self.payload.clone()];
-        let mut reader = Reader(payload);
+        let mut reader = ByteReader(payload);
         for _ in 0..self.records {
             let offset = payload.len() - reader.0.len();
             let damage = || self.damage(offset, "the key is malformed".to_owned());
@@ -289,7 +289,7 @@ impl Section {
     /// The first damage.
     pub fn limits(&self, bytes: &[u8]) -> Result<Vec<LimitName>, Damage> {
         let payload = &bytes[self.payload.clone()];
-        let mut reader = Reader(payload);
+        let mut reader = ByteReader(payload);
         let mut limits = Vec::new();
         for _ in 0..self.records {
             let offset = payload.len() - reader.0.len();
@@ -304,19 +304,19 @@ impl Section {
     /// The lengths in a section of windows.
     pub fn windows(&self, bytes: &[u8]) -> Vec<Nanos> {
         let records = bytes[self.payload.clone()].chunks_exact(WINDOW_BYTES);
-        records.map(|record| Nanos::new(Reader(record).u64())).collect()
+        records.map(|record| Nanos::new(ByteReader(record).u64())).collect()
     }
 
     /// The sessions in a section of sessions.
     pub fn sessions(&self, bytes: &[u8]) -> Vec<SavedSession> {
         let records = bytes[self.payload.clone()].chunks_exact(SESSION_BYTES);
-        records.map(|record| Reader(record).session()).collect()
+        records.map(|record| ByteReader(record).session()).collect()
     }
 
     /// The requests in a section of session permits, each with the permit that it was given.
     pub fn session_permits(&self, bytes: &[u8]) -> Vec<(RequestId, GivenPermit)> {
         let records = bytes[self.payload.clone()].chunks_exact(SESSION_PERMIT_BYTES);
-        records.map(|record| Reader(record).session_permit()).collect()
+        records.map(|record| ByteReader(record).session_permit()).collect()
     }
 
     /// Calls `each` with every reservation of the section. `each` returns whether it has room for
@@ -327,7 +327,7 @@ impl Section {
         mut each: impl FnMut(Reservation) -> bool,
     ) -> Result<(), Damage> {
         let payload = &bytes[self.payload.clone()];
-        let mut reader = Reader(payload);
+        let mut reader = ByteReader(payload);
         for _ in 0..self.records {
             let offset = payload.len() - reader.0.len();
             let read = Reservation::read(&mut || (reader.0.len() >= 8).then(|| reader.u64()));
@@ -341,7 +341,7 @@ impl Section {
     }
 
     /// Checks that nothing follows after the last record.
-    fn expect_end(&self, payload: &[u8], reader: &Reader<'_>) -> Result<(), Damage> {
+    fn expect_end(&self, payload: &[u8], reader: &ByteReader<'_>) -> Result<(), Damage> {
         if reader.0.is_empty() {
             return Ok(());
         }

@@ -69,7 +69,7 @@ use super::error::DiskError;
 use super::storage::Storage;
 
 use record::Record;
-use shared::{QueueItem, Shared};
+use shared::{QueueItem, SharedLog};
 
 pub use layout::{Tail, VERSION};
 pub use read_only::ReadOnlyLog;
@@ -85,7 +85,7 @@ pub use writer::Writer;
 
 /// An open log. Readers never wait for a sync.
 pub struct Log<S: Storage> {
-    shared: Arc<Shared<S::File>>,
+    shared: Arc<SharedLog<S::File>>,
     /// The directory, for messages.
     path: String,
     payload_max: usize,

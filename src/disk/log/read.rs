@@ -11,7 +11,7 @@ use super::files::Segment;
 use super::index::{INDEX_STEP_BYTES, IndexPoint};
 use super::layout::{RECORD_HEADER_BYTES, RecordHeader, segment_name};
 use super::record::{Entry, Record};
-use super::shared::Shared;
+use super::shared::SharedLog;
 
 /// The entries to return, up to a number of bytes.
 struct Batch {
@@ -34,7 +34,7 @@ impl Batch {
 
 /// See [`super::Log::read`].
 pub(super) fn read_entries<F: File>(
-    shared: &Shared<F>,
+    shared: &SharedLog<F>,
     path: &str,
     indices: Range<u64>,
     bytes_max: usize,

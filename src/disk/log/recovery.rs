@@ -15,7 +15,7 @@ use super::layout::{Location, Mark, SegmentHeader, Tail, UNFINISHED, segment_nam
 use super::record::Record;
 use super::replay::{Replayed, UnfinishedEnd, replay};
 use super::settings::{Durability, SEGMENT_BYTES_MIN, Settings};
-use super::shared::{Shared, SharedState};
+use super::shared::{SharedLog, SharedState};
 use super::state::LogState;
 use super::writer::Writer;
 
@@ -134,7 +134,7 @@ pub(super) fn recover<S: Storage>(
     };
     let mut writer = Writer {
         storage,
-        shared: Shared::new(SharedState::new(state, recent, index, files)),
+        shared: SharedLog::new(SharedState::new(state, recent, index, files)),
         durability: settings.durability,
         segment_bytes,
         on_failure: settings.on_failure,

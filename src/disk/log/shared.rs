@@ -39,13 +39,13 @@ impl QueueItem {
 
 /// The first error. It ends all writing, and every later caller gets a copy of it.
 #[derive(Clone, Debug)]
-pub(super) struct Failure {
+pub(super) struct WriteFailure {
     kind: io::ErrorKind,
     os_error: Option<i32>,
     text: String,
 }
 
-impl Failure {
+impl WriteFailure {
     pub(super) fn new(error: &io::Error) -> Self {
         Self { kind: error.kind(), os_error: error.raw_os_error(), text: error.to_string() }
     }
@@ -77,7 +77,7 @@ pub(super) struct SharedState<F> {
     urgent: usize,
     /// The number that the next record in the queue gets.
     pub(super) next_record: u64,
-    pub(super) failure: Option<Failure>,
+    pub(super) failure: Option<WriteFailure>,
     /// Whether a thread writes the log. Without one, callers never wait for room in the queue.
     pub(super) has_thread: bool,
     /// Whether the writer should write what is left, and then end.
@@ -86,7 +86,7 @@ pub(super) struct SharedState<F> {
     pub(super) is_closed: bool,
 }
 
-pub(super) struct Shared<F> {
+pub(super) struct SharedLog<F> {
     state: Mutex<SharedState<F>>,
     /// Wakes the writer when there is something to write.
     work: Condvar,
@@ -162,7 +162,7 @@ impl<F> SharedState<F> {
     }
 }
 
-impl<F> Shared<F> {
+impl<F> SharedLog<F> {
     pub(super) fn new(state: SharedState<F>) -> Arc<Self> {
         Arc::new(Self { state: Mutex::new(state), work: Condvar::new(), room: Condvar::new() })
     }

@@ -16,7 +16,7 @@ use super::layout::{
 };
 use super::record::Record;
 use super::settings::{Durability, OnFailure, PAYLOAD_BYTES_MAX};
-use super::shared::{Failure, QueueItem, Shared, Wakeup};
+use super::shared::{QueueItem, SharedLog, Wakeup, WriteFailure};
 use super::state::LogState;
 
 /// Records that nobody waits for are written after this time at the latest.
@@ -25,7 +25,7 @@ const IDLE_MAX: Duration = Duration::from_secs(1);
 /// Writes a log. Its owner decides when: a thread, or a test step by step.
 pub struct Writer<S: Storage> {
     pub(super) storage: S,
-    pub(super) shared: Arc<Shared<S::File>>,
+    pub(super) shared: Arc<SharedLog<S::File>>,
     pub(super) durability: Durability,
     pub(super) segment_bytes: u64,
     pub(super) on_failure: Option<OnFailure>,
@@ -160,8 +160,8 @@ impl<S: Storage> Writer<S> {
     }
 
     /// Ends all writing. Only the first error is kept and reported.
-    fn fail(&mut self, error: &io::Error) -> Failure {
-        let failure = Failure::new(error);
+    fn fail(&mut self, error: &io::Error) -> WriteFailure {
+        let failure = WriteFailure::new(error);
         self.shared.lock().failure.get_or_insert_with(|| failure.clone());
         if let Some(on_failure) = self.on_failure.take() {
             on_failure(error);
@@ -299,7 +299,7 @@ impl<S: Storage> Writer<S> {
 
 /// Runs the callbacks of a batch, the last one first. So a caller that tracks how far the log is
 /// synced learns the newest position at once.
-fn call_back(items: Vec<QueueItem>, outcome: &Result<(), Failure>) {
+fn call_back(items: Vec<QueueItem>, outcome: &Result<(), WriteFailure>) {
     for QueueItem { refused, done, .. } in items.into_iter().rev() {
         let Some(done) = done else { continue };
         done(match (outcome, refused) {

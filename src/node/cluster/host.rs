@@ -8,7 +8,9 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::cluster::entry::CHANGE_BYTES_MAX;
 use crate::cluster::{Audit, Host, SnapshotContents, wire};
-use crate::disk::{Header, InstanceIdentity, SnapshotMetadata, decode_change, encode_change};
+use crate::disk::{
+    InstanceIdentity, SnapshotHeader, SnapshotMetadata, decode_change, encode_change,
+};
 use crate::engine::key::Seed;
 use crate::engine::quota::Kind;
 use crate::engine::reservation::Reservations;
@@ -406,11 +408,11 @@ impl Host for ServiceHost {
         decode_logged(change).map(drop)
     }
 
-    fn snapshot_metadata(&self, header: Header) -> (SnapshotMetadata, Vec<u8>) {
+    fn snapshot_metadata(&self, header: SnapshotHeader) -> (SnapshotMetadata, Vec<u8>) {
         let loaded = self.service.policy.load();
         let (sessions_opened, sessions) =
             self.service.sessions.lock().unwrap_or_else(PoisonError::into_inner).saved();
-        let header = Header { policy: loaded.policy.version(), sessions_opened, ..header };
+        let header = SnapshotHeader { policy: loaded.policy.version(), sessions_opened, ..header };
         let limits = limit_names(&self.service.numbers());
         let sources = lock(&self.sources).clone();
         let opaque = sources.map_or(vec![0], |sources| sources.encode_with_state(&self.service));

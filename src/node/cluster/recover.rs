@@ -13,8 +13,8 @@ use std::sync::Arc;
 use crate::clock;
 use crate::cluster::{Host, ReplayInput, first_section, replay, restore_host, section_alone};
 use crate::disk::{
-    ChangeRecord, ChangeStamp, DataDirectory, Header, InstanceIdentity, MappedFile,
-    PendingSnapshot, UNFINISHED_FOLDER, VerifiedSnapshot, format_id, lock_empty, move_in, move_out,
+    ChangeRecord, ChangeStamp, DataDirectory, InstanceIdentity, MappedFile, PendingSnapshot,
+    SnapshotHeader, UNFINISHED_FOLDER, VerifiedSnapshot, format_id, lock_empty, move_in, move_out,
 };
 use crate::engine::time::{Lead, Now, UtcTime};
 use crate::node::restore::unused_number;
@@ -90,7 +90,7 @@ pub fn restore_backup(
         return Err(refused(why.to_owned()));
     }
     let _lock = lock_empty(data)?;
-    let Header { instance: id, seed, wall, .. } = verified.outline().header;
+    let SnapshotHeader { instance: id, seed, wall, .. } = verified.outline().header;
     let (service, host) = empty_host(InstanceIdentity { id, seed, made_at: wall })?;
     let now = restore_host(&verified, &host).map_err(|error| refused(error.to_string()))?;
     let new = prepare(data, successor, &LoadedState { service, host: Arc::new(host), now, wall })?;
@@ -187,7 +187,7 @@ fn prepare(
     let snapshot = PendingSnapshot::mark(service.table.load_full(), 0);
     let snapshot = snapshot.ok_or_else(|| io::Error::other("the table is in use"));
     let snapshot = snapshot.map_err(system("snapshot"))?;
-    let header = Header {
+    let header = SnapshotHeader {
         instance: identity.id,
         seed,
         number: home.next_number(),
