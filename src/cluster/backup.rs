@@ -16,7 +16,7 @@ use super::wire::Members;
 
 /// The section for a snapshot of a node that runs alone. `state` is as in
 /// [`Host::snapshot_metadata`].
-pub fn section_alone(state: &[u8]) -> Vec<u8> {
+pub fn standalone_section(state: &[u8]) -> Vec<u8> {
     encode_cluster_section(&SnapshotMeta::default(), &BTreeSet::new(), Lead::NONE, state)
 }
 

@@ -35,12 +35,12 @@ use crate::clock::{ClockReading, Stamper};
 #[cfg(test)]
 use crate::engine::mutant::{Mutant, planted};
 
-use super::counts::Counts;
+use super::counts::NodeCounts;
 use super::entry::{Action, CLOCK_RULES, EntryData, ProposedGroup, TOO_NEW};
 use super::host::{Clocks, Host, monotonic};
 use super::log_budget::LogRoom;
 use super::proposals::{LEADERLESS_NANOS_MAX, Proposals};
-use super::types::{Entry, LeaderId, NodeId, TypeConfig, since_quorum_ack};
+use super::types::{EncodedEntry, LeaderId, NodeId, TypeConfig, since_quorum_ack};
 
 #[cfg(any(test, fuzzing))]
 pub(super) use forwarding::forwarded_groups;
@@ -108,7 +108,7 @@ pub struct Batcher<SM: RaftStateMachine<TypeConfig>> {
     links: Arc<dyn Links>,
     host: Arc<dyn Host>,
     clocks: Arc<dyn Clocks>,
-    counts: Arc<Counts>,
+    counts: Arc<NodeCounts>,
     /// Set while this node leads. It stays while the leader has no majority, because the leader may
     /// go on in the same term.
     leading: Option<LeaderState>,
@@ -136,7 +136,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         links: Arc<dyn Links>,
         host: Arc<dyn Host>,
         clocks: Arc<dyn Clocks>,
-        counts: Arc<Counts>,
+        counts: Arc<NodeCounts>,
     ) -> Self {
         let (leading, forwarding) = (None, None);
         Self {
@@ -395,7 +395,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 answer_before_apply(&data, &*self.host, &self.proposals);
             }
             let (responder, done) = ProgressResponder::complete_only();
-            let write = self.raft.write(Entry(bytes));
+            let write = self.raft.write(EncodedEntry(bytes));
             let write = write.with_leader(leading.leader).responder(responder);
             leading.unapplied.fetch_add(1, Ordering::AcqRel);
             if write.await.is_err() {

@@ -19,7 +19,7 @@ const DURATION_MAX_NANOS: u64 = 60_000_000_000;
 /// Counts since the start, and flags between the tasks of a node. A task may see what another one
 /// wrote a moment late, which is harmless.
 #[derive(Default)]
-pub struct Counts {
+pub struct NodeCounts {
     /// Proposals that this node forwarded to a leader.
     pub forwarded: AtomicU64,
     /// Entries that Raft did not append, so that the leader proposed them again.
@@ -115,7 +115,7 @@ impl Durations {
     }
 }
 
-impl Counts {
+impl NodeCounts {
     pub(super) fn majority_clock(&self) -> MutexGuard<'_, MajorityClock> {
         self.majority_clock.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -149,7 +149,7 @@ const KIND_SET_CLOCK: u8 = 6;
 /// The rules that [`Action::Lead`] and [`Action::SetClock`] need.
 pub(super) const CLOCK_RULES: u8 = 3;
 
-/// The rules that a group needs if it [`is_newer`].
+/// The rules that a group needs if [`needs_newer_rules`] is true.
 pub(super) const NEWER_GROUP_RULES: u8 = 4;
 
 /// Stands for the policy of a group that some node could not read. So all nodes skip the group.
@@ -294,8 +294,9 @@ impl ProposedGroup {
 
     /// The rules that a node must know to perform the group, or to skip it.
     pub(super) fn rules(&self) -> u8 {
-        let is_newer = self.body.get(6).is_some_and(|newer| *newer != 0) && self.policy != TOO_NEW;
-        if is_newer { NEWER_GROUP_RULES } else { 1 }
+        let needs_newer_rules =
+            self.body.get(6).is_some_and(|newer| *newer != 0) && self.policy != TOO_NEW;
+        if needs_newer_rules { NEWER_GROUP_RULES } else { 1 }
     }
 
     /// Appends the encoded group with its header.
@@ -355,8 +356,8 @@ const OP_CALL: u8 = 16;
 const WITH_ID: u8 = 0x80;
 
 /// Whether a group has anything that nodes with rules 1 to 3 do not know.
-fn is_newer(group: &Group) -> bool {
-    let is_newer = |command: &Command| {
+fn needs_newer_rules(group: &Group) -> bool {
+    let needs_newer_rules = |command: &Command| {
         matches!(
             command,
             Command::Call { .. }
@@ -364,7 +365,8 @@ fn is_newer(group: &Group) -> bool {
                 | Command::Amend { amend: Amend::Refund { .. }, .. }
         )
     };
-    group.commands.iter().any(is_newer) || group.charges.iter().any(|of| of.on == ChargeOn::Debt)
+    group.commands.iter().any(needs_newer_rules)
+        || group.charges.iter().any(|of| of.on == ChargeOn::Debt)
 }
 
 /// Encodes a group of commands.
@@ -414,7 +416,7 @@ pub fn encode_group(group: &Group, out: &mut BytesMut) {
     out.put_u32_le(records);
     // A group with more templates is too long to be proposed.
     out.put_u16_le(templates.len() as u16);
-    out.put_u16_le(is_newer(group).into());
+    out.put_u16_le(needs_newer_rules(group).into());
     for template in &templates {
         out.put_slice(template);
     }
@@ -548,7 +550,7 @@ pub fn decode_group(mut bytes: Bytes, group: &mut Group) -> Result<(), Malformed
     for _ in 0..records {
         decode_command(&mut bytes, &templates, group)?;
     }
-    if newer != u16::from(is_newer(group)) {
+    if newer != u16::from(needs_newer_rules(group)) {
         return Err(malformed("the mark for newer rules", newer));
     }
     if bytes.is_empty() { Ok(()) } else { Err(Malformed::Long(bytes.len())) }

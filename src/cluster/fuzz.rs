@@ -15,7 +15,7 @@ use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
 use super::batcher::forwarded_groups;
 use super::entry::{Action, EntryData, decode_group, encode_group};
 use super::proposals::refusal_at;
-use super::wire::{self, Kind};
+use super::wire::{self, FrameKind};
 
 /// Groups with more charges are decoded, but not performed.
 const CHARGES_MAX: usize = 20_000;
@@ -46,7 +46,7 @@ fn frames(stream: &[u8]) {
         at = end;
     }
     let mut input = BytesMut::from(&bytes[..]);
-    while let Ok(Some(frame)) = wire::take_frame(&mut input, Kind::ALL) {
+    while let Ok(Some(frame)) = wire::take_frame(&mut input, FrameKind::ALL) {
         body(&frame.body);
     }
 }
@@ -60,7 +60,8 @@ fn body(bytes: &Bytes) {
         if wire::put_append(sequence, &envelope, before, entries, &mut out).ok()
             == Some(entries.len())
         {
-            let frame = wire::take_frame(&mut out, Kind::ALL).expect("a frame").expect("all of it");
+            let frame =
+                wire::take_frame(&mut out, FrameKind::ALL).expect("a frame").expect("all of it");
             let (again, read) = wire::read_append(&frame.body).expect("what was written reads");
             assert_eq!((again, read.entries.len()), (sequence, entries.len()));
         }

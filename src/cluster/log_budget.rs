@@ -20,8 +20,8 @@ use super::host::Disk;
 use super::node::ClusterNode;
 use super::state_machine::{SharedHome, lock};
 
-/// How often a node looks at its log and its disk.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a node measures its log and its disk.
+const MEASURE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How much the log grows between two snapshots. A node replays this much in less than a second. If
 /// a snapshot is larger, the step grows to its size, so that snapshots write no more than the log
@@ -99,7 +99,7 @@ impl DiskUse {
     /// Sets `is_low`. One of the two snapshots of [`DiskUse::free_min`] may be on the disk already,
     /// because it is being written. So `is_low` is set only if the other one does not fit, and
     /// stays set until both fit.
-    fn after(self, before: Self) -> Self {
+    fn with_low_flag(self, before: Self) -> Self {
         let written = if before.is_low { 0 } else { self.snapshot };
         Self { is_low: self.free.is_some_and(|free| free < self.free_min() - written), ..self }
     }
@@ -115,17 +115,17 @@ pub(super) trait LogRoom: Send + Sync {
 pub(super) struct BudgetedLog<S: Disk> {
     pub(super) log: Arc<Log<S>>,
     budget: LogBudget,
-    last_look: Mutex<DiskUse>,
+    last_measured: Mutex<DiskUse>,
 }
 
 impl<S: Disk> BudgetedLog<S> {
     pub(super) fn new(log: Arc<Log<S>>, budget: LogBudget) -> Self {
-        let new = Self { log, budget, last_look: Mutex::default() };
-        new.look(0, Duration::ZERO);
+        let new = Self { log, budget, last_measured: Mutex::default() };
+        new.measure(0, Duration::ZERO);
         new
     }
 
-    fn look(&self, snapshot: u64, full_for: Duration) -> DiskUse {
+    fn measure(&self, snapshot: u64, full_for: Duration) -> DiskUse {
         let found = DiskUse {
             log: self.log.size(0).bytes,
             log_max: self.budget.bytes_max,
@@ -134,13 +134,13 @@ impl<S: Disk> BudgetedLog<S> {
             is_stuck: full_for >= STUCK_AFTER,
             is_low: false,
         };
-        let found = found.after(self.disk_use());
-        *self.last_look.lock().unwrap_or_else(PoisonError::into_inner) = found;
+        let found = found.with_low_flag(self.disk_use());
+        *self.last_measured.lock().unwrap_or_else(PoisonError::into_inner) = found;
         found
     }
 
     pub(super) fn disk_use(&self) -> DiskUse {
-        *self.last_look.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.last_measured.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -170,10 +170,10 @@ impl<S: Disk> ClusterNode<S> {
         let purge = async {
             while self.disk_use().log_max.is_some() && self.raft_status().purged < Some(index) {
                 let _ = self.raft.trigger().purge_log(index).await;
-                sleep(LOOK_INTERVAL).await;
+                sleep(MEASURE_INTERVAL).await;
             }
-            // Files are removed once the purge is on disk, and counted at the next look.
-            sleep(4 * LOOK_INTERVAL).await;
+            // Files are removed once the purge is on disk, and counted at the next measurement.
+            sleep(4 * MEASURE_INTERVAL).await;
         };
         let _ = timeout(PURGE_TIME_MAX, purge).await;
         Ok(())
@@ -191,7 +191,7 @@ pub(super) async fn keep_budget<S: Disk>(node: Weak<ClusterNode<S>>, home: Share
     let (mut last, mut previous) = (None, None);
     let (mut full_for, mut pause) = (Duration::ZERO, Duration::ZERO);
     loop {
-        sleep(LOOK_INTERVAL).await;
+        sleep(MEASURE_INTERVAL).await;
         let Some(node) = node.upgrade() else { return };
         if written.has_changed().unwrap_or_default() {
             match &*written.borrow_and_update() {
@@ -203,9 +203,9 @@ pub(super) async fn keep_budget<S: Disk>(node: Weak<ClusterNode<S>>, home: Share
             }
         }
         let is_full = !node.log.has_room_for(0);
-        full_for = if is_full { full_for + LOOK_INTERVAL } else { Duration::ZERO };
-        pause = pause.saturating_sub(LOOK_INTERVAL);
-        let disk = node.log.look(node.status().keys * COUNTER_BYTES + other_bytes, full_for);
+        full_for = if is_full { full_for + MEASURE_INTERVAL } else { Duration::ZERO };
+        pause = pause.saturating_sub(MEASURE_INTERVAL);
+        let disk = node.log.measure(node.status().keys * COUNTER_BYTES + other_bytes, full_for);
         if disk.free.is_some_and(|free| free < disk.free_min()) {
             let home = Arc::clone(&home);
             let _ = run_blocking(move || lock(&home).keep_only(1)).await;
@@ -242,7 +242,7 @@ mod tests {
         let mut disk = DiskUse { log_max: Some(64 << 20), snapshot, ..DiskUse::default() };
         let enough = disk.free_min();
         let mut is_low = |free| {
-            disk = DiskUse { free: Some(free), ..disk }.after(disk);
+            disk = DiskUse { free: Some(free), ..disk }.with_low_flag(disk);
             disk.is_low
         };
         let two_snapshots = |free| [free - snapshot, free, free - snapshot, free];

@@ -15,7 +15,7 @@ use crate::disk::log::{self, Log, Position};
 
 use super::blocking::run_blocking;
 use super::proposals::Proposals;
-use super::types::{Entry, LeaderId, LogEntry, LogId, TypeConfig, Vote};
+use super::types::{EncodedEntry, LeaderId, LogEntry, LogId, TypeConfig, Vote};
 use super::wire;
 
 /// The most bytes of entries that are read at once. A single longer entry is read whole.
@@ -239,7 +239,7 @@ fn vote_of(vote: log::Vote) -> Vote {
 fn to_disk(entry: LogEntry) -> io::Result<log::Entry> {
     let (kind, payload) = match entry.payload {
         EntryPayload::Blank => (BLANK, bytes::Bytes::new()),
-        EntryPayload::Normal(Entry(bytes)) => (NORMAL, bytes),
+        EntryPayload::Normal(EncodedEntry(bytes)) => (NORMAL, bytes),
         EntryPayload::Membership(members) => (MEMBERSHIP, wire::encode_membership(&members)?),
     };
     Ok(log::Entry { position: position_of(&entry.log_id), kind, payload })
@@ -249,7 +249,7 @@ fn to_disk(entry: LogEntry) -> io::Result<log::Entry> {
 pub(super) fn from_disk(entry: log::Entry) -> io::Result<LogEntry> {
     let payload = match entry.kind {
         BLANK => EntryPayload::Blank,
-        NORMAL => EntryPayload::Normal(Entry(entry.payload)),
+        NORMAL => EntryPayload::Normal(EncodedEntry(entry.payload)),
         MEMBERSHIP => EntryPayload::Membership(wire::decode_membership(&entry.payload)?),
         kind => {
             let what =

@@ -84,9 +84,9 @@ mod sim;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 
-pub use backup::{first_section, restore_host, section_alone};
+pub use backup::{first_section, restore_host, standalone_section};
 pub use batcher::{Batcher, Inbox, Links};
-pub use counts::{Counts, Durations, OwnSnapshot};
+pub use counts::{Durations, NodeCounts, OwnSnapshot};
 pub use entry::ProposalId;
 pub use host::{Audit, Clocks, Host, SnapshotContents, SystemClocks};
 pub use log_budget::{DiskUse, LogBudget};

@@ -11,7 +11,7 @@ mod monitor;
 
 mod status;
 
-mod story;
+mod status_logger;
 
 mod raft_status;
 
@@ -29,7 +29,7 @@ use crate::clock::ClockReport;
 use crate::engine::group::{Group, Undecided};
 
 use super::batcher::{Batcher, Inbox, Links, OUT_OF_CONTACT, has_quorum, lacks_rules};
-use super::counts::{Counts, OwnSnapshot};
+use super::counts::{NodeCounts, OwnSnapshot};
 use super::host::{Clocks, Disk, Host};
 use super::log_budget::{BudgetedLog, LogBudget, LogRoom, keep_budget};
 use super::log_store::LogStore;
@@ -106,7 +106,7 @@ pub struct ClusterNode<S: Disk> {
     /// The proposals of this node that wait for their outcome.
     pub proposals: Arc<Proposals>,
     /// What it counts.
-    pub counts: Arc<Counts>,
+    pub counts: Arc<NodeCounts>,
     /// Its transport.
     pub peers: Peers,
     pub(super) log: Arc<BudgetedLog<S>>,
@@ -128,7 +128,7 @@ impl<S: Disk> ClusterNode<S> {
         let NodeParts { local, listen, home, log, log_budget, host, clocks, net, incarnation } =
             parts;
         let node = local.node;
-        let counts: Arc<Counts> = Arc::default();
+        let counts: Arc<NodeCounts> = Arc::default();
         let proposals = Arc::new(Proposals::new(node, incarnation, Arc::clone(&clocks)));
         let machine = StateMachine::new(
             Arc::clone(&host),

@@ -81,7 +81,7 @@ impl AppliedState {
 
 /// What a caller submits to the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Payload {
+pub(super) enum ProposalPayload {
     /// A group of commands.
     Group {
         /// The version of the policy by which it was resolved.
@@ -93,7 +93,7 @@ pub(super) enum Payload {
     Change(Bytes),
 }
 
-impl Payload {
+impl ProposalPayload {
     fn bytes(&self) -> usize {
         match self {
             Self::Group { body, .. } => body.len(),
@@ -103,14 +103,14 @@ impl Payload {
 }
 
 /// How to answer the caller.
-enum Reply {
+enum Responder {
     Group(oneshot::Sender<Result<AppliedGroup, Undecided>>),
     Change(oneshot::Sender<Result<Result<ChangeResult, String>, Undecided>>),
     /// The caller does not wait for an answer.
     None,
 }
 
-impl Reply {
+impl Responder {
     fn refuse(self, why: Undecided) {
         // The caller may have gone.
         match self {
@@ -122,8 +122,8 @@ impl Reply {
 }
 
 struct Pending {
-    payload: Payload,
-    reply: Reply,
+    payload: ProposalPayload,
+    reply: Responder,
     submitted_at: u64,
     /// After this time, the proposal is not forwarded any more.
     deadline_at: u64,
@@ -139,7 +139,7 @@ struct Forwarded {
     first_at: u64,
 }
 
-struct State {
+struct ProposalsState {
     next_sequence: u64,
     /// By sequence number.
     pending: BTreeMap<u64, Pending>,
@@ -164,7 +164,7 @@ pub struct Proposals {
     node: u64,
     incarnation: u64,
     clocks: Arc<dyn Clocks>,
-    state: Mutex<State>,
+    state: Mutex<ProposalsState>,
     /// Wakes the batcher, after a new proposal or an applied entry.
     pub wake: Notify,
 }
@@ -173,7 +173,7 @@ impl Proposals {
     /// Starts without proposals. `incarnation` distinguishes this run of the node from earlier
     /// ones.
     pub fn new(node: u64, incarnation: u64, clocks: Arc<dyn Clocks>) -> Self {
-        let state = State {
+        let state = ProposalsState {
             next_sequence: 1,
             pending: BTreeMap::new(),
             pending_bytes: 0,
@@ -186,7 +186,7 @@ impl Proposals {
         Self { node, incarnation, clocks, state: Mutex::new(state), wake: Notify::new() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ProposalsState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -214,17 +214,23 @@ impl Proposals {
         deadline_nanos: Option<u64>,
     ) -> oneshot::Receiver<Result<AppliedGroup, Undecided>> {
         let (reply, answer) = oneshot::channel();
-        self.submit_group(group, policy, Reply::Group(reply), deadline_nanos);
+        self.submit_group(group, policy, Responder::Group(reply), deadline_nanos);
         answer
     }
 
     /// Like [`Proposals::perform`], but nobody waits for the outcome. The group must have no charges,
     /// so that it means the same under every policy.
     pub fn perform_unheard(&self, group: &Group, policy: u64) {
-        self.submit_group(group, policy, Reply::None, None);
+        self.submit_group(group, policy, Responder::None, None);
     }
 
-    fn submit_group(&self, group: &Group, policy: u64, reply: Reply, deadline_nanos: Option<u64>) {
+    fn submit_group(
+        &self,
+        group: &Group,
+        policy: u64,
+        reply: Responder,
+        deadline_nanos: Option<u64>,
+    ) {
         // All nodes would skip a group with more.
         let is_too_long = |command: &Command| command.charges() > CHARGES_MAX;
         if group.commands.len() > COMMANDS_MAX || group.commands.iter().any(is_too_long) {
@@ -232,7 +238,7 @@ impl Proposals {
         }
         let mut body = BytesMut::new();
         encode_group(group, &mut body);
-        let payload = Payload::Group { policy, body: body.freeze() };
+        let payload = ProposalPayload::Group { policy, body: body.freeze() };
         self.submit(payload, reply, GROUP_BYTES_MAX, deadline_nanos);
     }
 
@@ -242,14 +248,19 @@ impl Proposals {
         change: Bytes,
     ) -> oneshot::Receiver<Result<Result<ChangeResult, String>, Undecided>> {
         let (reply, answer) = oneshot::channel();
-        self.submit(Payload::Change(change), Reply::Change(reply), CHANGE_BYTES_MAX, None);
+        self.submit(
+            ProposalPayload::Change(change),
+            Responder::Change(reply),
+            CHANGE_BYTES_MAX,
+            None,
+        );
         answer
     }
 
     fn submit(
         &self,
-        payload: Payload,
-        reply: Reply,
+        payload: ProposalPayload,
+        reply: Responder,
         bytes_max: usize,
         deadline_nanos: Option<u64>,
     ) {
@@ -285,7 +296,7 @@ impl Proposals {
         &self,
         term: u64,
         fits: impl Fn(usize) -> bool,
-    ) -> Option<(ProposalId, Payload)> {
+    ) -> Option<(ProposalId, ProposalPayload)> {
         let now = self.clocks.read().raw;
         let mut state = self.lock();
         let state = &mut *state;
@@ -402,7 +413,7 @@ impl Proposals {
 
     /// Answers the caller of a group that this node has applied. Ignores the groups of other nodes.
     pub(super) fn answer_group(&self, id: &ProposalId, outcome: Result<AppliedGroup, Undecided>) {
-        if let Some(Pending { reply: Reply::Group(reply), .. }) = self.take(id) {
+        if let Some(Pending { reply: Responder::Group(reply), .. }) = self.take(id) {
             let _ = reply.send(outcome);
         }
     }
@@ -411,8 +422,17 @@ impl Proposals {
     /// caller resolves it again. If nobody waits for the group, it is submitted again as it is.
     pub(super) fn answer_stale(&self, id: &ProposalId, policy: u64) {
         match self.take(id) {
-            Some(Pending { reply: Reply::None, payload: Payload::Group { body, .. }, .. }) => {
-                self.submit(Payload::Group { policy, body }, Reply::None, GROUP_BYTES_MAX, None);
+            Some(Pending {
+                reply: Responder::None,
+                payload: ProposalPayload::Group { body, .. },
+                ..
+            }) => {
+                self.submit(
+                    ProposalPayload::Group { policy, body },
+                    Responder::None,
+                    GROUP_BYTES_MAX,
+                    None,
+                );
             }
             Some(pending) => pending.reply.refuse(Undecided::Stale),
             None => {}
@@ -422,7 +442,7 @@ impl Proposals {
     /// Answers the caller of a change that this node has applied. Ignores the changes of other
     /// nodes.
     pub(super) fn answer_change(&self, id: &ProposalId, outcome: Result<ChangeResult, String>) {
-        if let Some(Pending { reply: Reply::Change(reply), .. }) = self.take(id) {
+        if let Some(Pending { reply: Responder::Change(reply), .. }) = self.take(id) {
             let _ = reply.send(Ok(outcome));
         }
     }
@@ -474,7 +494,7 @@ impl Proposals {
     }
 }
 
-impl State {
+impl ProposalsState {
     fn remove(&mut self, sequence: u64) -> Option<Pending> {
         let pending = self.pending.remove(&sequence)?;
         self.pending_bytes -= pending.payload.bytes();

@@ -9,7 +9,7 @@ use openraft::EntryPayload;
 use crate::disk::log::{Entry, Position, ReadOnlyLog};
 use crate::engine::time::Now;
 
-use super::counts::Counts;
+use super::counts::NodeCounts;
 use super::entry::{Action, EntryData};
 use super::host::{Disk, Host, SystemClocks};
 use super::log_store::from_disk;
@@ -91,7 +91,7 @@ pub struct Term {
 pub fn replay<S: Disk>(plan: ReplayInput<S>) -> io::Result<ReplayReport> {
     let ReplayInput { node, home, log, host, to } = plan;
     let clocks = Arc::new(SystemClocks);
-    let counts: Arc<Counts> = Arc::default();
+    let counts: Arc<NodeCounts> = Arc::default();
     // No caller waits for these proposals.
     let proposals = Arc::new(Proposals::new(node, 0, clocks.clone()));
     let mut machine = StateMachine::new(
@@ -172,7 +172,7 @@ impl ReplayReport {
         let kind = match payload {
             EntryPayload::Blank => &mut self.kinds.blank,
             EntryPayload::Membership(_) => &mut self.kinds.membership,
-            EntryPayload::Normal(types::Entry(bytes)) => {
+            EntryPayload::Normal(types::EncodedEntry(bytes)) => {
                 let data = EntryData::decode(bytes);
                 // A malformed entry is skipped. Most entries have groups.
                 match data.map(|data| data.action) {

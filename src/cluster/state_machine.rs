@@ -24,13 +24,13 @@ use crate::engine::time::{Lead, Now, SECOND, UtcTime};
 use crate::policy::ChangeResult;
 
 use super::blocking::run_blocking;
-use super::counts::{Counts, OwnSnapshot};
+use super::counts::{NodeCounts, OwnSnapshot};
 use super::entry::{Action, EntryData, Malformed, TOO_NEW, decode_group, has_groups};
 use super::host::{Clocks, Disk, Host, SnapshotContents};
 use super::proposals::{Proposals, refusal_at};
 use super::types::{
-    ApplyResponse, Entry, LogEntry, LogId, Membership, NodeId, REMOVED_NODES_MAX, RemovedNodes,
-    Snapshot, SnapshotFile, SnapshotMeta, TypeConfig,
+    ApplyResponse, EncodedEntry, LogEntry, LogId, Membership, NodeId, REMOVED_NODES_MAX,
+    RemovedNodes, Snapshot, SnapshotFile, SnapshotMeta, TypeConfig,
 };
 use super::wire;
 
@@ -57,7 +57,7 @@ pub(super) fn lock<S: Disk>(home: &SharedHome<S>) -> MutexGuard<'_, DataDirector
 pub struct StateMachine<S: Disk> {
     host: Arc<dyn Host>,
     proposals: Arc<Proposals>,
-    counts: Arc<Counts>,
+    counts: Arc<NodeCounts>,
     clocks: Arc<dyn Clocks>,
     home: SharedHome<S>,
     identity: InstanceIdentity,
@@ -76,7 +76,7 @@ impl<S: Disk> StateMachine<S> {
     pub fn new(
         host: Arc<dyn Host>,
         proposals: Arc<Proposals>,
-        counts: Arc<Counts>,
+        counts: Arc<NodeCounts>,
         clocks: Arc<dyn Clocks>,
         home: SharedHome<S>,
         removed: Arc<RemovedNodes>,
@@ -123,7 +123,7 @@ impl<S: Disk> StateMachine<S> {
         let log_id = entry.log_id;
         let now = match entry.payload {
             EntryPayload::Blank => None,
-            EntryPayload::Normal(Entry(bytes)) => self.apply_data(log_id, bytes)?,
+            EntryPayload::Normal(EncodedEntry(bytes)) => self.apply_data(log_id, bytes)?,
             EntryPayload::Membership(membership) => {
                 self.note_removed(&membership);
                 self.membership = Membership::new(Some(log_id), membership);
@@ -334,7 +334,7 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
-            if let EntryPayload::Normal(Entry(bytes)) = &entry.payload
+            if let EntryPayload::Normal(EncodedEntry(bytes)) = &entry.payload
                 && !has_groups(bytes)
                 && let Ok(data) = EntryData::decode(bytes.clone())
             {
@@ -545,7 +545,7 @@ pub struct SnapshotWriter<S: Disk> {
     moment: Option<PendingSnapshot<Arc<Table>>>,
     meta: SnapshotMeta,
     home: SharedHome<S>,
-    counts: Arc<Counts>,
+    counts: Arc<NodeCounts>,
 }
 
 impl<S: Disk> RaftSnapshotBuilder<TypeConfig> for SnapshotWriter<S> {

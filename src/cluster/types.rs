@@ -15,7 +15,7 @@ pub type NodeId = u64;
 openraft::declare_raft_types!(
     /// Our types, for openraft.
     pub TypeConfig:
-        D = Entry,
+        D = EncodedEntry,
         R = ApplyResponse,
         NodeId = NodeId,
         Node = Member,
@@ -32,7 +32,7 @@ pub use super::sim::Runtime;
 
 /// The data of a log entry, encoded by `entry`. Clones share the bytes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry(pub Bytes);
+pub struct EncodedEntry(pub Bytes);
 
 /// What the state machine returns to Raft for an applied entry: nothing. The node that proposed a
 /// request answers its caller itself.
@@ -87,13 +87,13 @@ pub struct SnapshotFile {
     pub number: u64,
 }
 
-impl fmt::Debug for Entry {
+impl fmt::Debug for EncodedEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Entry({} bytes)", self.0.len())
     }
 }
 
-impl fmt::Display for Entry {
+impl fmt::Display for EncodedEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }

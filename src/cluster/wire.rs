@@ -42,11 +42,11 @@ pub(super) use control::{
     read_vote_answer,
 };
 pub use error::WireError;
+pub use handshake::{HandshakeRefusal, Reason};
 pub(super) use handshake::{
     Hello, Purpose, UsedBy, Welcome, put_callback, put_hello, put_refusal, put_welcome,
     read_callback, read_hello, read_refusal, read_welcome,
 };
-pub use handshake::{Reason, Refusal};
 pub use membership::{
     Members, decode_membership, decode_snapshot_meta, decode_stored_membership, encode_membership,
     encode_snapshot_meta, encode_stored_membership,
@@ -56,7 +56,7 @@ pub(super) use snapshots::{
     read_snapshot_begin, read_snapshot_done, read_snapshot_end,
 };
 pub(super) use values::read_text;
-pub use values::{decode_asked, encode_asked};
+pub use values::{decode_host_message, encode_host_message};
 
 /// The version of the frames and of the values in them.
 pub const VERSION: u8 = 1;
@@ -92,9 +92,9 @@ macro_rules! kinds {
     ($($name:ident = $code:literal, $max:expr;)*) => {
         /// The kind of a frame.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub(super) enum Kind { $($name = $code),* }
+        pub(super) enum FrameKind { $($name = $code),* }
 
-        impl Kind {
+        impl FrameKind {
             fn from_code(code: u8) -> Option<Self> {
                 match code { $($code => Some(Self::$name),)* _ => None }
             }
@@ -141,7 +141,7 @@ kinds! {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Frame {
     /// Its kind.
-    pub(super) kind: Kind,
+    pub(super) kind: FrameKind,
     /// Its body.
     pub(super) body: Bytes,
 }
@@ -149,7 +149,7 @@ pub(super) struct Frame {
 /// Appends a frame whose body `fill` writes. Appends nothing if `fill` fails or writes too much.
 pub(super) fn put_frame(
     out: &mut BytesMut,
-    kind: Kind,
+    kind: FrameKind,
     fill: impl FnOnce(&mut BytesMut) -> Result<(), WireError>,
 ) -> Result<(), WireError> {
     let start = out.len();
@@ -186,14 +186,14 @@ pub(super) fn put_frame(
 /// than it needs.
 pub(super) fn take_frame(
     buffer: &mut BytesMut,
-    expected: &[Kind],
+    expected: &[FrameKind],
 ) -> Result<Option<Frame>, WireError> {
     let Some(header) = buffer.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
     let word = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|byte| header[at + byte]));
     if header[4] != VERSION {
         return Err(WireError::Version(header[4]));
     }
-    let kind = Kind::from_code(header[5]).filter(|kind| expected.contains(kind));
+    let kind = FrameKind::from_code(header[5]).filter(|kind| expected.contains(kind));
     let Some(kind) = kind.filter(|_| header[6] == 0 && header[7] == 0) else {
         return Err(WireError::Kind(header[5]));
     };
@@ -215,14 +215,14 @@ pub(super) fn take_frame(
     Ok(None)
 }
 
-fn name(kind: Kind) -> &'static str {
+fn name(kind: FrameKind) -> &'static str {
     match kind {
-        Kind::Append => "an AppendEntries request",
-        Kind::Ask => "a question",
-        Kind::AskAnswer => "a reply",
-        Kind::Link => "a frame of a link",
-        Kind::SnapshotChunk => "a chunk of a snapshot",
-        Kind::Hello | Kind::Welcome | Kind::Refusal => "a hello or its answer",
+        FrameKind::Append => "an AppendEntries request",
+        FrameKind::Ask => "a question",
+        FrameKind::AskAnswer => "a reply",
+        FrameKind::Link => "a frame of a link",
+        FrameKind::SnapshotChunk => "a chunk of a snapshot",
+        FrameKind::Hello | FrameKind::Welcome | FrameKind::Refusal => "a hello or its answer",
         _ => "a frame",
     }
 }

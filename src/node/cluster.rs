@@ -91,9 +91,9 @@ fn expect_unused(data: &Path, cluster: &ClusterConfig) -> Result<(), StartError>
 
 /// The cluster's section for a snapshot of a node that runs alone, under the policy of `loaded`. With
 /// it, the snapshot can begin a cluster.
-pub(super) fn section_alone(service: &Service, loaded: &LoadedPolicy) -> Vec<u8> {
+pub(super) fn standalone_section(service: &Service, loaded: &LoadedPolicy) -> Vec<u8> {
     let (origin, texts) = (loaded.origin.clone(), loaded.policy.sources().to_vec());
-    cluster::section_alone(&PolicySources { origin, texts }.encode_with_state(service))
+    cluster::standalone_section(&PolicySources { origin, texts }.encode_with_state(service))
 }
 
 fn system(what: &'static str) -> impl FnOnce(io::Error) -> StartError {

@@ -23,7 +23,7 @@ use crate::engine::time::Now;
 use crate::policy::Numbers;
 use crate::service::{ChangeLock, Service, SnapshotReport, TakenSnapshot};
 
-use super::cluster::section_alone;
+use super::cluster::standalone_section;
 
 /// If a counter changes before the snapshot's writer has reached it, the table keeps its old value:
 /// a *before-image* of 40 bytes, besides what its slot refers to. The snapshot fails if there are
@@ -207,7 +207,7 @@ impl Writer {
         // Read after the snapshot was marked, so that every counter in it has a name. That includes
         // limits that the policy no longer has: a later policy may bring them back.
         let limits = limit_names(&service.numbers());
-        let cluster = section_alone(service, &policy);
+        let cluster = standalone_section(service, &policy);
         let metadata = SnapshotMetadata { header, limits, sessions: saved, reservations, cluster };
         let written =
             self.home.write(&metadata, snapshot, pace).map_err(|error| error.to_string())?;

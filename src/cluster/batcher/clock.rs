@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use crate::clock::{ClockReading, Stamper};
-use crate::cluster::counts::Counts;
+use crate::cluster::counts::NodeCounts;
 use crate::cluster::entry::Action;
 use crate::cluster::proposals::AppliedState;
 use crate::engine::time::{Now, SECOND, UtcTime};
@@ -19,7 +19,7 @@ const FIRST_NANOS_MAX: u64 = 2 * SECOND;
 /// wait for the clocks of other nodes.
 pub(super) fn start(
     applied: &AppliedState,
-    counts: &Counts,
+    counts: &NodeCounts,
     reading: ClockReading,
     since: u64,
 ) -> Option<Stamper> {
@@ -41,7 +41,7 @@ pub(super) fn start(
 pub(super) fn correct(
     stamper: &mut Stamper,
     applied: Now,
-    counts: &Counts,
+    counts: &NodeCounts,
     raw: u64,
 ) -> Option<Action> {
     let now = applied.advanced_to(stamper.now(raw));

@@ -4,7 +4,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::cluster::entry::{Action, EntryData, Malformed, ProposalId, ProposedGroup};
-use crate::cluster::proposals::Payload;
+use crate::cluster::proposals::ProposalPayload;
 
 pub(super) enum Proposal {
     Group(ProposedGroup),
@@ -19,12 +19,12 @@ impl Proposal {
         }
     }
 
-    pub(super) fn new(id: ProposalId, payload: Payload) -> Self {
+    pub(super) fn new(id: ProposalId, payload: ProposalPayload) -> Self {
         match payload {
-            Payload::Group { policy, body } => {
+            ProposalPayload::Group { policy, body } => {
                 Self::Group(ProposedGroup { id, policy, refused: Vec::new(), body })
             }
-            Payload::Change(change) => Self::Change(id, change),
+            ProposalPayload::Change(change) => Self::Change(id, change),
         }
     }
 

@@ -9,7 +9,7 @@ use ahash::AHashMap;
 use bytes::Buf;
 
 use crate::clock::Stamper;
-use crate::cluster::counts::Counts;
+use crate::cluster::counts::NodeCounts;
 use crate::cluster::entry::{
     Action, CHANGE_BYTES_MAX, COMMANDS_PER_ENTRY, ENTRY_BYTES_MAX, GROUPS_MAX, ProposalId,
     ProposedGroup, decode_group, has_other_window,
@@ -86,7 +86,7 @@ impl LeaderState {
     /// It ignores a frame of another term, and a frame that does not follow the ones before it. The
     /// follower sends both again: it hears of the new term, and of the broken connection that made
     /// the gap.
-    pub(super) fn receive(&mut self, frame: ForwardFrame, host: &dyn Host, counts: &Counts) {
+    pub(super) fn receive(&mut self, frame: ForwardFrame, host: &dyn Host, counts: &NodeCounts) {
         let Some(first) = frame.proposals.first() else { return };
         let ProposalId { node, incarnation, .. } = *first.id();
         let known = self.received.get(&node).filter(|known| known.incarnation == incarnation);
@@ -115,7 +115,7 @@ impl LeaderState {
     }
 
     /// What the next entry does, if there is anything but requests to do.
-    pub(super) fn next_action(&mut self, counts: &Counts) -> Option<Action> {
+    pub(super) fn next_action(&mut self, counts: &NodeCounts) -> Option<Action> {
         if let Some(action) = self.clock_entry.take() {
             self.awaits_clock = !matches!(action, Action::Fence);
             return Some(action);

@@ -15,7 +15,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader, StorageError};
 
 use crate::cluster::types::{
-    ApplyResponse, Entry, LeaderId, LogEntry, LogId, Membership, Snapshot, SnapshotFile,
+    ApplyResponse, EncodedEntry, LeaderId, LogEntry, LogId, Membership, Snapshot, SnapshotFile,
     SnapshotMeta, TypeConfig, Vote,
 };
 use crate::disk::Directory;
@@ -158,7 +158,7 @@ fn long_reads_come_in_parts() {
         let entry = |index: u64| {
             let leader_id = LeaderId { term: 1, node_id: 1 };
             let bytes = Bytes::from(vec![index as u8; 30_000]);
-            LogEntry::new(LogId { leader_id, index }, EntryPayload::Normal(Entry(bytes)))
+            LogEntry::new(LogId { leader_id, index }, EntryPayload::Normal(EncodedEntry(bytes)))
         };
         runtime.block_on(async {
             store.append((0..entries).map(entry), IOFlushed::noop()).await.unwrap();

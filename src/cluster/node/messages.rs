@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::cluster::batcher::{Inbox, Links};
-use crate::cluster::counts::Counts;
+use crate::cluster::counts::NodeCounts;
 use crate::cluster::entry::EntryData;
 use crate::cluster::host::{Clocks, Host};
 use crate::cluster::log_budget::LogRoom;
@@ -33,10 +33,10 @@ pub async fn ask_hosts<A: DeserializeOwned>(
     nodes: Vec<NodeId>,
     question: &impl Serialize,
 ) -> Vec<(NodeId, Option<A>)> {
-    let question = wire::encode_asked(question).unwrap_or_default();
+    let question = wire::encode_host_message(question).unwrap_or_default();
     let question = Bytes::from([&[ASK_HOST][..], &question].concat());
     let answers = join_all(nodes.iter().map(|node| peers.ask(*node, question.clone()))).await;
-    let answers = answers.into_iter().map(|answer| wire::decode_asked(&answer.ok()?));
+    let answers = answers.into_iter().map(|answer| wire::decode_host_message(&answer.ok()?));
     nodes.into_iter().zip(answers).collect()
 }
 
@@ -44,7 +44,7 @@ pub async fn ask_hosts<A: DeserializeOwned>(
 pub(super) struct MessageHandler {
     pub(super) inbox: Arc<Inbox>,
     pub(super) proposals: Arc<Proposals>,
-    pub(super) counts: Arc<Counts>,
+    pub(super) counts: Arc<NodeCounts>,
     pub(super) host: Arc<dyn Host>,
     pub(super) clocks: Arc<dyn Clocks>,
     pub(super) log: Arc<dyn LogRoom>,
@@ -52,7 +52,7 @@ pub(super) struct MessageHandler {
     pub(super) connections: Arc<Mutex<HashMap<NodeId, u64>>>,
 }
 
-impl peer::Handler for MessageHandler {
+impl peer::PeerHandler for MessageHandler {
     fn on_frame(
         &self,
         from: NodeId,

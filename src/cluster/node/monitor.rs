@@ -20,14 +20,14 @@ use openraft::{RaftMetrics, ServerState};
 
 use crate::clock::Watchdog;
 use crate::cluster::batcher::Links;
-use crate::cluster::counts::Counts;
+use crate::cluster::counts::NodeCounts;
 use crate::cluster::host::Disk;
 use crate::cluster::log_budget::DiskUse;
 use crate::cluster::types::{NodeId, TypeConfig};
 
 use super::ClusterNode;
 use super::status::NodeStatus;
-use super::story::Story;
+use super::status_logger::StatusLogger;
 
 /// How often a node asks the others for their status.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
@@ -127,13 +127,13 @@ impl<S: Disk> ClusterNode<S> {
 pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>) {
     let ticks_per_round = (STATUS_INTERVAL.as_millis() / MEMBERS_INTERVAL.as_millis()) as u64;
     let (mut ticks, mut rounds, mut unserved_rounds) = (0_u64, 0_u64, 0);
-    let (mut watchdog, mut story) = (Watchdog::default(), Story::default());
+    let (mut watchdog, mut logger) = (Watchdog::default(), StatusLogger::default());
     loop {
         tokio::time::sleep(MEMBERS_INTERVAL).await;
         let Some(running) = running.upgrade() else { return };
         running.update_links();
-        story.note_leader(running.proposals.node(), running.leader_and_term());
-        story.note_readiness(running.clocks.read().raw, running.readiness());
+        logger.note_leader(running.proposals.node(), running.leader_and_term());
+        logger.note_readiness(running.clocks.read().raw, running.readiness());
         ticks += 1;
         let metrics = running.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
@@ -155,12 +155,12 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>) {
             running.counts.note_fast_clock(watchdog.fast());
         }
         let own = running.status();
-        story.retain_members(|node| others.contains(&node));
+        logger.retain_members(|node| others.contains(&node));
         let statuses = running.ask_all(&others, &voters).await;
         let raw = running.clocks.read().raw;
-        others.iter().for_each(|node| story.note_answer(raw, *node, statuses.contains_key(node)));
+        others.iter().for_each(|node| logger.note_answer(raw, *node, statuses.contains_key(node)));
         statuses.iter().for_each(|(node, peer)| compare_tables(&running.counts, &own, *node, peer));
-        running.alarms().into_iter().for_each(|(alarm, text)| story.note_alarm(raw, alarm, text));
+        running.alarms().into_iter().for_each(|(alarm, text)| logger.note_alarm(raw, alarm, text));
         let better = running
             .must_lead()
             .ok()
@@ -204,7 +204,7 @@ fn better_leader(
 }
 
 /// Raises an alarm if this node and another one hashed different tables at the same log index.
-fn compare_tables(counts: &Counts, own: &NodeStatus, node: NodeId, peer: &NodeStatus) {
+fn compare_tables(counts: &NodeCounts, own: &NodeStatus, node: NodeId, peer: &NodeStatus) {
     let is_comparable = own.hashed_at > 0 && own.hashed_at == peer.hashed_at;
     if is_comparable && own.hash != peer.hash {
         counts.diverged.store(true, Ordering::Relaxed);

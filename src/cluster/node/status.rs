@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::clock::ClockReport;
-use crate::cluster::counts::Counts;
+use crate::cluster::counts::NodeCounts;
 use crate::cluster::host::{Clocks, Host};
 use crate::cluster::proposals::Proposals;
 
@@ -45,7 +45,7 @@ impl NodeStatus {
     /// This node's status now.
     pub(super) fn of(
         proposals: &Proposals,
-        counts: &Counts,
+        counts: &NodeCounts,
         host: &dyn Host,
         clocks: &dyn Clocks,
     ) -> Self {

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::cluster::types::NodeId;
 use crate::cluster::wire::Purpose;
 
-use super::connection::Connection;
+use super::connection::PeerConnection;
 use super::handshake::GREETING_TIME_MAX;
 use super::net::within;
 use super::{PEERS_MAX, Peer};
@@ -26,23 +26,28 @@ const WAITING_MAX: usize = 16;
 const ASKED_MAX: usize = WAITING_MAX * PEERS_MAX;
 
 /// Asks a peer to open a connection for a purpose.
-pub(super) type Link = mpsc::Sender<Purpose>;
+pub(super) type ConnectRequests = mpsc::Sender<Purpose>;
 
 /// The requests to connect that this node has sent and received.
 pub(super) struct Callbacks {
     /// The links that peers keep to this node.
-    links: Mutex<BTreeMap<NodeId, Link>>,
+    links: Mutex<BTreeMap<NodeId, ConnectRequests>>,
     /// Who waits for a connection.
-    waiting: Mutex<BTreeMap<(NodeId, Purpose), oneshot::Sender<Connection>>>,
-    asks: mpsc::Sender<(Arc<Peer>, Purpose)>,
+    waiting: Mutex<BTreeMap<(NodeId, Purpose), oneshot::Sender<PeerConnection>>>,
+    request_sender: mpsc::Sender<(Arc<Peer>, Purpose)>,
     /// The requests from peers. The server locks this receiver and opens the connections.
-    pub(super) asked: tokio::sync::Mutex<mpsc::Receiver<(Arc<Peer>, Purpose)>>,
+    pub(super) request_receiver: tokio::sync::Mutex<mpsc::Receiver<(Arc<Peer>, Purpose)>>,
 }
 
 impl Callbacks {
     pub(super) fn new() -> Self {
-        let (asks, asked) = mpsc::channel(ASKED_MAX);
-        Self { links: Mutex::default(), waiting: Mutex::default(), asks, asked: asked.into() }
+        let (request_sender, receiver) = mpsc::channel(ASKED_MAX);
+        Self {
+            links: Mutex::default(),
+            waiting: Mutex::default(),
+            request_sender,
+            request_receiver: receiver.into(),
+        }
     }
 
     /// Registers a link that a peer has opened. Returns the requests that the link must send to the
@@ -57,7 +62,7 @@ impl Callbacks {
 
     /// The link that a peer keeps to this node. `None` also if the peer runs a version that does
     /// not connect when it is asked.
-    pub(super) fn link_of(&self, peer: NodeId) -> Option<Link> {
+    pub(super) fn link_of(&self, peer: NodeId) -> Option<ConnectRequests> {
         lock(&self.links).get(&peer).filter(|link| !link.is_closed()).cloned()
     }
 
@@ -67,10 +72,10 @@ impl Callbacks {
     /// The peer does not connect in time, or its link ends.
     pub(super) async fn ask(
         &self,
-        link: &Link,
+        link: &ConnectRequests,
         peer: NodeId,
         purpose: Purpose,
-    ) -> io::Result<Connection> {
+    ) -> io::Result<PeerConnection> {
         let (waiter, connection) = oneshot::channel();
         {
             let mut waiting = lock(&self.waiting);
@@ -93,7 +98,7 @@ impl Callbacks {
     }
 
     /// Passes a connection that `peer` has opened to whoever waits for it.
-    pub(super) fn hand_over(&self, peer: NodeId, purpose: Purpose, connection: Connection) {
+    pub(super) fn hand_over(&self, peer: NodeId, purpose: Purpose, connection: PeerConnection) {
         if let Some(waiter) = lock(&self.waiting).remove(&(peer, purpose)) {
             let _ = waiter.send(connection);
         }
@@ -101,8 +106,8 @@ impl Callbacks {
 
     /// Notes that `peer` asks this node to connect. If the queue is full, the request is dropped,
     /// and the peer asks again.
-    pub(super) fn note_asked(&self, peer: &Arc<Peer>, purpose: Purpose) {
-        let _ = self.asks.try_send((Arc::clone(peer), purpose));
+    pub(super) fn note_request(&self, peer: &Arc<Peer>, purpose: Purpose) {
+        let _ = self.request_sender.try_send((Arc::clone(peer), purpose));
     }
 }
 

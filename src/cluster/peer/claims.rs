@@ -20,14 +20,14 @@ const FIRST_TERM_MAX: u64 = 1 << 62;
 
 /// What a node knows by itself.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Known {
+pub(super) struct LocalRaftState {
     /// Its vote.
     pub(super) vote: Vote,
     /// The last entry that it has committed.
     pub(super) committed: Option<LogId>,
 }
 
-impl Known {
+impl LocalRaftState {
     /// Checks the vote in a request from `peer`. A peer may only send a vote for itself.
     pub(super) fn check_vote(&self, peer: NodeId, vote: &Vote) -> io::Result<()> {
         let found = vote.leader_id.node_id;

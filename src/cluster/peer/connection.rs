@@ -13,7 +13,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::time::{Sleep, sleep};
 
-use crate::cluster::wire::{self, Frame, Kind, WireError};
+use crate::cluster::wire::{self, Frame, FrameKind, WireError};
 
 use super::TransportCounts;
 use super::net::{Stream, timed_out};
@@ -31,25 +31,25 @@ const READ_BYTES: usize = 64 << 10;
 pub(super) const WRITE_BYTES: usize = 256 << 10;
 
 /// A connection to a peer.
-pub(super) struct Connection {
+pub(super) struct PeerConnection {
     stream: Stream,
     /// Bytes that were read and do not make a whole frame yet.
     input: BytesMut,
     /// Bytes that are yet to be written.
     output: BytesMut,
-    expected: &'static [Kind],
+    expected: &'static [FrameKind],
     counts: Arc<TransportCounts>,
-    /// Whether bytes arrived since [`Connection::has_read`] was last called.
+    /// Whether bytes arrived since [`PeerConnection::has_read`] was last called.
     has_read: bool,
     /// The highest version of the protocol that both nodes speak; 0 until the handshake is done.
     pub(super) version: u16,
 }
 
-impl Connection {
+impl PeerConnection {
     /// Accepts only frames of the `expected` kinds. Any other frame is an error.
     pub(super) fn new(
         stream: Stream,
-        expected: &'static [Kind],
+        expected: &'static [FrameKind],
         counts: Arc<TransportCounts>,
     ) -> Self {
         let (input, output) = (BytesMut::new(), BytesMut::new());
@@ -57,7 +57,7 @@ impl Connection {
     }
 
     /// Changes the kinds of frames that are accepted.
-    pub(super) fn expect(&mut self, expected: &'static [Kind]) {
+    pub(super) fn expect(&mut self, expected: &'static [FrameKind]) {
         self.expected = expected;
     }
 
@@ -174,7 +174,7 @@ impl Connection {
         .await
     }
 
-    /// Like [`Connection::frame`], but the end of the stream is an error.
+    /// Like [`PeerConnection::frame`], but the end of the stream is an error.
     pub(super) async fn expect_frame(&mut self) -> io::Result<Frame> {
         self.frame().await?.ok_or_else(closed_by_peer)
     }
@@ -215,14 +215,18 @@ impl KeepAlive {
     ///
     /// # Errors
     /// Nothing has arrived for `silent_max` ping intervals in a row.
-    pub(super) fn ping(&mut self, connection: &mut Connection, silent_max: u32) -> io::Result<()> {
+    pub(super) fn ping(
+        &mut self,
+        connection: &mut PeerConnection,
+        silent_max: u32,
+    ) -> io::Result<()> {
         self.silent = if connection.has_read() { 0 } else { self.silent + 1 };
         if self.silent >= silent_max {
             return Err(timed_out(PING_TIME * silent_max));
         }
         // While the peer does not read, one ping in the buffer is enough.
         if connection.is_flushed() {
-            connection.put(|out| wire::put_empty(Kind::Ping, out))?;
+            connection.put(|out| wire::put_empty(FrameKind::Ping, out))?;
         }
         Ok(())
     }

@@ -11,9 +11,9 @@ use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::cluster::types::TypeConfig;
-use crate::cluster::wire::{self, Frame, Kind, Purpose, WireError};
+use crate::cluster::wire::{self, Frame, FrameKind, Purpose, WireError};
 
-use super::connection::{Connection, Event, KeepAlive, SILENT_MAX_DIALED};
+use super::connection::{Event, KeepAlive, PeerConnection, SILENT_MAX_DIALED};
 use super::handshake::dial;
 use super::net::{Backoff, within};
 use super::{Environment, Peer};
@@ -21,46 +21,51 @@ use super::{Environment, Peer};
 /// The most calls to one peer that wait to be sent, and the most that wait for their answer.
 pub(super) const CALLS_MAX: usize = 64;
 
-const ANSWERS: &[Kind] =
-    &[Kind::VoteAnswer, Kind::TransferAnswer, Kind::AskAnswer, Kind::Failure, Kind::Ping];
+const ANSWERS: &[FrameKind] = &[
+    FrameKind::VoteAnswer,
+    FrameKind::TransferAnswer,
+    FrameKind::AskAnswer,
+    FrameKind::Failure,
+    FrameKind::Ping,
+];
 
 /// A call to a peer.
-pub(super) enum Call {
+pub(super) enum PeerCall {
     Vote(VoteRequest<TypeConfig>),
     PreVote(VoteRequest<TypeConfig>),
     Transfer(TransferLeaderRequest<TypeConfig>),
     Ask(Bytes),
 }
 
-impl Call {
+impl PeerCall {
     fn put(&self, number: u64, out: &mut BytesMut) -> Result<(), WireError> {
         match self {
-            Self::Vote(request) => wire::put_vote(Kind::Vote, number, request, out),
-            Self::PreVote(request) => wire::put_vote(Kind::PreVote, number, request, out),
+            Self::Vote(request) => wire::put_vote(FrameKind::Vote, number, request, out),
+            Self::PreVote(request) => wire::put_vote(FrameKind::PreVote, number, request, out),
             Self::Transfer(request) => wire::put_transfer(number, request, out),
-            Self::Ask(bytes) => wire::put_numbered(Kind::Ask, number, bytes, out),
+            Self::Ask(bytes) => wire::put_numbered(FrameKind::Ask, number, bytes, out),
         }
     }
 }
 
 /// Takes calls for one peer.
-pub(super) struct Control {
+pub(super) struct CallSender {
     calls: mpsc::Sender<PendingCall>,
 }
 
 struct PendingCall {
-    call: Call,
+    call: PeerCall,
     answer: oneshot::Sender<io::Result<Frame>>,
 }
 
-impl Control {
-    pub(super) fn new() -> (Self, Calls) {
+impl CallSender {
+    pub(super) fn new() -> (Self, CallReceiver) {
         let (calls, receiver) = mpsc::channel(CALLS_MAX);
-        (Self { calls }, Calls(receiver))
+        (Self { calls }, CallReceiver(receiver))
     }
 
     /// Sends a call, and waits at most `time` for the answer.
-    pub(super) async fn call(&self, call: Call, time: Duration) -> io::Result<Frame> {
+    pub(super) async fn call(&self, call: PeerCall, time: Duration) -> io::Result<Frame> {
         let (answer, answered) = oneshot::channel();
         self.calls.try_send(PendingCall { call, answer }).map_err(|_| {
             let text = format!(
@@ -72,7 +77,7 @@ impl Control {
             answered.await.unwrap_or_else(|_| Err(io::Error::other("the connection closed")))
         };
         let frame = within(time, answered).await?;
-        if frame.kind == Kind::Failure {
+        if frame.kind == FrameKind::Failure {
             let (_, text) = wire::read_numbered(frame.body)?;
             return Err(io::Error::other(wire::read_text(&text)));
         }
@@ -80,11 +85,11 @@ impl Control {
     }
 }
 
-/// The receiving end of [`Control`].
-pub(super) struct Calls(mpsc::Receiver<PendingCall>);
+/// The receiving end of [`CallSender`].
+pub(super) struct CallReceiver(mpsc::Receiver<PendingCall>);
 
 /// Keeps the control connection to `peer`. Opens it when the first call comes.
-pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>, mut calls: Calls) {
+pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>, mut calls: CallReceiver) {
     let mut backoff = Backoff::new();
     while let Some(first) = calls.0.recv().await {
         if first.answer.is_closed() {
@@ -113,8 +118,8 @@ pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>, mut call
 
 /// Sends calls and receives their answers, until the connection breaks.
 async fn carry(
-    connection: &mut Connection,
-    calls: &mut Calls,
+    connection: &mut PeerConnection,
+    calls: &mut CallReceiver,
     first: PendingCall,
 ) -> io::Result<()> {
     let mut under_way = BTreeMap::new();
@@ -136,7 +141,7 @@ async fn carry(
             },
             event = connection.next_event(false) => {
                 let Event::Frame(frame) = event? else { continue };
-                if frame.kind == Kind::Ping {
+                if frame.kind == FrameKind::Ping {
                     continue;
                 }
                 let (number, _) = wire::read_numbered(frame.body.clone())?;

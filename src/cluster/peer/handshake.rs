@@ -12,10 +12,12 @@ use std::time::Duration;
 use crate::cluster::blocking::run_blocking;
 use crate::cluster::entry::RULES_MAX;
 use crate::cluster::types::{NodeId, RemovedNodes};
-use crate::cluster::wire::{self, Hello, Kind, Purpose, Reason, Refusal, UsedBy, Welcome};
+use crate::cluster::wire::{
+    self, FrameKind, HandshakeRefusal, Hello, Purpose, Reason, UsedBy, Welcome,
+};
 use crate::tls::explain;
 
-use super::connection::{Connection, closed_by_peer};
+use super::connection::{PeerConnection, closed_by_peer};
 use super::net::within;
 use super::{Environment, Identity, Peer};
 
@@ -92,7 +94,7 @@ pub(super) async fn dial(
     environment: &Environment,
     peer: &Peer,
     purpose: Purpose,
-) -> io::Result<Connection> {
+) -> io::Result<PeerConnection> {
     let connection = dial_or_ask(environment, peer, purpose).await?;
     peer.version.store(connection.version, Relaxed);
     Ok(connection)
@@ -103,7 +105,7 @@ async fn dial_or_ask(
     environment: &Environment,
     peer: &Peer,
     purpose: Purpose,
-) -> io::Result<Connection> {
+) -> io::Result<PeerConnection> {
     let callbacks = &environment.callbacks;
     // If the peer has a link to this node, it is up. So a failure means that the way is blocked.
     let Some(link) = callbacks.link_of(peer.node) else {
@@ -141,7 +143,7 @@ pub(super) async fn connect(
     peer: &Peer,
     purpose: Purpose,
     used_by: UsedBy,
-) -> io::Result<Connection> {
+) -> io::Result<PeerConnection> {
     let Environment { net, local, counts, .. } = environment;
     let (node, address) = (peer.node, peer.address());
     let cluster = local.cluster();
@@ -152,8 +154,11 @@ pub(super) async fn connect(
     }
     let greet = async {
         let stream = net.connect(node, &address).await?;
-        let mut connection =
-            Connection::new(stream, &[Kind::Welcome, Kind::Refusal], Arc::clone(counts));
+        let mut connection = PeerConnection::new(
+            stream,
+            &[FrameKind::Welcome, FrameKind::Refusal],
+            Arc::clone(counts),
+        );
         let hello = Hello {
             version_min: VERSION_MIN,
             version_max: local.version_max,
@@ -166,7 +171,7 @@ pub(super) async fn connect(
         };
         connection.put(|out| wire::put_hello(&hello, out))?;
         let answer = connection.expect_frame().await?;
-        if answer.kind == Kind::Refusal {
+        if answer.kind == FrameKind::Refusal {
             let refusal = wire::read_refusal(&answer.body)?;
             return Err(io::Error::new(io::ErrorKind::ConnectionRefused, Refused(refusal)));
         }
@@ -207,7 +212,7 @@ const TOLD: &str = "the log of the node that refused says why";
 /// Does the handshake on a connection that a peer opened. Afterwards, the caller must say which
 /// frames it expects.
 pub(super) async fn accept(
-    connection: &mut Connection,
+    connection: &mut PeerConnection,
     is_node: &Identity,
     environment: &Environment,
 ) -> io::Result<Hello> {
@@ -243,7 +248,7 @@ pub(super) async fn accept(
                     Reason::Removed => refusal.detail.clone(),
                     _ => TOLD.to_owned(),
                 };
-                let told = Refusal { reason: refusal.reason.told(), detail };
+                let told = HandshakeRefusal { reason: refusal.reason.told(), detail };
                 connection.put(|out| wire::put_refusal(&told, out))?;
                 connection.flush().await?;
                 Err(io::Error::new(io::ErrorKind::PermissionDenied, Refused(refusal)))
@@ -254,13 +259,13 @@ pub(super) async fn accept(
 }
 
 /// Joins the cluster of the node that connected, unless this node has joined one meanwhile.
-async fn join(hello: &Hello, environment: &Environment) -> Result<u16, Refusal> {
+async fn join(hello: &Hello, environment: &Environment) -> Result<u16, HandshakeRefusal> {
     let Environment { local, handler, .. } = environment;
     let _only = local.joining.lock().await;
     if local.cluster() == NO_CLUSTER {
         let (cluster, from, handler) = (hello.cluster, hello.from, Arc::clone(handler));
         let noted = run_blocking(move || handler.on_join(cluster, from)).await.flatten();
-        noted.map_err(|error| Refusal {
+        noted.map_err(|error| HandshakeRefusal {
             reason: Reason::Unready,
             detail: format!("node {} cannot save to which cluster it belongs: {error}", local.node),
         })?;
@@ -271,8 +276,8 @@ async fn join(hello: &Hello, environment: &Environment) -> Result<u16, Refusal> 
 }
 
 /// Returns the protocol version to speak, or why to refuse.
-pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Refusal> {
-    let refuse = |reason, detail| Err(Refusal { reason, detail });
+pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, HandshakeRefusal> {
+    let refuse = |reason, detail| Err(HandshakeRefusal { reason, detail });
     let Hello { version_min, version_max, cluster, name: ref theirs, from, to, .. } = *hello;
     let own = local.cluster();
     if *theirs != local.name {
@@ -313,13 +318,13 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Refus
     Ok(version_max.min(own_max))
 }
 
-fn other_cluster(hello: &Hello, own: [u8; 16]) -> Refusal {
+fn other_cluster(hello: &Hello, own: [u8; 16]) -> HandshakeRefusal {
     let (found, expected) = (id_text(hello.cluster), id_text(own));
     let detail = format!(
         "node {} belongs to the cluster with id {found}, but this node to {expected}",
         hello.from
     );
-    Refusal { reason: Reason::Cluster, detail }
+    HandshakeRefusal { reason: Reason::Cluster, detail }
 }
 
 /// A cluster's id, as text.
@@ -329,7 +334,7 @@ fn id_text(cluster: [u8; 16]) -> String {
 
 /// A refusal as the source of an [`io::Error`].
 #[derive(Debug)]
-pub(super) struct Refused(pub(super) Refusal);
+pub(super) struct Refused(pub(super) HandshakeRefusal);
 
 impl fmt::Display for Refused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -12,12 +12,12 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 
 use crate::cluster::types::NodeId;
-use crate::cluster::wire::{self, Kind, LINK_BYTES_MAX, Purpose};
+use crate::cluster::wire::{self, FrameKind, LINK_BYTES_MAX, Purpose};
 
-use super::connection::{Connection, Event, KeepAlive, SILENT_MAX_DIALED};
+use super::connection::{Event, KeepAlive, PeerConnection, SILENT_MAX_DIALED};
 use super::handshake::dial;
 use super::net::Backoff;
-use super::{Environment, Handler, Peer};
+use super::{Environment, Peer, PeerHandler};
 
 /// The most frames in the queue of one link.
 pub const LINK_QUEUE_FRAMES_MAX: usize = 4_096;
@@ -63,12 +63,12 @@ pub enum LinkDirection {
 /// The frames that wait for one link. Senders fill the queue, and the task of the link empties it.
 #[derive(Default)]
 pub(super) struct LinkQueue {
-    queue: Mutex<Queue>,
+    queue: Mutex<FrameQueue>,
     wake: Notify,
 }
 
 #[derive(Default)]
-struct Queue {
+struct FrameQueue {
     connection: Option<u64>,
     frames: VecDeque<Bytes>,
     bytes: usize,
@@ -94,16 +94,16 @@ impl LinkQueue {
         Ok(())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Queue> {
+    fn lock(&self) -> MutexGuard<'_, FrameQueue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn reset(&self, connection: Option<u64>) {
-        *self.lock() = Queue { connection, ..Queue::default() };
+        *self.lock() = FrameQueue { connection, ..FrameQueue::default() };
     }
 
     /// Moves frames to the connection until its buffer is full. Returns whether frames are left.
-    fn fill(&self, connection: &mut Connection) -> io::Result<bool> {
+    fn fill(&self, connection: &mut PeerConnection) -> io::Result<bool> {
         let mut queue = self.lock();
         while !connection.is_full() {
             let Some(frame) = queue.frames.pop_front() else { return Ok(false) };
@@ -114,9 +114,9 @@ impl LinkQueue {
     }
 }
 
-/// Tells the [`Handler`] when a connection of a link opens, and when it closes for any reason.
+/// Tells the [`PeerHandler`] when a connection of a link opens, and when it closes for any reason.
 pub(super) struct LinkConnection {
-    handler: Arc<dyn Handler>,
+    handler: Arc<dyn PeerHandler>,
     peer: NodeId,
     way: LinkDirection,
     /// The number of the connection.
@@ -149,7 +149,7 @@ pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>) {
     loop {
         match dial(&environment, &peer, Purpose::Link).await {
             Ok(mut connection) => {
-                connection.expect(&[Kind::Ping, Kind::Callback]);
+                connection.expect(&[FrameKind::Ping, FrameKind::Callback]);
                 let known = LinkConnection::new(&environment, peer.node, LinkDirection::Out);
                 let down = DownOnDrop(&peer.link);
                 peer.link.reset(Some(known.connection));
@@ -181,7 +181,7 @@ impl Drop for DownOnDrop<'_> {
 async fn carry(
     environment: &Environment,
     peer: &Arc<Peer>,
-    connection: &mut Connection,
+    connection: &mut PeerConnection,
     backoff: &mut Backoff,
 ) -> io::Result<()> {
     let mut keep_alive = KeepAlive::new();
@@ -189,9 +189,9 @@ async fn carry(
         let is_more = peer.link.fill(connection)?;
         select! {
             event = connection.next_event(is_more) => match event? {
-                Event::Frame(frame) if frame.kind == Kind::Callback => {
+                Event::Frame(frame) if frame.kind == FrameKind::Callback => {
                     let purpose = wire::read_callback(&frame.body)?;
-                    environment.callbacks.note_asked(peer, purpose);
+                    environment.callbacks.note_request(peer, purpose);
                 }
                 // There is room for more frames, or a ping came.
                 Event::Flushed | Event::Frame(_) => {}

@@ -54,7 +54,7 @@ pub use raft_network::{NetworkFactory, PeerNetwork};
 pub use snapshots::{IncomingSnapshot, OutgoingSnapshot, SnapshotStore};
 
 use callbacks::Callbacks;
-use control::{Call, Control};
+use control::{CallSender, PeerCall};
 use link::LinkQueue;
 
 /// The most peers that a node knows.
@@ -63,7 +63,7 @@ pub const PEERS_MAX: usize = 32;
 pub const ASK_TIME_MAX: Duration = Duration::from_millis(200);
 
 /// Handles what the peers send. The event loop calls these functions, so they must not block.
-pub trait Handler: Send + Sync + 'static {
+pub trait PeerHandler: Send + Sync + 'static {
     /// A frame arrived over the link from `from`. The frames of one connection arrive in the order
     /// in which they were sent, each at most once. If this returns a future, the link is not read
     /// until the future is done.
@@ -112,9 +112,9 @@ pub trait Handler: Send + Sync + 'static {
 /// The transport of one node. All clones share it. Dropping the last one closes the connections
 /// that this node opened.
 #[derive(Clone)]
-pub struct Peers(Arc<Shared>);
+pub struct Peers(Arc<SharedPeers>);
 
-struct Shared {
+struct SharedPeers {
     environment: Arc<Environment>,
     known: RwLock<BTreeMap<NodeId, KnownPeer>>,
 }
@@ -124,7 +124,7 @@ struct Environment {
     net: Arc<dyn Net>,
     local: LocalNode,
     snapshots: Arc<dyn SnapshotStore>,
-    handler: Arc<dyn Handler>,
+    handler: Arc<dyn PeerHandler>,
     counts: Arc<TransportCounts>,
     callbacks: Callbacks,
     /// The number of the next connection.
@@ -141,7 +141,7 @@ struct Peer {
     trouble: Mutex<Option<String>>,
     /// Whether the peer is there, but this node could not connect to it the last time.
     is_blocked: AtomicBool,
-    control: Control,
+    control: CallSender,
     link: LinkQueue,
 }
 
@@ -179,13 +179,13 @@ impl Peers {
         net: Arc<dyn Net>,
         local: LocalNode,
         snapshots: Arc<dyn SnapshotStore>,
-        handler: Arc<dyn Handler>,
+        handler: Arc<dyn PeerHandler>,
     ) -> Self {
         let (counts, callbacks, connections) =
             (Arc::default(), Callbacks::new(), AtomicU64::new(1));
         let environment =
             Environment { net, local, snapshots, handler, counts, callbacks, connections };
-        Self(Arc::new(Shared { environment: Arc::new(environment), known: RwLock::default() }))
+        Self(Arc::new(SharedPeers { environment: Arc::new(environment), known: RwLock::default() }))
     }
 
     /// This node, as its peers see it.
@@ -239,8 +239,8 @@ impl Peers {
     }
 
     /// Queues a frame of at most 1 MiB for the link to `node`, over the connection that
-    /// [`on_link_up`](Handler::on_link_up) named. Frames arrive in the order of these calls, each at
-    /// most once. If the connection breaks, the last ones are lost.
+    /// [`on_link_up`](PeerHandler::on_link_up) named. Frames arrive in the order of these calls,
+    /// each at most once. If the connection breaks, the last ones are lost.
     ///
     /// # Errors
     /// The frame was not queued.
@@ -270,7 +270,7 @@ impl Peers {
                 format!("node {node} is not a known peer"),
             ));
         };
-        let answer = peer.control.call(Call::Ask(question), ASK_TIME_MAX).await?;
+        let answer = peer.control.call(PeerCall::Ask(question), ASK_TIME_MAX).await?;
         Ok(read_numbered(answer.body)?.1)
     }
 
@@ -294,7 +294,7 @@ impl Peers {
                 Err(io::Error::new(io::ErrorKind::QuotaExceeded, text))
             }
             Entry::Vacant(place) => {
-                let (control, calls) = Control::new();
+                let (control, calls) = CallSender::new();
                 let address = RwLock::new(member.peer.clone());
                 let (version, trouble, is_blocked, link) = Default::default();
                 let peer =

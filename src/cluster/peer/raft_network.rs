@@ -26,11 +26,11 @@ use openraft::raft::{
 use tokio::time::{Sleep, sleep};
 
 use crate::cluster::types::{LogId, Member, NodeId, Snapshot, SnapshotFile, TypeConfig, Vote};
-use crate::cluster::wire::{self, Envelope, Kind, Purpose, Sequence};
+use crate::cluster::wire::{self, Envelope, FrameKind, Purpose, Sequence};
 
 use super::claims::check_answer;
-use super::connection::{Connection, KeepAlive, SILENT_MAX_DIALED, closed_by_peer};
-use super::control::Call;
+use super::connection::{KeepAlive, PeerConnection, SILENT_MAX_DIALED, closed_by_peer};
+use super::control::PeerCall;
 use super::handshake::dial;
 use super::net;
 use super::{Environment, Peer, Peers, snapshots};
@@ -86,28 +86,28 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 /// for it at any time.
 struct Dialer {
     purpose: Purpose,
-    state: State,
+    state: DialState,
     backoff: net::Backoff,
     keep_alive: KeepAlive,
     session: u64,
 }
 
-enum State {
+enum DialState {
     Down,
     /// Connecting failed. The next attempt comes after this time.
     Waiting(Pin<Box<Sleep>>),
-    Dialing(BoxFuture<'static, io::Result<Connection>>),
-    Up(Connection),
+    Dialing(BoxFuture<'static, io::Result<PeerConnection>>),
+    Up(PeerConnection),
 }
 
 impl Dialer {
     fn new(purpose: Purpose) -> Self {
         let (backoff, keep_alive) = (net::Backoff::new(), KeepAlive::new());
-        Self { purpose, state: State::Down, backoff, keep_alive, session: 0 }
+        Self { purpose, state: DialState::Down, backoff, keep_alive, session: 0 }
     }
 
     fn disconnect(&mut self) {
-        self.state = State::Down;
+        self.state = DialState::Down;
     }
 
     /// Returns the open connection, or opens one.
@@ -116,10 +116,10 @@ impl Dialer {
         cx: &mut Context<'_>,
         environment: &Arc<Environment>,
         peer: &Arc<Peer>,
-    ) -> Poll<io::Result<&mut Connection>> {
+    ) -> Poll<io::Result<&mut PeerConnection>> {
         loop {
             match &mut self.state {
-                State::Up(connection) => {
+                DialState::Up(connection) => {
                     // The peer may have closed it since it was last used.
                     let is_closed = loop {
                         match connection.poll_frame(cx) {
@@ -131,48 +131,48 @@ impl Dialer {
                     if !is_closed {
                         break;
                     }
-                    self.state = State::Down;
+                    self.state = DialState::Down;
                 }
-                State::Down => {
+                DialState::Down => {
                     let (environment, peer) = (Arc::clone(environment), Arc::clone(peer));
                     let purpose = self.purpose;
-                    self.state = State::Dialing(Box::pin(async move {
+                    self.state = DialState::Dialing(Box::pin(async move {
                         dial(&environment, &peer, purpose).await
                     }));
                 }
-                State::Dialing(dialing) => match ready!(dialing.as_mut().poll(cx)) {
+                DialState::Dialing(dialing) => match ready!(dialing.as_mut().poll(cx)) {
                     Ok(mut connection) => {
                         self.backoff.reset();
                         self.keep_alive = KeepAlive::new();
                         connection.expect(match self.purpose {
                             Purpose::Snapshot => &[
-                                Kind::SnapshotReady,
-                                Kind::SnapshotWorking,
-                                Kind::SnapshotDone,
-                                Kind::SnapshotFailed,
-                                Kind::Ping,
+                                FrameKind::SnapshotReady,
+                                FrameKind::SnapshotWorking,
+                                FrameKind::SnapshotDone,
+                                FrameKind::SnapshotFailed,
+                                FrameKind::Ping,
                             ],
-                            _ => &[Kind::AppendAnswer, Kind::Ping],
+                            _ => &[FrameKind::AppendAnswer, FrameKind::Ping],
                         });
-                        self.state = State::Up(connection);
+                        self.state = DialState::Up(connection);
                         break;
                     }
                     Err(error) => {
                         let wait = Box::pin(sleep(self.backoff.next()));
-                        self.state = State::Waiting(wait);
+                        self.state = DialState::Waiting(wait);
                         return Poll::Ready(Err(error));
                     }
                 },
                 // openraft tries again at once after an error. Without this wait, it would do so in
                 // a tight loop for as long as the peer is away.
-                State::Waiting(wait) => {
+                DialState::Waiting(wait) => {
                     ready!(wait.as_mut().poll(cx));
-                    self.state = State::Down;
+                    self.state = DialState::Down;
                 }
             }
         }
         match &mut self.state {
-            State::Up(connection) => Poll::Ready(Ok(connection)),
+            DialState::Up(connection) => Poll::Ready(Ok(connection)),
             _ => Poll::Ready(Err(closed_by_peer())),
         }
     }
@@ -294,7 +294,7 @@ where
     ) -> Poll<io::Result<Option<StreamAppendResult<TypeConfig>>>> {
         loop {
             let was_full = self.fill(cx)?;
-            let State::Up(connection) = &mut self.dialer.state else {
+            let DialState::Up(connection) = &mut self.dialer.state else {
                 return Poll::Ready(Err(closed_by_peer()));
             };
             if let Poll::Ready(Err(error)) = connection.poll_flush(cx) {
@@ -305,7 +305,7 @@ where
             }
             match connection.poll_frame(cx)? {
                 Poll::Ready(None) => return Poll::Ready(Err(closed_by_peer())),
-                Poll::Ready(Some(frame)) if frame.kind == Kind::AppendAnswer => {
+                Poll::Ready(Some(frame)) if frame.kind == FrameKind::AppendAnswer => {
                     let (sequence, result) = wire::read_append_answer(&frame.body)?;
                     if sequence.session == self.dialer.session {
                         return Poll::Ready(self.answered(sequence, result).map(Some));
@@ -330,7 +330,7 @@ where
     /// connection's buffer was full.
     fn fill(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         loop {
-            let State::Up(connection) = &mut self.dialer.state else {
+            let DialState::Up(connection) = &mut self.dialer.state else {
                 return Err(closed_by_peer());
             };
             if self.in_flight.len() >= IN_FLIGHT_MAX || self.in_flight_bytes >= IN_FLIGHT_BYTES_MAX
@@ -408,7 +408,7 @@ impl NetVote<TypeConfig> for PeerNetwork {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_for_vote(request.vote, Call::Vote(request), &option).await
+        self.ask_for_vote(request.vote, PeerCall::Vote(request), &option).await
     }
 
     async fn pre_vote(
@@ -416,7 +416,7 @@ impl NetVote<TypeConfig> for PeerNetwork {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_for_vote(request.vote, Call::PreVote(request), &option).await
+        self.ask_for_vote(request.vote, PeerCall::PreVote(request), &option).await
     }
 }
 
@@ -426,7 +426,7 @@ impl NetTransferLeader<TypeConfig> for PeerNetwork {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let call = Call::Transfer(request);
+        let call = PeerCall::Transfer(request);
         self.ask(call, &option, RPCTypes::TransferLeader, wire::read_transfer_answer).await
     }
 }
@@ -435,7 +435,7 @@ impl PeerNetwork {
     async fn ask_for_vote(
         &self,
         vote: Vote,
-        call: Call,
+        call: PeerCall,
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let answer = self.ask(call, option, RPCTypes::Vote, wire::read_vote_answer).await?;
@@ -446,7 +446,7 @@ impl PeerNetwork {
     /// Sends a call over the control connection, which all networks of a peer share.
     async fn ask<T>(
         &self,
-        call: Call,
+        call: PeerCall,
         option: &RPCOption,
         action: RPCTypes,
         read: impl FnOnce(&[u8]) -> Result<(u64, T), wire::WireError>,
@@ -485,7 +485,7 @@ impl NetSnapshot<TypeConfig> for PeerNetwork {
         let (environment, peer) = (&self.environment, self.peer.as_ref());
         let send = async {
             dialer.connect(environment, peer).await?;
-            let State::Up(connection) = &mut dialer.state else { return Err(closed_by_peer()) };
+            let DialState::Up(connection) = &mut dialer.state else { return Err(closed_by_peer()) };
             let Snapshot { meta, snapshot: file } = snapshot;
             let answer = snapshots::send(environment, connection, vote, meta, file).await?;
             check_answer(&vote, &answer).map(|()| answer)

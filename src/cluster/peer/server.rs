@@ -1,5 +1,5 @@
 //! Accepts connections of peers, and passes what they send to Raft and to the
-//! [`Handler`](super::Handler).
+//! [`PeerHandler`](super::PeerHandler).
 
 mod append_entries;
 
@@ -17,11 +17,11 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::types::{NodeId, Snapshot, SnapshotFile, TypeConfig};
-use crate::cluster::wire::{self, Kind, Purpose, SnapshotBegin, UsedBy};
+use crate::cluster::wire::{self, FrameKind, Purpose, SnapshotBegin, UsedBy};
 
 use super::callbacks::CALLBACK_VERSION;
-use super::claims::Known;
-use super::connection::{Connection, KeepAlive, SILENT_MAX_ACCEPTED};
+use super::claims::LocalRaftState;
+use super::connection::{KeepAlive, PeerConnection, SILENT_MAX_ACCEPTED};
 use super::handshake::{self, GREETING_TIME_MAX, Refused};
 use super::link::{LinkConnection, LinkDirection};
 use super::net::{BoxFuture, Handshake, Listen, within};
@@ -72,11 +72,11 @@ impl Peers {
         let mut newest = VecDeque::new();
         // Dropping this set ends all its tasks.
         let mut tasks = JoinSet::new();
-        let mut asked = self.0.environment.callbacks.asked.lock().await;
+        let mut connect_requests = self.0.environment.callbacks.request_receiver.lock().await;
         loop {
             let accepted = select! {
                 accepted = listener.accept() => accepted,
-                Some((peer, purpose)) = asked.recv() => {
+                Some((peer, purpose)) = connect_requests.recv() => {
                     let server = Arc::clone(&server);
                     tasks.spawn(async move { server.call_back(&peer, purpose).await });
                     continue;
@@ -147,12 +147,12 @@ where
     }
 
     /// What this node knows by itself. The claims of peers are compared with it.
-    async fn known(&self) -> io::Result<Known> {
-        let known = self.raft()?.with_raft_state(|state| Known {
+    async fn local_raft_state(&self) -> io::Result<LocalRaftState> {
+        let local = self.raft()?.with_raft_state(|state| LocalRaftState {
             vote: *state.vote_ref(),
             committed: state.local_committed().copied(),
         });
-        known.await.map_err(io::Error::other)
+        local.await.map_err(io::Error::other)
     }
 
     /// Does the handshake with whoever connected, unless `lost_place` ends before, and serves the
@@ -161,7 +161,8 @@ where
         let Environment { counts, callbacks, .. } = &*self.environment;
         let greet = async {
             let (stream, is_node) = handshake.await?;
-            let mut connection = Connection::new(stream, &[Kind::Hello], Arc::clone(counts));
+            let mut connection =
+                PeerConnection::new(stream, &[FrameKind::Hello], Arc::clone(counts));
             let hello = handshake::accept(&mut connection, &is_node, &self.environment).await?;
             Ok((connection, hello))
         };
@@ -211,7 +212,13 @@ where
     }
 
     /// Serves a peer until the connection ends or a newer one replaces it.
-    async fn attend(&self, mut connection: Connection, peer: NodeId, purpose: Purpose, at: &str) {
+    async fn attend(
+        &self,
+        mut connection: PeerConnection,
+        peer: NodeId,
+        purpose: Purpose,
+        at: &str,
+    ) {
         let Environment { local, counts, connections, .. } = &*self.environment;
         let number = connections.fetch_add(1, Relaxed);
         // Dropped last. It tells the newer connection that nothing of this one is left.
@@ -248,7 +255,7 @@ where
 
     async fn serve(
         &self,
-        connection: &mut Connection,
+        connection: &mut PeerConnection,
         peer: NodeId,
         purpose: Purpose,
     ) -> io::Result<()> {
@@ -262,15 +269,15 @@ where
     }
 
     /// Receives snapshots, one after the other.
-    async fn snapshots(&self, connection: &mut Connection, peer: NodeId) -> io::Result<()> {
+    async fn snapshots(&self, connection: &mut PeerConnection, peer: NodeId) -> io::Result<()> {
         let mut keep_alive = KeepAlive::new();
         loop {
-            connection.expect(&[Kind::SnapshotBegin, Kind::Ping]);
+            connection.expect(&[FrameKind::SnapshotBegin, FrameKind::Ping]);
             select! {
                 frame = connection.frame_if(true) => {
                     let frame = frame?;
-                    if frame.kind == Kind::SnapshotBegin {
-                        connection.expect(&[Kind::SnapshotChunk, Kind::SnapshotEnd]);
+                    if frame.kind == FrameKind::SnapshotBegin {
+                        connection.expect(&[FrameKind::SnapshotChunk, FrameKind::SnapshotEnd]);
                         if let Err(error) = self.snapshot(connection, peer, &frame.body).await {
                             snapshots::failed(connection, &error).await?;
                             return Err(error);
@@ -284,7 +291,7 @@ where
 
     async fn snapshot(
         &self,
-        connection: &mut Connection,
+        connection: &mut PeerConnection,
         peer: NodeId,
         begin: &[u8],
     ) -> io::Result<()> {
@@ -306,14 +313,14 @@ where
 
     /// openraft ends the process if a snapshot contradicts what this node has committed.
     async fn check_snapshot(&self, peer: NodeId, begin: &SnapshotBegin) -> io::Result<()> {
-        let known = self.known().await?;
-        known.check_vote(peer, &begin.vote)?;
-        known.check_log(&begin.vote, begin.meta.last_log_id, &[])
+        let local = self.local_raft_state().await?;
+        local.check_vote(peer, &begin.vote)?;
+        local.check_log(&begin.vote, begin.meta.last_log_id, &[])
     }
 
     /// Passes frames to the handler, in order. Stops reading while the handler has no room.
-    async fn link(&self, connection: &mut Connection, peer: NodeId) -> io::Result<()> {
-        connection.expect(&[Kind::Link, Kind::Ping]);
+    async fn link(&self, connection: &mut PeerConnection, peer: NodeId) -> io::Result<()> {
+        connection.expect(&[FrameKind::Link, FrameKind::Ping]);
         let mut keep_alive = KeepAlive::new();
         let known = LinkConnection::new(&self.environment, peer, LinkDirection::In);
         known.begins();
@@ -331,7 +338,7 @@ where
             select! {
                 frame = connection.frame_if(is_free) => {
                     let frame = frame?;
-                    if frame.kind == Kind::Link {
+                    if frame.kind == FrameKind::Link {
                         let handler = &self.environment.handler;
                         room = handler.on_frame(peer, known.connection, frame.body);
                     }

@@ -12,10 +12,10 @@ use tokio::time::{interval, timeout};
 
 use crate::cluster::blocking::run_blocking;
 use crate::cluster::types::{SnapshotFile, SnapshotMeta, Vote};
-use crate::cluster::wire::{self, CHUNK_BYTES_MAX, Frame, Kind, SnapshotBegin};
+use crate::cluster::wire::{self, CHUNK_BYTES_MAX, Frame, FrameKind, SnapshotBegin};
 
 use super::Environment;
-use super::connection::{Connection, Event};
+use super::connection::{Event, PeerConnection};
 use super::net::{timed_out, within};
 
 /// The time limit for one chunk, and for the next sign that the receiver is still installing.
@@ -72,7 +72,7 @@ pub trait IncomingSnapshot: Send {
 /// Sends a snapshot and waits until the receiver has installed it. Returns the receiver's vote.
 pub(super) async fn send(
     environment: &Environment,
-    connection: &mut Connection,
+    connection: &mut PeerConnection,
     vote: Vote,
     meta: SnapshotMeta,
     file: SnapshotFile,
@@ -82,7 +82,7 @@ pub(super) async fn send(
     let length = reading.length();
     connection.put(|out| wire::put_snapshot_begin(&SnapshotBegin { vote, length, meta }, out))?;
     let frame = answer(connection).await?;
-    if frame.kind != Kind::SnapshotReady {
+    if frame.kind != FrameKind::SnapshotReady {
         return outcome(&frame);
     }
     let (mut offset, mut checksum) = (0, 0);
@@ -103,7 +103,7 @@ pub(super) async fn send(
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         checksum = crc32c::crc32c_append(checksum, &chunk);
-        connection.put(|out| wire::put_numbered(Kind::SnapshotChunk, offset, &chunk, out))?;
+        connection.put(|out| wire::put_numbered(FrameKind::SnapshotChunk, offset, &chunk, out))?;
         offset += chunk.len() as u64;
         // The receiver sends a frame here only if it gives up.
         match within(CHUNK_TIME_MAX, connection.next_event(true)).await? {
@@ -114,7 +114,7 @@ pub(super) async fn send(
     connection.put(|out| wire::put_snapshot_end(checksum, out))?;
     loop {
         let frame = answer(connection).await?;
-        if frame.kind != Kind::SnapshotWorking {
+        if frame.kind != FrameKind::SnapshotWorking {
             let vote = outcome(&frame)?;
             environment.counts.snapshots_sent.fetch_add(1, Relaxed);
             return Ok(vote);
@@ -122,15 +122,15 @@ pub(super) async fn send(
     }
 }
 
-async fn answer(connection: &mut Connection) -> io::Result<Frame> {
+async fn answer(connection: &mut PeerConnection) -> io::Result<Frame> {
     within(CHUNK_TIME_MAX, connection.expect_frame()).await
 }
 
 /// The result that the receiver reports.
 fn outcome(frame: &Frame) -> io::Result<Vote> {
     match frame.kind {
-        Kind::SnapshotDone => Ok(wire::read_snapshot_done(&frame.body)?),
-        Kind::SnapshotFailed => Err(io::Error::other(wire::read_text(&frame.body))),
+        FrameKind::SnapshotDone => Ok(wire::read_snapshot_done(&frame.body)?),
+        FrameKind::SnapshotFailed => Err(io::Error::other(wire::read_text(&frame.body))),
         _ => Err(wire::WireError::Kind(frame.kind as u8).into()),
     }
 }
@@ -138,19 +138,19 @@ fn outcome(frame: &Frame) -> io::Result<Vote> {
 /// Receives the chunks of a snapshot, and returns the verified file.
 pub(super) async fn receive(
     environment: &Environment,
-    connection: &mut Connection,
+    connection: &mut PeerConnection,
     begin: &SnapshotBegin,
 ) -> io::Result<SnapshotFile> {
     let (snapshots, meta, length) =
         (Arc::clone(&environment.snapshots), begin.meta.clone(), begin.length);
     let mut receiving = run_blocking(move || snapshots.receive(&meta, length)).await??;
-    connection.put(|out| wire::put_empty(Kind::SnapshotReady, out))?;
+    connection.put(|out| wire::put_empty(FrameKind::SnapshotReady, out))?;
     let (mut received, mut checksum) = (0, 0);
     let expected = loop {
         let frame = within(CHUNK_TIME_MAX, connection.expect_frame()).await?;
         match frame.kind {
-            Kind::SnapshotChunk => {}
-            Kind::SnapshotEnd => break wire::read_snapshot_end(&frame.body)?,
+            FrameKind::SnapshotChunk => {}
+            FrameKind::SnapshotEnd => break wire::read_snapshot_end(&frame.body)?,
             kind => return Err(wire::WireError::Kind(kind as u8).into()),
         }
         let (offset, chunk) = wire::read_numbered(frame.body)?;
@@ -187,7 +187,7 @@ pub(super) async fn receive(
 /// Runs `work`, and tells the sender at intervals that it is still running. There is no time limit,
 /// because tables differ in size.
 pub(super) async fn working<T>(
-    connection: &mut Connection,
+    connection: &mut PeerConnection,
     work: impl Future<Output = T>,
 ) -> io::Result<T> {
     let mut work = core::pin::pin!(work);
@@ -197,7 +197,7 @@ pub(super) async fn working<T>(
             biased;
             done = &mut work => return Ok(done),
             _ = sign.tick() => {
-                connection.put(|out| wire::put_empty(Kind::SnapshotWorking, out))?;
+                connection.put(|out| wire::put_empty(FrameKind::SnapshotWorking, out))?;
                 if timeout(CHUNK_TIME_MAX, connection.flush()).await.is_err() {
                     return Err(timed_out(CHUNK_TIME_MAX));
                 }
@@ -207,7 +207,7 @@ pub(super) async fn working<T>(
 }
 
 /// Tells the sender that receiving or installing failed, and why.
-pub(super) async fn failed(connection: &mut Connection, error: &io::Error) -> io::Result<()> {
+pub(super) async fn failed(connection: &mut PeerConnection, error: &io::Error) -> io::Result<()> {
     let text = error.to_string();
     connection.put(|out| wire::put_snapshot_failed(&text, out))?;
     within(CHUNK_TIME_MAX, connection.flush()).await

@@ -92,7 +92,8 @@ fn a_group_that_no_node_could_apply_is_refused() {
     assert_eq!(proposals.waiting(), 0);
     let most = releases(COMMANDS_MAX);
     let _answer = proposals.perform(&most, 5, None);
-    let Some((_, Payload::Group { body, .. })) = proposals.next_to_forward(1, |_| true) else {
+    let Some((_, ProposalPayload::Group { body, .. })) = proposals.next_to_forward(1, |_| true)
+    else {
         panic!("it is not forwarded");
     };
     let mut read = Group::default();
@@ -107,13 +108,17 @@ fn releases_that_nobody_waits_for_survive_a_change_of_the_policy() {
     let (proposals, _) = new_proposals();
     let commands = vec![Command::Release(PermitId([3; 16]))];
     proposals.perform_unheard(&Group { commands, ..Group::default() }, 5);
-    let (id, Payload::Group { policy: 5, body }) = proposals.next_to_forward(1, |_| true).unwrap()
+    let (id, ProposalPayload::Group { policy: 5, body }) =
+        proposals.next_to_forward(1, |_| true).unwrap()
     else {
         panic!("another policy");
     };
     proposals.answer_stale(&id, 6);
     let (again, payload) = proposals.next_to_forward(1, |_| true).unwrap();
-    assert_eq!((again.sequence, payload), (id.sequence + 1, Payload::Group { policy: 6, body }));
+    assert_eq!(
+        (again.sequence, payload),
+        (id.sequence + 1, ProposalPayload::Group { policy: 6, body })
+    );
     // Whoever waits resolves its requests by the new policy.
     let mut answer = proposals.perform(&group(), 5, None);
     let (id, _) = proposals.next_to_forward(1, |_| true).unwrap();

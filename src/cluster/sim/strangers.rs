@@ -16,9 +16,11 @@ use tokio::time::timeout;
 use crate::cluster::entry::{Action, EntryData, FORMAT, ProposalId, ProposedGroup, RULES_MAX};
 use crate::cluster::host::Host;
 use crate::cluster::types::{
-    Entry, LeaderId, LogEntry, LogId, Membership, NodeId, SnapshotMeta, Vote,
+    EncodedEntry, LeaderId, LogEntry, LogId, Membership, NodeId, SnapshotMeta, Vote,
 };
-use crate::cluster::wire::{self, Envelope, Hello, Kind, Purpose, Sequence, SnapshotBegin, UsedBy};
+use crate::cluster::wire::{
+    self, Envelope, FrameKind, Hello, Purpose, Sequence, SnapshotBegin, UsedBy,
+};
 use crate::engine::dose::dose;
 use crate::engine::group::{Command, Group};
 use crate::engine::time::Now;
@@ -192,7 +194,7 @@ fn all_nodes_skip_what_is_malformed_in_the_log() {
     for entry in [entry.slice(..3), Bytes::from_static(&[FORMAT, RULES_MAX, 99, 99]), entry] {
         let up = cluster.up(cluster.leader());
         let running = Arc::clone(&up.running);
-        up.spawn(async move { _ = running.raft.client_write(Entry(entry)).await.unwrap() });
+        up.spawn(async move { _ = running.raft.client_write(EncodedEntry(entry)).await.unwrap() });
         cluster.run(100);
         cluster.require_running("a malformed entry");
     }
@@ -253,7 +255,7 @@ fn a_snapshot_with_other_contents_than_announced_is_refused() {
     let mut out = BytesMut::new();
     let length = snapshot.len() as u64;
     wire::put_snapshot_begin(&SnapshotBegin { vote, length, meta }, &mut out).unwrap();
-    wire::put_numbered(Kind::SnapshotChunk, 0, &snapshot, &mut out).unwrap();
+    wire::put_numbered(FrameKind::SnapshotChunk, 0, &snapshot, &mut out).unwrap();
     wire::put_snapshot_end(crc32c::crc32c(&snapshot), &mut out).unwrap();
     cluster.send(id(THIRD), follower, Purpose::Snapshot, &out);
     let home = cluster.nodes[follower].open_home().unwrap();
@@ -303,7 +305,7 @@ impl Liar {
                 data.splice(..0, [FORMAT, RULES_MAX]);
             }
             let log_id = LogId { leader_id, index: first.saturating_add(step) };
-            LogEntry { log_id, payload: EntryPayload::Normal(Entry(data.into())) }
+            LogEntry { log_id, payload: EntryPayload::Normal(EncodedEntry(data.into())) }
         };
         (0..count).map(entry).collect()
     }
@@ -321,7 +323,9 @@ impl Liar {
                     let meta = SnapshotMeta { last_log_id, last_membership: Membership::default() };
                     let length = bytes.len() as u64;
                     wire::put_snapshot_begin(&SnapshotBegin { vote, length, meta }, &mut out)
-                        .and_then(|()| wire::put_numbered(Kind::SnapshotChunk, 0, &bytes, &mut out))
+                        .and_then(|()| {
+                            wire::put_numbered(FrameKind::SnapshotChunk, 0, &bytes, &mut out)
+                        })
                         .and_then(|()| wire::put_snapshot_end(crc32c::crc32c(&bytes), &mut out))
                 }
                 Purpose::Append | Purpose::Heartbeat => {
@@ -341,9 +345,14 @@ impl Liar {
     fn call(&mut self, number: u64, out: &mut BytesMut) -> Result<(), wire::WireError> {
         let last = Some(self.log_id());
         match self.random.below(4) {
-            0 => wire::put_vote(Kind::Vote, number, &VoteRequest::new(self.vote(false), last), out),
+            0 => wire::put_vote(
+                FrameKind::Vote,
+                number,
+                &VoteRequest::new(self.vote(false), last),
+                out,
+            ),
             1 => wire::put_vote(
-                Kind::PreVote,
+                FrameKind::PreVote,
                 number,
                 &VoteRequest::new(self.vote(false), last),
                 out,
@@ -352,7 +361,7 @@ impl Liar {
                 let request = TransferLeaderRequest::new(self.vote(true), id(0), last);
                 wire::put_transfer(number, &request, out)
             }
-            _ => wire::put_numbered(Kind::Ask, number, &self.bytes(), out),
+            _ => wire::put_numbered(FrameKind::Ask, number, &self.bytes(), out),
         }
     }
 }

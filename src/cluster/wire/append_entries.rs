@@ -5,12 +5,12 @@ use openraft::EntryPayload;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::types::{Entry, LeaderId, LogEntry, LogId, TypeConfig, Vote};
+use crate::cluster::types::{EncodedEntry, LeaderId, LogEntry, LogId, TypeConfig, Vote};
 
 use super::error::{WireError, wrong};
 use super::membership::{bounded, decode_membership, put_membership};
 use super::values::{decode, decode_front, encode, ends};
-use super::{ANSWER_BYTES_MAX, APPEND_BYTES_MAX, ENTRY_BYTES_MAX, Kind, put_frame};
+use super::{ANSWER_BYTES_MAX, APPEND_BYTES_MAX, ENTRY_BYTES_MAX, FrameKind, put_frame};
 
 pub(super) const APPEND_HEAD_BYTES_MAX: usize = 128;
 pub(super) const ENTRY_HEAD_BYTES: usize = 8 + 8 + 8 + 1 + 4;
@@ -58,7 +58,7 @@ pub(in crate::cluster) fn put_append(
     out: &mut BytesMut,
 ) -> Result<usize, WireError> {
     let mut count = 0;
-    put_frame(out, Kind::Append, |out| {
+    put_frame(out, FrameKind::Append, |out| {
         let start = out.len();
         let Envelope { vote, commit } = *envelope;
         let head = AppendHead { sequence, vote, prev, commit, count: 0 };
@@ -95,7 +95,7 @@ fn put_entry(entry: &LogEntry, out: &mut BytesMut) -> Result<(), WireError> {
             out.put_u8(BLANK);
             out.put_u32_le(0);
         }
-        EntryPayload::Normal(Entry(bytes)) => {
+        EntryPayload::Normal(EncodedEntry(bytes)) => {
             let found = bytes.len();
             if found > ENTRY_BYTES_MAX {
                 let what = "an entry of the log";
@@ -148,7 +148,7 @@ pub(in crate::cluster) fn read_append(
         let bytes = rest.split_to(length);
         let payload = match kind {
             BLANK if bytes.is_empty() => EntryPayload::Blank,
-            NORMAL => EntryPayload::Normal(Entry(bytes)),
+            NORMAL => EntryPayload::Normal(EncodedEntry(bytes)),
             MEMBERSHIP => EntryPayload::Membership(decode_membership(&bytes)?),
             _ => return Err(wrong(WHAT, format_args!("an entry has the unknown kind {kind}"))),
         };
@@ -201,7 +201,7 @@ pub(in crate::cluster) fn put_append_answer(
         Err(StreamAppendError::Conflict(log_id)) => AppendResult::Conflict(log_id),
         Err(StreamAppendError::HigherVote(vote)) => AppendResult::HigherVote(vote),
     };
-    put_frame(out, Kind::AppendAnswer, |out| {
+    put_frame(out, FrameKind::AppendAnswer, |out| {
         encode::<ANSWER_BYTES_MAX>("an answer", &(sequence, result), out)
     })
 }

@@ -12,7 +12,7 @@ use crate::cluster::types::{LogId, NodeId, TypeConfig, Vote};
 use super::error::{WireError, wrong};
 use super::membership::bounded;
 use super::values::{decode, encode, put_text};
-use super::{ANSWER_BYTES_MAX, Kind, put_frame};
+use super::{ANSWER_BYTES_MAX, FrameKind, put_frame};
 
 #[derive(Serialize, Deserialize)]
 struct VoteBody {
@@ -21,9 +21,9 @@ struct VoteBody {
     is_transfer: bool,
 }
 
-/// `kind` is [`Kind::Vote`] or [`Kind::PreVote`].
+/// `kind` is [`FrameKind::Vote`] or [`FrameKind::PreVote`].
 pub(in crate::cluster) fn put_vote(
-    kind: Kind,
+    kind: FrameKind,
     number: u64,
     request: &VoteRequest<TypeConfig>,
     out: &mut BytesMut,
@@ -60,7 +60,7 @@ pub(in crate::cluster) fn put_vote_answer(
 ) -> Result<(), WireError> {
     let VoteResponse { vote, vote_granted, last_log_id } = *answer;
     let body = VoteAnswerBody { vote, is_granted: vote_granted, last: last_log_id };
-    put_frame(out, Kind::VoteAnswer, |out| {
+    put_frame(out, FrameKind::VoteAnswer, |out| {
         encode::<ANSWER_BYTES_MAX>("a vote", &(number, body), out)
     })
 }
@@ -87,7 +87,7 @@ pub(in crate::cluster) fn put_transfer(
 ) -> Result<(), WireError> {
     let last = request.last_log_id().copied();
     let body = TransferBody { from: *request.from_leader(), to: *request.to_node_id(), last };
-    put_frame(out, Kind::Transfer, |out| {
+    put_frame(out, FrameKind::Transfer, |out| {
         encode::<ANSWER_BYTES_MAX>("a transfer", &(number, body), out)
     })
 }
@@ -124,7 +124,7 @@ pub(in crate::cluster) fn put_transfer_answer(
             TransferResult::LogNotFlushed { expected, actual }
         }
     };
-    put_frame(out, Kind::TransferAnswer, |out| {
+    put_frame(out, FrameKind::TransferAnswer, |out| {
         encode::<ANSWER_BYTES_MAX>("a transfer", &(number, result), out)
     })
 }
@@ -145,10 +145,10 @@ pub(in crate::cluster) fn read_transfer_answer(
     Ok((number, answer))
 }
 
-/// A number and bytes, for [`Kind::Ask`], [`Kind::AskAnswer`] and [`Kind::SnapshotChunk`]. For a
-/// chunk, the number is its offset.
+/// A number and bytes, for [`FrameKind::Ask`], [`FrameKind::AskAnswer`] and
+/// [`FrameKind::SnapshotChunk`]. For a chunk, the number is its offset.
 pub(in crate::cluster) fn put_numbered(
-    kind: Kind,
+    kind: FrameKind,
     number: u64,
     bytes: &[u8],
     out: &mut BytesMut,
@@ -170,19 +170,19 @@ pub(in crate::cluster) fn put_failure(
     why: &str,
     out: &mut BytesMut,
 ) -> Result<(), WireError> {
-    put_frame(out, Kind::Failure, |out| {
+    put_frame(out, FrameKind::Failure, |out| {
         out.put_u64_le(number);
         put_text(why, out);
         Ok(())
     })
 }
 
-pub(in crate::cluster) fn put_empty(kind: Kind, out: &mut BytesMut) -> Result<(), WireError> {
+pub(in crate::cluster) fn put_empty(kind: FrameKind, out: &mut BytesMut) -> Result<(), WireError> {
     put_frame(out, kind, |_| Ok(()))
 }
 
 pub(in crate::cluster) fn put_link(frame: &[u8], out: &mut BytesMut) -> Result<(), WireError> {
-    put_frame(out, Kind::Link, |out| {
+    put_frame(out, FrameKind::Link, |out| {
         out.put_slice(frame);
         Ok(())
     })

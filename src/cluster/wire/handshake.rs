@@ -8,7 +8,7 @@ use crate::cluster::types::NodeId;
 
 use super::error::{WireError, wrong};
 use super::values::{ends, put_text, read_text};
-use super::{Kind, NAME_BYTES_MAX, put_frame};
+use super::{FrameKind, NAME_BYTES_MAX, put_frame};
 
 const MAGIC: [u8; 8] = *b"TKPEER\r\n";
 
@@ -132,7 +132,7 @@ impl Reason {
 
 /// A refusal: reason 1 byte, then text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct HandshakeRefusal {
     /// Why.
     pub reason: Reason,
     /// What was found and what was expected, for people. It stays in the log of the node that
@@ -140,7 +140,7 @@ pub struct Refusal {
     pub detail: String,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for HandshakeRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "refused: {}", self.detail)
     }
@@ -152,7 +152,7 @@ pub(in crate::cluster) fn put_hello(hello: &Hello, out: &mut BytesMut) -> Result
         let what = "the cluster's name";
         return Err(WireError::Length { what, found, max: NAME_BYTES_MAX });
     }
-    put_frame(out, Kind::Hello, |out| {
+    put_frame(out, FrameKind::Hello, |out| {
         out.put_slice(&MAGIC);
         out.put_u16_le(hello.version_min);
         out.put_u16_le(hello.version_max);
@@ -204,7 +204,7 @@ pub(in crate::cluster) fn put_callback(
     purpose: Purpose,
     out: &mut BytesMut,
 ) -> Result<(), WireError> {
-    put_frame(out, Kind::Callback, |out| {
+    put_frame(out, FrameKind::Callback, |out| {
         out.put_u8(purpose as u8);
         Ok(())
     })
@@ -222,7 +222,7 @@ pub(in crate::cluster) fn put_welcome(
     welcome: &Welcome,
     out: &mut BytesMut,
 ) -> Result<(), WireError> {
-    put_frame(out, Kind::Welcome, |out| {
+    put_frame(out, FrameKind::Welcome, |out| {
         out.put_u16_le(welcome.version);
         out.put_slice(&welcome.cluster);
         out.put_u64_le(welcome.from);
@@ -241,17 +241,17 @@ pub(in crate::cluster) fn read_welcome(mut body: &[u8]) -> Result<Welcome, WireE
 }
 
 pub(in crate::cluster) fn put_refusal(
-    refusal: &Refusal,
+    refusal: &HandshakeRefusal,
     out: &mut BytesMut,
 ) -> Result<(), WireError> {
-    put_frame(out, Kind::Refusal, |out| {
+    put_frame(out, FrameKind::Refusal, |out| {
         out.put_u8(refusal.reason as u8);
         put_text(&refusal.detail, out);
         Ok(())
     })
 }
 
-pub(in crate::cluster) fn read_refusal(mut body: &[u8]) -> Result<Refusal, WireError> {
+pub(in crate::cluster) fn read_refusal(mut body: &[u8]) -> Result<HandshakeRefusal, WireError> {
     let reason = match body.try_get_u8().unwrap_or(0) {
         1 => Reason::Version,
         2 => Reason::Cluster,
@@ -267,5 +267,5 @@ pub(in crate::cluster) fn read_refusal(mut body: &[u8]) -> Result<Refusal, WireE
             ));
         }
     };
-    Ok(Refusal { reason, detail: read_text(body) })
+    Ok(HandshakeRefusal { reason, detail: read_text(body) })
 }

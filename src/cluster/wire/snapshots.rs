@@ -9,7 +9,7 @@ use crate::cluster::types::{SnapshotMeta, Vote};
 use super::error::{WireError, wrong};
 use super::membership::{bounded, valid_stored};
 use super::values::{decode, encode, ends, put_text};
-use super::{ANSWER_BYTES_MAX, Kind, put_frame};
+use super::{ANSWER_BYTES_MAX, FrameKind, put_frame};
 
 /// Announces a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,12 +26,12 @@ pub(in crate::cluster) fn put_snapshot_begin(
     begin: &SnapshotBegin,
     out: &mut BytesMut,
 ) -> Result<(), WireError> {
-    const MAX: usize = Kind::SnapshotBegin.body_bytes_max();
-    put_frame(out, Kind::SnapshotBegin, |out| encode::<MAX>("a snapshot", begin, out))
+    const MAX: usize = FrameKind::SnapshotBegin.body_bytes_max();
+    put_frame(out, FrameKind::SnapshotBegin, |out| encode::<MAX>("a snapshot", begin, out))
 }
 
 pub(in crate::cluster) fn read_snapshot_begin(body: &[u8]) -> Result<SnapshotBegin, WireError> {
-    const MAX: usize = Kind::SnapshotBegin.body_bytes_max();
+    const MAX: usize = FrameKind::SnapshotBegin.body_bytes_max();
     let begin: SnapshotBegin = decode::<MAX, _>("a snapshot", body)?;
     let last = begin.meta.last_log_id;
     let membership = &begin.meta.last_membership;
@@ -54,7 +54,7 @@ pub(in crate::cluster) fn put_snapshot_end(
     checksum: u32,
     out: &mut BytesMut,
 ) -> Result<(), WireError> {
-    put_frame(out, Kind::SnapshotEnd, |out| {
+    put_frame(out, FrameKind::SnapshotEnd, |out| {
         out.put_u64_le(u64::from(checksum));
         Ok(())
     })
@@ -71,7 +71,7 @@ pub(in crate::cluster) fn put_snapshot_done(
     vote: Vote,
     out: &mut BytesMut,
 ) -> Result<(), WireError> {
-    put_frame(out, Kind::SnapshotDone, |out| encode::<ANSWER_BYTES_MAX>("a vote", &vote, out))
+    put_frame(out, FrameKind::SnapshotDone, |out| encode::<ANSWER_BYTES_MAX>("a vote", &vote, out))
 }
 
 pub(in crate::cluster) fn read_snapshot_done(body: &[u8]) -> Result<Vote, WireError> {
@@ -82,7 +82,7 @@ pub(in crate::cluster) fn put_snapshot_failed(
     why: &str,
     out: &mut BytesMut,
 ) -> Result<(), WireError> {
-    put_frame(out, Kind::SnapshotFailed, |out| {
+    put_frame(out, FrameKind::SnapshotFailed, |out| {
         put_text(why, out);
         Ok(())
     })

@@ -13,10 +13,11 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::cluster::types::{
-    Entry, LeaderId, LogEntry, LogId, Member, Membership, NodeId, SnapshotMeta, TypeConfig, Vote,
+    EncodedEntry, LeaderId, LogEntry, LogId, Member, Membership, NodeId, SnapshotMeta, TypeConfig,
+    Vote,
 };
 
-const ALL: &[Kind] = Kind::ALL;
+const ALL: &[FrameKind] = FrameKind::ALL;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -66,7 +67,7 @@ fn some_members() -> impl Strategy<Value = Members> {
 fn requests() -> impl Strategy<Value = AppendEntriesRequest<TypeConfig>> {
     let payload = prop_oneof![
         Just(EntryPayload::Blank),
-        vec(any::<u8>(), 0..200).prop_map(|bytes| EntryPayload::Normal(Entry(bytes.into()))),
+        vec(any::<u8>(), 0..200).prop_map(|bytes| EntryPayload::Normal(EncodedEntry(bytes.into()))),
         some_members().prop_map(EntryPayload::Membership),
     ];
     let first = proptest::option::of((0..5u64, 0..5u64, 0..1u64 << 40));
@@ -115,7 +116,7 @@ proptest! {
         // Entries are slices of the frame, not copies.
         let frame = read.as_ptr_range();
         for entry in &back.entries {
-            if let EntryPayload::Normal(Entry(bytes)) = &entry.payload {
+            if let EntryPayload::Normal(EncodedEntry(bytes)) = &entry.payload {
                 prop_assert!(bytes.is_empty() || frame.contains(&bytes.as_ptr()));
             }
         }
@@ -151,7 +152,7 @@ proptest! {
 
         let mut request = VoteRequest::new(Vote { committed: false, ..vote }, last);
         request.leadership_transfer = flag;
-        let read = body(|out| put_vote(Kind::PreVote, number, &request, out));
+        let read = body(|out| put_vote(FrameKind::PreVote, number, &request, out));
         prop_assert_eq!(read_vote(&read).unwrap(), (number, request));
 
         let request = TransferLeaderRequest::new(Vote { committed: true, ..vote }, session, last);
@@ -185,7 +186,7 @@ proptest! {
         let answer = Welcome { version: 3, cluster, from };
         prop_assert_eq!(read_welcome(&body(|out| put_welcome(&answer, out))).unwrap(), answer);
         // Long text is cut, and control characters are removed.
-        let answer = Refusal { reason: Reason::Name, detail: text };
+        let answer = HandshakeRefusal { reason: Reason::Name, detail: text };
         let read = read_refusal(&body(|out| put_refusal(&answer, out))).unwrap();
         prop_assert_eq!(read.reason, Reason::Name);
         prop_assert!(read.detail.len() <= TEXT_BYTES_MAX);
@@ -265,7 +266,7 @@ proptest! {
         while !wire.is_empty() {
             let piece = cuts.next().unwrap().min(wire.len());
             input.extend_from_slice(&wire.split_to(piece));
-            while let Some(frame) = take_frame(&mut input, &[Kind::Link]).unwrap() {
+            while let Some(frame) = take_frame(&mut input, &[FrameKind::Link]).unwrap() {
                 read.push(frame.body.to_vec());
             }
         }
@@ -279,19 +280,19 @@ fn an_append_takes_as_many_entries_as_fit() {
     let entries: Vec<_> = (0..9)
         .map(|index| LogEntry {
             log_id: log_id(1, 1, index),
-            payload: EntryPayload::Normal(Entry(payload.clone())),
+            payload: EntryPayload::Normal(EncodedEntry(payload.clone())),
         })
         .collect();
     let envelope = Envelope { vote: vote_of(1, 1, true), commit: None };
     let sequence = Sequence { session: 1, number: 1 };
     let mut out = BytesMut::new();
     assert_eq!(put_append(sequence, &envelope, None, &entries, &mut out), Ok(3));
-    let frame = take_frame(&mut out, &[Kind::Append]).unwrap().unwrap();
+    let frame = take_frame(&mut out, &[FrameKind::Append]).unwrap().unwrap();
     assert_eq!(read_append(&frame.body).unwrap().1.entries.len(), 3);
 
     let with = |bytes| LogEntry {
         log_id: log_id(1, 1, 0),
-        payload: EntryPayload::Normal(Entry(vec![0; bytes].into())),
+        payload: EntryPayload::Normal(EncodedEntry(vec![0; bytes].into())),
     };
     let largest = [with(ENTRY_BYTES_MAX)];
     assert_eq!(put_append(sequence, &envelope, None, &largest, &mut out), Ok(1));
@@ -321,7 +322,7 @@ fn requests_that_raft_could_not_handle_are_refused() {
     assert!(refused(leader, None, &[entry(3, 0)]), "an entry of a later leader");
     assert!(refused(leader, Some(log_id(3, 1, 4)), &[]), "a later leader before it");
     assert!(refused(leader, Some(log_id(1, 1, u64::MAX)), &[]), "no index is left after it");
-    let committed = body(|out| put_vote(Kind::Vote, 1, &VoteRequest::new(leader, None), out));
+    let committed = body(|out| put_vote(FrameKind::Vote, 1, &VoteRequest::new(leader, None), out));
     assert!(read_vote(&committed).is_err());
     // A voter that is not a member. openraft refuses to create one, so change the bytes.
     let good = encode_membership(&members([1, 2])).unwrap();
@@ -369,7 +370,7 @@ fn encoded_bytes_never_change() {
         LogEntry { log_id: log_id(4, 1, 10), payload: EntryPayload::Blank },
         LogEntry {
             log_id: log_id(5, 2, 11),
-            payload: EntryPayload::Normal(Entry(Bytes::from_static(b"abc"))),
+            payload: EntryPayload::Normal(EncodedEntry(Bytes::from_static(b"abc"))),
         },
     ];
     let envelope = Envelope { vote, commit: None };
@@ -394,7 +395,7 @@ fn encoded_bytes_never_change() {
     let transfer = TransferLeaderRequest::new(vote, 3, Some(at));
     let begin = SnapshotBegin { vote, length: 300, meta: meta.clone() };
     let welcome = Welcome { version: 1, cluster: [0xc1; 16], from: 2 };
-    let refusal = Refusal { reason: Reason::Cluster, detail: "no".to_owned() };
+    let refusal = HandshakeRefusal { reason: Reason::Cluster, detail: "no".to_owned() };
     let found = [
         hex(&encode_membership(&members).unwrap()),
         hex(&encode_stored_membership(&stored).unwrap()),
@@ -402,19 +403,19 @@ fn encoded_bytes_never_change() {
         frame(&|out| put_hello(&greeting, out)),
         frame(&|out| put_welcome(&welcome, out)),
         frame(&|out| put_refusal(&refusal, out)),
-        frame(&|out| put_empty(Kind::Ping, out)),
+        frame(&|out| put_empty(FrameKind::Ping, out)),
         frame(&|out| put_append(sequence, &envelope, Some(at), &entries, out).map(drop)),
         frame(&|out| put_append_answer(sequence, &Ok(Some(at)), out)),
         frame(&|out| put_append_answer(sequence, &Err(StreamAppendError::Conflict(at)), out)),
         frame(&|out| put_append_answer(sequence, &Err(StreamAppendError::HigherVote(vote)), out)),
-        frame(&|out| put_vote(Kind::Vote, 7, &candidate, out)),
+        frame(&|out| put_vote(FrameKind::Vote, 7, &candidate, out)),
         frame(&|out| put_vote_answer(7, &granted, out)),
         frame(&|out| put_transfer(7, &transfer, out)),
         frame(&|out| put_transfer_answer(7, &Ok(()), out)),
-        frame(&|out| put_numbered(Kind::Ask, 7, b"?", out)),
+        frame(&|out| put_numbered(FrameKind::Ask, 7, b"?", out)),
         frame(&|out| put_failure(7, "no", out)),
         frame(&|out| put_snapshot_begin(&begin, out)),
-        frame(&|out| put_numbered(Kind::SnapshotChunk, 256, b"chunk", out)),
+        frame(&|out| put_numbered(FrameKind::SnapshotChunk, 256, b"chunk", out)),
         frame(&|out| put_snapshot_end(0x0102_0304, out)),
         frame(&|out| put_snapshot_done(vote, out)),
         frame(&|out| put_snapshot_failed("no", out)),

@@ -44,13 +44,13 @@ pub(super) fn decode<const MAX: usize, T: DeserializeOwned>(
 }
 
 /// Encodes a question between hosts, or its answer. `None`: it is too long.
-pub fn encode_asked(value: &impl Serialize) -> Option<Bytes> {
+pub fn encode_host_message(value: &impl Serialize) -> Option<Bytes> {
     let mut out = BytesMut::new();
     encode::<ASK_BYTES_MAX>("a question", value, &mut out).ok().map(|()| out.freeze())
 }
 
-/// The reverse of [`encode_asked`].
-pub fn decode_asked<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+/// The reverse of [`encode_host_message`].
+pub fn decode_host_message<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     decode::<ASK_BYTES_MAX, T>("a question", bytes).ok()
 }
 

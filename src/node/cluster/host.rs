@@ -456,7 +456,7 @@ impl Host for ServiceHost {
     }
 
     fn answer(&self, question: &[u8]) -> Option<Bytes> {
-        wire::encode_asked(&self.service.answer(wire::decode_asked(question)?))
+        wire::encode_host_message(&self.service.answer(wire::decode_host_message(question)?))
     }
 
     fn audit(&self) -> Option<&dyn Audit> {

@@ -41,7 +41,7 @@ struct JoinInbox {
     joined: mpsc::UnboundedSender<InstanceIdentity>,
 }
 
-impl peer::Handler for JoinInbox {
+impl peer::PeerHandler for JoinInbox {
     fn on_frame(&self, _: NodeId, _: u64, _: Bytes) -> Option<BoxFuture<'static, ()>> {
         None
     }

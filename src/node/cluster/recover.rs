@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::clock;
-use crate::cluster::{Host, ReplayInput, first_section, replay, restore_host, section_alone};
+use crate::cluster::{Host, ReplayInput, first_section, replay, restore_host, standalone_section};
 use crate::disk::{
     ChangeRecord, ChangeStamp, DataDirectory, InstanceIdentity, MappedFile, PendingSnapshot,
     SnapshotHeader, UNFINISHED_FOLDER, VerifiedSnapshot, format_id, lock_empty, move_in, move_out,
@@ -202,7 +202,7 @@ fn prepare(
     let (mut metadata, saved) = host.snapshot_metadata(header);
     metadata.header.sessions_opened = unused_number(metadata.header.sessions_opened, today);
     metadata.cluster = match successor {
-        Successor::Alone => section_alone(&saved),
+        Successor::Alone => standalone_section(&saved),
         Successor::Cluster { node, peer, .. } => {
             first_section(*node, peer.clone(), &saved).map_err(system("members"))?
         }

@@ -17,11 +17,11 @@ use openraft::storage::RaftStateMachine;
 use tokio::sync::mpsc;
 
 use crate::cluster::entry::has_groups;
-use crate::cluster::peer::claims::Known;
-use crate::cluster::peer::connection::{Connection, KeepAlive, SILENT_MAX_ACCEPTED};
+use crate::cluster::peer::claims::LocalRaftState;
+use crate::cluster::peer::connection::{KeepAlive, PeerConnection, SILENT_MAX_ACCEPTED};
 use crate::cluster::peer::net::BoxFuture;
-use crate::cluster::types::{Entry, NodeId, SnapshotFile, TypeConfig};
-use crate::cluster::wire::{self, Frame, Kind, Sequence, WireError};
+use crate::cluster::types::{EncodedEntry, NodeId, SnapshotFile, TypeConfig};
+use crate::cluster::wire::{self, Frame, FrameKind, Sequence, WireError};
 
 use super::{Raft, Server};
 
@@ -45,11 +45,11 @@ where
     /// session ends at its first error, and then the next one begins.
     pub(super) async fn appends(
         &self,
-        connection: &mut Connection,
+        connection: &mut PeerConnection,
         peer: NodeId,
     ) -> io::Result<()> {
-        connection.expect(&[Kind::Append, Kind::Ping]);
-        let mut known = None;
+        connection.expect(&[FrameKind::Append, FrameKind::Ping]);
+        let mut local = None;
         let mut keep_alive = KeepAlive::new();
         let mut session = AppendSession::default();
         let mut next: Option<Append> = None;
@@ -74,7 +74,7 @@ where
             select! {
                 frame = connection.frame_if(reads) => {
                     let Some(mut append) = Append::read(&frame?)? else { continue };
-                    self.check(peer, &mut append.request, &mut known).await?;
+                    self.check(peer, &mut append.request, &mut local).await?;
                     self.await_room(&append).await?;
                     if append.sequence.session == session.number && session.has_begun {
                         session.append(append)?;
@@ -99,11 +99,11 @@ where
     /// Serves heartbeats, one at a time.
     pub(super) async fn heartbeats(
         &self,
-        connection: &mut Connection,
+        connection: &mut PeerConnection,
         peer: NodeId,
     ) -> io::Result<()> {
-        connection.expect(&[Kind::Append, Kind::Ping]);
-        let mut known = None;
+        connection.expect(&[FrameKind::Append, FrameKind::Ping]);
+        let mut local = None;
         let mut keep_alive = KeepAlive::new();
         let mut answering: Option<BoxFuture<'_, io::Result<(Sequence, _)>>> = None;
         let mut committed = 0;
@@ -120,7 +120,7 @@ where
                     let Some(append) = Append::read(&frame?)? else { continue };
                     let Append { sequence, mut request, .. } = append;
                     committed = request.leader_commit.map_or(0, |log_id| log_id.index);
-                    self.check(peer, &mut request, &mut known).await?;
+                    self.check(peer, &mut request, &mut local).await?;
                     let prev = request.prev_log_id;
                     let last = wire::last_of(prev, &request.entries);
                     answering = Some(Box::pin(async move {
@@ -162,7 +162,7 @@ where
     /// and elections need them.
     async fn await_room(&self, append: &Append) -> io::Result<()> {
         let has_requests = append.request.entries.iter().any(
-            |entry| matches!(&entry.payload, EntryPayload::Normal(Entry(data)) if has_groups(data)),
+            |entry| matches!(&entry.payload, EntryPayload::Normal(EncodedEntry(data)) if has_groups(data)),
         );
         let mut waited = Duration::ZERO;
         while has_requests && !self.environment.handler.has_room_for(0) {
@@ -175,30 +175,31 @@ where
         Ok(())
     }
 
-    /// Checks a request of `peer` before Raft sees it. `known` is from the last request of the
+    /// Checks a request of `peer` before Raft sees it. `local` is from the last request of the
     /// connection.
     async fn check(
         &self,
         peer: NodeId,
         request: &mut AppendEntriesRequest<TypeConfig>,
-        known: &mut Option<Known>,
+        local: &mut Option<LocalRaftState>,
     ) -> io::Result<()> {
         let leader = request.vote.leader_id;
         // Once an entry of this leader is committed, all entries after it must be the leader's too.
         // So there is no need to ask Raft again.
-        let is_enough = |known: &Known| known.committed.is_some_and(|of| of.leader_id == leader);
-        let known = match known {
-            Some(known) if is_enough(known) => known,
-            known => known.insert(self.known().await?),
+        let is_enough =
+            |local: &LocalRaftState| local.committed.is_some_and(|of| of.leader_id == leader);
+        let local = match local {
+            Some(local) if is_enough(local) => local,
+            local => local.insert(self.local_raft_state().await?),
         };
-        known.check_vote(peer, &request.vote)?;
-        known.check_log(&request.vote, request.prev_log_id, &request.entries)?;
+        local.check_vote(peer, &request.vote)?;
+        local.check_log(&request.vote, request.prev_log_id, &request.entries)?;
         // openraft takes the smaller one of this and the last entry that it has, and compares their
         // leaders first. So an old leader with a high index would name an entry that does not
         // exist. Nothing is lost: a leader commits older entries together with its own first one.
         request.leader_commit = request.leader_commit.filter(|commit| commit.leader_id == leader);
         for entry in &request.entries {
-            if let EntryPayload::Normal(Entry(data)) = &entry.payload {
+            if let EntryPayload::Normal(EncodedEntry(data)) = &entry.payload {
                 let checked = self.environment.handler.check_entry(data);
                 checked.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
             }
@@ -216,7 +217,7 @@ struct Append {
 
 impl Append {
     fn read(frame: &Frame) -> Result<Option<Self>, WireError> {
-        if frame.kind != Kind::Append {
+        if frame.kind != FrameKind::Append {
             return Ok(None);
         }
         let (sequence, request) = wire::read_append(&frame.body)?;
@@ -278,7 +279,7 @@ impl AppendSession {
     fn answer(
         &mut self,
         answer: Option<Result<StreamAppendResult<TypeConfig>, Fatal<TypeConfig>>>,
-        connection: &mut Connection,
+        connection: &mut PeerConnection,
     ) -> io::Result<()> {
         let Some(answer) = answer else {
             self.end();

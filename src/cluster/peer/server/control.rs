@@ -7,11 +7,11 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use openraft::raft::{TransferLeaderResponse, VoteResponse};
 use openraft::storage::RaftStateMachine;
 
-use crate::cluster::peer::claims::Known;
-use crate::cluster::peer::connection::{Connection, KeepAlive, SILENT_MAX_ACCEPTED};
+use crate::cluster::peer::claims::LocalRaftState;
+use crate::cluster::peer::connection::{KeepAlive, PeerConnection, SILENT_MAX_ACCEPTED};
 use crate::cluster::peer::net::BoxFuture;
 use crate::cluster::types::{NodeId, SnapshotFile, TypeConfig};
-use crate::cluster::wire::{self, Frame, Kind, WireError};
+use crate::cluster::wire::{self, Frame, FrameKind, WireError};
 
 use super::Server;
 
@@ -23,8 +23,18 @@ where
     M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
 {
     /// Answers calls, in the order in which the answers are ready.
-    pub(super) async fn calls(&self, connection: &mut Connection, peer: NodeId) -> io::Result<()> {
-        connection.expect(&[Kind::Vote, Kind::PreVote, Kind::Transfer, Kind::Ask, Kind::Ping]);
+    pub(super) async fn calls(
+        &self,
+        connection: &mut PeerConnection,
+        peer: NodeId,
+    ) -> io::Result<()> {
+        connection.expect(&[
+            FrameKind::Vote,
+            FrameKind::PreVote,
+            FrameKind::Transfer,
+            FrameKind::Ask,
+            FrameKind::Ping,
+        ]);
         let mut keep_alive = KeepAlive::new();
         let mut answering = FuturesUnordered::new();
         loop {
@@ -32,15 +42,15 @@ where
                 frame = connection.frame_if(answering.len() < CALLS_MAX) => {
                     let frame = frame?;
                     match frame.kind {
-                        Kind::Ask => {
+                        FrameKind::Ask => {
                             let (number, question) = wire::read_numbered(frame.body)?;
                             let reply = self.environment.handler.answer_question(peer, question);
                             put_reply(connection, number, &reply)?;
                         }
-                        Kind::Ping => {}
+                        FrameKind::Ping => {}
                         _ => {
-                            let known = self.known().await?;
-                            answering.push(self.answer(peer, &known, frame)?);
+                            let local = self.local_raft_state().await?;
+                            answering.push(self.answer(peer, &local, frame)?);
                         }
                     }
                 }
@@ -53,30 +63,30 @@ where
     fn answer(
         &self,
         peer: NodeId,
-        known: &Known,
+        local: &LocalRaftState,
         frame: Frame,
     ) -> io::Result<BoxFuture<'_, Answer>> {
         let raft = self.raft()?;
         Ok(match frame.kind {
-            Kind::Vote => {
+            FrameKind::Vote => {
                 let (number, request) = wire::read_vote(&frame.body)?;
-                known.check_vote(peer, &request.vote)?;
+                local.check_vote(peer, &request.vote)?;
                 Box::pin(async move {
                     let answer = raft.vote(request).await;
                     answer.map_or_else(Answer::failed(number), |a| Answer::Vote(number, a))
                 })
             }
-            Kind::PreVote => {
+            FrameKind::PreVote => {
                 let (number, request) = wire::read_vote(&frame.body)?;
-                known.check_vote(peer, &request.vote)?;
+                local.check_vote(peer, &request.vote)?;
                 Box::pin(async move {
                     let answer = raft.pre_vote(request).await;
                     answer.map_or_else(Answer::failed(number), |a| Answer::Vote(number, a))
                 })
             }
-            Kind::Transfer => {
+            FrameKind::Transfer => {
                 let (number, request) = wire::read_transfer(&frame.body)?;
-                known.check_vote(peer, request.from_leader())?;
+                local.check_vote(peer, request.from_leader())?;
                 Box::pin(async move {
                     let answer = raft.handle_transfer_leader(request).await;
                     answer.map_or_else(Answer::failed(number), |a| Answer::Transfer(number, a))
@@ -87,8 +97,8 @@ where
     }
 }
 
-fn put_reply(connection: &mut Connection, number: u64, reply: &Bytes) -> io::Result<()> {
-    let put = connection.put(|out| wire::put_numbered(Kind::AskAnswer, number, reply, out));
+fn put_reply(connection: &mut PeerConnection, number: u64, reply: &Bytes) -> io::Result<()> {
+    let put = connection.put(|out| wire::put_numbered(FrameKind::AskAnswer, number, reply, out));
     if let Err(error) = put {
         connection.put(|out| wire::put_failure(number, &error.to_string(), out))?;
     }
@@ -107,7 +117,7 @@ impl Answer {
         move |error| Self::Failure(number, error.to_string())
     }
 
-    fn put(&self, connection: &mut Connection) -> io::Result<()> {
+    fn put(&self, connection: &mut PeerConnection) -> io::Result<()> {
         Ok(connection.put(|out| match self {
             Self::Vote(number, answer) => wire::put_vote_answer(*number, answer, out),
             Self::Transfer(number, answer) => wire::put_transfer_answer(*number, answer, out),

@@ -17,7 +17,7 @@ use super::handshake::{connect, hello};
 use super::node::{CLUSTER, Node, until};
 use crate::cluster::peer::claims::{TERMS_AHEAD_MAX, check_answer};
 use crate::cluster::types::{LeaderId, LogEntry, LogId, Membership, SnapshotMeta, Vote};
-use crate::cluster::wire::{self, Envelope, Hello, Kind, Purpose, Sequence, SnapshotBegin};
+use crate::cluster::wire::{self, Envelope, FrameKind, Hello, Purpose, Sequence, SnapshotBegin};
 
 /// Node 2 sends a frame to node 1.
 async fn send(node: &Node, purpose: Purpose, frame: &[u8]) -> TcpStream {
@@ -33,7 +33,7 @@ async fn require_closed(mut stream: TcpStream, what: &str) {
 
 fn vote_request(vote: Vote, last: LogId) -> BytesMut {
     let mut out = BytesMut::new();
-    wire::put_vote(Kind::Vote, 1, &VoteRequest::new(vote, Some(last)), &mut out).unwrap();
+    wire::put_vote(FrameKind::Vote, 1, &VoteRequest::new(vote, Some(last)), &mut out).unwrap();
     out
 }
 

@@ -10,7 +10,7 @@ use futures_util::stream::{FuturesUnordered, iter};
 use openraft::errors::{ClientWriteError, RaftError};
 
 use super::node::{CLUSTER, Node, until};
-use crate::cluster::types::Entry;
+use crate::cluster::types::EncodedEntry;
 
 const ENTRY_BYTES: usize = 512;
 
@@ -40,7 +40,7 @@ pub(super) async fn write(node: &Node, numbers: core::ops::Range<u64>) {
     let raft = &node.raft;
     let write = |number| async move {
         for _ in 0..500 {
-            match raft.client_write(Entry(entry(number))).await {
+            match raft.client_write(EncodedEntry(entry(number))).await {
                 Ok(_) => return 1,
                 // The entry was not appended. A new leader must hear from a majority first.
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use super::node::{CLUSTER, Node, until};
 use crate::cluster::peer::NO_CLUSTER;
 use crate::cluster::peer::handshake::check_hello;
-use crate::cluster::wire::{self, Hello, Kind, Purpose, Reason, UsedBy};
+use crate::cluster::wire::{self, FrameKind, Hello, Purpose, Reason, UsedBy};
 
 pub(super) fn hello() -> Hello {
     Hello {
@@ -34,7 +34,8 @@ pub(super) async fn connect(node: &Node, hello: &Hello) -> (TcpStream, wire::Fra
     stream.write_all(&out).await.unwrap();
     let mut input = BytesMut::new();
     loop {
-        if let Some(frame) = wire::take_frame(&mut input, &[Kind::Welcome, Kind::Refusal]).unwrap()
+        if let Some(frame) =
+            wire::take_frame(&mut input, &[FrameKind::Welcome, FrameKind::Refusal]).unwrap()
         {
             return (stream, frame);
         }
@@ -64,7 +65,7 @@ async fn a_refused_node_learns_nothing() {
         assert_eq!(logged.reason, *reason);
         assert!(logged.detail.contains(says), "{logged}");
         let (mut stream, frame) = connect(&node, hello).await;
-        assert_eq!(frame.kind, Kind::Refusal, "{hello:?}");
+        assert_eq!(frame.kind, FrameKind::Refusal, "{hello:?}");
         let told = wire::read_refusal(&frame.body).unwrap();
         let is_version = *reason == Reason::Version;
         assert_eq!(told.reason, if is_version { Reason::Version } else { Reason::Cluster });
@@ -88,14 +89,14 @@ async fn a_new_node_joins_the_first_cluster_once_the_id_is_saved() {
     assert_eq!(node.peers.local().cluster(), NO_CLUSTER);
     node.inbox.refuses.store(false, Relaxed);
     let wrong = Hello { to: 3, ..hello() };
-    assert_eq!(connect(&node, &wrong).await.1.kind, Kind::Refusal);
+    assert_eq!(connect(&node, &wrong).await.1.kind, FrameKind::Refusal);
     assert_eq!(node.peers.local().cluster(), NO_CLUSTER);
     let (own, other) = (hello(), Hello { cluster: [9; 16], ..hello() });
     let (first, second) = tokio::join!(connect(&node, &own), async {
         until("the id is saved", || node.inbox.joined.lock().unwrap().is_some()).await;
         connect(&node, &other).await
     });
-    assert_eq!((first.1.kind, second.1.kind), (Kind::Welcome, Kind::Refusal));
+    assert_eq!((first.1.kind, second.1.kind), (FrameKind::Welcome, FrameKind::Refusal));
     assert_eq!(*node.inbox.joined.lock().unwrap(), Some(CLUSTER));
     node.stop().await;
 }
@@ -105,7 +106,7 @@ async fn a_newer_connection_replaces_the_old() {
     let node = Node::start(1, CLUSTER, "test").await;
     let (mut old, _) = connect(&node, &hello()).await;
     let (_new, frame) = connect(&node, &hello()).await;
-    assert_eq!(frame.kind, Kind::Welcome);
+    assert_eq!(frame.kind, FrameKind::Welcome);
     let ended = async { while old.read(&mut [0; 64]).await.unwrap() > 0 {} };
     tokio::time::timeout(Duration::from_secs(2), ended).await.expect("the old one is closed");
     node.stop().await;
@@ -121,7 +122,7 @@ async fn a_removed_node_is_disconnected_and_refused() {
     tokio::time::timeout(Duration::from_secs(2), ended).await.expect("it is disconnected");
     let (_, frame) = connect(&node, &hello()).await;
     assert_eq!(wire::read_refusal(&frame.body).unwrap().reason, Reason::Removed);
-    assert_eq!(connect(&node, &Hello { from: 3, ..hello() }).await.1.kind, Kind::Welcome);
+    assert_eq!(connect(&node, &Hello { from: 3, ..hello() }).await.1.kind, FrameKind::Welcome);
     node.stop().await;
 }
 
@@ -158,8 +159,13 @@ async fn invalid_bytes_end_only_their_own_connection() {
         };
         if case % 3 == 2 {
             // Valid frames with random bodies.
-            let kinds =
-                [Kind::Append, Kind::SnapshotBegin, Kind::Vote, Kind::PreVote, Kind::Transfer];
+            let kinds = [
+                FrameKind::Append,
+                FrameKind::SnapshotBegin,
+                FrameKind::Vote,
+                FrameKind::PreVote,
+                FrameKind::Transfer,
+            ];
             let mut out = BytesMut::new();
             wire::put_frame(&mut out, kinds[rng.next_u32() as usize % 5], |out| {
                 out.put_slice(&bytes);
@@ -176,7 +182,7 @@ async fn invalid_bytes_end_only_their_own_connection() {
         }
     }
     let (_stream, frame) = connect(&node, &hello()).await;
-    assert_eq!(frame.kind, Kind::Welcome);
+    assert_eq!(frame.kind, FrameKind::Welcome);
     assert!(node.peers.counts().broken.load(Relaxed) > 50);
     assert!(!node.raft.is_leader());
     node.stop().await;
@@ -190,6 +196,6 @@ async fn silent_connections_are_closed_and_block_nobody() {
         silent.push(TcpStream::connect(&node.member.peer).await.unwrap());
     }
     until("they are let go", || node.peers.counts().refused.load(Relaxed) >= 200).await;
-    assert_eq!(connect(&node, &hello()).await.1.kind, Kind::Welcome);
+    assert_eq!(connect(&node, &hello()).await.1.kind, FrameKind::Welcome);
     node.stop().await;
 }

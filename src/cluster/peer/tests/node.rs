@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 
 use super::store::{Log, StateMachine};
 use crate::cluster::peer::{
-    BoxFuture, Handler, LinkDirection, Listen, LocalNode, Net, Peers, Stream, Tcp,
+    BoxFuture, LinkDirection, Listen, LocalNode, Net, PeerHandler, Peers, Stream, Tcp,
 };
 use crate::cluster::types::{Member, NodeId, TypeConfig};
 
@@ -142,7 +142,7 @@ impl TestInbox {
     }
 }
 
-impl Handler for TestInbox {
+impl PeerHandler for TestInbox {
     fn on_frame(
         &self,
         from: NodeId,

@@ -16,7 +16,7 @@ use openraft::storage::{
 
 use crate::cluster::peer::{IncomingSnapshot, OutgoingSnapshot, SnapshotStore};
 use crate::cluster::types::{
-    ApplyResponse, Entry, LogEntry, LogId, Membership, Snapshot, SnapshotFile, SnapshotMeta,
+    ApplyResponse, EncodedEntry, LogEntry, LogId, Membership, Snapshot, SnapshotFile, SnapshotMeta,
     TypeConfig, Vote,
 };
 
@@ -155,7 +155,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             state.applied = Some(entry.log_id);
             match entry.payload {
                 EntryPayload::Blank => {}
-                EntryPayload::Normal(Entry(bytes)) => state.entries.push(bytes),
+                EntryPayload::Normal(EncodedEntry(bytes)) => state.entries.push(bytes),
                 EntryPayload::Membership(members) => {
                     state.membership = Membership::new(Some(entry.log_id), members);
                 }

@@ -20,7 +20,7 @@ const QUIET_NANOS: u64 = 10 * SECOND;
 
 /// What was logged so far, so that only changes are logged.
 #[derive(Default)]
-pub(super) struct Story {
+pub(super) struct StatusLogger {
     /// The last leader, and its term.
     leader: Option<(NodeId, u64)>,
     outage: Option<Outage>,
@@ -41,7 +41,7 @@ struct Silence {
     missed: u64,
 }
 
-impl Story {
+impl StatusLogger {
     /// Notes who leads, and in which term.
     pub(super) fn note_leader(&mut self, own: NodeId, leader: Option<(NodeId, u64)>) {
         let Some((node, term)) = leader.filter(|_| leader != self.leader) else { return };
