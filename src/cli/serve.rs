@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
 
-use crate::config::{self, Config, Raw};
+use crate::config::{self, Config, RawSettings};
 use crate::node::{self, Restore};
 
 use super::fail;
@@ -185,15 +185,15 @@ impl Serve {
 
     fn config(&self) -> Result<Config, String> {
         let file = match &self.config {
-            None => Raw::default(),
+            None => RawSettings::default(),
             Some(path) => {
                 let name = path.display().to_string();
                 let text = std::fs::read_to_string(path)
                     .map_err(|error| format!("cannot read config {name}: {error}"))?;
-                Raw::parse(&name, &text).map_err(|error| error.to_string())?
+                RawSettings::parse(&name, &text).map_err(|error| error.to_string())?
             }
         };
-        let flags = Raw {
+        let flags = RawSettings {
             listen: self.listen,
             admin: self.admin,
             resp: self.resp,

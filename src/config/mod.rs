@@ -15,8 +15,8 @@ pub use defaults::{
     LISTEN, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST, PEER_LISTEN, RESP_BYTES_MAX, SNAPSHOT_INTERVAL,
     SNAPSHOT_INTERVAL_MAX, SNAPSHOT_INTERVAL_MIN, WORKERS_MAX,
 };
-pub use network::Port;
-pub use raw::{ConfigError, Raw, host_and_port};
+pub use network::ClientPort;
+pub use raw::{ConfigError, RawSettings, host_and_port};
 
 /// The settings of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -117,7 +117,7 @@ pub enum Fsync {
 }
 
 impl ClusterConfig {
-    fn resolve(flags: &Raw, file: &Raw) -> Result<Option<Self>, ConfigError> {
+    fn resolve(flags: &RawSettings, file: &RawSettings) -> Result<Option<Self>, ConfigError> {
         let text =
             |flags: &Option<String>, file: &Option<String>| flags.clone().or_else(|| file.clone());
         let name = text(&flags.cluster, &file.cluster);
@@ -182,7 +182,7 @@ impl Config {
     ///
     /// # Errors
     /// If a value is out of range, or a setting needs another one that is missing.
-    pub fn resolve(flags: Raw, file: Raw) -> Result<Self, ConfigError> {
+    pub fn resolve(flags: RawSettings, file: RawSettings) -> Result<Self, ConfigError> {
         let cluster = ClusterConfig::resolve(&flags, &file)?;
         let keys_max = flags.max_keys.or(file.max_keys).unwrap_or(KEYS_MAX);
         raw::in_range("max-keys", keys_max, 1, KEYS_MAX_HIGHEST)?;
@@ -245,8 +245,9 @@ mod tests {
 
     #[test]
     fn flags_win_over_the_file_and_the_file_over_defaults() {
-        let file = Raw::parse("f.toml", "max_keys = 5\nlisten = \"127.0.0.1:1\"\n").unwrap();
-        let flags = Raw { max_keys: Some(7), ..Raw::default() };
+        let file =
+            RawSettings::parse("f.toml", "max_keys = 5\nlisten = \"127.0.0.1:1\"\n").unwrap();
+        let flags = RawSettings { max_keys: Some(7), ..RawSettings::default() };
         let config = Config::resolve(flags, file).unwrap();
         assert_eq!((config.keys_max, config.listen.port()), (7, 1));
         assert_eq!(config.admin, ADMIN);
@@ -254,12 +255,14 @@ mod tests {
 
     #[test]
     fn frontends_without_an_address_are_not_opened() {
-        let config = Config::resolve(Raw::default(), Raw::default()).unwrap();
+        let config = Config::resolve(RawSettings::default(), RawSettings::default()).unwrap();
         assert_eq!((config.resp, config.http, config.rls), (None, None, None));
         assert_eq!(config.http_trusted.len(), 0);
         let text = "resp = \"127.0.0.1:6379\"\nhttp = \"[::1]:7443\"\nrls = \"[::1]:8081\"\n\
                     http_trusted = [\"10.0.0.0/8\"]\nhttp_headers = [\"team=X-Team\"]\n";
-        let config = Config::resolve(Raw::default(), Raw::parse("f.toml", text).unwrap()).unwrap();
+        let config =
+            Config::resolve(RawSettings::default(), RawSettings::parse("f.toml", text).unwrap())
+                .unwrap();
         assert_eq!(config.resp.map(|address| address.port()), Some(6379));
         assert_eq!(config.http.map(|address| address.port()), Some(7443));
         assert_eq!(config.rls.map(|address| address.port()), Some(8081));
@@ -270,7 +273,7 @@ mod tests {
     #[test]
     fn a_port_that_the_network_can_reach_needs_tls() {
         let config = |text: &str| {
-            Config::resolve(Raw::default(), Raw::parse("f.toml", text).unwrap())
+            Config::resolve(RawSettings::default(), RawSettings::parse("f.toml", text).unwrap())
                 .map_err(|error| error.to_string())
         };
         let error = config("listen = \"[::]:7440\"\nhttp = \"10.0.0.1:80\"\n").unwrap_err();
@@ -289,7 +292,10 @@ mod tests {
     fn nodes_that_the_network_can_reach_speak_tls() {
         let peer_tls = |text: &str| {
             let text = format!("cluster = \"shop\"\nnode_id = 2\ndata = \"d\"\n{text}");
-            let config = Config::resolve(Raw::default(), Raw::parse("f.toml", &text).unwrap());
+            let config = Config::resolve(
+                RawSettings::default(),
+                RawSettings::parse("f.toml", &text).unwrap(),
+            );
             config.map(|config| config.cluster.unwrap().peer_tls).map_err(|error| error.to_string())
         };
         assert_eq!(peer_tls(""), Ok(PeerTls::Off));
@@ -305,8 +311,9 @@ mod tests {
     #[test]
     fn an_interval_is_written_as_in_a_policy() {
         let interval = |text: &str| {
-            let flags = Raw { snapshot_interval: Some(text.to_owned()), ..Raw::default() };
-            Config::resolve(flags, Raw::default()).map(|config| config.snapshot_interval)
+            let flags =
+                RawSettings { snapshot_interval: Some(text.to_owned()), ..RawSettings::default() };
+            Config::resolve(flags, RawSettings::default()).map(|config| config.snapshot_interval)
         };
         assert_eq!(interval("90s"), Ok(Duration::from_secs(90)));
         assert_eq!(interval("500ms"), Ok(Duration::from_millis(500)));
@@ -322,11 +329,11 @@ mod tests {
 
     #[test]
     fn an_error_names_the_setting_and_what_is_allowed() {
-        let flags = Raw { max_keys: Some(0), ..Raw::default() };
-        let error = Config::resolve(flags, Raw::default()).unwrap_err().to_string();
+        let flags = RawSettings { max_keys: Some(0), ..RawSettings::default() };
+        let error = Config::resolve(flags, RawSettings::default()).unwrap_err().to_string();
         let allowed = format!("between 1 and {KEYS_MAX_HIGHEST}");
         assert_eq!(error, format!("`max-keys` must be {allowed}, but is 0"));
-        let error = Raw::parse("f.toml", "max_kees = 5\n").unwrap_err().to_string();
+        let error = RawSettings::parse("f.toml", "max_kees = 5\n").unwrap_err().to_string();
         assert!(error.contains("f.toml") && error.contains("max_kees"), "{error}");
     }
 }

@@ -8,7 +8,7 @@ use super::{ClusterConfig, Config, ConfigError, raw};
 
 /// A port for clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Port {
+pub struct ClientPort {
     /// Its name in `insecure`, and in the line that a ready server prints.
     pub name: &'static str,
     /// The setting with its address.
@@ -21,18 +21,18 @@ const NAMES: [&str; 5] = ["binary", "admin", "resp", "http", "rls"];
 
 impl Config {
     /// The ports for clients that are opened.
-    pub fn ports(&self) -> impl Iterator<Item = Port> {
+    pub fn ports(&self) -> impl Iterator<Item = ClientPort> {
         let settings = ["listen", "admin", "resp", "http", "rls"];
         let addresses = [Some(self.listen), Some(self.admin), self.resp, self.http, self.rls];
         let ports = NAMES.into_iter().zip(settings).zip(addresses);
         ports.filter_map(|((name, setting), address)| {
-            address.map(|address| Port { name, setting, address })
+            address.map(|address| ClientPort { name, setting, address })
         })
     }
 
     /// Whether clients of a port need neither TLS nor a certificate.
     pub fn is_open(&self, name: &str) -> bool {
-        let is_loopback = |port: Port| port.name == name && port.address.ip().is_loopback();
+        let is_loopback = |port: ClientPort| port.name == name && port.address.ip().is_loopback();
         self.insecure.iter().any(|insecure| insecure == name) || self.ports().any(is_loopback)
     }
 
@@ -51,8 +51,9 @@ impl Config {
         if self.tls.is_some() {
             return Ok(());
         }
-        let exposed: Vec<Port> = self.ports().filter(|port| !self.is_open(port.name)).collect();
-        if let Some(Port { setting, address, .. }) = exposed.first() {
+        let exposed: Vec<ClientPort> =
+            self.ports().filter(|port| !self.is_open(port.name)).collect();
+        if let Some(ClientPort { setting, address, .. }) = exposed.first() {
             let names: Vec<&str> = exposed.iter().map(|port| port.name).collect();
             let found = format!("`{setting}` is {address}, where others can connect");
             let instead = format!(

@@ -15,7 +15,7 @@ use super::defaults::{LOG_BYTES_MAX_LOWEST, SNAPSHOT_INTERVAL_MAX, SNAPSHOT_INTE
 /// Settings as written. A missing setting is `None`. [`super::Config`] says more about each.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Raw {
+pub struct RawSettings {
     /// Address of the binary frontend.
     pub listen: Option<SocketAddr>,
     /// Address of the admin frontend.
@@ -76,7 +76,7 @@ pub struct Raw {
     pub log_max_bytes: Option<String>,
 }
 
-impl Raw {
+impl RawSettings {
     /// Parses the text of the config file `name`.
     ///
     /// # Errors
