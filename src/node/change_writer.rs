@@ -44,7 +44,7 @@ impl ChangeWriter {
     ) -> std::io::Result<Self> {
         service.change_queue.start_saving(last);
         let service = Arc::clone(service);
-        let mut writer = Writer {
+        let mut writer = ChangeSaver {
             file,
             service: Arc::clone(&service),
             sets: VecDeque::new(),
@@ -72,7 +72,7 @@ impl ChangeWriter {
     }
 }
 
-struct Writer {
+struct ChangeSaver {
     file: ChangeFile<Directory>,
     service: Arc<Service>,
     /// Changes that set counters, and that are not in every snapshot that a restart may load.
@@ -85,7 +85,7 @@ struct Writer {
     snapshot: Option<SnapshotReply>,
 }
 
-impl Writer {
+impl ChangeSaver {
     fn run(mut self) {
         loop {
             let batch = self.service.change_queue.take(RETRY_AFTER);

@@ -40,7 +40,7 @@ const NICE: i32 = 5;
 
 type Reply = oneshot::Sender<Result<TakenSnapshot, String>>;
 
-enum Command {
+enum SnapshotRequest {
     /// Write a snapshot now, and reply with it.
     Now(Reply),
     /// Write a last snapshot if anything has changed, and end.
@@ -49,7 +49,7 @@ enum Command {
 
 /// The thread that writes snapshots.
 pub(super) struct Snapshotter {
-    commands: Sender<Command>,
+    commands: Sender<SnapshotRequest>,
     thread: JoinHandle<()>,
 }
 
@@ -68,11 +68,11 @@ impl Snapshotter {
         let request_snapshot = move || {
             let (reply, answer) = oneshot::channel();
             // If the thread has ended, the reply is dropped, and the caller sees that.
-            let _ = sender.send(Command::Now(reply));
+            let _ = sender.send(SnapshotRequest::Now(reply));
             answer
         };
         let _ = service.snapshots.set(Box::new(request_snapshot));
-        let writer = Writer {
+        let writer = SnapshotSaver {
             home,
             service: Arc::clone(service),
             saved_activity: activity(service),
@@ -86,7 +86,7 @@ impl Snapshotter {
     /// Waits until the thread has written a last snapshot and ended. The caller must make sure that
     /// no more requests are decided.
     pub(super) fn stop(self) {
-        let _ = self.commands.send(Command::Last);
+        let _ = self.commands.send(SnapshotRequest::Last);
         if self.thread.join().is_err() {
             tracing::error!(
                 "the thread that writes snapshots has panicked: there is no last snapshot"
@@ -95,7 +95,7 @@ impl Snapshotter {
     }
 }
 
-struct Writer {
+struct SnapshotSaver {
     home: DataDirectory<Directory>,
     service: Arc<Service>,
     /// [`activity`] at the last snapshot.
@@ -110,20 +110,20 @@ fn activity(service: &Service) -> u64 {
     service.cells.sum(|worker| &worker.requests)
 }
 
-impl Writer {
-    fn run(mut self, interval: Duration, received: &Receiver<Command>) {
+impl SnapshotSaver {
+    fn run(mut self, interval: Duration, received: &Receiver<SnapshotRequest>) {
         // Applies to this thread only. If the system refuses, the thread just runs at normal
         // priority.
         let _ = rustix::process::nice(NICE);
         loop {
             match received.recv_timeout(interval) {
-                Ok(Command::Now(reply)) => _ = reply.send(self.take()),
+                Ok(SnapshotRequest::Now(reply)) => _ = reply.send(self.take()),
                 Err(RecvTimeoutError::Timeout) => {
                     if activity(&self.service) != self.saved_activity {
                         let _ = self.save(&mut pacer());
                     }
                 }
-                Ok(Command::Last) | Err(RecvTimeoutError::Disconnected) => break,
+                Ok(SnapshotRequest::Last) | Err(RecvTimeoutError::Disconnected) => break,
             }
         }
         if activity(&self.service) != self.saved_activity {
