@@ -27,7 +27,7 @@ use std::sync::Arc;
 use common::{Arguments, CONNECTIONS, Cost, Server};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tollkeeper::cli::load::{Load, Until};
+use tollkeeper::cli::load::{LoadPlan, Until};
 use tollkeeper_protocol::client::tls::Credentials;
 use tollkeeper_protocol::limits::TERSE_BYTES;
 
@@ -79,7 +79,7 @@ fn print_instructions(servers: &[&str], checks: u64) {
         for server in servers {
             let send = |address: SocketAddr, checks: u64| {
                 let load = common::checks(&[address], in_flight, KEYS_UNDER_CALLGRIND);
-                common::send(Load { until: Until::Requests(checks), ..load });
+                common::send(LoadPlan { until: Until::Requests(checks), ..load });
             };
             let count = common::instructions(checks, |tool| start(tool, server), send);
             println!("{in_flight:>9} {count:>18.1}   {server}");

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use common::{Arguments, CONNECTIONS, Server};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tollkeeper::cli::load::{Load, Until};
+use tollkeeper::cli::load::{LoadPlan, Until};
 
 const KEYS: u64 = 100_000;
 /// Stands for the key in a command.
@@ -157,7 +157,7 @@ impl Contender {
         let send = |span: Duration| match self.asks {
             Asks::Tollkeeper => {
                 let load = common::checks(&[address], in_flight, KEYS);
-                common::send(Load { until: Until::Elapsed(span), ..load }).answers()
+                common::send(LoadPlan { until: Until::Elapsed(span), ..load }).answers()
             }
             Asks::Throttle => send_commands(address, &THROTTLE, "*5\r\n:0\r\n", in_flight, span),
             Asks::Script => {

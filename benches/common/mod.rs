@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use tollkeeper::cli::load::{self, Load, Report, Target, Until};
+use tollkeeper::cli::load::{self, LoadPlan, LoadReport, LoadTarget, Until};
 
 /// Longer than any server takes to start.
 const START_TIME_MAX: Duration = Duration::from_secs(60);
@@ -158,11 +158,11 @@ fn pin(process: u32, core: usize) {
 }
 
 /// Checks of the class `read` of the built-in policy: one bucket, which allows them all.
-pub(crate) fn checks(servers: &[SocketAddr], in_flight: usize, keys: u64) -> Load {
-    let target = Some(Target { api: "media".into(), class: "read".into() });
+pub(crate) fn checks(servers: &[SocketAddr], in_flight: usize, keys: u64) -> LoadPlan {
+    let target = Some(LoadTarget { api: "media".into(), class: "read".into() });
     let until = Until::Elapsed(WARM_UP);
     let (servers, tls, token) = (servers.to_vec(), None, None);
-    Load {
+    LoadPlan {
         servers,
         tls,
         token,
@@ -177,7 +177,7 @@ pub(crate) fn checks(servers: &[SocketAddr], in_flight: usize, keys: u64) -> Loa
 }
 
 /// Sends a load from a thread of its own, so that a server that hangs does not hang the bench.
-pub(crate) fn send(load: Load) -> Report {
+pub(crate) fn send(load: LoadPlan) -> LoadReport {
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         // If the load took too long, the receiver is gone.
@@ -203,14 +203,14 @@ impl Cost {
     }
 
     /// Sends a load once to warm up, and then measures it for `seconds`.
-    pub(crate) fn measure(servers: &[Server], load: Load, seconds: u64) -> Self {
+    pub(crate) fn measure(servers: &[Server], load: LoadPlan, seconds: u64) -> Self {
         send(load.clone());
         let cpu = || {
             let each = servers.iter().map(Server::cpu);
             each.fold([0.0; 2], |all, one| [all[0] + one[0], all[1] + one[1]])
         };
         let before = cpu();
-        let report = send(Load { until: Until::Elapsed(Duration::from_secs(seconds)), ..load });
+        let report = send(LoadPlan { until: Until::Elapsed(Duration::from_secs(seconds)), ..load });
         let after = cpu();
         let micros = |place: usize| (after[place] - before[place]) * 1e6 / report.answers() as f64;
         Self {

@@ -16,7 +16,7 @@ use crate::node::{self, NewInstance, Successor};
 use crate::policy::format_time;
 
 use super::cluster::member;
-use super::http::Node;
+use super::http::AdminClient;
 use super::{fail, snapshot, succeed};
 
 /// Longest wait for a backup, which can have many gigabytes.
@@ -40,7 +40,7 @@ pub(super) struct Backup {
     #[arg(value_name = "FILE")]
     backup: PathBuf,
     #[command(flatten)]
-    node: Node,
+    node: AdminClient,
 }
 
 /// Prepares an empty data directory, from which a server continues with the state in a backup.
@@ -55,7 +55,7 @@ pub(super) struct Backup {
 #[command(after_help = "Examples:
   tollkeeper restore shop.backup --data data
   tollkeeper restore shop.backup --data data --cluster shop --member 1=10.0.0.1:7441")]
-pub(super) struct Restore {
+pub(super) struct RestoreArgs {
     /// The backup, or any snapshot in a data directory
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -119,7 +119,7 @@ fn finish(file: &File, unfinished: &Path, name: &Path) -> io::Result<Value> {
     Ok(report)
 }
 
-impl Restore {
+impl RestoreArgs {
     pub(super) fn run(self) -> ExitCode {
         let Self { file, data, cluster, member, json } = self;
         let successor = match (cluster, member) {

@@ -10,8 +10,8 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
-use super::connection::{Tls, Token};
-use super::load::{self, Load, Progress, Report, Target, Until};
+use super::connection::{TlsArgs, TokenArgs};
+use super::load::{self, LoadPlan, LoadProgress, LoadReport, LoadTarget, Until};
 
 /// Sends checks as fast as the server answers them, and prints throughput and latency.
 ///
@@ -31,9 +31,9 @@ pub(super) struct Bench {
     )]
     server: Vec<SocketAddr>,
     #[command(flatten)]
-    tls: Tls,
+    tls: TlsArgs,
     #[command(flatten)]
-    token: Token,
+    token: TokenArgs,
     /// Name of the API to check
     #[arg(long, default_value = "media")]
     api: String,
@@ -77,7 +77,7 @@ impl Bench {
             Ok(read) => read,
             Err(why) => return super::fail(&why),
         };
-        let load = Load {
+        let load = LoadPlan {
             servers: self.server.clone(),
             tls,
             token,
@@ -87,9 +87,9 @@ impl Bench {
             is_zipf: self.zipf,
             reserves: self.reserve,
             until,
-            target: Some(Target { api: self.api.clone(), class: self.class.clone() }),
+            target: Some(LoadTarget { api: self.api.clone(), class: self.class.clone() }),
         };
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(LoadProgress::default());
         let bar = (!self.json && std::io::stderr().is_terminal())
             .then(|| show_progress(until, Arc::clone(&progress)));
         let report = load::run(&load, &progress);
@@ -108,7 +108,7 @@ impl Bench {
         if report.errors == 0 { ExitCode::SUCCESS } else { ExitCode::from(2) }
     }
 
-    fn as_json(&self, report: &Report) -> String {
+    fn as_json(&self, report: &LoadReport) -> String {
         json!({
             "connections": self.connections,
             "in_flight": self.in_flight,
@@ -129,7 +129,7 @@ impl Bench {
         .to_string()
     }
 
-    fn as_text(&self, report: &Report) -> String {
+    fn as_text(&self, report: &LoadReport) -> String {
         let micros = |nanos: u64| format!("{:.1} µs", nanos as f64 / 1e3);
         format!(
             "{} answers in {:.2} s · {:.0} a second\n\
@@ -154,7 +154,7 @@ impl Bench {
 }
 
 /// Starts a progress bar on a thread of its own, so that drawing it does not slow the load.
-fn show_progress(until: Until, progress: Arc<Progress>) -> ProgressBar {
+fn show_progress(until: Until, progress: Arc<LoadProgress>) -> ProgressBar {
     let length = match until {
         Until::Requests(requests) => requests,
         Until::Elapsed(elapsed) => elapsed.as_millis() as u64,

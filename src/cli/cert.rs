@@ -31,11 +31,11 @@ const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 #[derive(Args)]
 pub(super) struct CertCommand {
     #[command(subcommand)]
-    action: Action,
+    action: CertAction,
 }
 
 #[derive(Subcommand)]
-enum Action {
+enum CertAction {
     /// Make a CA, whose certificates your servers and clients will trust
     ///
     /// Whoever has its key can make certificates for everything. Keep the key off your servers.
@@ -44,9 +44,9 @@ enum Action {
     #[command(after_help = "Examples:
   tollkeeper cert node limits.example.internal,10.0.0.1      for one server
   tollkeeper cert node --cluster shop 1=10.0.0.1 2=10.0.0.2 3=10.0.0.3")]
-    Node(Node),
+    Node(NodeArgs),
     /// Make a certificate for a client
-    Client(Client),
+    Client(ClientArgs),
 }
 
 #[derive(Args)]
@@ -59,11 +59,11 @@ struct Ca {
 }
 
 #[derive(Args)]
-struct Node {
+struct NodeArgs {
     /// Names and addresses by which clients and other nodes reach the server. For a node of a
     /// cluster, write its number before them
     #[arg(required = true, value_name = "[N=]HOST[,HOST]")]
-    servers: Vec<Server>,
+    servers: Vec<ServerHosts>,
     /// The cluster's name, if the servers are its nodes
     #[arg(long, value_name = "NAME")]
     cluster: Option<String>,
@@ -74,7 +74,7 @@ struct Node {
 }
 
 #[derive(Args)]
-struct Client {
+struct ClientArgs {
     /// The client's name: letters, digits and hyphens
     #[arg(value_parser = client_name)]
     name: String,
@@ -100,7 +100,7 @@ struct Expiry {
 
 /// A server that gets a certificate.
 #[derive(Clone, Debug)]
-struct Server {
+struct ServerHosts {
     node: Option<u64>,
     hosts: Vec<String>,
 }
@@ -109,7 +109,7 @@ fn days() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=36_500)
 }
 
-impl FromStr for Server {
+impl FromStr for ServerHosts {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -140,9 +140,9 @@ fn client_name(text: &str) -> Result<String, String> {
 impl CertCommand {
     pub(super) fn run(self) -> ExitCode {
         let made = match self.action {
-            Action::Ca(ca) => ca.make(),
-            Action::Node(node) => node.make(),
-            Action::Client(client) => client.make(),
+            CertAction::Ca(ca) => ca.make(),
+            CertAction::Node(node) => node.make(),
+            CertAction::Client(client) => client.make(),
         };
         match made {
             Ok(text) => succeed(&text),
@@ -167,14 +167,14 @@ impl Ca {
     }
 }
 
-impl Server {
+impl ServerHosts {
     /// The directory for its certificate.
     fn directory(&self) -> String {
         self.node.map_or("node".to_owned(), |node| format!("node-{node}"))
     }
 }
 
-impl Node {
+impl NodeArgs {
     /// Finds errors before the first certificate is written, so that the command does not fail
     /// halfway.
     fn check(&self) -> Result<(), String> {
@@ -204,7 +204,7 @@ impl Node {
         self.check()?;
         let (mut made, mut text) = (Vec::new(), String::new());
         for server in &self.servers {
-            let Server { node, hosts } = server;
+            let ServerHosts { node, hosts } = server;
             let authority = self.authority.read()?;
             let mut names = hosts.clone();
             names.extend(LOCAL.map(str::to_owned).into_iter().filter(|name| !hosts.contains(name)));
@@ -237,7 +237,7 @@ impl Node {
     }
 }
 
-impl Client {
+impl ClientArgs {
     fn make(&self) -> Result<String, String> {
         let Self { name, authority, expiry } = self;
         authority.read()?.issue(&CertificateHolder::Client(name), expiry.days, name.as_ref())?;

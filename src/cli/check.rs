@@ -16,7 +16,7 @@ use tollkeeper_protocol::request::Intent;
 use crate::frontends::http::report::CheckReport;
 
 use super::connection::{CommandError, block_on};
-use super::request::{Costs, PreparedCheck, RequestArgs};
+use super::request::{CheckSender, Costs, RequestArgs};
 use super::text::{self, Tally};
 use super::{FAILED, print_lines};
 
@@ -89,7 +89,7 @@ impl Peek {
     }
 }
 
-impl PreparedCheck {
+impl CheckSender {
     async fn ask_once(&self, intent: Intent) -> Result<ExitCode, CommandError> {
         let outcome = match intent {
             Intent::Charge => self.client.check(&self.handle, &self.args).await,

@@ -15,7 +15,7 @@ use crate::node;
 use crate::policy::format_time;
 
 use super::backup::report;
-use super::http::{Node, RequestError, parse};
+use super::http::{AdminClient, AdminError, parse};
 use super::text::table;
 use super::{fail, succeed};
 
@@ -33,11 +33,11 @@ const BEGIN_TIME_MAX: Duration = Duration::from_secs(30);
 #[derive(Args)]
 pub(super) struct ClusterCommand {
     #[command(subcommand)]
-    action: Action,
+    action: ClusterAction,
 }
 
 #[derive(Subcommand)]
-enum Action {
+enum ClusterAction {
     /// Create a cluster from nodes that wait to join
     ///
     /// First start each node with `serve --cluster NAME --node-id N --data DIR` and an empty DIR.
@@ -59,9 +59,9 @@ enum Action {
     #[command(after_help = "Examples:
   tollkeeper cluster add 4=127.0.0.1:7741
   tollkeeper cluster add 4=10.0.0.4:7441 --timeout 3600 --json")]
-    Add(Add),
+    Add(AddNodeArgs),
     /// Remove a node; run it against the leader. Never reuse the node's number
-    Remove(Remove),
+    Remove(RemoveNodeArgs),
     /// Make another node the leader; run it against the current one
     Transfer(Transfer),
     /// Have the node take a snapshot, and delete the log entries that it covers
@@ -101,7 +101,7 @@ enum Action {
 #[derive(Args)]
 struct Ask {
     #[command(flatten)]
-    node: Node,
+    node: AdminClient,
 }
 
 #[derive(Args)]
@@ -114,7 +114,7 @@ struct Init {
 }
 
 #[derive(Args)]
-struct Add {
+struct AddNodeArgs {
     /// The node's number, and the address at which the other nodes reach it
     #[arg(value_name = "N=HOST:PORT", value_parser = member)]
     member: (u64, String),
@@ -126,7 +126,7 @@ struct Add {
 }
 
 #[derive(Args)]
-struct Remove {
+struct RemoveNodeArgs {
     /// The node's number
     #[arg(value_name = "N")]
     node: u64,
@@ -213,7 +213,7 @@ pub(super) fn member(text: &str) -> Result<(u64, String), String> {
 impl ClusterCommand {
     pub(super) fn run(self) -> ExitCode {
         match self.action {
-            Action::Init(Init { members, ask }) => {
+            ClusterAction::Init(Init { members, ask }) => {
                 let members: Map<String, Value> = members
                     .into_iter()
                     .map(|(node, peer)| (node.to_string(), Value::String(peer)))
@@ -227,44 +227,46 @@ impl ClusterCommand {
                     format!("created cluster {}, id {}", text("cluster"), text("id"))
                 })
             }
-            Action::Status(ask) => {
+            ClusterAction::Status(ask) => {
                 ask.print(ask.node.get("/v1/cluster"), |it| as_text(it, ask.node.admin))
             }
-            Action::Clock(Clock { repair: false, ask }) => {
+            ClusterAction::Clock(Clock { repair: false, ask }) => {
                 ask.print(ask.node.get("/v1/cluster"), clock_text)
             }
-            Action::Clock(Clock { ask, .. }) => {
+            ClusterAction::Clock(Clock { ask, .. }) => {
                 ask.post("/v1/cluster/clock", &json!({}), clock_text)
             }
-            Action::Emergency(Emergency { api, answer, span, ask }) => {
+            ClusterAction::Emergency(Emergency { api, answer, span, ask }) => {
                 let body = json!({ "api": api, "answer": answer, "for": span });
                 ask.post("/v1/cluster/emergency", &body, |set| {
                     let answer = set["answer"].as_str().unwrap_or_default();
                     format!("emergency answer of {api} at this node: {answer}")
                 })
             }
-            Action::Add(add) => add.run(),
-            Action::Remove(Remove { node, ask }) => {
+            ClusterAction::Add(add) => add.run(),
+            ClusterAction::Remove(RemoveNodeArgs { node, ask }) => {
                 ask.post("/v1/cluster/remove", &json!({ "node": node }), |_| {
                     format!("removed node {node}; stop it, and never reuse its number")
                 })
             }
-            Action::Transfer(Transfer { node, ask }) => {
+            ClusterAction::Transfer(Transfer { node, ask }) => {
                 ask.post("/v1/cluster/transfer", &json!({ "node": node }), |answer| {
                     format!("the leader is node {}", answer["leader"])
                 })
             }
-            Action::Recover(recover) => recover.run(),
-            Action::Snapshot(ask) => ask.post("/v1/cluster/snapshot", &json!({}), |answer| {
-                let (before, after) =
-                    (size(&answer["log_bytes_before"]), size(&answer["log_bytes"]));
-                format!("took a snapshot; the log had {before}, and now has {after}")
-            }),
+            ClusterAction::Recover(recover) => recover.run(),
+            ClusterAction::Snapshot(ask) => {
+                ask.post("/v1/cluster/snapshot", &json!({}), |answer| {
+                    let (before, after) =
+                        (size(&answer["log_bytes_before"]), size(&answer["log_bytes"]));
+                    format!("took a snapshot; the log had {before}, and now has {after}")
+                })
+            }
         }
     }
 }
 
-impl Add {
+impl AddNodeArgs {
     fn run(self) -> ExitCode {
         let Self { member: (node, peer), timeout, ask } = self;
         let body = json!({ "node": node, "peer": peer });
@@ -327,7 +329,7 @@ fn spinner(node: u64) -> ProgressBar {
 }
 
 impl Ask {
-    fn post_for(&self, path: &str, body: &Value) -> Result<String, RequestError> {
+    fn post_for(&self, path: &str, body: &Value) -> Result<String, AdminError> {
         self.node.post_within(path, body, TIME_MAX)
     }
 
@@ -349,7 +351,7 @@ impl Ask {
 
     fn print(
         &self,
-        answer: Result<String, RequestError>,
+        answer: Result<String, AdminError>,
         text: impl FnOnce(&Value) -> String,
     ) -> ExitCode {
         let answer = match answer {

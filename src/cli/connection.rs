@@ -18,25 +18,25 @@ const DEADLINE: Duration = Duration::from_secs(5);
 
 /// The server to ask.
 #[derive(Args, Clone, Default)]
-pub(super) struct Server {
+pub(super) struct ServerArgs {
     /// Address of the server's binary protocol
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7440", env = "TOLLKEEPER_SERVER")]
     server: String,
     #[command(flatten)]
-    tls: Tls,
+    tls: TlsArgs,
     #[command(flatten)]
-    token: Token,
+    token: TokenArgs,
 }
 
 /// How to speak TLS, if at all.
 #[derive(Args, Clone, Default)]
-pub(super) struct Tls {
+pub(super) struct TlsArgs {
     /// Speak TLS, with the certificates in this directory. `tollkeeper cert client` makes it
     #[arg(long = "tls", value_name = "DIR", env = "TOLLKEEPER_TLS")]
     pub(super) directory: Option<PathBuf>,
 }
 
-impl Tls {
+impl TlsArgs {
     /// The settings for a connection. `None`: it does not speak TLS.
     ///
     /// # Errors
@@ -52,7 +52,7 @@ impl Tls {
 
 /// The token by which a server knows its client.
 #[derive(Args, Clone, Default)]
-pub(super) struct Token {
+pub(super) struct TokenArgs {
     /// File with the token of a principal, if the server asks for one. `tollkeeper principal add`
     /// makes it
     #[arg(
@@ -64,7 +64,7 @@ pub(super) struct Token {
     file: Option<PathBuf>,
 }
 
-impl Token {
+impl TokenArgs {
     /// Reads the token.
     ///
     /// # Errors
@@ -114,7 +114,7 @@ pub(super) fn block_on(command: impl Future<Output = Result<ExitCode, CommandErr
     runtime.block_on(command).unwrap_or_else(|error| error.print())
 }
 
-impl Server {
+impl ServerArgs {
     /// Connects to the server. An error is reported as it is, and not replaced by
     /// `when_unavailable`.
     pub(super) async fn connect(&self) -> Result<Client, CommandError> {

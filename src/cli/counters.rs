@@ -12,7 +12,7 @@ use tollkeeper_protocol::response::SetAnswer;
 use crate::policy::{did_you_mean, version_text};
 
 use super::connection::{CommandError, block_on};
-use super::request::{Costs, PreparedCheck, RequestArgs};
+use super::request::{CheckSender, Costs, RequestArgs};
 use super::{succeed, text};
 
 /// Reports a request that was answered, so that limits can count it now.
@@ -25,7 +25,7 @@ use super::{succeed, text};
   tollkeeper report shop \"POST /login\" ip=192.0.2.1 status=401
       charged 1 counter
   tollkeeper report shop \"POST /graphql\" app=a1 --cost points=101")]
-pub(super) struct Report {
+pub(super) struct ReportArgs {
     #[command(flatten)]
     request: RequestArgs,
     #[command(flatten)]
@@ -61,7 +61,7 @@ pub(super) struct Adjust {
   tollkeeper set media \"POST /v1/images\" team=t1 --used 100
       set 1 counter
   tollkeeper set vault \"POST /files\" account=a7 tier=starter --limit storage --used 5368709120")]
-pub(super) struct Set {
+pub(super) struct SetArgs {
     #[command(flatten)]
     request: RequestArgs,
     /// Units that count as used from now on
@@ -99,7 +99,7 @@ fn units(text: &str) -> Result<i64, String> {
     found.ok_or_else(|| format!("must be a whole number from -{most} to {most}"))
 }
 
-impl Report {
+impl ReportArgs {
     pub(super) fn run(self) -> ExitCode {
         block_on(async {
             let prepared = self.request.prepare(&self.costs).await?;
@@ -113,7 +113,7 @@ impl Adjust {
     pub(super) fn run(self) -> ExitCode {
         block_on(async {
             let prepared = self.request.prepare(&Costs::none()).await?;
-            let PreparedCheck { client, handle, args, .. } = &prepared;
+            let CheckSender { client, handle, args, .. } = &prepared;
             let limit = self.limit.index(&handle.description())?;
             let done = client.adjust(handle, args, limit, self.by, None).await?;
             Ok(prepared.print(&done, ("adjusted", "adjust")))
@@ -121,11 +121,11 @@ impl Adjust {
     }
 }
 
-impl Set {
+impl SetArgs {
     pub(super) fn run(self) -> ExitCode {
         block_on(async {
             let prepared = self.request.prepare(&Costs::none()).await?;
-            let PreparedCheck { client, handle, args, .. } = &prepared;
+            let CheckSender { client, handle, args, .. } = &prepared;
             let limit = self.limit.index(&handle.description())?;
             let done = client.set(handle, args, limit, self.used, None).await?;
             Ok(prepared.print(&done, ("set", "set")))
@@ -137,7 +137,7 @@ impl Reset {
     pub(super) fn run(self) -> ExitCode {
         block_on(async {
             let prepared = self.request.prepare(&Costs::none()).await?;
-            let PreparedCheck { client, handle, args, .. } = &prepared;
+            let CheckSender { client, handle, args, .. } = &prepared;
             let limit = self.limit.index(&handle.description())?;
             let done = client.set(handle, args, limit, 0, None).await?;
             Ok(prepared.print(&done, ("reset", "reset")))
@@ -183,7 +183,7 @@ impl LimitArg {
     }
 }
 
-impl PreparedCheck {
+impl CheckSender {
     /// Prints how many counters changed. `past` and `verb` are the command's word: "adjusted 1
     /// counter", or "nothing to adjust".
     fn print(&self, done: &SetAnswer, (past, verb): (&str, &str)) -> ExitCode {

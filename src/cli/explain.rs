@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use crate::frontends::http::admin::{ExplainReport, Forecast, LimitState, UsageReport};
 
-use super::http::Node;
+use super::http::AdminClient;
 use super::overrides::pairs;
 use super::request::{Attribute, Costs, Target};
 use super::text::{duration, table};
@@ -35,7 +35,7 @@ pub(super) struct Explain {
     #[command(flatten)]
     costs: Costs,
     #[command(flatten)]
-    node: Node,
+    node: AdminClient,
 }
 
 /// Shows how much of each limit of an API one subject has used, what is left, when the quota is
@@ -51,7 +51,7 @@ pub(super) struct Explain {
   tollkeeper usage redis project=express-rate-limit key=192.0.2.
   tollkeeper usage studio account=a7 tier=pro --json
   tollkeeper usage shop user=u method=GET path=/orders/7")]
-pub(super) struct Usage {
+pub(super) struct UsageArgs {
     /// Name of the API in the server's policy
     api: String,
     /// Attributes of the subject's requests, such as team=t1; also `method` and `path`. Or @hash=HASH,
@@ -59,7 +59,7 @@ pub(super) struct Usage {
     #[arg(value_name = "NAME=VALUE")]
     attributes: Vec<Attribute>,
     #[command(flatten)]
-    node: Node,
+    node: AdminClient,
 }
 
 /// Exit code of a request that would be denied.
@@ -80,7 +80,7 @@ fn object(attributes: &[Attribute]) -> Result<Map<String, Value>, String> {
 
 /// Asks a server and prints its report, as the JSON that it sent or as text.
 fn show<R>(
-    node: &Node,
+    node: &AdminClient,
     path: &str,
     body: &Value,
     read: impl FnOnce(&str) -> serde_json::Result<R>,
@@ -129,7 +129,7 @@ impl Explain {
     }
 }
 
-impl Usage {
+impl UsageArgs {
     pub(super) fn run(self) -> ExitCode {
         let mut attributes = match object(&self.attributes) {
             Ok(attributes) => attributes,

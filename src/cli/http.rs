@@ -15,7 +15,7 @@ use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 use crate::config::ADMIN;
 use crate::tls::{Credentials, KEY, explain, provider};
 
-use super::connection::{Tls, Token};
+use super::connection::{TlsArgs, TokenArgs};
 use super::fail;
 use super::text::duration;
 
@@ -30,21 +30,21 @@ const ANSWER_BYTES_MAX: u64 = 8 << 20;
 
 /// The server to ask, and the form of the output.
 #[derive(Args)]
-pub(super) struct Node {
+pub(super) struct AdminClient {
     /// Admin address of the server
     #[arg(long, value_name = "ADDR", default_value_t = ADMIN, env = "TOLLKEEPER_ADMIN")]
     pub(super) admin: SocketAddr,
     #[command(flatten)]
-    pub(super) tls: Tls,
+    pub(super) tls: TlsArgs,
     #[command(flatten)]
-    token: Token,
+    token: TokenArgs,
     /// Print one JSON object instead of text
     #[arg(long)]
     pub(super) json: bool,
 }
 
 /// Why a request to the admin address failed.
-pub(super) enum RequestError {
+pub(super) enum AdminError {
     /// Nothing answers at the address.
     Unreachable(io::Error),
     /// The server refused or did not answer in time, it is not a Tollkeeper server, or the token's
@@ -52,9 +52,9 @@ pub(super) enum RequestError {
     Refused(String),
 }
 
-impl RequestError {
+impl AdminError {
     /// Prints the error and returns the exit code.
-    pub(super) fn print(&self, node: &Node) -> ExitCode {
+    pub(super) fn print(&self, node: &AdminClient) -> ExitCode {
         match self {
             Self::Unreachable(error) => super::unreachable(&node.admin.to_string(), error),
             Self::Refused(what) => fail(&format!("{}: {what}", node.admin)),
@@ -62,9 +62,9 @@ impl RequestError {
     }
 }
 
-impl Node {
+impl AdminClient {
     /// Sends a GET request and returns the body of the answer.
-    pub(super) fn get(&self, path: &str) -> Result<String, RequestError> {
+    pub(super) fn get(&self, path: &str) -> Result<String, AdminError> {
         let request = self.agent(TIME_MAX)?.get(self.url(path));
         read(self.authorize(request)?.call(), TIME_MAX)
     }
@@ -75,7 +75,7 @@ impl Node {
         path: &str,
         mut out: &std::fs::File,
         time_max: Duration,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), AdminError> {
         let request = self.agent(time_max)?.get(self.url(path));
         let answer = self.authorize(request)?.call();
         let mut answer = answer.map_err(|error| request_error(error, time_max))?;
@@ -89,11 +89,11 @@ impl Node {
             }
             io::Result::Ok(())
         };
-        copy().map_err(|error| RequestError::Refused(format!("the download stopped: {error}")))
+        copy().map_err(|error| AdminError::Refused(format!("the download stopped: {error}")))
     }
 
     /// Sends a POST request and returns the body of the answer.
-    pub(super) fn post(&self, path: &str, body: &Value) -> Result<String, RequestError> {
+    pub(super) fn post(&self, path: &str, body: &Value) -> Result<String, AdminError> {
         self.post_within(path, body, TIME_MAX)
     }
 
@@ -103,7 +103,7 @@ impl Node {
         path: &str,
         body: &Value,
         time_max: Duration,
-    ) -> Result<String, RequestError> {
+    ) -> Result<String, AdminError> {
         let request = self.agent(time_max)?.post(self.url(path));
         let request = request.header("content-type", "application/json");
         read(self.authorize(request)?.send(body.to_string()), time_max)
@@ -113,8 +113,8 @@ impl Node {
     fn authorize<B>(
         &self,
         request: ureq::RequestBuilder<B>,
-    ) -> Result<ureq::RequestBuilder<B>, RequestError> {
-        Ok(match self.token.read().map_err(RequestError::Refused)? {
+    ) -> Result<ureq::RequestBuilder<B>, AdminError> {
+        Ok(match self.token.read().map_err(AdminError::Refused)? {
             Some(token) => request.header("authorization", format!("Bearer {token}")),
             None => request,
         })
@@ -127,7 +127,7 @@ impl Node {
 
     /// An HTTP client. It ignores the proxy settings of the environment, because requests must
     /// reach the server itself.
-    fn agent(&self, time_max: Duration) -> Result<ureq::Agent, RequestError> {
+    fn agent(&self, time_max: Duration) -> Result<ureq::Agent, AdminError> {
         let config = ureq::Agent::config_builder()
             .timeout_global(Some(time_max))
             .proxy(None)
@@ -135,9 +135,8 @@ impl Node {
             .http_status_as_error(false)
             .user_agent(concat!("tollkeeper/", env!("CARGO_PKG_VERSION")));
         let Some(directory) = &self.tls.directory else { return Ok(config.build().new_agent()) };
-        let tls = tls_config(directory).map_err(|why| {
-            RequestError::Refused(format!("--tls {}: {why}", directory.display()))
-        })?;
+        let tls = tls_config(directory)
+            .map_err(|why| AdminError::Refused(format!("--tls {}: {why}", directory.display())))?;
         Ok(config.tls_config(tls).build().new_agent())
     }
 }
@@ -160,7 +159,7 @@ fn tls_config(directory: &Path) -> Result<TlsConfig, Box<dyn Error>> {
 
 type Answer = Result<ureq::http::Response<ureq::Body>, ureq::Error>;
 
-fn read(answer: Answer, time_max: Duration) -> Result<String, RequestError> {
+fn read(answer: Answer, time_max: Duration) -> Result<String, AdminError> {
     let request_error = |error| request_error(error, time_max);
     let mut answer = answer.map_err(request_error)?;
     let status = answer.status();
@@ -172,24 +171,24 @@ fn read(answer: Answer, time_max: Duration) -> Result<String, RequestError> {
     // A Tollkeeper server says what is wrong.
     let error = serde_json::from_str::<Value>(&text).ok();
     let message = error.as_ref().and_then(|error| error["error"]["message"].as_str());
-    Err(RequestError::Refused(match message {
+    Err(AdminError::Refused(match message {
         Some(message) => message.to_owned(),
         None => format!("answered {status}; is this the admin address of `tollkeeper serve`?"),
     }))
 }
 
-fn request_error(error: ureq::Error, time_max: Duration) -> RequestError {
+fn request_error(error: ureq::Error, time_max: Duration) -> AdminError {
     match error {
-        ureq::Error::Io(error) => RequestError::Unreachable(explain(error)),
-        ureq::Error::Rustls(error) => RequestError::Unreachable(explain(io::Error::other(error))),
+        ureq::Error::Io(error) => AdminError::Unreachable(explain(error)),
+        ureq::Error::Rustls(error) => AdminError::Unreachable(explain(io::Error::other(error))),
         ureq::Error::ConnectionFailed => {
-            RequestError::Unreachable(io::ErrorKind::ConnectionRefused.into())
+            AdminError::Unreachable(io::ErrorKind::ConnectionRefused.into())
         }
-        ureq::Error::Timeout(_) => RequestError::Refused(format!(
+        ureq::Error::Timeout(_) => AdminError::Refused(format!(
             "no answer within {}; if you asked for a change, it may still be made",
             duration(time_max.as_nanos() as u64)
         )),
-        other => RequestError::Refused(other.to_string()),
+        other => AdminError::Refused(other.to_string()),
     }
 }
 
@@ -211,9 +210,14 @@ mod tests {
         // Connections wait in the listener's queue, and nobody reads them.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let admin = listener.local_addr().unwrap();
-        let node = Node { admin, tls: Tls::default(), token: Token::default(), json: false };
+        let node = AdminClient {
+            admin,
+            tls: TlsArgs::default(),
+            token: TokenArgs::default(),
+            json: false,
+        };
         let answer = node.post_within("/v1/x", &Value::Null, Duration::from_millis(50));
-        let Err(RequestError::Refused(why)) = answer else { panic!("it is called unreachable") };
+        let Err(AdminError::Refused(why)) = answer else { panic!("it is called unreachable") };
         assert_eq!(why, "no answer within 50 ms; if you asked for a change, it may still be made");
     }
 }

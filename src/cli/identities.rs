@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use crate::frontends::http::admin::IdentityReport;
 
-use super::http::{Node, RequestError, parse};
+use super::http::{AdminClient, AdminError, parse};
 use super::request::Attribute;
 use super::text::table;
 use super::{fail, succeed};
@@ -29,24 +29,24 @@ enum IdentityAction {
     #[command(after_help = "Examples:
   tollkeeper identity put api_key=@key.txt account=a7 tier=pro
   tollkeeper identity put studio session=s1 account=a7")]
-    Put(Identity),
+    Put(IdentityArgs),
     /// Show the account and tier of an API key or session; exits 1 if it is not recorded
-    Get(Identity),
+    Get(IdentityArgs),
     /// List all recorded identities. Their values are not kept, only hashes
     List(List),
     /// Remove an identity; exits 1 if it was not recorded
-    Remove(Identity),
+    Remove(IdentityArgs),
 }
 
 #[derive(Args)]
-struct Identity {
+struct IdentityArgs {
     /// The identity as name=value. The value `@FILE` is the text in a file, and `@-` that on
     /// standard input, so that other users of this machine do not see it. `put` also takes account=…
     /// and optionally tier=…. Put the API first if several APIs use the attribute
     #[arg(value_name = "[API] NAME=VALUE", required = true)]
     words: Vec<String>,
     #[command(flatten)]
-    node: Node,
+    node: AdminClient,
 }
 
 #[derive(Args)]
@@ -54,7 +54,7 @@ struct List {
     /// Only identities of this API
     api: Option<String>,
     #[command(flatten)]
-    node: Node,
+    node: AdminClient,
 }
 
 /// Exit code if the identity is not recorded.
@@ -71,7 +71,7 @@ impl IdentityCommand {
     }
 }
 
-impl Identity {
+impl IdentityArgs {
     fn body(&self, with_account: bool) -> Result<Map<String, Value>, String> {
         let mut body = Map::new();
         let mut words = self.words.as_slice();
@@ -151,7 +151,7 @@ impl List {
     }
 }
 
-fn list_identities(node: &Node, answer: Result<String, RequestError>) -> ExitCode {
+fn list_identities(node: &AdminClient, answer: Result<String, AdminError>) -> ExitCode {
     let answer = match answer {
         Ok(answer) => answer,
         Err(error) => return error.print(node),

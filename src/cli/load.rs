@@ -25,7 +25,7 @@ use crate::tls::Stream;
 
 /// The load to send.
 #[derive(Clone, Debug)]
-pub struct Load {
+pub struct LoadPlan {
     /// Servers. Connections are spread over them in turn.
     pub servers: Vec<SocketAddr>,
     /// Speaks TLS with these settings.
@@ -45,12 +45,12 @@ pub struct Load {
     /// When to stop.
     pub until: Until,
     /// The class to check. `None` sends frames of the same size to a server that echoes them.
-    pub target: Option<Target>,
+    pub target: Option<LoadTarget>,
 }
 
 /// An API and one of its classes.
 #[derive(Clone, Debug)]
-pub struct Target {
+pub struct LoadTarget {
     /// The API.
     pub api: String,
     /// The class.
@@ -68,7 +68,7 @@ pub enum Until {
 
 /// The results.
 #[derive(Clone, Debug)]
-pub struct Report {
+pub struct LoadReport {
     /// Checks that passed.
     pub allowed: u64,
     /// Checks that were denied.
@@ -81,7 +81,7 @@ pub struct Report {
     pub latency: Histogram<u64>,
 }
 
-impl Report {
+impl LoadReport {
     /// Answers received.
     pub fn answers(&self) -> u64 {
         self.allowed + self.denied + self.errors
@@ -100,12 +100,12 @@ impl Report {
 
 /// Counts checks while the load runs, also for a progress bar.
 #[derive(Debug, Default)]
-pub struct Progress {
+pub struct LoadProgress {
     sent: AtomicU64,
     answered: AtomicU64,
 }
 
-impl Progress {
+impl LoadProgress {
     /// Answers so far.
     pub fn answered(&self) -> u64 {
         self.answered.load(Ordering::Relaxed)
@@ -116,12 +116,12 @@ impl Progress {
 ///
 /// # Errors
 /// If a connection fails or a server does not know the target.
-pub fn run(load: &Load, progress: &Arc<Progress>) -> io::Result<Report> {
+pub fn run(load: &LoadPlan, progress: &Arc<LoadProgress>) -> io::Result<LoadReport> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let mut connections = Vec::new();
         for (seed, &server) in (0..load.connections as u64).zip(load.servers.iter().cycle()) {
-            connections.push(Connection::open(load, server, seed, Arc::clone(progress)).await?);
+            connections.push(LoadConnection::open(load, server, seed, Arc::clone(progress)).await?);
         }
         let began_at = Instant::now();
         let ends_at = match load.until {
@@ -132,7 +132,7 @@ pub fn run(load: &Load, progress: &Arc<Progress>) -> io::Result<Report> {
             .into_iter()
             .map(|connection| tokio::spawn(connection.run(ends_at)))
             .collect();
-        let mut report = Report {
+        let mut report = LoadReport {
             allowed: 0,
             denied: 0,
             errors: 0,
@@ -158,14 +158,14 @@ fn histogram() -> Histogram<u64> {
 /// Digits of a key. All keys are equally long, so that the frame's length never changes.
 const KEY_DIGITS: usize = 8;
 
-struct Counts {
+struct LoadTally {
     allowed: u64,
     denied: u64,
     errors: u64,
     latency: Histogram<u64>,
 }
 
-struct Connection {
+struct LoadConnection {
     stream: Stream,
     /// An encoded check. Only its call id and its key change.
     frame: Vec<u8>,
@@ -175,15 +175,15 @@ struct Connection {
     in_flight: usize,
     random: u64,
     requests_max: Option<u64>,
-    progress: Arc<Progress>,
+    progress: Arc<LoadProgress>,
 }
 
-impl Connection {
+impl LoadConnection {
     async fn open(
-        load: &Load,
+        load: &LoadPlan,
         server: SocketAddr,
         seed: u64,
-        progress: Arc<Progress>,
+        progress: Arc<LoadProgress>,
     ) -> io::Result<Self> {
         let stream = TcpStream::connect(server).await?;
         stream.set_nodelay(true)?;
@@ -240,8 +240,8 @@ impl Connection {
         })
     }
 
-    async fn run(mut self, ends_at: Option<Instant>) -> io::Result<Counts> {
-        let mut counts = Counts { allowed: 0, denied: 0, errors: 0, latency: histogram() };
+    async fn run(mut self, ends_at: Option<Instant>) -> io::Result<LoadTally> {
+        let mut counts = LoadTally { allowed: 0, denied: 0, errors: 0, latency: histogram() };
         let mut sent_at = vec![Instant::now(); self.in_flight];
         let mut free: Vec<u64> = (0..self.in_flight as u64).collect();
         let (mut out, mut input) = (Vec::new(), vec![0; ANSWER_BYTES_MAX]);
@@ -353,7 +353,7 @@ fn push_settle(answer: &Frame<'_>, out: &mut Vec<u8>) -> io::Result<()> {
 /// Does the handshake and prepares the target's handle.
 async fn prepare(
     stream: &mut Stream,
-    target: &Target,
+    target: &LoadTarget,
     token: Option<&str>,
 ) -> io::Result<(u32, u64)> {
     let mut out = Vec::new();

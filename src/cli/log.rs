@@ -16,11 +16,11 @@ use super::{fail, print_lines, succeed};
 #[derive(Args)]
 pub(super) struct LogCommand {
     #[command(subcommand)]
-    action: Action,
+    action: LogAction,
 }
 
 #[derive(Subcommand)]
-enum Action {
+enum LogAction {
     /// Replay the log of a stopped node and show what it did
     ///
     /// The node must be stopped; this command locks its data directory. It changes nothing there,
@@ -57,7 +57,7 @@ struct Inspect {
 impl LogCommand {
     pub(super) fn run(self) -> ExitCode {
         match self.action {
-            Action::Inspect(inspect) => inspect.run(),
+            LogAction::Inspect(inspect) => inspect.run(),
         }
     }
 }

@@ -60,13 +60,13 @@ use clap::{Parser, Subcommand};
 #[command(version, about, propagate_version = true)]
 struct Cli {
     #[command(subcommand)]
-    command: Command,
+    command: CliCommand,
 }
 
 // `about` and not a doc comment: a doc comment here would replace the long help text on each
 // command's struct.
 #[derive(Subcommand)]
-enum Command {
+enum CliCommand {
     #[command(about = "Run the server")]
     Serve(Box<serve::Serve>),
     #[command(about = "Ask whether a request may pass, and charge it if allowed")]
@@ -74,11 +74,11 @@ enum Command {
     #[command(about = "Ask whether a request may pass, without charging it")]
     Peek(check::Peek),
     #[command(about = "Report an answered request, for limits that charge after the response")]
-    Report(counters::Report),
+    Report(counters::ReportArgs),
     #[command(about = "Charge more units to a request's limits, or give some back")]
     Adjust(counters::Adjust),
     #[command(about = "Set how many units of a request's limits are used")]
-    Set(counters::Set),
+    Set(counters::SetArgs),
     #[command(about = "Reset a request's limits to unused")]
     Reset(counters::Reset),
     #[command(about = "Give back a permit of a concurrency limit")]
@@ -98,7 +98,7 @@ enum Command {
     #[command(about = "Show which limits apply to a request, and why")]
     Explain(explain::Explain),
     #[command(about = "Show how much of each limit one subject has used")]
-    Usage(explain::Usage),
+    Usage(explain::UsageArgs),
     #[command(about = "Change or switch off a limit for some keys or for all", name = "override")]
     Override(overrides::OverrideCommand),
     #[command(about = "Record which account and tier an API key or session has")]
@@ -106,7 +106,7 @@ enum Command {
     #[command(about = "Say which clients may do what, and make their tokens")]
     Principal(principals::PrincipalCommand),
     #[command(about = "Show a server's policy, counters, rates and connections")]
-    Status(status::Status),
+    Status(status::StatusArgs),
     #[command(about = "Watch rates, offenders, limits and nodes")]
     Top(top::Top),
     #[command(about = "Inspect a snapshot file, or take a snapshot now")]
@@ -114,7 +114,7 @@ enum Command {
     #[command(about = "Save the state of a running server or cluster in a file")]
     Backup(backup::Backup),
     #[command(about = "Prepare a data directory from a backup, for a server or a new cluster")]
-    Restore(backup::Restore),
+    Restore(backup::RestoreArgs),
     #[command(about = "Create a cluster, show it, add and remove nodes")]
     Cluster(cluster::ClusterCommand),
     #[command(about = "Make certificates for TLS")]
@@ -132,36 +132,36 @@ enum Command {
 /// Runs the command that the arguments name.
 pub fn run() -> ExitCode {
     match Cli::parse().command {
-        Command::Serve(serve) => serve.run(),
-        Command::Check(check) => check.run(),
-        Command::Peek(peek) => peek.run(),
-        Command::Report(report) => report.run(),
-        Command::Adjust(adjust) => adjust.run(),
-        Command::Set(set) => set.run(),
-        Command::Reset(reset) => reset.run(),
-        Command::Release(release) => release.run(),
-        Command::Renew(renew) => renew.run(),
-        Command::Reserve(reserve) => reserve.run(),
-        Command::Prolong(prolong) => prolong.run(),
-        Command::Settle(settle) => settle.run(),
-        Command::Cancel(cancel) => cancel.run(),
-        Command::Policy(policy) => policy.run(),
-        Command::Explain(explain) => explain.run(),
-        Command::Usage(usage) => usage.run(),
-        Command::Override(overrides) => overrides.run(),
-        Command::Identity(identity) => identity.run(),
-        Command::Principal(principal) => principal.run(),
-        Command::Status(status) => status.run(),
-        Command::Top(top) => top.run(),
-        Command::Snapshot(snapshot) => snapshot.run(),
-        Command::Backup(backup) => backup.run(),
-        Command::Restore(restore) => restore.run(),
-        Command::Cluster(cluster) => cluster.run(),
-        Command::Cert(cert) => cert.run(),
-        Command::Log(log) => log.run(),
-        Command::Bench(bench) => bench.run(),
-        Command::Completions(completions) => completions.run(),
-        Command::Man(man) => man.run(),
+        CliCommand::Serve(serve) => serve.run(),
+        CliCommand::Check(check) => check.run(),
+        CliCommand::Peek(peek) => peek.run(),
+        CliCommand::Report(report) => report.run(),
+        CliCommand::Adjust(adjust) => adjust.run(),
+        CliCommand::Set(set) => set.run(),
+        CliCommand::Reset(reset) => reset.run(),
+        CliCommand::Release(release) => release.run(),
+        CliCommand::Renew(renew) => renew.run(),
+        CliCommand::Reserve(reserve) => reserve.run(),
+        CliCommand::Prolong(prolong) => prolong.run(),
+        CliCommand::Settle(settle) => settle.run(),
+        CliCommand::Cancel(cancel) => cancel.run(),
+        CliCommand::Policy(policy) => policy.run(),
+        CliCommand::Explain(explain) => explain.run(),
+        CliCommand::Usage(usage) => usage.run(),
+        CliCommand::Override(overrides) => overrides.run(),
+        CliCommand::Identity(identity) => identity.run(),
+        CliCommand::Principal(principal) => principal.run(),
+        CliCommand::Status(status) => status.run(),
+        CliCommand::Top(top) => top.run(),
+        CliCommand::Snapshot(snapshot) => snapshot.run(),
+        CliCommand::Backup(backup) => backup.run(),
+        CliCommand::Restore(restore) => restore.run(),
+        CliCommand::Cluster(cluster) => cluster.run(),
+        CliCommand::Cert(cert) => cert.run(),
+        CliCommand::Log(log) => log.run(),
+        CliCommand::Bench(bench) => bench.run(),
+        CliCommand::Completions(completions) => completions.run(),
+        CliCommand::Man(man) => man.run(),
     }
 }
 

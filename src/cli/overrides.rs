@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use crate::frontends::http::admin::OverrideReport;
 
-use super::http::{Node, parse};
+use super::http::{AdminClient, parse};
 use super::request::Attribute;
 use super::text::table;
 use super::{fail, succeed};
@@ -33,18 +33,18 @@ enum OverrideAction {
   tollkeeper override set media.images_post team=t9 block --reason \"unpaid\"
   tollkeeper override set media.images_post '*' off --for 1h --reason \"incident 7\"
   tollkeeper override set 'media.*' '*' off --for 10min")]
-    Set(Set),
+    Set(SetOverrideArgs),
     /// List overrides: who they are for, until when, who set them, and why
-    List(Node),
+    List(AdminClient),
     /// Remove an override; exits 1 if there is none. The next check no longer uses it
     #[command(after_help = "Examples:
   tollkeeper override remove media.images_post team=t9
   tollkeeper override remove media.images_post '*'")]
-    Remove(Remove),
+    Remove(RemoveOverrideArgs),
 }
 
 #[derive(Args)]
-struct Set {
+struct SetOverrideArgs {
     /// A limit or one of its windows: API.LIMIT or API.LIMIT.WINDOW; API.* means all limits of the
     /// API
     limit: String,
@@ -65,11 +65,11 @@ struct Set {
     #[command(flatten)]
     by: By,
     #[command(flatten)]
-    node: Node,
+    node: AdminClient,
 }
 
 #[derive(Args)]
-struct Remove {
+struct RemoveOverrideArgs {
     /// The limit, as in `override set`
     limit: String,
     /// The key, as in `override set`
@@ -78,7 +78,7 @@ struct Remove {
     #[command(flatten)]
     by: By,
     #[command(flatten)]
-    node: Node,
+    node: AdminClient,
 }
 
 #[derive(Args)]
@@ -137,7 +137,7 @@ fn key_of(words: &[String]) -> Result<Value, String> {
     }
 }
 
-impl Set {
+impl SetOverrideArgs {
     fn body(&self) -> Result<Value, String> {
         let (api, limit) = split(&self.limit)?;
         let Some((what, whom)) = self.words.split_last() else {
@@ -170,7 +170,7 @@ impl Set {
     }
 }
 
-impl Remove {
+impl RemoveOverrideArgs {
     fn run(self) -> ExitCode {
         let body = split(&self.limit).and_then(|(api, limit)| {
             let key = key_of(&self.words)?;
@@ -191,7 +191,7 @@ impl Remove {
     }
 }
 
-fn list_overrides(node: &Node) -> ExitCode {
+fn list_overrides(node: &AdminClient) -> ExitCode {
     let answer = match node.get("/v1/overrides") {
         Ok(answer) => answer,
         Err(error) => return error.print(node),

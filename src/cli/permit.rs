@@ -11,7 +11,7 @@ use tollkeeper_protocol::PermitId;
 use crate::policy;
 use crate::policy::version_text;
 
-use super::connection::{CommandError, Server, block_on};
+use super::connection::{CommandError, ServerArgs, block_on};
 use super::{succeed, text};
 
 /// Exit code of `renew` if the permit is no longer held.
@@ -51,7 +51,7 @@ struct PermitArgs {
     /// The permit's id, as `tollkeeper check` printed it
     permit: PermitId,
     #[command(flatten)]
-    server: Server,
+    server: ServerArgs,
     /// Print one JSON object instead of text
     #[arg(long)]
     json: bool,

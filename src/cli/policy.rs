@@ -18,7 +18,7 @@ use crate::policy::{
     SlotUse, Source, TestFailure, TestOutcome, TestReport, version_text,
 };
 
-use super::http::Node;
+use super::http::AdminClient;
 use super::text::table;
 use super::{FAILED, fail, succeed};
 
@@ -32,11 +32,11 @@ const TESTS_FAILED: u8 = 1;
 #[derive(Args)]
 pub(super) struct PolicyCommand {
     #[command(subcommand)]
-    action: Action,
+    action: PolicyAction,
 }
 
 #[derive(Subcommand)]
-enum Action {
+enum PolicyAction {
     /// Compile policies and print a summary, or their errors
     ///
     /// Prints one line for each API. Below it are the attributes that the policy reads, whether
@@ -106,7 +106,7 @@ enum Action {
         #[arg(value_name = "FILE|DIR")]
         path: PathBuf,
         #[command(flatten)]
-        node: Node,
+        node: AdminClient,
     },
 }
 
@@ -143,14 +143,14 @@ struct Sources {
 impl PolicyCommand {
     pub(super) fn run(self) -> ExitCode {
         match self.action {
-            Action::Check(sources) => sources.check(),
-            Action::Test(sources) => sources.test(),
-            Action::Show { path } => show(path),
-            Action::Diff { old, new, json } => diff(&old, &new, json),
-            Action::Import { from: ImportFrom::Envoy { path, debt } } => {
+            PolicyAction::Check(sources) => sources.check(),
+            PolicyAction::Test(sources) => sources.test(),
+            PolicyAction::Show { path } => show(path),
+            PolicyAction::Diff { old, new, json } => diff(&old, &new, json),
+            PolicyAction::Import { from: ImportFrom::Envoy { path, debt } } => {
                 import_envoy(&path, if debt { Overrun::Debt } else { Overrun::Deny })
             }
-            Action::Apply { path, node } => apply(&path, &node),
+            PolicyAction::Apply { path, node } => apply(&path, &node),
         }
     }
 }
@@ -406,7 +406,7 @@ fn import_envoy(path: &Path, overrun: Overrun) -> ExitCode {
     }
 }
 
-fn apply(path: &Path, node: &Node) -> ExitCode {
+fn apply(path: &Path, node: &AdminClient) -> ExitCode {
     if let Err(error) = load(path) {
         error.print();
         return ExitCode::from(FAILED);

@@ -13,7 +13,7 @@ use crate::node;
 use crate::policy::{ANONYMOUS, Rights, parse_token};
 use crate::tls::digest;
 
-use super::http::{Node, parse};
+use super::http::{AdminClient, parse};
 use super::text::table;
 use super::{fail, succeed};
 
@@ -43,16 +43,16 @@ enum PrincipalAction {
   tollkeeper principal add batch-job --rights peek,adjust --secret batch.token
   tollkeeper principal add shop --certificate
   tollkeeper principal add anonymous --rights check")]
-    Add(Add),
+    Add(AddPrincipalArgs),
     /// List all principals
-    List(Node),
+    List(AdminClient),
     /// Remove a client; exits 1 if there is none. It loses its rights at once, also on open
     /// connections
-    Remove(Remove),
+    Remove(RemovePrincipalArgs),
 }
 
 #[derive(Args)]
-struct Add {
+struct AddPrincipalArgs {
     /// The client's name
     name: String,
     /// What it may do, separated by commas: check, peek, inline (bring its own limits), permits
@@ -69,15 +69,15 @@ struct Add {
     #[arg(long, conflicts_with = "secret")]
     certificate: bool,
     #[command(flatten)]
-    node: Node,
+    node: AdminClient,
 }
 
 #[derive(Args)]
-struct Remove {
+struct RemovePrincipalArgs {
     /// The client's name
     name: String,
     #[command(flatten)]
-    node: Node,
+    node: AdminClient,
 }
 
 impl PrincipalCommand {
@@ -90,7 +90,7 @@ impl PrincipalCommand {
     }
 }
 
-impl Add {
+impl AddPrincipalArgs {
     fn run(self) -> Result<ExitCode, String> {
         let (token, is_new) = match &self.secret {
             Some(path) => (Some(read_secret(path)?), false),
@@ -119,7 +119,7 @@ impl Add {
     }
 }
 
-impl Remove {
+impl RemovePrincipalArgs {
     fn run(self) -> ExitCode {
         let answer = match self.node.post("/v1/principals/remove", &json!({ "name": self.name })) {
             Ok(answer) => answer,
@@ -132,7 +132,7 @@ impl Remove {
     }
 }
 
-fn list(node: &Node) -> ExitCode {
+fn list(node: &AdminClient) -> ExitCode {
     let answer = match node.get("/v1/principals") {
         Ok(answer) => answer,
         Err(error) => return error.print(node),

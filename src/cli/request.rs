@@ -8,7 +8,7 @@ use tollkeeper_protocol::status::SlotUse;
 
 use crate::policy::{did_you_mean, parse_amount};
 
-use super::connection::{CommandError, Server};
+use super::connection::{CommandError, ServerArgs};
 
 /// The meter of a cost that names none.
 const REQUESTS: &str = "requests";
@@ -26,7 +26,7 @@ pub(super) struct RequestArgs {
     #[arg(value_name = "NAME=VALUE")]
     attributes: Vec<Attribute>,
     #[command(flatten)]
-    server: Server,
+    server: ServerArgs,
     /// Print JSON instead of text, one object per line
     #[arg(long)]
     json: bool,
@@ -112,7 +112,7 @@ impl std::str::FromStr for Cost {
 }
 
 /// A connection, and the check to send over it.
-pub(super) struct PreparedCheck {
+pub(super) struct CheckSender {
     pub(super) client: Client,
     pub(super) handle: Handle,
     pub(super) args: CheckArgs,
@@ -120,7 +120,7 @@ pub(super) struct PreparedCheck {
 }
 
 impl RequestArgs {
-    pub(super) async fn prepare(&self, costs: &Costs) -> Result<PreparedCheck, CommandError> {
+    pub(super) async fn prepare(&self, costs: &Costs) -> Result<CheckSender, CommandError> {
         let client = self.server.connect().await?;
         let class = match &self.target {
             Target::Route { .. } => None,
@@ -133,7 +133,7 @@ impl RequestArgs {
             .map_err(CommandError::BadArgument)?
             .costs(costs.by_meter(&description).map_err(CommandError::BadArgument)?)
             .form(Form::FULL);
-        Ok(PreparedCheck { client, handle, args, json: self.json })
+        Ok(CheckSender { client, handle, args, json: self.json })
     }
 
     /// Puts the attributes in the slots of `description`. An attribute that no limit reads is an
@@ -288,7 +288,7 @@ mod tests {
                 api: "media".into(),
                 target: Target::Class("read".into()),
                 attributes: attributes.iter().map(|text| text.parse().unwrap()).collect(),
-                server: Server::default(),
+                server: ServerArgs::default(),
                 json: false,
             };
             asked.values(&description).map(|_| ())

@@ -16,7 +16,7 @@ use crate::engine::reservation::LIFE_MAX;
 use crate::policy::parse_duration;
 
 use super::check::print_decision;
-use super::connection::{CommandError, Server, block_on};
+use super::connection::{CommandError, ServerArgs, block_on};
 use super::request::{Cost, Costs, RequestArgs, in_order_of_meters};
 use super::{fail, succeed, text};
 
@@ -101,7 +101,7 @@ struct ReservationArgs {
     /// The reservation's id, as `tollkeeper reserve` printed it
     id: ReservationId,
     #[command(flatten)]
-    server: Server,
+    server: ServerArgs,
     /// Print one JSON object instead of text
     #[arg(long)]
     json: bool,

@@ -11,7 +11,7 @@ use crate::disk::{
     Damage, LimitName, MappedFile, SectionKind, VERSION, VerifiedSnapshot, format_id,
 };
 
-use super::http::Node;
+use super::http::AdminClient;
 use super::{fail, succeed};
 
 /// Longest wait for a snapshot, which can take long for a large table on a slow disk. The server
@@ -22,11 +22,11 @@ const TIME_MAX: Duration = Duration::from_secs(20);
 #[derive(Args)]
 pub(super) struct SnapshotCommand {
     #[command(subcommand)]
-    action: Action,
+    action: SnapshotAction,
 }
 
 #[derive(Subcommand)]
-enum Action {
+enum SnapshotAction {
     /// Verify a snapshot file and show what is in it
     ///
     /// Checks every byte; needs no server. Exits 0 if the file is intact. Otherwise prints where it
@@ -57,14 +57,14 @@ struct Inspect {
 #[derive(Args)]
 struct Now {
     #[command(flatten)]
-    node: Node,
+    node: AdminClient,
 }
 
 impl SnapshotCommand {
     pub(super) fn run(self) -> ExitCode {
         match self.action {
-            Action::Inspect(inspect) => inspect.run(),
-            Action::Now(now) => now.run(),
+            SnapshotAction::Inspect(inspect) => inspect.run(),
+            SnapshotAction::Now(now) => now.run(),
         }
     }
 }

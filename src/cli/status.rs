@@ -5,12 +5,12 @@ use std::process::ExitCode;
 use clap::Args;
 
 use crate::frontends::http::admin::{
-    CertificateStatus, CountAndRate, LimitStatus, MissingAttribute, Status as ServerStatus, Used,
+    CertificateStatus, CountAndRate, LimitStatus, MissingAttribute, Status, Used,
 };
 use crate::frontends::http::words::bytes;
 use crate::tls::EXPIRY_NOTICE;
 
-use super::http::Node;
+use super::http::AdminClient;
 use super::text::{count, table};
 use super::{fail, succeed};
 
@@ -19,18 +19,18 @@ use super::{fail, succeed};
 ///
 /// Exits 0, or 2 on an error.
 #[derive(Args)]
-pub(super) struct Status {
+pub(super) struct StatusArgs {
     #[command(flatten)]
-    node: Node,
+    node: AdminClient,
 }
 
-impl Status {
+impl StatusArgs {
     pub(super) fn run(self) -> ExitCode {
         let answer = match self.node.get("/v1/status") {
             Ok(answer) => answer,
             Err(error) => return error.print(&self.node),
         };
-        let status: ServerStatus = match serde_json::from_str(&answer) {
+        let status: Status = match serde_json::from_str(&answer) {
             Ok(status) => status,
             Err(error) => {
                 return fail(&format!("{}: the answer is not a status: {error}", self.node.admin));
@@ -41,8 +41,8 @@ impl Status {
     }
 }
 
-fn as_text(status: &ServerStatus) -> String {
-    let ServerStatus { policy, keys, connections, .. } = status;
+fn as_text(status: &Status) -> String {
+    let Status { policy, keys, connections, .. } = status;
     let mut text = format!(
         "tollkeeper {} · up {} · {}\n\
          policy       {} · version {} · {} old\n\
@@ -184,7 +184,7 @@ mod tests {
             keys_max: 800,
             denials,
         };
-        let status = ServerStatus {
+        let status = Status {
             version: "0.1.0".into(),
             uptime_seconds: 192.7,
             draining: false,

@@ -11,10 +11,10 @@ use std::task::Poll;
 /// The client sends a request when its future is first polled. Each poll goes from the oldest
 /// future to the newest, so requests are sent, and decided, in order.
 pub(super) struct InOrder<F: Future> {
-    places: VecDeque<Place<F>>,
+    places: VecDeque<FutureState<F>>,
 }
 
-enum Place<F: Future> {
+enum FutureState<F: Future> {
     Waiting(Pin<Box<F>>),
     Done(F::Output),
 }
@@ -31,21 +31,21 @@ impl<F: Future> InOrder<F> {
     }
 
     pub(super) fn push(&mut self, future: F) {
-        self.places.push_back(Place::Waiting(Box::pin(future)));
+        self.places.push_back(FutureState::Waiting(Box::pin(future)));
     }
 
     /// The output of the oldest future; `None` if the queue is empty.
     pub(super) async fn next(&mut self) -> Option<F::Output> {
         poll_fn(|context| {
             for place in &mut self.places {
-                if let Place::Waiting(future) = place
+                if let FutureState::Waiting(future) = place
                     && let Poll::Ready(output) = future.as_mut().poll(context)
                 {
-                    *place = Place::Done(output);
+                    *place = FutureState::Done(output);
                 }
             }
             match self.places.pop_front() {
-                Some(Place::Done(output)) => Poll::Ready(Some(output)),
+                Some(FutureState::Done(output)) => Poll::Ready(Some(output)),
                 Some(waiting) => {
                     self.places.push_front(waiting);
                     Poll::Pending

@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::frontends::http::admin::{Lookback, TopReport};
 use crate::policy::HASH;
 
-use super::http::{Node, RequestError};
+use super::http::{AdminClient, AdminError};
 use super::{explain, fail, succeed};
 
 use screen::{Screen, Tab};
@@ -42,7 +42,7 @@ pub(super) struct Top {
     #[arg(long, value_name = "SPAN", default_value = "minute", value_parser = Lookback::ALL.map(Lookback::name))]
     last: String,
     #[command(flatten)]
-    node: Node,
+    node: AdminClient,
 }
 
 /// What the server is asked.
@@ -56,7 +56,7 @@ struct Query {
 }
 
 /// The report, and the usage of the subject as text.
-type Answer = Result<(TopReport, String), RequestError>;
+type Answer = Result<(TopReport, String), AdminError>;
 
 impl Top {
     pub(super) fn run(self) -> ExitCode {
@@ -82,8 +82,8 @@ impl Top {
 }
 
 impl Query {
-    fn ask(&self, node: &Node) -> Answer {
-        let unreadable = |error| RequestError::Refused(format!("cannot read the answer: {error}"));
+    fn ask(&self, node: &AdminClient) -> Answer {
+        let unreadable = |error| AdminError::Refused(format!("cannot read the answer: {error}"));
         let top = node.post("/v1/top", &json!({ "span": self.span, "limit": self.limit }))?;
         let top = serde_json::from_str(&top).map_err(unreadable)?;
         let Some((api, hash)) = &self.subject else { return Ok((top, String::new())) };
@@ -92,7 +92,12 @@ impl Query {
     }
 
     /// Asks again and again. It has a thread of its own, so keys work while the server is slow.
-    fn keep_asking(mut self, node: &Node, queries: &Receiver<Self>, answers: &Sender<Answer>) {
+    fn keep_asking(
+        mut self,
+        node: &AdminClient,
+        queries: &Receiver<Self>,
+        answers: &Sender<Answer>,
+    ) {
         loop {
             match queries.recv_timeout(REFRESH_EVERY) {
                 Ok(query) => self = queries.try_iter().last().unwrap_or(query),
@@ -104,7 +109,7 @@ impl Query {
     }
 }
 
-fn watch(mut terminal: DefaultTerminal, mut screen: Screen, node: Node) -> io::Result<()> {
+fn watch(mut terminal: DefaultTerminal, mut screen: Screen, node: AdminClient) -> io::Result<()> {
     let ((query, queries), (answer, answers)) = (channel(), channel());
     let first = screen.query.clone();
     std::thread::spawn(move || first.keep_asking(&node, &queries, &answer));
@@ -129,8 +134,8 @@ fn watch(mut terminal: DefaultTerminal, mut screen: Screen, node: Node) -> io::R
                 Ok((report, usage)) => {
                     (screen.report, screen.usage, screen.failure) = (report, usage, None)
                 }
-                Err(RequestError::Refused(why)) => screen.failure = Some(why),
-                Err(RequestError::Unreachable(why)) => screen.failure = Some(why.to_string()),
+                Err(AdminError::Refused(why)) => screen.failure = Some(why),
+                Err(AdminError::Unreachable(why)) => screen.failure = Some(why.to_string()),
             }
         }
     }
