@@ -95,7 +95,7 @@ impl Shared {
         }
     }
 
-    pub(super) fn tell(&self, event: &Event) {
+    pub(super) fn emit(&self, event: &Event) {
         if let Some(on_event) = &self.options.on_event {
             on_event(event);
         }
@@ -103,17 +103,17 @@ impl Shared {
 
     pub(super) fn failed_open_by_server(&self) {
         self.failed_open.fetch_add(1, Ordering::Relaxed);
-        self.tell(&Event::FailedOpen { reason: "the server had no decision".into() });
+        self.emit(&Event::FailedOpen { reason: "the server had no decision".into() });
     }
 
-    pub(super) fn unavailable(&self, allow: bool, error: &ClientError) {
+    pub(super) fn count_fallback(&self, allow: bool, error: &ClientError) {
         let reason = error.to_string();
         if allow {
             self.failed_open.fetch_add(1, Ordering::Relaxed);
-            self.tell(&Event::FailedOpen { reason });
+            self.emit(&Event::FailedOpen { reason });
         } else {
             self.failed_closed.fetch_add(1, Ordering::Relaxed);
-            self.tell(&Event::FailedClosed { reason });
+            self.emit(&Event::FailedClosed { reason });
         }
     }
 
@@ -242,9 +242,9 @@ pub(super) async fn drive(
         drop(driver);
         match end {
             End::Dropped => return,
-            End::Lost(reason) => shared.tell(&Event::Disconnected { reason }),
+            End::Lost(reason) => shared.emit(&Event::Disconnected { reason }),
             End::WentAway => {
-                shared.tell(&Event::Disconnected { reason: "the server left".into() });
+                shared.emit(&Event::Disconnected { reason: "the server left".into() });
             }
         }
         let before = shared.instance();
@@ -252,7 +252,7 @@ pub(super) async fn drive(
         connection = fresh;
         shared.reconnects.fetch_add(1, Ordering::Relaxed);
         let instance_changed = shared.instance() != before;
-        shared.tell(&Event::Reconnected { instance_changed });
+        shared.emit(&Event::Reconnected { instance_changed });
     }
 }
 
@@ -454,7 +454,7 @@ impl<'s> Driver<'s> {
                 continue;
             }
             if header.call == 0 {
-                if let Some(end) = self.unasked(header.op, &frame) {
+                if let Some(end) = self.handle_unsolicited(header.op, &frame) {
                     return Some(end);
                 }
             } else if let Some(Waiting { reply, has_id }) = self.waiting.remove(&header.call)
@@ -497,11 +497,11 @@ impl<'s> Driver<'s> {
         }
     }
 
-    fn unasked(&mut self, op: Op, frame: &[u8]) -> Option<End> {
+    fn handle_unsolicited(&mut self, op: Op, frame: &[u8]) -> Option<End> {
         match super::response(frame) {
             Ok(Response::GoAway(goaway)) => {
                 self.going_away = true;
-                self.shared.tell(&Event::GoAway { message: goaway.message.to_string() });
+                self.shared.emit(&Event::GoAway { message: goaway.message.to_string() });
                 None
             }
             Ok(Response::Error(error)) => {

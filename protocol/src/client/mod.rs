@@ -203,7 +203,7 @@ impl Client {
             {
                 let description = handle.description();
                 let (decision, _) = description.without_decision(error.code());
-                self.shared.unavailable(decision == Decision::Allow, &error);
+                self.shared.count_fallback(decision == Decision::Allow, &error);
                 Ok(Answer::without_decision(&description, error))
             }
             Ok(answer) => {
@@ -246,7 +246,7 @@ impl Client {
                 self.describe(&known.api, class).await?
             }
         };
-        self.shared.tell(&Event::HandleChanged { api: known.api.clone() });
+        self.shared.emit(&Event::HandleChanged { api: known.api.clone() });
         Ok(handle.replace(fresh))
     }
 

@@ -131,7 +131,7 @@ impl Drop for Reservation {
         self.runtime.spawn(async move {
             if let Err(error) = settle_or_cancel(&cluster, reservation, used.as_ref()).await {
                 let event = Event::NotSettled { reservation, reason: error.to_string() };
-                cluster.preferred().shared.tell(&event);
+                cluster.preferred().shared.emit(&event);
             }
         });
     }
