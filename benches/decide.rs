@@ -53,9 +53,9 @@ fn main() {
             print_row(&name, 1_000_000, of_several(1_000_000, limits));
         }
     }
-    for page in PAGES {
-        if wanted(page.name) {
-            print_row(page.name, 1_000_000, of_page(1_000_000, &page));
+    for example in EXAMPLES {
+        if wanted(example.name) {
+            print_row(example.name, 1_000_000, of_example(1_000_000, &example));
         }
     }
     if wanted("permits") {
@@ -151,7 +151,7 @@ fn of_several(keys: u64, limits: u64) -> f64 {
 
 /// A request to an example policy. The bench resolves and decides it, as a connection's thread does
 /// between decoding and answering.
-struct Page {
+struct Example {
     name: &'static str,
     file: &'static str,
     api: &'static str,
@@ -164,9 +164,9 @@ struct Page {
 }
 
 /// Requests with one, two and four limits.
-const PAGES: [Page; 3] = [
-    Page {
-        name: "page 000, one limit",
+const EXAMPLES: [Example; 3] = [
+    Example {
+        name: "media, one limit",
         file: include_str!("../examples/policies/media.toml"),
         api: "media",
         counters: 1,
@@ -174,8 +174,8 @@ const PAGES: [Page; 3] = [
         subject: "team",
         costs: &[],
     },
-    Page {
-        name: "page 002, two limits",
+    Example {
+        name: "generate, two limits",
         file: include_str!("../examples/policies/generate.toml"),
         api: "generate",
         counters: 2,
@@ -183,8 +183,8 @@ const PAGES: [Page; 3] = [
         subject: "user",
         costs: &[],
     },
-    Page {
-        name: "page 003, four limits",
+    Example {
+        name: "vault, four limits",
         file: include_str!("../examples/policies/vault.toml"),
         api: "vault",
         counters: 4,
@@ -199,18 +199,18 @@ const PAGES: [Page; 3] = [
     },
 ];
 
-fn of_page(keys: u64, page: &Page) -> f64 {
+fn of_example(keys: u64, example: &Example) -> f64 {
     let table = Table::new(1 << 24, &SEED);
-    let source = Source { name: page.api, text: page.file };
+    let source = Source { name: example.api, text: example.file };
     let policy = Policy::compile(&[source], &SEED).expect("an example");
-    let handle = policy.handle_of(page.api, None).expect("its API");
+    let handle = policy.handle_of(example.api, None).expect("its API");
     let mut values: Vec<Option<&[u8]>> = vec![None; handle.slots().len()];
     let slot_of = |name: &str| handle.slots().iter().position(|slot| &*slot.name == name);
-    for (name, value) in page.values {
+    for (name, value) in example.values {
         values[slot_of(name).expect("a slot")] = Some(value.as_bytes());
     }
-    let subject_at = slot_of(page.subject).expect("a slot");
-    let costs = &page.costs[..page.costs.len().min(handle.meters().len())];
+    let subject_at = slot_of(example.subject).expect("a slot");
+    let costs = &example.costs[..example.costs.len().min(handle.meters().len())];
     let context = Context::at(moment().utc);
     let mut scratch = Scratch::default();
     let (mut charges, mut limits, mut readings) = (Vec::new(), Vec::new(), Vec::new());
@@ -240,11 +240,11 @@ fn of_page(keys: u64, page: &Page) -> f64 {
             black_box(decision.is_ok());
         }
     };
-    let subjects = keys / page.counters;
+    let subjects = keys / example.counters;
     for subject in 0..subjects {
         batch(&[subject]);
     }
-    assert_eq!(table.usage().keys, subjects * page.counters, "other counters than it says");
+    assert_eq!(table.usage().keys, subjects * example.counters, "other counters than it says");
     rounds(subjects, |numbers| batch(numbers))
 }
 

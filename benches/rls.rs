@@ -64,7 +64,7 @@ fn main() {
     for in_flight in [1, 16] {
         for command in &commands {
             let (per_second, cost) = match callgrind {
-                false => in_time(start(&[], command), calls, in_flight),
+                false => measure_cpu(start(&[], command), calls, in_flight),
                 true => {
                     let send = |address, calls| {
                         load(address, calls, in_flight);
@@ -78,7 +78,7 @@ fn main() {
     }
 }
 
-fn in_time(server: Server, calls: u64, in_flight: u64) -> (Option<f64>, f64) {
+fn measure_cpu(server: Server, calls: u64, in_flight: u64) -> (Option<f64>, f64) {
     // The first calls are not measured: they add the keys to the table, and make it allocate.
     load(server.address, calls / 10, in_flight);
     let before = server.cpu();
