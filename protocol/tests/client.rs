@@ -11,7 +11,7 @@ use tollkeeper_protocol::client::{
     BatchItem, CheckArgs, Client, ClientError, Cluster, Event, OnEvent, OnUnavailable, Options,
 };
 use tollkeeper_protocol::codec::{List, Sparse};
-use tollkeeper_protocol::limits::FRAME_BYTES_MAX;
+use tollkeeper_protocol::limits::{COST_MAX, FRAME_BYTES_MAX};
 use tollkeeper_protocol::request::{InlineLimit, InlineQuota, Release, Renew, decode_item};
 use tollkeeper_protocol::reservation::{FollowUpAnswer, Receipt, Step, Usage};
 use tollkeeper_protocol::response::{
@@ -258,6 +258,55 @@ async fn a_stale_handle_is_prepared_again_and_the_check_repeated() {
     let times = events.lock().unwrap().iter().filter(|event| **event == changed).count();
     assert_eq!(times, 2);
     server.await.unwrap();
+}
+
+/// Costs and minimums went by position. When a new policy added a meter before `tokens`, the client
+/// charged the tokens to that meter.
+#[tokio::test]
+async fn costs_follow_their_meters_when_the_policy_changes() {
+    let (listener, addr) = listen().await;
+    let (client, mut peer) =
+        tokio::join!(Client::connect(addr, patient()), Peer::accept(&listener, 256, 1));
+    let client = client.unwrap();
+    let (handle, ()) =
+        tokio::join!(client.prepare("media", None), peer.prepare(1, &[], WhenUnavailable::Allow));
+    let handle = handle.unwrap();
+    let args = CheckArgs::new().cost("tokens", 1).cost("tokens", 900).at_least("tokens", 50);
+    let server = async {
+        let mut asked = peer.next().await.unwrap();
+        // No limit counts tokens yet.
+        assert_eq!(costs_and_minimums(&asked), [vec![1], vec![COST_MAX]]);
+        for (meters, costs, minimums) in [
+            (&["requests", "tokens"][..], vec![1, 900], vec![COST_MAX, 50]),
+            (&["requests", "images", "tokens"], vec![1, 0, 900], vec![COST_MAX, COST_MAX, 50]),
+        ] {
+            let (mut old, mut new) = (Vec::new(), Vec::new());
+            prepared(meters.len() as u64, &[], WhenUnavailable::Allow, &mut old);
+            let old = PrepareAnswer::decode_body(&old).unwrap();
+            PrepareAnswer { meters: List::from(meters), ..old }.encode_body(&mut new).unwrap();
+            let stale = ErrorAnswer::new(Code::StaleHandle, "").with_detail(Detail::Layout(&new));
+            peer.answer(&asked, &Response::Error(stale)).await;
+            let repeated = peer.next().await.unwrap();
+            let expected = [costs, minimums];
+            assert_eq!(costs_and_minimums(&repeated), expected);
+            peer.answer(&repeated, &terse(8)).await;
+            asked = peer.next().await.unwrap();
+            assert_eq!(costs_and_minimums(&asked), expected);
+        }
+        peer.answer(&asked, &terse(8)).await;
+    };
+    tokio::join!(server, async {
+        for _ in 0..3 {
+            assert!(client.reserve(&handle, &args).await.unwrap().0.is_allowed());
+        }
+    });
+}
+
+fn costs_and_minimums(asked: &ReceivedRequest) -> [Vec<u64>; 2] {
+    asked.request(|request| match request {
+        Request::Reserve(sent) => [sent.check.costs, sent.at_least].map(|of| of.iter().collect()),
+        other => panic!("{other:?}"),
+    })
 }
 
 #[tokio::test]

@@ -128,11 +128,12 @@ impl RequestArgs {
         };
         let handle = client.prepare(&self.api, class).await?;
         let description = handle.description();
-        let args = self
-            .values(&description)
-            .map_err(CommandError::BadArgument)?
-            .costs(costs.by_meter(&description).map_err(CommandError::BadArgument)?)
-            .form(Form::FULL);
+        let mut args =
+            self.values(&description).map_err(CommandError::BadArgument)?.form(Form::FULL);
+        check_meters(&costs.costs, &description).map_err(CommandError::BadArgument)?;
+        for Cost { meter, units } in &costs.costs {
+            args = args.cost(meter.clone(), *units);
+        }
         Ok(CheckSender { client, handle, args, json: self.json })
     }
 
@@ -173,34 +174,21 @@ impl Costs {
     pub(super) fn as_object(&self) -> serde_json::Map<String, serde_json::Value> {
         self.costs.iter().map(|cost| (cost.meter.clone(), cost.units.into())).collect()
     }
-
-    /// The costs in the order of the meters of `description`; empty if none were given. A meter
-    /// without a cost is charged its default: 1 for `requests`, 0 for any other.
-    fn by_meter(&self, description: &Description) -> Result<Vec<u64>, String> {
-        in_order_of_meters(&self.costs, description, |meter| u64::from(meter == REQUESTS))
-    }
 }
 
-/// One number for each meter of `description`, or none if there are no costs. `unnamed` gives that of
-/// a meter without a cost.
-pub(super) fn in_order_of_meters(
-    costs: &[Cost],
-    description: &Description,
-    unnamed: fn(&str) -> u64,
-) -> Result<Vec<u64>, String> {
-    if costs.is_empty() {
-        return Ok(Vec::new());
-    }
+/// Checks that each cost names another meter of `description`. The client ignores an unknown meter,
+/// but here a person has probably misspelt it.
+pub(super) fn check_meters(costs: &[Cost], description: &Description) -> Result<(), String> {
     let meters: Vec<&str> = description.meters.iter().map(String::as_str).collect();
-    let mut by_meter: Vec<u64> = meters.iter().copied().map(unnamed).collect();
-    for (place, Cost { meter, units }) in costs.iter().enumerate() {
-        let index = description.meter(meter).ok_or_else(|| unknown("meter", meter, &meters))?;
+    for (place, Cost { meter, .. }) in costs.iter().enumerate() {
+        if description.meter(meter).is_none() {
+            return Err(unknown("meter", meter, &meters));
+        }
         if costs[..place].iter().any(|before| before.meter == *meter) {
             return Err(format!("the cost of meter `{meter}` is given twice"));
         }
-        by_meter[index] = *units;
     }
-    Ok(by_meter)
+    Ok(())
 }
 
 fn unknown(thing: &str, name: &str, known: &[&str]) -> String {
@@ -303,12 +291,10 @@ mod tests {
         assert_eq!(values(&["team=a", "team=b"]).unwrap_err(), "attribute `team` is given twice");
 
         let costs = |costs: &[&str]| {
-            let costs = costs.iter().map(|text| text.parse().unwrap()).collect();
-            Costs { costs }.by_meter(&description)
+            let costs: Vec<Cost> = costs.iter().map(|text| text.parse().unwrap()).collect();
+            check_meters(&costs, &description)
         };
-        assert_eq!(costs(&[]), Ok(vec![]));
-        assert_eq!(costs(&["3"]), Ok(vec![3, 0]));
-        assert_eq!(costs(&["up=3"]), Ok(vec![1, 3]));
+        assert_eq!(costs(&["3", "up=3"]), Ok(()));
         assert_eq!(
             costs(&["down=3"]).unwrap_err(),
             "no limit reads the meter `down` (the meters are requests, up)"

@@ -7,7 +7,6 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 use tollkeeper_protocol::client::{Receipt, Reservation};
-use tollkeeper_protocol::limits::COST_MAX;
 use tollkeeper_protocol::reservation::{Step, Total, Usage};
 use tollkeeper_protocol::{ReservationId, ReservationState};
 
@@ -17,7 +16,7 @@ use crate::policy::parse_duration;
 
 use super::check::print_decision;
 use super::connection::{CommandError, ServerArgs, block_on};
-use super::request::{Cost, Costs, RequestArgs, in_order_of_meters};
+use super::request::{Cost, Costs, RequestArgs, check_meters};
 use super::{fail, succeed, text};
 
 /// Exit code if the server did not do what the command asked for.
@@ -117,9 +116,11 @@ impl Reserve {
         block_on(async {
             let prepared = self.request.prepare(&self.costs).await?;
             let description = prepared.handle.description();
-            let at_least = in_order_of_meters(&self.at_least, &description, |_| COST_MAX);
-            let mut args =
-                prepared.args.clone().at_least(at_least.map_err(CommandError::BadArgument)?);
+            check_meters(&self.at_least, &description).map_err(CommandError::BadArgument)?;
+            let mut args = prepared.args.clone();
+            for Cost { meter, units } in &self.at_least {
+                args = args.at_least(meter.clone(), *units);
+            }
             if let Some(nanos) = self.lease {
                 args = args.lease(Duration::from_nanos(nanos));
             }

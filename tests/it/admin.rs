@@ -153,7 +153,7 @@ fn a_check_over_http_gets_the_same_answer_as_over_the_binary_protocol() {
                 .value("path", "/v1/images")
                 .value("team", "t1")
                 .value("request_id", "r1")
-                .costs([cost])
+                .cost("requests", cost)
                 .form(Form::FULL)
         };
         let description = handle.description();

@@ -79,9 +79,7 @@ fn tokens_and_estimate(number: u64) -> (u64, u64) {
 
 impl Gateway {
     fn costing(&self, tokens: u64) -> CheckArgs {
-        let description = self.handle.description();
-        let cost = |meter: &String| if meter == "tokens" { tokens } else { 1 };
-        self.args.clone().costs(description.meters.iter().map(cost).collect::<Vec<_>>())
+        self.args.clone().cost("tokens", tokens)
     }
 
     /// Runs one stream after the other, until one is denied.

@@ -9,6 +9,7 @@ use std::sync::{PoisonError, RwLock};
 
 use super::error::ClientError;
 use crate::codec::{List, Sparse};
+use crate::limits::COST_MAX;
 use crate::request::{
     BatchRequest, Check, CheckInline, Form, InlineLimit, Intent, Request, RequestId,
 };
@@ -163,17 +164,20 @@ enum SlotRef {
     Index(usize),
 }
 
+/// Units by the name of their meter. If a meter is named twice, the last one counts.
+type Amounts = Vec<(Cow<'static, str>, u64)>;
+
 /// The arguments of one check: values, costs, the form of the answer, and options.
 #[derive(Clone, Debug, Default)]
 pub struct CheckArgs {
     values: Vec<(SlotRef, Vec<u8>)>,
-    pub(super) costs: Vec<u64>,
+    costs: Amounts,
     form: Form,
     tied: bool,
     no_forward: bool,
     id: Option<RequestId>,
     pub(super) deadline: Option<Duration>,
-    pub(super) at_least: Vec<u64>,
+    at_least: Amounts,
     pub(super) lease: Option<Duration>,
     pub(super) charged_at: Option<u64>,
 }
@@ -196,9 +200,13 @@ impl CheckArgs {
         self
     }
 
-    /// Sets the costs of the meters in order, each at most 2^53.
-    pub fn costs(mut self, costs: impl Into<Vec<u64>>) -> Self {
-        self.costs = costs.into();
+    /// Sets the cost of the meter with this name, at most 2^53. Once a check has any cost, a meter
+    /// without one costs 0, except that `requests` costs 1.
+    ///
+    /// A meter that the handle does not have is ignored. So you can send its cost before a limit
+    /// counts it.
+    pub fn cost(mut self, meter: impl Into<Cow<'static, str>>, units: u64) -> Self {
+        self.costs.push((meter.into(), units));
         self
     }
 
@@ -236,10 +244,10 @@ impl CheckArgs {
         self
     }
 
-    /// For `reserve`: accepts a grant below the costs. `units` has the minimum for each meter, in
-    /// order.
-    pub fn at_least(mut self, units: impl Into<Vec<u64>>) -> Self {
-        self.at_least = units.into();
+    /// For `reserve`: accepts a grant below the cost of this meter, down to `units`. A meter
+    /// without a minimum needs its whole cost. A meter that the handle does not have is ignored.
+    pub fn at_least(mut self, meter: impl Into<Cow<'static, str>>, units: u64) -> Self {
+        self.at_least.push((meter.into(), units));
         self
     }
 
@@ -289,10 +297,21 @@ impl CheckArgs {
         Ok(values)
     }
 
+    /// The costs in the order of the meters of `description`.
+    pub(super) fn costs_for(&self, description: &Description) -> Vec<u64> {
+        in_order_of_meters(&self.costs, description, |meter| u64::from(meter == "requests"))
+    }
+
+    /// The minimums in the order of the meters of `description`.
+    pub(super) fn minimums_for(&self, description: &Description) -> Vec<u64> {
+        in_order_of_meters(&self.at_least, description, |_| COST_MAX)
+    }
+
     pub(super) fn request<'a>(
         &'a self,
         description: &Description,
         intent: Intent,
+        costs: &'a [u64],
         values: &'a [Option<&'a [u8]>],
     ) -> Check<'a> {
         Check {
@@ -306,10 +325,27 @@ impl CheckArgs {
             deadline_nanos: self
                 .deadline
                 .map(|after| u64::try_from(after.as_nanos()).unwrap_or(u64::MAX)),
-            costs: List::from(&self.costs[..]),
+            costs: List::from(costs),
             values: Sparse::from(values),
         }
     }
+}
+
+/// One number for each meter of `description`, or none if there are no amounts. `unnamed` gives the
+/// number of a meter without an amount.
+fn in_order_of_meters(
+    amounts: &Amounts,
+    description: &Description,
+    unnamed: fn(&str) -> u64,
+) -> Vec<u64> {
+    if amounts.is_empty() {
+        return Vec::new();
+    }
+    let units_of = |meter: &String| {
+        let named = amounts.iter().rfind(|(name, _)| name == meter);
+        named.map_or_else(|| unnamed(meter), |(_, units)| *units)
+    };
+    description.meters.iter().map(units_of).collect()
 }
 
 /// An item of a batch.
@@ -351,7 +387,8 @@ impl BatchItem<'_> {
         match (self, description) {
             (Self::Handle { args, intent, .. }, Some(description)) => {
                 let values = args.values_for(description, description)?;
-                batch.push(&Request::Check(args.request(description, *intent, &values)))?;
+                let costs = args.costs_for(description);
+                batch.push(&Request::Check(args.request(description, *intent, &costs, &values)))?;
             }
             (Self::Inline { intent, form, limits }, _) => {
                 let (intent, form, limits) = (*intent, *form, List::from(*limits));

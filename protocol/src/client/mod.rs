@@ -258,12 +258,13 @@ impl Client {
         question: Question,
     ) -> Result<Answer, ClientError> {
         let values = args.values_for(written_for, description)?;
-        let check = |intent| args.request(description, intent, &values);
+        let (costs, minimums) = (args.costs_for(description), args.minimums_for(description));
+        let check = |intent| args.request(description, intent, &costs, &values);
         let request = match question {
             Question::Check(intent) => Request::Check(check(intent)),
             Question::Reserve => Request::Reserve(Reserve {
                 lease_nanos: args.lease.map(lease_nanos),
-                at_least: args.at_least[..].into(),
+                at_least: minimums[..].into(),
                 check: check(Intent::Charge),
             }),
         };
@@ -404,6 +405,7 @@ impl Client {
         id: Option<RequestId>,
     ) -> Result<SetAnswer, ClientError> {
         let values = args.values_for(written_for, description)?;
+        let costs = args.costs_for(description);
         let Description { handle, layout, .. } = *description;
         let (reply, values) = (Reply::Wanted, values[..].into());
         let request = match change {
@@ -424,7 +426,7 @@ impl Client {
                 })
             }
             Change::Report => {
-                let costs = args.costs[..].into();
+                let costs = costs[..].into();
                 Request::Report(Report { handle, layout, id, reply, costs, values })
             }
         };

@@ -20,7 +20,7 @@ use crate::status::ReservationState;
 /// # use tollkeeper_protocol::client::{CheckArgs, ClientError, Cluster, Handle};
 /// # async fn next_chunk() -> Result<Option<u64>, ClientError> { Ok(None) }
 /// # async fn stream(cluster: Cluster, handle: Handle) -> Result<(), ClientError> {
-/// let args = CheckArgs::new().value("org", "o1").costs([1, 4_000]);
+/// let args = CheckArgs::new().value("org", "o1").cost("tokens", 4_000);
 /// let (answer, mut reservation) = cluster.reserve(&handle, &args).await?;
 /// if answer.is_allowed() {
 ///     // However this loop ends, the tokens so far are charged and the others return.
