@@ -8,7 +8,8 @@
 --   -- answer.report: some limit counts how requests were answered. So when this one was answered:
 --   client:report("media", { method = "POST", path = "/v1/images", team = "t1", status = 401 })
 --
--- A third argument is the cost: a number, or one for each meter, as in { tokens = 120 }.
+-- A third argument is the cost: a number for the meter `requests`, or one for each meter, as in
+-- { tokens = 120 }. A meter that the policy does not have is ignored.
 --
 -- `check` always returns an answer. If the server cannot be reached, the policy's
 -- `when_unavailable` decides, and `answer.failed` says why. A request that lacks an attribute which
@@ -208,7 +209,7 @@ function Client:prepare(socket, api)
 end
 
 local function costs_of(handle, cost)
-  if type(cost) == "number" then return u8(1) .. u64(cost) end
+  if type(cost) == "number" then cost = { requests = cost } end
   if not cost then return u8(0) end
   local costs = {}
   for index, meter in ipairs(handle.meters) do
