@@ -214,11 +214,11 @@ pub async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
     loop {
         let mut first = [0; 3];
         let arrived = stream.peek(&mut first).await?;
-        // The header of a handshake record, in any version of TLS or SSL 3. Read as the length of a
-        // first frame, these bytes are above our maxima, with one exception: `16 03 00` also begins
-        // a HELLO of 790 bytes in the binary protocol.
+        // The header of a handshake record, in any version of TLS. Read as the length of a first
+        // frame, these bytes are above our maxima. `16 03 00` is SSL 3, but it also begins a HELLO
+        // of 790 bytes in the binary protocol.
         match first[..arrived] {
-            [0x16, 0x03, 0..=4] => return Ok(true),
+            [0x16, 0x03, 1..=4] => return Ok(true),
             [0x16] | [0x16, 0x03] => tokio::time::sleep(PEEK_PAUSE).await,
             _ => return Ok(false),
         }
@@ -279,6 +279,8 @@ pub fn peer_name(ca: &[u8], cluster: &str, node: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
     use tokio_rustls::rustls::pki_types::pem::PemObject;
 
     use super::issue::{CertificateHolder, Validity};
@@ -298,6 +300,19 @@ mod tests {
                 let day = Duration::from_secs(86_400);
                 assert_eq!(expires_at(&certificate), Some(now + day * days));
             }
+        }
+    }
+
+    /// A HELLO begins with its length, and 790 is `16 03 00 00`. The server took that for SSL 3, so
+    /// a client with a token of just the wrong length could not connect.
+    #[tokio::test]
+    async fn a_hello_of_790_bytes_is_not_taken_for_tls() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for (first, is_tls) in [(790_u32.to_le_bytes(), false), ([0x16, 3, 1, 2], true)] {
+            let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            client.write_all(&first).await.unwrap();
+            let (stream, _) = listener.accept().await.unwrap();
+            assert_eq!(begins_with_tls(&stream).await.unwrap(), is_tls, "{first:?}");
         }
     }
 }
