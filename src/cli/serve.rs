@@ -107,8 +107,9 @@ pub(super) struct Serve {
     /// restart loses all counters]
     #[arg(long, value_name = "DIR", env = "TOLLKEEPER_DATA")]
     data: Option<PathBuf>,
-    /// Time between snapshots: 500ms, 60s, 5min. None is taken if there was no request. A cluster
-    /// node ignores this; see --log-max-bytes [default: 60s]
+    /// Time between snapshots of a single node: 500ms, 60s, 5min. None is taken if there was no
+    /// request; probes and scrapes of --admin do not count. A cluster node ignores this; see
+    /// --log-max-bytes [default: 60s]
     #[arg(long, value_name = "DURATION", env = "TOLLKEEPER_SNAPSHOT_INTERVAL")]
     snapshot_interval: Option<String>,
     /// Snapshot to start from. A cluster node ignores this

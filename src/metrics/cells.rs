@@ -141,8 +141,11 @@ pub struct Worker {
     durations: [Cell; DURATION_BOUNDS.len() + 1],
     /// Sum of all durations, in nanoseconds.
     pub duration_sum: Cell,
-    /// Answered requests.
+    /// Answered requests, except `probes`.
     pub requests: Cell,
+    /// Answered GET requests at the admin port, such as health probes and scrapes of the metrics.
+    /// They change no counter.
+    pub probes: Cell,
     /// Requests answered with an error.
     pub errors: Cell,
     /// Connections that were closed because they broke the protocol or missed a deadline.
@@ -166,6 +169,7 @@ impl Worker {
             durations: Default::default(),
             duration_sum: Cell::default(),
             requests: Cell::default(),
+            probes: Cell::default(),
             errors: Cell::default(),
             connections_dropped: Cell::default(),
             wrong_tokens: Cell::default(),

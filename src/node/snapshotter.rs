@@ -43,7 +43,7 @@ type Reply = oneshot::Sender<Result<TakenSnapshot, String>>;
 enum SnapshotRequest {
     /// Write a snapshot now, and reply with it.
     Now(Reply),
-    /// Write a last snapshot if anything has changed, and end.
+    /// Write a last snapshot if anything may have changed, and end.
     Last,
 }
 
@@ -104,8 +104,8 @@ struct SnapshotSaver {
     last_changes: VecDeque<u64>,
 }
 
-/// The number of answered requests of any kind. While it stays the same, no request has changed a
-/// counter.
+/// The number of answered requests, except probes of the admin port. While it stays the same, no
+/// request has changed a counter.
 fn activity(service: &Service) -> u64 {
     service.cells.sum(|worker| &worker.requests)
 }
@@ -126,7 +126,10 @@ impl SnapshotSaver {
                 Ok(SnapshotRequest::Last) | Err(RecvTimeoutError::Disconnected) => break,
             }
         }
-        if activity(&self.service) != self.saved_activity {
+        // A connection that closes releases its tied permits without a request. So here probes
+        // count too: one more snapshot at the end costs little.
+        let was_probed = self.service.cells.sum(|worker| &worker.probes) > 0;
+        if was_probed || activity(&self.service) != self.saved_activity {
             // The workers have stopped, so there is no need to rest.
             let _ = self.save(&mut std::thread::yield_now);
         }

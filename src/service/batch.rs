@@ -83,6 +83,13 @@ impl SharedDecider {
         inner.decider.cells.errors.add(errors);
     }
 
+    /// Counts an answered request that cannot change a counter, and so needs no snapshot.
+    pub fn count_probe(&self, is_error: bool) {
+        let inner = self.lock();
+        inner.decider.cells.probes.add(1);
+        inner.decider.cells.errors.add(is_error.into());
+    }
+
     /// Counts a connection that was closed because it broke the protocol or missed a deadline.
     pub fn count_dropped(&self) {
         self.lock().decider.cells.connections_dropped.add(1);

@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::Value;
 use tollkeeper_protocol::client::{CheckArgs, Client, OnUnavailable, Options};
 
+use crate::http;
 use crate::support::{Daemon, Directory, Output, command, patient, run, until};
 
 /// Limits that do not refill during a test.
@@ -122,6 +123,25 @@ fn a_restart_continues_where_the_last_run_stopped() {
     stop(place.start(&["--snapshot-interval", "100ms"]));
     assert_eq!(place.snapshots(), before);
     drop(place.directory);
+}
+
+/// Probes and scrapes counted as requests, so an idle server wrote its whole table at every
+/// interval.
+#[test]
+fn probes_and_scrapes_cause_no_snapshot() {
+    let place = Place::new("probed");
+    let daemon = place.start(&["--snapshot-interval", "100ms"]);
+    // Each round is a probe and a scrape. They go on for five intervals.
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_millis(500) {
+        assert_eq!(http::get(daemon.admin, "/livez").status, 200);
+        assert_eq!(daemon.metric("tollkeeper_snapshots_total{outcome=\"written\"}"), 0);
+    }
+    // A check at the same port still causes one.
+    let body = r#"{"api": "shop", "method": "POST", "path": "/x", "attributes": {"user": "u"}}"#;
+    assert_eq!(http::post(daemon.admin, "/v1/check", body).status, 200);
+    until("a snapshot", || !place.snapshots().is_empty());
+    stop(daemon);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::{Body, Bytes};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request;
-use hyper::{Request, StatusCode};
+use hyper::{Method, Request, StatusCode};
 use tokio::time::timeout;
 
 use crate::frontends::Client;
@@ -58,7 +58,7 @@ pub(super) trait Port: Sized + 'static {
     }
 
     /// Counts a request, and whether it was answered with an error.
-    fn count_request(&self, is_error: bool);
+    fn count_request(&self, method: &Method, is_error: bool);
 
     /// Counts a connection that was closed because its client broke HTTP or a deadline.
     fn count_dropped(&self) {}
@@ -221,9 +221,10 @@ where
     B: Body,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
+    let method = request.method().clone();
     let answered = handle(port, client, slot, request).await;
     slot.is_working.set(slot.stays.get());
-    port.count_request(answered.is_err());
+    port.count_request(&method, answered.is_err());
     answered.unwrap_or_else(HttpError::into_response)
 }
 

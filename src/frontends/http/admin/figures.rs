@@ -166,7 +166,8 @@ fn protocol_figures(service: &Service, vitals: &Vitals, protocol: Protocol) -> P
     let connections = vitals.connections(service, protocol);
     ProtocolFigures {
         protocol: protocol.name(),
-        requests: cells.sum_of(protocol, |worker| &worker.requests),
+        requests: cells.sum_of(protocol, |worker| &worker.requests)
+            + cells.sum_of(protocol, |worker| &worker.probes),
         errors: cells.sum_of(protocol, |worker| &worker.errors),
         wrong_tokens: cells.sum_of(protocol, |worker| &worker.wrong_tokens),
         failed_handshakes: connections.failed_handshakes(),

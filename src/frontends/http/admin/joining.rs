@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::StatusCode;
+use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -58,7 +58,7 @@ impl Port for JoiningPort {
     }
 
     /// There is no service yet whose counts this could be in.
-    fn count_request(&self, _is_error: bool) {}
+    fn count_request(&self, _: &Method, _is_error: bool) {}
 }
 
 /// Why the node can do nothing else yet.

@@ -39,8 +39,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use hyper::StatusCode;
 use hyper::body::Bytes;
+use hyper::{Method, StatusCode};
 
 use crate::frontends::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
 use crate::metrics::cells::Protocol;
@@ -171,8 +171,12 @@ impl Port for AdminPort {
         Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "STARTING", health::REPLAYING))
     }
 
-    fn count_request(&self, is_error: bool) {
-        self.decider.count_requests(1, is_error.into());
+    /// No route for GET may change a counter on this port: no snapshot would follow.
+    fn count_request(&self, method: &Method, is_error: bool) {
+        match *method {
+            Method::GET | Method::HEAD => self.decider.count_probe(is_error),
+            _ => self.decider.count_requests(1, is_error.into()),
+        }
     }
 }
 

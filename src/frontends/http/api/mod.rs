@@ -16,6 +16,8 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper::Method;
+
 use crate::frontends::listener::{Frontend, Listener, PortAccess};
 use crate::metrics::cells::Protocol;
 use crate::policy::{Principals, Rights};
@@ -77,7 +79,7 @@ impl Port for ApiPort {
         &self.hosts
     }
 
-    fn count_request(&self, is_error: bool) {
+    fn count_request(&self, _: &Method, is_error: bool) {
         self.decider.count_requests(1, is_error.into());
     }
 
