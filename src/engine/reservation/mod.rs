@@ -352,6 +352,11 @@ impl Reservations {
         self.counts
     }
 
+    /// The number of reservations, open or expired.
+    pub fn kept(&self) -> u64 {
+        self.all.len() as u64
+    }
+
     /// All reservations, for a snapshot.
     pub fn saved(&self) -> Vec<Arc<Reservation>> {
         self.all.values().cloned().collect()
