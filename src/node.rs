@@ -248,6 +248,14 @@ pub fn run(config: &Config, restore: Restore, ready: impl FnOnce(&str)) -> Resul
     secrets.into_iter().flatten().for_each(|path| warn_if_exposed(path));
     let setup = Setup::load(config)?;
     if let Some(cluster) = &config.cluster {
+        if restore == Restore::Previous {
+            return Err(StartError::Refused(
+                "`--restore previous` is only for a single node: start without it. If the snapshot \
+                 of this node is damaged, remove the node with `tollkeeper cluster remove`, and \
+                 add it again with an empty data directory and a new --node-id"
+                    .to_owned(),
+            ));
+        }
         return cluster::run(&setup, cluster, ready);
     }
     if let Some(data) = &config.data {
@@ -569,5 +577,21 @@ fn sweep(service: &Service, cursor: &mut SweepCursor) {
         if slots >= SWEEP_SLOTS {
             break;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Raw;
+
+    /// A cluster's node ignored the flag, although the error about a damaged snapshot suggests it.
+    #[test]
+    fn a_node_of_a_cluster_refuses_to_restore_the_previous_snapshot() {
+        // Nobody can make this directory, so the node never starts.
+        let text = "cluster = 'shop'\nnode_id = 1\ndata = '/dev/null/data'";
+        let config = Config::resolve(Raw::default(), Raw::parse("f.toml", text).unwrap()).unwrap();
+        let error = run(&config, Restore::Previous, |_| {}).unwrap_err().to_string();
+        assert!(error.contains("only for a single node"), "{error}");
     }
 }

@@ -112,7 +112,7 @@ pub(super) struct Serve {
     /// --log-max-bytes [default: 60s]
     #[arg(long, value_name = "DURATION", env = "TOLLKEEPER_SNAPSHOT_INTERVAL")]
     snapshot_interval: Option<String>,
-    /// Snapshot to start from. A cluster node ignores this
+    /// Snapshot from which a single node starts. A cluster node refuses `previous`
     #[arg(long, value_name = "WHICH", value_enum, default_value_t = Which::Latest)]
     restore: Which,
     /// Maximum number of counters in memory. Once it is reached, requests with new keys are decided
