@@ -155,7 +155,11 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
 /// The contents of a file, if it exists.
 fn read(path: &Path) -> Result<Option<Vec<u8>>> {
     let mut contents = vec![];
-    match File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut contents)) {
+    let file = File::open(path);
+    match file.and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut contents)) {
+        Ok(bytes) if bytes as u64 > FILE_BYTES_MAX => {
+            Err(wrong(path, &format!("it may have at most {FILE_BYTES_MAX} bytes, but has more")))
+        }
         Ok(_) => Ok(Some(contents)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(wrong(path, &error.to_string())),
@@ -168,4 +172,17 @@ fn missing(found: &str, missing: &str) -> String {
 
 fn wrong(path: &Path, why: &str) -> Error {
     Error::other(format!("cannot use {}: {why}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A longer file was cut at the maximum, so the certificates at its end were silently missing.
+    #[test]
+    fn a_file_above_the_maximum_is_refused() {
+        let error = read(Path::new("/dev/zero")).err().map(|error| error.to_string());
+        let expected = "cannot use /dev/zero: it may have at most 1048576 bytes, but has more";
+        assert_eq!(error.as_deref(), Some(expected));
+    }
 }
