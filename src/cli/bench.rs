@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clap::Args;
+use clap::{Args, value_parser};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
@@ -46,8 +46,13 @@ pub(super) struct Bench {
     /// Checks in flight on each connection, from 1 to 256
     #[arg(long, value_name = "N", default_value_t = 16)]
     in_flight: usize,
-    /// Number of different keys, chosen at random with equal chance
-    #[arg(long, value_name = "N", default_value_t = 1_000_000)]
+    /// Number of different keys, from 1 to 100000000, chosen at random with equal chance
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1_000_000,
+        value_parser = value_parser!(u64).range(1..=load::KEYS_MAX)
+    )]
     keys: u64,
     /// Make a few keys very busy, as in real traffic: the n-th has about 1/n of the chance of the first
     #[arg(long)]
@@ -176,4 +181,18 @@ fn show_progress(until: Until, progress: Arc<LoadProgress>) -> ProgressBar {
         }
     });
     bar
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use crate::cli::Cli;
+
+    /// A key has eight digits. More keys wrapped around, and the report still showed their number.
+    #[test]
+    fn more_keys_than_the_digits_can_write_are_refused() {
+        let takes = |keys| Cli::try_parse_from(["tollkeeper", "bench", "--keys", keys]).is_ok();
+        assert_eq!(["1", "100000000", "100000001"].map(takes), [true, true, false]);
+    }
 }

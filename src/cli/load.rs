@@ -158,6 +158,9 @@ fn histogram() -> Histogram<u64> {
 /// Digits of a key. All keys are equally long, so that the frame's length never changes.
 const KEY_DIGITS: usize = 8;
 
+/// The most different keys that these digits can write.
+pub(super) const KEYS_MAX: u64 = 10_u64.pow(KEY_DIGITS as u32);
+
 struct LoadTally {
     allowed: u64,
     denied: u64,
