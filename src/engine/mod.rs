@@ -29,6 +29,8 @@ pub mod reservation;
 
 pub mod group;
 
+pub mod hex;
+
 pub(crate) mod mutant;
 
 #[cfg(any(test, fuzzing))]

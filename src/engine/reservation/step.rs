@@ -3,6 +3,7 @@
 use alloc::vec::Vec;
 use core::fmt;
 
+use crate::engine::hex;
 use crate::engine::sip::Sip;
 use crate::engine::time::Nanos;
 
@@ -16,8 +17,7 @@ pub struct ReservationId(pub [u8; 16]);
 impl ReservationId {
     /// Reads an id as it is displayed: 32 hexadecimal digits.
     pub fn parse(text: &[u8]) -> Option<Self> {
-        let text = core::str::from_utf8(text).ok().filter(|text| text.len() == 32)?;
-        Some(Self(u128::from_str_radix(text, 16).ok()?.to_be_bytes()))
+        hex::parse(text).map(Self)
     }
 }
 

@@ -110,8 +110,8 @@ impl Caller<'_> {
     async fn commit(&self, message: &CommitRequest) -> Result<CommitResponse, CallError> {
         let CommitRequest { domain, descriptors, reservation_id, actual_amount } = message;
         let usage = RequestWithCost { domain, descriptors, amount: *actual_amount };
-        let state = match parse::id(reservation_id.as_bytes()) {
-            Some(id) => self.settle(ReservationId(id), usage).await?,
+        let state = match ReservationId::parse(reservation_id.as_bytes()) {
+            Some(id) => self.settle(id, usage).await?,
             None => ReservationState::Unknown,
         };
         if state == ReservationState::Unknown {

@@ -15,6 +15,7 @@
 use std::borrow::Cow;
 
 use crate::engine::charge::Amend;
+use crate::engine::hex;
 use crate::engine::permit::PermitId;
 use crate::engine::quota::UNITS_MAX;
 use crate::policy::import::{api_name, attribute_name};
@@ -139,12 +140,6 @@ pub(super) fn first_descriptor<'a>(
     parse_descriptor(first, Some(hits), handle)
 }
 
-/// The id of a permit or a reservation, from 32 hexadecimal digits.
-pub(super) fn id(value: &[u8]) -> Option<[u8; 16]> {
-    let digits = core::str::from_utf8(value).ok().filter(|text| text.len() == 32)?;
-    u128::from_str_radix(digits, 16).ok().map(u128::to_be_bytes)
-}
-
 fn stated_rate(limit: RateLimitOverride) -> Result<StatedRate, String> {
     let Some((secs, _)) = UNITS.iter().find(|(_, unit)| *unit as i32 == limit.unit) else {
         return Err(format!("`limit.unit` must be one of SECOND to YEAR, but is {}", limit.unit));
@@ -235,7 +230,7 @@ impl<'a> Entries<'a> {
 
     fn permit(&self) -> Result<Option<PermitId>, String> {
         let Some(value) = self.reserved(PERMIT) else { return Ok(None) };
-        id(value).map(PermitId).map(Some).ok_or_else(|| {
+        hex::parse(value).map(PermitId).map(Some).ok_or_else(|| {
             let found = shown(&String::from_utf8_lossy(value));
             format!("entry `permit` must be 32 hexadecimal digits, but is `{found}`")
         })

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use crate::engine::charge::Amend;
+use crate::engine::hex;
 use crate::engine::permit::PermitId;
 use crate::engine::quota::UNITS_MAX;
 use crate::policy::{Handle, Request, RequestPart, Rights, version_text};
@@ -215,8 +216,6 @@ pub(super) async fn release<P: Decides>(port: &P, request: HttpRequest) -> HttpR
 }
 
 fn permit_id(value: &Value) -> Result<PermitId, HttpError> {
-    let digits = value.as_str().filter(|text| text.len() == 32);
-    let number = digits.and_then(|text| u128::from_str_radix(text, 16).ok());
-    let id = number.map(|number| PermitId(number.to_be_bytes()));
+    let id = value.as_str().and_then(|text| hex::parse(text.as_bytes())).map(PermitId);
     id.ok_or_else(|| wrong_field("permit", value, "32 hexadecimal digits"))
 }

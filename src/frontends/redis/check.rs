@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::engine::charge::Amend;
 use crate::engine::decision::{Reading, Retry, Verdict};
+use crate::engine::hex;
 use crate::engine::kinds::finite;
 use crate::engine::permit::PermitId;
 use crate::engine::quota::UNITS_MAX;
@@ -167,10 +168,7 @@ fn permit(arguments: Arguments<'_>, count: RangeInclusive<usize>) -> Result<Perm
     if !count.contains(&arguments.len()) {
         return Err(wrong_argument_count(arguments));
     }
-    let text = core::str::from_utf8(arguments.get(1)).ok().filter(|text| text.len() == 32);
-    let number = text.and_then(|text| u128::from_str_radix(text, 16).ok());
-    let permit = number.map(|number| PermitId(number.to_be_bytes()));
-    permit.ok_or_else(|| {
+    hex::parse(arguments.get(1)).map(PermitId).ok_or_else(|| {
         let found = shown(arguments.get(1));
         format!("ERR permit must be 32 hexadecimal digits, but is '{found}'")
     })

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::engine::charge::{Charge, LimitId};
+use crate::engine::hex;
 use crate::engine::key::{Key, ValuesHash};
 use crate::engine::quota::{Kind, Quota};
 use crate::policy::text::words::Mode;
@@ -27,8 +28,7 @@ pub const HASH: &str = "@hash";
 /// # Errors
 /// The text is not 16 hexadecimal digits.
 pub fn parse_hash(text: &[u8]) -> Result<u64, String> {
-    let digits = core::str::from_utf8(text).ok().filter(|digits| digits.len() == 16);
-    digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).ok_or_else(|| {
+    hex::parse(text).map(u64::from_be_bytes).ok_or_else(|| {
         format!("`{HASH}` must be 16 hexadecimal digits, as `tollkeeper top` shows them")
     })
 }
