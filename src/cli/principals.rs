@@ -59,7 +59,8 @@ struct AddPrincipalArgs {
     /// (release and renew them), adjust, admin (change the server), all
     #[arg(long, value_name = "RIGHTS", default_value = "check,peek,permits", value_parser = Rights::parse)]
     rights: Rights,
-    /// The only API that it may use; repeat it for several [default: all]
+    /// The only API that it may use; repeat it for several. Inline limits and the keys of Redis
+    /// clients belong to no API: with the right `inline` it may use them all [default: all]
     #[arg(long = "api", value_name = "API")]
     apis: Vec<String>,
     /// Use the token in this file, or `-` for standard input, instead of a new one
