@@ -2,6 +2,8 @@
 //! a real Redis.
 
 use super::*;
+use crate::engine::group;
+use crate::frontends::redis::ARGUMENTS_MAX;
 
 /// `EVALSHA` and the hash of the newest script that has this program.
 fn script(program: &str) -> String {
@@ -73,4 +75,33 @@ fn one_read_may_mix_counters_with_buckets_alone_and_in_a_cluster() {
         let numbers = TestClient::of(service, None).integers(lines);
         assert_eq!(numbers, [5, 0, 1, 0, -1, 3600, 6, -1, 2, 1]);
     }
+}
+
+/// `DEL` left the store out if its own node had never had a key there. But a node may lag, and the
+/// first key may be in the log already.
+#[test]
+fn del_finds_a_key_that_its_node_has_not_applied_yet() {
+    let service = fuzz::service(Kind { is_clustered: true, is_overridden: false }, 50);
+    let [mut client, mut other] = [(); 2].map(|()| TestClient::of(Arc::clone(&service), None));
+    let (mut batch, mut reply) = (Batch::new(&client.decider), Vec::new());
+    let TestClient { session, command, queue, .. } = &mut client;
+    session.parse(&service, b"DEL k\r\n", command, &mut batch, queue);
+    assert_eq!(other.integers("INCR k"), [1]);
+    wait(batch.decide());
+    queue.write(&batch, &mut reply);
+    assert_eq!(reply, b":1\r\n");
+    assert_eq!(other.integers("EXISTS k"), [0]);
+}
+
+/// `DEL` makes two requests for each key. A long pipeline made more than one group of the log may
+/// have, so a cluster refused all of them.
+#[test]
+fn a_long_pipeline_of_del_is_split_into_groups_that_fit_the_log() {
+    let mut client = TestClient::new(None);
+    let input = format!("DEL{}\r\n", " k".repeat(ARGUMENTS_MAX - 1)).repeat(20);
+    let mut batch = Batch::new(&client.decider);
+    let TestClient { service, session, command, queue, .. } = &mut client;
+    let progress = session.parse(service, input.as_bytes(), command, &mut batch, queue);
+    assert!(progress.more && batch.len() <= group::COMMANDS_MAX, "{} requests", batch.len());
+    assert_eq!(TestClient::new(None).integers(input.trim_end()), [0; 20]);
 }
