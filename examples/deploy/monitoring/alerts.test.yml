@@ -111,6 +111,17 @@ tests:
   - interval: 1m
     input_series:
       - *up
+      - {series: 'tollkeeper_redis_bytes{instance="a"}', values: 650x10 750x20}
+      - {series: 'tollkeeper_redis_bytes{instance="b"}', values: 650x10 750x20}
+      - {series: 'tollkeeper_redis_bytes_max{instance="a"}', values: 1000x30}
+      - {series: 'tollkeeper_redis_bytes_max{instance="b"}', values: 1000x30}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperRedisKeysFillUp"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - *up
       - {series: 'tollkeeper_snapshots_total{outcome="failed"}', values: 1x10 2x20}
     promql_expr_test:
       - *quiet

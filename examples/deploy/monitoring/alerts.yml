@@ -90,6 +90,13 @@ groups:
         annotations:
           summary: Reservations take over 70 % of their room in {{ $labels.job }}. Look for clients that do not settle.
           runbook_url: src/cluster/OPERATING.md#reservations
+      - alert: TollkeeperRedisKeysFillUp
+        expr: max by (job) (tollkeeper_redis_bytes / tollkeeper_redis_bytes_max) > 0.7
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Keys of Redis clients take over 70 % of their room in {{ $labels.job }}, and new ones fail from 87.5 %. Raise --resp-max-bytes.
+          runbook_url: src/cluster/OPERATING.md#counters-of-redis-clients
       - alert: TollkeeperSnapshotFailed
         expr: increase(tollkeeper_snapshots_total{outcome="failed"}[15m]) > 0
         labels: {severity: warning}
