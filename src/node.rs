@@ -583,14 +583,16 @@ fn sweep(service: &Service, cursor: &mut SweepCursor) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Raw;
+    use crate::config::RawSettings;
 
     /// A cluster's node ignored the flag, although the error about a damaged snapshot suggests it.
     #[test]
     fn a_node_of_a_cluster_refuses_to_restore_the_previous_snapshot() {
         // Nobody can make this directory, so the node never starts.
         let text = "cluster = 'shop'\nnode_id = 1\ndata = '/dev/null/data'";
-        let config = Config::resolve(Raw::default(), Raw::parse("f.toml", text).unwrap()).unwrap();
+        let config =
+            Config::resolve(RawSettings::default(), RawSettings::parse("f.toml", text).unwrap())
+                .unwrap();
         let error = run(&config, Restore::Previous, |_| {}).unwrap_err().to_string();
         assert!(error.contains("only for a single node"), "{error}");
     }
