@@ -3,11 +3,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper::Request;
+use hyper::body::Incoming;
 use hyper::rt::Executor;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -15,11 +17,13 @@ use hyper_util::server::conn::auto;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
+use crate::frontends::Client;
 use crate::frontends::access::lifetime_over;
 use crate::frontends::connection_slots::{ConnectionSlot, ConnectionSlots};
 use crate::frontends::listener::{AcceptedConnection, ConnectionHandler, ConnectionRefusal};
 use crate::frontends::socket::Socket;
 
+use super::response::HttpResponse;
 use super::router::{Port, answer};
 
 /// How long a new connection has to send its first [`GREETING_BYTES`].
@@ -83,17 +87,48 @@ pub(super) fn serve<P: Port>(port: Arc<P>) -> ConnectionHandler {
             let client = accepted.client.address.ip();
             let slot = P::MAXIMA.slots.map_or_else(Rc::default, |max| slots.take(max, client));
             tokio::select! {
-                () = connection(accepted, Arc::clone(&port), Rc::clone(&slot)) => {}
+                () = connection(accepted, &P::MAXIMA, port.clone(), Rc::clone(&slot)) => {}
                 () = slot.taken() => port.count_dropped(),
             }
         })
     })
 }
 
-async fn connection<P: Port>(accepted: AcceptedConnection, port: Arc<P>, slot: Rc<ConnectionSlot>) {
+/// A [`Port`] without its type. hyper's code is large, and this way it is compiled only once.
+trait AnyPort {
+    fn answer(
+        self: Arc<Self>,
+        client: Rc<RefCell<Client>>,
+        slot: Rc<ConnectionSlot>,
+        request: Request<Incoming>,
+    ) -> Pin<Box<dyn Future<Output = Result<HttpResponse, Infallible>>>>;
+
+    fn note_dropped(&self);
+}
+
+impl<P: Port> AnyPort for P {
+    fn answer(
+        self: Arc<Self>,
+        client: Rc<RefCell<Client>>,
+        slot: Rc<ConnectionSlot>,
+        request: Request<Incoming>,
+    ) -> Pin<Box<dyn Future<Output = Result<HttpResponse, Infallible>>>> {
+        Box::pin(async move { Ok(answer(&*self, &client, &slot, request).await) })
+    }
+
+    fn note_dropped(&self) {
+        self.count_dropped();
+    }
+}
+
+async fn connection(
+    accepted: AcceptedConnection,
+    maxima: &Maxima,
+    port: Arc<dyn AnyPort>,
+    slot: Rc<ConnectionSlot>,
+) {
     let AcceptedConnection { stream, client, mut stopped } = accepted;
     let client = Rc::new(RefCell::new(client));
-    let maxima = P::MAXIMA;
     let mut builder = auto::Builder::new(OnThisThread);
     builder
         .http1()
@@ -112,8 +147,7 @@ async fn connection<P: Port>(accepted: AcceptedConnection, port: Arc<P>, slot: R
         builder = builder.http1_only();
     }
     let service = service_fn(|request| {
-        let (port, client, slot) = (Arc::clone(&port), Rc::clone(&client), Rc::clone(&slot));
-        async move { Ok::<_, Infallible>(answer(&*port, &client, &slot, request).await) }
+        Arc::clone(&port).answer(Rc::clone(&client), Rc::clone(&slot), request)
     });
     // hyper would wait for the greeting forever, so the socket counts what has come.
     let received = Rc::new(Cell::new(0_usize));
@@ -135,11 +169,11 @@ async fn connection<P: Port>(accepted: AcceptedConnection, port: Arc<P>, slot: R
     tokio::select! {
         served = served.as_mut() => {
             if served.is_err() {
-                port.count_dropped();
+                port.note_dropped();
             }
             return;
         }
-        () = silent => return port.count_dropped(),
+        () = silent => return port.note_dropped(),
         () = lived => {}
         _ = stopped.wait_for(|stopped| *stopped) => {}
     }
