@@ -118,6 +118,11 @@ impl Clock {
         self.base.lock().unwrap_or_else(PoisonError::into_inner).now(SystemClock::raw())
     }
 
+    /// A stamp by this clock.
+    pub fn stamp(&self) -> Stamp<impl FnMut() -> Now> {
+        Stamp::new(|| self.now())
+    }
+
     /// A copy for one thread.
     pub fn local(self: &Arc<Self>) -> LocalClock {
         let base = *self.base.lock().unwrap_or_else(PoisonError::into_inner);
@@ -137,7 +142,8 @@ impl LocalClock {
         self.base.now(SystemClock::raw())
     }
 
-    /// A stamp by this clock.
+    /// A stamp by this clock. Use this and not a closure of your own: the table's code is compiled
+    /// once for each type of stamp.
     pub fn stamp(&mut self) -> Stamp<impl FnMut() -> Now> {
         Stamp::new(|| self.now())
     }

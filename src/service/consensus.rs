@@ -92,7 +92,7 @@ impl Future for PendingRequests {
             // The sender is dropped without a reply when the node stops.
             let performed = performed.unwrap_or(Err(Undecided::Unknown));
             let is_stale = matches!(performed, Err(Undecided::Stale));
-            let mut stamp = Stamp::new(|| this.service.clock.now());
+            let mut stamp = this.service.clock.stamp();
             if is_stale && this.tries < TRIES_MAX {
                 this.tries += 1;
                 let loaded = this.service.policy.load_full();

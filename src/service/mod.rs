@@ -71,7 +71,7 @@ use crate::engine::charge::LimitId;
 use crate::engine::key::{KeySpace, Seed};
 use crate::engine::reservation::Reservations;
 use crate::engine::session::Sessions;
-use crate::engine::table::{Stamp, Table};
+use crate::engine::table::Table;
 use crate::engine::time::Nanos;
 use crate::metrics::cells::Cells;
 use crate::policy::{OutOfNumbers, Policy};
@@ -298,7 +298,7 @@ impl Service {
 
     /// Ends reservations that are due. Only for a node that runs alone: in a cluster the log does it.
     pub fn expire_reservations(&self) {
-        let (table, stamp) = (self.table.load(), &mut Stamp::new(|| self.clock.now()));
+        let (table, stamp) = (self.table.load(), &mut self.clock.stamp());
         self.lock_reservations().expire(&table.pin(), stamp);
     }
 

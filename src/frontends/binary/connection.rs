@@ -26,7 +26,6 @@ use tollkeeper_protocol::limits::{
 };
 use tollkeeper_protocol::status::Code;
 
-use crate::engine::table::Stamp;
 use crate::engine::time::{Nanos, Timestamp};
 use crate::service::{PendingRequests, PendingSave};
 use crate::tls::Stream;
@@ -176,8 +175,7 @@ impl Drop for Connection {
         // one at a time.
         if let Ok(mut state) = self.state.try_borrow_mut() {
             let state = &mut *state;
-            let clock = &mut state.clock;
-            self.session.end(&state.workspace.decider, &mut Stamp::new(|| clock.now()));
+            self.session.end(&state.workspace.decider, &mut state.clock.stamp());
         }
     }
 }
@@ -340,8 +338,7 @@ impl Connection {
                 return Poll::Ready(Ok(()));
             }
         }
-        let clock = &mut state.clock;
-        let mut stamp = Stamp::new(|| clock.now());
+        let mut stamp = state.clock.stamp();
         let began_at = stamp.now().time;
         let (workspace, input) = (&mut state.workspace, &state.input[..arrived]);
         if !self.has_unread_frames {
@@ -362,10 +359,12 @@ impl Connection {
                 return Poll::Ready(Ok(()));
             }
             self.session.write_replies(workspace, &loaded, &mut stamp, &mut state.out);
+            drop(stamp);
             self.finish_read(state, began_at, &progress, arrived);
             return Poll::Ready(self.send(&state.out));
         }
         let progress = self.session.handle_bytes(workspace, &mut stamp, input, &mut state.out);
+        drop(stamp);
         self.finish_read(state, began_at, &progress, arrived);
         self.pending_save = self.session.take_pending_save();
         if self.pending_save.is_some() {
@@ -386,9 +385,9 @@ impl Connection {
         let state = &mut *state.borrow_mut();
         state.out.clear();
         state.workspace.put_back_queue(queue);
-        let clock = &mut state.clock;
-        let mut stamp = Stamp::new(|| clock.now());
+        let mut stamp = state.clock.stamp();
         self.session.write_replies(&mut state.workspace, &loaded, &mut stamp, &mut state.out);
+        drop(stamp);
         let ended_at = state.clock.now().time;
         let took = ended_at.since(began_at).get();
         state.workspace.decider.cells.duration(took, progress.frames as u64);
