@@ -70,6 +70,8 @@ const CRATES: &[(&str, &str)] = &[
     ("clap", "src/cli"),
     ("clap_complete", "src/cli/manual.rs"),
     ("clap_mangen", "src/cli/manual.rs"),
+    // The admin frontend has a module of the same name.
+    ("console", "src/cli/top src/frontends/http/admin"),
     // Checksums of files and of messages between peers.
     ("crc32c", "src/disk src/cluster"),
     ("crossbeam_epoch", "src/engine/sync.rs"),
@@ -96,7 +98,6 @@ const CRATES: &[(&str, &str)] = &[
     ("raft_log", "src/disk/log/oracle.rs"),
     // The kernel's clocks, files and memory; random numbers and priorities for the whole process.
     ("rustix", "src/clock/os.rs src/disk/files.rs src/engine/table/pool.rs src/node"),
-    ("ratatui", "src/cli/top"),
     ("rcgen", "src/tls/issue.rs"),
     // The client only names the module of rustls that has the same name.
     // Redis clients name scripts by their SHA-1.

@@ -9,8 +9,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use clap::Args;
-use ratatui::DefaultTerminal;
-use ratatui::crossterm::event::{self, KeyCode, KeyEvent, KeyModifiers};
+use console::{Key, Term};
 use serde_json::json;
 
 use crate::frontends::http::admin::{Lookback, TopReport};
@@ -23,8 +22,12 @@ use screen::{Screen, Tab};
 
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 
-/// How long an answer may wait until it is drawn.
-const DRAW_WITHIN: Duration = Duration::from_millis(100);
+/// How soon the screen adapts to a terminal that has changed its size.
+const RESIZE_WITHIN: Duration = Duration::from_millis(100);
+
+/// Switches to the terminal's second screen, hides the cursor, and turns off line wrapping.
+const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
+const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 
 /// Shows what is wrong, how many checks there are, who is denied most, who is nearest to a quota, and
 /// how limits and nodes are doing. In a cluster the figures are those of all nodes.
@@ -58,6 +61,13 @@ struct Query {
 /// The report, and the usage of the subject as text.
 type Answer = Result<(TopReport, String), AdminError>;
 
+enum Event {
+    Key(Key),
+    Answer(Box<Answer>),
+    /// The user quits, or the keyboard cannot be read.
+    End(io::Result<()>),
+}
+
 impl Top {
     pub(super) fn run(self) -> ExitCode {
         let Self { limit, last, node } = self;
@@ -72,8 +82,9 @@ impl Top {
         if !io::stdout().is_terminal() {
             return succeed(&screen.as_text());
         }
-        let watched = ratatui::try_init().and_then(|terminal| watch(terminal, screen, node));
-        ratatui::restore();
+        let terminal = Term::stdout();
+        let watched = terminal.write_str(ENTER).and_then(|()| watch(&terminal, screen, node));
+        let _ = terminal.write_str(LEAVE);
         watched.map_or_else(
             |error| fail(&format!("cannot use the terminal: {error}")),
             |()| ExitCode::SUCCESS,
@@ -92,81 +103,85 @@ impl Query {
     }
 
     /// Asks again and again. It has a thread of its own, so keys work while the server is slow.
-    fn keep_asking(
-        mut self,
-        node: &AdminClient,
-        queries: &Receiver<Self>,
-        answers: &Sender<Answer>,
-    ) {
+    fn keep_asking(mut self, node: &AdminClient, queries: &Receiver<Self>, events: &Sender<Event>) {
         loop {
             match queries.recv_timeout(REFRESH_EVERY) {
                 Ok(query) => self = queries.try_iter().last().unwrap_or(query),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            let _ = answers.send(self.ask(node));
+            let _ = events.send(Event::Answer(Box::new(self.ask(node))));
         }
     }
 }
 
-fn watch(mut terminal: DefaultTerminal, mut screen: Screen, node: AdminClient) -> io::Result<()> {
-    let ((query, queries), (answer, answers)) = (channel(), channel());
-    let first = screen.query.clone();
-    std::thread::spawn(move || first.keep_asking(&node, &queries, &answer));
-    let mut has_changed = true;
+fn watch(terminal: &Term, mut screen: Screen, node: AdminClient) -> io::Result<()> {
+    let ((query, queries), (event, events)) = (channel(), channel());
+    let (first, keys) = (screen.query.clone(), event.clone());
+    std::thread::spawn(move || first.keep_asking(&node, &queries, &event));
+    std::thread::spawn(move || keys.send(Event::End(read_keys(&keys))).is_ok());
+    let mut shown = (0, String::new());
     loop {
-        if has_changed {
-            terminal.draw(|frame| screen.draw(frame))?;
+        let (height, width) = terminal.size();
+        let lines = screen.lines(width.into(), height.into());
+        // Each line is erased just before it is written, so the screen does not flicker.
+        let frame = (width, format!("\x1b[H\x1b[K{}", lines.join("\r\n\x1b[K")));
+        if frame != shown {
+            terminal.write_str(&frame.1)?;
+            shown = frame;
         }
-        has_changed = event::poll(DRAW_WITHIN)?;
-        if has_changed && let Some(key) = event::read()?.as_key_press_event() {
-            let before = screen.query.clone();
-            if !press(&mut screen, key) {
-                return Ok(());
-            }
-            if screen.query != before {
-                let _ = query.send(screen.query.clone());
-            }
-        }
-        for answer in answers.try_iter() {
-            has_changed = true;
-            match answer {
+        let before = screen.query.clone();
+        match events.recv_timeout(RESIZE_WITHIN) {
+            Ok(Event::Key(key)) => press(&mut screen, &key),
+            Ok(Event::Answer(answer)) => match *answer {
                 Ok((report, usage)) => {
-                    (screen.report, screen.usage, screen.failure) = (report, usage, None)
+                    (screen.report, screen.usage, screen.failure) = (report, usage, None);
                 }
                 Err(AdminError::Refused(why)) => screen.failure = Some(why),
                 Err(AdminError::Unreachable(why)) => screen.failure = Some(why.to_string()),
-            }
+            },
+            Ok(Event::End(result)) => return result,
+            Err(_) => {}
+        }
+        if screen.query != before {
+            let _ = query.send(screen.query.clone());
         }
     }
 }
 
-/// Handles a key. Returns false if it ends the command.
-fn press(screen: &mut Screen, key: KeyEvent) -> bool {
+/// Sends keys until the user quits. The terminal is in raw mode only while a key is awaited, so
+/// this must return before the program ends.
+fn read_keys(events: &Sender<Event>) -> io::Result<()> {
+    loop {
+        match Term::stdout().read_key_raw()? {
+            Key::Char('q') | Key::CtrlC => return Ok(()),
+            key => _ = events.send(Event::Key(key)),
+        }
+    }
+}
+
+fn press(screen: &mut Screen, key: &Key) {
     let Screen { query, tab, row, report, .. } = screen;
     let mut turn = |by: usize| (*tab, *row) = (Tab::ALL[(*tab as usize + by) % Tab::ALL.len()], 0);
-    match key.code {
-        KeyCode::Char('q') => return false,
-        KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return false,
-        KeyCode::Esc if query.subject.is_some() => query.subject = None,
+    match key {
+        Key::Escape if query.subject.is_some() => query.subject = None,
         _ if query.subject.is_some() => {}
-        KeyCode::Esc => query.limit.clear(),
-        KeyCode::Tab | KeyCode::Right => turn(1),
-        KeyCode::BackTab | KeyCode::Left => turn(Tab::ALL.len() - 1),
-        KeyCode::Down | KeyCode::Char('j') => *row += 1,
-        KeyCode::Up | KeyCode::Char('k') => *row = row.saturating_sub(1),
-        KeyCode::Char('m') => query.span = Lookback::Minute,
-        KeyCode::Char('h') => query.span = Lookback::Hour,
-        KeyCode::Char('d') => query.span = Lookback::Day,
-        KeyCode::Enter if *tab == Tab::Limits => {
+        Key::Escape => query.limit.clear(),
+        Key::Tab | Key::ArrowRight => turn(1),
+        Key::BackTab | Key::ArrowLeft => turn(Tab::ALL.len() - 1),
+        Key::ArrowDown | Key::Char('j') => *row += 1,
+        Key::ArrowUp | Key::Char('k') => *row = row.saturating_sub(1),
+        Key::Char('m') => query.span = Lookback::Minute,
+        Key::Char('h') => query.span = Lookback::Hour,
+        Key::Char('d') => query.span = Lookback::Day,
+        Key::Enter if *tab == Tab::Limits => {
             query.limit = report.limits.get(*row).map(|of| of.name.clone()).unwrap_or_default();
             (*tab, *row) = (Tab::Denied, 0);
         }
-        KeyCode::Enter if *tab != Tab::Nodes => {
+        Key::Enter if *tab != Tab::Nodes => {
             let list = if *tab == Tab::Denied { &report.denied } else { &report.nearest };
             query.subject = list.get(*row).map(|of| (of.api.clone(), of.hash.clone()));
         }
         _ => {}
     }
-    true
 }

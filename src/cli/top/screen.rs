@@ -1,13 +1,6 @@
 //! Draws `tollkeeper top`. Its tables are those that it prints without a terminal.
 
-use ratatui::Frame;
-use ratatui::layout::Constraint::{Fill, Length};
-use ratatui::layout::{Layout, Rect};
-use ratatui::style::{Color, Style, Stylize};
-use ratatui::text::{Line, Text};
-use ratatui::widgets::{
-    Block, Borders, List, ListState, Paragraph, RenderDirection, Sparkline, Tabs, Wrap,
-};
+use console::{Alignment, Color, measure_text_width, pad_str, style, truncate_str};
 
 use crate::cli::text::{printable, table};
 use crate::frontends::http::admin::{LimitLoad, NodeRow, OffenderRow, Rates, TopReport};
@@ -19,6 +12,9 @@ const KEYS: &str = "←→ view  ↑↓ choose  enter open  esc back  m h d minu
 
 /// The most lines for what is wrong.
 const TROUBLE_LINES_MAX: usize = 6;
+
+/// A cell of a chart, by the eighths that are filled.
+const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 /// The name of an outcome, its colour, and its rate.
 type Outcome = (&'static str, Color, fn(&Rates) -> f32);
@@ -74,64 +70,68 @@ impl Screen {
         format!("{} · {limit} · last {}", self.server, self.query.span.name())
     }
 
-    pub(super) fn draw(&mut self, frame: &mut Frame<'_>) {
-        let old = self.failure.iter().map(|why| format!("these figures are old: {why}"));
-        let mut trouble: Text<'_> =
-            old.chain(self.report.trouble.clone()).map(|it| printable(&it).red()).collect();
-        if trouble.lines.is_empty() {
-            trouble = "nothing is wrong".green().into();
-        }
-        let width = usize::from(frame.area().width).max(1);
-        let lines: usize = trouble.iter().map(|line| line.width().div_ceil(width)).sum();
-        let heights = [
-            Length(1),
-            Length(lines.min(TROUBLE_LINES_MAX) as u16),
-            Length(4),
-            Length(1),
-            Fill(1),
-            Length(1),
-        ];
-        let [title, wrong, rates, tabs, body, keys] =
-            Layout::vertical(heights).spacing(1).areas(frame.area());
-        frame.render_widget("Tollkeeper  ".bold() + self.title().into(), title);
-        frame.render_widget(Paragraph::new(trouble).wrap(Wrap { trim: true }), wrong);
-        self.draw_rates(frame, rates);
-        frame.render_widget(KEYS.dim(), keys);
+    /// The lines that fill a terminal of this size. Also keeps the chosen row within its table.
+    pub(super) fn lines(&mut self, width: usize, height: usize) -> Vec<String> {
+        let title = format!("{}  {}", style("Tollkeeper").bold(), printable(&self.title()));
+        let mut lines = [vec![title], self.trouble(width), self.charts(width)].join(&String::new());
+        lines.push(String::new());
         if self.query.subject.is_some() {
-            let usage: Text<'_> = self.usage.lines().map(printable).collect();
-            return frame.render_widget(usage, tabs.union(body));
+            lines.extend(self.usage.lines().map(printable));
+        } else {
+            let tabs = Tab::ALL.map(|tab| match tab == self.tab {
+                true => style(tab.title()).cyan().bold().underlined().force_styling(true),
+                false => style(tab.title()),
+            });
+            lines.extend([tabs.map(|tab| tab.to_string()).join("   "), String::new()]);
+            lines.extend(self.rows(width, height.saturating_sub(lines.len() + 3)));
         }
-        let titles = Tabs::new(Tab::ALL.map(Tab::title)).padding("", "  ").divider(" ");
-        frame.render_widget(
-            titles
-                .select(self.tab as usize)
-                .highlight_style(Style::new().cyan().bold().underlined()),
-            tabs,
-        );
-        let text = self.table(self.tab);
-        let (mut lines, [head, rows]) =
-            (text.lines(), Layout::vertical([Length(1), Fill(1)]).areas(body));
-        frame.render_widget(lines.next().unwrap_or_default().dim(), head);
-        let mut state = ListState::default().with_selected(Some(self.row));
-        frame.render_stateful_widget(
-            List::new(lines).highlight_style(Style::new().reversed()),
-            rows,
-            &mut state,
-        );
-        self.row = state.selected().unwrap_or_default();
+        lines.resize(height.saturating_sub(2), String::new());
+        lines.extend([String::new(), style(KEYS).dim().to_string()]);
+        lines.iter().take(height).map(|line| truncate_str(line, width, "").into()).collect()
     }
 
-    fn draw_rates(&self, frame: &mut Frame<'_>, area: Rect) {
-        let columns: [Rect; 3] = Layout::horizontal([Fill(1); 3]).spacing(2).areas(area);
-        for ((name, colour, of), column) in OUTCOMES.into_iter().zip(columns) {
-            let [label, chart] = Layout::vertical([Length(1), Fill(1)]).areas(column);
-            let now = format!(" {}/s", rate(of(&self.report.rates)));
-            frame.render_widget(Line::from_iter([name.fg(colour), now.bold()]), label);
-            let seconds = self.report.history.iter().rev().take(chart.width.into());
-            let line = Sparkline::default().data(seconds.map(|rates| of(rates).ceil() as u64));
-            let line = line.block(Block::new().borders(Borders::BOTTOM));
-            frame.render_widget(line.direction(RenderDirection::RightToLeft).fg(colour), chart);
-        }
+    fn trouble(&self, width: usize) -> Vec<String> {
+        let old = self.failure.iter().map(|why| format!("these figures are old: {why}"));
+        let all = old.chain(self.report.trouble.clone());
+        let lines = all.flat_map(|text| wrap(&printable(&text), width)).take(TROUBLE_LINES_MAX);
+        let lines: Vec<_> = lines.map(|line| style(line).red().to_string()).collect();
+        if lines.is_empty() { vec![style("nothing is wrong").green().to_string()] } else { lines }
+    }
+
+    /// The rate of each outcome above a chart of its last seconds, side by side.
+    fn charts(&self, width: usize) -> Vec<String> {
+        let width = width.saturating_sub(4) / 3;
+        let charts = OUTCOMES.map(|(name, colour, of)| {
+            let now = format!("{}/s", rate(of(&self.report.rates)));
+            let label = format!("{} {}", style(name).fg(colour), style(now).bold());
+            let history = &self.report.history;
+            let seconds = history[history.len().saturating_sub(width)..].iter().map(of);
+            let most = seconds.clone().fold(1.0, f32::max);
+            // A chart is two cells high, which is 16 eighths.
+            let eighths = seconds.map(|rate| (rate / most * 16.0).ceil() as usize);
+            let [upper, lower] = [8, 0].map(|below| {
+                let cells = eighths.clone().map(|all| BARS[all.saturating_sub(below).min(8)]);
+                format!("{:>width$}", String::from_iter(cells))
+            });
+            let [upper, lower, axis] =
+                [upper, lower, "─".repeat(width)].map(|line| style(line).fg(colour).to_string());
+            [pad_str(&label, width, Alignment::Left, Some("")).into(), upper, lower, axis]
+        });
+        (0..4).map(|line| charts.each_ref().map(|chart| &*chart[line]).join("  ")).collect()
+    }
+
+    /// The head of the table, and at most `count` rows, which include the chosen one.
+    fn rows(&mut self, width: usize, count: usize) -> Vec<String> {
+        let table = self.table(self.tab);
+        let mut rows = table.lines();
+        let head = style(rows.next().unwrap_or_default()).dim().to_string();
+        self.row = self.row.min(rows.clone().count().saturating_sub(1));
+        let shown = rows.enumerate().skip((self.row + 1).saturating_sub(count)).take(count);
+        let shown = shown.map(|(index, row)| match index == self.row {
+            true => style(format!("{row:width$}")).reverse().force_styling(true).to_string(),
+            false => row.to_owned(),
+        });
+        core::iter::once(head).chain(shown).collect()
     }
 
     /// Figures come first, so that a narrow terminal cuts only long names.
@@ -173,6 +173,20 @@ impl Screen {
     }
 }
 
+/// Breaks text between words, into lines that are at most this wide if the words allow it.
+fn wrap(text: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split(' ') {
+        match lines.last_mut() {
+            Some(line) if measure_text_width(line) + measure_text_width(word) < width => {
+                line.extend([" ", word]);
+            }
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines
+}
+
 fn headed<const N: usize>(
     head: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
@@ -197,4 +211,26 @@ fn limit(limit: &LimitLoad) -> [String; 6] {
 fn node(node: &NodeRow) -> [String; 8] {
     let [checks, lag, clock, log, free] = node.figures();
     [node.node.to_string(), node.state.clone(), checks, lag, clock, log, free, node.peer.clone()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lines_fill_any_terminal_and_show_the_chosen_row() {
+        let offender =
+            |at| OffenderRow { name: format!("客户 {at} \x1b[2J"), ..Default::default() };
+        let mut screen = Screen { row: 99, ..Screen::default() };
+        screen.report.denied = (0..20).map(offender).collect();
+        screen.report.trouble = vec!["the disk is nearly full; ".repeat(3)];
+        screen.report.history = vec![Rates { allowed: 3.5, ..Rates::default() }; 60];
+        for (width, height) in (0..100).step_by(3).flat_map(|w| (0..40).map(move |h| (w, h))) {
+            let lines = screen.lines(width, height);
+            assert_eq!(lines.len(), height);
+            assert!(lines.iter().all(|line| measure_text_width(line) <= width), "{lines:?}");
+            assert!(!lines.concat().contains("\x1b[2J"), "a subject controls the terminal");
+            assert!(width < 80 || height < 16 || lines.concat().contains("客户 19"), "{lines:?}");
+        }
+    }
 }

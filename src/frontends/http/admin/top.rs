@@ -77,7 +77,7 @@ pub struct LimitLoad {
 }
 
 /// One key of one limit.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct OffenderRow {
     /// Name of the API.
     pub api: String,
