@@ -27,7 +27,7 @@ use std::sync::Arc;
 use common::{Arguments, CONNECTIONS, Cost, Server};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tollkeeper::cli::load::{LoadPlan, Until};
+use tollkeeper::load::{LoadPlan, Until};
 use tollkeeper_protocol::client::tls::Credentials;
 use tollkeeper_protocol::limits::TERSE_BYTES;
 

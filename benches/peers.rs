@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use common::{Arguments, CONNECTIONS, Server};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tollkeeper::cli::load::{LoadPlan, Until};
+use tollkeeper::load::{LoadPlan, Until};
 
 const KEYS: u64 = 100_000;
 /// Stands for the key in a command.

@@ -40,7 +40,7 @@ pub mod config;
 pub mod node;
 
 #[cfg(not(table_model))]
-pub mod cli;
+pub mod load;
 
 #[cfg(all(any(test, fuzzing), not(table_model)))]
 pub mod fuzzing;

@@ -1,7 +1,11 @@
-//! The program `tollkeeper`. All its commands are in `cli`.
+//! The program `tollkeeper`. Its commands are in `cli`; all else is in the library (`lib.rs`).
+
+mod cli;
 
 use std::process::ExitCode;
 
+use tollkeeper::{clock, config, disk, engine, frontends, load, node, policy, tls};
+
 fn main() -> ExitCode {
-    tollkeeper::cli::run()
+    cli::run()
 }

@@ -182,7 +182,7 @@ pub fn load_policy(path: Option<&Path>, seed: &Seed) -> Result<(Policy, String),
 }
 
 /// Reads the files of a policy. Returns their names and texts.
-pub(crate) fn read_policy(path: &Path) -> io::Result<Vec<(String, String)>> {
+pub fn read_policy(path: &Path) -> io::Result<Vec<(String, String)>> {
     let mut paths = vec![path.to_owned()];
     if path.is_dir() {
         paths = std::fs::read_dir(path)?
@@ -208,7 +208,7 @@ pub(crate) fn read_policy(path: &Path) -> io::Result<Vec<(String, String)>> {
 }
 
 /// Reads a file, unless it is larger than a policy may be.
-pub(crate) fn read_text(path: &Path) -> io::Result<String> {
+pub fn read_text(path: &Path) -> io::Result<String> {
     let bytes = std::fs::metadata(path)?.len();
     if bytes > POLICY_BYTES_MAX {
         let message =
@@ -238,7 +238,8 @@ pub fn random_bytes() -> Result<[u8; 16], StartError> {
 ///
 /// # Errors
 /// See [`StartError`].
-pub fn run(config: &Config, restore: Restore, ready: impl FnOnce(&str)) -> Result<(), StartError> {
+// It must not be generic: it would be compiled with its caller, which is not optimized.
+pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), StartError> {
     let secrets = [
         &config.data,
         &config.admin_token_file,
@@ -308,7 +309,7 @@ async fn serve(
     home: Option<(DataDirectory<Directory>, RestoredChanges)>,
     cluster: Option<cluster::Starting>,
     mut shutdown: ShutdownSignals,
-    ready: impl FnOnce(&str),
+    ready: fn(&str),
 ) -> Result<(), StartError> {
     let listen = |frontend, address| move |source| StartError::Listen { frontend, address, source };
 

@@ -13,7 +13,7 @@ use std::{fs, path::Path};
 /// counts. Unit tests must follow this too; `tests/` and `benches/` may import everything.
 const ARROWS: &[(&str, &str)] = &[
     ("src/lib.rs", ""),
-    ("src/main.rs", "cli node"),
+    ("src/main.rs", "cli node frontends load disk policy engine clock config tls"),
     ("src/engine", "engine"),
     ("src/policy", "policy engine"),
     // Text, compiler and runtime import each other one way only. Tests may do otherwise.
@@ -43,7 +43,8 @@ const ARROWS: &[(&str, &str)] = &[
     // Has one line for each fuzz target. What a target checks is in the module that it tests.
     ("src/fuzzing", "fuzzing engine policy disk cluster frontends"),
     // Commands print the HTTP frontend's answers, and inspect files without a server.
-    ("src/cli", "cli node frontends::http disk policy engine clock config tls"),
+    ("src/cli", "cli node frontends::http load disk policy engine clock config tls"),
+    ("src/load.rs", "load tls"),
     // The codec does not know the client.
     (
         "protocol/src",
@@ -78,7 +79,7 @@ const CRATES: &[(&str, &str)] = &[
     ("futures_util", "src/cluster"),
     ("h2", "src/frontends/envoy"),
     // Latencies that people read.
-    ("hdrhistogram", "src/cli src/cluster/counts.rs"),
+    ("hdrhistogram", "src/load.rs src/cluster/counts.rs"),
     ("http_body_util", "src/frontends/http"),
     // Envoy speaks gRPC, which is HTTP/2.
     ("hyper", "src/frontends/http src/frontends/envoy"),
@@ -120,13 +121,17 @@ const CRATES: &[(&str, &str)] = &[
     ("siphasher", "src/engine/sip.rs"),
     ("thiserror", "src/node.rs src/cluster/entry.rs"),
     // All code that waits for a socket or for another thread.
-    ("tokio", "src/frontends src/service src/cluster src/node src/cli src/tls protocol/src/client"),
+    (
+        "tokio",
+        "src/frontends src/service src/cluster src/node src/cli src/load.rs src/tls \
+         protocol/src/client",
+    ),
     ("tokio_rustls", "src/tls protocol/src/client/tls.rs"),
     // The binary frontend, the commands that are its clients, and the node, which has the
     // protocol's defaults. Servers read the same files with certificates as clients.
     (
         "tollkeeper_protocol",
-        "src/frontends/binary src/cli src/node.rs src/fuzzing/codec.rs src/tls/mod.rs",
+        "src/frontends/binary src/cli src/load.rs src/node.rs src/fuzzing/codec.rs src/tls/mod.rs",
     ),
     // Policies, where errors need a position, and the config file.
     ("toml", "src/policy/text/tree.rs src/config/raw.rs"),
@@ -154,7 +159,7 @@ const WORDS: &[(&str, &str, &str, &str)] = &[
         "Instant SystemTime UNIX_EPOCH clock_gettime",
         "src protocol/src",
         // Commands and the client measure times for people. Raft has its own clock.
-        "src/clock/os.rs src/cli protocol/src/client src/cluster/types.rs \
+        "src/clock/os.rs src/cli src/load.rs protocol/src/client src/cluster/types.rs \
          src/cluster/sim/runtime.rs",
         "take the time as an argument; callers get it from `clock::LocalClock`",
     ),
@@ -189,7 +194,7 @@ fn each_broken_rule_is_found() {
         ("src/metrics/cells.rs", "use super::export::X;", "`metrics::export::X`"),
         ("src/frontends/redis/mod.rs", "use super::binary::X;", "`frontends::binary::X`"),
         ("src/other/mod.rs", "use crate::engine::X;", "`engine::X`"),
-        ("src/main.rs", "use tollkeeper::engine::X;", "`engine::X`"),
+        ("src/main.rs", "use tollkeeper::cluster::X;", "`cluster::X`"),
         ("protocol/src/codec.rs", "use crate::client::X;", "`client::X`"),
         ("src/engine/time.rs", "use std::{collections::X, net::Y};", "`std::net::Y`"),
         ("src/engine/quota.rs", "use core::sync::atomic::X;", "`core::sync::atomic::X`"),
@@ -328,7 +333,9 @@ fn is_declared(path: &str, files: &Files) -> bool {
 
 fn dependencies(files: &Files) -> Vec<String> {
     let mut findings = Vec::new();
-    for (manifest, package) in [("Cargo.toml", "src"), ("protocol/Cargo.toml", "protocol")] {
+    let manifests =
+        [("Cargo.toml", "src"), ("src/Cargo.toml", "src"), ("protocol/Cargo.toml", "protocol")];
+    for (manifest, package) in manifests {
         let has_place = |name: &str| {
             let places = CRATES.iter().filter(|(row, _)| *row == name);
             places.flat_map(|(_, places)| places.split(' ')).any(|place| lies_in(place, package))
@@ -339,7 +346,7 @@ fn dependencies(files: &Files) -> Vec<String> {
                 is_inside = text.contains("dependencies");
             }
             let name = text.split(|c| !is_word(c) && c != '-').next().unwrap().replace('-', "_");
-            if is_inside && !name.is_empty() && !has_place(&name) {
+            if is_inside && !matches!(&*name, "" | "tollkeeper_server") && !has_place(&name) {
                 let instead = "give it a row in CRATES of tests/tidy.rs";
                 findings.push(format!("{manifest}:{line}: `{name}` has no place; {instead}"));
             }

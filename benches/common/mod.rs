@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use tollkeeper::cli::load::{self, LoadPlan, LoadReport, LoadTarget, Until};
+use tollkeeper::load::{self, LoadPlan, LoadReport, LoadTarget, Until};
 
 /// Longer than any server takes to start.
 const START_TIME_MAX: Duration = Duration::from_secs(60);

@@ -691,7 +691,8 @@ impl Terse {
     }
 
     /// Appends the terse answer to a request of this op. This is the fast path.
-    #[inline]
+    // Not `inline`: here its copies become plain stores, also in a build without link-time
+    // optimization.
     pub fn encode(&self, request: Op, envelope: Envelope, out: &mut Vec<u8>) {
         let flags = self.to_flags();
         let body = self.to_bytes();

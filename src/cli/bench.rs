@@ -11,7 +11,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
 use super::connection::{TlsArgs, TokenArgs};
-use super::load::{self, LoadPlan, LoadProgress, LoadReport, LoadTarget, Until};
+use crate::load::{self, LoadPlan, LoadProgress, LoadReport, LoadTarget, Until};
 
 /// Sends checks as fast as the server answers them, and prints throughput and latency.
 ///

@@ -48,8 +48,6 @@ mod log;
 
 mod manual;
 
-pub mod load;
-
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -130,7 +128,7 @@ enum CliCommand {
 }
 
 /// Runs the command that the arguments name.
-pub fn run() -> ExitCode {
+pub(crate) fn run() -> ExitCode {
     match Cli::parse().command {
         CliCommand::Serve(serve) => serve.run(),
         CliCommand::Check(check) => check.run(),

@@ -81,6 +81,9 @@ impl RawSettings {
     ///
     /// # Errors
     /// If the text is not valid. The message shows the line.
+    // Its derived code is large and runs once. `inline` leaves it to the program, which is compiled
+    // without optimization.
+    #[inline]
     pub fn parse(name: &str, text: &str) -> Result<Self, ConfigError> {
         toml::from_str(text).map_err(|error| ConfigError(format!("{name}: {error}")))
     }

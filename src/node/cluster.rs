@@ -105,7 +105,7 @@ fn system(what: &'static str) -> impl FnOnce(io::Error) -> StartError {
 pub(super) fn run(
     setup: &Setup<'_>,
     cluster: &ClusterConfig,
-    ready: impl FnOnce(&str),
+    ready: fn(&str),
 ) -> Result<(), StartError> {
     let config = setup.config;
     let Some(data) = &config.data else {

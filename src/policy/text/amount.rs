@@ -184,7 +184,7 @@ pub(crate) fn amount_alone(text: &str, measure: Measure) -> Result<u64, ValueTex
 ///
 /// # Errors
 /// What is wrong with the text, in words.
-pub(crate) fn parse_amount(meter: &str, text: &str) -> Result<u64, String> {
+pub fn parse_amount(meter: &str, text: &str) -> Result<u64, String> {
     amount_alone(text, Measure::of(meter)).map_err(ValueTextError::in_words)
 }
 
@@ -202,7 +202,7 @@ pub(crate) fn read_duration(text: &str) -> Result<Nanos, ValueTextError> {
 ///
 /// # Errors
 /// What is wrong with the text, in words.
-pub(crate) fn parse_duration(text: &str) -> Result<Nanos, String> {
+pub fn parse_duration(text: &str) -> Result<Nanos, String> {
     read_duration(text).map_err(ValueTextError::in_words)
 }
 

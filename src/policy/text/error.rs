@@ -250,7 +250,7 @@ fn line_and_range(text: &str, span: Span) -> (&str, core::ops::Range<usize>) {
 }
 
 /// Asks for the most similar of the candidates, if one is similar enough.
-pub(crate) fn did_you_mean<'a>(
+pub fn did_you_mean<'a>(
     found: &str,
     candidates: impl IntoIterator<Item = &'a str>,
 ) -> Option<String> {

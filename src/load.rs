@@ -159,7 +159,7 @@ fn histogram() -> Histogram<u64> {
 const KEY_DIGITS: usize = 8;
 
 /// The most different keys that these digits can write.
-pub(super) const KEYS_MAX: u64 = 10_u64.pow(KEY_DIGITS as u32);
+pub const KEYS_MAX: u64 = 10_u64.pow(KEY_DIGITS as u32);
 
 struct LoadTally {
     allowed: u64,
