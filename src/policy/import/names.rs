@@ -3,8 +3,9 @@
 use alloc::borrow::Cow;
 
 use crate::policy::maxima::NAME_BYTES_MAX;
-use crate::policy::text::api::{NOT_ATTRIBUTES, is_reserved};
+use crate::policy::text::api::is_reserved;
 use crate::policy::text::keys::is_name;
+use crate::policy::text::matching::NOT_ATTRIBUTES;
 
 /// Names that have another meaning in conditions and keys.
 const KEPT: [&str; 3] = ["class", "route", "endpoint"];

@@ -57,7 +57,7 @@ impl Handle {
             method: &[],
             path: &[],
             endpoint: &[],
-            limits: &self.limits,
+            limits: Some(&self.limits),
             tier: None,
             tier_name: None,
             names_tier: false,

@@ -14,7 +14,8 @@ use crate::policy::text::words::{Mode, WhenUnavailable};
 use super::calendar::CalendarWindow;
 use super::key::{self, KeyPart};
 use super::matcher::Matcher;
-use super::request::Facts;
+use super::request::{Facts, Limits};
+use super::router::BitSet;
 use super::values::Values;
 
 /// One window of a limit, or the whole limit if its kind has no windows.
@@ -83,6 +84,12 @@ pub struct Limit {
     pub(in crate::policy) on: Option<Matcher>,
     /// Which of them it leaves out.
     pub(in crate::policy) except: Matcher,
+}
+
+impl Limits for Box<[Limit]> {
+    fn any_is_for(&self, numbers: &BitSet, facts: &Facts<'_>) -> bool {
+        self.iter().any(|limit| numbers.has(limit.number) && limit.is_for(facts))
+    }
 }
 
 impl Limit {

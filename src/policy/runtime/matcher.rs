@@ -135,9 +135,7 @@ impl Clause {
             Self::Attribute(slot, patterns) => {
                 facts.value(*slot).is_some_and(|value| any(patterns, value))
             }
-            Self::Limits(limits) => {
-                facts.limits.iter().any(|limit| limits.has(limit.number) && limit.is_for(facts))
-            }
+            Self::Limits(limits) => facts.limits.is_some_and(|all| all.any_is_for(limits, facts)),
         }
     }
 }

@@ -1,6 +1,5 @@
 //! One request, and what a handle finds out about it before it looks at limits.
 
-use super::limit::Limit;
 use super::router::BitSet;
 
 /// One request, in the positions that a handle gives to attributes and meters.
@@ -51,7 +50,7 @@ pub(crate) struct Facts<'a> {
     /// needs them.
     pub(crate) endpoint: &'a [u8],
     /// The limits of the handle, for conditions that ask what other limits are for.
-    pub(crate) limits: &'a [Limit],
+    pub(crate) limits: Option<&'a dyn Limits>,
     /// Index of the customer's tier. `None` if the request names no tier, or an unknown one.
     pub(crate) tier: Option<u16>,
     /// Name of that tier.
@@ -64,6 +63,13 @@ pub(crate) struct Facts<'a> {
     pub(crate) account: Option<&'a [u8]>,
 }
 
+/// The limits of a handle, as a condition sees them. Limits contain conditions, so conditions do not
+/// know their type.
+pub(crate) trait Limits {
+    /// Whether a limit with one of these numbers is for the request.
+    fn any_is_for(&self, numbers: &BitSet, facts: &Facts<'_>) -> bool;
+}
+
 impl<'a> Facts<'a> {
     /// The facts of a request of which only the tier is known.
     pub(crate) fn of_tier(tier: Option<u16>) -> Self {
@@ -73,7 +79,7 @@ impl<'a> Facts<'a> {
             method: &[],
             path: &[],
             endpoint: &[],
-            limits: &[],
+            limits: None,
             tier,
             tier_name: None,
             names_tier: tier.is_some(),

@@ -7,7 +7,6 @@ use crate::engine::time::Nanos;
 use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, LIST_ENTRIES_MAX, NESTED_TABLES_MAX};
 
 use super::amount::{self, Measure, ValueTextError};
-use super::api::matches;
 use super::code::ErrorCode;
 use super::document::{LimitText, MatchText};
 use super::error::{Errors, did_you_mean};
@@ -15,6 +14,7 @@ use super::keys::{
     Hints, Keys, check_name, choice, entries, expected_with_help, integer, status, table_or, text,
     texts, too_many,
 };
+use super::matching::matches;
 use super::quota::{self, QuotaContext, QuotaText};
 use super::route::Route;
 use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};

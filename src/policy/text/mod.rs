@@ -10,6 +10,7 @@ pub(crate) mod error;
 pub(crate) mod field;
 pub(crate) mod keys;
 pub(crate) mod limit;
+pub(crate) mod matching;
 pub(crate) mod presets;
 pub(crate) mod quota;
 mod reply;

@@ -1,0 +1,73 @@
+//! Reads which requests a limit or a rule is for.
+
+use crate::policy::maxima::LIST_ENTRIES_MAX;
+
+use super::code::ErrorCode;
+use super::document::MatchText;
+use super::error::Errors;
+use super::keys::{check_name, route, text, texts, too_many, unknown};
+use super::route::Route;
+use super::tree::{Text, TomlNode, TomlTable, TomlValue};
+use super::{attribute_value, warnings};
+
+/// Words in conditions that people write for `class`, `route` and so on. No attribute may be called
+/// so: the condition would load, and never match.
+pub(crate) const NOT_ATTRIBUTES: [&str; 6] =
+    ["classes", "routes", "tiers", "methods", "paths", "limits"];
+
+/// Reads `on`, `except`, `when` or `unless`: one match, or a list of them.
+pub(super) fn matches(node: &TomlNode, errors: &mut Errors) -> Vec<MatchText> {
+    let nodes = match &node.value {
+        TomlValue::List(list) => list.as_slice(),
+        _ => core::slice::from_ref(node),
+    };
+    if nodes.is_empty() {
+        errors.push(ErrorCode::Empty, node.span, "an empty list matches nothing");
+    }
+    too_many("entries", nodes.len(), LIST_ENTRIES_MAX, node.span, errors);
+    let mut found = Vec::new();
+    for node in nodes.iter().take(LIST_ENTRIES_MAX) {
+        if let TomlValue::Table(table) = &node.value {
+            found.push(condition(node, table, errors));
+            continue;
+        }
+        let Some(text) = text(node, errors) else { continue };
+        if Route::is_meant(&text.value) {
+            found.extend(route(text, errors).map(MatchText::Route));
+        } else {
+            found.push(MatchText::Class(text.clone()));
+        }
+    }
+    found
+}
+
+fn condition(node: &TomlNode, table: &TomlTable, errors: &mut Errors) -> MatchText {
+    if table.entries.is_empty() {
+        errors.push(ErrorCode::Empty, node.span, "a condition needs at least one key");
+    }
+    too_many("conditions", table.entries.len(), LIST_ENTRIES_MAX, node.span, errors);
+    let mut all = Vec::new();
+    for entry in table.entries.iter().take(LIST_ENTRIES_MAX) {
+        check_name("attribute", &entry.key, errors);
+        if NOT_ATTRIBUTES.contains(&entry.key.value.as_str()) {
+            let known = ["class", "route", "tier", "method", "path", "limit"];
+            unknown("key", &entry.key, &known, errors);
+        }
+        let values: Vec<Text> = texts(&entry.node, errors).into_iter().cloned().collect();
+        if values.is_empty() {
+            errors.push(
+                ErrorCode::Missing,
+                entry.key.span,
+                "a condition without a value matches nothing",
+            );
+        }
+        too_many("values", values.len(), LIST_ENTRIES_MAX, entry.key.span, errors);
+        let name = entry.key.value.as_str();
+        if !matches!(name, "class" | "route" | "tier") {
+            values.iter().for_each(|value| attribute_value::report(name, value, errors));
+        }
+        warnings::check_condition(&entry.key, &values, errors);
+        all.push((entry.key.clone(), values));
+    }
+    MatchText::All(all)
+}
