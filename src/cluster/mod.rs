@@ -22,9 +22,9 @@
 //! **If the client asked the leader itself**, its connection breaks, and it cannot know whether it
 //! was charged. If its request had an id, it can send it again to any node, and is charged once.
 //!
-//! **No client waits forever.** If no leader takes the proposal within 0.3 s, the client is told
-//! that there is no quorum. If a leader took it, but its entry does not arrive within 3 s, the
-//! client is told that the outcome is unknown.
+//! **No client waits forever.** If no leader takes the proposal within 0.3 s, there is no quorum,
+//! and nothing was charged. If a leader took it, but its entry does not arrive within 3 s, the
+//! outcome is unknown. In both cases `when_unavailable` answers: by default the request passes.
 //!
 //! `node` puts the parts together, and `log_budget` keeps the log from filling the disk.
 //! `membership` adds and removes nodes, `replay` reads the log of a

@@ -9,13 +9,16 @@
 //! | `parse` | bytes to requests |
 //! | `reply` | outcomes to bytes |
 //!
-//! No frontend decides what headers and body a client gets. `Handle::render` in `policy` does.
+//! `Handle::render` in `policy` makes the status, headers and body of an answer. Only forward-auth
+//! adds to them, because proxies need that: see `http/api/forward_auth.rs`.
 //!
-//! To add a frontend, read `redis` first, and then:
+//! To add a frontend, read `authorize` in `http/api/forward_auth.rs` and `redis::open`. Then:
 //!
-//! 0. Add its address to `config` and to `cli/serve.rs`.
-//! 1. Add a [`Protocol`](crate::metrics::cells::Protocol) for its metrics. Add a field to the
-//!    [`Service`](crate::service::Service) that counts its open connections.
+//! 0. Add its address to `cli/serve.rs`, `config/raw.rs` and `config/mod.rs`. Also add it to
+//!    `Config::ports` in `config/network.rs`, which makes sure that no port is open to strangers.
+//! 1. Add a [`Protocol`](crate::metrics::cells::Protocol) for its metrics, and list it in
+//!    `Protocol::ALL`. Add a field to the [`Service`](crate::service::Service) that counts its open
+//!    connections.
 //! 2. Write `open`, which calls `Listener::open`, and call it in `node.rs`. Each thread needs one
 //!    [`SharedDecider`](crate::service::SharedDecider).
 //! 3. For each read of a socket, make a [`Batch::new`](crate::service::Batch::new), and ask
