@@ -57,7 +57,7 @@ targets! {
 /// Runs a target on each input in its folder of the corpus.
 #[cfg(test)]
 fn replay(name: &str, target: fn(&[u8])) {
-    let folder = format!("{}/../fuzz/corpus/{name}", env!("CARGO_MANIFEST_DIR"));
+    let folder = format!("{}/fuzz/corpus/{name}", env!("CARGO_MANIFEST_DIR"));
     let files = std::fs::read_dir(&folder).unwrap_or_else(|error| panic!("{folder}: {error}"));
     let mut inputs = 0;
     for path in files.map(|file| file.unwrap().path()) {

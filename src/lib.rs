@@ -1,5 +1,9 @@
 //! Tollkeeper: a rate-limiter daemon that keeps every published limit, exactly.
-
+//!
+//! **The modules of this crate are no public API.** They are public so that the program, its tests
+//! and its benches can use them, and any version may change them. To ask a server from Rust, use the
+//! crate `tollkeeper-protocol`.
+//!
 #![doc = include_str!("ARCHITECTURE.md")]
 // Fuzz builds include the helpers of unit tests, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]

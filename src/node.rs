@@ -238,7 +238,6 @@ pub fn random_bytes() -> Result<[u8; 16], StartError> {
 ///
 /// # Errors
 /// See [`StartError`].
-// It must not be generic: it would be compiled with its caller, which is not optimized.
 pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), StartError> {
     let secrets = [
         &config.data,

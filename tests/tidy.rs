@@ -333,9 +333,7 @@ fn is_declared(path: &str, files: &Files) -> bool {
 
 fn dependencies(files: &Files) -> Vec<String> {
     let mut findings = Vec::new();
-    let manifests =
-        [("Cargo.toml", "src"), ("src/Cargo.toml", "src"), ("protocol/Cargo.toml", "protocol")];
-    for (manifest, package) in manifests {
+    for (manifest, package) in [("Cargo.toml", "src"), ("protocol/Cargo.toml", "protocol")] {
         let has_place = |name: &str| {
             let places = CRATES.iter().filter(|(row, _)| *row == name);
             places.flat_map(|(_, places)| places.split(' ')).any(|place| lies_in(place, package))
@@ -346,7 +344,7 @@ fn dependencies(files: &Files) -> Vec<String> {
                 is_inside = text.contains("dependencies");
             }
             let name = text.split(|c| !is_word(c) && c != '-').next().unwrap().replace('-', "_");
-            if is_inside && !matches!(&*name, "" | "tollkeeper_server") && !has_place(&name) {
+            if is_inside && !name.is_empty() && !has_place(&name) {
                 let instead = "give it a row in CRATES of tests/tidy.rs";
                 findings.push(format!("{manifest}:{line}: `{name}` has no place; {instead}"));
             }

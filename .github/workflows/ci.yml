@@ -33,7 +33,7 @@ jobs:
           mkdir release && cd release
           ../examples/deploy/debian/build
           tar -czf "tollkeeper-$GITHUB_REF_NAME-linux-x86_64.tar.gz" \
-              -C .. LICENSE-APACHE LICENSE-MIT -C target/dist tollkeeper
+              -C .. LICENSE-APACHE LICENSE-MIT -C target/release tollkeeper
           ../.ci/sbom >tollkeeper.cdx.json
           sha256sum tollkeeper* >SHA256SUMS
       - uses: actions/upload-artifact@v5

@@ -432,6 +432,6 @@ fn a_snapshot_of_version_1_can_always_be_read() {
 #[test]
 #[ignore = "writes the fixture of the test above"]
 fn writes_the_fixture() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/snapshot-1.snap");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/snapshot-1.snap");
     std::fs::write(path, snapshot_of(10)).unwrap();
 }

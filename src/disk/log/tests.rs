@@ -801,7 +801,7 @@ fn fixture() -> (Model, FaultyDisk) {
 fn writes_the_log_fixture() {
     let (_, disk) = fixture();
     for (name, ending) in [(&*segment_name(1), "log"), ("mark", "mark")] {
-        let path = format!("{}/../tests/fixtures/log-1.{ending}", env!("CARGO_MANIFEST_DIR"));
+        let path = format!("{}/tests/fixtures/log-1.{ending}", env!("CARGO_MANIFEST_DIR"));
         std::fs::write(path, disk.read(name).unwrap()).unwrap();
     }
 }

@@ -460,7 +460,7 @@ fn a_change_file_of_version_1_can_always_be_read() {
 #[test]
 #[ignore = "writes the fixture of the test above"]
 fn writes_the_changes_fixture() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/changes-1");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/changes-1");
     std::fs::write(path, fixture()).unwrap();
 }
 
