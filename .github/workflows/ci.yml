@@ -31,7 +31,7 @@ jobs:
         with: {persist-credentials: false}
       - run: |
           mkdir release && cd release
-          ../examples/deploy/debian/build
+          ../deploy/debian/build
           tar -czf "tollkeeper-$GITHUB_REF_NAME-linux-x86_64.tar.gz" \
               -C .. LICENSE-APACHE LICENSE-MIT -C target/release tollkeeper
           ../.ci/sbom >tollkeeper.cdx.json

@@ -3,7 +3,7 @@ image: ""
 imagePullSecrets: []
 
 # The node number of each pod. With [1], one server runs alone. A cluster needs a machine for each
-# pod. Changing this list does not change the members: see ../README.md.
+# pod. Changing this list does not change the members: see docs/deploy.md.
 nodes: [1, 2, 3]
 
 # The text of the policy: --set-file policy=shop.toml. Without it, the built-in example is used. A

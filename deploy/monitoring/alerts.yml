@@ -8,122 +8,122 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Prometheus knows no node. The name of the job must contain "tollkeeper".
-          runbook_url: src/cluster/OPERATING.md#metrics-and-alerts
+          runbook_url: docs/cluster.md#metrics-and-alerts
       - alert: TollkeeperNodeDown
         expr: up{job=~".*tollkeeper.*"} == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} does not answer. Read its log, and start it again."
-          runbook_url: src/cluster/OPERATING.md#something-is-wrong
+          runbook_url: docs/cluster.md#something-is-wrong
       - alert: TollkeeperNoLeader
         expr: sum by (job) (tollkeeper_cluster_leader) == 0
         for: 10s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} has no leader, so it counts nothing."
-          runbook_url: src/cluster/OPERATING.md#when-a-majority-is-lost
+          runbook_url: docs/cluster.md#when-a-majority-is-lost
       - alert: TollkeeperCannotDecide
         expr: tollkeeper_cluster_in_contact == 0
         for: 10s
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot decide. `tollkeeper cluster status` says why."
-          runbook_url: src/cluster/OPERATING.md#something-is-wrong
+          runbook_url: docs/cluster.md#something-is-wrong
       - alert: TollkeeperChecksUndecided
         expr: sum by (job, api) (rate(tollkeeper_checks_total{decision="unavailable"}[2m])) > 0
         for: 3m
         labels: {severity: critical}
         annotations:
           summary: Checks of {{ $labels.api }} get no decision. Look for a lost majority or a full table.
-          runbook_url: src/cluster/OPERATING.md#something-is-wrong
+          runbook_url: docs/cluster.md#something-is-wrong
       - alert: TollkeeperSevereAlarm
         expr: tollkeeper_cluster_alarm{alarm=~"log_full|diverged"} == 1
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has raised the alarm {{ $labels.alarm }}."
-          runbook_url: src/cluster/OPERATING.md#alarms
+          runbook_url: docs/cluster.md#alarms
       - alert: TollkeeperAlarm
         expr: tollkeeper_cluster_alarm{alarm!~"log_full|diverged"} == 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has raised the alarm {{ $labels.alarm }}."
-          runbook_url: src/cluster/OPERATING.md#alarms
+          runbook_url: docs/cluster.md#alarms
       - alert: TollkeeperManyElections
         expr: max by (job) (changes(tollkeeper_cluster_term[10m])) > 3
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} keeps electing leaders. Check the network, the load and the disks."
-          runbook_url: src/cluster/OPERATING.md#status
+          runbook_url: docs/cluster.md#status
       - alert: TollkeeperNodeLags
         expr: max by (job, peer) (tollkeeper_cluster_peer_lag_entries) > 10000
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: Node {{ $labels.peer }} of {{ $labels.job }} does not keep up with the log.
-          runbook_url: src/cluster/OPERATING.md#status
+          runbook_url: docs/cluster.md#status
       - alert: TollkeeperClocksDiffer
         expr: max by (job) (abs(tollkeeper_cluster_peer_clock_offset_seconds)) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: The clocks of {{ $labels.job }} differ by more than a second. Check NTP.
-          runbook_url: src/cluster/OPERATING.md#clocks
+          runbook_url: docs/cluster.md#clocks
       - alert: TollkeeperClockRunsFast
         expr: increase(tollkeeper_cluster_clock_handovers_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: The clock of {{ $labels.instance }} runs fast. Check its hardware.
-          runbook_url: src/cluster/OPERATING.md#clocks
+          runbook_url: docs/cluster.md#clocks
       - alert: TollkeeperTableFillsUp
         expr: sum without (api, limit) (tollkeeper_keys) / tollkeeper_keys_max > 0.7
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: The table of {{ $labels.instance }} is over 70 % full, and one limit may take 80 %. Raise --max-keys.
-          runbook_url: src/policy/LANGUAGE.md#limits
+          runbook_url: docs/policy.md#limits
       - alert: TollkeeperReservationsFillUp
         expr: max by (job) (tollkeeper_reservations_fill_ratio) > 0.7
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Reservations take over 70 % of their room in {{ $labels.job }}. Look for clients that do not settle.
-          runbook_url: src/cluster/OPERATING.md#reservations
+          runbook_url: docs/cluster.md#reservations
       - alert: TollkeeperRedisKeysFillUp
         expr: max by (job) (tollkeeper_redis_bytes / tollkeeper_redis_bytes_max) > 0.7
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Keys of Redis clients take over 70 % of their room in {{ $labels.job }}, and new ones fail from 87.5 %. Raise --resp-max-bytes.
-          runbook_url: src/cluster/OPERATING.md#counters-of-redis-clients
+          runbook_url: docs/cluster.md#counters-of-redis-clients
       - alert: TollkeeperSnapshotFailed
         expr: increase(tollkeeper_snapshots_total{outcome="failed"}[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} could not save its counters. Its log says why."
-          runbook_url: src/cluster/OPERATING.md#full-disk
+          runbook_url: docs/cluster.md#full-disk
       - alert: TollkeeperPolicyRefused
         expr: increase(tollkeeper_policy_reload_total{result="failure"}[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has refused a new policy. `tollkeeper status` says why."
-          runbook_url: src/policy/LANGUAGE.md#errors
+          runbook_url: docs/policy.md#errors
       - alert: TollkeeperNoticesFail
         expr: increase(tollkeeper_notices_total{outcome!="delivered"}[15m]) > 5
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot deliver notices. `tollkeeper top` says why."
-          runbook_url: src/policy/LANGUAGE.md#notices
+          runbook_url: docs/policy.md#notices
       - alert: TollkeeperCertificateExpires
         expr: tollkeeper_certificate_expiration_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.file }} of {{ $labels.instance }} expires within two weeks. Renew it."
-          runbook_url: src/cluster/OPERATING.md#certificates
+          runbook_url: docs/cluster.md#certificates
       - alert: TollkeeperHandshakesFail
         expr: increase(tollkeeper_tls_handshake_failures_total[1h]) > 100
         labels: {severity: warning}
         annotations:
           summary: Many TLS handshakes fail at {{ $labels.instance }}. Its log says why.
-          runbook_url: src/cluster/OPERATING.md#certificates
+          runbook_url: docs/cluster.md#certificates

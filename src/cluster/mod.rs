@@ -30,7 +30,8 @@
 //! `membership` adds and removes nodes, `replay` reads the log of a
 //! node that is down, `backup` begins a cluster from a snapshot, and `sim` tests all of it on a
 //! simulated network, clock and disk.
-//! `OPERATING.md` says how to run a cluster, and `FORMAT.md` how entries are laid out.
+//! `docs/cluster.md` says how to run a cluster, and `docs/formats/cluster.md` how entries are laid
+//! out.
 
 /// `tokio::select!`, which polls its branches in random order. Test builds poll them in the order
 /// of the source, so that a simulation can be repeated from its seed.

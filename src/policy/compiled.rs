@@ -22,8 +22,7 @@ pub struct Source<'a> {
 }
 
 /// The policy that is in force if no other is given: the example `media`.
-pub const BUILT_IN: Source<'static> =
-    Source { name: "media", text: include_str!("../../examples/policies/media.toml") };
+pub const BUILT_IN: Source<'static> = Source { name: "media", text: include_str!("media.toml") };
 
 /// A compiled policy, as flat tables. It may come from several sources.
 #[derive(Debug)]

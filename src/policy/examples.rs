@@ -5,7 +5,7 @@ use super::{Policy, Source, TestReport, render_report};
 use crate::engine::key::Seed;
 
 pub(crate) const EXAMPLES: [Source<'static>; 7] = [
-    Source { name: "media", text: include_str!("../../examples/policies/media.toml") },
+    Source { name: "media", text: include_str!("media.toml") },
     Source { name: "chat", text: include_str!("../../examples/policies/chat.toml") },
     Source { name: "generate", text: include_str!("../../examples/policies/generate.toml") },
     Source { name: "vault", text: include_str!("../../examples/policies/vault.toml") },

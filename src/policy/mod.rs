@@ -16,7 +16,7 @@
 //! and `compile/` may import both, but never the other way round; `tests/tidy.rs` checks it.
 //!
 //! This folder is pure. It reads no file, clock or random number, logs nothing and awaits nothing.
-//! No text, request or decision makes it panic. `LANGUAGE.md` is the reference of the language.
+//! No text, request or decision makes it panic. `docs/policy.md` is the reference of the language.
 
 mod text;
 

@@ -1,7 +1,7 @@
 //! Puts the methods and paths of requests into normal form, in which they are compared with routes.
 //!
 //! Servers read many spellings of one path alike. Somebody who wants to evade a limit tries them,
-//! so they must all become the same path here. `LANGUAGE.md` lists the rules and what they leave
+//! so they must all become the same path here. `docs/policy.md` lists the rules and what they leave
 //! open.
 
 /// The methods that most requests have.
@@ -19,7 +19,8 @@ pub(crate) fn normalize_method(method: &[u8]) -> &[u8] {
     }
 }
 
-/// The normal form of the path in a request's target. `LANGUAGE.md` says what it is, under "Routes".
+/// The normal form of the path in a request's target. `docs/policy.md` says what it is, under
+/// "Routes".
 ///
 /// A path that is normal already is not copied. Any other is written to `scratch`.
 pub(crate) fn normalize<'a>(target: &'a [u8], scratch: &'a mut Vec<u8>) -> &'a [u8] {

@@ -1,5 +1,5 @@
 //! Backups, and clusters that begin again: from a backup, or from the only node that is left. These
-//! tests run the commands of `OPERATING.md`.
+//! tests run the commands of `docs/cluster.md`.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -58,7 +58,7 @@ fn permit(daemon: &Daemon) -> (String, u64) {
     (id, word & ((1 << 56) - 1))
 }
 
-/// Fields in the header of a snapshot, at their offsets in `FORMAT.md`.
+/// Fields in the header of a snapshot, at their offsets in `docs/formats/disk.md`.
 #[derive(Debug)]
 struct Header {
     instance: [u8; 16],

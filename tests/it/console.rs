@@ -1,6 +1,7 @@
 //! The console in a real browser: the tasks that operators come for, at three nodes under load.
 //!
-//! With `TOLLKEEPER_TEST_PICTURES=DIR`, the first test also takes the pictures for the console's README.
+//! With `TOLLKEEPER_TEST_PICTURES=DIR`, the first test also takes the pictures of
+//! `docs/console.md`.
 
 use std::path::Path;
 use std::time::Duration;

@@ -209,7 +209,7 @@ fn the_admin_api_answers_a_peek_like_the_http_frontend() {
 fn the_python_client_agrees_with_the_server() {
     let run = Command::new("python3")
         .args(["-B", "-m", "unittest"])
-        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/clients/python"))
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/python"))
         .env("TOLLKEEPER", env!("CARGO_BIN_EXE_tollkeeper"))
         .output();
     let Ok(run) = run else { return skipped("there is no python3") };

@@ -142,7 +142,7 @@ fn front_with(
     let examples = Path::new(ROOT).join("examples/gateways");
     let own = std::fs::read_dir(examples.join(gateway.folder)).unwrap();
     let files = own.map(|entry| entry.unwrap().path());
-    for file in files.chain(gateway.also.iter().map(|also| examples.join(also))) {
+    for file in files.chain(gateway.also.iter().map(|also| Path::new(ROOT).join(also))) {
         let text = std::fs::read_to_string(&file).unwrap();
         // Replace the fixed addresses of the examples by free ones.
         let text = text
@@ -387,7 +387,7 @@ fn nginx_lua() {
         program: "nginx",
         needs: &["/usr/lib/nginx/modules/ngx_http_lua_module.so"],
         arguments: NGINX,
-        also: &["lua/tollkeeper.lua"],
+        also: &["clients/lua/tollkeeper.lua"],
         has_headers_when_allowed: true,
         applies_when_unavailable: true,
         status_without_server: 200,
@@ -417,7 +417,7 @@ fn haproxy() {
         program: "haproxy",
         needs: &[],
         arguments: &["-f", "haproxy.cfg", "-db"],
-        also: &["lua/tollkeeper.lua"],
+        also: &["clients/lua/tollkeeper.lua"],
         has_headers_when_allowed: true,
         applies_when_unavailable: true,
         status_without_server: 200,

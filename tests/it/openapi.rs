@@ -87,8 +87,7 @@ fn validate(page: &Value, schema: &Value, value: &Value, at: &str) -> Result<(),
 
 #[test]
 fn the_openapi_page_describes_what_the_server_does() {
-    let page: Value =
-        serde_json::from_str(include_str!("../../src/frontends/http/api/openapi.json")).unwrap();
+    let page: Value = serde_json::from_str(include_str!("../../docs/openapi.json")).unwrap();
     let daemon = serve(&["--http-trusted", "127.0.0.1"]);
     let note = |seen: &mut BTreeSet<String>, path: &str, found: &Response| {
         let status = found.status.to_string();

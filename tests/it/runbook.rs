@@ -1,4 +1,4 @@
-//! Runs the commands of `OPERATING.md` as they stand there, with other addresses and paths.
+//! Runs the commands of `docs/cluster.md` as they stand there, with other addresses and paths.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use crate::fleet::{Fleet, SMALL_LOG};
 use crate::support::{Daemon, Output, Starting, command, run, until};
 use crate::traffic::{POLICY, used};
 
-const PAGE: &str = include_str!("../../src/cluster/OPERATING.md");
+const PAGE: &str = include_str!("../../docs/cluster.md");
 
 struct Runbook {
     fleet: Fleet,

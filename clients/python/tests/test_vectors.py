@@ -8,7 +8,7 @@ from tollkeeper import BadAnswer, Code, Inline, Kind, Refused, Retry, State, req
 from tollkeeper.answers import NUMBERS, RENDERED, Lease, Numbers, Receipt, Response
 from tollkeeper.requests import HEADER, Request
 
-VECTORS = Path(__file__).resolve().parents[4] / "protocol/vectors"
+VECTORS = Path(__file__).resolve().parents[3] / "protocol/vectors"
 
 
 def vector(name: str, folder: str = "valid") -> bytes:

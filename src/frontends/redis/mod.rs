@@ -1,5 +1,5 @@
 //! The frontend for Redis clients. They rate limit with redis-cell's command `CL.THROTTLE`, or
-//! check the policy with `TOLL.CHECK`. `RESP.md` beside this file describes all commands for users.
+//! check the policy with `TOLL.CHECK`. `docs/redis-commands.md` describes all commands for users.
 //!
 //! | file | does |
 //! | --- | --- |

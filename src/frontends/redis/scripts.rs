@@ -109,7 +109,7 @@ fn unknown(hash: &str) -> String {
     format!(
         "script {hash} is unknown: Tollkeeper is a rate limiter, and runs only the scripts of known \
          limiters. To add it, or to say the same as a policy, see \
-         examples/gateways/redis/README.md#an-unknown-script"
+         docs/redis-limiters.md#an-unknown-script"
     )
 }
 

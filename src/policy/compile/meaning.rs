@@ -126,7 +126,7 @@ steps = [
     );
 }
 
-/// `LANGUAGE.md` recommends these conditions for servers that read paths in another way.
+/// `docs/policy.md` recommends these conditions for servers that read paths in another way.
 #[test]
 fn a_policy_can_name_paths_that_only_some_servers_read_alike() {
     passes(
@@ -401,7 +401,7 @@ steps = [
     );
 }
 
-/// Every preset sends the headers that `LANGUAGE.md` lists, byte for byte.
+/// Every preset sends the headers that `docs/policy.md` lists, byte for byte.
 #[test]
 fn presets_send_their_headers() {
     let policy = |preset: &str, headers: &str| {

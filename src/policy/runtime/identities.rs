@@ -22,7 +22,7 @@ pub struct Account {
 #[derive(Clone, Copy)]
 pub(crate) struct IdentityHasher(KeySpace);
 
-/// The first byte of each hash. `src/disk/FORMAT.md` describes the rest.
+/// The first byte of each hash. `docs/formats/disk.md` describes the rest.
 const HASH_MARK: u8 = 0xFF;
 
 const HASH_BYTES: usize = 17;

@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn the_reference_lists_every_code() {
-        let reference = include_str!("../LANGUAGE.md");
+        let reference = include_str!("../../../docs/policy.md");
         for code in ErrorCode::ALL {
             assert!(reference.contains(&format!("| `{code}` |")), "{code}");
         }
