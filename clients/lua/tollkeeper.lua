@@ -238,6 +238,8 @@ end
 -- Sends a check or a report on a connection. Returns the answer (to a report just `true`), or nil and
 -- the reason; then whether the connection can still be used.
 function Client:ask(socket, request, api, values, cost)
+  -- The first release has no argument `request`.
+  if type(request) == "string" then return self:ask(socket, CHECK, request, api, values) end
   for _ = 1, 2 do
     local handle, why = self.handles[api]
     if not handle then
