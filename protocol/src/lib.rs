@@ -6,6 +6,9 @@ extern crate alloc;
 #[cfg(feature = "client")]
 extern crate std;
 
+#[macro_use]
+mod old_names;
+
 // In the order in which to read them. The blank lines stop rustfmt from sorting them.
 pub mod limits;
 

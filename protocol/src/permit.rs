@@ -3,6 +3,8 @@
 use core::fmt;
 use core::str::FromStr;
 
+old_names!(permit);
+
 /// The units of concurrency limits that a check holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Permit {

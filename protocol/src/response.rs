@@ -20,6 +20,8 @@ use crate::request::{Form, NO_LIMIT, index_or_none};
 use crate::reservation::{FollowUpAnswer, Receipt};
 use crate::status::{Capabilities, Code, Decision, Kind, Mode, Retry, SlotUse, WhenUnavailable};
 
+old_names!(response);
+
 /// Stands for a duration that does not exist or is not known.
 pub const NO_TIME: u64 = u64::MAX;
 /// Stands for the number of an unlimited limit.

@@ -5,6 +5,8 @@
 
 use core::fmt;
 
+old_names!(status);
+
 /// Declares an enum whose variants have numbers in the protocol.
 macro_rules! wire_numbers {
     (

@@ -172,6 +172,8 @@ type Amounts = Vec<(Cow<'static, str>, u64)>;
 pub struct CheckArgs {
     values: Vec<(SlotRef, Vec<u8>)>,
     costs: Amounts,
+    /// Costs in the order of the meters. They count only if no cost is named.
+    unnamed_costs: Vec<u64>,
     form: Form,
     tied: bool,
     no_forward: bool,
@@ -215,6 +217,8 @@ impl CheckArgs {
         self.form = form;
         self
     }
+
+    old_names!(CheckArgs);
 
     /// Ties a permit to the connection: the server gives it back when the connection closes. That
     /// also happens if the connection is lost and the client connects again.
@@ -299,6 +303,9 @@ impl CheckArgs {
 
     /// The costs in the order of the meters of `description`.
     pub(super) fn costs_for(&self, description: &Description) -> Vec<u64> {
+        if self.costs.is_empty() {
+            return self.unnamed_costs.clone();
+        }
         in_order_of_meters(&self.costs, description, |meter| u64::from(meter == "requests"))
     }
 

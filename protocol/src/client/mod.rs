@@ -28,6 +28,8 @@ pub use options::{Counters, Event, OnEvent, OnUnavailable, Options, ServerInfo};
 pub use reservation::Reservation;
 pub use session::Session;
 
+old_names!(client);
+
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
