@@ -8,7 +8,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Prometheus knows no node. The name of the job must contain "tollkeeper".
-          runbook_url: docs/cluster.md#metrics-and-alerts
+          runbook_url: docs/metrics.md#alerts
       - alert: TollkeeperNodeDown
         expr: up{job=~".*tollkeeper.*"} == 0
         for: 1m
@@ -82,27 +82,27 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The table of {{ $labels.instance }} is over 70 % full, and one limit may take 80 %. Raise --max-keys.
-          runbook_url: docs/policy.md#limits
+          runbook_url: docs/node.md#counters
       - alert: TollkeeperReservationsFillUp
         expr: max by (job) (tollkeeper_reservations_fill_ratio) > 0.7
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Reservations take over 70 % of their room in {{ $labels.job }}. Look for clients that do not settle.
-          runbook_url: docs/cluster.md#reservations
+          runbook_url: docs/node.md#reservations
       - alert: TollkeeperRedisKeysFillUp
         expr: max by (job) (tollkeeper_redis_bytes / tollkeeper_redis_bytes_max) > 0.7
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Keys of Redis clients take over 70 % of their room in {{ $labels.job }}, and new ones fail from 87.5 %. Raise --resp-max-bytes.
-          runbook_url: docs/cluster.md#counters-of-redis-clients
+          runbook_url: docs/node.md#counters-of-redis-clients
       - alert: TollkeeperSnapshotFailed
         expr: increase(tollkeeper_snapshots_total{outcome="failed"}[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} could not save its counters. Its log says why."
-          runbook_url: docs/cluster.md#full-disk
+          runbook_url: docs/node.md#a-full-disk
       - alert: TollkeeperPolicyRefused
         expr: increase(tollkeeper_policy_reload_total{result="failure"}[15m]) > 0
         labels: {severity: warning}
@@ -120,10 +120,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.file }} of {{ $labels.instance }} expires within two weeks. Renew it."
-          runbook_url: docs/cluster.md#certificates
+          runbook_url: docs/node.md#certificates
       - alert: TollkeeperHandshakesFail
         expr: increase(tollkeeper_tls_handshake_failures_total[1h]) > 100
         labels: {severity: warning}
         annotations:
           summary: Many TLS handshakes fail at {{ $labels.instance }}. Its log says why.
-          runbook_url: docs/cluster.md#certificates
+          runbook_url: docs/node.md#certificates

@@ -1,5 +1,5 @@
 //! Backups, and clusters that begin again: from a backup, or from the only node that is left. These
-//! tests run the commands of `docs/cluster.md`.
+//! tests run the commands of `docs/backups.md` and `docs/cluster.md`.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,4 +1,5 @@
-//! Runs the commands of `docs/cluster.md` as they stand there, with other addresses and paths.
+//! Runs the commands of `docs/cluster.md` and `docs/backups.md` as they stand there, with other
+//! addresses and paths.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +7,8 @@ use crate::fleet::{Fleet, SMALL_LOG};
 use crate::support::{Daemon, Output, Starting, command, run, until};
 use crate::traffic::{POLICY, used};
 
-const PAGE: &str = include_str!("../../docs/cluster.md");
+const PAGE: &str =
+    concat!(include_str!("../../docs/cluster.md"), include_str!("../../docs/backups.md"));
 
 struct Runbook {
     fleet: Fleet,
