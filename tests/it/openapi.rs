@@ -1,14 +1,85 @@
 //! Checks that `openapi.json` describes what the server does.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::frontends::serve;
-use crate::http::Response;
+use crate::fleet::Fleet;
+use crate::frontends::{serve, serve_policy};
+use crate::http::{self, Response};
+use crate::support::{Daemon, Directory, eventually, until};
+
+const MEDIA: &str = include_str!("../../examples/policies/media.toml");
+
+const JSON: &str = "content-type: application/json";
+
+/// Fields that answers keep for programs of earlier releases. Only `docs/upgrading.md` names them.
+const OLD_FIELDS: [&str; 1] = ["/v1/cluster/snapshot.snapshot"];
+
+pub(crate) fn page() -> Value {
+    serde_json::from_str(include_str!("../../docs/openapi.json")).unwrap()
+}
+
+/// The method, path and description of each operation of the port `--http` or `--admin`.
+pub(crate) fn operations<'p>(page: &'p Value, port: &str) -> Vec<(String, &'p str, &'p Value)> {
+    let mut found = Vec::new();
+    for (path, item) in page["paths"].as_object().unwrap() {
+        let servers = item.get("servers").unwrap_or(&page["servers"]).as_array().unwrap();
+        if servers.iter().any(|server| server["description"] == port) {
+            let all = item.as_object().unwrap().iter();
+            let all = all.filter(|(key, _)| !["servers", "parameters"].contains(&key.as_str()));
+            found.extend(all.map(|(method, it)| (method.to_uppercase(), path.as_str(), it)));
+        }
+    }
+    found
+}
+
+/// The body of an operation's first example. It is empty if the operation takes none.
+fn example(page: &Value, operation: &Value) -> String {
+    let Some(request) = operation.pointer("/requestBody/content/application~1json") else {
+        return String::new();
+    };
+    let first = || &request["examples"].as_object().unwrap().values().next().unwrap()["value"];
+    let example = request.get("example").unwrap_or_else(first);
+    validate(page, &request["schema"], example, "example").unwrap();
+    example.to_string()
+}
+
+/// Asserts that the page describes the status, the media type and the body of an answer.
+fn assert_described(page: &Value, method: &str, path: &str, found: &Response) {
+    let responses = &page["paths"][path][method.to_lowercase()]["responses"];
+    let statuses = [found.status.to_string(), format!("{}XX", found.status / 100)];
+    let response = statuses.iter().find_map(|status| responses.get(status));
+    let mut response = response.unwrap_or_else(|| panic!("{path} does not list {found:?}"));
+    if let Some(name) = response["$ref"].as_str() {
+        response = page.pointer(&name[1..]).unwrap();
+    }
+    let media = found.header("content-type").unwrap().split(';').next().unwrap();
+    assert!(response["content"][media].is_object(), "{path} does not list {media}");
+    if media == "application/json" {
+        validate(page, &response["content"][media]["schema"], &found.json(), path).unwrap();
+    }
+}
+
+/// Sends a request to an admin port, and asserts that the page describes the answer.
+fn ask(page: &Value, admin: SocketAddr, method: &str, path: &str, body: &str) -> Response {
+    let found = http::ask(admin, method, path, &[JSON], body).unwrap();
+    assert_described(page, method, path, &found);
+    found
+}
+
+/// A node that runs alone, with a data directory and the APIs that the page's examples use.
+fn serve_examples(directory: &Directory) -> Daemon {
+    directory.write("media.toml", MEDIA);
+    directory.write("studio.toml", include_str!("../../examples/policies/studio.toml"));
+    let policy = directory.0.display().to_string();
+    serve_policy(&policy, &["--data", &format!("{policy}/data"), "--http-trusted", "127.0.0.1"])
+}
 
 /// Validates a value against a schema of `openapi.json`. Knows only the keywords that this file
-/// uses; any other fails the test.
+/// uses; any other fails the test. It is stricter than JSON Schema in one way: an object may have
+/// only the fields that its schema describes.
 fn validate(page: &Value, schema: &Value, value: &Value, at: &str) -> Result<(), String> {
     if let Some(name) = schema["$ref"].as_str() {
         let pointer = name.strip_prefix('#').unwrap();
@@ -44,6 +115,7 @@ fn validate(page: &Value, schema: &Value, value: &Value, at: &str) -> Result<(),
         "array" => value.is_array(),
         "string" => value.is_string(),
         "integer" => value.is_i64() || value.is_u64(),
+        "number" => value.is_number(),
         "boolean" => value.is_boolean(),
         "null" => value.is_null(),
         other => panic!("{at}: {other}"),
@@ -67,7 +139,10 @@ fn validate(page: &Value, schema: &Value, value: &Value, at: &str) -> Result<(),
     if let Some(fields) = value.as_object() {
         for (name, value) in fields {
             let schema = match (&schema["properties"][name], &schema["additionalProperties"]) {
-                (Value::Null, Value::Bool(false)) => return Err(format!("{at}: {name} is extra")),
+                _ if OLD_FIELDS.contains(&format!("{at}.{name}").as_str()) => continue,
+                (Value::Null, Value::Null | Value::Bool(false)) => {
+                    return Err(format!("{at}: {name} is extra"));
+                }
                 (Value::Null, other) => other,
                 (known, _) => known,
             };
@@ -87,19 +162,15 @@ fn validate(page: &Value, schema: &Value, value: &Value, at: &str) -> Result<(),
 
 #[test]
 fn the_openapi_page_describes_what_the_server_does() {
-    let page: Value = serde_json::from_str(include_str!("../../docs/openapi.json")).unwrap();
+    let page = page();
     let daemon = serve(&["--http-trusted", "127.0.0.1"]);
     let note = |seen: &mut BTreeSet<String>, path: &str, found: &Response| {
-        let status = found.status.to_string();
-        let response = &page["paths"][path]["post"]["responses"][&status];
-        assert!(response.is_object(), "{path} gave an answer that is not on the page: {found:?}");
-        let schema = &response["content"]["application/json"]["schema"];
-        validate(&page, schema, &found.json(), path).unwrap();
-        seen.insert(status);
+        assert_described(&page, "POST", path, found);
+        seen.insert(found.status.to_string());
     };
-    let json = ["content-type: application/json"];
-    for (path, operations) in page["paths"].as_object().unwrap() {
-        let request = &operations["post"]["requestBody"]["content"]["application/json"];
+    let json = [JSON];
+    for (_, path, operation) in operations(&page, "--http") {
+        let request = &operation["requestBody"]["content"]["application/json"];
         if request.is_null() {
             continue;
         }
@@ -124,7 +195,7 @@ fn the_openapi_page_describes_what_the_server_does() {
         let response = daemon.request("POST", path, &json, &" ".repeat(65_537));
         note(&mut seen, path, &response);
         let documented: BTreeSet<String> =
-            operations["post"]["responses"].as_object().unwrap().keys().cloned().collect();
+            operation["responses"].as_object().unwrap().keys().cloned().collect();
         // The answers to a request that is too slow, and to a client without rights, have their own
         // tests. 503 needs a cluster without a majority.
         let untested = ["401", "403", "408", "503"];
@@ -132,12 +203,130 @@ fn the_openapi_page_describes_what_the_server_does() {
             documented.into_iter().filter(|status| !untested.contains(&status.as_str())).collect();
         assert_eq!(seen, documented, "{path}");
     }
-    // The page has exactly the paths that the server has.
-    let nowhere = daemon.request("GET", "/nowhere", &[], "");
-    assert_eq!(nowhere.status, 404);
-    let paths = nowhere.body.split_once("there are ").unwrap().1.split_once('"').unwrap().0;
-    let served: BTreeSet<String> =
-        paths.split(", ").map(|path| path.replace("API", "{api}")).collect();
-    let documented: BTreeSet<String> = page["paths"].as_object().unwrap().keys().cloned().collect();
-    assert_eq!(served, documented);
+}
+
+#[test]
+fn the_page_describes_the_admin_port_of_a_single_node() {
+    let (page, directory) = (page(), Directory::new("openapi-alone"));
+    let daemon = serve_examples(&directory);
+    // Denials, so that the reports have offenders and a missing attribute.
+    until("a team is denied", || {
+        let costly =
+            r#"{"api":"media","class":"images_post","attributes":{"team":"t1"},"cost":100}"#;
+        http::post(daemon.admin, "/v1/check", costly);
+        ask(&page, daemon.admin, "POST", "/v1/top", "{}").json()["denied"] != json!([])
+    });
+    assert_ne!(daemon.ask(&["check", "media", "POST /v1/images"]).code, 0);
+    for (method, path, operation) in operations(&page, "--admin") {
+        // A backup is not text, and has tests of its own.
+        if path == "/v1/backup" {
+            continue;
+        }
+        let found = ask(&page, daemon.admin, &method, path, &example(&page, operation));
+        let expected = if operation["tags"][0] == "cluster" { 409 } else { 200 };
+        assert_eq!(found.status, expected, "{method} {path}: {found:?}");
+    }
+}
+
+#[test]
+fn the_page_describes_the_routes_of_a_cluster() {
+    let page = page();
+    let mut fleet = Fleet::plan("openapi-cluster", MEDIA, 2);
+    let [first, second] = [0, 1].map(|node| fleet.start(node));
+    let (admin, peers) = (fleet.seats[0].admin, [0, 1].map(|node| fleet.seats[node].peers));
+    let mut answered = BTreeSet::new();
+    // The cluster refuses some requests for a moment, such as during an election.
+    let mut succeed =
+        |fleet: &Fleet, method: &str, path: &'static str, body: &dyn Fn() -> Value| {
+            answered.insert(path);
+            eventually(|| {
+                let node = if fleet.running().is_empty() { 0 } else { fleet.leader() };
+                let found = ask(&page, fleet.seats[node].admin, method, path, &body().to_string());
+                if found.status == 200 { Ok(found.json()) } else { Err(found) }
+            })
+        };
+
+    eventually(|| http::ask(admin, "GET", "/livez", &[], ""));
+    assert_eq!(ask(&page, admin, "GET", "/v1/cluster", "").json()["state"], "waiting");
+    for path in ["/readyz", "/v1/status"] {
+        assert_eq!(ask(&page, admin, "GET", path, "").status, 503);
+    }
+    succeed(&fleet, "POST", "/v1/cluster/init", &|| json!({ "members": { "1": peers[0] } }));
+    fleet.nodes[0] = Some(first.ready());
+    fleet.await_ready();
+    succeed(&fleet, "POST", "/v1/cluster/add", &|| json!({ "node": 2, "peer": peers[1] }));
+    until("the new node votes", || {
+        succeed(&fleet, "POST", "/v1/cluster/promote", &|| json!({ "node": 2 }))["role"] == "voter"
+    });
+    fleet.nodes[1] = Some(second.ready());
+    fleet.await_ready();
+    for path in [
+        "/v1/top",
+        "/v1/cluster/emergency",
+        "/v1/cluster/snapshot",
+        "/v1/cluster/clock",
+        "/v1/policy",
+        "/v1/cluster/transfer",
+    ] {
+        let body = example(&page, &page["paths"][path]["post"]);
+        succeed(&fleet, "POST", path, &|| body.parse().unwrap());
+    }
+    succeed(&fleet, "GET", "/v1/cluster", &|| json!({}));
+    succeed(&fleet, "POST", "/v1/cluster/remove", &|| json!({ "node": 2 - fleet.leader() }));
+
+    for (_, path, operation) in operations(&page, "--admin") {
+        assert!(operation["tags"][0] != "cluster" || answered.contains(path), "{path}");
+    }
+}
+
+/// A principal with only the rights that the page names may use a route. One that lacks any of
+/// them may not, even with all other rights.
+#[test]
+fn the_page_names_the_rights_of_each_route() {
+    const RIGHTS: [&str; 6] = ["check", "peek", "inline", "permits", "adjust", "admin"];
+    let (page, directory) = (page(), Directory::new("openapi-rights"));
+    let daemon = serve_examples(&directory);
+    let root = daemon.admin_command(&["principal", "add", "root", "--rights", "all"]).ok().stdout;
+    let root = directory.write("root.token", &root);
+    let mut tokens = BTreeMap::new();
+    let mut token_with = |rights: &[&str]| {
+        let rights = rights.join(",");
+        let name = rights.replace(',', "-");
+        let add = ["principal", "add", &name, "--rights", &rights, "--token-file", &root];
+        let token = tokens.entry(name.clone());
+        token.or_insert_with(|| daemon.admin_command(&add).ok().stdout.trim().to_owned()).clone()
+    };
+    for (port, address) in [("--http", daemon.serves("http")), ("--admin", daemon.admin)] {
+        for (method, path, operation) in operations(&page, port) {
+            let body = example(&page, operation);
+            let is_let_in = |header: &str| {
+                let path = path.replace("{api}", "media");
+                // A backup is not text, so ask only for its head.
+                let method = if path == "/v1/backup" { "HEAD" } else { &method };
+                let request = format!(
+                    "{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{JSON}\r\n\
+                     {header}\r\ncontent-length: {}\r\n\r\n{body}",
+                    body.len()
+                );
+                !["401", "403"].contains(&&http::send(address, request.as_bytes())[9..12])
+            };
+            let Some(security) = operation["security"][0].as_object() else {
+                assert!(is_let_in("authorization: Bearer of-nobody"), "{path}");
+                continue;
+            };
+            let (scheme, needed) = security.iter().next().unwrap();
+            let header =
+                if scheme == "token" { "authorization: Bearer" } else { "tollkeeper-token:" };
+            let mut may = |rights: &[&str]| is_let_in(&format!("{header} {}", token_with(rights)));
+            let needed = needed.as_array().unwrap().iter().map(|right| right.as_str().unwrap());
+            let needed: Vec<&str> = needed.collect();
+            // A principal has at least one right, and no route needs `inline`.
+            assert!(may(&[&needed[..], &["inline"]].concat()), "{method} {path}");
+            // Only a node that waits to join can create a cluster. Others tell everybody so.
+            for lacking in needed.iter().filter(|_| path != "/v1/cluster/init") {
+                let others: Vec<&str> = RIGHTS.into_iter().filter(|it| it != lacking).collect();
+                assert!(!may(&others), "{method} {path} does not need `{lacking}`");
+            }
+        }
+    }
 }

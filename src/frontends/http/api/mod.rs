@@ -1,5 +1,5 @@
 //! The port for gateways: checks as JSON, and forward-auth for proxies that ask before they pass a
-//! request on. `openapi.json` beside this file describes every path, field and status.
+//! request on. `docs/openapi.json` describes every path, field and status.
 
 mod forward_auth;
 
