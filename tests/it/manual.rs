@@ -1,0 +1,297 @@
+//! Checks the manual against the program: it has every setting, route, metric and alert, it has no
+//! others, and its links lead somewhere.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use tollkeeper::config::{Config, RawSettings};
+
+use crate::fleet::Fleet;
+use crate::frontends::{serve, serve_policy};
+use crate::http;
+use crate::openapi::{operations, page};
+use crate::support::{Directory, command, run};
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+const SETTINGS: &str = include_str!("../../docs/settings.md");
+
+const METRICS: &str = include_str!("../../docs/metrics.md");
+
+type Names = BTreeSet<String>;
+
+#[track_caller]
+fn assert_same(documented: &Names, real: &Names) {
+    assert!(!real.is_empty(), "the test has found nothing in the program");
+    let missing: Vec<_> = real.difference(documented).collect();
+    let extra: Vec<_> = documented.difference(real).collect();
+    assert!(
+        missing.is_empty() && extra.is_empty(),
+        "the manual lacks {missing:#?}, and the program lacks {extra:#?}"
+    );
+}
+
+/// The rows of all tables whose first column has this title. The cells have no backticks.
+fn rows(page: &str, title: &str) -> Vec<Vec<String>> {
+    let tables = page.split("\n\n").filter(|block| block.starts_with(&format!("| {title} |")));
+    let cells = |row: &str| row.split('|').skip(1).map(|it| it.trim().replace('`', "")).collect();
+    tables.flat_map(|table| table.lines().skip(2)).map(cells).collect()
+}
+
+/// Each text between `start` and the next of the characters `ends`.
+fn between<'t>(text: &'t str, start: &str, ends: &[char]) -> Vec<&'t str> {
+    text.split(start).skip(1).filter_map(|rest| rest.split(ends).next()).collect()
+}
+
+fn help(words: &[&str]) -> String {
+    run(command(words).arg("--help")).ok().stdout
+}
+
+/// Each flag in a help text, with its description on one line.
+fn flags(help: &str) -> BTreeMap<String, String> {
+    let flags = help.split("\n  -").flat_map(|part| part.split("\n      --").skip(1));
+    let flag = |text: &str| {
+        let mut words = text.split_whitespace();
+        (format!("--{}", words.next().unwrap()), words.collect::<Vec<_>>().join(" "))
+    };
+    flags.map(flag).collect()
+}
+
+fn variable(description: &str) -> &str {
+    between(description, "[env: ", &['=', ']']).pop().unwrap_or_default()
+}
+
+#[test]
+fn the_manual_has_the_settings_of_serve() {
+    let (rows, flags) = (rows(SETTINGS, "flag"), flags(&help(&["serve"])));
+    let flag = |row: &[String]| row[0].split(' ').next().unwrap().to_owned();
+    assert_same(
+        &rows.iter().map(|row| format!("{} {}", flag(row), row[1])).collect(),
+        &flags.iter().map(|(flag, text)| format!("{flag} {}", variable(text))).collect(),
+    );
+    for row in &rows {
+        let default = between(&flags[&flag(row)], "[default: ", &[']']).pop();
+        // A default that takes words to say may be said in other words.
+        if let Some(default) = default.filter(|default| !default.contains(' ')) {
+            assert_eq!(row[3], default, "the default of {}", row[0]);
+        }
+        assert!(row[2].is_empty() || row[2] == flag(row)[2..].replace('-', "_"), "{row:?}");
+    }
+
+    let error = RawSettings::parse("f.toml", "unknown = 1").unwrap_err().to_string();
+    let keys = error.split_once("expected one of").unwrap().1.split('`').skip(1).step_by(2);
+    assert_same(
+        &rows.iter().map(|row| row[2].clone()).filter(|key| !key.is_empty()).collect(),
+        &keys.map(str::to_owned).collect(),
+    );
+}
+
+#[test]
+fn the_config_file_of_the_manual_is_valid() {
+    let file = RawSettings::parse("f.toml", between(SETTINGS, "```toml", &['`'])[0]).unwrap();
+    assert_eq!(Config::resolve(RawSettings::default(), file).unwrap().keys_max, 1_000_000);
+}
+
+#[test]
+fn the_manual_has_the_variables_of_the_other_commands() {
+    let (mut commands, mut real) = (vec![String::new()], Names::new());
+    while let Some(words) = commands.pop() {
+        let help = help(&words.split_whitespace().collect::<Vec<_>>());
+        let flags = flags(&help).into_iter().filter(|(_, text)| !variable(text).is_empty());
+        real.extend(flags.map(|(flag, text)| format!("{} {flag}", variable(&text))));
+        let list = help.split("\n\n").find(|block| block.starts_with("Commands:"));
+        let names = between(list.unwrap_or_default(), "\n  ", &[' ']).into_iter();
+        let names = names.filter(|name| !["", "help", "serve"].contains(name));
+        commands.extend(names.map(|name| format!("{words} {name}")));
+    }
+    let rows = rows(SETTINGS, "variable");
+    assert_same(&rows.iter().map(|row| format!("{} {}", row[0], row[1])).collect(), &real);
+}
+
+/// The routes of a port. Its 404 lists all paths, and the 405 of a path lists its methods.
+fn routes(address: SocketAddr) -> Names {
+    let (_, message) = http::get(address, "/nowhere").error();
+    let paths = message.split_once("there are ").unwrap().1.split(", ");
+    let mut routes = Names::new();
+    for path in paths {
+        let answer = http::ask(address, "PATCH", &path.replace("{api}", "media"), &[], "").unwrap();
+        // OpenAPI cannot say "every method", so the page has such a route under GET.
+        let methods = answer.header("allow").unwrap_or("GET").split(", ");
+        routes.extend(methods.map(|method| format!("{method} {path}")));
+    }
+    routes
+}
+
+#[test]
+fn the_manual_has_the_routes_of_both_ports() {
+    let (page, daemon) = (page(), serve(&[]));
+    for (port, address) in [("--http", daemon.serves("http")), ("--admin", daemon.admin)] {
+        let documented = operations(&page, port).into_iter();
+        let documented = documented.map(|(method, path, _)| format!("{method} {path}"));
+        assert_same(&documented.collect(), &routes(address));
+    }
+}
+
+/// Each metric that has a value on a page for Prometheus, as `name type label, label`.
+fn metrics(page: &str) -> Names {
+    let (mut found, mut metric) = (Names::new(), "");
+    for line in page.lines().filter(|line| !line.is_empty() && !line.starts_with("# HELP")) {
+        if let Some(name_and_type) = line.strip_prefix("# TYPE ") {
+            metric = name_and_type;
+            continue;
+        }
+        let labels = line.split_once('{').map_or("", |(_, labels)| labels).split("\",");
+        let labels = labels.filter_map(|label| Some(label.split_once('=')?.0));
+        let labels: Vec<&str> = labels.filter(|label| *label != "le").collect();
+        found.insert(format!("{metric} {}", labels.join(", ")));
+    }
+    found
+}
+
+#[test]
+fn the_manual_has_all_metrics_with_their_types_and_labels() {
+    // Some metrics have values only with a rule, certificates, a snapshot, or another node.
+    const POLICY: &str = r#"schema = 1
+        [api.shop]
+        deny = [{ when = { user = "mallory" } }]
+        limit.orders = { per = ["user"], bucket = "1/s" }"#;
+    let directory = Directory::new("manual-metrics");
+    for words in [&["cert", "ca"][..], &["cert", "node", "127.0.0.1"]] {
+        run(command(words).current_dir(&directory.0)).ok();
+    }
+    let [tls, data] = ["node", "data"].map(|name| directory.0.join(name).display().to_string());
+    let policy = directory.write("policy.toml", POLICY);
+    let alone = serve_policy(&policy, &["--tls", &tls, "--data", &data]);
+    alone.admin_command(&["snapshot", "now"]).ok();
+    let fleet = Fleet::begin("manual-metrics-cluster", POLICY, 2, 0);
+    let of_cluster = fleet.until("a node knows its peer", |fleet| {
+        Some(http::get(fleet.seats[0].admin, "/metrics").body).filter(|it| it.contains("{peer="))
+    });
+    let real = &metrics(&http::get(alone.admin, "/metrics").body) | &metrics(&of_cluster);
+    let rows = rows(METRICS, "metric");
+    assert_same(&rows.iter().map(|row| row[..3].join(" ")).collect(), &real);
+
+    // The source has also those that need yet another setup.
+    let source = include_str!("../../src/metrics/export.rs").split("#[cfg(test)]").next().unwrap();
+    let is_name = |text: &&str| {
+        (text.starts_with("tollkeeper_") || text.starts_with("process_")) && !text.contains(' ')
+    };
+    let names = source.split('"').filter(is_name).map(str::to_owned);
+    assert_same(&rows.iter().map(|row| row[0].clone()).collect(), &names.collect());
+}
+
+#[test]
+fn the_manual_has_the_alerts() {
+    let rules = include_str!("../../deploy/monitoring/alerts.yml").split("- alert: ").skip(1);
+    let alert = |rule: &str| {
+        format!("{} {}", rule.lines().next().unwrap(), between(rule, "severity: ", &['}'])[0])
+    };
+    let documented = rows(METRICS, "alert").into_iter().map(|row| row[..2].join(" "));
+    assert_same(&documented.collect(), &rules.map(alert).collect());
+}
+
+/// The text files of the repository, by their paths in it. Leaves out what tools put there.
+fn text_files() -> BTreeMap<String, String> {
+    let (mut folders, mut files) = (vec![Path::new(ROOT).to_owned()], BTreeMap::new());
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
+            let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+            if entry.file_type().unwrap().is_dir() {
+                let is_foreign = name.starts_with('.')
+                    || ["target", "node_modules", "corpus"].contains(&name.as_str())
+                    || ["CACHEDIR.TAG", "pyvenv.cfg"].iter().any(|mark| path.join(mark).exists());
+                folders.extend((!is_foreign).then_some(path));
+            } else if let Ok(text) = fs::read_to_string(&path) {
+                files.insert(path.strip_prefix(ROOT).unwrap().display().to_string(), text);
+            }
+        }
+    }
+    files
+}
+
+/// A Markdown page without its blocks of code.
+fn prose(page: &str) -> String {
+    let mut is_code = false;
+    let is_prose = |line: &&str| {
+        let is_fence = line.trim_start().starts_with("```");
+        is_code ^= is_fence;
+        !is_code && !is_fence
+    };
+    page.lines().filter(is_prose).collect::<Vec<_>>().join("\n")
+}
+
+/// The anchors of a page's headings, as GitHub makes them.
+fn anchors(page: &str) -> Names {
+    let mut anchors = Names::new();
+    for line in prose(page).lines().filter(|line| line.starts_with('#')) {
+        let title = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        let anchor = title.replace(|it: char| !it.is_alphanumeric() && !"-_".contains(it), "");
+        let repeated = (1..).map(|number| format!("{anchor}-{number}"));
+        let free = [anchor.clone()].into_iter().chain(repeated).find(|it| !anchors.contains(it));
+        anchors.extend(free);
+    }
+    anchors
+}
+
+/// The targets of a page's links and images that are in the repository.
+fn links(page: &str) -> Vec<String> {
+    let prose = prose(page);
+    let paragraphs = prose.split("\n\n").map(|it| it.split('`').step_by(2).collect::<String>());
+    let text = paragraphs.collect::<Vec<_>>().join("\n");
+    let defined = text.lines().filter(|line| line.starts_with('['));
+    let defined = defined.flat_map(|line| between(line, "]: ", &[' ']));
+    let all = between(&text, "](", &[')', ' ']).into_iter().chain(defined);
+    all.filter(|target| !target.contains(':')).map(str::to_owned).collect()
+}
+
+/// The pages that a text names by their path, such as `docs/node.md#probes`.
+fn named_pages(text: &str) -> Vec<&str> {
+    let words = text.split(|it: char| !it.is_alphanumeric() && !"/.-_#:".contains(it));
+    let paths = words.filter(|word| !word.contains("://"));
+    let paths =
+        paths.filter_map(|word| Some(word[word.find("docs/")?..].trim_end_matches(['.', ':'])));
+    paths.filter(|path| path.contains(".md")).collect()
+}
+
+/// Whether a link in the file `from` leads to a file, and to a heading if it names one.
+fn leads_somewhere(from: &str, link: &str) -> bool {
+    let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
+    let from = Path::new(ROOT).join(from);
+    let target = if path.is_empty() { from } else { from.with_file_name(path) };
+    if anchor.is_empty() || target.extension().is_none_or(|extension| extension != "md") {
+        return target.exists();
+    }
+    fs::read_to_string(target).is_ok_and(|page| anchors(&page).contains(anchor))
+}
+
+#[test]
+fn every_link_leads_somewhere() {
+    let mut broken = Vec::new();
+    for (file, text) in text_files() {
+        if file.ends_with(".md") {
+            let links = links(&text).into_iter().filter(|link| !leads_somewhere(&file, link));
+            broken.extend(links.map(|link| format!("{file}: {link}")));
+        }
+        if ["src/", "deploy/", "examples/", "docs/"].iter().any(|top| file.starts_with(top)) {
+            let pages = named_pages(&text).into_iter();
+            let pages = pages.filter(|page| !leads_somewhere("README.md", page));
+            broken.extend(pages.map(|page| format!("{file}: {page}")));
+        }
+    }
+    assert!(broken.is_empty(), "these lead nowhere:\n{}", broken.join("\n"));
+}
+
+#[test]
+fn the_check_of_links_finds_broken_ones() {
+    let page = "# A `b`: c\n[one\ntwo](x.md#y) `[no](code)` [web](https://example.com)\n\
+                ```\n# no\n[no](code)\n```\n## A b c\n[three]: z.md";
+    assert_eq!(links(page), ["x.md#y", "z.md"]);
+    assert_eq!(anchors(page), ["a-b-c", "a-b-c-1"].map(str::to_owned).into());
+    assert_eq!(named_pages("see `docs/a.md#b`, or docs/c.md."), ["docs/a.md#b", "docs/c.md"]);
+    assert!(leads_somewhere("docs/cluster.md", "node.md#probes"));
+    for link in ["nowhere.md", "node.md#nowhere", "#probes", "docs/node.md"] {
+        assert!(!leads_somewhere("docs/cluster.md", link), "{link}");
+    }
+}
