@@ -6,11 +6,11 @@
 macro_rules! old_names {
     (permit) => {
         #[doc(hidden)]
-        pub use self::ParseIdError as PermitIdError;
+        pub use ParseIdError as PermitIdError;
     };
     (response) => {
         #[doc(hidden)]
-        pub use self::{
+        pub use {
             PrepareAnswer as Prepared, Provenance as Witness,
             encode_prepare_answer as encode_prepared,
         };
