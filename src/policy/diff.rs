@@ -233,12 +233,7 @@ fn users_of_classes<'a>(entries: &'a [PageEntry<'_>]) -> HashMap<&'a str, Vec<St
 
 /// What happens to the counters of a limit that had the windows `old`, and has the windows `new`.
 fn fate(old: &[&Limit], new: &[&Limit]) -> Option<CounterFate> {
-    let has_counters_of = |new: &Limit, old: &Limit| {
-        old.kind() == new.kind()
-            && old.window_identity == new.window_identity
-            && old.per_names == new.per_names
-    };
-    let is_fresh = |new: &&&Limit| !old.iter().any(|old| has_counters_of(new, old));
+    let is_fresh = |new: &&&Limit| !old.iter().any(|old| new.has_counters_of(old));
     let fresh: Vec<&&Limit> = new.iter().filter(is_fresh).collect();
     match new.first() {
         None => (!old.is_empty()).then_some(CounterFate::Gone),

@@ -37,6 +37,7 @@ mod numbers;
 mod operator_change;
 mod page;
 mod principals;
+mod window_change;
 
 // Shared by all of the above.
 mod datetime;
@@ -52,6 +53,8 @@ mod examples;
 pub(crate) mod fuzz;
 #[cfg(test)]
 mod mistakes;
+#[cfg(test)]
+mod old_names;
 #[cfg(test)]
 mod testing;
 
@@ -88,3 +91,4 @@ pub use text::code::ErrorCode;
 pub use text::error::{LoadError, LoadErrors, did_you_mean};
 pub(crate) use text::quota::format_quota;
 pub use text::words::{Mode, RuleEffect, WhenUnavailable};
+pub use window_change::WindowChange;

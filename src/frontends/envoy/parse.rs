@@ -18,7 +18,7 @@ use crate::engine::charge::Amend;
 use crate::engine::hex;
 use crate::engine::permit::PermitId;
 use crate::engine::quota::UNITS_MAX;
-use crate::policy::import::{api_name, attribute_name};
+use crate::policy::import::{api_name, attribute_name, is_old_attribute_name};
 use crate::policy::{Handle, Limit, Policy, Request, RequestPart};
 use crate::service::StatedRate;
 
@@ -211,6 +211,8 @@ impl<'a> Entries<'a> {
     /// The value of an attribute.
     fn value(&self, name: &str) -> Option<&'a [u8]> {
         let entry = self.list.iter().find(|(known, ..)| known == name);
+        let by_key = || self.list.iter().find(|(_, key, _)| is_old_attribute_name(name, key));
+        let entry = entry.or_else(by_key);
         entry.filter(|(_, key, _)| !is_reserved(key)).map(|(.., value)| *value)
     }
 

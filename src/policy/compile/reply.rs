@@ -347,7 +347,8 @@ fn denial_templates(
         found.map(|(_, index)| *index)
     };
     let other = keys.iter().find(|(key, _)| key.is_none()).map(|(_, index)| *index);
-    let never = find(NEVER);
+    // If a limit is called `never`, the key is that limit's.
+    let never = find(NEVER).filter(|_| !names.has_limit(NEVER));
     let own = |limit: &NamedLimit<'_>| {
         let NamedLimit { name, window, .. } = limit;
         let windowed = (!window.is_empty()).then(|| find(&format!("{name}.{window}"))).flatten();

@@ -47,6 +47,13 @@ pub(crate) struct Names<'a> {
     pub(crate) has_tiers: bool,
 }
 
+impl Names<'_> {
+    /// Whether a limit has this name.
+    pub(crate) fn has_limit(&self, name: &str) -> bool {
+        self.limits.iter().any(|limit| limit.name == name)
+    }
+}
+
 impl Template {
     /// Reads a text that headers and bodies may show. Its value is cut to [`TEXT_BYTES_MAX`] bytes.
     pub(crate) fn text(text: &Text, names: &mut Names<'_>, errors: &mut Errors) -> Option<Self> {
@@ -257,8 +264,10 @@ fn resolve(inner: &str, names: &mut Names<'_>) -> Result<Placeholder, Problem> {
     match parts.as_slice() {
         ["retry_after"] => Ok(Placeholder::RetryAfter(Form::Seconds)),
         ["binding", field] => Ok(Placeholder::Limit(ShownLimit::Binding, figure(field)?)),
-        ["from", field] => Ok(Placeholder::Limit(shown_from(None, names)?, figure(field)?)),
-        ["from", role, field] => {
+        ["from", field] if !names.has_limit("from") => {
+            Ok(Placeholder::Limit(shown_from(None, names)?, figure(field)?))
+        }
+        ["from", role, field] if !names.has_limit("from") => {
             Ok(Placeholder::Limit(shown_from(Some(role), names)?, figure(field)?))
         }
         ["attr", name] => attribute(name, names),

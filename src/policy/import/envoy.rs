@@ -14,7 +14,7 @@ use super::{Imported, Note};
 use crate::policy::maxima::{HANDLE_LIMITS_MAX, POLICY_BYTES_MAX, RULES_MAX};
 use crate::policy::text::attribute_value;
 use crate::policy::text::keys::is_name;
-use crate::policy::text::limit::NOT_FOR_LIMITS;
+use crate::policy::text::limit::{HIDDEN_BY_LIMITS, NOT_FOR_LIMITS};
 
 /// Keys that have another meaning for the Envoy frontend, or in policies.
 const KEPT: [&str; 7] = ["limit", "permit", "settle", "report", "tier", "account", "descriptor"];
@@ -446,7 +446,7 @@ impl Rule {
         });
         let mut name = attribute_name(&text, 0).into_owned();
         name.truncate(NAME_BYTES);
-        if NOT_FOR_LIMITS.contains(&&*name) {
+        if NOT_FOR_LIMITS.contains(&&*name) || HIDDEN_BY_LIMITS.contains(&&*name) {
             name.push('_');
         }
         let free = |name: &String| !taken.contains(name);

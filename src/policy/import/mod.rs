@@ -10,7 +10,7 @@ mod envoy;
 use core::fmt;
 
 pub use envoy::{Overrun, envoy};
-pub use names::{api_name, attribute_name};
+pub use names::{api_name, attribute_name, is_old_attribute_name};
 
 /// An imported policy.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -27,6 +27,11 @@ pub fn attribute_name(key: &str, earlier: usize) -> Cow<'_, str> {
     Cow::Owned(valid_name(key, NAME_BYTES_MAX - number.len()) + &number)
 }
 
+/// Whether a policy of release 4ba7ea8 reads this key by this name: `tiers`, and not `tiers_`.
+pub fn is_old_attribute_name(name: &str, key: &str) -> bool {
+    name == key && NOT_ATTRIBUTES.contains(&key)
+}
+
 /// The API for an Envoy domain, by the same rules. Gateways make up domains such as
 /// `default/gateway/http`, and their users cannot change them.
 pub fn api_name(domain: &str) -> String {

@@ -98,6 +98,13 @@ impl Limit {
         self.quota.kind()
     }
 
+    /// Whether it goes on with the counters of a limit that had its name in an earlier policy.
+    pub(in crate::policy) fn has_counters_of(&self, old: &Self) -> bool {
+        old.kind() == self.kind()
+            && old.window_identity == self.window_identity
+            && old.per_names == self.per_names
+    }
+
     /// Whether a check is charged even if its cost does not fit.
     pub fn makes_debt(&self) -> bool {
         self.charge_on == ChargeOn::Debt

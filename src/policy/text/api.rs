@@ -27,7 +27,7 @@ const HINTS: Hints = Hints {
     others: None,
 };
 
-/// The keys of an API. No API may be called so: then somebody has left out its name.
+/// The keys of an API.
 const SETTINGS: [&str; 11] = [
     "tiers",
     "tier_default",
@@ -42,9 +42,18 @@ const SETTINGS: [&str; 11] = [
     "denied",
 ];
 
-/// Whether an API cannot have this name, although it is a valid one.
+/// Whether a name has another meaning, so that an imported API does not get it.
 pub(crate) fn is_reserved(name: &str) -> bool {
     name == INLINE || SETTINGS.contains(&name)
+}
+
+/// Whether an entry such as `[api.limit]` is a setting whose API was left out. It is an API of that
+/// name if it is empty or has a key of an API.
+fn lacks_api(entry: &TomlEntry) -> bool {
+    let is_setting = |entry: &TomlEntry| SETTINGS.contains(&entry.key.value.as_str());
+    let is_api = matches!(&entry.node.value, TomlValue::Table(table)
+        if table.entries.is_empty() || table.entries.iter().any(is_setting));
+    is_setting(entry) && !is_api
 }
 
 pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
@@ -53,7 +62,7 @@ pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
         let message = format!("`{INLINE}` is the name of limits that callers bring themselves");
         errors.push(ErrorCode::ReservedName, entry.key.span, message);
     }
-    if SETTINGS.contains(&entry.key.value.as_str()) {
+    if lacks_api(entry) {
         let message = format!("`{}` is a setting of an API, and not its name", entry.key.value);
         let help = format!("give the API a name, as in `[api.shop.{}]`", entry.key.value);
         errors.push_with_help(ErrorCode::ReservedName, entry.key.span, message, help);

@@ -1,0 +1,67 @@
+//! Tests that policies may use the names that release 4ba7ea8 allowed.
+
+use super::testing::{compile_text, errors_of};
+
+/// Runs the one test of a policy.
+fn passes(text: &str) {
+    let report = compile_text(text).run_tests();
+    assert!(report.tests.len() == 1 && report.failed() == 0, "{}", super::render_report(&report));
+}
+
+#[test]
+fn an_api_may_be_called_like_each_of_its_keys() {
+    let names = "tiers tier_default subject log_attrs class deny bypass limit headers text denied";
+    for name in names.split(' ') {
+        passes(&format!(
+            "schema = 1
+            [api.{name}.limit]
+            l = {{ fixed = '1/min' }}
+            [[test]]
+            api = '{name}'
+            steps = [{{ send = 'GET /', expect = 'allow' }}, {{ send = 'GET /', expect = 'deny l' }}]"
+        ));
+        assert!(errors_of(&format!("schema = 1\n[api.{name}]")).is_empty());
+        let found = errors_of(&format!("schema = 1\n[api.{name}]\norders = 1"));
+        assert_eq!(found, [format!("`{name}` is a setting of an API, and not its name")]);
+    }
+}
+
+/// The text for `never` must not become that of rules, caps and costs that can never fit.
+#[test]
+fn the_text_of_a_limit_called_never_is_only_for_that_limit() {
+    passes(
+        r#"schema = 1
+        [api.a]
+        deny = [{ when = '/closed' }]
+        limit.never = { on = '/never', fixed = '1/min' }
+        limit.size = { on = '/size', cap = 1 }
+        limit.other = { on = '/other', fixed = '1/min' }
+        denied.body = { never = '"own {never.limit}"', '*' = '"all"' }
+        [[test]]
+        api = 'a'
+        steps = [
+          { send = 'GET /never', expect = 'allow' },
+          { send = 'GET /never', expect = 'deny never', body = '"own 1"' },
+          { send = 'GET /never', cost = 2, expect = 'deny never', body = '"own 1"' },
+          { send = 'GET /size', cost = 2, expect = 'deny size', body = '"all"' },
+          { send = 'GET /other', cost = 2, expect = 'deny other', body = '"all"' },
+          { send = 'GET /closed', status = 403, body = '"all"' },
+        ]"#,
+    );
+}
+
+#[test]
+fn placeholders_show_a_limit_called_from_and_not_the_limit_of_the_preset() {
+    for (rates, shown) in [("5/min", "from"), ("5/min, 9/day", "from.minute")] {
+        passes(&format!(
+            "schema = 1
+            [api.a]
+            limit.from = {{ fixed = '{rates}' }}
+            limit.other = {{ fixed = '70/min' }}
+            headers = {{ preset = 'x-ratelimit', from = 'other', always.X-From = '{{{shown}.limit}}' }}
+            [[test]]
+            api = 'a'
+            steps = [{{ send = 'GET /', headers = {{ X-From = '5', X-RateLimit-Limit = '70' }} }}]"
+        ));
+    }
+}

@@ -1,0 +1,102 @@
+//! What an edit does to one window of a limit, in the words of release 4ba7ea8. Programs read them
+//! in `policy diff --json`.
+
+use crate::engine::kinds::UNLIMITED;
+use crate::engine::quota::Quota;
+
+use super::compiled::Policy;
+use super::diff::Change;
+use super::page::PageSection;
+use super::runtime::limit::Limit;
+
+/// What becomes of the counters of one window.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WindowChange {
+    /// Name of the window; empty for kinds that have none.
+    pub window: String,
+    /// Whether its counters keep their usage.
+    pub survives: bool,
+    /// If they do, what is different.
+    pub changed: Vec<String>,
+    /// If they start anew although both policies have the window, why.
+    pub why: Option<String>,
+}
+
+impl WindowChange {
+    /// The window that a change affects most: one whose counters start anew, then one that is new or
+    /// gone, then one with other numbers. `None` if the change is not that of a limit.
+    pub fn of(change: &Change, old: &Policy, new: &Policy) -> Option<Self> {
+        if change.what != PageSection::Limit.name() {
+            return None;
+        }
+        let (before, after) = (windows(old, change), windows(new, change));
+        let is_gone = |old: &&&Limit| after.iter().all(|new| new.window != old.window);
+        let gone = before.iter().filter(is_gone).map(|limit| Self::without_usage(limit, None));
+        let all = after.iter().map(|limit| Self::new(&before, limit)).chain(gone);
+        let most = all.min_by_key(|it| (it.why.is_none(), it.survives, it.changed.is_empty()));
+        Some(most.unwrap_or_default())
+    }
+
+    fn new(before: &[&Limit], new: &Limit) -> Self {
+        match before.iter().find(|old| new.has_counters_of(old)) {
+            Some(old) => Self {
+                survives: true,
+                changed: changed(old, new),
+                ..Self::without_usage(new, None)
+            },
+            None => Self::without_usage(new, why(before, new)),
+        }
+    }
+
+    fn without_usage(limit: &Limit, why: Option<String>) -> Self {
+        Self { window: limit.window.to_string(), why, ..Self::default() }
+    }
+}
+
+fn windows<'p>(policy: &'p Policy, change: &Change) -> Vec<&'p Limit> {
+    let limits = policy.handle_of(&change.api, None).into_iter().flat_map(|api| api.limits());
+    limits.filter(|limit| *limit.name == change.name).collect()
+}
+
+/// Why a window has other counters. `None` if it is new.
+fn why(before: &[&Limit], new: &Limit) -> Option<String> {
+    let old = before.first()?;
+    if old.kind() != new.kind() {
+        return Some(format!("the kind was {}, and is {}", old.kind().name(), new.kind().name()));
+    }
+    if old.per_names != new.per_names {
+        let per = |limit: &Limit| match &*limit.per_names {
+            [] => "nothing".to_owned(),
+            names => names.join(", "),
+        };
+        return Some(format!("it was per {}, and is per {}", per(old), per(new)));
+    }
+    let old = before.iter().find(|old| old.window == new.window)?;
+    Some(format!("the window was {}, and is {}", old.window_identity, new.window_identity))
+}
+
+fn changed(old: &Limit, new: &Limit) -> Vec<String> {
+    let mut found = Vec::new();
+    let (was, is) = (numbers(old), numbers(new));
+    if was != is {
+        found.push(format!("{was} becomes {is}"));
+    } else if old.quotas.all() != new.quotas.all() {
+        found.push("the rate is another".to_owned());
+    }
+    if old.mode != new.mode {
+        found.push(format!("{} becomes {}", old.mode.name(), new.mode.name()));
+    }
+    if old.status != new.status {
+        found.push(format!("status {} becomes {}", old.status, new.status));
+    }
+    found
+}
+
+/// The units of a window, for each entry of its tables.
+fn numbers(limit: &Limit) -> String {
+    let number = |quota: &Quota| match quota.limit() {
+        UNLIMITED => "unlimited".to_owned(),
+        units => units.to_string(),
+    };
+    limit.quotas.all().iter().flatten().map(number).collect::<Vec<_>>().join(" | ")
+}
