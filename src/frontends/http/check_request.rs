@@ -6,6 +6,7 @@ use crate::engine::quota::UNITS_MAX;
 use crate::policy::{HASH, Handle, Policy, Request, SlotUse, parse_hash};
 
 use super::json::{Fields, excerpt, wrong_field};
+use super::old_names;
 use super::response::HttpError;
 
 /// The fields of a check.
@@ -59,7 +60,8 @@ impl CheckRequest {
         Self::from_fields(Fields::parse(body)?)
     }
 
-    pub(super) fn from_fields(fields: Fields) -> Result<Self, HttpError> {
+    pub(super) fn from_fields(mut fields: Fields) -> Result<Self, HttpError> {
+        old_names::rename_costs(&mut fields)?;
         let mut fields = fields.only(&FIELDS)?;
         Ok(Self {
             api: fields.take_needed_text("api")?,

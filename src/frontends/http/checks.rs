@@ -14,6 +14,7 @@ use crate::service::{Batch, Intent, ItemOutcome, SharedDecider};
 
 use super::check_request::CheckRequest;
 use super::json::{Fields, excerpt, wrong_field};
+use super::old_names;
 use super::report::CheckReport;
 use super::response::{HttpError, HttpResult, respond_json};
 use super::router::HttpRequest;
@@ -140,6 +141,7 @@ pub(super) async fn amend(mut batch: Batch, handle: &Handle, items: &[usize]) ->
 /// all limits of the request, or for the one that `limit` names.
 pub(super) async fn adjust<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
     let mut fields = Fields::parse(&request.body)?;
+    old_names::rename_units(&mut fields)?;
     let name = fields.take_text("limit")?;
     let by = fields.take("by").unwrap_or_default();
     let change = match by.as_i64().filter(|units| units.unsigned_abs() <= UNITS_MAX) {

@@ -11,6 +11,7 @@
 //! | `hosts` | refuses requests that a web page may have sent. Pure |
 //! | `response` | writes answers and errors |
 //! | `check_request`, `json` | read a check from JSON. Pure |
+//! | `old_names` | accepts the routes and fields of release 4ba7ea8. Pure |
 //! | `checks` | has checks, adjustments and releases decided |
 //! | `report` | writes the answer to a check as JSON |
 //! | `words` | writes durations, sizes and counts for people. Pure |
@@ -34,6 +35,8 @@ mod response;
 mod check_request;
 
 mod json;
+
+mod old_names;
 
 mod checks;
 

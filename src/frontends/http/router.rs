@@ -25,6 +25,7 @@ use crate::service::{Author, Changed, Service, ShownToken};
 use super::connection::Maxima;
 use super::hosts::{Hosts, host_of};
 use super::json::excerpt;
+use super::old_names;
 use super::response::{HttpError, HttpResponse, HttpResult};
 
 /// The most bytes of a request's body, unless its route allows more.
@@ -241,7 +242,7 @@ where
 {
     let (head, body) = request.into_parts();
     let host = host_of(&head)?;
-    let route = find(P::ROUTES, head.method.as_str(), head.uri.path())?;
+    let route = find(P::ROUTES, head.method.as_str(), old_names::path(head.uri.path()))?;
     if route.refuses_pages() {
         port.hosts().check(host, &head.headers)?;
     }

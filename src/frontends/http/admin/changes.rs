@@ -13,6 +13,7 @@ use crate::engine::table::Stamp;
 use crate::engine::time::UtcTime;
 use crate::frontends::http::checks;
 use crate::frontends::http::json::{Fields, excerpt};
+use crate::frontends::http::old_names;
 use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::maxima::{REASON_BYTES_MAX, VALUE_BYTES_MAX};
@@ -185,11 +186,13 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
 
 /// Lists identities, sorted, and how many there are. `?api=` and `?attribute=` select some of them.
 pub(super) async fn list_identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let [api, attribute] = ["api", "attribute"].map(|name| request.parameter(name));
+    let [api, attribute, value] = ["api", "attribute", "value"].map(|name| request.parameter(name));
     let is = |wanted: &Option<Vec<u8>>, found: &[u8]| wanted.as_ref().is_none_or(|it| it == found);
     let loaded = port.service.policy.load();
     let identities = loaded.identities.iter().filter(|identity| {
-        is(&api, identity.api.as_bytes()) && is(&attribute, identity.attribute.as_bytes())
+        is(&api, identity.api.as_bytes())
+            && is(&attribute, identity.attribute.as_bytes())
+            && value.as_ref().is_none_or(|it| old_names::has_value(identity, it, &loaded.policy))
     });
     let mut found: Vec<&Identity> = identities.collect();
     found.sort_unstable_by_key(|identity| (&identity.api, &identity.attribute, &identity.value));
@@ -263,7 +266,8 @@ pub(super) async fn apply_change(
     // The change is in force, even if the client leaves now or the disk is full.
     request.log(&port.service, what, before, after);
     kept.await?;
-    Ok(respond_made(made))
+    let old = old_names::answer(request.head.uri.path(), &made);
+    Ok(old.map_or_else(|| respond_made(made), |answer| respond_json(&answer)))
 }
 
 /// What a change leads to that the cluster has not answered: it may be in force or not.

@@ -8,7 +8,8 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::engine::group::Undecided;
-use crate::frontends::http::json::excerpt;
+use crate::frontends::http::json::{Fields, excerpt};
+use crate::frontends::http::old_names;
 use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::{
@@ -34,9 +35,11 @@ pub(super) fn refused(message: String) -> HttpError {
 
 /// Reads a body's fields.
 pub(super) fn parse<T: for<'a> Deserialize<'a>>(request: &HttpRequest) -> Result<T, HttpError> {
-    serde_json::from_slice(&request.body).map_err(|error| {
-        HttpError::bad_request("BAD_REQUEST", format!("the body does not fit: {error}"))
-    })
+    serde_json::from_slice(&request.body).map_err(|error| does_not_fit(&error))
+}
+
+fn does_not_fit(error: &serde_json::Error) -> HttpError {
+    HttpError::bad_request("BAD_REQUEST", format!("the body does not fit: {error}"))
 }
 
 pub(super) async fn status(port: &AdminPort, _: HttpRequest) -> HttpResult {
@@ -63,6 +66,14 @@ struct Node {
     node: u64,
 }
 
+impl Node {
+    fn parse(request: &HttpRequest) -> Result<Self, HttpError> {
+        let mut fields = Fields::parse(&request.body)?;
+        old_names::drop_peer(&mut fields);
+        serde_json::from_value(fields.0.into()).map_err(|error| does_not_fit(&error))
+    }
+}
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Transfer {
@@ -84,7 +95,7 @@ pub(super) async fn add(port: &AdminPort, request: HttpRequest) -> HttpResult {
 }
 
 pub(super) async fn promote(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let Node { node } = parse(&request)?;
+    let Node { node } = Node::parse(&request)?;
     let role = match cluster_control(port)?.promote(node).await.map_err(refused)? {
         Promotion::Votes => {
             log_member(port, &request, node, "learner", "voter".to_owned());
@@ -98,7 +109,7 @@ pub(super) async fn promote(port: &AdminPort, request: HttpRequest) -> HttpResul
 }
 
 pub(super) async fn remove(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let Node { node } = parse(&request)?;
+    let Node { node } = Node::parse(&request)?;
     cluster_control(port)?.remove(node).await.map_err(refused)?;
     log_member(port, &request, node, "member", "none".to_owned());
     Ok(respond_json(&json!({ "removed": node })))
@@ -121,9 +132,8 @@ pub(super) async fn snapshot(port: &AdminPort, _: HttpRequest) -> HttpResult {
     let cluster = cluster_control(port)?;
     let before = cluster.figures().log_bytes;
     cluster.snapshot().await.map_err(refused)?;
-    Ok(respond_json(
-        &json!({ "log_bytes_before": before, "log_bytes": cluster.figures().log_bytes }),
-    ))
+    let answer = json!({ "log_bytes_before": before, "log_bytes": cluster.figures().log_bytes });
+    Ok(respond_json(&old_names::with_snapshot(answer)))
 }
 
 pub(super) async fn repair_clock(port: &AdminPort, request: HttpRequest) -> HttpResult {
