@@ -48,6 +48,8 @@ mod log;
 
 mod manual;
 
+mod old_names;
+
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -129,8 +131,13 @@ enum CliCommand {
 
 /// Runs the command that the arguments name.
 pub(crate) fn run() -> ExitCode {
-    match Cli::parse().command {
-        CliCommand::Serve(serve) => serve.run(),
+    let mut arguments = std::env::args_os().collect();
+    let old_names = match old_names::OldNames::replace(&mut arguments) {
+        Ok(old_names) => old_names,
+        Err(error) => return fail(&error.to_string()),
+    };
+    match Cli::parse_from(arguments).command {
+        CliCommand::Serve(serve) => serve.run(old_names),
         CliCommand::Check(check) => check.run(),
         CliCommand::Peek(peek) => peek.run(),
         CliCommand::Report(report) => report.run(),
@@ -146,7 +153,7 @@ pub(crate) fn run() -> ExitCode {
         CliCommand::Policy(policy) => policy.run(),
         CliCommand::Explain(explain) => explain.run(),
         CliCommand::Usage(usage) => usage.run(),
-        CliCommand::Override(overrides) => overrides.run(),
+        CliCommand::Override(overrides) => overrides.run(&old_names),
         CliCommand::Identity(identity) => identity.run(),
         CliCommand::Principal(principal) => principal.run(),
         CliCommand::Status(status) => status.run(),

@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use crate::frontends::http::admin::OverrideReport;
 
 use super::http::{AdminClient, parse};
+use super::old_names::OldNames;
 use super::request::Attribute;
 use super::text::table;
 use super::{fail, succeed};
@@ -101,11 +102,11 @@ const ABSENT: u8 = 1;
 const MODES: [&str; 3] = ["off", "shadow", "enforce"];
 
 impl OverrideCommand {
-    pub(super) fn run(self) -> ExitCode {
+    pub(super) fn run(self, old_names: &OldNames) -> ExitCode {
         match self.action {
             OverrideAction::Set(set) => set.run(),
             OverrideAction::List(node) => list_overrides(&node),
-            OverrideAction::Remove(remove) => remove.run(),
+            OverrideAction::Remove(remove) => remove.run(old_names.removed()),
         }
     }
 }
@@ -171,7 +172,7 @@ impl SetOverrideArgs {
 }
 
 impl RemoveOverrideArgs {
-    fn run(self) -> ExitCode {
+    fn run(self, word: &str) -> ExitCode {
         let body = split(&self.limit).and_then(|(api, limit)| {
             let key = key_of(&self.words)?;
             Ok(json!({ "api": api, "limit": limit, "key": key, "who": self.by.who }))
@@ -185,7 +186,8 @@ impl RemoveOverrideArgs {
             Err(error) => return error.print(&self.node),
         };
         let removed = parse(&answer)["removed"] == json!(true);
-        let told = if removed { "removed" } else { "there is no such override" };
+        let told = if removed { word } else { "there is no such override" };
+        let answer = json!({ word: removed }).to_string();
         succeed(if self.node.json { &answer } else { told });
         if removed { ExitCode::SUCCESS } else { ExitCode::from(ABSENT) }
     }

@@ -19,6 +19,7 @@ use crate::policy::{
 };
 
 use super::http::AdminClient;
+use super::old_names::with_diff_fields;
 use super::text::table;
 use super::{FAILED, fail, succeed};
 
@@ -345,8 +346,9 @@ fn diff(old: &Path, new: &Path, json: bool) -> ExitCode {
         }
     };
     let changes = policy::diff(&old, &new);
+    let as_json = |change| with_diff_fields(change_as_json(change), change, (&old, &new));
     print(&match json {
-        true => changes.iter().map(|change| format!("{}\n", change_as_json(change))).collect(),
+        true => changes.iter().map(|change| format!("{}\n", as_json(change))).collect(),
         false => policy::render_changes(&changes),
     });
     ExitCode::SUCCESS

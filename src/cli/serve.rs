@@ -11,6 +11,7 @@ use crate::config::{self, Config, RawSettings};
 use crate::node::{self, Restore};
 
 use super::fail;
+use super::old_names::{OldNames, warn_of_log_levels};
 
 /// Runs the server until SIGTERM or SIGINT. It then tells clients to leave, answers the requests it
 /// has read, and exits 0 within 4 seconds. A second signal exits at once.
@@ -169,8 +170,9 @@ enum Which {
 }
 
 impl Serve {
-    pub(super) fn run(self) -> ExitCode {
-        let config = match log_to_stderr().and_then(|()| self.config()) {
+    pub(super) fn run(self, old_names: OldNames) -> ExitCode {
+        log_to_stderr();
+        let config = match self.config(old_names) {
             Ok(config) => config,
             Err(error) => return fail(&error),
         };
@@ -184,16 +186,18 @@ impl Serve {
         }
     }
 
-    fn config(&self) -> Result<Config, String> {
+    fn config(&self, old_names: OldNames) -> Result<Config, String> {
+        let mut text = String::new();
         let file = match &self.config {
             None => RawSettings::default(),
             Some(path) => {
                 let name = path.display().to_string();
-                let text = std::fs::read_to_string(path)
+                text = std::fs::read_to_string(path)
                     .map_err(|error| format!("cannot read config {name}: {error}"))?;
                 RawSettings::parse(&name, &text).map_err(|error| error.to_string())?
             }
         };
+        old_names.warn(&text);
         let flags = RawSettings {
             listen: self.listen,
             admin: self.admin,
@@ -237,14 +241,16 @@ fn say(line: &str) {
 }
 
 /// Logs to stderr: text on a terminal, JSON lines elsewhere. `TOLLKEEPER_LOG` says how much.
-fn log_to_stderr() -> Result<(), String> {
-    use tracing_subscriber::filter::Targets;
+fn log_to_stderr() {
+    use tracing_subscriber::filter::{LevelFilter, Targets};
     use tracing_subscriber::prelude::*;
 
-    let levels = std::env::var("TOLLKEEPER_LOG").unwrap_or_else(|_| "info,openraft=off".into());
-    let levels: Targets = levels.parse().map_err(|_| {
-        format!("TOLLKEEPER_LOG must be like `debug` or `info,openraft=debug`, but is `{levels}`")
-    })?;
+    let text = std::env::var("TOLLKEEPER_LOG").ok();
+    let given = text.as_ref().and_then(|text| text.parse::<Targets>().ok());
+    let invalid = text.filter(|_| given.is_none());
+    let levels = given.unwrap_or_else(|| {
+        Targets::new().with_default(LevelFilter::INFO).with_target("openraft", LevelFilter::OFF)
+    });
     let registry = tracing_subscriber::registry().with(levels);
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     if std::io::stderr().is_terminal() {
@@ -252,5 +258,7 @@ fn log_to_stderr() -> Result<(), String> {
     } else {
         registry.with(lines.json()).init();
     }
-    Ok(())
+    if let Some(text) = invalid {
+        warn_of_log_levels(&text);
+    }
 }

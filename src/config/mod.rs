@@ -3,6 +3,7 @@
 
 mod defaults;
 mod network;
+mod old_names;
 mod raw;
 
 use std::net::SocketAddr;
@@ -16,6 +17,7 @@ pub use defaults::{
     SNAPSHOT_INTERVAL_MAX, SNAPSHOT_INTERVAL_MIN, WORKERS_MAX,
 };
 pub use network::ClientPort;
+pub use old_names::IGNORED_KEYS;
 pub use raw::{ConfigError, RawSettings, host_and_port};
 
 /// The settings of a node.
@@ -323,8 +325,9 @@ mod tests {
             let expected = "`snapshot-interval` must be a duration from 100ms to 1day, but is `";
             assert!(error.starts_with(expected), "{error}");
         }
-        let error = interval("5m").unwrap_err().to_string();
-        assert!(error.ends_with("did you mean `min` or `month`?"), "{error}");
+        assert_eq!(interval("5m"), Ok(Duration::from_secs(300)));
+        assert_eq!(interval("1440m"), interval("24h"));
+        assert!(interval("1441m").is_err() && interval("0m").is_err() && interval("m").is_err());
     }
 
     #[test]

@@ -6,11 +6,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::Deserialize;
+use toml::de::{DeTable, Deserializer};
 
 use crate::engine::time::Nanos;
 use crate::policy::{format_duration, parse_amount, parse_duration};
 
 use super::defaults::{LOG_BYTES_MAX_LOWEST, SNAPSHOT_INTERVAL_MAX, SNAPSHOT_INTERVAL_MIN};
+use super::old_names::{self, IGNORED_KEYS};
 
 /// Settings as written. A missing setting is `None`. [`super::Config`] says more about each.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -85,7 +87,21 @@ impl RawSettings {
     // without optimization.
     #[inline]
     pub fn parse(name: &str, text: &str) -> Result<Self, ConfigError> {
-        toml::from_str(text).map_err(|error| ConfigError(format!("{name}: {error}")))
+        let settings = DeTable::parse(text).and_then(|mut table| {
+            for key in IGNORED_KEYS {
+                table.get_mut().remove(key);
+            }
+            Self::deserialize(Deserializer::from(table))
+        });
+        settings.map_err(|mut error| {
+            error.set_input(Some(text));
+            ConfigError(format!("{name}: {error}"))
+        })
+    }
+
+    /// Whether the text of a config file sets this key.
+    pub fn has_key(text: &str, key: &str) -> bool {
+        DeTable::parse(text).is_ok_and(|table| table.get_ref().contains_key(key))
     }
 }
 
@@ -104,7 +120,7 @@ impl std::error::Error for ConfigError {}
 /// Parses the time between snapshots, such as `500ms`, `60s` or `1h`.
 pub(super) fn snapshot_interval(text: &str) -> Result<Duration, ConfigError> {
     let allowed = (SNAPSHOT_INTERVAL_MIN, SNAPSHOT_INTERVAL_MAX);
-    duration("`snapshot-interval` must be a duration", text, allowed)
+    duration("`snapshot-interval` must be a duration", &old_names::snapshot_interval(text), allowed)
 }
 
 /// The shortest and the longest interval at which a log may be synced.

@@ -1,0 +1,178 @@
+//! The commands, flags, variables and JSON fields of release 4ba7ea8 that have other names today, or
+//! none. They are taken out of the arguments before clap reads them, so they are in no help, man
+//! page, completion or hint.
+
+use std::ffi::{OsStr, OsString};
+use std::fmt;
+
+use serde_json::{Value, json};
+
+use crate::config::{IGNORED_KEYS, RawSettings};
+use crate::policy::{Change, Policy, WindowChange};
+
+/// The old names that a command line had.
+#[derive(Debug, Default)]
+pub(super) struct OldNames {
+    /// Whether the command was `override clear`.
+    clears: bool,
+    /// Settings of `serve` that have no effect, as they were given.
+    ignored: Vec<String>,
+}
+
+/// Caller: an old flag is used wrongly.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum OldFlagError {
+    /// This flag has no value.
+    NoValue(String),
+    /// `--by` and `--who` name different people.
+    TwoAuthors,
+}
+
+impl fmt::Display for OldFlagError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoValue(flag) => write!(f, "{flag} needs a value"),
+            Self::TwoAuthors => f.write_str(
+                "--by is another name of --who, but their values differ: give only one --who",
+            ),
+        }
+    }
+}
+
+impl std::error::Error for OldFlagError {}
+
+impl OldNames {
+    /// Replaces the old names in the program's arguments.
+    pub(super) fn replace(arguments: &mut Vec<OsString>) -> Result<Self, OldFlagError> {
+        let mut old = Self::default();
+        let word = |index: usize| arguments.get(index).and_then(|word| word.to_str());
+        match (word(1), word(2)) {
+            (Some("serve"), _) => {
+                for key in IGNORED_KEYS {
+                    let flag = format!("--{}", key.replace('_', "-"));
+                    if !take(arguments, &flag)?.is_empty() {
+                        old.ignored.push(flag);
+                    }
+                    let variable = format!("TOLLKEEPER_{}", key.to_uppercase());
+                    if std::env::var_os(&variable).is_some() {
+                        old.ignored.push(variable);
+                    }
+                }
+            }
+            (Some("override"), Some(action @ ("set" | "remove" | "clear"))) => {
+                old.clears = action == "clear";
+                if old.clears {
+                    arguments[2] = "remove".into();
+                }
+                let by = take(arguments, "--by")?;
+                if let Some(author) = by.first() {
+                    if by.iter().chain(&take(arguments, "--who")?).any(|other| other != author) {
+                        return Err(OldFlagError::TwoAuthors);
+                    }
+                    arguments.insert(3, format!("--who={author}").into());
+                }
+            }
+            _ => {}
+        }
+        Ok(old)
+    }
+
+    /// Logs one warning for all settings that have no effect. `config` is the text of the config file.
+    pub(super) fn warn(self, config: &str) {
+        let keys = IGNORED_KEYS.into_iter().filter(|key| RawSettings::has_key(config, key));
+        let settings: Vec<String> = self.ignored.into_iter().chain(keys.map(Into::into)).collect();
+        if !settings.is_empty() {
+            tracing::warn!(
+                "these settings have no effect and are ignored: {}",
+                settings.join(", ")
+            );
+        }
+    }
+
+    /// The word by which the output says that an override is gone, as text and as a JSON field.
+    pub(super) fn removed(&self) -> &'static str {
+        if self.clears { "cleared" } else { "removed" }
+    }
+}
+
+/// Logs that `TOLLKEEPER_LOG` is invalid. That does not stop the start.
+pub(super) fn warn_of_log_levels(levels: &str) {
+    tracing::warn!(
+        "TOLLKEEPER_LOG is ignored: it must be like `debug` or `info,openraft=debug`, but is \
+         `{levels}`"
+    );
+}
+
+/// Removes each `FLAG VALUE` and `FLAG=VALUE` before `--`, and returns the values.
+fn take(arguments: &mut Vec<OsString>, flag: &str) -> Result<Vec<String>, OldFlagError> {
+    let text = |word: &OsStr| word.to_string_lossy().into_owned();
+    let (mut values, mut index) = (Vec::new(), 0);
+    while let Some(word) = arguments.get(index).map(|word| text(word)).filter(|word| word != "--") {
+        match word.split_once('=') {
+            Some((name, value)) if name == flag => {
+                values.push(value.to_owned());
+                arguments.remove(index);
+            }
+            None if word == flag => {
+                let value = arguments.get(index + 1).map(|word| text(word));
+                let value = value.filter(|value| value == "-" || !value.starts_with('-'));
+                values.push(value.ok_or(OldFlagError::NoValue(word))?);
+                arguments.drain(index..index + 2);
+            }
+            _ => index += 1,
+        }
+    }
+    Ok(values)
+}
+
+/// Adds the old fields to a line of `policy diff --json`. They are empty unless a limit changes.
+pub(super) fn with_diff_fields(
+    mut line: Value,
+    change: &Change,
+    (old, new): (&Policy, &Policy),
+) -> Value {
+    let found = WindowChange::of(change, old, new);
+    let found = found.as_ref();
+    line["limit"] = json!(found.map(|_| &change.name));
+    line["window"] = json!(found.map(|it| &it.window).filter(|window| !window.is_empty()));
+    line["changed"] = json!(found.map_or(&[][..], |it| &it.changed));
+    line["why"] = json!(found.and_then(|it| it.why.as_ref()));
+    line["survive"] = json!(found.map(|it| it.survives));
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn replaced(line: &str) -> Result<String, OldFlagError> {
+        let mut arguments = line.split(' ').map(OsString::from).collect();
+        OldNames::replace(&mut arguments)?;
+        Ok(arguments.join(OsStr::new(" ")).into_string().unwrap())
+    }
+
+    #[test]
+    fn only_old_names_are_replaced() {
+        for (old, new) in [
+            ("t override clear a.l * --by ann", "t override remove --who=ann a.l *"),
+            ("t override set --by=a=b a.l --who a=b * off", "t override set --who=a=b a.l * off"),
+            ("t serve --advertise a:1 --data d --advertise-clients=b:2", "t serve --data d"),
+        ] {
+            assert_eq!(replaced(old).unwrap(), new);
+        }
+        for same in [
+            "t",
+            "t override",
+            "t adjust a c --by 5",
+            "t override set clear * off --reason=--by --who ann",
+            "t override set -- a.l --by off",
+            "t serve --resp-advertise a:1",
+        ] {
+            assert_eq!(replaced(same).unwrap(), same);
+        }
+        assert_eq!(replaced("t override set --by a --who b"), Err(OldFlagError::TwoAuthors));
+        for line in ["t serve --advertise", "t serve --advertise --keep-log"] {
+            assert_eq!(replaced(line), Err(OldFlagError::NoValue("--advertise".into())));
+        }
+    }
+}
