@@ -65,3 +65,34 @@ fn placeholders_show_a_limit_called_from_and_not_the_limit_of_the_preset() {
         ));
     }
 }
+
+#[test]
+fn a_doubtful_setting_keeps_its_meaning_and_causes_one_warning() {
+    for (api, steps) in [
+        (
+            "limit.l = { per = ['ip/32'], level = 1 }",
+            "{ send = 'GET / ip=10.0.0.1' }, { send = 'GET / ip=10.0.0.2', expect = 'allow' }, \
+             { send = 'GET / ip=2001:db8:1::' }, { send = 'GET / ip=2001:db8:2::', expect = 'deny' }",
+        ),
+        (
+            "limit.l.level = 1\ndenied.body = '[{l.reset_s}]'",
+            "{ send = 'GET /', cost = 2, body = '[null]' }",
+        ),
+        (
+            "limit.l.cap = 1\nheaders.always.X-Used = '{l.used}'",
+            "{ send = 'GET /', headers = { X-Used = false } }",
+        ),
+        (
+            "limit.l.fixed = '5/min'\nheaders = { preset = 'x-ratelimit', from = [] }",
+            "{ send = 'GET /', headers = { X-RateLimit-Limit = '5' } }",
+        ),
+        (
+            "limit.l.fixed = '5/min'\nheaders = { preset = 'openai', from.tokens = [] }",
+            "{ send = 'GET /', headers = { x-ratelimit-limit-tokens = false } }",
+        ),
+    ] {
+        let text = format!("schema = 1\n[api.a]\n{api}\n[[test]]\napi = 'a'\nsteps = [{steps}]");
+        passes(&text);
+        assert_eq!(compile_text(&text).warnings().len(), 1, "{api}");
+    }
+}

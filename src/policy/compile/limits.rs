@@ -203,6 +203,11 @@ impl<'a> Compiler<'a> {
     fn part(&mut self, part: &Text, text: &LimitText) -> Option<KeyPart> {
         let name = part.value.as_str();
         if let Some((name, bits)) = name.split_once('/') {
+            if bits == "32" {
+                let message = format!("`{name}/32` counts all IPv6 addresses of a provider as one");
+                let help = format!("write `{name}/64`, or `{name}/32/32` if you mean that");
+                self.errors.warn(ErrorCode::AddressKey, part.span, message, help);
+            }
             let bits = key_bits(name, bits).map_err(|problem| {
                 self.errors.push_problem(ErrorCode::AddressKey, part.span, problem);
             });
@@ -457,13 +462,13 @@ fn key_bits(name: &str, text: &str) -> Result<KeyBits, TextProblem> {
     let bits: Vec<Option<u8>> = text.split('/').map(|bits| bits.parse().ok()).collect();
     match *bits {
         // So few bits are meant for IPv4. With IPv6 they would join the customers of a provider.
-        [Some(v4 @ 1..=32)] => Err(TextProblem::new(format!(
+        [Some(v4 @ 1..=31)] => Err(TextProblem::new(format!(
             "`{name}/{v4}` does not say how many bits of an IPv6 address count"
         ))
         .with_help(format!(
             "write `{name}/{v4}/56` for {v4} bits of IPv4 addresses, and 56 of IPv6 addresses"
         ))),
-        [Some(v6 @ 33..=128)] => Ok(KeyBits { v4: 32, v6 }),
+        [Some(v6 @ 32..=128)] => Ok(KeyBits { v4: 32, v6 }),
         [Some(v4 @ 1..=32), Some(v6 @ 1..=128)] => Ok(KeyBits { v4, v6 }),
         _ => {
             Err(TextProblem::new(format!("`{name}/{text}` is not an address with its first bits"))

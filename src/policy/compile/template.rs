@@ -160,10 +160,14 @@ impl Template {
                     if place == Placement::JsonBare && !placeholder.is_number() {
                         errors.push_with_help(
                             ErrorCode::UnquotedText,
-                            text.span_of(found.range),
+                            text.span_of(found.range.clone()),
                             format!("`{{{inner}}}` is text and must be in quotes"),
                             format!("write \"{{{inner}}}\""),
                         );
+                    }
+                    if let Some(why) = why_empty(placeholder, names) {
+                        let message = format!("`{{{inner}}}` is always empty");
+                        errors.warn(ErrorCode::Template, text.span_of(found.range), message, why);
                     }
                     parts.push(TemplatePart::Value { placeholder, place });
                 }
@@ -320,12 +324,20 @@ fn figure(name: &str) -> Result<Figure, Problem> {
 /// A field of the limit with this index.
 fn field_of(limit: u16, name: &str, names: &Names<'_>) -> Result<Placeholder, Problem> {
     let field = named_field(name, [])?;
-    if let Some(of) = names.limits.get(usize::from(limit))
+    if let (Field::Rate(_), Some(of)) = (field, names.limits.get(usize::from(limit)))
         && let Some(why) = field.missing_in(of.kind)
     {
         return Err((format!("limit `{}` has no `{name}`", of.name), Some(why.to_owned())));
     }
     Ok(Placeholder::Limit(ShownLimit::Limit(limit), Figure::Field(field)))
+}
+
+/// Why a placeholder never has a value. Release 4ba7ea8 loaded these, so they are no errors.
+fn why_empty(placeholder: Placeholder, names: &Names<'_>) -> Option<&'static str> {
+    let Placeholder::Limit(ShownLimit::Limit(limit), Figure::Field(field)) = placeholder else {
+        return None;
+    };
+    field.missing_in(names.limits.get(usize::from(limit))?.kind)
 }
 
 /// The limit that `from` picks, or the one for this role.
@@ -616,7 +628,6 @@ mod tests {
             (r#"{ "a": "{calls.limit}" }"#, "limit `calls` has several windows"),
             (r#"{ "a": "{calls.week.limit}" }"#, "limit `calls` has no window `week`"),
             (r#"{ "a": {calls.day.rate_s} }"#, "limit `calls` has no `rate_s`"),
-            (r#"{ "a": "{size.next_go}" }"#, "limit `size` has no `next_go`"),
             (r#"{ "a": {from.limit} }"#, "there is no `from`"),
             (r#"{ "a": {from.token.limit} }"#, "there is no `from.token`"),
             (

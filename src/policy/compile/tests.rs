@@ -384,7 +384,7 @@ fn every_sort_of_error_is_reported() {
             "l = { fixed = '9/s, 9/min' }",
             "unknown limit `m`",
         ),
-        ("headers = { preset = 'x-ratelimit', from = [] }", "", "an empty list names no limit"),
+        ("headers.from.binding = []", "", "an empty list names no limit"),
         ("headers.always.X = '{from.name}'", "", "there is no `from`"),
         ("headers.denied = { Retry-After = false, cache-control = false }", "", ""),
         ("headers.denied.Retry-Afer = false", "", "no reply has the header `Retry-Afer`"),

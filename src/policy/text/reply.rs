@@ -14,6 +14,8 @@ use super::words::Pick;
 /// In `from`: the binding one of these limits.
 const BINDING: &str = "binding";
 
+const NO_LIMIT: &str = "an empty list names no limit";
+
 pub(super) fn headers(node: &TomlNode, errors: &mut Errors) -> HeadersText {
     let mut headers = HeadersText::default();
     let help = "write `headers.preset = \"x-ratelimit\"`";
@@ -92,6 +94,12 @@ pub(super) fn headers(node: &TomlNode, errors: &mut Errors) -> HeadersText {
 
 /// Reads `from` or one of its roles: a limit, a list, or `{ binding = … }`.
 fn from(role: Option<Text>, node: &TomlNode, errors: &mut Errors) -> FromText {
+    // Release 4ba7ea8 loaded an empty list. Without a role, it means the binding limit.
+    if matches!(&node.value, TomlValue::List(list) if list.is_empty()) {
+        errors.warn(ErrorCode::Empty, node.span, NO_LIMIT, "name a limit, or leave this out");
+        let binding = role.is_none().then(|| Text::made(BINDING.to_owned(), node.span));
+        return FromText { role, pick: Pick::First, limits: binding.into_iter().collect() };
+    }
     let TomlValue::Table(table) = &node.value else {
         return FromText { role, pick: Pick::First, limits: names(node, errors) };
     };
@@ -103,7 +111,7 @@ fn from(role: Option<Text>, node: &TomlNode, errors: &mut Errors) -> FromText {
 
 fn names(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
     if matches!(&node.value, TomlValue::List(list) if list.is_empty()) {
-        errors.push(ErrorCode::Empty, node.span, "an empty list names no limit");
+        errors.push(ErrorCode::Empty, node.span, NO_LIMIT);
     }
     let list = texts(node, errors);
     too_many("entries", list.len(), LIST_ENTRIES_MAX, node.span, errors);
