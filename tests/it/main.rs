@@ -46,6 +46,7 @@ mod reservations;
 mod runbook;
 mod snapshot;
 mod strangers;
+mod surface;
 mod tls;
 mod top;
 mod upgrade;

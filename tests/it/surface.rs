@@ -1,0 +1,210 @@
+//! A program that was written against a release keeps working: no command, flag, variable, config
+//! key, route, JSON field or metric of a release is gone.
+//!
+//! Each release has a list, `tests/fixtures/releases/COMMIT/surface.txt`. The code that checks the
+//! lists also records them. To add a release, build its program, add it to [`RELEASES`], and run:
+//!
+//! ```text
+//! SURFACE_BINARY=/path/to/tollkeeper SURFACE_RECORD=COMMIT cargo test --test it surface::no_name
+//! ```
+//!
+//! Recording fails if [`scenario`] has no step for one of the program's routes or `--json` commands.
+//! Without `SURFACE_RECORD`, the test compares that program with the lists.
+//!
+//! A list has headings, and under each the names that belong to it:
+//!
+//! | heading | names |
+//! | --- | --- |
+//! | `command serve` | `-h`, `--policy=` (takes a value), `--restore=latest`, `$VARIABLE`, and `2=off` for a value of the second argument |
+//! | `config` | `workers:integer` |
+//! | `route admin /v1/status` | its methods |
+//! | `request …`, `answer …` | `limits[].name:string`, and `decision=deny` for some fields. The type `any` stands for a field that was null, or whose content depends on timing |
+//! | `metrics …` | `name:counter`, `name{label}` and `name{label=value}` |
+//! | `starts with`, `variables of all clients` | values and variables that only a run shows |
+
+mod declared;
+mod scenario;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::io::Write;
+use std::path::PathBuf;
+
+use crate::support::{BINARY, Directory};
+
+const RELEASES: [&str; 2] = ["4ba7ea8", "406ee3e"];
+
+/// Names of a release that may be gone.
+struct Exception {
+    release: &'static str,
+    /// The start of the names.
+    names: &'static str,
+    /// The name that must stand under the same heading instead.
+    instead: &'static str,
+}
+
+const EXCEPTIONS: [Exception; 6] = [
+    // Only a hash of an identity's value is kept, because the value is often an API key.
+    Exception {
+        release: "4ba7ea8",
+        names: "identities[].value:",
+        instead: "identities[].hash:string",
+    },
+    // `counters` of `policy diff` has other words in 406ee3e. Where the two releases give one name
+    // different meanings, 406ee3e holds.
+    Exception { release: "4ba7ea8", names: "counters=survive", instead: "survive:boolean" },
+    Exception { release: "4ba7ea8", names: "counters=restart", instead: "counters=new" },
+    Exception { release: "4ba7ea8", names: "counters=begin", instead: "change=added" },
+    Exception { release: "4ba7ea8", names: "counters=end", instead: "counters=gone" },
+    // This variable and `TOLLKEEPER_ADVERTISE_CLIENTS` never had an effect. The scenario's clusters
+    // start with both.
+    Exception {
+        release: "4ba7ea8",
+        names: "$TOLLKEEPER_ADVERTISE",
+        instead: "$TOLLKEEPER_CLUSTER",
+    },
+];
+
+/// Names by their headings.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Surface(BTreeMap<String, BTreeSet<String>>);
+
+impl Surface {
+    fn add(&mut self, heading: &str, name: impl Into<String>) {
+        self.0.entry(heading.to_owned()).or_default().insert(name.into());
+    }
+
+    /// A field of any type is also there as `path:any`.
+    fn has(&self, heading: &str, name: &str) -> bool {
+        let is_it = |own: &String| match name.strip_suffix(":any") {
+            Some(path) => own.rsplit_once(':').is_some_and(|(own, _)| own == path),
+            None => own == name,
+        };
+        self.0.get(heading).is_some_and(|names| names.iter().any(is_it))
+    }
+
+    /// The part for which `keeps` returns true.
+    fn filter(&self, keeps: impl Fn(&str, &str) -> bool) -> Self {
+        let mut part = Self::default();
+        for (heading, names) in &self.0 {
+            for name in names.iter().filter(|name| keeps(heading, name)) {
+                part.add(heading, name);
+            }
+        }
+        part
+    }
+
+    /// Leaves out the names that others imply: `a.b:string` implies `a:object` and `a.b:any`.
+    fn shortened(&self) -> Self {
+        self.filter(|heading, name| {
+            let implying = match name.rsplit_once(':') {
+                Some(("", "object")) => String::new(),
+                Some((path, "object")) => format!("{path}."),
+                Some((path, "array")) => format!("{path}[]"),
+                Some((path, "any")) => format!("{path}:"),
+                Some((path, "string")) => format!("{path}="),
+                _ => return true,
+            };
+            !self.0[heading].iter().any(|other| other != name && other.starts_with(&implying))
+        })
+    }
+
+    fn parse(text: &str) -> Self {
+        let (mut surface, mut heading) = (Self::default(), "");
+        for line in text.lines().filter(|line| !line.starts_with('#')) {
+            match line.starts_with(' ') {
+                true => line.split_whitespace().for_each(|name| surface.add(heading, name)),
+                false => heading = line,
+            }
+        }
+        surface
+    }
+}
+
+impl fmt::Display for Surface {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (heading, names) in &self.0 {
+            write!(f, "{heading}")?;
+            let mut room = 0;
+            for name in names {
+                if name.len() >= room {
+                    write!(f, "\n   ")?;
+                    room = 97;
+                }
+                write!(f, " {name}")?;
+                room = room.saturating_sub(1 + name.len());
+            }
+            writeln!(f)?;
+        }
+        Ok(())
+    }
+}
+
+fn list_of(release: &str) -> PathBuf {
+    [env!("CARGO_MANIFEST_DIR"), "tests/fixtures/releases", release, "surface.txt"].iter().collect()
+}
+
+fn is_excepted(release: &str, found: &Surface, heading: &str, name: &str) -> bool {
+    let fits = |it: &Exception| it.release == release && name.starts_with(it.names);
+    EXCEPTIONS.iter().any(|it| fits(it) && found.has(heading, it.instead))
+}
+
+fn record(release: &str, binary: &str) {
+    let (mut found, refusals) = scenario::observe(binary, &Surface::default());
+    declared::observe(binary, &Directory::new("surface-record"), &mut found);
+    let without_step = found.filter(|heading, name| {
+        let answer = match (heading.split_once(' '), name) {
+            (Some(("command", command)), "--json") => format!("command {command}"),
+            (Some(("route", route)), "POST") => route.replacen(' ', " POST ", 1),
+            _ => return false,
+        };
+        !found.0.keys().any(|known| known.starts_with("answer ") && known.ends_with(&answer))
+    });
+    // The routes for proxies take every method, and their answers are the policy's.
+    let without_step = without_step.filter(|heading, _| !found.has(heading, "PUT"));
+    assert!(without_step.0.is_empty(), "no step for:\n{without_step}\nrefused:\n{refusals}");
+    let (list, found) = (list_of(release), found.shortened());
+    std::fs::create_dir_all(list.parent().unwrap()).unwrap();
+    let text = format!("# Recorded from the program of {release} by tests/it/surface.rs.\n{found}");
+    std::fs::write(list, text).unwrap();
+    let _ = writeln!(std::io::stderr(), "these steps were refused:\n{refusals}");
+}
+
+#[test]
+fn no_name_of_a_release_is_gone() {
+    let binary = std::env::var("SURFACE_BINARY").unwrap_or_else(|_| BINARY.to_owned());
+    if let Ok(release) = std::env::var("SURFACE_RECORD") {
+        return record(&release, &binary);
+    }
+    let texts = RELEASES.map(|release| std::fs::read_to_string(list_of(release)).unwrap());
+    let directory = Directory::new("surface-names");
+    let (mut found, refusals) = scenario::observe(&binary, &Surface::parse(&texts.concat()));
+    declared::observe(&binary, &directory, &mut found);
+    let mut report = String::new();
+    for (release, text) in RELEASES.iter().zip(&texts) {
+        let gone = Surface::parse(text).filter(|heading, name| {
+            !found.has(heading, name)
+                && !is_excepted(release, &found, heading, name)
+                && !declared::is_hidden(&binary, &directory, &found, heading, name)
+        });
+        if !gone.0.is_empty() {
+            report += &format!("\n== gone since {release}:\n{gone}");
+        }
+    }
+    assert!(report.is_empty(), "{report}\n== refused steps:\n{refusals}");
+}
+
+#[test]
+fn names_that_never_existed_do_not_pass_as_hidden() {
+    let directory = Directory::new("surface-unknown");
+    let unknown = Surface::parse(
+        "command serve\n --unknown --unknown= -Z --policy --keep-log= --restore=oldest $TOLLKEEPER_NO\n\
+         command override unknown\n --help\n\
+         command cluster emergency\n 2=perhaps $TOLLKEEPER_NO\n\
+         config\n unknown:string workers:string\n",
+    );
+    let none = Surface::default();
+    let is_hidden =
+        |heading: &str, name: &str| declared::is_hidden(BINARY, &directory, &none, heading, name);
+    assert_eq!(unknown.filter(is_hidden), none);
+}

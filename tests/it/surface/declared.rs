@@ -1,0 +1,126 @@
+//! The commands, flags, variables and config keys of a program. It lists most of them in `--help` and
+//! in error messages. Whether it accepts one that it does not list is found out by trying.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+
+use super::Surface;
+use crate::support::{Directory, Output, command_of, run};
+
+/// A value of each type that a config key can have.
+const SAMPLES: [(&str, &str); 4] =
+    [("string", "'127.0.0.1:1'"), ("integer", "1"), ("boolean", "true"), ("array", "['x']")];
+
+/// Each config file here ends with this key, so that no server starts.
+const NO_KEY: &str = "zz_no_such_key";
+
+/// Adds all that the program lists.
+pub(super) fn observe(binary: &str, directory: &Directory, found: &mut Surface) {
+    read_help(binary, "", found);
+    let refusal = serve(binary, directory, "", None).stderr;
+    let (_, keys) = refusal.split_once("expected one of").expect(&refusal);
+    for key in keys.split('`').skip(1).step_by(2) {
+        let kinds = SAMPLES.iter().filter(|(kind, _)| takes_key(binary, directory, key, kind));
+        kinds.for_each(|(kind, _)| found.add("config", format!("{key}:{kind}")));
+    }
+}
+
+fn read_help(binary: &str, command: &str, found: &mut Surface) {
+    let heading = format!("command {command}");
+    let heading = heading.trim_end();
+    let help = run(command_of(binary, command.split_whitespace()).arg("--help")).ok().stdout;
+    // `subject` is the flag or the argument that a line describes.
+    let (mut section, mut subject, mut arguments) = ("", String::new(), 0);
+    for line in help.lines() {
+        let text = line.trim_start();
+        let first = text.split([' ', ',']).next().unwrap();
+        match line.len() - text.len() {
+            0 if !text.is_empty() => section = line,
+            _ if section.starts_with("Example") => continue,
+            2 if section == "Commands:" && first != "help" => {
+                read_help(binary, format!("{command} {first}").trim_start(), found);
+            }
+            2 if section == "Arguments:" => {
+                arguments += 1;
+                subject = format!("{arguments}=");
+            }
+            2 | 6 if text.starts_with('-') => {
+                let usage = text.split("  ").next().unwrap();
+                let value = if usage.contains(" <") { "=" } else { "" };
+                for flag in usage.split([' ', ',']).filter(|word| word.starts_with('-')) {
+                    subject = format!("{flag}{value}");
+                    found.add(heading, &subject);
+                }
+            }
+            // A value that has a description of its own.
+            _ if text.starts_with("- ") && text.contains(':') => {
+                found.add(heading, format!("{subject}{}", text[2..].split(':').next().unwrap()));
+            }
+            _ => {}
+        }
+        let note = |start| text.split_once(start)?.1.split([']', '=']).next();
+        if let Some(variable) = note("[env: ") {
+            found.add(heading, format!("${variable}"));
+        }
+        for value in note("[possible values: ").into_iter().flat_map(|values| values.split(", ")) {
+            found.add(heading, format!("{subject}{value}"));
+        }
+    }
+}
+
+/// Whether the program accepts a name that it does not list.
+pub(super) fn is_hidden(
+    binary: &str,
+    directory: &Directory,
+    found: &Surface,
+    heading: &str,
+    name: &str,
+) -> bool {
+    if heading == "config" {
+        let (key, kind) = name.split_once(':').unwrap();
+        return takes_key(binary, directory, key, kind);
+    }
+    let Some(command) = heading.strip_prefix("command") else { return false };
+    // The parser stops at `--help`, so the command does not run.
+    let parse = |words: &[&str]| {
+        run(command_of(binary, command.split_whitespace()).args(words).arg("--help"))
+    };
+    if let Some(variable) = name.strip_prefix('$') {
+        let help = parse(&[]);
+        return match command {
+            _ if help.code != 0 => false,
+            // The help of a hidden command lists its variables.
+            _ if help.stdout.replace('=', "]").contains(&format!("[env: {variable}]")) => true,
+            " serve" => {
+                serve(binary, directory, "", Some(variable)).stderr
+                    != serve(binary, directory, "", None).stderr
+            }
+            _ => found.has(super::scenario::CLIENT_VARIABLES, name),
+        };
+    }
+    match name.split_once('=') {
+        None => parse(&[name]).code == 0,
+        Some((flag, "")) => {
+            let with_value = parse(&[flag, "1"]);
+            let is_known = with_value.code == 0 || with_value.stderr.contains("invalid value");
+            is_known && parse(&[flag]).code != 0
+        }
+        Some((place, value)) => match place.parse::<usize>() {
+            Ok(place) => parse(&[vec!["1"; place - 1], vec![value]].concat()).code == 0,
+            Err(_) => parse(&[name]).code == 0,
+        },
+    }
+}
+
+fn takes_key(binary: &str, directory: &Directory, key: &str, kind: &str) -> bool {
+    let (_, value) = SAMPLES.iter().find(|(known, _)| *known == kind).unwrap();
+    let refusal = serve(binary, directory, &format!("{key} = {value}"), None).stderr;
+    refusal.contains(&format!("unknown field `{NO_KEY}`"))
+}
+
+/// Runs `serve` with a config file that it refuses, and perhaps with a variable that is not text.
+fn serve(binary: &str, directory: &Directory, line: &str, variable: Option<&str>) -> Output {
+    let config = directory.write("config.toml", &format!("{line}\n{NO_KEY} = 1\n"));
+    let variables = variable.map(|name| (name, OsStr::from_bytes(b"\xff")));
+    run(command_of(binary, ["serve", "--config", &config]).envs(variables))
+}

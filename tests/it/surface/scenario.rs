@@ -1,0 +1,431 @@
+//! Uses a node and two small clusters, and notes the routes, the JSON fields and the metrics that show.
+//! Most of the steps are in `steps.txt`.
+
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::path::PathBuf;
+use std::process::Command;
+
+use serde_json::Value;
+
+use super::Surface;
+use crate::fleet::Fleet;
+use crate::http;
+use crate::support::{Directory, Starting, command_of, eventually, run};
+
+/// The heading of the variables that commands read although `--help` does not say so.
+pub(super) const CLIENT_VARIABLES: &str = "variables of all clients";
+
+const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+
+/// Fields whose type or content depends on timing.
+const TIMED: &str = "alarms clock_lead_seconds forecast hashes state_hash state_hash_at trouble \
+                     committed purged purged_index problem";
+
+/// Fields whose values are words that programs compare.
+const ENUMERATED: &str = "change code counters decision kind mode retry role what";
+
+/// Labels whose values are not the program's own words.
+const FREE_LABELS: &str = "api attribute le limit node origin peer rule version";
+
+/// Runs all steps. Returns what they showed, and the steps that were refused. `known` has paths to
+/// try, besides those that the program lists.
+pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
+    let directory = Directory::new("surface-scenario");
+    directory.write("token", TOKEN);
+    directory.write("policy.toml", &file("policy.toml"));
+    directory.write("broken.toml", "schema = 1\n[api.shop.limit]\nall = { buckte = \"1/day\" }");
+    directory.write("doubtful.toml", &file("policy.toml").replace("auth =", "teir ="));
+    let next = file("policy.toml")
+        .replace("2/day", "3/day")
+        .replace("90/day", "80/week")
+        .replace("bulk =", "mass =");
+    directory.write("next.toml", &next.replace("sliding =", "bucket ="));
+    let mut user = User {
+        binary,
+        directory: directory.0.clone(),
+        place: "",
+        ports: Vec::new(),
+        ids: [("$permit", String::new()), ("$reservation", String::new())],
+        found: Surface::default(),
+        refusals: String::new(),
+    };
+    user.steps(&section("offline"));
+    user.try_settings();
+    user.use_node(known);
+    user.use_cluster_of_one();
+    user.change_members();
+    (user.found, user.refusals)
+}
+
+struct User<'a> {
+    binary: &'a str,
+    directory: PathBuf,
+    /// What headings say about the server.
+    place: &'static str,
+    /// The addresses of the server that steps go to.
+    ports: Vec<(&'static str, SocketAddr)>,
+    ids: [(&'static str, String); 2],
+    found: Surface,
+    refusals: String,
+}
+
+impl User<'_> {
+    /// Values and variables that only a start shows.
+    fn try_settings(&mut self) {
+        for interval in ["500ms", "60s", "5m", "5min", "1h", "1hour"] {
+            let serve =
+                format!("serve --listen 127.0.0.1:0 --data brief --snapshot-interval {interval}");
+            let Ok(node) =
+                Starting::of(self.command(&serve).env("TOLLKEEPER_LOG", "off")).or_ended()
+            else {
+                continue;
+            };
+            self.found.add("starts with", format!("--snapshot-interval={interval}"));
+            node.terminate();
+            if !node.wait().1.contains("INFO") {
+                self.found.add("starts with", "$TOLLKEEPER_LOG");
+            }
+        }
+    }
+
+    fn use_node(&mut self, known: &Surface) {
+        let mut serve = "serve --policy live.toml --data data --admin-token-file token --workers 1 \
+                         --listen 127.0.0.1:0 --http 127.0.0.1:0 --resp 127.0.0.1:0 --rls 127.0.0.1:0"
+            .to_owned();
+        if ["cert ca", "cert node localhost"].iter().all(|it| run(&mut self.command(it)).code == 0)
+        {
+            serve += " --tls node";
+        }
+        std::fs::write(self.directory.join("live.toml"), file("policy.toml")).unwrap();
+        let node = Starting::of(&mut self.command(&serve)).ready();
+        self.ports =
+            vec![("binary", node.address), ("admin", node.admin), ("http", node.serves("http"))];
+
+        let mut redis = TcpStream::connect(node.serves("resp")).unwrap();
+        redis.write_all(b"*2\r\n$4\r\nINCR\r\n$6\r\nvisits\r\n").unwrap();
+        redis.read_exact(&mut [0]).unwrap();
+        self.steps(&section("changes"));
+        for port in ["admin", "http"] {
+            self.steps(&section("checks").replace("$port", port));
+            self.try_routes(port, known);
+        }
+        self.steps(&section("node"));
+        self.try_token_variable();
+        self.inspect_snapshots();
+
+        self.await_top(&["/history/0", "/denied/0", "/nearest/0"]);
+        std::fs::copy(self.directory.join("broken.toml"), self.directory.join("live.toml"))
+            .unwrap();
+        node.signal("HUP");
+        self.await_answer("admin GET /v1/status", |it| it["policy"]["last_error"].is_object());
+        self.steps("status |");
+        self.read_metrics();
+        self.steps(&section("principals"));
+    }
+
+    /// Waits for these parts of `top`, which a node collects once a second.
+    fn await_top(&mut self, parts: &[&str]) {
+        if !self.found.has("route admin /v1/top", "POST") {
+            return;
+        }
+        let is_filled = |top: &Value| {
+            parts.iter().all(|part| top.pointer(part).is_some_and(|it| !it.is_null()))
+        };
+        self.await_answer(
+            r#"admin POST /v1/top {"span":"hour","limit":"","filter":""}"#,
+            is_filled,
+        );
+        self.await_answer("top | --last hour", is_filled);
+    }
+
+    fn try_token_variable(&mut self) {
+        let remove = "identity remove | shop api_key=k2";
+        let mut without = self.command(&remove.replace('|', ""));
+        let without = run(without.env_remove("TOLLKEEPER_ADMIN_TOKEN_FILE"));
+        if without.code != 0 && self.step(remove).is_ok() {
+            self.found.add(CLIENT_VARIABLES, "$TOLLKEEPER_ADMIN_TOKEN_FILE");
+        }
+    }
+
+    /// Inspects a whole snapshot and a damaged one.
+    fn inspect_snapshots(&mut self) {
+        let taken = self.step("admin POST /v1/snapshot {}").unwrap();
+        let file = self.directory.join(taken["file"].as_str().unwrap());
+        let mut bytes = std::fs::read(&file).unwrap();
+        std::fs::write(self.directory.join("whole.snap"), &bytes).unwrap();
+        bytes.truncate(bytes.len() / 2);
+        std::fs::write(self.directory.join("half.snap"), &bytes).unwrap();
+        self.steps("snapshot inspect | whole.snap\nsnapshot inspect | half.snap");
+    }
+
+    fn use_cluster_of_one(&mut self) {
+        self.place = "cluster ";
+        let mut fleet = self.plan("surface-one", 2);
+        let starting = [0, 1].map(|node| fleet.start(node));
+        for node in [1, 0] {
+            self.turn_to(&fleet, node);
+            self.await_answer("admin GET /v1/cluster", |it| it["state"] == "waiting");
+        }
+        let [own, other] = [0, 1].map(|node| fleet.seats[node].peers);
+        self.await_answer(
+            &format!(r#"admin POST /v1/cluster/init {{"members":{{"1":"{own}"}}}}"#),
+            |_| true,
+        );
+        let [first, second] = starting;
+        fleet.nodes[0] = Some(first.ready());
+        fleet.await_ready();
+
+        self.await_answer(
+            &format!(r#"admin POST /v1/cluster/add {{"node":2,"peer":"{other}"}}"#),
+            |_| true,
+        );
+        drop(second);
+        self.steps(&section("learner"));
+        self.steps(&section("snapshot"));
+        self.await_answer("admin GET /v1/cluster", |it| it["snapshot_index"].is_u64());
+        self.steps(&section("changes"));
+        self.steps(&section("cluster"));
+        self.await_top(&["/history/0", "/nodes/0/checks", "/nodes/0/disk"]);
+        fleet.stop(0);
+        std::os::unix::fs::symlink(fleet.data(0), self.directory.join("stopped")).unwrap();
+        self.steps("log inspect | --data stopped --commands\ncluster recover | --data stopped");
+    }
+
+    /// With two voters an election can come at any time, so these steps go to either node.
+    fn change_members(&mut self) {
+        let mut fleet = self.plan("surface-two", 2);
+        let [first, second] = [0, 1].map(|node| fleet.start(node));
+        self.turn_to(&fleet, 0);
+        self.await_answer(&format!("cluster init | --member {}", fleet.member(0)), |_| true);
+        fleet.nodes[0] = Some(first.ready());
+        fleet.await_ready();
+        self.await_answer(&format!("cluster add | {}", fleet.member(1)), |_| true);
+        fleet.nodes[1] = Some(second.ready());
+        let knows_both = |status: &Value| {
+            [0, 1].iter().all(|node| status["nodes"][node]["clock_offset_ms"].is_number())
+                && status["leader"].is_u64()
+        };
+        self.await_answer("admin GET /v1/cluster", knows_both);
+        self.await_answer("cluster status |", knows_both);
+        eventually(|| {
+            self.read_metrics().contains("peer_lag_entries{").then_some(()).ok_or("no peer")
+        });
+        for step in [
+            r#"admin POST /v1/cluster/transfer {"node":$other}"#,
+            "cluster transfer | $other",
+            "cluster remove | $other",
+        ] {
+            eventually(|| {
+                let node = fleet.leader();
+                self.turn_to(&fleet, node);
+                self.step(&step.replace("$other", &(2 - node).to_string()))
+            });
+        }
+    }
+
+    fn plan(&self, name: &str, count: usize) -> Fleet {
+        let mut fleet = Fleet::plan(name, &file("policy.toml"), count);
+        fleet.binaries.fill(self.binary.to_owned());
+        let ignored = ["TOLLKEEPER_ADVERTISE", "TOLLKEEPER_ADVERTISE_CLIENTS"];
+        fleet.environment.fill(ignored.map(|name| (name.into(), "127.0.0.1:1".into())).into());
+        fleet.flags = vec!["--admin-token-file".into(), fleet.directory.write("token", TOKEN)];
+        fleet
+    }
+
+    fn turn_to(&mut self, fleet: &Fleet, node: usize) {
+        self.ports =
+            vec![("binary", fleet.seats[node].clients), ("admin", fleet.seats[node].admin)];
+    }
+
+    fn port(&self, name: &str) -> Option<SocketAddr> {
+        self.ports.iter().find(|(known, _)| *known == name).map(|(_, address)| *address)
+    }
+
+    /// A command that finds the server and the token by its variables.
+    fn command(&self, line: &str) -> Command {
+        let mut command = command_of(self.binary, line.split(' ').filter(|word| !word.is_empty()));
+        command.current_dir(&self.directory).env("TOLLKEEPER_ADMIN_TOKEN_FILE", "token");
+        for (variable, port) in [("TOLLKEEPER_SERVER", "binary"), ("TOLLKEEPER_ADMIN", "admin")] {
+            command.envs(self.port(port).map(|address| (variable, address.to_string())));
+        }
+        command
+    }
+
+    fn steps(&mut self, steps: &str) {
+        for step in steps.lines().filter(|step| !step.is_empty() && !step.starts_with('#')) {
+            if let Err(why) = self.step(step) {
+                self.refusals += &format!(
+                    "{step}\n    {}\n",
+                    why.lines().next().unwrap_or_default().chars().take(160).collect::<String>()
+                );
+            }
+        }
+    }
+
+    /// Repeats a step until its answer is complete. Earlier answers are not noted.
+    fn await_answer(&mut self, step: &str, is_complete: impl Fn(&Value) -> bool) {
+        eventually(|| {
+            let before = self.found.clone();
+            let answer = self.step(step)?;
+            if !is_complete(&answer) {
+                self.found = before;
+                return Err(format!("{step}: {answer}"));
+            }
+            Ok(())
+        });
+    }
+
+    /// Returns the last answer of a step, or why it was refused.
+    fn step(&mut self, step: &str) -> Result<Value, String> {
+        let step = self.ids.iter().fold(step.to_owned(), |step, (name, id)| step.replace(name, id));
+        let (subject, answers) = match step.split_once(" |") {
+            Some((command, arguments)) => {
+                let output = run(&mut self.command(&format!("{command} {arguments} --json")));
+                let answers = serde_json::Deserializer::from_str(&output.stdout).into_iter();
+                let answers: Vec<Value> = answers.map_while(Result::ok).collect();
+                if answers.is_empty() {
+                    return Err(output.stderr);
+                }
+                (format!("command {command}"), answers)
+            }
+            None => self.request(&step)?,
+        };
+        for answer in &answers {
+            note_fields(&mut self.found, &format!("answer {}{subject}", self.place), "", answer);
+            for ((_, id), new) in
+                self.ids.iter_mut().zip([&answer["permit"], &answer["reservation"]["id"]])
+            {
+                *id = new.as_str().unwrap_or(id).to_owned();
+            }
+        }
+        Ok(answers.last().cloned().unwrap_or_default())
+    }
+
+    fn request(&mut self, step: &str) -> Result<(String, Vec<Value>), String> {
+        let must_fail = step.starts_with('!');
+        let mut words = step.trim_start_matches('!').splitn(4, ' ');
+        let [port, method, target, body] = [(); 4].map(|()| words.next().unwrap_or_default());
+        let authorization = format!("authorization: Bearer {TOKEN}");
+        let headers = ["content-type: application/json", &authorization];
+        let address = self.port(port).unwrap();
+        let ask = |target: &str| http::ask(address, method, target, &headers, body);
+        let response = ask(target).map_err(|error| error.to_string())?;
+        // A batch is answered with 200 even if its first check is refused.
+        let failed =
+            response.status != 200 || response.body.starts_with(r#"{"reports":[{"error":{"#);
+        if failed != must_fail {
+            return Err(format!("{} {}", response.status, response.body));
+        }
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let mut subject = format!("{port} {method} {path}");
+        let heading = format!("request {}{subject}", self.place);
+        // Servers ignore unknown parameters. One that is known changes the answer.
+        for (name, _) in query.split('&').filter_map(|pair| pair.split_once('=')) {
+            let other = target.replace(&format!("{name}="), &format!("{name}=other"));
+            if ask(&other).unwrap().body != response.body {
+                self.found.add(&heading, format!("?{name}"));
+            }
+        }
+        if must_fail {
+            subject = format!("{} to {subject}", response.status);
+        } else if !body.is_empty() {
+            note_fields(&mut self.found, &heading, "", &serde_json::from_str(body).unwrap());
+        }
+        // The console answers with HTML, which is noted as a string.
+        let answer = serde_json::from_str(&response.body).unwrap_or(Value::String(response.body));
+        Ok((subject, vec![answer]))
+    }
+
+    /// Tries each method on each path. No request has a body, so none changes anything.
+    fn try_routes(&mut self, port: &str, known: &Surface) {
+        let address = self.port(port).unwrap();
+        let (_, message) = http::get(address, "/no/such/path").error();
+        let listed = message.split_once("there are ").map_or("", |(_, paths)| paths).split(", ");
+        let prefix = format!("route {port} ");
+        let known = known.0.keys().filter_map(|heading| heading.strip_prefix(&prefix));
+        let with_api = |path: &str| path.replace("{api}", "shop").replace("API", "shop");
+        for path in listed.chain(known).map(with_api).collect::<BTreeSet<_>>() {
+            for method in ["GET", "HEAD", "POST", "PUT", "DELETE"] {
+                if !matches!(http::ask(address, method, &path, &[], "").unwrap().status, 404 | 405)
+                {
+                    self.found.add(&format!("{prefix}{path}"), method);
+                }
+            }
+        }
+    }
+
+    fn read_metrics(&mut self) -> String {
+        let heading =
+            if self.place.is_empty() { "metrics of a node" } else { "metrics of a cluster" };
+        let page = http::get(self.port("admin").unwrap(), "/metrics").body;
+        for line in page.lines() {
+            if let Some(metric) = line.strip_prefix("# TYPE ") {
+                self.found.add(heading, metric.replace(' ', ":"));
+            } else if let Some((name, labels)) =
+                line.split_once('{').filter(|_| !line.starts_with('#'))
+            {
+                for (label, value) in labels.split("\",").filter_map(|pair| pair.split_once("=\""))
+                {
+                    let value = value.split('"').next().unwrap();
+                    self.found.add(
+                        heading,
+                        match is_among(FREE_LABELS, label) {
+                            true => format!("{name}{{{label}}}"),
+                            false => format!("{name}{{{label}={value}}}"),
+                        },
+                    );
+                }
+            }
+        }
+        page
+    }
+}
+
+fn file(name: &str) -> String {
+    let path = format!("{}/tests/it/surface/{name}", env!("CARGO_MANIFEST_DIR"));
+    std::fs::read_to_string(path).unwrap()
+}
+
+/// The steps below a heading of `steps.txt`.
+fn section(name: &str) -> String {
+    let text = file("steps.txt");
+    let (_, rest) = text.split_once(&format!("\n[{name}]\n")).unwrap();
+    rest.split("\n[").next().unwrap().to_owned()
+}
+
+fn is_among(words: &str, word: &str) -> bool {
+    words.split_whitespace().any(|known| known == word)
+}
+
+/// Notes the path and the type of a value and of all that it contains.
+fn note_fields(found: &mut Surface, heading: &str, path: &str, value: &Value) {
+    let field = path.rsplit('.').next().unwrap();
+    let inner =
+        |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
+    let kind = match value {
+        _ if is_among(TIMED, field) => "any",
+        Value::Null => "any",
+        Value::Bool(_) => "boolean",
+        Value::Number(number) if number.is_f64() => "float",
+        Value::Number(_) => "integer",
+        Value::String(word) => {
+            if heading.starts_with("answer") && is_among(ENUMERATED, field) && word.len() <= 16 {
+                found.add(heading, format!("{path}={}", word.replace(' ', "_")));
+            }
+            "string"
+        }
+        Value::Array(items) => {
+            items.iter().for_each(|item| note_fields(found, heading, &format!("{path}[]"), item));
+            "array"
+        }
+        Value::Object(fields) => {
+            fields
+                .iter()
+                .for_each(|(name, value)| note_fields(found, heading, &inner(name), value));
+            "object"
+        }
+    };
+    found.add(heading, format!("{path}:{kind}"));
+}
