@@ -50,6 +50,7 @@ pub use cluster::recover::{NewInstance, Successor, recover, restore_backup};
 
 use certificates::Setup;
 use change_writer::ChangeWriter;
+use cluster::upgrade::upgrade;
 use restore::RestoredChanges;
 use signals::{ShutdownSignals, signals_of};
 use snapshotter::Snapshotter;
@@ -256,9 +257,11 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
                     .to_owned(),
             ));
         }
+        config.data.as_deref().map(|data| upgrade(data, None)).transpose()?;
         return cluster::run(&setup, cluster, ready);
     }
     if let Some(data) = &config.data {
+        upgrade(data, config.policy.as_deref())?;
         cluster::expect_alone(data)?;
     }
     let wall = clock::wall_now();

@@ -17,7 +17,7 @@ use crate::policy::format_time;
 
 use super::cluster::member;
 use super::http::AdminClient;
-use super::{fail, snapshot, succeed};
+use super::{fail, print_lines, snapshot, succeed};
 
 /// Longest wait for a backup, which can have many gigabytes.
 const TIME_MAX: Duration = Duration::from_secs(3600);
@@ -119,6 +119,10 @@ fn finish(file: &File, unfinished: &Path, name: &Path) -> io::Result<Value> {
     Ok(report)
 }
 
+const LACKS_POLICY: &str = "tollkeeper: a single node's snapshot of data format 2 has no policy, \
+    overrides or identities. Serve it with your --policy. To keep overrides and identities too, \
+    serve the old data directory instead: the server upgrades it";
+
 impl RestoreArgs {
     pub(super) fn run(self) -> ExitCode {
         let Self { file, data, cluster, member, json } = self;
@@ -130,6 +134,9 @@ impl RestoreArgs {
             Ok(new) => new,
             Err(error) => return fail(&error.to_string()),
         };
+        if successor == Successor::Alone && new.policy.is_none() {
+            let _ = print_lines(&mut io::stderr().lock(), LACKS_POLICY);
+        }
         if json {
             return succeed(&report(&new).to_string());
         }

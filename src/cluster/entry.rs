@@ -13,7 +13,7 @@ use crate::engine::key::Key;
 use crate::engine::permit::PermitId;
 use crate::engine::quota::{Quota, UNITS_MAX};
 use crate::engine::reservation::Step;
-use crate::engine::session::RequestId;
+use crate::engine::session::{NO_OWNER, RequestId};
 use crate::engine::store::Call;
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
 
@@ -629,6 +629,36 @@ fn decode_command(
         group.charges.extend_from_within(begin..end);
     }
     Ok(())
+}
+
+/// Converts a group of data format 2, in which the opening of a session has no owner.
+///
+/// # Errors
+/// See [`Malformed`].
+pub(super) fn add_owners(mut old: Bytes) -> Result<Bytes, Malformed> {
+    let mut new = BytesMut::with_capacity(old.len());
+    let mut copy =
+        |new: &mut BytesMut, count| take(&mut old, count).inspect(|it| new.put_slice(it));
+    let mut header = copy(&mut new, 8)?;
+    let (records, templates) = (header.get_u32_le(), header.get_u16_le());
+    copy(&mut new, usize::from(templates) * TEMPLATE_BYTES)?;
+    for _ in 0..records {
+        let mut front = copy(&mut new, 4)?;
+        let (op, charges) = (front.get_u8(), usize::from(front.get_u8()));
+        let id = if op & WITH_ID == 0 { 0 } else { 16 };
+        let fields = match op & !WITH_ID {
+            OP_CHECK | OP_OPEN => 0,
+            OP_AMEND => 9,
+            OP_RELEASE => 16,
+            OP_RENEW => 24,
+            other => return Err(malformed("the op of a command", other)),
+        };
+        copy(&mut new, id + fields + 26 * charges)?;
+        if op == OP_OPEN {
+            new.put_u64_le(NO_OWNER);
+        }
+    }
+    if old.is_empty() { Ok(new.freeze()) } else { Err(Malformed::Long(old.len())) }
 }
 
 fn decode_calls(bytes: &mut Bytes, all: &mut Vec<u8>) -> Result<Command, Malformed> {

@@ -23,7 +23,7 @@ pub(super) const READ_BYTES_MAX: usize = 2 << 20;
 
 /// The kinds of entries, as the log stores them. `wire` uses the same numbers.
 const BLANK: u8 = 0;
-const NORMAL: u8 = 1;
+pub(super) const NORMAL: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
 /// A node's log, as openraft wants it. All clones share one log.

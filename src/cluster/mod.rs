@@ -65,6 +65,8 @@ mod snapshots;
 
 mod backup;
 
+pub mod format_2;
+
 pub mod peer;
 
 pub mod wire;

@@ -450,7 +450,7 @@ pub(super) fn encode_cluster_section(
     out
 }
 
-fn decode_cluster_section(
+pub(super) fn decode_cluster_section(
     bytes: &[u8],
 ) -> io::Result<(SnapshotMeta, BTreeSet<NodeId>, Lead, Bytes)> {
     let damaged = || io::Error::other("the snapshot's cluster section is cut off");

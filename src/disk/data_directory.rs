@@ -16,15 +16,15 @@ use super::change_file::{self, ChangeFile, VerifiedChanges};
 use super::error::DiskError;
 use super::files::{self, Directory, OpenError};
 use super::instance::{self, InstanceIdentity};
-use super::layout::{Damage, read_outline};
+use super::layout::{Damage, SnapshotHeader, read_outline};
 use super::relocate::UNFINISHED_FOLDER;
 use super::snapshot::{
     PendingSnapshot, SnapshotMetadata, VerifiedSnapshot, WriteError, WrittenSnapshot, write,
 };
-use super::storage::{Storage, number_in, replace_file};
+use super::storage::{File, Storage, number_in, replace_file};
 
 /// Ending of the names of snapshots.
-const ENDING: &str = ".snap";
+pub(super) const ENDING: &str = ".snap";
 
 /// Ending of the names of unfinished files. A node removes them when it starts.
 const UNFINISHED: &str = ".tmp";
@@ -84,7 +84,10 @@ impl DataDirectory<Directory> {
 }
 
 /// Locks a data directory, and creates it if it is missing.
-fn lock(path: &Path) -> Result<Directory, DiskError> {
+///
+/// # Errors
+/// See [`DiskError`].
+pub fn lock(path: &Path) -> Result<Directory, DiskError> {
     let name = path.display().to_string();
     Directory::open(path).map_err(|error| match error {
         OpenError::Locked => DiskError::Locked { path: name },
@@ -337,6 +340,23 @@ impl<S: Storage> DataDirectory<S> {
         let written = draft.write(metadata, snapshot, pace)?;
         self.keep_at(&draft, 0)?;
         Ok(written)
+    }
+
+    /// Makes a copy of another instance's snapshot the last one. `header` must have the [next
+    /// number](Self::next_number).
+    ///
+    /// # Errors
+    /// See [`WriteError`].
+    pub fn copy<B: Deref<Target = [u8]> + Sync>(
+        &mut self,
+        snapshot: &VerifiedSnapshot<B>,
+        header: &SnapshotHeader,
+    ) -> Result<(), WriteError> {
+        let draft = self.draft();
+        let mut file = self.storage.create(&draft.name())?;
+        snapshot.write_upgraded(header, snapshot.cluster(), &mut file)?;
+        file.sync()?;
+        self.keep_at(&draft, 0).map(drop)
     }
 
     /// Begins the next snapshot.

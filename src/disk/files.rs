@@ -51,7 +51,7 @@ impl Directory {
 }
 
 /// Creates a directory and syncs its name.
-fn create_directory(path: &Path) -> io::Result<()> {
+pub(super) fn create_directory(path: &Path) -> io::Result<()> {
     // Only the owner may read it, because it will hold the seed of all keys.
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     match path.parent() {

@@ -16,6 +16,8 @@ const MAGIC: [u8; 8] = *b"TKINST\r\n";
 /// to the keys in all other files of the directory. Snapshots contain it too, because a backup is
 /// used without this file.
 pub(super) const VERSION: u32 = 3;
+/// The version of the first release. `upgrade` converts its directories.
+pub(super) const FORMAT_2: u32 = 2;
 const BYTES: usize = 64;
 
 /// The id and the seed of an instance.
@@ -73,7 +75,7 @@ impl InstanceIdentity {
             return Err("the file does not begin with `TKINST`".to_owned());
         }
         let version = u32_at(bytes, 8);
-        if version != VERSION {
+        if !(FORMAT_2..=VERSION).contains(&version) {
             return Err(format!("format version is {version}, but this program reads {VERSION}"));
         }
         let (found, expected) = (u32_at(bytes, 60), crc32c::crc32c(&bytes[..60]));

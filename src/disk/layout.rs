@@ -9,6 +9,8 @@ mod sections;
 
 mod records;
 
+mod format_2;
+
 use core::fmt;
 
 use crate::engine::charge::LimitId;
@@ -307,7 +309,7 @@ impl SnapshotHeader {
             sessions_opened: reader.u64(),
         };
         match reader.u32() {
-            // Earlier versions left it out.
+            // Format 2 left it out.
             0 | instance::VERSION => Ok((header, checksum)),
             keys => {
                 let what = format!(

@@ -35,6 +35,8 @@ mod relocate;
 
 mod data_directory;
 
+mod upgrade;
+
 pub mod log;
 
 #[cfg(any(test, fuzzing))]
@@ -50,7 +52,7 @@ pub use change_codec::{decode_change, encode_change};
 pub use change_file::{
     ADDED_BYTES_MAX, ChangeFile, ChangeFileDamage, ChangeRecord, ChangeStamp, VerifiedChanges,
 };
-pub use data_directory::{DataDirectory, Draft, Restore, SNAPSHOTS_KEPT, lock_empty};
+pub use data_directory::{DataDirectory, Draft, Restore, SNAPSHOTS_KEPT, lock, lock_empty};
 pub use error::DiskError;
 pub use files::{Directory, DiskSpace, MappedFile, boot_id};
 pub use instance::{InstanceIdentity, format_id};
@@ -63,3 +65,4 @@ pub use snapshot::{
     WrittenSnapshot, pacer,
 };
 pub use storage::{File, Storage};
+pub use upgrade::{OLD_FOLDER, Upgrade, UpgradedFiles, finish_upgrade};

@@ -41,8 +41,11 @@ pub fn move_out(data: &Path, old: &Path) -> io::Result<()> {
 /// # Errors
 /// The operating system's.
 pub fn move_in(data: &Path) -> io::Result<()> {
-    let new = data.join(UNFINISHED_FOLDER);
-    for name in names(&new)?.iter().filter(|name| *name != INSTANCE && *name != LOCK) {
+    move_in_from(&data.join(UNFINISHED_FOLDER), data)
+}
+
+pub(super) fn move_in_from(new: &Path, data: &Path) -> io::Result<()> {
+    for name in names(new)?.iter().filter(|name| *name != INSTANCE && *name != LOCK) {
         fs::rename(new.join(name), data.join(name))?;
     }
     sync(data)?;
@@ -51,10 +54,10 @@ pub fn move_in(data: &Path) -> io::Result<()> {
     fs::remove_dir_all(new)
 }
 
-fn names(directory: &Path) -> io::Result<Vec<OsString>> {
+pub(super) fn names(directory: &Path) -> io::Result<Vec<OsString>> {
     fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.file_name())).collect()
 }
 
-fn sync(directory: &Path) -> io::Result<()> {
+pub(super) fn sync(directory: &Path) -> io::Result<()> {
     fs::File::open(directory)?.sync_all()
 }

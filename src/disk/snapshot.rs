@@ -402,8 +402,35 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
         Ok(all)
     }
 
-    /// The bytes that only `cluster` reads. Empty if an earlier version wrote the snapshot on a node
-    /// that ran alone.
+    /// Writes the snapshot in today's format, with this header and this section of the cluster.
+    ///
+    /// # Errors
+    /// Those of `out`.
+    pub fn write_upgraded(
+        &self,
+        header: &SnapshotHeader,
+        cluster: &[u8],
+        out: &mut impl Write,
+    ) -> io::Result<()> {
+        let header = header.encode();
+        out.write_all(&header)?;
+        let mut encoder = Encoder::new(&header);
+        for section in &self.outline.sections {
+            let (kind, payload) = (section.kind, section.payload_of(&self.bytes));
+            let payload = if kind == SectionKind::Cluster { cluster } else { &payload };
+            out.write_all(&encoder.section(
+                kind,
+                section.is_before_image,
+                section.records,
+                payload,
+            ))?;
+            out.write_all(payload)?;
+        }
+        out.write_all(&encoder.end().1)
+    }
+
+    /// The bytes that only `cluster` reads. Empty if a node that ran alone wrote the snapshot in data
+    /// format 2.
     pub fn cluster(&self) -> &[u8] {
         let section = self.sections_of(SectionKind::Cluster).next();
         section.map_or(&[], |section| &self.bytes[section.payload.clone()])

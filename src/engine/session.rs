@@ -30,6 +30,15 @@ pub const SESSIONS_MAX: usize = 10_000;
 /// the owner that has the most loses some earlier.
 pub const IDLE: Nanos = Nanos::from_secs(600);
 
+/// The owner of the sessions that were opened in data format 2, which recorded none. No address has
+/// this number.
+pub const NO_OWNER: u64 = u64::MAX;
+
+/// When the permits of such sessions end, as far as the session knows. Format 2 did not record the
+/// time, and gave no request a second permit. A node that replays its log must agree with one that
+/// loads its snapshot, so neither learns the time.
+pub const NEVER: Timestamp = Timestamp::from_nanos(u64::MAX);
+
 /// Identifies a request, however often it is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestId {
@@ -169,7 +178,10 @@ impl SessionRecord {
         self.reach(number);
         let (word, bit) = place(number);
         self.done[word] |= 1 << bit;
-        if let Some(permit) = permit {
+        if let Some(mut permit) = permit {
+            if self.owner == NO_OWNER && permit.ends_at > self.used_at {
+                permit.ends_at = NEVER;
+            }
             self.permits.insert(number, permit);
             if self.permits.len() > PERMITS_MAX {
                 self.permits.pop_first();

@@ -13,6 +13,8 @@ mod thread;
 
 mod host;
 
+pub(super) mod upgrade;
+
 pub(super) mod inspect;
 
 pub(super) mod recover;

@@ -2,7 +2,7 @@
 //! to a value. They are saved, and a cluster replicates them.
 
 use crate::engine::charge::{Charge, LimitId};
-use crate::engine::key::Key;
+use crate::engine::key::{Key, Seed};
 use crate::engine::kinds::CounterStorage;
 use crate::engine::quota::Quota;
 use crate::engine::session::RequestId;
@@ -11,7 +11,7 @@ use crate::engine::time::{Now, UtcTime};
 use super::compile::overrides::OverrideText;
 use super::compiled::Policy;
 use super::principals::{Principal, Principals};
-use super::runtime::identities::{Account, Identities, Identity};
+use super::runtime::identities::{Account, Identities, Identity, IdentityHasher, is_hash};
 use super::runtime::overrides::Overrides;
 use super::text::words::Mode;
 
@@ -48,6 +48,20 @@ pub enum OperatorChange {
     PutPrincipal(Principal),
     /// The principal with this name was removed.
     RemovePrincipal(Box<str>),
+}
+
+impl OperatorChange {
+    /// Converts a change of data format 2, which has the value of an identity in place of its hash.
+    #[must_use]
+    pub fn with_hashed_identity(mut self, seed: &Seed) -> Self {
+        if let Self::PutIdentity(Identity { api, attribute, value, .. })
+        | Self::RemoveIdentity { api, attribute, value } = &mut self
+            && !is_hash(value)
+        {
+            *value = IdentityHasher::new(seed, api, attribute).hash(value).into();
+        }
+        self
+    }
 }
 
 /// What operators have recorded. A restart, or a node that joins, must know it again.

@@ -4,6 +4,7 @@
 //! header before. So the last header verifies the whole file.
 
 use core::ops::Range;
+use std::borrow::Cow;
 
 use crate::disk::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
 use crate::engine::kinds::{Ring, SUB_WINDOWS};
@@ -13,6 +14,7 @@ use crate::engine::store::{Store, StoreEntry};
 use crate::engine::table::Counter;
 use crate::engine::time::Nanos;
 
+use super::format_2::{short_record_bytes, widen};
 use super::{
     Damage, END_BYTES, HEADER_BYTES, LimitName, SECTION_HEADER_BYTES, SESSION_BYTES,
     SESSION_PERMIT_BYTES, SectionKind, SnapshotHeader, Totals, WINDOW_BYTES,
@@ -46,6 +48,8 @@ pub struct Outline {
     pub sections: Vec<Section>,
     /// The totals from the last section.
     pub totals: Totals,
+    /// Whether it is of data format 2, which has shorter sessions and does not hash identities.
+    pub is_format_2: bool,
 }
 
 /// Makes the headers of the sections, and counts what is written.
@@ -118,9 +122,11 @@ pub(in crate::disk) fn read_outline(bytes: &[u8]) -> Result<Outline, Damage> {
     let mut sections = Vec::new();
     let mut counted = Totals::default();
     let mut offset = HEADER_BYTES;
+    let is_format_2 = u32_at(bytes, HEADER_BYTES - 8) == 0;
     loop {
         let number = sections.len() as u32;
         let section = read_section(bytes, offset, number, &mut chain)?;
+        section.check_records(is_format_2)?;
         counted.add_section(section.kind, section.is_before_image, section.records.into());
         offset = section.payload.end;
         if section.kind != SectionKind::End {
@@ -138,7 +144,7 @@ pub(in crate::disk) fn read_outline(bytes: &[u8]) -> Result<Outline, Damage> {
             let what = format!("{} bytes follow after the last section", bytes.len() - offset);
             return Err(section.damage(section.payload.len(), what));
         }
-        return Ok(Outline { header, sections, totals });
+        return Ok(Outline { header, sections, totals, is_format_2 });
     }
 }
 
@@ -192,14 +198,6 @@ fn read_section(
         let what = format!("the payload has {length} bytes, but the file has only {left} more");
         return Err(damage(Some(kind), offset, what));
     };
-    let expected = kind.record_bytes().map(|each| each as u64 * u64::from(records));
-    // Rings have different lengths, but none is shorter than this.
-    let rings_max = length / (40 + 2 * SUB_WINDOWS as u64);
-    let is_too_many = kind == SectionKind::Rings && u64::from(records) > rings_max;
-    if is_too_many || expected.is_some_and(|expected| expected != length) {
-        let what = format!("{records} records do not fit a payload of {length} bytes");
-        return Err(damage(Some(kind), offset, what));
-    }
     let (is_before_image, checksum) = (before_image == 1, reader.u32());
     Ok(Section { number, kind, is_before_image, records, payload: start..end, checksum })
 }
@@ -220,6 +218,30 @@ fn read_totals(payload: &[u8], stored: u64) -> Totals {
 }
 
 impl Section {
+    /// Compares the number of records with the length of the payload.
+    fn check_records(&self, is_format_2: bool) -> Result<(), Damage> {
+        let (kind, records, length) =
+            (self.kind, u64::from(self.records), self.payload.len() as u64);
+        let fills = |each: usize| each as u64 * records == length;
+        let fits = match kind {
+            // Rings have different lengths, but none is shorter than this.
+            SectionKind::Rings => records <= length / (40 + 2 * SUB_WINDOWS as u64),
+            _ => kind.record_bytes().is_none_or(fills),
+        };
+        if fits || (is_format_2 && short_record_bytes(kind).is_some_and(fills)) {
+            return Ok(());
+        }
+        let what = format!("{records} records do not fit a payload of {length} bytes");
+        let offset = (self.payload.start - SECTION_HEADER_BYTES) as u64;
+        Err(Damage { section: Some((self.number, kind)), offset, what })
+    }
+
+    /// The payload, with records of today's length.
+    pub(in crate::disk) fn payload_of<'a>(&self, bytes: &'a [u8]) -> Cow<'a, [u8]> {
+        let payload = &bytes[self.payload.clone()];
+        widen(self.kind, self.records, payload).map_or(payload.into(), Cow::from)
+    }
+
     /// Compares the payload with its checksum.
     ///
     /// # Errors
@@ -309,13 +331,15 @@ impl Section {
 
     /// The sessions in a section of sessions.
     pub fn sessions(&self, bytes: &[u8]) -> Vec<SavedSession> {
-        let records = bytes[self.payload.clone()].chunks_exact(SESSION_BYTES);
+        let payload = self.payload_of(bytes);
+        let records = payload.chunks_exact(SESSION_BYTES);
         records.map(|record| ByteReader(record).session()).collect()
     }
 
     /// The requests in a section of session permits, each with the permit that it was given.
     pub fn session_permits(&self, bytes: &[u8]) -> Vec<(RequestId, GivenPermit)> {
-        let records = bytes[self.payload.clone()].chunks_exact(SESSION_PERMIT_BYTES);
+        let payload = self.payload_of(bytes);
+        let records = payload.chunks_exact(SESSION_PERMIT_BYTES);
         records.map(|record| ByteReader(record).session_permit()).collect()
     }
 

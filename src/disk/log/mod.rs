@@ -25,6 +25,7 @@
 //! | `read` | reads entries of an open log |
 //! | `writer` | writes batches from the queue to the last segment |
 //! | `recovery` | opens a log and repairs its end |
+//! | `copy` | writes a log anew, with converted entries |
 //! | `mod` | [`Log`], which callers use |
 
 mod record;
@@ -51,6 +52,8 @@ mod writer;
 
 mod recovery;
 
+mod copy;
+
 #[cfg(test)]
 mod tests;
 
@@ -71,6 +74,7 @@ use super::storage::Storage;
 use record::Record;
 use shared::{QueueItem, SharedLog};
 
+pub use copy::copy;
 pub use layout::{Tail, VERSION};
 pub use read_only::ReadOnlyLog;
 pub use record::{Entry, Position, Vote};

@@ -67,7 +67,7 @@ pub(super) struct PolicySources {
 }
 
 /// A change, as the log has it.
-enum LoggedChange {
+pub(super) enum LoggedChange {
     Policy(PolicySources),
     Announcement(PolicySources),
     Operator(OperatorChange),
@@ -124,7 +124,7 @@ impl ServiceHost {
 
     /// Announces a policy, see [`POLICY_AHEAD`].
     fn announce(&self, sources: PolicySources) -> ChangeResult {
-        let version = Policy::version_of(sources.texts.iter().map(|(_, text)| text.as_str()));
+        let version = sources.version();
         // One at a time. Any other is compiled when its change comes.
         if self.compiled.try_lock().is_ok() {
             let thread = std::thread::Builder::new().name("compile policy".to_owned());
@@ -156,28 +156,46 @@ impl ServiceHost {
     }
 
     /// Decodes the bytes of [`Host::snapshot_metadata`]. `None`: the log had brought no policy yet.
-    fn decode_saved(&self, mut bytes: Bytes) -> Result<Option<SavedPolicy>, String> {
+    fn decode_saved(&self, bytes: Bytes) -> Result<Option<SavedPolicy>, String> {
+        let Some(SavedState { sources, mut numbers, changes }) = SavedState::decode(bytes)? else {
+            return Ok(None);
+        };
+        let mut policy = sources.compile(&self.seed)?;
+        numbers.assign(&mut policy).map_err(|error| error.to_string())?;
+        let mut records = OperatorRecords::default();
+        changes.into_iter().for_each(|change| records.replay(change));
+        Ok(Some(SavedPolicy { policy, sources, numbers, records }))
+    }
+}
+
+/// The bytes of [`Host::snapshot_metadata`] as values.
+pub(super) struct SavedState {
+    pub(super) sources: PolicySources,
+    pub(super) numbers: Numbers,
+    pub(super) changes: Vec<OperatorChange>,
+}
+
+impl SavedState {
+    /// `None`: the log had brought no policy yet.
+    pub(super) fn decode(mut bytes: Bytes) -> Result<Option<Self>, String> {
         let broken = || "the policy in the snapshot is incomplete".to_owned();
         if bytes.try_get_u8().map_err(|_| broken())? != 1 {
             return Ok(None);
         }
         let sources = PolicySources::decode(&mut bytes).ok_or_else(broken)?;
-        let mut numbers = numbers(&mut bytes).ok_or_else(broken)?;
-        let mut policy = sources.compile(&self.seed)?;
-        numbers.assign(&mut policy).map_err(|error| error.to_string())?;
-        let mut records = OperatorRecords::default();
+        let numbers = numbers(&mut bytes).ok_or_else(broken)?;
+        let mut changes = Vec::new();
         while let Ok(length) = bytes.try_get_u32_le() {
             if bytes.len() < length as usize {
                 return Err(broken());
             }
-            let change = decode_change(&bytes.split_to(length as usize));
-            records.replay(change.map_err(str::to_owned)?);
+            changes.push(decode_change(&bytes.split_to(length as usize))?);
         }
-        Ok(Some(SavedPolicy { policy, sources, numbers, records }))
+        Ok(Some(Self { sources, numbers, changes }))
     }
 }
 
-fn decode_logged(change: &[u8]) -> Result<LoggedChange, String> {
+pub(super) fn decode_logged(change: &[u8]) -> Result<LoggedChange, String> {
     let mut bytes = Bytes::copy_from_slice(change);
     match bytes.try_get_u8() {
         Ok(OPERATOR_CHANGE) => {
@@ -213,6 +231,11 @@ pub(super) fn for_language(language: u8, change: &Bytes) -> [Bytes; 2] {
 }
 
 impl PolicySources {
+    /// The version that the policy has if it compiles.
+    pub(super) fn version(&self) -> u64 {
+        Policy::version_of(self.texts.iter().map(|(_, text)| text.as_str()))
+    }
+
     /// Compiles the policy.
     ///
     /// # Errors
@@ -251,10 +274,19 @@ impl PolicySources {
 
     /// Encodes this policy, which is in force, and what operators changed beside it.
     pub(super) fn encode_with_state(&self, service: &Service) -> Vec<u8> {
+        self.encode_with(&service.numbers(), service.operator_records().changes())
+    }
+
+    /// Encodes what [`SavedState::decode`] reads.
+    pub(super) fn encode_with(
+        &self,
+        numbers: &Numbers,
+        changes: impl Iterator<Item = OperatorChange>,
+    ) -> Vec<u8> {
         let mut out = vec![1];
         self.encode(&mut out);
-        put_numbers(&mut out, &service.numbers());
-        for change in service.operator_records().changes() {
+        put_numbers(&mut out, numbers);
+        for change in changes {
             let bytes = encode_change(&change);
             out.put_u32_le(bytes.len() as u32);
             out.put_slice(&bytes);

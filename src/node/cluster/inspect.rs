@@ -11,7 +11,8 @@ use crate::cluster::{Audit, ProposalId, ReplayInput, ReplayReport, SharedHome, r
 use crate::config;
 use crate::disk::log::{Position, ReadOnlyLog, Tail, Vote};
 use crate::disk::{
-    DataDirectory, Directory, DiskError, InstanceIdentity, LimitName, boot_id, format_id,
+    DataDirectory, Directory, DiskError, InstanceIdentity, LimitName, boot_id, finish_upgrade,
+    format_id,
 };
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::decision::Verdict;
@@ -25,6 +26,7 @@ use crate::service::{LoadedPolicy, Service};
 
 use super::host::ServiceHost;
 use super::node_file::NodeFile;
+use super::upgrade::prepare_upgrade;
 use super::{LOG, system};
 
 /// Called with each command that is replayed.
@@ -188,6 +190,11 @@ pub(super) fn empty_host(
 /// If it is not the directory of a cluster's node, or another process uses it; if the log or a
 /// snapshot is damaged; or if an entry cannot be applied.
 pub fn inspect(data: &Path, inspection: Inspection) -> Result<Inspected, StartError> {
+    finish_upgrade(data)?;
+    // A directory of data format 2 is read from a converted copy, which is removed afterwards.
+    if let Some((copy, _)) = prepare_upgrade(data)? {
+        return inspect(&copy.folder(), inspection);
+    }
     let Inspection { to, each } = inspection;
     let StoppedNode { joined, home, log, lock: _lock } = StoppedNode::open(data)?;
     let NodeFile { identity, node, name, .. } = joined;

@@ -26,6 +26,7 @@ use super::host::ServiceHost;
 use super::inspect::{StoppedNode, empty_host};
 use super::node_file::NodeFile;
 use super::system;
+use super::upgrade::{upgrade, upgrade_section};
 
 /// The folder to which `cluster recover` moves the files of the old cluster.
 const OLD_FOLDER: &str = "before-recovery";
@@ -58,7 +59,7 @@ pub struct NewInstance {
     pub counters: u64,
     /// The time of its state.
     pub state_at: UtcTime,
-    /// The folder with its policy, if it runs alone.
+    /// The folder with its policy, if it runs alone and the backup has one.
     pub policy: Option<PathBuf>,
 }
 
@@ -84,18 +85,55 @@ pub fn restore_backup(
     let bytes = MappedFile::open(backup).map_err(|error| refused(error.to_string()))?;
     let verified = VerifiedSnapshot::verify(bytes);
     let verified = verified.map_err(|damage| refused(format!("damaged: {damage}")))?;
-    if verified.cluster().is_empty() {
-        let why = "this snapshot of an earlier version has no policy; take a new one with \
-                   `tollkeeper backup`";
+    let has_policy = !verified.cluster().is_empty();
+    if !has_policy && *successor != Successor::Alone {
+        let why = "this snapshot of data format 2 has no policy; restore it without `--cluster`, \
+                   serve it with your policy, and restore a `tollkeeper backup` of that server";
         return Err(refused(why.to_owned()));
     }
     let _lock = lock_empty(data)?;
-    let SnapshotHeader { instance: id, seed, wall, .. } = verified.outline().header;
-    let (service, host) = empty_host(InstanceIdentity { id, seed, made_at: wall })?;
-    let now = restore_host(&verified, &host).map_err(|error| refused(error.to_string()))?;
-    let new = prepare(data, successor, &LoadedState { service, host: Arc::new(host), now, wall })?;
+    let new = if has_policy {
+        let header @ SnapshotHeader { instance: id, seed, wall, .. } = verified.outline().header;
+        let (service, host) = empty_host(InstanceIdentity { id, seed, made_at: wall })?;
+        let restore = || {
+            if !verified.outline().is_format_2 {
+                return restore_host(&verified, &host);
+            }
+            let (section, mut bytes) = (upgrade_section(verified.cluster(), seed)?, Vec::new());
+            verified.write_upgraded(&header, &section, &mut bytes)?;
+            let upgraded = VerifiedSnapshot::verify(bytes);
+            restore_host(&upgraded.map_err(|damage| io::Error::other(damage.to_string()))?, &host)
+        };
+        let now = restore().map_err(|error| refused(error.to_string()))?;
+        prepare(data, successor, &LoadedState { service, host: Arc::new(host), now, wall })?
+    } else {
+        prepare_without_policy(data, &verified)?
+    };
     move_in(data).map_err(system("data directory"))?;
     Ok(new)
+}
+
+/// Like [`prepare`], from a snapshot that a single node wrote in data format 2. That has counters,
+/// permits and sessions, but neither the policy nor overrides and identities.
+fn prepare_without_policy(
+    data: &Path,
+    snapshot: &VerifiedSnapshot<MappedFile>,
+) -> Result<NewInstance, StartError> {
+    let (old, today) = (snapshot.outline().header, clock::wall_now());
+    let identity = InstanceIdentity { id: random_bytes()?, seed: old.seed, made_at: today };
+    let mut home = DataDirectory::open(&data.join(UNFINISHED_FOLDER), identity)?;
+    let header = SnapshotHeader {
+        instance: identity.id,
+        number: home.next_number(),
+        next_permit: unused_number(old.next_permit, today),
+        sessions_opened: unused_number(old.sessions_opened, today),
+        applied: (0, 0),
+        ..old
+    };
+    let copied = home.copy(snapshot, &header);
+    copied.map_err(|error| io::Error::other(error.to_string())).map_err(system("snapshot"))?;
+    let counters = snapshot.outline().totals.counters();
+    Ok(NewInstance { id: format_id(identity.id), counters, state_at: old.utc, policy: None })
 }
 
 /// Makes a new cluster of a stopped node, whose other nodes are `lost` for good. With `before`, it
@@ -110,6 +148,7 @@ pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInst
         let why = format!("{} is left from an earlier recovery; move it away", old.display());
         return Err(StartError::Refused(why));
     }
+    upgrade(data, None)?;
     let StoppedNode { joined, home, log, lock: _lock } = StoppedNode::open(data)?;
     let NodeFile { identity, node, name, .. } = joined;
     let (service, host) = empty_host(identity)?;

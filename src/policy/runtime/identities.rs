@@ -42,6 +42,11 @@ impl IdentityHasher {
     }
 }
 
+/// Whether these bytes are a hash. A value is UTF-8, which never has the first byte of a hash.
+pub(crate) fn is_hash(bytes: &[u8]) -> bool {
+    bytes.len() == HASH_BYTES && bytes[0] == HASH_MARK
+}
+
 /// Bytes of a hash that people see. That is enough to tell values apart.
 const SHORT_HASH_BYTES: usize = 6;
 

@@ -1,0 +1,38 @@
+//! Snapshots of data format 2. Their sessions have no owner, and the permits of sessions have no
+//! time and no holders. All else is as today. Pure.
+
+use crate::disk::encoding::put_u64s;
+use crate::engine::session::{NEVER, NO_OWNER};
+
+use super::{SESSION_BYTES, SESSION_PERMIT_BYTES, SectionKind};
+
+/// The words that a record of this kind lacks at its end.
+fn missing_words(kind: SectionKind) -> &'static [u64] {
+    const PERMIT: [u64; 2] = [NEVER.as_nanos(), 1];
+    match kind {
+        SectionKind::Sessions => &[NO_OWNER],
+        SectionKind::SessionPermits => &PERMIT,
+        _ => &[],
+    }
+}
+
+/// Bytes of a record in format 2, for the kinds that had shorter ones.
+pub(super) fn short_record_bytes(kind: SectionKind) -> Option<usize> {
+    let today = match kind {
+        SectionKind::Sessions => SESSION_BYTES,
+        SectionKind::SessionPermits => SESSION_PERMIT_BYTES,
+        _ => return None,
+    };
+    Some(today - 8 * missing_words(kind).len())
+}
+
+/// The payload of a section with records of today's length. `None`: it has them already.
+pub(super) fn widen(kind: SectionKind, records: u32, payload: &[u8]) -> Option<Vec<u8>> {
+    let each = short_record_bytes(kind).filter(|each| each * records as usize == payload.len())?;
+    let mut wide = Vec::new();
+    for record in payload.chunks_exact(each) {
+        wide.extend_from_slice(record);
+        put_u64s(&mut wide, missing_words(kind));
+    }
+    Some(wide)
+}

@@ -1,0 +1,56 @@
+//! Writes a log anew, with converted entries. Votes and positions stay as they are.
+
+use std::convert::Infallible;
+use std::io;
+
+use crate::disk::error::DiskError;
+use crate::disk::storage::{Storage, replace_file};
+
+use super::layout::{MARK_NAME, Mark, Tail, UNFINISHED};
+use super::read_only::ReadOnlyLog;
+use super::record::Entry;
+use super::settings::Settings;
+use super::{Log, files};
+
+/// Copies `old` to the empty directory that `open` opens, and syncs the copy.
+///
+/// # Errors
+/// See [`DiskError`].
+pub fn copy<S>(
+    old: &ReadOnlyLog<S>,
+    open: impl Fn() -> Result<S, DiskError>,
+    settings: Settings,
+    mut convert: impl FnMut(Entry) -> Entry,
+) -> Result<(), DiskError>
+where
+    S: Storage + Send + 'static,
+    S::File: Send + Sync + 'static,
+{
+    let (id, path) = (settings.id, settings.path.clone());
+    let failed = |source| DiskError::Io { doing: "write", path: path.clone(), source };
+    let (log, _) = Log::open(open()?, settings)?;
+    // `close` returns the error of a write, so the callbacks need not.
+    old.purged().into_iter().for_each(|purged| log.purge_to(purged));
+    old.vote().into_iter().for_each(|vote| log.save_vote(vote, Box::new(drop)));
+    let Ok(()) = old.for_each::<Infallible>(|entry| {
+        log.append(vec![convert(entry)], Box::new(drop));
+        Ok(())
+    });
+    old.committed().into_iter().for_each(|committed| log.save_committed(committed));
+    log.close().map_err(failed)?;
+    if log.last() != old.last() {
+        return Err(failed(io::Error::other("the copy has refused an entry")));
+    }
+    drop(log);
+    if old.tail() == Tail::MaybeLost {
+        // The copy lacks what the old log lacks, so its node must not vote either.
+        let storage = open()?;
+        let mark = files::read_mark(&storage, &[MARK_NAME.to_owned()], &path, id)?;
+        let unfinished = format!("{MARK_NAME}{UNFINISHED}");
+        let mark = mark.map(|mark| Mark { may_have_lost_acks: true, ..mark }.encode());
+        mark.map(|mark| replace_file(&storage, &unfinished, MARK_NAME, &mark))
+            .transpose()
+            .map_err(failed)?;
+    }
+    Ok(())
+}

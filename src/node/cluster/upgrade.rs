@@ -1,0 +1,162 @@
+//! Upgrades a data directory of format 2, of a single node or of a cluster's node. `disk` converts
+//! and swaps the files. This file converts what only the node can read, and makes sure that the
+//! node can start afterwards.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use crate::cluster::entry::Action;
+use crate::cluster::format_2;
+use crate::config::LOG_BYTES_MAX_LOWEST;
+use crate::disk::log::{self, ReadOnlyLog, SEGMENT_BYTES, Settings};
+use crate::disk::{
+    DataDirectory, OLD_FOLDER, Restore, Upgrade, UpgradedFiles, boot_id, encode_change,
+    finish_upgrade, lock,
+};
+use crate::engine::key::Seed;
+use crate::node::{StartError, load_policy};
+
+use super::host::{LoggedChange, OPERATOR_CHANGE, PolicySources, SavedState, decode_logged};
+use super::node_file::NodeFile;
+use super::{LOG, system};
+
+/// How much was converted.
+#[derive(Default)]
+pub(super) struct Converted {
+    files: UpgradedFiles,
+    entries: u64,
+}
+
+/// Upgrades the directory if it is of format 2. A single node names its `policy`. If that does not
+/// load, the directory stays as it is, so that the old program can go on.
+pub(in crate::node) fn upgrade(data: &Path, policy: Option<&Path>) -> Result<(), StartError> {
+    let old_files = data.join(OLD_FOLDER).display().to_string();
+    if finish_upgrade(data)? {
+        tracing::info!(old_files, "finished the interrupted upgrade of the data directory");
+    }
+    let Some((upgrade, Converted { files, entries })) = prepare_upgrade(data)? else {
+        return Ok(());
+    };
+    load_policy(policy, &Seed::new(upgrade.identity().seed))?;
+    upgrade.commit()?;
+    tracing::info!(
+        snapshots = files.snapshots,
+        operator_changes = files.changes,
+        log_entries = entries,
+        old_files,
+        "upgraded the data directory from format 2 to format 3; the old files have API keys in \
+         plain text, so remove them once you will not go back"
+    );
+    Ok(())
+}
+
+/// Writes the new files of a directory of format 2, and changes no old one.
+pub(super) fn prepare_upgrade(data: &Path) -> Result<Option<(Upgrade, Converted)>, StartError> {
+    let Some(upgrade) = Upgrade::begin(data)? else { return Ok(None) };
+    let seed = upgrade.identity().seed;
+    let files = upgrade.convert(|section| upgrade_section(section, seed))?;
+    let mut entries = 0;
+    if let Some(node) = NodeFile::read(data)? {
+        node.write(&upgrade.folder()).map_err(system("data directory"))?;
+        entries = convert_log(data, &upgrade)?;
+    }
+    Ok(Some((upgrade, Converted { files, entries })))
+}
+
+/// Converts the cluster's section of a snapshot.
+pub(super) fn upgrade_section(section: &[u8], seed: [u8; 16]) -> io::Result<Vec<u8>> {
+    format_2::upgrade_section(section, |bytes| {
+        let Some(saved) = SavedState::decode(bytes.clone()).map_err(io::Error::other)? else {
+            return Ok(bytes.into());
+        };
+        let seed = Seed::new(seed);
+        let changes = saved.changes.into_iter().map(|change| change.with_hashed_identity(&seed));
+        Ok(saved.sources.encode_with(&saved.numbers, changes))
+    })
+}
+
+/// Converts the log, and returns the number of its entries.
+fn convert_log(data: &Path, upgrade: &Upgrade) -> Result<u64, StartError> {
+    let (from, to, identity) = (data.join(LOG), upgrade.folder().join(LOG), upgrade.identity());
+    if !from.exists() {
+        return Ok(0);
+    }
+    let (seed, boot) = (Seed::new(identity.seed), boot_id().map_err(system("boot id"))?);
+    let mut policies = Policies::default();
+    let mut replay_from = 0;
+    if let Some(last) =
+        DataDirectory::open(&upgrade.folder(), identity)?.restore(Restore::Latest)?
+    {
+        replay_from = last.outline().header.applied.0 + 1;
+        let saved = format_2::host_bytes(last.cluster())
+            .and_then(|bytes| SavedState::decode(bytes).map_err(io::Error::other));
+        if let Some(SavedState { sources, .. }) = saved.map_err(system("the last snapshot"))? {
+            policies.note_policy(&sources, &seed);
+            policies.note_in_force(sources.version());
+        }
+    }
+    let old = ReadOnlyLog::read(&lock(&from)?, &from.display().to_string(), identity.id, boot)?;
+    let mut settings = Settings::new(identity.id, to.display().to_string(), boot, 0);
+    settings.segment_bytes = (old.bytes() / 16).clamp(LOG_BYTES_MAX_LOWEST / 8, SEGMENT_BYTES);
+    let mut entries = 0;
+    let convert = |entry: log::Entry| {
+        entries += 1;
+        let is_replayed = entry.position.index >= replay_from;
+        format_2::upgrade_entry(entry, |action| match action {
+            Action::Groups(groups) if is_replayed => {
+                groups.iter().for_each(|group| policies.note_in_force(group.policy));
+            }
+            Action::Change { change, .. } => match decode_logged(change) {
+                Ok(LoggedChange::Operator(old)) => {
+                    let new = encode_change(&old.with_hashed_identity(&seed));
+                    *change = [&[OPERATOR_CHANGE], &new[..]].concat().into();
+                }
+                Ok(LoggedChange::Policy(sources)) if is_replayed => {
+                    policies.note_policy(&sources, &seed);
+                }
+                _ => {}
+            },
+            _ => {}
+        })
+    };
+    log::copy(&old, || lock(&to), settings, convert)?;
+    match policies.needed() {
+        None => Ok(entries),
+        Some(errors) => Err(StartError::Refused(format!(
+            "{} is not upgraded, because its cluster has used a policy that this version refuses. \
+             Start the old version again, apply a policy without these errors, run `tollkeeper \
+             cluster snapshot` at each node, and then upgrade:\n{errors}",
+            data.display()
+        ))),
+    }
+}
+
+/// Finds out whether a replay needs a policy that does not compile. It would skip all requests under
+/// that policy, and so forget their charges. The log also has the policies that the old program
+/// refused; the requests after those name another version.
+#[derive(Default)]
+struct Policies {
+    /// The errors of the policies that do not compile, by version.
+    errors: BTreeMap<u64, String>,
+    /// The last policy, until a request shows which one was in force.
+    last: Option<u64>,
+    /// A policy that does not compile, and was in force.
+    needed: Option<u64>,
+}
+
+impl Policies {
+    fn note_policy(&mut self, sources: &PolicySources, seed: &Seed) {
+        self.last = Some(sources.version());
+        self.errors.extend(sources.compile(seed).err().map(|errors| (sources.version(), errors)));
+    }
+
+    fn note_in_force(&mut self, version: u64) {
+        self.last = None;
+        self.needed = self.needed.or(self.errors.contains_key(&version).then_some(version));
+    }
+
+    fn needed(&self) -> Option<&String> {
+        self.errors.get(&self.needed.or(self.last)?)
+    }
+}
