@@ -37,7 +37,8 @@ pub(crate) struct Fleet {
     pub(crate) directory: Directory,
     pub(crate) seats: Vec<Seat>,
     pub(crate) nodes: Vec<Option<Daemon>>,
-    policy: String,
+    /// The path of the policy, from the fleet's directory.
+    pub(crate) policy: String,
     /// Additional environment variables for each node.
     pub(crate) environment: Vec<Vec<(String, String)>>,
     /// The build that each node runs.
@@ -120,6 +121,7 @@ impl Fleet {
             ["serve", "--cluster", "test", "--policy", &self.policy],
         );
         serve
+            .current_dir(&self.directory.0)
             .args(["--node-id", &(node + 1).to_string(), "--data", &self.data(node)])
             .args(["--listen", &seat.clients.to_string(), "--admin", &seat.admin.to_string()])
             .args(["--peer-listen", &seat.peers.to_string()])

@@ -4,8 +4,9 @@ use crate::fleet::Fleet;
 use crate::support::{BINARY, skipped};
 use crate::traffic::{POLICY, Traffic};
 
-/// Under load, each node is upgraded and later downgraded. Both builds lead, and read each other's
-/// snapshots and logs.
+/// Under load, two nodes are upgraded and go back, and then all three do. Both builds lead, and read
+/// each other's snapshots and logs. The first round must pass in every version. The second needs to
+/// go back only as long as there is no format newer than the old build's.
 #[test]
 fn a_cluster_is_upgraded_node_by_node_and_back() {
     let Ok(old) = std::env::var("TOLLKEEPER_TEST_OLD") else {
@@ -15,15 +16,15 @@ fn a_cluster_is_upgraded_node_by_node_and_back() {
     fleet.binaries.fill(old.clone());
     fleet.init(3);
     let traffic = Traffic::start(&fleet);
-    for binary in [BINARY, &old] {
-        for node in 0..3 {
+    for (binary, nodes) in [(BINARY, 2), (&old, 2), (BINARY, 3), (&old, 3)] {
+        for node in 0..nodes {
             fleet.admin_command(node, &["cluster", "snapshot"]).ok();
             fleet.stop(node);
             fleet.binaries[node] = binary.to_owned();
             fleet.restart(&[node]);
             fleet.await_ready();
             fleet.make_leader(node);
-            if node == 1 {
+            if (node, nodes) == (1, 3) {
                 assert_tables_are_equal(&fleet);
             }
         }

@@ -1,0 +1,271 @@
+//! What a release has stored opens, whole. `tests/fixtures/releases` has data directories and
+//! backups of each release. `scenario` says what is in them, and `record` how they are made.
+
+mod record;
+mod scenario;
+
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::fleet::Fleet;
+use crate::support::{BINARY, Daemon, Directory, command, command_of, run, skipped, until};
+
+use scenario::{POLICY, ROUNDS, assert_counters, assert_round};
+
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/releases");
+const FIRST: &str = "4ba7ea8";
+const SECOND: &str = "406ee3e";
+const RESP: [&str; 2] = ["--resp", "127.0.0.1:0"];
+
+/// A copy of what a release has stored.
+struct Stored {
+    directory: Directory,
+    /// The ids that the release gave out, by place and round.
+    given: Value,
+}
+
+impl Stored {
+    fn of(release: &str, test: &str) -> Self {
+        Self::copy(&Path::new(FIXTURES).join(release), &format!("{test}-{release}"))
+    }
+
+    fn copy(from: &Path, name: &str) -> Self {
+        let directory = Directory::new(name);
+        copy(from, &directory.0);
+        directory.write("policy.toml", POLICY);
+        let given = serde_json::from_slice(&fs::read(from.join("given.json")).unwrap()).unwrap();
+        Self { directory, given }
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.directory.0.join(name).display().to_string()
+    }
+
+    fn serve(&self, data: &str) -> Daemon {
+        let (data, policy) = (self.path(data), self.path("policy.toml"));
+        Daemon::start_with(&[&["--data", &data, "--policy", &policy], &RESP[..]].concat())
+    }
+
+    /// Starts the single node, and compares all of its values.
+    fn assert_single_node(&self) -> Daemon {
+        let daemon = self.serve("single");
+        ROUNDS.iter().for_each(|round| assert_round(&daemon, round, &self.given["single"][round]));
+        // Only the file of operator changes has this.
+        assert_eq!(scenario::left(&daemon, &["PUT /files", "user=late"])["storage"], 58);
+        daemon
+    }
+
+    /// Starts the cluster, and compares all values at each node. One node has everything in its
+    /// snapshot, one has everything in its log, and one has half in each.
+    fn assert_cluster(&self) {
+        let (mut fleet, _lock) = fleet_of("stored-cluster");
+        for node in 0..3 {
+            fs::rename(self.path(&format!("node-{}", node + 1)), fleet.data(node)).unwrap();
+        }
+        fleet.restart(&[0, 1, 2]);
+        fleet.await_ready();
+        for node in 0..3 {
+            for round in ROUNDS {
+                assert_round(fleet.node(node), round, &self.given["cluster"][round]);
+            }
+        }
+        let leader = fleet.leader();
+        let to = fleet.status(leader).unwrap()["applied"].to_string();
+        (0..3).for_each(|node| fleet.await_caught_up(node, leader));
+        (0..3).for_each(|node| fleet.kill(node));
+        let hashes =
+            [0, 1, 2].map(|node| inspect(&fleet.data(node), &["--to", &to])["state_hash"].take());
+        assert!(hashes[0].is_string() && hashes.iter().all(|it| *it == hashes[0]), "{hashes:?}");
+    }
+}
+
+/// Copies a folder. Fixtures leave out the zeros at the end of a segment, and this adds them again.
+fn copy(from: &Path, to: &Path) {
+    for (name, bytes) in files(from) {
+        let path = to.join(&name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, &bytes).unwrap();
+        if name.extension().is_some_and(|ending| ending == "log") {
+            let length = u64::from_le_bytes(bytes[48..56].try_into().unwrap());
+            fs::File::options().write(true).open(path).unwrap().set_len(length).unwrap();
+        }
+    }
+}
+
+/// All files below a folder but locks, in order, and segments without the zeros at their end.
+fn files(top: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    let (mut paths, mut files) = (vec![top.to_owned()], Vec::new());
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            paths.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+        } else if !path.ends_with("lock") {
+            let mut bytes = fs::read(&path).unwrap();
+            if path.extension().is_some_and(|ending| ending == "log") {
+                let pages = bytes.chunks(512).rposition(|page| page != [0; 512]).unwrap();
+                bytes.truncate(512 * (pages + 1));
+            }
+            files.push((path.strip_prefix(top).unwrap().to_owned(), bytes));
+        }
+    }
+    files.sort();
+    files
+}
+
+/// Three nodes at the peer addresses that the fixtures have. The socket keeps other tests from them.
+fn fleet_of(name: &str) -> (Fleet, UdpSocket) {
+    let address = |node: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, 19_440 + node));
+    // Otherwise this could hold the addresses while it waits for a test that needs the whole machine.
+    crate::machine::share();
+    let mut lock = None;
+    until("the addresses of the fixtures are free", || {
+        lock = UdpSocket::bind(address(0)).ok();
+        lock.is_some()
+    });
+    let mut fleet = Fleet::plan(name, POLICY, 3);
+    // The log records this path, and a fixture must have none of the machine that made it.
+    fleet.policy = "policy.toml".to_owned();
+    fleet.flags = RESP.map(str::to_owned).to_vec();
+    for (node, seat) in (1..).zip(&mut fleet.seats) {
+        (seat.peers, seat.advertised) = (address(node), address(node));
+    }
+    (fleet, lock.unwrap())
+}
+
+fn inspect(data: &str, more: &[&str]) -> Value {
+    run(command(["log", "inspect", "--json", "--data", data]).args(more)).ok().json().remove(0)
+}
+
+#[test]
+fn a_single_node_of_each_release_opens_whole() {
+    for release in [FIRST, SECOND] {
+        let stored = Stored::of(release, "single");
+        let log = stored.assert_single_node().log();
+        assert_eq!(log.contains("upgraded the data directory from format 2"), release == FIRST);
+        assert!(!stored.assert_single_node().log().contains("upgraded"));
+    }
+}
+
+#[test]
+fn a_cluster_of_each_release_opens_whole() {
+    [FIRST, SECOND].iter().for_each(|release| Stored::of(release, "cluster").assert_cluster());
+}
+
+#[test]
+fn backups_and_snapshots_of_each_release_are_restored() {
+    let files = [
+        (FIRST, "node-2/000000000001.snap", "cluster"),
+        (SECOND, "single.backup", "single"),
+        (SECOND, "cluster.backup", "cluster"),
+    ];
+    for (release, file, place) in files {
+        let stored = Stored::of(release, "restore");
+        let report = run(&mut command(["snapshot", "inspect", &stored.path(file), "--json"])).ok();
+        assert_eq!(report.json()[0]["sessions"], 2);
+        run(&mut command(["restore", &stored.path(file), "--data", &stored.path("new")])).ok();
+        let daemon = stored.serve("new");
+        ROUNDS.iter().for_each(|round| assert_round(&daemon, round, &stored.given[place][round]));
+    }
+}
+
+/// Such a snapshot has neither the policy nor overrides and identities.
+#[test]
+fn the_snapshot_of_a_single_node_of_the_first_release_restores_its_counters() {
+    let stored = Stored::of(FIRST, "counters");
+    let (file, data) = (stored.path("single/000000000002.snap"), stored.path("new"));
+    let restore = ["restore", &file, "--data", &data];
+    let refused = run(command(restore).args(["--cluster", "c", "--member", "1=127.0.0.1:1"]));
+    assert!(refused.code == 2 && refused.stderr.contains("has no policy"), "{refused:?}");
+    let restored = run(&mut command(restore)).ok();
+    assert!(restored.stderr.contains("no policy, overrides or identities"), "{restored:?}");
+    let daemon = stored.serve("new");
+    ROUNDS.iter().for_each(|round| assert_counters(&daemon, round, &stored.given["single"][round]));
+}
+
+#[test]
+fn an_upgrade_keeps_the_old_files_and_hashes_api_keys() {
+    let stored = Stored::of(FIRST, "old-files");
+    let _ = stored.serve("single");
+    run(&mut command(["cluster", "recover", "--data", &stored.path("node-1"), "--lost", "2,3"]))
+        .ok();
+    for (name, old) in [("single", "format-2"), ("node-1", "before-recovery/format-2")] {
+        let (data, fixture) = (stored.directory.0.join(name), Path::new(FIXTURES).join(FIRST));
+        assert!(files(&data.join(old)) == files(&fixture.join(name)), "{name}");
+        let has_key = |bytes: &[u8]| bytes.windows(7).any(|it| it == b"secret-");
+        let mut with_keys = files(&data).into_iter().filter(|(_, bytes)| has_key(bytes)).peekable();
+        assert!(with_keys.peek().is_some() && with_keys.all(|(path, _)| path.starts_with(old)));
+    }
+}
+
+#[test]
+fn what_cannot_be_upgraded_stays_as_it_is() {
+    let stored = Stored::of(FIRST, "refused");
+    let (policy, single) = (stored.path("policy.toml"), stored.path("single"));
+    let wrong = stored.directory.write("wrong.toml", "schema = 1\nnothing = 1\n");
+    let flip = |name: &str, at: usize| {
+        let mut bytes = fs::read(stored.path(name)).unwrap();
+        bytes[at] ^= 1;
+        fs::write(stored.path(name), bytes).unwrap();
+    };
+    let refuses = |data: &str, flags: &[&str], words: &str| {
+        let before = files(Path::new(data));
+        let output = run(command(["serve", "--data", data]).args(flags));
+        assert!(output.code != 0 && output.stderr.contains(words), "{output:?}");
+        assert!(files(Path::new(data)) == before, "{words}");
+    };
+    refuses(&single, &["--policy", &wrong], "nothing");
+    flip("single/changes", 60);
+    refuses(&single, &["--policy", &policy], "changes");
+    let node = ["--cluster", "test", "--node-id", "1"];
+    refuses(&stored.path("strict"), &node, "a policy that this version refuses");
+    flip("node-1/log/000000000001.log", 600);
+    refuses(&stored.path("node-1"), &node, "is damaged at offset");
+    let before = files(Path::new(&stored.path("node-3")));
+    assert!(inspect(&stored.path("node-3"), &[])["state_hash"].is_string());
+    assert!(files(Path::new(&stored.path("node-3"))) == before);
+}
+
+/// `strace` kills the server before its first call of a kind, then in a new copy before its second,
+/// and so on until it gets past the upgrade.
+#[test]
+fn an_upgrade_that_is_killed_at_any_step_goes_on_at_the_next_start() {
+    let traces = Command::new("strace").args(["-o", "/dev/null", "true"]).status();
+    if !traces.is_ok_and(|status| status.success()) {
+        return skipped("strace is not installed, or not permitted");
+    }
+    crate::machine::share();
+    // A server that is not killed ends because its port is taken.
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken = taken.local_addr().unwrap().to_string();
+    let whole = inspect(&Stored::of(FIRST, "killed").path("node-1"), &[])["state_hash"].take();
+    for name in ["single", "node-1"] {
+        let mut killed = 0;
+        loop {
+            let stored = Stored::of(FIRST, "killed");
+            let (data, policy) = (stored.path(name), stored.path("policy.toml"));
+            let inject = format!("inject=/^rename:signal=KILL:when={}", killed + 1);
+            let mut serve =
+                command_of("strace", ["-o", "/dev/null", "-e", &inject, BINARY, "serve"]);
+            serve.args([
+                "--data", &data, "--policy", &policy, "--listen", &taken, "--admin", &taken,
+            ]);
+            if name != "single" {
+                serve.args(["--cluster", "test", "--node-id", "1", "--peer-listen", &taken]);
+            }
+            let was_killed = serve.output().unwrap().status.signal().is_some();
+            match name {
+                "single" => drop(stored.assert_single_node()),
+                _ => assert_eq!(inspect(&data, &[])["state_hash"], whole, "after {killed} renames"),
+            }
+            if !was_killed {
+                break;
+            }
+            killed += 1;
+        }
+        assert!(killed >= 8, "{name}: {killed}");
+    }
+}
