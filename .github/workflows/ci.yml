@@ -10,10 +10,11 @@ permissions:
 jobs:
   check:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
-        with: {persist-credentials: false}
+        # The last release is built from its commit.
+        with: {persist-credentials: false, fetch-depth: 0}
       - run: rustup toolchain install 1.95 --profile default && rustup default 1.95
       - name: Let the checks download tools and make namespaces
         run: sudo apt-get update && sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
