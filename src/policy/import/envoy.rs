@@ -9,7 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::names::{api_name, attribute_name};
-use super::yaml::{YamlNode, YamlValue, read};
+use super::yaml::{YamlNode, YamlValue};
 use super::{Imported, Note};
 use crate::policy::maxima::{HANDLE_LIMITS_MAX, POLICY_BYTES_MAX, RULES_MAX};
 use crate::policy::text::attribute_value;
@@ -31,14 +31,13 @@ pub enum Overrun {
     Debt,
 }
 
-/// Imports the rules of one domain from YAML. The policy has one API with the name of the domain.
+/// Imports the checked rules of one domain as the tables of one API, which has the domain's name.
 ///
 /// # Errors
 /// The first line that is wrong.
-pub fn envoy(text: &str, overrun: Overrun) -> Result<Imported, Note> {
-    let root = read(text)?;
+pub(super) fn import_domain(root: &YamlNode, overrun: Overrun) -> Result<Imported, Note> {
     let mut import = Import { rules: Vec::new(), notes: Vec::new(), replaced: Vec::new() };
-    let mut root = Fields::of(&root, "the file")?;
+    let mut root = Fields::of(root, "the file")?;
     let domain = match root.take("domain") {
         Some(node) => text_of(node, "domain")?,
         None => return Err(note(root.line, "`domain` is missing")),
@@ -188,7 +187,7 @@ impl Import {
         if let Some(rate) = rate {
             self.rule(rate, &levels, shadow)?;
         } else if shadow {
-            self.note(line, "`shadow_mode` without a rate does nothing");
+            self.notes.push(Note::remark(line, "`shadow_mode` without a rate does nothing"));
         }
         match nested {
             Some(nested) => self.walk(nested, &levels),
@@ -291,7 +290,8 @@ impl Import {
         for (line, name) in core::mem::take(&mut self.replaced) {
             // Envoy ignores it then, too.
             if !self.rules.iter().any(|rule| rule.name.as_deref() == Some(&*name)) {
-                self.note(line, format!("`replaces` is left out: no rule is called `{name}`"));
+                let text = format!("`replaces` is left out: no rule is called `{name}`");
+                self.notes.push(Note::remark(line, text));
                 continue;
             }
             let text = format!(
@@ -316,7 +316,7 @@ impl Import {
         };
         let mut out = format!(
             "# The domain `{}` of envoyproxy/ratelimit, imported.\n# {meaning}.\n\
-             schema = 1\n\n[api.{api}]\n",
+             [api.{api}]\n",
             domain.replace(|c: char| c.is_control(), " "),
         );
         let mut names = HashSet::new();
@@ -531,7 +531,7 @@ fn is_network(value: &str) -> bool {
 }
 
 fn note(line: usize, text: impl Into<String>) -> Note {
-    Note { line, text: text.into() }
+    Note::warning(line, text)
 }
 
 fn shown(value: &YamlValue) -> String {

@@ -9,8 +9,17 @@ mod envoy;
 
 use core::fmt;
 
-pub use envoy::{Overrun, envoy};
+pub use envoy::Overrun;
 pub use names::{api_name, attribute_name, is_old_attribute_name};
+
+/// Imports the rules of envoyproxy/ratelimit in one YAML text.
+///
+/// # Errors
+/// The first line that is wrong.
+pub fn envoy(text: &str, overrun: Overrun) -> Result<Imported, Note> {
+    let Imported { policy, notes } = envoy::import_domain(&yaml::read(text)?, overrun)?;
+    Ok(Imported { policy: format!("schema = 1\n\n{policy}"), notes })
+}
 
 /// An imported policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,6 +37,20 @@ pub struct Note {
     pub line: usize,
     /// The note, for people.
     pub text: String,
+    /// Whether a rule is left out, or decides otherwise than it reads.
+    pub changes_rule: bool,
+}
+
+impl Note {
+    /// An error, or a note that a rule is left out or changes its meaning. `--strict` fails on it.
+    fn warning(line: usize, text: impl Into<String>) -> Self {
+        Self { line, text: text.into(), changes_rule: true }
+    }
+
+    /// A note about something that changes no decision.
+    fn remark(line: usize, text: impl Into<String>) -> Self {
+        Self { line, text: text.into(), changes_rule: false }
+    }
 }
 
 impl fmt::Display for Note {

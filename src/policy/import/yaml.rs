@@ -32,10 +32,10 @@ pub(super) fn read(text: &str) -> Result<YamlNode, Note> {
     for event in Parser::new_from_str(text) {
         let (event, span) = event.map_err(|error| {
             let text = format!("this is not YAML: {}", error.info());
-            Note { line: error.marker().line().max(1), text }
+            Note::warning(error.marker().line().max(1), text)
         })?;
         let line = span.start.line().max(1);
-        let wrong = |text: String| Err(Note { line, text });
+        let wrong = |text: String| Err(Note::warning(line, text));
         let value = match event {
             Event::Alias(_) => {
                 return wrong(
@@ -68,7 +68,7 @@ pub(super) fn read(text: &str) -> Result<YamlNode, Note> {
             open.push((node, None));
         }
     }
-    root.ok_or_else(|| Note { line: 1, text: "the file is empty".to_owned() })
+    root.ok_or_else(|| Note::warning(1, "the file is empty"))
 }
 
 /// Adds a complete value to the list or table around it.

@@ -9,7 +9,7 @@ use crate::policy::testing::compile_text;
 use crate::policy::{AttributeSlot, Context, Policy, Request, Scratch, Source};
 
 fn envoy(text: &str) -> Result<Imported, Note> {
-    super::envoy(text, Overrun::Deny)
+    crate::policy::import::envoy(text, Overrun::Deny)
 }
 
 fn notes(text: &str) -> String {
