@@ -13,6 +13,7 @@ mod certificates;
 mod change_writer;
 mod cluster;
 mod log;
+mod open_files;
 mod port_access;
 mod redis_nodes;
 mod reload;
@@ -32,6 +33,7 @@ use std::time::Duration;
 
 use tokio::signal::unix::SignalKind;
 use tokio::sync::watch;
+use tollkeeper_protocol::client::text_file;
 
 use crate::clock::{self, Clock};
 use crate::config::{self, Config};
@@ -285,7 +287,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     let time = restored.as_ref().map_or(Timestamp::from_nanos(1), |restored| restored.time);
     let clock = Clock::start_at(time.max(changes.time));
     let loaded = LoadedPolicy::new(policy, origin, wall);
-    let (id, connections_max) = (identity.id, config.connections_max);
+    let (id, connections_max) = (identity.id, setup.open_files.connections_max);
     let service = Service::with_table(table, connections_max, id, &seed, clock, loaded)
         .map_err(|error| StartError::Policy(error.to_string()))?;
     if home.is_some() {
@@ -541,7 +543,7 @@ fn start_pulse(service: &Service) {
 }
 
 /// Regular work: sweeps the table, slews the wall clock, takes samples for the admin frontend, logs
-/// failed handshakes, and ends reservations, overrides and emergency answers.
+/// unserved callers, and ends reservations, overrides and emergency answers.
 async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
     let mut cursor = SweepCursor::default();
     let mut sweeps = tokio::time::interval(SWEEP_EVERY);
@@ -560,7 +562,7 @@ async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
                 let ahead_nanos = service.clock.slew();
                 vitals.observe(&service, ahead_nanos);
                 service.observe();
-                log::log_failed_handshakes(&service, &vitals);
+                log::log_unserved(&service, &vitals);
                 service.remove_expired_overrides();
                 log::log_ended_emergencies(&service);
             }

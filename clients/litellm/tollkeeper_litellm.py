@@ -57,7 +57,7 @@ class Limiter(CustomLogger):
             os.environ.get("TOLLKEEPER_SERVER", "127.0.0.1:7440"),
             timeout=float(os.environ.get("TOLLKEEPER_TIMEOUT", 5)),
             tls=tollkeeper.certificates(tls) if tls else None,
-            token=Path(token_file).read_text().strip() if token_file else None,
+            token=Path(token_file).read_text("utf-8-sig").strip() if token_file else None,
         )
 
     async def async_pre_call_hook(

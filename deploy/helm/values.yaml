@@ -13,6 +13,9 @@ policy: ""
 # Frontends beside the binary protocol, and their ports: {http: 7443, rls: 8081, resp: 6379}.
 frontends: {}
 
+# The DNS domain of the Kubernetes cluster, for the names in certificates.
+clusterDomain: cluster.local
+
 # More arguments for `serve`, such as --log-max-bytes=2GiB or --insecure=rls.
 extraArgs: []
 

@@ -11,6 +11,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use tollkeeper_protocol::client::text_file;
 
 use crate::clock::wall_now;
 use crate::tls::issue::{self, CertificateHolder, Issued, Validity};
@@ -261,7 +262,7 @@ impl Authority {
         let directory = &self.directory;
         let read = |name: &str| {
             let path = directory.join(name);
-            std::fs::read_to_string(&path).map_err(|why| {
+            text_file::read(&path).map_err(|why| {
                 format!("cannot read {}: {why}; `tollkeeper cert ca` makes a CA", path.display())
             })
         };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use tollkeeper_protocol::client::tls::{ClientConfig, Credentials};
-use tollkeeper_protocol::client::{Client, ClientError, OnUnavailable, Options};
+use tollkeeper_protocol::client::{Client, ClientError, OnUnavailable, Options, text_file};
 
 use super::fail;
 
@@ -73,7 +73,7 @@ impl TokenArgs {
         // The name of the variable before there were other tokens.
         let old = || std::env::var_os("TOLLKEEPER_ADMIN_TOKEN_FILE").map(PathBuf::from);
         let Some(file) = self.file.clone().or_else(old) else { return Ok(None) };
-        let token = std::fs::read_to_string(&file)
+        let token = text_file::read(&file)
             .map_err(|error| format!("cannot read token {}: {error}", file.display()))?;
         Ok(Some(token.trim().to_owned()))
     }

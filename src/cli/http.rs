@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::Value;
+use tollkeeper_protocol::client::text_file;
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
 use crate::config::ADMIN;
@@ -147,7 +148,7 @@ fn tls_config(directory: &Path) -> Result<TlsConfig, Box<dyn Error>> {
     let client_cert = match own {
         None => None,
         Some((chain, _)) => {
-            let key = PrivateKey::from_pem(&std::fs::read(directory.join(KEY))?)?;
+            let key = PrivateKey::from_pem(text_file::read(directory.join(KEY))?.as_bytes())?;
             let chain: Vec<_> = chain.iter().map(|certificate| owned(certificate)).collect();
             Some(ClientCert::new_with_certs(&chain, key))
         }

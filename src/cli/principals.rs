@@ -1,12 +1,12 @@
 //! `tollkeeper principal`: says which clients may do what, through the admin address. It makes their
 //! tokens, and sends the server only hashes of them.
 
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
+use tollkeeper_protocol::client::text_file;
 
 use crate::frontends::http::admin::PrincipalReport;
 use crate::node;
@@ -162,12 +162,11 @@ fn new_token() -> Result<String, String> {
 }
 
 fn read_secret(path: &Path) -> Result<String, String> {
-    let mut text = String::new();
     let read = match path.to_str() {
-        Some("-") => std::io::stdin().read_to_string(&mut text),
-        _ => std::fs::File::open(path).and_then(|mut file| file.read_to_string(&mut text)),
+        Some("-") => text_file::read_from(std::io::stdin()),
+        _ => text_file::read(path),
     };
-    read.map_err(|error| format!("cannot read token {}: {error}", path.display()))?;
+    let text = read.map_err(|error| format!("cannot read token {}: {error}", path.display()))?;
     parse_token(&text).map(str::to_owned)
 }
 

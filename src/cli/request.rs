@@ -2,7 +2,7 @@
 //! costs. Also turns them into a check of the binary protocol.
 
 use clap::Args;
-use tollkeeper_protocol::client::{CheckArgs, Client, Description, Handle};
+use tollkeeper_protocol::client::{CheckArgs, Client, Description, Handle, text_file};
 use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::status::SlotUse;
 
@@ -89,8 +89,8 @@ fn read_value(value: &str) -> Result<String, String> {
     let read = match value.strip_prefix('@') {
         None => return Ok(value.to_owned()),
         Some(rest) if rest.starts_with('@') => return Ok(rest.to_owned()),
-        Some("-") => std::io::read_to_string(std::io::stdin()),
-        Some(path) => std::fs::read_to_string(path),
+        Some("-") => text_file::read_from(std::io::stdin()),
+        Some(path) => text_file::read(path),
     };
     let text = read.map_err(|error| format!("cannot read the value {value}: {error}"))?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
+use tollkeeper_protocol::client::text_file;
 
 use crate::config::{self, Config, RawSettings};
 use crate::node::{self, Restore};
@@ -192,7 +193,7 @@ impl Serve {
             None => RawSettings::default(),
             Some(path) => {
                 let name = path.display().to_string();
-                text = std::fs::read_to_string(path)
+                text = text_file::read(path)
                     .map_err(|error| format!("cannot read config {name}: {error}"))?;
                 RawSettings::parse(&name, &text).map_err(|error| error.to_string())?
             }

@@ -28,6 +28,7 @@ use crate::tls::{CertificateDer, digest, name_matcher};
 
 use super::connection_slots::ConnectionSlot;
 use super::listener::PortAccess;
+use super::reporter::Reporter;
 
 /// The name of clients without a token, while there are no principals.
 const DEFAULT: &str = "default";
@@ -133,6 +134,8 @@ pub struct Client {
     /// Its slot among the strangers' connections, which a newer one may take. `None`: it is not a
     /// stranger.
     pub(super) slot: Option<Rc<ConnectionSlot>>,
+    /// Reports that it gets no decision.
+    pub(super) reporter: Reporter,
     access: Arc<Access>,
     /// The principals in which `access` was looked up. `None`: it must be looked up again.
     found_by: Option<Arc<Principals>>,
@@ -146,7 +149,18 @@ impl Client {
     ) -> Self {
         let access = Arc::clone(&port_access.nobody);
         let (token, answered, slot, found_by) = (None, None, None, None);
-        Self { address, port_access, certificate, token, answered, slot, access, found_by }
+        let reporter = Reporter::default();
+        Self {
+            address,
+            port_access,
+            certificate,
+            token,
+            answered,
+            slot,
+            reporter,
+            access,
+            found_by,
+        }
     }
 
     /// A client of a port where everybody has these rights.
@@ -160,6 +174,11 @@ impl Client {
     /// because one machine can use all of them.
     pub(super) fn address_key(&self) -> u64 {
         client_number(self.address.ip())
+    }
+
+    /// The most connections for which its port has descriptors.
+    pub(super) fn descriptors_max(&self) -> u64 {
+        self.port_access.descriptors.max()
     }
 
     /// Who makes the client's changes, for the audit log. As of the last [`Client::access`].

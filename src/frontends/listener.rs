@@ -6,6 +6,9 @@
 //! Until then it can lose its slot to newer ones. So can a stranger: a client that has shown
 //! neither a certificate nor a token, at a port where it must. Strangers only get a few of the
 //! connections. So neither keeps anybody out, however many they are.
+//!
+//! Every socket holds one of the port's [`Descriptors`]: first one for those that enter, and then
+//! one for connections. So a port that is full can still tell clients why it turns them away.
 
 use std::future::Future;
 use std::io;
@@ -19,17 +22,20 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{sleep, timeout};
 
 use crate::engine::time::UtcTime;
+use crate::metrics::cells::Protocol;
 use crate::policy::{Principals, Rights};
-use crate::service::{ConnectionGuard, Connections};
+use crate::service::{ConnectionGuard, Connections, UnservedCause};
 use crate::tls::{Stream, Tls, begins_with_tls, explain};
 
 use super::access::{Access, Client};
 use super::connection_slots::ConnectionSlots;
+use super::descriptors::Descriptors;
+use super::reporter::Reporter;
 
 /// The most connections that wait for one thread to take them.
 const QUEUED_CONNECTIONS_MAX: usize = 1024;
@@ -62,6 +68,9 @@ pub(super) type ConnectionFuture = Pin<Box<dyn Future<Output = ()>>>;
 /// Serves a connection. Each thread has one of these for all its connections.
 pub(super) type ConnectionHandler = Box<dyn Fn(AcceptedConnection) -> ConnectionFuture>;
 
+/// A socket on its way to a thread, the client's address, and its descriptor while it enters.
+type QueuedConnection = (TcpStream, SocketAddr, OwnedSemaphorePermit);
+
 /// An open connection, and the client at its other end.
 pub(super) struct AcceptedConnection {
     pub(super) stream: Stream,
@@ -78,6 +87,8 @@ pub struct PortAccess {
     /// Whether clients may connect without TLS, and without a certificate or a token, because only
     /// trusted ones can reach the address.
     pub is_open: bool,
+    /// The file descriptors that its connections may have.
+    pub descriptors: Descriptors,
     /// Principals of this listener only, from the files that its settings name.
     pub(super) own: Principals,
     pub(super) everybody: Arc<Access>,
@@ -91,7 +102,8 @@ impl PortAccess {
             Rights::NONE => Arc::default(),
             rights => Arc::new(Access::of_everybody(rights)),
         };
-        Self { tls, is_open, own, everybody, nobody: Arc::default() }
+        let descriptors = Descriptors::default();
+        Self { tls, is_open, descriptors, own, everybody, nobody: Arc::default() }
     }
 
     /// The files with certificates, and when the first certificate in each expires.
@@ -132,8 +144,8 @@ impl ConnectionRefusal {
 
 /// What the listener must know about a frontend.
 pub(super) struct Frontend {
-    /// The start of its threads' names.
-    pub(super) name: &'static str,
+    /// What it speaks. The names of its threads begin with that.
+    pub(super) protocol: Protocol,
     /// Its open connections, and the most that it may have.
     pub(super) connections: Arc<Connections>,
     /// The protocols that clients may choose in the handshake of TLS, the best one first.
@@ -151,17 +163,20 @@ pub struct Listener {
     listener: TcpListener,
     entrance: Arc<Entrance>,
     /// For each thread the connections that it has not taken yet.
-    queues: Vec<mpsc::Sender<(TcpStream, SocketAddr)>>,
+    queues: Vec<mpsc::Sender<QueuedConnection>>,
     threads: Vec<JoinHandle<()>>,
     stop: watch::Sender<bool>,
 }
 
 /// Lets clients in, or turns them away.
 struct Entrance {
+    protocol: Protocol,
     port_access: Arc<PortAccess>,
     connections: Arc<Connections>,
     /// The most strangers of one thread.
     strangers_max: usize,
+    /// The most connections of one thread that wait for their handshake, or for room.
+    entering_max: usize,
     protocols: &'static [&'static str],
     refuse: Arc<dyn Fn(ConnectionRefusal) -> Option<Vec<u8>> + Send + Sync>,
 }
@@ -179,10 +194,20 @@ impl Listener {
         count: NonZeroUsize,
         grace: Duration,
     ) -> io::Result<Self> {
-        let Frontend { name, connections, protocols, refuse, serve } = frontend;
+        let Frontend { protocol, connections, protocols, refuse, serve } = frontend;
         let strangers_max = connections.max / STRANGERS_SHARE / count.get() as u64;
         let strangers_max = strangers_max.clamp(1, STRANGERS_MAX) as usize;
-        let entrance = Entrance { port_access, connections, strangers_max, protocols, refuse };
+        // Half of the descriptors stay for the newer connections that take these slots.
+        let entering_max = (port_access.descriptors.entering / 2 / count).clamp(1, ENTERING_MAX);
+        let entrance = Entrance {
+            protocol,
+            port_access,
+            connections,
+            strangers_max,
+            entering_max,
+            protocols,
+            refuse,
+        };
         let entrance = Arc::new(entrance);
         let listener = TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
@@ -194,7 +219,7 @@ impl Listener {
                 runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
             let (serve, stopped) = (Arc::clone(&serve), stopped.clone());
             let entrance = Arc::clone(&entrance);
-            let thread = std::thread::Builder::new().name(format!("{name}-{index}"));
+            let thread = std::thread::Builder::new().name(format!("{}-{index}", protocol.name()));
             threads.push(thread.spawn(move || {
                 let run =
                     async { run(entrance, serve(stopped.clone()), queued, stopped, grace).await };
@@ -221,21 +246,36 @@ impl Listener {
         let listener = tokio::net::TcpListener::from_std(self.listener)?;
         let mut stop = pin!(stop);
         let waits = (self.entrance.refuse)(ConnectionRefusal::Full).is_none();
+        let entering = Arc::new(Semaphore::new(self.entrance.port_access.descriptors.entering));
         let mut turn = 0;
         loop {
             let accept = async {
+                let descriptor = Arc::clone(&entering).acquire_owned().await;
                 if waits {
                     self.entrance.connections.has_room().await;
                 }
-                listener.accept().await
+                let (stream, peer) = listener.accept().await?;
+                Ok::<_, io::Error>((stream, peer, descriptor.map_err(io::Error::other)?))
             };
             let accepted = tokio::select! {
                 accepted = accept => accepted,
                 () = &mut stop => break,
             };
-            let Ok((stream, peer)) = accepted else {
-                sleep(ACCEPT_PAUSE).await;
-                continue;
+            let (stream, peer, descriptor) = match accepted {
+                Ok(accepted) => accepted,
+                // The client has left already.
+                Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
+                Err(error) => {
+                    let (unserved, cause) =
+                        (&self.entrance.connections.unserved, UnservedCause::OpenFiles);
+                    unserved.note(
+                        cause,
+                        None,
+                        &format_args!("cannot accept a connection: {error}"),
+                    );
+                    sleep(ACCEPT_PAUSE).await;
+                    continue;
+                }
             };
             let Ok(stream) = stream.into_std() else { continue };
             // Frontends write whole replies, so waiting to fill a segment would only delay them.
@@ -244,7 +284,7 @@ impl Listener {
             // If the thread's queue is full, this waits, and new connections stay in the system's
             // backlog.
             let queue = &self.queues[turn % self.queues.len()];
-            let _ = queue.send((stream, peer)).await;
+            let _ = queue.send((stream, peer, descriptor)).await;
         }
         drop(listener);
         let _ = self.stop.send(true);
@@ -258,34 +298,58 @@ impl Entrance {
     /// Does the handshake of TLS if the client begins one, and finds out who the client is and
     /// whether there is room. Returns `None` if the client was turned away.
     async fn enter(&self, stream: tokio::net::TcpStream, peer: SocketAddr) -> Option<Entered> {
+        let reporter = Reporter::new(self.protocol, Arc::clone(&self.connections), peer.ip());
         let stream = match &self.port_access.tls {
             None => Stream::Plain(stream),
             // Boxed, because the handshake needs much more memory than what comes after it.
-            Some(tls) => Box::pin(self.shake_hands(tls, stream, peer)).await?,
+            Some(tls) => Box::pin(self.shake_hands(tls, stream, &reporter)).await?,
         };
-        let client =
+        let mut client =
             Client::new(Arc::clone(&self.port_access), peer, stream.certificate().cloned());
         if client.is_stranger()
             && let Some(message) = (self.refuse)(ConnectionRefusal::NeedsCertificate)
         {
-            return refuse(stream, &message).await;
+            let report =
+                || reporter.report(UnservedCause::NotAllowed, &"a client has no certificate");
+            return refuse(stream, &message, report).await;
         }
         loop {
-            if let Some(guard) = self.connections.admit() {
-                return Some(Entered { stream, client, guard });
-            }
+            let descriptor = self.port_access.descriptors.take();
+            let (cause, detail) = match descriptor.map(|held| (held, self.connections.admit())) {
+                Some((descriptor, Some(guard))) => {
+                    client.reporter = reporter;
+                    return Some(Entered { stream, client, guards: (descriptor, guard) });
+                }
+                Some((_, None)) => {
+                    (UnservedCause::TooManyConnections, ConnectionRefusal::Full.message())
+                }
+                None => {
+                    (UnservedCause::OpenFiles, "the limit of open files allows no more connections")
+                }
+            };
             if let Some(message) = (self.refuse)(ConnectionRefusal::Full) {
-                return refuse(stream, &message).await;
+                reporter.report(cause, &detail);
+                return refuse(stream, &message, || {}).await;
             }
             sleep(ROOM_PAUSE).await;
         }
+    }
+
+    /// Reports a client that has lost its slot to a newer one before it was let in.
+    fn evict(&self, peer: SocketAddr) -> Option<Entered> {
+        let (cause, detail) = match self.entering_max {
+            ENTERING_MAX => (UnservedCause::TooManyConnections, "too many clients connect at once"),
+            _ => (UnservedCause::OpenFiles, "more clients connect at once than open files allow"),
+        };
+        self.connections.unserved.note(cause, Some(peer.ip()), &detail);
+        None
     }
 
     async fn shake_hands(
         &self,
         tls: &Tls,
         stream: tokio::net::TcpStream,
-        peer: SocketAddr,
+        reporter: &Reporter,
     ) -> Option<Stream> {
         let begins = timeout(HANDSHAKE_TIME_MAX, begins_with_tls(&stream)).await;
         if matches!(begins, Ok(Ok(true))) {
@@ -293,13 +357,17 @@ impl Entrance {
             let accepted = timeout(HANDSHAKE_TIME_MAX, accept).await;
             let late = io::Error::new(io::ErrorKind::TimedOut, "the client did not finish it");
             let accepted = accepted.unwrap_or(Err(late)).map_err(explain);
-            let note = |why| self.connections.note_failed_handshake(peer.ip(), why);
-            return accepted.map_err(note).ok();
+            let report = |why: io::Error| {
+                let detail = format_args!("TLS failed with a client: {why}");
+                reporter.report(UnservedCause::TlsHandshake, &detail);
+            };
+            return accepted.map_err(report).ok();
         }
         // A client that has sent nothing yet may also be one that keeps a connection in reserve.
         let stream = Stream::Plain(stream);
+        let report = || reporter.report(UnservedCause::NeedsTls, &"a client does not speak TLS");
         match (self.refuse)(ConnectionRefusal::NeedsTls) {
-            Some(message) if !self.port_access.is_open => refuse(stream, &message).await,
+            Some(message) if !self.port_access.is_open => refuse(stream, &message, report).await,
             _ => Some(stream),
         }
     }
@@ -309,14 +377,20 @@ impl Entrance {
 struct Entered {
     stream: Stream,
     client: Client,
-    guard: ConnectionGuard,
+    /// Its descriptor, and its place among the connections.
+    guards: (OwnedSemaphorePermit, ConnectionGuard),
 }
 
-/// Tells a client why it is turned away, and closes the connection.
-async fn refuse<T>(mut stream: Stream, message: &[u8]) -> Option<T> {
+/// Tells a client why it is turned away, and closes the connection. Calls `report` if the client has
+/// sent anything. One that only connects is a probe.
+async fn refuse<T>(mut stream: Stream, message: &[u8], report: impl FnOnce()) -> Option<T> {
     let tell = async {
-        stream.write_all(message).await?;
-        stream.shutdown().await?;
+        // A client that has left may still have sent something.
+        let _ = stream.write_all(message).await;
+        let _ = stream.shutdown().await;
+        if stream.read(&mut [0; 1]).await? > 0 {
+            report();
+        }
         // If bytes of the client were left unread, it would only see a reset connection.
         while stream.read(&mut [0; 1024]).await? > 0 {}
         Ok::<_, io::Error>(())
@@ -329,7 +403,7 @@ async fn refuse<T>(mut stream: Stream, message: &[u8]) -> Option<T> {
 async fn run(
     entrance: Arc<Entrance>,
     serve: ConnectionHandler,
-    mut queued: mpsc::Receiver<(TcpStream, SocketAddr)>,
+    mut queued: mpsc::Receiver<QueuedConnection>,
     stopped: watch::Receiver<bool>,
     grace: Duration,
 ) {
@@ -340,24 +414,24 @@ async fn run(
         (Rc::new(ConnectionSlots::default()), Rc::new(ConnectionSlots::default()));
     loop {
         tokio::select! {
-            Some((stream, peer)) = queued.recv() => {
+            Some((stream, peer, descriptor)) = queued.recv() => {
                 let Ok(stream) = tokio::net::TcpStream::from_std(stream) else { continue };
                 let (entrance, serve) = (Arc::clone(&entrance), Rc::clone(&serve));
                 let (entering, strangers) = (Rc::clone(&entering), Rc::clone(&strangers));
-                let slot = entering.take(ENTERING_MAX, peer.ip());
+                let slot = entering.take(entrance.entering_max, peer.ip());
                 let (mut stopping, stopped) = (stopped.clone(), stopped.clone());
                 tasks.spawn_local(async move {
                     let entered = tokio::select! {
                         biased;
                         // A handshake is costly, so none goes on that has lost its slot.
-                        () = slot.taken(), if !entrance.port_access.is_open => None,
+                        () = slot.taken(), if !entrance.port_access.is_open => entrance.evict(peer),
                         entered = entrance.enter(stream, peer) => entered,
-                        () = slot.taken() => None,
+                        () = slot.taken() => entrance.evict(peer),
                         // Handshakes do not hold up the shutdown.
                         _ = stopping.wait_for(|stop| *stop) => None,
                     };
-                    drop(slot);
-                    let Some(Entered { stream, mut client, guard }) = entered else { return };
+                    drop((slot, descriptor));
+                    let Some(Entered { stream, mut client, guards }) = entered else { return };
                     if stream.certificate().is_some() {
                         entering.mark_familiar(peer.ip());
                     }
@@ -373,7 +447,7 @@ async fn run(
                             () = taken => {}
                         },
                     }
-                    drop(guard);
+                    drop(guards);
                 });
             }
             Some(_) = tasks.join_next() => {}

@@ -45,7 +45,14 @@ mod listener;
 
 mod connection_slots;
 
+mod descriptors;
+
+mod reporter;
+
 mod socket;
 
+mod frame_scanner;
+
 pub use access::Client;
+pub use descriptors::Descriptors;
 pub use listener::{Listener, PortAccess};

@@ -1,5 +1,6 @@
 //! A connection for the HTTP libraries, with two things that they lack: a timeout for a client that
-//! stops reading, and a callback that sees all received bytes before the library does.
+//! stops reading, and a callback that sees all received bytes before the library does. It
+//! also reports what the library keeps to itself: a client of another protocol, and reset streams.
 
 use std::io;
 use std::pin::Pin;
@@ -9,7 +10,18 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
+use crate::service::UnservedCause;
 use crate::tls::Stream;
+
+use super::frame_scanner::FrameScanner;
+use super::reporter::{HTTP2_PREFACE, Reporter};
+
+/// HTTP/2's error codes for a stream that ends in the ordinary way, or that nobody needs any more.
+const NO_ERROR: u32 = 0;
+const CANCEL: u32 = 8;
+
+/// HTTP/2's error code for a stream above the maximum.
+const REFUSED_STREAM: u32 = 7;
 
 /// A socket that passes all received bytes to `S`.
 pub(super) struct Socket<S> {
@@ -18,12 +30,41 @@ pub(super) struct Socket<S> {
     stall_max: Duration,
     /// Runs while a write waits for the client.
     stall: Option<Pin<Box<Sleep>>>,
+    reporter: Reporter,
+    /// Whether the client's first bytes have arrived.
+    is_greeted: bool,
+    /// Scans what the server sends. `None`: the client does not speak HTTP/2.
+    sent: Option<FrameScanner>,
 }
 
 impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
     /// Wraps `stream`. A write fails if the client takes no byte for `stall_max`.
-    pub(super) fn new(stream: Stream, stall_max: Duration, on_read: S) -> Self {
-        Self { stream, on_read, stall_max, stall: None }
+    pub(super) fn new(stream: Stream, reporter: Reporter, stall_max: Duration, on_read: S) -> Self {
+        let sent = Some(FrameScanner::of_server());
+        Self { stream, on_read, stall_max, stall: None, reporter, is_greeted: false, sent }
+    }
+
+    fn note_received(&mut self, bytes: &[u8]) {
+        if !self.is_greeted && !bytes.is_empty() {
+            self.is_greeted = true;
+            self.reporter.check_greeting(bytes);
+            self.sent.take_if(|_| bytes.iter().zip(HTTP2_PREFACE).any(|(is, must)| is != must));
+        }
+        (self.on_read)(bytes);
+    }
+
+    fn note_sent(&mut self, bytes: &[u8]) {
+        let Some(sent) = &mut self.sent else { return };
+        sent.scan(bytes, |_, code| {
+            let detail = match code {
+                NO_ERROR | CANCEL => return,
+                REFUSED_STREAM => "a stream was refused: its connection has too many at a time",
+                _ => {
+                    "a stream was reset: its `:authority` or other headers are invalid or too large"
+                }
+            };
+            self.reporter.report(UnservedCause::ResetStream, &detail);
+        });
     }
 
     /// Turns a write that waits for too long into an error.
@@ -51,7 +92,7 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncRead for Socket<S> {
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
         if let Poll::Ready(Ok(())) = polled {
-            (self.on_read)(&buffer.filled()[before..]);
+            self.note_received(&buffer.filled()[before..]);
         }
         polled
     }
@@ -64,6 +105,9 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncWrite for Socket<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write(context, bytes);
+        if let Poll::Ready(Ok(written)) = polled {
+            self.note_sent(&bytes[..written]);
+        }
         self.limit_stall(polled, context)
     }
 
@@ -82,6 +126,13 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncWrite for Socket<S> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        if let Poll::Ready(Ok(mut written)) = polled {
+            for slice in slices {
+                let part = written.min(slice.len());
+                self.note_sent(&slice[..part]);
+                written -= part;
+            }
+        }
         self.limit_stall(polled, context)
     }
 

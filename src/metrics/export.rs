@@ -136,6 +136,8 @@ pub struct LimitFigures {
     pub units: u64,
     /// Counters in the table.
     pub keys: u64,
+    /// Keys for which it had no room.
+    pub refused_keys: u64,
 }
 
 /// Counts of one rule.
@@ -175,6 +177,8 @@ pub struct ProtocolFigures {
     pub wrong_tokens: u64,
     /// TLS handshakes that failed.
     pub failed_handshakes: u64,
+    /// Callers that got no decision, by cause.
+    pub unserved: Vec<(&'static str, u64)>,
     /// Open connections.
     pub connections: u64,
     /// The most connections that may be open at one time.
@@ -241,6 +245,11 @@ const KEYS: Metric = gauge(
     "Counters in the table, for each limit. Unused ones are removed after a while. A limit at its \
      maximum (80 % of tollkeeper_keys_max, unless the policy says otherwise) refuses new keys.",
 );
+const REFUSED_KEYS: Metric = counter(
+    "tollkeeper_refused_keys_total",
+    "Requests for whose new key a limit had no room. The limit lets them pass uncounted or denies \
+     them, as its when_unavailable says.",
+);
 const KEYS_MAX: Metric = gauge(
     "tollkeeper_keys_max",
     "The most counters that the table may hold (--max-keys). Raise it before the sum of \
@@ -297,6 +306,11 @@ const FAILED_HANDSHAKES: Metric = counter(
     "tollkeeper_tls_handshake_failures_total",
     "TLS handshakes that failed, by protocol. If this grows, a certificate has expired or is from \
      another CA, or a stranger tries: the log says why, and names the address.",
+);
+const UNSERVED: Metric = counter(
+    "tollkeeper_unserved_total",
+    "Connections and calls that reached a port and got no decision, by protocol and cause. If this \
+     grows, a gateway may let requests pass uncounted: the log says what helps.",
 );
 const CERTIFICATES: Metric = gauge(
     "tollkeeper_certificate_expiration_timestamp_seconds",
@@ -512,6 +526,7 @@ pub fn render(figures: &Figures) -> String {
         ([("api", row.api.as_str()), ("attribute", row.attribute.as_str())], row.denials)
     });
     page.each(&KEYS, limits, |row| (row.labels(), row.keys));
+    page.each(&REFUSED_KEYS, limits, |row| (row.labels(), row.refused_keys));
     page.single(&KEYS_MAX, figures.keys_max);
     page.single(&TABLE_BYTES, figures.table_bytes);
     page.single(&REDIS_BYTES, figures.redis_bytes[0]);
@@ -525,6 +540,12 @@ pub fn render(figures: &Figures) -> String {
     page.each(&REQUEST_ERRORS, protocols, |row| of(row, row.errors));
     page.each(&WRONG_TOKENS, protocols, |row| of(row, row.wrong_tokens));
     page.each(&FAILED_HANDSHAKES, protocols, |row| of(row, row.failed_handshakes));
+    page.begin(&UNSERVED);
+    for ProtocolFigures { protocol, unserved, .. } in protocols {
+        for (cause, count) in unserved {
+            page.line(&UNSERVED, &[("protocol", protocol), ("cause", cause)], count);
+        }
+    }
     page.each(&CERTIFICATES, &figures.certificates, |(file, at)| ([("file", *file)], *at));
     page.each(&CONNECTIONS, protocols, |row| of(row, row.connections));
     page.each(&CONNECTIONS_MAX, protocols, |row| of(row, row.connections_max));

@@ -12,24 +12,29 @@ use crate::cluster::peer::Tcp;
 use crate::config::{ClusterConfig, Config, PeerTls};
 use crate::tls::{Credentials, EXPIRY_NOTICE, KEY, NodeName, Tls};
 
+use super::open_files::OpenFiles;
 use super::watcher::Watcher;
 use super::{StartError, warn_if_exposed};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// The settings, and the certificates that they name.
+/// The settings, the certificates that they name, and the descriptors for their ports.
 pub(super) struct Setup<'c> {
     pub(super) config: &'c Config,
     pub(super) tls: Option<Arc<Tls>>,
+    pub(super) open_files: OpenFiles,
 }
 
 impl<'c> Setup<'c> {
-    /// Loads the certificates.
+    /// Raises the limit of open files, and loads the certificates.
     ///
     /// # Errors
-    /// They cannot be used, or no client could connect to one of the ports.
+    /// The certificates cannot be used, or no client could connect to one of the ports.
     pub(super) fn load(config: &'c Config) -> Result<Self, StartError> {
-        let Some(directory) = &config.tls else { return Ok(Self { config, tls: None }) };
+        let open_files = OpenFiles::raise(config);
+        let Some(directory) = &config.tls else {
+            return Ok(Self { config, tls: None, open_files });
+        };
         warn_if_exposed(&directory.join(KEY));
         let node = config.cluster.as_ref().filter(|cluster| cluster.peer_tls != PeerTls::Off);
         let node =
@@ -49,7 +54,7 @@ impl<'c> Setup<'c> {
                 port.name
             ))));
         }
-        Ok(Self { config, tls: Some(Arc::new(tls)) })
+        Ok(Self { config, tls: Some(Arc::new(tls)), open_files })
     }
 
     /// How to connect to the other nodes of a cluster.

@@ -151,9 +151,15 @@ pub(super) fn run(
     table.leave_caps_to_caller();
     let loaded = LoadedPolicy::new(policy, origin, clock::wall_now());
     let clock = Clock::start_at(Timestamp::from_nanos(1));
-    let service =
-        Service::with_table(table, config.connections_max, identity.id, &seed, clock, loaded)
-            .map_err(|error| StartError::Policy(error.to_string()))?;
+    let service = Service::with_table(
+        table,
+        setup.open_files.connections_max,
+        identity.id,
+        &seed,
+        clock,
+        loaded,
+    )
+    .map_err(|error| StartError::Policy(error.to_string()))?;
     let host = Arc::new(ServiceHost::new(Arc::clone(&service), identity, seed, config.keys_max));
     let policy = first_policy(config.policy.as_deref())?;
     policy.to_change().map_err(StartError::Policy)?;

@@ -1,5 +1,5 @@
 //! Writes a log line for each reported denial, each change that somebody makes, new policies, wrong
-//! tokens, and failed handshakes.
+//! tokens, and callers that got no decision.
 
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -11,11 +11,14 @@ use crate::frontends::http::admin::Vitals;
 use crate::metrics::cells::Protocol;
 use crate::policy::{Measure, Policy, diff, format_quota, version_text};
 use crate::service::{
-    Author, Cause, Changed, Denial, DeniedBy, FailedHandshakes, LogEvent, Service,
+    Author, Cause, Changed, Denial, DeniedBy, FULL_FOR, LogEvent, Service, UnservedLine,
 };
 
 /// How often changes without a line of their own are counted, see `service/audit.rs`.
 const COUNT_EVERY: Duration = Duration::from_secs(60);
+
+/// How often to look for limits that are full.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// The most changes and warnings of a new policy that are logged, each in a line.
 const CHANGES_MAX: usize = 20;
@@ -37,7 +40,24 @@ pub(super) async fn run(service: Arc<Service>) {
             }
         }
     };
-    tokio::join!(changes, log_policies(&service), log_denials(&service));
+    tokio::join!(changes, log_policies(&service), log_denials(&service), log_full(&service));
+}
+
+/// Writes a line when a limit runs out of room, and another each minute while that lasts.
+async fn log_full(service: &Service) {
+    let (mut seconds, mut logged_at) = (tokio::time::interval(LOOK_EVERY), HashMap::new());
+    loop {
+        let now = seconds.tick().await;
+        for (limit, alarm) in service.full_limits() {
+            if logged_at
+                .get(&limit)
+                .is_none_or(|at| now - *at > Duration::from_nanos(FULL_FOR.get()))
+            {
+                logged_at.insert(limit, now);
+                tracing::warn!(refused_keys = service.refused_keys.of(limit), "alarm: {alarm}");
+            }
+        }
+    }
 }
 
 /// Writes the lines of all changes that have none yet.
@@ -70,13 +90,14 @@ pub(super) fn log_change(changed: Changed) {
     tracing::info!(who = &*who, %from, what, before, after, "changed");
 }
 
-/// Writes a line for each port where handshakes of TLS have failed since the last call.
-pub(super) fn log_failed_handshakes(service: &Service, vitals: &Vitals) {
+/// Writes the lines that are due about callers that got no decision. Call it once a second.
+pub(super) fn log_unserved(service: &Service, vitals: &Vitals) {
     for protocol in Protocol::ALL {
-        let failed = vitals.connections(service, protocol).take_failed_handshakes();
-        if let Some(FailedHandshakes { count, client, why }) = failed {
-            let protocol = protocol.name();
-            tracing::warn!(%client, protocol, count, "TLS failed with a client: {why}");
+        for line in vitals.connections(service, protocol).unserved.tick(protocol) {
+            let UnservedLine { cause, count, client, sentence } = line;
+            let client = client.map(tracing::field::display);
+            let (protocol, cause) = (protocol.name(), cause.name());
+            tracing::warn!(client, protocol, cause, count, "{sentence}");
         }
     }
 }
@@ -103,6 +124,7 @@ async fn log_denials(service: &Service) {
     while let Some(event) = events.recv().await {
         match event {
             LogEvent::Denied(denial) => log_denial(service, &denial, &mut logged),
+            LogEvent::Advice(text) => tracing::warn!("forward-auth: {text}"),
             LogEvent::WrongToken(protocol, client) => {
                 let all = service.cells.sum(|worker| &worker.wrong_tokens);
                 let count = all.wrapping_sub(mem::replace(&mut wrong_tokens, all));

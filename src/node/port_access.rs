@@ -8,8 +8,8 @@ use crate::frontends::PortAccess;
 use crate::policy::{Principal, Principals, Rights, parse_token};
 use crate::tls::digest;
 
-use super::StartError;
 use super::certificates::Setup;
+use super::{StartError, text_file};
 
 /// The default rights at all ports but the admin port.
 const USUAL: Rights = Rights::ALL.without(Rights::ADMIN);
@@ -25,7 +25,7 @@ impl Setup<'_> {
         let mut own = Principals::default();
         if let Some(path) = &config.admin_token_file {
             let wrong = |why: String| StartError::Token { path: path.clone(), why };
-            let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
+            let text = text_file::read(path).map_err(|error| wrong(error.to_string()))?;
             own.put(principal("admin", parse_token(&text).map_err(wrong)?, Rights::ALL));
         }
         let rights = match (port, &config.resp_password_file) {
@@ -40,7 +40,9 @@ impl Setup<'_> {
             }
             _ => USUAL,
         };
-        Ok(Arc::new(PortAccess::new(self.tls.clone(), is_open, rights, own)))
+        let mut port_access = PortAccess::new(self.tls.clone(), is_open, rights, own);
+        port_access.descriptors = self.open_files.of_port(port);
+        Ok(Arc::new(port_access))
     }
 }
 
@@ -53,7 +55,7 @@ fn principal(name: &str, token: &str, rights: Rights) -> Principal {
 /// the password that they used with Redis.
 fn read_password(path: &Path) -> Result<String, StartError> {
     let wrong = |why: String| StartError::Password { path: path.to_owned(), why };
-    let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
+    let text = text_file::read(path).map_err(|error| wrong(error.to_string()))?;
     match text.trim_end() {
         "" => Err(wrong("the file is empty".to_owned())),
         password => Ok(password.to_owned()),

@@ -25,7 +25,7 @@ use crate::engine::time::{Nanos, SECOND};
 use crate::policy::{Policy, format_time, parse_time};
 use crate::service::{Notice, Service};
 
-use super::StartError;
+use super::{StartError, text_file};
 
 /// The file of the outbox, in the data directory. Each line is the body of a notice.
 const OUTBOX: &str = "notices.jsonl";
@@ -217,7 +217,7 @@ impl Webhook {
         let url = url.ok_or("--webhook must be a URL that begins with https:// or http://")?;
         let help = "make one with `openssl rand -base64 32`";
         let path = secret_file.ok_or(format!("--webhook needs a --webhook-secret-file: {help}"))?;
-        let secret = std::fs::read_to_string(path).map_err(|error| {
+        let secret = text_file::read(path).map_err(|error| {
             format!("cannot read --webhook-secret-file {}: {error}", path.display())
         })?;
         let key = key_of(&secret).ok_or(format!(
@@ -225,6 +225,12 @@ impl Webhook {
             path.display()
         ))?;
         let trusted = rustls_native_certs::load_native_certs().certs;
+        if trusted.is_empty() && url.scheme_str() == Some("https") {
+            tracing::warn!(
+                "this system has no CA certificates, so no notice will reach the --webhook: install \
+                 the package ca-certificates, or name a PEM file with them in SSL_CERT_FILE"
+            );
+        }
         let roots =
             RootCerts::from(trusted.iter().map(|der| Certificate::from_der(der).to_owned()));
         let tls = TlsConfig::builder()
@@ -258,7 +264,9 @@ impl Webhook {
 }
 
 fn key_of(secret: &str) -> Option<hmac::Key> {
-    let bytes = BASE64_STANDARD.decode(secret.trim().trim_start_matches("whsec_")).ok()?;
+    // `openssl rand -base64` breaks a long secret into lines.
+    let secret: String = secret.split_whitespace().collect();
+    let bytes = BASE64_STANDARD.decode(secret.trim_start_matches("whsec_")).ok()?;
     (bytes.len() >= SECRET_BYTES_MIN).then(|| hmac::Key::new(hmac::HMAC_SHA256, &bytes))
 }
 

@@ -1,12 +1,11 @@
-//! Counts the open connections of a frontend, and limits them. Also counts clients whose handshake of
-//! TLS failed.
+//! Counts the open connections of a frontend, and limits them.
 
-use std::io;
-use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::Notify;
+
+use super::unserved::Unserved;
 
 /// The open connections of a frontend.
 pub struct Connections {
@@ -15,20 +14,8 @@ pub struct Connections {
     pub max: u64,
     /// Notified when a connection closes.
     ended: Notify,
-    failed_handshakes: AtomicU64,
-    /// Failed handshakes that are not logged yet.
-    unlogged: Mutex<Option<FailedHandshakes>>,
-}
-
-/// Handshakes of TLS that failed.
-#[derive(Debug)]
-pub struct FailedHandshakes {
-    /// How many.
-    pub count: u64,
-    /// The client of the last one.
-    pub client: IpAddr,
-    /// Why the last one failed.
-    pub why: io::Error,
+    /// Its callers that got no decision.
+    pub unserved: Unserved,
 }
 
 /// An open connection. Dropping it reduces the count.
@@ -41,8 +28,7 @@ impl Connections {
             open: AtomicU64::new(0),
             max,
             ended: Notify::new(),
-            failed_handshakes: AtomicU64::new(0),
-            unlogged: Mutex::default(),
+            unserved: Unserved::default(),
         })
     }
 
@@ -66,24 +52,6 @@ impl Connections {
     /// The number of open connections.
     pub fn open(&self) -> u64 {
         self.open.load(Ordering::Relaxed)
-    }
-
-    /// Counts a handshake of TLS that failed.
-    pub fn note_failed_handshake(&self, client: IpAddr, why: io::Error) {
-        self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
-        let mut unlogged = self.unlogged.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = unlogged.as_ref().map_or(0, |before| before.count) + 1;
-        *unlogged = Some(FailedHandshakes { count, client, why });
-    }
-
-    /// How many handshakes of TLS have failed.
-    pub fn failed_handshakes(&self) -> u64 {
-        self.failed_handshakes.load(Ordering::Relaxed)
-    }
-
-    /// The handshakes that have failed since the last call, for the log.
-    pub fn take_failed_handshakes(&self) -> Option<FailedHandshakes> {
-        self.unlogged.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }
 

@@ -34,6 +34,8 @@ mod batch;
 
 mod problem;
 
+mod room;
+
 mod loaded_policy;
 
 mod operator_changes;
@@ -56,6 +58,8 @@ mod audit;
 
 mod connections;
 
+mod unserved;
+
 mod wrong_tokens;
 
 use std::ops::Deref;
@@ -67,14 +71,13 @@ use serde::Serialize;
 use tokio::sync::oneshot;
 
 use crate::clock::{Clock, SystemClock};
-use crate::engine::charge::LimitId;
 use crate::engine::key::{KeySpace, Seed};
 use crate::engine::reservation::Reservations;
 use crate::engine::session::Sessions;
 use crate::engine::table::Table;
 use crate::engine::time::Nanos;
 use crate::metrics::cells::Cells;
-use crate::policy::{OutOfNumbers, Policy};
+use crate::policy::OutOfNumbers;
 
 pub use audit::{AuditLog, Author, Changed};
 pub use batch::{Batch, SharedDecider};
@@ -83,10 +86,10 @@ pub use cluster_control::{
     ChangeReply, ClusterControl, ClusterCounts, ClusterFuture, ClusterStatus, InitCluster,
     MemberStatus, NewCluster, Promotion,
 };
-pub use connections::{ConnectionGuard, Connections, FailedHandshakes};
+pub use connections::{ConnectionGuard, Connections};
 pub use consensus::{Consensus, GroupReply, PendingRequests};
 pub use decide::Decider;
-pub use denial_log::{Cause, Denial, DenialLog, DeniedBy, DueDenial, LogEvent};
+pub use denial_log::{AdviceTopic, Cause, Denial, DenialLog, DeniedBy, DueDenial, LogEvent};
 pub use emergency::Emergencies;
 pub use loaded_policy::LoadedPolicy;
 pub use notices::{Notice, Notices};
@@ -96,13 +99,12 @@ pub use redis::{RedisLimiter, RedisNode, RedisState};
 pub use request::{
     Intent, ItemOutcome, LogPosition, PartOutcome, Requests, ServiceView, StatedRate,
 };
+pub use room::{FULL_FOR, LIMIT_KEYS_PERCENT, RefusedKeys, default_limit_keys_max};
+pub(crate) use room::{cap_inline, cap_limits};
 
+pub use unserved::{Unserved, UnservedCause, UnservedLine};
 use wrong_tokens::WrongTokens;
 pub use wrong_tokens::{ShownToken, client_number};
-
-/// The share of `--max-keys` that one limit may use unless its policy says otherwise, in percent.
-/// So an attacker who makes up keys for one limit cannot fill the whole table.
-pub const LIMIT_KEYS_PERCENT: u64 = 80;
 
 /// The running limiter, which all frontends share.
 pub struct Service {
@@ -120,6 +122,8 @@ pub struct Service {
     pub emergencies: Emergencies,
     /// Denials that wait to be logged.
     pub denials: DenialLog,
+    /// Keys for which their limits had no room.
+    pub refused_keys: RefusedKeys,
     /// Notices that wait to be delivered.
     pub notices: Notices,
     /// What operators see in the console.
@@ -263,6 +267,7 @@ impl Service {
             change_queue: ChangeQueue::default(),
             emergencies: Emergencies::default(),
             denials: DenialLog::new(),
+            refused_keys: RefusedKeys::new(),
             notices: Notices::new(seed),
             activity: activity::Activity::default(),
             audit: AuditLog::default(),
@@ -316,25 +321,6 @@ impl Service {
     /// Whether [`Service::drain`] was called.
     pub fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Acquire)
-    }
-}
-
-/// The most counters that a limit may have in a table for `keys_max`, unless its policy says
-/// otherwise.
-pub fn default_limit_keys_max(keys_max: u64) -> u64 {
-    (u128::from(keys_max) * u128::from(LIMIT_KEYS_PERCENT)).div_ceil(100) as u64
-}
-
-/// Sets the maximum for the counters of all inline limits together.
-pub(crate) fn cap_inline(table: &Table) {
-    table.set_limit_cap(LimitId::INLINE, default_limit_keys_max(table.usage().keys_max));
-}
-
-/// Sets the maximum for the counters of each limit.
-pub(crate) fn cap_limits(table: &Table, policy: &Policy) {
-    let share = default_limit_keys_max(table.usage().keys_max);
-    for limit in policy.limits() {
-        table.set_limit_cap(limit.id, limit.keys_max.unwrap_or(share));
     }
 }
 

@@ -19,9 +19,13 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use tokio_rustls::rustls::crypto::ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256;
 use tokio_rustls::rustls::pki_types::{ServerName, UnixTime};
-use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use tokio_rustls::rustls::version::TLS13;
-use tokio_rustls::rustls::{CertificateError, ClientConfig, Error, RootCertStore, ServerConfig};
+use tokio_rustls::rustls::server::{
+    NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier,
+};
+use tokio_rustls::rustls::version::{TLS12, TLS13};
+use tokio_rustls::rustls::{
+    CertificateError, ClientConfig, Error, RootCertStore, ServerConfig, SupportedProtocolVersion,
+};
 
 pub use stream::Stream;
 pub use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -57,7 +61,10 @@ pub struct NodeName {
 #[derive(Debug)]
 struct Loaded {
     credentials: Arc<Credentials>,
+    /// For connections of clients.
     server: ServerConfig,
+    /// For connections of other nodes.
+    peer_server: Arc<ServerConfig>,
     /// For connections to other nodes.
     client: Option<Arc<ClientConfig>>,
 }
@@ -114,15 +121,26 @@ impl Tls {
         !self.current().credentials.ca.is_empty()
     }
 
-    /// Does the handshake with a client. It may then speak one of `protocols`. It need not have a
-    /// certificate, but one that it shows must be from our CA.
+    /// Does the handshake with a client, in TLS 1.3 or 1.2. It may then speak one of `protocols`.
+    /// It need not have a certificate, but one that it shows must be from our CA.
     ///
     /// # Errors
     /// Those of the connection and of TLS.
     pub async fn accept(&self, stream: TcpStream, protocols: &[&str]) -> io::Result<Stream> {
         let mut config = self.current().server.clone();
         config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
-        let stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
+        let accepted = TlsAcceptor::from(Arc::new(config)).accept(stream).await;
+        let stream = accepted.map_err(|error| explain_offer(error, protocols))?;
+        Ok(Stream::Tls(Box::new(stream.into())))
+    }
+
+    /// Does the handshake with whoever connects to the port for peers, in TLS 1.3.
+    ///
+    /// # Errors
+    /// Those of the connection and of TLS.
+    pub async fn accept_node(&self, stream: TcpStream) -> io::Result<Stream> {
+        let config = Arc::clone(&self.current().peer_server);
+        let stream = TlsAcceptor::from(config).accept(stream).await?;
         Ok(Stream::Tls(Box::new(stream.into())))
     }
 
@@ -187,10 +205,8 @@ impl Loaded {
                 Some(Arc::new(credentials.client_config().map_err(|why| wrong(&why))?))
             }
         };
-        let builder = ServerConfig::builder_with_provider(provider());
-        let builder = builder.with_protocol_versions(&[&TLS13]).map_err(|why| wrong(&why))?;
-        let builder = if credentials.ca.is_empty() {
-            builder.with_no_client_auth()
+        let verifier = if credentials.ca.is_empty() {
+            WebPkiClientVerifier::no_client_auth()
         } else {
             let roots = Arc::new(credentials.roots().map_err(|why| wrong(&why))?);
             // The handshake does not list the names of our CAs, because anybody could read them.
@@ -198,15 +214,37 @@ impl Loaded {
                 .allow_unauthenticated()
                 .clear_root_hint_subjects()
                 .build();
-            builder.with_client_cert_verifier(verifier.map_err(|why| wrong(&why))?)
+            verifier.map_err(|why| wrong(&why))?
         };
-        let server = builder.with_single_cert(chain.clone(), key.clone_key());
-        let mut server = server.map_err(|why| wrong(&why))?;
-        // No session resumption: clients keep their connections, so it would only cost memory. And
-        // without it, each new connection has its certificate checked.
-        server.send_tls13_tickets = 0;
-        Ok(Self { credentials, server, client })
+        let server_of = |versions: &[&'static SupportedProtocolVersion]| {
+            let mut server = ServerConfig::builder_with_provider(provider())
+                .with_protocol_versions(versions)?
+                .with_client_cert_verifier(Arc::clone(&verifier))
+                .with_single_cert(chain.clone(), key.clone_key())?;
+            // No session resumption: clients keep their connections, so it would only cost memory.
+            // And without it, each new connection has its certificate checked.
+            server.send_tls13_tickets = 0;
+            server.session_storage = Arc::new(NoServerSessionStorage {});
+            Ok::<_, Error>(server)
+        };
+        // For TLS 1.2, rustls has only suites with ECDHE and with AES-GCM or ChaCha20-Poly1305.
+        let server = server_of(&[&TLS13, &TLS12]).map_err(|why| wrong(&why))?;
+        let peer_server = Arc::new(server_of(&[&TLS13]).map_err(|why| wrong(&why))?);
+        Ok(Self { credentials, server, peer_server, client })
     }
+}
+
+/// Says in plain words why we cannot take what a client has offered. Leaves other errors as they are.
+fn explain_offer(error: io::Error, protocols: &[&str]) -> io::Error {
+    io::Error::other(match error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()) {
+        Some(Error::NoApplicationProtocol) => {
+            format!("its ALPN must offer {}, but does not", protocols.join(" or "))
+        }
+        Some(Error::PeerIncompatible(why)) => {
+            format!("it must offer TLS 1.3, or 1.2 with ECDHE and AES-GCM or ChaCha20 ({why:?})")
+        }
+        _ => return error,
+    })
 }
 
 /// Whether the other end begins with TLS. Waits for its first bytes, and takes none of them.

@@ -2,6 +2,7 @@
 //! plain connection only pays for a comparison at each read and write.
 
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
@@ -47,6 +48,18 @@ impl Stream {
             Self::Plain(_) => true,
             Self::Tls(stream) => !stream.get_ref().1.wants_write(),
         }
+    }
+
+    /// The address of this end.
+    ///
+    /// # Errors
+    /// Those of the operating system.
+    pub fn local_ip(&self) -> io::Result<IpAddr> {
+        let socket = match self {
+            Self::Plain(stream) => stream,
+            Self::Tls(stream) => stream.get_ref().0,
+        };
+        Ok(socket.local_addr()?.ip().to_canonical())
     }
 
     /// The certificate of our CA that the other end has shown, if any.

@@ -8,10 +8,7 @@ metadata:
 spec:
   selector: {{ $labels }}
   ports:
-    - {name: binary, port: 7440}
-    {{- range $frontend, $port := .Values.frontends }}
-    - {name: {{ $frontend }}, port: {{ $port }}}
-    {{- end }}
+    {{- include "tollkeeper.ports" . | nindent 4 }}
 ---
 apiVersion: v1
 kind: Service
@@ -24,5 +21,6 @@ spec:
   publishNotReadyAddresses: true
   selector: {{ $labels }}
   ports:
-    - {name: peer, port: 7441}
-    - {name: admin, port: 7442}
+    - {name: peer, port: 7441, appProtocol: tcp}
+    - {name: admin, port: 7442, appProtocol: https}
+    {{- include "tollkeeper.ports" . | nindent 4 }}

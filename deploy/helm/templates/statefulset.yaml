@@ -44,7 +44,7 @@ spec:
             - --data=/var/lib/tollkeeper/data
             - --listen=0.0.0.0:7440
             - --admin=0.0.0.0:7442
-            - --allowed-hosts={{ $name }}.{{ .Release.Namespace }}.svc,{{ $name }}-nodes.{{ .Release.Namespace }}.svc
+            - --allowed-hosts={{ include "tollkeeper.hosts" . }}
             - --max-keys={{ int64 .Values.maxKeys }}
             {{- if gt (len .Values.nodes) 1 }}
             - --cluster={{ $name }}

@@ -17,6 +17,7 @@ mod handle;
 mod options;
 mod reservation;
 mod session;
+pub mod text_file;
 #[cfg(feature = "tls")]
 pub mod tls;
 

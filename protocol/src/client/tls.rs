@@ -1,11 +1,11 @@
 //! TLS 1.3: the files with certificates, and the client's end of a connection.
 
+use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use alloc::{format, vec};
 use std::fs::File;
-use std::io::{Error, ErrorKind, Read, Result};
+use std::io::{Error, ErrorKind, Result};
 use std::path::Path;
 
 use tokio::net::TcpStream;
@@ -17,6 +17,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName}
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{CertificateError, Error as TlsError, RootCertStore};
 
+use super::text_file;
+
 pub use tokio_rustls::rustls::ClientConfig;
 
 /// Name of the file with the CA that the directory's owner trusts.
@@ -25,9 +27,6 @@ pub const CA: &str = "ca.crt";
 pub const CERTIFICATE: &str = "tls.crt";
 /// Name of the file with the owner's private key.
 pub const KEY: &str = "tls.key";
-
-/// The most bytes of one file.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The certificates in a directory: PEM files with the names [`CA`], [`CERTIFICATE`] and [`KEY`].
 /// `tollkeeper cert` makes such directories, and a Kubernetes secret for TLS has the same names.
@@ -154,13 +153,8 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
 
 /// The contents of a file, if it exists.
 fn read(path: &Path) -> Result<Option<Vec<u8>>> {
-    let mut contents = vec![];
-    let file = File::open(path);
-    match file.and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut contents)) {
-        Ok(bytes) if bytes as u64 > FILE_BYTES_MAX => {
-            Err(wrong(path, &format!("it may have at most {FILE_BYTES_MAX} bytes, but has more")))
-        }
-        Ok(_) => Ok(Some(contents)),
+    match File::open(path).and_then(text_file::read_bytes) {
+        Ok(contents) => Ok(Some(contents)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(wrong(path, &error.to_string())),
     }

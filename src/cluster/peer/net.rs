@@ -122,7 +122,7 @@ impl Tcp {
             }
             return Err(io::Error::new(io::ErrorKind::InvalidData, "it does not speak TLS"));
         }
-        let stream = tls.accept(stream, &[]).await?;
+        let stream = tls.accept_node(stream).await?;
         let certificate = stream.certificate().cloned();
         let is_node = move |node| {
             certificate.as_ref().is_some_and(|certificate| tls.is_of_node(certificate, node))

@@ -69,7 +69,8 @@ impl Peers {
         });
         // The newest connections. One that is dropped from here gives up, unless its handshake is
         // done. So whoever never ends a handshake keeps no peer out.
-        let mut newest = VecDeque::new();
+        let mut newest: VecDeque<oneshot::Sender<_>> = VecDeque::new();
+        let mut is_failing = false;
         // Dropping this set ends all its tasks.
         let mut tasks = JoinSet::new();
         let mut connect_requests = self.0.environment.callbacks.request_receiver.lock().await;
@@ -86,14 +87,20 @@ impl Peers {
             let (handshake, from) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept peers");
+                    if !std::mem::replace(&mut is_failing, true) {
+                        tracing::warn!(%error, "cannot accept peers");
+                    }
                     sleep(ACCEPT_PAUSE).await;
                     continue;
                 }
             };
+            is_failing = false;
             let (place, lost_place) = oneshot::channel();
-            if newest.len() >= HANDSHAKES_MAX {
-                newest.pop_front();
+            if newest.len() >= HANDSHAKES_MAX
+                && newest.pop_front().is_some_and(|oldest| !oldest.is_closed())
+            {
+                // The oldest closes its socket first. Otherwise a flood could use up all descriptors.
+                tokio::task::yield_now().await;
             }
             newest.push_back(place);
             let server = Arc::clone(&server);

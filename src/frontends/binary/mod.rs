@@ -56,7 +56,7 @@ pub fn open(
         why => Some(refuse(why)),
     };
     let frontend = Frontend {
-        name: Protocol::Binary.name(),
+        protocol: Protocol::Binary,
         connections,
         protocols: &[],
         refuse: Arc::new(refuse),

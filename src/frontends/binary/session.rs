@@ -37,7 +37,7 @@ use crate::engine::table::{Pinned, Stamp};
 use crate::engine::time::{Now, Timestamp};
 use crate::frontends::Client;
 use crate::policy::Rendered;
-use crate::service::{Decider, LoadedPolicy, PendingSave, ServiceView};
+use crate::service::{Decider, LoadedPolicy, PendingSave, ServiceView, UnservedCause};
 
 use error::encode_error;
 
@@ -271,9 +271,10 @@ impl Session {
                     progress.replies += usize::from(has_reply);
                 }
                 Err(error) => {
-                    self.stage = Stage::Closed;
                     let error = error.to_decode_error();
                     let message = error.to_string();
+                    self.report_unreadable(input, &message);
+                    self.stage = Stage::Closed;
                     let reply = ErrorAnswer::from_decode(&error, &message).closing();
                     queue.push_encoded(|encoded| encode_error(&reply, Envelope::Call(0), encoded));
                 }
@@ -281,6 +282,18 @@ impl Session {
         }
         progress.closes = self.stage == Stage::Closed;
         progress
+    }
+
+    /// Reports a client whose bytes are not a frame.
+    #[cold]
+    fn report_unreadable(&self, input: &[u8], why: &str) {
+        let reporter = &self.client.reporter;
+        if self.stage == Stage::AwaitingHello {
+            reporter.check_greeting(input);
+            reporter.report(UnservedCause::WrongProtocol, &"a client does not begin with HELLO");
+        } else {
+            reporter.report(UnservedCause::BadRequest, &why);
+        }
     }
 
     /// Takes the disk write that must succeed before the replies are sent. `None`: they may go at

@@ -6,6 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::hash_map::RandomState;
+use std::fmt::Display;
 use std::hash::BuildHasher;
 use std::pin::pin;
 use std::rc::Rc;
@@ -26,14 +27,16 @@ use crate::engine::mutant::{Mutant, planted};
 use crate::engine::time::Timestamp;
 use crate::frontends::Client;
 use crate::frontends::access::{self, Access, WRONG_TOKEN, bearer_token, lifetime_over};
+use crate::frontends::frame_scanner::FrameScanner;
 use crate::frontends::listener::{AcceptedConnection, ConnectionHandler};
 use crate::frontends::socket::Socket;
 use crate::policy::Rights;
-use crate::service::SharedDecider;
+use crate::service::{SharedDecider, UnservedCause};
 use crate::tls::Stream;
 
+use super::authority::AnyAuthority;
 use super::grpc::{self, CallError, Code, PREFIX_BYTES};
-use super::resets::{FrameScanner, GrantedPermits};
+use super::resets::GrantedPermits;
 use super::session::{self, CallReply};
 use super::{
     BODY_TIME_MAX, BUFFERED_BYTES_MAX, CALLS_MAX, CLOSE_TIME_MAX, GREETING_TIME_MAX,
@@ -82,6 +85,37 @@ struct ConnectionState {
     closing: watch::Sender<bool>,
 }
 
+impl ConnectionState {
+    fn report(&self, cause: UnservedCause, detail: &dyn Display) {
+        self.client.borrow().reporter.report(cause, detail);
+    }
+
+    /// Reports a call that ends with an error.
+    #[cold]
+    fn report_error(&self, path: &str, CallError { code, message }: &CallError) {
+        let cause = match code {
+            Code::Unimplemented => {
+                let detail = format_args!("`{}` is not supported: {message}", grpc::shown(path));
+                return self.report(UnservedCause::NotFound, &detail);
+            }
+            Code::InvalidArgument => UnservedCause::BadRequest,
+            Code::DeadlineExceeded => UnservedCause::GivenUp,
+            Code::PermissionDenied | Code::Unauthenticated => UnservedCause::NotAllowed,
+            // The service counts what it could not decide. The others are about health.
+            Code::Unavailable | Code::NotFound | Code::ResourceExhausted => return,
+        };
+        self.report(cause, message);
+    }
+
+    /// Reports a call whose client did not wait for the reply.
+    #[cold]
+    fn report_given_up(&self, path: &str) {
+        if path != health::CHECK {
+            self.report(UnservedCause::GivenUp, &"a client has reset a call before its reply");
+        }
+    }
+}
+
 /// Serves a connection until it ends, its lifetime is over, or the frontend shuts down.
 async fn run(accepted: AcceptedConnection, decider: Arc<SharedDecider>, lifetime: Duration) {
     let AcceptedConnection { stream, client, mut stopped } = accepted;
@@ -93,7 +127,7 @@ async fn run(accepted: AcceptedConnection, decider: Arc<SharedDecider>, lifetime
         watches: Cell::new(0),
         closing: watch::Sender::new(false),
     });
-    let io = watch_resets(stream, &state);
+    let io = AnyAuthority::new(watch_resets(stream, &state));
     let mut builder = Builder::new();
     builder
         .max_concurrent_streams(STREAMS_MAX)
@@ -123,7 +157,7 @@ async fn run(accepted: AcceptedConnection, decider: Arc<SharedDecider>, lifetime
 /// has ended already.
 async fn accept_calls<S>(
     state: &Rc<ConnectionState>,
-    connection: &mut Connection<Socket<S>, Bytes>,
+    connection: &mut Connection<AnyAuthority<Socket<S>>, Bytes>,
     lifetime: Duration,
     stopped: impl Future<Output = ()>,
 ) -> bool
@@ -138,7 +172,13 @@ where
         tokio::select! {
             accepted = connection.accept() => match accepted {
                 Some(Ok((request, responder))) => start_call(state, request, responder),
-                Some(Err(_)) => break,
+                Some(Err(error)) => {
+                    if error.is_library() {
+                        let detail = format_args!("a client breaks HTTP/2: {error}");
+                        state.report(UnservedCause::BadRequest, &detail);
+                    }
+                    break;
+                }
                 None => return false,
             },
             () = &mut unanswered_ping => break,
@@ -200,6 +240,7 @@ async fn call(
         let mut response = Response::new(());
         *response.status_mut() = status;
         state.decider.count_requests(1, 1);
+        state.report(UnservedCause::WrongProtocol, &"a client speaks HTTP/2 without gRPC");
         let _ = responder.send_response(response, true);
         return;
     }
@@ -207,8 +248,14 @@ async fn call(
         // Boxed, so that the future of an ordinary call does not reserve memory for it.
         return Box::pin(watch(state, body, responder)).await;
     }
-    let Some(answer) = answer(state, &head, arrived_at, body).await else { return };
+    let Some(answer) = answer(state, &head, arrived_at, body).await else {
+        return state.report_given_up(head.uri.path());
+    };
     state.decider.count_requests(1, answer.is_err().into());
+    if let Err(error) = &answer {
+        state.report_error(head.uri.path(), error);
+    }
+    let is_decided = answer.is_ok();
     let permit = answer.as_ref().ok().and_then(|reply| reply.permit);
     let is_awaited = match permit {
         Some(permit) => state.permits.borrow_mut().grant(stream, permit),
@@ -216,6 +263,9 @@ async fn call(
     };
     if is_awaited && send(&mut responder, answer).is_ok() {
         return;
+    }
+    if is_decided {
+        state.report_given_up(head.uri.path());
     }
     if let Some(permit) = permit {
         let _ = state.permits.borrow_mut().reset(stream);
@@ -250,6 +300,12 @@ async fn answer(
         Ok(body) => {
             let from = state.client.borrow().address.ip();
             Some(session::answer(&state.decider, &access, from, path, &body, late_at).await)
+        }
+        // A proxy lets a request pass if its call fails, and its client chooses how long values are.
+        Err(Some(error)) if path == session::SHOULD_RATE_LIMIT && grpc::is_too_long(&error) => {
+            state.report_error(path, &error);
+            let body = grpc::frame(&super::reply::too_long(&error));
+            Some(Ok(CallReply { body, permit: None }))
         }
         Err(error) => error.map(Err),
     }
@@ -387,9 +443,10 @@ fn watch_resets(
     stream: Stream,
     state: &Rc<ConnectionState>,
 ) -> Socket<impl FnMut(&[u8]) + Unpin + use<>> {
-    let (mut scanner, state) = (FrameScanner::new(), Rc::clone(state));
-    Socket::new(stream, STALL_TIME_MAX, move |bytes| {
-        scanner.scan(bytes, |stream| {
+    let (mut scanner, state) = (FrameScanner::of_client(), Rc::clone(state));
+    let reporter = state.client.borrow().reporter.clone();
+    Socket::new(stream, reporter, STALL_TIME_MAX, move |bytes| {
+        scanner.scan(bytes, |stream, _| {
             if planted(Mutant::ResetsUnseen) {
                 return;
             }

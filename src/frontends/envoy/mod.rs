@@ -21,6 +21,7 @@
 //! | `proto`, `grpc` | the messages in Protobuf, and gRPC's frame and errors around them |
 //! | `health` | the health service |
 //! | `resets` | finds calls that the client gave up, so that their permits are released |
+//! | `authority` | lets calls in whose `:authority` is the name of a cluster, and no host |
 //!
 //! The frontend uses an HTTP/2 library and no gRPC server. It needs the number of each stream and
 //! its reset to release permits, and a gRPC server hides both.
@@ -43,6 +44,8 @@ mod health;
 
 mod resets;
 
+mod authority;
+
 #[cfg(test)]
 mod tests;
 
@@ -60,9 +63,9 @@ use crate::metrics::cells::Protocol;
 use crate::frontends::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
 use crate::service::{Service, SharedDecider};
 
-/// The most bytes of a message. That is four times the headers that Envoy accepts from a client, 60
+/// The most bytes of a message. That is 17 times the headers that Envoy accepts from a client, 60
 /// KiB.
-pub const MESSAGE_BYTES_MAX: usize = 256 * 1024;
+pub const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
 /// The most descriptors of a call.
 pub const DESCRIPTORS_MAX: usize = 32;
@@ -77,7 +80,7 @@ pub const KEY_BYTES_MAX: usize = 256;
 pub const HEAD_BYTES_MAX: u32 = 16 * 1024;
 
 /// The most bytes of a connection's bodies that are received and not yet complete.
-pub const BUFFERED_BYTES_MAX: u32 = 1024 * 1024;
+pub const BUFFERED_BYTES_MAX: u32 = 4 * 1024 * 1024;
 
 /// The most calls at one time on one connection. The client is told this number.
 pub const STREAMS_MAX: u32 = 1024;
@@ -141,7 +144,7 @@ pub fn open(
     let serve =
         move |_| connection::serve(SharedDecider::new(Protocol::Envoy, &service), CONNECTION_TIME);
     let frontend = Frontend {
-        name: Protocol::Envoy.name(),
+        protocol: Protocol::Envoy,
         connections,
         protocols: &["h2"],
         refuse: Arc::new(refuse),

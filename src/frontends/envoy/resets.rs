@@ -3,8 +3,8 @@
 //! When a client leaves a proxy, the proxy resets the stream of the check that it has sent, and
 //! sends nothing about that request later. If our reply was already on its way, the HTTP/2 library
 //! regards the stream as closed and drops the reset. The permit in that reply would then stay taken
-//! until its lease ends. So this file looks for resets in the bytes that arrive, before the library
-//! gets them. No I/O.
+//! until its lease ends. So the connection looks for resets in the bytes that arrive, before the
+//! library gets them, and this file matches them with the permits. No I/O.
 
 use std::collections::VecDeque;
 
@@ -15,54 +15,6 @@ const GRANTS_MAX: usize = 1024;
 
 /// The most resets that a connection remembers, for calls that are not decided yet.
 const RESETS_MAX: usize = 1024;
-
-/// The fixed bytes with which an HTTP/2 client begins.
-const PREFACE_BYTES: usize = 24;
-
-/// The header of a frame.
-const HEADER_BYTES: usize = 9;
-
-/// The type of the frame that resets a stream.
-const RST_STREAM: u8 = 3;
-
-/// Scans the frames of a connection. It looks at their headers and skips the rest.
-pub(super) struct FrameScanner {
-    /// Bytes to skip before the next header.
-    skip: usize,
-    header: [u8; HEADER_BYTES],
-    filled: usize,
-}
-
-impl FrameScanner {
-    /// A scanner for a new connection.
-    pub(super) const fn new() -> Self {
-        Self { skip: PREFACE_BYTES, header: [0; HEADER_BYTES], filled: 0 }
-    }
-
-    /// Scans the bytes of one read. Calls `on_reset` with the number of each stream that is reset.
-    pub(super) fn scan(&mut self, mut bytes: &[u8], mut on_reset: impl FnMut(u32)) {
-        loop {
-            let skipped = self.skip.min(bytes.len());
-            (self.skip, bytes) = (self.skip - skipped, &bytes[skipped..]);
-            if bytes.is_empty() {
-                return;
-            }
-            let taken = (HEADER_BYTES - self.filled).min(bytes.len());
-            self.header[self.filled..self.filled + taken].copy_from_slice(&bytes[..taken]);
-            (self.filled, bytes) = (self.filled + taken, &bytes[taken..]);
-            if self.filled < HEADER_BYTES {
-                return;
-            }
-            let [l0, l1, l2, kind, _, s0, s1, s2, s3] = self.header;
-            self.filled = 0;
-            self.skip = u32::from_be_bytes([0, l0, l1, l2]) as usize;
-            if kind == RST_STREAM {
-                // The first bit is reserved.
-                on_reset(u32::from_be_bytes([s0, s1, s2, s3]) & (u32::MAX >> 1));
-            }
-        }
-    }
-}
 
 /// The permits in the latest replies, by the stream of their call.
 #[derive(Default)]
@@ -107,58 +59,7 @@ mod tests {
 
     use super::*;
 
-    #[derive(Clone, Debug)]
-    struct Frame {
-        kind: u8,
-        stream: u32,
-        payload: Vec<u8>,
-    }
-
-    fn frames() -> impl Strategy<Value = Vec<Frame>> {
-        let frame = (0_u8..10, 0_u32..1 << 31, prop::collection::vec(any::<u8>(), 0..40));
-        let frame = frame.prop_map(|(kind, stream, payload)| Frame { kind, stream, payload });
-        prop::collection::vec(frame, 0..12)
-    }
-
-    fn bytes_of(frames: &[Frame]) -> Vec<u8> {
-        let mut bytes = vec![b'P'; PREFACE_BYTES];
-        for Frame { kind, stream, payload } in frames {
-            bytes.extend_from_slice(&(payload.len() as u32).to_be_bytes()[1..]);
-            bytes.extend_from_slice(&[*kind, 0]);
-            // The scanner must ignore the reserved bit.
-            bytes.extend_from_slice(&(stream | 1 << 31).to_be_bytes());
-            bytes.extend_from_slice(payload);
-        }
-        bytes
-    }
-
     proptest! {
-        #[test]
-        fn every_reset_is_found_wherever_reads_are_cut(
-            frames in frames(),
-            cuts in prop::collection::vec(1_usize..20, 1..200),
-        ) {
-            let bytes = bytes_of(&frames);
-            let (mut scanner, mut seen) = (FrameScanner::new(), Vec::new());
-            let mut rest = &bytes[..];
-            for cut in cuts.iter().cycle() {
-                let (now, later) = rest.split_at((*cut).min(rest.len()));
-                scanner.scan(now, |stream| seen.push(stream));
-                rest = later;
-                if rest.is_empty() {
-                    break;
-                }
-            }
-            let resets = frames.iter().filter(|frame| frame.kind == RST_STREAM);
-            let expected: Vec<u32> = resets.map(|frame| frame.stream).collect();
-            prop_assert_eq!(seen, expected);
-        }
-
-        #[test]
-        fn any_bytes_are_scanned(bytes: Vec<u8>) {
-            FrameScanner::new().scan(&bytes, |_| {});
-        }
-
         // A grant and a reset may come in either order. Whichever is second reports the permit,
         // once.
         #[test]

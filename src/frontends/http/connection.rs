@@ -22,6 +22,7 @@ use crate::frontends::access::lifetime_over;
 use crate::frontends::connection_slots::{ConnectionSlot, ConnectionSlots};
 use crate::frontends::listener::{AcceptedConnection, ConnectionHandler, ConnectionRefusal};
 use crate::frontends::socket::Socket;
+use crate::service::UnservedCause;
 
 use super::response::HttpResponse;
 use super::router::{Port, answer};
@@ -85,7 +86,10 @@ pub(super) fn serve<P: Port>(port: Arc<P>) -> ConnectionHandler {
         let (port, slots) = (Arc::clone(&port), Rc::clone(&slots));
         Box::pin(async move {
             let client = accepted.client.address.ip();
-            let slot = P::MAXIMA.slots.map_or_else(Rc::default, |max| slots.take(max, client));
+            // A slot must be taken before the port runs out of descriptors.
+            let room = accepted.client.descriptors_max().saturating_sub(1) as usize;
+            let take = |max: usize| slots.take(max.min(room), client);
+            let slot = P::MAXIMA.slots.map_or_else(Rc::default, take);
             tokio::select! {
                 () = connection(accepted, &P::MAXIMA, port.clone(), Rc::clone(&slot)) => {}
                 () = slot.taken() => port.count_dropped(),
@@ -128,6 +132,7 @@ async fn connection(
     slot: Rc<ConnectionSlot>,
 ) {
     let AcceptedConnection { stream, client, mut stopped } = accepted;
+    let reporter = client.reporter.clone();
     let client = Rc::new(RefCell::new(client));
     let mut builder = auto::Builder::new(OnThisThread);
     builder
@@ -151,7 +156,7 @@ async fn connection(
     });
     // hyper would wait for the greeting forever, so the socket counts what has come.
     let received = Rc::new(Cell::new(0_usize));
-    let io = Socket::new(stream, STALL_TIME_MAX, {
+    let io = Socket::new(stream, reporter.clone(), STALL_TIME_MAX, {
         let received = Rc::clone(&received);
         move |bytes: &[u8]| received.set(received.get().saturating_add(bytes.len()))
     });
@@ -168,7 +173,11 @@ async fn connection(
     let mut served = pin!(builder.serve_connection(TokioIo::new(io), service));
     tokio::select! {
         served = served.as_mut() => {
-            if served.is_err() {
+            if let Err(error) = served {
+                if error.downcast_ref().is_some_and(hyper::Error::is_parse) {
+                    let detail = format_args!("a request cannot be read as HTTP: {error}");
+                    reporter.report(UnservedCause::BadRequest, &detail);
+                }
                 port.note_dropped();
             }
             return;

@@ -47,7 +47,7 @@ fn json_with_status(status: StatusCode, value: &impl Serialize) -> HttpResponse 
 /// Why a request failed: a status, and a code and message for the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct HttpError {
-    status: StatusCode,
+    pub(super) status: StatusCode,
     pub(super) report: ErrorReport,
     /// The methods that the path has, if the request's is not among them.
     allow: Option<String>,

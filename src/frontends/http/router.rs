@@ -12,7 +12,7 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::{Body, Bytes};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request;
-use hyper::{Method, Request, StatusCode};
+use hyper::{Method, Request, StatusCode, Version};
 use tokio::time::timeout;
 
 use crate::frontends::Client;
@@ -20,7 +20,7 @@ use crate::frontends::access::{self, Access, WRONG_TOKEN, bearer_token};
 use crate::frontends::connection_slots::ConnectionSlot;
 use crate::frontends::listener::ConnectionRefusal;
 use crate::policy::{Handle, Principals, Rights};
-use crate::service::{Author, Changed, Service, ShownToken};
+use crate::service::{Author, Changed, Service, ShownToken, UnservedCause};
 
 use super::connection::Maxima;
 use super::hosts::{Hosts, host_of};
@@ -28,8 +28,12 @@ use super::json::excerpt;
 use super::old_names;
 use super::response::{HttpError, HttpResponse, HttpResult};
 
-/// The most bytes of a request's body, unless its route allows more.
-const BODY_BYTES_MAX: usize = 64 * 1024;
+/// The most bytes of a request's body, unless its route has another maximum. A value of 64 KiB fits,
+/// even if JSON escapes each of its bytes.
+const BODY_BYTES_MAX: usize = 512 * 1024;
+
+/// The same for a change. What it stores must fit into a record of 256 KiB.
+const CHANGE_BYTES_MAX: usize = 240 * 1024;
 
 /// How long a request's body may take.
 pub(super) const BODY_TIME_MAX: Duration = Duration::from_secs(5);
@@ -167,7 +171,7 @@ impl<P> HttpRoute<P> {
 
     /// A route that takes a JSON body and changes the server.
     pub(super) const fn change(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
-        Self::post(path, handler).needs(Rights::ADMIN)
+        Self::post(path, handler).needs(Rights::ADMIN).with_body_bytes_max(CHANGE_BYTES_MAX)
     }
 
     /// A route that takes every method and reads no body.
@@ -223,10 +227,38 @@ where
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     let method = request.method().clone();
+    let is_grpc = request.version() == Version::HTTP_2
+        && (request.headers().get(header::CONTENT_TYPE))
+            .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
     let answered = handle(port, client, slot, request).await;
+    match &answered {
+        Err(error) if is_grpc && error.status == StatusCode::NOT_FOUND => {
+            client.borrow().reporter.report(UnservedCause::WrongProtocol, &"a client speaks gRPC");
+        }
+        Err(error) => report(&client.borrow(), error),
+        Ok(_) => {}
+    }
     slot.is_working.set(slot.stays.get());
     port.count_request(&method, answered.is_err());
     answered.unwrap_or_else(HttpError::into_response)
+}
+
+/// Reports a request that gets an error in place of a decision.
+fn report(client: &Client, error: &HttpError) {
+    let (code, message) = (&error.report.code, &error.report.message);
+    let cause = match error.status {
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => UnservedCause::NotAllowed,
+        StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => UnservedCause::NotFound,
+        _ if code == "UNKNOWN_API" => UnservedCause::NotFound,
+        // The message may repeat a customer's values, which do not belong in the log.
+        status if status.is_client_error() => {
+            let detail = format_args!("a request was answered with {status} and the code {code}");
+            return client.reporter.report_request(UnservedCause::BadRequest, &detail);
+        }
+        // The service counts what it could not decide.
+        _ => return,
+    };
+    client.reporter.report_request(cause, message);
 }
 
 async fn handle<P, B>(

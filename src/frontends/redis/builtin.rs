@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::engine::time::SECOND;
 use crate::policy::Principals;
-use crate::service::{Service, ShownToken};
+use crate::service::{Service, ShownToken, UnservedCause};
 
 use super::parse::Arguments;
 use super::queue::ReplyQueue;
@@ -99,7 +99,7 @@ impl Session {
             }
             b"SCRIPT" => scripts::script(arguments, queue),
             b"CLUSTER" | b"SENTINEL" | b"ROLE" => {
-                topology::run(name, service, arguments, self.version, queue)
+                topology::run(name, service, arguments, self, queue)
             }
             b"READONLY" | b"READWRITE" if count == 1 => ok(queue),
             b"RESET" if count == 1 => {
@@ -223,6 +223,7 @@ impl Session {
             self.client.forget_token();
         }
         queue.token = Some(ShownToken::Wrong);
+        self.client.reporter.report(UnservedCause::NotAllowed, &"a client has a wrong password");
         queue.push_error(WRONG_PASSWORD);
         false
     }
@@ -381,7 +382,7 @@ fn info(service: &Service) -> String {
          uptime_in_seconds:{uptime}\r\n\r\n\
          # Clients\r\nconnected_clients:{}\r\nmaxclients:{}\r\n\r\n\
          # Persistence\r\nloading:0\r\n\r\n\
-         # Replication\r\nrole:master\r\n{replicas}\r\n\
+         # Replication\r\nrole:master\r\n{replicas}master_repl_offset:0\r\n\r\n\
          # Cluster\r\ncluster_enabled:{is_cluster}\r\n\r\n\
          # Keyspace\r\ndb0:keys={keys},expires={keys},avg_ttl=0\r\n",
         env!("CARGO_PKG_VERSION"),

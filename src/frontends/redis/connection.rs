@@ -51,6 +51,8 @@ struct Connection {
     unread: Vec<u8>,
     queue: ReplyQueue,
     out: Vec<u8>,
+    /// Whether the client's first bytes have arrived.
+    is_greeted: bool,
 }
 
 /// The requests of one read, not decided yet.
@@ -65,7 +67,8 @@ pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> Conne
     let buffers = Rc::new(RefCell::new(ReadBuffers { input, command: RedisCommand::default() }));
     Box::new(move |accepted| {
         let AcceptedConnection { stream, client, stopped } = accepted;
-        let session = Session::new(IDS.fetch_add(1, Ordering::Relaxed), client);
+        let mut session = Session::new(IDS.fetch_add(1, Ordering::Relaxed), client);
+        session.dialled = stream.local_ip().unwrap_or(session.dialled);
         let connection = Connection {
             stream,
             session,
@@ -75,6 +78,7 @@ pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> Conne
             unread: Vec::new(),
             queue: ReplyQueue::default(),
             out: Vec::new(),
+            is_greeted: false,
         };
         Box::pin(async move {
             let mut stopped = stopped;
@@ -187,6 +191,10 @@ impl Connection {
                 return Poll::Ready(Ok(None));
             }
             input[..kept].copy_from_slice(&self.unread);
+            if !self.is_greeted {
+                self.is_greeted = true;
+                self.session.client.reporter.check_greeting(&input[..arrived]);
+            }
         }
         let mut batch = Batch::new(&self.decider);
         let (service, input) = (&*self.service, &input[..arrived]);

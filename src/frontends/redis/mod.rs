@@ -123,7 +123,7 @@ pub fn open(
         why => Some(format!("-NOAUTH {}\r\n", why.message()).into_bytes()),
     };
     let frontend = Frontend {
-        name: Protocol::Resp.name(),
+        protocol: Protocol::Resp,
         connections,
         protocols: &[],
         refuse: Arc::new(refuse),

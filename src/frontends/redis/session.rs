@@ -2,10 +2,12 @@
 //! The caller lets the service decide the batch, and [`ReplyQueue::write`] then turns the outcomes
 //! into replies.
 
+use std::net::{IpAddr, Ipv4Addr};
+
 use crate::engine::charge::Amend;
 use crate::frontends::Client;
 use crate::policy::Rights;
-use crate::service::{Batch, Intent, Service};
+use crate::service::{Batch, Intent, Service, UnservedCause};
 
 use super::check;
 use super::parse::{Arguments, RedisCommand};
@@ -20,6 +22,8 @@ pub(super) struct Session {
     pub(super) id: u64,
     pub(super) version: Version,
     pub(super) client: Client,
+    /// The address of this node to which the client has connected.
+    pub(super) dialled: IpAddr,
     /// The name that the client has given to the connection.
     pub(super) name: Vec<u8>,
     last_quota: LastQuota,
@@ -51,6 +55,7 @@ impl Session {
             id,
             version: Version::Two,
             client,
+            dialled: Ipv4Addr::LOCALHOST.into(),
             name,
             last_quota,
             transaction: Transaction::default(),
@@ -97,6 +102,7 @@ impl Session {
                 }
                 Err(error) => {
                     queue.commands += 1;
+                    self.client.reporter.report(UnservedCause::BadRequest, &error.message());
                     queue.push_error(&format!("ERR {}", error.message()));
                     return Progress { consumed: input.len(), more: false, closes: true };
                 }
@@ -133,6 +139,11 @@ impl Session {
         }
         let upper = name.to_ascii_uppercase();
         if !is_known && !matches!(&upper[..], b"AUTH" | b"HELLO" | b"QUIT" | b"RESET") {
+            // Probes and libraries send these before they show a password.
+            if !matches!(&upper[..], b"PING" | b"CLIENT" | b"COMMAND" | b"INFO") {
+                let detail = "a client sends commands without a password or a certificate";
+                self.client.reporter.report(UnservedCause::NotAllowed, &detail);
+            }
             queue.push_error("NOAUTH Authentication required.");
             return Then::Continue;
         }

@@ -10,7 +10,7 @@ use super::builtin::unknown_subcommand;
 use super::parse::Arguments;
 use super::queue::ReplyQueue;
 use super::reply::{self, Version};
-use super::session::shown;
+use super::session::{Session, shown};
 
 const LAST_SLOT: i64 = 16_383;
 
@@ -55,10 +55,13 @@ pub(super) fn run(
     name: &[u8],
     service: &Service,
     arguments: Arguments<'_>,
-    version: Version,
+    session: &Session,
     queue: &mut ReplyQueue,
 ) {
-    let (nodes, own) = (service.redis_nodes(), service.node());
+    let (mut nodes, own) = (service.redis_nodes(), service.node());
+    for node in nodes.iter_mut().filter(|node| node.host.is_empty()) {
+        node.host = session.dialled.to_string();
+    }
     let others = nodes.iter().filter(|node| node.number != own);
     let asked = shown(arguments.get(2));
     let tree = match (name, &arguments.get(1).to_ascii_uppercase()[..], &nodes[..]) {
@@ -83,10 +86,13 @@ pub(super) fn run(
         }
         (b"CLUSTER", b"INFO", _) => text(format!(
             "cluster_state:ok\r\ncluster_slots_assigned:16384\r\ncluster_slots_ok:16384\r\n\
-             cluster_known_nodes:{}\r\ncluster_size:1\r\n",
+             cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:{}\r\n\
+             cluster_size:1\r\ncluster_current_epoch:1\r\ncluster_my_epoch:1\r\n\
+             cluster_stats_messages_sent:0\r\ncluster_stats_messages_received:0\r\n\
+             total_cluster_links_buffer_limit_exceeded:0\r\n",
             nodes.len()
         )),
-        (b"CLUSTER", b"MYID", _) => text(id(own)),
+        (b"CLUSTER" | b"SENTINEL", b"MYID", _) => text(id(own)),
         (b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", [master, ..]) => {
             List(vec![text(&master.host), text(master.port)])
         }
@@ -102,7 +108,7 @@ pub(super) fn run(
         }
         _ => return queue.push_error(&unknown_subcommand(arguments)),
     };
-    queue.push_encoded(|out| tree.write(version, out));
+    queue.push_encoded(|out| tree.write(session.version, out));
 }
 
 /// The lines of `INFO` about the other nodes.
@@ -140,15 +146,49 @@ fn in_shard(node: &RedisNode, master: &RedisNode) -> Tree {
     ])
 }
 
-/// A node as Sentinel describes it.
+/// A node as Sentinel describes it. `all` begins with the master. Nothing here pings or replicates
+/// as Redis does, so those figures are the ones of a healthy node with Redis' default settings.
 fn watched(node: &RedisNode, name: &str, role: &str, all: &[RedisNode]) -> Tree {
-    Map(vec![
+    let mut fields = vec![
         ("name", text(name)),
         ("ip", text(&node.host)),
         ("port", text(node.port)),
         ("runid", text(id(node.number))),
         ("flags", text(role)),
+        ("link-pending-commands", text(0)),
+        ("link-refcount", text(1)),
+        ("last-ping-sent", text(0)),
+        ("last-ok-ping-reply", text(0)),
+        ("last-ping-reply", text(0)),
+        ("down-after-milliseconds", text(30_000)),
         ("num-slaves", text(all.len() - 1)),
         ("num-other-sentinels", text(all.len() - 1)),
-    ])
+    ];
+    if role != "sentinel" {
+        let reported = ("role-reported", text(role));
+        fields.extend([("info-refresh", text(0)), reported, ("role-reported-time", text(0))]);
+    }
+    fields.extend(match (role, all) {
+        ("master", _) => vec![
+            ("config-epoch", text(1)),
+            ("quorum", text(all.len() / 2 + 1)),
+            ("failover-timeout", text(180_000)),
+            ("parallel-syncs", text(1)),
+        ],
+        ("slave", [master, ..]) => vec![
+            ("master-link-down-time", text(0)),
+            ("master-link-status", text("ok")),
+            ("master-host", text(&master.host)),
+            ("master-port", text(master.port)),
+            ("slave-priority", text(100)),
+            ("slave-repl-offset", text(0)),
+            ("replica-announced", text(1)),
+        ],
+        _ => vec![
+            ("last-hello-message", text(0)),
+            ("voted-leader", text("?")),
+            ("voted-leader-epoch", text(0)),
+        ],
+    });
+    Map(fields)
 }

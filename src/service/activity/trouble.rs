@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use crate::engine::store::bytes_for_new_keys;
 use crate::engine::time::Nanos;
+use crate::metrics::cells::Protocol;
 use crate::policy::AttributeSlot;
 use crate::service::{Service, default_limit_keys_max};
 
@@ -39,10 +40,12 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
                 .to_owned(),
         );
     }
+    let full = service.full_limits();
+    all.extend(full.iter().map(|(_, alarm)| alarm.clone()));
     for limit in loaded.policy.limits() {
         let keys = table.keys_of(limit.id);
         let max = limit.keys_max.unwrap_or(default_limit_keys_max(usage.keys_max));
-        if is_full(keys, max) {
+        if is_full(keys, max) && full.iter().all(|(id, _)| *id != limit.id) {
             all.push(format!(
                 "the limit `{}.{}` has {keys} of at most {max} counters, and refuses new keys when it \
                  is full: raise its `max_keys`",
@@ -57,7 +60,23 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
     let notifies = loaded.policy.handles().iter().any(|handle| handle.notifies());
     let failure = service.notices.failure().filter(|_| notifies);
     all.extend(failure.map(|why| format!("notices are not delivered: {why}")));
-    all.into_iter().map(|sentence| (sentence, 0)).chain(missing_attributes(service)).collect()
+    all.into_iter()
+        .map(|sentence| (sentence, 0))
+        .chain(unserved(service))
+        .chain(missing_attributes(service))
+        .collect()
+}
+
+fn unserved(service: &Service) -> impl Iterator<Item = (String, u64)> {
+    let ports = [
+        (Protocol::Envoy, &service.envoy_connections.unserved),
+        (Protocol::Http, &service.http_connections.unserved),
+        (Protocol::Resp, &service.redis_connections.unserved),
+        (Protocol::Binary, &service.connections.unserved),
+    ];
+    ports.into_iter().flat_map(|(protocol, unserved)| {
+        unserved.recent(protocol).map(|(cause, sentence)| (sentence, unserved.count(cause)))
+    })
 }
 
 fn missing_attributes(service: &Service) -> Vec<(String, u64)> {

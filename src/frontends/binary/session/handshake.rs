@@ -10,6 +10,7 @@ use tollkeeper_protocol::{Envelope, Frame, Op};
 use crate::frontends::Client;
 use crate::frontends::access::WRONG_TOKEN;
 use crate::service::ShownToken;
+use crate::service::UnservedCause;
 
 use super::super::convert;
 use super::error::{RequestError, encode_error};
@@ -90,6 +91,11 @@ impl Session {
                 ErrorAnswer::from_decode(&error, &text)
             }
         };
+        let cause = match refusal.code {
+            Code::Unauthenticated if message.op == Op::HELLO => UnservedCause::NotAllowed,
+            _ => UnservedCause::BadRequest,
+        };
+        self.client.reporter.report(cause, &refusal.message);
         self.stage = Stage::Closed;
         queue.push_encoded(|out| encode_error(&refusal.closing(), Envelope::Call(call), out));
         true

@@ -20,7 +20,7 @@ use crate::engine::permit::PermitId;
 use crate::engine::time::{Nanos, Now};
 use crate::frontends::access::Access;
 use crate::policy::{self, Handle, RequestPart, Rights};
-use crate::service::{Intent, LoadedPolicy};
+use crate::service::{Intent, LoadedPolicy, UnservedCause};
 
 use super::super::convert;
 use super::error::{RequestError, cut, encode_error};
@@ -63,7 +63,15 @@ impl Session {
         error: RequestError,
         has_reply: bool,
     ) {
-        self.protocol_errors += usize::from(error.code().is_protocol_error());
+        let code = error.code();
+        if code == Code::Forbidden {
+            let detail = "a client lacks the right for a request, or for its API";
+            self.client.reporter.report(UnservedCause::NotAllowed, &detail);
+        } else if code.is_protocol_error() {
+            let detail = format_args!("a frame was answered with the error {code:?}");
+            self.client.reporter.report(UnservedCause::BadRequest, &detail);
+        }
+        self.protocol_errors += usize::from(code.is_protocol_error());
         let closes = self.protocol_errors >= PROTOCOL_ERRORS_MAX;
         if has_reply {
             queue.push_error(call, op, error);

@@ -13,7 +13,7 @@ use crate::metrics::export::{
 };
 use crate::metrics::process::Process;
 use crate::policy::{AttributeSlot, SlotUse, version_text};
-use crate::service::{LoadedPolicy, RedisLimiter, Service};
+use crate::service::{LoadedPolicy, RedisLimiter, Service, UnservedCause};
 
 use super::vitals::Vitals;
 
@@ -158,6 +158,7 @@ fn limit_figures(service: &Service, api: &str, limit: String, id: LimitId) -> Li
         shadow_deny: cells.sum(|worker| &worker.limit(id.0).shadow_deny),
         units: cells.sum(|worker| &worker.limit(id.0).units),
         keys: service.table.load().keys_of(id),
+        refused_keys: service.refused_keys.of(id),
     }
 }
 
@@ -170,7 +171,8 @@ fn protocol_figures(service: &Service, vitals: &Vitals, protocol: Protocol) -> P
             + cells.sum_of(protocol, |worker| &worker.probes),
         errors: cells.sum_of(protocol, |worker| &worker.errors),
         wrong_tokens: cells.sum_of(protocol, |worker| &worker.wrong_tokens),
-        failed_handshakes: connections.failed_handshakes(),
+        failed_handshakes: connections.unserved.count(UnservedCause::TlsHandshake),
+        unserved: UnservedCause::ALL.map(|of| (of.name(), connections.unserved.count(of))).into(),
         connections: connections.open(),
         connections_max: connections.max,
         durations: cells.durations(protocol),

@@ -220,7 +220,8 @@ pub fn open_joining(
     hosts: Hosts,
 ) -> io::Result<Listener> {
     let port = joining::JoiningPort { node, initialize, principals: Arc::default(), hosts };
-    listen(address, port_access, port, Connections::new(CONNECTIONS_MAX))
+    let connections = Connections::new(CONNECTIONS_MAX.min(port_access.descriptors.max()));
+    listen(address, port_access, port, connections)
 }
 
 fn listen<P: Port + Send + Sync>(
@@ -231,7 +232,7 @@ fn listen<P: Port + Send + Sync>(
 ) -> io::Result<Listener> {
     let port = Arc::new(port);
     let frontend = Frontend {
-        name: Protocol::Admin.name(),
+        protocol: Protocol::Admin,
         connections,
         protocols: &["http/1.1"],
         // To refuse a probe would tell its sender that the node is ill.

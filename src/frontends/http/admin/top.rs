@@ -10,7 +10,9 @@ use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::frontends::http::words::{bytes, grouped, rate};
+use crate::metrics::cells::Protocol;
 use crate::policy::{Handle, Limit, Rights, Subject, format_time};
+use crate::service::UnservedCause;
 use crate::service::activity::{
     DiskReport, HISTORY_SECONDS, Load, Lookback, NodeReport, Offender, Ranking, Rates, Survey,
 };
@@ -261,6 +263,10 @@ fn trouble(
             count => format!("{sentence} ({} so far)", grouped(count)),
         });
     }
+    let own = &port.vitals.connections(&port.service, Protocol::Admin).unserved;
+    // Browsers cause the other failures on their way to the console.
+    let misled = own.recent(Protocol::Admin).filter(|(of, _)| *of == UnservedCause::WrongProtocol);
+    misled.for_each(|(_, sentence)| say(sentence));
     let soon = port.service.clock.now().utc.after(CERTIFICATE_NOTICE);
     for (file, at) in port.vitals.certificates().into_iter().filter(|(_, at)| *at < soon) {
         say(format!("`{file}` of this node is valid until {}: replace it", format_time(at)));

@@ -52,7 +52,7 @@ impl Vitals {
             wall_offset_nanos: AtomicI64::new(0),
             is_replaying: AtomicBool::new(false),
             is_serving: AtomicBool::new(false),
-            own_connections: Connections::new(CONNECTIONS_MAX),
+            own_connections: Connections::new(CONNECTIONS_MAX.min(port_access.descriptors.max())),
             port_access,
             samples: Mutex::new(VecDeque::from([sample])),
         }

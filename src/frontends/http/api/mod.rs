@@ -56,7 +56,8 @@ impl Port for ApiPort {
     ];
 
     const MAXIMA: Maxima = Maxima {
-        head_bytes: 32 * 1024,
+        // Room for a few values of the greatest length.
+        head_bytes: 256 * 1024,
         // Proxies pass on all headers that they were given.
         headers: 128,
         // Gateways keep idle connections for their next request.
@@ -116,7 +117,7 @@ pub fn open(
         serve(Arc::new(ApiPort { decider, forwarded, hosts }))
     };
     let frontend = Frontend {
-        name: Protocol::Http.name(),
+        protocol: Protocol::Http,
         connections,
         protocols: &["h2", "http/1.1"],
         refuse: Arc::new(refuse),

@@ -1,0 +1,104 @@
+//! Reads small text files as people's editors and shells save them: secrets, certificates and
+//! settings. Windows begins UTF-8 with a byte order mark, and PowerShell's `>` writes UTF-16.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use std::fs::File;
+use std::io::{Error, ErrorKind, Read, Result};
+use std::path::Path;
+
+/// The most bytes of one file.
+const BYTES_MAX: u64 = 1 << 20;
+
+/// The byte order mark in UTF-8.
+const MARK: &[u8] = "\u{feff}".as_bytes();
+
+/// The text of a file in UTF-8 or UTF-16, without byte order marks. Line ends stay as they are.
+///
+/// # Errors
+/// The file cannot be read, has more than 1 MiB, or has another encoding.
+pub fn read(path: impl AsRef<Path>) -> Result<String> {
+    read_from(File::open(path)?)
+}
+
+/// Like [`read`], for a source such as standard input.
+///
+/// # Errors
+/// As for [`read`].
+pub fn read_from(source: impl Read) -> Result<String> {
+    String::from_utf8(read_bytes(source)?).map_err(|_| not_text())
+}
+
+/// Like [`read_from`], but lets bytes pass that are not UTF-8. The comments in a PEM file may have
+/// any encoding.
+pub(super) fn read_bytes(source: impl Read) -> Result<Vec<u8>> {
+    let mut bytes = vec![];
+    if source.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > BYTES_MAX {
+        return Err(Error::other(format!("it may have at most {BYTES_MAX} bytes, but has more")));
+    }
+    let bytes = match bytes[..] {
+        // UTF-32.
+        [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => return Err(not_text()),
+        // Without a mark, the zeros in two characters of ASCII give UTF-16 away.
+        [0xFF, 0xFE, ..] | [1..=0x7F, 0, 1..=0x7F, 0, ..] => utf16(&bytes, u16::from_le_bytes)?,
+        [0xFE, 0xFF, ..] | [0, 1..=0x7F, 0, 1..=0x7F, ..] => utf16(&bytes, u16::from_be_bytes)?,
+        _ => bytes,
+    };
+    // Where files were joined, such as the certificates of two CAs, a mark begins a later line.
+    let lines = bytes.split_inclusive(|byte| *byte == b'\n');
+    Ok(lines.flat_map(without_marks).copied().collect())
+}
+
+fn without_marks(mut line: &[u8]) -> &[u8] {
+    while let Some(rest) = line.strip_prefix(MARK) {
+        line = rest;
+    }
+    line
+}
+
+/// Converts UTF-16 to UTF-8.
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>> {
+    let (pairs, []) = bytes.as_chunks() else { return Err(not_text()) };
+    let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
+    String::from_utf16(&units).map(String::into_bytes).map_err(|_| not_text())
+}
+
+fn not_text() -> Error {
+    Error::new(ErrorKind::InvalidData, "it is neither UTF-8 nor UTF-16: save it as UTF-8")
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::string::ToString;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_text_is_the_same_in_every_encoding(text in "[ -~]{2}[ -~\r\né€😀]{0,20}") {
+            for saved in [text.clone(), format!("\u{feff}{text}")] {
+                let little = saved.encode_utf16().flat_map(u16::to_le_bytes).collect();
+                let big = saved.encode_utf16().flat_map(u16::to_be_bytes).collect();
+                for bytes in [little, big, saved.into_bytes()] {
+                    prop_assert_eq!(&read_from(&bytes[..]).unwrap(), &text);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn joined_files_lose_all_their_marks() {
+        let joined = "\u{feff}\u{feff}a\r\n\u{feff}b\u{feff}\n";
+        assert_eq!(read_from(joined.as_bytes()).unwrap(), "a\r\nb\u{feff}\n");
+    }
+
+    #[test]
+    fn other_encodings_are_refused() {
+        for bytes in [&b"caf\xE9"[..], b"\xFF\xFEa", b"\xFF\xFE\0\xD8", b"\xFF\xFE\0\0a\0\0\0"] {
+            assert!(read_from(bytes).unwrap_err().to_string().ends_with("save it as UTF-8"));
+        }
+    }
+}

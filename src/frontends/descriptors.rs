@@ -1,0 +1,47 @@
+//! The file descriptors that the connections of a port may have. Each socket holds one from its
+//! accept to its close, so clients cannot take those that the node needs for itself.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// More descriptors than any port can use.
+const PLENTY: usize = 1 << 24;
+
+/// The descriptors of one port.
+#[derive(Clone)]
+pub struct Descriptors {
+    /// How many sockets may be accepted, and neither let in nor turned away yet.
+    pub(super) entering: usize,
+    /// For connections of this port only, so that a flood at another port keeps nobody out.
+    own: Arc<Semaphore>,
+    /// For connections of any port.
+    shared: Arc<Semaphore>,
+    max: usize,
+}
+
+impl Descriptors {
+    /// The descriptors of a port. It has `entering` and `own` for itself, and may also take from
+    /// `shared`, of which none may be taken yet.
+    pub fn new(entering: usize, own: usize, shared: &Arc<Semaphore>) -> Self {
+        let max = own + shared.available_permits();
+        Self { entering, own: Arc::new(Semaphore::new(own)), shared: Arc::clone(shared), max }
+    }
+
+    /// The most connections that the port can have.
+    pub fn max(&self) -> u64 {
+        self.max as u64
+    }
+
+    /// Takes the descriptor for a connection, if one is left.
+    pub(super) fn take(&self) -> Option<OwnedSemaphorePermit> {
+        [&self.own, &self.shared].into_iter().find_map(|of| Arc::clone(of).try_acquire_owned().ok())
+    }
+}
+
+impl Default for Descriptors {
+    /// As many as the port wants.
+    fn default() -> Self {
+        Self::new(PLENTY, PLENTY, &Arc::new(Semaphore::new(0)))
+    }
+}

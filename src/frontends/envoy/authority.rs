@@ -1,0 +1,328 @@
+//! Overwrites the header `:authority` of each call, before the HTTP/2 library reads it.
+//!
+//! Envoy sends the name of its cluster there, and Istio names clusters like
+//! `outbound|8081||tollkeeper.default.svc.cluster.local`. That is no host name, so the library would
+//! reset every call. This frontend has no use for the header.
+//!
+//! Headers are compressed (HPACK, RFC 7541), and both ends keep a table of earlier ones, in which an
+//! entry takes as much room as its text is long. So each character is replaced by a harmless one
+//! whose code has as many bits. No length changes, neither on the wire nor in the table. A header in
+//! a form that this file does not know stays as it is, and the library judges it.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::frontends::frame_scanner::HEADER_BYTES;
+use crate::frontends::reporter::HTTP2_PREFACE;
+
+/// The type of the frame that begins a call, and its flags for fields before the headers.
+const HEADERS: u8 = 1;
+const PADDED: u8 = 0x08;
+const PRIORITY: u8 = 0x20;
+
+/// The most bytes of a frame's payload. The library refuses a longer one.
+const PAYLOAD_BYTES_MAX: usize = 16_384;
+
+/// The number of `:authority` in HPACK's static table.
+const AUTHORITY_INDEX: usize = 1;
+
+/// HPACK's Huffman codes of up to 13 bits, which cover all of visible ASCII but ``<\^`{}``. For each
+/// length: its bits, its last code, and the code of a character that a host name may have.
+const CODES: [(usize, u16, Option<u16>); 8] = [
+    (5, 0x09, Some(0x00)),      // 0
+    (6, 0x2D, Some(0x16)),      // -
+    (7, 0x7B, Some(0x5D)),      // B
+    (8, 0xFD, Some(0xFC)),      // X
+    (10, 0x3FC, Some(0x3F8)),   // !
+    (11, 0x7FC, Some(0x7FB)),   // +
+    (12, 0xFFB, None),          // Only # and > have 12 bits.
+    (13, 0x1FFD, Some(0x1FF9)), // $
+];
+
+/// A connection in which every `:authority` is valid.
+pub(super) struct AnyAuthority<T> {
+    inner: T,
+    /// Bytes to pass on before the next frame begins.
+    skip: usize,
+    /// Bytes that were read and not passed on. Only a whole frame with headers is, so this has at
+    /// most one such frame and one read. Nearly always it is empty.
+    held: Vec<u8>,
+    /// How many of them may be passed on.
+    finished: usize,
+}
+
+impl<T> AnyAuthority<T> {
+    /// Wraps a new connection.
+    pub(super) fn new(inner: T) -> Self {
+        Self { inner, skip: HTTP2_PREFACE.len(), held: Vec::new(), finished: 0 }
+    }
+}
+
+impl<T: AsyncRead + Unpin> AsyncRead for AnyAuthority<T> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self { inner, skip, held, finished } = self.get_mut();
+        let before = buffer.filled().len();
+        while *finished == 0 {
+            ready!(Pin::new(&mut *inner).poll_read(context, buffer))?;
+            let arrived = &mut buffer.filled_mut()[before..];
+            if arrived.is_empty() {
+                return Poll::Ready(Ok(()));
+            }
+            if held.is_empty() {
+                let passed = overwrite_frames(arrived, skip);
+                held.extend_from_slice(&arrived[passed..]);
+                buffer.set_filled(before + passed);
+                if passed > 0 {
+                    return Poll::Ready(Ok(()));
+                }
+            } else {
+                held.extend_from_slice(arrived);
+                buffer.set_filled(before);
+                *finished = overwrite_frames(held, skip);
+            }
+        }
+        let passed = buffer.remaining().min(*finished);
+        buffer.put_slice(&held[..passed]);
+        held.drain(..passed);
+        *finished -= passed;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<T: AsyncWrite + Unpin> AsyncWrite for AnyAuthority<T> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.inner).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_shutdown(context)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.inner).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.inner.is_write_vectored()
+    }
+}
+
+/// Overwrites the header in the frames that begin after `skip` bytes. Returns how many bytes are
+/// finished. The rest must come again, with more bytes behind it.
+fn overwrite_frames(bytes: &mut [u8], skip: &mut usize) -> usize {
+    let mut at = 0;
+    loop {
+        let skipped = (bytes.len() - at).min(*skip);
+        (at, *skip) = (at + skipped, *skip - skipped);
+        let Some((header, rest)) = bytes[at..].split_first_chunk_mut::<HEADER_BYTES>() else {
+            return at;
+        };
+        let [l0, l1, l2, kind, flags, ..] = *header;
+        let length = u32::from_be_bytes([0, l0, l1, l2]) as usize;
+        if kind == HEADERS && length <= PAYLOAD_BYTES_MAX {
+            let Some(payload) = rest.get_mut(..length) else { return at };
+            header_block(payload, flags).and_then(overwrite_block);
+        }
+        *skip = HEADER_BYTES + length;
+    }
+}
+
+/// The payload of a frame without its padding and priority.
+fn header_block(payload: &mut [u8], flags: u8) -> Option<&mut [u8]> {
+    let (start, padding) = if flags & PADDED == 0 { (0, 0) } else { (1, *payload.first()?) };
+    let start = start + if flags & PRIORITY == 0 { 0 } else { 5 };
+    let end = payload.len().checked_sub(padding.into())?;
+    payload.get_mut(start..end)
+}
+
+/// Overwrites the first `:authority` that the block spells out. `None`: there is none.
+fn overwrite_block(mut block: &mut [u8]) -> Option<()> {
+    loop {
+        let (index_bits, has_value) = match block.first()? {
+            // A header from the table.
+            0x80.. => (7, false),
+            // A header for the table.
+            0x40.. => (6, true),
+            // A new size of the table.
+            0x20.. => (5, false),
+            // A header that stays out of the table.
+            _ => (4, true),
+        };
+        let index = take_integer(&mut block, index_bits)?;
+        if !has_value {
+            continue;
+        }
+        let is_authority = match index {
+            0 => take_string(&mut block)?.0 == b":authority",
+            index => index == AUTHORITY_INDEX,
+        };
+        match (is_authority, take_string(&mut block)?) {
+            (false, _) => continue,
+            (true, (value, Coding::Plain)) => value.fill(b'x'),
+            (true, (value, Coding::Huffman)) => overwrite_codes(value),
+        }
+        return Some(());
+    }
+}
+
+/// How a string is written.
+enum Coding {
+    Plain,
+    Huffman,
+}
+
+/// Takes an integer that begins in the low `bits` of the first byte. RFC 7541, 5.1.
+fn take_integer(block: &mut &mut [u8], bits: u32) -> Option<usize> {
+    let full = (1 << bits) - 1;
+    let mut value = usize::from(*block.split_off_first_mut()?) & full;
+    if value < full {
+        return Some(value);
+    }
+    for shift in [0, 7, 14, 21] {
+        let byte = *block.split_off_first_mut()?;
+        value += usize::from(byte & 0x7F) << shift;
+        if byte < 0x80 {
+            return Some(value);
+        }
+    }
+    None
+}
+
+/// Takes a string. RFC 7541, 5.2.
+fn take_string<'b>(block: &mut &'b mut [u8]) -> Option<(&'b mut [u8], Coding)> {
+    let coding = if *block.first()? < 0x80 { Coding::Plain } else { Coding::Huffman };
+    let length = take_integer(block, 7)?;
+    Some((block.split_off_mut(..length)?, coding))
+}
+
+/// Replaces each code with the harmless one of its length. Stops at the padding, or at a longer code.
+fn overwrite_codes(value: &mut [u8]) {
+    let mut at = 0;
+    loop {
+        let bit = |at: usize| value.get(at / 8).map(|byte| u16::from(byte >> (7 - at % 8) & 1));
+        let code = |bits: usize| (at..at + bits).try_fold(0, |code, at| Some(code << 1 | bit(at)?));
+        // The code is canonical: a longer one begins with bits above all shorter ones.
+        let found = CODES.iter().find(|(bits, last, _)| code(*bits).is_some_and(|it| it <= *last));
+        let Some(&(bits, _, Some(harmless))) = found else { return };
+        for shift in (0..bits).rev() {
+            let mask = 0x80 >> (at % 8);
+            value[at / 8] &= !mask;
+            value[at / 8] |= if harmless >> shift & 1 == 1 { mask } else { 0 };
+            at += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::Request;
+    use proptest::prelude::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    fn block_on<T>(future: impl Future<Output = T>) -> T {
+        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
+    }
+
+    /// The text as a string of HPACK with Huffman codes. The library writes it, as the last header
+    /// of a request.
+    async fn huffman(text: &str) -> Vec<u8> {
+        let (near, mut far) = duplex(1 << 16);
+        let (mut send, connection) = h2::client::handshake(near).await.unwrap();
+        tokio::spawn(connection);
+        let request = Request::get("http://a/").header("accept", text).body(()).unwrap();
+        let _call = send.send_request(request, true).unwrap();
+        // The preface, empty settings, and the header of the next frame.
+        let mut start = [0; 24 + 9 + 9];
+        far.read_exact(&mut start).await.unwrap();
+        let mut block = vec![0; usize::from(u16::from_be_bytes([start[34], start[35]]))];
+        far.read_exact(&mut block).await.unwrap();
+        // The method, the scheme, the authority in three bytes, the path, and the name.
+        block.split_off(7)
+    }
+
+    fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
+        let [.., high, low] = payload.len().to_be_bytes();
+        [&[0, high, low, kind, flags, 0, 0, 0, stream], payload].concat()
+    }
+
+    /// A connection on which the bytes arrive in pieces of `piece` bytes. It stays open.
+    fn connection(bytes: Vec<u8>, piece: usize) -> impl AsyncRead + AsyncWrite + Unpin {
+        let (mut near, far) = duplex(piece);
+        tokio::spawn(async move {
+            near.write_all(&bytes).await.unwrap();
+            std::future::pending::<()>().await;
+        });
+        AnyAuthority::new(tokio::io::join(far, tokio::io::sink()))
+    }
+
+    proptest! {
+        // The second call refers to both entries that the first one has put into the table.
+        #[test]
+        fn calls_are_accepted_whatever_the_cluster_is_called(
+            name in r#"[a-zA-Z0-9|/:@ %?"'_.~*\[\]-]{1,126}"#,
+            is_huffman: bool,
+            spells_name: bool,
+            is_padded: bool,
+            piece in 1_usize..300,
+        ) {
+            block_on(async {
+                let plain = [&[name.len() as u8], name.as_bytes()].concat();
+                let value = if is_huffman { huffman(&name).await } else { plain };
+                let key: &[u8] = if spells_name { b"\x40\x0a:authority" } else { b"\x41" };
+                let block = [b"\x3f\xe1\x1f\x83\x86\x04\x02/p", key, &value, b"\x40\x01k\x03a|b"].concat();
+                let first = match is_padded {
+                    true => frame(1, 0x2D, 1, &[&[2, 0, 0, 0, 0, 9], &block[..], &[0, 0]].concat()),
+                    false => frame(1, 0x05, 1, &block),
+                };
+                let second = frame(1, 0x05, 3, b"\x83\x86\x04\x02/p\xbf\xbe");
+                let bytes = [HTTP2_PREFACE, &frame(4, 0, 0, b""), &first, &second].concat();
+                let open = connection(bytes, piece);
+                let mut server = h2::server::handshake(open).await.unwrap();
+                for _ in 0..2 {
+                    let (request, _) = server.accept().await.unwrap().unwrap();
+                    assert_eq!(request.uri().authority().unwrap().as_str().len(), name.len());
+                    assert_eq!(request.uri().path(), "/p");
+                    assert_eq!(request.headers()["k"], "a|b");
+                }
+            });
+        }
+
+        #[test]
+        fn any_frames_keep_their_length_and_only_headers_change(
+            frames in prop::collection::vec((0_u8..3, any::<u8>(), any::<Vec<u8>>()), 0..8),
+            piece in 1_usize..300,
+        ) {
+            let sent = frames.iter().flat_map(|(kind, flags, payload)| frame(*kind, *flags, 1, payload));
+            let sent: Vec<u8> = HTTP2_PREFACE.iter().copied().chain(sent).collect();
+            let mut found = vec![0; sent.len()];
+            block_on(async { connection(sent.clone(), piece).read_exact(&mut found).await }).unwrap();
+            let mut at = HTTP2_PREFACE.len();
+            for (kind, _, payload) in frames {
+                let same = HEADER_BYTES + if kind == HEADERS { 0 } else { payload.len() };
+                prop_assert_eq!(&found[at..at + same], &sent[at..at + same]);
+                at += HEADER_BYTES + payload.len();
+            }
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Finds the resets of streams in the bytes of an HTTP/2 connection. The HTTP/2 library hides some
+//! of them: those of the client that come late, and those that it sends by itself. No I/O.
+
+use super::reporter::HTTP2_PREFACE;
+
+/// The header of a frame.
+pub(super) const HEADER_BYTES: usize = 9;
+
+/// The type of the frame that resets a stream. Its payload is an error code of four bytes.
+const RST_STREAM: u8 = 3;
+const RESET_BYTES: usize = HEADER_BYTES + 4;
+
+/// Scans the frames of one direction. It looks at their headers and skips the rest.
+pub(super) struct FrameScanner {
+    /// Bytes to skip before the next header.
+    skip: usize,
+    /// The start of the current frame.
+    start: [u8; RESET_BYTES],
+    filled: usize,
+    /// How much of `start` must be filled.
+    wanted: usize,
+}
+
+impl FrameScanner {
+    /// A scanner for what the server of a new connection sends.
+    pub(super) const fn of_server() -> Self {
+        Self { skip: 0, start: [0; RESET_BYTES], filled: 0, wanted: HEADER_BYTES }
+    }
+
+    /// A scanner for what the client of a new connection sends.
+    pub(super) const fn of_client() -> Self {
+        Self { skip: HTTP2_PREFACE.len(), ..Self::of_server() }
+    }
+
+    /// Scans the next bytes. Calls `on_reset` with the number of each stream that is reset, and the
+    /// error code.
+    pub(super) fn scan(&mut self, mut bytes: &[u8], mut on_reset: impl FnMut(u32, u32)) {
+        loop {
+            let skipped = self.skip.min(bytes.len());
+            (self.skip, bytes) = (self.skip - skipped, &bytes[skipped..]);
+            let taken = (self.wanted - self.filled).min(bytes.len());
+            self.start[self.filled..self.filled + taken].copy_from_slice(&bytes[..taken]);
+            (self.filled, bytes) = (self.filled + taken, &bytes[taken..]);
+            if self.filled < self.wanted {
+                return;
+            }
+            let [l0, l1, l2, kind, _, s0, s1, s2, s3, code @ ..] = self.start;
+            let length = u32::from_be_bytes([0, l0, l1, l2]) as usize;
+            if self.filled == RESET_BYTES {
+                // The first bit is reserved.
+                let stream = u32::from_be_bytes([s0, s1, s2, s3]) & (u32::MAX >> 1);
+                on_reset(stream, u32::from_be_bytes(code));
+            } else if kind == RST_STREAM && length == code.len() {
+                self.wanted = RESET_BYTES;
+                continue;
+            } else {
+                self.skip = length;
+            }
+            (self.filled, self.wanted) = (0, HEADER_BYTES);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[derive(Clone, Debug)]
+    struct Frame {
+        kind: u8,
+        stream: u32,
+        payload: Vec<u8>,
+    }
+
+    fn frames() -> impl Strategy<Value = Vec<Frame>> {
+        let frame = (0_u8..10, 0_u32..1 << 31, prop::collection::vec(any::<u8>(), 0..40));
+        let frame = frame.prop_map(|(kind, stream, mut payload)| {
+            if kind == RST_STREAM {
+                payload.resize(4, 0);
+            }
+            Frame { kind, stream, payload }
+        });
+        prop::collection::vec(frame, 0..12)
+    }
+
+    fn bytes_of(frames: &[Frame]) -> Vec<u8> {
+        let mut bytes = HTTP2_PREFACE.to_vec();
+        for Frame { kind, stream, payload } in frames {
+            bytes.extend_from_slice(&(payload.len() as u32).to_be_bytes()[1..]);
+            bytes.extend_from_slice(&[*kind, 0]);
+            // The scanner must ignore the reserved bit.
+            bytes.extend_from_slice(&(stream | 1 << 31).to_be_bytes());
+            bytes.extend_from_slice(payload);
+        }
+        bytes
+    }
+
+    proptest! {
+        #[test]
+        fn every_reset_is_found_wherever_reads_are_cut(
+            frames in frames(),
+            cuts in prop::collection::vec(1_usize..20, 1..200),
+        ) {
+            let bytes = bytes_of(&frames);
+            let (mut scanner, mut seen) = (FrameScanner::of_client(), Vec::new());
+            let mut rest = &bytes[..];
+            for cut in cuts.iter().cycle() {
+                let (now, later) = rest.split_at((*cut).min(rest.len()));
+                scanner.scan(now, |stream, code| seen.push((stream, code)));
+                rest = later;
+                if rest.is_empty() {
+                    break;
+                }
+            }
+            let resets = frames.iter().filter(|frame| frame.kind == RST_STREAM);
+            let code = |frame: &Frame| u32::from_be_bytes(frame.payload[..].try_into().unwrap());
+            let expected: Vec<_> = resets.map(|frame| (frame.stream, code(frame))).collect();
+            prop_assert_eq!(seen, expected);
+        }
+
+        #[test]
+        fn any_bytes_are_scanned(bytes: Vec<u8>) {
+            FrameScanner::of_client().scan(&bytes, |_, _| {});
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Reports that the client of a connection gets no decision, and tells by its first bytes which
+//! protocol it speaks.
+
+use std::fmt::Display;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::metrics::cells::Protocol;
+use crate::service::{Connections, UnservedCause};
+
+/// The first bytes of every client of HTTP/2.
+pub(super) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// Reports for one connection. The default belongs to no port, and reports nothing.
+#[derive(Clone, Default)]
+pub(super) struct Reporter(Option<Arc<Caller>>);
+
+struct Caller {
+    protocol: Protocol,
+    connections: Arc<Connections>,
+    address: IpAddr,
+    /// Whether it speaks another protocol. All its later errors follow from that, and do not count.
+    is_foreign: AtomicBool,
+}
+
+/// A protocol that a client may speak.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Spoken {
+    Binary,
+    Tls,
+    Http1,
+    Http2,
+    Redis,
+    Proxy,
+    Unknown,
+}
+
+impl Reporter {
+    pub(super) fn new(protocol: Protocol, connections: Arc<Connections>, address: IpAddr) -> Self {
+        let is_foreign = AtomicBool::new(false);
+        Self(Some(Arc::new(Caller { protocol, connections, address, is_foreign })))
+    }
+
+    /// Reports a failure. `detail` is a sentence that says what happened.
+    #[cold]
+    pub(super) fn report(&self, cause: UnservedCause, detail: &dyn Display) {
+        if let Some(caller) = self.0.as_ref().filter(|of| !of.is_foreign.load(Ordering::Relaxed)) {
+            caller.connections.unserved.note(cause, Some(caller.address), detail);
+        }
+    }
+
+    /// Reports a request that was answered with an error, unless an operator has sent it to the
+    /// admin port.
+    pub(super) fn report_request(&self, cause: UnservedCause, detail: &dyn Display) {
+        if self.0.as_ref().is_some_and(|caller| caller.protocol != Protocol::Admin) {
+            self.report(cause, detail);
+        }
+    }
+
+    /// Reports the client if its first bytes are those of a protocol that the port does not speak.
+    #[cold]
+    pub(super) fn check_greeting(&self, first: &[u8]) {
+        let Some(caller) = self.0.as_ref().filter(|_| !first.is_empty()) else { return };
+        let name = match (Spoken::of(first), caller.protocol) {
+            (Spoken::Binary, Protocol::Binary)
+            | (Spoken::Redis, Protocol::Resp)
+            | (Spoken::Http1, Protocol::Http | Protocol::Admin)
+            | (Spoken::Http2, Protocol::Http | Protocol::Envoy) => return,
+            (Spoken::Unknown, Protocol::Envoy) if !HTTP2_PREFACE.starts_with(first) => {
+                "another protocol"
+            }
+            // These may be the first few bytes of the right protocol. Its parser will tell.
+            (Spoken::Unknown, _) => return,
+            (Spoken::Binary, _) => "the binary protocol",
+            (Spoken::Tls, _) => "TLS, but the port does not",
+            (Spoken::Http1, _) => "HTTP/1",
+            (Spoken::Http2, _) => "HTTP/2 or gRPC",
+            (Spoken::Redis, _) => "the Redis protocol",
+            (Spoken::Proxy, _) => "the PROXY protocol, which no port does",
+        };
+        let cause = match Spoken::of(first) {
+            Spoken::Tls => UnservedCause::UnexpectedTls,
+            _ => UnservedCause::WrongProtocol,
+        };
+        self.report(cause, &format_args!("a client speaks {name}"));
+        caller.is_foreign.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Spoken {
+    fn of(first: &[u8]) -> Self {
+        let line = first.split(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii_end();
+        match first {
+            // The magic of HELLO, behind the header of its frame.
+            _ if first.get(16..20) == Some(b"TOLL") && first[2..4] == [0, 0] => Self::Binary,
+            [0x16, 0x03, 1..=4, ..] => Self::Tls,
+            [b'*', b'1'..=b'9', ..] => Self::Redis,
+            _ if first.starts_with(b"PRI * HTTP/2") => Self::Http2,
+            _ if line.ends_with(b" HTTP/1.1") || line.ends_with(b" HTTP/1.0") => Self::Http1,
+            _ if first.starts_with(b"PROXY ") || first.starts_with(b"\r\n\r\n\0\r\nQUIT\n") => {
+                Self::Proxy
+            }
+            _ => Self::Unknown,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_protocol_is_known_by_its_first_bytes() {
+        for (first, spoken) in [
+            (&b"*\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0TOLL"[..], Spoken::Binary),
+            (b"\x16\x03\x01\x02\0", Spoken::Tls),
+            (b"GET /a HTTP/1.1\r\nhost: x\r\n", Spoken::Http1),
+            (HTTP2_PREFACE, Spoken::Http2),
+            (b"*12\r\n$123456789\r\nTOLL.CHECK", Spoken::Redis),
+            (b"PROXY TCP4 10.0.0.1 10.0.0.2 1 2\r\n", Spoken::Proxy),
+            // Inline commands of Redis.
+            (b"GET /a\r\n", Spoken::Unknown),
+            (b"ECHO 0123456789 TOLL\r\n", Spoken::Unknown),
+        ] {
+            assert_eq!(Spoken::of(first), spoken, "{first:?}");
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Raises the limit of open files, and divides it. A node that cannot open the next file of its log
+//! must end. So clients only get the descriptors that the log, snapshots, peers and probes leave.
+
+use std::sync::Arc;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::sync::Semaphore;
+
+use crate::config::{Config, LOG_BYTES_MAX};
+use crate::disk::log::SEGMENT_BYTES;
+use crate::frontends::Descriptors;
+
+/// A higher limit than this changes nothing: all ports together take far fewer connections.
+const LIMIT_MAX: usize = 1 << 24;
+
+/// For standard streams, listeners, the node's own threads, snapshots, policies, certificates and
+/// the webhook.
+const NODE_FILES: usize = 64;
+
+/// For the event loop of each thread of a port.
+const THREAD_FILES: usize = 4;
+
+/// For ten connections with each of eight peers, and for the handshakes at the port for peers.
+const PEER_FILES: usize = 128;
+
+/// The most connections of the admin port.
+const ADMIN_MAX: usize = 256;
+
+/// The most sockets of one thread that are neither let in nor turned away yet.
+const ENTERING_MAX: usize = 512;
+
+/// Each port gets this many connections, however low the limit is.
+const CONNECTIONS_MIN: usize = 4;
+
+/// The descriptors of all ports.
+pub(super) struct OpenFiles {
+    ports: Vec<(&'static str, Descriptors)>,
+    /// The most connections to each port for clients: the setting, or fewer.
+    pub(super) connections_max: u64,
+}
+
+/// What the node needs.
+#[derive(Clone, Copy, Debug)]
+struct Needs {
+    /// Ports for clients, without the admin port.
+    ports: usize,
+    /// Threads of each.
+    threads: usize,
+    /// Descriptors for files and peers.
+    files: usize,
+}
+
+/// How the limit is divided.
+#[derive(Clone, Copy, Debug)]
+struct Shares {
+    admin: usize,
+    admin_entering: usize,
+    /// For each port for clients.
+    entering: usize,
+    own: usize,
+    /// For all ports for clients together.
+    shared: usize,
+}
+
+impl OpenFiles {
+    /// Raises the soft limit to the hard one, and divides it. Warns if it is too low for the settings.
+    pub(super) fn raise(config: &Config) -> Self {
+        let (limit, needs) = (raise_limit(), Needs::of(config));
+        let Shares { admin, admin_entering, entering, own, shared } = needs.divide(limit);
+        let (together, setting) = (needs.ports * own + shared, config.connections_max);
+        let connections_max = setting.min((own + shared) as u64);
+        if (together as u64) < needs.ports as u64 * setting {
+            tracing::warn!(
+                "the limit of {limit} open files leaves room for {together} connections of clients \
+                 at all ports together, although --max-connections allows {setting} at each: raise \
+                 the hard limit (`LimitNOFILE` in systemd, `--ulimit nofile` in Docker, `ulimit \
+                 -Hn`), or lower --max-connections"
+            );
+        }
+        let (shared, none) = (Arc::new(Semaphore::new(shared)), Arc::new(Semaphore::new(0)));
+        let ports = config.ports().map(|port| match port.name {
+            "admin" => (port.name, Descriptors::new(admin_entering, admin, &none)),
+            _ => (port.name, Descriptors::new(entering, own, &shared)),
+        });
+        Self { ports: ports.collect(), connections_max }
+    }
+
+    /// The descriptors of a port.
+    pub(super) fn of_port(&self, name: &str) -> Descriptors {
+        let found = self.ports.iter().find(|(port, _)| *port == name);
+        found.map(|(_, descriptors)| descriptors.clone()).unwrap_or_default()
+    }
+}
+
+/// Returns the limit that holds afterwards.
+fn raise_limit() -> usize {
+    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+        tracing::warn!(%error, "cannot raise the limit of open files");
+    }
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX).min(LIMIT_MAX as u64) as usize
+}
+
+impl Needs {
+    fn of(config: &Config) -> Self {
+        let of_cluster = config.cluster.as_ref().map_or(0, |cluster| {
+            // Each segment of the log is open. A small log has small segments, and as many as one
+            // of the default size. Twice as many, because the log can exceed its budget.
+            let bytes = cluster.log_bytes_max.unwrap_or(0).max(LOG_BYTES_MAX);
+            PEER_FILES + (bytes / SEGMENT_BYTES * 2).min(LIMIT_MAX as u64) as usize
+        });
+        let (ports, threads) = (config.ports().count() - 1, config.workers.get());
+        Self { ports, threads, files: NODE_FILES + of_cluster }
+    }
+
+    fn divide(self, limit: usize) -> Shares {
+        let Self { ports, threads, files } = self;
+        let left = limit.saturating_sub(ports * threads * THREAD_FILES);
+        // A high limit leaves more, for a log that is kept. A tiny one must leave some for clients.
+        let left = left - files.max(left / 16).min(left * 3 / 4);
+        let admin = (left / 8).clamp(CONNECTIONS_MIN, ADMIN_MAX);
+        let admin_entering = (left / 16).clamp(2, ENTERING_MAX);
+        let left = left.saturating_sub(admin + admin_entering);
+        let entering = (left / 8 / ports).clamp(2 * threads, ENTERING_MAX * threads);
+        let left = left.saturating_sub(ports * entering);
+        let own = (left / 4 / ports).max(CONNECTIONS_MIN);
+        Shares { admin, admin_entering, entering, own, shared: left.saturating_sub(ports * own) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn all_sockets_together_leave_the_files_of_the_node(
+            limit in prop_oneof![1024_usize..5000, 1024..=LIMIT_MAX],
+            ports in 1_usize..=4,
+            threads in 1_usize..=16,
+            files in NODE_FILES..300,
+        ) {
+            let shares = Needs { ports, threads, files }.divide(limit);
+            let Shares { admin, admin_entering, entering, own, shared } = shares;
+            let sockets = admin + admin_entering + ports * (entering + own) + shared;
+            prop_assert!(sockets + ports * threads * THREAD_FILES + files <= limit, "{shares:?}");
+        }
+
+        #[test]
+        fn every_port_gets_some_of_any_limit(limit in 0_usize..1024, threads in 1_usize..1024) {
+            let shares = Needs { ports: 4, threads, files: 300 }.divide(limit);
+            prop_assert!(shares.admin >= 4 && shares.own >= 4 && shares.entering > threads);
+        }
+    }
+
+    /// The Debian package sets this limit.
+    #[test]
+    fn a_limit_of_65536_has_room_for_the_default_at_all_ports() {
+        for threads in [1, 8, 64] {
+            let Shares { own, shared, .. } = Needs { ports: 4, threads, files: 224 }.divide(65_536);
+            assert!(4 * own + shared >= 4 * crate::config::CONNECTIONS_MAX as usize);
+        }
+    }
+}
