@@ -200,7 +200,7 @@ impl<'a> World<'a> {
             }
             Err(error) => {
                 let _ = error.describe(handle).to_string();
-                handle.render_misfit(&mut rendered);
+                handle.render_misfit(request, &mut rendered);
             }
         }
         let is_json = rendered.content_type().is_some_and(|kind| kind.contains("json"));

@@ -90,8 +90,11 @@ pub const HEADER_VALUE_BYTES_MAX: usize = 1024;
 /// Bytes of a body, whatever the request contains.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
 
-/// Bytes of an attribute's value.
+/// Bytes of an attribute's value in the binary protocol and in a reply, and of an account's name.
 pub const VALUE_BYTES_MAX: usize = 1024;
+
+/// Bytes of a value in a key. Only its hash is kept.
+pub const KEY_VALUE_BYTES_MAX: usize = 64 * 1024;
 
 /// Errors that are reported for a policy. A text with more of them is probably the wrong file.
 pub const ERRORS_MAX: usize = 100;

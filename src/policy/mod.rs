@@ -70,6 +70,7 @@ pub use operator_change::{
 };
 pub(crate) use path::is_same_path;
 pub use principals::{ANONYMOUS, Principal, Principals, Rights, TokenHash, parse_token};
+pub use runtime::address::{UNKNOWN_ADDRESS, parse_address};
 pub use runtime::charge::Context;
 pub use runtime::explain::{Applicability, Explanation, LimitExplanation};
 pub use runtime::handle::{AttributeSlot, Handle, Need, Rule, SlotUse};

@@ -30,6 +30,21 @@ pub enum LogEvent {
     Denied(Denial),
     /// A client has shown a wrong token. This stands for all since the last one that was logged.
     WrongToken(Protocol, IpAddr),
+    /// A proxy describes its requests badly. The text says what the operator can do.
+    Advice(String),
+}
+
+/// What advice for the operator is about. For each topic one line a minute is logged.
+#[derive(Clone, Copy, Debug)]
+pub enum AdviceTopic {
+    /// The header with the client's address is missing.
+    NoAddress,
+    /// That header cannot be read.
+    BadAddress,
+    /// Another header is missing, ambiguous or wrong.
+    Header,
+    /// The attribute with this number in the metrics is missing.
+    Attribute(u16),
 }
 
 /// What denied a request. For each cause one denial a second is logged.
@@ -94,6 +109,7 @@ pub struct DenialLog {
     shadows: LastLogged,
     rules: LastLogged,
     wrong_tokens: LastLogged,
+    advice: LastLogged,
 }
 
 /// For each limit or each rule, the time of its last logged denial. 0 means never.
@@ -106,11 +122,16 @@ impl LastLogged {
 
     #[inline]
     fn is_due(&self, number: u16, now: Timestamp) -> bool {
+        self.is_due_every(SECOND, number, now)
+    }
+
+    #[inline]
+    fn is_due_every(&self, nanos: u64, number: u16, now: Timestamp) -> bool {
         let Some(logged_at) = self.0.get(usize::from(number)) else { return false };
         // Relaxed: only one thread wins the exchange, and logs. No other memory depends on it.
         let last = logged_at.load(Ordering::Relaxed);
         let now = now.as_nanos().max(1);
-        if last != 0 && now.saturating_sub(last) < SECOND {
+        if last != 0 && now.saturating_sub(last) < nanos {
             return false;
         }
         logged_at.compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed).is_ok()
@@ -127,6 +148,7 @@ impl DenialLog {
             shadows: LastLogged::new(LIMITS_MAX),
             rules: LastLogged::new(RULES_MAX),
             wrong_tokens: LastLogged::new(1),
+            advice: LastLogged::new(3 + RULES_MAX),
         }
     }
 
@@ -194,6 +216,19 @@ impl DenialLog {
     pub(super) fn log_wrong_token(&self, protocol: Protocol, client: IpAddr, now: Timestamp) {
         if self.wrong_tokens.is_due(0, now) {
             self.push(LogEvent::WrongToken(protocol, client));
+        }
+    }
+
+    /// Logs advice for the operator: at once, and then at most once a minute for each topic.
+    pub fn advise(&self, topic: AdviceTopic, now: Timestamp, text: impl FnOnce() -> String) {
+        let number = match topic {
+            AdviceTopic::NoAddress => 0,
+            AdviceTopic::BadAddress => 1,
+            AdviceTopic::Header => 2,
+            AdviceTopic::Attribute(number) => number.saturating_add(3),
+        };
+        if self.advice.is_due_every(60 * SECOND, number, now) {
+            self.push(LogEvent::Advice(text()));
         }
     }
 

@@ -260,11 +260,11 @@ fn an_invalid_request_gets_an_error_that_names_the_problem() {
         assert_eq!((response.status, found.as_str()), (400, code), "{message}");
         assert!(message.contains(words), "{message}");
     }
-    let oversized = daemon.post("/v1/check", &" ".repeat(65_537));
+    let oversized = daemon.post("/v1/check", &" ".repeat(524_289));
     assert_eq!((oversized.status, oversized.error().0.as_str()), (413, "TOO_LARGE"));
-    assert!(oversized.error().1.contains("65537") && oversized.error().1.contains("65536"));
+    assert!(oversized.error().1.contains("524289") && oversized.error().1.contains("524288"));
     // A body of unknown length is not read beyond the maximum either.
-    let chunk = format!("11000\r\n{}\r\n0\r\n\r\n", " ".repeat(0x11000));
+    let chunk = format!("81000\r\n{}\r\n0\r\n\r\n", " ".repeat(0x81000));
     let chunked_with = |chunks: &str| {
         daemon.send(&format!(
             "POST /v1/check HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\

@@ -155,7 +155,8 @@ fn a_missing_attribute_is_loud_at_every_frontend() {
     assert_eq!(denied.status, 400, "{denied:?}");
     let (code, message) = denied.error();
     let how = "the proxy must send it in the header `X-Toll-Api-Mode`";
-    assert_eq!((&*code, message), ("BAD_ATTRIBUTE", format!("{MISSING}: {how}")));
+    assert_eq!((&*code, message), ("BAD_ATTRIBUTE", MISSING.to_owned()));
+    until("the advice is logged", || daemon.log().contains(how));
     let right = [&headers[..], &["x-toll-api-mode: live"]].concat();
     assert_eq!(daemon.request("GET", "/v1/authorize/pay", &right, "").status, 200);
 

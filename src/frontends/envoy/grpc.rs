@@ -127,9 +127,14 @@ pub(super) fn shown(found: &str) -> String {
 
 /// The error for a message that is too long.
 pub(super) fn too_long(found: usize) -> CallError {
-    let message =
-        format!("the message must have at most {MESSAGE_BYTES_MAX} bytes, but has {found}");
-    CallError::invalid(message)
+    CallError::invalid(format!("{TOO_LONG} {MESSAGE_BYTES_MAX} bytes, but has {found}"))
+}
+
+const TOO_LONG: &str = "the message must have at most";
+
+/// Whether an error is one of [`too_long`].
+pub(super) fn is_too_long(error: &CallError) -> bool {
+    error.message.starts_with(TOO_LONG)
 }
 
 /// Puts the prefix before a message.

@@ -17,6 +17,7 @@
 //! | `session` | a function of bytes: the path and body of a call in, its reply out |
 //! | `kuadrant` | the same for the methods of Kuadrant's service |
 //! | `parse` | a decoded message to requests for the service |
+//! | `plan` | which of these requests are checked, and in how many checks |
 //! | `reply` | outcomes to a message |
 //! | `proto`, `grpc` | the messages in Protobuf, and gRPC's frame and errors around them |
 //! | `health` | the health service |
@@ -33,6 +34,8 @@ mod session;
 mod kuadrant;
 
 mod parse;
+
+mod plan;
 
 mod reply;
 
@@ -67,14 +70,11 @@ use crate::service::{Service, SharedDecider};
 /// KiB.
 pub const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// The most descriptors of a call.
-pub const DESCRIPTORS_MAX: usize = 32;
+/// The most descriptors of a call that are decided. Further ones are left out.
+pub const DESCRIPTORS_MAX: usize = 1024;
 
-/// The most entries of a descriptor.
+/// The most entries of a descriptor that are read. Further ones are left out.
 pub const ENTRIES_MAX: usize = 64;
-
-/// The most bytes of an entry's key.
-pub const KEY_BYTES_MAX: usize = 256;
 
 /// The most bytes of a call's headers.
 pub const HEAD_BYTES_MAX: u32 = 16 * 1024;

@@ -19,23 +19,46 @@ use super::proto::{
 /// Where the outcome of a descriptor is in the batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum OutcomeIndex {
-    /// The part of the call's check with this index.
-    Part(usize),
+    /// This part of the check with this index.
+    Part { check: usize, part: usize },
     /// The request with this index. It adjusts a counter or releases a permit.
     Request(usize),
+    /// Nothing was done for the descriptor.
+    LeftOut,
 }
 
-/// Makes the message for a call, and returns it with the permit that is in it. `check` is the index
-/// of the request that checks the descriptors, if there are any to check.
+/// Makes the message for a call, and returns it with the permit that is in it. `flaw` is what is
+/// wrong with one of its descriptors. An adjustment that failed beside a check becomes one.
 pub(super) fn write(
     batch: &Batch,
     handle: &Handle,
-    check: Option<usize>,
     outcomes: &[OutcomeIndex],
+    flaw: &mut Option<String>,
 ) -> Result<(RateLimitResponse, Option<PermitId>), CallError> {
     let mut response =
         RateLimitResponse { overall_code: ResponseCode::Ok as i32, ..RateLimitResponse::default() };
-    let mut permit = None;
+    let check = answering_check(batch, outcomes);
+    for outcome in outcomes {
+        response.statuses.push(match *outcome {
+            OutcomeIndex::Part { check, part } => part_status(batch, check, part, handle),
+            OutcomeIndex::Request(index) => match batch.outcome(index) {
+                ItemOutcome::Amended(..) | ItemOutcome::Released(_) => ok(),
+                ItemOutcome::Failed(problem) if check.is_some() => {
+                    flaw.get_or_insert_with(|| describe(problem, handle));
+                    ok()
+                }
+                ItemOutcome::Failed(problem) => {
+                    return Err(callers_error(problem, handle).unwrap_or_else(|| {
+                        let message = problem.describe(handle, how_to_send);
+                        CallError::new(grpc::Code::Unavailable, message)
+                    }));
+                }
+                _ => return Err(undecided()),
+            },
+            OutcomeIndex::LeftOut => ok(),
+        });
+    }
+    let (mut permit, mut texts, mut error) = (None, None, None);
     if let Some(index) = check {
         let (verdict, decision, problem) = match batch.outcome(index) {
             ItemOutcome::Decided { decision, .. } => (decision.verdict, Some(decision), None),
@@ -44,12 +67,9 @@ pub(super) fn write(
                 return Err(CallError::too_late());
             }
             ItemOutcome::FailedOpen(problem) => (Verdict::Allow, None, Some(problem)),
-            ItemOutcome::Failed(problem) => {
-                if let Some(error) = callers_error(problem, handle) {
-                    return Err(error);
-                }
-                (Verdict::Deny, None, Some(problem))
-            }
+            // Also if the caller is at fault, as with a cost that is too large. After an error
+            // the request would pass.
+            ItemOutcome::Failed(problem) => (Verdict::Deny, None, Some(problem)),
             _ => return Err(undecided()),
         };
         if verdict == Verdict::Deny {
@@ -60,33 +80,46 @@ pub(super) fn write(
         response.response_headers_to_add = headers(handle, &rendered);
         response.raw_body = rendered.body().unwrap_or_default().as_bytes().to_vec();
         permit = decision.and_then(|decision| decision.permit).map(|permit| permit.id);
-        let mut metadata = metadata(batch, index, handle, verdict, decision, &rendered);
-        if let Some(problem) = problem {
-            let text = format!("{} {}", problem.code(), problem.describe(handle, how_to_send));
-            metadata.put("error", &text);
-        }
-        response.dynamic_metadata = Some(metadata.into_bytes());
+        texts = Some(metadata(batch, index, handle, verdict, decision, &rendered));
+        error = problem.map(|problem| describe(problem, handle));
     }
-    for outcome in outcomes {
-        response.statuses.push(match *outcome {
-            OutcomeIndex::Part(part) => {
-                // A call that has parts also has a check.
-                let index = check.ok_or_else(undecided)?;
-                part_status(batch, index, part, handle)
-            }
-            OutcomeIndex::Request(index) => match batch.outcome(index) {
-                ItemOutcome::Amended(..) | ItemOutcome::Released(_) => ok(),
-                ItemOutcome::Failed(problem) => {
-                    return Err(callers_error(problem, handle).unwrap_or_else(|| {
-                        let message = problem.describe(handle, how_to_send);
-                        CallError::new(grpc::Code::Unavailable, message)
-                    }));
-                }
-                _ => return Err(undecided()),
-            },
-        });
+    if let Some(error) = error.as_ref().or(flaw.as_ref()) {
+        texts.get_or_insert_default().put("error", error);
     }
+    response.dynamic_metadata = texts.map(TextStruct::into_bytes);
     Ok((response, permit))
+}
+
+/// The check that gives a call its answer. A call with very many limits has several checks. Then it
+/// is the first that denies, or else the first that has a permit.
+fn answering_check(batch: &Batch, outcomes: &[OutcomeIndex]) -> Option<usize> {
+    let checks = outcomes.iter().filter_map(|outcome| match *outcome {
+        OutcomeIndex::Part { check, part: 0 } => Some(check),
+        _ => None,
+    });
+    checks.min_by_key(|check| match batch.outcome(*check) {
+        ItemOutcome::Decided { decision, .. } if decision.verdict == Verdict::Deny => 0,
+        ItemOutcome::Decided { decision, .. } => 2 + u8::from(decision.permit.is_none()),
+        ItemOutcome::FailedOpen(_) => 3,
+        _ => 1,
+    })
+}
+
+fn describe(problem: Problem, handle: &Handle) -> String {
+    format!("{} {}", problem.code(), problem.describe(handle, how_to_send))
+}
+
+/// The denial of a call whose message is too long to be read.
+pub(super) fn too_long(error: &CallError) -> RateLimitResponse {
+    let mut texts = TextStruct::default();
+    texts.put("decision", "deny");
+    texts.put("status", "400");
+    texts.put("error", &format!("TOO_LARGE {}", error.message));
+    RateLimitResponse {
+        overall_code: ResponseCode::OverLimit as i32,
+        dynamic_metadata: Some(texts.into_bytes()),
+        ..RateLimitResponse::default()
+    }
 }
 
 /// The error for an outcome that does not belong to the request. This should not happen.

@@ -9,6 +9,7 @@ use crate::engine::charge::CHARGES_MAX;
 use crate::engine::quota::Kind;
 use crate::policy::fingerprint::Fingerprint;
 use crate::policy::maxima::{METERS_MAX, SLOTS_MAX};
+use crate::policy::runtime::address::IP;
 use crate::policy::runtime::handle::{AccountSlots, AttributeSlot, Handle, Need, SlotUse};
 use crate::policy::runtime::identities::IdentityHasher;
 use crate::policy::runtime::key::KeyPart;
@@ -47,6 +48,11 @@ impl RouteNeeds {
             path: matchers.path || limit.per.iter().any(|part| part.reads_path()),
             entries: matchers.entries + limit.quotas.tables() + limit.costs.tables(),
         }
+    }
+
+    /// Whether the route makes no difference.
+    pub(super) fn is_empty(&self) -> bool {
+        self.sets.is_empty() && !self.path
     }
 
     fn of_matchers<'m>(matchers: impl Iterator<Item = &'m Matcher> + Clone) -> Self {
@@ -251,6 +257,13 @@ impl Compiler<'_> {
                 .collect(),
         });
         let tier_slot = attribute(TIER);
+        let is_read = |slot: &u16| {
+            let of_rules = self.rule_matchers.iter();
+            let of_rules = of_rules.flat_map(|(when, unless)| when.iter().chain([unless]));
+            of_rules.flat_map(Matcher::attributes).any(|of| slot_of(of) == Some(*slot))
+                || flat.iter().any(|limit| selecting(limit).contains(slot))
+        };
+        let address_slot = attribute(IP).filter(|slot| self.is_address(IP) && is_read(slot));
         let has_rules = !self.rule_matchers.is_empty();
         let logged: Box<[u16]> =
             text.log_attributes.iter().filter_map(|name| attribute(&name.value)).collect();
@@ -282,6 +295,7 @@ impl Compiler<'_> {
             rule_matchers,
             tiers: self.tiers.clone(),
             tier_slot,
+            address_slot,
             tier_default: self.tier_default,
             account,
             follows_calendar,
@@ -290,6 +304,7 @@ impl Compiler<'_> {
             notifies,
             single_limit,
             reply: reply.clone(),
+            envoy: text.envoy.clone(),
             attribute_slots: attribute_slots.into(),
             limit_indexes: limit_indexes.into(),
         };

@@ -206,7 +206,7 @@ impl<'a> Compiler<'a> {
             if bits == "32" {
                 let message = format!("`{name}/32` counts all IPv6 addresses of a provider as one");
                 let help = format!("write `{name}/64`, or `{name}/32/32` if you mean that");
-                self.errors.warn(ErrorCode::AddressKey, part.span, message, help);
+                self.errors.tolerate(ErrorCode::AddressKey, part.span, message, help);
             }
             let bits = key_bits(name, bits).map_err(|problem| {
                 self.errors.push_problem(ErrorCode::AddressKey, part.span, problem);
@@ -240,6 +240,7 @@ impl<'a> Compiler<'a> {
                 let sets = self.routes_of(text);
                 KeyPart::Set(self.told_apart(part, sets, text)?)
             }
+            name if self.is_address(name) => KeyPart::Ip(self.attribute(name)),
             name => KeyPart::Slot(self.attribute(name)),
         })
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::policy::runtime::address::IP;
 use crate::policy::runtime::matcher::{Clause, Condition, Matcher, Pattern};
 use crate::policy::runtime::router::{BitSet, RouteSetId};
 use crate::policy::text::code::ErrorCode;
@@ -10,6 +11,7 @@ use crate::policy::text::error::did_you_mean;
 use crate::policy::text::keys;
 use crate::policy::text::route::Route;
 use crate::policy::text::tree::Text;
+use crate::policy::text::words::DescriptorKeys;
 
 use super::{Compiler, TIER};
 
@@ -44,9 +46,13 @@ impl<'a> Compiler<'a> {
 
     fn read_condition(&mut self, all: &[(Text, Vec<Text>)]) -> Condition {
         let mut tests = Vec::new();
+        let pattern = match self.text.envoy.keys {
+            DescriptorKeys::Special => Pattern::parse,
+            DescriptorKeys::Plain => Pattern::plain,
+        };
         for (key, values) in all {
             let patterns =
-                || values.iter().map(|value| Pattern::parse(&value.value)).collect::<Arc<[_]>>();
+                || values.iter().map(|value| pattern(&value.value)).collect::<Arc<[_]>>();
             tests.push(match key.value.as_str() {
                 "class" => {
                     let classes: Vec<RouteSetId> =
@@ -73,10 +79,16 @@ impl<'a> Compiler<'a> {
                         values.iter().filter_map(|name| self.limit_named(name)).collect();
                     Clause::Limits(BitSet::new(limits))
                 }
+                name if self.is_address(name) => Clause::Address(self.attribute(name), patterns()),
                 name => Clause::Attribute(self.attribute(name), patterns()),
             });
         }
         Condition { tests: tests.into() }
+    }
+
+    /// Whether the values of an attribute are addresses, so that their spelling does not count.
+    pub(super) fn is_address(&self, attribute: &str) -> bool {
+        attribute == IP && self.text.envoy.keys == DescriptorKeys::Special
     }
 
     /// The number of a limit that a condition names. Such a limit must not name others itself. So

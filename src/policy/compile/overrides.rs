@@ -5,7 +5,7 @@ use crate::engine::time::UtcTime;
 use crate::policy::compiled::Policy;
 use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, OVERRIDE_COUNTERS_MAX};
 use crate::policy::path::{normalize, normalize_method};
-use crate::policy::runtime::address::{self, KEY_BYTES};
+use crate::policy::runtime::address::{self, KEY_BYTES, TEXT_BYTES};
 use crate::policy::runtime::handle::Handle;
 use crate::policy::runtime::key::{self, KeyPart};
 use crate::policy::runtime::limit::Limit;
@@ -168,6 +168,9 @@ fn values_of(limit: &Limit, key: &[(&str, &[u8])]) -> Result<Vec<Vec<Vec<u8>>>, 
                 let address = address::parse(value);
                 let address = address.ok_or_else(|| format!("`{name}` is not an IP address"))?;
                 vec![address::key_form(address, *bits, &mut [0; KEY_BYTES]).to_vec()]
+            }
+            (KeyPart::Ip(_), Some(value)) => {
+                vec![address::usual(value, &mut [0; TEXT_BYTES]).to_vec()]
             }
             (KeyPart::Endpoint, Some(value)) => vec![endpoint_of(value)],
             (KeyPart::Method, Some(value)) => vec![normalize_method(value).to_vec()],

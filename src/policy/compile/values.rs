@@ -28,6 +28,7 @@ pub(super) enum ResolvedTree<T> {
     },
     Attribute {
         attribute: u16,
+        is_address: bool,
         of: Vec<(Vec<u8>, ResolvedTree<T>)>,
         other: Option<Box<ResolvedTree<T>>>,
     },
@@ -199,7 +200,8 @@ impl<'a> Compiler<'a> {
             of.extend(value.map(|value| (key.value.clone().into_bytes(), value)));
         }
         of.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
-        Some(ResolvedTree::Attribute { attribute, of, other })
+        let is_address = self.is_address(&branch.at.value);
+        Some(ResolvedTree::Attribute { attribute, is_address, of, other })
     }
 
     /// Reports a key that fits no value of the attribute.
@@ -295,7 +297,7 @@ impl<U> Flat<U> {
                 let sets = list.iter().map(|(set, tree)| (*set, self.add(tree, of))).collect();
                 Choice::Routes { of: sets, other: rest.unwrap_or(Next::Nothing) }
             }
-            ResolvedTree::Attribute { attribute, of: list, other: rest } => {
+            ResolvedTree::Attribute { attribute, is_address, of: list, other: rest } => {
                 let rest = other(self, rest, of);
                 let (mut exact, mut begins) = (Vec::new(), Vec::new());
                 for (value, tree) in list {
@@ -308,7 +310,7 @@ impl<U> Flat<U> {
                 begins.sort_unstable_by_key(|(begin, _): &(Box<[u8]>, Next)| Reverse(begin.len()));
                 let other = rest.unwrap_or(Next::Nothing);
                 let (of, begins) = (exact.into(), begins.into());
-                Choice::Attribute { slot: *attribute, of, begins, other }
+                Choice::Attribute { slot: *attribute, is_address: *is_address, of, begins, other }
             }
         };
         self.choices[place] = Some(choice);

@@ -1,14 +1,60 @@
 //! IP addresses in keys and conditions. An address counts as the same however it is written.
 
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::io::Write;
 
 /// Length of the longest address in a key.
 pub(crate) const KEY_BYTES: usize = 17;
 
+/// The attribute that is always an address.
+pub(crate) const IP: &str = "ip";
+
+/// The value of `ip` where a frontend could not find out the client's address. No key takes it.
+pub const UNKNOWN_ADDRESS: &[u8] = b"(not an address)";
+
+/// Length of the longest address in its usual spelling.
+pub(crate) const TEXT_BYTES: usize = 39;
+
 /// Reads an address. IPv4 within IPv6 becomes IPv4, whether it is mapped or from NAT64.
 pub(crate) fn parse(value: &[u8]) -> Option<IpAddr> {
-    let address: IpAddr = core::str::from_utf8(value).ok()?.parse().ok()?;
-    Some(plain(address))
+    parse_address(value).map(plain)
+}
+
+/// Reads an address, with or without outer spaces, brackets, a zone and a port.
+pub fn parse_address(value: &[u8]) -> Option<IpAddr> {
+    let text = core::str::from_utf8(value.trim_ascii()).ok()?;
+    let host = |text: &str| {
+        let inner = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+        let is_name = |byte: u8| byte.is_ascii_graphic() && !b",[]".contains(&byte);
+        match inner.split_once('%') {
+            Some((address, zone)) if !zone.is_empty() && zone.bytes().all(is_name) => {
+                address.parse().ok()
+            }
+            _ => inner.parse().ok(),
+        }
+    };
+    host(text).or_else(|| {
+        let (before, port) = text.rsplit_once(':')?;
+        let is_port = !port.starts_with('+') && port.parse::<u16>().is_ok();
+        host(before).filter(|_| is_port)
+    })
+}
+
+/// The usual spelling of an address (RFC 5952). Any other value stays as it is.
+#[inline]
+pub(crate) fn usual<'a>(value: &'a [u8], out: &'a mut [u8; TEXT_BYTES]) -> &'a [u8] {
+    // Digits and dots are IPv4 in its only plain spelling, or no address.
+    if value.iter().all(|byte| (b'.'..=b'9').contains(byte)) { value } else { respell(value, out) }
+}
+
+#[inline(never)]
+fn respell<'a>(value: &'a [u8], out: &'a mut [u8; TEXT_BYTES]) -> &'a [u8] {
+    let mut rest = &mut out[..];
+    if parse(value).is_none_or(|address| write!(rest, "{address}").is_err()) {
+        return value;
+    }
+    let length = TEXT_BYTES - rest.len();
+    &out[..length]
 }
 
 fn plain(address: IpAddr) -> IpAddr {
@@ -112,7 +158,7 @@ mod tests {
         assert_eq!(key("192.0.2.1", 64), key("::ffff:192.0.2.1", 64));
         assert_eq!(key("192.0.2.1", 64), key("64:ff9b::c000:201", 64));
         assert_ne!(key("::1", 128), key("::2", 128));
-        for no_address in ["", "1.2.3", "1.2.3.4:80", "x", "fe80::1%eth0"] {
+        for no_address in ["", "1.2.3", "1.2.3.4:65536", "x", "fe80::1%", "[::1", "::1%a, ::2"] {
             assert_eq!(parse(no_address.as_bytes()), None, "{no_address}");
         }
     }

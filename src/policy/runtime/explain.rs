@@ -119,7 +119,7 @@ impl Handle {
             });
         }
         Ok(Explanation {
-            rule: self.rule_for(&facts),
+            rule: self.rule_for(&facts)?,
             tier: facts.tier_name.map(lossy_text),
             account: facts.account.map(lossy_text),
             limits,

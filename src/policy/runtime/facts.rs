@@ -4,6 +4,7 @@
 use crate::policy::path::{normalize, normalize_method};
 use crate::policy::text::words::{Mode, RuleEffect};
 
+use super::address::{self, UNKNOWN_ADDRESS};
 use super::bytes::bytes_equal;
 use super::charge::Context;
 use super::handle::Handle;
@@ -116,13 +117,70 @@ impl Handle {
         }
     }
 
-    /// The first rule that is for this request.
+    /// The first rule that is for this request. Fails if a rule needs an address that is unreadable.
     #[inline]
-    pub(in crate::policy) fn rule_for(&self, facts: &Facts<'_>) -> Option<u16> {
+    pub(in crate::policy) fn rule_for(
+        &self,
+        facts: &Facts<'_>,
+    ) -> Result<Option<u16>, ResolveError> {
+        if let Some(slot) = self.address_slot
+            && facts.value(slot).is_some_and(|value| address::parse(value).is_none())
+        {
+            return self.rule_without_address(slot, facts);
+        }
         let fits = |(when, unless): &(Option<super::matcher::Matcher>, super::matcher::Matcher)| {
             when.as_ref().is_none_or(|when| when.holds(facts)) && !unless.holds(facts)
         };
-        self.rule_matchers.iter().position(fits).map(|index| index as u16)
+        Ok(self.rule_matchers.iter().position(fits).map(|index| index as u16))
+    }
+
+    /// An unreadable address may be any address. So it evades no `deny`, and earns no `bypass`.
+    #[cold]
+    fn rule_without_address(
+        &self,
+        slot: u16,
+        facts: &Facts<'_>,
+    ) -> Result<Option<u16>, ResolveError> {
+        for (index, (rule, (when, unless))) in (0..).zip(self.rules.iter().zip(&self.rule_matchers))
+        {
+            let fits = when.as_ref().is_none_or(|when| when.holds(facts));
+            let may_fit = when.as_ref().is_none_or(|when| when.holds_for_some_address(facts));
+            match rule.effect {
+                RuleEffect::Deny if unless.holds(facts) => {}
+                RuleEffect::Deny if fits => return Ok(Some(index)),
+                RuleEffect::Deny if may_fit => {
+                    let found = ValueProblem::Invalid;
+                    return Err(ResolveError::BadAttribute { limit: None, slot, found });
+                }
+                RuleEffect::Bypass if fits && !unless.holds_for_some_address(facts) => {
+                    return Ok(Some(index));
+                }
+                _ => {}
+            }
+        }
+        Ok(None)
+    }
+
+    /// Fails if the client's address is unknown, and would choose an enforced limit or its quota.
+    #[inline(never)]
+    pub(super) fn check_address(
+        &self,
+        slot: u16,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+    ) -> Result<(), ResolveError> {
+        if facts.value(slot) != Some(UNKNOWN_ADDRESS) {
+            return Ok(());
+        }
+        let needs = self.limits.iter().position(|limit| {
+            let needs = match &limit.on {
+                Some(on) if !on.holds(facts) => on.holds_for_some_address(facts),
+                _ => limit.quotas.attributes().chain(limit.costs.attributes()).any(|of| of == slot),
+            };
+            needs && !limit.except.holds(facts) && limit.mode_for(facts, context) == Mode::Enforce
+        });
+        let (limit, found) = (needs.map(|index| index as u16), ValueProblem::Invalid);
+        limit.map_or(Ok(()), |_| Err(ResolveError::BadAttribute { limit, slot, found }))
     }
 
     /// The method or the target. Each frontend has a maximum for what it reads, and here is none:

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use crate::engine::charge::{ChargeOn, LimitId};
+use crate::policy::text::document::EnvoyText;
 use crate::policy::text::words::{RuleEffect, WhenUnavailable};
 
 use super::identities::IdentityHasher;
@@ -48,6 +49,8 @@ pub struct Handle {
     pub(in crate::policy) tiers: Arc<[Tier]>,
     /// Slot of the attribute `tier`, if anything depends on it.
     pub(in crate::policy) tier_slot: Option<u16>,
+    /// Slot of the attribute `ip`, if a condition or a table reads it.
+    pub(in crate::policy) address_slot: Option<u16>,
     pub(in crate::policy) tier_default: Option<u16>,
     pub(in crate::policy) account: Option<AccountSlots>,
     pub(in crate::policy) follows_calendar: bool,
@@ -57,6 +60,7 @@ pub struct Handle {
     /// Slots of the attributes that may be logged when a request is denied.
     pub(in crate::policy) logged: Box<[u16]>,
     pub(in crate::policy) reply: Arc<ReplyTemplates>,
+    pub(in crate::policy) envoy: Arc<EnvoyText>,
     /// Set if every check of the class comes down to one limit by one attribute.
     pub(in crate::policy) single_limit: Option<SingleLimit>,
     /// For each attribute of the API its slot in this handle.

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use crate::engine::key::{LimitSpace, ValuesHash};
-use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, VALUE_BYTES_MAX};
+use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, KEY_VALUE_BYTES_MAX};
 
-use super::address::{self, KEY_BYTES, KeyBits};
+use super::address::{self, KEY_BYTES, KeyBits, TEXT_BYTES, UNKNOWN_ADDRESS};
 use super::request::{Facts, ValueProblem};
 use super::router::{RouteSetId, Router};
 
@@ -17,6 +17,8 @@ pub(crate) type NamedSets = Arc<[(RouteSetId, Box<[u8]>)]>;
 pub(crate) enum KeyPart {
     /// The value of the attribute in this slot.
     Slot(u16),
+    /// The same for `ip`, where an address counts in its usual spelling.
+    Ip(u16),
     /// The first bits of the IP address in this slot.
     Address { slot: u16, bits: KeyBits },
     /// The name of the customer's tier. The slot is that of the attribute `tier`.
@@ -47,31 +49,36 @@ impl KeyPart {
     pub(crate) fn value<'a>(&'a self, facts: &Facts<'a>) -> Result<&'a [u8], BadSlot> {
         let is_in = |set: RouteSetId| Router::is_in(set, facts.matched);
         match self {
-            Self::Slot(slot) | Self::Address { slot, .. } => {
+            Self::Slot(slot) | Self::Ip(slot) | Self::Address { slot, .. } => {
                 let slot = *slot;
                 match facts.value(slot) {
                     None => Err((slot, ValueProblem::Missing)),
-                    Some(value) if value.len() > VALUE_BYTES_MAX => {
+                    Some(value) if value.len() > KEY_VALUE_BYTES_MAX => {
                         let found = ValueProblem::TooLong {
                             bytes: value.len(),
-                            bytes_max: VALUE_BYTES_MAX,
+                            bytes_max: KEY_VALUE_BYTES_MAX,
                         };
                         Err((slot, found))
+                    }
+                    Some(UNKNOWN_ADDRESS) if matches!(self, Self::Ip(_)) => {
+                        Err((slot, ValueProblem::Invalid))
                     }
                     Some(value) => Ok(value),
                 }
             }
             Self::Tier { slot } => facts.tier_name.ok_or_else(|| facts.tier_problem(*slot)),
             Self::Method => Ok(facts.method),
-            Self::Path if facts.path.len() > VALUE_BYTES_MAX => {
-                let found =
-                    ValueProblem::TooLong { bytes: facts.path.len(), bytes_max: VALUE_BYTES_MAX };
+            Self::Path if facts.path.len() > KEY_VALUE_BYTES_MAX => {
+                let found = ValueProblem::TooLong {
+                    bytes: facts.path.len(),
+                    bytes_max: KEY_VALUE_BYTES_MAX,
+                };
                 Err((PATH_SLOT, found))
             }
             Self::Path => Ok(facts.path),
-            Self::Endpoint if facts.endpoint.len() > VALUE_BYTES_MAX => {
+            Self::Endpoint if facts.endpoint.len() > KEY_VALUE_BYTES_MAX => {
                 let bytes = facts.endpoint.len();
-                Err((PATH_SLOT, ValueProblem::TooLong { bytes, bytes_max: VALUE_BYTES_MAX }))
+                Err((PATH_SLOT, ValueProblem::TooLong { bytes, bytes_max: KEY_VALUE_BYTES_MAX }))
             }
             Self::Endpoint => Ok(facts.endpoint),
             Self::Set(sets) => {
@@ -85,10 +92,10 @@ impl KeyPart {
                 });
                 match segment {
                     None => Ok(NO_ROUTE),
-                    Some(segment) if segment.len() > VALUE_BYTES_MAX => {
+                    Some(segment) if segment.len() > KEY_VALUE_BYTES_MAX => {
                         let found = ValueProblem::TooLong {
                             bytes: segment.len(),
-                            bytes_max: VALUE_BYTES_MAX,
+                            bytes_max: KEY_VALUE_BYTES_MAX,
                         };
                         Err((PATH_SLOT, found))
                     }
@@ -112,7 +119,10 @@ impl KeyPart {
     /// The slot of the attribute that it reads.
     pub(crate) fn slot(&self) -> Option<u16> {
         match self {
-            Self::Slot(slot) | Self::Address { slot, .. } | Self::Tier { slot } => Some(*slot),
+            Self::Slot(slot)
+            | Self::Ip(slot)
+            | Self::Address { slot, .. }
+            | Self::Tier { slot } => Some(*slot),
             _ => None,
         }
     }
@@ -133,7 +143,11 @@ impl KeyPart {
 
     /// Moves its attribute to its slot of a handle.
     pub(crate) fn move_slot(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
-        if let Self::Slot(slot) | Self::Address { slot, .. } | Self::Tier { slot } = self {
+        if let Self::Slot(slot)
+        | Self::Ip(slot)
+        | Self::Address { slot, .. }
+        | Self::Tier { slot } = self
+        {
             *slot = slot_of(*slot).unwrap_or(u16::MAX);
         }
     }
@@ -174,7 +188,7 @@ pub(crate) fn hash_parts(
 ) -> Option<ValuesHash> {
     // Most keys have one value, and a loop over one value costs more than its hash.
     if let [KeyPart::Slot(slot)] = *parts {
-        let value = facts.value(slot).filter(|value| value.len() <= VALUE_BYTES_MAX)?;
+        let value = facts.value(slot).filter(|value| value.len() <= KEY_VALUE_BYTES_MAX)?;
         return Some(space.hash_one(value));
     }
     hash_several(space, parts, facts)
@@ -186,7 +200,7 @@ fn hash_several(space: &LimitSpace, parts: &[KeyPart], facts: &Facts<'_>) -> Opt
         *place = part.value(facts).ok()?;
     }
     // Few keys have addresses, so only those pay for the buffers.
-    if parts.iter().any(|part| matches!(part, KeyPart::Address { .. })) {
+    if parts.iter().any(|part| matches!(part, KeyPart::Address { .. } | KeyPart::Ip(_))) {
         return hash_with_addresses(space, parts, values);
     }
     Some(hash_values(space, values.get(..parts.len())?))
@@ -198,11 +212,14 @@ fn hash_with_addresses(
     parts: &[KeyPart],
     found: [&[u8]; KEY_ATTRIBUTES_MAX],
 ) -> Option<ValuesHash> {
-    let mut addresses = [[0; KEY_BYTES]; KEY_ATTRIBUTES_MAX];
+    let mut addresses = [[0; TEXT_BYTES]; KEY_ATTRIBUTES_MAX];
     let mut values: [&[u8]; KEY_ATTRIBUTES_MAX] = found;
     for ((part, value), bytes) in parts.iter().zip(&mut values).zip(&mut addresses) {
         if let KeyPart::Address { bits, .. } = part {
+            let bytes = bytes.first_chunk_mut::<KEY_BYTES>()?;
             *value = address::key_form(address::parse(value)?, *bits, bytes);
+        } else if let KeyPart::Ip(_) = part {
+            *value = address::usual(value, bytes);
         }
     }
     Some(hash_values(space, values.get(..parts.len())?))

@@ -5,7 +5,7 @@
 use core::net::IpAddr;
 use std::sync::Arc;
 
-use super::address::IpNetwork;
+use super::address::{self, IpNetwork, TEXT_BYTES};
 use super::bytes::bytes_equal;
 use super::request::Facts;
 use super::router::{BitSet, RouteSetId};
@@ -35,6 +35,8 @@ pub(crate) enum Clause {
     Path(Arc<[Pattern]>),
     /// Compares the attribute in this slot.
     Attribute(u16, Arc<[Pattern]>),
+    /// The same for an address, which also matches by its usual spelling.
+    Address(u16, Arc<[Pattern]>),
     /// One of these limits is for the request. They are named by [`Limit::number`], and have no
     /// such clause themselves.
     ///
@@ -68,6 +70,11 @@ impl Pattern {
             Some(net) => Self::Net(net),
             None => Self::Equal(text.as_bytes().into()),
         }
+    }
+
+    /// Reads a value that is only text, in which `*` stands for any text.
+    pub(crate) fn plain(text: &str) -> Self {
+        if text.contains('*') { Self::parse(text) } else { Self::Equal(text.as_bytes().into()) }
     }
 
     #[inline]
@@ -125,7 +132,7 @@ impl Clause {
     /// Not inlined, though its callers are: inlined, it would load for each clause what only some
     /// kinds of clause need.
     #[inline(never)]
-    fn holds(&self, facts: &Facts<'_>) -> bool {
+    pub(super) fn holds(&self, facts: &Facts<'_>) -> bool {
         let any = |patterns: &[Pattern], value| patterns.iter().any(|p| p.holds(value));
         match self {
             Self::Routes(sets) => facts.is_in(sets),
@@ -135,6 +142,11 @@ impl Clause {
             Self::Attribute(slot, patterns) => {
                 facts.value(*slot).is_some_and(|value| any(patterns, value))
             }
+            Self::Address(slot, patterns) => facts.value(*slot).is_some_and(|value| {
+                let mut text = [0; TEXT_BYTES];
+                let usual = address::usual(value, &mut text);
+                patterns.iter().any(|of| of.holds(usual) || (usual != value && of.holds(value)))
+            }),
             Self::Limits(limits) => facts.limits.is_some_and(|all| all.any_is_for(limits, facts)),
         }
     }
@@ -146,6 +158,12 @@ impl Matcher {
     pub(crate) fn holds(&self, facts: &Facts<'_>) -> bool {
         facts.is_in(&self.sets)
             || self.conditions.iter().any(|all| all.tests.iter().all(|test| test.holds(facts)))
+    }
+
+    /// Whether it would match the request if that had a fitting address.
+    pub(crate) fn holds_for_some_address(&self, facts: &Facts<'_>) -> bool {
+        let may_hold = |test: &Clause| matches!(test, Clause::Address(..)) || test.holds(facts);
+        facts.is_in(&self.sets) || self.conditions.iter().any(|all| all.tests.iter().all(may_hold))
     }
 
     /// Whether it matches no request at all.
@@ -165,7 +183,7 @@ impl Matcher {
     /// Attributes that it reads, by index or slot.
     pub(crate) fn attributes(&self) -> impl Iterator<Item = u16> {
         self.tests().filter_map(|test| match test {
-            Clause::Attribute(slot, _) => Some(*slot),
+            Clause::Attribute(slot, _) | Clause::Address(slot, _) => Some(*slot),
             _ => None,
         })
     }
@@ -197,7 +215,7 @@ impl Matcher {
     /// Moves each attribute to its slot of a handle.
     pub(crate) fn move_slots(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
         for test in self.conditions.iter_mut().flat_map(|condition| &mut condition.tests) {
-            if let Clause::Attribute(slot, _) = test {
+            if let Clause::Attribute(slot, _) | Clause::Address(slot, _) = test {
                 *slot = slot_of(*slot).unwrap_or(u16::MAX);
             }
         }

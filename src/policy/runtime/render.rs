@@ -148,9 +148,20 @@ impl Handle {
     /// Writes the reply to a request that does not fit the policy, such as one without an attribute
     /// that a limit needs. The status is 400. With 429 the client would try again later, which does
     /// not help.
-    pub fn render_misfit(&self, out: &mut Rendered) {
-        self.render_unavailable(WhenUnavailable::Deny, out);
-        out.status = 400;
+    pub fn render_misfit(&self, request: &Request<'_>, out: &mut Rendered) {
+        let decision =
+            &Decision { verdict: Verdict::Deny, binding: None, now: Now::default(), permit: None };
+        let tier = self.tier_of(request);
+        let reply = ReplyValues {
+            handle: self,
+            limits: &[],
+            request,
+            decision,
+            readings: &[],
+            tier,
+            rule: None,
+        };
+        self.write(&reply, 400, out);
     }
 
     /// Writes the reply to a request that could not be decided. A denial has only the headers with

@@ -95,8 +95,8 @@ impl Resolved {
 pub enum ResolveError {
     /// Caller: a value is missing or wrong. Such a request is denied.
     BadAttribute {
-        /// Index in [`Handle::limits`] of the limit that needs the value. `None`: the router needs
-        /// it.
+        /// Index in [`Handle::limits`] of the limit that needs the value. `None`: the router or a
+        /// rule needs it.
         limit: Option<u16>,
         /// Index in [`Handle::slots`].
         slot: u16,
@@ -149,6 +149,7 @@ impl fmt::Display for Described<'_> {
                 f.write_str(&self.handle.describe_problem(slot, found))?;
                 match limit {
                     Some(limit) => write!(f, "; limit `{}` needs it", limit_name(limit)),
+                    None if found == ValueProblem::Invalid => write!(f, "; a rule needs it"),
                     None => write!(f, "; routing needs it"),
                 }
             }
@@ -217,10 +218,13 @@ impl Handle {
         let Scratch { route, calendars } = scratch;
         let facts = self.facts(request, context, route)?;
         resolved.tier = facts.tier;
-        resolved.rule = self.rule_for(&facts);
+        resolved.rule = self.rule_for(&facts)?;
         if resolved.rule.is_some() {
             resolved.unmatched = false;
             return Ok(());
+        }
+        if let Some(slot) = self.address_slot {
+            self.check_address(slot, &facts, context)?;
         }
         let mut cache = RequestCache::new(calendars);
         let row = self.prepared.of_tier(facts.tier);
@@ -318,7 +322,7 @@ impl Handle {
             true => self.facts(request, context, route)?,
             false => self.subject_facts(request, context),
         };
-        let rule = self.rule_for(&facts);
+        let rule = self.rule_for(&facts)?;
         let (mut cache, mut lacks) = (RequestCache::new(calendars), None);
         for index in indexes.filter(|_| rule.is_none()) {
             let Some(limit) = self.limits.get(usize::from(index)) else { continue };
@@ -395,7 +399,7 @@ mod tests {
     use proptest::prelude::*;
 
     use crate::engine::time::UtcTime;
-    use crate::policy::maxima::VALUE_BYTES_MAX;
+    use crate::policy::maxima::KEY_VALUE_BYTES_MAX;
     use crate::policy::path::tests::disguise;
     use crate::policy::runtime::overrides::Overrides;
     use crate::policy::testing::{BUILT_IN, EXAMPLES, OverrideText, compile, compile_text};
@@ -489,9 +493,9 @@ o = { on = "/off", bucket = "9/s", per = ["other"], mode = "off" }
         let described = error.describe(api).to_string();
         assert_eq!(described, "attribute `user` is missing; limit `b` needs it");
         assert_eq!(error.missing(api), Some("user"));
-        let long = [b'u'; VALUE_BYTES_MAX + 1];
+        let long = [b'u'; KEY_VALUE_BYTES_MAX + 1];
         let found = resolve(api, &[post, x, Some(&long), Some(b"i")], &[]).map(|_| ());
-        let too_long = ValueProblem::TooLong { bytes: 1025, bytes_max: 1024 };
+        let too_long = ValueProblem::TooLong { bytes: 65_537, bytes_max: 65_536 };
         assert_eq!(found, bad(Some(0), 2, too_long));
         assert_eq!(found.unwrap_err().missing(api), None);
         let found = resolve(api, &[post], &[]).map(|_| ());

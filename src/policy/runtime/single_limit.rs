@@ -6,6 +6,7 @@ use crate::engine::key::{Key, LimitSpace};
 use crate::engine::quota::{Kind, Quota};
 use crate::policy::text::words::Mode;
 
+use super::address::{self, TEXT_BYTES};
 use super::key::KeyPart;
 use super::limit::Limit;
 
@@ -24,13 +25,23 @@ pub struct SingleLimit {
     /// The quota, which is the same for all requests.
     pub quota: Quota,
     space: LimitSpace,
+    /// Whether the attribute is an address.
+    is_address: bool,
 }
 
 impl SingleLimit {
     /// The key of the counter for this value of the attribute.
     #[inline]
     pub fn key(&self, value: &[u8]) -> Key {
+        if self.is_address {
+            return self.key_of_address(value);
+        }
         self.space.key(self.space.hash_one(value))
+    }
+
+    #[inline(never)]
+    fn key_of_address(&self, value: &[u8]) -> Key {
+        self.space.key(self.space.hash_one(address::usual(value, &mut [0; TEXT_BYTES])))
     }
 
     /// The only limit that is charged, if there is exactly one and it is simple enough.
@@ -42,7 +53,7 @@ impl SingleLimit {
             && matches!(limit.kind(), Kind::Bucket | Kind::Fixed | Kind::Sliding)
             && limit.on.is_none()
             && limit.except.is_empty();
-        let [KeyPart::Slot(slot)] = *limit.per else { return None };
+        let [KeyPart::Slot(slot) | KeyPart::Ip(slot)] = *limit.per else { return None };
         let quota = limit.quotas.same().copied().flatten().filter(|_| plain)?;
         if let Quota::Unlimited(_) = quota {
             return None;
@@ -54,6 +65,7 @@ impl SingleLimit {
             cost: limit.default_cost(*limit.costs.same()?),
             quota,
             space: limit.space,
+            is_address: *limit.per == [KeyPart::Ip(slot)],
         })
     }
 }

@@ -381,7 +381,10 @@ impl Limit {
         let parts = self.per.iter().zip(&self.per_names);
         let shown = parts.map(|(part, name)| {
             let is_known = match part {
-                KeyPart::Slot(_) | KeyPart::Address { .. } | KeyPart::Tier { .. } => true,
+                KeyPart::Slot(_)
+                | KeyPart::Ip(_)
+                | KeyPart::Address { .. }
+                | KeyPart::Tier { .. } => true,
                 KeyPart::Set(_) => place.is_some(),
                 KeyPart::Method => !facts.method.is_empty(),
                 KeyPart::Path | KeyPart::Segment(_) => !facts.path.is_empty(),

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use super::address::{self, TEXT_BYTES};
 use super::request::Facts;
 use super::router::{RouteSetId, Router};
 
@@ -40,6 +41,8 @@ pub(crate) enum Choice {
     /// by how a value begins, the longest beginning first.
     Attribute {
         slot: u16,
+        /// Whether the value is an address. Its usual spelling is looked up first.
+        is_address: bool,
         of: Arc<[(Box<[u8]>, Next)]>,
         begins: Arc<[(Box<[u8]>, Next)]>,
         other: Next,
@@ -212,12 +215,17 @@ impl Choice {
                 let first = of.iter().find(|(set, _)| Router::is_in(*set, facts.matched));
                 first.map_or(*other, |(_, next)| *next)
             }
-            Self::Attribute { slot, of, begins, other } => {
-                let found = facts.value(*slot).and_then(|value| {
-                    match of.binary_search_by(|(known, _)| (**known).cmp(value)) {
+            Self::Attribute { slot, is_address, of, begins, other } => {
+                let find =
+                    |value: &[u8]| match of.binary_search_by(|(known, _)| (**known).cmp(value)) {
                         Ok(place) => of.get(place),
                         Err(_) => begins.iter().find(|(begin, _)| value.starts_with(begin)),
+                    };
+                let found = facts.value(*slot).and_then(|value| match is_address {
+                    true => {
+                        find(address::usual(value, &mut [0; TEXT_BYTES])).or_else(|| find(value))
                     }
+                    false => find(value),
                 });
                 found.map_or(*other, |(_, next)| *next)
             }

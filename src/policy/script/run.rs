@@ -319,7 +319,7 @@ impl Buffers {
         let Self { limits, readings, rendered, .. } = self;
         match resolved {
             Ok(resolved) => handle.render(resolved, limits, request, decision, readings, rendered),
-            Err(_) => handle.render_misfit(rendered),
+            Err(_) => handle.render_misfit(request, rendered),
         }
     }
 }

@@ -265,7 +265,9 @@ impl Requests {
                 });
             }
             ItemOutcome::FailedOpen(_) => handle.render_unavailable(WhenUnavailable::Allow, out),
-            ItemOutcome::Failed(Problem::Resolve(_)) => handle.render_misfit(out),
+            ItemOutcome::Failed(Problem::Resolve(_)) => {
+                self.with_lacking(index, |request| handle.render_misfit(request, out));
+            }
             ItemOutcome::Failed(_) => handle.render_unavailable(WhenUnavailable::Deny, out),
             _ => return None,
         }

@@ -16,7 +16,7 @@ use crate::frontends::http::json::{Fields, excerpt};
 use crate::frontends::http::old_names;
 use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
-use crate::policy::maxima::{REASON_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::policy::maxima::{KEY_VALUE_BYTES_MAX, REASON_BYTES_MAX};
 use crate::policy::{
     Account, ChangeResult, HASH, Identity, Mode, OperatorChange, OverrideRecord, format_time,
     parse_duration, parse_time, short_hash, version_text,
@@ -236,9 +236,9 @@ fn identity(port: &AdminPort, fields: &mut Fields) -> Result<HashedIdentity, Htt
     let api = api(port, fields, &attribute)?;
     let value = fields.take_needed_text("value")?;
     let bytes = value.len();
-    if !(1..=VALUE_BYTES_MAX).contains(&bytes) {
+    if !(1..=KEY_VALUE_BYTES_MAX).contains(&bytes) {
         return Err(wrong(format!(
-            "`value` must have 1 to {VALUE_BYTES_MAX} bytes, but has {bytes}"
+            "`value` must have 1 to {KEY_VALUE_BYTES_MAX} bytes, but has {bytes}"
         )));
     }
     let hash = port.service.policy.load().policy.identity_hash(&api, &attribute, value.as_bytes());

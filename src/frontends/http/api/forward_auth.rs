@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use hyper::header::{self, HeaderName, HeaderValue};
+use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use crate::engine::decision::{Decision, Verdict};
 use crate::frontends::http::checks::charge_report;
@@ -12,7 +12,7 @@ use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::{Handle, Policy, Rendered, Request, Rights};
-use crate::service::{Batch, Intent, ItemOutcome, Problem};
+use crate::service::{AdviceTopic, Batch, Intent, ItemOutcome, Problem};
 
 use super::ApiPort;
 
@@ -27,21 +27,37 @@ struct ForwardedRequest<'a> {
     handle: &'a Handle,
     values: Vec<Option<Vec<u8>>>,
     costs: Vec<u64>,
+    /// Why a header cannot be used. Its value is left out.
+    error: Option<HttpError>,
 }
 
 pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResult {
     let mut batch = Batch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
-    let ForwardedRequest { handle, values, costs } = read(port, &request, &loaded.policy)?;
+    let ForwardedRequest { handle, values, costs, error } = read(port, &request, &loaded.policy)?;
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
-    let index = batch.check(handle, &Request { values: &values, costs: &costs }, Intent::Charge);
+    let request = Request { values: &values, costs: &costs };
+    if let Some(error) = error {
+        advise(port, AdviceTopic::Header, &|| error.report.message.escape_debug().to_string());
+        let message = "a header that describes the request is missing, repeated or not valid";
+        return Ok(refuse(
+            port,
+            handle,
+            &request,
+            HttpError::bad_request(&error.report.code, message),
+        ));
+    }
+    let index = batch.check(handle, &request, Intent::Charge);
     batch.decide().await;
     let (decision, problem) = match batch.outcome(index) {
         ItemOutcome::Decided { decision, .. } => (Some(*decision), None),
-        ItemOutcome::Failed(problem @ Problem::Resolve(_)) => {
-            let message =
-                problem.describe(handle, |attribute| port.forwarded.how_to_send(attribute));
-            return Err(HttpError::bad_request(problem.code(), message));
+        ItemOutcome::Failed(problem @ Problem::Resolve(error)) => {
+            if let Some(slot) = error.missing(handle).and_then(|name| handle.slot(name)) {
+                let text = || problem.describe(handle, |name| port.forwarded.how_to_send(name));
+                advise(port, AdviceTopic::Attribute(handle.slots()[slot].number), &text);
+            }
+            let error = HttpError::bad_request(problem.code(), error.describe(handle).to_string());
+            return Ok(refuse(port, handle, &request, error));
         }
         ItemOutcome::Failed(problem) | ItemOutcome::FailedOpen(problem) => (None, Some(problem)),
         _ => (None, None),
@@ -64,15 +80,7 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     }
     *response.status_mut() = status;
     let headers = response.headers_mut();
-    for (name, value) in handle.header_names().zip(rendered.headers()) {
-        // The policy's compiler has checked names and values. But a value may contain a client's
-        // attribute, which may have bytes that no header can carry: that header is left out.
-        if let (Ok(name), Some(Ok(value))) =
-            (name.parse::<HeaderName>(), value.map(HeaderValue::from_str))
-        {
-            headers.append(name, value);
-        }
-    }
+    append_headers(headers, handle, &rendered);
     if let Some(content_type) = rendered.content_type() {
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     }
@@ -87,12 +95,47 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     Ok(response)
 }
 
+fn append_headers(headers: &mut HeaderMap, handle: &Handle, rendered: &Rendered) {
+    for (name, value) in handle.header_names().zip(rendered.headers()) {
+        // The policy's compiler has checked names and values. But a value may contain a client's
+        // attribute, which may have bytes that no header can carry: that header is left out.
+        if let (Ok(name), Some(Ok(value))) =
+            (name.parse::<HeaderName>(), value.map(HeaderValue::from_str))
+        {
+            headers.append(name, value);
+        }
+    }
+}
+
+/// The answer to a request that does not fit the policy. The proxy passes it on to its client, so it
+/// has the policy's headers, and the error must have no advice for the operator.
+fn refuse(
+    port: &ApiPort,
+    handle: &Handle,
+    request: &Request<'_>,
+    error: HttpError,
+) -> HttpResponse {
+    port.decider.count_requests(0, 1);
+    let (mut rendered, mut response) = (Rendered::default(), error.into_response());
+    handle.render_misfit(request, &mut rendered);
+    let mut headers = HeaderMap::new();
+    append_headers(&mut headers, handle, &rendered);
+    response.headers_mut().extend(headers);
+    response
+}
+
+fn advise(port: &ApiPort, topic: AdviceTopic, text: &dyn Fn() -> String) {
+    let now = port.decider.now();
+    port.decider.with(|decider| decider.service.denials.advise(topic, now, text));
+}
+
 /// Takes the report of a request that the upstream server has answered.
 pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     let batch = Batch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
-    let ForwardedRequest { handle, values, costs } = read(port, &request, &loaded.policy)?;
+    let ForwardedRequest { handle, values, costs, error } = read(port, &request, &loaded.policy)?;
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
+    error.map_or(Ok(()), Err)?;
     charge_report(batch, handle, Request { values: &values, costs: &costs }).await
 }
 
@@ -113,9 +156,13 @@ fn read<'p>(
     }
     let handle = find_api(policy, head.uri.path())?;
     request.may(Rights::CHECK, handle)?;
-    let values = port.forwarded.values(handle, &head.headers, *peer)?;
-    let costs = port.forwarded.costs(handle, &head.headers)?;
-    Ok(ForwardedRequest { handle, values, costs })
+    let values = port
+        .forwarded
+        .values(handle, &head.headers, *peer, &|topic, text| advise(port, topic, text));
+    let costs = port.forwarded.costs(handle, &head.headers);
+    let error = values.iter().find_map(|of| of.as_ref().err()).or(costs.as_ref().err()).cloned();
+    let values = values.into_iter().map(Result::unwrap_or_default).collect();
+    Ok(ForwardedRequest { handle, values, costs: costs.unwrap_or_default(), error })
 }
 
 /// The handle of the API that the path names. It may name none if the policy has only one.

@@ -7,12 +7,13 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use hyper::header::{FORWARDED, HeaderMap, HeaderName, HeaderValue};
 
 use crate::engine::quota::UNITS_MAX;
 use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::HttpError;
-use crate::policy::{Handle, SlotUse, is_same_path};
+use crate::policy::{Handle, SlotUse, UNKNOWN_ADDRESS, is_same_path, parse_address};
+use crate::service::AdviceTopic;
 
 use super::networks::Networks;
 
@@ -33,6 +34,9 @@ const URI: [HeaderName; 3] = [
     HeaderName::from_static("x-original-url"),
 ];
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+
+/// Takes advice for the operator. The text is made only if it is logged.
+pub(super) type Advise<'a> = &'a dyn Fn(AdviceTopic, &dyn Fn() -> String);
 
 /// Which proxies are trusted, and in which headers they describe a request.
 #[derive(Clone, Debug, Default)]
@@ -103,7 +107,8 @@ impl Forwarded {
         handle: &Handle,
         headers: &HeaderMap,
         peer: SocketAddr,
-    ) -> Result<Vec<Option<Vec<u8>>>, HttpError> {
+        advise: Advise<'_>,
+    ) -> Vec<Result<Option<Vec<u8>>, HttpError>> {
         handle
             .slots()
             .iter()
@@ -112,7 +117,7 @@ impl Forwarded {
                     self.needed("method", headers, &self.method, &METHOD).map(Some)
                 }
                 (SlotUse::Route, _) => self.needed("uri", headers, &self.uri, &URI).map(Some),
-                (_, "ip") => Ok(Some(self.client(headers, peer)?.to_string().into_bytes())),
+                (_, "ip") => Ok(Some(self.address(headers, peer, advise))),
                 (_, name) => Ok(self.header(name, headers)?.map(|value| value.as_bytes().to_vec())),
             })
             .collect()
@@ -217,27 +222,49 @@ impl Forwarded {
         Ok(costs)
     }
 
+    /// The value of `ip`. If the header is unreadable, the policy says whether that matters.
+    fn address(&self, headers: &HeaderMap, peer: SocketAddr, advise: Advise<'_>) -> Vec<u8> {
+        let name = self.ip.clone().unwrap_or(FORWARDED_FOR);
+        if !headers.contains_key(&name) {
+            advise(AdviceTopic::NoAddress, &|| {
+                format!(
+                    "a request lacks the header `{}`, so all such clients count as the proxy {}: have \
+                 the proxy set it, or name another with --http-headers ip=HEADER",
+                    capitalized(name.as_str()),
+                    peer.ip()
+                )
+            });
+        }
+        let Some(client) = self.client(headers, peer) else {
+            advise(AdviceTopic::BadAddress, &|| {
+                format!(
+                    "the header `{}` has an entry that is not an address: have the proxy {} append \
+                 its client's address",
+                    capitalized(name.as_str()),
+                    peer.ip()
+                )
+            });
+            return UNKNOWN_ADDRESS.to_vec();
+        };
+        client.to_string().into_bytes()
+    }
+
     /// The client's address: the last one in `X-Forwarded-For` that is not a trusted proxy's. Each
     /// proxy appends the address that it got the request from. The client may have invented all
-    /// earlier ones. Without the header, the peer is the client.
-    fn client(&self, headers: &HeaderMap, peer: SocketAddr) -> Result<IpAddr, HttpError> {
+    /// earlier ones. Without the header, the peer is the client. `None` if it is unreadable.
+    fn client(&self, headers: &HeaderMap, peer: SocketAddr) -> Option<IpAddr> {
         let name = self.ip.clone().unwrap_or(FORWARDED_FOR);
-        let lines: Vec<&HeaderValue> = headers.get_all(&name).iter().collect();
+        let read = if name == FORWARDED { address_in_element } else { parse_address };
         let mut client = peer.ip();
-        for line in lines.iter().rev() {
-            for entry in line.as_bytes().rsplit(|byte| *byte == b',') {
-                let entry = String::from_utf8_lossy(entry.trim_ascii());
-                client = address_of(&entry).ok_or_else(|| {
-                    let found = excerpt(&entry);
-                    let message = format!("header `{name}` must have addresses, but has `{found}`");
-                    HttpError::bad_request("BAD_ATTRIBUTE", message)
-                })?;
+        for line in headers.get_all(&name).iter().rev() {
+            for entry in rsplit_unquoted(line.as_bytes(), b',') {
+                client = read(entry)?;
                 if !self.trusted.contains(client) {
-                    return Ok(client);
+                    return Some(client);
                 }
             }
         }
-        Ok(client)
+        Some(client)
     }
 }
 
@@ -277,15 +304,31 @@ fn single<'h>(
     }
 }
 
-/// Reads an address, with or without a port.
-fn address_of(text: &str) -> Option<IpAddr> {
-    if let Ok(address) = text.parse() {
-        return Some(address);
-    }
-    if let Ok(address) = text.parse::<SocketAddr>() {
-        return Some(address.ip());
-    }
-    text.strip_prefix('[')?.strip_suffix(']')?.parse().ok()
+/// The address in the only `for` of an element of `Forwarded` (RFC 7239).
+fn address_in_element(element: &[u8]) -> Option<IpAddr> {
+    let mut nodes = rsplit_unquoted(element, b';').filter_map(|pair| {
+        let (name, node) = pair.trim_ascii().split_at_checked("for=".len())?;
+        name.eq_ignore_ascii_case(b"for=").then_some(node)
+    });
+    let (Some(node), None) = (nodes.next(), nodes.next()) else { return None };
+    let node = core::str::from_utf8(node).ok()?.trim_matches('"');
+    // A proxy may hide the port behind a name that begins with `_`.
+    parse_address(node.split(":_").next()?.as_bytes())
+}
+
+/// The parts between separators outside quotes, the last one first. In this order a quote that a
+/// client leaves open cannot swallow what proxies have appended.
+fn rsplit_unquoted(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
+    let mut rest = Some(text);
+    core::iter::from_fn(move || {
+        let (text, mut is_quoted) = (rest?, false);
+        let at = (0..text.len()).rev().find(|&at| {
+            is_quoted ^= text[at] == b'"' && !(is_quoted && text[..at].ends_with(b"\\"));
+            text[at] == separator && !is_quoted
+        });
+        rest = at.map(|at| &text[..at]);
+        Some(&text[at.map_or(0, |at| at + 1)..])
+    })
 }
 
 #[cfg(test)]
@@ -307,12 +350,12 @@ mod tests {
         })
     }
 
-    fn client(trusted: &[&str], addresses: &[&str]) -> Result<String, String> {
+    fn client(trusted: &[&str], addresses: &[&str]) -> Option<String> {
         let trusted: Vec<String> = trusted.iter().map(|text| (*text).to_owned()).collect();
         let lines: Vec<_> = addresses.iter().map(|text| ("x-forwarded-for", *text)).collect();
         let forwarded = Forwarded::parse(&trusted, &[]).unwrap();
         let found = forwarded.client(&headers(&lines), "10.0.0.1:99".parse().unwrap());
-        found.map(|address| address.to_string()).map_err(|error| error.report.message)
+        found.map(|address| address.to_string())
     }
 
     #[test]
@@ -329,7 +372,7 @@ mod tests {
         is(&["[2001:db8::1]:443"], "2001:db8::1");
         // Entries before the client's address are not read.
         is(&["nonsense, 1.2.3.4"], "1.2.3.4");
-        assert!(client(&trusted, &["1.2.3.4, nonsense"]).unwrap_err().contains("nonsense"));
+        assert_eq!(client(&trusted, &["1.2.3.4, nonsense"]), None);
     }
 
     /// Regression: a proxy that sets only X-Original-Uri passes on what else its client sends. With
@@ -392,7 +435,8 @@ mod tests {
         let forwarded = Forwarded::parse(&["10.0.0.0/8".to_owned()], &[settings.to_owned()]);
         let peer = "10.0.0.1:99".parse().unwrap();
         let handle = policy.handle_of("a", None).unwrap();
-        let found = forwarded.unwrap().values(handle, &headers(pairs), peer);
+        let found = forwarded.unwrap().values(handle, &headers(pairs), peer, &|_, _| {});
+        let found: Result<Vec<_>, _> = found.into_iter().collect();
         let text = |value: Option<Vec<u8>>| String::from_utf8(value.unwrap_or_default()).unwrap();
         let found = found.map(|values| values.into_iter().map(text).collect());
         found.map_err(|error| error.report.message)
@@ -475,7 +519,7 @@ mod tests {
         fn no_header_panics(value in "[ -~]{0,60}") {
             let forwarded = Forwarded::parse(&["1.0.0.0/8".to_owned()], &[]).unwrap();
             let peer = "10.0.0.1:99".parse().unwrap();
-            let _ = forwarded.client(&headers(&[("x-forwarded-for", &value)]), peer).is_ok();
+            let _ = forwarded.client(&headers(&[("x-forwarded-for", &value)]), peer);
         }
     }
 }

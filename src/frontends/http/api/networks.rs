@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use crate::policy::parse_address;
+
 /// Networks. Each is the first bits of its addresses, and how many bits vary after them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Networks(Vec<(u128, u32)>);
@@ -25,7 +27,7 @@ impl Networks {
                 None => (text, None),
                 Some((address, length)) => (address, Some(length)),
             };
-            let address: IpAddr = address.parse().map_err(|_| wrong())?;
+            let address = parse_address(address.as_bytes()).ok_or_else(wrong)?;
             let length_max: u32 = if address.is_ipv4() { 32 } else { 128 };
             let varying = match length {
                 None => 0,
