@@ -116,7 +116,7 @@ fn a_probe_that_only_connects_is_not_reported_but_a_client_without_tls_is() {
 
 #[test]
 fn calls_that_end_with_an_error_are_reported() {
-    let daemon = Starting::new(&PORTS).ready();
+    let daemon = Starting::new(&[&PORTS[..], &["--http-trusted", "127.0.0.1"]].concat()).ready();
     let mut client = grpc::Client::connect(&daemon);
     let old = "/envoy.service.ratelimit.v2.RateLimitService/ShouldRateLimit";
     client.raw(old, framed(b"")).unwrap_err();
