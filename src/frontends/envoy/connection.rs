@@ -132,7 +132,8 @@ async fn run(accepted: AcceptedConnection, decider: Arc<SharedDecider>, lifetime
     builder
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(HEAD_BYTES_MAX)
-        .initial_window_size((MESSAGE_BYTES_MAX + PREFIX_BYTES) as u32)
+        // One byte more, so that a longer message is seen as such and does not stall.
+        .initial_window_size((MESSAGE_BYTES_MAX + PREFIX_BYTES + 1) as u32)
         .initial_connection_window_size(BUFFERED_BYTES_MAX)
         .max_concurrent_reset_streams(STREAMS_MAX as usize)
         .max_pending_accept_reset_streams(STREAMS_MAX as usize);
