@@ -68,6 +68,13 @@ class Server(unittest.TestCase):
         self.client.set_used(CHAT, USER, 1, limit="tokens.day")
         self.assertEqual((self.client.report(CHAT, USER), self.left()), (0, 999))
 
+    def test_a_number_is_the_same_value_as_its_text(self) -> None:
+        self.client.set_used(CHAT, dict.fromkeys(USER, "401"), 7, limit="tokens.day")
+        for number in (401, 401.0):
+            self.assertEqual(self.client.report(CHAT, {**USER, "status": number}), 0)
+            limits = self.client.peek(CHAT, dict.fromkeys(USER, number)).limits
+            self.assertEqual(limits["tokens.day"].remaining, 993)
+
     def test_a_permit_is_held_until_it_is_released(self) -> None:
         jobs = Inline("jobs", 1, 3600, Kind.CONCURRENT)
         permit = self.client.check_inline(jobs).permit

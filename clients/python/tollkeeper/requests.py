@@ -18,7 +18,7 @@ DEADLINE, REQUEST_ID, CHARGED_AT = 0x0004, 0x0008, 0x0100
 HEADER = struct.Struct("<IHHQ")
 VALUE_BYTES_MAX = 1024
 
-Attributes = Mapping[str, str | bytes | None]
+Attributes = Mapping[str, str | bytes | int | float | None]
 Amounts = Mapping[str, int]
 RequestId = tuple[int, int]  # A session, and a sequence in it.
 T = TypeVar("T", covariant=True)
@@ -172,12 +172,19 @@ def _subject(handle: Handle, attributes: Attributes) -> tuple[bytes, bytes]:
     presence, values = 0, b""
     for bit, name in enumerate(handle.attributes):
         if (value := attributes.get(name)) is not None:
-            data = value.encode() if isinstance(value, str) else value
+            data = _value(value)
             # The server would close the connection, which other requests share.
             if len(data) > VALUE_BYTES_MAX:
                 raise ValueError(f"`{name}` may have {VALUE_BYTES_MAX} bytes, but has {len(data)}")
             presence, values = presence | 1 << bit, values + _counted(data)
     return _pack("IIQ", handle.number, presence, handle.layout), values
+
+
+def _value(value: str | bytes | int | float) -> bytes:
+    """A number is its text, so that 401, 401.0 and `HTTPStatus.UNAUTHORIZED` all equal "401"."""
+    if isinstance(value, int | float):
+        value = str(int(value) if isinstance(value, int) or value.is_integer() else value)
+    return value.encode() if isinstance(value, str) else value
 
 
 def _by_meter(handle: Handle, costs: Amounts) -> list[int]:
