@@ -135,8 +135,8 @@ const CRATES: &[(&str, &str)] = &[
     ),
     // Policies, where errors need a position, and the config file.
     ("toml", "src/policy/text/tree.rs src/config/raw.rs"),
-    ("tracing", "src/node src/cluster src/cli/old_names.rs"),
-    ("tracing_subscriber", "src/cli/serve.rs"),
+    ("tracing", "src/node src/cluster src/cli/old_names.rs src/cli/log_format.rs"),
+    ("tracing_subscriber", "src/cli/serve.rs src/cli/log_format.rs"),
     // Commands ask the admin port, and the node calls webhooks.
     ("ureq", "src/cli src/node/webhook.rs"),
 ];

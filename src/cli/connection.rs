@@ -100,7 +100,7 @@ impl CommandError {
             Self::Client(ClientError::Unreachable { addr, source }) => {
                 super::unreachable(addr, source)
             }
-            Self::Client(error) => fail(&error.to_string()),
+            Self::Client(error) => fail(&super::text::printable(&error.to_string())),
         }
     }
 }

@@ -154,7 +154,7 @@ fn head(first: String, tier: Option<&str>, account: Option<&str>) -> String {
     let mut line = first;
     for (what, value) in [("account", account), ("tier", tier)] {
         if let Some(value) = value {
-            line.push_str(&format!(" · {what} {value}"));
+            line.push_str(&format!(" · {what} {}", super::text::printable(value)));
         }
     }
     line

@@ -4,6 +4,8 @@
 
 mod serve;
 
+mod log_format;
+
 mod text;
 
 mod connection;
@@ -19,6 +21,8 @@ mod permit;
 mod reservation;
 
 mod policy;
+
+mod import;
 
 mod http;
 
@@ -136,7 +140,11 @@ pub(crate) fn run() -> ExitCode {
         Ok(old_names) => old_names,
         Err(error) => return fail(&error.to_string()),
     };
-    match Cli::parse_from(arguments).command {
+    let cli = match Cli::try_parse_from(arguments) {
+        Ok(cli) => cli,
+        Err(error) => return refuse_arguments(&error),
+    };
+    match cli.command {
         CliCommand::Serve(serve) => serve.run(old_names),
         CliCommand::Check(check) => check.run(),
         CliCommand::Peek(peek) => peek.run(),
@@ -168,6 +176,16 @@ pub(crate) fn run() -> ExitCode {
         CliCommand::Completions(completions) => completions.run(),
         CliCommand::Man(man) => man.run(),
     }
+}
+
+/// Prints the help, or what is wrong with the arguments. An error may repeat one of them.
+fn refuse_arguments(error: &clap::Error) -> ExitCode {
+    let text = error.render().to_string();
+    if !error.use_stderr() || crate::policy::printable_lines(&text) == text {
+        error.exit();
+    }
+    let _ = print_lines(&mut std::io::stderr().lock(), text.trim_end());
+    ExitCode::from(FAILED)
 }
 
 /// Exit code of every failure other than a denial.

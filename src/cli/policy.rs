@@ -12,13 +12,14 @@ use serde_json::{Value, json};
 use crate::engine::key::Seed;
 use crate::frontends::http::api::header_of;
 use crate::node;
-use crate::policy::import::Overrun;
 use crate::policy::{
     self, AttributeSlot, ChangeSort, CounterFate, Handle, LoadError, LoadErrors, Need, Policy,
-    SlotUse, Source, TestFailure, TestOutcome, TestReport, version_text,
+    SlotUse, Source, TestFailure, TestOutcome, TestReport, printable, printable_lines,
+    printable_toml, version_text,
 };
 
 use super::http::AdminClient;
+use super::import::ImportEnvoy;
 use super::old_names::with_diff_fields;
 use super::text::table;
 use super::{FAILED, fail, succeed};
@@ -113,21 +114,16 @@ enum PolicyAction {
 
 #[derive(Subcommand)]
 enum ImportFrom {
-    /// Convert the YAML file of one domain of envoyproxy/ratelimit
+    /// Convert the rules of envoyproxy/ratelimit
     ///
-    /// Prints the policy on stdout. Prints on stderr, with line numbers, which rules could not be
-    /// converted or will behave differently. Exits 0, or 2 if the file has errors.
+    /// Takes its YAML files, ConfigMaps and the values of Helm charts, and prints one policy with an
+    /// API for each domain. Rules that are left out or change their meaning are listed on stderr
+    /// and at the top of the policy. Exits 0, or 2 if a file has errors, such as an unknown key.
     #[command(after_help = "Examples:
-  tollkeeper policy import envoy ratelimit.yaml > policy.toml")]
-    Envoy {
-        /// YAML file with the rules
-        #[arg(value_name = "FILE")]
-        path: PathBuf,
-        /// Charge costs that do not fit as debt. Use it if Envoy sends costs after the response, as
-        /// for the token limits of Envoy AI Gateway
-        #[arg(long)]
-        debt: bool,
-    },
+  tollkeeper policy import envoy ratelimit.yaml > policy.toml
+  tollkeeper policy import envoy --strict config/ > policy.toml
+  helm template ./chart | tollkeeper policy import envoy - > policy.toml")]
+    Envoy(ImportEnvoy),
 }
 
 #[derive(Args)]
@@ -148,9 +144,7 @@ impl PolicyCommand {
             PolicyAction::Test(sources) => sources.test(),
             PolicyAction::Show { path } => show(path),
             PolicyAction::Diff { old, new, json } => diff(&old, &new, json),
-            PolicyAction::Import { from: ImportFrom::Envoy { path, debt } } => {
-                import_envoy(&path, if debt { Overrun::Debt } else { Overrun::Deny })
-            }
+            PolicyAction::Import { from: ImportFrom::Envoy(files) } => import_envoy(&files),
             PolicyAction::Apply { path, node } => apply(&path, &node),
         }
     }
@@ -288,7 +282,8 @@ fn print_warnings(policy: &Policy) {
     let mut stderr = io::stderr().lock();
     for warning in policy.warnings() {
         let help = warning.help.as_deref().unwrap_or_default();
-        let _ = writeln!(stderr, "warning: {warning}\n  help: {help}");
+        let (warning, help) = (warning.to_string(), printable(help));
+        let _ = writeln!(stderr, "warning: {}\n  help: {help}", printable(&warning));
     }
 }
 
@@ -382,26 +377,16 @@ fn load(path: &Path) -> Result<Policy, PolicyError> {
     compile(&sources)
 }
 
-fn import_envoy(path: &Path, overrun: Overrun) -> ExitCode {
-    let name = path.display();
-    let text = match node::read_text(path) {
+fn import_envoy(files: &ImportEnvoy) -> ExitCode {
+    let text = match files.run() {
         Ok(text) => text,
-        Err(error) => return fail(&format!("cannot read {name}: {error}")),
+        Err(code) => return code,
     };
-    let imported = match policy::import::envoy(&text, overrun) {
-        Ok(imported) => imported,
-        Err(error) => return fail(&format!("{name}:{error}")),
-    };
-    let mut stderr = io::stderr().lock();
-    for note in &imported.notes {
-        let _ = writeln!(stderr, "{name}:{note}");
-    }
-    print(&imported.policy);
+    let _ = write!(io::stdout().lock(), "{}", printable_toml(&text));
     // Finds what the import does not check, such as names that are too long.
-    match compile(&[Source { name: "the imported policy", text: &imported.policy }]) {
+    match compile(&[Source { name: "the imported policy", text: &text }]) {
         Ok(_) => ExitCode::SUCCESS,
         Err(error) => {
-            drop(stderr);
             error.print();
             ExitCode::from(FAILED)
         }
@@ -495,5 +480,5 @@ fn outcome_as_json(outcome: &TestOutcome) -> Value {
 
 fn print(text: &str) {
     // A closed pipe is not an error: its reader has seen enough.
-    let _ = write!(io::stdout().lock(), "{text}");
+    let _ = write!(io::stdout().lock(), "{}", printable_lines(text));
 }

@@ -246,6 +246,8 @@ fn log_to_stderr() {
     use tracing_subscriber::filter::{LevelFilter, Targets};
     use tracing_subscriber::prelude::*;
 
+    use super::log_format::{JsonLines, TextFields};
+
     let text = std::env::var("TOLLKEEPER_LOG").ok();
     let given = text.as_ref().and_then(|text| text.parse::<Targets>().ok());
     let invalid = text.filter(|_| given.is_none());
@@ -253,11 +255,11 @@ fn log_to_stderr() {
         Targets::new().with_default(LevelFilter::INFO).with_target("openraft", LevelFilter::OFF)
     });
     let registry = tracing_subscriber::registry().with(levels);
-    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    let lines = tracing_subscriber::fmt::layer();
     if std::io::stderr().is_terminal() {
-        registry.with(lines).init();
+        registry.with(lines.fmt_fields(TextFields).with_writer(std::io::stderr)).init();
     } else {
-        registry.with(lines.json()).init();
+        registry.with(lines.json().with_writer(|| JsonLines(std::io::stderr()))).init();
     }
     if let Some(text) = invalid {
         warn_of_log_levels(&text);

@@ -5,13 +5,14 @@ use std::fmt::Write;
 
 use crate::frontends::http::report::{CheckReport, LimitReport};
 pub(super) use crate::frontends::http::words::duration;
+pub(super) use crate::policy::printable;
 
 /// An answer in one line: `deny images_post · 0 of 120 left · retry in 1 s · full in 120 s`.
 pub(super) fn answer(report: &CheckReport) -> String {
     let mut line = report.decision.to_owned();
     if let Some(error) = &report.error {
         // Writing to a `String` cannot fail.
-        let _ = write!(line, " · no decision · {}: {}", error.code, error.message);
+        let _ = write!(line, " · no decision · {}: {}", error.code, printable(&error.message));
         return line;
     }
     let Some(binding) = &report.binding else {
@@ -104,23 +105,10 @@ impl Tally {
     }
 }
 
-/// Replaces control characters by escapes such as `\u001b`, as JSON has them. Others have written
-/// much of what commands print, such as the reason of an override. With control characters they
-/// could hide text or command the terminal.
-pub(super) fn printable(text: &str) -> String {
-    text.chars().fold(String::with_capacity(text.len()), |mut line, char| {
-        let _ = match char.is_control() {
-            true => write!(line, "\\u{:04x}", u32::from(char)),
-            false => line.write_char(char),
-        };
-        line
-    })
-}
-
 /// Aligns rows in columns. The columns in `numbers` are aligned to the right.
 pub(super) fn table<const N: usize>(rows: &[[String; N]], numbers: &[usize]) -> String {
     let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(|cell| printable(cell))).collect();
-    let chars = |cell: &String| cell.chars().count();
+    let chars = |cell: &str| cell.chars().count();
     let width = |column: usize| rows.iter().map(|row| chars(&row[column])).max().unwrap_or(0);
     let widths: [usize; N] = core::array::from_fn(width);
     let mut text = String::new();
@@ -159,7 +147,7 @@ mod tests {
         let rows = [["a\nb".to_owned(), "c".to_owned()]];
         assert_eq!(table(&rows, &[]), "a\\u000ab  c\n");
         // JSON stays JSON, and has the same text.
-        let json = serde_json::json!({ "reason": "\u{1b}[2J\u{9b}\u{7f}\"" });
+        let json = serde_json::json!({ "reason": "\u{1b}[2J\u{9b}\u{7f}\u{2028}\u{e0041}\"" });
         assert_eq!(
             serde_json::from_str::<serde_json::Value>(&printable(&json.to_string())).unwrap(),
             json

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::frontends::http::admin::Vitals;
 use crate::metrics::cells::Protocol;
-use crate::policy::{Measure, Policy, diff, format_quota, version_text};
+use crate::policy::{Measure, Policy, diff, format_quota, printable_quoted, version_text};
 use crate::service::{
     Author, Cause, Changed, Denial, DeniedBy, FULL_FOR, LogEvent, Service, UnservedLine,
 };
@@ -189,7 +189,7 @@ fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u6
     for (name, value) in attributes {
         let gap = if text.is_empty() { "" } else { " " };
         // Writing to a `String` cannot fail.
-        let _ = write!(text, "{gap}{name}={value:?}");
+        let _ = write!(text, "{gap}{name}={}", printable_quoted(value));
     }
     let (attributes, policy) = (text, version_text(*version));
     match cause {

@@ -90,6 +90,7 @@ pub(crate) use text::amount::{Measure, format_duration};
 pub use text::amount::{parse_amount, parse_duration};
 pub use text::code::ErrorCode;
 pub use text::error::{LoadError, LoadErrors, did_you_mean};
+pub use text::printable::{printable, printable_lines, printable_quoted, printable_toml};
 pub(crate) use text::quota::format_quota;
 pub use text::words::{Mode, RuleEffect, WhenUnavailable};
 pub use window_change::WindowChange;

@@ -17,14 +17,17 @@ use super::runtime::reply::ReplyHeader;
 use super::runtime::template::{Figure, Placeholder, ShownLimit, Template, TemplatePart};
 use super::text::amount::format_duration;
 use super::text::document::{
-    ApiText, ClassText, LimitText, MatchText, REQUESTS, RuleText, TextsByDenial, TierText,
+    ApiText, ClassText, EnvoyText, LimitText, MatchText, REQUESTS, RuleText, TextsByDenial,
+    TierText,
 };
 use super::text::field::Form;
 use super::text::presets::PolicyForm;
 use super::text::quota::{QuotaContext, QuotaText, format_quota};
 use super::text::tree::Text;
 use super::text::value_tree::{OTHERS, Selector, ValueTree};
-use super::text::words::{BodyType, Mode, Pick, WhenUnavailable};
+use super::text::words::{
+    BodyType, CountedDescriptors, DescriptorKeys, Mode, Pick, WhenUnavailable,
+};
 
 /// The value of a setting that the policy does not have.
 const NONE: &str = "none";
@@ -164,13 +167,25 @@ impl<'a> Page<'a> {
             texts,
             body,
             body_type,
+            envoy,
         } = text;
+        let EnvoyText { span: _, keys, descriptors, replaces } = &**envoy;
+        let replaces = replaces.iter().flat_map(|(name, replaced)| {
+            replaced.iter().map(move |other| format!("{} over {}", name.value, other.value))
+        });
         let settings = vec![
             PageSetting::list("tiers", tiers.iter().map(tier).collect(), NONE),
             PageSetting::new("tier_default", value_or_none(tier_default.as_ref()), NONE),
             PageSetting::new("subject.account", joined(identities, NONE), NONE),
             PageSetting::list("log_attrs", values(log_attributes), NONE),
             PageSetting::new("denied.type", body_type.name(), BodyType::Json.name()),
+            PageSetting::new("envoy.keys", keys.name(), DescriptorKeys::Special.name()),
+            PageSetting::new(
+                "envoy.descriptors",
+                descriptors.name(),
+                CountedDescriptors::All.name(),
+            ),
+            PageSetting::list("envoy.replaces", replaces.collect(), NONE),
         ];
         let mut entries = vec![PageEntry::new(PageSection::Api, "", settings)];
         entries.extend(limits.iter().map(|text| limit(text, handle)));
@@ -432,7 +447,9 @@ impl Templates<'_> {
                 match figure {
                     Figure::Name => format!("{limit}.name"),
                     Figure::Window => format!("{limit}.window"),
-                    Figure::Field(field) => format!("{limit}.{}", field.name()),
+                    Figure::Field(field) | Figure::Integer(field) => {
+                        format!("{limit}.{}", field.name())
+                    }
                     Figure::Item => return format!("\"{limit}\";r=REMAINING;t=SECONDS"),
                 }
             }

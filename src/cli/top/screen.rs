@@ -76,7 +76,7 @@ impl Screen {
         let mut lines = [vec![title], self.trouble(width), self.charts(width)].join(&String::new());
         lines.push(String::new());
         if self.query.subject.is_some() {
-            lines.extend(self.usage.lines().map(printable));
+            lines.extend(self.usage.lines().map(|line| printable(line).into_owned()));
         } else {
             let tabs = Tab::ALL.map(|tab| match tab == self.tab {
                 true => style(tab.title()).cyan().bold().underlined().force_styling(true),

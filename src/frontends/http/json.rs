@@ -74,8 +74,8 @@ pub(super) fn wrong_field(name: &str, found: &Value, allowed: &str) -> HttpError
 /// A client's value, short enough for an error message.
 pub(super) fn excerpt(found: &str) -> String {
     match found.char_indices().nth(EXCERPT_CHARS_MAX) {
-        None => found.to_owned(),
-        Some((end, _)) => format!("{}… ({} bytes)", &found[..end], found.len()),
+        None => crate::policy::printable(found).into_owned(),
+        Some((end, _)) => format!("{}… ({} bytes)", excerpt(&found[..end]), found.len()),
     }
 }
 

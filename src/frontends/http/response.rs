@@ -1,6 +1,8 @@
 //! Answers as HTTP: JSON or text, and one shape for every error,
 //! `{"error": {"code": "...", "message": "..."}}`.
 
+use std::borrow::Cow;
+
 use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::header::{self, HeaderValue};
@@ -9,7 +11,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::engine::group::Undecided;
-use crate::policy::Handle;
+use crate::policy::{Handle, printable, printable_lines};
 use crate::service::{ChangeError, NotSaved, Problem};
 
 use super::report::ErrorReport;
@@ -41,7 +43,12 @@ pub(super) fn respond_json(value: &impl Serialize) -> HttpResponse {
 
 fn json_with_status(status: StatusCode, value: &impl Serialize) -> HttpResponse {
     // Only text, numbers and lists of them are ever written, and those cannot fail.
-    respond(status, "application/json", serde_json::to_vec(value).unwrap_or_default())
+    let mut json = serde_json::to_string(value).unwrap_or_default();
+    // People read it in a terminal, too. The escapes do not change its value.
+    if let Cow::Owned(escaped) = printable(&json) {
+        json = escaped;
+    }
+    respond(status, "application/json", json)
 }
 
 /// Why a request failed: a status, and a code and message for the client.
@@ -86,7 +93,9 @@ impl HttpError {
         Self { allow: Some(allowed), ..error }
     }
 
-    pub(super) fn into_response(self) -> HttpResponse {
+    pub(super) fn into_response(mut self) -> HttpResponse {
+        // The console and other programs show the message as it is.
+        self.report.message = printable_lines(&self.report.message);
         let mut response = json_with_status(self.status, &json!({ "error": self.report }));
         if let Some(Ok(allow)) = self.allow.map(HeaderValue::try_from) {
             response.headers_mut().insert(header::ALLOW, allow);

@@ -293,6 +293,7 @@ fn preset_headers(
                 Piece::Text(text) => return Ok(text),
                 Piece::Policies(form) => return Err(Placeholder::Policies(form)),
                 Piece::Field(field) => Figure::Field(field),
+                Piece::Integer(field) => Figure::Integer(field),
                 Piece::Reset(field) => Figure::Field(text.reset.unwrap_or(field)),
                 Piece::Name => Figure::Name,
                 Piece::Item => Figure::Item,

@@ -5,20 +5,30 @@ mod names;
 
 mod yaml;
 
+mod checked;
+
+mod rule_sets;
+
 mod envoy;
+
+mod files;
 
 use core::fmt;
 
+use super::compiled::Source;
+
 pub use envoy::Overrun;
-pub use names::{api_name, attribute_name, is_old_attribute_name};
+pub use files::EnvoyFiles;
+pub use names::{
+    DESCRIPTOR, PlainNames, api_name, attribute_name, is_old_attribute_name, plain_descriptor,
+};
 
 /// Imports the rules of envoyproxy/ratelimit in one YAML text.
 ///
 /// # Errors
 /// The first line that is wrong.
 pub fn envoy(text: &str, overrun: Overrun) -> Result<Imported, Note> {
-    let Imported { policy, notes } = envoy::import_domain(&yaml::read(text)?, overrun)?;
-    Ok(Imported { policy: format!("schema = 1\n\n{policy}"), notes })
+    EnvoyFiles::new(&[Source { name: "", text }]).import(overrun, None)
 }
 
 /// An imported policy.
@@ -33,7 +43,7 @@ pub struct Imported {
 /// A note about one line of the imported file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
-    /// Line, from 1.
+    /// Line, from 1. With several files, [`EnvoyFiles::describe`] finds the file and its line.
     pub line: usize,
     /// The note, for people.
     pub text: String,

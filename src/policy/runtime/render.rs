@@ -292,6 +292,7 @@ impl PlaceholderValues for ReplyValues<'_> {
                     Figure::Name => write_name(&limit.name, out),
                     Figure::Window => write_name(&limit.window, out),
                     Figure::Field(field) => field.write(reading, now, out),
+                    Figure::Integer(field) => structured::write_units(field, reading, out),
                     Figure::Item => structured::write_item(limit, reading, out),
                 }
             }

@@ -47,6 +47,8 @@ pub(crate) enum Figure {
     /// The window, if it has a name.
     Window,
     Field(Field),
+    /// The quota or what remains, as an integer of a structured field.
+    Integer(Field),
     /// The whole limit as `"name";r=50;t=30`.
     Item,
 }

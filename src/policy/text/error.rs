@@ -8,10 +8,13 @@ use core::fmt;
 use annotate_snippets::{AnnotationKind, Level, Origin, Renderer, Snippet};
 
 use super::code::ErrorCode;
+use super::printable::{printable, printable_lines};
 use crate::policy::maxima::{ERRORS_MAX, NAME_BYTES_MAX};
 
 /// The longest line that is shown. For a longer one only the line number is.
 const LINE_BYTES_MAX: usize = 4096;
+
+const BOM: &str = "\u{feff}";
 
 /// A range of bytes in one source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,18 +84,21 @@ impl LoadErrors {
         let mut out = String::new();
         for error in &self.errors {
             let (name, text) = &self.sources[error.span.source as usize];
-            let title = Level::ERROR.primary_title(error.message.as_str()).id(error.code.name());
+            let title = Level::ERROR.primary_title(printable(&error.message)).id(error.code.name());
             let (line, range) = line_and_range(text, error.span);
             let mut group = if line.len() <= LINE_BYTES_MAX {
-                let caret = AnnotationKind::Primary.span(range);
-                let snippet = Snippet::source(line).line_start(error.line).path(name.as_str());
+                let shown = |end: usize| printable_lines(&line[..end]);
+                let source = shown(line.len());
+                let at = |end: usize| floor_boundary(&source, shown(end).len());
+                let caret = AnnotationKind::Primary.span(at(range.start)..at(range.end));
+                let snippet = Snippet::source(source).line_start(error.line).path(printable(name));
                 title.element(snippet.annotation(caret))
             } else {
-                let origin = Origin::path(name.as_str()).line(error.line);
+                let origin = Origin::path(printable(name)).line(error.line);
                 title.element(origin.char_column(error.column))
             };
             if let Some(help) = &error.help {
-                group = group.element(Level::HELP.message(help.as_str()));
+                group = group.element(Level::HELP.message(printable_lines(help)));
             }
             out.push_str(&renderer.render(&[group]));
             out.push_str("\n\n");
@@ -140,6 +146,8 @@ pub(crate) struct Errors {
     warnings: Vec<Finding>,
     /// All errors, also those that are not kept.
     count: usize,
+    /// Whether there was a call of [`Errors::tolerate`].
+    pub(crate) has_tolerated: bool,
 }
 
 /// An error or a warning with its place, and how to fix it.
@@ -173,6 +181,18 @@ impl Errors {
         if self.warnings.len() < ERRORS_MAX {
             self.warnings.push((span, code, message.into(), Some(help.into())));
         }
+    }
+
+    /// Warns of something that is an error up to version 3 of the language.
+    pub(crate) fn tolerate(
+        &mut self,
+        code: ErrorCode,
+        span: Span,
+        message: impl Into<String>,
+        help: impl Into<String>,
+    ) {
+        self.has_tolerated = true;
+        self.warn(code, span, message, help);
     }
 
     pub(crate) fn push_problem(&mut self, code: ErrorCode, span: Span, problem: TextProblem) {
@@ -223,11 +243,10 @@ impl Errors {
 
 /// Line and column of a byte, both from 1. The column counts characters.
 pub(crate) fn line_and_column(text: &str, at: usize) -> (usize, usize) {
-    let at = floor_boundary(text, at);
-    let before = &text[..at];
-    let line = before.bytes().filter(|byte| *byte == b'\n').count() + 1;
-    let start = before.rfind('\n').map_or(0, |newline| newline + 1);
-    (line, before[start..].chars().count() + 1)
+    let before = &text[..floor_boundary(text, at)];
+    let number = before.bytes().filter(|byte| *byte == b'\n').count() + 1;
+    let (line, range) = line_and_range(text, Span::new(0, at..at));
+    (number, line[..range.start].chars().count() + 1)
 }
 
 fn floor_boundary(text: &str, at: usize) -> usize {
@@ -239,14 +258,17 @@ fn floor_boundary(text: &str, at: usize) -> usize {
 }
 
 /// The line on which a span begins, and the part of the span on that line. Marks under several
-/// lines would hide the place.
+/// lines would hide the place. A BOM and the CR of a CRLF are no part of a line.
 fn line_and_range(text: &str, span: Span) -> (&str, core::ops::Range<usize>) {
     let start = floor_boundary(text, span.start as usize);
     let end = floor_boundary(text, span.end as usize).max(start);
     let line_start = text[..start].rfind('\n').map_or(0, |newline| newline + 1);
     let line_end = text[start..].find('\n').map_or(text.len(), |length| start + length);
-    let range = start - line_start..end.min(line_end) - line_start;
-    (&text[line_start..line_end], range)
+    let line_start = if line_start == 0 && text.starts_with(BOM) { BOM.len() } else { line_start };
+    let line = &text[line_start..line_end];
+    let line = line.strip_suffix('\r').unwrap_or(line);
+    let within = |at: usize| at.saturating_sub(line_start).min(line.len());
+    (line, within(start)..within(end))
 }
 
 /// Asks for the most similar of the candidates, if one is similar enough.

@@ -36,6 +36,8 @@ pub(crate) enum PresetSource {
 pub(crate) enum Piece {
     Text(&'static str),
     Field(Field),
+    /// The quota or what remains, as an integer of a structured field.
+    Integer(Field),
     /// The figure that `reset` names, or else this one.
     Reset(Field),
     /// The name of the limit.
@@ -74,6 +76,8 @@ pub(crate) const NAMES: [&str; 11] = [
 
 const LIMIT: Piece = Piece::Field(Field::Limit);
 const REMAINING: Piece = Piece::Field(Field::Remaining);
+const LIMIT_INTEGER: Piece = Piece::Integer(Field::Limit);
+const REMAINING_INTEGER: Piece = Piece::Integer(Field::Remaining);
 const SECONDS: Field = Field::Reset(Form::Seconds);
 const EPOCH: Field = Field::Reset(Form::Epoch);
 const GO: Field = Field::Reset(Form::Go);
@@ -123,9 +127,9 @@ const PRESETS: [Preset; 11] = [
                 "RateLimit",
                 &[
                     Piece::Text("limit="),
-                    LIMIT,
+                    LIMIT_INTEGER,
                     Piece::Text(", remaining="),
-                    REMAINING,
+                    REMAINING_INTEGER,
                     Piece::Text(", reset="),
                     Piece::Reset(SECONDS),
                 ],
@@ -136,8 +140,8 @@ const PRESETS: [Preset; 11] = [
         name: "ietf-06",
         roles: &[],
         headers: &[
-            header("RateLimit-Limit", &[LIMIT]),
-            header("RateLimit-Remaining", &[REMAINING]),
+            header("RateLimit-Limit", &[LIMIT_INTEGER]),
+            header("RateLimit-Remaining", &[REMAINING_INTEGER]),
             header("RateLimit-Reset", &[Piece::Reset(SECONDS)]),
             header("RateLimit-Policy", &[Piece::Policies(PolicyForm::Plain)]),
         ],
@@ -148,9 +152,9 @@ const PRESETS: [Preset; 11] = [
         headers: &[
             header(
                 "X-RateLimit-Limit",
-                &[LIMIT, Piece::Text(", "), Piece::Policies(PolicyForm::Envoy)],
+                &[LIMIT_INTEGER, Piece::Text(", "), Piece::Policies(PolicyForm::Envoy)],
             ),
-            header("X-RateLimit-Remaining", &[REMAINING]),
+            header("X-RateLimit-Remaining", &[REMAINING_INTEGER]),
             header("X-RateLimit-Reset", &[Piece::Reset(SECONDS)]),
         ],
     },
@@ -226,8 +230,8 @@ const PRESETS: [Preset; 11] = [
             of_window("X-RateLimit-Remaining-Day", "day", &[REMAINING]),
             of_window("X-RateLimit-Limit-Month", "month", &[LIMIT]),
             of_window("X-RateLimit-Remaining-Month", "month", &[REMAINING]),
-            header("RateLimit-Limit", &[LIMIT]),
-            header("RateLimit-Remaining", &[REMAINING]),
+            header("RateLimit-Limit", &[LIMIT_INTEGER]),
+            header("RateLimit-Remaining", &[REMAINING_INTEGER]),
             header("RateLimit-Reset", &[Piece::Reset(SECONDS)]),
         ],
     },

@@ -50,12 +50,14 @@ pub(crate) struct Text {
     /// The place of its first character. `None` if the string has escapes: then a position in the
     /// value is not the same position in the source.
     verbatim_at: Option<u32>,
+    /// The positions in the value of each LF that is a CRLF in the source.
+    crlf_at: Vec<u32>,
 }
 
 impl Text {
     /// A string that is not written like this in the source.
     pub(crate) fn made(value: String, span: Span) -> Self {
-        Self { value, span, verbatim_at: None }
+        Self { value, span, verbatim_at: None, crlf_at: Vec::new() }
     }
 
     /// A part of the string, at the same place.
@@ -65,11 +67,12 @@ impl Text {
 
     /// The place of a part of the string. If the string has escapes, it is the place of the whole.
     pub(crate) fn span_of(&self, part: core::ops::Range<usize>) -> Span {
+        let offset = |at: usize| (at + self.crlf_at.partition_point(|lf| *lf < at as u32)) as u32;
         match self.verbatim_at {
             Some(at) => Span {
                 source: self.span.source,
-                start: at + part.start as u32,
-                end: at + part.end as u32,
+                start: at + offset(part.start),
+                end: at + offset(part.end),
             },
             None => self.span,
         }
@@ -301,13 +304,24 @@ impl Reader<'_> {
             _ => 0,
         };
         let at = opening + newline;
-        let verbatim = raw.get(at..raw.len().saturating_sub(opening)) == Some(value);
+        let inner = raw.get(at..raw.len().saturating_sub(opening)).unwrap_or_default();
+        let verbatim = inner == value;
+        let ends = inner.match_indices("\r\n").enumerate();
+        let crlf_at: Vec<u32> = ends.map(|(earlier, (at, _))| (at - earlier) as u32).collect();
         Text {
-            value: value.to_owned(),
+            value: if crlf_at.is_empty() { None } else { with_lf(raw) }
+                .unwrap_or_else(|| value.to_owned()),
+            crlf_at,
             span: Span::new(self.source, range.clone()),
             verbatim_at: verbatim.then_some((range.start + at) as u32),
         }
     }
+}
+
+/// The value of a string as if its file had LF at the end of each line. An escaped `\r` stays.
+fn with_lf(raw: &str) -> Option<String> {
+    let raw = raw.replace("\r\n", "\n");
+    DeValue::parse(&raw).ok()?.get_ref().as_str().map(str::to_owned)
 }
 
 #[cfg(test)]
@@ -331,6 +345,15 @@ mod tests {
         let escaped = "k = \"\\u0061bc\"";
         let span = text_of(escaped).span_of(1..2);
         assert_eq!(&escaped[span.start as usize..span.end as usize], "\"\\u0061bc\"");
+    }
+
+    #[test]
+    fn crlf_in_a_string_is_lf_unless_it_is_escaped() {
+        let toml = "\u{feff}k = '''\r\na\r\n\r\nb\r\n'''\r\n";
+        let (text, span) = (text_of(toml), text_of(toml).span_of(3..4));
+        assert_eq!(text.value, "a\n\nb\n");
+        assert_eq!(&toml[span.start as usize..span.end as usize], "b");
+        assert_eq!(text_of("k = \"\"\"a\\r\r\nb\\\r\n c\\r\\n\"\"\"").value, "a\r\nbc\r\n");
     }
 
     #[test]

@@ -6,7 +6,7 @@ use crate::engine::group;
 use crate::engine::kinds::CounterStorage;
 use crate::engine::table::{Pinned, Stamp};
 use crate::engine::time::Now;
-use crate::policy::{SlotUse, short_hash};
+use crate::policy::{SlotUse, printable_quoted, short_hash};
 use crate::service::{Author, LoadedPolicy};
 
 use super::{Operation, Requests, with_values};
@@ -90,7 +90,7 @@ impl Requests {
                 let Some(value) = value else { continue };
                 if handle.logged().any(|logged| logged == index) {
                     let shown = String::from_utf8_lossy(&value[..value.len().min(VALUE_BYTES_MAX)]);
-                    text += &format!(" {}={shown:?}", slot.name);
+                    text += &format!(" {}={}", slot.name, printable_quoted(&shown));
                 } else if slot.slot_use != SlotUse::Route {
                     let hash = loaded.policy.identity_hash(handle.api(), &slot.name, value);
                     text += &format!(" {} {}", slot.name, short_hash(&hash));

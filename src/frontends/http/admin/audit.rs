@@ -1,7 +1,8 @@
 //! Says in words what an operator changes, for the log. Secrets are left out.
 
 use crate::policy::{
-    Account, Identity, OperatorChange, OverrideRecord, Policy, Principal, short_hash,
+    Account, Identity, OperatorChange, OverrideRecord, Policy, Principal, printable_quoted,
+    short_hash,
 };
 use crate::service::Service;
 
@@ -29,7 +30,7 @@ pub(super) fn describe(service: &Service, change: &OperatorChange) -> [String; 3
             (override_of(api, limit, key.as_deref()), override_text(record))
         }
         OperatorChange::RemoveOverride { api, limit, key, who } => {
-            (override_of(api, limit, key.as_deref()), format!("none, by {who:?}"))
+            (override_of(api, limit, key.as_deref()), format!("none, by {}", printable_quoted(who)))
         }
         OperatorChange::PutIdentity(Identity { api, attribute, value, account }) => {
             (identity(api, attribute, value), account_text(account))
@@ -71,7 +72,8 @@ fn override_text(record: &OverrideRecord) -> String {
     let OverrideRecord { quota, mode, who, reason, .. } = record;
     let mode = mode.map_or("unchanged", |mode| mode.name());
     let quota = quota.as_deref().unwrap_or("unchanged");
-    format!("mode {mode}, quota {quota}, by {who:?}, reason {reason:?}")
+    let (who, reason) = (printable_quoted(who), printable_quoted(reason));
+    format!("mode {mode}, quota {quota}, by {who}, reason {reason}")
 }
 
 fn account_text(account: &Account) -> String {

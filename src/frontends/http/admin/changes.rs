@@ -179,7 +179,7 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
         &port.service,
         what,
         before.collect(),
-        format!("asked to reset, reason {reason:?}"),
+        format!("asked to reset, reason {}", crate::policy::printable_quoted(reason)),
     );
     checks::amend(batch, api, &[item]).await
 }

@@ -47,7 +47,7 @@ fn an_envoy_rule_becomes_a_limit_for_exactly_its_descriptors() {
 
 #[test]
 fn the_importer_notes_what_a_policy_cannot_say() {
-    let text = "domain: a.b\nunknown: 1\ndescriptors:\n\
+    let text = "domain: a.b\nunit: day\ndescriptors:\n\
                 - key: k\n  detailed_metric: true\n  rate_limit:\n    unit: second\n\
                 \x20   requests_per_unit: 1\n    replaces:\n    - name: x\n    - name: y\n\
                 - key: limit\n  rate_limit: { unit: hour, requests_per_unit: 1 }\n\
@@ -55,16 +55,16 @@ fn the_importer_notes_what_a_policy_cannot_say() {
                 - key: ip\n  value: 10.0.0.5/8\n  rate_limit: { unlimited: true }\n";
     let found = notes(text);
     for expected in [
-        "2: `unknown` is left out: policies have nothing like it\n",
-        "4: `detailed_metric` is left out: metrics are by limit",
+        "2: `unit` is left out: envoyproxy/ratelimit ignores it at the top",
+        "5: `detailed_metric` is left out: metrics are by limit",
         "`replaces` is left out: no rule is called `x`\n",
-        "`replaces` is left out: if a call of Envoy has a descriptor for both limits, `y` counts too",
-        "13: left out: the key `limit`",
-        "14: `10.0.0.0/8` is a network here",
-        "17: left out: `10.0.0.5/8` is not an IP address or network",
     ] {
         assert!(found.contains(expected), "{expected}\n{found}");
     }
+    assert!(
+        !found.contains("`y`") && !found.contains("`limit`") && !found.contains("10.0"),
+        "{found}"
+    );
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn a_domain_that_no_api_can_be_called_gets_another_name() {
 fn import_errors_say_what_is_allowed() {
     for (text, expected) in [
         ("descriptors: []\n", "1: `domain` is missing"),
-        ("- a\n", "1: the file is not a table"),
+        ("- a\n", "1: found no rule set"),
         ("domain: a\ndescriptors: 1\n", "2: `descriptors` is not a list"),
         ("domain: a\ndescriptors:\n- value: x\n", "3: a descriptor without `key`"),
         ("domain: a\ndescriptors:\n- key: x\n- key: x\n", "4: key `x` comes twice with one value"),

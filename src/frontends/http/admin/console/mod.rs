@@ -27,7 +27,7 @@ use serde::Deserialize;
 use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult, respond};
 use crate::frontends::http::router::HttpRequest;
-use crate::policy::Rights;
+use crate::policy::{Rights, printable, printable_lines};
 use crate::service::activity::Lookback;
 
 use super::AdminPort;
@@ -150,8 +150,22 @@ pub(super) async fn script(_: &AdminPort, _: HttpRequest) -> HttpResult {
     Ok(respond(StatusCode::OK, "text/javascript; charset=utf-8", include_str!("console.js")))
 }
 
+/// Shows as escapes what could hide or reorder text on a page. Only `pre` keeps its lines. The JSON
+/// that forms carry keeps its value, so they name the same subject.
+fn printable_html(html: &str) -> String {
+    // Each `<` begins a tag, because those in texts are `&lt;`.
+    let mut parts = html.split("<pre");
+    let mut out = printable(parts.next().unwrap_or_default()).into_owned();
+    for part in parts {
+        let (lines, rest) = part.split_at(part.find("</pre>").unwrap_or(0));
+        out.extend(["<pre", &printable_lines(lines), &printable(rest)]);
+    }
+    out
+}
+
 fn respond_html(markup: Markup) -> HttpResponse {
-    let mut response = respond(StatusCode::OK, "text/html; charset=utf-8", markup.into_string());
+    let mut response =
+        respond(StatusCode::OK, "text/html; charset=utf-8", printable_html(&markup.0));
     response
         .headers_mut()
         .insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_POLICY));

@@ -46,7 +46,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Markup {
             @for (name, text) in sources {
                 section .card.stack {
                     h3 title=(name) { "In force: " (name.rsplit('/').next().unwrap_or_default()) }
-                    pre tabindex="0" { (text) }
+                    pre tabindex="0" { (text.trim_start_matches('\u{feff}')) }
                 }
             }
             form #compare .card.stack data-post="v1/console/diff" {

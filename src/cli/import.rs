@@ -1,0 +1,116 @@
+//! `tollkeeper policy import envoy`: reads files of rules, and prints their policy and its notes.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+
+use crate::policy::Source;
+use crate::policy::import::{EnvoyFiles, Overrun};
+
+use super::text::count;
+use super::{fail, print_lines};
+
+/// The most bytes of all files together. A rendered chart has much more than its rules.
+const INPUT_BYTES_MAX: u64 = 8 << 20;
+
+#[derive(Args)]
+pub(super) struct ImportEnvoy {
+    /// YAML files, directories with such files, or `-` for standard input
+    #[arg(value_name = "FILE", required = true)]
+    paths: Vec<PathBuf>,
+    /// Charge costs that do not fit as debt. Use it if Envoy sends costs after the response, as
+    /// for the token limits of Envoy AI Gateway
+    #[arg(long)]
+    debt: bool,
+    /// The domain of rules that name none, as in the values of some charts
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    domain: Option<String>,
+    /// Print no policy and exit 2 if a rule is left out or changes its meaning
+    #[arg(long)]
+    strict: bool,
+}
+
+impl ImportEnvoy {
+    /// Prints the notes, and returns the policy.
+    pub(super) fn run(&self) -> Result<String, ExitCode> {
+        let texts = self.read()?;
+        let sources: Vec<_> = texts.iter().map(|(name, text)| Source { name, text }).collect();
+        let files = EnvoyFiles::new(&sources);
+        let overrun = if self.debt { Overrun::Debt } else { Overrun::Deny };
+        let imported = files
+            .import(overrun, self.domain.as_deref())
+            .map_err(|error| fail(&files.describe(&error)))?;
+        // The warnings come last, where they stay on the screen.
+        let (warnings, remarks): (Vec<_>, Vec<_>) =
+            imported.notes.iter().partition(|note| note.changes_rule);
+        for (sort, notes) in [("note", &remarks), ("warning", &warnings)] {
+            notes.iter().for_each(|note| tell(&format!("{sort}: {}", files.describe(note))));
+        }
+        if !warnings.is_empty() {
+            let warnings = count(warnings.len() as u64, "warning");
+            let summary = format!("{warnings}: rules are left out, or do not mean what they say");
+            if self.strict {
+                return Err(fail(&format!("{summary}; `--strict` prints no policy")));
+            }
+            tell(&summary);
+        }
+        Ok(imported.policy)
+    }
+
+    /// The name and the text of each file.
+    fn read(&self) -> Result<Vec<(String, String)>, ExitCode> {
+        let unreadable = |path: &Path, error: io::Error| {
+            fail(&format!("cannot read {}: {error}", path.display()))
+        };
+        let (mut texts, mut left) = (Vec::new(), INPUT_BYTES_MAX);
+        for path in &self.paths {
+            for path in files_of(path).map_err(|error| unreadable(path, error))? {
+                let text = read_text(&path, &mut left).map_err(|error| unreadable(&path, error))?;
+                texts.push((path.display().to_string(), text));
+            }
+        }
+        Ok(texts)
+    }
+}
+
+fn tell(line: &str) {
+    let _ = print_lines(&mut io::stderr().lock(), line);
+}
+
+/// The YAML files of a directory, or the path itself.
+fn files_of(path: &Path) -> io::Result<Vec<PathBuf>> {
+    if !path.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let paths = std::fs::read_dir(path)?.map(|entry| Ok(entry?.path()));
+    let mut paths = paths.collect::<io::Result<Vec<_>>>()?;
+    paths.retain(|path| path.extension().is_some_and(|end| end == "yaml" || end == "yml"));
+    paths.sort_unstable();
+    match paths.is_empty() {
+        true => Err(io::Error::other("the directory has no *.yaml or *.yml files")),
+        false => Ok(paths),
+    }
+}
+
+/// Reads a file and takes its bytes from those that are `left`. It may be UTF-16 with a BOM, as
+/// PowerShell saves the output of `kubectl`.
+fn read_text(path: &Path, left: &mut u64) -> io::Result<String> {
+    let input: Box<dyn Read> =
+        if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
+    let mut bytes = Vec::new();
+    input.take(*left + 1).read_to_end(&mut bytes)?;
+    *left = left.checked_sub(bytes.len() as u64).ok_or_else(|| {
+        io::Error::other(format!("the files may have at most {INPUT_BYTES_MAX} bytes together"))
+    })?;
+    let unit: fn([u8; 2]) -> u16 = match bytes[..] {
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return String::from_utf8(bytes).map_err(io::Error::other),
+    };
+    let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
+    String::from_utf16(&units).map_err(io::Error::other)
+}

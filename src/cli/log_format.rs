@@ -1,0 +1,55 @@
+//! Writes the server's log so that the text of clients cannot command a terminal or forge a line.
+
+use std::fmt::{self, Debug};
+use std::io::{self, Write};
+
+use tracing::field::{Field, Visit};
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{FormatFields, Writer};
+
+use crate::policy::{printable, printable_lines, printable_quoted};
+
+/// Writes events that are JSON. Each call of `write` brings one whole event.
+pub(super) struct JsonLines<W>(pub(super) W);
+
+impl<W: Write> Write for JsonLines<W> {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        self.0.write_all(printable_lines(&String::from_utf8_lossy(event)).as_bytes())?;
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+/// Writes the message and the fields of an event as text.
+pub(super) struct TextFields;
+
+impl<'w> FormatFields<'w> for TextFields {
+    fn format_fields<R: RecordFields>(&self, mut out: Writer<'w>, fields: R) -> fmt::Result {
+        let mut words = Words(Vec::new());
+        fields.record(&mut words);
+        out.write_str(&words.0.join(" "))
+    }
+}
+
+struct Words(Vec<String>);
+
+impl Visit for Words {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        match field.name() {
+            "message" => self.record_debug(field, &format_args!("{value}")),
+            name => self.0.push(format!("{name}={}", printable_quoted(value))),
+        }
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        let text = format!("{value:?}");
+        self.0.push(match field.name() {
+            // The errors of a policy take several lines. Indented, none looks like an event.
+            "message" => printable_lines(&text).replace('\n', "\n    "),
+            name => format!("{name}={}", printable(&text)),
+        });
+    }
+}

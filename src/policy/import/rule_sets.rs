@@ -1,0 +1,201 @@
+//! Finds the rule sets of envoyproxy/ratelimit in YAML files.
+//!
+//! A rule set is a table with `domain` and `descriptors`. It is a whole document, a text inside of
+//! one (a key of a ConfigMap, or a chart's `config: |`), or a table among the values of a chart.
+//! Charts agree on no path, so the search goes by shape.
+
+use super::Note;
+use super::checked::{Origin, check, resembles};
+use super::yaml::{YamlEntry, YamlNode, YamlReader, YamlStyle, YamlValue};
+
+/// How deep YAML may be nested in texts of other YAML.
+const TEXTS_DEPTH_MAX: usize = 3;
+
+/// Keys by which a document is the values of a chart, even with `descriptors` at its top.
+const OF_CHARTS: [&str; 6] =
+    ["image", "replicaCount", "nameOverride", "fullnameOverride", "serviceAccount", "resources"];
+
+const RATES: [&str; 2] = ["requests_per_unit", "requestsPerUnit"];
+
+/// The checked rules of one domain.
+pub(super) struct RuleSet {
+    pub(super) line: usize,
+    /// `None` if the file does not name it.
+    pub(super) domain: Option<String>,
+    pub(super) descriptors: Vec<YamlNode>,
+}
+
+/// What the files of one import have.
+#[derive(Default)]
+pub(super) struct Search {
+    pub(super) sets: Vec<RuleSet>,
+    pub(super) notes: Vec<Note>,
+    reader: YamlReader,
+    texts_depth: usize,
+}
+
+impl Search {
+    /// Searches a file. Its lines are counted on from `lines_before`.
+    pub(super) fn file(&mut self, text: &str, lines_before: usize) -> Result<(), Note> {
+        let documents = self.reader.read(text, &|line| lines_before + line)?;
+        for document in &documents {
+            let (sets, notes) = (self.sets.len(), self.notes.len());
+            let is_object =
+                document.find("kind").is_some() && document.find("apiVersion").is_some();
+            let is_values = OF_CHARTS.iter().any(|key| document.find(key).is_some());
+            if is_object || is_values {
+                self.values(document, None)?;
+            } else if document.find("descriptors").is_some() && !has_lists_by_domain(document) {
+                self.add(document, Origin::File, None)?;
+            } else {
+                self.within(document, None)?;
+                // Nothing else was found, so the document itself is meant, perhaps with a typo.
+                let names = |key| document.entries().iter().any(|it| resembles(it.name, key));
+                if self.sets.len() == sets && (names("domain") || names("descriptors")) {
+                    self.notes.truncate(notes);
+                    self.add(document, Origin::File, None)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Searches a value of a chart or of a Kubernetes object. `domain` is its key, if that names a
+    /// domain.
+    fn values(&mut self, node: &YamlNode, domain: Option<&str>) -> Result<(), Note> {
+        if is_rule_set(node) {
+            let name = node.find("name").and_then(YamlNode::text);
+            self.add(node, Origin::Values, domain.or(name))?;
+            let mut others = node.entries();
+            others.retain(|entry| entry.name != "descriptors");
+            return others.into_iter().try_for_each(|entry| self.entry(entry));
+        }
+        self.within(node, domain)
+    }
+
+    fn within(&mut self, node: &YamlNode, domain: Option<&str>) -> Result<(), Note> {
+        match (&node.value, domain) {
+            (YamlValue::Text(text), _) => self.text(node, text),
+            (YamlValue::List(_), Some(_)) if has_descriptors(node) => {
+                let key = YamlNode::new(node.line, YamlValue::Text("descriptors".to_owned()));
+                let root = YamlNode::new(node.line, YamlValue::Table(vec![(key, node.clone())]));
+                self.add(&root, Origin::Values, domain)
+            }
+            (YamlValue::List(items), _) => items.iter().try_for_each(|it| self.values(it, None)),
+            (YamlValue::Table(_), _) => {
+                // `kubectl apply` keeps a copy of an object in its annotations.
+                let is_object = node.find("kind").is_some();
+                let mut entries = node.entries();
+                entries.retain(|entry| !(is_object && entry.name == "metadata"));
+                entries.into_iter().try_for_each(|entry| self.entry(entry))
+            }
+        }
+    }
+
+    fn entry(&mut self, entry: YamlEntry<'_>) -> Result<(), Note> {
+        match entry.name {
+            "domains" | "descriptors" if entry.node.is_table() => {
+                let mut domains = entry.node.entries().into_iter();
+                domains.try_for_each(|domain| self.values(domain.node, Some(domain.name)))
+            }
+            name if RATES.contains(&name) && !entry.node.is_table() => {
+                let text = "left out: this rate is not in the `descriptors` of a domain";
+                self.notes.push(Note::warning(entry.line, text));
+                Ok(())
+            }
+            _ => self.values(entry.node, None),
+        }
+    }
+
+    /// Searches a text that may be a file of its own.
+    fn text(&mut self, node: &YamlNode, text: &str) -> Result<(), Note> {
+        let has_rates = RATES.iter().any(|rate| text.contains(rate));
+        if !has_rates && !text.contains("descriptors") {
+            return Ok(());
+        }
+        if self.texts_depth == TEXTS_DEPTH_MAX {
+            let text = format!("YAML is nested in more than {TEXTS_DEPTH_MAX} texts");
+            return Err(Note::warning(node.line, text));
+        }
+        let line_of = |line: usize| match node.style {
+            YamlStyle::Literal => node.line + line - 1,
+            YamlStyle::Plain | YamlStyle::Quoted => node.line,
+        };
+        let begins = |key| text.lines().any(|line| line.starts_with(key));
+        let documents = match self.reader.read(text, &line_of) {
+            Ok(documents) => documents,
+            Err(error) if begins("domain:") || self.reader.is_spent() => return Err(error),
+            Err(_) => Vec::new(),
+        };
+        let (sets, notes) = (self.sets.len(), self.notes.len());
+        self.texts_depth += 1;
+        for (index, document) in documents.iter().enumerate() {
+            if is_rule_set(document) || (has_rates && document.find("domain").is_some()) {
+                if index > 0 {
+                    let text = "this document is imported, but envoyproxy/ratelimit reads only \
+                                the first one of a file";
+                    self.notes.push(Note::warning(document.line, text));
+                }
+                self.add(document, Origin::File, None)?;
+            } else if document.text().is_none() {
+                self.within(document, None)?;
+            }
+        }
+        self.texts_depth -= 1;
+        if text.contains("requests_per_unit:")
+            && (sets, notes) == (self.sets.len(), self.notes.len())
+        {
+            let text = "left out: this text has rates, but is not the YAML of a rule set";
+            self.notes.push(Note::warning(node.line, text));
+        }
+        Ok(())
+    }
+
+    /// Checks a rule set and keeps it. Without `domain`, it is for the domain `name`.
+    fn add(&mut self, node: &YamlNode, origin: Origin, name: Option<&str>) -> Result<(), Note> {
+        let root = check(node, origin, &mut self.notes)?;
+        let domain = match (root.find("domain"), name) {
+            (Some(domain), _) => {
+                let wrong = || Note::warning(domain.line, "`domain` is not a string");
+                Some(domain.text().ok_or_else(wrong)?)
+            }
+            (None, Some(name)) => {
+                let text = format!("`{name}` is taken as the domain; check that Envoy sends it");
+                self.notes.push(Note::remark(node.line, text));
+                Some(name)
+            }
+            (None, None) => None,
+        };
+        let descriptors = match root.find("descriptors") {
+            None => Vec::new(),
+            Some(YamlNode { value: YamlValue::List(items), .. }) => items.clone(),
+            Some(other) => return Err(Note::warning(other.line, "`descriptors` is not a list")),
+        };
+        self.sets.push(RuleSet { line: node.line, domain: domain.map(str::to_owned), descriptors });
+        Ok(())
+    }
+}
+
+/// Whether a table inside of a document is meant as a rule set.
+fn is_rule_set(node: &YamlNode) -> bool {
+    let has_domain = node.find("domain").is_some_and(|domain| domain.text().is_some());
+    node.entries().iter().any(|entry| match entry.name {
+        "descriptors" if entry.node.is_null() || entry.node.value == YamlValue::List(vec![]) => {
+            has_domain
+        }
+        "descriptors" => has_descriptors(entry.node),
+        name => has_domain && has_descriptors(entry.node) && resembles(name, "descriptors"),
+    })
+}
+
+/// Whether this is a list of descriptors. Those in the config of Envoy itself have `entries`.
+fn has_descriptors(list: &YamlNode) -> bool {
+    let keys = ["key", "rate_limit", "rateLimit"];
+    let is_one = |item: &YamlNode| keys.iter().any(|key| item.find(key).is_some());
+    list.items().iter().any(|item| is_one(item) && item.find("entries").is_none())
+}
+
+/// Whether `descriptors` is a table with a list for each domain, as some charts have it.
+fn has_lists_by_domain(node: &YamlNode) -> bool {
+    node.find("domain").is_none() && node.find("descriptors").is_some_and(YamlNode::is_table)
+}
