@@ -24,7 +24,7 @@ pub(super) const FORMAT: u8 = 1;
 /// new kind of entry or of change gets a new number, unless this one was never released. The leader
 /// writes each entry with the lowest number that describes it, so that old nodes can read the log
 /// for as long as nobody uses anything new.
-pub(super) const RULES_MAX: u8 = 4;
+pub(super) const RULES_MAX: u8 = 5;
 
 const HEADER_BYTES: usize = 32;
 const GROUP_HEADER_BYTES: usize = 40;

@@ -315,17 +315,33 @@ async fn propose(node: &Node, change: Bytes) -> Result<Result<ChangeResult, Stri
 }
 
 /// Writes the first policy to the log, if this node leads and the log has none.
+///
+/// A policy in a newer language waits until all members are connected and know that language.
 async fn propose_first_policy(node: Arc<Node>, host: Arc<ServiceHost>, policy: PolicySources) {
+    let (seed, sources) = (Seed::new(host.identity().seed), policy.clone());
+    let (mut sources, mut announcement, mut told) = (Some(sources), None, None);
     while !host.has_policy() {
-        if node.raft.is_leader()
-            && node.proposals.applied().now.time.as_nanos() > 0
-            && let Ok(Err(why)) = put_in_force(&node, &host, policy.clone()).await
-        {
-            tracing::error!(
-                why,
-                "the first policy is not valid; apply another with `tollkeeper policy apply`"
-            );
-            return;
+        if node.raft.is_leader() && node.proposals.applied().now.time.as_nanos() > 0 {
+            if let Some(sources) = sources.take() {
+                let compile = move || sources.compile(&seed).map_or(1, |it| it.language());
+                let language = tokio::task::spawn_blocking(compile).await.unwrap_or(1);
+                announcement = for_language(language, &Bytes::new()).into_iter().next();
+            }
+            let known = || announcement.as_ref().map_or(Ok(()), |it| node.is_known_to_all(it));
+            if let Err(why) = known() {
+                if told.as_ref() != Some(&why) {
+                    tracing::warn!(why, "the first policy waits for another node");
+                }
+                told = Some(why);
+            } else if let Ok(Err(why)) = put_in_force(&node, &host, policy.clone()).await
+                && known().is_ok()
+            {
+                tracing::error!(
+                    why,
+                    "the first policy is not valid; apply another with `tollkeeper policy apply`"
+                );
+                return;
+            }
         }
         tokio::time::sleep(PROPOSE_EVERY).await;
     }

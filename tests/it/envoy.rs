@@ -128,27 +128,14 @@ fn an_invalid_call_gets_a_status_and_a_message() {
         descriptors,
         hits_addend: 0,
     };
-    let limit = Descriptor { limit: Some(Number { value: 1 }), ..image("t") };
-    let hits = Descriptor { hits_addend: Some(Number { value: u64::MAX }), ..image("t") };
     for (wrong, words) in [
         (call("", vec![image("t")]), "`domain` is ``, but must be one of media"),
         (call("x", vec![image("t")]), "`domain` is `x`, but must be one of media"),
-        (call("media", vec![]), "a call must have 1 to 32 descriptors, but has 0"),
-        (call("media", vec![image("t"); 33]), "must have 1 to 32 descriptors, but has 33"),
+        (call("media", vec![]), "a call must have 1 to 1024 descriptors, but has 0"),
         (
-            call("media", vec![image("t"), Descriptor::default()]),
-            "descriptors[1]: must have 1 to 64 entries, but has 0",
+            call("media", vec![Descriptor::default()]),
+            "descriptors[0]: must have 1 to 64 entries, but has 0",
         ),
-        (
-            call("media", vec![descriptor(&[("a", ""); 65])]),
-            "must have 1 to 64 entries, but has 65",
-        ),
-        (
-            call("media", vec![descriptor(&[("", "x")])]),
-            "a key must have 1 to 256 bytes, but has 0",
-        ),
-        (call("media", vec![limit]), "`limit.unit` must be one of SECOND to YEAR, but is 0"),
-        (call("media", vec![hits]), "but is 18446744073709551615"),
         (
             call("media", vec![descriptor(&[("limit", "x")])]),
             "entry `limit` is `x`, but must be one of",
@@ -156,14 +143,6 @@ fn an_invalid_call_gets_a_status_and_a_message() {
         (
             call("media", vec![descriptor(&[("permit", "x")])]),
             "entry `permit` must be 32 hexadecimal digits, but is `x`",
-        ),
-        (
-            call("media", vec![descriptor(&[("@cost.bytes", "1")])]),
-            "the meter is `bytes`, but must be one of",
-        ),
-        (
-            call("media", vec![descriptor(&[("@cost", "-1")])]),
-            "the cost of `requests` must be a whole number",
         ),
     ] {
         let refused = client.call(&wrong).unwrap_err();
@@ -185,7 +164,13 @@ fn an_invalid_call_gets_a_status_and_a_message() {
     let mut odd = image("");
     odd.entries[2].value = vec![0xFF, 0xFE];
     assert_eq!(client.ask("media", &[odd]).remaining(), [119]);
-    assert!(daemon.metric("tollkeeper_request_errors_total{protocol=\"envoy\"}") >= 18);
+    // An odd descriptor beside another is left out, and counts as an error.
+    let errors = || daemon.metric("tollkeeper_request_errors_total{protocol=\"envoy\"}");
+    let before = errors();
+    assert!(before >= 11, "{before}");
+    let answer = client.ask("media", &[image("t"), descriptor(&[("limit", "x")])]);
+    assert_eq!((answer.code, answer.remaining(), errors()), (OK, vec![119, 0], before + 1));
+    assert!(answer.metadata("error").unwrap().starts_with("descriptors[1]: entry `limit`"));
     daemon.assert_serves();
 }
 

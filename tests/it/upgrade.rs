@@ -1,7 +1,8 @@
 //! Two builds in one cluster. `TOLLKEEPER_TEST_OLD` is the path of the older one.
 
 use crate::fleet::Fleet;
-use crate::support::{BINARY, skipped};
+use crate::grpc::{Client, OK, OVER_LIMIT, descriptor};
+use crate::support::{BINARY, command, run, skipped};
 use crate::traffic::{POLICY, Traffic};
 
 /// Under load, two nodes are upgraded and go back, and then all three do. Both builds lead, and read
@@ -30,6 +31,67 @@ fn a_cluster_is_upgraded_node_by_node_and_back() {
         }
     }
     traffic.finish(&fleet);
+}
+
+/// The old build must be one that does not know version 4 of the policy language. Whoever leads, the
+/// cluster takes other policies meanwhile.
+#[test]
+fn an_imported_policy_is_refused_until_the_last_node_is_upgraded() {
+    let Ok(old) = std::env::var("TOLLKEEPER_TEST_OLD") else {
+        return skipped("TOLLKEEPER_TEST_OLD does not name the binary of the version before");
+    };
+    let mut fleet = Fleet::plan("upgrade-language", POLICY, 3);
+    let imported = import(&fleet);
+    if run(std::process::Command::new(&old).args(["policy", "check", &imported])).code == 0 {
+        return skipped("TOLLKEEPER_TEST_OLD names a binary that knows the newest policy language");
+    }
+    fleet.flags.extend(["--rls", "127.0.0.1:0"].map(str::to_owned));
+    fleet.binaries[2] = old;
+    fleet.init(3);
+    let apply = |fleet: &Fleet, file: &str| fleet.admin_command(0, &["policy", "apply", file]);
+    for leader in [2, 1, 0] {
+        fleet.make_leader(leader);
+        fleet.until("the cluster names the old node", |fleet| {
+            let refused = apply(fleet, &imported);
+            assert_ne!(refused.code, 0, "{refused:?}");
+            refused.stderr.contains("node 3 runs an older version").then_some(())
+        });
+        let debt =
+            format!("[api.other.limit]\nl = {{ fixed = '{}/day', charge = 'debt' }}\n", leader + 1);
+        let known = fleet.directory.write("known.toml", &format!("{POLICY}\n{debt}"));
+        fleet.until("the policy is taken", |fleet| (apply(fleet, &known).code == 0).then_some(()));
+    }
+    fleet.stop(2);
+    fleet.binaries[2] = BINARY.to_owned();
+    fleet.restart(&[2]);
+    fleet.until("the policy is taken", |fleet| (apply(fleet, &imported).code == 0).then_some(()));
+    assert_imported_rule_counts(&fleet);
+}
+
+/// The leader may be elected before it has heard which versions the other nodes run.
+#[test]
+fn a_new_cluster_begins_with_an_imported_policy() {
+    let mut fleet = Fleet::plan("first-imported", POLICY, 3);
+    fleet.policy = import(&fleet);
+    fleet.flags.extend(["--rls", "127.0.0.1:0"].map(str::to_owned));
+    fleet.init(3);
+    assert_imported_rule_counts(&fleet);
+}
+
+/// Imports a rule of two requests for each path, and returns the file of the policy.
+fn import(fleet: &Fleet) -> String {
+    let rule = "{key: path, rate_limit: {unit: day, requests_per_unit: 2}}";
+    let rules = fleet.directory.write("rules.yaml", &format!("domain: d\ndescriptors: [{rule}]\n"));
+    let policy = run(&mut command(["policy", "import", "envoy", &rules])).ok().stdout;
+    fleet.directory.write("imported.toml", &policy.replace("/day\"", "/day\", align = \"first\""))
+}
+
+fn assert_imported_rule_counts(fleet: &Fleet) {
+    let codes = [0, 1, 2].map(|node| {
+        fleet.await_caught_up(node, fleet.leader());
+        Client::connect(fleet.node(node)).ask("d", &[descriptor(&[("path", "/a/")])]).code
+    });
+    assert_eq!(codes, [OK, OK, OVER_LIMIT]);
 }
 
 /// Waits until all nodes have hashed their tables at the same new entry, and compares the hashes.

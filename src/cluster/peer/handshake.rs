@@ -24,7 +24,7 @@ use super::{Environment, Identity, Peer};
 /// The protocol versions that this node speaks. The way in which keys derive from the seed is part
 /// of the version: nodes with different keys would count the same request on different counters.
 const VERSION_MIN: u16 = 2;
-const VERSION_MAX: u16 = 5;
+const VERSION_MAX: u16 = 6;
 
 /// The highest rules for log entries that a node with this protocol version knows.
 pub(super) const fn rules_of(version: u16) -> u8 {
@@ -32,7 +32,8 @@ pub(super) const fn rules_of(version: u16) -> u8 {
         ..=2 => 1,
         3 => 2,
         4 => 3,
-        _ => 4,
+        5 => 4,
+        _ => 5,
     }
 }
 

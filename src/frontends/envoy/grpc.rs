@@ -207,7 +207,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_framed_message_decodes_to_itself(domain in ".{0,9}", hits: u32, value: Vec<u8>) {
-            let entries = vec![DescriptorEntry { key: "k".to_owned(), value: value.into() }];
+            let entries = vec![DescriptorEntry { key: "k".into(), value: value.into() }];
             let descriptors = vec![RateLimitDescriptor { entries, ..Default::default() }];
             let message = RateLimitRequest { domain, descriptors, hits_addend: hits };
             let framed = frame(&message);

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::engine::charge::Amend;
+use crate::engine::quota::UNITS_MAX;
 use crate::engine::reservation::{Amount, LIFE_MAX, Meter, ReservationId, ReservationState, Step};
 use crate::engine::time::{Nanos, Timestamp};
 use crate::frontends::access::Access;
@@ -74,7 +75,7 @@ impl Caller<'_> {
             batch.check(handle, &part.request, Intent::Peek)
         });
         let (batch, index) = decided.await?;
-        response(&batch, usage, Some(index), OutcomeIndex::Part(0))
+        response(&batch, usage, OutcomeIndex::Part { check: index, part: 0 })
     }
 
     async fn report(&self, usage: RequestWithCost<'_>) -> Result<RateLimitResponse, CallError> {
@@ -83,7 +84,7 @@ impl Caller<'_> {
             batch.amend(handle, part, None, Amend::Add(usage.amount))
         });
         let (batch, index) = decided.await?;
-        response(&batch, usage, None, OutcomeIndex::Request(index))
+        response(&batch, usage, OutcomeIndex::Request(index))
     }
 
     async fn reserve(&self, message: &ReserveRequest) -> Result<ReserveResponse, CallError> {
@@ -101,7 +102,8 @@ impl Caller<'_> {
             index
         });
         let (batch, index) = decided.await?;
-        let code = response(&batch, usage, Some(index), OutcomeIndex::Part(0))?.overall_code;
+        let code =
+            response(&batch, usage, OutcomeIndex::Part { check: index, part: 0 })?.overall_code;
         let reservation_id = batch.receipt(index).map(|receipt| receipt.id.to_string());
         Ok(ReserveResponse { code, reservation_id })
     }
@@ -109,7 +111,7 @@ impl Caller<'_> {
     /// Settles a reservation. If there is none, the amount is charged as by `Report`.
     async fn commit(&self, message: &CommitRequest) -> Result<CommitResponse, CallError> {
         let CommitRequest { domain, descriptors, reservation_id, actual_amount } = message;
-        let usage = RequestWithCost { domain, descriptors, amount: *actual_amount };
+        let usage = RequestWithCost { domain, descriptors, amount: UNITS_MAX.min(*actual_amount) };
         let state = match ReservationId::parse(reservation_id.as_bytes()) {
             Some(id) => self.settle(id, usage).await?,
             None => ReservationState::Unknown,
@@ -150,7 +152,8 @@ impl Caller<'_> {
         let handle = parse::handle(usage.domain, &loaded.policy)?;
         let allowed = self.access.check(right, handle);
         allowed.map_err(|message| CallError::new(Code::PermissionDenied, message))?;
-        let descriptor = parse::first_descriptor(usage.descriptors, usage.amount, handle)
+        let context = parse::context(self.decider, &loaded);
+        let descriptor = parse::first_descriptor(usage.descriptors, usage.amount, handle, &context)
             .map_err(|error| CallError::invalid(format!("descriptors[0]: {error}")))?;
         let index = add(&mut batch, handle, &descriptor.part(&descriptor.values()));
         batch.decide().await;
@@ -161,9 +164,8 @@ impl Caller<'_> {
 fn response(
     batch: &Batch,
     usage: RequestWithCost<'_>,
-    check: Option<usize>,
     outcome: OutcomeIndex,
 ) -> Result<RateLimitResponse, CallError> {
     let handle = parse::handle(usage.domain, &batch.loaded().policy)?;
-    Ok(reply::write(batch, handle, check, &[outcome])?.0)
+    Ok(reply::write(batch, handle, &[outcome], &mut None)?.0)
 }

@@ -11,27 +11,32 @@
 //! | `settle` | charge what was used, after the request is done |
 //! | `report` | the request was answered: charge the limits that count it only then |
 //! | `permit` | release this permit |
+//!
+//! In an API with plain keys, all entries are attributes.
+//!
+//! Proxies let a request pass if its call fails. So what is wrong in one descriptor is a *flaw*, and
+//! no error: it is left out, and the rest of the call is decided.
 
 use std::borrow::Cow;
+use std::num::IntErrorKind;
 
 use crate::engine::charge::Amend;
 use crate::engine::hex;
 use crate::engine::permit::PermitId;
 use crate::engine::quota::UNITS_MAX;
-use crate::policy::import::{api_name, attribute_name, is_old_attribute_name};
-use crate::policy::{Handle, Limit, Policy, Request, RequestPart};
-use crate::service::StatedRate;
+use crate::engine::time::Now;
+use crate::policy::import::{
+    DESCRIPTOR, PlainNames, api_name, attribute_name, is_old_attribute_name, plain_descriptor,
+};
+use crate::policy::{Context, Handle, Limit, Policy, Request, RequestPart};
+use crate::service::{LoadedPolicy, SharedDecider, StatedRate};
 
 use super::grpc::{CallError, shown};
 use super::proto::{RateLimitDescriptor, RateLimitOverride, RateLimitRequest, UNITS};
-use super::{DESCRIPTORS_MAX, ENTRIES_MAX, KEY_BYTES_MAX};
+use super::{DESCRIPTORS_MAX, ENTRIES_MAX};
 
 /// The meter of `hits_addend`, if the descriptor names no limit.
 pub(super) const REQUESTS: &str = "requests";
-
-/// An attribute that this frontend adds: the descriptor's keys in their order, with commas between.
-/// With it a policy can tell the kinds of descriptors apart.
-pub(super) const DESCRIPTOR: &str = "descriptor";
 
 const LIMIT: &str = "limit";
 const PERMIT: &str = "permit";
@@ -42,13 +47,16 @@ const COST: &str = "@cost";
 /// A parsed call.
 pub(super) struct ParsedCall<'a> {
     pub(super) handle: &'a Handle,
-    pub(super) descriptors: Vec<Descriptor<'a>>,
+    /// One for each descriptor, up to the last that counts. `None` if it is left out.
+    pub(super) descriptors: Vec<Option<Descriptor<'a>>>,
+    /// The first thing that is wrong with a descriptor.
+    pub(super) flaw: Option<String>,
 }
 
 impl ParsedCall<'_> {
     /// Whether the call may bring costs that were already spent. Such a call looks like a check.
     pub(super) fn may_charge_afterwards(&self) -> bool {
-        self.descriptors.iter().flat_map(|descriptor| &descriptor.costs).any(|cost| *cost > 0)
+        self.descriptors.iter().flatten().flat_map(|it| &it.costs).any(|cost| *cost > 0)
             && self.handle.limits().iter().any(Limit::makes_debt)
     }
 }
@@ -89,31 +97,64 @@ impl Descriptor<'_> {
             limits: self.limits.as_deref(),
         }
     }
+
+    /// Gives an empty value to a missing method or path, unless a limit needs the real one. They are
+    /// the first two slots of an API.
+    fn complete_route(&mut self, handle: &Handle, context: &Context<'_>) {
+        match self.values.iter().take(2).filter(|value| value.is_none()).count() {
+            0 => return,
+            1 => match handle.limits_for_half_route(&self.part(&self.values()), context) {
+                Some(limits) => self.limits = Some(limits),
+                None => return,
+            },
+            // The limits that it names are checked whatever the route.
+            _ if self.limits.is_some() => return,
+            // It takes no route. It may only have an address.
+            _ => {}
+        }
+        for value in self.values.iter_mut().take(2) {
+            value.get_or_insert(Cow::Borrowed(&[]));
+        }
+    }
 }
 
-/// Parses a call.
+/// Parses a call. It is an error only if none of its descriptors can be used.
 pub(super) fn call<'a>(
     message: &'a RateLimitRequest,
     policy: &'a Policy,
+    context: &Context<'_>,
 ) -> Result<ParsedCall<'a>, CallError> {
     let handle = handle(&message.domain, policy)?;
     let found = message.descriptors.len();
-    if !(1..=DESCRIPTORS_MAX).contains(&found) {
-        let message =
-            format!("a call must have 1 to {DESCRIPTORS_MAX} descriptors, but has {found}");
-        return Err(CallError::invalid(message));
-    }
-    let descriptors = message.descriptors.iter().enumerate();
-    let descriptors = descriptors.map(|(index, descriptor)| {
+    let counted = if handle.counts_only_first_descriptor() { found.min(1) } else { found };
+    let mut flaw = (!(1..=DESCRIPTORS_MAX).contains(&counted))
+        .then(|| format!("a call must have 1 to {DESCRIPTORS_MAX} descriptors, but has {found}"));
+    let mut descriptors = Vec::with_capacity(counted.min(DESCRIPTORS_MAX));
+    for (index, descriptor) in
+        message.descriptors[..counted.min(DESCRIPTORS_MAX)].iter().enumerate()
+    {
         let hits = match (descriptor.hits_addend, message.hits_addend) {
             (Some(hits), _) => Some(hits.value),
             (None, 0) => None,
             (None, hits) => Some(u64::from(hits)),
         };
-        parse_descriptor(descriptor, hits, handle)
-            .map_err(|error| CallError::invalid(format!("descriptors[{index}]: {error}")))
-    });
-    Ok(ParsedCall { handle, descriptors: descriptors.collect::<Result<_, _>>()? })
+        let mut own = None;
+        descriptors.push(parse_descriptor(descriptor, hits, handle, context, &mut own));
+        flaw = flaw.or_else(|| own.map(|own| format!("descriptors[{index}]: {own}")));
+    }
+    match flaw {
+        Some(flaw) if descriptors.iter().all(Option::is_none) => Err(CallError::invalid(flaw)),
+        flaw => Ok(ParsedCall { handle, descriptors, flaw }),
+    }
+}
+
+/// The identities and overrides that say which limits are for a descriptor.
+pub(super) fn context<'a>(decider: &SharedDecider, loaded: &'a LoadedPolicy) -> Context<'a> {
+    // Only overrides end with time.
+    loaded.context(match loaded.has_overrides() {
+        true => decider.with(|decider| decider.service.clock.now()),
+        false => Now::default(),
+    })
 }
 
 /// The API of a domain.
@@ -131,13 +172,17 @@ pub(super) fn first_descriptor<'a>(
     descriptors: &'a [RateLimitDescriptor],
     hits: u64,
     handle: &Handle,
+    context: &Context<'_>,
 ) -> Result<Descriptor<'a>, String> {
     let first = descriptors.first().ok_or("is missing")?;
-    let has_reserved = first.entries.iter().any(|entry| is_reserved(&entry.key));
+    let has_reserved = !handle.has_plain_keys()
+        && first.entries.iter().any(|entry| is_reserved(&String::from_utf8_lossy(&entry.key)));
     if has_reserved || first.limit.is_some() || first.is_negative_hits {
         return Err("must have only attributes in a call of this method".to_owned());
     }
-    parse_descriptor(first, Some(hits), handle)
+    let mut flaw = None;
+    let descriptor = parse_descriptor(first, Some(hits), handle, context, &mut flaw);
+    descriptor.filter(|_| flaw.is_none()).ok_or_else(|| flaw.unwrap_or_default())
 }
 
 fn stated_rate(limit: RateLimitOverride) -> Result<StatedRate, String> {
@@ -147,91 +192,101 @@ fn stated_rate(limit: RateLimitOverride) -> Result<StatedRate, String> {
     Ok(StatedRate { units: limit.requests_per_unit, window_secs: *secs as u32 })
 }
 
+/// Parses what can be used of a descriptor, and notes its first flaw. `None` if nothing can.
 fn parse_descriptor<'a>(
     descriptor: &'a RateLimitDescriptor,
     hits: Option<u64>,
     handle: &Handle,
-) -> Result<Descriptor<'a>, String> {
-    let entries = Entries::parse(descriptor)?;
-    let limits = entries.limits(handle)?;
-    let rate = descriptor.limit.map(stated_rate).transpose()?;
-    if let Some(found) = hits.filter(|hits| *hits > UNITS_MAX) {
-        return Err(format!("`hits_addend` must be between 0 and {UNITS_MAX}, but is {found}"));
+    context: &Context<'_>,
+    flaw: &mut Option<String>,
+) -> Option<Descriptor<'a>> {
+    let found = descriptor.entries.len();
+    // With plain keys, a descriptor without entries is one that matches nothing.
+    let is_empty = found == 0 && !handle.has_plain_keys();
+    if is_empty || found > ENTRIES_MAX {
+        *flaw = Some(format!("must have 1 to {ENTRIES_MAX} entries, but has {found}"));
     }
+    if is_empty {
+        return None;
+    }
+    let read = &descriptor.entries[..found.min(ENTRIES_MAX)];
+    let keys: Vec<Cow<'a, str>> = read.iter().map(|it| String::from_utf8_lossy(&it.key)).collect();
+    let all = keys.iter().zip(read).map(|(key, entry)| (&**key, &*entry.value));
+    let (reserved, attributes): (Vec<_>, Vec<_>) =
+        all.partition(|(key, _)| !handle.has_plain_keys() && is_reserved(key));
+    let reserved = ReservedEntries(reserved);
+    let limits = reserved.limits(handle, flaw);
+    if limits.as_ref().is_some_and(Vec::is_empty) {
+        return None;
+    }
+    let rate = descriptor.limit.and_then(|limit| or_flaw(stated_rate(limit), flaw));
+    // No quota is larger, so a check with this cost is denied like one with more.
+    let hits = hits.map(|hits| hits.min(UNITS_MAX));
     let units = hits.unwrap_or(1);
-    let is_negative = descriptor.is_negative_hits;
-    let action = match (entries.permit()?, entries.reserved(SETTLE).is_some(), is_negative) {
+    let (permit, settles) = (or_flaw(reserved.permit(), flaw)?, reserved.value(SETTLE).is_some());
+    let action = match (permit, settles, descriptor.is_negative_hits) {
         (Some(permit), ..) => DescriptorAction::Release(permit),
-        _ if entries.reserved(REPORT).is_some() => DescriptorAction::Amend(Amend::AddCost),
+        _ if reserved.value(REPORT).is_some() => DescriptorAction::Amend(Amend::AddCost),
         (None, _, true) => DescriptorAction::Amend(Amend::GiveBack(units)),
         (None, true, false) => DescriptorAction::Amend(Amend::Add(units)),
         (None, false, false) => DescriptorAction::Check,
     };
     let costs = match action {
         DescriptorAction::Check | DescriptorAction::Amend(Amend::AddCost) => {
-            entries.costs(handle, limits.as_deref(), hits)?
+            reserved.costs(handle, limits.as_deref(), hits, flaw)
         }
         DescriptorAction::Amend(_) | DescriptorAction::Release(_) => Vec::new(),
     };
-    let is_unrouted = limits.is_none() && !entries.is_routed();
-    let values = handle.slots().iter().map(|slot| match (&*slot.name, entries.value(&slot.name)) {
-        (_, Some(value)) => Some(Cow::Borrowed(value)),
-        // A descriptor without method and path takes no route. It may only have an address.
-        ("method" | "path", None) if is_unrouted => Some(Cow::Borrowed(&[][..])),
-        (DESCRIPTOR, None) => Some(Cow::Owned(entries.joined_keys().into_bytes())),
-        (_, None) => None,
-    });
-    Ok(Descriptor { action, rate, values: values.collect(), costs, limits })
+    let values = match handle.has_plain_keys() {
+        true => plain_values(&attributes, handle),
+        false => values(&attributes, handle),
+    };
+    let mut descriptor = Descriptor { action, rate, values, costs, limits };
+    descriptor.complete_route(handle, context);
+    Some(descriptor)
 }
 
-/// The entries of a descriptor.
-struct Entries<'a> {
-    /// The name of the attribute in a policy, the key as it was sent, and the value.
-    list: Vec<(Cow<'a, str>, &'a str, &'a [u8])>,
+/// The value, or `None` and a flaw.
+fn or_flaw<T>(result: Result<T, String>, flaw: &mut Option<String>) -> Option<T> {
+    result.map_err(|found| _ = flaw.get_or_insert(found)).ok()
 }
 
-impl<'a> Entries<'a> {
-    fn parse(descriptor: &'a RateLimitDescriptor) -> Result<Self, String> {
-        let found = descriptor.entries.len();
-        if !(1..=ENTRIES_MAX).contains(&found) {
-            return Err(format!("must have 1 to {ENTRIES_MAX} entries, but has {found}"));
+/// The value for each slot of the handle, from the entries that are attributes.
+fn values<'a>(entries: &[(&str, &'a [u8])], handle: &Handle) -> Vec<Option<Cow<'a, [u8]>>> {
+    let keys: Vec<&str> = entries.iter().map(|(key, _)| *key).collect();
+    let earlier = |place: usize| keys[..place].iter().filter(|key| **key == keys[place]).count();
+    let names: Vec<_> = (0..keys.len()).map(|at| attribute_name(keys[at], earlier(at))).collect();
+    let value = |attribute: &str| {
+        let by_key = || keys.iter().position(|key| is_old_attribute_name(attribute, key));
+        match names.iter().position(|name| name == attribute).or_else(by_key) {
+            Some(place) => Some(Cow::Borrowed(entries[place].1)),
+            None => (attribute == DESCRIPTOR).then(|| keys.join(",").into_bytes().into()),
         }
-        let mut list: Vec<(Cow<'a, str>, &str, &[u8])> = Vec::with_capacity(found);
-        for entry in &descriptor.entries {
-            let found = entry.key.len();
-            if !(1..=KEY_BYTES_MAX).contains(&found) {
-                return Err(format!("a key must have 1 to {KEY_BYTES_MAX} bytes, but has {found}"));
-            }
-            let earlier = list.iter().filter(|(_, key, _)| *key == entry.key).count();
-            list.push((attribute_name(&entry.key, earlier), &entry.key, &entry.value));
-        }
-        Ok(Self { list })
-    }
+    };
+    handle.slots().iter().map(|slot| value(&slot.name)).collect()
+}
 
-    /// The value of an attribute.
-    fn value(&self, name: &str) -> Option<&'a [u8]> {
-        let entry = self.list.iter().find(|(known, ..)| known == name);
-        let by_key = || self.list.iter().find(|(_, key, _)| is_old_attribute_name(name, key));
-        let entry = entry.or_else(by_key);
-        entry.filter(|(_, key, _)| !is_reserved(key)).map(|(.., value)| *value)
-    }
+/// The same for an API with plain keys.
+fn plain_values<'a>(entries: &[(&str, &'a [u8])], handle: &Handle) -> Vec<Option<Cow<'a, [u8]>>> {
+    let keys: Vec<&str> = entries.iter().map(|(key, _)| *key).collect();
+    let names = PlainNames::of(&keys);
+    let value = |attribute: &str| match attribute {
+        DESCRIPTOR => Some(plain_descriptor(keys.iter().copied()).into_bytes().into()),
+        _ => names.place_of(attribute).map(|place| Cow::Borrowed(entries[place].1)),
+    };
+    handle.slots().iter().map(|slot| value(&slot.name)).collect()
+}
 
-    /// The value of an entry that is not an attribute.
-    fn reserved(&self, key: &str) -> Option<&'a [u8]> {
-        self.list.iter().find(|(_, known, _)| *known == key).map(|(.., value)| *value)
-    }
+/// The entries of a descriptor that are not attributes, as keys and values.
+struct ReservedEntries<'a>(Vec<(&'a str, &'a [u8])>);
 
-    fn is_routed(&self) -> bool {
-        ["method", "path"].iter().any(|key| self.value(key).is_some())
-    }
-
-    fn joined_keys(&self) -> String {
-        let keys = self.list.iter().map(|(_, key, _)| *key).filter(|key| !is_reserved(key));
-        keys.collect::<Vec<&str>>().join(",")
+impl ReservedEntries<'_> {
+    fn value(&self, key: &str) -> Option<&[u8]> {
+        self.0.iter().find(|(known, _)| *known == key).map(|(_, value)| *value)
     }
 
     fn permit(&self) -> Result<Option<PermitId>, String> {
-        let Some(value) = self.reserved(PERMIT) else { return Ok(None) };
+        let Some(value) = self.value(PERMIT) else { return Ok(None) };
         hex::parse(value).map(PermitId).map(Some).ok_or_else(|| {
             let found = shown(&String::from_utf8_lossy(value));
             format!("entry `permit` must be 32 hexadecimal digits, but is `{found}`")
@@ -239,46 +294,46 @@ impl<'a> Entries<'a> {
     }
 
     /// The indexes of the named limits, with all their windows. `None` if no limit is named.
-    fn limits(&self, handle: &Handle) -> Result<Option<Vec<u16>>, String> {
+    fn limits(&self, handle: &Handle, flaw: &mut Option<String>) -> Option<Vec<u16>> {
         let mut all: Option<Vec<u16>> = None;
-        for (_, _, value) in self.list.iter().filter(|(_, key, _)| *key == LIMIT) {
+        for (_, value) in self.0.iter().filter(|(key, _)| *key == LIMIT) {
             let name = String::from_utf8_lossy(value);
-            let limits = handle.limits().iter().enumerate();
-            let named = limits
-                .filter(|(_, limit)| *limit.name == *name || limit.full_name() == *name)
-                .filter_map(|(index, _)| u16::try_from(index).ok());
+            let with_window = name.split_once('.').filter(|(_, window)| !window.is_empty());
+            let named = handle.limits().iter().zip(0..).filter(|(limit, _)| {
+                *limit.name == *name || with_window == Some((&limit.name, &limit.window))
+            });
             let all = all.get_or_insert_default();
             let before = all.len();
-            all.extend(named);
-            if all.len() == before {
+            all.extend(named.map(|(_, index)| index));
+            if all.len() == before && flaw.is_none() {
                 let known: Vec<String> = handle.limits().iter().map(|it| it.full_name()).collect();
                 let (found, known) = (shown(&name), known.join(", "));
-                return Err(format!("entry `limit` is `{found}`, but must be one of {known}"));
+                *flaw = Some(format!("entry `limit` is `{found}`, but must be one of {known}"));
             }
         }
         if let Some(all) = &mut all {
             all.sort_unstable();
             all.dedup();
         }
-        Ok(all)
+        all
     }
 
-    /// The costs for all meters. Empty if the descriptor says nothing about costs.
+    /// The costs for all meters. Empty if the descriptor says nothing about costs. A cost with a
+    /// flaw counts as if it were not sent.
     fn costs(
         &self,
         handle: &Handle,
         limits: Option<&[u16]>,
         hits: Option<u64>,
-    ) -> Result<Vec<u64>, String> {
-        let amounts: Vec<(&str, &[u8])> = self
-            .list
-            .iter()
-            .filter_map(|(_, key, value)| Some((cost_meter(key)?, *value)))
-            .collect();
-        if amounts.is_empty() && hits.is_none() && limits.is_none() {
-            return Ok(Vec::new());
-        }
+        flaw: &mut Option<String>,
+    ) -> Vec<u64> {
+        let amounts = self.0.iter().filter_map(|(key, value)| Some((cost_meter(key)?, *value)));
+        let amounts: Vec<(&str, &[u8])> = amounts.collect();
         let meters = handle.meters();
+        // An API without limits has no meters, and its rules hold whatever a request costs.
+        if meters.is_empty() || amounts.is_empty() && hits.is_none() && limits.is_none() {
+            return Vec::new();
+        }
         let requests = meters.iter().map(|meter| u64::from(&**meter == REQUESTS));
         let mut costs: Vec<u64> = requests.collect();
         match (limits, hits) {
@@ -291,7 +346,7 @@ impl<'a> Entries<'a> {
                 Some(meter) => costs[meter] = hits,
                 None => {
                     let known = meters.join(", ");
-                    return Err(format!(
+                    flaw.get_or_insert(format!(
                         "`hits_addend` is {hits}, but no limit counts requests: send an entry \
                          `@cost.METER`, where METER is one of {known}"
                     ));
@@ -300,18 +355,28 @@ impl<'a> Entries<'a> {
             (None, None) => {}
         }
         for (meter, value) in amounts {
-            let Some(index) = handle.meter(meter) else {
-                let (found, known) = (shown(meter), meters.join(", "));
-                return Err(format!("the meter is `{found}`, but must be one of {known}"));
-            };
-            let amount = core::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-            costs[index] = amount.filter(|amount| *amount <= UNITS_MAX).ok_or_else(|| {
-                let found = shown(&String::from_utf8_lossy(value));
-                let allowed = format!("a whole number from 0 to {UNITS_MAX}");
-                format!("the cost of `{meter}` must be {allowed}, but is `{found}`")
-            })?;
+            if let Some((index, amount)) = or_flaw(cost(handle, meter, value), flaw) {
+                costs[index] = amount;
+            }
         }
-        Ok(costs)
+        costs
+    }
+}
+
+/// The index of a meter, and the amount in an entry for it.
+fn cost(handle: &Handle, meter: &str, value: &[u8]) -> Result<(usize, u64), String> {
+    let Some(index) = handle.meter(meter) else {
+        let (found, known) = (shown(meter), handle.meters().join(", "));
+        return Err(format!("the meter is `{found}`, but must be one of {known}"));
+    };
+    let text = String::from_utf8_lossy(value);
+    match text.parse::<u64>() {
+        Ok(amount) => Ok((index, amount.min(UNITS_MAX))),
+        Err(error) if *error.kind() == IntErrorKind::PosOverflow => Ok((index, UNITS_MAX)),
+        Err(_) => {
+            let found = shown(&text);
+            Err(format!("the cost of `{meter}` must be a whole number, but is `{found}`"))
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! The Protobuf messages of Envoy's rate limit service v3, of Kuadrant's, and of gRPC's health
 //! service. They have only the fields that this frontend uses; the decoder skips the others.
 //!
-//! Values of descriptors are bytes here, although Envoy's definition says text. A client of the
+//! Keys and values of descriptors are bytes here, although Envoy's definition says text. A client of the
 //! proxy can choose them. With text, a single byte that is not UTF-8 would fail the whole call, and
 //! most proxies let a request pass when the call fails.
 
@@ -37,8 +37,8 @@ pub(super) struct RateLimitDescriptor {
 /// `RateLimitDescriptor.Entry`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct DescriptorEntry {
-    #[prost(string, tag = "1")]
-    pub(super) key: String,
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) key: Bytes,
     /// Shares the memory of the call's body.
     #[prost(bytes = "bytes", tag = "2")]
     pub(super) value: Bytes,

@@ -5,19 +5,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::engine::charge::Amend;
 use crate::engine::permit::PermitId;
 use crate::engine::time::Timestamp;
 use crate::frontends::access::Access;
-use crate::policy::{RequestPart, Rights};
-use crate::service::{Author, Batch, Intent, SharedDecider};
+use crate::policy::Rights;
+use crate::service::{Author, Batch, SharedDecider};
 
 use super::grpc::{CallError, Code, decode, frame, unframe};
-use super::health;
 use super::kuadrant::{self, Caller};
-use super::parse::{self, DescriptorAction};
 use super::proto::RateLimitRequest;
 use super::reply::{self, OutcomeIndex};
+use super::{health, parse, plan};
 
 pub(super) const SHOULD_RATE_LIMIT: &str =
     "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
@@ -67,59 +65,18 @@ async fn should_rate_limit(
     let message: RateLimitRequest = decode(body.slice_ref(unframe(body)?))?;
     let mut batch = Batch::new(decider);
     let loaded = Arc::clone(batch.loaded());
-    let call = parse::call(&message, &loaded.policy)?;
-    let needed = call.descriptors.iter().map(|descriptor| match descriptor.action {
-        DescriptorAction::Check | DescriptorAction::Amend(Amend::AddCost) => Rights::CHECK,
-        DescriptorAction::Amend(_) => Rights::ADJUST,
-        DescriptorAction::Release(_) => Rights::PERMITS,
-    });
-    let rates = call.descriptors.iter().filter_map(|descriptor| descriptor.rate);
-    let needed = needed.chain(rates.map(|_| Rights::INLINE)).fold(Rights::NONE, Rights::union);
-    access
-        .check(needed, call.handle)
-        .map_err(|message| CallError::new(Code::PermissionDenied, message))?;
-    if needed.contains(Rights::ADJUST) {
+    let context = parse::context(decider, &loaded);
+    let mut call = parse::call(&message, &loaded.policy, &context)?;
+    if plan::authorize(&mut call, access)?.contains(Rights::ADJUST) {
         batch.set_author(Author { who: Arc::clone(&access.name), from });
     }
-    let values: Vec<Vec<Option<&[u8]>>> =
-        call.descriptors.iter().map(parse::Descriptor::values).collect();
-    let parts = call.descriptors.iter().zip(&values);
-    let parts: Vec<RequestPart<'_>> =
-        parts.map(|(descriptor, values)| descriptor.part(values)).collect();
-    let (mut checked, mut outcomes) = (Vec::new(), Vec::with_capacity(parts.len()));
-    // Adjustments and releases come before the check in the batch, so the check sees their effect.
-    for (descriptor, part) in call.descriptors.iter().zip(&parts) {
-        outcomes.push(match descriptor.action {
-            DescriptorAction::Check => {
-                checked.push(*part);
-                OutcomeIndex::Part(checked.len() - 1)
-            }
-            DescriptorAction::Amend(amend) => {
-                OutcomeIndex::Request(batch.amend(call.handle, part, None, amend))
-            }
-            DescriptorAction::Release(permit) => OutcomeIndex::Request(batch.release(permit)),
-        });
-    }
-    let check =
-        (!checked.is_empty()).then(|| batch.check_together(call.handle, &checked, Intent::Charge));
-    for (descriptor, outcome) in call.descriptors.iter().zip(&outcomes) {
-        match (descriptor.rate, *outcome, check) {
-            (Some(rate), OutcomeIndex::Part(part), Some(check)) => {
-                batch.set_rate(check, part, rate)
-            }
-            (Some(rate), OutcomeIndex::Request(index), _) => batch.set_rate(index, 0, rate),
-            _ => {}
-        }
-    }
-    // Only the check has a deadline. Adjustments and releases are performed however late they are,
-    // because the proxy would not send them again. So are costs that were already spent.
-    if let (Some(late_at), Some(check)) = (late_at, check)
-        && !call.may_charge_afterwards()
-    {
-        batch.set_deadline(check, late_at);
-    }
+    let mut outcomes = plan::add(&mut batch, &call, &context, late_at);
+    outcomes.resize(message.descriptors.len(), OutcomeIndex::LeftOut);
     batch.decide().await;
-    let (response, permit) = reply::write(&batch, call.handle, check, &outcomes)?;
+    let (response, permit) = reply::write(&batch, call.handle, &outcomes, &mut call.flaw)?;
+    if call.flaw.is_some() {
+        decider.count_requests(0, 1);
+    }
     Ok(CallReply { body: frame(&response), permit })
 }
 

@@ -3,6 +3,8 @@
 
 mod connections;
 
+mod descriptors;
+
 mod tokens;
 
 use std::collections::BTreeMap;
@@ -19,8 +21,7 @@ use super::proto::{
     DescriptorEntry, RateLimitDescriptor, RateLimitOverride, RateLimitRequest, RateLimitResponse,
     ResponseCode, TextStruct, UInt64Value,
 };
-use super::reply::{self, OutcomeIndex};
-use super::session;
+use super::{plan, reply, session};
 use crate::clock::Clock;
 use crate::engine::dose::dose;
 use crate::engine::key::Seed;
@@ -29,8 +30,8 @@ use crate::engine::time::{Now, Timestamp, UtcTime};
 use crate::frontends::access::Access;
 use crate::metrics::cells::Protocol;
 use crate::policy::import::{self, Overrun};
-use crate::policy::{Policy, RequestPart, Rights, Source};
-use crate::service::{Batch, Intent, ItemOutcome, LoadedPolicy, Service, SharedDecider};
+use crate::policy::{Context, Policy, Rights, Source};
+use crate::service::{Batch, ItemOutcome, LoadedPolicy, Service, SharedDecider};
 
 /// A client of a service whose time stands still unless the test changes it.
 struct TestClient {
@@ -54,21 +55,15 @@ impl TestClient {
     fn call(&self, message: &RateLimitRequest) -> RateLimitResponse {
         let mut batch = Batch::new(&self.decider);
         let loaded = Arc::clone(batch.loaded());
-        let call = parse::call(message, &loaded.policy).unwrap();
-        let values: Vec<_> = call.descriptors.iter().map(parse::Descriptor::values).collect();
-        let parts: Vec<RequestPart<'_>> =
-            call.descriptors.iter().zip(&values).map(|(it, values)| it.part(values)).collect();
-        assert!(
-            call.descriptors.iter().all(|descriptor| descriptor.action == DescriptorAction::Check)
-        );
-        let check = batch.check_together(call.handle, &parts, Intent::Charge);
+        let context = Context::default();
+        let mut call = parse::call(message, &loaded.policy, &context).unwrap();
+        let outcomes = plan::add(&mut batch, &call, &context, None);
         let now = Now::new(
             Timestamp::from_nanos(self.nanos),
             UtcTime::from_nanos(1_714_752_000_000_000_000 + self.nanos),
         );
         batch.decide_at(&mut Stamp::new(|| now));
-        let outcomes: Vec<_> = (0..parts.len()).map(OutcomeIndex::Part).collect();
-        reply::write(&batch, call.handle, Some(check), &outcomes).unwrap().0
+        reply::write(&batch, call.handle, &outcomes, &mut call.flaw).unwrap().0
     }
 
     /// Whether the whole call passed, and then each descriptor.
@@ -89,7 +84,7 @@ impl TestClient {
 
 fn descriptor(entries: &[(&str, &str)]) -> RateLimitDescriptor {
     let entry = |(key, value): &(&str, &str)| DescriptorEntry {
-        key: (*key).to_owned(),
+        key: Bytes::copy_from_slice(key.as_bytes()),
         value: Bytes::copy_from_slice(value.as_bytes()),
     };
     RateLimitDescriptor { entries: entries.iter().map(entry).collect(), ..Default::default() }
@@ -113,8 +108,9 @@ fn a_report_can_name_its_limit() {
     let message = RateLimitRequest { domain: "a".to_owned(), descriptors, hits_addend: 0 };
     let mut batch = Batch::new(&client.decider);
     let loaded = Arc::clone(batch.loaded());
-    let call = parse::call(&message, &loaded.policy).unwrap();
-    let (report, values) = (&call.descriptors[0], call.descriptors[0].values());
+    let call = parse::call(&message, &loaded.policy, &Context::default()).unwrap();
+    let report = call.descriptors[0].as_ref().unwrap();
+    let values = report.values();
     let DescriptorAction::Amend(amend) = report.action else { panic!("{report:?}") };
     let index = batch.amend(call.handle, &report.part(&values), None, amend);
     batch.decide_at(&mut Stamp::new(Now::default));
@@ -226,16 +222,15 @@ mod reference {
         let two = [("key_2", "value_2"), ("user", "bkthomps")];
         assert_eq!(client.passes("example7", &one, 20), 5);
         assert_eq!(client.passes("example7", &two, 20), 10);
-        // Tollkeeper has no `replaces`. In envoyproxy/ratelimit, the second rule replaces the first
-        // in a call that has both descriptors. In Tollkeeper, the first rule still denies.
+        // The second rule replaces the first in a call that has both descriptors.
         let call: [&[(&str, &str)]; 2] = [&one, &two];
-        assert_eq!(client.ask("example7", &call), [false, false, false]);
+        assert_eq!(client.ask("example7", &call), [false, true, false]);
         let client = imported(yaml);
-        for index in 0..6 {
-            assert_eq!(client.ask("example7", &call)[0], index < 5, "{index}");
+        for index in 0..11 {
+            assert_eq!(client.ask("example7", &call)[0], index < 10, "{index}");
         }
-        let notes = import::envoy(yaml, Overrun::Deny).unwrap().notes;
-        assert!(notes.len() == 1 && notes[0].text.contains("`replaces` is left out"));
+        assert_eq!(client.passes("example7", &one, 20), 5);
+        assert_eq!(import::envoy(yaml, Overrun::Deny).unwrap().notes, []);
 
         let client = imported(
             "domain: example8\ndescriptors:\n\

@@ -36,9 +36,10 @@ const POLICY_AHEAD: u8 = 3;
 
 /// Set in the first byte of a change with a policy that nodes of earlier versions cannot compile. They
 /// do not know such changes, so the cluster takes none while it has such nodes.
-const NEWER_LANGUAGE: u8 = LANGUAGE_2 | LANGUAGE_3;
+const NEWER_LANGUAGE: u8 = LANGUAGE_2 | LANGUAGE_3 | LANGUAGE_4;
 const LANGUAGE_2: u8 = 0x80;
 const LANGUAGE_3: u8 = 0x40;
+const LANGUAGE_4: u8 = 0x20;
 
 /// Lets the cluster's log change the service.
 pub(super) struct ServiceHost {
@@ -224,7 +225,8 @@ pub(super) fn for_language(language: u8, change: &Bytes) -> [Bytes; 2] {
     let newer = match language {
         ..=1 => 0,
         2 => LANGUAGE_2,
-        _ => LANGUAGE_3,
+        3 => LANGUAGE_3,
+        _ => LANGUAGE_4,
     };
     [POLICY_AHEAD, POLICY_CHANGE]
         .map(|kind| [&[kind | newer][..], change.get(1..).unwrap_or_default()].concat().into())
@@ -407,6 +409,7 @@ impl Host for ServiceHost {
     fn rules_of(&self, change: &[u8]) -> u8 {
         match change.first() {
             None | Some(&(POLICY_CHANGE | OPERATOR_CHANGE | POLICY_AHEAD)) => 1,
+            Some(kind) if kind & LANGUAGE_4 != 0 => 5,
             Some(kind) if kind & LANGUAGE_3 != 0 => 4,
             Some(_) => 2,
         }
@@ -516,8 +519,17 @@ mod tests {
     /// Nodes of the first version know the changes 1 and 3. They cannot compile the second policy.
     #[test]
     fn older_nodes_do_not_know_the_change_of_a_policy_in_a_newer_language() {
-        for (denied, kinds) in [("body = '1'", [3, 1]), ("type = 'text'", [0x83, 0x81])] {
-            let text = format!("schema = 1\n[api.a.denied]\n{denied}\n");
+        for (api, kinds) in [
+            ("a.denied.body = '1'", [3, 1]),
+            ("a.denied.type = 'text'", [0x83, 0x81]),
+            ("a.limit.l = { fixed = '1/s', charge = 'debt' }", [0x43, 0x41]),
+            ("a.envoy.keys = 'plain'", [0x23, 0x21]),
+            ("a.envoy = {}", [0x23, 0x21]),
+            ("a.limit.never.fixed = '1/s'", [0x23, 0x21]),
+            ("a.limit.l = { fixed = '1/s', per = ['ip/32'] }", [0x23, 0x21]),
+            ("headers.limit.l.fixed = '1/s'", [0x23, 0x21]),
+        ] {
+            let text = format!("schema = 1\n[api]\n{api}\n");
             let texts = vec![("p.toml".to_owned(), text)];
             let sources = PolicySources { origin: "a test".to_owned(), texts };
             let language = sources.compile(&Seed::new([7; 16])).unwrap().language();

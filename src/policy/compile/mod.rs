@@ -4,6 +4,7 @@
 //! such as a tier without a value, or two routes that overlap.
 
 mod budget;
+mod envoy;
 mod handles;
 mod limits;
 mod matching;
@@ -29,6 +30,7 @@ use crate::policy::script::compile::Lines;
 use crate::policy::text::code::ErrorCode;
 use crate::policy::text::document::{ApiText, Document, LimitText, MatchText, TierText};
 use crate::policy::text::error::{Errors, LoadErrors, Span};
+use crate::policy::text::limit::HIDDEN_BY_LIMITS;
 use crate::policy::text::words::{Mode, RuleEffect};
 use crate::policy::{script, text};
 
@@ -74,6 +76,9 @@ impl Policy {
                     break;
                 }
             }
+            if errors.has_tolerated || apis.iter().any(needs_language_4) {
+                policy.language = 4;
+            }
             policy.index_handles();
             if errors.len() == 0 {
                 let lines: Vec<Lines<'_>> = sources.iter().map(Lines::of).collect();
@@ -99,6 +104,13 @@ impl Policy {
         }
         fingerprint.finish()
     }
+}
+
+/// Whether an API has `envoy`, or a name that is reserved up to version 3 of the language.
+fn needs_language_4(api: &ApiText) -> bool {
+    api.envoy.span.is_some()
+        || text::api::is_reserved(&api.name.value)
+        || api.limits.iter().any(|limit| HIDDEN_BY_LIMITS.contains(&&*limit.name.value))
 }
 
 fn has_allowed_length(sources: &[Source<'_>], errors: &mut Errors) -> bool {
@@ -207,6 +219,7 @@ impl<'a> Compiler<'a> {
         if !self.read_limits(policy) || self.routes.is_full() {
             return;
         }
+        self.check_envoy();
         let reply = self.read_reply();
         let notifies = self.text.limits.iter().any(|limit| !limit.notify.is_empty());
         if self.routes.are_ordered_by_path || notifies || reply.are_newer() {

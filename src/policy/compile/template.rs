@@ -167,7 +167,12 @@ impl Template {
                     }
                     if let Some(why) = why_empty(placeholder, names) {
                         let message = format!("`{{{inner}}}` is always empty");
-                        errors.warn(ErrorCode::Template, text.span_of(found.range), message, why);
+                        errors.tolerate(
+                            ErrorCode::Template,
+                            text.span_of(found.range),
+                            message,
+                            why,
+                        );
                     }
                     parts.push(TemplatePart::Value { placeholder, place });
                 }

@@ -3,21 +3,24 @@
 //! There, a rule is for descriptors that have exactly its keys, in this order. At each level the
 //! best entry counts: one with the same value, then the first one in the file whose pattern fits,
 //! then one without a value. Here, the attribute `descriptor` has the keys, and `except` leaves out
-//! what better entries match.
+//! what better entries match. The API has plain keys, so no key or value means anything else.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use super::names::{api_name, attribute_name};
+use super::names::{
+    DESCRIPTOR, PlainNames, api_name, attribute_name, entry_name, plain_descriptor,
+};
 use super::yaml::{YamlNode, YamlValue};
 use super::{Imported, Note};
-use crate::policy::maxima::{HANDLE_LIMITS_MAX, POLICY_BYTES_MAX, RULES_MAX};
-use crate::policy::text::attribute_value;
+use crate::policy::maxima::{
+    HANDLE_LIMITS_MAX, LIST_ENTRIES_MAX, POLICY_BYTES_MAX, RULES_MAX, SLOTS_MAX,
+};
 use crate::policy::text::keys::is_name;
 use crate::policy::text::limit::{HIDDEN_BY_LIMITS, NOT_FOR_LIMITS};
 
-/// Keys that have another meaning for the Envoy frontend, or in policies.
-const KEPT: [&str; 7] = ["limit", "permit", "settle", "report", "tier", "account", "descriptor"];
+/// The most attributes for keys. An API also has `method`, `path` and `descriptor`.
+const KEY_NAMES_MAX: usize = SLOTS_MAX - 3;
 
 /// The longest name that is made here. A number may be appended.
 const NAME_BYTES: usize = 56;
@@ -36,7 +39,7 @@ pub enum Overrun {
 /// # Errors
 /// The first line that is wrong.
 pub(super) fn import_domain(root: &YamlNode, overrun: Overrun) -> Result<Imported, Note> {
-    let mut import = Import { rules: Vec::new(), notes: Vec::new(), replaced: Vec::new() };
+    let mut import = Import { rules: Vec::new(), notes: Vec::new() };
     let mut root = Fields::of(root, "the file")?;
     let domain = match root.take("domain") {
         Some(node) => text_of(node, "domain")?,
@@ -51,6 +54,7 @@ pub(super) fn import_domain(root: &YamlNode, overrun: Overrun) -> Result<Importe
         import.leave_out(key);
     }
     import.tell_replaced();
+    import.fit_attributes();
     let policy = import.write(&domain, overrun)?;
     import.notes.sort_by_key(|note| note.line);
     Ok(Imported { policy, notes: import.notes })
@@ -59,8 +63,6 @@ pub(super) fn import_domain(root: &YamlNode, overrun: Overrun) -> Result<Importe
 struct Import {
     rules: Vec<Rule>,
     notes: Vec<Note>,
-    /// Names of rules that another rule replaces, with the line that says so.
-    replaced: Vec<(usize, String)>,
 }
 
 /// One level of a rule.
@@ -85,7 +87,11 @@ enum Fits {
 struct Rule {
     line: usize,
     levels: Vec<Level>,
+    /// The attribute for each level.
+    attributes: Vec<String>,
     name: Option<String>,
+    /// The names of the rules that it replaces, each with its line.
+    replaces: Vec<(usize, String)>,
     rate: ImportedRate,
     shadow: bool,
 }
@@ -120,13 +126,6 @@ impl Import {
                 None => return Err(note(node.line, "a descriptor without `key`")),
             };
             let value = fields.take("value").map(|node| text_of(node, "value")).transpose()?;
-            let earlier = above.iter().filter(|level| level.key == key).count();
-            if let Some(value) = value.as_ref().filter(|value| !value.is_empty())
-                && let Err(problem) = attribute_value::check(&attribute_name(&key, earlier), value)
-            {
-                self.note(node.line, format!("left out: {}", problem.message));
-                continue;
-            }
             let fits = match value.filter(|value| !value.is_empty()) {
                 None => Fits::Any,
                 Some(value) if value.contains('*') => Fits::Pattern(value),
@@ -156,12 +155,6 @@ impl Import {
         mut level: Level,
         mut fields: Fields<'_>,
     ) -> Result<(), Note> {
-        if let Fits::Value(value) = level.fits()
-            && is_network(value)
-        {
-            let text = format!("`{value}` is a network here: every address in it fits");
-            self.note(line, text);
-        }
         let shadow = flag(&mut fields, "shadow_mode")?;
         level.shares = flag(&mut fields, "share_threshold")?;
         if level.shares && !matches!(level.fits(), Fits::Pattern(_)) {
@@ -199,9 +192,8 @@ impl Import {
         let mut fields = Fields::of(node, "rate_limit")?;
         let name = fields.take("name").map(|node| text_of(node, "name")).transpose()?;
         let name = name.filter(|name| !name.is_empty());
-        if let Some(replaces) = fields.take("replaces") {
-            self.replaces(replaces, name.as_deref())?;
-        }
+        let replaces = fields.take("replaces").map(|list| replaces(list, name.as_deref()));
+        let replaces = replaces.transpose()?.unwrap_or_default();
         let unlimited = flag(&mut fields, "unlimited")?;
         let unit = fields.take("unit").map(|node| Ok((node.line, text_of(node, "unit")?)));
         let unit: Option<(usize, String)> = unit.transpose()?;
@@ -233,18 +225,15 @@ impl Import {
             };
             ImportedRate::Fixed(count, window)
         };
-        if let Some(level) = levels.iter().find(|level| KEPT.contains(&&*level.key)) {
-            let text = format!(
-                "left out: the key `{}` means something else here; have Envoy say another",
-                level.key
-            );
-            self.note(node.line, text);
-            return Ok(());
-        }
-        if shadow && matches!(rate, ImportedRate::Fixed(0, _)) {
-            self.note(node.line, "left out: a rate of 0 in shadow mode lets everything pass");
-            return Ok(());
-        }
+        let rate = match rate {
+            ImportedRate::Fixed(0, _) if shadow => {
+                let text =
+                    "a rate of 0 in shadow mode lets everything pass, so it is unlimited here";
+                self.notes.push(Note::remark(node.line, text));
+                ImportedRate::Unlimited
+            }
+            rate => rate,
+        };
         let denies = |rate: &ImportedRate| matches!(rate, ImportedRate::Fixed(0, _));
         let alike = self.rules.iter().filter(|rule| denies(&rule.rate) == denies(&rate)).count();
         let too_many = match denies(&rate) {
@@ -262,43 +251,46 @@ impl Import {
         if !too_many.is_empty() {
             return Err(note(node.line, too_many));
         }
-        self.rules.push(Rule { line: node.line, levels: levels.to_vec(), name, rate, shadow });
+        let keys: Vec<&str> = levels.iter().map(|level| &*level.key).collect();
+        let names = PlainNames::of(&keys);
+        let attributes = (0..keys.len()).map(|place| names.name_of(place)).collect();
+        let (line, levels) = (node.line, levels.to_vec());
+        self.rules.push(Rule { line, levels, attributes, name, replaces, rate, shadow });
         Ok(())
     }
 
-    fn replaces(&mut self, list: &YamlNode, own_name: Option<&str>) -> Result<(), Note> {
-        let YamlValue::List(names) = &list.value else {
-            return Err(note(list.line, "`replaces` is not a list"));
-        };
-        for node in names {
-            let mut fields = Fields::of(node, "an entry of `replaces`")?;
-            let name = match fields.take("name") {
-                Some(name) => text_of(name, "name")?,
-                None => return Err(note(node.line, "an entry of `replaces` without `name`")),
-            };
-            if own_name == Some(&*name) {
-                return Err(note(node.line, format!("`{name}` cannot replace itself")));
-            }
-            self.replaced.push((list.line, name));
-        }
-        Ok(())
-    }
-
-    /// Notes what `replaces` means there. It looks at all descriptors of a call: a rule is ignored
-    /// if another descriptor matches a rule that replaces it.
+    /// Notes the names in `replaces` that no rule has. Envoy ignores them, too.
     fn tell_replaced(&mut self) {
-        for (line, name) in core::mem::take(&mut self.replaced) {
-            // Envoy ignores it then, too.
-            if !self.rules.iter().any(|rule| rule.name.as_deref() == Some(&*name)) {
+        let known: HashSet<&str> = self.rules.iter().filter_map(|it| it.name.as_deref()).collect();
+        for (line, name) in self.rules.iter().flat_map(|rule| &rule.replaces) {
+            if !known.contains(&**name) {
                 let text = format!("`replaces` is left out: no rule is called `{name}`");
-                self.notes.push(Note::remark(line, text));
-                continue;
+                self.notes.push(Note::remark(*line, text));
             }
-            let text = format!(
-                "`replaces` is left out: if a call of Envoy has a descriptor for both limits, `{name}` \
-                 counts too; have Envoy send only the descriptor that should count"
-            );
-            self.note(line, text);
+        }
+    }
+
+    /// Names entries by their position if there are more keys than an API may have attributes.
+    /// Gateways make up a key for each route.
+    fn fit_attributes(&mut self) {
+        let all: HashSet<&String> = self.rules.iter().flat_map(|rule| &rule.attributes).collect();
+        if all.len() > KEY_NAMES_MAX {
+            for rule in &mut self.rules {
+                rule.attributes = (0..rule.levels.len()).map(entry_name).collect();
+            }
+        }
+    }
+
+    /// The line of `envoy.replaces` for a rule. `names` has the name of each rule in the policy.
+    /// Several rules of the file may have one name, and all of them are replaced.
+    fn write_replaces(&self, rule: &Rule, name: &str, names: &[String]) -> String {
+        let wanted: BTreeSet<&String> = rule.replaces.iter().map(|(_, name)| name).collect();
+        let all = self.rules.iter().zip(names);
+        let replaced = all.filter(|(of, _)| of.name.as_ref().is_some_and(|it| wanted.contains(it)));
+        let replaced: Vec<String> = replaced.map(|(_, name)| quoted(name)).collect();
+        match replaced.is_empty() {
+            true => String::new(),
+            false => format!("envoy.replaces.{name} = [{}]\n", replaced.join(", ")),
         }
     }
 
@@ -316,20 +308,25 @@ impl Import {
         };
         let mut out = format!(
             "# The domain `{}` of envoyproxy/ratelimit, imported.\n# {meaning}.\n\
-             [api.{api}]\n",
+             [api.{api}]\nenvoy.keys = \"plain\"\n",
             domain.replace(|c: char| c.is_control(), " "),
         );
-        let mut names = HashSet::new();
-        let (mut rules, mut limits) = (String::new(), String::new());
+        let (mut taken, mut names) = (HashSet::new(), Vec::new());
         for rule in &self.rules {
-            let name = rule.free_name(&names);
+            let name = rule.free_name(&taken);
+            taken.insert(name.clone());
+            names.push(name);
+        }
+        let (mut rules, mut limits) = (String::new(), String::new());
+        for (rule, name) in self.rules.iter().zip(&names) {
+            out.push_str(&self.write_replaces(rule, name, &names));
             let (on, except) = (rule.on(), rule.except());
             match rule.rate {
                 ImportedRate::Fixed(0, _) => {
                     let unless = except.map_or(String::new(), |it| format!(", unless = {it}"));
                     rules.push_str(&format!(
                         "  {{ when = {on}{unless}, status = 429, code = {} }},\n",
-                        quoted(&name)
+                        quoted(name)
                     ));
                 }
                 ImportedRate::Unlimited | ImportedRate::Fixed(..) => {
@@ -349,7 +346,6 @@ impl Import {
                     ));
                 }
             }
-            names.insert(name);
             if out.len() + rules.len() + limits.len() > POLICY_BYTES_MAX {
                 let text = format!(
                     "up to this rule, the policy has more than {POLICY_BYTES_MAX} bytes, and no \
@@ -383,7 +379,7 @@ impl Level {
         match self.fits() {
             Fits::Any => better.map(String::as_str).collect(),
             Fits::Pattern(own) => {
-                let may_match = |text: &&str| may_overlap(own, text) || is_network(text);
+                let may_match = |text: &&str| may_overlap(own, text);
                 better.map(String::as_str).filter(may_match).collect()
             }
             Fits::Value(_) => Vec::new(),
@@ -393,16 +389,13 @@ impl Level {
 
 impl Rule {
     /// The levels, each with the name of its attribute.
-    fn attributes(&self) -> impl Iterator<Item = (String, &Level)> {
-        self.levels.iter().enumerate().map(|(place, level)| {
-            let earlier = self.levels[..place].iter().filter(|it| it.key == level.key).count();
-            (attribute_name(&level.key, earlier).into_owned(), level)
-        })
+    fn attributes(&self) -> impl Iterator<Item = (&String, &Level)> {
+        self.attributes.iter().zip(&self.levels)
     }
 
     fn on(&self) -> String {
-        let keys: Vec<&str> = self.levels.iter().map(|level| &*level.key).collect();
-        let mut on = format!("{{ descriptor = {}", quoted(&keys.join(",")));
+        let keys = plain_descriptor(self.levels.iter().map(|level| &*level.key));
+        let mut on = format!("{{ {DESCRIPTOR} = {}", quoted(&keys));
         for (attribute, level) in self.attributes() {
             if let Fits::Value(value) | Fits::Pattern(value) = level.fits() {
                 on.push_str(&format!(", {attribute} = {}", quoted(value)));
@@ -413,15 +406,13 @@ impl Rule {
 
     /// The condition for what better entries match.
     fn except(&self) -> Option<String> {
-        let tables: Vec<String> = self
-            .attributes()
-            .map(|(attribute, level)| (attribute, level.except()))
-            .filter(|(_, except)| !except.is_empty())
-            .map(|(attribute, except)| {
-                let values: Vec<String> = except.into_iter().map(quoted).collect();
-                format!("{{ {attribute} = [{}] }}", values.join(", "))
-            })
-            .collect();
+        let mut tables = Vec::new();
+        for (attribute, level) in self.attributes() {
+            for except in level.except().chunks(LIST_ENTRIES_MAX) {
+                let values: Vec<String> = except.iter().copied().map(quoted).collect();
+                tables.push(format!("{{ {attribute} = [{}] }}", values.join(", ")));
+            }
+        }
         (!tables.is_empty()).then(|| format!("[{}]", tables.join(", ")))
     }
 
@@ -432,7 +423,7 @@ impl Rule {
             Fits::Value(_) => false,
         };
         let per = self.attributes().filter(|(_, level)| varies(level));
-        per.map(|(attribute, _)| quoted(&attribute)).collect::<Vec<_>>().join(", ")
+        per.map(|(attribute, _)| quoted(attribute)).collect::<Vec<_>>().join(", ")
     }
 
     /// The rule's name, or one made of its keys and values. If it is taken, a number is appended.
@@ -500,6 +491,26 @@ fn flag(fields: &mut Fields<'_>, name: &str) -> Result<bool, Note> {
     }
 }
 
+/// Reads the names in `replaces`, each with its line.
+fn replaces(list: &YamlNode, own_name: Option<&str>) -> Result<Vec<(usize, String)>, Note> {
+    let YamlValue::List(nodes) = &list.value else {
+        return Err(note(list.line, "`replaces` is not a list"));
+    };
+    let mut names = Vec::new();
+    for node in nodes {
+        let mut fields = Fields::of(node, "an entry of `replaces`")?;
+        let name = match fields.take("name") {
+            Some(name) => text_of(name, "name")?,
+            None => return Err(note(node.line, "an entry of `replaces` without `name`")),
+        };
+        if own_name == Some(&*name) {
+            return Err(note(node.line, format!("`{name}` cannot replace itself")));
+        }
+        names.push((list.line, name));
+    }
+    Ok(names)
+}
+
 fn window(unit: &str) -> Option<&'static str> {
     Some(match unit.to_ascii_lowercase().as_str() {
         "second" => "s",
@@ -521,13 +532,6 @@ fn may_overlap(a: &str, b: &str) -> bool {
     let back = |text| str::rsplit(text, '*').next().unwrap_or_default();
     (front(a).starts_with(front(b)) || front(b).starts_with(front(a)))
         && (back(a).ends_with(back(b)) || back(b).ends_with(back(a)))
-}
-
-/// Whether a condition would read this value as a network.
-fn is_network(value: &str) -> bool {
-    value.split_once('/').is_some_and(|(address, bits)| {
-        address.parse::<core::net::IpAddr>().is_ok() && bits.parse::<u8>().is_ok()
-    })
 }
 
 fn note(line: usize, text: impl Into<String>) -> Note {

@@ -27,6 +27,73 @@ pub fn attribute_name(key: &str, earlier: usize) -> Cow<'_, str> {
     Cow::Owned(valid_name(key, NAME_BYTES_MAX - number.len()) + &number)
 }
 
+/// The attribute with the keys of a descriptor in their order, with commas between. With it a policy
+/// can tell the kinds of descriptors apart.
+pub const DESCRIPTOR: &str = "descriptor";
+
+/// Further names that a plain key does not get.
+const KEPT_FROM_PLAIN: [&str; 5] = ["method", "path", "tier", "limit", DESCRIPTOR];
+
+/// Begins the name of an entry by its position: `entry_1`.
+const ENTRY: &str = "entry_";
+
+/// The attributes of a descriptor in an API with plain keys. An entry has two names: one by its
+/// position, and one from its key, unless an earlier entry has that name.
+pub struct PlainNames<'a>(Vec<Cow<'a, str>>);
+
+impl<'a> PlainNames<'a> {
+    /// The names for a descriptor with these keys. The time grows with the square of their number.
+    pub fn of(keys: &[&'a str]) -> Self {
+        let names = keys.iter().enumerate().map(|(place, key)| {
+            let earlier = keys[..place].iter().filter(|other| *other == key).count();
+            match KEPT_FROM_PLAIN.contains(key) {
+                true => attribute_name(&format!("{key}_"), earlier).into_owned().into(),
+                false => attribute_name(key, earlier),
+            }
+        });
+        Self(names.collect())
+    }
+
+    /// The index of the entry that an attribute stands for.
+    pub fn place_of(&self, attribute: &str) -> Option<usize> {
+        match attribute.strip_prefix(ENTRY).and_then(|number| number.parse::<usize>().ok()) {
+            Some(number) => number.checked_sub(1).filter(|place| *place < self.0.len()),
+            None => self.0.iter().position(|name| name == attribute),
+        }
+    }
+
+    /// The name from the key of the entry with this index, or else its name by position.
+    pub(super) fn name_of(&self, place: usize) -> String {
+        let name = self.0.get(place).filter(|name| self.place_of(name) == Some(place));
+        name.map_or_else(|| entry_name(place), ToString::to_string)
+    }
+}
+
+/// The name by position of the entry with this index.
+pub(super) fn entry_name(place: usize) -> String {
+    format!("{ENTRY}{}", place + 1)
+}
+
+/// The value of [`DESCRIPTOR`] in an API with plain keys. `,` and `*` in a key are escaped, so that a
+/// condition matches one list of keys and no other.
+pub fn plain_descriptor<'a>(keys: impl IntoIterator<Item = &'a str>) -> String {
+    let mut out = String::new();
+    for (place, key) in keys.into_iter().enumerate() {
+        if place > 0 {
+            out.push(',');
+        }
+        for c in key.chars() {
+            match c {
+                '%' => out.push_str("%25"),
+                '*' => out.push_str("%2A"),
+                ',' => out.push_str("%2C"),
+                c => out.push(c),
+            }
+        }
+    }
+    out
+}
+
 /// Whether a policy of release 4ba7ea8 reads this key by this name: `tiers`, and not `tiers_`.
 pub fn is_old_attribute_name(name: &str, key: &str) -> bool {
     name == key && NOT_ATTRIBUTES.contains(&key)
@@ -65,6 +132,18 @@ mod tests {
         assert_eq!(attribute_name("route", 0), "route_");
         assert_eq!(attribute_name("class", 1), "class__2");
         assert_eq!(attribute_name("tiers", 0), "tiers_");
+    }
+
+    #[test]
+    fn each_plain_entry_has_a_name_of_its_own() {
+        let names = PlainNames::of(&["path", "path_", "a.b", "a_b", "entry_1", "path", "user"]);
+        let found: Vec<String> = (0..7).map(|place| names.name_of(place)).collect();
+        assert_eq!(found, ["path_", "entry_2", "a_b", "entry_4", "entry_5", "path__2", "user"]);
+        for (place, name) in found.iter().enumerate() {
+            assert_eq!(names.place_of(name), Some(place));
+        }
+        assert_eq!(["path", "entry_0", "entry_8"].map(|name| names.place_of(name)), [None; 3]);
+        assert_eq!(plain_descriptor(["", "a,b", "c/*", "%2C"]), ",a%2Cb,c/%2A,%252C");
     }
 
     proptest! {

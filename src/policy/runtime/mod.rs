@@ -32,8 +32,10 @@ pub(crate) mod structured;
 pub(crate) mod template;
 
 // Handles, and the questions that they answer.
+mod descriptors;
 pub(crate) mod explain;
 mod facts;
+mod half_route;
 pub(crate) mod handle;
 pub(crate) mod render;
 mod reserve;

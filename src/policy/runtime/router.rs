@@ -216,6 +216,26 @@ impl Router {
         found
     }
 
+    /// The route sets of which only the path can say whether a request with this method is in them.
+    pub(crate) fn depending_on_path(&self, method: &[u8]) -> Vec<u64> {
+        let method = self.methods.iter().position(|known| **known == *method);
+        let method = method.map(|index| index as u16);
+        let (mut some, mut all) = (vec![0; self.words], vec![0; self.words]);
+        for node in &self.nodes {
+            mark(&node.ends, method, &mut some);
+            mark(&node.rests, method, &mut some);
+        }
+        mark(&self.nodes[0].rests, method, &mut all);
+        some.iter().zip(all).map(|(some, all)| some & !all).collect()
+    }
+
+    /// The route sets of which only the method can say whether a request with this path is in them.
+    pub(crate) fn depending_on_method(&self, path: &[u8]) -> Vec<u64> {
+        let each = self.matches_of(b"", path);
+        let differing = |word| each.iter().fold(0, |bits, of| bits | (of[word] ^ each[0][word]));
+        (0..self.words).map(differing).collect()
+    }
+
     /// Sets one bit in `found` for each route set with a route that relates to this one. `found` must
     /// have [`Router::words`]. Each node on the way is one of the `steps` of compiling the policy.
     /// Once these exceed [`STEPS_MAX`], the result is incomplete.

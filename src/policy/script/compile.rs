@@ -305,7 +305,11 @@ fn compile_send(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<Vec
         let start = word.as_ptr() as usize - text.value.as_ptr() as usize;
         text.span_of(start..start + word.len())
     };
-    let mut words = text.value.split_whitespace();
+    // A descriptor with plain keys has no route, so its test needs none.
+    let first = text.value.split_whitespace().next();
+    let is_descriptor = handle.has_plain_keys() && first.is_some_and(|word| word.contains('='));
+    let no_route: &[&str] = if is_descriptor { &["GET", "/"] } else { &[] };
+    let mut words = no_route.iter().copied().chain(text.value.split_whitespace());
     let (Some(method), Some(path)) = (words.next(), words.next()) else {
         let help = "a request is written as \"POST /v1/images team=t1\"";
         errors.push_with_help(ErrorCode::Test, text.span, "no request", help);

@@ -1,5 +1,7 @@
 //! Reads `[api.NAME]`: tiers, classes, rules, limits and replies of one API.
 
+use std::sync::Arc;
+
 use crate::policy::maxima::{LIST_ENTRIES_MAX, SLOTS_MAX};
 
 use super::code::ErrorCode;
@@ -11,8 +13,8 @@ use super::keys::{
 };
 use super::matching::matches;
 use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
-use super::words::BodyType;
-use super::{limit, reply};
+use super::words::{BodyType, DescriptorKeys};
+use super::{envoy, limit, reply};
 
 /// The name under which metrics count limits that callers bring themselves. No API may have it.
 const INLINE: &str = "inline";
@@ -27,7 +29,7 @@ const HINTS: Hints = Hints {
     others: None,
 };
 
-/// The keys of an API.
+/// The keys of an API, except `envoy`: that is a usual name for a domain, and so for an API.
 const SETTINGS: [&str; 11] = [
     "tiers",
     "tier_default",
@@ -84,6 +86,7 @@ pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
         texts: Vec::new(),
         body: TextsByDenial::new(),
         body_type: BodyType::default(),
+        envoy: Arc::new(keys.take("envoy").map(|it| envoy::envoy(it, errors)).unwrap_or_default()),
     };
     if let Some(entry) = keys.take("tiers") {
         api.tiers = tiers(&entry.node, errors);
@@ -105,13 +108,13 @@ pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
     }
     for (key, denies) in [("deny", true), ("bypass", false)] {
         if let Some(entry) = keys.take(key) {
-            api.rules.extend(rules(&entry.node, denies, errors));
+            api.rules.extend(rules(&entry.node, denies, api.envoy.keys, errors));
         }
     }
     if let Some(entry) = keys.take("limit") {
         let help = "each limit has a name, as in `[api.shop.limit.orders]`";
         for entry in entries_or(&entry.node, help, errors) {
-            match limit::limit(entry, errors) {
+            match limit::limit(entry, api.envoy.keys, errors) {
                 Some(limit) => api.limits.push(limit),
                 None => api.incomplete = true,
             }
@@ -253,7 +256,12 @@ const RULE_HINTS: Hints = Hints {
     others: Some("conditions go into `when`, as in `when = { tier = \"free\" }`"),
 };
 
-fn rules(node: &TomlNode, denies: bool, errors: &mut Errors) -> Vec<RuleText> {
+fn rules(
+    node: &TomlNode,
+    denies: bool,
+    form: DescriptorKeys,
+    errors: &mut Errors,
+) -> Vec<RuleText> {
     let nodes = match &node.value {
         TomlValue::List(list) => list.as_slice(),
         _ => core::slice::from_ref(node),
@@ -265,8 +273,9 @@ fn rules(node: &TomlNode, denies: bool, errors: &mut Errors) -> Vec<RuleText> {
         .filter_map(|node| {
             let help = "a rule is a table, as in `{ when = \"/admin/*\" }`";
             let mut keys = Keys::with_hints(table_or(node, help, errors)?, RULE_HINTS);
-            let when = keys.take("when").map(|entry| matches(&entry.node, errors));
-            let unless = keys.take("unless").map_or_else(Vec::new, |e| matches(&e.node, errors));
+            let when = keys.take("when").map(|entry| matches(&entry.node, form, errors));
+            let unless =
+                keys.take("unless").map_or_else(Vec::new, |e| matches(&e.node, form, errors));
             let status = match denies {
                 true => keys.take("status").and_then(|entry| status(&entry.node, errors)),
                 false => None,

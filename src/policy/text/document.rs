@@ -1,6 +1,8 @@
 //! A policy's text as typed values. Every key is known and every value is in its range, but names
 //! are not looked up yet.
 
+use std::sync::Arc;
+
 use crate::engine::charge::ChargeOn;
 use crate::engine::quota::Kind;
 use crate::engine::reservation::Unsettled;
@@ -13,7 +15,7 @@ use super::quota::{QuotaContext, QuotaText};
 use super::route::Route;
 use super::tree::{Text, TomlNode};
 use super::value_tree::ValueTree;
-use super::words::{BodyType, Mode, Pick, WhenUnavailable};
+use super::words::{BodyType, CountedDescriptors, DescriptorKeys, Mode, Pick, WhenUnavailable};
 
 /// The meter that a limit charges if the policy names none. A check that names no amount brings 1
 /// of it.
@@ -46,6 +48,19 @@ pub(crate) struct ApiText {
     pub(crate) texts: Vec<(Text, TextsByDenial)>,
     pub(crate) body: TextsByDenial,
     pub(crate) body_type: BodyType,
+    /// All handles of the API share it.
+    pub(crate) envoy: Arc<EnvoyText>,
+}
+
+/// `envoy` of an API.
+#[derive(Debug, Default)]
+pub(crate) struct EnvoyText {
+    /// `None` if the API has no such table.
+    pub(crate) span: Option<Span>,
+    pub(crate) keys: DescriptorKeys,
+    pub(crate) descriptors: CountedDescriptors,
+    /// Limits and rules, each with those that it replaces.
+    pub(crate) replaces: Vec<(Text, Vec<Text>)>,
 }
 
 /// One entry of `tiers`.

@@ -20,7 +20,7 @@ use super::route::Route;
 use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
 use super::value_tree::{Selector, ValueTable, ValueTree};
 use super::warnings;
-use super::words::{Mode, WhenUnavailable};
+use super::words::{DescriptorKeys, Mode, WhenUnavailable};
 
 /// Words that have another meaning in templates and tests.
 pub(crate) const NOT_FOR_LIMITS: [&str; 5] = ["binding", "attr", "text", "tier", "retry_after"];
@@ -69,7 +69,11 @@ const HINTS: Hints = Hints {
     others: None,
 };
 
-pub(super) fn limit(entry: &TomlEntry, errors: &mut Errors) -> Option<LimitText> {
+pub(super) fn limit(
+    entry: &TomlEntry,
+    form: DescriptorKeys,
+    errors: &mut Errors,
+) -> Option<LimitText> {
     let name = &entry.key;
     check_name("limit", name, errors);
     if NOT_FOR_LIMITS.contains(&name.value.as_str()) {
@@ -78,9 +82,11 @@ pub(super) fn limit(entry: &TomlEntry, errors: &mut Errors) -> Option<LimitText>
     }
     let help = "a limit is a table with a name, as in `orders = { fixed = \"60/min\" }`";
     let mut keys = Keys::with_hints(table_or(&entry.node, help, errors)?, HINTS);
-    let on = keys.take("on").map(|entry| matches(&entry.node, errors));
-    warnings::check_on(on.as_deref().unwrap_or_default(), errors);
-    let except = keys.take("except").map_or_else(Vec::new, |e| matches(&e.node, errors));
+    let on = keys.take("on").map(|entry| matches(&entry.node, form, errors));
+    if form == DescriptorKeys::Special {
+        warnings::check_on(on.as_deref().unwrap_or_default(), errors);
+    }
+    let except = keys.take("except").map_or_else(Vec::new, |e| matches(&e.node, form, errors));
     let per_entry = keys.take("per");
     let per = per_entry.map_or_else(Vec::new, |entry| per(&entry.node, errors));
     let meter = keys.take("meter").and_then(|entry| text(&entry.node, errors)).cloned();
@@ -98,7 +104,8 @@ pub(super) fn limit(entry: &TomlEntry, errors: &mut Errors) -> Option<LimitText>
         choice(&entry.node, &known, errors)
     });
     let charge_entry = keys.take("charge");
-    let (charge, reports) = charge_entry.map_or_else(Default::default, |e| charge(&e.node, errors));
+    let (charge, reports) =
+        charge_entry.map_or_else(Default::default, |e| charge(&e.node, form, errors));
     let unsettled_entry = keys.take("unsettled");
     let unsettled = unsettled_entry.and_then(|entry| {
         choice(&entry.node, &[("kept", Unsettled::Kept), ("returned", Unsettled::Returned)], errors)
@@ -251,9 +258,13 @@ pub(super) fn limit(entry: &TomlEntry, errors: &mut Errors) -> Option<LimitText>
 
 /// Reads `charge`: which requests the limit is charged for and, if those are reported ones, which
 /// of them.
-fn charge(node: &TomlNode, errors: &mut Errors) -> (ChargeOn, Option<Vec<MatchText>>) {
+fn charge(
+    node: &TomlNode,
+    form: DescriptorKeys,
+    errors: &mut Errors,
+) -> (ChargeOn, Option<Vec<MatchText>>) {
     if let TomlValue::Table(_) = node.value {
-        return (ChargeOn::Report, Some(matches(node, errors)));
+        return (ChargeOn::Report, Some(matches(node, form, errors)));
     }
     let known = [
         ("allowed", ChargeOn::Allow),

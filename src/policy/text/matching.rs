@@ -8,6 +8,7 @@ use super::error::Errors;
 use super::keys::{check_name, route, text, texts, too_many, unknown};
 use super::route::Route;
 use super::tree::{Text, TomlNode, TomlTable, TomlValue};
+use super::words::DescriptorKeys;
 use super::{attribute_value, warnings};
 
 /// Words in conditions that people write for `class`, `route` and so on. No attribute may be called
@@ -16,7 +17,11 @@ pub(crate) const NOT_ATTRIBUTES: [&str; 6] =
     ["classes", "routes", "tiers", "methods", "paths", "limits"];
 
 /// Reads `on`, `except`, `when` or `unless`: one match, or a list of them.
-pub(super) fn matches(node: &TomlNode, errors: &mut Errors) -> Vec<MatchText> {
+pub(super) fn matches(
+    node: &TomlNode,
+    form: DescriptorKeys,
+    errors: &mut Errors,
+) -> Vec<MatchText> {
     let nodes = match &node.value {
         TomlValue::List(list) => list.as_slice(),
         _ => core::slice::from_ref(node),
@@ -28,7 +33,7 @@ pub(super) fn matches(node: &TomlNode, errors: &mut Errors) -> Vec<MatchText> {
     let mut found = Vec::new();
     for node in nodes.iter().take(LIST_ENTRIES_MAX) {
         if let TomlValue::Table(table) = &node.value {
-            found.push(condition(node, table, errors));
+            found.push(condition(node, table, form, errors));
             continue;
         }
         let Some(text) = text(node, errors) else { continue };
@@ -41,7 +46,12 @@ pub(super) fn matches(node: &TomlNode, errors: &mut Errors) -> Vec<MatchText> {
     found
 }
 
-fn condition(node: &TomlNode, table: &TomlTable, errors: &mut Errors) -> MatchText {
+fn condition(
+    node: &TomlNode,
+    table: &TomlTable,
+    form: DescriptorKeys,
+    errors: &mut Errors,
+) -> MatchText {
     if table.entries.is_empty() {
         errors.push(ErrorCode::Empty, node.span, "a condition needs at least one key");
     }
@@ -63,10 +73,13 @@ fn condition(node: &TomlNode, table: &TomlTable, errors: &mut Errors) -> MatchTe
         }
         too_many("values", values.len(), LIST_ENTRIES_MAX, entry.key.span, errors);
         let name = entry.key.value.as_str();
-        if !matches!(name, "class" | "route" | "tier") {
-            values.iter().for_each(|value| attribute_value::report(name, value, errors));
+        // A plain key may have any name, and any text as its value.
+        if form == DescriptorKeys::Special {
+            if !matches!(name, "class" | "route" | "tier") {
+                values.iter().for_each(|value| attribute_value::report(name, value, errors));
+            }
+            warnings::check_condition(&entry.key, &values, errors);
         }
-        warnings::check_condition(&entry.key, &values, errors);
         all.push((entry.key.clone(), values));
     }
     MatchText::All(all)

@@ -96,7 +96,7 @@ pub(super) fn headers(node: &TomlNode, errors: &mut Errors) -> HeadersText {
 fn from(role: Option<Text>, node: &TomlNode, errors: &mut Errors) -> FromText {
     // Release 4ba7ea8 loaded an empty list. Without a role, it means the binding limit.
     if matches!(&node.value, TomlValue::List(list) if list.is_empty()) {
-        errors.warn(ErrorCode::Empty, node.span, NO_LIMIT, "name a limit, or leave this out");
+        errors.tolerate(ErrorCode::Empty, node.span, NO_LIMIT, "name a limit, or leave this out");
         let binding = role.is_none().then(|| Text::made(BINDING.to_owned(), node.span));
         return FromText { role, pick: Pick::First, limits: binding.into_iter().collect() };
     }

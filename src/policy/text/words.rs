@@ -100,3 +100,46 @@ impl WhenUnavailable {
         }
     }
 }
+
+/// What the keys of Envoy's descriptors mean.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum DescriptorKeys {
+    /// Some have a meaning of their own, such as `path`, `tier` and `limit`.
+    #[default]
+    Special,
+    /// A key is only a key, and a value is only text, as in envoyproxy/ratelimit.
+    Plain,
+}
+
+impl DescriptorKeys {
+    pub(crate) const ALL: [Self; 2] = [Self::Special, Self::Plain];
+
+    /// The word in a policy.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Special => "special",
+            Self::Plain => "plain",
+        }
+    }
+}
+
+/// Which descriptors of a call of Envoy are requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum CountedDescriptors {
+    #[default]
+    All,
+    /// Only the first. Kuadrant sends labels in a second one.
+    First,
+}
+
+impl CountedDescriptors {
+    pub(crate) const ALL: [Self; 2] = [Self::All, Self::First];
+
+    /// The word in a policy.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::All => "all",
+            Self::First => "first",
+        }
+    }
+}

@@ -9,6 +9,7 @@ use crate::engine::time::Now;
 use crate::policy::{Handle, Request, ResolveError, Resolved, Scratch};
 use crate::service::{LoadedPolicy, Problem};
 
+use super::stated_rate::agree_on_quotas;
 use super::{Item, ItemStage, Operation, Requests, with_values};
 
 /// The policy and the table by which a batch of requests is resolved and decided. A change of the
@@ -111,7 +112,11 @@ impl Requests {
         if let [part] = &self.parts[parts.clone()] {
             return part.resolved.transpose();
         }
-        Ok(handle.join(self.parts[parts].iter().filter_map(|part| part.resolved?.ok())))
+        let joined = handle.join(self.parts[parts].iter().filter_map(|part| part.resolved?.ok()));
+        if let Some(joined) = joined {
+            agree_on_quotas(&mut self.charges[joined.charges()]);
+        }
+        Ok(joined)
     }
 
     fn resolve_part(

@@ -1,8 +1,9 @@
 //! A rate that a request states in place of the policy's. The policy still says which limits apply,
 //! by which keys they count, and when they are charged.
 
-use crate::engine::charge::Charge;
+use crate::engine::charge::{CHARGES_MAX, Charge};
 use crate::engine::key::Key;
+use crate::engine::kinds::CounterStorage;
 use crate::engine::quota::{Kind, Quota};
 use crate::engine::time::Nanos;
 
@@ -31,6 +32,21 @@ impl StatedRate {
                 charge.key = Key::from_words(charge.key.words().map(|word| word ^ window.get()));
             }
         }
+    }
+}
+
+/// Gives all charges on one counter the smallest of their quotas. The parts of a check may differ in
+/// their rates or tiers, and the engine would refuse to decide such a check.
+pub(super) fn agree_on_quotas(charges: &mut [Charge]) {
+    if charges.len() > CHARGES_MAX {
+        return;
+    }
+    let counts = |charge: &Charge| charge.quota.storage() != CounterStorage::None;
+    for index in 0..charges.len() {
+        let own = charges[index];
+        let same = charges.iter().filter(|other| other.key == own.key && counts(other));
+        let smallest = same.map(|other| other.quota).min_by_key(Quota::limit);
+        charges[index].quota = smallest.filter(|_| counts(&own)).unwrap_or(own.quota);
     }
 }
 

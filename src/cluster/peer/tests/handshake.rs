@@ -57,8 +57,8 @@ async fn a_refused_node_learns_nothing() {
         (Hello { to: 3, ..hello() }, Reason::WrongNode, "wants node 3"),
         (Hello { from: 1, ..hello() }, Reason::Itself, "node 1"),
         // Only a node that knows everything else is told this.
-        (Hello { version_min: 6, version_max: 9, ..hello() }, Reason::Version, "6 to 9"),
-        (Hello { version_min: 0, version_max: 0, ..hello() }, Reason::Version, "2 to 5"),
+        (Hello { version_min: 7, version_max: 9, ..hello() }, Reason::Version, "7 to 9"),
+        (Hello { version_min: 0, version_max: 0, ..hello() }, Reason::Version, "2 to 6"),
     ];
     for (hello, reason, says) in &cases {
         let logged = check_hello(hello, node.peers.local()).unwrap_err();

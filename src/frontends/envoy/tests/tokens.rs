@@ -35,7 +35,7 @@ fn charge(value: u64, limit: Option<(u32, Unit)>) -> RateLimitRequest {
 
 impl TestClient {
     /// Sends a call on real time.
-    fn send<R: Message + Default>(
+    pub(super) fn send<R: Message + Default>(
         &self,
         (path, rights, late_at): (&str, Rights, Option<Timestamp>),
         message: &impl Message,
