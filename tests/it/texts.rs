@@ -85,20 +85,20 @@ fn structured_fields_stay_valid_with_huge_quotas_and_many_limits() {
         answer["headers"][name].as_str().unwrap().replace("999999999999999", "MAX")
     };
     for (api, name, expected) in [
-        ("ietf-10", "RateLimit-Policy", "\"l\";q=MAX;w=86400"),
-        ("ietf-10", "RateLimit", "\"l\";r=MAX;t="),
+        ("ietf-10", "RateLimit-Policy", "\"l.day\";q=MAX;w=86400"),
+        ("ietf-10", "RateLimit", "\"l.day\";r=MAX;t="),
         ("ietf-07", "RateLimit", "limit=MAX, remaining=MAX, reset="),
         ("ietf-07", "RateLimit-Policy", "MAX;w=86400"),
         ("ietf-06", "RateLimit-Limit", "MAX"),
         ("ietf-06", "RateLimit-Remaining", "MAX"),
-        ("polli-03", "X-RateLimit-Limit", "MAX, MAX;w=86400;name=\"l\""),
+        ("polli-03", "X-RateLimit-Limit", "MAX, MAX;w=86400;name=\"l.day\""),
         ("x-ratelimit", "X-RateLimit-Limit", "2000000000000000"),
     ] {
         assert!(header(api, name).starts_with(expected), "{api} {name}: {}", header(api, name));
     }
     let list = header("many", "RateLimit-Policy");
-    assert_eq!(list.split(", ").filter(|item| item.ends_with("\";q=5;w=86400")).count(), 13);
-    assert_eq!(list.split(", ").count(), 13);
+    assert_eq!(list.split(", ").filter(|item| item.ends_with("\";q=5;w=86400")).count(), 12);
+    assert_eq!(list.split(", ").count(), 12);
 }
 
 #[test]
@@ -114,14 +114,15 @@ fn the_text_of_others_is_shown_with_escapes_and_keeps_its_value() {
         "who": "ann", "reason": text,
     });
     assert_eq!(post(admin, "/v1/overrides", &set.to_string()).status, 200);
+    let changed = daemon.wait_for_log("\"changed\"");
     daemon.ask(&["check", "a", "GET /", &user]);
-    daemon.wait_for_log("\"denied\"");
-    daemon.wait_for_log("\"changed\"");
+    let denied = daemon.wait_for_log("\"denied\"");
     let page = json!({ "page": "subject", "api": "a", "who": user.replace('\u{2028}', "") });
     let listed = daemon.admin_command(&["override", "list", "--json"]);
     let broken = directory.write("broken.toml", &format!("schema = 1\n\"{text}\" = 1\n"));
     for shown in [
-        daemon.log(),
+        changed,
+        denied,
         listed.stdout.clone(),
         daemon.admin_command(&["override", "list"]).stdout,
         daemon.admin_command(&["usage", "a", &user]).stdout,

@@ -67,7 +67,7 @@ impl Text {
 
     /// The place of a part of the string. If the string has escapes, it is the place of the whole.
     pub(crate) fn span_of(&self, part: core::ops::Range<usize>) -> Span {
-        let offset = |at: usize| (at + self.crlf_at.partition_point(|lf| *lf < at as u32)) as u32;
+        let offset = |at: usize| with_crs(at, &self.crlf_at) as u32;
         match self.verbatim_at {
             Some(at) => Span {
                 source: self.span.source,
@@ -114,10 +114,18 @@ pub(crate) fn read(source: usize, text: &str, errors: &mut Errors) -> Option<Tom
         return Some(table);
     }
     take_apart(table.into_inner());
+    // The parser takes the CR after an unclosed string for a second problem.
+    let (mut crlf_at, lf) = (crlf_positions(text), text.replace("\r\n", "\n"));
+    if !crlf_at.is_empty() {
+        let (table, with_lf) = DeTable::parse_recoverable(&lf);
+        take_apart(table.into_inner());
+        if with_lf.is_empty() { crlf_at.clear() } else { problems = with_lf }
+    }
     problems.sort_by_key(|problem| problem.span().map_or(0, |range| range.start));
     let mut reported_to = None;
     for problem in problems {
         let range = problem.span().unwrap_or(0..0);
+        let range = with_crs(range.start, &crlf_at)..with_crs(range.end, &crlf_at);
         // After the first problem of a line, the parser misunderstands the rest of it.
         if reported_to.is_some_and(|end| range.start <= end) {
             continue;
@@ -306,8 +314,7 @@ impl Reader<'_> {
         let at = opening + newline;
         let inner = raw.get(at..raw.len().saturating_sub(opening)).unwrap_or_default();
         let verbatim = inner == value;
-        let ends = inner.match_indices("\r\n").enumerate();
-        let crlf_at: Vec<u32> = ends.map(|(earlier, (at, _))| (at - earlier) as u32).collect();
+        let crlf_at = crlf_positions(inner);
         Text {
             value: if crlf_at.is_empty() { None } else { with_lf(raw) }
                 .unwrap_or_else(|| value.to_owned()),
@@ -316,6 +323,16 @@ impl Reader<'_> {
             verbatim_at: verbatim.then_some((range.start + at) as u32),
         }
     }
+}
+
+/// Where the LF of each CRLF stands once all these CRs are taken out of the text.
+fn crlf_positions(text: &str) -> Vec<u32> {
+    text.match_indices("\r\n").enumerate().map(|(earlier, (at, _))| (at - earlier) as u32).collect()
+}
+
+/// Turns a position in such a text into the position with the CRs.
+fn with_crs(at: usize, crlf_at: &[u32]) -> usize {
+    at + crlf_at.partition_point(|lf| *lf < at as u32)
 }
 
 /// The value of a string as if its file had LF at the end of each line. An escaped `\r` stays.
