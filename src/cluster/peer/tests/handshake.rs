@@ -76,7 +76,7 @@ async fn a_refused_node_learns_nothing() {
     assert_eq!(refused, cases.len() as u64);
     let (_stream, frame) = connect(&node, &Hello { version_max: 7, ..hello() }).await;
     let welcome = wire::read_welcome(&frame.body).unwrap();
-    assert_eq!((welcome.version, welcome.cluster, welcome.from), (5, CLUSTER, 1));
+    assert_eq!((welcome.version, welcome.cluster, welcome.from), (6, CLUSTER, 1));
     node.stop().await;
 }
 
