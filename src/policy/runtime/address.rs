@@ -1,7 +1,7 @@
 //! IP addresses in keys and conditions. An address counts as the same however it is written.
 
+use core::fmt::{self, Write};
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::io::Write;
 
 /// Length of the longest address in a key.
 pub(crate) const KEY_BYTES: usize = 17;
@@ -49,12 +49,22 @@ pub(crate) fn usual<'a>(value: &'a [u8], out: &'a mut [u8; TEXT_BYTES]) -> &'a [
 
 #[inline(never)]
 fn respell<'a>(value: &'a [u8], out: &'a mut [u8; TEXT_BYTES]) -> &'a [u8] {
-    let mut rest = &mut out[..];
+    let mut rest = Unwritten(out);
     if parse(value).is_none_or(|address| write!(rest, "{address}").is_err()) {
         return value;
     }
-    let length = TEXT_BYTES - rest.len();
+    let length = TEXT_BYTES - rest.0.len();
     &out[..length]
+}
+
+/// The rest of a buffer that is being filled with text.
+struct Unwritten<'a>(&'a mut [u8]);
+
+impl Write for Unwritten<'_> {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        self.0.split_off_mut(..text.len()).ok_or(fmt::Error)?.copy_from_slice(text.as_bytes());
+        Ok(())
+    }
 }
 
 fn plain(address: IpAddr) -> IpAddr {
