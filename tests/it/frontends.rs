@@ -241,7 +241,7 @@ fn invalid_redis_commands_get_an_error() {
 fn invalid_http_requests_get_an_error() {
     let daemon = serve(&[]);
     let many: String = (0..200).map(|index| format!("h{index}: x\r\n")).collect();
-    let long = format!("h: {}\r\n", "x".repeat(40_000));
+    let long = format!("h: {}\r\n", "x".repeat(600_000));
     for (bytes, expected) in [
         (format!("GET / HTTP/1.1\r\nhost: x\r\n{many}\r\n"), "HTTP/1.1 431"),
         (format!("GET / HTTP/1.1\r\nhost: x\r\n{long}\r\n"), "HTTP/1.1 431"),
@@ -256,8 +256,8 @@ fn invalid_http_requests_get_an_error() {
         (
             format!(
                 "POST /v1/check HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\n\
-                 transfer-encoding: chunked\r\nconnection: close\r\n\r\n11171\r\n{}",
-                "x".repeat(70_001)
+                 transfer-encoding: chunked\r\nconnection: close\r\n\r\n80001\r\n{}",
+                "x".repeat(0x80001)
             ),
             "HTTP/1.1 413",
         ),
