@@ -92,6 +92,14 @@ tests:
   - interval: 1m
     input_series:
       - *up
+      - {series: 'tollkeeper_refused_keys_total{limit="a"}', values: 7x10 8+1x20}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperLimitIsFull"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - *up
       - {series: 'tollkeeper_keys{limit="a"}', values: 30x10 40x20}
       - {series: 'tollkeeper_keys{limit="b"}', values: 35x30}
       - {series: 'tollkeeper_keys_max', values: 100x30}

@@ -76,6 +76,12 @@ groups:
         annotations:
           summary: The clock of {{ $labels.instance }} runs fast. Check its hardware.
           runbook_url: docs/cluster.md#clocks
+      - alert: TollkeeperLimitIsFull
+        expr: sum by (job, api, limit) (increase(tollkeeper_refused_keys_total[5m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The limit {{ $labels.api }}.{{ $labels.limit }} has no room for new keys, and lets them pass uncounted or denies them.
+          runbook_url: docs/node.md#counters
       - alert: TollkeeperTableFillsUp
         expr: sum without (api, limit) (tollkeeper_keys) / tollkeeper_keys_max > 0.7
         for: 5m

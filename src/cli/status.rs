@@ -87,6 +87,7 @@ fn as_text(status: &Status) -> String {
         },
         status.certificates.iter().map(expiry).collect::<String>(),
     );
+    text.extend(status.alarms.iter().map(|alarm| format!("alarm        {alarm}\n")));
     let mut rows =
         vec![["api", "limit", "kind", "mode", "keys", "most", "denials"].map(str::to_owned)];
     rows.extend(status.limits.iter().map(row));
@@ -214,6 +215,7 @@ mod tests {
                 denials: 130,
                 age_seconds: 3.4,
             }],
+            alarms: Vec::new(),
             wrong_tokens: 3,
             connections: Used { now: 1, max: 10_000 },
             certificates: [("tls.crt", 90_061.0), ("ca.crt", 3e8)]

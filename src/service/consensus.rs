@@ -12,7 +12,7 @@ use std::sync::Arc;
 use tokio::runtime;
 use tokio::sync::oneshot;
 
-use crate::engine::charge::{Amend, CHARGES_MAX, Charge};
+use crate::engine::charge::{Amend, CHARGES_MAX, Charge, LimitId};
 use crate::engine::decision::{Reading, Refusal, Verdict};
 use crate::engine::group::{AppliedGroup, Command, Group, Outcome, Undecided};
 use crate::engine::quota::Quota;
@@ -93,7 +93,8 @@ impl Future for PendingRequests {
             let performed = performed.unwrap_or(Err(Undecided::Unknown));
             let is_stale = matches!(performed, Err(Undecided::Stale));
             let mut stamp = this.service.clock.stamp();
-            if is_stale && this.tries < TRIES_MAX {
+            // What an earlier group has charged must not be resolved and charged again.
+            if is_stale && this.tries < TRIES_MAX && !this.requests.has_logged() {
                 this.tries += 1;
                 let loaded = this.service.policy.load_full();
                 let table = this.service.table.load();
@@ -101,7 +102,11 @@ impl Future for PendingRequests {
                 this.requests.resolve_again(&this.loaded, view, stamp.now());
                 this.loaded = loaded;
             } else {
+                let from = this.requests.outcomes.list.len();
                 this.requests.record_performed(performed);
+                if this.requests.outcomes.list[from..].iter().any(|of| lacks_room(of).is_some()) {
+                    go_on_without_room(&this.service, &this.loaded, &mut this.requests, from);
+                }
                 if !this.requests.has_more {
                     break;
                 }
@@ -112,6 +117,36 @@ impl Future for PendingRequests {
             }
         }
         Poll::Ready((core::mem::take(&mut this.requests), Arc::clone(&this.loaded)))
+    }
+}
+
+/// If a command was refused for want of room: the limit that is full, or `None` for the table.
+fn lacks_room(outcome: &Outcome) -> Option<Option<LimitId>> {
+    if let Outcome::Refused(Refusal::TableFull { limit, .. }) = outcome {
+        Some(*limit)
+    } else {
+        None
+    }
+}
+
+/// Prepares a second try for the items that found no room, among the outcomes from this index on.
+#[cold]
+fn go_on_without_room(
+    service: &Service,
+    loaded: &LoadedPolicy,
+    requests: &mut Requests,
+    from: usize,
+) {
+    let (table, now) = (service.table.load(), service.clock.now());
+    let view = ServiceView { loaded, pinned: &table.pin() };
+    for index in 0..requests.len() {
+        if let ItemStage::Performed(outcome) = requests.items[index].progress
+            && outcome >= from
+            && let Some(full) = lacks_room(&requests.outcomes.list[outcome])
+            && requests.go_on_without_room(index, full, (view, now), &service.refused_keys)
+        {
+            requests.has_more = true;
+        }
     }
 }
 
@@ -130,6 +165,9 @@ impl Drop for PendingRequests {
                 // It keeps its permit: the client can send it again, and gets the same.
                 continue;
             }
+            if let ItemStage::Performed(outcome) = item.progress {
+                releases.extend(release(&self.requests.outcomes.list[outcome], id));
+            }
             let charges = &self.requests.charges[item.charges.clone()];
             if let ItemStage::Submitted(number) = item.progress
                 && charges.iter().any(|of| matches!(of.quota, Quota::Concurrent(_)))
@@ -137,7 +175,7 @@ impl Drop for PendingRequests {
                 awaited.push((number, id));
             }
         }
-        if awaited.is_empty() {
+        if awaited.is_empty() && releases.is_empty() {
             return;
         }
         // Without a runtime the thread is ending. The permits then end with their leases.

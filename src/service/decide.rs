@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::engine::charge::{Amend, Charge, Effect, LimitId};
-use crate::engine::decision::{Decision, Reading, Verdict};
+use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
 use crate::engine::group::{self, Undecided};
 use crate::engine::session::RequestId;
 use crate::engine::table::{Pinned, Stamp};
@@ -168,8 +168,16 @@ impl Decider {
                 self.count(requests, index, outcome, view.loaded);
             }
             Err(problem) => {
-                let now = stamp.now().time;
-                let progress = self.without_decision(requests, index, view.loaded, problem, now);
+                let (service, now) = (&self.service, stamp.now());
+                // In a cluster, `PendingRequests` has done this.
+                if let Problem::Refused(Refusal::TableFull { limit, .. }) = problem
+                    && service.consensus.get().is_none()
+                    && requests.go_on_without_room(index, limit, (view, now), &service.refused_keys)
+                {
+                    return self.decide(requests, index, view, stamp);
+                }
+                let progress =
+                    self.without_decision(requests, index, view.loaded, problem, now.time);
                 requests.items[index].progress = progress;
             }
         }

@@ -11,6 +11,8 @@ mod resolve;
 
 mod outcome;
 
+mod no_room;
+
 mod calls;
 
 mod change;
@@ -96,7 +98,8 @@ pub struct Requests {
     logged: Vec<LoggedGroup>,
     /// The commands that go to the cluster's log next.
     pub(super) group: Group,
-    /// Whether `group` came too late, and some of its items have time to go with the next one.
+    /// Whether some items of `group` must go with the next one: it came too late and they have time,
+    /// or one of their limits had no room.
     pub(super) has_more: bool,
     /// The time by which calendar windows and overrides were chosen. Read when an item first needs
     /// it, then used for all.
@@ -140,6 +143,8 @@ pub(super) struct Item {
     pub(super) deadline: Option<Timestamp>,
     /// Whether its permit is released when the client's connection closes.
     pub(super) is_tied: bool,
+    /// How often it was performed again unchanged, see `no_room.rs`.
+    repeats: u8,
     /// Its index in [`Requests::steps`], if it is about a reservation. A check with a step reserves.
     pub(super) step: Option<u32>,
 }
@@ -234,6 +239,11 @@ impl Requests {
             + self.parts.capacity() * size_of::<StoredPart>()
             + self.charges.capacity() * size_of::<Charge>();
         bytes <= REUSED_BYTES_MAX
+    }
+
+    /// Whether the cluster's log has performed some of the items.
+    pub(super) fn has_logged(&self) -> bool {
+        !self.logged.is_empty()
     }
 
     /// The number of items.
@@ -368,8 +378,8 @@ impl Requests {
         let from = self.charges.len();
         self.charges.extend_from_slice(charges);
         let charges = from..self.charges.len();
-        let (progress, deadline, is_tied) = (ItemStage::New, None, false);
-        self.items.push(Item { operation, charges, progress, deadline, is_tied, step: None });
+        let (progress, deadline, is_tied, repeats, step) = (ItemStage::New, None, false, 0, None);
+        self.items.push(Item { operation, charges, progress, deadline, is_tied, repeats, step });
         self.items.len() - 1
     }
 

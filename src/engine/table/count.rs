@@ -2,6 +2,7 @@
 //! Also the lengths of windows, which slots refer to by number.
 
 use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use crate::engine::charge::LimitId;
@@ -17,6 +18,10 @@ use super::LIMITS_MAX;
 pub(super) struct KeyCounts {
     all: Count,
     limits: Box<[Count]>,
+    /// For each limit, how many counters no other limit may take from it.
+    reserves: Box<[AtomicU64]>,
+    /// One more than the highest number of a limit with a reserve.
+    reserves_end: AtomicU64,
     /// How many limits have a cap below [`KeyCounts::ample_cap`].
     low_caps: AtomicU64,
     /// Whether the caller respects the caps itself, so that nothing is refused here.
@@ -33,14 +38,15 @@ impl Count {
         Self { keys: AtomicU64::new(0), keys_max: AtomicU64::new(keys_max) }
     }
 
-    /// Counts one more, or returns the cap.
-    fn add(&self) -> Result<(), u64> {
+    /// Counts one more and returns whether that is above four fifths of the cap, or returns the cap.
+    fn add(&self) -> Result<bool, u64> {
         let keys_max = self.keys_max.load(Ordering::Relaxed);
-        if self.keys.fetch_add(1, Ordering::Relaxed) >= keys_max {
+        let before = self.keys.fetch_add(1, Ordering::Relaxed);
+        if before >= keys_max {
             self.remove();
             return Err(keys_max);
         }
-        Ok(())
+        Ok(before >= keys_max / 5 * 4)
     }
 
     fn remove(&self) {
@@ -62,6 +68,8 @@ impl KeyCounts {
         Self {
             all: Count::new(keys_max),
             limits: (0..limits).map(|_| Count::new(u64::MAX)).collect(),
+            reserves: (0..limits).map(|_| AtomicU64::new(0)).collect(),
+            reserves_end: AtomicU64::new(0),
             low_caps: AtomicU64::new(0),
             is_enforced_elsewhere: AtomicBool::new(false),
         }
@@ -74,14 +82,53 @@ impl KeyCounts {
     /// Refuses `more` new counters of a limit if they exceed a cap.
     pub(super) fn room_for(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
         let full = |count: &Count| count.keys().saturating_add(more) > count.keys_max();
-        if full(&self.all) {
-            return Err(Refusal::TableFull { limit: None, keys_max: self.all.keys_max() });
-        }
         let count = self.limit(limit);
         if full(count) {
             return Err(Refusal::TableFull { limit: Some(limit), keys_max: count.keys_max() });
         }
-        Ok(())
+        // The caller does not count what is on its way, so a flood can get past the caps. The reserves
+        // hold all the same.
+        if self.is_in_reserve(limit, more) {
+            return Ok(());
+        }
+        if full(&self.all) {
+            return Err(Refusal::TableFull { limit: None, keys_max: self.all.keys_max() });
+        }
+        self.spare_reserves(limit, more)
+    }
+
+    /// Whether a limit stays within its reserve with `more` counters.
+    fn is_in_reserve(&self, limit: LimitId, more: u64) -> bool {
+        let reserve = self.reserves.get(usize::from(limit.0));
+        let keys = self.of(limit).saturating_add(more);
+        reserve.is_some_and(|reserve| keys <= reserve.load(Ordering::Relaxed))
+    }
+
+    /// Refuses `more` counters beyond a limit's reserve if they would take that of another limit.
+    /// This reads the count of every limit, but only a table that is four fifths full comes here.
+    #[cold]
+    fn spare_reserves(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
+        let keys = self.all.keys().saturating_add(more);
+        let end = self.reserves_end.load(Ordering::Relaxed) as usize;
+        if end == 0 || keys <= self.ample_cap() || self.is_in_reserve(limit, more) {
+            return Ok(());
+        }
+        let unused = |(reserve, count): (&AtomicU64, &Count)| {
+            reserve.load(Ordering::Relaxed).saturating_sub(count.keys())
+        };
+        let unused: u64 = self.reserves.iter().zip(&self.limits).take(end).map(unused).sum();
+        if keys.saturating_add(unused) <= self.all.keys_max() {
+            return Ok(());
+        }
+        Err(Refusal::TableFull { limit: Some(limit), keys_max: self.of(limit) })
+    }
+
+    pub(super) fn set_reserves(&self, reserves: &BTreeMap<LimitId, u64>) {
+        for (number, reserve) in (0..).zip(&self.reserves) {
+            reserve.store(reserves.get(&LimitId(number)).map_or(0, |it| *it), Ordering::Relaxed);
+        }
+        let end = reserves.last_key_value().map_or(0, |(limit, _)| u64::from(limit.0) + 1);
+        self.reserves_end.store(end, Ordering::Relaxed);
     }
 
     /// Whether `more` new counters, on any limits, stay far below every cap.
@@ -122,12 +169,14 @@ impl KeyCounts {
             self.restore(limit, 1);
             return Ok(());
         }
-        if let Err(keys_max) = self.all.add() {
-            return Err(Refusal::TableFull { limit: None, keys_max });
-        }
+        let is_tight =
+            self.all.add().map_err(|keys_max| Refusal::TableFull { limit: None, keys_max })?;
         if let Err(keys_max) = self.limit(limit).add() {
             self.all.remove();
             return Err(Refusal::TableFull { limit: Some(limit), keys_max });
+        }
+        if is_tight {
+            return self.spare_reserves(limit, 0).inspect_err(|_| self.remove(limit));
         }
         Ok(())
     }

@@ -77,6 +77,7 @@ mod loom;
 pub(crate) mod tests;
 
 use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
 use super::charge::{Charge, LimitId};
@@ -95,7 +96,7 @@ use rings::Rings;
 use segment::Segments;
 use shard::Shard;
 use shares::Shares;
-use slot::SlotId;
+use slot::{SlotId, WordState};
 
 #[cfg(any(test, fuzzing))]
 pub(crate) use load::InvalidCounter;
@@ -235,6 +236,12 @@ impl Table {
         self.counts.cap(limit, keys_max);
     }
 
+    /// Keeps room for so many counters of each of these limits, which no other limit can take. All
+    /// other limits have no reserve. Together the reserves may be a fifth of the table.
+    pub fn set_reserves(&self, reserves: &BTreeMap<LimitId, u64>) {
+        self.counts.set_reserves(reserves);
+    }
+
     /// Stops refusing new counters. The caller must respect the caps instead, by
     /// [`Table::room_for`]. Replicas need this: their counts differ, and their decisions must not.
     pub fn leave_caps_to_caller(&self) {
@@ -293,11 +300,17 @@ impl Pinned<'_> {
         self.table.store()
     }
 
-    /// Whether there is a counter for this charge, which may be fresh. May say `false` while the
-    /// shard grows.
+    /// Whether the table counts a counter for this charge. It may be fresh, and not swept yet.
     pub fn has_counter(&self, charge: &Charge) -> bool {
-        let (id, shape) = (SlotId::of(charge), self.table.shape);
-        self.table.shard(charge.key).find_unless_growing(id, shape, &self.guard).is_some()
+        let shard = self.table.shard(charge.key);
+        let mut search = shard.search(SlotId::of(charge), self.table.shape, &self.guard);
+        while let Some(slot) = search.find() {
+            match slot.word().state() {
+                WordState::Moved => search.follow(slot),
+                state => return !matches!(state, WordState::Dead),
+            }
+        }
+        false
     }
 
     /// Begins to load the cache lines that most likely hold the key's counter.

@@ -36,6 +36,9 @@ pub struct Status {
     pub denials: CountAndRate,
     /// Attributes for lack of which checks were denied.
     pub missing: Vec<MissingAttribute>,
+    /// What an operator must act on, such as a limit that is full.
+    #[serde(default)]
+    pub alarms: Vec<String>,
     /// Wrong tokens and passwords, at all ports.
     pub wrong_tokens: u64,
     /// Connections of the binary protocol.
@@ -185,6 +188,7 @@ impl Status {
             checks,
             denials,
             missing: missing.collect(),
+            alarms: service.full_limits().into_iter().map(|(_, alarm)| alarm).collect(),
             wrong_tokens: service.cells.sum(|worker| &worker.wrong_tokens),
             connections: Used { now: service.connections.open(), max: service.connections.max },
             certificates: vitals

@@ -1,0 +1,114 @@
+//! How the limits share the table, and which of them have run out of room.
+//!
+//! Callers can make up keys, so any limit may be flooded. Each limit therefore has a maximum, and a
+//! reserve that no other limit can take. `request/no_room.rs` says what becomes of a request that
+//! finds no room.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::engine::charge::LimitId;
+use crate::engine::quota::Kind;
+use crate::engine::table::{LIMITS_MAX, Table};
+use crate::engine::time::{Nanos, Timestamp};
+use crate::policy::{LimitInfo, Policy};
+
+use super::Service;
+
+/// The share of `--max-keys` that one limit may use unless its policy says otherwise, in percent.
+/// The rest is divided into reserves.
+pub const LIMIT_KEYS_PERCENT: u64 = 80;
+
+/// A limit counts as full for this long after it has refused a key.
+pub const FULL_FOR: Nanos = Nanos::from_secs(60);
+
+/// The most counters that a limit may have in a table for `keys_max`, unless its policy says
+/// otherwise.
+pub fn default_limit_keys_max(keys_max: u64) -> u64 {
+    (u128::from(keys_max) * u128::from(LIMIT_KEYS_PERCENT)).div_ceil(100) as u64
+}
+
+/// Sets the maximum for the counters of all inline limits together.
+pub(crate) fn cap_inline(table: &Table) {
+    table.set_limit_cap(LimitId::INLINE, default_limit_keys_max(table.usage().keys_max));
+}
+
+/// Sets the maximum and the reserve of each limit. Each API gets an equal part of all reserves, and
+/// divides it equally among its limits. All inline limits together count as one more API.
+pub(crate) fn cap_limits(table: &Table, policy: &Policy) {
+    let keys_max = table.usage().keys_max;
+    let share = default_limit_keys_max(keys_max);
+    for limit in policy.limits() {
+        table.set_limit_cap(limit.id, limit.keys_max.unwrap_or(share));
+    }
+    let counting = || policy.limits().iter().filter(|limit| limit.kind != Kind::Cap);
+    let mut limits_of: BTreeMap<&str, u64> = BTreeMap::new();
+    counting().for_each(|limit| *limits_of.entry(&limit.api).or_default() += 1);
+    let of_api = (keys_max - share) / (limits_of.len() as u64 + 1);
+    let reserve = |limit: &LimitInfo| {
+        (limit.id, (of_api / limits_of[&*limit.api]).min(limit.keys_max.unwrap_or(u64::MAX)))
+    };
+    table.set_reserves(&counting().map(reserve).chain([(LimitId::INLINE, of_api)]).collect());
+}
+
+/// For each limit, how many keys it has refused for want of room, and when it last did. All
+/// operations are relaxed: each number is read by itself.
+pub struct RefusedKeys(Box<[[AtomicU64; 2]]>);
+
+impl RefusedKeys {
+    pub(super) fn new() -> Self {
+        Self((0..LIMITS_MAX).map(|_| Default::default()).collect())
+    }
+
+    pub(super) fn note(&self, limit: LimitId, now: Timestamp) {
+        if let Some([count, at]) = self.0.get(usize::from(limit.0)) {
+            count.fetch_add(1, Ordering::Relaxed);
+            at.store(now.as_nanos(), Ordering::Relaxed);
+        }
+    }
+
+    /// How many keys a limit has refused since the start.
+    pub fn of(&self, limit: LimitId) -> u64 {
+        self.0.get(usize::from(limit.0)).map_or(0, |[count, _]| count.load(Ordering::Relaxed))
+    }
+
+    fn is_recent(&self, limit: LimitId, now: Timestamp) -> bool {
+        self.0.get(usize::from(limit.0)).is_some_and(|[count, at]| {
+            let at = Timestamp::from_nanos(at.load(Ordering::Relaxed));
+            count.load(Ordering::Relaxed) > 0 && now.since(at) < FULL_FOR
+        })
+    }
+}
+
+impl Service {
+    /// The alarm of each limit that is full: what happens, and what to do.
+    pub fn full_limits(&self) -> Vec<(LimitId, String)> {
+        let (loaded, table, now) = (self.policy.load(), self.table.load(), self.clock.now().time);
+        let is_full = |limit: LimitId| self.refused_keys.is_recent(limit, now);
+        let alarm = |limit: &LimitInfo| {
+            let (LimitInfo { id, api, name, window, .. }, keys) = (limit, table.keys_of(limit.id));
+            let dot = if window.is_empty() { "" } else { "." };
+            let is_own = limit.keys_max.is_some_and(|max| keys >= max / 10 * 9);
+            let setting = if is_own { "its `max_keys`" } else { "`--max-keys`" };
+            let text = format!(
+                "the limit `{api}.{name}{dot}{window}` is full with {keys} counters, so its \
+                 `when_unavailable` lets new keys pass uncounted or denies them: find out who makes \
+                 up keys, or raise {setting}"
+            );
+            (*id, text)
+        };
+        let inline = is_full(LimitId::INLINE).then(|| {
+            let keys = table.keys_of(LimitId::INLINE);
+            let text = format!(
+                "inline limits are full with {keys} counters, and refuse new keys: find out who \
+                 makes up keys, or raise `--max-keys`"
+            );
+            (LimitId::INLINE, text)
+        });
+        let limits = loaded.policy.limits().iter().filter(|limit| is_full(limit.id));
+        limits.map(alarm).chain(inline).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests;

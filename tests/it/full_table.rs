@@ -1,0 +1,61 @@
+//! One caller fills limits with made-up keys. All other limits go on counting.
+
+use serde_json::json;
+
+use crate::fleet::Fleet;
+use crate::http;
+use crate::support::{Daemon, Directory, until};
+
+const POLICY: &str = r#"
+schema = 1
+[api.shop.limit]
+ip = { per = ["ip"], sliding = "100/hour" }
+plan = { per = ["customer"], level = 5, missing = "skip" }
+[api.login.limit]
+user = { per = ["user"], sliding = "5/hour, 20/day" }
+[api.other.limit]
+plan = { per = ["customer"], level = 5 }
+"#;
+
+/// How many of these checks pass.
+fn allowed(
+    daemon: &Daemon,
+    api: &str,
+    attributes: impl Iterator<Item = serde_json::Value>,
+) -> usize {
+    let passes = |attributes: &serde_json::Value| {
+        let check = json!({ "api": api, "method": "GET", "path": "/", "attributes": attributes });
+        http::post(daemon.admin, "/v1/check", &check.to_string()).json()["decision"] == "allow"
+    };
+    attributes.filter(passes).count()
+}
+
+/// The server has room for 200 counters.
+fn flood_and_count(daemon: &Daemon) {
+    allowed(daemon, "shop", (0..200).map(|at| json!({ "ip": format!("10.1.0.{at}") })));
+    allowed(daemon, "login", (0..50).map(|at| json!({ "user": format!("made-up-{at}") })));
+    let from_new_addresses =
+        (0..20).map(|at| json!({ "customer": "ada", "ip": format!("10.2.0.{at}") }));
+    assert_eq!(allowed(daemon, "shop", from_new_addresses), 5);
+    assert_eq!(allowed(daemon, "other", (0..20).map(|_| json!({ "customer": "bob" }))), 5);
+    assert!(daemon.metric("tollkeeper_refused_keys_total{api=\"shop\",limit=\"ip.hour\"}") >= 45);
+    let alarm = "the limit `shop.ip.hour` is full with 160 counters";
+    assert!(daemon.admin_command(&["status"]).ok().stdout.contains(alarm));
+    until("the log has the alarm", || daemon.log().contains(alarm));
+}
+
+#[test]
+fn a_flood_at_a_single_node_switches_off_no_other_limit() {
+    let directory = Directory::new("full-table");
+    let policy = directory.write("policy.toml", POLICY);
+    flood_and_count(&Daemon::start_with(&["--policy", &policy, "--max-keys", "200"]));
+}
+
+#[test]
+fn a_flood_at_a_follower_switches_off_no_other_limit() {
+    let _turn = crate::machine::turn();
+    let mut fleet = Fleet::plan("full-tables", POLICY, 3);
+    fleet.flags = ["--max-keys", "200"].map(str::to_owned).to_vec();
+    fleet.init(3);
+    flood_and_count(fleet.node((fleet.leader() + 1) % 3));
+}
