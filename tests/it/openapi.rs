@@ -192,7 +192,7 @@ fn the_openapi_page_describes_what_the_server_does() {
         note(&mut seen, path, &response);
         let response = daemon.request("POST", path, &["content-type: text/plain"], "{}");
         note(&mut seen, path, &response);
-        let response = daemon.request("POST", path, &json, &" ".repeat(65_537));
+        let response = daemon.request("POST", path, &json, &" ".repeat(512 * 1024 + 1));
         note(&mut seen, path, &response);
         let documented: BTreeSet<String> =
             operation["responses"].as_object().unwrap().keys().cloned().collect();
