@@ -238,6 +238,19 @@ fn invalid_redis_commands_get_an_error() {
 }
 
 #[test]
+fn a_gateway_may_probe_the_port_for_checks_by_any_name() {
+    let daemon = serve(&[]);
+    for path in ["/livez", "/readyz"] {
+        let probe = format!(
+            "GET {path} HTTP/1.1\r\nhost: toll.example.com\r\nauthorization: Bearer wrong\r\n\
+             connection: close\r\n\r\n"
+        );
+        let answer = send(daemon.http(), probe.as_bytes());
+        assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("\r\nok\n"), "{answer}");
+    }
+}
+
+#[test]
 fn invalid_http_requests_get_an_error() {
     let daemon = serve(&[]);
     let many: String = (0..200).map(|index| format!("h{index}: x\r\n")).collect();

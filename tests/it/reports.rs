@@ -76,6 +76,36 @@ fn every_frontend_takes_reports_and_the_policy_counts_the_failures() {
     assert_eq!(daemon.metric("tollkeeper_units_total{api=\"shop\",limit=\"login.hour\"}"), 15);
 }
 
+#[test]
+fn a_gateway_is_asked_for_reports_and_may_send_the_status_in_the_path_or_as_a_number() {
+    let directory = Directory::new("reports-status");
+    let text = format!("{POLICY}[api.plain.limit]\nall = {{ bucket = '9/min' }}\n");
+    let policy = directory.write("policy.toml", &text);
+    let daemon =
+        serve_policy(&policy, &["--http-trusted", "127.0.0.1", "--http-headers", "X-Toll-*"]);
+    let http = daemon.serves("http");
+    let route = ["x-forwarded-method: POST", "x-forwarded-uri: /login", "x-toll-client: 7"];
+    let ask =
+        |path: &str, more: &[&str]| daemon.request("GET", path, &[&route[..], more].concat(), "");
+    let json = |api: &str| {
+        let attributes = r#"{"client":7,"status":401,"new":true}"#;
+        format!(r#"{{"api":"{api}","method":"POST","path":"/login","attributes":{attributes}}}"#)
+    };
+    for (api, asked) in [("shop", Some("true")), ("plain", None)] {
+        assert_eq!(ask(&format!("/v1/authorize/{api}"), &[]).header("x-toll-report"), asked);
+        assert_eq!(post(http, "/v1/check", &json(api)).header("x-toll-report"), asked);
+    }
+    assert_eq!(ask("/v1/report/shop/200", &["x-toll-status: 401"]).json()["counters"], 0);
+    assert_eq!(ask("/v1/report/shop/4o1", &[]).error().0, "BAD_ATTRIBUTE");
+    assert_eq!(ask("/v1/report/shop/401", &[]).json()["counters"], 1);
+    assert_eq!(ask("/v1/report/shop/401", &["x-toll-status: 200"; 2]).json()["counters"], 1);
+    assert_eq!(ask("/v1/authorize/shop", &[]).status, 200);
+    assert_eq!(post(http, "/v1/report", &json("shop")).json()["counters"], 1);
+    assert_eq!(ask("/v1/authorize/shop", &[]).status, 429);
+    let batch = post(http, "/v1/batch", &format!(r#"{{"checks":[{}]}}"#, json("shop")));
+    assert_eq!(batch.json()["reports"][0]["decision"], "deny");
+}
+
 /// A query costs what its answer says. The last one may cost more than is left, and the next is
 /// denied until the debt is paid.
 #[test]

@@ -217,11 +217,30 @@ fn attributes(found: Option<Value>) -> Result<Vec<(String, String)>, HttpError> 
         Some(Value::Object(fields)) => fields,
         Some(other) => return Err(wrong_field("attributes", &other, "an object of strings")),
     };
-    let attribute = |(name, value): (String, Value)| match value {
-        Value::String(text) => Ok((name, text)),
-        other => Err(wrong_field(&format!("attributes.{}", excerpt(&name)), &other, "a string")),
+    let attribute = |(name, value): (String, Value)| match attribute_text(value) {
+        Ok(text) => Ok((name, text)),
+        Err(other) => {
+            let allowed = "a string, a boolean, or a number that loses no digit";
+            Err(wrong_field(&format!("attributes.{}", excerpt(&name)), &other, allowed))
+        }
     };
     fields.into_iter().map(attribute).collect()
+}
+
+/// An attribute's value as text: `401`, `401.0` and `"401"` are one value. Returns the value itself
+/// if it cannot be an attribute's.
+pub(super) fn attribute_text(value: Value) -> Result<String, Value> {
+    match value {
+        Value::String(text) => Ok(text),
+        Value::Bool(flag) => Ok(flag.to_string()),
+        Value::Number(number) if !number.is_f64() => Ok(number.to_string()),
+        // A larger one was rounded, so different subjects would share a counter.
+        other => match other.as_f64().filter(|number| number.abs() < UNITS_MAX as f64) {
+            // The sum turns -0 into 0.
+            Some(number) => Ok((number + 0.0).to_string()),
+            None => Err(other),
+        },
+    }
 }
 
 /// Takes a field with a number, or with a number for each meter.
@@ -312,8 +331,8 @@ mod tests {
                 "BAD_REQUEST: a check needs either `method` and `path`, or `class`, but it has method",
             ),
             (
-                r#"{"api":"media","class":"read","attributes":{"team":7}}"#,
-                "BAD_REQUEST: field `attributes.team` must be a string, but is 7",
+                r#"{"api":"media","class":"read","attributes":{"team":[7]}}"#,
+                "BAD_REQUEST: field `attributes.team` must be a string, a boolean, or a number that loses no digit, but is [7]",
             ),
             (
                 r#"{"api":"media","class":"read","cost":-1}"#,
@@ -349,6 +368,21 @@ mod tests {
         }
         let long = format!("{{\"api\":\"{}\",\"class\":\"x\"}}", "é".repeat(1000));
         assert!(error_of(&long).len() < 300);
+    }
+
+    #[test]
+    fn numbers_and_booleans_are_their_text() {
+        let text = |json: &str| attribute_text(serde_json::from_str(json).unwrap()).ok();
+        for json in ["401", "401.0", "4.01e2", "\"401\""] {
+            assert_eq!(text(json).unwrap(), "401");
+        }
+        for json in ["true", "false", "-7", "1.5", "18446744073709551615"] {
+            assert_eq!(text(json).unwrap(), json);
+        }
+        assert_eq!(text("-0.0").unwrap(), "0");
+        for json in ["null", "{}", "18446744073709551617", "1e300"] {
+            assert_eq!(text(json), None);
+        }
     }
 
     proptest! {

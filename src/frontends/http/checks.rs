@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use hyper::header::{HeaderName, HeaderValue};
 use serde_json::{Value, json};
 
 use crate::engine::charge::Amend;
@@ -16,11 +17,14 @@ use super::check_request::CheckRequest;
 use super::json::{Fields, excerpt, wrong_field};
 use super::old_names;
 use super::report::CheckReport;
-use super::response::{HttpError, HttpResult, respond_json};
+use super::response::{HttpError, HttpResponse, HttpResult, respond_json};
 use super::router::HttpRequest;
 
 /// The most checks, or permits, of one body.
 const ITEMS_MAX: usize = 64;
+
+/// Header that asks the gateway for a report once the request is answered.
+const REPORT: HeaderName = HeaderName::from_static("x-toll-report");
 
 /// A port that has checks decided.
 pub(super) trait Decides {
@@ -42,7 +46,18 @@ async fn decide(port: &impl Decides, request: &HttpRequest, intent: Intent) -> H
     let mut batch = Batch::new(port.decider());
     let index = add(&mut batch, request, &check, intent)?;
     batch.decide().await;
-    Ok(respond_json(&CheckReport::new(&batch, index)?))
+    let mut response = respond_json(&CheckReport::new(&batch, index)?);
+    if intent == Intent::Charge {
+        ask_for_report(&mut response, batch.handle(index));
+    }
+    Ok(response)
+}
+
+/// Tells the gateway that some limit of the handle waits for a report.
+pub(super) fn ask_for_report(response: &mut HttpResponse, handle: Option<&Handle>) {
+    if handle.is_some_and(Handle::counts_reports) {
+        response.headers_mut().insert(REPORT, HeaderValue::from_static("true"));
+    }
 }
 
 /// Adds a check to a batch, and returns its place there.

@@ -7,6 +7,7 @@ use hyper::StatusCode;
 
 use crate::frontends::http::response::{HttpResponse, HttpResult, respond};
 use crate::frontends::http::router::{HttpRequest, Port};
+use crate::service::Service;
 
 use super::AdminPort;
 
@@ -17,7 +18,7 @@ pub(super) type Check<'a> = (&'a str, Result<String, String>);
 pub(super) const REPLAYING: &str = "the node is replaying its log: try again in a moment";
 
 /// Passes if the process answers at all.
-pub(super) async fn live<P>(_: &P, request: HttpRequest) -> HttpResult {
+pub(in crate::frontends::http) async fn live<P>(_: &P, request: HttpRequest) -> HttpResult {
     Ok(report("livez", &[("http", Ok("this answer".to_owned()))], &request))
 }
 
@@ -26,12 +27,18 @@ pub(super) async fn ready(port: &AdminPort, request: HttpRequest) -> HttpResult 
     if port.check_started().is_err() {
         return Ok(report("readyz", &[("cluster", Err(REPLAYING.to_owned()))], &request));
     }
-    let service = &port.service;
+    Ok(readiness(&port.service, port.vitals.is_serving.load(Ordering::Relaxed), &request))
+}
+
+/// The answer to `/readyz` of a node that has started. `is_serving`: the ports for clients are open.
+pub(in crate::frontends::http) fn readiness(
+    service: &Service,
+    is_serving: bool,
+    request: &HttpRequest,
+) -> HttpResponse {
     let policy = Ok(service.policy.load().origin.clone());
     let serving = match service.is_draining() {
-        false if !port.vitals.is_serving.load(Ordering::Relaxed) => {
-            Err("the ports for clients are not open yet".to_owned())
-        }
+        false if !is_serving => Err("the ports for clients are not open yet".to_owned()),
         false => Ok("the binary protocol is answered".to_owned()),
         true => Err("the node is draining".to_owned()),
     };
@@ -41,7 +48,7 @@ pub(super) async fn ready(port: &AdminPort, request: HttpRequest) -> HttpResult 
         .map(|cluster_control| ("cluster", cluster_control.readiness()));
     let checks = [("policy", policy), ("serving", serving)];
     let checks: Vec<Check<'_>> = checks.into_iter().chain(cluster).collect();
-    Ok(report("readyz", &checks, &request))
+    report("readyz", &checks, request)
 }
 
 /// Answers 200 if all checks pass, else 503. The body has a line for each check if one fails, or if

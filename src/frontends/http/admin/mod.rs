@@ -3,7 +3,7 @@
 //! Anybody may ask whether the node is healthy. Whoever may connect may read the figures. All other
 //! routes need a right, and what shows the keys of customers needs the right `admin`.
 
-mod health;
+pub(super) mod health;
 
 mod cluster;
 

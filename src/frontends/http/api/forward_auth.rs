@@ -7,7 +7,7 @@ use hyper::StatusCode;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use crate::engine::decision::{Decision, Verdict};
-use crate::frontends::http::checks::charge_report;
+use crate::frontends::http::checks::{ask_for_report, charge_report};
 use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult};
 use crate::frontends::http::router::HttpRequest;
@@ -34,7 +34,8 @@ struct ForwardedRequest<'a> {
 pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResult {
     let mut batch = Batch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
-    let ForwardedRequest { handle, values, costs, error } = read(port, &request, &loaded.policy)?;
+    let ForwardedRequest { handle, values, costs, error } =
+        read(port, &request, &loaded.policy, parameters(&request), None)?;
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
     let request = Request { values: &values, costs: &costs };
     if let Some(error) = error {
@@ -92,6 +93,7 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     if let Some(problem) = problem {
         headers.insert(ERROR, HeaderValue::from_static(problem.code()));
     }
+    ask_for_report(&mut response, Some(handle));
     Ok(response)
 }
 
@@ -133,17 +135,39 @@ fn advise(port: &ApiPort, topic: AdviceTopic, text: &dyn Fn() -> String) {
 pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     let batch = Batch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
-    let ForwardedRequest { handle, values, costs, error } = read(port, &request, &loaded.policy)?;
+    let (api, status) = match parameters(&request).split_once('/') {
+        None => (parameters(&request), None),
+        Some((api, status))
+            if status.len() == 3 && status.bytes().all(|of| of.is_ascii_digit()) =>
+        {
+            (api, Some(status))
+        }
+        Some((_, status)) => {
+            let message =
+                format!("the status must have three digits, but is `{}`", excerpt(status));
+            return Err(HttpError::bad_request("BAD_ATTRIBUTE", message));
+        }
+    };
+    let ForwardedRequest { handle, values, costs, error } =
+        read(port, &request, &loaded.policy, api, status)?;
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
     error.map_or(Ok(()), Err)?;
     charge_report(batch, handle, Request { values: &values, costs: &costs }).await
 }
 
-/// Reads a request from the headers of a trusted proxy.
+/// What follows `/v1/authorize/` or `/v1/report/` in the path.
+fn parameters(request: &HttpRequest) -> &str {
+    request.head.uri.path().splitn(4, '/').nth(3).unwrap_or_default().trim_matches('/')
+}
+
+/// Reads a request from the headers of a trusted proxy. `status` replaces the header with that
+/// attribute, which the proxy's client may have sent.
 fn read<'p>(
     port: &ApiPort,
     request: &HttpRequest,
     policy: &'p Policy,
+    api: &str,
+    status: Option<&str>,
 ) -> Result<ForwardedRequest<'p>, HttpError> {
     let HttpRequest { head, peer, .. } = request;
     if !port.forwarded.trusts(*peer) {
@@ -154,11 +178,16 @@ fn read<'p>(
         );
         return Err(HttpError::new(StatusCode::FORBIDDEN, "FORBIDDEN", message));
     }
-    let handle = find_api(policy, head.uri.path())?;
+    let handle = find_api(policy, head.uri.path(), api)?;
     request.may(Rights::CHECK, handle)?;
-    let values = port
+    let mut values = port
         .forwarded
         .values(handle, &head.headers, *peer, &|topic, text| advise(port, topic, text));
+    if let Some(status) = status
+        && let Some(value) = handle.slot("status").and_then(|slot| values.get_mut(slot))
+    {
+        *value = Ok(Some(status.into()));
+    }
     let costs = port.forwarded.costs(handle, &head.headers);
     let error = values.iter().find_map(|of| of.as_ref().err()).or(costs.as_ref().err()).cloned();
     let values = values.into_iter().map(Result::unwrap_or_default).collect();
@@ -166,9 +195,8 @@ fn read<'p>(
 }
 
 /// The handle of the API that the path names. It may name none if the policy has only one.
-fn find_api<'p>(policy: &'p Policy, path: &str) -> Result<&'p Handle, HttpError> {
+fn find_api<'p>(policy: &'p Policy, path: &str, named: &str) -> Result<&'p Handle, HttpError> {
     let known: Vec<&str> = policy.apis().collect();
-    let named = path.splitn(4, '/').nth(3).unwrap_or_default().trim_matches('/');
     let api = match known[..] {
         [only] if named.is_empty() => only,
         _ => named,

@@ -23,11 +23,13 @@ use crate::metrics::cells::Protocol;
 use crate::policy::{Principals, Rights};
 use crate::service::{Service, SharedDecider, ShownToken};
 
+use super::admin::health;
 use super::checks::{self, Decides};
 use super::connection::{Maxima, refuse, serve};
 use super::hosts::Hosts;
 use super::reservations;
-use super::router::{HttpRoute, Port};
+use super::response::HttpResult;
+use super::router::{HttpRequest, HttpRoute, Port};
 
 pub use forwarded::{Forwarded, header_of};
 
@@ -46,6 +48,8 @@ impl Port for ApiPort {
         HttpRoute::post("/v1/batch", &checks::batch::<Self>),
         HttpRoute::post("/v1/report", &checks::report::<Self>).needs(Rights::CHECK),
         HttpRoute::any_method("/v1/report/{api}", &forward_auth::report).needs(Rights::CHECK),
+        HttpRoute::any_method("/v1/report/{api}/{status}", &forward_auth::report)
+            .needs(Rights::CHECK),
         HttpRoute::post("/v1/reserve", &reservations::reserve::<Self>).needs(Rights::CHECK),
         HttpRoute::post("/v1/prolong", &reservations::prolong::<Self>).needs(Rights::CHECK),
         HttpRoute::post("/v1/settle", &reservations::settle::<Self>).needs(Rights::CHECK),
@@ -53,6 +57,8 @@ impl Port for ApiPort {
         HttpRoute::post("/v1/adjust", &checks::adjust::<Self>).needs(Rights::ADJUST),
         HttpRoute::post("/v1/release", &checks::release::<Self>).needs(Rights::PERMITS),
         HttpRoute::any_method("/v1/authorize/{api}", &forward_auth::authorize).needs(Rights::CHECK),
+        HttpRoute::probe("/livez", &health::live::<Self>),
+        HttpRoute::probe("/readyz", &ready),
     ];
 
     const MAXIMA: Maxima = Maxima {
@@ -93,6 +99,11 @@ impl Decides for ApiPort {
     fn decider(&self) -> &Arc<SharedDecider> {
         &self.decider
     }
+}
+
+async fn ready(port: &ApiPort, request: HttpRequest) -> HttpResult {
+    let service = port.decider.with(|decider| Arc::clone(&decider.service));
+    Ok(health::readiness(&service, true, &request))
 }
 
 /// Takes the address and starts `threads`. `grace` is how long connections have to end once the
