@@ -11,7 +11,7 @@
 -- A third argument is the cost: a number for the meter `requests`, or one for each meter, as in
 -- { tokens = 120 }. A meter that the policy does not have is ignored.
 --
--- `check` always returns an answer. If the server cannot be reached, the policy's
+-- `check` always returns an answer. If no node can be reached, the policy's
 -- `when_unavailable` decides, and `answer.failed` says why. A request that lacks an attribute which
 -- a limit needs is denied, and `answer.failed` names it. The client knows `when_unavailable`
 -- only after it has prepared the API's handle; before that, the option `fail_open` decides. So call
@@ -20,11 +20,29 @@
 --
 -- `report` returns whether it succeeded, and if not, why.
 --
+-- With several nodes, the client stays with one until it fails, and then tries each other one once.
+-- A check that got no answer is sent again, so it may be counted twice. A report is sent again only
+-- if it was surely not counted.
+--
+-- The protocol takes values of up to 1,024 bytes. A longer one, such as a token, is sent as its two ends
+-- with a checksum of the whole between them, so it has a counter of its own. That is not the counter
+-- which the same value has over HTTP, and a rule that names the whole value does not match. A path loses
+-- its query. If it is still too long in normal form, checksums stand for its longest segments, and then
+-- for its end.
+--
 -- Options and their defaults:
 --   host         "127.0.0.1"
 --   port         7440
+--   nodes        none   in place of these two: { { host = "10.0.0.1", port = 7440 }, ... }. A node
+--                       without a port is a Unix socket if its host begins with "unix"
+--   tls          none   true, or a table:
+--     name         the node's host: the name that its certificate must have
+--     verify       true. nginx verifies by `lua_ssl_trusted_certificate`. HAProxy's sockets cannot
+--                  verify, and need false here; examples/gateways/haproxy shows a better way
+--     certificate  none: the client's own, from ngx.ssl.parse_pem_cert
+--     key          none: its key, from ngx.ssl.parse_pem_priv_key
 --   socket       none: a function that makes a socket
---   timeout      50     ms to wait for a connection or an answer
+--   timeout      50     ms to wait for a connection or an answer, at each node
 --   seconds      false  whether the socket takes timeouts in seconds, as HAProxy's does
 --   idle         60000  ms to keep an unused connection
 --   connections  64     unused connections to keep
@@ -39,14 +57,21 @@ local Client = {}
 Client.__index = Client
 
 local byte, char, floor = string.byte, string.char, math.floor
+local unpack = table.unpack or unpack
 
 local HELLO, PREPARE, CHECK, REPORT, ERROR = 0x0001, 0x0004, 0x0010, 0x001A, 0xFFFF
 local ANSWER, RENDERED = 0x8000, 0x0002
 local UNKNOWN_HANDLE, STALE_HANDLE, BAD_ATTRIBUTE, TABLE_FULL = 0x010A, 0x010B, 0x010C, 0x0203
-local TOO_LARGE = 0x0105
+local TOO_LARGE, UNKNOWN_OUTCOME = 0x0105, 0x0110
+-- OVERLOADED, SHUTTING_DOWN and NO_QUORUM: nothing was charged, and another node may decide.
+local TRY_ANOTHER = { [0x0204] = true, [0x0205] = true, [0x0206] = true }
 local UNMATCHED, FAILED_OPEN, PERMIT = 0x0100, 0x0200, 0x0800
 local ANSWER_BYTES_MAX = 262144
 local VALUE_BYTES_MAX = 1024
+-- What is kept of each end of a longer value.
+local END_BYTES = 496
+-- The longest segment that a long path keeps: the first of these with which the path fits.
+local SEGMENT_BYTES_MAX = { VALUE_BYTES_MAX, 512, 128, 32 }
 
 -- Little-endian numbers.
 
@@ -134,7 +159,11 @@ local function read_answer(handle, flags, r)
 end
 
 function tollkeeper.new(options)
+  assert(not options.nodes or #options.nodes > 0, "`nodes` must have at least one node")
   return setmetatable({
+    nodes = options.nodes,
+    current = 1,
+    tls = options.tls == true and {} or options.tls,
     host = options.host or "127.0.0.1",
     port = options.port or 7440,
     socket = options.socket,
@@ -160,12 +189,45 @@ function Client:unavailable(api, why)
   return answer
 end
 
-function Client:connect()
+---@param socket table
+---@return boolean
+local function is_new(socket) return not socket.getreusedtimes or socket:getreusedtimes() == 0 end
+
+-- Connects a socket to a node, with TLS if there are options for it.
+---@param socket table
+---@param node { host: string, port: integer? }
+---@param tls table?
+---@return any connected, string? why
+local function open(socket, node, tls)
+  local address = { node.host, node.port or (not node.host:find("^unix[:@]") and 7440 or nil) }
+  if not tls then return socket:connect(unpack(address)) end
+  if not socket.sslhandshake then
+    if not socket.connect_ssl then return nil, "this host's sockets have no TLS" end
+    if tls.verify ~= false or tls.certificate then
+      return nil, "this host's sockets can neither verify nor show a certificate"
+    end
+    return socket:connect_ssl(unpack(address))
+  end
+  local done, why = socket:connect(unpack(address))
+  if not done or not is_new(socket) then return done, why end
+  if tls.certificate then
+    if not socket.setclientcert then return nil, "this host's sockets cannot show a certificate" end
+    done, why = socket:setclientcert(tls.certificate, tls.key)
+    if not done then return nil, why end
+  end
+  return socket:sslhandshake(false, tls.name or node.host, tls.verify ~= false)
+end
+
+function Client:connect(node)
+  node = node or self.nodes and self.nodes[self.current] or self
   local socket = self.socket()
   socket:settimeout(self.seconds and self.timeout / 1000 or self.timeout)
-  local connected, why = socket:connect(self.host, self.port)
-  if not connected then return nil, why or "cannot connect" end
-  if not socket.getreusedtimes or socket:getreusedtimes() == 0 then
+  local connected, why = open(socket, node, self.tls)
+  if not connected then
+    socket:close()
+    return nil, why or "cannot connect"
+  end
+  if is_new(socket) then
     local hello = "TOLL" .. u16(1) .. u16(1) .. name("tollkeeper-lua/1")
       .. u8(self.token == "" and 0 or 1) .. u16(#self.token) .. self.token
     local op, body = self:call(socket, HELLO, 0, hello)
@@ -218,17 +280,72 @@ local function costs_of(handle, cost)
   return u8(#costs) .. table.concat(costs)
 end
 
+-- 26 digits that stand for a text: two polynomial hashes, exact in Lua 5.1's numbers. Whoever makes
+-- two values collide only gets one counter for both.
+---@param text string
+---@return string
+local function checksum(text)
+  local a, b = 1, 1
+  for at = 1, #text do
+    local next = byte(text, at)
+    a, b = (a * 257 + next) % 1099511627689, (b * 263 + next) % 1099511627609
+  end
+  return ("%013.0f%013.0f"):format(a, b)
+end
+
+---@param value string
+---@return string
+local function short_value(value)
+  if #value <= VALUE_BYTES_MAX then return value end
+  return value:sub(1, END_BYTES) .. checksum(value) .. value:sub(-END_BYTES)
+end
+
+-- The segments of a path in the server's normal form (docs/policy.md, "Routes").
+---@param path string
+---@return string[]
+local function normal_segments(path)
+  local segments = {}
+  path = path:match("^[%w+.-]*://[^/\\]*(.*)") or path:match("^[%w+.-]*:(/.*)") or path
+  for written in path:gmatch("[^/\\]+") do
+    local segment = written:match("^[^;]*")
+      :gsub("%%(%x%x)", function(digits) return char(tonumber(digits, 16)) end)
+      :gsub("[^A-Za-z0-9._~!$&'()*+,=:@-]", function(odd) return ("%%%02X"):format(byte(odd)) end)
+    if segment == ".." then
+      segments[#segments] = nil
+    elseif segment ~= "" and segment ~= "." then
+      segments[#segments + 1] = segment
+    end
+  end
+  return segments
+end
+
+-- A path that fits, and matches the same routes. The normal form comes first, or padding such as
+-- `/x/../` would hide the route.
+---@param target string
+---@return string
+local function short_path(target)
+  local path = target:match("^[^?#]*")
+  if #path <= VALUE_BYTES_MAX then return path end
+  local segments = normal_segments(path)
+  for _, bytes_max in ipairs(SEGMENT_BYTES_MAX) do
+    for index, segment in ipairs(segments) do
+      if #segment > bytes_max then segments[index] = checksum(segment) end
+    end
+    path = "/" .. table.concat(segments, "/")
+    if #path <= VALUE_BYTES_MAX then return path end
+  end
+  return path:sub(1, 2 * END_BYTES):match("^.*/") .. checksum(path)
+end
+
 -- The body of a check or a report.
 local function body_of(handle, values, cost)
   local presence, given = 0, {}
   for index, slot in ipairs(handle.slots) do
     local value = values[slot]
     if value ~= nil then
-      value = tostring(value)
-      -- The server ignores the query. With it, a client could make the value too long.
-      if slot == "path" then value = value:match("^[^?]*") end
+      local shorten = slot == "path" and short_path or short_value
       presence = presence + 2 ^ (index - 1)
-      given[#given + 1] = counted(value:sub(1, VALUE_BYTES_MAX + 1))
+      given[#given + 1] = counted(shorten(tostring(value)))
     end
   end
   return u32(handle.number) .. u32(presence) .. handle.layout .. costs_of(handle, cost)
@@ -236,7 +353,7 @@ local function body_of(handle, values, cost)
 end
 
 -- Sends a check or a report on a connection. Returns the answer (to a report just `true`), or nil and
--- the reason; then whether the connection can still be used.
+-- the reason; then whether the connection can still be used, and whether to try another node.
 function Client:ask(socket, request, api, values, cost)
   -- The first release has no argument `request`.
   if type(request) == "string" then return self:ask(socket, CHECK, request, api, values) end
@@ -244,11 +361,11 @@ function Client:ask(socket, request, api, values, cost)
     local handle, why = self.handles[api]
     if not handle then
       handle, why = self:prepare(socket, api)
-      if not handle then return nil, why, false end
+      if not handle then return nil, why, false, true end
     end
     local wanted = request == CHECK and RENDERED or 0
     local op, body, flags = self:call(socket, request, wanted, body_of(handle, values, cost))
-    if not op then return nil, body, false end
+    if not op then return nil, body, false, request == CHECK end
     if op == request + ANSWER then
       return request == REPORT or read_answer(handle, flags, reader(body)), nil, true
     end
@@ -261,37 +378,64 @@ function Client:ask(socket, request, api, values, cost)
       self.handles[api] = nil
     elseif code == BAD_ATTRIBUTE or code == TOO_LARGE then
       -- Not `when_unavailable`: nobody must evade a limit by leaving out an attribute, or by sending
-      -- a longer path.
+      -- a value that the server does not take.
       local answer = { allowed = false, status = 400, headers = handle.static, failed = message }
       return answer, nil, not closes
     else
-      return nil, message, not closes
+      local again = TRY_ANOTHER[code] or (code == UNKNOWN_OUTCOME and request == CHECK)
+      return nil, message, not closes, again
     end
-    if closes then return nil, message, false end
+    if closes then return nil, message, false, true end
   end
   return nil, "the policy changes too often", true
 end
 
+-- Calls `attempt` with one node after the other, from the current one on. It returns a result, or nil,
+-- the reason and whether to go on.
+---@param attempt fun(node: table): any, string?, boolean?
+---@return any result, string? why
+function Client:at_any_node(attempt)
+  local nodes, first, reasons = self.nodes or { self }, self.current, {}
+  for step = 0, #nodes - 1 do
+    local index = (first + step - 1) % #nodes + 1
+    local result, why, again = attempt(nodes[index])
+    -- A node that is cut off from the others fails open. That request may have been charged, so only
+    -- later ones go to the next node.
+    local failed = not result or (type(result) == "table" and result.failed_open)
+    if failed and self.current == index then self.current = index % #nodes + 1 end
+    if result then return result end
+    reasons[#reasons + 1] = (self.nodes and nodes[index].host .. ": " or "") .. tostring(why)
+    if not again then break end
+  end
+  return nil, table.concat(reasons, "; ")
+end
+
 function Client:warm(api)
-  local socket, why = self:connect()
-  if not socket then return false, why end
-  local fine, handle, why = pcall(self.prepare, self, socket, api)
-  socket:close()
-  return fine and handle ~= nil, why or handle
+  local handle, why = self:at_any_node(function(node)
+    local socket, why = self:connect(node)
+    if not socket then return nil, why, true end
+    local fine, handle, why = pcall(self.prepare, self, socket, api)
+    socket:close()
+    if not fine then return nil, handle, true end
+    return handle, why, true
+  end)
+  return handle ~= nil, why or handle
 end
 
 -- Connects and sends a check or a report. Returns the answer, or nil and the reason.
 function Client:send(request, api, values, cost)
-  local socket, why = self:connect()
-  if not socket then return nil, why end
-  local fine, answer, why, good = pcall(self.ask, self, socket, request, api, values, cost)
-  if fine and good and socket.setkeepalive then
-    socket:setkeepalive(self.idle, self.connections)
-  else
-    socket:close()
-  end
-  if not fine then return nil, answer end
-  return answer, why
+  return self:at_any_node(function(node)
+    local socket, why = self:connect(node)
+    if not socket then return nil, why, true end
+    local fine, answer, why, good, again = pcall(self.ask, self, socket, request, api, values, cost)
+    if fine and good and socket.setkeepalive then
+      socket:setkeepalive(self.idle, self.connections)
+    else
+      socket:close()
+    end
+    if not fine then return nil, answer end
+    return answer, why, again
+  end)
 end
 
 function Client:check(api, values, cost)
