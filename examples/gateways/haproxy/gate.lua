@@ -4,7 +4,9 @@ local tollkeeper = require "tollkeeper"
 
 -- HAProxy closes a Lua socket when its request ends, so each check opens a new connection.
 local client = tollkeeper.new {
-  host = "127.0.0.1", port = 7440, timeout = 1000, seconds = true,
+  -- These sockets of haproxy.cfg lead to the nodes, and add TLS.
+  nodes = { { host = "unix@node-1.sock" }, { host = "unix@node-2.sock" }, { host = "unix@node-3.sock" } },
+  timeout = 1000, seconds = true,
   socket = function() return core.tcp() end,
 }
 
@@ -25,6 +27,7 @@ core.register_action("toll_check", { "http-req" }, function(txn, api)
   local answer = client:check(api, values)
   if answer.failed then core.Alert("tollkeeper: " .. answer.failed) end
   if answer.allowed then
+    txn:set_var("txn.allowed", true)
     txn:set_priv { api = api, headers = answer.headers, report = answer.report and values }
     return
   end

@@ -1,59 +1,99 @@
-// Asks Tollkeeper over HTTP before nginx forwards a request.
-
-const SERVER = 'http://127.0.0.1:7443';
+// Asks Tollkeeper over HTTP before nginx forwards a request. nginx.conf names the nodes.
 
 // From `tollkeeper principal add`, if the server asks for one.
 const TOKEN = '';
-
-const HEADERS = { 'Content-Type': 'application/json' };
-if (TOKEN) {
-    HEADERS.Authorization = 'Bearer ' + TOKEN;
-}
 
 // Whether to allow requests when Tollkeeper cannot be reached. Set it like `when_unavailable` in
 // your policy.
 const FAIL_OPEN = true;
 
-async function check(r) {
-    const attributes = { request_id: r.variables.request_id, ip: r.remoteAddress };
+// How often to send a check that gets no answer: once for each node. It may be counted twice.
+const TRIES_MAX = 3;
+
+// Errors that a client might cause with an odd request. They never let it pass.
+const CLIENT_ERRORS = [400, 413, 414, 431];
+
+/**
+ * JSON must be UTF-8, and a path need not be. Escaped, it is the same path.
+ * @param {Buffer} target
+ * @returns {string}
+ */
+function escaped(target) {
+    const text = (byte) => (byte < 128 ? String.fromCharCode(byte) : '%' + byte.toString(16));
+    return Array.prototype.map.call(target, text).join('');
+}
+
+/**
+ * Sends the request to /v1/check or /v1/report.
+ * @param {NginxHTTPRequest} r
+ * @param {'check' | 'report'} route
+ * @param {string} [status]
+ * @returns {Promise<NginxHTTPRequest>}
+ */
+function send(r, route, status) {
+    const attributes = { request_id: r.variables.request_id, ip: r.remoteAddress, status: status };
     // Your authentication must identify the client. Here it sets a header.
-    if (r.headersIn['X-Team']) {
-        attributes.team = r.headersIn['X-Team'];
+    if (r.variables.http_x_team) {
+        // Bytes that are not UTF-8 become U+FFFD.
+        attributes.team = r.rawVariables.http_x_team.toString();
     }
-    let report;
-    try {
-        const reply = await ngx.fetch(SERVER + '/v1/check', {
-            method: 'POST',
-            headers: HEADERS,
-            body: JSON.stringify({
-                api: 'media', method: r.method, path: r.variables.request_uri, attributes: attributes,
-            }),
-        });
-        if (reply.status !== 200) {
-            throw new Error(await reply.text());
-        }
-        report = await reply.json();
-    } catch (error) {
-        r.error('tollkeeper: ' + error.message);
-        report = FAIL_OPEN ? { decision: 'allow', headers: {} } : { decision: 'deny', status: 503, headers: {} };
+    r.variables.toll_authorization = TOKEN && 'Bearer ' + TOKEN;
+    const path = escaped(r.rawVariables.request_uri);
+    const request = { api: 'media', method: r.method, path: path, attributes: attributes };
+    return r.subrequest('/toll/' + route, { method: 'POST', body: JSON.stringify(request) });
+}
+
+/** @type {(r: NginxHTTPRequest) => Promise<object>} */
+async function decide(r) {
+    let reply = await send(r, 'check');
+    for (let tries = 1; tries < TRIES_MAX && reply.status >= 500; tries++) {
+        reply = await send(r, 'check');
     }
-    if (report.error) {
-        r.error('tollkeeper: ' + report.error.code + ': ' + report.error.message);
+    if (reply.status === 200) {
+        r.variables.toll_report = reply.headersOut['X-Toll-Report'] || '';
+        return JSON.parse(reply.responseText);
     }
-    if (report.decision === 'allow') {
-        r.variables.toll_limit = report.headers['X-RateLimit-Limit'] || '';
-        r.variables.toll_remaining = report.headers['X-RateLimit-Remaining'] || '';
-        r.variables.toll_reset = report.headers['X-RateLimit-Reset'] || '';
+    r.error('tollkeeper: ' + reply.status + ' ' + reply.responseText.split('\n')[0]);
+    if (CLIENT_ERRORS.includes(reply.status)) {
+        return { decision: 'deny', status: 400, headers: {} };
+    }
+    return { decision: FAIL_OPEN ? 'allow' : 'deny', status: 503, headers: {} };
+}
+
+async function check(r) {
+    const answer = await decide(r);
+    if (answer.error) {
+        r.error('tollkeeper: ' + answer.error.code + ': ' + answer.error.message);
+    }
+    if (answer.decision === 'allow') {
+        r.variables.toll_limit = answer.headers['X-RateLimit-Limit'] || '';
+        r.variables.toll_remaining = answer.headers['X-RateLimit-Remaining'] || '';
+        r.variables.toll_reset = answer.headers['X-RateLimit-Reset'] || '';
         r.internalRedirect('@upstream');
         return;
     }
-    for (const name in report.headers) {
-        r.headersOut[name] = report.headers[name];
+    for (const name in answer.headers) {
+        r.headersOut[name] = answer.headers[name];
     }
-    if (report.content_type) {
-        r.headersOut['Content-Type'] = report.content_type;
+    if (answer.content_type) {
+        r.headersOut['Content-Type'] = answer.content_type;
     }
-    r.return(report.status, report.body || '');
+    r.return(answer.status, answer.body || '');
 }
 
-export default { check };
+// Some policies count how requests were answered, such as failed logins. The client has its answer
+// by now.
+/** @type {(r: NginxHTTPRequest) => Promise<void>} */
+async function report(r) {
+    const status = Number(r.variables.status);
+    if (r.variables.toll_report) {
+        const reply = await send(r, 'report', String(status));
+        if (reply.status !== 200) {
+            r.error('tollkeeper: no report: ' + reply.status + ' ' + reply.responseText);
+        }
+    }
+    // The access log shows this status.
+    r.return(status);
+}
+
+export default { check, report };
