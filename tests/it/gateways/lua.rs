@@ -1,0 +1,98 @@
+//! The Lua client, in the Lua 5.1 of nginx and the Lua 5.3 of HAProxy.
+
+use std::net::{SocketAddr, TcpListener};
+
+use super::front::{ask, front_with, installed};
+use super::nodes::daemon;
+use super::upstream::upstream;
+use super::{Gateway, HAPROXY, NGINX_LUA};
+use crate::machine::turn;
+use crate::support::Directory;
+
+const POLICY: &str = r#"
+schema = 1
+[api.media.limit]
+calls = { on = ["POST /calls", "POST /jobs/:id/cancel", "POST /files/*"], per = ["team"], bucket = "1/day burst 2" }
+pages = { on = "POST /pages/*", per = ["path"], bucket = "1/day burst 2" }
+"#;
+
+/// Runs a test against each host of the client, with changes to its config.
+fn in_each_host(changes: &[(&str, &str)], test: impl Fn(SocketAddr)) {
+    let run = |gateway: &Gateway| {
+        let Some(program) = installed(gateway) else { return };
+        let _turn = turn();
+        println!("in {}", gateway.folder);
+        let name = std::thread::current().name().unwrap().replace(':', "-");
+        let directory = Directory::new(&format!("{name}-policy"));
+        let daemon = daemon(&directory.write("policy.toml", POLICY));
+        let front = front_with(gateway, &program, &daemon, upstream(), changes);
+        test(front.address);
+    };
+    run(&NGINX_LUA);
+    run(&HAPROXY);
+}
+
+fn status(front: SocketAddr, path: &str, team: &str) -> u16 {
+    ask(front, path, &["host: api.example", &format!("x-team: {team}")]).unwrap().status
+}
+
+/// Regression: requests with a value of more than 1,024 bytes were denied.
+#[test]
+fn long_values_have_counters_of_their_own() {
+    in_each_host(&[], |front| {
+        let half = "x".repeat(3500);
+        let teams = [1024, 1025, 1026].map(|bytes| "x".repeat(bytes));
+        for team in teams.into_iter().chain([1, 2].map(|middle| format!("{half}{middle}{half}"))) {
+            assert_eq!([(); 3].map(|()| status(front, "/calls", &team)), [200, 200, 429]);
+        }
+        let deep = "/ab".repeat(1000);
+        for page in [format!("/{half}1"), format!("/{half}2"), format!("{deep}/1"), deep] {
+            let spellings = ["/pages", "/%70ages/x/..", "//pages;a"];
+            let statuses = spellings.map(|start| status(front, &format!("{start}{page}"), "t"));
+            assert_eq!(statuses, [200, 200, 429], "{page:.20}");
+        }
+    });
+}
+
+#[test]
+fn a_long_path_matches_its_route() {
+    in_each_host(&[], |front| {
+        let long = "x".repeat(5000);
+        let paths = [
+            format!("/calls?{long}"),
+            format!("/calls;{long}"),
+            format!("/calls{}", "/".repeat(5000)),
+            format!("/{long}/%2e%2E/%63alls"),
+            format!("/{long}\\..\\calls"),
+            format!("{}/calls", "/a/./..".repeat(700)),
+            format!("http://api.example/jobs/{long}/cancel"),
+            format!("/files{}", "/ab".repeat(2000)),
+        ];
+        for (team, path) in paths.iter().enumerate() {
+            let statuses =
+                [path, "/calls", path].map(|path| status(front, path, &team.to_string()));
+            assert_eq!(statuses, [200, 200, 429], "path {team}");
+        }
+        assert_eq!(status(front, &format!("/jobs/{long}/free"), "0"), 200);
+    });
+}
+
+#[test]
+fn a_node_that_never_answers_is_passed_over() {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = silent.local_addr().unwrap().port();
+    let nodes = format!("nodes = {{ {{ host = \"127.0.0.1\", port = {port} }},");
+    in_each_host(&[("nodes = {", &nodes)], |front| {
+        assert_eq!([(); 3].map(|()| status(front, "/calls", "t")), [200, 200, 429]);
+    });
+}
+
+/// Without a decision the requests pass, so the node has seen none of them.
+#[test]
+fn a_node_with_another_name_in_its_certificate_is_not_asked() {
+    let changes =
+        [("name = \"tollkeeper\"", "name = \"other\""), ("host tollkeeper", "host other")];
+    in_each_host(&changes, |front| {
+        assert_eq!([(); 3].map(|()| status(front, "/calls", "t")), [200; 3]);
+    });
+}
