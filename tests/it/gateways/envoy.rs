@@ -8,13 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::{
-    Front, Gateway, PATIENCE, ROOT, ask, daemon, front, front_with, logged, report_failed_logins,
-    upstream,
-};
+use super::front::{Front, ask, front, front_with, installed, request};
+use super::nodes::daemon;
+use super::upstream::upstream;
+use super::{ENVOY, Gateway, ROOT};
 use crate::dose::dose;
 use crate::http;
-use crate::support::Daemon;
+use crate::machine::turn;
+use crate::support::{Daemon, PATIENCE};
 
 const GENERATE: &str = "host: generate.example";
 
@@ -24,14 +25,16 @@ const SLOTS: u64 = 8;
 /// Number of concurrent clients.
 const CLIENTS: u64 = 24;
 
-/// Runs all tests of this file.
-pub(super) fn try_out(gateway: &Gateway, program: &Path) {
+#[test]
+fn pages_headers_failure_mode_and_permits() {
+    let Some(program) = installed(&ENVOY) else { return };
+    let _turn = turn();
+    let (gateway, program) = (&ENVOY, &program);
     pages(gateway, program);
     own_headers(gateway, program);
     missing_descriptors(gateway, program);
     deny_mode(gateway, program);
     permits(gateway, program);
-    report_failed_logins(gateway, program);
 }
 
 fn policy(gateway: &Gateway, name: &str, text: &str) -> String {
@@ -81,8 +84,6 @@ fn pages(gateway: &Gateway, program: &Path) {
         // One unit may have returned in the meantime.
         assert!(left.is_ok_and(|left| (119 - index..120).contains(&left)), "{form}: {response:?}");
     }
-    drop(front.process);
-    let _ = std::fs::remove_dir_all(&front.folder);
 }
 
 /// If the policy defines no headers, Envoy makes its own from our answer. They must be correct.
@@ -97,7 +98,7 @@ fn own_headers(gateway: &Gateway, program: &Path) {
     ];
     let front = front_with(gateway, program, &daemon, upstream(), &on);
     for index in 0..6 {
-        let response = super::request(front.address, "t1").unwrap();
+        let response = request(front.address, "t1").unwrap();
         let limit = response.header("x-ratelimit-limit");
         assert_eq!(limit, Some("5, 5;w=60;name=\"calls.minute\""), "{response:?}");
         let left = 4_u64.saturating_sub(index).to_string();
@@ -108,8 +109,6 @@ fn own_headers(gateway: &Gateway, program: &Path) {
         let retry = response.header("retry-after").map(str::to_owned);
         assert_eq!(retry, (index == 5).then(|| reset.to_string()), "{response:?}");
     }
-    drop(front.process);
-    let _ = std::fs::remove_dir_all(&front.folder);
     let _ = std::fs::remove_file(path);
 }
 
@@ -148,8 +147,6 @@ fn missing_descriptors(gateway: &Gateway, program: &Path) {
                 assert!(statuses[..passed].iter().all(|status| *status == 200), "{statuses:?}");
             }
         }
-        drop(front.process);
-        let _ = std::fs::remove_dir_all(&front.folder);
     }
     let _ = std::fs::remove_file(path);
 }
@@ -161,11 +158,9 @@ fn deny_mode(gateway: &Gateway, program: &Path) {
     let front = front_with(gateway, program, &daemon, upstream(), &deny);
     // A domain that the policy does not have is an error, not a decision.
     let unknown = ask(front.address, "/txt2img", &[GENERATE]).unwrap();
-    assert_eq!(unknown.status, 500, "{unknown:?} {}", logged(&front.folder));
+    assert_eq!(unknown.status, 500, "{unknown:?}");
     drop(daemon);
-    assert_eq!(super::request(front.address, "t1").unwrap().status, 500);
-    drop(front.process);
-    let _ = std::fs::remove_dir_all(&front.folder);
+    assert_eq!(request(front.address, "t1").unwrap().status, 500);
 }
 
 /// A slow upstream server that records how many requests it had at once.
@@ -225,14 +220,14 @@ fn permits(gateway: &Gateway, program: &Path) {
     );
     let path = policy(gateway, "permits", &text);
     let (daemon, most) = (daemon(&path), Arc::new(AtomicU64::new(0)));
-    let Front { address, folder, process } =
-        front(gateway, program, &daemon, counting_upstream(&most));
+    let front = front(gateway, program, &daemon, counting_upstream(&most));
+    let address = front.address;
     let requests = dose(1_200, 10_000);
     let all_free = |what: &str| {
         let began = Instant::now();
         while free_slots(&daemon) != SLOTS {
             let free = free_slots(&daemon);
-            assert!(began.elapsed() < PATIENCE, "{free} free {what}: {}", logged(&folder));
+            assert!(began.elapsed() < PATIENCE, "{free} free {what}");
             std::thread::sleep(Duration::from_millis(5));
         }
     };
@@ -244,7 +239,7 @@ fn permits(gateway: &Gateway, program: &Path) {
         for _ in 0..CLIENTS {
             scope.spawn(|| {
                 for _ in 0..requests / CLIENTS {
-                    let response = super::request(address, "t1").unwrap();
+                    let response = request(address, "t1").unwrap();
                     let count = if response.status == 200 { &passed } else { &denied };
                     assert!([200, 429].contains(&response.status), "{response:?}");
                     count.fetch_add(1, Ordering::Relaxed);
@@ -285,7 +280,5 @@ fn permits(gateway: &Gateway, program: &Path) {
         gateway.folder,
         began.elapsed()
     );
-    drop(process);
-    let _ = std::fs::remove_dir_all(&folder);
     let _ = std::fs::remove_file(path);
 }

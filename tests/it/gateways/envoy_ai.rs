@@ -5,11 +5,26 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::time::{Duration, Instant};
 
-use super::{ENVOY, Gateway, ROOT, ask, daemon, front, installed};
+use super::front::{ask, front, installed};
+use super::nodes::{cluster, daemon};
+use super::odd::Post;
+use super::three_nodes::{Laws, kill_next};
+use super::upstream::{TOKENS, Upstream};
+use super::{ENVOY, Gateway, ROOT};
 use crate::machine::turn;
 use crate::support::{Directory, command, run, until};
 
 const WINDOW: Duration = Duration::from_secs(10);
+
+const ENVOY_AI: Gateway = Gateway { folder: "envoy-ai", ..ENVOY };
+
+/// The rules of the example, imported. They give each tenant 1,000 tokens a minute.
+fn policy() -> String {
+    let rules = format!("{ROOT}/examples/gateways/envoy-ai/ratelimit.yaml");
+    let imported = run(&mut command(["policy", "import", "envoy", "--debt", &rules])).ok();
+    assert_eq!(imported.stderr, "");
+    imported.stdout
+}
 
 /// A model that streams its answer, and says at the end that it took 700 tokens.
 fn model() -> SocketAddr {
@@ -31,17 +46,13 @@ fn model() -> SocketAddr {
 
 #[test]
 fn tokens_are_charged_when_the_stream_ends_and_deny_until_the_window_ends() {
-    let gateway = Gateway { folder: "envoy-ai", ..ENVOY };
-    let Some(program) = installed(&gateway) else { return };
+    let Some(program) = installed(&ENVOY_AI) else { return };
     let _turn = turn();
-    let rules = format!("{ROOT}/examples/gateways/envoy-ai/ratelimit.yaml");
-    let imported = run(&mut command(["policy", "import", "envoy", "--debt", &rules])).ok();
-    assert_eq!(imported.stderr, "");
     // The window is short, and it opens with the first charge, so the test knows when it ends.
     let window = format!("/{}s\", align = \"first\"", WINDOW.as_secs());
     let directory = Directory::new("envoy-ai");
-    let daemon = daemon(&directory.write("p.toml", &imported.stdout.replace("/min\"", &window)));
-    let front = front(&gateway, &program, &daemon, model());
+    let daemon = daemon(&directory.write("p.toml", &policy().replace("/min\"", &window)));
+    let front = front(&ENVOY_AI, &program, &daemon, model());
     let calls = || daemon.metric("tollkeeper_requests_total{protocol=\"envoy\"}");
     // The tokens that were left when the request began, or `None` if it is denied.
     let chat = |tenant: &str| {
@@ -74,6 +85,31 @@ fn tokens_are_charged_when_the_stream_ends_and_deny_until_the_window_ends() {
     println!(
         "envoy-ai: tokens left {basic:?}, allowed again after {took:.1?}; own limit {premium:?}"
     );
-    drop(front.process);
-    let _ = std::fs::remove_dir_all(&front.folder);
+}
+
+/// Tokens are charged after the answer, so nobody can say exactly how many requests pass.
+#[test]
+fn with_three_nodes() {
+    let Some(program) = installed(&ENVOY_AI) else { return };
+    let _turn = turn();
+    let policy = policy().replace("/min\"", "/day\", align = \"first\"");
+    let (mut fleet, upstream) = (cluster("envoy-ai", &policy), Upstream::start());
+    let front = front(&ENVOY_AI, &program, fleet.node(0), upstream.address);
+    let laws = Laws { front: front.address, upstream };
+    let spend = |team: &str, least: usize| {
+        let passes = || Post::default().send(front.address, team.as_bytes()) != Some(429);
+        until("the tokens are used up", || !passes());
+        assert!(laws.upstream.take().len() >= least, "{team}");
+    };
+    let quota = 1000 / TOKENS;
+    spend("spent", quota);
+    laws.ordinary_requests_pass(|team| spend(team, quota - 1));
+    laws.nothing_passes_over_the_quota();
+    laws.odd_teams_are_counted(10 * quota);
+    laws.a_failed_post_is_sent_once();
+    for round in 0..2 {
+        kill_next(&mut fleet);
+        assert_eq!(laws.passing("spent", 60), 0, "with {:?}", fleet.running());
+        spend(&format!("fresh-{round}"), quota);
+    }
 }

@@ -1,0 +1,152 @@
+//! Finds a gateway's program, and starts it with its example config.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use super::nodes::certificates;
+use super::{Gateway, ROOT};
+use crate::http::{self, Response};
+use crate::machine::reserve;
+use crate::support::{Daemon, Directory, eventually, skipped};
+
+/// Where the examples expect the modules of nginx, below /usr.
+const MODULES: &str = "lib/nginx/modules";
+
+/// A running gateway. It is killed when this is dropped. If the test fails, its log is printed.
+pub(super) struct Front {
+    pub(super) address: SocketAddr,
+    process: Child,
+    folder: Directory,
+}
+
+impl Drop for Front {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+        for name in ["log", "error.log"].iter().filter(|_| std::thread::panicking()) {
+            let log = std::fs::read(self.folder.0.join(name)).unwrap_or_default();
+            let log = String::from_utf8_lossy(&log);
+            let lines: Vec<&str> = log.lines().collect();
+            for line in &lines[lines.len().saturating_sub(12)..] {
+                println!("the gateway's {name}: {line:.500}");
+            }
+        }
+    }
+}
+
+/// Uploads an image, which `media.toml` limits.
+pub(super) fn request(address: SocketAddr, team: &str) -> std::io::Result<Response> {
+    ask(address, "/v1/images?size=1", &["host: api.example", &format!("x-team: {team}")])
+}
+
+pub(super) fn ask(address: SocketAddr, path: &str, headers: &[&str]) -> std::io::Result<Response> {
+    http::ask(address, "POST", path, headers, "")
+}
+
+/// Finds a gateway's program, or skips the test if it is not installed.
+pub(super) fn installed(gateway: &Gateway) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    // Debian installs servers in a folder that is only on root's PATH.
+    let folders = std::env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
+    let mut programs = folders.flat_map(|folder| folder.join(gateway.program).canonicalize());
+    let program = programs.find(|program| {
+        gateway.modules.iter().all(|module| usr(program).join(MODULES).join(module).exists())
+    });
+    if program.is_none() {
+        let why = format!(
+            "there is no {}",
+            [&[gateway.program], gateway.modules].concat().join(" with ")
+        );
+        let all = std::env::var("TOLLKEEPER_GATEWAYS").is_ok_and(|which| which == "all");
+        assert!(!all, "{why}");
+        skipped(&why);
+    }
+    program
+}
+
+/// The /usr of a program. It is elsewhere if the program's package was only unpacked.
+fn usr(program: &Path) -> &Path {
+    program.ancestors().nth(2).unwrap_or(program)
+}
+
+/// Starts a gateway with its example config, and waits until it serves. `first` is the node at
+/// 127.0.0.1.
+pub(super) fn front(
+    gateway: &Gateway,
+    program: &Path,
+    first: &Daemon,
+    upstream: SocketAddr,
+) -> Front {
+    front_with(gateway, program, first, upstream, &[])
+}
+
+/// Like [`front`], with changes to the config.
+pub(super) fn front_with(
+    gateway: &Gateway,
+    program: &Path,
+    first: &Daemon,
+    upstream: SocketAddr,
+    changes: &[(&str, &str)],
+) -> Front {
+    let own = reserve(2);
+    let ports = [
+        ("8080", own[0]),
+        ("8079", own[1]),
+        ("9000", upstream),
+        ("7440", first.address),
+        ("7443", first.serves("http")),
+        ("8081", first.serves("rls")),
+    ];
+    let folder = Directory::new(&format!("gateway-{}-{}", gateway.folder, own[0].port()));
+    std::os::unix::fs::symlink(certificates("gateway"), folder.0.join("gateway")).unwrap();
+    let usr = usr(program).display();
+    let files = std::fs::read_dir(format!("{ROOT}/examples/gateways/{}", gateway.folder)).unwrap();
+    let files = files.map(|entry| entry.unwrap().path()).filter(|file| file.is_file());
+    for file in files.chain(gateway.also.iter().map(|also| Path::new(ROOT).join(also))) {
+        let text = with_ports(&std::fs::read_to_string(&file).unwrap(), &ports)
+            .replace(&format!("/usr/{MODULES}"), &format!("{usr}/{MODULES}"))
+            // On a slow machine, Envoy would let requests pass that the server denies too late.
+            .replace("timeout: 0.25s", "timeout: 20s");
+        let text = changes.iter().fold(text, |text, (old, new)| text.replace(old, new));
+        folder.write(file.file_name().unwrap().to_str().unwrap(), &text);
+    }
+    let log = std::fs::File::create(folder.0.join("log")).unwrap();
+    let arguments = gateway.arguments.iter();
+    let libraries = format!("lib/{}-linux-gnu", std::env::consts::ARCH);
+    let process = Command::new(program)
+        .args(arguments.map(|text| text.replace("DIR", folder.0.to_str().unwrap())))
+        .current_dir(&folder.0)
+        .envs(gateway.environment.iter().copied())
+        .env("HOME", &folder.0)
+        .env("LD_LIBRARY_PATH", format!("{usr}/{libraries}:{usr}/../{libraries}"))
+        .env("LUA_PATH", format!("{usr}/share/lua/5.1/?.lua;;"))
+        .stdin(Stdio::null())
+        .stdout(log.try_clone().unwrap())
+        .stderr(log)
+        .spawn()
+        .unwrap();
+    let mut front = Front { address: own[0], process, folder };
+    // These requests are those of another team, so that they use up no quota of a test.
+    eventually(|| {
+        assert_eq!(front.process.try_wait().unwrap(), None, "{} has ended", gateway.folder);
+        match request(front.address, "warm") {
+            Ok(response) if response.status == 200 => Ok(()),
+            other => Err(other),
+        }
+    });
+    front
+}
+
+/// Replaces the fixed ports of an example by free ones.
+fn with_ports(text: &str, ports: &[(&str, SocketAddr)]) -> String {
+    let words = text.split_inclusive(|letter: char| !letter.is_ascii_alphanumeric());
+    let replaced = words.map(|word| {
+        let number = word.trim_end_matches(|letter: char| !letter.is_ascii_alphanumeric());
+        match ports.iter().find(|(fixed, _)| *fixed == number) {
+            Some((fixed, free)) => word.replace(fixed, &free.port().to_string()),
+            None => word.to_owned(),
+        }
+    });
+    replaced.collect()
+}

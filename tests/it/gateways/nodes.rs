@@ -1,0 +1,52 @@
+//! Starts the nodes that the examples name: at 127.0.0.1, 127.0.0.2 and 127.0.0.3, with TLS.
+
+use std::net::SocketAddr;
+
+use crate::fleet::Fleet;
+use crate::machine::reserve;
+use crate::support::Daemon;
+use crate::tls::Certificates;
+
+const FORWARD_AUTH: [&str; 4] = ["--http-trusted", "127.0.0.1", "--http-headers", "team=X-Team"];
+
+thread_local! {
+    /// Each test has a thread of its own, so its certificates are removed when it ends.
+    static CERTIFICATES: Certificates = {
+        let test = std::thread::current().name().unwrap().replace(':', "-");
+        let made = Certificates::new(&test);
+        let nodes = ["1=127.0.0.1,tollkeeper", "2=127.0.0.2,tollkeeper", "3=127.0.0.3,tollkeeper"];
+        made.make(&[&["node", "--cluster", "test"], &nodes[..]].concat());
+        made.make(&["client", "gateway"]);
+        made
+    };
+}
+
+/// The folder with the certificates of `gateway`, or of a node such as `node-1`.
+pub(super) fn certificates(whose: &str) -> String {
+    CERTIFICATES.with(|made| made.path(whose))
+}
+
+/// Starts only the first node, without a cluster. `policy` is a path.
+pub(super) fn daemon(policy: &str) -> Daemon {
+    let ports = ["--http", "127.0.0.1:0", "--rls", "127.0.0.1:0"];
+    let rest = ["--tls", &certificates("node-1"), "--policy", policy];
+    Daemon::start_with(&[ports, rest, FORWARD_AUTH].concat())
+}
+
+/// Starts a cluster. Its nodes have the same ports for clients. `policy` is a text.
+pub(super) fn cluster(name: &str, policy: &str) -> Fleet {
+    let mut fleet = Fleet::plan(&format!("nodes-{name}"), policy, 3);
+    fleet.flags = FORWARD_AUTH.map(str::to_owned).to_vec();
+    let ports = reserve(3);
+    for node in 0..3 {
+        let at = |port: usize| SocketAddr::from(([127, 0, 0, node as u8 + 1], ports[port].port()));
+        fleet.seats[node].clients = at(0);
+        fleet.environment[node] = vec![
+            ("TOLLKEEPER_HTTP".to_owned(), at(1).to_string()),
+            ("TOLLKEEPER_RLS".to_owned(), at(2).to_string()),
+            ("TOLLKEEPER_TLS".to_owned(), certificates(&format!("node-{}", node + 1))),
+        ];
+    }
+    fleet.init(3);
+    fleet
+}

@@ -1,0 +1,82 @@
+//! A gateway of whose three nodes only the first exists. 120 requests of a burst must pass. The 121st
+//! must get the status, headers and body of the policy. When the node is killed, the gateway must do
+//! what `examples/gateways/README.md` says.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::front::{ask, front, installed, request};
+use super::nodes::daemon;
+use super::upstream::upstream;
+use super::{Gateway, ROOT};
+use crate::machine::turn;
+use crate::support::Directory;
+
+pub(super) fn try_out(gateway: &Gateway) {
+    let Some(program) = installed(gateway) else { return };
+    let _turn = turn();
+    let daemon = daemon(&format!("{ROOT}/examples/policies/media.toml"));
+    let front = front(gateway, &program, &daemon, upstream());
+    burst(gateway, front.address);
+    let without_team = ask(front.address, "/v1/images", &["host: api.example"]).unwrap();
+    assert_eq!(without_team.status, gateway.status_without_team, "{without_team:?}");
+    drop(daemon);
+    let response = request(front.address, "t1").unwrap();
+    assert!(gateway.statuses_without_server.contains(&response.status), "{response:?}");
+    if gateway.applies_when_unavailable {
+        deny_without_server(gateway, &program);
+    }
+}
+
+fn burst(gateway: &Gateway, front: SocketAddr) {
+    let burst = Instant::now();
+    for index in 0..120 {
+        let response = request(front, "t1").unwrap();
+        assert_eq!(response.status, 200, "{index}: {response:?}");
+        assert_eq!(response.body, "hello", "{response:?}");
+        if gateway.has_headers_when_allowed {
+            assert_eq!(response.header("x-ratelimit-limit"), Some("120"), "{response:?}");
+            if burst.elapsed() < Duration::from_secs(1) {
+                let left = (119 - index).to_string();
+                assert_eq!(response.header("x-ratelimit-remaining"), Some(&*left));
+            }
+        }
+    }
+    // One unit returns each second, so on a slow machine a few more requests pass before the bucket
+    // is empty.
+    let spare = burst.elapsed().as_secs() + 1;
+    let denied = (0..=spare)
+        .map(|_| request(front, "t1").unwrap())
+        .find(|response| response.status != 200)
+        .expect("the bucket is never empty");
+    assert_eq!(denied.status, 429, "{denied:?}");
+    assert_eq!(denied.header("retry-after"), Some("1"), "{denied:?}");
+    assert_eq!(request(front, "t2").unwrap().status, 200);
+    if !gateway.has_whole_denial {
+        return;
+    }
+    assert_eq!(denied.header("x-ratelimit-limit"), Some("120"), "{denied:?}");
+    assert_eq!(denied.header("x-ratelimit-remaining"), Some("0"), "{denied:?}");
+    assert_eq!(denied.header("cache-control"), Some("no-store"), "{denied:?}");
+    assert!(denied.header("content-type").unwrap().starts_with("application/json"), "{denied:?}");
+    let message = "\"message\": \"Rate limit exceeded for images_post. Retry after 1s.\"";
+    assert!(denied.body.contains("\"code\": \"too_many_requests\""), "{denied:?}");
+    assert!(denied.body.contains(message), "{denied:?}");
+}
+
+/// When the server is gone, the gateway must also respect `when_unavailable = "deny"`.
+fn deny_without_server(gateway: &Gateway, program: &Path) {
+    let text = std::fs::read_to_string(format!("{ROOT}/examples/policies/media.toml")).unwrap();
+    let text = text.replace(
+        "bucket = \"60/min burst 120\" }",
+        "bucket = \"60/min burst 120\", when_unavailable = \"deny\" }",
+    );
+    let directory = Directory::new(&format!("deny-{}", gateway.folder));
+    let daemon = daemon(&directory.write("policy.toml", &text));
+    let front = front(gateway, program, &daemon, upstream());
+    drop(daemon);
+    let response = request(front.address, "t1").unwrap();
+    assert_eq!(response.status, 429, "{response:?}");
+    assert_eq!(response.header("cache-control"), Some("no-store"), "{response:?}");
+}

@@ -1,0 +1,182 @@
+//! What must hold for every gateway in front of a cluster: nothing passes uncounted, and nothing
+//! ordinary is denied.
+
+use std::net::SocketAddr;
+
+use super::Gateway;
+use super::front::{ask, front, installed};
+use super::nodes::cluster;
+use super::odd::{self, Post};
+use super::upstream::Upstream;
+use crate::fleet::Fleet;
+use crate::machine::turn;
+use crate::support::until;
+
+/// The requests that a team may send.
+const QUOTA: usize = 10;
+
+/// Requests pass if there is no decision, so every failure to get one shows.
+const POLICY: &str = r#"
+schema = 1
+[api.media.limit]
+calls   = { on = "/calls/*", per = ["team"], bucket = "1/day burst 10", when_unavailable = "allow" }
+uploads = { on = "POST /uploads", per = ["ip"], bucket = "1/day burst 3" }
+logins  = { on = "POST /login", per = ["team"], charge = { status = "401" }, sliding = "3/10min", block = "30min" }
+"#;
+
+pub(super) fn try_out(gateway: &Gateway) {
+    let Some(program) = installed(gateway) else { return };
+    let _turn = turn();
+    let (mut fleet, upstream) = (cluster(gateway.folder, POLICY), Upstream::start());
+    let front = front(gateway, &program, fleet.node(0), upstream.address);
+    if gateway.sends_address {
+        forged_headers_change_nothing(front.address);
+    }
+    if gateway.reports {
+        failed_logins_lock_out(front.address, "before");
+    }
+    let laws = Laws { front: front.address, upstream };
+    assert_eq!(laws.passing("spent", QUOTA + 3), QUOTA);
+    laws.ordinary_requests_pass(|team| assert_eq!(laws.passing(team, QUOTA), QUOTA - 1, "{team}"));
+    laws.nothing_passes_over_the_quota();
+    laws.odd_teams_are_counted(QUOTA);
+    laws.a_failed_post_is_sent_once();
+    for round in 0..2 {
+        let (half, fresh) = (format!("half-{round}"), format!("fresh-{round}"));
+        assert_eq!(laws.passing(&half, QUOTA / 2), QUOTA / 2);
+        kill_next(&mut fleet);
+        assert_eq!(laws.passing("spent", 60), 0, "with {:?}", fleet.running());
+        assert_eq!(laws.passing(&half, QUOTA), QUOTA / 2, "with {:?}", fleet.running());
+        assert_eq!(laws.passing(&fresh, QUOTA + 3), QUOTA, "with {:?}", fleet.running());
+    }
+    if gateway.reports {
+        failed_logins_lock_out(front.address, "after");
+    }
+}
+
+/// The laws for a gateway that limits each team's requests to `/calls`.
+pub(super) struct Laws {
+    pub(super) front: SocketAddr,
+    pub(super) upstream: Upstream,
+}
+
+impl Laws {
+    /// Sends plain requests, and returns how many passed. The others must be denied.
+    pub(super) fn passing(&self, team: &str, count: usize) -> usize {
+        self.upstream.take();
+        let send = |_| Post::default().send(self.front, team.as_bytes());
+        let statuses: Vec<Option<u16>> = (0..count).map(send).collect();
+        let passed = self.upstream.take().len();
+        let expected = (0..count).map(|index| Some(if index < passed { 200 } else { 429 }));
+        assert_eq!(statuses, expected.collect::<Vec<_>>(), "{team}");
+        passed
+    }
+
+    /// After each request, `counted` gets the name of its team.
+    pub(super) fn ordinary_requests_pass(&self, counted: impl Fn(&str)) {
+        for (index, post) in odd::ordinary().into_iter().enumerate() {
+            let team = format!("ordinary-{index}");
+            assert_eq!(post.send(self.front, team.as_bytes()), Some(200), "{}", post.name);
+            assert!(self.upstream.take() == [post.body], "{} has changed", post.name);
+            counted(&team);
+        }
+    }
+
+    /// The team `spent` must have used up its quota.
+    pub(super) fn nothing_passes_over_the_quota(&self) {
+        let mut passed = Vec::new();
+        for post in odd::ordinary().into_iter().chain(odd::extreme()) {
+            // Three times, because each node may get it. A plain request follows, in case this one
+            // has made the gateway give up its nodes.
+            let statuses = [(); 3].map(|()| post.send(self.front, b"spent"));
+            let plain = Post::default().send(self.front, b"spent");
+            if !self.upstream.take().is_empty() || plain != Some(429) {
+                passed.push(format!("{}: {statuses:?}, then {plain:?}", post.name));
+            }
+        }
+        assert!(passed.is_empty(), "{passed:#?}");
+    }
+
+    pub(super) fn odd_teams_are_counted(&self, most: usize) {
+        for team in odd::teams() {
+            for _ in 0..most + 3 {
+                Post::default().send(self.front, &team);
+            }
+            let passed = self.upstream.take().len();
+            assert!(passed <= most, "{passed} for a team of {}", odd::describe(&team));
+        }
+    }
+
+    /// The request before it leaves a connection to the upstream server open. Proxies are most willing to
+    /// repeat a request that failed on such a one.
+    pub(super) fn a_failed_post_is_sent_once(&self) {
+        for body in ["", "pay"] {
+            assert_eq!(self.passing(&format!("crash-{body}"), 1), 1);
+            let headers = ["host: api.example", "x-team: crash", "x-tenant-id: crash"];
+            let response = crate::http::ask(self.front, "POST", "/crash", &headers, body).unwrap();
+            assert!([502, 503].contains(&response.status), "{response:?}");
+            assert_eq!(self.upstream.take(), [body.as_bytes()]);
+        }
+    }
+}
+
+/// The first call kills the leader. The second starts it again, and kills the node that the examples
+/// name first, or the next if that one was the leader. Returns when there is a leader.
+pub(super) fn kill_next(fleet: &mut Fleet) {
+    let victim = match fleet.nodes.iter().position(Option::is_none) {
+        None => fleet.leader(),
+        Some(dead) => {
+            fleet.restart(&[dead]);
+            fleet.await_ready();
+            usize::from(dead == 0)
+        }
+    };
+    fleet.kill(victim);
+    // A follower is ready as long as it believes in the dead leader.
+    fleet.until("the others follow one leader", |fleet| {
+        let leader = fleet.leader() + 1;
+        let follows = |node| fleet.status(node).is_some_and(|status| status["leader"] == leader);
+        fleet.running().into_iter().all(follows).then_some(())
+    });
+    fleet.await_ready();
+}
+
+/// The gateway must report how the upstream server answers, so that the policy can count failures.
+fn failed_logins_lock_out(front: SocketAddr, team: &str) {
+    let login = |team: &str| {
+        ask(front, "/login", &["host: api.example", &format!("x-team: {team}")]).unwrap()
+    };
+    let mut failed = 0;
+    // A report arrives shortly after the answer, so a few more logins may pass.
+    until("the team is locked out", || {
+        let response = login(team);
+        if response.status == 429 {
+            return true;
+        }
+        let answer = (response.status, response.header("x-app"), response.body.as_str());
+        assert_eq!(answer, (401, Some("yes"), "who?"), "{response:?}");
+        failed += 1;
+        false
+    });
+    assert!(failed >= 3, "{failed}");
+    assert_eq!(login(&format!("not-{team}")).status, 401);
+}
+
+/// Regression: behind Caddy, clients evaded limits per address with the header `X-Toll-Ip`. Behind
+/// nginx, they chose the path whose limits counted with `X-Forwarded-Uri`.
+fn forged_headers_change_nothing(front: SocketAddr) {
+    let status = |forged| ask(front, "/uploads", &["host: api.example", forged]).unwrap().status;
+    assert_eq!([(); 4].map(|()| status("x-team: t1")), [200, 200, 200, 429]);
+    for forged in [
+        "x-toll-ip: 9.9.9.9",
+        "x-real-ip: 9.9.9.9",
+        "x-forwarded-for: 9.9.9.9",
+        "x-forwarded-uri: /free",
+        "x-forwarded-method: GET",
+        "x-original-uri: /free",
+        "x-original-url: /free",
+        "x-original-method: GET",
+    ] {
+        assert_eq!(status(forged), 429, "{forged}");
+    }
+}
