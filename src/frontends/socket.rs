@@ -4,7 +4,9 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -23,6 +25,9 @@ const CANCEL: u32 = 8;
 /// HTTP/2's error code for a stream above the maximum.
 const REFUSED_STREAM: u32 = 7;
 
+/// The most bytes that a socket reads and discards before it closes.
+const LINGER_BYTES_MAX: usize = 64 << 20;
+
 /// A socket that passes all received bytes to `S`.
 pub(super) struct Socket<S> {
     stream: Stream,
@@ -35,13 +40,67 @@ pub(super) struct Socket<S> {
     is_greeted: bool,
     /// Scans what the server sends. `None`: the client does not speak HTTP/2.
     sent: Option<FrameScanner>,
+    linger: Option<Linger>,
+}
+
+/// Reads what a client still sends after its last answer. To close with unread bytes would reset the
+/// connection, and the client might never see that answer.
+struct Linger {
+    time_max: Duration,
+    is_wanted: Arc<AtomicBool>,
+    bytes_left: usize,
+    /// Runs once the server's side is shut down.
+    end: Option<Pin<Box<Sleep>>>,
+}
+
+impl Linger {
+    fn poll_shutdown(
+        &mut self,
+        stream: &mut Stream,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.end.is_none() {
+            ready!(Pin::new(&mut *stream).poll_shutdown(context))?;
+        }
+        let end = self.end.get_or_insert_with(|| Box::pin(sleep(self.time_max)));
+        let mut bytes = [0; 8192];
+        // Relaxed: the connection's own task sets the flag.
+        while self.is_wanted.load(Ordering::Relaxed)
+            && self.bytes_left > 0
+            && end.as_mut().poll(context).is_pending()
+        {
+            let mut buffer = ReadBuf::new(&mut bytes);
+            let read = ready!(Pin::new(&mut *stream).poll_read(context, &mut buffer));
+            if read.is_err() || buffer.filled().is_empty() {
+                break;
+            }
+            self.bytes_left = self.bytes_left.saturating_sub(buffer.filled().len());
+        }
+        Poll::Ready(Ok(()))
+    }
 }
 
 impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
     /// Wraps `stream`. A write fails if the client takes no byte for `stall_max`.
     pub(super) fn new(stream: Stream, reporter: Reporter, stall_max: Duration, on_read: S) -> Self {
         let sent = Some(FrameScanner::of_server());
-        Self { stream, on_read, stall_max, stall: None, reporter, is_greeted: false, sent }
+        Self {
+            stream,
+            on_read,
+            stall_max,
+            stall: None,
+            reporter,
+            is_greeted: false,
+            sent,
+            linger: None,
+        }
+    }
+
+    /// Makes a shutdown wait until the client has closed too: for at most `time_max`, and only while
+    /// `is_wanted` holds.
+    pub(super) fn lingering(self, time_max: Duration, is_wanted: Arc<AtomicBool>) -> Self {
+        let linger = Linger { time_max, is_wanted, bytes_left: LINGER_BYTES_MAX, end: None };
+        Self { linger: Some(linger), ..self }
     }
 
     fn note_received(&mut self, bytes: &[u8]) {
@@ -117,7 +176,11 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncWrite for Socket<S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+        let Self { stream, linger, .. } = &mut *self;
+        match linger {
+            Some(linger) => linger.poll_shutdown(stream, context),
+            None => Pin::new(stream).poll_shutdown(context),
+        }
     }
 
     fn poll_write_vectored(

@@ -65,7 +65,11 @@ fn a_proxy_gets_the_response_for_its_client() {
     let stranger = serve(&[]);
     let refused = stranger.request("GET", "/v1/authorize/media", &[], "");
     assert_eq!(refused.status, 403, "{refused:?}");
-    assert!(refused.body.contains("--http-trusted"), "{refused:?}");
+    assert_eq!(
+        refused.error(),
+        ("FORBIDDEN".into(), "the proxy may not ask the rate limiter".into())
+    );
+    stranger.wait_for_log("start the daemon with --http-trusted");
 
     let daemon = serve(&["--http-trusted", "127.0.0.0/8", "--http-headers", "team=X-Team"]);
     let headers = ["x-forwarded-method: POST", "x-forwarded-uri: /v1/images?a=b", "x-team: t1"];
@@ -100,6 +104,8 @@ fn a_proxy_gets_the_response_for_its_client() {
     }
     let refused = daemon.request("GET", "/v1/authorize/nobody", &[], "");
     assert!(refused.status == 400 && refused.body.contains("UNKNOWN_API"), "{refused:?}");
+    assert_eq!(refused.error().1, "the proxy asks about an unknown API");
+    daemon.wait_for_log("choose one of media");
     // If the policy has only one API, the path need not name it.
     // A unit may have returned meanwhile.
     let mut statuses = (0..60).map(|_| daemon.request("GET", "/v1/authorize", &headers, "").status);
@@ -251,14 +257,62 @@ fn a_gateway_may_probe_the_port_for_checks_by_any_name() {
 }
 
 #[test]
+fn a_request_with_as_many_headers_as_nginx_takes_is_decided() {
+    let daemon = serve(&["--http-trusted", "127.0.0.1", "--http-headers", "team=X-Team"]);
+    let many: Vec<String> = (0..1000).map(|index| format!("h{index}: x")).collect();
+    let own = ["x-forwarded-method: POST", "x-forwarded-uri: /v1/images", "x-team: t1"];
+    let headers: Vec<&str> = many.iter().map(String::as_str).chain(own).collect();
+    assert_eq!(daemon.request("GET", "/v1/authorize/media", &headers, "").status, 200);
+    assert_eq!(daemon.metric("tollkeeper_checks_total{api=\"media\",decision=\"allow\"}"), 1);
+}
+
+/// Requests that exceed a maximum by more than the buffers of sockets hold, with their statuses.
+pub(crate) fn oversized_requests() -> [(String, &'static str); 3] {
+    let (long, post) = ("x".repeat(8 << 20), "POST /v1/check HTTP/1.1\r\nhost: x\r\n");
+    let body = format!("content-type: application/json\r\ncontent-length: {}", long.len());
+    [
+        (format!("{post}h: {long}\r\n\r\n"), "HTTP/1.1 431"),
+        (format!("{post}{}{body}\r\n\r\n{long}", "h: x\r\n".repeat(2000)), "HTTP/1.1 431"),
+        (format!("{post}{body}\r\n\r\n{long}"), "HTTP/1.1 413"),
+    ]
+}
+
+#[test]
+fn a_proxy_can_send_all_of_an_oversized_request_and_then_read_the_refusal() {
+    let daemon = serve(&[]);
+    for (request, expected) in oversized_requests() {
+        let (mut stream, mut answer) = (TcpStream::connect(daemon.http()).unwrap(), String::new());
+        std::io::Write::write_all(&mut stream, request.as_bytes()).unwrap();
+        std::io::Read::read_to_string(&mut stream, &mut answer).unwrap();
+        assert!(answer.starts_with(expected), "{answer}");
+    }
+}
+
+#[test]
+fn an_oversized_head_over_http2_gets_431_and_its_connection_goes_on() {
+    let daemon = serve(&[]);
+    crate::tls::block_on(async {
+        let stream = tokio::net::TcpStream::connect(daemon.http()).await.unwrap();
+        let (mut client, connection) = h2::client::handshake(stream).await.unwrap();
+        tokio::spawn(connection);
+        for (bytes, status) in [(1 << 20, 431), (300_000, 431), (200_000, 200)] {
+            let request = hyper::Request::get("http://x/livez").header("h", "x".repeat(bytes));
+            client = client.ready().await.unwrap();
+            let (answer, _) = client.send_request(request.body(()).unwrap(), true).unwrap();
+            assert_eq!(answer.await.unwrap().status(), status, "{bytes}");
+        }
+    });
+}
+
+#[test]
 fn invalid_http_requests_get_an_error() {
     let daemon = serve(&[]);
-    let many: String = (0..200).map(|index| format!("h{index}: x\r\n")).collect();
+    let many: String = (0..1100).map(|index| format!("h{index}: x\r\n")).collect();
     let long = format!("h: {}\r\n", "x".repeat(600_000));
     for (bytes, expected) in [
         (format!("GET / HTTP/1.1\r\nhost: x\r\n{many}\r\n"), "HTTP/1.1 431"),
         (format!("GET / HTTP/1.1\r\nhost: x\r\n{long}\r\n"), "HTTP/1.1 431"),
-        (format!("GET /{} HTTP/1.1\r\n\r\n", "x".repeat(40_000)), "HTTP/1.1 4"),
+        (format!("GET /{} HTTP/1.1\r\n\r\n", "x".repeat(70_000)), "HTTP/1.1 414"),
         ("nonsense nonsense nonsense nonsense\r\n\r\n".to_owned(), "HTTP/1.1 400"),
         (
             "POST /v1/check HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\n\

@@ -125,6 +125,16 @@ fn a_client_with_a_certificate_can_use_every_port() {
     assert!(block_on(grpc_status(daemon.serves("rls"), &ada, SHOULD_RATE_LIMIT)) != 16);
 }
 
+#[test]
+fn the_refusal_of_an_oversized_request_arrives_over_tls() {
+    let made = Certificates::new("tls-oversized");
+    let daemon = Starting::new(&["--tls", &made.path("node"), "--http", "127.0.0.1:0"]).ready();
+    for (request, expected) in crate::frontends::oversized_requests() {
+        let answer = block_on(ask(daemon.serves("http"), &made.path("ada"), &request));
+        assert!(answer.starts_with(expected), "{answer}");
+    }
+}
+
 /// Calls a method with an empty message, and returns gRPC's status.
 async fn grpc_status(port: SocketAddr, certificates: &str, method: &str) -> u16 {
     let config = Credentials::read(certificates.as_ref()).unwrap().client_config().unwrap();

@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hyper::Request;
@@ -43,6 +44,11 @@ const PING_TIME_MAX: Duration = Duration::from_secs(10);
 /// The most requests at one time on one connection of HTTP/2.
 const STREAMS_MAX: u32 = 128;
 
+/// The most bytes of a head that are read over HTTP/2. Beyond it a client does not send its request,
+/// or loses its connection. So it is above the 1 MiB that proxies in Go take, and the router answers
+/// 431 to what exceeds [`Maxima::head_bytes`].
+const HTTP2_HEAD_BYTES_MAX: u32 = 2 << 20;
+
 /// What the connections of one port may do.
 pub(super) struct Maxima {
     /// The most bytes of a request's head.
@@ -53,7 +59,7 @@ pub(super) struct Maxima {
     pub(super) head_time: Duration,
     /// How long a connection lives. It still answers the request that it has begun.
     pub(super) connection_time: Duration,
-    /// How long that last request may take.
+    /// How long that last request may take. Also how long the rest of a refused request is read.
     pub(super) close_time: Duration,
     /// Whether clients may speak HTTP/2, which lets one connection send many requests at a time.
     pub(super) http2: bool,
@@ -145,7 +151,7 @@ async fn connection(
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
-        .max_header_list_size(maxima.head_bytes as u32)
+        .max_header_list_size(HTTP2_HEAD_BYTES_MAX)
         .keep_alive_interval(PING_EVERY)
         .keep_alive_timeout(PING_TIME_MAX);
     if !maxima.http2 {
@@ -160,6 +166,9 @@ async fn connection(
         let received = Rc::clone(&received);
         move |bytes: &[u8]| received.set(received.get().saturating_add(bytes.len()))
     });
+    // A proxy takes a reset for a dead node, and lets its request pass. It must get the 431 or 413.
+    let lingers = Arc::new(AtomicBool::new(true));
+    let io = io.lingering(maxima.close_time, Arc::clone(&lingers));
     let silent = async {
         sleep(GREETING_TIME_MAX).await;
         if received.get() >= GREETING_BYTES {
@@ -186,6 +195,8 @@ async fn connection(
         () = lived => {}
         _ = stopped.wait_for(|stopped| *stopped) => {}
     }
+    // An idle client may not notice for long that the connection ends.
+    lingers.store(false, Ordering::Relaxed);
     served.as_mut().graceful_shutdown();
     let _ = timeout(maxima.close_time, served).await;
 }

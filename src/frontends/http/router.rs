@@ -63,7 +63,7 @@ pub(super) trait Port: Sized + 'static {
     }
 
     /// Counts a request, and whether it was answered with an error.
-    fn count_request(&self, method: &Method, is_error: bool);
+    fn count_request(&self, method: &Method, is_probe: bool, is_error: bool);
 
     /// Counts a connection that was closed because its client broke HTTP or a deadline.
     fn count_dropped(&self) {}
@@ -230,7 +230,10 @@ where
     let is_grpc = request.version() == Version::HTTP_2
         && (request.headers().get(header::CONTENT_TYPE))
             .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
-    let answered = handle(port, client, slot, request).await;
+    let route = find(P::ROUTES, method.as_str(), old_names::path(request.uri().path()));
+    let is_probe = route.as_ref().is_ok_and(|route| route.is_probe);
+    let is_for_proxy = route.as_ref().is_ok_and(|route| route.method.is_none());
+    let answered = handle(port, client, slot, route, request).await;
     match &answered {
         Err(error) if is_grpc && error.status == StatusCode::NOT_FOUND => {
             client.borrow().reporter.report(UnservedCause::WrongProtocol, &"a client speaks gRPC");
@@ -239,8 +242,25 @@ where
         Ok(_) => {}
     }
     slot.is_working.set(slot.stays.get());
-    port.count_request(&method, answered.is_err());
-    answered.unwrap_or_else(HttpError::into_response)
+    port.count_request(&method, is_probe, answered.is_err());
+    answered.unwrap_or_else(|error| match is_for_proxy {
+        true => without_advice(error).into_response(),
+        false => error.into_response(),
+    })
+}
+
+/// An error as a proxy's client may see it: without flags, rights, addresses or names of APIs. The
+/// log has those.
+fn without_advice(mut error: HttpError) -> HttpError {
+    error.report.message = match error.status {
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+            "the proxy may not ask the rate limiter"
+        }
+        _ if error.report.code == "UNKNOWN_API" => "the proxy asks about an unknown API",
+        _ => return error,
+    }
+    .to_owned();
+    error
 }
 
 /// Reports a request that gets an error in place of a decision.
@@ -265,6 +285,7 @@ async fn handle<P, B>(
     port: &P,
     client: &RefCell<Client>,
     slot: &ConnectionSlot,
+    route: Result<&HttpRoute<P>, HttpError>,
     request: Request<B>,
 ) -> HttpResult
 where
@@ -273,8 +294,11 @@ where
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     let (head, body) = request.into_parts();
+    if head.version == Version::HTTP_2 {
+        check_size(&head.headers, &P::MAXIMA)?;
+    }
     let host = host_of(&head)?;
-    let route = find(P::ROUTES, head.method.as_str(), old_names::path(head.uri.path()))?;
+    let route = route?;
     if route.refuses_pages() {
         port.hosts().check(host, &head.headers)?;
     }
@@ -296,6 +320,17 @@ where
     slot.is_working.set(true);
     slot.stays.set(route.may_take_long);
     route.handler.call(port, HttpRequest { head, body, peer, access }).await
+}
+
+/// Holds the headers of HTTP/2 to their maximum of bytes, as hyper does with those of HTTP/1.
+fn check_size(headers: &HeaderMap, maxima: &Maxima) -> Result<(), HttpError> {
+    let bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    if bytes <= maxima.head_bytes {
+        return Ok(());
+    }
+    let max = maxima.head_bytes;
+    let message = format!("the headers must have at most {max} bytes, but have {bytes}");
+    Err(HttpError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "TOO_LARGE", message))
 }
 
 /// Finds out who sends a request, and checks that it may use the route.

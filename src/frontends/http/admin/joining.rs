@@ -58,7 +58,7 @@ impl Port for JoiningPort {
     }
 
     /// There is no service yet whose counts this could be in.
-    fn count_request(&self, _: &Method, _is_error: bool) {}
+    fn count_request(&self, _: &Method, _is_probe: bool, _is_error: bool) {}
 }
 
 /// Why the node can do nothing else yet.

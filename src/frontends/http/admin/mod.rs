@@ -172,7 +172,7 @@ impl Port for AdminPort {
     }
 
     /// No route for GET may change a counter on this port: no snapshot would follow.
-    fn count_request(&self, method: &Method, is_error: bool) {
+    fn count_request(&self, method: &Method, _is_probe: bool, is_error: bool) {
         match *method {
             Method::GET | Method::HEAD => self.decider.count_probe(is_error),
             _ => self.decider.count_requests(1, is_error.into()),

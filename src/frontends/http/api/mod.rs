@@ -64,8 +64,9 @@ impl Port for ApiPort {
     const MAXIMA: Maxima = Maxima {
         // Room for a few values of the greatest length.
         head_bytes: 256 * 1024,
-        // Proxies pass on all headers that they were given.
-        headers: 128,
+        // Proxies pass on all headers that they were given: nginx up to 1,000, and its own. Above 100,
+        // hyper makes two allocations for each request, but does not fill them.
+        headers: 1100,
         // Gateways keep idle connections for their next request.
         head_time: Duration::from_secs(120),
         connection_time: Duration::from_secs(3600),
@@ -86,8 +87,11 @@ impl Port for ApiPort {
         &self.hosts
     }
 
-    fn count_request(&self, _: &Method, is_error: bool) {
-        self.decider.count_requests(1, is_error.into());
+    fn count_request(&self, _: &Method, is_probe: bool, is_error: bool) {
+        match is_probe {
+            true => self.decider.count_probe(is_error),
+            false => self.decider.count_requests(1, is_error.into()),
+        }
     }
 
     fn count_dropped(&self) {
