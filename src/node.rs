@@ -563,6 +563,7 @@ async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
                 vitals.observe(&service, ahead_nanos);
                 service.observe();
                 log::log_unserved(&service, &vitals);
+                log::log_unreported(&service);
                 service.remove_expired_overrides();
                 log::log_ended_emergencies(&service);
             }

@@ -138,13 +138,14 @@ pub struct Worker {
     checks: Box<[[Cell; OutcomeLabel::ALL.len()]]>,
     limits: Box<[LimitCells]>,
     rules: Box<[Cell]>,
+    reports: Box<[Cell]>,
     durations: [Cell; DURATION_BOUNDS.len() + 1],
     /// Sum of all durations, in nanoseconds.
     pub duration_sum: Cell,
     /// Answered requests, except `probes`.
     pub requests: Cell,
-    /// Answered GET requests at the admin port, such as health probes and scrapes of the metrics.
-    /// They change no counter.
+    /// Answered health probes, and other GET requests at the admin port, such as scrapes of the
+    /// metrics. They change no counter.
     pub probes: Cell,
     /// Requests answered with an error.
     pub errors: Cell,
@@ -166,6 +167,7 @@ impl Worker {
             checks: (0..APIS_MAX).map(|_| Default::default()).collect(),
             limits: (0..LIMITS_MAX).map(|_| LimitCells::default()).collect(),
             rules: (0..RULES_MAX).map(|_| Cell::default()).collect(),
+            reports: (0..APIS_MAX).map(|_| Cell::default()).collect(),
             durations: Default::default(),
             duration_sum: Cell::default(),
             requests: Cell::default(),
@@ -180,6 +182,11 @@ impl Worker {
     #[inline]
     pub fn check(&self, api: usize, outcome: OutcomeLabel) {
         self.checks[api.min(APIS_MAX - 1)][outcome as usize].add(1);
+    }
+
+    /// The number of reports for an API, whether a limit has counted them or not.
+    pub fn reports(&self, api: usize) -> &Cell {
+        &self.reports[api.min(APIS_MAX - 1)]
     }
 
     /// The counts of a limit, by its number.

@@ -102,6 +102,13 @@ pub(super) fn log_unserved(service: &Service, vitals: &Vitals) {
     }
 }
 
+/// Writes the lines that are due about limits that get no reports. Call it once a second.
+pub(super) fn log_unreported(service: &Service) {
+    for warning in service.look_for_unreported() {
+        tracing::warn!("{warning}");
+    }
+}
+
 async fn log_policies(service: &Arc<Service>) {
     // In a cluster the log brings the first policy, so there is none to compare it with.
     let is_alone = service.consensus.get().is_none();

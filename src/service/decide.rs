@@ -421,6 +421,9 @@ impl Decider {
                 }
             }
             (Operation::Amend { amend: Amend::AddCost, .. }, group::Outcome::Amended(_)) => {
+                if let Some(handle) = requests.handle(loaded, index) {
+                    self.cells.reports(handle.api_number()).add(1);
+                }
                 for charge in &requests.charges[item.charges.clone()] {
                     self.cells.limit(charge.limit.0).units.add(charge.cost);
                 }

@@ -5,7 +5,7 @@ use crate::fleet::Fleet;
 use crate::frontends::serve_policy;
 use crate::grpc::{Client, OK, descriptor};
 use crate::http::{post, send};
-use crate::support::{Daemon, Directory};
+use crate::support::{Daemon, Directory, until};
 
 const POLICY: &str = r#"schema = 1
 [api.shop.limit]
@@ -104,6 +104,34 @@ fn a_gateway_is_asked_for_reports_and_may_send_the_status_in_the_path_or_as_a_nu
     assert_eq!(ask("/v1/authorize/shop", &[]).status, 429);
     let batch = post(http, "/v1/batch", &format!(r#"{{"checks":[{}]}}"#, json("shop")));
     assert_eq!(batch.json()["reports"][0]["decision"], "deny");
+}
+
+#[test]
+fn a_limit_that_gets_checks_but_no_report_is_warned_of_until_one_comes() {
+    let directory = Directory::new("reports-never");
+    let limit = "login = { charge = { status = '401' }, sliding = '3/min, 9/hour' }";
+    let text = format!("schema = 1\n[api.deaf.limit]\n{limit}\n[api.told.limit]\n{limit}\n");
+    let daemon = serve_policy(&directory.write("policy.toml", &text), &[]);
+    let ask = |path: &str, api: &str| {
+        let body =
+            format!(r#"{{"api":"{api}","method":"GET","path":"/","attributes":{{"status":200}}}}"#);
+        assert_eq!(post(daemon.serves("http"), path, &body).status, 200);
+    };
+    let warned = || {
+        let top = post(daemon.admin, "/v1/top", "{}").json();
+        let all = top["trouble"].as_array().unwrap().iter().map(ToString::to_string);
+        all.filter(|sentence| sentence.contains("counts only reports")).collect::<Vec<_>>()
+    };
+    // A report that no limit counts is a report all the same.
+    ask("/v1/report", "told");
+    for api in ["told", "deaf"] {
+        (0..50).for_each(|_| ask("/v1/check", api));
+    }
+    daemon.wait_for_log("the limit `deaf.login` counts only reports");
+    assert!(matches!(&warned()[..], [only] if only.contains("`deaf.login`")), "{:?}", warned());
+    ask("/v1/report", "deaf");
+    until("the warning ends", || warned().is_empty());
+    assert_eq!(daemon.log().matches("counts only reports").count(), 1);
 }
 
 /// A query costs what its answer says. The last one may cost more than is left, and the next is

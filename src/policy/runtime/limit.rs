@@ -110,6 +110,11 @@ impl Limit {
         self.charge_on == ChargeOn::Debt
     }
 
+    /// Whether only reports charge it.
+    pub fn counts_reports(&self) -> bool {
+        self.charge_on == ChargeOn::Report
+    }
+
     /// Its name, with that of the window if it has one: `plan.day`.
     pub fn full_name(&self) -> String {
         match &*self.window {

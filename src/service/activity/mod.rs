@@ -6,6 +6,7 @@
 //! | `traffic` | How many checks are there, and for which limits? |
 //! | `offenders`, `summary` | Who is denied most, and who is nearest to a quota? |
 //! | `forecast` | When will a subject run out? |
+//! | `unreported` | Which limits wait for reports that do not come? |
 //! | `trouble` | What is wrong? |
 //!
 //! Each node counts the requests that it has answered, in memory only. When an operator looks, the
@@ -18,6 +19,8 @@ mod offenders;
 mod summary;
 
 mod forecast;
+
+mod unreported;
 
 mod trouble;
 
@@ -54,6 +57,7 @@ pub(super) struct Activity {
     pub(super) offenders: offenders::Offenders,
     traffic: Mutex<traffic::Traffic>,
     forecasts: Mutex<forecast::Forecasts>,
+    unreported: Mutex<unreported::Unreported>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -137,6 +141,12 @@ impl Service {
             uptime,
         );
         self.activity.offenders.collect(uptime.get() / SECOND);
+    }
+
+    /// Looks for limits that wait for reports in vain, and returns the warnings that are due in the
+    /// log. The node calls it once a second.
+    pub fn look_for_unreported(&self) -> Vec<String> {
+        lock(&self.activity.unreported).look(self, self.uptime().get() / SECOND)
     }
 
     /// This node's answer.

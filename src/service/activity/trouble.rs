@@ -60,6 +60,7 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
     let notifies = loaded.policy.handles().iter().any(|handle| handle.notifies());
     let failure = service.notices.failure().filter(|_| notifies);
     all.extend(failure.map(|why| format!("notices are not delivered: {why}")));
+    all.extend(super::lock(&service.activity.unreported).warnings());
     all.into_iter()
         .map(|sentence| (sentence, 0))
         .chain(unserved(service))
