@@ -167,3 +167,12 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperNoticesFail"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_unserved_total{protocol="envoy",cause="wrong_protocol"}', values: 0x2 9x7 10+1x20}
+      - {series: 'tollkeeper_unserved_total{protocol="admin",cause="needs_tls"}', values: 0+1x30}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperCallersUnserved"}', value: 1}]

@@ -133,3 +133,10 @@ groups:
         annotations:
           summary: Many TLS handshakes fail at {{ $labels.instance }}. Its log says why.
           runbook_url: docs/node.md#certificates
+      - alert: TollkeeperCallersUnserved
+        expr: sum by (job, protocol, cause) (rate(tollkeeper_unserved_total{protocol!="admin"}[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Callers of {{ $labels.job }} get no decision over {{ $labels.protocol }} ({{ $labels.cause }}), so gateways may let requests pass. The log says what helps.
+          runbook_url: docs/node.md#callers-that-get-no-decision
