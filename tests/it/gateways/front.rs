@@ -13,6 +13,10 @@ use crate::support::{Daemon, Directory, eventually, skipped};
 /// Where the examples expect the modules of nginx, below /usr.
 const MODULES: &str = "lib/nginx/modules";
 
+/// nginx's own folders for temporary files are missing, or only for root.
+const TEMPORARY: &str = "\nhttp { client_body_temp_path body; proxy_temp_path proxy; \
+                         fastcgi_temp_path fastcgi; uwsgi_temp_path uwsgi; scgi_temp_path scgi;";
+
 /// A running gateway. It is killed when this is dropped. If the test fails, its log is printed.
 pub(super) struct Front {
     pub(super) address: SocketAddr,
@@ -106,6 +110,7 @@ pub(super) fn front_with(
     for file in files.chain(gateway.also.iter().map(|also| Path::new(ROOT).join(also))) {
         let text = with_ports(&std::fs::read_to_string(&file).unwrap(), &ports)
             .replace(&format!("/usr/{MODULES}"), &format!("{usr}/{MODULES}"))
+            .replace("\nhttp {", TEMPORARY)
             // On a slow machine, Envoy would let requests pass that the server denies too late.
             .replace("timeout: 0.25s", "timeout: 20s");
         let text = changes.iter().fold(text, |text, (old, new)| text.replace(old, new));
