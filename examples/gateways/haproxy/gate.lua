@@ -10,8 +10,7 @@ local client = tollkeeper.new {
   socket = function() return core.tcp() end,
 }
 
--- Prepare the handle when a thread starts, so that `when_unavailable` is known if Tollkeeper goes
--- away later.
+-- Prepare the handle at the start, so that `when_unavailable` is known if Tollkeeper goes away later.
 core.register_task(function()
   while not client:warm("media") do core.msleep(1000) end
 end)
