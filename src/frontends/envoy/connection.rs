@@ -303,9 +303,9 @@ async fn answer(
             Some(session::answer(&state.decider, &access, from, path, &body, late_at).await)
         }
         // A proxy lets a request pass if its call fails, and its client chooses how long values are.
-        Err(Some(error)) if path == session::SHOULD_RATE_LIMIT && grpc::is_too_long(&error) => {
+        Err(Some(error)) if grpc::is_too_long(&error) => {
+            let Some(body) = session::deny_too_long(path, &error) else { return Some(Err(error)) };
             state.report_error(path, &error);
-            let body = grpc::frame(&super::reply::too_long(&error));
             Some(Ok(CallReply { body, permit: None }))
         }
         Err(error) => error.map(Err),

@@ -13,7 +13,7 @@ use crate::service::{Author, Batch, SharedDecider};
 
 use super::grpc::{CallError, Code, decode, frame, unframe};
 use super::kuadrant::{self, Caller};
-use super::proto::RateLimitRequest;
+use super::proto::{RateLimitRequest, ReserveResponse};
 use super::reply::{self, OutcomeIndex};
 use super::{health, parse, plan};
 
@@ -52,6 +52,18 @@ pub(super) async fn answer(
                 format!("the method must be one of {SHOULD_RATE_LIMIT}, {check}, {watch}");
             Err(CallError::new(Code::Unimplemented, message))
         }
+    }
+}
+
+/// The framed denial of a message that is too long to be read. `None` if the method cannot deny.
+pub(super) fn deny_too_long(path: &str, error: &CallError) -> Option<Vec<u8>> {
+    let denial = reply::too_long(error);
+    match (path, path.strip_prefix(kuadrant::SERVICE)) {
+        (SHOULD_RATE_LIMIT, _) | (_, Some("CheckRateLimit" | "Report")) => Some(frame(&denial)),
+        (_, Some("Reserve")) => {
+            Some(frame(&ReserveResponse { code: denial.overall_code, reservation_id: None }))
+        }
+        _ => None,
     }
 }
 
