@@ -93,10 +93,10 @@ impl Future for PendingRequests {
             let performed = performed.unwrap_or(Err(Undecided::Unknown));
             let is_stale = matches!(performed, Err(Undecided::Stale));
             let mut stamp = this.service.clock.stamp();
-            // What an earlier group has charged must not be resolved and charged again.
-            if is_stale && this.tries < TRIES_MAX && !this.requests.has_logged() {
+            let newer =
+                (is_stale && this.tries < TRIES_MAX).then(|| this.service.policy.load_full());
+            if let Some(loaded) = newer.filter(|new| this.requests.may_change(&this.loaded, new)) {
                 this.tries += 1;
-                let loaded = this.service.policy.load_full();
                 let table = this.service.table.load();
                 let view = ServiceView { loaded: &loaded, pinned: &table.pin() };
                 this.requests.resolve_again(&this.loaded, view, stamp.now());

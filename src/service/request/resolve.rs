@@ -144,7 +144,30 @@ impl Requests {
         })
     }
 
-    /// Resolves all items again because the policy has changed since `before`.
+    /// Whether an item has an answer that stands when the policy changes. What a group of the log
+    /// has charged must not be resolved and charged again.
+    fn is_final(&self, index: usize) -> bool {
+        self.has_logged()
+            && matches!(
+                self.items[index].progress,
+                ItemStage::Performed(_) | ItemStage::Rejected(_)
+            )
+    }
+
+    /// Whether the items can go on under the policy `after`. Final answers name their limits by
+    /// position, so their handles must keep their layout.
+    pub(in crate::service) fn may_change(
+        &self,
+        before: &LoadedPolicy,
+        after: &LoadedPolicy,
+    ) -> bool {
+        (0..self.items.len()).filter(|index| self.is_final(*index)).all(|index| {
+            let [before, after] = [before, after].map(|loaded| self.handle(loaded, index));
+            before.map(Handle::layout) == after.map(Handle::layout)
+        })
+    }
+
+    /// Resolves the items again that are not final, because the policy has changed since `before`.
     ///
     /// An item is rejected if its handle now expects other attributes, because its values are
     /// stored in the order of the old ones.
@@ -155,12 +178,17 @@ impl Requests {
         now: Now,
     ) {
         self.calendar_time = None;
-        self.outcomes.clear();
-        self.before.clear();
+        if !self.has_logged() {
+            self.outcomes.clear();
+            self.before.clear();
+        }
         let layout =
             |loaded: &LoadedPolicy, number| loaded.policy.handle(number).map(Handle::layout);
         let mut scratch = Scratch::default();
         for index in 0..self.items.len() {
+            if self.is_final(index) {
+                continue;
+            }
             let handle = self.handle(before, index).map(Handle::number);
             match handle.filter(|of| layout(before, *of) != layout(view.loaded, *of)) {
                 Some(number) => {

@@ -187,21 +187,35 @@ fn a_full_limit_does_not_switch_off_the_reports_of_another() {
 
 /// The first request is charged by the first group. The second needs another group, which is stale.
 #[tokio::test]
-async fn a_new_policy_between_two_groups_charges_nothing_twice() {
+async fn a_new_policy_between_two_groups_charges_each_request_once() {
     let policy =
-        "[api.a.limit]\nip = { per = ['ip'], level = 9, max_keys = 1 }\nall = { level = 2 }";
-    let node = Node::new(policy, 1000, true);
-    let (log, mut batch) = (node.log.as_ref().unwrap(), node.batch());
-    ["10.0.0.1", "10.0.0.2"].iter().for_each(|ip| add(&mut batch, "a", &[("ip", ip)], 1));
-    log.pause();
-    let change = async {
-        log.resume();
-        reload(&node.service, &format!("schema = 1\n{policy}\n# Another version."));
-    };
-    tokio::join!(biased; batch.decide(), change);
-    assert_eq!([answer(&batch, 0), answer(&batch, 1)], ["allow", "open"]);
-    let mut batch = node.batch();
-    (0..2).for_each(|_| add(&mut batch, "a", &[("ip", "10.0.0.1")], 1));
-    batch.decide().await;
-    assert_eq!([answer(&batch, 0), answer(&batch, 1)], ["allow", "deny"]);
+        "[api.a.limit]\nip = { per = ['ip'], level = 9, max_keys = 1 }\nall = { level = 3 }";
+    for (more, is_together, second, last) in [
+        ("# Another version.", true, "allow", ["allow", "deny"]),
+        ("[api.b.limit]\nanother = { level = 9 }", false, "allow", ["allow", "deny"]),
+        // As for a first group, the request does not pass if its handle has another layout.
+        ("another = { level = 9 }", false, "STALE_HANDLE", ["allow", "allow"]),
+        // The first answer of the batch names its limits by their places in the old policy.
+        ("another = { level = 9 }", true, "open", ["allow", "allow"]),
+    ] {
+        let node = Node::new(policy, 1000, true);
+        let (log, mut batch) = (node.log.as_ref().unwrap(), node.batch());
+        add(&mut batch, "a", &[("ip", "10.0.0.1")], 1);
+        if !is_together {
+            batch.decide().await;
+            batch = node.batch();
+        }
+        add(&mut batch, "a", &[("ip", "10.0.0.2")], 1);
+        log.pause();
+        let change = async {
+            log.resume();
+            reload(&node.service, &format!("schema = 1\n{policy}\n{more}"));
+        };
+        tokio::join!(biased; batch.decide(), change);
+        assert_eq!(answer(&batch, usize::from(is_together)), second, "{more}");
+        let mut batch = node.batch();
+        (0..2).for_each(|_| add(&mut batch, "a", &[("ip", "10.0.0.1")], 1));
+        batch.decide().await;
+        assert_eq!([answer(&batch, 0), answer(&batch, 1)], last, "{more}");
+    }
 }
