@@ -45,9 +45,13 @@ impl<'a> EnvoyFiles<'a> {
         self.convert(overrun, domain).map_err(|mut error| {
             let (source, line) = self.place(error.line);
             // The parser notices a template only in the line after it.
-            let mut near = source.text.lines().skip(line.saturating_sub(2)).take(2);
-            if near.any(|line| line.contains("{{")) {
+            let near = || source.text.lines().skip(line.saturating_sub(2)).take(2);
+            if near().any(|line| line.contains("{{")) {
                 error.text += "; if this is a template, import the output of `helm template`";
+            }
+            if near().any(|line| line.contains('\u{a0}')) {
+                error.text += "; this line or the one above has a no-break space (U+00A0), which \
+                               is no space to YAML";
             }
             error
         })

@@ -215,3 +215,12 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn an_error_near_a_no_break_space_names_it() {
+    for text in ["domain:\u{a0}a\ndescriptors: []\n", "domain: a\ndescriptors:\n\u{a0}- key: k\n"] {
+        let files = EnvoyFiles::new(&[Source { name: "f", text }]);
+        let error = files.import(Overrun::Deny, None).err().unwrap();
+        assert!(error.text.contains("U+00A0"), "{}", error.text);
+    }
+}
