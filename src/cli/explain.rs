@@ -7,6 +7,7 @@ use clap::Args;
 use serde_json::{Map, Value, json};
 
 use crate::frontends::http::admin::{ExplainReport, Forecast, LimitState, UsageReport};
+use crate::policy::maxima::VALUE_BYTES_MAX;
 
 use super::http::AdminClient;
 use super::overrides::pairs;
@@ -154,10 +155,21 @@ fn head(first: String, tier: Option<&str>, account: Option<&str>) -> String {
     let mut line = first;
     for (what, value) in [("account", account), ("tier", tier)] {
         if let Some(value) = value {
-            line.push_str(&format!(" · {what} {}", super::text::printable(value)));
+            line.push_str(&format!(" · {what} {}", super::text::printable(&cut(value))));
         }
     }
     line
+}
+
+/// How much of a long value a table shows.
+const SHOWN_BYTES: usize = 64;
+
+/// A value for a table. Of one that is too long for a terminal, its start and its length.
+fn cut(value: &str) -> String {
+    match value.len() {
+        ..=VALUE_BYTES_MAX => value.to_owned(),
+        bytes => format!("{}… ({bytes} bytes)", &value[..value.floor_char_boundary(SHOWN_BYTES)]),
+    }
 }
 
 fn explained(report: &ExplainReport) -> String {
@@ -229,7 +241,10 @@ fn row(limit: &LimitState, why: &mut String) -> [String; 7] {
         why.push_str(&format!("{gap}{}", notes.join(" · ")));
     }
     let number = |units: Option<u64>| units.map_or("-".to_owned(), |units| units.to_string());
-    let key = pairs(&limit.key);
+    let short = |(name, value): (&String, &Value)| {
+        (name.clone(), value.as_str().map_or(Value::Null, |value| cut(value).into()))
+    };
+    let key = pairs(&limit.key.iter().map(short).collect());
     let has_counter = limit.cost.is_some() || limit.used.is_some();
     [
         limit.limit.clone(),

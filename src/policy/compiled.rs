@@ -4,6 +4,9 @@ use crate::engine::charge::LimitId;
 use crate::engine::key::Seed;
 use crate::engine::quota::Kind;
 
+use super::compile::overrides::is_called;
+use super::runtime::address::{self, IP, TEXT_BYTES};
+use super::runtime::bytes::lossy_text;
 use super::runtime::handle::Handle;
 use super::runtime::identities::IdentityHasher;
 use super::runtime::limit::Limit;
@@ -89,7 +92,44 @@ impl Policy {
 
     /// The hash by which a value that identifies an account is recorded.
     pub fn identity_hash(&self, api: &str, attribute: &str, value: &[u8]) -> Box<[u8]> {
-        IdentityHasher::new(&self.seed, api, attribute).hash(value).into()
+        let [usual, _] = self.identity_hashes(api, attribute, value);
+        usual
+    }
+
+    /// That hash, and the one of the value as it is spelled. They differ for an address in an unusual
+    /// spelling, which data of 406ee3e can have.
+    pub fn identity_hashes(&self, api: &str, attribute: &str, value: &[u8]) -> [Box<[u8]>; 2] {
+        let (hasher, mut text) = (IdentityHasher::new(&self.seed, api, attribute), [0; TEXT_BYTES]);
+        let is_address = self.is_address(api, attribute);
+        let usual = if is_address { address::usual(value, &mut text) } else { value };
+        [usual, value].map(|value| hasher.hash(value).into())
+    }
+
+    /// The key of an override, sorted by name, with each address in its usual spelling.
+    pub fn usual_key(
+        &self,
+        api: &str,
+        limit: &str,
+        key: &[(String, String)],
+    ) -> Vec<(String, String)> {
+        let limits = self.handle_of(api, None).map_or(&[][..], Handle::limits);
+        let limit = limits.iter().find(|of| Some(&*of.name) == limit.split('.').next());
+        let mut key = key.to_vec();
+        for (name, value) in &mut key {
+            let mut parts = limit.iter().flat_map(|limit| limit.per.iter().zip(&limit.per_names));
+            if self.is_address(api, name)
+                || parts.any(|(part, per)| part.is_address() && is_called(per, name))
+            {
+                *value = lossy_text(address::usual(value.as_bytes(), &mut [0; TEXT_BYTES]));
+            }
+        }
+        key.sort_unstable();
+        key
+    }
+
+    /// Whether the values of an attribute are addresses wherever an API reads them.
+    fn is_address(&self, api: &str, attribute: &str) -> bool {
+        attribute == IP && !self.handle_of(api, None).is_some_and(Handle::has_plain_keys)
     }
 
     /// Every handle: each API, and then its classes.

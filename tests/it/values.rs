@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use crate::fleet::Fleet;
 use crate::frontends::serve_policy;
 use crate::support::{Daemon, Directory, until};
 use crate::{grpc, http};
@@ -71,5 +72,142 @@ fn long_values_are_counted_and_longer_ones_denied() {
         assert_eq!(authorize(&daemon, "/token", &header).status, status);
     }
     let huge = grpc::descriptor(&[("token", &"t".repeat(1 << 20))]);
-    assert_eq!(grpc::Client::connect(&daemon).ask("a", &[huge]).code, grpc::OVER_LIMIT);
+    let mut client = grpc::Client::connect(&daemon);
+    assert_eq!(client.ask("a", &[huge]).code, grpc::OVER_LIMIT);
+    for method in ["CheckRateLimit", "Report", "Reserve"] {
+        let path = format!("/kuadrant.service.ratelimit.v1.RateLimitService/{method}");
+        let answer = client.raw(&path, grpc::framed(&vec![0; (1 << 20) + 1])).unwrap();
+        // After gRPC's prefix comes field 1, which is the code in each answer.
+        assert_eq!(answer[5..7], [1 << 3, grpc::OVER_LIMIT as u8], "{method}");
+    }
+    let value = format!("token={}", token("a"));
+    for command in [&["usage", "a", &value][..], &["explain", "a", "GET /token", &value]] {
+        let said = daemon.admin_command(command).stdout;
+        assert!(said.contains(&format!("token={}… (65536 bytes)", "t".repeat(64))), "{said}");
+    }
+}
+
+const ACCOUNTS: &str = "schema = 1
+[api.a]
+subject.account = ['ip']
+log_attrs = ['ip']
+[api.a.limit]
+ip = { per = ['ip'], level = 2 }
+net = { per = ['client/64'], level = 9, missing = 'skip' }
+account = { per = ['account'], level = 9, missing = 'skip' }
+";
+
+const SPELLINGS: [&str; 4] =
+    ["192.0.2.1", "192.0.2.1:443", "::ffff:192.0.2.1", "[::FFFF:C000:201%eth0]:80"];
+
+fn admin(daemon: &Daemon, words: &str) -> String {
+    daemon.admin_command(&words.split(' ').collect::<Vec<_>>()).ok().stdout
+}
+
+fn usage(daemon: &Daemon, ip: &str) -> serde_json::Value {
+    daemon.admin_command(&["usage", "a", &format!("ip={ip}"), "--json"]).ok().json().remove(0)
+}
+
+fn listed(daemon: &Daemon, what: &str) -> Vec<serde_json::Value> {
+    http::get(daemon.admin, &format!("/v1/{what}")).json()[what].as_array().unwrap().clone()
+}
+
+/// Changes are made at `one` node, and checks at an `other`. `sync` waits until both have applied
+/// them.
+fn one_address_is_one_subject(one: &Daemon, other: &Daemon, sync: impl Fn()) {
+    let [plain, with_port, mapped, odd] = SPELLINGS;
+    admin(one, &format!("identity put ip={with_port} account=first"));
+    admin(one, &format!("identity put ip={odd} account=ada"));
+    admin(one, &format!("override set a.ip ip={mapped} 1"));
+    admin(one, &format!("override set a.ip ip={odd} 3"));
+    admin(one, "override set a.net client=[2001:DB8::1]:443 5");
+    sync();
+    let keys: Vec<_> = listed(other, "overrides").iter().map(|of| of["key"].clone()).collect();
+    assert_eq!(keys, [json!({"ip": plain}), json!({"client": "2001:db8::1"})]);
+    assert_eq!(listed(other, "identities").len(), 1);
+
+    let binary = |ip: &str| other.ask(&["check", "a", "GET /", &format!("ip={ip}")]).stdout;
+    let redis = |ip: &str| {
+        let command = format!("TOLL.CHECK a GET / ip {ip}\r\nQUIT\r\n");
+        http::send(other.serves("resp"), command.as_bytes())
+    };
+    assert!(binary(with_port).starts_with("allow"));
+    assert!(redis(mapped).contains("allow"));
+    assert!(binary(odd).starts_with("allow"));
+    sync();
+    for ip in SPELLINGS.into_iter().rev() {
+        assert!(binary(ip).starts_with("deny") && redis(ip).contains("deny"), "{ip}");
+        let usage = usage(one, ip);
+        assert_eq!(usage["account"], "ada", "{ip}");
+        let used = |name: &str| {
+            let limits = usage["limits"].as_array().unwrap();
+            let limit = limits.iter().find(|of| of["limit"] == name).unwrap();
+            (limit["key"][name].as_str().unwrap(), limit["used"].as_u64().unwrap())
+        };
+        assert_eq!([used("ip"), used("account")], [(plain, 3), ("ada", 3)], "{ip}");
+        let said = one.admin_command(&["explain", "a", "GET /", &format!("ip={ip}")]).stdout;
+        assert!(said.contains(&format!("ip={plain} ")), "{said}");
+        assert!(admin(one, &format!("identity get ip={ip}")).contains("ada"), "{ip}");
+    }
+    until("`top` names the address", || {
+        binary(odd);
+        admin(other, "top").contains(&format!("ip={plain}\n"))
+    });
+
+    admin(one, &format!("override remove a.ip ip={with_port}"));
+    admin(one, "override remove a.net client=2001:db8:0::1");
+    admin(one, &format!("identity remove ip={mapped}"));
+    sync();
+    assert!(listed(other, "overrides").is_empty() && listed(other, "identities").is_empty());
+}
+
+#[test]
+fn an_address_is_one_subject_at_a_single_node() {
+    let directory = Directory::new("one-subject");
+    let daemon = serve_policy(&directory.write("a.toml", ACCOUNTS), &[]);
+    one_address_is_one_subject(&daemon, &daemon, || ());
+}
+
+#[test]
+fn an_address_is_one_subject_in_a_cluster() {
+    let _turn = crate::machine::turn();
+    let mut fleet = Fleet::plan("one-subjects", ACCOUNTS, 3);
+    fleet.flags = ["--resp", "127.0.0.1:0"].map(str::to_owned).to_vec();
+    fleet.init(3);
+    let leader = fleet.leader();
+    let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let sync = || [one, other].into_iter().for_each(|node| fleet.await_caught_up(node, leader));
+    one_address_is_one_subject(fleet.node(one), fleet.node(other), sync);
+}
+
+/// With plain keys an address is stored as it is typed, which is how 406ee3e stores all of them.
+#[test]
+fn records_with_an_unusual_spelling_hold_and_can_be_replaced_and_removed() {
+    let directory = Directory::new("stored-spellings");
+    let data = directory.0.join("data");
+    let serve = |policy: &str| {
+        serve_policy(&directory.write("a.toml", policy), &["--data", data.to_str().unwrap()])
+    };
+    let daemon = serve(&ACCOUNTS.replace("[api.a]", "[api.a]\nenvoy.keys = 'plain'"));
+    for ip in ["192.0.2.1:1", "192.0.2.2:1", "192.0.2.2:2"] {
+        admin(&daemon, &format!("override set a.ip ip={ip} 7"));
+        admin(&daemon, &format!("identity put ip={ip} account=ada"));
+    }
+    daemon.terminate();
+    daemon.wait();
+
+    let daemon = serve(ACCOUNTS);
+    assert_eq!([listed(&daemon, "overrides").len(), listed(&daemon, "identities").len()], [3, 3]);
+    assert_eq!(usage(&daemon, "192.0.2.1:1")["account"], "ada");
+    assert!(daemon.ask(&["check", "a", "GET /", "ip=192.0.2.1"]).stdout.contains("6 of 7 left"));
+    admin(&daemon, "override set a.ip ip=::ffff:192.0.2.1 5");
+    admin(&daemon, "override remove a.ip ip=192.0.2.2");
+    let keys: Vec<_> = listed(&daemon, "overrides").iter().map(|of| of["key"].clone()).collect();
+    assert_eq!(keys, [json!({"ip": "192.0.2.1"})]);
+    assert!(admin(&daemon, "identity put ip=192.0.2.1:1 account=bob").contains("ada"));
+    admin(&daemon, "identity put ip=192.0.2.2 account=eve");
+    admin(&daemon, "identity remove ip=192.0.2.2:1");
+    admin(&daemon, "identity remove ip=192.0.2.2:2");
+    assert_eq!(usage(&daemon, "192.0.2.1")["account"], "bob");
+    assert_eq!(listed(&daemon, "identities").len(), 1);
 }

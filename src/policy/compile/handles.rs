@@ -246,6 +246,7 @@ impl Compiler<'_> {
         let account = attribute(ACCOUNT).filter(|_| !text.identities.is_empty());
         let account = account.map(|account| AccountSlots {
             account,
+            address: attribute(IP).filter(|_| self.is_address(IP)),
             identities: text
                 .identities
                 .iter()

@@ -213,7 +213,7 @@ fn endpoint_of(request: &[u8]) -> Vec<u8> {
 }
 
 /// Whether an entry of `per` has this name. For `ip/64` the name `ip` is enough.
-fn is_called(part: &str, name: &str) -> bool {
+pub(in crate::policy) fn is_called(part: &str, name: &str) -> bool {
     part == name || part.split_once('/').is_some_and(|(attribute, _)| attribute == name)
 }
 

@@ -6,6 +6,7 @@ use core::fmt;
 use crate::engine::charge::Charge;
 use crate::policy::text::words::Mode;
 
+use super::address::TEXT_BYTES;
 use super::bytes::lossy_text;
 use super::charge::{ChargeError, Context, RequestCache};
 use super::handle::Handle;
@@ -148,8 +149,8 @@ impl Limit {
     pub(in crate::policy) fn key_parts(&self, facts: &Facts<'_>) -> Vec<(String, String)> {
         let parts = self.per.iter().zip(&self.per_names);
         let shown = parts.map(|(part, name)| {
-            let value = part.value(facts).map_or_else(|_| "?".to_owned(), lossy_text);
-            (name.to_string(), value)
+            let value = part.value(facts).unwrap_or(b"?");
+            (name.to_string(), lossy_text(part.spelled(value, &mut [0; TEXT_BYTES])))
         });
         shown.collect()
     }

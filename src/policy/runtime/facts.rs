@@ -82,7 +82,11 @@ impl Handle {
             let identity = context.identities.filter(|_| facts.account.is_none() || tier.is_none());
             let found = identity.and_then(|identities| {
                 slots.identities.iter().find_map(|(slot, _, hasher)| {
-                    identities.find(&hasher.hash(request.value(*slot)?))
+                    let value = request.value(*slot)?;
+                    match slots.address == Some(*slot) {
+                        true => identities.find_address(hasher, value),
+                        false => identities.find(&hasher.hash(value)),
+                    }
                 })
             });
             if let Some(found) = found {

@@ -85,6 +85,8 @@ pub(crate) struct AccountSlots {
     /// Slots and names of the attributes that identify an account, such as `api_key`, and what
     /// hashes their values.
     pub(crate) identities: Box<[(u16, Box<str>, IdentityHasher)]>,
+    /// Slot of the attribute `ip`, if its values are addresses.
+    pub(crate) address: Option<u16>,
 }
 
 /// A rule that answers a request before any limit is looked at.

@@ -7,6 +7,8 @@ use crate::engine::key::{KeySpace, Seed};
 use crate::policy::fingerprint::Fingerprint;
 use crate::policy::maxima::IDENTITIES_MAX;
 
+use super::address::{self, TEXT_BYTES};
+
 /// The account that an identity belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
@@ -122,6 +124,16 @@ impl Identities {
     #[inline]
     pub fn find(&self, hash: &[u8]) -> Option<&Account> {
         Some(&self.shards.get(shard_of(hash))?.get(hash)?.account)
+    }
+
+    /// The account of an address. Data of 406ee3e can have the hash of an unusual spelling, which
+    /// only that spelling finds.
+    #[inline(never)]
+    pub(crate) fn find_address(&self, hasher: &IdentityHasher, value: &[u8]) -> Option<&Account> {
+        let mut text = [0; TEXT_BYTES];
+        let usual = address::usual(value, &mut text);
+        let as_sent = || (usual != value).then(|| self.find(&hasher.hash(value)))?;
+        self.find(&hasher.hash(usual)).or_else(as_sent)
     }
 
     /// How many identities there are.

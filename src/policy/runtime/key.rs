@@ -105,6 +105,16 @@ impl KeyPart {
         }
     }
 
+    /// Whether its value is an address.
+    pub(crate) fn is_address(&self) -> bool {
+        matches!(self, Self::Address { .. } | Self::Ip(_))
+    }
+
+    /// A value of this part as people see it: an address has its usual spelling.
+    pub(crate) fn spelled<'a>(&self, value: &'a [u8], out: &'a mut [u8; TEXT_BYTES]) -> &'a [u8] {
+        if self.is_address() { address::usual(value, out) } else { value }
+    }
+
     /// What is wrong with the value in the request, if anything is.
     pub(crate) fn problem(&self, facts: &Facts<'_>) -> Option<BadSlot> {
         match (self.value(facts), self) {
@@ -200,7 +210,7 @@ fn hash_several(space: &LimitSpace, parts: &[KeyPart], facts: &Facts<'_>) -> Opt
         *place = part.value(facts).ok()?;
     }
     // Few keys have addresses, so only those pay for the buffers.
-    if parts.iter().any(|part| matches!(part, KeyPart::Address { .. } | KeyPart::Ip(_))) {
+    if parts.iter().any(KeyPart::is_address) {
         return hash_with_addresses(space, parts, values);
     }
     Some(hash_values(space, values.get(..parts.len())?))

@@ -13,6 +13,7 @@ use crate::engine::key::{Key, ValuesHash};
 use crate::engine::quota::{Kind, Quota};
 use crate::policy::text::words::Mode;
 
+use super::address::TEXT_BYTES;
 use super::charge::{Context, RequestCache};
 use super::handle::Handle;
 use super::limit::Limit;
@@ -133,6 +134,8 @@ impl Handle {
         for part in &limit.per {
             let slot = part.slot().filter(|slot| self.logged.contains(slot));
             let value = slot.and_then(|slot| facts.value(slot)).unwrap_or_default();
+            let mut text = [0; TEXT_BYTES];
+            let value = part.spelled(value, &mut text);
             if let Some([length, room @ ..]) = values.get_mut(at..=at + value.len()) {
                 *length = value.len() as u8;
                 room.copy_from_slice(value);

@@ -124,7 +124,7 @@ pub(super) async fn set_override(port: &AdminPort, request: HttpRequest) -> Http
     if quota.is_none() && mode.is_none() {
         return Err(wrong("an override needs a `quota`, a `mode` or both"));
     }
-    let record = OverrideRecord {
+    let mut record = OverrideRecord {
         api: fields.take_needed_text("api")?,
         limit: fields.take_needed_text("limit")?,
         key: key(&mut fields)?,
@@ -135,18 +135,54 @@ pub(super) async fn set_override(port: &AdminPort, request: HttpRequest) -> Http
         who: fields.take_text("who")?.unwrap_or_default(),
         reason: fields.take_text("reason")?.unwrap_or_default(),
     };
-    apply_change(port, &request, OperatorChange::SetOverride(record)).await
+    let (api, limit, who) = (record.api.clone(), record.limit.clone(), record.who.clone());
+    let (usual, stored) = spellings(port, &api, &limit, record.key.as_deref());
+    record.key.clone_from(&usual);
+    let made = make_change(port, &request, OperatorChange::SetOverride(record)).await?;
+    for key in stored.into_iter().filter(|key| *key != usual) {
+        let (api, limit, who) = (api.clone(), limit.clone(), who.clone());
+        make_change(port, &request, OperatorChange::RemoveOverride { api, limit, key, who })
+            .await?;
+    }
+    Ok(respond(&request, made))
+}
+
+/// The key of an override. `None` is every key.
+type OverrideKey = Option<Vec<(String, String)>>;
+
+/// A key with its addresses in their usual spelling, and the keys of the overrides that mean the
+/// same. Data of 406ee3e has them as they were typed.
+///
+/// A change names its key exactly, so that nodes of every version apply it alike.
+fn spellings(
+    port: &AdminPort,
+    api: &str,
+    limit: &str,
+    key: Option<&[(String, String)]>,
+) -> (OverrideKey, Vec<OverrideKey>) {
+    let loaded = port.service.policy.load();
+    let usual_of = |key: Option<&[_]>| key.map(|key| loaded.policy.usual_key(api, limit, key));
+    let usual = usual_of(key);
+    let all = port.service.overrides().into_iter().map(|set| set.record);
+    let stored = all.filter(|of| of.api == api && of.limit == limit).map(|of| of.key);
+    let stored = stored.filter(|key| usual_of(key.as_deref()) == usual).collect();
+    (usual, stored)
 }
 
 pub(super) async fn remove_override(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let mut fields = parse(&request, &["api", "limit", "key", "who"])?;
-    let change = OperatorChange::RemoveOverride {
-        api: fields.take_needed_text("api")?,
-        limit: fields.take_needed_text("limit")?,
-        key: key(&mut fields)?,
-        who: fields.take_text("who")?.unwrap_or_default(),
+    let (api, limit) = (fields.take_needed_text("api")?, fields.take_needed_text("limit")?);
+    let (usual, mut stored) = spellings(port, &api, &limit, key(&mut fields)?.as_deref());
+    let who = fields.take_text("who")?.unwrap_or_default();
+    let removal = |key| {
+        let (api, limit, who) = (api.clone(), limit.clone(), who.clone());
+        OperatorChange::RemoveOverride { api, limit, key, who }
     };
-    apply_change(port, &request, change).await
+    let last = stored.pop().unwrap_or(usual);
+    for key in stored {
+        make_change(port, &request, removal(key)).await?;
+    }
+    apply_change(port, &request, removal(last)).await
 }
 
 /// Resets one counter of a subject. The body is that of `/v1/usage`, with the `limit` and `place` of one
@@ -204,10 +240,9 @@ pub(super) async fn list_identities(port: &AdminPort, request: HttpRequest) -> H
 /// Finds an identity by its value, which is in the body and not in the path: others may log paths.
 pub(super) async fn find_identity(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let mut fields = parse(&request, &["api", "attribute", "value"])?;
-    let (api, attribute, value) = identity(port, &mut fields)?;
-    let loaded = port.service.policy.load();
-    let account = loaded.identities.find(&value).cloned();
-    let found = account.map(|account| Identity { api, attribute, value, account });
+    let (api, attribute, hashes) = identity(port, &mut fields)?;
+    let found = recorded(port, &hashes).into_iter().next();
+    let found = found.map(|(value, account)| Identity { api, attribute, value, account });
     let found: Vec<_> = found.iter().map(IdentityReport::from).collect();
     Ok(respond_json(&json!({ "identities": found, "all": found.len() })))
 }
@@ -216,20 +251,49 @@ pub(super) async fn put_identity(port: &AdminPort, request: HttpRequest) -> Http
     let mut fields = parse(&request, &["api", "attribute", "value", "account", "tier"])?;
     let account = fields.take_needed_text("account")?.into();
     let account = Account { account, tier: fields.take_text("tier")?.map(Into::into) };
-    let (api, attribute, value) = identity(port, &mut fields)?;
-    let identity = Identity { api, attribute, value, account };
-    apply_change(port, &request, OperatorChange::PutIdentity(identity)).await
+    let (api, attribute, hashes) = identity(port, &mut fields)?;
+    let unusual = recorded(port, &hashes).pop().filter(|(value, _)| *value != hashes[0]);
+    let [value, _] = hashes;
+    let identity = Identity { api: api.clone(), attribute: attribute.clone(), value, account };
+    let mut made = make_change(port, &request, OperatorChange::PutIdentity(identity)).await?;
+    if let Some((value, account)) = unusual {
+        let removal = OperatorChange::RemoveIdentity { api, attribute, value };
+        make_change(port, &request, removal).await?;
+        if let ChangeResult::IdentityPut { before, .. } = &mut made {
+            before.get_or_insert(account);
+        }
+    }
+    Ok(respond(&request, made))
 }
 
 pub(super) async fn remove_identity(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let mut fields = parse(&request, &["api", "attribute", "value"])?;
-    let (api, attribute, value) = identity(port, &mut fields)?;
-    let change = OperatorChange::RemoveIdentity { api, attribute, value };
-    apply_change(port, &request, change).await
+    let (api, attribute, hashes) = identity(port, &mut fields)?;
+    let mut values = recorded(port, &hashes).into_iter().map(|(value, _)| value);
+    let removal = |value| {
+        let (api, attribute) = (api.clone(), attribute.clone());
+        OperatorChange::RemoveIdentity { api, attribute, value }
+    };
+    let [usual, _] = hashes;
+    let in_force = values.next().unwrap_or(usual);
+    for value in values {
+        make_change(port, &request, removal(value)).await?;
+    }
+    apply_change(port, &request, removal(in_force)).await
 }
 
-/// The API, the attribute and the hashed value of an identity.
-type HashedIdentity = (Box<str>, Box<str>, Box<[u8]>);
+/// The API and the attribute of an identity, and the hashes of its value in the usual spelling and
+/// as it was sent.
+type HashedIdentity = (Box<str>, Box<str>, [Box<[u8]>; 2]);
+
+/// Those of the hashes that are recorded, each once and with its account.
+fn recorded(port: &AdminPort, hashes: &[Box<[u8]>; 2]) -> Vec<(Box<[u8]>, Account)> {
+    let loaded = port.service.policy.load();
+    let distinct = hashes.iter().take(if hashes[0] == hashes[1] { 1 } else { 2 });
+    distinct
+        .filter_map(|hash| Some((hash.clone(), loaded.identities.find(hash)?.clone())))
+        .collect()
+}
 
 fn identity(port: &AdminPort, fields: &mut Fields) -> Result<HashedIdentity, HttpError> {
     let attribute = fields.take_needed_text("attribute")?;
@@ -241,8 +305,9 @@ fn identity(port: &AdminPort, fields: &mut Fields) -> Result<HashedIdentity, Htt
             "`value` must have 1 to {KEY_VALUE_BYTES_MAX} bytes, but has {bytes}"
         )));
     }
-    let hash = port.service.policy.load().policy.identity_hash(&api, &attribute, value.as_bytes());
-    Ok((api.into(), attribute.into(), hash))
+    let loaded = port.service.policy.load();
+    let hashes = loaded.policy.identity_hashes(&api, &attribute, value.as_bytes());
+    Ok((api.into(), attribute.into(), hashes))
 }
 
 /// Makes a change on this node, or on all nodes of its cluster, logs it, and answers what came of
@@ -252,6 +317,14 @@ pub(super) async fn apply_change(
     request: &HttpRequest,
     change: OperatorChange,
 ) -> HttpResult {
+    Ok(respond(request, make_change(port, request, change).await?))
+}
+
+async fn make_change(
+    port: &AdminPort,
+    request: &HttpRequest,
+    change: OperatorChange,
+) -> Result<ChangeResult, HttpError> {
     let [what, before, after] = describe(&port.service, &change);
     let (made, kept) = match port.service.cluster_control.get() {
         Some(cluster_control) => {
@@ -266,8 +339,12 @@ pub(super) async fn apply_change(
     // The change is in force, even if the client leaves now or the disk is full.
     request.log(&port.service, what, before, after);
     kept.await?;
+    Ok(made)
+}
+
+fn respond(request: &HttpRequest, made: ChangeResult) -> HttpResponse {
     let old = old_names::answer(request.head.uri.path(), &made);
-    Ok(old.map_or_else(|| respond_made(made), |answer| respond_json(&answer)))
+    old.map_or_else(|| respond_made(made), |answer| respond_json(&answer))
 }
 
 /// What a change leads to that the cluster has not answered: it may be in force or not.
