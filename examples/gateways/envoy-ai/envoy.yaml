@@ -69,6 +69,18 @@ static_resources:
                 transport_api_version: V3
                 grpc_service:
                   envoy_grpc: { cluster_name: ratelimit_cluster }
+                  # Until the health check has found a dead node, ask another one.
+                  retry_policy:
+                    retry_on: connect-failure,refused-stream,reset
+                    num_retries: 2
+                    # Envoy takes `max_interval` as the timeout of each try too. If it were shorter than
+                    # `timeout`, Envoy would repeat slow calls, and they would be charged twice.
+                    retry_back_off: { base_interval: 0.001s, max_interval: 60s }
+                    host_selection_retry_max_attempts: 5
+                    retry_host_predicate:
+                    - name: envoy.retry_host_predicates.previous_hosts
+                      typed_config:
+                        "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate
           - name: envoy.filters.http.router
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
@@ -84,6 +96,31 @@ static_resources:
       endpoints:
       - lb_endpoints:
         - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 8081 } } }
+        - endpoint: { address: { socket_address: { address: 127.0.0.2, port_value: 8081 } } }
+        - endpoint: { address: { socket_address: { address: 127.0.0.3, port_value: 8081 } } }
+    # The health check fails at a node that is dead, or cut off from the others. If it fails at all of
+    # them, Envoy asks them all the same.
+    health_checks:
+    - grpc_health_check: {}
+      interval: 0.25s
+      no_traffic_interval: 0.25s
+      timeout: 0.5s
+      unhealthy_threshold: 1
+      healthy_threshold: 1
+    common_lb_config: { healthy_panic_threshold: { value: 1 } }
+    transport_socket:
+      name: envoy.transport_sockets.tls
+      typed_config:
+        "@type": type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext
+        common_tls_context:
+          alpn_protocols: [h2]
+          tls_params: { tls_maximum_protocol_version: TLSv1_3 }
+          tls_certificates:
+          - certificate_chain: { filename: gateway/tls.crt }
+            private_key: { filename: gateway/tls.key }
+          validation_context:
+            trusted_ca: { filename: gateway/ca.crt }
+            match_typed_subject_alt_names: [{ san_type: DNS, matcher: { exact: tollkeeper } }]
   - name: upstream
     connect_timeout: 1s
     load_assignment:

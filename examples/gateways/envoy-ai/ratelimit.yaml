@@ -2,7 +2,7 @@
 # model server on port 9000:
 #
 #   tollkeeper policy import envoy --debt ratelimit.yaml > policy.toml
-#   tollkeeper serve --rls 127.0.0.1:8081 --policy policy.toml
+#   ../../cluster/for-gateways . policy.toml
 #   envoy -c envoy.yaml
 name: default/ai/http
 domain: default/ai/http

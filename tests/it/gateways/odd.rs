@@ -1,8 +1,10 @@
 //! Requests that are large or odd, as bytes.
 
-use std::net::SocketAddr;
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 
-use crate::http::{self, Response};
+use crate::http::Response;
+use crate::support::PATIENCE;
 
 const KIB: usize = 1024;
 
@@ -57,7 +59,33 @@ impl Post {
             bytes.extend(format!("content-length: {}\r\n\r\n", self.body.len()).bytes());
             bytes.extend(&self.body);
         }
-        Some(Response::parse(&http::send(address, &bytes)).ok()?.status)
+        let stream = TcpStream::connect(address).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        // The answer may come before the gateway has read the request.
+        std::thread::scope(|scope| {
+            scope.spawn(|| (&stream).write_all(&bytes));
+            let status = status(&stream);
+            let _ = stream.shutdown(Shutdown::Both);
+            status
+        })
+    }
+}
+
+/// Reads one answer. Some gateways keep the connection open after it.
+fn status(mut stream: &TcpStream) -> Option<u16> {
+    let (mut text, mut buffer) = (String::new(), [0; 4096]);
+    loop {
+        let count = stream.read(&mut buffer).unwrap_or(0);
+        text.push_str(&String::from_utf8_lossy(&buffer[..count]));
+        let head = text.find("\r\n\r\n").map(|end| text.split_at(end + 4));
+        let answer = head.and_then(|(head, body)| Some((Response::parse(head).ok()?, body)));
+        let is_whole = answer.as_ref().is_some_and(|(head, body)| {
+            head.header("content-length")
+                .map_or(head.status != 200, |length| length == body.len().to_string())
+        });
+        if is_whole || count == 0 {
+            return answer.map(|(head, _)| head.status);
+        }
     }
 }
 

@@ -144,7 +144,8 @@ pub(super) fn kill_next(fleet: &mut Fleet) {
 /// The gateway must report how the upstream server answers, so that the policy can count failures.
 fn failed_logins_lock_out(front: SocketAddr, team: &str) {
     let login = |team: &str| {
-        ask(front, "/login", &["host: api.example", &format!("x-team: {team}")]).unwrap()
+        let headers = ["host: api.example", &format!("x-team: {team}")];
+        crate::http::ask(front, "POST", "/login", &headers, "password=wrong").unwrap()
     };
     let mut failed = 0;
     // A report arrives shortly after the answer, so a few more logins may pass.
