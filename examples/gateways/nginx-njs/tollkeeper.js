@@ -92,8 +92,9 @@ async function report(r) {
             r.error('tollkeeper: no report: ' + reply.status + ' ' + reply.responseText);
         }
     }
-    // The access log shows this status.
-    r.return(status);
+    // The access log shows this status. The text is not sent, but without one an error's status would
+    // close the connection.
+    r.return(status, '-');
 }
 
 export default { check, report };
