@@ -4,7 +4,7 @@ use serde_json::json;
 
 use crate::fleet::Fleet;
 use crate::frontends::serve_policy;
-use crate::support::{Daemon, Directory, until};
+use crate::support::{Daemon, Directory, command, run, until};
 use crate::{grpc, http};
 
 const POLICY: &str = "schema = 1
@@ -84,6 +84,18 @@ fn long_values_are_counted_and_longer_ones_denied() {
     for command in [&["usage", "a", &value][..], &["explain", "a", "GET /token", &value]] {
         let said = daemon.admin_command(command).stdout;
         assert!(said.contains(&format!("token={}… (65536 bytes)", "t".repeat(64))), "{said}");
+    }
+}
+
+#[test]
+fn a_glob_that_misses_the_usual_spelling_gets_a_warning() {
+    let directory = Directory::new("globs");
+    let usual = ["2001:db8:*", "2001:db8:0:*", "10.0.*", "10.0*"].map(|glob| (glob, false));
+    let unusual = ["2001:DB8:*", "2001:0db8:*", "::ffff:10.*", "[2001:*"].map(|glob| (glob, true));
+    for (glob, warns) in usual.into_iter().chain(unusual) {
+        let policy = directory.write("a.toml", &POLICY.replace("2001:db8::*", glob));
+        let said = run(&mut command(["policy", "check", &policy])).ok();
+        assert_eq!((said.stdout + &said.stderr).contains("usual spelling"), warns, "{glob}");
     }
 }
 

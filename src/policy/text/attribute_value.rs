@@ -16,7 +16,21 @@ pub(crate) fn report(attribute: &str, value: &Text, errors: &mut Errors) {
             _ => ErrorCode::NoMatch,
         };
         errors.push_problem(code, value.span, problem);
+    } else if attribute == "ip" && is_unusual_glob(&value.value) {
+        let message = format!("`{}` misses these addresses in their usual spelling", value.value);
+        let help = "write a network, such as `2001:db8::/32` or `10.0.0.0/8`";
+        errors.warn(ErrorCode::NoMatch, value.span, message, help);
     }
+}
+
+/// Whether a value with `*` has what no address has in its usual spelling: a capital, a bracket, a
+/// zone, a leading zero, or IPv4 within IPv6.
+fn is_unusual_glob(value: &str) -> bool {
+    let is_padded = |group: &str| matches!(group.as_bytes(), [b'0', next, ..] if *next != b'*');
+    value.contains('*')
+        && (value.contains(|char: char| char.is_ascii_uppercase() || "[]%".contains(char))
+            || value.split([':', '.']).any(is_padded)
+            || (value.contains(':') && value.contains('.')))
 }
 
 /// Refuses a value that the attribute never has. `*` in it stands for any text.
