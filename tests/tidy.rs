@@ -1,6 +1,6 @@
 //! Tests of the source itself: which folder may import which, where each dependency is used, where
-//! clocks are read and `unsafe` is allowed, that every file belongs to a module, and that `SPEC.md`
-//! has the numbers of the code.
+//! clocks are read and `unsafe` is allowed, that every file belongs to a module, that `SPEC.md`
+//! has the numbers of the code, and that the bugs of `tests/bugs` still fit it.
 //!
 //! They are simple text searches. The tables at the top are the rules, and to change one is to
 //! change the architecture. Clippy checks other rules: see `clippy.toml` and the lints in
@@ -146,7 +146,6 @@ const CRATES: &[(&str, &str)] = &[
 const PURE: &[(&str, &str)] = &[
     ("src/engine", "std::collections"),
     ("src/engine/sync.rs", "core::sync std::sync std::thread::yield_now"),
-    ("src/engine/mutant.rs", "std::thread_local"),
     ("src/engine/dose.rs", "std::env"),
     ("src/engine/table/loom.rs", "core::sync std::env"),
     ("src/engine/table/tests", "core::sync std::collections std::thread"),
@@ -222,6 +221,32 @@ fn each_broken_rule_is_found() {
         let is_found = findings.iter().any(|found| found.starts_with(path) && found.contains(what));
         assert!(is_found, "{path}: {text} is not found\n{}", findings.join("\n"));
     }
+}
+
+/// `.ci/bugs` is not part of this run, so this notices when the source moves away from its bugs.
+#[test]
+fn each_bug_can_be_planted() {
+    let files = repository();
+    let plain = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let mut names = BTreeSet::new();
+    for (path, text) in files.iter().filter(|(path, _)| lies_in(path, "tests/bugs")) {
+        let area: toml::Table = text.parse().unwrap();
+        for bug in area["bug"].as_array().unwrap() {
+            let [name, test] = ["name", "test"].map(|key| bug[key].as_str().unwrap());
+            assert!(names.insert(name.to_owned()), "{path}: two bugs are named {name}");
+            let test = test.rsplit("::").next().unwrap();
+            let has_test =
+                |(path, text): (&String, &String)| lies_in(path, "src") && text.contains(test);
+            assert!(files.iter().any(has_test), "{path}: {name}: there is no test `{test}`");
+            for edit in bug["edit"].as_array().unwrap() {
+                let [file, find] = ["file", "find"].map(|key| edit[key].as_str().unwrap());
+                let find = plain(&find.replace(['«', '»'], ""));
+                let times = files.get(file).map_or(0, |text| plain(text).matches(&find).count());
+                assert_eq!(times, 1, "{path}: {name}: `{find}` must occur once in {file}");
+            }
+        }
+    }
+    assert!(!names.is_empty());
 }
 
 fn repository() -> Files {

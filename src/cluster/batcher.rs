@@ -31,16 +31,13 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::storage::RaftStateMachine;
 
-use crate::clock::{ClockReading, Stamper};
-#[cfg(test)]
-use crate::engine::mutant::{Mutant, planted};
-
 use super::counts::NodeCounts;
 use super::entry::{Action, CLOCK_RULES, EntryData, ProposedGroup, TOO_NEW};
-use super::host::{Clocks, Host, monotonic};
+use super::host::{Clocks, Host};
 use super::log_budget::LogRoom;
 use super::proposals::{LEADERLESS_NANOS_MAX, Proposals};
 use super::types::{EncodedEntry, LeaderId, NodeId, TypeConfig, since_quorum_ack};
+use crate::clock::Stamper;
 
 #[cfg(any(test, fuzzing))]
 pub(super) use forwarding::forwarded_groups;
@@ -229,7 +226,6 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     /// Begins to lead, once this node knows the time.
     fn start_leading(&mut self, leader: LeaderId) {
         let reading = self.clocks.read();
-        let reading = ClockReading { raw: monotonic(reading), ..reading };
         if self.elected.0 != leader.term {
             self.elected = (leader.term, reading.raw);
         }
@@ -244,7 +240,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     /// Asks for an entry if a reservation is due. Only entries end reservations, and there may be
     /// none while all nodes deny from their own tables.
     fn end_due_reservations(&self) {
-        let now = self.proposals.applied().now_at(monotonic(self.clocks.read()));
+        let now = self.proposals.applied().now_at(self.clocks.read().raw);
         if now.is_some_and(|now| self.host.reservations().is_due(now.time)) {
             self.counts.fence_due.store(true, Ordering::Relaxed);
         }
@@ -256,7 +252,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         if matches!(leading.clock_entry, Some(Action::SetClock(_))) {
             return;
         }
-        let (applied, raw) = (self.proposals.applied().now, monotonic(self.clocks.read()));
+        let (applied, raw) = (self.proposals.applied().now, self.clocks.read().raw);
         // If there is a lead, the log has such an entry already.
         if let Some(entry) = clock::correct(&mut leading.stamper, applied, &self.counts, raw)
             && (matches!(entry, Action::Fence)
@@ -371,12 +367,12 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             }
             let mut action = leading.next_action(&self.counts);
             if action.is_none() && !leading.queue.is_empty() && log.has_room_for(0) {
-                let stamp = leading.stamper.now(monotonic(self.clocks.read()));
+                let stamp = leading.stamper.now(self.clocks.read().raw);
                 let now = self.proposals.applied().now.advanced_to(stamp);
                 action = leading.next_groups(&*self.host, now);
             }
             let Some(mut action) = action else { return Ok(()) };
-            let proposed_at = monotonic(self.clocks.read());
+            let proposed_at = self.clocks.read().raw;
             let now = leading.stamper.stamp(proposed_at);
             let rules = match &mut action {
                 Action::Change { change, .. } => {
@@ -390,10 +386,6 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             let data = EntryData { now, rules, action };
             let bytes = data.encode();
             self.counts.proposed(&data, bytes.len());
-            #[cfg(test)]
-            if planted(Mutant::AnswerBeforeApply) {
-                answer_before_apply(&data, &*self.host, &self.proposals);
-            }
             let (responder, done) = ProgressResponder::complete_only();
             let write = self.raft.write(EncodedEntry(bytes));
             let write = write.with_leader(leading.leader).responder(responder);
@@ -467,32 +459,4 @@ fn rules_for<SM: RaftStateMachine<TypeConfig>>(
     }
     groups.iter_mut().filter(|group| group.rules() > 1).for_each(|group| group.policy = TOO_NEW);
     1
-}
-
-/// A planted bug: the leader answers from its own table before the entry is committed.
-#[cfg(test)]
-fn answer_before_apply(data: &EntryData, host: &dyn Host, proposals: &Proposals) {
-    use super::entry::decode_group;
-    use crate::engine::group::{AppliedGroup, Command, Group, Outcome, Outcomes};
-    use crate::engine::table::Stamp;
-    let Action::Groups(groups) = &data.action else { return };
-    let (table, mut group, mut readings) = (host.table(), Group::default(), Vec::new());
-    for proposed in groups.iter().filter(|proposed| proposals.is_awaited(&proposed.id)) {
-        decode_group(proposed.body.clone(), &mut group).unwrap();
-        let mut outcomes = Outcomes::default();
-        outcomes.now = data.now;
-        let (pinned, mut at) = (table.pin(), 0);
-        for command in &group.commands {
-            let charges = &group.charges[at..at + command.charges()];
-            at += command.charges();
-            if !matches!(command, Command::Check { .. }) {
-                return;
-            }
-            let peeked = pinned.peek(charges, &mut Stamp::at(data.now), &mut readings);
-            let decision = peeked.unwrap();
-            outcomes.push(Outcome::Decided(decision), &readings);
-        }
-        let performed = AppliedGroup { outcomes, index: 0, position: 0 };
-        proposals.answer_group(&proposed.id, Ok(performed));
-    }
 }

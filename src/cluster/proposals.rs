@@ -29,12 +29,11 @@ use tokio::sync::{Notify, oneshot};
 use crate::engine::charge::CHARGES_MAX;
 use crate::engine::decision::Refusal;
 use crate::engine::group::{AppliedGroup, COMMANDS_MAX, Command, Group, Undecided};
-use crate::engine::mutant::{Mutant, planted};
 use crate::engine::time::{Nanos, Now};
 use crate::policy::ChangeResult;
 
 use super::entry::{CHANGE_BYTES_MAX, GROUP_BYTES_MAX, ProposalId, encode_group};
-use super::host::{Clocks, monotonic};
+use super::host::Clocks;
 use super::types::{LeaderId, LogId};
 
 /// The most proposals that wait at one node. More are refused at once.
@@ -348,9 +347,7 @@ impl Proposals {
     pub(super) fn requeue(&self, term: u64) {
         let mut state = self.lock();
         let applied = state.applied.leader().map_or(0, |leader| leader.term);
-        state.requeue_if(|forwarded_in| {
-            forwarded_in == term || forwarded_in < applied || planted(Mutant::ForwardTwice)
-        });
+        state.requeue_if(|forwarded_in| forwarded_in == term || forwarded_in < applied);
     }
 
     /// Whether this node forwarded proposals before `term` whose fate is unknown. Nothing is
@@ -454,13 +451,13 @@ impl Proposals {
     /// Notes that an entry with a time has arrived. If the leader dies now, this node applies it only
     /// after the election, and the time until then must not be lost.
     pub(super) fn note_received(&self, log_id: LogId) {
-        self.lock().received = Some((log_id, monotonic(self.clocks.read())));
+        self.lock().received = Some((log_id, self.clocks.read().raw));
     }
 
     /// Notes that this node has applied an entry, and its time if it has one. All proposals in the
     /// entry must be answered before.
     pub(super) fn note_applied(&self, log_id: LogId, now: Option<Now>) {
-        let raw = monotonic(self.clocks.read());
+        let raw = self.clocks.read().raw;
         let mut state = self.lock();
         let term = log_id.leader_id.term;
         let is_new_term = state.applied.leader().is_none_or(|leader| leader.term < term);
@@ -479,7 +476,7 @@ impl Proposals {
     /// Notes that a snapshot replaced the state. The entries that it covers may have contained
     /// forwarded proposals, so their outcome is unknown.
     pub(super) fn note_snapshot(&self, log_id: Option<LogId>, now: Now) {
-        let raw = monotonic(self.clocks.read());
+        let raw = self.clocks.read().raw;
         let mut state = self.lock();
         state.applied = AppliedState { log_id, now, raw };
         let forwarded: Vec<u64> = state
@@ -512,7 +509,6 @@ impl ProposalsState {
         let has_applied_term = self.applied.leader().is_some_and(|leader| leader.term >= term);
         let is_earlier = |forwarded: Forwarded| forwarded.term < term;
         !has_applied_term
-            && !planted(Mutant::ForwardTwice)
             && self.pending.values().any(|pending| pending.forwarded.is_some_and(is_earlier))
     }
 

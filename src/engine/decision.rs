@@ -4,7 +4,6 @@ use core::fmt;
 
 use super::charge::{Effect, LimitId};
 use super::kinds::{Fill, NextUnit};
-use super::mutant::{Mutant, planted};
 use super::permit::Permit;
 use super::quota::Quota;
 use super::time::{Nanos, Now};
@@ -91,7 +90,7 @@ impl Reading {
     /// Whether this limit lets the request pass. A shadow limit always does.
     #[inline]
     pub fn passes(&self) -> bool {
-        self.fits || (self.effect == Effect::Shadow && !planted(Mutant::ShadowDecides))
+        self.fits || self.effect == Effect::Shadow
     }
 
     /// When the same request passes this limit.

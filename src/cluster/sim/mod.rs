@@ -10,7 +10,7 @@
 //! did not happen.
 //!
 //! ```text
-//! cargo test --lib cluster::sim                            # a few seeds, and planted bugs
+//! cargo test --lib cluster::sim                            # a few seeds
 //! TOLLKEEPER_SIM_SEEDS=1000 cargo test --lib sim::tests::campaign -- --ignored --nocapture
 //! TOLLKEEPER_SIM_SEED=7 cargo test --lib sim::tests::seeds -- --nocapture    # with its trace
 //! ```
@@ -21,7 +21,7 @@
 //! turmoil does not resend lost data, so one loss would end a connection, where TCP is only late.
 //! It also cannot pause a node while the clock goes on.
 //!
-//! The simulation exists only in test builds, because it needs the faulty disk and plants bugs.
+//! The simulation exists only in test builds, because it needs the faulty disk.
 
 mod clients;
 

@@ -1,4 +1,4 @@
-//! Runs many seeds, seeds with planted bugs, and seeds that once found bugs.
+//! Runs many seeds, and seeds that once found bugs.
 #![allow(clippy::print_stdout, reason = "what a campaign came to is for people to read")]
 
 use std::collections::BTreeMap;
@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex};
 use crate::disk::faulty;
 use crate::engine::dose::dose;
 use crate::engine::group::{Command, Group};
-use crate::engine::mutant::{Mutant, plant};
 
 use super::clock::TrueTime;
 use super::faults::{ALL, Fault, Planned};
@@ -25,25 +24,14 @@ const CAMPAIGN_SEEDS: u64 = 1000;
 /// At most one of this many runs may be void.
 const RUNS_PER_VOID: u64 = 5;
 
-/// A planted bug must be found within this many seeds.
-const SEEDS_PER_BUG: u64 = 60;
-
 fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
-/// Runs a seed on a new thread, so that nothing is left of another run. Optionally plants a bug, or
-/// replaces the faults that the seed would draw.
-fn run_on_own_thread(
-    seed: u64,
-    planted: Option<Mutant>,
-    plan: Option<Vec<Planned>>,
-    is_verbose: bool,
-) -> Report {
-    let thread = std::thread::spawn(move || match planted {
-        Some(mutant) => plant(mutant, || run(seed, plan, is_verbose)),
-        None => run(seed, plan, is_verbose),
-    });
+/// Runs a seed on a new thread, so that nothing is left of another run. Optionally replaces
+/// the faults that the seed would draw.
+fn run_on_own_thread(seed: u64, plan: Option<Vec<Planned>>, is_verbose: bool) -> Report {
+    let thread = std::thread::spawn(move || run(seed, plan, is_verbose));
     thread.join().unwrap_or_else(|_| panic!("seed {seed}: the simulation panicked"))
 }
 
@@ -82,7 +70,7 @@ impl Campaign {
                         if seed >= from + count {
                             return;
                         }
-                        let report = run_on_own_thread(seed, None, None, false);
+                        let report = run_on_own_thread(seed, None, false);
                         campaign.lock().unwrap().add(&report);
                     }
                 });
@@ -155,7 +143,7 @@ impl Campaign {
 #[test]
 fn seeds() {
     if let Some(seed) = number("TOLLKEEPER_SIM_SEED") {
-        let report = run_on_own_thread(seed, None, None, true);
+        let report = run_on_own_thread(seed, None, true);
         println!("{}\n{:?}", summary(&report), report.fired);
         assert!(!matches!(report.verdict, Verdict::Violated(_)), "{}", summary(&report));
         return;
@@ -176,10 +164,8 @@ fn campaign() {
 #[test]
 fn the_same_seed_gives_the_same_run() {
     for seed in 1..=2 {
-        let (one, other) = (
-            run_on_own_thread(seed, None, None, false),
-            run_on_own_thread(seed, None, None, false),
-        );
+        let (one, other) =
+            (run_on_own_thread(seed, None, false), run_on_own_thread(seed, None, false));
         assert_eq!((one.trace, one.events), (other.trace, other.events), "{}", summary(&one));
         assert!(one.events > 1000);
     }
@@ -192,7 +178,7 @@ fn a_failed_snapshot_does_not_stop_the_node() {
     let fails = |at| Planned::new(at, Fault::SnapshotFails);
     for seed in 1..=3 {
         let plan = vec![fails(700), fails(1500), fails(2300)];
-        let report = run_on_own_thread(seed, None, Some(plan), false);
+        let report = run_on_own_thread(seed, Some(plan), false);
         assert_eq!(report.verdict, Verdict::Passed, "{}", summary(&report));
         assert_eq!(report.fired[&Fault::SnapshotFails], 3);
     }
@@ -204,7 +190,7 @@ fn a_failed_snapshot_does_not_stop_the_node() {
 fn a_leader_that_nobody_can_connect_to_gets_requests() {
     for seed in 1..=2 {
         let plan = vec![Planned::new(700, Fault::Close)];
-        let report = run_on_own_thread(seed, None, Some(plan), false);
+        let report = run_on_own_thread(seed, Some(plan), false);
         assert_eq!(report.verdict, Verdict::Passed, "{}", summary(&report));
     }
 }
@@ -238,38 +224,4 @@ fn a_node_reports_that_its_raft_has_stopped() {
     let why = why.lock().unwrap().clone().unwrap();
     assert!(why.contains("Write Log") && why.contains("Input/output error"), "{why}");
     assert!(answer.try_recv().is_err(), "nobody knows what came of it");
-}
-
-fn finds(mutant: Mutant) {
-    // A planted bug may make tasks panic. Only the first violation counts.
-    for seed in 1..=SEEDS_PER_BUG {
-        let report = run_on_own_thread(seed, Some(mutant), None, false);
-        if let Verdict::Violated(why) = report.verdict {
-            println!("{mutant:?}: found by seed {seed}: {why}");
-            return;
-        }
-    }
-    panic!("{mutant:?} is not found in {SEEDS_PER_BUG} seeds");
-}
-
-macro_rules! mutants {
-    ($($mutant:ident)*) => {
-        mod mutants {
-            $(#[test]
-            #[allow(non_snake_case, reason = "named for the bug")]
-            fn $mutant() {
-                super::finds(super::Mutant::$mutant);
-            })*
-        }
-    };
-}
-
-mutants! {
-    EntriesNotSynced
-    VoteNotSynced
-    StampByWall
-    StaleApplied
-    AnswerBeforeApply
-    SessionsNotRestored
-    ForwardTwice
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use crate::clock::SystemClock;
 use crate::disk::storage::{File, Storage, replace_file};
-use crate::engine::mutant::{Mutant, planted};
 
 use super::files::{Segment, create_segment};
 use super::layout::{
@@ -176,8 +175,6 @@ impl<S: Storage> Writer<S> {
             needs_sync |= match &item.record {
                 // Segments may be removed only after the purge is synced.
                 Some(Record::Purge(_)) => true,
-                Some(Record::Entry(_)) if planted(Mutant::EntriesNotSynced) => false,
-                Some(Record::Vote(_)) if planted(Mutant::VoteNotSynced) => false,
                 _ => item.done.is_some() && self.durability == Durability::Always,
             };
             if let Some(record) = &item.record {

@@ -8,8 +8,6 @@
 use crate::engine::quota::WINDOW_MIN;
 use crate::engine::time::{Nanos, Now};
 
-use crate::engine::mutant::{Mutant, planted};
-
 use super::{Cell, Fill, VALUE_BITS};
 
 /// Ticks in a nanosecond for all narrow buckets, whatever their rate. So the TAT of a key means the
@@ -102,9 +100,7 @@ impl Bucket {
     pub(crate) fn charge_narrow(&self, value: u64, cost: u64, now: Now) -> Option<u64> {
         let now_ticks = now.time.as_nanos() * NARROW_TICKS;
         let charged = value.max(now_ticks) + cost * self.emission;
-        let span =
-            self.narrow_span + u64::from(planted(Mutant::BucketBurstPlusOne)) * self.emission;
-        (charged - now_ticks <= span).then_some(charged)
+        (charged - now_ticks <= self.narrow_span).then_some(charged)
     }
 
     /// Whether this backlog is more than half of the burst.
@@ -184,8 +180,7 @@ impl Bucket {
 
     #[inline]
     pub(super) fn fits(&self, backlog: u128, cost: u64) -> bool {
-        let burst = self.burst + u64::from(planted(Mutant::BucketBurstPlusOne));
-        cost <= burst && backlog <= self.ticks(burst - cost)
+        cost <= self.burst && backlog <= self.ticks(self.burst - cost)
     }
 
     pub(super) fn remaining(&self, backlog: u128) -> u64 {
@@ -199,19 +194,13 @@ impl Bucket {
 
     /// The backlog after a charge that stops when the bucket is empty.
     pub(super) fn saturated(&self, backlog: u128, cost: u64) -> u128 {
-        let mut empty = self.ticks(self.burst);
-        if planted(Mutant::AlwaysIntoDebt) {
-            empty = u128::MAX;
-        }
+        let empty = self.ticks(self.burst);
         backlog.max(backlog.saturating_add(self.ticks(cost)).min(empty))
     }
 
     /// The backlog after units were added that nobody could refuse. Debt is at most one burst.
     pub(super) fn with_debt(&self, backlog: u128, units: u64) -> u128 {
-        let mut deepest = self.ticks(self.burst) * 2;
-        if planted(Mutant::DebtUnbounded) {
-            deepest = u128::MAX;
-        }
+        let deepest = self.ticks(self.burst) * 2;
         backlog.max(backlog.saturating_add(self.ticks(units)).min(deepest))
     }
 
@@ -223,8 +212,7 @@ impl Bucket {
     /// The ticks of a charge that count for certain after `age`. At worst, all that the bucket has
     /// refilled since was of this charge.
     pub(super) fn not_refilled(&self, units: u64, age: Nanos) -> u128 {
-        let age = if planted(Mutant::RefundOfRefilled) { 0 } else { age.get() };
-        self.ticks(units).saturating_sub(u128::from(age) * u128::from(self.ticks_per_ns))
+        self.ticks(units).saturating_sub(u128::from(age.get()) * u128::from(self.ticks_per_ns))
     }
 
     pub(in crate::engine) fn fits_after(&self, backlog: u128, cost: u64) -> Nanos {
@@ -242,9 +230,6 @@ impl Bucket {
     }
 
     fn nanos_ceil(&self, ticks: u128) -> Nanos {
-        if planted(Mutant::BucketWaitRoundedDown) {
-            return Nanos::new((ticks / u128::from(self.ticks_per_ns)) as u64);
-        }
         let nanos = match u64::try_from(ticks) {
             Ok(ticks) => ticks.div_ceil(self.ticks_per_ns),
             Err(_) => {

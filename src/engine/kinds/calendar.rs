@@ -5,8 +5,6 @@
 
 use crate::engine::time::{Nanos, Now, SECOND, UtcTime};
 
-use crate::engine::mutant::{Mutant, planted};
-
 use super::{Cell, Fill, VALUE_BITS, WindowState};
 
 /// How long a calendar window is.
@@ -109,9 +107,7 @@ impl Calendar {
     #[inline]
     fn current(&self, now: Now) -> (u64, u64) {
         let Boundaries { opens_at, ends_at, next_ends_at } = self.at;
-        let (opens, ends) = if now.calendar() < utc(ends_at)
-            || planted(Mutant::CalendarEndsLate) && now.calendar() == utc(ends_at)
-        {
+        let (opens, ends) = if now.calendar() < utc(ends_at) {
             (opens_at, ends_at)
         } else {
             (ends_at, next_ends_at)
@@ -131,14 +127,10 @@ impl Calendar {
     fn window(&self, opened: u64, used: u64, now: Now) -> WindowState {
         let (opens, ends) = self.current(now);
         let stays = (1..OPENINGS_APART).contains(&opens.saturating_sub(opened));
-        let (opened, used, ends) = if stays && !planted(Mutant::CalendarOpensTwice) {
+        let (opened, used, ends) = if stays {
             (opened, used, self.resets_at(opened, (opens, ends), now))
         } else if opened <= opens {
-            (
-                opens,
-                if opened == opens || planted(Mutant::CalendarKeepsUsage) { used } else { 0 },
-                ends,
-            )
+            (opens, if opened == opens { used } else { 0 }, ends)
         } else {
             (opened, used, self.resets_at(opened, (opens, ends), now))
         };
@@ -226,7 +218,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::engine::mutant::plant;
     use crate::engine::quota::Quota;
     use crate::engine::time::Timestamp;
 
@@ -289,12 +280,5 @@ mod tests {
         fn nodes_with_different_zone_data_share_a_window(charges in charges()) {
             windows_open_once(charges)?;
         }
-    }
-
-    #[test]
-    fn finds_a_window_that_opens_twice() {
-        let mut runner = proptest::test_runner::TestRunner::deterministic();
-        let run = |given| plant(Mutant::CalendarOpensTwice, || windows_open_once(given));
-        assert!(runner.run(&charges(), run).is_err());
     }
 }

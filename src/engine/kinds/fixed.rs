@@ -8,8 +8,6 @@
 use crate::engine::quota::Align;
 use crate::engine::time::{Nanos, Now};
 
-use crate::engine::mutant::{Mutant, planted};
-
 use super::{Cell, Fill, UNLIMITED, VALUE_BITS, WindowState};
 
 /// Bits of the latest wall time, in nanoseconds, for which narrow counters work: the year 2116.
@@ -74,8 +72,7 @@ impl Fixed {
         }
         let ends_at = opened.saturating_add(self.window_ns);
         let now_ns = now.time.as_nanos();
-        let early = u64::from(planted(Mutant::FixedEndsEarly));
-        if now_ns + early >= ends_at || used == 0 {
+        if now_ns >= ends_at || used == 0 {
             return self.unopened(now).fill();
         }
         Fill::Window { used, opened, ends_after: Nanos::new(ends_at - now_ns) }
@@ -86,10 +83,8 @@ impl Fixed {
     #[inline]
     fn window_by_clock(&self, ordinal: u64, used: u64, now: Now) -> WindowState {
         let utc_ns = now.aligned().as_nanos();
-        let current = (utc_ns + u64::from(planted(Mutant::FixedEndsEarly))) / self.window_ns;
-        let forgets = planted(Mutant::FixedForgetsOnClockBack) && ordinal != current;
-        let over = ordinal < current || forgets;
-        let (opened, used) = if over { (current, 0) } else { (ordinal, used) };
+        let current = utc_ns / self.window_ns;
+        let (opened, used) = if ordinal < current { (current, 0) } else { (ordinal, used) };
         let ends_at = (opened + 1).saturating_mul(self.window_ns);
         WindowState { used, opened, ends_after: Nanos::new(ends_at - utc_ns) }
     }

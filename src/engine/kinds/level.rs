@@ -1,8 +1,6 @@
 //! Level: an amount that is used now. It goes up and down and is never reset. A charge never takes
 //! it above the limit, and giving units back never takes it below zero.
 
-use crate::engine::mutant::{Mutant, planted};
-
 use super::UNLIMITED;
 
 /// The quota of a level.
@@ -25,7 +23,6 @@ impl Level {
     /// A cost of zero always fits. So a client that is above its limit can still read and delete.
     #[inline]
     pub(super) fn fits(&self, used: u64, cost: u64) -> bool {
-        let more = u64::from(planted(Mutant::LevelPlusOne));
-        cost == 0 || self.units == UNLIMITED || used.saturating_add(cost) <= self.units + more
+        cost == 0 || self.units == UNLIMITED || used.saturating_add(cost) <= self.units
     }
 }

@@ -29,7 +29,6 @@ pub use sliding::Sliding;
 pub(crate) use sliding::{Packed, Ring, SUB_WINDOWS};
 
 use super::charge::{Amend, PastCharge};
-use super::mutant::{Mutant, planted};
 use super::quota::{Align, Quota};
 use super::time::{Nanos, Now, SECOND};
 
@@ -250,7 +249,7 @@ impl Quota {
                 concurrent.fits(held, cost)
             }
             (Self::Level(level), Fill::Level { used }) => level.fits(used, cost),
-            (Self::Cap(cap), _) => cost <= cap.units() + u64::from(planted(Mutant::CapPlusOne)),
+            (Self::Cap(cap), _) => cost <= cap.units(),
             (Self::Unlimited(_), _) => true,
             (Self::Blocked(_), _) => cost == 0,
             (_, Fill::Window { used, .. } | Fill::Sliding { used, .. }) => {
@@ -323,7 +322,7 @@ impl Quota {
     /// "always"` takes for a denied request. It never makes debt, and it leaves existing debt
     /// alone.
     pub(crate) fn saturated(&self, fill: Fill, cost: u64) -> Fill {
-        let full = if planted(Mutant::AlwaysIntoDebt) { UNLIMITED } else { self.limit() };
+        let full = self.limit();
         match (self, fill) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
                 Fill::Bucket { backlog: bucket.saturated(backlog, cost) }
@@ -336,8 +335,7 @@ impl Quota {
     /// quota, and giving back stops when the counter is fresh. `cost` is for [`Amend::AddCost`].
     pub(crate) fn amended(&self, fill: Fill, amend: Amend, cost: u64, now: Now) -> Fill {
         let full = self.limit();
-        let deepest =
-            if planted(Mutant::DebtUnbounded) { UNLIMITED } else { full.saturating_mul(2) };
+        let deepest = full.saturating_mul(2);
         match (self, fill, amend) {
             (_, _, Amend::AddCost) => self.amended(fill, Amend::Add(cost), cost, now),
             (_, _, Amend::Refund { units, charged_at: at }) => {
@@ -354,11 +352,6 @@ impl Quota {
             }
             (_, _, Amend::Add(units)) => {
                 self.with_more(fill, |used| used.max(used.saturating_add(units).min(deepest)))
-            }
-            (Self::Level(_), Fill::Level { used }, Amend::GiveBack(units))
-                if planted(Mutant::LevelBelowZero) && units > used =>
-            {
-                Fill::Level { used: 1 }
             }
             (_, _, Amend::GiveBack(units)) => {
                 self.with_more(fill, |used| used.saturating_sub(units))
@@ -400,7 +393,6 @@ impl Quota {
             }
             _ => true,
         };
-        let counts = counts || planted(Mutant::RefundInLaterWindow);
         if counts { self.with_more(fill, |used| used.saturating_sub(units)) } else { fill }
     }
 

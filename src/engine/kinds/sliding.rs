@@ -13,7 +13,6 @@
 
 use crate::engine::time::{Nanos, Now, Timestamp};
 
-use crate::engine::mutant::{Mutant, planted};
 use crate::engine::sync::{AtomicU64, Ordering};
 
 use super::Fill;
@@ -206,9 +205,7 @@ impl<'w> Packed<'w> {
     /// charge, the time of that charge is used.
     fn gone(&self, now: Now) -> usize {
         let current = now.time.as_nanos() / self.head(SUB_NS);
-        let gone = current.saturating_sub(self.head(NEWEST)).min(SUB_WINDOWS as u64) as usize;
-        let early = usize::from(planted(Mutant::SlidingExpiresEarly) && gone > 0);
-        (gone + early).min(SUB_WINDOWS)
+        current.saturating_sub(self.head(NEWEST)).min(SUB_WINDOWS as u64) as usize
     }
 
     /// Units that count at `now`.
@@ -272,10 +269,7 @@ impl<'w> Packed<'w> {
         let total = self.total();
         let mut left = units.min(total);
         self.set_head(TOTAL, total - left);
-        let newest_first = planted(Mutant::SlidingGivesBackNewest);
-        let first = if newest_first { 0 } else { self.first() };
-        for step in first..SUB_WINDOWS {
-            let step = if newest_first { SUB_WINDOWS - 1 - step } else { step };
+        for step in self.first()..SUB_WINDOWS {
             let place = wrapped(self.oldest() + step);
             let given = left.min(self.count(place));
             self.set_count(place, self.count(place) - given);
@@ -293,7 +287,6 @@ impl<'w> Packed<'w> {
         let may_be_blocked =
             sliding.block != Nanos::ZERO && now.time.since(charged_at) >= sliding.block;
         let (newest, own) = (self.head(NEWEST), sliding.sub_window(charged_at));
-        let own = if planted(Mutant::RefundOfNewest) { newest } else { own };
         let counts = newest.checked_sub(own).is_some_and(|age| age < SUB_WINDOWS as u64);
         if counts && !self.is_blocked() && !may_be_blocked {
             let place = (own % SUB_WINDOWS as u64) as usize;
@@ -338,8 +331,7 @@ impl<'w> Packed<'w> {
     fn ends_after(&self, step: usize, now: Now) -> Nanos {
         let ordinal = self.head(NEWEST) + 1 + step as u64;
         let begins = ordinal.saturating_mul(self.head(SUB_NS));
-        let early = u64::from(planted(Mutant::SlidingWaitShort));
-        Nanos::new(begins.saturating_sub(now.time.as_nanos() + early))
+        Nanos::new(begins.saturating_sub(now.time.as_nanos()))
     }
 
     /// How full the counter is at `now`, for a check of `cost`.

@@ -5,7 +5,6 @@ use alloc::vec::Vec;
 use crate::engine::charge::{Charge, ChargeOn, Effect, PastCharge};
 use crate::engine::decision::{Reading, Refusal};
 use crate::engine::kinds::{CounterStorage, Fill};
-use crate::engine::mutant::{Mutant, planted};
 use crate::engine::quota::{Quota, UNITS_MAX};
 use crate::engine::table::{Pinned, Stamp};
 use crate::engine::time::{Now, Timestamp};
@@ -99,7 +98,7 @@ impl Hold {
         pinned: &Pinned<'_>,
         stamp: &mut Stamp<F>,
     ) -> Result<(), Refusal> {
-        if units > self.charge.cost && !planted(Mutant::OverrunForgotten) {
+        if units > self.charge.cost {
             pinned.overrun(&self.charge, units - self.charge.cost, stamp)?;
         }
         // A stream uses its units in the order of the charges, so refunds begin with the latest.
@@ -109,14 +108,10 @@ impl Hold {
             if units > 0 {
                 pinned.refund(&self.charge, units, *past, stamp);
             }
-            if !planted(Mutant::RefundedTwice) {
-                past.units -= units;
-            }
+            past.units -= units;
             unused -= units;
         }
-        if !planted(Mutant::RefundedTwice) {
-            self.charge.cost = units;
-        }
+        self.charge.cost = units;
         Ok(())
     }
 }

@@ -29,7 +29,6 @@ use super::charge::{Charge, ChargeOn, LimitId};
 use super::decision::{Decision, Reading, Refusal, Verdict};
 use super::group::{Outcome, allowed_before};
 use super::key::{Key, KeySpace, Seed};
-use super::mutant::{Mutant, planted};
 use super::permit::PermitId;
 use super::quota::{UNITS_MAX, WINDOW_MIN};
 use super::session::{RequestId, Sessions};
@@ -214,7 +213,7 @@ impl Reservations {
     ) -> Result<Answer, Refusal> {
         match sessions.find(request, stamp.now().time) {
             Err(error) => Ok((Outcome::BadId(error), None)),
-            Ok(Some(_)) if !planted(Mutant::ReservedTwice) => {
+            Ok(Some(_)) => {
                 let id = self.next_id(Some(request), pinned);
                 let known = self.all.get(&id).filter(|known| !known.has_expired);
                 let known = known.ok_or(Refusal::ReservationEnded)?;
@@ -308,9 +307,7 @@ impl Reservations {
                 continue;
             }
             let expired = Arc::make_mut(&mut due);
-            let returns = |hold: &Hold| {
-                hold.terms.unsettled == Unsettled::Returned && !planted(Mutant::ExpiryLeaks)
-            };
+            let returns = |hold: &Hold| hold.terms.unsettled == Unsettled::Returned;
             expired.give_back(returns, pinned, stamp);
             expired.release_permit(pinned, stamp);
             (expired.has_expired, expired.due_at) = (true, expired.due_at.after(LATE_MAX));
@@ -322,7 +319,7 @@ impl Reservations {
     /// Notes that an operator has set these counters. What they hold now is not what was reserved,
     /// so none of it can be refunded.
     pub fn note_set(&mut self, charges: &[Charge]) {
-        for charge in charges.iter().filter(|_| !planted(Mutant::RefundAfterSet)) {
+        for charge in charges {
             for id in ids_on(&self.by_counter, charge.key) {
                 let Some(found) = self.all.get_mut(id).map(Arc::make_mut) else { continue };
                 let holds = found.holds.iter_mut().filter(|hold| hold.charge.key == charge.key);

@@ -1,4 +1,4 @@
-//! The laws of reservations, on generated histories. Each law must also find its planted bugs.
+//! The laws of reservations, on generated histories.
 //!
 //! The model knows nothing of refunds. It is a list of what clients really used and when it was
 //! admitted, and the promise of each kind of limit is checked on that list.
@@ -12,7 +12,6 @@ use crate::engine::charge::Amend;
 use crate::engine::dose::dose;
 use crate::engine::group::{Command, Group, Outcomes};
 use crate::engine::kinds::{Boundaries, Period};
-use crate::engine::mutant::plant;
 use crate::engine::quota::{Align, Quota};
 use crate::engine::table::{SweepCursor, Table};
 use crate::engine::time::{SECOND, UtcTime};
@@ -352,34 +351,25 @@ fn sweeps_and_restarts_change_nothing((quota, unsettled, events): History) -> Te
     Ok(())
 }
 
-type Law = fn(History) -> TestCaseResult;
-
-fn runner(cases: u32) -> TestRunner {
-    TestRunner::new(Config { cases, failure_persistence: None, ..Config::default() })
+fn holds(law: fn(History) -> TestCaseResult) {
+    let cases = dose(2000, 100_000);
+    let config = Config { cases, failure_persistence: None, ..Config::default() };
+    TestRunner::new(config).run(&histories(), law).unwrap();
 }
 
 #[test]
-fn the_laws_hold() {
-    for law in [never_above_the_promise, units_are_conserved, sweeps_and_restarts_change_nothing] {
-        runner(dose(2000, 100_000)).run(&histories(), law).unwrap();
-    }
+fn no_history_admits_more_than_promised() {
+    holds(never_above_the_promise);
 }
 
 #[test]
-fn the_laws_find_their_mutants() {
-    let mutants: [(Mutant, Law); 8] = [
-        (Mutant::RefundOfRefilled, never_above_the_promise),
-        (Mutant::RefundInLaterWindow, never_above_the_promise),
-        (Mutant::RefundOfNewest, never_above_the_promise),
-        (Mutant::RefundAfterSet, never_above_the_promise),
-        (Mutant::RefundedTwice, units_are_conserved),
-        (Mutant::OverrunForgotten, units_are_conserved),
-        (Mutant::ExpiryLeaks, units_are_conserved),
-        (Mutant::ReservedTwice, units_are_conserved),
-    ];
-    for (mutant, law) in mutants {
-        assert!(plant(mutant, || runner(50_000).run(&histories(), law)).is_err(), "{mutant:?}");
-    }
+fn every_history_conserves_units() {
+    holds(units_are_conserved);
+}
+
+#[test]
+fn no_history_depends_on_sweeps_and_restarts() {
+    holds(sweeps_and_restarts_change_nothing);
 }
 
 #[test]

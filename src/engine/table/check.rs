@@ -21,7 +21,6 @@ use alloc::vec::Vec;
 use crate::engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn, Effect, LimitId};
 use crate::engine::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::engine::kinds::{CounterStorage, Fill, NARROW_HORIZON, NarrowCharge};
-use crate::engine::mutant::{Mutant, planted};
 use crate::engine::permit::Permit;
 use crate::engine::quota::Quota;
 use crate::engine::sync::SpinWait;
@@ -191,10 +190,6 @@ impl Pinned<'_> {
             readings.push(self.check_one(charge, stamp)?);
             return Ok(decision(readings, stamp.now(), None));
         }
-        #[cfg(test)]
-        if planted(Mutant::UndoBySubtraction) {
-            return self.check_provisionally(charges, stamp, readings);
-        }
         within_horizon(stamp.now())?;
         within_charges(charges)?;
         if !charges.is_empty()
@@ -207,8 +202,7 @@ impl Pinned<'_> {
         // One limit that denies is enough to deny the check. So most denials need no lock and
         // change nothing, unless some limit is charged for denied requests too.
         let is_denied = charges.iter().any(|charge| self.surely_denies(charge, stamp.now()))
-            && !charges.iter().any(Charge::counts_denials)
-            && !planted(Mutant::ChargeOnDenial);
+            && !charges.iter().any(Charge::counts_denials);
         if charges.is_empty() || is_denied {
             let decision = self.read_all(charges, stamp, readings, true)?;
             if decision.verdict == Verdict::Deny || charges.is_empty() {
@@ -254,29 +248,6 @@ impl Pinned<'_> {
         {
             self.table.shard(charge.key).help_move(self.table.shape, &self.guard);
         }
-    }
-
-    /// A wrong way to check, on purpose: see [`Mutant::UndoBySubtraction`].
-    #[cfg(test)]
-    fn check_provisionally<F: FnMut() -> Now>(
-        &self,
-        charges: &[Charge],
-        stamp: &mut Stamp<F>,
-        readings: &mut Vec<Reading>,
-    ) -> Result<Decision, Refusal> {
-        for (index, charge) in charges.iter().enumerate() {
-            stamp.renew();
-            let reading = self.check_one(charge, stamp)?;
-            readings.push(reading);
-            if !reading.passes() {
-                stamp.renew();
-                for undone in &charges[..index] {
-                    self.amend(&[*undone], Amend::GiveBack(undone.cost), stamp, &mut Vec::new())?;
-                }
-                break;
-            }
-        }
-        Ok(decision(readings, stamp.now(), None))
     }
 
     /// Says what [`Pinned::check`] would decide, and charges nothing. If no counter is locked for
@@ -583,9 +554,6 @@ impl Pinned<'_> {
                     (false, ChargeOn::Always) => {
                         counters.change(index, CounterChange::Saturate(cost))
                     }
-                    _ if planted(Mutant::ChargeOnDenial) && fits => {
-                        counters.change(index, CounterChange::Charge(cost))
-                    }
                     _ => fill,
                 };
                 counters.set_readings(readings, index, fill, fits);
@@ -784,7 +752,7 @@ pub(super) fn has_stale_quota(meta: Meta, charge: &Charge) -> bool {
 #[inline]
 pub(super) fn needed(charge: &Charge, cost: u64) -> u64 {
     match charge.on {
-        ChargeOn::Report if !planted(Mutant::ReportedNeedsNothing) => cost.max(1),
+        ChargeOn::Report => cost.max(1),
         ChargeOn::Debt => 1,
         _ => cost,
     }
@@ -793,8 +761,7 @@ pub(super) fn needed(charge: &Charge, cost: u64) -> u64 {
 /// The units that a check of this cost takes: none from a limit that is charged afterwards.
 #[inline]
 pub(super) fn taken(charge: &Charge, cost: u64) -> u64 {
-    let is_reported = charge.on.is_afterwards() && !planted(Mutant::ReportedIsCharged);
-    if is_reported { 0 } else { cost }
+    if charge.on.is_afterwards() { 0 } else { cost }
 }
 
 /// What a check charges on this charge's counter whatever the verdict, because it allows debt.
@@ -817,9 +784,6 @@ fn total_cost(charges: &[Charge], of: &Charge) -> Result<u64, Refusal> {
     for charge in charges.iter().filter(same) {
         if charge.quota != of.quota || charge.effect != of.effect || charge.on != of.on {
             return Err(Refusal::UnlikeQuotas);
-        }
-        if planted(Mutant::SecondCostForgotten) {
-            return Ok(charge.cost);
         }
         cost = cost.saturating_add(charge.cost);
     }

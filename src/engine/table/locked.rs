@@ -9,7 +9,6 @@ use crate::engine::charge::{Amend, Charge, LimitId, PastCharge};
 use crate::engine::decision::Refusal;
 use crate::engine::key::Key;
 use crate::engine::kinds::{CounterStorage, Fill, USED_MAX};
-use crate::engine::mutant::{Mutant, planted};
 use crate::engine::quota::{Kind, Quota};
 use crate::engine::sync::SpinWait;
 use crate::engine::time::{Nanos, Now};
@@ -153,14 +152,10 @@ impl Pinned<'_> {
         if meta.tag() == snapshot || meta.contents() == Contents::Counter(Kind::Concurrent) {
             return;
         }
-        if planted(Mutant::BeforeImageNotSaved) && !locked.payload.is_fresh() {
-            return;
-        }
         // A fresh counter was not there when the snapshot began. It needs no image, only the tag,
         // so that the snapshot does not read it later.
         let is_saved = if locked.payload.is_fresh() {
             self.table.shard(key).before_images.tag() == snapshot
-                && !planted(Mutant::NewCounterNotTagged)
         } else {
             self.table
                 .save_before_image(snapshot, &BeforeImage { key, meta, payload: locked.payload })
@@ -176,10 +171,7 @@ impl Pinned<'_> {
     pub(super) fn catch_up(&self, locked: &mut LockedCounter<'_>, charge: &Charge, now: Now) {
         match &charge.quota {
             Quota::Bucket(bucket) if !locked.payload.is_fresh() => {
-                let other = locked.slot.meta().generation() != bucket.generation();
-                if (other && !planted(Mutant::ConversionForgotten))
-                    || planted(Mutant::CheckClampsDebt)
-                {
+                if locked.slot.meta().generation() != bucket.generation() {
                     let fill = self.read_numbers(locked.payload, &charge.quota, now);
                     let converted = charge.quota.converted(fill);
                     if converted != fill {
@@ -211,8 +203,7 @@ impl Pinned<'_> {
         match &charge.quota {
             Quota::Bucket(bucket)
                 if !locked.payload.is_fresh()
-                    && locked.slot.meta().generation() != bucket.generation()
-                    && !planted(Mutant::ConversionForgotten) =>
+                    && locked.slot.meta().generation() != bucket.generation() =>
             {
                 charge.quota.converted(fill)
             }
@@ -257,7 +248,6 @@ impl Pinned<'_> {
                 // narrow. So replicas stay equal, whenever they sweep.
                 if let Some(cell) = locked.payload.cell()
                     && fill.is_fresh()
-                    && !planted(Mutant::FreshStaysWide)
                 {
                     self.table.cells.put_back(cell);
                     locked.payload = Payload::FRESH;
@@ -340,9 +330,7 @@ impl Pinned<'_> {
         let deepest = units.saturating_mul(2);
         let (more, less) = match change {
             CounterChange::Charge(cost) => (cost, 0),
-            CounterChange::Saturate(cost) if planted(Mutant::AlwaysIntoDebt) => (cost, 0),
             CounterChange::Saturate(cost) => (cost.min(room(units)), 0),
-            CounterChange::Amend(Amend::Add(units)) if planted(Mutant::DebtUnbounded) => (units, 0),
             CounterChange::Amend(Amend::Add(units)) => (units.min(room(deepest)), 0),
             CounterChange::Amend(Amend::AddCost) => (cost.min(room(deepest)), 0),
             CounterChange::Amend(Amend::GiveBack(units)) => (0, units),
@@ -370,7 +358,7 @@ impl Pinned<'_> {
             ring.charge(more);
             // What is charged during a block does not prolong it.
             let begins_block = ring.total() >= units && (total < units || !ring.is_blocked());
-            if sliding.block() != Nanos::ZERO && begins_block && !planted(Mutant::BlockForgotten) {
+            if sliding.block() != Nanos::ZERO && begins_block {
                 ring.block(sliding.block(), now);
             }
             locked.payload = Payload::ring(id);

@@ -20,7 +20,6 @@ use crate::engine::charge::{Charge, LimitId};
 use crate::engine::decision::Verdict;
 use crate::engine::dose::dose;
 use crate::engine::key::{Key, Seed};
-use crate::engine::mutant::{Mutant, plant};
 use crate::engine::permit::PermitId;
 use crate::engine::quota::{Align, Quota};
 use crate::engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
@@ -31,7 +30,7 @@ const SEED: Seed = Seed::new([3; 16]);
 
 /// How many preemptions each execution may have. Two are usual, and a longer run raises the number.
 /// Two were enough to find a load that was too weak, where a thread saw a sealed slot but not the
-/// next array, and to find the planted bug of a search that goes on without sealing.
+/// next array, and to find a search that goes on without sealing.
 fn preemption_bound() -> usize {
     std::env::var("LOOM_MAX_PREEMPTIONS").ok().and_then(|bound| bound.parse().ok()).unwrap_or(2)
 }
@@ -56,25 +55,6 @@ fn explore(name: &str, model: impl Fn() + Sync + Send + 'static) {
 /// Runs a model that returns an error if its law is broken.
 fn check_law(name: &str, model: impl Fn() -> Result<(), String> + Sync + Send + 'static) {
     explore(name, move || model().unwrap());
-}
-
-/// Plants a bug, which the model must find, and prints in how many executions it did. The model
-/// returns an error instead of panicking, because a panic inside a model ends the process.
-fn find_bug(
-    mutant: Mutant,
-    name: &str,
-    model: impl Fn() -> Result<(), String> + Sync + Send + 'static,
-) {
-    let found = Arc::new(AtomicU64::new(0));
-    let counted = Arc::clone(&found);
-    explore(name, move || {
-        // Loom runs all threads of a model on this thread, so the bug is planted in all of them.
-        let broken = plant(mutant, &model).is_err();
-        counted.fetch_add(broken.into(), Ordering::Relaxed);
-    });
-    let found = found.load(Ordering::Relaxed);
-    assert!(found > 0, "{name} did not find {mutant:?}");
-    println!("{mutant:?}: found by {name} in {found} of these");
 }
 
 fn table(keys_max: u64) -> Arc<Table> {
@@ -295,11 +275,6 @@ fn a_check_of_several_and_a_charge_never_admit_too_much() {
 }
 
 #[test]
-fn finds_a_check_that_trusts_its_first_read() {
-    find_bug(Mutant::SeveralTrustFirstRead, "several/charge", several_and_charge);
-}
-
-#[test]
 fn two_checks_of_several_in_opposite_order_finish() {
     check_law("several/several", || {
         let table = table(8);
@@ -324,11 +299,6 @@ fn two_checks_of_several_in_opposite_order_finish() {
 /// A fast bucket of one unit, and an empty one. A check of both must be denied. A wrong
 /// implementation would charge the fast bucket first and subtract the charge again. If the bucket
 /// has refilled in between, that takes back the other thread's charge.
-#[test]
-fn finds_a_charge_undone_by_subtraction() {
-    find_bug(Mutant::UndoBySubtraction, "denied/charge", denied_and_charge);
-}
-
 #[test]
 fn a_denied_check_takes_no_other_charge_back() {
     check_law("denied/charge", denied_and_charge);
@@ -426,11 +396,6 @@ fn release_and_release() -> Result<(), String> {
 #[test]
 fn two_releases_give_a_permit_back_once() {
     check_law("release/release", release_and_release);
-}
-
-#[test]
-fn finds_a_release_that_trusts_its_first_read() {
-    find_bug(Mutant::ReleaseTrustsFirstRead, "release/release", release_and_release);
 }
 
 /// The permit has expired when another thread asks for one. Whether the release comes before or

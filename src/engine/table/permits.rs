@@ -13,7 +13,6 @@ use crate::engine::charge::LimitId;
 use crate::engine::decision::Refusal;
 use crate::engine::key::Key;
 use crate::engine::kinds::{Cell, Concurrent, Fill};
-use crate::engine::mutant::{Mutant, planted};
 use crate::engine::permit::{Permit, PermitId, Serial};
 use crate::engine::quota::{Kind, QuotaError, check_lease};
 use crate::engine::sync::SpinWait;
@@ -105,9 +104,6 @@ impl<'t> Pinned<'t> {
         self.for_each_share(id, stamp, |locked, heap, link, _| {
             units += self.table.shares.share(link).units;
             self.remove(locked, heap, link);
-            if planted(Mutant::ReleaseFreesMore) {
-                heap.held = heap.held.saturating_sub(1);
-            }
             self.write_heap(locked, *heap);
         });
         units
@@ -194,17 +190,13 @@ impl<'t> Pinned<'t> {
                 // right one.
                 let is_ours = !heap.is_empty()
                     && self.table.shares.counter(link) == counter
-                    && self.find_share(share) == Some(link)
-                    || planted(Mutant::ReleaseTrustsFirstRead);
+                    && self.find_share(share) == Some(link);
                 if is_ours {
-                    if !planted(Mutant::RenewAfterExpiry)
-                        && self.remove_expired(&locked, &mut heap, now)
-                    {
+                    if self.remove_expired(&locked, &mut heap, now) {
                         self.write_heap(&mut locked, heap);
                     }
                     // The share may just have been removed because it had expired.
-                    let trusts = planted(Mutant::ReleaseTrustsFirstRead);
-                    if trusts || self.find_share(share) == Some(link) {
+                    if self.find_share(share) == Some(link) {
                         each(&mut locked, &mut heap, link, now);
                     }
                 }
@@ -296,8 +288,7 @@ impl<'t> Pinned<'t> {
         now: Now,
     ) -> bool {
         let before = *heap;
-        let early = Nanos::new(planted(Mutant::PermitExpiresEarly).into());
-        while !heap.is_empty() && self.table.shares.expires_at(heap.top) <= now.time.after(early) {
+        while !heap.is_empty() && self.table.shares.expires_at(heap.top) <= now.time {
             self.remove(locked, heap, heap.top);
         }
         *heap != before
@@ -325,10 +316,7 @@ impl<'t> Pinned<'t> {
     /// the counter was locked, unless that has been done.
     fn save_share_before_change(&self, locked: &LockedCounter<'_>, link: Link) {
         let (shares, snapshot) = (&self.table.shares, locked.snapshot);
-        if snapshot == SnapshotTag::NONE
-            || shares.tag(link) == snapshot
-            || planted(Mutant::ShareImageNotSaved)
-        {
+        if snapshot == SnapshotTag::NONE || shares.tag(link) == snapshot {
             return;
         }
         let share = shares.share(link);

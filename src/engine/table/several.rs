@@ -21,7 +21,6 @@ use alloc::vec::Vec;
 use crate::engine::charge::{Charge, ChargeOn};
 use crate::engine::decision::{Reading, Verdict};
 use crate::engine::kinds::{CounterStorage, NarrowCharge};
-use crate::engine::mutant::{Mutant, planted};
 use crate::engine::time::Now;
 
 use super::Pinned;
@@ -106,9 +105,6 @@ impl Pinned<'_> {
             // Acquire and release: the lock sees all that the last owner wrote, and the next owner
             // sees ours.
             let is_locked = write.slot.swap(Word::live(write.from), Word::locked(write.from));
-            if !is_locked && planted(Mutant::SeveralTrustFirstRead) {
-                continue;
-            }
             // The quota is looked at again: another thread may have changed it and left the word as
             // it was. Under the lock it cannot change any more.
             if !is_locked || has_stale_quota(write.slot.meta(), &charges[write.index]) {
@@ -119,7 +115,7 @@ impl Pinned<'_> {
         // Ask only now that all are locked, so that a snapshot sees the whole check or nothing of
         // it (see `before_images`). If a snapshot runs, the way that waits saves the counters
         // first.
-        if self.active_snapshot() != SnapshotTag::NONE && !planted(Mutant::SnapshotNotChecked) {
+        if self.active_snapshot() != SnapshotTag::NONE {
             return unlock_unchanged(writes);
         }
         // Other threads see the charges one after the other, but nobody can charge or read a
@@ -165,7 +161,7 @@ impl Pinned<'_> {
         readings: &mut [Reading],
     ) -> Option<Verdict> {
         let always = charges.iter().any(|charge| charge.on == ChargeOn::Always);
-        if always || has_duplicate_key(charges) || planted(Mutant::ChargeOnDenial) {
+        if always || has_duplicate_key(charges) {
             return None;
         }
         for PlannedWrite { index, from, .. } in writes {

@@ -16,7 +16,6 @@ use core::ops::Deref;
 use crate::engine::charge::LimitId;
 use crate::engine::key::Key;
 use crate::engine::kinds::{Bucket, Calendar, Cell, Fixed, Ring};
-use crate::engine::mutant::{Mutant, planted};
 use crate::engine::quota::Kind;
 use crate::engine::sync::epoch::{self, Guard};
 use crate::engine::sync::{AtomicU64, Ordering, SpinWait};
@@ -239,7 +238,6 @@ impl<T: Deref<Target = Table>> PreparedSnapshot<T> {
             tags_in_use = 0;
         }
         let tag = free_tag(tags_in_use).unwrap_or(SnapshotTag::new(1));
-        let tag = if planted(Mutant::TagsNotCleared) { SnapshotTag::new(1) } else { tag };
         let is_over = false;
         Some(Self { table, tag, tags_in_use, is_over })
     }

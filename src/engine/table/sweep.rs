@@ -2,10 +2,9 @@
 //! on it, since a fresh counter and a missing one mean the same.
 
 use crate::engine::kinds::{Bucket, Calendar, Fixed};
-use crate::engine::mutant::{Mutant, planted};
 use crate::engine::quota::Kind;
 use crate::engine::sync::Ordering;
-use crate::engine::time::{Nanos, Now, SECOND};
+use crate::engine::time::Now;
 
 use super::locked::LockedCounter;
 use super::probe;
@@ -28,8 +27,6 @@ impl Table {
     /// `now` must not be later than the time of any check that is still being decided. So it must
     /// lie further in the past than a batch of checks can take.
     pub fn sweep(&self, cursor: &mut SweepCursor, now: Now, slots_max: usize) -> usize {
-        let early = Nanos::new(u64::from(planted(Mutant::SweepEarly)) * SECOND);
-        let now = now.after(early);
         let pinned = self.pin();
         let guard = &pinned.guard;
         let shard = &self.shards[cursor.shard % self.shards.len()];
@@ -66,8 +63,7 @@ impl Table {
         // A counter that is fresh now may not have been fresh when the active snapshot began.
         // Expired permits are saved before they are removed. Other counters stay until the snapshot
         // has read them.
-        let needs_before_image =
-            shard.needs_before_image(meta) && !planted(Mutant::SweepDespiteSnapshot);
+        let needs_before_image = shard.needs_before_image(meta);
         if kind != Kind::Concurrent && needs_before_image {
             return;
         }

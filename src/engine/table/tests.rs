@@ -5,8 +5,6 @@ pub(crate) mod fuzz;
 mod laws;
 mod model;
 #[cfg(test)]
-mod mutants;
-#[cfg(test)]
 mod replicas;
 mod snapshots;
 

@@ -23,7 +23,6 @@ use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::engine::mutant::{Mutant, planted};
 use crate::engine::time::Timestamp;
 use crate::frontends::Client;
 use crate::frontends::access::{self, Access, WRONG_TOKEN, bearer_token, lifetime_over};
@@ -448,9 +447,6 @@ fn watch_resets(
     let reporter = state.client.borrow().reporter.clone();
     Socket::new(stream, reporter, STALL_TIME_MAX, move |bytes| {
         scanner.scan(bytes, |stream, _| {
-            if planted(Mutant::ResetsUnseen) {
-                return;
-            }
             let Some(permit) = state.permits.borrow_mut().reset(stream) else { return };
             let state = Rc::clone(&state);
             tokio::task::spawn_local(async move {

@@ -1,6 +1,5 @@
 //! Laws of the table, on generated input, compared with the [`ModelCounter`]s. Each law is a plain
-//! function from a case to a result, so that the planted bugs of [`super::mutants`] run the same
-//! functions.
+//! function from a case to a result.
 
 use alloc::sync::Arc;
 use alloc::vec;
@@ -9,7 +8,7 @@ use core::fmt::Debug;
 use std::collections::HashMap;
 
 use proptest::prelude::*;
-use proptest::test_runner::{Config, RngSeed, TestError, TestRunner};
+use proptest::test_runner::{Config, TestError, TestRunner};
 
 use crate::engine::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
 use crate::engine::decision::{Reading, Retry, Verdict};
@@ -24,7 +23,7 @@ use crate::engine::time::{Nanos, Now, SECOND};
 use super::model::{LAST, Lease, ModelCounter, QuotaKind, QuotaSpec, moment};
 use super::snapshots::SnapshotRun;
 
-/// How many cases each law runs for each kind. Most planted bugs ([`super::mutants`]) are found
+/// How many cases each law runs for each kind. Most planted bugs (`tests/bugs`) are found
 /// within 100, the rarest within about 600.
 fn cases() -> u32 {
     dose(2_000, 20_000)
@@ -41,8 +40,7 @@ pub(super) fn run<C: Debug>(
     strategy: impl Strategy<Value = C>,
     law: impl Fn(C) -> LawResult,
 ) -> Result<(), TestError<C>> {
-    let config =
-        Config { cases, failure_persistence: None, rng_seed: RngSeed::Random, ..Config::default() };
+    let config = Config { cases, failure_persistence: None, ..Config::default() };
     TestRunner::new(config).run(&strategy, law)
 }
 
@@ -431,10 +429,10 @@ impl TableAndModel {
 }
 
 /// One to three limits and what happens to them.
-pub(super) type History = (Vec<QuotaSpec>, Vec<(Effect, ChargeOn)>, Vec<Step>);
+type History = (Vec<QuotaSpec>, Vec<(Effect, ChargeOn)>, Vec<Step>);
 
 /// Histories of limits of one kind, or of any.
-pub(super) fn histories(kind: QuotaKind) -> impl Strategy<Value = History> {
+fn histories(kind: QuotaKind) -> impl Strategy<Value = History> {
     let rules = prop::collection::vec(rule(kind), 1..4);
     (rules, prop::collection::vec(step(), 1..40)).prop_map(|(rules, steps)| {
         let specs = rules.iter().map(|rule| rule.spec).collect();
@@ -458,9 +456,9 @@ fn rules_of(specs: Vec<QuotaSpec>, rules: Vec<(Effect, ChargeOn)>) -> Vec<Rule> 
 
 /// A history; the steps during which a snapshot of it is taken, each with the number of slots that
 /// are read after it; and the steps after the snapshot was loaded.
-pub(super) type Restart = (History, Vec<(Step, usize)>, Vec<Step>);
+type Restart = (History, Vec<(Step, usize)>, Vec<Step>);
 
-pub(super) fn restarts(kind: QuotaKind) -> impl Strategy<Value = Restart> {
+fn restarts(kind: QuotaKind) -> impl Strategy<Value = Restart> {
     let meanwhile = prop::collection::vec((step(), 0..30_usize), 0..20);
     (histories(kind), meanwhile, prop::collection::vec(step(), 1..20))
 }
@@ -503,9 +501,9 @@ pub(super) fn a_snapshot_equals_the_model((before, meanwhile, after): Restart) -
 
 /// A limit and what is asked of it: the spans between checks, in thousandths of its window, and the
 /// costs.
-pub(super) type Demand = (QuotaSpec, Vec<(u64, u64)>);
+type Demand = (QuotaSpec, Vec<(u64, u64)>);
 
-pub(super) fn demands(kind: QuotaKind) -> impl Strategy<Value = Demand> {
+fn demands(kind: QuotaKind) -> impl Strategy<Value = Demand> {
     let demand = (prop_oneof![Just(0), 0..30_u64, 0..1200_u64], 0..=9_u64);
     (kind.specs(), prop::collection::vec(demand, 1..60))
 }
@@ -611,9 +609,9 @@ pub(super) fn never_above_the_bound((spec, demand): Demand) -> LawResult {
 
 /// How many failures there may be within ten minutes, how many minutes the block lasts, and the
 /// attempts: the seconds since the last one, whether it fails, and what else happens to the table.
-pub(super) type Attempts = (u64, u64, Vec<(u64, bool, u8)>);
+type Attempts = (u64, u64, Vec<(u64, bool, u8)>);
 
-pub(super) fn attempts() -> impl Strategy<Value = Attempts> {
+fn attempts() -> impl Strategy<Value = Attempts> {
     let attempt = (prop_oneof![0..5_u64, 0..400_u64, 0..3000_u64], any::<bool>(), 0..4_u8);
     (1..=5_u64, 10..=40_u64, prop::collection::vec(attempt, 1..80))
 }
@@ -621,7 +619,7 @@ pub(super) fn attempts() -> impl Strategy<Value = Attempts> {
 /// After so many failures within ten minutes no attempt passes until the block has ended, whatever
 /// else happens. Failures are reported after the attempt was allowed. This only looks at the times,
 /// and knows nothing of how the engine counts.
-pub(super) fn a_lockout_holds((units, minutes, attempts): Attempts) -> LawResult {
+fn a_lockout_holds((units, minutes, attempts): Attempts) -> LawResult {
     let (window, block) = (600 * SECOND, minutes * 60 * SECOND);
     let quota = Quota::lockout(units, Nanos::new(window), Nanos::new(block)).unwrap();
     let other = Quota::bucket(1, Nanos::from_secs(1), 1000).unwrap();
@@ -732,9 +730,9 @@ fn waits_begin_at_the_decision((limits, tick): Look) -> LawResult {
 }
 
 /// Rate and burst before and after an edit, units used, units added as debt, and the time.
-pub(super) type Edit = ((u64, u64), (u64, u64), u64, u64, u64);
+type Edit = ((u64, u64), (u64, u64), u64, u64, u64);
 
-pub(super) fn edits() -> impl Strategy<Value = Edit> {
+fn edits() -> impl Strategy<Value = Edit> {
     let quota = || (prop_oneof![1..=100_u64, 1..=1_000_000_u64], 1..=1000_u64);
     (quota(), quota(), 0..=1000_u64, 0..=2000_u64, 1..1000 * SECOND)
 }

@@ -25,7 +25,7 @@ use super::model::{QuotaSpec, moment};
 type Part = (u64, usize, u64, Effect, ChargeOn);
 
 #[derive(Clone, Debug)]
-pub(super) enum Step {
+enum Step {
     /// Lets time pass.
     Wait(u64),
     /// One of the two nodes sweeps its table.
@@ -94,7 +94,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-pub(super) fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step(), 1..40)
 }
 
@@ -125,7 +125,7 @@ impl Replica {
 }
 
 /// Every answer is equal, and in the end so are the tables and the sessions.
-pub(super) fn replicas_stay_equal(steps: Vec<Step>) -> LawResult {
+fn replicas_stay_equal(steps: Vec<Step>) -> LawResult {
     let mut replicas = [Replica::new(), Replica::new()];
     let open = Group { commands: Vec::from([Command::Open { owner: 7 }]), ..Group::default() };
     let [Outcome::Opened(session), _] =

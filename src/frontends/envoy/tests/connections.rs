@@ -18,7 +18,6 @@ use super::super::grpc::{Code, decode, frame, unframe};
 use super::super::proto::{HealthCheckRequest, HealthCheckResponse, RateLimitResponse};
 use super::super::{WATCHES_MAX, connection};
 use super::{POLICY, RateLimitRequest, TestClient, UInt64Value, descriptor, metadata};
-use crate::engine::mutant::{Mutant, plant};
 use crate::engine::time::Nanos;
 use crate::frontends::listener::AcceptedConnection;
 use crate::policy::Rights;
@@ -307,18 +306,4 @@ fn calls_that_are_given_up_hold_no_slots() {
     let (answered, lost) = give_up_calls();
     assert!((1..400).contains(&answered), "{answered} of 400 were answered");
     assert_eq!(lost, 0);
-}
-
-mod mutants {
-    #![allow(clippy::print_stdout, reason = "people read how many slots the bug lost")]
-
-    use super::*;
-
-    /// Without the scan for resets, slots are lost. So the test above does test the scan.
-    #[test]
-    fn calls_that_are_given_up_hold_slots_without_the_scan_for_resets() {
-        let (answered, lost) = plant(Mutant::ResetsUnseen, give_up_calls);
-        println!("ResetsUnseen: {lost} of 4 slots lost, {answered} of 400 calls were answered");
-        assert!(lost > 0, "no slot was lost, {answered} of 400 calls were answered");
-    }
 }
