@@ -23,13 +23,13 @@
 //!    [`SharedDecider`](crate::service::SharedDecider).
 //! 3. For each read of a socket, make a [`Batch::new`](crate::service::Batch::new), and ask
 //!    `Client::access` what the client may do.
-//! 4. For each request, call [`Batch::check`](crate::service::Batch::check) or one of its siblings.
-//!    They return the request's index.
+//! 4. For each request, call [`check`](crate::service::Requests::check) or one of its siblings on
+//!    the batch. They return the request's index.
 //! 5. Await [`Batch::decide`](crate::service::Batch::decide).
-//! 6. For each index, turn [`Batch::outcome`](crate::service::Batch::outcome) into a reply.
+//! 6. For each index, turn its [`outcome`](crate::service::Requests::outcome) into a reply.
 //!    [`Batch::render`](crate::service::Batch::render) gives the policy's status, headers and body.
 //!
-//! `binary` uses `Decider` and `Requests` directly, without a `Batch`, because that is faster.
+//! `binary` uses `Decider`, `Requests` and `Round` directly, without a `Batch`, because that is faster.
 
 pub mod binary;
 

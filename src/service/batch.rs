@@ -2,27 +2,25 @@
 //!
 //! They add requests to a [`Batch`], await [`Batch::decide`], and read the outcomes. The binary
 //! frontend polls its connections itself, so it does without a batch, and uses [`Requests`],
-//! [`Decider`] and [`PendingRequests`] directly.
+//! [`Decider`] and [`Round`] directly.
 
+use std::future::poll_fn;
 use std::net::IpAddr;
+use std::ops::{Deref, DerefMut};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::clock::LocalClock;
-use crate::engine::charge::{Amend, Charge};
-use crate::engine::permit::PermitId;
-use crate::engine::reservation::{Receipt, Step};
-use crate::engine::store::CallOutcome;
 use crate::engine::table::Stamp;
-use crate::engine::time::{Nanos, Now, Timestamp};
+use crate::engine::time::{Now, Timestamp};
 use crate::metrics::cells::Protocol;
-use crate::policy::{Handle, Principals, Rendered, Request, RequestPart};
+use crate::policy::{Handle, Principals, Rendered};
 
-use super::consensus::PendingRequests;
 use super::decide::Decider;
-use super::request::{Intent, ItemOutcome, PartOutcome, Requests, ServiceView};
-use super::{Author, LoadedPolicy, Problem, Service, ShownToken, StatedRate};
+use super::request::{PartOutcome, Requests, ServiceView};
+use super::round::Round;
+use super::{LoadedPolicy, Service, ShownToken};
 
 /// The most buffers that a thread keeps for later batches.
 const SPARE_MAX: usize = 16;
@@ -96,11 +94,26 @@ impl SharedDecider {
     }
 }
 
-/// The requests of one read, all under the same policy.
+/// The [`Requests`] of one read, all under the same policy. Their handles must be from
+/// [`Batch::loaded`].
 pub struct Batch {
     decider: Arc<SharedDecider>,
-    loaded: Arc<LoadedPolicy>,
+    round: Round,
     requests: Requests,
+}
+
+impl Deref for Batch {
+    type Target = Requests;
+
+    fn deref(&self) -> &Requests {
+        &self.requests
+    }
+}
+
+impl DerefMut for Batch {
+    fn deref_mut(&mut self) -> &mut Requests {
+        &mut self.requests
+    }
 }
 
 impl Drop for Batch {
@@ -117,212 +130,98 @@ impl Drop for Batch {
 impl Batch {
     /// An empty batch under the policy in force.
     pub fn new(decider: &Arc<SharedDecider>) -> Self {
-        let (loaded, requests) = {
-            let mut inner = decider.lock();
-            let loaded = inner.decider.service.policy.load_full();
-            (loaded, inner.spare.pop().unwrap_or_default())
-        };
-        Self { decider: Arc::clone(decider), loaded, requests }
-    }
-
-    /// Sets the time, by [`SharedDecider::now`], from which the client no longer waits for an item.
-    /// See [`Requests::set_deadline`].
-    pub fn set_deadline(&mut self, index: usize, deadline: Timestamp) {
-        self.requests.set_deadline(index, deadline);
-    }
-
-    /// See [`Requests::set_rate`].
-    pub fn set_rate(&mut self, index: usize, part: usize, rate: StatedRate) {
-        self.requests.set_rate(index, part, rate);
-    }
-
-    /// Says who changes counters, see [`Requests::set_author`].
-    pub fn set_author(&mut self, author: Author) {
-        self.requests.set_author(author);
+        let mut inner = decider.lock();
+        let round = Round::new(&inner.decider.service, Timestamp::default());
+        let requests = inner.spare.pop().unwrap_or_default();
+        Self { decider: Arc::clone(decider), round, requests }
     }
 
     /// The policy that resolves the batch.
     pub fn loaded(&self) -> &Arc<LoadedPolicy> {
-        &self.loaded
+        &self.round.loaded
     }
 
-    /// The number of items.
-    pub fn len(&self) -> usize {
-        self.requests.len()
-    }
-
-    /// Whether there are no items.
-    pub fn is_empty(&self) -> bool {
-        self.requests.is_empty()
-    }
-
-    /// See [`Requests::check`]. Here and below, the handle must be from [`Batch::loaded`].
-    pub fn check(&mut self, handle: &Handle, request: &Request<'_>, intent: Intent) -> usize {
-        self.requests.check(handle, request, intent)
-    }
-
-    /// See [`Requests::check_together`].
-    pub fn check_together(
-        &mut self,
-        handle: &Handle,
-        parts: &[RequestPart<'_>],
-        intent: Intent,
-    ) -> usize {
-        self.requests.check_together(handle, parts, intent)
-    }
-
-    /// See [`Requests::inline`].
-    pub fn inline(&mut self, charges: &[Charge], intent: Intent) -> usize {
-        self.requests.inline(charges, intent)
-    }
-
-    /// See [`Requests::amend`].
-    pub fn amend(
-        &mut self,
-        handle: &Handle,
-        part: &RequestPart<'_>,
-        limit: Option<u16>,
-        amend: Amend,
-    ) -> usize {
-        self.requests.amend(handle, part, limit, amend, None)
-    }
-
-    /// See [`Requests::amend_inline`].
-    pub fn amend_inline(&mut self, charge: Charge, amend: Amend) -> usize {
-        self.requests.amend_inline(charge, amend, None)
-    }
-
-    /// See [`Requests::reserve`].
-    pub fn reserve(
-        &mut self,
-        handle: &Handle,
-        request: &Request<'_>,
-        at_least: &[u64],
-        lease: Option<Nanos>,
-    ) -> usize {
-        self.requests.reserve(handle, request, at_least, lease, None)
-    }
-
-    /// See [`Requests::follow_up`].
-    pub fn follow_up(&mut self, step: Step) -> usize {
-        self.requests.follow_up(step)
-    }
-
-    /// See [`Requests::receipt`].
-    pub fn receipt(&self, index: usize) -> Option<&Receipt> {
-        self.requests.receipt(index)
-    }
-
-    /// See [`Requests::call`].
+    /// As [`Requests::call`], with the memory limit of this node.
     pub fn call(&mut self, calls: &[u8]) -> usize {
         let bytes_max = self.decider.with(|of| of.service.redis.bytes_max.load(Ordering::Relaxed));
         self.requests.call(calls, bytes_max)
     }
 
-    /// See [`Requests::called`].
-    pub fn called(&self, index: usize) -> Result<&[CallOutcome], Problem> {
-        self.requests.called(index)
-    }
-
-    /// See [`Requests::release`].
-    pub fn release(&mut self, permit: PermitId) -> usize {
-        self.requests.release(permit)
-    }
-
-    /// See [`Requests::renew`].
-    pub fn renew(&mut self, permit: PermitId, lease: Option<Nanos>) -> usize {
-        self.requests.renew(permit, lease)
-    }
-
     /// Decides all items in order, as of the same time.
     pub async fn decide(&mut self) {
-        if let Some((pending, began_at)) = self.begin() {
-            // Boxed, because most batches are decided at once and should not reserve this space.
-            (self.requests, self.loaded) = Box::pin(pending).await;
-            let decider = Arc::clone(&self.decider);
-            let Inner { decider, clock, .. } = &mut *decider.lock();
-            self.finish(decider, &mut clock.stamp());
-            self.count_duration(decider, began_at, clock.now());
+        let Self { decider: shared, round, requests } = self;
+        let waits = {
+            let Inner { decider, clock, .. } = &mut *shared.lock();
+            begin(decider, round, requests, &mut clock.stamp())
+        };
+        if waits {
+            poll_fn(|context| round.poll_log(requests, context)).await;
+            let Inner { decider, clock, .. } = &mut *shared.lock();
+            finish(decider, round, requests, &mut clock.stamp());
         }
-        if let Some(save) = self.requests.take_pending_save()
+        if let Some(save) = requests.take_pending_save()
             && let Err(not_saved) = save.await
         {
-            self.requests.fail_unsaved_sets(not_saved);
+            requests.fail_unsaved_sets(not_saved);
         }
     }
 
-    /// Decides all items, unless some must go through the cluster's log. Then it submits those, and
-    /// [`Batch::decide`] waits for them before it decides the rest. Also returns when it began.
-    fn begin(&mut self) -> Option<(PendingRequests, Timestamp)> {
-        let decider = Arc::clone(&self.decider);
-        let Inner { decider, clock, .. } = &mut *decider.lock();
-        let mut stamp = clock.stamp();
-        let began_at = stamp.now().time;
-        self.resolve(decider);
-        if decider.service.consensus.get().is_some() {
-            let requests = &mut self.requests;
-            let pending =
-                PendingRequests::submit(&decider.service, &self.loaded, requests, &mut stamp);
-            if let Some(pending) = pending {
-                return Some((pending, began_at));
-            }
-        }
-        self.finish(decider, &mut stamp);
-        self.count_duration(decider, began_at, stamp.renew());
-        None
-    }
-
-    fn count_duration(&self, decider: &Decider, began_at: Timestamp, now: Now) {
-        let took = now.time.since(began_at);
-        decider.cells.duration(took.get(), self.requests.len() as u64);
-    }
-
-    fn resolve(&mut self, decider: &mut Decider) {
-        let table = decider.service.table.load_full();
-        let view = ServiceView { loaded: &self.loaded, pinned: &table.pin() };
-        for index in 0..self.requests.len() {
-            // If the request does not fit the policy, the item says so.
-            let _ = decider.resolve(&mut self.requests, index, view);
-        }
-    }
-
-    fn finish<F: FnMut() -> Now>(&mut self, decider: &mut Decider, stamp: &mut Stamp<F>) {
-        let table = decider.service.table.load_full();
-        let view = ServiceView { loaded: &self.loaded, pinned: &table.pin() };
-        for index in 0..self.requests.len() {
-            decider.decide(&mut self.requests, index, view, stamp);
-        }
-        decider.end_batch();
-    }
-
-    /// Decides all items at the time that the caller gives.
+    /// Decides all items on a node without a cluster, at the time that the caller gives.
     #[cfg(any(test, fuzzing))]
     pub(crate) fn decide_at<F: FnMut() -> Now>(&mut self, stamp: &mut Stamp<F>) {
-        let decider = Arc::clone(&self.decider);
-        let decider = &mut decider.lock().decider;
-        self.resolve(decider);
-        self.finish(decider, stamp);
+        begin(&mut self.decider.lock().decider, &mut self.round, &mut self.requests, stamp);
     }
 
-    /// The outcome of an item.
-    pub fn outcome(&self, index: usize) -> ItemOutcome<'_> {
-        self.requests.outcome(index)
-    }
-
-    /// The outcome of one part of a [`Batch::check_together`].
+    /// The outcome of one part of a [`Requests::check_together`].
     pub fn part(&self, index: usize, part: usize) -> PartOutcome<'_> {
-        self.requests.part(&self.loaded, index, part)
+        self.requests.part(self.loaded(), index, part)
     }
 
     /// The handle that an item uses, if it uses one.
     pub fn handle(&self, index: usize) -> Option<&Handle> {
-        self.requests.handle(&self.loaded, index)
+        self.requests.handle(self.loaded(), index)
     }
 
     /// See [`Requests::render`].
     pub fn render(&self, index: usize, out: &mut Rendered) -> Option<()> {
-        self.requests.render(&self.loaded, index, out)
+        self.requests.render(self.loaded(), index, out)
     }
+}
+
+/// Resolves all items, and decides them unless they must wait for the cluster's log. Returns whether
+/// they must.
+fn begin<F: FnMut() -> Now>(
+    decider: &mut Decider,
+    round: &mut Round,
+    requests: &mut Requests,
+    stamp: &mut Stamp<F>,
+) -> bool {
+    round.began_at = stamp.now().time;
+    {
+        let table = decider.service.table.load_full();
+        let view = ServiceView { loaded: &round.loaded, pinned: &table.pin() };
+        for index in 0..requests.len() {
+            // If the request does not fit the policy, the item says so.
+            let _ = decider.resolve(requests, index, view);
+        }
+    }
+    let waits = round.submit(&decider.service, requests, stamp);
+    if !waits {
+        finish(decider, round, requests, stamp);
+    }
+    waits
+}
+
+fn finish<F: FnMut() -> Now>(
+    decider: &mut Decider,
+    round: &Round,
+    requests: &mut Requests,
+    stamp: &mut Stamp<F>,
+) {
+    round.finish(decider, stamp, requests.len(), |decider, view, stamp| {
+        (0..requests.len()).for_each(|index| decider.decide(requests, index, view, stamp));
+        decider.end_batch();
+    });
 }
 
 #[cfg(test)]

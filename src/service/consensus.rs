@@ -57,7 +57,7 @@ pub trait Consensus: Send + Sync {
 ///
 /// If the client disconnects, the frontend drops this. That releases the permits that the client's
 /// checks have acquired, or still acquire.
-pub struct PendingRequests {
+pub(super) struct PendingRequests {
     service: Arc<Service>,
     loaded: Arc<LoadedPolicy>,
     requests: Requests,
@@ -69,15 +69,16 @@ impl PendingRequests {
     /// Takes the requests and submits those that must go through the log. If there are none, or the
     /// node is in no cluster, it returns `None` and leaves the requests: the caller can decide them
     /// at once.
-    pub fn submit<F: FnMut() -> Now>(
+    pub(super) fn submit<F: FnMut() -> Now>(
         service: &Arc<Service>,
         loaded: &Arc<LoadedPolicy>,
         requests: &mut Requests,
         stamp: &mut Stamp<F>,
-    ) -> Option<Self> {
+    ) -> Option<Box<Self>> {
         let reply = submit(service, loaded, requests, stamp)?;
         let (service, loaded) = (Arc::clone(service), Arc::clone(loaded));
-        Some(Self { service, loaded, requests: core::mem::take(requests), reply, tries: 1 })
+        let requests = core::mem::take(requests);
+        Some(Box::new(Self { service, loaded, requests, reply, tries: 1 }))
     }
 }
 

@@ -10,8 +10,8 @@
 //!    how many units.
 //! 3. **Decide** (`decide.rs`). A [`Decider`] charges the table, and counts the result. In a
 //!    cluster, requests that change counters go through the replicated log (`consensus.rs`). They
-//!    are sent as one group, which every node performs. [`PendingRequests`] waits until this node
-//!    has performed it.
+//!    are sent as one group, which every node performs. A [`Round`] waits until this node has
+//!    performed it (`round.rs`).
 //! 4. **Answer** (`request/outcome.rs`). The frontend reads each [`ItemOutcome`], or the
 //!    [`Problem`] that prevented a decision, and writes it in its protocol.
 //!
@@ -29,6 +29,8 @@ mod request;
 mod decide;
 
 mod consensus;
+
+mod round;
 
 mod batch;
 
@@ -87,7 +89,7 @@ pub use cluster_control::{
     MemberStatus, NewCluster, Promotion,
 };
 pub use connections::{ConnectionGuard, Connections};
-pub use consensus::{Consensus, GroupReply, PendingRequests};
+pub use consensus::{Consensus, GroupReply};
 pub use decide::Decider;
 pub use denial_log::{AdviceTopic, Cause, Denial, DenialLog, DeniedBy, DueDenial, LogEvent};
 pub use emergency::Emergencies;
@@ -101,6 +103,7 @@ pub use request::{
 };
 pub use room::{FULL_FOR, LIMIT_KEYS_PERCENT, RefusedKeys, default_limit_keys_max};
 pub(crate) use room::{cap_inline, cap_limits};
+pub use round::Round;
 
 pub use unserved::{Unserved, UnservedCause, UnservedLine};
 use wrong_tokens::WrongTokens;

@@ -349,6 +349,16 @@ impl Requests {
         self.push(Operation::Amend { part, limit, amend, id })
     }
 
+    /// Adds the report of an answered request.
+    pub fn report(
+        &mut self,
+        handle: &Handle,
+        request: Request<'_>,
+        id: Option<RequestId>,
+    ) -> usize {
+        self.amend(handle, &RequestPart { request, limits: None }, None, Amend::AddCost, id)
+    }
+
     /// Amends the counter of a limit that the caller brought along.
     pub fn amend_inline(&mut self, charge: Charge, amend: Amend, id: Option<RequestId>) -> usize {
         self.push_charges(Operation::AmendInline(amend, id), &[charge])

@@ -15,7 +15,6 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -27,7 +26,7 @@ use tollkeeper_protocol::limits::{
 use tollkeeper_protocol::status::Code;
 
 use crate::engine::time::{Nanos, Timestamp};
-use crate::service::{PendingRequests, PendingSave};
+use crate::service::{PendingSave, Round};
 use crate::tls::Stream;
 
 use super::session::{Progress, ReplyQueue, Session};
@@ -152,9 +151,7 @@ struct Connection {
 /// The frames of one read, while the cluster decides them.
 struct Waiting {
     queue: ReplyQueue,
-    pending: PendingRequests,
-    progress: Progress,
-    began_at: Timestamp,
+    parsed: (Round, Progress),
 }
 
 /// Serves a connection until either side closes it.
@@ -346,26 +343,24 @@ impl Connection {
         }
         workspace.arrived_at = Some(self.arrived_at);
         if workspace.decider.service.consensus.get().is_some() {
-            let service = Arc::clone(&workspace.decider.service);
-            let loaded = service.policy.load_full();
-            let progress = self.session.parse_frames(workspace, &loaded, &mut stamp, input);
-            let requests = &mut workspace.queue.requests;
-            if let Some(pending) = PendingRequests::submit(&service, &loaded, requests, &mut stamp)
-            {
-                let queue = workspace.take_queue();
-                self.keep_unread(&input[progress.consumed..]);
+            let mut parsed = self.session.parse_frames(workspace, &mut stamp, input);
+            let (round, progress) = &mut parsed;
+            self.keep_unread(&input[progress.consumed..]);
+            if round.submit(&workspace.decider.service, &mut workspace.queue.requests, &mut stamp) {
                 self.is_busy = false;
-                self.waiting = Some(Box::new(Waiting { queue, pending, progress, began_at }));
+                self.waiting = Some(Box::new(Waiting { queue: workspace.take_queue(), parsed }));
                 return Poll::Ready(Ok(()));
             }
-            self.session.write_replies(workspace, &loaded, &mut stamp, &mut state.out);
-            drop(stamp);
-            self.finish_read(state, began_at, &progress, arrived);
+            self.session.write_replies(workspace, &parsed, &mut stamp, &mut state.out);
+            self.finish_read(&parsed.1, arrived == state.input.len(), stamp.now().time);
             return Poll::Ready(self.send(&state.out));
         }
         let progress = self.session.handle_bytes(workspace, &mut stamp, input, &mut state.out);
         drop(stamp);
-        self.finish_read(state, began_at, &progress, arrived);
+        let ended_at = state.clock.now().time;
+        workspace.decider.cells.duration(ended_at.since(began_at).get(), progress.frames as u64);
+        self.keep_unread(&input[progress.consumed..]);
+        self.finish_read(&progress, arrived == state.input.len(), ended_at);
         self.pending_save = self.session.take_pending_save();
         if self.pending_save.is_some() {
             self.unsent.extend_from_slice(&state.out);
@@ -377,29 +372,16 @@ impl Connection {
     /// Waits for the cluster's decisions, and sends the replies.
     fn poll_waiting(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Some(waiting) = &mut self.waiting else { return Poll::Ready(Ok(())) };
-        let (requests, loaded) = ready!(Pin::new(&mut waiting.pending).poll(context));
+        ready!(waiting.parsed.0.poll_log(&mut waiting.queue.requests, context));
         let Some(waiting) = self.waiting.take() else { return Poll::Ready(Ok(())) };
-        let Waiting { mut queue, progress, began_at, .. } = *waiting;
-        queue.requests = requests;
+        let Waiting { queue, parsed } = *waiting;
         let state = Rc::clone(&self.state);
         let state = &mut *state.borrow_mut();
         state.out.clear();
         state.workspace.put_back_queue(queue);
         let mut stamp = state.clock.stamp();
-        self.session.write_replies(&mut state.workspace, &loaded, &mut stamp, &mut state.out);
-        drop(stamp);
-        let ended_at = state.clock.now().time;
-        let took = ended_at.since(began_at).get();
-        state.workspace.decider.cells.duration(took, progress.frames as u64);
-        self.has_unread_frames = progress.more;
-        self.is_busy = progress.more;
-        self.closes |= progress.closes;
-        if self.deadline.waits_for.get() != WaitsFor::ClientToLeave {
-            self.deadline.restart(
-                if self.unread.is_empty() { WaitsFor::Frame } else { WaitsFor::RestOfFrame },
-                ended_at,
-            );
-        }
+        self.session.write_replies(&mut state.workspace, &parsed, &mut stamp, &mut state.out);
+        self.finish_read(&parsed.1, false, stamp.now().time);
         Poll::Ready(self.send(&state.out))
     }
 
@@ -411,20 +393,10 @@ impl Connection {
         self.unread.extend_from_slice(rest);
     }
 
-    /// Keeps the bytes that were not parsed, and sets the next deadline.
-    fn finish_read(
-        &mut self,
-        state: &mut WorkerState,
-        began_at: Timestamp,
-        progress: &Progress,
-        arrived: usize,
-    ) {
-        let ended_at = state.clock.now().time;
-        let took = ended_at.since(began_at).get();
-        state.workspace.decider.cells.duration(took, progress.frames as u64);
-        self.keep_unread(&state.input[progress.consumed..arrived]);
+    /// Sets the next deadline, once the frames of a read are answered.
+    fn finish_read(&mut self, progress: &Progress, has_filled_buffer: bool, ended_at: Timestamp) {
         self.has_unread_frames = progress.more;
-        self.is_busy = progress.more || arrived == state.input.len();
+        self.is_busy = progress.more || has_filled_buffer;
         self.closes |= progress.closes;
         if self.deadline.waits_for.get() != WaitsFor::ClientToLeave {
             match (self.session.is_open(), self.unread.is_empty()) {

@@ -37,7 +37,7 @@ use crate::engine::table::{Pinned, Stamp};
 use crate::engine::time::{Now, Timestamp};
 use crate::frontends::Client;
 use crate::policy::Rendered;
-use crate::service::{Decider, LoadedPolicy, PendingSave, ServiceView, UnservedCause};
+use crate::service::{Decider, LoadedPolicy, PendingSave, Round, ServiceView, UnservedCause};
 
 use error::encode_error;
 
@@ -218,31 +218,34 @@ impl Session {
     pub fn parse_frames<F: FnMut() -> Now>(
         &mut self,
         workspace: &mut Workspace,
-        loaded: &LoadedPolicy,
         stamp: &mut Stamp<F>,
         input: &[u8],
-    ) -> Progress {
+    ) -> (Round, Progress) {
+        let round = Round::new(&workspace.decider.service, stamp.now().time);
         let table = workspace.decider.service.table.load_full();
         let pinned = table.pin();
-        let (queue, mut context) = workspace.split(loaded, &pinned, stamp, true);
+        let (queue, mut context) = workspace.split(&round.loaded, &pinned, stamp, true);
         queue.clear();
         let progress = self.parse(queue, &mut context, input, (IN_FLIGHT_MAX, GROUP_MAX));
         context.count(progress.frames, progress.closes);
-        progress
+        (round, progress)
     }
 
     /// Writes the replies of the workspace's queue, once the cluster has decided its requests.
     pub fn write_replies<F: FnMut() -> Now>(
         &mut self,
         workspace: &mut Workspace,
-        loaded: &LoadedPolicy,
+        (round, progress): &(Round, Progress),
         stamp: &mut Stamp<F>,
         out: &mut Vec<u8>,
     ) {
-        let table = workspace.decider.service.table.load_full();
-        let pinned = table.pin();
-        let (queue, mut context) = workspace.split(loaded, &pinned, stamp, true);
-        self.reply(queue, &mut context, out);
+        let Workspace { decider, queue, rendered, numbers, .. } = workspace;
+        round.finish(decider, stamp, progress.frames, |decider, view, stamp| {
+            let (arrived_at, is_in_cluster) = (None, true);
+            let mut context =
+                Context { decider, view, stamp, arrived_at, rendered, numbers, is_in_cluster };
+            self.reply(queue, &mut context, out);
+        });
     }
 
     /// Parses frames until `replies_max` of them need a reply, or `long_max` a reply that may be

@@ -81,7 +81,7 @@ impl Caller<'_> {
     async fn report(&self, usage: RequestWithCost<'_>) -> Result<RateLimitResponse, CallError> {
         let decided = self.decide(usage, Rights::ADJUST, |batch, handle, part| {
             batch.set_author(Author { who: Arc::clone(&self.access.name), from: self.from });
-            batch.amend(handle, part, None, Amend::Add(usage.amount))
+            batch.amend(handle, part, None, Amend::Add(usage.amount), None)
         });
         let (batch, index) = decided.await?;
         response(&batch, usage, OutcomeIndex::Request(index))
@@ -95,7 +95,7 @@ impl Caller<'_> {
         let secs = ttl.map(|ttl| u64::try_from(ttl.seconds).unwrap_or(0));
         let lease = secs.map(|secs| Nanos::from_secs(secs.clamp(1, LIFE_MAX.as_secs_ceil())));
         let decided = self.decide(usage, Rights::CHECK, |batch, handle, part| {
-            let index = batch.reserve(handle, &part.request, &[], lease);
+            let index = batch.reserve(handle, &part.request, &[], lease, None);
             if let Some(late_at) = self.late_at {
                 batch.set_deadline(index, late_at);
             }

@@ -86,7 +86,9 @@ pub(super) fn add(
     planned.retain(|descriptor| {
         let index = match descriptor.action {
             DescriptorAction::Check => return true,
-            DescriptorAction::Amend(amend) => batch.amend(handle, &descriptor.part, None, amend),
+            DescriptorAction::Amend(amend) => {
+                batch.amend(handle, &descriptor.part, None, amend, None)
+            }
             DescriptorAction::Release(permit) => batch.release(permit),
         };
         descriptor.rate.into_iter().for_each(|rate| batch.set_rate(index, 0, rate));

@@ -112,7 +112,7 @@ fn a_report_can_name_its_limit() {
     let report = call.descriptors[0].as_ref().unwrap();
     let values = report.values();
     let DescriptorAction::Amend(amend) = report.action else { panic!("{report:?}") };
-    let index = batch.amend(call.handle, &report.part(&values), None, amend);
+    let index = batch.amend(call.handle, &report.part(&values), None, amend, None);
     batch.decide_at(&mut Stamp::new(Now::default));
     let ItemOutcome::Amended(1, [reading]) = batch.outcome(index) else {
         panic!("{:?}", batch.outcome(index));

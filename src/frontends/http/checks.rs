@@ -132,8 +132,7 @@ pub(super) async fn charge_report(
     handle: &Handle,
     request: Request<'_>,
 ) -> HttpResult {
-    let part = RequestPart { request, limits: None };
-    let item = batch.amend(handle, &part, None, Amend::AddCost);
+    let item = batch.report(handle, request, None);
     amend(batch, handle, &[item]).await
 }
 
@@ -196,10 +195,10 @@ pub(super) async fn adjust<P: Decides>(port: &P, request: HttpRequest) -> HttpRe
     }
     let part = RequestPart { request: prepared.request(), limits: None };
     let items: Vec<usize> = match named.is_empty() {
-        true => vec![batch.amend(prepared.handle, &part, None, change)],
+        true => vec![batch.amend(prepared.handle, &part, None, change, None)],
         false => named
             .iter()
-            .map(|limit| batch.amend(prepared.handle, &part, Some(*limit), change))
+            .map(|limit| batch.amend(prepared.handle, &part, Some(*limit), change, None))
             .collect(),
     };
     amend(batch, prepared.handle, &items).await

@@ -32,7 +32,7 @@ pub(super) async fn reserve<P: Decides>(port: &P, request: HttpRequest) -> HttpR
     for (name, amount) in least {
         at_least[meter_index(handle, &name)?] = amount;
     }
-    let index = batch.reserve(handle, &prepared.request(), &at_least, lease);
+    let index = batch.reserve(handle, &prepared.request(), &at_least, lease, None);
     batch.decide().await;
     let mut report = json!(CheckReport::new(&batch, index)?);
     let meters = handle.meters().iter().map(|meter| &**meter);

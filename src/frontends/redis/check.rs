@@ -4,7 +4,6 @@
 use core::ops::RangeInclusive;
 use std::sync::Arc;
 
-use crate::engine::charge::Amend;
 use crate::engine::decision::{Reading, Retry, Verdict};
 use crate::engine::hex;
 use crate::engine::kinds::finite;
@@ -12,7 +11,7 @@ use crate::engine::permit::PermitId;
 use crate::engine::quota::UNITS_MAX;
 use crate::engine::time::Nanos;
 use crate::frontends::access::Access;
-use crate::policy::{Handle, Rendered, Request, RequestPart, SlotUse};
+use crate::policy::{Handle, Rendered, Request, SlotUse};
 use crate::service::{Batch, Intent, ItemOutcome};
 
 use super::parse::Arguments;
@@ -35,10 +34,7 @@ pub(super) fn check(
     with_request(arguments, &pairs, access, batch, |batch, handle, request| {
         Ok(match intent {
             Some(intent) => QueuedReply::Check(batch.check(handle, &request, intent), version),
-            None => {
-                let part = RequestPart { request, limits: None };
-                QueuedReply::Number(batch.amend(handle, &part, None, Amend::AddCost))
-            }
+            None => QueuedReply::Number(batch.report(handle, request, None)),
         })
     })
 }

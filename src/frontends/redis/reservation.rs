@@ -25,7 +25,7 @@ pub(super) fn reserve(
         for (meter, amount) in least {
             at_least[meter_index(handle, meter)?] = amount;
         }
-        Ok(QueuedReply::Check(batch.reserve(handle, &request, &at_least, lease), version))
+        Ok(QueuedReply::Check(batch.reserve(handle, &request, &at_least, lease, None), version))
     })
 }
 

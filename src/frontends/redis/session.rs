@@ -207,7 +207,7 @@ impl Session {
             Throttle::Take(charge) => batch.inline(&[charge], Intent::Charge),
             Throttle::GiveBack(charge, units) => {
                 batch.set_author(self.client.author());
-                batch.amend_inline(charge, Amend::GiveBack(units))
+                batch.amend_inline(charge, Amend::GiveBack(units), None)
             }
         })
     }

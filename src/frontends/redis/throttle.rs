@@ -96,7 +96,7 @@ pub(super) fn delete(
         let charge = Charge::new(service.inline.bucket.key_of_one(name), quota, 0, LimitId::INLINE);
         // Not a peek: in a cluster that would come after the reset.
         batch.inline(&[charge], Intent::Charge);
-        batch.amend_inline(charge, Amend::Set(0));
+        batch.amend_inline(charge, Amend::Set(0), None);
     }
     batch.call(&calls.bytes);
     Ok(QueuedReply::Deleted { first, keys: arguments.len() - 1 })

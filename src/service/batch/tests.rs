@@ -4,17 +4,19 @@ use std::net::Ipv4Addr;
 
 use super::*;
 use crate::clock::Clock;
-use crate::engine::charge::{CHARGES_MAX, LimitId};
+use crate::engine::charge::{Amend, CHARGES_MAX, Charge, LimitId};
 use crate::engine::decision::{Refusal, Verdict};
 use crate::engine::key::Seed;
 use crate::engine::quota::Quota;
 use crate::engine::table::Stamp;
-use crate::engine::time::{Now, UtcTime};
+use crate::engine::time::{Nanos, Now, UtcTime};
 use crate::metrics::cells::{self, Protocol};
-use crate::policy::{Policy, Rendered, Source};
+use crate::policy::{Policy, Rendered, Request, RequestPart, Source};
 use crate::service::denial_log::Cause;
 use crate::service::tests::Log;
-use crate::service::{Changed, Denial, DeniedBy, LogEvent, Problem, Service};
+use crate::service::{
+    Author, Changed, Denial, DeniedBy, Intent, ItemOutcome, LogEvent, Problem, Service,
+};
 
 const POLICY: &str = "schema = 1
 [api.a]
@@ -97,12 +99,12 @@ fn each_operation_has_its_outcome() {
     let quota = Quota::bucket(1, Nanos::from_secs(60), 5).unwrap();
     let charge = Charge::new(service.inline.bucket.key_of_one(b"k"), quota, 2, LimitId::INLINE);
     let inline = batch.inline(&[charge], Intent::Charge);
-    let given = batch.amend_inline(charge, Amend::GiveBack(1));
+    let given = batch.amend_inline(charge, Amend::GiveBack(1), None);
     let loaded = Arc::clone(batch.loaded());
     let handle = loaded.policy.handle_of("a", Some("all")).unwrap();
     let missing = batch.check(handle, &Request::default(), Intent::Charge);
     let part = RequestPart { request: Request::default(), limits: None };
-    let nobody = batch.amend(handle, &part, None, Amend::Add(1));
+    let nobody = batch.amend(handle, &part, None, Amend::Add(1), None);
     assert!(matches!(batch.outcome(held), ItemOutcome::Pending));
     decide(&mut batch, 1_000_000_000);
 
@@ -379,7 +381,7 @@ fn a_report_without_a_needed_attribute_is_counted_and_logged() {
     let mut batch = Batch::new(&decider);
     let request = Request { values: &values, costs: &[] };
     let reported =
-        batch.amend(handle, &RequestPart { request, limits: None }, None, Amend::AddCost);
+        batch.amend(handle, &RequestPart { request, limits: None }, None, Amend::AddCost, None);
     decide(&mut batch, 1_000_000_000);
     assert!(matches!(batch.outcome(reported), ItemOutcome::Failed(Problem::Resolve(_))));
     let number = handle.slots()[handle.slot("user").unwrap()].number;
@@ -408,7 +410,7 @@ async fn each_change_of_counters_is_logged_with_its_outcome() {
         (values[0], values[1]) = (Some(&b"GET"[..]), Some(&b"/one"[..]));
         let mut amend = |values: &[_], amend| {
             let request = Request { values, costs: &[] };
-            batch.amend(handle, &RequestPart { request, limits: None }, None, amend);
+            batch.amend(handle, &RequestPart { request, limits: None }, None, amend, None);
         };
         // Lacks the attribute.
         amend(&values, Amend::Add(1));
@@ -418,7 +420,7 @@ async fn each_change_of_counters_is_logged_with_its_outcome() {
         amend(&values, Amend::AddCost);
         let quota = Quota::bucket(1, Nanos::from_secs(60), 5).unwrap();
         let key = service.inline.bucket.key_of_one(b"k");
-        batch.amend_inline(Charge::new(key, quota, 0, LimitId::INLINE), Amend::Set(0));
+        batch.amend_inline(Charge::new(key, quota, 0, LimitId::INLINE), Amend::Set(0), None);
         batch.decide().await;
         let changed = |what: &str, before: &str, after: &str| {
             let [what, before, after] = [what, before, after].map(str::to_owned);

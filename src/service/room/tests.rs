@@ -60,7 +60,9 @@ fn add(batch: &mut Batch, api: &str, attributes: Attributes<'_>, cost: u64) {
     }
     let request = Request { values: &values, costs: &[cost] };
     match attributes.iter().any(|(name, _)| *name == "status") {
-        true => batch.amend(handle, &RequestPart { request, limits: None }, None, Amend::AddCost),
+        true => {
+            batch.amend(handle, &RequestPart { request, limits: None }, None, Amend::AddCost, None)
+        }
         false => batch.check(handle, &request, Intent::Charge),
     };
 }

@@ -202,9 +202,7 @@ impl Session {
                 let costs = costs_of(report.costs, handle, &mut costs)?;
                 let id = report.id.map(convert::request_id);
                 with_values(handle, &report.values, |values| {
-                    let part =
-                        RequestPart { request: policy::Request { values, costs }, limits: None };
-                    requests.amend(handle, &part, None, Amend::AddCost, id)
+                    requests.report(handle, policy::Request { values, costs }, id)
                 })?
             }
             Request::SetInline(set) => {

@@ -6,8 +6,7 @@ pub(crate) mod fuzz;
 #[cfg(test)]
 mod reservations;
 
-use core::pin::Pin;
-use core::task::{Context, Poll, Waker};
+use core::task::{Context, Waker};
 use std::collections::BTreeMap;
 
 use proptest::collection::vec;
@@ -37,7 +36,7 @@ use crate::frontends::listener::PortAccess;
 use crate::metrics::cells::Protocol;
 use crate::policy::{Policy, Principal, Rights, Source};
 use crate::service::tests::{Log, moment, reload};
-use crate::service::{PendingRequests, Service, ShownToken};
+use crate::service::{Round, Service, ShownToken};
 use crate::tls::digest;
 
 /// The most bytes that one call may append: the write buffer may be almost full when the last
@@ -80,7 +79,7 @@ struct TestClient {
     out: Vec<u8>,
     frames: usize,
     closed: bool,
-    waiting: Option<(ReplyQueue, PendingRequests, Progress)>,
+    waiting: Option<(ReplyQueue, (Round, Progress))>,
 }
 
 impl TestClient {
@@ -154,36 +153,29 @@ impl TestClient {
 
     /// Submits frames to a cluster, and writes the replies if it decides at once.
     fn submit(&mut self, out: &mut Vec<u8>) -> Option<Progress> {
-        let service = Arc::clone(&self.workspace.decider.service);
-        let (loaded, stamp) = (service.policy.load_full(), &mut Stamp::new(self.clock()));
+        let stamp = &mut Stamp::new(self.clock());
         let (session, workspace) = (&mut self.session, &mut self.workspace);
-        let progress = session.parse_frames(workspace, &loaded, stamp, &self.unread);
-        match PendingRequests::submit(&service, &loaded, &mut workspace.queue.requests, stamp) {
-            Some(pending) => {
-                let queue = workspace.take_queue();
-                self.waiting = Some((queue, pending, progress));
-                self.poll_wait(out)
-            }
-            None => {
-                session.write_replies(workspace, &loaded, stamp, out);
-                Some(progress)
-            }
+        let mut parsed = session.parse_frames(workspace, stamp, &self.unread);
+        if parsed.0.submit(&workspace.decider.service, &mut workspace.queue.requests, stamp) {
+            self.waiting = Some((workspace.take_queue(), parsed));
+            return self.poll_wait(out);
         }
+        session.write_replies(workspace, &parsed, stamp, out);
+        Some(parsed.1)
     }
 
     /// Writes the replies that wait for the cluster, if it has decided.
     fn poll_wait(&mut self, out: &mut Vec<u8>) -> Option<Progress> {
-        let (mut queue, mut pending, progress) = self.waiting.take()?;
+        let (mut queue, mut parsed) = self.waiting.take()?;
         let context = &mut Context::from_waker(Waker::noop());
-        let Poll::Ready((requests, loaded)) = Pin::new(&mut pending).poll(context) else {
-            self.waiting = Some((queue, pending, progress));
+        if parsed.0.poll_log(&mut queue.requests, context).is_pending() {
+            self.waiting = Some((queue, parsed));
             return None;
-        };
-        queue.requests = requests;
+        }
         self.workspace.put_back_queue(queue);
         let stamp = &mut Stamp::new(self.clock());
-        self.session.write_replies(&mut self.workspace, &loaded, stamp, out);
-        Some(progress)
+        self.session.write_replies(&mut self.workspace, &parsed, stamp, out);
+        Some(parsed.1)
     }
 
     /// Writes the replies that waited for the cluster, which must have decided.

@@ -209,7 +209,7 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
     let before = readings.iter().map(|of| format!("{} of {} left", of.remaining(), of.limit()));
     let what =
         format!("counter of {}.{name} {HASH}={:016x}", api.api(), limit.subject_hash(charge.key));
-    let item = batch.amend_inline(charge, Amend::Set(0));
+    let item = batch.amend_inline(charge, Amend::Set(0), None);
     // Logged first, because the client may leave while the cluster decides.
     request.log(
         &port.service,

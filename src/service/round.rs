@@ -1,0 +1,70 @@
+//! Drives the resolved requests of one read to their outcomes, for all frontends.
+
+use core::pin::Pin;
+use core::task::{Context, Poll, ready};
+use std::sync::Arc;
+
+use crate::engine::table::Stamp;
+use crate::engine::time::{Now, Timestamp};
+
+use super::consensus::PendingRequests;
+use super::decide::Decider;
+use super::request::{Requests, ServiceView};
+use super::{LoadedPolicy, Service};
+
+/// The way of some requests through the service: [`Round::submit`] them, [`Round::poll_log`] if
+/// they wait, and [`Round::finish`].
+pub struct Round {
+    /// The policy by which the requests were resolved last.
+    pub loaded: Arc<LoadedPolicy>,
+    /// When they were read.
+    pub began_at: Timestamp,
+    /// Boxed, because most rounds are decided at once and should not reserve this space.
+    pending: Option<Box<PendingRequests>>,
+}
+
+impl Round {
+    /// A round under the policy in force.
+    pub fn new(service: &Service, began_at: Timestamp) -> Self {
+        Self { loaded: service.policy.load_full(), began_at, pending: None }
+    }
+
+    /// Submits the requests that must go through a cluster's log. If there are some, it takes all
+    /// requests until [`Round::poll_log`] is ready, and returns true.
+    #[inline]
+    pub fn submit<F: FnMut() -> Now>(
+        &mut self,
+        service: &Arc<Service>,
+        requests: &mut Requests,
+        stamp: &mut Stamp<F>,
+    ) -> bool {
+        if service.consensus.get().is_some() {
+            self.pending = PendingRequests::submit(service, &self.loaded, requests, stamp);
+        }
+        self.pending.is_some()
+    }
+
+    /// Waits for the log, and gives the requests back.
+    pub fn poll_log(&mut self, requests: &mut Requests, context: &mut Context<'_>) -> Poll<()> {
+        if let Some(pending) = &mut self.pending {
+            (*requests, self.loaded) = ready!(Pin::new(&mut **pending).poll(context));
+            self.pending = None;
+        }
+        Poll::Ready(())
+    }
+
+    /// Runs `decide`, which calls [`Decider::decide`] for each item, and counts the duration of the
+    /// round for `count` requests.
+    #[inline]
+    pub fn finish<F: FnMut() -> Now>(
+        &self,
+        decider: &mut Decider,
+        stamp: &mut Stamp<F>,
+        count: usize,
+        decide: impl FnOnce(&mut Decider, ServiceView<'_>, &mut Stamp<F>),
+    ) {
+        let table = decider.service.table.load_full();
+        decide(decider, ServiceView { loaded: &self.loaded, pinned: &table.pin() }, stamp);
+        decider.cells.duration(stamp.renew().time.since(self.began_at).get(), count as u64);
+    }
+}
