@@ -6,12 +6,9 @@ use tollkeeper_protocol::client::{CheckArgs, Client, Description, Handle, text_f
 use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::status::SlotUse;
 
-use crate::policy::{did_you_mean, parse_amount};
+use crate::policy::{REQUESTS, did_you_mean, parse_amount};
 
 use super::connection::{CommandError, ServerArgs};
-
-/// The meter of a cost that names none.
-const REQUESTS: &str = "requests";
 
 /// The request to ask about, and the server to ask.
 #[derive(Args)]

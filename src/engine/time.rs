@@ -50,6 +50,11 @@ impl Nanos {
         Self(seconds.saturating_mul(SECOND))
     }
 
+    /// A duration of `millis` milliseconds, or the longest there is.
+    pub const fn from_millis(millis: u64) -> Self {
+        Self(millis.saturating_mul(1_000_000))
+    }
+
     /// The number of nanoseconds.
     pub const fn get(self) -> u64 {
         self.0

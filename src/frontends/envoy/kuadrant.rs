@@ -14,7 +14,7 @@ use crate::engine::quota::UNITS_MAX;
 use crate::engine::reservation::{Amount, LIFE_MAX, Meter, ReservationId, ReservationState, Step};
 use crate::engine::time::{Nanos, Timestamp};
 use crate::frontends::access::Access;
-use crate::policy::{Handle, RequestPart, Rights};
+use crate::policy::{Handle, REQUESTS, RequestPart, Rights};
 use crate::service::{Author, Batch, Intent, ItemOutcome, SharedDecider};
 
 use super::grpc::{CallError, Code, decode, frame, unframe};
@@ -127,7 +127,7 @@ impl Caller<'_> {
         id: ReservationId,
         usage: RequestWithCost<'_>,
     ) -> Result<ReservationState, CallError> {
-        let meter = Meter::named(parse::REQUESTS.as_bytes());
+        let meter = Meter::named(REQUESTS.as_bytes());
         let step = Step::Settle { id, amounts: vec![Amount::exactly(meter, usage.amount)] };
         let decided = self.decide(usage, Rights::CHECK, |batch, _, _| batch.follow_up(step));
         let (batch, index) = decided.await?;

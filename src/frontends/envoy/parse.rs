@@ -28,15 +28,12 @@ use crate::engine::time::Now;
 use crate::policy::import::{
     DESCRIPTOR, PlainNames, api_name, attribute_name, is_old_attribute_name, plain_descriptor,
 };
-use crate::policy::{Context, Handle, Limit, Policy, Request, RequestPart};
+use crate::policy::{Context, Handle, Limit, Policy, REQUESTS, Request, RequestPart};
 use crate::service::{LoadedPolicy, SharedDecider, StatedRate};
 
 use super::grpc::{CallError, shown};
 use super::proto::{RateLimitDescriptor, RateLimitOverride, RateLimitRequest, UNITS};
 use super::{DESCRIPTORS_MAX, ENTRIES_MAX};
-
-/// The meter of `hits_addend`, if the descriptor names no limit.
-pub(super) const REQUESTS: &str = "requests";
 
 const LIMIT: &str = "limit";
 const PERMIT: &str = "permit";
@@ -298,13 +295,9 @@ impl ReservedEntries<'_> {
         let mut all: Option<Vec<u16>> = None;
         for (_, value) in self.0.iter().filter(|(key, _)| *key == LIMIT) {
             let name = String::from_utf8_lossy(value);
-            let with_window = name.split_once('.').filter(|(_, window)| !window.is_empty());
-            let named = handle.limits().iter().zip(0..).filter(|(limit, _)| {
-                *limit.name == *name || with_window == Some((&limit.name, &limit.window))
-            });
             let all = all.get_or_insert_default();
             let before = all.len();
-            all.extend(named.map(|(_, index)| index));
+            all.extend(handle.limits_named(&name));
             if all.len() == before && flaw.is_none() {
                 let known: Vec<String> = handle.limits().iter().map(|it| it.full_name()).collect();
                 let (found, known) = (shown(&name), known.join(", "));
@@ -334,8 +327,7 @@ impl ReservedEntries<'_> {
         if meters.is_empty() || amounts.is_empty() && hits.is_none() && limits.is_none() {
             return Vec::new();
         }
-        let requests = meters.iter().map(|meter| u64::from(&**meter == REQUESTS));
-        let mut costs: Vec<u64> = requests.collect();
+        let mut costs = handle.default_costs();
         match (limits, hits) {
             (Some(limits), hits) => {
                 for limit in limits.iter().filter_map(|at| handle.limits().get(usize::from(*at))) {

@@ -137,10 +137,9 @@ fn how_to_send(attribute: &str) -> String {
 }
 
 fn headers(handle: &Handle, rendered: &Rendered) -> Vec<HeaderValue> {
-    let headers = handle.header_names().zip(rendered.headers());
-    let headers = headers.filter_map(|(name, value)| Some((name, value?)));
     let content_type = rendered.content_type().map(|content_type| ("Content-Type", content_type));
-    headers
+    handle
+        .headers(rendered)
         .chain(content_type)
         // HTTP/2 has lower-case names only.
         .map(|(name, value)| HeaderValue {

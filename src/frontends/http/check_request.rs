@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::engine::quota::UNITS_MAX;
-use crate::policy::{HASH, Handle, Policy, Request, SlotUse, parse_hash};
+use crate::policy::{HASH, Handle, Policy, REQUESTS, Request, SlotUse, parse_hash};
 
 use super::json::{Fields, excerpt, wrong_field};
 use super::old_names;
@@ -14,9 +14,6 @@ pub(super) const FIELDS: [&str; 6] = ["api", "method", "path", "class", "attribu
 
 /// The fields of a question about a subject.
 const SUBJECT_FIELDS: [&str; 4] = ["api", "method", "path", "attributes"];
-
-/// The meter of a cost that names none.
-const REQUESTS: &str = "requests";
 
 /// A check as the client wrote it. Peeks, adjustments and explanations have the same fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -168,23 +165,15 @@ impl CheckRequest {
         if self.costs.is_empty() {
             return Ok(Vec::new());
         }
-        let meters = handle.meters();
-        let mut costs: Vec<u64> =
-            meters.iter().map(|meter| u64::from(&**meter == REQUESTS)).collect();
-        for (name, cost) in &self.costs {
-            costs[meter_index(handle, name)?] = *cost;
-        }
-        Ok(costs)
+        let costs = handle.by_meter(handle.default_costs(), &self.costs);
+        costs.map_err(|name| unknown_meter(handle, name))
     }
 }
 
-/// The place of a meter among a request's costs.
-pub(super) fn meter_index(handle: &Handle, name: &str) -> Result<usize, HttpError> {
-    handle.meter(name).ok_or_else(|| {
-        let (name, known) = (excerpt(name), list(handle.meters().iter().map(|meter| &**meter)));
-        let message = format!("no limit reads the meter `{name}`: choose one of {known}");
-        HttpError::bad_request("BAD_COST", message)
-    })
+pub(super) fn unknown_meter(handle: &Handle, name: &str) -> HttpError {
+    let (name, known) = (excerpt(name), list(handle.meters().iter().map(|meter| &**meter)));
+    let message = format!("no limit reads the meter `{name}`: choose one of {known}");
+    HttpError::bad_request("BAD_COST", message)
 }
 
 fn list<'a>(names: impl Iterator<Item = &'a str>) -> String {

@@ -10,7 +10,7 @@ use crate::engine::charge::Amend;
 use crate::engine::hex;
 use crate::engine::permit::PermitId;
 use crate::engine::quota::UNITS_MAX;
-use crate::policy::{Handle, Request, RequestPart, Rights, version_text};
+use crate::policy::{Handle, Limit, Request, RequestPart, Rights, version_text};
 use crate::service::{Batch, Intent, ItemOutcome, SharedDecider};
 
 use super::check_request::CheckRequest;
@@ -176,32 +176,21 @@ pub(super) async fn adjust<P: Decides>(port: &P, request: HttpRequest) -> HttpRe
     let prepared = check.prepare(&loaded.policy)?;
     request.may(Rights::ADJUST, prepared.handle)?;
     batch.set_author(request.author());
-    let limits = prepared.handle.limits();
-    // The name of a limit means all of its windows; a window may be named too.
-    let named: Vec<u16> = match &name {
-        None => Vec::new(),
-        Some(name) => limits
-            .iter()
-            .enumerate()
-            .filter(|(_, limit)| *limit.name == **name || limit.full_name() == *name)
-            .filter_map(|(index, _)| u16::try_from(index).ok())
-            .collect(),
+    let handle = prepared.handle;
+    let limits: Vec<Option<u16>> = match &name {
+        None => vec![None],
+        Some(name) => handle.limits_named(name).map(Some).collect(),
     };
-    if let Some(name) = name.filter(|_| named.is_empty()) {
-        let known: Vec<String> = limits.iter().map(|limit| limit.full_name()).collect();
+    if let Some(name) = name.filter(|_| limits.is_empty()) {
+        let known: Vec<String> = handle.limits().iter().map(Limit::full_name).collect();
         let (name, known) = (excerpt(&name), known.join(", "));
         let message = format!("there is no limit `{name}`: choose one of {known}");
         return Err(HttpError::bad_request("BAD_LIMIT", message));
     }
     let part = RequestPart { request: prepared.request(), limits: None };
-    let items: Vec<usize> = match named.is_empty() {
-        true => vec![batch.amend(prepared.handle, &part, None, change, None)],
-        false => named
-            .iter()
-            .map(|limit| batch.amend(prepared.handle, &part, Some(*limit), change, None))
-            .collect(),
-    };
-    amend(batch, prepared.handle, &items).await
+    let add = |limit| batch.amend(handle, &part, limit, change, None);
+    let items: Vec<usize> = limits.into_iter().map(add).collect();
+    amend(batch, handle, &items).await
 }
 
 /// Releases permits: `{"permit": "…"}` or `{"permits": ["…", …]}`.

@@ -103,9 +103,8 @@ impl CheckReport {
             return Err(HttpError::from_problem(problem, handle));
         }
         batch.render(index, &mut rendered).ok_or_else(undecided)?;
-        let headers = handle.header_names().zip(rendered.headers());
         let headers =
-            headers.filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned())));
+            handle.headers(&rendered).map(|(name, value)| (name.to_owned(), value.to_owned()));
         let report = Self {
             decision: WhenUnavailable::Allow.name(),
             status: rendered.status(),

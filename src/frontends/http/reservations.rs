@@ -7,10 +7,10 @@ use serde_json::{Map, Value, json};
 
 use crate::engine::reservation::{Amount, Meter, Receipt, ReservationId, Step};
 use crate::engine::time::Nanos;
-use crate::policy::Rights;
+use crate::policy::{Rights, follow_up_amounts};
 use crate::service::{Batch, ItemOutcome};
 
-use super::check_request::{CheckRequest, FIELDS, costs, meter_index};
+use super::check_request::{CheckRequest, FIELDS, costs, unknown_meter};
 use super::checks::Decides;
 use super::json::{Fields, excerpt, wrong_field};
 use super::report::CheckReport;
@@ -28,10 +28,7 @@ pub(super) async fn reserve<P: Decides>(port: &P, request: HttpRequest) -> HttpR
     let prepared = check.prepare(&loaded.policy)?;
     let handle = prepared.handle;
     request.may(Rights::CHECK, handle)?;
-    let mut at_least = vec![u64::MAX; handle.meters().len()];
-    for (name, amount) in least {
-        at_least[meter_index(handle, &name)?] = amount;
-    }
+    let at_least = handle.minimums(&least).map_err(|name| unknown_meter(handle, name))?;
     let index = batch.reserve(handle, &prepared.request(), &at_least, lease, None);
     batch.decide().await;
     let mut report = json!(CheckReport::new(&batch, index)?);
@@ -44,14 +41,7 @@ pub(super) async fn reserve<P: Decides>(port: &P, request: HttpRequest) -> HttpR
 pub(super) async fn prolong<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
     let (id, mut fields) = parse(&request, &["reservation", "cost", "at_least", "lease_ms"])?;
     let named = costs(&mut fields, "cost")?;
-    let mut totals = amounts(&named);
-    for (name, amount) in costs(&mut fields, "at_least")? {
-        let Some(place) = named.iter().position(|(known, _)| *known == name) else {
-            let message = format!("`at_least` has `{}`, but `cost` does not", excerpt(&name));
-            return Err(HttpError::bad_request("BAD_COST", message));
-        };
-        totals[place].at_least = amount;
-    }
+    let totals = amounts(&named, &costs(&mut fields, "at_least")?)?;
     follow_up(port, Step::Prolong { id, totals, lease: lease(&mut fields)? }, &named).await
 }
 
@@ -59,7 +49,7 @@ pub(super) async fn prolong<P: Decides>(port: &P, request: HttpRequest) -> HttpR
 pub(super) async fn settle<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
     let (id, mut fields) = parse(&request, &["reservation", "cost"])?;
     let named = costs(&mut fields, "cost")?;
-    follow_up(port, Step::Settle { id, amounts: amounts(&named) }, &named).await
+    follow_up(port, Step::Settle { id, amounts: amounts(&named, &[])? }, &named).await
 }
 
 /// Ends a reservation, and gives its units back.
@@ -78,11 +68,14 @@ fn parse(request: &HttpRequest, known: &[&str]) -> Result<(ReservationId, Fields
 fn lease(fields: &mut Fields) -> Result<Option<Nanos>, HttpError> {
     let Some(found) = fields.take("lease_ms") else { return Ok(None) };
     let millis = found.as_u64().ok_or_else(|| wrong_field("lease_ms", &found, "a whole number"))?;
-    Ok(Some(Nanos::new(millis.saturating_mul(1_000_000))))
+    Ok(Some(Nanos::from_millis(millis)))
 }
 
-fn amounts(named: &[(String, u64)]) -> Vec<Amount> {
-    named.iter().map(|(name, used)| Amount::exactly(Meter::named(name.as_bytes()), *used)).collect()
+fn amounts(costs: &[(String, u64)], at_least: &[(String, u64)]) -> Result<Vec<Amount>, HttpError> {
+    follow_up_amounts(costs, at_least).map_err(|name| {
+        let message = format!("`at_least` has `{}`, but `cost` does not", excerpt(name));
+        HttpError::bad_request("BAD_COST", message)
+    })
 }
 
 async fn follow_up(port: &impl Decides, step: Step, named: &[(String, u64)]) -> HttpResult {

@@ -11,7 +11,7 @@ use crate::engine::permit::PermitId;
 use crate::engine::quota::UNITS_MAX;
 use crate::engine::time::Nanos;
 use crate::frontends::access::Access;
-use crate::policy::{Handle, Rendered, Request, SlotUse};
+use crate::policy::{Handle, REQUESTS, Rendered, Request, SlotUse};
 use crate::service::{Batch, Intent, ItemOutcome};
 
 use super::parse::Arguments;
@@ -106,10 +106,9 @@ fn costs(handle: &Handle, pairs: &[(&[u8], &[u8])]) -> Result<Vec<u64>, String> 
             _ => continue,
         };
         if costs.is_empty() {
-            let default = |meter: &str| u64::from(meter == "requests");
-            costs = handle.meters().iter().map(|meter| default(meter)).collect();
+            costs = handle.default_costs();
         }
-        let index = meter_index(handle, meter)?;
+        let index = handle.meter(meter).ok_or_else(|| unknown_meter(handle, meter))?;
         costs[index] = number("cost", value)?;
     }
     Ok(costs)
@@ -118,17 +117,15 @@ fn costs(handle: &Handle, pairs: &[(&[u8], &[u8])]) -> Result<Vec<u64>, String> 
 /// The meter in a name such as `@cost.tokens`. The option alone is for `requests`.
 pub(super) fn meter_in<'a>(name: &'a [u8], option: &str) -> Option<&'a str> {
     match name.strip_prefix(option.as_bytes())? {
-        [] => Some("requests"),
+        [] => Some(REQUESTS),
         [b'.', meter @ ..] => Some(core::str::from_utf8(meter).unwrap_or_default()),
         _ => None,
     }
 }
 
-pub(super) fn meter_index(handle: &Handle, meter: &str) -> Result<usize, String> {
-    handle.meter(meter).ok_or_else(|| {
-        let (found, known) = (shown(meter.as_bytes()), handle.meters().join(", "));
-        format!("ERR meter is '{found}', but must be one of {known}")
-    })
+pub(super) fn unknown_meter(handle: &Handle, meter: &str) -> String {
+    let (found, known) = (shown(meter.as_bytes()), handle.meters().join(", "));
+    format!("ERR meter is '{found}', but must be one of {known}")
 }
 
 pub(super) fn number(what: &str, value: &[u8]) -> Result<u64, String> {
@@ -152,7 +149,7 @@ pub(super) fn renew(arguments: Arguments<'_>, batch: &mut Batch) -> Result<Queue
         3 => {
             let millis = core::str::from_utf8(arguments.get(2)).ok().and_then(|ms| ms.parse().ok());
             let millis: u64 = millis.ok_or("ERR value is not an integer or out of range")?;
-            Some(Nanos::new(millis.saturating_mul(1_000_000)))
+            Some(Nanos::from_millis(millis))
         }
         _ => None,
     };
@@ -262,9 +259,7 @@ fn retry_after(verdict: Verdict, reading: &Reading) -> Option<Nanos> {
 
 fn write_headers(handle: &Handle, rendered: &Rendered, version: Version, out: &mut Vec<u8>) {
     let content_type = rendered.content_type().map(|value| ("Content-Type", value));
-    let headers = handle.header_names().zip(rendered.headers());
-    let headers = headers.filter_map(|(name, value)| Some((name, value?))).chain(content_type);
-    let headers: Vec<(&str, &str)> = headers.collect();
+    let headers: Vec<(&str, &str)> = handle.headers(rendered).chain(content_type).collect();
     reply::map(out, version, headers.len());
     for (name, value) in headers {
         reply::bulk(out, name.as_bytes());

@@ -1,11 +1,12 @@
 //! The commands for reservations. An `Err` has the text of the error reply.
 
-use crate::engine::reservation::{Amount, Meter, Receipt, ReservationId, Step};
+use crate::engine::reservation::{Meter, Receipt, ReservationId, Step};
 use crate::engine::time::Nanos;
 use crate::frontends::access::Access;
+use crate::policy::follow_up_amounts;
 use crate::service::Batch;
 
-use super::check::{Pair, meter_in, meter_index, number, pairs, with_request};
+use super::check::{Pair, meter_in, number, pairs, unknown_meter, with_request};
 use super::parse::Arguments;
 use super::queue::QueuedReply;
 use super::reply::{self, Version};
@@ -21,10 +22,7 @@ pub(super) fn reserve(
     let mut pairs = pairs(arguments, 4)?;
     let (least, lease) = (take_amounts(&mut pairs, "@at_least")?, take_lease(&mut pairs)?);
     with_request(arguments, &pairs, access, batch, |batch, handle, request| {
-        let mut at_least = vec![u64::MAX; handle.meters().len()];
-        for (meter, amount) in least {
-            at_least[meter_index(handle, meter)?] = amount;
-        }
+        let at_least = handle.minimums(&least).map_err(|meter| unknown_meter(handle, meter))?;
         Ok(QueuedReply::Check(batch.reserve(handle, &request, &at_least, lease, None), version))
     })
 }
@@ -42,17 +40,14 @@ pub(super) fn follow_up(
         format!("ERR reservation must be 32 hexadecimal digits, but is '{found}'")
     })?;
     let named = if command == b"TOLL.CANCEL" { vec![] } else { take_amounts(&mut pairs, "@cost")? };
-    let amount = |(name, used): &(&str, u64)| Amount::exactly(Meter::named(name.as_bytes()), *used);
-    let mut amounts: Vec<Amount> = named.iter().map(amount).collect();
+    let least =
+        if command == b"TOLL.PROLONG" { take_amounts(&mut pairs, "@at_least")? } else { vec![] };
+    let amounts = follow_up_amounts(&named, &least)
+        .map_err(|_| "ERR each @at_least.METER needs its @cost.METER")?;
     let (step, options) = match command {
         b"TOLL.CANCEL" => (Step::Cancel(id), "none"),
         b"TOLL.SETTLE" => (Step::Settle { id, amounts }, "@cost.METER"),
         _ => {
-            for (meter, least) in take_amounts(&mut pairs, "@at_least")? {
-                let place = named.iter().position(|(known, _)| *known == meter);
-                amounts[place.ok_or("ERR each @at_least.METER needs its @cost.METER")?].at_least =
-                    least;
-            }
             let step = Step::Prolong { id, totals: amounts, lease: take_lease(&mut pairs)? };
             (step, "@cost.METER, @at_least.METER and @lease")
         }
@@ -76,7 +71,7 @@ fn take_amounts<'a>(
 
 fn take_lease(pairs: &mut Vec<Pair<'_>>) -> Result<Option<Nanos>, String> {
     let Some(at) = pairs.iter().position(|(name, _)| *name == b"@lease") else { return Ok(None) };
-    Ok(Some(Nanos::new(number("@lease", pairs.remove(at).1)?.saturating_mul(1_000_000))))
+    Ok(Some(Nanos::from_millis(number("@lease", pairs.remove(at).1)?)))
 }
 
 /// Writes a receipt as a map, with the amounts of these meters.

@@ -48,17 +48,11 @@ impl Overrides {
         if text.limit == EVERY {
             return self.add_to_all(policy, handle, text);
         }
-        let (name, window) = match text.limit.split_once('.') {
-            Some((name, window)) => (name, Some(window)),
-            None => (text.limit, None),
-        };
-        let limits: Vec<&Limit> = handle
-            .limits
-            .iter()
-            .filter(|limit| *limit.name == *name && window.is_none_or(|w| *limit.window == *w))
-            .collect();
+        let limits: Vec<&Limit> =
+            handle.limits.iter().filter(|limit| limit.is_named(text.limit)).collect();
         let Some(first) = limits.first() else {
             let names = handle.limits.iter().map(|limit| &*limit.name);
+            let name = text.limit.split('.').next().unwrap_or_default();
             let help = did_you_mean(name, names).unwrap_or_default();
             return Err(format!("API `{}` has no limit `{}`; {help}", text.api, text.limit));
         };

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use crate::engine::charge::{ChargeOn, LimitId};
 use crate::policy::text::document::EnvoyText;
+use crate::policy::text::document::REQUESTS;
 use crate::policy::text::words::{RuleEffect, WhenUnavailable};
 
 use super::identities::IdentityHasher;
@@ -226,6 +227,32 @@ impl Handle {
     /// Index of a meter.
     pub fn meter(&self, name: &str) -> Option<usize> {
         self.meters.iter().position(|meter| **meter == *name)
+    }
+
+    /// The cost of each meter for a request that does not name it: 1 for `requests`, otherwise 0.
+    pub fn default_costs(&self) -> Vec<u64> {
+        self.meters.iter().map(|meter| u64::from(&**meter == REQUESTS)).collect()
+    }
+
+    /// Puts amounts that a client has named into `all`, which is indexed by meter.
+    ///
+    /// # Errors
+    /// The first name that is no meter of this handle.
+    pub fn by_meter<'n>(
+        &self,
+        mut all: Vec<u64>,
+        named: &'n [(impl AsRef<str>, u64)],
+    ) -> Result<Vec<u64>, &'n str> {
+        for (name, amount) in named {
+            all[self.meter(name.as_ref()).ok_or(name.as_ref())?] = *amount;
+        }
+        Ok(all)
+    }
+
+    /// The indexes of the limits that a client means by `name`, see [`Limit::is_named`].
+    pub fn limits_named(&self, name: &str) -> impl Iterator<Item = u16> {
+        let limits = self.limits.iter().zip(0..);
+        limits.filter(move |(limit, _)| limit.is_named(name) && !name.ends_with('.')).map(|of| of.1)
     }
 
     /// All limits that may apply, ordered by name and window.

@@ -123,6 +123,12 @@ impl Limit {
         }
     }
 
+    /// Whether `text` means this limit: `plan` means all windows of a limit, `plan.day` one.
+    pub fn is_named(&self, text: &str) -> bool {
+        let rest = text.strip_prefix(&*self.name);
+        rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix('.') == Some(&*self.window))
+    }
+
     /// The quota of all requests. `None` if it depends on the request.
     pub fn common_quota(&self) -> Option<Quota> {
         self.quotas.same().copied().flatten()

@@ -38,7 +38,7 @@ mod facts;
 mod half_route;
 pub(crate) mod handle;
 pub(crate) mod render;
-mod reserve;
+pub(crate) mod reserve;
 pub(crate) mod resolve;
 pub(crate) mod subject;
 pub(crate) mod usage;

@@ -68,6 +68,11 @@ impl Rendered {
 }
 
 impl Handle {
+    /// The names and values of the headers that a reply has, without its content type.
+    pub fn headers<'a>(&'a self, of: &'a Rendered) -> impl Iterator<Item = (&'a str, &'a str)> {
+        self.header_names().zip(of.headers()).filter_map(|(name, value)| Some((name, value?)))
+    }
+
     /// Writes the reply to a request. `resolved` comes from [`Handle::resolve`], and `limits` are
     /// the limit indexes that it appended for this request. `readings` are the engine's, one for
     /// each charge. Both are empty if a rule answered the request.

@@ -14,7 +14,34 @@ use super::handle::Handle;
 
 const _: () = assert!(METERS_MAX <= reservation::METERS_MAX);
 
+/// The amounts of a prolongation or a settlement. A meter that is not in `at_least` is granted whole
+/// or not at all.
+///
+/// # Errors
+/// The first name in `at_least` that is not in `costs`.
+pub fn follow_up_amounts<'n, N: AsRef<str>>(
+    costs: &[(N, u64)],
+    at_least: &'n [(N, u64)],
+) -> Result<Vec<Amount>, &'n str> {
+    let amount =
+        |(name, cost): &(N, u64)| Amount::exactly(Meter::named(name.as_ref().as_bytes()), *cost);
+    let mut amounts: Vec<Amount> = costs.iter().map(amount).collect();
+    for (name, least) in at_least {
+        let place = costs.iter().position(|(known, _)| known.as_ref() == name.as_ref());
+        amounts[place.ok_or(name.as_ref())?].at_least = *least;
+    }
+    Ok(amounts)
+}
+
 impl Handle {
+    /// The `at_least` of [`Handle::begin_reservation`], from the amounts that a client has named.
+    ///
+    /// # Errors
+    /// As [`Handle::by_meter`].
+    pub fn minimums<'n>(&self, named: &'n [(impl AsRef<str>, u64)]) -> Result<Vec<u64>, &'n str> {
+        self.by_meter(vec![u64::MAX; self.meters.len()], named)
+    }
+
     /// Begins a reservation of a request's costs. Returns its step, and the costs with which the
     /// request must be resolved. Like `costs`, `at_least` is indexed by meter. It may be shorter.
     pub fn begin_reservation(

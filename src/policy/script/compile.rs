@@ -116,8 +116,8 @@ fn compile_step(
         _ => &[],
     };
     let named = by_meter(written, text, handle, errors);
-    let costs = named.iter().zip(handle.meters());
-    let costs = costs.map(|(cost, meter)| cost.unwrap_or((&**meter == REQUESTS).into())).collect();
+    let costs = named.iter().zip(handle.default_costs());
+    let costs = costs.map(|(cost, default)| cost.unwrap_or(default)).collect();
     let reservation = text.reservation.as_ref().map(|written| ReservationStep {
         verb: written.verb,
         name: written.name.value.clone(),
@@ -278,11 +278,7 @@ fn limit_of(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<(String
         Some((name, window)) => (name, Some(window)),
         None => (limit, None),
     };
-    let known = handle
-        .limits()
-        .iter()
-        .any(|limit| *limit.name == *name && window.is_none_or(|window| *limit.window == *window));
-    if !known {
+    if !handle.limits().iter().any(|known| known.is_named(limit)) {
         let names = || handle.limits().iter().map(|limit| &*limit.name);
         let mut all: Vec<&str> = names().collect();
         all.dedup();

@@ -19,7 +19,7 @@ use super::words::{BodyType, CountedDescriptors, DescriptorKeys, Mode, Pick, Whe
 
 /// The meter that a limit charges if the policy names none. A check that names no amount brings 1
 /// of it.
-pub(crate) const REQUESTS: &str = "requests";
+pub const REQUESTS: &str = "requests";
 
 /// The contents of one source.
 #[derive(Debug, Default)]

@@ -98,12 +98,10 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
 }
 
 fn append_headers(headers: &mut HeaderMap, handle: &Handle, rendered: &Rendered) {
-    for (name, value) in handle.header_names().zip(rendered.headers()) {
+    for (name, value) in handle.headers(rendered) {
         // The policy's compiler has checked names and values. But a value may contain a client's
         // attribute, which may have bytes that no header can carry: that header is left out.
-        if let (Ok(name), Some(Ok(value))) =
-            (name.parse::<HeaderName>(), value.map(HeaderValue::from_str))
-        {
+        if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_str(value)) {
             headers.append(name, value);
         }
     }

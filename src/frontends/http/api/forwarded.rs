@@ -12,7 +12,7 @@ use hyper::header::{FORWARDED, HeaderMap, HeaderName, HeaderValue};
 use crate::engine::quota::UNITS_MAX;
 use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::HttpError;
-use crate::policy::{Handle, SlotUse, UNKNOWN_ADDRESS, is_same_path, parse_address};
+use crate::policy::{Handle, REQUESTS, SlotUse, UNKNOWN_ADDRESS, is_same_path, parse_address};
 use crate::service::AdviceTopic;
 
 use super::networks::Networks;
@@ -22,9 +22,6 @@ const ENTRIES_MAX: usize = 256;
 
 /// What the settings call the cost of a request. Other meters are `cost.METER`.
 const COST: &str = "cost";
-
-/// The meter that `cost` is for.
-const REQUESTS: &str = "requests";
 
 const METHOD: [HeaderName; 2] =
     [HeaderName::from_static("x-forwarded-method"), HeaderName::from_static("x-original-method")];
@@ -215,7 +212,7 @@ impl Forwarded {
                 return Err(HttpError::bad_request("BAD_COST", message));
             };
             if costs.is_empty() {
-                costs = handle.meters().iter().map(|of| u64::from(&**of == REQUESTS)).collect();
+                costs = handle.default_costs();
             }
             costs[index] = cost;
         }
