@@ -562,7 +562,7 @@ async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
                 let ahead_nanos = service.clock.slew();
                 vitals.observe(&service, ahead_nanos);
                 service.observe();
-                log::log_unserved(&service, &vitals);
+                log::log_unserved(&service);
                 log::log_unreported(&service);
                 service.remove_expired_overrides();
                 log::log_ended_emergencies(&service);

@@ -195,7 +195,7 @@ impl Listener {
         grace: Duration,
     ) -> io::Result<Self> {
         let Frontend { protocol, connections, protocols, refuse, serve } = frontend;
-        let strangers_max = connections.max / STRANGERS_SHARE / count.get() as u64;
+        let strangers_max = connections.max() / STRANGERS_SHARE / count.get() as u64;
         let strangers_max = strangers_max.clamp(1, STRANGERS_MAX) as usize;
         // Half of the descriptors stay for the newer connections that take these slots.
         let entering_max = (port_access.descriptors.entering / 2 / count).clamp(1, ENTERING_MAX);

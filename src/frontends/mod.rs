@@ -17,8 +17,7 @@
 //! 0. Add its address to `cli/serve.rs`, `config/raw.rs` and `config/mod.rs`. Also add it to
 //!    `Config::ports` in `config/network.rs`, which makes sure that no port is open to strangers.
 //! 1. Add a [`Protocol`](crate::metrics::cells::Protocol) for its metrics, and list it in
-//!    `Protocol::ALL`. Add a field to the [`Service`](crate::service::Service) that counts its open
-//!    connections.
+//!    `Protocol::ALL`.
 //! 2. Write `open`, which calls `Listener::open`, and call it in `node.rs`. Each thread needs one
 //!    [`SharedDecider`](crate::service::SharedDecider).
 //! 3. For each read of a socket, make a [`Batch::new`](crate::service::Batch::new), and ask

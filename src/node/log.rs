@@ -7,7 +7,6 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::frontends::http::admin::Vitals;
 use crate::metrics::cells::Protocol;
 use crate::policy::{Measure, Policy, diff, format_quota, printable_quoted, version_text};
 use crate::service::{
@@ -91,9 +90,9 @@ pub(super) fn log_change(changed: Changed) {
 }
 
 /// Writes the lines that are due about callers that got no decision. Call it once a second.
-pub(super) fn log_unserved(service: &Service, vitals: &Vitals) {
+pub(super) fn log_unserved(service: &Service) {
     for protocol in Protocol::ALL {
-        for line in vitals.connections(service, protocol).unserved.tick(protocol) {
+        for line in service.connections(protocol).unserved.tick(protocol) {
             let UnservedLine { cause, count, client, sentence } = line;
             let client = client.map(tracing::field::display);
             let (protocol, cause) = (protocol.name(), cause.name());

@@ -10,8 +10,7 @@ use super::unserved::Unserved;
 /// The open connections of a frontend.
 pub struct Connections {
     open: AtomicU64,
-    /// The most connections that may be open at one time.
-    pub max: u64,
+    max: AtomicU64,
     /// Notified when a connection closes.
     ended: Notify,
     /// Its callers that got no decision.
@@ -26,7 +25,7 @@ impl Connections {
     pub fn new(max: u64) -> Arc<Self> {
         Arc::new(Self {
             open: AtomicU64::new(0),
-            max,
+            max: AtomicU64::new(max),
             ended: Notify::new(),
             unserved: Unserved::default(),
         })
@@ -34,7 +33,7 @@ impl Connections {
 
     /// Counts a new connection. Returns `None` if there are too many.
     pub fn admit(self: &Arc<Self>) -> Option<ConnectionGuard> {
-        if self.open.fetch_add(1, Ordering::Relaxed) >= self.max {
+        if self.open.fetch_add(1, Ordering::Relaxed) >= self.max() {
             self.open.fetch_sub(1, Ordering::Relaxed);
             return None;
         }
@@ -43,10 +42,20 @@ impl Connections {
 
     /// Waits until another connection may open. Only the task that accepts connections may call it.
     pub async fn has_room(&self) {
-        while self.open() >= self.max {
+        while self.open() >= self.max() {
             // If a connection closes just before this line, the notification is stored.
             self.ended.notified().await;
         }
+    }
+
+    /// The most connections that may be open at one time.
+    pub fn max(&self) -> u64 {
+        self.max.load(Ordering::Relaxed)
+    }
+
+    /// Sets the maximum, before the port opens.
+    pub fn set_max(&self, max: u64) {
+        self.max.store(max, Ordering::Relaxed);
     }
 
     /// The number of open connections.

@@ -78,7 +78,7 @@ use crate::engine::reservation::Reservations;
 use crate::engine::session::Sessions;
 use crate::engine::table::Table;
 use crate::engine::time::Nanos;
-use crate::metrics::cells::Cells;
+use crate::metrics::cells::{Cells, Protocol};
 use crate::policy::OutOfNumbers;
 
 pub use audit::{AuditLog, Author, Changed};
@@ -150,14 +150,7 @@ pub struct Service {
     pub inline: InlineSpaces,
     /// What concerns limiters that were written for Redis.
     pub redis: Box<RedisState>,
-    /// Open connections of the binary frontend.
-    pub connections: Arc<Connections>,
-    /// Open connections of the Redis frontend.
-    pub redis_connections: Arc<Connections>,
-    /// Open connections of the HTTP frontend.
-    pub http_connections: Arc<Connections>,
-    /// Open connections of the Envoy frontend.
-    pub envoy_connections: Arc<Connections>,
+    connections: [Arc<Connections>; Protocol::ALL.len()],
     /// The cluster's log, if this node is in a cluster. Set before any frontend opens.
     pub consensus: OnceLock<Arc<dyn Consensus>>,
     /// Commands for the cluster, if this node is in one. Set before any frontend opens.
@@ -282,10 +275,7 @@ impl Service {
             id,
             inline: InlineSpaces::derive(seed),
             redis: Box::new(RedisState::new()),
-            connections: Connections::new(connections_max),
-            redis_connections: Connections::new(connections_max),
-            http_connections: Connections::new(connections_max),
-            envoy_connections: Connections::new(connections_max),
+            connections: Protocol::ALL.map(|_| Connections::new(connections_max)),
             consensus: OnceLock::new(),
             cluster_control: OnceLock::new(),
             snapshots: OnceLock::new(),
@@ -308,6 +298,11 @@ impl Service {
     pub fn expire_reservations(&self) {
         let (table, stamp) = (self.table.load(), &mut self.clock.stamp());
         self.lock_reservations().expire(&table.pin(), stamp);
+    }
+
+    /// The open connections of the frontend that speaks `protocol`.
+    pub fn connections(&self, protocol: Protocol) -> &Arc<Connections> {
+        &self.connections[protocol as usize]
     }
 
     /// How long the service has run. Its own clock may be much older: a node that joins a cluster takes

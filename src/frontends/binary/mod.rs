@@ -42,7 +42,7 @@ pub fn open(
     grace: Duration,
     service: &Arc<Service>,
 ) -> io::Result<Listener> {
-    let connections = Arc::clone(&service.connections);
+    let connections = Arc::clone(service.connections(Protocol::Binary));
     let (service, asked) = (Arc::clone(service), Arc::clone(service));
     let serve = move |stopped| worker::serve(Arc::clone(&service), grace, stopped);
     let shown = Arc::clone(&port_access);

@@ -139,7 +139,7 @@ pub fn open(
     grace: Duration,
     service: &Arc<Service>,
 ) -> io::Result<Listener> {
-    let connections = Arc::clone(&service.envoy_connections);
+    let connections = Arc::clone(service.connections(Protocol::Envoy));
     let service = Arc::clone(service);
     let serve =
         move |_| connection::serve(SharedDecider::new(Protocol::Envoy, &service), CONNECTION_TIME);

@@ -5,6 +5,7 @@ use std::fmt::Write;
 use std::sync::Arc;
 
 use crate::engine::time::SECOND;
+use crate::metrics::cells::Protocol;
 use crate::policy::Principals;
 use crate::service::{Service, ShownToken, UnservedCause};
 
@@ -372,7 +373,7 @@ pub(super) fn unknown_command(arguments: Arguments<'_>) -> String {
 /// The reply to `INFO`. It is the same for every section.
 fn info(service: &Service) -> String {
     let uptime = service.uptime().get() / SECOND;
-    let (connections, usage) = (&service.redis_connections, service.table.load().usage());
+    let (connections, usage) = (service.connections(Protocol::Resp), service.table.load().usage());
     let keys = usage.keys + service.table.load().store().size().keys.iter().sum::<u64>();
     let (replicas, is_cluster) =
         (topology::replicas(service), u8::from(service.consensus.get().is_some()));
@@ -388,6 +389,6 @@ fn info(service: &Service) -> String {
         env!("CARGO_PKG_VERSION"),
         std::process::id(),
         connections.open(),
-        connections.max,
+        connections.max(),
     )
 }

@@ -105,7 +105,7 @@ pub fn open(
     grace: Duration,
     service: &Arc<Service>,
 ) -> io::Result<Listener> {
-    let connections = Arc::clone(&service.redis_connections);
+    let connections = Arc::clone(service.connections(Protocol::Resp));
     let (service, asked) = (Arc::clone(service), Arc::clone(service));
     let serve = move |_| {
         connection::serve(SharedDecider::new(Protocol::Resp, &service), Arc::clone(&service))

@@ -69,13 +69,9 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
 }
 
 fn unserved(service: &Service) -> impl Iterator<Item = (String, u64)> {
-    let ports = [
-        (Protocol::Envoy, &service.envoy_connections.unserved),
-        (Protocol::Http, &service.http_connections.unserved),
-        (Protocol::Resp, &service.redis_connections.unserved),
-        (Protocol::Binary, &service.connections.unserved),
-    ];
-    ports.into_iter().flat_map(|(protocol, unserved)| {
+    let ports = [Protocol::Envoy, Protocol::Http, Protocol::Resp, Protocol::Binary];
+    ports.into_iter().flat_map(|protocol| {
+        let unserved = &service.connections(protocol).unserved;
         unserved.recent(protocol).map(|(cause, sentence)| (sentence, unserved.count(cause)))
     })
 }

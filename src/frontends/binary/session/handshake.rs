@@ -9,6 +9,7 @@ use tollkeeper_protocol::{Envelope, Frame, Op};
 
 use crate::frontends::Client;
 use crate::frontends::access::WRONG_TOKEN;
+use crate::metrics::cells::Protocol;
 use crate::service::ShownToken;
 use crate::service::UnservedCause;
 
@@ -136,6 +137,7 @@ fn greet<'c, F>(
         node: service.consensus.get().map_or(0, |consensus| consensus.node()),
         principal: &access.name,
         server: SERVER,
-        maxima: Maxima::default().with(CONNECTIONS_CODE, service.connections.max),
+        maxima: Maxima::default()
+            .with(CONNECTIONS_CODE, service.connections(Protocol::Binary).max()),
     })
 }

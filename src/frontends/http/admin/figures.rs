@@ -57,7 +57,7 @@ pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
             .collect(),
         protocols: Protocol::ALL
             .into_iter()
-            .map(|protocol| protocol_figures(service, vitals, protocol))
+            .map(|protocol| protocol_figures(service, protocol))
             .collect(),
         keys_max: usage.keys_max,
         table_bytes: usage.bytes,
@@ -162,9 +162,9 @@ fn limit_figures(service: &Service, api: &str, limit: String, id: LimitId) -> Li
     }
 }
 
-fn protocol_figures(service: &Service, vitals: &Vitals, protocol: Protocol) -> ProtocolFigures {
+fn protocol_figures(service: &Service, protocol: Protocol) -> ProtocolFigures {
     let cells = &service.cells;
-    let connections = vitals.connections(service, protocol);
+    let connections = service.connections(protocol);
     ProtocolFigures {
         protocol: protocol.name(),
         requests: cells.sum_of(protocol, |worker| &worker.requests)
@@ -174,7 +174,7 @@ fn protocol_figures(service: &Service, vitals: &Vitals, protocol: Protocol) -> P
         failed_handshakes: connections.unserved.count(UnservedCause::TlsHandshake),
         unserved: UnservedCause::ALL.map(|of| (of.name(), connections.unserved.count(of))).into(),
         connections: connections.open(),
-        connections_max: connections.max,
+        connections_max: connections.max(),
         durations: cells.durations(protocol),
         duration_nanos: cells.sum_of(protocol, |worker| &worker.duration_sum),
     }

@@ -204,7 +204,8 @@ pub fn open(
     vitals: Arc<Vitals>,
     hosts: Hosts,
 ) -> io::Result<Listener> {
-    let connections = Arc::clone(vitals.connections(&service, Protocol::Admin));
+    let connections = Arc::clone(service.connections(Protocol::Admin));
+    connections.set_max(CONNECTIONS_MAX.min(port_access.descriptors.max()));
     listen(address, port_access, AdminPort::new(service, vitals, hosts), connections)
 }
 

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::engine::charge::LimitId;
+use crate::metrics::cells::Protocol;
 use crate::policy::version_text;
 use crate::service::{Service, default_limit_keys_max};
 
@@ -163,6 +164,7 @@ impl Status {
             let (api, attribute) = (api.to_owned(), slot.name.to_string());
             Some(MissingAttribute { api, attribute, denials, age_seconds })
         });
+        let binary = service.connections(Protocol::Binary);
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_seconds: service.uptime().get() as f64 / 1e9,
@@ -190,7 +192,7 @@ impl Status {
             missing: missing.collect(),
             alarms: service.full_limits().into_iter().map(|(_, alarm)| alarm).collect(),
             wrong_tokens: service.cells.sum(|worker| &worker.wrong_tokens),
-            connections: Used { now: service.connections.open(), max: service.connections.max },
+            connections: Used { now: binary.open(), max: binary.max() },
             certificates: vitals
                 .certificates()
                 .into_iter()

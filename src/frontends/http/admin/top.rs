@@ -263,7 +263,7 @@ fn trouble(
             count => format!("{sentence} ({} so far)", grouped(count)),
         });
     }
-    let own = &port.vitals.connections(&port.service, Protocol::Admin).unserved;
+    let own = &port.service.connections(Protocol::Admin).unserved;
     // Browsers cause the other failures on their way to the console.
     let misled = own.recent(Protocol::Admin).filter(|(of, _)| *of == UnservedCause::WrongProtocol);
     misled.for_each(|(_, sentence)| say(sentence));

@@ -1,5 +1,5 @@
-//! What the operators' port reports beside the service's own counts: rates, the wall clock's offset
-//! and the port's connections. The node calls [`Vitals::observe`] about once a second.
+//! What the operators' port reports beside the service's own counts: rates, and the wall clock's
+//! offset. The node calls [`Vitals::observe`] about once a second.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -9,10 +9,9 @@ use std::time::Duration;
 use crate::engine::charge::LimitId;
 use crate::engine::time::{Nanos, Timestamp, UtcTime};
 use crate::frontends::PortAccess;
-use crate::metrics::cells::{OutcomeLabel, Protocol};
-use crate::service::{Connections, Service};
+use crate::metrics::cells::OutcomeLabel;
+use crate::service::Service;
 
-use super::CONNECTIONS_MAX;
 use super::status::CountAndRate;
 
 /// The time over which rates are averaged.
@@ -21,15 +20,13 @@ const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// The most samples: one a second, with room for some that come early.
 const SAMPLES_MAX: usize = 2 * RATE_WINDOW.as_secs() as usize;
 
-/// Collects the node's rates, clock offset and admin connections.
+/// Collects the node's rates and clock offset.
 pub struct Vitals {
     wall_offset_nanos: AtomicI64,
     /// Whether the node still replays its log. Whoever acquires `false` sees what was replayed.
     pub is_replaying: AtomicBool,
     /// Whether the ports for clients are open.
     pub is_serving: AtomicBool,
-    /// Connections of the port.
-    own_connections: Arc<Connections>,
     /// Who may use the port. Its certificates are those of all ports.
     port_access: Arc<PortAccess>,
     samples: Mutex<VecDeque<VitalsSample>>,
@@ -52,7 +49,6 @@ impl Vitals {
             wall_offset_nanos: AtomicI64::new(0),
             is_replaying: AtomicBool::new(false),
             is_serving: AtomicBool::new(false),
-            own_connections: Connections::new(CONNECTIONS_MAX.min(port_access.descriptors.max())),
             port_access,
             samples: Mutex::new(VecDeque::from([sample])),
         }
@@ -63,21 +59,6 @@ impl Vitals {
         self.wall_offset_nanos.store(wall_offset_nanos, Ordering::Relaxed);
         let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         add(&mut samples, VitalsSample::take(service));
-    }
-
-    /// The connections of a protocol.
-    pub fn connections<'a>(
-        &'a self,
-        service: &'a Service,
-        protocol: Protocol,
-    ) -> &'a Arc<Connections> {
-        match protocol {
-            Protocol::Binary => &service.connections,
-            Protocol::Admin => &self.own_connections,
-            Protocol::Resp => &service.redis_connections,
-            Protocol::Http => &service.http_connections,
-            Protocol::Envoy => &service.envoy_connections,
-        }
     }
 
     /// The files with certificates, and when the first certificate in each expires.

@@ -125,7 +125,7 @@ pub fn open(
     service: &Arc<Service>,
 ) -> io::Result<Listener> {
     let (forwarded, service) = (Arc::new(forwarded), Arc::clone(service));
-    let connections = Arc::clone(&service.http_connections);
+    let connections = Arc::clone(service.connections(Protocol::Http));
     let serve_thread = move |_| {
         let decider = SharedDecider::new(Protocol::Http, &service);
         let (forwarded, hosts) = (Arc::clone(&forwarded), hosts.clone());
