@@ -48,6 +48,8 @@ mod cluster_control;
 
 mod emergency;
 
+mod redis_state;
+
 mod redis;
 
 pub mod activity;
@@ -97,7 +99,7 @@ pub use loaded_policy::LoadedPolicy;
 pub use notices::{Notice, Notices};
 pub use operator_changes::{ChangeControl, ChangeError, OperatorState, OverrideStatus, Reloads};
 pub use problem::Problem;
-pub use redis::{RedisLimiter, RedisNode, RedisState};
+pub use redis_state::{RedisLimiter, RedisNode, RedisState};
 pub use request::{
     Intent, ItemOutcome, LogPosition, PartOutcome, Requests, ServiceView, StatedRate,
 };
