@@ -21,19 +21,18 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use tollkeeper::disk::{
-    DataDirectory, Directory, InstanceIdentity, PendingSnapshot, Restore, SnapshotHeader,
-    SnapshotMetadata, WrittenSnapshot, pacer,
+    DataDirectory, Directory, InstanceIdentity, PendingSnapshot, Restore, WrittenSnapshot, pacer,
 };
 use tollkeeper::engine::charge::{Charge, LimitId};
 use tollkeeper::engine::key::{KeySpace, Seed};
 use tollkeeper::engine::quota::Quota;
-use tollkeeper::engine::table::{Stamp, Table};
+use tollkeeper::engine::state::{Contents, State};
+use tollkeeper::engine::table::Stamp;
 use tollkeeper::engine::time::{Nanos, Now, Timestamp, UtcTime};
 
 const SEED: [u8; 16] = [1; 16];
@@ -76,7 +75,7 @@ fn main() {
             let stands_back = || {
                 // As the daemon's thread does.
                 let _ = rustix::process::nice(5);
-                save(&mut home, &load.table, &mut pacer())
+                save(&mut home, &load.state, &mut pacer())
             };
             std::thread::scope(|scope| scope.spawn(stands_back).join().expect("a snapshot"))
         });
@@ -106,7 +105,7 @@ fn main() {
         (resident_most.saturating_sub(resident_before)) as f64 / 1e6,
     );
     let began_at = Instant::now();
-    let result = save(&mut home, &load.table, &mut std::thread::yield_now);
+    let result = save(&mut home, &load.state, &mut std::thread::yield_now);
     println!(
         "written as at shutdown: {:.2} s, {} bytes",
         began_at.elapsed().as_secs_f64(),
@@ -128,8 +127,9 @@ fn main() {
         let mut home = open(&path);
         let verified = home.restore(Restore::Latest).expect("a whole file").expect("a snapshot");
         let verified_after = began_at.elapsed();
-        let mut table = Table::new(1 << 24, &Seed::new(home.identity().seed));
-        let loaded = verified.load(&mut table, |limit| Some(limit.id)).expect("counters");
+        let state = State::new(1 << 24, &Seed::new(home.identity().seed));
+        let loaded = verified.load(&state, |limit| Some(limit.id));
+        let (Contents { table, .. }, loaded) = loaded.expect("counters");
         println!(
             "restored {name}: {:.2} s to a table that decides ({:.2} s of processors), of which {:.2} s to verify; {} counters, {:.1} bytes each",
             began_at.elapsed().as_secs_f64(),
@@ -150,45 +150,28 @@ fn open(path: &Path) -> DataDirectory<Directory> {
 
 fn save(
     home: &mut DataDirectory<Directory>,
-    table: &Arc<Table>,
+    state: &State,
     pace: &mut dyn FnMut(),
 ) -> WrittenSnapshot {
-    let moment = PendingSnapshot::mark(Arc::clone(table), 1 << 23).expect("one at a time");
-    let identity = home.identity();
-    let header = SnapshotHeader {
-        instance: identity.id,
-        seed: identity.seed,
-        number: home.next_number(),
-        time: now().time,
-        utc: now().utc,
-        wall: now().utc,
-        policy: 1,
-        next_permit: moment.next_permit(),
-        applied: (0, 0),
-        sessions_opened: 0,
-    };
-    let beside = SnapshotMetadata {
-        header,
-        limits: Vec::new(),
-        sessions: Vec::new(),
-        reservations: Vec::new(),
-        cluster: Vec::new(),
-    };
-    home.write(&beside, moment, pace).expect("a disk that works")
+    let (state, now) = state.capture(now).expect("one at a time");
+    let (applied, limits, cluster) = Default::default();
+    let snapshot =
+        PendingSnapshot { state, now, wall: now.utc, applied, policy: 1, limits, cluster };
+    home.write(snapshot, pace).expect("a disk that works")
 }
 
 /// A table full of counters, and decisions on them.
 struct Load {
-    table: Arc<Table>,
+    state: State,
     space: KeySpace,
     keys: u64,
 }
 
 impl Load {
     fn new(keys: u64) -> Self {
-        let table = Arc::new(Table::new(1 << 24, &Seed::new(SEED)));
+        let state = State::new(1 << 24, &Seed::new(SEED));
         let space = KeySpace::derive(&Seed::new(SEED), [&b"bench"[..]]);
-        let load = Self { table, space, keys };
+        let load = Self { state, space, keys };
         for number in 0..keys {
             load.decide(number);
         }
@@ -199,7 +182,8 @@ impl Load {
         let quota = Quota::bucket(1_000_000, Nanos::from_secs(86_400), 1_000_000);
         let key = self.space.key_of_one(&number.to_le_bytes());
         let charge = Charge::new(key, quota.expect("a quota"), 1, LimitId(0));
-        let passed = self.table.pin().check_one(&charge, &mut Stamp::new(now)).expect("room").fits;
+        let table = self.state.table();
+        let passed = table.pin().check_one(&charge, &mut Stamp::new(now)).expect("room").fits;
         assert!(passed);
     }
 

@@ -39,7 +39,8 @@ use crate::clock::{self, Clock};
 use crate::config::{self, Config};
 use crate::disk::{DataDirectory, Directory, DiskError, InstanceIdentity};
 use crate::engine::key::Seed;
-use crate::engine::table::{SweepCursor, Table};
+use crate::engine::state::State;
+use crate::engine::table::SweepCursor;
 use crate::engine::time::Timestamp;
 use crate::frontends::http::{Hosts, admin, api};
 use crate::frontends::{Listener, binary, envoy, redis};
@@ -53,7 +54,7 @@ pub use cluster::recover::{NewInstance, Successor, recover, restore_backup};
 use certificates::Setup;
 use change_writer::ChangeWriter;
 use cluster::upgrade::upgrade;
-use restore::RestoredChanges;
+use restore::Restored;
 use signals::{ShutdownSignals, signals_of};
 use snapshotter::Snapshotter;
 
@@ -62,12 +63,6 @@ const SWEEP_EVERY: Duration = Duration::from_millis(20);
 
 /// How often the process tells the clock that it runs.
 const BEAT_EVERY: Duration = Duration::from_millis(20);
-
-/// How many slots the sweeper looks at each time: 0.4 million a second.
-const SWEEP_SLOTS: usize = 8192;
-
-/// How many pages of the store it looks at each time: all of them in ten seconds.
-const SWEEP_PAGES: usize = 8;
 
 /// The sweeper uses a time that is this much earlier than now. A batch of checks uses the time at
 /// which it began, and no batch takes this long.
@@ -275,25 +270,16 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     let identity = home.as_ref().map_or(fresh, DataDirectory::identity);
     let seed = Seed::new(identity.seed);
     let (policy, origin) = load_policy(config.policy.as_deref(), &seed)?;
-    let mut table = Table::new(config.keys_max, &seed);
-    let restored = match &mut home {
-        Some(home) => restore::restore_snapshot(home, restore, &policy, &mut table, wall)?,
-        None => None,
-    };
-    let mut changes = match &home {
-        Some(home) => restore::restore_changes(home, restored.as_ref(), &policy, &table, wall)?,
-        None => RestoredChanges::default(),
-    };
-    let time = restored.as_ref().map_or(Timestamp::from_nanos(1), |restored| restored.time);
-    let clock = Clock::start_at(time.max(changes.time));
+    let state = State::new(config.keys_max, &seed);
+    let restored = home.as_mut().map(|home| restore::restore(home, restore, &policy, &state, wall));
+    let mut restored = restored.transpose()?.unwrap_or_default();
+    let clock = Clock::start_at(restored.time.max(Timestamp::from_nanos(1)));
     let loaded = LoadedPolicy::new(policy, origin, wall);
     let (id, connections_max) = (identity.id, setup.open_files.connections_max);
-    let service = Service::with_table(table, connections_max, id, &seed, clock, loaded)
+    let service = Service::with_state(state, connections_max, id, clock, loaded)
         .map_err(|error| StartError::Policy(error.to_string()))?;
-    if home.is_some() {
-        restore::continue_numbers(&service, restored, wall);
-        changes.apply(&service);
-    }
+    service.restore_operator_state(std::mem::take(&mut restored.records));
+    service.cells.snapshots.taken_at.store(restored.taken_at.as_nanos(), Ordering::Relaxed);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -302,15 +288,14 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
         let _inside = runtime.enter();
         ShutdownSignals::listen()?
     };
-    let home = home.map(|home| (home, changes));
-    runtime.block_on(serve(&setup, seed, Arc::clone(&service), home, None, shutdown, ready))
+    let home = home.map(|home| (home, restored));
+    runtime.block_on(serve(&setup, Arc::clone(&service), home, None, shutdown, ready))
 }
 
 async fn serve(
     setup: &Setup<'_>,
-    seed: Seed,
     service: Arc<Service>,
-    home: Option<(DataDirectory<Directory>, RestoredChanges)>,
+    home: Option<(DataDirectory<Directory>, Restored)>,
     cluster: Option<cluster::Starting>,
     mut shutdown: ShutdownSignals,
     ready: fn(&str),
@@ -367,7 +352,7 @@ async fn serve(
 
     let savers = match home {
         None => None,
-        Some((home, RestoredChanges { last, sets, .. })) => {
+        Some((home, Restored { last, sets, .. })) => {
             // Started before the frontends answer, so that the first change is already saved.
             let writer = ChangeWriter::start(home.change_file(), &service, last, sets);
             let snapshotter = Snapshotter::start(home, &service, config.snapshot_interval);
@@ -393,7 +378,7 @@ async fn serve(
     // In a cluster the policy comes through the log, so that all nodes have the same.
     let reload = cluster.is_none().then(|| {
         let (path, service) = (config.policy.clone(), Arc::clone(&service));
-        tokio::spawn(reload::run(path, seed, service, hang_up))
+        tokio::spawn(reload::run(path, *service.state.seed(), service, hang_up))
     });
     let tls = setup.tls.clone();
     let hang_up = signals_of(SignalKind::hangup())?;
@@ -554,9 +539,10 @@ async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
         tokio::select! {
             _ = sweeps.tick() => {
                 if service.consensus.get().is_none() {
-                    service.expire_reservations();
+                    // In a cluster the log does it.
+                    service.state.expire(&mut service.clock.stamp());
                 }
-                sweep(&service, &mut cursor);
+                service.state.sweep(&mut cursor, || service.clock.sweep_time(SWEEP_LAG_NANOS));
             }
             _ = slews.tick() => {
                 let ahead_nanos = service.clock.slew();
@@ -567,21 +553,6 @@ async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
                 service.remove_expired_overrides();
                 log::log_ended_emergencies(&service);
             }
-        }
-    }
-}
-
-fn sweep(service: &Service, cursor: &mut SweepCursor) {
-    // The table before the time: see `replace_table` in `cluster/host.rs`.
-    let table = service.table.load();
-    let sweep_at = service.clock.sweep_time(SWEEP_LAG_NANOS);
-    table.store().sweep(sweep_at.time, SWEEP_PAGES);
-    let mut slots = 0;
-    // One step stays within a shard, so small shards take several.
-    for _ in 0..64 {
-        slots += table.sweep(cursor, sweep_at, SWEEP_SLOTS - slots);
-        if slots >= SWEEP_SLOTS {
-            break;
         }
     }
 }

@@ -241,7 +241,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     /// none while all nodes deny from their own tables.
     fn end_due_reservations(&self) {
         let now = self.proposals.applied().now_at(self.clocks.read().raw);
-        if now.is_some_and(|now| self.host.reservations().is_due(now.time)) {
+        if now.is_some_and(|now| self.host.state().reservations().is_due(now.time)) {
             self.counts.fence_due.store(true, Ordering::Relaxed);
         }
     }

@@ -8,7 +8,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn, Effect, LimitId};
 use crate::engine::decision::Refusal;
-use crate::engine::group::{COMMANDS_MAX, Command, Group};
+use crate::engine::group::{COMMANDS_MAX, Command, Group, Operands};
 use crate::engine::key::Key;
 use crate::engine::permit::PermitId;
 use crate::engine::quota::{Quota, UNITS_MAX};
@@ -376,22 +376,16 @@ fn needs_newer_rules(group: &Group) -> bool {
 pub fn encode_group(group: &Group, out: &mut BytesMut) {
     let mut templates: Vec<[u8; TEMPLATE_BYTES]> = Vec::new();
     let mut body = BytesMut::with_capacity(group.commands.len() * 8 + group.charges.len() * 32);
-    let (mut at, mut records, mut steps) = (0, 0_u32, group.steps.iter());
+    let mut records = 0_u32;
     // Where the last check without a request id begins in `body`, and its count.
     let mut last: Option<(usize, u16)> = None;
-    let mut calls = &group.calls[..];
-    for command in &group.commands {
-        let charges = &group.charges[at..at + command.charges()];
-        at += command.charges();
+    for (command, Operands { charges, step, calls }) in group.iter() {
         let begin = body.len();
-        encode_command(command, charges, &mut templates, &mut body);
-        if let Command::Reservation { .. } = command
-            && let Some(step) = steps.next()
-        {
+        encode_command(&command, charges, &mut templates, &mut body);
+        if let Some(step) = step {
             step.write(&mut |words| words.iter().for_each(|word| body.put_u64_le(*word)));
-        }
-        if let Command::Call { bytes, .. } = *command {
-            body.put_slice(calls.split_off(..bytes as usize).unwrap_or_default());
+        } else if !calls.is_empty() {
+            body.put_slice(calls);
         }
         let folds = matches!(command, Command::Check { id: None, .. });
         match last {

@@ -9,7 +9,7 @@ use crate::disk::log::Entry;
 
 use super::entry::{Action, EntryData, add_owners};
 use super::log_store::NORMAL;
-use super::state_machine::{decode_cluster_section, encode_cluster_section};
+use super::section::{decode_cluster_section, encode_cluster_section};
 
 /// Converts the groups of an entry. Then `host` sees what the entry does, and converts a change.
 /// What is malformed stays as it is, and all nodes skip it.

@@ -5,11 +5,9 @@ use bytes::{Bytes, BytesMut};
 use openraft::EntryPayload;
 
 use crate::engine::decision::Refusal;
-use crate::engine::group::{Group, Outcomes};
+use crate::engine::group::{Details, Group, Outcomes};
 use crate::engine::key::Seed;
-use crate::engine::reservation::Reservations;
-use crate::engine::session::Sessions;
-use crate::engine::table::Table;
+use crate::engine::state::State;
 use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
 
 use super::batcher::forwarded_groups;
@@ -120,14 +118,11 @@ fn group(bytes: Bytes, refused: &[(u32, Refusal)]) {
     if found.charges.len() > CHARGES_MAX {
         return;
     }
-    let seed = Seed::new([3; 16]);
-    let (table, mut sessions) = (Table::new(200, &seed), Sessions::new(&seed));
-    let (mut outcomes, mut readings) = (Outcomes::default(), Vec::new());
+    let (state, mut outcomes) = (State::new(200, &Seed::new([3; 16])), Outcomes::default());
     let now =
         Now::new(Timestamp::from_nanos(7 * SECOND), UtcTime::from_nanos(1_714_752_907 * SECOND));
     let refusal = |place| refusal_at(refused, place);
-    let state = (&mut sessions, &mut Reservations::new(&seed));
-    found.perform(&table.pin(), state, now, refusal, Some(&mut outcomes), &mut readings);
+    state.apply_group(&found, now, refusal, Some(&mut outcomes), &mut Details::default());
     assert_eq!(outcomes.list.len(), found.commands.len());
-    table.hash(now);
+    state.hash(now);
 }

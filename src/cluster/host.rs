@@ -1,39 +1,29 @@
 //! What a cluster needs from the program around it: the state to which the log is applied, and the
 //! clocks. `node` implements the state; a simulation implements both.
 
-use std::sync::{Arc, Mutex, MutexGuard};
-
 use bytes::Bytes;
 
 use crate::clock::{ClockReading, SystemClock};
-use crate::disk::{SnapshotHeader, SnapshotMetadata, Storage};
+use crate::disk::{LimitName, Storage};
 use crate::engine::group::{AppliedGroup, Group};
 use crate::engine::mutant::{Mutant, planted};
-use crate::engine::reservation::{Reservation, Reservations};
-use crate::engine::session::Sessions;
-use crate::engine::table::Table;
+use crate::engine::state::State;
 use crate::engine::time::Now;
 use crate::policy::ChangeResult;
 
 use super::entry::ProposalId;
 
-/// The replicated state. Only the log changes it, so it is equal on all nodes that have applied the
-/// log up to the same index.
+/// The replicated state, and the operators' records: policy, overrides, identities and principals. Only
+/// the log changes them, so they are equal on all nodes that have applied it up to the same index.
 pub trait Host: Send + Sync + 'static {
-    /// The table of counters.
-    fn table(&self) -> Arc<Table>;
-
-    /// The sessions, which remember the request ids that were done.
-    fn sessions(&self) -> &Mutex<Sessions>;
-
-    /// Locks the reservations. Whoever also needs the sessions must lock those first.
-    fn reservations(&self) -> MutexGuard<'_, Reservations>;
+    /// The state.
+    fn state(&self) -> &State;
 
     /// The version of the policy in force. A group that was resolved by another version is not
     /// performed, but answered as stale.
     fn policy_version(&self) -> u64;
 
-    /// Sets the time of the cluster: an entry with this time was just applied.
+    /// Sets the time of the cluster: that of the entry or snapshot that is applied.
     fn set_time(&self, now: Now);
 
     /// The slow part of a change, if it has one, such as compiling a policy. A running node does it
@@ -59,27 +49,20 @@ pub trait Host: Send + Sync + 'static {
     /// What is wrong with the bytes, for people.
     fn check_change(&self, change: &[u8]) -> Result<(), String>;
 
-    /// Everything in a snapshot except the counters. Completes `header`, and returns policy,
-    /// overrides and identities as bytes that only the host understands.
-    fn snapshot_metadata(&self, header: SnapshotHeader) -> (SnapshotMetadata, Vec<u8>);
+    /// The records, for a snapshot.
+    fn save_records(&self) -> SavedRecords;
 
-    /// Checks that [`Host::restore`] can use these bytes of a snapshot.
+    /// Checks that [`Host::restore_records`] can use these bytes.
     ///
     /// # Errors
     /// Why not, for people.
-    fn check_snapshot(&self, opaque: Bytes) -> Result<(), String>;
+    fn check_records(&self, bytes: Bytes) -> Result<(), String>;
 
-    /// Replaces the whole state by that of a snapshot.
+    /// Replaces the records by those of a snapshot.
     ///
     /// # Errors
-    /// Why the snapshot cannot be used, for people. The node cannot continue then.
-    fn restore(&self, restored: SnapshotContents) -> Result<(), String>;
-
-    /// Replaces the table by one that was made for the time `now`.
-    fn replace_table(&self, table: Table, now: Now);
-
-    /// An empty table, of the same shape as this node's table, into which a snapshot is loaded.
-    fn empty_table(&self) -> Table;
+    /// Why they cannot be used, for people. The node cannot continue then.
+    fn restore_records(&self, bytes: Bytes, now: Now) -> Result<(), String>;
 
     /// Answers what the host of another node asks by [`ask_hosts`](super::ask_hosts). It changes nothing,
     /// and must be quick. `None`: the question is unknown.
@@ -97,20 +80,19 @@ pub trait Host: Send + Sync + 'static {
 pub trait Audit: Send + Sync {
     /// A group was performed.
     fn performed(&self, id: &ProposalId, group: &Group, performed: &AppliedGroup);
+
+    /// An entry or a snapshot with this time was applied.
+    fn reached(&self, _now: Now) {}
 }
 
-/// The contents of a snapshot.
-pub struct SnapshotContents {
-    /// Its counters.
-    pub table: Table,
-    /// How many sessions were ever opened, and those that still exist.
-    pub sessions: (u64, Vec<crate::engine::session::SavedSession>),
-    /// Its reservations.
-    pub reservations: Vec<Arc<Reservation>>,
-    /// The bytes that [`Host::snapshot_metadata`] returned.
-    pub opaque: Bytes,
-    /// The time at which the snapshot was taken.
-    pub now: Now,
+/// What a snapshot has of the operators' records.
+pub struct SavedRecords {
+    /// The version of the policy in force.
+    pub policy: u64,
+    /// The names of all limits that ever had a number. A later policy may bring one back.
+    pub limits: Vec<LimitName>,
+    /// The records, as bytes that only the host understands.
+    pub bytes: Vec<u8>,
 }
 
 /// A directory of files that several threads use.

@@ -28,7 +28,7 @@
 //!
 //! `node` puts the parts together, and `log_budget` keeps the log from filling the disk.
 //! `membership` adds and removes nodes, `replay` reads the log of a
-//! node that is down, `backup` begins a cluster from a snapshot, and `sim` tests all of it on a
+//! node that is down, `capture` takes and restores snapshots, and `sim` tests all of it on a
 //! simulated network, clock and disk.
 //! `docs/cluster.md` says how to run a cluster, and `docs/formats/cluster.md` how entries are laid
 //! out.
@@ -63,7 +63,9 @@ mod state_machine;
 
 mod snapshots;
 
-mod backup;
+mod capture;
+
+mod section;
 
 pub mod format_2;
 
@@ -87,11 +89,11 @@ mod sim;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 
-pub use backup::{first_section, restore_host, standalone_section};
 pub use batcher::{Batcher, Inbox, Links};
+pub use capture::{LoadedSnapshot, SnapshotPoint, capture};
 pub use counts::{Durations, NodeCounts, OwnSnapshot};
 pub use entry::ProposalId;
-pub use host::{Audit, Clocks, Host, SnapshotContents, SystemClocks};
+pub use host::{Audit, Clocks, Host, SavedRecords, SystemClocks};
 pub use log_budget::{DiskUse, LogBudget};
 pub use membership::{CAUGHT_UP_ENTRIES, CatchUp};
 pub use node::{ClusterNode, INVITATION, NodeParts, NodeStatus, RaftStatus, ask_hosts};

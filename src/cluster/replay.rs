@@ -132,7 +132,7 @@ pub fn replay<S: Disk>(plan: ReplayInput<S>) -> io::Result<ReplayReport> {
         .map(|(node, member)| (*node, member.peer.clone(), voters.contains(node)))
         .collect();
     replayed.now = machine.now();
-    replayed.hash = host.table().hash(replayed.now) ^ host.reservations().hash();
+    replayed.hash = host.state().hash(replayed.now).unwrap_or_default();
     Ok(replayed)
 }
 

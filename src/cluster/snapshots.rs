@@ -7,10 +7,11 @@ use bytes::Bytes;
 
 use crate::disk::File;
 
+use super::capture::LoadedSnapshot;
 use super::host::{Disk, Host};
 use super::log_budget::BudgetedLog;
 use super::peer::{IncomingSnapshot, OutgoingSnapshot, SnapshotStore};
-use super::state_machine::{SharedHome, check_received, lock};
+use super::state_machine::{SharedHome, lock};
 use super::types::{SnapshotFile, SnapshotMeta};
 
 /// The snapshots of a node.
@@ -71,8 +72,14 @@ impl<S: Disk> IncomingSnapshot for Received<S> {
             file.sync()?;
         }
         let index = self.meta.last_log_id.map_or(0, |log_id| log_id.index);
+        // If the node could not use the snapshot, it would end when it installs it, and at each start.
         let kept = lock(&self.home).received(self.number, index, |verified| {
-            check_received(verified, &self.meta, &*self.host)
+            let loaded = LoadedSnapshot::load(verified, &*self.host);
+            let loaded = loaded.map_err(|error| error.to_string())?;
+            if loaded.meta != self.meta {
+                return Err("the snapshot is not the one that was announced".to_owned());
+            }
+            self.host.check_records(loaded.records)
         });
         let number = kept.map_err(|error| io::Error::other(error.to_string()))?;
         Ok(SnapshotFile { number })

@@ -1,45 +1,35 @@
-//! Raft's state machine. Applies the entries of the log to this node's table, and answers the
+//! Raft's state machine. Applies the entries of the log to this node's state, and answers the
 //! callers whose proposals are in them. Also takes snapshots and restores them.
 
-use std::collections::BTreeSet;
 use std::io;
-use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 
 use crate::clock::SystemClock;
-use crate::disk::{
-    DataDirectory, InstanceIdentity, PendingSnapshot, SnapshotHeader, SnapshotMetadata, Totals,
-    VerifiedSnapshot, WriteError, pacer,
-};
-use crate::engine::group::{AppliedGroup, Group, Outcomes, Undecided};
+use crate::disk::{DataDirectory, PendingSnapshot, Totals, WriteError, pacer};
+use crate::engine::group::{AppliedGroup, Details, Group, Outcomes, Undecided};
 use crate::engine::mutant::{Mutant, planted};
 use crate::engine::table::{Stamp, Table};
-use crate::engine::time::{Lead, Now, SECOND, UtcTime};
+use crate::engine::time::{Now, SECOND, UtcTime};
 use crate::policy::ChangeResult;
 
 use super::blocking::run_blocking;
+use super::capture::{LoadedSnapshot, SnapshotPoint, capture};
 use super::counts::{NodeCounts, OwnSnapshot};
 use super::entry::{Action, EntryData, Malformed, TOO_NEW, decode_group, has_groups};
-use super::host::{Clocks, Disk, Host, SnapshotContents};
+use super::host::{Clocks, Disk, Host};
 use super::proposals::{Proposals, refusal_at};
+use super::section::decode_cluster_section;
 use super::types::{
-    ApplyResponse, EncodedEntry, LogEntry, LogId, Membership, NodeId, REMOVED_NODES_MAX,
-    RemovedNodes, Snapshot, SnapshotFile, SnapshotMeta, TypeConfig,
+    ApplyResponse, EncodedEntry, LogEntry, LogId, Membership, REMOVED_NODES_MAX, RemovedNodes,
+    Snapshot, SnapshotFile, SnapshotMeta, TypeConfig,
 };
 use super::wire;
-
-/// A snapshot is given up if more than the table's maximum divided by this changes while it is
-/// written. `node/snapshotter.rs` has the same rule for a node that runs alone.
-const CHANGES_DIVISOR: u64 = 2;
-
-/// This many counters may change in any case, also in a small table.
-const CHANGES_MIN: u64 = 65_536;
 
 /// How often a node that must set the clock looks whether its snapshot is finished.
 const COPY_RETRY: Duration = Duration::from_millis(100);
@@ -60,7 +50,6 @@ pub struct StateMachine<S: Disk> {
     counts: Arc<NodeCounts>,
     clocks: Arc<dyn Clocks>,
     home: SharedHome<S>,
-    identity: InstanceIdentity,
     removed: Arc<RemovedNodes>,
     applied: Option<LogId>,
     membership: Membership,
@@ -68,7 +57,7 @@ pub struct StateMachine<S: Disk> {
     /// The table for the next entry, which sets the clock.
     next_table: Option<Table>,
     group: Group,
-    readings: Vec<crate::engine::decision::Reading>,
+    details: Details,
 }
 
 impl<S: Disk> StateMachine<S> {
@@ -81,21 +70,19 @@ impl<S: Disk> StateMachine<S> {
         home: SharedHome<S>,
         removed: Arc<RemovedNodes>,
     ) -> Self {
-        let identity = lock(&home).identity();
         Self {
             host,
             proposals,
             counts,
             clocks,
             home,
-            identity,
             removed,
             applied: None,
             membership: Membership::default(),
             now: Now::default(),
             next_table: None,
             group: Group::default(),
-            readings: Vec::new(),
+            details: Details::default(),
         }
     }
 
@@ -159,15 +146,19 @@ impl<S: Disk> StateMachine<S> {
     }
 
     fn replace_state(&mut self, meta: &SnapshotMeta, loaded: LoadedSnapshot) -> io::Result<()> {
-        let (restored, removed, now) = loaded;
-        self.host.restore(restored).map_err(io::Error::other)?;
+        let removed = loaded.removed.clone();
+        self.now = loaded.restore(&*self.host)?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.removed.send_replace(removed);
-        self.now = now;
-        self.host.set_time(now);
-        self.proposals.note_snapshot(self.applied, now);
+        self.note_time();
+        self.proposals.note_snapshot(self.applied, self.now);
         Ok(())
+    }
+
+    fn note_time(&self) {
+        self.host.set_time(self.now);
+        self.host.audit().inspect(|audit| audit.reached(self.now));
     }
 
     /// Applies an entry that a leader made, and returns its time. Skips what is malformed. All nodes
@@ -187,17 +178,14 @@ impl<S: Disk> StateMachine<S> {
         // Leaders stamp rising times. If one did not, time would still not go back.
         self.now = self.now.advanced_to(data.now);
         let now = self.now;
+        let host = Arc::clone(&self.host);
+        let state = host.state();
         // The table for another clock has been copied already, so that entry must change no counter.
         if !matches!(data.action, Action::SetClock(_)) {
-            self.host.reservations().expire(&self.host.table().pin(), &mut Stamp::at(now));
+            state.expire(&mut Stamp::at(now));
         }
         match data.action {
             Action::Groups(groups) => {
-                let host = Arc::clone(&self.host);
-                let table = host.table();
-                let pinned = table.pin();
-                let mut sessions = host.sessions().lock().unwrap_or_else(PoisonError::into_inner);
-                let mut reservations = host.reservations();
                 let version = host.policy_version();
                 let mut position = 0;
                 for proposed in groups {
@@ -217,13 +205,13 @@ impl<S: Disk> StateMachine<S> {
                     let audit = host.audit();
                     let needs_outcomes = audit.is_some() || self.proposals.is_awaited(&proposed.id);
                     let mut outcomes = needs_outcomes.then(Outcomes::default);
-                    self.group.perform(
-                        &pinned,
-                        (&mut sessions, &mut reservations),
+                    let refused = |place| refusal_at(&proposed.refused, place);
+                    state.apply_group(
+                        &self.group,
                         now,
-                        |place| refusal_at(&proposed.refused, place),
+                        refused,
                         outcomes.as_mut(),
-                        &mut self.readings,
+                        &mut self.details,
                     );
                     if let Some(outcomes) = outcomes {
                         let performed = AppliedGroup { outcomes, index: log_id.index, position };
@@ -242,8 +230,8 @@ impl<S: Disk> StateMachine<S> {
                 let table = self.next_table.take().or_else(self.copy_table(now, to));
                 let table = table.ok_or_else(|| io::Error::other("the table is in use"))?;
                 self.now = Now::new(now.time, to);
-                self.host.replace_table(table, self.now);
-                self.host.reservations().note_clock_set();
+                host.set_time(self.now);
+                state.set_clock(table);
             }
             Action::Change { id, change } => {
                 let before = self.host.policy_version();
@@ -269,14 +257,13 @@ impl<S: Disk> StateMachine<S> {
                 self.proposals.answer_change(&id, outcome);
             }
             Action::Checksum => {
-                let hash = self.host.table().hash(now);
-                // The table cannot be hashed while a snapshot is written. That is not a difference.
-                if hash != 0 {
-                    self.counts.note_checksum(log_id.index, hash ^ self.host.reservations().hash());
+                // There is no hash while a snapshot is written. That is not a difference.
+                if let Some(hash) = state.hash(now).filter(|hash| *hash != 0) {
+                    self.counts.note_checksum(log_id.index, hash);
                 }
             }
         }
-        self.host.set_time(self.now);
+        self.note_time();
         Ok(Some(self.now))
     }
 
@@ -306,7 +293,7 @@ impl<S: Disk> StateMachine<S> {
     /// The work of copying the table for the wall time `to`. It fails while a snapshot is written.
     fn copy_table(&self, now: Now, to: UtcTime) -> impl FnOnce() -> Option<Table> + use<S> {
         let host = Arc::clone(&self.host);
-        move || host.table().with_clock_set(now, to, host.empty_table())
+        move || host.state().table_for_clock(now, to)
     }
 
     fn log_skipped(&self, log_id: LogId, malformed: Malformed) {
@@ -355,29 +342,18 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
     /// Fixes the state that the snapshot will have. Raft calls this between two entries, so the
     /// snapshot is exact at one index.
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
-        let table = self.host.table();
-        let changes_max = (table.usage().keys_max / CHANGES_DIVISOR).max(CHANGES_MIN);
-        let moment = PendingSnapshot::mark(table, changes_max);
         let meta =
             SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
-        let identity = self.identity;
-        let header = SnapshotHeader {
-            instance: identity.id,
-            seed: identity.seed,
-            number: 0,
-            time: self.now.time,
-            utc: self.now.utc,
+        let point = SnapshotPoint {
+            now: self.now,
             wall: UtcTime::from_nanos(self.clocks.read().wall),
-            policy: 0,
-            next_permit: moment.as_ref().map_or(0, PendingSnapshot::next_permit),
             applied: self.applied.map_or((0, 0), |id| (id.index, id.leader_id.term)),
-            sessions_opened: 0,
+            meta: meta.clone(),
+            removed: self.removed.borrow().clone(),
         };
-        let (mut beside, opaque) = self.host.snapshot_metadata(header);
-        beside.cluster =
-            encode_cluster_section(&meta, &self.removed.borrow(), self.now.lead, &opaque);
+        let pending = Some(capture(&*self.host, || (point, ())));
         let (home, counts) = (Arc::clone(&self.home), Arc::clone(&self.counts));
-        SnapshotWriter { beside, moment, meta, home, counts }
+        SnapshotWriter { pending, meta, home, counts }
     }
 
     async fn install_snapshot(
@@ -418,67 +394,6 @@ pub(super) fn meta_of<S: Disk>(home: &DataDirectory<S>, number: u64) -> io::Resu
     decode_cluster_section(verified.cluster()).map(|(meta, ..)| meta)
 }
 
-/// Set in the length of the meta if removed nodes follow it. No meta is that long.
-const HAS_REMOVED_NODES: u32 = 1 << 31;
-
-/// Set in the length of the meta if a lead follows.
-const HAS_LEAD: u32 = 1 << 30;
-
-/// Encodes the section of a snapshot that only clusters read: the length of the meta, the meta, the
-/// removed nodes and the lead if there are any, then the bytes of the host.
-pub(super) fn encode_cluster_section(
-    meta: &SnapshotMeta,
-    removed: &BTreeSet<NodeId>,
-    lead: Lead,
-    opaque: &[u8],
-) -> Vec<u8> {
-    // Raft's proposals bound the size of a membership, so this cannot fail.
-    let meta = wire::encode_snapshot_meta(meta).unwrap_or_default();
-    let mut out = Vec::with_capacity(4 + meta.len() + opaque.len());
-    let flag = if removed.is_empty() { 0 } else { HAS_REMOVED_NODES };
-    let flag = if lead == Lead::NONE { flag } else { flag | HAS_LEAD };
-    out.extend_from_slice(&(meta.len() as u32 | flag).to_le_bytes());
-    out.extend_from_slice(&meta);
-    if !removed.is_empty() {
-        out.extend_from_slice(&(removed.len() as u32).to_le_bytes());
-        removed.iter().for_each(|node| out.extend_from_slice(&node.to_le_bytes()));
-    }
-    if lead != Lead::NONE {
-        out.extend([lead.seconds, lead.calendar_at].map(u32::to_le_bytes).as_flattened());
-    }
-    out.extend_from_slice(opaque);
-    out
-}
-
-pub(super) fn decode_cluster_section(
-    bytes: &[u8],
-) -> io::Result<(SnapshotMeta, BTreeSet<NodeId>, Lead, Bytes)> {
-    let damaged = || io::Error::other("the snapshot's cluster section is cut off");
-    let (length, rest) = bytes.split_first_chunk::<4>().ok_or_else(damaged)?;
-    let length = u32::from_le_bytes(*length);
-    let meta_length = (length & !(HAS_REMOVED_NODES | HAS_LEAD)) as usize;
-    let (meta, mut opaque) = rest.split_at_checked(meta_length).ok_or_else(damaged)?;
-    let meta = wire::decode_snapshot_meta(meta).map_err(io::Error::other)?;
-    let mut removed = BTreeSet::new();
-    if length & HAS_REMOVED_NODES != 0 {
-        let (count, rest) = opaque.split_first_chunk::<4>().ok_or_else(damaged)?;
-        let bytes = 8 * u64::from(u32::from_le_bytes(*count));
-        let bytes = usize::try_from(bytes).map_err(|_| damaged())?;
-        let (nodes, rest) = rest.split_at_checked(bytes).ok_or_else(damaged)?;
-        removed.extend(nodes.as_chunks().0.iter().map(|node| NodeId::from_le_bytes(*node)));
-        opaque = rest;
-    }
-    let mut lead = Lead::NONE;
-    if length & HAS_LEAD != 0 {
-        let mut number = || opaque.try_get_u32_le().map_err(|_| damaged());
-        lead = Lead { seconds: number()?, calendar_at: number()? };
-    }
-    Ok((meta, removed, lead, Bytes::copy_from_slice(opaque)))
-}
-
-/// The contents of a snapshot, the nodes that were removed, and its time.
-type LoadedSnapshot = (SnapshotContents, BTreeSet<NodeId>, Now);
-
 /// Loads a snapshot of this node completely before it replaces any state.
 fn load_snapshot<S: Disk>(
     home: &SharedHome<S>,
@@ -489,60 +404,13 @@ fn load_snapshot<S: Disk>(
         let home = lock(home);
         (home.read(number).map_err(io::Error::other)?, home.path_of(number))
     };
-    let loaded = load_verified(&verified, host);
+    let loaded = LoadedSnapshot::load(&verified, host);
     loaded.map_err(|error| io::Error::other(format!("{path}: {error}")))
-}
-
-/// Loads the contents of a snapshot.
-pub(super) fn load_verified<B>(
-    verified: &VerifiedSnapshot<B>,
-    host: &dyn Host,
-) -> io::Result<LoadedSnapshot>
-where
-    B: Deref<Target = [u8]> + Sync,
-{
-    let header = verified.outline().header;
-    let (_, removed, lead, opaque) = decode_cluster_section(verified.cluster())?;
-    let mut table: Table = host.empty_table();
-    // A limit has the same number on all nodes, for as long as the cluster exists.
-    let loaded = verified.load(&mut table, |limit| Some(limit.id));
-    loaded.map_err(|damage| io::Error::other(damage.to_string()))?;
-    table.number_permits_from(header.next_permit);
-    let now = Now { time: header.time, utc: header.utc, lead };
-    let mut sessions = (header.sessions_opened, verified.sessions());
-    if planted(Mutant::SessionsNotRestored) {
-        sessions.1.clear();
-    }
-    let reservations = verified.reservations(|limit| Some(limit.id));
-    let reservations = reservations.map_err(|damage| io::Error::other(damage.to_string()))?;
-    Ok((SnapshotContents { table, sessions, reservations, opaque, now }, removed, now))
-}
-
-/// Checks that this node can use a snapshot that another one has sent: `meta` is what it announced.
-/// Otherwise the node would end when it installs the snapshot, and again after each start.
-pub(super) fn check_received<B>(
-    verified: &VerifiedSnapshot<B>,
-    meta: &SnapshotMeta,
-    host: &dyn Host,
-) -> Result<(), String>
-where
-    B: Deref<Target = [u8]> + Sync,
-{
-    let section = decode_cluster_section(verified.cluster());
-    let (found, .., opaque) = section.map_err(|error| error.to_string())?;
-    if found != *meta {
-        return Err("the snapshot is not the one that was announced".to_owned());
-    }
-    let loaded = verified.load(&mut host.empty_table(), |limit| Some(limit.id));
-    loaded.map_err(|damage| damage.to_string())?;
-    verified.reservations(|limit| Some(limit.id)).map_err(|damage| damage.to_string())?;
-    host.check_snapshot(opaque)
 }
 
 /// Writes a snapshot whose state is fixed.
 pub struct SnapshotWriter<S: Disk> {
-    beside: SnapshotMetadata,
-    moment: Option<PendingSnapshot<Arc<Table>>>,
+    pending: Option<io::Result<PendingSnapshot>>,
     meta: SnapshotMeta,
     home: SharedHome<S>,
     counts: Arc<NodeCounts>,
@@ -577,52 +445,19 @@ impl<S: Disk> RaftSnapshotBuilder<TypeConfig> for SnapshotWriter<S> {
 
 impl<S: Disk> SnapshotWriter<S> {
     async fn write(&mut self) -> io::Result<(u64, Totals)> {
-        let moment = self.moment.take();
-        let moment = moment.ok_or_else(|| io::Error::other("another snapshot is being written"))?;
+        let pending =
+            self.pending.take().ok_or_else(|| io::Error::other("it is written already"))??;
         let home = Arc::clone(&self.home);
-        let mut beside = SnapshotMetadata {
-            header: self.beside.header,
-            limits: core::mem::take(&mut self.beside.limits),
-            sessions: core::mem::take(&mut self.beside.sessions),
-            reservations: core::mem::take(&mut self.beside.reservations),
-            cluster: core::mem::take(&mut self.beside.cluster),
-        };
         let written = run_blocking(move || {
-            let began = SystemClock::raw();
+            let (began, index) = (SystemClock::raw(), pending.applied.0);
             let draft = lock(&home).draft();
-            beside.header.number = draft.number();
-            let totals = draft.write(&beside, moment, &mut pacer())?.totals;
-            let number = lock(&home).keep_at(&draft, beside.header.applied.0)?;
-            let nanos = SystemClock::raw().saturating_sub(began);
-            let (index, seconds) = (beside.header.applied.0, nanos as f64 / SECOND as f64);
+            let totals = draft.write(pending, &mut pacer())?.totals;
+            let number = lock(&home).keep_at(&draft, index)?;
+            let seconds = SystemClock::raw().saturating_sub(began) as f64 / SECOND as f64;
             let (counters, bytes) = (totals.counters(), totals.bytes);
             tracing::info!(index, counters, bytes, seconds, "took a snapshot");
             Ok::<_, WriteError>((number, totals))
         });
         written.await?.map_err(|error| io::Error::other(error.to_string()))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::collection::{btree_set, vec};
-    use proptest::prelude::*;
-
-    use super::*;
-
-    proptest! {
-        /// The bytes of the host may begin with anything.
-        #[test]
-        fn the_cluster_section_is_read_as_it_was_written(
-            removed in btree_set(any::<NodeId>(), 0..5),
-            opaque in vec(any::<u8>(), 0..20),
-            seconds in 0..3_u32,
-        ) {
-            let meta = SnapshotMeta::default();
-            let lead = Lead { seconds, calendar_at: 7 * seconds };
-            let section = encode_cluster_section(&meta, &removed, lead, &opaque);
-            let read = decode_cluster_section(&section).unwrap();
-            prop_assert_eq!(read, (meta, removed, lead, Bytes::from(opaque)));
-        }
     }
 }

@@ -10,17 +10,13 @@ use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::engine::table::Table;
-
 use super::change_file::{self, ChangeFile, VerifiedChanges};
 use super::error::DiskError;
 use super::files::{self, Directory, OpenError};
 use super::instance::{self, InstanceIdentity};
 use super::layout::{Damage, SnapshotHeader, read_outline};
 use super::relocate::UNFINISHED_FOLDER;
-use super::snapshot::{
-    PendingSnapshot, SnapshotMetadata, VerifiedSnapshot, WriteError, WrittenSnapshot, write,
-};
+use super::snapshot::{PendingSnapshot, VerifiedSnapshot, WriteError, WrittenSnapshot, write};
 use super::storage::{File, Storage, number_in, replace_file};
 
 /// Ending of the names of snapshots.
@@ -55,6 +51,7 @@ pub enum Restore {
 /// A snapshot that is being written. That takes long, and others can use the data directory
 /// meanwhile.
 pub struct Draft<S: Storage> {
+    identity: InstanceIdentity,
     storage: Arc<S>,
     number: u64,
 }
@@ -279,7 +276,8 @@ impl<S: Storage> DataDirectory<S> {
             .and_then(|verified| check(&verified))
             .map_err(|why| WriteError::Io(io::Error::new(io::ErrorKind::InvalidData, why)))
             .and_then(|()| {
-                self.keep_at(&Draft { storage: Arc::clone(&self.storage), number }, index)
+                let (storage, identity) = (Arc::clone(&self.storage), self.identity);
+                self.keep_at(&Draft { storage, identity, number }, index)
             });
         if kept.is_err() {
             self.forget(number);
@@ -325,19 +323,18 @@ impl<S: Storage> DataDirectory<S> {
         DiskError::Damaged { path: self.path_of(number), damage, previous }
     }
 
-    /// Writes a snapshot whose header has the [next number](Self::next_number), and makes it the last
-    /// one. `pace` is called between steps of work, see `pacer`.
+    /// Writes the next snapshot, and makes it the last one.
+    /// `pace` is called between steps of work, see `pacer`.
     ///
     /// # Errors
     /// See [`WriteError`]. The snapshot before it stays the last one.
-    pub fn write<T: Deref<Target = Table>>(
+    pub fn write(
         &mut self,
-        metadata: &SnapshotMetadata,
-        snapshot: PendingSnapshot<T>,
+        snapshot: PendingSnapshot,
         pace: &mut dyn FnMut(),
     ) -> Result<WrittenSnapshot, WriteError> {
         let draft = self.draft();
-        let written = draft.write(metadata, snapshot, pace)?;
+        let written = draft.write(snapshot, pace)?;
         self.keep_at(&draft, 0)?;
         Ok(written)
     }
@@ -363,7 +360,11 @@ impl<S: Storage> DataDirectory<S> {
     pub fn draft(&mut self) -> Draft<S> {
         // Even if this attempt fails, no other snapshot gets its number.
         self.last_number += 1;
-        Draft { storage: Arc::clone(&self.storage), number: self.last_number }
+        Draft {
+            storage: Arc::clone(&self.storage),
+            identity: self.identity,
+            number: self.last_number,
+        }
     }
 
     /// Makes a verified snapshot the last one, and removes the oldest. Returns the number of the last.
@@ -416,14 +417,13 @@ impl<S: Storage> Draft<S> {
     ///
     /// # Errors
     /// See [`WriteError`].
-    pub fn write<T: Deref<Target = Table>>(
+    pub fn write(
         &self,
-        metadata: &SnapshotMetadata,
-        snapshot: PendingSnapshot<T>,
+        snapshot: PendingSnapshot,
         pace: &mut dyn FnMut(),
     ) -> Result<WrittenSnapshot, WriteError> {
         let name = self.name();
-        let written = write(&*self.storage, &name, metadata, snapshot, pace)
+        let written = write(&*self.storage, &name, (self.identity, self.number), snapshot, pace)
             .and_then(|written| self.verify(pace).map(|()| written));
         if written.is_err() {
             // The file may not exist. If it does and this fails, the next start removes it.

@@ -5,9 +5,10 @@
 use crc32c::{crc32c, crc32c_append};
 
 use crate::engine::charge::Amend;
+use crate::engine::group::{Command, Details, Operands};
 use crate::engine::key::Seed;
-use crate::engine::reservation::Reservations;
-use crate::engine::session::{RequestId, Sessions};
+use crate::engine::session::RequestId;
+use crate::engine::state::State;
 use crate::engine::table::{Stamp, SweepCursor, Table};
 use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
 use crate::policy::{EXAMPLES, OperatorChange, Overrides, Policy};
@@ -41,33 +42,27 @@ pub(crate) fn snapshot(input: &[u8]) {
     }
     let Ok(verified) = VerifiedSnapshot::verify(bytes) else { return };
     let _ = verified.limits();
-    let (saved, now) = (verified.sessions(), time(7));
-    let mut sessions = Sessions::new(&SEED);
-    sessions.restore(verified.outline().header.sessions_opened, saved.clone());
-    for session in saved.iter().take(4) {
-        for sequence in [1, session.highest, session.highest.saturating_add(1), u64::MAX] {
-            let id = RequestId { session: session.name, sequence };
-            if let Ok(None) = sessions.find(id, now.time) {
-                sessions.mark_done(id, None);
-            }
-        }
-    }
-    sessions.open(7, now.time);
-    sessions.saved();
     if verified.outline().totals.counters() > 100_000 {
         return;
     }
-    let mut table = Table::new(10_000, &SEED);
-    if verified.load(&mut table, |limit| Some(limit.id).filter(|id| id.0 < 100)).is_ok() {
-        let mut reservations = Reservations::new(&SEED);
-        reservations.restore(verified.reservations(|limit| Some(limit.id)).unwrap_or_default());
-        reservations.expire(&table.pin(), &mut Stamp::at(now));
-        table.hash(now);
-        let mut cursor = SweepCursor::default();
-        for _ in 0..50 {
-            table.sweep(&mut cursor, now, 64);
+    let (state, now) = (State::new(10_000, &SEED), time(7));
+    let loaded = verified.load(&state, |limit| Some(limit.id).filter(|id| id.0 < 100));
+    let Ok((contents, _)) = loaded else { return };
+    let sessions: Vec<_> = contents.saved.sessions.iter().take(4).cloned().collect();
+    state.restore(contents);
+    let apply =
+        |command| state.apply_at((command, Operands::default()), now, &mut Details::default());
+    for session in sessions {
+        for sequence in [1, session.highest, session.highest.saturating_add(1), u64::MAX] {
+            let id = Some(RequestId { session: session.name, sequence });
+            apply(Command::Check { charges: 0, id });
         }
     }
+    apply(Command::Open { owner: 7 });
+    state.expire(&mut Stamp::at(now));
+    state.hash(now);
+    state.sweep(&mut SweepCursor::default(), || now);
+    state.capture(|| ());
 }
 
 /// Corrects the checksums. If `with_counts`, also corrects the section numbers and the totals.

@@ -61,8 +61,7 @@ pub use layout::{
 };
 pub use relocate::{UNFINISHED_FOLDER, has_instance, move_in, move_out};
 pub use snapshot::{
-    LoadCounts, PendingSnapshot, PreparedTable, SnapshotMetadata, VerifiedSnapshot, WriteError,
-    WrittenSnapshot, pacer,
+    LoadCounts, PendingSnapshot, VerifiedSnapshot, WriteError, WrittenSnapshot, pacer,
 };
 pub use storage::{File, Storage};
 pub use upgrade::{OLD_FOLDER, Upgrade, UpgradedFiles, finish_upgrade};

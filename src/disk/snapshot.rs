@@ -1,15 +1,4 @@
-//! Writes a snapshot, and loads one into a table.
-//!
-//! A snapshot is taken in three steps, so that decisions go on meanwhile:
-//!
-//! | step | what happens | may wait |
-//! | --- | --- | --- |
-//! | [`PreparedTable::of`] | the table gets ready for a snapshot | for threads in the table |
-//! | [`PreparedTable::mark`] | this moment becomes the time of the snapshot | for the store's lock |
-//! | `write` | the counters are written with their state of that time | for the disk |
-//!
-//! After the mark, the table saves the old state of each counter that changes before the writer has
-//! reached it.
+//! Writes a captured state as a snapshot while decisions go on, and loads one.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -22,13 +11,13 @@ use crate::clock::SystemClock;
 use crate::engine::charge::LimitId;
 use crate::engine::reservation::{RECORDS_MAX, Reservation};
 use crate::engine::session::{GivenPermit, RequestId, SavedSession};
-use crate::engine::store::Store;
-use crate::engine::table::{
-    Counter, FoundIn, Loader, PreparedSnapshot, Snapshot, Table, TooManyChanges, WalkProgress,
-};
-use crate::engine::time::Nanos;
+use crate::engine::state::{Capture, Contents, Saved, State};
+use crate::engine::store::StoreEntry;
+use crate::engine::table::{Counter, FoundIn, Loader, Table, TooManyChanges, WalkProgress};
+use crate::engine::time::{Nanos, Now, UtcTime};
 
-use super::encoding::put_u64s;
+use super::encoding::{ByteReader, put_u64s};
+use super::instance::InstanceIdentity;
 use super::layout::{
     Damage, Encoder, LimitName, Outline, SECTION_BYTES, Section, SectionKind, SnapshotHeader,
     Totals, put_counter, put_limit, put_session, put_session_permits, put_window, read_outline,
@@ -92,54 +81,20 @@ impl From<TooManyChanges> for WriteError {
     }
 }
 
-/// A table that is ready for a snapshot. The time of the snapshot is not set yet.
-pub struct PreparedTable<T: Deref<Target = Table>>(PreparedSnapshot<T>, T);
-
-impl<T: Deref<Target = Table> + Clone> PreparedTable<T> {
-    /// Prepares a table. Returns `None` if another snapshot of it is being written.
-    ///
-    /// This waits for threads that are in the table. So the caller must not be in the table itself,
-    /// nor hold a lock for which such a thread may wait.
-    pub fn of(table: T) -> Option<Self> {
-        PreparedSnapshot::take(table.clone()).map(|prepared| Self(prepared, table))
-    }
-
-    /// Makes this moment the time of the snapshot. Waits only for the lock of the store.
-    /// If more than `changes_max`
-    /// counters change before the writer has reached them, writing fails.
-    pub fn mark(self, changes_max: u64) -> PendingSnapshot<T> {
-        PendingSnapshot(self.0.begin(changes_max), self.1.store().clone())
-    }
-}
-
-/// A snapshot whose time is set, and whose counters are not written yet. To abandon the snapshot,
-/// drop this.
-pub struct PendingSnapshot<T: Deref<Target = Table>>(Snapshot<T>, Store);
-
-impl<T: Deref<Target = Table> + Clone> PendingSnapshot<T> {
-    /// Prepares a table, and makes this moment the time of the snapshot. See [`PreparedTable`].
-    pub fn mark(table: T, changes_max: u64) -> Option<Self> {
-        PreparedTable::of(table).map(|prepared| prepared.mark(changes_max))
-    }
-}
-
-impl<T: Deref<Target = Table>> PendingSnapshot<T> {
-    /// The number of the next permit at the time of the snapshot.
-    pub fn next_permit(&self) -> u64 {
-        self.0.next_permit()
-    }
-}
-
-/// Everything in a snapshot except the counters.
-pub struct SnapshotMetadata {
-    /// The header.
-    pub header: SnapshotHeader,
+/// A snapshot that is not written yet. [`SnapshotHeader`] explains the fields that go there.
+pub struct PendingSnapshot {
+    /// The state.
+    pub state: Capture,
+    /// When it was captured.
+    pub now: Now,
+    /// The same time on the system's wall clock.
+    pub wall: UtcTime,
+    /// What was applied until then.
+    pub applied: (u64, u64),
+    /// Version of the policy in force.
+    pub policy: u64,
     /// Names of the limits to which counters refer by number.
     pub limits: Vec<LimitName>,
-    /// Sessions.
-    pub sessions: Vec<SavedSession>,
-    /// Reservations.
-    pub reservations: Vec<Arc<Reservation>>,
     /// Bytes that only `cluster` reads.
     pub cluster: Vec<u8>,
 }
@@ -149,58 +104,43 @@ pub struct SnapshotMetadata {
 ///
 /// # Errors
 /// See [`WriteError`]. An incomplete file may be left.
-pub(super) fn write<S: Storage, T: Deref<Target = Table>>(
+pub(super) fn write<S: Storage>(
     storage: &S,
     name: &str,
-    metadata: &SnapshotMetadata,
-    PendingSnapshot(mut snapshot, store): PendingSnapshot<T>,
+    (identity, number): (InstanceIdentity, u64),
+    pending: PendingSnapshot,
     pace: &mut dyn FnMut(),
 ) -> Result<WrittenSnapshot, WriteError> {
+    let PendingSnapshot { state, now, wall, applied, policy, limits, cluster } = pending;
+    let Capture { counters: mut snapshot, saved } = state;
     while !snapshot.can_walk() {
         pace();
     }
-    let header = metadata.header.encode();
+    let header = SnapshotHeader {
+        instance: identity.id,
+        seed: identity.seed,
+        number,
+        time: now.time,
+        utc: now.utc,
+        wall,
+        policy,
+        next_permit: saved.next_permit,
+        applied,
+        sessions_opened: saved.sessions_opened,
+    };
+    let header = header.encode();
     let mut file = storage.create(name)?;
     file.write_all(&header)?;
     let mut out = SectionWriter { file, encoder: Encoder::new(&header), unsynced: 0 };
-    let mut limits = Records::default();
-    for limit in &metadata.limits {
-        limits.count += u32::from(put_limit(&mut limits.payload, limit));
-    }
-    out.put(SectionKind::Limits, false, &mut limits)?;
-    let mut windows = Records::default();
-    for window in snapshot.windows() {
-        put_window(&mut windows.payload, window);
-        windows.count += 1;
-    }
-    out.put(SectionKind::Windows, false, &mut windows)?;
-    let mut sessions = Records::default();
-    for session in &metadata.sessions {
-        put_session(&mut sessions.payload, session);
-        sessions.count += 1;
-    }
-    out.put(SectionKind::Sessions, false, &mut sessions)?;
-    let mut permits = Records::default();
-    for session in &metadata.sessions {
-        permits.count += put_session_permits(&mut permits.payload, session);
-        if permits.payload.len() >= SECTION_BYTES {
-            out.put(SectionKind::SessionPermits, false, &mut permits)?;
-        }
-    }
-    out.put(SectionKind::SessionPermits, false, &mut permits)?;
-    let mut reservations = Records::default();
-    for reservation in &metadata.reservations {
-        reservation.write(&mut |words| put_u64s(&mut reservations.payload, words));
-        reservations.count += 1;
-        if reservations.payload.len() >= SECTION_BYTES {
-            out.put(SectionKind::Reservations, false, &mut reservations)?;
-            pace();
-        }
-    }
-    out.put(SectionKind::Reservations, false, &mut reservations)?;
-    let count = u32::from(!metadata.cluster.is_empty());
-    let mut cluster = Records { payload: metadata.cluster.clone(), count };
-    out.put(SectionKind::Cluster, false, &mut cluster)?;
+    out.put_all(SectionKind::Limits, &limits, pace, |out, limit| put_limit(out, limit).into())?;
+    out.put_each(SectionKind::Windows, snapshot.windows(), pace, put_window)?;
+    out.put_each(SectionKind::Sessions, &saved.sessions, pace, put_session)?;
+    out.put_all(SectionKind::SessionPermits, &saved.sessions, pace, put_session_permits)?;
+    out.put_each(SectionKind::Reservations, &saved.reservations, pace, |out, reservation| {
+        reservation.write(&mut |words| put_u64s(out, words));
+    })?;
+    let count = u32::from(!cluster.is_empty());
+    out.put(SectionKind::Cluster, false, &mut Records { payload: cluster, count })?;
     let mut counters = CounterRecords::default();
     loop {
         let walked =
@@ -214,16 +154,9 @@ pub(super) fn write<S: Storage, T: Deref<Target = Table>>(
     }
     let before_images = snapshot.changes();
     drop(snapshot);
-    let mut stored = Records::default();
-    for entry in store.live(metadata.header.time) {
-        entry.encode(&mut stored.payload);
-        stored.count += 1;
-        if stored.payload.len() >= SECTION_BYTES {
-            out.put(SectionKind::RedisKeys, false, &mut stored)?;
-            pace();
-        }
-    }
-    out.put(SectionKind::RedisKeys, false, &mut stored)?;
+    out.put_each(SectionKind::RedisKeys, saved.store.live(now.time), pace, |out, entry| {
+        entry.encode(out);
+    })?;
     let (totals, end) = out.encoder.end();
     out.file.write_all(&end)?;
     out.file.sync()?;
@@ -260,6 +193,41 @@ struct SectionWriter<F: File> {
 }
 
 impl<F: File> SectionWriter<F> {
+    /// Writes the sections of one kind. `encode` returns how many records an item has.
+    fn put_all<T>(
+        &mut self,
+        kind: SectionKind,
+        items: impl IntoIterator<Item = T>,
+        pace: &mut dyn FnMut(),
+        encode: impl Fn(&mut Vec<u8>, T) -> u32,
+    ) -> io::Result<()> {
+        let is_whole =
+            matches!(kind, SectionKind::Limits | SectionKind::Windows | SectionKind::Sessions);
+        let mut records = Records::default();
+        for item in items {
+            records.count += encode(&mut records.payload, item);
+            if records.payload.len() >= SECTION_BYTES && !is_whole {
+                self.put(kind, false, &mut records)?;
+                pace();
+            }
+        }
+        self.put(kind, false, &mut records)
+    }
+
+    /// As [`SectionWriter::put_all`], with one record for each item.
+    fn put_each<T>(
+        &mut self,
+        kind: SectionKind,
+        items: impl IntoIterator<Item = T>,
+        pace: &mut dyn FnMut(),
+        encode: impl Fn(&mut Vec<u8>, T),
+    ) -> io::Result<()> {
+        self.put_all(kind, items, pace, |out, item| {
+            encode(out, item);
+            1
+        })
+    }
+
     /// Writes a section and clears `records`. Writes nothing if there are no records.
     fn put(
         &mut self,
@@ -357,14 +325,14 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
     /// A record is malformed.
     pub fn limits(&self) -> Result<Vec<LimitName>, Damage> {
         let mut limits = Vec::new();
-        for section in self.sections_of(SectionKind::Limits) {
-            limits.extend(section.limits(&self.bytes)?);
-        }
+        self.read_each(SectionKind::Limits, "the names of a limit are malformed", |reader| {
+            reader.limit().map(|limit| limits.push(limit))
+        })?;
         Ok(limits)
     }
 
     /// The sessions, with the permits that were given to their requests.
-    pub fn sessions(&self) -> Vec<SavedSession> {
+    fn sessions(&self) -> Vec<SavedSession> {
         let mut permits: BTreeMap<u64, Vec<(u64, GivenPermit)>> = BTreeMap::new();
         for section in self.sections_of(SectionKind::SessionPermits) {
             for (RequestId { session, sequence }, permit) in section.session_permits(&self.bytes) {
@@ -378,28 +346,6 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             session.permits = permits.remove(&session.name).unwrap_or_default();
         }
         sessions
-    }
-
-    /// The reservations. `id_of` is as for [`VerifiedSnapshot::load`].
-    ///
-    /// # Errors
-    /// A record is malformed.
-    pub fn reservations(
-        &self,
-        id_of: impl Fn(&LimitName) -> Option<LimitId>,
-    ) -> Result<Vec<Arc<Reservation>>, Damage> {
-        let ids: BTreeMap<LimitId, LimitId> =
-            self.limits()?.iter().filter_map(|name| Some((name.id, id_of(name)?))).collect();
-        let (mut all, mut records) = (Vec::new(), 0);
-        for section in self.sections_of(SectionKind::Reservations) {
-            section.for_each_reservation(&self.bytes, |mut read| {
-                read.renumber(|old| ids.get(&old).copied().unwrap_or(LimitId::INLINE));
-                records += read.records();
-                all.push(Arc::new(read));
-                records <= RECORDS_MAX
-            })?;
-        }
-        Ok(all)
     }
 
     /// Writes the snapshot in today's format, with this header and this section of the cluster.
@@ -436,7 +382,7 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
         section.map_or(&[], |section| &self.bytes[section.payload.clone()])
     }
 
-    /// Loads all counters into an empty table. `id_of` returns a limit's number in the policy in
+    /// Loads everything for [`State::restore`]. `id_of` returns a limit's number in the policy in
     /// force.
     ///
     /// If the policy does not have the limit any more, its counters are kept among those of inline
@@ -444,12 +390,12 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
     /// find the counters again, with their debt.
     ///
     /// # Errors
-    /// A record is not a valid counter. The table must not be used then.
+    /// A record is not valid.
     pub fn load(
         &self,
-        table: &mut Table,
+        state: &State,
         id_of: impl Fn(&LimitName) -> Option<LimitId>,
-    ) -> Result<LoadCounts, Damage> {
+    ) -> Result<(Contents, LoadCounts), Damage> {
         let names = self.limits()?;
         let length =
             names.iter().map(|limit| usize::from(limit.id.0) + 1).max().unwrap_or_default();
@@ -461,13 +407,38 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             let index = usize::from(name.id.0);
             (limits[index], is_known[index]) = (id.unwrap_or(LimitId::INLINE), id.is_some());
         }
+        let Contents { mut table, mut saved } = state.empty();
+        self.load_saved(&mut saved, &limits)?;
+        let counts = self.load_counters(&mut table, &limits, &is_known)?;
+        Ok((Contents { table, saved }, counts))
+    }
+
+    fn load_saved(&self, saved: &mut Saved, limits: &[LimitId]) -> Result<(), Damage> {
+        let SnapshotHeader { next_permit, sessions_opened, .. } = self.outline.header;
+        (saved.next_permit, saved.sessions_opened) = (next_permit, sessions_opened);
+        saved.sessions = self.sessions();
+        let (malformed, mut records) = ("a reservation is malformed, or one too many", 0);
+        self.read_each(SectionKind::Reservations, malformed, |reader| {
+            let mut read = Reservation::read(&mut || (reader.0.len() >= 8).then(|| reader.u64()))?;
+            read.renumber(|old| limits.get(usize::from(old.0)).copied().unwrap_or(LimitId::INLINE));
+            records += read.records();
+            (records <= RECORDS_MAX).then(|| saved.reservations.push(Arc::new(read)))
+        })?;
+        self.read_each(SectionKind::RedisKeys, "the key is malformed", |reader| {
+            StoreEntry::decode(&mut reader.0).map(|entry| saved.store.load(entry))
+        })
+    }
+
+    fn load_counters(
+        &self,
+        table: &mut Table,
+        limits: &[LimitId],
+        is_known: &[bool],
+    ) -> Result<LoadCounts, Damage> {
         let windows: Vec<Nanos> = self
             .sections_of(SectionKind::Windows)
             .flat_map(|section| section.windows(&self.bytes))
             .collect();
-        for section in self.sections_of(SectionKind::RedisKeys) {
-            section.load_stored(&self.bytes, &mut table.store())?;
-        }
         let totals = self.outline.totals;
         table.reserve(totals.counters() - totals.stored);
         let table = &*table;
@@ -480,7 +451,7 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             .collect();
         let sums = Mutex::new(LoadCounts { counters: totals.stored, of_unknown_limits: 0 });
         in_parallel(&sections, |section| {
-            let loader = Loader::new(table, &limits, &windows);
+            let loader = Loader::new(table, limits, &windows);
             let mut loader = loader.map_err(|invalid| section.damage(0, invalid.to_string()))?;
             let mut counts = LoadCounts::default();
             section.for_each_counter(&self.bytes, |counter| {
@@ -496,8 +467,19 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             sums.of_unknown_limits += counts.of_unknown_limits;
             Ok(())
         })?;
-        table.number_permits_from(self.outline.header.next_permit);
         Ok(sums.into_inner().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Reads the records of one kind. If `read` returns `None`, the record is damaged as `what` says.
+    fn read_each(
+        &self,
+        kind: SectionKind,
+        what: &'static str,
+        mut read: impl FnMut(&mut ByteReader<'_>) -> Option<()>,
+    ) -> Result<(), Damage> {
+        self.sections_of(kind).try_for_each(|section| {
+            section.for_each_record(&self.bytes, |reader| read(reader).ok_or(what))
+        })
     }
 
     fn sections_of(&self, kind: SectionKind) -> impl Iterator<Item = &Section> {

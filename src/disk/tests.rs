@@ -4,7 +4,6 @@
 mod changes;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::decision::Verdict;
@@ -13,6 +12,7 @@ use crate::engine::kinds::{Boundaries, Period};
 use crate::engine::permit::PermitId;
 use crate::engine::quota::{Align, Kind, Quota};
 use crate::engine::session::{Done, GivenPermit, RequestId, Sessions};
+use crate::engine::state::{Contents, State};
 use crate::engine::table::{Stamp, Table};
 use crate::engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
 
@@ -20,10 +20,8 @@ use super::data_directory::{DataDirectory, Restore};
 use super::error::DiskError;
 use super::faulty::{Fault, FaultyDisk};
 use super::instance::InstanceIdentity;
-use super::layout::{LimitName, SectionKind, SnapshotHeader, verify};
-use super::snapshot::{
-    PendingSnapshot, SnapshotMetadata, VerifiedSnapshot, WriteError, WrittenSnapshot,
-};
+use super::layout::{LimitName, SectionKind, verify};
+use super::snapshot::{PendingSnapshot, VerifiedSnapshot, WriteError, WrittenSnapshot};
 use super::storage::Storage;
 
 const SEED: [u8; 16] = *b"seed of 16 bytes";
@@ -42,8 +40,8 @@ fn identity() -> InstanceIdentity {
     InstanceIdentity { id: [7; 16], seed: SEED, made_at: UtcTime::from_nanos(START_UTC) }
 }
 
-fn table() -> Table {
-    Table::new(1 << 20, &Seed::new(SEED))
+fn state() -> State {
+    State::new(1 << 20, &Seed::new(SEED))
 }
 
 /// [`charge`] charges counters of this many kinds, numbered from 0.
@@ -110,36 +108,18 @@ fn remaining(table: &Table, numbers: u64, now: Now) -> Vec<u64> {
         .collect()
 }
 
-fn metadata(number: u64, now: Now, snapshot: &PendingSnapshot<Arc<Table>>) -> SnapshotMetadata {
-    let header = SnapshotHeader {
-        instance: [7; 16],
-        seed: SEED,
-        number,
-        time: now.time,
-        utc: now.utc,
-        wall: now.utc,
-        policy: 5,
-        next_permit: snapshot.next_permit(),
-        applied: (0, 0),
-        sessions_opened: 0,
-    };
-    SnapshotMetadata {
-        header,
-        limits: limits(),
-        sessions: Vec::new(),
-        reservations: Vec::new(),
-        cluster: Vec::new(),
-    }
+fn capture(state: &State, now: Now) -> PendingSnapshot {
+    let (state, ()) = state.capture(|| ()).unwrap();
+    let (wall, limits, cluster) = (now.utc, limits(), Vec::new());
+    PendingSnapshot { state, now, wall, applied: (0, 0), policy: 5, limits, cluster }
 }
 
 fn save<S: Storage>(
     directory: &mut DataDirectory<S>,
-    table: &Arc<Table>,
+    state: &State,
     now: Now,
 ) -> Result<WrittenSnapshot, WriteError> {
-    let snapshot = PendingSnapshot::mark(Arc::clone(table), 1 << 20).unwrap();
-    let metadata = metadata(directory.next_number(), now, &snapshot);
-    directory.write(&metadata, snapshot, &mut std::thread::yield_now)
+    directory.write(capture(state, now), &mut std::thread::yield_now)
 }
 
 fn open(disk: &FaultyDisk) -> Result<DataDirectory<FaultyDisk>, DiskError> {
@@ -147,26 +127,25 @@ fn open(disk: &FaultyDisk) -> Result<DataDirectory<FaultyDisk>, DiskError> {
 }
 
 fn load<B: core::ops::Deref<Target = [u8]> + Sync>(verified: &VerifiedSnapshot<B>) -> Table {
-    let mut table = table();
-    verified.load(&mut table, |limit| Some(limit.id)).unwrap();
-    table
+    let (contents, _) = verified.load(&state(), |limit| Some(limit.id)).unwrap();
+    contents.table
 }
 
 /// The bytes of a snapshot with `numbers` counters of each kind.
 fn snapshot_of(numbers: u64) -> Vec<u8> {
     let disk = FaultyDisk::default();
-    let table = Arc::new(table());
-    fill(&table, numbers, time(60));
+    let state = state();
+    fill(&state.table(), numbers, time(60));
     let mut directory = open(&disk).unwrap();
-    save(&mut directory, &table, time(61)).unwrap();
+    save(&mut directory, &state, time(61)).unwrap();
     disk.read("000000000001.snap").unwrap()
 }
 
 #[test]
 fn a_restart_restores_counters_of_every_kind() {
     let disk = FaultyDisk::default();
-    let before = Arc::new(table());
-    let permits = fill(&before, 50, time(60));
+    let before = state();
+    let permits = fill(&before.table(), 50, time(60));
     let mut directory = open(&disk).unwrap();
     let written = save(&mut directory, &before, time(61)).unwrap();
     assert_eq!(written.totals.counters(), 50 * KINDS);
@@ -174,9 +153,9 @@ fn a_restart_restores_counters_of_every_kind() {
     let after = load(&verified);
     for seconds in [61, 200, 3000] {
         let now = time(seconds);
-        assert_eq!(remaining(&after, 50, now), remaining(&before, 50, now));
+        assert_eq!(remaining(&after, 50, now), remaining(&before.table(), 50, now));
     }
-    assert_eq!(after.usage().keys, before.usage().keys);
+    assert_eq!(after.usage().keys, before.table().usage().keys);
     assert_eq!(after.keys_of(LimitId(3)), 50);
     // A permit from before the restart can be released.
     let mut stamp = Stamp::new(|| time(3000));
@@ -190,9 +169,8 @@ fn a_restart_restores_counters_of_every_kind() {
 fn counters_of_removed_limits_count_as_inline_ones() {
     let bytes = snapshot_of(5);
     let verified = VerifiedSnapshot::verify(&bytes[..]).unwrap();
-    let mut table = table();
-    let loaded = verified.load(&mut table, |limit| (limit.id.0 == 2).then_some(LimitId(9)));
-    let loaded = loaded.unwrap();
+    let loaded = verified.load(&state(), |limit| (limit.id.0 == 2).then_some(LimitId(9)));
+    let (Contents { table, .. }, loaded) = loaded.unwrap();
     assert_eq!((loaded.counters, loaded.of_unknown_limits), (45, 35));
     assert_eq!(table.keys_of(LimitId(9)), 5);
     assert_eq!(table.keys_of(LimitId::INLINE), 45 - 5 + 5);
@@ -212,14 +190,13 @@ fn a_restart_restores_sessions() {
         sessions.mark_done(id(sequence), permit);
     }
     let mut directory = open(&disk).unwrap();
-    let table = Arc::new(table());
-    let snapshot = PendingSnapshot::mark(Arc::clone(&table), 10).unwrap();
-    let mut metadata = metadata(1, time(3), &snapshot);
-    (metadata.header.sessions_opened, metadata.sessions) = sessions.saved();
-    directory.write(&metadata, snapshot, &mut std::thread::yield_now).unwrap();
+    let mut snapshot = capture(&state(), time(3));
+    (snapshot.state.saved.sessions_opened, snapshot.state.saved.sessions) = sessions.saved();
+    directory.write(snapshot, &mut std::thread::yield_now).unwrap();
     let verified = open(&disk).unwrap().restore(Restore::Latest).unwrap().unwrap();
     let mut restored = Sessions::new(&Seed::new(SEED));
-    restored.restore(verified.outline().header.sessions_opened, verified.sessions());
+    let saved = verified.load(&state(), |_| None).unwrap().0.saved;
+    restored.restore(saved.sessions_opened, saved.sessions);
     let known =
         [(70, Some(Done { permit: None })), (69, Some(Done { permit: Some(permit) })), (71, None)];
     for (sequence, done) in known {
@@ -261,13 +238,13 @@ fn every_flipped_bit_and_every_truncation_is_found() {
 #[test]
 fn an_error_about_damage_says_where_it_is_and_what_to_do() {
     let disk = FaultyDisk::default();
-    let table = Arc::new(table());
+    let state = state();
     let mut directory = open(&disk).unwrap();
-    fill(&table, 5, time(60));
-    save(&mut directory, &table, time(61)).unwrap();
-    let before = remaining(&table, 5, time(63));
-    fill(&table, 5, time(62));
-    save(&mut directory, &table, time(63)).unwrap();
+    fill(&state.table(), 5, time(60));
+    save(&mut directory, &state, time(61)).unwrap();
+    let before = remaining(&state.table(), 5, time(63));
+    fill(&state.table(), 5, time(62));
+    save(&mut directory, &state, time(63)).unwrap();
     drop(directory);
     disk.flip("000000000002.snap", 8 * 600);
     let error = open(&disk).unwrap().restore(Restore::Latest).err().unwrap().to_string();
@@ -292,7 +269,7 @@ fn files_of_others_are_refused() {
     assert!(error.contains("mine.txt") && error.contains("empty directory"), "{error}");
     let disk = FaultyDisk::default();
     let mut directory = open(&disk).unwrap();
-    save(&mut directory, &Arc::new(table()), time(1)).unwrap();
+    save(&mut directory, &state(), time(1)).unwrap();
     disk.remove("instance").unwrap();
     let error = open(&disk).err().unwrap().to_string();
     assert!(error.contains("000000000001.snap"), "{error}");
@@ -330,16 +307,16 @@ fn files_of_other_versions_are_not_called_damaged() {
 /// Writes three snapshots, and returns how many of the writes succeeded. In snapshot `i`, each
 /// counter of kind [`Kind::Level`] has `i` units.
 fn write_three(disk: &FaultyDisk) -> u64 {
-    let table = Arc::new(table());
+    let state = state();
     let Ok(mut directory) = open(disk) else { return 0 };
     let mut written = 0;
     for _ in 1..=3 {
         for number in 0..LEVELS {
             let level = charge(8, number, 1);
             let mut stamp = Stamp::new(|| time(1));
-            assert!(table.pin().check_one(&level, &mut stamp).unwrap().fits);
+            assert!(state.table().pin().check_one(&level, &mut stamp).unwrap().fits);
         }
-        if save(&mut directory, &table, time(2)).is_err() {
+        if save(&mut directory, &state, time(2)).is_err() {
             break;
         }
         written += 1;
@@ -418,7 +395,7 @@ fn a_snapshot_of_version_1_can_always_be_read() {
     let limits = verified.limits().unwrap();
     assert_eq!((limits.len(), &*limits[0].name), (KINDS as usize - 1, "limit 1"));
     let restored = load(&verified);
-    let expected = table();
+    let expected = state().empty().table;
     let permits = fill(&expected, 10, time(60));
     for seconds in [61, 100, 3000] {
         let now = time(seconds);

@@ -1,9 +1,9 @@
 //! The engine decides: checks and a time come in, decisions go out.
 //!
-//! It owns the arithmetic of each kind of limit, the keys of counters, and the table that holds the
+//! It owns the arithmetic of each kind of limit, the keys of counters, and the [`state`] with all
 //! counters. It never reads a clock, a random number, the environment, a socket or a file. It
 //! spawns no task, awaits nothing and logs nothing. It imports `core`, `alloc`, collections and,
-//! through `sync`, atomics and epochs. The modules below are in reading order.
+//! through `sync`, atomics, locks and epochs. The modules below are in reading order.
 
 pub mod time;
 
@@ -25,9 +25,14 @@ pub mod store;
 
 pub mod session;
 
+pub mod command;
+
 pub mod reservation;
 
 pub mod group;
+
+#[cfg(not(table_model))]
+pub mod state;
 
 pub mod hex;
 

@@ -9,8 +9,12 @@ pub(crate) use loom::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, AtomicU64}
 
 pub(crate) use core::sync::atomic::Ordering;
 
-// For the store, which no model uses.
-pub(crate) use std::sync::{Mutex, MutexGuard, PoisonError};
+// For the state, which no model uses.
+#[cfg(not(table_model))]
+pub(crate) use {
+    arc_swap::{ArcSwap, Guard as SwapGuard},
+    std::sync::{Mutex, MutexGuard, PoisonError},
+};
 
 pub(crate) use crossbeam_epoch as epoch;
 

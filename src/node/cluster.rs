@@ -29,9 +29,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::clock::{self, Clock, SystemClock};
+use crate::clock::SystemClock;
 use crate::cluster::peer::LocalNode;
-use crate::cluster::{self, ClusterNode, Host, LogBudget, NodeParts, SharedHome, SystemClocks};
+use crate::cluster::{ClusterNode, Host, LogBudget, NodeParts, SharedHome, SystemClocks};
 use crate::config::{ClusterConfig, Fsync, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST, PeerTls};
 use crate::disk::log::{Durability, Log, SEGMENT_BYTES, Settings, Tail};
 use crate::disk::{
@@ -39,19 +39,17 @@ use crate::disk::{
 };
 use crate::engine::group::Undecided;
 use crate::engine::key::Seed;
-use crate::engine::table::Table;
-use crate::engine::time::Timestamp;
 use crate::policy::ChangeResult;
-use crate::service::{LoadedPolicy, Service};
 
 use super::certificates::Setup;
 use super::signals::ShutdownSignals;
 use super::{EXIT_LOG_FAILED, StartError, load_policy, random_bytes, serve};
 
-use host::{PolicySources, ServiceHost, for_language};
+use host::{PolicySources, for_language};
 use join::join;
 use node_file::NodeFile;
 
+pub(super) use host::ServiceHost;
 pub(super) use thread::ClusterThread;
 
 /// The folder of the log, in the data directory.
@@ -89,13 +87,6 @@ fn expect_unused(data: &Path, cluster: &ClusterConfig) -> Result<(), StartError>
          to a cluster, restore its last snapshot to an empty directory: `tollkeeper restore \
          {data}/NUMBER.snap --data DIR --cluster {name} --member {node_id}=HOST:PORT`"
     )))
-}
-
-/// The cluster's section for a snapshot of a node that runs alone, under the policy of `loaded`. With
-/// it, the snapshot can begin a cluster.
-pub(super) fn standalone_section(service: &Service, loaded: &LoadedPolicy) -> Vec<u8> {
-    let (origin, texts) = (loaded.origin.clone(), loaded.policy.sources().to_vec());
-    cluster::standalone_section(&PolicySources { origin, texts }.encode_with_state(service))
 }
 
 fn system(what: &'static str) -> impl FnOnce(io::Error) -> StartError {
@@ -145,22 +136,9 @@ pub(super) fn run(
     };
     let home = DataDirectory::open(data, joined.identity)?;
     let identity = home.identity();
-    let seed = Seed::new(identity.seed);
-    let (policy, origin) = load_policy(None, &seed)?;
-    let table = Table::new(config.keys_max, &seed);
-    table.leave_caps_to_caller();
-    let loaded = LoadedPolicy::new(policy, origin, clock::wall_now());
-    let clock = Clock::start_at(Timestamp::from_nanos(1));
-    let service = Service::with_table(
-        table,
-        setup.open_files.connections_max,
-        identity.id,
-        &seed,
-        clock,
-        loaded,
-    )
-    .map_err(|error| StartError::Policy(error.to_string()))?;
-    let host = Arc::new(ServiceHost::new(Arc::clone(&service), identity, seed, config.keys_max));
+    let connections_max = setup.open_files.connections_max;
+    let host = Arc::new(ServiceHost::empty(identity, config.keys_max, connections_max)?);
+    let service = Arc::clone(&host.service);
     let policy = first_policy(config.policy.as_deref())?;
     policy.to_change().map_err(StartError::Policy)?;
     let net = Arc::new(setup.peer_network(cluster));
@@ -192,7 +170,7 @@ pub(super) fn run(
     let (started, starting) = oneshot::channel();
     let replay = std::thread::Builder::new().name("replay".to_owned());
     replay.spawn(|| drop(started.send(start()))).map_err(system("thread for the replay"))?;
-    runtime.block_on(serve(setup, seed, served, None, Some(starting), shutdown, ready))
+    runtime.block_on(serve(setup, served, None, Some(starting), shutdown, ready))
 }
 
 /// The budget of the log. By default, it leaves most of a small disk to snapshots.

@@ -2,18 +2,13 @@
 //! operator changes made since. It also continues the numbers of permits and sessions, so that none
 //! is used twice.
 
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
-
-use crate::disk::{ChangeRecord, DataDirectory, Directory, DiskError, LimitName, Restore};
+use crate::disk::{ChangeRecord, DataDirectory, Directory, LimitName, Restore};
 use crate::engine::charge::{Amend, Charge};
+use crate::engine::group::{Command, Details, Operands, Outcome};
 use crate::engine::kinds::NARROW_HORIZON;
-use crate::engine::reservation::Reservation;
-use crate::engine::session::{RequestId, SavedSession};
-use crate::engine::table::{Stamp, Table};
+use crate::engine::state::{Contents, State};
 use crate::engine::time::{Nanos, Timestamp, UtcTime};
 use crate::policy::{LimitInfo, OperatorChange, OperatorRecords, Policy, SetCounters};
-use crate::service::Service;
 
 use super::StartError;
 
@@ -31,43 +26,48 @@ const NUMBERS_PER_SECOND: u64 = 1 << 24;
 /// them since, and may even go on. No instance uses so many before an operator notices.
 const SKIPPED_BY_SUCCESSORS: u64 = 1 << 40;
 
-/// What was restored from a snapshot.
-pub(super) struct RestoredSnapshot {
-    /// Cluster time now: that of the snapshot, plus the time since.
-    pub(super) time: Timestamp,
-    next_permit: u64,
-    sessions_opened: u64,
-    sessions: Vec<SavedSession>,
-    reservations: Vec<Arc<Reservation>>,
-    utc: UtcTime,
-    /// Number of the last operator change that the snapshot contains.
-    last_change: u64,
-}
-
-/// What was restored from the file of operator changes.
+/// What was restored besides the state.
 #[derive(Default)]
-pub(super) struct RestoredChanges {
-    /// Cluster time now: that of the last change, plus the time since.
+pub(super) struct Restored {
+    /// Cluster time now: that of the snapshot or of the last change, plus the time since.
     pub(super) time: Timestamp,
-    /// Number of the last change.
+    /// When the snapshot was taken.
+    pub(super) taken_at: UtcTime,
+    /// Number of the last operator change.
     pub(super) last: u64,
     /// Changes that set counters, and that may not be in every snapshot.
     pub(super) sets: Vec<ChangeRecord>,
-    records: OperatorRecords,
-    /// Requests with an id that were done after the snapshot.
-    done: Vec<RequestId>,
-    /// Counters that were set after the snapshot.
-    set_again: Vec<Charge>,
+    /// What operators have recorded.
+    pub(super) records: OperatorRecords,
 }
 
-/// Loads a snapshot into an empty table. Returns `None` if there is no snapshot yet.
-pub(super) fn restore_snapshot(
+/// Restores the state from a data directory, which may be new.
+pub(super) fn restore(
     home: &mut DataDirectory<Directory>,
     which: Restore,
     policy: &Policy,
-    table: &mut Table,
+    state: &State,
     wall: UtcTime,
-) -> Result<Option<RestoredSnapshot>, StartError> {
+) -> Result<Restored, StartError> {
+    let loaded = load_snapshot(home, which, policy, state, wall)?;
+    let (mut contents, mut restored) =
+        loaded.unwrap_or_else(|| (state.empty(), Restored::default()));
+    for number in [&mut contents.saved.next_permit, &mut contents.saved.sessions_opened] {
+        *number = number.saturating_add(SKIPPED_NUMBERS).max(number_at(wall));
+    }
+    state.restore(contents);
+    restore_changes(home, &mut restored, policy, state, wall)?;
+    Ok(restored)
+}
+
+/// Returns `None` if there is no snapshot yet.
+fn load_snapshot(
+    home: &mut DataDirectory<Directory>,
+    which: Restore,
+    policy: &Policy,
+    state: &State,
+    wall: UtcTime,
+) -> Result<Option<(Contents, Restored)>, StartError> {
     let Some(verified) = home.restore(which)? else { return Ok(None) };
     let header = verified.outline().header;
     let id_of = |old: &LimitName| {
@@ -77,9 +77,8 @@ pub(super) fn restore_snapshot(
         };
         policy.limits().iter().find(is_same).map(|new| new.id)
     };
-    let damaged = |damage| -> DiskError { home.damaged(header.number, damage) };
-    let loaded = verified.load(table, id_of).map_err(damaged)?;
-    let reservations = verified.reservations(id_of).map_err(damaged)?;
+    let loaded = verified.load(state, id_of);
+    let (contents, loaded) = loaded.map_err(|damage| home.damaged(header.number, damage))?;
     let down = wall - header.wall;
     let time = time_after(header.time, header.wall, wall);
     let path = home.path_of(header.number);
@@ -102,15 +101,8 @@ pub(super) fn restore_snapshot(
         down_seconds = down.get() as f64 / 1e9,
         "snapshot restored"
     );
-    Ok(Some(RestoredSnapshot {
-        time,
-        next_permit: header.next_permit,
-        sessions_opened: header.sessions_opened,
-        sessions: verified.sessions(),
-        reservations,
-        utc: header.utc,
-        last_change: header.applied.0,
-    }))
+    let (taken_at, last) = (header.utc, header.applied.0);
+    Ok(Some((contents, Restored { time, taken_at, last, ..Restored::default() })))
 }
 
 /// Cluster time now. It was `time` when the system's wall clock showed `then`.
@@ -119,18 +111,16 @@ fn time_after(time: Timestamp, then: UtcTime, wall: UtcTime) -> Timestamp {
     time.after(wall - then)
 }
 
-/// Reads the file of operator changes. Counters that were set after the snapshot are set again at
-/// once. [`RestoredChanges::apply`] puts the other changes in force.
-pub(super) fn restore_changes(
+/// Reads the file of operator changes, and sets the counters again that were set after the snapshot.
+fn restore_changes(
     home: &DataDirectory<Directory>,
-    restored: Option<&RestoredSnapshot>,
+    changed: &mut Restored,
     policy: &Policy,
-    table: &Table,
+    state: &State,
     wall: UtcTime,
-) -> Result<RestoredChanges, StartError> {
-    let after = restored.map_or(0, |restored| restored.last_change);
-    let mut changed = RestoredChanges { last: after, ..RestoredChanges::default() };
-    let Some(read) = home.read_changes()? else { return Ok(changed) };
+) -> Result<(), StartError> {
+    let after = changed.last;
+    let Some(read) = home.read_changes()? else { return Ok(()) };
     if read.torn() > 0 {
         tracing::info!(
             bytes = read.torn(),
@@ -139,17 +129,15 @@ pub(super) fn restore_changes(
     }
     let last = read.last();
     changed.last = last.number.max(after);
-    changed.time = time_after(last.time, last.wall, wall);
+    changed.time = changed.time.max(time_after(last.time, last.wall, wall));
     let (mut set, mut refused) = (0, 0);
     for record in read.records() {
         match record.change {
             OperatorChange::SetCounters(ref counters) => {
                 if record.number > after {
-                    let is_set = set_again(counters, policy, table);
+                    let is_set = set_again(counters, policy, state);
                     set += usize::from(is_set);
                     refused += usize::from(!is_set);
-                    changed.done.extend(counters.id);
-                    changed.set_again.extend(counters.counters.iter().map(|of| of.charge(policy)));
                 }
                 changed.sets.push(record);
             }
@@ -169,32 +157,23 @@ pub(super) fn restore_changes(
         set_again = set,
         "operator changes restored"
     );
-    Ok(changed)
+    Ok(())
 }
 
 /// Sets counters again as an operator had set them, as of the original time. Returns false if the
 /// table is full.
-fn set_again(set: &SetCounters, policy: &Policy, table: &Table) -> bool {
+fn set_again(set: &SetCounters, policy: &Policy, state: &State) -> bool {
+    let apply = |charges: &[Charge], id| {
+        let command =
+            Command::Amend { charges: charges.len() as u16, amend: Amend::Set(set.used), id };
+        let operands = Operands { charges, ..Operands::default() };
+        state.apply_at((command, operands), set.now, &mut Details::default())
+    };
+    // The request is marked as done by itself, because a session that was opened after the snapshot is
+    // lost, and its counters must be set all the same.
+    apply(&[], set.id);
     let charges: Vec<Charge> = set.counters.iter().map(|counter| counter.charge(policy)).collect();
-    let mut stamp = Stamp::at(set.now);
-    let amended = table.pin().amend(&charges, Amend::Set(set.used), &mut stamp, &mut Vec::new());
-    amended.is_ok()
-}
-
-impl RestoredChanges {
-    /// Puts the records in force, and marks requests as done.
-    pub(super) fn apply(&mut self, service: &Service) {
-        service.restore_operator_state(std::mem::take(&mut self.records));
-        service.lock_reservations().note_set(&std::mem::take(&mut self.set_again));
-        let mut sessions = service.sessions.lock().unwrap_or_else(PoisonError::into_inner);
-        let now = service.clock.now().time;
-        for id in self.done.drain(..) {
-            // Sessions that were opened after the snapshot are lost, and their requests with them.
-            if sessions.find(id, now) == Ok(None) {
-                sessions.mark_done(id, None);
-            }
-        }
-    }
+    matches!(apply(&charges, None), Outcome::Amended(_))
 }
 
 /// The number from which numbers continue by the wall clock.
@@ -206,30 +185,4 @@ fn number_at(wall: UtcTime) -> u64 {
 /// next number of their common state. The time tells apart two instances that begin with it.
 pub(super) fn unused_number(next: u64, wall: UtcTime) -> u64 {
     next.max(number_at(wall)).saturating_add(SKIPPED_BY_SUCCESSORS)
-}
-
-/// Continues the numbers of permits and sessions after all that were ever used, and restores
-/// sessions and reservations.
-pub(super) fn continue_numbers(
-    service: &Service,
-    mut restored: Option<RestoredSnapshot>,
-    wall: UtcTime,
-) {
-    if let Some(restored) = &mut restored {
-        service.lock_reservations().restore(std::mem::take(&mut restored.reservations));
-    }
-    let by_time = number_at(wall);
-    let after = |number: u64| number.saturating_add(SKIPPED_NUMBERS).max(by_time);
-    let (next_permit, opened, sessions, taken_at) = match restored {
-        Some(restored) => (
-            after(restored.next_permit),
-            after(restored.sessions_opened),
-            restored.sessions,
-            restored.utc.as_nanos(),
-        ),
-        None => (by_time.max(1), by_time, Vec::new(), 0),
-    };
-    service.table.load().number_permits_from(next_permit);
-    service.sessions.lock().unwrap_or_else(PoisonError::into_inner).restore(opened, sessions);
-    service.cells.snapshots.taken_at.store(taken_at, Ordering::Relaxed);
 }

@@ -4,34 +4,21 @@
 //! (`disk::pacer`). So on a busy machine no worker waits for it longer than a step.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::sync::{Arc, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
 use crate::clock::{self, SystemClock};
-use crate::disk::{
-    DataDirectory, Directory, LimitName, PreparedTable, SNAPSHOTS_KEPT, SnapshotHeader,
-    SnapshotMetadata, pacer,
-};
-use crate::engine::charge::LimitId;
-use crate::engine::quota::Kind;
+use crate::cluster::{SnapshotPoint, capture};
+use crate::disk::{DataDirectory, Directory, SNAPSHOTS_KEPT, pacer};
 use crate::engine::time::Now;
-use crate::policy::Numbers;
 use crate::service::{ChangeLock, Service, SnapshotReport, TakenSnapshot};
 
-use super::cluster::standalone_section;
-
-/// If a counter changes before the snapshot's writer has reached it, the table keeps its old value:
-/// a *before-image* of 40 bytes, besides what its slot refers to. The snapshot fails if there are
-/// more before-images than `keys_max` divided by this.
-const CHANGES_DIVISOR: u64 = 2;
-
-/// This many counters may change in any case, also in a small table.
-const CHANGES_MIN: u64 = 65_536;
+use super::cluster::ServiceHost;
 
 /// The thread's nice value. On a busy machine the thread gets a third of a worker's processor time.
 /// With less, the system could suspend it for long while it has a counter locked, and workers would
@@ -170,50 +157,20 @@ impl SnapshotSaver {
 
     fn write(&mut self, pace: &mut dyn FnMut()) -> Result<(SnapshotReport, Now, u64), String> {
         let service = &self.service;
-        let policy = service.policy.load_full();
-        let keys_max = service.table.load().usage().keys_max;
-        let changes_max = (keys_max / CHANGES_DIVISOR).max(CHANGES_MIN);
-        // This waits until all threads have left the table. A thread in the table may wait for one
-        // of the locks below. So we must take them later, or there is a deadlock.
-        let prepared = PreparedTable::of(service.table.load_full());
-        let prepared = prepared.ok_or("another snapshot is being taken")?;
-        // These locks keep the snapshot consistent. For a request with an id, it has both the
-        // charge and the record that the request was done, or neither. The same holds for
-        // reservations. And it has the counters that operators set up to `last_change`, but no
-        // later ones.
-        let sessions = service.sessions.lock().unwrap_or_else(PoisonError::into_inner);
-        let locked_reservations = service.lock_reservations();
-        let lock = service.change_queue.lock();
-        // The time is read before the snapshot is marked. A counter that is charged in between is
-        // then newer than the snapshot says. It refills later than it should, never earlier.
-        let (now, wall) = (service.clock.now(), clock::wall_now());
-        let snapshot = prepared.mark(changes_max);
-        let last_change = lock.as_ref().map_or(0, ChangeLock::last);
-        drop(lock);
-        let (sessions_opened, saved) = sessions.saved();
-        let reservations = locked_reservations.saved();
-        drop((sessions, locked_reservations));
-        let identity = self.home.identity();
-        let number = self.home.next_number();
-        let header = SnapshotHeader {
-            instance: identity.id,
-            seed: identity.seed,
-            number,
-            time: now.time,
-            utc: now.utc,
-            wall,
-            policy: policy.policy.version(),
-            next_permit: snapshot.next_permit(),
-            applied: (last_change, 0),
-            sessions_opened,
+        let point = || {
+            // With this lock, the snapshot has the counters that operators have set up to
+            // `last_change`, and no later ones.
+            let lock = service.change_queue.lock();
+            let last_change = lock.as_ref().map_or(0, ChangeLock::last);
+            // A counter that is charged between now and the capture is newer than the snapshot says.
+            // It refills later than it should, never earlier.
+            (SnapshotPoint::alone(service.clock.now(), clock::wall_now(), last_change), lock)
         };
-        // Read after the snapshot was marked, so that every counter in it has a name. That includes
-        // limits that the policy no longer has: a later policy may bring them back.
-        let limits = limit_names(&service.numbers());
-        let cluster = standalone_section(service, &policy);
-        let metadata = SnapshotMetadata { header, limits, sessions: saved, reservations, cluster };
-        let written =
-            self.home.write(&metadata, snapshot, pace).map_err(|error| error.to_string())?;
+        let host = ServiceHost::alone(Arc::clone(service), self.home.identity());
+        let snapshot = capture(&host, point).map_err(|error| error.to_string())?;
+        let (number, now, last_change) =
+            (self.home.next_number(), snapshot.now, snapshot.applied.0);
+        let written = self.home.write(snapshot, pace).map_err(|error| error.to_string())?;
         self.last_changes.push_back(last_change);
         if self.last_changes.len() >= SNAPSHOTS_KEPT {
             // The oldest snapshot on disk has the counters set up to this change, and so do all
@@ -229,14 +186,4 @@ impl SnapshotSaver {
         };
         Ok((report, now, written.before_images))
     }
-}
-
-/// The names of all limits that ever had a number, as snapshots store them.
-pub(super) fn limit_names(numbers: &Numbers) -> Vec<LimitName> {
-    numbers.limits().map(name_of).collect()
-}
-
-fn name_of((id, kind, names): (LimitId, Kind, &[Box<str>; 3])) -> LimitName {
-    let [api, name, window] = names.each_ref().map(ToString::to_string);
-    LimitName { id, kind, api, name, window }
 }

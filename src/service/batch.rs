@@ -198,7 +198,7 @@ fn begin<F: FnMut() -> Now>(
 ) -> bool {
     round.began_at = stamp.now().time;
     {
-        let table = decider.service.table.load_full();
+        let table = decider.service.state.table();
         let view = ServiceView { loaded: &round.loaded, pinned: &table.pin() };
         for index in 0..requests.len() {
             // If the request does not fit the policy, the item says so.

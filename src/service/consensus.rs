@@ -98,7 +98,7 @@ impl Future for PendingRequests {
                 (is_stale && this.tries < TRIES_MAX).then(|| this.service.policy.load_full());
             if let Some(loaded) = newer.filter(|new| this.requests.may_change(&this.loaded, new)) {
                 this.tries += 1;
-                let table = this.service.table.load();
+                let table = this.service.state.table();
                 let view = ServiceView { loaded: &loaded, pinned: &table.pin() };
                 this.requests.resolve_again(&this.loaded, view, stamp.now());
                 this.loaded = loaded;
@@ -138,7 +138,7 @@ fn go_on_without_room(
     requests: &mut Requests,
     from: usize,
 ) {
-    let (table, now) = (service.table.load(), service.clock.now());
+    let (table, now) = (service.state.table(), service.clock.now());
     let view = ServiceView { loaded, pinned: &table.pin() };
     for index in 0..requests.len() {
         if let ItemStage::Performed(outcome) = requests.items[index].progress
@@ -212,7 +212,7 @@ fn submit<F: FnMut() -> Now>(
 ) -> Option<GroupReply> {
     let consensus = service.consensus.get()?;
     let may_deny = consensus.is_in_contact();
-    let table = service.table.load();
+    let table = service.state.table();
     let pinned = table.pin();
     let mut group = core::mem::take(&mut requests.group);
     group.clear();
@@ -250,12 +250,7 @@ fn submit<F: FnMut() -> Now>(
             ItemStage::Performed(requests.outcomes.list.len() - 1)
         } else {
             group_deadline = deadline.into_iter().chain(group_deadline).min();
-            if let Command::Call { .. } = command {
-                group.calls.extend_from_slice(requests.calls(index));
-            }
-            group.commands.push(command);
-            group.charges.extend_from_slice(charges);
-            group.steps.extend(item.step.map(|step| requests.steps[step as usize].clone()));
+            group.push(command, requests.operands(index));
             ItemStage::Submitted(group.commands.len() - 1)
         };
         requests.items[index].progress = progress;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::engine::charge::{Amend, Charge, Effect, LimitId};
 use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
-use crate::engine::group::{self, Undecided};
+use crate::engine::group::{self, Details, Undecided};
 use crate::engine::session::RequestId;
 use crate::engine::table::{Pinned, Stamp};
 use crate::engine::time::{Now, Timestamp};
@@ -37,8 +37,7 @@ pub struct Decider {
     pub cells: Arc<Worker>,
     offenders: Recorder,
     scratch: Scratch,
-    /// The counters that the last command read.
-    readings: Vec<Reading>,
+    details: Details,
 }
 
 impl Decider {
@@ -46,7 +45,7 @@ impl Decider {
     pub fn new(protocol: Protocol, service: Arc<Service>) -> Self {
         let cells = service.cells.worker(protocol);
         let offenders = service.activity.offenders.recorder();
-        Self { service, cells, offenders, scratch: Scratch::default(), readings: Vec::new() }
+        Self { service, cells, offenders, scratch: Scratch::default(), details: Details::default() }
     }
 
     /// Finds an item's charges, and starts to load their counters into the processor's cache.
@@ -200,48 +199,29 @@ impl Decider {
         stamp: &mut Stamp<F>,
     ) -> Result<usize, Problem> {
         requests.note_before(index, view.pinned, stamp);
-        let charges = &requests.charges[requests.items[index].charges.clone()];
         let outcome = match requests.items[index].operation {
             Operation::Check { resolved: Some(ref resolved), .. } if resolved.rule.is_some() => {
-                self.readings.clear();
+                self.details.readings.clear();
                 let handle = requests.handle(view.loaded, index);
                 let ruled = handle.and_then(|handle| handle.ruled(resolved, stamp.now()));
                 group::Outcome::Decided(ruled.ok_or(Problem::Undecided(Undecided::Stale))?)
             }
             Operation::Check { intent: Intent::Peek, .. }
             | Operation::CheckInline(Intent::Peek) => {
-                let peeked = view.pinned.peek(charges, stamp, &mut self.readings);
+                let charges = requests.operands(index).charges;
+                let peeked = view.pinned.peek(charges, stamp, &mut self.details.readings);
                 group::Outcome::Decided(peeked.map_err(Problem::Refused)?)
-            }
-            Operation::Call { calls, bytes_max } => {
-                self.readings.clear();
-                requests.perform_calls(calls, view.pinned, stamp.now(), bytes_max)
             }
             Operation::Amend { amend: Amend::Set(used), id, .. }
             | Operation::AmendInline(Amend::Set(used), id) => {
                 self.set_counters(requests, index, view, stamp, (used, id))?
             }
             _ => {
-                let command = requests.command(index);
-                // Locked until the command is performed. If the client has sent the same request on
-                // another connection too, that one waits here and is then recognized.
-                let mut sessions = command.needs_sessions().then(|| self.service.lock_sessions());
-                let sessions = sessions.as_deref_mut();
-                let (pinned, readings) = (view.pinned, &mut self.readings);
-                match requests.items[index].step.map(|step| &requests.steps[step as usize]) {
-                    None => command.perform(charges, pinned, sessions, stamp, readings),
-                    Some(step) => {
-                        let (once, mut all) =
-                            (command.id().zip(sessions), self.service.lock_reservations());
-                        let (outcome, receipt) =
-                            all.perform(step, charges, once, pinned, stamp, readings);
-                        receipt.into_iter().for_each(|it| requests.outcomes.push_receipt(it));
-                        outcome
-                    }
-                }
+                let command = (requests.command(index), requests.operands(index));
+                self.service.state.apply(command, view.pinned, stamp, &mut self.details)
             }
         };
-        requests.outcomes.push(outcome, &self.readings);
+        requests.outcomes.push_applied(outcome, &mut self.details);
         Ok(requests.outcomes.list.len() - 1)
     }
 
@@ -257,29 +237,18 @@ impl Decider {
         stamp: &mut Stamp<F>,
         (used, id): (u64, Option<RequestId>),
     ) -> Result<group::Outcome, Problem> {
-        let service = &self.service;
-        let charges = &requests.charges[requests.items[index].charges.clone()];
-        let mut sessions = id.map(|_| service.lock_sessions());
-        let mut reservations = service.lock_reservations();
-        let now = stamp.now().time;
-        let is_repeated = id
-            .zip(sessions.as_deref_mut())
-            .is_some_and(|(id, sessions)| sessions.find(id, now).is_ok_and(|done| done.is_some()));
-        let lock = match is_repeated {
-            true => None,
-            false => {
-                service.change_queue.lock_to_set_counters().map_err(Problem::TooManyChanges)?
-            }
+        let Service { state, change_queue, .. } = &*self.service;
+        let lock = match change_queue.lock_to_set_counters() {
+            // A repeated request saves nothing, so it needs no room in the queue.
+            Err(_) if id.is_some_and(|id| state.is_done(id, stamp.now().time)) => None,
+            lock => lock.map_err(Problem::TooManyChanges)?,
         };
-        let command = requests.command(index);
-        let sessions = sessions.as_deref_mut();
-        let outcome = command.perform(charges, view.pinned, sessions, stamp, &mut self.readings);
-        if let group::Outcome::Amended(_) = outcome {
-            reservations.note_set(charges);
-        }
+        let command @ (_, operands) = (requests.command(index), requests.operands(index));
+        let outcome = state.apply(command, view.pinned, stamp, &mut self.details);
         if let (group::Outcome::Amended(_), Some(mut lock)) = (outcome, lock) {
             let policy = &view.loaded.policy;
-            let counters = charges.iter().filter_map(|charge| SetCounter::of(charge, policy));
+            let counters =
+                operands.charges.iter().filter_map(|charge| SetCounter::of(charge, policy));
             let counters: Vec<SetCounter> = counters.collect();
             if !counters.is_empty() {
                 let set = SetCounters { now: stamp.now(), used, id, counters };

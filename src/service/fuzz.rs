@@ -8,8 +8,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::clock::Clock;
 use crate::engine::key::Seed;
-use crate::engine::session::Sessions;
-use crate::engine::table::Table;
+use crate::engine::state::State;
 use crate::engine::time::{Nanos, UtcTime};
 use crate::policy::{EXAMPLES, Mode, OverrideRecord, Policy, Source};
 
@@ -65,12 +64,9 @@ pub(crate) fn service(kind: Kind, keys_max: u64) -> Arc<Service> {
         *uses += 1;
         Arc::clone(service)
     });
-    let table = Table::new(keys_max, &SEED);
-    cap_inline(&table);
-    cap_limits(&table, &service.policy.load().policy);
-    service.table.store(Arc::new(table));
-    *service.lock_sessions() = Sessions::new(&SEED);
-    service.lock_reservations().restore(Vec::new());
+    service.state.restore(State::new(keys_max, &SEED).empty());
+    cap_inline(&service.state.table());
+    cap_limits(&service.state.table(), &service.policy.load().policy);
     service.clock.follow(moment());
     service
 }

@@ -1,4 +1,4 @@
-//! The running limiter behind all frontends: the table of counters, the policy in force, the clock
+//! The running limiter behind all frontends: the state, the policy in force, the clock
 //! and the counts for metrics. It opens no sockets and no files, and writes no log lines. `node`
 //! starts it, and does these things for it.
 //!
@@ -68,7 +68,7 @@ mod wrong_tokens;
 
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use serde::Serialize;
@@ -76,9 +76,7 @@ use tokio::sync::oneshot;
 
 use crate::clock::{Clock, SystemClock};
 use crate::engine::key::{KeySpace, Seed};
-use crate::engine::reservation::Reservations;
-use crate::engine::session::Sessions;
-use crate::engine::table::Table;
+use crate::engine::state::State;
 use crate::engine::time::Nanos;
 use crate::metrics::cells::{Cells, Protocol};
 use crate::policy::OutOfNumbers;
@@ -104,7 +102,7 @@ pub use request::{
     Intent, ItemOutcome, LogPosition, PartOutcome, Requests, ServiceView, StatedRate,
 };
 pub use room::{FULL_FOR, LIMIT_KEYS_PERCENT, RefusedKeys, default_limit_keys_max};
-pub(crate) use room::{cap_inline, cap_limits};
+use room::{cap_inline, cap_limits};
 pub use round::Round;
 
 pub use unserved::{Unserved, UnservedCause, UnservedLine};
@@ -113,15 +111,15 @@ pub use wrong_tokens::{ShownToken, client_number};
 
 /// The running limiter, which all frontends share.
 pub struct Service {
-    /// All counters. The table is replaced only when a node of a cluster installs a snapshot.
-    pub table: ArcSwap<Table>,
+    /// All that requests change.
+    pub state: State,
     /// The policy in force, with overrides and identities. A frontend loads it once for a batch of
     /// requests. Operator changes replace it as a whole.
     pub policy: ArcSwap<LoadedPolicy>,
     /// What operator changes need besides the policy in force.
     pub control: ChangeControl,
-    /// Operator changes that wait to be saved. It has a lock. Whoever also needs `control`,
-    /// `sessions` or `reservations` must lock those first.
+    /// Operator changes that wait to be saved. It has a lock. Whoever also needs `control` must
+    /// lock that first.
     pub change_queue: ChangeQueue,
     /// What an operator wants answered while the cluster has no majority.
     pub emergencies: Emergencies,
@@ -139,11 +137,6 @@ pub struct Service {
     wrong_tokens: WrongTokens,
     /// The clock that decides requests.
     pub clock: Arc<Clock>,
-    /// Which requests with an id were done, so that a repeated one is recognized. Locked for one
-    /// such request at a time.
-    pub sessions: Mutex<Sessions>,
-    /// Reservations. Whoever also needs `sessions` must lock those first.
-    reservations: Mutex<Reservations>,
     /// Counts for metrics.
     pub cells: Arc<Cells>,
     /// Identifies the counters: a service with another id has other counters.
@@ -238,44 +231,42 @@ impl Service {
         clock: Arc<Clock>,
         loaded: LoadedPolicy,
     ) -> Result<Arc<Self>, OutOfNumbers> {
-        Self::with_table(Table::new(keys_max, seed), connections_max, id, seed, clock, loaded)
+        Self::with_state(State::new(keys_max, seed), connections_max, id, clock, loaded)
     }
 
-    /// A service with this table, whose keys must derive from `seed`, under the policy of `loaded`.
+    /// A service with this state, under the policy of `loaded`.
     ///
     /// # Errors
     /// As [`Service::new`].
-    pub fn with_table(
-        table: Table,
+    pub fn with_state(
+        state: State,
         connections_max: u64,
         id: [u8; 16],
-        seed: &Seed,
         clock: Arc<Clock>,
         mut loaded: LoadedPolicy,
     ) -> Result<Arc<Self>, OutOfNumbers> {
+        let (table, seed) = (state.table(), *state.seed());
         cap_inline(&table);
         // The counters of a restored table refer to limits by number. So the first policy must keep
         // the numbers that it was compiled with.
         let control = ChangeControl::begin(&mut loaded)?;
         cap_limits(&table, &loaded.policy);
         Ok(Arc::new(Self {
-            table: ArcSwap::from_pointee(table),
+            state,
             policy: ArcSwap::from_pointee(loaded),
             control,
             change_queue: ChangeQueue::default(),
             emergencies: Emergencies::default(),
             denials: DenialLog::new(),
             refused_keys: RefusedKeys::new(),
-            notices: Notices::new(seed),
+            notices: Notices::new(&seed),
             activity: activity::Activity::default(),
             audit: AuditLog::default(),
             wrong_tokens: WrongTokens::new(),
             clock,
-            sessions: Mutex::new(Sessions::new(seed)),
-            reservations: Mutex::new(Reservations::new(seed)),
             cells: Cells::new(),
             id,
-            inline: InlineSpaces::derive(seed),
+            inline: InlineSpaces::derive(&seed),
             redis: Box::new(RedisState::new()),
             connections: Protocol::ALL.map(|_| Connections::new(connections_max)),
             consensus: OnceLock::new(),
@@ -284,22 +275,6 @@ impl Service {
             draining: AtomicBool::new(false),
             started_at: SystemClock::raw(),
         }))
-    }
-
-    /// Locks [`Service::sessions`].
-    pub fn lock_sessions(&self) -> MutexGuard<'_, Sessions> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Locks the reservations.
-    pub fn lock_reservations(&self) -> MutexGuard<'_, Reservations> {
-        self.reservations.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Ends reservations that are due. Only for a node that runs alone: in a cluster the log does it.
-    pub fn expire_reservations(&self) {
-        let (table, stamp) = (self.table.load(), &mut self.clock.stamp());
-        self.lock_reservations().expire(&table.pin(), stamp);
     }
 
     /// The open connections of the frontend that speaks `protocol`.

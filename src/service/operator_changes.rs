@@ -172,7 +172,7 @@ impl Service {
         let before = self.policy.load_full();
         numbers.assign(&mut policy)?;
         state.rule_numbers.assign(&mut policy);
-        cap_limits(&self.table.load(), &policy);
+        cap_limits(&self.state.table(), &policy);
         state.numbers = numbers;
         let overrides = state.compile(&policy);
         let mut loaded = LoadedPolicy::new(policy, origin, now);

@@ -47,9 +47,9 @@ impl Service {
         count: usize,
         is_meant: impl Fn(Key, &StoreEntry) -> bool,
     ) -> Vec<(Key, StoreEntry)> {
-        let (table, now) = (self.table.load_full(), self.clock.now().time);
+        let now = self.clock.now().time;
         let mut found: Vec<(Key, StoreEntry)> = Vec::new();
-        for page in (0..PAGES).map_while(|index| table.store().page(index)) {
+        for page in (0..PAGES).map_while(|index| self.state.store().page(index)) {
             for (key, entry) in
                 page.iter().filter(|(key, of)| of.is_live(now) && is_meant(**key, of))
             {
@@ -103,7 +103,7 @@ impl Service {
         for (call, called) in Call::all(calls).zip(called) {
             if let Some(usage) = called.usage.filter(|of| of.is_denied || of.used > of.quota / 2) {
                 let name = call.names[usize::from(call.program == Program::SlidingWindow)];
-                let key = self.table.load().store().key(name);
+                let key = self.state.store().key(name);
                 let limit = RedisLimiter::of_number(call.project).limit();
                 offenders.note_redis_key(&Subject::of_name(limit, key, name), usage);
             }

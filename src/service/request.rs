@@ -24,7 +24,7 @@ mod stated_rate;
 use core::ops::Range;
 
 use crate::engine::charge::{Amend, Charge};
-use crate::engine::group::{Command, Group, Outcomes};
+use crate::engine::group::{Command, Group, Operands, Outcomes};
 use crate::engine::key::Key;
 use crate::engine::permit::PermitId;
 use crate::engine::reservation::Step;
@@ -446,6 +446,14 @@ impl Requests {
             Operation::OpenSession { owner } => Command::Open { owner },
             Operation::Call { calls, bytes_max } => Command::Call { bytes: calls.bytes, bytes_max },
         }
+    }
+
+    /// What the command of an item works on.
+    #[inline]
+    pub(super) fn operands(&self, index: usize) -> Operands<'_> {
+        let item = &self.items[index];
+        let step = item.step.map(|step| &self.steps[step as usize]);
+        Operands { charges: &self.charges[item.charges.clone()], step, calls: self.calls(index) }
     }
 
     /// The handle that an item asks, if it asks one.

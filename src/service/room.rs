@@ -83,7 +83,7 @@ impl RefusedKeys {
 impl Service {
     /// The alarm of each limit that is full: what happens, and what to do.
     pub fn full_limits(&self) -> Vec<(LimitId, String)> {
-        let (loaded, table, now) = (self.policy.load(), self.table.load(), self.clock.now().time);
+        let (loaded, table, now) = (self.policy.load(), self.state.table(), self.clock.now().time);
         let is_full = |limit: LimitId| self.refused_keys.is_recent(limit, now);
         let alarm = |limit: &LimitInfo| {
             let (LimitInfo { id, api, name, window, .. }, keys) = (limit, table.keys_of(limit.id));

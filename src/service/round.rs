@@ -63,7 +63,7 @@ impl Round {
         count: usize,
         decide: impl FnOnce(&mut Decider, ServiceView<'_>, &mut Stamp<F>),
     ) {
-        let table = decider.service.table.load_full();
+        let table = decider.service.state.table();
         decide(decider, ServiceView { loaded: &self.loaded, pinned: &table.pin() }, stamp);
         decider.cells.duration(stamp.renew().time.since(self.began_at).get(), count as u64);
     }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use tokio::sync::oneshot;
 
-use crate::engine::group::{AppliedGroup, Group, Outcomes, Undecided};
+use crate::engine::group::{AppliedGroup, Details, Group, Outcomes, Undecided};
 use crate::engine::time::{Now, Timestamp, UtcTime};
 
 use super::Service;
@@ -78,12 +78,9 @@ impl Log {
     fn apply(&self, Waiting { group, policy, reply }: Waiting) {
         let service = self.service.upgrade().expect("a service asks");
         let performed = if service.policy.load().policy.version() == policy {
-            let (table, mut outcomes) = (service.table.load(), Outcomes::default());
-            let (mut sessions, now) = (service.lock_sessions(), service.clock.sweep_time(0));
-            let outcomes_of = Some(&mut outcomes);
-            let readings = &mut Vec::new();
-            let state = (&mut *sessions, &mut *service.lock_reservations());
-            group.perform(&table.pin(), state, now, |_| None, outcomes_of, readings);
+            let (mut outcomes, now) = (Outcomes::default(), service.clock.sweep_time(0));
+            let details = &mut Details::default();
+            service.state.apply_group(&group, now, |_| None, Some(&mut outcomes), details);
             Ok(AppliedGroup { outcomes, index: 7, position: 0 })
         } else {
             Err(Undecided::Stale)

@@ -18,7 +18,7 @@ use crate::cluster::host::Host;
 use crate::cluster::types::{LeaderId, NodeId};
 use crate::engine::charge::Charge;
 use crate::engine::decision::Refusal;
-use crate::engine::group::{Command, Group};
+use crate::engine::group::{Command, Group, Operands};
 use crate::engine::kinds::CounterStorage;
 use crate::engine::table::Table;
 use crate::engine::time::Now;
@@ -135,7 +135,7 @@ impl LeaderState {
 
     /// The requests for the next entry, which is applied at about `now`.
     pub(super) fn next_groups(&mut self, host: &dyn Host, now: Now) -> Option<Action> {
-        let table = host.table();
+        let table = host.state().table();
         let (mut groups, mut bytes, mut commands) = (Vec::new(), 0, 0);
         while let Some(Proposal::Group(_)) = self.queue.front() {
             let Some(Proposal::Group(mut group)) = self.queue.pop_front() else { break };
@@ -192,10 +192,7 @@ fn refuse_without_room(table: &Table, proposed: &mut ProposedGroup) {
         return;
     }
     let pinned = table.pin();
-    let mut at = 0;
-    for (place, command) in group.commands.iter().enumerate() {
-        let charges = &group.charges[at..at + command.charges()];
-        at += command.charges();
+    for (place, (command, Operands { charges, .. })) in group.iter().enumerate() {
         // A check that charges nothing on a limit makes no counter there. Some limits have none.
         let may_charge = matches!(command, Command::Amend { .. } | Command::Reservation { .. });
         let needs_counter = |charge: &&Charge| {

@@ -24,8 +24,6 @@ use crate::cluster::counts::NodeCounts;
 use crate::cluster::host::Disk;
 use crate::cluster::log_budget::DiskUse;
 use crate::cluster::types::{NodeId, TypeConfig};
-use crate::engine::reservation::Reservations;
-use crate::engine::table::Table;
 
 use super::ClusterNode;
 use super::status::NodeStatus;
@@ -177,8 +175,7 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>) {
         rounds += 1;
         if rounds.is_multiple_of(ROUNDS_PER_CHECKSUM) {
             // Without requests, only these entries tell the sweepers that counters have expired.
-            let keys = keys_to_hash(&running.host.table(), &running.host.reservations());
-            if keys <= CHECKSUM_KEYS_MAX {
+            if running.host.state().size() <= CHECKSUM_KEYS_MAX {
                 running.counts.request_checksum();
             } else {
                 running.counts.fence_due.store(true, Ordering::Relaxed);
@@ -186,12 +183,6 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>) {
             running.proposals.wake.notify_one();
         }
     }
-}
-
-/// How much a checksum walks: the counters, the keys of Redis clients, and the reservations.
-fn keys_to_hash(table: &Table, reservations: &Reservations) -> u64 {
-    let stored: u64 = table.store().size().keys.iter().sum();
-    table.usage().keys + stored + reservations.kept()
 }
 
 /// If the leader with this disk cannot serve: why not, and a node that can. A node that does not answer
@@ -232,31 +223,6 @@ fn compare_tables(counts: &NodeCounts, own: &NodeStatus, node: NodeId, peer: &No
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::key::Seed;
-    use crate::engine::reservation::Reservation;
-    use crate::engine::store::{Call, Program};
-    use crate::engine::time::Now;
-
-    /// Only the counters of the table counted. With few of them and a million keys of Redis
-    /// clients, all nodes stood still for the hash every half minute.
-    #[test]
-    fn keys_of_redis_clients_and_reservations_count_against_a_checksum() {
-        let seed = Seed::new([7; 16]);
-        let (table, mut reservations) = (Table::new(9, &seed), Reservations::new(&seed));
-        for (project, name) in [(0, &b"a"[..]), (1, b"b")] {
-            let call = Call {
-                program: Program::Add,
-                project,
-                names: [name, b""],
-                numbers: [1, 0, 0, 0, 0],
-            };
-            table.store().perform(&call, Now::default(), u64::MAX);
-        }
-        assert_eq!(keys_to_hash(&table, &reservations), 2);
-        let empty = Reservation::read(&mut || Some(0)).unwrap();
-        reservations.restore(vec![empty.into()]);
-        assert_eq!(keys_to_hash(&table, &reservations), 3);
-    }
 
     #[test]
     fn a_leader_hands_over_if_most_voters_cannot_forward() {

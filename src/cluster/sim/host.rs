@@ -1,19 +1,16 @@
 //! The replicated state of a simulated node: a table, sessions, and the version of a policy.
 //! Reports the state to the oracle after each entry.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::{Buf, Bytes};
 
 use crate::cluster::entry::ProposalId;
-use crate::cluster::host::{Audit, Host, SnapshotContents};
-use crate::disk::{SnapshotHeader, SnapshotMetadata};
+use crate::cluster::host::{Audit, Host, SavedRecords};
 use crate::engine::group::{AppliedGroup, Group};
 use crate::engine::key::Seed;
-use crate::engine::reservation::Reservations;
-use crate::engine::session::Sessions;
-use crate::engine::table::Table;
+use crate::engine::state;
 use crate::engine::time::Now;
 use crate::policy::ChangeResult;
 
@@ -30,9 +27,7 @@ pub(super) const NEW_POLICIES: u64 = 1 << 32;
 pub(super) struct SimHost {
     node: usize,
     is_old: bool,
-    table: Mutex<Arc<Table>>,
-    sessions: Mutex<Sessions>,
-    reservations: Mutex<Reservations>,
+    state: state::State,
     policy: AtomicU64,
     /// The state after the last entry.
     last: Mutex<Option<State>>,
@@ -41,12 +36,10 @@ pub(super) struct SimHost {
 
 impl SimHost {
     pub(super) fn new(node: usize, is_old: bool, oracle: SharedOracle) -> Self {
-        let seed = Seed::new(limits::SEED);
-        let sessions = Mutex::new(Sessions::new(&seed));
-        let table = Mutex::new(Arc::new(empty_table()));
+        let state = state::State::new(KEYS_MAX, &Seed::new(limits::SEED));
+        state.table().leave_caps_to_caller();
         let policy = AtomicU64::new(limits::FIRST_POLICY);
-        let reservations = Mutex::new(Reservations::new(&seed));
-        Self { node, is_old, table, sessions, reservations, policy, last: Mutex::new(None), oracle }
+        Self { node, is_old, state, policy, last: Mutex::new(None), oracle }
     }
 
     /// The state after the last applied entry.
@@ -55,7 +48,7 @@ impl SimHost {
     }
 
     fn hash_of_sessions(&self) -> u64 {
-        let (opened, saved) = self.sessions.lock().unwrap().saved();
+        let (opened, saved) = self.state.saved_sessions();
         let mut hash = super::history::Hash::default();
         hash.put(opened);
         for session in saved {
@@ -64,47 +57,23 @@ impl SimHost {
             hash.put(session.used_at.as_nanos());
             session.done.iter().for_each(|word| hash.put(*word));
         }
-        for reservation in self.reservations().saved() {
+        for reservation in self.state.reservations().saved() {
             reservation.write(&mut |words| words.iter().for_each(|word| hash.put(*word)));
         }
         hash.value()
     }
 }
 
-fn empty_table() -> Table {
-    let table = Table::new(KEYS_MAX, &Seed::new(limits::SEED));
-    table.leave_caps_to_caller();
-    table
-}
-
 impl Host for SimHost {
-    fn table(&self) -> Arc<Table> {
-        Arc::clone(&self.table.lock().unwrap())
-    }
-
-    fn sessions(&self) -> &Mutex<Sessions> {
-        &self.sessions
-    }
-
-    fn reservations(&self) -> MutexGuard<'_, Reservations> {
-        self.reservations.lock().unwrap()
+    fn state(&self) -> &state::State {
+        &self.state
     }
 
     fn policy_version(&self) -> u64 {
         self.policy.load(Ordering::Relaxed)
     }
 
-    fn set_time(&self, now: Now) {
-        // The hash is 0 while a snapshot is written, because the table cannot be hashed then.
-        let table = match self.table().hash(now) {
-            0 => 0,
-            hash => hash ^ self.reservations().hash(),
-        };
-        let state =
-            State { table, sessions: self.hash_of_sessions(), policy: self.policy_version() };
-        *self.last.lock().unwrap() = Some(state);
-        self.oracle.lock().unwrap().followed(self.node, now, state);
-    }
+    fn set_time(&self, _: Now) {}
 
     fn rules_of(&self, mut change: &[u8]) -> u8 {
         if change.try_get_u64_le().is_ok_and(|version| version >= NEW_POLICIES) { 2 } else { 1 }
@@ -128,38 +97,20 @@ impl Host for SimHost {
         if change.len() == 8 { Ok(()) } else { Err("the change has another length".to_owned()) }
     }
 
-    fn snapshot_metadata(&self, header: SnapshotHeader) -> (SnapshotMetadata, Vec<u8>) {
-        let (sessions_opened, sessions) = self.sessions.lock().unwrap().saved();
-        let header = SnapshotHeader { policy: self.policy_version(), sessions_opened, ..header };
-        let opaque = self.policy_version().to_le_bytes().to_vec();
-        let (limits, reservations) = (limits::names(), self.reservations().saved());
-        (SnapshotMetadata { header, limits, sessions, reservations, cluster: Vec::new() }, opaque)
+    fn save_records(&self) -> SavedRecords {
+        let policy = self.policy_version();
+        SavedRecords { policy, limits: limits::names(), bytes: policy.to_le_bytes().to_vec() }
     }
 
-    fn check_snapshot(&self, opaque: Bytes) -> Result<(), String> {
-        self.check_change(&opaque)
+    fn check_records(&self, bytes: Bytes) -> Result<(), String> {
+        self.check_change(&bytes)
     }
 
-    fn restore(&self, restored: SnapshotContents) -> Result<(), String> {
-        let SnapshotContents { table, sessions: (opened, saved), reservations, mut opaque, .. } =
-            restored;
-        self.reservations().restore(reservations);
-        *self.table.lock().unwrap() = Arc::new(table);
-        let mut sessions = Sessions::new(&Seed::new(limits::SEED));
-        sessions.restore(opened, saved);
-        *self.sessions.lock().unwrap() = sessions;
-        let policy = Bytes::try_get_u64_le(&mut opaque).map_err(|error| error.to_string())?;
+    fn restore_records(&self, mut bytes: Bytes, _: Now) -> Result<(), String> {
+        let policy = Bytes::try_get_u64_le(&mut bytes).map_err(|error| error.to_string())?;
         self.policy.store(policy, Ordering::Relaxed);
         self.oracle.lock().unwrap().restored(self.node);
         Ok(())
-    }
-
-    fn replace_table(&self, table: Table, _: Now) {
-        *self.table.lock().unwrap() = Arc::new(table);
-    }
-
-    fn empty_table(&self) -> Table {
-        empty_table()
     }
 
     fn audit(&self) -> Option<&dyn Audit> {
@@ -168,6 +119,15 @@ impl Host for SimHost {
 }
 
 impl Audit for SimHost {
+    fn reached(&self, now: Now) {
+        // There is no hash while a snapshot is written.
+        let table = self.state.hash(now).unwrap_or_default();
+        let state =
+            State { table, sessions: self.hash_of_sessions(), policy: self.policy_version() };
+        *self.last.lock().unwrap() = Some(state);
+        self.oracle.lock().unwrap().followed(self.node, now, state);
+    }
+
     fn performed(&self, id: &ProposalId, _: &Group, performed: &AppliedGroup) {
         let mut oracle = self.oracle.lock().unwrap();
         let held = oracle.performed_once.performed(self.node, id, performed.index);

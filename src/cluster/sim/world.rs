@@ -490,7 +490,7 @@ impl World {
         }
         for node in &self.nodes {
             let Some(up) = &node.up else { continue };
-            let (table, now) = (up.host.table(), up.running.proposals.applied().now);
+            let (table, now) = (up.host.state().table(), up.running.proposals.applied().now);
             let used = |limit: Limit| {
                 let mut readings = Vec::new();
                 let charges = [limit.charge(0)];
@@ -513,7 +513,7 @@ impl World {
         self.nodes
             .iter()
             .flat_map(|node| &node.up)
-            .any(|up| up.host.reservations().counts().open > 0)
+            .any(|up| up.host.state().reservations().counts().open > 0)
     }
 
     fn applied(&self) -> Vec<u64> {

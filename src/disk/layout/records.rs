@@ -163,7 +163,7 @@ impl ByteReader<'_> {
         Counter { key, kind: Kind::Concurrent, limit, detail: u16::MAX.into(), state }
     }
 
-    pub(super) fn limit(&mut self) -> Option<LimitName> {
+    pub(in crate::disk) fn limit(&mut self) -> Option<LimitName> {
         if self.0.len() < LIMIT_HEAD_BYTES {
             return None;
         }

@@ -8,16 +8,14 @@ use std::borrow::Cow;
 
 use crate::disk::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
 use crate::engine::kinds::{Ring, SUB_WINDOWS};
-use crate::engine::reservation::Reservation;
 use crate::engine::session::{GivenPermit, RequestId, SavedSession};
-use crate::engine::store::{Store, StoreEntry};
 use crate::engine::table::Counter;
 use crate::engine::time::Nanos;
 
 use super::format_2::{short_record_bytes, widen};
 use super::{
-    Damage, END_BYTES, HEADER_BYTES, LimitName, SECTION_HEADER_BYTES, SESSION_BYTES,
-    SESSION_PERMIT_BYTES, SectionKind, SnapshotHeader, Totals, WINDOW_BYTES,
+    Damage, END_BYTES, HEADER_BYTES, SECTION_HEADER_BYTES, SESSION_BYTES, SESSION_PERMIT_BYTES,
+    SectionKind, SnapshotHeader, Totals, WINDOW_BYTES,
 };
 
 const SECTION_MAGIC: [u8; 4] = *b"SECT";
@@ -270,57 +268,16 @@ impl Section {
         bytes: &[u8],
         mut each: impl FnMut(&Counter<'_>) -> Result<(), &'static str>,
     ) -> Result<(), Damage> {
-        let payload = &bytes[self.payload.clone()];
-        let mut reader = ByteReader(payload);
         let mut ring = Ring { sub_ns: 0, newest: 0, counts: [0; SUB_WINDOWS], total: 0 };
-        for _ in 0..self.records {
-            let offset = payload.len() - reader.0.len();
-            let counter = match self.kind {
+        self.for_each_record(bytes, |reader| {
+            each(&match self.kind {
                 SectionKind::Narrow => reader.narrow(),
                 SectionKind::Cells => reader.cell(),
                 SectionKind::Shares => Ok(reader.share()),
                 SectionKind::Rings => reader.ring(&mut ring),
                 _ => Err("the section holds no counters"),
-            };
-            counter
-                .and_then(|counter| each(&counter))
-                .map_err(|what| self.damage(offset, what.to_owned()))?;
-        }
-        self.expect_end(payload, &reader)
-    }
-
-    /// Loads a section with keys of Redis clients.
-    pub(in crate::disk) fn load_stored(
-        &self,
-        bytes: &[u8],
-        store: &mut Store,
-    ) -> Result<(), Damage> {
-        let payload = &bytes[self.payload.clone()];
-        let mut reader = ByteReader(payload);
-        for _ in 0..self.records {
-            let offset = payload.len() - reader.0.len();
-            let damage = || self.damage(offset, "the key is malformed".to_owned());
-            store.load(StoreEntry::decode(&mut reader.0).ok_or_else(damage)?);
-        }
-        self.expect_end(payload, &reader)
-    }
-
-    /// The names in a section of limits.
-    ///
-    /// # Errors
-    /// The first damage.
-    pub fn limits(&self, bytes: &[u8]) -> Result<Vec<LimitName>, Damage> {
-        let payload = &bytes[self.payload.clone()];
-        let mut reader = ByteReader(payload);
-        let mut limits = Vec::new();
-        for _ in 0..self.records {
-            let offset = payload.len() - reader.0.len();
-            let limit = reader.limit();
-            let damage = || self.damage(offset, "the names of a limit are malformed".to_owned());
-            limits.push(limit.ok_or_else(damage)?);
-        }
-        self.expect_end(payload, &reader)?;
-        Ok(limits)
+            }?)
+        })
     }
 
     /// The lengths in a section of windows.
@@ -343,29 +300,18 @@ impl Section {
         records.map(|record| ByteReader(record).session_permit()).collect()
     }
 
-    /// Calls `each` with every reservation of the section. `each` returns whether it has room for
-    /// the reservation.
-    pub(in crate::disk) fn for_each_reservation(
+    /// Lets `read` take one record after the other, and checks that nothing follows the last one.
+    pub(in crate::disk) fn for_each_record(
         &self,
         bytes: &[u8],
-        mut each: impl FnMut(Reservation) -> bool,
+        mut read: impl FnMut(&mut ByteReader<'_>) -> Result<(), &'static str>,
     ) -> Result<(), Damage> {
         let payload = &bytes[self.payload.clone()];
         let mut reader = ByteReader(payload);
         for _ in 0..self.records {
             let offset = payload.len() - reader.0.len();
-            let read = Reservation::read(&mut || (reader.0.len() >= 8).then(|| reader.u64()));
-            if !read.is_some_and(&mut each) {
-                return Err(
-                    self.damage(offset, "a reservation is malformed, or one too many".to_owned())
-                );
-            }
+            read(&mut reader).map_err(|what| self.damage(offset, what.to_owned()))?;
         }
-        self.expect_end(payload, &reader)
-    }
-
-    /// Checks that nothing follows after the last record.
-    fn expect_end(&self, payload: &[u8], reader: &ByteReader<'_>) -> Result<(), Damage> {
         if reader.0.is_empty() {
             return Ok(());
         }

@@ -26,8 +26,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::charge::{Charge, ChargeOn, LimitId};
+use super::command::{Outcome, allowed_before};
 use super::decision::{Decision, Reading, Refusal, Verdict};
-use super::group::{Outcome, allowed_before};
 use super::key::{Key, KeySpace, Seed};
 use super::permit::PermitId;
 use super::quota::{UNITS_MAX, WINDOW_MIN};

@@ -10,10 +10,11 @@ use proptest::test_runner::{Config, TestCaseResult, TestRunner};
 
 use crate::engine::charge::Amend;
 use crate::engine::dose::dose;
-use crate::engine::group::{Command, Group, Outcomes};
+use crate::engine::group::{Command, Details, Group, Operands, Outcomes};
 use crate::engine::kinds::{Boundaries, Period};
 use crate::engine::quota::{Align, Quota};
-use crate::engine::table::{SweepCursor, Table};
+use crate::engine::state::{Capture, Contents, State};
+use crate::engine::table::SweepCursor;
 use crate::engine::time::{SECOND, UtcTime};
 
 use super::*;
@@ -61,9 +62,7 @@ fn promise(quota: Quota, from: u64, to: u64) -> Option<u64> {
 
 /// A limit under test, and a level beside it that counts everything three times.
 struct Node {
-    table: Table,
-    sessions: Sessions,
-    reservations: Reservations,
+    state: State,
     session: u64,
     charges: [Charge; 2],
     unsettled: Unsettled,
@@ -74,10 +73,11 @@ impl Node {
     fn new(quota: Quota, unsettled: Unsettled) -> Self {
         let charge = |key, quota| Charge::new(Key::from_words([key; 2]), quota, 0, LimitId(1));
         let charges = [charge(1 << 60, quota), charge(1 << 62, Quota::level(1 << 40).unwrap())];
-        let (table, mut sessions) = (Table::new(100, &SEED), Sessions::new(&SEED));
-        let (session, reservations) =
-            (sessions.open(0, Timestamp::default()), Reservations::new(&SEED));
-        Self { table, sessions, reservations, session, charges, unsettled, second: 0 }
+        let (state, open) =
+            (State::new(100, &SEED), (Command::Open { owner: 0 }, Operands::default()));
+        let opened = state.apply_at(open, Now::default(), &mut Details::default());
+        let Outcome::Opened(session) = opened else { panic!("{opened:?}") };
+        Self { state, session, charges, unsettled, second: 0 }
     }
 
     fn now(&self) -> Now {
@@ -87,7 +87,7 @@ impl Node {
 
     fn wait(&mut self, seconds: u64) {
         self.second += seconds;
-        self.reservations.expire(&self.table.pin(), &mut Stamp::at(self.now()));
+        self.state.expire(&mut Stamp::at(self.now()));
     }
 
     fn perform(&mut self, command: Command, charges: &[Charge], step: Option<Step>) -> Outcomes {
@@ -95,8 +95,7 @@ impl Node {
         group.charges.extend(charges);
         group.steps.extend(step);
         let (now, mut outcomes) = (self.now(), Outcomes::default());
-        let state = (&mut self.sessions, &mut self.reservations);
-        group.perform(&self.table.pin(), state, now, |_| None, Some(&mut outcomes), &mut vec![]);
+        self.state.apply_group(&group, now, |_| None, Some(&mut outcomes), &mut Details::default());
         outcomes
     }
 
@@ -135,17 +134,29 @@ impl Node {
 
     fn reading(&self, limit: usize) -> Reading {
         let mut readings = Vec::new();
-        self.table.pin().peek(&self.charges, &mut Stamp::at(self.now()), &mut readings).unwrap();
+        self.state
+            .table()
+            .pin()
+            .peek(&self.charges, &mut Stamp::at(self.now()), &mut readings)
+            .unwrap();
         readings[limit]
     }
 
     fn sweep_and_restart(&mut self) {
-        self.table.sweep(&mut SweepCursor::default(), self.now(), 1000);
+        self.state.table().sweep(&mut SweepCursor::default(), self.now(), 1000);
         let mut words = Vec::<u64>::new();
-        self.reservations.saved().iter().for_each(|it| it.write(&mut |more| words.extend(more)));
+        self.state
+            .reservations()
+            .saved()
+            .iter()
+            .for_each(|it| it.write(&mut |more| words.extend(more)));
         let mut words = words.into_iter();
         let read = core::iter::from_fn(|| Reservation::read(&mut || words.next()).map(Arc::new));
-        self.reservations.restore(read.collect());
+        let (Capture { counters, mut saved }, ()) = self.state.capture(|| ()).unwrap();
+        drop(counters);
+        saved.reservations = read.collect();
+        let table = self.state.table_for_clock(self.now(), self.now().utc).unwrap();
+        self.state.restore(Contents { table, saved });
     }
 }
 
@@ -333,9 +344,9 @@ fn units_are_conserved((quota, unsettled, events): History) -> TestCaseResult {
         let owed = |call: &Call| 3 * call.owes;
         prop_assert_eq!(node.reading(1).fill.used(), Some(model.calls.iter().map(owed).sum()));
         let open: u64 = model.calls.iter().filter(|call| call.is_open()).map(owed).sum();
-        prop_assert_eq!(node.reservations.reserved(node.charges[1].key), open);
+        prop_assert_eq!(node.state.reservations().reserved(node.charges[1].key), open);
     }
-    let Reservations { all, by_time, by_counter, counts, .. } = node.reservations;
+    let Reservations { all, by_time, by_counter, counts, .. } = &*node.state.reservations();
     prop_assert_eq!(all.len() + by_time.len() + by_counter.len() + counts.records, 0);
     Ok(())
 }
@@ -345,7 +356,8 @@ fn sweeps_and_restarts_change_nothing((quota, unsettled, events): History) -> Te
     for event in events {
         both.iter_mut().try_for_each(|(node, model)| model.play(node, event))?;
         both[1].0.sweep_and_restart();
-        let state = |node: &Node| (node.reading(0), node.reading(1), node.reservations.hash());
+        let state =
+            |node: &Node| (node.reading(0), node.reading(1), node.state.reservations().hash());
         prop_assert_eq!(state(&both[0].0), state(&both[1].0));
     }
     Ok(())

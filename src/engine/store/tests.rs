@@ -4,8 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use crate::engine::table::Table;
-use crate::engine::time::{Nanos, UtcTime};
+use crate::engine::time::Nanos;
 
 use super::*;
 
@@ -124,14 +123,4 @@ fn a_full_store_still_denies_a_moving_window() {
     assert_ne!(allowed, denied);
     let full = Err(StoreError::Full { bytes_max: 1 });
     assert_eq!([hit(2, 700, 1), hit(3, 700, 1), hit(2, 1200, 1)], [denied, full, allowed]);
-}
-
-#[test]
-fn the_hash_of_a_table_and_a_new_wall_time_cover_the_store() {
-    let table = Table::new(9, &SEED);
-    let empty = table.hash(at(0));
-    table.store().perform(&call(Program::Set, b"k", [7, 1000, 0]), at(0), u64::MAX);
-    assert_ne!(table.hash(at(0)), empty);
-    let copy = table.with_clock_set(at(9), UtcTime::default(), Table::new(9, &SEED)).unwrap();
-    assert_eq!([copy.hash(at(1000)), copy.hash(at(1001))], [table.hash(at(0)), empty]);
 }

@@ -79,6 +79,18 @@ impl KeyCounts {
         self.is_enforced_elsewhere.store(true, Ordering::Relaxed);
     }
 
+    pub(super) fn copy_caps(&self, other: &Self) {
+        let copy = |to: &AtomicU64, from: &AtomicU64| {
+            to.store(from.load(Ordering::Relaxed), Ordering::Relaxed);
+        };
+        (0..).zip(&other.limits).for_each(|(limit, of)| self.cap(LimitId(limit), of.keys_max()));
+        self.reserves.iter().zip(&other.reserves).for_each(|(to, from)| copy(to, from));
+        copy(&self.reserves_end, &other.reserves_end);
+        if other.is_enforced_elsewhere.load(Ordering::Relaxed) {
+            self.leave_caps_to_caller();
+        }
+    }
+
     /// Refuses `more` new counters of a limit if they exceed a cap.
     pub(super) fn room_for(&self, limit: LimitId, more: u64) -> Result<(), Refusal> {
         let full = |count: &Count| count.keys().saturating_add(more) > count.keys_max();

@@ -84,9 +84,8 @@ use super::charge::{Charge, LimitId};
 use super::decision::Refusal;
 use super::key::{Key, Seed};
 use super::permit::PermitSpaces;
-use super::store::Store;
 use super::sync::epoch::{self, Guard};
-use super::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
+use super::sync::{AtomicU64, Ordering};
 use super::time::Now;
 
 use before_images::SnapshotState;
@@ -130,8 +129,6 @@ pub struct Table {
     snapshots: SnapshotState,
     /// The number of the next permit.
     next_permit: AtomicU64,
-    /// Boxed, so that its lock shares no cache line with what checks read.
-    store: Box<Mutex<Store>>,
 }
 
 /// How keys are spread over shards.
@@ -221,7 +218,6 @@ impl Table {
             permits: PermitSpaces::derive(seed),
             snapshots: SnapshotState::new(),
             next_permit: AtomicU64::new(1),
-            store: Box::new(Mutex::new(Store::new(seed))),
         }
     }
 
@@ -248,6 +244,11 @@ impl Table {
         self.counts.leave_caps_to_caller();
     }
 
+    /// Takes the caps and reserves of the limits from another table, and who respects them.
+    pub(super) fn copy_caps(&self, other: &Self) {
+        self.counts.copy_caps(&other.counts);
+    }
+
     /// Whether `more` new counters of `limit` fit.
     ///
     /// # Errors
@@ -260,11 +261,6 @@ impl Table {
     /// it says `false`, ask [`Table::room_for`].
     pub fn surely_has_room(&self, more: u64) -> bool {
         self.counts.surely_has_room(more)
-    }
-
-    /// Locks the counters of Redis clients. They are saved, hashed and replaced with the table.
-    pub fn store(&self) -> MutexGuard<'_, Store> {
-        self.store.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Enters the table for a batch of checks.
@@ -295,11 +291,6 @@ impl Table {
 }
 
 impl Pinned<'_> {
-    /// See [`Table::store`].
-    pub fn store(&self) -> MutexGuard<'_, Store> {
-        self.table.store()
-    }
-
     /// Whether the table counts a counter for this charge. It may be fresh, and not swept yet.
     pub fn has_counter(&self, charge: &Charge) -> bool {
         let shard = self.table.shard(charge.key);

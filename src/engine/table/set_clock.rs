@@ -44,8 +44,6 @@ impl Table {
             }
         })?;
         drop(loader);
-        // The store's keys expire by cluster time, which does not change.
-        *empty.store() = self.store().clone();
         Some(empty)
     }
 }

@@ -75,14 +75,15 @@ pub(crate) struct PermitShare {
 impl Table {
     /// A hash of all counters that are not fresh at `now`. Equal counters give equal hashes,
     /// wherever they are in the table, so replicas can compare what they have. The caller must not
-    /// have entered the table, and no other thread may change it meanwhile.
-    pub fn hash(&self, now: Now) -> u64 {
-        let mut sum = self.store().hash(now.time);
+    /// have entered the table, and no other thread may change it meanwhile. Returns `None` if a
+    /// snapshot is in progress.
+    pub fn hash(&self, now: Now) -> Option<u64> {
+        let mut sum = 0_u64;
         // A sum, since counters come in no fixed order.
         let walked = self.for_each_in_use(now, &mut |counter, _| {
             sum = sum.wrapping_add(counter.hash(now));
         });
-        walked.map_or(0, |()| sum)
+        walked.map(|()| sum)
     }
 
     /// Calls `visit` with each counter that is not fresh at `now`, and the length of its window.

@@ -30,7 +30,7 @@ use tollkeeper_protocol::response::{ErrorAnswer, LimitNumbers};
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::{Envelope, next_frame};
 
-use crate::engine::group::{COMMANDS_MAX, Command, Group};
+use crate::engine::group::{COMMANDS_MAX, Command, Details, Group, Operands};
 use crate::engine::permit::PermitId;
 use crate::engine::session::RequestId;
 use crate::engine::table::{Pinned, Stamp};
@@ -190,7 +190,7 @@ impl Session {
         out: &mut Vec<u8>,
     ) -> Progress {
         let service = Arc::clone(&workspace.decider.service);
-        let (loaded, table) = (service.policy.load(), service.table.load());
+        let (loaded, table) = (service.policy.load(), service.state.table());
         let pinned = table.pin();
         let (queue, mut context) = workspace.split(&loaded, &pinned, stamp, false);
         let mut progress = Progress::default();
@@ -222,7 +222,7 @@ impl Session {
         input: &[u8],
     ) -> (Round, Progress) {
         let round = Round::new(&workspace.decider.service, stamp.now().time);
-        let table = workspace.decider.service.table.load_full();
+        let table = workspace.decider.service.state.table();
         let pinned = table.pin();
         let (queue, mut context) = workspace.split(&round.loaded, &pinned, stamp, true);
         queue.clear();
@@ -322,10 +322,14 @@ impl Session {
             let group = Group { commands: commands.collect(), ..Group::default() };
             return consensus.perform_without_reply(&group, service.policy.load().policy.version());
         }
-        let table = service.table.load();
-        let (pinned, mut sessions) = (table.pin(), service.lock_sessions());
         for command in commands {
-            command.perform(&[], &pinned, Some(&mut *sessions), stamp, &mut Vec::new());
+            let command = (command, Operands::default());
+            service.state.apply(
+                command,
+                &service.state.table().pin(),
+                stamp,
+                &mut Details::default(),
+            );
         }
     }
 

@@ -373,8 +373,8 @@ pub(super) fn unknown_command(arguments: Arguments<'_>) -> String {
 /// The reply to `INFO`. It is the same for every section.
 fn info(service: &Service) -> String {
     let uptime = service.uptime().get() / SECOND;
-    let (connections, usage) = (service.connections(Protocol::Resp), service.table.load().usage());
-    let keys = usage.keys + service.table.load().store().size().keys.iter().sum::<u64>();
+    let (connections, usage) = (service.connections(Protocol::Resp), service.state.table().usage());
+    let keys = usage.keys + service.state.store().size().keys.iter().sum::<u64>();
     let (replicas, is_cluster) =
         (topology::replicas(service), u8::from(service.consensus.get().is_some()));
     format!(

@@ -6,23 +6,21 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf, BufMut, Bytes};
 
+use crate::clock::{self, Clock};
 use crate::cluster::entry::CHANGE_BYTES_MAX;
-use crate::cluster::{Audit, Host, SnapshotContents, wire};
-use crate::disk::{
-    InstanceIdentity, SnapshotHeader, SnapshotMetadata, decode_change, encode_change,
-};
+use crate::cluster::{Audit, Host, SavedRecords, wire};
+use crate::disk::{InstanceIdentity, LimitName, decode_change, encode_change};
+use crate::engine::charge::LimitId;
 use crate::engine::key::Seed;
 use crate::engine::quota::Kind;
-use crate::engine::reservation::Reservations;
-use crate::engine::session::Sessions;
-use crate::engine::table::Table;
-use crate::engine::time::Now;
-use crate::node::snapshotter::limit_names;
+use crate::engine::state::State;
+use crate::engine::time::{Now, Timestamp};
+use crate::node::{StartError, load_policy};
 use crate::policy::maxima::{HANDLE_NUMBERS_MAX, LIMITS_MAX};
 use crate::policy::{
     ChangeResult, NumberedName, Numbers, OperatorChange, OperatorRecords, Policy, Source,
 };
-use crate::service::{ChangeError, Service};
+use crate::service::{ChangeError, LoadedPolicy, Service};
 
 /// First byte of a change that replaces the policy. The files follow, see [`PolicySources`].
 pub(super) const POLICY_CHANGE: u8 = 1;
@@ -42,13 +40,9 @@ const LANGUAGE_3: u8 = 0x40;
 const LANGUAGE_4: u8 = 0x20;
 
 /// Lets the cluster's log change the service.
-pub(super) struct ServiceHost {
-    service: Arc<Service>,
+pub(in crate::node) struct ServiceHost {
+    pub(super) service: Arc<Service>,
     identity: InstanceIdentity,
-    seed: Seed,
-    keys_max: u64,
-    /// The files of the policy in force, once the log has brought one.
-    sources: Arc<Mutex<Option<PolicySources>>>,
     /// A policy that was compiled before the change that puts it in force. Locked while compiling.
     compiled: Arc<Mutex<Option<Compiled>>>,
     has_policy: AtomicBool,
@@ -83,15 +77,25 @@ struct SavedPolicy {
 }
 
 impl ServiceHost {
-    pub(super) fn new(
-        service: Arc<Service>,
+    /// The host of a node that runs alone, for its snapshots.
+    pub(in crate::node) fn alone(service: Arc<Service>, identity: InstanceIdentity) -> Self {
+        Self { service, identity, compiled: Arc::default(), has_policy: true.into(), audit: None }
+    }
+
+    /// A host with a new service, whose state and policy are to come from a log or a snapshot.
+    pub(super) fn empty(
         identity: InstanceIdentity,
-        seed: Seed,
         keys_max: u64,
-    ) -> Self {
-        let (sources, compiled) = (Arc::default(), Arc::default());
-        let has_policy = AtomicBool::new(false);
-        Self { service, identity, seed, keys_max, sources, compiled, has_policy, audit: None }
+        connections_max: u64,
+    ) -> Result<Self, StartError> {
+        let seed = Seed::new(identity.seed);
+        let (policy, origin) = load_policy(None, &seed)?;
+        let loaded = LoadedPolicy::new(policy, origin, clock::wall_now());
+        let clock = Clock::start_at(Timestamp::from_nanos(1));
+        let service = Service::new(keys_max, connections_max, identity.id, &seed, clock, loaded)
+            .map_err(|error| StartError::Policy(error.to_string()))?;
+        service.state.table().leave_caps_to_caller();
+        Ok(Self { has_policy: false.into(), ..Self::alone(service, identity) })
     }
 
     /// Calls `audit` with the outcomes of each group.
@@ -109,14 +113,22 @@ impl ServiceHost {
         self.has_policy.load(Ordering::Acquire)
     }
 
+    /// The files of the policy in force, once the log has brought one.
+    fn sources(&self) -> Option<PolicySources> {
+        let loaded = self.has_policy().then(|| self.service.policy.load())?;
+        Some(PolicySources {
+            origin: loaded.origin.clone(),
+            texts: loaded.policy.sources().to_vec(),
+        })
+    }
+
     /// The work of compiling a policy ahead of its change.
     fn compile_ahead(&self, sources: PolicySources) -> impl FnOnce() + Send + use<> {
-        let (compiled, in_force) = (Arc::clone(&self.compiled), Arc::clone(&self.sources));
-        let seed = self.seed;
+        let (compiled, seed) = (Arc::clone(&self.compiled), *self.state().seed());
+        let is_in_force = self.sources().as_ref() == Some(&sources);
         move || {
             let mut compiled = lock(&compiled);
-            let is_known = compiled.as_ref().is_some_and(|(known, _)| *known == sources);
-            if !is_known && lock(&in_force).as_ref() != Some(&sources) {
+            if !is_in_force && compiled.as_ref().is_none_or(|(known, _)| *known != sources) {
                 let policy = sources.compile(&seed);
                 *compiled = Some((sources, policy));
             }
@@ -137,7 +149,7 @@ impl ServiceHost {
     /// The policy, if it was compiled ahead. Otherwise compiles it now.
     fn compiled(&self, sources: &PolicySources) -> Result<Policy, String> {
         let ahead = lock(&self.compiled).take_if(|(known, _)| known == sources);
-        ahead.map_or_else(|| sources.compile(&self.seed), |(_, policy)| policy)
+        ahead.map_or_else(|| sources.compile(self.state().seed()), |(_, policy)| policy)
     }
 
     fn take_policy(
@@ -148,20 +160,18 @@ impl ServiceHost {
         numbers: Numbers,
     ) -> Result<ChangeResult, String> {
         let version = policy.version();
-        let origin = sources.origin.clone();
-        let replaced = self.service.replace(policy, origin, now.utc, numbers);
+        let replaced = self.service.replace(policy, sources.origin, now.utc, numbers);
         replaced.map_err(|error| error.to_string())?;
-        *lock(&self.sources) = Some(sources);
         self.has_policy.store(true, Ordering::Release);
         Ok(ChangeResult::Policy(version))
     }
 
-    /// Decodes the bytes of [`Host::snapshot_metadata`]. `None`: the log had brought no policy yet.
+    /// Decodes the bytes of [`Host::save_records`]. `None`: the log had brought no policy yet.
     fn decode_saved(&self, bytes: Bytes) -> Result<Option<SavedPolicy>, String> {
         let Some(SavedState { sources, mut numbers, changes }) = SavedState::decode(bytes)? else {
             return Ok(None);
         };
-        let mut policy = sources.compile(&self.seed)?;
+        let mut policy = sources.compile(self.state().seed())?;
         numbers.assign(&mut policy).map_err(|error| error.to_string())?;
         let mut records = OperatorRecords::default();
         changes.into_iter().for_each(|change| records.replay(change));
@@ -169,7 +179,7 @@ impl ServiceHost {
     }
 }
 
-/// The bytes of [`Host::snapshot_metadata`] as values.
+/// The bytes of [`Host::save_records`] as values.
 pub(super) struct SavedState {
     pub(super) sources: PolicySources,
     pub(super) numbers: Numbers,
@@ -274,11 +284,6 @@ impl PolicySources {
         }
     }
 
-    /// Encodes this policy, which is in force, and what operators changed beside it.
-    pub(super) fn encode_with_state(&self, service: &Service) -> Vec<u8> {
-        self.encode_with(&service.numbers(), service.operator_records().changes())
-    }
-
     /// Encodes what [`SavedState::decode`] reads.
     pub(super) fn encode_with(
         &self,
@@ -377,17 +382,18 @@ fn numbers(bytes: &mut Bytes) -> Option<Numbers> {
     Some(Numbers::of(all))
 }
 
+/// The names of all limits that ever had a number, as snapshots store them.
+pub(super) fn limit_names(numbers: &Numbers) -> Vec<LimitName> {
+    let name_of = |(id, kind, names): (LimitId, Kind, &[Box<str>; 3])| {
+        let [api, name, window] = names.each_ref().map(ToString::to_string);
+        LimitName { id, kind, api, name, window }
+    };
+    numbers.limits().map(name_of).collect()
+}
+
 impl Host for ServiceHost {
-    fn table(&self) -> Arc<Table> {
-        self.service.table.load_full()
-    }
-
-    fn sessions(&self) -> &Mutex<Sessions> {
-        &self.service.sessions
-    }
-
-    fn reservations(&self) -> MutexGuard<'_, Reservations> {
-        self.service.lock_reservations()
+    fn state(&self) -> &State {
+        &self.service.state
     }
 
     fn policy_version(&self) -> u64 {
@@ -418,7 +424,7 @@ impl Host for ServiceHost {
     fn change(&self, change: &[u8], now: Now) -> Result<ChangeResult, String> {
         match decode_logged(change)? {
             LoggedChange::Announcement(sources) => Ok(self.announce(sources)),
-            LoggedChange::Policy(sources) if lock(&self.sources).as_ref() == Some(&sources) => {
+            LoggedChange::Policy(sources) if self.sources().as_ref() == Some(&sources) => {
                 Ok(ChangeResult::Policy(self.policy_version()))
             }
             LoggedChange::Policy(sources) => {
@@ -443,51 +449,23 @@ impl Host for ServiceHost {
         decode_logged(change).map(drop)
     }
 
-    fn snapshot_metadata(&self, header: SnapshotHeader) -> (SnapshotMetadata, Vec<u8>) {
-        let loaded = self.service.policy.load();
-        let (sessions_opened, sessions) =
-            self.service.sessions.lock().unwrap_or_else(PoisonError::into_inner).saved();
-        let header = SnapshotHeader { policy: loaded.policy.version(), sessions_opened, ..header };
-        let limits = limit_names(&self.service.numbers());
-        let sources = lock(&self.sources).clone();
-        let opaque = sources.map_or(vec![0], |sources| sources.encode_with_state(&self.service));
-        let reservations = self.reservations().saved();
-        (SnapshotMetadata { header, limits, sessions, reservations, cluster: Vec::new() }, opaque)
+    fn save_records(&self) -> SavedRecords {
+        let (policy, sources) = (self.service.policy.load().policy.version(), self.sources());
+        let (numbers, records) = (self.service.numbers(), self.service.operator_records());
+        let bytes = sources.map_or(vec![0], |it| it.encode_with(&numbers, records.changes()));
+        SavedRecords { policy, limits: limit_names(&numbers), bytes }
     }
 
-    fn check_snapshot(&self, opaque: Bytes) -> Result<(), String> {
-        self.decode_saved(opaque).map(drop)
+    fn check_records(&self, bytes: Bytes) -> Result<(), String> {
+        self.decode_saved(bytes).map(drop)
     }
 
-    fn restore(&self, restored: SnapshotContents) -> Result<(), String> {
-        let SnapshotContents { table, sessions: (opened, saved), reservations, opaque, now } =
-            restored;
-        let saved_policy = self.decode_saved(opaque)?;
-        self.replace_table(table, now);
-        self.reservations().restore(reservations);
-        let mut sessions = Sessions::new(&self.seed);
-        sessions.restore(opened, saved);
-        *self.service.sessions.lock().unwrap_or_else(PoisonError::into_inner) = sessions;
-        if let Some(SavedPolicy { policy, sources, numbers, records }) = saved_policy {
+    fn restore_records(&self, bytes: Bytes, now: Now) -> Result<(), String> {
+        if let Some(SavedPolicy { policy, sources, numbers, records }) = self.decode_saved(bytes)? {
             self.take_policy(policy, sources, now, numbers)?;
             self.service.restore_operator_state(records);
         }
         Ok(())
-    }
-
-    fn replace_table(&self, table: Table, now: Now) {
-        // The time first. The sweeper reads them in the other order, so it never judges the new table
-        // by the old time, which may be later.
-        self.service.clock.follow(now);
-        crate::service::cap_limits(&table, &self.service.policy.load().policy);
-        self.service.table.store(Arc::new(table));
-    }
-
-    fn empty_table(&self) -> Table {
-        let table = Table::new(self.keys_max, &self.seed);
-        table.leave_caps_to_caller();
-        crate::service::cap_inline(&table);
-        table
     }
 
     fn answer(&self, question: &[u8]) -> Option<Bytes> {

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::clock::Clock;
 use crate::cluster::{Audit, ProposalId, ReplayInput, ReplayReport, SharedHome, replay};
 use crate::config;
 use crate::disk::log::{Position, ReadOnlyLog, Tail, Vote};
@@ -16,15 +15,11 @@ use crate::disk::{
 };
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::decision::Verdict;
-use crate::engine::group::{AppliedGroup, Command, Group, Outcome};
-use crate::engine::key::Seed;
-use crate::engine::table::Table;
-use crate::engine::time::{Timestamp, UtcTime};
-use crate::node::snapshotter::limit_names;
-use crate::node::{StartError, load_policy};
-use crate::service::{LoadedPolicy, Service};
+use crate::engine::group::{AppliedGroup, Command, Group, Operands, Outcome};
+use crate::node::StartError;
+use crate::service::Service;
 
-use super::host::ServiceHost;
+use super::host::{ServiceHost, limit_names};
 use super::node_file::NodeFile;
 use super::upgrade::prepare_upgrade;
 use super::{LOG, system};
@@ -166,22 +161,10 @@ impl StoppedNode {
 }
 
 /// A host without state, for the log or a snapshot of an instance that is not running.
-pub(super) fn empty_host(
-    identity: InstanceIdentity,
-) -> Result<(Arc<Service>, ServiceHost), StartError> {
-    let seed = Seed::new(identity.seed);
-    let (policy, origin) = load_policy(None, &seed)?;
+pub(super) fn empty_host(identity: InstanceIdentity) -> Result<ServiceHost, StartError> {
     // The largest possible table, so that it never lacks room. If the cluster's table was full, the
     // leader refused the request, and the log records that.
-    let keys_max = config::KEYS_MAX_HIGHEST;
-    let table = Table::new(keys_max, &seed);
-    table.leave_caps_to_caller();
-    let loaded = LoadedPolicy::new(policy, origin, UtcTime::default());
-    let clock = Clock::start_at(Timestamp::from_nanos(1));
-    let service = Service::with_table(table, 1, identity.id, &seed, clock, loaded)
-        .map_err(|error| StartError::Policy(error.to_string()))?;
-    let host = ServiceHost::new(Arc::clone(&service), identity, seed, keys_max);
-    Ok((service, host))
+    ServiceHost::empty(identity, config::KEYS_MAX_HIGHEST, 1)
 }
 
 /// Reads a data directory and replays its log.
@@ -218,7 +201,8 @@ pub fn inspect(data: &Path, inspection: Inspection) -> Result<Inspected, StartEr
         policy: 0,
     };
 
-    let (service, host) = empty_host(identity)?;
+    let host = empty_host(identity)?;
+    let service = Arc::clone(&host.service);
     let auditor = Arc::new(Auditor {
         service: Arc::clone(&service),
         found: Mutex::new(Found { each, ..Found::default() }),
@@ -241,8 +225,8 @@ pub fn inspect(data: &Path, inspection: Inspection) -> Result<Inspected, StartEr
             LimitTotals { name, kind, asked, allowed, units }
         })
         .collect();
-    inspected.keys = service.table.load().usage().keys;
-    inspected.keys += service.table.load().store().live(inspected.replayed.now.time).count() as u64;
+    inspected.keys = service.state.table().usage().keys;
+    inspected.keys += service.state.store().live(inspected.replayed.now.time).count() as u64;
     inspected.policy = service.policy.load().policy.version();
     Ok(inspected)
 }
@@ -271,11 +255,8 @@ struct Auditor {
 impl Audit for Auditor {
     fn performed(&self, _: &ProposalId, group: &Group, performed: &AppliedGroup) {
         let mut found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut at = 0;
-        let outcomes = &performed.outcomes.list;
-        for (place, (command, outcome)) in group.commands.iter().zip(outcomes).enumerate() {
-            let charges = &group.charges[at..at + command.charges()];
-            at += command.charges();
+        let applied = group.iter().zip(&performed.outcomes.list).enumerate();
+        for (place, ((ref command, Operands { charges, .. }), outcome)) in applied {
             found.note(command, outcome, charges);
             if let Some(mut each) = found.each.take() {
                 let place = (performed.index, performed.position + place as u32);
@@ -295,12 +276,12 @@ impl Found {
             Outcome::Decided(_) if is_allowed => &mut commands.allowed,
             Outcome::Decided(_) => &mut commands.denied,
             Outcome::Repeated(_) => &mut commands.repeated,
-            Outcome::Amended(_) | Outcome::FollowedUp => &mut commands.amended,
             Outcome::Released(_) => &mut commands.released,
             Outcome::Renewed(_) => &mut commands.renewed,
             Outcome::Opened(_) => &mut commands.opened,
             Outcome::Called { .. } => &mut commands.called,
             Outcome::Refused(_) | Outcome::BadLease(_) | Outcome::BadId(_) => &mut commands.refused,
+            _ => &mut commands.amended,
         } += 1;
         if !matches!((command, outcome), (Command::Check { .. }, Outcome::Decided(_))) {
             return;
@@ -321,32 +302,18 @@ impl Found {
         outcome: &Outcome,
         charges: &[Charge],
     ) -> Line {
-        let command = match command {
-            Command::Check { .. } => "check",
-            Command::Amend { .. } => "amend",
-            Command::Release(_) | Command::Untie { .. } => "release",
-            Command::Reservation { .. } => "reservation",
-            Command::Renew(..) => "renew",
-            Command::Open { .. } => "session",
-            Command::Call { .. } => "redis",
-        };
         let outcome = match outcome {
             Outcome::Decided(decision) => match decision.verdict {
                 Verdict::Allow => "allow",
                 Verdict::Deny => "deny",
             },
             Outcome::Repeated(_) => "repeated",
-            Outcome::Amended(_)
-            | Outcome::FollowedUp
-            | Outcome::Released(_)
-            | Outcome::Renewed(_)
-            | Outcome::Called { .. }
-            | Outcome::Opened(_) => "done",
             Outcome::Refused(_) | Outcome::BadLease(_) | Outcome::BadId(_) => "refused",
+            _ => "done",
         };
         let charges =
             charges.iter().map(|charge| (self.name(service, charge.limit), charge.cost)).collect();
-        Line { index, position, command, outcome, charges }
+        Line { index, position, command: command.name(), outcome, charges }
     }
 
     fn name(&mut self, service: &Service, limit: LimitId) -> String {

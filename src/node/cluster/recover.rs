@@ -11,16 +11,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::clock;
-use crate::cluster::{Host, ReplayInput, first_section, replay, restore_host, standalone_section};
+use crate::cluster::{Host, LoadedSnapshot, ReplayInput, SnapshotPoint, capture, replay};
 use crate::disk::{
-    ChangeRecord, ChangeStamp, DataDirectory, InstanceIdentity, MappedFile, PendingSnapshot,
-    SnapshotHeader, UNFINISHED_FOLDER, VerifiedSnapshot, format_id, lock_empty, move_in, move_out,
+    ChangeRecord, ChangeStamp, DataDirectory, InstanceIdentity, MappedFile, SnapshotHeader,
+    UNFINISHED_FOLDER, VerifiedSnapshot, format_id, lock_empty, move_in, move_out,
 };
 use crate::engine::time::{Lead, Now, UtcTime};
 use crate::node::restore::unused_number;
 use crate::node::{StartError, random_bytes};
 use crate::policy::format_time;
-use crate::service::Service;
 
 use super::host::ServiceHost;
 use super::inspect::{StoppedNode, empty_host};
@@ -65,7 +64,6 @@ pub struct NewInstance {
 
 /// The state of an instance that does not run.
 struct LoadedState {
-    service: Arc<Service>,
     host: Arc<ServiceHost>,
     now: Now,
     /// The system's wall clock at that time.
@@ -94,18 +92,20 @@ pub fn restore_backup(
     let _lock = lock_empty(data)?;
     let new = if has_policy {
         let header @ SnapshotHeader { instance: id, seed, wall, .. } = verified.outline().header;
-        let (service, host) = empty_host(InstanceIdentity { id, seed, made_at: wall })?;
-        let restore = || {
+        let host = empty_host(InstanceIdentity { id, seed, made_at: wall })?;
+        let load = || {
             if !verified.outline().is_format_2 {
-                return restore_host(&verified, &host);
+                return LoadedSnapshot::load(&verified, &host);
             }
             let (section, mut bytes) = (upgrade_section(verified.cluster(), seed)?, Vec::new());
             verified.write_upgraded(&header, &section, &mut bytes)?;
             let upgraded = VerifiedSnapshot::verify(bytes);
-            restore_host(&upgraded.map_err(|damage| io::Error::other(damage.to_string()))?, &host)
+            let upgraded = upgraded.map_err(|damage| io::Error::other(damage.to_string()))?;
+            LoadedSnapshot::load(&upgraded, &host)
         };
-        let now = restore().map_err(|error| refused(error.to_string()))?;
-        prepare(data, successor, &LoadedState { service, host: Arc::new(host), now, wall })?
+        let now = load().and_then(|loaded| loaded.restore(&host));
+        let now = now.map_err(|error| refused(error.to_string()))?;
+        prepare(data, successor, &LoadedState { host: Arc::new(host), now, wall })?
     } else {
         prepare_without_policy(data, &verified)?
     };
@@ -151,8 +151,7 @@ pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInst
     upgrade(data, None)?;
     let StoppedNode { joined, home, log, lock: _lock } = StoppedNode::open(data)?;
     let NodeFile { identity, node, name, .. } = joined;
-    let (service, host) = empty_host(identity)?;
-    let host = Arc::new(host);
+    let host = Arc::new(empty_host(identity)?);
     // The node does not know whether the last entries were committed. It replays them too, because
     // clients may have got answers for them.
     let to = log.last().map(|last| last.index.min(before.unwrap_or(u64::MAX).saturating_sub(1)));
@@ -193,7 +192,7 @@ pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInst
     }
     let successor = Successor::Cluster { name, node, peer };
     let (now, wall) = (replayed.now, replayed.now.utc);
-    let new = prepare(data, &successor, &LoadedState { service, host, now, wall })?;
+    let new = prepare(data, &successor, &LoadedState { host, now, wall })?;
     move_out(data, &old).and_then(|()| move_in(data)).map_err(system("data directory"))?;
     Ok(new)
 }
@@ -204,7 +203,7 @@ fn prepare(
     successor: &Successor,
     state: &LoadedState,
 ) -> Result<NewInstance, StartError> {
-    let LoadedState { service, host, now, wall } = state;
+    let LoadedState { host, now, wall } = state;
     let folder = data.join(UNFINISHED_FOLDER);
     if folder.exists() {
         // An earlier attempt was interrupted.
@@ -218,38 +217,22 @@ fn prepare(
     // this machine's clock.
     let (old, now) = (*now, Now::new(now.time, today.clamp(now.utc, now.aligned())));
     if old.lead != Lead::NONE
-        && let Some(table) = host.table().with_clock_set(old, now.utc, host.empty_table())
+        && let Some(table) = host.state().table_for_clock(old, now.utc)
     {
-        host.replace_table(table, now);
-        host.reservations().note_clock_set();
+        host.state().set_clock(table);
     }
-    let snapshot = PendingSnapshot::mark(service.table.load_full(), 0);
-    let snapshot = snapshot.ok_or_else(|| io::Error::other("the table is in use"));
-    let snapshot = snapshot.map_err(system("snapshot"))?;
-    let header = SnapshotHeader {
-        instance: identity.id,
-        seed,
-        number: home.next_number(),
-        time: now.time,
-        utc: now.utc,
-        wall: *wall,
-        policy: 0,
-        next_permit: unused_number(snapshot.next_permit(), today),
-        applied: (0, 0),
-        sessions_opened: 0,
-    };
-    let (mut metadata, saved) = host.snapshot_metadata(header);
-    metadata.header.sessions_opened = unused_number(metadata.header.sessions_opened, today);
-    metadata.cluster = match successor {
-        Successor::Alone => standalone_section(&saved),
-        Successor::Cluster { node, peer, .. } => {
-            first_section(*node, peer.clone(), &saved).map_err(system("members"))?
-        }
-    };
-    let written = home.write(&metadata, snapshot, &mut || {});
+    let mut point = SnapshotPoint::alone(now, *wall, 0);
+    if let Successor::Cluster { node, peer, .. } = successor {
+        point = point.beginning_cluster(*node, peer.clone()).map_err(system("members"))?;
+    }
+    let mut snapshot = capture(&**host, || (point, ())).map_err(system("snapshot"))?;
+    let saved = &mut snapshot.state.saved;
+    saved.next_permit = unused_number(saved.next_permit, today);
+    saved.sessions_opened = unused_number(saved.sessions_opened, today);
+    let written = home.write(snapshot, &mut || {});
     let written = written.map_err(|error| io::Error::other(error.to_string()));
     let counters = written.map_err(system("snapshot"))?.totals.counters();
-    let mut policy = None;
+    let (service, mut policy) = (&host.service, None);
     match successor {
         Successor::Alone => {
             let records = service.operator_records();

@@ -3,45 +3,35 @@
 use std::collections::HashMap;
 
 use crate::engine::charge::Charge;
-use crate::engine::decision::Reading;
-use crate::engine::group::Outcome;
-use crate::engine::key::Seed;
-use crate::engine::reservation::{Amount, Meter, Receipt, ReservationState, Reservations, Step};
-use crate::engine::table::{Pinned, Stamp};
+use crate::engine::group::{Command, Details, Operands, Outcome};
+use crate::engine::reservation::{Amount, Meter, Receipt, ReservationState, Step};
+use crate::engine::state::State;
 use crate::engine::time::Now;
 use crate::policy::runtime::handle::Handle;
 use crate::policy::text::document::Verb;
 
 use super::test::ReservationStep;
 
+#[derive(Default)]
 pub(super) struct NamedReservations {
-    all: Reservations,
     /// The last receipt of each name.
     receipts: HashMap<String, Receipt>,
 }
 
 impl NamedReservations {
-    pub(super) fn new(seed: &Seed) -> Self {
-        Self { all: Reservations::new(seed), receipts: HashMap::new() }
-    }
-
-    pub(super) fn expire(&mut self, table: &Pinned<'_>, now: Now) {
-        while self.all.is_due(now.time) {
-            self.all.expire(table, &mut Stamp::at(now));
-        }
-    }
-
     pub(super) fn perform(
         &mut self,
         name: &str,
         step: &Step,
         charges: &[Charge],
-        table: &Pinned<'_>,
+        state: &State,
         now: Now,
-        readings: &mut Vec<Reading>,
+        details: &mut Details,
     ) -> Result<Outcome, String> {
         self.receipts.remove(name);
-        match self.all.perform(step, charges, None, table, &mut Stamp::at(now), readings) {
+        let command = Command::Reservation { charges: charges.len() as u16, id: None };
+        let operands = Operands { charges, step: Some(step), calls: &[] };
+        match (state.apply_at((command, operands), now, details), details.receipt.take()) {
             (Outcome::Refused(refusal), _) => Err(format!("no decision: {refusal}")),
             (_, Some(Receipt { state: ReservationState::Unknown, .. })) => {
                 Err(format!("{name} has ended"))
@@ -58,7 +48,7 @@ impl NamedReservations {
         &mut self,
         step: &ReservationStep,
         handle: &Handle,
-        table: &Pinned<'_>,
+        state: &State,
         now: Now,
     ) -> Result<Outcome, String> {
         let ReservationStep { verb, name, costs, at_least, .. } = step;
@@ -72,7 +62,7 @@ impl NamedReservations {
             Verb::Cancel => Step::Cancel(id),
             _ => Step::Prolong { id, totals: amounts.collect(), lease: None },
         };
-        self.perform(name, &step, &[], table, now, &mut Vec::new())
+        self.perform(name, &step, &[], state, now, &mut Details::default())
     }
 
     /// How much of a meter a reservation has.

@@ -1,13 +1,14 @@
-//! Runs tests. Each has a table of its own, and ends at the first step with an unexpected result.
+//! Runs tests. Each has a state of its own, and ends at the first step with an unexpected result.
 
 use std::collections::HashMap;
 
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::decision::{Decision, Reading, Verdict};
-use crate::engine::group::Outcome;
+use crate::engine::group::{Command, Details, Operands, Outcome};
 use crate::engine::key::Seed;
 use crate::engine::permit::PermitId;
-use crate::engine::table::{Pinned, Stamp, Table};
+use crate::engine::state::State;
+use crate::engine::table::Stamp;
 use crate::engine::time::{Now, Timestamp};
 use crate::policy::compiled::Policy;
 use crate::policy::runtime::charge::Context;
@@ -42,18 +43,18 @@ impl Policy {
             failures: Vec::new(),
         };
         let Some(handle) = self.handle_of(&test.api, None) else { return outcome };
-        let table = Table::new(KEYS_MAX, &SEED);
+        let state = State::new(KEYS_MAX, &SEED);
         for limit in self.limits() {
             if let Some(keys_max) = limit.keys_max {
-                table.set_limit_cap(limit.id, keys_max);
+                state.table().set_limit_cap(limit.id, keys_max);
             }
         }
         let mut run = Run {
             handle,
-            table: &table,
+            state: &state,
             buffers: Buffers::default(),
             permits: HashMap::new(),
-            reservations: NamedReservations::new(&SEED),
+            reservations: NamedReservations::default(),
         };
         for step in &test.steps {
             run.step(step, test, &mut outcome);
@@ -68,7 +69,7 @@ impl Policy {
 /// The state of one test.
 struct Run<'a> {
     handle: &'a Handle,
-    table: &'a Table,
+    state: &'a State,
     buffers: Buffers,
     permits: HashMap<String, PermitId>,
     reservations: NamedReservations,
@@ -79,14 +80,37 @@ struct Buffers {
     scratch: Scratch,
     charges: Vec<Charge>,
     limits: Vec<u16>,
-    readings: Vec<Reading>,
+    details: Details,
     rendered: Rendered,
 }
 
-/// The time of a step, and the identities that are recorded.
+/// The state and the time of a step, and the identities that are recorded.
 struct StepContext<'a> {
+    state: &'a State,
     context: &'a Context<'a>,
     now: Now,
+}
+
+impl StepContext<'_> {
+    /// Checks these charges, or amends their counters. An error is the engine's refusal.
+    fn apply(
+        &self,
+        amend: Option<Amend>,
+        charges: &[Charge],
+        details: &mut Details,
+    ) -> Result<Outcome, String> {
+        let (operands, charges, id) =
+            (Operands { charges, ..Operands::default() }, charges.len() as u16, None);
+        let command = amend.map_or(Command::Check { charges, id }, |amend| Command::Amend {
+            charges,
+            amend,
+            id,
+        });
+        match self.state.apply_at((command, operands), self.now, details) {
+            Outcome::Refused(refusal) => Err(refusal.to_string()),
+            outcome => Ok(outcome),
+        }
+    }
 }
 
 /// The result of a request.
@@ -101,24 +125,25 @@ impl Run<'_> {
         let utc = test.start.after(step.at);
         let now = Now::new(Timestamp::from_nanos(step.at.get()), utc);
         let context = Context { identities: Some(&test.identities), ..Context::at(utc) };
-        let at = StepContext { context: &context, now };
+        let at = StepContext { state: self.state, context: &context, now };
         let values: Vec<Option<&[u8]>> = step.values.iter().map(Option::as_deref).collect();
         let request = Request { values: &values, costs: &step.costs };
-        let pinned = self.table.pin();
-        self.reservations.expire(&pinned, now);
+        while self.state.reservations().is_due(now.time) {
+            self.state.expire(&mut Stamp::at(now));
+        }
         let mut compare = Compare { step, time: 1, outcome };
         let permit_name = match &step.action {
             StepAction::Send { permit } => permit.as_ref(),
             StepAction::FollowUp => {
                 let Some(step) = &step.reservation else { return };
-                return match self.reservations.follow_up(step, self.handle, &pinned, now) {
+                return match self.reservations.follow_up(step, self.handle, self.state, now) {
                     Ok(_) => compare.granted(self.handle, &self.reservations),
                     Err(found) => compare.differs("reservation", found, "an open one".to_owned()),
                 };
             }
             StepAction::Report => {
                 for _ in 0..step.times {
-                    let reported = self.buffers.report(self.handle, &request, &at, &pinned);
+                    let reported = self.buffers.report(self.handle, &request, &at);
                     if let Err(found) = reported {
                         compare.differs("report", found, "a report that can be counted".to_owned());
                         return;
@@ -128,17 +153,17 @@ impl Run<'_> {
             }
             StepAction::Release(name) => {
                 let released = self.permits.get(name).map(|permit| {
-                    let mut stamp = Stamp::at(now);
-                    pinned.release(*permit, &mut stamp)
+                    let command = (Command::Release(*permit), Operands::default());
+                    self.state.apply_at(command, now, &mut Details::default())
                 });
-                if released.is_none_or(|units| units == 0) {
+                if released.is_none_or(|outcome| outcome == Outcome::Released(0)) {
                     compare.differs("permit", "nothing held".to_owned(), "a permit".to_owned());
                 }
                 return;
             }
             StepAction::Adjust { limit, window, amend } => {
                 let of = (limit.as_str(), window.as_deref());
-                let adjusted = self.buffers.adjust(self.handle, &request, &at, &pinned, of, *amend);
+                let adjusted = self.buffers.adjust(self.handle, &request, &at, of, *amend);
                 if let Err(found) = adjusted {
                     compare.differs("adjustment", found, "an adjusted counter".to_owned());
                 }
@@ -148,7 +173,7 @@ impl Run<'_> {
         for time in 1..=step.times {
             compare.time = time;
             let reserves = step.reservation.as_ref().zip(Some(&mut self.reservations));
-            let sent = match self.buffers.decide(self.handle, &request, reserves, &at, &pinned) {
+            let sent = match self.buffers.decide(self.handle, &request, reserves, &at) {
                 Ok(sent) => sent,
                 Err(found) => return compare.differs("decision", found, step.expected()),
             };
@@ -215,7 +240,7 @@ impl Buffers {
     ) -> Result<Resolved, ResolveError> {
         self.charges.clear();
         self.limits.clear();
-        self.readings.clear();
+        self.details.readings.clear();
         let Self { scratch, charges, limits, .. } = self;
         handle.resolve(request, context, scratch, charges, limits)
     }
@@ -226,7 +251,6 @@ impl Buffers {
         request: &Request<'_>,
         reserves: Option<(&ReservationStep, &mut NamedReservations)>,
         at: &StepContext<'_>,
-        table: &Pinned<'_>,
     ) -> Result<SentRequest, String> {
         let mut costs = Vec::new();
         let reserves = reserves.map(|(ReservationStep { name, at_least, .. }, all)| {
@@ -246,19 +270,17 @@ impl Buffers {
             }
             Err(error) => return Err(format!("no decision: {}", error.describe(handle))),
         };
-        let decision = match (handle.ruled(&resolved, at.now), reserves) {
-            (Some(decision), _) => decision,
+        let outcome = match (handle.ruled(&resolved, at.now), reserves) {
+            (Some(decision), _) => Outcome::Decided(decision),
             (None, Some((name, mut step, all))) => {
                 handle.complete_reservation(&mut step, &mut self.charges, &self.limits);
-                match all.perform(name, &step, &self.charges, table, at.now, &mut self.readings)? {
-                    Outcome::Decided(decision) => decision,
-                    _ => return Err("no decision".to_owned()),
-                }
+                all.perform(name, &step, &self.charges, at.state, at.now, &mut self.details)?
             }
-            (None, None) => table
-                .check(&self.charges, &mut Stamp::at(at.now), &mut self.readings)
+            (None, None) => at
+                .apply(None, &self.charges, &mut self.details)
                 .map_err(|refusal| format!("no decision: {refusal}"))?,
         };
+        let Outcome::Decided(decision) = outcome else { return Err("no decision".to_owned()) };
         Ok(SentRequest { resolved: Ok(resolved), decision })
     }
 
@@ -268,18 +290,14 @@ impl Buffers {
         handle: &Handle,
         request: &Request<'_>,
         at: &StepContext<'_>,
-        table: &Pinned<'_>,
     ) -> Result<(), String> {
-        let Self { scratch, charges, limits, readings, .. } = self;
+        let Self { scratch, charges, limits, details, .. } = self;
         charges.clear();
         limits.clear();
         handle
             .resolve_report(None, request, at.context, scratch, charges, limits)
             .map_err(|error| error.describe(handle).to_string())?;
-        table
-            .amend(charges, Amend::AddCost, &mut Stamp::at(at.now), readings)
-            .map_err(|refusal| refusal.to_string())?;
-        Ok(())
+        at.apply(Some(Amend::AddCost), charges, details).map(drop)
     }
 
     /// Changes the counters that a request has in a limit.
@@ -288,7 +306,6 @@ impl Buffers {
         handle: &Handle,
         request: &Request<'_>,
         at: &StepContext<'_>,
-        table: &Pinned<'_>,
         (name, window): (&str, Option<&str>),
         amend: Amend,
     ) -> Result<(), String> {
@@ -302,21 +319,21 @@ impl Buffers {
             .filter(|(_, index)| of_limit(index))
             .map(|(charge, _)| *charge)
             .collect();
-        let (amended, _) = table
-            .amend(&charges, amend, &mut Stamp::at(at.now), &mut self.readings)
-            .map_err(|refusal| refusal.to_string())?;
-        if amended == 0 { Err("the request has no counter there".to_owned()) } else { Ok(()) }
+        match at.apply(Some(amend), &charges, &mut self.details)? {
+            Outcome::Amended(0) => Err("the request has no counter there".to_owned()),
+            _ => Ok(()),
+        }
     }
 
     /// Units that are left in a limit that the last request was checked on.
     fn remaining(&self, handle: &Handle, of: (&str, Option<&str>)) -> Option<u64> {
         let place = self.limits.iter().position(|index| is_of(handle, *index, of))?;
-        self.readings.get(place).map(Reading::remaining)
+        self.details.readings.get(place).map(Reading::remaining)
     }
 
     fn render(&mut self, handle: &Handle, request: &Request<'_>, sent: &SentRequest) {
         let SentRequest { resolved, decision } = sent;
-        let Self { limits, readings, rendered, .. } = self;
+        let Self { limits, details: Details { readings, .. }, rendered, .. } = self;
         match resolved {
             Ok(resolved) => handle.render(resolved, limits, request, decision, readings, rendered),
             Err(_) => handle.render_misfit(request, rendered),

@@ -17,7 +17,7 @@ const FULL_PERCENT: u64 = 90;
 /// The node's problems, the worst first. Each has the number of affected requests, or 0.
 pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
     let mut all = Vec::new();
-    let (loaded, table) = (service.policy.load(), service.table.load());
+    let (loaded, table) = (service.policy.load(), service.state.table());
     if let Some(cluster) = service.cluster_control.get() {
         all.extend(cluster.readiness().err().map(|why| format!("cannot decide requests: {why}")));
         all.extend(cluster.alarms());
@@ -33,7 +33,7 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
         ));
     }
     let room = bytes_for_new_keys(service.redis.bytes_max.load(Ordering::Relaxed));
-    if is_full(table.store().size().bytes, room) {
+    if is_full(service.state.store().size().bytes, room) {
         all.push(
             "the keys of Redis clients have little room left, and new ones are refused when it is \
              used up: raise `--resp-max-bytes`"

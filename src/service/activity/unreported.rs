@@ -37,7 +37,7 @@ impl Unreported {
             let checks = cells.sum(|worker| &worker.limit(limit.id.0).allow);
             let reports = cells.sum(|worker| worker.reports(api.api_number()));
             // A counter shows that the limit is charged, if only through another node.
-            if checks == 0 || reports > 0 || service.table.load().keys_of(limit.id) > 0 {
+            if checks == 0 || reports > 0 || service.state.table().keys_of(limit.id) > 0 {
                 continue;
             }
             let wait = before.remove(&limit.id).unwrap_or_else(|| Wait::new(now));

@@ -2,11 +2,9 @@
 
 use crate::engine::group::{self, Undecided};
 use crate::engine::store::CallOutcome;
-use crate::engine::table::Pinned;
-use crate::engine::time::Now;
 use crate::service::Problem;
 
-use super::{ItemStage, Operation, Requests, ValueRange};
+use super::{ItemStage, Operation, Requests};
 
 impl Requests {
     /// Adds encoded [calls](crate::engine::store::Call), which are performed atomically.
@@ -22,17 +20,6 @@ impl Requests {
             Operation::Call { calls, .. } => calls.of(&self.text),
             _ => &[],
         }
-    }
-
-    /// Performs the calls of an item on this node's store.
-    pub(in crate::service) fn perform_calls(
-        &mut self,
-        calls: ValueRange,
-        pinned: &Pinned<'_>,
-        now: Now,
-        bytes_max: u64,
-    ) -> group::Outcome {
-        self.outcomes.call(pinned, calls.of(&self.text), now, bytes_max)
     }
 
     /// The result of each call of an item.

@@ -142,7 +142,7 @@ proptest! {
             }
             sent[at] += count;
         }
-        prop_assert!(node.service.table.load().usage().keys <= 600 - 30);
+        prop_assert!(node.service.state.table().usage().keys <= 600 - 30);
     }
 }
 

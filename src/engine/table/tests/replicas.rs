@@ -8,12 +8,12 @@ use proptest::prelude::*;
 use crate::engine::charge::{Amend, Charge, ChargeOn, Effect};
 use crate::engine::decision::{Reading, Refusal};
 use crate::engine::dose::dose;
-use crate::engine::group::{Command, Group, Outcome, Outcomes};
+use crate::engine::group::{Command, Details, Group, Outcome, Outcomes};
 use crate::engine::kinds::UNLIMITED;
 use crate::engine::permit::PermitId;
 use crate::engine::quota::{Align, UNITS_MAX};
-use crate::engine::reservation::Reservations;
-use crate::engine::session::{RequestId, Sessions};
+use crate::engine::session::RequestId;
+use crate::engine::state::{Contents, State};
 use crate::engine::table::{SweepCursor, Table};
 use crate::engine::time::{Nanos, Now, SECOND};
 
@@ -99,23 +99,20 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 /// The state of one node.
-struct Replica {
-    table: Table,
-    sessions: Sessions,
-}
+struct Replica(State);
 
 impl Replica {
     fn new() -> Self {
-        let table = Table::with_shape(1000, &SEED, 1, 4);
-        table.leave_caps_to_caller();
-        Self { table, sessions: Sessions::new(&SEED) }
+        let state = State::new(1000, &SEED);
+        state.table().leave_caps_to_caller();
+        state.restore(Contents { table: Table::with_shape(1000, &SEED, 1, 4), ..state.empty() });
+        Self(state)
     }
 
     fn perform(&mut self, group: &Group, now: Now, is_full: bool) -> (Outcome, Vec<Reading>) {
         let refusal = is_full.then_some(Refusal::TableFull { limit: None, keys_max: 1000 });
-        let (pinned, mut outcomes) = (self.table.pin(), Outcomes::default());
-        let state = (&mut self.sessions, &mut Reservations::new(&SEED));
-        group.perform(&pinned, state, now, |_| refusal, Some(&mut outcomes), &mut Vec::new());
+        let mut outcomes = Outcomes::default();
+        self.0.apply_group(group, now, |_| refusal, Some(&mut outcomes), &mut Details::default());
         let outcome = outcomes.list[0];
         // Nobody looks at the readings of a refusal.
         let is_refused = matches!(outcome, Outcome::Refused(_));
@@ -147,7 +144,7 @@ fn replicas_stay_equal(steps: Vec<Step>) -> LawResult {
                 continue;
             }
             Step::Sweep(replica) => {
-                replicas[replica].table.sweep(&mut SweepCursor::default(), now, usize::MAX);
+                replicas[replica].0.table().sweep(&mut SweepCursor::default(), now, usize::MAX);
                 continue;
             }
             Step::Check(parts, id, is_full) => {
@@ -177,8 +174,8 @@ fn replicas_stay_equal(steps: Vec<Step>) -> LawResult {
         }
     }
     let [one, other] = replicas;
-    prop_assert_eq!(one.table.hash(now), other.table.hash(now));
-    prop_assert_eq!(one.sessions.saved(), other.sessions.saved());
+    prop_assert_eq!(one.0.hash(now), other.0.hash(now));
+    prop_assert_eq!(one.0.saved_sessions(), other.0.saved_sessions());
     Ok(())
 }
 

@@ -909,7 +909,7 @@ fn client_with_tied(service: &Arc<Service>, permits: usize) -> TestClient {
     let quota = Quota::concurrent(1 << 20, Nanos::from_secs(3600)).unwrap();
     let key = service.inline.concurrent.key_of_one(b"held");
     let charge = [Charge::new(key, quota, 1, LimitId::INLINE)];
-    let (table, mut readings) = (service.table.load(), Vec::new());
+    let (table, mut readings) = (service.state.table(), Vec::new());
     for _ in 0..permits {
         let decision = table.pin().check(&charge, &mut Stamp::new(moment), &mut readings).unwrap();
         client.session.tied.push(TiedPermit { permit: decision.permit.unwrap().id, id: None });
@@ -973,7 +973,7 @@ fn a_refused_request_does_not_take_the_outcome_of_the_next() {
     client.send(&input);
     assert_eq!(log.commands(), 1);
     // The tied permits are released meanwhile. There is room now, but the first was refused before.
-    let table = service.table.load();
+    let table = service.state.table();
     for tied in &client.session.tied {
         table.pin().release(tied.permit, &mut Stamp::new(moment));
     }
@@ -1159,7 +1159,7 @@ async fn permits_granted_after_the_connection_closed_are_released() {
     let quota = Quota::concurrent(9, Nanos::from_secs(60)).unwrap();
     let key = service.inline.concurrent.key_of_one(b"k");
     let charge = [Charge::new(key, quota, 9, LimitId::INLINE)];
-    let (table, now) = (service.table.load(), service.clock.now());
+    let (table, now) = (service.state.table(), service.clock.now());
     let peeked = table.pin().peek(&charge, &mut Stamp::new(|| now), &mut Vec::new()).unwrap();
     assert_eq!(peeked.verdict, Verdict::Allow);
 }

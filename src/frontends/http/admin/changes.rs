@@ -205,7 +205,7 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
     };
     let (mut readings, now) = (Vec::new(), port.service.clock.now());
     // Without a reading, the log says nothing of before.
-    let _ = port.service.table.load().pin().peek(&[charge], &mut Stamp::at(now), &mut readings);
+    let _ = port.service.state.table().pin().peek(&[charge], &mut Stamp::at(now), &mut readings);
     let before = readings.iter().map(|of| format!("{} of {} left", of.remaining(), of.limit()));
     let what =
         format!("counter of {}.{name} {HASH}={:016x}", api.api(), limit.subject_hash(charge.key));

@@ -147,7 +147,7 @@ pub(super) fn explanation(
     let lacks = |limit: &LimitExplanation| matches!(limit.part, Applicability::Lacks(_));
     let lacking = explained.limits.iter().position(lacks).filter(|_| rule.is_none());
     let mut readings = Vec::new();
-    let table = port.service.table.load();
+    let table = port.service.state.table();
     let peeked = table.pin().peek(&charges, &mut Stamp::at(now), &mut readings);
     let decision = match (rule.map(|rule| rule.effect), &peeked) {
         (Some(RuleEffect::Deny), _) => Some(Verdict::Deny),
@@ -195,7 +195,7 @@ pub(super) fn explanation(
 }
 
 fn reserved(port: &AdminPort, charge: Option<Charge>) -> u64 {
-    charge.map_or(0, |charge| port.service.lock_reservations().reserved(charge.key))
+    charge.map_or(0, |charge| port.service.state.reservations().reserved(charge.key))
 }
 
 fn charge_of(explained: &LimitExplanation) -> Option<Charge> {
@@ -259,7 +259,7 @@ pub(super) async fn usage_report(
     let loaded = port.service.policy.load_full();
     let (handle, usage) = counters(port, request, &loaded, subject).await?;
     let now = port.service.clock.now();
-    let table = port.service.table.load();
+    let table = port.service.state.table();
     let pinned = table.pin();
     let (mut readings, mut limits) = (Vec::new(), Vec::new());
     for found in usage.uses {

@@ -19,14 +19,14 @@ use super::vitals::Vitals;
 
 /// Collects all figures.
 pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
-    let stored = service.table.load().store().size();
+    let stored = service.state.store().size();
     let of_project = |project: RedisLimiter| {
         let counts = ["allow", "deny", "error"].into_iter().zip(service.redis.requests(project));
         counts.map(move |(outcome, count)| (project.name(), outcome, count))
     };
     let loaded = service.policy.load();
-    let usage = service.table.load().usage();
-    let reservations = service.lock_reservations().counts();
+    let usage = service.state.table().usage();
+    let reservations = service.state.reservations().counts();
     let reloads = &service.control.reloads;
     let limits = loaded.policy.limits().iter().map(|limit| {
         let name = match &*limit.window {
@@ -157,7 +157,7 @@ fn limit_figures(service: &Service, api: &str, limit: String, id: LimitId) -> Li
         deny: cells.sum(|worker| &worker.limit(id.0).deny),
         shadow_deny: cells.sum(|worker| &worker.limit(id.0).shadow_deny),
         units: cells.sum(|worker| &worker.limit(id.0).units),
-        keys: service.table.load().keys_of(id),
+        keys: service.state.table().keys_of(id),
         refused_keys: service.refused_keys.of(id),
     }
 }

@@ -38,7 +38,7 @@ pub(super) fn name_of(project: RedisLimiter) -> String {
 }
 
 pub(super) fn limit_row(port: &AdminPort, project: RedisLimiter, load: Load) -> LimitLoad {
-    let keys = port.service.table.load().store().size().keys[usize::from(project.number())];
+    let keys = port.service.state.store().size().keys[usize::from(project.number())];
     LimitLoad { name: name_of(project), quota: QUOTA.into(), mode: "enforce".into(), keys, load }
 }
 

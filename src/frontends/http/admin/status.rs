@@ -143,7 +143,7 @@ pub struct CountAndRate {
 impl Status {
     pub(super) fn new(service: &Service, vitals: &Vitals) -> Self {
         let loaded = service.policy.load();
-        let usage = service.table.load().usage();
+        let usage = service.state.table().usage();
         let reloads = &service.control.reloads;
         let now = service.clock.now();
         let share = default_limit_keys_max(usage.keys_max);
@@ -154,7 +154,7 @@ impl Status {
             window: (!limit.window.is_empty()).then(|| limit.window.to_string()),
             kind: limit.kind.name().to_owned(),
             mode: limit.mode.name().to_owned(),
-            keys: service.table.load().keys_of(limit.id),
+            keys: service.state.table().keys_of(limit.id),
             keys_max: limit.keys_max.unwrap_or(share),
             denials: service.cells.sum(|worker| &worker.limit(limit.id.0).deny),
         });
@@ -184,7 +184,7 @@ impl Status {
             },
             apis: loaded.policy.apis().map(str::to_owned).collect(),
             limits: limits.collect(),
-            inline_keys: Used { now: service.table.load().keys_of(LimitId::INLINE), max: share },
+            inline_keys: Used { now: service.state.table().keys_of(LimitId::INLINE), max: share },
             keys: Used { now: usage.keys, max: usage.keys_max },
             table_bytes: usage.bytes,
             checks,

@@ -182,7 +182,7 @@ impl TopReport {
             name: name_of((api, limit)),
             quota: format!("{} {}", limit.kind().name(), limit.quota_range()),
             mode: limit.mode.name().to_owned(),
-            keys: service.table.load().keys_of(limit.id),
+            keys: service.state.table().keys_of(limit.id),
             load: load_of(limit),
         };
         let of_project = |of: &RedisLimiter| {

@@ -20,7 +20,7 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
             dl .card.figures {
                 (figure("plain", "Leader", &leader, ""))
                 (figure("plain", "Nodes up", &answering.to_string(), &format!("of {}", top.nodes.len())))
-                (figure("plain", "Counters", &grouped(service.table.load().usage().keys), ""))
+                (figure("plain", "Counters", &grouped(service.state.table().usage().keys), ""))
             }
             section .card {
                 table {

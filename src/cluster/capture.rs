@@ -1,0 +1,104 @@
+//! Captures a host's state and records for a snapshot, and restores them. Single nodes, Raft, backups
+//! and recovery all do it here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::Deref;
+
+use bytes::Bytes;
+
+use crate::disk::{PendingSnapshot, VerifiedSnapshot};
+use crate::engine::state::Contents;
+use crate::engine::time::{Now, UtcTime};
+
+use super::host::{Host, SavedRecords};
+use super::section::{decode_cluster_section, encode_cluster_section};
+use super::types::{LeaderId, LogId, Member, Membership, NodeId, SnapshotMeta};
+use super::wire::Members;
+
+/// When a snapshot is taken, and where in the log.
+pub struct SnapshotPoint {
+    pub(super) now: Now,
+    pub(super) wall: UtcTime,
+    pub(super) applied: (u64, u64),
+    pub(super) meta: SnapshotMeta,
+    pub(super) removed: BTreeSet<NodeId>,
+}
+
+impl SnapshotPoint {
+    /// For a node that runs alone, whose counters include the operator changes up to `last_change`.
+    pub fn alone(now: Now, wall: UtcTime, last_change: u64) -> Self {
+        let (now, (meta, removed)) = (Now::new(now.time, now.utc), Default::default());
+        Self { now, wall, applied: (last_change, 0), meta, removed }
+    }
+
+    /// Makes it the first snapshot of a cluster with a single node. It takes the place of the log
+    /// entry with which other clusters begin.
+    ///
+    /// # Errors
+    /// openraft refuses the membership.
+    pub fn beginning_cluster(self, node: NodeId, peer: String) -> io::Result<Self> {
+        let last_log_id = Some(LogId { leader_id: LeaderId { term: 0, node_id: node }, index: 0 });
+        let member = Member { peer, clients: String::new() };
+        let members = Members::new(vec![[node].into()], BTreeMap::from([(node, member)]));
+        let last_membership = Membership::new(last_log_id, members.map_err(io::Error::other)?);
+        Ok(Self { meta: SnapshotMeta { last_log_id, last_membership }, ..self })
+    }
+}
+
+/// Captures all that a snapshot has. `point` is called just before, and may return a lock that is held
+/// until the state is captured: see [`State::capture`](crate::engine::state::State::capture).
+///
+/// # Errors
+/// Another snapshot is being written.
+pub fn capture<L>(
+    host: &dyn Host,
+    point: impl FnOnce() -> (SnapshotPoint, L),
+) -> io::Result<PendingSnapshot> {
+    let captured = host.state().capture(point).map(|(state, (point, _))| (state, point));
+    let (state, SnapshotPoint { now, wall, applied, meta, removed }) =
+        captured.ok_or_else(|| io::Error::other("another snapshot is being written"))?;
+    // Read after the state, so that every counter in it has a name.
+    let SavedRecords { policy, limits, bytes } = host.save_records();
+    let cluster = encode_cluster_section(&meta, &removed, now.lead, &bytes);
+    Ok(PendingSnapshot { state, now, wall, applied, policy, limits, cluster })
+}
+
+/// A snapshot that is loaded completely, and not in force yet.
+pub struct LoadedSnapshot {
+    contents: Contents,
+    pub(super) records: Bytes,
+    pub(super) meta: SnapshotMeta,
+    pub(super) removed: BTreeSet<NodeId>,
+    now: Now,
+}
+
+impl LoadedSnapshot {
+    /// Loads a snapshot for `host`.
+    ///
+    /// # Errors
+    /// The snapshot is damaged.
+    pub fn load<B>(verified: &VerifiedSnapshot<B>, host: &dyn Host) -> io::Result<Self>
+    where
+        B: Deref<Target = [u8]> + Sync,
+    {
+        let header = verified.outline().header;
+        let (meta, removed, lead, records) = decode_cluster_section(verified.cluster())?;
+        // A limit has the same number on all nodes, for as long as the cluster exists.
+        let loaded = verified.load(host.state(), |limit| Some(limit.id));
+        let (contents, _) = loaded.map_err(|damage| io::Error::other(damage.to_string()))?;
+        let now = Now { time: header.time, utc: header.utc, lead };
+        Ok(Self { contents, records, meta, removed, now })
+    }
+
+    /// Replaces the state and the records of `host`. Returns the time of the snapshot.
+    ///
+    /// # Errors
+    /// The records cannot be used. The host cannot go on then.
+    pub fn restore(self, host: &dyn Host) -> io::Result<Now> {
+        host.set_time(self.now);
+        host.restore_records(self.records, self.now).map_err(io::Error::other)?;
+        host.state().restore(self.contents);
+        Ok(self.now)
+    }
+}

@@ -1,0 +1,138 @@
+//! Commands, which are all that changes the state, and the outcome of each.
+
+use super::charge::Amend;
+use super::decision::{Decision, Reading, Refusal, Verdict, binding};
+use super::permit::{Permit, PermitId};
+use super::quota::QuotaError;
+use super::session::{RequestId, SessionError};
+use super::time::{Nanos, Now};
+
+/// One request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// Makes the next charges of the group, all or none.
+    Check {
+        /// How many.
+        charges: u16,
+        /// Identifies the request if the client sends it again.
+        id: Option<RequestId>,
+    },
+    /// Amends the counters of the next charges.
+    Amend {
+        /// How many.
+        charges: u16,
+        /// The change.
+        amend: Amend,
+        /// Identifies the request if the client sends it again.
+        id: Option<RequestId>,
+    },
+    /// Takes the next step of the group, with the next charges.
+    Reservation {
+        /// How many.
+        charges: u16,
+        /// Identifies the request if the client sends it again.
+        id: Option<RequestId>,
+    },
+    /// Releases a permit.
+    Release(PermitId),
+    /// Releases a permit that was tied to a connection, which has closed. If the client has sent the
+    /// check again, and another answer names the permit too, the permit stays.
+    Untie {
+        /// The permit.
+        permit: PermitId,
+        /// The id of the check.
+        id: RequestId,
+    },
+    /// Renews a permit, for this long or for as long as it was first given.
+    Renew(PermitId, Option<Nanos>),
+    /// Performs the next calls of the group on the store, with nothing between them.
+    Call {
+        /// The length of the encoded calls.
+        bytes: u32,
+        /// The store's maximum.
+        bytes_max: u64,
+    },
+    /// Opens a session.
+    Open {
+        /// Who asked for it, see [`Sessions::open`](super::session::Sessions::open).
+        owner: u64,
+    },
+}
+
+impl Command {
+    /// How many of the group's charges belong to this command.
+    pub fn charges(&self) -> usize {
+        match *self {
+            Self::Check { charges, .. }
+            | Self::Amend { charges, .. }
+            | Self::Reservation { charges, .. } => usize::from(charges),
+            _ => 0,
+        }
+    }
+
+    /// Identifies the request if the client sends it again.
+    pub fn id(&self) -> Option<RequestId> {
+        match *self {
+            Self::Check { id, .. } | Self::Amend { id, .. } | Self::Reservation { id, .. } => id,
+            _ => None,
+        }
+    }
+
+    /// Its name in `log inspect`.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Check { .. } => "check",
+            Self::Amend { .. } => "amend",
+            Self::Release(_) | Self::Untie { .. } => "release",
+            Self::Reservation { .. } => "reservation",
+            Self::Renew(..) => "renew",
+            Self::Open { .. } => "session",
+            Self::Call { .. } => "redis",
+        }
+    }
+
+    /// What to do with a permit once the connection has closed to which it was tied. `id` is that of
+    /// its check.
+    pub fn after_close(permit: PermitId, id: Option<RequestId>) -> Self {
+        id.map_or(Self::Release(permit), |id| Self::Untie { permit, id })
+    }
+}
+
+/// The outcome of a command. The readings of its counters are stored beside it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// A check was decided.
+    Decided(Decision),
+    /// The request with this id was done before, and nothing was charged twice. If it was a check, it
+    /// was allowed then; its readings are as of now. It has a permit if it still needs one.
+    Repeated(Decision),
+    /// The engine did not decide. Nothing was charged.
+    Refused(Refusal),
+    /// How many counters were amended.
+    Amended(usize),
+    /// A reservation was prolonged, settled or cancelled. Its receipt says what came of that.
+    FollowedUp,
+    /// A permit was released. This is how many units it held. 0 if another connection has it too.
+    Released(u64),
+    /// A permit was renewed for this time. `None`: it holds nothing any more.
+    Renewed(Option<Nanos>),
+    /// The lease that the caller asked for is out of range.
+    BadLease(QuotaError),
+    /// The store was called. The replies are in [`Outcomes::called`](super::group::Outcomes::called).
+    Called {
+        /// The index of the first one.
+        from: usize,
+        /// The index after the last one.
+        to: usize,
+    },
+    /// A session with this name was opened.
+    Opened(u64),
+    /// The request id is unknown or too old. Nothing was charged.
+    BadId(SessionError),
+}
+
+/// An earlier decision to allow, as it is reported now.
+pub(super) fn allowed_before(now: Now, permit: Option<Permit>, readings: &[Reading]) -> Decision {
+    let verdict = Verdict::Allow;
+    Decision { verdict, binding: binding(verdict, readings), now, permit }
+}

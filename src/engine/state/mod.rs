@@ -1,0 +1,347 @@
+//! The state: everything that decides a request, and is replicated or saved.
+//!
+//! A single node, Raft, the simulation, `log inspect` and the tests in policies all use the same
+//! four methods: [`State::apply`], [`State::capture`], [`State::restore`] and [`State::hash`].
+//! Only the check of a single counter goes straight to the table, as one compare-and-swap.
+//!
+//! A command locks only the stores that it needs, in the order of the fields of [`State`]. No
+//! other lock is taken meanwhile but the clock's, so callers may hold theirs.
+
+mod once;
+
+#[cfg(test)]
+mod tests;
+
+use alloc::boxed::Box;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::ops::Deref;
+
+use super::charge::Amend;
+use super::command::{Command, Outcome, allowed_before};
+use super::decision::Refusal;
+use super::group::{Details, Group, Operands, Outcomes};
+use super::key::Seed;
+use super::reservation::{Reservation, Reservations};
+use super::session::{RequestId, SavedSession, Sessions};
+use super::store::{Call, Store};
+use super::sync::{ArcSwap, Mutex, MutexGuard, PoisonError, SwapGuard};
+use super::table::{Pinned, PreparedSnapshot, Snapshot, Stamp, SweepCursor, Table};
+use super::time::{Now, Timestamp, UtcTime};
+
+/// If a counter changes before a snapshot's writer has reached it, the table keeps its old value: a
+/// *before-image* of 40 bytes, besides what its slot refers to. The snapshot fails if there are more
+/// before-images than `keys_max` divided by this.
+const CHANGES_DIVISOR: u64 = 2;
+
+/// This many counters may change in any case, also in a small table.
+const CHANGES_MIN: u64 = 65_536;
+
+/// How many slots of the table one sweep looks at.
+const SWEEP_SLOTS: usize = 8192;
+
+/// How many pages of the store one sweep looks at.
+const SWEEP_PAGES: usize = 8;
+
+/// The counters, sessions, reservations and keys of Redis clients of one instance.
+pub struct State {
+    seed: Seed,
+    /// It is replaced only by a restore, and when the clock is set.
+    table: ArcSwap<Table>,
+    // Boxed, so that the locks share no cache line with what checks read.
+    sessions: Box<Mutex<Sessions>>,
+    reservations: Box<Mutex<Reservations>>,
+    store: Box<Mutex<Store>>,
+}
+
+/// What a snapshot has of the state, besides the counters.
+pub struct Saved {
+    /// The number of the next permit.
+    pub next_permit: u64,
+    /// How many sessions were ever opened.
+    pub sessions_opened: u64,
+    /// The sessions that still exist.
+    pub sessions: Vec<SavedSession>,
+    /// The reservations.
+    pub reservations: Vec<Arc<Reservation>>,
+    /// The keys of Redis clients.
+    pub store: Store,
+}
+
+/// The state of one instant. The counters are read later, while decisions go on: the table keeps the
+/// old value of each one that changes first. To abandon the snapshot, drop this.
+pub struct Capture {
+    pub(crate) counters: Snapshot<Arc<Table>>,
+    /// All the rest.
+    pub saved: Saved,
+}
+
+/// What [`State::restore`] puts in force.
+pub struct Contents {
+    /// The counters.
+    pub table: Table,
+    /// All the rest.
+    pub saved: Saved,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl State {
+    /// An empty state with room for `keys_max` counters. All keys and ids derive from `seed`.
+    pub fn new(keys_max: u64, seed: &Seed) -> Self {
+        Self {
+            seed: *seed,
+            table: ArcSwap::from_pointee(Table::new(keys_max, seed)),
+            sessions: Box::new(Mutex::new(Sessions::new(seed))),
+            reservations: Box::new(Mutex::new(Reservations::new(seed))),
+            store: Box::new(Mutex::new(Store::new(seed))),
+        }
+    }
+
+    /// The seed from which all keys derive.
+    pub fn seed(&self) -> &Seed {
+        &self.seed
+    }
+
+    /// The table of counters. Keep it for one batch of requests, not longer.
+    #[inline]
+    pub fn table(&self) -> SwapGuard<Arc<Table>> {
+        self.table.load()
+    }
+
+    /// Locks the reservations, to read them.
+    pub fn reservations(&self) -> impl Deref<Target = Reservations> {
+        lock(&self.reservations)
+    }
+
+    /// Locks the keys of Redis clients, to read them.
+    pub fn store(&self) -> impl Deref<Target = Store> {
+        lock(&self.store)
+    }
+
+    /// The sessions, which the hash leaves out.
+    #[cfg(any(test, fuzzing))]
+    pub(crate) fn saved_sessions(&self) -> (u64, Vec<SavedSession>) {
+        lock(&self.sessions).saved()
+    }
+
+    /// Whether the request with this id was done.
+    pub fn is_done(&self, id: RequestId, now: Timestamp) -> bool {
+        lock(&self.sessions).find(id, now).is_ok_and(|done| done.is_some())
+    }
+
+    /// Applies a command. `pinned` must be of [`State::table`].
+    ///
+    /// A request with an id keeps the sessions locked until it is applied. If the client has sent it
+    /// on another connection too, that one waits and is then recognized.
+    pub fn apply<F: FnMut() -> Now>(
+        &self,
+        (command, Operands { charges, step, calls }): (Command, Operands<'_>),
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+        Details { readings, receipt, called }: &mut Details,
+    ) -> Outcome {
+        readings.clear();
+        *receipt = None;
+        let with_sessions = |id| (id, lock(&self.sessions));
+        match command {
+            Command::Check { id: None, .. } => pinned
+                .check(charges, stamp, readings)
+                .map_or_else(Outcome::Refused, Outcome::Decided),
+            Command::Check { id: Some(id), .. } => {
+                once::check(pinned, &mut lock(&self.sessions), charges, id, stamp, readings)
+            }
+            Command::Amend { amend, id, .. } => {
+                let mut once = id.map(with_sessions);
+                match once.as_mut().map(|(id, sessions)| sessions.find(*id, stamp.now().time)) {
+                    None | Some(Ok(None)) => {}
+                    Some(Ok(_)) => {
+                        return Outcome::Repeated(allowed_before(stamp.now(), None, &[]));
+                    }
+                    Some(Err(error)) => return Outcome::BadId(error),
+                }
+                // No reservation may be refunded between the two steps of a set.
+                let set = matches!(amend, Amend::Set(_)).then(|| lock(&self.reservations));
+                let counters = match pinned.amend(charges, amend, stamp, readings) {
+                    Ok((counters, _)) => counters,
+                    Err(refusal) => return Outcome::Refused(refusal),
+                };
+                if let Some(mut reservations) = set {
+                    reservations.note_set(charges);
+                }
+                if let Some((id, mut sessions)) = once {
+                    sessions.mark_done(id, None);
+                }
+                Outcome::Amended(counters)
+            }
+            Command::Reservation { id, .. } => {
+                let step = step.expect("a reservation comes with its step");
+                let mut once = id.map(with_sessions);
+                let once = once.as_mut().map(|(id, sessions)| (*id, &mut **sessions));
+                let answer =
+                    lock(&self.reservations).perform(step, charges, once, pinned, stamp, readings);
+                *receipt = answer.1;
+                answer.0
+            }
+            Command::Release(permit) => Outcome::Released(pinned.release(permit, stamp)),
+            Command::Untie { permit, id } => {
+                Outcome::Released(once::untie(pinned, &mut lock(&self.sessions), permit, id, stamp))
+            }
+            Command::Renew(permit, lease) => {
+                pinned.renew(permit, lease, stamp).map_or_else(Outcome::BadLease, Outcome::Renewed)
+            }
+            Command::Call { bytes_max, .. } => {
+                let (mut store, now) = (lock(&self.store), stamp.now());
+                called.clear();
+                called.extend(Call::all(calls).map(|call| store.perform(&call, now, bytes_max)));
+                Outcome::Called { from: 0, to: called.len() }
+            }
+            Command::Open { owner } => {
+                Outcome::Opened(lock(&self.sessions).open(owner, stamp.now().time))
+            }
+        }
+    }
+
+    /// Applies a single command at a given time.
+    pub fn apply_at(
+        &self,
+        command: (Command, Operands<'_>),
+        now: Now,
+        details: &mut Details,
+    ) -> Outcome {
+        self.apply(command, &self.table().pin(), &mut Stamp::at(now), details)
+    }
+
+    /// Applies all commands of a group at one time. `refused` returns why the leader has refused a
+    /// command, given by its index. The outcomes go to `outcomes`, if the caller wants them.
+    pub fn apply_group(
+        &self,
+        group: &Group,
+        now: Now,
+        refused: impl Fn(usize) -> Option<Refusal>,
+        mut outcomes: Option<&mut Outcomes>,
+        details: &mut Details,
+    ) {
+        let (table, stamp) = (self.table(), &mut Stamp::at(now));
+        let pinned = table.pin();
+        group.charges.iter().for_each(|charge| pinned.prefetch(charge.key));
+        if let Some(outcomes) = &mut outcomes {
+            outcomes.now = now;
+            outcomes.reserve(group);
+        }
+        // A request that was done before needs no room now, unless it has lost its permit.
+        let needs_room = |id| match lock(&self.sessions).find(id, now.time) {
+            Ok(None) => true,
+            Ok(Some(done)) => done.permit.is_some_and(|given| !pinned.holds(given.id, now)),
+            Err(_) => false,
+        };
+        for (place, command) in group.iter().enumerate() {
+            if let Some(refusal) = refused(place).filter(|_| command.0.id().is_none_or(needs_room))
+            {
+                outcomes.iter_mut().for_each(|all| all.push(Outcome::Refused(refusal), &[]));
+                continue;
+            }
+            let outcome = self.apply(command, &pinned, stamp, details);
+            outcomes.iter_mut().for_each(|all| all.push_applied(outcome, details));
+        }
+    }
+
+    /// Ends reservations that are due. It may leave some for the next call.
+    pub fn expire<F: FnMut() -> Now>(&self, stamp: &mut Stamp<F>) {
+        let mut reservations = lock(&self.reservations);
+        if reservations.is_due(stamp.now().time) {
+            reservations.expire(&self.table().pin(), stamp);
+        }
+    }
+
+    /// Frees some counters and keys that equal fresh ones, which changes no decision. `time` returns a
+    /// time before which nothing is decided any more.
+    pub fn sweep(&self, cursor: &mut SweepCursor, time: impl FnOnce() -> Now) {
+        // The stores before the time. Whoever replaces them sets the time first, so the new ones are
+        // never judged by the old time, which may be later.
+        let (table, mut store) = (self.table(), lock(&self.store));
+        let now = time();
+        store.sweep(now.time, SWEEP_PAGES);
+        drop(store);
+        let mut slots = 0;
+        // One step stays within a shard, so small shards take several.
+        for _ in 0..64 {
+            slots += table.sweep(cursor, now, SWEEP_SLOTS - slots);
+            if slots >= SWEEP_SLOTS {
+                break;
+            }
+        }
+    }
+
+    /// Captures the state of this instant. Returns `None` if another snapshot is being written.
+    ///
+    /// It first waits for the threads in the table, so the caller must not be in the table, nor hold a
+    /// lock for which such a thread may wait. It can take such a lock in `just_before`.
+    pub fn capture<T>(&self, just_before: impl FnOnce() -> T) -> Option<(Capture, T)> {
+        let table = self.table.load_full();
+        let changes_max = (table.usage().keys_max / CHANGES_DIVISOR).max(CHANGES_MIN);
+        let prepared = PreparedSnapshot::take(table)?;
+        let before = just_before();
+        // With these locks, a snapshot has both the charge of a request and the record of it, or
+        // neither.
+        let (sessions, reservations) = (lock(&self.sessions), lock(&self.reservations));
+        let counters = prepared.begin(changes_max);
+        let (next_permit, store) = (counters.next_permit(), lock(&self.store).clone());
+        let ((sessions_opened, sessions), reservations) = (sessions.saved(), reservations.saved());
+        let saved = Saved { next_permit, sessions_opened, sessions, reservations, store };
+        Some((Capture { counters, saved }, before))
+    }
+
+    /// Empty contents, into which a snapshot is loaded.
+    pub fn empty(&self) -> Contents {
+        let (next_permit, sessions_opened, sessions, reservations) = Default::default();
+        let store = Store::new(&self.seed);
+        let saved = Saved { next_permit, sessions_opened, sessions, reservations, store };
+        Contents { table: Table::new(self.table().usage().keys_max, &self.seed), saved }
+    }
+
+    /// Replaces the whole state. The table's caps stay.
+    pub fn restore(&self, Contents { table, saved }: Contents) {
+        let Saved { next_permit, sessions_opened, sessions, reservations, store } = saved;
+        table.number_permits_from(next_permit);
+        self.replace_table(table);
+        let mut restored = Sessions::new(&self.seed);
+        restored.restore(sessions_opened, sessions);
+        *lock(&self.sessions) = restored;
+        lock(&self.reservations).restore(reservations);
+        *lock(&self.store) = store;
+    }
+
+    /// The slow part of setting the clock: a copy of the table for the wall time `to`. Returns `None`
+    /// while a snapshot is written.
+    pub fn table_for_clock(&self, now: Now, to: UtcTime) -> Option<Table> {
+        self.table.load_full().with_clock_set(now, to, self.empty().table)
+    }
+
+    /// Goes on with the table of [`State::table_for_clock`]. No command may be applied in between.
+    pub fn set_clock(&self, table: Table) {
+        self.replace_table(table);
+        lock(&self.reservations).note_clock_set();
+    }
+
+    fn replace_table(&self, table: Table) {
+        table.copy_caps(&self.table());
+        self.table.store(Arc::new(table));
+    }
+
+    /// A hash by which replicas compare their states. Returns `None` while a snapshot is written. The
+    /// rules of [`Table::hash`] apply.
+    pub fn hash(&self, now: Now) -> Option<u64> {
+        let counters = self.table().hash(now)?;
+        let keys = counters.wrapping_add(lock(&self.store).hash(now.time));
+        Some(keys ^ lock(&self.reservations).hash())
+    }
+
+    /// How many counters, keys and reservations [`State::hash`] reads.
+    pub fn size(&self) -> u64 {
+        let stored: u64 = lock(&self.store).size().keys.iter().sum();
+        self.table().usage().keys + stored + lock(&self.reservations).kept()
+    }
+}

@@ -1,0 +1,136 @@
+//! Commands with a request id. They take effect once, however often a client sends them.
+
+use alloc::vec::Vec;
+
+use crate::engine::charge::Charge;
+use crate::engine::command::{Outcome, allowed_before};
+use crate::engine::decision::{Decision, Reading, Refusal, Verdict, binding};
+use crate::engine::permit::{Permit, PermitId};
+use crate::engine::quota::Quota;
+use crate::engine::session::{GivenPermit, RequestId, Sessions};
+use crate::engine::table::{Pinned, Stamp};
+use crate::engine::time::Now;
+
+/// Decides a check that is charged only once, however often the client sends it. A denial is not
+/// remembered, so the check is decided again.
+///
+/// If the check was charged before, it is allowed again, with the counters as they are now. If it
+/// was given a permit, that matters too:
+///
+/// | the permit | the check gets |
+/// | --- | --- |
+/// | is held | the same permit, renewed for as long as it was first given |
+/// | ended with its lease or its connections | a new one if there is room, else a denial |
+/// | was released | none, because the client is done: an old frame has arrived late |
+pub(super) fn check<F: FnMut() -> Now>(
+    pinned: &Pinned<'_>,
+    sessions: &mut Sessions,
+    charges: &[Charge],
+    id: RequestId,
+    stamp: &mut Stamp<F>,
+    readings: &mut Vec<Reading>,
+) -> Outcome {
+    let given = match sessions.find(id, stamp.now().time) {
+        Ok(Some(done)) => done.permit,
+        Ok(None) => {
+            return match pinned.check(charges, stamp, readings) {
+                Ok(decision) => {
+                    if decision.verdict == Verdict::Allow {
+                        mark_allowed(sessions, id, &decision);
+                    }
+                    Outcome::Decided(decision)
+                }
+                Err(refusal) => Outcome::Refused(refusal),
+            };
+        }
+        Err(error) => return Outcome::BadId(error),
+    };
+    let held = given.and_then(|given| Some((given, renew_whole(pinned, given.id, stamp)?)));
+    // If the permit is gone, another thread may have removed it at a later time than this one knows.
+    let now = if held.is_some() { stamp.now() } else { stamp.renew() };
+    if let Err(refusal) = pinned.peek(charges, &mut Stamp::at(now), readings) {
+        return Outcome::Refused(refusal);
+    }
+    // The request has passed all of its limits, however full they are now.
+    readings.iter_mut().for_each(|reading| reading.fits = true);
+    if let Some((given, permit)) = held {
+        let holders = given.holders.saturating_add(1);
+        let given = GivenPermit { holders, ..GivenPermit::new(permit, now.time) };
+        sessions.mark_done(id, Some(given));
+        return Outcome::Repeated(allowed_before(now, Some(permit), readings));
+    }
+    if given.is_some_and(|given| given.ends_at > now.time) {
+        return Outcome::Repeated(allowed_before(now, None, readings));
+    }
+    match decide_permit_again(pinned, charges, now, readings) {
+        Ok(decision) if decision.verdict == Verdict::Allow => {
+            mark_allowed(sessions, id, &decision);
+            Outcome::Repeated(decision)
+        }
+        Ok(denial) => Outcome::Decided(denial),
+        Err(refusal) => Outcome::Refused(refusal),
+    }
+}
+
+fn mark_allowed(sessions: &mut Sessions, id: RequestId, decision: &Decision) {
+    let given = decision.permit.map(|permit| GivenPermit::new(permit, decision.now.time));
+    sessions.mark_done(id, given);
+}
+
+/// Renews a permit for as long as it was first given. If the lease of one of its limits has ended,
+/// the permit has ended: then this releases the others, and returns `None`.
+fn renew_whole<F: FnMut() -> Now>(
+    pinned: &Pinned<'_>,
+    id: PermitId,
+    stamp: &mut Stamp<F>,
+) -> Option<Permit> {
+    // Without a lease from the caller there is none that could be out of range.
+    let expires_after = pinned.renew(id, None, stamp).ok().flatten()?;
+    if pinned.has_all_shares(id) {
+        return Some(Permit { id, expires_after });
+    }
+    pinned.release(id, stamp);
+    None
+}
+
+fn is_concurrent(charge: &Charge) -> bool {
+    matches!(charge.quota, Quota::Concurrent(_))
+}
+
+/// Lets the concurrency limits of a check decide again, and gives it a new permit if they allow it.
+/// The other limits were charged before; `readings` has them as of `now`.
+fn decide_permit_again(
+    pinned: &Pinned<'_>,
+    charges: &[Charge],
+    now: Now,
+    readings: &mut [Reading],
+) -> Result<Decision, Refusal> {
+    let limits: Vec<Charge> = charges.iter().filter(|of| is_concurrent(of)).copied().collect();
+    let mut decided = Vec::new();
+    let decision = pinned.check(&limits, &mut Stamp::at(now), &mut decided)?;
+    let of_limits = charges.iter().zip(&mut *readings).filter(|(charge, _)| is_concurrent(charge));
+    of_limits.zip(decided).for_each(|((_, reading), decided)| *reading = decided);
+    Ok(Decision { binding: binding(decision.verdict, readings), ..decision })
+}
+
+/// Releases a permit whose connection has closed, unless another one has it too. Returns how many units were released.
+pub(super) fn untie<F: FnMut() -> Now>(
+    pinned: &Pinned<'_>,
+    sessions: &mut Sessions,
+    permit: PermitId,
+    id: RequestId,
+    stamp: &mut Stamp<F>,
+) -> u64 {
+    let done = sessions.find(id, stamp.now().time).ok().flatten();
+    let given = done.and_then(|done| done.permit).filter(|given| given.id == permit);
+    if let Some(given) = given.filter(|given| given.holders > 1) {
+        sessions.mark_done(id, Some(GivenPermit { holders: given.holders - 1, ..given }));
+        return 0;
+    }
+    let units = pinned.release(permit, stamp);
+    if let Some(given) = given.filter(|_| units > 0) {
+        // If the client sends the check again, it needs a new permit.
+        sessions.mark_done(id, Some(GivenPermit { ends_at: stamp.now().time, ..given }));
+    }
+    units
+}

@@ -1,0 +1,91 @@
+//! What the state adds to its stores. The simulation of a cluster tests it as a whole.
+
+use crate::engine::charge::{Charge, LimitId};
+use crate::engine::key::Key;
+use crate::engine::quota::Quota;
+use crate::engine::store::Program;
+use crate::engine::time::Nanos;
+
+use super::*;
+
+const SEED: Seed = Seed::new([7; 16]);
+
+fn at(millis: u64) -> Now {
+    Now::default().after(Nanos::new(millis * 1_000_000))
+}
+
+/// Sets a key of a Redis client, which expires after a second.
+fn set_key(state: &State, name: &[u8]) {
+    let (names, numbers, mut calls) = ([name, b""], [7, 1000, 0, 0, 0], Vec::new());
+    Call { program: Program::Set, project: 0, names, numbers }.encode(&mut calls);
+    let command = Command::Call { bytes: calls.len() as u32, bytes_max: u64::MAX };
+    let operands = Operands { calls: &calls, ..Operands::default() };
+    let outcome = state.apply_at((command, operands), at(0), &mut Details::default());
+    assert_eq!(outcome, Outcome::Called { from: 0, to: 1 });
+}
+
+fn has_room(state: &State, key: u64, limit: u16) -> bool {
+    let key = Key::from_words([key << 56; 2]);
+    let charges = &[Charge::new(key, Quota::level(9).unwrap(), 1, LimitId(limit))];
+    let command =
+        (Command::Check { charges: 1, id: None }, Operands { charges, ..Operands::default() });
+    matches!(state.apply_at(command, at(0), &mut Details::default()), Outcome::Decided(_))
+}
+
+#[test]
+fn the_hash_covers_live_keys_of_redis_clients_also_after_the_clock_is_set() {
+    let state = State::new(9, &SEED);
+    set_key(&state, b"k");
+    let hash = state.hash(at(0));
+    assert_ne!(hash, Some(0));
+    state.set_clock(state.table_for_clock(at(9), UtcTime::default()).unwrap());
+    assert_eq!([state.hash(at(1000)), state.hash(at(1001))], [hash, Some(0)]);
+}
+
+/// Only the counters of the table counted. With few of them and a million keys of Redis clients, all
+/// nodes stood still for the hash every half minute.
+#[test]
+fn the_size_has_all_that_the_hash_reads() {
+    let state = State::new(9, &SEED);
+    let mut contents = state.empty();
+    contents.saved.reservations.push(Reservation::read(&mut || Some(0)).unwrap().into());
+    state.restore(contents);
+    set_key(&state, b"a");
+    set_key(&state, b"b");
+    assert!(has_room(&state, 1, 1));
+    assert_eq!(state.size(), 4);
+}
+
+#[test]
+fn a_capture_has_no_later_key_and_excludes_another() {
+    let state = State::new(9, &SEED);
+    set_key(&state, b"a");
+    let (capture, ()) = state.capture(|| ()).unwrap();
+    set_key(&state, b"b");
+    assert_eq!(capture.saved.store.live(at(0).time).count(), 1);
+    assert!(state.capture(|| ()).is_none() && state.hash(at(0)).is_none());
+    drop(capture);
+    assert!(state.hash(at(0)).is_some());
+}
+
+#[test]
+fn caps_and_reserves_survive_a_restore_and_a_new_clock() {
+    let replacements: [fn(&State); 2] = [
+        |state| state.restore(state.empty()),
+        |state| state.set_clock(state.table_for_clock(at(0), UtcTime::default()).unwrap()),
+    ];
+    for replace in replacements {
+        let state = State::new(20, &SEED);
+        state.table().set_limit_cap(LimitId(1), 2);
+        state.table().set_reserves(&[(LimitId(3), 4)].into());
+        replace(&state);
+        let taken = |limit: u16| {
+            (0..20).filter(|key| has_room(&state, u64::from(limit) * 20 + key, limit)).count()
+        };
+        assert_eq!([1, 2, 3].map(taken), [2, 14, 4]);
+
+        state.table().leave_caps_to_caller();
+        replace(&state);
+        assert_eq!(taken(1), 20);
+    }
+}
