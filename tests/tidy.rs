@@ -111,7 +111,7 @@ const CRATES: &[(&str, &str)] = &[
         "serde",
         "src/config/raw.rs src/frontends/http src/policy/compile/template.rs src/cluster \
          src/service/mod.rs src/service/cluster_control.rs src/service/activity \
-         src/service/redis_state.rs src/policy/runtime/subject.rs",
+         src/service/redis_state.rs src/policy/runtime/subject.rs src/cli/http.rs",
     ),
     (
         "serde_json",

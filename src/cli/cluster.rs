@@ -9,14 +9,18 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
+use crate::frontends::http::admin::bodies::{
+    self, ClusterStatus, Compacted, EmergencySet, NewCluster, Node, Promotion, Removed,
+    SetEmergency, Transferred,
+};
 use crate::node;
 use crate::policy::format_time;
 
 use super::backup::report;
-use super::http::{AdminClient, AdminError, parse};
-use super::text::table;
+use super::http::AdminClient;
+use super::text::{dash, dash_if_empty, table};
 use super::{fail, succeed};
 
 /// Longest wait for an answer. Some changes wait for a majority of nodes, or for a new node to
@@ -48,7 +52,7 @@ enum ClusterAction {
       --member 1=127.0.0.1:7441 --member 2=127.0.0.1:7541 --member 3=127.0.0.1:7641")]
     Init(Init),
     /// Show each node's role, progress and clock
-    Status(Ask),
+    Status(AdminClient),
     /// Add a node: it copies the log first, and votes once it has caught up
     ///
     /// Run this command against the leader. The new node gets no vote while it is more than 64 log
@@ -65,7 +69,7 @@ enum ClusterAction {
     /// Make another node the leader; run it against the current one
     Transfer(Transfer),
     /// Have the node take a snapshot, and delete the log entries that it covers
-    Snapshot(Ask),
+    Snapshot(AdminClient),
     /// Compare the cluster's time with the clocks of its machines, and repair it
     ///
     /// While the cluster runs, its windows follow the machines' clocks only gradually, because a
@@ -99,18 +103,12 @@ enum ClusterAction {
 }
 
 #[derive(Args)]
-struct Ask {
-    #[command(flatten)]
-    node: AdminClient,
-}
-
-#[derive(Args)]
 struct Init {
     /// A node's number, and the address at which the other nodes reach it; repeat it for each node
     #[arg(long = "member", value_name = "N=HOST:PORT", required = true, value_parser = member)]
     members: Vec<(u64, String)>,
     #[command(flatten)]
-    ask: Ask,
+    ask: AdminClient,
 }
 
 #[derive(Args)]
@@ -122,7 +120,7 @@ struct AddNodeArgs {
     #[arg(long, value_name = "S", default_value_t = 600)]
     timeout: u64,
     #[command(flatten)]
-    ask: Ask,
+    ask: AdminClient,
 }
 
 #[derive(Args)]
@@ -131,7 +129,7 @@ struct RemoveNodeArgs {
     #[arg(value_name = "N")]
     node: u64,
     #[command(flatten)]
-    ask: Ask,
+    ask: AdminClient,
 }
 
 #[derive(Args)]
@@ -140,7 +138,7 @@ struct Transfer {
     #[arg(value_name = "N")]
     node: Option<u64>,
     #[command(flatten)]
-    ask: Ask,
+    ask: AdminClient,
 }
 
 #[derive(Args)]
@@ -150,7 +148,7 @@ struct Clock {
     #[arg(long)]
     repair: bool,
     #[command(flatten)]
-    ask: Ask,
+    ask: AdminClient,
 }
 
 #[derive(Args)]
@@ -164,7 +162,7 @@ struct Emergency {
     #[arg(long = "for", value_name = "DURATION")]
     span: Option<String>,
     #[command(flatten)]
-    ask: Ask,
+    ask: AdminClient,
 }
 
 #[derive(Args)]
@@ -214,51 +212,48 @@ impl ClusterCommand {
     pub(super) fn run(self) -> ExitCode {
         match self.action {
             ClusterAction::Init(Init { members, ask }) => {
-                let members: Map<String, Value> = members
-                    .into_iter()
-                    .map(|(node, peer)| (node.to_string(), Value::String(peer)))
-                    .collect();
-                let answer = ask.post_for("/v1/cluster/init", &json!({ "members": members }));
+                let body = bodies::Init { members: members.into_iter().collect() };
+                let answer = ask.post_within("/v1/cluster/init", &body, TIME_MAX);
                 if answer.is_ok() {
-                    ask.await_leader();
+                    await_leader(&ask);
                 }
-                ask.print(answer, |answer| {
-                    let text = |field: &str| answer[field].as_str().unwrap_or_default().to_owned();
-                    format!("created cluster {}, id {}", text("cluster"), text("id"))
+                ask.show(answer, |it: NewCluster| {
+                    format!("created cluster {}, id {}", it.cluster, it.id)
                 })
             }
             ClusterAction::Status(ask) => {
-                ask.print(ask.node.get("/v1/cluster"), |it| as_text(it, ask.node.admin))
+                ask.show(ask.get("/v1/cluster"), |status| as_text(&status, ask.admin))
             }
             ClusterAction::Clock(Clock { repair: false, ask }) => {
-                ask.print(ask.node.get("/v1/cluster"), clock_text)
+                ask.show(ask.get("/v1/cluster"), clock_text)
             }
             ClusterAction::Clock(Clock { ask, .. }) => {
-                ask.post("/v1/cluster/clock", &json!({}), clock_text)
+                ask.show(ask.post_within("/v1/cluster/clock", &json!({}), TIME_MAX), clock_text)
             }
             ClusterAction::Emergency(Emergency { api, answer, span, ask }) => {
-                let body = json!({ "api": api, "answer": answer, "for": span });
-                ask.post("/v1/cluster/emergency", &body, |set| {
-                    let answer = set["answer"].as_str().unwrap_or_default();
+                let body = SetEmergency { api, answer, span };
+                let set = ask.post_within("/v1/cluster/emergency", &body, TIME_MAX);
+                ask.show(set, |EmergencySet { api, answer }| {
                     format!("emergency answer of {api} at this node: {answer}")
                 })
             }
             ClusterAction::Add(add) => add.run(),
             ClusterAction::Remove(RemoveNodeArgs { node, ask }) => {
-                ask.post("/v1/cluster/remove", &json!({ "node": node }), |_| {
+                let answer = ask.post_within("/v1/cluster/remove", &Node { node }, TIME_MAX);
+                ask.show(answer, |_: Removed<u64>| {
                     format!("removed node {node}; stop it, and never reuse its number")
                 })
             }
             ClusterAction::Transfer(Transfer { node, ask }) => {
-                ask.post("/v1/cluster/transfer", &json!({ "node": node }), |answer| {
-                    format!("the leader is node {}", answer["leader"])
-                })
+                let body = bodies::Transfer { node };
+                let answer = ask.post_within("/v1/cluster/transfer", &body, TIME_MAX);
+                ask.show(answer, |Transferred { leader }| format!("the leader is node {leader}"))
             }
             ClusterAction::Recover(recover) => recover.run(),
             ClusterAction::Snapshot(ask) => {
-                ask.post("/v1/cluster/snapshot", &json!({}), |answer| {
-                    let (before, after) =
-                        (size(&answer["log_bytes_before"]), size(&answer["log_bytes"]));
+                let answer = ask.post_within("/v1/cluster/snapshot", &json!({}), TIME_MAX);
+                ask.show(answer, |it: Compacted| {
+                    let (before, after) = (size(it.log_bytes_before), size(it.log_bytes));
                     format!("took a snapshot; the log had {before}, and now has {after}")
                 })
             }
@@ -269,30 +264,23 @@ impl ClusterCommand {
 impl AddNodeArgs {
     fn run(self) -> ExitCode {
         let Self { member: (node, peer), timeout, ask } = self;
-        let body = json!({ "node": node, "peer": peer });
-        if let Err(error) = ask.post_for("/v1/cluster/add", &body) {
-            return error.print(&ask.node);
+        let body = bodies::Add { node, peer };
+        if let Err(error) = ask.post_within::<Value>("/v1/cluster/add", &body, TIME_MAX) {
+            return error.print(&ask);
         }
         let began = Instant::now();
-        let bar = (!ask.node.json && std::io::stderr().is_terminal()).then(|| spinner(node));
+        let bar = (!ask.json && std::io::stderr().is_terminal()).then(|| spinner(node));
         let outcome = loop {
-            let answer = match ask.post_for("/v1/cluster/promote", &json!({ "node": node })) {
-                Ok(answer) => answer,
+            let far = match ask.post_within("/v1/cluster/promote", &Node { node }, TIME_MAX) {
+                Ok((Promotion::Votes, json)) => break Ok(json),
+                Ok((Promotion::Learns { lag: Some(lag), lag_max }, _)) => {
+                    format!("{lag} entries behind; at most {lag_max} are allowed")
+                }
+                Ok(_) => "it does not answer".to_owned(),
                 Err(error) => {
-                    let _ = error.print(&ask.node);
+                    let _ = error.print(&ask);
                     break Err("no answer".to_owned());
                 }
-            };
-            let value: Value = serde_json::from_str(&answer).unwrap_or_default();
-            if value["role"] == "voter" {
-                break Ok(answer);
-            }
-            let (lag, lag_max) = (value["lag"].as_u64(), value["lag_max"].as_u64());
-            let far = match (lag, lag_max) {
-                (Some(lag), Some(max)) => {
-                    format!("{lag} entries behind; at most {max} are allowed")
-                }
-                _ => "it does not answer".to_owned(),
             };
             if let Some(bar) = &bar {
                 bar.set_message(far.clone());
@@ -307,7 +295,7 @@ impl AddNodeArgs {
             bar.finish_and_clear();
         }
         match outcome {
-            Ok(answer) if ask.node.json => succeed(&answer),
+            Ok(answer) if ask.json => succeed(&answer),
             Ok(_) => succeed(&format!("node {node} has caught up and votes")),
             Err(far) => fail(&format!(
                 "node {node} is still a learner without a vote ({far}). It continues to catch up. \
@@ -328,113 +316,60 @@ fn spinner(node: u64) -> ProgressBar {
     bar
 }
 
-impl Ask {
-    fn post_for(&self, path: &str, body: &Value) -> Result<String, AdminError> {
-        self.node.post_within(path, body, TIME_MAX)
-    }
-
-    /// Waits until the node knows a leader. Until then, it would refuse the operator's next command.
-    fn await_leader(&self) {
-        let began = Instant::now();
-        let has_leader = || {
-            let answer = self.node.get("/v1/cluster");
-            answer.is_ok_and(|answer| parse(&answer)["leader"].is_u64())
-        };
-        while began.elapsed() < BEGIN_TIME_MAX && !has_leader() {
-            std::thread::sleep(ASK_EVERY);
-        }
-    }
-
-    fn post(&self, path: &str, body: &Value, text: impl FnOnce(&Value) -> String) -> ExitCode {
-        self.print(self.post_for(path, body), text)
-    }
-
-    fn print(
-        &self,
-        answer: Result<String, AdminError>,
-        text: impl FnOnce(&Value) -> String,
-    ) -> ExitCode {
-        let answer = match answer {
-            Ok(answer) => answer,
-            Err(error) => return error.print(&self.node),
-        };
-        if self.node.json {
-            return succeed(&answer);
-        }
-        match serde_json::from_str(&answer) {
-            Ok(value) => succeed(&text(&value)),
-            Err(_) => fail("the node's answer is not JSON"),
-        }
+/// Waits until the node knows a leader. Until then, it would refuse the operator's next command.
+fn await_leader(ask: &AdminClient) {
+    let began = Instant::now();
+    let has_leader = |(status, _): (ClusterStatus, _)| status.leader.is_some();
+    while began.elapsed() < BEGIN_TIME_MAX && !ask.get("/v1/cluster").is_ok_and(has_leader) {
+        std::thread::sleep(ASK_EVERY);
     }
 }
 
-fn size(bytes: &Value) -> String {
-    bytes.as_u64().map_or("-".to_owned(), |bytes| format!("{} MiB", bytes >> 20))
+fn size(bytes: Option<u64>) -> String {
+    dash(bytes.map(|bytes| format!("{} MiB", bytes >> 20)))
 }
 
 /// The cluster's time, and how it compares with the clocks of its machines.
-fn clock_text(status: &Value) -> String {
-    let time = |field: &str| status[field].as_str().unwrap_or("-");
-    let verdict = match (status["alarms"]["clock"].as_str(), status["clock_lead_seconds"].as_f64())
-    {
+fn clock_text(status: ClusterStatus) -> String {
+    let verdict = match (status.alarms.get("clock"), status.clock_lead_seconds) {
         (Some(alarm), _) => alarm.to_owned(),
         (None, Some(lead)) => {
             format!("the cluster is within {:.3} s of the clocks of most machines", lead.abs())
         }
         (None, None) => "too few nodes answer to compare it with their clocks".to_owned(),
     };
-    format!("wall time  {}\ncalendar   {}\n{verdict}", time("wall_time"), time("calendar_time"))
+    let [wall, calendar] =
+        [status.wall_time, status.calendar_time].map(|time| dash_if_empty(&time));
+    format!("wall time  {wall}\ncalendar   {calendar}\n{verdict}")
 }
 
 /// The cluster as a table, with one line for each node.
-fn as_text(value: &Value, admin: SocketAddr) -> String {
-    if value["state"] == "waiting" {
-        return format!("node {} at {admin} waits to join a cluster", value["node"]);
+fn as_text(status: &ClusterStatus, admin: SocketAddr) -> String {
+    let ClusterStatus { node, state, term, applied, policy, .. } = status;
+    if state == "waiting" {
+        return format!("node {node} at {admin} waits to join a cluster");
     }
+    let leader = json!(status.leader);
     let mut out = format!(
-        "node {} is {} · leader {} · term {} · applied {} · policy {}\n",
-        value["node"],
-        value["state"].as_str().unwrap_or_default(),
-        value["leader"],
-        value["term"],
-        value["applied"],
-        value["policy"].as_str().unwrap_or_default(),
+        "node {node} is {state} · leader {leader} · term {term} · applied {applied} · policy {policy}\n"
     );
     let head = ["node", "role", "peer", "applied", "lag", "clock ms", "state hash"];
     let mut rows = vec![head.map(str::to_owned)];
-    for node in value["nodes"].as_array().into_iter().flatten() {
-        let text = |field: &str| match &node[field] {
-            Value::Null => "-".to_owned(),
-            Value::String(text) => text.clone(),
-            other => other.to_string(),
-        };
-        let hash = match &node["state_hash"] {
-            Value::String(hash) => format!("{hash} at {}", node["state_hash_at"]),
-            _ => "-".to_owned(),
-        };
-        let clock =
-            node["clock_offset_ms"].as_f64().map_or("-".to_owned(), |ms| format!("{ms:.1}"));
-        let hash = hash + if node["reachable"] == false { "  unreachable" } else { "" };
-        rows.push([
-            text("node"),
-            text("role"),
-            text("peer"),
-            text("applied"),
-            text("lag"),
-            clock,
-            hash,
-        ]);
+    for of in status.nodes.iter().cloned() {
+        let hash = of.state_hash.zip(of.state_hash_at).map(|(hash, at)| format!("{hash} at {at}"));
+        let hash = dash(hash) + if of.reachable { "" } else { "  unreachable" };
+        let clock = dash(of.clock_offset_ms.map(|ms| format!("{ms:.1}")));
+        let (applied, lag) = (dash(of.applied), dash(of.lag));
+        rows.push([of.node.to_string(), of.role, of.peer, applied, lag, clock, hash]);
     }
     out.push_str(&table(&rows, &[3, 4, 5]));
     let [log, budget, free] =
-        ["log_bytes", "log_bytes_max", "disk_free_bytes"].map(|it| size(&value[it]));
+        [Some(status.log_bytes), status.log_bytes_max, status.disk_free_bytes].map(size);
     out.push_str(&format!("log {log} · budget {budget} · free on disk {free}\n"));
-    if let Some(problem) = value["problem"].as_str() {
-        out.push_str(&format!("node {} cannot decide requests: {problem}\n", value["node"]));
+    if let Some(problem) = &status.problem {
+        out.push_str(&format!("node {node} cannot decide requests: {problem}\n"));
     }
-    for (name, text) in value["alarms"].as_object().into_iter().flatten() {
-        out.push_str(&format!("alarm {name}: {}\n", text.as_str().unwrap_or_default()));
-    }
+    out.extend(status.alarms.iter().map(|(name, text)| format!("alarm {name}: {text}\n")));
     out
 }
 
@@ -446,7 +381,8 @@ mod tests {
     fn long_names_keep_the_columns_aligned() {
         let nodes = ["a:7441", "tollkeeper-1.tollkeeper.default.svc.cluster.local:7441"]
             .map(|peer| json!({ "peer": peer, "applied": 1_234_567 }));
-        let text = as_text(&json!({ "nodes": nodes }), ([127, 0, 0, 1], 7442).into());
+        let status = serde_json::from_value(json!({ "nodes": nodes })).unwrap();
+        let text = as_text(&status, ([127, 0, 0, 1], 7442).into());
         let lines: Vec<&str> = text.lines().collect();
         let column = lines[1].find("applied").unwrap();
         assert!(lines[2..4].iter().all(|line| line.find("1234567") == Some(column)), "{text}");

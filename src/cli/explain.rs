@@ -9,11 +9,11 @@ use serde_json::{Map, Value, json};
 use crate::frontends::http::admin::{ExplainReport, Forecast, LimitState, UsageReport};
 use crate::policy::maxima::VALUE_BYTES_MAX;
 
+use super::fail;
 use super::http::AdminClient;
 use super::overrides::pairs;
 use super::request::{Attribute, Costs, Target};
-use super::text::{duration, table};
-use super::{fail, succeed};
+use super::text::{dash, dash_if_empty, duration, table};
 
 /// Shows for each limit whether it applies to a request and why, its key, and its usage. The line
 /// with `>` is the limit that decides.
@@ -79,22 +79,6 @@ fn object(attributes: &[Attribute]) -> Result<Map<String, Value>, String> {
     Ok(all)
 }
 
-/// Asks a server and prints its report, as the JSON that it sent or as text.
-fn show<R>(
-    node: &AdminClient,
-    path: &str,
-    body: &Value,
-    read: impl FnOnce(&str) -> serde_json::Result<R>,
-    as_text: impl FnOnce(&R) -> String,
-) -> Result<R, ExitCode> {
-    let answer = node.post(path, body).map_err(|error| error.print(node))?;
-    let report = read(&answer)
-        .map_err(|error| fail(&format!("{}: cannot read the answer: {error}", node.admin)))?;
-    let text = if node.json { answer } else { as_text(&report) };
-    succeed(&text);
-    Ok(report)
-}
-
 impl Explain {
     pub(super) fn run(self) -> ExitCode {
         let attributes = match object(&self.attributes) {
@@ -113,20 +97,14 @@ impl Explain {
         if !costs.is_empty() {
             body["cost"] = costs.into();
         }
-        match show(
-            &self.node,
-            "/v1/explain",
-            &body,
-            |answer| serde_json::from_str(answer),
-            explained,
-        ) {
-            Ok(report) => match report.decision.as_deref() {
-                Some("allow") => ExitCode::SUCCESS,
-                Some(_) => ExitCode::from(DENIED),
-                None => ExitCode::from(UNDECIDED),
-            },
-            Err(code) => code,
-        }
+        self.node.conclude(self.node.post("/v1/explain", &body), |report: ExplainReport| {
+            let code = match report.decision.as_deref() {
+                Some("allow") => 0,
+                Some(_) => DENIED,
+                None => UNDECIDED,
+            };
+            (explained(&report), code)
+        })
     }
 }
 
@@ -143,10 +121,7 @@ impl UsageArgs {
             }
         }
         body["attributes"] = attributes.into();
-        match show(&self.node, "/v1/usage", &body, |answer| serde_json::from_str(answer), used) {
-            Ok(_) => ExitCode::SUCCESS,
-            Err(code) => code,
-        }
+        self.node.show(self.node.post("/v1/usage", &body), |report| used(&report))
     }
 }
 
@@ -240,7 +215,6 @@ fn row(limit: &LimitState, why: &mut String) -> [String; 7] {
         let gap = if why.is_empty() { "" } else { " · " };
         why.push_str(&format!("{gap}{}", notes.join(" · ")));
     }
-    let number = |units: Option<u64>| units.map_or("-".to_owned(), |units| units.to_string());
     let short = |(name, value): (&String, &Value)| {
         (name.clone(), value.as_str().map_or(Value::Null, |value| cut(value).into()))
     };
@@ -249,16 +223,16 @@ fn row(limit: &LimitState, why: &mut String) -> [String; 7] {
     [
         limit.limit.clone(),
         format!("{} {}", limit.kind, limit.quota.as_deref().unwrap_or_default()),
-        if key.is_empty() { "-".to_owned() } else { key },
+        dash_if_empty(&key),
         match limit.reserved {
-            0 => number(limit.used),
-            reserved => format!("{} ({reserved} reserved)", number(limit.used)),
+            0 => dash(limit.used),
+            reserved => format!("{} ({reserved} reserved)", dash(limit.used)),
         },
         match limit.of {
             None if has_counter && limit.kind != "redis" => "unlimited".to_owned(),
-            of => number(of),
+            of => dash(of),
         },
-        number(limit.remaining),
+        dash(limit.remaining),
         match limit.full_ns {
             Some(nanos @ 1..) if limit.used != Some(0) => duration(nanos),
             _ => "-".to_owned(),

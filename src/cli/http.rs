@@ -9,16 +9,19 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::Value;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
 use tollkeeper_protocol::client::text_file;
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
 use crate::config::ADMIN;
+use crate::frontends::http::report::ErrorAnswer;
 use crate::tls::{Credentials, KEY, explain, provider};
 
 use super::connection::{TlsArgs, TokenArgs};
-use super::fail;
 use super::text::duration;
+use super::{fail, succeed};
 
 /// Longest wait for an answer.
 const TIME_MAX: Duration = Duration::from_secs(5);
@@ -28,6 +31,12 @@ const SYNC_BYTES: u64 = 4 << 20;
 
 /// Longest answer, in bytes. Thousands of limits fit.
 const ANSWER_BYTES_MAX: u64 = 8 << 20;
+
+/// Exit code if what a command names does not exist.
+pub(super) const ABSENT: u8 = 1;
+
+/// An answer, and the JSON that it was read from.
+pub(super) type Answer<T> = Result<(T, String), AdminError>;
 
 /// The server to ask, and the form of the output.
 #[derive(Args)]
@@ -64,10 +73,30 @@ impl AdminError {
 }
 
 impl AdminClient {
-    /// Sends a GET request and returns the body of the answer.
-    pub(super) fn get(&self, path: &str) -> Result<String, AdminError> {
+    /// Prints an answer as text. With `--json` prints it as it came, so with unknown fields too.
+    pub(super) fn show<T>(&self, answer: Answer<T>, text: impl FnOnce(T) -> String) -> ExitCode {
+        self.conclude(answer, |answer| (text(answer), 0))
+    }
+
+    /// Like [`show`](Self::show), where the answer also decides the exit code.
+    pub(super) fn conclude<T>(
+        &self,
+        answer: Answer<T>,
+        text: impl FnOnce(T) -> (String, u8),
+    ) -> ExitCode {
+        match answer.map(|(answer, json)| (text(answer), json)) {
+            Ok(((text, code), json)) => {
+                succeed(if self.json { &json } else { &text });
+                code.into()
+            }
+            Err(error) => error.print(self),
+        }
+    }
+
+    /// Sends a GET request.
+    pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> Answer<T> {
         let request = self.agent(TIME_MAX)?.get(self.url(path));
-        read(self.authorize(request)?.call(), TIME_MAX)
+        parse(read(self.authorize(request)?.call(), TIME_MAX)?)
     }
 
     /// Sends a GET request and writes the body of the answer to a file, however long it is.
@@ -93,21 +122,21 @@ impl AdminClient {
         copy().map_err(|error| AdminError::Refused(format!("the download stopped: {error}")))
     }
 
-    /// Sends a POST request and returns the body of the answer.
-    pub(super) fn post(&self, path: &str, body: &Value) -> Result<String, AdminError> {
+    /// Sends a POST request.
+    pub(super) fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Answer<T> {
         self.post_within(path, body, TIME_MAX)
     }
 
     /// Like [`post`](Self::post), for requests that may take longer.
-    pub(super) fn post_within(
+    pub(super) fn post_within<T: DeserializeOwned>(
         &self,
         path: &str,
-        body: &Value,
+        body: &impl Serialize,
         time_max: Duration,
-    ) -> Result<String, AdminError> {
+    ) -> Answer<T> {
         let request = self.agent(time_max)?.post(self.url(path));
         let request = request.header("content-type", "application/json");
-        read(self.authorize(request)?.send(body.to_string()), time_max)
+        parse(read(self.authorize(request)?.send(json!(body).to_string()), time_max)?)
     }
 
     /// Adds the token to a request, if there is one.
@@ -158,9 +187,9 @@ fn tls_config(directory: &Path) -> Result<TlsConfig, Box<dyn Error>> {
     Ok(tls.unversioned_rustls_crypto_provider(provider()).build())
 }
 
-type Answer = Result<ureq::http::Response<ureq::Body>, ureq::Error>;
+type Response = Result<ureq::http::Response<ureq::Body>, ureq::Error>;
 
-fn read(answer: Answer, time_max: Duration) -> Result<String, AdminError> {
+fn read(answer: Response, time_max: Duration) -> Result<String, AdminError> {
     let request_error = |error| request_error(error, time_max);
     let mut answer = answer.map_err(request_error)?;
     let status = answer.status();
@@ -170,11 +199,9 @@ fn read(answer: Answer, time_max: Duration) -> Result<String, AdminError> {
         return Ok(text);
     }
     // A Tollkeeper server says what is wrong.
-    let error = serde_json::from_str::<Value>(&text).ok();
-    let message = error.as_ref().and_then(|error| error["error"]["message"].as_str());
-    Err(AdminError::Refused(match message {
-        Some(message) => message.to_owned(),
-        None => format!("answered {status}; is this the admin address of `tollkeeper serve`?"),
+    Err(AdminError::Refused(match serde_json::from_str(&text) {
+        Ok(ErrorAnswer { error }) => error.message,
+        Err(_) => format!("answered {status}; is this the admin address of `tollkeeper serve`?"),
     }))
 }
 
@@ -193,9 +220,9 @@ fn request_error(error: ureq::Error, time_max: Duration) -> AdminError {
     }
 }
 
-/// Parses an answer; null if it is not JSON.
-pub(super) fn parse(answer: &str) -> Value {
-    serde_json::from_str(answer).unwrap_or_default()
+fn parse<T: DeserializeOwned>(json: String) -> Answer<T> {
+    let unreadable = |error| AdminError::Refused(format!("cannot read the answer: {error}"));
+    Ok((serde_json::from_str(&json).map_err(unreadable)?, json))
 }
 
 #[cfg(test)]
@@ -217,7 +244,7 @@ mod tests {
             token: TokenArgs::default(),
             json: false,
         };
-        let answer = node.post_within("/v1/x", &Value::Null, Duration::from_millis(50));
+        let answer = node.post_within::<()>("/v1/x", &(), Duration::from_millis(50));
         let Err(AdminError::Refused(why)) = answer else { panic!("it is called unreachable") };
         assert_eq!(why, "no answer within 50 ms; if you asked for a change, it may still be made");
     }

@@ -4,14 +4,15 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use serde_json::{Map, Value, json};
 
-use crate::frontends::http::admin::IdentityReport;
+use crate::frontends::http::admin::bodies::{
+    AccountReport, IdentityList, NamedIdentity, Recorded, Removed,
+};
 
-use super::http::{AdminClient, AdminError, parse};
+use super::fail;
+use super::http::{ABSENT, AdminClient};
 use super::request::Attribute;
-use super::text::table;
-use super::{fail, succeed};
+use super::text::{dash, table};
 
 /// Records which account and tier an API key or session has.
 #[derive(Args)]
@@ -57,131 +58,84 @@ struct List {
     node: AdminClient,
 }
 
-/// Exit code if the identity is not recorded.
-const ABSENT: u8 = 1;
-
 impl IdentityCommand {
     pub(super) fn run(self) -> ExitCode {
-        match self.action {
+        let done = match self.action {
             IdentityAction::Put(identity) => identity.put(),
             IdentityAction::Get(identity) => identity.get(),
-            IdentityAction::List(list) => list.run(),
+            IdentityAction::List(List { api, node }) => {
+                let query = api.map_or(String::new(), |api| format!("?api={}", escaped(&api)));
+                Ok(node.show(node.get(&format!("/v1/identities{query}")), |all| list(&all)))
+            }
             IdentityAction::Remove(identity) => identity.remove(),
-        }
+        };
+        done.unwrap_or_else(|error| fail(&error))
     }
 }
 
 impl IdentityArgs {
-    fn body(&self, with_account: bool) -> Result<Map<String, Value>, String> {
-        let mut body = Map::new();
+    fn body(&self, with_account: bool) -> Result<NamedIdentity, String> {
+        let mut body = NamedIdentity::default();
         let mut words = self.words.as_slice();
         if let [api, rest @ ..] = words
             && !api.contains('=')
         {
-            body.insert("api".into(), json!(api));
+            body.api = Some(api.clone());
             words = rest;
         }
         for word in words {
             let Attribute { name, value } =
                 word.parse().map_err(|error| format!("`{word}`: {error}"))?;
-            if with_account && (name == "account" || name == "tier") {
-                body.insert(name, Value::String(value));
-            } else if body.contains_key("attribute") {
-                return Err(format!("`{word}` is a second identity; give one at a time"));
-            } else {
-                body.insert("attribute".into(), Value::String(name));
-                body.insert("value".into(), Value::String(value));
+            match &*name {
+                "account" if with_account => body.account = Some(value),
+                "tier" if with_account => body.tier = Some(value),
+                _ if body.value.is_none() => {
+                    (body.attribute, body.value) = (Some(name), Some(value))
+                }
+                _ => return Err(format!("`{word}` is a second identity; give one at a time")),
             }
         }
-        match body.contains_key("attribute") {
-            true => Ok(body),
-            false => Err("an identity is missing: name=value, such as api_key=k1".to_owned()),
+        match body.value {
+            Some(_) => Ok(body),
+            None => Err("an identity is missing: name=value, such as api_key=k1".to_owned()),
         }
     }
 
-    fn send(&self, path: &str, with_account: bool) -> Result<(String, Value), ExitCode> {
-        let body = self.body(with_account).map_err(|error| fail(&error))?;
-        let answer = self.node.post(path, &body.into());
-        let answer = answer.map_err(|error| error.print(&self.node))?;
-        let value = parse(&answer);
-        Ok((answer, value))
+    fn put(self) -> Result<ExitCode, String> {
+        let answer = self.node.post("/v1/identities", &self.body(true)?);
+        Ok(self.node.show(answer, |Recorded::<AccountReport> { api, before }| {
+            let was = before.map(|before| format!("; the account was {}", before.account));
+            format!("recorded in {}{}", api.unwrap_or_default(), was.unwrap_or_default())
+        }))
     }
 
-    fn put(self) -> ExitCode {
-        let (answer, value) = match self.send("/v1/identities", true) {
-            Ok(answer) => answer,
-            Err(code) => return code,
-        };
-        let api = value["api"].as_str().unwrap_or("?");
-        let told = match value["before"].get("account").and_then(Value::as_str) {
-            Some(before) => format!("recorded in {api}; the account was {before}"),
-            None => format!("recorded in {api}"),
-        };
-        succeed(if self.node.json { &answer } else { &told })
+    fn remove(self) -> Result<ExitCode, String> {
+        let answer = self.node.post("/v1/identities/remove", &self.body(false)?);
+        Ok(self.node.conclude(answer, |it: Removed<Option<AccountReport>>| match it.removed {
+            Some(_) => ("removed".to_owned(), 0),
+            None => ("it was not recorded".to_owned(), ABSENT),
+        }))
     }
 
-    fn remove(self) -> ExitCode {
-        let (answer, value) = match self.send("/v1/identities/remove", false) {
-            Ok(answer) => answer,
-            Err(code) => return code,
-        };
-        let removed = !value["removed"].is_null();
-        let told = if removed { "removed" } else { "it was not recorded" };
-        succeed(if self.node.json { &answer } else { told });
-        if removed { ExitCode::SUCCESS } else { ExitCode::from(ABSENT) }
-    }
-
-    fn get(self) -> ExitCode {
-        let body = match self.body(false) {
-            Ok(body) => body,
-            Err(error) => return fail(&error),
-        };
-        list_identities(&self.node, self.node.post("/v1/identities/find", &body.into()))
+    fn get(self) -> Result<ExitCode, String> {
+        let answer = self.node.post("/v1/identities/find", &self.body(false)?);
+        Ok(self.node.conclude(answer, |found: IdentityList| {
+            (list(&found), if found.identities.is_empty() { ABSENT } else { 0 })
+        }))
     }
 }
 
-impl List {
-    fn run(self) -> ExitCode {
-        let query = self.api.map_or(String::new(), |api| format!("?api={}", escaped(&api)));
-        match list_identities(&self.node, self.node.get(&format!("/v1/identities{query}"))) {
-            // An empty list is a normal answer here, and not a missing identity.
-            code if code == ExitCode::from(ABSENT) => ExitCode::SUCCESS,
-            code => code,
-        }
-    }
-}
-
-fn list_identities(node: &AdminClient, answer: Result<String, AdminError>) -> ExitCode {
-    let answer = match answer {
-        Ok(answer) => answer,
-        Err(error) => return error.print(node),
-    };
-    let mut value = parse(&answer);
-    let Ok(list) = serde_json::from_value::<Vec<IdentityReport>>(value["identities"].take()) else {
-        return fail(&format!("{}: the answer is not a list of identities", node.admin));
-    };
-    let code = if list.is_empty() { ExitCode::from(ABSENT) } else { ExitCode::SUCCESS };
-    if node.json {
-        succeed(&answer);
-        return code;
-    }
-    if list.is_empty() {
-        succeed("no identities recorded");
-        return code;
+fn list(IdentityList { identities, all }: &IdentityList) -> String {
+    if identities.is_empty() {
+        return "no identities recorded".to_owned();
     }
     let mut rows = vec![["api", "identity", "account", "tier"].map(str::to_owned)];
-    rows.extend(list.iter().map(|of| {
+    rows.extend(identities.iter().map(|of| {
         let identity = format!("{} {}", of.attribute, of.hash);
-        let tier = of.tier.clone().unwrap_or_else(|| "-".to_owned());
-        [of.api.clone(), identity, of.account.clone(), tier]
+        [of.api.clone(), identity, of.account.clone(), dash(of.tier.as_ref())]
     }));
-    let mut text = table(&rows, &[]);
-    let all = value["all"].as_u64().unwrap_or_default();
-    if all > list.len() as u64 {
-        text.push_str(&format!("… {all} in all"));
-    }
-    succeed(&text);
-    code
+    let more = if *all > identities.len() { format!("… {all} in all") } else { String::new() };
+    table(&rows, &[]) + &more
 }
 
 /// Percent-encodes a value of a URL's query.

@@ -7,12 +7,13 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
 use crate::frontends::http::admin::OverrideReport;
+use crate::frontends::http::admin::bodies::{NamedOverride, OverrideList, Removed, SetOverride};
 
-use super::http::{AdminClient, parse};
+use super::fail;
+use super::http::{ABSENT, AdminClient, Answer};
 use super::old_names::OldNames;
 use super::request::Attribute;
-use super::text::table;
-use super::{fail, succeed};
+use super::text::{dash_if_empty, table};
 
 /// Changes or switches off a limit for some keys or for all, until a date if you set one.
 #[derive(Args)]
@@ -95,19 +96,17 @@ struct By {
     who: String,
 }
 
-/// Exit code if the override does not exist.
-const ABSENT: u8 = 1;
-
 /// Words that set a limit's mode and not its quota.
 const MODES: [&str; 3] = ["off", "shadow", "enforce"];
 
 impl OverrideCommand {
     pub(super) fn run(self, old_names: &OldNames) -> ExitCode {
-        match self.action {
+        let done = match self.action {
             OverrideAction::Set(set) => set.run(),
-            OverrideAction::List(node) => list_overrides(&node),
+            OverrideAction::List(node) => Ok(node.show(node.get("/v1/overrides"), list)),
             OverrideAction::Remove(remove) => remove.run(old_names.removed()),
-        }
+        };
+        done.unwrap_or_else(|error| fail(&error))
     }
 }
 
@@ -139,78 +138,48 @@ fn key_of(words: &[String]) -> Result<Value, String> {
 }
 
 impl SetOverrideArgs {
-    fn body(&self) -> Result<Value, String> {
+    fn run(self) -> Result<ExitCode, String> {
         let (api, limit) = split(&self.limit)?;
         let Some((what, whom)) = self.words.split_last() else {
             return Err("the quota is missing".into());
         };
         let is_mode = MODES.contains(&what.as_str());
-        Ok(json!({
-            "api": api,
-            "limit": limit,
-            "key": key_of(whom)?,
-            "quota": (!is_mode).then_some(what),
-            "mode": is_mode.then_some(what),
-            "until": self.until,
-            "for": self.span,
-            "who": self.by.who,
-            "reason": self.reason,
-        }))
-    }
-
-    fn run(self) -> ExitCode {
-        let body = match self.body() {
-            Ok(body) => body,
-            Err(error) => return fail(&error),
+        let body = SetOverride {
+            api: Some(api.to_owned()),
+            limit: Some(limit.to_owned()),
+            key: Some(key_of(whom)?),
+            quota: (!is_mode).then(|| what.clone()),
+            mode: is_mode.then(|| what.clone()),
+            until: self.until,
+            span: self.span,
+            who: Some(self.by.who),
+            reason: Some(self.reason),
         };
-        match self.node.post("/v1/overrides", &body) {
-            Ok(answer) if self.node.json => succeed(&answer),
-            Ok(_) => succeed("set"),
-            Err(error) => error.print(&self.node),
-        }
+        Ok(self.node.show(self.node.post("/v1/overrides", &body), |_: Value| "set".to_owned()))
     }
 }
 
 impl RemoveOverrideArgs {
-    fn run(self, word: &str) -> ExitCode {
-        let body = split(&self.limit).and_then(|(api, limit)| {
-            let key = key_of(&self.words)?;
-            Ok(json!({ "api": api, "limit": limit, "key": key, "who": self.by.who }))
-        });
-        let body = match body {
-            Ok(body) => body,
-            Err(error) => return fail(&error),
-        };
-        let answer = match self.node.post("/v1/overrides/remove", &body) {
-            Ok(answer) => answer,
-            Err(error) => return error.print(&self.node),
-        };
-        let removed = parse(&answer)["removed"] == json!(true);
-        let told = if removed { word } else { "there is no such override" };
-        let answer = json!({ word: removed }).to_string();
-        succeed(if self.node.json { &answer } else { told });
-        if removed { ExitCode::SUCCESS } else { ExitCode::from(ABSENT) }
+    fn run(self, word: &str) -> Result<ExitCode, String> {
+        let (api, limit) = split(&self.limit)?;
+        let [api, limit, who] = [api, limit, &self.by.who].map(|text| Some(text.to_owned()));
+        let body = NamedOverride { api, limit, key: Some(key_of(&self.words)?), who };
+        let answer: Answer<Removed<bool>> = self.node.post("/v1/overrides/remove", &body);
+        let answer = answer.map(|(it, _)| (it.removed, json!({ word: it.removed }).to_string()));
+        Ok(self.node.conclude(answer, |removed| match removed {
+            true => (word.to_owned(), 0),
+            false => ("there is no such override".to_owned(), ABSENT),
+        }))
     }
 }
 
-fn list_overrides(node: &AdminClient) -> ExitCode {
-    let answer = match node.get("/v1/overrides") {
-        Ok(answer) => answer,
-        Err(error) => return error.print(node),
-    };
-    if node.json {
-        return succeed(&answer);
-    }
-    let list = parse(&answer)["overrides"].take();
-    let Ok(list) = serde_json::from_value::<Vec<OverrideReport>>(list) else {
-        return fail(&format!("{}: the answer is not a list of overrides", node.admin));
-    };
-    if list.is_empty() {
-        return succeed("no overrides");
+fn list(OverrideList { overrides }: OverrideList) -> String {
+    if overrides.is_empty() {
+        return "no overrides".to_owned();
     }
     let mut rows = vec![["limit", "for", "is", "until", "set", "who", "reason"].map(str::to_owned)];
-    rows.extend(list.iter().map(override_row));
-    succeed(&table(&rows, &[]))
+    rows.extend(overrides.iter().map(override_row));
+    table(&rows, &[])
 }
 
 fn override_row(of: &OverrideReport) -> [String; 7] {
@@ -220,15 +189,14 @@ fn override_row(of: &OverrideReport) -> [String; 7] {
     if let Some(problem) = &of.problem {
         why = format!("{why} (not in force: {problem})");
     }
-    let dash = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
     [
         format!("{}.{}", of.api, of.limit),
         key,
         is.join(" "),
         of.until.clone().unwrap_or_else(|| "no end".to_owned()),
         of.set_at.clone(),
-        dash(&of.who),
-        dash(why.trim()),
+        dash_if_empty(&of.who),
+        dash_if_empty(why.trim()),
     ]
 }
 

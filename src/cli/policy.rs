@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::engine::key::Seed;
+use crate::frontends::http::admin::bodies::{PolicyApplied, PolicyFile, PolicyFiles};
 use crate::frontends::http::api::header_of;
 use crate::node;
 use crate::policy::{
@@ -22,7 +23,7 @@ use super::http::AdminClient;
 use super::import::ImportEnvoy;
 use super::old_names::with_diff_fields;
 use super::text::table;
-use super::{FAILED, fail, succeed};
+use super::{FAILED, fail};
 
 /// Longest wait until a policy is in force. All nodes compile it first.
 const APPLY_TIME_MAX: Duration = Duration::from_secs(20);
@@ -402,19 +403,11 @@ fn apply(path: &Path, node: &AdminClient) -> ExitCode {
         Ok(files) => files,
         Err(error) => return fail(&format!("cannot read policy {}: {error}", path.display())),
     };
-    let files: Vec<Value> =
-        files.iter().map(|(name, text)| json!({ "name": name, "text": text })).collect();
-    let body = json!({ "origin": path.display().to_string(), "files": files });
-    let answer = match node.post_within("/v1/policy", &body, APPLY_TIME_MAX) {
-        Ok(answer) => answer,
-        Err(error) => return error.print(node),
-    };
-    let version = serde_json::from_str::<Value>(&answer).unwrap_or(Value::Null);
-    let text = match (node.json, version["version"].as_str()) {
-        (false, Some(version)) => format!("policy {version} is in force at all nodes"),
-        _ => answer,
-    };
-    succeed(&text)
+    let files = files.into_iter().map(|(name, text)| PolicyFile { name, text }).collect();
+    let body = PolicyFiles { origin: path.display().to_string(), files };
+    node.show(node.post_within("/v1/policy", &body, APPLY_TIME_MAX), |PolicyApplied { version }| {
+        format!("policy {version} is in force at all nodes")
+    })
 }
 
 fn compile(sources: &[Source<'_>]) -> Result<Policy, PolicyError> {

@@ -9,16 +9,16 @@ use serde_json::json;
 use tollkeeper_protocol::client::text_file;
 
 use crate::frontends::http::admin::PrincipalReport;
+use crate::frontends::http::admin::bodies::{
+    PrincipalList, PutPrincipal, Recorded, RemovePrincipal, Removed,
+};
 use crate::node;
 use crate::policy::{ANONYMOUS, Rights, parse_token};
 use crate::tls::digest;
 
-use super::http::{AdminClient, parse};
+use super::fail;
+use super::http::{ABSENT, AdminClient, Answer};
 use super::text::table;
-use super::{fail, succeed};
-
-/// Exit code if there is no such principal.
-const ABSENT: u8 = 1;
 
 /// Says which clients may do what.
 ///
@@ -85,7 +85,7 @@ impl PrincipalCommand {
     pub(super) fn run(self) -> ExitCode {
         match self.action {
             PrincipalAction::Add(add) => add.run().unwrap_or_else(|error| fail(&error)),
-            PrincipalAction::List(node) => list(&node),
+            PrincipalAction::List(node) => node.show(node.get("/v1/principals"), list),
             PrincipalAction::Remove(remove) => remove.run(),
         }
     }
@@ -98,62 +98,42 @@ impl AddPrincipalArgs {
             None if self.certificate || self.name == ANONYMOUS => (None, false),
             None => (Some(new_token()?), true),
         };
-        let hash = token.as_ref().map(|token| hexadecimal(&digest(token.as_bytes())));
-        let body = json!({
-            "name": self.name,
-            "rights": self.rights.to_string(),
-            "apis": self.apis,
-            "token_sha256": hash,
-        });
-        let answer = match self.node.post("/v1/principals", &body) {
-            Ok(answer) => answer,
-            Err(error) => return Ok(error.print(&self.node)),
+        let body = PutPrincipal {
+            name: Some(self.name.clone()),
+            rights: Some(self.rights.to_string()),
+            apis: self.apis,
+            token_sha256: token.as_ref().map(|token| hexadecimal(&digest(token.as_bytes()))),
         };
-        Ok(match token.filter(|_| is_new) {
-            Some(token) if self.node.json => {
-                succeed(&json!({ "name": self.name, "token": token }).to_string())
-            }
-            Some(token) => succeed(&token),
-            None if self.node.json => succeed(&answer),
-            None => succeed("added"),
-        })
+        let mut answer: Answer<Recorded<PrincipalReport>> = self.node.post("/v1/principals", &body);
+        let token = token.filter(|_| is_new);
+        if let (Ok((_, json)), Some(token)) = (&mut answer, &token) {
+            *json = json!({ "name": self.name, "token": token }).to_string();
+        }
+        Ok(self.node.show(answer, |_| token.unwrap_or_else(|| "added".to_owned())))
     }
 }
 
 impl RemovePrincipalArgs {
     fn run(self) -> ExitCode {
-        let answer = match self.node.post("/v1/principals/remove", &json!({ "name": self.name })) {
-            Ok(answer) => answer,
-            Err(error) => return error.print(&self.node),
-        };
-        let removed = !parse(&answer)["removed"].is_null();
-        let told = if removed { "removed" } else { "there is no such principal" };
-        succeed(if self.node.json { &answer } else { told });
-        if removed { ExitCode::SUCCESS } else { ExitCode::from(ABSENT) }
+        let body = RemovePrincipal { name: Some(self.name) };
+        let answer = self.node.post("/v1/principals/remove", &body);
+        self.node.conclude(answer, |it: Removed<Option<PrincipalReport>>| match it.removed {
+            Some(_) => ("removed".to_owned(), 0),
+            None => ("there is no such principal".to_owned(), ABSENT),
+        })
     }
 }
 
-fn list(node: &AdminClient) -> ExitCode {
-    let answer = match node.get("/v1/principals") {
-        Ok(answer) => answer,
-        Err(error) => return error.print(node),
-    };
-    if node.json {
-        return succeed(&answer);
-    }
-    let list = parse(&answer)["principals"].take();
-    let Ok(list) = serde_json::from_value::<Vec<PrincipalReport>>(list) else {
-        return fail(&format!("{}: the answer is not a list of principals", node.admin));
-    };
-    if list.is_empty() {
-        return succeed("no principals: whoever may connect to a port may do all that it offers");
+fn list(PrincipalList { principals }: PrincipalList) -> String {
+    if principals.is_empty() {
+        return "no principals: whoever may connect to a port may do all that it offers".to_owned();
     }
     let mut rows = vec![["name", "may", "apis", "token"].map(str::to_owned)];
-    rows.extend(list.into_iter().map(|of| {
+    rows.extend(principals.into_iter().map(|of| {
         let apis = if of.apis.is_empty() { "all".to_owned() } else { of.apis.join(",") };
         [of.name, of.rights, apis, if of.has_token { "yes" } else { "no" }.to_owned()]
     }));
-    succeed(&table(&rows, &[]))
+    table(&rows, &[])
 }
 
 fn new_token() -> Result<String, String> {

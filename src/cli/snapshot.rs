@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use crate::disk::{
     Damage, LimitName, MappedFile, SectionKind, VERSION, VerifiedSnapshot, format_id,
 };
+use crate::frontends::http::admin::bodies::SnapshotReport;
 
 use super::http::AdminClient;
 use super::{fail, succeed};
@@ -41,7 +42,7 @@ enum SnapshotAction {
     #[command(after_help = "Examples:
   tollkeeper snapshot now
   tollkeeper snapshot now --admin 127.0.0.1:7442 --json")]
-    Now(Now),
+    Now(AdminClient),
 }
 
 #[derive(Args)]
@@ -54,17 +55,16 @@ struct Inspect {
     json: bool,
 }
 
-#[derive(Args)]
-struct Now {
-    #[command(flatten)]
-    node: AdminClient,
-}
-
 impl SnapshotCommand {
     pub(super) fn run(self) -> ExitCode {
         match self.action {
             SnapshotAction::Inspect(inspect) => inspect.run(),
-            SnapshotAction::Now(now) => now.run(),
+            SnapshotAction::Now(node) => {
+                let taken = node.post_within("/v1/snapshot", &json!({}), TIME_MAX);
+                node.show(taken, |SnapshotReport { file, counters, bytes, seconds }| {
+                    format!("{file} · {counters} counters · {bytes} bytes · {seconds:.2} s")
+                })
+            }
         }
     }
 }
@@ -185,26 +185,4 @@ fn as_text(report: &Value) -> String {
         word("/bytes"),
         word("/sections"),
     )
-}
-
-impl Now {
-    fn run(self) -> ExitCode {
-        let answer = match self.node.post_within("/v1/snapshot", &json!({}), TIME_MAX) {
-            Ok(answer) => answer,
-            Err(error) => return error.print(&self.node),
-        };
-        let report: Value = serde_json::from_str(&answer).unwrap_or_default();
-        let Some(file) = report["file"].as_str() else {
-            return fail(&format!("{}: the answer is not a snapshot's report", self.node.admin));
-        };
-        if self.node.json {
-            return succeed(&answer);
-        }
-        succeed(&format!(
-            "{file} · {} counters · {} bytes · {:.2} s",
-            report["counters"],
-            report["bytes"],
-            report["seconds"].as_f64().unwrap_or_default(),
-        ))
-    }
 }

@@ -12,7 +12,6 @@ use crate::tls::EXPIRY_NOTICE;
 
 use super::http::AdminClient;
 use super::text::{count, table};
-use super::{fail, succeed};
 
 /// Shows a server's policy, connections, and rates over the last ten seconds. Then shows for each
 /// limit how many counters it has, how many it may have, and its denials.
@@ -26,18 +25,7 @@ pub(super) struct StatusArgs {
 
 impl StatusArgs {
     pub(super) fn run(self) -> ExitCode {
-        let answer = match self.node.get("/v1/status") {
-            Ok(answer) => answer,
-            Err(error) => return error.print(&self.node),
-        };
-        let status: Status = match serde_json::from_str(&answer) {
-            Ok(status) => status,
-            Err(error) => {
-                return fail(&format!("{}: the answer is not a status: {error}", self.node.admin));
-            }
-        };
-        let text = if self.node.json { answer.trim_end().to_owned() } else { as_text(&status) };
-        succeed(&text)
+        self.node.show(self.node.get("/v1/status"), |status| as_text(&status))
     }
 }
 
@@ -93,16 +81,8 @@ fn as_text(status: &Status) -> String {
     rows.extend(status.limits.iter().map(row));
     let Used { now, max } = status.inline_keys;
     if now > 0 {
-        let dash = || "-".to_owned();
-        rows.push([
-            "inline".into(),
-            dash(),
-            dash(),
-            dash(),
-            now.to_string(),
-            max.to_string(),
-            dash(),
-        ]);
+        let [now, max] = [now, max].map(|keys| keys.to_string());
+        rows.push(["inline", "-", "-", "-", &now, &max, "-"].map(str::to_owned));
     }
     text.push('\n');
     text.push_str(&table(&rows, &[4, 5, 6]));

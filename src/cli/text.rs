@@ -127,6 +127,16 @@ pub(super) fn table<const N: usize>(rows: &[[String; N]], numbers: &[usize]) -> 
     text
 }
 
+/// A value, or `-` if there is none.
+pub(super) fn dash(value: Option<impl ToString>) -> String {
+    value.map_or("-".to_owned(), |value| value.to_string())
+}
+
+/// A text, or `-` if it is empty.
+pub(super) fn dash_if_empty(text: &str) -> String {
+    dash(Some(text).filter(|text| !text.is_empty()))
+}
+
 /// `1 counter`, `2 counters`.
 pub(super) fn count(number: u64, thing: &str) -> String {
     format!("{number} {thing}{}", if number == 1 { "" } else { "s" })

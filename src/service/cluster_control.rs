@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::engine::group::Undecided;
 use crate::metrics::cells::ClusterFigures;
@@ -79,7 +79,7 @@ pub type InitCluster =
     Box<dyn Fn(Author, BTreeMap<u64, String>) -> ClusterFuture<NewCluster> + Send + Sync>;
 
 /// A cluster that was just started.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NewCluster {
     /// The cluster's name.
     pub cluster: String,
@@ -90,11 +90,14 @@ pub struct NewCluster {
 }
 
 /// Whether a node has become a voter.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(tag = "role")]
 pub enum Promotion {
     /// It is a voter.
+    #[serde(rename = "voter")]
     Votes,
     /// It is still a learner.
+    #[serde(rename = "learner")]
     Learns {
         /// How many log entries it has yet to apply. `None` if it does not answer.
         lag: Option<u64>,
@@ -103,8 +106,10 @@ pub enum Promotion {
     },
 }
 
-/// The status of a cluster, as one node sees it.
-#[derive(Clone, Debug, Serialize)]
+/// The status of a cluster, as one node sees it. A node that waits to join sends only `node` and
+/// `state`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ClusterStatus {
     /// Id of the node that reports.
     pub node: u64,
@@ -115,7 +120,7 @@ pub struct ClusterStatus {
     /// Why the node cannot decide requests. `None`: it can.
     pub problem: Option<String>,
     /// The alarms that are raised, by name: what is wrong, and what to do.
-    pub alarms: BTreeMap<&'static str, String>,
+    pub alarms: BTreeMap<String, String>,
     /// The current Raft term.
     pub term: u64,
     /// Index of the last log entry that this node has applied.
@@ -149,14 +154,15 @@ pub struct ClusterStatus {
 }
 
 /// The status of one member.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct MemberStatus {
     /// Its node id.
     pub node: u64,
     /// Its address for peers.
     pub peer: String,
     /// `voter` or `learner`.
-    pub role: &'static str,
+    pub role: String,
     /// Whether it answers.
     pub reachable: bool,
     /// Index of the last log entry that it has applied.
@@ -174,7 +180,8 @@ pub struct MemberStatus {
 }
 
 /// What a node has counted of its cluster since it started.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ClusterCounts {
     /// Log entries that it proposed as the leader.
     pub entries: u64,

@@ -212,6 +212,9 @@ fn records_with_an_unusual_spelling_hold_and_can_be_replaced_and_removed() {
     assert_eq!([listed(&daemon, "overrides").len(), listed(&daemon, "identities").len()], [3, 3]);
     assert_eq!(usage(&daemon, "192.0.2.1:1")["account"], "ada");
     assert!(daemon.ask(&["check", "a", "GET /", "ip=192.0.2.1"]).stdout.contains("6 of 7 left"));
+    let query = json!({"page": "subject", "api": "a", "who": "ip=192.0.2.1"});
+    let page = http::post(daemon.admin, "/v1/console", &query.to_string()).body;
+    assert!(page.contains("id=\"a.ip/ip=192.0.2.1:1\"") && !page.contains("192.0.2.2"), "{page}");
     admin(&daemon, "override set a.ip ip=::ffff:192.0.2.1 5");
     admin(&daemon, "override remove a.ip ip=192.0.2.2");
     let keys: Vec<_> = listed(&daemon, "overrides").iter().map(|of| of["key"].clone()).collect();
@@ -222,4 +225,25 @@ fn records_with_an_unusual_spelling_hold_and_can_be_replaced_and_removed() {
     admin(&daemon, "identity remove ip=192.0.2.2:2");
     assert_eq!(usage(&daemon, "192.0.2.1")["account"], "bob");
     assert_eq!(listed(&daemon, "identities").len(), 1);
+}
+
+#[test]
+fn the_key_of_an_override_takes_what_a_check_takes() {
+    let (daemon, _directory) = serve("override-numbers");
+    let change = |path: &str, mut body: serde_json::Value, token: &serde_json::Value| {
+        (body["api"], body["limit"]) = (json!("a"), json!("token"));
+        body["key"] = json!({"token": token});
+        http::post(daemon.admin, path, &body.to_string())
+    };
+    for (token, text) in [(json!(401), "401"), (json!(7.0), "7"), (json!(true), "true")] {
+        assert_eq!(change("/v1/overrides", json!({"quota": "5/day"}), &token).status, 200);
+        assert_eq!(listed(&daemon, "overrides")[0]["key"], json!({"token": text}));
+        let said = daemon.ask(&["check", "a", "GET /token", &format!("token={text}")]).stdout;
+        assert!(said.contains("4 of 5 left"), "{said}");
+        let removed = change("/v1/overrides/remove", json!({}), &token).json();
+        assert_eq!(removed, json!({"removed": true}));
+    }
+    for token in [json!(null), json!([1]), json!(1e300)] {
+        assert_eq!(change("/v1/overrides", json!({"quota": "5/day"}), &token).status, 400);
+    }
 }

@@ -12,7 +12,7 @@ use clap::Args;
 use console::{Key, Term};
 use serde_json::json;
 
-use crate::frontends::http::admin::{Lookback, TopReport};
+use crate::frontends::http::admin::{Lookback, TopQuery, TopReport};
 use crate::policy::HASH;
 
 use super::http::{AdminClient, AdminError};
@@ -94,12 +94,11 @@ impl Top {
 
 impl Query {
     fn ask(&self, node: &AdminClient) -> Answer {
-        let unreadable = |error| AdminError::Refused(format!("cannot read the answer: {error}"));
-        let top = node.post("/v1/top", &json!({ "span": self.span, "limit": self.limit }))?;
-        let top = serde_json::from_str(&top).map_err(unreadable)?;
+        let query = TopQuery { span: self.span, limit: self.limit.clone(), filter: String::new() };
+        let (top, _) = node.post("/v1/top", &query)?;
         let Some((api, hash)) = &self.subject else { return Ok((top, String::new())) };
-        let usage = node.post("/v1/usage", &json!({ "api": api, "attributes": { HASH: hash } }))?;
-        Ok((top, explain::used(&serde_json::from_str(&usage).map_err(unreadable)?)))
+        let subject = json!({ "api": api, "attributes": { HASH: hash } });
+        Ok((top, explain::used(&node.post("/v1/usage", &subject)?.0)))
     }
 
     /// Asks again and again. It has a thread of its own, so keys work while the server is slow.

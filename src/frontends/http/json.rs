@@ -56,10 +56,13 @@ impl Fields {
     }
 
     pub(super) fn take_needed_text(&mut self, name: &str) -> Result<String, HttpError> {
-        let missing =
-            || HttpError::bad_request("BAD_REQUEST", format!("field `{name}` is missing"));
-        self.take_text(name)?.ok_or_else(missing)
+        needed(name, self.take_text(name)?)
     }
+}
+
+/// The value of a field that a request must have.
+pub(super) fn needed(name: &str, found: Option<String>) -> Result<String, HttpError> {
+    found.ok_or_else(|| HttpError::bad_request("BAD_REQUEST", format!("field `{name}` is missing")))
 }
 
 /// The error for a field whose value is not allowed.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::engine::decision::{Decision, Reading, Retry, Verdict};
 use crate::engine::kinds::{NextUnit, finite};
@@ -74,8 +74,15 @@ pub struct LimitReport {
     pub retry: &'static str,
 }
 
+/// The body of every answer that is an error.
+#[derive(Serialize, Deserialize)]
+pub struct ErrorAnswer {
+    /// What is wrong.
+    pub error: ErrorReport,
+}
+
 /// An error as a client reads it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorReport {
     /// Its code, the same as in the binary protocol.
     pub code: String,

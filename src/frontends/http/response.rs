@@ -8,13 +8,12 @@ use hyper::body::Bytes;
 use hyper::header::{self, HeaderValue};
 use hyper::{Response, StatusCode};
 use serde::Serialize;
-use serde_json::json;
 
 use crate::engine::group::Undecided;
 use crate::policy::{Handle, printable, printable_lines};
 use crate::service::{ChangeError, NotSaved, Problem};
 
-use super::report::ErrorReport;
+use super::report::{ErrorAnswer, ErrorReport};
 
 /// An answer whose whole body is known.
 pub(super) type HttpResponse = Response<Full<Bytes>>;
@@ -96,7 +95,7 @@ impl HttpError {
     pub(super) fn into_response(mut self) -> HttpResponse {
         // The console and other programs show the message as it is.
         self.report.message = printable_lines(&self.report.message);
-        let mut response = json_with_status(self.status, &json!({ "error": self.report }));
+        let mut response = json_with_status(self.status, &ErrorAnswer { error: self.report });
         if let Some(Ok(allow)) = self.allow.map(HeaderValue::try_from) {
             response.headers_mut().insert(header::ALLOW, allow);
         }

@@ -297,7 +297,7 @@ fn status(node: &Node, service: &Service, problem: Option<String>) -> ClusterSta
         MemberStatus {
             node: *id,
             peer: peer.clone(),
-            role: if *is_voter { "voter" } else { "learner" },
+            role: if *is_voter { "voter" } else { "learner" }.to_owned(),
             reachable: known.is_some(),
             applied: known.map(|known| known.applied),
             lag: known.map(|known| view.applied.saturating_sub(known.applied)),
@@ -316,7 +316,9 @@ fn status(node: &Node, service: &Service, problem: Option<String>) -> ClusterSta
         state: view.state.to_owned(),
         leader: view.leader,
         problem,
-        alarms: alarms(node, service).filter_map(|(name, text)| Some((name, text?))).collect(),
+        alarms: alarms(node, service)
+            .filter_map(|(name, text)| Some((name.into(), text?)))
+            .collect(),
         term: view.term,
         applied: own.applied,
         cluster_time_ns: now.time.as_nanos(),

@@ -4,26 +4,32 @@
 
 use std::sync::Arc;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use crate::engine::charge::Amend;
 use crate::engine::group::Undecided;
 use crate::engine::table::Stamp;
 use crate::engine::time::UtcTime;
+use crate::frontends::http::check_request::attribute_text;
 use crate::frontends::http::checks;
-use crate::frontends::http::json::{Fields, excerpt};
+use crate::frontends::http::json::{Fields, excerpt, needed, wrong_field};
 use crate::frontends::http::old_names;
 use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::maxima::{KEY_VALUE_BYTES_MAX, REASON_BYTES_MAX};
 use crate::policy::{
-    Account, ChangeResult, HASH, Identity, Mode, OperatorChange, OverrideRecord, format_time,
-    parse_duration, parse_time, short_hash, version_text,
+    Account, ChangeResult, HASH, Identity, Mode, OperatorChange, OverrideRecord, Principal,
+    format_time, parse_duration, parse_time, short_hash, version_text,
 };
 use crate::service::{Batch, OverrideStatus, PendingSave};
 
 use super::audit::describe;
+use super::bodies::{
+    AccountReport, IdentityList, NamedIdentity, NamedOverride, OverrideList, PolicyApplied,
+    Recorded, Removed, SetOverride,
+};
 use super::explain::counters;
 use super::{AdminPort, PrincipalReport};
 
@@ -106,34 +112,33 @@ impl From<&Identity> for IdentityReport {
 
 pub(super) async fn list_overrides(port: &AdminPort, _: HttpRequest) -> HttpResult {
     let overrides = port.service.overrides().into_iter().map(OverrideReport::from);
-    Ok(respond_json(&json!({ "overrides": overrides.collect::<Vec<_>>() })))
+    Ok(respond_json(&OverrideList { overrides: overrides.collect() }))
 }
 
 pub(super) async fn set_override(port: &AdminPort, request: HttpRequest) -> HttpResult {
     const FIELDS: [&str; 9] =
         ["api", "limit", "key", "quota", "mode", "until", "for", "who", "reason"];
-    let mut fields = parse(&request, &FIELDS)?;
+    let set: SetOverride = parse(&request, &FIELDS)?;
     let set_at = port.service.clock.now().utc;
-    let until = until(&mut fields, set_at)?;
-    let mode = fields.take_text("mode")?;
-    let mode = mode.map(|word| {
+    let until = until(set.until, set.span, set_at)?;
+    let mode = set.mode.map(|word| {
         let mode = Mode::ALL.into_iter().find(|mode| mode.name() == word);
         mode.ok_or_else(|| wrong(format!("`mode` must be enforce, shadow or off, but is `{word}`")))
     });
-    let (mode, quota) = (mode.transpose()?, fields.take_text("quota")?);
+    let (mode, quota) = (mode.transpose()?, set.quota);
     if quota.is_none() && mode.is_none() {
         return Err(wrong("an override needs a `quota`, a `mode` or both"));
     }
     let mut record = OverrideRecord {
-        api: fields.take_needed_text("api")?,
-        limit: fields.take_needed_text("limit")?,
-        key: key(&mut fields)?,
+        api: needed("api", set.api)?,
+        limit: needed("limit", set.limit)?,
+        key: key(set.key)?,
         quota,
         mode,
         until,
         set_at,
-        who: fields.take_text("who")?.unwrap_or_default(),
-        reason: fields.take_text("reason")?.unwrap_or_default(),
+        who: set.who.unwrap_or_default(),
+        reason: set.reason.unwrap_or_default(),
     };
     let (api, limit, who) = (record.api.clone(), record.limit.clone(), record.who.clone());
     let (usual, stored) = spellings(port, &api, &limit, record.key.as_deref());
@@ -170,10 +175,10 @@ fn spellings(
 }
 
 pub(super) async fn remove_override(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let mut fields = parse(&request, &["api", "limit", "key", "who"])?;
-    let (api, limit) = (fields.take_needed_text("api")?, fields.take_needed_text("limit")?);
-    let (usual, mut stored) = spellings(port, &api, &limit, key(&mut fields)?.as_deref());
-    let who = fields.take_text("who")?.unwrap_or_default();
+    let named: NamedOverride = parse(&request, &["api", "limit", "key", "who"])?;
+    let (api, limit) = (needed("api", named.api)?, needed("limit", named.limit)?);
+    let (usual, mut stored) = spellings(port, &api, &limit, key(named.key)?.as_deref());
+    let who = named.who.unwrap_or_default();
     let removal = |key| {
         let (api, limit, who) = (api.clone(), limit.clone(), who.clone());
         OperatorChange::RemoveOverride { api, limit, key, who }
@@ -189,7 +194,7 @@ pub(super) async fn remove_override(port: &AdminPort, request: HttpRequest) -> H
 /// entry of its answer, and a `reason`.
 pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult {
     const FIELDS: [&str; 7] = ["api", "method", "path", "attributes", "limit", "place", "reason"];
-    let mut fields = parse(&request, &FIELDS)?;
+    let mut fields = fields(&request, &FIELDS)?;
     let (name, place) = (fields.take_needed_text("limit")?, fields.take_text("place")?);
     let reason = fields.take_needed_text("reason")?;
     let reason = &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)];
@@ -210,13 +215,9 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
     let what =
         format!("counter of {}.{name} {HASH}={:016x}", api.api(), limit.subject_hash(charge.key));
     let item = batch.amend_inline(charge, Amend::Set(0), None);
+    let after = format!("asked to reset, reason {}", crate::policy::printable_quoted(reason));
     // Logged first, because the client may leave while the cluster decides.
-    request.log(
-        &port.service,
-        what,
-        before.collect(),
-        format!("asked to reset, reason {}", crate::policy::printable_quoted(reason)),
-    );
+    request.log(&port.service, what, before.collect(), after);
     checks::amend(batch, api, &[item]).await
 }
 
@@ -234,24 +235,25 @@ pub(super) async fn list_identities(port: &AdminPort, request: HttpRequest) -> H
     found.sort_unstable_by_key(|identity| (&identity.api, &identity.attribute, &identity.value));
     let all = found.len();
     let listed = found.into_iter().take(LISTED_MAX).map(IdentityReport::from);
-    Ok(respond_json(&json!({ "identities": listed.collect::<Vec<_>>(), "all": all })))
+    Ok(respond_json(&IdentityList { identities: listed.collect(), all }))
 }
 
 /// Finds an identity by its value, which is in the body and not in the path: others may log paths.
 pub(super) async fn find_identity(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let mut fields = parse(&request, &["api", "attribute", "value"])?;
-    let (api, attribute, hashes) = identity(port, &mut fields)?;
+    let named = parse(&request, &["api", "attribute", "value"])?;
+    let (api, attribute, hashes) = identity(port, named)?;
     let found = recorded(port, &hashes).into_iter().next();
     let found = found.map(|(value, account)| Identity { api, attribute, value, account });
     let found: Vec<_> = found.iter().map(IdentityReport::from).collect();
-    Ok(respond_json(&json!({ "identities": found, "all": found.len() })))
+    Ok(respond_json(&IdentityList { all: found.len(), identities: found }))
 }
 
 pub(super) async fn put_identity(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let mut fields = parse(&request, &["api", "attribute", "value", "account", "tier"])?;
-    let account = fields.take_needed_text("account")?.into();
-    let account = Account { account, tier: fields.take_text("tier")?.map(Into::into) };
-    let (api, attribute, hashes) = identity(port, &mut fields)?;
+    let mut put: NamedIdentity =
+        parse(&request, &["api", "attribute", "value", "account", "tier"])?;
+    let account = needed("account", put.account.take())?.into();
+    let account = Account { account, tier: put.tier.take().map(Into::into) };
+    let (api, attribute, hashes) = identity(port, put)?;
     let unusual = recorded(port, &hashes).pop().filter(|(value, _)| *value != hashes[0]);
     let [value, _] = hashes;
     let identity = Identity { api: api.clone(), attribute: attribute.clone(), value, account };
@@ -267,8 +269,8 @@ pub(super) async fn put_identity(port: &AdminPort, request: HttpRequest) -> Http
 }
 
 pub(super) async fn remove_identity(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let mut fields = parse(&request, &["api", "attribute", "value"])?;
-    let (api, attribute, hashes) = identity(port, &mut fields)?;
+    let named = parse(&request, &["api", "attribute", "value"])?;
+    let (api, attribute, hashes) = identity(port, named)?;
     let mut values = recorded(port, &hashes).into_iter().map(|(value, _)| value);
     let removal = |value| {
         let (api, attribute) = (api.clone(), attribute.clone());
@@ -295,10 +297,10 @@ fn recorded(port: &AdminPort, hashes: &[Box<[u8]>; 2]) -> Vec<(Box<[u8]>, Accoun
         .collect()
 }
 
-fn identity(port: &AdminPort, fields: &mut Fields) -> Result<HashedIdentity, HttpError> {
-    let attribute = fields.take_needed_text("attribute")?;
-    let api = api(port, fields, &attribute)?;
-    let value = fields.take_needed_text("value")?;
+fn identity(port: &AdminPort, named: NamedIdentity) -> Result<HashedIdentity, HttpError> {
+    let attribute = needed("attribute", named.attribute)?;
+    let api = named.api.map_or_else(|| only_api(port, &attribute), Ok)?;
+    let value = needed("value", named.value)?;
     let bytes = value.len();
     if !(1..=KEY_VALUE_BYTES_MAX).contains(&bytes) {
         return Err(wrong(format!(
@@ -352,25 +354,31 @@ pub(super) fn perhaps(after: &str) -> String {
     format!("perhaps {after}, because the cluster did not answer")
 }
 
+#[derive(Serialize)]
+struct OverrideSet {
+    counters: usize,
+}
+
 pub(super) fn respond_made(made: ChangeResult) -> HttpResponse {
-    let account = |account: Account| json!({ "account": account.account, "tier": account.tier });
-    respond_json(&match made {
-        ChangeResult::OverrideSet(counters) => json!({ "counters": counters }),
-        ChangeResult::OverrideRemoved(removed) => json!({ "removed": removed }),
+    let account = |Account { account, tier }| AccountReport { account, tier };
+    let principal = |of: Option<Principal>| of.as_ref().map(PrincipalReport::from);
+    match made {
+        ChangeResult::OverrideSet(counters) => respond_json(&OverrideSet { counters }),
+        ChangeResult::OverrideRemoved(removed) => respond_json(&Removed { api: None, removed }),
         ChangeResult::IdentityPut { api, before } => {
-            json!({ "api": api, "before": before.map(account) })
+            respond_json(&Recorded { api: Some(api), before: before.map(account) })
         }
         ChangeResult::IdentityRemoved { api, removed } => {
-            json!({ "api": api, "removed": removed.map(account) })
+            respond_json(&Removed { api: Some(api), removed: removed.map(account) })
         }
         ChangeResult::PrincipalPut(before) => {
-            json!({ "before": before.as_ref().map(PrincipalReport::from) })
+            respond_json(&Recorded { api: None, before: principal(before) })
         }
         ChangeResult::PrincipalRemoved(removed) => {
-            json!({ "removed": removed.as_ref().map(PrincipalReport::from) })
+            respond_json(&Removed { api: None, removed: principal(removed) })
         }
-        ChangeResult::Policy(version) => json!({ "version": version_text(version) }),
-    })
+        ChangeResult::Policy(to) => respond_json(&PolicyApplied { version: version_text(to) }),
+    }
 }
 
 pub(super) fn wrong(message: impl Into<String>) -> HttpError {
@@ -378,33 +386,51 @@ pub(super) fn wrong(message: impl Into<String>) -> HttpError {
 }
 
 /// Reads the fields of a change. One that is `null` counts as absent.
-pub(super) fn parse(request: &HttpRequest, allowed: &[&str]) -> Result<Fields, HttpError> {
+pub(super) fn fields(request: &HttpRequest, allowed: &[&str]) -> Result<Fields, HttpError> {
     let mut fields = Fields::parse(&request.body)?.only(allowed)?;
     fields.0.retain(|_, value| !value.is_null());
     Ok(fields)
 }
 
-/// Takes the attributes of the subjects that an override is for. `None` is everybody, which a
+/// Reads a change. Unlike those of serde, its errors name the field that has the wrong type.
+pub(super) fn parse<T: DeserializeOwned>(
+    request: &HttpRequest,
+    allowed: &[&str],
+) -> Result<T, HttpError> {
+    let Fields(fields) = fields(request, allowed)?;
+    for (name, found) in &fields {
+        let are_names = found.as_array().is_some_and(|all| all.iter().all(Value::is_string));
+        match &**name {
+            "apis" if !are_names => return Err(wrong_field(name, found, "an array of names")),
+            "apis" | "key" => {}
+            _ if !found.is_string() => return Err(wrong_field(name, found, "a string")),
+            _ => {}
+        }
+    }
+    serde_json::from_value(fields.into()).map_err(|error| wrong(error.to_string()))
+}
+
+/// Reads the attributes of the subjects that an override is for. `None` is everybody, which a
 /// client must write as `"*"`: to leave the field out may be a mistake.
-fn key(fields: &mut Fields) -> Result<Option<Vec<(String, String)>>, HttpError> {
+fn key(found: Option<Value>) -> Result<OverrideKey, HttpError> {
     let wrong_key = || wrong("field `key` must be an object of strings, or \"*\" for everybody");
-    match fields.take("key") {
+    let pair = |(name, value)| Some((name, attribute_text(value).ok()?));
+    match found {
         Some(Value::String(text)) if text == EVERYBODY => Ok(None),
-        Some(Value::Object(attributes)) if !attributes.is_empty() => attributes
-            .into_iter()
-            .map(|(name, value)| match value {
-                Value::String(value) => Ok((name, value)),
-                _ => Err(wrong_key()),
-            })
-            .collect::<Result<_, _>>()
-            .map(Some),
+        Some(Value::Object(attributes)) if !attributes.is_empty() => {
+            attributes.into_iter().map(pair).collect::<Option<_>>().map(Some).ok_or_else(wrong_key)
+        }
         _ => Err(wrong_key()),
     }
 }
 
-/// Takes the end of an override, which is `until` a time or `for` a duration.
-fn until(fields: &mut Fields, now: UtcTime) -> Result<Option<UtcTime>, HttpError> {
-    match (fields.take_text("until")?, fields.take_text("for")?) {
+/// Reads the end of an override, which is `until` a time or `for` a duration.
+fn until(
+    until: Option<String>,
+    span: Option<String>,
+    now: UtcTime,
+) -> Result<Option<UtcTime>, HttpError> {
+    match (until, span) {
         (None, None) => Ok(None),
         (Some(until), None) => parse_time(&until).map(Some).ok_or_else(|| {
             wrong(format!(
@@ -420,12 +446,8 @@ fn until(fields: &mut Fields, now: UtcTime) -> Result<Option<UtcTime>, HttpError
     }
 }
 
-/// Takes the API of an identity. It may be absent if the attribute identifies accounts in one API
-/// only.
-fn api(port: &AdminPort, fields: &mut Fields, attribute: &str) -> Result<String, HttpError> {
-    if let Some(api) = fields.take_text("api")? {
-        return Ok(api);
-    }
+/// The API of an identity that names none. The attribute must identify accounts in one API only.
+fn only_api(port: &AdminPort, attribute: &str) -> Result<String, HttpError> {
     let loaded = port.service.policy.load();
     let identifies = |api: &&str| {
         let handle = loaded.policy.handle_of(api, None);

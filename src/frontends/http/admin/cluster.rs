@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::engine::group::Undecided;
@@ -18,7 +18,10 @@ use crate::policy::{
 use crate::service::{ClusterControl, Promotion};
 
 use super::AdminPort;
-use super::changes::{perhaps, respond_made};
+use super::bodies::{
+    Add, Compacted, EmergencySet, Node, PolicyFiles, Removed, SetEmergency, Transfer, Transferred,
+};
+use super::changes::{perhaps, respond_made, wrong};
 
 /// The cluster that this node belongs to.
 fn cluster_control(port: &AdminPort) -> Result<Arc<dyn ClusterControl>, HttpError> {
@@ -39,7 +42,7 @@ pub(super) fn parse<T: for<'a> Deserialize<'a>>(request: &HttpRequest) -> Result
 }
 
 fn does_not_fit(error: &serde_json::Error) -> HttpError {
-    HttpError::bad_request("BAD_REQUEST", format!("the body does not fit: {error}"))
+    wrong(format!("the body does not fit: {error}"))
 }
 
 pub(super) async fn status(port: &AdminPort, _: HttpRequest) -> HttpResult {
@@ -53,17 +56,17 @@ pub(super) async fn init(port: &AdminPort, _: HttpRequest) -> HttpResult {
     Err(HttpError::new(StatusCode::CONFLICT, "ALREADY", message))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Add {
+#[derive(Serialize)]
+struct Added {
     node: u64,
-    peer: String,
+    role: &'static str,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Node {
+#[derive(Serialize)]
+struct Promoted {
     node: u64,
+    #[serde(flatten)]
+    promotion: Promotion,
 }
 
 impl Node {
@@ -72,14 +75,6 @@ impl Node {
         old_names::drop_peer(&mut fields);
         serde_json::from_value(fields.0.into()).map_err(|error| does_not_fit(&error))
     }
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Transfer {
-    /// `None`: to any node that has caught up.
-    #[serde(default)]
-    node: Option<u64>,
 }
 
 fn log_member(port: &AdminPort, request: &HttpRequest, node: u64, before: &str, after: String) {
@@ -91,49 +86,39 @@ pub(super) async fn add(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let after = format!("learner at {peer}");
     cluster_control(port)?.add(node, peer).await.map_err(refused)?;
     log_member(port, &request, node, "none", after);
-    Ok(respond_json(&json!({ "node": node, "role": "learner" })))
+    Ok(respond_json(&Added { node, role: "learner" }))
 }
 
 pub(super) async fn promote(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let Node { node } = Node::parse(&request)?;
-    let role = match cluster_control(port)?.promote(node).await.map_err(refused)? {
-        Promotion::Votes => {
-            log_member(port, &request, node, "learner", "voter".to_owned());
-            json!({ "node": node, "role": "voter" })
-        }
-        Promotion::Learns { lag, lag_max } => {
-            json!({ "node": node, "role": "learner", "lag": lag, "lag_max": lag_max })
-        }
-    };
-    Ok(respond_json(&role))
+    let promotion = cluster_control(port)?.promote(node).await.map_err(refused)?;
+    if let Promotion::Votes = promotion {
+        log_member(port, &request, node, "learner", "voter".to_owned());
+    }
+    Ok(respond_json(&Promoted { node, promotion }))
 }
 
 pub(super) async fn remove(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let Node { node } = Node::parse(&request)?;
     cluster_control(port)?.remove(node).await.map_err(refused)?;
     log_member(port, &request, node, "member", "none".to_owned());
-    Ok(respond_json(&json!({ "removed": node })))
+    Ok(respond_json(&Removed { api: None, removed: node }))
 }
 
 pub(super) async fn transfer(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let Transfer { node } = parse(&request)?;
     let leader = cluster_control(port)?.transfer(node).await.map_err(refused)?;
-    let after = format!("node {leader}");
-    request.log(
-        &port.service,
-        "leader of the cluster".to_owned(),
-        "another node".to_owned(),
-        after,
-    );
-    Ok(respond_json(&json!({ "leader": leader })))
+    let (before, after) = ("another node".to_owned(), format!("node {leader}"));
+    request.log(&port.service, "leader of the cluster".to_owned(), before, after);
+    Ok(respond_json(&Transferred { leader }))
 }
 
 pub(super) async fn snapshot(port: &AdminPort, _: HttpRequest) -> HttpResult {
     let cluster = cluster_control(port)?;
-    let before = cluster.figures().log_bytes;
+    let log_bytes_before = Some(cluster.figures().log_bytes);
     cluster.snapshot().await.map_err(refused)?;
-    let answer = json!({ "log_bytes_before": before, "log_bytes": cluster.figures().log_bytes });
-    Ok(respond_json(&old_names::with_snapshot(answer)))
+    let answer = Compacted { log_bytes_before, log_bytes: Some(cluster.figures().log_bytes) };
+    Ok(respond_json(&old_names::with_snapshot(json!(answer))))
 }
 
 pub(super) async fn repair_clock(port: &AdminPort, request: HttpRequest) -> HttpResult {
@@ -144,55 +129,29 @@ pub(super) async fn repair_clock(port: &AdminPort, request: HttpRequest) -> Http
     status(port, request).await
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SetEmergency {
-    api: String,
-    /// `allow`, `deny` or `off`.
-    answer: String,
-    #[serde(rename = "for")]
-    span: Option<String>,
-}
-
 /// Sets what this node answers for an API while it has no majority.
 pub(super) async fn set_emergency(port: &AdminPort, request: HttpRequest) -> HttpResult {
     cluster_control(port)?;
     let SetEmergency { api, answer, span } = parse(&request)?;
-    let bad = |why: String| HttpError::bad_request("BAD_REQUEST", why);
     let known = [WhenUnavailable::Allow, WhenUnavailable::Deny];
     let emergency = match (known.into_iter().find(|known| known.name() == answer), span) {
-        (Some(answer), Some(span)) => Some((answer, parse_duration(&span).map_err(bad)?)),
-        (Some(_), None) => return Err(bad("say how long it lasts, such as `--for 30min`".into())),
+        (Some(answer), Some(span)) => Some((answer, parse_duration(&span).map_err(wrong)?)),
+        (Some(_), None) => return Err(wrong("say how long it lasts, such as `--for 30min`")),
         (None, _) if answer == "off" => None,
         (None, _) => {
             let found = excerpt(&answer);
-            return Err(bad(format!("the answer must be allow, deny or off, but is `{found}`")));
+            return Err(wrong(format!("the answer must be allow, deny or off, but is `{found}`")));
         }
     };
     let before = port.service.emergencies.answer(&api).map_or("off", WhenUnavailable::name);
-    port.service.set_emergency(&api, emergency).map_err(bad)?;
+    port.service.set_emergency(&api, emergency).map_err(wrong)?;
     let after = match emergency {
         Some((_, span)) => format!("{answer} for {}", format_duration(span)),
         None => answer,
     };
-    let response = respond_json(&json!({ "api": api, "answer": after }));
-    request.log(&port.service, format!("emergency answer of {api}"), before.to_owned(), after);
-    Ok(response)
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct PolicyFiles {
-    /// Where the policy comes from, for people.
-    origin: String,
-    files: Vec<PolicyFile>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct PolicyFile {
-    name: String,
-    text: String,
+    let what = format!("emergency answer of {api}");
+    request.log(&port.service, what, before.to_owned(), after.clone());
+    Ok(respond_json(&EmergencySet { api, answer: after }))
 }
 
 /// Puts a policy in force on all nodes.

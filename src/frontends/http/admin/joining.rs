@@ -1,14 +1,12 @@
 //! The operators' port of a node that has not joined its cluster yet. It has only health
 //! checks, the node's state, and the route that starts a cluster.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::{Method, StatusCode};
-use serde::Deserialize;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::frontends::http::connection::Maxima;
 use crate::frontends::http::hosts::Hosts;
@@ -17,6 +15,7 @@ use crate::frontends::http::router::{HttpRequest, HttpRoute, Port};
 use crate::policy::Principals;
 use crate::service::{InitCluster, ShownToken};
 
+use super::bodies::Init;
 use super::{MAXIMA, cluster, health};
 
 /// How long the first answer to a token waits. Also to a right one: otherwise, a client that guesses
@@ -74,15 +73,14 @@ async fn not_ready(_: &JoiningPort, request: HttpRequest) -> HttpResult {
     Ok(health::report("readyz", &checks, &request))
 }
 
-async fn status(port: &JoiningPort, _: HttpRequest) -> HttpResult {
-    Ok(respond_json(&json!({ "node": port.node, "state": "waiting" })))
+#[derive(Serialize)]
+struct Waiting {
+    node: u64,
+    state: &'static str,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Init {
-    /// Addresses for peers, by node.
-    members: BTreeMap<u64, String>,
+async fn status(port: &JoiningPort, _: HttpRequest) -> HttpResult {
+    Ok(respond_json(&Waiting { node: port.node, state: "waiting" }))
 }
 
 async fn init(port: &JoiningPort, request: HttpRequest) -> HttpResult {

@@ -3,6 +3,8 @@
 //! Anybody may ask whether the node is healthy. Whoever may connect may read the figures. All other
 //! routes need a right, and what shows the keys of customers needs the right `admin`.
 
+pub mod bodies;
+
 pub(super) mod health;
 
 mod cluster;
@@ -62,7 +64,7 @@ pub use status::{
     CertificateStatus, CountAndRate, LimitStatus, MissingAttribute, PolicyStatus, ReloadFailure,
     Status, Used,
 };
-pub use top::{LimitLoad, NodeRow, OffenderRow, TopReport};
+pub use top::{LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
 pub use vitals::Vitals;
 
 /// The most connections. One more waits until another ends, which is soon: see [`SLOTS`].

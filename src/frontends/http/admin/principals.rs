@@ -1,14 +1,14 @@
 //! The routes by which operators say who may do what. A token never comes here, only its hash.
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
-use crate::frontends::http::json::wrong_field;
+use crate::frontends::http::json::needed;
 use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::{OperatorChange, Principal, Rights, TokenHash};
 
 use super::AdminPort;
+use super::bodies::{PrincipalList, PutPrincipal, RemovePrincipal};
 use super::changes::{apply_change, parse, wrong};
 
 /// One principal, as it is listed.
@@ -36,24 +36,23 @@ impl From<&Principal> for PrincipalReport {
 }
 
 pub(super) async fn list(port: &AdminPort, _: HttpRequest) -> HttpResult {
-    let principals = port.decider.principals();
-    let principals: Vec<_> = principals.iter().map(PrincipalReport::from).collect();
-    Ok(respond_json(&json!({ "principals": principals })))
+    let principals = port.decider.principals().iter().map(PrincipalReport::from).collect();
+    Ok(respond_json(&PrincipalList { principals }))
 }
 
 pub(super) async fn put(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let mut fields = parse(&request, &["name", "rights", "apis", "token_sha256"])?;
+    let put: PutPrincipal = parse(&request, &["name", "rights", "apis", "token_sha256"])?;
     let principal = Principal {
-        name: fields.take_needed_text("name")?.into(),
-        token: fields.take_text("token_sha256")?.map(|text| hash(&text)).transpose()?,
-        rights: Rights::parse(&fields.take_needed_text("rights")?).map_err(wrong)?,
-        apis: apis(fields.take("apis"))?,
+        name: needed("name", put.name)?.into(),
+        token: put.token_sha256.map(|text| hash(&text)).transpose()?,
+        rights: Rights::parse(&needed("rights", put.rights)?).map_err(wrong)?,
+        apis: put.apis.into_iter().map(Into::into).collect(),
     };
     apply_change(port, &request, OperatorChange::PutPrincipal(principal)).await
 }
 
 pub(super) async fn remove(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let name = parse(&request, &["name"])?.take_needed_text("name")?;
+    let name = needed("name", parse::<RemovePrincipal>(&request, &["name"])?.name)?;
     apply_change(port, &request, OperatorChange::RemovePrincipal(name.into())).await
 }
 
@@ -63,12 +62,4 @@ fn hash(text: &str) -> Result<TokenHash, HttpError> {
     let bytes: Option<Vec<u8>> = text.as_bytes().chunks(2).map(byte).collect();
     let hash = bytes.and_then(|bytes| bytes.try_into().ok());
     hash.ok_or_else(|| wrong("`token_sha256` must be 64 hexadecimal digits"))
-}
-
-fn apis(found: Option<Value>) -> Result<Box<[Box<str>]>, HttpError> {
-    let Some(found) = found else { return Ok(Box::default()) };
-    let names: Option<Box<[Box<str>]>> = found
-        .as_array()
-        .and_then(|apis| apis.iter().map(|api| Some(api.as_str()?.into())).collect());
-    names.ok_or_else(|| wrong_field("apis", &found, "an array of names"))
 }

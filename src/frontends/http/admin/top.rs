@@ -32,14 +32,16 @@ const OFFENDERS_MAX: usize = 20;
 const CERTIFICATE_NOTICE: Nanos = Nanos::from_secs(30 * 86_400);
 
 /// What a report is about.
-#[derive(Default, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct TopQuery {
-    pub(super) span: Lookback,
+pub struct TopQuery {
+    /// How far offenders are counted back.
+    pub span: Lookback,
     /// Only this limit and its offenders: `API.LIMIT`. Empty: all.
-    pub(super) limit: String,
+    pub limit: String,
     /// Only limits with this in their names.
-    pub(super) filter: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub filter: String,
 }
 
 /// All nodes at a glance.
@@ -279,7 +281,7 @@ async fn nodes(port: &AdminPort, reports: &BTreeMap<u64, NodeReport>) -> Vec<Nod
     let Ok(status) = cluster.status().await else { return Vec::new() };
     let row = |MemberStatus { node, peer, role, reachable, lag, clock_offset_ms, .. }| {
         let report = reports.get(&node);
-        let state = match role {
+        let state = match &*role {
             _ if !reachable && report.is_none() => "unreachable",
             _ if status.leader == Some(node) => "leader",
             "voter" => "follower",

@@ -4,6 +4,7 @@ use maud::{Markup, html};
 use serde_json::{Map, Value, json};
 
 use crate::engine::time::UtcTime;
+use crate::frontends::http::admin::bodies::NamedOverride;
 use crate::frontends::http::admin::{OffenderRow, OverrideReport, TopReport};
 use crate::policy::{HASH, OverrideRecord, Rights, format_time};
 use crate::service::activity::Lookback;
@@ -149,8 +150,7 @@ pub(super) fn overrides(visit: &Visit<'_>, is_meant: &dyn Fn(&OverrideRecord) ->
             @for set in all.iter().rev().take(OVERRIDES_MAX) {
                 @let OverrideReport { api, limit, key, quota, mode, who, reason, problem, .. } = set.clone().into();
                 @let whose = key.as_ref().map_or("everybody".to_owned(), key_text);
-                @let key = key.map_or("*".into(), Value::Object);
-                @let fields = json!({ "api": api, "limit": limit, "key": key, "who": &*visit.request.access.name });
+                @let fields = override_fields(visit, &api, &limit, key);
                 // With an id, a refresh never turns the focused button into that of another
                 // override.
                 form .heading id={ (api) "." (limit) "/" (whose) } data-post="v1/overrides/remove"
@@ -168,4 +168,15 @@ pub(super) fn overrides(visit: &Visit<'_>, is_meant: &dyn Fn(&OverrideRecord) ->
             @if all.len() > OVERRIDES_MAX { p .muted { code { "tollkeeper override list" } " shows all " (all.len()) "." } }
         }
     }
+}
+
+/// What a form sends to name an override. Without a key, it is for everybody.
+pub(super) fn override_fields(
+    visit: &Visit<'_>,
+    api: &str,
+    limit: &str,
+    key: Option<Map<String, Value>>,
+) -> Value {
+    let [api, limit, who] = [api, limit, &visit.request.access.name].map(|it| Some(it.to_owned()));
+    json!(NamedOverride { api, limit, key: Some(key.map_or("*".into(), Value::Object)), who })
 }

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use crate::engine::key::Seed;
 use crate::frontends::http::admin::AdminPort;
-use crate::frontends::http::admin::changes::{parse, wrong};
+use crate::frontends::http::admin::changes::{fields, wrong};
 use crate::frontends::http::admin::explain::explanation;
 use crate::frontends::http::check_request::CheckRequest;
 use crate::frontends::http::json::Fields;
@@ -110,7 +110,7 @@ pub(super) fn explain(visit: &Visit<'_>) -> Page {
 
 /// The answer to the form "Compare with another policy".
 pub(in super::super) async fn compare(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let mut fields = parse(&request, &["file", "text"])?;
+    let mut fields = fields(&request, &["file", "text"])?;
     let (file, text) = (fields.take_needed_text("file")?, fields.take_needed_text("text")?);
     let old = Arc::clone(&port.service.policy.load().policy);
     let turn = Arc::clone(&port.compiling).lock_owned().await;

@@ -15,7 +15,7 @@ use crate::policy::{HASH, Handle, OverrideRecord, Rights, Subject, parse_hash};
 use crate::service::activity::{Forecast, Lookback, Offender};
 use crate::service::{LoadedPolicy, Service};
 
-use super::parts::{attributes, gauge, key_text, mode, overrides, prose, time};
+use super::parts::{attributes, gauge, key_text, mode, override_fields, overrides, prose, time};
 use super::{Page, Visit};
 
 /// The most APIs that the help lists.
@@ -168,8 +168,11 @@ async fn found(
         hashes.contains(value)
             || usage.limits.iter().any(|of| of.key.get(name).is_some_and(|is| is == value))
     };
-    let is_meant =
-        |set: &OverrideRecord| set.api == api.api() && set.key.iter().flatten().all(is_theirs);
+    let is_meant = |set: &OverrideRecord| {
+        let key = set.key.as_deref().unwrap_or_default();
+        set.api == api.api()
+            && loaded.policy.usual_key(&set.api, &set.limit, key).iter().all(is_theirs)
+    };
     Ok(html! {
         div .heading {
             h1 { (title) }
@@ -192,7 +195,7 @@ async fn found(
             @for counter in counters.iter().take(COUNTERS_MAX) {
                 section .card.counter id={ (counter.limit) "/" (counter.place.as_deref().unwrap_or_default()) } {
                     (figures(visit, api, counter, denials_by(counter)))
-                    (forms(visit, &subject, counter))
+                    (forms(visit, api, &subject, counter))
                 }
             }
         }
@@ -289,10 +292,14 @@ fn figures(visit: &Visit<'_>, api: &Handle, counter: &LimitState, denials: u64) 
     }
 }
 
-fn forms(visit: &Visit<'_>, subject: &Map<String, Value>, counter: &LimitState) -> Markup {
-    let key = if counter.key.is_empty() { json!("*") } else { json!(counter.key) };
-    let who = &*visit.request.access.name;
-    let set = json!({ "api": subject["api"], "limit": counter.limit, "key": key, "who": who });
+fn forms(
+    visit: &Visit<'_>,
+    api: &Handle,
+    subject: &Map<String, Value>,
+    counter: &LimitState,
+) -> Markup {
+    let key = Some(counter.key.clone()).filter(|key| !key.is_empty());
+    let set = override_fields(visit, api.api(), &counter.limit, key);
     let mut reset = json!(subject);
     (reset["limit"], reset["place"]) = (json!(counter.limit), json!(counter.place));
     let reason = html! { label { "Reason" input name="reason" required maxlength="200"; } };

@@ -1,0 +1,243 @@
+//! The requests and answers that the server, the console and the commands share. A large report is
+//! in the file that makes it.
+//!
+//! Commands read answers of other versions. So a new field of an answer needs a default, and no
+//! answer refuses unknown fields. A required field of a request is an `Option` where its handler
+//! says that it is missing.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{IdentityReport, OverrideReport, PrincipalReport};
+
+pub use crate::service::{ClusterStatus, NewCluster, Promotion, SnapshotReport};
+
+/// Sets an override.
+#[derive(Serialize, Deserialize)]
+pub struct SetOverride {
+    /// Name of the API. Required.
+    pub api: Option<String>,
+    /// Name of the limit. Required.
+    pub limit: Option<String>,
+    /// The subjects' attributes, or `"*"` for everybody. Required.
+    pub key: Option<Value>,
+    /// The quota instead of the policy's.
+    pub quota: Option<String>,
+    /// The mode instead of the policy's.
+    pub mode: Option<String>,
+    /// When it ends.
+    pub until: Option<String>,
+    /// How long it lasts.
+    #[serde(rename = "for")]
+    pub span: Option<String>,
+    /// Who sets it.
+    pub who: Option<String>,
+    /// Why.
+    pub reason: Option<String>,
+}
+
+/// Removes an override. The console's form that sets one starts with these fields too.
+#[derive(Serialize, Deserialize)]
+pub struct NamedOverride {
+    /// Name of the API. Required.
+    pub api: Option<String>,
+    /// Name of the limit. Required.
+    pub limit: Option<String>,
+    /// The subjects' attributes, or `"*"` for everybody. Required.
+    pub key: Option<Value>,
+    /// Who changes it.
+    pub who: Option<String>,
+}
+
+/// All overrides.
+#[derive(Serialize, Deserialize)]
+pub struct OverrideList {
+    /// They have not ended.
+    pub overrides: Vec<OverrideReport>,
+}
+
+/// Records, finds or removes an identity.
+#[derive(Default, Serialize, Deserialize)]
+pub struct NamedIdentity {
+    /// Required if the attribute identifies accounts in several APIs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub api: Option<String>,
+    /// Such as `api_key`. Required.
+    pub attribute: Option<String>,
+    /// The attribute's value. Required.
+    pub value: Option<String>,
+    /// The account to record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub account: Option<String>,
+    /// The tier to record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tier: Option<String>,
+}
+
+/// The identities that were asked for.
+#[derive(Serialize, Deserialize)]
+pub struct IdentityList {
+    /// The first of them.
+    pub identities: Vec<IdentityReport>,
+    /// How many there are.
+    pub all: usize,
+}
+
+/// The account of an identity.
+#[derive(Serialize, Deserialize)]
+pub struct AccountReport {
+    /// Its name.
+    pub account: Box<str>,
+    /// Its tier, if that is known.
+    pub tier: Option<Box<str>>,
+}
+
+/// Records a principal.
+#[derive(Serialize, Deserialize)]
+pub struct PutPrincipal {
+    /// Its name. Required.
+    pub name: Option<String>,
+    /// What it may do, with commas between. Required.
+    pub rights: Option<String>,
+    /// The only APIs that it may use. Empty: all.
+    #[serde(default)]
+    pub apis: Vec<String>,
+    /// The hash of its token, in hexadecimal digits.
+    pub token_sha256: Option<String>,
+}
+
+/// Removes a principal.
+#[derive(Serialize, Deserialize)]
+pub struct RemovePrincipal {
+    /// Its name. Required.
+    pub name: Option<String>,
+}
+
+/// All principals.
+#[derive(Serialize, Deserialize)]
+pub struct PrincipalList {
+    /// Empty: every client may do everything.
+    pub principals: Vec<PrincipalReport>,
+}
+
+/// An identity or a principal is recorded.
+#[derive(Serialize, Deserialize)]
+pub struct Recorded<T> {
+    /// The API of an identity.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub api: Option<Box<str>>,
+    /// What it has replaced.
+    pub before: Option<T>,
+}
+
+/// The answer to a removal.
+#[derive(Serialize, Deserialize)]
+pub struct Removed<T> {
+    /// The API of an identity.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub api: Option<Box<str>>,
+    /// The account, principal or node. Of an override: whether there was one.
+    pub removed: T,
+}
+
+/// Starts a cluster.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Init {
+    /// Addresses for peers, by node.
+    pub members: BTreeMap<u64, String>,
+}
+
+/// Adds a learner.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Add {
+    /// Its number.
+    pub node: u64,
+    /// Its address for peers.
+    pub peer: String,
+}
+
+/// Promotes or removes a node.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Node {
+    /// Its number.
+    pub node: u64,
+}
+
+/// Makes another node the leader.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Transfer {
+    /// `None`: any node that has caught up.
+    #[serde(default)]
+    pub node: Option<u64>,
+}
+
+/// Another node leads.
+#[derive(Serialize, Deserialize)]
+pub struct Transferred {
+    /// Its number.
+    pub leader: u64,
+}
+
+/// A node of a cluster has taken a snapshot.
+#[derive(Serialize, Deserialize)]
+pub struct Compacted {
+    /// Size of its log before.
+    pub log_bytes_before: Option<u64>,
+    /// Size of its log after.
+    pub log_bytes: Option<u64>,
+}
+
+/// Sets what a node answers while it has no majority.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetEmergency {
+    /// Name of the API.
+    pub api: String,
+    /// `allow`, `deny` or `off`.
+    pub answer: String,
+    /// How long it lasts.
+    #[serde(rename = "for")]
+    pub span: Option<String>,
+}
+
+/// An emergency answer is set.
+#[derive(Serialize, Deserialize)]
+pub struct EmergencySet {
+    /// Name of the API.
+    pub api: String,
+    /// In words: `allow for 30min`.
+    pub answer: String,
+}
+
+/// Puts a policy in force on all nodes.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PolicyFiles {
+    /// Where the policy comes from, for people.
+    pub origin: String,
+    /// Its files.
+    pub files: Vec<PolicyFile>,
+}
+
+/// One file of a policy.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PolicyFile {
+    /// Its name.
+    pub name: String,
+    /// Its content.
+    pub text: String,
+}
+
+/// A policy is in force.
+#[derive(Serialize, Deserialize)]
+pub struct PolicyApplied {
+    /// 16 hexadecimal digits.
+    pub version: String,
+}
