@@ -78,23 +78,14 @@ impl Backup {
         let mut unfinished = self.backup.clone().into_os_string();
         unfinished.push(".tmp");
         let unfinished = PathBuf::from(unfinished);
-        match self.save(&unfinished) {
-            Ok(report) if self.node.json => succeed(&report.to_string()),
-            Ok(report) => succeed(&format!(
-                "{} · {} counters · {} bytes",
-                self.backup.display(),
-                report["counters"]["all"],
-                report["bytes"]
-            )),
-            Err(code) => {
-                let _ = fs::remove_file(&unfinished);
-                code
-            }
-        }
+        self.save(&unfinished).map(|text| succeed(&text)).unwrap_or_else(|code| {
+            let _ = fs::remove_file(&unfinished);
+            code
+        })
     }
 
-    /// Writes the file, and returns what is in it. If that fails, prints why.
-    fn save(&self, unfinished: &Path) -> Result<Value, ExitCode> {
+    /// Writes the file, and says what is in it. If that fails, prints why.
+    fn save(&self, unfinished: &Path) -> Result<String, ExitCode> {
         let failed =
             |error: io::Error| fail(&format!("cannot write {}: {error}", self.backup.display()));
         let mut options = OpenOptions::new();
@@ -102,21 +93,25 @@ impl Backup {
         let file = options.open(unfinished).map_err(failed)?;
         let downloaded = self.node.download("/v1/backup", &file, TIME_MAX);
         downloaded.map_err(|error| error.print(&self.node))?;
-        finish(&file, unfinished, &self.backup).map_err(failed)
+        self.finish(&file, unfinished).map_err(failed)
     }
-}
 
-/// Verifies a downloaded file and renames it to `name`. Returns what is in it.
-fn finish(file: &File, unfinished: &Path, name: &Path) -> io::Result<Value> {
-    file.sync_all()?;
-    let verified = VerifiedSnapshot::verify(MappedFile::open(unfinished)?);
-    let damaged = |damage| io::Error::other(format!("it arrived damaged: {damage}"));
-    let verified = verified.map_err(damaged)?;
-    let report = snapshot::report(&verified, &verified.limits().map_err(damaged)?);
-    fs::rename(unfinished, name)?;
-    let parent = name.parent().filter(|parent| !parent.as_os_str().is_empty());
-    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()?;
-    Ok(report)
+    /// Verifies a downloaded file and renames it. Says what is in it.
+    fn finish(&self, file: &File, unfinished: &Path) -> io::Result<String> {
+        file.sync_all()?;
+        let verified = VerifiedSnapshot::verify(MappedFile::open(unfinished)?);
+        let damaged = |damage| io::Error::other(format!("it arrived damaged: {damage}"));
+        let verified = verified.map_err(damaged)?;
+        let (limits, totals) = (verified.limits().map_err(damaged)?, verified.outline().totals);
+        fs::rename(unfinished, &self.backup)?;
+        let parent = self.backup.parent().filter(|parent| !parent.as_os_str().is_empty());
+        File::open(parent.unwrap_or(Path::new(".")))?.sync_all()?;
+        let name = self.backup.display();
+        Ok(match self.node.json {
+            true => snapshot::report(&verified, &limits).to_string(),
+            false => format!("{name} · {} counters · {} bytes", totals.counters(), totals.bytes),
+        })
+    }
 }
 
 const LACKS_POLICY: &str = "tollkeeper: a single node's snapshot of data format 2 has no policy, \

@@ -123,25 +123,23 @@ impl Adjust {
 
 impl SetArgs {
     pub(super) fn run(self) -> ExitCode {
+        self.run_as("set")
+    }
+
+    fn run_as(self, word: &str) -> ExitCode {
         block_on(async {
             let prepared = self.request.prepare(&Costs::none()).await?;
             let CheckSender { client, handle, args, .. } = &prepared;
             let limit = self.limit.index(&handle.description())?;
             let done = client.set(handle, args, limit, self.used, None).await?;
-            Ok(prepared.print(&done, ("set", "set")))
+            Ok(prepared.print(&done, (word, word)))
         })
     }
 }
 
 impl Reset {
     pub(super) fn run(self) -> ExitCode {
-        block_on(async {
-            let prepared = self.request.prepare(&Costs::none()).await?;
-            let CheckSender { client, handle, args, .. } = &prepared;
-            let limit = self.limit.index(&handle.description())?;
-            let done = client.set(handle, args, limit, 0, None).await?;
-            Ok(prepared.print(&done, ("reset", "reset")))
-        })
+        SetArgs { request: self.request, used: 0, limit: self.limit }.run_as("reset")
     }
 }
 

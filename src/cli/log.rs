@@ -1,6 +1,6 @@
 //! `tollkeeper log`: replays the log of a stopped cluster node and prints what it contains.
 
-use std::fmt::Write as _;
+use std::fmt::Display;
 use std::io::{self, BufWriter};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use crate::disk::log::Position;
 use crate::node::{self, Inspected, Inspection, Line};
 
 use super::{fail, print_lines, succeed};
@@ -74,64 +75,74 @@ impl Inspect {
             Ok(inspected) => inspected,
             Err(error) => return fail(&error.to_string()),
         };
-        let report = report(&inspected);
-        let text = if self.json || self.commands { report.to_string() } else { as_text(&report) };
-        succeed(&text)
+        let json = self.json || self.commands;
+        succeed(&if json { report(&inspected).to_string() } else { as_text(&inspected) })
     }
 }
 
 fn as_line(line: &Line) -> Value {
-    let charges: serde_json::Map<String, Value> =
-        line.charges.iter().map(|(limit, units)| (limit.clone(), (*units).into())).collect();
     json!({
         "index": line.index,
         "position": line.position,
         "command": line.command,
         "outcome": line.outcome,
-        "limits": charges,
+        "limits": Value::from_iter(line.charges.iter().cloned()),
     })
+}
+
+/// How many entries there are of each kind, and how many commands with each outcome.
+fn counts(inspected: &Inspected) -> [Vec<(&'static str, u64)>; 2] {
+    let (kinds, commands) = (inspected.replayed.kinds, inspected.commands);
+    let entries = vec![
+        ("groups", kinds.groups),
+        ("changes", kinds.change),
+        ("fences", kinds.fence),
+        ("checksums", kinds.checksum),
+        ("membership", kinds.membership),
+        ("blank", kinds.blank),
+    ];
+    let commands = vec![
+        ("allowed", commands.allowed),
+        ("denied", commands.denied),
+        ("repeated", commands.repeated),
+        ("refused", commands.refused),
+        ("amended", commands.amended),
+        ("released", commands.released),
+        ("renewed", commands.renewed),
+        ("sessions", commands.opened),
+        ("redis", commands.called),
+    ];
+    [entries, commands]
+}
+
+fn role(votes: bool) -> &'static str {
+    if votes { "voter" } else { "learner" }
 }
 
 fn report(inspected: &Inspected) -> Value {
     let replayed = &inspected.replayed;
-    let position = |position: &Option<crate::disk::log::Position>| {
+    let position = |position: &Option<Position>| {
         position.map(|it| json!({ "index": it.index, "term": it.term, "leader": it.node }))
     };
-    let terms: Vec<Value> = replayed
-        .terms
-        .iter()
-        .map(|(of, first, last)| {
-            json!({ "term": of.term, "leader": of.leader, "first": first, "last": last })
+    let terms = replayed.terms.iter().map(|(of, first, last)| {
+        json!({ "term": of.term, "leader": of.leader, "first": first, "last": last })
+    });
+    let members = replayed.members.iter();
+    let members = members
+        .map(|(node, peer, votes)| json!({ "node": node, "peer": peer, "role": role(*votes) }));
+    let limits = inspected.limits.iter().map(|limit| {
+        json!({
+            "limit": limit.name,
+            "kind": limit.kind,
+            "asked": limit.asked,
+            "allowed": limit.allowed,
+            "units": limit.units,
         })
-        .collect();
-    let members: Vec<Value> = replayed
-        .members
-        .iter()
-        .map(|(node, peer, votes)| {
-            json!({ "node": node, "peer": peer, "role": if *votes { "voter" } else { "learner" } })
-        })
-        .collect();
-    let limits: Vec<Value> = inspected
-        .limits
-        .iter()
-        .map(|limit| {
-            json!({
-                "limit": limit.name,
-                "kind": limit.kind,
-                "asked": limit.asked,
-                "allowed": limit.allowed,
-                "units": limit.units,
-            })
-        })
-        .collect();
+    });
     let hex = |hash: u64| format!("{hash:016x}");
-    let hashes: Vec<Value> = replayed
-        .hashes
-        .iter()
-        .map(|(index, hash)| json!({ "index": index, "state_hash": hex(*hash) }))
-        .collect();
-    let commands = inspected.commands;
-    let kinds = replayed.kinds;
+    let hashes = replayed.hashes.iter();
+    let hashes = hashes.map(|(index, hash)| json!({ "index": index, "state_hash": hex(*hash) }));
+    let [entries, commands] = counts(inspected).map(Value::from_iter);
     json!({
         "node": inspected.node,
         "cluster": inspected.cluster,
@@ -157,142 +168,74 @@ fn report(inspected: &Inspected) -> Value {
         }),
         "replayed_to": replayed.to,
         "not_replayed": replayed.not_applied,
-        "entries": {
-            "groups": kinds.groups,
-            "changes": kinds.change,
-            "fences": kinds.fence,
-            "checksums": kinds.checksum,
-            "membership": kinds.membership,
-            "blank": kinds.blank,
-        },
-        "terms": terms,
-        "members": members,
-        "commands": {
-            "allowed": commands.allowed,
-            "denied": commands.denied,
-            "repeated": commands.repeated,
-            "refused": commands.refused,
-            "amended": commands.amended,
-            "released": commands.released,
-            "renewed": commands.renewed,
-            "sessions": commands.opened,
-            "redis": commands.called,
-        },
-        "limits": limits,
+        "entries": entries,
+        "terms": Value::from_iter(terms),
+        "members": Value::from_iter(members),
+        "commands": commands,
+        "limits": Value::from_iter(limits),
         "cluster_time_ns": replayed.now.time.as_nanos(),
         "policy": hex(inspected.policy),
         "keys": inspected.keys,
         "state_hash": hex(replayed.hash),
-        "hashes": hashes,
+        "hashes": Value::from_iter(hashes),
     })
 }
 
-fn as_text(report: &Value) -> String {
-    let text = |value: &Value| match value {
-        Value::Null => "none".to_owned(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    };
-    let at = |value: &Value| match value {
-        Value::Null => "none".to_owned(),
-        value => format!("{} of term {}", value["index"], value["term"]),
-    };
-    let log = &report["log"];
-    let mut out = String::new();
-    let _ = writeln!(
-        out,
-        "node {} of {} · {} segments, {} bytes · entries {} to {} · purged {} · committed {}",
-        report["node"],
-        text(&report["cluster"]),
-        log["segments"],
-        log["bytes"],
-        text(&log["first"]),
-        at(&log["last"]),
-        at(&log["purged"]),
-        at(&log["committed"]),
-    );
-    if let Some(vote) = log["vote"].as_object() {
-        let _ = writeln!(out, "voted for node {} in term {}", vote["node"], vote["term"]);
+fn as_text(inspected: &Inspected) -> String {
+    let Inspected { node, cluster, segments: (segments, bytes), replayed, policy, keys, .. } =
+        inspected;
+    let [first, to] =
+        [inspected.first, replayed.to].map(|at| at.map_or("none".to_owned(), |at| at.to_string()));
+    let [last, purged, committed] = [inspected.last, inspected.purged, inspected.committed]
+        .map(|at| at.map_or("none".to_owned(), |at| format!("{} of term {}", at.index, at.term)));
+    let mut lines = vec![format!(
+        "node {node} of {cluster} · {segments} segments, {bytes} bytes · entries {first} to {last} \
+         · purged {purged} · committed {committed}"
+    )];
+    lines
+        .extend(inspected.vote.map(|it| format!("voted for node {} in term {}", it.node, it.term)));
+    if let Some((file, offset, what)) = &inspected.cut {
+        lines.push(format!("the next start will truncate {file} to {offset} bytes: {what}"));
     }
-    if let Some(cut) = log["to_be_cut_off"].as_object() {
-        let _ = writeln!(
-            out,
-            "the next start will truncate {} to {} bytes: {}",
-            text(&cut["file"]),
-            cut["offset"],
-            text(&cut["what"])
-        );
+    if inspected.may_be_short {
+        let why = "the node lost power without --fsync always: the end of its log may be missing, \
+                   so it will not start";
+        lines.push(why.to_owned());
     }
-    if log["may_be_short"] == true {
-        out.push_str(
-            "the node lost power without --fsync always: the end of its log may be missing, so it will not start\n",
-        );
-    }
-    let from = match &report["from_snapshot"] {
-        Value::Null => "the first entry".to_owned(),
-        from => format!("snapshot {}, taken at entry {}", from["number"], from["index"]),
+    let from = match replayed.from {
+        None => "the first entry".to_owned(),
+        Some((number, index)) => format!("snapshot {number}, taken at entry {index}"),
     };
-    let _ = writeln!(
-        out,
-        "replayed from {from} to entry {}; {} later entries were not replayed",
-        text(&report["replayed_to"]),
-        report["not_replayed"]
-    );
-    let counts = |of: &str| {
-        let all = report[of].as_object().into_iter().flatten();
-        let some = all.filter(|(_, count)| **count != 0);
+    let later = replayed.not_applied;
+    lines.push(format!(
+        "replayed from {from} to entry {to}; {later} later entries were not replayed"
+    ));
+    let [entries, commands] = counts(inspected).map(|all| {
+        let some = all.into_iter().filter(|(_, count)| *count != 0);
         some.map(|(name, count)| format!("{count} {name}")).collect::<Vec<_>>().join(" · ")
+    });
+    lines.push(format!("entries: {entries}\ncommands: {commands}"));
+    for (of, first, last) in &replayed.terms {
+        lines.push(format!("term {}: node {} led entries {first} to {last}", of.term, of.leader));
+    }
+    for (node, peer, votes) in &replayed.members {
+        lines.push(format!("member {node} at {peer}, {}", role(*votes)));
+    }
+    let row = |[limit, kind, asked, allowed, units]: [&dyn Display; 5]| {
+        format!("{limit:<32} {kind:<10} {asked:>12} {allowed:>12} {units:>14}")
     };
-    let _ = writeln!(out, "entries: {}\ncommands: {}", counts("entries"), counts("commands"));
-    for term in report["terms"].as_array().into_iter().flatten() {
-        let _ = writeln!(
-            out,
-            "term {}: node {} led entries {} to {}",
-            term["term"], term["leader"], term["first"], term["last"]
-        );
+    if !inspected.limits.is_empty() {
+        lines.push(row([&"limit", &"kind", &"asked", &"allowed", &"units"]));
     }
-    for member in report["members"].as_array().into_iter().flatten() {
-        let _ = writeln!(
-            out,
-            "member {} at {}, {}",
-            member["node"],
-            text(&member["peer"]),
-            text(&member["role"])
-        );
+    for of in &inspected.limits {
+        lines.push(row([&of.name, &of.kind, &of.asked, &of.allowed, &of.units]));
     }
-    let limits = report["limits"].as_array().into_iter().flatten();
-    for (place, limit) in limits.enumerate() {
-        if place == 0 {
-            let _ = writeln!(
-                out,
-                "{:<32} {:<10} {:>12} {:>12} {:>14}",
-                "limit", "kind", "asked", "allowed", "units"
-            );
-        }
-        let _ = writeln!(
-            out,
-            "{:<32} {:<10} {:>12} {:>12} {:>14}",
-            text(&limit["limit"]),
-            text(&limit["kind"]),
-            text(&limit["asked"]),
-            text(&limit["allowed"]),
-            text(&limit["units"])
-        );
+    if let Some((index, hash)) = replayed.hashes.last() {
+        lines.push(format!("nodes last compared their state at entry {index}: {hash:016x}"));
     }
-    if let Some(last) = report["hashes"].as_array().and_then(|hashes| hashes.last()) {
-        let _ = writeln!(
-            out,
-            "nodes last compared their state at entry {}: {}",
-            last["index"],
-            text(&last["state_hash"])
-        );
-    }
-    let _ = writeln!(
-        out,
-        "policy {} · {} counters · state hash {}",
-        text(&report["policy"]),
-        report["keys"],
-        text(&report["state_hash"])
-    );
-    out
+    lines.push(format!(
+        "policy {policy:016x} · {keys} counters · state hash {:016x}",
+        replayed.hash
+    ));
+    lines.join("\n")
 }

@@ -158,12 +158,10 @@ enum PolicyError {
 }
 
 impl PolicyError {
-    /// Prints the error to stderr.
-    fn print(&self) {
+    /// Prints the error to stderr, and returns the exit code.
+    fn print(&self) -> ExitCode {
         match self {
-            Self::Unreadable(message) => {
-                fail(message);
-            }
+            Self::Unreadable(message) => fail(message),
             Self::Invalid(errors) => {
                 let mut stderr = io::stderr().lock();
                 let shown = match stderr.is_terminal() {
@@ -171,6 +169,7 @@ impl PolicyError {
                     false => errors.render_plain(),
                 };
                 let _ = write!(stderr, "{shown}");
+                ExitCode::from(FAILED)
             }
         }
     }
@@ -324,10 +323,7 @@ fn show(path: Option<PathBuf>) -> ExitCode {
             print(&policy.show());
             ExitCode::SUCCESS
         }
-        Err(error) => {
-            error.print();
-            ExitCode::from(FAILED)
-        }
+        Err(error) => error.print(),
     }
 }
 
@@ -371,11 +367,16 @@ fn change_as_json(change: &policy::Change) -> Value {
 }
 
 fn load(path: &Path) -> Result<Policy, PolicyError> {
+    load_with_files(path).map(|(policy, _)| policy)
+}
+
+/// A policy, and the names and texts of its files.
+fn load_with_files(path: &Path) -> Result<(Policy, Vec<(String, String)>), PolicyError> {
     let files = node::read_policy(path).map_err(|error| {
         PolicyError::Unreadable(format!("cannot read policy {}: {error}", path.display()))
     })?;
     let sources: Vec<Source<'_>> = files.iter().map(|(name, text)| Source { name, text }).collect();
-    compile(&sources)
+    Ok((compile(&sources)?, files))
 }
 
 fn import_envoy(files: &ImportEnvoy) -> ExitCode {
@@ -387,21 +388,14 @@ fn import_envoy(files: &ImportEnvoy) -> ExitCode {
     // Finds what the import does not check, such as names that are too long.
     match compile(&[Source { name: "the imported policy", text: &text }]) {
         Ok(_) => ExitCode::SUCCESS,
-        Err(error) => {
-            error.print();
-            ExitCode::from(FAILED)
-        }
+        Err(error) => error.print(),
     }
 }
 
 fn apply(path: &Path, node: &AdminClient) -> ExitCode {
-    if let Err(error) = load(path) {
-        error.print();
-        return ExitCode::from(FAILED);
-    }
-    let files = match node::read_policy(path) {
-        Ok(files) => files,
-        Err(error) => return fail(&format!("cannot read policy {}: {error}", path.display())),
+    let files = match load_with_files(path) {
+        Ok((_, files)) => files,
+        Err(error) => return error.print(),
     };
     let files = files.into_iter().map(|(name, text)| PolicyFile { name, text }).collect();
     let body = PolicyFiles { origin: path.display().to_string(), files };
@@ -429,21 +423,19 @@ fn describe(name: &str, policy: &Policy) -> Value {
             })
         });
         let limits = policy.limits().iter().filter(|limit| *limit.api == *api);
-        let limits: Vec<Value> = limits
-            .map(|limit| {
-                json!({
-                    "name": limit.name,
-                    "window": Some(&*limit.window).filter(|window| !window.is_empty()),
-                    "kind": limit.kind.name(),
-                    "mode": limit.mode.name(),
-                })
+        let limits = limits.map(|limit| {
+            json!({
+                "name": limit.name,
+                "window": Some(&*limit.window).filter(|window| !window.is_empty()),
+                "kind": limit.kind.name(),
+                "mode": limit.mode.name(),
             })
-            .collect();
+        });
         json!({
             "name": api,
             "classes": policy.classes(api).collect::<Vec<_>>(),
             "attributes": attributes.collect::<Vec<_>>(),
-            "limits": limits,
+            "limits": limits.collect::<Vec<_>>(),
             "tests": policy.tests().iter().filter(|test| test.api() == api).count(),
         })
     };

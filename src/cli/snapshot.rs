@@ -79,10 +79,10 @@ impl Inspect {
         let verified = VerifiedSnapshot::verify(bytes);
         let limits = verified.as_ref().map_err(Clone::clone).and_then(VerifiedSnapshot::limits);
         match (verified, limits) {
-            (Ok(verified), Ok(limits)) => {
-                let report = report(&verified, &limits);
-                succeed(&if self.json { report.to_string() } else { as_text(&report) })
+            (Ok(verified), Ok(limits)) if self.json => {
+                succeed(&report(&verified, &limits).to_string())
             }
+            (Ok(verified), Ok(limits)) => succeed(&as_text(&verified, limits.len())),
             (Err(damage), _) | (_, Err(damage)) => {
                 if self.json {
                     succeed(&damaged(&damage).to_string());
@@ -104,25 +104,19 @@ fn damaged(damage: &Damage) -> Value {
 }
 
 /// What is in a snapshot, as JSON.
-pub(super) fn report<B: std::ops::Deref<Target = [u8]> + Sync>(
-    verified: &VerifiedSnapshot<B>,
-    limits: &[LimitName],
-) -> Value {
+pub(super) fn report(verified: &VerifiedSnapshot<MappedFile>, limits: &[LimitName]) -> Value {
     let outline = verified.outline();
     let (header, totals) = (outline.header, outline.totals);
     let sections = |kind| outline.sections.iter().filter(|section| section.kind == kind).count();
-    let limits: Vec<Value> = limits
-        .iter()
-        .map(|limit| {
-            json!({
-                "number": limit.id.0,
-                "kind": limit.kind.name(),
-                "api": limit.api,
-                "name": limit.name,
-                "window": (!limit.window.is_empty()).then_some(&limit.window),
-            })
+    let limits = limits.iter().map(|limit| {
+        json!({
+            "number": limit.id.0,
+            "kind": limit.kind.name(),
+            "api": limit.api,
+            "name": limit.name,
+            "window": (!limit.window.is_empty()).then_some(&limit.window),
         })
-        .collect();
+    });
     json!({
         "whole": true,
         "format": VERSION,
@@ -147,42 +141,33 @@ pub(super) fn report<B: std::ops::Deref<Target = [u8]> + Sync>(
         },
         "sessions": totals.sessions,
         "windows": sections(SectionKind::Windows),
-        "limits": limits,
+        "limits": Value::from_iter(limits),
     })
 }
 
-fn as_text(report: &Value) -> String {
-    let word = |path: &str| {
-        let value = report.pointer(path).unwrap_or(&Value::Null);
-        value.as_str().map_or_else(|| value.to_string(), str::to_owned)
-    };
-    let limits = report["limits"].as_array().map_or(0, Vec::len);
-    let seconds = |path: &str| {
-        let nanos = report.pointer(path).and_then(Value::as_u64).unwrap_or_default();
-        format!("{:.3} s", nanos as f64 / 1e9)
-    };
+fn as_text(verified: &VerifiedSnapshot<MappedFile>, limits: usize) -> String {
+    let (header, totals) = (verified.outline().header, verified.outline().totals);
     format!(
-        "snapshot   {} of instance {} · format {} · whole\n\
-         taken at   {} of its own time, {} since 1970\n\
-         policy     version {} · {limits} limits\n\
+        "snapshot   {} of instance {} · format {VERSION} · whole\n\
+         taken at   {:.3} s of its own time, {:.3} s since 1970\n\
+         policy     version {:016x} · {limits} limits\n\
          counters   {} narrow, {} wide, {} sliding, {} permits; {} changed meanwhile\n\
          redis      {} keys\n\
          sessions   {}\n\
          file       {} bytes in {} sections\n",
-        word("/number"),
-        word("/instance"),
-        word("/format"),
-        seconds("/time_ns"),
-        seconds("/wall_ns"),
-        word("/policy_version"),
-        word("/counters/narrow"),
-        word("/counters/wide"),
-        word("/counters/sliding"),
-        word("/counters/permits"),
-        word("/counters/changed_meanwhile"),
-        word("/counters/redis"),
-        word("/sessions"),
-        word("/bytes"),
-        word("/sections"),
+        header.number,
+        format_id(header.instance),
+        header.time.as_nanos() as f64 / 1e9,
+        header.wall.as_nanos() as f64 / 1e9,
+        header.policy,
+        totals.narrow,
+        totals.cells,
+        totals.rings,
+        totals.shares,
+        totals.before_images,
+        totals.stored,
+        totals.sessions,
+        totals.bytes,
+        totals.sections,
     )
 }
