@@ -6,7 +6,6 @@ use bytes::Bytes;
 use crate::clock::{ClockReading, SystemClock};
 use crate::disk::{LimitName, Storage};
 use crate::engine::group::{AppliedGroup, Group};
-use crate::engine::mutant::{Mutant, planted};
 use crate::engine::state::State;
 use crate::engine::time::Now;
 use crate::policy::ChangeResult;
@@ -102,14 +101,8 @@ impl<S: Storage<File: Send + Sync, Bytes: Send + 'static> + Send + Sync + 'stati
 
 /// The clocks of a node: those of the operating system, or simulated ones.
 pub trait Clocks: Send + Sync + 'static {
-    /// Reads the clocks.
+    /// Reads the clocks. The raw one drives cluster time, so setting the wall clock does not move it.
     fn read(&self) -> ClockReading;
-}
-
-/// The clock that drives cluster time. It is the raw monotonic clock, so setting the wall clock
-/// does not move cluster time.
-pub(super) fn monotonic(reading: ClockReading) -> u64 {
-    if planted(Mutant::StampByWall) { reading.wall } else { reading.raw }
 }
 
 /// The clocks of the operating system.

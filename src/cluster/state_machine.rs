@@ -13,7 +13,6 @@ use openraft::{EntryPayload, OptionalSend};
 use crate::clock::SystemClock;
 use crate::disk::{DataDirectory, PendingSnapshot, Totals, WriteError, pacer};
 use crate::engine::group::{AppliedGroup, Details, Group, Outcomes, Undecided};
-use crate::engine::mutant::{Mutant, planted};
 use crate::engine::table::{Stamp, Table};
 use crate::engine::time::{Now, SECOND, UtcTime};
 use crate::policy::ChangeResult;
@@ -193,7 +192,7 @@ impl<S: Disk> StateMachine<S> {
                         self.proposals.answer_group(&proposed.id, Err(Undecided::OlderNode));
                         continue;
                     }
-                    if proposed.policy != version && !planted(Mutant::StaleApplied) {
+                    if proposed.policy != version {
                         self.proposals.answer_stale(&proposed.id, version);
                         continue;
                     }

@@ -36,8 +36,6 @@ pub mod state;
 
 pub mod hex;
 
-pub(crate) mod mutant;
-
 #[cfg(any(test, fuzzing))]
 pub(crate) mod dose;
 
