@@ -32,6 +32,25 @@
 //! simulated network, clock and disk.
 //! `docs/cluster.md` says how to run a cluster, and `docs/formats/cluster.md` how entries are laid
 //! out.
+//!
+//! # Faults of openraft
+//!
+//! openraft 0.10.2 mends these faults of our version. It needs a release of `openraft-rt` that
+//! cargo does not find.
+//!
+//! | fault | here |
+//! | --- | --- |
+//! | A snapshot that Raft does not need is acknowledged before the log is flushed. | The snapshot is synced and kept before Raft sees it, so the node has what it acknowledges. |
+//! | A snapshot that ends inside the log keeps the later entries from being applied. | Guarded in `peer::server`. |
+//! | The answer to a heartbeat waits for the log to be flushed. | Guarded in `peer::server`, for up to a second without a flush. |
+//! | A purge removes entries that the leader is reading for a follower. | The request then has a gap. The follower hangs up, and the leader begins again. |
+//! | A stream of appends goes on after it was abandoned. | Both ends drop the requests of a stream together with its answers. |
+//! | A deposed leader passes on the commit of its successor. | A follower takes only commits of the sender's own term. |
+//! | A leader whose transfer fails never stands for election. | It stops its heartbeats and goes on replicating, so another node wins. |
+//! | A snapshot moves back a purge that waits for a follower. | `log_budget` asks for the purge again. |
+//! | A restart or a late transfer cuts a leader's lease short. | It costs an election. Only the log admits a request, never a lease. |
+//! | Members change before the leader has committed an entry. | Voters change only by joint consensus, which is safe then too. |
+//! | A changed address, or a follower that lost its log, confuses replication. | Neither is allowed: such a node is replaced. |
 
 /// `tokio::select!`, which polls its branches in random order. Test builds poll them in the order
 /// of the source, so that a simulation can be repeated from its seed.

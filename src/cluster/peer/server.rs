@@ -11,12 +11,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use openraft::errors::RaftError;
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 use openraft::storage::RaftStateMachine;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::types::{NodeId, Snapshot, SnapshotFile, TypeConfig};
+use crate::cluster::types::{NodeId, Snapshot, SnapshotFile, TypeConfig, Vote};
 use crate::cluster::wire::{self, FrameKind, Purpose, SnapshotBegin, UsedBy};
 
 use super::callbacks::CALLBACK_VERSION;
@@ -311,8 +313,8 @@ where
         let file = snapshots::receive(&self.environment, connection, &begin).await?;
         // This node may have committed more meanwhile.
         self.check_snapshot(peer, &begin).await?;
-        let install = Snapshot { meta: begin.meta, snapshot: file };
-        let install = self.raft()?.install_full_snapshot(begin.vote, install);
+        let snapshot = Snapshot { meta: begin.meta, snapshot: file };
+        let install = install(self.raft()?, begin.vote, snapshot);
         let answer = snapshots::working(connection, install).await?.map_err(io::Error::other)?;
         connection.put(|out| wire::put_snapshot_done(answer.vote, out))?;
         within(snapshots::CHUNK_TIME_MAX, connection.flush()).await
@@ -363,4 +365,25 @@ where
             }
         }
     }
+}
+
+/// Installs a snapshot. If it ends inside the log, openraft would forget that it has the later
+/// entries, and not apply them. So the log is committed up to there first, and Raft then ignores
+/// the snapshot.
+async fn install<M>(
+    raft: &Raft<M>,
+    vote: Vote,
+    snapshot: Snapshot,
+) -> Result<SnapshotResponse<TypeConfig>, RaftError<TypeConfig>>
+where
+    M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
+{
+    let last = snapshot.meta.last_log_id;
+    let own = raft.with_raft_state(move |state| state.log_ids.get(last?.index)).await?;
+    if own == last {
+        let commit =
+            AppendEntriesRequest { vote, prev_log_id: last, entries: vec![], leader_commit: last };
+        raft.append_entries(commit).await?;
+    }
+    Ok(raft.install_full_snapshot(vote, snapshot).await?)
 }

@@ -3,6 +3,7 @@
 
 mod claims;
 mod cluster;
+mod guards;
 mod handshake;
 mod links;
 mod node;

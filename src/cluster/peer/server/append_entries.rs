@@ -20,7 +20,7 @@ use crate::cluster::entry::has_groups;
 use crate::cluster::peer::claims::LocalRaftState;
 use crate::cluster::peer::connection::{KeepAlive, PeerConnection, SILENT_MAX_ACCEPTED};
 use crate::cluster::peer::net::BoxFuture;
-use crate::cluster::types::{EncodedEntry, NodeId, SnapshotFile, TypeConfig};
+use crate::cluster::types::{EncodedEntry, LogId, NodeId, SnapshotFile, TypeConfig};
 use crate::cluster::wire::{self, Frame, FrameKind, Sequence, WireError};
 
 use super::{Raft, Server};
@@ -34,6 +34,15 @@ const APPENDS_BYTES_MAX: usize = 32 << 20;
 const ROOM_INTERVAL: Duration = Duration::from_millis(5);
 /// How long it does so. Then it hangs up, because the leader cannot delete entries that it is sending.
 const ROOM_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// How long the answer to a heartbeat waits for the log to be flushed.
+const FLUSH_WAIT: Duration = Duration::from_millis(10);
+/// The most heartbeats that are answered while the log flushes nothing. They come within about a
+/// second. Then the node falls silent, so that it counts as away.
+const STALLED_HEARTBEATS_MAX: u32 = 20;
+
+/// The last flushed entry, and how many heartbeats have not waited for the next flush.
+type Stall = (Option<LogId>, u32);
 
 const _: () = assert!(APPENDS_BYTES_MAX >= wire::APPEND_BYTES_MAX);
 
@@ -106,7 +115,7 @@ where
         let mut local = None;
         let mut keep_alive = KeepAlive::new();
         let mut answering: Option<BoxFuture<'_, io::Result<(Sequence, _)>>> = None;
-        let mut committed = 0;
+        let (mut committed, mut stall) = (0, Stall::default());
         loop {
             let is_free = answering.is_none();
             let answer = async {
@@ -121,28 +130,14 @@ where
                     let Append { sequence, mut request, .. } = append;
                     committed = request.leader_commit.map_or(0, |log_id| log_id.index);
                     self.check(peer, &mut request, &mut local).await?;
-                    let prev = request.prev_log_id;
-                    let last = wire::last_of(prev, &request.entries);
                     answering = Some(Box::pin(async move {
-                        let answer = self.raft()?.append_entries(request).await;
-                        let answer = answer.map_err(io::Error::other)?;
-                        let conflict = AppendEntriesResponse::Conflict;
-                        Ok((sequence, match (answer, prev) {
-                            (AppendEntriesResponse::Success, _) => Ok(last),
-                            (AppendEntriesResponse::PartialSuccess(matched), _) => Ok(matched),
-                            (AppendEntriesResponse::HigherVote(vote), _) => {
-                                Err(StreamAppendError::HigherVote(vote))
-                            }
-                            (answer, Some(prev)) if answer == conflict => {
-                                Err(StreamAppendError::Conflict(prev))
-                            }
-                            _ => return Err(io::Error::other("a conflict with the log's beginning")),
-                        }))
+                        Ok((sequence, self.heartbeat(request, stall).await?))
                     }));
                 }
                 answer = answer => {
                     answering = None;
-                    let (sequence, result) = answer?;
+                    let (sequence, (result, stalled)) = answer?;
+                    stall = stalled;
                     if result.is_ok() {
                         self.environment.handler.on_heartbeat(committed);
                     }
@@ -158,6 +153,41 @@ impl<M> Server<M>
 where
     M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
 {
+    /// Passes a heartbeat to Raft, which answers only once all earlier entries are flushed. A slow
+    /// disk would thus end the leader's lease. So if Raft has taken the vote, the answer does not
+    /// wait: the leader learns nothing about the log from it.
+    async fn heartbeat(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+        stall: Stall,
+    ) -> io::Result<(StreamAppendResult<TypeConfig>, Stall)> {
+        let raft = self.raft()?;
+        let flushed = raft.watch_log_progress().get().and_then(|point| point.last_log_id);
+        let stalled = if flushed == stall.0 { stall.1 } else { 0 };
+        let may_hurry = request.entries.is_empty() && stalled < STALLED_HEARTBEATS_MAX;
+        let (vote, prev) = (request.vote, request.prev_log_id);
+        let last = wire::last_of(prev, &request.entries);
+        let follows = async {
+            tokio::time::sleep(FLUSH_WAIT).await;
+            self.local_raft_state().await.is_ok_and(|local| local.vote == vote)
+        };
+        let answer = tokio::select! {
+            biased;
+            answer = raft.append_entries(request) => answer.map_err(io::Error::other)?,
+            true = follows, if may_hurry => return Ok((Ok(last), (flushed, stalled + 1))),
+        };
+        let result = match (answer, prev) {
+            (AppendEntriesResponse::Success, _) => Ok(last),
+            (AppendEntriesResponse::PartialSuccess(matched), _) => Ok(matched),
+            (AppendEntriesResponse::HigherVote(vote), _) => {
+                Err(StreamAppendError::HigherVote(vote))
+            }
+            (AppendEntriesResponse::Conflict, Some(prev)) => Err(StreamAppendError::Conflict(prev)),
+            _ => return Err(io::Error::other("a conflict with the log's beginning")),
+        };
+        Ok((result, Stall::default()))
+    }
+
     /// Waits until the log has room for the requests of clients in `append`. Other entries are few,
     /// and elections need them.
     async fn await_room(&self, append: &Append) -> io::Result<()> {

@@ -20,7 +20,7 @@ use crate::cluster::types::{LeaderId, LogEntry, LogId, Membership, SnapshotMeta,
 use crate::cluster::wire::{self, Envelope, FrameKind, Hello, Purpose, Sequence, SnapshotBegin};
 
 /// Node 2 sends a frame to node 1.
-async fn send(node: &Node, purpose: Purpose, frame: &[u8]) -> TcpStream {
+pub(super) async fn send(node: &Node, purpose: Purpose, frame: &[u8]) -> TcpStream {
     let (mut stream, _) = connect(node, &Hello { purpose, ..hello() }).await;
     stream.write_all(frame).await.unwrap();
     stream
@@ -37,7 +37,12 @@ fn vote_request(vote: Vote, last: LogId) -> BytesMut {
     out
 }
 
-fn append(vote: Vote, prev: Option<LogId>, entries: &[LogId], commit: LogId) -> BytesMut {
+pub(super) fn append(
+    vote: Vote,
+    prev: Option<LogId>,
+    entries: &[LogId],
+    commit: LogId,
+) -> BytesMut {
     let blank = |log_id: &LogId| LogEntry { log_id: *log_id, payload: EntryPayload::Blank };
     let entries: Vec<LogEntry> = entries.iter().map(blank).collect();
     let (envelope, mut out) = (Envelope { vote, commit: Some(commit) }, BytesMut::new());

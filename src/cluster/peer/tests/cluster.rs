@@ -138,6 +138,22 @@ async fn leadership_is_transferred() {
     stop(nodes).await;
 }
 
+/// The old leader never takes the leadership back, so it must let another node win an election.
+#[tokio::test]
+async fn a_transfer_to_a_dead_node_ends_in_an_election() {
+    let mut nodes = cluster().await;
+    let lead = leader(&nodes).await;
+    write(&nodes[lead], 0..10).await;
+    nodes.rotate_left(lead);
+    let dead = nodes.remove(2);
+    let to = dead.id;
+    dead.stop().await;
+    nodes[0].raft.trigger().transfer_leader(to).await.unwrap();
+    until("the third node leads", || nodes[1].raft.is_leader()).await;
+    write(&nodes[1], 10..20).await;
+    stop(nodes).await;
+}
+
 #[tokio::test]
 async fn an_empty_learner_gets_a_snapshot() {
     let mut nodes = cluster().await;

@@ -184,6 +184,7 @@ pub(super) struct Node {
     pub(super) net: Arc<Cuttable>,
     pub(super) peers: Peers,
     pub(super) raft: Raft,
+    pub(super) log: Log,
     pub(super) machine: StateMachine,
     pub(super) inbox: Arc<TestInbox>,
     server: JoinHandle<()>,
@@ -209,15 +210,16 @@ impl Node {
         };
         let config = Arc::new(config.validate().unwrap());
         let log = Log::default();
-        let raft =
-            Raft::new(id, config, peers.network_factory(), log, machine.clone()).await.unwrap();
+        let raft = Raft::new(id, config, peers.network_factory(), log.clone(), machine.clone())
+            .await
+            .unwrap();
         let listener = net.listen("127.0.0.1:0").await.unwrap();
         let member = Member { peer: listener.address().unwrap(), clients: String::new() };
         let server = tokio::spawn({
             let (peers, raft) = (peers.clone(), raft.clone());
             async move { peers.serve(listener, raft).await }
         });
-        Self { id, member, net, peers, raft, machine, inbox, server }
+        Self { id, member, net, peers, raft, log, machine, inbox, server }
     }
 
     pub(super) async fn stop(self) {

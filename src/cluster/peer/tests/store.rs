@@ -28,6 +28,19 @@ struct LogData {
     entries: BTreeMap<u64, LogEntry>,
     vote: Option<Vote>,
     purged: Option<LogId>,
+    /// The appends that wait for the disk, while it stands still.
+    unflushed: Option<Vec<IOFlushed<TypeConfig>>>,
+}
+
+impl Log {
+    pub(super) fn stall(&self) {
+        self.0.lock().unwrap().unflushed = Some(Vec::new());
+    }
+
+    pub(super) fn resume(&self) {
+        let unflushed = self.0.lock().unwrap().unflushed.take();
+        unflushed.into_iter().flatten().for_each(|callback| callback.io_completed(Ok(())));
+    }
 }
 
 impl RaftLogReader<TypeConfig> for Log {
@@ -68,8 +81,12 @@ impl RaftLogStorage<TypeConfig> for Log {
         I::IntoIter: Send,
     {
         let entries = entries.into_iter().map(|entry| (entry.log_id.index, entry));
-        self.0.lock().unwrap().entries.extend(entries);
-        callback.io_completed(Ok(()));
+        let mut log = self.0.lock().unwrap();
+        log.entries.extend(entries);
+        match &mut log.unflushed {
+            Some(unflushed) => unflushed.push(callback),
+            None => callback.io_completed(Ok(())),
+        }
         Ok(())
     }
 
