@@ -1,0 +1,132 @@
+//! The requests that set a connection up and keep it alive: HELLO, PING and PREPARE.
+
+use alloc::vec::Vec;
+
+use crate::codec::Writer;
+use crate::error::{DecodeError, EncodeError};
+use crate::framing::Message;
+use crate::header::{Envelope, Flags, Op};
+use crate::limits::{
+    CREDENTIAL_BYTES_MAX, FRAME_BYTES_MAX, HANDSHAKE_FRAME_BYTES_MAX, PING_BYTES_MAX,
+};
+use crate::status::Code;
+
+use super::fields::open;
+
+/// The first four bytes of the body of HELLO.
+pub const MAGIC: [u8; 4] = *b"TOLL";
+
+/// HELLO: the client, and the versions that it speaks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hello<'a> {
+    /// Lowest version that the client speaks.
+    pub version_min: u16,
+    /// Highest version that the client speaks.
+    pub version_max: u16,
+    /// The client's name and version, for people.
+    pub client: &'a str,
+    /// The kind of credential: 0 if there is none, [`Hello::TOKEN`] for a token.
+    pub credential_scheme: u8,
+    /// The credential, which proves who the client is; may be empty.
+    pub credential: &'a [u8],
+}
+
+impl<'a> Hello<'a> {
+    /// The credential is the token of a principal.
+    pub const TOKEN: u8 = 1;
+
+    pub(super) fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
+        let mut reader = open(message)?;
+        let at = reader;
+        let magic = reader.u32("magic")?;
+        if magic != u32::from_le_bytes(MAGIC) {
+            let expected = u64::from(u32::from_le_bytes(MAGIC));
+            let found = u64::from(magic);
+            return Err(at.out_of_range(Code::BadFrame, "magic", found, expected, expected));
+        }
+        let version_min = reader.u16("lowest version")?;
+        let at = reader;
+        let version_max = reader.u16("highest version")?;
+        if version_max < version_min {
+            let (found, min) = (u64::from(version_max), u64::from(version_min));
+            return Err(at.out_of_range(Code::BadFrame, "highest version", found, min, 0xFFFF));
+        }
+        let client = reader.name("client")?;
+        let credential_scheme = reader.u8("credential scheme")?;
+        let credential = reader.bytes16("credential", CREDENTIAL_BYTES_MAX)?;
+        // More bytes are allowed here: a later version may add fields, and its HELLO must still be
+        // readable, so that the server can refuse the version.
+        Ok(Self { version_min, version_max, client, credential_scheme, credential })
+    }
+
+    /// Appends the request.
+    ///
+    /// # Errors
+    /// The field that does not fit. Then nothing is appended.
+    pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
+        let mut writer = Writer::begin(out, envelope, Op::HELLO, Flags::default());
+        writer.raw(&MAGIC);
+        writer.u16(self.version_min);
+        writer.u16(self.version_max);
+        writer.name("client", self.client);
+        writer.u8(self.credential_scheme);
+        writer.bytes16("credential", self.credential, CREDENTIAL_BYTES_MAX);
+        writer.finish(HANDSHAKE_FRAME_BYTES_MAX)
+    }
+}
+
+/// PING: asks for an immediate answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ping<'a> {
+    /// Repeated in the answer.
+    pub payload: &'a [u8],
+}
+
+impl<'a> Ping<'a> {
+    pub(super) fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
+        let mut reader = open(message)?;
+        let payload = reader.bytes16("payload", PING_BYTES_MAX)?;
+        reader.finish()?;
+        Ok(Self { payload })
+    }
+
+    /// Appends the request.
+    ///
+    /// # Errors
+    /// The field that does not fit. Then nothing is appended.
+    pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
+        let mut writer = Writer::begin(out, envelope, Op::PING, Flags::default());
+        writer.bytes16("payload", self.payload, PING_BYTES_MAX);
+        writer.finish(FRAME_BYTES_MAX)
+    }
+}
+
+/// PREPARE: the API, and the class if the caller knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Prepare<'a> {
+    /// The API's name.
+    pub api: &'a str,
+    /// The class's name; `None` lets the server find the class by method and path.
+    pub class: Option<&'a str>,
+}
+
+impl<'a> Prepare<'a> {
+    pub(super) fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
+        let mut reader = open(message)?;
+        let api = reader.name("api")?;
+        let class = reader.name("class")?;
+        reader.finish()?;
+        Ok(Self { api, class: Some(class).filter(|class| !class.is_empty()) })
+    }
+
+    /// Appends the request.
+    ///
+    /// # Errors
+    /// The field that does not fit. Then nothing is appended.
+    pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
+        let mut writer = Writer::begin(out, envelope, Op::PREPARE, Flags::default());
+        writer.name("api", self.api);
+        writer.name("class", self.class.unwrap_or_default());
+        writer.finish(FRAME_BYTES_MAX)
+    }
+}

@@ -1,0 +1,218 @@
+//! Fields and flags that several requests share.
+
+use crate::codec::{List, Reader, Sparse, Writer};
+use crate::error::DecodeError;
+use crate::framing::Message;
+use crate::header::{Envelope, Flags};
+use crate::limits::{COST_MAX, METERS_MAX, SLOTS_MAX, WINDOW_NANOS_MIN};
+use crate::status::Code;
+
+/// The limit index that means all limits that apply (in SET and ADJUST) or no limit (in an answer).
+pub const NO_LIMIT: u16 = 0xFFFF;
+
+/// Checks that the op allows the message's must-understand flags, and returns a reader of its body.
+#[inline]
+pub(crate) fn open<'a>(message: &Message<'a>) -> Result<Reader<'a>, DecodeError> {
+    let allowed = message.op.flags_allowed();
+    let needed = message.flags.0 & Flags::MUST_UNDERSTAND.0;
+    if Flags(needed).without(allowed) == Flags::default() {
+        Ok(Reader::new(message.body, message.offset))
+    } else {
+        Err(message.unsupported_flag(allowed))
+    }
+}
+
+/// Whether a request wants an answer. Requests that always get one, such as checks, have no such
+/// field.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Reply {
+    /// An answer is wanted.
+    #[default]
+    Wanted,
+    /// Neither a result nor an error is sent, except an error that closes the connection. This is
+    /// for frames only; a batch item is encoded without it.
+    None,
+}
+
+impl Reply {
+    #[inline]
+    pub(crate) fn from_flags(flags: Flags) -> Self {
+        if flags.contains(Flags::NO_REPLY) { Self::None } else { Self::Wanted }
+    }
+
+    pub(crate) fn to_flags(self, envelope: Envelope) -> Flags {
+        let in_frame = matches!(envelope, Envelope::Call(_));
+        Flags::NO_REPLY.only_if(in_frame && self == Self::None)
+    }
+}
+
+/// Identifies a request, so that the server performs it only once even if it is sent again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct RequestId {
+    /// The session, from the answer to SESSION.
+    pub session: u64,
+    /// The number that the client gave the request in this session, from 1.
+    pub sequence: u64,
+}
+
+impl RequestId {
+    #[inline]
+    pub(super) fn read(reader: &mut Reader<'_>, flags: Flags) -> Result<Option<Self>, DecodeError> {
+        if !flags.contains(Flags::REQUEST_ID) {
+            return Ok(None);
+        }
+        let session = reader.u64("session")?;
+        let at = *reader;
+        let sequence = reader.u64("sequence")?;
+        if sequence == 0 {
+            return Err(at.out_of_range(Code::BadFrame, "sequence", 0, 1, u64::MAX));
+        }
+        Ok(Some(Self { session, sequence }))
+    }
+
+    pub(super) fn write(id: Option<Self>, writer: &mut Writer<'_>) {
+        if let Some(Self { session, sequence }) = id {
+            writer.u64(session);
+            writer.u64(sequence);
+        }
+    }
+}
+
+/// The flags of a request that changes counters.
+pub(super) fn change_flags(id: Option<RequestId>, reply: Reply, envelope: Envelope) -> Flags {
+    Flags::REQUEST_ID.only_if(id.is_some()).union(reply.to_flags(envelope))
+}
+
+/// Whether a check charges.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Intent {
+    /// Charge, if the request is allowed.
+    Charge,
+    /// Only decide.
+    Peek,
+}
+
+/// Which blocks an answer has beside the terse part.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Form {
+    /// The numbers of each limit.
+    pub numbers: bool,
+    /// Status, header values and body for the caller. Only for checks by handle.
+    pub rendered: bool,
+}
+
+impl Form {
+    /// Only the terse part: decision, binding limit and retry.
+    pub const TERSE: Self = Self { numbers: false, rendered: false };
+    /// Also the numbers of each limit.
+    pub const NUMBERS: Self = Self { numbers: true, rendered: false };
+    /// Also status, header values and body.
+    pub const RENDERED: Self = Self { numbers: false, rendered: true };
+    /// Everything.
+    pub const FULL: Self = Self { numbers: true, rendered: true };
+
+    #[inline]
+    pub(super) fn from_flags(flags: Flags) -> Self {
+        Self { numbers: flags.contains(Flags::NUMBERS), rendered: flags.contains(Flags::RENDERED) }
+    }
+
+    /// The flags for these blocks, in a request or an answer.
+    #[inline]
+    pub const fn to_flags(self) -> Flags {
+        Flags::NUMBERS.only_if(self.numbers).union(Flags::RENDERED.only_if(self.rendered))
+    }
+}
+
+/// The flags of the optional fields in a check's body.
+#[inline]
+pub(super) fn options(deadline_nanos: Option<u64>, id: Option<RequestId>) -> Flags {
+    let deadline = Flags::DEADLINE.only_if(deadline_nanos.is_some());
+    deadline.union(Flags::REQUEST_ID.only_if(id.is_some()))
+}
+
+#[inline]
+pub(super) fn read_deadline(
+    reader: &mut Reader<'_>,
+    flags: Flags,
+) -> Result<Option<u64>, DecodeError> {
+    if flags.contains(Flags::DEADLINE) { reader.u64("deadline").map(Some) } else { Ok(None) }
+}
+
+pub(crate) fn read_costs<'a>(
+    reader: &mut Reader<'a>,
+    count: usize,
+    field: &'static str,
+) -> Result<List<'a, u64>, DecodeError> {
+    if count > METERS_MAX {
+        let max = METERS_MAX as u64;
+        return Err(reader.out_of_range(Code::BadCost, "count of costs", count as u64, 0, max));
+    }
+    let mut walk = *reader;
+    for _ in 0..count {
+        read_cost(&mut walk, field)?;
+    }
+    reader.list(count)
+}
+
+#[inline]
+pub(crate) fn read_cost(reader: &mut Reader<'_>, field: &'static str) -> Result<u64, DecodeError> {
+    let at = *reader;
+    let cost = reader.u64(field)?;
+    if cost > COST_MAX {
+        return Err(at.out_of_range(Code::BadCost, field, cost, 0, COST_MAX));
+    }
+    Ok(cost)
+}
+
+pub(super) fn write_presence(writer: &mut Writer<'_>, values: &Sparse<'_>) {
+    let presence = values.presence();
+    let slots = u64::from(u64::BITS - presence.leading_zeros());
+    writer.check("slot", slots, SLOTS_MAX as u64);
+    writer.u32(presence as u32);
+}
+
+#[inline]
+pub(super) fn in_range(
+    at: &Reader<'_>,
+    field: &'static str,
+    found: u64,
+    min: u64,
+    max: u64,
+) -> Result<(), DecodeError> {
+    if (min..=max).contains(&found) {
+        return Ok(());
+    }
+    Err(at.out_of_range(Code::BadLimit, field, found, min, max))
+}
+
+#[inline]
+pub(super) fn read_ranged(
+    reader: &mut Reader<'_>,
+    field: &'static str,
+    min: u64,
+    max: u64,
+) -> Result<u64, DecodeError> {
+    let at = *reader;
+    let found = reader.u64(field)?;
+    in_range(&at, field, found, min, max)?;
+    Ok(found)
+}
+
+pub(crate) fn read_lease(reader: &mut Reader<'_>, max: u64) -> Result<Option<u64>, DecodeError> {
+    let at = *reader;
+    match reader.u64("lease")? {
+        0 => Ok(None),
+        nanos => in_range(&at, "lease", nanos, WINDOW_NANOS_MIN, max).map(|()| Some(nanos)),
+    }
+}
+
+pub(crate) fn write_lease(writer: &mut Writer<'_>, lease_nanos: Option<u64>, max: u64) {
+    let nanos = lease_nanos.unwrap_or(0);
+    writer.check("lease", nanos, max);
+    writer.u64(nanos);
+}
+
+#[inline]
+pub(crate) fn index_or_none(index: u16) -> Option<u16> {
+    if index == NO_LIMIT { None } else { Some(index) }
+}

@@ -1,0 +1,380 @@
+//! The answer to a check: its terse part, and the optional blocks.
+
+use alloc::vec::Vec;
+
+use crate::codec::{Element, List, Reader, Sparse, Writer};
+use crate::error::{DecodeError, EncodeError};
+use crate::header::{Envelope, Flags, Op};
+use crate::limits::{
+    ANSWER_BYTES_MAX, BODY_BYTES_MAX, CHECK_LIMITS_MAX, HEADER_BYTES, HEADER_VALUE_BYTES_MAX,
+    ITEM_HEADER_BYTES, TERSE_BYTES,
+};
+use crate::permit::{Permit, PermitId};
+use crate::request::{Form, NO_LIMIT, index_or_none};
+use crate::reservation::Receipt;
+use crate::status::{Code, Decision, Retry};
+
+/// Stands for a duration that does not exist or is not known.
+pub const NO_TIME: u64 = u64::MAX;
+/// Stands for the number of an unlimited limit.
+pub const UNLIMITED: u64 = u64::MAX;
+/// The length of a missing body.
+const NO_BODY: u32 = u32::MAX;
+
+/// Where and when the server made a decision.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Provenance {
+    /// The version of the policy that decided.
+    pub policy_version: u64,
+    /// Index of the log entry that decided; 0 outside a cluster.
+    pub log_index: u64,
+    /// Position of the request in that entry; 0 outside a cluster.
+    pub position: u32,
+    /// Cluster time of the decision in nanoseconds.
+    pub cluster_nanos: u64,
+}
+
+impl Provenance {
+    #[inline]
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let position = reader.u32("position")?;
+        let policy_version = reader.u64("policy version")?;
+        let log_index = reader.u64("log index")?;
+        let cluster_nanos = reader.u64("cluster time")?;
+        Ok(Self { policy_version, log_index, position, cluster_nanos })
+    }
+
+    pub(crate) fn write(&self, writer: &mut Writer<'_>) {
+        writer.u32(self.position);
+        writer.u64(self.policy_version);
+        writer.u64(self.log_index);
+        writer.u64(self.cluster_nanos);
+    }
+}
+
+/// The part that every answer to a check has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Terse {
+    /// Allow or deny.
+    pub decision: Decision,
+    /// Whether the request was allowed because no limit applies.
+    pub unmatched: bool,
+    /// Whether the server could not decide, and `when_unavailable` allowed the request.
+    pub failed_open: bool,
+    /// The limit that denied the request, or else the one with the smallest share left: an index
+    /// into the handle's limits, or into the inline limits of the check. `None` if there is none.
+    pub binding: Option<u16>,
+    /// When the same request can pass.
+    pub retry: Retry,
+    /// Where and when it was decided.
+    pub provenance: Provenance,
+}
+
+impl Terse {
+    fn to_flags(self) -> Flags {
+        Flags::UNMATCHED.only_if(self.unmatched).union(Flags::FAILED_OPEN.only_if(self.failed_open))
+    }
+
+    /// The 40 bytes with which an answer begins.
+    #[inline]
+    fn to_bytes(self) -> [u8; TERSE_BYTES] {
+        let (retry_kind, retry_nanos) = self.retry.to_wire();
+        let mut bytes = [0; TERSE_BYTES];
+        bytes[0] = self.decision.to_wire();
+        bytes[1] = retry_kind;
+        bytes[2..4].copy_from_slice(&self.binding.unwrap_or(NO_LIMIT).to_le_bytes());
+        bytes[4..8].copy_from_slice(&self.provenance.position.to_le_bytes());
+        bytes[8..16].copy_from_slice(&self.provenance.policy_version.to_le_bytes());
+        bytes[16..24].copy_from_slice(&self.provenance.log_index.to_le_bytes());
+        bytes[24..32].copy_from_slice(&self.provenance.cluster_nanos.to_le_bytes());
+        bytes[32..40].copy_from_slice(&retry_nanos.to_le_bytes());
+        bytes
+    }
+
+    #[inline]
+    fn read(reader: &mut Reader<'_>, flags: Flags) -> Result<Self, DecodeError> {
+        let at = *reader;
+        let decision = reader.u8("decision")?;
+        let retry_kind = reader.u8("retry kind")?;
+        let binding = index_or_none(reader.u16("binding limit")?);
+        let provenance = Provenance::read(reader)?;
+        let retry_nanos = reader.u64("retry")?;
+        let Some(decision) = Decision::from_wire(decision) else {
+            return Err(at.unknown("decision", u64::from(decision)));
+        };
+        let Some(retry) = Retry::from_wire(retry_kind, retry_nanos) else {
+            return Err(at.unknown("retry kind", u64::from(retry_kind)));
+        };
+        Ok(Self {
+            decision,
+            unmatched: flags.contains(Flags::UNMATCHED),
+            failed_open: flags.contains(Flags::FAILED_OPEN),
+            binding,
+            retry,
+            provenance,
+        })
+    }
+
+    /// Appends the terse answer to a request of this op. This is the fast path.
+    // Not `inline`: here its copies become plain stores, also in a build without link-time
+    // optimization.
+    pub fn encode(&self, request: Op, envelope: Envelope, out: &mut Vec<u8>) {
+        let flags = self.to_flags();
+        let body = self.to_bytes();
+        match envelope {
+            Envelope::Call(call) => {
+                let mut frame = [0; HEADER_BYTES + TERSE_BYTES];
+                frame[0..4].copy_from_slice(&((HEADER_BYTES + TERSE_BYTES) as u32).to_le_bytes());
+                frame[4..6].copy_from_slice(&request.answer().0.to_le_bytes());
+                frame[6..8].copy_from_slice(&flags.0.to_le_bytes());
+                frame[8..16].copy_from_slice(&call.to_le_bytes());
+                frame[16..].copy_from_slice(&body);
+                out.extend_from_slice(&frame);
+            }
+            Envelope::Item => {
+                let mut item = [0; ITEM_HEADER_BYTES + TERSE_BYTES];
+                let length = (ITEM_HEADER_BYTES + TERSE_BYTES) as u32;
+                item[0..4].copy_from_slice(&length.to_le_bytes());
+                item[4..6].copy_from_slice(&request.answer().0.to_le_bytes());
+                item[6..8].copy_from_slice(&flags.0.to_le_bytes());
+                item[8..].copy_from_slice(&body);
+                out.extend_from_slice(&item);
+            }
+        }
+    }
+}
+
+/// The result of one limit for one check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct LimitNumbers {
+    /// Index into the handle's limits, or into the inline limits of the check.
+    pub index: u16,
+    /// The decision of this limit alone.
+    pub verdict: Decision,
+    /// Whether the limit is in shadow mode, so that its verdict had no effect.
+    pub shadow: bool,
+    /// When this limit would allow the same request.
+    pub retry: Retry,
+    /// The burst of a bucket, the units of other kinds; [`UNLIMITED`] if there is none.
+    pub limit: u64,
+    /// Units left after this decision; for a cap, all its units; [`UNLIMITED`] if there is no
+    /// limit.
+    pub remaining: u64,
+    /// Nanoseconds until one more unit is left. For permits, until the first of them ends. 0 if all
+    /// units are left, or if there is no limit. [`NO_TIME`] if time gives none back, as for levels
+    /// and caps.
+    pub next_nanos: u64,
+    /// Nanoseconds until all units are left (bucket, sliding) or until the window ends (fixed,
+    /// calendar). [`NO_TIME`] for other kinds.
+    pub full_nanos: u64,
+}
+
+impl<'a> Element<'a> for LimitNumbers {
+    fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
+        let at = *reader;
+        let index = reader.u16("limit index")?;
+        let verdict = reader.u8("verdict")?;
+        let retry_kind = reader.u8("retry kind")?;
+        let bits = reader.u32("limit bits")?;
+        let limit = reader.u64("limit")?;
+        let remaining = reader.u64("remaining")?;
+        let retry_nanos = reader.u64("retry")?;
+        let next_nanos = reader.u64("next unit")?;
+        let full_nanos = reader.u64("full or window end")?;
+        let Some(verdict) = Decision::from_wire(verdict) else {
+            return Err(at.unknown("verdict", u64::from(verdict)));
+        };
+        let Some(retry) = Retry::from_wire(retry_kind, retry_nanos) else {
+            return Err(at.unknown("retry kind", u64::from(retry_kind)));
+        };
+        let shadow = bits & 1 != 0;
+        Ok(Self { index, verdict, shadow, retry, limit, remaining, next_nanos, full_nanos })
+    }
+
+    fn write(&self, writer: &mut Writer<'_>) {
+        let (retry_kind, retry_nanos) = self.retry.to_wire();
+        writer.u16(self.index);
+        writer.u8(self.verdict.to_wire());
+        writer.u8(retry_kind);
+        writer.u32(u32::from(self.shadow));
+        writer.u64(self.limit);
+        writer.u64(self.remaining);
+        writer.u64(retry_nanos);
+        writer.u64(self.next_nanos);
+        writer.u64(self.full_nanos);
+    }
+}
+
+/// The numbers of all limits that applied.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Numbers<'a> {
+    /// The node's wall time: nanoseconds since 1970-01-01T00:00:00Z.
+    pub wall_nanos: u64,
+    /// One entry for each limit, at most [`CHECK_LIMITS_MAX`].
+    pub limits: List<'a, LimitNumbers>,
+}
+
+/// The HTTP response for the caller, as the policy defines it.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Rendered<'a> {
+    /// The HTTP status of a denial. 200 if the request is allowed; send the upstream server's
+    /// status then.
+    pub status: u16,
+    /// The header values, by index into the handle's headers. Headers without a value are not sent.
+    pub headers: Sparse<'a>,
+    /// The body's content type; empty if there is no body.
+    pub content_type: &'a str,
+    /// The body of a denial.
+    pub body: Option<&'a [u8]>,
+}
+
+/// The answer to CHECK and PEEK, by handle or inline, and to RESERVE.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Answer<'a> {
+    /// Decision, binding limit, retry time, and where it was decided.
+    pub terse: Terse,
+    /// The numbers of each limit, if the request asked for them.
+    pub numbers: Option<Numbers<'a>>,
+    /// Status, headers and body, if the request asked for them.
+    pub rendered: Option<Rendered<'a>>,
+    /// Whether the body is left out because it is too long.
+    pub body_omitted: bool,
+    /// The permit of concurrency limits, if the check got one. It is never left out.
+    pub permit: Option<Permit>,
+    /// The reservation, if a RESERVE got one. It is never left out.
+    pub receipt: Option<Receipt<'a>>,
+}
+
+impl<'a> From<Terse> for Answer<'a> {
+    fn from(terse: Terse) -> Self {
+        Self {
+            terse,
+            numbers: None,
+            rendered: None,
+            body_omitted: false,
+            permit: None,
+            receipt: None,
+        }
+    }
+}
+
+impl<'a> Answer<'a> {
+    #[inline]
+    pub(super) fn decode(reader: &mut Reader<'a>, flags: Flags) -> Result<Self, DecodeError> {
+        let terse = Terse::read(reader, flags)?;
+        let mut numbers = None;
+        if flags.contains(Flags::NUMBERS) {
+            let wall_nanos = reader.u64("wall time")?;
+            let at = *reader;
+            let count = usize::from(reader.u16("count of limits")?);
+            if count > CHECK_LIMITS_MAX {
+                let (found, max) = (count as u64, CHECK_LIMITS_MAX as u64);
+                return Err(at.out_of_range(Code::TooManyItems, "count of limits", found, 0, max));
+            }
+            numbers = Some(Numbers { wall_nanos, limits: reader.list(count)? });
+        }
+        let mut rendered = None;
+        if flags.contains(Flags::RENDERED) {
+            let status = reader.u16("status")?;
+            let presence = reader.u64("header presence")?;
+            let headers = reader.sparse(presence, "header value", HEADER_VALUE_BYTES_MAX)?;
+            let content_type = reader.text16("content type", HEADER_VALUE_BYTES_MAX)?;
+            let at = *reader;
+            let length = reader.u32("body length")?;
+            let body = if length == NO_BODY {
+                None
+            } else if length as usize > BODY_BYTES_MAX {
+                let (found, max) = (u64::from(length), BODY_BYTES_MAX as u64);
+                return Err(at.out_of_range(Code::TooLarge, "body", found, 0, max));
+            } else {
+                Some(reader.take(length as usize, "body")?)
+            };
+            rendered = Some(Rendered { status, headers, content_type, body });
+        }
+        let mut permit = None;
+        if flags.contains(Flags::PERMIT) {
+            let id = PermitId(reader.bytes("permit")?);
+            permit = Some(Permit { id, expires_nanos: reader.u64("expires")? });
+        }
+        let receipt =
+            flags.contains(Flags::RESERVATION).then(|| Receipt::read(reader)).transpose()?;
+        let body_omitted = flags.contains(Flags::BODY_OMITTED);
+        Ok(Self { terse, numbers, rendered, body_omitted, permit, receipt })
+    }
+
+    /// Appends the answer to a request of this op. If the body is too long, it is left out and the
+    /// flag BODY_OMITTED is set.
+    ///
+    /// # Errors
+    /// The field that does not fit. Then nothing is appended.
+    #[inline]
+    pub fn encode(
+        &self,
+        request: Op,
+        envelope: Envelope,
+        out: &mut Vec<u8>,
+    ) -> Result<(), EncodeError> {
+        let has_blocks = self.numbers.is_some()
+            || self.rendered.is_some()
+            || self.permit.is_some()
+            || self.receipt.is_some();
+        if !has_blocks && !self.body_omitted {
+            self.terse.encode(request, envelope, out);
+            return Ok(());
+        }
+        self.encode_blocks(request, envelope, out)
+    }
+
+    fn encode_blocks(
+        &self,
+        request: Op,
+        envelope: Envelope,
+        out: &mut Vec<u8>,
+    ) -> Result<(), EncodeError> {
+        let form =
+            Form { numbers: self.numbers.is_some(), rendered: self.rendered.is_some() }.to_flags();
+        let body = self.rendered.and_then(|rendered| rendered.body);
+        let too_long = body.is_some_and(|body| body.len() > BODY_BYTES_MAX);
+        let omitted = Flags::BODY_OMITTED.only_if(self.body_omitted || too_long);
+        let permit = Flags::PERMIT.only_if(self.permit.is_some());
+        let receipt = Flags::RESERVATION.only_if(self.receipt.is_some());
+        let flags = self.terse.to_flags().union(form).union(omitted).union(permit).union(receipt);
+        let mut writer = Writer::begin(out, envelope, request.answer(), flags);
+        writer.raw(&self.terse.to_bytes());
+        if let Some(numbers) = &self.numbers {
+            writer.u64(numbers.wall_nanos);
+            let count = numbers.limits.len();
+            writer.check("count of limits", count as u64, CHECK_LIMITS_MAX as u64);
+            writer.u16(count as u16);
+            numbers.limits.write(&mut writer);
+        }
+        if let Some(rendered) = &self.rendered {
+            writer.u16(rendered.status);
+            writer.u64(rendered.headers.presence());
+            rendered.headers.write(&mut writer, "header value", HEADER_VALUE_BYTES_MAX);
+            let content_type = rendered.content_type.as_bytes();
+            writer.bytes16("content type", content_type, HEADER_VALUE_BYTES_MAX);
+            match body.filter(|_| !too_long) {
+                Some(body) => {
+                    writer.u32(body.len() as u32);
+                    writer.raw(body);
+                }
+                None => writer.u32(NO_BODY),
+            }
+        }
+        if let Some(permit) = &self.permit {
+            writer.raw(&permit.id.0);
+            writer.u64(permit.expires_nanos);
+        }
+        if let Some(receipt) = &self.receipt {
+            receipt.write(&mut writer);
+        }
+        writer.finish(ANSWER_BYTES_MAX)
+    }
+
+    /// The answer without its optional blocks. Permit and receipt remain, because without their ids
+    /// the units could not be given back.
+    pub fn shortest(&self) -> Self {
+        Self { permit: self.permit, receipt: self.receipt, ..self.terse.into() }
+    }
+}

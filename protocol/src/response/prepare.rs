@@ -1,0 +1,257 @@
+//! The answer to PREPARE: the layout of a handle.
+
+use alloc::vec::Vec;
+
+use crate::codec::{Element, List, Reader, Writer};
+use crate::error::{DecodeError, EncodeError};
+use crate::header::{Envelope, Flags, Op};
+use crate::limits::{
+    ANSWER_BYTES_MAX, HANDLE_LIMITS_MAX, HEADER_VALUE_BYTES_MAX, HEADERS_MAX, METERS_MAX,
+    SLOTS_MAX, STATIC_HEADERS_MAX,
+};
+use crate::status::{Code, Kind, Mode, SlotUse, WhenUnavailable};
+
+/// A value that a check can have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Slot<'a> {
+    /// What the value is used for.
+    pub usage: SlotUse,
+    /// Without this value, the server may not be able to decide.
+    pub required: bool,
+    /// The attribute's name.
+    pub name: &'a str,
+}
+
+impl<'a> Element<'a> for Slot<'a> {
+    fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
+        let at = *reader;
+        let usage = reader.u8("slot use")?;
+        let Some(usage) = SlotUse::from_wire(usage) else {
+            return Err(at.unknown("slot use", u64::from(usage)));
+        };
+        let required = reader.u8("slot bits")? & 1 != 0;
+        Ok(Self { usage, required, name: reader.name("slot")? })
+    }
+
+    fn write(&self, writer: &mut Writer<'_>) {
+        writer.u8(self.usage.to_wire());
+        writer.u8(u8::from(self.required));
+        writer.name("slot", self.name);
+    }
+}
+
+/// A limit of a handle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LimitInfo<'a> {
+    /// Its kind.
+    pub kind: Kind,
+    /// Whether it can deny a request.
+    pub mode: Mode,
+    /// The number to show to callers: the burst of a bucket, the units of other kinds. 0 if it
+    /// depends on the request, [`UNLIMITED`](super::UNLIMITED) if there is none.
+    pub limit: u64,
+    /// Its name.
+    pub name: &'a str,
+    /// Its window's name (`minute`), empty for kinds without one.
+    pub window: &'a str,
+}
+
+impl<'a> Element<'a> for LimitInfo<'a> {
+    fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
+        let at = *reader;
+        let kind = reader.u8("limit kind")?;
+        let mode = reader.u8("limit mode")?;
+        let (Some(kind), Some(mode)) = (Kind::from_wire(kind), Mode::from_wire(mode)) else {
+            return Err(at.unknown("limit kind or mode", u64::from(kind)));
+        };
+        let limit = reader.u64("limit number")?;
+        let name = reader.name("limit")?;
+        Ok(Self { kind, mode, limit, name, window: reader.name("window")? })
+    }
+
+    fn write(&self, writer: &mut Writer<'_>) {
+        writer.u8(self.kind.to_wire());
+        writer.u8(self.mode.to_wire());
+        writer.u64(self.limit);
+        writer.name("limit", self.name);
+        writer.name("window", self.window);
+    }
+}
+
+/// A header of a denial with a fixed value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StaticHeader<'a> {
+    /// The header's name.
+    pub name: &'a str,
+    /// Its value.
+    pub value: &'a [u8],
+}
+
+impl<'a> Element<'a> for StaticHeader<'a> {
+    fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
+        let name = reader.name("static header")?;
+        Ok(Self { name, value: reader.bytes16("static header", HEADER_VALUE_BYTES_MAX)? })
+    }
+
+    fn write(&self, writer: &mut Writer<'_>) {
+        writer.name("static header", self.name);
+        writer.bytes16("static header", self.value, HEADER_VALUE_BYTES_MAX);
+    }
+}
+
+/// The answer to PREPARE: all that a client needs to send checks, and to act if no answer comes.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct PrepareAnswer<'a> {
+    /// The number to send with checks. It is the same on all connections and nodes that have the
+    /// same policy.
+    pub handle: u32,
+    /// What to do if the server does not decide.
+    pub when_unavailable: WhenUnavailable,
+    /// Whether some limit counts reports, so that the client should send them.
+    pub counts_reports: bool,
+    /// The HTTP status of a denial.
+    pub denied_status: u16,
+    /// Stands for all slots, meters, limits and headers. It changes when they do. Every check must
+    /// have it.
+    pub layout: u64,
+    /// The version of the policy.
+    pub policy_version: u64,
+    /// The API's name.
+    pub api: &'a str,
+    /// The class's name, empty if the server finds the class itself.
+    pub class: &'a str,
+    /// The values that a check can have, in the order of the presence bitmap.
+    pub slots: List<'a, Slot<'a>>,
+    /// Meters, in the order of a check's costs.
+    pub meters: List<'a, &'a str>,
+    /// Limits, in the order of the indexes in answers.
+    pub limits: List<'a, LimitInfo<'a>>,
+    /// Names of the response headers, in the order of a rendered answer's values.
+    pub headers: List<'a, &'a str>,
+    /// Headers of a denial that the client makes without an answer.
+    pub static_headers: List<'a, StaticHeader<'a>>,
+}
+
+impl<'a> PrepareAnswer<'a> {
+    pub(crate) fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
+        fn count(
+            reader: &Reader<'_>,
+            field: &'static str,
+            found: usize,
+            max: usize,
+        ) -> Result<usize, DecodeError> {
+            if found <= max {
+                return Ok(found);
+            }
+            Err(reader.out_of_range(Code::TooManyItems, field, found as u64, 0, max as u64))
+        }
+        let handle = reader.u32("handle")?;
+        let at = *reader;
+        let when_unavailable = reader.u8("when unavailable")?;
+        let Some(when_unavailable) = WhenUnavailable::from_wire(when_unavailable) else {
+            return Err(at.unknown("when unavailable", u64::from(when_unavailable)));
+        };
+        let counts_reports = reader.u8("counts reports")? == 1;
+        let denied_status = reader.u16("denied status")?;
+        let layout = reader.u64("layout")?;
+        let policy_version = reader.u64("policy version")?;
+        let api = reader.name("api")?;
+        let class = reader.name("class")?;
+        let slots = usize::from(reader.u8("count of slots")?);
+        let slots = reader.list(count(reader, "count of slots", slots, SLOTS_MAX)?)?;
+        let meters = usize::from(reader.u8("count of meters")?);
+        let meters = reader.list(count(reader, "count of meters", meters, METERS_MAX)?)?;
+        let limits = usize::from(reader.u16("count of limits")?);
+        let limits = reader.list(count(reader, "count of limits", limits, HANDLE_LIMITS_MAX)?)?;
+        let headers = usize::from(reader.u8("count of headers")?);
+        let headers = reader.list(count(reader, "count of headers", headers, HEADERS_MAX)?)?;
+        let fixed = usize::from(reader.u8("count of static headers")?);
+        let fixed = count(reader, "count of static headers", fixed, STATIC_HEADERS_MAX)?;
+        let static_headers = reader.list(fixed)?;
+        Ok(Self {
+            handle,
+            when_unavailable,
+            counts_reports,
+            denied_status,
+            layout,
+            policy_version,
+            api,
+            class,
+            slots,
+            meters,
+            limits,
+            headers,
+            static_headers,
+        })
+    }
+
+    fn write(&self, writer: &mut Writer<'_>) {
+        writer.u32(self.handle);
+        writer.u8(self.when_unavailable.to_wire());
+        writer.u8(u8::from(self.counts_reports));
+        writer.u16(self.denied_status);
+        writer.u64(self.layout);
+        writer.u64(self.policy_version);
+        writer.name("api", self.api);
+        writer.name("class", self.class);
+        writer.check("count of slots", self.slots.len() as u64, SLOTS_MAX as u64);
+        writer.u8(self.slots.len() as u8);
+        self.slots.write(writer);
+        writer.check("count of meters", self.meters.len() as u64, METERS_MAX as u64);
+        writer.u8(self.meters.len() as u8);
+        self.meters.write(writer);
+        writer.check("count of limits", self.limits.len() as u64, HANDLE_LIMITS_MAX as u64);
+        writer.u16(self.limits.len() as u16);
+        self.limits.write(writer);
+        writer.check("count of headers", self.headers.len() as u64, HEADERS_MAX as u64);
+        writer.u8(self.headers.len() as u8);
+        self.headers.write(writer);
+        let fixed = self.static_headers.len();
+        writer.check("count of static headers", fixed as u64, STATIC_HEADERS_MAX as u64);
+        writer.u8(fixed as u8);
+        self.static_headers.write(writer);
+    }
+
+    /// Appends the answer.
+    ///
+    /// # Errors
+    /// The field that does not fit. Then nothing is appended.
+    pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
+        let mut writer = Writer::begin(out, envelope, Op::PREPARE.answer(), Flags::default());
+        self.write(&mut writer);
+        writer.finish(ANSWER_BYTES_MAX)
+    }
+
+    /// Appends the body alone, for [`encode_prepare_answer`] and
+    /// [`Detail::Layout`](super::Detail::Layout).
+    ///
+    /// # Errors
+    /// The field that does not fit. Then nothing is appended.
+    pub fn encode_body(&self, out: &mut Vec<u8>) -> Result<(), EncodeError> {
+        let mut writer = Writer::bare(out);
+        self.write(&mut writer);
+        writer.finish_bare()
+    }
+
+    /// Decodes a body alone, such as that in [`Detail::Layout`](super::Detail::Layout).
+    ///
+    /// # Errors
+    /// If it is not the body of an answer to PREPARE.
+    pub fn decode_body(body: &'a [u8]) -> Result<Self, DecodeError> {
+        Self::read(&mut Reader::new(body, 0))
+    }
+}
+
+/// Appends an answer to PREPARE with a body that was encoded before.
+///
+/// # Errors
+/// If the body is too long. Then nothing is appended.
+pub fn encode_prepare_answer(
+    body: &[u8],
+    envelope: Envelope,
+    out: &mut Vec<u8>,
+) -> Result<(), EncodeError> {
+    let mut writer = Writer::begin(out, envelope, Op::PREPARE.answer(), Flags::default());
+    writer.raw(body);
+    writer.finish(ANSWER_BYTES_MAX)
+}
