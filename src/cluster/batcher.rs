@@ -31,13 +31,15 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::storage::RaftStateMachine;
 
+use crate::clock::Stamper;
+
 use super::counts::NodeCounts;
-use super::entry::{Action, CLOCK_RULES, EntryData, ProposedGroup, TOO_NEW};
+use super::entry::{Action, EntryData, ProposedGroup, TOO_NEW};
 use super::host::{Clocks, Host};
 use super::log_budget::LogRoom;
 use super::proposals::{LEADERLESS_NANOS_MAX, Proposals};
 use super::types::{EncodedEntry, LeaderId, NodeId, TypeConfig, since_quorum_ack};
-use crate::clock::Stamper;
+use super::versions::CLOCK_RULES;
 
 #[cfg(any(test, fuzzing))]
 pub(super) use forwarding::forwarded_groups;
@@ -453,10 +455,9 @@ fn rules_for<SM: RaftStateMachine<TypeConfig>>(
     }
     let metrics = raft.metrics();
     let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
-    let mut members = metrics.membership_config.membership().nodes();
-    if !members.any(|(node, _)| links.last_rules(*node).is_some_and(|rules| rules < needed)) {
-        return needed;
-    }
-    groups.iter_mut().filter(|group| group.rules() > 1).for_each(|group| group.policy = TOO_NEW);
-    1
+    let members = metrics.membership_config.membership().nodes();
+    let known = members.filter_map(|(node, _)| links.last_rules(*node)).min().unwrap_or(needed);
+    let too_new = groups.iter_mut().filter(|group| group.rules() > known);
+    too_new.for_each(|group| group.policy = TOO_NEW);
+    groups.iter().map(ProposedGroup::rules).max().unwrap_or(1)
 }

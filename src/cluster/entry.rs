@@ -17,14 +17,10 @@ use crate::engine::session::{NO_OWNER, RequestId};
 use crate::engine::store::Call;
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
 
+use super::versions::{RULES_MAX, mark_of, rules_of_mark};
+
 /// The number of the layout.
 pub(super) const FORMAT: u8 = 1;
-
-/// Nodes apply each entry by numbered rules. This is the highest number that this version knows. A
-/// new kind of entry or of change gets a new number, unless this one was never released. The leader
-/// writes each entry with the lowest number that describes it, so that old nodes can read the log
-/// for as long as nobody uses anything new.
-pub(super) const RULES_MAX: u8 = 5;
 
 const HEADER_BYTES: usize = 32;
 const GROUP_HEADER_BYTES: usize = 40;
@@ -145,12 +141,6 @@ const KIND_CHANGE: u8 = 3;
 const KIND_CHECKSUM: u8 = 4;
 const KIND_LEAD: u8 = 5;
 const KIND_SET_CLOCK: u8 = 6;
-
-/// The rules that [`Action::Lead`] and [`Action::SetClock`] need.
-pub(super) const CLOCK_RULES: u8 = 3;
-
-/// The rules that a group needs if [`needs_newer_rules`] is true.
-pub(super) const NEWER_GROUP_RULES: u8 = 4;
 
 /// Stands for the policy of a group that some node could not read. So all nodes skip the group.
 pub(super) const TOO_NEW: u64 = u64::MAX - 1;
@@ -294,9 +284,7 @@ impl ProposedGroup {
 
     /// The rules that a node must know to perform the group, or to skip it.
     pub(super) fn rules(&self) -> u8 {
-        let needs_newer_rules =
-            self.body.get(6).is_some_and(|newer| *newer != 0) && self.policy != TOO_NEW;
-        if needs_newer_rules { NEWER_GROUP_RULES } else { 1 }
+        rules_of_mark(self.body.get(6).filter(|_| self.policy != TOO_NEW).map_or(0, |mark| *mark))
     }
 
     /// Appends the encoded group with its header.
@@ -355,20 +343,6 @@ const OP_CALL: u8 = 16;
 /// The bit of an op that says that a request id follows.
 const WITH_ID: u8 = 0x80;
 
-/// Whether a group has anything that nodes with rules 1 to 3 do not know.
-fn needs_newer_rules(group: &Group) -> bool {
-    let needs_newer_rules = |command: &Command| {
-        matches!(
-            command,
-            Command::Call { .. }
-                | Command::Reservation { .. }
-                | Command::Amend { amend: Amend::Refund { .. }, .. }
-        )
-    };
-    group.commands.iter().any(needs_newer_rules)
-        || group.charges.iter().any(|of| of.on == ChargeOn::Debt)
-}
-
 /// Encodes a group of commands.
 ///
 /// Two things keep it short. Equal checks in a row become one record with a count, as for a hot
@@ -410,7 +384,7 @@ pub fn encode_group(group: &Group, out: &mut BytesMut) {
     out.put_u32_le(records);
     // A group with more templates is too long to be proposed.
     out.put_u16_le(templates.len() as u16);
-    out.put_u16_le(needs_newer_rules(group).into());
+    out.put_u16_le(mark_of(group).into());
     for template in &templates {
         out.put_slice(template);
     }
@@ -544,7 +518,7 @@ pub fn decode_group(mut bytes: Bytes, group: &mut Group) -> Result<(), Malformed
     for _ in 0..records {
         decode_command(&mut bytes, &templates, group)?;
     }
-    if newer != u16::from(needs_newer_rules(group)) {
+    if newer != u16::from(mark_of(group)) {
         return Err(malformed("the mark for newer rules", newer));
     }
     if bytes.is_empty() { Ok(()) } else { Err(Malformed::Long(bytes.len())) }

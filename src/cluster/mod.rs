@@ -27,9 +27,9 @@
 //! outcome is unknown. In both cases `when_unavailable` answers: by default the request passes.
 //!
 //! `node` puts the parts together, and `log_budget` keeps the log from filling the disk.
-//! `membership` adds and removes nodes, `replay` reads the log of a
-//! node that is down, `capture` takes and restores snapshots, and `sim` tests all of it on a
-//! simulated network, clock and disk.
+//! `versions` has what each version of a node knows. `membership` adds and removes nodes, `replay`
+//! reads the log of a node that is down, `capture` takes and restores snapshots, and `sim` tests
+//! all of it on a simulated network, clock and disk.
 //! `docs/cluster.md` says how to run a cluster, and `docs/formats/cluster.md` how entries are laid
 //! out.
 //!
@@ -73,6 +73,8 @@ mod proposals;
 mod batcher;
 
 pub mod entry;
+
+pub mod versions;
 
 mod log_store;
 

@@ -4,6 +4,7 @@ use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 
 use super::*;
+use crate::cluster::versions::CLOCK_RULES;
 use crate::engine::kinds::{Boundaries, Period};
 use crate::engine::quota::Align;
 

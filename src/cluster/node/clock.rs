@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use crate::clock::Correction;
-use crate::cluster::entry::CLOCK_RULES;
 use crate::cluster::host::Disk;
+use crate::cluster::versions::CLOCK_RULES;
 use crate::engine::time::{Now, SECOND};
 
 use super::ClusterNode;

@@ -16,9 +16,6 @@ use super::handshake::GREETING_TIME_MAX;
 use super::net::within;
 use super::{PEERS_MAX, Peer};
 
-/// Nodes that speak this version of the protocol, or a later one, connect when they are asked.
-pub(super) const CALLBACK_VERSION: u16 = 3;
-
 /// The most requests that wait for the link to one peer. There are five purposes.
 const WAITING_MAX: usize = 16;
 

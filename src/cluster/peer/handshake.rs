@@ -10,8 +10,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use crate::cluster::blocking::run_blocking;
-use crate::cluster::entry::RULES_MAX;
 use crate::cluster::types::{NodeId, RemovedNodes};
+use crate::cluster::versions::{PROTOCOL_MAX, PROTOCOL_MIN};
 use crate::cluster::wire::{
     self, FrameKind, HandshakeRefusal, Hello, Purpose, Reason, UsedBy, Welcome,
 };
@@ -20,24 +20,6 @@ use crate::tls::explain;
 use super::connection::{PeerConnection, closed_by_peer};
 use super::net::within;
 use super::{Environment, Identity, Peer};
-
-/// The protocol versions that this node speaks. The way in which keys derive from the seed is part
-/// of the version: nodes with different keys would count the same request on different counters.
-const VERSION_MIN: u16 = 2;
-const VERSION_MAX: u16 = 6;
-
-/// The highest rules for log entries that a node with this protocol version knows.
-pub(super) const fn rules_of(version: u16) -> u8 {
-    match version {
-        ..=2 => 1,
-        3 => 2,
-        4 => 3,
-        5 => 4,
-        _ => 5,
-    }
-}
-
-const _: () = assert!(rules_of(VERSION_MAX) == RULES_MAX);
 
 /// The time limit for connecting and the handshake.
 pub(super) const GREETING_TIME_MAX: Duration = Duration::from_millis(1_000);
@@ -75,7 +57,7 @@ impl LocalNode {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
         let (cluster, joining) = (RwLock::new(cluster), Default::default());
-        let (version_max, removed) = (VERSION_MAX, Arc::default());
+        let (version_max, removed) = (PROTOCOL_MAX, Arc::default());
         Ok(Self { node, name, version_max, cluster, removed, joining })
     }
 
@@ -161,7 +143,7 @@ pub(super) async fn connect(
             Arc::clone(counts),
         );
         let hello = Hello {
-            version_min: VERSION_MIN,
+            version_min: PROTOCOL_MIN,
             version_max: local.version_max,
             cluster,
             name: local.name.clone(),
@@ -186,7 +168,7 @@ pub(super) async fn connect(
             );
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
-        if !(VERSION_MIN..=local.version_max).contains(&welcome.version) {
+        if !(PROTOCOL_MIN..=local.version_max).contains(&welcome.version) {
             let text = format!(
                 "node {node} chose protocol version {}, which this node did not offer",
                 welcome.version
@@ -308,10 +290,10 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
     }
     // Only now, so that no stranger is told the reason.
     let own_max = local.version_max;
-    if version_min > own_max || version_max < VERSION_MIN || version_min > version_max {
+    if version_min > own_max || version_max < PROTOCOL_MIN || version_min > version_max {
         let detail = format!(
             "node {from} speaks protocol versions {version_min} to {version_max}, but node {} \
-              speaks {VERSION_MIN} to {own_max}",
+              speaks {PROTOCOL_MIN} to {own_max}",
             local.node
         );
         return refuse(Reason::Version, detail);

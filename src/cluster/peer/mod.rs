@@ -42,6 +42,7 @@ use bytes::Bytes;
 use tokio::task::AbortHandle;
 
 use super::types::{Member, NodeId};
+use super::versions::rules_of_protocol;
 use super::wire::{ASK_BYTES_MAX, read_numbered};
 
 pub use counts::TransportCounts;
@@ -231,11 +232,11 @@ impl Peers {
     /// to it. `None`: it has not connected since it started.
     pub fn rules_of(&self, node: NodeId) -> Option<u8> {
         if node == self.local().node {
-            return Some(handshake::rules_of(self.local().version_max));
+            return Some(rules_of_protocol(self.local().version_max));
         }
         let known = self.0.known.read().unwrap_or_else(PoisonError::into_inner);
         let version = known.get(&node).map(|known| known.peer.version.load(Ordering::Relaxed));
-        version.filter(|version| *version != 0).map(handshake::rules_of)
+        version.filter(|version| *version != 0).map(rules_of_protocol)
     }
 
     /// Queues a frame of at most 1 MiB for the link to `node`, over the connection that

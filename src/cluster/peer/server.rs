@@ -19,9 +19,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::types::{NodeId, Snapshot, SnapshotFile, TypeConfig, Vote};
+use crate::cluster::versions::CALLBACK_PROTOCOL;
 use crate::cluster::wire::{self, FrameKind, Purpose, SnapshotBegin, UsedBy};
 
-use super::callbacks::CALLBACK_VERSION;
 use super::claims::LocalRaftState;
 use super::connection::{KeepAlive, PeerConnection, SILENT_MAX_ACCEPTED};
 use super::handshake::{self, GREETING_TIME_MAX, Refused};
@@ -333,7 +333,7 @@ where
         let mut keep_alive = KeepAlive::new();
         let known = LinkConnection::new(&self.environment, peer, LinkDirection::In);
         known.begins();
-        let calls_back = connection.version >= CALLBACK_VERSION;
+        let calls_back = connection.version >= CALLBACK_PROTOCOL;
         let mut wanted = calls_back.then(|| self.environment.callbacks.begin_link(peer));
         let mut room: Option<BoxFuture<'static, ()>> = None;
         loop {

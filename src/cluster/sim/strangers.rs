@@ -13,11 +13,12 @@ use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::cluster::entry::{Action, EntryData, FORMAT, ProposalId, ProposedGroup, RULES_MAX};
+use crate::cluster::entry::{Action, EntryData, FORMAT, ProposalId, ProposedGroup};
 use crate::cluster::host::Host;
 use crate::cluster::types::{
     EncodedEntry, LeaderId, LogEntry, LogId, Membership, NodeId, SnapshotMeta, Vote,
 };
+use crate::cluster::versions::RULES_MAX;
 use crate::cluster::wire::{
     self, Envelope, FrameKind, Hello, Purpose, Sequence, SnapshotBegin, UsedBy,
 };

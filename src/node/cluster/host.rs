@@ -8,6 +8,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::clock::{self, Clock};
 use crate::cluster::entry::CHANGE_BYTES_MAX;
+use crate::cluster::versions::{kind_of_change, language_bit, rules_of_change};
 use crate::cluster::{Audit, Host, SavedRecords, wire};
 use crate::disk::{InstanceIdentity, LimitName, decode_change, encode_change};
 use crate::engine::charge::LimitId;
@@ -31,13 +32,6 @@ pub(super) const OPERATOR_CHANGE: u8 = 2;
 /// First byte of a change that announces a policy. The files follow. It changes nothing, but every
 /// node compiles the policy while it still decides by the old one.
 const POLICY_AHEAD: u8 = 3;
-
-/// Set in the first byte of a change with a policy that nodes of earlier versions cannot compile. They
-/// do not know such changes, so the cluster takes none while it has such nodes.
-const NEWER_LANGUAGE: u8 = LANGUAGE_2 | LANGUAGE_3 | LANGUAGE_4;
-const LANGUAGE_2: u8 = 0x80;
-const LANGUAGE_3: u8 = 0x40;
-const LANGUAGE_4: u8 = 0x20;
 
 /// Lets the cluster's log change the service.
 pub(in crate::node) struct ServiceHost {
@@ -213,7 +207,7 @@ pub(super) fn decode_logged(change: &[u8]) -> Result<LoggedChange, String> {
             decode_change(&bytes).map(LoggedChange::Operator).map_err(str::to_owned)
         }
         Ok(kind) => {
-            let of_sources = match kind & !NEWER_LANGUAGE {
+            let of_sources = match kind_of_change(kind) {
                 POLICY_CHANGE => LoggedChange::Policy,
                 POLICY_AHEAD => LoggedChange::Announcement,
                 _ => return Err(format!("unknown kind of change: {kind}")),
@@ -232,12 +226,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Makes the announcement of a policy, and the change that puts it in force. `language` is that of the
 /// policy, and `change` comes from [`PolicySources::to_change`].
 pub(super) fn for_language(language: u8, change: &Bytes) -> [Bytes; 2] {
-    let newer = match language {
-        ..=1 => 0,
-        2 => LANGUAGE_2,
-        3 => LANGUAGE_3,
-        _ => LANGUAGE_4,
-    };
+    let newer = language_bit(language);
     [POLICY_AHEAD, POLICY_CHANGE]
         .map(|kind| [&[kind | newer][..], change.get(1..).unwrap_or_default()].concat().into())
 }
@@ -407,18 +396,13 @@ impl Host for ServiceHost {
 
     fn prepare(&self, change: &Bytes) -> Option<Box<dyn FnOnce() + Send>> {
         let mut bytes = change.clone();
-        let is_policy = bytes.try_get_u8().is_ok_and(|it| it & !NEWER_LANGUAGE == POLICY_CHANGE);
+        let is_policy = bytes.try_get_u8().is_ok_and(|it| kind_of_change(it) == POLICY_CHANGE);
         let sources = is_policy.then(|| PolicySources::decode(&mut bytes)).flatten()?;
         Some(Box::new(self.compile_ahead(sources)))
     }
 
     fn rules_of(&self, change: &[u8]) -> u8 {
-        match change.first() {
-            None | Some(&(POLICY_CHANGE | OPERATOR_CHANGE | POLICY_AHEAD)) => 1,
-            Some(kind) if kind & LANGUAGE_4 != 0 => 5,
-            Some(kind) if kind & LANGUAGE_3 != 0 => 4,
-            Some(_) => 2,
-        }
+        rules_of_change(change)
     }
 
     fn change(&self, change: &[u8], now: Now) -> Result<ChangeResult, String> {

@@ -12,6 +12,7 @@ use tokio::net::TcpStream;
 use super::node::{CLUSTER, Node, until};
 use crate::cluster::peer::NO_CLUSTER;
 use crate::cluster::peer::handshake::check_hello;
+use crate::cluster::versions::PROTOCOL_MAX;
 use crate::cluster::wire::{self, FrameKind, Hello, Purpose, Reason, UsedBy};
 
 pub(super) fn hello() -> Hello {
@@ -57,8 +58,8 @@ async fn a_refused_node_learns_nothing() {
         (Hello { to: 3, ..hello() }, Reason::WrongNode, "wants node 3"),
         (Hello { from: 1, ..hello() }, Reason::Itself, "node 1"),
         // Only a node that knows everything else is told this.
-        (Hello { version_min: 7, version_max: 9, ..hello() }, Reason::Version, "7 to 9"),
-        (Hello { version_min: 0, version_max: 0, ..hello() }, Reason::Version, "2 to 6"),
+        (Hello { version_min: 70, version_max: 90, ..hello() }, Reason::Version, "70 to 90"),
+        (Hello { version_min: 0, version_max: 0, ..hello() }, Reason::Version, "speaks 2 to"),
     ];
     for (hello, reason, says) in &cases {
         let logged = check_hello(hello, node.peers.local()).unwrap_err();
@@ -74,9 +75,9 @@ async fn a_refused_node_learns_nothing() {
     }
     let refused = node.peers.counts().refused.load(Relaxed);
     assert_eq!(refused, cases.len() as u64);
-    let (_stream, frame) = connect(&node, &Hello { version_max: 7, ..hello() }).await;
+    let (_stream, frame) = connect(&node, &Hello { version_max: 70, ..hello() }).await;
     let welcome = wire::read_welcome(&frame.body).unwrap();
-    assert_eq!((welcome.version, welcome.cluster, welcome.from), (6, CLUSTER, 1));
+    assert_eq!((welcome.version, welcome.cluster, welcome.from), (PROTOCOL_MAX, CLUSTER, 1));
     node.stop().await;
 }
 

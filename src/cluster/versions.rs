@@ -1,0 +1,143 @@
+//! What each version of a node knows: rules for log entries, protocol between peers, and policy
+//! language. Pure. `docs/formats/cluster.md` says how nodes of two versions share a log.
+//!
+//! Whatever older nodes could not apply gets a new row in [`VERSIONS`], unless the last row was
+//! never released. The leader writes each entry with the lowest rules that describe it, so that old
+//! nodes can read the log for as long as nobody uses anything new.
+
+use crate::engine::charge::{Amend, ChargeOn};
+use crate::engine::group::{Command, Group};
+
+/// What is new in one version.
+struct Version {
+    /// The number of the rules by which it applies entries.
+    rules: u8,
+    /// Its protocol version, from which its peers learn all the rest. The way in which keys derive
+    /// from the seed is part of it: nodes with different keys would count on different counters.
+    protocol: u16,
+    /// A new policy language: its number, and its bit in the first byte of a change.
+    language: Option<(u8, u8)>,
+    /// Whether a change needs this version, apart from its language.
+    change: fn(&[u8]) -> bool,
+    /// Whether a command needs this version.
+    command: fn(&Command) -> bool,
+    /// Whether a charge needs this version.
+    charge: fn(ChargeOn) -> bool,
+}
+
+const FIRST: Version = Version {
+    rules: 1,
+    protocol: 2,
+    language: None,
+    change: |_| false,
+    command: |_| false,
+    charge: |_| false,
+};
+
+/// All versions, the oldest first.
+const VERSIONS: &[Version] = &[
+    FIRST,
+    Version {
+        rules: 2,
+        protocol: CALLBACK_PROTOCOL,
+        language: Some((2, 0x80)),
+        change: |change| !matches!(change, [] | [1..=3, ..]),
+        ..FIRST
+    },
+    Version { rules: CLOCK_RULES, protocol: 4, ..FIRST },
+    Version {
+        rules: 4,
+        protocol: 5,
+        language: Some((3, 0x40)),
+        command: |command| match command {
+            Command::Amend { amend, .. } => matches!(amend, Amend::Refund { .. }),
+            _ => matches!(command, Command::Call { .. } | Command::Reservation { .. }),
+        },
+        charge: |on| on == ChargeOn::Debt,
+        ..FIRST
+    },
+    Version { rules: 5, protocol: 6, language: Some((4, 0x20)), ..FIRST },
+];
+
+pub(super) const RULES_MAX: u8 = VERSIONS[VERSIONS.len() - 1].rules;
+pub(super) const PROTOCOL_MIN: u16 = FIRST.protocol;
+pub(super) const PROTOCOL_MAX: u16 = VERSIONS[VERSIONS.len() - 1].protocol;
+
+/// From this protocol version on, nodes connect when they are asked.
+pub(super) const CALLBACK_PROTOCOL: u16 = 3;
+
+/// The rules that entries need which set the clock or its lead.
+pub(super) const CLOCK_RULES: u8 = 3;
+
+/// The last rules that have nothing new for groups. The mark of a group counts from here.
+const UNMARKED_RULES: u8 = 3;
+
+/// The rules of the newest version for which `holds` is true.
+fn newest(holds: impl Fn(&Version) -> bool) -> u8 {
+    VERSIONS.iter().rfind(|version| holds(version)).map_or(FIRST.rules, |version| version.rules)
+}
+
+/// The highest rules that a node with this protocol version knows.
+pub(super) fn rules_of_protocol(protocol: u16) -> u8 {
+    newest(|version| version.protocol <= protocol)
+}
+
+/// The rules that an encoded change needs.
+pub fn rules_of_change(change: &[u8]) -> u8 {
+    let has_bit = |(_, bit): (u8, u8)| change.first().is_some_and(|first| first & bit != 0);
+    newest(|version| version.language.is_some_and(has_bit) || (version.change)(change))
+}
+
+/// The bit that the first byte of a change has if its policy needs this language; 0 for the first.
+pub fn language_bit(language: u8) -> u8 {
+    let mut languages = VERSIONS.iter().filter_map(|version| version.language);
+    languages.rfind(|(number, _)| *number <= language).map_or(0, |(_, bit)| bit)
+}
+
+/// The first byte of a change, without the bit of its language.
+pub fn kind_of_change(first: u8) -> u8 {
+    let languages = VERSIONS.iter().filter_map(|version| version.language);
+    languages.fold(first, |kind, (_, bit)| kind & !bit)
+}
+
+/// The mark in the header of a group, which says what rules it needs.
+pub(super) fn mark_of(group: &Group) -> u8 {
+    let rules = newest(|version| {
+        group.commands.iter().any(version.command)
+            || group.charges.iter().any(|charge| (version.charge)(charge.on))
+    });
+    rules.saturating_sub(UNMARKED_RULES)
+}
+
+/// The rules that a group with this mark needs.
+pub(super) fn rules_of_mark(mark: u8) -> u8 {
+    if mark == 0 { FIRST.rules } else { mark.saturating_add(UNMARKED_RULES) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_version_follows_the_one_before() {
+        for [old, new] in VERSIONS.array_windows() {
+            assert!(new.rules == old.rules + 1 && new.protocol > old.protocol, "{}", new.rules);
+        }
+        for (language, bit) in VERSIONS.iter().filter_map(|version| version.language) {
+            assert_eq!((language_bit(language), kind_of_change(bit | 3)), (bit, 3));
+        }
+    }
+
+    /// Logs and running nodes have these numbers.
+    #[test]
+    fn released_numbers_stay() {
+        assert_eq!([2, 3, 4, 5, 6].map(rules_of_protocol), [1, 2, 3, 4, 5]);
+        assert_eq!([1, 2, 3, 4].map(language_bit), [0, 0x80, 0x40, 0x20]);
+        let firsts = [1, 2, 3, 0x81, 0x83, 0x41, 0x43, 0x21, 0x23];
+        assert_eq!(firsts.map(|first| rules_of_change(&[first])), [1, 1, 1, 2, 2, 4, 4, 5, 5]);
+        assert_eq!([0, 1, 2, 3].map(rules_of_mark), [1, 4, 5, 6]);
+        let mark = |command| mark_of(&Group { commands: vec![command], ..Group::default() });
+        assert_eq!(mark(Command::Check { charges: 0, id: None }), 0);
+        assert_eq!(mark(Command::Reservation { charges: 0, id: None }), 1);
+    }
+}
