@@ -2,7 +2,8 @@
 
 use super::key::Key;
 use super::quota::Quota;
-use super::time::Timestamp;
+
+pub use super::amend::{Amend, PastCharge};
 
 /// The most charges in one check. (Threads in a loom model have small stacks.)
 pub const CHARGES_MAX: usize = if cfg!(table_model) { 4 } else { 64 };
@@ -80,37 +81,4 @@ impl Charge {
     pub fn counts_denials(&self) -> bool {
         self.on == ChargeOn::Always || self.on == ChargeOn::Debt && self.cost > 0
     }
-}
-
-/// An earlier charge, of which units may be refunded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PastCharge {
-    /// What was charged and not refunded yet.
-    pub units: u64,
-    /// When it was charged.
-    pub at: Timestamp,
-    /// The fixed or calendar window that counted it, if that is known.
-    pub window: Option<u64>,
-}
-
-/// A change of a counter after the fact or by an operator. It is never refused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Amend {
-    /// Adds units. Debt grows to at most one further quota.
-    Add(u64),
-    /// The same, with as many units as each charge costs.
-    AddCost,
-    /// Gives units back, until the counter is fresh. They may have stopped counting since their
-    /// charge, so this can admit that many too much.
-    GiveBack(u64),
-    /// Gives back the units of an earlier charge that still count.
-    Refund {
-        /// The most to give back.
-        units: u64,
-        /// When they were charged.
-        charged_at: Timestamp,
-    },
-    /// Sets the units used. More than the limit counts as the whole limit, except for a level,
-    /// which is set to what is really used.
-    Set(u64),
 }

@@ -7,9 +7,10 @@
 
 pub mod time;
 
-pub mod quota;
+mod amend;
 
 pub mod kinds;
+pub use kinds::quota;
 
 pub mod key;
 

@@ -5,10 +5,9 @@
 //! One unit takes `emission / ticks_per_ns` nanoseconds to come back. Time is counted in *ticks* of
 //! `1 / ticks_per_ns` ns, so that one unit is a whole number of ticks and nothing is rounded.
 
-use crate::engine::quota::WINDOW_MIN;
 use crate::engine::time::{Nanos, Now};
 
-use super::{Cell, Fill, VALUE_BITS};
+use super::{Cell, Fill, VALUE_BITS, WINDOW_MIN};
 
 /// Ticks in a nanosecond for all narrow buckets, whatever their rate. So the TAT of a key means the
 /// same under any quota, and a change of quota needs no conversion.

@@ -5,13 +5,22 @@
 //! holds the time of that charge. This takes more bits than a narrow value has, so such counters
 //! are always wide.
 
-use crate::engine::quota::Align;
 use crate::engine::time::{Nanos, Now};
 
 use super::{Cell, Fill, UNLIMITED, VALUE_BITS, WindowState};
 
 /// Bits of the latest wall time, in nanoseconds, for which narrow counters work: the year 2116.
 const UTC_BITS: u32 = 62;
+
+/// Where fixed windows begin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[repr(u8)]
+pub enum Align {
+    /// At whole multiples of the window's length since the epoch, in wall time.
+    Clock = 1,
+    /// At the first charge of a key after its last window ended.
+    First = 2,
+}
 
 /// The quota of a fixed window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,5 +1,5 @@
 //! The arithmetic of each kind of limit, one file each: how full a counter is at some time, whether
-//! a cost fits, and what the counter is afterwards.
+//! a cost fits, and what the counter is afterwards. A [`Quota`] is any one of the kinds.
 //!
 //! A counter is stored in one of two forms. *Narrow*: a value of [`VALUE_BITS`] bits, which shares
 //! the slot's atomic word with the table's flags. *Wide*: memory outside the slot, for what does
@@ -15,6 +15,7 @@ mod cap;
 mod concurrent;
 mod fixed;
 mod level;
+pub mod quota;
 mod sliding;
 
 pub use bucket::Bucket;
@@ -28,12 +29,16 @@ pub use level::Level;
 pub use sliding::Sliding;
 pub(crate) use sliding::{Packed, Ring, SUB_WINDOWS};
 
-use super::charge::{Amend, PastCharge};
-use super::quota::{Align, Quota};
+use quota::{Align, Quota};
+
+use super::amend::{Amend, PastCharge};
 use super::time::{Nanos, Now, SECOND};
 
 /// Bits of a narrow value. The other three bits of the 64-bit word are the table's flags.
 pub const VALUE_BITS: u32 = 61;
+
+/// The shortest window.
+pub const WINDOW_MIN: Nanos = Nanos::new(1_000_000);
 
 /// The units of a limit that counts and never denies.
 pub const UNLIMITED: u64 = u64::MAX;

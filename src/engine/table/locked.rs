@@ -14,7 +14,7 @@ use crate::engine::sync::SpinWait;
 use crate::engine::time::{Nanos, Now};
 
 use super::before_images::BeforeImage;
-use super::permits::Heap;
+use super::heap::Heap;
 use super::shard::{KeySlot, Search, Shard};
 use super::slot::{Contents, Meta, Payload, Slot, SlotId, SnapshotTag, Word, WordState};
 use super::{Pinned, Table};

@@ -35,7 +35,7 @@
 //! | `array`, `probe`, `segment` | an array of slots, and how a key is found in it |
 //! | `shard`, `grow` | a shard's arrays, and how counters move to a larger one during checks |
 //! | `check`, `several`, `locked` | the ways to decide a check, and locked counters |
-//! | `pool`, `cells`, `rings`, `shares` | the memory of wide counters |
+//! | `pool`, `cells`, `rings`, `shares`, `heap` | the memory of wide counters |
 //! | `permits` | permits: give, release, renew, let expire |
 //! | `settle` | refunds and overruns of reservations |
 //! | `count`, `sweep` | caps on the number of counters, and removal of fresh ones |
@@ -54,6 +54,7 @@ mod cells;
 mod check;
 mod count;
 mod grow;
+mod heap;
 mod load;
 mod locked;
 mod permits;

@@ -12,76 +12,19 @@
 use crate::engine::charge::LimitId;
 use crate::engine::decision::Refusal;
 use crate::engine::key::Key;
-use crate::engine::kinds::{Cell, Concurrent, Fill};
+use crate::engine::kinds::Concurrent;
 use crate::engine::permit::{Permit, PermitId, Serial};
 use crate::engine::quota::{Kind, QuotaError, check_lease};
 use crate::engine::sync::SpinWait;
 use crate::engine::time::{Nanos, Now, Timestamp};
 
 use super::before_images::BeforeImage;
+use super::heap::Heap;
 use super::locked::LockedCounter;
 use super::shard::KeySlot;
 use super::shares::{Link, Share};
 use super::slot::{Meta, Payload, SlotId, SnapshotTag, Word, WordState};
-use super::{Pinned, Stamp, Table};
-
-/// The permits of one counter.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Heap {
-    /// The share that expires first, or 0 if there is none.
-    top: Link,
-    /// The units of all shares.
-    held: u64,
-}
-
-impl Heap {
-    pub(super) const fn from_words([top, held, ..]: Cell) -> Self {
-        Self { top: top as Link, held }
-    }
-
-    pub(super) const fn to_words(self) -> Cell {
-        [self.top as u64, self.held, 0, 0]
-    }
-
-    /// Adds a share that is not in a heap yet.
-    pub(super) fn add(&mut self, table: &Table, link: Link, units: u64) {
-        self.top = table.shares.push(self.top, link);
-        self.held += units;
-    }
-
-    pub(super) const fn is_empty(self) -> bool {
-        self.top == 0
-    }
-
-    /// The units of all shares.
-    pub(super) const fn held(self) -> u64 {
-        self.held
-    }
-
-    /// How many units are held at `now`, and when the first share expires. Does not change the
-    /// heap, so expired shares may still be in it.
-    pub(super) fn fill(self, pinned: &Pinned<'_>, now: Now) -> Fill {
-        let shares = &pinned.table.shares;
-        let (mut held, mut first, mut links) = (self.held, None, Vec::new());
-        let mut next = Some(self.top);
-        // Expired shares are at the top. If they have been removed already, the loop ends at the
-        // first share.
-        while let Some(link) = next.or_else(|| links.pop()) {
-            next = None;
-            if link == 0 {
-                continue;
-            }
-            let expires_at = shares.expires_at(link);
-            if expires_at > now.time {
-                first = Some(first.map_or(expires_at, |first: Timestamp| first.min(expires_at)));
-            } else {
-                held -= shares.share(link).units;
-                links.extend([shares.left(link), shares.right(link)]);
-            }
-        }
-        Fill::Permits { held, expires_after: first.map(|first| first.since(now.time)) }
-    }
-}
+use super::{Pinned, Stamp};
 
 /// A permit that is being given, share by share.
 pub(super) struct Grant {

@@ -2,17 +2,17 @@
 
 use core::fmt;
 
-use super::kinds::{
+use crate::engine::time::Nanos;
+
+use super::{
     Boundaries, Bucket, Calendar, Cap, Concurrent, Fixed, Level, Period, Sliding, UNLIMITED,
 };
-use super::time::Nanos;
+
+pub use super::{WINDOW_MIN, fixed::Align};
 
 /// The most units of a quota, and the highest cost of one check: 2^53. Every JSON reader keeps
 /// integers up to there exact.
 pub const UNITS_MAX: u64 = 1 << 53;
-
-/// The shortest window.
-pub const WINDOW_MIN: Nanos = Nanos::new(1_000_000);
 
 /// The longest window: a leap year.
 pub const WINDOW_MAX: Nanos = Nanos::from_secs(366 * 86_400);
@@ -60,7 +60,7 @@ impl Kind {
     }
 
     /// Whether counters of this kind have sub-windows.
-    pub(super) const fn has_ring(self) -> bool {
+    pub(in crate::engine) const fn has_ring(self) -> bool {
         matches!(self, Self::Sliding)
     }
 
@@ -76,16 +76,6 @@ impl Kind {
             Self::Cap => "cap",
         }
     }
-}
-
-/// Where fixed windows begin.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[repr(u8)]
-pub enum Align {
-    /// At whole multiples of the window's length since the epoch, in wall time.
-    Clock = 1,
-    /// At the first charge of a key after its last window ended.
-    First = 2,
 }
 
 /// The kind and the numbers of a limit.

@@ -1,0 +1,36 @@
+//! Changes of a counter after the fact.
+
+use super::time::Timestamp;
+
+/// An earlier charge, of which units may be refunded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PastCharge {
+    /// What was charged and not refunded yet.
+    pub units: u64,
+    /// When it was charged.
+    pub at: Timestamp,
+    /// The fixed or calendar window that counted it, if that is known.
+    pub window: Option<u64>,
+}
+
+/// A change of a counter after the fact or by an operator. It is never refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Amend {
+    /// Adds units. Debt grows to at most one further quota.
+    Add(u64),
+    /// The same, with as many units as each charge costs.
+    AddCost,
+    /// Gives units back, until the counter is fresh. They may have stopped counting since their
+    /// charge, so this can admit that many too much.
+    GiveBack(u64),
+    /// Gives back the units of an earlier charge that still count.
+    Refund {
+        /// The most to give back.
+        units: u64,
+        /// When they were charged.
+        charged_at: Timestamp,
+    },
+    /// Sets the units used. More than the limit counts as the whole limit, except for a level,
+    /// which is set to what is really used.
+    Set(u64),
+}
