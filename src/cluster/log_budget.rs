@@ -1,49 +1,19 @@
-//! Keeps the log within its budget, and leaves room on the disk for the next snapshot.
-//!
-//! | when | the node |
-//! | --- | --- |
-//! | the log has grown by a step since the last snapshot | takes a snapshot |
-//! | there is a new snapshot | deletes the entries that the previous snapshot covers; a node that was away for a moment still finds the newer ones |
-//! | the log reaches three quarters of its allowed size | deletes all entries that the last snapshot covers |
-//! | the disk is short of room | keeps only its last snapshot |
-//! | the log is full | appends no requests until a snapshot has made room |
+//! How large the log may grow, so that it keeps its budget and leaves room on the disk for the next
+//! snapshot.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-
-use tokio::time::{sleep, timeout};
 
 use crate::disk::log::{Log, LogSize};
 
-use super::blocking::run_blocking;
 use super::host::Disk;
-use super::node::ClusterNode;
-use super::state_machine::{SharedHome, lock};
-
-/// How often a node measures its log and its disk.
-const MEASURE_INTERVAL: Duration = Duration::from_millis(50);
-
-/// How much the log grows between two snapshots. A node replays this much in less than a second. If
-/// a snapshot is larger, the step grows to its size, so that snapshots write no more than the log
-/// does. But a step is never more than a quarter of the log's allowed or actual size, whichever is
-/// larger.
-const STEP_BYTES: u64 = 64 << 20;
-
-/// The size of a usual counter in a snapshot.
-const COUNTER_BYTES: u64 = 32;
 
 /// Room on the disk for small files, and for counters that are created before the next snapshot.
 const SPARE_BYTES: u64 = 4 << 20;
 
-/// The pause after a snapshot that could not be written.
-const FAILURE_PAUSE: Duration = Duration::from_secs(5);
-
 /// A log counts as stuck once it has been full for this long. Until then, requests are only
 /// delayed.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
-
-/// How long an operator waits for the log to shrink. A leader keeps entries that it is sending.
-const PURGE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// How large the log may grow.
 pub struct LogBudget {
@@ -72,7 +42,7 @@ pub struct DiskUse {
 
 impl DiskUse {
     /// How large the log can be, if the next snapshot is to fit beside it.
-    fn room(&self) -> u64 {
+    pub(super) fn room(&self) -> u64 {
         let free = self.free.unwrap_or(u64::MAX);
         free.saturating_add(self.log).saturating_sub(self.snapshot + SPARE_BYTES)
     }
@@ -125,7 +95,7 @@ impl<S: Disk> BudgetedLog<S> {
         new
     }
 
-    fn measure(&self, snapshot: u64, full_for: Duration) -> DiskUse {
+    pub(super) fn measure(&self, snapshot: u64, full_for: Duration) -> DiskUse {
         let found = DiskUse {
             log: self.log.size(0).bytes,
             log_max: self.budget.bytes_max,
@@ -147,87 +117,6 @@ impl<S: Disk> BudgetedLog<S> {
 impl<S: Disk> LogRoom for BudgetedLog<S> {
     fn has_room_for(&self, bytes: usize) -> bool {
         self.disk_use().allows(self.log.size(bytes as u64))
-    }
-}
-
-impl<S: Disk> ClusterNode<S> {
-    /// How this node uses its disk.
-    pub fn disk_use(&self) -> DiskUse {
-        self.log.disk_use()
-    }
-
-    /// About how many bytes of the log this node would replay after a restart.
-    pub fn bytes_to_replay(&self) -> u64 {
-        self.log.log.bytes_from(self.raft_status().snapshot.unwrap_or_default())
-    }
-
-    /// Takes a snapshot, and deletes the entries that it covers. This needs no majority.
-    ///
-    /// # Errors
-    /// The snapshot could not be written.
-    pub async fn compact(&self) -> Result<(), String> {
-        let index = self.snapshot_at(self.status().applied).await?.index;
-        let purge = async {
-            while self.disk_use().log_max.is_some() && self.raft_status().purged < Some(index) {
-                let _ = self.raft.trigger().purge_log(index).await;
-                sleep(MEASURE_INTERVAL).await;
-            }
-            // Files are removed once the purge is on disk, and counted at the next measurement.
-            sleep(4 * MEASURE_INTERVAL).await;
-        };
-        let _ = timeout(PURGE_TIME_MAX, purge).await;
-        Ok(())
-    }
-}
-
-/// Takes snapshots and deletes entries until the node is dropped.
-pub(super) async fn keep_budget<S: Disk>(node: Weak<ClusterNode<S>>, home: SharedHome<S>) {
-    let Some(mut written) = node.upgrade().map(|node| node.counts.own_snapshot.subscribe()) else {
-        return;
-    };
-    // The bytes of the last snapshot besides its usual counters: sliding windows, sessions, the
-    // policy.
-    let mut other_bytes = 0;
-    let (mut last, mut previous) = (None, None);
-    let (mut full_for, mut pause) = (Duration::ZERO, Duration::ZERO);
-    loop {
-        sleep(MEASURE_INTERVAL).await;
-        let Some(node) = node.upgrade() else { return };
-        if written.has_changed().unwrap_or_default() {
-            match &*written.borrow_and_update() {
-                Some(Ok(of)) => {
-                    other_bytes =
-                        of.totals.bytes.saturating_sub(of.totals.counters() * COUNTER_BYTES);
-                }
-                _ => pause = FAILURE_PAUSE,
-            }
-        }
-        let is_full = !node.log.has_room_for(0);
-        full_for = if is_full { full_for + MEASURE_INTERVAL } else { Duration::ZERO };
-        pause = pause.saturating_sub(MEASURE_INTERVAL);
-        let disk = node.log.measure(node.status().keys * COUNTER_BYTES + other_bytes, full_for);
-        if disk.free.is_some_and(|free| free < disk.free_min()) {
-            let home = Arc::clone(&home);
-            let _ = run_blocking(move || lock(&home).keep_only(1)).await;
-        }
-        let raft = node.raft_status();
-        if raft.snapshot != last {
-            (previous, last) = (last, raft.snapshot);
-        }
-        let allowed = disk.room().min(disk.log_max.unwrap_or(u64::MAX));
-        let purge = if is_full || disk.log >= allowed / 4 * 3 { last } else { previous };
-        if let Some(index) = purge.filter(|_| disk.log_max.is_some() && purge > raft.purged) {
-            let _ = node.raft.trigger().purge_log(index).await;
-        }
-        let step = STEP_BYTES.max(disk.snapshot).min(allowed.max(disk.log) / 4);
-        if (is_full || node.bytes_to_replay() >= step)
-            && Some(raft.applied) > last
-            && disk.has_room_for_file(disk.snapshot)
-            && pause.is_zero()
-        {
-            // Raft ignores this while it writes a snapshot.
-            let _ = node.snapshot().await;
-        }
     }
 }
 

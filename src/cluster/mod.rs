@@ -26,7 +26,7 @@
 //! and nothing was charged. If a leader took it, but its entry does not arrive within 3 s, the
 //! outcome is unknown. In both cases `when_unavailable` answers: by default the request passes.
 //!
-//! `node` puts the parts together, and `log_budget` keeps the log from filling the disk.
+//! `node` puts the parts together, and keeps the log within its `log_budget`.
 //! `versions` has what each version of a node knows. `membership` adds and removes nodes, `replay`
 //! reads the log of a node that is down, `capture` takes and restores snapshots, and `sim` tests
 //! all of it on a simulated network, clock and disk.
@@ -47,7 +47,7 @@
 //! | A stream of appends goes on after it was abandoned. | Both ends drop the requests of a stream together with its answers. |
 //! | A deposed leader passes on the commit of its successor. | A follower takes only commits of the sender's own term. |
 //! | A leader whose transfer fails never stands for election. | It stops its heartbeats and goes on replicating, so another node wins. |
-//! | A snapshot moves back a purge that waits for a follower. | `log_budget` asks for the purge again. |
+//! | A snapshot moves back a purge that waits for a follower. | The node asks for the purge again. |
 //! | A restart or a late transfer cuts a leader's lease short. | It costs an election. Only the log admits a request, never a lease. |
 //! | Members change before the leader has committed an entry. | Voters change only by joint consensus, which is safe then too. |
 //! | A changed address, or a follower that lost its log, confuses replication. | Neither is allowed: such a node is replaced. |

@@ -5,6 +5,8 @@ mod alarms;
 
 mod clock;
 
+mod compaction;
+
 mod messages;
 
 mod monitor;
@@ -31,7 +33,7 @@ use crate::engine::group::{Group, Undecided};
 use super::batcher::{Batcher, Inbox, Links, OUT_OF_CONTACT, has_quorum, lacks_rules};
 use super::counts::{NodeCounts, OwnSnapshot};
 use super::host::{Clocks, Disk, Host};
-use super::log_budget::{BudgetedLog, LogBudget, LogRoom, keep_budget};
+use super::log_budget::{BudgetedLog, LogBudget, LogRoom};
 use super::log_store::LogStore;
 use super::peer::{ASK_TIME_MAX, LocalNode, Net, Peers};
 use super::proposals::Proposals;
@@ -39,6 +41,7 @@ use super::snapshots::HomeSnapshots;
 use super::state_machine::{SharedHome, StateMachine};
 use super::types::{Member, NodeId, TypeConfig, since_quorum_ack};
 
+use compaction::keep_budget;
 use messages::{MessageHandler, PeerLinks};
 use monitor::monitor;
 use status::ASK_FULL_STATUS;
@@ -68,7 +71,7 @@ const LOG_ENTRIES_KEPT: u64 = if cfg!(test) { 50 } else { 20_000 };
 /// The most entries in one AppendEntries request.
 pub(super) const APPEND_ENTRIES_MAX: u64 = 64;
 
-/// A node takes a snapshot after this many entries at the latest. `log_budget` counts their bytes.
+/// A node takes a snapshot after this many entries at the latest. `compaction` counts their bytes.
 const SNAPSHOT_ENTRIES: u64 = 100_000;
 
 /// How often a node asks Raft for a snapshot until there is one.
