@@ -1,6 +1,7 @@
-//! Tests of the source itself: which folder may import which, where each dependency is used, where
-//! clocks are read and `unsafe` is allowed, that every file belongs to a module, that `SPEC.md`
-//! has the numbers of the code, and that the bugs of `tests/bugs` still fit it.
+//! Tests of the source itself: which folder may import which, that imports form no circle, where
+//! each dependency is used, where clocks are read and `unsafe` is allowed, that every file belongs
+//! to a module, that `SPEC.md` has the numbers of the code, and that the bugs of `tests/bugs` still
+//! fit it.
 //!
 //! They are simple text searches. The tables at the top are the rules, and to change one is to
 //! change the architecture. Clippy checks other rules: see `clippy.toml` and the lints in
@@ -55,6 +56,10 @@ const ARROWS: &[(&str, &str)] = &[
         "client codec error framing header limits permit request reservation response status",
     ),
 ];
+
+/// In these modules, at every depth, the children of one parent do not import each other in a
+/// circle. The parent's own items and test code do not count.
+const WITHOUT_CIRCLES: &[&str] = &["engine", "cluster", "service"];
 
 /// Where each dependency may be used. One place converts its types to ours. If there are several,
 /// the comment says why.
@@ -196,7 +201,7 @@ fn each_broken_rule_is_found() {
         ("src/main.rs", "use tollkeeper::cluster::X;", "`cluster::X`"),
         ("protocol/src/codec.rs", "use crate::client::X;", "`client::X`"),
         ("src/engine/time.rs", "use std::{collections::X, net::Y};", "`std::net::Y`"),
-        ("src/engine/quota.rs", "use core::sync::atomic::X;", "`core::sync::atomic::X`"),
+        ("src/engine/kinds/quota.rs", "use core::sync::atomic::X;", "`core::sync::atomic::X`"),
         ("src/policy/runtime/key.rs", "async fn f() {}", "`async`"),
         ("src/service/mod.rs", "use std::time::Instant as I;", "`Instant`"),
         ("tests/admin.rs", "#![allow(dead_code, unsafe_code)]", "`unsafe_code`"),
@@ -204,6 +209,9 @@ fn each_broken_rule_is_found() {
         ("src/frontends/mod.rs", "#[derive(clap::Args)]", "crate `clap`"),
         ("Cargo.toml", "[build-dependencies]\nnew-thing = \"1\"", "`new_thing` has no place"),
         ("src/policy/datetime.rs", "//! It no longer names its crate.", "`jiff` is not named"),
+        ("src/engine/sip.rs", "use super::table::Table;", "`engine::sip` imports `engine::table`"),
+        ("src/cluster/types.rs", "use super::Batcher;", "imports `cluster::batcher`"),
+        ("src/cluster/peer/net.rs", "fn f(_: super::LocalNode) {}", "`cluster::peer::handshake`"),
         ("src/engine/dead.rs", "//! Dead.", "no `mod`"),
         ("benches/dead.rs", "//! Dead.", "no `mod`"),
         ("src/engine/bare.rs", "/// Of an item.\nfn f() {}", "no module doc"),
@@ -267,7 +275,7 @@ fn repository() -> Files {
 
 /// Each finding is `file:line: what was found; what to do instead`.
 fn findings(files: &Files) -> Vec<String> {
-    let mut findings = [dependencies(files), specification(files)].concat();
+    let mut findings = [dependencies(files), specification(files), circles(files)].concat();
     let mut named = BTreeSet::new();
     for (path, text) in files.iter().filter(|(path, _)| path.ends_with(".rs")) {
         let mut find = |line: usize, what: &str| findings.push(format!("{path}:{line}: {what}"));
@@ -314,6 +322,97 @@ fn forbidden_import(path: &str, name: &str, files: &Files) -> Option<String> {
     let instead = "take the value as an argument, or a trait that `node` implements";
     (is_neighbour || !begins(ours, row(ARROWS, path).unwrap_or_default()))
         .then(|| format!("`{ours}` is against ARROWS of tests/tidy.rs; {instead}"))
+}
+
+/// Finds each import that is part of a circle.
+fn circles(files: &Files) -> Vec<String> {
+    let modules = product_modules(files);
+    let mut imports = BTreeMap::new();
+    for (module, Module { path, names, .. }) in &modules {
+        for (line, name) in names {
+            let Some(home) = defining_module(name, &modules) else { continue };
+            let (from, to): (Vec<_>, Vec<_>) =
+                (module.split("::").collect(), home.split("::").collect());
+            let fork = from.iter().zip(&to).position(|(from, to)| from != to);
+            if let Some(fork @ 1..) = fork {
+                let siblings = (from[..=fork].join("::"), to[..=fork].join("::"));
+                imports.entry(siblings).or_insert(format!("{path}:{line}"));
+            }
+        }
+    }
+    let mut findings = Vec::new();
+    for ((from, to), place) in &imports {
+        let (mut reached, mut next) = (BTreeSet::new(), vec![to]);
+        while let Some(module) = next.pop() {
+            let onward = imports.keys().filter(|(of, _)| of == module).map(|(_, to)| to);
+            next.extend(onward.filter(|to| reached.insert(*to)));
+        }
+        if reached.contains(from) {
+            let instead = "give what they share a file of its own";
+            findings.push(format!("{place}: `{from}` imports `{to}` in a circle; {instead}"));
+        }
+    }
+    findings
+}
+
+struct Module {
+    path: String,
+    /// All paths that it uses, see [`names`].
+    names: Vec<(usize, String)>,
+    /// Those in a `use` outside its items.
+    uses: Vec<(usize, String)>,
+}
+
+type Modules = BTreeMap<String, Module>;
+
+/// The modules in [`WITHOUT_CIRCLES`], without test code.
+fn product_modules(files: &Files) -> Modules {
+    let mut modules = Modules::new();
+    let mut next: Vec<String> = WITHOUT_CIRCLES.iter().map(ToString::to_string).collect();
+    while let Some(module) = next.pop() {
+        let paths = [".rs", "/mod.rs"].map(|end| format!("src/{}{end}", module.replace("::", "/")));
+        let path = paths.into_iter().find(|path| files.contains_key(path)).unwrap();
+        let is_test = |line: &str| {
+            line.trim().starts_with("#[cfg(") && line.contains("test") && !line.contains("not(test")
+        };
+        let text = keep_items(&files[&path], is_test, false);
+        let children =
+            code(&text).filter_map(|(_, line)| line.strip_suffix(';')?.split_once("mod "));
+        next.extend(children.map(|(_, child)| format!("{module}::{child}")));
+        let is_use = |line: &str| {
+            line.starts_with("use ") || line.starts_with("pub") && line.contains(" use ")
+        };
+        let uses = names(&path, &keep_items(&text, is_use, true));
+        modules.insert(module, Module { names: names(&path, &text), uses, path });
+    }
+    modules
+}
+
+/// Keeps only the items whose first line `is_first` accepts, or only the rest. All other lines
+/// become empty.
+fn keep_items(text: &str, is_first: impl Fn(&str) -> bool, keeps_those: bool) -> String {
+    let mut indent = None;
+    let lines = text.lines().map(|line| {
+        let own = line.len() - line.trim_start().len();
+        indent = indent.or(is_first(line).then_some(own));
+        let is_kept = indent.is_some() == keeps_those;
+        indent.take_if(|indent| *indent == own && line.ends_with([';', '}', ',']));
+        if is_kept { line } else { "" }
+    });
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// The module that defines what a path names. It follows the imports of the modules on the way.
+fn defining_module(name: &str, modules: &Modules) -> Option<String> {
+    let name = name.strip_prefix("crate::")?;
+    let (module, Module { uses, .. }) = modules.iter().rfind(|(module, _)| begins(name, module))?;
+    let Some(item) = name[module.len()..].split("::").nth(1) else { return Some(module.clone()) };
+    let end = format!("::{item}");
+    match uses.iter().find(|(_, import)| import.ends_with(&end)) {
+        Some((_, import)) if import.starts_with("crate::") => defining_module(import, modules),
+        Some((_, import)) => defining_module(&format!("crate::{module}::{import}"), modules),
+        None => Some(module.clone()),
+    }
 }
 
 fn impure_import(path: &str, name: &str) -> Option<String> {
