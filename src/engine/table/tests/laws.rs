@@ -23,8 +23,7 @@ use crate::engine::time::{Nanos, Now, SECOND};
 use super::model::{LAST, Lease, ModelCounter, QuotaKind, QuotaSpec, moment};
 use super::snapshots::SnapshotRun;
 
-/// How many cases each law runs for each kind. Most planted bugs (`tests/bugs`) are found
-/// within 100, the rarest within about 600.
+/// How many cases each law runs for each kind. One run finds nearly all bugs of `tests/bugs`.
 fn cases() -> u32 {
     dose(2_000, 20_000)
 }
