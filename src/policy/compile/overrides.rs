@@ -8,7 +8,7 @@ use crate::policy::path::{normalize, normalize_method};
 use crate::policy::runtime::address::{self, KEY_BYTES, TEXT_BYTES};
 use crate::policy::runtime::handle::Handle;
 use crate::policy::runtime::key::{self, KeyPart};
-use crate::policy::runtime::limit::Limit;
+use crate::policy::runtime::limit::{Limit, without_window};
 use crate::policy::runtime::overrides::{Override, Overrides};
 use crate::policy::runtime::subject::{HASH, parse_hash};
 use crate::policy::text::amount::ValueTextError;
@@ -52,8 +52,7 @@ impl Overrides {
             handle.limits.iter().filter(|limit| limit.is_named(text.limit)).collect();
         let Some(first) = limits.first() else {
             let names = handle.limits.iter().map(|limit| &*limit.name);
-            let name = text.limit.split('.').next().unwrap_or_default();
-            let help = did_you_mean(name, names).unwrap_or_default();
+            let help = did_you_mean(without_window(text.limit), names).unwrap_or_default();
             return Err(format!("API `{}` has no limit `{}`; {help}", text.api, text.limit));
         };
         let quotas = quotas(&limits, text.quota)?;

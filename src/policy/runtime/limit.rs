@@ -92,6 +92,11 @@ impl Limits for Box<[Limit]> {
     }
 }
 
+/// The name of the limit in `plan` or `plan.day`.
+pub(crate) fn without_window(text: &str) -> &str {
+    text.split_once('.').map_or(text, |(name, _)| name)
+}
+
 impl Limit {
     /// The kind of limit.
     pub const fn kind(&self) -> Kind {

@@ -5,6 +5,7 @@ use crate::engine::quota::UNITS_MAX;
 use crate::policy::compiled::{Policy, Source};
 use crate::policy::runtime::handle::{Handle, SlotUse};
 use crate::policy::runtime::identities::{Account, Identities, Identity};
+use crate::policy::runtime::limit::without_window;
 use crate::policy::text::amount::{Measure, amount_alone};
 use crate::policy::text::code::ErrorCode;
 use crate::policy::text::document::{ActionText, REQUESTS, StepText, TestText};
@@ -139,10 +140,8 @@ fn compile_step(
         }
         ActionText::Adjust { limit, send, by } => {
             let amend = amendment(limit, by, handle, errors);
-            let named = limit_of(limit, handle, errors);
-            let (name, window) = named.unwrap_or_default();
-            let action =
-                StepAction::Adjust { limit: name, window, amend: amend.unwrap_or(Amend::Add(0)) };
+            let limit = limit_of(limit, handle, errors).unwrap_or_default();
+            let action = StepAction::Adjust { limit, amend: amend.unwrap_or(Amend::Add(0)) };
             (action, &send.value, compile_send(send, handle, errors))
         }
     };
@@ -150,7 +149,7 @@ fn compile_step(
         StepAction::Send { .. } | StepAction::FollowUp => said.clone(),
         StepAction::Report => format!("report {said}"),
         StepAction::Release(_) => format!("release {said}"),
-        StepAction::Adjust { limit, .. } => format!("adjust {limit}: {said}"),
+        StepAction::Adjust { limit, .. } => format!("adjust {}: {said}", without_window(limit)),
     };
     let expect = text.expect.as_ref().and_then(|expect| compile_expect(expect, handle, errors));
     let mut headers = Vec::new();
@@ -258,8 +257,7 @@ fn signed(node: &TomlNode, measure: Measure, errors: &mut Errors) -> Option<(u64
 
 /// What the meter of a limit measures.
 fn measure_of(limit: &Text, handle: &Handle) -> Measure {
-    let name = limit.value.split('.').next().unwrap_or_default();
-    let known = handle.limits().iter().find(|known| *known.name == *name);
+    let known = handle.limits().iter().find(|known| *known.name == *without_window(&limit.value));
     let meter = known.and_then(|limit| handle.meters().get(usize::from(limit.meter)));
     meter.map_or(Measure::Count, |meter| Measure::of(meter))
 }
@@ -271,19 +269,15 @@ fn amendment(limit: &Text, by: &TomlNode, handle: &Handle, errors: &mut Errors) 
     })
 }
 
-/// The names of a limit, or of one of its windows, if the API has it.
-fn limit_of(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<(String, Option<String>)> {
+/// The name of a limit, or of one of its windows, if the API has it.
+fn limit_of(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<String> {
     let limit = text.value.as_str();
-    let (name, window) = match limit.split_once('.') {
-        Some((name, window)) => (name, Some(window)),
-        None => (limit, None),
-    };
     if !handle.limits().iter().any(|known| known.is_named(limit)) {
         let names = || handle.limits().iter().map(|limit| &*limit.name);
         let mut all: Vec<&str> = names().collect();
         all.dedup();
-        let help =
-            did_you_mean(name, names()).unwrap_or_else(|| format!("limits are {}", all.join(", ")));
+        let help = did_you_mean(without_window(limit), names())
+            .unwrap_or_else(|| format!("limits are {}", all.join(", ")));
         errors.push_with_help(
             ErrorCode::UnknownLimit,
             text.span,
@@ -292,7 +286,7 @@ fn limit_of(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<(String
         );
         return None;
     }
-    Some((name.to_owned(), window.map(str::to_owned)))
+    Some(limit.to_owned())
 }
 
 /// Reads `METHOD PATH name=value ...` into the values of slots.
@@ -356,7 +350,7 @@ fn compile_expect(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<E
         (Some("bypass"), None, None) => Expected::Bypass,
         (Some("deny"), Some(what), None) => {
             if handle.rules().iter().any(|rule| *rule.code == *what) {
-                return Some(Expected::Deny(Some((what.to_owned(), None))));
+                return Some(Expected::Deny(Some(what.to_owned())));
             }
             Expected::Deny(Some(limit_of(&text.part_named(what), handle, errors)?))
         }

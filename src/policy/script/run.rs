@@ -13,6 +13,7 @@ use crate::engine::time::{Now, Timestamp};
 use crate::policy::compiled::Policy;
 use crate::policy::runtime::charge::Context;
 use crate::policy::runtime::handle::Handle;
+use crate::policy::runtime::limit::without_window;
 use crate::policy::runtime::render::Rendered;
 use crate::policy::runtime::request::Request;
 use crate::policy::runtime::resolve::{ResolveError, Resolved, Scratch};
@@ -161,9 +162,8 @@ impl Run<'_> {
                 }
                 return;
             }
-            StepAction::Adjust { limit, window, amend } => {
-                let of = (limit.as_str(), window.as_deref());
-                let adjusted = self.buffers.adjust(self.handle, &request, &at, of, *amend);
+            StepAction::Adjust { limit, amend } => {
+                let adjusted = self.buffers.adjust(self.handle, &request, &at, limit, *amend);
                 if let Err(found) = adjusted {
                     compare.differs("adjustment", found, "an adjusted counter".to_owned());
                 }
@@ -198,11 +198,11 @@ impl Run<'_> {
                 self.buffers.render(self.handle, &request, &sent);
                 compare.granted(self.handle, &self.reservations);
                 compare.answer(self.handle, &self.buffers.rendered);
-                for ((name, window), expected) in &step.remaining {
-                    let of = (name.as_str(), window.as_deref());
-                    let found = self.buffers.remaining(self.handle, of);
+                for (limit, expected) in &step.remaining {
+                    let found = self.buffers.remaining(self.handle, limit);
                     let found = found.map_or("(none)".to_owned(), |found| found.to_string());
-                    compare.value(&format!("remaining of {name}"), &found, &expected.to_string());
+                    let what = format!("remaining of {}", without_window(limit));
+                    compare.value(&what, &found, &expected.to_string());
                 }
             }
         }
@@ -306,12 +306,12 @@ impl Buffers {
         handle: &Handle,
         request: &Request<'_>,
         at: &StepContext<'_>,
-        (name, window): (&str, Option<&str>),
+        limit: &str,
         amend: Amend,
     ) -> Result<(), String> {
         self.resolve(handle, request, at.context)
             .map_err(|error| format!("no decision: {}", error.describe(handle)))?;
-        let of_limit = |index: &u16| is_of(handle, *index, (name, window));
+        let of_limit = |index: &u16| is_of(handle, *index, limit);
         let charges: Vec<Charge> = self
             .charges
             .iter()
@@ -326,8 +326,8 @@ impl Buffers {
     }
 
     /// Units that are left in a limit that the last request was checked on.
-    fn remaining(&self, handle: &Handle, of: (&str, Option<&str>)) -> Option<u64> {
-        let place = self.limits.iter().position(|index| is_of(handle, *index, of))?;
+    fn remaining(&self, handle: &Handle, limit: &str) -> Option<u64> {
+        let place = self.limits.iter().position(|index| is_of(handle, *index, limit))?;
         self.details.readings.get(place).map(Reading::remaining)
     }
 
@@ -341,11 +341,9 @@ impl Buffers {
     }
 }
 
-/// Whether the limit with this index has this name and, if one is given, this window.
-fn is_of(handle: &Handle, index: u16, (name, window): (&str, Option<&str>)) -> bool {
-    handle.limits().get(usize::from(index)).is_some_and(|limit| {
-        *limit.name == *name && window.is_none_or(|window| *limit.window == *window)
-    })
+/// Whether `name` means the limit with this index.
+fn is_of(handle: &Handle, index: u16, name: &str) -> bool {
+    handle.limits().get(usize::from(index)).is_some_and(|limit| limit.is_named(name))
 }
 
 struct FoundDecision<'a> {
@@ -376,9 +374,8 @@ impl Expected {
         match (self, found.verdict) {
             (Self::Bypass, Verdict::Allow) => found.bypassed,
             (Self::Allow, Verdict::Allow) | (Self::Deny(None), Verdict::Deny) => true,
-            (Self::Deny(Some((name, window))), Verdict::Deny) => {
-                name == found.limit.0
-                    && window.as_ref().is_none_or(|window| window == found.limit.1)
+            (Self::Deny(Some(name)), Verdict::Deny) => {
+                name == found.limit.0 || name.split_once('.') == Some(found.limit)
             }
             _ => false,
         }
@@ -392,8 +389,7 @@ impl TestStep {
             Some(Expected::Allow) => "allow".to_owned(),
             Some(Expected::Bypass) => "bypass".to_owned(),
             Some(Expected::Deny(None)) => "deny".to_owned(),
-            Some(Expected::Deny(Some((name, None)))) => format!("deny {name}"),
-            Some(Expected::Deny(Some((name, Some(window))))) => format!("deny {name}.{window}"),
+            Some(Expected::Deny(Some(name))) => format!("deny {name}"),
         }
     }
 }

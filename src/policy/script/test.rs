@@ -56,8 +56,8 @@ pub(super) struct TestStep {
     pub(super) status: Option<u16>,
     /// Expected values, by the header's index in the handle. `None`: the header must be missing.
     pub(super) headers: Vec<(usize, Option<String>)>,
-    /// Units that limits must have left, by the names of limit and window.
-    pub(super) remaining: Vec<((String, Option<String>), u64)>,
+    /// Units that limits must have left, by the name of a limit or of one of its windows.
+    pub(super) remaining: Vec<(String, u64)>,
     /// The inner `None`: there must be no body.
     pub(super) body: Option<Option<String>>,
 }
@@ -83,14 +83,14 @@ pub(super) enum StepAction {
     /// Releases the permit with this name.
     Release(String),
     /// Changes the counter that the request has in a limit, or in one of its windows.
-    Adjust { limit: String, window: Option<String>, amend: Amend },
+    Adjust { limit: String, amend: Amend },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Expected {
     Allow,
     /// Denied by anything, by a limit or rule, or by one window of a limit.
-    Deny(Option<(String, Option<String>)>),
+    Deny(Option<String>),
     /// Allowed by a rule.
     Bypass,
 }
