@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use crate::engine::charge::{Amend, CHARGES_MAX, Charge, LimitId};
 use crate::engine::decision::{Reading, Refusal, Verdict};
-use crate::engine::group::{AppliedGroup, Command, Group, Outcome, Undecided};
+use crate::engine::group::{AppliedGroup, Command, Details, Group, Operands, Outcome, Undecided};
 use crate::engine::quota::Quota;
 use crate::engine::session::RequestId;
 use crate::engine::table::Stamp;
@@ -51,6 +51,25 @@ pub trait Consensus: Send + Sync {
 
     /// Counts checks that this node denied by its own table, without the log.
     fn count_shortcuts(&self, denials: u64);
+}
+
+impl Service {
+    /// Performs commands without operands, whose outcomes nobody needs: at once, or through the
+    /// cluster's log.
+    pub fn perform_without_reply<F: FnMut() -> Now>(
+        &self,
+        commands: Vec<Command>,
+        stamp: &mut Stamp<F>,
+    ) {
+        if let Some(consensus) = self.consensus.get() {
+            let group = Group { commands, ..Group::default() };
+            return consensus.perform_without_reply(&group, self.policy.load().policy.version());
+        }
+        let (table, details) = (self.state.table(), &mut Details::default());
+        for command in commands {
+            self.state.apply((command, Operands::default()), &table.pin(), stamp, details);
+        }
+    }
 }
 
 /// Requests that wait for the cluster's log.
@@ -189,9 +208,8 @@ impl Drop for PendingRequests {
                 let awaited = awaited.into_iter();
                 releases.extend(awaited.filter_map(|(at, id)| release(outcome(at)?, id)));
             }
-            if let Some(consensus) = service.consensus.get().filter(|_| !releases.is_empty()) {
-                let group = Group { commands: releases, ..Group::default() };
-                consensus.perform_without_reply(&group, service.policy.load().policy.version());
+            if !releases.is_empty() {
+                service.perform_without_reply(releases, &mut service.clock.stamp());
             }
         });
     }

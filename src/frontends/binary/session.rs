@@ -30,7 +30,7 @@ use tollkeeper_protocol::response::{ErrorAnswer, LimitNumbers};
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::{Envelope, next_frame};
 
-use crate::engine::group::{COMMANDS_MAX, Command, Details, Group, Operands};
+use crate::engine::group::{COMMANDS_MAX, Command};
 use crate::engine::permit::PermitId;
 use crate::engine::session::RequestId;
 use crate::engine::table::{Pinned, Stamp};
@@ -315,22 +315,9 @@ impl Session {
         if self.tied.is_empty() {
             return;
         }
-        let service = &decider.service;
         let tied = self.tied.drain(..);
         let commands = tied.map(|TiedPermit { permit, id }| Command::after_close(permit, id));
-        if let Some(consensus) = service.consensus.get() {
-            let group = Group { commands: commands.collect(), ..Group::default() };
-            return consensus.perform_without_reply(&group, service.policy.load().policy.version());
-        }
-        for command in commands {
-            let command = (command, Operands::default());
-            service.state.apply(
-                command,
-                &service.state.table().pin(),
-                stamp,
-                &mut Details::default(),
-            );
-        }
+        decider.service.perform_without_reply(commands.collect(), stamp);
     }
 
     /// Closes the connection with an error that belongs to no request.
