@@ -11,7 +11,7 @@
 
 mod certificates;
 mod change_writer;
-mod cluster;
+pub(crate) mod cluster;
 mod log;
 mod open_files;
 mod port_access;

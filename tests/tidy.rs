@@ -36,6 +36,8 @@ const ARROWS: &[(&str, &str)] = &[
     ("src/frontends/http", "frontends service policy engine clock metrics"),
     ("src/disk", "disk policy engine clock metrics::cells"),
     ("src/cluster", "cluster disk policy engine clock metrics::cells tls"),
+    // The simulation runs the product's host.
+    ("src/cluster/sim/host.rs", "cluster disk policy engine node::cluster::host"),
     ("src/node.rs", "node cluster disk frontends service policy engine clock metrics config tls"),
     (
         "src/node",

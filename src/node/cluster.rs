@@ -11,7 +11,7 @@ mod join;
 
 mod thread;
 
-mod host;
+pub(crate) mod host;
 
 pub(super) mod upgrade;
 
@@ -45,11 +45,10 @@ use super::certificates::Setup;
 use super::signals::ShutdownSignals;
 use super::{EXIT_LOG_FAILED, StartError, load_policy, random_bytes, serve};
 
-use host::{PolicySources, for_language};
+use host::{PolicySources, ServiceHost, for_language};
 use join::join;
 use node_file::NodeFile;
 
-pub(super) use host::ServiceHost;
 pub(super) use thread::ClusterThread;
 
 /// The folder of the log, in the data directory.

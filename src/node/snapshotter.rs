@@ -18,7 +18,7 @@ use crate::disk::{DataDirectory, Directory, SNAPSHOTS_KEPT, pacer};
 use crate::engine::time::Now;
 use crate::service::{ChangeLock, Service, SnapshotReport, TakenSnapshot};
 
-use super::cluster::ServiceHost;
+use super::cluster::host::ServiceHost;
 
 /// The thread's nice value. On a busy machine the thread gets a third of a worker's processor time.
 /// With less, the system could suspend it for long while it has a counter locked, and workers would

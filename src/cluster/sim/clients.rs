@@ -6,13 +6,15 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
+use crate::engine::charge::Amend;
 use crate::engine::decision::Verdict;
-use crate::engine::group::{AppliedGroup, Command, Group, Outcome, Undecided};
+use crate::engine::group::{AppliedGroup, Command, Group, Operands, Outcome, Undecided};
 use crate::engine::permit::PermitId;
 use crate::engine::session::RequestId;
+use crate::engine::store::Program;
 
 use super::history::{FinishedCheck, KnownOutcome, RequestedCharges};
-use super::limits::{KEYS, Limit};
+use super::limits::{KEYS, Limit, SUM, call};
 use super::random::Random;
 use super::streams::Stream;
 use super::world::World;
@@ -51,7 +53,8 @@ enum What {
     Checks(Vec<RequestedCharges>),
     WithId(u64, u64),
     Open,
-    Release,
+    /// Releases or renews a permit.
+    Permit,
 }
 
 /// How many answers of each kind came.
@@ -111,7 +114,7 @@ impl Client {
         }
         let Some(node) = world.random_running_node(&mut self.random) else { return };
         let (what, group) = self.choose();
-        if let [Command::Release(permit)] = group.commands[..] {
+        if let [Command::Release(permit) | Command::Untie { permit, .. }] = group.commands[..] {
             world.oracle.lock().unwrap().permits.released(permit, world.nanos());
         }
         let policy = world.policy_at(node);
@@ -144,8 +147,20 @@ impl Client {
             && self.random.in_thousand(300)
             && let Some(permit) = self.permit.take()
         {
-            group.commands.push(Command::Release(permit));
-            return (What::Release, group);
+            let id = RequestId { session, sequence: self.next };
+            let commands = [
+                Command::Release(permit),
+                Command::Untie { permit, id },
+                Command::Renew(permit, None),
+            ];
+            group.commands.extend(self.random.pick(&commands));
+            if let [Command::Renew(..)] = group.commands[..] {
+                self.permit = Some(permit);
+            }
+            return (What::Permit, group);
+        }
+        if self.random.in_thousand(150) {
+            return self.amend_and_call();
         }
         let count = self.random.between(1, 4);
         let asked: Vec<RequestedCharges> = (0..count).map(|_| self.check()).collect();
@@ -154,6 +169,26 @@ impl Client {
             group.commands.push(Command::Check { charges: check.charges.len() as u16, id: None });
         }
         (What::Checks(asked), group)
+    }
+
+    /// Adds the same to a counter and to a key of Redis clients, and uses another key that expires.
+    fn amend_and_call(&mut self) -> (What, Group) {
+        let (mut group, mut calls, cost) =
+            (Group::default(), Vec::new(), self.random.between(1, 3));
+        let amend = Command::Amend { charges: 1, amend: Amend::Add(cost), id: None };
+        group.push(amend, Operands { charges: &[Limit::Amended.charge(0)], ..Operands::default() });
+        let (name, millis) = ([self.random.below(8) as u8], self.random.between(1, 900) as i64);
+        let others = [
+            call(Program::Set, &name, [7, millis, 0]),
+            call(Program::Express, &name, [millis, 0, 0]),
+            call(Program::MovingWindow, &name, [3, 1, 1]),
+            call(Program::Delete, &name, [0; 3]),
+        ];
+        call(Program::Add, SUM, [cost as i64, 0, 0]).encode(&mut calls);
+        others[self.random.below(4) as usize].encode(&mut calls);
+        let command = Command::Call { bytes: calls.len() as u32, bytes_max: 1 << 20 };
+        group.push(command, Operands { calls: &calls, ..Operands::default() });
+        (What::Checks(vec![RequestedCharges { charges: vec![(Limit::Amended, cost)] }]), group)
     }
 
     fn check(&mut self) -> RequestedCharges {
@@ -231,7 +266,7 @@ impl Client {
                 }
             }
             // It does not matter whether the permit was still held.
-            What::Release => {}
+            What::Permit => {}
             What::WithId(sequence, cost) => {
                 let Ok(performed) = answer else { return };
                 match &performed.outcomes.list[..] {
@@ -271,6 +306,7 @@ impl Client {
                                     KnownOutcome::NotCharged
                                 }
                             },
+                            Outcome::Amended(_) => KnownOutcome::Charged,
                             _ => KnownOutcome::NotCharged,
                         },
                     };

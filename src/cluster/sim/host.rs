@@ -1,5 +1,8 @@
-//! The replicated state of a simulated node: a table, sessions, and the version of a policy.
-//! Reports the state to the oracle after each entry.
+//! Watches the product's host in a simulated node, and reports its state to the oracle after each
+//! entry.
+//!
+//! The invariants need policies with rising numbers, which real versions are not. So a change in the
+//! log is just a number here. Each node makes a real policy and a real identity of it.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,15 +11,16 @@ use bytes::{Buf, Bytes};
 
 use crate::cluster::entry::ProposalId;
 use crate::cluster::host::{Audit, Host, SavedRecords};
+use crate::disk::encode_change;
 use crate::engine::group::{AppliedGroup, Group};
-use crate::engine::key::Seed;
 use crate::engine::state;
 use crate::engine::time::Now;
-use crate::policy::ChangeResult;
+use crate::node::cluster::host::{OPERATOR_CHANGE, PolicySources, ServiceHost};
+use crate::policy::{Account, ChangeResult, Identity, OperatorChange};
 
-use super::history::SharedOracle;
+use super::history::{Hash, SharedOracle};
 use super::invariants::same_state::State;
-use super::limits;
+use super::limits::{self, IDENTITY};
 
 /// The most counters. So few that the leader has to look for room at every request.
 const KEYS_MAX: u64 = 2000;
@@ -27,8 +31,9 @@ pub(super) const NEW_POLICIES: u64 = 1 << 32;
 pub(super) struct SimHost {
     node: usize,
     is_old: bool,
-    state: state::State,
-    policy: AtomicU64,
+    real: ServiceHost,
+    /// A hash of the records, as a snapshot has them.
+    records: AtomicU64,
     /// The state after the last entry.
     last: Mutex<Option<State>>,
     oracle: SharedOracle,
@@ -36,10 +41,34 @@ pub(super) struct SimHost {
 
 impl SimHost {
     pub(super) fn new(node: usize, is_old: bool, oracle: SharedOracle) -> Self {
-        let state = state::State::new(KEYS_MAX, &Seed::new(limits::SEED));
-        state.table().leave_caps_to_caller();
-        let policy = AtomicU64::new(limits::FIRST_POLICY);
-        Self { node, is_old, state, policy, last: Mutex::new(None), oracle }
+        let real = ServiceHost::empty(IDENTITY, KEYS_MAX, 1).unwrap();
+        let host = Self { node, is_old, real, records: 0.into(), last: Mutex::new(None), oracle };
+        host.put_in_force(limits::FIRST_POLICY, Now::default());
+        host
+    }
+
+    /// Puts a policy in force whose origin is this number, and adds an identity.
+    fn put_in_force(&self, number: u64, now: Now) {
+        let text = format!(
+            "schema = 1\n[api.sim]\nsubject.account = ['key']\n\
+             limit.of_{number} = {{ per = ['account'], level = 1 }}\n"
+        );
+        let texts = vec![("sim.toml".to_owned(), text)];
+        let policy = PolicySources { origin: number.to_string(), texts };
+        self.real.change(&policy.to_change().unwrap(), now).unwrap();
+        let account = Account { account: format!("account {number}").into(), tier: None };
+        let (api, attribute, value) = ("sim".into(), "key".into(), number.to_le_bytes().into());
+        let change = OperatorChange::PutIdentity(Identity { api, attribute, value, account });
+        let change = encode_change(&change.with_hashed_identity(self.state().seed()));
+        self.real.change(&[&[OPERATOR_CHANGE], &change[..]].concat(), now).unwrap();
+        self.hash_records();
+    }
+
+    fn hash_records(&self) {
+        // The bytes have names and identities in no fixed order.
+        let mut bytes = self.real.save_records().bytes;
+        bytes.sort_unstable();
+        self.records.store(crc32c::crc32c(&bytes).into(), Ordering::Relaxed);
     }
 
     /// The state after the last applied entry.
@@ -47,9 +76,11 @@ impl SimHost {
         *self.last.lock().unwrap()
     }
 
+    /// A hash of all that the state's own hash leaves out.
     fn hash_of_sessions(&self) -> u64 {
-        let (opened, saved) = self.state.saved_sessions();
-        let mut hash = super::history::Hash::default();
+        let (opened, saved) = self.state().saved_sessions();
+        let mut hash = Hash::default();
+        hash.put(self.records.load(Ordering::Relaxed));
         hash.put(opened);
         for session in saved {
             hash.put(session.name);
@@ -57,7 +88,7 @@ impl SimHost {
             hash.put(session.used_at.as_nanos());
             session.done.iter().for_each(|word| hash.put(*word));
         }
-        for reservation in self.state.reservations().saved() {
+        for reservation in self.state().reservations().saved() {
             reservation.write(&mut |words| words.iter().for_each(|word| hash.put(*word)));
         }
         hash.value()
@@ -66,14 +97,16 @@ impl SimHost {
 
 impl Host for SimHost {
     fn state(&self) -> &state::State {
-        &self.state
+        self.real.state()
     }
 
     fn policy_version(&self) -> u64 {
-        self.policy.load(Ordering::Relaxed)
+        self.real.service.policy.load().origin.parse().unwrap()
     }
 
-    fn set_time(&self, _: Now) {}
+    fn set_time(&self, now: Now) {
+        self.real.set_time(now);
+    }
 
     fn rules_of(&self, mut change: &[u8]) -> u8 {
         if change.try_get_u64_le().is_ok_and(|version| version >= NEW_POLICIES) { 2 } else { 1 }
@@ -88,7 +121,7 @@ impl Host for SimHost {
         if version <= self.policy_version() {
             return Err("an older policy".to_owned());
         }
-        self.policy.store(version, Ordering::Relaxed);
+        self.put_in_force(version, now);
         self.oracle.lock().unwrap().switched(version, now);
         Ok(ChangeResult::Policy(version))
     }
@@ -98,17 +131,16 @@ impl Host for SimHost {
     }
 
     fn save_records(&self) -> SavedRecords {
-        let policy = self.policy_version();
-        SavedRecords { policy, limits: limits::names(), bytes: policy.to_le_bytes().to_vec() }
+        SavedRecords { limits: limits::names(), ..self.real.save_records() }
     }
 
     fn check_records(&self, bytes: Bytes) -> Result<(), String> {
-        self.check_change(&bytes)
+        self.real.check_records(bytes)
     }
 
-    fn restore_records(&self, mut bytes: Bytes, _: Now) -> Result<(), String> {
-        let policy = Bytes::try_get_u64_le(&mut bytes).map_err(|error| error.to_string())?;
-        self.policy.store(policy, Ordering::Relaxed);
+    fn restore_records(&self, bytes: Bytes, now: Now) -> Result<(), String> {
+        self.real.restore_records(bytes, now)?;
+        self.hash_records();
         self.oracle.lock().unwrap().restored(self.node);
         Ok(())
     }
@@ -121,7 +153,7 @@ impl Host for SimHost {
 impl Audit for SimHost {
     fn reached(&self, now: Now) {
         // There is no hash while a snapshot is written.
-        let table = self.state.hash(now).unwrap_or_default();
+        let table = self.state().hash(now).unwrap_or_default();
         let state =
             State { table, sessions: self.hash_of_sessions(), policy: self.policy_version() };
         *self.last.lock().unwrap() = Some(state);

@@ -1,13 +1,19 @@
 //! The limits that simulated clients are charged on, and the guarantee of each.
 
-use crate::disk::LimitName;
+use crate::disk::{InstanceIdentity, LimitName};
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::key::{KeySpace, Seed};
 use crate::engine::quota::{Align, Kind, Quota};
-use crate::engine::time::Nanos;
+use crate::engine::store::{Call, Program};
+use crate::engine::time::{Nanos, UtcTime};
 
 /// The secret from which the cluster derives its keys.
 pub(super) const SEED: [u8; 16] = [5; 16];
+
+pub(super) const CLUSTER: [u8; 16] = [9; 16];
+
+pub(super) const IDENTITY: InstanceIdentity =
+    InstanceIdentity { id: CLUSTER, seed: SEED, made_at: UtcTime::from_nanos(0) };
 
 /// The version of the first policy.
 pub(super) const FIRST_POLICY: u64 = 1;
@@ -48,6 +54,8 @@ pub(super) enum Limit {
     Permits,
     /// A level for reservations.
     Budget,
+    /// A level that only amendments raise. The key [`SUM`] of a Redis client counts the same.
+    Amended,
 }
 
 /// The guarantee of a limit: an interval admits at most `burst`, plus `units` for each `window`
@@ -72,7 +80,7 @@ impl Limit {
             Self::Day => Quota::fixed(80, DAY, Align::First),
             Self::PerKey(_) => Quota::bucket(2, second, 3),
             Self::TwinBefore | Self::TwinAfter | Self::Total | Self::TotalById => counts(),
-            Self::Budget => Quota::level(1 << 40),
+            Self::Budget | Self::Amended => Quota::level(1 << 40),
             Self::Permits => Quota::concurrent(PERMITS, LEASE),
         };
         quota.unwrap()
@@ -102,7 +110,8 @@ impl Limit {
             | Self::Total
             | Self::TotalById
             | Self::Permits
-            | Self::Budget => None,
+            | Self::Budget
+            | Self::Amended => None,
         }
     }
 
@@ -119,6 +128,7 @@ impl Limit {
             Self::TotalById => (9, 0),
             Self::Permits => (10, 0),
             Self::Budget => (11, 0),
+            Self::Amended => (12, 0),
         }
     }
 
@@ -128,6 +138,14 @@ impl Limit {
         let key = space.key_of_one(&value.to_le_bytes());
         Charge::new(key, self.quota(), cost, LimitId(number))
     }
+}
+
+/// The key that counts what [`Limit::Amended`] counts.
+pub(super) const SUM: &[u8] = b"sum";
+
+/// A call of a Redis client.
+pub(super) fn call(program: Program, name: &[u8], [a, b, c]: [i64; 3]) -> Call<'_> {
+    Call { program, project: 0, names: [name, b""], numbers: [a, b, c, 0, 0] }
 }
 
 /// The names of the limits, for snapshots.
@@ -150,6 +168,7 @@ pub(super) fn names() -> Vec<LimitName> {
         Kind::Fixed,
         Kind::Fixed,
         Kind::Concurrent,
+        Kind::Level,
         Kind::Level,
     ];
     (1..).zip(kinds).map(|(number, kind)| name(number, kind)).collect()

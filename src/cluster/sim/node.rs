@@ -13,24 +13,18 @@ use crate::cluster::types::Member;
 use crate::cluster::{ClusterNode, ReplayInput, replay};
 use crate::disk::faulty::FaultyDisk;
 use crate::disk::log::{self, ReadOnlyLog, Settings, Writer};
-use crate::disk::{DataDirectory, DiskError, InstanceIdentity};
-use crate::engine::time::UtcTime;
+use crate::disk::{DataDirectory, DiskError};
 
 use super::clock::{SimClocks, TrueTime};
 use super::history::SharedOracle;
 use super::host::SimHost;
 use super::invariants::same_state::State;
-use super::limits;
+use super::limits::{CLUSTER, IDENTITY};
 use super::network::{Network, address};
 use super::random::Random;
 
 /// Small, so that a run fills many segments.
 const SEGMENT_BYTES: u64 = 64 << 10;
-
-pub(super) const CLUSTER: [u8; 16] = [9; 16];
-
-const IDENTITY: InstanceIdentity =
-    InstanceIdentity { id: CLUSTER, seed: limits::SEED, made_at: UtcTime::from_nanos(0) };
 
 pub(super) struct Node {
     pub(super) number: usize,

@@ -29,9 +29,9 @@ use crate::engine::time::Now;
 use super::clients::policy_change;
 use super::clock::{TICK_NANOS, TrueTime};
 use super::history::{Oracle, SharedOracle};
-use super::limits::FIRST_POLICY;
+use super::limits::{CLUSTER, FIRST_POLICY};
 use super::network::{Network, address};
-use super::node::{CLUSTER, Node, RunningNode, id, member};
+use super::node::{Node, RunningNode, id, member};
 use super::random::Random;
 
 /// The stranger's place in the network.

@@ -10,7 +10,8 @@ use tokio::sync::oneshot;
 use crate::cluster::host::Host;
 use crate::disk::faulty;
 use crate::engine::group::{AppliedGroup, Group, Undecided};
-use crate::engine::table::Stamp;
+use crate::engine::store::Program;
+use crate::engine::table::{Stamp, SweepCursor};
 
 use super::clients::{Client, Tally, policy_change};
 use super::clock::{DRIFT_PPM_MAX, TICK_NANOS, TrueTime};
@@ -19,7 +20,7 @@ use super::history::{Oracle, SharedOracle};
 use super::invariants::{
     all_or_none, lost_charges, over_admission, recovery, request_ids, reservations,
 };
-use super::limits::{FIRST_POLICY, KEYS, Limit};
+use super::limits::{FIRST_POLICY, KEYS, Limit, SUM, call};
 use super::network::Network;
 use super::node::{Node, RunningNode, id, member};
 use super::random::Random;
@@ -241,6 +242,11 @@ impl World {
                 _ => node.paused_until = None,
             }
             up.run(core::mem::take(&mut node.missed_ticks));
+            // Each node sweeps at other times.
+            if self.random.in_thousand(4) {
+                let now = up.running.proposals.applied().now;
+                up.host.state().sweep(&mut SweepCursor::default(), || now);
+            }
             if let (Some(log_id), Some(state)) =
                 (up.running.proposals.applied().log_id, up.host.last())
             {
@@ -501,6 +507,13 @@ impl World {
             all_or_none::check(used(Limit::TwinBefore)?, used(Limit::TwinAfter)?)?;
             for limit in [Limit::Total, Limit::TwinBefore, Limit::TwinAfter, Limit::Day] {
                 lost_charges::check(limit, used(limit)?, &oracle.done)?;
+            }
+            let amended = used(Limit::Amended)?;
+            lost_charges::check(Limit::Amended, amended, &oracle.done)?;
+            let mut store = up.host.state().store().clone();
+            let sum = store.perform(&call(Program::Add, SUM, [0; 3]), now, u64::MAX).reply;
+            if sum != Ok((amended as i64).into()) {
+                return Err(format!("{amended} units were amended, but the Redis key has {sum:?}"));
             }
             request_ids::check(used(Limit::TotalById)?, &oracle.once)?;
             let settled = clients.iter().flat_map(|of| &of.stream).map(|stream| stream.settled);

@@ -27,15 +27,15 @@ use crate::service::{ChangeError, LoadedPolicy, Service};
 pub(super) const POLICY_CHANGE: u8 = 1;
 
 /// First byte of an operator change. What follows is encoded by `disk`.
-pub(super) const OPERATOR_CHANGE: u8 = 2;
+pub(crate) const OPERATOR_CHANGE: u8 = 2;
 
 /// First byte of a change that announces a policy. The files follow. It changes nothing, but every
 /// node compiles the policy while it still decides by the old one.
 const POLICY_AHEAD: u8 = 3;
 
 /// Lets the cluster's log change the service.
-pub(in crate::node) struct ServiceHost {
-    pub(super) service: Arc<Service>,
+pub(crate) struct ServiceHost {
+    pub(crate) service: Arc<Service>,
     identity: InstanceIdentity,
     /// A policy that was compiled before the change that puts it in force. Locked while compiling.
     compiled: Arc<Mutex<Option<Compiled>>>,
@@ -48,11 +48,11 @@ type Compiled = (PolicySources, Result<Policy, String>);
 
 /// The files of a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct PolicySources {
+pub(crate) struct PolicySources {
     /// Where the policy comes from, for people.
-    pub(super) origin: String,
+    pub(crate) origin: String,
     /// Names and texts of the files.
-    pub(super) texts: Vec<(String, String)>,
+    pub(crate) texts: Vec<(String, String)>,
 }
 
 /// A change, as the log has it.
@@ -77,7 +77,7 @@ impl ServiceHost {
     }
 
     /// A host with a new service, whose state and policy are to come from a log or a snapshot.
-    pub(super) fn empty(
+    pub(crate) fn empty(
         identity: InstanceIdentity,
         keys_max: u64,
         connections_max: u64,
@@ -251,7 +251,7 @@ impl PolicySources {
     ///
     /// # Errors
     /// If the policy is too large for a log entry.
-    pub(super) fn to_change(&self) -> Result<Bytes, String> {
+    pub(crate) fn to_change(&self) -> Result<Bytes, String> {
         let mut out = vec![POLICY_CHANGE];
         self.encode(&mut out);
         let found = out.len();
