@@ -170,17 +170,17 @@ impl Pinned<'_> {
     /// another quota keeps the time at which it is full, but at most one full refill ahead.
     pub(super) fn catch_up(&self, locked: &mut LockedCounter<'_>, charge: &Charge, now: Now) {
         match &charge.quota {
-            Quota::Bucket(bucket) if !locked.payload.is_fresh() => {
-                if locked.slot.meta().generation() != bucket.generation() {
-                    let fill = self.read_numbers(locked.payload, &charge.quota, now);
-                    let converted = charge.quota.converted(fill);
-                    if converted != fill {
-                        self.write_numbers(locked, &charge.quota, converted, now);
-                    }
-                    locked.slot.set_generation(bucket.generation());
-                }
+            Quota::Bucket(bucket) if locked.payload.is_fresh() => {
+                locked.slot.set_generation(bucket.generation());
             }
-            Quota::Bucket(bucket) => locked.slot.set_generation(bucket.generation()),
+            Quota::Bucket(bucket) if locked.slot.meta().generation() != bucket.generation() => {
+                let fill = self.read_numbers(locked.payload, &charge.quota, now);
+                let converted = charge.quota.converted(fill);
+                if converted != fill {
+                    self.write_numbers(locked, &charge.quota, converted, now);
+                }
+                locked.slot.set_generation(bucket.generation());
+            }
             Quota::Concurrent(_) => {
                 let mut heap = self.heap(locked);
                 if self.remove_expired(locked, &mut heap, now) {
