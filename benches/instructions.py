@@ -1,56 +1,104 @@
 #!/usr/bin/env python3
 """Usage: instructions.py BINARY...
 
-Prints the user instructions that a check of one limit costs each binary, plain and over TLS. It
-needs valgrind. Callgrind counts a short run and a long one, and the difference leaves out the start
-and the new counters. The first binary is the client of all.
+Prints the user instructions that a check costs each binary: of one limit, plain and over TLS; of
+two limits; and of one limit in a cluster, for its three nodes together. It needs valgrind.
+Callgrind counts a short run and a long one, and the difference leaves out the start and the new
+counters. The first binary is the client of all.
 """
 
 import re
+import socket
 import subprocess
 import sys
 import tempfile
+import time
+from contextlib import ExitStack
 from pathlib import Path
+from typing import NamedTuple
 
 SHORT, LONG = 100_000, 500_000
+INIT_TRIES_MAX = 100
+
+POLICY = """schema = 1
+[api.shop]
+class.one = ["GET *"]
+class.two = ["POST *"]
+limit.read = { on = "one", per = ["team"], bucket = "1/s burst 100000" }
+limit.write = { on = "two", per = ["team"], bucket = "1/s burst 100000" }
+limit.daily = { on = "two", per = ["team"], fixed = "100000/day" }
+"""
 
 
-def count(server: str, client: str, folder: str, checks: int, tls: bool) -> int:
-    """The instructions of a server that answers so many checks."""
-    out = Path(folder, "callgrind.out")
-    serve = ["valgrind", "--tool=callgrind", "--quiet", f"--callgrind-out-file={out}", server]
-    serve += ["serve", "--workers=1", "--listen=127.0.0.1:0", "--admin=127.0.0.1:0"]
-    serve += ["--policy=policy.toml", *(["--tls=node"] if tls else [])]
-    with subprocess.Popen(
-        serve, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
-    ) as process:
-        try:
-            ready = re.search(r" binary (\S+)", process.stdout.readline() if process.stdout else "")
-            if not ready:
+class Case(NamedTuple):
+    name: str
+    limits: str = "one"
+    tls: bool = False
+    nodes: int = 1
+
+
+CASES = [Case("plain"), Case("TLS", tls=True), Case("two limits", "two"), Case("cluster", nodes=3)]
+
+
+def free_address() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+def begin_cluster(client: str, admin: str, peers: list[str]) -> None:
+    members = [f"--member={node}={peer}" for node, peer in enumerate(peers, 1)]
+    for _ in range(INIT_TRIES_MAX):
+        init = [client, "cluster", "init", f"--admin={admin}", *members]
+        if subprocess.run(init, capture_output=True, check=False).returncode == 0:
+            return
+        time.sleep(0.5)
+    sys.exit("the cluster did not begin")
+
+
+def count(server: str, client: str, folder: str, checks: int, case: Case) -> int:
+    """The instructions of the servers that answer so many checks."""
+    admins, peers = ([free_address() for _ in range(case.nodes)] for _ in range(2))
+    with tempfile.TemporaryDirectory(dir=folder) as run:
+        with ExitStack() as stack:
+            processes: list[subprocess.Popen[str]] = []
+            for node, (admin, peer) in enumerate(zip(admins, peers, strict=True), 1):
+                serve = ["valgrind", "--tool=callgrind", f"--callgrind-out-file={run}/{node}.out"]
+                serve += [server, "serve", "--workers=1", "--listen=127.0.0.1:0"]
+                serve += [f"--admin={admin}", "--policy=policy.toml"]
+                serve += ["--tls=node"] if case.tls else []
+                if case.nodes > 1:
+                    serve += ["--cluster=bench", f"--node-id={node}", f"--data={run}/{node}"]
+                    serve += [f"--peer-listen={peer}"]
+                process = subprocess.Popen(
+                    serve, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+                )
+                processes.append(stack.enter_context(process))
+                stack.callback(process.terminate)
+            if case.nodes > 1:
+                begin_cluster(client, admins[0], peers)
+            lines = "".join(it.stdout.readline() for it in processes if it.stdout)
+            addresses = re.findall(r" binary (\S+)", lines)
+            if len(addresses) < case.nodes:
                 sys.exit(f"{server} did not start")
-            bench = [client, "bench", f"--server={ready[1]}", f"--requests={checks}", "--api=shop"]
-            bench += ["--keys=1000", "--connections=4", "--in-flight=128"]
-            bench += ["--tls=client"] if tls else []
+            bench = [client, "bench", f"--server={','.join(addresses)}", f"--requests={checks}"]
+            bench += ["--api=shop", f"--class={case.limits}", "--keys=1000", "--connections=4"]
+            bench += ["--in-flight=128", *(["--tls=client"] if case.tls else [])]
             subprocess.run(bench, cwd=folder, check=True, stdout=subprocess.DEVNULL)
-        finally:
-            process.terminate()
-    return int(re.findall(r"^(?:totals|summary): (\d+)", out.read_text(), re.MULTILINE)[0])
+        total = re.compile(r"^(?:totals|summary): (\d+)", re.MULTILINE)
+        return sum(int(total.findall(out.read_text())[0]) for out in Path(run).glob("*.out"))
 
 
 def main() -> None:
     binaries = [str(Path(name).resolve()) for name in sys.argv[1:]] or sys.exit(__doc__)
     with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "policy.toml").write_text(
-            'schema = 1\n[api.shop]\nclass.read = ["GET *"]\n'
-            'limit.read = { on = "read", per = ["team"], bucket = "1/s burst 100000" }\n'
-        )
+        Path(folder, "policy.toml").write_text(POLICY)
         for arguments in ["ca", "node 127.0.0.1", "client client"]:
             cert = [binaries[0], "cert", *arguments.split()]
             subprocess.run(cert, cwd=folder, check=True, stdout=subprocess.DEVNULL)
-        for binary in binaries:
-            for tls in (False, True):
-                short, long = (count(binary, binaries[0], folder, n, tls) for n in (SHORT, LONG))
-                print(f"{'TLS' if tls else 'plain':5} {(long - short) / (LONG - SHORT):6.0f} {binary}")
+        for case in CASES:
+            for binary in binaries:
+                short, long = (count(binary, binaries[0], folder, n, case) for n in (SHORT, LONG))
+                print(f"{case.name:10} {(long - short) / (LONG - SHORT):6.0f} {binary}", flush=True)
 
 
 if __name__ == "__main__":
