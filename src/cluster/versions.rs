@@ -102,6 +102,12 @@ pub fn kind_of_change(first: u8) -> u8 {
 
 /// The mark in the header of a group, which says what rules it needs.
 pub(super) fn mark_of(group: &Group) -> u8 {
+    // Most groups have only plain checks, which every version knows.
+    if group.commands.iter().all(|command| matches!(command, Command::Check { .. }))
+        && group.charges.iter().all(|charge| charge.on == ChargeOn::Allow)
+    {
+        return 0;
+    }
     let rules = newest(|version| {
         group.commands.iter().any(version.command)
             || group.charges.iter().any(|charge| (version.charge)(charge.on))
