@@ -1,27 +1,49 @@
-//! Sends load over the binary protocol, for `tollkeeper bench` and the benches. Each connection
-//! keeps a fixed number of checks in flight, as a gateway's worker would, and sends a new check for
-//! each answer (a closed loop).
+//! Sends load, for `tollkeeper bench` and the benches, in one of two ways.
+//!
+//! | loop | a check is sent | its latency counts from |
+//! | --- | --- | --- |
+//! | closed | for each answer, so that each connection keeps a fixed number in flight | when it was sent |
+//! | open | when it is due at a fixed rate, on a connection that has room | when it was due |
 
-use std::future::poll_fn;
+mod binary;
+mod connection;
+mod pacer;
+mod schedule;
+#[cfg(test)]
+mod tests;
+
+use std::cell::RefCell;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
+use std::num::NonZeroU64;
+use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::task::{JoinSet, LocalSet};
+use tokio::time::{Instant, timeout};
 use tollkeeper_protocol::client::tls::{self, ClientConfig};
-use tollkeeper_protocol::limits::{ANSWER_BYTES_MAX, IN_FLIGHT_MAX};
-use tollkeeper_protocol::request::{Check, Form, Hello, Intent, Prepare};
-use tollkeeper_protocol::reservation::{FollowUp, Reserve, Step, Usage};
-use tollkeeper_protocol::{
-    Decision, Envelope, Flags, Frame, Op, Reply, Request, ReservationState, Response, next_frame,
-};
 
+use self::binary::BinaryChecks;
+use self::connection::LoadConnection;
+pub use self::connection::{KEY_DIGITS, KEYS_MAX, LoadAnswer, LoadProtocol};
+use self::pacer::{Pacer, PreciseTimer};
+use self::schedule::Schedule;
 use crate::tls::Stream;
+
+/// The highest rate: more checks a second than one thread can send.
+pub const RATE_MAX: u64 = 100_000_000;
+
+/// A longer latency is recorded as this.
+const LATENCY_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How long an open loop waits for any answer, once its last check was due.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// The load to send.
 #[derive(Clone, Debug)]
@@ -42,6 +64,8 @@ pub struct LoadPlan {
     pub is_zipf: bool,
     /// Whether to reserve and settle, instead of each check.
     pub reserves: bool,
+    /// Checks a second on all connections together, in an open loop. `None` is a closed loop.
+    pub rate: Option<NonZeroU64>,
     /// When to stop.
     pub until: Until,
     /// The class to check. `None` sends frames of the same size to a server that echoes them.
@@ -75,9 +99,14 @@ pub struct LoadReport {
     pub denied: u64,
     /// Checks answered with an error, or let through without a decision.
     pub errors: u64,
-    /// From the first check to the last answer.
+    /// Checks that were due, but for which no connection had room before the load ended.
+    pub unsent: u64,
+    /// Whether an open loop did not keep up with its rate.
+    pub has_missed_rate: bool,
+    /// From the start to the last answer.
     pub elapsed: Duration,
-    /// From sending a check to reading its answer, in nanoseconds.
+    /// From when a check was sent, or was due, to reading its answer, in nanoseconds. An unsent
+    /// check counts with the time that it had waited when the load ended.
     pub latency: Histogram<u64>,
 }
 
@@ -101,7 +130,6 @@ impl LoadReport {
 /// Counts checks while the load runs, also for a progress bar.
 #[derive(Debug, Default)]
 pub struct LoadProgress {
-    sent: AtomicU64,
     answered: AtomicU64,
 }
 
@@ -112,290 +140,119 @@ impl LoadProgress {
     }
 }
 
-/// Sends a load from one thread, until its end.
+/// Sends a load over the binary protocol from one thread, until its end.
 ///
 /// # Errors
-/// If a connection fails or a server does not know the target.
+/// If a connection fails, a server does not know the target, or an open loop gets no more answers.
 pub fn run(load: &LoadPlan, progress: &Arc<LoadProgress>) -> io::Result<LoadReport> {
+    run_with(load, progress, async |stream| BinaryChecks::prepare(stream, load).await)
+}
+
+/// Like [`run`], in the protocol that `prepare` returns for each new connection. The plan's `token`,
+/// `reserves` and `target` are left to that protocol.
+///
+/// # Errors
+/// As for [`run`].
+pub fn run_with<P: LoadProtocol + 'static>(
+    load: &LoadPlan,
+    progress: &Arc<LoadProgress>,
+    prepare: impl AsyncFn(&mut Stream) -> io::Result<P>,
+) -> io::Result<LoadReport> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async {
+    LocalSet::new().block_on(&runtime, async {
+        let mut timer = PreciseTimer::new()?;
         let mut connections = Vec::new();
         for (seed, &server) in (0..load.connections as u64).zip(load.servers.iter().cycle()) {
-            connections.push(LoadConnection::open(load, server, seed, Arc::clone(progress)).await?);
+            let mut stream = connect(server, load.tls.as_ref()).await?;
+            let protocol = prepare(&mut stream).await?;
+            connections.push(LoadConnection::new(stream, protocol, load, seed));
         }
-        let began_at = Instant::now();
-        let ends_at = match load.until {
-            Until::Elapsed(elapsed) => Some(began_at + elapsed),
-            Until::Requests(_) => None,
-        };
-        let tasks: Vec<_> = connections
-            .into_iter()
-            .map(|connection| tokio::spawn(connection.run(ends_at)))
-            .collect();
-        let mut report = LoadReport {
-            allowed: 0,
-            denied: 0,
-            errors: 0,
-            elapsed: Duration::ZERO,
-            latency: histogram(),
-        };
-        for task in tasks {
-            let counts = task.await.map_err(io::Error::other)??;
-            report.allowed += counts.allowed;
-            report.denied += counts.denied;
-            report.errors += counts.errors;
-            report.latency.add(counts.latency).map_err(io::Error::other)?;
-        }
-        report.elapsed = began_at.elapsed();
-        Ok(report)
+        drive(load, progress, connections, async |span| timer.sleep(span).await).await
     })
 }
 
-fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("the bounds are in order")
+async fn connect(server: SocketAddr, config: Option<&Arc<ClientConfig>>) -> io::Result<Stream> {
+    let stream = TcpStream::connect(server).await?;
+    stream.set_nodelay(true)?;
+    let Some(config) = config else { return Ok(Stream::Plain(stream)) };
+    let stream = tls::connect(Arc::clone(config), &server.ip().to_string(), stream).await?;
+    Ok(Stream::Tls(Box::new(stream.into())))
 }
 
-/// Digits of a key. All keys are equally long, so that the frame's length never changes.
-const KEY_DIGITS: usize = 8;
-
-/// The most different keys that these digits can write.
-pub const KEYS_MAX: u64 = 10_u64.pow(KEY_DIGITS as u32);
-
-struct LoadTally {
-    allowed: u64,
-    denied: u64,
-    errors: u64,
-    latency: Histogram<u64>,
-}
-
-struct LoadConnection {
-    stream: Stream,
-    /// An encoded check. Only its call id and its key change.
-    frame: Vec<u8>,
-    key_at: usize,
-    keys: u64,
-    is_zipf: bool,
-    in_flight: usize,
-    random: u64,
-    requests_max: Option<u64>,
+/// What the connections of a load share.
+struct LoadRun {
+    pacer: Pacer,
+    report: RefCell<LoadReport>,
     progress: Arc<LoadProgress>,
 }
 
-impl LoadConnection {
-    async fn open(
-        load: &LoadPlan,
-        server: SocketAddr,
-        seed: u64,
-        progress: Arc<LoadProgress>,
-    ) -> io::Result<Self> {
-        let stream = TcpStream::connect(server).await?;
-        stream.set_nodelay(true)?;
-        let mut stream = match &load.tls {
-            None => Stream::Plain(stream),
-            Some(config) => {
-                let name = server.ip().to_string();
-                let stream = tls::connect(Arc::clone(config), &name, stream).await?;
-                Stream::Tls(Box::new(stream.into()))
-            }
-        };
-        let (handle, layout) = match &load.target {
-            Some(target) => prepare(&mut stream, target, load.token.as_deref()).await?,
-            None => (1, 1),
-        };
-        let value = [b'0'; KEY_DIGITS];
-        let values = [Some(&value[..])];
-        let mut frame = Vec::new();
-        let check = Check {
-            intent: Intent::Charge,
-            form: Form::TERSE,
-            tied: false,
-            no_forward: false,
-            handle,
-            layout,
-            id: None,
-            deadline_nanos: None,
-            costs: [][..].into(),
-            values: values[..].into(),
-        };
-        let request = match load.reserves {
-            true => Request::Reserve(Reserve {
-                lease_nanos: None,
-                at_least: [][..].into(),
-                check: Check { costs: [2][..].into(), ..check },
-            }),
-            false => Request::Check(check),
-        };
-        request.encode(Envelope::Call(0), &mut frame).map_err(io::Error::other)?;
-        let requests_max = match load.until {
-            Until::Requests(requests) => Some(requests),
-            Until::Elapsed(_) => None,
-        };
-        Ok(Self {
-            stream,
-            key_at: frame.len() - KEY_DIGITS,
-            frame,
-            keys: load.keys.max(1),
-            is_zipf: load.is_zipf,
-            in_flight: load.in_flight.clamp(1, IN_FLIGHT_MAX),
-            random: seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1,
-            requests_max,
-            progress,
-        })
-    }
-
-    async fn run(mut self, ends_at: Option<Instant>) -> io::Result<LoadTally> {
-        let mut counts = LoadTally { allowed: 0, denied: 0, errors: 0, latency: histogram() };
-        let mut sent_at = vec![Instant::now(); self.in_flight];
-        let mut free: Vec<u64> = (0..self.in_flight as u64).collect();
-        let (mut out, mut input) = (Vec::new(), vec![0; ANSWER_BYTES_MAX]);
-        let (mut held, mut waiting) = (0, 0_usize);
-        loop {
-            let now = Instant::now();
-            let ended = ends_at.is_some_and(|ends_at| now >= ends_at);
-            while !ended && !free.is_empty() && self.may_send() {
-                let Some(call) = free.pop() else { break };
-                sent_at[call as usize] = now;
-                self.push_check(call, &mut out);
-                waiting += 1;
-            }
-            if waiting == 0 {
-                return Ok(counts);
-            }
-            if !out.is_empty() {
-                self.stream.write_all(&out).await?;
-                self.stream.flush().await?;
-                out.clear();
-            }
-            let stream = &mut self.stream;
-            let read = poll_fn(|context| {
-                let mut buffer = ReadBuf::new(&mut input[held..]);
-                let polled = Pin::new(&mut *stream).poll_read(context, &mut buffer);
-                polled.map_ok(|()| buffer.filled().len())
-            })
-            .await?;
-            if read == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-            held += read;
-            let now = Instant::now();
-            let mut done = 0;
-            while let Some((frame, bytes)) =
-                next_frame(&input[done..held], ANSWER_BYTES_MAX).map_err(io::Error::other)?
-            {
-                done += bytes;
-                if frame.header.flags.contains(Flags::RESERVATION) {
-                    push_settle(&frame, &mut out)?;
-                    continue;
-                }
-                // The first byte of an answer is its decision, or the state of its reservation.
-                let (op, first) = (frame.header.op, frame.body.first().copied().unwrap_or(0));
-                match op == Op::CHECK.answer() || op == Op::RESERVE.answer() {
-                    _ if frame.header.flags.contains(Flags::FAILED_OPEN) => counts.errors += 1,
-                    true if first == Decision::Allow.to_wire() => counts.allowed += 1,
-                    true => counts.denied += 1,
-                    _ if op == Op::SETTLE.answer()
-                        && first == ReservationState::Closed.to_wire() =>
-                    {
-                        counts.allowed += 1;
-                    }
-                    _ => counts.errors += 1,
-                }
-                let call = frame.header.call;
-                let Some(&sent_at) = sent_at.get(call as usize) else {
-                    return Err(io::Error::other("the server answered a call that was not made"));
-                };
-                counts.latency.saturating_record((now - sent_at).as_nanos() as u64);
-                free.push(call);
-                waiting -= 1;
-                self.progress.answered.fetch_add(1, Ordering::Relaxed);
-            }
-            input.copy_within(done..held, 0);
-            held -= done;
-        }
-    }
-
-    fn may_send(&self) -> bool {
-        let sent = self.progress.sent.fetch_add(1, Ordering::Relaxed);
-        self.requests_max.is_none_or(|most| sent < most)
-    }
-
-    fn push_check(&mut self, call: u64, out: &mut Vec<u8>) {
-        // xorshift64*: Vigna, "An experimental exploration of Marsaglia's xorshift generators".
-        self.random ^= self.random >> 12;
-        self.random ^= self.random << 25;
-        self.random ^= self.random >> 27;
-        let random = self.random.wrapping_mul(0x2545_F491_4F6C_DD1D);
-        let mut key = match self.is_zipf {
-            true => {
-                (0.5 * (2.0 * self.keys as f64).powf(random as f64 / u64::MAX as f64) - 0.5) as u64
-            }
-            false => ((u128::from(random) * u128::from(self.keys)) >> 64) as u64,
-        };
-        for digit in self.frame[self.key_at..].iter_mut().rev() {
-            *digit = b'0' + (key % 10) as u8;
-            key /= 10;
-        }
-        self.frame[8..16].copy_from_slice(&call.to_le_bytes());
-        out.extend_from_slice(&self.frame);
-    }
-}
-
-/// Appends a SETTLE of the reservation in an answer, with the same call id. It uses less than was
-/// reserved, so that the server has a refund to make.
-fn push_settle(answer: &Frame<'_>, out: &mut Vec<u8>) -> io::Result<()> {
-    let receipt = match Response::decode(&answer.message()) {
-        Ok(Response::Check(answer)) => answer.receipt,
-        _ => None,
-    };
-    let reservation = receipt.ok_or(io::ErrorKind::InvalidData)?.id;
-    let step = Step::Settle([Usage { meter: "requests", amount: 1 }][..].into());
-    let settle = FollowUp { reservation, step, reply: Reply::Wanted };
-    settle.encode(Envelope::Call(answer.header.call), out).map_err(io::Error::other)
-}
-
-/// Does the handshake and prepares the target's handle.
-async fn prepare(
-    stream: &mut Stream,
-    target: &LoadTarget,
-    token: Option<&str>,
-) -> io::Result<(u32, u64)> {
-    let mut out = Vec::new();
-    let hello = Request::Hello(Hello {
-        version_min: 1,
-        version_max: 1,
-        client: "tollkeeper-bench",
-        credential_scheme: if token.is_some() { Hello::TOKEN } else { 0 },
-        credential: token.unwrap_or_default().as_bytes(),
+/// Runs the connections to the end of the load. It needs a [`LocalSet`].
+async fn drive<S: AsyncRead + AsyncWrite + Unpin + 'static, P: LoadProtocol + 'static>(
+    load: &LoadPlan,
+    progress: &Arc<LoadProgress>,
+    connections: Vec<LoadConnection<S, P>>,
+    sleep: impl AsyncFnMut(Duration) -> io::Result<()>,
+) -> io::Result<LoadReport> {
+    let report = RefCell::new(LoadReport {
+        allowed: 0,
+        denied: 0,
+        errors: 0,
+        unsent: 0,
+        has_missed_rate: false,
+        elapsed: Duration::ZERO,
+        latency: Histogram::new_with_bounds(1, LATENCY_MAX.as_nanos() as u64, 3)
+            .expect("the bounds are in order"),
     });
-    let prepare = Request::Prepare(Prepare { api: &target.api, class: Some(&target.class) });
-    for (call, request) in [(1, hello), (2, prepare)] {
-        out.clear();
-        request.encode(Envelope::Call(call), &mut out).map_err(io::Error::other)?;
-        stream.write_all(&out).await?;
-        let frame = read_frame(stream).await?;
-        let Some((frame, _)) = next_frame(&frame, ANSWER_BYTES_MAX).map_err(io::Error::other)?
-        else {
-            return Err(io::ErrorKind::InvalidData.into());
-        };
-        match Response::decode(&frame.message()).map_err(io::Error::other)? {
-            Response::Prepare(prepared) => return Ok((prepared.handle, prepared.layout)),
-            Response::Error(error) => {
-                return Err(io::Error::other(format!("{}: {}", error.code, error.message)));
-            }
-            _ => {}
+    let schedule = load.rate.map(|rate| Schedule::new(rate, load.until));
+    let began_at = Instant::now();
+    let pacer = Pacer::new(began_at, load.until, schedule);
+    let run = Rc::new(LoadRun { pacer, report, progress: Arc::clone(progress) });
+    let mut tasks = JoinSet::new();
+    for connection in connections {
+        tasks.spawn_local(connection.run(Rc::clone(&run)));
+    }
+    let mut answered = pin!(async {
+        while let Some(ended) = tasks.join_next().await {
+            ended.map_err(io::Error::other)??;
+        }
+        io::Result::Ok(())
+    });
+    let Some(schedule) = schedule else {
+        answered.await?;
+        return Ok(LoadReport { elapsed: began_at.elapsed(), ..run.report.borrow().clone() });
+    };
+    tokio::select! {
+        ended = &mut answered => ended?,
+        paced = run.pacer.run(schedule, sleep) => {
+            paced?;
+            until_silence(answered, &run).await?;
         }
     }
-    Err(io::ErrorKind::InvalidData.into())
+    let mut report = LoadReport { elapsed: began_at.elapsed(), ..run.report.borrow().clone() };
+    report.unsent = schedule.checks() - run.pacer.sent();
+    for (due_after, checks) in schedule.groups_from(run.pacer.sent()) {
+        let waited = report.elapsed.saturating_sub(due_after);
+        report.latency.saturating_record_n(waited.as_nanos() as u64, checks);
+    }
+    report.has_missed_rate = report.unsent > 0 || schedule.is_overrun(report.elapsed);
+    Ok(report)
 }
 
-async fn read_frame(stream: &mut Stream) -> io::Result<Vec<u8>> {
-    let mut frame = vec![0; 4];
-    stream.read_exact(&mut frame).await.map_err(tls::explain)?;
-    let length = u32::from_le_bytes([frame[0], frame[1], frame[2], frame[3]]) as usize;
-    if !(16..=ANSWER_BYTES_MAX).contains(&length) {
-        return Err(io::ErrorKind::InvalidData.into());
+/// Waits for the last answers, as long as any come.
+async fn until_silence(
+    mut answered: impl Future<Output = io::Result<()>> + Unpin,
+    run: &LoadRun,
+) -> io::Result<()> {
+    loop {
+        let answers = run.report.borrow().answers();
+        if let Ok(ended) = timeout(SILENCE_MAX, &mut answered).await {
+            return ended;
+        }
+        if run.report.borrow().answers() == answers {
+            let sent = run.pacer.sent();
+            return Err(io::Error::other(format!(
+                "no answer for {SILENCE_MAX:?}; {sent} checks were sent, and {answers} answered"
+            )));
+        }
     }
-    frame.resize(length, 0);
-    stream.read_exact(&mut frame[4..]).await?;
-    Ok(frame)
 }

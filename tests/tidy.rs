@@ -47,7 +47,7 @@ const ARROWS: &[(&str, &str)] = &[
     ("src/fuzzing", "fuzzing engine policy disk cluster frontends"),
     // Commands print the HTTP frontend's answers, and inspect files without a server.
     ("src/cli", "cli node frontends::http load disk policy engine clock config tls"),
-    ("src/load.rs", "load tls"),
+    ("src/load", "load tls"),
     // The codec does not know the client.
     (
         "protocol/src",
@@ -105,7 +105,10 @@ const CRATES: &[(&str, &str)] = &[
     ("prost", "src/frontends/envoy"),
     ("raft_log", "src/disk/log/oracle.rs"),
     // The kernel's clocks, files and memory; random numbers and priorities for the whole process.
-    ("rustix", "src/clock/os.rs src/disk/files.rs src/engine/table/pool.rs src/node"),
+    (
+        "rustix",
+        "src/clock/os.rs src/disk/files.rs src/engine/table/pool.rs src/node src/load/pacer.rs",
+    ),
     ("rcgen", "src/tls/issue.rs"),
     // The client only names the module of rustls that has the same name.
     // Redis clients name scripts by their SHA-1.
@@ -130,7 +133,7 @@ const CRATES: &[(&str, &str)] = &[
     // All code that waits for a socket or for another thread.
     (
         "tokio",
-        "src/frontends src/service src/cluster src/node src/cli src/load.rs src/tls \
+        "src/frontends src/service src/cluster src/node src/cli src/load src/tls \
          protocol/src/client",
     ),
     ("tokio_rustls", "src/tls protocol/src/client/tls.rs"),
@@ -138,7 +141,7 @@ const CRATES: &[(&str, &str)] = &[
     // protocol's defaults. Servers read the same files with certificates as clients.
     (
         "tollkeeper_protocol",
-        "src/frontends/binary src/cli src/load.rs src/node.rs src/fuzzing/codec.rs src/tls/mod.rs",
+        "src/frontends/binary src/cli src/load src/node.rs src/fuzzing/codec.rs src/tls/mod.rs",
     ),
     // Policies, where errors need a position, and the config file.
     ("toml", "src/policy/text/tree.rs src/config/raw.rs"),
@@ -165,7 +168,7 @@ const WORDS: &[(&str, &str, &str, &str)] = &[
         "Instant SystemTime UNIX_EPOCH clock_gettime",
         "src protocol/src",
         // Commands and the client measure times for people. Raft has its own clock.
-        "src/clock/os.rs src/cli src/load.rs protocol/src/client src/cluster/types.rs \
+        "src/clock/os.rs src/cli src/load protocol/src/client src/cluster/types.rs \
          src/cluster/sim/runtime.rs",
         "take the time as an argument; callers get it from `clock::LocalClock`",
     ),

@@ -171,6 +171,7 @@ pub(crate) fn checks(servers: &[SocketAddr], in_flight: usize, keys: u64) -> Loa
         keys,
         is_zipf: false,
         reserves: false,
+        rate: None,
         until,
         target,
     }

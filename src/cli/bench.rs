@@ -2,6 +2,7 @@
 
 use std::io::{IsTerminal, Write};
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,11 +14,16 @@ use serde_json::json;
 use super::connection::{TlsArgs, TokenArgs};
 use crate::load::{self, LoadPlan, LoadProgress, LoadReport, LoadTarget, Until};
 
-/// Sends checks as fast as the server answers them, and prints throughput and latency.
+/// Sends checks, at a fixed rate or as fast as they are answered, and prints throughput and latency.
 ///
-/// Each connection keeps a fixed number of checks in flight and sends a new one for each answer (a
-/// closed loop). So the latency is that of a fully loaded server. Exits 0, or 2 if any check was
-/// answered with an error, or let through without a decision.
+/// Without --rate, each connection keeps a fixed number of checks in flight and sends a new one for
+/// each answer (a closed loop). So the latency is that of a fully loaded server.
+///
+/// With --rate, checks are due at even intervals whatever the server does (an open loop). Each goes
+/// to a connection that has room, and its latency counts from when it was due. The report says so if
+/// the rate was not reached.
+///
+/// Exits 0, or 2 if any check was answered with an error, or let through without a decision.
 #[derive(Args)]
 pub(super) struct Bench {
     /// Address of the server's binary protocol. With several (A,B,C), the connections are spread
@@ -43,9 +49,13 @@ pub(super) struct Bench {
     /// Number of connections
     #[arg(long, value_name = "N", default_value_t = 50)]
     connections: usize,
-    /// Checks in flight on each connection, from 1 to 256
+    /// Checks in flight on each connection, from 1 to 256. With --rate, the most that it may have
     #[arg(long, value_name = "N", default_value_t = 16)]
     in_flight: usize,
+    /// Send this many checks a second, on all connections together, from 1 to 100000000 [default: as
+    /// many as the server answers]
+    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = parse_rate)]
+    rate: Option<NonZeroU64>,
     /// Number of different keys, from 1 to 100000000, chosen at random with equal chance
     #[arg(
         long,
@@ -91,6 +101,7 @@ impl Bench {
             keys: self.keys,
             is_zipf: self.zipf,
             reserves: self.reserve,
+            rate: self.rate,
             until,
             target: Some(LoadTarget { api: self.api.clone(), class: self.class.clone() }),
         };
@@ -114,7 +125,7 @@ impl Bench {
     }
 
     fn as_json(&self, report: &LoadReport) -> String {
-        json!({
+        let mut object = json!({
             "connections": self.connections,
             "in_flight": self.in_flight,
             "keys": self.keys,
@@ -130,13 +141,18 @@ impl Bench {
                 "p99.9": report.latency_at(0.999),
                 "max": report.latency.max(),
             },
-        })
-        .to_string()
+        });
+        if let Some(rate) = self.rate {
+            object["rate"] = json!(rate);
+            object["rate_reached"] = json!(!report.has_missed_rate);
+            object["unsent"] = json!(report.unsent);
+        }
+        object.to_string()
     }
 
     fn as_text(&self, report: &LoadReport) -> String {
         let micros = |nanos: u64| format!("{:.1} µs", nanos as f64 / 1e3);
-        format!(
+        let text = format!(
             "{} answers in {:.2} s · {:.0} a second\n\
              {} allowed · {} denied · {} errors\n\
              latency p50 {} · p99 {} · p99.9 {} · max {}\n\
@@ -154,8 +170,28 @@ impl Bench {
             self.connections,
             self.in_flight,
             self.keys,
+        );
+        let Some(rate) = self.rate else { return text };
+        let reached = if report.has_missed_rate { "was NOT reached" } else { "was reached" };
+        let unsent = match report.unsent {
+            0 => String::new(),
+            unsent => format!(
+                "\n{unsent} checks were due but never sent · they count with their wait so far, so \
+                 the true latency is higher"
+            ),
+        };
+        format!(
+            "{text}\nthe rate of {rate} a second {reached} · latency counts from when a check was \
+             due{unsent}"
         )
     }
+}
+
+fn parse_rate(text: &str) -> Result<NonZeroU64, String> {
+    let rate = text.parse().ok().filter(|rate: &NonZeroU64| rate.get() <= load::RATE_MAX);
+    rate.ok_or_else(|| {
+        format!("must be a whole number of checks a second, from 1 to {}", load::RATE_MAX)
+    })
 }
 
 /// Starts a progress bar on a thread of its own, so that drawing it does not slow the load.
@@ -194,5 +230,15 @@ mod tests {
     fn more_keys_than_the_digits_can_write_are_refused() {
         let takes = |keys| Cli::try_parse_from(["tollkeeper", "bench", "--keys", keys]).is_ok();
         assert_eq!(["1", "100000000", "100000001"].map(takes), [true, true, false]);
+    }
+
+    #[test]
+    fn a_rate_that_cannot_be_sent_is_refused_with_the_range() {
+        let parse = |rate| Cli::try_parse_from(["tollkeeper", "bench", "--rate", rate]);
+        assert!(parse("1").is_ok() && parse("100000000").is_ok());
+        for rate in ["0", "-5", "0.5", "100000001", "99999999999999999999", "NaN", "5k", ""] {
+            let error = parse(rate).err().expect(rate).to_string();
+            assert!(error.contains("--rate") && error.contains("from 1 to 100000000"), "{error}");
+        }
     }
 }

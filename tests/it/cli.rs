@@ -203,3 +203,21 @@ fn bench_counts_checks_without_a_decision_as_errors() {
     let bench = daemon.ask(&["bench", "--class", "read", "--requests", "1000", "--json"]);
     assert!(bench.code == 2 && bench.json()[0]["errors"].as_u64() > Some(500), "{bench:?}");
 }
+
+#[test]
+fn bench_at_a_rate_accounts_for_every_check_that_is_due() {
+    let daemon = Daemon::start_with(&[]);
+    for more in [&["--in-flight", "1"][..], &["--reserve"]] {
+        let bench = [&["bench", "--json", "--rate", "2000", "--requests", "300"], more].concat();
+        let report = &daemon.ask(&bench).ok().json()[0];
+        assert!(report["rate"] == 2000 && report["allowed"] == 300, "{report}");
+        assert!(report["unsent"] == 0 && report["seconds"].as_f64() >= Some(0.15), "{report}");
+    }
+
+    let absurd = ["bench", "--rate=100000000", "--seconds=1", "--connections=1", "--in-flight=1"];
+    let report = &daemon.ask(&[&absurd[..], &["--json"]].concat()).ok().json()[0];
+    let [answers, unsent] = ["answers", "unsent"].map(|name| report[name].as_u64().unwrap());
+    assert!(answers + unsent == 100_000_000 && report["rate_reached"] == false, "{report}");
+    let text = daemon.ask(&absurd).ok().stdout;
+    assert!(text.contains("was NOT reached") && text.contains("never sent"), "{text}");
+}

@@ -1,0 +1,151 @@
+//! The checks of a load in the binary protocol: the handshake, requests, and what answers mean.
+
+use std::io;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tollkeeper_protocol::client::tls;
+use tollkeeper_protocol::limits::ANSWER_BYTES_MAX;
+use tollkeeper_protocol::request::{Check, Form, Hello, Intent, Prepare};
+use tollkeeper_protocol::reservation::{FollowUp, Reserve, Step, Usage};
+use tollkeeper_protocol::{
+    Decision, Envelope, Flags, Frame, Op, Reply, Request, ReservationState, Response, next_frame,
+};
+
+use super::{KEY_DIGITS, LoadAnswer, LoadPlan, LoadProtocol, LoadTarget};
+use crate::tls::Stream;
+
+pub(super) struct BinaryChecks {
+    /// An encoded check, which ends with its key. Only its call id and its key change.
+    frame: Vec<u8>,
+}
+
+impl BinaryChecks {
+    pub(super) async fn prepare(stream: &mut Stream, load: &LoadPlan) -> io::Result<Self> {
+        let (handle, layout) = match &load.target {
+            Some(target) => handshake(stream, target, load.token.as_deref()).await?,
+            None => (1, 1),
+        };
+        let value = [b'0'; KEY_DIGITS];
+        let values = [Some(&value[..])];
+        let mut frame = Vec::new();
+        let check = Check {
+            intent: Intent::Charge,
+            form: Form::TERSE,
+            tied: false,
+            no_forward: false,
+            handle,
+            layout,
+            id: None,
+            deadline_nanos: None,
+            costs: [][..].into(),
+            values: values[..].into(),
+        };
+        let request = match load.reserves {
+            true => Request::Reserve(Reserve {
+                lease_nanos: None,
+                at_least: [][..].into(),
+                check: Check { costs: [2][..].into(), ..check },
+            }),
+            false => Request::Check(check),
+        };
+        request.encode(Envelope::Call(0), &mut frame).map_err(io::Error::other)?;
+        Ok(Self { frame })
+    }
+}
+
+impl LoadProtocol for BinaryChecks {
+    fn push_check(&mut self, call: u64, key: [u8; KEY_DIGITS], out: &mut Vec<u8>) {
+        let start = out.len();
+        out.extend_from_slice(&self.frame[..self.frame.len() - KEY_DIGITS]);
+        out.extend_from_slice(&key);
+        out[start + 8..start + 16].copy_from_slice(&call.to_le_bytes());
+    }
+
+    fn next_answer(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+    ) -> io::Result<Option<(LoadAnswer, usize)>> {
+        let Some((frame, bytes)) = next_frame(input, ANSWER_BYTES_MAX).map_err(io::Error::other)?
+        else {
+            return Ok(None);
+        };
+        if frame.header.flags.contains(Flags::RESERVATION) {
+            push_settle(&frame, out)?;
+            return Ok(Some((LoadAnswer::Continued, bytes)));
+        }
+        // The first byte of an answer is its decision, or the state of its reservation.
+        let (op, first) = (frame.header.op, frame.body.first().copied().unwrap_or(0));
+        let call = frame.header.call;
+        let answer = match op == Op::CHECK.answer() || op == Op::RESERVE.answer() {
+            _ if frame.header.flags.contains(Flags::FAILED_OPEN) => LoadAnswer::Error(call),
+            true if first == Decision::Allow.to_wire() => LoadAnswer::Allowed(call),
+            true => LoadAnswer::Denied(call),
+            _ if op == Op::SETTLE.answer() && first == ReservationState::Closed.to_wire() => {
+                LoadAnswer::Allowed(call)
+            }
+            _ => LoadAnswer::Error(call),
+        };
+        Ok(Some((answer, bytes)))
+    }
+}
+
+/// Appends a SETTLE of the reservation in an answer, with the same call id. It uses less than was
+/// reserved, so that the server has a refund to make.
+fn push_settle(answer: &Frame<'_>, out: &mut Vec<u8>) -> io::Result<()> {
+    let receipt = match Response::decode(&answer.message()) {
+        Ok(Response::Check(answer)) => answer.receipt,
+        _ => None,
+    };
+    let reservation = receipt.ok_or(io::ErrorKind::InvalidData)?.id;
+    let step = Step::Settle([Usage { meter: "requests", amount: 1 }][..].into());
+    let settle = FollowUp { reservation, step, reply: Reply::Wanted };
+    settle.encode(Envelope::Call(answer.header.call), out).map_err(io::Error::other)
+}
+
+/// Does the handshake and prepares the target's handle.
+async fn handshake(
+    stream: &mut Stream,
+    target: &LoadTarget,
+    token: Option<&str>,
+) -> io::Result<(u32, u64)> {
+    let mut out = Vec::new();
+    let hello = Request::Hello(Hello {
+        version_min: 1,
+        version_max: 1,
+        client: "tollkeeper-bench",
+        credential_scheme: if token.is_some() { Hello::TOKEN } else { 0 },
+        credential: token.unwrap_or_default().as_bytes(),
+    });
+    let prepare = Request::Prepare(Prepare { api: &target.api, class: Some(&target.class) });
+    for (call, request) in [(1, hello), (2, prepare)] {
+        out.clear();
+        request.encode(Envelope::Call(call), &mut out).map_err(io::Error::other)?;
+        stream.write_all(&out).await?;
+        let frame = read_frame(stream).await?;
+        let Some((frame, _)) = next_frame(&frame, ANSWER_BYTES_MAX).map_err(io::Error::other)?
+        else {
+            return Err(io::ErrorKind::InvalidData.into());
+        };
+        match Response::decode(&frame.message()).map_err(io::Error::other)? {
+            Response::Prepare(prepared) => return Ok((prepared.handle, prepared.layout)),
+            Response::Error(error) => {
+                return Err(io::Error::other(format!("{}: {}", error.code, error.message)));
+            }
+            _ => {}
+        }
+    }
+    Err(io::ErrorKind::InvalidData.into())
+}
+
+async fn read_frame(stream: &mut Stream) -> io::Result<Vec<u8>> {
+    let mut frame = vec![0; 4];
+    stream.read_exact(&mut frame).await.map_err(tls::explain)?;
+    let length = u32::from_le_bytes([frame[0], frame[1], frame[2], frame[3]]) as usize;
+    if !(16..=ANSWER_BYTES_MAX).contains(&length) {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    frame.resize(length, 0);
+    stream.read_exact(&mut frame[4..]).await?;
+    Ok(frame)
+}

@@ -1,0 +1,162 @@
+//! One connection of a load. It chooses keys, and times and counts answers, in any protocol.
+
+use std::io;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::Instant;
+use tollkeeper_protocol::limits::{ANSWER_BYTES_MAX, IN_FLIGHT_MAX};
+
+use super::{LoadPlan, LoadRun};
+
+/// Digits of a key. All keys are equally long, so that a request's length never changes.
+pub const KEY_DIGITS: usize = 8;
+
+/// The most different keys that these digits can write.
+pub const KEYS_MAX: u64 = 10_u64.pow(KEY_DIGITS as u32);
+
+/// How one connection writes checks and reads their answers.
+pub trait LoadProtocol {
+    /// Appends a check. No other check in flight on this connection has the number `call`.
+    fn push_check(&mut self, call: u64, key: [u8; KEY_DIGITS], out: &mut Vec<u8>);
+
+    /// The answer at the front of `input` with its length, once all of it is there.
+    ///
+    /// # Errors
+    /// If the load cannot go on after these bytes.
+    fn next_answer(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+    ) -> io::Result<Option<(LoadAnswer, usize)>>;
+}
+
+/// What an answer says of the call with this number.
+#[derive(Clone, Copy, Debug)]
+pub enum LoadAnswer {
+    /// It passed.
+    Allowed(u64),
+    /// It was denied.
+    Denied(u64),
+    /// It failed, or passed without a decision.
+    Error(u64),
+    /// The call goes on with a request that the protocol has appended to `out`.
+    Continued,
+}
+
+pub(super) struct LoadConnection<S, P> {
+    stream: S,
+    protocol: P,
+    keys: u64,
+    is_zipf: bool,
+    random: u64,
+    /// For each call in flight, from when its latency counts.
+    due_at: Vec<Option<Instant>>,
+    /// The calls that are not in flight.
+    free: Vec<u64>,
+    input: Vec<u8>,
+    out: Vec<u8>,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
+    pub(super) fn new(stream: S, protocol: P, load: &LoadPlan, seed: u64) -> Self {
+        let in_flight = load.in_flight.clamp(1, IN_FLIGHT_MAX);
+        Self {
+            stream,
+            protocol,
+            keys: load.keys.max(1),
+            is_zipf: load.is_zipf,
+            random: seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1,
+            due_at: vec![None; in_flight],
+            free: (0..in_flight as u64).collect(),
+            input: Vec::with_capacity(ANSWER_BYTES_MAX),
+            out: Vec::new(),
+        }
+    }
+
+    /// Ends when the pacer has no more checks, and all of this connection's are answered.
+    pub(super) async fn run(mut self, run: Rc<LoadRun>) -> io::Result<()> {
+        loop {
+            let now = Instant::now();
+            while !self.free.is_empty()
+                && let Some(due_at) = run.pacer.try_take(now)
+            {
+                self.push_check(due_at);
+            }
+            if !self.out.is_empty() {
+                self.stream.write_all(&self.out).await?;
+                self.stream.flush().await?;
+                self.out.clear();
+            }
+            let (has_room, is_waiting) =
+                (!self.free.is_empty(), self.free.len() < self.due_at.len());
+            tokio::select! {
+                biased;
+                Some(due_at) = run.pacer.take(), if has_room => self.push_check(due_at),
+                read = self.stream.read_buf(&mut self.input), if is_waiting => {
+                    if read? == 0 {
+                        return Err(io::ErrorKind::UnexpectedEof.into());
+                    }
+                    self.count_answers(&run)?;
+                }
+                else => return Ok(()),
+            }
+        }
+    }
+
+    fn push_check(&mut self, due_at: Instant) {
+        let call = self.free.pop().expect("a check is taken only if there is room");
+        self.due_at[call as usize] = Some(due_at);
+        let key = self.next_key();
+        self.protocol.push_check(call, key, &mut self.out);
+    }
+
+    fn count_answers(&mut self, run: &LoadRun) -> io::Result<()> {
+        let (now, report) = (Instant::now(), &mut *run.report.borrow_mut());
+        let (mut done, free) = (0, self.free.len());
+        while let Some((answer, bytes)) =
+            self.protocol.next_answer(&self.input[done..], &mut self.out)?
+        {
+            done += bytes;
+            let (call, count) = match answer {
+                LoadAnswer::Allowed(call) => (call, &mut report.allowed),
+                LoadAnswer::Denied(call) => (call, &mut report.denied),
+                LoadAnswer::Error(call) => (call, &mut report.errors),
+                LoadAnswer::Continued => continue,
+            };
+            let Some(due_at) = self.due_at.get_mut(call as usize).and_then(Option::take) else {
+                return Err(io::Error::other("the server answered a call that was not made"));
+            };
+            *count += 1;
+            report.latency.saturating_record((now - due_at).as_nanos() as u64);
+            self.free.push(call);
+        }
+        run.progress.answered.fetch_add((self.free.len() - free) as u64, Ordering::Relaxed);
+        self.input.drain(..done);
+        if self.input.len() >= ANSWER_BYTES_MAX {
+            return Err(io::Error::other("the server's answer is too long"));
+        }
+        Ok(())
+    }
+
+    fn next_key(&mut self) -> [u8; KEY_DIGITS] {
+        // xorshift64*: Vigna, "An experimental exploration of Marsaglia's xorshift generators".
+        self.random ^= self.random >> 12;
+        self.random ^= self.random << 25;
+        self.random ^= self.random >> 27;
+        let random = self.random.wrapping_mul(0x2545_F491_4F6C_DD1D);
+        let mut key = match self.is_zipf {
+            true => {
+                (0.5 * (2.0 * self.keys as f64).powf(random as f64 / u64::MAX as f64) - 0.5) as u64
+            }
+            false => ((u128::from(random) * u128::from(self.keys)) >> 64) as u64,
+        };
+        let mut digits = [0; KEY_DIGITS];
+        for digit in digits.iter_mut().rev() {
+            *digit = b'0' + (key % 10) as u8;
+            key /= 10;
+        }
+        digits
+    }
+}

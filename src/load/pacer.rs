@@ -1,0 +1,117 @@
+//! Hands the checks of a load to its connections, when they are due, until the load ends.
+
+use std::cell::Cell;
+use std::io;
+use std::time::Duration;
+
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
+};
+use tokio::io::AsyncReadExt;
+use tokio::net::unix::pipe::Receiver;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::Until;
+use super::schedule::Schedule;
+
+/// How long an open loop goes on sending late checks after its time is over.
+const CATCH_UP_MAX: Duration = Duration::from_secs(1);
+
+pub(super) struct Pacer {
+    began_at: Instant,
+    until: Until,
+    /// `None` in a closed loop, where a check is due whenever a connection has room.
+    schedule: Option<Schedule>,
+    /// A permit for each check that is due and not sent, so a backlog takes no memory. Connections
+    /// get them in turn. It is closed when no more checks will become available.
+    due: Semaphore,
+    sent: Cell<u64>,
+}
+
+impl Pacer {
+    pub(super) fn new(began_at: Instant, until: Until, schedule: Option<Schedule>) -> Self {
+        let due = Semaphore::new(0);
+        if schedule.is_none_or(|schedule| schedule.checks() == 0) {
+            due.close();
+        }
+        Self { began_at, until, schedule, due, sent: Cell::new(0) }
+    }
+
+    pub(super) fn sent(&self) -> u64 {
+        self.sent.get()
+    }
+
+    /// Takes the oldest check that is due, if there is one. Returns when it was due.
+    pub(super) fn try_take(&self, now: Instant) -> Option<Instant> {
+        if let Some(schedule) = self.schedule {
+            self.due.try_acquire().ok()?.forget();
+            return Some(self.count(schedule));
+        }
+        let has_ended = match self.until {
+            Until::Requests(checks) => self.sent() >= checks,
+            Until::Elapsed(elapsed) => now - self.began_at >= elapsed,
+        };
+        self.sent.set(self.sent() + u64::from(!has_ended));
+        (!has_ended).then_some(now)
+    }
+
+    /// Waits for the next check of the schedule, and takes it. `None` if there will be none.
+    pub(super) async fn take(&self) -> Option<Instant> {
+        let schedule = self.schedule?;
+        self.due.acquire().await.ok()?.forget();
+        Some(self.count(schedule))
+    }
+
+    fn count(&self, schedule: Schedule) -> Instant {
+        let check = self.sent.replace(self.sent() + 1);
+        if self.sent() == schedule.checks() {
+            self.due.close();
+        }
+        self.began_at + schedule.due_after(check)
+    }
+
+    /// Makes checks available when they are due. A load of so many checks sends all of them, however
+    /// late. A load of some time gives up on the rest.
+    pub(super) async fn run(
+        &self,
+        schedule: Schedule,
+        mut sleep: impl AsyncFnMut(Duration) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut released = 0;
+        while released < schedule.checks() {
+            sleep(schedule.due_after(released).saturating_sub(self.began_at.elapsed())).await?;
+            let due = schedule.due_within(self.began_at.elapsed());
+            self.due.add_permits((due - released) as usize);
+            released = due;
+        }
+        if let Until::Elapsed(_) = self.until {
+            sleep(CATCH_UP_MAX).await?;
+            self.due.close();
+        }
+        Ok(())
+    }
+}
+
+/// A timer of the kernel. Tokio's own rounds up to a millisecond, which would count as latency.
+pub(super) struct PreciseTimer(Receiver);
+
+impl PreciseTimer {
+    pub(super) fn new() -> io::Result<Self> {
+        let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
+        let timer = timerfd_create(TimerfdClockId::Monotonic, flags)?;
+        // It is read like a pipe. Tokio's `AsyncFd` cannot be made in safe code.
+        Receiver::from_owned_fd_unchecked(timer).map(Self)
+    }
+
+    pub(super) async fn sleep(&mut self, span: Duration) -> io::Result<()> {
+        // A time of zero would switch the timer off.
+        let span = span.max(Duration::from_nanos(1));
+        let it_value = Timespec::try_from(span).map_err(io::Error::other)?;
+        let once = Itimerspec { it_interval: Timespec::default(), it_value };
+        timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &once)?;
+        // The timer has 8 bytes to read. A short read tells tokio not to try another one.
+        self.0.read(&mut [0; 16]).await.map(drop)
+    }
+}

@@ -1,0 +1,113 @@
+//! When each check of an open loop is due. It reads no clock, and knows nothing of answers.
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use super::Until;
+
+const NANOS_PER_SECOND: u128 = 1_000_000_000;
+
+/// A load has kept up if it takes at most a fiftieth longer than planned, or [`OVERRUN_MIN`].
+const OVERRUN_DIVISOR: u32 = 50;
+
+/// Leaves a short load the time for its last answer.
+const OVERRUN_MIN: Duration = Duration::from_millis(50);
+
+/// The most groups that [`Schedule::groups_from`] returns.
+const GROUPS_MAX: u64 = 10_000;
+
+/// Checks at even intervals, numbered from 0. The first is due one interval after the start.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Schedule {
+    rate: NonZeroU64,
+    checks: u64,
+}
+
+impl Schedule {
+    pub(super) fn new(rate: NonZeroU64, until: Until) -> Self {
+        let checks = match until {
+            Until::Requests(checks) => checks,
+            Until::Elapsed(elapsed) => Self { rate, checks: u64::MAX }.due_within(elapsed),
+        };
+        Self { rate, checks }
+    }
+
+    pub(super) fn checks(self) -> u64 {
+        self.checks
+    }
+
+    /// The time from the start until this check is due.
+    pub(super) fn due_after(self, check: u64) -> Duration {
+        let nanos = ((u128::from(check) + 1) * NANOS_PER_SECOND).div_ceil(self.rate.get().into());
+        Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX))
+    }
+
+    /// How many checks are due by this time after the start.
+    pub(super) fn due_within(self, elapsed: Duration) -> u64 {
+        let due = elapsed.as_nanos().saturating_mul(self.rate.get().into()) / NANOS_PER_SECOND;
+        due.min(self.checks.into()) as u64
+    }
+
+    /// The checks from `first` on, in groups: when the last of a group is due, and how many it has.
+    pub(super) fn groups_from(self, first: u64) -> impl Iterator<Item = (Duration, u64)> {
+        let size = (self.checks - first).div_ceil(GROUPS_MAX).max(1);
+        (first..self.checks).step_by(size as usize).map(move |start| {
+            let checks = size.min(self.checks - start);
+            (self.due_after(start + checks - 1), checks)
+        })
+    }
+
+    /// Whether a load that took this long has not kept up.
+    pub(super) fn is_overrun(self, elapsed: Duration) -> bool {
+        let planned = self.due_after(self.checks.saturating_sub(1));
+        elapsed > planned + (planned / OVERRUN_DIVISOR).max(OVERRUN_MIN)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::load::RATE_MAX;
+
+    fn schedule(rate: u64, until: Until) -> Schedule {
+        Schedule::new(NonZeroU64::new(rate).unwrap(), until)
+    }
+
+    proptest! {
+        #[test]
+        fn a_check_is_due_from_its_nanosecond_on(rate in 1..=RATE_MAX, check in 0..1_u64 << 32) {
+            let schedule = schedule(rate, Until::Requests(u64::MAX));
+            let due_after = schedule.due_after(check);
+            prop_assert_eq!(schedule.due_within(due_after), check + 1);
+            prop_assert_eq!(schedule.due_within(due_after - Duration::from_nanos(1)), check);
+        }
+
+        #[test]
+        fn no_rate_drifts(rate in 1..=RATE_MAX, seconds in 1..1_000_000_u64) {
+            let span = Duration::from_secs(seconds);
+            let schedule = schedule(rate, Until::Elapsed(span));
+            prop_assert_eq!(schedule.checks(), rate * seconds);
+            prop_assert_eq!(schedule.due_after(rate * seconds - 1), span);
+        }
+    }
+
+    #[test]
+    fn groups_have_each_check_once() {
+        for rest in [0, 1, GROUPS_MAX, GROUPS_MAX + 1, 123_456_789_012] {
+            let schedule = schedule(1000, Until::Requests(7 + rest));
+            assert_eq!(schedule.groups_from(7).map(|(_, checks)| checks).sum::<u64>(), rest);
+            assert!(schedule.groups_from(7).count() as u64 <= GROUPS_MAX);
+        }
+    }
+
+    #[test]
+    fn the_longest_load_does_not_overflow() {
+        for rate in [1, RATE_MAX] {
+            let schedule = schedule(rate, Until::Elapsed(Duration::from_secs(u64::MAX)));
+            assert_eq!(schedule.checks(), u64::MAX);
+            assert!(!schedule.is_overrun(Duration::from_secs(1)));
+        }
+    }
+}
