@@ -99,6 +99,7 @@ const CRATES: &[(&str, &str)] = &[
     ("memmap2", "src/disk/files.rs"),
     ("metrics", "src/metrics/export.rs"),
     ("metrics_exporter_prometheus", "src/metrics/export.rs"),
+    ("mio", "benches/peers/echo.rs"),
     ("openraft", "src/cluster"),
     // Unit tests everywhere test properties.
     ("proptest", "src protocol"),
@@ -462,7 +463,8 @@ fn is_declared(path: &str, files: &Files) -> bool {
 
 fn dependencies(files: &Files) -> Vec<String> {
     let mut findings = Vec::new();
-    for (manifest, package) in [("Cargo.toml", "src"), ("protocol/Cargo.toml", "protocol")] {
+    for (manifest, package) in [("Cargo.toml", "src benches"), ("protocol/Cargo.toml", "protocol")]
+    {
         let has_place = |name: &str| {
             let places = CRATES.iter().filter(|(row, _)| *row == name);
             places.flat_map(|(_, places)| places.split(' ')).any(|place| lies_in(place, package))

@@ -2,6 +2,9 @@
 //! what it costs them, and compares versions in turns. Needs `setpriv` and `taskset` of util-linux.
 #![allow(dead_code, reason = "no bench needs all of it")]
 
+pub(crate) mod cluster;
+
+use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -94,6 +97,10 @@ impl Server {
         server
     }
 
+    pub(crate) fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     /// Pins it to one core, with the threads that it starts later.
     pub(crate) fn pin(self, core: usize) -> Self {
         pin(self.child.id(), core);
@@ -177,12 +184,17 @@ pub(crate) fn checks(servers: &[SocketAddr], in_flight: usize, keys: u64) -> Loa
     }
 }
 
-/// Sends a load from a thread of its own, so that a server that hangs does not hang the bench.
+/// Sends a load over the binary protocol.
 pub(crate) fn send(load: LoadPlan) -> LoadReport {
+    send_by(move || load::run(&load, &Default::default()))
+}
+
+/// Runs a load on a thread of its own, so that a server that hangs does not hang the bench.
+pub(crate) fn send_by(run: impl FnOnce() -> io::Result<LoadReport> + Send + 'static) -> LoadReport {
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         // If the load took too long, the receiver is gone.
-        let _ = sender.send(load::run(&load, &Default::default()));
+        let _ = sender.send(run());
     });
     let report = receiver.recv_timeout(LOAD_TIME_MAX).expect("the load does not end");
     let report = report.expect("the load failed");

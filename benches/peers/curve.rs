@@ -1,0 +1,70 @@
+//! Latency against rate: the load of [`pool`] at rising rates, until a row cannot keep up.
+
+use std::time::Duration;
+
+use crate::figures::{Figures, Measured, Sample, number, print_table};
+use crate::pool;
+use crate::rows::Row;
+
+pub(crate) const ROWS: &[&str] = &["node", "cluster", "replicas", "wait"];
+
+/// In thousands a second.
+const RATES: [u64; 16] = [1, 2, 5, 10, 15, 20, 30, 40, 60, 80, 120, 160, 240, 320, 480, 640];
+
+pub(crate) const SATURATION: &str = "checks a second at saturation";
+
+const SHARES: [f64; 2] = [0.5, 0.99];
+
+fn column(rate: u64, share: f64) -> String {
+    format!("{rate} {share}")
+}
+
+pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
+    let running = pool::start(row);
+    let saturation = running.send(pool::load(0, span)).0.rate();
+    let mut sample = vec![(SATURATION.to_owned(), saturation)];
+    for rate in RATES.map(|thousands| thousands * 1000) {
+        let (report, _) = running.send(pool::load(rate, span));
+        if !report.has_missed_rate {
+            let latency = |share: f64| (column(rate, share), pool::micros_at(&report, share));
+            sample.extend(SHARES.map(latency));
+        } else if rate as f64 > saturation {
+            break;
+        }
+    }
+    sample
+}
+
+/// Each rate that most rounds reached, with its p50 and p99 in microseconds.
+pub(crate) fn points(it: &Measured<'_>) -> Vec<(u64, [f64; 2])> {
+    let point = |rate: u64| {
+        let [p50, p99] = SHARES.map(|share| it.median(&column(rate, share)));
+        Some((rate, [p50?, p99?]))
+    };
+    RATES.into_iter().filter_map(|thousands| point(thousands * 1000)).collect()
+}
+
+pub(crate) fn print(figures: &Figures<'_>) {
+    print_rows("docs/latency.md: Latency against rate", &figures.rows().collect::<Vec<_>>());
+    if figures.against().next().is_some() {
+        print_rows("--against", &figures.against().collect::<Vec<_>>());
+    }
+}
+
+/// The rows become columns, with a line for each rate.
+fn print_rows(title: &str, rows: &[&Measured<'_>]) {
+    let curves: Vec<_> = rows.iter().map(|it| points(it)).collect();
+    let highest = curves.iter().flatten().map(|(rate, _)| *rate).max().unwrap_or(0);
+    let rates = RATES.into_iter().map(|thousands| thousands * 1000);
+    let lines = rates.take_while(|rate| *rate <= highest).map(|rate| {
+        let cells = curves.iter().map(|points| match points.iter().find(|it| it.0 == rate) {
+            Some((_, latencies)) => latencies.map(number).join(" / "),
+            None => "not reached".into(),
+        });
+        [format!("{} a second", number(rate as f64))].into_iter().chain(cells).collect()
+    });
+    let most = rows.iter().map(|it| it.median(SATURATION).map(number).unwrap_or_default());
+    let most = [SATURATION.to_owned()].into_iter().chain(most).collect();
+    let names: Vec<&str> = rows.iter().map(|it| it.row.name.as_str()).collect();
+    print_table(title, &names, lines.chain([most]));
+}

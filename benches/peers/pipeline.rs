@@ -1,0 +1,44 @@
+//! What a check costs when TCP costs next to nothing: 128 in flight on each connection, and a
+//! million random keys. The server has core 0 and one worker, and the load core 1.
+
+use std::time::Duration;
+
+use tollkeeper::load::{LoadPlan, Until};
+
+use crate::common;
+use crate::figures::{Figures, Ratio, Sample};
+use crate::rows::Row;
+use crate::running::Running;
+
+pub(crate) const ROWS: &[&str] = &["bucket", "fixed", "sliding", "node", "ping", "valkey", "cell"];
+
+const KEYS: u64 = 1_000_000;
+const IN_FLIGHT: usize = 128;
+
+/// So many checks create 95 % of the counters.
+const WARM_UP: Until = Until::Requests(3 * KEYS);
+
+/// Valkey's script would take most of a minute for as many.
+const WARM_UP_OF_VALKEY: Until = Until::Elapsed(Duration::from_secs(1));
+
+const CPU: &str = "ns of CPU a check";
+
+const RATIOS: &[Ratio] = &[
+    ("one bucket, against `PING`", CPU, "bucket", "ping"),
+    ("two fixed windows, against one bucket", CPU, "fixed", "bucket"),
+    ("one sliding window, against one bucket", CPU, "sliding", "bucket"),
+];
+
+pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
+    let running = Running::start(&row.setup, &["--workers", "1"]).pin(0);
+    let load = |until: Until| LoadPlan { until, ..common::checks(&[], IN_FLIGHT, KEYS) };
+    running.send(load(if row.is_ours() { WARM_UP } else { WARM_UP_OF_VALKEY }));
+    let (_, micros) = running.send(load(Until::Elapsed(span)));
+    vec![(CPU.into(), micros * 1e3)]
+}
+
+pub(crate) fn print(figures: &Figures<'_>) {
+    figures.print_medians("docs/performance.md: With 128 in flight", &[CPU]);
+    figures.print_ratios("docs/performance.md: With 128 in flight, second table", RATIOS);
+    figures.print_against(&[CPU]);
+}

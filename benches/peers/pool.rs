@@ -1,0 +1,93 @@
+//! The load of a gateway's connection pool: one request in flight on each connection, and a few
+//! very busy keys. Nothing is pinned to a core.
+
+use std::num::NonZeroU64;
+use std::thread::sleep;
+use std::time::Duration;
+
+use tollkeeper::load::{LoadPlan, LoadReport, Until};
+
+use crate::common;
+use crate::figures::{Figures, Ratio, Sample, medians, print_table};
+use crate::rows::Row;
+use crate::running::Running;
+
+pub(crate) const ROWS: &[&str] =
+    &["echo", "node", "valkey", "cell", "replicas", "wait", "wait-fsync", "cluster", "cluster-os"];
+
+const KEYS: u64 = 100_000;
+const WARM_UP: Duration = Duration::from_millis(500);
+const STEADY_RATE: u64 = 5000;
+/// How long a cluster is left alone before it counts as idle.
+const SETTLING: Duration = Duration::from_secs(1);
+
+const FULL_RATE: &str = "50 connections: checks a second";
+pub(crate) const FULL_CPU: &str = "50 connections: µs of CPU a check";
+pub(crate) const ONE_P50: &str = "1 connection: median µs";
+const ONE_CPU: &str = "1 connection: µs of CPU a check";
+const STEADY_CPU: &str = "5,000 a second: µs of CPU a check";
+const STEADY_P50: &str = "5,000 a second: p50 µs";
+const STEADY_P99: &str = "5,000 a second: p99 µs";
+const IDLE_CPU: &str = "idle: ms of CPU a second";
+
+const RATIOS: &[Ratio] = &[
+    ("CPU of three nodes, against two replicas with `WAIT 1`", FULL_CPU, "cluster", "wait"),
+    ("CPU with `--fsync os`, against two replicas", FULL_CPU, "cluster-os", "replicas"),
+    ("CPU of one node, against the echo server", FULL_CPU, "node", "echo"),
+];
+
+/// Starts a row's servers, and lets them allocate what they need.
+pub(crate) fn start(row: &Row<'_>) -> Running {
+    let running = Running::start(&row.setup, &[]);
+    running.send(load(0, WARM_UP));
+    running
+}
+
+/// All connections at this rate, or at 0 as fast as they are answered.
+pub(crate) fn load(rate: u64, span: Duration) -> LoadPlan {
+    let (rate, until) = (NonZeroU64::new(rate), Until::Elapsed(span));
+    LoadPlan { is_zipf: true, rate, until, ..common::checks(&[], 1, KEYS) }
+}
+
+pub(crate) fn micros_at(report: &LoadReport, share: f64) -> f64 {
+    report.latency_at(share) as f64 / 1e3
+}
+
+pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
+    let running = start(row);
+    let (one, one_cpu) = running.send(LoadPlan { connections: 1, ..load(0, span) });
+    let (steady, steady_cpu) = running.send(load(STEADY_RATE, span));
+    if steady.has_missed_rate {
+        eprintln!("  it answered only {:.0} of {STEADY_RATE} a second", steady.rate());
+    }
+    let (full, full_cpu) = running.send(load(0, span));
+    let mut sample = vec![
+        (FULL_RATE, full.rate()),
+        (FULL_CPU, full_cpu),
+        (ONE_P50, micros_at(&one, 0.5)),
+        (ONE_CPU, one_cpu),
+        (STEADY_CPU, steady_cpu),
+        (STEADY_P50, micros_at(&steady, 0.5)),
+        (STEADY_P99, micros_at(&steady, 0.99)),
+    ];
+    if row.id == "cluster" {
+        sleep(SETTLING);
+        let ((), micros) = running.cpu_micros_of(|| sleep(2 * span));
+        sample.push((IDLE_CPU, micros / 1e3 / (2 * span).as_secs_f64()));
+    }
+    sample.into_iter().map(|(column, value)| (column.to_owned(), value)).collect()
+}
+
+pub(crate) fn print(figures: &Figures<'_>) {
+    let headline = [FULL_RATE, FULL_CPU, ONE_P50];
+    let lines = figures.rows().map(|it| {
+        let losses = [it.row.guarantee.failover, it.row.guarantee.power].map(str::to_owned);
+        [medians(it, &headline), losses.into()].concat()
+    });
+    let losses = ["a failover can lose", "a power failure of all can lose"];
+    print_table("README.md: How fast it is", &[&headline[..], &losses].concat(), lines);
+    let light = [ONE_CPU, STEADY_CPU, STEADY_P50, STEADY_P99, IDLE_CPU];
+    figures.print_ratios("docs/performance.md: Under full load", RATIOS);
+    figures.print_medians("docs/performance.md: Under light load", &light);
+    figures.print_against(&[&headline[..], &light].concat());
+}

@@ -1,0 +1,149 @@
+//! Starts the servers of a row, sends them loads, and reads their CPU time.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+
+use tollkeeper::load::{self, LoadPlan, LoadReport, LoadTarget};
+
+use crate::common::cluster::{Cluster, Directory};
+use crate::common::{self, Server};
+use crate::resp::Check;
+use crate::rows::{Asks, Setup};
+use crate::valkey;
+
+/// A class for each kind of limit. With a million keys, none of them denies a check.
+const POLICY: &str = r#"schema = 1
+[api.bench]
+class.bucket = ["GET *"]
+class.fixed = ["POST *"]
+class.sliding = ["PUT *"]
+limit.bucket = { on = "bucket", per = ["team"], bucket = "600/min burst 1200" }
+limit.fixed = { on = "fixed", per = ["team"], fixed = "1000/min, 100000/day" }
+limit.sliding = { on = "sliding", per = ["team"], sliding = "1000/min" }
+"#;
+
+/// The servers of a row. They end before their directory is deleted.
+pub(crate) struct Running {
+    servers: Vec<Server>,
+    /// Where clients connect: all nodes, or the primary.
+    addresses: Vec<SocketAddr>,
+    request: Request,
+    _directory: Directory,
+}
+
+enum Request {
+    Redis(Check),
+    /// For this class of [`POLICY`].
+    Binary(&'static str),
+}
+
+impl Running {
+    /// `node_flags` are for a single node of Tollkeeper.
+    pub(crate) fn start(setup: &Setup<'_>, node_flags: &[&str]) -> Self {
+        let (servers, request, directory);
+        match *setup {
+            Setup::Cluster { binary, fsync } => return Self::start_cluster(binary, fsync),
+            Setup::Echo => {
+                let [[address]] = common::free_addresses();
+                let own = std::env::current_exe().expect("our own path").display().to_string();
+                let command = [&own, "--bench", "--echo", &address.to_string()];
+                (servers, directory) = (vec![Server::start(command, address)], Directory::new());
+                request = Request::Redis(Check::throttle());
+            }
+            Setup::Node { binary, class } => {
+                directory = Directory::new();
+                servers = vec![start_node(binary, class, node_flags, &directory.0)];
+                request = class.map_or(Request::Redis(Check::throttle()), Request::Binary);
+            }
+            Setup::Valkey { valkey, replicas, ref flags, asks } => {
+                directory = Directory::new();
+                servers = valkey.start(replicas, flags, &directory.0);
+                request = Request::Redis(match asks {
+                    Asks::Ping => Check::new(&["PING"], "+PONG\r\n"),
+                    Asks::Throttle => Check::throttle(),
+                    Asks::Script => valkey::token_bucket(servers[0].address),
+                    Asks::ScriptAndWait => valkey::token_bucket(servers[0].address).and_wait(),
+                });
+            }
+        }
+        Self { addresses: vec![servers[0].address], servers, request, _directory: directory }
+    }
+
+    fn start_cluster(binary: &str, fsync: &str) -> Self {
+        let [addresses]: [[SocketAddr; 3]; 1] = common::free_addresses();
+        let texts = addresses.map(|address| address.to_string());
+        let flags = texts.each_ref().map(|address| ["--fsync", fsync, "--resp", address]);
+        let cluster = Cluster::start(binary, flags.each_ref().map(|flags| &flags[..]));
+        for address in addresses {
+            common::wait_until("each node listens", || TcpStream::connect(address).is_ok());
+        }
+        Self {
+            servers: cluster.nodes.into(),
+            addresses: addresses.into(),
+            request: Request::Redis(Check::throttle()),
+            _directory: cluster.directory,
+        }
+    }
+
+    pub(crate) fn pin(self, core: usize) -> Self {
+        Self { servers: self.servers.into_iter().map(|server| server.pin(core)).collect(), ..self }
+    }
+
+    /// Sends a load, whose servers and target are replaced. Also returns the CPU time of a check on
+    /// all servers together, in microseconds.
+    pub(crate) fn send(&self, load: LoadPlan) -> (LoadReport, f64) {
+        let load = LoadPlan { servers: self.addresses.clone(), ..load };
+        let (report, micros) = self.cpu_micros_of(|| match &self.request {
+            Request::Binary(class) => {
+                let target = Some(LoadTarget { api: "bench".into(), class: (*class).into() });
+                common::send(LoadPlan { target, ..load })
+            }
+            Request::Redis(check) => {
+                let check = check.clone();
+                common::send_by(move || {
+                    load::run_with(&load, &Default::default(), async |_| Ok(check.clone()))
+                })
+            }
+        });
+        let each = micros / report.answers() as f64;
+        (report, each)
+    }
+
+    /// The CPU time of all servers while `work` runs, kernel included.
+    pub(crate) fn cpu_micros_of<T>(&self, work: impl FnOnce() -> T) -> (T, f64) {
+        let before = self.thread_nanos();
+        let result = work();
+        // A thread that ends takes its time with it, so each is compared with itself.
+        let after = self.thread_nanos().into_iter();
+        let nanos = after.map(|(thread, nanos)| nanos - before.get(&thread).unwrap_or(&0));
+        (result, nanos.sum::<u64>() as f64 / 1e3)
+    }
+
+    /// How long each thread has run. `/proc/PID/stat` counts only in steps of 10 ms.
+    fn thread_nanos(&self) -> BTreeMap<PathBuf, u64> {
+        let threads = self.servers.iter().flat_map(|server| {
+            fs::read_dir(format!("/proc/{}/task", server.id())).expect("a live process").flatten()
+        });
+        let nanos = threads.filter_map(|thread| {
+            let text = fs::read_to_string(thread.path().join("schedstat")).ok()?;
+            Some((thread.path(), text.split(' ').next()?.parse().ok()?))
+        });
+        let nanos: BTreeMap<PathBuf, u64> = nanos.collect();
+        assert!(nanos.values().any(|nanos| *nanos > 0), "this kernel has no schedstat");
+        nanos
+    }
+}
+
+/// The server's address is that of the binary protocol if there is a class, and else that for Redis.
+fn start_node(binary: &str, class: Option<&str>, flags: &[&str], directory: &Path) -> Server {
+    let [[address]] = common::free_addresses();
+    let (text, policy) = (address.to_string(), directory.join("policy.toml"));
+    fs::create_dir_all(directory).and_then(|()| fs::write(&policy, POLICY)).expect("a directory");
+    let ports = match class {
+        Some(_) => ["--listen", &text, "--policy", policy.to_str().expect("a path in UTF-8")],
+        None => ["--listen", "127.0.0.1:0", "--resp", &text],
+    };
+    Server::start([&[binary, "serve", "--admin", "127.0.0.1:0"], &ports, flags].concat(), address)
+}

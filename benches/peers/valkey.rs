@@ -1,0 +1,81 @@
+//! Finds Valkey or Redis, and starts it alone or with two replicas.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+
+use crate::common::{self, Server};
+use crate::resp::{self, Check, KEY};
+
+/// The Lua script for Redis. Its arguments are the bucket's capacity and its refill rate in tokens
+/// per second.
+const TOKEN_BUCKET: &str = "
+local capacity, rate = tonumber(ARGV[1]), tonumber(ARGV[2])
+local time = redis.call('TIME')
+local now = time[1] + time[2] / 1000000
+local bucket = redis.call('HMGET', KEYS[1], 'tokens', 'at')
+local tokens = tonumber(bucket[1]) or capacity
+local at = tonumber(bucket[2]) or now
+tokens = math.min(capacity, tokens + (now - at) * rate)
+local allowed = tokens >= 1
+if allowed then tokens = tokens - 1 end
+redis.call('HSET', KEYS[1], 'tokens', tokens, 'at', now)
+redis.call('EXPIRE', KEYS[1], math.ceil(capacity / rate))
+return {allowed and 1 or 0, math.floor(tokens)}
+";
+
+pub(crate) struct Valkey {
+    program: String,
+    /// For example `Valkey 9.1.0` or `Redis 7.0.15`.
+    pub(crate) name: String,
+}
+
+impl Valkey {
+    /// The given program, or else `valkey-server` or `redis-server` on the PATH.
+    pub(crate) fn find(given: Option<&str>) -> Option<Self> {
+        let Some(program) = given else {
+            return ["valkey-server", "redis-server"].into_iter().find_map(Self::at);
+        };
+        Some(Self::at(program).unwrap_or_else(|| panic!("{program} is not Valkey or Redis")))
+    }
+
+    fn at(program: &str) -> Option<Self> {
+        let output = Command::new(program).arg("--version").output().ok()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let version = text.split_whitespace().find_map(|word| word.strip_prefix("v="))?;
+        let name = if text.starts_with("Redis") { "Redis" } else { "Valkey" };
+        Some(Self { program: program.into(), name: format!("{name} {version}") })
+    }
+
+    /// Starts a primary, which comes first, and up to two replicas. Waits until these follow it.
+    pub(crate) fn start(&self, replicas: usize, flags: &[&str], directory: &Path) -> Vec<Server> {
+        let [addresses]: [[SocketAddr; 3]; 1] = common::free_addresses();
+        let ports = addresses.map(|address| address.port().to_string());
+        let start = |node: usize| {
+            let directory = directory.join(node.to_string());
+            std::fs::create_dir_all(&directory).expect("a directory");
+            let mut command = vec![self.program.as_str(), "--bind", "127.0.0.1"];
+            command.extend(["--port", &ports[node], "--dir", directory.to_str().expect("UTF-8")]);
+            // Snapshots and rewrites run in a child process, whose CPU time would not be counted.
+            command.extend(["--save", "", "--auto-aof-rewrite-percentage", "0"]);
+            command.extend(["--repl-diskless-sync-delay", "0"].iter().chain(flags));
+            if node > 0 {
+                command.extend(["--replicaof", "127.0.0.1", &ports[0]]);
+            }
+            Server::start(command, addresses[node])
+        };
+        let servers = (0..=replicas).map(start).collect();
+        let count = replicas.to_string();
+        common::wait_until("the replicas follow", || {
+            let commands = [&["SET", "ready", "1"][..], &["WAIT", &count, "100"]];
+            resp::ask(addresses[0], &commands, 2) == ["+OK", &format!(":{count}")]
+        });
+        servers
+    }
+}
+
+/// Loads the script. Returns a check that calls it, with the quota of [`Check::throttle`].
+pub(crate) fn token_bucket(primary: SocketAddr) -> Check {
+    let reply = resp::ask(primary, &[&["SCRIPT", "LOAD", TOKEN_BUCKET]], 2);
+    Check::new(&["EVALSHA", &reply[1], "1", KEY, "1000000", "10000"], "*2\r\n:1\r\n")
+}
