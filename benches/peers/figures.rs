@@ -20,7 +20,8 @@ impl Measured<'_> {
     /// The median of the rounds. A round without this figure counts as worse than all others.
     pub(crate) fn median(&self, column: &str) -> Option<f64> {
         let values = self.values(column).map(|value| value.unwrap_or(f64::INFINITY));
-        Some(spread(values)[1]).filter(|median| median.is_finite())
+        let [_, median, _] = spread(values);
+        median.is_finite().then_some(median)
     }
 
     fn values(&self, column: &str) -> impl Iterator<Item = Option<f64>> {

@@ -73,11 +73,15 @@ fn main() {
              --redis-server."
         ),
     }
+    if let Some(binary) = arguments.after("--against") {
+        println!("The binary of --against is {binary}.");
+    }
     let all = rows::all(&arguments, valkey.as_ref());
     let rows_of = |part: &str, of_part: &[&str]| -> Option<Vec<&Row>> {
         let of_part = of_part.iter().filter(|id| parts.contains(&part) && ids.contains(id));
         let rows = of_part.flat_map(|id| all.iter().filter(move |row| row.id == *id));
-        Some(rows.collect()).filter(|rows: &Vec<&Row>| !rows.is_empty())
+        let rows: Vec<&Row> = rows.collect();
+        (!rows.is_empty()).then_some(rows)
     };
     let write = |option: &str, picture: String| {
         if let Some(path) = arguments.after(option) {
