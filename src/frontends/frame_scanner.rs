@@ -19,12 +19,14 @@ pub(super) struct FrameScanner {
     filled: usize,
     /// How much of `start` must be filled.
     wanted: usize,
+    /// The highest number of a stream in the frames so far.
+    pub(super) last_stream: u32,
 }
 
 impl FrameScanner {
     /// A scanner for what the server of a new connection sends.
     pub(super) const fn of_server() -> Self {
-        Self { skip: 0, start: [0; RESET_BYTES], filled: 0, wanted: HEADER_BYTES }
+        Self { skip: 0, start: [0; RESET_BYTES], filled: 0, wanted: HEADER_BYTES, last_stream: 0 }
     }
 
     /// A scanner for what the client of a new connection sends.
@@ -38,17 +40,29 @@ impl FrameScanner {
         loop {
             let skipped = self.skip.min(bytes.len());
             (self.skip, bytes) = (self.skip - skipped, &bytes[skipped..]);
-            let taken = (self.wanted - self.filled).min(bytes.len());
-            self.start[self.filled..self.filled + taken].copy_from_slice(&bytes[..taken]);
+            let taken = match bytes.first_chunk::<HEADER_BYTES>() {
+                // Nearly every header comes whole, and a copy of a known length needs no call.
+                Some(header) if self.filled == 0 => {
+                    self.start[..HEADER_BYTES].copy_from_slice(header);
+                    HEADER_BYTES
+                }
+                _ if bytes.is_empty() => return,
+                _ => {
+                    let taken = (self.wanted - self.filled).min(bytes.len());
+                    self.start[self.filled..][..taken].copy_from_slice(&bytes[..taken]);
+                    taken
+                }
+            };
             (self.filled, bytes) = (self.filled + taken, &bytes[taken..]);
             if self.filled < self.wanted {
                 return;
             }
             let [l0, l1, l2, kind, _, s0, s1, s2, s3, code @ ..] = self.start;
             let length = u32::from_be_bytes([0, l0, l1, l2]) as usize;
+            // The first bit is reserved.
+            let stream = u32::from_be_bytes([s0, s1, s2, s3]) & (u32::MAX >> 1);
+            self.last_stream = self.last_stream.max(stream);
             if self.filled == RESET_BYTES {
-                // The first bit is reserved.
-                let stream = u32::from_be_bytes([s0, s1, s2, s3]) & (u32::MAX >> 1);
                 on_reset(stream, u32::from_be_bytes(code));
             } else if kind == RST_STREAM && length == code.len() {
                 self.wanted = RESET_BYTES;

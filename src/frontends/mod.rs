@@ -52,6 +52,8 @@ mod socket;
 
 mod frame_scanner;
 
+mod wakes;
+
 pub use access::Client;
 pub use descriptors::Descriptors;
 pub use listener::{Listener, PortAccess};

@@ -1,5 +1,5 @@
 //! The loop on one socket: HTTP/2 streams, and the deadlines of the connection and of its calls.
-//! Each call runs as a task of its own, and goes through `session`.
+//! Each call goes through `session`. One that has to wait becomes a task of its own.
 //!
 //! A client may give a call up at any time. If the reply had a permit, this file releases it,
 //! because the client will not.
@@ -7,11 +7,12 @@
 use std::cell::{Cell, RefCell};
 use std::collections::hash_map::RandomState;
 use std::fmt::Display;
+use std::future::poll_fn;
 use std::hash::BuildHasher;
-use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -29,6 +30,7 @@ use crate::frontends::access::{self, Access, WRONG_TOKEN, bearer_token, lifetime
 use crate::frontends::frame_scanner::FrameScanner;
 use crate::frontends::listener::{AcceptedConnection, ConnectionHandler};
 use crate::frontends::socket::Socket;
+use crate::frontends::wakes::{OwnWaker, when_woken};
 use crate::policy::Rights;
 use crate::service::{SharedDecider, UnservedCause};
 use crate::tls::Stream;
@@ -76,6 +78,8 @@ struct ConnectionState {
     decider: Arc<SharedDecider>,
     client: RefCell<Client>,
     permits: RefCell<GrantedPermits>,
+    /// The highest number of a stream of which bytes have been read.
+    last_stream: Cell<u32>,
     /// How many calls are in progress.
     calls: Cell<usize>,
     /// How many calls watch this node's health.
@@ -122,6 +126,7 @@ async fn run(accepted: AcceptedConnection, decider: Arc<SharedDecider>, lifetime
         decider,
         client: RefCell::new(client),
         permits: RefCell::default(),
+        last_stream: Cell::new(0),
         calls: Cell::new(0),
         watches: Cell::new(0),
         closing: watch::Sender::new(false),
@@ -143,12 +148,7 @@ async fn run(accepted: AcceptedConnection, decider: Arc<SharedDecider>, lifetime
     if accept_calls(&state, &mut connection, lifetime, stopped).await {
         connection.graceful_shutdown();
         state.closing.send_replace(true);
-        let rest = async {
-            while let Some(Ok((request, responder))) = connection.accept().await {
-                start_call(&state, request, responder);
-            }
-        };
-        let _ = timeout(CLOSE_TIME_MAX, rest).await;
+        let _ = timeout(CLOSE_TIME_MAX, start_calls(&state, &mut connection)).await;
     }
     state.closing.send_replace(true);
 }
@@ -165,29 +165,69 @@ where
     S: FnMut(&[u8]) + Unpin,
 {
     let pings = connection.ping_pong();
-    let mut unanswered_ping = pin!(unanswered_ping(pings));
-    let mut lifetime_over = pin!(lifetime_over(&state.client, lifetime));
-    let mut stopped = pin!(stopped);
-    loop {
+    let is_alive = when_woken(async {
         tokio::select! {
-            accepted = connection.accept() => match accepted {
-                Some(Ok((request, responder))) => start_call(state, request, responder),
-                Some(Err(error)) => {
-                    if error.is_library() {
-                        let detail = format_args!("a client breaks HTTP/2: {error}");
-                        state.report(UnservedCause::BadRequest, &detail);
-                    }
-                    break;
-                }
-                None => return false,
-            },
-            () = &mut unanswered_ping => break,
-            () = &mut lifetime_over => return true,
-            () = &mut stopped => return true,
+            () = unanswered_ping(pings) => false,
+            () = lifetime_over(&state.client, lifetime) => true,
+            () = stopped => true,
         }
+    });
+    tokio::select! {
+        ended = start_calls(state, connection) => match ended {
+            Ok(()) => return false,
+            Err(error) if error.is_library() => {
+                let detail = format_args!("a client breaks HTTP/2: {error}");
+                state.report(UnservedCause::BadRequest, &detail);
+            }
+            Err(_) => {}
+        },
+        is_alive = is_alive => if is_alive {
+            return true;
+        },
     }
     state.decider.count_dropped();
     false
+}
+
+/// Starts calls until the connection ends. Each poll of the connection writes the replies that are
+/// ready. So calls that arrived together are started together, and their replies share one write.
+async fn start_calls<S>(
+    state: &Rc<ConnectionState>,
+    connection: &mut Connection<AnyAuthority<Socket<S>>, Bytes>,
+) -> Result<(), h2::Error>
+where
+    S: FnMut(&[u8]) + Unpin,
+{
+    let (waker, mut arrived) = (OwnWaker::new().await, Vec::new());
+    poll_fn(|_| {
+        while let Some(mut context) = waker.take_due() {
+            let end = match connection.poll_accept(&mut context) {
+                Poll::Ready(Some(Ok((request, responder)))) => {
+                    let is_last = responder.stream_id().as_u32() >= state.last_stream.get();
+                    arrived.push((request, responder));
+                    if !is_last && arrived.len() < STREAMS_MAX as usize {
+                        waker.set_due();
+                        continue;
+                    }
+                    None
+                }
+                Poll::Ready(Some(Err(error))) => Some(Err(error)),
+                Poll::Ready(None) => Some(Ok(())),
+                Poll::Pending if arrived.is_empty() => break,
+                Poll::Pending => None,
+            };
+            waker.set_due();
+            let arrived_at = state.decider.arrival();
+            for (request, responder) in arrived.drain(..) {
+                start_call(state, request, arrived_at, responder);
+            }
+            if let Some(end) = end {
+                return Poll::Ready(end);
+            }
+        }
+        Poll::Pending
+    })
+    .await
 }
 
 /// Sends PINGs, and completes when the client does not answer one.
@@ -201,10 +241,11 @@ async fn unanswered_ping(pings: Option<PingPong>) {
     }
 }
 
-/// Starts a task for a call, on the thread of its connection.
+/// Answers a call at once if it can, or else in a task on the thread of its connection.
 fn start_call(
     state: &Rc<ConnectionState>,
     request: Request<RecvStream>,
+    arrived_at: Timestamp,
     mut responder: SendResponse<Bytes>,
 ) {
     let calls = state.calls.get();
@@ -213,11 +254,15 @@ fn start_call(
         return;
     }
     state.calls.set(calls + 1);
-    let (state, arrived_at) = (Rc::clone(state), state.decider.arrival());
-    tokio::task::spawn_local(async move {
+    let state = Rc::clone(state);
+    let mut call = Box::pin(async move {
         call(&state, request, arrived_at, responder).await;
         state.calls.set(state.calls.get() - 1);
     });
+    // The task polls it again, with a waker that works.
+    if call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+        tokio::task::spawn_local(call);
+    }
 }
 
 /// Answers a call. It runs to its end even if the client has given it up, because a permit that it
@@ -261,7 +306,7 @@ async fn call(
         Some(permit) => state.permits.borrow_mut().grant(stream, permit),
         None => true,
     };
-    if is_awaited && send(&mut responder, answer).is_ok() {
+    if is_awaited && send(&mut responder, head.headers, answer).is_ok() {
         return;
     }
     if is_decided {
@@ -345,10 +390,10 @@ async fn watch(state: &Rc<ConnectionState>, body: RecvStream, mut responder: Sen
     state.decider.count_requests(1, service.is_err().into());
     let service = match service {
         Ok(service) => service,
-        Err(error) => return drop(send(&mut responder, Err(error))),
+        Err(error) => return drop(send(&mut responder, HeaderMap::new(), Err(error))),
     };
     state.watches.set(watches + 1);
-    if let Ok(mut stream) = responder.send_response(grpc_response(), false)
+    if let Ok(mut stream) = responder.send_response(grpc_response(HeaderMap::new()), false)
         && health::watch(&state.decider, &service, &mut stream, state.closing.subscribe())
             .await
             .is_ok()
@@ -402,11 +447,13 @@ async fn read_body(mut body: RecvStream) -> Result<Bytes, BodyError> {
     Ok(if more.is_empty() { first } else { more.freeze() })
 }
 
+/// Sends the answer to a call. It uses the memory of `spare`.
 fn send(
     responder: &mut SendResponse<Bytes>,
+    spare: HeaderMap,
     answer: Result<CallReply, CallError>,
 ) -> Result<(), h2::Error> {
-    let mut response = grpc_response();
+    let mut response = grpc_response(spare);
     match answer {
         Ok(reply) => {
             let mut stream = responder.send_response(response, false)?;
@@ -425,9 +472,11 @@ fn send(
     }
 }
 
-fn grpc_response() -> Response<()> {
+fn grpc_response(mut spare: HeaderMap) -> Response<()> {
+    spare.clear();
+    spare.insert(CONTENT_TYPE, GRPC);
     let mut response = Response::new(());
-    response.headers_mut().insert(CONTENT_TYPE, GRPC);
+    *response.headers_mut() = spare;
     response
 }
 
@@ -453,6 +502,7 @@ fn watch_resets(
                 session::release(&state.decider, permit).await;
             });
         });
+        state.last_stream.set(scanner.last_stream);
     })
 }
 

@@ -207,10 +207,15 @@ fn parse_descriptor<'a>(
         return None;
     }
     let read = &descriptor.entries[..found.min(ENTRIES_MAX)];
-    let keys: Vec<Cow<'a, str>> = read.iter().map(|it| String::from_utf8_lossy(&it.key)).collect();
-    let all = keys.iter().zip(read).map(|(key, entry)| (&**key, &*entry.value));
-    let (reserved, attributes): (Vec<_>, Vec<_>) =
-        all.partition(|(key, _)| !handle.has_plain_keys() && is_reserved(key));
+    let (mut reserved, mut attributes) = (Vec::new(), Vec::with_capacity(read.len()));
+    for entry in read {
+        let key = str::from_utf8(&entry.key);
+        let key = key.map_or_else(|_| String::from_utf8_lossy(&entry.key), Cow::Borrowed);
+        match !handle.has_plain_keys() && is_reserved(&key) {
+            true => reserved.push((key, &*entry.value)),
+            false => attributes.push((key, &*entry.value)),
+        }
+    }
     let reserved = ReservedEntries(reserved);
     let limits = reserved.limits(handle, flaw);
     if limits.as_ref().is_some_and(Vec::is_empty) {
@@ -249,23 +254,30 @@ fn or_flaw<T>(result: Result<T, String>, flaw: &mut Option<String>) -> Option<T>
 }
 
 /// The value for each slot of the handle, from the entries that are attributes.
-fn values<'a>(entries: &[(&str, &'a [u8])], handle: &Handle) -> Vec<Option<Cow<'a, [u8]>>> {
-    let keys: Vec<&str> = entries.iter().map(|(key, _)| *key).collect();
-    let earlier = |place: usize| keys[..place].iter().filter(|key| **key == keys[place]).count();
-    let names: Vec<_> = (0..keys.len()).map(|at| attribute_name(keys[at], earlier(at))).collect();
-    let value = |attribute: &str| {
-        let by_key = || keys.iter().position(|key| is_old_attribute_name(attribute, key));
-        match names.iter().position(|name| name == attribute).or_else(by_key) {
-            Some(place) => Some(Cow::Borrowed(entries[place].1)),
-            None => (attribute == DESCRIPTOR).then(|| keys.join(",").into_bytes().into()),
+fn values<'a>(entries: &[Entry<'a>], handle: &Handle) -> Vec<Option<Cow<'a, [u8]>>> {
+    let keys = || entries.iter().map(|(key, _)| &**key);
+    let mut values = vec![None; handle.slots().len()];
+    for (place, (key, found)) in entries.iter().enumerate() {
+        let name = attribute_name(key, keys().take(place).filter(|other| other == key).count());
+        for (slot, value) in handle.slots().iter().zip(&mut values) {
+            if value.is_none() && *slot.name == *name {
+                *value = Some(Cow::Borrowed(*found));
+            }
         }
-    };
-    handle.slots().iter().map(|slot| value(&slot.name)).collect()
+    }
+    for (slot, value) in handle.slots().iter().zip(&mut values).filter(|(_, it)| it.is_none()) {
+        *value = match entries.iter().find(|(key, _)| is_old_attribute_name(&slot.name, key)) {
+            Some((_, found)) => Some(Cow::Borrowed(*found)),
+            None => (&*slot.name == DESCRIPTOR)
+                .then(|| keys().collect::<Vec<_>>().join(",").into_bytes().into()),
+        };
+    }
+    values
 }
 
 /// The same for an API with plain keys.
-fn plain_values<'a>(entries: &[(&str, &'a [u8])], handle: &Handle) -> Vec<Option<Cow<'a, [u8]>>> {
-    let keys: Vec<&str> = entries.iter().map(|(key, _)| *key).collect();
+fn plain_values<'a>(entries: &[Entry<'a>], handle: &Handle) -> Vec<Option<Cow<'a, [u8]>>> {
+    let keys: Vec<&str> = entries.iter().map(|(key, _)| &**key).collect();
     let names = PlainNames::of(&keys);
     let value = |attribute: &str| match attribute {
         DESCRIPTOR => Some(plain_descriptor(keys.iter().copied()).into_bytes().into()),
@@ -274,8 +286,11 @@ fn plain_values<'a>(entries: &[(&str, &'a [u8])], handle: &Handle) -> Vec<Option
     handle.slots().iter().map(|slot| value(&slot.name)).collect()
 }
 
-/// The entries of a descriptor that are not attributes, as keys and values.
-struct ReservedEntries<'a>(Vec<(&'a str, &'a [u8])>);
+/// A key and its value.
+type Entry<'a> = (Cow<'a, str>, &'a [u8]);
+
+/// The entries of a descriptor that are not attributes.
+struct ReservedEntries<'a>(Vec<Entry<'a>>);
 
 impl ReservedEntries<'_> {
     fn value(&self, key: &str) -> Option<&[u8]> {

@@ -1,5 +1,6 @@
 //! The descriptors of a call to items of a batch. No I/O.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use crate::engine::charge::{Amend, CHARGES_MAX};
@@ -102,7 +103,10 @@ pub(super) fn add(
     while !rest.is_empty() {
         let together;
         (together, rest) = rest.split_at(fit_into_one_check(rest));
-        let parts: Vec<RequestPart<'_>> = together.iter().map(|it| it.part).collect();
+        let parts = match together {
+            [only] => Cow::Borrowed(core::slice::from_ref(&only.part)),
+            _ => together.iter().map(|it| it.part).collect(),
+        };
         let check = batch.check_together(handle, &parts, Intent::Charge);
         late_at.into_iter().for_each(|late_at| batch.set_deadline(check, late_at));
         for (part, descriptor) in together.iter().enumerate() {

@@ -160,6 +160,8 @@ impl TextStruct {
     pub(super) fn put(&mut self, name: &str, text: &str) {
         let delimited = |length: usize| 1 + length_delimiter_len(length) + length;
         let value = delimited(text.len());
+        // One allocation is enough for the usual fields.
+        self.0.reserve(if self.0.is_empty() { 192 } else { 0 });
         self.begin(1, delimited(name.len()) + delimited(value));
         self.begin(1, name.len());
         self.0.extend_from_slice(name.as_bytes());
@@ -170,6 +172,9 @@ impl TextStruct {
 
     /// Begins a field that has `length` bytes.
     fn begin(&mut self, tag: u8, length: usize) {
+        if let Ok(short @ ..0x80) = u8::try_from(length) {
+            return self.0.extend_from_slice(&[tag << 3 | 2, short]);
+        }
         self.0.push(tag << 3 | 2);
         let written = encode_length_delimiter(length, &mut self.0);
         debug_assert!(written.is_ok(), "a vector grows as needed");

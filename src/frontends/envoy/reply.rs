@@ -38,6 +38,7 @@ pub(super) fn write(
     let mut response =
         RateLimitResponse { overall_code: ResponseCode::Ok as i32, ..RateLimitResponse::default() };
     let check = answering_check(batch, outcomes);
+    response.statuses.reserve_exact(outcomes.len());
     for outcome in outcomes {
         response.statuses.push(match *outcome {
             OutcomeIndex::Part { check, part } => part_status(batch, check, part, handle),
@@ -93,10 +94,13 @@ pub(super) fn write(
 /// The check that gives a call its answer. A call with very many limits has several checks. Then it
 /// is the first that denies, or else the first that has a permit.
 fn answering_check(batch: &Batch, outcomes: &[OutcomeIndex]) -> Option<usize> {
-    let checks = outcomes.iter().filter_map(|outcome| match *outcome {
+    let mut checks = outcomes.iter().filter_map(|outcome| match *outcome {
         OutcomeIndex::Part { check, part: 0 } => Some(check),
         _ => None,
     });
+    if outcomes.len() == 1 {
+        return checks.next();
+    }
     checks.min_by_key(|check| match batch.outcome(*check) {
         ItemOutcome::Decided { decision, .. } if decision.verdict == Verdict::Deny => 0,
         ItemOutcome::Decided { decision, .. } => 2 + u8::from(decision.permit.is_none()),
@@ -161,7 +165,10 @@ fn metadata(
 ) -> TextStruct {
     let mut texts = TextStruct::default();
     texts.put("decision", if verdict == Verdict::Allow { "allow" } else { "deny" });
-    texts.put("status", &rendered.status().to_string());
+    match rendered.status() {
+        200 => texts.put("status", "200"),
+        status => texts.put("status", &status.to_string()),
+    }
     if verdict == Verdict::Allow {
         texts.put("admitted", "true");
         if handle.counts_reports() {

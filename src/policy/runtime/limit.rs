@@ -122,10 +122,13 @@ impl Limit {
 
     /// Its name, with that of the window if it has one: `plan.day`.
     pub fn full_name(&self) -> String {
-        match &*self.window {
-            "" => self.name.to_string(),
-            window => format!("{}.{window}", self.name),
+        let mut name = String::with_capacity(self.name.len() + 1 + self.window.len());
+        name.push_str(&self.name);
+        if !self.window.is_empty() {
+            name.push('.');
+            name.push_str(&self.window);
         }
+        name
     }
 
     /// Whether `text` means this limit: `plan` means all windows of a limit, `plan.day` one.

@@ -1,0 +1,87 @@
+//! Saves polls of a connection's task. A task does not learn which of its futures has woken it, so
+//! it polls all of them, and a future that wakes its own task is polled once more for nothing.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+
+/// A waker for one of a task's futures, which knows whether that future needs a poll. It must stay
+/// in the task that made it.
+pub(super) struct OwnWaker {
+    shared: Arc<Shared>,
+    waker: Waker,
+}
+
+struct Shared {
+    /// Whether a poll is due. The task then knows it or has been woken, so further wakes do nothing.
+    is_due: AtomicBool,
+    task: Waker,
+}
+
+impl Wake for Shared {
+    fn wake(self: Arc<Self>) {
+        // Release: pairs with the swap in `take_due`.
+        if !self.is_due.swap(true, Ordering::Release) {
+            self.task.wake_by_ref();
+        }
+    }
+}
+
+impl OwnWaker {
+    /// A waker for the current task. The first poll is due.
+    pub(super) async fn new() -> Self {
+        let task = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+        let shared = Arc::new(Shared { is_due: AtomicBool::new(true), task });
+        Self { waker: Arc::clone(&shared).into(), shared }
+    }
+
+    /// The context for a poll that is due, or `None` if none is.
+    pub(super) fn take_due(&self) -> Option<Context<'_>> {
+        // Acquire: pairs with the swap in `wake`.
+        self.shared.is_due.swap(false, Ordering::Acquire).then(|| Context::from_waker(&self.waker))
+    }
+
+    /// Makes a poll due without waking the task. The caller must poll before it waits.
+    pub(super) fn set_due(&self) {
+        // Relaxed: the same task takes it.
+        self.shared.is_due.swap(true, Ordering::Relaxed);
+    }
+}
+
+/// Polls a future only when it has asked for it. For deadlines that share a task with requests.
+pub(super) async fn when_woken<F: Future>(future: F) -> F::Output {
+    let (waker, mut future) = (OwnWaker::new().await, pin!(future));
+    poll_fn(|_| waker.take_due().map_or(Poll::Pending, |mut due| future.as_mut().poll(&mut due)))
+        .await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use tokio::sync::oneshot;
+    use tokio::task::yield_now;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_future_is_polled_at_first_and_when_it_is_woken() {
+        let (sender, mut receiver) = oneshot::channel();
+        let polls = Cell::new(0);
+        let counted = poll_fn(|context| {
+            polls.set(polls.get() + 1);
+            pin!(&mut receiver).poll(context)
+        });
+        let busy = async {
+            for _ in 0..10 {
+                yield_now().await;
+            }
+            // From another task, so that only the waker can bring the last poll.
+            tokio::spawn(async { sender.send(7) });
+        };
+        assert_eq!(tokio::join!(when_woken(counted), busy).0, Ok(7));
+        assert_eq!(polls.get(), 2);
+    }
+}
