@@ -1,13 +1,15 @@
 //! A check as JSON, read and matched with the policy. Pure: bytes in, a request or an error out.
 
+use std::borrow::Cow;
+
 use serde_json::Value;
 
 use crate::engine::quota::UNITS_MAX;
 use crate::policy::{HASH, Handle, Policy, REQUESTS, Request, SlotUse, parse_hash};
 
 use super::json::{Fields, excerpt, wrong_field};
-use super::old_names;
 use super::response::HttpError;
+use super::{old_names, usual_check};
 
 /// The fields of a check.
 pub(super) const FIELDS: [&str; 6] = ["api", "method", "path", "class", "attributes", "cost"];
@@ -17,21 +19,24 @@ const SUBJECT_FIELDS: [&str; 4] = ["api", "method", "path", "attributes"];
 
 /// A check as the client wrote it. Peeks, adjustments and explanations have the same fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct CheckRequest {
-    api: String,
-    target: Target,
-    attributes: Vec<(String, String)>,
-    costs: Vec<(String, u64)>,
+pub(super) struct CheckRequest<'b> {
+    pub(super) api: Text<'b>,
+    pub(super) target: Target<'b>,
+    pub(super) attributes: Vec<(Text<'b>, Text<'b>)>,
+    pub(super) costs: Vec<(String, u64)>,
 }
+
+/// Text that may be a part of the body.
+type Text<'b> = Cow<'b, str>;
 
 /// Which requests of the API it is about.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Target {
+pub(super) enum Target<'b> {
     Route {
-        method: String,
-        path: String,
+        method: Text<'b>,
+        path: Text<'b>,
     },
-    Class(String),
+    Class(Text<'b>),
     /// All requests of a subject, or those with this method or path.
     Subject {
         method: Option<String>,
@@ -52,16 +57,16 @@ impl PreparedCheck<'_> {
     }
 }
 
-impl CheckRequest {
-    pub(super) fn parse(body: &[u8]) -> Result<Self, HttpError> {
-        Self::from_fields(Fields::parse(body)?)
+impl<'b> CheckRequest<'b> {
+    pub(super) fn parse(body: &'b [u8]) -> Result<Self, HttpError> {
+        usual_check::parse(body).map_or_else(|| Self::from_fields(Fields::parse(body)?), Ok)
     }
 
     pub(super) fn from_fields(mut fields: Fields) -> Result<Self, HttpError> {
         old_names::rename_costs(&mut fields)?;
         let mut fields = fields.only(&FIELDS)?;
         Ok(Self {
-            api: fields.take_needed_text("api")?,
+            api: fields.take_needed_text("api")?.into(),
             target: target(&mut fields)?,
             attributes: attributes(fields.take("attributes"))?,
             costs: costs(&mut fields, "cost")?,
@@ -71,7 +76,7 @@ impl CheckRequest {
     /// Reads a question about a subject: an API, attributes, and maybe a method or path.
     pub(super) fn of_subject(fields: Fields) -> Result<Self, HttpError> {
         let mut fields = fields.only(&SUBJECT_FIELDS)?;
-        let api = fields.take_needed_text("api")?;
+        let api = fields.take_needed_text("api")?.into();
         let (method, path) = (fields.take_text("method")?, fields.take_text("path")?);
         Ok(Self {
             api,
@@ -126,7 +131,7 @@ impl CheckRequest {
     pub(super) fn handle<'p>(&self, policy: &'p Policy) -> Result<&'p Handle, HttpError> {
         let class = match &self.target {
             Target::Route { .. } | Target::Subject { .. } => None,
-            Target::Class(class) => Some(class.as_str()),
+            Target::Class(class) => Some(&**class),
         };
         policy.handle_of(&self.api, class).ok_or_else(|| self.no_handle(policy, class))
     }
@@ -145,18 +150,18 @@ impl CheckRequest {
 
     fn value_of(&self, name: &str, slot_use: SlotUse) -> Result<Option<&str>, HttpError> {
         let attribute = self.attributes.iter().find(|(known, _)| known == name);
-        let attribute = attribute.map(|(_, value)| value.as_str());
+        let attribute = attribute.map(|(_, value)| &**value);
         let (method, path) = match &self.target {
             _ if slot_use != SlotUse::Route => return Ok(attribute),
             Target::Class(_) => return Ok(attribute),
-            Target::Route { method, path } => (Some(method), Some(path)),
-            Target::Subject { method, path } => (method.as_ref(), path.as_ref()),
+            Target::Route { method, path } => (Some(&**method), Some(&**path)),
+            Target::Subject { method, path } => (method.as_deref(), path.as_deref()),
         };
         if attribute.is_some() {
             let message = format!("`{name}` must be a field of the request, not an attribute");
             return Err(HttpError::bad_request("BAD_REQUEST", message));
         }
-        Ok(if name == "method" { method } else { path }.map(String::as_str))
+        Ok(if name == "method" { method } else { path })
     }
 
     /// A meter that the client does not name costs as much as if it had named none: 1 for
@@ -181,8 +186,8 @@ fn list<'a>(names: impl Iterator<Item = &'a str>) -> String {
     if names.is_empty() { "none".to_owned() } else { names.join(", ") }
 }
 
-fn target(fields: &mut Fields) -> Result<Target, HttpError> {
-    let mut take = |name| fields.take_text(name);
+fn target(fields: &mut Fields) -> Result<Target<'static>, HttpError> {
+    let mut take = |name| fields.take_text(name).map(|text| text.map(Cow::Owned));
     match (take("method")?, take("path")?, take("class")?) {
         (Some(method), Some(path), None) => Ok(Target::Route { method, path }),
         (None, None, Some(class)) => Ok(Target::Class(class)),
@@ -200,14 +205,14 @@ fn target(fields: &mut Fields) -> Result<Target, HttpError> {
     }
 }
 
-fn attributes(found: Option<Value>) -> Result<Vec<(String, String)>, HttpError> {
+fn attributes<'b>(found: Option<Value>) -> Result<Vec<(Text<'b>, Text<'b>)>, HttpError> {
     let fields = match found {
         None => return Ok(Vec::new()),
         Some(Value::Object(fields)) => fields,
         Some(other) => return Err(wrong_field("attributes", &other, "an object of strings")),
     };
     let attribute = |(name, value): (String, Value)| match attribute_text(value) {
-        Ok(text) => Ok((name, text)),
+        Ok(text) => Ok((name.into(), text.into())),
         Err(other) => {
             let allowed = "a string, a boolean, or a number that loses no digit";
             Err(wrong_field(&format!("attributes.{}", excerpt(&name)), &other, allowed))

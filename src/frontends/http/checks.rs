@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};
 use serde_json::{Value, json};
 
@@ -17,7 +18,7 @@ use super::check_request::CheckRequest;
 use super::json::{Fields, excerpt, wrong_field};
 use super::old_names;
 use super::report::CheckReport;
-use super::response::{HttpError, HttpResponse, HttpResult, respond_json};
+use super::response::{HttpError, HttpResponse, HttpResult, respond_json, respond_written};
 use super::router::HttpRequest;
 
 /// The most checks, or permits, of one body.
@@ -46,7 +47,7 @@ async fn decide(port: &impl Decides, request: &HttpRequest, intent: Intent) -> H
     let mut batch = Batch::new(port.decider());
     let index = add(&mut batch, request, &check, intent)?;
     batch.decide().await;
-    let mut response = respond_json(&CheckReport::new(&batch, index)?);
+    let mut response = respond_written(StatusCode::OK, CheckReport::new(&batch, index)?.to_json());
     if intent == Intent::Charge {
         ask_for_report(&mut response, batch.handle(index));
     }
@@ -64,7 +65,7 @@ pub(super) fn ask_for_report(response: &mut HttpResponse, handle: Option<&Handle
 fn add(
     batch: &mut Batch,
     request: &HttpRequest,
-    check: &CheckRequest,
+    check: &CheckRequest<'_>,
     intent: Intent,
 ) -> Result<usize, HttpError> {
     let loaded = Arc::clone(batch.loaded());

@@ -23,6 +23,7 @@ use crate::frontends::access::lifetime_over;
 use crate::frontends::connection_slots::{ConnectionSlot, ConnectionSlots};
 use crate::frontends::listener::{AcceptedConnection, ConnectionHandler, ConnectionRefusal};
 use crate::frontends::socket::Socket;
+use crate::frontends::wakes::when_woken;
 use crate::service::UnservedCause;
 
 use super::response::HttpResponse;
@@ -98,7 +99,7 @@ pub(super) fn serve<P: Port>(port: Arc<P>) -> ConnectionHandler {
             let slot = P::MAXIMA.slots.map_or_else(Rc::default, take);
             tokio::select! {
                 () = connection(accepted, &P::MAXIMA, port.clone(), Rc::clone(&slot)) => {}
-                () = slot.taken() => port.count_dropped(),
+                () = when_woken(slot.taken()) => port.count_dropped(),
             }
         })
     })
@@ -179,6 +180,13 @@ async fn connection(
         lifetime_over(&client, maxima.connection_time).await;
         slot.may_end(maxima.connection_time).await;
     };
+    let is_silent = when_woken(async {
+        tokio::select! {
+            () = silent => true,
+            () = lived => false,
+            _ = stopped.wait_for(|stopped| *stopped) => false,
+        }
+    });
     let mut served = pin!(builder.serve_connection(TokioIo::new(io), service));
     tokio::select! {
         served = served.as_mut() => {
@@ -191,9 +199,9 @@ async fn connection(
             }
             return;
         }
-        () = silent => return port.note_dropped(),
-        () = lived => {}
-        _ = stopped.wait_for(|stopped| *stopped) => {}
+        is_silent = is_silent => if is_silent {
+            return port.note_dropped();
+        },
     }
     // An idle client may not notice for long that the connection ends.
     lingers.store(false, Ordering::Relaxed);

@@ -73,10 +73,16 @@ impl Hosts {
     }
 
     fn is_allowed(&self, host: &str) -> bool {
-        let name = name_of(host).to_ascii_lowercase();
-        let is_address = host.starts_with('[') || name.parse::<Ipv4Addr>().is_ok();
-        let is_private = !name.contains('.') || PRIVATE.iter().any(|end| name.ends_with(end));
-        is_address || is_private || self.has(host)
+        let name = name_of(host);
+        let ends_with = |end: &&str| {
+            let at = name.len().saturating_sub(end.len());
+            name.as_bytes()[at..].eq_ignore_ascii_case(end.as_bytes())
+        };
+        host.starts_with('[')
+            || !name.contains('.')
+            || PRIVATE.iter().any(ends_with)
+            || name.parse::<Ipv4Addr>().is_ok()
+            || self.has(host)
     }
 
     fn has(&self, host: &str) -> bool {

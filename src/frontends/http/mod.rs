@@ -10,7 +10,7 @@
 //! | `router` | finds a request's route, checks that the client may use it, reads the body |
 //! | `hosts` | refuses requests that a web page may have sent. Pure |
 //! | `response` | writes answers and errors |
-//! | `check_request`, `json` | read a check from JSON. Pure |
+//! | `check_request`, `usual_check`, `json` | read a check from JSON. Pure |
 //! | `old_names` | accepts the routes and fields of release 4ba7ea8. Pure |
 //! | `checks` | has checks, adjustments and releases decided |
 //! | `report` | writes the answer to a check as JSON |
@@ -33,6 +33,8 @@ mod hosts;
 mod response;
 
 mod check_request;
+
+mod usual_check;
 
 mod json;
 

@@ -98,7 +98,44 @@ impl ErrorReport {
     }
 }
 
+/// Appends fields of a struct as JSON, each with a comma after it. Their names need no escapes, and
+/// serde would spend most of its time to find that out.
+macro_rules! write_fields {
+    ($out:ident, $of:ident: $($field:ident)*) => {$(
+        $out.extend_from_slice(concat!('"', stringify!($field), "\":").as_bytes());
+        // Text, numbers and lists of them cannot fail.
+        let _ = serde_json::to_writer(&mut $out, &$of.$field);
+        $out.push(b',');
+    )*};
+}
+
+/// Ends an object or an array, whose items each have a comma after them.
+fn close(out: &mut Vec<u8>, bracket: u8) {
+    out.pop_if(|last| *last == b',');
+    out.push(bracket);
+}
+
 impl CheckReport {
+    /// What `Serialize` gives, at half the cost.
+    pub(super) fn to_json(&self) -> String {
+        let mut out = Vec::with_capacity(512 + 256 * self.limits.len());
+        out.push(b'{');
+        write_fields!(out, self: decision status binding);
+        out.extend_from_slice(b"\"limits\":[");
+        for of in &self.limits {
+            out.push(b'{');
+            write_fields!(out, of: name window kind limit remaining);
+            write_fields!(out, of: retry_after_ns next_ns full_ns mode retry);
+            close(&mut out, b'}');
+            out.push(b',');
+        }
+        close(&mut out, b']');
+        out.push(b',');
+        write_fields!(out, self: permit headers content_type body policy_version error);
+        close(&mut out, b'}');
+        String::from_utf8(out).unwrap_or_default()
+    }
+
     /// The answer to the check at `index` of a batch that has been decided.
     pub(super) fn new(batch: &Batch, index: usize) -> Result<Self, HttpError> {
         let undecided = || HttpError::bad_request("INTERNAL", "the check was not decided");
@@ -157,7 +194,7 @@ impl CheckReport {
                 Verdict::Deny => "deny",
             },
             binding: binding
-                .map(|limit| Binding { name: limit.name.to_string(), window: window(limit) }),
+                .map(|limit| Binding { name: String::from(&*limit.name), window: window(limit) }),
             limits: reports.collect(),
             permit: decision.permit.map(|permit| permit.id.to_string()),
             ..self
@@ -174,7 +211,7 @@ impl LimitReport {
             Retry::OnOthers(span) => ("on_others", span),
         };
         Self {
-            name: limit.name.to_string(),
+            name: String::from(&*limit.name),
             window: window(limit),
             kind: limit.kind().name(),
             limit: finite(reading.limit()),
@@ -193,5 +230,51 @@ impl LimitReport {
 }
 
 fn window(limit: &Limit) -> Option<String> {
-    (!limit.window.is_empty()).then(|| limit.window.to_string())
+    (!limit.window.is_empty()).then(|| String::from(&*limit.window))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::{btree_map, vec};
+    use proptest::option;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const TEXT: &str = "(?s).{0,4}";
+
+    prop_compose! {
+        fn limit()(name in TEXT, window in option::of(TEXT), numbers: [Option<u64>; 5]) -> LimitReport {
+            let [limit, remaining, retry_after_ns, next_ns, full_ns] = numbers;
+            let (kind, mode, retry) = ("bucket", "enforce", "now");
+            LimitReport {
+                name, window, kind, limit, remaining, retry_after_ns, next_ns, full_ns, mode, retry,
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_report_is_written_as_serde_writes_it(
+            status: u16,
+            limits in vec(limit(), 0..3),
+            headers in btree_map(TEXT, TEXT, 0..3),
+            texts in prop::array::uniform6(option::of(TEXT)),
+        ) {
+            let [name, window, permit, content_type, body, code] = texts;
+            let report = CheckReport {
+                decision: "deny",
+                status,
+                binding: name.map(|name| Binding { name, window }),
+                limits,
+                permit,
+                headers,
+                content_type,
+                body,
+                policy_version: version_text(status.into()),
+                error: code.map(|code| ErrorReport { code, message: "why".to_owned() }),
+            };
+            prop_assert_eq!(report.to_json(), serde_json::to_string(&report).unwrap());
+        }
+    }
 }

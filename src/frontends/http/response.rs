@@ -42,7 +42,11 @@ pub(super) fn respond_json(value: &impl Serialize) -> HttpResponse {
 
 fn json_with_status(status: StatusCode, value: &impl Serialize) -> HttpResponse {
     // Only text, numbers and lists of them are ever written, and those cannot fail.
-    let mut json = serde_json::to_string(value).unwrap_or_default();
+    respond_written(status, serde_json::to_string(value).unwrap_or_default())
+}
+
+/// An answer whose JSON is written already.
+pub(super) fn respond_written(status: StatusCode, mut json: String) -> HttpResponse {
     // People read it in a terminal, too. The escapes do not change its value.
     if let Cow::Owned(escaped) = printable(&json) {
         json = escaped;

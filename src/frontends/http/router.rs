@@ -128,6 +128,8 @@ pub(super) struct HttpRoute<P: 'static> {
     method: Option<&'static str>,
     /// It may end in a parameter, as `/v1/authorize/{api}` does.
     path: &'static str,
+    /// The path up to its first parameter, if it has one.
+    prefix: Option<&'static str>,
     /// `None`: the body is not read. A body that is read must be JSON.
     body_bytes_max: Option<usize>,
     /// What the client must be allowed to do.
@@ -145,6 +147,7 @@ impl<P> HttpRoute<P> {
         Self {
             method: Some("GET"),
             path,
+            prefix: before_parameter(path),
             body_bytes_max: None,
             needs: Rights::NONE,
             is_probe: false,
@@ -196,8 +199,8 @@ impl<P> HttpRoute<P> {
 
     fn has_path(&self, path: &str) -> bool {
         path == self.path
-            || self.path.split_once('{').is_some_and(|(prefix, _)| {
-                path.starts_with(prefix) || path == prefix.trim_end_matches('/')
+            || self.prefix.is_some_and(|prefix| {
+                path.starts_with(prefix) || Some(path) == prefix.strip_suffix('/')
             })
     }
 
@@ -212,6 +215,17 @@ impl<P> HttpRoute<P> {
     fn has_method(&self, method: &str) -> bool {
         self.method.is_none_or(|own| own == method || (own == "GET" && method == "HEAD"))
     }
+}
+
+const fn before_parameter(path: &str) -> Option<&str> {
+    let mut at = 0;
+    while at < path.len() {
+        if path.as_bytes()[at] == b'{' {
+            return Some(path.split_at(at).0);
+        }
+        at += 1;
+    }
+    None
 }
 
 /// Answers a request, and counts it.
@@ -409,7 +423,11 @@ fn find<'r, P>(
 /// address, but JSON only to servers that agree. Without this rule, any page that somebody opens
 /// could charge counters, if the browser can reach this port.
 fn expect_json(headers: &HeaderMap) -> Result<(), HttpError> {
-    let found = headers.get(header::CONTENT_TYPE).map(|value| value.to_str().unwrap_or("?"));
+    let found = headers.get(header::CONTENT_TYPE);
+    if found.is_some_and(|found| found == "application/json") {
+        return Ok(());
+    }
+    let found = found.map(|value| value.to_str().unwrap_or("?"));
     let essence = found.and_then(|found| found.split(';').next()).unwrap_or_default().trim();
     if essence.eq_ignore_ascii_case("application/json") {
         return Ok(());

@@ -62,6 +62,8 @@ impl Rendered {
     }
 
     fn push_header(&mut self, write: impl FnOnce(&mut String) -> bool) {
+        // One allocation is enough for the usual headers.
+        self.text.reserve(if self.ends.is_empty() { 128 } else { 0 });
         let present = write(&mut self.text);
         self.ends.push((self.text.len(), present));
     }
@@ -142,6 +144,7 @@ impl Handle {
         if verdict == Verdict::Deny
             && let Some(body) = reply.for_denial(&self.reply.bodies)
         {
+            out.body.reserve(256);
             match self.reply.body_type {
                 BodyType::Json => body.write_json(reply, &mut out.body),
                 BodyType::Text => body.write_text(reply, &mut out.body),

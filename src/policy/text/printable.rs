@@ -16,7 +16,8 @@ const FLAG_TAGS_MAX: usize = 7;
 /// Replaces each such character by an escape, such as `\u001b`. The escapes are those of JSON, so
 /// JSON on one line keeps its value.
 pub fn printable(text: &str) -> Cow<'_, str> {
-    if text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
+    // Without an early exit, the compiler checks many bytes at once.
+    if text.bytes().fold(true, |all, byte| all & (b' '..=b'~').contains(&byte)) {
         return Cow::Borrowed(text);
     }
     let mut out = String::with_capacity(text.len());

@@ -121,7 +121,7 @@ pub(super) async fn explain(port: &AdminPort, request: HttpRequest) -> HttpResul
 pub(super) fn explanation(
     port: &AdminPort,
     request: &HttpRequest,
-    check: &CheckRequest,
+    check: &CheckRequest<'_>,
 ) -> Result<ExplainReport, HttpError> {
     let loaded = port.service.policy.load();
     let prepared = check.prepare(&loaded.policy)?;

@@ -15,6 +15,7 @@ use crate::policy::{Handle, Policy, Rendered, Request, Rights};
 use crate::service::{AdviceTopic, Batch, Intent, ItemOutcome, Problem};
 
 use super::ApiPort;
+use super::forwarded::{Advise, Value};
 
 /// Header with the id of the permit that an allowed request holds.
 const PERMIT: HeaderName = HeaderName::from_static("x-toll-permit");
@@ -23,9 +24,9 @@ const PERMIT: HeaderName = HeaderName::from_static("x-toll-permit");
 const ERROR: HeaderName = HeaderName::from_static("x-toll-error");
 
 /// A request as a proxy's headers describe it.
-struct ForwardedRequest<'a> {
-    handle: &'a Handle,
-    values: Vec<Option<Vec<u8>>>,
+struct ForwardedRequest<'p, 'r> {
+    handle: &'p Handle,
+    values: Vec<Value<'r>>,
     costs: Vec<u64>,
     /// Why a header cannot be used. Its value is left out.
     error: Option<HttpError>,
@@ -37,18 +38,18 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     let ForwardedRequest { handle, values, costs, error } =
         read(port, &request, &loaded.policy, parameters(&request), None)?;
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
-    let request = Request { values: &values, costs: &costs };
+    let asked = Request { values: &values, costs: &costs };
     if let Some(error) = error {
         advise(port, AdviceTopic::Header, &|| error.report.message.escape_debug().to_string());
         let message = "a header that describes the request is missing, repeated or not valid";
         return Ok(refuse(
             port,
             handle,
-            &request,
+            &asked,
             HttpError::bad_request(&error.report.code, message),
         ));
     }
-    let index = batch.check(handle, &request, Intent::Charge);
+    let index = batch.check(handle, &asked, Intent::Charge);
     batch.decide().await;
     let (decision, problem) = match batch.outcome(index) {
         ItemOutcome::Decided { decision, .. } => (Some(*decision), None),
@@ -58,7 +59,7 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
                 advise(port, AdviceTopic::Attribute(handle.slots()[slot].number), &text);
             }
             let error = HttpError::bad_request(problem.code(), error.describe(handle).to_string());
-            return Ok(refuse(port, handle, &request, error));
+            return Ok(refuse(port, handle, &asked, error));
         }
         ItemOutcome::Failed(problem) | ItemOutcome::FailedOpen(problem) => (None, Some(problem)),
         _ => (None, None),
@@ -81,6 +82,9 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     }
     *response.status_mut() = status;
     let headers = response.headers_mut();
+    // hyper keeps the answer's map for the next request, so one map serves the whole connection.
+    *headers = request.head.headers;
+    headers.clear();
     append_headers(headers, handle, &rendered);
     if let Some(content_type) = rendered.content_type() {
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
@@ -155,18 +159,20 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
 
 /// What follows `/v1/authorize/` or `/v1/report/` in the path.
 fn parameters(request: &HttpRequest) -> &str {
-    request.head.uri.path().splitn(4, '/').nth(3).unwrap_or_default().trim_matches('/')
+    let path = request.head.uri.path();
+    let rest = path.strip_prefix("/v1/authorize").or_else(|| path.strip_prefix("/v1/report"));
+    rest.unwrap_or_default().trim_matches('/')
 }
 
 /// Reads a request from the headers of a trusted proxy. `status` replaces the header with that
 /// attribute, which the proxy's client may have sent.
-fn read<'p>(
+fn read<'p, 'r>(
     port: &ApiPort,
-    request: &HttpRequest,
+    request: &'r HttpRequest,
     policy: &'p Policy,
     api: &str,
-    status: Option<&str>,
-) -> Result<ForwardedRequest<'p>, HttpError> {
+    status: Option<&'r str>,
+) -> Result<ForwardedRequest<'p, 'r>, HttpError> {
     let HttpRequest { head, peer, .. } = request;
     if !port.forwarded.trusts(*peer) {
         let message = format!(
@@ -178,29 +184,35 @@ fn read<'p>(
     }
     let handle = find_api(policy, head.uri.path(), api)?;
     request.may(Rights::CHECK, handle)?;
-    let mut values = port
-        .forwarded
-        .values(handle, &head.headers, *peer, &|topic, text| advise(port, topic, text));
-    if let Some(status) = status
-        && let Some(value) = handle.slot("status").and_then(|slot| values.get_mut(slot))
-    {
-        *value = Ok(Some(status.into()));
-    }
-    let costs = port.forwarded.costs(handle, &head.headers);
-    let error = values.iter().find_map(|of| of.as_ref().err()).or(costs.as_ref().err()).cloned();
-    let values = values.into_iter().map(Result::unwrap_or_default).collect();
-    Ok(ForwardedRequest { handle, values, costs: costs.unwrap_or_default(), error })
+    let status = status.and_then(|status| Some((handle.slot("status")?, status.as_bytes())));
+    let advise: Advise<'_> = &|topic, text| advise(port, topic, text);
+    let mut error = None;
+    let found = port.forwarded.values(handle, &head.headers, *peer, advise);
+    let values = found.enumerate().map(|(slot, value)| match (status, value) {
+        (Some((own, status)), _) if own == slot => Some(status.into()),
+        (_, Ok(value)) => value,
+        (_, Err(found)) => {
+            error.get_or_insert(found);
+            None
+        }
+    });
+    let values = values.collect();
+    let costs = port.forwarded.costs(handle, &head.headers).unwrap_or_else(|found| {
+        error.get_or_insert(found);
+        Vec::new()
+    });
+    Ok(ForwardedRequest { handle, values, costs, error })
 }
 
 /// The handle of the API that the path names. It may name none if the policy has only one.
 fn find_api<'p>(policy: &'p Policy, path: &str, named: &str) -> Result<&'p Handle, HttpError> {
-    let known: Vec<&str> = policy.apis().collect();
-    let api = match known[..] {
-        [only] if named.is_empty() => only,
+    let mut known = policy.apis();
+    let api = match named {
+        "" => known.next().filter(|_| known.next().is_none()).unwrap_or(named),
         _ => named,
     };
     policy.handle_of(api, None).ok_or_else(|| {
-        let known = known.join(", ");
+        let known = policy.apis().collect::<Vec<_>>().join(", ");
         let message = match excerpt(api).as_str() {
             "" => format!("ask {}/API, where API is one of {known}", path.trim_end_matches('/')),
             api => format!("the policy has no API `{api}`: choose one of {known}"),

@@ -5,6 +5,7 @@
 //! proxy also passes on what its own client has sent. So attributes come only from headers that the
 //! settings name, and no attribute's header ever replaces the client's address.
 
+use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
 
 use hyper::header::{FORWARDED, HeaderMap, HeaderName, HeaderValue};
@@ -34,6 +35,9 @@ const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// Takes advice for the operator. The text is made only if it is logged.
 pub(super) type Advise<'a> = &'a dyn Fn(AdviceTopic, &dyn Fn() -> String);
+
+/// The value of an attribute. Most are borrowed from a header.
+pub(super) type Value<'h> = Option<Cow<'h, [u8]>>;
 
 /// Which proxies are trusted, and in which headers they describe a request.
 #[derive(Clone, Debug, Default)]
@@ -99,37 +103,35 @@ impl Forwarded {
     }
 
     /// The values of a request, in the order in which the handle expects them.
-    pub(super) fn values(
+    pub(super) fn values<'h>(
         &self,
         handle: &Handle,
-        headers: &HeaderMap,
+        headers: &'h HeaderMap,
         peer: SocketAddr,
         advise: Advise<'_>,
-    ) -> Vec<Result<Option<Vec<u8>>, HttpError>> {
-        handle
-            .slots()
-            .iter()
-            .map(|slot| match (slot.slot_use, &*slot.name) {
+    ) -> impl Iterator<Item = Result<Value<'h>, HttpError>> {
+        handle.slots().iter().map(move |slot| {
+            Ok(match (slot.slot_use, &*slot.name) {
                 (SlotUse::Route, "method") => {
-                    self.needed("method", headers, &self.method, &METHOD).map(Some)
+                    Some(self.needed("method", headers, &self.method, &METHOD)?.into())
                 }
-                (SlotUse::Route, _) => self.needed("uri", headers, &self.uri, &URI).map(Some),
-                (_, "ip") => Ok(Some(self.address(headers, peer, advise))),
-                (_, name) => Ok(self.header(name, headers)?.map(|value| value.as_bytes().to_vec())),
+                (SlotUse::Route, _) => Some(self.needed("uri", headers, &self.uri, &URI)?.into()),
+                (_, "ip") => Some(self.address(headers, peer, advise).into()),
+                (_, name) => self.header(name, headers)?.map(|value| value.as_bytes().into()),
             })
-            .collect()
+        })
     }
 
     /// The request's method or URI. If the settings name a header for it, only that one counts.
     /// Otherwise it is in one of the usual headers. If several of them are there and differ, the
     /// client may have sent one to evade a limit, so that is an error.
-    fn needed(
+    fn needed<'h>(
         &self,
         what: &str,
-        headers: &HeaderMap,
+        headers: &'h HeaderMap,
         named: &Option<HeaderName>,
         usual: &[HeaderName],
-    ) -> Result<Vec<u8>, HttpError> {
+    ) -> Result<&'h [u8], HttpError> {
         let names = named.as_ref().map_or(usual, core::slice::from_ref);
         let mut found: Option<(&HeaderName, &[u8])> = None;
         for name in names {
@@ -150,7 +152,7 @@ impl Forwarded {
             }
         }
         if let Some((_, value)) = found {
-            return Ok(value.to_vec());
+            return Ok(value);
         }
         let names: Vec<&str> = names.iter().map(HeaderName::as_str).collect();
         let names = names.join(", ");
@@ -186,8 +188,9 @@ impl Forwarded {
             return single(headers, header);
         }
         let Some(prefix) = &self.prefix else { return Ok(None) };
-        let header = with_prefix(prefix, name).parse::<HeaderName>();
-        header.map_or(Ok(None), |header| single(headers, &header))
+        // To search the names costs less than to build the one that is wanted.
+        let header = headers.keys().find(|header| is_with_prefix(header.as_str(), prefix, name));
+        header.map_or(Ok(None), |header| single(headers, header))
     }
 
     /// The costs of a request, in the order in which the handle expects them. Empty if no header has
@@ -200,8 +203,8 @@ impl Forwarded {
         let mut costs = Vec::new();
         for (index, meter) in handle.meters().iter().enumerate() {
             let name = match &**meter {
-                REQUESTS => COST.to_owned(),
-                meter => format!("{COST}.{meter}"),
+                REQUESTS => Cow::Borrowed(COST),
+                meter => [COST, ".", meter].concat().into(),
             };
             let Some(value) = self.header(&name, headers)? else { continue };
             let cost = value.to_str().ok().and_then(|text| text.trim().parse().ok());
@@ -275,6 +278,18 @@ pub fn header_of(attribute: &str) -> String {
 
 fn with_prefix(prefix: &str, name: &str) -> String {
     format!("{prefix}{}", name.replace(['_', '.'], "-"))
+}
+
+/// Whether a header's name is what [`with_prefix`] gives, in lower case.
+fn is_with_prefix(header: &str, prefix: &str, name: &str) -> bool {
+    let in_header = |byte: u8| match byte {
+        b'_' | b'.' => b'-',
+        _ => byte.to_ascii_lowercase(),
+    };
+    header.len() == prefix.len() + name.len()
+        && header
+            .strip_prefix(prefix)
+            .is_some_and(|end| end.bytes().eq(name.bytes().map(in_header)))
 }
 
 fn capitalized(header: &str) -> String {
@@ -377,8 +392,9 @@ mod tests {
     #[test]
     fn a_client_cannot_name_another_path_than_the_proxy() {
         let uri = |pairs: &[(&str, &str)]| {
-            let found = Forwarded::default().needed("uri", &headers(pairs), &None, &URI);
-            found.map_err(|error| error.report.message)
+            let headers = headers(pairs);
+            let found = Forwarded::default().needed("uri", &headers, &None, &URI);
+            found.map(<[u8]>::to_vec).map_err(|error| error.report.message)
         };
         let original = ("x-original-uri", "/v1/images?size=1");
         assert_eq!(uri(&[original]).unwrap(), b"/v1/images?size=1");
@@ -432,9 +448,10 @@ mod tests {
         let forwarded = Forwarded::parse(&["10.0.0.0/8".to_owned()], &[settings.to_owned()]);
         let peer = "10.0.0.1:99".parse().unwrap();
         let handle = policy.handle_of("a", None).unwrap();
-        let found = forwarded.unwrap().values(handle, &headers(pairs), peer, &|_, _| {});
-        let found: Result<Vec<_>, _> = found.into_iter().collect();
-        let text = |value: Option<Vec<u8>>| String::from_utf8(value.unwrap_or_default()).unwrap();
+        let (forwarded, headers) = (forwarded.unwrap(), headers(pairs));
+        let found: Result<Vec<_>, _> =
+            forwarded.values(handle, &headers, peer, &|_, _| {}).collect();
+        let text = |value: Value<'_>| String::from_utf8(value.unwrap_or_default().into()).unwrap();
         let found = found.map(|values| values.into_iter().map(text).collect());
         found.map_err(|error| error.report.message)
     }
@@ -510,6 +527,16 @@ mod tests {
             if let Ok(found) = values("team=X-Team", &all) {
                 prop_assert_eq!(found, ["POST", "/v1/images", "1.2.3.4", "t1"]);
             }
+        }
+
+        #[test]
+        fn a_header_is_found_by_the_name_that_people_are_told(
+            name in "[aB_.-]{1,2}",
+            header in "[xy]-[ab_.-]{1,2}",
+        ) {
+            let told = with_prefix("x-", &name).to_ascii_lowercase();
+            prop_assert!(is_with_prefix(&told, "x-", &name));
+            prop_assert_eq!(is_with_prefix(&header, "x-", &name), header == told);
         }
 
         #[test]
