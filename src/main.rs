@@ -6,6 +6,9 @@ use std::process::ExitCode;
 
 use tollkeeper::{clock, config, disk, engine, frontends, load, node, policy, tls};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     cli::run()
 }

@@ -9,6 +9,7 @@
 //! transfer leadership. Close the admin frontend last so that `/readyz` can report the drain, and save
 //! a last snapshot. A second signal ends the process at once.
 
+mod allocator;
 mod certificates;
 mod change_writer;
 pub(crate) mod cluster;
@@ -552,6 +553,7 @@ async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
                 log::log_unreported(&service);
                 service.remove_expired_overrides();
                 log::log_ended_emergencies(&service);
+                allocator::give_back();
             }
         }
     }

@@ -93,6 +93,7 @@ const CRATES: &[(&str, &str)] = &[
     ("hyper_util", "src/frontends/http"),
     ("indicatif", "src/cli"),
     ("jiff", "src/policy/datetime.rs"),
+    ("libmimalloc_sys", "src/node/allocator.rs"),
     // `sync` replaces atomics in loom's models. The models also start loom's threads.
     ("loom", "src/engine/sync.rs src/engine/table/loom.rs"),
     ("maud", "src/frontends/http/admin/console"),
@@ -100,6 +101,7 @@ const CRATES: &[(&str, &str)] = &[
     ("metrics", "src/metrics/export.rs"),
     ("metrics_exporter_prometheus", "src/metrics/export.rs"),
     ("mio", "benches/peers/echo.rs"),
+    ("mimalloc", "src/main.rs"),
     ("openraft", "src/cluster"),
     // Unit tests everywhere test properties.
     ("proptest", "src protocol"),
@@ -158,6 +160,7 @@ const PURE: &[(&str, &str)] = &[
     ("src/engine", "std::collections"),
     ("src/engine/sync.rs", "core::sync std::sync std::thread::yield_now"),
     ("src/engine/dose.rs", "std::env"),
+    ("src/engine/table/pool.rs", "std::alloc::System"),
     ("src/engine/table/loom.rs", "core::sync std::env"),
     ("src/engine/table/tests", "core::sync std::collections std::thread"),
     ("src/policy", "std::collections std::sync::Arc"),
@@ -176,7 +179,7 @@ const WORDS: &[(&str, &str, &str, &str)] = &[
     (
         "unsafe unsafe_code",
         "src protocol tests benches",
-        "src/engine/table src/disk protocol/src/lib.rs tests/tidy.rs",
+        "src/engine/table src/disk src/node/allocator.rs protocol/src/lib.rs tests/tidy.rs",
         "write safe code, or a safe function in engine/table or disk",
     ),
     ("async await", "src/engine src/policy", "", "return a value, and let the caller wait"),

@@ -159,11 +159,13 @@ const fn next_change(head: u64) -> u64 {
     ((head >> 32).wrapping_add(1)) << 32
 }
 
-/// Blocks of zeroed memory that begin at a page.
+/// Blocks of zeroed memory that begin at a page. They come from the system's allocator, which maps
+/// large ones afresh. mimalloc may take used memory and clear it, which makes a whole block resident.
 #[cfg(not(table_model))]
 mod memory {
-    use alloc::alloc::{alloc_zeroed, dealloc, handle_alloc_error};
-    use core::alloc::Layout;
+    use alloc::alloc::handle_alloc_error;
+    use core::alloc::{GlobalAlloc, Layout};
+    use std::alloc::System;
 
     use rustix::mm::{Advice, madvise};
 
@@ -198,7 +200,7 @@ mod memory {
     pub(super) fn allocate<T: Piece>(pieces: usize) -> *mut T {
         let (layout, length) = layout::<T>(pieces);
         // Safety: the layout's size is not zero.
-        let bytes = unsafe { alloc_zeroed(layout) };
+        let bytes = unsafe { System.alloc_zeroed(layout) };
         if bytes.is_null() {
             handle_alloc_error(layout);
         }
@@ -228,7 +230,7 @@ mod memory {
         // Safety: `allocate` wrote the offset before the block and used the same layout.
         unsafe {
             let offset = first.cast::<usize>().sub(1).read();
-            dealloc(first.cast::<u8>().sub(offset), layout::<T>(pieces).0);
+            System.dealloc(first.cast::<u8>().sub(offset), layout::<T>(pieces).0);
         }
     }
 }
