@@ -173,7 +173,7 @@ const WORDS: &[(&str, &str, &str, &str)] = &[
         "src protocol/src",
         // Commands and the client measure times for people. Raft has its own clock.
         "src/clock/os.rs src/cli src/load protocol/src/client src/cluster/types.rs \
-         src/cluster/sim/runtime.rs",
+         src/cluster/beat.rs src/cluster/sim/runtime.rs",
         "take the time as an argument; callers get it from `clock::LocalClock`",
     ),
     (

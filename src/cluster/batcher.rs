@@ -9,8 +9,8 @@
 //! | follower | forwards its proposals to the leader |
 //! | no leader known | keeps its proposals |
 //!
-//! The leader never delays an entry to make it larger. It proposes at once while few entries are on
-//! their way; what arrives meanwhile goes into the next entry. So entries grow with the load.
+//! The leader proposes at once if no entry is on its way. What arrives meanwhile goes into the next
+//! entry, so entries grow with the load. `pace` says when that one need not wait.
 
 mod clock;
 
@@ -21,6 +21,7 @@ mod inbox;
 mod leader;
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -30,9 +31,12 @@ use openraft::Raft;
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::storage::RaftStateMachine;
+use tokio::time::sleep;
 
 use crate::clock::Stamper;
+use crate::engine::time::Nanos;
 
+use super::beat::{Beat, after};
 use super::counts::NodeCounts;
 use super::entry::{Action, EntryData, ProposedGroup, TOO_NEW};
 use super::host::{Clocks, Host};
@@ -59,7 +63,7 @@ const QUEUE_MAX: usize = 16_384;
 const FRAME_BYTES_MAX: usize = 900 << 10;
 
 /// How often the batcher looks for changes that nobody notifies it of: deadlines and the node's
-/// role.
+/// role. An idle one looks at each [slow beat](Beat::slow).
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A leader that no majority has answered for this long proposes nothing. A follower that has not
@@ -153,23 +157,30 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     }
 
     /// Runs until Raft stops.
-    pub(super) async fn run(mut self, log: Arc<dyn LogRoom>) {
-        let mut checks = tokio::time::interval(CHECK_INTERVAL);
-        checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    pub(super) async fn run(mut self, log: Arc<dyn LogRoom>, beat: Beat) {
+        let mut check = pin!(sleep(Duration::ZERO));
+        let (mut was_woken, mut is_idle, mut planned) = (false, false, None);
         loop {
             let is_check = select! {
                 () = self.proposals.wake.notified() => false,
-                _ = checks.tick() => {
-                    let has_leader = match self.role() {
-                        Role::Leader(_) => true,
-                        Role::Follower(_, term) => !self.proposals.has_undecided_before(term),
-                        Role::UnreadyLeader | Role::NoLeader => false,
-                    };
-                    self.proposals.expire(has_leader);
-                    true
-                }
+                () = &mut check => true,
             };
-            match self.role() {
+            // Before any proposal is taken, so that none stays behind when this time has passed.
+            let (role, raw) = (self.role(), self.clocks.read().raw);
+            if is_check {
+                planned = None;
+                self.proposals.expire(match role {
+                    Role::Leader(_) => true,
+                    Role::Follower(_, term) => !self.proposals.has_undecided_before(term),
+                    Role::UnreadyLeader | Role::NoLeader => false,
+                });
+            }
+            if is_check || is_idle {
+                is_idle = is_check && !was_woken && self.is_idle(role) && log.has_room_for(0);
+                check.as_mut().reset(if is_idle { beat.slow() } else { after(CHECK_INTERVAL) });
+            }
+            was_woken = !is_check;
+            match role {
                 Role::Leader(leader) => {
                     if self.leading.as_ref().is_none_or(|leading| leading.leader != leader) {
                         self.start_leading(leader);
@@ -199,6 +210,13 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 }
                 Role::UnreadyLeader | Role::NoLeader => self.return_unproposed(),
             }
+            let gathering = self.leading.as_ref().and_then(|leading| leading.gathering.until());
+            let ends = [gathering.filter(|until| *until > raw), self.proposals.gathers_until(raw)];
+            if let Some(until) = ends.into_iter().flatten().min().filter(|it| planned != Some(*it))
+            {
+                planned = Some(until);
+                check.as_mut().reset(after(Duration::from_nanos(until - raw)));
+            }
         }
         self.proposals.stop();
     }
@@ -218,6 +236,19 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             }
             _ => Role::NoLeader,
         }
+    }
+
+    /// Whether nothing here needs attention before the next slow beat, unless it wakes the batcher.
+    fn is_idle(&self, role: Role) -> bool {
+        let is_settled = match role {
+            Role::Leader(leader) => {
+                self.leading.as_ref().is_some_and(|it| it.leader == leader && it.queue.is_empty())
+                    && !self.is_reservation_due(Beat::SLOW)
+            }
+            Role::Follower(..) => true,
+            Role::UnreadyLeader | Role::NoLeader => false,
+        };
+        is_settled && self.proposals.waiting() == 0
     }
 
     fn is_in_contact_with(&self, leader: NodeId) -> bool {
@@ -242,10 +273,15 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     /// Asks for an entry if a reservation is due. Only entries end reservations, and there may be
     /// none while all nodes deny from their own tables.
     fn end_due_reservations(&self) {
-        let now = self.proposals.applied().now_at(self.clocks.read().raw);
-        if now.is_some_and(|now| self.host.state().reservations().is_due(now.time)) {
+        if self.is_reservation_due(Duration::ZERO) {
             self.counts.fence_due.store(true, Ordering::Relaxed);
         }
+    }
+
+    fn is_reservation_due(&self, within: Duration) -> bool {
+        let now = self.proposals.applied().now_at(self.clocks.read().raw);
+        let then = now.map(|now| now.after(Nanos::new(within.as_nanos() as u64)));
+        then.is_some_and(|then| self.host.state().reservations().is_due(then.time))
     }
 
     /// Makes wall time follow the clocks of a majority.
@@ -362,6 +398,10 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             if unapplied >= UNAPPLIED_MAX || leading.awaits_clock && unapplied > 0 {
                 return Ok(());
             }
+            let pace = *self.counts.pace();
+            if leading.is_held_back(pace, unapplied, self.clocks.read().raw) {
+                return Ok(());
+            }
             if core::mem::take(&mut leading.awaits_clock) {
                 // The log says whether the clock was set: Raft may have rejected the entry.
                 let applied = self.proposals.applied();
@@ -404,7 +444,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 let outcome = done.await;
                 if let Ok(Err(ClientWriteError::ForwardToLeader(_))) = outcome {
                     // Raft did not append the entry. If this node still leads, it tries again.
-                    tokio::time::sleep(RETRY_AFTER).await;
+                    sleep(RETRY_AFTER).await;
                     counts.resubmitted.fetch_add(1, Ordering::Relaxed);
                     let mut rejected = rejected.lock().unwrap_or_else(PoisonError::into_inner);
                     rejected.extend(data.into_proposals());

@@ -12,6 +12,7 @@ use crate::disk::Totals;
 use crate::engine::time::SECOND;
 
 use super::entry::{Action, EntryData};
+use super::pace::Pace;
 
 /// Longer durations count as this one, a minute.
 const DURATION_MAX_NANOS: u64 = 60_000_000_000;
@@ -36,6 +37,8 @@ pub struct NodeCounts {
     pub commands: AtomicU64,
     /// The time from proposing an entry to applying it, in nanoseconds.
     commits: Durations,
+    /// How quick this node's entries have been.
+    pace: Mutex<Pace>,
     /// What the nodes reported about their wall clocks.
     majority_clock: Mutex<MajorityClock>,
     /// Whether an operator waits for this node to set the cluster's clock.
@@ -132,6 +135,11 @@ impl NodeCounts {
     /// Counts an entry of this node that was applied this many nanoseconds after it was proposed.
     pub(super) fn committed(&self, nanos: u64) {
         self.commits.note(nanos);
+        self.pace().note(nanos);
+    }
+
+    pub(super) fn pace(&self) -> MutexGuard<'_, Pace> {
+        self.pace.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The time from proposing to applying, at some quantiles, and the number of entries.

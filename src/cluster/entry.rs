@@ -25,6 +25,7 @@ pub(super) const FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 32;
 const GROUP_HEADER_BYTES: usize = 40;
 const TEMPLATE_BYTES: usize = 32;
+const CHARGE_BYTES: usize = 26;
 const REFUSAL_BYTES: usize = 16;
 
 /// The most bytes of an encoded group.
@@ -244,6 +245,28 @@ impl EntryData {
 /// Whether an encoded entry has requests of clients.
 pub fn has_groups(entry: &[u8]) -> bool {
     entry.get(2) == Some(&KIND_GROUPS)
+}
+
+/// Whether an encoded entry has nothing but checks, and `node` has proposed none of them.
+pub(super) fn has_only_checks_of_others(entry: &Bytes, node: u64) -> bool {
+    let has_only_checks = |mut body: &[u8]| {
+        let (records, templates) = (body.try_get_u32_le().ok()?, body.try_get_u16_le().ok()?);
+        body = body.get(2 + usize::from(templates) * TEMPLATE_BYTES..)?;
+        for _ in 0..records {
+            let &[op, charges] = body.first_chunk().filter(|[op, _]| op & !WITH_ID == OP_CHECK)?;
+            let id = if op & WITH_ID == 0 { 0 } else { 16 };
+            body = body.get(4 + id + usize::from(charges) * CHARGE_BYTES..)?;
+        }
+        Some(())
+    };
+    let Some(mut groups) = has_groups(entry).then(|| entry.clone()) else { return false };
+    let _ = take(&mut groups, HEADER_BYTES);
+    while let Ok(group) = ProposedGroup::decode(&mut groups) {
+        if group.id.node == node || has_only_checks(&group.body).is_none() {
+            return false;
+        }
+    }
+    true
 }
 
 impl Action {
@@ -575,7 +598,7 @@ fn decode_command(
     }
     let begin = group.charges.len();
     for _ in 0..command.charges() {
-        let mut charge = take(bytes, 26)?;
+        let mut charge = take(bytes, CHARGE_BYTES)?;
         let key = Key::from_words([charge.get_u64_le(), charge.get_u64_le()]);
         let (cost, place) = (charge.get_u64_le(), charge.get_u16_le());
         if cost > UNITS_MAX {
@@ -621,7 +644,7 @@ pub(super) fn add_owners(mut old: Bytes) -> Result<Bytes, Malformed> {
             OP_RENEW => 24,
             other => return Err(malformed("the op of a command", other)),
         };
-        copy(&mut new, id + fields + 26 * charges)?;
+        copy(&mut new, id + fields + CHARGE_BYTES * charges)?;
         if op == OP_OPEN {
             new.put_u64_le(NO_OWNER);
         }

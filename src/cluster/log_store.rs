@@ -187,7 +187,11 @@ where
         if let Some(last) = entries.iter().rfind(|entry| entry.kind == NORMAL) {
             self.proposals.note_received(log_id_of(last.position));
         }
-        let done: log::Done = Box::new(move |outcome| callback.io_completed(outcome));
+        let proposals = Arc::clone(&self.proposals);
+        let done: log::Done = Box::new(move |outcome| {
+            callback.io_completed(outcome);
+            proposals.note_written();
+        });
         if self.log.has_room() {
             self.log.append(entries, done);
             return Ok(());

@@ -26,6 +26,9 @@
 //! and nothing was charged. If a leader took it, but its entry does not arrive within 3 s, the
 //! outcome is unknown. In both cases `when_unavailable` answers: by default the request passes.
 //!
+//! An entry costs much more than a request in it. `pace` says when proposals wait to share one, and
+//! `peer::outbox` when a follower gets several at once. `beat` keeps an idle node from waking often.
+//!
 //! `node` puts the parts together, and keeps the log within its `log_budget`.
 //! `versions` has what each version of a node knows. `membership` adds and removes nodes, `replay`
 //! reads the log of a node that is down, `capture` takes and restores snapshots, and `sim` tests
@@ -67,6 +70,10 @@ macro_rules! select {
 pub mod types;
 
 mod host;
+
+mod beat;
+
+mod pace;
 
 mod proposals;
 

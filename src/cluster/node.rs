@@ -7,6 +7,8 @@ mod clock;
 
 mod compaction;
 
+mod heartbeats;
+
 mod messages;
 
 mod monitor;
@@ -42,6 +44,7 @@ use super::state_machine::{SharedHome, StateMachine};
 use super::types::{Member, NodeId, TypeConfig, since_quorum_ack};
 
 use compaction::keep_budget;
+use heartbeats::keep_heartbeats;
 use messages::{MessageHandler, PeerLinks};
 use monitor::monitor;
 use status::ASK_FULL_STATUS;
@@ -50,7 +53,8 @@ pub use messages::ask_hosts;
 pub use raft_status::RaftStatus;
 pub use status::{INVITATION, NodeStatus};
 
-/// How often the leader sends heartbeats, in milliseconds.
+/// How long the leader waits for the answer to a heartbeat, in milliseconds. While Raft's own timer
+/// runs, it also sends them this often.
 const HEARTBEAT_MILLIS: u64 = 50;
 
 /// A node starts an election after a random time without a leader. These are the shortest and the
@@ -89,7 +93,7 @@ pub struct NodeParts<S: Disk> {
     /// Its snapshots.
     pub home: SharedHome<S>,
     /// Its log.
-    pub log: crate::disk::log::Log<S>,
+    pub log: Arc<crate::disk::log::Log<S>>,
     /// How large the log may grow.
     pub log_budget: LogBudget,
     /// The state to which the log is applied.
@@ -142,7 +146,7 @@ impl<S: Disk> ClusterNode<S> {
             Arc::clone(&local.removed),
         );
         let config = Arc::new(config(&log_budget).map_err(io::Error::other)?);
-        let log = Arc::new(BudgetedLog::new(Arc::new(log), log_budget));
+        let log = Arc::new(BudgetedLog::new(log, log_budget));
         let store = LogStore::new(Arc::clone(&log.log), Arc::clone(&proposals));
         let inbox: Arc<Inbox> = Arc::default();
         let connections: Arc<Mutex<HashMap<NodeId, u64>>> = Arc::default();
@@ -178,12 +182,13 @@ impl<S: Disk> ClusterNode<S> {
             links: Arc::clone(&links),
             joining: Mutex::default(),
         });
-        let served = raft.clone();
+        let (served, beat) = (raft.clone(), peers.beat());
         tokio::spawn(async move { peers.serve(listener, served).await });
         let batcher = Batcher::new(raft, proposals, inbox, links, host, clocks, counts);
-        tokio::spawn(batcher.run(log));
-        tokio::spawn(keep_budget(Arc::downgrade(&running), home));
-        tokio::spawn(monitor(Arc::downgrade(&running)));
+        tokio::spawn(batcher.run(log, beat));
+        tokio::spawn(keep_heartbeats(Arc::downgrade(&running), beat));
+        tokio::spawn(keep_budget(Arc::downgrade(&running), home, beat));
+        tokio::spawn(monitor(Arc::downgrade(&running), beat));
         Ok(running)
     }
 
@@ -369,15 +374,11 @@ impl<S: Disk> ClusterNode<S> {
     /// Waits until Raft has stopped, and returns why. Raft stops by itself at the first error of
     /// the log or of the state machine. The node is of no use then.
     pub async fn ended(&self) -> String {
-        let mut metrics = self.raft.metrics();
-        loop {
-            if let Err(why) = &metrics.borrow_watched().running_state {
-                return why.to_string();
-            }
-            if metrics.changed().await.is_err() {
-                return "its task ended".to_owned();
-            }
-        }
+        // These change rarely, and end with Raft's task.
+        let mut changes = self.raft.server_metrics();
+        while changes.changed().await.is_ok() {}
+        let state = self.raft.metrics().borrow_watched().running_state.clone();
+        state.map_or_else(|why| why.to_string(), |()| "its task ended".to_owned())
     }
 
     /// Stops Raft, and closes the log.

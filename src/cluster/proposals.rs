@@ -34,6 +34,7 @@ use crate::policy::ChangeResult;
 
 use super::entry::{CHANGE_BYTES_MAX, GROUP_BYTES_MAX, ProposalId, encode_group};
 use super::host::Clocks;
+use super::pace::{GATHER_NANOS_MAX, Pace, were_all_in_entry};
 use super::types::{LeaderId, LogId};
 
 /// The most proposals that wait at one node. More are refused at once.
@@ -53,6 +54,9 @@ pub(super) const LEADERLESS_NANOS_MAX: u64 = 300_000_000;
 /// caller waits at most for this long, plus [`LEADERLESS_NANOS_MAX`], plus one check interval of
 /// the batcher.
 pub(super) const FORWARDED_NANOS_MAX: u64 = 3_000_000_000;
+
+/// If an entry answers this many proposals, and hardly any are left, the next ones wait for each other.
+const GATHERED_MIN: usize = if cfg!(test) { 2 } else { 8 };
 
 /// How far this node has applied the log.
 #[derive(Clone, Copy, Debug)]
@@ -145,6 +149,15 @@ struct ProposalsState {
     pending_bytes: usize,
     /// Sequence numbers of the proposals to forward, in order. Some may have been answered since.
     unsent: VecDeque<u64>,
+    /// Bytes of the proposals that were submitted since one was last forwarded.
+    held_bytes: usize,
+    /// How long proposals take from here to the leader and back.
+    pace: Pace,
+    /// How many proposals the entry that is being applied has answered, and when the last of them was
+    /// forwarded.
+    answered: (usize, Option<u64>),
+    /// The batcher is not woken until so many proposals are pending, or until this raw time.
+    gathers: Option<(usize, u64)>,
     applied: AppliedState,
     /// The last entry with a time that this node has received, and its raw clock then.
     received: Option<(LogId, u64)>,
@@ -164,7 +177,7 @@ pub struct Proposals {
     incarnation: u64,
     clocks: Arc<dyn Clocks>,
     state: Mutex<ProposalsState>,
-    /// Wakes the batcher, after a new proposal or an applied entry.
+    /// Wakes the batcher, when there may be something to forward or to propose.
     pub wake: Notify,
 }
 
@@ -177,6 +190,10 @@ impl Proposals {
             pending: BTreeMap::new(),
             pending_bytes: 0,
             unsent: VecDeque::new(),
+            held_bytes: 0,
+            pace: Pace::default(),
+            answered: (0, None),
+            gathers: None,
             applied: AppliedState { log_id: None, now: Now::default(), raw: 0 },
             received: None,
             leaderless_at: None,
@@ -282,8 +299,31 @@ impl Proposals {
         let pending = Pending { payload, reply, submitted_at, deadline_at, forwarded: None };
         state.pending.insert(sequence, pending);
         state.unsent.push_back(sequence);
+        state.held_bytes += bytes;
+        let pending = state.pending.len();
+        state.gathers.take_if(|(wanted, until)| pending >= *wanted || submitted_at >= *until);
+        // An entry that is on its way wakes the batcher soon enough.
+        let is_entry_open = state.received.map(|(log_id, _)| log_id) > state.applied.log_id;
+        let is_held = (is_entry_open && pending > state.unsent.len() || state.gathers.is_some())
+            && state.pace.holds_back(state.held_bytes);
         drop(state);
-        self.wake.notify_one();
+        if !is_held {
+            self.wake.notify_one();
+        }
+    }
+
+    /// The raw time at which the batcher must look for proposals that did not wake it, if it is later
+    /// than `raw`.
+    pub(super) fn gathers_until(&self, raw: u64) -> Option<u64> {
+        self.lock().gathers.map(|(_, until)| until).filter(|until| *until > raw)
+    }
+
+    /// Notes that this node has written entries. The leader makes the next one as soon as it hears of
+    /// that, so this is the moment to forward what waits.
+    pub(super) fn note_written(&self) {
+        if !self.lock().unsent.is_empty() {
+            self.wake.notify_one();
+        }
     }
 
     /// Takes the next proposal for the leader of `term`, if `fits` accepts its size. Answers those
@@ -316,6 +356,7 @@ impl Proposals {
                 return None;
             }
             state.unsent.pop_front();
+            state.held_bytes = 0;
             let first_at = pending.forwarded.map_or(now, |forwarded| forwarded.first_at);
             pending.forwarded = Some(Forwarded { term, first_at });
             let id = ProposalId { node: self.node, incarnation: self.incarnation, sequence };
@@ -445,7 +486,10 @@ impl Proposals {
     }
 
     fn take(&self, id: &ProposalId) -> Option<Pending> {
-        self.is_own(id).then(|| self.lock().remove(id.sequence)).flatten()
+        let mut state = self.is_own(id).then(|| self.lock())?;
+        let pending = state.remove(id.sequence)?;
+        state.answered = (state.answered.0 + 1, pending.forwarded.map(|it| it.first_at));
+        Some(pending)
     }
 
     /// Notes that an entry with a time has arrived. If the leader dies now, this node applies it only
@@ -462,6 +506,13 @@ impl Proposals {
         let term = log_id.leader_id.term;
         let is_new_term = state.applied.leader().is_none_or(|leader| leader.term < term);
         state.applied.log_id = Some(log_id);
+        let (answered, forwarded_at) = core::mem::take(&mut state.answered);
+        if let Some(forwarded_at) = forwarded_at {
+            state.pace.note(raw.saturating_sub(forwarded_at));
+        }
+        let pending = state.pending.len();
+        state.gathers = (answered >= GATHERED_MIN && were_all_in_entry(pending, answered))
+            .then_some((pending + answered, raw + GATHER_NANOS_MAX / 2));
         if let Some(now) = now {
             let received = state.received.filter(|(received, _)| *received == log_id);
             (state.applied.now, state.applied.raw) = (now, received.map_or(raw, |(_, raw)| raw));
@@ -469,8 +520,9 @@ impl Proposals {
         if is_new_term {
             state.requeue_if(|forwarded_in| forwarded_in < term);
         }
-        drop(state);
-        self.wake.notify_one();
+        if is_new_term || !state.unsent.is_empty() || state.gathers.is_some() {
+            self.wake.notify_one();
+        }
     }
 
     /// Notes that a snapshot replaced the state. The entries that it covers may have contained

@@ -9,6 +9,8 @@ mod node_file;
 
 mod join;
 
+mod event_loop;
+
 mod thread;
 
 pub(crate) mod host;
@@ -150,7 +152,7 @@ pub(super) fn run(
                 .map_err(system("cluster"))?,
             listen: cluster.peer_listen.to_string(),
             home: Arc::clone(&home),
-            log: open_log(&data.join(LOG), identity, &cluster, bytes_max)?,
+            log: Arc::new(open_log(&data.join(LOG), identity, &cluster, bytes_max)?),
             log_budget: LogBudget {
                 bytes_max: (!cluster.keeps_log).then_some(bytes_max),
                 free_bytes: Box::new(move || DiskSpace::of(&data).map(|disk| disk.free)),

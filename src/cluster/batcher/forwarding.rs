@@ -47,7 +47,8 @@ pub(super) struct ForwardFrame {
 
 impl ForwardFrame {
     pub(super) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
+        let bytes: usize = self.proposals.iter().map(|proposal| 1 + proposal.bytes()).sum();
+        let mut out = BytesMut::with_capacity(20 + bytes);
         out.put_u64_le(self.term);
         out.put_u64_le(self.after);
         out.put_u32_le(self.proposals.len() as u32);

@@ -15,6 +15,7 @@ use crate::cluster::entry::{
     ProposedGroup, decode_group, has_other_window,
 };
 use crate::cluster::host::Host;
+use crate::cluster::pace::{Gathering, Pace};
 use crate::cluster::types::{LeaderId, NodeId};
 use crate::engine::charge::Charge;
 use crate::engine::decision::Refusal;
@@ -45,6 +46,10 @@ pub(super) struct LeaderState {
     pub(super) clock_entry: Option<Action>,
     /// Whether an entry that changes the clock is on its way. The next stamp depends on it.
     pub(super) awaits_clock: bool,
+    /// The wait for the callers of the last entry.
+    pub(super) gathering: Gathering,
+    /// The groups in the last entry, until that wait begins.
+    last_groups: usize,
     /// Memory for checking forwarded groups.
     checked: Group,
 }
@@ -67,6 +72,8 @@ impl LeaderState {
             rejected: Arc::default(),
             clock_entry: Some(Action::Fence),
             awaits_clock: false,
+            gathering: Gathering::default(),
+            last_groups: 0,
             checked: Group::default(),
         }
     }
@@ -114,6 +121,24 @@ impl LeaderState {
         }
     }
 
+    /// Whether the queue should wait: for entries that are `unapplied`, or for the callers that the last
+    /// one has answered.
+    pub(super) fn is_held_back(&mut self, pace: Pace, unapplied: usize, raw: u64) -> bool {
+        let mut sizes = self.queue.iter().scan(0, |bytes, proposal| {
+            *bytes += proposal.bytes();
+            Some(*bytes)
+        });
+        let is_short = sizes.all(|bytes| pace.holds_back(bytes));
+        if unapplied > 0 {
+            return is_short && pace.holds_back(0);
+        }
+        if self.last_groups > 0 && pace.holds_back(0) {
+            self.gathering.begin(self.queue.len(), self.last_groups, raw);
+        }
+        self.last_groups = 0;
+        self.gathering.goes_on(self.queue.len(), is_short, raw)
+    }
+
     /// What the next entry does, if there is anything but requests to do.
     pub(super) fn next_action(&mut self, counts: &NodeCounts) -> Option<Action> {
         if let Some(action) = self.clock_entry.take() {
@@ -156,6 +181,7 @@ impl LeaderState {
             refuse_without_room(&table, &mut group);
             groups.push(group);
         }
+        self.last_groups = groups.len();
         (!groups.is_empty()).then_some(Action::Groups(groups))
     }
 }

@@ -283,3 +283,20 @@ fn calls_of_the_store_come_back_and_malformed_ones_are_refused() {
         Err(malformed("a call of the store", 200_u8))
     );
 }
+
+proptest! {
+    #[test]
+    fn checks_of_others_are_found_without_decoding_their_groups(data in data(), is_own: bool) {
+        let groups = if let Action::Groups(groups) = &data.action { Some(groups) } else { None };
+        let first = groups.and_then(|groups| groups.first());
+        let node = first.filter(|_| is_own).map_or(0, |group| group.id.node);
+        let is_plain = |proposed: &ProposedGroup| {
+            let mut group = Group::default();
+            decode_group(proposed.body.clone(), &mut group).unwrap();
+            let is_check = |command: &Command| matches!(command, Command::Check { .. });
+            proposed.id.node != node && group.commands.iter().all(is_check)
+        };
+        let expected = groups.is_some_and(|groups| groups.iter().all(is_plain));
+        prop_assert_eq!(has_only_checks_of_others(&data.encode(), node), expected);
+    }
+}

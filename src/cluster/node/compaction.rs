@@ -11,8 +11,9 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
+use crate::cluster::beat::Beat;
 use crate::cluster::blocking::run_blocking;
 use crate::cluster::host::Disk;
 use crate::cluster::log_budget::{DiskUse, LogRoom};
@@ -20,8 +21,8 @@ use crate::cluster::state_machine::{SharedHome, lock};
 
 use super::ClusterNode;
 
-/// How often a node measures its log and its disk.
-const MEASURE_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a node measures its log and its disk. While they stay the same, each slow beat is enough.
+const MEASURE_INTERVAL: Duration = Beat::FAST;
 
 /// How much the log grows between two snapshots. A node replays this much in less than a second. If
 /// a snapshot is larger, the step grows to its size, so that snapshots write no more than the log
@@ -61,7 +62,7 @@ impl<S: Disk> ClusterNode<S> {
                 sleep(MEASURE_INTERVAL).await;
             }
             // Files are removed once the purge is on disk, and counted at the next measurement.
-            sleep(4 * MEASURE_INTERVAL).await;
+            sleep(Beat::SLOW + 2 * MEASURE_INTERVAL).await;
         };
         let _ = timeout(PURGE_TIME_MAX, purge).await;
         Ok(())
@@ -69,7 +70,11 @@ impl<S: Disk> ClusterNode<S> {
 }
 
 /// Takes snapshots and deletes entries until the node is dropped.
-pub(super) async fn keep_budget<S: Disk>(node: Weak<ClusterNode<S>>, home: SharedHome<S>) {
+pub(super) async fn keep_budget<S: Disk>(
+    node: Weak<ClusterNode<S>>,
+    home: SharedHome<S>,
+    beat: Beat,
+) {
     let Some(mut written) = node.upgrade().map(|node| node.counts.own_snapshot.subscribe()) else {
         return;
     };
@@ -78,8 +83,9 @@ pub(super) async fn keep_budget<S: Disk>(node: Weak<ClusterNode<S>>, home: Share
     let mut other_bytes = 0;
     let (mut last, mut previous) = (None, None);
     let (mut full_for, mut pause) = (Duration::ZERO, Duration::ZERO);
+    let (mut seen, mut is_idle) = (None, false);
     loop {
-        sleep(MEASURE_INTERVAL).await;
+        sleep_until(if is_idle { beat.slow() } else { beat.fast() }).await;
         let Some(node) = node.upgrade() else { return };
         if written.has_changed().unwrap_or_default() {
             match &*written.borrow_and_update() {
@@ -99,6 +105,8 @@ pub(super) async fn keep_budget<S: Disk>(node: Weak<ClusterNode<S>>, home: Share
             let _ = run_blocking(move || lock(&home).keep_only(1)).await;
         }
         let raft = node.raft_status();
+        let found = Some((raft.applied, raft.snapshot, raft.purged, disk.log));
+        is_idle = core::mem::replace(&mut seen, found) == found && !is_full && pause.is_zero();
         if raft.snapshot != last {
             (previous, last) = (last, raft.snapshot);
         }

@@ -1,7 +1,7 @@
 //! What a node checks again and again while it runs.
 //!
-//! Every 50 ms it makes sure that it has a link to each member, and logs what has changed in the
-//! cluster. Every second it asks each member for its [status](NodeStatus), and uses the answers for
+//! At each slow beat, and more often while anything changes, it makes sure that it has a link to each
+//! member, and logs what has changed in the cluster. Every second it asks each member for its [status](NodeStatus), and uses the answers for
 //! four things:
 //!
 //! - the wall clock of the cluster, which follows the clocks of a majority;
@@ -17,9 +17,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
+use tokio::time::sleep_until;
 
 use crate::clock::Watchdog;
 use crate::cluster::batcher::Links;
+use crate::cluster::beat::Beat;
 use crate::cluster::counts::NodeCounts;
 use crate::cluster::host::Disk;
 use crate::cluster::log_budget::DiskUse;
@@ -30,10 +32,7 @@ use super::status::NodeStatus;
 use super::status_logger::StatusLogger;
 
 /// How often a node asks the others for their status.
-const STATUS_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How often a node looks for new members, to which it needs a link.
-const MEMBERS_INTERVAL: Duration = Duration::from_millis(50);
+const STATUS_INTERVAL: Duration = Beat::SLOW.saturating_mul(4);
 
 /// After this many rounds of questions, the leader has all nodes hash their tables.
 const ROUNDS_PER_CHECKSUM: u64 = 30;
@@ -125,24 +124,32 @@ impl<S: Disk> ClusterNode<S> {
 }
 
 /// Runs the checks until the node is dropped.
-pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>) {
-    let ticks_per_round = (STATUS_INTERVAL.as_millis() / MEMBERS_INTERVAL.as_millis()) as u64;
-    let (mut ticks, mut rounds, mut unserved_rounds) = (0_u64, 0_u64, 0);
+pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, beat: Beat) {
+    let Some(mut changes) = running.upgrade().map(|node| node.raft.server_metrics()) else {
+        return;
+    };
+    let (mut round_at, mut rounds, mut unserved_rounds) = (beat.next(STATUS_INTERVAL), 0_u64, 0);
     let (mut watchdog, mut logger) = (Watchdog::default(), StatusLogger::default());
+    let mut is_calm = false;
     loop {
-        tokio::time::sleep(MEMBERS_INTERVAL).await;
+        select! {
+            () = sleep_until(if is_calm { beat.slow() } else { beat.fast() }) => {}
+            Ok(()) = changes.changed() => {}
+        }
         let Some(running) = running.upgrade() else { return };
         running.update_links();
+        let readiness = running.readiness();
+        is_calm = readiness.is_ok() && running.counts.majority_clock().has_caught_up();
         logger.note_leader(running.proposals.node(), running.leader_and_term());
-        logger.note_readiness(running.clocks.read().raw, running.readiness());
-        ticks += 1;
+        logger.note_readiness(running.clocks.read().raw, readiness);
         let metrics = running.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let voters: Vec<NodeId> = membership.voter_ids().collect();
         let others = membership.nodes().map(|(node, _)| *node).filter(|node| *node != metrics.id);
         let others: Vec<NodeId> = others.collect();
         running.note_own(&voters);
-        if !ticks.is_multiple_of(ticks_per_round) {
+        let next_round = beat.next(STATUS_INTERVAL);
+        if core::mem::replace(&mut round_at, next_round) == next_round {
             // A node that has just started needs the clocks before it can lead.
             let is_new = !running.counts.majority_clock().has_caught_up();
             if is_new && running.must_lead().is_ok() && running.clock().is_none() {

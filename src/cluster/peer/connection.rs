@@ -7,23 +7,24 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWrite};
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Sleep, sleep_until};
 
+use crate::cluster::beat::Beat;
 use crate::cluster::wire::{self, Frame, FrameKind, WireError};
 
 use super::TransportCounts;
 use super::net::{Stream, timed_out};
 
-/// How often each end sends a ping.
-pub(super) const PING_TIME: Duration = Duration::from_millis(250);
-/// The node that uses a connection closes it after this many ping intervals without any input.
-pub(super) const SILENT_MAX_DIALED: u32 = 4;
+/// The node that uses a connection closes it after this many slow beats without any input. The other
+/// end sends a ping at each.
+const SILENT_MAX_DIALED: u32 = 4;
 /// The node that serves a connection waits longer, because the other end may pause between two uses.
-pub(super) const SILENT_MAX_ACCEPTED: u32 = 20;
+const SILENT_MAX_ACCEPTED: u32 = 20;
+/// So the node that uses it sends a ping only at one of this many slow beats.
+const DIALED_BEATS_PER_PING: u32 = 4;
 
 /// How many bytes one read asks for. The rest of a longer frame is read at once.
 const READ_BYTES: usize = 64 << 10;
@@ -190,19 +191,31 @@ pub(super) enum Event {
 
 /// Sends pings, and notices when the other end is silent.
 pub(super) struct KeepAlive {
+    beat: Beat,
     next: Pin<Box<Sleep>>,
+    beats: u32,
+    beats_per_ping: u32,
     silent: u32,
+    silent_max: u32,
 }
 
 impl KeepAlive {
-    pub(super) fn new() -> Self {
-        Self { next: Box::pin(sleep(PING_TIME)), silent: 0 }
+    /// For the node that uses the connection.
+    pub(super) fn dialed(beat: Beat) -> Self {
+        let (beats_per_ping, silent_max) = (DIALED_BEATS_PER_PING, SILENT_MAX_DIALED);
+        Self { beats_per_ping, silent_max, ..Self::accepted(beat) }
+    }
+
+    /// For the node that serves the connection.
+    pub(super) fn accepted(beat: Beat) -> Self {
+        let next = Box::pin(sleep_until(beat.slow()));
+        Self { beat, next, beats: 0, beats_per_ping: 1, silent: 0, silent_max: SILENT_MAX_ACCEPTED }
     }
 
     /// Waits until the next ping is due.
     pub(super) fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         ready!(self.next.as_mut().poll(cx));
-        self.next = Box::pin(sleep(PING_TIME));
+        self.next.as_mut().reset(self.beat.slow());
         Poll::Ready(())
     }
 
@@ -211,21 +224,23 @@ impl KeepAlive {
         poll_fn(|cx| self.poll_due(cx)).await;
     }
 
-    /// Encodes a ping, which is due.
+    /// Forgets the silence so far, because this end has not been reading.
+    pub(super) fn excuse(&mut self) {
+        self.silent = 0;
+    }
+
+    /// Encodes a ping, if it is this end's turn.
     ///
     /// # Errors
-    /// Nothing has arrived for `silent_max` ping intervals in a row.
-    pub(super) fn ping(
-        &mut self,
-        connection: &mut PeerConnection,
-        silent_max: u32,
-    ) -> io::Result<()> {
+    /// Nothing has arrived for too long.
+    pub(super) fn ping(&mut self, connection: &mut PeerConnection) -> io::Result<()> {
         self.silent = if connection.has_read() { 0 } else { self.silent + 1 };
-        if self.silent >= silent_max {
-            return Err(timed_out(PING_TIME * silent_max));
+        if self.silent >= self.silent_max {
+            return Err(timed_out(Beat::SLOW * self.silent_max));
         }
+        self.beats = (self.beats + 1) % self.beats_per_ping;
         // While the peer does not read, one ping in the buffer is enough.
-        if connection.is_flushed() {
+        if self.beats == 0 && connection.is_flushed() {
             connection.put(|out| wire::put_empty(FrameKind::Ping, out))?;
         }
         Ok(())

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::cluster::types::TypeConfig;
 use crate::cluster::wire::{self, Frame, FrameKind, Purpose, WireError};
 
-use super::connection::{Event, KeepAlive, PeerConnection, SILENT_MAX_DIALED};
+use super::connection::{Event, KeepAlive, PeerConnection};
 use super::handshake::dial;
 use super::net::{Backoff, within};
 use super::{Environment, Peer};
@@ -99,7 +99,7 @@ pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>, mut call
             Ok(mut connection) => {
                 backoff.reset();
                 connection.expect(ANSWERS);
-                if let Err(error) = carry(&mut connection, &mut calls, first).await {
+                if let Err(error) = carry(&environment, &mut connection, &mut calls, first).await {
                     tracing::debug!(peer = peer.node, %error, "control connection closed");
                 }
             }
@@ -118,12 +118,13 @@ pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>, mut call
 
 /// Sends calls and receives their answers, until the connection breaks.
 async fn carry(
+    environment: &Environment,
     connection: &mut PeerConnection,
     calls: &mut CallReceiver,
     first: PendingCall,
 ) -> io::Result<()> {
     let mut under_way = BTreeMap::new();
-    let mut keep_alive = KeepAlive::new();
+    let mut keep_alive = KeepAlive::dialed(environment.beat);
     let mut number = 0;
     let mut next = Some(first);
     loop {
@@ -152,7 +153,7 @@ async fn carry(
             }
             () = keep_alive.due() => {
                 under_way.retain(|_, answer: &mut oneshot::Sender<_>| !answer.is_closed());
-                keep_alive.ping(connection, SILENT_MAX_DIALED)?;
+                keep_alive.ping(connection)?;
             }
         }
     }

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use crate::cluster::types::NodeId;
 use crate::cluster::wire::{self, FrameKind, LINK_BYTES_MAX, Purpose};
 
-use super::connection::{Event, KeepAlive, PeerConnection, SILENT_MAX_DIALED};
+use super::connection::{Event, KeepAlive, PeerConnection};
 use super::handshake::dial;
 use super::net::Backoff;
 use super::{Environment, Peer, PeerHandler};
@@ -184,7 +184,7 @@ async fn carry(
     connection: &mut PeerConnection,
     backoff: &mut Backoff,
 ) -> io::Result<()> {
-    let mut keep_alive = KeepAlive::new();
+    let mut keep_alive = KeepAlive::dialed(environment.beat);
     loop {
         let is_more = peer.link.fill(connection)?;
         select! {
@@ -198,7 +198,7 @@ async fn carry(
             },
             () = peer.link.wake.notified(), if !is_more => {}
             () = keep_alive.due() => {
-                keep_alive.ping(connection, SILENT_MAX_DIALED)?;
+                keep_alive.ping(connection)?;
                 backoff.reset();
             }
         }

@@ -24,6 +24,7 @@ mod counts;
 mod handshake;
 mod link;
 mod net;
+mod outbox;
 mod raft_network;
 mod server;
 mod snapshots;
@@ -41,6 +42,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::task::AbortHandle;
 
+use super::beat::Beat;
 use super::types::{Member, NodeId};
 use super::versions::rules_of_protocol;
 use super::wire::{ASK_BYTES_MAX, read_numbered};
@@ -130,6 +132,7 @@ struct Environment {
     callbacks: Callbacks,
     /// The number of the next connection.
     connections: AtomicU64,
+    beat: Beat,
 }
 
 /// Another node.
@@ -184,14 +187,20 @@ impl Peers {
     ) -> Self {
         let (counts, callbacks, connections) =
             (Arc::default(), Callbacks::new(), AtomicU64::new(1));
+        let beat = Beat::start();
         let environment =
-            Environment { net, local, snapshots, handler, counts, callbacks, connections };
+            Environment { net, local, snapshots, handler, counts, callbacks, connections, beat };
         Self(Arc::new(SharedPeers { environment: Arc::new(environment), known: RwLock::default() }))
     }
 
     /// This node, as its peers see it.
     pub fn local(&self) -> &LocalNode {
         &self.0.environment.local
+    }
+
+    /// The moments of its pings, to which the node's other regular work should keep.
+    pub(super) fn beat(&self) -> Beat {
+        self.0.environment.beat
     }
 
     /// What the transport counts.

@@ -25,14 +25,16 @@ use openraft::raft::{
 };
 use tokio::time::{Sleep, sleep};
 
+use crate::cluster::beat::after;
 use crate::cluster::types::{LogId, Member, NodeId, Snapshot, SnapshotFile, TypeConfig, Vote};
 use crate::cluster::wire::{self, Envelope, FrameKind, Purpose, Sequence};
 
 use super::claims::check_answer;
-use super::connection::{KeepAlive, PeerConnection, SILENT_MAX_DIALED, closed_by_peer};
+use super::connection::{KeepAlive, PeerConnection, closed_by_peer};
 use super::control::PeerCall;
 use super::handshake::dial;
 use super::net;
+use super::outbox::Outbox;
 use super::{Environment, Peer, Peers, snapshots};
 
 /// The most requests of one stream that wait for their answer.
@@ -62,7 +64,8 @@ impl NetworkFactory {
             .inspect_err(|error| tracing::error!(peer = node, %error, "the peer is ignored"))
             .ok();
         let environment = Arc::clone(&self.0.0.environment);
-        PeerNetwork { environment, peer, dialer: Mutex::new(Dialer::new(purpose)) }
+        let dialer = Mutex::new(Dialer::new(purpose, &environment));
+        PeerNetwork { environment, peer, dialer }
     }
 }
 
@@ -101,8 +104,8 @@ enum DialState {
 }
 
 impl Dialer {
-    fn new(purpose: Purpose) -> Self {
-        let (backoff, keep_alive) = (net::Backoff::new(), KeepAlive::new());
+    fn new(purpose: Purpose, environment: &Environment) -> Self {
+        let (backoff, keep_alive) = (net::Backoff::new(), KeepAlive::dialed(environment.beat));
         Self { purpose, state: DialState::Down, backoff, keep_alive, session: 0 }
     }
 
@@ -143,7 +146,7 @@ impl Dialer {
                 DialState::Dialing(dialing) => match ready!(dialing.as_mut().poll(cx)) {
                     Ok(mut connection) => {
                         self.backoff.reset();
-                        self.keep_alive = KeepAlive::new();
+                        self.keep_alive = KeepAlive::dialed(environment.beat);
                         connection.expect(match self.purpose {
                             Purpose::Snapshot => &[
                                 FrameKind::SnapshotReady,
@@ -215,12 +218,12 @@ impl NetStreamAppend<TypeConfig> for PeerNetwork {
                 own,
                 peer,
                 dialer,
-                input: Some(input),
+                input: Some(Outbox::new(input, peer)),
                 partly_sent: None,
                 next: 0,
                 in_flight: VecDeque::new(),
                 in_flight_bytes: 0,
-                deadline: None,
+                deadline: Box::pin(sleep(APPEND_TIME_MAX)),
                 is_over: false,
             }) as BoxStream<'s, _>)
         })
@@ -236,14 +239,14 @@ struct AppendStream<'s, S> {
     peer: NodeId,
     dialer: &'s mut Dialer,
     /// `None` once the input has ended.
-    input: Option<S>,
+    input: Option<Outbox<S>>,
     /// A request that did not fit into one frame: the entries that are yet to be sent.
     partly_sent: Option<AppendEntriesRequest<TypeConfig>>,
     next: u64,
     in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
     /// When the answer to the oldest request is overdue.
-    deadline: Option<Pin<Box<Sleep>>>,
+    deadline: Pin<Box<Sleep>>,
     is_over: bool,
 }
 
@@ -315,12 +318,11 @@ where
                 // Everything is written, so there is room for more.
                 Poll::Pending if was_full && connection.is_flushed() => {}
                 Poll::Pending => {
-                    let late = self.deadline.as_mut().map(|deadline| deadline.as_mut().poll(cx));
-                    if late.is_some_and(|late| late.is_ready()) {
+                    if !self.in_flight.is_empty() && self.deadline.as_mut().poll(cx).is_ready() {
                         return Poll::Ready(Err(net::timed_out(APPEND_TIME_MAX)));
                     }
                     ready!(self.dialer.keep_alive.poll_due(cx));
-                    self.dialer.keep_alive.ping(connection, SILENT_MAX_DIALED)?;
+                    self.dialer.keep_alive.ping(connection)?;
                 }
             }
         }
@@ -368,8 +370,10 @@ where
             }
             self.next += 1;
             self.in_flight_bytes += bytes;
+            if self.in_flight.is_empty() {
+                self.deadline.as_mut().reset(after(APPEND_TIME_MAX));
+            }
             self.in_flight.push_back(InFlight { vote: envelope.vote, prev, last, bytes });
-            self.deadline.get_or_insert_with(|| Box::pin(sleep(APPEND_TIME_MAX)));
         }
     }
 
@@ -385,7 +389,7 @@ where
             return Err(invalid_answer("the peer answered a request that was not sent"));
         };
         self.in_flight_bytes -= append.bytes;
-        self.deadline = (!self.in_flight.is_empty()).then(|| Box::pin(sleep(APPEND_TIME_MAX)));
+        self.deadline.as_mut().reset(after(APPEND_TIME_MAX));
         let fits = match &result {
             Ok(matched) => *matched == append.last,
             Err(StreamAppendError::Conflict(log_id)) => Some(*log_id) == append.prev,
@@ -394,6 +398,11 @@ where
                 true
             }
         };
+        if let (Some(outbox), Some(last)) = (&mut self.input, append.last)
+            && append.last != append.prev
+        {
+            outbox.note_written(last);
+        }
         if fits {
             Ok(result)
         } else {

@@ -23,7 +23,7 @@ use crate::cluster::versions::CALLBACK_PROTOCOL;
 use crate::cluster::wire::{self, FrameKind, Purpose, SnapshotBegin, UsedBy};
 
 use super::claims::LocalRaftState;
-use super::connection::{KeepAlive, PeerConnection, SILENT_MAX_ACCEPTED};
+use super::connection::{KeepAlive, PeerConnection};
 use super::handshake::{self, GREETING_TIME_MAX, Refused};
 use super::link::{LinkConnection, LinkDirection};
 use super::net::{BoxFuture, Handshake, Listen, within};
@@ -279,7 +279,7 @@ where
 
     /// Receives snapshots, one after the other.
     async fn snapshots(&self, connection: &mut PeerConnection, peer: NodeId) -> io::Result<()> {
-        let mut keep_alive = KeepAlive::new();
+        let mut keep_alive = KeepAlive::accepted(self.environment.beat);
         loop {
             connection.expect(&[FrameKind::SnapshotBegin, FrameKind::Ping]);
             select! {
@@ -293,7 +293,7 @@ where
                         }
                     }
                 }
-                () = keep_alive.due() => keep_alive.ping(connection, SILENT_MAX_ACCEPTED)?,
+                () = keep_alive.due() => keep_alive.ping(connection)?,
             }
         }
     }
@@ -330,7 +330,7 @@ where
     /// Passes frames to the handler, in order. Stops reading while the handler has no room.
     async fn link(&self, connection: &mut PeerConnection, peer: NodeId) -> io::Result<()> {
         connection.expect(&[FrameKind::Link, FrameKind::Ping]);
-        let mut keep_alive = KeepAlive::new();
+        let mut keep_alive = KeepAlive::accepted(self.environment.beat);
         let known = LinkConnection::new(&self.environment, peer, LinkDirection::In);
         known.begins();
         let calls_back = connection.version >= CALLBACK_PROTOCOL;
@@ -359,8 +359,10 @@ where
                 // While the handler has no room, nothing is read. So silence says nothing about the
                 // peer.
                 () = keep_alive.due() => {
-                    let silent_max = if is_free { SILENT_MAX_ACCEPTED } else { u32::MAX };
-                    keep_alive.ping(connection, silent_max)?;
+                    if !is_free {
+                        keep_alive.excuse();
+                    }
+                    keep_alive.ping(connection)?;
                 }
             }
         }

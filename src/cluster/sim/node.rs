@@ -128,7 +128,7 @@ impl Node {
             local,
             listen: address(self.number),
             home: Arc::new(Mutex::new(home)),
-            log,
+            log: Arc::new(log),
             log_budget: LogBudget {
                 bytes_max: Some(16 * SEGMENT_BYTES),
                 free_bytes: Box::new(|| None),

@@ -6,8 +6,10 @@
 //! the log writes nothing more, because nobody knows which bytes are on the disk. All callers get
 //! that error, and the process has to stop.
 //!
-//! [`Log::open`] starts a thread that writes. [`open_without_thread`] returns the [`Writer`]
-//! instead, so that the simulation and the tests decide when it writes.
+//! [`Log::open`] starts a thread that writes. On a quick disk, handing a batch to that thread and back
+//! costs more than the batch, so a caller can offer to write such batches: [`Log::let_caller_write`].
+//! [`open_without_thread`] returns the [`Writer`] instead, so that the simulation and the tests decide
+//! when it writes.
 //!
 //! Read the files in this order. Each imports only from those above it:
 //!
@@ -96,6 +98,8 @@ pub struct Log<S: Storage> {
     segment_bytes: u64,
     /// The thread that writes, if there is one.
     thread: Mutex<Option<JoinHandle<io::Result<()>>>>,
+    /// The writer of that thread.
+    writer: Option<Arc<Mutex<Writer<S>>>>,
 }
 
 /// How much of the disk a log takes.
@@ -121,9 +125,11 @@ impl<S: Storage> Log<S> {
         S::File: Send + Sync + 'static,
     {
         let path = settings.path.clone();
-        let (log, writer, recovered) = open_without_thread(storage, settings)?;
+        let (mut log, writer, recovered) = open_without_thread(storage, settings)?;
         log.shared.lock().has_thread = true;
-        let thread = std::thread::Builder::new().name("log".to_owned()).spawn(|| writer.run());
+        let writer = Arc::clone(log.writer.insert(Arc::new(Mutex::new(writer))));
+        let thread = std::thread::Builder::new().name("log".to_owned());
+        let thread = thread.spawn(move || Writer::run(&writer));
         let thread = thread.map_err(|source| DiskError::Io {
             doing: "start a thread to write",
             path,
@@ -175,8 +181,37 @@ impl<S: Storage> Log<S> {
                 shared.enqueue(QueueItem { record: None, refused: None, done });
             }
         }
+        if !shared.leave_to_caller() {
+            drop(shared);
+            self.shared.notify_writer();
+        }
+    }
+
+    /// From now on, [`Log::append`] may leave short batches to its caller, while the disk is quick.
+    /// The caller must ask [`Log::is_left_to_caller`] before it waits for anything. If it does not,
+    /// the log's thread writes the batch within a second.
+    pub fn let_caller_write(&self) {
+        self.shared.lock().caller_writes = true;
+    }
+
+    /// Whether a batch waits for [`Log::write_here`].
+    pub fn is_left_to_caller(&self) -> bool {
+        self.shared.lock().is_left
+    }
+
+    /// Writes the next batch on this thread, and runs its callbacks. If the log's thread is at work, it
+    /// gets this batch too.
+    pub fn write_here(&self) {
+        let writer = self.writer.as_ref().and_then(|writer| writer.try_lock().ok());
+        let mut shared = self.shared.lock();
+        if !core::mem::take(&mut shared.is_left) {
+            return;
+        }
         drop(shared);
-        self.shared.notify_writer();
+        match writer.filter(|writer| !writer.needs_thread()) {
+            Some(mut writer) => writer.write_timed(),
+            None => self.shared.notify_writer(),
+        }
     }
 
     /// Saves a vote. The log calls `done` once the vote and everything before it is durable, see
@@ -368,6 +403,7 @@ pub fn open_without_thread<S: Storage>(
             payload_max,
             segment_bytes: writer.segment_bytes,
             thread: Mutex::new(None),
+            writer: None,
         },
         writer,
         recovered,

@@ -148,6 +148,9 @@ pub(super) fn recover<S: Storage>(
         highest_index,
         buffer: Vec::new(),
         index_changes: Vec::new(),
+        filled: 0,
+        sync_at: None,
+        batch_nanos: 0,
     };
     let opened = writer.write_mark().and_then(|()| {
         writer.encode(&Record::Opened(settings.salt))?;

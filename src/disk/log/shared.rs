@@ -6,11 +6,16 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use crate::clock::SystemClock;
+
 use super::files::Segment;
 use super::index::{RecentEntries, SparseIndex};
 use super::record::Record;
 use super::settings::{BATCH_BYTES_MAX, QUEUE_BYTES_MAX};
 use super::state::LogState;
+
+/// A longer batch is for the log's thread, so that its caller can do other work meanwhile.
+const QUICK_BYTES_MAX: usize = 32 << 10;
 
 /// The log calls this once a request is done, or with the error that prevents it.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
@@ -80,6 +85,12 @@ pub(super) struct SharedState<F> {
     pub(super) failure: Option<WriteFailure>,
     /// Whether a thread writes the log. Without one, callers never wait for room in the queue.
     pub(super) has_thread: bool,
+    /// The raw time until which small batches are left to the caller, see `Writer::write_timed`.
+    pub(super) quick_until: u64,
+    /// Whether the caller writes the batches that are left to it.
+    pub(super) caller_writes: bool,
+    /// Whether a batch is left to the caller now.
+    pub(super) is_left: bool,
     /// Whether the writer should write what is left, and then end.
     pub(super) is_closing: bool,
     /// Whether the log takes no more records.
@@ -123,6 +134,9 @@ impl<F> SharedState<F> {
             next_record: 0,
             failure: None,
             has_thread: false,
+            quick_until: 0,
+            caller_writes: false,
+            is_left: false,
             is_closing: false,
             is_closed: false,
         }
@@ -148,8 +162,17 @@ impl<F> SharedState<F> {
         self.queue_bytes <= QUEUE_BYTES_MAX || self.is_closed
     }
 
+    /// Leaves the queue to the caller, if it will be written quickly. Returns whether it does.
+    pub(super) fn leave_to_caller(&mut self) -> bool {
+        self.is_left = self.caller_writes
+            && self.queue_bytes <= QUICK_BYTES_MAX
+            && SystemClock::raw() < self.quick_until;
+        self.is_left
+    }
+
     /// Moves the next batch from the queue to `items`.
     pub(super) fn take_batch(&mut self, items: &mut Vec<QueueItem>) {
+        self.is_left = false;
         let mut bytes = 0;
         while bytes < BATCH_BYTES_MAX
             && let Some(item) = self.queue.pop_front()

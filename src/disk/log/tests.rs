@@ -859,6 +859,35 @@ fn a_thread_writes_real_files() {
     }
 }
 
+/// Whichever thread writes a batch, each entry is acknowledged once, and a second start reads it.
+#[test]
+fn a_caller_and_the_thread_write_in_turns() {
+    for durability in
+        [Durability::Always, Durability::Interval(Duration::from_millis(1)), Durability::Os]
+    {
+        let disk = FaultyDisk::default();
+        let (log, _) = Log::open(disk.clone(), Settings { durability, ..settings(3) }).unwrap();
+        log.let_caller_write();
+        let (mut model, mut left) = (Model::default(), 0);
+        let (sender, receiver) = std::sync::mpsc::channel();
+        for number in 0..300 {
+            let (entry, sender) = (model.entry(100), sender.clone());
+            model.entries.insert(entry.position.index, entry.clone());
+            // Stands for a quick disk and for a slow one, however busy this machine is.
+            log.shared.lock().quick_until = if number % 3 == 0 { 0 } else { u64::MAX };
+            log.append(vec![entry], Box::new(move |done| sender.send((number, done)).unwrap()));
+            left += usize::from(log.is_left_to_caller());
+            log.write_here();
+            assert!(matches!(receiver.recv().unwrap(), (done, Ok(())) if done == number));
+        }
+        assert!(left > 0);
+        log.close().unwrap();
+        drop(log);
+        let (log, _) = Log::open(disk.after_power_failure(1), settings(4)).unwrap();
+        assert!(log.read(0..u64::MAX, usize::MAX).unwrap().iter().eq(model.entries.values()));
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 

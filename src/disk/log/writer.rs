@@ -2,7 +2,7 @@
 //! one sync, and then runs the callbacks.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::clock::SystemClock;
@@ -20,6 +20,17 @@ use super::state::LogState;
 
 /// Records that nobody waits for are written after this time at the latest.
 const IDLE_MAX: Duration = Duration::from_secs(1);
+
+/// A disk is quick if a batch takes less than this on average, in nanoseconds.
+const QUICK_NANOS_MAX: u64 = 1_000_000;
+
+/// A batch is left to the caller only this soon after the one before, in nanoseconds. A rare batch
+/// is cheaper for the log's thread, because a caller that writes needs another thread to watch it.
+const QUICK_GAP_NANOS_MAX: u64 = 5_000_000;
+
+/// Before a short batch is synced, the segment is filled with zeros up to the next multiple of this.
+/// The file system then has to record only once that these blocks are in use, and not at each sync.
+const ZEROS_BYTES: u64 = 64 << 10;
 
 /// Writes a log. Its owner decides when: a thread, or a test step by step.
 pub struct Writer<S: Storage> {
@@ -48,6 +59,12 @@ pub struct Writer<S: Storage> {
     pub(super) buffer: Vec<u8>,
     /// What changes in the index once the buffer is written.
     pub(super) index_changes: Vec<IndexChange>,
+    /// The active segment was written up to here, with records or zeros.
+    pub(super) filled: u64,
+    /// The raw time at which [`Durability::Interval`] needs the next sync.
+    pub(super) sync_at: Option<u64>,
+    /// A moving average of the time that a batch takes, in nanoseconds.
+    pub(super) batch_nanos: u64,
 }
 
 /// A change to the index of written entries.
@@ -61,27 +78,44 @@ pub(super) enum IndexChange {
 
 impl<S: Storage> Writer<S> {
     /// Writes batches until the log is closed.
-    pub(super) fn run(mut self) -> io::Result<()> {
-        let mut sync_at = None;
-        loop {
-            let until = |at: u64| Duration::from_nanos(at.saturating_sub(SystemClock::raw()));
-            let timeout = sync_at.map_or(IDLE_MAX, |at| until(at).min(IDLE_MAX));
-            match self.shared.wait_for_work(timeout) {
-                Wakeup::Work => self.write_batch(),
-                Wakeup::Closing => return self.close(),
+    pub(super) fn run(writer: &Mutex<Self>) -> io::Result<()> {
+        let lock = || writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let (shared, mut timeout) = (Arc::clone(&lock().shared), IDLE_MAX);
+        while shared.wait_for_work(timeout) == Wakeup::Work {
+            let mut writer = lock();
+            writer.write_timed();
+            if writer.sync_at.is_some_and(|at| at <= SystemClock::raw()) {
+                // Until the next sync is planned, all batches are for this thread.
+                shared.lock().quick_until = 0;
+                writer.sync();
+                writer.sync_at = None;
             }
-            if sync_at.is_some_and(|at| at <= SystemClock::raw()) {
-                self.sync();
-                sync_at = None;
-            }
-            if let Durability::Interval(interval) = self.durability
-                && sync_at.is_none()
-                && self.has_unsynced()
+            if let Durability::Interval(interval) = writer.durability
+                && writer.sync_at.is_none()
+                && writer.has_unsynced()
             {
                 let interval = u64::try_from(interval.as_nanos()).unwrap_or(u64::MAX);
-                sync_at = Some(SystemClock::raw().saturating_add(interval));
+                writer.sync_at = Some(SystemClock::raw().saturating_add(interval));
             }
+            let until = |at: u64| Duration::from_nanos(at.saturating_sub(SystemClock::raw()));
+            timeout = writer.sync_at.map_or(IDLE_MAX, |at| until(at).min(IDLE_MAX));
         }
+        lock().close()
+    }
+
+    /// Whether only the log's thread may write the next batch, because it must then plan a sync.
+    pub(super) fn needs_thread(&self) -> bool {
+        matches!(self.durability, Durability::Interval(_)) && self.sync_at.is_none()
+    }
+
+    /// Writes the next batch, and notes by its time whether the next one can be left to the caller.
+    pub(super) fn write_timed(&mut self) {
+        let began = SystemClock::raw();
+        self.write_batch();
+        let ended = SystemClock::raw();
+        self.batch_nanos = (self.batch_nanos * 15 + ended.saturating_sub(began)) / 16;
+        let is_quick = self.batch_nanos < QUICK_NANOS_MAX;
+        self.shared.lock().quick_until = if is_quick { ended + QUICK_GAP_NANOS_MAX } else { 0 };
     }
 
     /// Writes the next batch, syncs it if a caller waits for that, and runs the callbacks.
@@ -90,12 +124,15 @@ impl<S: Storage> Writer<S> {
     /// writes nothing more, and all later callers get that error too.
     pub fn write_batch(&mut self) {
         let mut items = Vec::new();
-        let failure = {
+        let (had_room, failure) = {
             let mut state = self.shared.lock();
+            let had_room = state.has_room();
             state.take_batch(&mut items);
-            state.failure.clone()
+            (had_room, state.failure.clone())
         };
-        self.shared.notify_callers();
+        if !had_room {
+            self.shared.notify_callers();
+        }
         if let Some(failure) = failure {
             return call_back(items, &Err(failure));
         }
@@ -217,10 +254,18 @@ impl<S: Storage> Writer<S> {
         if self.buffer.is_empty() {
             return Ok(());
         }
-        let offset = self.next.offset - self.buffer.len() as u64;
+        let bytes = self.buffer.len() as u64;
+        let offset = self.next.offset - bytes;
+        if self.next.offset > self.filled
+            && self.durability == Durability::Always
+            && bytes < ZEROS_BYTES / 4
+        {
+            self.filled = self.next.offset.next_multiple_of(ZEROS_BYTES).min(self.active_bytes);
+            self.buffer.resize((self.filled - offset) as usize, 0);
+        }
         self.active.file.write_all_at(&self.buffer, offset)?;
         let mut shared = self.shared.lock();
-        shared.unwritten_bytes = shared.unwritten_bytes.saturating_sub(self.buffer.len() as u64);
+        shared.unwritten_bytes = shared.unwritten_bytes.saturating_sub(bytes);
         shared.unused_bytes = self.active_bytes.saturating_sub(self.next.offset);
         self.buffer.clear();
         for change in self.index_changes.drain(..) {
@@ -266,7 +311,7 @@ impl<S: Storage> Writer<S> {
         shared.unused_bytes = header.bytes;
         drop(shared);
         self.active = active;
-        self.active_bytes = header.bytes;
+        (self.active_bytes, self.filled) = (header.bytes, 0);
         self.next.segment = header.number;
         self.next.offset = SEGMENT_HEADER_BYTES as u64;
         self.write_mark()

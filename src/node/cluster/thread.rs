@@ -11,6 +11,7 @@ use crate::cluster::{ClusterNode, Host, Member, NodeId, NodeParts};
 use crate::disk::Directory;
 use crate::node::{EXIT_RAFT_ENDED, StartError};
 
+use super::event_loop::EventLoop;
 use super::{Node, system};
 
 /// How long a stopping leader waits for another node to take over.
@@ -43,17 +44,19 @@ impl ClusterThread {
         parts: NodeParts<Directory>,
         members: BTreeMap<NodeId, Member>,
     ) -> Result<Self, StartError> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .map_err(system("event loop"))?;
-        let (handle, host) = (runtime.handle().clone(), Arc::clone(&parts.host));
+        let (asked, written) = (Arc::clone(&parts.log), Arc::clone(&parts.log));
+        let event_loop =
+            EventLoop::new(move || asked.is_left_to_caller(), move || written.write_here());
+        let event_loop = event_loop.map_err(system("event loop"))?;
+        parts.log.let_caller_write();
+        let (handle, host) = (event_loop.handle(), Arc::clone(&parts.host));
         let (started, start) = mpsc::channel();
         let (stop, mut stopped) = watch::channel(false);
         let (ends, ended) = mpsc::channel();
         let thread = std::thread::Builder::new().name("cluster".to_owned()).spawn(move || {
             let _ends: mpsc::Sender<()> = ends;
-            runtime.block_on(async move {
+            let failed = started.clone();
+            let ran = event_loop.run(async move {
                 let running = ClusterNode::start(parts).await;
                 let node = match running {
                     Ok(node) => node,
@@ -73,8 +76,9 @@ impl ClusterThread {
                     why = node.ended() => exit_ended(&why),
                 }
             });
-            // Does not wait for a snapshot that is being written.
-            runtime.shutdown_background();
+            if let Err(error) = ran {
+                let _ = failed.send(Err(error));
+            }
         });
         thread.map_err(system("thread of the cluster"))?;
         let node = start.recv().map_err(|_| io::Error::other("the thread has panicked")).flatten();

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 
 use crate::cluster::entry::has_groups;
 use crate::cluster::peer::claims::LocalRaftState;
-use crate::cluster::peer::connection::{KeepAlive, PeerConnection, SILENT_MAX_ACCEPTED};
+use crate::cluster::peer::connection::{KeepAlive, PeerConnection};
 use crate::cluster::peer::net::BoxFuture;
 use crate::cluster::types::{EncodedEntry, LogId, NodeId, SnapshotFile, TypeConfig};
 use crate::cluster::wire::{self, Frame, FrameKind, Sequence, WireError};
@@ -39,7 +39,7 @@ const ROOM_TIME_MAX: Duration = Duration::from_millis(500);
 const FLUSH_WAIT: Duration = Duration::from_millis(10);
 /// The most heartbeats that are answered while the log flushes nothing. They come within about a
 /// second. Then the node falls silent, so that it counts as away.
-const STALLED_HEARTBEATS_MAX: u32 = 20;
+const STALLED_HEARTBEATS_MAX: u32 = 16;
 
 /// The last flushed entry, and how many heartbeats have not waited for the next flush.
 type Stall = (Option<LogId>, u32);
@@ -59,7 +59,7 @@ where
     ) -> io::Result<()> {
         connection.expect(&[FrameKind::Append, FrameKind::Ping]);
         let mut local = None;
-        let mut keep_alive = KeepAlive::new();
+        let mut keep_alive = KeepAlive::accepted(self.environment.beat);
         let mut session = AppendSession::default();
         let mut next: Option<Append> = None;
         loop {
@@ -100,7 +100,10 @@ where
                         answer = answers.and_then(|answers| answers.next().now_or_never());
                     }
                 }
-                () = keep_alive.due() => keep_alive.ping(connection, SILENT_MAX_ACCEPTED)?,
+                () = keep_alive.due() => {
+                    keep_alive.ping(connection)?;
+                    session.put_held(connection)?;
+                }
             }
         }
     }
@@ -113,7 +116,7 @@ where
     ) -> io::Result<()> {
         connection.expect(&[FrameKind::Append, FrameKind::Ping]);
         let mut local = None;
-        let mut keep_alive = KeepAlive::new();
+        let mut keep_alive = KeepAlive::accepted(self.environment.beat);
         let mut answering: Option<BoxFuture<'_, io::Result<(Sequence, _)>>> = None;
         let (mut committed, mut stall) = (0, Stall::default());
         loop {
@@ -143,7 +146,7 @@ where
                     }
                     connection.put(|out| wire::put_append_answer(sequence, &result, out))?;
                 }
-                () = keep_alive.due() => keep_alive.ping(connection, SILENT_MAX_ACCEPTED)?,
+                () = keep_alive.due() => keep_alive.ping(connection)?,
             }
         }
     }
@@ -266,8 +269,12 @@ struct AppendSession {
     input: Option<mpsc::Sender<AppendEntriesRequest<TypeConfig>>>,
     /// `None` once no more answers come.
     answers: Option<Answers>,
-    pending: VecDeque<(Sequence, usize)>,
+    /// Each with its bytes, and whether it has entries.
+    pending: VecDeque<(Sequence, usize, bool)>,
     pending_bytes: usize,
+    /// The answer to a request that only brought a commit. The leader does not wait for it, so it goes
+    /// with the next answer or ping.
+    held: Option<(Sequence, Option<LogId>)>,
 }
 
 impl AppendSession {
@@ -291,9 +298,10 @@ impl AppendSession {
         let Some(input) = self.input.as_ref().filter(|_| self.answers.is_some()) else {
             return Ok(());
         };
+        let has_entries = !append.request.entries.is_empty();
         match input.try_send(append.request) {
             Ok(()) => {
-                self.pending.push_back((append.sequence, append.bytes));
+                self.pending.push_back((append.sequence, append.bytes, has_entries));
                 self.pending_bytes += append.bytes;
                 Ok(())
             }
@@ -316,15 +324,30 @@ impl AppendSession {
             return Ok(());
         };
         let result = answer.map_err(io::Error::other)?;
-        let Some((sequence, bytes)) = self.pending.pop_front() else {
+        let Some((sequence, bytes, has_entries)) = self.pending.pop_front() else {
             return Err(io::Error::other("an answer to no append"));
         };
         self.pending_bytes -= bytes;
+        // The first request of a session asks where the logs match.
+        if let Ok(matched) = result
+            && !has_entries
+            && sequence.number > 0
+            && self.held.is_none()
+        {
+            self.held = Some((sequence, matched));
+            return Ok(());
+        }
+        self.put_held(connection)?;
         connection.put(|out| wire::put_append_answer(sequence, &result, out))?;
         if result.is_err() {
             self.end();
         }
         Ok(())
+    }
+
+    fn put_held(&mut self, connection: &mut PeerConnection) -> io::Result<()> {
+        let Some((sequence, matched)) = self.held.take() else { return Ok(()) };
+        Ok(connection.put(|out| wire::put_append_answer(sequence, &Ok(matched), out))?)
     }
 
     fn end(&mut self) {

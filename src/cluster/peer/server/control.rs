@@ -8,7 +8,7 @@ use openraft::raft::{TransferLeaderResponse, VoteResponse};
 use openraft::storage::RaftStateMachine;
 
 use crate::cluster::peer::claims::LocalRaftState;
-use crate::cluster::peer::connection::{KeepAlive, PeerConnection, SILENT_MAX_ACCEPTED};
+use crate::cluster::peer::connection::{KeepAlive, PeerConnection};
 use crate::cluster::peer::net::BoxFuture;
 use crate::cluster::types::{NodeId, SnapshotFile, TypeConfig};
 use crate::cluster::wire::{self, Frame, FrameKind, WireError};
@@ -35,7 +35,7 @@ where
             FrameKind::Ask,
             FrameKind::Ping,
         ]);
-        let mut keep_alive = KeepAlive::new();
+        let mut keep_alive = KeepAlive::accepted(self.environment.beat);
         let mut answering = FuturesUnordered::new();
         loop {
             select! {
@@ -55,7 +55,7 @@ where
                     }
                 }
                 Some(answer) = answering.next() => answer.put(connection)?,
-                () = keep_alive.due() => keep_alive.ping(connection, SILENT_MAX_ACCEPTED)?,
+                () = keep_alive.due() => keep_alive.ping(connection)?,
             }
         }
     }

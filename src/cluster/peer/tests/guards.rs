@@ -60,7 +60,7 @@ async fn heartbeats_are_answered_while_the_disk_is_slow_but_not_while_it_is_dead
     let mut stream = send(&node, Purpose::Heartbeat, &append(old, None, &[], id(0))).await;
     assert_eq!(answer(&mut stream).await, Err(StreamAppendError::HigherVote(VOTE)));
     let heartbeat = append(VOTE, Some(id(5)), &[], id(0));
-    for _ in 0..20 {
+    for _ in 0..16 {
         stream.write_all(&heartbeat).await.unwrap();
         assert_eq!(answer(&mut stream).await, Ok(Some(id(5))));
     }

@@ -1,0 +1,51 @@
+//! The moments at which a node does its regular work. Waking a thread costs more than that work, so
+//! all of it keeps to one grid, and an idle node wakes once for everything that is due.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// A time by the runtime's clock.
+pub(super) type Moment = Instant;
+
+/// A grid of moments.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Beat {
+    origin: Instant,
+}
+
+impl Beat {
+    /// The time between two beats. The leader sends a heartbeat at each.
+    pub(super) const FAST: Duration = Duration::from_millis(64);
+
+    /// The time between two slow beats.
+    pub(super) const SLOW: Duration = Self::FAST.saturating_mul(4);
+
+    /// A grid that begins now. If the runtime has just started, its beats are the moments at which
+    /// tokio sorts its timers, for which it would wake anyway. It rounds deadlines up to milliseconds.
+    pub(super) fn start() -> Self {
+        let now = Instant::now();
+        Self { origin: now.checked_sub(Duration::from_millis(1)).unwrap_or(now) }
+    }
+
+    /// The next moment that is a multiple of `period` from the origin.
+    pub(super) fn next(self, period: Duration) -> Moment {
+        let periods = self.origin.elapsed().as_nanos() / period.as_nanos() + 1;
+        self.origin + Duration::from_nanos((periods * period.as_nanos()) as u64)
+    }
+
+    /// The next beat.
+    pub(super) fn fast(self) -> Moment {
+        self.next(Self::FAST)
+    }
+
+    /// The next slow beat.
+    pub(super) fn slow(self) -> Moment {
+        self.next(Self::SLOW)
+    }
+}
+
+/// The moment that is `span` from now.
+pub(super) fn after(span: Duration) -> Moment {
+    Instant::now() + span
+}

@@ -1,0 +1,153 @@
+//! When proposals should wait for others, to share an entry with them. Pure.
+//!
+//! An entry costs the nodes as much as some dozens of checks. So while the cluster is quick, proposals
+//! wait until the entry before them is applied, and then share the next one. That takes less time than
+//! the entries that it saves. Where an entry needs long, as between regions, they do not wait.
+//!
+//! If all connections of the clients' pools are busy, each answer brings a new request at once. Some
+//! connections then always wait for the entry of the others, and each request takes two entries' time.
+//! It is quicker and cheaper to wait until those that were just answered are back: see [`Gathering`].
+
+/// So many bytes of proposals are worth an entry of their own, so they never wait.
+const ENOUGH_BYTES: usize = 8 << 10;
+
+/// A cluster is quick if an entry can take less than this, in nanoseconds. The simulation's network and
+/// disks are slower than real ones, and it must see both cases.
+const QUICK_NANOS_MAX: u64 = if cfg!(test) { 8_000_000 } else { 2_000_000 };
+
+/// The shortest time that recent entries took, in nanoseconds. An average would not do: it grows with
+/// the load, so a busy cluster would look slow, and be given more entries.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Pace(u64);
+
+impl Pace {
+    /// Notes the time of an entry. An earlier, shorter one is forgotten within some hundred entries.
+    pub(super) fn note(&mut self, nanos: u64) {
+        self.0 = nanos.min(self.0 + QUICK_NANOS_MAX / 256);
+    }
+
+    /// Whether proposals with so many bytes should wait for the entry that is on its way.
+    pub(super) fn holds_back(self, bytes: usize) -> bool {
+        self.0 < QUICK_NANOS_MAX && bytes < ENOUGH_BYTES
+    }
+}
+
+/// The longest wait for the callers that an entry has answered, in nanoseconds.
+pub(super) const GATHER_NANOS_MAX: u64 = 2_000_000;
+
+/// A leader does not wait for fewer callers than this.
+const CALLERS_MIN: usize = if cfg!(test) { 4 } else { 20 };
+
+/// How many entries in a row a leader delays to find out whether that pays.
+const TRIES_MAX: u32 = 3;
+
+/// How many entries pass before the next try. It doubles after each failure.
+const PAUSES: (u32, u32) = (4, 1024);
+
+/// Whether nearly all callers were in the entry that has just answered some. So they cannot ask more
+/// often than they are answered.
+pub(super) fn were_all_in_entry(waiting: usize, answered: usize) -> bool {
+    waiting <= answered / 8
+}
+
+/// A leader's wait for the callers that the last entry has answered.
+///
+/// That pays only if no other requests come meanwhile. The leader finds out by trying. If requests
+/// arrive at their own rate, it soon tries so rarely that few of them notice.
+#[derive(Debug, Default)]
+pub(super) struct Gathering {
+    /// How many proposals it waits for, and until which raw time.
+    wait: Option<(usize, u64)>,
+    /// Whether the callers came back in time at the last wait.
+    were_back: bool,
+    /// Waits in a row that did not pay.
+    tries: u32,
+    pause: u32,
+    pause_left: u32,
+}
+
+impl Gathering {
+    /// Notes that an entry has answered some proposals, while others are waiting.
+    pub(super) fn begin(&mut self, waiting: usize, answered: usize, raw: u64) {
+        if self.pause_left > 0 || waiting + answered < CALLERS_MIN {
+            self.pause_left = self.pause_left.saturating_sub(1);
+            return;
+        }
+        if core::mem::take(&mut self.were_back) && were_all_in_entry(waiting, answered) {
+            (self.tries, self.pause) = (0, self.pause / 2);
+        }
+        self.tries += 1;
+        self.wait = Some((waiting + answered - answered / 16, raw + GATHER_NANOS_MAX));
+        if self.tries > TRIES_MAX {
+            let pause = (2 * self.pause).clamp(PAUSES.0, PAUSES.1);
+            *self = Self { pause, pause_left: pause, ..Self::default() };
+        }
+    }
+
+    /// Whether so many proposals should wait for more. `is_short` says that they have few bytes.
+    pub(super) fn goes_on(&mut self, waiting: usize, is_short: bool, raw: u64) -> bool {
+        match self.wait {
+            Some((wanted, _)) if waiting >= wanted => (self.wait, self.were_back) = (None, true),
+            Some((_, until)) if raw >= until || !is_short => self.wait = None,
+            _ => {}
+        }
+        self.wait.is_some()
+    }
+
+    /// The raw time at which the wait ends.
+    pub(super) fn until(&self) -> Option<u64> {
+        self.wait.map(|(_, until)| until)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busy_pools_end_up_in_one_entry() {
+        for (connections, first) in [(50, 25), (50, 17), (20, 1), (70, 60)] {
+            let (mut gathering, mut in_entry) = (Gathering::default(), first);
+            for _ in 0..100 {
+                let mut waiting = connections - in_entry;
+                gathering.begin(waiting, in_entry, 0);
+                while gathering.goes_on(waiting, true, 0) {
+                    waiting += 1;
+                }
+                in_entry = waiting;
+                assert!(in_entry >= connections * 7 / 8 && in_entry <= connections, "{in_entry}");
+            }
+        }
+    }
+
+    #[test]
+    fn requests_with_a_rate_of_their_own_are_rarely_delayed() {
+        for (per_entry, nanos_apart) in [(10, 50_000), (30, 10_000), (20, 90_000), (12, 900_000)] {
+            let (mut gathering, mut in_entry, mut delayed) = (Gathering::default(), per_entry, 0);
+            for _ in 0..20_000 {
+                gathering.begin(per_entry, in_entry, 0);
+                let waited = |waiting: usize| (waiting - per_entry) as u64 * nanos_apart;
+                in_entry = per_entry;
+                while gathering.goes_on(in_entry, true, waited(in_entry)) {
+                    assert!(waited(in_entry) < GATHER_NANOS_MAX);
+                    in_entry += 1;
+                }
+                delayed += usize::from(in_entry > per_entry);
+            }
+            assert!(delayed < 100, "{delayed} of 20,000 entries");
+        }
+    }
+
+    #[test]
+    fn only_a_cluster_that_stays_slow_counts_as_slow() {
+        let mut pace = Pace::default();
+        for entry in 0..10_000 {
+            pace.note(if entry % 100 == 0 { QUICK_NANOS_MAX / 2 } else { 100 * QUICK_NANOS_MAX });
+            assert!(pace.holds_back(ENOUGH_BYTES - 1) && !pace.holds_back(ENOUGH_BYTES));
+        }
+        (0..256).for_each(|_| pace.note(QUICK_NANOS_MAX));
+        assert!(!pace.holds_back(0));
+        pace.note(QUICK_NANOS_MAX - 1);
+        assert!(pace.holds_back(0));
+    }
+}

@@ -1,0 +1,299 @@
+//! Sends a follower fewer requests, where waiting delays no answer.
+//!
+//! openraft makes a request for each entry, and another one for each commit. Each wakes the follower,
+//! and each with entries makes it sync. A later request can bring the same, so some may wait:
+//!
+//! | a request with | waits |
+//! | --- | --- |
+//! | a commit, if the follower *is not concerned* | for the next request, at most [`DELAY`] |
+//! | any other commit | until the leader has nothing else to do, which may be making an entry |
+//! | short entries, if the follower is not concerned and is *spare* | at most [`DELAY`] |
+//!
+//! A follower is not concerned while entries follow each other closely, and all that it has not applied
+//! are checks that other nodes answer. Its table then lacks only charges, so it denies nothing that the
+//! leader's would allow. It is spare if a majority had its last entry before it did. Entries that have
+//! waited go out together with a new one, so a follower that is quicker than the others wins that race,
+//! and is no longer spare. If the others fail, one entry takes [`DELAY`] longer.
+
+use core::pin::{Pin, pin};
+use std::collections::VecDeque;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_util::Stream;
+use openraft::EntryPayload;
+use openraft::raft::AppendEntriesRequest;
+use tokio::time::{Sleep, sleep};
+
+use crate::cluster::beat::{Moment, after};
+use crate::cluster::entry::has_only_checks_of_others;
+use crate::cluster::types::{EncodedEntry, LogId, NodeId, TypeConfig};
+use crate::cluster::wire::last_of;
+
+/// The longest wait of a request.
+const DELAY: Duration = Duration::from_millis(5);
+
+/// The most bytes of entries that wait.
+const HELD_BYTES_MAX: usize = 8 << 10;
+
+type Request = AppendEntriesRequest<TypeConfig>;
+
+/// The requests of one stream to one follower.
+pub(super) struct Outbox<S> {
+    /// `None` once it has ended.
+    input: Option<S>,
+    follower: NodeId,
+    /// One request that waits. If the next one does not continue it, both, and neither waits.
+    held: VecDeque<Request>,
+    has_gap: bool,
+    held_bytes: usize,
+    /// Ends the wait. `None` until a request has waited.
+    timer: Option<Pin<Box<Sleep>>>,
+    due_at: Moment,
+    /// The leader's commit index, as the last request has it.
+    committed: u64,
+    /// The commit index that was sent. `None` before the first request, which must not wait.
+    told: Option<u64>,
+    /// The last entry that concerns the follower.
+    concerned: u64,
+    /// An entry before this time follows the last one closely.
+    close_until: Moment,
+    is_busy: bool,
+    is_spare: bool,
+}
+
+impl<S> Outbox<S> {
+    pub(super) fn new(input: S, follower: NodeId) -> Self {
+        let now = after(Duration::ZERO);
+        Self {
+            input: Some(input),
+            follower,
+            held: VecDeque::new(),
+            has_gap: false,
+            held_bytes: 0,
+            timer: None,
+            due_at: now,
+            committed: 0,
+            told: None,
+            concerned: 0,
+            close_until: now,
+            is_busy: false,
+            is_spare: false,
+        }
+    }
+
+    /// Notes that the follower has written the entries up to this one.
+    pub(super) fn note_written(&mut self, last: LogId) {
+        self.is_spare = last.index <= self.committed;
+    }
+
+    fn is_unconcerned(&self) -> bool {
+        self.is_busy && self.told >= Some(self.concerned)
+    }
+
+    /// Adds a request to the one that is held. Returns whether they may wait.
+    fn hold(&mut self, mut request: Request) -> bool {
+        let now = after(Duration::ZERO);
+        self.committed = request.leader_commit.map_or(0, |log_id| log_id.index);
+        if self.told.is_none() {
+            // An earlier stream may have sent entries that concern the follower.
+            self.concerned = request.prev_log_id.map_or(0, |log_id| log_id.index);
+        }
+        for entry in &request.entries {
+            let bytes = match &entry.payload {
+                EntryPayload::Normal(EncodedEntry(bytes)) => Some(bytes),
+                _ => None,
+            };
+            if !bytes.is_some_and(|bytes| has_only_checks_of_others(bytes, self.follower)) {
+                self.concerned = entry.log_id.index;
+            }
+            self.held_bytes += bytes.map_or(0, |bytes| bytes.len());
+        }
+        let has_entries = !request.entries.is_empty();
+        if has_entries {
+            self.is_busy = now < self.close_until;
+            self.close_until = now + DELAY;
+        }
+        let next = request.prev_log_id.map_or(0, |log_id| log_id.index + 1);
+        let continues = |held: &Request| {
+            last_of(held.prev_log_id, &held.entries) == request.prev_log_id
+                && request.entries.first().is_none_or(|first| first.log_id.index == next)
+        };
+        match self.held.back_mut() {
+            Some(held) if continues(held) => {
+                held.entries.append(&mut request.entries);
+                held.leader_commit = request.leader_commit;
+            }
+            Some(_) => {
+                self.held.push_back(request);
+                self.has_gap = true;
+            }
+            None => {
+                self.held.push_back(request);
+                self.due_at = now + DELAY;
+            }
+        }
+        let entries_may_wait = self.is_spare
+            && self.is_unconcerned()
+            && self.held_bytes <= HELD_BYTES_MAX
+            && now + DELAY / 5 < self.due_at;
+        self.told.is_some() && !self.has_gap && (!has_entries || entries_may_wait)
+    }
+
+    fn release(&mut self) -> Option<Request> {
+        let request = self.held.pop_front()?;
+        self.told = Some(request.leader_commit.map_or(0, |log_id| log_id.index));
+        self.held_bytes = 0;
+        Some(request)
+    }
+}
+
+impl<S: Stream<Item = Request> + Unpin> Stream for Outbox<S> {
+    type Item = Request;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Request>> {
+        let this = self.get_mut();
+        if core::mem::take(&mut this.has_gap) {
+            return Poll::Ready(this.release());
+        }
+        let has_waited = !this.held.is_empty();
+        while let Some(input) = &mut this.input {
+            match Pin::new(input).poll_next(cx) {
+                Poll::Ready(Some(request)) => {
+                    if this.hold(request) {
+                        continue;
+                    }
+                }
+                Poll::Ready(None) => this.input = None,
+                Poll::Pending if this.held.is_empty() => return Poll::Pending,
+                Poll::Pending if this.is_unconcerned() => {
+                    let timer = this.timer.get_or_insert_with(|| Box::pin(sleep(DELAY)));
+                    timer.as_mut().reset(this.due_at);
+                    ready!(timer.as_mut().poll(cx));
+                }
+                // This wakes the task once no other one is ready.
+                Poll::Pending if !has_waited => ready!(pin!(tokio::task::yield_now()).poll(cx)),
+                Poll::Pending => {}
+            }
+            break;
+        }
+        Poll::Ready(this.release())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+    use futures_util::StreamExt;
+    use proptest::prelude::*;
+    use tokio::sync::mpsc;
+
+    use super::*;
+    use crate::cluster::entry::{Action, EntryData, ProposalId, ProposedGroup, encode_group};
+    use crate::cluster::types::{LeaderId, LogEntry, Vote};
+    use crate::engine::group::{Command, Group};
+    use crate::engine::time::Now;
+
+    const FOLLOWER: NodeId = 2;
+    const LEADER: LeaderId = LeaderId { term: 1, node_id: 1 };
+
+    fn id(index: u64) -> LogId {
+        LogId { leader_id: LEADER, index }
+    }
+
+    fn entry(index: u64, node: NodeId, is_check: bool) -> LogEntry {
+        let command = match is_check {
+            true => Command::Check { charges: 0, id: None },
+            false => Command::Open { owner: 1 },
+        };
+        let mut body = BytesMut::new();
+        encode_group(&Group { commands: vec![command], ..Group::default() }, &mut body);
+        let proposal = ProposalId { node, incarnation: 1, sequence: index };
+        let group =
+            ProposedGroup { id: proposal, policy: 1, refused: Vec::new(), body: body.freeze() };
+        let data = EntryData { now: Now::default(), rules: 1, action: Action::Groups(vec![group]) };
+        LogEntry { log_id: id(index), payload: EntryPayload::Normal(EncodedEntry(data.encode())) }
+    }
+
+    /// One entry: the pause before it in milliseconds, who proposes it, whether it is a check, and
+    /// whether the follower writes it before the others.
+    type Step = (u64, NodeId, bool, bool);
+
+    /// Commits each entry a millisecond after it was made. Returns the number of requests, and for
+    /// each entry how long it and its commit waited.
+    fn run(steps: &[Step]) -> (usize, Vec<[Duration; 2]>) {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
+            let (input, mut requests) = mpsc::unbounded_channel();
+            let requests = futures_util::stream::poll_fn(move |cx| requests.poll_recv(cx));
+            let mut outbox = Outbox::new(requests, FOLLOWER);
+            let make = async {
+                let (vote, mut made) = (Vote { leader_id: LEADER, committed: true }, Vec::new());
+                for (index, &(pause, node, is_check, _)) in (1..).zip(steps) {
+                    let send = |last, entries| {
+                        let (prev_log_id, leader_commit) = (Some(id(last)), Some(id(last)));
+                        input.send(Request { vote, prev_log_id, leader_commit, entries }).unwrap();
+                        after(Duration::ZERO)
+                    };
+                    sleep(Duration::from_millis(pause)).await;
+                    let proposed_at = send(index - 1, vec![entry(index, node, is_check)]);
+                    sleep(Duration::from_millis(1)).await;
+                    made.push([proposed_at, send(index, Vec::new())]);
+                }
+                sleep(10 * DELAY).await;
+                drop(input);
+                made
+            };
+            let take = async {
+                let (mut count, mut got, mut told) = (0, Vec::new(), Vec::new());
+                while let Some(request) = outbox.next().await {
+                    let now = after(Duration::ZERO);
+                    count += 1;
+                    assert_eq!(request.prev_log_id, Some(id(got.len() as u64)));
+                    for entry in &request.entries {
+                        got.push(now);
+                        assert_eq!(entry.log_id, id(got.len() as u64));
+                    }
+                    let committed = request.leader_commit.unwrap().index as usize;
+                    assert!((told.len()..=got.len()).contains(&committed));
+                    told.resize(committed, now);
+                    if let Some(last) = request.entries.last().map(|entry| entry.log_id) {
+                        let is_first = steps[last.index as usize - 1].3;
+                        outbox.note_written(if is_first { last } else { id(0) });
+                    }
+                }
+                (count, got, told)
+            };
+            let (made, (count, got, told)) = tokio::join!(make, take);
+            assert_eq!((got.len(), told.len()), (steps.len(), steps.len()));
+            let waits = |at: usize| [got[at] - made[at][0], told[at] - made[at][1]];
+            (count, (0..steps.len()).map(waits).collect())
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn all_arrives_in_order_and_nothing_that_concerns_the_follower_waits(
+            steps in prop::collection::vec((
+                prop_oneof![6 => 0..3_u64, 1 => 0..12_u64],
+                prop_oneof![6 => Just(1), 1 => Just(FOLLOWER)],
+                prop::bool::weighted(0.9),
+                prop::bool::weighted(0.3),
+            ), 1..60),
+        ) {
+            for (&(pause, node, is_check, _), waits) in steps.iter().zip(run(&steps).1) {
+                let longest = if node != FOLLOWER && is_check { DELAY } else { Duration::ZERO };
+                prop_assert!(pause < 5 || waits[0].is_zero(), "an entry after a pause waited");
+                prop_assert!(waits.iter().all(|wait| *wait <= longest), "{waits:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_follower_that_is_needed_gets_each_entry_at_once_and_a_spare_one_gets_few_requests() {
+        let (requests, waits) = run(&[(0, 1, true, true); 100]);
+        assert!(requests <= 102 && waits.iter().all(|[entry, _]| entry.is_zero()), "{requests}");
+        let (requests, _) = run(&[(0, 1, true, false); 100]);
+        assert!(requests <= 30, "{requests}");
+    }
+}

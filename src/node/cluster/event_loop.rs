@@ -1,0 +1,141 @@
+//! The event loop of the cluster's thread. Whenever it has nothing else to do, it writes the batch
+//! that the log has left to it. That saves two hand-overs between threads for each entry.
+//!
+//! The log leaves only batches that should be quick, but a disk can stall at any time. So a second
+//! thread stands by. If a write lasts, it runs the loop until that write has ended. Heartbeats and
+//! deadlines thus never wait long for a disk.
+
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::{Notify, watch};
+
+/// How often the second thread looks at the first. It takes over a write that it finds twice.
+const LOOK_EVERY: Duration = Duration::from_millis(5);
+
+/// An event loop, and the blocking work that its thread does in the loop's pauses.
+pub(super) struct EventLoop<W> {
+    runtime: Runtime,
+    /// Notified when the loop has nothing to do, and a write waits.
+    is_due: Arc<Notify>,
+    write: W,
+    /// Counts the starts and the ends of writes, so it is odd during one.
+    edges: watch::Sender<u64>,
+    /// Whether the second thread waits to be unparked, because there were no writes.
+    is_asleep: AtomicBool,
+}
+
+impl<W: Fn() + Sync> EventLoop<W> {
+    /// A loop that calls `write` in a pause if `has_write` says so.
+    pub(super) fn new(
+        has_write: impl Fn() -> bool + Send + Sync + 'static,
+        write: W,
+    ) -> io::Result<Self> {
+        let is_due = Arc::new(Notify::new());
+        let due = Arc::clone(&is_due);
+        let before_pause = move || {
+            if has_write() {
+                due.notify_one();
+            }
+        };
+        let runtime =
+            Builder::new_current_thread().enable_all().on_thread_park(before_pause).build()?;
+        let (edges, is_asleep) = Default::default();
+        Ok(Self { runtime, is_due, write, edges, is_asleep })
+    }
+
+    /// For spawning tasks on the loop.
+    pub(super) fn handle(&self) -> Handle {
+        self.runtime.handle().clone()
+    }
+
+    /// Runs the loop on this thread until `work` is done. Does not wait for blocking tasks then.
+    ///
+    /// # Errors
+    /// The second thread cannot be started.
+    pub(super) fn run(self, work: impl Future<Output = ()>) -> io::Result<()> {
+        let has_ended = AtomicBool::new(false);
+        let ran = thread::scope(|scope| {
+            let standby = thread::Builder::new().name("standby".to_owned());
+            let standby = standby.spawn_scoped(scope, || self.stand_by(&has_ended))?;
+            let mut work = pin!(work);
+            while self.runtime.block_on(async {
+                tokio::select! {
+                    biased;
+                    () = self.is_due.notified() => true,
+                    () = &mut work => false,
+                }
+            }) {
+                self.edges.send_modify(|edges| *edges += 1);
+                if self.is_asleep.swap(false, Ordering::SeqCst) {
+                    standby.thread().unpark();
+                }
+                (self.write)();
+                self.edges.send_modify(|edges| *edges += 1);
+            }
+            has_ended.store(true, Ordering::SeqCst);
+            standby.thread().unpark();
+            Ok(())
+        });
+        self.runtime.shutdown_background();
+        ran
+    }
+
+    fn stand_by(&self, has_ended: &AtomicBool) {
+        let mut edges = self.edges.subscribe();
+        while !has_ended.load(Ordering::SeqCst) {
+            let seen = *edges.borrow();
+            thread::sleep(LOOK_EVERY);
+            if seen % 2 == 1 {
+                if *edges.borrow() == seen {
+                    self.runtime.block_on(async { _ = edges.wait_for(|now| *now != seen).await });
+                }
+            } else if *edges.borrow() == seen {
+                // The flag before the second look: a write that begins later sees it.
+                self.is_asleep.store(true, Ordering::SeqCst);
+                if *edges.borrow() == seen {
+                    thread::park();
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Mutex, mpsc};
+
+    use super::*;
+
+    /// Each write ends only after a task has slept on the loop, which the writing thread cannot run.
+    #[test]
+    fn tasks_and_timers_go_on_during_a_write_that_stalls() {
+        let has_write = Arc::new(AtomicBool::new(false));
+        let (began, mut writes) = tokio::sync::mpsc::unbounded_channel();
+        let (end, ends) = mpsc::channel();
+        let (ends, asked, left) = (Mutex::new(ends), has_write.clone(), has_write.clone());
+        let write = || {
+            if left.swap(false, Ordering::SeqCst) {
+                began.send(()).unwrap();
+                ends.lock().unwrap().recv_timeout(Duration::from_secs(60)).unwrap()
+            }
+        };
+        let event_loop = EventLoop::new(move || asked.load(Ordering::SeqCst), write).unwrap();
+        let task = event_loop.handle().spawn(async move {
+            // The second thread is awake for some writes, and asleep before others.
+            for pause in [0, 0, 4, 1, 4] {
+                tokio::time::sleep(LOOK_EVERY * pause).await;
+                has_write.store(true, Ordering::SeqCst);
+                writes.recv().await.unwrap();
+                tokio::time::sleep(LOOK_EVERY).await;
+                end.send(()).unwrap();
+            }
+        });
+        event_loop.run(async { task.await.unwrap() }).unwrap();
+    }
+}
