@@ -62,6 +62,11 @@ use snapshotter::Snapshotter;
 /// How often the sweeper runs. It removes counters that equal fresh ones from the table.
 const SWEEP_EVERY: Duration = Duration::from_millis(20);
 
+/// How often it runs on a node that has been idle for [`IDLE_AFTER`] sweeps: no request has come, and
+/// nothing was removed.
+const IDLE_SWEEP_EVERY: Duration = Duration::from_millis(250);
+const IDLE_AFTER: u32 = 25;
+
 /// How often the process tells the clock that it runs.
 const BEAT_EVERY: Duration = Duration::from_millis(20);
 
@@ -532,18 +537,29 @@ fn start_pulse(service: &Service) {
 /// unserved callers, and ends reservations, overrides and emergency answers.
 async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
     let mut cursor = SweepCursor::default();
-    let mut sweeps = tokio::time::interval(SWEEP_EVERY);
-    let mut slews = tokio::time::interval(SLEW_EVERY);
-    sweeps.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    slews.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let [mut sweeps, mut idle_sweeps, mut slews] =
+        [SWEEP_EVERY, IDLE_SWEEP_EVERY, SLEW_EVERY].map(|period| {
+            let mut ticks = tokio::time::interval(period);
+            ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+            ticks
+        });
+    let (mut seen, mut unchanged) = (None, 0_u32);
     loop {
+        let sweeps = if unchanged < IDLE_AFTER { &mut sweeps } else { &mut idle_sweeps };
         tokio::select! {
             _ = sweeps.tick() => {
-                if service.consensus.get().is_none() {
-                    // In a cluster the log does it.
+                let time = || service.clock.sweep_time(SWEEP_LAG_NANOS);
+                // In a cluster the log ends reservations, and each entry moves the time.
+                let last_entry = service.consensus.get().map(|_| time());
+                if last_entry.is_none() {
                     service.state.expire(&mut service.clock.stamp());
                 }
-                service.state.sweep(&mut cursor, || service.clock.sweep_time(SWEEP_LAG_NANOS));
+                service.state.sweep(&mut cursor, time);
+                let requests = service.cells.sum(|worker| &worker.requests);
+                let found = Some((requests, last_entry, service.state.size()));
+                let is_idle = std::mem::replace(&mut seen, found) == found
+                    && (last_entry.is_some() || service.state.reservations().kept() == 0);
+                unchanged = if is_idle { unchanged.saturating_add(1) } else { 0 };
             }
             _ = slews.tick() => {
                 let ahead_nanos = service.clock.slew();

@@ -21,9 +21,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::runtime;
+use tokio::runtime::{self, LocalOptions};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
-use tokio::task::{JoinSet, LocalSet};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::engine::time::UtcTime;
@@ -215,16 +215,24 @@ impl Listener {
         let (mut queues, mut threads) = (Vec::new(), Vec::new());
         for index in 0..count.get() {
             let (queue, queued) = mpsc::channel(QUEUED_CONNECTIONS_MAX);
-            let runtime =
-                runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
             let (serve, stopped) = (Arc::clone(&serve), stopped.clone());
             let entrance = Arc::clone(&entrance);
             let thread = std::thread::Builder::new().name(format!("{}-{index}", protocol.name()));
+            let (built, is_built) = std::sync::mpsc::channel();
             threads.push(thread.spawn(move || {
-                let run =
-                    async { run(entrance, serve(stopped.clone()), queued, stopped, grace).await };
-                LocalSet::new().block_on(&runtime, run);
+                let mut builder = runtime::Builder::new_current_thread();
+                let runtime = match builder.enable_all().build_local(LocalOptions::default()) {
+                    Ok(runtime) => runtime,
+                    Err(error) => return drop(built.send(error)),
+                };
+                drop(built);
+                runtime.block_on(async {
+                    run(entrance, serve(stopped.clone()), queued, stopped, grace).await;
+                });
             })?);
+            if let Ok(error) = is_built.recv() {
+                return Err(error);
+            }
             queues.push(queue);
         }
         Ok(Self { listener, entrance, queues, threads, stop })

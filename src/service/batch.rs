@@ -22,8 +22,9 @@ use super::request::{PartOutcome, Requests, ServiceView};
 use super::round::Round;
 use super::{LoadedPolicy, Service, ShownToken};
 
-/// The most buffers that a thread keeps for later batches.
-const SPARE_MAX: usize = 16;
+/// The most buffers that a thread keeps for later batches. In a cluster, each of its connections may
+/// have a batch that waits.
+const SPARE_MAX: usize = 64;
 
 /// A decider and a clock that all connections of one thread share. A connection locks them while it
 /// decides, never while it waits.
@@ -32,7 +33,8 @@ pub struct SharedDecider(Mutex<Inner>);
 struct Inner {
     decider: Decider,
     clock: LocalClock,
-    spare: Vec<Requests>,
+    #[expect(clippy::vec_box, reason = "batches take them, and move several times")]
+    spare: Vec<Box<Requests>>,
 }
 
 impl SharedDecider {
@@ -99,26 +101,27 @@ impl SharedDecider {
 pub struct Batch {
     decider: Arc<SharedDecider>,
     round: Round,
-    requests: Requests,
+    /// `None` only while the batch is dropped.
+    requests: Option<Box<Requests>>,
 }
 
 impl Deref for Batch {
     type Target = Requests;
 
     fn deref(&self) -> &Requests {
-        &self.requests
+        self.requests.as_deref().expect("the batch is not being dropped")
     }
 }
 
 impl DerefMut for Batch {
     fn deref_mut(&mut self) -> &mut Requests {
-        &mut self.requests
+        self.requests.get_or_insert_default()
     }
 }
 
 impl Drop for Batch {
     fn drop(&mut self) {
-        let mut requests = core::mem::take(&mut self.requests);
+        let Some(mut requests) = self.requests.take() else { return };
         let spare = &mut self.decider.lock().spare;
         if requests.is_worth_keeping() && spare.len() < SPARE_MAX {
             requests.clear();
@@ -132,7 +135,7 @@ impl Batch {
     pub fn new(decider: &Arc<SharedDecider>) -> Self {
         let mut inner = decider.lock();
         let round = Round::new(&inner.decider.service, Timestamp::default());
-        let requests = inner.spare.pop().unwrap_or_default();
+        let requests = Some(inner.spare.pop().unwrap_or_default());
         Self { decider: Arc::clone(decider), round, requests }
     }
 
@@ -144,12 +147,13 @@ impl Batch {
     /// As [`Requests::call`], with the memory limit of this node.
     pub fn call(&mut self, calls: &[u8]) -> usize {
         let bytes_max = self.decider.with(|of| of.service.redis.bytes_max.load(Ordering::Relaxed));
-        self.requests.call(calls, bytes_max)
+        (**self).call(calls, bytes_max)
     }
 
     /// Decides all items in order, as of the same time.
     pub async fn decide(&mut self) {
         let Self { decider: shared, round, requests } = self;
+        let requests = &mut **requests.get_or_insert_default();
         let waits = {
             let Inner { decider, clock, .. } = &mut *shared.lock();
             begin(decider, round, requests, &mut clock.stamp())
@@ -169,22 +173,23 @@ impl Batch {
     /// Decides all items on a node without a cluster, at the time that the caller gives.
     #[cfg(any(test, fuzzing))]
     pub(crate) fn decide_at<F: FnMut() -> Now>(&mut self, stamp: &mut Stamp<F>) {
-        begin(&mut self.decider.lock().decider, &mut self.round, &mut self.requests, stamp);
+        let requests = self.requests.get_or_insert_default();
+        begin(&mut self.decider.lock().decider, &mut self.round, requests, stamp);
     }
 
     /// The outcome of one part of a [`Requests::check_together`].
     pub fn part(&self, index: usize, part: usize) -> PartOutcome<'_> {
-        self.requests.part(self.loaded(), index, part)
+        (**self).part(self.loaded(), index, part)
     }
 
     /// The handle that an item uses, if it uses one.
     pub fn handle(&self, index: usize) -> Option<&Handle> {
-        self.requests.handle(self.loaded(), index)
+        (**self).handle(self.loaded(), index)
     }
 
     /// See [`Requests::render`].
     pub fn render(&self, index: usize, out: &mut Rendered) -> Option<()> {
-        self.requests.render(self.loaded(), index, out)
+        (**self).render(self.loaded(), index, out)
     }
 }
 

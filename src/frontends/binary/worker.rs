@@ -6,7 +6,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{MissedTickBehavior, interval};
 use tollkeeper_protocol::limits::FRAME_BYTES_MAX;
 
@@ -59,27 +59,34 @@ pub(super) fn serve(
 ) -> ConnectionHandler {
     let state = Rc::new(RefCell::new(WorkerState::new(service, grace)));
     let deadlines = Rc::new(RefCell::new(Vec::new()));
-    tokio::task::spawn_local(check_deadlines(Rc::clone(&state), Rc::clone(&deadlines), stopped));
+    let opened = Rc::new(Notify::new());
+    let checks =
+        check_deadlines(Rc::clone(&state), Rc::clone(&deadlines), Rc::clone(&opened), stopped);
+    tokio::task::spawn_local(checks);
     Box::new(move |AcceptedConnection { stream, client, .. }| {
         let deadline = Deadline::new(state.borrow_mut().clock.now().time);
         deadlines.borrow_mut().push(Rc::downgrade(&deadline));
+        opened.notify_one();
         Box::pin(connection::run(stream, Session::new(client), deadline, Rc::clone(&state)))
     })
 }
 
 /// Wakes each connection whose deadline has passed. On shutdown it wakes all of them once, so that
-/// they send GOAWAY.
+/// they send GOAWAY. Without connections it sleeps until one is `opened`.
 async fn check_deadlines(
     state: Rc<RefCell<WorkerState>>,
     deadlines: Rc<RefCell<Vec<Weak<Deadline>>>>,
+    opened: Rc<Notify>,
     mut stopped: watch::Receiver<bool>,
 ) {
     let mut ticks = interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut is_stopping = false;
     loop {
+        let is_empty = deadlines.borrow().is_empty();
         tokio::select! {
-            _ = ticks.tick() => {
+            () = opened.notified(), if is_empty => {}
+            _ = ticks.tick(), if !is_empty => {
                 let now = state.borrow_mut().clock.now().time;
                 deadlines.borrow_mut().retain(|deadline| {
                     deadline.upgrade().is_some_and(|deadline| {

@@ -112,6 +112,10 @@ fn key(name: &[u8], space: &KeySpace) -> Result<Key, String> {
 }
 
 fn integer(text: &[u8]) -> Result<i64, String> {
+    // Nearly all numbers are a few digits, which cannot overflow.
+    if (1..=18).contains(&text.len()) && text.iter().all(u8::is_ascii_digit) {
+        return Ok(text.iter().fold(0, |number, digit| number * 10 + i64::from(digit - b'0')));
+    }
     let number = core::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
     number.ok_or_else(|| {
         let text = String::from_utf8_lossy(&text[..text.len().min(64)]);
