@@ -158,17 +158,19 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
     /// Runs until Raft stops.
     pub(super) async fn run(mut self, log: Arc<dyn LogRoom>, beat: Beat) {
-        let mut check = pin!(sleep(Duration::ZERO));
-        let (mut was_woken, mut is_idle, mut planned) = (false, false, None);
+        let (mut check, mut gathered) = (pin!(sleep(Duration::ZERO)), pin!(sleep(Duration::ZERO)));
+        let (mut was_woken, mut is_idle, mut gathers_until) = (false, false, None);
         loop {
             let is_check = select! {
                 () = self.proposals.wake.notified() => false,
                 () = &mut check => true,
+                () = &mut gathered, if gathers_until.is_some() => {
+                    gathers_until = None;
+                    false
+                }
             };
-            // Before any proposal is taken, so that none stays behind when this time has passed.
             let (role, raw) = (self.role(), self.clocks.read().raw);
             if is_check {
-                planned = None;
                 self.proposals.expire(match role {
                     Role::Leader(_) => true,
                     Role::Follower(_, term) => !self.proposals.has_undecided_before(term),
@@ -212,10 +214,11 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             }
             let gathering = self.leading.as_ref().and_then(|leading| leading.gathering.until());
             let ends = [gathering.filter(|until| *until > raw), self.proposals.gathers_until(raw)];
-            if let Some(until) = ends.into_iter().flatten().min().filter(|it| planned != Some(*it))
+            let until = ends.into_iter().flatten().min();
+            if core::mem::replace(&mut gathers_until, until) != until
+                && let Some(until) = until
             {
-                planned = Some(until);
-                check.as_mut().reset(after(Duration::from_nanos(until - raw)));
+                gathered.as_mut().reset(after(Duration::from_nanos(until - raw)));
             }
         }
         self.proposals.stop();

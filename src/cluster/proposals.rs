@@ -312,10 +312,14 @@ impl Proposals {
         }
     }
 
-    /// The raw time at which the batcher must look for proposals that did not wake it, if it is later
-    /// than `raw`.
+    /// The raw time at which the batcher must look for proposals that did not wake it. If that is `raw`
+    /// or earlier, the wait ends here.
     pub(super) fn gathers_until(&self, raw: u64) -> Option<u64> {
-        self.lock().gathers.map(|(_, until)| until).filter(|until| *until > raw)
+        let mut state = self.lock();
+        if state.gathers.take_if(|(_, until)| *until <= raw).is_some() && !state.unsent.is_empty() {
+            self.wake.notify_one();
+        }
+        state.gathers.map(|(_, until)| until)
     }
 
     /// Notes that this node has written entries. The leader makes the next one as soon as it hears of

@@ -85,8 +85,6 @@ impl<S: Storage> Writer<S> {
             let mut writer = lock();
             writer.write_timed();
             if writer.sync_at.is_some_and(|at| at <= SystemClock::raw()) {
-                // Until the next sync is planned, all batches are for this thread.
-                shared.lock().quick_until = 0;
                 writer.sync();
                 writer.sync_at = None;
             }
