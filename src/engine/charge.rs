@@ -1,7 +1,7 @@
 //! What a check charges: resolved charges, after all rules of the policy have been applied.
 
 use super::key::Key;
-use super::quota::Quota;
+use super::quota::{Kind, Quota};
 
 pub use super::amend::{Amend, PastCharge};
 
@@ -71,6 +71,11 @@ pub struct Charge {
 }
 
 impl Charge {
+    /// Stands for a charge in a list until it is written in place. One that is put together
+    /// elsewhere is copied twice.
+    pub(crate) const BLANK: Self =
+        Self::new(Key::NONE, Quota::Unlimited(Kind::Cap), 0, LimitId::INLINE);
+
     /// A charge of an enforced limit, for allowed requests only.
     pub const fn new(key: Key, quota: Quota, cost: u64, limit: LimitId) -> Self {
         Self { key, quota, cost, limit, effect: Effect::Enforce, on: ChargeOn::Allow }

@@ -149,17 +149,13 @@ impl Reading {
 
 /// Which of `readings` is the binding one. If several are equal, it is the first, so callers list
 /// limits by name. A shadow limit is never binding.
+#[inline(always)]
 pub fn binding(verdict: Verdict, readings: &[Reading]) -> Option<usize> {
-    match verdict {
-        Verdict::Deny => first_hardest(readings),
-        Verdict::Allow => {
-            // Reading what is left takes a division, so it is done once for each limit. With a
-            // single limit there is nothing to compare.
-            match readings {
-                [reading] => (reading.effect != Effect::Shadow).then_some(0),
-                _ => first_least_share(readings),
-            }
-        }
+    match (readings, verdict) {
+        // With a single limit there is nothing to compare.
+        ([reading], _) => (reading.effect != Effect::Shadow).then_some(0),
+        (_, Verdict::Deny) => first_hardest(readings),
+        (_, Verdict::Allow) => first_least_share(readings),
     }
 }
 

@@ -138,7 +138,7 @@ impl LimitSpace {
 
     /// The hash of a single value. All limits of a space have the same number of attributes, so the
     /// value needs no length before it.
-    #[inline]
+    #[inline(always)]
     pub fn hash_one(&self, value: &[u8]) -> ValuesHash {
         let (high, low) = self.subjects.0.hash(value);
         ValuesHash { high, low }

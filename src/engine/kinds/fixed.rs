@@ -28,12 +28,17 @@ pub struct Fixed {
     units: u64,
     window_ns: u64,
     align: Align,
+    /// [`Fixed::count_bits`] and [`Fixed::is_narrow`], which every check needs.
+    count_bits: u8,
+    is_narrow: bool,
 }
 
 impl Fixed {
     /// The caller, `Quota::fixed`, has checked the numbers.
     pub(in crate::engine) fn new(units: u64, window: Nanos, align: Align) -> Self {
-        Self { units, window_ns: window.get(), align }
+        let count_bits = Self::count_bits(window.get());
+        let is_narrow = align == Align::Clock && (units == UNLIMITED || units < 1 << count_bits);
+        Self { units, window_ns: window.get(), align, count_bits: count_bits as u8, is_narrow }
     }
 
     /// Units allowed in each window. With [`UNLIMITED`], the limit counts but never denies.
@@ -59,18 +64,18 @@ impl Fixed {
     }
 
     /// Whether every state of this window fits the narrow form.
+    #[inline]
     pub(in crate::engine) fn is_narrow(&self) -> bool {
-        matches!(self.align, Align::Clock)
-            && (self.units == UNLIMITED || self.units < 1 << Self::count_bits(self.window_ns))
+        self.is_narrow
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn window_narrow(&self, value: u64, now: Now) -> WindowState {
         if matches!(self.align, Align::First) {
             // These counters are always wide. Only a fresh one has a narrow value.
             return self.unopened(now);
         }
-        let count_bits = Self::count_bits(self.window_ns);
+        let count_bits = self.count_bits;
         self.window_by_clock(value >> count_bits, value & ((1 << count_bits) - 1), now)
     }
 
@@ -89,7 +94,7 @@ impl Fixed {
 
     /// The current window, if windows are aligned to the clock. If the clock has gone back, the
     /// latest window stays open. So no window admits its units twice.
-    #[inline]
+    #[inline(always)]
     fn window_by_clock(&self, ordinal: u64, used: u64, now: Now) -> WindowState {
         let utc_ns = now.aligned().as_nanos();
         let current = utc_ns / self.window_ns;
@@ -111,9 +116,9 @@ impl Fixed {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn narrow(&self, used: u64, opened: u64) -> Option<u64> {
-        let count_bits = Self::count_bits(self.window_ns);
+        let count_bits = u32::from(self.count_bits);
         let fits = self.is_narrow() && used < 1 << count_bits;
         (fits && opened < 1 << (VALUE_BITS - count_bits)).then_some((opened << count_bits) | used)
     }

@@ -193,6 +193,18 @@ impl Quota {
         }
     }
 
+    /// Whether the counters of this quota are rings or cells from their first charge on.
+    #[inline]
+    pub(crate) fn is_wide(&self) -> bool {
+        match self {
+            Self::Bucket(bucket) => !bucket.is_narrow(),
+            Self::Fixed(fixed) => !fixed.is_narrow(),
+            Self::Calendar(calendar) => !calendar.is_narrow(),
+            Self::Sliding(_) => true,
+            _ => false,
+        }
+    }
+
     /// How full a narrow counter is at `now`. A `value` of 0 is a fresh counter.
     #[inline]
     pub(crate) fn fill_narrow(&self, value: u64, now: Now) -> Fill {
@@ -290,12 +302,14 @@ impl Quota {
                 value,
                 cost,
                 fixed.units(),
+                #[inline(always)]
                 |used, opened| fixed.narrow(used, opened),
             ),
             Self::Calendar(calendar) => calendar.window_narrow(value, now).charge(
                 value,
                 cost,
                 calendar.units(),
+                #[inline(always)]
                 |used, opened| calendar.narrow(used, opened),
             ),
             Self::Level(level) => {
@@ -436,19 +450,19 @@ impl Quota {
     /// [`Quota::limit`].
     #[inline]
     pub(crate) fn share(&self, fill: &Fill) -> (u64, u64) {
-        let units = self.limit();
-        let used = match (self, fill) {
+        let (units, used) = match (self, fill) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
-                return (bucket.remaining(*backlog), units);
+                return (bucket.remaining(*backlog), bucket.burst());
             }
-            (_, Fill::Stateless) => 0,
+            (Self::Fixed(fixed), Fill::Window { used, .. }) => (fixed.units(), *used),
+            (_, Fill::Stateless) => (self.limit(), 0),
             (
                 _,
                 Fill::Window { used, .. }
                 | Fill::Sliding { used, .. }
                 | Fill::Level { used }
                 | Fill::Permits { held: used, .. },
-            ) => *used,
+            ) => (self.limit(), *used),
             _ => unreachable!("{MISMATCH}"),
         };
         let remaining = if units == UNLIMITED { UNLIMITED } else { units.saturating_sub(used) };

@@ -15,7 +15,7 @@ use crate::engine::time::{Nanos, Now, Timestamp};
 
 use crate::engine::sync::{AtomicU64, Ordering};
 
-use super::Fill;
+use super::{Fill, within};
 
 /// How many sub-windows count at the same time: the current one, and those before it that may share
 /// a window with it.
@@ -92,7 +92,7 @@ impl Ring {
 }
 
 /// Words before the counts: the newest sub-window, the sum, the length of a sub-window, and the
-/// first sub-window that may hold anything.
+/// first sub-window that holds anything.
 const HEAD: usize = 4;
 const NEWEST: usize = 0;
 const TOTAL: usize = 1;
@@ -119,14 +119,17 @@ impl<'w> Packed<'w> {
     }
 
     /// The counter in these words.
+    #[inline(always)]
     pub(crate) fn new(words: &'w [AtomicU64], bits: u32) -> Self {
         Self { words, bits }
     }
 
+    #[inline(always)]
     fn head(&self, word: usize) -> u64 {
         self.words[word].load(Ordering::Relaxed)
     }
 
+    #[inline(always)]
     fn set_head(&self, word: usize, value: u64) {
         self.words[word].store(value, Ordering::Relaxed);
     }
@@ -138,25 +141,30 @@ impl<'w> Packed<'w> {
     }
 
     /// The sum of all counts.
+    #[inline(always)]
     pub(crate) fn total(&self) -> u64 {
         self.head(TOTAL)
     }
 
     /// The word and the shift of the count with this index.
-    fn place(&self, place: usize) -> (&AtomicU64, u32) {
-        let per_word = (64 / self.bits) as usize;
-        (&self.words[HEAD + place / per_word], (place % per_word) as u32 * self.bits)
+    #[inline(always)]
+    fn place(&self, place: usize) -> (&'w AtomicU64, u32) {
+        let bit = place * self.bits as usize;
+        (&self.words[HEAD + bit / 64], (bit % 64) as u32)
     }
 
+    #[inline(always)]
     fn mask(&self) -> u64 {
         u64::MAX >> (64 - self.bits)
     }
 
+    #[inline(always)]
     fn count(&self, place: usize) -> u64 {
         let (word, shift) = self.place(place);
         word.load(Ordering::Relaxed) >> shift & self.mask()
     }
 
+    #[inline(always)]
     fn set_count(&self, place: usize, count: u64) {
         debug_assert!(count <= self.mask());
         let (word, shift) = self.place(place);
@@ -187,18 +195,42 @@ impl<'w> Packed<'w> {
         self.skip_empty();
     }
 
-    /// The first sub-window that may hold anything, counted from the oldest.
+    /// The first sub-window that holds anything, counted from the oldest.
+    #[inline(always)]
     fn first(&self) -> usize {
         self.head(FIRST).saturating_sub(self.head(NEWEST) + 1) as usize
     }
 
     /// Moves `FIRST` to the first sub-window that holds something.
     fn skip_empty(&self) {
-        let oldest = self.oldest();
-        let first = self.first();
-        let holds = |step: &usize| self.count(wrapped(oldest + step)) > 0;
-        let step = (first..SUB_WINDOWS).find(holds).unwrap_or(SUB_WINDOWS);
+        let step = self.next_holding(self.first(), SUB_WINDOWS);
         self.set_head(FIRST, self.head(NEWEST) + 1 + step as u64);
+    }
+
+    /// The first sub-window from `step` on and before `end` that holds something, or else `end`.
+    /// All three are counted from the oldest.
+    fn next_holding(&self, mut step: usize, end: usize) -> usize {
+        let oldest = self.oldest();
+        while step < end {
+            // The counts fill whole words, so no word reaches beyond the end of the ring.
+            let (word, shift) = self.place(wrapped(oldest + step));
+            let rest = word.load(Ordering::Relaxed) >> shift;
+            step += (rest.trailing_zeros().min(64 - shift) >> self.bits.ilog2()) as usize;
+            if rest != 0 {
+                break;
+            }
+        }
+        step.min(end)
+    }
+
+    /// The indexes of the counts that hold something, among the oldest `end` sub-windows.
+    fn holding(&self, end: usize) -> impl Iterator<Item = usize> {
+        let (oldest, mut next) = (self.oldest(), self.first());
+        core::iter::from_fn(move || {
+            let step = self.next_holding(next, end);
+            next = step + 1;
+            (step < end).then(|| wrapped(oldest + step))
+        })
     }
 
     /// How many of the oldest sub-windows no longer count at `now`. If `now` is before the newest
@@ -210,29 +242,26 @@ impl<'w> Packed<'w> {
 
     /// Units that count at `now`.
     pub(crate) fn used(&self, now: Now) -> u64 {
-        let (oldest, total) = (self.oldest(), self.total());
         let gone = self.gone(now);
         if gone == SUB_WINDOWS {
             return 0;
         }
-        let counts = (self.first()..gone).map(|step| self.count(wrapped(oldest + step)));
-        total - counts.sum::<u64>()
+        self.total() - self.holding(gone).map(|place| self.count(place)).sum::<u64>()
     }
 
     /// Removes what no longer counts at `now`. Call this before a change.
     pub(crate) fn advance(&self, sliding: &Sliding, now: Now) {
-        let used = self.used(now);
         if self.is_blocked() {
-            if used > 0 {
+            if self.used(now) > 0 {
                 // Units that are added to a block end with it.
                 return;
             }
             self.clear(sliding);
-        } else if used < self.total() {
-            let oldest = self.oldest();
-            let gone = self.first()..self.gone(now);
-            gone.for_each(|step| self.set_count(wrapped(oldest + step), 0));
-            self.set_head(TOTAL, used);
+        } else if self.total() > 0 {
+            for place in self.holding(self.gone(now)) {
+                self.set_head(TOTAL, self.total() - self.count(place));
+                self.set_count(place, 0);
+            }
             self.skip_empty();
         }
         let current = now.time.as_nanos() / self.head(SUB_NS);
@@ -240,6 +269,7 @@ impl<'w> Packed<'w> {
     }
 
     /// Charges `cost` units in the current sub-window. Its count must have room for them.
+    #[inline(always)]
     pub(crate) fn charge(&self, cost: u64) {
         let place = (self.head(NEWEST) % SUB_WINDOWS as u64) as usize;
         self.set_count(place, self.count(place).saturating_add(cost));
@@ -247,6 +277,55 @@ impl<'w> Packed<'w> {
             self.set_head(FIRST, self.head(NEWEST) + SUB_WINDOWS as u64);
         }
         self.set_head(TOTAL, self.total().saturating_add(cost));
+    }
+
+    /// Whether `cost` more units fit at `now`. `None`: a block may be involved, or the counter was
+    /// charged in a later sub-window.
+    #[inline(always)]
+    pub(crate) fn fits(&self, sliding: &Sliding, cost: u64, now: Now) -> Option<bool> {
+        let current = sliding.sub_window(now.time);
+        let has_block = sliding.block != Nanos::ZERO || self.head(SUB_NS) != sliding.sub_ns;
+        if has_block || current < self.head(NEWEST) {
+            return None;
+        }
+        let fits = |used| within(used, cost, sliding.units).is_some();
+        Some(fits(self.total()) || fits(self.used(now)))
+    }
+
+    /// Makes a charge of one unit or more that [`Packed::fits`]. This is the fast version of
+    /// [`Packed::advance`], [`Packed::charge`] and [`Packed::fill`], with the same result. `None`:
+    /// the counts may need more bits, and nothing has changed.
+    #[inline(always)]
+    pub(crate) fn try_charge(&self, sliding: &Sliding, cost: u64, now: Now) -> Option<Fill> {
+        if self.total().checked_add(cost)? > self.mask() {
+            return None;
+        }
+        let current = sliding.sub_window(now.time);
+        if current < self.head(FIRST) {
+            self.set_head(NEWEST, current);
+        } else {
+            self.advance(sliding, now);
+        }
+        self.charge(cost);
+        let (used, left) = (self.total(), sliding.units.saturating_sub(cost));
+        Some(Fill::Sliding {
+            used,
+            fits_after: if used <= left { Nanos::ZERO } else { self.falls_to(left, used, now) },
+            next_after: self.ends_after(self.first(), now),
+            full_after: self.ends_after(SUB_WINDOWS - 1, now),
+        })
+    }
+
+    /// Words in the cache lines that a charge at `now` needs. This reads none of them.
+    #[inline(always)]
+    pub(crate) fn words_to_charge(&self, sliding: &Sliding, now: Now) -> [&'w AtomicU64; 3] {
+        let place = (sliding.sub_window(now.time) % SUB_WINDOWS as u64) as usize;
+        [&self.words[0], &self.words[HEAD - 1], self.place(place).0]
+    }
+
+    /// Words in the cache lines that [`Packed::is_fresh`] needs. This reads none of them.
+    pub(crate) fn words_to_sweep(&self) -> [&'w AtomicU64; 2] {
+        [&self.words[NEWEST], &self.words[SUB_NS]]
     }
 
     /// Whether the units are those of a block.
@@ -298,6 +377,7 @@ impl<'w> Packed<'w> {
     }
 
     /// The index of the oldest sub-window.
+    #[inline(always)]
     fn oldest(&self) -> usize {
         ((self.head(NEWEST) + 1) % SUB_WINDOWS as u64) as usize
     }
@@ -328,6 +408,7 @@ impl<'w> Packed<'w> {
 
     /// How long after `now` until a sub-window, the `step`-th after the oldest, stops counting.
     /// This is when the sub-window `SUB_WINDOWS` after it begins.
+    #[inline(always)]
     fn ends_after(&self, step: usize, now: Now) -> Nanos {
         let ordinal = self.head(NEWEST) + 1 + step as u64;
         let begins = ordinal.saturating_mul(self.head(SUB_NS));
@@ -360,4 +441,53 @@ impl<'w> Packed<'w> {
 /// An index below `2 * SUB_WINDOWS`, wrapped to one below `SUB_WINDOWS`.
 const fn wrapped(place: usize) -> usize {
     if place >= SUB_WINDOWS { place - SUB_WINDOWS } else { place }
+}
+
+#[cfg(all(test, not(table_model)))]
+mod tests {
+    use alloc::vec::Vec;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::engine::time::{SECOND, UtcTime};
+
+    fn at(nanos: u64) -> Now {
+        Now::new(Timestamp::from_nanos(nanos), UtcTime::from_nanos(nanos))
+    }
+
+    fn words(bits: u32) -> Vec<AtomicU64> {
+        (0..Packed::words(bits)).map(|_| AtomicU64::new(0)).collect()
+    }
+
+    proptest! {
+        /// The fast functions give the same results as their steps.
+        #[test]
+        fn try_charge_equals_its_steps(
+            bits in prop::sample::select(&[16, 32, 64][..]),
+            units in 1..60_u64,
+            charges in prop::collection::vec((1..5_u64, 0..31_u32, any::<u64>()), 1..100),
+        ) {
+            let sliding = Sliding::new(units, Nanos::new(SECOND), Nanos::ZERO);
+            let words = [words(bits), words(bits)];
+            let [fast, steps] = [&words[0], &words[1]].map(|words| Packed::new(words, bits));
+            fast.clear(&sliding);
+            steps.clear(&sliding);
+            let mut nanos = 0;
+            for (cost, gap_bits, gap) in charges {
+                nanos += gap % (2 << gap_bits);
+                let now = at(nanos);
+                let (_, used) = steps.read().live(now);
+                prop_assert_eq!(steps.used(now), used);
+                prop_assert_eq!(fast.fits(&sliding, cost, now), Some(used + cost <= units));
+                if used + cost <= units {
+                    steps.advance(&sliding, now);
+                    steps.charge(cost);
+                    let fill = steps.fill(units, cost, now);
+                    prop_assert_eq!(fast.try_charge(&sliding, cost, now), Some(fill));
+                    prop_assert_eq!(fast.read(), steps.read());
+                }
+            }
+        }
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! A single node, Raft, the simulation, `log inspect` and the tests in policies all use the same
 //! four methods: [`State::apply`], [`State::capture`], [`State::restore`] and [`State::hash`].
-//! Only the check of a single counter goes straight to the table, as one compare-and-swap.
+//! Only a check without an id may go straight to the table, since it needs no other store.
 //!
 //! A command locks only the stores that it needs, in the order of the fields of [`State`]. No
 //! other lock is taken meanwhile but the clock's, so callers may hold theirs.
@@ -26,7 +26,7 @@ use super::reservation::{Reservation, Reservations};
 use super::session::{RequestId, SavedSession, Sessions};
 use super::store::{Call, Store};
 use super::sync::{ArcSwap, Mutex, MutexGuard, PoisonError, SwapGuard};
-use super::table::{Pinned, PreparedSnapshot, Snapshot, Stamp, SweepCursor, Table};
+use super::table::{Lookahead, Pinned, PreparedSnapshot, Snapshot, Stamp, SweepCursor, Table};
 use super::time::{Now, Timestamp, UtcTime};
 
 /// If a counter changes before a snapshot's writer has reached it, the table keeps its old value: a
@@ -226,7 +226,7 @@ impl State {
     ) {
         let (table, stamp) = (self.table(), &mut Stamp::at(now));
         let pinned = table.pin();
-        group.charges.iter().for_each(|charge| pinned.prefetch(charge.key));
+        let (mut ahead, mut charges_end) = (Lookahead::default(), 0);
         if let Some(outcomes) = &mut outcomes {
             outcomes.now = now;
             outcomes.reserve(group);
@@ -238,6 +238,8 @@ impl State {
             Err(_) => false,
         };
         for (place, command) in group.iter().enumerate() {
+            charges_end += command.1.charges.len();
+            pinned.look_ahead(&group.charges, charges_end, &mut ahead, now);
             if let Some(refusal) = refused(place).filter(|_| command.0.id().is_none_or(needs_room))
             {
                 outcomes.iter_mut().for_each(|all| all.push(Outcome::Refused(refusal), &[]));

@@ -11,6 +11,7 @@ use crate::engine::key::Key;
 use crate::engine::sync::epoch::{Atomic, Guard, Owned, Shared};
 use crate::engine::sync::{AtomicU32, Ordering, SpinWait};
 
+use super::prefetch::prefetch;
 use super::probe;
 use super::segment::{Segments, Slots};
 use super::slot::{Meta, Slot, SlotId, Word, WordState};
@@ -60,10 +61,12 @@ impl Array {
         &self.slots
     }
 
+    #[inline]
     pub(super) fn len(&self) -> u32 {
         self.slots.len() as u32
     }
 
+    #[inline]
     pub(super) fn next<'g>(&'g self, guard: &'g Guard) -> Option<&'g Array> {
         // Acquire pairs with the release in `offer_next`: the array is seen complete.
         //
@@ -86,7 +89,7 @@ impl Array {
     }
 
     /// Where the search for a key begins.
-    #[inline]
+    #[inline(always)]
     pub(super) fn home(&self, key: Key, shard_bits: u32) -> Home<'_> {
         let index = probe::home(key.high, self.len(), shard_bits);
         Home { array: self, index, near: self.slots.rest_of_segment(index) }
@@ -127,7 +130,7 @@ pub(super) struct Home<'a> {
 const LINES_PREFETCHED: usize = 4;
 
 impl<'a> Home<'a> {
-    #[inline]
+    #[inline(always)]
     pub(super) fn locate(self, id: SlotId) -> Located<'a> {
         for slot in self.near {
             if let Some(located) = examine(slot, id) {
@@ -140,7 +143,7 @@ impl<'a> Home<'a> {
     /// Where the search ends, at a found or a vacant slot, unless the shard is growing. Do not
     /// insert into the vacant slot: only [`super::shard::Search`] makes sure that the key is in no
     /// other array.
-    #[inline]
+    #[inline(always)]
     pub(super) fn locate_unless_growing(self, id: SlotId, guard: &Guard) -> Option<Located<'a>> {
         let located = match self.locate(id) {
             Located::Sealed | Located::Full => return None,
@@ -154,26 +157,9 @@ impl<'a> Home<'a> {
     /// Begins to load the slots that a search will read.
     #[inline]
     pub(super) fn prefetch(&self) {
-        self.prefetch_lines::<LINES_PREFETCHED>();
-    }
-
-    /// Loads again, from a more distant cache, what [`Home::prefetch`] loaded a while ago: the
-    /// slots at which seven in eight searches end.
-    #[inline]
-    pub(super) fn prefetch_near(&self) {
-        self.prefetch_lines::<2>();
-    }
-
-    #[inline]
-    fn prefetch_lines<const LINES: usize>(&self) {
-        #[cfg(all(target_arch = "x86_64", not(table_model)))]
-        for line in 0..LINES {
-            use core::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-            const LINE_SLOTS: usize = 64 / size_of::<Slot>();
-            let slot = self.near.as_ptr().wrapping_add(line * LINE_SLOTS);
-            // Safety: a prefetch is a hint and may name any address. Every x86-64 processor has the
-            // instruction.
-            unsafe { _mm_prefetch::<_MM_HINT_T0>(slot.cast()) };
+        const LINE_SLOTS: usize = 64 / size_of::<Slot>();
+        for line in 0..LINES_PREFETCHED {
+            prefetch(self.near.as_ptr().wrapping_add(line * LINE_SLOTS));
         }
     }
 }

@@ -44,6 +44,12 @@ impl CellPool {
         self.0.put_back(cell);
     }
 
+    /// Where a cell is, for a prefetch.
+    #[inline]
+    pub(super) fn first_word(&self, cell: u32) -> &AtomicU64 {
+        self.0.piece(cell).link()
+    }
+
     /// Reads a cell. The caller has locked its slot.
     pub(super) fn read(&self, cell: u32) -> kinds::Cell {
         let words = &self.0.piece(cell).0;

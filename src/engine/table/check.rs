@@ -6,15 +6,16 @@
 //! | way | function | taken when |
 //! | --- | --- | --- |
 //! | one swap | `try_one_bucket`, `try_one_window` | one charge, on a counter that exists |
+//! | one lock, no wait | `try_one_wide` | one charge, on a wide counter that exists |
 //! | swap until it succeeds | `check_one_swapping` | one charge; the counter is new or moves |
-//! | lock all, wait for none | `try_several` | up to 8 narrow counters, none of them new |
+//! | lock all, wait for none | `try_several` | up to 8 narrow and 8 wide counters, none new |
 //! | read only | `read_all` | several charges, and one limit denies already |
 //! | lock all, wait for each | `check_locked` | everything else |
 //!
-//! A *swap* is one compare-and-swap on the slot's state word. "Everything else" is: wide counters
-//! (sliding windows, permits, numbers that do not fit the word), a new counter beside others, a
-//! bucket whose quota has changed, a counter that a snapshot has yet to read, and any counter of
-//! several that another thread has locked.
+//! A *swap* is one compare-and-swap on the slot's state word. "Everything else" is: permits,
+//! lockouts, a new counter that is wide or beside others, a bucket whose quota has changed, a counter
+//! that a snapshot has yet to read, and a wide counter or one of several that another thread has
+//! locked.
 
 use alloc::vec::Vec;
 
@@ -54,32 +55,29 @@ impl Pinned<'_> {
         charge: &Charge,
         stamp: &mut Stamp<F>,
     ) -> Result<Reading, Refusal> {
-        within_horizon(stamp.now())?;
-        let shard = self.table.shard(charge.key);
-        let decided = match charge.quota {
-            Quota::Bucket(_) => self.try_one_bucket(shard, charge, stamp.now()),
-            Quota::Fixed(_) | Quota::Calendar(_) | Quota::Level(_) => {
-                self.try_one_window(shard, charge, stamp.now())
-            }
-            _ => None,
-        };
-        if let Some(reading) = decided {
+        if let Some(reading) = self.try_one_bucket(charge, stamp.now()) {
             return Ok(reading);
         }
-        self.check_one_slow(shard, charge, stamp)
+        if let Some(reading) = self.try_one_other(charge, stamp.now()) {
+            return Ok(reading);
+        }
+        within_horizon(stamp.now())?;
+        self.check_one_slow(self.table.shard(charge.key), charge, stamp)
     }
 
-    /// Charges a bucket that [`Pinned::existing_narrow`] finds, by one swap. `None`: no answer, and
-    /// nothing was charged.
+    /// The first way of [`Pinned::check_one`]: charges a narrow bucket that exists, by one swap.
+    /// `None`: no answer, and nothing was charged.
     ///
-    /// [`Pinned::try_one_window`] would give the same answer. Buckets have a function of their own
-    /// because it is inlined into every caller, which saves 24 to 65 of some 530 instructions.
+    /// `try_one_window` would give the same answer. Buckets have a function of their own because it
+    /// is inlined into every caller, so that the reading needs no memory.
     #[inline(always)]
-    fn try_one_bucket(&self, shard: &Shard, charge: &Charge, now: Now) -> Option<Reading> {
+    pub fn try_one_bucket(&self, charge: &Charge, now: Now) -> Option<Reading> {
         let Quota::Bucket(bucket) = &charge.quota else { return None };
         if !bucket.is_narrow() || taken(charge, charge.cost) == 0 || charge.cost > bucket.burst() {
             return None;
         }
+        within_horizon(now).ok()?;
+        let shard = self.table.shard(charge.key);
         let (slot, from) = self.existing_narrow(shard, charge)?;
         let (value, fits) = match bucket.charge_narrow(from.value(), charge.cost, now) {
             Some(value) => (value, true),
@@ -95,13 +93,27 @@ impl Pinned<'_> {
         Some(Reading { fits, ..reading(charge, fill) })
     }
 
-    /// The same for a fixed or calendar window and for a level. It is not inlined: these are rarer.
+    /// The same for the other counters that exist, except permits. It is not inlined: these are
+    /// rarer.
     #[inline(never)]
-    fn try_one_window(&self, shard: &Shard, charge: &Charge, now: Now) -> Option<Reading> {
+    pub fn try_one_other(&self, charge: &Charge, now: Now) -> Option<Reading> {
         if charge.on.is_afterwards() {
             return None;
         }
-        within_window(charge, now).ok()?;
+        within_horizon(now).and(within_window(charge, now)).ok()?;
+        let shard = self.table.shard(charge.key);
+        match charge.quota {
+            _ if charge.quota.is_wide() => self.try_one_wide(shard, charge, now),
+            Quota::Fixed(_) | Quota::Calendar(_) | Quota::Level(_) => {
+                self.try_one_window(shard, charge, now)
+            }
+            _ => None,
+        }
+    }
+
+    /// Charges a narrow window or level by one swap.
+    #[inline(always)]
+    fn try_one_window(&self, shard: &Shard, charge: &Charge, now: Now) -> Option<Reading> {
         let (slot, from) = self.existing_narrow(shard, charge)?;
         let NarrowCharge { value, fill, fits } =
             charge.quota.charge_narrow(from.value(), charge.cost, now)?;
@@ -177,27 +189,51 @@ impl Pinned<'_> {
     ///
     /// # Errors
     /// See [`Refusal`]. Nothing is charged then.
+    #[inline(always)]
     pub fn check<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
         stamp: &mut Stamp<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
-        readings.clear();
         if let [charge] = charges
             && charge.quota.storage() != CounterStorage::Permits
         {
-            readings.push(self.check_one(charge, stamp)?);
-            return Ok(decision(readings, stamp.now(), None));
+            return self.check_single(charge, stamp, readings);
         }
-        within_horizon(stamp.now())?;
-        within_charges(charges)?;
+        within_horizon(stamp.now())
+            .and(within_charges(charges))
+            .inspect_err(|_| readings.clear())?;
         if !charges.is_empty()
             && let Some(verdict) = self.try_several(charges, stamp.now(), readings)
         {
             let binding = binding(verdict, readings);
             return Ok(Decision { verdict, binding, now: stamp.now(), permit: None });
         }
+        self.check_several_slow(charges, stamp, readings)
+    }
+
+    /// [`Pinned::check_one`], with the results of [`Pinned::check`].
+    #[inline(never)]
+    fn check_single<F: FnMut() -> Now>(
+        &self,
+        charge: &Charge,
+        stamp: &mut Stamp<F>,
+        readings: &mut Vec<Reading>,
+    ) -> Result<Decision, Refusal> {
+        readings.clear();
+        readings.push(self.check_one(charge, stamp)?);
+        Ok(decision(readings, stamp.now(), None))
+    }
+
+    /// Decides a check for which [`Pinned::try_several`] has no answer.
+    #[inline(never)]
+    fn check_several_slow<F: FnMut() -> Now>(
+        &self,
+        charges: &[Charge],
+        stamp: &mut Stamp<F>,
+        readings: &mut Vec<Reading>,
+    ) -> Result<Decision, Refusal> {
         readings.clear();
         // One limit that denies is enough to deny the check. So most denials need no lock and
         // change nothing, unless some limit is charged for denied requests too.
@@ -725,6 +761,7 @@ pub(super) fn reading(charge: &Charge, fill: Fill) -> Reading {
 }
 
 /// The reading of a charge before its counter was read. If the limit keeps no counter, it is final.
+#[inline]
 pub(super) fn first_reading(charge: &Charge) -> Reading {
     let cost = needed(charge, charge.cost);
     let keeps_none = charge.quota.storage() == CounterStorage::None;
@@ -815,6 +852,7 @@ pub(super) fn within_horizon(now: Now) -> Result<(), Refusal> {
     if now.time.as_nanos() < NARROW_HORIZON { Ok(()) } else { Err(Refusal::HorizonPassed) }
 }
 
+#[inline]
 fn within_charges(charges: &[Charge]) -> Result<(), Refusal> {
     let found = charges.len();
     if found <= CHARGES_MAX { Ok(()) } else { Err(Refusal::TooManyCharges { found }) }

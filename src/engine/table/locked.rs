@@ -364,7 +364,9 @@ impl Pinned<'_> {
             locked.payload = Payload::ring(id);
         }
         if let Some(id) = locked.payload.ring_id() {
-            rings.at(id).give_back(less);
+            if less > 0 {
+                rings.at(id).give_back(less);
+            }
             if rings.at(id).total() == 0 {
                 locked.payload = Payload::FRESH;
                 rings.put_back(id);

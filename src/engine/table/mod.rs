@@ -18,23 +18,24 @@
 //! - *One narrow counter*, the common check, waits for nobody. If its swap fails, another thread has
 //!   charged the counter. A thread that stops in the middle of an insert or a move stops no other:
 //!   the next one finishes the work or does it elsewhere.
-//! - *Several narrow counters* wait for nobody either, unless another thread changes one of them
-//!   meanwhile.
+//! - *Several counters, and wide ones,* wait for nobody either, unless another thread changes one of
+//!   them meanwhile.
 //! - *Everything else* locks its words in the order of their keys, so two checks never wait for
 //!   each other in a circle. A thread that meets a locked word spins briefly and then yields. If the
 //!   owner of a lock loses its processor, the others wait until it runs again.
 //!
-//! Locks are rare. A check of several counters first reads them, and is denied without a lock if a
-//! limit refuses. A thread could also finish the check of a lock's owner instead of waiting. That is
-//! not built: each word would need a reference that must be reclaimed, and no measurement shows that
-//! locks matter.
+//! Waits are rare. A check of several narrow counters first reads them, and is denied without a lock
+//! if a limit refuses. A thread could also finish the check of a lock's owner instead of waiting.
+//! That is not built: each word would need a reference that must be reclaimed, and no measurement
+//! shows that locks matter.
 //!
 //! | to read, in order | what it owns |
 //! | --- | --- |
 //! | `slot` | one slot: its words, and each state that it can be in |
 //! | `array`, `probe`, `segment` | an array of slots, and how a key is found in it |
 //! | `shard`, `grow` | a shard's arrays, and how counters move to a larger one during checks |
-//! | `check`, `several`, `locked` | the ways to decide a check, and locked counters |
+//! | `check`, `several`, `wide`, `locked` | the ways to decide a check, and locked counters |
+//! | `prefetch` | how counters get into the processor's cache before their checks |
 //! | `pool`, `cells`, `rings`, `shares`, `heap` | the memory of wide counters |
 //! | `permits` | permits: give, release, renew, let expire |
 //! | `settle` | refunds and overruns of reservations |
@@ -59,6 +60,7 @@ mod load;
 mod locked;
 mod permits;
 mod pool;
+mod prefetch;
 mod probe;
 mod rings;
 mod segment;
@@ -71,6 +73,7 @@ mod slot;
 mod snapshot;
 mod stack_vec;
 mod sweep;
+mod wide;
 
 #[cfg(all(test, table_model))]
 mod loom;
@@ -101,6 +104,7 @@ use slot::{SlotId, WordState};
 #[cfg(any(test, fuzzing))]
 pub(crate) use load::InvalidCounter;
 pub(crate) use load::Loader;
+pub use prefetch::Lookahead;
 pub(crate) use snapshot::{
     Counter, CounterState, FoundIn, PermitShare, PreparedSnapshot, Snapshot, TooManyChanges,
     WalkProgress,
@@ -303,11 +307,5 @@ impl Pinned<'_> {
             }
         }
         false
-    }
-
-    /// Begins to load the cache lines that most likely hold the key's counter.
-    #[inline(always)]
-    pub fn prefetch(&self, key: Key) {
-        self.table.shard(key).home(key, self.table.shape, &self.guard).prefetch();
     }
 }

@@ -96,6 +96,7 @@ impl<T: Piece> Pool<T> {
     }
 
     /// The piece with this number, which `take` returned.
+    #[inline(always)]
     pub(super) fn piece(&self, piece: u32) -> &T {
         let (block, index) = place::<T>(piece);
         // Acquire pairs with the release in `ensure_block`: the block is seen zeroed.

@@ -100,6 +100,7 @@ impl Rings {
         Self { small: Pool::new(), medium: Pool::new(), large: Pool::new() }
     }
 
+    #[inline(always)]
     fn words(&self, id: RingId) -> &[AtomicU64] {
         match id.class {
             CountWidth::Small => &self.small.piece(id.number).0,
@@ -109,6 +110,7 @@ impl Rings {
     }
 
     /// The ring's counts. The caller has locked its slot, and unlocking publishes the changes.
+    #[inline(always)]
     pub(super) fn at(&self, id: RingId) -> Packed<'_> {
         Packed::new(self.words(id), id.class.bits())
     }

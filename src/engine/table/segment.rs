@@ -66,12 +66,13 @@ impl Slots {
         Self { segments, numbers, pool: Arc::clone(pool) }
     }
 
+    #[inline]
     pub(super) fn len(&self) -> usize {
         self.segments.len() * SEGMENT_SLOTS
     }
 
     /// The slots from `from` to the end of its segment. `from` must be less than the length.
-    #[inline]
+    #[inline(always)]
     pub(super) fn rest_of_segment(&self, from: usize) -> &[Slot] {
         let segment = self.segments[from / SEGMENT_SLOTS];
         // Safety: the segment belongs to this array until the array is dropped, and the array keeps

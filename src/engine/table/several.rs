@@ -1,11 +1,11 @@
 //! Checks of several counters that wait for no other thread. This is the common case of a request
-//! with several limits: all counters exist in narrow form, and no other thread has locked one of
-//! them. A counter may be missing if the check charges it nothing.
+//! with several limits: all counters exist, and no other thread has locked one of them. A counter
+//! may be missing if the check charges it nothing.
 //!
-//! 1. Read all words, and decide.
+//! 1. Read all words, and decide. A wide counter is locked to be read (see `wide`).
 //! 2. If the request is denied, nothing needs to change.
-//! 3. Lock each word by a compare-and-swap from the value that was read. Once all are locked, they
-//!    still say what the decision was made from.
+//! 3. Lock each narrow word by a compare-and-swap from the value that was read. Once all are
+//!    locked, they still say what the decision was made from.
 //! 4. Write the new values, which unlocks them.
 //!
 //! If a lock fails, the words locked so far get their old values back. That undoes no charge, since
@@ -20,17 +20,28 @@ use alloc::vec::Vec;
 
 use crate::engine::charge::{Charge, ChargeOn};
 use crate::engine::decision::{Reading, Verdict};
-use crate::engine::kinds::{CounterStorage, NarrowCharge};
+use crate::engine::kinds::{CounterStorage, Fill, NarrowCharge};
 use crate::engine::time::Now;
 
 use super::Pinned;
-use super::array::{Home, Located};
-use super::check::{first_reading, has_stale_quota, needed, reading, taken, within_window};
+use super::array::Located;
+use super::check::{first_reading, has_stale_quota, needed, taken, within_window};
 use super::slot::{Payload, Slot, SlotId, SnapshotTag, Word};
 use super::stack_vec::StackVec;
+use super::wide::WideCounter;
 
-/// The most counters that a check may have here. Real APIs put fewer limits on one request.
+/// The most narrow counters that a check may have here, and the most wide ones. Real APIs put fewer
+/// limits on one request.
 const COUNTERS_MAX: usize = 8;
+
+/// Stands for a reading until it is written.
+const BLANK: Reading = Reading {
+    quota: Charge::BLANK.quota,
+    fill: Fill::Stateless,
+    cost: 0,
+    fits: true,
+    effect: Charge::BLANK.effect,
+};
 
 /// A counter that the check is going to charge.
 #[derive(Clone, Copy)]
@@ -44,14 +55,8 @@ struct PlannedWrite<'g> {
     index: usize,
 }
 
-/// What a charge would do to its counter.
-struct Preview<'g> {
-    /// `None` if there is no counter and the check takes nothing. Then it does not matter whether
-    /// another thread inserts the counter.
-    slot: Option<(&'g Slot, Payload)>,
-    /// What the counter holds after the charge, how full it is then, and whether the cost fits.
-    charged: NarrowCharge,
-}
+/// The wide counters that a check has locked, each with the index of its charge.
+type WideCounters<'g> = StackVec<(WideCounter<'g>, usize), COUNTERS_MAX>;
 
 impl Pinned<'_> {
     /// Decides a check of several charges and gives each its reading, in order. `None`: no answer.
@@ -62,35 +67,89 @@ impl Pinned<'_> {
         now: Now,
         readings: &mut Vec<Reading>,
     ) -> Option<Verdict> {
-        let mut homes = StackVec::new();
-        self.find_homes(charges, &mut homes)?;
-        let mut homes = homes.as_slice().iter();
+        if charges.iter().any(|charge| charge.quota.storage() == CounterStorage::Permits) {
+            return None;
+        }
+        let mut locked = StackVec::new();
+        let verdict = self.decide_and_charge_narrow(charges, now, readings, &mut locked);
+        for &(wide, index) in locked.as_slice() {
+            match verdict {
+                Some(verdict) => {
+                    let is_charged = verdict == Verdict::Allow && wide.fits;
+                    readings[index].fill = self.finish_wide(wide, &charges[index], is_charged, now);
+                }
+                None => wide.unlock(),
+            }
+        }
+        verdict
+    }
+
+    /// Decides the check, and charges its narrow counters. The wide ones stay locked and unchanged
+    /// in `locked`, also if there is no answer, and their readings lack the fill.
+    #[inline(always)]
+    fn decide_and_charge_narrow<'g>(
+        &'g self,
+        charges: &[Charge],
+        now: Now,
+        readings: &mut Vec<Reading>,
+        locked: &mut WideCounters<'g>,
+    ) -> Option<Verdict> {
         let mut writes: StackVec<_, COUNTERS_MAX> = StackVec::new();
         let (mut allow, mut any_absent) = (true, false);
-        for (index, charge) in charges.iter().enumerate() {
+        // The readings are written in place: one that is put together elsewhere is copied twice.
+        if readings.len() != charges.len() {
+            readings.resize(charges.len(), BLANK);
+        }
+        for (index, (charge, read)) in charges.iter().zip(readings.iter_mut()).enumerate() {
+            read.quota = charge.quota;
+            (read.fill, read.fits, read.effect) = (Fill::Stateless, true, charge.effect);
             if charge.quota.storage() == CounterStorage::None {
-                let reading = first_reading(charge);
-                allow &= reading.passes();
-                readings.push(reading);
+                let first = first_reading(charge);
+                (read.cost, read.fits) = (first.cost, first.fits);
+                allow &= read.passes();
                 continue;
             }
-            let Preview { slot, charged } = self.preview(charge, *homes.next()?, now)?;
-            // A check takes nothing from a limit that reports charge. If the units that it needs
-            // are not left, the caller finds out when they are.
-            let cost = needed(charge, charge.cost);
-            if charge.on.is_afterwards() && !charge.quota.fits(charged.fill, cost) {
+            if within_window(charge, now).is_err() || charge.on == ChargeOn::Debt && charge.cost > 0
+            {
                 return None;
             }
-            match slot {
-                None => any_absent = true,
-                Some((slot, from)) => {
-                    let to = Payload::narrow(charged.value);
-                    writes.push(PlannedWrite { slot, from, to, index })?;
+            let cost = taken(charge, charge.cost);
+            read.cost = needed(charge, charge.cost);
+            match self.slot_and_word(charge)? {
+                Some((slot, word)) if let Some(from) = word.narrow_live() => {
+                    let NarrowCharge { value, fill, fits } =
+                        charge.quota.charge_narrow(from.value(), cost, now)?;
+                    let must_saturate = !fits && charge.on == ChargeOn::Always;
+                    if must_saturate || has_stale_quota(slot.meta(), charge) {
+                        return None;
+                    }
+                    (read.fill, read.fits) = (fill, fits);
+                    writes.push(PlannedWrite { slot, from, to: Payload::narrow(value), index })?;
                 }
+                Some((slot, word)) if word != Word::DEAD => {
+                    let wide = self.try_lock_wide(slot, charge, now)?;
+                    if locked.push((wide, index)).is_none() {
+                        wide.unlock();
+                        return None;
+                    }
+                    read.fits = wide.fits;
+                    allow &= read.passes();
+                    continue;
+                }
+                // There is no counter. If the check takes nothing, it does not matter whether
+                // another thread inserts one.
+                _ if cost == 0 => {
+                    read.fill = charge.quota.fill_narrow(0, now);
+                    any_absent = true;
+                }
+                _ => return None,
             }
-            let reading = Reading { cost, fits: charged.fits, ..reading(charge, charged.fill) };
-            allow &= reading.passes();
-            readings.push(reading);
+            // A check takes nothing from a limit that reports charge. If the units that it needs
+            // are not left, the caller finds out when they are.
+            if charge.on.is_afterwards() && !charge.quota.fits(read.fill, read.cost) {
+                return None;
+            }
+            allow &= read.passes();
         }
         let writes = writes.as_slice();
         if !allow {
@@ -126,33 +185,21 @@ impl Pinned<'_> {
         Some(Verdict::Allow)
     }
 
-    /// Finds where the search for each counter begins, and prefetches all of these slots before the
-    /// first is read, so that the cache misses overlap. `None`: there are too many counters, or one
-    /// has no narrow form, so that reading the others would be wasted.
-    #[inline]
-    fn find_homes<'g>(
-        &'g self,
-        charges: &[Charge],
-        homes: &mut StackVec<Home<'g>, COUNTERS_MAX>,
-    ) -> Option<()> {
-        for charge in charges {
-            match charge.quota.storage() {
-                CounterStorage::Numbers => {
-                    let shard = self.table.shard(charge.key);
-                    let home = shard.home(charge.key, self.table.shape, &self.guard);
-                    home.prefetch_near();
-                    homes.push(home)?;
-                }
-                CounterStorage::Ring | CounterStorage::Permits => return None,
-                CounterStorage::None => {}
-            }
-        }
-        Some(())
+    /// The slot of a charge's counter and its word, if the key has a slot. `None`: the shard is
+    /// growing.
+    #[inline(always)]
+    fn slot_and_word(&self, charge: &Charge) -> Option<Option<(&Slot, Word)>> {
+        let home = self.table.shard(charge.key).home(charge.key, self.table.shape, &self.guard);
+        Some(match home.locate_unless_growing(SlotId::of(charge), &self.guard)? {
+            Located::Found(slot) => Some((slot, slot.word())),
+            _ => None,
+        })
     }
 
     /// Finishes a check that is denied, with readings of the counters as they were. `None`: the
     /// check must be decided again under locks, because a limit is charged for denied requests too,
     /// or because two charges on one counter must be added up.
+    #[inline(never)]
     fn deny_several(
         &self,
         charges: &[Charge],
@@ -168,37 +215,6 @@ impl Pinned<'_> {
             readings[*index].fill = charges[*index].quota.fill_narrow(from.value(), now);
         }
         Some(Verdict::Deny)
-    }
-
-    /// Works out one charge without making it. `None`: the counter is locked, moving, wide, new, or
-    /// has another quota, or it must be charged although the cost does not fit.
-    #[inline]
-    fn preview<'g>(&'g self, charge: &Charge, home: Home<'g>, now: Now) -> Option<Preview<'g>> {
-        if within_window(charge, now).is_err() || charge.on == ChargeOn::Debt && charge.cost > 0 {
-            return None;
-        }
-        let cost = taken(charge, charge.cost);
-        let fresh = || {
-            let fill = charge.quota.fill_narrow(0, now);
-            let charged = NarrowCharge { value: 0, fill, fits: true };
-            (cost == 0).then_some(Preview { slot: None, charged })
-        };
-        let slot = match home.locate_unless_growing(SlotId::of(charge), &self.guard)? {
-            Located::Found(slot) => slot,
-            _ => return fresh(),
-        };
-        let word = slot.word();
-        let Some(from) = word.narrow_live() else {
-            return if word == Word::DEAD { fresh() } else { None };
-        };
-        if has_stale_quota(slot.meta(), charge) {
-            return None;
-        }
-        let charged = charge.quota.charge_narrow(from.value(), cost, now)?;
-        if !charged.fits && charge.on == ChargeOn::Always {
-            return None;
-        }
-        Some(Preview { slot: Some((slot, from)), charged })
     }
 }
 

@@ -133,6 +133,12 @@ impl Word {
         if self.0.wrapping_sub(1) < WIDE - 1 { Some(Payload(self.0)) } else { None }
     }
 
+    /// Where a live wide counter is.
+    #[inline]
+    pub(super) const fn wide_live(self) -> Option<Payload> {
+        if self.0 & (SPECIAL | WIDE) == WIDE { Some(Payload(self.0)) } else { None }
+    }
+
     /// Whether the slot has a key: it is neither unpublished nor cancelled. All words between those
     /// two have one, so one comparison is enough.
     #[inline]
@@ -475,6 +481,7 @@ impl Slot {
     }
 
     /// Ends a lock. No other thread writes a locked word, so a store is enough.
+    #[inline]
     pub(super) fn unlock(&self, to: Word) {
         debug_assert!(matches!(self.word().state(), WordState::Locked));
         // Release pairs with the acquire in `word` and `swap`: the next owner sees all that this
@@ -498,6 +505,11 @@ mod tests {
                 _ => None,
             };
             prop_assert_eq!(word.narrow_live(), narrow);
+            let wide = match word.state() {
+                WordState::Live(payload) if payload.is_wide() => Some(payload),
+                _ => None,
+            };
+            prop_assert_eq!(word.wide_live(), wide);
             let has_none = matches!(word.state(), WordState::Unpublished | WordState::Cancelled);
             prop_assert_eq!(word.has_key(), !has_none);
         }

@@ -7,11 +7,15 @@ use crate::engine::sync::Ordering;
 use crate::engine::time::Now;
 
 use super::locked::LockedCounter;
+use super::prefetch::prefetch;
 use super::probe;
 use super::segment::SEGMENT_SLOTS;
 use super::shard::Shard;
 use super::slot::{Contents, Meta, Payload, Slot, Word, WordState};
 use super::{Pinned, Table};
+
+/// The rings of so many slots are prefetched together.
+const STEP_SLOTS: usize = 64;
 
 /// Where the next step of the sweep begins.
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,8 +40,13 @@ impl Table {
         let last = cursor.slot.saturating_add(slots_max).min(len);
         let slots = cursor.slot.min(last)..last;
         let swept = slots.len();
-        for slot in array.slots().range(slots) {
-            self.sweep_slot(&pinned, shard, slot, now);
+        let has_rings = self.rings.bytes() > 0;
+        for from in slots.step_by(STEP_SLOTS) {
+            let step = || array.slots().range(from..last.min(from + STEP_SLOTS));
+            if has_rings {
+                step().for_each(|slot| self.prefetch_ring(slot));
+            }
+            step().for_each(|slot| self.sweep_slot(&pinned, shard, slot, now));
         }
         cursor.slot = last;
         if last == len {
@@ -51,6 +60,16 @@ impl Table {
             }
         }
         swept
+    }
+
+    /// Begins to load the slot's ring, if it has one.
+    #[inline]
+    fn prefetch_ring(&self, slot: &Slot) {
+        if let Some(id) = slot.word().wide_live().and_then(Payload::ring_id)
+            && slot.meta().contents() == Contents::Counter(Kind::Sliding)
+        {
+            self.rings.at(id).words_to_sweep().into_iter().for_each(|word| prefetch(word));
+        }
     }
 
     /// Removes the slot's counter if it is fresh.

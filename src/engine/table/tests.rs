@@ -269,3 +269,22 @@ fn eight_threads_on_three_shared_limits_admit_what_one_would() {
     assert_eq!(readings[1].remaining(), 1_000_000 - passed);
     assert_eq!(readings[2].remaining(), 0);
 }
+
+/// A check that comes with an old time is not decided by it once another thread has moved the counter
+/// on. Its charge would count in a later window than its answer says.
+#[test]
+fn a_wide_counter_of_a_later_time_makes_the_check_read_the_clock() {
+    let minute = Nanos::from_secs(60);
+    for quota in [Quota::sliding(5, minute), Quota::fixed(5, minute, Align::First)] {
+        let charge = bucket_charge(1, quota.unwrap());
+        let both = [charge, bucket_charge(2, Quota::cap(1).unwrap())];
+        for charges in [&both[..1], &both] {
+            let table = Table::with_shape(10, &SEED, 1, 4);
+            table.pin().check_one(&charge, &mut Stamp::at(moment(100 * SECOND))).unwrap();
+            let mut seconds = [10, 101].into_iter();
+            let stamp = &mut Stamp::new(|| moment(seconds.next().unwrap() * SECOND));
+            let decision = table.pin().check(charges, stamp, &mut Vec::new()).unwrap();
+            assert_eq!((decision.verdict, decision.now), (Verdict::Allow, moment(101 * SECOND)));
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Loads counters into the processor's cache before their checks are decided. With many keys, a
+//! check would otherwise spend most of its time waiting for memory. No decision depends on it.
+//!
+//! To find a slot takes three loads, one after the other, and then the address of its page. The
+//! processor overlaps these waits only for counters that are prefetched in one short loop. So a
+//! batch is prefetched in steps of several counters, not one counter with each request.
+
+use crate::engine::charge::Charge;
+use crate::engine::key::Key;
+use crate::engine::kinds::CounterStorage;
+use crate::engine::quota::Quota;
+use crate::engine::time::Now;
+
+use super::Pinned;
+use super::slot::SlotId;
+use super::stack_vec::StackVec;
+
+/// How many charges are prefetched together.
+const STEP: usize = 8;
+
+/// How far the charges of a batch are prefetched. Their slots come first. A step later, the slots
+/// say where the memory of the wide counters is.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Lookahead {
+    /// The charges before this one can be decided.
+    ready: usize,
+    /// The first charge whose slot is not prefetched.
+    next: usize,
+    /// Whether the last step had wide counters.
+    has_wide: bool,
+}
+
+impl Pinned<'_> {
+    /// Begins to load the cache lines that most likely hold the key's counter.
+    #[inline(always)]
+    pub fn prefetch(&self, key: Key) {
+        self.table.shard(key).home(key, self.table.shape, &self.guard).prefetch();
+    }
+
+    /// Prefetches the counters of a batch that is decided in order. Call it before each check,
+    /// whose charges end at index `end` of `batch`.
+    #[inline(always)]
+    pub fn look_ahead(&self, batch: &[Charge], end: usize, ahead: &mut Lookahead, now: Now) {
+        // A single counter has no other that could be loaded meanwhile.
+        while ahead.ready < end && batch.len() > 1 {
+            self.prefetch_step(batch, ahead, now);
+        }
+    }
+
+    #[inline(never)]
+    fn prefetch_step(&self, batch: &[Charge], ahead: &mut Lookahead, now: Now) {
+        let step = |from: usize| batch.get(from..batch.len().min(from + STEP)).unwrap_or_default();
+        let mut has_wide = false;
+        for charge in step(ahead.next) {
+            if charge.quota.storage() != CounterStorage::None {
+                self.prefetch(charge.key);
+                has_wide |= charge.quota.is_wide();
+            }
+        }
+        let last = ahead.next.saturating_sub(STEP);
+        if ahead.has_wide {
+            self.prefetch_wide(step(last), now);
+        }
+        *ahead = Lookahead { ready: last, next: ahead.next + STEP, has_wide };
+    }
+
+    /// Begins to load the memory that the slots of wide counters refer to. This takes no lock: if a
+    /// counter leaves that memory meanwhile, only the load is wasted.
+    #[inline(never)]
+    fn prefetch_wide(&self, step: &[Charge], now: Now) {
+        let table = self.table;
+        let words_of = |charge: &Charge| {
+            let (shard, id) = (table.shard(charge.key), SlotId::of(charge));
+            let slot = shard.find_unless_growing(id, table.shape, &self.guard)?;
+            let payload = slot.word().wide_live()?;
+            Some(match &charge.quota {
+                Quota::Sliding(sliding) => {
+                    table.rings.at(payload.ring_id()?).words_to_charge(sliding, now)
+                }
+                _ => [table.cells.first_word(payload.cell()?); 3],
+            })
+        };
+        // All addresses first, so that the loop that waits for memory is short.
+        let mut found: StackVec<_, STEP> = StackVec::new();
+        for words in step.iter().filter(|charge| charge.quota.is_wide()).filter_map(words_of) {
+            found.push(words);
+        }
+        found.as_slice().as_flattened().iter().for_each(|word| prefetch(*word));
+    }
+}
+
+/// Begins to load the cache line with this address.
+#[inline(always)]
+#[cfg_attr(any(not(target_arch = "x86_64"), table_model), allow(unused_variables))]
+pub(super) fn prefetch<T>(address: *const T) {
+    #[cfg(all(target_arch = "x86_64", not(table_model)))]
+    {
+        use core::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+        // Safety: a prefetch is a hint and may name any address. Every x86-64 processor has the
+        // instruction.
+        unsafe { _mm_prefetch::<_MM_HINT_T0>(address.cast()) };
+    }
+}
