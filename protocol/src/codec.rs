@@ -439,8 +439,7 @@ impl<'a> Sparse<'a> {
         if let SparseRepr::Wire { presence, mut reader } = self.0
             && presence.trailing_zeros() as usize == index
         {
-            let length = usize::from(reader.u16("value").ok()?);
-            return reader.take(length, "value").ok();
+            return reader.try_bytes16(usize::MAX);
         }
         self.iter().find(|(at, _)| *at == index).map(|(_, value)| value)
     }

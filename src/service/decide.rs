@@ -15,12 +15,12 @@ use crate::engine::charge::{Amend, Charge, Effect, LimitId};
 use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
 use crate::engine::group::{self, Details, Undecided};
 use crate::engine::session::RequestId;
-use crate::engine::table::{Pinned, Stamp};
+use crate::engine::table::Stamp;
 use crate::engine::time::{Now, Timestamp};
 use crate::metrics::cells::{self, Protocol, Worker};
 use crate::policy::{
-    AttributeSlot, Context, Handle, Lack, OperatorChange, Request, ResolveError, Resolved, Scratch,
-    SetCounter, SetCounters, SingleLimit, WhenUnavailable,
+    AttributeSlot, Handle, Lack, OperatorChange, Request, ResolveError, Scratch, SetCounter,
+    SetCounters, Subject, WhenUnavailable,
 };
 
 use super::activity::Recorder;
@@ -36,8 +36,20 @@ pub struct Decider {
     /// This thread's counts.
     pub cells: Arc<Worker>,
     offenders: Recorder,
-    scratch: Scratch,
+    pub(super) scratch: Scratch,
     details: Details,
+}
+
+/// Passes the request of a check to a function: the one that has the charge at this position.
+pub type WithRequest<'a> = &'a dyn Fn(usize, &mut dyn FnMut(&Request<'_>));
+
+/// The charges of a check or a report that was performed.
+#[derive(Clone, Copy)]
+pub(super) struct Charged<'a> {
+    pub(super) handle: &'a Handle,
+    pub(super) charges: &'a [Charge],
+    pub(super) readings: &'a [Reading],
+    pub(super) with_request: WithRequest<'a>,
 }
 
 impl Decider {
@@ -62,21 +74,6 @@ impl Decider {
         requests.resolve(index, view, &mut self.scratch, || service.clock.now())
     }
 
-    /// Decides a check of one charge, and counts it. Returns `None` if the check needs
-    /// [`Decider::decide`]. Nothing has been charged then.
-    #[inline]
-    pub fn decide_one<F: FnMut() -> Now>(
-        &mut self,
-        pinned: &Pinned<'_>,
-        handle: &Handle,
-        charge: &Charge,
-        stamp: &mut Stamp<F>,
-    ) -> Option<Reading> {
-        let reading = pinned.check_one(charge, stamp).ok()?;
-        self.count_one(handle, charge, &reading);
-        Some(reading)
-    }
-
     /// Hands in the offenders that were counted. Call it when the requests of a read are decided.
     #[inline]
     pub fn end_batch(&mut self) {
@@ -93,41 +90,6 @@ impl Decider {
             service.denials.log_wrong_token(self.cells.protocol(), client, now);
         }
         Duration::from_nanos(service.wrong_tokens.pause(client, token, now).get())
-    }
-
-    #[inline(always)]
-    fn count_one(&mut self, handle: &Handle, charge: &Charge, reading: &Reading) {
-        if Recorder::is_notable(reading) {
-            // Such handles log no attributes, so the request itself is not needed.
-            let subject = || handle.subject(charge, &Request::default(), &Context::default());
-            self.offenders.note(charge, reading, &subject);
-        }
-        let (api, cells) = (handle.api_number(), self.cells.limit(charge.limit.0));
-        if reading.fits {
-            self.cells.check(api, cells::OutcomeLabel::Allow);
-            cells.allow.add(1);
-            cells.units.add(charge.cost);
-        } else {
-            self.cells.check(api, cells::OutcomeLabel::Deny);
-            cells.deny.add(1);
-        }
-    }
-
-    /// Logs that the limit of a [`Decider::decide_one`] denied it, at most once a second. Such
-    /// handles log no attributes, so the request itself is not needed.
-    #[inline]
-    pub fn log_denial_of_one(
-        &self,
-        handle: &Handle,
-        one: &SingleLimit,
-        now: Timestamp,
-        loaded: &LoadedPolicy,
-    ) {
-        let (denials, cause) = (&self.service.denials, Cause::Limit(one.limit));
-        if denials.is_due(cause, now) {
-            let due = DueDenial { cause, index: Some(one.limit_index), missing: None };
-            denials.log_denial(handle, due, loaded.policy.version(), &Request::default());
-        }
     }
 
     /// Decides an item, unless the cluster's log has decided it, and counts the outcome. Does
@@ -350,31 +312,36 @@ impl Decider {
     /// Counts the outcome of an item, and logs it if it is a denial.
     fn count(&mut self, requests: &Requests, index: usize, outcome: usize, loaded: &LoadedPolicy) {
         let (item, readings) = (&requests.items[index], requests.outcomes.readings(outcome));
+        let charges = &requests.charges[item.charges.clone()];
+        let with_request = &|position, take: &mut dyn FnMut(&Request<'_>)| {
+            requests.with_request(index, Some(position), take);
+        };
         match (&item.operation, requests.outcomes.list[outcome]) {
-            (Operation::CheckOne { .. }, group::Outcome::Decided(decision)) => {
-                let handle = requests.handle(loaded, index);
-                let Some((handle, one)) = handle.and_then(|of| Some((of, of.single_limit()?)))
-                else {
-                    return;
-                };
-                let Some(reading) = readings.first() else { return };
-                self.count_one(handle, &requests.charges[item.charges.start], reading);
-                if !reading.fits {
-                    self.log_denial_of_one(handle, one, decision.now.time, loaded);
-                }
+            (Operation::CheckOne { limit, .. }, group::Outcome::Decided(decision)) => {
+                let Some(handle) = requests.handle(loaded, index) else { return };
+                let ([_], [_]) = (charges, readings) else { return };
+                // Such handles log no attributes, so the request itself is not needed.
+                let with_request =
+                    &|_, take: &mut dyn FnMut(&Request<'_>)| take(&Request::default());
+                self.cells.check(handle.api_number(), label(decision.verdict));
+                let charged = Charged { handle, charges, readings, with_request };
+                self.count_charges(charged, &[*limit], &decision, loaded);
             }
             (
                 Operation::Check { resolved: Some(resolved), intent, .. },
                 group::Outcome::Decided(decision),
             ) if intent.charges() => {
                 let Some(handle) = requests.handle(loaded, index) else { return };
-                let would_deny = self.count_check(handle, resolved, &decision, requests, readings);
-                if handle.notifies() || readings.iter().any(Recorder::is_notable) {
-                    self.note_subjects(requests, index, loaded, decision.now);
+                let label = match decision.verdict {
+                    Verdict::Allow if resolved.unmatched => cells::OutcomeLabel::Unmatched,
+                    verdict => label(verdict),
+                };
+                self.cells.check(handle.api_number(), label);
+                if let Some(rule) = resolved.rule {
+                    self.count_rule(requests, index, (handle, rule), &decision, loaded);
                 }
-                if decision.verdict == Verdict::Deny || would_deny {
-                    self.log_denials(requests, index, (handle, resolved), &decision, loaded);
-                }
+                let charged = Charged { handle, charges, readings, with_request };
+                self.count_charges(charged, &requests.limits[resolved.limits()], &decision, loaded);
                 if let Some(Lack { limit: at, slot }) = resolved.lacks
                     && let Some(limit) = handle.limits().get(usize::from(at))
                 {
@@ -390,16 +357,19 @@ impl Decider {
                 }
             }
             (Operation::Amend { amend: Amend::AddCost, .. }, group::Outcome::Amended(_)) => {
-                if let Some(handle) = requests.handle(loaded, index) {
-                    self.cells.reports(handle.api_number()).add(1);
-                }
-                for charge in &requests.charges[item.charges.clone()] {
+                for charge in charges {
                     self.cells.limit(charge.limit.0).units.add(charge.cost);
                 }
+                let Some(handle) = requests.handle(loaded, index) else { return };
+                self.cells.reports(handle.api_number()).add(1);
                 let now = requests
                     .log_position(index)
                     .map_or_else(|| self.service.clock.now(), |at| at.now);
-                self.note_subjects(requests, index, loaded, now);
+                for (position, (charge, reading)) in charges.iter().zip(readings).enumerate() {
+                    // A report is never denied.
+                    let counter = (charge, &Reading { fits: true, ..*reading });
+                    self.note_subject(handle, counter, (with_request, position), loaded, now);
+                }
             }
             (_, group::Outcome::Called { from, to }) => {
                 let (calls, called) = (requests.calls(index), &requests.outcomes.called[from..to]);
@@ -414,7 +384,6 @@ impl Decider {
             {
                 let cells = self.cells.limit(LimitId::INLINE.0);
                 if decision.verdict == Verdict::Allow {
-                    let charges = &requests.charges[item.charges.clone()];
                     cells.allow.add(1);
                     cells.units.add(charges.iter().map(|charge| charge.cost).sum());
                     return;
@@ -431,32 +400,30 @@ impl Decider {
         }
     }
 
-    /// Notes the offenders of a check or a report, and queues its notices.
-    fn note_subjects(
+    /// Notes the counter of one charge if it is an offender, and queues its notices.
+    #[inline(never)]
+    fn note_subject(
         &mut self,
-        requests: &Requests,
-        index: usize,
+        handle: &Handle,
+        (charge, reading): (&Charge, &Reading),
+        (with_request, position): (WithRequest<'_>, usize),
         loaded: &LoadedPolicy,
         now: Now,
     ) {
-        let Some(handle) = requests.handle(loaded, index) else { return };
-        let item = &requests.items[index];
-        let is_report = matches!(item.operation, Operation::Amend { .. });
-        let counters = requests.charges[item.charges.clone()].iter().zip(requests.readings(index));
-        for (position, (charge, reading)) in counters.enumerate() {
-            // A report is never denied.
-            let reading = &Reading { fits: reading.fits || is_report, ..*reading };
-            let of_request =
-                |request: &Request<'_>| handle.subject(charge, request, &loaded.context(now));
-            let subject = || requests.with_request(index, Some(position), of_request);
-            if Recorder::is_notable(reading) {
-                self.offenders.note(charge, reading, &subject);
-            }
-            if handle.notifies()
-                && let Some(limit) = handle.limit(charge.limit)
-            {
-                self.service.notices.note(&limit.notify, charge, reading, now, &subject);
-            }
+        let subject = || {
+            let mut subject = Subject::default();
+            with_request(position, &mut |request| {
+                subject = handle.subject(charge, request, &loaded.context(now));
+            });
+            subject
+        };
+        if Recorder::is_notable(reading) {
+            self.offenders.note(charge, reading, &subject);
+        }
+        if handle.notifies()
+            && let Some(limit) = handle.limit(charge.limit)
+        {
+            self.service.notices.note(&limit.notify, charge, reading, now, &subject);
         }
     }
 
@@ -475,42 +442,54 @@ impl Decider {
         }
     }
 
-    /// Counts a decided check. Returns whether a limit in shadow mode would have denied it.
-    #[inline]
-    fn count_check(
-        &self,
-        handle: &Handle,
-        resolved: &Resolved,
+    /// Counts the charges of a decided check, and notes its offenders. `limits` has the index in the
+    /// handle of each charge's limit.
+    ///
+    /// It also logs the limit that denied the check, and the limits in shadow mode that would have.
+    /// Each of them is logged at most once a second.
+    #[inline(always)]
+    pub(super) fn count_charges(
+        &mut self,
+        charged: Charged<'_>,
+        limits: &[u16],
         decision: &Decision,
-        requests: &Requests,
-        readings: &[Reading],
-    ) -> bool {
-        let outcome = match decision.verdict {
-            Verdict::Allow if resolved.unmatched => cells::OutcomeLabel::Unmatched,
-            Verdict::Allow => cells::OutcomeLabel::Allow,
-            Verdict::Deny => cells::OutcomeLabel::Deny,
-        };
-        self.cells.check(handle.api_number(), outcome);
-        let rule = resolved.rule.and_then(|rule| handle.rules().get(usize::from(rule)));
-        if let Some(rule) = rule {
-            self.cells.rule(rule.number).add(1);
-        }
-        let mut would_deny = false;
-        for (charge, reading) in requests.charges[resolved.charges()].iter().zip(readings) {
+        loaded: &LoadedPolicy,
+    ) {
+        let Charged { handle, charges, readings, with_request } = charged;
+        let Decision { verdict, binding, now, .. } = *decision;
+        for (position, (charge, reading)) in charges.iter().zip(readings).enumerate() {
+            if Recorder::is_notable(reading) || handle.notifies() {
+                // A copy, so that only this branch needs the reading in memory.
+                let counter = (charge, &{ *reading });
+                self.note_subject(handle, counter, (with_request, position), loaded, now);
+            }
             let cells = self.cells.limit(charge.limit.0);
-            match (reading.fits, reading.effect) {
-                (true, _) => cells.allow.add(1),
-                (false, Effect::Enforce) => cells.deny.add(1),
+            let cause = match (reading.fits, reading.effect) {
+                (true, _) => {
+                    cells.allow.add(1);
+                    cells.units.add(if verdict == Verdict::Allow { charge.cost } else { 0 });
+                    continue;
+                }
+                (false, Effect::Enforce) => {
+                    cells.deny.add(1);
+                    if binding != Some(position) {
+                        continue;
+                    }
+                    Cause::Limit(charge.limit)
+                }
                 (false, Effect::Shadow) => {
                     cells.shadow_deny.add(1);
-                    would_deny = true;
+                    Cause::Shadow(charge.limit)
                 }
-            }
-            if decision.verdict == Verdict::Allow && reading.fits {
-                cells.units.add(charge.cost);
+            };
+            let denials = &self.service.denials;
+            if denials.is_due(cause, now.time) {
+                let due = DueDenial { cause, index: limits.get(position).copied(), missing: None };
+                with_request(position, &mut |request| {
+                    denials.log_denial(handle, due, loaded.policy.version(), request);
+                });
             }
         }
-        would_deny
     }
 
     /// Logs a request that lacks an attribute of a limit, at most once a second for each cause.
@@ -532,47 +511,33 @@ impl Decider {
         }
     }
 
-    /// Logs the rule or the limit that denied a check, and the limits in shadow mode that would
-    /// have. Each of them is logged at most once a second.
-    #[cold]
-    fn log_denials(
+    /// Counts the rule that answered a check. A denial is logged, at most once a second.
+    #[inline(never)]
+    fn count_rule(
         &self,
         requests: &Requests,
         index: usize,
-        (handle, resolved): (&Handle, &Resolved),
+        (handle, rule_index): (&Handle, u16),
         decision: &Decision,
         loaded: &LoadedPolicy,
     ) {
-        let (denials, now) = (&self.service.denials, decision.now.time);
-        let version = loaded.policy.version();
-        if let (Verdict::Deny, Some(rule_index)) = (decision.verdict, resolved.rule) {
-            let Some(rule) = handle.rules().get(usize::from(rule_index)) else { return };
-            let cause = Cause::Rule(rule.number);
+        let Some(rule) = handle.rules().get(usize::from(rule_index)) else { return };
+        self.cells.rule(rule.number).add(1);
+        let (denials, cause) = (&self.service.denials, Cause::Rule(rule.number));
+        if decision.verdict == Verdict::Deny && denials.is_due(cause, decision.now.time) {
             let due = DueDenial { cause, index: Some(rule_index), missing: None };
-            if denials.is_due(due.cause, now) {
-                requests.with_ruled(index, rule_index, |request| {
-                    denials.log_denial(handle, due, version, request);
-                });
-            }
-            return;
+            requests.with_ruled(index, rule_index, |request| {
+                denials.log_denial(handle, due, loaded.policy.version(), request);
+            });
         }
-        let charges = requests.charges[resolved.charges()].iter();
-        let limits = &requests.limits[resolved.limits()];
-        let readings = requests.readings(index);
-        for (position, ((charge, limit), reading)) in charges.zip(limits).zip(readings).enumerate()
-        {
-            let denied = decision.verdict == Verdict::Deny && decision.binding == Some(position);
-            let cause = match (reading.effect, reading.fits) {
-                (Effect::Shadow, false) => Cause::Shadow(charge.limit),
-                _ if denied => Cause::Limit(charge.limit),
-                _ => continue,
-            };
-            if denials.is_due(cause, now) {
-                requests.with_request(index, Some(position), |request| {
-                    let due = DueDenial { cause, index: Some(*limit), missing: None };
-                    denials.log_denial(handle, due, version, request);
-                });
-            }
-        }
+    }
+}
+
+/// How the metrics count a check that some limit or rule has decided.
+#[inline]
+pub(super) fn label(verdict: Verdict) -> cells::OutcomeLabel {
+    match verdict {
+        Verdict::Allow => cells::OutcomeLabel::Allow,
+        Verdict::Deny => cells::OutcomeLabel::Deny,
     }
 }

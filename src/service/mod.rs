@@ -28,6 +28,8 @@ mod request;
 
 mod decide;
 
+mod direct;
+
 mod consensus;
 
 mod round;
@@ -90,8 +92,9 @@ pub use cluster_control::{
 };
 pub use connections::{ConnectionGuard, Connections};
 pub use consensus::{Consensus, GroupReply};
-pub use decide::Decider;
+pub use decide::{Decider, WithRequest};
 pub use denial_log::{AdviceTopic, Cause, Denial, DenialLog, DeniedBy, DueDenial, LogEvent};
+pub use direct::{DirectCheck, DirectChecks, DirectOutcome};
 pub use emergency::Emergencies;
 pub use loaded_policy::LoadedPolicy;
 pub use notices::{Notice, Notices};

@@ -56,6 +56,7 @@ pub(super) fn capabilities(rights: Rights) -> Capabilities {
     Capabilities(rights.bits().into())
 }
 
+#[inline]
 pub(super) fn verdict(verdict: Verdict) -> status::Decision {
     match verdict {
         Verdict::Allow => status::Decision::Allow,
@@ -63,6 +64,7 @@ pub(super) fn verdict(verdict: Verdict) -> status::Decision {
     }
 }
 
+#[inline]
 pub(super) fn retry(retry: Retry) -> status::Retry {
     match retry {
         Retry::Now => status::Retry::None,
@@ -119,6 +121,7 @@ pub(super) fn reservation_state(state: ReservationState) -> status::ReservationS
 
 /// By which policy, when, and where in the cluster's log a request was decided. Index and position
 /// are zero on a node without a cluster.
+#[inline]
 pub(super) fn provenance(policy_version: u64, at: LogPosition) -> Provenance {
     let LogPosition { index, position, now } = at;
     Provenance { policy_version, log_index: index, position, cluster_nanos: now.time.as_nanos() }

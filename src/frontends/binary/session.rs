@@ -6,14 +6,16 @@
 //! ```
 //!
 //! The session first parses all frames of one read. It resolves each request as it parses it, so
-//! that the request's counters are on their way to the processor's cache. Then the service decides
-//! the requests, and the session writes the replies, both in the order of the frames.
+//! that counters can be loaded into the processor's cache before their turn. Then the service
+//! decides the requests, and the session writes the replies, both in the order of the frames.
 
 mod queue;
 
 mod parse;
 
 mod reply;
+
+mod plain;
 
 mod handshake;
 
@@ -40,10 +42,11 @@ use crate::policy::Rendered;
 use crate::service::{Decider, LoadedPolicy, PendingSave, Round, ServiceView, UnservedCause};
 
 use error::encode_error;
+use plain::UsableHandle;
 
 pub use queue::ReplyQueue;
 
-/// The most requests that are decided before their replies are written, not counting common checks.
+/// The most requests that are decided before their replies are written, not counting direct checks.
 /// Their replies may be long. With more of them, one read could fill far more than the write
 /// buffer's maximum.
 const LONG_REPLIES_MAX: usize = 16;
@@ -155,6 +158,10 @@ struct Context<'w, F> {
     rendered: &'w mut Rendered,
     numbers: &'w mut Vec<LimitNumbers>,
     is_in_cluster: bool,
+    /// The bytes of the read. Empty once a cluster has decided its requests.
+    input: &'w [u8],
+    /// The handle of the last plain check.
+    last_handle: Option<UsableHandle<'w>>,
 }
 
 /// Appends the error for a client that is turned away.
@@ -192,7 +199,7 @@ impl Session {
         let service = Arc::clone(&workspace.decider.service);
         let (loaded, table) = (service.policy.load(), service.state.table());
         let pinned = table.pin();
-        let (queue, mut context) = workspace.split(&loaded, &pinned, stamp, false);
+        let (queue, mut context) = workspace.split(&loaded, &pinned, stamp, input, false);
         let mut progress = Progress::default();
         loop {
             queue.clear();
@@ -224,7 +231,7 @@ impl Session {
         let round = Round::new(&workspace.decider.service, stamp.now().time);
         let table = workspace.decider.service.state.table();
         let pinned = table.pin();
-        let (queue, mut context) = workspace.split(&round.loaded, &pinned, stamp, true);
+        let (queue, mut context) = workspace.split(&round.loaded, &pinned, stamp, input, true);
         queue.clear();
         let progress = self.parse(queue, &mut context, input, (IN_FLIGHT_MAX, GROUP_MAX));
         context.count(progress.frames, progress.closes);
@@ -241,9 +248,17 @@ impl Session {
     ) {
         let Workspace { decider, queue, rendered, numbers, .. } = workspace;
         round.finish(decider, stamp, progress.frames, |decider, view, stamp| {
-            let (arrived_at, is_in_cluster) = (None, true);
-            let mut context =
-                Context { decider, view, stamp, arrived_at, rendered, numbers, is_in_cluster };
+            let mut context = Context {
+                decider,
+                view,
+                stamp,
+                arrived_at: None,
+                rendered,
+                numbers,
+                is_in_cluster: true,
+                input: &[],
+                last_handle: None,
+            };
             self.reply(queue, &mut context, out);
         });
     }
@@ -264,6 +279,20 @@ impl Session {
             if is_full || self.pause.is_some() {
                 progress.more = true;
                 break;
+            }
+            if self.stage == Stage::Open {
+                let mut frames_max = replies_max - progress.replies;
+                if context.is_in_cluster {
+                    frames_max = frames_max.min(long_max - queue.long_replies());
+                }
+                let (access, rest) = (self.client.last_access(), &input[progress.consumed..]);
+                let (frames, bytes) = context.parse_plain_checks(access, queue, rest, frames_max);
+                progress.consumed += bytes;
+                progress.frames += frames;
+                progress.replies += frames;
+                if frames == frames_max {
+                    continue;
+                }
             }
             match next_frame(&input[progress.consumed..], self.frame_bytes_max()) {
                 Ok(None) => break,
@@ -337,11 +366,23 @@ impl Workspace {
         loaded: &'w LoadedPolicy,
         pinned: &'w Pinned<'w>,
         stamp: &'w mut Stamp<F>,
+        input: &'w [u8],
         is_in_cluster: bool,
     ) -> (&'w mut ReplyQueue, Context<'w, F>) {
         let Self { decider, queue, arrived_at, rendered, numbers, .. } = self;
         let (view, arrived_at) = (ServiceView { loaded, pinned }, *arrived_at);
-        (queue, Context { decider, view, stamp, arrived_at, rendered, numbers, is_in_cluster })
+        let context = Context {
+            decider,
+            view,
+            stamp,
+            arrived_at,
+            rendered,
+            numbers,
+            is_in_cluster,
+            input,
+            last_handle: None,
+        };
+        (queue, context)
     }
 }
 

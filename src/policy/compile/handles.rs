@@ -284,7 +284,7 @@ impl Compiler<'_> {
             class: class.map(|class| self.classes[usize::from(class.set)].into()),
             slots: slots.into(),
             meters: meters.into(),
-            route_index: RouteIndex::new(&flat),
+            route_index: RouteIndex::new(&flat, known.bits()),
             prepared: PreparedCharges::new(&flat, self.tiers.len()),
             limits: flat.into(),
             when_unavailable: unavailable.unwrap_or(WhenUnavailable::Allow),

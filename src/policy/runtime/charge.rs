@@ -1,12 +1,13 @@
 //! What one limit charges one request: which counter, which quota, how many units.
 //!
-//! There are three ways to a charge. They give the same result, and tests compare them. For each
-//! limit the first way that fits is taken. An override of the limit rules out the first two.
+//! There are four ways to a charge. They give the same result, and tests compare them. For each
+//! limit the first way that fits is taken. An override of the limit rules out all but the last.
 //!
 //! | way | when it fits | work for each request |
 //! | --- | --- | --- |
 //! | [`SingleLimit`] | the class has only one limit, by one attribute | one hash |
-//! | [`PreparedCharge`] | quota and cost depend only on the tier | key, window, cost |
+//! | `Handle::resolve_plain` | all are prepared, each by one attribute | key, window, cost |
+//! | [`PreparedCharge`] | quota and cost depend only on the tier | the same, and conditions |
 //! | [`Limit::charge`] | always; it also finds the errors | everything |
 //!
 //! [`SingleLimit`]: super::single_limit::SingleLimit

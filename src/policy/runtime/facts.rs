@@ -11,32 +11,44 @@ use super::handle::Handle;
 use super::key::write_endpoint;
 use super::request::{Facts, Request, ValueProblem};
 use super::resolve::{ResolveError, RouteBuffers};
+use super::router::Router;
 
 impl Handle {
     /// Finds the route sets and the customer of a request.
-    #[inline]
+    #[inline(always)]
     pub(in crate::policy) fn facts<'f>(
         &'f self,
         request: &Request<'f>,
         context: &Context<'f>,
         buffers: &'f mut RouteBuffers,
     ) -> Result<Facts<'f>, ResolveError> {
-        let RouteBuffers { path, endpoint, matched } = buffers;
         let mut facts = self.unrouted(request);
         if let Some(router) = &self.router {
-            facts.method = normalize_method(self.route_value(request, context, 0)?);
-            facts.path = normalize(self.route_value(request, context, 1)?, path);
-            router.matches(facts.method, facts.path, matched);
-            facts.matched = matched;
-            if self.has_endpoint_keys {
-                write_endpoint(facts.method, facts.path, endpoint);
-                facts.endpoint = endpoint;
-            }
+            self.find_route(router, context, buffers, &mut facts)?;
         }
         if self.tier_slot.is_some() || self.account.is_some() {
             self.find_subject(request, context, &mut facts);
         }
         Ok(facts)
+    }
+
+    #[inline(never)]
+    fn find_route<'f>(
+        &self,
+        router: &Router,
+        context: &Context<'_>,
+        RouteBuffers { path, endpoint, matched }: &'f mut RouteBuffers,
+        facts: &mut Facts<'f>,
+    ) -> Result<(), ResolveError> {
+        facts.method = normalize_method(self.route_value(&facts.request, context, 0)?);
+        facts.path = normalize(self.route_value(&facts.request, context, 1)?, path);
+        router.matches(facts.method, facts.path, matched);
+        facts.matched = matched;
+        if self.has_endpoint_keys {
+            write_endpoint(facts.method, facts.path, endpoint);
+            facts.endpoint = endpoint;
+        }
+        Ok(())
     }
 
     /// Finds the customer of a request, but not its route sets.
@@ -108,7 +120,7 @@ impl Handle {
         facts.tier_name = tier.map(|tier| tier.name.as_bytes());
     }
 
-    fn tier_named(&self, name: &[u8]) -> Option<u16> {
+    pub(super) fn tier_named(&self, name: &[u8]) -> Option<u16> {
         let place = self.tiers.iter().position(|tier| bytes_equal(tier.name.as_bytes(), name));
         place.map(|place| place as u16)
     }

@@ -190,7 +190,7 @@ const ID_BYTES_MIN: usize = 16;
 
 /// Hashes the values that these parts have in a request, for limits of `space`. `None` if one of
 /// them is missing or wrong.
-#[inline]
+#[inline(always)]
 pub(crate) fn hash_parts(
     space: &LimitSpace,
     parts: &[KeyPart],
@@ -204,6 +204,7 @@ pub(crate) fn hash_parts(
     hash_several(space, parts, facts)
 }
 
+#[inline(never)]
 fn hash_several(space: &LimitSpace, parts: &[KeyPart], facts: &Facts<'_>) -> Option<ValuesHash> {
     let mut values: [&[u8]; KEY_ATTRIBUTES_MAX] = [&[]; KEY_ATTRIBUTES_MAX];
     for (part, place) in parts.iter().zip(&mut values) {

@@ -5,13 +5,19 @@
 //! [`charge`](super::charge) says when these charges are used.
 
 use crate::engine::charge::{Charge, ChargeOn};
-use crate::engine::key::{Key, KeyMask};
+use crate::engine::key::{Key, KeyMask, ValuesHash};
+use crate::engine::kinds::Boundaries;
 use crate::engine::quota::Quota;
+use crate::engine::time::UtcTime;
+use crate::policy::maxima::KEY_VALUE_BYTES_MAX;
 use crate::policy::text::words::Mode;
 
 use super::charge::{Context, RequestCache, cost_of};
+use super::handle::Handle;
+use super::key::KeyPart;
 use super::limit::Limit;
 use super::request::Facts;
+use super::resolve::Scratch;
 
 /// The most charges that a handle prepares. If it would need more, it prepares none.
 const PREPARED_MAX: usize = 1024;
@@ -36,6 +42,9 @@ pub(crate) struct PreparedCharge {
     meter: u16,
     /// The cost of a request that names no amount of the meter.
     default_cost: u64,
+    /// Whether the charge needs no value but the one in `key_slot`, as the request has it.
+    is_plain: bool,
+    key_slot: u16,
 }
 
 /// What a charge still lacks, besides its cost.
@@ -102,6 +111,16 @@ impl PreparedCharge {
             (Some(Quota::Calendar(_)), Some(calendar)) => Missing::KeyAndWindow(calendar.spec),
             (Some(_), _) => Missing::Key,
         };
+        let has_fixed_calendar = limit.calendar.as_ref().is_none_or(|calendar| {
+            calendar.zone.slot().is_none() && calendar.anchor.slot().is_none()
+        });
+        let (is_plain, key_slot) = match (missing, &*limit.per) {
+            (Missing::Nothing, _) => (true, 0),
+            (Missing::Key | Missing::KeyAndWindow(_), [KeyPart::Slot(slot)]) => {
+                (has_fixed_calendar, *slot)
+            }
+            _ => (false, 0),
+        };
         let cost = cost.unwrap_or(1);
         Self {
             charge: Charge {
@@ -117,6 +136,8 @@ impl PreparedCharge {
             key_group: limit.key_group,
             meter: limit.meter,
             default_cost: limit.default_cost(cost),
+            is_plain,
+            key_slot,
         }
     }
 
@@ -154,16 +175,84 @@ impl PreparedCharge {
         };
         let amount = facts.request.costs.get(usize::from(self.meter));
         let Ok(cost) = cost_of(amount, self.charge.cost, self.default_cost) else { return false };
-        // Copied first and completed in place: a charge that is put together elsewhere is copied
-        // twice.
-        charges.extend_from_slice(core::slice::from_ref(&self.charge));
-        if let Some(charge) = charges.last_mut() {
-            (charge.key, charge.cost) = (key, cost);
-            if let (Some(window), Quota::Calendar(calendar)) = (window, &mut charge.quota) {
-                calendar.move_to(window);
-            }
-        }
+        self.complete(charges, key, cost, window);
         true
+    }
+
+    #[inline(always)]
+    fn complete(&self, charges: &mut Vec<Charge>, key: Key, cost: u64, window: Option<Boundaries>) {
+        let charge = charges.push_mut(Charge::BLANK);
+        *charge = self.charge;
+        (charge.key, charge.cost) = (key, cost);
+        if let (Some(window), Quota::Calendar(calendar)) = (window, &mut charge.quota) {
+            calendar.move_to(window);
+        }
+    }
+}
+
+impl Handle {
+    /// Does what [`Handle::resolve`] does, in far less time, if all limits are for all requests,
+    /// their charges are prepared, and each counts by one attribute or has no counter. No override
+    /// may change them. `value` gives the value in a slot, and `calendar` is [`Context::calendar`].
+    ///
+    /// `None`: the request needs [`Handle::resolve`]. The caller drops what was appended then.
+    #[inline(always)]
+    pub fn resolve_plain<'v>(
+        &self,
+        (value, costs): (impl Fn(u16) -> Option<&'v [u8]>, &[u64]),
+        (calendar, scratch): (UtcTime, &mut Scratch),
+        charges: &mut Vec<Charge>,
+        limits: &mut Vec<u16>,
+    ) -> Option<()> {
+        let is_plain = self.route_index.has_all_for_known
+            && self.router.is_none()
+            && self.rule_matchers.is_empty()
+            && self.account.is_none()
+            && self.address_slot.is_none();
+        let tier = match self.tier_slot {
+            _ if !is_plain => return None,
+            Some(slot) => value(slot).map_or(self.tier_default, |name| self.tier_named(name)),
+            None => None,
+        };
+        let row = self.prepared.of_tier(tier);
+        if row.is_empty() || !row.iter().all(|prepared| prepared.is_plain) {
+            return None;
+        }
+        let mut last: Option<(u16, ValuesHash)> = None;
+        for (index, prepared) in row.iter().enumerate() {
+            let key = match (prepared.missing, last) {
+                (Missing::Nothing, _) => Key::NONE,
+                (_, Some((slot, hash))) if slot == prepared.key_slot => prepared.mask.key(hash),
+                _ => {
+                    let value = value(prepared.key_slot);
+                    let value = value.filter(|value| value.len() <= KEY_VALUE_BYTES_MAX)?;
+                    let hash = self.limits.get(index)?.space.hash_one(value);
+                    last = Some((prepared.key_slot, hash));
+                    prepared.mask.key(hash)
+                }
+            };
+            let window = match prepared.missing {
+                Missing::KeyAndWindow(_) => Some(self.fixed_window(index, calendar, scratch)?),
+                _ => None,
+            };
+            let amount = costs.get(usize::from(prepared.meter));
+            let cost = cost_of(amount, prepared.charge.cost, prepared.default_cost).ok()?;
+            prepared.complete(charges, key, cost, window);
+            limits.push(index as u16);
+        }
+        Some(())
+    }
+
+    /// The window of a limit whose calendar needs nothing from the request.
+    #[inline(never)]
+    fn fixed_window(
+        &self,
+        index: usize,
+        now: UtcTime,
+        scratch: &mut Scratch,
+    ) -> Option<Boundaries> {
+        let calendar = self.limits.get(index)?.calendar.as_ref()?;
+        calendar.at(&Facts::of_tier(None), now, &mut scratch.calendars).ok()
     }
 }
 

@@ -218,9 +218,10 @@ impl Handle {
         let Scratch { route, calendars } = scratch;
         let facts = self.facts(request, context, route)?;
         resolved.tier = facts.tier;
-        resolved.rule = self.rule_for(&facts)?;
-        if resolved.rule.is_some() {
-            resolved.unmatched = false;
+        if !self.rule_matchers.is_empty()
+            && let Some(rule) = self.rule_for(&facts)?
+        {
+            (resolved.rule, resolved.unmatched) = (Some(rule), false);
             return Ok(());
         }
         if let Some(slot) = self.address_slot {
@@ -228,7 +229,11 @@ impl Handle {
         }
         let mut cache = RequestCache::new(calendars);
         let row = self.prepared.of_tier(facts.tier);
-        for (index, has_conditions) in self.route_index.limits(facts.matched) {
+        let applicable = match self.router {
+            Some(_) => self.route_index.limits(facts.matched),
+            None => self.route_index.limits_of_known(facts.matched),
+        };
+        for (index, has_conditions) in applicable {
             let Some(limit) = self.limits.get(index) else { break };
             if has_conditions && !limit.applies(&facts) {
                 continue;

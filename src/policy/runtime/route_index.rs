@@ -15,6 +15,10 @@ pub(crate) struct RouteIndex {
     changes: Box<[WordChange]>,
     /// For each route set, where its changes begin. One more entry says where the last ones end.
     begins: Box<[u32]>,
+    /// The first word of limits for the route sets that all requests of the handle are in.
+    of_known: u64,
+    /// Whether all limits are for all requests in these sets.
+    pub(crate) has_all_for_known: bool,
 }
 
 /// What a route set changes in one word of limits.
@@ -28,8 +32,8 @@ struct WordChange {
 }
 
 impl RouteIndex {
-    /// Builds the index for a handle's limits.
-    pub(crate) fn new(limits: &[Limit]) -> Self {
+    /// Builds the index for a handle's limits. All its requests are in the route sets `known`.
+    pub(crate) fn new(limits: &[Limit], known: &[u64]) -> Self {
         let nothing = vec![0; limits.len().div_ceil(64)].into_boxed_slice();
         let (mut anywhere, mut conditional) = (nothing.clone(), nothing);
         let mut of_sets: Vec<Vec<WordChange>> = Vec::new();
@@ -63,14 +67,29 @@ impl RouteIndex {
             Some(*end)
         });
         let begins = core::iter::once(0).chain(begins).collect();
-        Self { anywhere, conditional, changes: of_sets.concat().into(), begins }
+        let changes = of_sets.concat().into();
+        let index =
+            Self { anywhere, conditional, changes, begins, of_known: 0, has_all_for_known: false };
+        let of_known = index.word(0, known);
+        let always = (of_known & !index.conditional(0)).count_ones() as usize;
+        Self { of_known, has_all_for_known: always == limits.len(), ..index }
     }
 
     /// The limits that may apply to a request in these route sets, in order. `true` beside a limit
     /// means that it has conditions, so the caller must ask [`Limit::applies`]. The others apply.
     #[inline]
     pub(crate) fn limits<'r>(&'r self, matched: &'r [u64]) -> ApplicableLimits<'r> {
-        let left = self.word(0, matched);
+        self.limits_from(self.word(0, matched), matched)
+    }
+
+    /// The same for the route sets that [`RouteIndex::new`] was given.
+    #[inline]
+    pub(crate) fn limits_of_known<'r>(&'r self, known: &'r [u64]) -> ApplicableLimits<'r> {
+        self.limits_from(self.of_known, known)
+    }
+
+    #[inline]
+    fn limits_from<'r>(&'r self, left: u64, matched: &'r [u64]) -> ApplicableLimits<'r> {
         ApplicableLimits {
             route_index: self,
             matched,

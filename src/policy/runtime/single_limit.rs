@@ -31,7 +31,7 @@ pub struct SingleLimit {
 
 impl SingleLimit {
     /// The key of the counter for this value of the attribute.
-    #[inline]
+    #[inline(always)]
     pub fn key(&self, value: &[u8]) -> Key {
         if self.is_address {
             return self.key_of_address(value);

@@ -1,19 +1,13 @@
-//! Frames to requests. Each frame is decoded once, here, and its request is resolved at once.
-//!
-//! | function | parses |
-//! | --- | --- |
-//! | `parse_common_check` | a check without options, of a class with one limit on one attribute |
-//! | `parse_request` | everything else |
-//!
-//! Both give the same decisions. The first exists because it takes far less time.
+//! Frames to requests. Each frame is decoded here, and its request is resolved at once. Most checks
+//! take a shorter way: see `plain.rs`.
 
 use tollkeeper_protocol::codec::{List, Sparse};
 use tollkeeper_protocol::limits::{METERS_MAX, PROTOCOL_ERRORS_MAX, SLOTS_MAX, TIED_PERMITS_MAX};
-use tollkeeper_protocol::request::{self, Check, Form, Release, Renew, Request, decode_item};
+use tollkeeper_protocol::request::{self, Form, Release, Renew, Request, decode_item};
 use tollkeeper_protocol::reservation::Reserve;
 use tollkeeper_protocol::response::{ErrorAnswer, PingAnswer};
 use tollkeeper_protocol::status::Code;
-use tollkeeper_protocol::{Envelope, Flags, Frame, Message, Op, RequestId};
+use tollkeeper_protocol::{Envelope, Frame, Message, Op, RequestId};
 
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::permit::PermitId;
@@ -29,7 +23,7 @@ use super::{Context, Session, Stage, TOO_MANY_ERRORS};
 
 impl Session {
     /// Parses one frame into the queue. Returns whether it gets a reply.
-    #[inline]
+    #[inline(never)]
     pub(super) fn parse_frame<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
@@ -39,9 +33,6 @@ impl Session {
         let (message, call) = (frame.message(), frame.header.call);
         if self.stage != Stage::Open {
             return self.parse_frame_when_not_open(queue, context, frame);
-        }
-        if context.parse_common_check(self.client.last_access(), queue, call, &message) {
-            return true;
         }
         let has_reply = message.wants_reply();
         let parsed = match Request::decode(&message) {
@@ -121,7 +112,7 @@ impl Session {
                 queue.replies.push(QueuedReply { call, source, op: message.op });
                 for item in batch.items {
                     let access = self.client.last_access();
-                    if context.parse_common_check(access, queue, call, &item) {
+                    if context.parse_plain_check(access, queue, call, item) {
                         continue;
                     }
                     let request = decode_item(&item).map_err(RequestError::Decode);
@@ -273,46 +264,6 @@ impl Session {
 }
 
 impl<F: FnMut() -> Now> Context<'_, F> {
-    /// Parses the common check: it has no options, the usual cost, and a class with one limit on
-    /// one attribute. Returns false for any other message, and then has changed nothing.
-    #[inline(always)]
-    fn parse_common_check(
-        &self,
-        access: &Access,
-        queue: &mut ReplyQueue,
-        call: u64,
-        message: &Message<'_>,
-    ) -> bool {
-        if message.op != Op::CHECK || message.flags != Flags::default() {
-            return false;
-        }
-        let Some(check) = Check::plain(message, request::Intent::Charge) else { return false };
-        let loaded = self.view.loaded;
-        let Some(handle) = loaded.policy.handle(check.handle) else { return false };
-        let one = handle.single_limit().filter(|_| !loaded.is_overridden(check.handle));
-        let has_known_slots = check.values.presence() >> handle.slots().len() == 0;
-        if handle.layout() != check.layout
-            || !has_known_slots
-            || !access.may(Rights::CHECK)
-            || !access.may_use(handle)
-        {
-            return false;
-        }
-        let Some(one) = one else { return false };
-        let Some(value) = check.values.value(usize::from(one.slot)) else { return false };
-        let key = one.key(value);
-        self.view.pinned.prefetch(key);
-        let source = if self.is_in_cluster {
-            // The request keeps its value: the policy may change while it waits for the cluster.
-            let at = queue.requests.check_one(handle, one, key, value) as u32;
-            ReplySource::Request { at, form: Form::TERSE, silent: false }
-        } else {
-            ReplySource::CommonCheck { handle: check.handle, key }
-        };
-        queue.replies.push(QueuedReply { call, source, op: message.op });
-        true
-    }
-
     /// Fails if the request must not be forwarded and another node leads.
     fn check_forwarding(&self, no_forward: bool) -> Result<(), RequestError> {
         let consensus = self.decider.service.consensus.get().filter(|_| no_forward);
@@ -366,7 +317,7 @@ fn part<'a>(values: &'a [Option<&'a [u8]>]) -> RequestPart<'a> {
 }
 
 /// The costs of a check or report, one for each meter of the handle. Empty if it names none.
-fn costs_of<'c>(
+pub(super) fn costs_of<'c>(
     named: List<'_, u64>,
     handle: &Handle,
     costs: &'c mut [u64; METERS_MAX],
@@ -398,8 +349,8 @@ fn minimums_of(named: List<'_, u64>, handle: &Handle) -> Result<Vec<u64>, Reques
 const FEW_SLOTS: usize = 4;
 
 /// Passes the values to `take`, one for each slot of the handle.
-#[inline]
-fn with_values<'a, R>(
+#[inline(always)]
+pub(super) fn with_values<'a, R>(
     handle: &Handle,
     sparse: &Sparse<'a>,
     take: impl FnOnce(&[Option<&'a [u8]>]) -> R,
@@ -409,24 +360,20 @@ fn with_values<'a, R>(
         return Err(RequestError::UnknownSlot { presence, slots });
     }
     // A small array is cheaper to clear than one for the most slots.
-    Ok(if slots <= FEW_SLOTS {
-        let mut values = [None; FEW_SLOTS];
-        fill(&mut values, sparse);
-        take(&values[..slots])
+    let (mut few, mut all);
+    let values: &mut [_] = if slots <= FEW_SLOTS {
+        few = [None; FEW_SLOTS];
+        &mut few[..slots]
     } else {
-        let mut values = [None; SLOTS_MAX];
-        fill(&mut values, sparse);
-        take(&values[..slots.min(SLOTS_MAX)])
-    })
-}
-
-#[inline]
-fn fill<'a>(values: &mut [Option<&'a [u8]>], sparse: &Sparse<'a>) {
+        all = [None; SLOTS_MAX];
+        &mut all[..slots.min(SLOTS_MAX)]
+    };
     for (slot, value) in sparse.iter() {
         if let Some(to) = values.get_mut(slot) {
             *to = Some(value);
         }
     }
+    Ok(take(values))
 }
 
 #[inline]

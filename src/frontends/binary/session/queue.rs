@@ -4,16 +4,17 @@
 use tollkeeper_protocol::Op;
 use tollkeeper_protocol::request::Form;
 
-use crate::engine::key::Key;
-use crate::service::Requests;
+use crate::service::{DirectChecks, Requests};
 
 use super::error::RequestError;
+use super::plain::PlainCheck;
 
 /// The frames of one read, between parsing and replying.
 #[derive(Default)]
 pub struct ReplyQueue {
     /// The requests that the service decides.
     pub requests: Requests,
+    pub(super) direct: DirectChecks,
     pub(super) replies: Vec<QueuedReply>,
     pub(super) errors: Vec<RequestError>,
     /// Replies that were known when their frames were parsed, as bytes.
@@ -34,9 +35,8 @@ pub(super) struct QueuedReply {
 
 /// Where a reply comes from.
 pub(super) enum ReplySource {
-    /// A check without options, of a class with one limit on one attribute, on a node that runs
-    /// alone. To save time, it skips [`Requests`].
-    CommonCheck { handle: u32, key: Key },
+    /// A check without options on a node that runs alone. To save time, it skips [`Requests`].
+    Direct(PlainCheck),
     /// The outcome of the request with this index. A `silent` one gets no reply.
     Request { at: u32, form: Form, silent: bool },
     /// The error with this index: the request could not be passed to the service.
@@ -51,6 +51,7 @@ impl ReplyQueue {
     /// Empties the queue and keeps its buffers.
     pub fn clear(&mut self) {
         self.requests.clear();
+        self.direct.clear();
         self.replies.clear();
         self.errors.clear();
         self.encoded.clear();

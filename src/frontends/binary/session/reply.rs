@@ -12,17 +12,16 @@ use tollkeeper_protocol::response::{
 use tollkeeper_protocol::status::{Code, Decision as WireDecision, Retry as WireRetry};
 use tollkeeper_protocol::{Envelope, Op, ReservationId};
 
-use crate::engine::charge::Charge;
 use crate::engine::decision::Decision;
-use crate::engine::key::Key;
 use crate::engine::reservation::Receipt;
 use crate::engine::session;
 use crate::engine::time::{Nanos, Now};
 use crate::policy::{self, ResolveError};
-use crate::service::{ItemOutcome, LogPosition, Problem, Requests};
+use crate::service::{DirectChecks, ItemOutcome, LogPosition, Problem, Requests};
 
 use super::super::convert;
 use super::error::{RequestError, encode_error};
+use super::plain::PlainCheck;
 use super::queue::{QueuedReply, ReplyQueue, ReplySource};
 use super::{Context, Session, TiedPermit};
 
@@ -83,24 +82,28 @@ impl Session {
         context: &mut Context<'_, F>,
         out: &mut Vec<u8>,
     ) {
-        let ReplyQueue { requests, replies, errors, encoded, closes, .. } = queue;
+        let ReplyQueue { requests, direct, replies, errors, encoded, closes, .. } = queue;
         let mut encoded_from = 0;
         let mut replies = replies.iter();
         while let Some(reply) = replies.next() {
             match reply.source {
-                ReplySource::CommonCheck { handle, key }
-                    if context.reply_to_common_check(reply, handle, key, out) => {}
+                ReplySource::Direct(ref plain)
+                    if context.reply_to_plain(direct, plain, reply.call, out) => {}
                 ReplySource::Encoded(end) => {
                     out.extend_from_slice(&encoded[encoded_from..end as usize]);
                     encoded_from = end as usize;
                 }
                 ReplySource::Batch { items, silent } => {
-                    let (items, begin) = (items as usize, out.len());
-                    let mut response = BatchResponse::begin(reply.call, items, out);
-                    for item in replies.by_ref().take(items) {
-                        self.reply_to(requests, errors, context, item, |body| {
-                            body.push(item.op, &mut response);
-                        });
+                    let begin = out.len();
+                    let mut response = BatchResponse::begin(reply.call, items as usize, out);
+                    for item in replies.by_ref().take(items as usize) {
+                        self.reply_to_item(
+                            (requests, direct),
+                            errors,
+                            context,
+                            item,
+                            &mut response,
+                        );
                     }
                     response.finish();
                     if silent {
@@ -121,9 +124,30 @@ impl Session {
         context.decider.end_batch();
     }
 
+    /// Decides one item of a batch, and appends its reply.
+    #[inline(never)]
+    fn reply_to_item<F: FnMut() -> Now>(
+        &mut self,
+        (requests, direct): (&mut Requests, &mut DirectChecks),
+        errors: &[RequestError],
+        context: &mut Context<'_, F>,
+        item: &QueuedReply,
+        response: &mut BatchResponse<'_>,
+    ) {
+        let push = |terse: Terse, permit| {
+            response.answer(item.op, &Answer { permit, ..terse.into() });
+        };
+        if let ReplySource::Direct(plain) = &item.source
+            && context.decide_plain(direct, plain, push).is_some()
+        {
+            return;
+        }
+        self.reply_to(requests, errors, context, item, |body| body.push(item.op, response));
+    }
+
     /// Decides one request and passes its reply to `take`. A request that wants no reply is only
     /// decided.
-    #[inline]
+    #[inline(never)]
     fn reply_to<F: FnMut() -> Now>(
         &mut self,
         requests: &mut Requests,
@@ -134,10 +158,8 @@ impl Session {
     ) {
         let (at, form, silent) = match reply.source {
             ReplySource::Request { at, form, silent } => (at as usize, form, silent),
-            ReplySource::CommonCheck { handle, key } => {
-                // The table refused it, or it is an item of a batch.
-                (context.add_common_check(requests, handle, key), Form::TERSE, false)
-            }
+            // The table has refused it.
+            ReplySource::Direct(plain) => (context.add_plain(requests, plain), Form::TERSE, false),
             ReplySource::Error(index) => {
                 context.decider.cells.errors.add(1);
                 let error = errors[index as usize];
@@ -222,44 +244,32 @@ fn is_last(replies: &Iter<'_, QueuedReply>) -> bool {
 }
 
 impl<F: FnMut() -> Now> Context<'_, F> {
-    /// Decides and answers the common check. Returns false if the table refuses it; nothing is
-    /// charged then.
-    #[inline]
-    fn reply_to_common_check(
+    /// Decides a direct check, and appends its reply. Returns false if the table refuses it; nothing
+    /// is charged then.
+    #[inline(always)]
+    fn reply_to_plain(
         &mut self,
-        reply: &QueuedReply,
-        number: u32,
-        key: Key,
+        checks: &mut DirectChecks,
+        plain: &PlainCheck,
+        call: u64,
         out: &mut Vec<u8>,
     ) -> bool {
-        let Some(handle) = self.view.loaded.policy.handle(number) else { return false };
-        let Some(one) = handle.single_limit() else { return false };
-        let charge = Charge::new(key, one.quota, one.cost, one.limit);
-        let decided = self.decider.decide_one(self.view.pinned, handle, &charge, self.stamp);
-        let Some(reading) = decided else { return false };
-        if !reading.fits {
-            self.decider.log_denial_of_one(handle, one, self.stamp.now().time, self.view.loaded);
-        }
-        let answer = Terse {
-            decision: if reading.fits { WireDecision::Allow } else { WireDecision::Deny },
-            unmatched: false,
-            failed_open: false,
-            binding: Some(one.limit_index),
-            retry: convert::retry(reading.retry()),
-            provenance: self.provenance(None),
-        };
-        answer.encode(reply.op, Envelope::Call(reply.call), out);
-        true
-    }
-
-    /// Adds the common check to the service's requests, like any other check. Returns its index.
-    fn add_common_check(&self, requests: &mut Requests, number: u32, key: Key) -> usize {
-        let handle = self.view.loaded.policy.handle(number);
-        match handle.and_then(|handle| Some((handle, handle.single_limit()?))) {
-            Some((handle, one)) => requests.check_one(handle, one, key, &[]),
-            // Cannot happen: the check was parsed under the same policy.
-            None => requests.len(),
-        }
+        let decided = self.decide_plain(
+            checks,
+            plain,
+            #[inline(always)]
+            |terse, permit| match permit {
+                None => terse.encode(Op::CHECK, Envelope::Call(call), out),
+                Some(_) => {
+                    ReplyBody::Check(&Answer { permit, ..terse.into() }).encode(
+                        Op::CHECK,
+                        call,
+                        out,
+                    );
+                }
+            },
+        );
+        decided.is_some()
     }
 
     /// Where and when a request was decided: by the cluster's log, or by this node just now.

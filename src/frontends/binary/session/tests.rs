@@ -4,6 +4,8 @@
 pub(crate) mod fuzz;
 
 #[cfg(test)]
+mod plain;
+#[cfg(test)]
 mod reservations;
 
 use core::task::{Context, Waker};
@@ -53,7 +55,6 @@ fn service() -> Arc<Service> {
 }
 
 fn service_for(keys_max: u64) -> Arc<Service> {
-    let seed = Seed::new([7; 16]);
     let body = "x".repeat(BODY_BYTES);
     let text = format!(
         "schema = 1\n[api.narrow]\nclass.all = ['GET *']\n[api.narrow.limit]\n\
@@ -63,7 +64,12 @@ fn service_for(keys_max: u64) -> Arc<Service> {
          user = {{ on = 'all', per = ['user'], fixed = '5/day' }}\n\
          [api.wide.denied]\nbody = '\"{body}\"'\n"
     );
-    let policy = Policy::compile(&[Source { name: "laws", text: &text }], &seed).unwrap();
+    service_with(&text, keys_max)
+}
+
+fn service_with(text: &str, keys_max: u64) -> Arc<Service> {
+    let seed = Seed::new([7; 16]);
+    let policy = Policy::compile(&[Source { name: "laws", text }], &seed).unwrap();
     let loaded = LoadedPolicy::new(policy, "a test".to_owned(), UtcTime::from_nanos(0));
     Service::new(keys_max, 10, [9; 16], &seed, Clock::start(), loaded).unwrap()
 }

@@ -1,0 +1,278 @@
+//! Plain checks: they have no options, and get the terse answer. Most frames are such checks, so
+//! they have ways of their own, which give the same answers as the general one in far less time.
+//!
+//! | plain check | is resolved by | is decided as |
+//! | --- | --- | --- |
+//! | node alone; one limit on one attribute, usual cost | [`SingleLimit`] | a direct check |
+//! | node alone; any other | [`Handle::resolve_plain`] or [`Handle::resolve`] | a direct check |
+//! | cluster; one limit on one attribute, usual cost | [`SingleLimit`] | one of the [`Requests`] |
+//!
+//! A direct check keeps no copy of its values. The few that need them later, for a log line or
+//! because the table is full, are decoded again from the bytes of the read.
+
+use tollkeeper_protocol::codec::Sparse;
+use tollkeeper_protocol::limits::{FRAME_BYTES_MAX, METERS_MAX};
+use tollkeeper_protocol::request::{self, Check, Form, Request};
+use tollkeeper_protocol::response::Terse;
+use tollkeeper_protocol::{Flags, Message, Op, Permit, next_frame};
+
+use crate::engine::time::Now;
+use crate::frontends::access::Access;
+use crate::policy::{self, Handle, Rights, SingleLimit};
+use crate::service::{DirectCheck, DirectChecks, DirectOutcome, Intent, LogPosition, Requests};
+
+use super::super::convert;
+use super::Context;
+use super::parse::{costs_of, with_values};
+use super::queue::{QueuedReply, ReplyQueue, ReplySource};
+
+/// A handle that the client may check. Checks of one read mostly have the same.
+#[derive(Clone, Copy)]
+pub(super) struct UsableHandle<'w> {
+    number: u32,
+    layout: u64,
+    handle: &'w Handle,
+    is_overridden: bool,
+    /// Its single limit, unless an override changes it.
+    one: Option<&'w SingleLimit>,
+}
+
+/// A direct check that waits for its decision.
+#[derive(Clone, Copy)]
+pub(super) struct PlainCheck {
+    handle: u32,
+    check: DirectCheck,
+    /// Where its body begins in the bytes of the read.
+    body_at: u32,
+    body_bytes: u32,
+}
+
+impl PlainCheck {
+    /// Decodes the check again, and passes its request to `take`. That cannot fail: it was decoded
+    /// from the same bytes before.
+    #[cold]
+    fn with_request<R>(
+        self,
+        input: &[u8],
+        handle: &Handle,
+        take: impl FnOnce(&policy::Request<'_>) -> R,
+    ) -> Option<R> {
+        let body = input.get(self.body_at as usize..)?.get(..self.body_bytes as usize)?;
+        let (check, mut costs) = (decode(body)?, [0; METERS_MAX]);
+        let costs = costs_of(check.costs, handle, &mut costs).ok()?;
+        with_values(handle, &check.values, |values| take(&policy::Request { values, costs })).ok()
+    }
+}
+
+impl<'w, F: FnMut() -> Now> Context<'w, F> {
+    /// Parses the plain checks at the start of `input`, at most `frames_max`. Returns how many
+    /// frames that were, and how many bytes.
+    #[inline(never)]
+    pub(super) fn parse_plain_checks(
+        &mut self,
+        access: &Access,
+        queue: &mut ReplyQueue,
+        input: &[u8],
+        frames_max: usize,
+    ) -> (usize, usize) {
+        let (mut frames, mut rest) = (0, input);
+        while frames < frames_max
+            && let Ok(Some((frame, bytes))) = next_frame(rest, FRAME_BYTES_MAX)
+            && self.parse_plain_check(access, queue, frame.header.call, frame.message())
+        {
+            (frames, rest) = (frames + 1, &rest[bytes..]);
+        }
+        (frames, input.len() - rest.len())
+    }
+
+    /// Parses a plain check. Returns false if the message must take the general way, and then has
+    /// added nothing.
+    #[inline(always)]
+    pub(super) fn parse_plain_check(
+        &mut self,
+        access: &Access,
+        queue: &mut ReplyQueue,
+        call: u64,
+        message: Message<'_>,
+    ) -> bool {
+        if message.op != Op::CHECK || message.flags != Flags::default() {
+            return false;
+        }
+        let Some(source) = self.resolve_plain(access, queue, message) else { return false };
+        queue.replies.push(QueuedReply { call, source, op: Op::CHECK });
+        true
+    }
+
+    #[inline(always)]
+    fn resolve_plain(
+        &mut self,
+        access: &Access,
+        queue: &mut ReplyQueue,
+        message: Message<'_>,
+    ) -> Option<ReplySource> {
+        let Some(Check { handle: number, layout, values, .. }) =
+            Check::plain(&message, request::Intent::Charge)
+        else {
+            return self.resolve_with_costs(access, &mut queue.direct, message.body);
+        };
+        let usable = self.usable(access, number, layout, &values)?;
+        let Some(one) = usable.one else {
+            let check = self.resolve_values(&mut queue.direct, usable, values, &[])?;
+            return Some(self.direct(number, check, message.body));
+        };
+        let value = values.value(usize::from(one.slot))?;
+        let key = one.key(value);
+        if self.is_in_cluster {
+            self.view.pinned.prefetch(key);
+            // The request keeps its value: the policy may change while it waits for the cluster.
+            let at = queue.requests.check_one(usable.handle, one, key, value) as u32;
+            return Some(ReplySource::Request { at, form: Form::TERSE, silent: false });
+        }
+        Some(self.direct(number, queue.direct.add_one(one, key), message.body))
+    }
+
+    /// `body` is a part of the bytes of the read.
+    #[inline(always)]
+    fn direct(&self, handle: u32, check: DirectCheck, body: &[u8]) -> ReplySource {
+        let body_at = (body.as_ptr().addr() - self.input.as_ptr().addr()) as u32;
+        ReplySource::Direct(PlainCheck { handle, check, body_at, body_bytes: body.len() as u32 })
+    }
+
+    /// The handle with this number and layout, if the client may check it, and it has a slot for each
+    /// of these values.
+    #[inline(always)]
+    fn usable(
+        &mut self,
+        access: &Access,
+        number: u32,
+        layout: u64,
+        values: &Sparse<'_>,
+    ) -> Option<UsableHandle<'w>> {
+        if self.last_handle.is_none_or(|last| (last.number, last.layout) != (number, layout)) {
+            let loaded = self.view.loaded;
+            let handle = loaded.policy.handle(number).filter(|handle| handle.layout() == layout)?;
+            if !access.may(Rights::CHECK) || !access.may_use(handle) {
+                return None;
+            }
+            let is_overridden = loaded.is_overridden(number);
+            let one = handle.single_limit().filter(|_| !is_overridden);
+            self.last_handle = Some(UsableHandle { number, layout, handle, is_overridden, one });
+        }
+        self.last_handle.filter(|usable| values.presence() >> usable.handle.slots().len() == 0)
+    }
+
+    #[inline(always)]
+    fn resolve_values(
+        &mut self,
+        checks: &mut DirectChecks,
+        UsableHandle { handle, is_overridden, .. }: UsableHandle<'_>,
+        values: Sparse<'_>,
+        costs: &[u64],
+    ) -> Option<DirectCheck> {
+        if self.is_in_cluster {
+            return None;
+        }
+        let request = (move |slot| values.value(usize::from(slot)), costs);
+        if !is_overridden
+            && let Some(check) =
+                self.decider.resolve_plain(checks, handle, request, self.stamp.now())
+        {
+            return Some(check);
+        }
+        self.resolve_any(checks, handle, values, costs)
+    }
+
+    #[inline(never)]
+    fn resolve_any(
+        &mut self,
+        checks: &mut DirectChecks,
+        handle: &Handle,
+        values: Sparse<'_>,
+        costs: &[u64],
+    ) -> Option<DirectCheck> {
+        let context = self.view.loaded.context(self.stamp.now());
+        let resolve = |values: &[Option<&[u8]>]| {
+            let request = policy::Request { values, costs };
+            self.decider.resolve_direct(checks, handle, &request, &context)
+        };
+        with_values(handle, &values, resolve).ok()?
+    }
+
+    #[inline(never)]
+    fn resolve_with_costs(
+        &mut self,
+        access: &Access,
+        checks: &mut DirectChecks,
+        body: &[u8],
+    ) -> Option<ReplySource> {
+        if self.is_in_cluster {
+            return None;
+        }
+        let Check { handle: number, layout, costs: named, values, .. } = decode(body)?;
+        let usable = self.usable(access, number, layout, &values)?;
+        let mut costs = [0; METERS_MAX];
+        let costs = costs_of(named, usable.handle, &mut costs).ok()?;
+        let check = self.resolve_values(checks, usable, values, costs)?;
+        Some(self.direct(number, check, body))
+    }
+
+    /// Decides a direct check, and passes its answer and its permit to `take`. `None`: the table
+    /// refuses it, and nothing was charged.
+    #[inline(always)]
+    pub(super) fn decide_plain(
+        &mut self,
+        checks: &mut DirectChecks,
+        plain: &PlainCheck,
+        take: impl FnOnce(Terse, Option<Permit>),
+    ) -> Option<()> {
+        let (policy, input) = (&self.view.loaded.policy, self.input);
+        let handle = match self.last_handle {
+            Some(last) if last.number == plain.handle => last.handle,
+            _ => policy.handle(plain.handle)?,
+        };
+        let with_request = move |_, take: &mut dyn FnMut(&policy::Request<'_>)| {
+            plain.with_request(input, handle, take);
+        };
+        self.decider.decide_direct(
+            (checks, plain.check),
+            (handle, &with_request),
+            (self.view, self.stamp),
+            #[inline(always)]
+            |DirectOutcome { verdict, binding, retry, permit, now }| {
+                let here = LogPosition { index: 0, position: 0, now };
+                let terse = Terse {
+                    decision: convert::verdict(verdict),
+                    unmatched: false,
+                    failed_open: false,
+                    binding,
+                    retry: convert::retry(retry),
+                    provenance: convert::provenance(policy.version(), here),
+                };
+                take(terse, permit.map(convert::permit));
+            },
+        )
+    }
+
+    /// Adds a direct check to the service's requests, like any other check. Returns its index.
+    #[cold]
+    pub(super) fn add_plain(&mut self, requests: &mut Requests, plain: PlainCheck) -> usize {
+        let at = requests.len();
+        // The handle is there: the check was parsed under the same policy.
+        if let Some(handle) = self.view.loaded.policy.handle(plain.handle) {
+            plain.with_request(self.input, handle, |request| {
+                requests.check(handle, request, Intent::Charge)
+            });
+            // If the request does not fit the policy, the item says so.
+            let _ = self.decider.resolve(requests, at, self.view);
+        }
+        at
+    }
+}
+
+/// The check without options that has this body.
+fn decode(body: &[u8]) -> Option<Check<'_>> {
+    match Request::decode(&Message { op: Op::CHECK, flags: Flags::default(), body, offset: 0 }) {
+        Ok(Request::Check(check)) => Some(check),
+        _ => None,
+    }
+}

@@ -1,0 +1,186 @@
+//! Checks that a node without a cluster decides straight on its table, without storing their
+//! requests. They skip [`Requests`](super::Requests), which takes more time than the decision.
+//!
+//! Such a check is charged, has no id and no deadline, and its answer shows only the decision.
+//! Whatever else happens to it (a rule answers, a value is missing, the table is full) charges
+//! nothing here, and the caller takes the general way.
+
+use core::slice::from_ref;
+
+use crate::engine::charge::Charge;
+use crate::engine::decision::{Decision, Reading, Retry, Verdict, binding};
+use crate::engine::key::Key;
+use crate::engine::permit::Permit;
+use crate::engine::table::{Lookahead, Stamp};
+use crate::engine::time::Now;
+use crate::policy::{Context, Handle, Request, SingleLimit};
+
+use super::decide::{Charged, Decider, WithRequest, label};
+use super::request::ServiceView;
+
+/// The direct checks of one read. They must be decided in the order in which they were added.
+#[derive(Default)]
+pub struct DirectChecks {
+    charges: Vec<Charge>,
+    /// For each charge, the index of its limit in the handle.
+    limits: Vec<u16>,
+    ahead: Lookahead,
+    /// Those of the check that was decided last.
+    readings: Vec<Reading>,
+}
+
+/// Where the charges of one check are in [`DirectChecks`].
+#[derive(Clone, Copy, Debug)]
+pub struct DirectCheck {
+    from: u32,
+    to: u32,
+}
+
+/// The outcome of a direct check.
+#[derive(Clone, Copy, Debug)]
+pub struct DirectOutcome {
+    /// Whether the request may pass.
+    pub verdict: Verdict,
+    /// The index in the handle of the binding limit.
+    pub binding: Option<u16>,
+    /// When the same request would pass.
+    pub retry: Retry,
+    /// The permit, if the check was given one.
+    pub permit: Option<Permit>,
+    /// The time of the decision.
+    pub now: Now,
+}
+
+impl DirectChecks {
+    /// Removes all checks. Their memory is reused.
+    #[inline]
+    pub fn clear(&mut self) {
+        self.charges.clear();
+        self.limits.clear();
+        self.ahead = Lookahead::default();
+    }
+
+    /// Adds a check of a handle that has a [`Handle::single_limit`].
+    #[inline(always)]
+    pub fn add_one(&mut self, one: &SingleLimit, key: Key) -> DirectCheck {
+        let from = self.charges.len() as u32;
+        let charge = self.charges.push_mut(Charge::BLANK);
+        charge.quota = one.quota;
+        (charge.key, charge.cost, charge.limit) = (key, one.cost, one.limit);
+        self.limits.push(one.limit_index);
+        DirectCheck { from, to: from + 1 }
+    }
+
+    /// Runs `append`, and makes a check of the charges that it appends. If it fails or appends
+    /// none, there is no check.
+    #[inline(always)]
+    fn add(
+        &mut self,
+        append: impl FnOnce(&mut Vec<Charge>, &mut Vec<u16>) -> Option<()>,
+    ) -> Option<DirectCheck> {
+        let from = self.charges.len();
+        if append(&mut self.charges, &mut self.limits).is_some() && self.charges.len() > from {
+            return Some(DirectCheck { from: from as u32, to: self.charges.len() as u32 });
+        }
+        self.charges.truncate(from);
+        self.limits.truncate(from);
+        None
+    }
+}
+
+impl Decider {
+    /// Adds a request to `checks` if [`Handle::resolve_plain`] can resolve it.
+    #[inline(always)]
+    pub fn resolve_plain<'v>(
+        &mut self,
+        checks: &mut DirectChecks,
+        handle: &Handle,
+        request: (impl Fn(u16) -> Option<&'v [u8]>, &[u64]),
+        now: Now,
+    ) -> Option<DirectCheck> {
+        let calendar = (now.calendar(), &mut self.scratch);
+        checks.add(
+            #[inline(always)]
+            |charges, limits| handle.resolve_plain(request, calendar, charges, limits),
+        )
+    }
+
+    /// Resolves a request and adds it to `checks`. `None`: it must take the general way.
+    pub fn resolve_direct(
+        &mut self,
+        checks: &mut DirectChecks,
+        handle: &Handle,
+        request: &Request<'_>,
+        context: &Context<'_>,
+    ) -> Option<DirectCheck> {
+        // If a rule answers the request or no limit matches it, it has no charges.
+        checks.add(|charges, limits| {
+            let resolved = handle.resolve(request, context, &mut self.scratch, charges, limits);
+            resolved.ok()?.lacks.is_none().then_some(())
+        })
+    }
+
+    /// Decides a check, counts it, and passes its outcome to `take`. `None`: the table refuses it,
+    /// and nothing was charged.
+    ///
+    /// The three arms do the same. The first two are compiled for one charge: they have no loops,
+    /// and copy no reading.
+    #[inline(always)]
+    pub fn decide_direct<F: FnMut() -> Now>(
+        &mut self,
+        (checks, check): (&mut DirectChecks, DirectCheck),
+        (handle, with_request): (&Handle, WithRequest<'_>),
+        (view, stamp): (ServiceView<'_>, &mut Stamp<F>),
+        take: impl FnOnce(DirectOutcome),
+    ) -> Option<()> {
+        let DirectChecks { charges, limits, ahead, readings } = checks;
+        let (range, now) = (check.from as usize..check.to as usize, stamp.now());
+        view.pinned.look_ahead(charges, range.end, ahead, now);
+        let (charges, limits) = (charges.get(range.clone())?, limits.get(range)?);
+        if let [charge] = charges {
+            if let Some(reading) = view.pinned.try_one_bucket(charge, now) {
+                let charged = Charged { handle, charges, readings: &[reading], with_request };
+                take(self.finish_direct(charged, limits, &decision_of(&reading, now), view));
+                return Some(());
+            }
+            if let Some(reading) = &view.pinned.try_one_other(charge, now) {
+                let charged =
+                    Charged { handle, charges, readings: from_ref(reading), with_request };
+                take(self.finish_direct(charged, limits, &decision_of(reading, now), view));
+                return Some(());
+            }
+        }
+        let decision = view.pinned.check(charges, stamp, readings).ok()?;
+        let charged = Charged { handle, charges, readings, with_request };
+        take(self.finish_direct(charged, limits, &decision, view));
+        Some(())
+    }
+
+    #[inline(always)]
+    fn finish_direct(
+        &mut self,
+        charged: Charged<'_>,
+        limits: &[u16],
+        decision: &Decision,
+        view: ServiceView<'_>,
+    ) -> DirectOutcome {
+        let Decision { verdict, binding, permit, now } = *decision;
+        self.cells.check(charged.handle.api_number(), label(verdict));
+        self.count_charges(charged, limits, decision, view.loaded);
+        let retry = match (verdict, binding.and_then(|binding| charged.readings.get(binding))) {
+            (Verdict::Allow, _) => Retry::Now,
+            // A copy, so that only this branch needs the reading in memory.
+            (Verdict::Deny, Some(reading)) => { *reading }.retry(),
+            (Verdict::Deny, None) => Retry::Never,
+        };
+        let binding = binding.and_then(|binding| limits.get(binding).copied());
+        DirectOutcome { verdict, binding, retry, permit, now }
+    }
+}
+
+/// The decision of a check that has only this reading, and no permit.
+#[inline(always)]
+fn decision_of(reading: &Reading, now: Now) -> Decision {
+    let verdict = if reading.passes() { Verdict::Allow } else { Verdict::Deny };
+    Decision { verdict, binding: binding(verdict, from_ref(reading)), now, permit: None }
+}
