@@ -2,7 +2,8 @@
 """Usage: instructions.py BINARY...
 
 Prints the user instructions that a check costs each binary: of one limit, plain and over TLS; of
-two limits; and of one limit in a cluster, for its three nodes together. It needs valgrind.
+a bucket and a window, of two windows, and of a sliding window; and of one limit in a cluster, for
+its three nodes together. It needs valgrind.
 Callgrind counts a short run and a long one, and the difference leaves out the start and the new
 counters. The first binary is the client of all.
 """
@@ -24,9 +25,13 @@ POLICY = """schema = 1
 [api.shop]
 class.one = ["GET *"]
 class.two = ["POST *"]
+class.windows = ["PUT *"]
+class.sliding = ["DELETE *"]
 limit.read = { on = "one", per = ["team"], bucket = "1/s burst 100000" }
 limit.write = { on = "two", per = ["team"], bucket = "1/s burst 100000" }
 limit.daily = { on = "two", per = ["team"], fixed = "100000/day" }
+limit.windows = { on = "windows", per = ["team"], fixed = "100000/min, 1000000/day" }
+limit.sliding = { on = "sliding", per = ["team"], sliding = "100000/min" }
 """
 
 
@@ -37,7 +42,14 @@ class Case(NamedTuple):
     nodes: int = 1
 
 
-CASES = [Case("plain"), Case("TLS", tls=True), Case("two limits", "two"), Case("cluster", nodes=3)]
+CASES = [
+    Case("plain"),
+    Case("TLS", tls=True),
+    Case("two limits", "two"),
+    Case("windows", "windows"),
+    Case("sliding", "sliding"),
+    Case("cluster", nodes=3),
+]
 
 
 def free_address() -> str:
