@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use tollkeeper::{clock, config, disk, engine, frontends, load, node, policy, tls};
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: node::Allocator = node::Allocator;
 
 fn main() -> ExitCode {
     cli::run()

@@ -49,6 +49,7 @@ use crate::policy::{self, Policy, Source};
 use crate::service::{LoadedPolicy, Service};
 
 pub use crate::disk::Restore;
+pub use allocator::Allocator;
 pub use cluster::inspect::{Commands, EachLine, Inspected, Inspection, LimitTotals, Line, inspect};
 pub use cluster::recover::{NewInstance, Successor, recover, restore_backup};
 

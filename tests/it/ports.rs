@@ -233,6 +233,16 @@ fn the_soft_limit_of_open_files_is_raised() {
     assert_eq!(Some(with_ulimit("-Sn 100", &[]).metric("process_max_fds")), hard);
 }
 
+/// Regression: the allocator mapped a gigabyte of the limit, which left next to nothing for counters.
+#[test]
+fn a_limit_of_memory_is_left_for_counters() {
+    let daemon = with_ulimit("-d 1200000", &[]);
+    let status = std::fs::read_to_string(format!("/proc/{}/status", daemon.id())).unwrap();
+    let data = status.lines().find_map(|line| line.strip_prefix("VmData:")).unwrap();
+    let kibibytes: u64 = data.trim_end_matches("kB").trim().parse().unwrap();
+    assert!(kibibytes < 200_000, "{data}");
+}
+
 /// Regression: idle connections took all descriptors, and the nodes of a cluster ended because they
 /// could not open the next file of their log.
 #[test]
