@@ -21,6 +21,7 @@ mod reload;
 mod restore;
 mod signals;
 mod snapshotter;
+mod sweeper;
 mod watcher;
 mod webhook;
 
@@ -41,7 +42,6 @@ use crate::config::{self, Config};
 use crate::disk::{DataDirectory, Directory, DiskError, InstanceIdentity};
 use crate::engine::key::Seed;
 use crate::engine::state::State;
-use crate::engine::table::SweepCursor;
 use crate::engine::time::Timestamp;
 use crate::frontends::http::{Hosts, admin, api};
 use crate::frontends::{Listener, binary, envoy, redis};
@@ -60,20 +60,8 @@ use restore::Restored;
 use signals::{ShutdownSignals, signals_of};
 use snapshotter::Snapshotter;
 
-/// How often the sweeper runs. It removes counters that equal fresh ones from the table.
-const SWEEP_EVERY: Duration = Duration::from_millis(20);
-
-/// How often it runs on a node that has been idle for [`IDLE_AFTER`] sweeps: no request has come, and
-/// nothing was removed.
-const IDLE_SWEEP_EVERY: Duration = Duration::from_millis(250);
-const IDLE_AFTER: u32 = 25;
-
 /// How often the process tells the clock that it runs.
 const BEAT_EVERY: Duration = Duration::from_millis(20);
-
-/// The sweeper uses a time that is this much earlier than now. A batch of checks uses the time at
-/// which it began, and no batch takes this long.
-const SWEEP_LAG_NANOS: u64 = 1_000_000_000;
 
 /// How often the wall clock is slewed towards the system's.
 const SLEW_EVERY: Duration = Duration::from_secs(1);
@@ -380,6 +368,7 @@ async fn serve(
     vitals.is_serving.store(true, Ordering::Relaxed);
     start_pulse(&service);
     let upkeep = tokio::spawn(upkeep(Arc::clone(&service), vitals));
+    let sweeper = tokio::spawn(sweeper::run(Arc::clone(&service)));
     let denials = tokio::spawn(log::run(Arc::clone(&service)));
     let hang_up = signals_of(SignalKind::hangup())?;
     // In a cluster the policy comes through the log, so that all nodes have the same.
@@ -431,7 +420,7 @@ async fn serve(
         () = drained => {}
         () = shutdown.next() => exit_at_once(),
     }
-    for task in [upkeep, denials].into_iter().chain(reload).chain(certificates) {
+    for task in [upkeep, sweeper, denials].into_iter().chain(reload).chain(certificates) {
         task.abort();
     }
     log::log_changes(&service);
@@ -534,45 +523,21 @@ fn start_pulse(service: &Service) {
     let _ = first_beat.recv();
 }
 
-/// Regular work: sweeps the table, slews the wall clock, takes samples for the admin frontend, logs
-/// unserved callers, and ends reservations, overrides and emergency answers.
+/// Regular work: slews the wall clock, takes samples for the admin frontend, logs unserved callers, ends
+/// overrides and emergency answers, and gives free memory back.
 async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
-    let mut cursor = SweepCursor::default();
-    let [mut sweeps, mut idle_sweeps, mut slews] =
-        [SWEEP_EVERY, IDLE_SWEEP_EVERY, SLEW_EVERY].map(|period| {
-            let mut ticks = tokio::time::interval(period);
-            ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-            ticks
-        });
-    let (mut seen, mut unchanged) = (None, 0_u32);
+    let mut slews = tokio::time::interval(SLEW_EVERY);
+    slews.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        let sweeps = if unchanged < IDLE_AFTER { &mut sweeps } else { &mut idle_sweeps };
-        tokio::select! {
-            _ = sweeps.tick() => {
-                let time = || service.clock.sweep_time(SWEEP_LAG_NANOS);
-                // In a cluster the log ends reservations, and each entry moves the time.
-                let last_entry = service.consensus.get().map(|_| time());
-                if last_entry.is_none() {
-                    service.state.expire(&mut service.clock.stamp());
-                }
-                service.state.sweep(&mut cursor, time);
-                let requests = service.cells.sum(|worker| &worker.requests);
-                let found = Some((requests, last_entry, service.state.size()));
-                let is_idle = std::mem::replace(&mut seen, found) == found
-                    && (last_entry.is_some() || service.state.reservations().kept() == 0);
-                unchanged = if is_idle { unchanged.saturating_add(1) } else { 0 };
-            }
-            _ = slews.tick() => {
-                let ahead_nanos = service.clock.slew();
-                vitals.observe(&service, ahead_nanos);
-                service.observe();
-                log::log_unserved(&service);
-                log::log_unreported(&service);
-                service.remove_expired_overrides();
-                log::log_ended_emergencies(&service);
-                allocator::give_back();
-            }
-        }
+        slews.tick().await;
+        let ahead_nanos = service.clock.slew();
+        vitals.observe(&service, ahead_nanos);
+        service.observe();
+        log::log_unserved(&service);
+        log::log_unreported(&service);
+        service.remove_expired_overrides();
+        log::log_ended_emergencies(&service);
+        allocator::give_back();
     }
 }
 

@@ -101,7 +101,6 @@ const CRATES: &[(&str, &str)] = &[
     ("metrics", "src/metrics/export.rs"),
     ("metrics_exporter_prometheus", "src/metrics/export.rs"),
     ("mio", "benches/peers/echo.rs"),
-    ("mimalloc", "src/node/allocator.rs"),
     ("openraft", "src/cluster"),
     // Unit tests everywhere test properties.
     ("proptest", "src protocol"),

@@ -7,7 +7,7 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::LazyLock;
 
-use mimalloc::MiMalloc;
+use libmimalloc_sys as mi;
 use rustix::process::{Resource, getrlimit};
 
 /// A lower limit of address space or of data has no room for mimalloc.
@@ -22,24 +22,54 @@ static USES_MIMALLOC: LazyLock<bool> = LazyLock::new(|| {
 /// The allocator for the program.
 pub struct Allocator;
 
-macro_rules! forward {
-    ($method:ident($($argument:ident: $type:ty),*) $(-> $result:ty)?) => {
-        #[inline(always)]
-        unsafe fn $method(&self, $($argument: $type),*) $(-> $result)? {
-            // Safety: the caller keeps the same contract, and all calls go to the same allocator.
-            unsafe {
-                if *USES_MIMALLOC { MiMalloc.$method($($argument),*) } else { System.$method($($argument),*) }
-            }
-        }
-    };
-}
+/// mimalloc aligns every block to this. Asking it for an alignment takes longer.
+const USUAL_ALIGN: usize = 8;
 
 // Safety: both allocators keep the contract, and a process uses only one of them.
 unsafe impl GlobalAlloc for Allocator {
-    forward!(alloc(layout: Layout) -> *mut u8);
-    forward!(alloc_zeroed(layout: Layout) -> *mut u8);
-    forward!(realloc(block: *mut u8, layout: Layout, bytes: usize) -> *mut u8);
-    forward!(dealloc(block: *mut u8, layout: Layout));
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // Safety: the caller's conditions are those of the allocators.
+        unsafe {
+            match (*USES_MIMALLOC, layout.align()) {
+                (false, _) => System.alloc(layout),
+                (true, ..=USUAL_ALIGN) => mi::mi_malloc(layout.size()).cast(),
+                (true, align) => mi::mi_malloc_aligned(layout.size(), align).cast(),
+            }
+        }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // Safety: as for `alloc`.
+        unsafe {
+            match (*USES_MIMALLOC, layout.align()) {
+                (false, _) => System.alloc_zeroed(layout),
+                (true, ..=USUAL_ALIGN) => mi::mi_zalloc(layout.size()).cast(),
+                (true, align) => mi::mi_zalloc_aligned(layout.size(), align).cast(),
+            }
+        }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
+        // Safety: the block is from the same allocator, and has this layout.
+        unsafe {
+            match (*USES_MIMALLOC, layout.align()) {
+                (false, _) => System.realloc(block, layout, bytes),
+                (true, ..=USUAL_ALIGN) => mi::mi_realloc(block.cast(), bytes).cast(),
+                (true, align) => mi::mi_realloc_aligned(block.cast(), bytes, align).cast(),
+            }
+        }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        // Safety: as for `realloc`.
+        unsafe {
+            if *USES_MIMALLOC { mi::mi_free(block.cast()) } else { System.dealloc(block, layout) }
+        }
+    }
 }
 
 /// Gives back the pages that have been free for a second, whichever thread has freed them. mimalloc does
@@ -47,6 +77,32 @@ unsafe impl GlobalAlloc for Allocator {
 pub(super) fn give_back() {
     if *USES_MIMALLOC {
         // Safety: it has no conditions. Any thread may call it, even if mimalloc is not the allocator.
-        unsafe { libmimalloc_sys::mi_collect(false) }
+        unsafe { mi::mi_collect(false) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocks_are_aligned_and_zeroed_and_keep_their_bytes_when_they_grow() {
+        for align in [1, 8, 16, 64, 4096] {
+            for size in [1, 7, 8, 24, 100, 70_000] {
+                let layout = |size| Layout::from_size_align(size, align).unwrap();
+                // Safety: no size is zero, and each block is used within its size and freed once.
+                unsafe {
+                    let used = Allocator.alloc(layout(size));
+                    used.write_bytes(7, size);
+                    let grown = Allocator.realloc(used, layout(size), 3 * size);
+                    let zeroed = Allocator.alloc_zeroed(layout(size));
+                    assert_eq!([used, grown, zeroed].map(|block| block.addr() % align), [0; 3]);
+                    assert_eq!(std::slice::from_raw_parts(grown, size), vec![7; size]);
+                    assert_eq!(std::slice::from_raw_parts(zeroed, size), vec![0; size]);
+                    Allocator.dealloc(grown, layout(3 * size));
+                    Allocator.dealloc(zeroed, layout(size));
+                }
+            }
+        }
     }
 }

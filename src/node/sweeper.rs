@@ -1,0 +1,63 @@
+//! Removes counters that equal fresh ones from the table, in small steps. On a node without a cluster,
+//! it also ends reservations.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::engine::table::SweepCursor;
+use crate::service::Service;
+
+/// The time between two steps.
+const STEP_EVERY: Duration = Duration::from_millis(20);
+
+/// The same while the table has only a few counters and much room, and so is swept in about a second.
+const SMALL_STEP_EVERY: Duration = Duration::from_millis(100);
+const SMALL_KEYS_MAX: u64 = 50_000;
+
+/// The same while there is much room, and for [`IDLE_AFTER`] steps no request has come and nothing was
+/// removed.
+const IDLE_STEP_EVERY: Duration = Duration::from_millis(250);
+const IDLE_AFTER: u32 = 10;
+
+/// Much room is room for this many more counters, on any limit.
+const ROOM_KEYS: u64 = 200_000;
+
+/// A step uses a time that is this much earlier than now. A batch of checks uses the time at which it
+/// began, and no batch takes this long.
+const LAG_NANOS: u64 = 1_000_000_000;
+
+/// Runs until the task is aborted.
+pub(super) async fn run(service: Arc<Service>) {
+    let [mut usual, mut small, mut idle] =
+        [STEP_EVERY, SMALL_STEP_EVERY, IDLE_STEP_EVERY].map(|period| {
+            let mut ticks = interval(period);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+            ticks
+        });
+    let (state, mut cursor) = (&service.state, SweepCursor::default());
+    let (mut seen, mut unchanged) = (None, 0_u32);
+    loop {
+        let time = || service.clock.sweep_time(LAG_NANOS);
+        // In a cluster the log ends reservations, and each entry moves the time.
+        let last_entry = service.consensus.get().map(|_| time());
+        if last_entry.is_none() {
+            state.expire(&mut service.clock.stamp());
+        }
+        state.sweep(&mut cursor, time);
+        let (size, keys) = (state.size(), state.table().usage().keys);
+        let found = Some((service.cells.sum(|worker| &worker.requests), last_entry, size));
+        let is_same = std::mem::replace(&mut seen, found) == found;
+        unchanged = if is_same { unchanged.saturating_add(1) } else { 0 };
+        let is_urgent = keys > 0 && !state.table().surely_has_room(ROOM_KEYS)
+            || last_entry.is_none() && state.reservations().kept() > 0;
+        let ticks = match is_urgent {
+            false if unchanged >= IDLE_AFTER => &mut idle,
+            // The keys of Redis clients have a budget of their own.
+            false if size <= keys && keys <= SMALL_KEYS_MAX => &mut small,
+            _ => &mut usual,
+        };
+        ticks.tick().await;
+    }
+}
