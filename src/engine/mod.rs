@@ -22,6 +22,7 @@ pub mod decision;
 
 pub mod table;
 
+pub mod memory;
 pub mod store;
 
 pub mod session;

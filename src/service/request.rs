@@ -143,6 +143,10 @@ pub(super) struct Item {
     pub(super) deadline: Option<Timestamp>,
     /// Whether its permit is released when the client's connection closes.
     pub(super) is_tied: bool,
+    /// Whether it may be answered from memory although it has an id.
+    pub(super) may_forget_id: bool,
+    /// Whether it was answered from memory.
+    pub(super) is_from_memory: bool,
     /// How often it was performed again unchanged, see `no_room.rs`.
     repeats: u8,
     /// Its index in [`Requests::steps`], if it is about a reservation. A check with a step reserves.
@@ -277,6 +281,18 @@ impl Requests {
         self.items.get(index).is_some_and(|item| item.is_tied)
     }
 
+    /// Lets a check be answered from memory although it has an id. The id is not remembered then.
+    pub fn may_forget_id(&mut self, index: usize) {
+        if let Some(item) = self.items.get_mut(index) {
+            item.may_forget_id = true;
+        }
+    }
+
+    /// Whether a check was allowed from this node's memory, before the cluster's log had it.
+    pub fn is_from_memory(&self, index: usize) -> bool {
+        self.items.get(index).is_some_and(|item| item.is_from_memory)
+    }
+
     /// The id by which the server recognizes an item if the client sends it again.
     pub fn id(&self, index: usize) -> Option<RequestId> {
         self.command(index).id()
@@ -388,8 +404,17 @@ impl Requests {
         let from = self.charges.len();
         self.charges.extend_from_slice(charges);
         let charges = from..self.charges.len();
-        let (progress, deadline, is_tied, repeats, step) = (ItemStage::New, None, false, 0, None);
-        self.items.push(Item { operation, charges, progress, deadline, is_tied, repeats, step });
+        self.items.push(Item {
+            operation,
+            charges,
+            progress: ItemStage::New,
+            deadline: None,
+            is_tied: false,
+            may_forget_id: false,
+            is_from_memory: false,
+            repeats: 0,
+            step: None,
+        });
         self.items.len() - 1
     }
 

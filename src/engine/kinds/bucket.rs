@@ -82,6 +82,11 @@ impl Bucket {
         self.burst
     }
 
+    /// The time from empty to full.
+    pub(in crate::engine) fn refills_in(&self) -> Nanos {
+        self.full_after(self.ticks(self.burst))
+    }
+
     /// Units, and the window in which they come back. The rate is the given one, in the smallest
     /// numbers that a quota may have.
     pub fn rate(&self) -> (u64, Nanos) {

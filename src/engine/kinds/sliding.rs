@@ -59,6 +59,11 @@ impl Sliding {
         self.block
     }
 
+    /// The length of a sub-window.
+    pub(in crate::engine) const fn sub_window_length(&self) -> Nanos {
+        Nanos::new(self.sub_ns)
+    }
+
     /// The number of the sub-window that counts a charge at this time.
     pub(in crate::engine) const fn sub_window(&self, at: Timestamp) -> u64 {
         at.as_nanos() / self.sub_ns

@@ -1,0 +1,71 @@
+//! How much of a counter one node may admit from memory.
+
+use crate::engine::charge::LimitId;
+use crate::engine::kinds::SUB_WINDOWS;
+use crate::engine::quota::{Align, Quota, WINDOW_MAX};
+use crate::engine::time::Nanos;
+
+/// A share is one of this many parts of a quota.
+const PARTS: u64 = 16;
+
+/// The same for a quota that takes longer than [`SHORT_MAX`] to come back. A crash costs a share
+/// until then.
+const PARTS_IF_LONG: u64 = 256;
+
+const SHORT_MAX: Nanos = Nanos::from_secs(300);
+
+/// The most units of a share.
+pub const SHARE_MAX: u64 = 1 << 40;
+
+/// What one node may admit from memory on each counter of a limit, before the log has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Share {
+    /// The limit.
+    pub limit: LimitId,
+    /// The units, `1..=SHARE_MAX`.
+    pub units: u64,
+    /// For how long such units count at most.
+    pub lasts: Nanos,
+}
+
+impl Share {
+    /// The share of a limit whose tiers have these quotas: that of the smallest one that has any.
+    pub fn of<'q>(limit: LimitId, quotas: impl IntoIterator<Item = &'q Quota>) -> Option<Self> {
+        let of_one = |quota: &Quota| {
+            let units = (quota.limit() / Self::quota_min(quota)?).min(SHARE_MAX);
+            Some(Self { limit, units, lasts: lasts(quota)? }).filter(|_| units > 0)
+        };
+        let join = |one: Self, other: Self| Self {
+            limit,
+            units: one.units.min(other.units),
+            lasts: one.lasts.max(other.lasts),
+        };
+        quotas.into_iter().filter_map(of_one).reduce(join)
+    }
+
+    /// The fewest units that a quota of this kind and window needs to have a share. `None`: no number
+    /// is enough.
+    pub fn quota_min(quota: &Quota) -> Option<u64> {
+        let (length, _) = lengths(quota)?;
+        Some(if length > SHORT_MAX { PARTS_IF_LONG } else { PARTS })
+    }
+}
+
+/// For how long a unit counts at most. `None`: the quota can have no share.
+pub(super) fn lasts(quota: &Quota) -> Option<Nanos> {
+    lengths(quota).map(|(_, lasts)| lasts)
+}
+
+/// The time in which the whole quota comes back, and for how long a unit counts at most.
+fn lengths(quota: &Quota) -> Option<(Nanos, Nanos)> {
+    let (length, lasts) = match quota {
+        Quota::Bucket(bucket) => (bucket.refills_in(), bucket.refills_in()),
+        Quota::Sliding(sliding) if sliding.block() == Nanos::ZERO => {
+            (sliding.window(), Nanos::new(sliding.sub_window_length().get() * SUB_WINDOWS as u64))
+        }
+        Quota::Fixed(fixed) if fixed.align() == Align::Clock => (fixed.window(), fixed.window()),
+        Quota::Calendar(calendar) => (calendar.period().longest(), calendar.period().longest()),
+        _ => return None,
+    };
+    (length <= WINDOW_MAX).then_some((length, lasts))
+}
