@@ -2,6 +2,7 @@
 
 use crate::engine::charge::LimitId;
 use crate::engine::key::Seed;
+use crate::engine::memory::Share;
 use crate::engine::quota::Kind;
 
 use super::compile::overrides::is_called;
@@ -79,8 +80,8 @@ impl Policy {
     /// The version of the policy language that the texts need. Servers that know only version 1 refuse
     /// texts that need version 2: with dates as HTTP has them, with bodies of plain text, with
     /// `notify`, and with routes of which only the paths say which comes first. Version 3 has
-    /// `unsettled` and `charge = "debt"`. Version 4 has `envoy`, and takes some names and settings
-    /// that are errors up to version 3.
+    /// `unsettled` and `charge = "debt"`. Version 4 has `envoy` and `answer`, and takes some names and
+    /// settings that are errors up to version 3.
     pub fn language(&self) -> u8 {
         self.language
     }
@@ -182,6 +183,14 @@ impl Policy {
     pub fn api_limits(&self) -> impl Iterator<Item = (&Handle, &Limit)> {
         let apis = self.handles.iter().filter(|handle| handle.class().is_none());
         apis.flat_map(|api| api.limits().iter().map(move |limit| (api, limit)))
+    }
+
+    /// The share of every limit that has one, sorted by the limit's number. Limits that are off are
+    /// among them, since an override can switch them on.
+    pub fn shares(&self) -> Vec<Share> {
+        let mut shares: Vec<Share> = self.api_limits().filter_map(|(_, of)| of.share).collect();
+        shares.sort_unstable_by_key(|share| share.limit.0);
+        shares
     }
 
     /// What the policy probably does not mean as it is written.

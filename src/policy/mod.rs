@@ -71,6 +71,7 @@ pub use operator_change::{
 pub(crate) use path::is_same_path;
 pub use principals::{ANONYMOUS, Principal, Principals, Rights, TokenHash, parse_token};
 pub use runtime::address::{UNKNOWN_ADDRESS, parse_address};
+pub use runtime::answer::NoShare;
 pub use runtime::charge::Context;
 pub use runtime::explain::{Applicability, Explanation, LimitExplanation};
 pub use runtime::handle::{AttributeSlot, Handle, Need, Rule, SlotUse};
@@ -94,5 +95,5 @@ pub use text::document::REQUESTS;
 pub use text::error::{LoadError, LoadErrors, did_you_mean};
 pub use text::printable::{printable, printable_lines, printable_quoted, printable_toml};
 pub(crate) use text::quota::format_quota;
-pub use text::words::{Mode, RuleEffect, WhenUnavailable};
+pub use text::words::{AnswerFrom, Mode, RuleEffect, WhenUnavailable};
 pub use window_change::WindowChange;

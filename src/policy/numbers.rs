@@ -79,6 +79,9 @@ impl Numbers {
             handle.api_number = *apis.entry(handle.api.clone()).or_insert(next);
             for limit in &mut handle.limits {
                 limit.id = renumbered[usize::from(limit.id.0)];
+                if let Some(share) = &mut limit.share {
+                    share.limit = limit.id;
+                }
             }
             handle.prepared.renumber(&handle.limits);
             if let Some(single) = &mut handle.single_limit

@@ -26,7 +26,7 @@ use super::text::quota::{QuotaContext, QuotaText, format_quota};
 use super::text::tree::Text;
 use super::text::value_tree::{OTHERS, Selector, ValueTree};
 use super::text::words::{
-    BodyType, CountedDescriptors, DescriptorKeys, Mode, Pick, WhenUnavailable,
+    AnswerFrom, BodyType, CountedDescriptors, DescriptorKeys, Mode, Pick, WhenUnavailable,
 };
 
 /// The value of a setting that the policy does not have.
@@ -158,6 +158,7 @@ impl<'a> Page<'a> {
             tier_default,
             identities,
             log_attributes,
+            answer,
             classes,
             rules,
             limits,
@@ -178,6 +179,7 @@ impl<'a> Page<'a> {
             PageSetting::new("tier_default", value_or_none(tier_default.as_ref()), NONE),
             PageSetting::new("subject.account", joined(identities, NONE), NONE),
             PageSetting::list("log_attrs", values(log_attributes), NONE),
+            PageSetting::new("answer", answer.unwrap_or_default().name(), AnswerFrom::Log.name()),
             PageSetting::new("denied.type", body_type.name(), BodyType::Json.name()),
             PageSetting::new("envoy.keys", keys.name(), DescriptorKeys::Special.name()),
             PageSetting::new(
@@ -270,6 +272,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         keys_max,
         when_unavailable,
         skip_missing,
+        answer,
     } = text;
     let QuotaContext { kind: _, measure, align, lease, block } = quota_context;
     let quota = |quota: &QuotaText| match quota {
@@ -298,6 +301,13 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         }
     };
     let returns = *unsettled == Some(Unsettled::Returned) && *kind != Kind::Level;
+    let windows: Vec<&Limit> =
+        handle.limits().iter().filter(|of| *of.name == *name.value).collect();
+    let from = |of: &Limit| of.share.map_or(AnswerFrom::Log, |_| AnswerFrom::Memory).name().into();
+    let mut answers = by_window("answer", &windows, from, AnswerFrom::Log.name());
+    // Under an API that answers from memory, the log is worth a word.
+    answers.is_default &= answer.is_none() && windows.iter().all(|of| of.left_on_log().is_none());
+    let share = |of: &Limit| of.share.map_or(NONE.to_owned(), |share| measure.write(share.units));
     let settings = vec![
         quotas,
         PageSetting::new("meter", meter.as_ref().map_or(REQUESTS, |meter| &meter.value), REQUESTS),
@@ -328,14 +338,30 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
             WhenUnavailable::Allow.name(),
         ),
         PageSetting::new("missing", if *skip_missing { "skip" } else { "deny" }, "deny"),
+        answers,
+        by_window("share", &windows, share, NONE),
         PageSetting::new("mode", mode.name(), Mode::Enforce.name()),
     ];
     let counts = *mode != Mode::Off && *kind != Kind::Cap;
-    let windows = handle.limits().iter().filter(|limit| counts && *limit.name == *name.value);
     PageEntry {
-        windows: windows.collect(),
+        windows: if counts { windows } else { Vec::new() },
         ..PageEntry::new(PageSection::Limit, &name.value, settings)
     }
+}
+
+/// A setting that each window of a limit has. It has one row if all are alike.
+fn by_window(
+    name: &'static str,
+    windows: &[&Limit],
+    value: impl Fn(&Limit) -> String,
+    default: &str,
+) -> PageSetting {
+    let rows: Vec<Row> = windows.iter().map(|of| Row::new(&*of.window, value(of))).collect();
+    let first = rows.first().map_or(default, |row| &row.value);
+    if rows.iter().all(|row| row.value == first) {
+        return PageSetting::new(name, first, default);
+    }
+    PageSetting { name, rows, is_default: false }
 }
 
 /// What each entry of `on`, `except`, `when` or `unless` matches: a route, a class, or a condition

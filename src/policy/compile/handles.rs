@@ -276,6 +276,7 @@ impl Compiler<'_> {
             .filter(|single| account.as_ref().is_none_or(|of| of.account != single.slot));
         let follows_calendar = flat.iter().any(|limit| limit.calendar.is_some());
         let has_endpoint_keys = flat.iter().any(|limit| limit.per.contains(&KeyPart::Endpoint));
+        let has_shares = flat.iter().any(|limit| limit.share.is_some());
         let mut handle = Handle {
             number: 0,
             api_number: 0,
@@ -303,6 +304,7 @@ impl Compiler<'_> {
             has_endpoint_keys,
             logged,
             notifies,
+            has_shares,
             single_limit,
             reply: reply.clone(),
             envoy: text.envoy.clone(),

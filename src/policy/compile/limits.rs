@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use crate::engine::charge::LimitId;
+use crate::engine::charge::{ChargeOn, LimitId};
 use crate::engine::key::LimitSpace;
 use crate::engine::kinds::{Period, UNLIMITED};
+use crate::engine::memory::Share;
 use crate::engine::quota::{Align, Kind, Quota};
 use crate::engine::reservation::Unsettled;
 use crate::policy::compiled::{LimitInfo, Policy};
@@ -12,6 +13,7 @@ use crate::policy::datetime::{Anchor, Zone};
 use crate::policy::fingerprint::Fingerprint;
 use crate::policy::maxima::LIMITS_MAX;
 use crate::policy::runtime::address::KeyBits;
+use crate::policy::runtime::answer::NoShare;
 use crate::policy::runtime::calendar::{CalendarWindow, Setting};
 use crate::policy::runtime::key::{KeyPart, NamedSets};
 use crate::policy::runtime::limit::Limit;
@@ -26,6 +28,7 @@ use crate::policy::text::quota::{QuotaText, WindowKind, period_name};
 use crate::policy::text::route::Route;
 use crate::policy::text::tree::Text;
 use crate::policy::text::value_tree::{OTHERS, Selector};
+use crate::policy::text::words::AnswerFrom;
 
 use super::budget::{ENTRY_STEPS, KEY_STEPS};
 use super::handles::RouteNeeds;
@@ -88,6 +91,9 @@ impl<'a> Compiler<'a> {
         }
         let windows = limit_windows(text, &quotas, kinds);
         let anchor = self.anchor(text, &windows);
+        let answer = text.answer.map(|(answer, _)| answer).or(self.text.answer).unwrap_or_default();
+        let may_share = answer == AnswerFrom::Memory && text.charge == ChargeOn::Allow;
+        let first = self.limits.len();
         for window in windows {
             if policy.limits.len() >= LIMITS_MAX {
                 let message = format!("more than {LIMITS_MAX} limits in the policy");
@@ -114,6 +120,7 @@ impl<'a> Compiler<'a> {
             let per_text = names.clone().collect::<Vec<_>>().join(" ");
             let space =
                 LimitSpace::derive(self.seed, fixed.into_iter().chain(names).map(str::as_bytes));
+            let share = may_share.then(|| Share::of(id, window.quotas.all().iter().flatten()));
             let limit = Limit {
                 name: name.into(),
                 window: window.name.as_str().into(),
@@ -125,6 +132,8 @@ impl<'a> Compiler<'a> {
                 warn: text.warn,
                 notify: text.notify.as_slice().into(),
                 when_unavailable: text.when_unavailable,
+                answer,
+                share: share.flatten(),
                 meter: 0,
                 counts_requests: text.meter.as_ref().is_none_or(|meter| meter.value == REQUESTS),
                 costs: costs.clone(),
@@ -154,6 +163,21 @@ impl<'a> Compiler<'a> {
             let (index, needs) = (self.limits.len(), RouteNeeds::of_limit(&limit));
             self.limits.push(ApiLimit { limit, index, meter, needs });
         }
+        self.check_answer(text, first);
+    }
+
+    /// Reports a limit that itself asks for answers from memory, if one of its windows cannot have
+    /// them. `first` is the place of its first window in [`Compiler::limits`].
+    fn check_answer(&mut self, text: &LimitText, first: usize) {
+        let Some((AnswerFrom::Memory, span)) = text.answer else { return };
+        let mut windows = self.limits[first..].iter().map(|of| &of.limit);
+        let Some((limit, NoShare { why, help })) =
+            windows.find_map(|of| Some((of, of.no_share()?)))
+        else {
+            return;
+        };
+        let message = format!("limit `{}` cannot answer from memory: {why}", limit.full_name());
+        self.errors.push_with_help(ErrorCode::Misplaced, span, message, help);
     }
 
     /// Reports a limit that no request can reach.

@@ -106,9 +106,10 @@ impl Policy {
     }
 }
 
-/// Whether an API has `envoy`, or a name that is reserved up to version 3 of the language.
+/// Whether an API has `envoy`, `answer`, or a name that is reserved up to version 3 of the language.
 fn needs_language_4(api: &ApiText) -> bool {
     api.envoy.span.is_some()
+        || api.names_answer()
         || text::api::is_reserved(&api.name.value)
         || api.limits.iter().any(|limit| HIDDEN_BY_LIMITS.contains(&&*limit.name.value))
 }
@@ -362,3 +363,6 @@ mod tests;
 
 #[cfg(test)]
 mod meaning;
+
+#[cfg(test)]
+mod answers;

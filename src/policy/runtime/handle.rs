@@ -56,6 +56,7 @@ pub struct Handle {
     pub(in crate::policy) account: Option<AccountSlots>,
     pub(in crate::policy) follows_calendar: bool,
     pub(in crate::policy) notifies: bool,
+    pub(in crate::policy) has_shares: bool,
     /// Whether some key has an endpoint in it.
     pub(in crate::policy) has_endpoint_keys: bool,
     /// Slots of the attributes that may be logged when a request is denied.
@@ -269,6 +270,12 @@ impl Handle {
     #[inline]
     pub fn notifies(&self) -> bool {
         self.notifies
+    }
+
+    /// Whether some limit has a [share](Limit::share), so that a cluster may answer from memory.
+    #[inline]
+    pub fn has_shares(&self) -> bool {
+        self.has_shares
     }
 
     /// Names of a reply's headers, in the order of

@@ -5,11 +5,12 @@
 
 use crate::engine::charge::{ChargeOn, Effect, LimitId};
 use crate::engine::key::{Key, LimitSpace};
+use crate::engine::memory::Share;
 use crate::engine::quota::{Kind, Quota};
 use crate::engine::reservation::Unsettled;
 use crate::engine::time::Nanos;
 use crate::policy::text::quota::{QuotaContext, WindowKind, format_quota};
-use crate::policy::text::words::{Mode, WhenUnavailable};
+use crate::policy::text::words::{AnswerFrom, Mode, WhenUnavailable};
 
 use super::calendar::CalendarWindow;
 use super::key::{self, KeyPart};
@@ -41,6 +42,10 @@ pub struct Limit {
     pub notify: Box<[u8]>,
     /// What to answer during an outage, when the limit cannot be decided.
     pub when_unavailable: WhenUnavailable,
+    /// What the limit, or else its API, asks for. Only `share` says whether it gets answers from memory.
+    pub(in crate::policy) answer: AnswerFrom,
+    /// What one node of a cluster may admit from memory on each counter. `None`: checks use the log.
+    pub share: Option<Share>,
     /// Index in [`Handle::meters`](crate::policy::Handle::meters) of the meter that it charges.
     pub meter: u16,
     /// Whether the meter is `requests`. A check that names no amount brings 1 of it, and 0 of

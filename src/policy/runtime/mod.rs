@@ -17,6 +17,7 @@ pub(crate) mod router;
 pub(crate) mod values;
 
 // Limits, and what operators record beside the policy.
+pub(crate) mod answer;
 pub(crate) mod charge;
 pub(crate) mod identities;
 pub(crate) mod limit;

@@ -29,7 +29,7 @@ const HINTS: Hints = Hints {
     others: None,
 };
 
-/// The keys of an API, except `envoy`: that is a usual name for a domain, and so for an API.
+/// The keys of an API, except `envoy` and `answer`: APIs had these names before they were keys.
 const SETTINGS: [&str; 11] = [
     "tiers",
     "tier_default",
@@ -78,6 +78,7 @@ pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
         tier_default: None,
         identities: Vec::new(),
         log_attributes: Vec::new(),
+        answer: None,
         classes: Vec::new(),
         rules: Vec::new(),
         limits: Vec::new(),
@@ -99,6 +100,9 @@ pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
     }
     if let Some(entry) = keys.take("log_attrs") {
         api.log_attributes = logged(&entry.node, errors);
+    }
+    if let Some(entry) = keys.take("answer") {
+        api.answer = limit::answer(&entry.node, errors);
     }
     if let Some(entry) = keys.take("class") {
         let help = "each class has a name, as in `class.read = [\"GET *\"]`";

@@ -15,7 +15,9 @@ use super::quota::{QuotaContext, QuotaText};
 use super::route::Route;
 use super::tree::{Text, TomlNode};
 use super::value_tree::ValueTree;
-use super::words::{BodyType, CountedDescriptors, DescriptorKeys, Mode, Pick, WhenUnavailable};
+use super::words::{
+    AnswerFrom, BodyType, CountedDescriptors, DescriptorKeys, Mode, Pick, WhenUnavailable,
+};
 
 /// The meter that a limit charges if the policy names none. A check that names no amount brings 1
 /// of it.
@@ -38,6 +40,8 @@ pub(crate) struct ApiText {
     pub(crate) identities: Vec<Text>,
     /// `log_attrs`: attributes that may be logged when a request is denied.
     pub(crate) log_attributes: Vec<Text>,
+    /// `answer`: the default for its limits. `None` if the API does not say.
+    pub(crate) answer: Option<AnswerFrom>,
     pub(crate) classes: Vec<ClassText>,
     /// First those that deny, then those that let requests bypass the limits.
     pub(crate) rules: Vec<RuleText>,
@@ -50,6 +54,13 @@ pub(crate) struct ApiText {
     pub(crate) body_type: BodyType,
     /// All handles of the API share it.
     pub(crate) envoy: Arc<EnvoyText>,
+}
+
+impl ApiText {
+    /// Whether the API or one of its limits has the key `answer`.
+    pub(crate) fn names_answer(&self) -> bool {
+        self.answer.is_some() || self.limits.iter().any(|limit| limit.answer.is_some())
+    }
 }
 
 /// `envoy` of an API.
@@ -135,6 +146,8 @@ pub(crate) struct LimitText {
     pub(crate) keys_max: Option<u64>,
     pub(crate) when_unavailable: WhenUnavailable,
     pub(crate) skip_missing: bool,
+    /// `None` if the limit does not say.
+    pub(crate) answer: Option<(AnswerFrom, Span)>,
 }
 
 /// `[api.NAME.headers]`.

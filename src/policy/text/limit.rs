@@ -20,7 +20,7 @@ use super::route::Route;
 use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
 use super::value_tree::{Selector, ValueTable, ValueTree};
 use super::warnings;
-use super::words::{DescriptorKeys, Mode, WhenUnavailable};
+use super::words::{AnswerFrom, DescriptorKeys, Mode, WhenUnavailable};
 
 /// Words that have another meaning in templates and tests.
 pub(crate) const NOT_FOR_LIMITS: [&str; 5] = ["binding", "attr", "text", "tier", "retry_after"];
@@ -125,6 +125,8 @@ pub(super) fn limit(
         let known = [("deny", false), ("skip", true)];
         choice(&entry.node, &known, errors)
     });
+    let answer =
+        keys.take("answer").and_then(|entry| Some((answer(&entry.node, errors)?, entry.node.span)));
     let kind = kind(name, &mut keys, errors);
     let align_entry = keys.take("align");
     let align = align_entry.and_then(|entry| {
@@ -253,7 +255,13 @@ pub(super) fn limit(
         keys_max,
         when_unavailable: when_unavailable.unwrap_or(WhenUnavailable::Allow),
         skip_missing: skip_missing.unwrap_or(false),
+        answer,
     })
+}
+
+/// Reads `answer`, of a limit or of an API.
+pub(super) fn answer(node: &TomlNode, errors: &mut Errors) -> Option<AnswerFrom> {
+    choice(node, &AnswerFrom::ALL.map(|answer| (answer.name(), answer)), errors)
 }
 
 /// Reads `charge`: which requests the limit is charged for and, if those are reported ones, which

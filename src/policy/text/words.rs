@@ -101,6 +101,28 @@ impl WhenUnavailable {
     }
 }
 
+/// How a cluster allows a check.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AnswerFrom {
+    /// The node answers once the log has the charge.
+    #[default]
+    Log,
+    /// The node answers at once, within its share of each counter, and tells the log afterwards.
+    Memory,
+}
+
+impl AnswerFrom {
+    pub(crate) const ALL: [Self; 2] = [Self::Log, Self::Memory];
+
+    /// The word in a policy.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Log => "log",
+            Self::Memory => "memory",
+        }
+    }
+}
+
 /// What the keys of Envoy's descriptors mean.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum DescriptorKeys {

@@ -1,0 +1,190 @@
+//! Tests the key `answer`: which limits get a share, and what is said of the others.
+
+use crate::policy::testing::{Numbers, Policy, SEED, Source, compile_text};
+use crate::policy::{Context, Request, Scratch, diff};
+
+const MEMORY: &str = "answer = 'memory'";
+
+fn text(api: &str, limits: &str) -> String {
+    format!("schema = 1\n[api.a]\ntiers = ['free', 'pro']\n{api}\n[api.a.limit]\n{limits}\n")
+}
+
+fn policy(api: &str, limits: &str) -> Policy {
+    compile_text(&text(api, limits))
+}
+
+/// The message and the help of each error.
+fn errors(api: &str, limits: &str) -> Vec<String> {
+    let source = Source { name: "p.toml", text: &text(api, limits) };
+    let errors = Policy::compile(&[source], &SEED).unwrap_err();
+    errors.iter().map(|of| format!("{}; {}", of.message, of.help.as_deref().unwrap())).collect()
+}
+
+/// The units of each window's share, or 0.
+fn units(policy: &Policy) -> Vec<u64> {
+    policy.api_limits().map(|(_, limit)| limit.share.map_or(0, |share| share.units)).collect()
+}
+
+#[test]
+fn a_share_is_a_part_of_the_smallest_quota_that_has_one() {
+    for (limit, expected) in [
+        ("bucket = '60/min burst 120'", &[7][..]),
+        ("bucket = '60/min burst 600'", &[2]),
+        ("sliding = '60/min'", &[3]),
+        ("fixed = '16/5min, 1000/day'", &[1, 3]),
+        ("calendar = '256/month'", &[1]),
+        ("sliding.tier = { free = '60/min', pro = '600/min' }", &[3]),
+        ("sliding.tier = { free = '10/min', pro = '600/min' }", &[37]),
+        ("bucket.tier = { free = '32/s', pro = 'unlimited' }", &[2]),
+        ("sliding = '60/min', mode = 'off'", &[3]),
+    ] {
+        assert_eq!(units(&policy(MEMORY, &format!("l = {{ {limit} }}"))), expected, "{limit}");
+        assert_eq!(units(&policy("", &format!("l = {{ {limit}, {MEMORY} }}"))), expected);
+        let on_log = policy(MEMORY, &format!("l = {{ {limit}, answer = 'log' }}"));
+        assert_eq!(on_log.shares(), []);
+        assert_eq!(policy("", &format!("l = {{ {limit} }}")).shares(), []);
+    }
+}
+
+#[test]
+fn a_limit_without_a_share_is_an_error_or_stays_on_the_log() {
+    let kinds = "only `bucket`, `sliding`, `fixed` and `calendar` can";
+    let charge = "only limits with `charge = \"allowed\"` can";
+    for (limit, name, why, help) in [
+        ("concurrent = 99, lease = '1min'", "l", "it is of the kind `concurrent`", kinds),
+        ("level = 999", "l", "it is of the kind `level`", kinds),
+        ("bucket = '99/s', charge = 'always'", "l", "it has `charge = \"always\"`", charge),
+        ("bucket = '99/s', charge = 'debt'", "l", "it has `charge = \"debt\"`", charge),
+        ("bucket = '99/s', charge = { status = '401' }", "l", "it counts reports", charge),
+        (
+            "sliding = '99/min', block = '1h'",
+            "l.minute",
+            "it has `block`",
+            "only a sliding window without `block` can",
+        ),
+        (
+            "fixed = '99/min, 999/day', align = 'first'",
+            "l.minute",
+            "it has `align = \"first\"`",
+            "only fixed windows with `align = \"clock\"` can",
+        ),
+        (
+            "fixed = '60/min, 255/day'",
+            "l.day",
+            "255/day is too small for a share",
+            "a share needs a quota of at least 256",
+        ),
+        (
+            "bucket.tier = { free = '5/s', pro = '15/s' }",
+            "l",
+            "even its largest quota, 15/s, is too small for a share",
+            "a share needs a burst of at least 16",
+        ),
+        (
+            "bucket = '7/week burst 400'",
+            "l",
+            "7/week burst 400 takes more than 366 days to refill",
+            "raise the rate, or lower the burst",
+        ),
+    ] {
+        let expected = format!("limit `{name}` cannot answer from memory: {why}; {help}");
+        assert_eq!(errors("", &format!("l = {{ {limit}, {MEMORY} }}")), [expected]);
+        let policy = policy(MEMORY, &format!("l = {{ {limit} }}"));
+        let (_, left) = policy.api_limits().find(|(_, of)| of.full_name() == name).unwrap();
+        assert_eq!((left.share, left.left_on_log().unwrap().why.as_str()), (None, why));
+        assert!(policy.warnings().is_empty());
+    }
+}
+
+#[test]
+fn a_limit_without_a_counter_needs_no_share() {
+    for (limit, what) in [("cap = 99", "a cap"), ("bucket = 'unlimited'", "an unlimited quota")] {
+        let expected = format!(
+            "limit `l` cannot answer from memory: {what} keeps no counter, and needs nothing; \
+             remove `answer`: the other limits can answer from memory without it"
+        );
+        assert_eq!(errors("", &format!("l = {{ {limit}, {MEMORY} }}")), [expected]);
+        let policy = policy(MEMORY, &format!("l = {{ {limit} }}"));
+        assert!(policy.api_limits().all(|(_, limit)| limit.left_on_log().is_none()));
+    }
+}
+
+#[test]
+fn a_wrong_word_gets_a_suggestion() {
+    let expected = ["unknown value `memroy`; did you mean `memory`?"];
+    assert_eq!(errors("answer = 'memroy'", "l.bucket = '99/s'"), expected);
+    assert_eq!(errors("", "l = { bucket = '99/s', answer = 'memroy' }"), expected);
+}
+
+#[test]
+fn only_the_key_needs_a_newer_language() {
+    let debt = "l = { bucket = '99/s', charge = 'debt' }";
+    assert_eq!(policy("answer = 'log'", debt).language(), 4);
+    assert_eq!(policy("", "l = { bucket = '99/s', answer = 'log' }").language(), 4);
+    let named = compile_text("schema = 1\n[api.answer.limit]\nanswer = { bucket = '99/s' }");
+    assert_eq!(named.language(), 1);
+}
+
+#[test]
+fn shares_have_the_final_numbers_of_their_limits() {
+    let mut numbers = Numbers::default();
+    numbers.assign(&mut policy("", "y.bucket = '1/s'\nz.bucket = '1/s'")).unwrap();
+    let mut new = policy(
+        "answer = 'memory'\nclass.fast = ['/f']\nclass.slow = ['/s']",
+        "b = { on = 'fast', bucket = '32/s' }\nc = { on = 'slow', bucket = '1/s' }\n\
+         z = { on = 'fast', bucket = '64/s' }",
+    );
+    numbers.assign(&mut new).unwrap();
+    let shares: Vec<_> = new.shares().iter().map(|share| (share.limit.0, share.units)).collect();
+    assert_eq!(shares, [(2, 4), (3, 2)]);
+    for limit in new.handles().iter().flat_map(|handle| handle.limits()) {
+        assert!(limit.share.is_none_or(|share| share.limit == limit.id));
+    }
+    let has_shares = |class| new.handle_of("a", class).unwrap().has_shares();
+    assert_eq!([None, Some("fast"), Some("slow")].map(has_shares), [true, true, false]);
+}
+
+const MIXED: &str = "plan = { fixed = '60/min, 100/day' }\nrate = { bucket = '64/s' }\n\
+                     size = { cap = 9 }\nslow = { bucket = '2/s' }";
+
+#[test]
+fn show_has_the_answer_and_the_share() {
+    let shown = policy(MEMORY, MIXED).show();
+    let expected = "api a
+  tiers   free, pro
+  answer  memory
+
+limits
+  plan  fixed 60/min, 100/day · all callers together · answer memory for minute, log for day ·
+        share 3 for minute, none for day
+  rate  bucket 64/s · all callers together · answer memory · share 4
+  size  cap 9
+  slow  bucket 2/s · all callers together · answer log
+";
+    assert!(shown.starts_with(expected), "{shown}");
+}
+
+#[test]
+fn another_answer_keeps_keys_layouts_and_usage() {
+    let (old, new) = (policy("", MIXED), policy(MEMORY, MIXED));
+    let changes: Vec<String> = diff(&old, &new).iter().map(ToString::to_string).collect();
+    let expected = [
+        "a: ~ api: answer log → memory",
+        "a: ~ limit plan: answer log → memory for minute, log for day · \
+         share none → 3 for minute, none for day · usage is kept",
+        "a: ~ limit rate: answer log → memory · share none → 4 · usage is kept",
+    ];
+    assert_eq!(changes, expected);
+    assert_eq!(diff(&old, &policy("answer = 'log'", MIXED)), []);
+    assert_eq!(old.handles()[0].layout(), new.handles()[0].layout());
+    let charges = |policy: &Policy| {
+        let request = Request { values: &[Some(&b"GET"[..]), Some(&b"/"[..])], costs: &[] };
+        let (mut charges, mut limits) = (Vec::new(), Vec::new());
+        let (context, scratch) = (Context::default(), &mut Scratch::default());
+        policy.handles()[0]
+            .resolve(&request, &context, scratch, &mut charges, &mut limits)
+            .unwrap();
+        charges.iter().map(|charge| (charge.key, charge.quota, charge.cost)).collect::<Vec<_>>()
+    };
+    assert_eq!((charges(&old).len(), charges(&old)), (5, charges(&new)));
+}

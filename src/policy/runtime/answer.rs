@@ -1,0 +1,89 @@
+//! Says in words why a limit cannot answer from memory. The engine's [`Share`] decides that.
+
+use crate::engine::charge::ChargeOn;
+use crate::engine::memory::Share;
+use crate::engine::quota::{Align, Kind, Quota};
+use crate::engine::time::Nanos;
+use crate::policy::text::words::AnswerFrom;
+
+use super::limit::Limit;
+
+/// Why a limit has no share.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NoShare {
+    /// The reason, as a clause about the limit: ``it has `block` ``.
+    pub why: String,
+    /// What it would need.
+    pub help: String,
+}
+
+impl Limit {
+    /// Why it stays on the log although its API has `answer = "memory"`. `None` if it does not ask
+    /// for answers from memory, has them, or keeps no counter.
+    pub fn left_on_log(&self) -> Option<NoShare> {
+        let wants_share =
+            self.answer == AnswerFrom::Memory && self.counted_quotas().next().is_some();
+        if wants_share { self.no_share() } else { None }
+    }
+
+    /// Why it has no share. `None` if it has one.
+    pub(in crate::policy) fn no_share(&self) -> Option<NoShare> {
+        const NEEDS_NOTHING: &str =
+            "remove `answer`: the other limits can answer from memory without it";
+        const KINDS: &str = "only `bucket`, `sliding`, `fixed` and `calendar` can";
+        const CHARGE: &str = "only limits with `charge = \"allowed\"` can";
+        if self.share.is_some() {
+            return None;
+        }
+        let context = &self.quota_context;
+        let (why, help) = match (self.kind(), self.charge_on) {
+            (Kind::Cap, _) => ("a cap keeps no counter, and needs nothing", NEEDS_NOTHING),
+            (Kind::Concurrent, _) => ("it is of the kind `concurrent`", KINDS),
+            (Kind::Level, _) => ("it is of the kind `level`", KINDS),
+            (_, ChargeOn::Always) => ("it has `charge = \"always\"`", CHARGE),
+            (_, ChargeOn::Debt) => ("it has `charge = \"debt\"`", CHARGE),
+            (_, ChargeOn::Report) => ("it counts reports", CHARGE),
+            _ if context.block != Nanos::ZERO => {
+                ("it has `block`", "only a sliding window without `block` can")
+            }
+            _ if context.align == Align::First => {
+                ("it has `align = \"first\"`", "only fixed windows with `align = \"clock\"` can")
+            }
+            _ if Share::of(self.id, self.counted_quotas()).is_some() => {
+                ("it has `answer = \"log\"`", "write `answer = \"memory\"`")
+            }
+            _ => match self.counted_quotas().max_by_key(|quota| quota.limit()) {
+                Some(largest) => return Some(self.too_small(largest)),
+                None => ("an unlimited quota keeps no counter, and needs nothing", NEEDS_NOTHING),
+            },
+        };
+        Some(NoShare { why: why.to_owned(), help: help.to_owned() })
+    }
+
+    /// Why the largest quota of a limit has no share, although its kind can have one.
+    fn too_small(&self, largest: &Quota) -> NoShare {
+        let quota = self.format_quota(largest);
+        let Some(units_min) = Share::quota_min(largest) else {
+            return NoShare {
+                why: format!("{quota} takes more than 366 days to refill"),
+                help: "raise the rate, or lower the burst".to_owned(),
+            };
+        };
+        let what = if self.kind() == Kind::Bucket { "a burst" } else { "a quota" };
+        let why = match self.counted_quotas().all(|quota| quota == largest) {
+            true => format!("{quota} is too small for a share"),
+            false => format!("even its largest quota, {quota}, is too small for a share"),
+        };
+        let units_min = self.quota_context.measure.write(units_min);
+        NoShare { why, help: format!("a share needs {what} of at least {units_min}") }
+    }
+
+    /// Those of its quotas that keep a counter.
+    fn counted_quotas(&self) -> impl Iterator<Item = &Quota> {
+        self.quotas.all().iter().flatten().filter(|quota| keeps_counter(quota))
+    }
+}
+
+fn keeps_counter(quota: &Quota) -> bool {
+    !matches!(quota, Quota::Cap(_) | Quota::Unlimited(_) | Quota::Blocked(_))
+}
