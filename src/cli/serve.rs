@@ -159,6 +159,22 @@ pub(super) struct Serve {
     /// node deletes the part of the log that a snapshot covers
     #[arg(long, env = "TOLLKEEPER_KEEP_LOG", help_heading = "Cluster")]
     keep_log: bool,
+    /// How patient this node is with the others, from 150ms to 30s. Raise it, to 1s for example, if
+    /// nodes are in different regions or machines stall. A dead leader is replaced after three to four
+    /// times this long [default: 150ms]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        env = "TOLLKEEPER_ELECTION_TIMEOUT",
+        help_heading = "Cluster"
+    )]
+    election_timeout: Option<String>,
+    /// When the share that a silent node may have admitted from memory counts as spent.
+    /// `after-silence`: after 10 s, or longer with a longer --election-timeout. `on-restart`: only when
+    /// that node starts again or is removed; for machines that can be suspended while their clock
+    /// stands still [default: after-silence]
+    #[arg(long, value_name = "WHEN", env = "TOLLKEEPER_WRITE_OFF", help_heading = "Cluster")]
+    write_off: Option<String>,
 }
 
 /// The snapshot to start from.
@@ -229,6 +245,8 @@ impl Serve {
             fsync: self.fsync.clone(),
             log_max_bytes: self.log_max_bytes.clone(),
             keep_log: self.keep_log.then_some(true),
+            election_timeout: self.election_timeout.clone(),
+            write_off: self.write_off.clone(),
         };
         config::Config::resolve(flags, file).map_err(|error| error.to_string())
     }

@@ -41,7 +41,7 @@ use super::counts::NodeCounts;
 use super::entry::{Action, EntryData, ProposedGroup, TOO_NEW};
 use super::host::{Clocks, Host};
 use super::log_budget::LogRoom;
-use super::proposals::{LEADERLESS_NANOS_MAX, Proposals};
+use super::proposals::Proposals;
 use super::types::{EncodedEntry, LeaderId, NodeId, TypeConfig, since_quorum_ack};
 use super::versions::CLOCK_RULES;
 
@@ -65,11 +65,6 @@ const FRAME_BYTES_MAX: usize = 900 << 10;
 /// How often the batcher looks for changes that nobody notifies it of: deadlines and the node's
 /// role. An idle one looks at each [slow beat](Beat::slow).
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-
-/// A leader that no majority has answered for this long proposes nothing. A follower that has not
-/// heard from its leader for this long forwards nothing. A proposal that was kept back in this way
-/// is known not to be charged.
-pub(super) const OUT_OF_CONTACT: Duration = Duration::from_nanos(LEADERLESS_NANOS_MAX);
 
 /// How long a leader waits before it proposes an entry again that Raft did not append.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
@@ -226,7 +221,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
     fn role(&self) -> Role {
         if let Ok(leader) = self.raft.as_leader() {
-            let has_quorum = has_quorum(&self.raft, since_quorum_ack(&leader), OUT_OF_CONTACT);
+            let has_quorum =
+                has_quorum(&self.raft, since_quorum_ack(&leader), self.out_of_contact());
             let leader = leader.to_committed_leader_id();
             let is_ready = has_quorum && self.proposals.applied().leader() == Some(leader);
             return if is_ready { Role::Leader(leader) } else { Role::UnreadyLeader };
@@ -254,8 +250,12 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         is_settled && self.proposals.waiting() == 0
     }
 
+    fn out_of_contact(&self) -> Duration {
+        self.proposals.timing().out_of_contact()
+    }
+
     fn is_in_contact_with(&self, leader: NodeId) -> bool {
-        self.inbox.has_heard_leader(self.clocks.read().raw, OUT_OF_CONTACT)
+        self.inbox.has_heard_leader(self.clocks.read().raw, self.out_of_contact())
             && self.links.is_up(leader)
     }
 
@@ -265,8 +265,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         if self.elected.0 != leader.term {
             self.elected = (leader.term, reading.raw);
         }
-        let stamper =
-            clock::start(&self.proposals.applied(), &self.counts, reading, self.elected.1);
+        let (applied, timing) = (self.proposals.applied(), self.proposals.timing());
+        let stamper = clock::start(&applied, &self.counts, reading, self.elected.1, timing);
         self.forwarding = None;
         self.leading = stamper.map(|stamper| LeaderState::new(leader, stamper));
         self.proposals.requeue(leader.term);

@@ -1,23 +1,17 @@
 //! Changes that operators make: adding and removing nodes, and transferring the leadership.
 
-use std::time::Duration;
-
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, RaftMetrics};
 
 use super::host::Disk;
-use super::node::{APPEND_ENTRIES_MAX, ClusterNode, ELECTION_MILLIS};
+use super::node::{APPEND_ENTRIES_MAX, ClusterNode};
 use super::types::{Member, NodeId, TypeConfig};
 
 /// A learner gets a vote once it lacks at most this many entries, which fit one AppendEntries
 /// request. With a vote it counts for the majority, and the others would have to wait for what it
 /// lacks.
 pub const CAUGHT_UP_ENTRIES: u64 = APPEND_ENTRIES_MAX;
-
-/// How long another node may take to become the leader after a transfer. The others elect one of
-/// themselves if it does not.
-const TRANSFER_TIME_MAX: Duration = Duration::from_millis(3 * ELECTION_MILLIS.1);
 
 /// How far a node is that was added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,13 +123,13 @@ impl<S: Disk> ClusterNode<S> {
             to => to.or_else(|| self.successor()).ok_or("there is no other node to lead")?,
         };
         self.raft.trigger().transfer_leader(to).await.map_err(|error| error.to_string())?;
-        let wait = self.raft.wait(Some(TRANSFER_TIME_MAX));
+        let wait = self.raft.wait(Some(self.timing.transfer()));
         let is_transferred =
             |metrics: &RaftMetrics<TypeConfig>| metrics.current_leader.is_some_and(|it| it != own);
         let transferred = wait.metrics(is_transferred, "another node leads").await;
         let leader = transferred.ok().and_then(|metrics| metrics.current_leader);
         leader.ok_or_else(|| {
-            let millis = TRANSFER_TIME_MAX.as_millis();
+            let millis = self.timing.transfer().as_millis();
             format!("node {to} has not taken over within {millis} ms")
         })
     }

@@ -25,6 +25,7 @@
 //! **No client waits forever.** If no leader takes the proposal within 0.3 s, there is no quorum,
 //! and nothing was charged. If a leader took it, but its entry does not arrive within 3 s, the
 //! outcome is unknown. In both cases `when_unavailable` answers: by default the request passes.
+//! These times grow with the election timeout (`timing`).
 //!
 //! An entry costs much more than a request in it. `pace` says when proposals wait to share one, and
 //! `peer::outbox` when a follower gets several at once. `beat` keeps an idle node from waking often.
@@ -72,6 +73,8 @@ pub mod types;
 mod host;
 
 mod beat;
+
+mod timing;
 
 mod pace;
 
@@ -128,4 +131,5 @@ pub use node::{ClusterNode, INVITATION, NodeParts, NodeStatus, RaftStatus, ask_h
 pub use proposals::{AppliedState, Proposals};
 pub use replay::{EntryCounts, ReplayInput, ReplayReport, Term, replay};
 pub use state_machine::{SharedHome, StateMachine};
+pub use timing::Timing;
 pub use types::{Member, NodeId, SnapshotFile, SnapshotMeta};

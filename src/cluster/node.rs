@@ -1,5 +1,5 @@
 //! A running node of a cluster. Puts the parts together: Raft, its log, the state machine, the
-//! transport and the batcher. Also holds Raft's timeouts and the rules for snapshots.
+//! transport and the batcher. Also holds Raft's settings and the rules for snapshots.
 
 mod alarms;
 
@@ -32,15 +32,16 @@ use tokio::time::timeout;
 use crate::clock::ClockReport;
 use crate::engine::group::{Group, Undecided};
 
-use super::batcher::{Batcher, Inbox, Links, OUT_OF_CONTACT, has_quorum, lacks_rules};
+use super::batcher::{Batcher, Inbox, Links, has_quorum, lacks_rules};
 use super::counts::{NodeCounts, OwnSnapshot};
 use super::host::{Clocks, Disk, Host};
 use super::log_budget::{BudgetedLog, LogBudget, LogRoom};
 use super::log_store::LogStore;
-use super::peer::{ASK_TIME_MAX, LocalNode, Net, Peers};
+use super::peer::{LocalNode, Net, Peers};
 use super::proposals::Proposals;
 use super::snapshots::HomeSnapshots;
 use super::state_machine::{SharedHome, StateMachine};
+use super::timing::Timing;
 use super::types::{Member, NodeId, TypeConfig, since_quorum_ack};
 
 use compaction::keep_budget;
@@ -52,18 +53,6 @@ use status::ASK_FULL_STATUS;
 pub use messages::ask_hosts;
 pub use raft_status::RaftStatus;
 pub use status::{INVITATION, NodeStatus};
-
-/// How long the leader waits for the answer to a heartbeat, in milliseconds. While Raft's own timer
-/// runs, it also sends them this often.
-const HEARTBEAT_MILLIS: u64 = 50;
-
-/// A node starts an election after a random time without a leader. These are the shortest and the
-/// longest time, in milliseconds.
-pub(super) const ELECTION_MILLIS: (u64, u64) = (150, 300);
-
-/// A leader that no majority has answered for an election timeout sends no heartbeats for this
-/// long, in milliseconds, so that the others can elect a new one. Then it tries again for as long.
-const QUORUM_LOSS_MILLIS: u64 = 1000;
 
 /// The longest time for installing a snapshot, in milliseconds.
 const INSTALL_MILLIS: u64 = 120_000;
@@ -104,6 +93,8 @@ pub struct NodeParts<S: Disk> {
     pub net: Arc<dyn Net>,
     /// A random number that distinguishes this run of the node from earlier ones.
     pub incarnation: u64,
+    /// How long it waits for other nodes.
+    pub timing: Timing,
 }
 
 /// A running node.
@@ -116,6 +107,8 @@ pub struct ClusterNode<S: Disk> {
     pub counts: Arc<NodeCounts>,
     /// Its transport.
     pub peers: Peers,
+    /// How long it waits for other nodes.
+    pub timing: Timing,
     pub(super) log: Arc<BudgetedLog<S>>,
     host: Arc<dyn Host>,
     clocks: Arc<dyn Clocks>,
@@ -132,11 +125,21 @@ impl<S: Disk> ClusterNode<S> {
     /// # Errors
     /// Raft does not accept what is on disk, or the address is not free.
     pub async fn start(parts: NodeParts<S>) -> io::Result<Arc<Self>> {
-        let NodeParts { local, listen, home, log, log_budget, host, clocks, net, incarnation } =
-            parts;
+        let NodeParts {
+            local,
+            listen,
+            home,
+            log,
+            log_budget,
+            host,
+            clocks,
+            net,
+            incarnation,
+            timing,
+        } = parts;
         let node = local.node;
         let counts: Arc<NodeCounts> = Arc::default();
-        let proposals = Arc::new(Proposals::new(node, incarnation, Arc::clone(&clocks)));
+        let proposals = Arc::new(Proposals::new(node, incarnation, Arc::clone(&clocks), timing));
         let machine = StateMachine::new(
             Arc::clone(&host),
             Arc::clone(&proposals),
@@ -145,7 +148,7 @@ impl<S: Disk> ClusterNode<S> {
             Arc::clone(&home),
             Arc::clone(&local.removed),
         );
-        let config = Arc::new(config(&log_budget).map_err(io::Error::other)?);
+        let config = Arc::new(config(&log_budget, timing).map_err(io::Error::other)?);
         let log = Arc::new(BudgetedLog::new(log, log_budget));
         let store = LogStore::new(Arc::clone(&log.log), Arc::clone(&proposals));
         let inbox: Arc<Inbox> = Arc::default();
@@ -165,7 +168,7 @@ impl<S: Disk> ClusterNode<S> {
             log: Arc::clone(&log),
         });
         let listener = net.listen(&listen).await?;
-        let peers = Peers::new(Arc::clone(&net), local, snapshots, Arc::new(handler));
+        let peers = Peers::new(Arc::clone(&net), local, snapshots, Arc::new(handler), timing);
         let links = Arc::new(PeerLinks { peers: peers.clone(), connections });
         let raft = Raft::new(node, config, peers.network_factory(), store, machine).await;
         let raft = raft.map_err(io::Error::other)?;
@@ -174,6 +177,7 @@ impl<S: Disk> ClusterNode<S> {
             proposals: Arc::clone(&proposals),
             counts: Arc::clone(&counts),
             peers: peers.clone(),
+            timing,
             host: Arc::clone(&host),
             clocks: Arc::clone(&clocks),
             log: Arc::clone(&log),
@@ -261,7 +265,7 @@ impl<S: Disk> ClusterNode<S> {
     /// Whether this node's table is up to date: less than an election timeout ago it heard from a
     /// leader that has a majority, and it has applied nearly all that this leader has committed.
     pub fn is_in_contact(&self) -> bool {
-        self.was_in_contact(Duration::from_millis(ELECTION_MILLIS.0))
+        self.was_in_contact(self.timing.election)
     }
 
     /// Like [`ClusterNode::is_in_contact`], for the last `span`.
@@ -299,7 +303,7 @@ impl<S: Disk> ClusterNode<S> {
         if leader != self.proposals.node() && !self.links.is_up(leader) {
             return Err(format!("there is no connection to node {leader}, which leads"));
         }
-        if !self.was_in_contact(OUT_OF_CONTACT) {
+        if !self.was_in_contact(self.timing.out_of_contact()) {
             return Err("the node has yet to catch up with the leader".to_owned());
         }
         Ok(())
@@ -340,7 +344,8 @@ impl<S: Disk> ClusterNode<S> {
             status.clock = system.map(|system| ClockReport { system, counted: None, raw });
         }
         // If this process stood still meanwhile, the answer is old.
-        (Duration::from_nanos(raw.saturating_sub(asked_at)) < 2 * ASK_TIME_MAX).then_some(status)
+        (Duration::from_nanos(raw.saturating_sub(asked_at)) < 2 * self.timing.ask())
+            .then_some(status)
     }
 
     /// The status of this node.
@@ -360,14 +365,16 @@ impl<S: Disk> ClusterNode<S> {
 
     fn leader_and_term(&self) -> Option<(NodeId, u64)> {
         if let Ok(leader) = self.raft.as_leader() {
-            let has_quorum = has_quorum(&self.raft, since_quorum_ack(&leader), OUT_OF_CONTACT);
+            let has_quorum =
+                has_quorum(&self.raft, since_quorum_ack(&leader), self.timing.out_of_contact());
             return has_quorum
                 .then(|| (self.proposals.node(), leader.to_committed_leader_id().term));
         }
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let leader = (metrics.current_leader?, metrics.current_term);
-        let is_heard = self.inbox.has_heard_leader(self.clocks.read().raw, OUT_OF_CONTACT);
+        let is_heard =
+            self.inbox.has_heard_leader(self.clocks.read().raw, self.timing.out_of_contact());
         is_heard.then_some(leader)
     }
 
@@ -390,12 +397,14 @@ impl<S: Disk> ClusterNode<S> {
     }
 }
 
-fn config(budget: &LogBudget) -> Result<Config, openraft::ConfigError> {
+fn config(budget: &LogBudget, timing: Timing) -> Result<Config, openraft::ConfigError> {
+    let millis = |wait: Duration| wait.as_millis() as u64;
     let config = Config {
         cluster_name: "tollkeeper".to_owned(),
-        heartbeat_interval: HEARTBEAT_MILLIS,
-        election_timeout_min: ELECTION_MILLIS.0,
-        election_timeout_max: ELECTION_MILLIS.1,
+        // Only the time limit of a heartbeat. `heartbeats` sends them.
+        heartbeat_interval: millis(timing.heartbeat()),
+        election_timeout_min: millis(timing.election),
+        election_timeout_max: millis(timing.election_max()),
         install_snapshot_timeout: INSTALL_MILLIS,
         max_payload_entries: APPEND_ENTRIES_MAX,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_ENTRIES),
@@ -404,7 +413,7 @@ fn config(budget: &LogBudget) -> Result<Config, openraft::ConfigError> {
         // A restarted leader has lost its cluster time and its proposals, so it must win an
         // election first.
         enable_leader_restore: Some(false),
-        quorum_loss_probe_interval: Some(QUORUM_LOSS_MILLIS),
+        quorum_loss_probe_interval: Some(millis(timing.quorum_loss())),
         ..Config::default()
     };
     config.validate()

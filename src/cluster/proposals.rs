@@ -9,7 +9,7 @@
 //! | the outcome | this node applied the entry | as the outcome says |
 //! | `Stale` | it applied the entry, but another policy was in force | no |
 //! | `Late` | the caller's deadline passed before a leader took the proposal | no |
-//! | `NoQuorum` | it waited for [`LEADERLESS_NANOS_MAX`], all or part of that time without a leader | no |
+//! | `NoQuorum` | it waited for [`Timing::leaderless`], all or part of that time without a leader | no |
 //! | `Overloaded` | too much waits here, or at the leader | no |
 //! | `Stopping` | the node stops, and no leader took the proposal | no |
 //! | `Unknown` | a leader took it, and this node cannot know what happened | perhaps |
@@ -35,6 +35,7 @@ use crate::policy::ChangeResult;
 use super::entry::{CHANGE_BYTES_MAX, GROUP_BYTES_MAX, ProposalId, encode_group};
 use super::host::Clocks;
 use super::pace::{GATHER_NANOS_MAX, Pace, were_all_in_entry};
+use super::timing::Timing;
 use super::types::{LeaderId, LogId};
 
 /// The most proposals that wait at one node. More are refused at once.
@@ -42,18 +43,6 @@ pub(super) const PENDING_MAX: usize = 16_384;
 
 /// The most bytes of proposals that wait at one node.
 pub(super) const PENDING_BYTES_MAX: usize = 64 << 20;
-
-/// How long a proposal waits for a leader that takes it, in nanoseconds: the longest election
-/// timeout.
-pub(super) const LEADERLESS_NANOS_MAX: u64 = 300_000_000;
-
-/// How long a proposal waits for its outcome once a leader took it, in nanoseconds.
-///
-/// If a new leader can be elected at all, it is elected within this time: a leader that loses its
-/// majority falls silent after an election timeout, and several elections fit into the rest. A
-/// caller waits at most for this long, plus [`LEADERLESS_NANOS_MAX`], plus one check interval of
-/// the batcher.
-pub(super) const FORWARDED_NANOS_MAX: u64 = 3_000_000_000;
 
 /// If an entry answers this many proposals, and hardly any are left, the next ones wait for each other.
 const GATHERED_MIN: usize = if cfg!(test) { 2 } else { 8 };
@@ -176,6 +165,7 @@ pub struct Proposals {
     node: u64,
     incarnation: u64,
     clocks: Arc<dyn Clocks>,
+    timing: Timing,
     state: Mutex<ProposalsState>,
     /// Wakes the batcher, when there may be something to forward or to propose.
     pub wake: Notify,
@@ -184,7 +174,7 @@ pub struct Proposals {
 impl Proposals {
     /// Starts without proposals. `incarnation` distinguishes this run of the node from earlier
     /// ones.
-    pub fn new(node: u64, incarnation: u64, clocks: Arc<dyn Clocks>) -> Self {
+    pub fn new(node: u64, incarnation: u64, clocks: Arc<dyn Clocks>, timing: Timing) -> Self {
         let state = ProposalsState {
             next_sequence: 1,
             pending: BTreeMap::new(),
@@ -199,7 +189,7 @@ impl Proposals {
             leaderless_at: None,
             is_stopping: false,
         };
-        Self { node, incarnation, clocks, state: Mutex::new(state), wake: Notify::new() }
+        Self { node, incarnation, clocks, timing, state: Mutex::new(state), wake: Notify::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, ProposalsState> {
@@ -209,6 +199,11 @@ impl Proposals {
     /// This node.
     pub fn node(&self) -> u64 {
         self.node
+    }
+
+    /// How long this node waits for others.
+    pub(super) fn timing(&self) -> Timing {
+        self.timing
     }
 
     /// How far this node has applied the log.
@@ -409,6 +404,8 @@ impl Proposals {
         if !has_leader {
             state.leaderless_at = Some(now);
         }
+        let leaderless_max = self.timing.leaderless().as_nanos() as u64;
+        let forwarded_max = self.timing.forwarded().as_nanos() as u64;
         let mut expired = Vec::new();
         for (&sequence, pending) in &state.pending {
             let age = now.saturating_sub(pending.submitted_at);
@@ -416,10 +413,10 @@ impl Proposals {
             let had_leader = state.leaderless_at.is_none_or(|at| at < pending.submitted_at);
             let why = match pending.forwarded {
                 None if now >= pending.deadline_at => Undecided::Late,
-                None if age >= LEADERLESS_NANOS_MAX && had_leader => Undecided::Overloaded,
-                None if age >= LEADERLESS_NANOS_MAX => Undecided::NoQuorum,
+                None if age >= leaderless_max && had_leader => Undecided::Overloaded,
+                None if age >= leaderless_max => Undecided::NoQuorum,
                 Some(Forwarded { first_at, .. })
-                    if now.saturating_sub(first_at) >= FORWARDED_NANOS_MAX =>
+                    if now.saturating_sub(first_at) >= forwarded_max =>
                 {
                     Undecided::Unknown
                 }

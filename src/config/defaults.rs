@@ -19,6 +19,12 @@ pub const LOG_BYTES_MAX: u64 = 1 << 30;
 /// entries.
 pub const LOG_BYTES_MAX_LOWEST: u64 = 32 << 20;
 
+/// The default election timeout, which is also the lowest.
+pub const ELECTION_TIMEOUT: Duration = Duration::from_millis(150);
+
+/// The highest election timeout.
+pub const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(30);
+
 /// Address of the admin frontend.
 pub const ADMIN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7442);
 

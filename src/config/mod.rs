@@ -12,9 +12,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use defaults::{
-    ADMIN, CLUSTER_NAME_BYTES_MAX, CONNECTIONS_MAX, DRAIN_GRACE, KEYS_MAX, KEYS_MAX_HIGHEST,
-    LISTEN, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST, PEER_LISTEN, RESP_BYTES_MAX, SNAPSHOT_INTERVAL,
-    SNAPSHOT_INTERVAL_MAX, SNAPSHOT_INTERVAL_MIN, WORKERS_MAX,
+    ADMIN, CLUSTER_NAME_BYTES_MAX, CONNECTIONS_MAX, DRAIN_GRACE, ELECTION_TIMEOUT,
+    ELECTION_TIMEOUT_MAX, KEYS_MAX, KEYS_MAX_HIGHEST, LISTEN, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST,
+    PEER_LISTEN, RESP_BYTES_MAX, SNAPSHOT_INTERVAL, SNAPSHOT_INTERVAL_MAX, SNAPSHOT_INTERVAL_MIN,
+    WORKERS_MAX,
 };
 pub use network::ClientPort;
 pub use old_names::IGNORED_KEYS;
@@ -92,6 +93,20 @@ pub struct ClusterConfig {
     pub keeps_log: bool,
     /// The maximum size of the log. `None`: it depends on the size of the disk.
     pub log_bytes_max: Option<u64>,
+    /// The shortest election timeout. The node's other waits for its peers follow from it.
+    pub election_timeout: Duration,
+    /// When the share of a silent node counts as spent.
+    pub write_off: WriteOff,
+}
+
+/// When the share that a silent node may have admitted from memory counts as spent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum WriteOff {
+    /// Once the node has been silent for some time.
+    #[default]
+    AfterSilence,
+    /// Only when the node starts again or is removed.
+    OnRestart,
 }
 
 /// Whether the nodes of a cluster speak TLS with each other.
@@ -174,7 +189,30 @@ impl ClusterConfig {
                 "`keep-log` keeps the whole log, so it cannot be used with `log-max-bytes`",
             ));
         }
-        Ok(Some(Self { name, node_id, peer_listen, peer_tls, fsync, keeps_log, log_bytes_max }))
+        let election_timeout = text(&flags.election_timeout, &file.election_timeout);
+        let election_timeout =
+            election_timeout.as_deref().map_or(Ok(ELECTION_TIMEOUT), raw::election_timeout)?;
+        let write_off = match text(&flags.write_off, &file.write_off).as_deref() {
+            None | Some("after-silence") => WriteOff::AfterSilence,
+            Some("on-restart") => WriteOff::OnRestart,
+            Some(found) => {
+                let allowed = "after-silence or on-restart";
+                return Err(raw::error(&format!(
+                    "`write-off` must be {allowed}, but is `{found}`"
+                )));
+            }
+        };
+        Ok(Some(Self {
+            name,
+            node_id,
+            peer_listen,
+            peer_tls,
+            fsync,
+            keeps_log,
+            log_bytes_max,
+            election_timeout,
+            write_off,
+        }))
     }
 }
 
@@ -308,6 +346,27 @@ mod tests {
         assert!(peer_tls(&format!("{listen}\ntls = \"d\"\npeer_tls = \"off\"")).is_err());
         assert!(peer_tls("peer_tls = \"accept\"").unwrap_err().contains("needs `tls`"));
         assert!(peer_tls("peer_tls = \"on\"").unwrap_err().contains("off, accept or require"));
+    }
+
+    #[test]
+    fn the_timing_of_a_cluster_is_checked() {
+        let timing = |text: &str| {
+            let text = format!("cluster = \"shop\"\nnode_id = 2\ndata = \"d\"\n{text}");
+            let file = RawSettings::parse("f.toml", &text).unwrap();
+            let config = Config::resolve(RawSettings::default(), file);
+            let cluster = config.map_err(|error| error.to_string())?.cluster.unwrap();
+            Ok::<_, String>((cluster.election_timeout.as_millis(), cluster.write_off))
+        };
+        assert_eq!(timing(""), Ok((150, WriteOff::AfterSilence)));
+        let both = "election_timeout = \"30s\"\nwrite_off = \"on-restart\"";
+        assert_eq!(timing(both), Ok((30_000, WriteOff::OnRestart)));
+        for wrong in ["149ms", "31s"] {
+            let allowed = "`election-timeout` must be a duration from 150ms to 30s";
+            let found = timing(&format!("election_timeout = \"{wrong}\""));
+            assert_eq!(found, Err(format!("{allowed}, but is `{wrong}`")));
+        }
+        let error = "`write-off` must be after-silence or on-restart, but is `never`";
+        assert_eq!(timing("write_off = \"never\""), Err(error.to_owned()));
     }
 
     #[test]

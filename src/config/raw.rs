@@ -11,7 +11,10 @@ use toml::de::{DeTable, Deserializer};
 use crate::engine::time::Nanos;
 use crate::policy::{format_duration, parse_amount, parse_duration};
 
-use super::defaults::{LOG_BYTES_MAX_LOWEST, SNAPSHOT_INTERVAL_MAX, SNAPSHOT_INTERVAL_MIN};
+use super::defaults::{
+    ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX, LOG_BYTES_MAX_LOWEST, SNAPSHOT_INTERVAL_MAX,
+    SNAPSHOT_INTERVAL_MIN,
+};
 use super::old_names::{self, IGNORED_KEYS};
 
 /// Settings as written. A missing setting is `None`. [`super::Config`] says more about each.
@@ -76,6 +79,10 @@ pub struct RawSettings {
     pub keep_log: Option<bool>,
     /// The maximum size of the log, such as `500MB`.
     pub log_max_bytes: Option<String>,
+    /// The shortest election timeout, such as `1s`.
+    pub election_timeout: Option<String>,
+    /// When the share of a silent node counts as spent: `after-silence` or `on-restart`.
+    pub write_off: Option<String>,
 }
 
 impl RawSettings {
@@ -129,6 +136,15 @@ const FSYNC_INTERVAL: (Duration, Duration) = (Duration::from_millis(1), Duration
 /// Parses the interval at which a log is synced.
 pub(super) fn fsync_interval(text: &str) -> Result<Duration, ConfigError> {
     duration("`fsync` must be always, os, or a duration", text, FSYNC_INTERVAL)
+}
+
+/// Parses the shortest election timeout.
+pub(super) fn election_timeout(text: &str) -> Result<Duration, ConfigError> {
+    duration(
+        "`election-timeout` must be a duration",
+        text,
+        (ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX),
+    )
 }
 
 /// Parses the maximum size of the log.

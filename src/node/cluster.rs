@@ -33,8 +33,10 @@ use tokio::sync::oneshot;
 
 use crate::clock::SystemClock;
 use crate::cluster::peer::LocalNode;
-use crate::cluster::{ClusterNode, Host, LogBudget, NodeParts, SharedHome, SystemClocks};
-use crate::config::{ClusterConfig, Fsync, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST, PeerTls};
+use crate::cluster::{ClusterNode, Host, LogBudget, NodeParts, SharedHome, SystemClocks, Timing};
+use crate::config::{
+    ClusterConfig, ELECTION_TIMEOUT, Fsync, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST, PeerTls, WriteOff,
+};
 use crate::disk::log::{Durability, Log, SEGMENT_BYTES, Settings, Tail};
 use crate::disk::{
     DataDirectory, Directory, DiskSpace, InstanceIdentity, boot_id, has_instance, lock_empty,
@@ -161,6 +163,7 @@ pub(super) fn run(
             clocks: Arc::new(SystemClocks),
             net,
             incarnation: u64::from_le_bytes(first_half(random_bytes()?)),
+            timing: timing(&cluster),
         };
         let thread = ClusterThread::start(parts, joined.members)?;
         control::connect(&service, &thread, &host, home);
@@ -172,6 +175,15 @@ pub(super) fn run(
     let replay = std::thread::Builder::new().name("replay".to_owned());
     replay.spawn(|| drop(started.send(start()))).map_err(system("thread for the replay"))?;
     runtime.block_on(serve(setup, served, None, Some(starting), shutdown, ready))
+}
+
+const _: () = assert!(ELECTION_TIMEOUT.as_nanos() == Timing::DEFAULT.election.as_nanos());
+
+fn timing(cluster: &ClusterConfig) -> Timing {
+    Timing {
+        election: cluster.election_timeout,
+        may_sleep: cluster.write_off == WriteOff::OnRestart,
+    }
 }
 
 /// The budget of the log. By default, it leaves most of a small disk to snapshots.

@@ -1,19 +1,17 @@
 //! The leader's clock. It stamps entries, and makes the corrections that `clock/majority.rs` finds.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use crate::clock::{ClockReading, Stamper};
 use crate::cluster::counts::NodeCounts;
 use crate::cluster::entry::Action;
 use crate::cluster::proposals::AppliedState;
+use crate::cluster::timing::Timing;
 use crate::engine::time::{Now, SECOND, UtcTime};
 
-/// How long a leader that has just restarted waits for the clocks of a majority. This is shorter
-/// than the time that requests wait.
-const RESTART_NANOS_MAX: u64 = SECOND / 5;
-
-/// How long the first leader of a cluster waits for clocks that agree.
-const FIRST_NANOS_MAX: u64 = 2 * SECOND;
+/// The first leader of a cluster waits for clocks that agree as long as for this many questions.
+const FIRST_ASKS_MAX: u32 = 10;
 
 /// Starts the clock of a node that has led since the raw time `since`. Returns `None` if it should
 /// wait for the clocks of other nodes.
@@ -22,17 +20,19 @@ pub(super) fn start(
     counts: &NodeCounts,
     reading: ClockReading,
     since: u64,
+    timing: Timing,
 ) -> Option<Stamper> {
     let (majority, raw) = (counts.majority_clock(), reading.raw);
-    let waited = raw.saturating_sub(since);
+    let waited = Duration::from_nanos(raw.saturating_sub(since));
     if let Some(now) = applied.now_at(raw) {
         let is_known = majority.has_caught_up() || majority.correction(now, raw).is_some();
-        return (is_known || waited >= RESTART_NANOS_MAX)
+        // A leader that has just restarted waits for the clocks, but not as long as requests wait.
+        return (is_known || waited >= timing.ask())
             .then(|| Stamper::begin(applied.now, applied.raw));
     }
     let at = |wall| Now::new(applied.now.time, UtcTime::from_nanos(wall));
     let found = majority.correction(at(reading.wall), raw);
-    (found.is_some_and(|found| found.is_certain) || waited >= FIRST_NANOS_MAX)
+    (found.is_some_and(|found| found.is_certain) || waited >= FIRST_ASKS_MAX * timing.ask())
         .then(|| Stamper::begin(at(found.map_or(reading.wall, |found| found.target)), raw))
 }
 

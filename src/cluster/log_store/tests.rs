@@ -44,7 +44,8 @@ fn open(recent_bytes: usize) -> (TempDirectory, LogStore<Directory>) {
         ..Settings::new([1; 16], directory.0.display().to_string(), [2; 16], number)
     };
     let (log, _) = Log::open(storage, settings).unwrap();
-    let proposals = crate::cluster::Proposals::new(1, 1, Arc::new(crate::cluster::SystemClocks));
+    let clocks = Arc::new(crate::cluster::SystemClocks);
+    let proposals = crate::cluster::Proposals::new(1, 1, clocks, crate::cluster::Timing::DEFAULT);
     (directory, LogStore::new(Arc::new(log), Arc::new(proposals)))
 }
 

@@ -12,14 +12,15 @@ use tokio::time::sleep_until;
 
 use crate::cluster::beat::Beat;
 use crate::cluster::host::Disk;
+use crate::cluster::timing::Timing;
 
-use super::{ClusterNode, ELECTION_MILLIS};
+use super::ClusterNode;
 
 /// How often a follower looks whether it hears its leader, and how old the last heartbeat may be.
 const LISTEN_EVERY: Duration = Beat::FAST.saturating_mul(2);
 
 // The timer runs before it is needed: a follower waits out the leader's lease before an election.
-const _: () = assert!(2 * LISTEN_EVERY.as_millis() < ELECTION_MILLIS.1 as u128);
+const _: () = assert!(2 * LISTEN_EVERY.as_millis() < Timing::DEFAULT.election_max().as_millis());
 
 /// Runs until the node is dropped.
 pub(super) async fn keep_heartbeats<S: Disk>(node: Weak<ClusterNode<S>>, beat: Beat) {

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 
@@ -12,7 +13,6 @@ use crate::cluster::types::NodeId;
 use crate::cluster::wire::Purpose;
 
 use super::connection::PeerConnection;
-use super::handshake::GREETING_TIME_MAX;
 use super::net::within;
 use super::{PEERS_MAX, Peer};
 
@@ -66,12 +66,13 @@ impl Callbacks {
     /// Asks `peer` to connect to this node, and returns the connection.
     ///
     /// # Errors
-    /// The peer does not connect in time, or its link ends.
+    /// The peer does not connect within `time`, or its link ends.
     pub(super) async fn ask(
         &self,
         link: &ConnectRequests,
         peer: NodeId,
         purpose: Purpose,
+        time: Duration,
     ) -> io::Result<PeerConnection> {
         let (waiter, connection) = oneshot::channel();
         {
@@ -86,7 +87,7 @@ impl Callbacks {
                 () = link.closed() => Err(io::ErrorKind::NotConnected.into()),
             }
         };
-        within(GREETING_TIME_MAX, called).await
+        within(time, called).await
     }
 
     /// Whether somebody waits for this connection.

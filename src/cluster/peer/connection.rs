@@ -15,11 +15,11 @@ use tokio::time::{Sleep, sleep_until};
 use crate::cluster::beat::Beat;
 use crate::cluster::wire::{self, Frame, FrameKind, WireError};
 
-use super::TransportCounts;
 use super::net::{Stream, timed_out};
+use super::{Environment, TransportCounts};
 
 /// The node that uses a connection closes it after this many slow beats without any input. The other
-/// end sends a ping at each.
+/// end sends a ping at each. A long election timeout raises this number and the next.
 const SILENT_MAX_DIALED: u32 = 4;
 /// The node that serves a connection waits longer, because the other end may pause between two uses.
 const SILENT_MAX_ACCEPTED: u32 = 20;
@@ -201,15 +201,17 @@ pub(super) struct KeepAlive {
 
 impl KeepAlive {
     /// For the node that uses the connection.
-    pub(super) fn dialed(beat: Beat) -> Self {
-        let (beats_per_ping, silent_max) = (DIALED_BEATS_PER_PING, SILENT_MAX_DIALED);
-        Self { beats_per_ping, silent_max, ..Self::accepted(beat) }
+    pub(super) fn dialed(environment: &Environment) -> Self {
+        let silent_max = environment.timing.stall_beats(SILENT_MAX_DIALED, Beat::SLOW);
+        Self { beats_per_ping: DIALED_BEATS_PER_PING, silent_max, ..Self::accepted(environment) }
     }
 
     /// For the node that serves the connection.
-    pub(super) fn accepted(beat: Beat) -> Self {
+    pub(super) fn accepted(environment: &Environment) -> Self {
+        let Environment { beat, timing, .. } = *environment;
         let next = Box::pin(sleep_until(beat.slow()));
-        Self { beat, next, beats: 0, beats_per_ping: 1, silent: 0, silent_max: SILENT_MAX_ACCEPTED }
+        let silent_max = timing.stall_beats(SILENT_MAX_ACCEPTED, Beat::SLOW);
+        Self { beat, next, beats: 0, beats_per_ping: 1, silent: 0, silent_max }
     }
 
     /// Waits until the next ping is due.

@@ -124,7 +124,7 @@ async fn carry(
     first: PendingCall,
 ) -> io::Result<()> {
     let mut under_way = BTreeMap::new();
-    let mut keep_alive = KeepAlive::dialed(environment.beat);
+    let mut keep_alive = KeepAlive::dialed(environment);
     let mut number = 0;
     let mut next = Some(first);
     loop {

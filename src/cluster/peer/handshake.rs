@@ -7,7 +7,6 @@ use core::fmt;
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Duration;
 
 use crate::cluster::blocking::run_blocking;
 use crate::cluster::types::{NodeId, RemovedNodes};
@@ -20,9 +19,6 @@ use crate::tls::explain;
 use super::connection::{PeerConnection, closed_by_peer};
 use super::net::within;
 use super::{Environment, Identity, Peer};
-
-/// The time limit for connecting and the handshake.
-pub(super) const GREETING_TIME_MAX: Duration = Duration::from_millis(1_000);
 
 /// The cluster id of a node that belongs to no cluster yet. Such a node connects to nobody. It
 /// joins the cluster of the first node that connects to it.
@@ -89,21 +85,21 @@ async fn dial_or_ask(
     peer: &Peer,
     purpose: Purpose,
 ) -> io::Result<PeerConnection> {
-    let callbacks = &environment.callbacks;
+    let (callbacks, time) = (&environment.callbacks, environment.timing.greeting());
     // If the peer has a link to this node, it is up. So a failure means that the way is blocked.
     let Some(link) = callbacks.link_of(peer.node) else {
         return connect(environment, peer, purpose, UsedBy::Dialer).await;
     };
     // One after the other: if both came, the second one would replace the first one at the peer.
     if peer.is_blocked.load(Relaxed)
-        && let Ok(connection) = callbacks.ask(&link, peer.node, purpose).await
+        && let Ok(connection) = callbacks.ask(&link, peer.node, purpose, time).await
     {
         return Ok(connection);
     }
     let dialed = connect(environment, peer, purpose, UsedBy::Dialer).await;
     let called = match dialed {
         Ok(_) => None,
-        Err(_) => callbacks.ask(&link, peer.node, purpose).await.ok(),
+        Err(_) => callbacks.ask(&link, peer.node, purpose, time).await.ok(),
     };
     let was_blocked = peer.is_blocked.swap(called.is_some(), Relaxed);
     if let Err(error) = &dialed
@@ -178,7 +174,7 @@ pub(super) async fn connect(
         connection.version = welcome.version;
         Ok(connection)
     };
-    let dialed = within(GREETING_TIME_MAX, greet).await.map_err(explain);
+    let dialed = within(environment.timing.greeting(), greet).await.map_err(explain);
     let trouble = dialed.as_ref().err().filter(|error| {
         let is_refused = error.get_ref().is_some_and(|cause| cause.is::<Refused>());
         is_refused || error.kind() == io::ErrorKind::InvalidData

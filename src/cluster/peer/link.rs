@@ -184,7 +184,7 @@ async fn carry(
     connection: &mut PeerConnection,
     backoff: &mut Backoff,
 ) -> io::Result<()> {
-    let mut keep_alive = KeepAlive::dialed(environment.beat);
+    let mut keep_alive = KeepAlive::dialed(environment);
     loop {
         let is_more = peer.link.fill(connection)?;
         select! {

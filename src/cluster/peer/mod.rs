@@ -37,12 +37,12 @@ use std::collections::btree_map::Entry;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::AbortHandle;
 
 use super::beat::Beat;
+use super::timing::Timing;
 use super::types::{Member, NodeId};
 use super::versions::rules_of_protocol;
 use super::wire::{ASK_BYTES_MAX, read_numbered};
@@ -62,8 +62,6 @@ use link::LinkQueue;
 
 /// The most peers that a node knows.
 pub const PEERS_MAX: usize = 32;
-/// How long to wait for the reply to a question.
-pub const ASK_TIME_MAX: Duration = Duration::from_millis(200);
 
 /// Handles what the peers send. The event loop calls these functions, so they must not block.
 pub trait PeerHandler: Send + Sync + 'static {
@@ -133,6 +131,7 @@ struct Environment {
     /// The number of the next connection.
     connections: AtomicU64,
     beat: Beat,
+    timing: Timing,
 }
 
 /// Another node.
@@ -184,12 +183,22 @@ impl Peers {
         local: LocalNode,
         snapshots: Arc<dyn SnapshotStore>,
         handler: Arc<dyn PeerHandler>,
+        timing: Timing,
     ) -> Self {
         let (counts, callbacks, connections) =
             (Arc::default(), Callbacks::new(), AtomicU64::new(1));
         let beat = Beat::start();
-        let environment =
-            Environment { net, local, snapshots, handler, counts, callbacks, connections, beat };
+        let environment = Environment {
+            net,
+            local,
+            snapshots,
+            handler,
+            counts,
+            callbacks,
+            connections,
+            beat,
+            timing,
+        };
         Self(Arc::new(SharedPeers { environment: Arc::new(environment), known: RwLock::default() }))
     }
 
@@ -259,7 +268,7 @@ impl Peers {
         known.get(&node).ok_or(LinkError::Down)?.peer.link.send(connection, frame)
     }
 
-    /// Asks `node` a question of at most 16 KiB, and waits at most [`ASK_TIME_MAX`] for the reply.
+    /// Asks `node` a question of at most 16 KiB, and waits at most [`Timing::ask`] for the reply.
     ///
     /// # Errors
     /// The node is unknown, cannot be reached, or does not reply in time.
@@ -280,7 +289,8 @@ impl Peers {
                 format!("node {node} is not a known peer"),
             ));
         };
-        let answer = peer.control.call(PeerCall::Ask(question), ASK_TIME_MAX).await?;
+        let answer =
+            peer.control.call(PeerCall::Ask(question), self.0.environment.timing.ask()).await?;
         Ok(read_numbered(answer.body)?.1)
     }
 

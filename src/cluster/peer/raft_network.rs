@@ -41,7 +41,8 @@ use super::{Environment, Peer, Peers, snapshots};
 const IN_FLIGHT_MAX: usize = 64;
 /// The most bytes of these requests. One frame may exceed it.
 const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
-/// The time limit for the answer to one request. A slow disk needs less, a dead one more.
+/// The time limit for the answer to one request. A slow disk needs less, a dead one more. A long
+/// election timeout raises it.
 const APPEND_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Makes a network for each peer, for openraft.
@@ -105,7 +106,7 @@ enum DialState {
 
 impl Dialer {
     fn new(purpose: Purpose, environment: &Environment) -> Self {
-        let (backoff, keep_alive) = (net::Backoff::new(), KeepAlive::dialed(environment.beat));
+        let (backoff, keep_alive) = (net::Backoff::new(), KeepAlive::dialed(environment));
         Self { purpose, state: DialState::Down, backoff, keep_alive, session: 0 }
     }
 
@@ -146,7 +147,7 @@ impl Dialer {
                 DialState::Dialing(dialing) => match ready!(dialing.as_mut().poll(cx)) {
                     Ok(mut connection) => {
                         self.backoff.reset();
-                        self.keep_alive = KeepAlive::dialed(environment.beat);
+                        self.keep_alive = KeepAlive::dialed(environment);
                         connection.expect(match self.purpose {
                             Purpose::Snapshot => &[
                                 FrameKind::SnapshotReady,
@@ -214,6 +215,7 @@ impl NetStreamAppend<TypeConfig> for PeerNetwork {
             dialer.session += 1;
             let (own, peer) =
                 (self.environment.local.node, self.peer.as_ref().map_or(0, |p| p.node));
+            let time_max = self.environment.timing.stall(APPEND_TIME_MAX);
             Ok(Box::pin(AppendStream {
                 own,
                 peer,
@@ -223,7 +225,8 @@ impl NetStreamAppend<TypeConfig> for PeerNetwork {
                 next: 0,
                 in_flight: VecDeque::new(),
                 in_flight_bytes: 0,
-                deadline: Box::pin(sleep(APPEND_TIME_MAX)),
+                deadline: Box::pin(sleep(time_max)),
+                time_max,
                 is_over: false,
             }) as BoxStream<'s, _>)
         })
@@ -247,6 +250,8 @@ struct AppendStream<'s, S> {
     in_flight_bytes: usize,
     /// When the answer to the oldest request is overdue.
     deadline: Pin<Box<Sleep>>,
+    /// The time limit for each answer.
+    time_max: Duration,
     is_over: bool,
 }
 
@@ -281,7 +286,7 @@ where
             Err(error) => {
                 this.is_over = true;
                 this.dialer.disconnect();
-                Poll::Ready(Some(Err(failed(error, this.own, this.peer))))
+                Poll::Ready(Some(Err(failed(error, this.own, this.peer, this.time_max))))
             }
         }
     }
@@ -319,7 +324,7 @@ where
                 Poll::Pending if was_full && connection.is_flushed() => {}
                 Poll::Pending => {
                     if !self.in_flight.is_empty() && self.deadline.as_mut().poll(cx).is_ready() {
-                        return Poll::Ready(Err(net::timed_out(APPEND_TIME_MAX)));
+                        return Poll::Ready(Err(net::timed_out(self.time_max)));
                     }
                     ready!(self.dialer.keep_alive.poll_due(cx));
                     self.dialer.keep_alive.ping(connection)?;
@@ -371,7 +376,7 @@ where
             self.next += 1;
             self.in_flight_bytes += bytes;
             if self.in_flight.is_empty() {
-                self.deadline.as_mut().reset(after(APPEND_TIME_MAX));
+                self.deadline.as_mut().reset(after(self.time_max));
             }
             self.in_flight.push_back(InFlight { vote: envelope.vote, prev, last, bytes });
         }
@@ -389,7 +394,7 @@ where
             return Err(invalid_answer("the peer answered a request that was not sent"));
         };
         self.in_flight_bytes -= append.bytes;
-        self.deadline.as_mut().reset(after(APPEND_TIME_MAX));
+        self.deadline.as_mut().reset(after(self.time_max));
         let fits = match &result {
             Ok(matched) => *matched == append.last,
             Err(StreamAppendError::Conflict(log_id)) => Some(*log_id) == append.prev,
@@ -524,9 +529,9 @@ fn unreachable(error: io::Error) -> RPCError<TypeConfig> {
 }
 
 /// Tells openraft that a connection broke while it was in use.
-fn failed(error: io::Error, id: NodeId, target: NodeId) -> RPCError<TypeConfig> {
+fn failed(error: io::Error, id: NodeId, target: NodeId, timeout: Duration) -> RPCError<TypeConfig> {
     if error.kind() == io::ErrorKind::TimedOut {
-        let (action, timeout) = (RPCTypes::AppendEntries, APPEND_TIME_MAX);
+        let action = RPCTypes::AppendEntries;
         return RPCError::Timeout(Timeout { action, id, target, timeout });
     }
     RPCError::Network(NetworkError::new(&error))

@@ -24,7 +24,7 @@ use crate::cluster::wire::{self, FrameKind, Purpose, SnapshotBegin, UsedBy};
 
 use super::claims::LocalRaftState;
 use super::connection::{KeepAlive, PeerConnection};
-use super::handshake::{self, GREETING_TIME_MAX, Refused};
+use super::handshake::{self, Refused};
 use super::link::{LinkConnection, LinkDirection};
 use super::net::{BoxFuture, Handshake, Listen, within};
 use super::snapshots::{self, RECEIVING_MAX, RECEIVING_WAIT};
@@ -176,7 +176,7 @@ where
             Ok((connection, hello))
         };
         let greeted = select! {
-            greeted = within(GREETING_TIME_MAX, greet) => greeted,
+            greeted = within(self.environment.timing.greeting(), greet) => greeted,
             _ = lost_place => Err(io::Error::other("newer connections took its place")),
         };
         let (connection, hello) = match greeted {
@@ -279,7 +279,7 @@ where
 
     /// Receives snapshots, one after the other.
     async fn snapshots(&self, connection: &mut PeerConnection, peer: NodeId) -> io::Result<()> {
-        let mut keep_alive = KeepAlive::accepted(self.environment.beat);
+        let mut keep_alive = KeepAlive::accepted(&self.environment);
         loop {
             connection.expect(&[FrameKind::SnapshotBegin, FrameKind::Ping]);
             select! {
@@ -330,7 +330,7 @@ where
     /// Passes frames to the handler, in order. Stops reading while the handler has no room.
     async fn link(&self, connection: &mut PeerConnection, peer: NodeId) -> io::Result<()> {
         connection.expect(&[FrameKind::Link, FrameKind::Ping]);
-        let mut keep_alive = KeepAlive::accepted(self.environment.beat);
+        let mut keep_alive = KeepAlive::accepted(&self.environment);
         let known = LinkConnection::new(&self.environment, peer, LinkDirection::In);
         known.begins();
         let calls_back = connection.version >= CALLBACK_PROTOCOL;

@@ -12,6 +12,10 @@ use crate::engine::time::{Nanos, Timestamp, UtcTime};
 
 use super::*;
 
+/// The waits of the default timing.
+const LEADERLESS_NANOS_MAX: u64 = 300_000_000;
+const FORWARDED_NANOS_MAX: u64 = 3_000_000_000;
+
 /// A clock that tests set.
 #[derive(Default)]
 struct ManualClock(AtomicU64);
@@ -24,7 +28,7 @@ impl Clocks for ManualClock {
 
 fn new_proposals() -> (Proposals, Arc<ManualClock>) {
     let clock: Arc<ManualClock> = Arc::default();
-    (Proposals::new(7, 1, Arc::clone(&clock) as Arc<dyn Clocks>), clock)
+    (Proposals::new(7, 1, Arc::clone(&clock) as Arc<dyn Clocks>, Timing::DEFAULT), clock)
 }
 
 fn group() -> Group {

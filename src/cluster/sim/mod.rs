@@ -38,6 +38,7 @@ mod runtime;
 mod strangers;
 mod streams;
 mod tests;
+mod timeouts;
 mod versions;
 mod watch;
 mod world;

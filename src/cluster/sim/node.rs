@@ -10,7 +10,7 @@ use crate::cluster::log_budget::LogBudget;
 use crate::cluster::node::NodeParts;
 use crate::cluster::peer::LocalNode;
 use crate::cluster::types::Member;
-use crate::cluster::{ClusterNode, ReplayInput, replay};
+use crate::cluster::{ClusterNode, ReplayInput, Timing, replay};
 use crate::disk::faulty::FaultyDisk;
 use crate::disk::log::{self, ReadOnlyLog, Settings, Writer};
 use crate::disk::{DataDirectory, DiskError};
@@ -35,6 +35,7 @@ pub(super) struct Node {
     pub(super) boot: u64,
     /// Whether it runs the version before this one.
     pub(super) is_old: bool,
+    pub(super) timing: Timing,
     pub(super) up: Option<RunningNode>,
     pub(super) paused_until: Option<u64>,
     /// Ticks that passed while the node stood still.
@@ -71,6 +72,7 @@ impl Node {
             drift_ppm,
             boot: 0,
             is_old: false,
+            timing: Timing::DEFAULT,
             up: None,
             paused_until: None,
             missed_ticks: 0,
@@ -137,6 +139,7 @@ impl Node {
             clocks: Arc::new(clocks),
             net: network.of(self.number),
             incarnation: self.random.next(),
+            timing: self.timing,
         };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()

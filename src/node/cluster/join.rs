@@ -22,7 +22,7 @@ use crate::node::{StartError, hosts, random_bytes};
 use crate::service::{Changed, InitCluster, NewCluster};
 
 use super::node_file::NodeFile;
-use super::system;
+use super::{system, timing};
 
 /// How long an invited node may take to answer.
 const JOIN_TIME_MAX: Duration = Duration::from_secs(10);
@@ -95,7 +95,7 @@ pub(super) async fn join(
     let (joined, mut joins) = mpsc::unbounded_channel();
     let inbox = Arc::new(JoinInbox { node: cluster.node_id, joined });
     let net: Arc<dyn Net> = Arc::new(setup.peer_network(cluster));
-    let peers = Peers::new(Arc::clone(&net), local, Arc::new(NoSnapshots), inbox);
+    let peers = Peers::new(Arc::clone(&net), local, Arc::new(NoSnapshots), inbox, timing(cluster));
     let listener = net.listen(&cluster.peer_listen.to_string()).await;
     let address = cluster.peer_listen;
     let listen = |frontend, address| move |source| StartError::Listen { frontend, address, source };

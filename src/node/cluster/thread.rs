@@ -14,7 +14,8 @@ use crate::node::{EXIT_RAFT_ENDED, StartError};
 use super::event_loop::EventLoop;
 use super::{Node, system};
 
-/// How long a stopping leader waits for another node to take over.
+/// How long a stopping leader waits for another node to take over. It does not grow with the election
+/// timeout, because the process must exit in time.
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// How long Raft may take to stop. Nothing is lost if it takes longer: the log is always complete.

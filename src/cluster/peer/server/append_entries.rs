@@ -16,6 +16,7 @@ use openraft::raft::{
 use openraft::storage::RaftStateMachine;
 use tokio::sync::mpsc;
 
+use crate::cluster::beat::Beat;
 use crate::cluster::entry::has_groups;
 use crate::cluster::peer::claims::LocalRaftState;
 use crate::cluster::peer::connection::{KeepAlive, PeerConnection};
@@ -38,7 +39,8 @@ const ROOM_TIME_MAX: Duration = Duration::from_millis(500);
 /// How long the answer to a heartbeat waits for the log to be flushed.
 const FLUSH_WAIT: Duration = Duration::from_millis(10);
 /// The most heartbeats that are answered while the log flushes nothing. They come within about a
-/// second. Then the node falls silent, so that it counts as away.
+/// second. Then the node falls silent, so that it counts as away. A long election timeout raises
+/// the number.
 const STALLED_HEARTBEATS_MAX: u32 = 16;
 
 /// The last flushed entry, and how many heartbeats have not waited for the next flush.
@@ -59,7 +61,7 @@ where
     ) -> io::Result<()> {
         connection.expect(&[FrameKind::Append, FrameKind::Ping]);
         let mut local = None;
-        let mut keep_alive = KeepAlive::accepted(self.environment.beat);
+        let mut keep_alive = KeepAlive::accepted(&self.environment);
         let mut session = AppendSession::default();
         let mut next: Option<Append> = None;
         loop {
@@ -116,7 +118,7 @@ where
     ) -> io::Result<()> {
         connection.expect(&[FrameKind::Append, FrameKind::Ping]);
         let mut local = None;
-        let mut keep_alive = KeepAlive::accepted(self.environment.beat);
+        let mut keep_alive = KeepAlive::accepted(&self.environment);
         let mut answering: Option<BoxFuture<'_, io::Result<(Sequence, _)>>> = None;
         let (mut committed, mut stall) = (0, Stall::default());
         loop {
@@ -167,7 +169,8 @@ where
         let raft = self.raft()?;
         let flushed = raft.watch_log_progress().get().and_then(|point| point.last_log_id);
         let stalled = if flushed == stall.0 { stall.1 } else { 0 };
-        let may_hurry = request.entries.is_empty() && stalled < STALLED_HEARTBEATS_MAX;
+        let stalled_max = self.environment.timing.stall_beats(STALLED_HEARTBEATS_MAX, Beat::FAST);
+        let may_hurry = request.entries.is_empty() && stalled < stalled_max;
         let (vote, prev) = (request.vote, request.prev_log_id);
         let last = wire::last_of(prev, &request.entries);
         let follows = async {

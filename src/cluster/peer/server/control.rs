@@ -35,7 +35,7 @@ where
             FrameKind::Ask,
             FrameKind::Ping,
         ]);
-        let mut keep_alive = KeepAlive::accepted(self.environment.beat);
+        let mut keep_alive = KeepAlive::accepted(&self.environment);
         let mut answering = FuturesUnordered::new();
         loop {
             select! {

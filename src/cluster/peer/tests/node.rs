@@ -197,7 +197,13 @@ impl Node {
         let local = LocalNode::new(id, cluster, name).unwrap();
         let snapshots = Arc::new(machine.clone());
         let handler = Arc::clone(&inbox);
-        let peers = Peers::new(Arc::clone(&net) as Arc<dyn Net>, local, snapshots, handler);
+        let peers = Peers::new(
+            Arc::clone(&net) as Arc<dyn Net>,
+            local,
+            snapshots,
+            handler,
+            crate::cluster::Timing::DEFAULT,
+        );
         let config = Config {
             heartbeat_interval: 50,
             election_timeout_min: 300,

@@ -1,0 +1,149 @@
+//! What a longer election timeout is for: machines that stall, and nodes that are far apart.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::cluster::Timing;
+use crate::cluster::host::Host;
+use crate::engine::group::Group;
+
+use super::clock::{TICK_NANOS, TrueTime};
+use super::history::{Oracle, SharedOracle};
+use super::network::Network;
+use super::node::{Node, RunningNode, id, member};
+use super::random::Random;
+
+/// The most ticks that anything here may take.
+const TICKS_MAX: u64 = 15_000;
+
+/// Three nodes without clients, and with no faults but those of a test.
+struct Cluster {
+    tick: u64,
+    now: TrueTime,
+    oracle: SharedOracle,
+    network: Network,
+    nodes: Vec<Node>,
+}
+
+impl Cluster {
+    /// Begins a cluster with these election timeouts and this delay each way, in milliseconds.
+    fn begin(seed: u64, elections: [u64; 3], delay: u64) -> Self {
+        super::runtime::begin(seed);
+        let mut random = Random::new(seed);
+        let network = Network::new(3, random.fork());
+        network.set_latency(delay, delay + 1);
+        let (now, oracle) = (TrueTime::default(), Arc::new(Mutex::new(Oracle::new(3, false))));
+        let start = |(number, election)| {
+            let mut node = Node::new(number, random.fork(), 0);
+            node.timing = Timing { election: Duration::from_millis(election), ..Timing::DEFAULT };
+            node.start(&network, &now, &oracle).unwrap();
+            node
+        };
+        let nodes = elections.into_iter().enumerate().map(start).collect();
+        let mut cluster = Self { tick: 0, now, oracle, network, nodes };
+        let first = Arc::clone(&cluster.up(0).running);
+        let members = (0..3).map(|node| (id(node), member(node))).collect();
+        cluster.up(0).spawn(async move { first.initialize(members).await.unwrap() });
+        cluster.settle();
+        cluster
+    }
+
+    fn up(&self, node: usize) -> &RunningNode {
+        self.nodes[node].up.as_ref().unwrap()
+    }
+
+    /// Advances everything by one millisecond, except the `paused` node.
+    fn step(&mut self, paused: Option<usize>) {
+        self.tick += 1;
+        self.now.store(self.tick * TICK_NANOS, Ordering::Relaxed);
+        self.oracle.lock().unwrap().now = self.tick * TICK_NANOS;
+        self.network.tick(self.tick);
+        for node in &mut self.nodes {
+            if paused == Some(node.number) {
+                node.missed_ticks += 1;
+            } else if let Some(up) = &node.up {
+                up.run(core::mem::take(&mut node.missed_ticks));
+            }
+        }
+    }
+
+    fn wait_for<T>(&mut self, what: &str, mut found: impl FnMut(&Self) -> Option<T>) -> T {
+        let found = (0..TICKS_MAX).find_map(|_| {
+            self.step(None);
+            found(self)
+        });
+        found.unwrap_or_else(|| panic!("waited in vain for {what}"))
+    }
+
+    /// Waits until all running nodes are ready under one running leader. Returns it, and its term.
+    fn settle(&mut self) -> (usize, u64) {
+        self.wait_for("a leader", |cluster| {
+            let running = || cluster.nodes.iter().flat_map(|node| &node.up).map(|up| &up.running);
+            let leader = running().find(|node| node.raft.is_leader())?.raft_status();
+            running()
+                .all(|node| node.readiness().is_ok() && node.leader() == Some(leader.node))
+                .then_some((leader.node as usize - 1, leader.term))
+        })
+    }
+
+    /// Has a request decided at a node.
+    fn decide(&mut self, node: usize) {
+        let up = self.up(node);
+        let policy = up.host.policy_version();
+        let mut answer = up.running.proposals.perform(&Group::default(), policy, None);
+        let answer = self.wait_for("an answer", |_| answer.try_recv().ok());
+        assert_eq!(answer.err(), None, "at node {node}");
+    }
+
+    /// Stops the leader three times for 500 ms. Returns how often that caused an election.
+    fn elections_after_pauses(&mut self) -> usize {
+        let causes_election = |_: &u32| {
+            let (leader, term) = self.settle();
+            (0..500).for_each(|_| self.step(Some(leader)));
+            (0..1000).for_each(|_| self.step(None));
+            self.settle().1 > term
+        };
+        (0..3).filter(causes_election).count()
+    }
+}
+
+#[test]
+fn short_pauses_of_the_leader_cause_elections_only_by_default() {
+    for seed in 1..=2 {
+        assert_eq!(Cluster::begin(seed, [150; 3], 1).elections_after_pauses(), 3, "seed {seed}");
+        assert_eq!(Cluster::begin(seed, [1000; 3], 1).elections_after_pauses(), 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn nodes_that_are_far_apart_decide_and_replace_their_leader() {
+    for delay in [70, 150] {
+        let mut cluster = Cluster::begin(delay, [1000; 3], delay);
+        let (leader, term) = cluster.settle();
+        for _ in 0..3000 {
+            cluster.step(None);
+            assert!((0..3).all(|node| cluster.up(node).running.readiness().is_ok()));
+        }
+        for node in 0..3 {
+            cluster.decide(node);
+            assert_eq!(cluster.up(node).running.peer_statuses().len(), 2);
+        }
+        assert_eq!(cluster.settle(), (leader, term));
+        cluster.nodes[leader].crash(&cluster.network);
+        assert!(cluster.settle().1 > term);
+        (0..3).filter(|node| *node != leader).for_each(|node| cluster.decide(node));
+    }
+}
+
+#[test]
+fn nodes_with_different_timeouts_work_together() {
+    for elections in [[30_000, 150, 150], [150, 1000, 30_000]] {
+        let mut cluster = Cluster::begin(1, elections, 1);
+        let before = cluster.settle();
+        assert_eq!(before.0, 0);
+        (0..6000).for_each(|_| cluster.step(None));
+        (0..3).for_each(|node| cluster.decide(node));
+        assert_eq!(cluster.settle(), before);
+    }
+}

@@ -1,0 +1,132 @@
+//! How long a node waits for other nodes. All these waits follow from its election timeout.
+//!
+//! The setting changes only how long a node waits, never how often it sends: heartbeats and pings keep
+//! to the [beat](super::beat). So nodes with different settings work together.
+
+use std::time::Duration;
+
+/// The longest wait for the reply to a question. The clocks of the nodes are collected in rounds that
+/// wait for every reply, and count only for three seconds.
+const ASK_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// What a node assumes about its network and its machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timing {
+    /// The shortest election timeout. It is at least that of [`Timing::DEFAULT`].
+    pub election: Duration,
+    /// Whether a machine may be suspended while its clock stands still. Then silence does not show
+    /// that a node has stopped answering from memory.
+    pub may_sleep: bool,
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Self::DEFAULT
+    }
+}
+
+impl Timing {
+    /// For nodes in one region, on machines that do not stall.
+    pub const DEFAULT: Self = Self { election: Duration::from_millis(150), may_sleep: false };
+
+    /// Stretches a wait that suits the default election timeout, in proportion to this one.
+    pub const fn scale(self, wait: Duration) -> Duration {
+        let nanos = wait.as_nanos() * self.election.as_nanos() / Self::DEFAULT.election.as_nanos();
+        Duration::from_nanos(nanos as u64)
+    }
+
+    /// The longest election timeout, which is also the leader's lease. A follower waits out the lease
+    /// and then a random election timeout before it starts an election.
+    pub const fn election_max(self) -> Duration {
+        self.election.saturating_mul(2)
+    }
+
+    /// How long the leader waits for the answer to a heartbeat. It must be longer than a round trip,
+    /// and openraft wants it shorter than an election timeout.
+    pub const fn heartbeat(self) -> Duration {
+        self.election.saturating_sub(Duration::from_millis(100))
+    }
+
+    /// A leader that no majority has answered during its lease sends no heartbeats for this long, so
+    /// that the others can elect a new one. Then it tries again for as long.
+    pub const fn quorum_loss(self) -> Duration {
+        self.scale(Duration::from_secs(1))
+    }
+
+    /// How long a proposal waits for a leader that takes it.
+    pub const fn leaderless(self) -> Duration {
+        self.election_max()
+    }
+
+    /// A leader that no majority has answered for this long proposes nothing. A follower that has not
+    /// heard from its leader for this long forwards nothing. A proposal that was kept back in this
+    /// way is known not to be charged.
+    pub const fn out_of_contact(self) -> Duration {
+        self.leaderless()
+    }
+
+    /// How long a proposal waits for its outcome once a leader took it.
+    ///
+    /// If a new leader can be elected at all, it is elected within this time: a leader that loses its
+    /// majority falls silent after its lease, and several elections fit into the rest. A caller waits
+    /// at most for this long, plus [`Timing::leaderless`], plus one check interval of the batcher.
+    pub fn forwarded(self) -> Duration {
+        (5 * self.election_max()).max(Duration::from_secs(3))
+    }
+
+    /// How long another node may take to become the leader after a transfer. The others elect one of
+    /// themselves if it does not.
+    pub const fn transfer(self) -> Duration {
+        self.election_max().saturating_mul(3)
+    }
+
+    /// How long to wait for the reply to a question. It is shorter than [`Timing::leaderless`].
+    pub fn ask(self) -> Duration {
+        self.scale(Duration::from_millis(200)).min(ASK_TIME_MAX)
+    }
+
+    /// The time limit for connecting and the handshake, which take several round trips.
+    pub fn greeting(self) -> Duration {
+        5 * self.ask()
+    }
+
+    /// How long a peer or a disk may stall before this node gives up on it: at least `least`, and as
+    /// long as followers wait for a silent leader.
+    pub fn stall(self, least: Duration) -> Duration {
+        (2 * self.election_max()).max(least)
+    }
+
+    /// Like [`Timing::stall`], counted in beats of this `period`.
+    pub fn stall_beats(self, least: u32, period: Duration) -> u32 {
+        let beats = self.stall(least * period).as_nanos().div_ceil(period.as_nanos());
+        u32::try_from(beats).unwrap_or(u32::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_waits_follow_from_the_election_timeout() {
+        for (election, millis, beats) in [
+            (150, [300, 50, 1000, 300, 3000, 900, 200, 1000], 4),
+            (1000, [2000, 900, 6666, 2000, 10_000, 6000, 1000, 5000], 16),
+            (30_000, [60_000, 29_900, 200_000, 60_000, 300_000, 180_000, 1000, 5000], 469),
+        ] {
+            let timing = Timing { election: Duration::from_millis(election), ..Timing::DEFAULT };
+            let waits = [
+                timing.election_max(),
+                timing.heartbeat(),
+                timing.quorum_loss(),
+                timing.leaderless(),
+                timing.forwarded(),
+                timing.transfer(),
+                timing.ask(),
+                timing.greeting(),
+            ];
+            assert_eq!(waits.map(|wait| wait.as_millis()), millis);
+            assert_eq!(timing.stall_beats(4, Duration::from_millis(256)), beats);
+        }
+    }
+}
