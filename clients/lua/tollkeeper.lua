@@ -4,6 +4,7 @@
 --   local client = tollkeeper.new { host = "127.0.0.1", port = 7440, socket = ngx.socket.tcp }
 --   local answer = client:check("media", { method = "POST", path = "/v1/images", team = "t1" })
 --   -- answer.allowed, answer.status, answer.headers { {name, value}, ... }, answer.body, answer.content_type
+--   -- answer.from_memory: a node of a cluster allowed it before the log had it
 --
 --   -- answer.report: some limit counts how requests were answered. So when this one was answered:
 --   client:report("media", { method = "POST", path = "/v1/images", team = "t1", status = 401 })
@@ -66,6 +67,7 @@ local TOO_LARGE, UNKNOWN_OUTCOME = 0x0105, 0x0110
 -- OVERLOADED, SHUTTING_DOWN and NO_QUORUM: nothing was charged, and another node may decide.
 local TRY_ANOTHER = { [0x0204] = true, [0x0205] = true, [0x0206] = true }
 local UNMATCHED, FAILED_OPEN, PERMIT = 0x0100, 0x0200, 0x0800
+local MEMORY_POSITION = "\255\255\255\255"
 local ANSWER_BYTES_MAX = 262144
 local VALUE_BYTES_MAX = 1024
 -- What is kept of each end of a longer value.
@@ -139,7 +141,9 @@ end
 
 local function read_answer(handle, flags, r)
   local answer = { allowed = r:number(1) == 1, headers = {} }
-  r:raw(39)
+  r:raw(3)
+  answer.from_memory = r:raw(4) == MEMORY_POSITION
+  r:raw(32)
   answer.report = answer.allowed and handle.counts_reports
   answer.unmatched, answer.failed_open = has(flags, UNMATCHED), has(flags, FAILED_OPEN)
   if has(flags, RENDERED) then

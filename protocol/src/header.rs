@@ -161,6 +161,9 @@ impl Flags {
     pub const NO_FORWARD: Self = Self(1 << 7);
     /// Request: the body of an ADJUST has the time of the charge that it gives back.
     pub const CHARGED_AT: Self = Self(1 << 8);
+    /// Request: the server may answer a CHECK from memory, and then ignores its request id. Servers
+    /// that do not know this flag ignore it.
+    pub const MAY_FORGET_ID: Self = Self(1 << 12);
     /// Answer: no limit applied to the request.
     pub const UNMATCHED: Self = Self(1 << 8);
     /// Answer: the server could not decide, and `when_unavailable` allowed the request.

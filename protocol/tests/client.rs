@@ -8,7 +8,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use tollkeeper_protocol::client::{
-    BatchItem, CheckArgs, Client, ClientError, Cluster, Event, OnEvent, OnUnavailable, Options,
+    BatchItem, CheckArgs, Client, ClientError, Cluster, Event, Handle, OnEvent, OnUnavailable,
+    Options,
 };
 use tollkeeper_protocol::codec::{List, Sparse};
 use tollkeeper_protocol::limits::{COST_MAX, FRAME_BYTES_MAX};
@@ -21,8 +22,8 @@ use tollkeeper_protocol::response::{
 };
 use tollkeeper_protocol::status::{Kind, Mode, SlotUse, WhenUnavailable};
 use tollkeeper_protocol::{
-    Assembler, Capabilities, Code, Decision, Envelope, Form, Intent, Op, Permit, PermitId, Reply,
-    Request, RequestId, ReservationId, ReservationState, Response, Retry,
+    Assembler, Capabilities, Code, Decision, Envelope, Flags, Form, Intent, Op, Permit, PermitId,
+    Reply, Request, RequestId, ReservationId, ReservationState, Response, Retry,
 };
 
 const ALLOW: Terse = Terse {
@@ -72,6 +73,7 @@ struct Peer {
 
 struct ReceivedRequest {
     op: Op,
+    flags: Flags,
     call: u64,
     bytes: Vec<u8>,
 }
@@ -108,13 +110,13 @@ impl Peer {
         let mut bytes = [0; 4096];
         loop {
             if let Some(frame) = self.assembler.next_frame().unwrap() {
-                let (op, call) = (frame.header.op, frame.header.call);
+                let (op, flags, call) = (frame.header.op, frame.header.flags, frame.header.call);
                 let mut whole = frame.header.length.to_le_bytes().to_vec();
                 whole.extend_from_slice(&op.0.to_le_bytes());
                 whole.extend_from_slice(&frame.header.flags.0.to_le_bytes());
                 whole.extend_from_slice(&call.to_le_bytes());
                 whole.extend_from_slice(frame.body);
-                return Some(ReceivedRequest { op, call, bytes: whole });
+                return Some(ReceivedRequest { op, flags, call, bytes: whole });
             }
             match self.stream.read(&mut bytes).await {
                 Ok(0) | Err(_) => return None,
@@ -845,6 +847,88 @@ async fn a_session_never_has_more_requests_in_progress_than_the_server_remembers
     ids.dedup();
     assert_eq!(ids.len(), 10);
     assert!(ids.iter().all(|id| id.sequence <= 4), "{ids:?}");
+}
+
+/// A client of a cluster with one scripted node, whose first session has the number 100.
+async fn cluster_with_peer() -> (Cluster, Handle, Peer) {
+    let (listener, addr) = listen().await;
+    let accept = Peer::accept(&listener, 256, 1);
+    let (cluster, mut peer) = tokio::join!(Cluster::connect([&addr], patient()), accept);
+    let cluster = cluster.unwrap();
+    let prepare = peer.prepare(1, &["team"], WhenUnavailable::Allow);
+    let (handle, ()) = tokio::join!(cluster.prepare("media", None), prepare);
+    (cluster, handle.unwrap(), peer)
+}
+
+impl Peer {
+    async fn open_session(&mut self, session: u64) {
+        let asked = self.next().await.unwrap();
+        assert_eq!(asked.op, Op::SESSION);
+        let answer = SessionAnswer { session, window: 4, idle_nanos: 1 << 50 };
+        self.answer(&asked, &Response::Session(answer)).await;
+    }
+
+    /// Answers the next check or reservation. Returns its session and sequence, and whether the
+    /// server may forget them.
+    async fn decide(&mut self, response: &Response<'_>) -> (u64, u64, bool) {
+        let asked = self.next().await.unwrap();
+        self.answer(&asked, response).await;
+        let RequestId { session, sequence } = asked.request(|request| match request {
+            Request::Check(check) => check.id.unwrap(),
+            Request::Reserve(reserve) => reserve.check.id.unwrap(),
+            other => panic!("{other:?}"),
+        });
+        (session, sequence, asked.flags.contains(Flags::MAY_FORGET_ID))
+    }
+}
+
+fn refusal(code: Code) -> Response<'static> {
+    Response::Error(ErrorAnswer::new(code, ""))
+}
+
+#[tokio::test]
+async fn only_the_first_try_of_a_check_may_be_answered_from_memory() {
+    let (cluster, handle, mut peer) = cluster_with_peer().await;
+    let args = CheckArgs::new().value("team", "t1");
+    let (answer, tries) = tokio::join!(cluster.check(&handle, &args), async {
+        peer.open_session(100).await;
+        [peer.decide(&refusal(Code::UnknownOutcome)).await, peer.decide(&terse(7)).await]
+    });
+    assert!(!answer.unwrap().is_from_memory());
+    assert_eq!(tries, [(100, 1, true), (100, 1, false)]);
+
+    let allow = terse(7);
+    let (_, seen) = tokio::join!(cluster.reserve(&handle, &args), peer.decide(&allow));
+    assert_eq!(seen, (100, 2, false));
+    let once = args.once(RequestId { session: 5, sequence: 6 });
+    let (_, (.., may_forget)) = tokio::join!(cluster.check(&handle, &once), peer.decide(&allow));
+    assert!(!may_forget);
+}
+
+/// The server has seen none of the ids, and has forgotten their session when a check needs the log.
+#[tokio::test]
+async fn a_check_is_decided_after_many_answers_from_memory() {
+    let (cluster, handle, mut peer) = cluster_with_peer().await;
+    let provenance = Provenance { position: Provenance::MEMORY_POSITION, ..ALLOW.provenance };
+    let from_memory = Response::Check(Terse { provenance, ..ALLOW }.into());
+    let server = async {
+        peer.open_session(100).await;
+        for sequence in 1..=50 {
+            assert_eq!(peer.decide(&from_memory).await, (100, sequence, true));
+        }
+        assert_eq!(peer.decide(&refusal(Code::UnknownSession)).await, (100, 51, true));
+        peer.open_session(101).await;
+        assert_eq!(peer.decide(&terse(8)).await, (101, 1, false));
+    };
+    let client = async {
+        let args = CheckArgs::new().value("team", "t1");
+        for _ in 0..50 {
+            assert!(cluster.check(&handle, &args).await.unwrap().is_from_memory());
+        }
+        cluster.check(&handle, &args).await.unwrap()
+    };
+    let (answer, ()) = tokio::join!(client, server);
+    assert_eq!((answer.provenance.policy_version, answer.failed_open), (8, false));
 }
 
 const RESERVATION: ReservationId = ReservationId([9; 16]);

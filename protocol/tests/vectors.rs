@@ -69,8 +69,8 @@ fn valid(name: &str) -> Vector {
     vectors("valid").into_iter().find(|vector| vector.name == name).unwrap()
 }
 
-/// Encoders never set ignorable bits, so this vector cannot be encoded again.
-const ONE_WAY: &str = "check_ignorable_flag";
+/// A decoded request has no ignorable bits, so these vectors cannot be encoded again from it.
+const ONE_WAY: [&str; 2] = ["check_ignorable_flag", "check_may_forget_id"];
 
 #[test]
 fn valid_vectors_decode_and_encode_to_the_same_bytes() {
@@ -94,7 +94,7 @@ fn valid_vectors_decode_and_encode_to_the_same_bytes() {
             let op = Op(frame.header.op.0 & 0x7FFF);
             response.encode(op, envelope, &mut out).unwrap();
         }
-        if name != ONE_WAY {
+        if !ONE_WAY.contains(&name.as_str()) {
             assert_eq!(out, vector.bytes, "{name}");
         }
     }
@@ -194,6 +194,13 @@ fn requests_decode_to_the_expected_values() {
     let id = |sequence| Some(RequestId { session: SESSION, sequence });
     let once = Check { id: id(12), deadline_nanos: Some(50_000_000), ..check };
     assert_request("check_once", Request::Check(once));
+    for (name, call, check) in [("check_may_forget_id", 1, once), ("check", 3, check)] {
+        let mut out = Vec::new();
+        check.encode_first_try(Envelope::Call(call), &mut out).unwrap();
+        assert_eq!(out, valid(name).bytes, "{name}");
+        let (frame, _) = next_frame(&out, FRAME_BYTES_MAX).unwrap().unwrap();
+        assert_eq!(Request::decode(&frame.message()), Ok(Request::Check(check)), "{name}");
+    }
     let limits = [
         InlineLimit {
             cost: 1,
@@ -444,6 +451,10 @@ fn answers_decode_to_the_expected_values() {
     let deny = Terse { decision: Decision::Deny, retry, ..allow };
     assert_response("answer_terse_allow", Op::CHECK, Response::Check(allow.into()));
     assert_response("answer_terse_deny", Op::CHECK, Response::Check(deny.into()));
+    let marked = Provenance { position: Provenance::MEMORY_POSITION, ..provenance };
+    assert_eq!([provenance, marked].map(|of| of.is_from_memory()), [false, true]);
+    let from_memory = Terse { provenance: marked, ..allow };
+    assert_response("answer_from_memory", Op::CHECK, Response::Check(from_memory.into()));
     let unmatched = Terse { unmatched: true, binding: None, ..allow };
     assert_response("answer_unmatched", Op::CHECK, Response::Check(unmatched.into()));
     let by_rule = Terse { retry: Retry::Never, binding: None, ..deny };

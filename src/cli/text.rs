@@ -32,6 +32,9 @@ pub(super) fn answer(report: &CheckReport) -> String {
     if let Some(permit) = &report.permit {
         let _ = write!(line, " · permit {permit}");
     }
+    if report.from_memory {
+        line.push_str(" · from memory");
+    }
     line
 }
 
@@ -63,6 +66,8 @@ fn push_numbers(limit: &LimitReport, denied: bool, line: &mut String) {
 pub(super) struct Tally {
     /// Checks that passed.
     pub(super) allowed: u64,
+    /// How many of them were answered from memory.
+    pub(super) from_memory: u64,
     /// Checks that were denied.
     pub(super) denied: u64,
     /// Checks without a decision.
@@ -80,6 +85,7 @@ impl Tally {
             (None, _) => &mut self.allowed,
         };
         *count += 1;
+        self.from_memory += u64::from(report.from_memory);
         if self.denied == 1 && self.first_denied.is_none() {
             self.first_denied = Some(self.answers());
         }
@@ -92,9 +98,12 @@ impl Tally {
 
     /// `121 checks · 120 allowed · 1 denied, the first was number 121`.
     pub(super) fn line(&self) -> String {
-        let Self { allowed, denied, undecided, first_denied } = self;
-        let mut line =
-            format!("{} · {allowed} allowed · {denied} denied", count(self.answers(), "check"));
+        let Self { allowed, from_memory, denied, undecided, first_denied } = self;
+        let mut line = format!("{} · {allowed} allowed", count(self.answers(), "check"));
+        if *from_memory > 0 {
+            let _ = write!(line, ", {from_memory} from memory");
+        }
+        let _ = write!(line, " · {denied} denied");
         if let Some(number) = first_denied {
             let _ = write!(line, ", the first was number {number}");
         }
@@ -193,6 +202,7 @@ mod tests {
             body: None,
             policy_version: String::new(),
             error: None,
+            from_memory: false,
         }
     }
 
@@ -226,6 +236,17 @@ mod tests {
             answer(&CheckReport { error, ..unmatched }),
             "allow · no decision · TABLE_FULL: m"
         );
+    }
+
+    #[test]
+    fn answers_from_memory_say_so() {
+        let logged = report("allow", 120, None, 0);
+        let from_memory = CheckReport { from_memory: true, ..logged.clone() };
+        assert_eq!(answer(&from_memory), "allow images_post · 120 of 120 left · from memory");
+        let mut tally = Tally::default();
+        tally.add(&logged);
+        tally.add(&from_memory);
+        assert_eq!(tally.line(), "2 checks · 2 allowed, 1 from memory · 0 denied");
     }
 
     #[test]

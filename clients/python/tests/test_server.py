@@ -6,13 +6,15 @@ import re
 import socket
 import subprocess
 import tempfile
+import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 
 from tollkeeper import AsyncClient, Client, Denied, Inline, Kind, Refused, State, Unavailable, certificates
-from tollkeeper.requests import ANSWER, HEADER, RESERVE, SETTLE
+from tollkeeper.client import KEEP_ALIVE
+from tollkeeper.requests import ANSWER, CHECK, HEADER, MAY_FORGET_ID, RESERVE, SETTLE
 
 PROGRAM = os.environ.get("TOLLKEEPER", "")
 PATIENCE = 60
@@ -165,13 +167,17 @@ class Server(unittest.TestCase):
         self.assertEqual(self.left(), 1000)
 
     def test_a_request_whose_answer_is_lost_is_charged_once(self) -> None:
-        to_lose = {RESERVE | ANSWER, SETTLE | ANSWER}
+        to_lose = {RESERVE | ANSWER, SETTLE | ANSWER, CHECK | ANSWER}
+        may_forget: list[bool] = []
 
         async def relay(client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
             host, port = self.address.split(":")
             server, to_server = await asyncio.open_connection(host, port)
             with closing(to_client), closing(to_server), suppress(asyncio.CancelledError):
                 while request := await client.read(4096):
+                    _, op, flags, _ = HEADER.unpack_from(request)
+                    if op in (CHECK, RESERVE):
+                        may_forget.append(bool(flags & MAY_FORGET_ID))
                     to_server.write(request)
                     answer = await server.read(4096)
                     if (op := HEADER.unpack_from(answer)[1]) in to_lose:
@@ -184,6 +190,12 @@ class Server(unittest.TestCase):
                 async with AsyncClient(f"127.0.0.1:{port}", timeout=PATIENCE) as client:
                     reservation = await client.reserve(CHAT, USER, {"tokens": 300})
                     await reservation.settle({"tokens": 100})
+                    client._kept_alive_at = float("inf")
+                    await client.check(CHAT, USER, {"tokens": 10})
+                    client._kept_alive_at = time.monotonic() - KEEP_ALIVE
+                    await client.check(CHAT, USER, {"tokens": 1})
 
         asyncio.run(reserve_and_settle())
-        self.assertEqual((to_lose, self.left()), (set(), 900))
+        self.assertEqual((to_lose, self.left()), (set(), 889))
+        # Two tries of the reservation, two of a check, and the check that keeps the session alive.
+        self.assertEqual(may_forget, [False, False, True, False, False])

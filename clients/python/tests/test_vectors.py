@@ -41,6 +41,8 @@ class Vectors(unittest.TestCase):
         self.same("session", requests.session())
         self.same("check", CHECK)
         self.same("check_once", CHECK, 12, 0.05)
+        self.same("check_may_forget_id", CHECK.first_try(), 12, 0.05)
+        self.same("reserve", RESERVE.first_try())
         self.same("check_sparse", requests.check(MEDIA, {"path": "", "team": None, "x": "y"}, {}))
         full = requests.check(MEDIA, {**IMAGE, "request_id": b"req_1"}, {"requests": 5}, NUMBERS | RENDERED)
         self.same("check_full", full, deadline=0.05)
@@ -66,6 +68,8 @@ class Vectors(unittest.TestCase):
         self.assertEqual(denied.response, Response(429, headers, "application/json", b'{"error":"too many"}'))
         self.assertEqual(CHECK.answer(vector("answer_permit")).permit, Lease(PERMIT, 30))
         self.assertTrue(CHECK.answer(vector("answer_failed_open")).failed_open)
+        self.assertTrue(CHECK.answer(vector("answer_from_memory")).from_memory)
+        self.assertFalse(CHECK.answer(vector("answer_terse_allow")).from_memory)
 
     def test_reservations(self) -> None:
         answer = RESERVE.answer(vector("reserve_answer"))

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 SECOND = 1_000_000_000
 NO_SUCH_TIME = 2**64 - 1
-NO_LIMIT, NO_BODY = 0xFFFF, 0xFFFFFFFF
+NO_LIMIT, NO_BODY, MEMORY_POSITION = 0xFFFF, 0xFFFFFFFF, 0xFFFFFFFF
 NUMBERS, RENDERED = 0x0001, 0x0002
 UNMATCHED, FAILED_OPEN, PERMIT, RESERVATION = 0x0100, 0x0200, 0x0800, 0x1000
 
@@ -209,6 +209,7 @@ class Answer:
     permit: Lease | None = None
     reservation: Lease | None = None
     granted: dict[str, int] = field(default_factory=dict)
+    from_memory: bool = False  # A node of a cluster allowed it before the log had it.
 
     def __bool__(self) -> bool:
         return self.allowed
@@ -219,7 +220,7 @@ class Answer:
             return handle.limits[index] if handle and index < len(handle.limits) else str(index)
 
         allowed, retry = reader.one_of(Decision) == Decision.ALLOW, reader.one_of(Retry)
-        binding, _, _, _, cluster_time_ns = reader.take("HIQQQ")
+        binding, position, _, _, cluster_time_ns = reader.take("HIQQQ")
         answer = Answer(
             allowed,
             retry,
@@ -229,6 +230,7 @@ class Answer:
             unmatched=bool(reader.flags & UNMATCHED),
             failed_open=bool(reader.flags & FAILED_OPEN),
             response=Response(200 if allowed else 429),
+            from_memory=position == MEMORY_POSITION,
         )
         if reader.flags & NUMBERS:
             _wall_time, count = reader.take("QH")

@@ -18,6 +18,8 @@ from .requests import Amounts, Attributes, Inline, Request, RequestId
 
 IN_FLIGHT_MAX = 256
 RETRY_PAUSE = 0.05
+# An answer from memory is no use of the session. So after this many seconds, a check goes through the log.
+KEEP_ALIVE = 120.0
 DETAILS = NUMBERS | RENDERED
 
 # After these errors, the request may have been performed.
@@ -79,6 +81,7 @@ class AsyncClient:
         self._connection: Connection | None = None
         self._handles: dict[str, Handle] = {}
         self._session: int | None = None
+        self._kept_alive_at = 0.0
         self._sequences = itertools.count(1)
         self._setup = asyncio.Lock()
         self._in_flight = asyncio.Semaphore(IN_FLIGHT_MAX)
@@ -217,7 +220,12 @@ class AsyncClient:
                 if request.takes_id and not tries.id:
                     if self._session is None:
                         self._session = await connection.call(requests.session())
+                        self._kept_alive_at = time.monotonic()
                     tries.id = self._session, next(self._sequences)
+                    if time.monotonic() - self._kept_alive_at < KEEP_ALIVE:
+                        request = request.first_try()
+                    else:
+                        self._kept_alive_at = time.monotonic()
             before, tries.may_be_performed = tries.may_be_performed, True
             try:
                 return await connection.call(request, tries.id, deadline)

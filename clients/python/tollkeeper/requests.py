@@ -13,7 +13,7 @@ HELLO, GOAWAY, PREPARE = 0x01, 0x03, 0x04
 CHECK, CHECK_INLINE, PEEK, SET, ADJUST, REPORT = 0x10, 0x11, 0x12, 0x14, 0x16, 0x1A
 RELEASE, RENEW, SETTLE, RESERVE, PROLONG, CANCEL, SESSION = 0x20, 0x21, 0x22, 0x25, 0x26, 0x27, 0x28
 ANSWER, ERROR = 0x8000, 0xFFFF
-DEADLINE, REQUEST_ID, CHARGED_AT = 0x0004, 0x0008, 0x0100
+DEADLINE, REQUEST_ID, CHARGED_AT, MAY_FORGET_ID = 0x0004, 0x0008, 0x0100, 0x1000
 
 HEADER = struct.Struct("<IHHQ")
 VALUE_BYTES_MAX = 1024
@@ -37,6 +37,10 @@ class Request(Generic[T]):
     @property
     def takes_id(self) -> bool:
         return self.op in (CHECK, CHECK_INLINE, SET, ADJUST, REPORT, RESERVE)
+
+    def first_try(self) -> "Request[T]":
+        """Lets the server answer a check from memory, and then ignore its request id."""
+        return replace(self, flags=self.flags | MAY_FORGET_ID) if self.op == CHECK else self
 
     def frame(self, call_id: int, once: RequestId | None = None, deadline: float | None = None) -> bytes:
         flags, body = self.flags, self.head

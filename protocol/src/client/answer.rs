@@ -83,6 +83,12 @@ impl Answer {
         self.decision == Decision::Allow
     }
 
+    /// Whether a node of a cluster allowed the check from its memory, before the log had it. The
+    /// numbers then miss what other nodes have admitted in the last moments.
+    pub fn is_from_memory(&self) -> bool {
+        self.provenance.is_from_memory()
+    }
+
     pub(super) fn from_wire(
         answer: &response::Answer<'_>,
         description: Option<&Description>,

@@ -3,6 +3,9 @@
 //! Any node can answer any request. If an answer does not come, the client sends the request to the
 //! next node. Each charge has a request id, so the cluster performs it only once. If a node is
 //! killed, paused or restarted, requests are delayed, but none fails.
+//!
+//! The exception is a limit with `answer = "memory"`. A node that answers from memory ignores the
+//! id. If that answer is lost, the next try is counted too.
 
 mod ids;
 
@@ -46,14 +49,13 @@ macro_rules! at_any_node {
 /// Makes a call with a new request id, at one node after the other. If the server has forgotten the
 /// id's session, starts again with an id of another session.
 macro_rules! once {
-    ($cluster:ident, $until:expr, |$node:ident, $within:ident, $id:ident| $call:expr) => {{
+    ($cluster:ident, $until:expr, |$node:ident, $within:ident, $taken:ident| $call:expr) => {{
         let until = $until;
         loop {
-            let taken = $cluster.take_id(until).await?;
-            let $id = taken.id();
+            let $taken = $cluster.take_id(until).await?;
             let mut tries = $cluster.tries(until);
             let outcome = at_any_node!(tries, |$node, $within| $call);
-            if !tries.is_forgotten(&outcome, $id) {
+            if !tries.is_forgotten(&outcome, $taken.id()) {
                 break outcome;
             }
         }
@@ -142,12 +144,17 @@ impl Cluster {
         at_any_node!(tries, |node, _within| node.prepare(api, class))
     }
 
-    /// Like [`Client::check`]. The check is charged once, however often it is sent.
+    /// Like [`Client::check`]. The check is charged once, however often it is sent, unless its
+    /// limits have `answer = "memory"`. If an [answer from memory](Answer::is_from_memory) is lost,
+    /// the check may be counted twice. It is never allowed from memory without being counted.
     ///
     /// # Errors
     /// Those of [`Client::check`].
     pub async fn check(&self, handle: &Handle, args: &CheckArgs) -> Result<Answer, ClientError> {
-        let outcome = self.charge_or_fail(handle, args, Question::Check(Intent::Charge)).await;
+        let charge = Question::Check(Intent::Charge);
+        // A caller that sets an id wants the check to be charged once.
+        let first = if args.id.is_some() { charge } else { Question::FirstTry };
+        let outcome = self.charge_or_fail(handle, args, first, charge).await;
         self.preferred().or_fallback(handle, outcome)
     }
 
@@ -163,7 +170,8 @@ impl Cluster {
     ) -> Result<(Answer, Option<Reservation>), ClientError> {
         let (cluster, handle, args) = (self.clone(), handle.clone(), args.clone());
         let task = tokio::spawn(async move {
-            let outcome = cluster.charge_or_fail(&handle, &args, Question::Reserve).await;
+            let reserve = Question::Reserve;
+            let outcome = cluster.charge_or_fail(&handle, &args, reserve, reserve).await;
             let answer = cluster.preferred().or_fallback(&handle, outcome)?;
             Ok(Reservation::guard(answer, cluster))
         });
@@ -183,14 +191,18 @@ impl Cluster {
         at_any_node!(tries, |node, _within| node.follow_up(id, step))
     }
 
+    /// Asks `first` in the first try, if the server may forget its id, and `again` in all others.
     async fn charge_or_fail(
         &self,
         handle: &Handle,
         args: &CheckArgs,
-        question: Question,
+        first: Question,
+        again: Question,
     ) -> Result<Answer, ClientError> {
-        once!(self, self.until(args.deadline), |node, within, id| {
-            let args = args.clone().once(id).deadline(within);
+        let mut first = Some(first);
+        once!(self, self.until(args.deadline), |node, within, taken| {
+            let question = first.take().filter(|_| taken.may_be_forgotten()).unwrap_or(again);
+            let args = args.clone().once(taken.id()).deadline(within);
             async move { node.decide_or_fail(handle, &args, question).await }
         })
     }
@@ -217,7 +229,9 @@ impl Cluster {
         limits: &[InlineLimit<'_>],
         form: Form,
     ) -> Result<Answer, ClientError> {
-        once!(self, self.until(None), |node, _within, id| node.check_inline_once(limits, form, id))
+        once!(self, self.until(None), |node, _within, taken| {
+            node.check_inline_once(limits, form, taken.id())
+        })
     }
 
     /// Like [`Client::set`]. It is performed once, however often it is sent.
@@ -231,8 +245,8 @@ impl Cluster {
         limit: Option<u16>,
         used: u64,
     ) -> Result<SetAnswer, ClientError> {
-        once!(self, self.until(args.deadline), |node, _within, id| {
-            node.set(handle, args, limit, used, Some(id))
+        once!(self, self.until(args.deadline), |node, _within, taken| {
+            node.set(handle, args, limit, used, Some(taken.id()))
         })
     }
 
@@ -247,8 +261,8 @@ impl Cluster {
         limit: Option<u16>,
         units: i64,
     ) -> Result<SetAnswer, ClientError> {
-        once!(self, self.until(args.deadline), |node, _within, id| {
-            node.adjust(handle, args, limit, units, Some(id))
+        once!(self, self.until(args.deadline), |node, _within, taken| {
+            node.adjust(handle, args, limit, units, Some(taken.id()))
         })
     }
 

@@ -177,7 +177,7 @@ pub struct CheckArgs {
     form: Form,
     tied: bool,
     no_forward: bool,
-    id: Option<RequestId>,
+    pub(super) id: Option<RequestId>,
     pub(super) deadline: Option<Duration>,
     at_least: Amounts,
     pub(super) lease: Option<Duration>,
@@ -236,7 +236,8 @@ impl CheckArgs {
 
     /// Sets a request id from [`Client::session`](super::Client::session). The check is charged
     /// once, however often it is sent. If a permit arrives after the caller has given up, the
-    /// client does not release it, because another try gets the same permit.
+    /// client does not release it, because another try gets the same permit. A cluster never
+    /// answers such a check from memory.
     pub fn once(mut self, id: RequestId) -> Self {
         self.id = Some(id);
         self

@@ -263,15 +263,17 @@ impl Client {
         let values = args.values_for(written_for, description)?;
         let (costs, minimums) = (args.costs_for(description), args.minimums_for(description));
         let check = |intent| args.request(description, intent, &costs, &values);
-        let request = match question {
-            Question::Check(intent) => Request::Check(check(intent)),
-            Question::Reserve => Request::Reserve(Reserve {
-                lease_nanos: args.lease.map(lease_nanos),
-                at_least: minimums[..].into(),
-                check: check(Intent::Charge),
-            }),
-        };
-        let frame = self.call(&request, args.deadline).await?;
+        let (envelope, mut frame) = (Envelope::Call(0), Vec::new());
+        match question {
+            Question::Check(intent) => check(intent).encode(envelope, &mut frame)?,
+            Question::FirstTry => check(Intent::Charge).encode_first_try(envelope, &mut frame)?,
+            Question::Reserve => {
+                let (lease_nanos, at_least) = (args.lease.map(lease_nanos), minimums[..].into());
+                let reserve = Reserve { lease_nanos, at_least, check: check(Intent::Charge) };
+                reserve.encode(envelope, &mut frame)?;
+            }
+        }
+        let frame = self.exchange(frame, args.deadline).await?;
         answer(&frame, Some(description))
     }
 
@@ -657,6 +659,8 @@ impl Client {
 #[derive(Clone, Copy)]
 enum Question {
     Check(Intent),
+    /// The first try of a charge. The server may answer it from memory, and then forgets its id.
+    FirstTry,
     Reserve,
 }
 

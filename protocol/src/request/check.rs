@@ -130,6 +130,23 @@ impl<'a> Check<'a> {
         check.write(Writer::begin(out, envelope, op, check.flags()))
     }
 
+    /// Appends the request like [`encode`](Self::encode). A CHECK with a request id also gets the
+    /// flag [`Flags::MAY_FORGET_ID`]. Use this only for the first try with that id.
+    ///
+    /// # Errors
+    /// Those of [`encode`](Self::encode).
+    pub fn encode_first_try(
+        &self,
+        envelope: Envelope,
+        out: &mut Vec<u8>,
+    ) -> Result<(), EncodeError> {
+        if self.intent == Intent::Peek || self.id.is_none() {
+            return self.encode(envelope, out);
+        }
+        let flags = self.flags().union(Flags::MAY_FORGET_ID);
+        self.write(Writer::begin(out, envelope, Op::CHECK, flags))
+    }
+
     pub(crate) fn flags(&self) -> Flags {
         options(self.deadline_nanos, self.id)
             .union(self.form.to_flags())

@@ -26,15 +26,24 @@ const NO_BODY: u32 = u32::MAX;
 pub struct Provenance {
     /// The version of the policy that decided.
     pub policy_version: u64,
-    /// Index of the log entry that decided; 0 outside a cluster.
+    /// Index of the log entry that decided; 0 if none did, such as outside a cluster.
     pub log_index: u64,
-    /// Position of the request in that entry; 0 outside a cluster.
+    /// Position of the request in that entry. Without an entry it is 0, or
+    /// [`MEMORY_POSITION`](Self::MEMORY_POSITION).
     pub position: u32,
     /// Cluster time of the decision in nanoseconds.
     pub cluster_nanos: u64,
 }
 
 impl Provenance {
+    /// The position that marks an answer from memory. No log entry has so many requests.
+    pub const MEMORY_POSITION: u32 = u32::MAX;
+
+    /// Whether a node of a cluster allowed the check from its memory, before the log had it.
+    pub const fn is_from_memory(&self) -> bool {
+        self.position == Self::MEMORY_POSITION
+    }
+
     #[inline]
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let position = reader.u32("position")?;

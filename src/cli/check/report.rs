@@ -65,6 +65,7 @@ pub(super) fn report(answer: &Answer, description: &Description) -> CheckReport 
             code: "FAILED_OPEN".into(),
             message: "the limits' `when_unavailable` let the request pass".into(),
         }),
+        from_memory: answer.is_from_memory(),
     }
 }
 
@@ -94,6 +95,7 @@ pub(super) fn undecided(error: &ServerError, description: &Description) -> Check
         body: None,
         policy_version: version_text(description.policy_version),
         error: Some(ErrorReport { code: error.code.name().into(), message }),
+        from_memory: false,
     }
 }
 

@@ -37,6 +37,9 @@ pub struct CheckReport {
     pub policy_version: String,
     /// Why no limit decided.
     pub error: Option<ErrorReport>,
+    /// Whether a node of a cluster allowed it from memory. Absent if not.
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub from_memory: bool,
 }
 
 /// A limit's name and window.
@@ -132,6 +135,9 @@ impl CheckReport {
         close(&mut out, b']');
         out.push(b',');
         write_fields!(out, self: permit headers content_type body policy_version error);
+        if self.from_memory {
+            write_fields!(out, self: from_memory);
+        }
         close(&mut out, b'}');
         String::from_utf8(out).unwrap_or_default()
     }
@@ -160,6 +166,7 @@ impl CheckReport {
             body: rendered.body().map(str::to_owned),
             policy_version: version_text(batch.loaded().policy.version()),
             error: None,
+            from_memory: batch.is_from_memory(index),
         };
         match batch.outcome(index) {
             ItemOutcome::Decided { decision, readings, limits } => {
@@ -257,6 +264,7 @@ mod tests {
         #[test]
         fn a_report_is_written_as_serde_writes_it(
             status: u16,
+            from_memory: bool,
             limits in vec(limit(), 0..3),
             headers in btree_map(TEXT, TEXT, 0..3),
             texts in prop::array::uniform6(option::of(TEXT)),
@@ -273,7 +281,9 @@ mod tests {
                 body,
                 policy_version: version_text(status.into()),
                 error: code.map(|code| ErrorReport { code, message: "why".to_owned() }),
+                from_memory,
             };
+            prop_assert_eq!(report.to_json().contains("\"from_memory\":"), from_memory);
             prop_assert_eq!(report.to_json(), serde_json::to_string(&report).unwrap());
         }
     }

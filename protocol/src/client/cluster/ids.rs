@@ -29,11 +29,17 @@ struct TrackedSession {
     /// Sequences of requests in progress, which may be sent again.
     in_progress: BTreeSet<u64>,
     used_at: Instant,
+    /// When the session was opened, or last gave out an id that the server must not forget.
+    kept_alive_at: Instant,
 }
 
 impl TrackedSession {
-    /// The next id. `None` if the server could then forget the oldest request in progress.
-    fn next(&mut self) -> Option<RequestId> {
+    /// The next id, and whether the server may answer it from memory. `None` if the server could
+    /// then forget the oldest request in progress.
+    ///
+    /// An answer from memory does not count as a use of the session. So now and then an id must go
+    /// through the log. Otherwise the session could be gone when a request has to be sent again.
+    fn next(&mut self) -> Option<(RequestId, bool)> {
         let window = u64::from(self.session.window());
         let lowest = self.in_progress.first().copied();
         if lowest.is_some_and(|lowest| self.session.last_sequence() + 1 >= lowest + window) {
@@ -42,7 +48,11 @@ impl TrackedSession {
         let id = self.session.next_id();
         self.in_progress.insert(id.sequence);
         self.used_at = Instant::now();
-        Some(id)
+        let may_be_forgotten = self.used_at - self.kept_alive_at < self.session.idle() / 4;
+        if !may_be_forgotten {
+            self.kept_alive_at = self.used_at;
+        }
+        Some((id, may_be_forgotten))
     }
 
     /// Whether the server may soon forget the session.
@@ -64,11 +74,17 @@ pub(super) enum NextId<'i> {
 pub(super) struct IdGuard<'i> {
     ids: &'i Ids,
     id: RequestId,
+    may_be_forgotten: bool,
 }
 
 impl IdGuard<'_> {
     pub(super) fn id(&self) -> RequestId {
         self.id
+    }
+
+    /// Whether a check with this id may be answered from memory.
+    pub(super) fn may_be_forgotten(&self) -> bool {
+        self.may_be_forgotten
     }
 }
 
@@ -94,7 +110,7 @@ impl Ids {
         let mut sessions = self.lock();
         sessions.retain(|session| !session.is_stale());
         match sessions.iter_mut().find_map(TrackedSession::next) {
-            Some(id) => NextId::Id(IdGuard { ids: self, id }),
+            Some((id, may_be_forgotten)) => NextId::Id(IdGuard { ids: self, id, may_be_forgotten }),
             None if sessions.len() >= SESSIONS_MAX => NextId::Full,
             None => NextId::NeedsSession,
         }
@@ -102,9 +118,8 @@ impl Ids {
 
     /// Adds a session that the server has opened.
     pub(super) fn add(&self, session: Session) {
-        let session =
-            TrackedSession { session, in_progress: BTreeSet::new(), used_at: Instant::now() };
-        self.lock().push(session);
+        let (in_progress, now) = (BTreeSet::new(), Instant::now());
+        self.lock().push(TrackedSession { session, in_progress, used_at: now, kept_alive_at: now });
     }
 
     /// Waits until a request no longer needs its id. It also counts if that happens between this
@@ -116,5 +131,28 @@ impl Ids {
     /// Removes a session that the server has forgotten.
     pub(super) fn forget(&self, session: u64) {
         self.lock().retain(|tracked| tracked.session.number() != session);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use core::time::Duration;
+
+    use super::*;
+    use crate::response::SessionAnswer;
+
+    #[test]
+    fn a_busy_session_sends_an_id_through_the_log_before_it_is_idle() {
+        let ids = Ids::default();
+        let idle = Duration::from_secs(40_000);
+        let idle_nanos = idle.as_nanos() as u64;
+        ids.add(Session::new(&SessionAnswer { session: 1, window: 4, idle_nanos }));
+        let take = || match ids.find() {
+            NextId::Id(taken) => (taken.id().sequence, taken.may_be_forgotten()),
+            _ => panic!("the session has ids left"),
+        };
+        assert_eq!([take(), take()], [(1, true), (2, true)]);
+        ids.lock()[0].kept_alive_at -= idle / 4;
+        assert_eq!([take(), take()], [(3, false), (4, true)]);
     }
 }

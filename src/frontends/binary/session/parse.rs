@@ -7,7 +7,7 @@ use tollkeeper_protocol::request::{self, Form, Release, Renew, Request, decode_i
 use tollkeeper_protocol::reservation::Reserve;
 use tollkeeper_protocol::response::{ErrorAnswer, PingAnswer};
 use tollkeeper_protocol::status::Code;
-use tollkeeper_protocol::{Envelope, Frame, Message, Op, RequestId};
+use tollkeeper_protocol::{Envelope, Flags, Frame, Message, Op, RequestId};
 
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::permit::PermitId;
@@ -161,9 +161,13 @@ impl Session {
                 let costs = costs_of(check.costs, handle, &mut costs)?;
                 let intent = intent(check.intent, check.id);
                 (form, tied, deadline_nanos) = (check.form, check.tied, check.deadline_nanos);
-                with_values(handle, &check.values, |values| {
+                let at = with_values(handle, &check.values, |values| {
                     requests.check(handle, &policy::Request { values, costs }, intent)
-                })?
+                })?;
+                if message.flags.contains(Flags::MAY_FORGET_ID) {
+                    requests.may_forget_id(at);
+                }
+                at
             }
             Request::CheckInline(ref check) => {
                 context.check_forwarding(check.no_forward)?;

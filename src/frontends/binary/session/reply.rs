@@ -3,6 +3,7 @@
 
 use core::slice::Iter;
 
+use tollkeeper_protocol::limits::HEADERS_MAX;
 use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::reservation::{FollowUpAnswer, Receipt as WireReceipt};
 use tollkeeper_protocol::response::{
@@ -290,7 +291,10 @@ impl<F: FnMut() -> Now> Context<'_, F> {
     ) {
         let readings = requests.readings(at);
         let index_of = |reading: usize| requests.limit_index(at, reading);
-        let position = requests.log_position(at).unwrap_or_default();
+        let position = match requests.is_from_memory(at) {
+            true => LogPosition { position: Provenance::MEMORY_POSITION, ..LogPosition::default() },
+            false => requests.log_position(at).unwrap_or_default(),
+        };
         let provenance = self.provenance(Some(LogPosition { now: decision.now, ..position }));
         let terse = convert::terse(decision, readings, index_of, provenance);
         let unmatched = requests.resolved(at).is_some_and(|resolved| resolved.unmatched);
@@ -356,11 +360,13 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         if !is_rendered {
             return take(ReplyBody::Check(&Answer { numbers, ..answer }));
         }
-        let headers = self.rendered.headers().map(|value| value.map(str::as_bytes));
-        let headers: Vec<Option<&[u8]>> = headers.collect();
+        let (mut headers, mut count) = ([None; HEADERS_MAX], 0);
+        for (header, value) in headers.iter_mut().zip(self.rendered.headers()) {
+            (*header, count) = (value.map(str::as_bytes), count + 1);
+        }
         let rendered = Some(WireRendered {
             status: self.rendered.status(),
-            headers: headers[..].into(),
+            headers: headers[..count].into(),
             content_type: self.rendered.content_type().unwrap_or_default(),
             body: self.rendered.body().map(str::as_bytes),
         });

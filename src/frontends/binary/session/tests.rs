@@ -907,6 +907,46 @@ fn an_unknown_session_is_an_error_even_if_the_limits_fail_open() {
     }
 }
 
+/// Ids that were answered from memory leave a gap in the sequences. The limit here uses the log, so
+/// the flag changes nothing.
+#[test]
+fn a_check_that_may_forget_its_id_is_charged_once_by_the_log() {
+    for is_clustered in [false, true] {
+        let service = service();
+        let _log = is_clustered.then(|| Log::decides_for(&service));
+        let mut client = TestClient::new(&service);
+        client.send(&hello());
+        let (session, loaded) = (open_session(&mut client), service.policy.load());
+        let handle = loaded.policy.handle_of("narrow", Some("all")).unwrap();
+        let values = [Some(&b"t"[..])];
+        let check = |sequence| Check {
+            intent: Intent::Charge,
+            form: Form::NUMBERS,
+            tied: false,
+            no_forward: false,
+            id: Some(RequestId { session, sequence }),
+            handle: handle.number(),
+            layout: handle.layout(),
+            deadline_nanos: None,
+            costs: List::EMPTY,
+            values: Sparse::from(&values[..]),
+        };
+        let remaining = |response: Response<'_>| {
+            let Response::Check(answer) = response else { panic!("{response:?}") };
+            assert!(!answer.terse.provenance.is_from_memory());
+            answer.numbers.unwrap().limits.iter().next().unwrap().remaining
+        };
+        for (sequence, left) in [(1, 2), (5_000_000_000, 1)] {
+            let (mut first, before) = (Vec::new(), client.out.len());
+            check(sequence).encode_first_try(Envelope::Call(9), &mut first).unwrap();
+            client.send(&first);
+            let (frame, _) = next_frame(&client.out[before..], ANSWER_BYTES_MAX).unwrap().unwrap();
+            assert_eq!(remaining(Response::decode(&frame.message()).unwrap()), left);
+            assert_eq!(reply_to(&mut client, &Request::Check(check(sequence)), remaining), left);
+        }
+    }
+}
+
 /// A client whose connection holds this many tied permits.
 fn client_with_tied(service: &Arc<Service>, permits: usize) -> TestClient {
     let mut client = TestClient::new(service);
