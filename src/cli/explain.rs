@@ -16,7 +16,8 @@ use super::request::{Attribute, Costs, Target};
 use super::text::{dash, dash_if_empty, duration, table};
 
 /// Shows for each limit whether it applies to a request and why, its key, and its usage. The line
-/// with `>` is the limit that decides.
+/// with `>` is the limit that decides. If the API uses the key `answer`, the last line says whether a
+/// cluster would answer from memory or through its log, and why.
 ///
 /// Charges nothing. Exits 0 if the request would be allowed, 1 if denied, and 2 on an error or if
 /// the server could not decide.
@@ -175,6 +176,9 @@ fn explained(report: &ExplainReport) -> String {
     }));
     text.push('\n');
     text.push_str(&table(&rows, &[4, 5, 6]));
+    if let Some(answer) = report.in_cluster() {
+        text.push_str(&format!("in a cluster{}\n", super::text::printable(&answer)));
+    }
     text
 }
 

@@ -14,9 +14,9 @@ use crate::frontends::http::admin::bodies::{PolicyApplied, PolicyFile, PolicyFil
 use crate::frontends::http::api::header_of;
 use crate::node;
 use crate::policy::{
-    self, AttributeSlot, ChangeSort, CounterFate, Handle, LoadError, LoadErrors, Need, Policy,
-    SlotUse, Source, TestFailure, TestOutcome, TestReport, printable, printable_lines,
-    printable_toml, version_text,
+    self, AnswerFrom, AttributeSlot, ChangeSort, CounterFate, Handle, Limit, LoadError, LoadErrors,
+    Need, NoShare, Policy, SlotUse, Source, TestFailure, TestOutcome, TestReport, printable,
+    printable_lines, printable_toml, version_text,
 };
 
 use super::http::AdminClient;
@@ -43,7 +43,8 @@ enum PolicyAction {
     /// Compile policies and print a summary, or their errors
     ///
     /// Prints one line for each API. Below it are the attributes that the policy reads, whether
-    /// requests must have them, and the headers that bring them with forward-auth. Errors show file,
+    /// requests must have them, and the headers that bring them with forward-auth. An API with
+    /// `answer = "memory"` also gets a list of the limits that stay on the log. Errors show file,
     /// line and column, and mark the place in the line. Warnings point at what probably was not
     /// meant. Exits 0 if there are no errors, else 2.
     #[command(after_help = "Examples:
@@ -224,7 +225,8 @@ impl Sources {
                         if self.paths.len() > 1 { format!("{name}: ") } else { String::new() };
                     let summary = policy.summary();
                     let apis = summary.lines().zip(apis(policy));
-                    apis.map(|(line, api)| format!("{name}{line}\n{}", attributes(api))).collect()
+                    let below = |api| attributes(api) + &left_on_log(api);
+                    apis.map(|(line, api)| format!("{name}{line}\n{}", below(api))).collect()
                 }
                 (Err(error), false) => {
                     error.print();
@@ -311,6 +313,20 @@ fn attributes(api: &Handle) -> String {
     let mut rows = vec![["", "attribute", "needed", "forward-auth header"].map(str::to_owned)];
     rows.extend(attributes_of(api).map(row));
     if rows.len() > 1 { table(&rows, &[]) } else { String::new() }
+}
+
+/// The limits that stay on the log although their API has `answer = "memory"`, or nothing.
+fn left_on_log(api: &Handle) -> String {
+    let row = |limit: &Limit| {
+        let NoShare { why, help } = limit.left_on_log()?;
+        Some([String::new(), String::new(), limit.full_name(), format!("{why}; {help}")])
+    };
+    let rows: Vec<_> = api.limits().iter().filter_map(row).collect();
+    if rows.is_empty() {
+        return String::new();
+    }
+    let title = "these limits stay on the log, and so does every request that they apply to";
+    format!("  {title}:\n{}", table(&rows, &[]))
 }
 
 fn show(path: Option<PathBuf>) -> ExitCode {
@@ -422,13 +438,17 @@ fn describe(name: &str, policy: &Policy) -> Value {
                 "header": header_of(&slot.name),
             })
         });
-        let limits = policy.limits().iter().filter(|limit| *limit.api == *api);
-        let limits = limits.map(|limit| {
+        let limits = handle.limits().iter().map(|limit| {
+            let answer = limit.share.map_or(AnswerFrom::Log, |_| AnswerFrom::Memory);
+            let left = limit.left_on_log().map(|of| json!({ "why": of.why, "help": of.help }));
             json!({
                 "name": limit.name,
                 "window": Some(&*limit.window).filter(|window| !window.is_empty()),
-                "kind": limit.kind.name(),
+                "kind": limit.kind().name(),
                 "mode": limit.mode.name(),
+                "answer": answer.name(),
+                "share": limit.share.map(|share| share.units),
+                "left_on_log": left,
             })
         });
         json!({

@@ -193,6 +193,11 @@ impl Policy {
         shares
     }
 
+    /// Whether an API or one of its limits has the key `answer`.
+    pub fn names_answer(&self, api: &str) -> bool {
+        self.texts.iter().any(|text| text.name.value == api && text.names_answer())
+    }
+
     /// What the policy probably does not mean as it is written.
     pub fn warnings(&self) -> &[LoadError] {
         &self.warnings

@@ -139,6 +139,10 @@ impl<'a> World<'a> {
         policy.show();
         let changes = diff(policy, policy);
         assert!(changes.is_empty(), "a policy differs from itself: {changes:?}");
+        for (_, limit) in policy.api_limits() {
+            assert_eq!(limit.share.is_some(), limit.no_share().is_none(), "{limit:?}");
+        }
+        assert!(policy.shares().is_empty() || policy.language() >= 4);
         let handles = policy.handles();
         for round in 0..12 {
             if handles.is_empty() || (self.choices.is_empty() && round > 3) {

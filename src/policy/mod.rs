@@ -73,7 +73,7 @@ pub use principals::{ANONYMOUS, Principal, Principals, Rights, TokenHash, parse_
 pub use runtime::address::{UNKNOWN_ADDRESS, parse_address};
 pub use runtime::answer::NoShare;
 pub use runtime::charge::Context;
-pub use runtime::explain::{Applicability, Explanation, LimitExplanation};
+pub use runtime::explain::{AnswerExplanation, Applicability, Explanation, LimitExplanation};
 pub use runtime::handle::{AttributeSlot, Handle, Need, Rule, SlotUse};
 pub use runtime::identities::{Account, Identities, Identity, TooManyIdentities, short_hash};
 pub use runtime::limit::Limit;

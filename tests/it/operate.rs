@@ -332,6 +332,42 @@ fn explain_names_the_rule_that_denies() {
 }
 
 #[test]
+fn explain_says_how_a_cluster_would_answer() {
+    let text = "schema = 1
+        [api.shop.limit]
+        rate = { per = ['user'], sliding = '60/min', answer = 'memory' }
+        [api.plain.limit]
+        rate = { per = ['user'], sliding = '60/min' }";
+    let (_directory, _path, daemon) = serve("explain-answer", text);
+    let explain = |api: &str, more: &[&str]| {
+        daemon.admin_command(&[&["explain", api, "GET /", "user=u"], more].concat())
+    };
+    let last_line = |more: &[&str]| explain("shop", more).stdout.lines().last().unwrap().to_owned();
+    assert_eq!(
+        last_line(&[]),
+        "in a cluster: from memory, while each counter is far from its limit and the check has no \
+         request id; a node's share is 3 of `rate.minute`"
+    );
+    assert_eq!(
+        last_line(&["--cost", "61"]),
+        "in a cluster, if it were allowed: through the log, because the cost of 61 exceeds the \
+         share of `rate.minute`, which is 3"
+    );
+    let json = explain("shop", &["--json"]).json().remove(0);
+    assert_eq!((&json["answer"], &json["limits"][0]["share"]), (&json!("memory"), &json!(3)));
+    let set = daemon.admin_command(&["override", "set", "shop.rate", "user=u", "8/min"]);
+    assert_eq!(set.code, 0, "{set:?}");
+    assert_eq!(
+        last_line(&[]),
+        "in a cluster: through the log, because the override's quota of `rate.minute`, 8/min, is \
+         too small for 3 nodes with a share of 3 each"
+    );
+    assert!(!explain("plain", &[]).stdout.contains("cluster"));
+    let json = explain("plain", &["--json"]).json().remove(0);
+    assert_eq!((&json["answer"], &json["answer_why"]), (&json!("log"), &Value::Null));
+}
+
+#[test]
 fn explain_and_usage_charge_nothing() {
     let (_directory, _path, daemon) = serve("explain", BEFORE);
     let size = ["shop", "GET /size", "user=u"];

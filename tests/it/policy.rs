@@ -80,6 +80,31 @@ fn a_warning_shows_its_place_and_is_not_an_error() {
 }
 
 #[test]
+fn check_lists_the_limits_that_stay_on_the_log() {
+    let directory = Directory::new("left-on-log");
+    let text = "schema = 1\n[api.shop]\nanswer = 'memory'\n[api.shop.limit]\n\
+                plan.fixed = '60/min, 100/day'\nsize.cap = 9\n\
+                exact = { bucket = '99/s', answer = 'log' }";
+    let path = directory.write("shop.toml", text);
+    let checked = policy(&["check", &path]);
+    let expected = "shop: 0 classes, 3 limits, 0 tests
+  these limits stay on the log, and so does every request that they apply to:
+    plan.day  100/day is too small for a share; a share needs a quota of at least 256
+";
+    assert_eq!((checked.code, &*checked.stdout, &*checked.stderr), (0, expected, ""));
+    let json = policy(&["check", &path, "--json"]).json().remove(0);
+    let limits = json["apis"][0]["limits"].as_array().unwrap().iter();
+    let found = limits.map(|of| json!([of["answer"], of["share"], of["left_on_log"]["why"]]));
+    let expected = [
+        json!(["log", null, null]),
+        json!(["memory", 3, null]),
+        json!(["log", null, "100/day is too small for a share"]),
+        json!(["log", null, null]),
+    ];
+    assert_eq!(found.collect::<Vec<_>>(), expected);
+}
+
+#[test]
 fn a_failed_policy_test_shows_what_was_found() {
     let directory = Directory::new("failing-test");
     let path = directory.write("failing.toml", &GOOD.replace("times = 2", "times = 3"));

@@ -1,7 +1,7 @@
 //! Tests the key `answer`: which limits get a share, and what is said of the others.
 
 use crate::policy::testing::{Numbers, Policy, SEED, Source, compile_text};
-use crate::policy::{Context, Request, Scratch, diff};
+use crate::policy::{AnswerFrom, Context, Request, Scratch, diff};
 
 const MEMORY: &str = "answer = 'memory'";
 
@@ -187,4 +187,41 @@ fn another_answer_keeps_keys_layouts_and_usage() {
         charges.iter().map(|charge| (charge.key, charge.quota, charge.cost)).collect::<Vec<_>>()
     };
     assert_eq!((charges(&old).len(), charges(&old)), (5, charges(&new)));
+}
+
+#[test]
+fn explain_says_how_a_cluster_would_answer() {
+    let policy = policy(
+        "answer = 'memory'\nbypass = { when = '/health' }",
+        "rate = { except = '/size', sliding.tier = { free = '10/min', pro = '64/min' } }
+        exact = { on = '/exact', bucket = '99/s', answer = 'log' }
+        jobs = { on = '/jobs', concurrent = 9, lease = '1min' }
+        size = { cap = 9 }",
+    );
+    let handle = policy.handle_of("a", None).unwrap();
+    let answer = |path: &str, tier: &str, cost: u64, nodes: u64| {
+        let values = ["GET", path, tier].map(|value| Some(value.as_bytes()));
+        let request = Request { values: &values, costs: &[cost] };
+        let explained = handle.explain(&request, &Context::default(), &mut Scratch::default());
+        let answer = handle.explain_answer(&explained.unwrap(), nodes);
+        (answer.from, answer.why)
+    };
+    let memory = "from memory, while each counter is far from its limit and the check has no \
+                  request id; a node's share is 4 of `rate.minute`";
+    assert_eq!(answer("/", "pro", 4, 3), (Some(AnswerFrom::Memory), memory.to_owned()));
+    assert_eq!(answer("/", "free", 1, 2).0, Some(AnswerFrom::Memory));
+    let small = "this tier's quota of `rate.minute`, 10/min, is too small for 3 nodes with a share \
+                 of 4 each";
+    for (path, tier, cost, why) in [
+        ("/", "pro", 5, "the cost of 5 exceeds the share of `rate.minute`, which is 4"),
+        ("/", "free", 1, small),
+        ("/exact", "pro", 1, "limit `exact` has no share: it has `answer = \"log\"`"),
+        ("/jobs", "pro", 1, "limit `jobs` has no share: it is of the kind `concurrent`"),
+    ] {
+        let why = format!("through the log, because {why}");
+        assert_eq!(answer(path, tier, cost, 3), (Some(AnswerFrom::Log), why));
+    }
+    for (path, tier) in [("/health", "pro"), ("/size", "pro"), ("/", "no such tier")] {
+        assert_eq!(answer(path, tier, 1, 3).0, None, "{path}");
+    }
 }

@@ -1,12 +1,14 @@
-//! Says in words why a limit cannot answer from memory. The engine's [`Share`] decides that.
+//! Says in words why a limit, or one of its charges, cannot be answered from memory. It decides
+//! nothing: the engine does.
 
-use crate::engine::charge::ChargeOn;
+use crate::engine::charge::{Charge, ChargeOn};
 use crate::engine::memory::Share;
 use crate::engine::quota::{Align, Kind, Quota};
 use crate::engine::time::Nanos;
 use crate::policy::text::words::AnswerFrom;
 
 use super::limit::Limit;
+use super::overrides::Override;
 
 /// Why a limit has no share.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +26,41 @@ impl Limit {
         let wants_share =
             self.answer == AnswerFrom::Memory && self.counted_quotas().next().is_some();
         if wants_share { self.no_share() } else { None }
+    }
+
+    /// Why a charge that keeps a counter always uses the log of a cluster with this many nodes. `None`
+    /// if it may be answered from memory.
+    pub(super) fn needs_log(
+        &self,
+        charge: &Charge,
+        overridden: Option<Override>,
+        nodes: u64,
+    ) -> Option<String> {
+        let (name, measure) = (self.full_name(), self.quota_context.measure);
+        let Some(share) = self.share else {
+            let why = match self.counted_quotas().next() {
+                Some(_) => self.no_share()?.why,
+                None => "only its override has a quota".to_owned(),
+            };
+            return Some(format!("limit `{name}` has no share: {why}"));
+        };
+        let units = measure.write(share.units);
+        if charge.quota.limit() < share.units.saturating_mul(nodes) {
+            let whose = match overridden.and_then(|of| of.quota) {
+                Some(_) => "the override's",
+                None if self.quotas.reads_tier() => "this tier's",
+                None => "this request's",
+            };
+            let quota = self.format_quota(&charge.quota);
+            return Some(format!(
+                "{whose} quota of `{name}`, {quota}, is too small for {nodes} nodes with a share of \
+                 {units} each"
+            ));
+        }
+        (charge.cost > share.units).then(|| {
+            let cost = measure.write(charge.cost);
+            format!("the cost of {cost} exceeds the share of `{name}`, which is {units}")
+        })
     }
 
     /// Why it has no share. `None` if it has one.
@@ -84,6 +121,6 @@ impl Limit {
     }
 }
 
-fn keeps_counter(quota: &Quota) -> bool {
+pub(super) fn keeps_counter(quota: &Quota) -> bool {
     !matches!(quota, Quota::Cap(_) | Quota::Unlimited(_) | Quota::Blocked(_))
 }

@@ -4,9 +4,10 @@
 use core::fmt;
 
 use crate::engine::charge::Charge;
-use crate::policy::text::words::Mode;
+use crate::policy::text::words::{AnswerFrom, Mode};
 
 use super::address::TEXT_BYTES;
+use super::answer::keeps_counter;
 use super::bytes::lossy_text;
 use super::charge::{ChargeError, Context, RequestCache};
 use super::handle::Handle;
@@ -26,6 +27,15 @@ pub struct Explanation {
     pub account: Option<String>,
     /// All limits, in the order of [`Handle::limits`].
     pub limits: Vec<LimitExplanation>,
+}
+
+/// How a cluster would answer a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AnswerExplanation {
+    /// How it would be allowed. `None` if the request charges no counter.
+    pub from: Option<AnswerFrom>,
+    /// The same in words, with the reason: `through the log, because …`.
+    pub why: String,
 }
 
 /// What one limit would do with a request.
@@ -125,6 +135,36 @@ impl Handle {
             account: facts.account.map(lossy_text),
             limits,
         })
+    }
+
+    /// Explains how a cluster with this many nodes would answer a check without a request id.
+    pub fn explain_answer(&self, explained: &Explanation, nodes: u64) -> AnswerExplanation {
+        let (mut shares, mut reasons) = (Vec::new(), Vec::new());
+        let mut charges_nothing = explained.rule.is_some();
+        for (limit, of) in self.limits.iter().zip(&explained.limits) {
+            match &of.part {
+                Applicability::Charged(charge) if keeps_counter(&charge.quota) => {
+                    reasons.extend(limit.needs_log(charge, of.overridden, nodes));
+                    let units = limit.share.map(|of| limit.quota_context.measure.write(of.units));
+                    shares.extend(units.map(|units| format!("{units} of `{}`", limit.full_name())));
+                }
+                Applicability::Lacks(_) | Applicability::TooCostly => charges_nothing = true,
+                _ => {}
+            }
+        }
+        let (from, why) = if charges_nothing || (shares.is_empty() && reasons.is_empty()) {
+            (None, "`answer` makes no difference, because no counter is charged".to_owned())
+        } else if reasons.is_empty() {
+            let why = format!(
+                "from memory, while each counter is far from its limit and the check has no request \
+                 id; a node's share is {}",
+                shares.join(", ")
+            );
+            (Some(AnswerFrom::Memory), why)
+        } else {
+            (Some(AnswerFrom::Log), format!("through the log, because {}", reasons.join("; ")))
+        };
+        AnswerExplanation { from, why }
     }
 
     /// Says in words what is wrong with the value in a slot.

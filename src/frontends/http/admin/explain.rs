@@ -24,6 +24,9 @@ use crate::service::activity::{Forecast, Survey};
 use super::top::visible;
 use super::{AdminPort, redis};
 
+/// A server that runs alone explains answers for a cluster of this many nodes.
+const USUAL_NODES: u64 = 3;
+
 /// Why a request would be allowed or denied.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ExplainReport {
@@ -41,8 +44,22 @@ pub struct ExplainReport {
     pub account: Option<String>,
     /// The policy's version, 16 hexadecimal digits.
     pub policy_version: String,
+    /// How a cluster would allow the request: `memory` or `log`. Absent if it charges no counter.
+    pub answer: Option<String>,
+    /// The same in words, with the reason. Absent if the API does not use the key `answer`.
+    pub answer_why: Option<String>,
     /// Every limit of the API or class, by name.
     pub limits: Vec<LimitState>,
+}
+
+impl ExplainReport {
+    /// What people are told about the answer in a cluster, after the words "in a cluster".
+    pub fn in_cluster(&self) -> Option<String> {
+        let why = self.answer_why.as_ref()?;
+        // A node denies by its own table, whatever `answer` says.
+        let is_denied = self.answer.is_some() && self.decision.as_deref() == Some("deny");
+        Some(format!("{}: {why}", if is_denied { ", if it were allowed" } else { "" }))
+    }
 }
 
 /// What one subject has used of the limits of an API.
@@ -109,6 +126,9 @@ pub struct LimitState {
     /// What becomes of a subject's counter at the present rate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forecast: Option<Forecast>,
+    /// The units of each counter that one node of a cluster may admit from memory. Absent if the limit
+    /// uses the log.
+    pub share: Option<u64>,
     /// What an override changes.
     pub overridden: Option<String>,
 }
@@ -146,6 +166,9 @@ pub(super) fn explanation(
     // Index of the first limit that denies the request because it lacks an attribute.
     let lacks = |limit: &LimitExplanation| matches!(limit.part, Applicability::Lacks(_));
     let lacking = explained.limits.iter().position(lacks).filter(|_| rule.is_none());
+    let cluster = port.service.cluster_control.get();
+    let nodes = cluster.map_or(USUAL_NODES, |cluster| cluster.figures().peers.len() as u64 + 1);
+    let answer = handle.explain_answer(&explained, nodes);
     let mut readings = Vec::new();
     let table = port.service.state.table();
     let peeked = table.pin().peek(&charges, &mut Stamp::at(now), &mut readings);
@@ -189,6 +212,8 @@ pub(super) fn explanation(
         rule: rule.map(|rule| format!("{} {}", rule.effect.name(), rule.title())),
         tier: explained.tier,
         account: explained.account,
+        answer: answer.from.map(|from| from.name().to_owned()),
+        answer_why: loaded.policy.names_answer(handle.api()).then_some(answer.why),
         policy_version: version_text(loaded.policy.version()),
         limits,
     })
@@ -332,6 +357,7 @@ impl LimitState {
             retry: retry.map(|(word, _)| word.to_owned()),
             retry_after_ns: retry.and_then(|(_, span)| span).map(Nanos::get),
             full_ns: reading.and_then(|reading| reading.full_after()).map(Nanos::get),
+            share: limit.share.map(|share| share.units),
             overridden: overridden.map(|it| it.describe(limit)),
         }
     }

@@ -92,6 +92,7 @@ pub(super) fn explain(visit: &Visit<'_>) -> Page {
                 _ => strong { "It would get no decision." },
             }
         }
+        @if let Some(answer) = report.in_cluster() { p .muted { "In a cluster" (prose(&answer)) "." } }
         table {
             thead { tr { th .wide { "Limit" } th { "Cost" } th { "Used" } th { "Left" } } }
             tbody {
