@@ -69,7 +69,7 @@ const CRATES: &[(&str, &str)] = &[
     // Faster than std's hash, but strangers could choose keys that collide.
     ("ahash", "src/policy/runtime/overrides.rs src/cluster/batcher/leader.rs src/service/activity"),
     ("annotate_snippets", "src/policy/text/error.rs"),
-    ("arc_swap", "src/service/mod.rs src/engine/sync.rs"),
+    ("arc_swap", "src/service/mod.rs src/engine/sync.rs src/cluster/holder.rs"),
     ("base64", "src/node/webhook.rs"),
     // It is unmaintained. To replace it, only one file must change.
     ("bincode", "src/cluster/wire/values.rs"),

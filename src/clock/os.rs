@@ -15,6 +15,12 @@ impl SystemClock {
         nanos(ClockId::MonotonicRaw)
     }
 
+    /// CLOCK_BOOTTIME, in nanoseconds. It goes on while the machine is suspended.
+    #[inline]
+    pub fn since_boot() -> u64 {
+        nanos(ClockId::Boottime)
+    }
+
     /// Reads both clocks, one right after the other.
     pub fn read() -> ClockReading {
         ClockReading { raw: Self::raw(), wall: nanos(ClockId::Realtime) }

@@ -10,6 +10,7 @@ use crate::engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn, Effect, LimitI
 use crate::engine::decision::Refusal;
 use crate::engine::group::{COMMANDS_MAX, Command, Group, Operands};
 use crate::engine::key::Key;
+use crate::engine::memory::{HolderId, HolderStep};
 use crate::engine::permit::PermitId;
 use crate::engine::quota::{Quota, UNITS_MAX};
 use crate::engine::reservation::Step;
@@ -361,6 +362,7 @@ const OP_RELEASE: u8 = 3;
 const OP_RENEW: u8 = 4;
 const OP_OPEN: u8 = 5;
 const OP_RESERVATION: u8 = 6;
+const OP_HOLDER: u8 = 7;
 const OP_CALL: u8 = 16;
 
 /// The bit of an op that says that a request id follows.
@@ -430,6 +432,7 @@ fn encode_command(
         Command::Renew(..) => (OP_RENEW, None),
         Command::Open { .. } => (OP_OPEN, None),
         Command::Call { .. } => (OP_CALL, None),
+        Command::Holder { .. } => (OP_HOLDER, None),
     };
     let flag = if id.is_some() { WITH_ID } else { 0 };
     out.put_slice(&[op | flag, charges.len() as u8]);
@@ -463,6 +466,11 @@ fn encode_command(
             out.put_u32_le(bytes);
         }
         Command::Open { owner } => out.put_u64_le(owner),
+        Command::Holder { holder, number, step, .. } => {
+            let (code, [first, second, third]) = step.words();
+            out.put_u8(code);
+            [holder.0, number, first, second, third].into_iter().for_each(|it| out.put_u64_le(it));
+        }
         Command::Check { .. } | Command::Reservation { .. } => {}
     }
     for charge in charges {
@@ -514,6 +522,12 @@ fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> {
         _ => return Err(malformed("the flags of a quota", flags)),
     };
     Ok(Charge { key: Key::from_words([0; 2]), quota, cost: 0, limit, effect, on })
+}
+
+/// Whether an encoded group is one of a holder. The leader refuses nothing in it.
+pub(super) fn is_of_holder(group: &[u8]) -> bool {
+    let templates = group.get(4..6).map_or(0, |mut count| usize::from(count.get_u16_le()));
+    group.get(8 + templates * TEMPLATE_BYTES) == Some(&OP_HOLDER)
 }
 
 /// Whether an encoded group has a calendar window that is not the one at `now`.
@@ -588,6 +602,14 @@ fn decode_command(
             let permit = permit(bytes)?;
             let lease = take(bytes, 8)?.get_u64_le();
             Command::Renew(permit, (lease != 0).then(|| Nanos::new(lease)))
+        }
+        OP_HOLDER if count == 1 && id.is_none() => {
+            let mut fields = take(bytes, 41)?;
+            let code = fields.get_u8();
+            let [holder, number, words @ ..] = [(); 5].map(|()| fields.get_u64_le());
+            let step = HolderStep::from_words(code, words);
+            let step = step.ok_or_else(|| malformed("the step of a holder", code))?;
+            Command::Holder { charges, holder: HolderId(holder), number, step }
         }
         OP_CALL if count == 1 => decode_calls(bytes, &mut group.calls)?,
         OP_OPEN => Command::Open { owner: take(bytes, 8)?.get_u64_le() },

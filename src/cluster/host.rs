@@ -6,6 +6,7 @@ use bytes::Bytes;
 use crate::clock::{ClockReading, SystemClock};
 use crate::disk::{LimitName, Storage};
 use crate::engine::group::{AppliedGroup, Group};
+use crate::engine::memory::Share;
 use crate::engine::state::State;
 use crate::engine::time::Now;
 use crate::policy::ChangeResult;
@@ -21,6 +22,10 @@ pub trait Host: Send + Sync + 'static {
     /// The version of the policy in force. A group that was resolved by another version is not
     /// performed, but answered as stale.
     fn policy_version(&self) -> u64;
+
+    /// The shares of the limits that the policy in force answers from memory, in the order of their
+    /// numbers.
+    fn shares(&self) -> Vec<Share>;
 
     /// Sets the time of the cluster: that of the entry or snapshot that is applied.
     fn set_time(&self, now: Now);
@@ -103,6 +108,11 @@ impl<S: Storage<File: Send + Sync, Bytes: Send + 'static> + Send + Sync + 'stati
 pub trait Clocks: Send + Sync + 'static {
     /// Reads the clocks. The raw one drives cluster time, so setting the wall clock does not move it.
     fn read(&self) -> ClockReading;
+
+    /// Nanoseconds by a clock that goes on while the machine is suspended. Leases end by it.
+    fn since_boot(&self) -> u64 {
+        self.read().raw
+    }
 }
 
 /// The clocks of the operating system.
@@ -111,5 +121,9 @@ pub struct SystemClocks;
 impl Clocks for SystemClocks {
     fn read(&self) -> ClockReading {
         SystemClock::read()
+    }
+
+    fn since_boot(&self) -> u64 {
+        SystemClock::since_boot()
     }
 }

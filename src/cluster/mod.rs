@@ -30,6 +30,8 @@
 //! An entry costs much more than a request in it. `pace` says when proposals wait to share one, and
 //! `peer::outbox` when a follower gets several at once. `beat` keeps an idle node from waking often.
 //!
+//! A limit with `answer = "memory"` skips all of this while it is far from its quota: see `holder`.
+//!
 //! `node` puts the parts together, and keeps the log within its `log_budget`.
 //! `versions` has what each version of a node knows. `membership` adds and removes nodes, `replay`
 //! reads the log of a node that is down, `capture` takes and restores snapshots, and `sim` tests
@@ -81,6 +83,7 @@ mod pace;
 mod proposals;
 
 mod batcher;
+mod holder;
 
 pub mod entry;
 
@@ -124,6 +127,7 @@ pub use batcher::{Batcher, Inbox, Links};
 pub use capture::{LoadedSnapshot, SnapshotPoint, capture};
 pub use counts::{Durations, NodeCounts, OwnSnapshot};
 pub use entry::ProposalId;
+pub use holder::LocalHolder;
 pub use host::{Audit, Clocks, Host, SavedRecords, SystemClocks};
 pub use log_budget::{DiskUse, LogBudget};
 pub use membership::{CAUGHT_UP_ENTRIES, CatchUp};

@@ -8,6 +8,7 @@ mod clock;
 mod compaction;
 
 mod heartbeats;
+mod holding;
 
 mod messages;
 
@@ -34,6 +35,7 @@ use crate::engine::group::{Group, Undecided};
 
 use super::batcher::{Batcher, Inbox, Links, has_quorum, lacks_rules};
 use super::counts::{NodeCounts, OwnSnapshot};
+use super::holder::LocalHolder;
 use super::host::{Clocks, Disk, Host};
 use super::log_budget::{BudgetedLog, LogBudget, LogRoom};
 use super::log_store::LogStore;
@@ -46,6 +48,7 @@ use super::types::{Member, NodeId, TypeConfig, since_quorum_ack};
 
 use compaction::keep_budget;
 use heartbeats::keep_heartbeats;
+use holding::keep_holding;
 use messages::{MessageHandler, PeerLinks};
 use monitor::monitor;
 use status::ASK_FULL_STATUS;
@@ -103,6 +106,8 @@ pub struct ClusterNode<S: Disk> {
     pub raft: NodeRaft<S>,
     /// The proposals of this node that wait for their outcome.
     pub proposals: Arc<Proposals>,
+    /// Its part in answers from memory.
+    pub holder: Arc<LocalHolder>,
     /// What it counts.
     pub counts: Arc<NodeCounts>,
     /// Its transport.
@@ -140,6 +145,13 @@ impl<S: Disk> ClusterNode<S> {
         let node = local.node;
         let counts: Arc<NodeCounts> = Arc::default();
         let proposals = Arc::new(Proposals::new(node, incarnation, Arc::clone(&clocks), timing));
+        let holder = LocalHolder::new(
+            Arc::clone(&host),
+            Arc::clone(&proposals),
+            Arc::clone(&clocks),
+            timing,
+        );
+        let holder = Arc::new(holder);
         let machine = StateMachine::new(
             Arc::clone(&host),
             Arc::clone(&proposals),
@@ -147,7 +159,8 @@ impl<S: Disk> ClusterNode<S> {
             Arc::clone(&clocks),
             Arc::clone(&home),
             Arc::clone(&local.removed),
-        );
+        )
+        .with_holder(Arc::clone(&holder));
         let config = Arc::new(config(&log_budget, timing).map_err(io::Error::other)?);
         let log = Arc::new(BudgetedLog::new(log, log_budget));
         let store = LogStore::new(Arc::clone(&log.log), Arc::clone(&proposals));
@@ -175,6 +188,7 @@ impl<S: Disk> ClusterNode<S> {
         let running = Arc::new(Self {
             raft: raft.clone(),
             proposals: Arc::clone(&proposals),
+            holder,
             counts: Arc::clone(&counts),
             peers: peers.clone(),
             timing,
@@ -192,6 +206,7 @@ impl<S: Disk> ClusterNode<S> {
         tokio::spawn(batcher.run(log, beat));
         tokio::spawn(keep_heartbeats(Arc::downgrade(&running), beat));
         tokio::spawn(keep_budget(Arc::downgrade(&running), home, beat));
+        tokio::spawn(keep_holding(Arc::downgrade(&running), incarnation));
         tokio::spawn(monitor(Arc::downgrade(&running), beat));
         Ok(running)
     }
@@ -229,6 +244,7 @@ impl<S: Disk> ClusterNode<S> {
     /// # Errors
     /// There is no majority, or the snapshot could not be written.
     pub async fn snapshot_now(&self) -> Result<OwnSnapshot, String> {
+        self.holder.recall_all().await;
         // Once this node has applied an empty group, it has applied all that came before.
         let least = loop {
             let version = self.host.policy_version();

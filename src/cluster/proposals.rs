@@ -225,8 +225,18 @@ impl Proposals {
         deadline_nanos: Option<u64>,
     ) -> oneshot::Receiver<Result<AppliedGroup, Undecided>> {
         let (reply, answer) = oneshot::channel();
-        self.submit_group(group, policy, Responder::Group(reply), deadline_nanos);
+        self.perform_for(reply, (group, policy), deadline_nanos);
         answer
+    }
+
+    /// Like [`Proposals::perform`], for a caller that waits already.
+    pub(super) fn perform_for(
+        &self,
+        reply: oneshot::Sender<Result<AppliedGroup, Undecided>>,
+        (group, policy): (&Group, u64),
+        deadline_nanos: Option<u64>,
+    ) {
+        self.submit_group(group, policy, Responder::Group(reply), deadline_nanos);
     }
 
     /// Like [`Proposals::perform`], but nobody waits for the outcome. The group must have no charges,

@@ -21,6 +21,7 @@ use super::blocking::run_blocking;
 use super::capture::{LoadedSnapshot, SnapshotPoint, capture};
 use super::counts::{NodeCounts, OwnSnapshot};
 use super::entry::{Action, EntryData, Malformed, TOO_NEW, decode_group, has_groups};
+use super::holder::LocalHolder;
 use super::host::{Clocks, Disk, Host};
 use super::proposals::{Proposals, refusal_at};
 use super::section::decode_cluster_section;
@@ -50,6 +51,8 @@ pub struct StateMachine<S: Disk> {
     clocks: Arc<dyn Clocks>,
     home: SharedHome<S>,
     removed: Arc<RemovedNodes>,
+    /// `None` while a log is replayed.
+    holder: Option<Arc<LocalHolder>>,
     applied: Option<LogId>,
     membership: Membership,
     now: Now,
@@ -76,6 +79,7 @@ impl<S: Disk> StateMachine<S> {
             clocks,
             home,
             removed,
+            holder: None,
             applied: None,
             membership: Membership::default(),
             now: Now::default(),
@@ -83,6 +87,11 @@ impl<S: Disk> StateMachine<S> {
             group: Group::default(),
             details: Details::default(),
         }
+    }
+
+    /// Tells the node's holder of each entry that may concern it.
+    pub(super) fn with_holder(self, holder: Arc<LocalHolder>) -> Self {
+        Self { holder: Some(holder), ..self }
     }
 
     /// The last applied entry.
@@ -152,6 +161,7 @@ impl<S: Disk> StateMachine<S> {
         self.removed.send_replace(removed);
         self.note_time();
         self.proposals.note_snapshot(self.applied, self.now);
+        self.holder.iter().for_each(|holder| holder.note_applied(self.now));
         Ok(())
     }
 
@@ -179,6 +189,7 @@ impl<S: Disk> StateMachine<S> {
         let now = self.now;
         let host = Arc::clone(&self.host);
         let state = host.state();
+        let concerns_holder = state.has_margins() || !matches!(data.action, Action::Groups(_));
         // The table for another clock has been copied already, so that entry must change no counter.
         if !matches!(data.action, Action::SetClock(_)) {
             state.expire(&mut Stamp::at(now));
@@ -263,6 +274,11 @@ impl<S: Disk> StateMachine<S> {
             }
         }
         self.note_time();
+        if let Some(holder) =
+            self.holder.as_ref().filter(|_| concerns_holder || state.has_margins())
+        {
+            holder.note_applied(self.now);
+        }
         Ok(Some(self.now))
     }
 

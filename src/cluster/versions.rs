@@ -56,7 +56,13 @@ const VERSIONS: &[Version] = &[
         charge: |on| on == ChargeOn::Debt,
         ..FIRST
     },
-    Version { rules: 5, protocol: 6, language: Some((4, 0x20)), ..FIRST },
+    Version {
+        rules: 5,
+        protocol: 6,
+        language: Some((4, 0x20)),
+        command: |command| matches!(command, Command::Holder { .. }),
+        ..FIRST
+    },
 ];
 
 pub(super) const RULES_MAX: u8 = VERSIONS[VERSIONS.len() - 1].rules;

@@ -103,6 +103,8 @@ pub enum SectionKind {
     SessionPermits = 9,
     /// Reservations.
     Reservations = 10,
+    /// One record with the nodes that answer from memory.
+    Holders = 11,
     /// Keys of Redis clients.
     RedisKeys = 16,
     /// Totals.
@@ -110,7 +112,7 @@ pub enum SectionKind {
 }
 
 impl SectionKind {
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 13] = [
         Self::Limits,
         Self::Windows,
         Self::Narrow,
@@ -121,6 +123,7 @@ impl SectionKind {
         Self::Cluster,
         Self::SessionPermits,
         Self::Reservations,
+        Self::Holders,
         Self::RedisKeys,
         Self::End,
     ];
@@ -138,6 +141,7 @@ impl SectionKind {
             Self::Cluster => "cluster",
             Self::SessionPermits => "permits of sessions",
             Self::Reservations => "reservations",
+            Self::Holders => "holders of shares",
             Self::RedisKeys => "keys of Redis clients",
             Self::End => "end",
         }
@@ -153,7 +157,7 @@ impl SectionKind {
             Self::Shares => Some(SHARE_BYTES),
             Self::Sessions => Some(SESSION_BYTES),
             Self::SessionPermits => Some(SESSION_PERMIT_BYTES),
-            Self::RedisKeys => None,
+            Self::Holders | Self::RedisKeys => None,
             Self::End => Some(END_BYTES),
         }
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::clock::SystemClock;
 use crate::engine::charge::LimitId;
+use crate::engine::memory::Ledger;
 use crate::engine::reservation::{RECORDS_MAX, Reservation};
 use crate::engine::session::{GivenPermit, RequestId, SavedSession};
 use crate::engine::state::{Capture, Contents, Saved, State};
@@ -139,6 +140,7 @@ pub(super) fn write<S: Storage>(
     out.put_each(SectionKind::Reservations, &saved.reservations, pace, |out, reservation| {
         reservation.write(&mut |words| put_u64s(out, words));
     })?;
+    out.put_each(SectionKind::Holders, saved.ledger.words(), pace, |out, all| put_u64s(out, &all))?;
     let count = u32::from(!cluster.is_empty());
     out.put(SectionKind::Cluster, false, &mut Records { payload: cluster, count })?;
     let mut counters = CounterRecords::default();
@@ -417,10 +419,17 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
         let SnapshotHeader { next_permit, sessions_opened, .. } = self.outline.header;
         (saved.next_permit, saved.sessions_opened) = (next_permit, sessions_opened);
         saved.sessions = self.sessions();
+        let number_of =
+            |old: LimitId| limits.get(usize::from(old.0)).copied().unwrap_or(LimitId::INLINE);
+        self.read_each(SectionKind::Holders, "the holders are malformed", |reader| {
+            saved.ledger = Ledger::read(&mut || (reader.0.len() >= 8).then(|| reader.u64()))?;
+            saved.ledger.renumber(number_of);
+            Some(())
+        })?;
         let (malformed, mut records) = ("a reservation is malformed, or one too many", 0);
         self.read_each(SectionKind::Reservations, malformed, |reader| {
             let mut read = Reservation::read(&mut || (reader.0.len() >= 8).then(|| reader.u64()))?;
-            read.renumber(|old| limits.get(usize::from(old.0)).copied().unwrap_or(LimitId::INLINE));
+            read.renumber(number_of);
             records += read.records();
             (records <= RECORDS_MAX).then(|| saved.reservations.push(Arc::new(read)))
         })?;

@@ -2,6 +2,7 @@
 
 use super::charge::Amend;
 use super::decision::{Decision, Reading, Refusal, Verdict, binding};
+use super::memory::{HolderId, HolderStep, Recall};
 use super::permit::{Permit, PermitId};
 use super::quota::QuotaError;
 use super::session::{RequestId, SessionError};
@@ -52,6 +53,17 @@ pub enum Command {
         /// The store's maximum.
         bytes_max: u64,
     },
+    /// Changes what a node may answer from memory, or reports the next charges as admitted.
+    Holder {
+        /// How many.
+        charges: u16,
+        /// Whom it concerns.
+        holder: HolderId,
+        /// Its number among the commands of that holder.
+        number: u64,
+        /// What happens.
+        step: HolderStep,
+    },
     /// Opens a session.
     Open {
         /// Who asked for it, see [`Sessions::open`](super::session::Sessions::open).
@@ -65,6 +77,7 @@ impl Command {
         match *self {
             Self::Check { charges, .. }
             | Self::Amend { charges, .. }
+            | Self::Holder { charges, .. }
             | Self::Reservation { charges, .. } => usize::from(charges),
             _ => 0,
         }
@@ -88,6 +101,7 @@ impl Command {
             Self::Renew(..) => "renew",
             Self::Open { .. } => "session",
             Self::Call { .. } => "redis",
+            Self::Holder { step, .. } => step.name(),
         }
     }
 
@@ -129,6 +143,10 @@ pub enum Outcome {
     Opened(u64),
     /// The request id is unknown or too old. Nothing was charged.
     BadId(SessionError),
+    /// Nothing was done, because holders must report first. Submit the command again then.
+    Waiting(Recall),
+    /// Whether the command of a holder took effect. It does not if it comes twice, or out of order.
+    Held(bool),
 }
 
 /// An earlier decision to allow, as it is reported now.

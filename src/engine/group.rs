@@ -9,6 +9,7 @@ use alloc::vec::Vec;
 
 use super::charge::Charge;
 use super::decision::Reading;
+use super::memory::Waits;
 use super::reservation::{Receipt, Step};
 use super::store::CallOutcome;
 use super::time::Now;
@@ -51,6 +52,8 @@ pub struct Details {
     pub receipt: Option<Receipt>,
     /// What came of its calls of the store.
     pub called: Vec<CallOutcome>,
+    /// The commands before it that wait for holders.
+    pub(super) waits: Waits,
 }
 
 /// The outcomes of a group.

@@ -22,6 +22,7 @@ pub mod decision;
 
 pub mod table;
 
+#[cfg_attr(table_model, allow(dead_code, unused_imports))]
 pub mod memory;
 pub mod store;
 

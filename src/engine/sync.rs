@@ -9,12 +9,16 @@ pub(crate) use loom::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, AtomicU64}
 
 pub(crate) use core::sync::atomic::Ordering;
 
+#[cfg(table_model)]
+pub(crate) use loom::sync::{Mutex, MutexGuard};
+#[cfg(not(table_model))]
+pub(crate) use std::sync::{Mutex, MutexGuard};
+
+pub(crate) use std::sync::PoisonError;
+
 // For the state, which no model uses.
 #[cfg(not(table_model))]
-pub(crate) use {
-    arc_swap::{ArcSwap, Guard as SwapGuard},
-    std::sync::{Mutex, MutexGuard, PoisonError},
-};
+pub(crate) use arc_swap::{ArcSwap, Guard as SwapGuard};
 
 pub(crate) use crossbeam_epoch as epoch;
 

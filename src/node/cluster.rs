@@ -298,7 +298,10 @@ async fn put_in_force(
         // Leaves time to nodes that are half as fast.
         tokio::time::sleep(Duration::from_nanos(SystemClock::read().raw - began)).await;
     }
-    propose(node, change).await
+    let result = propose(node, change).await?;
+    // So that no node answers from memory by the old policy once the operator hears of the new one.
+    node.holder.recall_all().await;
+    Ok(result)
 }
 
 async fn propose(node: &Node, change: Bytes) -> Result<Result<ChangeResult, String>, Undecided> {

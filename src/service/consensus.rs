@@ -5,6 +5,7 @@
 //! its own table. If the policy changes in between, the cluster refuses the group as stale. This
 //! node then resolves the requests again, from the values that they kept, and submits a new group.
 
+use core::cell::LazyCell;
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
 use std::sync::Arc;
@@ -13,8 +14,9 @@ use tokio::runtime;
 use tokio::sync::oneshot;
 
 use crate::engine::charge::{Amend, CHARGES_MAX, Charge, LimitId};
-use crate::engine::decision::{Reading, Refusal, Verdict};
+use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
 use crate::engine::group::{AppliedGroup, Command, Details, Group, Operands, Outcome, Undecided};
+use crate::engine::memory::Recall;
 use crate::engine::quota::Quota;
 use crate::engine::session::RequestId;
 use crate::engine::table::Stamp;
@@ -31,9 +33,24 @@ pub type GroupReply = oneshot::Receiver<Result<AppliedGroup, Undecided>>;
 
 /// The cluster's log, as the service uses it. `node` implements it.
 pub trait Consensus: Send + Sync {
-    /// Sends a group to the log. `policy` is the version of the policy that resolved it. If no
+    /// Sends a group to the log. The number is the version of the policy that resolved it. If no
     /// leader takes the group within `deadline_nanos`, it is not performed.
-    fn perform(&self, group: &Group, policy: u64, deadline_nanos: Option<u64>) -> GroupReply;
+    /// A group that has had to wait is sent once the `recall` is over.
+    fn perform(
+        &self,
+        group: (&Group, u64),
+        deadline_nanos: Option<u64>,
+        recall: Option<Recall>,
+    ) -> GroupReply;
+
+    /// Allows a check from this node's memory, and gives it its readings. The number is the version of
+    /// the policy that resolved it. `None`: the log must decide.
+    fn allow(
+        &self,
+        check: (&[Charge], u64),
+        now: Now,
+        readings: &mut Vec<Reading>,
+    ) -> Option<Decision>;
 
     /// Sends a group to the log. Nobody needs its outcomes.
     fn perform_without_reply(&self, group: &Group, policy: u64);
@@ -217,8 +234,9 @@ impl Drop for PendingRequests {
 
 /// Submits the items that change counters, as one group. Returns `None` if there are none.
 ///
-/// A check that this node's table already denies is denied at once, unless an item before it must
-/// go to the log: that one could free units.
+/// A check that this node may allow from memory is allowed at once, unless an item before it must go
+/// to the log and is no check. One that this node's table already denies is denied at once, unless any
+/// item before it must go to the log: that one could free units.
 ///
 /// A group has the earliest deadline of its items. If it misses that, the items with more time go with
 /// the next group. So no item is refused because of another one's shorter deadline.
@@ -229,12 +247,15 @@ fn submit<F: FnMut() -> Now>(
     stamp: &mut Stamp<F>,
 ) -> Option<GroupReply> {
     let consensus = service.consensus.get()?;
-    let may_deny = consensus.is_in_contact();
+    // Asked only when needed, because it takes a lock.
+    let is_in_contact = LazyCell::new(|| consensus.is_in_contact());
+    let (version, mut has_only_checks) = (loaded.policy.version(), true);
     let table = service.state.table();
     let pinned = table.pin();
     let mut group = core::mem::take(&mut requests.group);
     group.clear();
-    let (mut readings, mut denied, mut group_deadline) = (Vec::<Reading>::new(), 0, None);
+    let mut readings = core::mem::take(&mut requests.readings);
+    let (mut denied, mut group_deadline) = (0, None);
     requests.has_more = false;
     for index in 0..requests.len() {
         let item = &requests.items[index];
@@ -247,37 +268,48 @@ fn submit<F: FnMut() -> Now>(
         let charges = &requests.charges[item.charges.clone()];
         let command = requests.command(index);
         let deadline = item.deadline;
+        let is_plain =
+            matches!(command, Command::Check { id, .. } if id.is_none() || item.may_forget_id);
         let progress = if deadline.is_some_and(|deadline| stamp.renew().time >= deadline) {
             ItemStage::Rejected(Problem::Undecided(Undecided::Late))
         } else if charges.len() > CHARGES_MAX {
             // Refused here, because no node could apply a log entry with such a command.
             let refusal = Refusal::TooManyCharges { found: charges.len() };
             ItemStage::Rejected(Problem::Refused(refusal))
-        } else if may_deny
-            && group.commands.is_empty()
-            && matches!(
-                command,
-                Command::Check { id: None, .. } | Command::Reservation { id: None, .. }
-            )
+        } else if service.state.has_margin(charges)
+            && has_only_checks
+            && is_plain
+            && let Some(decision) = consensus.allow((charges, version), stamp.now(), &mut readings)
+        {
+            (requests.items[index].is_from_memory, requests.has_memory_answers) = (true, true);
+            requests.outcomes.push(Outcome::Decided(decision), &readings);
+            ItemStage::Performed(requests.outcomes.list.len() - 1)
+        } else if group.commands.is_empty()
+            && (is_plain || matches!(command, Command::Reservation { id: None, .. }))
             && !charges.iter().any(Charge::counts_denials)
-            && let Ok(decision) = pinned.peek(charges, stamp, &mut readings)
+            && let Ok(decision) = service.state.peek(charges, &pinned, stamp, &mut readings)
             && decision.verdict == Verdict::Deny
+            && *is_in_contact
         {
             denied += 1;
             requests.outcomes.push(Outcome::Decided(decision), &readings);
             ItemStage::Performed(requests.outcomes.list.len() - 1)
         } else {
             group_deadline = deadline.into_iter().chain(group_deadline).min();
+            has_only_checks &= matches!(command, Command::Check { .. });
             group.push(command, requests.operands(index));
             ItemStage::Submitted(group.commands.len() - 1)
         };
         requests.items[index].progress = progress;
     }
-    consensus.count_shortcuts(denied);
+    if denied > 0 {
+        consensus.count_shortcuts(denied);
+    }
     let left = group_deadline.map(|deadline| deadline.since(stamp.now().time).get());
-    let version = loaded.policy.version();
-    let reply = (!group.commands.is_empty()).then(|| consensus.perform(&group, version, left));
-    requests.group = group;
+    let recall = requests.recall.take();
+    let reply =
+        (!group.commands.is_empty()).then(|| consensus.perform((&group, version), left, recall));
+    (requests.group, requests.readings) = (group, readings);
     reply
 }
 

@@ -171,7 +171,12 @@ impl Decider {
             Operation::Check { intent: Intent::Peek, .. }
             | Operation::CheckInline(Intent::Peek) => {
                 let charges = requests.operands(index).charges;
-                let peeked = view.pinned.peek(charges, stamp, &mut self.details.readings);
+                let peeked = self.service.state.peek(
+                    charges,
+                    view.pinned,
+                    stamp,
+                    &mut self.details.readings,
+                );
                 group::Outcome::Decided(peeked.map_err(Problem::Refused)?)
             }
             Operation::Amend { amend: Amend::Set(used), id, .. }

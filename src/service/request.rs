@@ -24,8 +24,10 @@ mod stated_rate;
 use core::ops::Range;
 
 use crate::engine::charge::{Amend, Charge};
+use crate::engine::decision::Reading;
 use crate::engine::group::{Command, Group, Operands, Outcomes};
 use crate::engine::key::Key;
+use crate::engine::memory::Recall;
 use crate::engine::permit::PermitId;
 use crate::engine::reservation::Step;
 use crate::engine::session::RequestId;
@@ -99,8 +101,14 @@ pub struct Requests {
     /// The commands that go to the cluster's log next.
     pub(super) group: Group,
     /// Whether some items of `group` must go with the next one: it came too late and they have time,
-    /// or one of their limits had no room.
+    /// one of their limits had no room, or they wait for holders.
     pub(super) has_more: bool,
+    /// Whether some item was allowed from memory.
+    pub(super) has_memory_answers: bool,
+    /// What the next group waits for.
+    pub(super) recall: Option<Recall>,
+    /// Memory for the readings of a check that is decided without the log.
+    pub(super) readings: Vec<Reading>,
     /// The time by which calendar windows and overrides were chosen. Read when an item first needs
     /// it, then used for all.
     calendar_time: Option<Now>,
@@ -149,6 +157,8 @@ pub(super) struct Item {
     pub(super) is_from_memory: bool,
     /// How often it was performed again unchanged, see `no_room.rs`.
     repeats: u8,
+    /// How often it has waited for holders.
+    waits: u8,
     /// Its index in [`Requests::steps`], if it is about a reservation. A check with a step reserves.
     pub(super) step: Option<u32>,
 }
@@ -231,9 +241,11 @@ impl Requests {
         limits.clear();
         outcomes.clear();
         self.logged.clear();
+        self.has_memory_answers = false;
         self.steps.clear();
         self.before.clear();
-        (self.calendar_time, self.pending_save, self.author) = (None, None, None);
+        (self.calendar_time, self.pending_save, self.author, self.recall) =
+            (None, None, None, None);
     }
 
     /// Whether the buffers are small enough to be kept for the next read.
@@ -245,9 +257,9 @@ impl Requests {
         bytes <= REUSED_BYTES_MAX
     }
 
-    /// Whether the cluster's log has performed some of the items.
-    pub(super) fn has_logged(&self) -> bool {
-        !self.logged.is_empty()
+    /// Whether the cluster's log has performed some of the items, or this node has allowed some from memory.
+    pub(super) fn has_charged(&self) -> bool {
+        !self.logged.is_empty() || self.has_memory_answers
     }
 
     /// The number of items.
@@ -413,6 +425,7 @@ impl Requests {
             may_forget_id: false,
             is_from_memory: false,
             repeats: 0,
+            waits: 0,
             step: None,
         });
         self.items.len() - 1

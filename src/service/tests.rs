@@ -4,7 +4,10 @@ use std::sync::{Arc, Mutex, Weak};
 
 use tokio::sync::oneshot;
 
+use crate::engine::charge::Charge;
+use crate::engine::decision::{Decision, Reading};
 use crate::engine::group::{AppliedGroup, Details, Group, Outcomes, Undecided};
+use crate::engine::memory::Recall;
 use crate::engine::time::{Now, Timestamp, UtcTime};
 
 use super::Service;
@@ -93,7 +96,16 @@ impl Log {
 }
 
 impl Consensus for Log {
-    fn perform(&self, group: &Group, policy: u64, deadline_nanos: Option<u64>) -> GroupReply {
+    fn allow(&self, _: (&[Charge], u64), _: Now, _: &mut Vec<Reading>) -> Option<Decision> {
+        None
+    }
+
+    fn perform(
+        &self,
+        (group, policy): (&Group, u64),
+        deadline_nanos: Option<u64>,
+        _: Option<Recall>,
+    ) -> GroupReply {
         let (reply, answer) = oneshot::channel();
         if deadline_nanos.is_some_and(|nanos| nanos < 1000) {
             reply.send(Err(Undecided::Late)).unwrap();

@@ -12,7 +12,7 @@ use crate::clock::Stamper;
 use crate::cluster::counts::NodeCounts;
 use crate::cluster::entry::{
     Action, CHANGE_BYTES_MAX, COMMANDS_PER_ENTRY, ENTRY_BYTES_MAX, GROUPS_MAX, ProposalId,
-    ProposedGroup, decode_group, has_other_window,
+    ProposedGroup, decode_group, has_other_window, is_of_holder,
 };
 use crate::cluster::host::Host;
 use crate::cluster::pace::{Gathering, Pace};
@@ -174,6 +174,10 @@ impl LeaderState {
             }
             bytes += group.bytes();
             commands += count;
+            if is_of_holder(&group.body) {
+                groups.push(group);
+                continue;
+            }
             if has_other_window(&group.body, now) {
                 // The clock was set since. All nodes find the group stale, and it is resolved again.
                 group.policy = NO_POLICY;

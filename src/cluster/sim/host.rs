@@ -104,6 +104,10 @@ impl Host for SimHost {
         self.real.service.policy.load().origin.parse().unwrap()
     }
 
+    fn shares(&self) -> Vec<crate::engine::memory::Share> {
+        Vec::new()
+    }
+
     fn set_time(&self, now: Now) {
         self.real.set_time(now);
     }

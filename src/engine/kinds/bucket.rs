@@ -208,6 +208,11 @@ impl Bucket {
         backlog.max(backlog.saturating_add(self.ticks(units)).min(deepest))
     }
 
+    /// The backlog after `age` without a charge.
+    pub(super) fn refilled(&self, backlog: u128, age: Nanos) -> u128 {
+        backlog.saturating_sub(u128::from(age.get()) * u128::from(self.ticks_per_ns))
+    }
+
     /// The backlog after an overrun.
     pub(super) fn overrun(&self, backlog: u128, units: u64) -> u128 {
         backlog.max(backlog.saturating_add(self.ticks(units)).min(BACKLOG_MAX))
@@ -216,7 +221,7 @@ impl Bucket {
     /// The ticks of a charge that count for certain after `age`. At worst, all that the bucket has
     /// refilled since was of this charge.
     pub(super) fn not_refilled(&self, units: u64, age: Nanos) -> u128 {
-        self.ticks(units).saturating_sub(u128::from(age.get()) * u128::from(self.ticks_per_ns))
+        self.refilled(self.ticks(units), age)
     }
 
     pub(in crate::engine) fn fits_after(&self, backlog: u128, cost: u64) -> Nanos {

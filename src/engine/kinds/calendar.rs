@@ -115,6 +115,11 @@ impl Calendar {
         (opens.into(), ends.into())
     }
 
+    /// When the window at `now` has opened.
+    pub(in crate::engine) fn opening(&self, now: Now) -> UtcTime {
+        UtcTime::from_nanos(self.current(now).0 * SECOND)
+    }
+
     /// The counter's window at `now`. Usually it is the charge's. The counter stays in its own
     /// window in two cases:
     ///

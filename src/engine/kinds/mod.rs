@@ -391,6 +391,46 @@ impl Quota {
         }
     }
 
+    /// Like [`Quota::overrun`], also for a sliding window, in which the units are charged at `now`.
+    #[inline]
+    pub(crate) fn with_units(&self, fill: Fill, units: u64, now: Now) -> Fill {
+        match (self, fill) {
+            _ if units == 0 => fill,
+            (Self::Sliding(sliding), Fill::Sliding { used, fits_after, next_after, .. }) => {
+                let full_after = sliding.counts_for(now.time);
+                let next_after = if used == 0 { full_after } else { next_after };
+                Fill::Sliding {
+                    used: used.saturating_add(units),
+                    fits_after,
+                    next_after,
+                    full_after,
+                }
+            }
+            _ => self.overrun(fill, units),
+        }
+    }
+
+    /// A fill that was read `age` ago, within the same window. Units that have left a sliding window
+    /// since are still in it.
+    #[inline]
+    pub(crate) fn aged(&self, fill: Fill, age: Nanos) -> Fill {
+        let less = |span: Nanos| Nanos::new(span.get().saturating_sub(age.get()));
+        match (self, fill) {
+            (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
+                Fill::Bucket { backlog: bucket.refilled(backlog, age) }
+            }
+            (_, Fill::Window { used, opened, ends_after }) => {
+                Fill::Window { used, opened, ends_after: less(ends_after) }
+            }
+            (_, Fill::Sliding { used, fits_after, next_after, full_after }) => {
+                let [fits_after, next_after, full_after] =
+                    [fits_after, next_after, full_after].map(less);
+                Fill::Sliding { used, fits_after, next_after, full_after }
+            }
+            _ => fill,
+        }
+    }
+
     /// The fill after a refund of up to `units` of an earlier charge. Only units that still count
     /// come back. Other requests may have taken the others again.
     pub(crate) fn refunded(&self, fill: Fill, units: u64, past: PastCharge, now: Now) -> Fill {

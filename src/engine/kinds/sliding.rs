@@ -59,6 +59,11 @@ impl Sliding {
         self.block
     }
 
+    /// For how long a charge at this time counts.
+    pub(super) fn counts_for(&self, at: Timestamp) -> Nanos {
+        Nanos::new(SUB_WINDOWS as u64 * self.sub_ns - at.as_nanos() % self.sub_ns)
+    }
+
     /// The length of a sub-window.
     pub(in crate::engine) const fn sub_window_length(&self) -> Nanos {
         Nanos::new(self.sub_ns)

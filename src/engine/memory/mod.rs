@@ -1,6 +1,47 @@
 //! Answers from memory: a node of a cluster admits a few units of a counter at once, and tells the
-//! log afterwards.
+//! log afterwards. `docs/memory.md` explains this to users.
+//!
+//! | word | meaning |
+//! | --- | --- |
+//! | holder | a run of a node that answers from memory. It joins through the log, and says what it holds |
+//! | share | what a holder may admit on each counter of a limit before the log has it |
+//! | margin | the shares of all holders together |
+//! | pending | admitted by a holder, and not in its table yet |
+//! | report | a command that brings pending units to the log. It is never refused |
+//! | closed | a counter near its limit. No holder that knows of this answers from memory for it |
+//! | write-off | the share of a holder that is gone without a last report. It counts as spent |
+//!
+//! A holder admits a check if its pending units stay within its share, and its table has the margin
+//! left ([`Grant`]). The log admits a check if that leaves the margin. Otherwise it closes the
+//! counter, and then needs to leave room only for the holders that have not confirmed the closing
+//! (`guard`). They confirm with their next report, and the check waits for that.
+//!
+//! **Why no limit is exceeded.** Take one counter and its admissions in any interval. One of them was
+//! decided on the longest prefix of the log. Each other one is in that prefix, or a holder made it
+//! from memory. Such a holder has at most its share outside the prefix, and nothing if it has
+//! confirmed the closing. The decision left room for just that. A report is stamped after its
+//! admissions, so its units count for at least as long as they must.
+//!
+//! The [`Ledger`] is the replicated part. Closings and paid write-offs are `marks` in the table, so
+//! that threads read them like counters. [`Pending`] belongs to one node.
 
+mod grant;
+mod guard;
+mod ledger;
+mod margins;
+mod marks;
+mod pending;
 mod share;
+mod step;
+mod write_off;
 
+#[cfg(all(test, not(table_model)))]
+mod tests;
+
+pub use grant::Grant;
+pub(super) use guard::{Passage, Waits};
+pub use ledger::{HOLDERS_MAX, Holder, Ledger};
+pub use margins::Margins;
+pub use pending::{Admitted, Journal, Pending};
 pub use share::{SHARE_MAX, Share};
+pub use step::{HolderId, HolderStep, Lease, Recall};

@@ -158,6 +158,32 @@ impl Reservations {
         answer.unwrap_or_else(|refusal| (Outcome::Refused(refusal), None))
     }
 
+    /// The most that a step may be granted on each counter.
+    pub fn wanted(
+        &self,
+        step: &Step,
+        charges: &[Charge],
+        pinned: &Pinned<'_>,
+        now: Now,
+    ) -> Vec<Charge> {
+        match step {
+            Step::Reserve { amounts, terms, .. } => {
+                let holds = charges.iter().zip(terms).map(|(of, terms)| Hold::new(of, *terms));
+                holds.map(|hold| hold.missing_charge(amounts)).collect()
+            }
+            Step::Prolong { id, totals, .. }
+                if let Some(found) = self.all.get(id).filter(|found| !found.has_expired)
+                    && let Ok(amounts) = found.amounts_with(totals) =>
+            {
+                let charges = found.holds.iter().map(|hold| hold.missing_charge(&amounts));
+                let may_grow =
+                    |of: &Charge| of.cost > 0 && !pinned.is_outdated(of, &mut Stamp::at(now));
+                charges.filter(may_grow).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
     /// An id derives from the request id, if there is one. So a repeat finds its reservation.
     fn next_id(&self, request: Option<RequestId>, pinned: &Pinned<'_>) -> ReservationId {
         let words = match request {

@@ -2,11 +2,12 @@
 //!
 //! A single node, Raft, the simulation, `log inspect` and the tests in policies all use the same
 //! four methods: [`State::apply`], [`State::capture`], [`State::restore`] and [`State::hash`].
-//! Only a check without an id may go straight to the table, since it needs no other store.
+//! Only a check without an id may go straight to the table, and only unless [`State::has_margins`].
 //!
 //! A command locks only the stores that it needs, in the order of the fields of [`State`]. No
 //! other lock is taken meanwhile but the clock's, so callers may hold theirs.
 
+mod holders;
 mod once;
 
 #[cfg(test)]
@@ -22,12 +23,14 @@ use super::command::{Command, Outcome, allowed_before};
 use super::decision::Refusal;
 use super::group::{Details, Group, Operands, Outcomes};
 use super::key::Seed;
+use super::memory::{Ledger, Waits};
 use super::reservation::{Reservation, Reservations};
 use super::session::{RequestId, SavedSession, Sessions};
 use super::store::{Call, Store};
 use super::sync::{ArcSwap, Mutex, MutexGuard, PoisonError, SwapGuard};
 use super::table::{Lookahead, Pinned, PreparedSnapshot, Snapshot, Stamp, SweepCursor, Table};
 use super::time::{Now, Timestamp, UtcTime};
+use holders::Holders;
 
 /// If a counter changes before a snapshot's writer has reached it, the table keeps its old value: a
 /// *before-image* of 40 bytes, besides what its slot refers to. The snapshot fails if there are more
@@ -43,11 +46,12 @@ const SWEEP_SLOTS: usize = 8192;
 /// How many pages of the store one sweep looks at.
 const SWEEP_PAGES: usize = 8;
 
-/// The counters, sessions, reservations and keys of Redis clients of one instance.
+/// The counters, holders, sessions, reservations and keys of Redis clients of one instance.
 pub struct State {
     seed: Seed,
     /// It is replaced only by a restore, and when the clock is set.
     table: ArcSwap<Table>,
+    holders: Holders,
     // Boxed, so that the locks share no cache line with what checks read.
     sessions: Box<Mutex<Sessions>>,
     reservations: Box<Mutex<Reservations>>,
@@ -66,6 +70,8 @@ pub struct Saved {
     pub reservations: Vec<Arc<Reservation>>,
     /// The keys of Redis clients.
     pub store: Store,
+    /// The nodes that answer from memory.
+    pub ledger: Ledger,
 }
 
 /// The state of one instant. The counters are read later, while decisions go on: the table keeps the
@@ -94,6 +100,7 @@ impl State {
         Self {
             seed: *seed,
             table: ArcSwap::from_pointee(Table::new(keys_max, seed)),
+            holders: Holders::new(),
             sessions: Box::new(Mutex::new(Sessions::new(seed))),
             reservations: Box::new(Mutex::new(Reservations::new(seed))),
             store: Box::new(Mutex::new(Store::new(seed))),
@@ -136,12 +143,27 @@ impl State {
     ///
     /// A request with an id keeps the sessions locked until it is applied. If the client has sent it
     /// on another connection too, that one waits and is then recognized.
+    #[inline(always)]
     pub fn apply<F: FnMut() -> Now>(
+        &self,
+        command: (Command, Operands<'_>),
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+        details: &mut Details,
+    ) -> Outcome {
+        if self.holders.is_concerned(&command) {
+            return self.apply_beside_holders(command, pinned, &mut || stamp.renew(), details);
+        }
+        self.apply_directly(command, pinned, stamp, details)
+    }
+
+    /// Applies a command without regard to what nodes answer from memory.
+    fn apply_directly<F: FnMut() -> Now>(
         &self,
         (command, Operands { charges, step, calls }): (Command, Operands<'_>),
         pinned: &Pinned<'_>,
         stamp: &mut Stamp<F>,
-        Details { readings, receipt, called }: &mut Details,
+        Details { readings, receipt, called, .. }: &mut Details,
     ) -> Outcome {
         readings.clear();
         *receipt = None;
@@ -198,6 +220,9 @@ impl State {
                 called.extend(Call::all(calls).map(|call| store.perform(&call, now, bytes_max)));
                 Outcome::Called { from: 0, to: called.len() }
             }
+            Command::Holder { holder, number, step, .. } => {
+                self.holders.perform((holder, number, step), charges, pinned, stamp.now())
+            }
             Command::Open { owner } => {
                 Outcome::Opened(lock(&self.sessions).open(owner, stamp.now().time))
             }
@@ -231,6 +256,7 @@ impl State {
             outcomes.now = now;
             outcomes.reserve(group);
         }
+        details.waits = Waits::default();
         // A request that was done before needs no room now, unless it has lost its permit.
         let needs_room = |id| match lock(&self.sessions).find(id, now.time) {
             Ok(None) => true,
@@ -250,8 +276,9 @@ impl State {
         }
     }
 
-    /// Ends reservations that are due. It may leave some for the next call.
+    /// Ends write-offs and reservations that are due. It may leave some for the next call.
     pub fn expire<F: FnMut() -> Now>(&self, stamp: &mut Stamp<F>) {
+        self.holders.expire(stamp.now());
         let mut reservations = lock(&self.reservations);
         if reservations.is_due(stamp.now().time) {
             reservations.expire(&self.table().pin(), stamp);
@@ -288,27 +315,32 @@ impl State {
         let before = just_before();
         // With these locks, a snapshot has both the charge of a request and the record of it, or
         // neither.
+        let ledger = self.ledger();
         let (sessions, reservations) = (lock(&self.sessions), lock(&self.reservations));
         let counters = prepared.begin(changes_max);
         let (next_permit, store) = (counters.next_permit(), lock(&self.store).clone());
         let ((sessions_opened, sessions), reservations) = (sessions.saved(), reservations.saved());
-        let saved = Saved { next_permit, sessions_opened, sessions, reservations, store };
+        let ledger = ledger.clone();
+        let saved = Saved { next_permit, sessions_opened, sessions, reservations, store, ledger };
         Some((Capture { counters, saved }, before))
     }
 
     /// Empty contents, into which a snapshot is loaded.
     pub fn empty(&self) -> Contents {
-        let (next_permit, sessions_opened, sessions, reservations) = Default::default();
+        let (next_permit, sessions_opened, sessions, reservations, ledger) = Default::default();
         let store = Store::new(&self.seed);
-        let saved = Saved { next_permit, sessions_opened, sessions, reservations, store };
+        let saved = Saved { next_permit, sessions_opened, sessions, reservations, store, ledger };
         Contents { table: Table::new(self.table().usage().keys_max, &self.seed), saved }
     }
 
     /// Replaces the whole state. The table's caps stay.
     pub fn restore(&self, Contents { table, saved }: Contents) {
-        let Saved { next_permit, sessions_opened, sessions, reservations, store } = saved;
+        let Saved { next_permit, sessions_opened, sessions, reservations, store, ledger } = saved;
         table.number_permits_from(next_permit);
-        self.replace_table(table);
+        self.holders.change(|known| {
+            self.replace_table(table);
+            *known = ledger;
+        });
         let mut restored = Sessions::new(&self.seed);
         restored.restore(sessions_opened, sessions);
         *lock(&self.sessions) = restored;
@@ -324,7 +356,7 @@ impl State {
 
     /// Goes on with the table of [`State::table_for_clock`]. No command may be applied in between.
     pub fn set_clock(&self, table: Table) {
-        self.replace_table(table);
+        self.holders.change(|_| self.replace_table(table));
         lock(&self.reservations).note_clock_set();
     }
 
@@ -338,7 +370,8 @@ impl State {
     pub fn hash(&self, now: Now) -> Option<u64> {
         let counters = self.table().hash(now)?;
         let keys = counters.wrapping_add(lock(&self.store).hash(now.time));
-        Some(keys ^ lock(&self.reservations).hash())
+        let holders = self.ledger().hash();
+        Some(keys ^ holders ^ lock(&self.reservations).hash())
     }
 
     /// How many counters, keys and reservations [`State::hash`] reads.

@@ -415,6 +415,24 @@ impl Pinned<'_> {
         )
     }
 
+    /// How full one counter is at `now`, for a check of the charge's cost. It changes nothing.
+    ///
+    /// # Errors
+    /// See [`Refusal`].
+    #[inline]
+    pub fn read(&self, charge: &Charge, now: Now) -> Result<Fill, Refusal> {
+        within_horizon(now)?;
+        if let Some(fill) = self.fill_unlocked(charge, now)? {
+            return Ok(fill);
+        }
+        let Some(locked) = self.lock_existing(SlotId::of(charge)) else {
+            return Ok(charge.quota.fill_narrow(0, now));
+        };
+        let fill = self.fill_after_catch_up(&locked, charge, charge.cost, now);
+        self.unlock(&locked, charge.key);
+        Ok(fill)
+    }
+
     /// How full a counter is at `now`. `None`: it must be locked to be read, because it is wide, its
     /// quota has changed, or another thread has locked it and may charge it at a later time.
     fn fill_unlocked(&self, charge: &Charge, now: Now) -> Result<Option<Fill>, Refusal> {

@@ -172,6 +172,10 @@ impl KeyCounts {
         self.all.keys_max()
     }
 
+    pub(super) fn keys_max_of(&self, limit: LimitId) -> u64 {
+        self.limit(limit).keys_max().min(self.all.keys_max())
+    }
+
     pub(super) fn of(&self, limit: LimitId) -> u64 {
         self.limit(limit).keys()
     }

@@ -279,6 +279,11 @@ impl Table {
         self.counts.of(limit)
     }
 
+    /// The most counters that `limit` may have.
+    pub fn keys_max(&self, limit: LimitId) -> u64 {
+        self.counts.keys_max_of(limit)
+    }
+
     /// How much the table holds.
     pub fn usage(&self) -> TableUsage {
         let guard = epoch::pin();
@@ -296,6 +301,12 @@ impl Table {
 }
 
 impl Pinned<'_> {
+    /// The table.
+    #[inline]
+    pub fn table(&self) -> &Table {
+        self.table
+    }
+
     /// Whether the table counts a counter for this charge. It may be fresh, and not swept yet.
     pub fn has_counter(&self, charge: &Charge) -> bool {
         let shard = self.table.shard(charge.key);

@@ -157,6 +157,7 @@ struct Context<'w, F> {
     arrived_at: Option<Timestamp>,
     rendered: &'w mut Rendered,
     numbers: &'w mut Vec<LimitNumbers>,
+    /// Whether no check may be direct. That also holds while write-offs of a restored cluster count.
     is_in_cluster: bool,
     /// The bytes of the read. Empty once a cluster has decided its requests.
     input: &'w [u8],
@@ -199,7 +200,8 @@ impl Session {
         let service = Arc::clone(&workspace.decider.service);
         let (loaded, table) = (service.policy.load(), service.state.table());
         let pinned = table.pin();
-        let (queue, mut context) = workspace.split(&loaded, &pinned, stamp, input, false);
+        let (queue, mut context) =
+            workspace.split(&loaded, &pinned, stamp, input, service.state.has_margins());
         let mut progress = Progress::default();
         loop {
             queue.clear();

@@ -12,9 +12,13 @@ use crate::cluster::{
     CAUGHT_UP_ENTRIES, CatchUp, Member, NodeId, NodeStatus, OwnSnapshot, SharedHome, ask_hosts,
 };
 use crate::disk::{Directory, encode_change};
+use crate::engine::charge::Charge;
+use crate::engine::decision::{Decision, Reading};
 use crate::engine::group::{Group, Undecided};
+use crate::engine::memory::Recall;
+use crate::engine::time::Now;
 use crate::metrics::cells::{ClusterFigures, PeerFigures};
-use crate::policy::{OperatorChange, format_time, version_text};
+use crate::policy::{ChangeResult, OperatorChange, format_time, version_text};
 use crate::service::activity::{Answer, DiskReport, Question};
 use crate::service::{
     self, ChangeReply, ClusterCounts, ClusterFuture, ClusterStatus, GroupReply, MemberStatus,
@@ -44,8 +48,22 @@ pub(super) fn connect(
 struct Consensus(Arc<Node>);
 
 impl service::Consensus for Consensus {
-    fn perform(&self, group: &Group, policy: u64, deadline_nanos: Option<u64>) -> GroupReply {
-        self.0.proposals.perform(group, policy, deadline_nanos)
+    fn perform(
+        &self,
+        group: (&Group, u64),
+        deadline_nanos: Option<u64>,
+        recall: Option<Recall>,
+    ) -> GroupReply {
+        self.0.holder.perform(group, deadline_nanos, recall)
+    }
+
+    fn allow(
+        &self,
+        check: (&[Charge], u64),
+        now: Now,
+        readings: &mut Vec<Reading>,
+    ) -> Option<Decision> {
+        self.0.holder.allow(check, now, readings)
     }
 
     fn perform_without_reply(&self, group: &Group, policy: u64) {
@@ -82,8 +100,14 @@ impl ClusterControl {
         if let Err(why) = self.node.is_known_to_all(&change) {
             return Box::pin(core::future::ready(Ok(Err(why))));
         }
-        let answer = self.node.proposals.change(change);
-        Box::pin(async { answer.await.unwrap_or(Err(Undecided::Unknown)) })
+        let (answer, node) = (self.node.proposals.change(change), Arc::clone(&self.node));
+        Box::pin(async move {
+            let result = answer.await.unwrap_or(Err(Undecided::Unknown))?;
+            if let Ok(ChangeResult::OverrideSet(_) | ChangeResult::OverrideRemoved(true)) = result {
+                node.holder.recall_all().await;
+            }
+            Ok(result)
+        })
     }
 
     /// Runs `work` on the cluster's thread.

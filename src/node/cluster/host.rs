@@ -13,6 +13,7 @@ use crate::cluster::{Audit, Host, SavedRecords, wire};
 use crate::disk::{InstanceIdentity, LimitName, decode_change, encode_change};
 use crate::engine::charge::LimitId;
 use crate::engine::key::Seed;
+use crate::engine::memory::Share;
 use crate::engine::quota::Kind;
 use crate::engine::state::State;
 use crate::engine::time::{Now, Timestamp};
@@ -388,6 +389,10 @@ impl Host for ServiceHost {
     fn policy_version(&self) -> u64 {
         // Until the log brings a policy, no request may be resolved.
         if self.has_policy() { self.service.policy.load().policy.version() } else { 0 }
+    }
+
+    fn shares(&self) -> Vec<Share> {
+        if self.has_policy() { self.service.policy.load().policy.shares() } else { Vec::new() }
     }
 
     fn set_time(&self, now: Now) {

@@ -221,6 +221,7 @@ fn prepare(
     {
         host.state().set_clock(table);
     }
+    host.state().write_off_holders(now);
     let mut point = SnapshotPoint::alone(now, *wall, 0);
     if let Successor::Cluster { node, peer, .. } = successor {
         point = point.beginning_cluster(*node, peer.clone()).map_err(system("members"))?;

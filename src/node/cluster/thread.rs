@@ -18,6 +18,9 @@ use super::{Node, system};
 /// timeout, because the process must exit in time.
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(2);
 
+/// How long a stopping node waits for the log to take its last report.
+const LAST_REPORT_TIME_MAX: Duration = Duration::from_millis(1500);
+
 /// How long Raft may take to stop. Nothing is lost if it takes longer: the log is always complete.
 const STOP_TIME_MAX: Duration = Duration::from_millis(300);
 
@@ -108,11 +111,21 @@ impl ClusterThread {
         }
     }
 
-    /// Prepares to stop: transfers the leadership, and takes a snapshot so that the next start has
-    /// little to replay.
+    /// Reports what this node has answered from memory, and gives up its shares.
+    async fn give_up_shares(&self) {
+        let node = Arc::clone(&self.node);
+        let given_up = self.runtime.spawn(async move { node.give_up_shares().await });
+        if tokio::time::timeout(LAST_REPORT_TIME_MAX, given_up).await.is_err() {
+            tracing::warn!("no majority took the last report in time: shares may be written off");
+        }
+    }
+
+    /// Prepares to stop: gives up its shares, transfers the leadership, and takes a snapshot so that the
+    /// next start has little to replay.
     pub(in crate::node) async fn leave(&self) {
         let node = Arc::clone(&self.node);
         let leave = async {
+            self.give_up_shares().await;
             self.transfer_leadership().await;
             if node.bytes_to_replay() >= REPLAY_BYTES_MIN {
                 let snapshot = async move { node.snapshot_at(node.status().applied).await };

@@ -16,6 +16,9 @@ use crate::service::{LoadedPolicy, Problem};
 
 use super::{Item, ItemStage, LoggedGroup, Operation, Requests, StoredPart, with_values};
 
+/// How often an item may wait for holders. It usually waits once for each of its counters at most.
+const WAITS_MAX: u8 = 100;
+
 /// The outcome of an item.
 #[derive(Clone, Copy, Debug)]
 pub enum ItemOutcome<'a> {
@@ -99,7 +102,17 @@ impl Requests {
             let undecided = |why| ItemStage::Rejected(Problem::Undecided(why));
             item.progress = match (item.progress, &performed) {
                 (ItemStage::Submitted(number), Ok(range)) if range.contains(&(from + number)) => {
-                    ItemStage::Performed(from + number)
+                    match self.outcomes.list[from + number] {
+                        group::Outcome::Waiting(_) if item.waits == WAITS_MAX => {
+                            undecided(Undecided::Overloaded)
+                        }
+                        group::Outcome::Waiting(recall) => {
+                            (self.has_more, self.recall) = (true, Some(recall.and(self.recall)));
+                            item.waits += 1;
+                            ItemStage::New
+                        }
+                        _ => ItemStage::Performed(from + number),
+                    }
                 }
                 (ItemStage::Submitted(_), Ok(_)) => undecided(Undecided::Unknown),
                 // The group was not performed, and this item has more time.
@@ -171,7 +184,12 @@ impl Requests {
             }
             Some(group::Outcome::BadId(error)) => ItemOutcome::Failed(Problem::BadId(*error)),
             // `Requests::called` has the replies of the store.
-            Some(group::Outcome::Called { .. }) | None => ItemOutcome::Pending,
+            Some(
+                group::Outcome::Called { .. }
+                | group::Outcome::Waiting(_)
+                | group::Outcome::Held(_),
+            )
+            | None => ItemOutcome::Pending,
         }
     }
 

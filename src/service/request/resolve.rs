@@ -147,7 +147,7 @@ impl Requests {
     /// Whether an item has an answer that stands when the policy changes. What a group of the log
     /// has charged must not be resolved and charged again.
     fn is_final(&self, index: usize) -> bool {
-        self.has_logged()
+        self.has_charged()
             && matches!(
                 self.items[index].progress,
                 ItemStage::Performed(_) | ItemStage::Rejected(_)
@@ -178,7 +178,7 @@ impl Requests {
         now: Now,
     ) {
         self.calendar_time = None;
-        if !self.has_logged() {
+        if !self.has_charged() {
             self.outcomes.clear();
             self.before.clear();
         }

@@ -1,0 +1,328 @@
+//! This node as a holder of shares: it answers checks from memory, and reports them to the log.
+//! `engine::memory` has the words, the rules and the proof.
+//!
+//! | who | does what |
+//! | --- | --- |
+//! | a frontend's thread | allows a check by the grant; submits a group, behind a report if that concerns it |
+//! | the state machine, after each entry | frees reported units, renews the grant, confirms closings |
+//! | the task in `node/holding.rs` | joins, reports in time, and writes off other holders |
+
+mod tenure;
+
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use tokio::sync::{Notify, oneshot};
+
+use crate::engine::charge::Charge;
+use crate::engine::decision::{Decision, Reading};
+use crate::engine::group::{AppliedGroup, Command, Group, Outcome, Undecided};
+use crate::engine::memory::{Grant, HolderId, HolderStep, Lease, Pending, Recall, Share};
+use crate::engine::time::{Nanos, Now};
+
+use super::host::{Clocks, Host};
+use super::proposals::{PENDING_MAX, Proposals};
+use super::timing::Timing;
+use tenure::{Log, Tenure};
+
+/// The lease with the default election timeout.
+const LEASE: Duration = Duration::from_secs(1);
+
+/// A report is sent this long after its first unit was admitted, in nanoseconds.
+const REPORT_NANOS: u64 = 10_000_000;
+
+type Answer = Result<AppliedGroup, Undecided>;
+
+/// This node's part in answers from memory.
+pub struct LocalHolder {
+    host: Arc<dyn Host>,
+    proposals: Arc<Proposals>,
+    clocks: Arc<dyn Clocks>,
+    pub(super) timing: Timing,
+    /// Made when the node first joins.
+    pending: OnceLock<Pending>,
+    /// `None` while no check may be answered from memory.
+    grant: ArcSwapOption<LeasedGrant>,
+    /// Whether the task knows that there may be units to report.
+    has_news: AtomicBool,
+    /// Wakes the task.
+    pub(super) wake: Notify,
+    inner: Mutex<Inner>,
+    /// How many groups have waited for holders.
+    pub recalls: AtomicU64,
+}
+
+struct LeasedGrant {
+    grant: Grant,
+    /// The version of the policy in force.
+    policy: u64,
+    /// When the lease ends, by [`Clocks::since_boot`].
+    ends_at: u64,
+}
+
+#[derive(Default)]
+struct Inner {
+    tenure: Option<Tenure>,
+    /// The version of the policy in force, and the shares of its limits.
+    policy: (u64, Arc<[Share]>),
+    /// When the next report is due, if there may be units for it.
+    report_at: Option<u64>,
+    waiting: Vec<WaitingGroup>,
+    is_stopping: bool,
+    /// Whether the task sleeps until it is woken.
+    is_idle: bool,
+}
+
+/// A group that is submitted once the holders have reported.
+struct WaitingGroup {
+    closing: u64,
+    until: u64,
+    group: Group,
+    policy: u64,
+    deadline_at: Option<u64>,
+    reply: oneshot::Sender<Answer>,
+}
+
+/// A number for each thread, which picks its journal.
+fn thread_number() -> usize {
+    static THREADS: AtomicUsize = AtomicUsize::new(0);
+    thread_local!(static NUMBER: usize = THREADS.fetch_add(1, Ordering::Relaxed));
+    NUMBER.with(|number| *number)
+}
+
+impl LocalHolder {
+    pub(super) fn new(
+        host: Arc<dyn Host>,
+        proposals: Arc<Proposals>,
+        clocks: Arc<dyn Clocks>,
+        timing: Timing,
+    ) -> Self {
+        let (pending, grant, has_news, wake, inner, recalls) = Default::default();
+        Self { host, proposals, clocks, timing, pending, grant, has_news, wake, inner, recalls }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn lease(&self) -> Lease {
+        Lease(Nanos::new(self.timing.scale(LEASE).as_nanos() as u64))
+    }
+
+    fn log(&self) -> Log<'_> {
+        Log {
+            proposals: &self.proposals,
+            policy: self.host.policy_version(),
+            now: self.clocks.since_boot(),
+        }
+    }
+
+    /// Allows a check that was resolved by this version of the policy. `None`: it must use the log.
+    pub fn allow(
+        &self,
+        (charges, policy): (&[Charge], u64),
+        now: Now,
+        readings: &mut Vec<Reading>,
+    ) -> Option<Decision> {
+        // In this order, see `Grant::admit`.
+        let mut journal = self.pending.get()?.journal(thread_number());
+        let leased = self.grant.load();
+        let leased = leased.as_ref().filter(|it| it.policy == policy && self.holds(it))?;
+        let table = self.host.state().table();
+        let decision = leased.grant.admit(charges, (&mut journal, &table.pin()), now, readings)?;
+        // Relaxed: the journal's lock orders this with the report that clears the flag.
+        if !self.has_news.load(Ordering::Relaxed) && !self.has_news.swap(true, Ordering::Relaxed) {
+            self.wake.notify_one();
+        }
+        Some(decision)
+    }
+
+    fn holds(&self, leased: &LeasedGrant) -> bool {
+        self.clocks.since_boot() < leased.ends_at
+    }
+
+    /// Whether this node answers from memory now.
+    pub fn is_answering(&self) -> bool {
+        self.grant.load().as_ref().is_some_and(|leased| self.holds(leased))
+    }
+
+    /// Like [`Proposals::perform`]. If the group has waited for a `recall`, it is submitted once that
+    /// is over. What this node has admitted on its counters goes to the log before it.
+    pub fn perform(
+        &self,
+        (group, policy): (&Group, u64),
+        deadline_nanos: Option<u64>,
+        recall: Option<Recall>,
+    ) -> oneshot::Receiver<Answer> {
+        if let Some(pending) = self.pending.get()
+            && self.host.state().has_margin(&group.charges)
+            && group.charges.iter().any(|charge| pending.has_units(charge.key))
+            && let Some(tenure) = &mut self.lock().tenure
+        {
+            tenure.report_units(pending, self.log());
+        }
+        let Some(Recall { closing, patience }) = recall else {
+            return self.proposals.perform(group, policy, deadline_nanos);
+        };
+        self.recalls.fetch_add(1, Ordering::Relaxed);
+        let ((reply, answer), mut inner) = (oneshot::channel(), self.lock());
+        if inner.waiting.len() >= PENDING_MAX {
+            let _ = reply.send(Err(Undecided::Overloaded));
+            return answer;
+        }
+        let now = self.clocks.since_boot();
+        let deadline_at = deadline_nanos.map(|nanos| now.saturating_add(nanos));
+        let until = now.saturating_add(patience.get()).min(deadline_at.unwrap_or(u64::MAX));
+        let group = group.clone();
+        inner.waiting.push(WaitingGroup { closing, until, group, policy, deadline_at, reply });
+        self.submit_waiting(&mut inner, self.proposals.applied().now);
+        self.wake.notify_one();
+        answer
+    }
+
+    /// Submits the groups whose wait is over. `applied` is the time of the last applied entry.
+    fn submit_waiting(&self, inner: &mut Inner, applied: Now) {
+        if inner.waiting.is_empty() {
+            return;
+        }
+        let (ledger, now) = (self.host.state().ledger(), self.clocks.since_boot());
+        let is_over = |it: &mut WaitingGroup| {
+            now >= it.until || ledger.is_confirmed(it.closing, applied.time)
+        };
+        for it in inner.waiting.extract_if(.., is_over) {
+            let deadline_nanos = it.deadline_at.map(|at| at.saturating_sub(now));
+            self.proposals.perform_for(it.reply, (&it.group, it.policy), deadline_nanos);
+        }
+    }
+
+    /// Submits a step that has no number.
+    pub(super) fn submit(&self, holder: HolderId, step: HolderStep) -> oneshot::Receiver<Answer> {
+        let commands = vec![Command::Holder { charges: 0, holder, number: 0, step }];
+        self.proposals.perform(
+            &Group { commands, ..Group::default() },
+            self.host.policy_version(),
+            None,
+        )
+    }
+
+    /// Waits until each holder has reported what it admitted so far and has applied the log up to here,
+    /// or has lost its lease. Without a majority it gives up.
+    pub async fn recall_all(&self) {
+        while !self.host.state().ledger().holders().is_empty() {
+            match self.submit(HolderId(0), HolderStep::Recall).await {
+                Ok(Err(Undecided::Stale)) => {}
+                Ok(Ok(applied)) if let [Outcome::Waiting(recall)] = applied.outcomes.list[..] => {
+                    let nothing = (&Group::default(), self.host.policy_version());
+                    return drop(self.perform(nothing, None, Some(recall)).await);
+                }
+                _ => return,
+            }
+        }
+    }
+
+    /// Notes that this node has applied an entry with this time, or a snapshot.
+    pub(super) fn note_applied(&self, applied: Now) {
+        let (mut inner, log) = (self.lock(), self.log());
+        let inner = &mut *inner;
+        let is_new_policy = inner.policy.0 != log.policy;
+        if is_new_policy {
+            inner.policy = (log.policy, self.host.shares().into());
+        }
+        let had_tenure = inner.tenure.is_some();
+        if let Some(pending) = self.pending.get() {
+            self.follow(inner, pending, applied, log);
+        }
+        self.submit_waiting(inner, applied);
+        if is_new_policy
+            || had_tenure && inner.tenure.is_none()
+            || inner.is_idle && !self.host.state().ledger().holders().is_empty()
+        {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Brings the tenure and the grant up to the ledger.
+    fn follow(&self, inner: &mut Inner, pending: &Pending, applied: Now, log: Log<'_>) {
+        let Some(tenure) = &mut inner.tenure else { return };
+        let ledger = self.host.state().ledger();
+        let number = ledger.holders().iter().find(|it| it.id == tenure.id).map(|it| it.number);
+        let (last_closing, is_dismissed) =
+            (ledger.last_closing(), ledger.is_dismissed(applied.time));
+        drop(ledger);
+        tenure.note_applied(number.unwrap_or_default(), pending, log);
+        let Some(reported_at) = tenure.reported_at() else { return };
+        if number.is_none() || inner.is_stopping || is_dismissed || tenure.shares != inner.policy.1
+        {
+            // First, so that nothing is admitted after the journals were emptied.
+            self.grant.store(None);
+            match number {
+                Some(_) => tenure.leave(pending, log),
+                None => inner.tenure.take().into_iter().for_each(|it| it.end(pending)),
+            }
+            return;
+        }
+        let window_end =
+            self.lease().window_end().max(Nanos::new(REPORT_NANOS + 2 * tenure.round_trip()));
+        let (margins, shares) = (self.host.state().margins(), Arc::clone(&tenure.shares));
+        let grant = Grant { applied, margins, shares, window_end };
+        let ends_at = reported_at.saturating_add(self.lease().0.get());
+        let leased = LeasedGrant { grant, policy: log.policy, ends_at };
+        self.grant.store((!tenure.is_leaving()).then(|| Arc::new(leased)));
+        tenure.confirm(last_closing, pending, log);
+    }
+
+    /// Whether the policy has limits with shares, and this node is no holder of them.
+    pub(super) fn wants_to_join(&self) -> bool {
+        let inner = self.lock();
+        inner.tenure.is_none() && !inner.is_stopping && !inner.policy.1.is_empty()
+    }
+
+    /// The holder that this node is, or is about to be.
+    pub(super) fn id(&self) -> Option<HolderId> {
+        self.lock().tenure.as_ref().map(|tenure| tenure.id)
+    }
+
+    pub(super) fn join(&self, id: HolderId) {
+        self.pending.get_or_init(Pending::default);
+        let (node, lease, may_sleep) = (self.proposals.node(), self.lease(), self.timing.may_sleep);
+        let mut inner = self.lock();
+        if !inner.is_stopping {
+            let join = HolderStep::Join { node, lease, may_sleep };
+            inner.tenure = Some(Tenure::begin(id, join, Arc::clone(&inner.policy.1), self.log()));
+        }
+    }
+
+    /// Answers from memory no more, and sends the last report.
+    pub(super) fn stop(&self) {
+        let mut inner = self.lock();
+        inner.is_stopping = true;
+        self.grant.store(None);
+        if let (Some(tenure), Some(pending)) = (&mut inner.tenure, self.pending.get()) {
+            tenure.leave(pending, self.log());
+        }
+    }
+
+    /// Does what is due. Returns how long until it must be called again, unless the task is woken.
+    pub(super) fn tend(&self) -> Option<Duration> {
+        let (mut inner, log) = (self.lock(), self.log());
+        let inner = &mut *inner;
+        self.submit_waiting(inner, self.proposals.applied().now);
+        let mut next = inner.waiting.iter().map(|it| it.until).min();
+        if let (Some(tenure), Some(pending)) = (&mut inner.tenure, self.pending.get()) {
+            if inner.report_at.take_if(|at| *at <= log.now).is_some() {
+                self.has_news.store(false, Ordering::Relaxed);
+                // More units are likely to follow. Their threads need not wake this one.
+                self.has_news.fetch_or(tenure.report_units(pending, log), Ordering::Relaxed);
+            }
+            if self.has_news.load(Ordering::Relaxed) {
+                inner.report_at.get_or_insert(log.now + REPORT_NANOS);
+            }
+            let renews_at = tenure.renew(self.lease().renewal().get(), pending, log);
+            next = [next, inner.report_at, Some(renews_at)].into_iter().flatten().min();
+        }
+        inner.is_idle = next.is_none() && self.host.state().ledger().holders().is_empty();
+        next.map(|at| Duration::from_nanos(at.saturating_sub(log.now)))
+    }
+}

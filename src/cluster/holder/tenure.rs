@@ -1,0 +1,190 @@
+//! The commands of one holder, from its joining to its leaving. They are numbered, and kept until this
+//! node has applied them. Whatever stops one of them, all are sent again under the same numbers.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
+
+use crate::cluster::proposals::Proposals;
+use crate::engine::charge::{CHARGES_MAX, Charge};
+use crate::engine::group::{AppliedGroup, Command, Group, Operands, Undecided};
+use crate::engine::memory::{Admitted, HolderId, HolderStep, Pending, Share};
+
+/// The most commands and charges in one group. It stays below the most bytes of a group.
+const GROUP_PARTS_MAX: usize = 2048;
+
+/// With so many batches unapplied, units stay in the journals. Once those are full, checks use the log.
+const UNAPPLIED_MAX: usize = 1024;
+
+/// How often to look whether unapplied commands must be sent again, in nanoseconds.
+const RESEND_NANOS: u64 = 50_000_000;
+
+/// Where commands go, and when.
+#[derive(Clone, Copy)]
+pub(super) struct Log<'a> {
+    pub(super) proposals: &'a Proposals,
+    /// The version of the policy in force.
+    pub(super) policy: u64,
+    /// The time since the machine started.
+    pub(super) now: u64,
+}
+
+pub(super) struct Tenure {
+    pub(super) id: HolderId,
+    pub(super) shares: Arc<[Share]>,
+    /// The number of the last command.
+    number: u64,
+    /// The last closing that it has confirmed.
+    seen: u64,
+    unapplied: VecDeque<Batch>,
+    /// When the last applied batch was first sent, and how long it took.
+    applied: Option<(u64, u64)>,
+    is_leaving: bool,
+}
+
+/// Commands that were made together.
+struct Batch {
+    groups: Vec<Group>,
+    /// The number of the last one.
+    number: u64,
+    admitted: Admitted,
+    sent_at: u64,
+    /// Tells that the last group has been performed, or never will be.
+    answer: Option<oneshot::Receiver<Result<AppliedGroup, Undecided>>>,
+}
+
+impl Batch {
+    fn send(&mut self, log: Log<'_>) {
+        for group in &self.groups {
+            self.answer = Some(log.proposals.perform(group, log.policy, None));
+        }
+    }
+}
+
+impl Tenure {
+    /// Sends the step `join`, the shares and a first report.
+    pub(super) fn begin(
+        id: HolderId,
+        join: HolderStep,
+        shares: Arc<[Share]>,
+        log: Log<'_>,
+    ) -> Self {
+        let (number, seen, unapplied, applied, is_leaving) = Default::default();
+        let steps: Vec<_> =
+            [join].into_iter().chain(shares.iter().copied().map(HolderStep::Hold)).collect();
+        let mut tenure = Self { id, shares, number, seen, unapplied, applied, is_leaving };
+        tenure.send(&steps, Admitted::default(), HolderStep::Report { seen }, log);
+        tenure
+    }
+
+    /// Sends some steps, then the admissions, and a last step.
+    fn send(&mut self, first: &[HolderStep], admitted: Admitted, last: HolderStep, log: Log<'_>) {
+        let mut groups = vec![Group::default()];
+        let mut push = |step, charges: &[Charge]| {
+            if groups
+                .last()
+                .is_some_and(|it| it.commands.len() + it.charges.len() >= GROUP_PARTS_MAX)
+            {
+                groups.push(Group::default());
+            }
+            self.number += 1;
+            let (holder, number) = (self.id, self.number);
+            let command = Command::Holder { charges: charges.len() as u16, holder, number, step };
+            let operands = Operands { charges, ..Operands::default() };
+            groups.last_mut().into_iter().for_each(|group| group.push(command, operands));
+        };
+        first.iter().for_each(|step| push(*step, &[]));
+        // Only the last step confirms a closing: the log may have other commands in between.
+        admitted
+            .charges
+            .chunks(CHARGES_MAX)
+            .for_each(|some| push(HolderStep::Report { seen: 0 }, some));
+        push(last, &[]);
+        let mut batch =
+            Batch { groups, number: self.number, admitted, sent_at: log.now, answer: None };
+        batch.send(log);
+        self.unapplied.push_back(batch);
+    }
+
+    fn may_report(&self) -> bool {
+        !self.is_leaving && self.unapplied.len() < UNAPPLIED_MAX
+    }
+
+    /// Reports what the journals have. Returns whether they had anything.
+    pub(super) fn report_units(&mut self, pending: &Pending, log: Log<'_>) -> bool {
+        let admitted = self.may_report().then(|| pending.collect());
+        let Some(admitted) = admitted.filter(|it| !it.is_empty()) else { return false };
+        self.send(&[], admitted, HolderStep::Report { seen: self.seen }, log);
+        true
+    }
+
+    /// Confirms the closings up to this one, unless that is done.
+    pub(super) fn confirm(&mut self, closing: u64, pending: &Pending, log: Log<'_>) {
+        if closing > self.seen && self.may_report() {
+            self.seen = closing;
+            self.send(&[], pending.collect(), HolderStep::Report { seen: closing }, log);
+        }
+    }
+
+    /// Sends a report if the last one is `every` nanoseconds old, or again what got lost. Returns when
+    /// to call it next.
+    pub(super) fn renew(&mut self, every: u64, pending: &Pending, log: Log<'_>) -> u64 {
+        self.send_again(log);
+        match self.reported_at().filter(|_| self.unapplied.is_empty()) {
+            Some(at) if log.now < at + every => return at + every,
+            Some(_) => {
+                self.send(&[], pending.collect(), HolderStep::Report { seen: self.seen }, log)
+            }
+            None => return log.now + RESEND_NANOS,
+        }
+        log.now + every
+    }
+
+    /// Sends the last report. Nothing may be admitted any more. It does nothing before the joining is
+    /// applied: the node could then not tell a holder that has left from one that never joined.
+    pub(super) fn leave(&mut self, pending: &Pending, log: Log<'_>) {
+        if self.applied.is_some() && !core::mem::replace(&mut self.is_leaving, true) {
+            self.send(&[], pending.collect(), HolderStep::Leave, log);
+        }
+    }
+
+    pub(super) fn is_leaving(&self) -> bool {
+        self.is_leaving
+    }
+
+    /// Frees the units of the commands up to this number, which the table now contains.
+    pub(super) fn note_applied(&mut self, number: u64, pending: &Pending, log: Log<'_>) {
+        while let Some(batch) = self.unapplied.pop_front_if(|batch| batch.number <= number) {
+            pending.free(&batch.admitted);
+            self.applied = Some((batch.sent_at, log.now.saturating_sub(batch.sent_at)));
+        }
+        if number > 0 {
+            self.send_again(log);
+        }
+    }
+
+    fn send_again(&mut self, log: Log<'_>) {
+        let answer = self.unapplied.front_mut().and_then(|batch| batch.answer.as_mut());
+        if answer.is_some_and(|answer| !matches!(answer.try_recv(), Err(TryRecvError::Empty))) {
+            self.unapplied.iter_mut().for_each(|batch| batch.send(log));
+        }
+    }
+
+    /// Frees all units, because the holder has left or is written off.
+    pub(super) fn end(self, pending: &Pending) {
+        self.unapplied.iter().for_each(|batch| pending.free(&batch.admitted));
+        pending.free(&pending.collect());
+    }
+
+    /// When the last applied report was sent. The lease counts from there. `None`: it has not joined yet.
+    pub(super) fn reported_at(&self) -> Option<u64> {
+        self.applied.map(|(sent_at, _)| sent_at)
+    }
+
+    /// How long that report took, in nanoseconds.
+    pub(super) fn round_trip(&self) -> u64 {
+        self.applied.map_or(0, |(_, took)| took)
+    }
+}

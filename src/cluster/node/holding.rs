@@ -1,0 +1,138 @@
+//! When this node becomes a holder of shares and stops being one, and when it writes off others.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::time::{sleep, sleep_until};
+
+use crate::cluster::batcher::Links;
+use crate::cluster::beat::{Beat, after};
+use crate::cluster::host::Disk;
+use crate::engine::memory::{HOLDERS_MAX, Holder, HolderId, HolderStep, Ledger};
+use crate::engine::time::{Nanos, Timestamp};
+
+use super::ClusterNode;
+
+/// A node does not join while it has been written off [`LOSSES_MAX`] times within this time. So a node
+/// that crashes again and again does not use up its customers' quotas.
+const LOSSES_COUNT_FOR: Nanos = Nanos::from_secs(60);
+const LOSSES_MAX: usize = 2;
+
+/// How often a stopping node looks whether the holders have left.
+const LEAVE_INTERVAL: Duration = Duration::from_millis(2);
+
+/// What the task remembers.
+#[derive(Default)]
+struct Watch {
+    /// For each other holder, the number of its last command, and for how long this node has had
+    /// contact with a majority since.
+    silence: BTreeMap<HolderId, (u64, u64)>,
+    looked_at: u64,
+    written_off: Option<u64>,
+    joins: u64,
+}
+
+/// Runs until the node is dropped. `incarnation` is a random number of this run.
+pub(super) async fn keep_holding<S: Disk>(node: Weak<ClusterNode<S>>, incarnation: u64) {
+    let mut watch = Watch::default();
+    while let Some(node) = node.upgrade() {
+        let (holder, now) = (Arc::clone(&node.holder), node.clocks.since_boot());
+        let wants_to_join = holder.wants_to_join();
+        let every = if wants_to_join { Beat::FAST } else { Beat::SLOW };
+        let passed = Duration::from_nanos(now.saturating_sub(watch.looked_at));
+        if passed >= every || wants_to_join {
+            watch.looked_at = now;
+            if node.readiness().is_ok() {
+                node.write_off_others(&mut watch, passed.min(2 * every));
+                if wants_to_join && node.may_join() {
+                    watch.joins += 1;
+                    holder.join(HolderId(incarnation.wrapping_add(watch.joins)));
+                }
+            }
+        }
+        let is_watching = wants_to_join || !node.host.state().ledger().holders().is_empty();
+        let next = holder.tend().into_iter().chain(is_watching.then_some(every)).min();
+        drop(node);
+        select! {
+            () = holder.wake.notified() => {}
+            () = sleep_until(after(next.unwrap_or_default())), if next.is_some() => {}
+        }
+    }
+}
+
+impl<S: Disk> ClusterNode<S> {
+    fn may_join(&self) -> bool {
+        let now = self.proposals.applied().now_at(self.clocks.read().raw).unwrap_or_default().time;
+        let (ledger, node) = (self.host.state().ledger(), self.proposals.node());
+        let is_recent =
+            |(of, at): &&(u64, Timestamp)| *of == node && now.since(*at) < LOSSES_COUNT_FOR;
+        ledger.holders().len() < HOLDERS_MAX
+            && ledger.holders().iter().all(|holder| holder.node != node)
+            && ledger.losses().iter().filter(is_recent).count() < LOSSES_MAX
+            && !ledger.is_dismissed(now)
+    }
+
+    /// Writes off an earlier run of this node, and holders that are silent. This node has had contact
+    /// with a majority for the time that has `passed` since the last call.
+    fn write_off_others(&self, watch: &mut Watch, passed: Duration) {
+        let (own, members) = (self.holder.id(), self.raft_status().members);
+        let (ledger, mut silence) = (self.host.state().ledger(), BTreeMap::new());
+        let mut steps = Vec::new();
+        for holder @ Holder { id, node, number, .. } in ledger.holders() {
+            let known = watch.silence.get(id).filter(|(known, _)| known == number);
+            let silent_for = known.map_or(0, |(_, nanos)| nanos + passed.as_nanos() as u64);
+            silence.insert(*id, (*number, silent_for));
+            if *node == self.proposals.node() {
+                steps.extend((Some(*id) != own).then_some((*id, HolderStep::Ended)));
+            } else if silent_for >= holder.lease.silence().get()
+                && !(holder.may_sleep && members.iter().any(|(member, ..)| member == node))
+            {
+                steps.push((*id, HolderStep::Silent));
+            }
+        }
+        watch.silence = silence;
+        log_write_offs(&ledger, &mut watch.written_off);
+        drop(ledger);
+        // What fails is sent again at the next call.
+        steps.into_iter().for_each(|(id, step)| drop(self.holder.submit(id, step)));
+    }
+
+    /// Gives up this node's shares, so that nothing is written off when it stops. If the holders that
+    /// remain are no majority, they could not do that later. So it makes them leave too.
+    ///
+    /// It returns when that is done. Without a majority it never does.
+    pub async fn give_up_shares(&self) {
+        self.holder.stop();
+        while self.holder.id().is_some() {
+            sleep(LEAVE_INTERVAL).await;
+        }
+        let voters: Vec<u64> = self.raft.voter_ids().collect();
+        let remaining = || {
+            let ledger = self.host.state().ledger();
+            let nodes = ledger.holders().iter().map(|holder| holder.node);
+            nodes.filter(|node| voters.contains(node) && self.links.is_up(*node)).count()
+        };
+        if voters.contains(&self.proposals.node()) && (1..=voters.len() / 2).contains(&remaining())
+        {
+            let _ = self.holder.submit(HolderId(0), HolderStep::Dismiss).await;
+            while remaining() > 0 {
+                sleep(LEAVE_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// Logs the write-offs that are new since there were `known` ones.
+fn log_write_offs(ledger: &Ledger, known: &mut Option<u64>) {
+    let new = ledger
+        .written_off()
+        .saturating_sub(known.replace(ledger.written_off()).unwrap_or(u64::MAX));
+    for (node, _) in ledger.losses().iter().rev().take(new as usize) {
+        tracing::warn!(
+            node,
+            "a node that answered from memory is gone without a last report: each counter of its \
+             limits counts one share as spent"
+        );
+    }
+}

@@ -1,0 +1,113 @@
+//! Decides whether a holder may allow a check from memory. It never denies.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use crate::engine::charge::{Charge, ChargeOn};
+use crate::engine::decision::{Decision, Reading, Verdict, binding};
+use crate::engine::kinds::{CounterStorage, Fill};
+use crate::engine::quota::Quota;
+use crate::engine::table::Pinned;
+use crate::engine::time::{Nanos, Now};
+
+use super::margins::Margins;
+use super::marks::Mark;
+use super::pending::Journal;
+use super::share::{Share, lasts};
+
+/// A holder may have this part of a limit's most counters pending as new ones.
+const NEW_KEYS_PARTS: u64 = 64;
+
+/// The most new counters that a holder may have pending.
+const NEW_KEYS_MAX: u64 = 65_536;
+
+/// What a holder may do as of one entry of the log.
+pub struct Grant {
+    /// The time of that entry. Counters and marks are judged at this time: later entries may have
+    /// changed what the node's own clock would find.
+    pub applied: Now,
+    /// The margins after that entry.
+    pub margins: Arc<Margins>,
+    /// The holder's shares, in the order of their limits.
+    pub shares: Arc<[Share]>,
+    /// Checks use the log for this long before their window ends.
+    pub window_end: Nanos,
+}
+
+impl Grant {
+    /// Allows a check at the node's time `now`, and records it in the journal. `readings` becomes one
+    /// reading for each charge. `None`: the check must use the log, and nothing was recorded.
+    ///
+    /// Take the grant after the journal's lock, and the table after the grant.
+    pub fn admit(
+        &self,
+        charges: &[Charge],
+        (journal, pinned): (&mut Journal<'_>, &Pinned<'_>),
+        now: Now,
+        readings: &mut Vec<Reading>,
+    ) -> Option<Decision> {
+        readings.clear();
+        journal.all_or_none(|journal| {
+            for charge in charges {
+                let Charge { quota, cost, effect, on, .. } = *charge;
+                let fill = match quota.storage() {
+                    _ if on != ChargeOn::Allow => return None,
+                    CounterStorage::None => {
+                        quota.fits(Fill::Stateless, cost).then_some(Fill::Stateless)?
+                    }
+                    _ => self.admit_one(charge, journal, pinned, now)?,
+                };
+                readings.push(Reading { quota, fill, cost, fits: true, effect });
+            }
+            // Last: the table may be of an entry at which another holder has joined.
+            self.margins.is_current().then_some(())
+        })?;
+        let verdict = Verdict::Allow;
+        Some(Decision { verdict, binding: binding(verdict, readings), now, permit: None })
+    }
+
+    /// Returns how full the counter is at `now`, as far as this node knows.
+    #[inline]
+    fn admit_one(
+        &self,
+        charge: &Charge,
+        journal: &mut Journal<'_>,
+        pinned: &Pinned<'_>,
+        now: Now,
+    ) -> Option<Fill> {
+        let (margins, quota, applied) = (&*self.margins, &charge.quota, self.applied);
+        let share = self.shares.binary_search_by_key(&charge.limit, |share| share.limit).ok()?;
+        // An override may be slower than all tiers, and would outlast a write-off.
+        let share =
+            Some(&self.shares[share]).filter(|it| lasts(quota).is_some_and(|of| of <= it.lasts))?;
+        let pending = journal.add(charge, share.units)?;
+        // The mark before the counter. It may end in between, after the log has used up the counter.
+        if margins.marks.end((Mark::Closed, charge.key), pinned, applied).ok()?.is_some() {
+            return None;
+        }
+        let owed = margins.owed(charge, pinned, applied).ok()?;
+        let fill = pinned.read(charge, applied).ok()?;
+        let age = now.time.since(applied.time);
+        let has_margin = quota.fits(fill, margins.of(charge)?.units.saturating_add(owed));
+        let is_in_window = match (quota, fill) {
+            (Quota::Calendar(calendar), _) if calendar.opening(applied) > applied.calendar() => {
+                false
+            }
+            (_, Fill::Window { ends_after, .. }) => {
+                ends_after.get() > age.get().saturating_add(self.window_end.get())
+            }
+            _ => true,
+        };
+        if !has_margin || !is_in_window {
+            return None;
+        }
+        if fill.is_fresh() && charge.cost > 0 {
+            // Reports are never refused, so the table must have room for those of all holders.
+            let allowance =
+                (pinned.table().keys_max(charge.limit) / NEW_KEYS_PARTS).min(NEW_KEYS_MAX);
+            journal.add_key(allowance)?;
+            pinned.table().room_for(charge.limit, allowance * (margins.holders + 1)).ok()?;
+        }
+        Some(quota.with_units(quota.aged(fill, age), pending.saturating_add(owed), now))
+    }
+}

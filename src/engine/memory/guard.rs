@@ -1,0 +1,222 @@
+//! Makes the commands of the log leave room for what holders may have admitted.
+//!
+//! | after a check or a reservation, a counter would have | what happens |
+//! | --- | --- |
+//! | its margin left | nothing |
+//! | less, but the shares of all holders that have not confirmed | it is closed |
+//! | less | it is closed, and the command waits |
+//! | less, and the command has waited long enough | their shares are set aside, so it is denied |
+//!
+//! A command that sets a counter or gives units back always closes it and waits. Otherwise it could
+//! overtake the units that it means.
+
+use alloc::vec::Vec;
+
+use crate::engine::charge::{Amend, Charge, Effect, PastCharge};
+use crate::engine::decision::{Reading, Refusal, Verdict};
+use crate::engine::kinds::{Fill, SUB_WINDOWS};
+use crate::engine::quota::Quota;
+use crate::engine::table::{Pinned, Stamp};
+use crate::engine::time::{Nanos, Now};
+
+use super::ledger::{Closing, Holder, Ledger};
+use super::margins::Margins;
+use super::step::{Lease, Recall};
+
+/// A request that is denied only for the share of a silent holder is told to wait this long.
+const RETRY_AFTER: Nanos = Nanos::from_secs(1);
+
+/// The commands of a group that wait so far.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::engine) struct Waits {
+    recall: Option<Recall>,
+    has_amendment: bool,
+}
+
+impl Waits {
+    /// What the next command waits for, given its `own` wait. Checks may overtake each other, but an
+    /// amendment keeps its place among the commands around it.
+    pub(in crate::engine) fn next(
+        &mut self,
+        own: Option<Recall>,
+        is_amendment: bool,
+    ) -> Option<Recall> {
+        let earlier = self.recall.filter(|_| is_amendment || self.has_amendment);
+        let recall = own.or(earlier)?;
+        self.recall = Some(recall.and(self.recall));
+        self.has_amendment |= is_amendment;
+        Some(recall)
+    }
+}
+
+/// How a command may go on.
+#[derive(Default)]
+pub(in crate::engine) struct Passage {
+    /// What it must wait for.
+    pub(in crate::engine) recall: Option<Recall>,
+    aside: Vec<Aside>,
+}
+
+/// Units that a command must not take, although the counter does not contain them.
+struct Aside {
+    charge: Charge,
+    /// Those of write-offs.
+    owed: u64,
+    /// Those of holders that do not answer.
+    held: u64,
+}
+
+impl Ledger {
+    /// Prepares a check or a reservation. `takes_less` says whether the command may take less than its
+    /// charges cost. `readings` is memory to use.
+    pub(in crate::engine) fn guard_charges(
+        &mut self,
+        (charges, takes_less): (&[Charge], bool),
+        (margins, pinned): (&Margins, &Pinned<'_>),
+        now: Now,
+        readings: &mut Vec<Reading>,
+    ) -> Result<Passage, Refusal> {
+        charges.iter().try_for_each(|charge| margins.pay(charge, pinned, now))?;
+        let may_pass = margins.peek(charges, pinned, now, readings)?.verdict == Verdict::Allow;
+        let mut passage = Passage::default();
+        for (index, (charge, reading)) in charges.iter().zip(readings).enumerate() {
+            let is_first = || charges[..index].iter().all(|other| other.key != charge.key);
+            let Some(margin) = margins.of(charge).filter(|_| is_first()) else { continue };
+            let takes =
+                (may_pass || takes_less) && reading.cost > 0 && charge.effect == Effect::Enforce;
+            let leaves = |units: u64| reading.remaining() >= reading.cost.saturating_add(units);
+            let mut held = 0;
+            if takes && margin.units > 0 && !leaves(margin.units) {
+                let closing = self.close(charge.key, (margins, pinned), now)?;
+                let shares = self.unconfirmed(closing.number).map(|it| it.share(charge.limit));
+                held = Some(shares.sum()).filter(|held| !leaves(*held)).unwrap_or(0);
+                if held > 0
+                    && let Some(recall) = self.recall(closing, Lease::patience, now)
+                {
+                    passage.recall = Some(recall.and(passage.recall));
+                }
+            }
+            let owed = margins.owed(charge, pinned, now)?;
+            if held > 0 || owed > 0 {
+                passage.aside.push(Aside { charge: *charge, owed, held });
+            }
+        }
+        Ok(passage)
+    }
+
+    /// Prepares an amendment. It waits until no holder can answer from memory without knowing of it.
+    pub(in crate::engine) fn guard_amendment(
+        &mut self,
+        (charges, amend): (&[Charge], Amend),
+        (margins, pinned): (&Margins, &Pinned<'_>),
+        now: Now,
+    ) -> Result<Passage, Refusal> {
+        let mut passage = Passage::default();
+        for charge in charges {
+            margins.pay(charge, pinned, now)?;
+            if margins.of(charge).is_some_and(|margin| margin.units > 0)
+                && !matches!(amend, Amend::Add(_) | Amend::AddCost)
+                && let closing = self.close(charge.key, (margins, pinned), now)?
+                && let Some(recall) = self.recall(closing, |lease| lease.0, now)
+            {
+                passage.recall = Some(recall.and(passage.recall));
+            }
+        }
+        Ok(passage)
+    }
+
+    /// The wait for the holders that have yet to confirm a closing. `None`: none is worth waiting for.
+    fn recall(&self, closing: Closing, patience: fn(Lease) -> Nanos, now: Now) -> Option<Recall> {
+        let awaited = self.unconfirmed(closing.number).filter(|it| !it.is_silent(now.time));
+        let end = awaited.map(|it: &Holder| closing.at.after(patience(it.lease))).max()?;
+        (end > now.time).then(|| Recall { closing: closing.number, patience: end.since(now.time) })
+    }
+
+    /// Performs an amendment by calling `perform`, which returns whether it took effect. Returns
+    /// whether the counters have changed again since.
+    ///
+    /// A counter that is set owes nothing for write-offs. A refund to a sliding window also looks in
+    /// the sub-windows after that of its charge, where a report may have put the units.
+    pub(in crate::engine) fn amend(
+        &self,
+        (charges, amend): (&[Charge], Amend),
+        (margins, pinned): (&Margins, &Pinned<'_>),
+        now: Now,
+        perform: impl FnOnce() -> bool,
+    ) -> Result<bool, Refusal> {
+        let used = |charge: &Charge| pinned.read(charge, now).map(|fill| fill.used().unwrap_or(0));
+        let shared = || charges.iter().filter(|charge| margins.of(charge).is_some());
+        let before: Vec<u64> = shared().map(used).collect::<Result<_, _>>()?;
+        if !perform() {
+            return Ok(false);
+        }
+        let lease = self.holders().iter().map(|holder| holder.lease.0).max().unwrap_or_default();
+        for (charge, before) in shared().zip(before) {
+            match (amend, charge.quota) {
+                (Amend::Set(_), _) => margins.mark_paid(charge, pinned, now)?,
+                (Amend::Refund { units, charged_at }, Quota::Sliding(sliding)) => {
+                    let own = sliding.sub_window(charged_at);
+                    let last = sliding.sub_window(charged_at.after(lease).min(now.time));
+                    let counts = sliding.sub_window(now.time) < own + SUB_WINDOWS as u64;
+                    for later in (own + 1..=last).take_while(|_| counts) {
+                        let units = units.saturating_sub(before.saturating_sub(used(charge)?));
+                        let at = charged_at
+                            .after(Nanos::new((later - own) * sliding.sub_window_length().get()));
+                        pinned.refund(
+                            charge,
+                            units,
+                            PastCharge { units, at, window: None },
+                            &mut Stamp::at(now),
+                        );
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(matches!(amend, Amend::Refund { .. }))
+    }
+}
+
+impl Passage {
+    /// Calls `perform` while the counters contain the units that are set aside. So it decides, grants
+    /// and reads as if they were used. Nothing else may change these counters meanwhile.
+    pub(in crate::engine) fn with_units_aside<R>(
+        &self,
+        pinned: &Pinned<'_>,
+        now: Now,
+        perform: impl FnOnce() -> R,
+    ) -> Result<R, Refusal> {
+        let (stamp, mut added) = (&mut Stamp::at(now), 0);
+        let result = self.aside.iter().try_for_each(|aside| {
+            // A bucket takes nothing back under another quota than its own.
+            pinned.amend(&[aside.charge], Amend::Add(0), stamp, &mut Vec::new())?;
+            pinned.overrun(&aside.charge, aside.units(), stamp).map(|()| added += 1)
+        });
+        let result = result.map(|()| perform());
+        for aside in &self.aside[..added] {
+            let past = PastCharge { units: aside.units(), at: now.time, window: None };
+            pinned.refund(&aside.charge, past.units, past, stamp);
+        }
+        result
+    }
+
+    /// Shortens the wait of windows that deny only because of a holder. It may answer at any moment.
+    pub(in crate::engine) fn shorten_waits(&self, charges: &[Charge], readings: &mut [Reading]) {
+        for (charge, reading) in charges.iter().zip(readings).filter(|(_, it)| !it.fits) {
+            let aside = self.aside.iter().find(|aside| aside.charge.key == charge.key);
+            if let Fill::Window { used, ends_after: wait, .. }
+            | Fill::Sliding { used, fits_after: wait, .. } = &mut reading.fill
+                && let Some(Aside { held: held @ 1.., .. }) = aside
+                && used.saturating_sub(*held).saturating_add(reading.cost) <= charge.quota.limit()
+            {
+                *wait = RETRY_AFTER.min(*wait);
+            }
+        }
+    }
+}
+
+impl Aside {
+    fn units(&self) -> u64 {
+        self.owed.saturating_add(self.held)
+    }
+}

@@ -1,0 +1,170 @@
+//! The ledger and the commands of holders as 64-bit words. `docs/formats` describes them.
+
+use alloc::vec::Vec;
+
+use crate::engine::charge::LimitId;
+use crate::engine::key::Key;
+use crate::engine::memory::share::{SHARE_MAX, Share};
+use crate::engine::memory::step::{HolderId, HolderStep, Lease};
+use crate::engine::memory::write_off::{WRITE_OFFS_MAX, WriteOff};
+use crate::engine::table::LIMITS_MAX;
+use crate::engine::time::{Lead, Nanos, Now, Timestamp, UtcTime};
+
+use super::{CLOSINGS_MAX, Closing, HOLDERS_MAX, Holder, LOSSES_MAX, Ledger, is_of_policy};
+
+/// No count or time in a ledger is larger, so that nothing overflows.
+const NUMBER_MAX: u64 = 1 << 62;
+
+type Next<'a> = &'a mut dyn FnMut() -> Option<u64>;
+
+fn number(next: Next<'_>) -> Option<u64> {
+    next().filter(|number| *number <= NUMBER_MAX)
+}
+
+fn time(next: Next<'_>) -> Option<Timestamp> {
+    number(next).map(Timestamp::from_nanos)
+}
+
+/// A count of at most `max`, and so many items.
+fn list<T, C: FromIterator<T>>(
+    next: Next<'_>,
+    max: usize,
+    item: impl Fn(Next<'_>) -> Option<T>,
+) -> Option<C> {
+    (0..next().filter(|count| *count <= max as u64)?).map(|_| item(next)).collect()
+}
+
+fn limit(word: u64) -> Option<LimitId> {
+    word.try_into().ok().map(LimitId).filter(|limit| is_of_policy(*limit))
+}
+
+impl Share {
+    fn words(self) -> [u64; 3] {
+        [self.limit.0.into(), self.units, self.lasts.get()]
+    }
+
+    fn from_words([number, units, lasts]: [u64; 3]) -> Option<Self> {
+        let share = Self { limit: limit(number)?, units, lasts: Nanos::new(lasts) };
+        ((1..=SHARE_MAX).contains(&units) && lasts <= NUMBER_MAX / 4).then_some(share)
+    }
+}
+
+impl HolderStep {
+    /// The step as a code and three words.
+    pub fn words(&self) -> (u8, [u64; 3]) {
+        match *self {
+            Self::Join { node, lease, may_sleep } => (1, [node, lease.0.get(), may_sleep.into()]),
+            Self::Hold(share) => (2, share.words()),
+            Self::Report { seen } => (3, [seen, 0, 0]),
+            Self::Leave => (4, [0; 3]),
+            Self::Silent => (5, [0; 3]),
+            Self::Ended => (6, [0; 3]),
+            Self::Recall => (7, [0; 3]),
+            Self::Dismiss => (8, [0; 3]),
+        }
+    }
+
+    /// The step with these words. `None`: no step has them.
+    pub fn from_words(code: u8, words: [u64; 3]) -> Option<Self> {
+        Some(match (code, words) {
+            (1, [node, lease, may_sleep @ (0 | 1)]) => {
+                Self::Join { node, lease: Lease(Nanos::new(lease)), may_sleep: may_sleep == 1 }
+            }
+            (2, _) => Self::Hold(Share::from_words(words)?),
+            (3, [seen, 0, 0]) => Self::Report { seen },
+            (4, [0, 0, 0]) => Self::Leave,
+            (5, [0, 0, 0]) => Self::Silent,
+            (6, [0, 0, 0]) => Self::Ended,
+            (7, [0, 0, 0]) => Self::Recall,
+            (8, [0, 0, 0]) => Self::Dismiss,
+            _ => return None,
+        })
+    }
+}
+
+impl Ledger {
+    /// The ledger as words. `None`: the instance never had a holder.
+    pub fn words(&self) -> Option<Vec<u64>> {
+        if *self == Self::default() {
+            return None;
+        }
+        let closing = |it: &Closing| [it.number, it.at.as_nanos()];
+        let mut out = Vec::from([self.last_closing, self.written_off, self.tidied_at.as_nanos()]);
+        out.push(self.dismissed_until.as_nanos());
+        out.extend(closing(&self.forgotten));
+        out.push(self.holders.len() as u64);
+        for it in &self.holders {
+            out.extend([it.id.0, it.node, it.lease.0.get(), it.may_sleep.into(), it.number]);
+            out.extend([
+                it.reported_at.as_nanos(),
+                it.has_begun.into(),
+                it.seen,
+                it.shares.len() as u64,
+            ]);
+            out.extend(it.shares.values().flat_map(|share| share.words()));
+        }
+        out.push(self.write_offs.len() as u64);
+        for (limit, all) in &self.write_offs {
+            out.extend([limit.0.into(), all.len() as u64]);
+            for WriteOff { units, at, lasts } in all {
+                let lead = u64::from(at.lead.seconds) | u64::from(at.lead.calendar_at) << 32;
+                out.extend([*units, at.time.as_nanos(), at.utc.as_nanos(), lead, lasts.get()]);
+            }
+        }
+        out.push(self.closings.len() as u64);
+        out.extend(self.closings.iter().flat_map(|(key, it)| [key.words(), closing(it)]).flatten());
+        out.push(self.losses.len() as u64);
+        out.extend(self.losses.iter().flat_map(|(node, at)| [*node, at.as_nanos()]));
+        Some(out)
+    }
+
+    /// Reads what [`Ledger::words`] returned. `None`: the words end too early, or are not valid.
+    pub fn read(next: Next<'_>) -> Option<Self> {
+        let closing = |next: Next<'_>| Some(Closing { number: number(next)?, at: time(next)? });
+        let share = |next: Next<'_>| {
+            Share::from_words([next()?, next()?, next()?]).map(|share| (share.limit, share))
+        };
+        let holder = |next: Next<'_>| {
+            Some(Holder {
+                id: HolderId(next()?),
+                node: next()?,
+                lease: Lease(Nanos::new(next()?)),
+                may_sleep: next()? != 0,
+                number: next()?,
+                reported_at: time(next)?,
+                has_begun: next()? != 0,
+                seen: next()?,
+                shares: list(next, LIMITS_MAX, share)?,
+            })
+        };
+        let write_off = |next: Next<'_>| {
+            let (units, time, utc, lead) = (next()?, time(next)?, next()?, next()?);
+            let lead = Lead { seconds: lead as u32, calendar_at: (lead >> 32) as u32 };
+            let at = Now { time, utc: UtcTime::from_nanos(utc), lead };
+            Some(WriteOff { units, at, lasts: Nanos::new(number(next)?) })
+        };
+        Some(Self {
+            last_closing: number(next)?,
+            written_off: next()?,
+            tidied_at: time(next)?,
+            dismissed_until: Timestamp::from_nanos(next()?),
+            forgotten: closing(next)?,
+            holders: list(next, HOLDERS_MAX, holder)?,
+            write_offs: list(next, LIMITS_MAX, |next| {
+                Some((limit(next()?)?, list::<_, Vec<_>>(next, WRITE_OFFS_MAX, write_off)?))
+            })?,
+            closings: list(next, CLOSINGS_MAX, |next| {
+                Some((Key::from_words([next()?, next()?]), closing(next)?))
+            })?,
+            losses: list(next, LOSSES_MAX, |next| Some((next()?, time(next)?)))?,
+        })
+    }
+
+    /// A hash by which replicas compare their ledgers. Zero if there never was a holder.
+    pub fn hash(&self) -> u64 {
+        let mix = |hash: u64, word: u64| {
+            (hash.rotate_left(29) ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15)
+        };
+        self.words().into_iter().flatten().fold(0, mix)
+    }
+}

@@ -1,0 +1,145 @@
+//! What the holders and write-offs mean for each limit, in a form that all threads read.
+
+use alloc::vec::Vec;
+
+use crate::engine::charge::{Charge, LimitId};
+use crate::engine::decision::{Decision, Reading, Refusal, Verdict, binding};
+use crate::engine::kinds::CounterStorage;
+use crate::engine::quota::Quota;
+use crate::engine::sync::{AtomicBool, Ordering};
+use crate::engine::table::{Pinned, Stamp};
+use crate::engine::time::{Nanos, Now};
+
+use super::marks::{Mark, Marks};
+use super::write_off::WriteOff;
+
+/// The margins and write-offs of all limits. When they change, new ones replace these.
+pub struct Margins {
+    /// By the number of the limit.
+    limits: Vec<Margin>,
+    pub(super) holders: u64,
+    pub(super) marks: Marks,
+    is_current: AtomicBool,
+}
+
+/// What one limit leaves to holders.
+#[derive(Clone, Default)]
+pub(super) struct Margin {
+    /// The shares of all holders.
+    pub(super) units: u64,
+    pub(super) write_offs: Vec<WriteOff>,
+}
+
+impl Margins {
+    pub(super) fn new(limits: Vec<Margin>, holders: u64) -> Self {
+        Self { limits, holders, marks: Marks::new(), is_current: AtomicBool::new(true) }
+    }
+
+    /// Tells threads that still use these margins not to trust the table. Call it before the table
+    /// changes under newer margins, or is replaced.
+    pub fn retire(&self) {
+        // Relaxed: a thread acquires what is written next, and asks after it has read the table.
+        self.is_current.store(false, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_current(&self) -> bool {
+        self.is_current.load(Ordering::Relaxed)
+    }
+
+    /// The limits that have a margin or a write-off.
+    pub fn limits(&self) -> impl Iterator<Item = LimitId> {
+        (0..).map(LimitId).zip(&self.limits).filter(|(_, it)| it.is_any()).map(|(limit, _)| limit)
+    }
+
+    /// What a charge's counter leaves to holders, if anything.
+    #[inline]
+    pub(super) fn of(&self, charge: &Charge) -> Option<&Margin> {
+        let counts_units = match &charge.quota {
+            // The units of a lockout cannot be set aside: they could begin a block.
+            Quota::Sliding(sliding) => sliding.block() == Nanos::ZERO,
+            quota => quota.storage() == CounterStorage::Numbers,
+        };
+        self.limits.get(usize::from(charge.limit.0)).filter(|it| counts_units && it.is_any())
+    }
+
+    /// The written-off units that a charge's counter does not contain. Ask before the counter is
+    /// read: a bucket pays before it gets its mark.
+    #[inline]
+    pub(super) fn owed(
+        &self,
+        charge: &Charge,
+        pinned: &Pinned<'_>,
+        now: Now,
+    ) -> Result<u64, Refusal> {
+        let all = self.of(charge).map_or(&[][..], |margin| &margin.write_offs);
+        let counting = || all.iter().filter(|it| it.counts(&charge.quota, now));
+        if counting().next().is_none() {
+            return Ok(0);
+        }
+        let paid = self.marks.end((Mark::Paid, charge.key), pinned, now)?;
+        let unpaid = counting().filter(|it| Some(it.end()) > paid);
+        Ok(unpaid.fold(0, |sum, it| sum.saturating_add(it.units)))
+    }
+
+    /// Notes that a counter owes nothing any more.
+    pub(super) fn mark_paid(
+        &self,
+        charge: &Charge,
+        pinned: &Pinned<'_>,
+        now: Now,
+    ) -> Result<(), Refusal> {
+        match self.of(charge).and_then(|margin| margin.write_offs.last()) {
+            Some(last) => {
+                self.marks.extend((Mark::Paid, charge.key), last.end(), pinned, now).map(drop)
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Charges a bucket what it owes.
+    pub(super) fn pay(
+        &self,
+        charge: &Charge,
+        pinned: &Pinned<'_>,
+        now: Now,
+    ) -> Result<(), Refusal> {
+        if let Quota::Bucket(_) = charge.quota
+            && let owed @ 1.. = self.owed(charge, pinned, now)?
+        {
+            pinned.overrun(charge, owed, &mut Stamp::at(now))?;
+            self.mark_paid(charge, pinned, now)?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Pinned::peek`], but written-off units count as used.
+    ///
+    /// # Errors
+    /// See [`Refusal`].
+    pub fn peek(
+        &self,
+        charges: &[Charge],
+        pinned: &Pinned<'_>,
+        now: Now,
+        readings: &mut Vec<Reading>,
+    ) -> Result<Decision, Refusal> {
+        let decision = pinned.peek(charges, &mut Stamp::at(now), readings)?;
+        for (charge, reading) in charges.iter().zip(&mut *readings) {
+            if let owed @ 1.. = self.owed(charge, pinned, now)? {
+                let cost = reading.cost.saturating_add(owed);
+                let fill = pinned.read(&Charge { cost, ..*charge }, now)?;
+                reading.fill = charge.quota.with_units(fill, owed, now);
+                reading.fits = charge.quota.fits(reading.fill, reading.cost);
+            }
+        }
+        let passes = readings.iter().all(Reading::passes);
+        let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
+        Ok(Decision { verdict, binding: binding(verdict, readings), ..decision })
+    }
+}
+
+impl Margin {
+    fn is_any(&self) -> bool {
+        self.units > 0 || !self.write_offs.is_empty()
+    }
+}

@@ -1,0 +1,67 @@
+//! Marks on counters, which end by themselves.
+//!
+//! A mark is a bucket in the table, under a key that derives from the counter's. It ends when that
+//! bucket is full. So snapshots, hashes, the sweeper and the cap on memory need to know nothing of
+//! marks. They are counted with the inline limits.
+
+use crate::engine::charge::{Charge, LimitId};
+use crate::engine::decision::Refusal;
+use crate::engine::key::Key;
+use crate::engine::quota::{Quota, UNITS_MAX, WINDOW_MIN};
+use crate::engine::table::{Pinned, Stamp};
+use crate::engine::time::{Nanos, Now, Timestamp};
+
+/// What a mark says. The number is mixed into its key.
+#[derive(Clone, Copy)]
+#[repr(u64)]
+pub(super) enum Mark {
+    /// The counter is closed.
+    Closed = 0xC105_ED5F_3B91_27A3,
+    /// The counter owes nothing for write-offs that end no later than the mark.
+    Paid = 0x9A1D_74E6_08CB_D215,
+}
+
+/// Reads and sets marks.
+#[derive(Clone, Copy)]
+pub(super) struct Marks(Quota);
+
+impl Marks {
+    pub(super) fn new() -> Self {
+        let quota = Quota::bucket(WINDOW_MIN.get(), WINDOW_MIN, UNITS_MAX / 2);
+        Self(quota.expect("a unit each nanosecond is a valid rate"))
+    }
+
+    fn charge(&self, mark: Mark, key: Key) -> Charge {
+        let key = Key::from_words(key.words().map(|word| word ^ mark as u64));
+        Charge::new(key, self.0, 0, LimitId::INLINE)
+    }
+
+    /// When the mark of a counter ends. `None`: it has none at `now`.
+    #[inline]
+    pub(super) fn end(
+        &self,
+        (mark, key): (Mark, Key),
+        pinned: &Pinned<'_>,
+        now: Now,
+    ) -> Result<Option<Timestamp>, Refusal> {
+        let fill = pinned.read(&self.charge(mark, key), now)?;
+        let left = self.0.full_after(fill).filter(|left| *left > Nanos::ZERO);
+        Ok(left.map(|left| now.time.after(left)))
+    }
+
+    /// Makes a mark last until `end` at least. Returns whether it is new.
+    pub(super) fn extend(
+        &self,
+        (mark, key): (Mark, Key),
+        end: Timestamp,
+        pinned: &Pinned<'_>,
+        now: Now,
+    ) -> Result<bool, Refusal> {
+        let old = self.end((mark, key), pinned, now)?;
+        let more = end.since(old.unwrap_or(now.time)).get();
+        if more > 0 {
+            pinned.overrun(&self.charge(mark, key), more, &mut Stamp::at(now))?;
+        }
+        Ok(old.is_none())
+    }
+}

@@ -1,0 +1,189 @@
+//! The units that one node has admitted from memory, and that its table does not contain yet.
+//!
+//! They are kept twice. A *cell* has their sum for each counter, so that all threads together stay
+//! within the share. Each thread's *journal* has the admissions themselves, until a report takes them.
+//!
+//! Three orders make the bound hold between threads, and `table/loom.rs` has a model of each:
+//!
+//! 1. A check adds to its cell before it reads the table.
+//! 2. A report is charged to the table before its units are freed.
+//! 3. A check locks its journal before it reads anything. A report notes the last closing, and then
+//!    takes each journal's lock. So every check has seen that closing, or is in the report.
+
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+
+use crate::engine::charge::Charge;
+use crate::engine::key::Key;
+use crate::engine::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
+
+use super::share::SHARE_MAX;
+
+/// Counters whose keys pick the same cell have one share between them. So they may use the log a
+/// little earlier.
+const CELLS: usize = if cfg!(table_model) { 2 } else { 1 << 16 };
+
+/// With more threads than this, some share a journal.
+const JOURNALS: usize = if cfg!(table_model) { 2 } else { 64 };
+
+/// The most charges in a journal. A thread whose journal is full uses the log.
+const JOURNAL_CHARGES_MAX: usize = if cfg!(table_model) { 4 } else { 16_384 };
+
+/// The bits of a cell with its units. Those above tell whose they are.
+const UNITS: u64 = 2 * SHARE_MAX - 1;
+
+/// Set in a cell that has units of several counters.
+const MIXED: u64 = UNITS + 1;
+
+/// The pending units of a node.
+pub struct Pending {
+    cells: Box<[AtomicU64]>,
+    journals: Box<[Padded]>,
+    /// How many pending admissions found their counter fresh. Each may need room in the table.
+    new_keys: AtomicU64,
+}
+
+/// Keeps the locks of two threads out of one cache line.
+#[derive(Default)]
+#[repr(align(128))]
+struct Padded(Mutex<Admitted>);
+
+/// Admissions whose units are pending.
+#[derive(Debug, Default)]
+pub struct Admitted {
+    /// Their charges.
+    pub charges: Vec<Charge>,
+    new_keys: u64,
+}
+
+/// The locked journal of a thread.
+pub struct Journal<'p> {
+    pending: &'p Pending,
+    admitted: MutexGuard<'p, Admitted>,
+}
+
+impl Admitted {
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.charges.is_empty()
+    }
+}
+
+impl Default for Pending {
+    fn default() -> Self {
+        Self {
+            cells: (0..CELLS).map(|_| AtomicU64::new(0)).collect(),
+            journals: (0..JOURNALS).map(|_| Padded::default()).collect(),
+            new_keys: AtomicU64::new(0),
+        }
+    }
+}
+
+impl Padded {
+    fn lock(&self) -> MutexGuard<'_, Admitted> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Pending {
+    #[inline]
+    fn cell(&self, key: Key) -> &AtomicU64 {
+        &self.cells[key.short() as usize % CELLS]
+    }
+
+    /// Locks the journal of the thread with this number. Only a report ever waits for that lock.
+    #[inline]
+    pub fn journal(&self, thread: usize) -> Journal<'_> {
+        Journal { pending: self, admitted: self.journals[thread % JOURNALS].lock() }
+    }
+
+    /// Whether a counter may have pending units.
+    pub fn has_units(&self, key: Key) -> bool {
+        self.cell(key).load(Ordering::Relaxed) & UNITS > 0
+    }
+
+    /// Empties all journals, and adds up the charges of each counter. Waits for checks under way.
+    pub fn collect(&self) -> Admitted {
+        let mut all = Admitted::default();
+        for journal in &self.journals {
+            let mut admitted = journal.lock();
+            all.charges.append(&mut admitted.charges);
+            all.new_keys += core::mem::take(&mut admitted.new_keys);
+        }
+        all.charges.sort_unstable_by_key(|charge| (charge.limit, charge.key));
+        all.charges.dedup_by(|next, first| {
+            let is_same = (next.key, next.quota) == (first.key, first.quota);
+            first.cost += if is_same { next.cost } else { 0 };
+            is_same
+        });
+        all
+    }
+
+    /// Frees the units of admissions, once the table contains them or they are written off.
+    pub fn free(&self, admitted: &Admitted) {
+        self.subtract(&admitted.charges, admitted.new_keys);
+    }
+
+    fn subtract(&self, charges: &[Charge], new_keys: u64) {
+        for charge in charges {
+            // Release: a check that finds the units freed also finds them in the table.
+            self.cell(charge.key).fetch_sub(charge.cost, Ordering::Release);
+        }
+        self.new_keys.fetch_sub(new_keys, Ordering::Relaxed);
+    }
+}
+
+impl Journal<'_> {
+    /// Runs `admit`, and takes back what it has added unless it succeeds.
+    #[inline]
+    pub(super) fn all_or_none(
+        &mut self,
+        admit: impl FnOnce(&mut Self) -> Option<()>,
+    ) -> Option<()> {
+        let (charges, new_keys) = (self.admitted.charges.len(), self.admitted.new_keys);
+        admit(self).or_else(|| {
+            let admitted = &mut *self.admitted;
+            self.pending.subtract(&admitted.charges[charges..], admitted.new_keys - new_keys);
+            admitted.charges.truncate(charges);
+            admitted.new_keys = new_keys;
+            None
+        })
+    }
+
+    /// Adds a charge if the counter's pending units stay within `share`. Returns how many of them are
+    /// known to be this counter's.
+    #[inline]
+    pub(super) fn add(&mut self, charge: &Charge, share: u64) -> Option<u64> {
+        let charges = &mut self.admitted.charges;
+        if charges.len() == JOURNAL_CHARGES_MAX || charge.cost > share {
+            return None;
+        }
+        let tag = charge.key.short() & !(MIXED | UNITS);
+        let with_cost = |cell: u64| match cell & UNITS {
+            0 => tag | charge.cost,
+            _ if cell & !UNITS == tag => cell + charge.cost,
+            _ => (cell | MIXED) + charge.cost,
+        };
+        let within = |cell: u64| ((cell & UNITS) + charge.cost <= share).then(|| with_cost(cell));
+        // Acquire: pairs with `Pending::subtract`.
+        let cell = self.pending.cell(charge.key).fetch_update(
+            Ordering::Acquire,
+            Ordering::Acquire,
+            within,
+        );
+        let cell = with_cost(cell.ok()?);
+        if charge.cost > 0 {
+            // Only a thread's first admission allocates.
+            charges.reserve_exact(JOURNAL_CHARGES_MAX - charges.len());
+            charges.push(*charge);
+        }
+        Some(if cell & MIXED == 0 { cell & UNITS } else { charge.cost })
+    }
+
+    /// Counts a counter that may be new, if fewer than `allowance` are pending.
+    #[inline]
+    pub(super) fn add_key(&mut self, allowance: u64) -> Option<()> {
+        self.admitted.new_keys += 1;
+        (self.pending.new_keys.fetch_add(1, Ordering::Relaxed) < allowance).then_some(())
+    }
+}

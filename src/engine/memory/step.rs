@@ -1,0 +1,119 @@
+//! What holders tell the log, and the times that they promise to keep.
+
+use crate::engine::time::Nanos;
+
+use super::share::Share;
+
+/// Names a holder. A node takes a new random one each time that it joins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HolderId(pub u64);
+
+/// A command of a holder, or about one.
+///
+/// The first four kinds are *numbered* from 1. They are applied once, in order and without gaps, so a
+/// holder can send them again until it has applied them itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HolderStep {
+    /// Becomes the holder of a node that has none.
+    Join {
+        /// The node.
+        node: u64,
+        /// Its lease.
+        lease: Lease,
+        /// Whether silence is no reason to write it off while it is a member.
+        may_sleep: bool,
+    },
+    /// Takes a share of a limit. It counts from the first report on, and none can be taken later.
+    Hold(Share),
+    /// Charges what the holder has admitted.
+    Report {
+        /// The number of the last closing that it knew before it collected its pending units.
+        seen: u64,
+    },
+    /// Gives up all shares. Everything was reported.
+    Leave,
+    /// Writes off a holder that has been silent for [`Lease::silence`].
+    Silent,
+    /// Writes off a holder whose process has ended, as the next run of its node knows.
+    Ended,
+    /// Asks all holders to report, as a closing does. It names no holder.
+    Recall,
+    /// Asks all holders to leave for a while, because the cluster is about to lose its majority.
+    Dismiss,
+}
+
+impl HolderStep {
+    /// Its name in `log inspect`.
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Join { .. } => "join",
+            Self::Hold(_) => "hold",
+            Self::Report { .. } => "report",
+            Self::Leave => "leave",
+            Self::Silent | Self::Ended => "write-off",
+            Self::Recall => "recall",
+            Self::Dismiss => "dismiss",
+        }
+    }
+}
+
+/// For how long a holder answers from memory after it has sent a report that it has since applied.
+/// All other waits follow from it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Lease(pub Nanos);
+
+impl Lease {
+    const fn times(self, parts: u64, of: u64) -> Nanos {
+        Nanos::new((self.0.get() / of).saturating_mul(parts))
+    }
+
+    /// The holder reports at least this often.
+    pub const fn renewal(self) -> Nanos {
+        self.times(1, 4)
+    }
+
+    /// Shortly before a window ends, checks use the log. A report would put them into the next one.
+    pub const fn window_end(self) -> Nanos {
+        self.times(1, 40)
+    }
+
+    /// How long a check waits for the holder to confirm a closing.
+    pub const fn patience(self) -> Nanos {
+        self.times(2, 5)
+    }
+
+    /// How long a counter stays closed after the last command that needed it.
+    pub const fn closed(self) -> Nanos {
+        self.times(2, 1)
+    }
+
+    /// For how long no holder joins after a [`HolderStep::Dismiss`]. A node has stopped by then.
+    pub const fn dismissal(self) -> Nanos {
+        self.times(5, 1)
+    }
+
+    /// After this long without a report, the holder may be written off. Its clock must count the lease
+    /// before the cluster counts this.
+    pub const fn silence(self) -> Nanos {
+        self.times(10, 1)
+    }
+}
+
+/// What a command waits for before it is submitted again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Recall {
+    /// The number of the closing that the holders must confirm.
+    pub closing: u64,
+    /// After this time the command waits no longer.
+    pub patience: Nanos,
+}
+
+impl Recall {
+    /// The wait of two commands that are submitted again together.
+    pub fn and(self, other: Option<Self>) -> Self {
+        other.map_or(self, |other| Self {
+            closing: self.closing.max(other.closing),
+            patience: self.patience.min(other.patience),
+        })
+    }
+}

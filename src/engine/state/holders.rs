@@ -1,0 +1,211 @@
+//! The ledger of the nodes that answer from memory, and the commands that must respect it.
+
+use alloc::boxed::Box;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::ops::Deref;
+
+use crate::engine::charge::{Amend, Charge, LimitId};
+use crate::engine::command::{Command, Outcome};
+use crate::engine::decision::{Decision, Reading, Refusal, binding};
+use crate::engine::group::{Details, Operands};
+use crate::engine::memory::{HolderId, HolderStep, Ledger, Margins, Passage};
+use crate::engine::sync::{ArcSwap, AtomicBool, AtomicU64, Mutex, Ordering};
+use crate::engine::table::{LIMITS_MAX, Pinned, Stamp};
+use crate::engine::time::Now;
+
+use super::{State, lock};
+
+/// The ledger, and what threads read of it without its lock. The flags are relaxed: they change only
+/// on the thread that applies the log, or to false.
+pub(super) struct Holders {
+    ledger: Box<Mutex<Ledger>>,
+    margins: ArcSwap<Margins>,
+    /// Whether there is any holder or write-off.
+    has_margins: AtomicBool,
+    /// One bit for each limit that has a margin or a write-off.
+    limits: Box<[AtomicU64]>,
+}
+
+impl Holders {
+    pub(super) fn new() -> Self {
+        Self {
+            ledger: Box::default(),
+            margins: ArcSwap::from_pointee(Ledger::default().margins()),
+            has_margins: AtomicBool::new(false),
+            limits: (0..LIMITS_MAX / 64).map(|_| AtomicU64::new(0)).collect(),
+        }
+    }
+
+    #[inline(always)]
+    fn has_margins(&self) -> bool {
+        self.has_margins.load(Ordering::Relaxed)
+    }
+
+    #[inline(always)]
+    fn has_margin(&self, LimitId(limit): LimitId) -> bool {
+        let word = self.limits.get(usize::from(limit / 64));
+        word.is_some_and(|word| word.load(Ordering::Relaxed) >> (limit % 64) & 1 == 1)
+    }
+
+    /// Whether a command may touch a counter with a margin.
+    #[inline(always)]
+    pub(super) fn is_concerned(&self, (command, operands): &(Command, Operands<'_>)) -> bool {
+        self.has_margins()
+            && match command {
+                Command::Check { .. } | Command::Amend { .. } => {
+                    operands.charges.iter().any(|charge| self.has_margin(charge.limit))
+                }
+                _ => matches!(command, Command::Reservation { .. }),
+            }
+    }
+
+    /// Changes the ledger or replaces the table, and then the margins.
+    pub(super) fn change(&self, change: impl FnOnce(&mut Ledger)) {
+        let mut ledger = lock(&self.ledger);
+        self.margins.load().retire();
+        change(&mut ledger);
+        self.renew(&ledger);
+    }
+
+    fn renew(&self, ledger: &Ledger) {
+        let (margins, mut words) = (ledger.margins(), [0_u64; LIMITS_MAX / 64]);
+        margins.limits().for_each(|LimitId(at)| words[usize::from(at / 64)] |= 1 << (at % 64));
+        self.margins.swap(Arc::new(margins)).retire();
+        self.limits.iter().zip(words).for_each(|(to, word)| to.store(word, Ordering::Relaxed));
+        let is_any = !ledger.holders().is_empty() || words.iter().any(|word| *word != 0);
+        self.has_margins.store(is_any, Ordering::Relaxed);
+    }
+
+    #[inline(never)]
+    pub(super) fn perform(
+        &self,
+        command: (HolderId, u64, HolderStep),
+        charges: &[Charge],
+        pinned: &Pinned<'_>,
+        now: Now,
+    ) -> Outcome {
+        let mut ledger = lock(&self.ledger);
+        let (outcome, has_changed) =
+            ledger.perform(command, charges, (&self.margins.load(), pinned), now);
+        if has_changed {
+            self.renew(&ledger);
+        }
+        outcome
+    }
+
+    #[inline]
+    pub(super) fn expire(&self, now: Now) {
+        if self.has_margins()
+            && let mut ledger = lock(&self.ledger)
+            && ledger.tidy(now)
+        {
+            self.renew(&ledger);
+        }
+    }
+}
+
+impl State {
+    /// Locks the ledger of the nodes that answer from memory, to read it.
+    pub fn ledger(&self) -> impl Deref<Target = Ledger> {
+        lock(&self.holders.ledger)
+    }
+
+    /// The margins that follow from the ledger.
+    pub fn margins(&self) -> Arc<Margins> {
+        self.holders.margins.load_full()
+    }
+
+    /// Whether there is any holder or write-off.
+    #[inline(always)]
+    pub fn has_margins(&self) -> bool {
+        self.holders.has_margins()
+    }
+
+    /// Whether one of the charges is on a limit that has a holder or a write-off.
+    #[inline(always)]
+    pub fn has_margin(&self, charges: &[Charge]) -> bool {
+        self.has_margins() && charges.iter().any(|charge| self.holders.has_margin(charge.limit))
+    }
+
+    /// Writes off all holders, because another instance goes on with this state.
+    pub fn write_off_holders(&self, now: Now) {
+        self.holders.change(|ledger| ledger.write_off_all(now));
+    }
+
+    /// Like [`Pinned::peek`], but written-off units count as used.
+    ///
+    /// # Errors
+    /// See [`Refusal`].
+    #[inline]
+    pub fn peek<F: FnMut() -> Now>(
+        &self,
+        charges: &[Charge],
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+        readings: &mut Vec<Reading>,
+    ) -> Result<Decision, Refusal> {
+        if self.has_margin(charges) {
+            return self.holders.margins.load().peek(charges, pinned, stamp.now(), readings);
+        }
+        pinned.peek(charges, stamp, readings)
+    }
+
+    /// Applies a command for which [`Holders::is_concerned`] holds.
+    #[inline(never)]
+    pub(super) fn apply_beside_holders(
+        &self,
+        command @ (kind, Operands { charges, step, .. }): (Command, Operands<'_>),
+        pinned: &Pinned<'_>,
+        time: &mut dyn FnMut() -> Now,
+        details: &mut Details,
+    ) -> Outcome {
+        let mut ledger = lock(&self.holders.ledger);
+        let (margins, now) = (self.holders.margins.load(), time());
+        let (view, stamp) = ((&**margins, pinned), &mut Stamp::at(now));
+        let mut apply =
+            |details: &mut Details| self.apply_directly(command, pinned, stamp, details);
+        let passage = match (kind, step) {
+            _ if kind.id().is_some_and(|id| self.is_done(id, now.time)) => Ok(Passage::default()),
+            (Command::Amend { amend, .. }, _) => {
+                ledger.guard_amendment((charges, amend), view, now)
+            }
+            (_, Some(step)) => {
+                let wanted = lock(&self.reservations).wanted(step, charges, pinned, now);
+                if !self.has_margin(&wanted) {
+                    return apply(details);
+                }
+                ledger.guard_charges((&wanted, true), view, now, &mut details.readings)
+            }
+            _ => ledger.guard_charges((charges, false), view, now, &mut details.readings),
+        };
+        details.readings.clear();
+        details.receipt = None;
+        let outcome = passage.and_then(|passage| {
+            let is_amendment = matches!(kind, Command::Amend { .. });
+            let mut outcome =
+                details.waits.next(passage.recall, is_amendment).map(Outcome::Waiting);
+            if let (None, Command::Amend { amend, .. }) = (outcome, kind) {
+                let perform = || matches!(outcome.insert(apply(details)), Outcome::Amended(_));
+                if ledger.amend((charges, amend), view, now, perform)? {
+                    pinned.amend(
+                        charges,
+                        Amend::Add(0),
+                        &mut Stamp::at(now),
+                        &mut details.readings,
+                    )?;
+                }
+            }
+            if let Some(outcome) = outcome {
+                return Ok(outcome);
+            }
+            let mut outcome = passage.with_units_aside(pinned, now, || apply(details))?;
+            if let Outcome::Decided(decision) = &mut outcome {
+                passage.shorten_waits(charges, &mut details.readings);
+                decision.binding = binding(decision.verdict, &details.readings);
+            }
+            Ok(outcome)
+        });
+        outcome.unwrap_or_else(Outcome::Refused)
+    }
+}
