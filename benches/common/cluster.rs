@@ -17,7 +17,16 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts a cluster and waits until each node can decide. Each node gets its own `flags`.
     pub(crate) fn start(binary: &str, flags: [&[&str]; 3]) -> Self {
-        let directory = Directory::new();
+        Self::start_in(Directory::new(), binary, flags, |peer| peer)
+    }
+
+    /// `route` gets a node's peer address, and returns the address at which the others reach it.
+    pub(crate) fn start_in(
+        directory: Directory,
+        binary: &str,
+        flags: [&[&str]; 3],
+        route: impl Fn(SocketAddr) -> SocketAddr,
+    ) -> Self {
         let [addresses, admins, peers] = free_addresses();
         let nodes = [0, 1, 2].map(|node| {
             let (id, data) = ((node + 1).to_string(), directory.0.join(node.to_string()));
@@ -33,7 +42,7 @@ impl Cluster {
         });
         let mut init = Command::new(binary);
         init.args(["cluster", "init", "--admin", &admins[0].to_string()]);
-        for (node, peer) in peers.iter().enumerate() {
+        for (node, peer) in peers.map(route).iter().enumerate() {
             init.args(["--member", &format!("{}={peer}", node + 1)]);
         }
         let output = init.output().expect("a binary");
@@ -53,6 +62,14 @@ impl Directory {
     pub(crate) fn new() -> Self {
         let name = format!("bench-cluster-{}", std::process::id());
         Self(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name))
+    }
+
+    /// Writes a policy, and returns its path.
+    pub(crate) fn write_policy(&self, text: &str) -> String {
+        let path = self.0.join("policy.toml");
+        let written = std::fs::create_dir_all(&self.0).and_then(|()| std::fs::write(&path, text));
+        written.expect("a directory");
+        path.to_str().expect("a path in UTF-8").into()
     }
 }
 

@@ -3,7 +3,7 @@
 //!
 //! | part | load | rows |
 //! | --- | --- | --- |
-//! | `pool` | 1 and 50 connections with one request in flight | `echo`, `node`, `valkey`, `cell`, `replicas`, `wait`, `wait-fsync`, `cluster`, `cluster-os` |
+//! | `pool` | 1 and 50 connections with one request in flight | `echo`, `node`, `policy`, `valkey`, `cell`, `replicas`, `wait`, `wait-fsync`, `cluster`, `cluster-os`, `memory` |
 //! | `curve` | the same 50 connections at rising rates | `node`, `cluster`, `replicas`, `wait` |
 //! | `pipeline` | 128 in flight, a million keys | `bucket`, `fixed`, `sliding`, `node`, `ping`, `valkey`, `cell` |
 //!

@@ -12,8 +12,19 @@ use crate::figures::{Figures, Ratio, Sample, medians, print_table};
 use crate::rows::Row;
 use crate::running::Running;
 
-pub(crate) const ROWS: &[&str] =
-    &["echo", "node", "valkey", "cell", "replicas", "wait", "wait-fsync", "cluster", "cluster-os"];
+pub(crate) const ROWS: &[&str] = &[
+    "echo",
+    "node",
+    "policy",
+    "valkey",
+    "cell",
+    "replicas",
+    "wait",
+    "wait-fsync",
+    "cluster",
+    "cluster-os",
+    "memory",
+];
 
 const KEYS: u64 = 100_000;
 const WARM_UP: Duration = Duration::from_millis(500);
@@ -34,6 +45,9 @@ const RATIOS: &[Ratio] = &[
     ("CPU of three nodes, against two replicas with `WAIT 1`", FULL_CPU, "cluster", "wait"),
     ("CPU with `--fsync os`, against two replicas", FULL_CPU, "cluster-os", "replicas"),
     ("CPU of one node, against the echo server", FULL_CPU, "node", "echo"),
+    ("CPU from memory, against two replicas", FULL_CPU, "memory", "replicas"),
+    ("Checks a second from memory, against two replicas", FULL_RATE, "memory", "replicas"),
+    ("Median from memory at 1 connection, against one node", ONE_P50, "memory", "policy"),
 ];
 
 /// Starts a row's servers, and lets them allocate what they need.
@@ -70,7 +84,7 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
         (STEADY_P50, micros_at(&steady, 0.5)),
         (STEADY_P99, micros_at(&steady, 0.99)),
     ];
-    if row.id == "cluster" {
+    if matches!(row.id, "cluster" | "memory") {
         sleep(SETTLING);
         let ((), micros) = running.cpu_micros_of(|| sleep(2 * span));
         sample.push((IDLE_CPU, micros / 1e3 / (2 * span).as_secs_f64()));

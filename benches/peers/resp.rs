@@ -19,7 +19,7 @@ const REPLY_TIME_MAX: Duration = Duration::from_secs(10);
 pub(crate) struct Check {
     request: Vec<u8>,
     key_at: Option<usize>,
-    /// How the reply to each command must begin. Each is one line, or an array of numbers.
+    /// How the reply to each command must begin.
     replies: Vec<&'static str>,
     /// The calls in flight, oldest first.
     calls: VecDeque<u64>,
@@ -35,6 +35,14 @@ impl Check {
     /// A bucket of a million that refills by 10,000 a second: enough for the busiest key.
     pub(crate) fn throttle() -> Self {
         Self::new(&["CL.THROTTLE", KEY, "999999", "600000", "60"], "*5\r\n:0\r\n")
+    }
+
+    /// For the API `a`, whose limit `l` has a counter for each `k`. A check that passes without a
+    /// decision has no binding limit.
+    pub(crate) fn by_policy() -> Self {
+        let allowed = "*18\r\n$8\r\ndecision\r\n$5\r\nallow\r\n$6\r\nstatus\r\n:200\r\n\
+                       $7\r\nbinding\r\n$1\r\nl\r\n";
+        Self::new(&["TOLL.CHECK", "a", "GET", "/", "k", KEY], allowed)
     }
 
     /// Adds `WAIT` for one replica to the same write. Without a timeout, it never replies 0.
@@ -67,16 +75,25 @@ impl LoadProtocol for Check {
                 let reply = rest[..rest.len().min(200)].escape_ascii();
                 return Err(io::Error::other(format!("a check was not allowed: {reply}")));
             }
-            let lines = if expected[0] == b'*' { 1 + expected[1] - b'0' } else { 1 };
-            for _ in 0..lines {
-                let Some(end) = rest.iter().position(|byte| *byte == b'\n') else {
-                    return Ok(None);
-                };
-                rest = &rest[end + 1..];
-            }
+            let Some(after) = after_reply(rest) else { return Ok(None) };
+            rest = after;
         }
         let call = self.calls.pop_front().ok_or_else(|| io::Error::other("a reply too many"))?;
         Ok(Some((LoadAnswer::Allowed(call), input.len() - rest.len())))
+    }
+}
+
+/// What follows the first reply. `None` if that is not complete.
+fn after_reply(input: &[u8]) -> Option<&[u8]> {
+    let (line, rest) = input.split_at(input.iter().position(|byte| *byte == b'\n')? + 1);
+    let length = || {
+        let digits = line[1..].iter().take_while(|byte| byte.is_ascii_digit());
+        digits.fold(0, |length, digit| 10 * length + usize::from(digit - b'0'))
+    };
+    match line {
+        [b'*', ..] => (0..length()).try_fold(rest, |rest, _| after_reply(rest)),
+        [b'$', b'0'..=b'9', ..] => rest.get(length() + 2..),
+        _ => Some(rest),
     }
 }
 

@@ -25,6 +25,14 @@ pub(crate) enum Setup<'a> {
         binary: &'a str,
         fsync: &'static str,
     },
+    /// One node with the policy of [`Setup::Memory`], asked with `TOLL.CHECK`.
+    Policy {
+        binary: &'a str,
+    },
+    /// Three nodes with `answer = "memory"`, asked with `TOLL.CHECK`.
+    Memory {
+        binary: &'a str,
+    },
     Valkey {
         valkey: &'a Valkey,
         replicas: usize,
@@ -90,9 +98,15 @@ const CLUSTER_OS: Guarantee = Guarantee {
     ..CLUSTER
 };
 
+const MEMORY: Guarantee = Guarantee {
+    answers: "answers from its own memory, within its share",
+    failover: "nothing, but a crashed node's share counts as spent",
+    power: "nothing, but three shares count as spent",
+};
+
 impl Row<'_> {
     pub(crate) fn is_ours(&self) -> bool {
-        matches!(self.setup, Setup::Node { .. } | Setup::Cluster { .. })
+        !matches!(self.setup, Setup::Echo | Setup::Valkey { .. })
     }
 }
 
@@ -109,13 +123,15 @@ pub(crate) fn all<'a>(arguments: &'a Arguments, valkey: Option<&'a Valkey>) -> V
     rows
 }
 
-fn ours(binary: &str) -> [Row<'_>; 6] {
+fn ours(binary: &str) -> [Row<'_>; 8] {
     let node = |class: Option<&'static str>| Setup::Node { binary, class };
     let cluster = |fsync: &'static str| Setup::Cluster { binary, fsync };
     let rows = [
         ("node", "one node", node(None), ALONE),
+        ("policy", "one node, `TOLL.CHECK`", Setup::Policy { binary }, ALONE),
         ("cluster", "three nodes", cluster("always"), CLUSTER),
         ("cluster-os", "three nodes, `--fsync os`", cluster("os"), CLUSTER_OS),
+        ("memory", "three nodes, `answer = \"memory\"`", Setup::Memory { binary }, MEMORY),
         ("bucket", "binary protocol, one bucket", node(Some("bucket")), ALONE),
         ("fixed", "binary protocol, two fixed windows", node(Some("fixed")), ALONE),
         ("sliding", "binary protocol, one sliding window", node(Some("sliding")), ALONE),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use tollkeeper::load::{self, LoadPlan, LoadReport, LoadTarget};
 
@@ -22,6 +22,13 @@ class.sliding = ["PUT *"]
 limit.bucket = { on = "bucket", per = ["team"], bucket = "600/min burst 1200" }
 limit.fixed = { on = "fixed", per = ["team"], fixed = "1000/min, 100000/day" }
 limit.sliding = { on = "sliding", per = ["team"], sliding = "1000/min" }
+"#;
+
+/// The bucket of [`Check::throttle`], for [`Check::by_policy`].
+const MEMORY_POLICY: &str = r#"schema = 1
+[api.a]
+answer = "memory"
+limit.l = { per = ["k"], bucket = "600000/min burst 1000000" }
 "#;
 
 /// The servers of a row. They end before their directory is deleted.
@@ -44,7 +51,22 @@ impl Running {
     pub(crate) fn start(setup: &Setup<'_>, node_flags: &[&str]) -> Self {
         let (servers, request, directory);
         match *setup {
-            Setup::Cluster { binary, fsync } => return Self::start_cluster(binary, fsync),
+            Setup::Cluster { binary, fsync } => {
+                let flags = ["--fsync", fsync];
+                return Self::start_cluster(Directory::new(), binary, flags, Check::throttle());
+            }
+            Setup::Memory { binary } => {
+                let directory = Directory::new();
+                let flags = ["--policy", &directory.write_policy(MEMORY_POLICY)];
+                return Self::start_cluster(directory, binary, flags, Check::by_policy());
+            }
+            Setup::Policy { binary } => {
+                directory = Directory::new();
+                let policy = directory.write_policy(MEMORY_POLICY);
+                let flags = [&["--policy", &policy], node_flags].concat();
+                servers = vec![start_node(binary, None, &flags, &directory)];
+                request = Request::Redis(Check::by_policy());
+            }
             Setup::Echo => {
                 let [[address]] = common::free_addresses();
                 let own = std::env::current_exe().expect("our own path").display().to_string();
@@ -54,7 +76,7 @@ impl Running {
             }
             Setup::Node { binary, class } => {
                 directory = Directory::new();
-                servers = vec![start_node(binary, class, node_flags, &directory.0)];
+                servers = vec![start_node(binary, class, node_flags, &directory)];
                 request = class.map_or(Request::Redis(Check::throttle()), Request::Binary);
             }
             Setup::Valkey { valkey, replicas, ref flags, asks } => {
@@ -71,18 +93,19 @@ impl Running {
         Self { addresses: vec![servers[0].address], servers, request, _directory: directory }
     }
 
-    fn start_cluster(binary: &str, fsync: &str) -> Self {
+    fn start_cluster(directory: Directory, binary: &str, flag: [&str; 2], check: Check) -> Self {
         let [addresses]: [[SocketAddr; 3]; 1] = common::free_addresses();
         let texts = addresses.map(|address| address.to_string());
-        let flags = texts.each_ref().map(|address| ["--fsync", fsync, "--resp", address]);
-        let cluster = Cluster::start(binary, flags.each_ref().map(|flags| &flags[..]));
+        let flags = texts.each_ref().map(|address| [flag[0], flag[1], "--resp", address]);
+        let flags = flags.each_ref().map(|flags| &flags[..]);
+        let cluster = Cluster::start_in(directory, binary, flags, |peer| peer);
         for address in addresses {
             common::wait_until("each node listens", || TcpStream::connect(address).is_ok());
         }
         Self {
             servers: cluster.nodes.into(),
             addresses: addresses.into(),
-            request: Request::Redis(Check::throttle()),
+            request: Request::Redis(check),
             _directory: cluster.directory,
         }
     }
@@ -137,12 +160,11 @@ impl Running {
 }
 
 /// The server's address is that of the binary protocol if there is a class, and else that for Redis.
-fn start_node(binary: &str, class: Option<&str>, flags: &[&str], directory: &Path) -> Server {
+fn start_node(binary: &str, class: Option<&str>, flags: &[&str], directory: &Directory) -> Server {
     let [[address]] = common::free_addresses();
-    let (text, policy) = (address.to_string(), directory.join("policy.toml"));
-    fs::create_dir_all(directory).and_then(|()| fs::write(&policy, POLICY)).expect("a directory");
+    let text = address.to_string();
     let ports = match class {
-        Some(_) => ["--listen", &text, "--policy", policy.to_str().expect("a path in UTF-8")],
+        Some(_) => ["--listen", &text, "--policy", &directory.write_policy(POLICY)],
         None => ["--listen", "127.0.0.1:0", "--resp", &text],
     };
     Server::start([&[binary, "serve", "--admin", "127.0.0.1:0"], &ports, flags].concat(), address)
