@@ -1,0 +1,107 @@
+//! Measures a cluster with `answer = "memory"` under the traffic of an API: how many checks it
+//! answers from memory, how long answers take, and whether any subject gets more than its limit.
+//!
+//! | part | nodes | customers | seconds |
+//! | --- | --- | --- | --- |
+//! | `local` | three on loopback | 50,000 ordinary ones | 90 |
+//! | `regions` | three that are 70 ms apart one way | the same, and a greedy one | 65 |
+//!
+//! The limit is a sliding window of 60 a minute. A single node with the same policy gets each check
+//! too, half a second later. So both take turns all the time, and see the same noise. The bench
+//! fails if a subject gets more than its limit.
+//!
+//! What distorts the figures: all counters are empty at first, so few are near their limit in the
+//! first minute. And the servers are mostly idle, so an answer's time includes waking them.
+//!
+//! ```text
+//! cargo bench --bench shares [-- OPTIONS]
+//!   --part NAME       only this one
+//!   --seconds N       how long each part takes
+//!   --connections N   32 for each node; with 1, checks wait behind those that use the log
+//!   --server BINARY   measures BINARY instead of this build
+//! ```
+
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a bench is read by people")]
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod traffic;
+
+mod client;
+
+mod figures;
+
+mod proxy;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use common::cluster::{Cluster, Directory};
+use common::{Arguments, Server};
+use traffic::{QUOTA, WINDOW};
+
+/// How long a message takes from one region to another.
+const ONE_WAY: Duration = Duration::from_millis(70);
+
+/// For each node. So a check seldom shares its connection, as in a gateway's pool.
+const CONNECTIONS: u64 = 32;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Part {
+    Local,
+    Regions,
+}
+
+fn main() -> ExitCode {
+    let Some(arguments) = Arguments::of_bench() else { return ExitCode::SUCCESS };
+    let parts: &[Part] = match arguments.after("--part") {
+        None => &[Part::Local, Part::Regions],
+        Some("local") => &[Part::Local],
+        Some("regions") => &[Part::Regions],
+        Some(other) => panic!("--part must be local or regions, but is {other}"),
+    };
+    let most = parts.iter().map(|part| measure(*part, &arguments));
+    let most = most.max().unwrap_or(0);
+    if most > QUOTA {
+        eprintln!("FAILED: a subject got {most} in one window, but its limit is {QUOTA}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+/// Prints the table of a part. Returns the most that a subject got in any window.
+fn measure(part: Part, arguments: &Arguments) -> usize {
+    let binary = arguments.binaries().pop().expect("a binary");
+    let connections = arguments.number("--connections").unwrap_or(CONNECTIONS).max(1);
+    let (title, default_seconds, election_timeout) = match part {
+        Part::Local => ("Three nodes on loopback".into(), 90, "150ms"),
+        Part::Regions => (format!("Three nodes, {ONE_WAY:?} apart one way"), 65, "1s"),
+    };
+    let span = Duration::from_secs(arguments.number("--seconds").unwrap_or(default_seconds).max(1));
+    let mut checks = traffic::ordinary(span);
+    if part == Part::Regions {
+        checks.extend(traffic::greedy(span));
+    }
+
+    let directory = Directory::new();
+    let policy = directory.write_policy(&format!(
+        "schema = 1\n[api.bench]\nanswer = \"memory\"\n\
+         limit.minute = {{ per = [\"subject\"], sliding = \"{QUOTA}/{}s\" }}\n",
+        WINDOW.as_secs()
+    ));
+    let flags = ["--policy", &policy, "--election-timeout", election_timeout];
+    let cluster = Cluster::start_in(directory, binary, [&flags; 3], |peer| match part {
+        Part::Local => peer,
+        Part::Regions => proxy::start(peer, ONE_WAY),
+    });
+    let [[address]] = common::free_addresses();
+    let listen = address.to_string();
+    let flags = ["--listen", &listen, "--admin", "127.0.0.1:0", "--policy", &policy];
+    let single = Server::start([binary, "serve"].into_iter().chain(flags), address);
+
+    println!("\n## {title}: {} checks in {span:?}\n", checks.len());
+    let outcomes = client::send(&checks, (cluster.addresses, single.address), connections);
+    figures::print(&outcomes);
+    outcomes.iter().map(|outcomes| figures::most_in_a_window(outcomes)).max().unwrap_or(0)
+}
