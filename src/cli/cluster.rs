@@ -343,6 +343,13 @@ fn clock_text(status: ClusterStatus) -> String {
     format!("wall time  {wall}\ncalendar   {calendar}\n{verdict}")
 }
 
+/// The nodes that hold shares, and the number of write-offs.
+pub(super) fn holders_text(holders: &[u64], write_offs: u64) -> String {
+    let nodes: Vec<String> = holders.iter().map(u64::to_string).collect();
+    let nodes = if nodes.is_empty() { "none".to_owned() } else { nodes.join(", ") };
+    format!("holders {nodes} · write-offs {write_offs}")
+}
+
 /// The cluster as a table, with one line for each node.
 fn as_text(status: &ClusterStatus, admin: SocketAddr) -> String {
     let ClusterStatus { node, state, term, applied, policy, .. } = status;
@@ -353,16 +360,23 @@ fn as_text(status: &ClusterStatus, admin: SocketAddr) -> String {
     let mut out = format!(
         "node {node} is {state} · leader {leader} · term {term} · applied {applied} · policy {policy}\n"
     );
-    let head = ["node", "role", "peer", "applied", "lag", "clock ms", "state hash"];
+    let head = ["node", "role", "peer", "applied", "lag", "clock ms", "shares", "state hash"];
     let mut rows = vec![head.map(str::to_owned)];
     for of in status.nodes.iter().cloned() {
         let hash = of.state_hash.zip(of.state_hash_at).map(|(hash, at)| format!("{hash} at {at}"));
         let hash = dash(hash) + if of.reachable { "" } else { "  unreachable" };
         let clock = dash(of.clock_offset_ms.map(|ms| format!("{ms:.1}")));
         let (applied, lag) = (dash(of.applied), dash(of.lag));
-        rows.push([of.node.to_string(), of.role, of.peer, applied, lag, clock, hash]);
+        let shares = if of.holds_shares { "yes" } else { "no" }.to_owned();
+        rows.push([of.node.to_string(), of.role, of.peer, applied, lag, clock, shares, hash]);
     }
-    out.push_str(&table(&rows, &[3, 4, 5]));
+    if status.holders.is_empty() && status.write_offs == 0 {
+        let without_shares = |[a, b, c, d, e, f, _, hash]: [String; 8]| [a, b, c, d, e, f, hash];
+        out.push_str(&table(&rows.into_iter().map(without_shares).collect::<Vec<_>>(), &[3, 4, 5]));
+    } else {
+        out.push_str(&table(&rows, &[3, 4, 5]));
+        out.push_str(&format!("{}\n", holders_text(&status.holders, status.write_offs)));
+    }
     let [log, budget, free] =
         [Some(status.log_bytes), status.log_bytes_max, status.disk_free_bytes].map(size);
     out.push_str(&format!("log {log} · budget {budget} · free on disk {free}\n"));
@@ -386,5 +400,24 @@ mod tests {
         let lines: Vec<&str> = text.lines().collect();
         let column = lines[1].find("applied").unwrap();
         assert!(lines[2..4].iter().all(|line| line.find("1234567") == Some(column)), "{text}");
+    }
+
+    #[test]
+    fn shares_are_shown_only_with_holders_or_write_offs() {
+        let text = |holders: &[u64], write_offs: u64| {
+            let nodes = [1, 2, 3]
+                .map(|node| json!({ "node": node, "holds_shares": holders.contains(&node) }));
+            let status = json!({ "nodes": nodes, "holders": holders, "write_offs": write_offs });
+            as_text(&serde_json::from_value(status).unwrap(), ([127, 0, 0, 1], 7442).into())
+        };
+        let plain = text(&[], 0);
+        assert!(!plain.contains("shares") && !plain.contains("holders"), "{plain}");
+        assert!(text(&[], 2).contains("\nholders none · write-offs 2\n"));
+        let held = text(&[1, 3], 1);
+        let lines: Vec<&str> = held.lines().collect();
+        let column = lines[1].find("shares").unwrap();
+        let shares: Vec<&str> = lines[2..5].iter().map(|line| &line[column..column + 3]).collect();
+        assert_eq!(shares, ["yes", "no ", "yes"]);
+        assert_eq!(lines[5], "holders 1, 3 · write-offs 1");
     }
 }

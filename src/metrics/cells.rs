@@ -136,6 +136,7 @@ pub struct LimitCells {
 pub struct Worker {
     protocol: Protocol,
     checks: Box<[[Cell; OutcomeLabel::ALL.len()]]>,
+    from_memory: Box<[Cell]>,
     limits: Box<[LimitCells]>,
     rules: Box<[Cell]>,
     reports: Box<[Cell]>,
@@ -165,6 +166,7 @@ impl Worker {
         Self {
             protocol,
             checks: (0..APIS_MAX).map(|_| Default::default()).collect(),
+            from_memory: (0..APIS_MAX).map(|_| Cell::default()).collect(),
             limits: (0..LIMITS_MAX).map(|_| LimitCells::default()).collect(),
             rules: (0..RULES_MAX).map(|_| Cell::default()).collect(),
             reports: (0..APIS_MAX).map(|_| Cell::default()).collect(),
@@ -182,6 +184,11 @@ impl Worker {
     #[inline]
     pub fn check(&self, api: usize, outcome: OutcomeLabel) {
         self.checks[api.min(APIS_MAX - 1)][outcome as usize].add(1);
+    }
+
+    /// How many of an API's allowed checks were answered from memory.
+    pub fn memory_answers(&self, api: usize) -> &Cell {
+        &self.from_memory[api.min(APIS_MAX - 1)]
     }
 
     /// The number of reports for an API, whether a limit has counted them or not.
@@ -279,6 +286,13 @@ impl Cells {
         cells.map(|cells| cells[outcome as usize].count()).fold(0, u64::wrapping_add)
     }
 
+    /// The number of answers from memory, including those of APIs that the policy no longer has.
+    pub fn memory_answers_of_all(&self) -> u64 {
+        let workers = self.workers.lock().unwrap_or_else(PoisonError::into_inner);
+        let cells = workers.iter().flat_map(|worker| worker.from_memory.iter());
+        cells.map(Cell::count).fold(0, u64::wrapping_add)
+    }
+
     /// How many requests of a protocol fall into each bucket of the histogram.
     pub fn durations(&self, protocol: Protocol) -> [u64; DURATION_BOUNDS.len() + 1] {
         core::array::from_fn(|bucket| self.sum_of(protocol, |worker| &worker.durations[bucket]))
@@ -314,6 +328,14 @@ pub struct ClusterFigures {
     pub resubmitted: u64,
     /// Checks that this node has denied by its own counters, without a log entry.
     pub shortcut_denials: u64,
+    /// Nodes that hold shares.
+    pub holders: u64,
+    /// Whether this node answers from memory now.
+    pub answers_from_memory: bool,
+    /// Holders that the cluster has ever written off.
+    pub write_offs: u64,
+    /// Groups of this node that have waited for the reports of the holders.
+    pub recalls: u64,
     /// Groups and changes that wait for their log entry.
     pub waiting: u64,
     /// Seconds from proposing an entry to applying it: the quantiles 0.5, 0.99 and 0.999.
@@ -354,6 +376,10 @@ mod tests {
         one.check(3, OutcomeLabel::Deny);
         two.check(3, OutcomeLabel::Deny);
         two.limit(7).units.add(5);
+        one.memory_answers(3).add(4);
+        two.memory_answers(APIS_MAX).add(2);
+        assert_eq!(cells.sum(|worker| worker.memory_answers(3)), 4);
+        assert_eq!(cells.memory_answers_of_all(), 6);
         assert_eq!(cells.checks(3, OutcomeLabel::Deny), 2);
         assert_eq!(cells.checks(3, OutcomeLabel::Allow), 0);
         assert_eq!(cells.sum(|worker| &worker.limit(7).units), 5);

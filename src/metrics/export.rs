@@ -117,6 +117,8 @@ pub struct ApiFigures {
     pub error: u64,
     /// Checks that passed because no limit applies.
     pub unmatched: u64,
+    /// Checks that were allowed from memory.
+    pub from_memory: u64,
 }
 
 /// Counts of one limit.
@@ -215,6 +217,11 @@ const UNMATCHED: Metric = counter(
     "tollkeeper_unmatched_total",
     "Checks that passed because no limit applies to them. Also counted as decision=\"allow\". If \
      this grows, the policy may lack a route or a limit.",
+);
+const FROM_MEMORY: Metric = counter(
+    "tollkeeper_checks_from_memory_total",
+    "Checks that a node of a cluster allowed from memory, without waiting for the log. Also counted \
+     as decision=\"allow\".",
 );
 const UNAVAILABLE: Metric = counter(
     "tollkeeper_unavailable_total",
@@ -422,6 +429,24 @@ const CLUSTER_SHORTCUTS: Metric = counter(
     "tollkeeper_cluster_shortcut_denials_total",
     "Checks that this node has denied by its own counters, without a log entry.",
 );
+const CLUSTER_HOLDERS: Metric = gauge(
+    "tollkeeper_cluster_holders",
+    "Nodes that hold shares, so that they may answer from memory. 0 if no limit has answer = \"memory\".",
+);
+const CLUSTER_FROM_MEMORY: Metric = gauge(
+    "tollkeeper_cluster_answers_from_memory",
+    "1 if this node answers from memory now. At 0, all its checks use the log.",
+);
+const CLUSTER_WRITE_OFFS: Metric = counter(
+    "tollkeeper_cluster_write_offs_total",
+    "Holders that were gone without a last report, so that their shares counted as spent. Every \
+     node counts all of them, since the cluster began. The log says which node it was.",
+);
+const CLUSTER_RECALLS: Metric = counter(
+    "tollkeeper_cluster_recalls_total",
+    "How often this node has waited for the reports of the holders: for requests near a limit, and \
+     for changes by operators.",
+);
 const CLUSTER_WAITING: Metric = gauge(
     "tollkeeper_cluster_waiting",
     "Groups of requests from clients of this node that wait for their log entry. If it stays high, \
@@ -509,6 +534,7 @@ pub fn render(figures: &Figures) -> String {
         }
     }
     page.each(&UNMATCHED, apis, |row| ([("api", row.api.as_str())], row.unmatched));
+    page.each(&FROM_MEMORY, apis, |row| ([("api", row.api.as_str())], row.from_memory));
     page.each(&UNAVAILABLE, apis, |row| ([("api", row.api.as_str())], row.unavailable));
 
     page.begin(&DECISIONS);
@@ -685,6 +711,10 @@ fn put_cluster(page: &mut MetricsPage, cluster: &ClusterFigures) {
     page.single(&CLUSTER_FORWARDED, cluster.forwarded);
     page.single(&CLUSTER_RESUBMITTED, cluster.resubmitted);
     page.single(&CLUSTER_SHORTCUTS, cluster.shortcut_denials);
+    page.single(&CLUSTER_HOLDERS, cluster.holders);
+    page.single(&CLUSTER_FROM_MEMORY, u64::from(cluster.answers_from_memory));
+    page.single(&CLUSTER_WRITE_OFFS, cluster.write_offs);
+    page.single(&CLUSTER_RECALLS, cluster.recalls);
     page.single(&CLUSTER_WAITING, cluster.waiting);
     page.begin(&CLUSTER_COMMIT);
     for (quantile, seconds) in ["0.5", "0.99", "0.999"].into_iter().zip(cluster.commit_seconds) {
@@ -767,6 +797,30 @@ mod tests {
             "tollkeeper_snapshot_age_seconds 2.5",
             "tollkeeper_policy_info{version=\"\",origin=\"odd \\\"name\\\"\\n\\\\x\"} 1",
             "# TYPE tollkeeper_decision_duration_seconds histogram",
+        ] {
+            assert!(page.lines().any(|found| found == line), "{line} is not in\n{page}");
+        }
+    }
+
+    #[test]
+    fn only_a_cluster_has_holders_and_write_offs() {
+        let mut figures = figures();
+        assert!(!render(&figures).contains("tollkeeper_cluster_"));
+        figures.apis[0].from_memory = 3;
+        figures.cluster = Some(ClusterFigures {
+            holders: 2,
+            answers_from_memory: true,
+            write_offs: 4,
+            recalls: 9,
+            ..ClusterFigures::default()
+        });
+        let page = render(&figures);
+        for line in [
+            "tollkeeper_checks_from_memory_total{api=\"a\"} 3",
+            "tollkeeper_cluster_holders 2",
+            "tollkeeper_cluster_answers_from_memory 1",
+            "tollkeeper_cluster_write_offs_total 4",
+            "tollkeeper_cluster_recalls_total 9",
         ] {
             assert!(page.lines().any(|found| found == line), "{line} is not in\n{page}");
         }

@@ -147,6 +147,10 @@ pub struct ClusterStatus {
     pub purged_index: Option<u64>,
     /// Whether this node's counters ever differed from another node's at the same log entry.
     pub diverged: bool,
+    /// The nodes that hold shares, in ascending order.
+    pub holders: Vec<u64>,
+    /// How many holders the cluster has ever written off.
+    pub write_offs: u64,
     /// All members.
     pub nodes: Vec<MemberStatus>,
     /// What this node has counted since it started.
@@ -177,6 +181,8 @@ pub struct MemberStatus {
     pub clock_offset_ms: Option<f64>,
     /// The number of its counters.
     pub keys: Option<u64>,
+    /// Whether it holds shares, so that it may answer from memory.
+    pub holds_shares: bool,
 }
 
 /// What a node has counted of its cluster since it started.

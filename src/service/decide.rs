@@ -329,6 +329,9 @@ impl Decider {
                 let with_request =
                     &|_, take: &mut dyn FnMut(&Request<'_>)| take(&Request::default());
                 self.cells.check(handle.api_number(), label(decision.verdict));
+                if item.is_from_memory {
+                    self.cells.memory_answers(handle.api_number()).add(1);
+                }
                 let charged = Charged { handle, charges, readings, with_request };
                 self.count_charges(charged, &[*limit], &decision, loaded);
             }
@@ -342,6 +345,9 @@ impl Decider {
                     verdict => label(verdict),
                 };
                 self.cells.check(handle.api_number(), label);
+                if item.is_from_memory {
+                    self.cells.memory_answers(handle.api_number()).add(1);
+                }
                 if let Some(rule) = resolved.rule {
                     self.count_rule(requests, index, (handle, rule), &decision, loaded);
                 }

@@ -140,6 +140,7 @@ impl service::ClusterControl for ClusterControl {
         let own = self.node.status();
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let (commits, committed) = counts.commits_at(&[0.5, 0.99, 0.999]);
+        let (holders, write_offs) = holders_and_write_offs(&self.service);
         let peer = |(node, status): (NodeId, NodeStatus)| PeerFigures {
             node,
             lag_entries: own.applied.saturating_sub(status.applied),
@@ -159,6 +160,10 @@ impl service::ClusterControl for ClusterControl {
             forwarded: load(&counts.forwarded),
             resubmitted: load(&counts.resubmitted),
             shortcut_denials: load(&counts.shortcut_denials),
+            holders: holders.len() as u64,
+            answers_from_memory: self.node.holder.is_answering(),
+            write_offs,
+            recalls: load(&self.node.holder.recalls),
             waiting: self.node.proposals.waiting() as u64,
             commit_seconds: [0, 1, 2].map(|at| commits[at] as f64 / 1e9),
             commits: committed,
@@ -310,11 +315,20 @@ fn alarms(node: &Node, service: &Service) -> impl Iterator<Item = (&'static str,
     node.alarms().into_iter().chain([("emergency", service.emergencies.describe())])
 }
 
+/// The nodes that hold shares, in ascending order, and how many holders were ever written off.
+pub(super) fn holders_and_write_offs(service: &Service) -> (Vec<u64>, u64) {
+    let ledger = service.state.ledger();
+    let mut nodes: Vec<u64> = ledger.holders().iter().map(|holder| holder.node).collect();
+    nodes.sort_unstable();
+    (nodes, ledger.written_off())
+}
+
 /// The status of the cluster, as this node sees it.
 fn status(node: &Node, service: &Service, problem: Option<String>) -> ClusterStatus {
     let own = node.status();
     let others = node.peer_statuses();
     let view = node.raft_status();
+    let (holders, write_offs) = holders_and_write_offs(service);
     let member = |(id, peer, is_voter): &(NodeId, String, bool)| {
         let known = if *id == view.node { Some(own) } else { others.get(id).copied() };
         let hashed = known.filter(|known| known.hashed_at > 0);
@@ -329,6 +343,7 @@ fn status(node: &Node, service: &Service, problem: Option<String>) -> ClusterSta
             state_hash_at: hashed.map(|known| known.hashed_at),
             clock_offset_ms: known.map(|known| known.seconds_ahead_of(&own) * 1e3),
             keys: known.map(|known| known.keys),
+            holds_shares: holders.contains(id),
         }
     };
     let counts = &node.counts;
@@ -357,6 +372,8 @@ fn status(node: &Node, service: &Service, problem: Option<String>) -> ClusterSta
         purged_index: view.purged,
         diverged: counts.diverged.load(Ordering::Relaxed),
         nodes: view.members.iter().map(member).collect(),
+        holders,
+        write_offs,
         counts: ClusterCounts {
             entries: load(&counts.entries),
             groups: load(&counts.groups),

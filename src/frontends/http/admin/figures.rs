@@ -145,6 +145,7 @@ fn api_figures(service: &Service, number: usize, name: &str) -> ApiFigures {
         unavailable: checks(OutcomeLabel::Unavailable),
         error: checks(OutcomeLabel::Error),
         unmatched,
+        from_memory: service.cells.sum(|worker| worker.memory_answers(number)),
     }
 }
 
