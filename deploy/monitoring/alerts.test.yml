@@ -92,6 +92,18 @@ tests:
   - interval: 1m
     input_series:
       - *up
+      - {series: 'tollkeeper_cluster_write_offs_total', values: 1x10 2x20}
+      - {series: 'tollkeeper_cluster_write_offs_total{instance="b"}', values: 1x10 2x20}
+      # A node of another cluster restarts, and finds the earlier write-offs in its log.
+      - {series: 'tollkeeper_cluster_write_offs_total{job="other"}', values: 3x4 0 3x10 0 3x12}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperSharesWrittenOff"}', value: 1}]
+      - {eval_time: 28m, expr: 'ALERTS'}
+  - interval: 1m
+    input_series:
+      - *up
       - {series: 'tollkeeper_refused_keys_total{limit="a"}', values: 7x10 8+1x20}
     promql_expr_test:
       - *quiet
