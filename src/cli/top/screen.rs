@@ -2,6 +2,7 @@
 
 use console::{Alignment, Color, measure_text_width, pad_str, style, truncate_str};
 
+use crate::cli::cluster::holders_text;
 use crate::cli::text::{printable, table};
 use crate::frontends::http::admin::{LimitLoad, NodeRow, OffenderRow, Rates, TopReport};
 use crate::frontends::http::words::{grouped, rate};
@@ -59,7 +60,8 @@ impl Screen {
     pub(super) fn as_text(&self) -> String {
         let rates =
             OUTCOMES.map(|(name, _, of)| format!("{} {name}/s", rate(of(&self.report.rates))));
-        let head = [self.title(), rates.join(" · ")].into_iter().chain(self.report.trouble.clone());
+        let head = [self.title(), rates.join(" · ")].into_iter().chain(self.memory());
+        let head = head.chain(self.report.trouble.clone());
         let tables =
             Tab::ALL.map(|tab| format!("\n{}\n{}", tab.title(), self.table(tab).trim_end()));
         head.chain(tables).collect::<Vec<_>>().join("\n")
@@ -70,10 +72,18 @@ impl Screen {
         format!("{} · {limit} · last {}", self.server, self.query.span.name())
     }
 
+    /// A line about answers from memory, if the policy has them.
+    fn memory(&self) -> Option<String> {
+        let memory = self.report.memory.as_ref()?;
+        let holders = holders_text(&memory.holders, memory.write_offs);
+        Some(format!("from memory {} of allowed · {holders}", memory.percent_text()))
+    }
+
     /// The lines that fill a terminal of this size. Also keeps the chosen row within its table.
     pub(super) fn lines(&mut self, width: usize, height: usize) -> Vec<String> {
         let title = format!("{}  {}", style("Tollkeeper").bold(), printable(&self.title()));
         let mut lines = [vec![title], self.trouble(width), self.charts(width)].join(&String::new());
+        lines.extend(self.memory());
         lines.push(String::new());
         if self.query.subject.is_some() {
             lines.extend(self.usage.lines().map(|line| printable(line).into_owned()));
@@ -215,7 +225,22 @@ fn node(node: &NodeRow) -> [String; 8] {
 
 #[cfg(test)]
 mod tests {
+    use crate::frontends::http::admin::MemoryReport;
+
     use super::*;
+
+    #[test]
+    fn answers_from_memory_have_a_line_if_the_policy_has_them() {
+        let mut screen = Screen::default();
+        assert!(!screen.as_text().contains("memory"));
+        for (percent, text) in [(Some(99.7), "99%"), (Some(100.0), "100%"), (None, "–")] {
+            screen.report.memory =
+                Some(MemoryReport { percent, holders: vec![1, 3], write_offs: 2 });
+            let line = format!("from memory {text} of allowed · holders 1, 3 · write-offs 2");
+            assert_eq!(screen.as_text().lines().nth(2), Some(&*line));
+            assert!(screen.lines(80, 24).contains(&line));
+        }
+    }
 
     #[test]
     fn the_lines_fill_any_terminal_and_show_the_chosen_row() {

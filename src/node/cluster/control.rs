@@ -140,7 +140,7 @@ impl service::ClusterControl for ClusterControl {
         let own = self.node.status();
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let (commits, committed) = counts.commits_at(&[0.5, 0.99, 0.999]);
-        let (holders, write_offs) = holders_and_write_offs(&self.service);
+        let (holders, write_offs) = self.service.holders_and_write_offs();
         let peer = |(node, status): (NodeId, NodeStatus)| PeerFigures {
             node,
             lag_entries: own.applied.saturating_sub(status.applied),
@@ -315,20 +315,12 @@ fn alarms(node: &Node, service: &Service) -> impl Iterator<Item = (&'static str,
     node.alarms().into_iter().chain([("emergency", service.emergencies.describe())])
 }
 
-/// The nodes that hold shares, in ascending order, and how many holders were ever written off.
-pub(super) fn holders_and_write_offs(service: &Service) -> (Vec<u64>, u64) {
-    let ledger = service.state.ledger();
-    let mut nodes: Vec<u64> = ledger.holders().iter().map(|holder| holder.node).collect();
-    nodes.sort_unstable();
-    (nodes, ledger.written_off())
-}
-
 /// The status of the cluster, as this node sees it.
 fn status(node: &Node, service: &Service, problem: Option<String>) -> ClusterStatus {
     let own = node.status();
     let others = node.peer_statuses();
     let view = node.raft_status();
-    let (holders, write_offs) = holders_and_write_offs(service);
+    let (holders, write_offs) = service.holders_and_write_offs();
     let member = |(id, peer, is_voter): &(NodeId, String, bool)| {
         let known = if *id == view.node { Some(own) } else { others.get(id).copied() };
         let hashed = known.filter(|known| known.hashed_at > 0);

@@ -44,7 +44,7 @@ pub use forecast::Forecast;
 pub use offenders::Lookback;
 pub(super) use offenders::Recorder;
 pub use summary::{Offender, Ranking, TopList};
-pub use traffic::{HISTORY_SECONDS, Rates};
+pub use traffic::{HISTORY_SECONDS, MemoryUse, Rates};
 
 // An answer to another node may have 16 KiB. These maxima keep it below.
 const LOADS_MAX: usize = 700;
@@ -77,6 +77,8 @@ pub enum Question {
     Denials(Lookback, u64),
     /// Where do Redis clients reach it?
     RedisNode,
+    /// How many checks does it answer from memory?
+    MemoryUse,
 }
 
 /// The answer to a [`Question`].
@@ -88,6 +90,8 @@ pub enum Answer {
     Offenders(TopList),
     /// Where Redis clients reach it, if they do.
     RedisNode(Option<RedisNode>),
+    /// How many checks it answers from memory.
+    MemoryUse(MemoryUse),
 }
 
 /// How one node is doing.
@@ -126,7 +130,7 @@ pub struct Load {
 pub struct Survey<T> {
     /// What they have found.
     pub found: T,
-    /// The nodes that have not answered. Their share is missing.
+    /// The nodes that have not answered. Their checks are missing.
     pub silent: Vec<u64>,
 }
 
@@ -154,6 +158,7 @@ impl Service {
         let offenders = &self.activity.offenders;
         match question {
             Question::RedisNode => Answer::RedisNode(self.redis.own.get().cloned()),
+            Question::MemoryUse => Answer::MemoryUse(lock(&self.activity.traffic).memory_use()),
             Question::Report => Answer::Report(self.report()),
             Question::Offenders(span, ranking, limit) => {
                 Answer::Offenders(offenders.summary(span, ranking).top(limit.map(LimitId)))
@@ -212,6 +217,24 @@ impl Service {
             _ => None,
         });
         Survey { found: reports.collect(), silent }
+    }
+
+    /// The nodes that hold shares, in ascending order, and how many holders were ever written off.
+    pub fn holders_and_write_offs(&self) -> (Vec<u64>, u64) {
+        let ledger = self.state.ledger();
+        let mut nodes: Vec<u64> = ledger.holders().iter().map(|holder| holder.node).collect();
+        nodes.sort_unstable();
+        (nodes, ledger.written_off())
+    }
+
+    /// The percentage of allowed checks that all nodes together have lately answered from memory.
+    /// `None` if they allowed none. A node of an older release does not answer, and is left out.
+    pub async fn percent_from_memory(&self) -> Option<f32> {
+        let answers = self.ask_all(Question::MemoryUse).await.found.into_values();
+        MemoryUse::percent(answers.filter_map(|answer| match answer {
+            Answer::MemoryUse(of) => Some(of),
+            _ => None,
+        }))
     }
 
     /// The worst offenders of one limit, or of all limits, at all nodes together.

@@ -10,8 +10,9 @@ use crate::engine::key::Seed;
 use crate::engine::kinds::Fill;
 use crate::engine::quota::{Align, Quota};
 use crate::engine::time::{Nanos, Now};
+use crate::metrics::cells::{Cells, OutcomeLabel, Protocol};
 use crate::policy::{BUILT_IN, Context, Policy, Request};
-use crate::service::Notices;
+use crate::service::{Notices, RedisState};
 
 use super::forecast::Forecasts;
 use super::offenders::Offenders;
@@ -183,6 +184,23 @@ fn the_nearest_keys_stay_listed_however_many_are_equally_near() {
     node.collect(0);
     let top = node.offenders.summary(Lookback::Hour, Ranking::Nearest).top(None).offenders;
     assert_eq!((top[0].key >> 32, top[0].percent(), top[50].percent()), (77, 95, 90));
+}
+
+#[test]
+fn the_percentage_from_memory_covers_ten_seconds_and_weighs_nodes_by_their_checks() {
+    let (cells, policy) = (Cells::new(), Policy::compile(&[BUILT_IN], &SEED).unwrap());
+    let (worker, mut traffic) = (cells.worker(Protocol::Binary), traffic::Traffic::default());
+    assert_eq!(MemoryUse::percent([traffic.memory_use()].into_iter()), None);
+    for second in 0..30 {
+        (0..4).for_each(|_| worker.check(0, OutcomeLabel::Allow));
+        worker.check(0, OutcomeLabel::Deny);
+        worker.memory_answers(0).add(if second < 20 { 1 } else { 3 });
+        traffic.observe(&cells, &RedisState::new(), &policy, Nanos::from_secs(second));
+    }
+    let own = traffic.memory_use();
+    assert_eq!(own, MemoryUse { allowed: 40, from_memory: 30 });
+    let other = MemoryUse { allowed: 160, from_memory: 0 };
+    assert_eq!(MemoryUse::percent([own, other].into_iter()), Some(15.0));
 }
 
 #[test]

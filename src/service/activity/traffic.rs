@@ -71,6 +71,27 @@ impl core::ops::Add for Rates {
     }
 }
 
+/// Allowed checks of the last seconds, and how many of them were answered from memory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryUse {
+    /// All allowed checks.
+    pub allowed: u64,
+    /// Those that were answered from memory.
+    pub from_memory: u64,
+}
+
+impl MemoryUse {
+    /// The percentage of allowed checks that were answered from memory at these nodes together. `None`
+    /// if they allowed none.
+    pub fn percent(nodes: impl Iterator<Item = Self>) -> Option<f32> {
+        let (allowed, from_memory) = nodes.fold((0.0, 0.0), |(allowed, from_memory), of| {
+            (allowed + of.allowed as f64, from_memory + of.from_memory as f64)
+        });
+        // The two counts are not read at the same instant.
+        (allowed > 0.0).then(|| (from_memory * 100.0 / allowed).min(100.0) as f32)
+    }
+}
+
 /// Checks since the start, in the order of [`Rates`].
 type Totals = [u64; 3];
 
@@ -78,6 +99,7 @@ type Totals = [u64; 3];
 struct TrafficSample {
     uptime: u64,
     all: Totals,
+    from_memory: u64,
     limits: BTreeMap<LimitId, Totals>,
 }
 
@@ -102,6 +124,7 @@ impl Traffic {
                 cells.sum(|of| &of.limit(id).deny) + cells.sum(|of| &of.limit(id).shadow_deny);
             [cells.sum(|of| &of.limit(id).allow), denied, 0]
         };
+        let from_memory = cells.memory_answers_of_all();
         let (inline, checks) = (of_limit(LimitId::INLINE), |outcome| cells.checks_of_all(outcome));
         let all = [
             checks(OutcomeLabel::Allow) + checks(OutcomeLabel::Unmatched) + inline[0],
@@ -121,9 +144,18 @@ impl Traffic {
                 uptime.saturating_sub(last.uptime),
             ));
         }
-        self.samples.push_back(TrafficSample { uptime, all, limits });
+        self.samples.push_back(TrafficSample { uptime, all, from_memory, limits });
         self.history.drain(..self.history.len().saturating_sub(HISTORY_SECONDS));
         self.samples.drain(..self.samples.len().saturating_sub(LOAD_SECONDS + 1));
+    }
+
+    /// How many of the checks that were allowed lately were answered from memory.
+    pub(super) fn memory_use(&self) -> MemoryUse {
+        let ends = self.samples.front().zip(self.samples.back());
+        ends.map_or_else(MemoryUse::default, |(then, now)| MemoryUse {
+            allowed: now.all[0].saturating_sub(then.all[0]),
+            from_memory: now.from_memory.saturating_sub(then.from_memory),
+        })
     }
 
     /// The limits that had checks lately. Those in shadow mode count what they would have denied.

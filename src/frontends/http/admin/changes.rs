@@ -209,8 +209,9 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
         return Err(wrong(format!("`usage` shows no such counter of `{}`", excerpt(&name))));
     };
     let (mut readings, now) = (Vec::new(), port.service.clock.now());
+    let state = &port.service.state;
     // Without a reading, the log says nothing of before.
-    let _ = port.service.state.table().pin().peek(&[charge], &mut Stamp::at(now), &mut readings);
+    let _ = state.peek(&[charge], &state.table().pin(), &mut Stamp::at(now), &mut readings);
     let before = readings.iter().map(|of| format!("{} of {} left", of.remaining(), of.limit()));
     let what =
         format!("counter of {}.{name} {HASH}={:016x}", api.api(), limit.subject_hash(charge.key));

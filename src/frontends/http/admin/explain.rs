@@ -170,8 +170,8 @@ pub(super) fn explanation(
     let nodes = cluster.map_or(USUAL_NODES, |cluster| cluster.figures().peers.len() as u64 + 1);
     let answer = handle.explain_answer(&explained, nodes);
     let mut readings = Vec::new();
-    let table = port.service.state.table();
-    let peeked = table.pin().peek(&charges, &mut Stamp::at(now), &mut readings);
+    let state = &port.service.state;
+    let peeked = state.peek(&charges, &state.table().pin(), &mut Stamp::at(now), &mut readings);
     let decision = match (rule.map(|rule| rule.effect), &peeked) {
         (Some(RuleEffect::Deny), _) => Some(Verdict::Deny),
         (Some(RuleEffect::Bypass), _) => Some(Verdict::Allow),
@@ -295,7 +295,7 @@ pub(super) async fn usage_report(
             // So the reading also says when the next unit fits.
             let charge = Charge { cost: 1, ..charge };
             // If the engine refuses there is no reading, and the limit is listed without numbers.
-            let _ = pinned.peek(&[charge], &mut Stamp::at(now), &mut readings);
+            let _ = port.service.state.peek(&[charge], &pinned, &mut Stamp::at(now), &mut readings);
             forecast = readings.first().map(|of| port.service.forecast(charge.key, of, now.time));
         }
         let state = LimitState::new(limit, found.key, found.overridden, readings.first());

@@ -64,7 +64,7 @@ pub use status::{
     CertificateStatus, CountAndRate, LimitStatus, MissingAttribute, PolicyStatus, ReloadFailure,
     Status, Used,
 };
-pub use top::{LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
+pub use top::{LimitLoad, MemoryReport, NodeRow, OffenderRow, TopQuery, TopReport};
 pub use vitals::Vitals;
 
 /// The most connections. One more waits until another ends, which is soon: see [`SLOTS`].

@@ -6,7 +6,7 @@ use crate::frontends::http::admin::{NodeRow, TopReport};
 use crate::frontends::http::words::grouped;
 
 use super::Visit;
-use super::parts::{figure, prose, time, trouble};
+use super::parts::{figure, memory, prose, time, trouble};
 
 pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
     let service = &visit.port.service;
@@ -22,10 +22,11 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
                 (figure("plain", "Nodes up", &answering.to_string(), &format!("of {}", top.nodes.len())))
                 (figure("plain", "Counters", &grouped(service.state.table().usage().keys), ""))
             }
+            (memory(top))
             section .card {
                 table {
                     thead { tr { th .wide { "Node" } @for name in NodeRow::FIGURES { th { (name) } } } }
-                    tbody { @for node in &top.nodes { (row(node)) } }
+                    tbody { @for node in &top.nodes { (row(node, top)) } }
                 }
             }
             p .muted {
@@ -40,12 +41,14 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
     }
 }
 
-fn row(node: &NodeRow) -> Markup {
+fn row(node: &NodeRow, top: &TopReport) -> Markup {
+    let holds_shares = top.memory.as_ref().is_some_and(|of| of.holders.contains(&node.node));
     html! {
         tr {
             td .wide {
                 strong { "Node " (node.node) } " "
                 span .tag.good[node.state == "leader"].bad[node.state == "unreachable"] { (node.state) }
+                @if holds_shares { " " span .tag { "holds shares" } }
                 p .muted { (node.peer) }
             }
             @for (name, figure) in NodeRow::FIGURES.iter().zip(node.figures()) {

@@ -7,7 +7,7 @@ use crate::frontends::http::words::{grouped, rate};
 use crate::service::activity::Rates;
 
 use super::Visit;
-use super::parts::{figure, offenders, overrides, trouble};
+use super::parts::{figure, memory, offenders, overrides, trouble};
 
 /// The most offenders in each list. The page of a limit shows more.
 const OFFENDERS_MAX: usize = 6;
@@ -27,6 +27,7 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
             }
             (chart(&top.history))
         }
+        (memory(top))
         (offenders(visit, top, OFFENDERS_MAX))
         (overrides(visit, &|_| true))
     }

@@ -6,6 +6,7 @@ use serde_json::{Map, Value, json};
 use crate::engine::time::UtcTime;
 use crate::frontends::http::admin::bodies::NamedOverride;
 use crate::frontends::http::admin::{OffenderRow, OverrideReport, TopReport};
+use crate::frontends::http::words::grouped;
 use crate::policy::{HASH, OverrideRecord, Rights, format_time};
 use crate::service::activity::Lookback;
 
@@ -31,6 +32,19 @@ pub(super) fn time(at: UtcTime) -> Markup {
 /// A large number with its name.
 pub(super) fn figure(class: &str, name: &str, value: &str, unit: &str) -> Markup {
     html! { div .(class) { dt { (name) } dd { (value) " " small { (unit) } } } }
+}
+
+/// The figures of answers from memory, if the policy has them.
+pub(super) fn memory(top: &TopReport) -> Markup {
+    html! {
+        @if let Some(memory) = &top.memory {
+            dl #memory .card.figures {
+                (figure("plain", "From memory", &memory.percent_text(), "of allowed"))
+                (figure("plain", "Hold shares", &memory.holders.len().to_string(), &format!("of {} nodes", top.nodes.len())))
+                (figure("plain", "Write-offs", &grouped(memory.write_offs), "so far"))
+            }
+        }
+    }
 }
 
 /// A bar that is filled to `percent`.
