@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::disk::log::Position;
 use crate::node::{self, Inspected, Inspection, Line};
 
+use super::cluster::holders_text;
 use super::{fail, print_lines, succeed};
 
 /// Inspects the log of a cluster node.
@@ -31,6 +32,11 @@ enum LogAction {
     /// to be committed. The totals cover the replayed entries only. The state hashes can be
     /// compared with those of `cluster status`. Exits 0, or 2 if the log or a snapshot is damaged
     /// or cannot be replayed.
+    ///
+    /// Checks that were answered from memory are not in the log, so `asked` and `allowed` lack them.
+    /// Their units are part of `units`, and `reported` says how many they are. A command that `waited`
+    /// for the holders decided nothing, and came again. A holder's command is `ignored` if it came twice
+    /// or out of order.
     #[command(after_help = "Examples:
   tollkeeper log inspect --data n1
   tollkeeper log inspect --data n1 --json
@@ -101,7 +107,13 @@ fn counts(inspected: &Inspected) -> [Vec<(&'static str, u64)>; 2] {
         ("membership", kinds.membership),
         ("blank", kinds.blank),
     ];
-    let commands = vec![
+    let of_holders = [
+        ("waited", commands.waited),
+        ("reports", commands.reports),
+        ("holding", commands.holding),
+        ("ignored", commands.ignored),
+    ];
+    let mut commands = vec![
         ("allowed", commands.allowed),
         ("denied", commands.denied),
         ("repeated", commands.repeated),
@@ -112,6 +124,9 @@ fn counts(inspected: &Inspected) -> [Vec<(&'static str, u64)>; 2] {
         ("sessions", commands.opened),
         ("redis", commands.called),
     ];
+    if inspected.has_holders() {
+        commands.extend(of_holders);
+    }
     [entries, commands]
 }
 
@@ -131,19 +146,23 @@ fn report(inspected: &Inspected) -> Value {
     let members = members
         .map(|(node, peer, votes)| json!({ "node": node, "peer": peer, "role": role(*votes) }));
     let limits = inspected.limits.iter().map(|limit| {
-        json!({
+        let mut row = json!({
             "limit": limit.name,
             "kind": limit.kind,
             "asked": limit.asked,
             "allowed": limit.allowed,
             "units": limit.units,
-        })
+        });
+        if inspected.has_holders() {
+            row["reported"] = limit.reported.into();
+        }
+        row
     });
     let hex = |hash: u64| format!("{hash:016x}");
     let hashes = replayed.hashes.iter();
     let hashes = hashes.map(|(index, hash)| json!({ "index": index, "state_hash": hex(*hash) }));
     let [entries, commands] = counts(inspected).map(Value::from_iter);
-    json!({
+    let mut report = json!({
         "node": inspected.node,
         "cluster": inspected.cluster,
         "id": inspected.id,
@@ -178,7 +197,12 @@ fn report(inspected: &Inspected) -> Value {
         "keys": inspected.keys,
         "state_hash": hex(replayed.hash),
         "hashes": Value::from_iter(hashes),
-    })
+    });
+    if inspected.has_holders() {
+        report["holders"] = json!(inspected.holders);
+        report["write_offs"] = inspected.write_offs.into();
+    }
+    report
 }
 
 fn as_text(inspected: &Inspected) -> String {
@@ -221,14 +245,18 @@ fn as_text(inspected: &Inspected) -> String {
     for (node, peer, votes) in &replayed.members {
         lines.push(format!("member {node} at {peer}, {}", role(*votes)));
     }
-    let row = |[limit, kind, asked, allowed, units]: [&dyn Display; 5]| {
-        format!("{limit:<32} {kind:<10} {asked:>12} {allowed:>12} {units:>14}")
+    let row = |[limit, kind, asked, allowed, units, reported]: [&dyn Display; 6]| {
+        let row = format!("{limit:<32} {kind:<10} {asked:>12} {allowed:>12} {units:>14}");
+        if inspected.has_holders() { format!("{row} {reported:>14}") } else { row }
     };
     if !inspected.limits.is_empty() {
-        lines.push(row([&"limit", &"kind", &"asked", &"allowed", &"units"]));
+        lines.push(row([&"limit", &"kind", &"asked", &"allowed", &"units", &"reported"]));
     }
     for of in &inspected.limits {
-        lines.push(row([&of.name, &of.kind, &of.asked, &of.allowed, &of.units]));
+        lines.push(row([&of.name, &of.kind, &of.asked, &of.allowed, &of.units, &of.reported]));
+    }
+    if inspected.has_holders() {
+        lines.push(holders_text(&inspected.holders, inspected.write_offs));
     }
     if let Some((index, hash)) = replayed.hashes.last() {
         lines.push(format!("nodes last compared their state at entry {index}: {hash:016x}"));
@@ -238,4 +266,37 @@ fn as_text(inspected: &Inspected) -> String {
         replayed.hash
     ));
     lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::node::LimitTotals;
+
+    use super::*;
+
+    #[test]
+    fn only_a_log_with_holders_shows_reported_units_and_write_offs() {
+        let name = "shop.orders".to_owned();
+        let limit =
+            LimitTotals { name, kind: "fixed", asked: 3, allowed: 2, units: 9, reported: 0 };
+        let mut inspected = Inspected { limits: vec![limit], ..Inspected::default() };
+        let plain = as_text(&inspected) + &report(&inspected).to_string();
+        for word in ["reported", "reports", "holders", "write"] {
+            assert!(!plain.contains(word), "{plain}");
+        }
+
+        (inspected.holders, inspected.write_offs) = (vec![1, 3], 1);
+        (inspected.commands.waited, inspected.commands.reports) = (2, 5);
+        inspected.limits[0].reported = 7;
+        let text = as_text(&inspected).split_whitespace().collect::<Vec<_>>().join(" ");
+        let end = "commands: 2 waited · 5 reports limit kind asked allowed units reported \
+                   shop.orders fixed 3 2 9 7 holders 1, 3 · write-offs 1 policy";
+        assert!(text.contains(end), "{text}");
+        let json = report(&inspected);
+        assert_eq!(
+            json!([json["holders"], json["write_offs"], json["limits"][0]["reported"]]),
+            json!([[1, 3], 1, 7])
+        );
+        assert_eq!(json["commands"]["reports"], 5);
+    }
 }

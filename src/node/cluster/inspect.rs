@@ -16,6 +16,7 @@ use crate::disk::{
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::decision::Verdict;
 use crate::engine::group::{AppliedGroup, Command, Group, Operands, Outcome};
+use crate::engine::memory::HolderStep;
 use crate::node::StartError;
 use crate::service::Service;
 
@@ -47,11 +48,13 @@ pub struct Line {
     pub command: &'static str,
     /// The kind of outcome.
     pub outcome: &'static str,
-    /// The names of its limits, and how many units it costs on each.
+    /// The names of its limits, and how many units it costs on each. A report has the sum of its
+    /// counters for each limit.
     pub charges: Vec<(String, u64)>,
 }
 
 /// What is in the data directory, and the result of the replay.
+#[derive(Default)]
 pub struct Inspected {
     /// The node's id.
     pub node: u64,
@@ -82,12 +85,24 @@ pub struct Inspected {
     pub replayed: ReplayReport,
     /// Counts of the replayed commands.
     pub commands: Commands,
-    /// Totals of each limit that applied to a check.
+    /// Totals of each limit that applied to a check, or was in a report.
     pub limits: Vec<LimitTotals>,
     /// Counters in the table after the replay.
     pub keys: u64,
     /// Version of the policy after the replay.
     pub policy: u64,
+    /// The nodes that hold shares after the replay, in ascending order.
+    pub holders: Vec<u64>,
+    /// How many holders the cluster had ever written off by then.
+    pub write_offs: u64,
+}
+
+impl Inspected {
+    /// Whether the state or the replayed commands show that a node has held shares.
+    pub fn has_holders(&self) -> bool {
+        let Commands { waited, reports, holding, ignored, .. } = self.commands;
+        !self.holders.is_empty() || [self.write_offs, waited, reports, holding, ignored] != [0; 5]
+    }
 }
 
 /// Counts of commands by outcome.
@@ -111,6 +126,14 @@ pub struct Commands {
     pub opened: u64,
     /// Commands and transactions on the keys of Redis clients.
     pub called: u64,
+    /// Commands that did nothing but wait for the holders. Their nodes submit them again.
+    pub waited: u64,
+    /// Reports of holders that took effect.
+    pub reports: u64,
+    /// Other commands of holders, or about them, that took effect.
+    pub holding: u64,
+    /// Commands of holders, or about them, that had no effect: they came twice, or out of order.
+    pub ignored: u64,
 }
 
 /// Totals of the checks of one limit.
@@ -124,8 +147,10 @@ pub struct LimitTotals {
     pub asked: u64,
     /// How many of these checks were allowed.
     pub allowed: u64,
-    /// Units that the allowed checks were charged.
+    /// Units that the allowed checks were charged, and those in `reported`.
     pub units: u64,
+    /// Units that holders allowed from memory, and reported. The log does not have their checks.
+    pub reported: u64,
 }
 
 /// The files of a cluster's node that is not running. Its data directory is locked.
@@ -194,11 +219,7 @@ pub fn inspect(data: &Path, inspection: Inspection) -> Result<Inspected, StartEr
         vote: log.vote(),
         cut: log.cut().map(|cut| (cut.path.clone(), cut.offset, cut.what.clone())),
         may_be_short: log.tail() == Tail::MaybeLost,
-        replayed: ReplayReport::default(),
-        commands: Commands::default(),
-        limits: Vec::new(),
-        keys: 0,
-        policy: 0,
+        ..Inspected::default()
     };
 
     let host = empty_host(identity)?;
@@ -217,17 +238,18 @@ pub fn inspect(data: &Path, inspection: Inspection) -> Result<Inspected, StartEr
     inspected.commands = commands;
     inspected.limits = limits
         .into_iter()
-        .map(|(limit, Totals { asked, allowed, units })| {
+        .map(|(limit, Totals { asked, allowed, units, reported })| {
             let (name, kind) = names.get(&limit).map_or_else(
                 || (unnamed(limit), ""),
                 |limit| (full_name(limit), limit.kind.name()),
             );
-            LimitTotals { name, kind, asked, allowed, units }
+            LimitTotals { name, kind, asked, allowed, units, reported }
         })
         .collect();
     inspected.keys = service.state.table().usage().keys;
     inspected.keys += service.state.store().live(inspected.replayed.now.time).count() as u64;
     inspected.policy = service.policy.load().policy.version();
+    (inspected.holders, inspected.write_offs) = service.holders_and_write_offs();
     Ok(inspected)
 }
 
@@ -245,6 +267,7 @@ struct Totals {
     asked: u64,
     allowed: u64,
     units: u64,
+    reported: u64,
 }
 
 struct Auditor {
@@ -281,8 +304,19 @@ impl Found {
             Outcome::Opened(_) => &mut commands.opened,
             Outcome::Called { .. } => &mut commands.called,
             Outcome::Refused(_) | Outcome::BadLease(_) | Outcome::BadId(_) => &mut commands.refused,
+            Outcome::Held(true) if is_report(command) => &mut commands.reports,
+            Outcome::Held(false) => &mut commands.ignored,
+            Outcome::Waiting(_) if !is_of_holder(command) => &mut commands.waited,
+            Outcome::Held(true) | Outcome::Waiting(_) => &mut commands.holding,
             _ => &mut commands.amended,
         } += 1;
+        if is_report(command) && *outcome == Outcome::Held(true) {
+            for charge in charges {
+                let totals = self.limits.entry(charge.limit).or_default();
+                totals.units = totals.units.saturating_add(charge.cost);
+                totals.reported = totals.reported.saturating_add(charge.cost);
+            }
+        }
         if !matches!((command, outcome), (Command::Check { .. }, Outcome::Decided(_))) {
             return;
         }
@@ -302,17 +336,9 @@ impl Found {
         outcome: &Outcome,
         charges: &[Charge],
     ) -> Line {
-        let outcome = match outcome {
-            Outcome::Decided(decision) => match decision.verdict {
-                Verdict::Allow => "allow",
-                Verdict::Deny => "deny",
-            },
-            Outcome::Repeated(_) => "repeated",
-            Outcome::Refused(_) | Outcome::BadLease(_) | Outcome::BadId(_) => "refused",
-            _ => "done",
-        };
-        let charges =
-            charges.iter().map(|charge| (self.name(service, charge.limit), charge.cost)).collect();
+        let costs = costs(command, charges).into_iter();
+        let charges = costs.map(|(limit, cost)| (self.name(service, limit), cost)).collect();
+        let outcome = outcome_name(command, outcome);
         Line { index, position, command: command.name(), outcome, charges }
     }
 
@@ -323,6 +349,42 @@ impl Found {
         }
         self.names.get(&limit).map_or_else(|| unnamed(limit), full_name)
     }
+}
+
+fn is_of_holder(command: &Command) -> bool {
+    matches!(command, Command::Holder { .. })
+}
+
+fn is_report(command: &Command) -> bool {
+    matches!(command, Command::Holder { step: HolderStep::Report { .. }, .. })
+}
+
+fn outcome_name(command: &Command, outcome: &Outcome) -> &'static str {
+    match outcome {
+        Outcome::Decided(decision) => match decision.verdict {
+            Verdict::Allow => "allow",
+            Verdict::Deny => "deny",
+        },
+        Outcome::Repeated(_) => "repeated",
+        Outcome::Refused(_) | Outcome::BadLease(_) | Outcome::BadId(_) => "refused",
+        // A recall has this outcome too, but has done its work.
+        Outcome::Waiting(_) if !is_of_holder(command) => "waited",
+        Outcome::Held(false) => "ignored",
+        _ => "done",
+    }
+}
+
+/// The limits of a command, with their costs. A report has many counters of a limit, which are added up.
+fn costs(command: &Command, charges: &[Charge]) -> Vec<(LimitId, u64)> {
+    if !is_report(command) {
+        return charges.iter().map(|charge| (charge.limit, charge.cost)).collect();
+    }
+    let mut sums: BTreeMap<LimitId, u64> = BTreeMap::new();
+    for charge in charges {
+        let sum = sums.entry(charge.limit).or_default();
+        *sum = sum.saturating_add(charge.cost);
+    }
+    sums.into_iter().collect()
 }
 
 /// All limits that ever had a number.
@@ -340,5 +402,55 @@ fn unnamed(limit: LimitId) -> String {
     match limit {
         LimitId::INLINE => "inline".to_owned(),
         LimitId(number) => format!("limit {number}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::engine::decision::Decision;
+    use crate::engine::key::Key;
+    use crate::engine::memory::{HolderId, Recall};
+    use crate::engine::quota::{Align, Quota};
+    use crate::engine::time::{Nanos, Now};
+
+    use super::*;
+
+    fn charge(limit: u16, cost: u64) -> Charge {
+        let quota = Quota::fixed(1000, Nanos::from_secs(60), Align::Clock).unwrap();
+        Charge::new(Key::from_words([0, cost]), quota, cost, LimitId(limit))
+    }
+
+    fn of_holder(step: HolderStep) -> Command {
+        Command::Holder { charges: 0, holder: HolderId(7), number: 3, step }
+    }
+
+    #[test]
+    fn reports_count_once_and_a_check_that_waited_is_no_decision() {
+        let check = Command::Check { charges: 1, id: None };
+        let report = of_holder(HolderStep::Report { seen: 0 });
+        let waiting = Outcome::Waiting(Recall { closing: 1, patience: Nanos::ZERO });
+        let allow =
+            Decision { verdict: Verdict::Allow, binding: None, now: Now::default(), permit: None };
+        let (one, three) = ([charge(1, 2)], [charge(1, 5), charge(2, 4), charge(1, 6)]);
+        let log: [(Command, Outcome, &[Charge], &str); 7] = [
+            (report, Outcome::Held(true), &three, "done"),
+            (report, Outcome::Held(false), &three, "ignored"),
+            (check, waiting, &one, "waited"),
+            (check, Outcome::Decided(allow), &one, "allow"),
+            (of_holder(HolderStep::Recall), waiting, &[], "done"),
+            (of_holder(HolderStep::Silent), Outcome::Held(true), &[], "done"),
+            (of_holder(HolderStep::Silent), Outcome::Held(false), &[], "ignored"),
+        ];
+        let mut found = Found::default();
+        for (command, outcome, charges, name) in log {
+            found.note(&command, &outcome, charges);
+            assert_eq!(outcome_name(&command, &outcome), name);
+        }
+        let none = Commands::default();
+        let counts = Commands { allowed: 1, waited: 1, reports: 1, holding: 2, ignored: 2, ..none };
+        assert_eq!(found.commands, counts);
+        let totals = found.limits.values().map(|of| [of.asked, of.allowed, of.units, of.reported]);
+        assert_eq!(totals.collect::<Vec<_>>(), [[1, 1, 13, 11], [0, 0, 4, 4]]);
+        assert_eq!(costs(&report, &three), [(LimitId(1), 11), (LimitId(2), 4)]);
     }
 }
