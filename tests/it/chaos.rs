@@ -5,6 +5,8 @@
 //! For twenty faults of each kind, run
 //! `TOLLKEEPER_TEST_DOSE=full cargo test --test it chaos -- --ignored --nocapture`.
 
+mod memory;
+
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -322,7 +324,7 @@ fn faults_neither_break_limits_nor_lose_charges() {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.unwrap();
-    let mut fleet = Fleet::plan("chaos", &policy(), NODES);
+    let mut fleet = Fleet::plan("chaos", &(policy() + &memory::limits()), NODES);
     let wires = Wires::in_front_of(&mut fleet, &runtime);
     fleet.flags = vec!["--keep-log".to_owned()];
     assert!(fleet.fake_clocks() && fleet.small_disks(256));
@@ -340,6 +342,13 @@ fn faults_neither_break_limits_nor_lose_charges() {
             runtime.spawn(ask_on(node, fleet.seats[node].clients, path, answers, stop, began))
         })
         .collect();
+    let asking_memory = memory::KINDS.map(|kind| {
+        let ask = |node: usize| {
+            let seat = (node, fleet.seats[node].clients);
+            runtime.spawn(memory::ask_on(seat, kind, Arc::clone(&stop), began))
+        };
+        (0..NODES).map(ask).collect::<Vec<_>>()
+    });
     let mut random = Random(std::process::id().into());
     let mut faults: Vec<Fault> = FAULTS.repeat(dose(2, 20));
     for at in (1..faults.len()).rev() {
@@ -423,6 +432,10 @@ fn faults_neither_break_limits_nor_lose_charges() {
     for asked in asking {
         runtime.block_on(asked).unwrap();
     }
+    for (kind, asking) in memory::KINDS.into_iter().zip(asking_memory) {
+        let answers = asking.into_iter().flat_map(|asked| runtime.block_on(asked).unwrap());
+        memory::judge(kind, &answers.collect::<Vec<_>>());
+    }
     fleet.await_ready();
 
     println!(
@@ -475,10 +488,9 @@ fn faults_neither_break_limits_nor_lose_charges() {
     // All nodes must have the same count. It includes all answered charges, and at most those
     // without an answer in addition.
     let (least, unknown) = (tri_admitted.len() as u64, tri.unknown.load(Ordering::Relaxed));
-    fleet.until("all nodes have applied the same", |fleet| {
-        let applied = |node: usize| fleet.status(node)?["applied"].as_u64();
-        (applied(0) == applied(1) && applied(1) == applied(2)).then_some(())
-    });
+    // The log never stands still, because holders report.
+    let leader = fleet.leader();
+    (0..NODES).for_each(|node| fleet.await_caught_up(node, leader));
     let used: Vec<u64> = (0..NODES)
         .map(|node| {
             runtime.block_on(async {

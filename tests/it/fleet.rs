@@ -217,6 +217,15 @@ impl Fleet {
         log
     }
 
+    /// Sends SIGTERM to all running nodes, and only then waits until they have ended.
+    pub(crate) fn stop_all(&mut self) {
+        let daemons: Vec<Daemon> = self.nodes.iter_mut().filter_map(Option::take).collect();
+        daemons.iter().for_each(Daemon::terminate);
+        for (status, log) in daemons.into_iter().map(Daemon::wait) {
+            assert!(status.success(), "{log}");
+        }
+    }
+
     /// Kills a node.
     pub(crate) fn kill(&mut self, node: usize) {
         let daemon = self.nodes[node].take().unwrap();

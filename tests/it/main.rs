@@ -36,6 +36,7 @@ mod links;
 mod log;
 mod manual;
 mod media;
+mod memory;
 mod old_names;
 mod openapi;
 mod operate;

@@ -1,0 +1,112 @@
+//! The limits of the chaos test that are answered from memory, their clients, and their judge.
+//!
+//! A customer who stays at the limit is answered by the log. So all clients turn to a new customer
+//! every two seconds, and use up that one's quota.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use tollkeeper_protocol::client::CheckArgs;
+use tollkeeper_protocol::request::Form;
+
+use super::{Admitted, DEADLINE, REST, most_over, most_within, prepare};
+use crate::fleet::connect;
+
+const SECOND: u64 = 1_000_000_000;
+
+const QUOTA: u64 = 64;
+const BUCKET_RATE: u64 = 16;
+
+pub(super) const KINDS: [&str; 3] = ["bucket", "sliding", "fixed"];
+
+/// The lines of the policy.
+pub(super) fn limits() -> String {
+    let bucket = format!("{BUCKET_RATE}/s burst {QUOTA}");
+    let quotas = [bucket, format!("{QUOTA}/s"), format!("{QUOTA}/min")];
+    let line = |(kind, quota)| {
+        format!(
+            "memory_{kind} = {{ on = '/{kind}', per = ['user'], {kind} = '{quota}', \
+             answer = 'memory', when_unavailable = 'deny' }}\n"
+        )
+    };
+    KINDS.into_iter().zip(quotas).map(line).collect()
+}
+
+/// An answer to a client.
+pub(super) struct Answered {
+    customer: u64,
+    /// `None`: it was denied.
+    admitted: Option<Admitted>,
+    is_from_memory: bool,
+    /// When the answer says that the whole quota is back, by the test's clock.
+    reset_at: u64,
+}
+
+/// Asks one node about one limit, without request ids, until the test stops.
+pub(super) async fn ask_on(
+    (node, address): (usize, SocketAddr),
+    kind: &'static str,
+    stop: Arc<AtomicBool>,
+    began: Instant,
+) -> Vec<Answered> {
+    let client = connect(address, DEADLINE).await;
+    let (handle, mut answers) = (prepare(&client).await, Vec::new());
+    let args = CheckArgs::new().value("method", "POST").value("path", format!("/{kind}"));
+    while !stop.load(Ordering::Relaxed) {
+        let called = began.elapsed().as_nanos() as u64;
+        let customer = called / (2 * SECOND);
+        let args = args.clone().value("user", customer.to_string()).form(Form::NUMBERS);
+        if let Ok(answer) = client.check(&handle, &args).await {
+            let replied = began.elapsed().as_nanos() as u64;
+            assert!(!answer.failed_open, "no limit fails open: {answer:?}");
+            let admitted = Admitted { called, replied, node, place: (0, 0) };
+            answers.push(Answered {
+                customer,
+                admitted: answer.is_allowed().then_some(admitted),
+                is_from_memory: answer.is_from_memory(),
+                reset_at: replied + answer.numbers.unwrap().limits[0].full_nanos,
+            });
+        }
+        tokio::time::sleep(REST).await;
+    }
+    answers
+}
+
+/// Asserts that no customer got more than a limit allows, and that the answers put this to the test.
+#[allow(clippy::print_stdout, reason = "its figures are what the test is run for")]
+pub(super) fn judge(kind: &str, answers: &[Answered]) {
+    let mut customers: BTreeMap<u64, Vec<(u64, Admitted)>> = BTreeMap::new();
+    for it in answers {
+        if let Some(admitted) = it.admitted {
+            customers.entry(it.customer).or_default().push((it.reset_at, admitted));
+        }
+    }
+    let (mut allowed, mut at_limit) = (0, 0);
+    for (customer, all) in &mut customers {
+        let admitted: Vec<Admitted> = all.iter().map(|(_, it)| *it).collect();
+        let most = match kind {
+            "bucket" => most_over(&admitted, BUCKET_RATE).max(0) as usize,
+            "sliding" => most_within(&admitted, SECOND),
+            _ => {
+                // The ends of two windows are a minute apart, and no answer takes half as long.
+                all.sort_unstable_by_key(|(reset_at, _)| *reset_at);
+                let windows = all.chunk_by(|one, next| next.0 - one.0 < 30 * SECOND);
+                windows.map(<[_]>::len).max().unwrap()
+            }
+        };
+        assert!(most <= QUOTA as usize, "{kind} from memory: customer {customer} got {most}");
+        allowed += admitted.len();
+        at_limit += usize::from(most == QUOTA as usize);
+    }
+    let from_memory = answers.iter().filter(|it| it.is_from_memory).count();
+    let denied = answers.len() - allowed;
+    println!(
+        "{kind} from memory: admitted {allowed}, {from_memory} of them from memory · denied {denied} \
+         · {at_limit} of {} customers reached the limit, and none got more",
+        customers.len()
+    );
+    assert!(denied > 0 && from_memory > allowed / 5, "{kind}: the test has proved too little");
+}
