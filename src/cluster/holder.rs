@@ -27,8 +27,9 @@ use super::proposals::{PENDING_MAX, Proposals};
 use super::timing::Timing;
 use tenure::{Log, Tenure};
 
-/// The lease with the default election timeout.
-const LEASE: Duration = Duration::from_secs(1);
+/// The lease with the default election timeout. A simulation is too short for holders to be written off
+/// with the real one.
+const LEASE: Duration = Duration::from_millis(if cfg!(test) { 250 } else { 1000 });
 
 /// A report is sent this long after its first unit was admitted, in nanoseconds.
 const REPORT_NANOS: u64 = 10_000_000;
@@ -40,7 +41,7 @@ pub struct LocalHolder {
     host: Arc<dyn Host>,
     proposals: Arc<Proposals>,
     clocks: Arc<dyn Clocks>,
-    pub(super) timing: Timing,
+    timing: Timing,
     /// Made when the node first joins.
     pending: OnceLock<Pending>,
     /// `None` while no check may be answered from memory.
@@ -107,8 +108,12 @@ impl LocalHolder {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn lease(&self) -> Lease {
-        Lease(Nanos::new(self.timing.scale(LEASE).as_nanos() as u64))
+    pub(super) fn lease_of(timing: Timing) -> Lease {
+        Lease(Nanos::new(timing.scale(LEASE).as_nanos() as u64))
+    }
+
+    fn lease(&self) -> Lease {
+        Self::lease_of(self.timing)
     }
 
     fn log(&self) -> Log<'_> {

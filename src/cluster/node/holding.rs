@@ -16,7 +16,7 @@ use super::ClusterNode;
 
 /// A node does not join while it has been written off [`LOSSES_MAX`] times within this time. So a node
 /// that crashes again and again does not use up its customers' quotas.
-const LOSSES_COUNT_FOR: Nanos = Nanos::from_secs(60);
+const LOSSES_COUNT_FOR: Nanos = Nanos::from_secs(if cfg!(test) { 1 } else { 60 });
 const LOSSES_MAX: usize = 2;
 
 /// How often a stopping node looks whether the holders have left.

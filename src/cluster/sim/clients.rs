@@ -66,6 +66,10 @@ pub(super) struct Tally {
     pub(super) unknown: u64,
     pub(super) stale: u64,
     pub(super) refused: u64,
+    pub(super) from_memory: u64,
+    /// How often a request has waited for holders.
+    pub(super) waited: u64,
+    pub(super) written_off: u64,
 }
 
 impl Client {

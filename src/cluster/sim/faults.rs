@@ -51,7 +51,71 @@ pub(super) enum Fault {
     /// From now on nobody can connect to the leader, but it can connect to the others. This fault
     /// never ends.
     Close,
+    /// The next node that answers from memory loses power at once.
+    CrashHolder,
+    /// A node stands still until it is written off.
+    Asleep,
+    /// A node runs on, but is cut off until it is written off.
+    Alone,
+    /// A holder hears nothing until the others have purged its last reports from their logs.
+    Deaf,
+    /// A node gives up its shares, stops and starts again.
+    Restart,
 }
+
+/// How bad a run with shares gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Weather {
+    /// No node fails or is late. So no request may be denied falsely, and no refund be lost.
+    Calm,
+    /// Nodes restart, pause and hold elections. So nothing may be written off.
+    Mild,
+    /// Anything may happen.
+    Storm,
+}
+
+impl Weather {
+    pub(super) fn of(seed: u64) -> Self {
+        match seed % 8 {
+            2 => Self::Calm,
+            4 => Self::Mild,
+            _ => Self::Storm,
+        }
+    }
+
+    /// Draws the faults between two ticks.
+    pub(super) fn plan(self, random: &mut Random, from: u64, to: u64) -> Vec<Planned> {
+        let (mut plan, more): (_, &[Fault]) = match self {
+            Self::Calm => {
+                (Vec::new(), &[Fault::Policy, Fault::Policy, Fault::Policy, Fault::Snapshot])
+            }
+            Self::Mild => (
+                Vec::new(),
+                &[Fault::Policy, Fault::Restart, Fault::Restart, Fault::PauseLeader, Fault::Reset],
+            ),
+            Self::Storm => (plan(random, from, to), &OF_HOLDERS),
+        };
+        // With all the faults of other runs, nodes would seldom have a lease.
+        let kept = random.between(200, 1000);
+        plan.retain(|_| random.in_thousand(kept));
+        for &fault in more {
+            let at = random.between(
+                from,
+                if matches!(fault, Fault::Asleep | Fault::Alone) { to / 3 } else { to * 2 / 3 },
+            );
+            if self != Self::Storm
+                || random.in_thousand(if fault == Fault::CrashHolder { 700 } else { 200 })
+            {
+                plan.push(Planned::new(at, fault));
+            }
+        }
+        plan
+    }
+}
+
+/// The faults that only runs with shares have.
+pub(super) const OF_HOLDERS: [Fault; 5] =
+    [Fault::CrashHolder, Fault::Deaf, Fault::Asleep, Fault::Alone, Fault::Restart];
 
 pub(super) const ALL: [Fault; 22] = [
     Fault::Slow,

@@ -13,6 +13,7 @@ use super::invariants::performed_once::PerformedOnce;
 use super::invariants::permits::Permits;
 use super::invariants::policy::Policies;
 use super::invariants::same_state::{SameState, State};
+use super::invariants::shares::Shares;
 use super::invariants::votes::Votes;
 use super::limits::Limit;
 
@@ -84,6 +85,9 @@ pub(super) struct Oracle {
     pub(super) policies: Policies,
     pub(super) performed_once: PerformedOnce,
     pub(super) votes: Votes,
+    /// Whether some limits are answered from memory.
+    pub(super) has_shares: bool,
+    pub(super) shares: Shares,
     pub(super) restores: u64,
     /// The first violation of an invariant.
     pub(super) violation: Option<String>,
@@ -106,6 +110,8 @@ impl Oracle {
             policies: Policies::default(),
             performed_once: PerformedOnce::new(nodes),
             votes: Votes::new(nodes),
+            has_shares: false,
+            shares: Shares::default(),
             restores: 0,
             violation: None,
             is_verbose,

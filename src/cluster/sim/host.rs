@@ -12,7 +12,9 @@ use bytes::{Buf, Bytes};
 use crate::cluster::entry::ProposalId;
 use crate::cluster::host::{Audit, Host, SavedRecords};
 use crate::disk::encode_change;
-use crate::engine::group::{AppliedGroup, Group};
+use crate::engine::charge::Amend;
+use crate::engine::group::{AppliedGroup, Command, Group, Outcome};
+use crate::engine::memory::Share;
 use crate::engine::state;
 use crate::engine::time::Now;
 use crate::node::cluster::host::{OPERATOR_CHANGE, PolicySources, ServiceHost};
@@ -20,7 +22,9 @@ use crate::policy::{Account, ChangeResult, Identity, OperatorChange};
 
 use super::history::{Hash, SharedOracle};
 use super::invariants::same_state::State;
+use super::invariants::shares::Order;
 use super::limits::{self, IDENTITY};
+use super::plans::{self, FLOODED_KEYS_MAX, Plan};
 
 /// The most counters. So few that the leader has to look for room at every request.
 const KEYS_MAX: u64 = 2000;
@@ -42,6 +46,7 @@ pub(super) struct SimHost {
 impl SimHost {
     pub(super) fn new(node: usize, is_old: bool, oracle: SharedOracle) -> Self {
         let real = ServiceHost::empty(IDENTITY, KEYS_MAX, 1).unwrap();
+        real.state().table().set_limit_cap(Plan::Flooded.id(), FLOODED_KEYS_MAX);
         let host = Self { node, is_old, real, records: 0.into(), last: Mutex::new(None), oracle };
         host.put_in_force(limits::FIRST_POLICY, Now::default());
         host
@@ -104,8 +109,9 @@ impl Host for SimHost {
         self.real.service.policy.load().origin.parse().unwrap()
     }
 
-    fn shares(&self) -> Vec<crate::engine::memory::Share> {
-        Vec::new()
+    fn shares(&self) -> Vec<Share> {
+        let has_shares = self.oracle.lock().unwrap().has_shares;
+        if has_shares { plans::shares(self.policy_version()) } else { Vec::new() }
     }
 
     fn set_time(&self, now: Now) {
@@ -135,7 +141,10 @@ impl Host for SimHost {
     }
 
     fn save_records(&self) -> SavedRecords {
-        SavedRecords { limits: limits::names(), ..self.real.save_records() }
+        SavedRecords {
+            limits: limits::names().into_iter().chain(plans::names()).collect(),
+            ..self.real.save_records()
+        }
     }
 
     fn check_records(&self, bytes: Bytes) -> Result<(), String> {
@@ -164,9 +173,18 @@ impl Audit for SimHost {
         self.oracle.lock().unwrap().followed(self.node, now, state);
     }
 
-    fn performed(&self, id: &ProposalId, _: &Group, performed: &AppliedGroup) {
+    fn performed(&self, id: &ProposalId, group: &Group, performed: &AppliedGroup) {
         let mut oracle = self.oracle.lock().unwrap();
         let held = oracle.performed_once.performed(self.node, id, performed.index);
         oracle.require(held);
+        if let ([Command::Amend { amend: Amend::Set(_), .. }], [Outcome::Amended(_)]) =
+            (&group.commands[..], &performed.outcomes.list[..])
+        {
+            let (order, now) = (
+                Order { at: performed.outcomes.now, position: Some(performed.position) },
+                oracle.now,
+            );
+            group.charges.iter().for_each(|charge| oracle.shares.reset(charge.key, order, now));
+        }
     }
 }

@@ -9,9 +9,13 @@
 //! `invariants` has one file for each thing that must always hold. A run is void if a planned fault
 //! did not happen.
 //!
+//! A run *with shares* also has limits that are answered from memory, with `customers` of their own and
+//! some more faults. One in four of these runs has only mild faults, and must hold more.
+//!
 //! ```text
 //! cargo test --lib cluster::sim                            # a few seeds
 //! TOLLKEEPER_SIM_SEEDS=1000 cargo test --lib sim::tests::campaign -- --ignored --nocapture
+//! TOLLKEEPER_SIM_SEEDS=1000 cargo test --lib sim::tests::shares_campaign -- --ignored --nocapture
 //! TOLLKEEPER_SIM_SEED=7 cargo test --lib sim::tests::seeds -- --nocapture    # with its trace
 //! ```
 //!
@@ -26,6 +30,7 @@
 mod clients;
 
 mod clock;
+mod customers;
 mod faults;
 mod history;
 mod host;
@@ -33,6 +38,7 @@ mod invariants;
 mod limits;
 mod network;
 mod node;
+mod plans;
 mod random;
 mod runtime;
 mod strangers;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::cluster::host::Host;
+use crate::cluster::host::{Clocks, Host};
 use crate::cluster::log_budget::LogBudget;
 use crate::cluster::node::NodeParts;
 use crate::cluster::peer::LocalNode;
@@ -14,6 +14,7 @@ use crate::cluster::{ClusterNode, ReplayInput, Timing, replay};
 use crate::disk::faulty::FaultyDisk;
 use crate::disk::log::{self, ReadOnlyLog, Settings, Writer};
 use crate::disk::{DataDirectory, DiskError};
+use crate::engine::time::Now;
 
 use super::clock::{SimClocks, TrueTime};
 use super::history::SharedOracle;
@@ -50,6 +51,9 @@ pub(super) struct RunningNode {
     pub(super) host: Arc<SimHost>,
     /// Whether its disk has failed. The node must stop then.
     pub(super) has_failed: Arc<AtomicBool>,
+    /// Whether it has given up its shares, and may lose power without loss.
+    pub(super) has_left: Arc<AtomicBool>,
+    clocks: Arc<SimClocks>,
     runtime: tokio::runtime::Runtime,
 }
 
@@ -120,6 +124,7 @@ impl Node {
             booted_at: true_now,
             raw_at_boot: self.random.between(1_000_000_000, 1 << 50),
         };
+        let clocks = Arc::new(clocks);
         let host = Arc::new(SimHost::new(self.number, self.is_old, Arc::clone(oracle)));
         let local = LocalNode::new(id(self.number), CLUSTER, "sim");
         let mut local = local.map_err(|error| failed(&error))?;
@@ -136,7 +141,7 @@ impl Node {
                 free_bytes: Box::new(|| None),
             },
             host: Arc::clone(&host) as Arc<dyn Host>,
-            clocks: Arc::new(clocks),
+            clocks: Arc::clone(&clocks) as Arc<dyn Clocks>,
             net: network.of(self.number),
             incarnation: self.random.next(),
             timing: self.timing,
@@ -158,7 +163,14 @@ impl Node {
             runtime.block_on(ClusterNode::start(parts)).map_err(|error| failed(&error))?;
         self.missed_ticks = 0;
         self.paused_until = None;
-        self.up = Some(RunningNode { running, host, has_failed, runtime });
+        self.up = Some(RunningNode {
+            running,
+            host,
+            has_failed,
+            has_left: Arc::default(),
+            clocks,
+            runtime,
+        });
         Ok(())
     }
 
@@ -211,6 +223,11 @@ impl RunningNode {
             });
         }
         self.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
+    }
+
+    /// The time by this node's clock. `None` before the first entry.
+    pub(super) fn now(&self) -> Option<Now> {
+        self.running.proposals.applied().now_at(self.clocks.read().raw)
     }
 
     pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {

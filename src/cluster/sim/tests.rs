@@ -10,13 +10,13 @@ use crate::engine::dose::dose;
 use crate::engine::group::{Command, Group};
 
 use super::clock::TrueTime;
-use super::faults::{ALL, Fault, Planned};
+use super::faults::{ALL, Fault, OF_HOLDERS, Planned};
 use super::history::{Oracle, SharedOracle};
 use super::limits::FIRST_POLICY;
 use super::network::Network;
 use super::node::{Node, id, member};
 use super::random::Random;
-use super::world::{Report, Verdict, run};
+use super::world::{Report, Scenario, Verdict, run};
 
 /// How many seeds a campaign runs by default.
 const CAMPAIGN_SEEDS: u64 = 1000;
@@ -28,10 +28,9 @@ fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
-/// Runs a seed on a new thread, so that nothing is left of another run. Optionally replaces
-/// the faults that the seed would draw.
-fn run_on_own_thread(seed: u64, plan: Option<Vec<Planned>>, is_verbose: bool) -> Report {
-    let thread = std::thread::spawn(move || run(seed, plan, is_verbose));
+/// Runs a seed on a new thread, so that nothing is left of another run.
+fn run_on_own_thread(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
+    let thread = std::thread::spawn(move || run(seed, scenario, is_verbose));
     thread.join().unwrap_or_else(|_| panic!("seed {seed}: the simulation panicked"))
 }
 
@@ -56,11 +55,15 @@ struct Campaign {
     repeated: u64,
     unknown: u64,
     stale: u64,
+    allowed: u64,
+    from_memory: u64,
+    waited: u64,
+    written_off: u64,
 }
 
 impl Campaign {
     /// Runs seeds on this many threads.
-    fn run(from: u64, count: u64, threads: usize) -> Self {
+    fn run(scenario: &Scenario, from: u64, count: u64, threads: usize) -> Self {
         let (next, campaign) = (AtomicU64::new(from), Mutex::new(Self::default()));
         std::thread::scope(|scope| {
             for _ in 0..threads {
@@ -70,7 +73,7 @@ impl Campaign {
                         if seed >= from + count {
                             return;
                         }
-                        let report = run_on_own_thread(seed, None, false);
+                        let report = run_on_own_thread(seed, scenario.clone(), false);
                         campaign.lock().unwrap().add(&report);
                     }
                 });
@@ -95,6 +98,10 @@ impl Campaign {
         self.repeated += report.tally.repeated;
         self.unknown += report.tally.unknown;
         self.stale += report.tally.stale;
+        self.allowed += report.tally.allowed;
+        self.from_memory += report.tally.from_memory;
+        self.waited += report.tally.waited;
+        self.written_off += report.tally.written_off;
         for (fault, times) in &report.fired {
             *self.fired.entry(*fault).or_default() += times;
         }
@@ -102,7 +109,8 @@ impl Campaign {
 
     /// Requires that no invariant was violated, that few runs are void, and that every kind of
     /// fault happened.
-    fn judge(&self, count: u64) {
+    fn judge(&self, scenario: &Scenario, count: u64) {
+        let has_shares = matches!(scenario, Scenario::Shares);
         let Self { held, void, broken, fired, restores, repeated, unknown, stale, .. } = self;
         let recovered = &self.recovered_after;
         println!(
@@ -114,17 +122,31 @@ impl Campaign {
             recovered.get(recovered.len() / 2),
             recovered.last()
         );
+        let Self { allowed, from_memory, waited, written_off, .. } = self;
+        if has_shares {
+            println!(
+                "{from_memory} of {allowed} allowed from memory, {waited} waits for holders, {written_off} write-offs"
+            );
+        }
         if let Some(first) = broken.first() {
+            let test = if has_shares { "shares_seeds" } else { "seeds" };
             let seed = first.split(':').next().unwrap_or_default().trim_start_matches("seed ");
             panic!(
                 "{} of {count} broke, the first one found: {first}\n\
-                 TOLLKEEPER_SIM_SEED={seed} cargo test --lib cluster::sim::tests::seeds -- --nocapture",
+                 TOLLKEEPER_SIM_SEED={seed} cargo test --lib cluster::sim::tests::{test} -- --nocapture",
                 broken.len()
             );
         }
         let void: u64 = void.values().sum();
         assert_eq!(held + void, count);
         assert!(void * RUNS_PER_VOID <= count, "{void} of {count} runs are void");
+        if has_shares {
+            assert!(
+                *from_memory > allowed / 10 && *waited > 0 && *written_off > 0 && *restores > 0
+            );
+            assert!(OF_HOLDERS.iter().all(|fault| fired.contains_key(fault)));
+            return;
+        }
         for fault in ALL {
             assert!(fired.contains_key(&fault), "{fault:?} never happened");
         }
@@ -139,33 +161,52 @@ impl Campaign {
     }
 }
 
-/// Whatever goes wrong, the invariants hold, and all nodes decide again afterwards.
-#[test]
-fn seeds() {
+/// Runs the first seeds, or only the one that the environment names, with its trace.
+fn run_seeds(scenario: Scenario, count: u64) {
     if let Some(seed) = number("TOLLKEEPER_SIM_SEED") {
-        let report = run_on_own_thread(seed, None, true);
+        let report = run_on_own_thread(seed, scenario, true);
         println!("{}\n{:?}", summary(&report), report.fired);
         assert!(!matches!(report.verdict, Verdict::Violated(_)), "{}", summary(&report));
         return;
     }
-    let count = dose(20, 300);
-    Campaign::run(1, count, 1).judge(count);
+    Campaign::run(&scenario, 1, count, 1).judge(&scenario, count);
+}
+
+fn run_campaign(scenario: Scenario) {
+    let count = number("TOLLKEEPER_SIM_SEEDS").unwrap_or(CAMPAIGN_SEEDS);
+    let from = number("TOLLKEEPER_SIM_FROM").unwrap_or(1);
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    Campaign::run(&scenario, from, count, processors).judge(&scenario, count);
+}
+
+/// Whatever goes wrong, the invariants hold, and all nodes decide again afterwards.
+#[test]
+fn seeds() {
+    run_seeds(Scenario::Log, dose(20, 300));
+}
+
+/// They also hold for limits that are answered from memory.
+#[test]
+fn shares_seeds() {
+    run_seeds(Scenario::Shares, dose(20, 300));
 }
 
 #[test]
 #[ignore = "a thousand seeds take twenty minutes"]
 fn campaign() {
-    let count = number("TOLLKEEPER_SIM_SEEDS").unwrap_or(CAMPAIGN_SEEDS);
-    let from = number("TOLLKEEPER_SIM_FROM").unwrap_or(1);
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    Campaign::run(from, count, processors).judge(count);
+    run_campaign(Scenario::Log);
+}
+
+#[test]
+#[ignore = "a thousand seeds take twenty minutes"]
+fn shares_campaign() {
+    run_campaign(Scenario::Shares);
 }
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    for seed in 1..=2 {
-        let (one, other) =
-            (run_on_own_thread(seed, None, false), run_on_own_thread(seed, None, false));
+    for (seed, scenario) in [(1, Scenario::Log), (2, Scenario::Log), (3, Scenario::Shares)] {
+        let [one, other] = [(); 2].map(|()| run_on_own_thread(seed, scenario.clone(), false));
         assert_eq!((one.trace, one.events), (other.trace, other.events), "{}", summary(&one));
         assert!(one.events > 1000);
     }
@@ -178,7 +219,7 @@ fn a_failed_snapshot_does_not_stop_the_node() {
     let fails = |at| Planned::new(at, Fault::SnapshotFails);
     for seed in 1..=3 {
         let plan = vec![fails(700), fails(1500), fails(2300)];
-        let report = run_on_own_thread(seed, Some(plan), false);
+        let report = run_on_own_thread(seed, Scenario::Faults(plan), false);
         assert_eq!(report.verdict, Verdict::Passed, "{}", summary(&report));
         assert_eq!(report.fired[&Fault::SnapshotFails], 3);
     }
@@ -190,7 +231,7 @@ fn a_failed_snapshot_does_not_stop_the_node() {
 fn a_leader_that_nobody_can_connect_to_gets_requests() {
     for seed in 1..=2 {
         let plan = vec![Planned::new(700, Fault::Close)];
-        let report = run_on_own_thread(seed, Some(plan), false);
+        let report = run_on_own_thread(seed, Scenario::Faults(plan), false);
         assert_eq!(report.verdict, Verdict::Passed, "{}", summary(&report));
     }
 }

@@ -7,15 +7,18 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::oneshot;
 
+use crate::cluster::holder::LocalHolder;
 use crate::cluster::host::Host;
 use crate::disk::faulty;
 use crate::engine::group::{AppliedGroup, Group, Undecided};
+use crate::engine::memory::Lease;
 use crate::engine::store::Program;
 use crate::engine::table::{Stamp, SweepCursor};
 
 use super::clients::{Client, Tally, policy_change};
 use super::clock::{DRIFT_PPM_MAX, TICK_NANOS, TrueTime};
-use super::faults::{Fault, Planned, plan};
+use super::customers::Customers;
+use super::faults::{Fault, Planned, Weather, plan};
 use super::history::{Oracle, SharedOracle};
 use super::invariants::{
     all_or_none, lost_charges, over_admission, recovery, request_ids, reservations,
@@ -23,6 +26,7 @@ use super::invariants::{
 use super::limits::{FIRST_POLICY, KEYS, Limit, SUM, call};
 use super::network::Network;
 use super::node::{Node, RunningNode, id, member};
+use super::plans::{self, Plan};
 use super::random::Random;
 
 /// The tick at which faults end.
@@ -42,6 +46,9 @@ const CLIENTS: usize = 8;
 /// After this many ticks, a disk has written everything that waited.
 const DISK_CATCHES_UP: u64 = 200;
 
+/// After this many ticks without faults and requests, the log has all reports.
+const REPORTS_ARRIVE: u64 = 500;
+
 const YEAR_NANOS: u64 = 365 * 86_400 * 1_000_000_000;
 
 pub(super) struct World {
@@ -57,6 +64,11 @@ pub(super) struct World {
     ends: Vec<(u64, FaultEnd)>,
     /// Whether the next node that votes loses power.
     crashes_next_voter: bool,
+    /// Whether the next node that answers from memory loses power.
+    crashes_next_holder: bool,
+    /// Only a run with shares has these.
+    weather: Option<Weather>,
+    customers: Option<Customers>,
     policy: u64,
     healed_at: Option<u64>,
     /// Which nodes have decided a request that came after the last fault.
@@ -126,6 +138,9 @@ impl World {
             plan,
             ends: Vec::new(),
             crashes_next_voter: false,
+            crashes_next_holder: false,
+            weather: None,
+            customers: None,
             policy: FIRST_POLICY,
             healed_at: None,
             has_decided: vec![false; count],
@@ -133,6 +148,17 @@ impl World {
             failed_logs: 0,
             failed_snapshots: 0,
             voters_lost: 0,
+        }
+    }
+
+    /// Lets some limits be answered from memory.
+    fn add_shares(&mut self, weather: Weather) {
+        self.oracle.lock().unwrap().has_shares = true;
+        self.plan = weather.plan(&mut self.random, FAULTS_FROM, FAULTS_UNTIL);
+        (self.weather, self.customers) = (Some(weather), Some(Customers::new(self.random.fork())));
+        if weather == Weather::Calm {
+            // So that no disk is slow enough to be a fault.
+            self.nodes.iter_mut().for_each(|node| node.timing.election *= 3);
         }
     }
 
@@ -153,7 +179,20 @@ impl World {
         random.pick(&up)
     }
 
-    fn up(&self, node: usize) -> &RunningNode {
+    /// The lease of the holders.
+    pub(super) fn lease(&self) -> Lease {
+        LocalHolder::lease_of(self.nodes[0].timing)
+    }
+
+    /// A node has answered from memory.
+    pub(super) fn has_admitted(&mut self, node: usize) {
+        if core::mem::take(&mut self.crashes_next_holder) {
+            let down = self.random.pick(&[20, 300, 3000]).unwrap();
+            self.crash(node, down);
+        }
+    }
+
+    pub(super) fn up(&self, node: usize) -> &RunningNode {
         self.nodes[node].up.as_ref().unwrap()
     }
 
@@ -223,6 +262,10 @@ impl World {
         for client in clients {
             client.step(self, asks);
         }
+        if let Some(mut customers) = self.customers.take() {
+            customers.step(self, asks);
+            self.customers = Some(customers);
+        }
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         self.random.shuffle(&mut order);
         for number in order {
@@ -253,7 +296,7 @@ impl World {
                 self.oracle.lock().unwrap().reached(number, log_id.index, state);
             }
             self.failed_snapshots += u64::from(node.home.take_fault_happened());
-            if node.home.has_lost_power() {
+            if node.home.has_lost_power() || up.has_left.load(Ordering::Relaxed) {
                 let down = self.random.between(1, 500);
                 self.crash(number, down);
                 continue;
@@ -411,20 +454,43 @@ impl World {
                 let Some(leader) = self.leader() else { return false };
                 self.network.close(leader);
             }
+            Fault::CrashHolder => self.crashes_next_holder = true,
+            Fault::Asleep => self.nodes[some].paused_until = Some(until + 2800),
+            Fault::Alone => self.split(|node| node == some, until + 2800),
+            Fault::Deaf => {
+                for from in (0..count).filter(|from| *from != some) {
+                    self.network.cut(from, some);
+                    self.ends.push((self.tick + 1300, FaultEnd::Cut(from, some)));
+                }
+                self.purge_soon();
+            }
+            Fault::Restart => {
+                let up = self.up(some);
+                let (running, has_left) = (Arc::clone(&up.running), Arc::clone(&up.has_left));
+                up.spawn(async move {
+                    running.give_up_shares().await;
+                    has_left.store(true, Ordering::Relaxed);
+                });
+            }
             Fault::Away => {
                 // Meanwhile the others take snapshots and purge their logs.
                 self.crash(some, random.between(900, 1500));
-                for node in self.nodes.iter().filter(|node| node.up.is_some()) {
-                    let up = self.up(node.number);
-                    let running = Arc::clone(&up.running);
-                    up.spawn(async move {
-                        tokio::time::sleep(core::time::Duration::from_millis(800)).await;
-                        let _ = running.snapshot().await;
-                    });
-                }
+                self.purge_soon();
             }
         }
         true
+    }
+
+    /// Lets all running nodes take a snapshot in a while, and so purge their logs.
+    fn purge_soon(&self) {
+        for node in self.nodes.iter().filter(|node| node.up.is_some()) {
+            let up = self.up(node.number);
+            let running = Arc::clone(&up.running);
+            up.spawn(async move {
+                tokio::time::sleep(core::time::Duration::from_millis(800)).await;
+                let _ = running.snapshot().await;
+            });
+        }
     }
 
     fn snapshot(&self, node: usize) {
@@ -454,6 +520,7 @@ impl World {
         self.healed_at = Some(self.tick);
         self.note(&[8], || "all faults end".to_owned());
         self.network.heal();
+        self.crashes_next_holder = false;
         self.ends.clear();
         for node in &mut self.nodes {
             node.paused_until = None;
@@ -522,6 +589,38 @@ impl World {
         Ok(())
     }
 
+    /// Checks the limits that are answered from memory, once all reports have had time to arrive.
+    fn check_shares(&mut self, weather: Weather) -> Result<(), String> {
+        (0..REPORTS_ARRIVE).for_each(|_| self.step(&mut [], false));
+        let oracle = self.oracle.lock().unwrap();
+        oracle.shares.check_bound()?;
+        let running = || self.nodes.iter().flat_map(|node| &node.up);
+        let up = running().max_by_key(|up| up.running.proposals.applied().log_id).unwrap();
+        let (state, now) = (up.host.state(), up.running.proposals.applied().now);
+        let ledger = state.ledger().clone();
+        self.tally.written_off = ledger.written_off();
+        if weather != Weather::Storm && ledger.written_off() > 0 {
+            return Err(format!("{:?} were written off without a fault", ledger.losses()));
+        }
+        let is_running = |id| running().any(|up| up.running.holder.id() == Some(id));
+        let was_lost =
+            ledger.written_off() > 0 || !ledger.holders().iter().all(|it| is_running(it.id));
+        oracle.shares.check_total(state, now, was_lost)?;
+        if weather == Weather::Calm {
+            oracle.shares.check_exact(state, now)?;
+        }
+        // Nothing is pending any more, so each holder has its whole share again.
+        for up in running().filter(|up| up.running.holder.is_answering()) {
+            let (policy, now) = (up.host.policy_version(), up.now().unwrap());
+            let share = plans::shares(policy).into_iter().find(|it| it.limit == Plan::Total.id());
+            let charge = Plan::Total.charge((0, 0), share.unwrap().units, policy, now);
+            if up.running.holder.allow((&[charge], policy), now, &mut Vec::new()).is_none() {
+                return Err("a holder has units pending that the log has long had".to_owned());
+            }
+        }
+        Ok(())
+    }
+
     fn has_open_reservations(&self) -> bool {
         self.nodes
             .iter()
@@ -568,13 +667,15 @@ impl World {
         while !self.is_broken()
             && self.tick < until
             && (recovery::settles(&self.applied(), waiting(clients)).is_err()
-                || self.has_open_reservations())
+                || self.has_open_reservations()
+                || self.customers.as_ref().is_some_and(|it| !it.is_done()))
         {
             self.step(clients, false);
         }
         broken(self)?;
         recovery::settles(&self.applied(), waiting(clients))?;
         self.check_all(clients)?;
+        self.weather.map_or(Ok(()), |weather| self.check_shares(weather))?;
         self.check_replay()
     }
 
@@ -599,13 +700,29 @@ impl World {
     }
 }
 
-/// Runs a seed on this thread. `plan` replaces the faults that the seed would draw.
-pub(super) fn run(seed: u64, plan: Option<Vec<Planned>>, is_verbose: bool) -> Report {
+/// What a run is about.
+#[derive(Clone, Debug)]
+pub(super) enum Scenario {
+    /// Limits on the log, under the faults that the seed draws.
+    Log,
+    /// The same under these faults.
+    Faults(Vec<Planned>),
+    /// Also limits that are answered from memory.
+    Shares,
+}
+
+/// Runs a seed on this thread.
+pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
     super::runtime::begin(seed);
     let mut world = World::new(seed, is_verbose);
-    world.plan = plan.unwrap_or(world.plan);
+    let count = if matches!(scenario, Scenario::Shares) { 1 } else { CLIENTS };
+    match scenario {
+        Scenario::Log => {}
+        Scenario::Faults(plan) => world.plan = plan,
+        Scenario::Shares => world.add_shares(Weather::of(seed)),
+    }
     let mut clients: Vec<Client> =
-        (0..CLIENTS).map(|number| Client::new(number, world.random.fork())).collect();
+        (0..count).map(|number| Client::new(number, world.random.fork())).collect();
     let result = world.run(&mut clients);
     let missing = world.missing();
     let verdict = match result {

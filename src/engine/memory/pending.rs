@@ -3,7 +3,7 @@
 //! They are kept twice. A *cell* has their sum for each counter, so that all threads together stay
 //! within the share. Each thread's *journal* has the admissions themselves, until a report takes them.
 //!
-//! Three orders make the bound hold between threads, and `table/loom.rs` has a model of each:
+//! Three orders make the bound hold between threads, and `table/loom/memory.rs` has a model of each:
 //!
 //! 1. A check adds to its cell before it reads the table.
 //! 2. A report is charged to the table before its units are freed.

@@ -1,1 +1,273 @@
-//! Laws of the ledger.
+//! What holders and write-offs do to the state, one rule at a time. The simulation of a cluster tests
+//! them together.
+
+use alloc::vec::Vec;
+
+use crate::engine::charge::{Amend, Charge, LimitId};
+use crate::engine::command::{Command, Outcome};
+use crate::engine::decision::{Retry, Verdict};
+use crate::engine::group::{Details, Group, Operands, Outcomes};
+use crate::engine::key::{Key, Seed};
+use crate::engine::kinds::{Boundaries, Period};
+use crate::engine::quota::{Align, Quota};
+use crate::engine::state::State;
+use crate::engine::table::Stamp;
+use crate::engine::time::{Nanos, Now};
+
+use super::*;
+
+const LIMIT: LimitId = LimitId(1);
+const MINUTE: Nanos = Nanos::from_secs(60);
+
+fn at(millis: u64) -> Now {
+    Now::default().after(Nanos::from_millis(millis))
+}
+
+fn day(number: u32, units: u64) -> Quota {
+    let [opens_at, ends_at, next_ends_at] = [0, 1, 2].map(|later| (number + later) * 86_400);
+    Quota::calendar(units, Period::Day, Boundaries { opens_at, ends_at, next_ends_at }).unwrap()
+}
+
+/// A state in which the nodes 1 to 3 hold shares of one quota.
+struct Cluster {
+    state: State,
+    quota: Quota,
+    details: Details,
+}
+
+impl Cluster {
+    fn new(quota: Quota) -> Self {
+        let state = State::new(1000, &Seed::new([7; 16]));
+        let mut cluster = Self { state, quota, details: Details::default() };
+        for node in 1..=3 {
+            let join =
+                HolderStep::Join { node, lease: Lease(Nanos::from_secs(1)), may_sleep: false };
+            let hold = HolderStep::Hold(Share::of(LIMIT, [&quota]).unwrap());
+            for (number, step) in (1..).zip([join, hold, HolderStep::Report { seen: 0 }]) {
+                assert!(cluster.step((node, number), step, &[], 0));
+            }
+        }
+        cluster
+    }
+
+    fn charge(&self, key: u64, cost: u64) -> Charge {
+        Charge::new(Key::from_words([key << 56, key]), self.quota, cost, LIMIT)
+    }
+
+    fn apply(&mut self, command: Command, charges: &[Charge], millis: u64) -> Outcome {
+        self.state.expire(&mut Stamp::at(at(millis)));
+        self.details = Details::default();
+        self.state.apply_at(
+            (command, Operands { charges, ..Operands::default() }),
+            at(millis),
+            &mut self.details,
+        )
+    }
+
+    fn step(
+        &mut self,
+        (node, number): (u64, u64),
+        step: HolderStep,
+        charges: &[Charge],
+        millis: u64,
+    ) -> bool {
+        let command =
+            Command::Holder { charges: charges.len() as u16, holder: HolderId(node), number, step };
+        self.apply(command, charges, millis) == Outcome::Held(true)
+    }
+
+    /// Lets a holder confirm all closings.
+    fn confirm(&mut self, node: u64, millis: u64) {
+        let ledger = self.state.ledger().clone();
+        let number = ledger.holders().iter().find(|it| it.node == node).unwrap().number + 1;
+        assert!(self.step(
+            (node, number),
+            HolderStep::Report { seen: ledger.last_closing() },
+            &[],
+            millis
+        ));
+    }
+
+    /// `None`: the check must wait.
+    fn check(&mut self, key: u64, cost: u64, millis: u64) -> Option<Verdict> {
+        match self.apply(Command::Check { charges: 1, id: None }, &[self.charge(key, cost)], millis)
+        {
+            Outcome::Decided(decision) => Some(decision.verdict),
+            Outcome::Waiting(_) => None,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn remaining(&self, key: u64, millis: u64) -> u64 {
+        let (table, mut readings) = (self.state.table(), Vec::new());
+        self.state
+            .peek(&[self.charge(key, 1)], &table.pin(), &mut Stamp::at(at(millis)), &mut readings)
+            .unwrap();
+        readings[0].remaining()
+    }
+
+    /// Writes off node 3, and lets the others leave.
+    fn lose_one(&mut self, millis: u64) {
+        assert!(self.step((3, 0), HolderStep::Ended, &[], millis));
+        assert!(
+            self.step((1, 4), HolderStep::Leave, &[], millis)
+                && self.step((2, 4), HolderStep::Leave, &[], millis)
+        );
+    }
+}
+
+#[test]
+fn a_share_is_that_of_the_smallest_tier_that_has_one() {
+    let units = |quotas: &[Quota]| Share::of(LIMIT, quotas).map(|share| share.units);
+    let minute = |units| Quota::sliding(units, MINUTE).unwrap();
+    assert_eq!([15, 16, 60].map(|of| units(&[minute(of)])), [None, Some(1), Some(3)]);
+    assert_eq!(units(&[minute(600), minute(10), minute(60)]), Some(3));
+    assert_eq!([255, 10_000].map(|of| units(&[day(0, of)])), [None, Some(39)]);
+    assert_eq!(
+        units(&[Quota::fixed(60, MINUTE, Align::First).unwrap(), Quota::level(60).unwrap()]),
+        None
+    );
+}
+
+#[test]
+fn the_last_units_wait_until_all_holders_have_reported() {
+    let mut cluster = Cluster::new(Quota::sliding(60, MINUTE).unwrap());
+    assert_eq!(cluster.check(1, 51, 1), Some(Verdict::Allow));
+    assert_eq!(cluster.check(1, 1, 2), None);
+    assert!(cluster.step((1, 4), HolderStep::Report { seen: 1 }, &[cluster.charge(1, 2)], 3));
+    // Seven are left, and two holders may have three each.
+    assert_eq!([2, 1].map(|cost| cluster.check(1, cost, 4)), [None, Some(Verdict::Allow)]);
+    [2, 3].into_iter().for_each(|node| cluster.confirm(node, 5));
+    assert_eq!(
+        [6, 1].map(|cost| cluster.check(1, cost, 6)),
+        [Verdict::Allow, Verdict::Deny].map(Some)
+    );
+}
+
+#[test]
+fn the_share_of_a_silent_holder_is_denied_for_a_second() {
+    let mut cluster = Cluster::new(Quota::fixed(60, MINUTE, Align::Clock).unwrap());
+    assert_eq!(cluster.check(1, 58, 1), None);
+    [1, 2].into_iter().for_each(|node| cluster.confirm(node, 2));
+    assert_eq!([400, 401].map(|millis| cluster.check(1, 58, millis)), [None, Some(Verdict::Deny)]);
+    assert_eq!(cluster.details.readings[0].retry(), Retry::After(Nanos::from_secs(1)));
+    assert_eq!((cluster.check(1, 57, 402), cluster.remaining(1, 402)), (Some(Verdict::Allow), 3));
+}
+
+#[test]
+fn reports_count_once_and_in_order() {
+    let mut cluster = Cluster::new(Quota::sliding(60, MINUTE).unwrap());
+    let (report, charges) = (HolderStep::Report { seen: 0 }, [cluster.charge(1, 3)]);
+    assert_eq!(
+        [5, 4, 4, 5].map(|number| cluster.step((1, number), report, &charges, 1)),
+        [false, true, false, true]
+    );
+    assert_eq!(
+        [10_000, 10_001].map(|millis| cluster.step((1, 0), HolderStep::Silent, &[], millis)),
+        [false, true]
+    );
+    assert!(!cluster.step((1, 6), report, &charges, 10_002));
+    assert_eq!(cluster.remaining(1, 10_002), 60 - 6 - 3);
+}
+
+#[test]
+fn a_write_off_counts_in_a_window_as_long_as_a_charge_would() {
+    for (quota, share, ends_at) in [
+        (Quota::fixed(60, MINUTE, Align::Clock).unwrap(), 3, 60_000),
+        // The 76 sub-windows from the one that has the write-off.
+        (Quota::sliding(60, MINUTE).unwrap(), 3, 70_541),
+        (day(0, 1024), 4, 86_400_000),
+    ] {
+        let (mut cluster, all) = (Cluster::new(quota), quota.limit());
+        cluster.lose_one(10_000);
+        assert_eq!(
+            [all - share + 1, all - share].map(|cost| cluster.check(1, cost, 10_001)),
+            [Verdict::Deny, Verdict::Allow].map(Some)
+        );
+        assert_eq!(
+            [ends_at - 1, ends_at].map(|millis| cluster.remaining(2, millis)),
+            [all - share, all]
+        );
+        cluster.check(2, 0, 3 * 86_400_000 / 2);
+        assert_eq!(cluster.state.has_margins(), matches!(quota, Quota::Calendar(_)));
+    }
+}
+
+#[test]
+fn a_bucket_pays_a_write_off_once() {
+    let mut cluster = Cluster::new(Quota::bucket(60, MINUTE, 64).unwrap());
+    cluster.lose_one(1000);
+    assert_eq!(
+        [61, 60].map(|cost| cluster.check(1, cost, 1000)),
+        [Verdict::Deny, Verdict::Allow].map(Some)
+    );
+    assert_eq!([64_000, 65_000].map(|millis| cluster.remaining(1, millis)), [63, 64]);
+    assert_eq!([64_999, 65_000].map(|millis| cluster.remaining(2, millis)), [60, 64]);
+}
+
+#[test]
+fn a_reset_lifts_a_write_off() {
+    let mut cluster = Cluster::new(day(0, 1024));
+    cluster.lose_one(1000);
+    let reset = Command::Amend { charges: 1, amend: Amend::Set(0), id: None };
+    assert_eq!(cluster.apply(reset, &[cluster.charge(1, 0)], 2000), Outcome::Amended(1));
+    assert_eq!([1, 2].map(|key| cluster.remaining(key, 3000)), [1024, 1020]);
+}
+
+#[test]
+fn a_report_for_an_unknown_window_is_written_off() {
+    let mut cluster = Cluster::new(day(0, 1024));
+    let future = Charge { quota: day(9, 1024), ..cluster.charge(1, 2) };
+    assert!(cluster.step((1, 4), HolderStep::Report { seen: 0 }, &[future], 1));
+    assert_eq!((cluster.state.ledger().holders().len(), cluster.remaining(1, 2)), (2, 1020));
+}
+
+#[test]
+fn only_checks_overtake_a_command_that_waits() {
+    let cluster = Cluster::new(Quota::sliding(60, MINUTE).unwrap());
+    let (check, mut group) = (Command::Check { charges: 1, id: None }, Group::default());
+    let add = Command::Amend { charges: 1, amend: Amend::Add(1), id: None };
+    for (command, key, cost) in [(check, 1, 60), (check, 2, 1), (add, 2, 0), (check, 2, 1)] {
+        group.push(
+            command,
+            Operands { charges: &[cluster.charge(key, cost)], ..Operands::default() },
+        );
+    }
+    let mut outcomes = Outcomes::default();
+    cluster.state.apply_group(
+        &group,
+        at(1),
+        |_| None,
+        Some(&mut outcomes),
+        &mut Details::default(),
+    );
+    let waits = outcomes.list.iter().map(|outcome| matches!(outcome, Outcome::Waiting(_)));
+    assert_eq!(waits.collect::<Vec<_>>(), [true, false, true, true]);
+}
+
+#[test]
+fn a_ledger_is_read_as_it_was_written() {
+    let mut cluster = Cluster::new(Quota::sliding(60, MINUTE).unwrap());
+    assert!(cluster.step((3, 0), HolderStep::Ended, &[], 5));
+    assert_eq!(cluster.check(1, 57, 6), None);
+    let ledger = cluster.state.ledger().clone();
+    let words = ledger.words().unwrap();
+    let read = |words: &[u64]| {
+        let mut words = words.iter().copied();
+        Ledger::read(&mut || words.next())
+    };
+    assert_eq!(read(&words), Some(ledger));
+    for at in 0..words.len() {
+        assert_eq!(read(&words[..at]), None);
+        // Whatever a damaged word leaves valid must not make a later command panic.
+        let mut damaged = words.clone();
+        damaged[at] = u64::MAX;
+        if let Some(ledger) = read(&damaged) {
+            let mut contents = cluster.state.empty();
+            contents.saved.ledger = ledger;
+            cluster.state.restore(contents);
+            cluster.check(1, 57, 2000);
+        }
+    }
+    assert_eq!((Ledger::default().words(), Ledger::default().hash()), (None, 0));
+}

@@ -9,6 +9,8 @@
 //!
 //! By default the large models are cut short. `TOLLKEEPER_TEST_DOSE=full` runs them to their end.
 
+mod memory;
+
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;

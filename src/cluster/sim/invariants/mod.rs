@@ -12,4 +12,5 @@ pub(super) mod recovery;
 pub(super) mod request_ids;
 pub(super) mod reservations;
 pub(super) mod same_state;
+pub(super) mod shares;
 pub(super) mod votes;

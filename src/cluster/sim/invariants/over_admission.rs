@@ -10,11 +10,20 @@ const OFF_PPM: u128 = 2000;
 /// Checks one limit.
 pub(in super::super) fn check(limit: Limit, done: &[FinishedCheck]) -> Result<(), String> {
     let Some(bound) = limit.bound() else { return Ok(()) };
-    let mut admitted: Vec<(u64, u64, u64)> = done
+    let admitted = done
         .iter()
         .filter(|done| done.known == KnownOutcome::Charged && done.asked.cost_of(limit) > 0)
         .map(|done| (done.called_at, done.replied_at, done.asked.cost_of(limit)))
         .collect();
+    check_intervals(&limit, bound, admitted)
+}
+
+/// Checks admissions, each with the times of its call and its reply, and its cost.
+pub(super) fn check_intervals(
+    limit: &dyn core::fmt::Debug,
+    bound: Bound,
+    mut admitted: Vec<(u64, u64, u64)>,
+) -> Result<(), String> {
     // From the latest call to the earliest, so that the list of later admissions only grows.
     admitted.sort_unstable_by(|one, other| other.cmp(one));
     let mut later: Vec<(u64, u64)> = Vec::new();

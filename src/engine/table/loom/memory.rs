@@ -1,0 +1,150 @@
+//! Models of a check from memory that races with the thread that applies the log.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use loom::thread;
+
+use crate::engine::charge::{Charge, LimitId};
+use crate::engine::memory::{
+    Admitted, Grant, HolderId, HolderStep, Lease, Ledger, Margins, Pending, Share,
+};
+use crate::engine::table::Table;
+use crate::engine::time::Nanos;
+
+use super::{bucket, charge, check_law, moment, passes, table};
+
+/// Each holder has one unit of the only counter.
+const SHARE: Share = Share { limit: LimitId(1), units: 1, lasts: Nanos::from_secs(16) };
+
+fn units(cost: u64) -> Charge {
+    Charge { cost, ..charge(1, bucket(16)) }
+}
+
+/// A node's replicated state.
+struct Replica {
+    table: Arc<Table>,
+    ledger: Ledger,
+    margins: Arc<Margins>,
+}
+
+/// What a holder's threads use.
+#[derive(Clone)]
+struct Holder {
+    table: Arc<Table>,
+    grant: Arc<Grant>,
+    pending: Arc<Pending>,
+}
+
+impl Replica {
+    fn with_units_left(left: u64) -> Self {
+        let (table, ledger) = (table(1024), Ledger::default());
+        assert!(passes(&table, units(16 - left), 1));
+        Self { table, margins: Arc::new(ledger.margins()), ledger }
+    }
+
+    fn perform(&mut self, (holder, number): (u64, u64), step: HolderStep, charges: &[Charge]) {
+        let (command, pinned) = ((HolderId(holder), number, step), self.table.pin());
+        if let (_, true) =
+            self.ledger.perform(command, charges, (&self.margins, &pinned), moment(1))
+        {
+            self.margins.retire();
+            self.margins = Arc::new(self.ledger.margins());
+        }
+    }
+
+    fn join(&mut self, node: u64) -> Holder {
+        let join = HolderStep::Join { node, lease: Lease(Nanos::from_secs(1)), may_sleep: false };
+        for (number, step) in
+            (1..).zip([join, HolderStep::Hold(SHARE), HolderStep::Report { seen: 0 }])
+        {
+            self.perform((node, number), step, &[]);
+        }
+        let (margins, shares) = (Arc::clone(&self.margins), [SHARE].into());
+        let grant = Grant { applied: moment(1), margins, shares, window_end: Nanos::ZERO };
+        Holder { table: Arc::clone(&self.table), grant: Arc::new(grant), pending: Arc::default() }
+    }
+
+    /// Applies the first report of the first holder after its joining.
+    fn apply_report(&mut self, holder: &Holder, seen: u64, admitted: &Admitted) {
+        self.perform((1, 4), HolderStep::Report { seen }, &admitted.charges);
+        holder.pending.free(admitted);
+    }
+
+    /// Whether a check of the log must wait for the holders.
+    fn waits(&mut self, cost: u64) -> bool {
+        let view = (&*self.margins, &self.table.pin());
+        let passage =
+            self.ledger.guard_charges((&[units(cost)], false), view, moment(1), &mut Vec::new());
+        passage.unwrap().recall.is_some()
+    }
+}
+
+impl Holder {
+    fn admits(&self, thread: usize) -> bool {
+        let mut journal = self.pending.journal(thread);
+        let place = (&mut journal, &self.table.pin());
+        self.grant.admit(&[units(1)], place, moment(1), &mut Vec::new()).is_some()
+    }
+
+    fn admits_on_other_thread(&self) -> thread::JoinHandle<bool> {
+        let holder = self.clone();
+        thread::spawn(move || holder.admits(1))
+    }
+}
+
+fn require(is_kept: bool, what: &str) -> Result<(), String> {
+    if is_kept { Ok(()) } else { Err(what.to_owned()) }
+}
+
+#[test]
+fn two_threads_have_one_share() {
+    check_law("memory/memory", || {
+        let holder = Replica::with_units_left(8).join(1);
+        let other = holder.admits_on_other_thread();
+        require(holder.admits(0) != other.join().unwrap(), "the share was not admitted once")
+    });
+}
+
+#[test]
+fn a_unit_is_pending_or_in_the_table() {
+    check_law("memory/report", || {
+        let mut replica = Replica::with_units_left(1);
+        let holder = replica.join(1);
+        assert!(holder.admits(0));
+        let admitted = holder.pending.collect();
+        let other = holder.admits_on_other_thread();
+        replica.apply_report(&holder, 0, &admitted);
+        require(!other.join().unwrap(), "the last unit was admitted twice")
+    });
+}
+
+#[test]
+fn a_check_sees_a_closing_or_is_in_the_report() {
+    check_law("memory/closing", || {
+        let mut replica = Replica::with_units_left(2);
+        let holder = replica.join(1);
+        let other = holder.admits_on_other_thread();
+        assert!(replica.waits(2));
+        let seen = replica.ledger.last_closing();
+        replica.apply_report(&holder, seen, &holder.pending.collect());
+        assert!(!replica.waits(2));
+        // A check from memory must fail by the mark, so the log's check only looks at the table.
+        let fits = super::remaining(&replica.table, units(0), 1) == 2;
+        require(fits != other.join().unwrap(), "the log may take a unit that was admitted")
+    });
+}
+
+#[test]
+fn a_check_leaves_room_for_a_holder_that_has_joined() {
+    check_law("memory/join", || {
+        let mut replica = Replica::with_units_left(2);
+        let first = replica.join(1);
+        assert!(first.admits(0));
+        let admitted = first.pending.collect();
+        let other = first.admits_on_other_thread();
+        assert!(replica.join(2).admits(0));
+        replica.apply_report(&first, 0, &admitted);
+        require(!other.join().unwrap(), "three of two units were admitted")
+    });
+}
