@@ -95,7 +95,7 @@ const CRATES: &[(&str, &str)] = &[
     ("jiff", "src/policy/datetime.rs"),
     ("libmimalloc_sys", "src/node/allocator.rs"),
     // `sync` replaces atomics in loom's models. The models also start loom's threads.
-    ("loom", "src/engine/sync.rs src/engine/table/loom.rs"),
+    ("loom", "src/engine/sync.rs src/engine/table/loom.rs src/engine/table/loom"),
     ("maud", "src/frontends/http/admin/console"),
     ("memmap2", "src/disk/files.rs"),
     ("metrics", "src/metrics/export.rs"),
