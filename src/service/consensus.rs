@@ -96,7 +96,7 @@ impl Service {
 pub(super) struct PendingRequests {
     service: Arc<Service>,
     loaded: Arc<LoadedPolicy>,
-    requests: Requests,
+    pub(super) requests: Requests,
     reply: GroupReply,
     tries: u32,
 }

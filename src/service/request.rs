@@ -31,6 +31,7 @@ use crate::engine::memory::Recall;
 use crate::engine::permit::PermitId;
 use crate::engine::reservation::Step;
 use crate::engine::session::RequestId;
+use crate::engine::state::State;
 use crate::engine::time::{Nanos, Now, Timestamp};
 use crate::policy::maxima::SLOTS_MAX;
 use crate::policy::{Handle, Request, RequestPart, ResolveError, Resolved, SingleLimit};
@@ -298,6 +299,19 @@ impl Requests {
         if let Some(item) = self.items.get_mut(index) {
             item.may_forget_id = true;
         }
+    }
+
+    /// Whether the items may be decided before earlier ones of their connection, and after later ones.
+    /// That holds for checks that may be answered from memory, and for those that charge nothing.
+    pub fn may_overtake(&self, state: &State) -> bool {
+        state.has_margins()
+            && self.items.iter().enumerate().all(|(index, item)| {
+                let charges = &self.charges[item.charges.clone()];
+                matches!(self.command(index), Command::Check { .. })
+                    && !matches!(item.operation, Operation::Check { intent: Intent::Peek, .. })
+                    && !item.is_tied
+                    && (charges.is_empty() || state.has_margin(charges))
+            })
     }
 
     /// Whether a check was allowed from this node's memory, before the cluster's log had it.

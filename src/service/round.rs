@@ -44,6 +44,22 @@ impl Round {
         self.pending.is_some()
     }
 
+    /// If some of the requests that wait were allowed from memory, runs `decide` for those.
+    pub fn finish_early(
+        &mut self,
+        decider: &mut Decider,
+        decide: impl FnOnce(&mut Requests, &mut Decider, ServiceView<'_>),
+    ) {
+        if let Some(pending) = self.pending.as_mut().filter(|it| it.requests.has_memory_answers) {
+            let table = decider.service.state.table();
+            decide(
+                &mut pending.requests,
+                decider,
+                ServiceView { loaded: &self.loaded, pinned: &table.pin() },
+            );
+        }
+    }
+
     /// Waits for the log, and gives the requests back.
     pub fn poll_log(&mut self, requests: &mut Requests, context: &mut Context<'_>) -> Poll<()> {
         if let Some(pending) = &mut self.pending {

@@ -6,7 +6,7 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use crate::engine::charge::{Charge, LimitId};
-use crate::engine::command::Outcome;
+
 use crate::engine::decision::Refusal;
 use crate::engine::key::Key;
 use crate::engine::quota::Quota;
@@ -16,7 +16,7 @@ use crate::engine::time::{Nanos, Now, Timestamp};
 use super::margins::{Margin, Margins};
 use super::marks::Mark;
 use super::share::Share;
-use super::step::{HolderId, HolderStep, Lease, Recall};
+use super::step::{HolderId, HolderStep, Lease, Recall, StepOutcome};
 use super::write_off::WriteOff;
 
 /// The most holders. With more, a margin would be larger than the quota.
@@ -144,14 +144,14 @@ impl Ledger {
         Margins::new(limits, self.holders.len() as u64)
     }
 
-    /// Performs a command of a holder. Returns its outcome, and whether the margins have changed.
+    /// Performs a command of a holder.
     pub(in crate::engine) fn perform(
         &mut self,
         (id, number, step): (HolderId, u64, HolderStep),
         charges: &[Charge],
         (margins, pinned): (&Margins, &Pinned<'_>),
         now: Now,
-    ) -> (Outcome, bool) {
+    ) -> StepOutcome {
         let found = self.holders.iter().position(|holder| holder.id == id);
         let next = found.filter(|at| self.holders[*at].number.checked_add(1) == Some(number));
         let is_silent = |at: &usize| {
@@ -162,7 +162,7 @@ impl Ledger {
             (HolderStep::Recall, _) => {
                 self.last_closing += 1;
                 let recall = Recall { closing: self.last_closing, patience: self.lease().0 };
-                return (Outcome::Waiting(recall), false);
+                return StepOutcome::Recalled(recall);
             }
             (HolderStep::Dismiss, _) => {
                 self.dismissed_until = now.time.after(self.lease().dismissal())
@@ -189,7 +189,7 @@ impl Ledger {
                 if !holder.has_begun {
                     holder.shares.insert(share.limit, share);
                 }
-                return (Outcome::Held(true), false);
+                return StepOutcome::Done;
             }
             (HolderStep::Report { seen }, Some(at))
                 if charge_all(charges, margins, pinned, now) =>
@@ -201,7 +201,7 @@ impl Ledger {
                     holder.seen = seen.min(self.last_closing);
                     self.forget_closings(now.time);
                 }
-                return (Outcome::Held(true), begins);
+                return if begins { StepOutcome::Changed } else { StepOutcome::Done };
             }
             // Units that cannot be charged are written off.
             (HolderStep::Report { .. }, Some(at)) => self.write_off(at, now),
@@ -210,9 +210,9 @@ impl Ledger {
                 self.write_off(at, now)
             }
             (HolderStep::Ended, _) if let Some(at) = found => self.write_off(at, now),
-            _ => return (Outcome::Held(false), false),
+            _ => return StepOutcome::Ignored,
         }
-        (Outcome::Held(true), true)
+        StepOutcome::Changed
     }
 
     fn has_place(&self, node: u64) -> bool {

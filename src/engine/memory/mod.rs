@@ -44,4 +44,4 @@ pub use ledger::{HOLDERS_MAX, Holder, Ledger};
 pub use margins::Margins;
 pub use pending::{Admitted, Journal, Pending};
 pub use share::{SHARE_MAX, Share};
-pub use step::{HolderId, HolderStep, Lease, Recall};
+pub use step::{HolderId, HolderStep, Lease, Recall, StepOutcome};

@@ -99,6 +99,19 @@ impl Lease {
     }
 }
 
+/// What came of a [`HolderStep`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StepOutcome {
+    /// It came twice or out of order, or its holder is gone.
+    Ignored,
+    /// It took effect, and the margins are the same.
+    Done,
+    /// It took effect, and the margins must be made again.
+    Changed,
+    /// The holders are asked to report.
+    Recalled(Recall),
+}
+
 /// What a command waits for before it is submitted again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Recall {

@@ -9,7 +9,7 @@ use crate::engine::charge::{Amend, Charge, LimitId};
 use crate::engine::command::{Command, Outcome};
 use crate::engine::decision::{Decision, Reading, Refusal, binding};
 use crate::engine::group::{Details, Operands};
-use crate::engine::memory::{HolderId, HolderStep, Ledger, Margins, Passage};
+use crate::engine::memory::{HolderId, HolderStep, Ledger, Margins, Passage, StepOutcome};
 use crate::engine::sync::{ArcSwap, AtomicBool, AtomicU64, Mutex, Ordering};
 use crate::engine::table::{LIMITS_MAX, Pinned, Stamp};
 use crate::engine::time::Now;
@@ -86,12 +86,14 @@ impl Holders {
         now: Now,
     ) -> Outcome {
         let mut ledger = lock(&self.ledger);
-        let (outcome, has_changed) =
-            ledger.perform(command, charges, (&self.margins.load(), pinned), now);
-        if has_changed {
+        let outcome = ledger.perform(command, charges, (&self.margins.load(), pinned), now);
+        if outcome == StepOutcome::Changed {
             self.renew(&ledger);
         }
-        outcome
+        match outcome {
+            StepOutcome::Recalled(recall) => Outcome::Waiting(recall),
+            _ => Outcome::Held(outcome != StepOutcome::Ignored),
+        }
     }
 
     #[inline]

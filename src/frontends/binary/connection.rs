@@ -7,7 +7,8 @@
 //! | in a cluster | [`Session::parse_frames`], then [`Session::write_replies`] |
 //!
 //! In a cluster, the connection waits between the two calls if a frame may change a counter,
-//! because only the cluster's log changes counters. On a node without a cluster, it holds the
+//! because only the cluster's log changes counters. But checks of limits that are answered from memory
+//! do not wait for each other, so that one customer near a limit delays no others. On a node without a cluster, it holds the
 //! replies back if a frame set a counter, until the new value is on disk.
 
 use std::cell::{Cell, RefCell};
@@ -21,7 +22,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 use tollkeeper_protocol::limits::{
-    FRAME_MILLIS_MAX, HANDSHAKE_MILLIS_MAX, IDLE_MILLIS_MAX, STALL_MILLIS_MAX,
+    FRAME_MILLIS_MAX, HANDSHAKE_MILLIS_MAX, IDLE_MILLIS_MAX, IN_FLIGHT_MAX, STALL_MILLIS_MAX,
 };
 use tollkeeper_protocol::status::Code;
 
@@ -137,9 +138,9 @@ struct Connection {
     /// Replies that the socket has not taken yet, and how many of their bytes it has.
     unsent: Vec<u8>,
     sent: usize,
-    /// Requests that wait for the cluster. The connection reads nothing more until they are
-    /// answered, so its requests are performed in the order in which they were sent.
-    waiting: Option<Box<Waiting>>,
+    /// Reads that wait for the cluster, the oldest first. Unless the last one may be overtaken, the
+    /// connection reads nothing more, so its requests are performed in the order in which they were sent.
+    waiting: Vec<Waiting>,
     /// The disk write that must succeed before `unsent` is sent.
     pending_save: Option<PendingSave>,
     /// After a token, the time until `unsent` is sent.
@@ -152,6 +153,18 @@ struct Connection {
 struct Waiting {
     queue: ReplyQueue,
     parsed: (Round, Progress),
+    order: Order,
+}
+
+/// How a read keeps its place among the others.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Order {
+    /// Later reads go on beside it.
+    Any,
+    /// Later reads wait for it.
+    Kept,
+    /// The same, and it is not submitted until the earlier ones are answered.
+    Behind,
 }
 
 /// Serves a connection until either side closes it.
@@ -195,7 +208,7 @@ impl Connection {
             is_busy: false,
             unsent: Vec::new(),
             sent: 0,
-            waiting: None,
+            waiting: Vec::new(),
             pending_save: None,
             pause: None,
             closes: false,
@@ -233,11 +246,14 @@ impl Connection {
             if self.sent < self.unsent.len() || !self.stream.is_flushed() {
                 ready!(self.poll_unsent(context))?;
             }
-            if self.waiting.is_some() {
-                ready!(self.poll_waiting(context))?;
-                continue;
-            }
-            if self.closes {
+            if !self.waiting.is_empty() {
+                if self.poll_waiting(context)?.is_ready() {
+                    continue;
+                }
+                if self.closes || !self.may_read_on() {
+                    return Poll::Pending;
+                }
+            } else if self.closes {
                 return Pin::new(&mut self.stream).poll_shutdown(context);
             }
             ready!(self.poll_read(context))?;
@@ -346,10 +362,24 @@ impl Connection {
             let mut parsed = self.session.parse_frames(workspace, &mut stamp, input);
             let (round, progress) = &mut parsed;
             self.keep_unread(&input[progress.consumed..]);
-            if round.submit(&workspace.decider.service, &mut workspace.queue.requests, &mut stamp) {
+            let (service, requests) = (&workspace.decider.service, &mut workspace.queue.requests);
+            let order = match requests.may_overtake(&service.state)
+                && !progress.closes
+                && !self.session.has_pause()
+            {
+                true => Order::Any,
+                false if self.waiting.is_empty() => Order::Kept,
+                false => Order::Behind,
+            };
+            if order == Order::Behind || round.submit(service, requests, &mut stamp) {
                 self.is_busy = false;
-                self.waiting = Some(Box::new(Waiting { queue: workspace.take_queue(), parsed }));
-                return Poll::Ready(Ok(()));
+                if order == Order::Any {
+                    self.session.write_early_replies(workspace, round, &mut stamp, &mut state.out);
+                    self.finish_read(progress, arrived == state.input.len(), began_at);
+                }
+                self.waiting.reserve_exact(1);
+                self.waiting.push(Waiting { queue: workspace.take_queue(), parsed, order });
+                return Poll::Ready(self.send(&state.out));
             }
             self.session.write_replies(workspace, &parsed, &mut stamp, &mut state.out);
             self.finish_read(&parsed.1, arrived == state.input.len(), stamp.now().time);
@@ -369,19 +399,42 @@ impl Connection {
         Poll::Ready(self.send(&state.out))
     }
 
-    /// Waits for the cluster's decisions, and sends the replies.
+    /// Whether the next read may go on beside those that wait.
+    fn may_read_on(&self) -> bool {
+        let frames = self.waiting.iter().map(|waiting| waiting.parsed.1.frames.max(1));
+        self.waiting.last().is_some_and(|last| last.order == Order::Any)
+            && frames.sum::<usize>() < IN_FLIGHT_MAX
+    }
+
+    /// Waits for the cluster's decisions of one read, and sends the replies.
     fn poll_waiting(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Some(waiting) = &mut self.waiting else { return Poll::Ready(Ok(())) };
-        ready!(waiting.parsed.0.poll_log(&mut waiting.queue.requests, context));
-        let Some(waiting) = self.waiting.take() else { return Poll::Ready(Ok(())) };
-        let Waiting { queue, parsed } = *waiting;
         let state = Rc::clone(&self.state);
         let state = &mut *state.borrow_mut();
+        if let [Waiting { queue, parsed, order: order @ Order::Behind }] = &mut self.waiting[..] {
+            *order = Order::Kept;
+            parsed.0.submit(
+                &state.workspace.decider.service,
+                &mut queue.requests,
+                &mut state.clock.stamp(),
+            );
+        }
+        let is_decided = |Waiting { queue, parsed, order }: &mut Waiting| {
+            *order != Order::Behind && parsed.0.poll_log(&mut queue.requests, context).is_ready()
+        };
+        let Some(decided) = self.waiting.iter_mut().position(is_decided) else {
+            return Poll::Pending;
+        };
+        let Waiting { queue, parsed, order } = self.waiting.remove(decided);
+        if self.waiting.is_empty() {
+            self.waiting = Vec::new();
+        }
         state.out.clear();
         state.workspace.put_back_queue(queue);
         let mut stamp = state.clock.stamp();
         self.session.write_replies(&mut state.workspace, &parsed, &mut stamp, &mut state.out);
-        self.finish_read(&parsed.1, false, stamp.now().time);
+        if order != Order::Any {
+            self.finish_read(&parsed.1, false, stamp.now().time);
+        }
         Poll::Ready(self.send(&state.out))
     }
 

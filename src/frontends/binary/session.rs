@@ -165,6 +165,28 @@ struct Context<'w, F> {
     last_handle: Option<UsableHandle<'w>>,
 }
 
+impl<'w, F> Context<'w, F> {
+    /// For the replies to requests that a cluster has decided.
+    fn of_replies(
+        (decider, view, stamp): (&'w mut Decider, ServiceView<'w>, &'w mut Stamp<F>),
+        rendered: &'w mut Rendered,
+        numbers: &'w mut Vec<LimitNumbers>,
+    ) -> Self {
+        let (arrived_at, is_in_cluster, input, last_handle) = (None, true, &[], None);
+        Self {
+            decider,
+            view,
+            stamp,
+            arrived_at,
+            rendered,
+            numbers,
+            is_in_cluster,
+            input,
+            last_handle,
+        }
+    }
+}
+
 /// Appends the error for a client that is turned away.
 pub(super) fn refuse(code: Code, message: &str, out: &mut Vec<u8>) {
     encode_error(&ErrorAnswer::new(code, message).closing(), Envelope::Call(0), out);
@@ -250,18 +272,23 @@ impl Session {
     ) {
         let Workspace { decider, queue, rendered, numbers, .. } = workspace;
         round.finish(decider, stamp, progress.frames, |decider, view, stamp| {
-            let mut context = Context {
-                decider,
-                view,
-                stamp,
-                arrived_at: None,
-                rendered,
-                numbers,
-                is_in_cluster: true,
-                input: &[],
-                last_handle: None,
-            };
+            let mut context = Context::of_replies((decider, view, stamp), rendered, numbers);
             self.reply(queue, &mut context, out);
+        });
+    }
+
+    /// Writes the replies that come from memory, while the rest of the workspace's queue waits.
+    pub fn write_early_replies<F: FnMut() -> Now>(
+        &mut self,
+        workspace: &mut Workspace,
+        round: &mut Round,
+        stamp: &mut Stamp<F>,
+        out: &mut Vec<u8>,
+    ) {
+        let Workspace { decider, queue, rendered, numbers, .. } = workspace;
+        round.finish_early(decider, |requests, decider, view| {
+            let mut context = Context::of_replies((decider, view, stamp), rendered, numbers);
+            self.reply_early(queue, requests, &mut context, out);
         });
     }
 
@@ -334,6 +361,11 @@ impl Session {
     /// once.
     pub fn take_pending_save(&mut self) -> Option<PendingSave> {
         self.pending_save.take()
+    }
+
+    /// Whether time must pass before the replies are sent.
+    pub fn has_pause(&self) -> bool {
+        self.pause.is_some()
     }
 
     /// Takes the time that must pass before the replies are sent, if the client has shown a token.

@@ -150,7 +150,7 @@ impl Requests {
         self.has_charged()
             && matches!(
                 self.items[index].progress,
-                ItemStage::Performed(_) | ItemStage::Rejected(_)
+                ItemStage::Performed(_) | ItemStage::Counted(_) | ItemStage::Rejected(_)
             )
     }
 

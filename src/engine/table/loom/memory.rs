@@ -7,7 +7,7 @@ use loom::thread;
 
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::memory::{
-    Admitted, Grant, HolderId, HolderStep, Lease, Ledger, Margins, Pending, Share,
+    Admitted, Grant, HolderId, HolderStep, Lease, Ledger, Margins, Pending, Share, StepOutcome,
 };
 use crate::engine::table::Table;
 use crate::engine::time::Nanos;
@@ -45,7 +45,7 @@ impl Replica {
 
     fn perform(&mut self, (holder, number): (u64, u64), step: HolderStep, charges: &[Charge]) {
         let (command, pinned) = ((HolderId(holder), number, step), self.table.pin());
-        if let (_, true) =
+        if let StepOutcome::Changed =
             self.ledger.perform(command, charges, (&self.margins, &pinned), moment(1))
         {
             self.margins.retire();

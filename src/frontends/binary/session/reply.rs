@@ -125,6 +125,32 @@ impl Session {
         context.decider.end_batch();
     }
 
+    /// Appends the replies that come from memory, and removes them from the queue. A batch has one
+    /// reply, so it waits for all its items.
+    pub(super) fn reply_early<F: FnMut() -> Now>(
+        &mut self,
+        ReplyQueue { replies, errors, .. }: &mut ReplyQueue,
+        requests: &mut Requests,
+        context: &mut Context<'_, F>,
+        out: &mut Vec<u8>,
+    ) {
+        let mut items_left = 0;
+        replies.retain(|reply| {
+            match reply.source {
+                _ if items_left > 0 => items_left -= 1,
+                ReplySource::Batch { items, .. } => items_left = items,
+                ReplySource::Request { at, .. } if requests.is_from_memory(at as usize) => {
+                    self.reply_to(requests, errors, context, reply, |body| {
+                        body.encode(reply.op, reply.call, out)
+                    });
+                    return false;
+                }
+                _ => {}
+            }
+            true
+        });
+    }
+
     /// Decides one item of a batch, and appends its reply.
     #[inline(never)]
     fn reply_to_item<F: FnMut() -> Now>(
