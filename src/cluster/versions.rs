@@ -56,10 +56,11 @@ const VERSIONS: &[Version] = &[
         charge: |on| on == ChargeOn::Debt,
         ..FIRST
     },
+    Version { rules: 5, protocol: 6, language: Some((4, 0x20)), ..FIRST },
     Version {
-        rules: 5,
-        protocol: 6,
-        language: Some((4, 0x20)),
+        rules: 6,
+        protocol: 7,
+        language: Some((5, 0x10)),
         command: |command| matches!(command, Command::Holder { .. }),
         ..FIRST
     },

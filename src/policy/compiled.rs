@@ -80,8 +80,8 @@ impl Policy {
     /// The version of the policy language that the texts need. Servers that know only version 1 refuse
     /// texts that need version 2: with dates as HTTP has them, with bodies of plain text, with
     /// `notify`, and with routes of which only the paths say which comes first. Version 3 has
-    /// `unsettled` and `charge = "debt"`. Version 4 has `envoy` and `answer`, and takes some names and
-    /// settings that are errors up to version 3.
+    /// `unsettled` and `charge = "debt"`. Version 4 has `envoy`, and takes some names and settings
+    /// that are errors up to version 3. Version 5 has `answer`.
     pub fn language(&self) -> u8 {
         self.language
     }

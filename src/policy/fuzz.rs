@@ -142,7 +142,7 @@ impl<'a> World<'a> {
         for (_, limit) in policy.api_limits() {
             assert_eq!(limit.share.is_some(), limit.no_share().is_none(), "{limit:?}");
         }
-        assert!(policy.shares().is_empty() || policy.language() >= 4);
+        assert!(policy.shares().is_empty() || policy.language() >= 5);
         let handles = policy.handles();
         for round in 0..12 {
             if handles.is_empty() || (self.choices.is_empty() && round > 3) {

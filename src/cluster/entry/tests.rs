@@ -83,6 +83,12 @@ fn command() -> impl Strategy<Value = (Command, Vec<Charge>)> {
             (Command::Renew(PermitId(id), lease.map(Nanos::new)), Vec::new())
         }),
         1 => any::<u64>().prop_map(|owner| (Command::Open { owner }, Vec::new())),
+        1 => (charges(), any::<[u64; 2]>(), 1..=8_u8, 1..4096_u64).prop_map(|(charges, [id, number], code, word)| {
+            let words = [[word, word, 1], [word, 0, 0], [0; 3]];
+            let step = words.into_iter().find_map(|words| HolderStep::from_words(code, words));
+            let (holder, step) = (HolderId(id), step.unwrap());
+            (Command::Holder { charges: charges.len() as u16, holder, number, step }, charges)
+        }),
     ]
 }
 

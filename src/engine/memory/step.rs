@@ -88,8 +88,8 @@ impl Lease {
     }
 
     /// For how long no holder joins after a [`HolderStep::Dismiss`]. A node has stopped by then.
-    pub const fn dismissal(self) -> Nanos {
-        self.times(5, 1)
+    pub fn dismissal(self) -> Nanos {
+        self.times(5, 1).min(Nanos::from_secs(5))
     }
 
     /// After this long without a report, the holder may be written off. Its clock must count the lease

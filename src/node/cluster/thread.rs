@@ -19,7 +19,7 @@ use super::{Node, system};
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// How long a stopping node waits for the log to take its last report.
-const LAST_REPORT_TIME_MAX: Duration = Duration::from_millis(1500);
+const LAST_REPORT_TIME_MAX: Duration = Duration::from_millis(2500);
 
 /// How long Raft may take to stop. Nothing is lost if it takes longer: the log is always complete.
 const STOP_TIME_MAX: Duration = Duration::from_millis(300);

@@ -119,8 +119,8 @@ fn a_wrong_word_gets_a_suggestion() {
 #[test]
 fn only_the_key_needs_a_newer_language() {
     let debt = "l = { bucket = '99/s', charge = 'debt' }";
-    assert_eq!(policy("answer = 'log'", debt).language(), 4);
-    assert_eq!(policy("", "l = { bucket = '99/s', answer = 'log' }").language(), 4);
+    assert_eq!(policy("answer = 'log'", debt).language(), 5);
+    assert_eq!(policy("", "l = { bucket = '99/s', answer = 'log' }").language(), 5);
     let named = compile_text("schema = 1\n[api.answer.limit]\nanswer = { bucket = '99/s' }");
     assert_eq!(named.language(), 1);
 }

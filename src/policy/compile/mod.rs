@@ -79,6 +79,9 @@ impl Policy {
             if errors.has_tolerated || apis.iter().any(needs_language_4) {
                 policy.language = 4;
             }
+            if apis.iter().any(ApiText::names_answer) {
+                policy.language = 5;
+            }
             policy.index_handles();
             if errors.len() == 0 {
                 let lines: Vec<Lines<'_>> = sources.iter().map(Lines::of).collect();
@@ -106,10 +109,9 @@ impl Policy {
     }
 }
 
-/// Whether an API has `envoy`, `answer`, or a name that is reserved up to version 3 of the language.
+/// Whether an API has `envoy`, or a name that is reserved up to version 3 of the language.
 fn needs_language_4(api: &ApiText) -> bool {
     api.envoy.span.is_some()
-        || api.names_answer()
         || text::api::is_reserved(&api.name.value)
         || api.limits.iter().any(|limit| HIDDEN_BY_LIMITS.contains(&&*limit.name.value))
 }
