@@ -28,6 +28,8 @@ pub(super) struct Customers {
     random: Random,
     all: Vec<Customer>,
     keys: u64,
+    /// The key whose units were lost in a crash. Its customer stays, to see the write-off end.
+    regular: u64,
     requests: Vec<Request>,
 }
 
@@ -66,7 +68,7 @@ struct Request {
 
 impl Customers {
     pub(super) fn new(random: Random) -> Self {
-        Self { random, all: Vec::new(), keys: 0, requests: Vec::new() }
+        Self { random, all: Vec::new(), keys: 0, regular: 0, requests: Vec::new() }
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -139,7 +141,8 @@ impl Customers {
             let pauses =
                 [self.random.between(closed - 40, closed + 10), self.random.between(50, 900)];
             let from = to + self.random.pick(&pauses).unwrap();
-            (customer.visit, customer.visits_left) = ((from, from + 40), customer.visits_left - 1);
+            customer.visit = (from, from + 40);
+            customer.visits_left -= u64::from(customer.key != self.regular);
         }
         if !(from..to).contains(&world.tick) {
             return;
@@ -205,7 +208,9 @@ impl Customers {
         let order = Order { at: up.running.proposals.applied().now, position: None };
         world.tally.from_memory += 1;
         self.allowed(world, (&charges, world.nanos()), order, is_refunded.then_some(decision.now));
-        world.has_admitted(node);
+        if who.0 == [Plan::Bucket] && !is_refunded && world.has_admitted(node) {
+            self.regular = who.1;
+        }
     }
 
     fn reserve(&mut self, world: &mut World, who: Who<'_>) {

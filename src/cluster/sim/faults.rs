@@ -51,7 +51,7 @@ pub(super) enum Fault {
     /// From now on nobody can connect to the leader, but it can connect to the others. This fault
     /// never ends.
     Close,
-    /// The next node that answers from memory loses power at once.
+    /// The next node that answers from memory for a bucket loses power at once.
     CrashHolder,
     /// A node stands still until it is written off.
     Asleep,
@@ -68,7 +68,7 @@ pub(super) enum Fault {
 pub(super) enum Weather {
     /// No node fails or is late. So no request may be denied falsely, and no refund be lost.
     Calm,
-    /// Nodes restart, pause and hold elections. So nothing may be written off.
+    /// Nodes restart, pause, fall behind and hold elections. So nothing may be written off.
     Mild,
     /// Anything may happen.
     Storm,
@@ -89,6 +89,7 @@ impl Weather {
             Self::Calm => {
                 (Vec::new(), &[Fault::Policy, Fault::Policy, Fault::Policy, Fault::Snapshot])
             }
+            Self::Mild if random.in_thousand(500) => (Vec::new(), &[Fault::Deaf]),
             Self::Mild => (
                 Vec::new(),
                 &[Fault::Policy, Fault::Restart, Fault::Restart, Fault::PauseLeader, Fault::Reset],

@@ -64,7 +64,7 @@ pub(super) struct World {
     ends: Vec<(u64, FaultEnd)>,
     /// Whether the next node that votes loses power.
     crashes_next_voter: bool,
-    /// Whether the next node that answers from memory loses power.
+    /// Whether the next node that answers from memory for a bucket loses power.
     crashes_next_holder: bool,
     /// Only a run with shares has these.
     weather: Option<Weather>,
@@ -86,6 +86,8 @@ pub(super) struct World {
 enum FaultEnd {
     Network,
     Cut(usize, usize),
+    /// The connections break, so what a cut has held up is lost.
+    Reset(usize, usize),
 }
 
 /// The result of a run.
@@ -184,12 +186,14 @@ impl World {
         LocalHolder::lease_of(self.nodes[0].timing)
     }
 
-    /// A node has answered from memory.
-    pub(super) fn has_admitted(&mut self, node: usize) {
-        if core::mem::take(&mut self.crashes_next_holder) {
-            let down = self.random.pick(&[20, 300, 3000]).unwrap();
+    /// A node has answered from memory for a bucket. Returns whether it loses power.
+    pub(super) fn has_admitted(&mut self, node: usize) -> bool {
+        let crashes = core::mem::take(&mut self.crashes_next_holder);
+        if crashes {
+            let down = self.random.pick(&[20, 100, 300, 3000]).unwrap();
             self.crash(node, down);
         }
+        crashes
     }
 
     pub(super) fn up(&self, node: usize) -> &RunningNode {
@@ -328,6 +332,7 @@ impl World {
                     self.network.set_loss(0);
                 }
                 FaultEnd::Cut(from, to) => self.network.mend(from, to),
+                FaultEnd::Reset(from, to) => self.network.reset(from, to),
             }
         }
     }
@@ -460,6 +465,7 @@ impl World {
             Fault::Deaf => {
                 for from in (0..count).filter(|from| *from != some) {
                     self.network.cut(from, some);
+                    self.ends.push((self.tick + 350, FaultEnd::Reset(from, some)));
                     self.ends.push((self.tick + 1300, FaultEnd::Cut(from, some)));
                 }
                 self.purge_soon();
