@@ -11,6 +11,7 @@ use crate::engine::permit::PermitId;
 use crate::engine::quota::UNITS_MAX;
 use crate::engine::time::Nanos;
 use crate::frontends::access::Access;
+use crate::policy::maxima::SLOTS_MAX;
 use crate::policy::{Handle, REQUESTS, Rendered, Request, SlotUse};
 use crate::service::{Batch, Intent, ItemOutcome};
 
@@ -30,8 +31,7 @@ pub(super) fn check(
     intent: Option<Intent>,
     version: Version,
 ) -> Result<QueuedReply, String> {
-    let pairs = pairs(arguments, 4)?;
-    with_request(arguments, &pairs, access, batch, |batch, handle, request| {
+    with_request(arguments, pairs(arguments, 4)?, access, batch, |batch, handle, request| {
         Ok(match intent {
             Some(intent) => QueuedReply::Check(batch.check(handle, &request, intent), version),
             None => QueuedReply::Number(batch.report(handle, request, None)),
@@ -43,28 +43,31 @@ pub(super) fn check(
 pub(super) type Pair<'a> = (&'a [u8], &'a [u8]);
 
 /// The names and values that begin at an argument.
-pub(super) fn pairs(arguments: Arguments<'_>, from: usize) -> Result<Vec<Pair<'_>>, String> {
+pub(super) fn pairs(
+    arguments: Arguments<'_>,
+    from: usize,
+) -> Result<impl Iterator<Item = Pair<'_>> + Clone, String> {
     if arguments.len() < from {
         return Err(wrong_argument_count(arguments));
     }
     if !(arguments.len() - from).is_multiple_of(2) {
         return Err("ERR syntax error: the last name has no value".to_owned());
     }
-    let mut all: Vec<Pair<'_>> = Vec::new();
-    for at in (from..arguments.len()).step_by(2) {
-        let name = arguments.get(at);
-        if all.iter().any(|(earlier, _)| *earlier == name) {
+    let all = (from..arguments.len())
+        .step_by(2)
+        .map(move |at| (arguments.get(at), arguments.get(at + 1)));
+    for (index, (name, _)) in all.clone().enumerate() {
+        if all.clone().take(index).any(|(earlier, _)| earlier == name) {
             return Err(format!("ERR '{}' is given twice", shown(name)));
         }
-        all.push((name, arguments.get(at + 1)));
     }
     Ok(all)
 }
 
 /// Calls `add` with the request that `API METHOD PATH` and these pairs describe.
-pub(super) fn with_request(
-    arguments: Arguments<'_>,
-    pairs: &[Pair<'_>],
+pub(super) fn with_request<'a>(
+    arguments: Arguments<'a>,
+    pairs: impl Iterator<Item = Pair<'a>> + Clone,
     access: &Access,
     batch: &mut Batch,
     add: impl FnOnce(&mut Batch, &Handle, Request<'_>) -> Result<QueuedReply, String>,
@@ -79,22 +82,21 @@ pub(super) fn with_request(
     if !access.may_use(handle) {
         return Err(format!("NOPERM {}", access.lacks_api(handle)));
     }
-    let value = |name: &[u8]| pairs.iter().find(|pair| pair.0 == name).map(|pair| pair.1);
-    let values: Vec<Option<&[u8]>> = handle
-        .slots()
-        .iter()
-        .map(|slot| match (slot.slot_use, &*slot.name) {
+    let mut values = [None; SLOTS_MAX];
+    for (value, slot) in values.iter_mut().zip(handle.slots()) {
+        *value = match (slot.slot_use, &*slot.name) {
             (SlotUse::Route, "method") => Some(arguments.get(2)),
             (SlotUse::Route, _) => Some(arguments.get(3)),
-            (_, name) => value(name.as_bytes()),
-        })
-        .collect();
-    add(batch, handle, Request { values: &values, costs: &costs(handle, pairs)? })
+            (_, name) => pairs.clone().find(|pair| pair.0 == name.as_bytes()).map(|pair| pair.1),
+        };
+    }
+    let values = &values[..handle.slots().len().min(SLOTS_MAX)];
+    add(batch, handle, Request { values, costs: &costs(handle, pairs)? })
 }
 
 /// The costs for all meters. A meter without a cost keeps its default: 1 for requests, 0 for
 /// others.
-fn costs(handle: &Handle, pairs: &[(&[u8], &[u8])]) -> Result<Vec<u64>, String> {
+fn costs<'a>(handle: &Handle, pairs: impl Iterator<Item = Pair<'a>>) -> Result<Vec<u64>, String> {
     let mut costs = Vec::new();
     for (name, value) in pairs {
         let meter = match meter_in(name, "@cost") {
@@ -181,11 +183,11 @@ const REPLY_NAMES: [&str; 9] = [
 ];
 
 /// Writes the reply to a check. An error is the text of an error reply, and nothing is written
-/// then.
+/// then. `rendered` is memory to use.
 pub(super) fn write(
     batch: &Batch,
-    index: usize,
-    version: Version,
+    (index, version): (usize, Version),
+    rendered: &mut Rendered,
     out: &mut Vec<u8>,
 ) -> Result<(), String> {
     let handle = batch.handle(index).ok_or_else(undecided)?;
@@ -204,8 +206,7 @@ pub(super) fn write(
         ItemOutcome::Failed(problem) => (Verdict::Deny, None, None, Some(problem)),
         _ => return Err(undecided()),
     };
-    let mut rendered = Rendered::default();
-    batch.render(index, &mut rendered).ok_or_else(undecided)?;
+    batch.render(index, rendered).ok_or_else(undecided)?;
     let receipt = batch.receipt(index);
     reply::map(out, version, REPLY_NAMES.len() + usize::from(receipt.is_some()));
     for name in REPLY_NAMES {
@@ -215,7 +216,13 @@ pub(super) fn write(
                 reply::bulk(out, if verdict == Verdict::Allow { b"allow" } else { b"deny" });
             }
             "status" => reply::integer(out, rendered.status().into()),
-            "binding" => write_text(out, version, binding.map(|(limit, _)| limit.full_name())),
+            "binding" => match binding {
+                Some((limit, _)) if limit.window.is_empty() => {
+                    reply::bulk(out, limit.name.as_bytes())
+                }
+                Some((limit, _)) => reply::joined(out, &[&limit.name, ".", &limit.window]),
+                None => reply::null(out, version),
+            },
             "remaining" => {
                 let remaining = binding.map(|(_, reading)| reading.remaining());
                 write_number(out, version, remaining.and_then(finite));
@@ -225,7 +232,7 @@ pub(super) fn write(
                 let millis = retry_after.map(|span| span.get().div_ceil(1_000_000));
                 write_number(out, version, millis);
             }
-            "headers" => write_headers(handle, &rendered, version, out),
+            "headers" => write_headers(handle, rendered, version, out),
             "body" => write_text(out, version, rendered.body()),
             "permit" => write_text(out, version, permit.map(|permit| permit.id.to_string())),
             _ => {
@@ -259,9 +266,9 @@ fn retry_after(verdict: Verdict, reading: &Reading) -> Option<Nanos> {
 
 fn write_headers(handle: &Handle, rendered: &Rendered, version: Version, out: &mut Vec<u8>) {
     let content_type = rendered.content_type().map(|value| ("Content-Type", value));
-    let headers: Vec<(&str, &str)> = handle.headers(rendered).chain(content_type).collect();
-    reply::map(out, version, headers.len());
-    for (name, value) in headers {
+    let headers = || handle.headers(rendered).chain(content_type);
+    reply::map(out, version, headers().count());
+    for (name, value) in headers() {
         reply::bulk(out, name.as_bytes());
         reply::bulk(out, value.as_bytes());
     }

@@ -3,6 +3,7 @@
 
 use crate::engine::decision::{Refusal, Verdict};
 use crate::engine::time::Nanos;
+use crate::policy::Rendered;
 use crate::service::{Batch, ItemOutcome, Problem, ShownToken};
 
 use super::reply::{self, Version};
@@ -25,6 +26,8 @@ pub(super) struct ReplyQueue {
     /// How many of the encoded replies are errors.
     errors: u64,
     checks: usize,
+    /// Memory for the headers and the body of a check.
+    rendered: Rendered,
     /// The token in the last command, if it had one. The replies may then have to wait.
     pub(super) token: Option<ShownToken>,
 }
@@ -89,7 +92,7 @@ impl ReplyQueue {
     }
 
     /// Appends all replies, once the batch is decided. Returns how many are errors.
-    pub(super) fn write(&self, batch: &Batch, out: &mut Vec<u8>) -> u64 {
+    pub(super) fn write(&mut self, batch: &Batch, out: &mut Vec<u8>) -> u64 {
         let mut errors = self.errors;
         let mut encoded_from = 0;
         for reply in &self.replies {
@@ -100,7 +103,9 @@ impl ReplyQueue {
                     Ok(())
                 }
                 QueuedReply::Throttle(index) => write_throttle(batch, index, out),
-                QueuedReply::Check(index, version) => check::write(batch, index, version, out),
+                QueuedReply::Check(index, version) => {
+                    check::write(batch, (index, version), &mut self.rendered, out)
+                }
                 QueuedReply::Receipt(index, ref meters, version) => match batch.outcome(index) {
                     ItemOutcome::Reservation(receipt) => {
                         write_receipt(receipt, meters, version, out);

@@ -41,6 +41,13 @@ pub(super) fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
+/// A bulk string that is made of several texts.
+pub(super) fn joined(out: &mut Vec<u8>, parts: &[&str]) {
+    head(out, b'$', parts.iter().map(|part| part.len()).sum());
+    parts.iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
+    out.extend_from_slice(b"\r\n");
+}
+
 /// Begins an array. The caller then writes its elements.
 pub(super) fn array(out: &mut Vec<u8>, length: usize) {
     head(out, b'*', length);

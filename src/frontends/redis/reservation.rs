@@ -19,9 +19,9 @@ pub(super) fn reserve(
     batch: &mut Batch,
     version: Version,
 ) -> Result<QueuedReply, String> {
-    let mut pairs = pairs(arguments, 4)?;
+    let mut pairs: Vec<_> = pairs(arguments, 4)?.collect();
     let (least, lease) = (take_amounts(&mut pairs, "@at_least")?, take_lease(&mut pairs)?);
-    with_request(arguments, &pairs, access, batch, |batch, handle, request| {
+    with_request(arguments, pairs.iter().copied(), access, batch, |batch, handle, request| {
         let at_least = handle.minimums(&least).map_err(|meter| unknown_meter(handle, meter))?;
         Ok(QueuedReply::Check(batch.reserve(handle, &request, &at_least, lease, None), version))
     })
@@ -34,7 +34,7 @@ pub(super) fn follow_up(
     batch: &mut Batch,
     version: Version,
 ) -> Result<QueuedReply, String> {
-    let mut pairs = pairs(arguments, 2)?;
+    let mut pairs: Vec<_> = pairs(arguments, 2)?.collect();
     let id = ReservationId::parse(arguments.get(1)).ok_or_else(|| {
         let found = shown(arguments.get(1));
         format!("ERR reservation must be 32 hexadecimal digits, but is '{found}'")

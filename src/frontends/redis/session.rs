@@ -2,6 +2,7 @@
 //! The caller lets the service decide the batch, and [`ReplyQueue::write`] then turns the outcomes
 //! into replies.
 
+use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr};
 
 use crate::engine::charge::Amend;
@@ -137,7 +138,11 @@ impl Session {
         if is_known && may_be_stored && self.run_stored(arguments, batch, queue) {
             return Then::Continue;
         }
-        let upper = name.to_ascii_uppercase();
+        let upper = match name.eq_ignore_ascii_case(b"TOLL.CHECK") {
+            // The usual command allocates nothing.
+            true => Cow::Borrowed(&b"TOLL.CHECK"[..]),
+            false => Cow::Owned(name.to_ascii_uppercase()),
+        };
         if !is_known && !matches!(&upper[..], b"AUTH" | b"HELLO" | b"QUIT" | b"RESET") {
             // Probes and libraries send these before they show a password.
             if !matches!(&upper[..], b"PING" | b"CLIENT" | b"COMMAND" | b"INFO") {
