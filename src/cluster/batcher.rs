@@ -207,7 +207,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 }
                 Role::UnreadyLeader | Role::NoLeader => self.return_unproposed(),
             }
-            let gathering = self.leading.as_ref().and_then(|leading| leading.gathering.until());
+            let gathering =
+                self.leading.as_ref().and_then(|it| it.gathering.until().or(it.reports_until));
             let ends = [gathering.filter(|until| *until > raw), self.proposals.gathers_until(raw)];
             let until = ends.into_iter().flatten().min();
             if core::mem::replace(&mut gathers_until, until) != until
@@ -402,7 +403,10 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 return Ok(());
             }
             let pace = *self.counts.pace();
-            if leading.is_held_back(pace, unapplied, self.clocks.read().raw) {
+            let raw = self.clocks.read().raw;
+            if leading.is_held_back(pace, unapplied, raw)
+                || leading.gathers_reports(self.host.state(), pace, raw)
+            {
                 return Ok(());
             }
             if core::mem::take(&mut leading.awaits_clock) {

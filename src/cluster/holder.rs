@@ -31,7 +31,7 @@ use tenure::{Log, Tenure};
 /// with the real one.
 const LEASE: Duration = Duration::from_millis(if cfg!(test) { 250 } else { 1000 });
 
-/// A report is sent this long after its first unit was admitted, in nanoseconds.
+/// While there are units to report, a report is sent this often, in nanoseconds.
 const REPORT_NANOS: u64 = 10_000_000;
 
 type Answer = Result<AppliedGroup, Undecided>;
@@ -313,7 +313,19 @@ impl LocalHolder {
     pub(super) fn tend(&self) -> Option<Duration> {
         let (mut inner, log) = (self.lock(), self.log());
         let inner = &mut *inner;
-        self.submit_waiting(inner, self.proposals.applied().now);
+        let applied = self.proposals.applied();
+        self.submit_waiting(inner, applied.now);
+        // All holders report at multiples of a period in cluster time, so that they can share an entry.
+        let offset = applied
+            .now_at(self.clocks.read().raw)
+            .unwrap_or_default()
+            .time
+            .as_nanos()
+            .wrapping_sub(log.now);
+        let next_after = |at: u64, period: u64| {
+            let earliest = at + period / 10;
+            earliest + period - earliest.wrapping_add(offset) % period
+        };
         let mut next = inner.waiting.iter().map(|it| it.until).min();
         if let (Some(tenure), Some(pending)) = (&mut inner.tenure, self.pending.get()) {
             if inner.report_at.take_if(|at| *at <= log.now).is_some() {
@@ -322,9 +334,10 @@ impl LocalHolder {
                 self.has_news.fetch_or(tenure.report_units(pending, log), Ordering::Relaxed);
             }
             if self.has_news.load(Ordering::Relaxed) {
-                inner.report_at.get_or_insert(log.now + REPORT_NANOS);
+                inner.report_at.get_or_insert(next_after(log.now, REPORT_NANOS));
             }
-            let renews_at = tenure.renew(self.lease().renewal().get(), pending, log);
+            let renews_at =
+                tenure.renew(|at| next_after(at, self.lease().renewal().get()), pending, log);
             next = [next, inner.report_at, Some(renews_at)].into_iter().flatten().min();
         }
         inner.is_idle = next.is_none() && self.host.state().ledger().holders().is_empty();

@@ -15,12 +15,13 @@ use crate::cluster::entry::{
     ProposedGroup, decode_group, has_other_window, is_of_holder,
 };
 use crate::cluster::host::Host;
-use crate::cluster::pace::{Gathering, Pace};
+use crate::cluster::pace::{GATHER_NANOS_MAX, Gathering, Pace};
 use crate::cluster::types::{LeaderId, NodeId};
 use crate::engine::charge::Charge;
 use crate::engine::decision::Refusal;
 use crate::engine::group::{Command, Group, Operands};
 use crate::engine::kinds::CounterStorage;
+use crate::engine::state::State;
 use crate::engine::table::Table;
 use crate::engine::time::Now;
 
@@ -48,6 +49,8 @@ pub(super) struct LeaderState {
     pub(super) awaits_clock: bool,
     /// The wait for the callers of the last entry.
     pub(super) gathering: Gathering,
+    /// Until which raw time reports wait for those of other holders.
+    pub(super) reports_until: Option<u64>,
     /// The groups in the last entry, until that wait begins.
     last_groups: usize,
     /// Memory for checking forwarded groups.
@@ -73,6 +76,7 @@ impl LeaderState {
             clock_entry: Some(Action::Fence),
             awaits_clock: false,
             gathering: Gathering::default(),
+            reports_until: None,
             last_groups: 0,
             checked: Group::default(),
         }
@@ -137,6 +141,21 @@ impl LeaderState {
         }
         self.last_groups = 0;
         self.gathering.goes_on(self.queue.len(), is_short, raw)
+    }
+
+    /// Whether the queue has only reports, which should wait for those of the other holders. All holders
+    /// report at the same moments, so that one entry can have them all.
+    pub(super) fn gathers_reports(&mut self, state: &State, pace: Pace, raw: u64) -> bool {
+        let is_report =
+            |it: &Proposal| matches!(it, Proposal::Group(group) if is_of_holder(&group.body));
+        let gathers = state.has_margins() && pace.holds_back(0) && !self.queue.is_empty() && {
+            let ledger = state.ledger();
+            self.queue.len() < ledger.holders().len()
+                && self.queue.iter().all(is_report)
+                && !ledger.is_recalling()
+        };
+        self.reports_until = gathers.then(|| self.reports_until.unwrap_or(raw + GATHER_NANOS_MAX));
+        self.reports_until.is_some_and(|until| raw < until)
     }
 
     /// What the next entry does, if there is anything but requests to do.

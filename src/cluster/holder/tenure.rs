@@ -128,18 +128,23 @@ impl Tenure {
         }
     }
 
-    /// Sends a report if the last one is `every` nanoseconds old, or again what got lost. Returns when
-    /// to call it next.
-    pub(super) fn renew(&mut self, every: u64, pending: &Pending, log: Log<'_>) -> u64 {
+    /// Sends a report if one is due, or again what got lost. `next_after` says when a report is due after
+    /// one at a given time. Returns when to call this next.
+    pub(super) fn renew(
+        &mut self,
+        next_after: impl Fn(u64) -> u64,
+        pending: &Pending,
+        log: Log<'_>,
+    ) -> u64 {
         self.send_again(log);
         match self.reported_at().filter(|_| self.unapplied.is_empty()) {
-            Some(at) if log.now < at + every => return at + every,
+            Some(at) if log.now < next_after(at) => return next_after(at),
             Some(_) => {
                 self.send(&[], pending.collect(), HolderStep::Report { seen: self.seen }, log)
             }
             None => return log.now + RESEND_NANOS,
         }
-        log.now + every
+        next_after(log.now)
     }
 
     /// Sends the last report. Nothing may be admitted any more. It does nothing before the joining is

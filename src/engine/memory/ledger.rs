@@ -112,6 +112,11 @@ impl Ledger {
         &self.losses
     }
 
+    /// Whether a command may be waiting for some holder to confirm a closing.
+    pub fn is_recalling(&self) -> bool {
+        !self.closings.is_empty()
+    }
+
     /// Whether the holders are asked to leave.
     pub fn is_dismissed(&self, now: Timestamp) -> bool {
         now < self.dismissed_until

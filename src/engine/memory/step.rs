@@ -67,7 +67,7 @@ impl Lease {
         Nanos::new((self.0.get() / of).saturating_mul(parts))
     }
 
-    /// The holder reports at least this often.
+    /// The holder reports this often if it has nothing to report.
     pub const fn renewal(self) -> Nanos {
         self.times(1, 4)
     }
