@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::oneshot;
 
+use crate::cluster::ClusterNode;
 use crate::cluster::holder::LocalHolder;
 use crate::cluster::host::Host;
 use crate::disk::faulty;
@@ -466,9 +467,16 @@ impl World {
                 for from in (0..count).filter(|from| *from != some) {
                     self.network.cut(from, some);
                     self.ends.push((self.tick + 350, FaultEnd::Reset(from, some)));
-                    self.ends.push((self.tick + 1300, FaultEnd::Cut(from, some)));
+                    self.ends.push((self.tick + 1500, FaultEnd::Cut(from, some)));
                 }
-                self.purge_soon();
+                // A leader purges nothing that it is sending. So the followers do, and one takes over.
+                self.soon_at_all(|running| async move {
+                    if !running.raft.is_leader() {
+                        return running.compact().await;
+                    }
+                    tokio::time::sleep(core::time::Duration::from_millis(300)).await;
+                    running.transfer(None).await.map(drop)
+                });
             }
             Fault::Restart => {
                 let up = self.up(some);
@@ -481,20 +489,22 @@ impl World {
             Fault::Away => {
                 // Meanwhile the others take snapshots and purge their logs.
                 self.crash(some, random.between(900, 1500));
-                self.purge_soon();
+                self.soon_at_all(|running| async move { running.snapshot().await });
             }
         }
         true
     }
 
-    /// Lets all running nodes take a snapshot in a while, and so purge their logs.
-    fn purge_soon(&self) {
-        for node in self.nodes.iter().filter(|node| node.up.is_some()) {
-            let up = self.up(node.number);
+    /// Lets all running nodes do something in a while.
+    fn soon_at_all<F>(&self, work: fn(Arc<ClusterNode<faulty::FaultyDisk>>) -> F)
+    where
+        F: Future<Output = Result<(), String>> + Send + 'static,
+    {
+        for up in self.nodes.iter().flat_map(|node| &node.up) {
             let running = Arc::clone(&up.running);
             up.spawn(async move {
                 tokio::time::sleep(core::time::Duration::from_millis(800)).await;
-                let _ = running.snapshot().await;
+                let _ = work(running).await;
             });
         }
     }
@@ -694,7 +704,8 @@ impl World {
         let expected = (applied, up.host.last());
         (0..DISK_CATCHES_UP).for_each(|_| self.step(&mut [], false));
         let replayed = self.nodes[number].replay(applied, &self.oracle)?;
-        if replayed != expected {
+        // Holders go on reporting, so a snapshot may have passed that entry. The oracle has compared it.
+        if replayed != expected && replayed.0 <= expected.0 {
             return Err(format!(
                 "node {number} has {expected:x?}, and its log comes to {replayed:x?}"
             ));
