@@ -139,6 +139,9 @@ impl Future for PendingRequests {
                 this.requests.resolve_again(&this.loaded, view, stamp.now());
                 this.loaded = loaded;
             } else {
+                if is_stale && this.requests.has_memory_answers {
+                    this.requests.reject_submitted(&this.loaded);
+                }
                 let from = this.requests.outcomes.list.len();
                 this.requests.record_performed(performed);
                 if this.requests.outcomes.list[from..].iter().any(|of| lacks_room(of).is_some()) {

@@ -27,6 +27,7 @@ use crate::engine::charge::{Amend, Charge};
 use crate::engine::decision::Reading;
 use crate::engine::group::{Command, Group, Operands, Outcomes};
 use crate::engine::key::Key;
+use crate::engine::kinds::CounterStorage;
 use crate::engine::memory::Recall;
 use crate::engine::permit::PermitId;
 use crate::engine::reservation::Step;
@@ -304,14 +305,16 @@ impl Requests {
     /// Whether the items may be decided before earlier ones of their connection, and after later ones.
     /// That holds for checks that may be answered from memory, and for those that charge nothing.
     pub fn may_overtake(&self, state: &State) -> bool {
-        state.has_margins()
-            && self.items.iter().enumerate().all(|(index, item)| {
-                let charges = &self.charges[item.charges.clone()];
-                matches!(self.command(index), Command::Check { .. })
-                    && !matches!(item.operation, Operation::Check { intent: Intent::Peek, .. })
-                    && !item.is_tied
-                    && (charges.is_empty() || state.has_margin(charges))
-            })
+        let is_shared = |charge: &Charge| {
+            charge.quota.storage() == CounterStorage::None
+                || state.has_margin(core::slice::from_ref(charge))
+        };
+        let may_overtake = |(index, item): (usize, &Item)| {
+            matches!(self.command(index), Command::Check { .. })
+                && !matches!(item.operation, Operation::Check { intent: Intent::Peek, .. })
+                && self.charges[item.charges.clone()].iter().all(is_shared)
+        };
+        state.has_margins() && !self.is_empty() && self.items.iter().enumerate().all(may_overtake)
     }
 
     /// Whether a check was allowed from this node's memory, before the cluster's log had it.

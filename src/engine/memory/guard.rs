@@ -153,7 +153,7 @@ impl Ledger {
         let lease = self.holders().iter().map(|holder| holder.lease.0).max().unwrap_or_default();
         for (charge, before) in shared().zip(before) {
             match (amend, charge.quota) {
-                (Amend::Set(_), _) => margins.mark_paid(charge, pinned, now)?,
+                (Amend::Set(_), _) => _ = margins.mark_paid(charge, pinned, now),
                 (Amend::Refund { units, charged_at }, Quota::Sliding(sliding)) => {
                     let own = sliding.sub_window(charged_at);
                     let last = sliding.sub_window(charged_at.after(lease).min(now.time));

@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use crate::engine::charge::{Charge, LimitId};
+use crate::engine::charge::{Charge, LimitId, PastCharge};
 use crate::engine::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::engine::kinds::CounterStorage;
 use crate::engine::quota::Quota;
@@ -81,19 +81,17 @@ impl Margins {
         Ok(unpaid.fold(0, |sum, it| sum.saturating_add(it.units)))
     }
 
-    /// Notes that a counter owes nothing any more.
-    pub(super) fn mark_paid(
-        &self,
-        charge: &Charge,
-        pinned: &Pinned<'_>,
-        now: Now,
-    ) -> Result<(), Refusal> {
-        match self.of(charge).and_then(|margin| margin.write_offs.last()) {
-            Some(last) => {
-                self.marks.extend((Mark::Paid, charge.key), last.end(), pinned, now).map(drop)
-            }
-            None => Ok(()),
-        }
+    /// Notes that a counter owes nothing any more. That fails only on a single node whose table is full.
+    pub(super) fn mark_paid(&self, charge: &Charge, pinned: &Pinned<'_>, now: Now) -> bool {
+        let last = self.of(charge).and_then(|margin| margin.write_offs.last());
+        last.is_none_or(|last| {
+            self.marks.extend((Mark::Paid, charge.key), last.end(), pinned, now).is_ok()
+        })
+    }
+
+    /// Whether one of the charges is on a limit with a write-off.
+    pub fn has_write_off(&self, charges: &[Charge]) -> bool {
+        charges.iter().filter_map(|charge| self.of(charge)).any(|it| !it.write_offs.is_empty())
     }
 
     /// Charges a bucket what it owes.
@@ -106,8 +104,17 @@ impl Margins {
         if let Quota::Bucket(_) = charge.quota
             && let owed @ 1.. = self.owed(charge, pinned, now)?
         {
-            pinned.overrun(charge, owed, &mut Stamp::at(now))?;
-            self.mark_paid(charge, pinned, now)?;
+            // An override may be far smaller than a share. A new quota leaves no more debt either.
+            let (units, stamp) = (owed.min(charge.quota.limit()), &mut Stamp::at(now));
+            pinned.overrun(charge, units, stamp)?;
+            if !self.mark_paid(charge, pinned, now) {
+                pinned.refund(
+                    charge,
+                    units,
+                    PastCharge { units, at: now.time, window: None },
+                    stamp,
+                );
+            }
         }
         Ok(())
     }

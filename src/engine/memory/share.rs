@@ -1,5 +1,7 @@
 //! How much of a counter one node may admit from memory.
 
+use alloc::vec::Vec;
+
 use crate::engine::charge::LimitId;
 use crate::engine::kinds::SUB_WINDOWS;
 use crate::engine::quota::{Align, Quota, WINDOW_MAX};
@@ -30,9 +32,13 @@ pub struct Share {
 
 impl Share {
     /// The share of a limit whose tiers have these quotas: that of the smallest one that has any.
+    /// It is at most half of a tier that has none, because a write-off counts against every tier.
     pub fn of<'q>(limit: LimitId, quotas: impl IntoIterator<Item = &'q Quota>) -> Option<Self> {
+        let quotas: Vec<&Quota> =
+            quotas.into_iter().filter(|quota| lasts(quota).is_some()).collect();
+        let most = quotas.iter().map(|quota| (quota.limit() / 2).clamp(1, SHARE_MAX)).min()?;
         let of_one = |quota: &Quota| {
-            let units = (quota.limit() / Self::quota_min(quota)?).min(SHARE_MAX);
+            let units = (quota.limit() / Self::quota_min(quota)?).min(most);
             Some(Self { limit, units, lasts: lasts(quota)? }).filter(|_| units > 0)
         };
         let join = |one: Self, other: Self| Self {

@@ -122,6 +122,7 @@ fn a_share_is_that_of_the_smallest_tier_that_has_one() {
     let minute = |units| Quota::sliding(units, MINUTE).unwrap();
     assert_eq!([15, 16, 60].map(|of| units(&[minute(of)])), [None, Some(1), Some(3)]);
     assert_eq!(units(&[minute(600), minute(10), minute(60)]), Some(3));
+    assert_eq!(units(&[day(0, 100), day(0, 1_000_000)]), Some(50));
     assert_eq!([255, 10_000].map(|of| units(&[day(0, of)])), [None, Some(39)]);
     assert_eq!(
         units(&[Quota::fixed(60, MINUTE, Align::First).unwrap(), Quota::level(60).unwrap()]),
@@ -203,6 +204,29 @@ fn a_bucket_pays_a_write_off_once() {
     );
     assert_eq!([64_000, 65_000].map(|millis| cluster.remaining(1, millis)), [63, 64]);
     assert_eq!([64_999, 65_000].map(|millis| cluster.remaining(2, millis)), [60, 64]);
+}
+
+#[test]
+fn a_bucket_with_a_small_override_pays_its_burst_at_most() {
+    let mut cluster = Cluster::new(Quota::bucket(100_000, MINUTE, 100_000).unwrap());
+    cluster.lose_one(1000);
+    cluster.quota = Quota::bucket(10, MINUTE, 10).unwrap();
+    assert_eq!(
+        [1000, 7000].map(|millis| cluster.check(1, 1, millis)),
+        [Verdict::Deny, Verdict::Allow].map(Some)
+    );
+}
+
+/// A single node goes on with the write-offs of a restored cluster, and keeps its caps itself.
+#[test]
+fn a_bucket_without_room_for_its_mark_holds_the_share_back() {
+    let mut cluster = Cluster::new(Quota::bucket(60, MINUTE, 64).unwrap());
+    cluster.lose_one(1000);
+    cluster.state.table().set_limit_cap(LimitId::INLINE, 0);
+    assert_eq!(
+        [30, 30, 1].map(|cost| cluster.check(1, cost, 1000)),
+        [Verdict::Allow, Verdict::Allow, Verdict::Deny].map(Some)
+    );
 }
 
 #[test]

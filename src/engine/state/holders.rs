@@ -7,7 +7,7 @@ use core::ops::Deref;
 
 use crate::engine::charge::{Amend, Charge, LimitId};
 use crate::engine::command::{Command, Outcome};
-use crate::engine::decision::{Decision, Reading, Refusal, binding};
+use crate::engine::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::engine::group::{Details, Operands};
 use crate::engine::memory::{HolderId, HolderStep, Ledger, Margins, Passage, StepOutcome};
 use crate::engine::sync::{ArcSwap, AtomicBool, AtomicU64, Mutex, Ordering};
@@ -147,8 +147,17 @@ impl State {
         stamp: &mut Stamp<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
-        if self.has_margin(charges) {
-            return self.holders.margins.load().peek(charges, pinned, stamp.now(), readings);
+        if self.has_margin(charges)
+            && let margins = self.holders.margins.load()
+            && margins.has_write_off(charges)
+        {
+            let decision = margins.peek(charges, pinned, stamp.now(), readings)?;
+            if decision.verdict == Verdict::Allow {
+                return Ok(decision);
+            }
+            // A command may have had the units in the counter just now, so that they counted twice.
+            let _ledger = self.ledger();
+            return margins.peek(charges, pinned, stamp.now(), readings);
         }
         pinned.peek(charges, stamp, readings)
     }

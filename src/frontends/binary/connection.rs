@@ -41,6 +41,9 @@ const LINGER: Duration = Duration::from_millis(100);
 /// freed, so that an idle connection costs little whatever it once sent.
 const UNREAD_BYTES_KEPT: usize = 4096;
 
+/// The most reads of one connection that wait for the cluster.
+const WAITING_MAX: usize = 32;
+
 /// What a connection waits for, and until when. The worker checks all deadlines of its thread now
 /// and then, so no read or write needs a timer of its own.
 pub(super) struct Deadline {
@@ -366,6 +369,7 @@ impl Connection {
             let order = match requests.may_overtake(&service.state)
                 && !progress.closes
                 && !self.session.has_pause()
+                && self.deadline.waits_for.get() != WaitsFor::ClientToLeave
             {
                 true => Order::Any,
                 false if self.waiting.is_empty() => Order::Kept,
@@ -403,7 +407,10 @@ impl Connection {
     fn may_read_on(&self) -> bool {
         let frames = self.waiting.iter().map(|waiting| waiting.parsed.1.frames.max(1));
         self.waiting.last().is_some_and(|last| last.order == Order::Any)
+            && self.waiting.len() < WAITING_MAX
             && frames.sum::<usize>() < IN_FLIGHT_MAX
+            // GOAWAY comes after the replies, because the connection closes soon after it.
+            && !self.state.borrow().workspace.decider.service.is_draining()
     }
 
     /// Waits for the cluster's decisions of one read, and sends the replies.

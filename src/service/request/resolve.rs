@@ -161,10 +161,25 @@ impl Requests {
         before: &LoadedPolicy,
         after: &LoadedPolicy,
     ) -> bool {
-        (0..self.items.len()).filter(|index| self.is_final(*index)).all(|index| {
+        // An item that is counted has had its answer.
+        let is_open = |index: &usize| !matches!(self.items[*index].progress, ItemStage::Counted(_));
+        (0..self.items.len()).filter(is_open).filter(|index| self.is_final(*index)).all(|index| {
             let [before, after] = [before, after].map(|loaded| self.handle(loaded, index));
             before.map(Handle::layout) == after.map(Handle::layout)
         })
+    }
+
+    /// Rejects the submitted items of handles, which cannot go on under a new policy beside those that
+    /// were allowed from memory. Unlike a group that is stale, they then do not fail open.
+    pub(in crate::service) fn reject_submitted(&mut self, loaded: &LoadedPolicy) {
+        for index in 0..self.items.len() {
+            if let ItemStage::Submitted(_) = self.items[index].progress
+                && let Some(handle) = self.handle(loaded, index)
+            {
+                self.items[index].progress =
+                    ItemStage::Rejected(Problem::StaleHandle(handle.number()));
+            }
+        }
     }
 
     /// Resolves the items again that are not final, because the policy has changed since `before`.
