@@ -17,7 +17,7 @@
 //! cargo bench --bench shares [-- OPTIONS]
 //!   --part NAME       only this one
 //!   --seconds N       how long each part takes
-//!   --connections N   32 for each node; with 1, checks wait behind those that use the log
+//!   --connections N   32 for each node; our clients have 1
 //!   --server BINARY   measures BINARY instead of this build
 //! ```
 

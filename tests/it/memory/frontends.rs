@@ -157,3 +157,22 @@ fn a_single_node_is_exact_and_loses_nothing_to_shares() {
         callers.assert_rest("ann", QUOTA - 200).await;
     });
 }
+
+/// A connection read nothing while a check waited for the log. So one customer near the limit delayed
+/// all others, across regions by a second.
+#[test]
+fn a_check_that_waits_delays_no_answer_from_memory() {
+    run(async {
+        let (mut fleet, callers) = begin("memory-overtake", POLICY, &[]).await;
+        let leader = fleet.leader();
+        fleet.kill((leader + 1) % 3);
+        // It waits some seconds for the node that is gone.
+        let (caller, all) = (callers.0[leader].clone(), request("fixed", "ann", QUOTA));
+        let greedy = tokio::spawn(async move { caller.check(&all).await });
+        let waits = || fleet.node(leader).metric("tollkeeper_cluster_recalls_total") > 0;
+        until("the check waits", waits);
+        let other = callers.0[leader].check(&request("fixed", "bob", 1)).await;
+        assert!(other.is_from_memory() && !greedy.is_finished());
+        assert!(!greedy.await.unwrap().is_allowed());
+    });
+}
