@@ -34,7 +34,8 @@ fn a_share_is_a_part_of_the_smallest_quota_that_has_one() {
         ("fixed = '16/5min, 1000/day'", &[1, 3]),
         ("calendar = '256/month'", &[1]),
         ("sliding.tier = { free = '60/min', pro = '600/min' }", &[3]),
-        ("sliding.tier = { free = '10/min', pro = '600/min' }", &[37]),
+        ("sliding.tier = { free = '10/min', pro = '600/min' }", &[5]),
+        ("sliding.tier = { free = '15/min', pro = '100/min' }", &[6]),
         ("bucket.tier = { free = '32/s', pro = 'unlimited' }", &[2]),
         ("sliding = '60/min', mode = 'off'", &[3]),
     ] {
