@@ -1,22 +1,22 @@
 //! The simulated world: nodes, network, clients and faults. It runs on one thread and advances by
 //! one millisecond at a time.
 
+mod firing;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::oneshot;
 
-use crate::cluster::ClusterNode;
 use crate::cluster::holder::LocalHolder;
 use crate::cluster::host::Host;
-use crate::disk::faulty;
 use crate::engine::group::{AppliedGroup, Group, Undecided};
 use crate::engine::memory::Lease;
 use crate::engine::store::Program;
 use crate::engine::table::{Stamp, SweepCursor};
 
-use super::clients::{Client, Tally, policy_change};
+use super::clients::{Client, Tally};
 use super::clock::{DRIFT_PPM_MAX, TICK_NANOS, TrueTime};
 use super::customers::Customers;
 use super::faults::{Fault, Planned, Weather, plan};
@@ -29,6 +29,7 @@ use super::network::Network;
 use super::node::{Node, RunningNode, id, member};
 use super::plans::{self, Plan};
 use super::random::Random;
+use firing::FaultEnd;
 
 /// The tick at which faults end.
 const FAULTS_UNTIL: u64 = 5_000;
@@ -39,9 +40,6 @@ const FAULTS_FROM: u64 = 600;
 /// For at least this many ticks, clients go on after the last fault.
 const HEALED_TICKS_MIN: u64 = 1_000;
 
-/// A fault that had no effect is triggered again after this many ticks.
-const RETRY_AFTER: u64 = 300;
-
 const CLIENTS: usize = 8;
 
 /// After this many ticks, a disk has written everything that waited.
@@ -49,8 +47,6 @@ const DISK_CATCHES_UP: u64 = 200;
 
 /// After this many ticks without faults and requests, the log has all reports.
 const REPORTS_ARRIVE: u64 = 500;
-
-const YEAR_NANOS: u64 = 365 * 86_400 * 1_000_000_000;
 
 pub(super) struct World {
     pub(super) tick: u64,
@@ -82,13 +78,6 @@ pub(super) struct World {
     failed_snapshots: u64,
     /// How many nodes lost power just after they had voted.
     voters_lost: u64,
-}
-
-enum FaultEnd {
-    Network,
-    Cut(usize, usize),
-    /// The connections break, so what a cut has held up is lost.
-    Reset(usize, usize),
 }
 
 /// The result of a run.
@@ -322,249 +311,6 @@ impl World {
                 self.crash(number, down);
             }
         }
-    }
-
-    fn end_faults(&mut self) {
-        let tick = self.tick;
-        for (_, end) in self.ends.extract_if(.., |(at, _)| *at <= tick) {
-            match end {
-                FaultEnd::Network => {
-                    self.network.set_latency(1, 2);
-                    self.network.set_loss(0);
-                }
-                FaultEnd::Cut(from, to) => self.network.mend(from, to),
-                FaultEnd::Reset(from, to) => self.network.reset(from, to),
-            }
-        }
-    }
-
-    fn fire_faults(&mut self) {
-        for place in 0..self.plan.len() {
-            let Planned { at, fault, has_fired, armed } = self.plan[place];
-            let passed = self.times_happened(fault);
-            if let (Some((_, before)), Some(passed)) = (armed, passed)
-                && passed > before
-            {
-                self.plan[place].has_fired = true;
-                continue;
-            }
-            let is_waiting = armed.is_some_and(|(at, _)| self.tick < at + RETRY_AFTER);
-            if at > self.tick || has_fired || is_waiting || !self.fire(fault) {
-                continue;
-            }
-            self.note(&[7, fault as u64], || format!("fault: {fault:?}"));
-            match passed {
-                Some(before) => self.plan[place].armed = Some((self.tick, before)),
-                None => self.plan[place].has_fired = true,
-            }
-        }
-    }
-
-    /// How often a fault of this kind took effect. `None` for faults that always do.
-    fn times_happened(&self, fault: Fault) -> Option<u64> {
-        match fault {
-            Fault::DiskFails | Fault::CrashWriting => Some(self.failed_logs),
-            Fault::SnapshotFails | Fault::CrashSnapshot => Some(self.failed_snapshots),
-            Fault::CrashVoter => Some(self.voters_lost),
-            Fault::Policy => Some(self.oracle.lock().unwrap().policies.switches() as u64),
-            _ => None,
-        }
-    }
-
-    /// Makes a fault happen, if it can happen now.
-    fn fire(&mut self, fault: Fault) -> bool {
-        let mut random = self.random.fork();
-        let Some(some) = self.random_running_node(&mut random) else { return false };
-        let count = self.nodes.len();
-        let until = self.tick + random.between(100, 900);
-        match fault {
-            Fault::Slow => {
-                let most = random.between(5, 120);
-                self.network.set_latency(1, most);
-                self.ends.push((until, FaultEnd::Network));
-            }
-            Fault::Loss => {
-                self.network.set_loss(random.between(50, 400));
-                self.ends.push((until, FaultEnd::Network));
-            }
-            Fault::Split => {
-                let side = random.between(1, (1 << count) - 2);
-                let is_in = |node: usize| side >> node & 1 == 1;
-                self.split(is_in, until);
-            }
-            Fault::SplitLeader => {
-                let Some(leader) = self.leader() else { return false };
-                self.split(|node| node == leader, until);
-            }
-            Fault::OneWay => {
-                let to = (some + random.between(1, count as u64 - 1) as usize) % count;
-                self.network.cut(some, to);
-                self.ends.push((until, FaultEnd::Cut(some, to)));
-            }
-            Fault::Reset => {
-                let to = (some + random.between(1, count as u64 - 1) as usize) % count;
-                self.network.reset(some, to);
-            }
-            Fault::Crash => self.crash(some, random.between(20, 800)),
-            Fault::CrashLeader => {
-                let Some(leader) = self.leader() else { return false };
-                self.crash(leader, random.between(5, 800));
-            }
-            Fault::CrashAll => {
-                for node in 0..count {
-                    if self.nodes[node].up.is_some() {
-                        self.crash(node, random.between(1, 300));
-                    }
-                }
-            }
-            Fault::CrashVoter => {
-                let Some(leader) = self.leader() else { return false };
-                self.crash(leader, random.between(20, 400));
-                self.crashes_next_voter = true;
-            }
-            Fault::Pause => self.nodes[some].paused_until = Some(until),
-            Fault::PauseLeader => {
-                let Some(leader) = self.leader() else { return false };
-                self.nodes[leader].paused_until = Some(until);
-            }
-            Fault::Step => self.step_wall(some, &mut random),
-            Fault::StepAll => (0..count).for_each(|node| self.step_wall(node, &mut random)),
-            Fault::DiskFails => {
-                let log = &self.nodes[some].log;
-                let at = log.operations() + random.between(1, 6) as usize;
-                log.set_fault(faulty::Fault::Fail { at });
-            }
-            Fault::CrashWriting => {
-                let log = &self.nodes[some].log;
-                let at = log.operations() + random.between(1, 8) as usize;
-                log.set_fault(faulty::Fault::Crash { at });
-            }
-            Fault::Snapshot => self.snapshot(some),
-            Fault::SnapshotFails | Fault::CrashSnapshot => {
-                let home = &self.nodes[some].home;
-                let at = home.operations() + random.below(6) as usize;
-                home.set_fault(if fault == Fault::SnapshotFails {
-                    faulty::Fault::Fail { at }
-                } else {
-                    faulty::Fault::Crash { at }
-                });
-                self.snapshot(some);
-            }
-            Fault::Policy => {
-                let Some(leader) = self.leader() else { return false };
-                self.policy += 1;
-                let change = policy_change(self.policy);
-                drop(self.up(leader).running.proposals.change(change));
-            }
-            Fault::Close => {
-                let Some(leader) = self.leader() else { return false };
-                self.network.close(leader);
-            }
-            Fault::CrashHolder => self.crashes_next_holder = true,
-            Fault::Asleep => self.nodes[some].paused_until = Some(until + 2800),
-            Fault::Alone => self.split(|node| node == some, until + 2800),
-            Fault::Deaf => {
-                for from in (0..count).filter(|from| *from != some) {
-                    self.network.cut(from, some);
-                    self.ends.push((self.tick + 350, FaultEnd::Reset(from, some)));
-                    self.ends.push((self.tick + 1500, FaultEnd::Cut(from, some)));
-                }
-                // A leader purges nothing that it is sending. So the followers do, and one takes over.
-                self.soon_at_all(|running| async move {
-                    if !running.raft.is_leader() {
-                        return running.compact().await;
-                    }
-                    tokio::time::sleep(core::time::Duration::from_millis(300)).await;
-                    running.transfer(None).await.map(drop)
-                });
-            }
-            Fault::Restart => {
-                let up = self.up(some);
-                let (running, has_left) = (Arc::clone(&up.running), Arc::clone(&up.has_left));
-                up.spawn(async move {
-                    running.give_up_shares().await;
-                    has_left.store(true, Ordering::Relaxed);
-                });
-            }
-            Fault::Away => {
-                // Meanwhile the others take snapshots and purge their logs.
-                self.crash(some, random.between(900, 1500));
-                self.soon_at_all(|running| async move { running.snapshot().await });
-            }
-        }
-        true
-    }
-
-    /// Lets all running nodes do something in a while.
-    fn soon_at_all<F>(&self, work: fn(Arc<ClusterNode<faulty::FaultyDisk>>) -> F)
-    where
-        F: Future<Output = Result<(), String>> + Send + 'static,
-    {
-        for up in self.nodes.iter().flat_map(|node| &node.up) {
-            let running = Arc::clone(&up.running);
-            up.spawn(async move {
-                tokio::time::sleep(core::time::Duration::from_millis(800)).await;
-                let _ = work(running).await;
-            });
-        }
-    }
-
-    fn snapshot(&self, node: usize) {
-        let up = self.up(node);
-        let running = Arc::clone(&up.running);
-        up.spawn(async move { _ = running.snapshot().await });
-    }
-
-    fn split(&mut self, is_in: impl Fn(usize) -> bool, until: u64) {
-        for from in 0..self.nodes.len() {
-            for to in (0..self.nodes.len()).filter(|to| is_in(from) != is_in(*to)) {
-                self.network.cut(from, to);
-                self.ends.push((until, FaultEnd::Cut(from, to)));
-            }
-        }
-    }
-
-    fn step_wall(&mut self, node: usize, random: &mut Random) {
-        let most = [1_000_000_000, 3_600_000_000_000, 10 * YEAR_NANOS];
-        let most = random.pick(&most).unwrap();
-        let step = random.between(0, 2 * most) as i64 - most as i64;
-        self.nodes[node].wall_offset.fetch_add(step, Ordering::Relaxed);
-    }
-
-    /// Ends all faults, except that nobody can connect to one of the nodes.
-    fn heal(&mut self) {
-        self.healed_at = Some(self.tick);
-        self.note(&[8], || "all faults end".to_owned());
-        self.network.heal();
-        self.crashes_next_holder = false;
-        self.ends.clear();
-        for node in &mut self.nodes {
-            node.paused_until = None;
-            node.down_until = 0;
-            node.log.set_fault(faulty::Fault::None);
-            node.home.set_fault(faulty::Fault::None);
-        }
-    }
-
-    /// The planned faults that did not happen.
-    fn missing(&self) -> Vec<String> {
-        let traffic = self.network.traffic();
-        let plans =
-            |faults: &[Fault]| self.plan.iter().any(|planned| faults.contains(&planned.fault));
-        let never = self.plan.iter().filter(|planned| !planned.has_fired);
-        let mut missing: Vec<String> =
-            never.map(|planned| format!("{:?}", planned.fault)).collect();
-        let mut demand = |is_there: bool, what: &str| {
-            if !is_there {
-                missing.push(what.to_owned());
-            }
-        };
-        let cuts = [Fault::Split, Fault::SplitLeader, Fault::OneWay, Fault::Close];
-        demand(!plans(&[Fault::Loss]) || traffic.lost > 0, "nothing was lost");
-        demand(!plans(&cuts) || traffic.held > 0, "no cut held anything up");
-        demand(!plans(&[Fault::Reset]) || traffic.broken > 0, "no connection broke");
-        demand(self.tally.allowed > 0 && self.tally.denied > 0, "nothing was decided");
-        missing
     }
 
     /// Checks the invariants that are about the whole run.
