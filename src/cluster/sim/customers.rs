@@ -207,7 +207,12 @@ impl Customers {
         };
         let order = Order { at: up.running.proposals.applied().now, position: None };
         world.tally.from_memory += 1;
-        self.allowed(world, (&charges, world.nanos()), order, is_refunded.then_some(decision.now));
+        self.allowed(
+            world,
+            (&charges, policy, world.nanos()),
+            order,
+            is_refunded.then_some(decision.now),
+        );
         if who.0 == [Plan::Bucket] && !is_refunded && world.has_admitted(node) {
             self.regular = who.1;
         }
@@ -237,7 +242,7 @@ impl Customers {
     fn allowed(
         &mut self,
         world: &mut World,
-        (charges, called_at): (&[Charge], u64),
+        (charges, policy, called_at): (&[Charge], u64, u64),
         order: Order,
         refunded_from: Option<Now>,
     ) {
@@ -252,6 +257,8 @@ impl Customers {
         drop(oracle);
         if let (Some(now), Some(node)) =
             (refunded_from, world.random_running_node(&mut self.random))
+            // While a new policy makes all holders leave, a refund looks in one sub-window only.
+            && (charges[0].limit != Plan::Refunded.id() || world.policy_at(node) == policy)
         {
             let amend = match charges[0] {
                 Charge { limit, cost, .. } if limit == Plan::GivenBack.id() => {
@@ -274,11 +281,11 @@ impl Customers {
         let is_up = world.boot(node) == request.boot;
         let AppliedGroup { outcomes, position, .. } = match answer {
             Ok(applied) => applied,
-            // The charges of an amendment mean the same under every policy.
+            // These charges mean the same under every policy.
             Err(Undecided::Stale)
                 if is_up
                     && matches!(command, Command::Amend { .. })
-                    && charges[0].limit > Plan::Total.id() =>
+                    && charges[0].limit == Plan::GivenBack.id() =>
             {
                 return self.send(world, node, request.group, false);
             }
@@ -298,7 +305,7 @@ impl Customers {
                 let order = Order { at: outcomes.now, position: Some(position) };
                 self.allowed(
                     world,
-                    (charges, called_at),
+                    (charges, request.policy, called_at),
                     order,
                     is_refunded.then_some(outcomes.now),
                 );
