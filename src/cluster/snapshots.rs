@@ -11,8 +11,8 @@ use super::capture::LoadedSnapshot;
 use super::host::{Disk, Host};
 use super::log_budget::BudgetedLog;
 use super::peer::{IncomingSnapshot, OutgoingSnapshot, SnapshotStore};
-use super::state_machine::{SharedHome, lock};
-use super::types::{SnapshotFile, SnapshotMeta};
+use super::state_machine::{SharedHome, lock, meta_of};
+use super::types::{Snapshot, SnapshotFile, SnapshotMeta};
 
 /// The snapshots of a node.
 pub(super) struct HomeSnapshots<S: Disk> {
@@ -67,13 +67,14 @@ impl<S: Disk> IncomingSnapshot for Received<S> {
         }
     }
 
-    fn finish(mut self: Box<Self>) -> io::Result<SnapshotFile> {
+    fn finish(mut self: Box<Self>) -> io::Result<Snapshot> {
         if let Some(file) = &mut self.file.take() {
             file.sync()?;
         }
         let index = self.meta.last_log_id.map_or(0, |log_id| log_id.index);
         // If the node could not use the snapshot, it would end when it installs it, and at each start.
-        let kept = lock(&self.home).received(self.number, index, |verified| {
+        let mut home = lock(&self.home);
+        let kept = home.received(self.number, index, |verified| {
             let loaded = LoadedSnapshot::load(verified, &*self.host);
             let loaded = loaded.map_err(|error| error.to_string())?;
             if loaded.meta != self.meta {
@@ -82,7 +83,9 @@ impl<S: Disk> IncomingSnapshot for Received<S> {
             self.host.check_records(loaded.records)
         });
         let number = kept.map_err(|error| io::Error::other(error.to_string()))?;
-        Ok(SnapshotFile { number })
+        // A later snapshot stays the last one. Under the announced meta, Raft would apply some of its
+        // entries a second time.
+        Ok(Snapshot { meta: meta_of(&home, number)?, snapshot: SnapshotFile { number } })
     }
 }
 

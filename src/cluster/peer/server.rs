@@ -304,16 +304,19 @@ where
         peer: NodeId,
         begin: &[u8],
     ) -> io::Result<()> {
-        let begin = wire::read_snapshot_begin(begin)?;
+        let mut begin = wire::read_snapshot_begin(begin)?;
         let Ok(Ok(_permit)) = timeout(RECEIVING_WAIT, self.receiving.acquire()).await else {
             let text = "another snapshot is being received";
             return Err(io::Error::new(io::ErrorKind::WouldBlock, text));
         };
         self.check_snapshot(peer, &begin).await?;
-        let file = snapshots::receive(&self.environment, connection, &begin).await?;
+        let snapshot = snapshots::receive(&self.environment, connection, &begin).await?;
+        if snapshot.meta.last_log_id.is_some_and(|last| last.leader_id > begin.vote.leader_id) {
+            return Err(io::Error::other("this node has a snapshot of a later leader"));
+        }
         // This node may have committed more meanwhile.
+        begin.meta = snapshot.meta.clone();
         self.check_snapshot(peer, &begin).await?;
-        let snapshot = Snapshot { meta: begin.meta, snapshot: file };
         let install = install(self.raft()?, begin.vote, snapshot);
         let answer = snapshots::working(connection, install).await?.map_err(io::Error::other)?;
         connection.put(|out| wire::put_snapshot_done(answer.vote, out))?;

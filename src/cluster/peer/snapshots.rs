@@ -11,7 +11,7 @@ use bytes::Bytes;
 use tokio::time::{interval, timeout};
 
 use crate::cluster::blocking::run_blocking;
-use crate::cluster::types::{SnapshotFile, SnapshotMeta, Vote};
+use crate::cluster::types::{Snapshot, SnapshotFile, SnapshotMeta, Vote};
 use crate::cluster::wire::{self, CHUNK_BYTES_MAX, Frame, FrameKind, SnapshotBegin};
 
 use super::Environment;
@@ -62,11 +62,12 @@ pub trait IncomingSnapshot: Send {
     /// Those of the disk. The snapshot must then be dropped.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
 
-    /// Verifies the snapshot and syncs it to disk. It is valid from then on.
+    /// Verifies the snapshot and syncs it to disk. Returns the node's last snapshot: this one, or a
+    /// later one that it has already.
     ///
     /// # Errors
     /// The snapshot is damaged, or the disk failed.
-    fn finish(self: Box<Self>) -> io::Result<SnapshotFile>;
+    fn finish(self: Box<Self>) -> io::Result<Snapshot>;
 }
 
 /// Sends a snapshot and waits until the receiver has installed it. Returns the receiver's vote.
@@ -135,12 +136,12 @@ fn outcome(frame: &Frame) -> io::Result<Vote> {
     }
 }
 
-/// Receives the chunks of a snapshot, and returns the verified file.
+/// Receives the chunks of a snapshot, and returns what [`IncomingSnapshot::finish`] does.
 pub(super) async fn receive(
     environment: &Environment,
     connection: &mut PeerConnection,
     begin: &SnapshotBegin,
-) -> io::Result<SnapshotFile> {
+) -> io::Result<Snapshot> {
     let (snapshots, meta, length) =
         (Arc::clone(&environment.snapshots), begin.meta.clone(), begin.length);
     let mut receiving = run_blocking(move || snapshots.receive(&meta, length)).await??;
@@ -179,9 +180,9 @@ pub(super) async fn receive(
         );
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
-    let file = working(connection, run_blocking(move || receiving.finish())).await???;
+    let snapshot = working(connection, run_blocking(move || receiving.finish())).await???;
     environment.counts.snapshots_received.fetch_add(1, Relaxed);
-    Ok(file)
+    Ok(snapshot)
 }
 
 /// Runs `work`, and tells the sender at intervals that it is still running. There is no time limit,

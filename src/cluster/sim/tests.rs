@@ -30,7 +30,12 @@ fn number(variable: &str) -> Option<u64> {
 
 /// Runs a seed on a new thread, so that nothing is left of another run.
 fn run_on_own_thread(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
-    let thread = std::thread::spawn(move || run(seed, scenario, is_verbose));
+    let thread = std::thread::spawn(move || {
+        let warnings =
+            tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).without_time();
+        let _shown = is_verbose.then(|| tracing::subscriber::set_default(warnings.finish()));
+        run(seed, scenario, is_verbose)
+    });
     thread.join().unwrap_or_else(|_| panic!("seed {seed}: the simulation panicked"))
 }
 
@@ -201,6 +206,14 @@ fn campaign() {
 #[ignore = "a thousand seeds take twenty minutes"]
 fn shares_campaign() {
     run_campaign(Scenario::Shares);
+}
+
+/// A node has kept a snapshot but not installed it, and a new leader sends it an earlier one.
+#[test]
+fn an_earlier_snapshot_does_not_rename_a_later_one() {
+    let report = run_on_own_thread(1581, Scenario::Shares, false);
+    assert!(matches!(report.verdict, Verdict::Passed), "{}", summary(&report));
+    assert!(report.restores > 0);
 }
 
 #[test]

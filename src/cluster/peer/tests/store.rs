@@ -219,11 +219,12 @@ impl SnapshotStore for StateMachine {
         Ok(Box::new(self.0.lock().unwrap().files[&file.number].clone()))
     }
 
-    fn receive(&self, _: &SnapshotMeta, length: u64) -> io::Result<Box<dyn IncomingSnapshot>> {
+    fn receive(&self, meta: &SnapshotMeta, length: u64) -> io::Result<Box<dyn IncomingSnapshot>> {
         if self.0.lock().unwrap().refuses {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        Ok(Box::new(PartialSnapshot { machine: self.clone(), length, bytes: BytesMut::new() }))
+        let (machine, meta) = (self.clone(), meta.clone());
+        Ok(Box::new(PartialSnapshot { machine, meta, length, bytes: BytesMut::new() }))
     }
 }
 
@@ -239,6 +240,7 @@ impl OutgoingSnapshot for Bytes {
 
 struct PartialSnapshot {
     machine: StateMachine,
+    meta: SnapshotMeta,
     length: u64,
     bytes: BytesMut,
 }
@@ -249,11 +251,11 @@ impl IncomingSnapshot for PartialSnapshot {
         Ok(())
     }
 
-    fn finish(self: Box<Self>) -> io::Result<SnapshotFile> {
+    fn finish(self: Box<Self>) -> io::Result<Snapshot> {
         assert_eq!(self.bytes.len() as u64, self.length);
         let mut state = self.machine.0.lock().unwrap();
         let number = state.files.len() as u64;
         state.files.insert(number, self.bytes.freeze());
-        Ok(SnapshotFile { number })
+        Ok(Snapshot { meta: self.meta, snapshot: SnapshotFile { number } })
     }
 }
