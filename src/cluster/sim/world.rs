@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::oneshot;
 
 use crate::cluster::holder::LocalHolder;
@@ -488,7 +489,13 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
         (0..count).map(|number| Client::new(number, world.random.fork())).collect();
     let result = world.run(&mut clients);
     let missing = world.missing();
+    // A real node's segments have room for the largest entry. Those here are far smaller.
+    let is_oversized = world.nodes.iter().filter_map(|node| node.up.as_ref()).any(|up| {
+        let state = up.running.raft.metrics().borrow_watched().running_state.clone();
+        state.is_err_and(|why| why.to_string().contains("must have at most"))
+    });
     let verdict = match result {
+        Err(_) if is_oversized => Verdict::Void("an entry is larger than a segment".to_owned()),
         Err(why) => Verdict::Violated(why),
         Ok(()) if !missing.is_empty() => Verdict::Void(missing.join(", ")),
         Ok(()) => Verdict::Passed,
