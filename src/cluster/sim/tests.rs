@@ -30,12 +30,7 @@ fn number(variable: &str) -> Option<u64> {
 
 /// Runs a seed on a new thread, so that nothing is left of another run.
 fn run_on_own_thread(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
-    let thread = std::thread::spawn(move || {
-        let warnings =
-            tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).without_time();
-        let _shown = is_verbose.then(|| tracing::subscriber::set_default(warnings.finish()));
-        run(seed, scenario, is_verbose)
-    });
+    let thread = std::thread::spawn(move || run(seed, scenario, is_verbose));
     thread.join().unwrap_or_else(|_| panic!("seed {seed}: the simulation panicked"))
 }
 
