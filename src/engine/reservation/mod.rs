@@ -56,6 +56,15 @@ pub const RECORDS_MAX: usize = 1_000_000;
 /// The most reservations that one call of [`Reservations::expire`] ends or forgets.
 const EXPIRIES_MAX: usize = 1024;
 
+/// The most bytes of a reservation without its lists, with its places in the indexes.
+const RESERVATION_BYTES: usize = 320;
+
+/// The same for one of its amounts.
+const AMOUNT_BYTES: usize = 32;
+
+/// The same for one of its holds, with all the charges that it may come to remember.
+const HOLD_BYTES: usize = 512;
+
 /// All reservations of an instance.
 pub struct Reservations {
     /// A snapshot shares the reservations, so that it need not copy them while other threads wait.
@@ -64,6 +73,7 @@ pub struct Reservations {
     by_counter: BTreeSet<(Key, ReservationId)>,
     ids: KeySpace,
     counts: ReservationCounts,
+    bytes: u64,
 }
 
 /// One reservation, open or expired.
@@ -104,7 +114,7 @@ impl Reservations {
     pub fn new(seed: &Seed) -> Self {
         let (all, by_time, by_counter, counts) = Default::default();
         let ids = KeySpace::derive(seed, [&b"reservation"[..]]);
-        Self { all, by_time, by_counter, ids, counts }
+        Self { all, by_time, by_counter, ids, counts, bytes: 0 }
     }
 
     /// Performs a step. Only [`Step::Reserve`] has charges, readings, and perhaps a request id.
@@ -219,6 +229,7 @@ impl Reservations {
         let mut readings = readings.iter();
         new.holds
             .retain(|hold| readings.next().is_some_and(|reading| hold.is_needed_later(reading)));
+        new.holds.shrink_to_fit();
         // A denial takes no serial number, because a node may deny without the log.
         new.id = self.next_id(request, pinned);
         new.permit = decision.permit.map(|permit| permit.id);
@@ -375,6 +386,11 @@ impl Reservations {
         self.counts
     }
 
+    /// An upper bound of the memory that they take. All machines count the same.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// The number of reservations, open or expired.
     pub fn kept(&self) -> u64 {
         self.all.len() as u64
@@ -388,7 +404,7 @@ impl Reservations {
     /// Replaces all reservations by those of a snapshot.
     pub fn restore(&mut self, saved: Vec<Arc<Reservation>>) {
         (self.all, self.by_time, self.by_counter) = Default::default();
-        (self.counts.open, self.counts.records) = (0, 0);
+        (self.counts.open, self.counts.records, self.bytes) = (0, 0, 0);
         saved.into_iter().for_each(|saved| self.insert(saved));
     }
 
@@ -407,6 +423,7 @@ impl Reservations {
         self.by_counter.extend(new.holds.iter().map(|hold| (hold.charge.key, new.id)));
         self.counts.open += u64::from(!new.has_expired);
         self.counts.records += new.records();
+        self.bytes += new.bytes();
         self.all.insert(new.id, new);
     }
 
@@ -418,6 +435,7 @@ impl Reservations {
         }
         self.counts.open -= u64::from(!old.has_expired);
         self.counts.records -= old.records();
+        self.bytes -= old.bytes();
         Some(old)
     }
 }
@@ -426,6 +444,11 @@ impl Reservation {
     /// How much of [`RECORDS_MAX`] it takes.
     pub fn records(&self) -> usize {
         1 + self.holds.len()
+    }
+
+    fn bytes(&self) -> u64 {
+        let lists = self.amounts.len() * AMOUNT_BYTES + self.holds.len() * HOLD_BYTES;
+        (RESERVATION_BYTES + lists) as u64
     }
 
     /// Gives its limits the numbers that they have in another policy.

@@ -50,6 +50,9 @@ pub const PROJECTS_MAX: usize = 32;
 /// How many pages a store has. With a million keys, a page is copied in some microseconds.
 pub const PAGES: usize = 4096;
 
+/// The bytes that a page takes as soon as it has one key.
+const PAGE_BYTES: u64 = 1024;
+
 /// All counters of Redis clients.
 #[derive(Clone)]
 pub struct Store {
@@ -163,6 +166,14 @@ impl Store {
     /// How much it holds.
     pub fn size(&self) -> Size {
         self.size
+    }
+
+    /// An upper bound of the memory that it takes. All machines count the same for the same keys,
+    /// but keys that have expired or were cleared count until they are freed.
+    pub fn bytes(&self) -> u64 {
+        let pages = self.size.keys.iter().sum::<u64>().min(PAGES as u64);
+        // `Size` has what keys usually take. Half as much again covers the emptiest trees and lists.
+        self.size.bytes + self.size.bytes / 2 + pages * PAGE_BYTES
     }
 
     /// The key with this name.

@@ -203,7 +203,7 @@ fn moving_window(key: &mut OpenKey<'_>, [quota, seconds, cost, ..]: [i64; 5], no
     hits.window = window.saturating_mul(1000);
     let (first, before) = hits.current(now);
     hits.list.drain(..first);
-    if hits.list.capacity() / 4 > hits.list.len() {
+    if hits.list.capacity() / 3 > hits.list.len() {
         hits.list.shrink_to_fit();
     }
     let (reply, usage) = acquired(before, cost, quota);
