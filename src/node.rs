@@ -12,6 +12,7 @@
 mod allocator;
 mod certificates;
 mod change_writer;
+mod clock_steps;
 pub(crate) mod cluster;
 mod log;
 mod open_files;
@@ -42,7 +43,6 @@ use crate::config::{self, Config};
 use crate::disk::{DataDirectory, Directory, DiskError, InstanceIdentity};
 use crate::engine::key::Seed;
 use crate::engine::state::State;
-use crate::engine::time::Timestamp;
 use crate::frontends::http::{Hosts, admin, api};
 use crate::frontends::{Listener, binary, envoy, redis};
 use crate::policy::{self, Policy, Source};
@@ -268,12 +268,13 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     let state = State::new(config.keys_max, &seed);
     let restored = home.as_mut().map(|home| restore::restore(home, restore, &policy, &state, wall));
     let mut restored = restored.transpose()?.unwrap_or_default();
-    let clock = Clock::start_at(restored.time.max(Timestamp::from_nanos(1)));
+    let clock = Clock::resume(restored.now());
     let loaded = LoadedPolicy::new(policy, origin, wall);
     let (id, connections_max) = (identity.id, setup.open_files.connections_max);
     let service = Service::with_state(state, connections_max, id, clock, loaded)
         .map_err(|error| StartError::Policy(error.to_string()))?;
     service.restore_operator_state(std::mem::take(&mut restored.records));
+    clock_steps::warn_of_lead(&service);
     service.cells.snapshots.taken_at.store(restored.taken_at.as_nanos(), Ordering::Relaxed);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -530,6 +531,7 @@ async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
     slews.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         slews.tick().await;
+        clock_steps::follow(&service);
         let ahead_nanos = service.clock.slew();
         vitals.observe(&service, ahead_nanos);
         service.observe();

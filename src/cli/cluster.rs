@@ -76,6 +76,7 @@ enum ClusterAction {
     /// jump would grant quotas twice. After all nodes were down, its time jumps ahead by the
     /// downtime that these clocks report, even if they are wrong. If its time is wrong, first make
     /// sure that the clocks are right. Then run this command with --repair against the leader.
+    /// --repair also works for a node without a cluster.
     Clock(Clock),
     /// Allow or deny an API's requests while this node cannot reach a majority
     ///
@@ -333,6 +334,7 @@ fn size(bytes: Option<u64>) -> String {
 fn clock_text(status: ClusterStatus) -> String {
     let verdict = match (status.alarms.get("clock"), status.clock_lead_seconds) {
         (Some(alarm), _) => alarm.to_owned(),
+        (None, _) if status.state == "alone" => "the node follows the system's clock".to_owned(),
         (None, Some(lead)) => {
             format!("the cluster is within {:.3} s of the clocks of most machines", lead.abs())
         }

@@ -3,10 +3,11 @@
 //!
 //! There are two kinds of time. *Cluster time* counts from the start of the instance, and decides
 //! almost everything. *Wall time* is for windows that follow the calendar or the clock, and for
-//! people. On a node that runs alone, neither goes back. In a cluster the leader stamps both into
-//! each log entry, and each node follows the stamps. `majority.rs` says how the stamps follow the
-//! machines' clocks.
+//! people. `alone.rs` says how a node that runs alone follows its machine's clock. In a cluster the
+//! leader stamps both into each log entry, and each node follows the stamps. `majority.rs` says how
+//! the stamps follow the machines' clocks.
 
+mod alone;
 mod majority;
 mod os;
 mod pause_detector;
@@ -17,8 +18,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::engine::table::Stamp;
-use crate::engine::time::{Now, Timestamp, UtcTime};
+use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
 
+pub use alone::ClockStep;
+use alone::{MachineClock, at_wall};
 pub use majority::{ClockReport, Correction, LEAD_NANOS_MIN, MajorityClock};
 pub use os::SystemClock;
 use pause_detector::PauseDetector;
@@ -33,6 +36,9 @@ pub struct Clock {
     changes: AtomicU64,
     /// The time of the last log entry, if this node is in a cluster.
     last_entry: Mutex<Option<Now>>,
+    /// The time just before the last jump, and the cluster time just after it.
+    last_jump: Mutex<Option<(Now, Timestamp)>>,
+    machine: Mutex<MachineClock>,
     pauses: PauseDetector,
 }
 
@@ -52,9 +58,41 @@ impl Clock {
 
     /// A clock whose cluster time is `time` now.
     pub fn start_at(time: Timestamp) -> Arc<Self> {
-        let base = Mutex::new(TimeBase::start(time, SystemClock::read()));
-        let (changes, last_entry, pauses) = Default::default();
-        Arc::new(Self { base, changes, last_entry, pauses })
+        Self::resume(Now::new(time, UtcTime::default()))
+    }
+
+    /// A clock that goes on from `saved`, at the system's wall time. If that is earlier than the
+    /// saved one, windows stay ahead of it.
+    pub fn resume(saved: Now) -> Arc<Self> {
+        let ClockReading { raw, wall } = SystemClock::read();
+        let base = Mutex::new(TimeBase::at(at_wall(saved, UtcTime::from_nanos(wall)), raw));
+        let (changes, last_entry, last_jump, machine, pauses) = Default::default();
+        Arc::new(Self { base, changes, last_entry, last_jump, machine, pauses })
+    }
+
+    /// Follows a step of the system's wall clock, or a suspend, and returns it. A node that runs
+    /// alone must call this about once a second.
+    pub fn follow_system(&self) -> Option<ClockStep> {
+        let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+        let suspended = SystemClock::suspended();
+        let mut base = self.base.lock().unwrap_or_else(PoisonError::into_inner);
+        let reading = SystemClock::read();
+        let before = base.now(reading.raw);
+        let (now, step) = machine.note(before, reading, suspended)?;
+        *self.last_jump.lock().unwrap_or_else(PoisonError::into_inner) = Some((before, now.time));
+        *base = TimeBase::at(now, reading.raw);
+        self.changes.fetch_add(1, Ordering::Release);
+        Some(step)
+    }
+
+    /// Sets wall time and windows to the system's wall clock, although they go back. The caller must
+    /// then move the windows of all counters.
+    pub fn set_back(&self) {
+        let mut base = self.base.lock().unwrap_or_else(PoisonError::into_inner);
+        let reading = SystemClock::read();
+        *self.last_jump.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *base = TimeBase::start(base.now(reading.raw).time, reading);
+        self.changes.fetch_add(1, Ordering::Release);
     }
 
     /// Slews wall time towards the operating system's wall clock. Must be called about once a
@@ -95,10 +133,18 @@ impl Clock {
             return now;
         }
         let now = self.now();
-        Now::new(
-            Timestamp::from_nanos(now.time.as_nanos().saturating_sub(lag_nanos)),
-            UtcTime::from_nanos(now.utc.as_nanos().saturating_sub(lag_nanos)),
-        )
+        // Just after a jump, checks may still be using the time from before it.
+        let Now { time, utc, mut lead } =
+            match *self.last_jump.lock().unwrap_or_else(PoisonError::into_inner) {
+                Some((before, at)) if now.time.since(at).get() < lag_nanos => before,
+                _ => now,
+            };
+        lead.calendar_at = lead.calendar_at.saturating_sub(lag_nanos.div_ceil(SECOND) as u32);
+        Now {
+            time: Timestamp::from_nanos(time.as_nanos().saturating_sub(lag_nanos)),
+            utc: UtcTime::from_nanos(utc.as_nanos().saturating_sub(lag_nanos)),
+            lead,
+        }
     }
 
     /// Notes that the process runs. Must be called about every 20 ms.

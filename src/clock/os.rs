@@ -21,6 +21,11 @@ impl SystemClock {
         nanos(ClockId::Boottime)
     }
 
+    /// How long the machine has been suspended since it booted, in nanoseconds.
+    pub fn suspended() -> u64 {
+        Self::since_boot().saturating_sub(nanos(ClockId::Monotonic))
+    }
+
     /// Reads both clocks, one right after the other.
     pub fn read() -> ClockReading {
         ClockReading { raw: Self::raw(), wall: nanos(ClockId::Realtime) }

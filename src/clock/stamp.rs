@@ -2,8 +2,8 @@
 //!
 //! Cluster time advances by raw monotonic time, so no change of the wall clock affects it. Wall
 //! time is read once at the start. From then on it advances with cluster time, and is slewed
-//! towards the system's wall clock by at most 0.1 %. So it never goes back here. It jumps only when
-//! a cluster's leader skips time that it has missed.
+//! towards the system's wall clock by at most 0.1 %. So it never goes back here. `alone.rs` and
+//! `majority.rs` say when it jumps.
 
 use crate::engine::time::{Lead, Now, Timestamp, UtcTime};
 

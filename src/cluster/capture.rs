@@ -28,7 +28,7 @@ pub struct SnapshotPoint {
 impl SnapshotPoint {
     /// For a node that runs alone, whose counters include the operator changes up to `last_change`.
     pub fn alone(now: Now, wall: UtcTime, last_change: u64) -> Self {
-        let (now, (meta, removed)) = (Now::new(now.time, now.utc), Default::default());
+        let (meta, removed) = Default::default();
         Self { now, wall, applied: (last_change, 0), meta, removed }
     }
 

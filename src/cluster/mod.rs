@@ -134,6 +134,7 @@ pub use membership::{CAUGHT_UP_ENTRIES, CatchUp};
 pub use node::{ClusterNode, INVITATION, NodeParts, NodeStatus, RaftStatus, ask_hosts};
 pub use proposals::{AppliedState, Proposals};
 pub use replay::{EntryCounts, ReplayInput, ReplayReport, Term, replay};
+pub use section::saved_lead;
 pub use state_machine::{SharedHome, StateMachine};
 pub use timing::Timing;
 pub use types::{Member, NodeId, SnapshotFile, SnapshotMeta};

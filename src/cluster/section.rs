@@ -69,6 +69,11 @@ pub(super) fn decode_cluster_section(
     Ok((meta, removed, lead, Bytes::copy_from_slice(opaque)))
 }
 
+/// The lead in a snapshot's cluster section. Old snapshots of single nodes have no such section.
+pub fn saved_lead(section: &[u8]) -> Lead {
+    decode_cluster_section(section).map_or(Lead::NONE, |(_, _, lead, _)| lead)
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::collection::{btree_set, vec};

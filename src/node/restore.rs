@@ -2,12 +2,13 @@
 //! operator changes made since. It also continues the numbers of permits and sessions, so that none
 //! is used twice.
 
+use crate::cluster::saved_lead;
 use crate::disk::{ChangeRecord, DataDirectory, Directory, LimitName, Restore};
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::group::{Command, Details, Operands, Outcome};
 use crate::engine::kinds::NARROW_HORIZON;
 use crate::engine::state::{Contents, State};
-use crate::engine::time::{Nanos, Timestamp, UtcTime};
+use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
 use crate::policy::{LimitInfo, OperatorChange, OperatorRecords, Policy, SetCounters};
 
 use super::StartError;
@@ -39,6 +40,15 @@ pub(super) struct Restored {
     pub(super) sets: Vec<ChangeRecord>,
     /// What operators have recorded.
     pub(super) records: OperatorRecords,
+    /// The time in the snapshot.
+    saved: Now,
+}
+
+impl Restored {
+    /// The time from which the clock goes on: cluster time now, and windows as far as they had come.
+    pub(super) fn now(&self) -> Now {
+        Now { time: self.time.max(Timestamp::from_nanos(1)), ..self.saved }
+    }
 }
 
 /// Restores the state from a data directory, which may be new.
@@ -70,6 +80,7 @@ fn load_snapshot(
 ) -> Result<Option<(Contents, Restored)>, StartError> {
     let Some(verified) = home.restore(which)? else { return Ok(None) };
     let header = verified.outline().header;
+    let saved = Now { time: header.time, utc: header.utc, lead: saved_lead(verified.cluster()) };
     let id_of = |old: &LimitName| {
         let is_same = |new: &&LimitInfo| {
             (new.kind, &*new.api, &*new.name, &*new.window)
@@ -79,8 +90,8 @@ fn load_snapshot(
     };
     let loaded = verified.load(state, id_of);
     let (contents, loaded) = loaded.map_err(|damage| home.damaged(header.number, damage))?;
-    let down = wall - header.wall;
-    let time = time_after(header.time, header.wall, wall);
+    let down = downtime(saved, header.wall, wall);
+    let time = header.time.after(down);
     let path = home.path_of(header.number);
     if time.as_nanos() >= NARROW_HORIZON {
         let found = time.as_nanos() / YEAR;
@@ -102,13 +113,15 @@ fn load_snapshot(
         "snapshot restored"
     );
     let (taken_at, last) = (header.utc, header.applied.0);
-    Ok(Some((contents, Restored { time, taken_at, last, ..Restored::default() })))
+    Ok(Some((contents, Restored { time, taken_at, last, saved, ..Restored::default() })))
 }
 
-/// Cluster time now. It was `time` when the system's wall clock showed `then`.
-fn time_after(time: Timestamp, then: UtcTime, wall: UtcTime) -> Timestamp {
-    // If the wall clock was set back while the node was down, no time has passed.
-    time.after(wall - then)
+/// How long the node was down, if it stopped when the system's wall clock showed `then`.
+///
+/// A clock that was set back says nothing about that until it has caught up with the `saved` calendar.
+/// Otherwise limits would refill each time that it is set forward again.
+fn downtime(saved: Now, then: UtcTime, wall: UtcTime) -> Nanos {
+    wall - Now { utc: then, ..saved }.calendar()
 }
 
 /// Reads the file of operator changes, and sets the counters again that were set after the snapshot.
@@ -129,7 +142,10 @@ fn restore_changes(
     }
     let last = read.last();
     changed.last = last.number.max(after);
-    changed.time = changed.time.max(time_after(last.time, last.wall, wall));
+    // Only the later file counts. A step of the clock between the two would pass for downtime.
+    if last.time > changed.saved.time {
+        changed.time = last.time.after(downtime(changed.saved, last.wall, wall));
+    }
     let (mut set, mut refused) = (0, 0);
     for record in read.records() {
         match record.change {

@@ -48,6 +48,8 @@ mod change_queue;
 
 mod cluster_control;
 
+mod clock_repair;
+
 mod emergency;
 
 mod redis_state;

@@ -1,4 +1,4 @@
-//! Clusters on machines with wrong clocks. These tests need libfaketime.
+//! Clusters and single nodes on machines with wrong clocks. These tests need libfaketime.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -6,6 +6,7 @@ use serde_json::json;
 
 use crate::fleet::Fleet;
 use crate::http;
+use crate::support::{Daemon, Starting, command};
 
 const HOUR: i64 = 3600;
 const DAY: i64 = 24 * HOUR;
@@ -151,4 +152,63 @@ fn a_calendar_that_is_ahead_stands_still_until_it_is_repaired() {
     let leader = world.fleet.leader();
     world.fleet.admin_command(leader, &["cluster", "clock", "--repair"]).ok();
     assert!(world.check(leader, "/day").0);
+}
+
+/// Regression: a single node followed a step by a millisecond a second, so yesterday's quota stayed
+/// used up. And a restart with an earlier clock granted windows again.
+#[test]
+fn a_single_node_follows_a_step_and_can_be_repaired_if_that_was_wrong() {
+    let policy =
+        format!("{POLICY}[api.slow.limit]\nall = {{ per = [\"user\"], bucket = \"1/day\" }}");
+    let mut machine = Fleet::plan("clocks-alone", &policy, 1);
+    if !machine.fake_clocks() {
+        return;
+    }
+    let shift = 12 * HOUR - system_seconds() % DAY;
+    let set_clock = |error: i64| _ = machine.set_clock(0, shift + error);
+    let start = || {
+        let mut serve = command(["serve", "--listen", "127.0.0.1:0", "--policy", &machine.policy]);
+        Starting::of(serve.args(["--data", &machine.data(0)]).envs(machine.environment[0].clone()))
+            .ready()
+    };
+    let stop = |node: Daemon| {
+        node.terminate();
+        assert!(node.wait().0.success());
+    };
+    let allows = |node: &Daemon, api: &str, user: &str| {
+        let body =
+            json!({ "api": api, "method": "GET", "path": "/day", "attributes": { "user": user } });
+        let answer = http::post(node.admin, "/v1/check", &body.to_string()).json();
+        assert!(answer["error"].is_null(), "{answer}");
+        answer["decision"] == "allow"
+    };
+    set_clock(0);
+    let node = start();
+    assert!(
+        allows(&node, "shop", "a") && !allows(&node, "shop", "a") && allows(&node, "slow", "a")
+    );
+    set_clock(3650 * DAY);
+    node.wait_for_log("the system's clock has jumped ahead");
+    assert!(allows(&node, "shop", "b") && !allows(&node, "shop", "b"));
+    stop(node);
+
+    // The clock comes back. However often the node starts, and on whatever day, the calendar stands.
+    for error in [0, DAY] {
+        set_clock(error);
+        let node = start();
+        node.wait_for_log("calendar windows stand still");
+        assert!(node.admin_command(&["status"]).stdout.contains("cluster clock --repair"));
+        assert!(!allows(&node, "shop", "b") && !allows(&node, "slow", "a"));
+        assert_eq!(allows(&node, "shop", "c"), error == 0);
+        stop(node);
+    }
+
+    let node = start();
+    let repaired = node.admin_command(&["cluster", "clock", "--repair"]).ok();
+    assert!(repaired.stdout.contains("follows the system's clock"), "{repaired:?}");
+    assert!(!allows(&node, "shop", "b") && !allows(&node, "slow", "a"));
+    drop(node);
+    set_clock(2 * DAY);
+    let node = start();
+    assert!(allows(&node, "shop", "b") && !allows(&node, "shop", "b"));
 }

@@ -232,6 +232,11 @@ impl Table {
         self.next_permit.fetch_max(number, Ordering::Relaxed);
     }
 
+    /// Leaves out the next `count` numbers of permits.
+    pub fn skip_permits(&self, count: u64) {
+        self.number_permits_from(self.next_permit.load(Ordering::Relaxed).saturating_add(count));
+    }
+
     /// Allows at most `keys_max` counters of `limit`. Without this only the table's own cap holds.
     pub fn set_limit_cap(&self, limit: LimitId, keys_max: u64) {
         self.counts.cap(limit, keys_max);

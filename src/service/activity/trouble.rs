@@ -22,6 +22,7 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
         all.extend(cluster.readiness().err().map(|why| format!("cannot decide requests: {why}")));
         all.extend(cluster.alarms());
     }
+    all.extend(service.clock_alarm());
     let is_full =
         |keys: u64, max: u64| keys.saturating_mul(100) >= max.saturating_mul(FULL_PERCENT);
     let usage = table.usage();

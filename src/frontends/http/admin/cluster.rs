@@ -15,7 +15,7 @@ use crate::frontends::http::router::HttpRequest;
 use crate::policy::{
     ChangeResult, WhenUnavailable, format_duration, format_time, parse_duration, version_text,
 };
-use crate::service::{ClusterControl, Promotion};
+use crate::service::{ClusterControl, ClusterStatus, Promotion};
 
 use super::AdminPort;
 use super::bodies::{
@@ -124,9 +124,43 @@ pub(super) async fn snapshot(port: &AdminPort, _: HttpRequest) -> HttpResult {
 pub(super) async fn repair_clock(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let windows_at = || format_time(port.service.clock.now().aligned());
     let before = windows_at();
+    if port.service.cluster_control.get().is_none() {
+        return repair_clock_alone(port, request, before).await;
+    }
     cluster_control(port)?.repair_clock().await.map_err(refused)?;
     request.log(&port.service, "clock of the cluster".to_owned(), before, windows_at());
     status(port, request).await
+}
+
+/// Repairs the clock of a node without a cluster, whose windows are at the time `before`.
+async fn repair_clock_alone(port: &AdminPort, request: HttpRequest, before: String) -> HttpResult {
+    let service = Arc::clone(&port.service);
+    // On a thread of its own, the repair also ends if the client leaves.
+    let repair = tokio::task::spawn_blocking(move || {
+        if !service.repair_clock() {
+            return None;
+        }
+        let after = format_time(service.clock.now().aligned());
+        request.log(&service, "clock of the node".to_owned(), before, after);
+        service.snapshots.get().map(|request_snapshot| request_snapshot())
+    });
+    if let Some(saved) = repair.await.map_err(|error| refused(error.to_string()))?
+        && let Ok(Err(why)) = saved.await
+    {
+        return Err(refused(format!(
+            "the clock is repaired, but a restart would undo that: {why}; run `tollkeeper snapshot \
+             now`"
+        )));
+    }
+    let now = port.service.clock.now();
+    Ok(respond_json(&ClusterStatus {
+        state: "alone".to_owned(),
+        alarms: port.service.clock_alarm().map(|it| ("clock".to_owned(), it)).into_iter().collect(),
+        cluster_time_ns: now.time.as_nanos(),
+        wall_time: format_time(now.utc),
+        calendar_time: format_time(now.calendar()),
+        ..ClusterStatus::default()
+    }))
 }
 
 /// Sets what this node answers for an API while it has no majority.

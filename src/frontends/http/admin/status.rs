@@ -190,7 +190,12 @@ impl Status {
             checks,
             denials,
             missing: missing.collect(),
-            alarms: service.full_limits().into_iter().map(|(_, alarm)| alarm).collect(),
+            alarms: service
+                .full_limits()
+                .into_iter()
+                .map(|(_, alarm)| alarm)
+                .chain(service.clock_alarm())
+                .collect(),
             wrong_tokens: service.cells.sum(|worker| &worker.wrong_tokens),
             connections: Used { now: binary.open(), max: binary.max() },
             certificates: vitals

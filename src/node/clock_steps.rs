@@ -1,0 +1,41 @@
+//! Makes a node without a cluster follow steps of its machine's clock, and logs them.
+
+use crate::clock::{ClockStep, LEAD_NANOS_MIN};
+use crate::engine::time::{Lead, SECOND};
+use crate::policy::format_time;
+use crate::service::Service;
+
+/// Must be called about once a second.
+pub(super) fn follow(service: &Service) {
+    if service.cluster_control.get().is_some() {
+        return;
+    }
+    let Some(step) = service.clock.follow_system() else { return };
+    let (span, what) = match step {
+        ClockStep::Suspend(span) => {
+            (span, "the machine was suspended, and this node's clock skips that time")
+        }
+        ClockStep::Forward(span) => {
+            (span, "the system's clock has jumped ahead, and this node follows it")
+        }
+        ClockStep::Back(span) => {
+            (span, "the system's clock has gone back, but no window goes back with it")
+        }
+    };
+    let (seconds, now) = (span.get() as f64 / SECOND as f64, service.clock.now());
+    tracing::warn!(seconds, now = format_time(now.utc), "{what}");
+    warn_of_lead(service);
+    if span.get() > LEAD_NANOS_MIN
+        && let Some(request_snapshot) = service.snapshots.get()
+    {
+        // So that the node knows after a crash how far its windows have come. A failure is logged.
+        drop(request_snapshot());
+    }
+}
+
+/// Logs what to do if windows are ahead of the system's clock.
+pub(super) fn warn_of_lead(service: &Service) {
+    if let Some(alarm) = service.clock_alarm().filter(|_| service.clock.now().lead != Lead::NONE) {
+        tracing::warn!("{alarm}");
+    }
+}
