@@ -169,7 +169,8 @@ mod tests {
         (node.wall, node.suspended) = (node.wall + HOUR, node.suspended + HOUR);
         assert_eq!(node.run(1), [Suspend(Nanos::from_secs(HOUR))]);
         let time = Timestamp::from_nanos((HOUR + 21) * SECOND);
-        assert_eq!((node.now(), node.run(60)), (Now::new(time, at(node.wall)), vec![]));
+        assert_eq!(node.now(), Now::new(time, at(node.wall)));
+        assert_eq!(node.run(60), []);
     }
 
     #[test]
