@@ -13,8 +13,7 @@ use crate::frontends::Descriptors;
 /// A higher limit than this changes nothing: all ports together take far fewer connections.
 const LIMIT_MAX: usize = 1 << 24;
 
-/// For standard streams, listeners, the node's own threads, snapshots, policies, certificates and
-/// the webhook.
+/// For standard streams, listeners, the node's own threads, snapshots, policies and certificates.
 const NODE_FILES: usize = 64;
 
 /// For the event loop of each thread of a port.
@@ -110,7 +109,8 @@ impl Needs {
             PEER_FILES + (bytes / SEGMENT_BYTES * 2).min(LIMIT_MAX as u64) as usize
         });
         let (ports, threads) = (config.ports().count() - 1, config.workers.get());
-        Self { ports, threads, files: NODE_FILES + of_cluster }
+        let of_webhook = config.webhook.as_ref().map_or(0, |_| super::webhook::ATTEMPTS_MAX);
+        Self { ports, threads, files: NODE_FILES + of_cluster + of_webhook }
     }
 
     fn divide(self, limit: usize) -> Shares {

@@ -1,16 +1,19 @@
 //! Delivers notices (a subject has reached a `notify` threshold) to `--webhook`, signed as the
 //! Standard Webhooks specification says.
 //!
-//! One thread sends them one after the other. A notice waits in the outbox until the receiver has
-//! taken it. With a data directory the outbox is also a file, so it survives a restart.
+//! A notice waits in the [`outbox`] until the receiver has taken it. One thread keeps the outbox, and
+//! each attempt has a thread of its own. With a data directory the outbox is also a file, so it
+//! survives a restart.
 
-use std::collections::VecDeque;
+mod outbox;
+
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -27,11 +30,11 @@ use crate::service::{Notice, Service};
 
 use super::{StartError, text_file};
 
+pub(super) use outbox::ATTEMPTS_MAX;
+use outbox::{Message, NOTICES_MAX, Outbox, SLOW_NANOS};
+
 /// The file of the outbox, in the data directory. Each line is the body of a notice.
 const OUTBOX: &str = "notices.jsonl";
-
-/// The most notices in the outbox.
-const OUTBOX_MAX: usize = 4096;
 
 /// At most this many bytes of the file are read.
 const OUTBOX_BYTES_MAX: u64 = 32 << 20;
@@ -39,14 +42,27 @@ const OUTBOX_BYTES_MAX: u64 = 32 << 20;
 /// How long the receiver may take.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// After a failure the pause is a second. It doubles up to this.
-const PAUSE_NANOS_MAX: u64 = 60 * SECOND;
+// Attempts that hang never take all places.
+const _: () = assert!(ANSWER_TIME_MAX.as_nanos() < (ATTEMPTS_MAX as u64 * SLOW_NANOS) as u128);
+
+/// The stack of an attempt's thread.
+const STACK_BYTES: usize = 512 << 10;
+
+/// How often new notices are fetched during an attempt.
+const BUSY_WAIT: Duration = Duration::from_millis(10);
+
+/// A notice that was displaced from the outbox can be queued again after this long, or once the outbox
+/// is empty. If it could be at once, notices would displace each other without end.
+const DISPLACED_NANOS: u64 = 60 * SECOND;
+
+/// The most displaced notices that wait for that.
+const DISPLACED_MAX: usize = 1 << 16;
 
 /// A notice that still fails at this age is dropped.
 const AGE_MAX: Nanos = Nanos::from_secs(86_400);
 
-/// How often new notices are saved while the thread has work.
-const SAVE_EVERY: Duration = Duration::from_millis(200);
+/// The least time between two writes of the file.
+const SAVES_APART_NANOS: u64 = SECOND / 5;
 
 /// The fewest bytes of the secret, as in the specification.
 const SECRET_BYTES_MIN: usize = 24;
@@ -62,7 +78,7 @@ pub(super) fn start(config: &Config, service: &Arc<Service>) -> Result<(), Start
     let (notices, service) = (service.notices.subscribe(), Arc::clone(service));
     let file = config.data.as_ref().map(|data| data.join(OUTBOX));
     let run = move || match webhook {
-        Some(webhook) => Outbox::load(service, file).run(&notices, &webhook),
+        Some(webhook) => Courier::load(service, file).run(&notices, &Arc::new(webhook)),
         None => {
             for _ in notices {
                 service.notices.dropped.fetch_add(1, Ordering::Relaxed);
@@ -87,17 +103,24 @@ fn report(service: &Service, failure: Option<String>) {
     service.notices.set_failure(failure);
 }
 
-struct Outbox {
+/// Moves notices from the service through the outbox to the receiver. Its times are raw nanoseconds.
+struct Courier {
     service: Arc<Service>,
     file: Option<PathBuf>,
-    bodies: VecDeque<Value>,
-    /// How many notices at the front were never tried. They go first, so that notices that keep
-    /// failing do not block them.
-    untried: usize,
+    outbox: Outbox,
     is_saved: bool,
+    /// The file is not written again before this time.
+    save_at: u64,
+    /// How many notices were dropped for each reason and are not in the log yet, and the last id.
+    unlogged: BTreeMap<&'static str, (u64, Option<u128>)>,
+    log_at: u64,
+    /// Notices that lost their place in the outbox. The service still counts them as queued.
+    displaced: Vec<u128>,
+    /// When the service may queue these again.
+    release_at: u64,
 }
 
-impl Outbox {
+impl Courier {
     fn load(service: Arc<Service>, file: Option<PathBuf>) -> Self {
         let read = |file| io::read_to_string(std::fs::File::open(file)?.take(OUTBOX_BYTES_MAX));
         let text = file.as_deref().filter(|file| file.exists()).map(read);
@@ -105,65 +128,134 @@ impl Outbox {
             tracing::warn!(%error, "cannot read {OUTBOX}, so its notices are lost");
             None
         });
-        let lines = text.iter().flat_map(|text| text.lines()).take(OUTBOX_MAX);
-        let bodies = lines.filter_map(|line| serde_json::from_str(line).ok()).collect();
-        Self { service, file, bodies, untried: 0, is_saved: true }
+        let (outbox, save_at, unlogged, log_at, displaced, release_at) = Default::default();
+        let is_saved = true;
+        let mut courier = Self {
+            service,
+            file,
+            outbox,
+            is_saved,
+            save_at,
+            unlogged,
+            log_at,
+            displaced,
+            release_at,
+        };
+        for line in text.iter().flat_map(|text| text.lines()) {
+            match serde_json::from_str(line).ok().and_then(message) {
+                Some(message) => courier.add(message),
+                None => {
+                    courier.note_dropped("their lines in the outbox's file are damaged", 1, None)
+                }
+            }
+        }
+        courier
     }
 
-    fn run(mut self, notices: &Receiver<Notice>, webhook: &Webhook) {
-        let (mut pause, mut due_at) = (0, 0);
+    fn run(mut self, notices: &Receiver<Notice>, webhook: &Arc<Webhook>) {
+        // It holds at most one outcome for each attempt.
+        let (ended, outcomes) = mpsc::channel();
         loop {
-            let first = (self.bodies.is_empty() && self.is_saved).then(|| notices.recv().ok());
-            let room = OUTBOX_MAX - self.bodies.len();
-            for notice in first.flatten().into_iter().chain(notices.try_iter()).take(room) {
-                let Some(body) = body(&notice, &self.service.policy.load().policy) else {
-                    continue;
-                };
-                self.bodies.insert(self.untried, body);
-                self.untried += 1;
-                self.is_saved = false;
+            let first = if self.outbox.is_sending() {
+                if let Ok((number, outcome)) = outcomes.recv_timeout(BUSY_WAIT) {
+                    self.end(number, outcome);
+                }
+                None
+            } else if self.outbox.len() > 0 || !self.is_saved || !self.unlogged.is_empty() {
+                notices.recv_timeout(Duration::from_nanos(SLOW_NANOS)).ok()
+            } else {
+                self.release_displaced();
+                notices.recv().ok()
+            };
+            for notice in first.into_iter().chain(notices.try_iter()).take(NOTICES_MAX) {
+                match body(&notice, &self.service.policy.load().policy).and_then(message) {
+                    Some(message) => self.add(message),
+                    None => self.note_dropped(
+                        "a new policy has removed their limit",
+                        1,
+                        Some(notice.id),
+                    ),
+                }
             }
-            if let Err(error) = self.save() {
-                report(&self.service, Some(format!("cannot write {OUTBOX}: {error}")));
+            self.keep_records();
+            let Some((number, message)) = self.outbox.begin(SystemClock::raw()) else { continue };
+            let (webhook, ended) = (Arc::clone(webhook), ended.clone());
+            let thread = std::thread::Builder::new().name("notice".to_owned());
+            let send = move || drop(ended.send((number, webhook.send(&message))));
+            if let Err(error) = thread.stack_size(STACK_BYTES).spawn(send) {
+                self.end(number, Err(format!("cannot start a thread: {error}")));
             }
-            let until = SystemClock::raw() + SAVE_EVERY.as_nanos() as u64;
-            while (due_at..until).contains(&SystemClock::raw()) && !self.bodies.is_empty() {
-                let is_taken = self.deliver_next(webhook);
-                pause = if is_taken { 0 } else { (2 * pause).clamp(SECOND, PAUSE_NANOS_MAX) };
-                due_at = SystemClock::raw() + pause;
-            }
-            std::thread::sleep(Duration::from_nanos(until.saturating_sub(SystemClock::raw())));
         }
     }
 
-    /// Returns whether the receiver has taken the notice. If not, the notice goes to the back of
-    /// the queue, or is dropped if it is too old.
-    fn deliver_next(&mut self, webhook: &Webhook) -> bool {
-        let Some(body) = self.bodies.pop_front() else { return true };
-        self.untried = self.untried.saturating_sub(1);
-        let failure = webhook.send(&body).err();
-        let made_at = body["timestamp"].as_str().and_then(parse_time).unwrap_or_default();
-        let (counts, is_taken) = (&self.service.notices, failure.is_none());
-        let count = if is_taken {
-            &counts.delivered
-        } else if made_at.after(AGE_MAX) < self.service.clock.now().utc {
-            tracing::error!(id = body["id"].as_str(), "dropped a notice that has failed for a day");
-            &counts.dropped
-        } else {
-            self.bodies.push_back(body);
-            &counts.failed
-        };
-        report(&self.service, failure);
-        count.fetch_add(1, Ordering::Relaxed);
+    fn add(&mut self, message: Message) {
+        let now = SystemClock::raw();
         self.is_saved = false;
-        is_taken
+        let Some(Message { id, .. }) = self.outbox.add(message, now) else { return };
+        self.note_dropped("the outbox is full", 1, Some(id));
+        if self.displaced.len() >= DISPLACED_MAX {
+            self.release_displaced();
+        }
+        if self.displaced.is_empty() {
+            self.release_at = now + DISPLACED_NANOS;
+        }
+        self.displaced.push(id);
     }
 
-    /// Replaces the file, if the outbox has changed since the last attempt.
-    fn save(&mut self) -> io::Result<()> {
-        let was_saved = core::mem::replace(&mut self.is_saved, true);
-        let Some(path) = self.file.as_ref().filter(|_| !was_saved) else { return Ok(()) };
-        let text: String = self.bodies.iter().map(|body| format!("{body}\n")).collect();
+    /// Lets the next requests of their subjects queue the displaced notices again.
+    fn release_displaced(&mut self) {
+        self.displaced.drain(..).for_each(|id| self.service.notices.forget(id));
+    }
+
+    fn end(&mut self, number: u64, outcome: Result<(), String>) {
+        let utc = self.service.clock.now().utc;
+        let stays = |message: &Message| outcome.is_err() && message.made_at.after(AGE_MAX) >= utc;
+        let gone = self.outbox.end(number, SystemClock::raw(), stays);
+        self.is_saved &= gone.is_none();
+        match (gone, &outcome) {
+            (None, _) => _ = self.service.notices.failed.fetch_add(1, Ordering::Relaxed),
+            (Some(_), Ok(())) => _ = self.service.notices.delivered.fetch_add(1, Ordering::Relaxed),
+            (Some(old), Err(_)) => self.note_dropped("they have failed for a day", 1, Some(old.id)),
+        }
+        if outcome.is_err() || !self.outbox.has_failures() {
+            report(&self.service, outcome.err());
+        }
+    }
+
+    fn note_dropped(&mut self, why: &'static str, count: u64, id: Option<u128>) {
+        self.service.notices.dropped.fetch_add(count, Ordering::Relaxed);
+        let unlogged = self.unlogged.entry(why).or_default();
+        *unlogged = (unlogged.0 + count, id);
+    }
+
+    /// Saves the outbox, logs what was dropped, and releases displaced notices, each if it is due.
+    fn keep_records(&mut self) {
+        let now = SystemClock::raw();
+        if let count @ 1.. = self.service.notices.take_unqueued() {
+            self.note_dropped("they came faster than the outbox took them", count, None);
+        }
+        if now >= self.log_at && !self.unlogged.is_empty() {
+            self.log_at = now + SECOND;
+            for (why, (count, id)) in core::mem::take(&mut self.unlogged) {
+                let last_id = id.map(|id| format!("{id:032x}"));
+                tracing::error!(count, last_id, why, "dropped notices");
+            }
+        }
+        if now >= self.release_at {
+            self.release_displaced();
+        }
+        if now >= self.save_at && !core::mem::replace(&mut self.is_saved, true) {
+            if let Err(error) = self.save() {
+                report(&self.service, Some(format!("cannot write {OUTBOX}: {error}")));
+            }
+            self.save_at = SystemClock::raw() + SAVES_APART_NANOS;
+        }
+    }
+
+    /// Replaces the file.
+    fn save(&self) -> io::Result<()> {
+        let Some(path) = &self.file else { return Ok(()) };
+        let text: String = self.outbox.messages().flat_map(|it| [&*it.text, "\n"]).collect();
         let new = path.with_extension("tmp");
         let mut file = std::fs::File::options()
             .write(true)
@@ -175,6 +267,13 @@ impl Outbox {
         file.sync_data()?;
         std::fs::rename(new, path)
     }
+}
+
+/// `None`: this is not the body of a notice.
+fn message(body: Value) -> Option<Message> {
+    let id = u128::from_str_radix(body["id"].as_str()?, 16).ok()?;
+    let made_at = parse_time(body["timestamp"].as_str()?)?;
+    Some(Message { id, made_at, text: body.to_string().into() })
 }
 
 /// What the receiver gets. `None`: a new policy has removed the limit.
@@ -245,8 +344,8 @@ impl Webhook {
         Ok(Self { url, key, agent: config.build().new_agent() })
     }
 
-    fn send(&self, body: &Value) -> Result<(), String> {
-        let (id, text) = (body["id"].as_str().unwrap_or_default(), body.to_string());
+    fn send(&self, message: &Message) -> Result<(), String> {
+        let (id, text) = (&format!("{:032x}", message.id), &*message.text);
         let second = clock::wall_now().as_nanos() / SECOND;
         let request = self
             .agent
@@ -254,8 +353,8 @@ impl Webhook {
             .header("content-type", "application/json")
             .header("webhook-id", id)
             .header("webhook-timestamp", second)
-            .header("webhook-signature", signature(&self.key, id, second, &text));
-        match request.send(&text).map(|answer| answer.status()) {
+            .header("webhook-signature", signature(&self.key, id, second, text));
+        match request.send(text).map(|answer| answer.status()) {
             Ok(status) if status.is_success() => Ok(()),
             Ok(status) => Err(format!("the webhook answers {status}")),
             Err(error) => Err(format!("cannot reach the webhook: {error}")),

@@ -18,7 +18,7 @@ use crate::engine::time::{Now, SECOND, UtcTime};
 use crate::policy::{Subject, window_secs};
 
 /// The most notices that wait for the thread that delivers them.
-const QUEUED_MAX: usize = 1024;
+const QUEUED_MAX: usize = 4096;
 
 /// The node remembers this many sets of [`SET_IDS`] ids: 2 MiB.
 const SETS: usize = 1 << 15;
@@ -51,6 +51,8 @@ pub struct Notices {
     ids: KeySpace,
     queue: OnceLock<NoticeQueue>,
     failure: Mutex<Option<String>>,
+    /// How often the queue was full, since [`Notices::take_unqueued`].
+    unqueued: AtomicU64,
     /// Notices that the receiver has taken.
     pub delivered: AtomicU64,
     /// Attempts that have failed.
@@ -67,9 +69,9 @@ struct NoticeQueue {
 
 impl Notices {
     pub(super) fn new(seed: &Seed) -> Self {
-        let (queue, failure, delivered, failed, dropped) = Default::default();
+        let (queue, failure, unqueued, delivered, failed, dropped) = Default::default();
         let ids = KeySpace::derive(seed, [&b"notice"[..]]);
-        Self { ids, queue, failure, delivered, failed, dropped }
+        Self { ids, queue, failure, unqueued, delivered, failed, dropped }
     }
 
     /// Begins to queue notices. Only the receiver of the first call gets them.
@@ -90,6 +92,19 @@ impl Notices {
     /// Sets [`Notices::failure`].
     pub fn set_failure(&self, why: Option<String>) {
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = why;
+    }
+
+    /// Returns how often a notice has found the queue full since the last call.
+    pub fn take_unqueued(&self) -> u64 {
+        self.unqueued.swap(0, Ordering::Relaxed)
+    }
+
+    /// Forgets that a notice was queued, so that the subject's next request queues it again.
+    pub fn forget(&self, id: u128) {
+        let Some(queue) = self.queue.get() else { return };
+        for known in &queue.known[(id >> 64) as usize % SETS] {
+            let _ = known.compare_exchange(id as u64, 0, Ordering::Relaxed, Ordering::Relaxed);
+        }
     }
 
     /// Queues a notice for each of these shares that a counter has reached.
@@ -121,6 +136,8 @@ impl Notices {
             if queue.sender.try_send(notice).is_ok() {
                 // The new id comes first, and the oldest one is forgotten.
                 set.iter().fold(low, |id, place| place.swap(id, Ordering::Relaxed));
+            } else {
+                self.unqueued.fetch_add(1, Ordering::Relaxed);
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use ring::hmac;
@@ -18,8 +18,21 @@ limit.calls = { per = ['team', 'api_key'], fixed = '10/day', align = 'first', no
 
 const SECRET: [u8; 32] = [7; 32];
 
-/// Waits for a notice, checks its signature, and answers with a status.
+/// Waits for a notice, and answers with a status.
 fn receive(listener: &TcpListener, status: u16) -> Value {
+    let (stream, body) = read_notice(listener);
+    answer(&stream, status);
+    body
+}
+
+fn answer(mut stream: &TcpStream, status: u16) {
+    let _ = stream.write_all(
+        format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: 0\r\n\r\n").as_bytes(),
+    );
+}
+
+/// Waits for a notice, and checks its signature.
+fn read_notice(listener: &TcpListener) -> (TcpStream, Value) {
     let (stream, _) = eventually(|| listener.accept());
     let mut reader = BufReader::new(&stream);
     let head =
@@ -31,10 +44,7 @@ fn receive(listener: &TcpListener, status: u16) -> Value {
     let signed = format!("{}.{}.{body}", headers["webhook-id"], headers["webhook-timestamp"]);
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &SECRET), signed.as_bytes());
     assert_eq!(headers["webhook-signature"], format!("v1,{}", BASE64_STANDARD.encode(tag)));
-    let _ = (&stream).write_all(
-        format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: 0\r\n\r\n").as_bytes(),
-    );
-    serde_json::from_str(&body).unwrap()
+    (stream, serde_json::from_str(&body).unwrap())
 }
 
 #[test]
@@ -65,6 +75,39 @@ fn notices_are_signed_and_survive_failures_and_a_crash() {
     assert_eq!(notices[&100]["data"]["attributes"], json!({ "team": "red" }));
     eventually(|| (saved() == 0).then_some(()).ok_or("still saved"));
     assert_eq!(daemon.metric("tollkeeper_notices_total{outcome=\"delivered\"}"), 2);
+}
+
+/// Regression: rejected notices delayed the others by minutes, and those that filled the outbox kept
+/// new ones out for a day.
+#[test]
+fn a_new_notice_is_delivered_although_the_outbox_is_full_of_notices_that_hang() {
+    let directory = Directory::new("webhook-full");
+    let policy = directory.write("policy.toml", POLICY);
+    let secret = directory.write("secret", &BASE64_STANDARD.encode(SECRET));
+    let data = directory.0.join("data");
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let url = format!("http://{}/hook", listener.local_addr().unwrap());
+    let flags = ["--policy", &policy, "--data", data.to_str().unwrap(), "--webhook", &url];
+    let start = || Daemon::start_with(&[&flags[..], &["--webhook-secret-file", &secret]].concat());
+    drop(start());
+    let old = |id| format!("{{\"id\":\"{id:032x}\",\"timestamp\":\"2090-01-01T00:00:00Z\"}}\n");
+    directory.write("data/notices.jsonl", &(0..4096_u32).map(old).collect::<String>());
+
+    let daemon = start();
+    daemon.ask(&["check", "llm", "/", "team=red", "api_key=k", "--count", "8"]).ok();
+    let mut hanging = Vec::new();
+    eventually(|| {
+        let (stream, body) = read_notice(&listener);
+        if body["data"]["percent"] == 80 {
+            answer(&stream, 200);
+            return Ok(());
+        }
+        hanging.push(stream);
+        Err("only old notices come")
+    });
+    assert!(daemon.wait_for_log("dropped notices").contains("the outbox is full"));
+    assert_eq!(daemon.metric("tollkeeper_notices_total{outcome=\"dropped\"}"), 1);
 }
 
 #[test]

@@ -1,0 +1,219 @@
+//! The notices that wait for the receiver, and the rules for which is sent when. Pure: times are
+//! arguments, in nanoseconds of a monotonic clock.
+//!
+//! | rule | so that |
+//! | --- | --- |
+//! | one attempt at a time, but one that has become slow no longer counts | a quick receiver gets notices in order, and one that hangs delays the next by [`SLOW_NANOS`] |
+//! | each notice has its own pause after a failure, and those with fewer failures go first | rejected notices do not delay others |
+//! | the oldest goes first, but in a backlog the newest | a flood does not delay what comes after it |
+//! | a full outbox drops the notice with the most failures | rejected notices do not keep others out |
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use crate::engine::time::{SECOND, UtcTime};
+
+/// The most notices in the outbox.
+pub(super) const NOTICES_MAX: usize = 4096;
+
+/// The most attempts at a time. It is more than can become slow before the first one times out.
+pub(in crate::node) const ATTEMPTS_MAX: usize = 56;
+
+/// The most attempts at a time with notices that have failed before.
+const RETRIES_MAX: usize = 4;
+
+/// An attempt is slow after this long. It is also the pause between a retry that fails and the next.
+pub(super) const SLOW_NANOS: u64 = SECOND / 10;
+
+/// There is a backlog if a notice has been due for this long.
+const BACKLOG_NANOS: u64 = SECOND / 4;
+
+/// The pause of a notice in seconds, by the number of its failures. The last one also holds for more.
+const PAUSES: [u64; 8] = [0, 1, 2, 4, 8, 16, 32, 60];
+
+/// A notice, ready to be sent.
+#[derive(Clone, Debug)]
+pub(super) struct Message {
+    pub(super) id: u128,
+    pub(super) made_at: UtcTime,
+    /// The body of the request.
+    pub(super) text: Arc<str>,
+}
+
+struct Attempt {
+    number: u64,
+    message: Message,
+    /// How often the message has failed before.
+    failures: usize,
+    began_at: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Outbox {
+    /// By the number of their failures: messages, in the order of the times at which they are due.
+    waiting: [VecDeque<(u64, Message)>; PAUSES.len()],
+    attempts: Vec<Attempt>,
+    /// The number of the last attempt.
+    number: u64,
+    /// No retry begins before this time.
+    retry_at: u64,
+}
+
+impl Outbox {
+    pub(super) fn len(&self) -> usize {
+        self.attempts.len() + self.waiting.iter().map(VecDeque::len).sum::<usize>()
+    }
+
+    /// All messages, also those that are being sent.
+    pub(super) fn messages(&self) -> impl Iterator<Item = &Message> {
+        let waiting = self.waiting.iter().rev().flatten().map(|(_, message)| message);
+        self.attempts.iter().map(|attempt| &attempt.message).chain(waiting)
+    }
+
+    pub(super) fn is_sending(&self) -> bool {
+        !self.attempts.is_empty()
+    }
+
+    /// Whether any of the messages has failed.
+    pub(super) fn has_failures(&self) -> bool {
+        self.waiting[1..].iter().any(|queue| !queue.is_empty()) || self.retries() > 0
+    }
+
+    fn retries(&self) -> usize {
+        self.attempts.iter().filter(|attempt| attempt.failures > 0).count()
+    }
+
+    /// Adds a message. If there is no room, returns the one that it has displaced.
+    pub(super) fn add(&mut self, message: Message, now: u64) -> Option<Message> {
+        self.waiting[0].push_back((now, message));
+        if self.len() <= NOTICES_MAX {
+            return None;
+        }
+        self.waiting.iter_mut().rev().find_map(VecDeque::pop_front).map(|(_, message)| message)
+    }
+
+    /// Begins the next attempt, if one is due. The caller must pass its number to [`Outbox::end`].
+    pub(super) fn begin(&mut self, now: u64) -> Option<(u64, Message)> {
+        let is_busy = self.attempts.last().is_some_and(|last| now < last.began_at + SLOW_NANOS);
+        if is_busy || self.attempts.len() >= ATTEMPTS_MAX {
+            return None;
+        }
+        let may_retry = now >= self.retry_at && self.retries() < RETRIES_MAX;
+        let mut queues = self.waiting.iter_mut().enumerate();
+        let (failures, queue) = queues.find(|(failures, queue)| {
+            (*failures == 0 || may_retry) && queue.front().is_some_and(|(due_at, _)| *due_at <= now)
+        })?;
+        let is_backlog = queue.front().is_some_and(|(due_at, _)| due_at + BACKLOG_NANOS < now);
+        let newest = queue.partition_point(|(due_at, _)| *due_at <= now) - 1;
+        let (_, message) = queue.remove(if is_backlog { newest } else { 0 })?;
+        self.number += 1;
+        let number = self.number;
+        self.attempts.push(Attempt { number, message: message.clone(), failures, began_at: now });
+        Some((number, message))
+    }
+
+    /// Ends an attempt. Its message is tried again if `stays` says so, and is returned otherwise.
+    pub(super) fn end(
+        &mut self,
+        number: u64,
+        now: u64,
+        stays: impl FnOnce(&Message) -> bool,
+    ) -> Option<Message> {
+        let place = self.attempts.iter().position(|attempt| attempt.number == number)?;
+        let Attempt { message, failures, .. } = self.attempts.remove(place);
+        if !stays(&message) {
+            return Some(message);
+        }
+        if failures > 0 {
+            self.retry_at = now + SLOW_NANOS;
+        }
+        let failures = (failures + 1).min(PAUSES.len() - 1);
+        self.waiting[failures].push_back((now + PAUSES[failures] * SECOND, message));
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: u64 = SECOND / 1000;
+    const GOOD: u128 = u128::MAX;
+
+    /// An outbox, and a receiver that takes `GOOD` in a millisecond and fails all others.
+    #[derive(Default)]
+    struct World {
+        outbox: Outbox,
+        now: u64,
+        /// How long the receiver takes to fail.
+        failure_nanos: u64,
+        /// Whether it fails `GOOD` too.
+        is_down: bool,
+        /// When each attempt ends, and its number.
+        running: Vec<(u64, u64)>,
+        /// The millisecond in which each attempt began, and its id.
+        sent: Vec<(u64, u128)>,
+    }
+
+    impl World {
+        fn add(&mut self, id: u128) -> Option<u128> {
+            let message = Message { id, made_at: UtcTime::default(), text: "".into() };
+            self.outbox.add(message, self.now).map(|displaced| displaced.id)
+        }
+
+        /// Runs for this many milliseconds, or until `GOOD` is delivered. Returns whether it was.
+        fn run(&mut self, millis: u64) -> bool {
+            (0..millis).any(|_| {
+                if let Some((number, Message { id, .. })) = self.outbox.begin(self.now) {
+                    let takes = if id == GOOD { MS } else { self.failure_nanos };
+                    self.running.push((self.now + takes, number));
+                    self.sent.push((self.now / MS, id));
+                }
+                self.now += MS;
+                assert!(self.running.len() < ATTEMPTS_MAX && self.outbox.len() <= NOTICES_MAX);
+                let ended = self.running.extract_if(.., |(ends_at, _)| *ends_at <= self.now);
+                let stays = |message: &Message| message.id != GOOD || self.is_down;
+                ended.filter_map(|(_, number)| self.outbox.end(number, self.now, stays)).count() > 0
+            })
+        }
+    }
+
+    /// Regression: all notices shared one pause, which each rejected one doubled.
+    #[test]
+    fn a_good_notice_does_not_wait_for_rejected_slow_or_hanging_ones() {
+        for failure_nanos in [MS, 90 * MS, SECOND, 5 * SECOND] {
+            for (bad, wait) in [(5, 0), (5, 20_000), (300, 0), (5000, 0), (5000, 7000)] {
+                let mut world = World { failure_nanos, ..World::default() };
+                let displaced = (0..bad).filter_map(|id| world.add(id)).count();
+                assert_eq!(displaced, (bad as usize).saturating_sub(NOTICES_MAX));
+                world.run(wait);
+                assert_ne!(world.add(GOOD), Some(GOOD));
+                assert!(world.run(400), "{bad} that take {failure_nanos} ns, {wait} ms before");
+            }
+        }
+    }
+
+    #[test]
+    fn notices_go_in_order_and_each_has_its_own_pauses() {
+        let mut world = World { failure_nanos: MS, ..World::default() };
+        (0..3).for_each(|id| _ = world.add(id));
+        world.run(200_000);
+        assert_eq!(world.sent[..3], [(0, 0), (1, 1), (2, 2)]);
+        let of_first = world.sent.iter().filter(|(_, id)| *id == 0).map(|(at, _)| at / 1000);
+        assert_eq!(of_first.collect::<Vec<_>>(), [0, 1, 3, 7, 15, 31, 63, 123, 183]);
+    }
+
+    #[test]
+    fn a_full_outbox_of_rejected_notices_makes_room_and_spares_the_receiver() {
+        let mut world = World { failure_nanos: MS, is_down: true, ..World::default() };
+        (0..NOTICES_MAX as u128).for_each(|id| _ = world.add(id));
+        world.run(10_000);
+        assert!(world.sent.len() < NOTICES_MAX + 100);
+        let displaced = world.add(GOOD).unwrap();
+        assert!(world.sent.iter().filter(|(_, id)| *id == displaced).count() > 1);
+        // A notice that fails once does not queue up behind them either.
+        world.run(10);
+        world.is_down = false;
+        assert!(world.run(1200));
+    }
+}
