@@ -60,7 +60,7 @@ impl<'c> Setup<'c> {
     /// How to connect to the other nodes of a cluster.
     pub(super) fn peer_network(&self, cluster: &ClusterConfig) -> Tcp {
         let tls = self.tls.clone().filter(|_| cluster.peer_tls != PeerTls::Off);
-        Tcp { tls, allows_plain: cluster.peer_tls == PeerTls::Accept }
+        Tcp { tls, allows_plain: cluster.peer_tls == PeerTls::Accept, addresses: Arc::default() }
     }
 }
 

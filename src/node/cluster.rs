@@ -7,6 +7,8 @@
 
 mod node_file;
 
+mod address_file;
+
 mod join;
 
 mod event_loop;
@@ -32,7 +34,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::clock::SystemClock;
-use crate::cluster::peer::LocalNode;
+use crate::cluster::peer::{LocalNode, Tcp};
 use crate::cluster::{ClusterNode, Host, LogBudget, NodeParts, SharedHome, SystemClocks, Timing};
 use crate::config::{
     ClusterConfig, ELECTION_TIMEOUT, Fsync, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST, PeerTls, WriteOff,
@@ -144,7 +146,8 @@ pub(super) fn run(
     let service = Arc::clone(&host.service);
     let policy = first_policy(config.policy.as_deref())?;
     policy.to_change().map_err(StartError::Policy)?;
-    let net = Arc::new(setup.peer_network(cluster));
+    let addresses = Arc::new(address_file::open(data));
+    let net = Arc::new(Tcp { addresses, ..setup.peer_network(cluster) });
     let (data, cluster, served) = (data.clone(), cluster.clone(), Arc::clone(&service));
     let start = move || {
         let bytes_max = log_bytes_max(&data, &cluster);

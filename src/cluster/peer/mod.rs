@@ -16,6 +16,7 @@
 //! module decides nothing. No bytes of a peer cause a panic, or make a buffer larger than the maxima
 //! of `wire`. Every queue has a maximum.
 
+mod addresses;
 mod callbacks;
 mod claims;
 mod connection;
@@ -47,6 +48,7 @@ use super::types::{Member, NodeId};
 use super::versions::rules_of_protocol;
 use super::wire::{ASK_BYTES_MAX, read_numbered};
 
+pub use addresses::AddressBook;
 pub use counts::TransportCounts;
 pub use handshake::{LocalNode, NO_CLUSTER};
 pub use link::{LINK_QUEUE_BYTES_MAX, LINK_QUEUE_FRAMES_MAX, LinkDirection, LinkError};

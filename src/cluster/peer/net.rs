@@ -2,6 +2,7 @@
 //! timeouts and backoff.
 
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +13,8 @@ use tokio::time::sleep;
 
 use crate::cluster::types::NodeId;
 use crate::tls::{Tls, begins_with_tls};
+
+use super::addresses::AddressBook;
 
 /// A boxed future.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -53,7 +56,7 @@ pub trait Listen: Send + Sync {
 }
 
 /// TCP sockets of the operating system, with or without TLS.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct Tcp {
     /// The certificates by which nodes know each other. `None`: they do not speak TLS, and trust
     /// whoever connects.
@@ -61,6 +64,8 @@ pub struct Tcp {
     /// Whether this node also connects to nodes without TLS, and lets them connect. This is for a
     /// cluster that is moving to TLS.
     pub allows_plain: bool,
+    /// The addresses behind the names of peers.
+    pub addresses: Arc<AddressBook>,
 }
 
 struct Listener {
@@ -71,13 +76,13 @@ struct Listener {
 impl Net for Tcp {
     fn connect<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async move {
-            let stream = open(address).await?;
+            let stream = self.addresses.connect(address, open).await?;
             let Some(tls) = &self.tls else { return Ok(Box::new(stream) as Stream) };
             match tls.connect_to_node(node, stream).await {
                 Ok(stream) => Ok(Box::new(stream) as Stream),
                 // A node without TLS takes the handshake for an invalid frame, and hangs up.
                 Err(error) if self.allows_plain && error.kind() != io::ErrorKind::InvalidData => {
-                    Ok(Box::new(open(address).await?) as Stream)
+                    Ok(Box::new(self.addresses.connect(address, open).await?) as Stream)
                 }
                 Err(error) => Err(error),
             }
@@ -92,8 +97,8 @@ impl Net for Tcp {
     }
 }
 
-async fn open(address: &str) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(address).await?;
+async fn open(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(&addresses[..]).await?;
     // We collect frames before we write them, so Nagle's algorithm would only delay them.
     stream.set_nodelay(true)?;
     Ok(stream)

@@ -1,0 +1,288 @@
+//! Remembers the addresses behind the names of peers, so that no election waits for DNS.
+//!
+//! A connection goes to the last known addresses at once. Meanwhile another thread looks the name up
+//! again. A lookup that fails changes nothing. An old address does no harm, because the handshake
+//! checks which node has answered.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::watch;
+
+use crate::clock::SystemClock;
+use crate::engine::time::SECOND;
+
+/// The most names. Each has at most one lookup at a time, so this is also the most threads.
+const NAMES_MAX: usize = 64;
+
+/// The most addresses of one name.
+const ADDRESSES_MAX: usize = 8;
+
+/// Two lookups of a name begin at least this many nanoseconds apart.
+const LOOKUPS_APART_NANOS: u64 = SECOND / 4;
+
+type LookUp = Box<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
+type Save = Box<dyn Fn(&str) -> io::Result<()> + Send + Sync>;
+
+/// The addresses of names such as `node-1.example:7441`.
+pub struct AddressBook {
+    names: Mutex<BTreeMap<String, Name>>,
+    look_up: LookUp,
+    save: Save,
+    /// The text that was saved last, or the error if that failed. Locked while saving.
+    saved: Mutex<Result<String, io::ErrorKind>>,
+}
+
+#[derive(Default)]
+struct Name {
+    found: watch::Sender<Found>,
+    is_looked_up: bool,
+    /// The raw time from which the next lookup may begin.
+    due_at: u64,
+}
+
+/// What the lookups of a name have found.
+#[derive(Clone, Default)]
+struct Found {
+    /// From the last lookup that succeeded.
+    addresses: Vec<SocketAddr>,
+    /// Why the last lookup failed, if it did.
+    failure: Option<String>,
+}
+
+impl Default for AddressBook {
+    /// A book that is never saved.
+    fn default() -> Self {
+        Self::new("", |_| Ok(()))
+    }
+}
+
+impl AddressBook {
+    /// A book with the text that an earlier one has passed to `save`. Each line has a name and its
+    /// addresses. What is no address is skipped.
+    pub fn new(text: &str, save: impl Fn(&str) -> io::Result<()> + Send + Sync + 'static) -> Self {
+        let names = text.lines().take(NAMES_MAX).filter_map(|line| {
+            let (name, words) = line.split_once(' ')?;
+            let addresses = words.split(' ').filter_map(|word| word.parse().ok());
+            let found = Found { addresses: addresses.take(ADDRESSES_MAX).collect(), failure: None };
+            Some((name.to_owned(), Name { found: watch::Sender::new(found), ..Name::default() }))
+        });
+        Self {
+            names: Mutex::new(names.collect()),
+            look_up: Box::new(|name| Ok(name.to_socket_addrs()?.collect())),
+            save: Box::new(save),
+            saved: Mutex::new(Ok(text.to_owned())),
+        }
+    }
+
+    /// Calls `open` with the addresses of `name`, which is `HOST:PORT`. If they change before it is
+    /// done, calls it again with the new ones. Waits for a lookup only if none has ever succeeded.
+    pub(super) async fn connect<T, F: Future<Output = io::Result<T>>>(
+        self: &Arc<Self>,
+        name: &str,
+        open: impl Fn(Vec<SocketAddr>) -> F,
+    ) -> io::Result<T> {
+        if let Ok(address) = name.parse() {
+            return open(vec![address]).await;
+        }
+        let mut found = self.refresh(name)?;
+        loop {
+            let Found { addresses, failure } = found.borrow_and_update().clone();
+            if addresses.is_empty() {
+                if let Some(why) = failure {
+                    return Err(io::Error::other(format!("cannot look up {name}: {why}")));
+                }
+                found.changed().await.map_err(io::Error::other)?;
+                continue;
+            }
+            let opened = open(addresses.clone());
+            let has_moved = async { found.wait_for(|it| it.addresses != addresses).await.is_ok() };
+            select! {
+                opened = opened => return opened,
+                true = has_moved => {}
+            }
+        }
+    }
+
+    /// Begins a lookup, unless one is running or has just begun.
+    fn refresh(self: &Arc<Self>, name: &str) -> io::Result<watch::Receiver<Found>> {
+        let mut names = lock(&self.names);
+        if names.len() >= NAMES_MAX && !names.contains_key(name) {
+            let idle = names.iter().filter(|(_, it)| !it.is_looked_up);
+            let oldest = idle.min_by_key(|(_, it)| it.due_at).map(|(name, _)| name.clone());
+            let busy = || io::Error::other(format!("{NAMES_MAX} lookups are waiting for DNS"));
+            names.remove(&oldest.ok_or_else(busy)?);
+        }
+        let (known, raw) = (names.entry(name.to_owned()).or_default(), SystemClock::raw());
+        if !known.is_looked_up && raw >= known.due_at {
+            let (book, name, found) = (Arc::clone(self), name.to_owned(), known.found.clone());
+            // Not on the runtime's threads for blocking work: the log and snapshots need those.
+            let thread = std::thread::Builder::new().name("lookup".to_owned());
+            match thread.spawn(move || book.run_lookup(&name, &found)) {
+                Ok(_) => known.is_looked_up = true,
+                Err(error) => known.found.send_modify(|it| it.failure = Some(error.to_string())),
+            }
+            known.due_at = raw + LOOKUPS_APART_NANOS;
+        }
+        Ok(known.found.subscribe())
+    }
+
+    fn run_lookup(&self, name: &str, found: &watch::Sender<Found>) {
+        let before = found.borrow().clone();
+        let addresses = (self.look_up)(name).and_then(|mut addresses| {
+            addresses.truncate(ADDRESSES_MAX);
+            let none = || io::Error::other("the name has no address");
+            Some(addresses).filter(|all| !all.is_empty()).ok_or_else(none)
+        });
+        let known = before.addresses;
+        found.send_replace(match addresses {
+            // Servers rotate their answers. That is no change.
+            Ok(new) if new.len() == known.len() && new.iter().all(|it| known.contains(it)) => {
+                if before.failure.is_some() {
+                    tracing::info!(name, "the name of a peer can be looked up again");
+                }
+                Found { addresses: known, failure: None }
+            }
+            Ok(addresses) => {
+                tracing::info!(name, ?addresses, "found the address of a peer");
+                Found { addresses, failure: None }
+            }
+            Err(error) => {
+                if before.failure.is_none() {
+                    tracing::warn!(
+                        name,
+                        %error,
+                        ?known,
+                        "cannot look up the name of a peer; its known addresses stay in use"
+                    );
+                }
+                Found { addresses: known, failure: Some(error.to_string()) }
+            }
+        });
+        self.save_changes();
+        if let Some(known) = lock(&self.names).get_mut(name) {
+            known.is_looked_up = false;
+        }
+    }
+
+    fn save_changes(&self) {
+        let (mut saved, mut text) = (lock(&self.saved), String::new());
+        for (name, known) in lock(&self.names).iter() {
+            let found = known.found.borrow();
+            let addresses: Vec<_> = found.addresses.iter().map(ToString::to_string).collect();
+            if !addresses.is_empty() {
+                let _ = writeln!(text, "{name} {}", addresses.join(" "));
+            }
+        }
+        if saved.as_ref() == Ok(&text) {
+            return;
+        }
+        let outcome = (self.save)(&text);
+        if let (Err(error), Ok(_)) = (&outcome, &*saved) {
+            tracing::warn!(%error, "cannot save the addresses of peers, so a restart needs DNS");
+        }
+        *saved = outcome.map(|()| text).map_err(|error| error.kind());
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    const NAME: &str = "node.test:1";
+    const OLD: &str = "127.0.0.1:1";
+    const NEW: &str = "127.0.0.2:1";
+
+    /// A book whose lookups wait for the test to answer them. `None` is a failure.
+    struct Dns {
+        book: Arc<AddressBook>,
+        answers: mpsc::Sender<Option<&'static str>>,
+        saved: mpsc::Receiver<String>,
+    }
+
+    impl Dns {
+        fn new(text: &str) -> Self {
+            let ((answers, asked), (save, saved)) = (mpsc::channel(), mpsc::channel());
+            let asked: Mutex<mpsc::Receiver<Option<&str>>> = Mutex::new(asked);
+            let look_up = Box::new(move |_: &str| {
+                let answer = lock(&asked).recv().ok().flatten();
+                answer.map(|it| vec![it.parse().unwrap()]).ok_or(io::Error::other("no DNS"))
+            });
+            let save = move |text: &str| save.send(text.to_owned()).map_err(io::Error::other);
+            Self {
+                book: Arc::new(AddressBook { look_up, ..AddressBook::new(text, save) }),
+                answers,
+                saved,
+            }
+        }
+
+        /// Returns the address that was reached. The address `silent` never answers.
+        async fn connect(&self, name: &str, silent: &str) -> io::Result<String> {
+            let open = |addresses: Vec<SocketAddr>| async move {
+                if addresses[0].to_string() == silent {
+                    core::future::pending::<()>().await;
+                }
+                Ok(addresses[0].to_string())
+            };
+            self.book.connect(name, open).await
+        }
+
+        /// Each running lookup has a reference to the book.
+        fn lookups(&self) -> usize {
+            Arc::strong_count(&self.book) - 1
+        }
+    }
+
+    /// Regression: each connection waited for DNS, so no leader was elected while that was slow.
+    #[tokio::test]
+    async fn a_known_address_is_used_while_dns_hangs_or_fails_and_after_a_restart() {
+        let first = Dns::new("");
+        first.answers.send(Some(OLD)).unwrap();
+        assert_eq!(first.connect(NAME, "").await.unwrap(), OLD);
+        let text = first.saved.recv().unwrap();
+        assert_eq!(text, format!("{NAME} {OLD}\n"));
+
+        let dns = Dns::new(&format!("damaged\nother.test:1 nonsense\n{text}"));
+        for _ in 0..100 {
+            assert_eq!(dns.connect(NAME, "").await.unwrap(), OLD);
+        }
+        assert_eq!(dns.lookups(), 1);
+        dns.answers.send(None).unwrap();
+        assert_eq!(dns.saved.recv().unwrap(), text);
+        assert_eq!(dns.connect(NAME, "").await.unwrap(), OLD);
+    }
+
+    #[tokio::test]
+    async fn a_connection_to_a_silent_address_goes_to_the_new_one_once_that_is_known() {
+        let dns = Dns::new(&format!("{NAME} {OLD}\n"));
+        let answer = async { dns.answers.send(Some(NEW)).unwrap() };
+        assert_eq!(tokio::join!(dns.connect(NAME, OLD), answer).0.unwrap(), NEW);
+        assert_eq!(dns.saved.recv().unwrap(), format!("{NAME} {NEW}\n"));
+    }
+
+    #[tokio::test]
+    async fn an_unknown_name_fails_with_the_reason_and_an_address_needs_no_lookup() {
+        let dns = Dns::new("");
+        assert_eq!((dns.connect(OLD, "").await.unwrap().as_str(), dns.lookups()), (OLD, 0));
+        dns.answers.send(None).unwrap();
+        let error = dns.connect(NAME, "").await.unwrap_err();
+        assert_eq!(error.to_string(), "cannot look up node.test:1: no DNS");
+    }
+
+    #[test]
+    fn lookups_that_hang_are_bounded() {
+        let dns = Dns::new("");
+        let begun =
+            (0..2 * NAMES_MAX).filter(|it| dns.book.refresh(&format!("{it}.test:1")).is_ok());
+        assert_eq!((begun.count(), dns.lookups()), (NAMES_MAX, NAMES_MAX));
+    }
+}

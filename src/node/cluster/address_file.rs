@@ -1,0 +1,35 @@
+//! The file `addresses` in the data directory. With it, a node finds its peers even if it starts while
+//! DNS is down.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use crate::cluster::peer::AddressBook;
+
+/// The name of the file.
+const ADDRESSES: &str = "addresses";
+
+/// At most this many bytes of the file are read.
+const BYTES_MAX: u64 = 64 << 10;
+
+/// Returns a book with the addresses in the file, which saves its changes there.
+pub(super) fn open(data: &Path) -> AddressBook {
+    let path = data.join(ADDRESSES);
+    let text = File::open(&path).and_then(|file| io::read_to_string(file.take(BYTES_MAX)));
+    let text = text.unwrap_or_else(|error| {
+        if error.kind() != io::ErrorKind::NotFound {
+            tracing::warn!(%error, "cannot read the file `{ADDRESSES}`, so peers are found by DNS");
+        }
+        String::new()
+    });
+    AddressBook::new(&text, move |text| {
+        let (unfinished, mut options) = (path.with_extension("tmp"), File::options());
+        let mut file =
+            options.write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_data()?;
+        std::fs::rename(unfinished, &path)
+    })
+}
