@@ -109,6 +109,11 @@ impl<S: Disk> BudgetedLog<S> {
         found
     }
 
+    /// Whether the disk has no room for the log to grow, whatever its budget.
+    pub(super) fn lacks_disk(&self) -> bool {
+        !DiskUse { log_max: None, ..self.disk_use() }.allows(self.log.size(0))
+    }
+
     pub(super) fn disk_use(&self) -> DiskUse {
         *self.last_measured.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -7,6 +7,8 @@ mod clock;
 
 mod compaction;
 
+mod handover;
+
 mod heartbeats;
 mod holding;
 

@@ -6,7 +6,7 @@
 //! | there is a new snapshot | deletes the entries that the previous snapshot covers; a node that was away for a moment still finds the newer ones |
 //! | the log reaches three quarters of its allowed size | deletes all entries that the last snapshot covers |
 //! | the disk is short of room | keeps only its last snapshot |
-//! | the log is full | appends no requests until a snapshot has made room |
+//! | the log is full | appends no requests until a snapshot has made room, and [hands over](super::handover) if it leads |
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -17,9 +17,10 @@ use crate::cluster::beat::Beat;
 use crate::cluster::blocking::run_blocking;
 use crate::cluster::host::Disk;
 use crate::cluster::log_budget::{DiskUse, LogRoom};
-use crate::cluster::state_machine::{SharedHome, lock};
+use crate::cluster::state_machine::SharedHome;
 
 use super::ClusterNode;
+use super::handover::Handover;
 
 /// How often a node measures its log and its disk. While they stay the same, each slow beat is enough.
 const MEASURE_INTERVAL: Duration = Beat::FAST;
@@ -83,7 +84,7 @@ pub(super) async fn keep_budget<S: Disk>(
     let mut other_bytes = 0;
     let (mut last, mut previous) = (None, None);
     let (mut full_for, mut pause) = (Duration::ZERO, Duration::ZERO);
-    let (mut seen, mut is_idle) = (None, false);
+    let (mut seen, mut is_idle, mut handover) = (None, false, Handover::default());
     loop {
         sleep_until(if is_idle { beat.slow() } else { beat.fast() }).await;
         let Some(node) = node.upgrade() else { return };
@@ -100,9 +101,13 @@ pub(super) async fn keep_budget<S: Disk>(
         full_for = if is_full { full_for + MEASURE_INTERVAL } else { Duration::ZERO };
         pause = pause.saturating_sub(MEASURE_INTERVAL);
         let disk = node.log.measure(node.status().keys * COUNTER_BYTES + other_bytes, full_for);
+        if is_full {
+            handover.note_full(&node, full_for);
+        }
         if disk.free.is_some_and(|free| free < disk.free_min()) {
             let home = Arc::clone(&home);
-            let _ = run_blocking(move || lock(&home).keep_only(1)).await;
+            // A snapshot that is being written has the lock, and a handover must not wait for it.
+            let _ = run_blocking(move || home.try_lock().map(|mut it| it.keep_only(1)).ok()).await;
         }
         let raft = node.raft_status();
         let found = Some((raft.applied, raft.snapshot, raft.purged, disk.log));

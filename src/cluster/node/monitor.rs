@@ -6,7 +6,7 @@
 //!
 //! - the wall clock of the cluster, which follows the clocks of a majority;
 //! - a leader whose clock runs fast, which gives up the leadership if a majority complains;
-//! - a leader that cannot serve, which gives the leadership to a node that can;
+//! - a leader that gets no requests from most nodes, which gives the leadership to a node that can;
 //! - a comparison of the tables, which must be equal at equal log index.
 
 use std::collections::BTreeMap;
@@ -24,10 +24,11 @@ use crate::cluster::batcher::Links;
 use crate::cluster::beat::Beat;
 use crate::cluster::counts::NodeCounts;
 use crate::cluster::host::Disk;
-use crate::cluster::log_budget::DiskUse;
+use crate::cluster::log_budget::LogRoom;
 use crate::cluster::types::{NodeId, TypeConfig};
 
 use super::ClusterNode;
+use super::handover::successor;
 use super::status::NodeStatus;
 use super::status_logger::StatusLogger;
 
@@ -86,7 +87,7 @@ impl<S: Disk> ClusterNode<S> {
     fn note_own(&self, voters: &[NodeId]) {
         let is_linked = |node: &NodeId| *node == self.proposals.node() || self.links.is_up(*node);
         let has_links = voters.iter().copied().filter(is_linked).count() > voters.len() / 2;
-        self.counts.can_lead.store(has_links && !self.disk_use().is_stuck, Ordering::Relaxed);
+        self.counts.can_lead.store(has_links && self.log.has_room_for(0), Ordering::Relaxed);
         let cannot_forward = self.leader().is_some_and(|leader| !is_linked(&leader));
         self.counts.cannot_forward.store(cannot_forward, Ordering::Relaxed);
         let raw = self.clocks.read().raw;
@@ -169,10 +170,7 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, beat: Beat) 
         others.iter().for_each(|node| logger.note_answer(raw, *node, statuses.contains_key(node)));
         statuses.iter().for_each(|(node, peer)| compare_tables(&running.counts, &own, *node, peer));
         running.alarms().into_iter().for_each(|(alarm, text)| logger.note_alarm(raw, alarm, text));
-        let better = running
-            .must_lead()
-            .ok()
-            .and_then(|()| better_leader(running.disk_use(), &voters, statuses));
+        let better = running.must_lead().ok().and_then(|()| better_leader(&voters, statuses));
         unserved_rounds = if better.is_some() { unserved_rounds + 1 } else { 0 };
         if let Some((why, to)) = better.filter(|_| unserved_rounds >= UNSERVED_ROUNDS_MAX) {
             let error = running.transfer(Some(to)).await.err();
@@ -192,23 +190,14 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, beat: Beat) 
     }
 }
 
-/// If the leader with this disk cannot serve: why not, and a node that can. A node that does not answer
-/// is no reason.
+/// If the leader cannot serve: why not, and a node that can. A node that does not answer is no reason.
 fn better_leader(
-    disk: DiskUse,
     voters: &[NodeId],
     mut others: BTreeMap<NodeId, NodeStatus>,
 ) -> Option<(&'static str, NodeId)> {
     others.retain(|node, _| voters.contains(node));
-    let why = if disk.is_stuck {
-        "its log is full"
-    } else if others.values().filter(|peer| peer.cannot_forward).count() > voters.len() / 2 {
-        "most nodes cannot send it requests"
-    } else {
-        return None;
-    };
-    let best = others.iter().filter(|(_, peer)| peer.can_lead).max_by_key(|(_, it)| it.applied);
-    best.map(|(node, _)| (why, *node))
+    let is_cut_off = others.values().filter(|peer| peer.cannot_forward).count() > voters.len() / 2;
+    Some(("most nodes cannot send it requests", successor(&others).filter(|_| is_cut_off)?))
 }
 
 /// Raises an alarm if this node and another one hashed different tables at the same log index.
@@ -245,8 +234,7 @@ mod tests {
             ("a silent node does not count", &[(2, blocked)], None),
             ("nor does a learner", &[(2, blocked), (3, fine), (4, ahead)], None),
         ] {
-            let found =
-                better_leader(DiskUse::default(), &[1, 2, 3], others.iter().copied().collect());
+            let found = better_leader(&[1, 2, 3], others.iter().copied().collect());
             let expected = successor.map(|node| ("most nodes cannot send it requests", node));
             assert_eq!(found, expected, "{case}");
         }

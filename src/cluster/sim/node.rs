@@ -31,6 +31,8 @@ pub(super) struct Node {
     pub(super) number: usize,
     pub(super) home: FaultyDisk,
     pub(super) log: FaultyDisk,
+    /// Whether its disk reports that no room is left.
+    pub(super) is_full: Arc<AtomicBool>,
     pub(super) wall_offset: Arc<AtomicI64>,
     pub(super) drift_ppm: i64,
     pub(super) boot: u64,
@@ -72,6 +74,7 @@ impl Node {
             number,
             home: FaultyDisk::default(),
             log: FaultyDisk::default(),
+            is_full: Arc::default(),
             wall_offset: Arc::new(AtomicI64::new(0)),
             drift_ppm,
             boot: 0,
@@ -131,6 +134,7 @@ impl Node {
         if self.is_old {
             local.version_max = 2;
         }
+        let is_full = Arc::clone(&self.is_full);
         let parts = NodeParts {
             local,
             listen: address(self.number),
@@ -138,7 +142,7 @@ impl Node {
             log: Arc::new(log),
             log_budget: LogBudget {
                 bytes_max: Some(16 * SEGMENT_BYTES),
-                free_bytes: Box::new(|| None),
+                free_bytes: Box::new(move || is_full.load(Ordering::Relaxed).then_some(0)),
             },
             host: Arc::clone(&host) as Arc<dyn Host>,
             clocks: Arc::clone(&clocks) as Arc<dyn Clocks>,

@@ -1,4 +1,5 @@
-//! What a longer election timeout is for: machines that stall, and nodes that are far apart.
+//! What a longer election timeout is for: machines that stall, and nodes that are far apart. Also how
+//! long a leader with a full disk keeps the others waiting.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -146,4 +147,22 @@ fn nodes_with_different_timeouts_work_together() {
         (0..3).for_each(|node| cluster.decide(node));
         assert_eq!(cluster.settle(), before);
     }
+}
+
+/// Regression: the others waited for almost four seconds, but only for 0.6 if the leader had died.
+#[test]
+fn a_leader_with_a_full_disk_is_replaced_as_soon_as_a_dead_one() {
+    let mut cluster = Cluster::begin(1, [150; 3], 1);
+    let (leader, _) = cluster.settle();
+    let [third, other] = [1, 2].map(|step| (leader + step) % 3);
+    cluster.nodes[leader].is_full.store(true, Ordering::Relaxed);
+    let mut waits = Vec::new();
+    while cluster.up(leader).running.raft.is_leader() {
+        let began = cluster.tick;
+        cluster.decide(if waits.len() % 2 == 0 { other } else { third });
+        waits.push(cluster.tick - began);
+        assert!(waits.len() < 2000, "the log never fills");
+    }
+    let longest = waits.into_iter().max().unwrap();
+    assert!((100..=600).contains(&longest), "{longest} ms");
 }

@@ -1,0 +1,64 @@
+//! A leader whose log is full gives the leadership to a node that has room. Its heartbeats go on, so
+//! the others would never elect a new one by themselves.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use crate::cluster::beat::Beat;
+use crate::cluster::host::Disk;
+use crate::cluster::types::NodeId;
+
+use super::ClusterNode;
+use super::status::NodeStatus;
+
+/// How long the log may be full for want of disk. A purge that is on its way takes less.
+const PURGE_TIME: Duration = Beat::FAST.saturating_mul(3);
+
+/// The attempts of one node to hand over. There is one at a time.
+#[derive(Default)]
+pub(super) struct Handover {
+    attempt: Option<JoinHandle<()>>,
+}
+
+impl Handover {
+    /// Notes that the log has been full for this long, and hands over if waiting is no use.
+    pub(super) fn note_full<S: Disk>(&mut self, node: &Arc<ClusterNode<S>>, full_for: Duration) {
+        let has_failed = matches!(*node.counts.own_snapshot.borrow(), Some(Err(_)));
+        let patience = match has_failed || node.log.lacks_disk() {
+            true => PURGE_TIME,
+            // The log is at its budget, and a snapshot is about to make room.
+            false => node.timing.stall(PURGE_TIME),
+        };
+        if full_for >= patience
+            && node.must_lead().is_ok()
+            && self.attempt.as_ref().is_none_or(JoinHandle::is_finished)
+        {
+            self.attempt = Some(tokio::spawn(hand_over(Arc::clone(node))));
+        }
+    }
+}
+
+async fn hand_over<S: Disk>(node: Arc<ClusterNode<S>>) {
+    // The statuses of the last round may be a second old.
+    let others = node.raft.voter_ids().filter(|voter| *voter != node.proposals.node());
+    let others: Vec<NodeId> = others.collect();
+    let answers = join_all(others.iter().map(|other| node.ask_status(*other))).await;
+    let statuses = others.into_iter().zip(answers).filter_map(|(other, it)| Some((other, it?)));
+    if let Some(to) = successor(&statuses.collect()) {
+        let (why, error) = ("its log is full", node.transfer(Some(to)).await.err());
+        tracing::warn!(why, to, error, "this node cannot serve, and transfers the leadership");
+    }
+    drop(node);
+    sleep(Beat::SLOW).await;
+}
+
+/// Of the voters that could serve as the leader, the one that has applied most.
+pub(super) fn successor(voters: &BTreeMap<NodeId, NodeStatus>) -> Option<NodeId> {
+    let able = voters.iter().filter(|(_, status)| status.can_lead);
+    able.max_by_key(|(_, status)| status.applied).map(|(node, _)| *node)
+}
