@@ -128,17 +128,6 @@ pub enum StartError {
     /// Operator: the data directory or a snapshot in it cannot be used.
     #[error("{0}")]
     Data(#[from] DiskError),
-    /// Operator: the data directory is too old. Counters store times of up to seven years.
-    #[error(
-        "the counters in {path} began {found} years ago, and can be used for 7 years at most: \
-         point --data at an empty directory to start with fresh counters"
-    )]
-    TooOld {
-        /// The snapshot.
-        path: String,
-        /// How many years ago its counters began, by cluster time.
-        found: u64,
-    },
     /// Operator: the files are not what the command needs. The text says what to do.
     #[error("{0}")]
     Refused(String),

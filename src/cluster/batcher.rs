@@ -43,7 +43,7 @@ use super::host::{Clocks, Host};
 use super::log_budget::LogRoom;
 use super::proposals::Proposals;
 use super::types::{EncodedEntry, LeaderId, NodeId, TypeConfig, since_quorum_ack};
-use super::versions::CLOCK_RULES;
+use super::versions::{CLOCK_RULES, UNITS_RULES};
 
 #[cfg(any(test, fuzzing))]
 pub(super) use forwarding::forwarded_groups;
@@ -267,7 +267,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             self.elected = (leader.term, reading.raw);
         }
         let (applied, timing) = (self.proposals.applied(), self.proposals.timing());
-        let stamper = clock::start(&applied, &self.counts, reading, self.elected.1, timing);
+        let clocks = (reading, self.clocks.first_time());
+        let stamper = clock::start(&applied, &self.counts, clocks, self.elected.1, timing);
         self.forwarding = None;
         self.leading = stamper.map(|stamper| LeaderState::new(leader, stamper));
         self.proposals.requeue(leader.term);
@@ -432,6 +433,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 Action::Fence | Action::Checksum => 1,
                 Action::Lead(_) | Action::SetClock(_) => CLOCK_RULES,
             };
+            let rules = rules.max(least_rules(&self.raft, &*self.links, &*self.host));
             let data = EntryData { now, rules, action };
             let bytes = data.encode();
             self.counts.proposed(&data, bytes.len());
@@ -487,6 +489,24 @@ pub(super) fn lacks_rules<SM: RaftStateMachine<TypeConfig>>(
     let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
     let members = metrics.membership_config.membership().nodes();
     members.map(|(node, _)| *node).find(|node| links.rules(*node) < rules)
+}
+
+/// The rules that every entry has. [`UNITS_RULES`] begin when all members are connected and know them.
+/// They go on while a member is down.
+fn least_rules<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+    links: &dyn Links,
+    host: &dyn Host,
+) -> u8 {
+    let has_begun = host.state().table().keeps_units();
+    let is_new = |node: NodeId| match has_begun {
+        true => links.last_rules(node).is_none_or(|rules| rules >= UNITS_RULES),
+        false => links.rules(node) >= UNITS_RULES,
+    };
+    let metrics = raft.metrics();
+    let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
+    let mut members = metrics.membership_config.membership().nodes();
+    if members.all(|(node, _)| is_new(*node)) { UNITS_RULES } else { 1 }
 }
 
 /// The rules for an entry with these groups. Those that a member cannot read are marked, and

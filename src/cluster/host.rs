@@ -8,7 +8,7 @@ use crate::disk::{LimitName, Storage};
 use crate::engine::group::{AppliedGroup, Group};
 use crate::engine::memory::Share;
 use crate::engine::state::State;
-use crate::engine::time::Now;
+use crate::engine::time::{Now, Timestamp};
 use crate::policy::ChangeResult;
 
 use super::entry::ProposalId;
@@ -112,6 +112,11 @@ pub trait Clocks: Send + Sync + 'static {
     /// Nanoseconds by a clock that goes on while the machine is suspended. Leases end by it.
     fn since_boot(&self) -> u64 {
         self.read().raw
+    }
+
+    /// The cluster time at which a new cluster begins. Only the simulation begins late.
+    fn first_time(&self) -> Timestamp {
+        Timestamp::default()
     }
 }
 

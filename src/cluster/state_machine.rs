@@ -29,6 +29,7 @@ use super::types::{
     ApplyResponse, EncodedEntry, LogEntry, LogId, Membership, REMOVED_NODES_MAX, RemovedNodes,
     Snapshot, SnapshotFile, SnapshotMeta, TypeConfig,
 };
+use super::versions::UNITS_RULES;
 use super::wire;
 
 /// How often a node that must set the clock looks whether its snapshot is finished.
@@ -72,6 +73,7 @@ impl<S: Disk> StateMachine<S> {
         home: SharedHome<S>,
         removed: Arc<RemovedNodes>,
     ) -> Self {
+        host.state().table().set_keeps_units(false);
         Self {
             host,
             proposals,
@@ -156,6 +158,9 @@ impl<S: Disk> StateMachine<S> {
     fn replace_state(&mut self, meta: &SnapshotMeta, loaded: LoadedSnapshot) -> io::Result<()> {
         let removed = loaded.removed.clone();
         self.now = loaded.restore(&*self.host)?;
+        // Each entry sets this. Until the next one, it tells a leader that the members were upgraded.
+        let table = self.host.state().table();
+        table.set_keeps_units(table.has_loaded_rates());
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.removed.send_replace(removed);
@@ -189,6 +194,7 @@ impl<S: Disk> StateMachine<S> {
         let now = self.now;
         let host = Arc::clone(&self.host);
         let state = host.state();
+        state.table().set_keeps_units(data.rules >= UNITS_RULES);
         let concerns_holder = state.has_margins() || !matches!(data.action, Action::Groups(_));
         // The table for another clock has been copied already, so that entry must change no counter.
         if !matches!(data.action, Action::SetClock(_)) {

@@ -3,7 +3,7 @@
 //!
 //! Whatever older nodes could not apply gets a new row in `VERSIONS`, unless the last row was
 //! never released. The leader writes each entry with the lowest rules that describe it, so that old
-//! nodes can read the log for as long as nobody uses anything new.
+//! nodes can read the log for as long as one of them is a member.
 
 use crate::engine::charge::{Amend, ChargeOn};
 use crate::engine::group::{Command, Group};
@@ -75,6 +75,10 @@ pub(super) const CALLBACK_PROTOCOL: u16 = 3;
 
 /// The rules that entries need which set the clock or its lead.
 pub(super) const CLOCK_RULES: u8 = 3;
+
+/// From these rules on, buckets keep the units used when their quota changes. That concerns all entries,
+/// so all have these rules once every member knows them.
+pub(super) const UNITS_RULES: u8 = 6;
 
 /// The last rules that have nothing new for groups. The mark of a group counts from here.
 const UNMARKED_RULES: u8 = 3;

@@ -412,6 +412,7 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
         let Contents { mut table, mut saved } = state.empty();
         self.load_saved(&mut saved, &limits)?;
         let counts = self.load_counters(&mut table, &limits, &is_known)?;
+        table.loaded_at(self.outline.header.time);
         Ok((Contents { table, saved }, counts))
     }
 

@@ -222,7 +222,7 @@ pub enum Refusal {
     /// Us: the check waited too long after it was resolved, and the calendar windows that it knows
     /// have ended.
     WindowPassed,
-    /// Operator: the instance has run longer than narrow counters can count time.
+    /// Caller: time has just jumped by years, and the table has not caught up yet.
     HorizonPassed,
     /// Operator: the instance has as many reservations as it may have.
     TooManyReservations,
@@ -274,7 +274,7 @@ impl fmt::Display for Refusal {
                 write!(f, "the check waited for longer than a calendar window lasts")
             }
             Self::HorizonPassed => {
-                write!(f, "the instance has run for more than 7 years; restart it")
+                write!(f, "time has just jumped by years; ask again")
             }
         }
     }

@@ -6,14 +6,11 @@ use crate::cluster::saved_lead;
 use crate::disk::{ChangeRecord, DataDirectory, Directory, LimitName, Restore};
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::group::{Command, Details, Operands, Outcome};
-use crate::engine::kinds::NARROW_HORIZON;
 use crate::engine::state::{Contents, State};
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
 use crate::policy::{LimitInfo, OperatorChange, OperatorRecords, Policy, SetCounters};
 
 use super::StartError;
-
-const YEAR: u64 = 365 * 86_400 * 1_000_000_000;
 
 /// A restart skips this many numbers, because permits and sessions that were created after the
 /// snapshot may have them. No node creates so many between two snapshots, and there are enough
@@ -67,6 +64,7 @@ pub(super) fn restore(
     }
     state.restore(contents);
     restore_changes(home, &mut restored, policy, state, wall)?;
+    state.table().reach(Now::new(restored.time, wall));
     Ok(restored)
 }
 
@@ -93,18 +91,6 @@ fn load_snapshot(
     let down = downtime(saved, header.wall, wall);
     let time = header.time.after(down);
     let path = home.path_of(header.number);
-    if time.as_nanos() >= NARROW_HORIZON {
-        let found = time.as_nanos() / YEAR;
-        return Err(StartError::TooOld { path, found });
-    }
-    if time.as_nanos() >= NARROW_HORIZON - YEAR {
-        let days = (NARROW_HORIZON - time.as_nanos()) / (YEAR / 365);
-        tracing::warn!(
-            days,
-            "in this many days the counters in the data directory will be seven years old, and all \
-             checks will be refused: before that, point --data at an empty directory"
-        );
-    }
     tracing::info!(
         file = path,
         counters = loaded.counters,

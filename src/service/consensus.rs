@@ -239,7 +239,8 @@ impl Drop for PendingRequests {
 ///
 /// A check that this node may allow from memory is allowed at once, unless an item before it must go
 /// to the log and is no check. One that this node's table already denies is denied at once, unless any
-/// item before it must go to the log: that one could free units.
+/// item before it must go to the log: that one could free units. A bucket with a new quota needs the
+/// log once, because it refills at the old rate until then.
 ///
 /// A group has the earliest deadline of its items. If it misses that, the items with more time go with
 /// the next group. So no item is refused because of another one's shorter deadline.
@@ -292,6 +293,7 @@ fn submit<F: FnMut() -> Now>(
             && !charges.iter().any(Charge::counts_denials)
             && let Ok(decision) = service.state.peek(charges, &pinned, stamp, &mut readings)
             && decision.verdict == Verdict::Deny
+            && !charges.iter().any(|charge| pinned.would_convert(charge, decision.now))
             && *is_in_contact
         {
             denied += 1;

@@ -312,6 +312,20 @@ impl Fleet {
         self.until("the node catches up", |_| applied(node).filter(|index| *index >= least));
     }
 
+    /// Waits until all nodes have hashed their tables at the same new entry, and compares the hashes.
+    pub(crate) fn assert_tables_are_equal(&self) {
+        let since = self.status(0).unwrap()["applied"].as_u64();
+        let nodes = self.until("all nodes have a new hash", |fleet| {
+            let nodes = fleet.status(0)?["nodes"].take();
+            let at = [0, 1, 2].map(|node| nodes[node]["state_hash_at"].as_u64());
+            (at[0] > since && at == [at[0]; 3]).then_some(nodes)
+        });
+        assert!(
+            [1, 2].iter().all(|node| nodes[node]["state_hash"] == nodes[0]["state_hash"]),
+            "{nodes}"
+        );
+    }
+
     /// Waits until a node says that it is the leader.
     pub(crate) fn leader(&self) -> usize {
         self.until("a leader", |fleet| {

@@ -60,3 +60,4 @@ mod top;
 mod upgrade;
 mod values;
 mod webhook;
+mod years;

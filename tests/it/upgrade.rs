@@ -4,20 +4,22 @@ use crate::fleet::Fleet;
 use crate::grpc::{Client, OK, OVER_LIMIT, descriptor};
 use crate::support::{BINARY, command, run, skipped};
 use crate::traffic::{POLICY, Traffic};
+use crate::years::{BUCKETS, call};
 
-/// Under load, two nodes are upgraded and go back, and then all three do. Both builds lead, and read
-/// each other's snapshots and logs. The first round must pass in every version. The second needs to
-/// go back only as long as there is no format newer than the old build's.
+/// Under load, two nodes are upgraded and go back, and then all three are upgraded. Both builds lead,
+/// and read each other's snapshots and logs. Buckets change their quota meanwhile: all nodes convert them
+/// by the old rule, until the last one is upgraded.
 #[test]
 fn a_cluster_is_upgraded_node_by_node_and_back() {
     let Ok(old) = std::env::var("TOLLKEEPER_TEST_OLD") else {
         return skipped("TOLLKEEPER_TEST_OLD does not name the binary of the version before");
     };
-    let mut fleet = Fleet::plan("upgrade", POLICY, 3);
+    let mut fleet = Fleet::plan("upgrade", &format!("{POLICY}{BUCKETS}"), 3);
     fleet.binaries.fill(old.clone());
     fleet.init(3);
     let traffic = Traffic::start(&fleet);
-    for (binary, nodes) in [(BINARY, 2), (&old, 2), (BINARY, 3), (&old, 3)] {
+    let mut users = (0..).map(|number| format!("u{number}"));
+    for (binary, nodes) in [(BINARY, 2), (&old, 2), (BINARY, 3)] {
         for node in 0..nodes {
             fleet.admin_command(node, &["cluster", "snapshot"]).ok();
             fleet.stop(node);
@@ -25,11 +27,22 @@ fn a_cluster_is_upgraded_node_by_node_and_back() {
             fleet.restart(&[node]);
             fleet.await_ready();
             fleet.make_leader(node);
+            let user = users.next().unwrap();
+            assert_eq!(call(fleet.node(node), &user, "free", 20), (true, 0));
+            if node < 2 {
+                assert_eq!(call(fleet.node(2), &user, "pro", 100), (false, 0));
+            }
             if (node, nodes) == (1, 3) {
-                assert_tables_are_equal(&fleet);
+                fleet.assert_tables_are_equal();
             }
         }
     }
+    fleet.until("buckets keep their units", |fleet| {
+        let user = users.next().unwrap();
+        assert_eq!(call(fleet.node(0), &user, "free", 20), (true, 0));
+        (call(fleet.node(1), &user, "pro", 100) == (true, 4880)).then_some(())
+    });
+    fleet.assert_tables_are_equal();
     traffic.finish(&fleet);
 }
 
@@ -92,18 +105,4 @@ fn assert_imported_rule_counts(fleet: &Fleet) {
         Client::connect(fleet.node(node)).ask("d", &[descriptor(&[("path", "/a/")])]).code
     });
     assert_eq!(codes, [OK, OK, OVER_LIMIT]);
-}
-
-/// Waits until all nodes have hashed their tables at the same new entry, and compares the hashes.
-fn assert_tables_are_equal(fleet: &Fleet) {
-    let since = fleet.status(0).unwrap()["applied"].as_u64();
-    let nodes = fleet.until("all nodes have a new hash", |fleet| {
-        let nodes = fleet.status(0)?["nodes"].take();
-        let at = [0, 1, 2].map(|node| nodes[node]["state_hash_at"].as_u64());
-        (at[0] > since && at == [at[0]; 3]).then_some(nodes)
-    });
-    assert!(
-        [1, 2].iter().all(|node| nodes[node]["state_hash"] == nodes[0]["state_hash"]),
-        "{nodes}"
-    );
 }

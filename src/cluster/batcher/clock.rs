@@ -8,7 +8,7 @@ use crate::cluster::counts::NodeCounts;
 use crate::cluster::entry::Action;
 use crate::cluster::proposals::AppliedState;
 use crate::cluster::timing::Timing;
-use crate::engine::time::{Now, SECOND, UtcTime};
+use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
 
 /// The first leader of a cluster waits for clocks that agree as long as for this many questions.
 const FIRST_ASKS_MAX: u32 = 10;
@@ -18,7 +18,7 @@ const FIRST_ASKS_MAX: u32 = 10;
 pub(super) fn start(
     applied: &AppliedState,
     counts: &NodeCounts,
-    reading: ClockReading,
+    (reading, first_time): (ClockReading, Timestamp),
     since: u64,
     timing: Timing,
 ) -> Option<Stamper> {
@@ -30,7 +30,7 @@ pub(super) fn start(
         return (is_known || waited >= timing.ask())
             .then(|| Stamper::begin(applied.now, applied.raw));
     }
-    let at = |wall| Now::new(applied.now.time, UtcTime::from_nanos(wall));
+    let at = |wall| Now::new(first_time, UtcTime::from_nanos(wall));
     let found = majority.correction(at(reading.wall), raw);
     (found.is_some_and(|found| found.is_certain) || waited >= FIRST_ASKS_MAX * timing.ask())
         .then(|| Stamper::begin(at(found.map_or(reading.wall, |found| found.target)), raw))

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use crate::clock::ClockReading;
 use crate::cluster::host::Clocks;
+use crate::engine::time::{SECOND, Timestamp};
 
 /// The length of a tick in nanoseconds.
 pub(super) const TICK_NANOS: u64 = 1_000_000;
@@ -15,6 +16,13 @@ const WALL_AT_FIRST: u64 = 1_800_000_000_000_000_000;
 
 /// The largest error of a raw clock, in parts per million. The guarantees allow twice as much.
 pub(super) const DRIFT_PPM_MAX: u64 = 900;
+
+/// The cluster time at which the run of a seed begins. Some runs cross the seventh year, and some the
+/// time at which narrow buckets wrap around.
+pub(super) fn first_time(seed: u64) -> u64 {
+    const YEAR: u64 = 365 * 86_400 * SECOND;
+    [0, 0, 7 * YEAR - 3 * SECOND, (1 << 61) / 9 - 3 * SECOND, 30 * YEAR][(seed % 5) as usize]
+}
 
 /// The true time in nanoseconds. Only the world advances it.
 pub(super) type TrueTime = Arc<AtomicU64>;
@@ -28,6 +36,7 @@ pub(super) struct SimClocks {
     pub(super) booted_at: u64,
     /// What the raw clock showed at boot.
     pub(super) raw_at_boot: u64,
+    pub(super) first_time: u64,
 }
 
 impl Clocks for SimClocks {
@@ -39,5 +48,9 @@ impl Clocks for SimClocks {
         let wall =
             (WALL_AT_FIRST + now).saturating_add_signed(self.wall_offset.load(Ordering::Relaxed));
         ClockReading { raw, wall }
+    }
+
+    fn first_time(&self) -> Timestamp {
+        Timestamp::from_nanos(self.first_time)
     }
 }

@@ -136,7 +136,10 @@ impl Limit {
         let (number, value) = self.number();
         let space = KeySpace::derive(&Seed::new(SEED), [&number.to_le_bytes()[..]]);
         let key = space.key_of_one(&value.to_le_bytes());
-        Charge::new(key, self.quota(), cost, LimitId(number))
+        // A slower quota for some checks. The bound holds only if the bucket keeps its units.
+        let slower = Quota::bucket(14, Nanos::from_secs(1), 10).unwrap();
+        let quota = if matches!(self, Self::Hot) && cost > 1 { slower } else { self.quota() };
+        Charge::new(key, quota, cost, LimitId(number))
     }
 }
 

@@ -126,6 +126,7 @@ impl Node {
             drift_ppm: self.drift_ppm,
             booted_at: true_now,
             raw_at_boot: self.random.between(1_000_000_000, 1 << 50),
+            first_time: oracle.lock().unwrap().time.first,
         };
         let clocks = Arc::new(clocks);
         let host = Arc::new(SimHost::new(self.number, self.is_old, Arc::clone(oracle)));

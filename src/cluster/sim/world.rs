@@ -18,7 +18,7 @@ use crate::engine::store::Program;
 use crate::engine::table::{Stamp, SweepCursor};
 
 use super::clients::{Client, Tally};
-use super::clock::{DRIFT_PPM_MAX, TICK_NANOS, TrueTime};
+use super::clock::{DRIFT_PPM_MAX, TICK_NANOS, TrueTime, first_time};
 use super::customers::Customers;
 use super::faults::{Fault, Planned, Weather, plan};
 use super::history::{Oracle, SharedOracle};
@@ -120,9 +120,11 @@ impl World {
             })
             .collect();
         let plan = plan(&mut random, FAULTS_FROM, FAULTS_UNTIL);
+        let mut oracle = Oracle::new(count, is_verbose);
+        oracle.time.first = first_time(seed);
         Self {
             tick: 0,
-            oracle: Arc::new(Mutex::new(Oracle::new(count, is_verbose))),
+            oracle: Arc::new(Mutex::new(oracle)),
             tally: Tally::default(),
             now: Arc::new(AtomicU64::new(0)),
             random,

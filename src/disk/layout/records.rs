@@ -28,6 +28,8 @@ pub(in crate::disk) fn section_of(counter: &Counter<'_>) -> SectionKind {
 pub(in crate::disk) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
     let [high, low] = counter.key.words();
     let limit = counter.limit.0.to_le_bytes();
+    // 406ee3e ignores the byte before the detail, and refuses a detail with more than 24 bits.
+    let (detail, detail_high) = (counter.detail & 0xff_ffff, (counter.detail >> 24) as u8);
     match counter.state {
         CounterState::Narrow(value) => {
             let mut record = [0; NARROW_BYTES];
@@ -36,14 +38,15 @@ pub(in crate::disk) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
             record[16..24].copy_from_slice(&value.to_le_bytes());
             record[24..26].copy_from_slice(&limit);
             record[26] = counter.kind as u8;
-            record[28..].copy_from_slice(&counter.detail.to_le_bytes());
+            record[27] = detail_high;
+            record[28..].copy_from_slice(&detail.to_le_bytes());
             out.extend_from_slice(&record);
         }
         CounterState::Cell([a, b, c, d]) => {
             put_u64s(out, &[high, low, a, b, c, d]);
             out.extend_from_slice(&limit);
-            out.extend_from_slice(&[counter.kind as u8, 0]);
-            out.extend_from_slice(&counter.detail.to_le_bytes());
+            out.extend_from_slice(&[counter.kind as u8, detail_high]);
+            out.extend_from_slice(&detail.to_le_bytes());
         }
         CounterState::Ring(ring) => {
             let highest = ring.counts.iter().copied().max().unwrap_or_default();
@@ -113,18 +116,20 @@ impl ByteReader<'_> {
         limit_kind(self.u8()).ok_or("the kind of a limit is unknown")
     }
 
+    fn detail(&mut self) -> u32 {
+        u32::from(self.u8()) << 24 | self.u32()
+    }
+
     pub(super) fn narrow(&mut self) -> Result<Counter<'static>, &'static str> {
         let (key, value) = (self.key(), self.u64());
         let (limit, kind) = (LimitId(self.u16()), self.kind()?);
-        self.u8();
-        Ok(Counter { key, kind, limit, detail: self.u32(), state: CounterState::Narrow(value) })
+        Ok(Counter { key, kind, limit, detail: self.detail(), state: CounterState::Narrow(value) })
     }
 
     pub(super) fn cell(&mut self) -> Result<Counter<'static>, &'static str> {
         let (key, cell) = (self.key(), [self.u64(), self.u64(), self.u64(), self.u64()]);
         let (limit, kind) = (LimitId(self.u16()), self.kind()?);
-        self.u8();
-        Ok(Counter { key, kind, limit, detail: self.u32(), state: CounterState::Cell(cell) })
+        Ok(Counter { key, kind, limit, detail: self.detail(), state: CounterState::Cell(cell) })
     }
 
     pub(super) fn ring<'r>(&mut self, ring: &'r mut Ring) -> Result<Counter<'r>, &'static str> {

@@ -4,13 +4,16 @@
 //!
 //! One unit takes `emission / ticks_per_ns` nanoseconds to come back. Time is counted in *ticks* of
 //! `1 / ticks_per_ns` ns, so that one unit is a whole number of ticks and nothing is rounded.
+//!
+//! A narrow value is the TAT modulo 2^61 ticks, which is 8.1 years. It stands for the one TAT that is
+//! at most [`NARROW_PAST`] ago. So in the first seven years it is simply the TAT.
 
-use crate::engine::time::{Nanos, Now};
+use crate::engine::time::{Nanos, Now, Timestamp};
 
-use super::{Cell, Fill, VALUE_BITS, WINDOW_MIN};
+use super::{Cell, Fill, Generation, NarrowCharge, VALUE_BITS, WINDOW_MIN};
 
-/// Ticks in a nanosecond for all narrow buckets, whatever their rate. So the TAT of a key means the
-/// same under any quota, and a change of quota needs no conversion.
+/// Ticks in a nanosecond for all narrow buckets, whatever their rate. So the sweep can tell when
+/// one is full without knowing its quota.
 ///
 /// With nine, all rates are exact whose interval is a whole number of ninths of a nanosecond. That
 /// is nearly every rate that people write. A window in nanoseconds has so many factors of 2 and 5
@@ -18,9 +21,16 @@ use super::{Cell, Fill, VALUE_BITS, WINDOW_MIN};
 /// second needs the wide form.
 pub(super) const NARROW_TICKS: u64 = 9;
 
-/// The latest time at which the narrow form works: 7 years after the instance began, in
-/// nanoseconds.
-pub(crate) const NARROW_HORIZON: u64 = 7 * 365 * 86_400 * 1_000_000_000;
+const YEAR: u64 = 365 * 86_400 * 1_000_000_000;
+
+/// The longest time that a narrow bucket may have been full when it is read. The table sees to that.
+pub(in crate::engine) const NARROW_PAST: Nanos = Nanos::new(7 * YEAR);
+
+/// The most ticks of a narrow backlog once values wrap around. Up to the modulus, 44 days are left for
+/// a thread that reads the value at an earlier time.
+const NARROW_BACKLOG_MAX: u64 = YEAR * NARROW_TICKS;
+
+const VALUE_MASK: u64 = (1 << VALUE_BITS) - 1;
 
 /// The most ticks from empty to full for a narrow bucket: about 100 days. Debt may double it.
 const NARROW_SPAN_MAX: u64 = 100 * 86_400 * 1_000_000_000 * NARROW_TICKS;
@@ -28,10 +38,8 @@ const NARROW_SPAN_MAX: u64 = 100 * 86_400 * 1_000_000_000 * NARROW_TICKS;
 /// The most ticks that a counter holds.
 const BACKLOG_MAX: u128 = 1 << 120;
 
-const _: () = {
-    let latest = NARROW_HORIZON as u128 * NARROW_TICKS as u128 + 2 * NARROW_SPAN_MAX as u128;
-    assert!(latest < (1 << VALUE_BITS));
-};
+const _: () = assert!(NARROW_PAST.get() * NARROW_TICKS + NARROW_BACKLOG_MAX < VALUE_MASK);
+const _: () = assert!(2 * NARROW_SPAN_MAX < NARROW_BACKLOG_MAX);
 
 /// The quota of a token bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,8 +53,9 @@ pub struct Bucket {
     burst: u64,
     /// Ticks from empty to full if the bucket is narrow, otherwise zero.
     narrow_span: u64,
-    /// See [`Bucket::generation`].
-    generation: u32,
+    /// The two forms of its generation.
+    hash: Generation,
+    rate: Generation,
 }
 
 impl Bucket {
@@ -54,26 +63,49 @@ impl Bucket {
     pub(in crate::engine) fn new(units: u64, window: Nanos, burst: u64) -> Self {
         let divisor = gcd(units, window.get());
         let (emission, ticks_per_ns) = (window.get() / divisor, units / divisor);
-        let generation = generation(emission, ticks_per_ns, burst);
+        let hash = Generation::hash(emission, ticks_per_ns, burst);
         if NARROW_TICKS.is_multiple_of(ticks_per_ns) {
             // This does not overflow: the factor is at most nine, and a window is below 2^55 ns.
             let emission = emission * (NARROW_TICKS / ticks_per_ns);
             let span = u128::from(emission) * u128::from(burst);
             let narrow_span = if span <= u128::from(NARROW_SPAN_MAX) { span as u64 } else { 0 };
-            return Self { emission, ticks_per_ns: NARROW_TICKS, burst, narrow_span, generation };
+            let rate = Generation::rate(emission, true);
+            return Self { emission, ticks_per_ns: NARROW_TICKS, burst, narrow_span, hash, rate };
         }
-        Self { emission, ticks_per_ns, burst, narrow_span: 0, generation }
+        let rate = Generation::rate(emission, false);
+        Self { emission, ticks_per_ns, burst, narrow_span: 0, hash, rate }
     }
 
-    /// Tells by which quota a counter was last charged: [`GENERATION_BITS`] of a hash of rate and
-    /// burst. A check that finds another generation converts the counter first.
-    pub(in crate::engine) const fn generation(&self) -> u32 {
-        self.generation
+    /// A bucket of one unit, with the rate by which a counter was last charged. `cell` is the counter if
+    /// it is wide. `None`: its generation does not tell.
+    pub(in crate::engine) fn of_counter(rate: Generation, cell: Option<Cell>) -> Option<Self> {
+        let (emission, ticks_per_ns) = (rate.emission()?, Self::ticks_per_ns_of(cell));
+        let narrow_span = if cell.is_none() { emission } else { 0 };
+        Some(Self { emission, ticks_per_ns, burst: 1, narrow_span, hash: rate, rate })
     }
 
-    /// The backlog under a new quota. The bucket is full at the same time as before, but at most
-    /// one full refill from now. (The backlog is already in this bucket's ticks.)
-    pub(super) fn converted(&self, backlog: u128) -> u128 {
+    fn ticks_per_ns_of(cell: Option<Cell>) -> u64 {
+        cell.map_or(NARROW_TICKS, |[.., ticks_per_ns]| ticks_per_ns)
+    }
+
+    /// Whether a counter, which is narrow or in this cell, is written in this bucket's ticks.
+    pub(in crate::engine) fn has_ticks_of(&self, cell: Option<Cell>) -> bool {
+        self.ticks_per_ns == Self::ticks_per_ns_of(cell)
+    }
+
+    /// Its generation, as a rate or as a hash.
+    #[inline]
+    pub(in crate::engine) const fn generation(&self, as_rate: bool) -> Generation {
+        if as_rate { self.rate } else { self.hash }
+    }
+
+    /// The backlog of as many units as `backlog` has in the bucket `past`, rounded up to a tick.
+    pub(in crate::engine) fn keeping_units(&self, past: &Self, backlog: u128) -> u128 {
+        scaled(backlog, past.emission, self.emission)
+    }
+
+    /// A backlog that another quota has left, cut to one full refill. It is in this bucket's ticks.
+    pub(in crate::engine) fn keeping_time(&self, backlog: u128) -> u128 {
         backlog.min(self.ticks(self.burst))
     }
 
@@ -98,13 +130,15 @@ impl Bucket {
     }
 
     /// Decides one charge on a narrow counter. This is the fast version of `Quota::fits` and
-    /// `Quota::charged`, with the same result. `None`: the cost does not fit now. The bucket must
-    /// be narrow, and `cost` at most `burst`.
+    /// `Quota::charged`, with the same result. The bucket must be narrow, and `cost` at most `burst`.
     #[inline]
-    pub(crate) fn charge_narrow(&self, value: u64, cost: u64, now: Now) -> Option<u64> {
-        let now_ticks = now.time.as_nanos() * NARROW_TICKS;
-        let charged = value.max(now_ticks) + cost * self.emission;
-        (charged - now_ticks <= self.narrow_span).then_some(charged)
+    pub(crate) fn charge_narrow(&self, value: u64, cost: u64, now: Now) -> NarrowCharge {
+        let backlog = backlog_narrow(value, now.time);
+        let charged = backlog + cost * self.emission;
+        let fits = charged <= self.narrow_span;
+        let (value, backlog) =
+            if fits { (narrow_value(charged, now), charged) } else { (value, backlog) };
+        NarrowCharge { value, fill: Fill::Bucket { backlog: backlog.into() }, fits }
     }
 
     /// Whether this backlog is more than half of the burst.
@@ -119,19 +153,10 @@ impl Bucket {
         self.narrow_span != 0
     }
 
-    /// How far ahead a narrow counter's theoretical arrival time is, in ticks. The bucket must be
-    /// narrow.
-    #[inline]
-    pub(crate) fn backlog_narrow(&self, value: u64, now: Now) -> u128 {
-        u128::from(value.saturating_sub(now.time.as_nanos() * NARROW_TICKS))
-    }
-
+    /// How full a narrow counter is. A `value` of 0 is a fresh one.
     #[inline]
     pub(super) fn fill_narrow(&self, value: u64, now: Now) -> Fill {
-        let backlog = value.saturating_sub(now.time.as_nanos() * NARROW_TICKS);
-        if self.ticks_per_ns == NARROW_TICKS {
-            return Fill::Bucket { backlog: u128::from(backlog) };
-        }
+        let backlog = if value == 0 { 0 } else { backlog_narrow(value, now.time) };
         self.rescaled(backlog.into(), NARROW_TICKS)
     }
 
@@ -149,24 +174,21 @@ impl Bucket {
 
     /// Converts a backlog from other ticks, after a change of quota. The bucket is full at the same
     /// time as before, rounded up to one of its own ticks.
+    #[inline]
     fn rescaled(&self, backlog: u128, ticks_per_ns: u64) -> Fill {
         if ticks_per_ns == self.ticks_per_ns {
             return Fill::Bucket { backlog };
         }
-        let (from, to) = (u128::from(ticks_per_ns), u128::from(self.ticks_per_ns));
-        let (whole, part) = (backlog / from, backlog % from);
-        // What does not fit is 10^14 years or more, which is later than any time to come.
-        let backlog = whole.saturating_mul(to).saturating_add((part * to).div_ceil(from));
-        Fill::Bucket { backlog: backlog.min(BACKLOG_MAX) }
+        Fill::Bucket { backlog: scaled(backlog, ticks_per_ns, self.ticks_per_ns) }
     }
 
     #[inline]
     pub(super) fn narrow(&self, backlog: u128, now: Now) -> Option<u64> {
-        if !self.is_narrow() {
-            return None;
-        }
-        let tat = u128::from(now.time.as_nanos() * NARROW_TICKS) + backlog;
-        u64::try_from(tat).ok().filter(|tat| *tat < 1 << VALUE_BITS)
+        let most = match now.time.as_nanos() {
+            nanos if nanos < NARROW_PAST.get() => VALUE_MASK - nanos * NARROW_TICKS,
+            _ => NARROW_BACKLOG_MAX,
+        };
+        (self.is_narrow() && backlog <= most.into()).then(|| narrow_value(backlog as u64, now))
     }
 
     pub(super) fn wide(&self, backlog: u128, now: Now) -> Cell {
@@ -252,7 +274,20 @@ impl Bucket {
     /// Whether a narrow counter is full again at `now`, whatever its quota.
     #[inline]
     pub(in crate::engine) fn narrow_is_fresh(value: u64, now: Now) -> bool {
-        value <= now.time.as_nanos().saturating_mul(NARROW_TICKS)
+        backlog_narrow(value, now.time) == 0
+    }
+
+    /// Whether a narrow counter that can be read at `horizon` is full at `time`, which may be any time.
+    #[inline]
+    pub(in crate::engine) fn narrow_is_full(
+        value: u64,
+        horizon: Timestamp,
+        time: Timestamp,
+    ) -> bool {
+        let earliest = horizon.as_nanos().saturating_sub(NARROW_PAST.get());
+        let after_earliest = value.wrapping_sub(earliest.wrapping_mul(NARROW_TICKS)) & VALUE_MASK;
+        let passed = time.as_nanos().checked_sub(earliest);
+        passed.is_some_and(|passed| after_earliest <= passed.saturating_mul(NARROW_TICKS))
     }
 
     /// Whether a wide counter is full again at `now`, whatever its quota.
@@ -262,16 +297,28 @@ impl Bucket {
     }
 }
 
-/// Bits of a generation. Two quotas of a limit may happen to share one. Then a debt stays that
-/// should have been cut to one refill. This admits nothing more.
-pub(in crate::engine) const GENERATION_BITS: u32 = 24;
+/// The ticks from `time` until a narrow counter is full. Its value is not 0.
+#[inline]
+fn backlog_narrow(value: u64, time: Timestamp) -> u64 {
+    let ahead = value.wrapping_sub(time.as_nanos().wrapping_mul(NARROW_TICKS)) & VALUE_MASK;
+    let past = time.as_nanos().min(NARROW_PAST.get()) * NARROW_TICKS;
+    if ahead + past > VALUE_MASK { 0 } else { ahead }
+}
 
-/// Multiplies and keeps the highest bits (Knuth, The Art of Computer Programming 6.4).
-const fn generation(emission: u64, ticks_per_ns: u64, burst: u64) -> u32 {
-    const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
-    let mixed = emission.wrapping_mul(GOLDEN) ^ ticks_per_ns.rotate_left(32);
-    let mixed = (mixed ^ mixed >> 29).wrapping_mul(GOLDEN) ^ burst;
-    ((mixed ^ mixed >> 31).wrapping_mul(GOLDEN) >> (64 - GENERATION_BITS)) as u32
+/// The narrow value of a backlog. 0 stands for a fresh counter, so once in eight years a bucket may be
+/// full one tick late.
+#[inline]
+fn narrow_value(backlog: u64, now: Now) -> u64 {
+    (now.time.as_nanos().wrapping_mul(NARROW_TICKS).wrapping_add(backlog) & VALUE_MASK).max(1)
+}
+
+/// A backlog times `to / from`, rounded up.
+#[cold]
+fn scaled(backlog: u128, from: u64, to: u64) -> u128 {
+    let (from, to) = (u128::from(from), u128::from(to));
+    let (whole, part) = (backlog / from, backlog % from);
+    // What does not fit is 10^12 years or more, which is later than any time to come.
+    whole.saturating_mul(to).saturating_add((part * to).div_ceil(from)).min(BACKLOG_MAX)
 }
 
 const fn gcd(mut a: u64, mut b: u64) -> u64 {

@@ -14,17 +14,18 @@ mod calendar;
 mod cap;
 mod concurrent;
 mod fixed;
+mod generation;
 mod level;
 pub mod quota;
 mod sliding;
 
 pub use bucket::Bucket;
-pub(in crate::engine) use bucket::GENERATION_BITS;
-pub(crate) use bucket::NARROW_HORIZON;
+pub(in crate::engine) use bucket::NARROW_PAST;
 pub use calendar::{Boundaries, Calendar, Period};
 pub use cap::Cap;
 pub use concurrent::Concurrent;
 pub use fixed::Fixed;
+pub(in crate::engine) use generation::Generation;
 pub use level::Level;
 pub use sliding::Sliding;
 pub(crate) use sliding::{Packed, Ring, SUB_WINDOWS};
@@ -279,24 +280,19 @@ impl Quota {
 
     /// Decides a charge on a narrow counter. The result equals that of [`Quota::fill_narrow`],
     /// [`Quota::fits`], [`Quota::charged`] and [`Quota::narrow`] one after another, but the kind is
-    /// looked up only once. `None`: the result does not fit the narrow form, or this kind never
+    /// looked up only once. The counter must exist. `None`: the result does not fit the narrow form, or this kind never
     /// does.
     #[inline(always)]
     pub(crate) fn charge_narrow(&self, value: u64, cost: u64, now: Now) -> Option<NarrowCharge> {
         match self {
             Self::Bucket(bucket) if !bucket.is_narrow() => None,
             Self::Bucket(bucket) if (1..=bucket.burst()).contains(&cost) => {
-                let (value, fits) = match bucket.charge_narrow(value, cost, now) {
-                    Some(value) => (value, true),
-                    None => (value, false),
-                };
-                let fill = Fill::Bucket { backlog: bucket.backlog_narrow(value, now) };
-                Some(NarrowCharge { value, fill, fits })
+                Some(bucket.charge_narrow(value, cost, now))
             }
             Self::Bucket(bucket) => {
-                let backlog = bucket.backlog_narrow(value, now);
-                let fits = bucket.fits(backlog, cost);
-                Some(NarrowCharge { value, fill: Fill::Bucket { backlog }, fits })
+                let fill = bucket.fill_narrow(value, now);
+                let fits = self.fits(fill, cost);
+                Some(NarrowCharge { value, fill, fits })
             }
             Self::Fixed(fixed) => fixed.window_narrow(value, now).charge(
                 value,
@@ -468,16 +464,6 @@ impl Quota {
             }
             Fill::Level { used } => Fill::Level { used: of(used) },
             _ => unreachable!("{MISMATCH}"),
-        }
-    }
-
-    /// The fill of a counter that was last charged by another quota.
-    pub(crate) fn converted(&self, fill: Fill) -> Fill {
-        match (self, fill) {
-            (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
-                Fill::Bucket { backlog: bucket.converted(backlog) }
-            }
-            _ => fill,
         }
     }
 

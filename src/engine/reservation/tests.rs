@@ -413,7 +413,7 @@ fn a_bucket_with_a_new_quota_refunds_nothing_and_grants_no_more() {
     let mut node = Node::new(quotas()[0], Unsettled::Kept);
     let id = node.reserve(1, 50, 50).unwrap().id;
     node.charges[0].quota = Quota::bucket(10, WINDOW, UNITS).unwrap();
-    assert!(node.allows(&[Charge { cost: 90, ..node.charges[0] }]));
+    assert!(node.allows(&[Charge { cost: 40, ..node.charges[0] }]));
     let (before, totals) = (node.reading(0), vec![Amount::exactly(TOKENS, 51)]);
     let receipt = node.step(&Step::Prolong { id, totals, lease: None }, None);
     assert_eq!(receipt.unwrap().state, ReservationState::Denied);

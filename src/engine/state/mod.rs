@@ -278,6 +278,7 @@ impl State {
 
     /// Ends write-offs and reservations that are due. It may leave some for the next call.
     pub fn expire<F: FnMut() -> Now>(&self, stamp: &mut Stamp<F>) {
+        self.table().reach(stamp.now());
         self.holders.expire(stamp.now());
         let mut reservations = lock(&self.reservations);
         if reservations.is_due(stamp.now().time) {
@@ -361,7 +362,7 @@ impl State {
     }
 
     fn replace_table(&self, table: Table) {
-        table.copy_caps(&self.table());
+        table.copy_settings(&self.table());
         self.table.store(Arc::new(table));
     }
 

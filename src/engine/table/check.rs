@@ -21,7 +21,7 @@ use alloc::vec::Vec;
 
 use crate::engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn, Effect, LimitId};
 use crate::engine::decision::{Decision, Reading, Refusal, Verdict, binding};
-use crate::engine::kinds::{CounterStorage, Fill, NARROW_HORIZON, NarrowCharge};
+use crate::engine::kinds::{CounterStorage, Fill, NarrowCharge};
 use crate::engine::permit::Permit;
 use crate::engine::quota::Quota;
 use crate::engine::sync::SpinWait;
@@ -30,7 +30,7 @@ use crate::engine::time::Now;
 use super::locked::{CounterChange, LockedCounter};
 use super::permits::Grant;
 use super::shard::{KeySlot, Shard};
-use super::slot::{Meta, Payload, Slot, SlotId, SnapshotTag, Word, WordState};
+use super::slot::{Payload, Slot, SlotId, SnapshotTag, Word, WordState};
 use super::{Pinned, Stamp};
 
 /// Most checks have no more charges than this.
@@ -61,7 +61,6 @@ impl Pinned<'_> {
         if let Some(reading) = self.try_one_other(charge, stamp.now()) {
             return Ok(reading);
         }
-        within_horizon(stamp.now())?;
         self.check_one_slow(self.table.shard(charge.key), charge, stamp)
     }
 
@@ -76,21 +75,19 @@ impl Pinned<'_> {
         if !bucket.is_narrow() || taken(charge, charge.cost) == 0 || charge.cost > bucket.burst() {
             return None;
         }
-        within_horizon(now).ok()?;
+        self.table.within_horizon(now).ok()?;
         let shard = self.table.shard(charge.key);
         let (slot, from) = self.existing_narrow(shard, charge)?;
-        let (value, fits) = match bucket.charge_narrow(from.value(), charge.cost, now) {
-            Some(value) => (value, true),
-            None if charge.on == ChargeOn::Always => return None,
-            None => (from.value(), false),
-        };
+        let NarrowCharge { value, fill, fits } =
+            bucket.charge_narrow(from.value(), charge.cost, now);
         // The swap succeeds only if the word still is what the decision was made from. If another
         // thread charged, locked or moved the counter meanwhile, the slow way starts over.
-        if fits && !slot.swap(Word::live(from), Word::live(Payload::narrow(value))) {
-            return None;
-        }
-        let fill = Fill::Bucket { backlog: bucket.backlog_narrow(value, now) };
-        Some(Reading { fits, ..reading(charge, fill) })
+        let is_decided = match fits {
+            true => slot.swap(Word::live(from), Word::live(Payload::narrow(value))),
+            // A denial needs no swap, but the word may be of before a conversion.
+            false => charge.on != ChargeOn::Always && slot.word() == Word::live(from),
+        };
+        is_decided.then(|| Reading { fits, ..reading(charge, fill) })
     }
 
     /// The same for the other counters that exist, except permits. It is not inlined: these are
@@ -100,7 +97,7 @@ impl Pinned<'_> {
         if charge.on.is_afterwards() {
             return None;
         }
-        within_horizon(now).and(within_window(charge, now)).ok()?;
+        self.table.within_horizon(now).and(within_window(charge, now)).ok()?;
         let shard = self.table.shard(charge.key);
         match charge.quota {
             _ if charge.quota.is_wide() => self.try_one_wide(shard, charge, now),
@@ -140,11 +137,11 @@ impl Pinned<'_> {
         let meta = slot.meta();
         // Both conditions can change before the caller swaps, and the word can stay the same:
         //
-        // - Another thread changes the bucket's quota. Then a backlog may stay longer than a full
-        //   refill by the new quota. That admits nothing more.
+        // - Another thread changes the bucket's quota. The word stays only if it means the same by
+        //   both quotas.
         // - A snapshot begins. Then this charge belongs to the snapshot, which waits until this
         //   thread has left the table (see `before_images`).
-        let can_swap = !has_stale_quota(meta, charge) && !shard.needs_before_image(meta);
+        let can_swap = !self.table.has_stale_quota(meta, charge) && !shard.needs_before_image(meta);
         can_swap.then_some((slot, payload))
     }
 
@@ -157,6 +154,7 @@ impl Pinned<'_> {
         stamp: &mut Stamp<F>,
     ) -> Result<Reading, Refusal> {
         debug_assert!(charge.quota.storage() != CounterStorage::Permits, "a permit would be lost");
+        self.table.reach(stamp.now());
         if charge.on.is_afterwards()
             && !charge.counts_denials()
             && let Some(fill) = self.fill_unlocked(charge, stamp.now())?
@@ -201,9 +199,8 @@ impl Pinned<'_> {
         {
             return self.check_single(charge, stamp, readings);
         }
-        within_horizon(stamp.now())
-            .and(within_charges(charges))
-            .inspect_err(|_| readings.clear())?;
+        self.table.reach(stamp.now());
+        within_charges(charges).inspect_err(|_| readings.clear())?;
         if !charges.is_empty()
             && let Some(verdict) = self.try_several(charges, stamp.now(), readings)
         {
@@ -270,7 +267,7 @@ impl Pinned<'_> {
             return false;
         };
         let Some(payload) = slot.word().narrow_live() else { return false };
-        if has_stale_quota(slot.meta(), charge) {
+        if self.table.has_stale_quota(slot.meta(), charge) {
             return false;
         }
         let fill = charge.quota.fill_narrow(payload.value(), now);
@@ -312,7 +309,7 @@ impl Pinned<'_> {
         readings: &mut Vec<Reading>,
         catches_up: bool,
     ) -> Result<Decision, Refusal> {
-        within_horizon(stamp.now())?;
+        self.table.within_horizon(stamp.now())?;
         within_charges(charges)?;
         if !self.read_unlocked(charges, stamp.now(), readings)? {
             self.read_locked(charges, stamp, readings, catches_up)?;
@@ -381,7 +378,7 @@ impl Pinned<'_> {
         readings: &mut Vec<Reading>,
     ) -> Result<(usize, Now), Refusal> {
         readings.clear();
-        within_horizon(stamp.now())?;
+        self.table.reach(stamp.now());
         within_charges(charges)?;
         let can = |charge: &&Charge| match charge.quota.storage() {
             CounterStorage::Numbers | CounterStorage::Ring => true,
@@ -421,7 +418,7 @@ impl Pinned<'_> {
     /// See [`Refusal`].
     #[inline]
     pub fn read(&self, charge: &Charge, now: Now) -> Result<Fill, Refusal> {
-        within_horizon(now)?;
+        self.table.within_horizon(now)?;
         if let Some(fill) = self.fill_unlocked(charge, now)? {
             return Ok(fill);
         }
@@ -435,7 +432,7 @@ impl Pinned<'_> {
 
     /// How full a counter is at `now`. `None`: it must be locked to be read, because it is wide, its
     /// quota has changed, or another thread has locked it and may charge it at a later time.
-    fn fill_unlocked(&self, charge: &Charge, now: Now) -> Result<Option<Fill>, Refusal> {
+    pub(super) fn fill_unlocked(&self, charge: &Charge, now: Now) -> Result<Option<Fill>, Refusal> {
         if charge.quota.storage() == CounterStorage::None {
             return Ok(Some(Fill::Stateless));
         }
@@ -444,14 +441,15 @@ impl Pinned<'_> {
         let id = SlotId::of(charge);
         let mut search = shard.search(id, self.table.shape, &self.guard);
         while let Some(slot) = search.find() {
-            match slot.word().state() {
+            let word = slot.word();
+            match word.state() {
                 WordState::Dead => break,
                 // The counter is in the next array.
                 WordState::Moved => search.follow(slot),
                 // A value on the move is still the current one: nobody charges it before it has
                 // arrived.
                 WordState::Live(payload) | WordState::Moving(payload)
-                    if !payload.is_wide() && !has_stale_quota(slot.meta(), charge) =>
+                    if !payload.is_wide() && !self.table.is_stale_word(slot, word, charge) =>
                 {
                     return Ok(Some(charge.quota.fill_narrow(payload.value(), now)));
                 }
@@ -504,13 +502,13 @@ impl Pinned<'_> {
             // A slot without a counter still says by which quota and with which limit it had one.
             // That can only change under the lock.
             let meta = slot.meta();
-            let is_stale = word.is_some() && has_stale_quota(meta, charge)
+            let is_stale = word.is_some() && self.table.has_stale_quota(meta, charge)
                 || word == Some(Word::DEAD) && meta.limit() != charge.limit;
             if payload.is_wide() || is_stale {
                 return Ok(SwapOutcome::NeedsLock);
             }
             let now = stamp.now();
-            within_window(charge, now)?;
+            self.table.within_horizon(now).and(within_window(charge, now))?;
             let fill = quota.fill_narrow(payload.value(), now);
             let fits = quota.fits(fill, cost);
             let charged = match (fits, on) {
@@ -520,6 +518,11 @@ impl Pinned<'_> {
                 (false, _) => fill,
             };
             if charged == fill {
+                if !payload.is_fresh()
+                    && self.table.is_stale_word(slot, Word::live(payload), charge)
+                {
+                    continue;
+                }
                 return Ok(SwapOutcome::Decided(Reading { fits, ..reading(charge, fill) }));
             }
             let Some(value) = quota.narrow(charged, now) else {
@@ -661,6 +664,7 @@ impl Pinned<'_> {
             // Ask once for all counters, and after the last lock. So the whole check is either
             // before a snapshot or after it (see `before_images`).
             let snapshot = self.active_snapshot();
+            self.table.within_horizon(now)?;
             order.iter().try_for_each(|&first| within_window(&charges[first], now))?;
             let counters = &mut counters;
             work(&mut LockedCounters {
@@ -793,15 +797,6 @@ fn decision(readings: &[Reading], now: Now, permit: Option<Permit>) -> Decision 
     Decision { verdict, binding: binding(verdict, readings), now, permit }
 }
 
-/// Whether a bucket was last charged by another quota than this charge's.
-#[inline]
-pub(super) fn has_stale_quota(meta: Meta, charge: &Charge) -> bool {
-    match &charge.quota {
-        Quota::Bucket(bucket) => meta.generation() != bucket.generation(),
-        _ => false,
-    }
-}
-
 /// The units that must be left for a check of this cost to pass. That is the cost, but at least one
 /// unit if reports charge the limit, and only one if it allows debt.
 #[inline]
@@ -863,11 +858,6 @@ fn first_charges_by_key<'a>(charges: &[Charge], order: &'a mut [usize]) -> &'a [
         len += 1;
     }
     &order[..len]
-}
-
-#[inline]
-pub(super) fn within_horizon(now: Now) -> Result<(), Refusal> {
-    if now.time.as_nanos() < NARROW_HORIZON { Ok(()) } else { Err(Refusal::HorizonPassed) }
 }
 
 #[inline]

@@ -11,9 +11,10 @@ use core::fmt;
 
 use crate::engine::charge::LimitId;
 use crate::engine::key::Key;
-use crate::engine::kinds::{Cell, Ring, VALUE_BITS};
+use crate::engine::kinds::{Cell, Generation, Ring, VALUE_BITS};
 use crate::engine::permit::Serial;
 use crate::engine::quota::{Align, Kind, UNITS_MAX, WINDOW_MAX, WINDOW_MIN};
+use crate::engine::sync::Ordering;
 use crate::engine::time::Nanos;
 
 use super::locked::LockedCounter;
@@ -152,8 +153,17 @@ impl<'t> Loader<'t> {
     ) -> Result<(Meta, Option<Nanos>), InvalidCounter> {
         let Counter { key, kind, detail, .. } = *counter;
         match kind {
-            Kind::Bucket if detail < 1 << 24 => Ok((Meta::bucket(key, limit, detail), None)),
-            Kind::Bucket => Err(InvalidCounter("a bucket's generation with more than 24 bits")),
+            Kind::Bucket if Generation(detail).is_valid() => {
+                let has_rates = &self.pinned.table.has_loaded_rates;
+                // Read first: other loaders share this word.
+                if Generation(detail).is_rate() && !has_rates.load(Ordering::Relaxed) {
+                    has_rates.store(true, Ordering::Relaxed);
+                }
+                Ok((Meta::bucket(key, limit, Generation(detail)), None))
+            }
+            Kind::Bucket => {
+                Err(InvalidCounter("a bucket's generation that is no hash and no rate"))
+            }
             Kind::Cap => Err(InvalidCounter("a counter of a cap, but caps have no counters")),
             _ => {
                 let window = usize::try_from(detail).ok().and_then(|at| self.windows.get(at));

@@ -166,21 +166,10 @@ impl Pinned<'_> {
     }
 
     /// Brings a locked counter up to `now` and to the charge's quota. This happens even if the
-    /// check is then denied. Permits that have expired are removed. A bucket that was charged by
-    /// another quota keeps the time at which it is full, but at most one full refill ahead.
+    /// check is then denied. Permits that have expired are removed, and a bucket is converted.
     pub(super) fn catch_up(&self, locked: &mut LockedCounter<'_>, charge: &Charge, now: Now) {
         match &charge.quota {
-            Quota::Bucket(bucket) if locked.payload.is_fresh() => {
-                locked.slot.set_generation(bucket.generation());
-            }
-            Quota::Bucket(bucket) if locked.slot.meta().generation() != bucket.generation() => {
-                let fill = self.read_numbers(locked.payload, &charge.quota, now);
-                let converted = charge.quota.converted(fill);
-                if converted != fill {
-                    self.write_numbers(locked, &charge.quota, converted, now);
-                }
-                locked.slot.set_generation(bucket.generation());
-            }
+            Quota::Bucket(_) => self.convert(locked, charge, now),
             Quota::Concurrent(_) => {
                 let mut heap = self.heap(locked);
                 if self.remove_expired(locked, &mut heap, now) {
@@ -199,16 +188,8 @@ impl Pinned<'_> {
         cost: u64,
         now: Now,
     ) -> Fill {
-        let fill = self.fill(locked, &charge.quota, cost, now);
-        match &charge.quota {
-            Quota::Bucket(bucket)
-                if !locked.payload.is_fresh()
-                    && locked.slot.meta().generation() != bucket.generation() =>
-            {
-                charge.quota.converted(fill)
-            }
-            _ => fill,
-        }
+        let converted = self.converted(locked, charge, now);
+        converted.unwrap_or_else(|| self.fill(locked, &charge.quota, cost, now))
     }
 
     /// How full a locked counter is for a check of `cost`. It must be caught up.
@@ -287,7 +268,13 @@ impl Pinned<'_> {
     }
 
     /// Stores such a counter: in the state word if it fits, else in a cell.
-    fn write_numbers(&self, locked: &mut LockedCounter<'_>, quota: &Quota, fill: Fill, now: Now) {
+    pub(super) fn write_numbers(
+        &self,
+        locked: &mut LockedCounter<'_>,
+        quota: &Quota,
+        fill: Fill,
+        now: Now,
+    ) {
         let cells = &self.table.cells;
         let cell = locked.payload.cell();
         let narrow = || quota.narrow(fill, now).filter(|_| locked.slot.meta().can_be_narrow());
@@ -439,7 +426,8 @@ impl Table {
     pub(super) fn meta_narrow(&self, charge: &Charge) -> Option<Meta> {
         let window = match &charge.quota {
             Quota::Bucket(bucket) => {
-                return Some(Meta::bucket(charge.key, charge.limit, bucket.generation()));
+                let generation = self.generation(bucket, charge.limit);
+                return Some(Meta::bucket(charge.key, charge.limit, generation));
             }
             Quota::Fixed(fixed) => self.windows.number(fixed.window())?,
             Quota::Calendar(calendar) => self.windows.number(calendar.period().longest())?,

@@ -35,11 +35,13 @@
 //! | `array`, `probe`, `segment` | an array of slots, and how a key is found in it |
 //! | `shard`, `grow` | a shard's arrays, and how counters move to a larger one during checks |
 //! | `check`, `several`, `wide`, `locked` | the ways to decide a check, and locked counters |
+//! | `convert` | buckets whose quota has changed |
 //! | `prefetch` | how counters get into the processor's cache before their checks |
 //! | `pool`, `cells`, `rings`, `shares`, `heap` | the memory of wide counters |
 //! | `permits` | permits: give, release, renew, let expire |
 //! | `settle` | refunds and overruns of reservations |
 //! | `count`, `sweep` | caps on the number of counters, and removal of fresh ones |
+//! | `horizon` | how narrow buckets last longer than their bits can count |
 //! | `snapshot`, `before_images`, `load` | snapshots while checks go on, and loading them |
 //! | `set_clock` | a copy of the table for another wall time |
 
@@ -53,9 +55,11 @@ mod array;
 mod before_images;
 mod cells;
 mod check;
+mod convert;
 mod count;
 mod grow;
 mod heap;
+mod horizon;
 mod load;
 mod locked;
 mod permits;
@@ -89,12 +93,13 @@ use super::decision::Refusal;
 use super::key::{Key, Seed};
 use super::permit::PermitSpaces;
 use super::sync::epoch::{self, Guard};
-use super::sync::{AtomicU64, Ordering};
+use super::sync::{AtomicBool, AtomicU64, Ordering};
 use super::time::Now;
 
 use before_images::SnapshotState;
 use cells::CellPool;
 use count::{KeyCounts, Windows};
+use horizon::Horizon;
 use rings::Rings;
 use segment::Segments;
 use shard::Shard;
@@ -134,6 +139,9 @@ pub struct Table {
     snapshots: SnapshotState,
     /// The number of the next permit.
     next_permit: AtomicU64,
+    horizon: Horizon,
+    keeps_units: AtomicBool,
+    has_loaded_rates: AtomicBool,
 }
 
 /// How keys are spread over shards.
@@ -223,6 +231,9 @@ impl Table {
             permits: PermitSpaces::derive(seed),
             snapshots: SnapshotState::new(),
             next_permit: AtomicU64::new(1),
+            horizon: Horizon::new(),
+            keeps_units: AtomicBool::new(true),
+            has_loaded_rates: AtomicBool::new(false),
         }
     }
 
@@ -254,8 +265,10 @@ impl Table {
         self.counts.leave_caps_to_caller();
     }
 
-    /// Takes the caps and reserves of the limits from another table, and who respects them.
-    pub(super) fn copy_caps(&self, other: &Self) {
+    /// Takes the caps and reserves of the limits from another table, who respects them, and whether
+    /// buckets keep units.
+    pub(super) fn copy_settings(&self, other: &Self) {
+        self.set_keeps_units(other.keeps_units());
         self.counts.copy_caps(&other.counts);
     }
 

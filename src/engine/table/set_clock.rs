@@ -44,6 +44,7 @@ impl Table {
             }
         })?;
         drop(loader);
+        empty.loaded_at(now.time);
         Some(empty)
     }
 }

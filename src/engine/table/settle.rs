@@ -10,7 +10,7 @@ use crate::engine::quota::Quota;
 use crate::engine::sync::Ordering;
 use crate::engine::time::Now;
 
-use super::check::{has_stale_quota, within_horizon};
+use super::convert::PastQuota;
 use super::locked::{CounterChange, LockedCounter};
 use super::slot::SlotId;
 use super::{Pinned, Stamp};
@@ -24,6 +24,7 @@ impl Pinned<'_> {
         past: PastCharge,
         stamp: &mut Stamp<F>,
     ) {
+        self.table.reach(stamp.now());
         if has_units(charge)
             && let Some(locked) = self.lock_existing(SlotId::of(charge))
         {
@@ -41,6 +42,7 @@ impl Pinned<'_> {
         units: u64,
         stamp: &mut Stamp<F>,
     ) -> Result<(), Refusal> {
+        self.table.reach(stamp.now());
         if has_units(charge) {
             self.help_moves(core::slice::from_ref(charge));
             self.correct(self.lock(charge)?, charge, CounterChange::Overrun(units), stamp.renew());
@@ -51,14 +53,15 @@ impl Pinned<'_> {
     /// Whether a check must not use the charge any more: its calendar windows are not the current
     /// ones, or its bucket is in use by another quota.
     pub fn is_outdated<F: FnMut() -> Now>(&self, charge: &Charge, stamp: &mut Stamp<F>) -> bool {
-        if !is_valid_at(charge, stamp.now()) {
-            return true;
-        }
-        if !matches!(charge.quota, Quota::Bucket(_)) {
-            return false;
-        }
+        let now = stamp.now();
+        !self.is_valid_at(charge, now)
+            || matches!(charge.quota, Quota::Bucket(_)) && self.is_of_other_quota(charge, now)
+    }
+
+    /// Whether the charge's bucket is in use by another quota.
+    pub(super) fn is_of_other_quota(&self, charge: &Charge, now: Now) -> bool {
         self.lock_existing(SlotId::of(charge)).is_some_and(|locked| {
-            let is_other = self.is_used_by_other_quota(&locked, charge, stamp.now());
+            let is_other = !matches!(self.quota_in_use(&locked, charge, now), PastQuota::Same);
             self.unlock(&locked, charge.key);
             is_other
         })
@@ -78,38 +81,41 @@ impl Pinned<'_> {
         change: CounterChange,
         now: Now,
     ) {
-        if is_valid_at(charge, now) {
+        if self.is_valid_at(charge, now) {
             self.save_before_change(&mut locked, charge.key, self.active_snapshot());
-            let is_other = self.is_used_by_other_quota(&locked, charge, now);
-            if !is_other {
-                self.catch_up(&mut locked, charge, now);
-            }
-            if !is_other || matches!(change, CounterChange::Overrun(_)) {
-                self.change(&mut locked, charge, change, 0, now);
+            let quota = match self.quota_in_use(&locked, charge, now) {
+                PastQuota::Same => {
+                    self.catch_up(&mut locked, charge, now);
+                    Some(charge.quota)
+                }
+                _ if !matches!(change, CounterChange::Overrun(_)) => None,
+                PastQuota::Rate(bucket) => Some(Quota::Bucket(bucket)),
+                PastQuota::Other => Some(charge.quota),
+            };
+            if let Some(quota) = quota {
+                self.change(&mut locked, &Charge { quota, ..*charge }, change, 0, now);
             }
         }
         self.unlock(&locked, charge.key);
     }
 
-    /// Whether the bucket is in use by another quota. A full bucket never is, because some replicas
-    /// may have swept it already, and all must decide alike.
-    fn is_used_by_other_quota(
-        &self,
-        locked: &LockedCounter<'_>,
-        charge: &Charge,
-        now: Now,
-    ) -> bool {
-        has_stale_quota(locked.slot.meta(), charge)
-            && !self.fill(locked, &charge.quota, 0, now).is_fresh()
+    /// By which quota the counter is in use. For a full bucket that is the charge's, because some
+    /// replicas may have swept it already, and all must decide alike.
+    fn quota_in_use(&self, locked: &LockedCounter<'_>, charge: &Charge, now: Now) -> PastQuota {
+        match self.past_quota(locked, charge) {
+            PastQuota::Same => PastQuota::Same,
+            _ if self.fill(locked, &charge.quota, 0, now).is_fresh() => PastQuota::Same,
+            past => past,
+        }
     }
-}
 
-/// Whether the charge is valid at `now`: cluster time is within the table's horizon, and a calendar
-/// charge knows the window at `now`. Only a jump of the clock leads to a window that it does not
-/// know.
-fn is_valid_at(charge: &Charge, now: Now) -> bool {
-    let is_other = matches!(charge.quota, Quota::Calendar(calendar) if !calendar.is_for(now));
-    within_horizon(now).is_ok() && !is_other
+    /// Whether the charge is valid at `now`: cluster time is within the table's horizon, and a calendar
+    /// charge knows the window at `now`. Only a jump of the clock leads to a window that it does not
+    /// know.
+    fn is_valid_at(&self, charge: &Charge, now: Now) -> bool {
+        let is_other = matches!(charge.quota, Quota::Calendar(calendar) if !calendar.is_for(now));
+        self.table.within_horizon(now).is_ok() && !is_other
+    }
 }
 
 fn has_units(charge: &Charge) -> bool {

@@ -25,7 +25,7 @@ use crate::engine::time::Now;
 
 use super::Pinned;
 use super::array::Located;
-use super::check::{first_reading, has_stale_quota, needed, taken, within_window};
+use super::check::{first_reading, needed, taken, within_window};
 use super::slot::{Payload, Slot, SlotId, SnapshotTag, Word};
 use super::stack_vec::StackVec;
 use super::wide::WideCounter;
@@ -120,7 +120,7 @@ impl Pinned<'_> {
                     let NarrowCharge { value, fill, fits } =
                         charge.quota.charge_narrow(from.value(), cost, now)?;
                     let must_saturate = !fits && charge.on == ChargeOn::Always;
-                    if must_saturate || has_stale_quota(slot.meta(), charge) {
+                    if must_saturate || self.table.is_stale_word(slot, word, charge) {
                         return None;
                     }
                     (read.fill, read.fits) = (fill, fits);
@@ -166,7 +166,7 @@ impl Pinned<'_> {
             let is_locked = write.slot.swap(Word::live(write.from), Word::locked(write.from));
             // The quota is looked at again: another thread may have changed it and left the word as
             // it was. Under the lock it cannot change any more.
-            if !is_locked || has_stale_quota(write.slot.meta(), &charges[write.index]) {
+            if !is_locked || self.table.has_stale_quota(write.slot.meta(), &charges[write.index]) {
                 let locked = locked + usize::from(is_locked);
                 return unlock_unchanged(&writes[..locked]);
             }

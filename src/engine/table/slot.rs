@@ -4,7 +4,7 @@
 //! ```text
 //! state  63 LOCKED   62 MOVING   61 WIDE   60..0 value, or number of the wide cell
 //!        LOCKED and MOVING together: there is no counter, see the constants of [`Word`]
-//! meta   63..48 fingerprint   47..32 limit   31..8 a bucket's generation, or in 31..16 a window
+//! meta   63..56 fingerprint   55..40 limit   39..8 a bucket's generation, or in 31..16 a window
 //!        number   7..4 snapshot tag   3..0 what the slot holds, never zero
 //! key    two words, written once, between claim and publication
 //! ```
@@ -23,7 +23,7 @@
 
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::key::Key;
-use crate::engine::kinds::GENERATION_BITS;
+use crate::engine::kinds::Generation;
 use crate::engine::quota::Kind;
 use crate::engine::sync::{AtomicU64, Ordering};
 
@@ -249,13 +249,13 @@ impl SnapshotTag {
     }
 }
 
-const FINGERPRINT: u64 = 0xffff << 48;
-const LIMIT: u64 = 0xffff << 32;
+const FINGERPRINT: u64 = 0xff << 56;
+const LIMIT_SHIFT: u32 = 40;
+const LIMIT: u64 = 0xffff << LIMIT_SHIFT;
 const CONTENTS: u64 = 0xf;
 
 const DETAIL_SHIFT: u32 = 8;
-const DETAIL: u64 = ((1 << GENERATION_BITS) - 1) << DETAIL_SHIFT;
-const _: () = assert!(GENERATION_BITS == 24);
+const DETAIL: u64 = (u32::MAX as u64) << DETAIL_SHIFT;
 
 impl Meta {
     /// No key has the slot yet.
@@ -268,12 +268,12 @@ impl Meta {
 
     const fn new(key: Key, limit: LimitId, detail: u32, contents: u64) -> Self {
         let detail = (detail as u64) << DETAIL_SHIFT;
-        Self(fingerprint(key) | (limit.0 as u64) << 32 | detail | contents)
+        Self(fingerprint(key) | (limit.0 as u64) << LIMIT_SHIFT | detail | contents)
     }
 
     /// A bucket, last charged by the quota of this generation.
-    pub(super) const fn bucket(key: Key, limit: LimitId, generation: u32) -> Self {
-        Self::new(key, limit, generation, Kind::Bucket as u64)
+    pub(super) const fn bucket(key: Key, limit: LimitId, generation: Generation) -> Self {
+        Self::new(key, limit, generation.0, Kind::Bucket as u64)
     }
 
     /// A counter of another kind, and the number of its window's length.
@@ -298,7 +298,7 @@ impl Meta {
     }
 
     pub(super) const fn limit(self) -> LimitId {
-        LimitId((self.0 >> 32) as u16)
+        LimitId((self.0 >> LIMIT_SHIFT) as u16)
     }
 
     /// The number of the window's length in the table's [`super::count::Windows`]. Not for buckets.
@@ -308,8 +308,8 @@ impl Meta {
 
     /// Tells by which quota a bucket was last charged.
     #[inline]
-    pub(super) const fn generation(self) -> u32 {
-        ((self.0 & DETAIL) >> DETAIL_SHIFT) as u32
+    pub(super) const fn generation(self) -> Generation {
+        Generation((self.0 >> DETAIL_SHIFT) as u32)
     }
 
     /// The snapshot tag.
@@ -333,11 +333,11 @@ impl Meta {
     }
 
     const fn with_limit(self, limit: LimitId) -> Self {
-        Self(self.0 & !LIMIT | (limit.0 as u64) << 32)
+        Self(self.0 & !LIMIT | (limit.0 as u64) << LIMIT_SHIFT)
     }
 
-    const fn with_generation(self, generation: u32) -> Self {
-        Self(self.0 & !DETAIL | (generation as u64) << DETAIL_SHIFT)
+    const fn with_generation(self, generation: Generation) -> Self {
+        Self(self.0 & !DETAIL | (generation.0 as u64) << DETAIL_SHIFT)
     }
 
     /// Whether the sweeper could tell when a narrow counter in this slot is fresh.
@@ -364,7 +364,7 @@ impl Meta {
 /// Bits of the key that choose neither the shard nor the home slot, where [`Meta`] has them.
 #[inline]
 const fn fingerprint(key: Key) -> u64 {
-    key.low << 48
+    key.low << 56
 }
 
 /// Two slots share a cache line, and no slot lies in two.
@@ -418,7 +418,7 @@ impl Slot {
     }
 
     /// Records by which quota a bucket is charged from now on. The caller has locked the slot.
-    pub(super) fn set_generation(&self, generation: u32) {
+    pub(super) fn set_generation(&self, generation: Generation) {
         self.change_meta(|meta| meta.with_generation(generation));
     }
 
@@ -429,10 +429,10 @@ impl Slot {
 
     fn change_meta(&self, change: impl FnOnce(Meta) -> Meta) {
         debug_assert!(matches!(self.word().state(), WordState::Locked));
-        // Relaxed: only the lock's owner writes `meta`, and the release in `unlock` publishes it to
-        // the threads that then read the state word.
+        // Only the lock's owner writes `meta`. Release pairs with the acquire in `meta`: a thread that
+        // sees the change does not find the state word of before the lock afterwards.
         let meta = change(Meta(self.meta.load(Ordering::Relaxed)));
-        self.meta.store(meta.0, Ordering::Relaxed);
+        self.meta.store(meta.0, Ordering::Release);
     }
 
     /// The key of a slot whose state word says that it has one. Relaxed: the acquire in

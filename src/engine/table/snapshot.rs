@@ -93,6 +93,7 @@ impl Table {
         now: Now,
         visit: &mut dyn FnMut(&Counter<'_>, Nanos),
     ) -> Option<()> {
+        self.reach(now);
         let mut snapshot = PreparedSnapshot::take(self)?.begin(u64::MAX);
         let mut backoff = SpinWait::new();
         while !snapshot.can_walk() {
@@ -420,17 +421,40 @@ impl Table {
         while !have_all_left(&all_left) {
             backoff.wait();
         }
+        self.for_each_array(|walk, array| {
+            for slot in array.slots().range(0..array.slots().len()) {
+                walk.visit_slot(array, slot, &mut |_, _| {});
+            }
+        });
+    }
+
+    /// Calls `visit` with the arrays of each shard, in the order in which counters move through them.
+    fn for_each_array(&self, visit: impl Fn(&mut Walk<'_, '_>, &Array)) {
         for shard in &self.shards {
             let pinned = self.pin();
             let mut walk = Walk { pinned: &pinned, shard, tag: SnapshotTag::NONE };
             let mut number = None;
             while let Some(array) = walk.array(number) {
-                for slot in array.slots().range(0..array.slots().len()) {
-                    walk.visit_slot(array, slot, &mut |_, _| {});
-                }
+                visit(&mut walk, array);
                 number = Some(array.number.wrapping_add(1));
             }
         }
+    }
+
+    /// Calls `visit` with a slot of each counter that exists meanwhile, until it returns `true`. The
+    /// caller must hold no counter's lock.
+    pub(super) fn for_each_slot(&self, visit: impl Fn(&Pinned<'_>, &Slot) -> bool) {
+        self.for_each_array(|walk, array| {
+            for slot in array.slots().range(0..array.slots().len()) {
+                let mut backoff = SpinWait::new();
+                while !visit(walk.pinned, slot) {
+                    if let WordState::Moving(_) = slot.word().state() {
+                        walk.shard.move_slot(array, slot, self.shape, &walk.pinned.guard);
+                    }
+                    backoff.wait();
+                }
+            }
+        });
     }
 }
 
@@ -617,7 +641,7 @@ impl Table {
 /// A narrow or wide counter as it is reported.
 fn counter(key: Key, kind: Kind, meta: Meta, state: CounterState<'_>) -> Counter<'_> {
     let detail = match kind {
-        Kind::Bucket => meta.generation(),
+        Kind::Bucket => meta.generation().0,
         _ => meta.window().into(),
     };
     Counter { key, kind, limit: meta.limit(), detail, state }

@@ -31,6 +31,7 @@ impl Table {
     /// `now` must not be later than the time of any check that is still being decided. So it must
     /// lie further in the past than a batch of checks can take.
     pub fn sweep(&self, cursor: &mut SweepCursor, now: Now, slots_max: usize) -> usize {
+        self.keep_horizon_far(now);
         let pinned = self.pin();
         let guard = &pinned.guard;
         let shard = &self.shards[cursor.shard % self.shards.len()];
@@ -108,7 +109,7 @@ impl Table {
     fn narrow_is_fresh(&self, kind: Kind, meta: Meta, payload: Payload, now: Now) -> bool {
         let window = || self.windows.length(meta.window());
         match kind {
-            Kind::Bucket => Bucket::narrow_is_fresh(payload.value(), now),
+            Kind::Bucket => self.is_full_at(payload, now.time),
             Kind::Fixed => Fixed::narrow_is_fresh(payload.value(), window(), now),
             Kind::Calendar => Calendar::narrow_is_fresh(payload.value(), window(), now),
             // The units of a level stay until they are given back.

@@ -1,6 +1,7 @@
 //! Tests of the table by example and with real threads. The laws on generated input are in
 //! `tests/`.
 
+mod conversions;
 pub(crate) mod fuzz;
 mod laws;
 mod model;
@@ -157,8 +158,7 @@ fn a_peek_changes_nothing() {
         tables[0].pin().peek(&[charge], &mut Stamp::new(|| late), &mut readings).unwrap();
         readings[0].remaining()
     };
-    // Three of four permits have expired. A debt of ten units is cut to one refill by the other
-    // quota.
+    // Three of four permits have expired. Ten units are more than the other quota has.
     assert_eq!((peek(bucket_charge(1, permits)), peek(bucket_charge(2, bucket(4)))), (4, 0));
     let now = moment(6 * SECOND);
     assert_eq!(tables[0].hash(now), tables[1].hash(now));

@@ -13,7 +13,8 @@ use crate::engine::quota::{Align, Quota};
 use crate::engine::time::Now;
 
 use super::Pinned;
-use super::check::{has_stale_quota, needed, reading, taken};
+use super::check::{needed, reading, taken};
+use super::convert::PastQuota;
 use super::locked::{CounterChange, LockedCounter};
 use super::shard::Shard;
 use super::slot::{Payload, Slot, SlotId, SnapshotTag, Word};
@@ -84,13 +85,17 @@ impl Pinned<'_> {
             return self.table.rings.at(locked.payload.ring_id()?).fits(sliding, cost, now);
         }
         let fill = self.fill(locked, quota, cost, now);
-        let is_later = match (quota, fill) {
+        let is_other = match (quota, fill) {
             (Quota::Fixed(fixed), Fill::Window { opened, .. }) => {
                 fixed.align() == Align::First && opened > now.time.as_nanos()
             }
+            (Quota::Bucket(_), _) => {
+                self.table.has_stale_quota(locked.slot.meta(), charge)
+                    || !matches!(self.past_quota(locked, charge), PastQuota::Same)
+            }
             _ => false,
         };
-        (!is_later && !has_stale_quota(locked.slot.meta(), charge)).then(|| quota.fits(fill, cost))
+        (!is_other).then(|| quota.fits(fill, cost))
     }
 
     /// Makes the charge if `is_charged`, and ends the lock. Returns how full the counter is then.

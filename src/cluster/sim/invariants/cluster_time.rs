@@ -10,12 +10,14 @@ const OFF_PPM: u64 = 2000;
 const SLACK_NANOS: u64 = 1_000_000;
 
 pub(in super::super) struct ClusterTime {
+    /// The cluster time at which the run begins.
+    pub(in super::super) first: u64,
     last: Vec<u64>,
 }
 
 impl ClusterTime {
     pub(in super::super) fn new(nodes: usize) -> Self {
-        Self { last: vec![0; nodes] }
+        Self { first: 0, last: vec![0; nodes] }
     }
 
     /// A node applied an entry with the time `now`, when the true time was `true_nanos`.
@@ -26,7 +28,7 @@ impl ClusterTime {
         true_nanos: u64,
     ) -> Result<(), String> {
         let time = now.time.as_nanos();
-        let most = true_nanos + true_nanos / 1_000_000 * OFF_PPM + SLACK_NANOS;
+        let most = self.first + true_nanos + true_nanos / 1_000_000 * OFF_PPM + SLACK_NANOS;
         if time > most {
             return Err(format!("cluster time is {time} ns, but only {true_nanos} ns have passed"));
         }

@@ -9,9 +9,10 @@ use crate::engine::kinds::UNLIMITED;
 use crate::engine::quota::{Align, UNITS_MAX, WINDOW_MAX};
 use crate::engine::time::SECOND;
 
+use super::conversions::time_is_kept;
 use super::laws::{
-    LawResult, Step, a_snapshot_equals_the_model, conversion_keeps_time, never_above_the_bound,
-    retry_is_exact, table_equals_model,
+    LawResult, Step, a_snapshot_equals_the_model, never_above_the_bound, retry_is_exact,
+    table_equals_model,
 };
 use super::model::{LAST, QuotaSpec};
 
@@ -207,7 +208,7 @@ pub(crate) fn engine(input: &[u8]) {
             let (old, new) = (quota(), quota());
             let (used, debt) = (choices.number(1000), choices.number(2000));
             let nanos = 1 + choices.number(1000 * SECOND);
-            assert_holds(conversion_keeps_time, (old, new, used, debt, nanos));
+            assert_holds(time_is_kept, (old, new, used, debt, nanos, nanos % 2 == 0));
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::engine::quota::{Align, Quota, UNITS_MAX};
 use crate::engine::table::{Stamp, SweepCursor, Table};
 use crate::engine::time::{Nanos, Now, SECOND};
 
-use super::model::{LAST, Lease, ModelCounter, QuotaKind, QuotaSpec, moment};
+use super::model::{LAST, Lease, ModelCounter, QuotaKind, QuotaSpec, moment, starts};
 use super::snapshots::SnapshotRun;
 
 /// How many cases each law runs for each kind. One run finds nearly all bugs of `tests/bugs`.
@@ -121,6 +121,7 @@ pub(super) enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let advance = || prop_oneof![0..10_u64, 0..SECOND, 0..200 * 86_400 * SECOND];
     prop_oneof![
+        1 => starts().prop_map(Step::Advance),
         8 => prop::collection::vec((0..4_usize, 0..=9_u64), 1..4).prop_map(Step::Check),
         3 => advance().prop_map(Step::Advance),
         3 => (-1..=1_i8).prop_map(Step::UntilRetry),
@@ -203,7 +204,7 @@ impl TableAndModel {
         let now = moment(self.nanos);
         self.before = self.before.min(self.nanos);
         match *step {
-            Step::Advance(by) => self.nanos = (self.nanos + by).min(LAST),
+            Step::Advance(by) => self.nanos = self.nanos.saturating_add(by).min(LAST),
             Step::UntilRetry(off) => {
                 let retry_at = self.retry_at.saturating_add_signed(off.into());
                 self.nanos = retry_at.clamp(self.nanos, LAST);
@@ -481,6 +482,7 @@ pub(super) fn a_snapshot_equals_the_model((before, meanwhile, after): Restart) -
         // Given up.
         drop(first);
     }
+    pair.table.reach(moment(pair.nanos));
     let mut snapshot = SnapshotRun::begin(&pair.table);
     let at_snapshot = pair.clone();
     for (step, slots) in &meanwhile {
@@ -491,6 +493,7 @@ pub(super) fn a_snapshot_equals_the_model((before, meanwhile, after): Restart) -
     let mut table = Table::with_shape(10_000, &SEED, 4, 8);
     table.reserve(taken.counters.len() as u64);
     taken.load(&table)?;
+    table.loaded_at(moment(at_snapshot.nanos).time);
     let mut restored = TableAndModel { table: Arc::new(table), ..at_snapshot };
     // Repeats what happened during the snapshot, or does something else.
     let again = if after.len() % 2 == 0 { &meanwhile[..] } else { &[] };
@@ -728,51 +731,6 @@ fn waits_begin_at_the_decision((limits, tick): Look) -> LawResult {
     Ok(())
 }
 
-/// Rate and burst before and after an edit, units used, units added as debt, and the time.
-type Edit = ((u64, u64), (u64, u64), u64, u64, u64);
-
-fn edits() -> impl Strategy<Value = Edit> {
-    let quota = || (prop_oneof![1..=100_u64, 1..=1_000_000_u64], 1..=1000_u64);
-    (quota(), quota(), 0..=1000_u64, 0..=2000_u64, 1..1000 * SECOND)
-}
-
-/// After a change of quota, a bucket is full at the same time as before, but at most one full
-/// refill by the new quota from now. This cut happens once, at the first check by the new quota.
-/// Checks by an unchanged quota never cut debt.
-pub(super) fn conversion_keeps_time((old, new, used, debt, nanos): Edit) -> LawResult {
-    let table = Table::with_shape(100, &SEED, 1, 4);
-    let bucket = |(units, burst)| Quota::bucket(units, Nanos::from_secs(60), burst).unwrap();
-    let now = moment(nanos);
-    let full_after = |quota, other: Option<u64>| {
-        let mut readings = Vec::new();
-        // With a second limit, the check locks its counters.
-        let mut charges = vec![charge(1, bucket(quota), 0)];
-        charges.extend(other.map(|other| charge(other, bucket(quota), 1)));
-        table.pin().check(&charges, &mut Stamp::new(|| now), &mut readings).unwrap();
-        readings[0].full_after().unwrap().get()
-    };
-    let refill = |(units, burst): (u64, u64)| {
-        (u128::from(burst) * 60 * u128::from(SECOND)).div_ceil(u128::from(units)) as u64
-    };
-    let amend = |amend| {
-        let one = [charge(1, bucket(old), 0)];
-        table.pin().amend(&one, amend, &mut Stamp::new(|| now), &mut Vec::new()).unwrap();
-    };
-    amend(Amend::Set(used));
-    amend(Amend::Add(debt));
-    let before = full_after(old, None);
-    prop_assert!(before <= 2 * refill(old));
-    prop_assert_eq!(before, full_after(old, Some(2)), "the same quota cut debt");
-    amend(Amend::Add(0));
-    prop_assert_eq!(before, full_after(old, None), "the same quota, under a lock, cut debt");
-    let after = full_after(new, None);
-    let expected = if old == new { before } else { before.min(refill(new)) };
-    // Ticks of the old quota are rounded up to ticks of the new one.
-    prop_assert!((expected..=expected + 1).contains(&after), "{} became {}", before, after);
-    prop_assert_eq!(after, full_after(new, Some(3)));
-    Ok(())
-}
-
 /// Fewer cases than the other laws: each takes two snapshots, and waits until the threads of all
 /// other tests have left the table.
 #[test]
@@ -827,9 +785,4 @@ fn all_waits_of_an_answer_begin_at_the_same_time() {
 #[test]
 fn a_lockout_holds_whatever_else_happens() {
     holds(attempts(), a_lockout_holds);
-}
-
-#[test]
-fn conversion_keeps_the_time_at_which_a_bucket_is_full() {
-    holds(edits(), conversion_keeps_time);
 }

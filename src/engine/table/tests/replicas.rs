@@ -18,7 +18,7 @@ use crate::engine::table::{SweepCursor, Table};
 use crate::engine::time::{Nanos, Now, SECOND};
 
 use super::laws::{LawResult, SEED, charge, run};
-use super::model::{QuotaSpec, moment};
+use super::model::{QuotaSpec, YEAR, moment};
 
 /// A charge: its key, which of the key's quotas, its cost, what its verdict does, and which
 /// requests it is charged for.
@@ -45,7 +45,7 @@ fn quota(key: u64, which: usize) -> QuotaSpec {
     let window = 10 * SECOND;
     match key {
         0 | 1 => {
-            let (units, burst) = [(1, 1), (1, 5), (7, 3)][which];
+            let (units, burst) = [(1, 1), (2, 5), (7, 3)][which];
             QuotaSpec::Bucket { units, window: SECOND, burst }
         }
         2 => [
@@ -75,7 +75,7 @@ fn part() -> impl Strategy<Value = Part> {
 
 fn step() -> impl Strategy<Value = Step> {
     let id = || prop::option::of(1..3_u64);
-    let wait = prop_oneof![0..3 * SECOND, 0..30 * SECOND, 0..4 * 86_400 * SECOND];
+    let wait = prop_oneof![0..3 * SECOND, 0..30 * SECOND, 0..4 * 86_400 * SECOND, 0..YEAR];
     let amend = prop_oneof![
         (0..5_u64).prop_map(Amend::Add),
         (0..5_u64).prop_map(Amend::GiveBack),

@@ -1,0 +1,108 @@
+//! Generations: 32 bits in a bucket's slot that say by which quota it was last charged. A check that
+//! finds another generation converts the counter first. There are two forms.
+//!
+//! - A *hash* of rate and burst only tells that the quota was another one. Inline buckets have it,
+//!   and all buckets of 406ee3e.
+//! - A *rate* is the ticks that one unit takes, so the units used can be computed. The ticks in a
+//!   nanosecond are nine for a narrow counter, and a wide one stores them.
+//!
+//! ```text
+//! hash   31..24 zero   23..0 hash
+//! rate   31 one   30 nine ticks in a nanosecond   29..24 a   23..20 b   19..0 c
+//!        a unit takes 2^a × 5^b × (2c + 1) ticks
+//! ```
+//!
+//! The ticks of a unit divide nine times the window. So a rate is exact for every window of whole
+//! hours, of whole minutes up to 53 days, of whole seconds up to 64 hours, and of whole milliseconds up
+//! to 233 s. For other windows, the units used may come out two millionths too high.
+
+const HASH_BITS: u32 = 24;
+const IS_RATE: u32 = 1 << 31;
+const ODD_BITS: u32 = 21;
+
+/// No quota's unit takes more ticks.
+const EMISSION_MAX: u64 = 1 << 59;
+
+/// Says by which quota a bucket was last charged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::engine) struct Generation(pub(in crate::engine) u32);
+
+impl Generation {
+    /// Multiplies and keeps the highest bits (Knuth, The Art of Computer Programming 6.4).
+    pub(super) const fn hash(emission: u64, ticks_per_ns: u64, burst: u64) -> Self {
+        const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
+        let mixed = emission.wrapping_mul(GOLDEN) ^ ticks_per_ns.rotate_left(32);
+        let mixed = (mixed ^ mixed >> 29).wrapping_mul(GOLDEN) ^ burst;
+        Self(((mixed ^ mixed >> 31).wrapping_mul(GOLDEN) >> (64 - HASH_BITS)) as u32)
+    }
+
+    /// The rate at which a unit takes `emission` ticks, which is not zero.
+    pub(super) fn rate(emission: u64, has_narrow_ticks: bool) -> Self {
+        let (mut twos, mut fives) = (emission.trailing_zeros(), 0);
+        let mut odd = emission >> twos;
+        for count in [8, 4, 2, 1] {
+            if odd.is_multiple_of(5_u64.pow(count)) {
+                (odd, fives) = (odd / 5_u64.pow(count), fives + count);
+            }
+        }
+        if let excess @ 1.. = (odd.ilog2() + 1).saturating_sub(ODD_BITS) {
+            // Rounded down, so that a backlog stands for no fewer units than it should.
+            (odd, twos) = ((odd >> excess) - 1, twos + excess);
+        }
+        Self(
+            IS_RATE
+                | u32::from(has_narrow_ticks) << 30
+                | twos << 24
+                | fives << 20
+                | odd as u32 >> 1,
+        )
+    }
+
+    /// The ticks that a unit takes. `None`: this is a hash.
+    pub(in crate::engine) fn emission(self) -> Option<u64> {
+        let (twos, fives, odd) =
+            (self.0 >> 24 & 63, self.0 >> 20 & 15, (self.0 & 0xf_ffff) * 2 + 1);
+        let ticks = (u128::from(odd) * 5_u128.pow(fives)) << twos;
+        self.is_rate().then_some(ticks.min(EMISSION_MAX.into()) as u64)
+    }
+
+    pub(in crate::engine) const fn is_rate(self) -> bool {
+        self.0 & IS_RATE != 0
+    }
+
+    /// Whether these bits are of one of the two forms.
+    pub(in crate::engine) const fn is_valid(self) -> bool {
+        self.is_rate() || self.0 >> HASH_BITS == 0
+    }
+}
+
+#[cfg(all(test, not(table_model)))]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::engine::kinds::Bucket;
+    use crate::engine::time::{Nanos, SECOND};
+
+    proptest! {
+        #[test]
+        fn a_rate_is_exact_for_usual_windows(
+            units in prop_oneof![1..100_u64, 1..=1_u64 << 53],
+            window in prop_oneof![
+                (1..=366 * 24_u64).prop_map(|hours| hours * 3600 * SECOND),
+                (1..=53 * 1440_u64).prop_map(|minutes| minutes * 60 * SECOND),
+                (1..=64 * 3600_u64).prop_map(|seconds| seconds * SECOND),
+                (1..=233_000_u64).prop_map(|millis| millis * 1_000_000),
+            ],
+        ) {
+            let bucket = Bucket::new(units, Nanos::new(window), 1);
+            prop_assert_eq!(bucket.generation(true).emission().map(u128::from), Some(bucket.ticks(1)));
+        }
+
+        #[test]
+        fn any_other_is_at_most_two_millionths_too_fast(emission in 1..EMISSION_MAX) {
+            let read = Generation::rate(emission, false).emission().unwrap();
+            prop_assert!((emission - emission / 500_000..=emission).contains(&read));
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Converts a bucket whose quota has changed, at the first check by the new quota.
+//!
+//! | the bucket | what it keeps |
+//! | --- | --- |
+//! | of a policy | the units used, also if they are more than the new burst |
+//! | inline, as in redis-cell | the time at which it is full, but at most one full refill from now |
+//!
+//! The second rule holds for all buckets while a cluster has a member that knows no other, and for a
+//! counter that was last charged in that way: its [`Generation`] does not tell the old rate.
+
+use crate::engine::charge::{Charge, LimitId};
+use crate::engine::kinds::{Bucket, Fill, Generation};
+use crate::engine::quota::Quota;
+use crate::engine::sync::Ordering;
+use crate::engine::time::Now;
+
+use super::locked::LockedCounter;
+use super::slot::{Meta, Slot, Word};
+use super::{Pinned, Table};
+
+/// By which quota a bucket was last charged, compared with that of a charge.
+pub(super) enum PastQuota {
+    /// One by which its backlog means the same.
+    Same,
+    /// One with the rate of this bucket.
+    Rate(Bucket),
+    /// Another one, of which no more is known.
+    Other,
+}
+
+impl Table {
+    /// Says whether the buckets of policies keep the units used when their quota changes. They do in
+    /// a new table. Replicas must switch between the same two commands.
+    pub fn set_keeps_units(&self, keeps: bool) {
+        // Relaxed, here and below: only the thread that applies commands depends on the moment.
+        self.keeps_units.store(keeps, Ordering::Relaxed);
+    }
+
+    /// See [`Table::set_keeps_units`].
+    #[inline]
+    pub fn keeps_units(&self) -> bool {
+        self.keeps_units.load(Ordering::Relaxed)
+    }
+
+    /// Whether the table was loaded from one that kept units, as far as its counters show.
+    pub fn has_loaded_rates(&self) -> bool {
+        self.has_loaded_rates.load(Ordering::Relaxed)
+    }
+
+    /// The generation that a charge on this limit leaves in its bucket's slot.
+    #[inline]
+    pub(super) fn generation(&self, bucket: &Bucket, limit: LimitId) -> Generation {
+        bucket.generation(limit != LimitId::INLINE && self.keeps_units())
+    }
+
+    /// Whether a charge's bucket must be locked and brought up to date before it is read. A wide one
+    /// may also need that without it: see [`Pinned::past_quota`].
+    #[inline]
+    pub(super) fn has_stale_quota(&self, meta: Meta, charge: &Charge) -> bool {
+        match &charge.quota {
+            Quota::Bucket(bucket) => meta.generation() != self.generation(bucket, charge.limit),
+            _ => false,
+        }
+    }
+
+    /// Like [`Table::has_stale_quota`], for a `word` that was read before and that no swap will
+    /// confirm. Another thread may have converted the counter since, which `meta` alone does not show.
+    #[inline]
+    pub(super) fn is_stale_word(&self, slot: &Slot, word: Word, charge: &Charge) -> bool {
+        matches!(charge.quota, Quota::Bucket(_))
+            && (self.has_stale_quota(slot.meta(), charge) || slot.word() != word)
+    }
+}
+
+impl Pinned<'_> {
+    /// By which quota a locked counter was last charged.
+    pub(super) fn past_quota(&self, locked: &LockedCounter<'_>, charge: &Charge) -> PastQuota {
+        let Quota::Bucket(bucket) = &charge.quota else { return PastQuota::Same };
+        let found = locked.slot.meta().generation();
+        let own = self.table.generation(bucket, charge.limit);
+        if locked.payload.is_fresh() || found == bucket.generation(false) {
+            return PastQuota::Same;
+        }
+        let cell = locked.payload.cell().map(|cell| self.table.cells.read(cell));
+        if found == own && bucket.has_ticks_of(cell) {
+            return PastQuota::Same;
+        }
+        let past = Bucket::of_counter(found, cell).filter(|_| own.is_rate());
+        past.map_or(PastQuota::Other, PastQuota::Rate)
+    }
+
+    /// How full a locked bucket is after its conversion. `None`: it needs none.
+    pub(super) fn converted(
+        &self,
+        locked: &LockedCounter<'_>,
+        charge: &Charge,
+        now: Now,
+    ) -> Option<Fill> {
+        let Quota::Bucket(bucket) = &charge.quota else { return None };
+        let backlog_by = |quota| match self.fill(locked, &Quota::Bucket(quota), 0, now) {
+            Fill::Bucket { backlog } => backlog,
+            _ => unreachable!("a bucket has a backlog"),
+        };
+        let backlog = match self.past_quota(locked, charge) {
+            PastQuota::Same => return None,
+            PastQuota::Rate(past) => bucket.keeping_units(&past, backlog_by(past)),
+            PastQuota::Other => bucket.keeping_time(backlog_by(*bucket)),
+        };
+        Some(Fill::Bucket { backlog })
+    }
+
+    /// Converts a locked bucket, if its quota has changed.
+    pub(super) fn convert(&self, locked: &mut LockedCounter<'_>, charge: &Charge, now: Now) {
+        let Quota::Bucket(bucket) = &charge.quota else { return };
+        let generation = self.table.generation(bucket, charge.limit);
+        let converted = self.converted(locked, charge, now);
+        if converted.is_some() || locked.slot.meta().generation() != generation {
+            let stored = self.fill(locked, &charge.quota, 0, now);
+            // With a rate, a cell must get the new ticks even if its backlog stays. Without one it must
+            // not, because replicas of 406ee3e leave it as it is.
+            if generation.is_rate() || converted.is_some_and(|fill| fill != stored) {
+                self.write_numbers(locked, &charge.quota, converted.unwrap_or(stored), now);
+            }
+            locked.slot.set_generation(generation);
+        }
+    }
+
+    /// Whether a check of this charge would convert a bucket that is in use.
+    pub fn would_convert(&self, charge: &Charge, now: Now) -> bool {
+        matches!(charge.quota, Quota::Bucket(_))
+            && self.fill_unlocked(charge, now) == Ok(None)
+            && self.is_of_other_quota(charge, now)
+    }
+}

@@ -1,0 +1,119 @@
+//! The horizon: the time until which the table's narrow buckets can be read.
+//!
+//! A narrow bucket holds only the low bits of the time at which it is full. That is unambiguous as
+//! long as none has been full for more than [`NARROW_PAST`], seven years. The sweep removes them far
+//! sooner, but it guarantees nothing, and time may jump, as after years without power. So the horizon
+//! moves only after a walk that has removed each full bucket for certain.
+//!
+//! The sweep takes that walk every four years, while checks go on. Only after a jump must a check
+//! take it, or wait for it. It changes no decision, so each replica moves its horizon when it likes.
+
+use crate::engine::decision::Refusal;
+use crate::engine::kinds::{Bucket, NARROW_PAST};
+use crate::engine::quota::Kind;
+use crate::engine::sync::{AtomicBool, AtomicU64, Ordering, SpinWait};
+use crate::engine::time::{Nanos, Now, Timestamp};
+
+use super::locked::LockedCounter;
+use super::slot::{Contents, Payload, Slot, Word, WordState};
+use super::{Pinned, Table};
+
+/// The sweep moves the horizon when it is nearer than this.
+const NEAR: Nanos = Nanos::from_secs(3 * 365 * 86_400);
+
+/// The walk leaves buckets that were in use this long ago. No other thread's time is so far behind.
+const LAG: Nanos = Nanos::from_secs(86_400);
+
+pub(super) struct Horizon {
+    nanos: AtomicU64,
+    is_moving: AtomicBool,
+}
+
+impl Horizon {
+    pub(super) fn new() -> Self {
+        Self { nanos: AtomicU64::new(NARROW_PAST.get()), is_moving: AtomicBool::new(false) }
+    }
+
+    #[inline]
+    fn get(&self) -> Timestamp {
+        // Acquire pairs with the release in `move_horizon`: the buckets that it has removed are gone.
+        Timestamp::from_nanos(self.nanos.load(Ordering::Acquire))
+    }
+}
+
+impl Table {
+    /// Refuses a time at which buckets cannot be read yet.
+    #[inline]
+    pub(super) fn within_horizon(&self, now: Now) -> Result<(), Refusal> {
+        if now.time < self.horizon.get() { Ok(()) } else { Err(Refusal::HorizonPassed) }
+    }
+
+    /// Makes `now` a time at which buckets can be read. The caller must hold no counter's lock, and no
+    /// later change may have a time that is a day earlier.
+    #[inline]
+    pub fn reach(&self, now: Now) {
+        if self.within_horizon(now).is_err() {
+            self.move_horizon(now.time, Nanos::ZERO);
+        }
+    }
+
+    /// Moves the horizon if it is near.
+    pub(super) fn keep_horizon_far(&self, now: Now) {
+        if now.time.after(NEAR) >= self.horizon.get() {
+            self.move_horizon(now.time, NEAR);
+        }
+    }
+
+    /// Tells a table that was just loaded at which time its counters were saved.
+    pub(crate) fn loaded_at(&mut self, time: Timestamp) {
+        let horizon = time.max(self.horizon.get());
+        self.horizon.nanos.store(horizon.as_nanos(), Ordering::Relaxed);
+        self.keep_horizon_far(Now { time, ..Now::default() });
+    }
+
+    /// Whether a narrow bucket of this table is full at `time`, however long ago that is. Ask after its
+    /// word was read.
+    #[inline]
+    pub(super) fn is_full_at(&self, bucket: Payload, time: Timestamp) -> bool {
+        Bucket::narrow_is_full(bucket.value(), self.horizon.get(), time)
+    }
+
+    #[cold]
+    fn move_horizon(&self, time: Timestamp, ahead: Nanos) {
+        let mut backoff = SpinWait::new();
+        // One thread at a time: a second one would judge new counters by the old horizon.
+        while self.horizon.is_moving.swap(true, Ordering::Acquire) {
+            backoff.wait();
+        }
+        if time.after(ahead) >= self.horizon.get() {
+            let until = Timestamp::from_nanos(time.as_nanos().saturating_sub(LAG.get()));
+            self.for_each_slot(|pinned, slot| pinned.remove_if_full(slot, until));
+            self.horizon.nanos.store(until.after(NARROW_PAST).as_nanos(), Ordering::Release);
+        }
+        self.horizon.is_moving.store(false, Ordering::Release);
+    }
+}
+
+impl Pinned<'_> {
+    /// Removes the slot's counter if it is a narrow bucket that is full at `time`. Returns `false` if
+    /// another thread is changing or moving it.
+    fn remove_if_full(&self, slot: &Slot, time: Timestamp) -> bool {
+        let word = slot.word();
+        if matches!(word.state(), WordState::Locked | WordState::Moving(_)) {
+            return false;
+        }
+        let Some(payload) = word.narrow_live() else { return true };
+        let is_bucket = slot.meta().contents() == Contents::Counter(Kind::Bucket);
+        if !is_bucket || !self.table.is_full_at(payload, time) {
+            return true;
+        }
+        if !slot.swap(word, Word::locked(payload)) {
+            return false;
+        }
+        let mut locked = LockedCounter::new(slot, payload);
+        self.save_before_change(&mut locked, slot.key(), self.active_snapshot());
+        locked.payload = Payload::FRESH;
+        self.unlock(&locked, slot.key());
+        true
+    }
+}
