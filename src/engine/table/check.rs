@@ -19,7 +19,7 @@
 
 use alloc::vec::Vec;
 
-use crate::engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn, Effect, LimitId};
+use crate::engine::charge::{CHARGES_MAX, Charge, ChargeOn, Effect};
 use crate::engine::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::engine::kinds::{CounterStorage, Fill, NarrowCharge};
 use crate::engine::permit::Permit;
@@ -27,10 +27,8 @@ use crate::engine::quota::Quota;
 use crate::engine::sync::SpinWait;
 use crate::engine::time::Now;
 
-use super::locked::{CounterChange, LockedCounter};
-use super::permits::Grant;
 use super::shard::{KeySlot, Shard};
-use super::slot::{Payload, Slot, SlotId, SnapshotTag, Word, WordState};
+use super::slot::{Payload, Slot, SlotId, Word, WordState};
 use super::{Pinned, Stamp};
 
 /// Most checks have no more charges than this.
@@ -334,84 +332,6 @@ impl Pinned<'_> {
         Ok(true)
     }
 
-    /// Locks the counters that exist, and reads all of them at the time after the last lock. So the
-    /// waits of all limits begin at the same moment.
-    fn read_locked<F: FnMut() -> Now>(
-        &self,
-        charges: &[Charge],
-        stamp: &mut Stamp<F>,
-        readings: &mut Vec<Reading>,
-        catches_up: bool,
-    ) -> Result<(), Refusal> {
-        readings.clear();
-        readings.extend(charges.iter().map(first_reading));
-        self.with_all_locked::<CHARGES_MAX, _, _>(
-            charges,
-            stamp,
-            |_, _| false,
-            |counters| {
-                if catches_up {
-                    counters.catch_up();
-                }
-                for index in 0..counters.len() {
-                    let fill = counters.fill(index);
-                    let fits = counters.charge(index).quota.fits(fill, counters.costs[index]);
-                    counters.set_readings(readings, index, fill, fits);
-                }
-                Ok(())
-            },
-        )
-    }
-
-    /// Changes each charge's counter by `amend`. A counter that occurs several times is changed
-    /// once; [`Amend::AddCost`] then adds the sum of the costs. Caps have no counter and are
-    /// skipped. Permits can only be set to zero, which releases them all; other amendments leave
-    /// them as they are. Returns how many counters were amended, and when.
-    ///
-    /// # Errors
-    /// See [`Refusal`]. Nothing is amended then.
-    pub fn amend<F: FnMut() -> Now>(
-        &self,
-        charges: &[Charge],
-        amend: Amend,
-        stamp: &mut Stamp<F>,
-        readings: &mut Vec<Reading>,
-    ) -> Result<(usize, Now), Refusal> {
-        readings.clear();
-        self.table.reach(stamp.now());
-        within_charges(charges)?;
-        let can = |charge: &&Charge| match charge.quota.storage() {
-            CounterStorage::Numbers | CounterStorage::Ring => true,
-            CounterStorage::Permits => amend == Amend::Set(0),
-            CounterStorage::None => false,
-        };
-        if let Amend::Set(used @ 1..) = amend
-            && charges.iter().any(|charge| charge.quota.storage() == CounterStorage::Permits)
-        {
-            return Err(Refusal::PermitsCannotBeSet { used });
-        }
-        let amended = |charge: &Charge| {
-            let cost = if amend == Amend::AddCost { charge.cost } else { 0 };
-            Charge { cost, on: ChargeOn::default(), ..*charge }
-        };
-        let charges: Vec<Charge> = charges.iter().filter(can).map(amended).collect();
-        self.help_moves(&charges);
-        readings.extend(charges.iter().map(first_reading));
-        self.with_all_locked::<CHARGES_MAX, _, _>(
-            &charges,
-            stamp,
-            |_, _| true,
-            |counters| {
-                counters.catch_up();
-                for index in 0..counters.len() {
-                    let fill = counters.change(index, CounterChange::Amend(amend));
-                    counters.set_readings(readings, index, fill, true);
-                }
-                Ok((counters.len(), counters.now))
-            },
-        )
-    }
-
     /// How full one counter is at `now`, for a check of the charge's cost. It changes nothing.
     ///
     /// # Errors
@@ -560,220 +480,6 @@ impl Pinned<'_> {
             }
         }
     }
-
-    /// Decides with all counters locked. Reads all of them. If no enforced limit denies, charges
-    /// every limit that has room. Otherwise charges only those limits that count denied requests
-    /// too. There are at most `N` charges, and `readings` has the [`first_reading`] of each.
-    fn check_locked<const N: usize, F: FnMut() -> Now>(
-        &self,
-        charges: &[Charge],
-        stamp: &mut Stamp<F>,
-        readings: &mut [Reading],
-    ) -> Result<Option<Permit>, Refusal> {
-        let is_charged =
-            |charge: &Charge, cost| taken(charge, cost) > 0 || owed(charges, charge) > 0;
-        let permit = self.with_all_locked::<N, _, _>(charges, stamp, is_charged, |counters| {
-            counters.catch_up();
-            let mut allow = readings.iter().all(Reading::passes);
-            let mut seen = [(Fill::Stateless, false); N];
-            let (mut limits, mut shares) = ([LimitId::INLINE; N], 0);
-            for (index, seen) in seen.iter_mut().enumerate().take(counters.len()) {
-                let (charge, cost) = (counters.charge(index), counters.costs[index]);
-                let fill = counters.fill(index);
-                let fits = charge.quota.fits(fill, cost);
-                *seen = (fill, fits);
-                allow &= Reading { fits, ..reading(charge, fill) }.passes();
-                if counters.grants_permit(index, fits) {
-                    limits[shares] = charge.limit;
-                    shares += 1;
-                }
-            }
-            // Reserve room for the permit first. If the table is full, nothing has been charged
-            // yet.
-            let mut grant = match shares {
-                1.. if allow => Some(self.begin_grant(&limits[..shares])?),
-                _ => None,
-            };
-            for (index, &(fill, fits)) in seen.iter().enumerate().take(counters.len()) {
-                let (charge, cost) = (counters.charge(index), counters.costs[index]);
-                let fill = match (allow && fits, charge.on) {
-                    (_, ChargeOn::Debt) => match owed(charges, charge) {
-                        0 => fill,
-                        units => counters.change(index, CounterChange::Overrun(units)),
-                    },
-                    _ if taken(charge, cost) == 0 => fill,
-                    (true, _) => match &mut grant {
-                        Some(grant) if counters.grants_permit(index, true) => {
-                            counters.grant(index, grant)
-                        }
-                        _ => counters.change(index, CounterChange::Charge(cost)),
-                    },
-                    (false, ChargeOn::Always) => {
-                        counters.change(index, CounterChange::Saturate(cost))
-                    }
-                    _ => fill,
-                };
-                counters.set_readings(readings, index, fill, fits);
-            }
-            Ok(grant.map(|grant| grant.permit(self)))
-        })?;
-        if permit.is_some() {
-            self.help_moves(charges);
-        }
-        Ok(permit)
-    }
-
-    /// Locks every counter in key order, reads the clock, runs `work`, and unlocks all of them.
-    /// There are at most `N` charges.
-    ///
-    /// If a counter does not exist, `inserts` says whether to insert it, from its first charge and
-    /// the cost of all of them. `work` must not change a counter that does not exist.
-    fn with_all_locked<const N: usize, F: FnMut() -> Now, R>(
-        &self,
-        charges: &[Charge],
-        stamp: &mut Stamp<F>,
-        inserts: impl Fn(&Charge, u64) -> bool,
-        work: impl FnOnce(&mut LockedCounters<'_, '_, N>) -> Result<R, Refusal>,
-    ) -> Result<R, Refusal> {
-        within_charges(charges)?;
-        let mut order = [0; N];
-        let order = first_charges_by_key(charges, &mut order);
-        let has_duplicates = order.len() < charges.len();
-        let mut costs = [0; N];
-        for (cost, &first) in costs.iter_mut().zip(order) {
-            let charge = &charges[first];
-            *cost = match has_duplicates {
-                true => total_cost(charges, charge)?,
-                false => needed(charge, charge.cost),
-            };
-        }
-        let mut counters: [Option<LockedCounter<'_>>; N] = [const { None }; N];
-        // All threads lock in the same order, so they cannot wait for each other in a circle.
-        let all_locked = order.iter().enumerate().try_for_each(|(index, &first)| {
-            let charge = &charges[first];
-            counters[index] = match inserts(charge, costs[index]) {
-                true => Some(self.lock(charge)?),
-                false => self.lock_existing(SlotId::of(charge)),
-            };
-            Ok(())
-        });
-        let result = all_locked.and_then(|()| {
-            // Read the clock after the last lock: other threads may have charged these counters
-            // while this one waited, and their time must not be later than ours.
-            let now = stamp.renew();
-            // Ask once for all counters, and after the last lock. So the whole check is either
-            // before a snapshot or after it (see `before_images`).
-            let snapshot = self.active_snapshot();
-            self.table.within_horizon(now)?;
-            order.iter().try_for_each(|&first| within_window(&charges[first], now))?;
-            let counters = &mut counters;
-            work(&mut LockedCounters {
-                pinned: self,
-                charges,
-                order,
-                has_duplicates,
-                costs: &costs,
-                counters,
-                snapshot,
-                now,
-            })
-        });
-        // Also after an error: then only the first counters are locked.
-        for (locked, &first) in counters.iter().zip(order) {
-            if let Some(locked) = locked {
-                self.unlock(locked, charges[first].key);
-            }
-        }
-        result
-    }
-}
-
-/// All counters of a check, locked. Each occurs once, in key order. A counter that does not exist
-/// is `None`, and is as good as fresh.
-struct LockedCounters<'a, 'g, const N: usize> {
-    pinned: &'a Pinned<'a>,
-    charges: &'a [Charge],
-    /// For each counter, the index of its first charge.
-    order: &'a [usize],
-    /// Whether several charges are on one counter.
-    has_duplicates: bool,
-    /// For each counter, the sum of its charges' costs.
-    costs: &'a [u64; N],
-    counters: &'a mut [Option<LockedCounter<'g>>; N],
-    snapshot: SnapshotTag,
-    now: Now,
-}
-
-impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
-    fn len(&self) -> usize {
-        self.order.len()
-    }
-
-    fn charge(&self, index: usize) -> &'a Charge {
-        &self.charges[self.order[index]]
-    }
-
-    fn at(&mut self, index: usize) -> &mut LockedCounter<'g> {
-        self.counters[index].as_mut().expect("a counter that changes was inserted")
-    }
-
-    /// Brings all counters up to date. Every check does this, even if it is then denied.
-    fn catch_up(&mut self) {
-        for (locked, &first) in self.counters.iter_mut().zip(self.order) {
-            if let Some(locked) = locked {
-                let charge = &self.charges[first];
-                self.pinned.save_before_change(locked, charge.key, self.snapshot);
-                self.pinned.catch_up(locked, charge, self.now);
-            }
-        }
-    }
-
-    /// How full a counter is, or would be after [`LockedCounters::catch_up`].
-    fn fill(&self, index: usize) -> Fill {
-        let (charge, cost, now) = (self.charge(index), self.costs[index], self.now);
-        match &self.counters[index] {
-            Some(locked) => self.pinned.fill_after_catch_up(locked, charge, cost, now),
-            None => charge.quota.fill_narrow(0, now),
-        }
-    }
-
-    fn change(&mut self, index: usize, change: CounterChange) -> Fill {
-        let (charge, cost) = (self.charge(index), self.costs[index]);
-        let (pinned, now) = (self.pinned, self.now);
-        pinned.change(self.at(index), charge, change, cost, now)
-    }
-
-    /// Whether an allowed check gets a permit for this counter.
-    fn grants_permit(&self, index: usize, fits: bool) -> bool {
-        let charge = self.charge(index);
-        let is_charged = taken(charge, self.costs[index]) > 0;
-        charge.quota.storage() == CounterStorage::Permits && is_charged && fits
-    }
-
-    fn grant(&mut self, index: usize, grant: &mut Grant) -> Fill {
-        let (charge, cost) = (self.charge(index), self.costs[index]);
-        let (pinned, now) = (self.pinned, self.now);
-        if let Quota::Concurrent(concurrent) = &charge.quota {
-            let counter = (charge.key, charge.limit);
-            pinned.grant(grant, self.at(index), counter, (concurrent, cost), now);
-        }
-        self.fill(index)
-    }
-
-    /// Sets the reading of every charge on this counter.
-    fn set_readings(&self, readings: &mut [Reading], index: usize, fill: Fill, fits: bool) {
-        let (first, cost) = (self.charge(index), self.costs[index]);
-        let id = SlotId::of(first);
-        readings[self.order[index]] = Reading { cost, fits, ..reading(first, fill) };
-        if !self.has_duplicates {
-            return;
-        }
-        for (charge, entry) in self.charges.iter().zip(readings) {
-            if charge.quota.storage() != CounterStorage::None && SlotId::of(charge) == id {
-                *entry = Reading { cost, fits, ..reading(charge, fill) };
-            }
-        }
-    }
 }
 
 #[inline]
@@ -814,15 +520,9 @@ pub(super) fn taken(charge: &Charge, cost: u64) -> u64 {
     if charge.on.is_afterwards() { 0 } else { cost }
 }
 
-/// What a check charges on this charge's counter whatever the verdict, because it allows debt.
-fn owed(charges: &[Charge], of: &Charge) -> u64 {
-    let same = |charge: &&Charge| of.on == ChargeOn::Debt && SlotId::of(charge) == SlotId::of(of);
-    charges.iter().filter(same).fold(0, |sum, charge| sum.saturating_add(charge.cost))
-}
-
 /// What all charges on this charge's counter need together. A charge without a counter is by
 /// itself.
-fn total_cost(charges: &[Charge], of: &Charge) -> Result<u64, Refusal> {
+pub(super) fn total_cost(charges: &[Charge], of: &Charge) -> Result<u64, Refusal> {
     if of.quota.storage() == CounterStorage::None {
         return Ok(needed(of, of.cost));
     }
@@ -840,28 +540,8 @@ fn total_cost(charges: &[Charge], of: &Charge) -> Result<u64, Refusal> {
     Ok(needed(of, cost))
 }
 
-/// For each counter the index of its first charge, in key order. Locks are taken in this order
-/// everywhere, so that two checks never wait for each other.
-fn first_charges_by_key<'a>(charges: &[Charge], order: &'a mut [usize]) -> &'a [usize] {
-    let mut len = 0;
-    for (index, charge) in charges.iter().enumerate() {
-        if charge.quota.storage() == CounterStorage::None {
-            continue;
-        }
-        let id = SlotId::of(charge);
-        let at = order[..len].partition_point(|&other| SlotId::of(&charges[other]) < id);
-        if at < len && SlotId::of(&charges[order[at]]) == id {
-            continue;
-        }
-        order.copy_within(at..len, at + 1);
-        order[at] = index;
-        len += 1;
-    }
-    &order[..len]
-}
-
 #[inline]
-fn within_charges(charges: &[Charge]) -> Result<(), Refusal> {
+pub(super) fn within_charges(charges: &[Charge]) -> Result<(), Refusal> {
     let found = charges.len();
     if found <= CHARGES_MAX { Ok(()) } else { Err(Refusal::TooManyCharges { found }) }
 }

@@ -34,7 +34,7 @@
 //! | `slot` | one slot: its words, and each state that it can be in |
 //! | `array`, `probe`, `segment` | an array of slots, and how a key is found in it |
 //! | `shard`, `grow` | a shard's arrays, and how counters move to a larger one during checks |
-//! | `check`, `several`, `wide`, `locked` | the ways to decide a check, and locked counters |
+//! | `check`, `several`, `wide`, `all_locked`, `locked` | the ways to decide a check, and locked counters |
 //! | `convert` | buckets whose quota has changed |
 //! | `prefetch` | how counters get into the processor's cache before their checks |
 //! | `pool`, `cells`, `rings`, `shares`, `heap` | the memory of wide counters |
@@ -51,6 +51,7 @@
 // The models build the engine without the code that writes and loads snapshots.
 #![cfg_attr(table_model, allow(dead_code, unused_imports))]
 
+mod all_locked;
 mod array;
 mod before_images;
 mod cells;
