@@ -13,3 +13,12 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     }
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
 }
+
+/// Like [`run_blocking`], for work that nobody waits for.
+pub(super) fn start_blocking(work: impl FnOnce() + Send + 'static) {
+    #[cfg(test)]
+    if super::sim::is_running() {
+        return work();
+    }
+    tokio::task::spawn_blocking(work);
+}

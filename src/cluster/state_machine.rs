@@ -17,7 +17,7 @@ use crate::engine::table::{Stamp, Table};
 use crate::engine::time::{Now, SECOND, UtcTime};
 use crate::policy::ChangeResult;
 
-use super::blocking::run_blocking;
+use super::blocking::{run_blocking, start_blocking};
 use super::capture::{LoadedSnapshot, SnapshotPoint, capture};
 use super::counts::{NodeCounts, OwnSnapshot};
 use super::entry::{Action, EntryData, Malformed, TOO_NEW, decode_group, has_groups};
@@ -274,8 +274,14 @@ impl<S: Disk> StateMachine<S> {
             }
             Action::Checksum => {
                 // There is no hash while a snapshot is written. That is not a difference.
-                if let Some(hash) = state.hash(now).filter(|hash| *hash != 0) {
-                    self.counts.note_checksum(log_id.index, hash);
+                if let Some(finish) = state.begin_hash(now) {
+                    let counts = Arc::clone(&self.counts);
+                    let note = move || match finish() {
+                        0 => {}
+                        hash => counts.note_checksum(log_id.index, hash),
+                    };
+                    // A replay needs the hash before its next entry.
+                    if self.holder.is_some() { start_blocking(note) } else { note() }
                 }
             }
         }

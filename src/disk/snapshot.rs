@@ -137,9 +137,14 @@ pub(super) fn write<S: Storage>(
     out.put_each(SectionKind::Windows, snapshot.windows(), pace, put_window)?;
     out.put_each(SectionKind::Sessions, &saved.sessions, pace, put_session)?;
     out.put_all(SectionKind::SessionPermits, &saved.sessions, pace, put_session_permits)?;
-    out.put_each(SectionKind::Reservations, &saved.reservations, pace, |out, reservation| {
-        reservation.write(&mut |words| put_u64s(out, words));
-    })?;
+    out.put_each(
+        SectionKind::Reservations,
+        saved.reservations.iter(),
+        pace,
+        |out, reservation| {
+            reservation.write(&mut |words| put_u64s(out, words));
+        },
+    )?;
     out.put_each(SectionKind::Holders, saved.ledger.words(), pace, |out, all| put_u64s(out, &all))?;
     let count = u32::from(!cluster.is_empty());
     out.put(SectionKind::Cluster, false, &mut Records { payload: cluster, count })?;

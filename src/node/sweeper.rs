@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::engine::table::SweepCursor;
 use crate::service::Service;
@@ -20,6 +20,9 @@ const SMALL_KEYS_MAX: u64 = 50_000;
 /// removed.
 const IDLE_STEP_EVERY: Duration = Duration::from_millis(250);
 const IDLE_AFTER: u32 = 10;
+
+/// The pause between two steps that free cleared keys of Redis clients.
+const CLEAR_PAUSE: Duration = Duration::from_millis(1);
 
 /// Much room is room for this many more counters, on any limit.
 const ROOM_KEYS: u64 = 200_000;
@@ -46,6 +49,10 @@ pub(super) async fn run(service: Arc<Service>) {
             state.expire(&mut service.clock.stamp());
         }
         state.sweep(&mut cursor, time);
+        if state.free_cleared() {
+            sleep(CLEAR_PAUSE).await;
+            continue;
+        }
         let (size, keys) = (state.size(), state.table().usage().keys);
         let found = Some((service.cells.sum(|worker| &worker.requests), last_entry, size));
         let is_same = std::mem::replace(&mut seen, found) == found;

@@ -50,9 +50,7 @@ impl Service {
         let now = self.clock.now().time;
         let mut found: Vec<(Key, StoreEntry)> = Vec::new();
         for page in (0..PAGES).map_while(|index| self.state.store().page(index)) {
-            for (key, entry) in
-                page.iter().filter(|(key, of)| of.is_live(now) && is_meant(**key, of))
-            {
+            for (key, entry) in page.live(now).filter(|(key, of)| is_meant(**key, of)) {
                 let is_before = |(_, other): &(Key, StoreEntry)| other.used(now) >= entry.used(now);
                 if found.len() < count || !found.last().is_some_and(is_before) {
                     found.insert(found.partition_point(is_before), (*key, entry.clone()));

@@ -93,7 +93,7 @@ impl SimHost {
             hash.put(session.used_at.as_nanos());
             session.done.iter().for_each(|word| hash.put(*word));
         }
-        for reservation in self.state().reservations().saved() {
+        for reservation in self.state().reservations().saved().iter() {
             reservation.write(&mut |words| words.iter().for_each(|word| hash.put(*word)));
         }
         hash.value()

@@ -92,6 +92,7 @@ impl Reservation {
             permit: read_list(next, 1, read_id)?.pop().map(PermitId),
             amounts: read_list(next, METERS_MAX, read_amount)?,
             holds: read_list(next, CHARGES_MAX, read_hold)?,
+            notes_seen: 0,
         })
     }
 }

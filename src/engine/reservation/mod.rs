@@ -16,12 +16,14 @@ mod step;
 
 mod hold;
 
+mod saved;
+
 mod encoding;
 
 #[cfg(all(test, not(table_model)))]
 mod tests;
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
@@ -36,6 +38,7 @@ use super::table::{Pinned, Stamp};
 use super::time::{Nanos, Now, Timestamp};
 
 use hold::Hold;
+pub use saved::SavedReservations;
 pub use step::{
     Amount, METERS_MAX, Meter, Receipt, ReservationId, ReservationState, Step, Terms, Unsettled,
 };
@@ -56,24 +59,13 @@ pub const RECORDS_MAX: usize = 1_000_000;
 /// The most reservations that one call of [`Reservations::expire`] ends or forgets.
 const EXPIRIES_MAX: usize = 1024;
 
-/// The most bytes of a reservation without its lists, with its places in the indexes.
-const RESERVATION_BYTES: usize = 320;
-
-/// The same for one of its amounts.
-const AMOUNT_BYTES: usize = 32;
-
-/// The same for one of its holds, with all the charges that it may come to remember.
-const HOLD_BYTES: usize = 512;
-
 /// All reservations of an instance.
 pub struct Reservations {
-    /// A snapshot shares the reservations, so that it need not copy them while other threads wait.
-    all: BTreeMap<ReservationId, Arc<Reservation>>,
+    all: SavedReservations,
     by_time: BTreeSet<(Timestamp, ReservationId)>,
-    by_counter: BTreeSet<(Key, ReservationId)>,
     ids: KeySpace,
+    /// Only those of the reservations that have ended.
     counts: ReservationCounts,
-    bytes: u64,
 }
 
 /// One reservation, open or expired.
@@ -88,6 +80,8 @@ pub struct Reservation {
     permit: Option<PermitId>,
     amounts: Vec<Amount>,
     holds: Vec<Hold>,
+    /// How many notes of [`SavedReservations`] it has learned of. Snapshots do not have this.
+    notes_seen: u64,
 }
 
 /// Figures for operators.
@@ -112,9 +106,14 @@ type Answer = (Outcome, Option<Receipt>);
 impl Reservations {
     /// No reservations yet. Their ids derive from `seed`.
     pub fn new(seed: &Seed) -> Self {
-        let (all, by_time, by_counter, counts) = Default::default();
+        Self::restored(seed, SavedReservations::default())
+    }
+
+    /// The reservations of a snapshot.
+    pub fn restored(seed: &Seed, all: SavedReservations) -> Self {
+        let by_time = all.unnoted().map(|found| (found.due_at, found.id)).collect();
         let ids = KeySpace::derive(seed, [&b"reservation"[..]]);
-        Self { all, by_time, by_counter, ids, counts, bytes: 0 }
+        Self { all, by_time, ids, counts: ReservationCounts::default() }
     }
 
     /// Performs a step. Only [`Step::Reserve`] has charges, readings, and perhaps a request id.
@@ -151,6 +150,7 @@ impl Reservations {
                     permit: None,
                     amounts: amounts.clone(),
                     holds: holds.collect(),
+                    notes_seen: 0,
                 };
                 match once {
                     Some(once) => self.reserve_once(wanted, once, pinned, stamp, readings),
@@ -182,7 +182,7 @@ impl Reservations {
                 holds.map(|hold| hold.missing_charge(amounts)).collect()
             }
             Step::Prolong { id, totals, .. }
-                if let Some(found) = self.all.get(id).filter(|found| !found.has_expired)
+                if let Some(found) = self.all.find(*id).filter(|found| !found.has_expired)
                     && let Ok(amounts) = found.amounts_with(totals) =>
             {
                 let charges = found.holds.iter().map(|hold| hold.missing_charge(&amounts));
@@ -213,7 +213,7 @@ impl Reservations {
         stamp: &mut Stamp<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Answer, Refusal> {
-        let is_full = self.counts.records + new.records() > RECORDS_MAX;
+        let is_full = self.all.sums.records + new.records() > RECORDS_MAX;
         let mut holds: Vec<&mut Hold> = new.holds.iter_mut().collect();
         let charges = fitted(&holds, &mut new.amounts, pinned, stamp, readings)?;
         if is_full {
@@ -252,7 +252,7 @@ impl Reservations {
             Err(error) => Ok((Outcome::BadId(error), None)),
             Ok(Some(_)) => {
                 let id = self.next_id(Some(request), pinned);
-                let known = self.all.get(&id).filter(|known| !known.has_expired);
+                let known = self.all.find(id).filter(|known| !known.has_expired);
                 let known = known.ok_or(Refusal::ReservationEnded)?;
                 let charges: Vec<_> =
                     new.holds.iter().map(|of| of.missing_charge(&known.amounts)).collect();
@@ -280,15 +280,17 @@ impl Reservations {
         pinned: &Pinned<'_>,
         stamp: &mut Stamp<F>,
     ) -> Result<Receipt, Refusal> {
-        let Some(found) = self.all.get_mut(&id).map(Arc::make_mut) else { return Ok(unknown(id)) };
-        if found.has_expired {
-            return Ok(found.receipt(ReservationState::Expired, stamp.now()));
-        }
-        let state = found.raise(totals, pinned, stamp)?;
-        self.by_time.remove(&(found.due_at, id));
-        found.renew(lease, pinned, stamp);
-        self.by_time.insert((found.due_at, id));
-        Ok(found.receipt(state, stamp.now()))
+        let Some(mut taken) = self.remove(id) else { return Ok(unknown(id)) };
+        let found = Arc::make_mut(&mut taken);
+        let state = match found.has_expired {
+            true => Ok(ReservationState::Expired),
+            false => {
+                found.raise(totals, pinned, stamp).inspect(|_| found.renew(lease, pinned, stamp))
+            }
+        };
+        let receipt = state.map(|state| found.receipt(state, stamp.now()));
+        self.insert(taken);
+        receipt
     }
 
     /// Settles a reservation, or cancels it if `used` is `None`. If the table refuses an overrun,
@@ -300,14 +302,14 @@ impl Reservations {
         pinned: &Pinned<'_>,
         stamp: &mut Stamp<F>,
     ) -> Result<Receipt, Refusal> {
-        let Some(found) = self.all.get_mut(&id).map(Arc::make_mut) else { return Ok(unknown(id)) };
+        let Some(mut taken) = self.remove(id) else { return Ok(unknown(id)) };
+        let found = Arc::make_mut(&mut taken);
         match used {
             Some(used) => {
-                let amounts = found.amounts_with(used)?;
-                for hold in &mut found.holds {
-                    hold.settle(hold.units(&amounts), pinned, stamp)?;
+                if let Err(refusal) = found.settle(used, pinned, stamp) {
+                    self.insert(taken);
+                    return Err(refusal);
                 }
-                found.amounts = amounts;
             }
             None => {
                 // A limit that counts denied requests counts cancelled ones too.
@@ -322,9 +324,7 @@ impl Reservations {
             Some(_) => self.counts.settled += 1,
             None => self.counts.cancelled += 1,
         }
-        let receipt = found.receipt(state, stamp.now());
-        self.remove(id);
-        Ok(receipt)
+        Ok(found.receipt(state, stamp.now()))
     }
 
     /// Whether [`Reservations::expire`] has work to do.
@@ -356,86 +356,64 @@ impl Reservations {
     /// Notes that an operator has set these counters. What they hold now is not what was reserved,
     /// so none of it can be refunded.
     pub fn note_set(&mut self, charges: &[Charge]) {
-        for charge in charges {
-            for id in ids_on(&self.by_counter, charge.key) {
-                let Some(found) = self.all.get_mut(id).map(Arc::make_mut) else { continue };
-                let holds = found.holds.iter_mut().filter(|hold| hold.charge.key == charge.key);
-                holds.for_each(|hold| hold.refundable.clear());
-            }
-        }
+        charges.iter().for_each(|charge| self.all.note_set(charge.key));
     }
 
     /// Notes that an operator has set the clock. Fixed and calendar windows have moved, so earlier
     /// charges in them can no longer be refunded.
     pub fn note_clock_set(&mut self) {
-        for hold in self.all.values_mut().flat_map(|found| &mut Arc::make_mut(found).holds) {
-            hold.refundable.retain(|past| past.window.is_none());
-        }
+        self.all.note_clock_set();
     }
 
     /// The units that open reservations were charged on a counter.
     pub fn reserved(&self, key: Key) -> u64 {
-        let found = ids_on(&self.by_counter, key).filter_map(|id| self.all.get(id));
-        let holds = found.filter(|found| !found.has_expired).flat_map(|found| &found.holds);
-        let holds = holds.filter(|hold| hold.charge.key == key);
-        holds.fold(0, |sum, hold| sum.saturating_add(hold.charge.cost))
+        self.all.reserved(key)
     }
 
     /// Figures for operators.
     pub fn counts(&self) -> ReservationCounts {
-        self.counts
+        ReservationCounts {
+            open: self.all.sums.open,
+            records: self.all.sums.records,
+            ..self.counts
+        }
     }
 
     /// An upper bound of the memory that they take. All machines count the same.
     pub fn bytes(&self) -> u64 {
-        self.bytes
+        self.all.bytes()
     }
 
     /// The number of reservations, open or expired.
     pub fn kept(&self) -> u64 {
-        self.all.len() as u64
+        self.all.sums.kept
     }
 
-    /// All reservations, for a snapshot.
-    pub fn saved(&self) -> Vec<Arc<Reservation>> {
-        self.all.values().cloned().collect()
+    /// All reservations, for a snapshot. It copies none of them.
+    pub fn saved(&self) -> SavedReservations {
+        self.all.clone()
     }
 
-    /// Replaces all reservations by those of a snapshot.
-    pub fn restore(&mut self, saved: Vec<Arc<Reservation>>) {
-        (self.all, self.by_time, self.by_counter) = Default::default();
-        (self.counts.open, self.counts.records, self.bytes) = (0, 0, 0);
-        saved.into_iter().for_each(|saved| self.insert(saved));
+    /// Takes the reservations of `other`, and returns its own. The counts of those that have ended
+    /// stay.
+    pub fn replace(&mut self, other: Self) -> Self {
+        core::mem::replace(self, Self { counts: self.counts, ..other })
     }
 
     /// A hash by which replicas compare which reservations they have. Zero if there are none.
     pub fn hash(&self) -> u64 {
-        let word = |(due_at, id): &(Timestamp, ReservationId)| {
-            encoding::halves(id.0)[0].wrapping_mul(due_at.as_nanos() | 1)
-        };
-        self.by_time.iter().map(word).fold(0, u64::wrapping_add)
+        self.all.sums.hash
     }
 
     fn insert(&mut self, new: Arc<Reservation>) {
-        // A damaged snapshot may have an id twice.
         self.remove(new.id);
         self.by_time.insert((new.due_at, new.id));
-        self.by_counter.extend(new.holds.iter().map(|hold| (hold.charge.key, new.id)));
-        self.counts.open += u64::from(!new.has_expired);
-        self.counts.records += new.records();
-        self.bytes += new.bytes();
-        self.all.insert(new.id, new);
+        self.all.push(new);
     }
 
     fn remove(&mut self, id: ReservationId) -> Option<Arc<Reservation>> {
-        let old = self.all.remove(&id)?;
+        let old = self.all.take(id)?;
         self.by_time.remove(&(old.due_at, id));
-        for hold in &old.holds {
-            self.by_counter.remove(&(hold.charge.key, id));
-        }
-        self.counts.open -= u64::from(!old.has_expired);
-        self.counts.records -= old.records();
-        self.bytes -= old.bytes();
         Some(old)
     }
 }
@@ -444,11 +422,6 @@ impl Reservation {
     /// How much of [`RECORDS_MAX`] it takes.
     pub fn records(&self) -> usize {
         1 + self.holds.len()
-    }
-
-    fn bytes(&self) -> u64 {
-        let lists = self.amounts.len() * AMOUNT_BYTES + self.holds.len() * HOLD_BYTES;
-        (RESERVATION_BYTES + lists) as u64
     }
 
     /// Gives its limits the numbers that they have in another policy.
@@ -492,6 +465,20 @@ impl Reservation {
         }
         self.amounts = amounts;
         Ok(ReservationState::Open)
+    }
+
+    fn settle<F: FnMut() -> Now>(
+        &mut self,
+        used: &[Amount],
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+    ) -> Result<(), Refusal> {
+        let amounts = self.amounts_with(used)?;
+        for hold in &mut self.holds {
+            hold.settle(hold.units(&amounts), pinned, stamp)?;
+        }
+        self.amounts = amounts;
+        Ok(())
     }
 
     /// Begins a lease. The permit lasts as long.
@@ -541,14 +528,6 @@ impl Reservation {
 fn unknown(id: ReservationId) -> Receipt {
     let state = ReservationState::Unknown;
     Receipt { id, state, granted: Vec::new(), expires_after: Nanos::ZERO }
-}
-
-fn ids_on(
-    by_counter: &BTreeSet<(Key, ReservationId)>,
-    key: Key,
-) -> impl Iterator<Item = &ReservationId> {
-    let range = (key, ReservationId([0; 16]))..=(key, ReservationId([u8::MAX; 16]));
-    by_counter.range(range).map(|(_, id)| id)
 }
 
 /// Lowers the amounts to what is left, as far as the client allows it. Returns their charges.

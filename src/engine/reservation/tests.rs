@@ -154,7 +154,8 @@ impl Node {
         let read = core::iter::from_fn(|| Reservation::read(&mut || words.next()).map(Arc::new));
         let (Capture { counters, mut saved }, ()) = self.state.capture(|| ()).unwrap();
         drop(counters);
-        saved.reservations = read.collect();
+        saved.reservations = SavedReservations::default();
+        read.for_each(|read| saved.reservations.push(read));
         let table = self.state.table_for_clock(self.now(), self.now().utc).unwrap();
         self.state.restore(Contents { table, saved });
     }
@@ -346,8 +347,9 @@ fn units_are_conserved((quota, unsettled, events): History) -> TestCaseResult {
         let open: u64 = model.calls.iter().filter(|call| call.is_open()).map(owed).sum();
         prop_assert_eq!(node.state.reservations().reserved(node.charges[1].key), open);
     }
-    let Reservations { all, by_time, by_counter, counts, .. } = &*node.state.reservations();
-    prop_assert_eq!(all.len() + by_time.len() + by_counter.len() + counts.records, 0);
+    let reservations = node.state.reservations();
+    prop_assert_eq!(reservations.all.sums, Default::default());
+    prop_assert_eq!((reservations.by_time.len(), reservations.bytes()), (0, 0));
     Ok(())
 }
 
@@ -453,4 +455,58 @@ fn debt_is_charged_whatever_the_verdict_and_denies_until_it_is_paid() {
         node.amend(Amend::GiveBack(1));
         assert!(node.allows(&of(0)[..limits]));
     }
+}
+
+/// `reset` and setting the clock changed each reservation while all checks waited.
+#[test]
+fn an_operator_changes_no_reservation_until_it_is_used_or_saved() {
+    let notes: [fn(&mut Node); 2] = [
+        |node| node.amend(Amend::Set(50)),
+        |node| {
+            node.state.set_clock(node.state.table_for_clock(node.now(), node.now().utc).unwrap())
+        },
+    ];
+    for (note, restarts) in notes.into_iter().flat_map(|note| [(note, false), (note, true)]) {
+        let mut node = Node::new(quotas()[3], Unsettled::Kept);
+        let ids: Vec<_> = (1..=50).map(|number| node.reserve(number, 1, 1).unwrap().id).collect();
+        let before = node.state.reservations().saved();
+        note(&mut node);
+        let after = node.state.reservations().saved();
+        assert!(before.unnoted().zip(after.unnoted()).all(|(old, new)| core::ptr::eq(old, new)));
+        let later = node.reserve(51, 9, 9).unwrap().id;
+        if restarts {
+            node.sweep_and_restart();
+        }
+        for id in [ids[0], later] {
+            node.settle(id, 0);
+        }
+        assert_eq!(node.reading(0).fill.used(), Some(50));
+        assert_eq!(node.state.reservations().reserved(node.charges[0].key), 49);
+        assert_eq!(before.iter().filter(|of| of.holds[0].refundable.len() == 1).count(), 50);
+    }
+}
+
+/// Nodes of other versions walk all reservations for the hash, and must find the same.
+#[test]
+fn the_hash_is_that_of_a_walk() {
+    let mut node = Node::new(quotas()[5], Unsettled::Kept);
+    for number in 1..=30 {
+        let id = node.reserve(number, 1, 1).unwrap().id;
+        node.wait(1);
+        match number % 3 {
+            0 => _ = node.settle(id, 1),
+            1 => _ = node.step(&Step::Prolong { id, totals: Vec::new(), lease: None }, None),
+            _ => {}
+        }
+    }
+    let reservations = node.state.reservations();
+    let word = |(due_at, id): &(Timestamp, ReservationId)| {
+        encoding::halves(id.0)[0].wrapping_mul(due_at.as_nanos() | 1)
+    };
+    assert_eq!(
+        reservations.hash(),
+        reservations.by_time.iter().map(word).fold(0, u64::wrapping_add)
+    );
+    assert_eq!(reservations.kept(), 20);
+    assert!(reservations.saved().iter().is_sorted_by_key(|found| found.id));
 }

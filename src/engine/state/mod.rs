@@ -24,7 +24,7 @@ use super::decision::Refusal;
 use super::group::{Details, Group, Operands, Outcomes};
 use super::key::Seed;
 use super::memory::{Ledger, Waits};
-use super::reservation::{Reservation, Reservations};
+use super::reservation::{Reservations, SavedReservations};
 use super::session::{RequestId, SavedSession, Sessions};
 use super::store::{Call, Store};
 use super::sync::{ArcSwap, Mutex, MutexGuard, PoisonError, SwapGuard};
@@ -67,7 +67,7 @@ pub struct Saved {
     /// The sessions that still exist.
     pub sessions: Vec<SavedSession>,
     /// The reservations.
-    pub reservations: Vec<Arc<Reservation>>,
+    pub reservations: SavedReservations,
     /// The keys of Redis clients.
     pub store: Store,
     /// The nodes that answer from memory.
@@ -305,6 +305,11 @@ impl State {
         }
     }
 
+    /// Frees some keys that Redis clients have cleared. Returns whether there is more to do.
+    pub fn free_cleared(&self) -> bool {
+        lock(&self.store).free_cleared()
+    }
+
     /// Captures the state of this instant. Returns `None` if another snapshot is being written.
     ///
     /// It first waits for the threads in the table, so the caller must not be in the table, nor hold a
@@ -344,9 +349,11 @@ impl State {
         });
         let mut restored = Sessions::new(&self.seed);
         restored.restore(sessions_opened, sessions);
-        *lock(&self.sessions) = restored;
-        lock(&self.reservations).restore(reservations);
-        *lock(&self.store) = store;
+        let reservations = Reservations::restored(&self.seed, reservations);
+        // The old contents are freed at the end, without the locks.
+        let _sessions = core::mem::replace(&mut *lock(&self.sessions), restored);
+        let _reservations = lock(&self.reservations).replace(reservations);
+        let _store = core::mem::replace(&mut *lock(&self.store), store);
     }
 
     /// The slow part of setting the clock: a copy of the table for the wall time `to`. Returns `None`
@@ -369,10 +376,15 @@ impl State {
     /// A hash by which replicas compare their states. Returns `None` while a snapshot is written. The
     /// rules of [`Table::hash`] apply.
     pub fn hash(&self, now: Now) -> Option<u64> {
-        let counters = self.table().hash(now)?;
-        let keys = counters.wrapping_add(lock(&self.store).hash(now.time));
+        self.begin_hash(now).map(|finish| finish())
+    }
+
+    /// Begins [`State::hash`]. The result finishes it, on any thread and while the state changes.
+    pub fn begin_hash(&self, now: Now) -> Option<impl FnOnce() -> u64 + Send + use<>> {
+        let (counters, store) = (self.table().hash(now)?, lock(&self.store).clone());
         let holders = self.ledger().hash();
-        Some(keys ^ holders ^ lock(&self.reservations).hash())
+        let others = holders ^ lock(&self.reservations).hash();
+        Some(move || counters.wrapping_add(store.hash(now.time)) ^ others)
     }
 
     /// How many counters, keys and reservations [`State::hash`] reads.

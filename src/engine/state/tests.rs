@@ -3,6 +3,7 @@
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::key::Key;
 use crate::engine::quota::Quota;
+use crate::engine::reservation::Reservation;
 use crate::engine::store::Program;
 use crate::engine::time::Nanos;
 
@@ -40,6 +41,16 @@ fn the_hash_covers_live_keys_of_redis_clients_also_after_the_clock_is_set() {
     assert_ne!(hash, Some(0));
     state.set_clock(state.table_for_clock(at(9), UtcTime::default()).unwrap());
     assert_eq!([state.hash(at(1000)), state.hash(at(1001))], [hash, Some(0)]);
+}
+
+#[test]
+fn a_hash_that_is_finished_later_is_that_of_its_beginning() {
+    let state = State::new(9, &SEED);
+    set_key(&state, b"a");
+    let (finish, hash) = (state.begin_hash(at(0)).unwrap(), state.hash(at(0)));
+    set_key(&state, b"b");
+    assert_ne!(state.hash(at(0)), hash);
+    assert_eq!(Some(finish()), hash);
 }
 
 /// Only the counters of the table counted. With few of them and a million keys of Redis clients, all

@@ -205,6 +205,9 @@ pub enum StoreReply {
     One(ReplyField),
     /// An array of the values that are not `None`.
     List([Option<ReplyField>; 4]),
+    /// The number of keys that a clear has deleted. It is not known yet: see
+    /// [`Store::deleted_by`](super::Store::deleted_by).
+    Clearing(ClearId),
 }
 
 impl StoreReply {
@@ -216,6 +219,22 @@ impl StoreReply {
 impl From<i64> for StoreReply {
     fn from(number: i64) -> Self {
         Self::One(ReplyField::Integer(number))
+    }
+}
+
+/// Names a clear on this node. The numbers wrap around.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClearId(pub(super) u32);
+
+impl ClearId {
+    /// The clear before this one.
+    pub const fn previous(self) -> Self {
+        Self(self.0.wrapping_sub(1))
+    }
+
+    /// Each clear marks the keys that it leaves, so two ids are never far apart.
+    pub(super) const fn is_after(self, other: Self) -> bool {
+        self.0.wrapping_sub(other.0).cast_signed() > 0
     }
 }
 

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use crate::engine::time::{Nanos, Timestamp};
 
-use super::call::{QuotaUsage, put_name, take, take_name};
+use super::call::{ClearId, QuotaUsage, put_name, take, take_name};
 use super::{PROJECTS_MAX, micros, millis};
 
 /// The expiry of a key that has none.
@@ -28,6 +28,8 @@ pub struct StoreEntry {
     project: u8,
     /// The quota of its last request, or -1. No decision depends on it.
     quota: i64,
+    /// Only later clears can have deleted it. Snapshots do not have this.
+    pub(super) survived: ClearId,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -61,7 +63,8 @@ impl Hits {
 
 impl StoreEntry {
     pub(super) fn new(name: &[u8], value: StoreValue) -> Self {
-        Self { name: name.into(), value, expires_at: NEVER, project: 0, quota: -1 }
+        let survived = ClearId::default();
+        Self { name: name.into(), value, expires_at: NEVER, project: 0, quota: -1, survived }
     }
 
     /// The name that the client gave it.
@@ -150,7 +153,7 @@ impl StoreEntry {
             }
             _ => return None,
         };
-        let entry = Self { name, value, expires_at, project, quota };
+        let entry = Self { name, value, expires_at, project, quota, survived: ClearId::default() };
         (usize::from(project) < PROJECTS_MAX).then_some(entry)
     }
 }

@@ -7,18 +7,21 @@
 //! | --- | --- |
 //! | `call` | a program with its arguments, and its reply |
 //! | `entry` | what a key holds |
+//! | `clears` | deletions of many keys, which are freed later |
 //! | `commands` | Redis' own commands on one key |
 //! | `scripts` | the scripts, made of these commands |
 //!
 //! The store has one lock, so that a transaction is atomic. Its keys are spread over pages. A clone
 //! shares these pages until one of them changes, so a snapshot begins without a copy.
 //!
-//! An expired key counts as a missing one, also for the memory limit. So replicas decide alike, no
-//! matter when each of them sweeps.
+//! An expired or cleared key counts as a missing one, also for the memory limit. So replicas decide
+//! alike, no matter when each of them sweeps.
 
 mod call;
 
 mod entry;
+
+mod clears;
 
 mod commands;
 
@@ -30,15 +33,17 @@ mod tests;
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::task::Poll;
 
 use super::key::{Key, KeySpace, Seed};
 use super::time::{Now, Timestamp};
 
 pub use call::{
-    Call, CallOutcome, Program, QuotaUsage, ReplyField, StoreError, StoreReply, option,
+    Call, CallOutcome, ClearId, Program, QuotaUsage, ReplyField, StoreError, StoreReply, option,
 };
 pub use entry::StoreEntry;
 
+use clears::{CLEARS_MAX, Clears};
 use commands::OpenKey;
 
 /// The most bytes of a key's name.
@@ -53,17 +58,25 @@ pub const PAGES: usize = 4096;
 /// The bytes that a page takes as soon as it has one key.
 const PAGE_BYTES: u64 = 1024;
 
+/// About how many keys one step of a clear reads. A store with no more keys is cleared at once.
+const STEP_KEYS: usize = 1024;
+
 /// All counters of Redis clients.
 #[derive(Clone)]
 pub struct Store {
     space: KeySpace,
     /// Empty until the first key comes.
     pages: Vec<StorePage>,
+    /// All that is in the pages.
     size: Size,
+    /// The part of `size` that a clear of all keys has deleted.
+    flushed: Size,
+    clears: Clears,
     /// The time of the last call. Threads may get the lock in another order than they read the
     /// clock.
     latest: Timestamp,
     next_swept: usize,
+    next_cleared: usize,
     /// No entry of any page expires before this millisecond.
     earliest: i64,
 }
@@ -73,6 +86,19 @@ struct StorePage {
     entries: Arc<BTreeMap<Key, StoreEntry>>,
     /// No entry expires before this millisecond.
     earliest: i64,
+}
+
+/// The keys of one page, which can be read without the store's lock.
+pub struct PageKeys {
+    entries: Arc<BTreeMap<Key, StoreEntry>>,
+    clears: Clears,
+}
+
+impl PageKeys {
+    /// The entries that have neither expired nor been cleared.
+    pub fn live(&self, now: Timestamp) -> impl Iterator<Item = (&Key, &StoreEntry)> {
+        self.entries.iter().filter(move |(_, of)| of.is_live(now) && !self.clears.cover(of))
+    }
 }
 
 /// How much a store holds, with expired keys that were not swept yet.
@@ -110,7 +136,8 @@ impl Store {
     pub fn new(seed: &Seed) -> Self {
         let space = KeySpace::derive(seed, [&b"store"[..]]);
         let (pages, size, latest, next_swept, earliest) = Default::default();
-        Self { space, pages, size, latest, next_swept, earliest }
+        let (flushed, clears, next_cleared) = Default::default();
+        Self { space, pages, size, flushed, clears, latest, next_swept, next_cleared, earliest }
     }
 
     /// Performs a call. It adds nothing if the live keys take `bytes_max` already.
@@ -118,7 +145,7 @@ impl Store {
         self.latest = self.latest.max(now.time);
         let now = Now { time: self.latest, ..now };
         if call.program == Program::Clear {
-            return CallOutcome { reply: Ok(self.clear(call.names[0]).into()), usage: None };
+            return CallOutcome { reply: Ok(self.clear(call.names[0])), usage: None };
         }
         let count = call.program.keys();
         let keys = [0, 1].map(|at| (at < count).then(|| self.key(call.names[at])));
@@ -158,14 +185,30 @@ impl Store {
         for _ in 0..pages.min(self.pages.len()) {
             self.next_swept = (self.next_swept + 1) % PAGES;
             if self.pages[self.next_swept].earliest < millis(now) {
-                self.retain(self.next_swept, |entry| entry.is_live(now));
+                self.sweep_page(self.next_swept, now);
             }
         }
     }
 
-    /// How much it holds.
+    /// Frees some keys that were cleared. Returns whether there is more to do.
+    pub fn free_cleared(&mut self) -> bool {
+        let mut keys = 0;
+        while keys < STEP_KEYS && self.clears.unfinished() > 0 {
+            keys += self.clear_next_page();
+        }
+        self.clears.unfinished() > 0
+    }
+
+    /// How many keys a clear has deleted, once [`Store::free_cleared`] has come to all of them.
+    /// `None`: the count is forgotten, because many clears or a snapshot came after it.
+    pub fn deleted_by(&self, clear: ClearId) -> Poll<Option<i64>> {
+        self.clears.deleted_by(clear)
+    }
+
+    /// How much it holds. Keys that were cleared by their prefix count until they are freed.
     pub fn size(&self) -> Size {
-        self.size
+        let keys = core::array::from_fn(|at| self.size.keys[at] - self.flushed.keys[at]);
+        Size { bytes: self.size.bytes - self.flushed.bytes, keys }
     }
 
     /// An upper bound of the memory that it takes. All machines count the same for the same keys,
@@ -181,15 +224,16 @@ impl Store {
         self.space.key_of_one(name)
     }
 
-    /// The entries of one of the [`PAGES`], expired ones too. They can be read without the lock.
-    pub fn page(&self, index: usize) -> Option<Arc<BTreeMap<Key, StoreEntry>>> {
-        self.pages.get(index).map(|page| Arc::clone(&page.entries))
+    /// One of the [`PAGES`].
+    pub fn page(&self, index: usize) -> Option<PageKeys> {
+        let entries = Arc::clone(&self.pages.get(index)?.entries);
+        Some(PageKeys { entries, clears: self.clears.clone() })
     }
 
-    /// The entries that have not expired.
+    /// The entries that have neither expired nor been cleared.
     pub fn live(&self, now: Timestamp) -> impl Iterator<Item = &StoreEntry> {
         let all = self.pages.iter().flat_map(|page| page.entries.values());
-        all.filter(move |entry| entry.is_live(now))
+        all.filter(move |entry| entry.is_live(now) && !self.clears.cover(entry))
     }
 
     /// A hash of the live entries, by which replicas compare them. 0 if there are none.
@@ -204,6 +248,9 @@ impl Store {
 
     /// Whether the live keys take less than this. Sweeps until that is known.
     fn is_below(&mut self, bytes: u64) -> bool {
+        while self.size.bytes >= bytes && self.clears.unfinished() > 0 {
+            self.clear_next_page();
+        }
         if self.size.bytes >= bytes && self.earliest < millis(self.latest) {
             for _ in 0..self.pages.len() {
                 self.sweep(self.latest, 1);
@@ -217,53 +264,89 @@ impl Store {
         self.size.bytes < bytes
     }
 
-    /// Deletes the keys whose names begin with `prefix`. Returns how many were live.
-    fn clear(&mut self, prefix: &[u8]) -> i64 {
-        let (now, mut deleted) = (self.latest, 0);
-        for page in 0..self.pages.len() {
-            self.retain(page, |entry| {
-                let is_meant = entry.name().starts_with(prefix);
-                deleted += i64::from(is_meant && entry.is_live(now));
-                !is_meant
-            });
+    /// Deletes the keys whose names begin with `prefix`.
+    fn clear(&mut self, prefix: &[u8]) -> StoreReply {
+        if self.size().bytes == 0 {
+            return 0.into();
         }
-        deleted
+        let id = self.begin_clear(prefix);
+        if self.size.keys.iter().sum::<u64>() <= STEP_KEYS as u64 {
+            while self.free_cleared() {}
+        }
+        match self.deleted_by(id) {
+            Poll::Ready(Some(deleted)) => deleted.into(),
+            _ => StoreReply::Clearing(id),
+        }
     }
 
-    fn retain(&mut self, page: usize, mut keeps: impl FnMut(&StoreEntry) -> bool) {
-        let StorePage { entries, earliest } = &mut self.pages[page];
+    fn begin_clear(&mut self, prefix: &[u8]) -> ClearId {
+        while self.clears.unfinished() >= CLEARS_MAX {
+            self.clear_next_page();
+        }
+        if prefix.is_empty() {
+            self.flushed = self.size;
+        }
+        self.clears.begin(prefix, self.latest, self.pages.len())
+    }
+
+    /// Does the work of all unfinished clears on one page. Returns how many keys the page had.
+    fn clear_next_page(&mut self) -> usize {
+        self.next_cleared = (self.next_cleared + 1) % PAGES;
+        let keys = self.pages[self.next_cleared].entries.len();
+        self.sweep_page(self.next_cleared, Timestamp::default());
+        self.clears.note_page();
+        keys
+    }
+
+    /// Frees the keys of a page that were cleared, or had expired at `now`.
+    fn sweep_page(&mut self, page: usize, now: Timestamp) {
+        let Self { pages, size, flushed, clears, .. } = self;
+        let StorePage { entries, earliest } = &mut pages[page];
         *earliest = entry::NEVER;
         if entries.is_empty() {
             return;
         }
         Arc::make_mut(entries).retain(|_, entry| {
-            let is_kept = keeps(entry);
+            let is_kept = entry.is_live(now) && !clears.cover(entry);
             match is_kept {
-                true => *earliest = entry.expires_at.min(*earliest),
-                false => self.size.remove(entry),
+                true => {
+                    (*earliest, entry.survived) = (entry.expires_at.min(*earliest), clears.latest)
+                }
+                false => note_removed(entry, size, flushed, clears),
             }
             is_kept
         });
     }
 
+    /// Removes a key. Returns it unless it was cleared.
     fn take(&mut self, key: Key) -> Option<StoreEntry> {
         let page = self.pages.get_mut(key.short() as usize % PAGES)?;
         let entry = Arc::make_mut(&mut page.entries).remove(&key)?;
-        self.size.remove(&entry);
-        Some(entry)
+        note_removed(&entry, &mut self.size, &mut self.flushed, &mut self.clears);
+        (!self.clears.cover(&entry)).then_some(entry)
     }
 
-    fn put(&mut self, key: Key, entry: StoreEntry) {
+    fn put(&mut self, key: Key, mut entry: StoreEntry) {
         if self.pages.is_empty() {
-            self.pages.resize(PAGES, StorePage::default());
+            self.pages.resize(PAGES, StorePage { earliest: entry::NEVER, ..StorePage::default() });
         }
+        entry.survived = self.clears.latest;
         self.earliest = self.earliest.min(entry.expires_at);
         self.size.bytes += entry.bytes();
         self.size.keys[usize::from(entry.project())] += 1;
         let page = &mut self.pages[key.short() as usize % PAGES];
         page.earliest = page.earliest.min(entry.expires_at);
         if let Some(old) = Arc::make_mut(&mut page.entries).insert(key, entry) {
-            self.size.remove(&old);
+            note_removed(&old, &mut self.size, &mut self.flushed, &mut self.clears);
         }
     }
+}
+
+/// Notes that an entry has left its page.
+fn note_removed(entry: &StoreEntry, size: &mut Size, flushed: &mut Size, clears: &mut Clears) {
+    size.remove(entry);
+    if clears.have_flushed(entry) {
+        flushed.remove(entry);
+    }
+    clears.count(entry);
 }

@@ -124,3 +124,68 @@ fn a_full_store_still_denies_a_moving_window() {
     let full = Err(StoreError::Full { bytes_max: 1 });
     assert_eq!([hit(2, 700, 1), hit(3, 700, 1), hit(2, 1200, 1)], [denied, full, allowed]);
 }
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    /// One store clears at once, because it is small. The other one takes its time, and the numbers
+    /// of its clears wrap around.
+    #[test]
+    fn a_clear_that_is_freed_later_deletes_and_counts_the_same_keys(
+        steps in vec((any_call(), 0_u64..900, 0..12, select(&NAMES[..4])), 1..60),
+        bytes_max in 600_u64..4000,
+    ) {
+        let (mut quick, mut slow, mut millis) = (Store::new(&SEED), Store::new(&SEED), 0);
+        slow.clears.latest = ClearId(u32::MAX - 2);
+        let mut counts = Vec::new();
+        for (any, passed, event, prefix) in steps {
+            millis += passed;
+            let now = at(millis);
+            let call = if event < 2 { call(Program::Clear, prefix, [0; 3]) } else { any };
+            let expected = quick.perform(&call, now, bytes_max);
+            if call.program == Program::Clear && !slow.pages.is_empty() {
+                slow.latest = now.time;
+                counts.push((slow.begin_clear(call.names[0]), expected.reply));
+            } else {
+                prop_assert_eq!(slow.perform(&call, now, bytes_max), expected);
+            }
+            match event {
+                2 => slow.sweep(now.time, PAGES / 2),
+                3 => (0..PAGES / 3).for_each(|_| _ = slow.clear_next_page()),
+                4 => prop_assert_eq!(reloaded(&slow, now.time).hash(now.time), quick.hash(now.time)),
+                _ => {}
+            }
+        }
+        while slow.free_cleared() {}
+        for (id, expected) in counts {
+            let deleted = slow.deleted_by(id).map(|count| count.map(StoreReply::from));
+            prop_assert_eq!(deleted, Poll::Ready(expected.ok()));
+        }
+        [&mut quick, &mut slow].into_iter().for_each(|store| store.sweep(at(millis).time, PAGES));
+        prop_assert_eq!((slow.size(), slow.bytes()), (quick.size(), quick.bytes()));
+    }
+}
+
+/// `FLUSHDB` freed all keys while it was applied, and a million of them caused an election.
+#[test]
+fn a_clear_frees_no_key_itself_and_each_later_step_frees_few() {
+    const KEYS: u64 = 10 * STEP_KEYS as u64;
+    for (prefix, deleted) in [(&b""[..], KEYS), (b"\0", KEYS / 256)] {
+        let mut store = Store::new(&SEED);
+        let mut run = |program, name: &[u8]| {
+            store.perform(&call(program, name, [1, 0, 0]), at(0), u64::MAX).reply
+        };
+        (0..KEYS).for_each(|key| _ = run(Program::Add, &key.to_le_bytes()));
+        let Ok(StoreReply::Clearing(id)) = run(Program::Clear, prefix) else { panic!() };
+        assert_eq!(run(Program::Add, &[0; 8]), Ok(1.into()));
+        assert_eq!((store.size.keys[0], store.deleted_by(id)), (KEYS, Poll::Pending));
+        let pages = (0..PAGES).filter_map(|index| store.page(index));
+        let live: usize = pages.map(|page| page.live(at(0).time).count()).sum();
+        assert_eq!(live as u64, KEYS - deleted + 1);
+        assert_eq!(store.size().keys[0], if prefix.is_empty() { 1 } else { KEYS });
+        let steps = core::iter::from_fn(|| store.free_cleared().then_some(())).count();
+        assert!((9..=10).contains(&steps), "{steps}");
+        assert_eq!(store.deleted_by(id), Poll::Ready(Some(deleted as i64)));
+        assert_eq!(store.size.keys[0], KEYS - deleted + 1);
+    }
+}

@@ -31,6 +31,9 @@ const INPUT_BYTES: usize = 2 * COMMAND_BYTES_MAX;
 /// The most room that each buffer of a connection keeps. One that grew larger is freed.
 const KEPT_BYTES: usize = 4096;
 
+/// After a read with this many bytes of commands, the other connections of the thread go first.
+const TURN_BYTES: usize = 4096;
+
 /// The ids of connections, counted from 1 for the whole process.
 static IDS: AtomicU64 = AtomicU64::new(1);
 
@@ -134,6 +137,9 @@ impl Connection {
             if !batch.is_empty() {
                 batch.decide().await;
             }
+            if let Some(clear) = self.queue.last_clear {
+                self.queue.deleted = clear.finish(&batch, &self.service.state).await;
+            }
             if self.queue.commands > 0 {
                 let errors = self.queue.write(&batch, &mut self.out);
                 self.decider.count_requests(self.queue.commands, errors);
@@ -148,7 +154,7 @@ impl Connection {
                 return timeout(STALL_TIME_MAX, self.stream.shutdown()).await?;
             }
             more = progress.more;
-            if more || is_stopping {
+            if more || is_stopping || progress.consumed >= TURN_BYTES {
                 // The other connections of this thread go first.
                 tokio::task::yield_now().await;
             }
@@ -249,6 +255,26 @@ mod tests {
     use crate::metrics::cells::Protocol;
     use crate::policy::Rights;
     use crate::service::fuzz::{self, Kind};
+
+    /// The keys are too many to be cleared in one step.
+    #[tokio::test]
+    async fn commands_behind_a_large_clear_see_it_and_its_count_is_exact() {
+        let service = fuzz::service(Kind::default(), 100);
+        let serve = serve(SharedDecider::new(Protocol::Resp, &service), service);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let stream = Stream::Plain(listener.accept().await.unwrap().0);
+        let (_stop, stopped) = watch::channel(false);
+        let accepted = AcceptedConnection { stream, client: Client::trusted(Rights::ALL), stopped };
+        let mut commands: String = (0..3000).map(|key| format!("INCR {key}\r\n")).collect();
+        commands += "EVALSHA f2994557f1daca13bfef97c2a31ca4b174e031ca 1 1*\r\nINCR 1\r\nINCR 2\r\n\
+                     FLUSHDB\r\nINCR 2\r\nFLUSHALL\r\nEXISTS 1 2 3\r\nQUIT\r\n";
+        client.write_all(commands.as_bytes()).await.unwrap();
+        let mut replies = String::new();
+        tokio::join!(serve(accepted), client.read_to_string(&mut replies)).1.unwrap();
+        let last: Vec<_> = replies.lines().skip(3000).collect();
+        assert_eq!(last, [":1111", ":1", ":2", "+OK", ":1", "+OK", ":0", "+OK"]);
+    }
 
     /// Regression: on shutdown, the rest of a pipeline got no replies.
     #[tokio::test]

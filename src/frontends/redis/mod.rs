@@ -32,6 +32,8 @@ mod counters;
 
 mod scripts;
 
+mod clear;
+
 mod transaction;
 
 mod topology;

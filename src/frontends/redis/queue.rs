@@ -6,6 +6,7 @@ use crate::engine::time::Nanos;
 use crate::policy::Rendered;
 use crate::service::{Batch, ItemOutcome, Problem, ShownToken};
 
+use super::clear::QueuedClear;
 use super::reply::{self, Version};
 use super::reservation::write_receipt;
 use super::transaction::{self, ReplyShape};
@@ -19,8 +20,10 @@ pub(super) struct ReplyQueue {
     replies: Vec<QueuedReply>,
     /// The shapes of the replies from the store.
     pub(super) shapes: Vec<ReplyShape>,
-    /// Whether the last command reads all keys. Other connections go first after it.
-    pub(super) is_slow: bool,
+    /// The last command, if it clears keys.
+    pub(super) last_clear: Option<QueuedClear>,
+    /// How many keys that command has deleted, if they had to be counted.
+    pub(super) deleted: Option<i64>,
     /// How many commands are answered.
     pub(super) commands: u64,
     /// How many of the encoded replies are errors.
@@ -58,13 +61,13 @@ impl ReplyQueue {
         self.replies.clear();
         (self.commands, self.errors, self.checks) = (0, 0, 0);
         self.shapes.clear();
-        (self.token, self.is_slow) = (None, false);
+        (self.token, self.last_clear, self.deleted) = (None, None, None);
     }
 
     /// Whether the replies must be sent before more commands are parsed.
     pub(super) fn is_full(&self) -> bool {
         self.token.is_some()
-            || self.is_slow
+            || self.last_clear.is_some()
             || self.checks >= CHECKS_MAX
             || self.commands >= COMMANDS_MAX as u64
             || self.encoded.len() >= REPLY_BYTES_MAX
@@ -117,7 +120,7 @@ impl ReplyQueue {
                 QueuedReply::Deleted { first, keys } => write_deleted(batch, first, keys, out),
                 QueuedReply::Stored(index, [from, to], version) => {
                     let shapes = &self.shapes[from.into()..to.into()];
-                    transaction::write(batch, index, shapes, version, out)
+                    transaction::write(batch, index, (shapes, self.deleted), version, out)
                 }
                 QueuedReply::Number(index) => write_number(batch, index, out),
             };

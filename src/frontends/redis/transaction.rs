@@ -8,6 +8,7 @@ use crate::policy::Rights;
 use crate::service::Batch;
 
 use super::builtin::{ok, unknown_command};
+use super::clear::QueuedClear;
 use super::parse::Arguments;
 use super::queue::{QueuedReply, ReplyQueue, problem_message, undecided};
 use super::reply::{self, Version};
@@ -205,8 +206,11 @@ impl Session {
         if needed.contains(Rights::ADJUST) {
             batch.set_author(self.client.author());
         }
-        queue.is_slow |= calls.clears;
         let (index, from) = (batch.call(&calls.bytes), queue.shapes.len());
+        if calls.clears {
+            let needs_count = matches!(shapes[..], [ReplyShape::One]);
+            queue.last_clear = Some(QueuedClear { index, needs_count });
+        }
         queue.shapes.append(shapes);
         queue.push(QueuedReply::Stored(
             index,
@@ -218,11 +222,11 @@ impl Session {
 }
 
 /// Writes the reply to a command or a transaction. An `Err` has the text of the error reply, and
-/// nothing is written then.
+/// nothing is written then. `deleted` is the count of a clear that has taken several steps.
 pub(super) fn write(
     batch: &Batch,
     index: usize,
-    shapes: &[ReplyShape],
+    (shapes, deleted): (&[ReplyShape], Option<i64>),
     version: Version,
     out: &mut Vec<u8>,
 ) -> Result<(), String> {
@@ -233,7 +237,10 @@ pub(super) fn write(
     };
     for shape in shapes {
         let reply = match shape {
-            ReplyShape::One => next(),
+            ReplyShape::One => next().map(|reply| match (reply, deleted) {
+                (StoreReply::Clearing(_), Some(deleted)) => deleted.into(),
+                _ => reply,
+            }),
             ReplyShape::Done => next().map(|_| StoreReply::One(ReplyField::Done)),
             ReplyShape::Sum(keys) => {
                 Ok(((0..*keys).filter(|_| next() == Ok(1.into())).count() as i64).into())
@@ -288,6 +295,9 @@ fn write_reply(reply: StoreReply, version: Version, out: &mut Vec<u8>) {
         }
         StoreReply::One(ReplyField::Decimal(number)) => {
             reply::bulk(out, decimal(number).as_bytes())
+        }
+        StoreReply::Clearing(_) => {
+            reply::error(out, "ERR the keys are deleted, but their number is not known any more");
         }
         StoreReply::List(fields) => {
             reply::array(out, fields.iter().flatten().count());

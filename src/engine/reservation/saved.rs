@@ -1,0 +1,196 @@
+//! The reservations by id, and their sums. No change and no question walks them.
+//!
+//! A clone shares its pages until one of them changes, so a snapshot begins without a copy. If an
+//! operator sets a counter or the clock, only a note is made. A reservation learns of it when it is
+//! next used or written.
+
+use alloc::borrow::Cow;
+use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
+
+use crate::engine::key::Key;
+
+use super::step::ReservationId;
+use super::{Reservation, encoding};
+
+/// How many pages a map has at most. A page is copied in some microseconds.
+const PAGES: u16 = 4096;
+
+/// The most bytes of a reservation without its lists, with its places in the indexes.
+const RESERVATION_BYTES: usize = 320;
+
+/// The same for one of its amounts.
+const AMOUNT_BYTES: usize = 32;
+
+/// The same for one of its holds, with all the charges that it may come to remember.
+const HOLD_BYTES: usize = 512;
+
+/// The bytes that a page takes as soon as it has one entry.
+const PAGE_BYTES: usize = 768;
+
+/// The pages of a map, by their numbers. None of them is empty.
+type Pages<K, V> = BTreeMap<u16, Arc<BTreeMap<K, V>>>;
+
+/// Reservations as a snapshot has them.
+#[derive(Clone, Default)]
+pub struct SavedReservations {
+    by_id: Pages<ReservationId, Arc<Reservation>>,
+    counters: Pages<Key, HeldCounter>,
+    /// How often an operator has set a counter or the clock.
+    notes: u64,
+    /// The number of the last note about the clock.
+    clock_note: u64,
+    pub(super) sums: Sums,
+}
+
+/// A counter on which reservations have holds.
+#[derive(Clone, Copy, Default)]
+struct HeldCounter {
+    holds: u64,
+    /// The units of the open reservations.
+    reserved: u128,
+    /// The number of the last note that it was set.
+    note: u64,
+}
+
+/// Sums over all reservations.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Sums {
+    pub(super) kept: u64,
+    pub(super) open: u64,
+    pub(super) records: usize,
+    pub(super) hash: u64,
+    bytes: usize,
+}
+
+impl SavedReservations {
+    /// Adds a reservation. A damaged snapshot may have an id twice: then the later one stays.
+    pub fn push(&mut self, mut new: Arc<Reservation>) {
+        self.take(new.id);
+        Arc::make_mut(&mut new).notes_seen = self.notes;
+        for hold in &new.holds {
+            let key = hold.charge.key;
+            let page = Arc::make_mut(self.counters.entry(page_of_key(key)).or_default());
+            let counter = page.entry(key).or_default();
+            counter.holds += 1;
+            counter.reserved += if new.has_expired { 0 } else { hold.charge.cost.into() };
+        }
+        self.sums.kept += 1;
+        self.sums.open += u64::from(!new.has_expired);
+        self.sums.records += new.records();
+        self.sums.hash = self.sums.hash.wrapping_add(hash_of(&new));
+        self.sums.bytes += bytes_of(&new);
+        Arc::make_mut(self.by_id.entry(page_of_id(new.id)).or_default()).insert(new.id, new);
+    }
+
+    /// All reservations, in the order of their ids.
+    pub fn iter(&self) -> impl Iterator<Item = Cow<'_, Reservation>> {
+        self.unnoted().map(|found| {
+            let mut found = Cow::Borrowed(found);
+            if found.notes_seen < self.notes {
+                self.apply_notes(found.to_mut());
+            }
+            found
+        })
+    }
+
+    /// All reservations. What they can refund may be outdated.
+    pub(super) fn unnoted(&self) -> impl Iterator<Item = &Reservation> {
+        self.by_id.values().flat_map(|page| page.values()).map(|found| &**found)
+    }
+
+    /// A reservation. What it can refund may be outdated.
+    pub(super) fn find(&self, id: ReservationId) -> Option<&Reservation> {
+        self.by_id.get(&page_of_id(id))?.get(&id).map(|found| &**found)
+    }
+
+    /// Removes a reservation, and tells it what operators have set meanwhile.
+    pub(super) fn take(&mut self, id: ReservationId) -> Option<Arc<Reservation>> {
+        self.find(id)?;
+        let mut old = remove(&mut self.by_id, page_of_id(id), &id)?;
+        if old.notes_seen < self.notes {
+            self.apply_notes(Arc::make_mut(&mut old));
+        }
+        for hold in &old.holds {
+            let key = hold.charge.key;
+            let Some(counter) = self.counter_mut(key) else { continue };
+            counter.holds -= 1;
+            counter.reserved -= if old.has_expired { 0 } else { hold.charge.cost.into() };
+            if counter.holds == 0 {
+                remove(&mut self.counters, page_of_key(key), &key);
+            }
+        }
+        self.sums.kept -= 1;
+        self.sums.open -= u64::from(!old.has_expired);
+        self.sums.records -= old.records();
+        self.sums.hash = self.sums.hash.wrapping_sub(hash_of(&old));
+        self.sums.bytes -= bytes_of(&old);
+        Some(old)
+    }
+
+    pub(super) fn note_set(&mut self, key: Key) {
+        let note = self.notes + 1;
+        if let Some(counter) = self.counter_mut(key) {
+            counter.note = note;
+            self.notes = note;
+        }
+    }
+
+    pub(super) fn note_clock_set(&mut self) {
+        self.notes += 1;
+        self.clock_note = self.notes;
+    }
+
+    pub(super) fn reserved(&self, key: Key) -> u64 {
+        self.counter(key).map_or(0, |counter| counter.reserved.try_into().unwrap_or(u64::MAX))
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        (self.sums.bytes + (self.by_id.len() + self.counters.len()) * PAGE_BYTES) as u64
+    }
+
+    fn apply_notes(&self, found: &mut Reservation) {
+        for hold in &mut found.holds {
+            if self.counter(hold.charge.key).is_some_and(|of| of.note > found.notes_seen) {
+                hold.refundable.clear();
+            } else if self.clock_note > found.notes_seen {
+                hold.refundable.retain(|past| past.window.is_none());
+            }
+        }
+    }
+
+    fn counter(&self, key: Key) -> Option<&HeldCounter> {
+        self.counters.get(&page_of_key(key))?.get(&key)
+    }
+
+    fn counter_mut(&mut self, key: Key) -> Option<&mut HeldCounter> {
+        Arc::make_mut(self.counters.get_mut(&page_of_key(key))?).get_mut(&key)
+    }
+}
+
+/// The first bits of an id choose its page, so the pages keep the order of the ids.
+fn page_of_id(ReservationId([first, second, ..]): ReservationId) -> u16 {
+    u16::from_be_bytes([first, second]) >> (u16::BITS - PAGES.ilog2())
+}
+
+fn page_of_key(key: Key) -> u16 {
+    key.short() as u16 % PAGES
+}
+
+fn remove<K: Ord + Clone, V: Clone>(pages: &mut Pages<K, V>, number: u16, key: &K) -> Option<V> {
+    let page = Arc::make_mut(pages.get_mut(&number)?);
+    let old = page.remove(key);
+    if page.is_empty() {
+        pages.remove(&number);
+    }
+    old
+}
+
+/// Nodes of other versions compare this hash with theirs.
+fn hash_of(reservation: &Reservation) -> u64 {
+    encoding::halves(reservation.id.0)[0].wrapping_mul(reservation.due_at.as_nanos() | 1)
+}
+
+fn bytes_of(Reservation { amounts, holds, .. }: &Reservation) -> usize {
+    RESERVATION_BYTES + amounts.len() * AMOUNT_BYTES + holds.len() * HOLD_BYTES
+}

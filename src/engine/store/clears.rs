@@ -1,0 +1,90 @@
+//! Clears: deletions of all keys that begin with a prefix.
+//!
+//! A clear takes effect at once, because each access asks whether one covers the key. The keys are
+//! freed and counted later, a few pages at a time. No reply depends on when that happens.
+
+use alloc::collections::VecDeque;
+use alloc::sync::Arc;
+use core::task::Poll;
+
+use crate::engine::time::Timestamp;
+
+use super::call::ClearId;
+use super::entry::StoreEntry;
+
+/// The most clears that are unfinished. The counts of as many finished ones are remembered.
+pub(super) const CLEARS_MAX: usize = 256;
+
+#[derive(Clone)]
+struct Clear {
+    id: ClearId,
+    prefix: Arc<[u8]>,
+    at: Timestamp,
+    pages_left: usize,
+    /// How many of the keys that it has freed were live when it began.
+    deleted: i64,
+}
+
+impl Clear {
+    fn covers(&self, entry: &StoreEntry) -> bool {
+        self.id.is_after(entry.survived) && entry.name().starts_with(&self.prefix)
+    }
+}
+
+/// The clears of a store. Both lists begin with the oldest.
+#[derive(Clone, Default)]
+pub(super) struct Clears {
+    pub(super) latest: ClearId,
+    unfinished: VecDeque<Clear>,
+    finished: Arc<VecDeque<(ClearId, i64)>>,
+}
+
+impl Clears {
+    /// Begins a clear that is finished once this many pages were swept.
+    pub(super) fn begin(&mut self, prefix: &[u8], at: Timestamp, pages_left: usize) -> ClearId {
+        self.latest = ClearId(self.latest.0.wrapping_add(1));
+        let (id, prefix) = (self.latest, prefix.into());
+        self.unfinished.push_back(Clear { id, prefix, at, pages_left, deleted: 0 });
+        id
+    }
+
+    pub(super) fn unfinished(&self) -> usize {
+        self.unfinished.len()
+    }
+
+    /// Whether a clear has deleted this key.
+    pub(super) fn cover(&self, entry: &StoreEntry) -> bool {
+        self.unfinished.iter().any(|clear| clear.covers(entry))
+    }
+
+    /// Whether a clear of all keys has deleted this key.
+    pub(super) fn have_flushed(&self, entry: &StoreEntry) -> bool {
+        self.unfinished.iter().any(|clear| clear.prefix.is_empty() && clear.covers(entry))
+    }
+
+    /// Counts a key that leaves its page, if a clear has deleted it.
+    pub(super) fn count(&mut self, entry: &StoreEntry) {
+        if let Some(first) = self.unfinished.iter_mut().find(|clear| clear.covers(entry)) {
+            first.deleted += i64::from(entry.is_live(first.at));
+        }
+    }
+
+    /// Notes that the next page was swept.
+    pub(super) fn note_page(&mut self) {
+        self.unfinished.iter_mut().for_each(|clear| clear.pages_left -= 1);
+        while let Some(clear) = self.unfinished.pop_front_if(|clear| clear.pages_left == 0) {
+            let finished = Arc::make_mut(&mut self.finished);
+            if finished.len() == CLEARS_MAX {
+                finished.pop_front();
+            }
+            finished.push_back((clear.id, clear.deleted));
+        }
+    }
+
+    pub(super) fn deleted_by(&self, id: ClearId) -> Poll<Option<i64>> {
+        if self.unfinished.iter().any(|clear| clear.id == id) {
+            return Poll::Pending;
+        }
+        Poll::Ready(self.finished.iter().find(|(of, _)| *of == id).map(|(_, deleted)| *deleted))
+    }
+}
