@@ -19,8 +19,8 @@ use super::cluster::member;
 use super::http::AdminClient;
 use super::{fail, print_lines, snapshot, succeed};
 
-/// Longest wait for a backup, which can have many gigabytes.
-const TIME_MAX: Duration = Duration::from_secs(3600);
+/// Longest wait for a server that shows no sign of life. The backup itself may take longer.
+const TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Saves everything that a running server or cluster knows in one file: the policy, overrides,
 /// identities, principals, counters, permits, reservations, sessions and the keys of Redis clients.

@@ -23,8 +23,7 @@ use super::http::AdminClient;
 use super::text::{dash, dash_if_empty, table};
 use super::{fail, succeed};
 
-/// Longest wait for an answer. Some changes wait for a majority of nodes, or for a new node to
-/// reply.
+/// Longest wait for a node that shows no sign of life. A change itself may take longer.
 const TIME_MAX: Duration = Duration::from_secs(30);
 
 /// How often `add` asks how far the new node is behind.

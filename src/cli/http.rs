@@ -21,9 +21,9 @@ use crate::tls::{Credentials, KEY, explain, provider};
 
 use super::connection::{TlsArgs, TokenArgs};
 use super::text::duration;
-use super::{fail, succeed};
+use super::{fail, patience, succeed};
 
-/// Longest wait for an answer.
+/// Longest wait for a server that shows no sign of life. See [`patience`].
 const TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A download is synced after this many bytes. One long sync would hold up a node's log on the same disk.
@@ -127,7 +127,7 @@ impl AdminClient {
         self.post_within(path, body, TIME_MAX)
     }
 
-    /// Like [`post`](Self::post), for requests that may take longer.
+    /// Like [`post`](Self::post), for requests that a short stall of the server should not end.
     pub(super) fn post_within<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -159,15 +159,18 @@ impl AdminClient {
     /// reach the server itself.
     fn agent(&self, time_max: Duration) -> Result<ureq::Agent, AdminError> {
         let config = ureq::Agent::config_builder()
-            .timeout_global(Some(time_max))
+            .timeout_connect(Some(time_max))
+            .timeout_send_request(Some(time_max))
+            .timeout_send_body(Some(time_max))
             .proxy(None)
             .max_redirects(0)
             .http_status_as_error(false)
             .user_agent(concat!("tollkeeper/", env!("CARGO_PKG_VERSION")));
-        let Some(directory) = &self.tls.directory else { return Ok(config.build().new_agent()) };
+        let agent = |config| patience::agent(config, self.url("/livez"), time_max);
+        let Some(directory) = &self.tls.directory else { return Ok(agent(config.build())) };
         let tls = tls_config(directory)
             .map_err(|why| AdminError::Refused(format!("--tls {}: {why}", directory.display())))?;
-        Ok(config.tls_config(tls).build().new_agent())
+        Ok(agent(config.tls_config(tls).build()))
     }
 }
 
@@ -216,6 +219,7 @@ fn request_error(error: ureq::Error, time_max: Duration) -> AdminError {
             "no answer within {}; if you asked for a change, it may still be made",
             duration(time_max.as_nanos() as u64)
         )),
+        ureq::Error::Other(why) => AdminError::Refused(why.to_string()),
         other => AdminError::Refused(other.to_string()),
     }
 }
@@ -227,9 +231,38 @@ fn parse<T: DeserializeOwned>(json: String) -> Answer<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, BufReader, Write};
     use std::net::TcpListener;
 
     use super::*;
+
+    fn client_of(listener: &TcpListener) -> AdminClient {
+        let (tls, token) = Default::default();
+        AdminClient { admin: listener.local_addr().unwrap(), tls, token, json: false }
+    }
+
+    /// `snapshot now` failed after 20 s, although the server was at work. This server answers only
+    /// after more probes than fit into the longest silence.
+    #[test]
+    fn a_command_waits_for_as_long_as_the_server_answers_probes() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let node = client_of(&listener);
+        let server = std::thread::spawn(move || {
+            let accept = |path| {
+                let stream = listener.accept().unwrap().0;
+                let head = BufReader::new(&stream).lines().map(Result::unwrap);
+                let head: Vec<_> = head.take_while(|line| !line.is_empty()).collect();
+                assert_eq!(head[0], format!("GET {path} HTTP/1.1"));
+                stream
+            };
+            let answer = b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 1\r\n\r\n7";
+            let mut slow = accept("/v1/x");
+            (0..12).for_each(|_| accept("/livez").write_all(answer).unwrap());
+            slow.write_all(answer).unwrap();
+        });
+        assert!(matches!(node.get::<u8>("/v1/x"), Ok((7, _))));
+        server.join().unwrap();
+    }
 
     /// Once, a server that was busy with a change was called unreachable. Operators looked for a
     /// fault in the network, or made the change again.
@@ -237,13 +270,7 @@ mod tests {
     fn a_server_that_does_not_answer_in_time_is_not_called_unreachable() {
         // Connections wait in the listener's queue, and nobody reads them.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let admin = listener.local_addr().unwrap();
-        let node = AdminClient {
-            admin,
-            tls: TlsArgs::default(),
-            token: TokenArgs::default(),
-            json: false,
-        };
+        let node = client_of(&listener);
         let answer = node.post_within::<()>("/v1/x", &(), Duration::from_millis(50));
         let Err(AdminError::Refused(why)) = answer else { panic!("it is called unreachable") };
         assert_eq!(why, "no answer within 50 ms; if you asked for a change, it may still be made");

@@ -26,6 +26,8 @@ mod import;
 
 mod http;
 
+mod patience;
+
 mod status;
 
 mod top;

@@ -25,7 +25,7 @@ use super::old_names::with_diff_fields;
 use super::text::table;
 use super::{FAILED, fail};
 
-/// Longest wait until a policy is in force. All nodes compile it first.
+/// Longest wait for a node that shows no sign of life. To compile the policy may take longer.
 const APPLY_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Exit code if a test failed.

@@ -15,8 +15,7 @@ use crate::frontends::http::admin::bodies::SnapshotReport;
 use super::http::AdminClient;
 use super::{fail, succeed};
 
-/// Longest wait for a snapshot, which can take long for a large table on a slow disk. The server
-/// itself gives up an answer after this time.
+/// Longest wait for a server that shows no sign of life. The snapshot itself may take longer.
 const TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Inspects a snapshot file, or has a server take a snapshot.

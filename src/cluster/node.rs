@@ -254,6 +254,8 @@ impl<S: Disk> ClusterNode<S> {
             match performed.unwrap_or(Err(Undecided::Stopping)) {
                 Ok(applied) => break applied.index,
                 Err(Undecided::Stale) => {}
+                // A slow disk holds the group up. Another one does no harm.
+                Err(Undecided::Unknown) if self.is_in_contact() => {}
                 Err(undecided) => return Err(undecided.describe().to_owned()),
             }
         };

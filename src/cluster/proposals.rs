@@ -38,6 +38,10 @@ use super::pace::{GATHER_NANOS_MAX, Pace, were_all_in_entry};
 use super::timing::Timing;
 use super::types::{LeaderId, LogId};
 
+/// While there is a leader, an operator's change waits this many times as long for its outcome as a
+/// check does. A slow disk or a large change may hold it up, and no gateway waits for it.
+const CHANGE_PATIENCE: u64 = 20;
+
 /// The most proposals that wait at one node. More are refused at once.
 pub(super) const PENDING_MAX: usize = 16_384;
 
@@ -421,6 +425,8 @@ impl Proposals {
             let age = now.saturating_sub(pending.submitted_at);
             // A leader that has only just come is not the reason why the proposal has waited.
             let had_leader = state.leaderless_at.is_none_or(|at| at < pending.submitted_at);
+            let may_wait = has_leader && matches!(pending.reply, Responder::Change(_));
+            let forwarded_max = forwarded_max * if may_wait { CHANGE_PATIENCE } else { 1 };
             let why = match pending.forwarded {
                 None if now >= pending.deadline_at => Undecided::Late,
                 None if age >= leaderless_max && had_leader => Undecided::Overloaded,

@@ -3,7 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::sleep;
 
 use crate::clock::Correction;
 use crate::cluster::host::Disk;
@@ -12,7 +13,7 @@ use crate::engine::time::{Now, SECOND};
 
 use super::ClusterNode;
 
-/// How long a repair may take. Each node copies its table.
+/// How long a repair may take, besides the time in which this node copies its table.
 const REPAIR_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// How often to look whether it is done.
@@ -55,13 +56,19 @@ impl<S: Disk> ClusterNode<S> {
             self.all_know(CLOCK_RULES)?;
         }
         self.counts.clock_repair_due.store(true, Ordering::Relaxed);
-        let repaired = timeout(REPAIR_TIME_MAX, async {
-            while !is_right() {
-                sleep(REPAIR_INTERVAL).await;
+        let (mut waited, mut applied) = (Duration::ZERO, None);
+        while !is_right() && waited < REPAIR_TIME_MAX {
+            sleep(REPAIR_INTERVAL).await;
+            let before = core::mem::replace(&mut applied, self.proposals.applied().log_id);
+            let last = self.raft.metrics().borrow_watched().last_log_index;
+            let is_copying = before == applied && last > applied.map(|id| id.index);
+            if !(is_copying && self.is_in_contact()) {
+                waited += REPAIR_INTERVAL;
             }
-        });
-        let repaired = repaired.await;
+        }
         self.counts.clock_repair_due.store(false, Ordering::Relaxed);
-        repaired.map_err(|_| "the clock was not set in time; run the command again".to_owned())
+        is_right()
+            .then_some(())
+            .ok_or_else(|| "the clock was not set in time; run the command again".to_owned())
     }
 }

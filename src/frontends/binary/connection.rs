@@ -14,7 +14,7 @@
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
@@ -261,9 +261,9 @@ impl Connection {
             }
             ready!(self.poll_read(context))?;
             if self.is_busy {
-                // The other connections of this thread go first.
-                context.waker().wake_by_ref();
-                return Poll::Pending;
+                // The other connections of this thread go first. After a plain wake, the runtime
+                // would poll this one many times before it looks for their input.
+                return pin!(tokio::task::yield_now()).poll(context).map(Ok);
             }
         }
     }

@@ -16,7 +16,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use serde_json::json;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::frontends::Client;
 use crate::frontends::access::lifetime_over;
@@ -58,10 +58,14 @@ pub(super) struct Maxima {
     pub(super) headers: usize,
     /// How long a request's head may take. A connection that is idle for so long ends too.
     pub(super) head_time: Duration,
-    /// How long a connection lives. It still answers the request that it has begun.
+    /// How long a connection lives. It still answers the request that it has begun, however long
+    /// that takes.
     pub(super) connection_time: Duration,
-    /// How long that last request may take. Also how long the rest of a refused request is read.
+    /// How long the client may take with that last request and its answer, and the server too if it
+    /// stops. Also how long the rest of a refused request is read.
     pub(super) close_time: Duration,
+    /// After this many requests of a connection, the other connections of its thread go first.
+    pub(super) requests_per_turn: usize,
     /// Whether clients may speak HTTP/2, which lets one connection send many requests at a time.
     pub(super) http2: bool,
     /// The most connections of a thread. One more takes the slot of another. `None`: only the
@@ -158,8 +162,18 @@ async fn connection(
     if !maxima.http2 {
         builder = builder.http1_only();
     }
+    let requests = Cell::new(0_usize);
     let service = service_fn(|request| {
-        Arc::clone(&port).answer(Rc::clone(&client), Rc::clone(&slot), request)
+        requests.set(requests.get().wrapping_add(1));
+        let is_turn_over = requests.get().is_multiple_of(maxima.requests_per_turn);
+        let answer = Arc::clone(&port).answer(Rc::clone(&client), Rc::clone(&slot), request);
+        async move {
+            // hyper would answer hundreds of pipelined requests before the runtime looks for input.
+            if is_turn_over {
+                tokio::task::yield_now().await;
+            }
+            answer.await
+        }
     });
     // hyper would wait for the greeting forever, so the socket counts what has come.
     let received = Rc::new(Cell::new(0_usize));
@@ -206,7 +220,24 @@ async fn connection(
     // An idle client may not notice for long that the connection ends.
     lingers.store(false, Ordering::Relaxed);
     served.as_mut().graceful_shutdown();
-    let _ = timeout(maxima.close_time, served).await;
+    let is_over = async {
+        tokio::select! {
+            () = work_done(&slot, maxima.close_time) => {}
+            _ = stopped.wait_for(|stopped| *stopped) => {}
+        }
+        sleep(maxima.close_time).await;
+    };
+    tokio::select! {
+        _ = served => {}
+        () = is_over => {}
+    }
+}
+
+/// Completes once the server does not work on a request. Checks it every `interval`.
+async fn work_done(slot: &ConnectionSlot, interval: Duration) {
+    while slot.is_working.get() {
+        sleep(interval).await;
+    }
 }
 
 /// Runs the requests of an HTTP/2 connection beside each other, on the connection's thread.
@@ -216,5 +247,110 @@ struct OnThisThread;
 impl<F: Future<Output = ()> + 'static> Executor<F> for OnThisThread {
     fn execute(&self, future: F) {
         tokio::task::spawn_local(future);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+    use std::sync::atomic::AtomicUsize;
+
+    use hyper::{Method, StatusCode};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, TcpStream};
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::frontends::http::hosts::Hosts;
+    use crate::frontends::http::response::{HttpResult, respond};
+    use crate::frontends::http::router::{HttpRequest, HttpRoute};
+    use crate::policy::{Principals, Rights};
+    use crate::service::ShownToken;
+    use crate::tls::Stream;
+
+    #[derive(Default)]
+    struct TestPort {
+        hosts: Hosts,
+        answered: AtomicUsize,
+    }
+
+    impl Port for TestPort {
+        const ROUTES: &'static [HttpRoute<Self>] = &[HttpRoute::get("/", &wait)];
+
+        const MAXIMA: Maxima = Maxima {
+            head_bytes: 16 * 1024,
+            headers: 64,
+            head_time: Duration::from_secs(5),
+            connection_time: Duration::from_secs(20),
+            close_time: Duration::from_secs(1),
+            requests_per_turn: 3,
+            http2: false,
+            slots: None,
+        };
+
+        fn principals(&self) -> Arc<Principals> {
+            Arc::default()
+        }
+
+        fn token_pause(&self, _: IpAddr, _: ShownToken) -> Duration {
+            Duration::ZERO
+        }
+
+        fn hosts(&self) -> &Hosts {
+            &self.hosts
+        }
+
+        fn count_request(&self, _: &Method, _: bool, _: bool) {
+            self.answered.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    async fn wait(_: &TestPort, request: HttpRequest) -> HttpResult {
+        if request.parameter("long").is_some() {
+            sleep(Duration::from_secs(600)).await;
+        }
+        Ok(respond(StatusCode::OK, "text/plain", "done"))
+    }
+
+    /// Serves a connection until it ends. Returns how many requests were answered on it.
+    async fn answers(port: &Arc<TestPort>, requests: &str) -> usize {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let stream = listener.accept().await.unwrap().0;
+        client.write_all(requests.as_bytes()).await.unwrap();
+        stream.readable().await.unwrap();
+        tokio::time::pause();
+        let (stream, (_stop, stopped)) = (Stream::Plain(stream), watch::channel(false));
+        let accepted = AcceptedConnection { stream, client: Client::trusted(Rights::ALL), stopped };
+        serve(Arc::clone(port))(accepted).await;
+        let mut answers = String::new();
+        client.read_to_string(&mut answers).await.unwrap();
+        answers.matches("done").count()
+    }
+
+    /// A snapshot that took more than 20 s was written, but its connection had been closed.
+    #[tokio::test]
+    async fn a_connection_outlives_its_time_while_the_server_works() {
+        assert_eq!(answers(&Arc::default(), "GET /?long HTTP/1.1\r\nhost: x\r\n\r\n").await, 1);
+    }
+
+    /// One client that pipelined `/metrics` held `/livez` up for seconds.
+    #[tokio::test]
+    async fn a_pipeline_lets_the_runtime_look_for_other_input_after_each_turn() {
+        let port = Arc::<TestPort>::default();
+        let watch = async {
+            let (mut seen, mut most) = (0, 0);
+            while seen < 100 {
+                // This returns only after the runtime has looked for input.
+                tokio::task::yield_now().await;
+                let answered = port.answered.load(Ordering::Relaxed);
+                (seen, most) = (answered, most.max(answered - seen));
+            }
+            most
+        };
+        let requests = "GET / HTTP/1.1\r\nhost: x\r\n\r\n".repeat(100);
+        let (answered, most) = tokio::join!(answers(&port, &requests), watch);
+        assert_eq!(answered, 100);
+        assert!(most <= 2 * TestPort::MAXIMA.requests_per_turn, "{most}");
     }
 }

@@ -136,7 +136,7 @@ pub(super) struct HttpRoute<P: 'static> {
     needs: Rights,
     /// Whether strangers may use it, because it tells at most whether the node is healthy.
     is_probe: bool,
-    /// Whether its answer may take longer than a connection usually lives.
+    /// Whether to send its answer may take longer than a connection usually lives.
     may_take_long: bool,
     handler: &'static dyn Handler<P>,
 }
@@ -187,7 +187,7 @@ impl<P> HttpRoute<P> {
         Self { needs, ..self }
     }
 
-    /// The same route, with an answer that may take long.
+    /// The same route, with an answer that may take long to send.
     pub(super) const fn may_take_long(self) -> Self {
         Self { may_take_long: true, ..self }
     }

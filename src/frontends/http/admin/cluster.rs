@@ -2,10 +2,12 @@
 //! use.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tokio::time::sleep;
 
 use crate::engine::group::Undecided;
 use crate::frontends::http::json::{Fields, excerpt};
@@ -23,6 +25,9 @@ use super::bodies::{
 };
 use super::changes::{perhaps, respond_made, wrong};
 
+/// A change of the members is answered with an error after this many seconds without a majority.
+const UNREADY_SECONDS_MAX: u32 = 15;
+
 /// The cluster that this node belongs to.
 fn cluster_control(port: &AdminPort) -> Result<Arc<dyn ClusterControl>, HttpError> {
     port.service.cluster_control.get().cloned().ok_or_else(|| {
@@ -34,6 +39,31 @@ fn cluster_control(port: &AdminPort) -> Result<Arc<dyn ClusterControl>, HttpErro
 /// The cluster cannot do what it was asked.
 pub(super) fn refused(message: String) -> HttpError {
     HttpError::new(StatusCode::CONFLICT, "REFUSED", message)
+}
+
+/// Waits for a change of the members, unless this node is not ready for too long. Raft itself would
+/// wait for a majority without end.
+async fn while_ready<T>(
+    readiness: impl Fn() -> Result<String, String>,
+    change: impl Future<Output = Result<T, String>>,
+) -> Result<T, HttpError> {
+    let stuck = async {
+        let mut seconds = 0;
+        loop {
+            sleep(Duration::from_secs(1)).await;
+            match readiness() {
+                Ok(_) => seconds = 0,
+                Err(_) if seconds + 1 < UNREADY_SECONDS_MAX => seconds += 1,
+                Err(why) => break why,
+            }
+        }
+    };
+    tokio::select! {
+        changed = change => changed.map_err(refused),
+        why = stuck => Err(refused(format!(
+            "{why}; the change may still be made later: `tollkeeper cluster status` shows the members"
+        ))),
+    }
 }
 
 /// Reads a body's fields.
@@ -84,14 +114,16 @@ fn log_member(port: &AdminPort, request: &HttpRequest, node: u64, before: &str, 
 pub(super) async fn add(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let Add { node, peer } = parse(&request)?;
     let after = format!("learner at {peer}");
-    cluster_control(port)?.add(node, peer).await.map_err(refused)?;
+    let cluster = cluster_control(port)?;
+    while_ready(|| cluster.readiness(), cluster.add(node, peer)).await?;
     log_member(port, &request, node, "none", after);
     Ok(respond_json(&Added { node, role: "learner" }))
 }
 
 pub(super) async fn promote(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let Node { node } = Node::parse(&request)?;
-    let promotion = cluster_control(port)?.promote(node).await.map_err(refused)?;
+    let cluster = cluster_control(port)?;
+    let promotion = while_ready(|| cluster.readiness(), cluster.promote(node)).await?;
     if let Promotion::Votes = promotion {
         log_member(port, &request, node, "learner", "voter".to_owned());
     }
@@ -100,7 +132,8 @@ pub(super) async fn promote(port: &AdminPort, request: HttpRequest) -> HttpResul
 
 pub(super) async fn remove(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let Node { node } = Node::parse(&request)?;
-    cluster_control(port)?.remove(node).await.map_err(refused)?;
+    let cluster = cluster_control(port)?;
+    while_ready(|| cluster.readiness(), cluster.remove(node)).await?;
     log_member(port, &request, node, "member", "none".to_owned());
     Ok(respond_json(&Removed { api: None, removed: node }))
 }
@@ -203,4 +236,20 @@ pub(super) async fn set_policy(port: &AdminPort, request: HttpRequest) -> HttpRe
         _ => {}
     }
     Ok(respond_made(made?.map_err(refused)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_of_members_may_take_long_but_not_without_a_majority() {
+        let change = || async {
+            sleep(Duration::from_secs(600)).await;
+            Ok(7)
+        };
+        assert_eq!(while_ready(|| Ok(String::new()), change()).await.ok(), Some(7));
+        let error = while_ready(|| Err("no majority".to_owned()), change()).await.err().unwrap();
+        assert!(error.report.message.starts_with("no majority; the change may still be made"));
+    }
 }

@@ -19,6 +19,8 @@ mod principals;
 
 mod explain;
 
+mod aside;
+
 mod status;
 
 mod top;
@@ -49,6 +51,8 @@ use crate::metrics::cells::Protocol;
 use crate::metrics::export;
 use crate::policy::{Principals, Rights};
 use crate::service::{Connections, InitCluster, Service, SharedDecider, ShownToken, TakenSnapshot};
+
+use aside::Aside;
 
 use super::checks::{self, Decides};
 use super::connection::{Maxima, refuse, serve};
@@ -87,6 +91,7 @@ const MAXIMA: Maxima = Maxima {
     // A client that stays gives its slot up soon.
     connection_time: Duration::from_secs(20),
     close_time: Duration::from_millis(500),
+    requests_per_turn: 1,
     http2: false,
     slots: Some(SLOTS),
 };
@@ -102,8 +107,12 @@ struct AdminPort {
     vitals: Arc<Vitals>,
     decider: Arc<SharedDecider>,
     hosts: Hosts,
-    /// Held while a pasted policy is compiled, so that only one takes memory.
-    compiling: Arc<tokio::sync::Mutex<()>>,
+    /// Compiles pasted policies.
+    compiling: Aside,
+    /// Writes the metrics and the status, which list all limits.
+    reporting: Aside,
+    /// Reads all keys of Redis clients.
+    searching: Aside,
 }
 
 impl Port for AdminPort {
@@ -144,7 +153,7 @@ impl Port for AdminPort {
         HttpRoute::change("/v1/cluster/promote", &cluster::promote),
         HttpRoute::change("/v1/cluster/remove", &cluster::remove),
         HttpRoute::change("/v1/cluster/transfer", &cluster::transfer),
-        HttpRoute::change("/v1/cluster/snapshot", &cluster::snapshot).may_take_long(),
+        HttpRoute::change("/v1/cluster/snapshot", &cluster::snapshot),
         HttpRoute::change("/v1/cluster/clock", &cluster::repair_clock),
         HttpRoute::change("/v1/cluster/emergency", &cluster::set_emergency),
         HttpRoute::change("/v1/policy", &cluster::set_policy)
@@ -191,7 +200,8 @@ impl Decides for AdminPort {
 impl AdminPort {
     fn new(service: Arc<Service>, vitals: Arc<Vitals>, hosts: Hosts) -> Self {
         let decider = SharedDecider::new(Protocol::Admin, &service);
-        Self { service, vitals, decider, hosts, compiling: Arc::default() }
+        let (compiling, reporting, searching) = Default::default();
+        Self { service, vitals, decider, hosts, compiling, reporting, searching }
     }
 }
 
@@ -246,12 +256,15 @@ fn listen<P: Port + Send + Sync>(
 }
 
 async fn metrics(port: &AdminPort, _: HttpRequest) -> HttpResult {
-    let page = export::render(&figures::figures(&port.service, &port.vitals));
+    let (service, vitals) = (Arc::clone(&port.service), Arc::clone(&port.vitals));
+    let page =
+        port.reporting.run(move || export::render(&figures::figures(&service, &vitals))).await?;
     Ok(respond(StatusCode::OK, export::CONTENT_TYPE, page))
 }
 
 async fn status(port: &AdminPort, _: HttpRequest) -> HttpResult {
-    Ok(respond_json(&Status::new(&port.service, &port.vitals)))
+    let (service, vitals) = (Arc::clone(&port.service), Arc::clone(&port.vitals));
+    port.reporting.run(move || respond_json(&Status::new(&service, &vitals))).await
 }
 
 async fn snapshot(port: &AdminPort, _: HttpRequest) -> HttpResult {

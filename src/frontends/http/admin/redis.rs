@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use hyper::StatusCode;
 use serde_json::{Map, Value};
 
 use crate::engine::key::Key;
@@ -97,14 +96,7 @@ pub(super) async fn usage(
             && part.as_deref().is_none_or(has)
     };
     let service = Arc::clone(&port.service);
-    let found = tokio::task::spawn_blocking(move || service.fullest_keys(KEYS_MAX, is_meant)).await;
-    let stopping = |_| {
-        HttpError::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "SHUTTING_DOWN",
-            "the node is stopping".to_owned(),
-        )
-    };
+    let found = port.searching.run(move || service.fullest_keys(KEYS_MAX, is_meant)).await?;
     let now = port.service.clock.now().time;
     let state = |(key, entry): (Key, StoreEntry)| {
         let (name, value) = match is_admin {
@@ -124,7 +116,7 @@ pub(super) async fn usage(
             ..LimitState::default()
         }
     };
-    let limits = found.map_err(stopping)?.into_iter().map(state).collect();
+    let limits = found.into_iter().map(state).collect();
     let policy_version = version_text(port.service.policy.load().policy.version());
     Ok(UsageReport { api: API.to_owned(), tier: None, account: None, policy_version, limits })
 }

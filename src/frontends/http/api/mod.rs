@@ -71,6 +71,7 @@ impl Port for ApiPort {
         head_time: Duration::from_secs(120),
         connection_time: Duration::from_secs(3600),
         close_time: Duration::from_secs(2),
+        requests_per_turn: 32,
         http2: true,
         slots: None,
     };

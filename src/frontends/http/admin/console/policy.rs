@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use crate::engine::key::Seed;
 use crate::frontends::http::admin::AdminPort;
-use crate::frontends::http::admin::changes::{fields, wrong};
+use crate::frontends::http::admin::changes::fields;
 use crate::frontends::http::admin::explain::explanation;
 use crate::frontends::http::check_request::CheckRequest;
 use crate::frontends::http::json::Fields;
@@ -114,13 +114,8 @@ pub(in super::super) async fn compare(port: &AdminPort, request: HttpRequest) ->
     let mut fields = fields(&request, &["file", "text"])?;
     let (file, text) = (fields.take_needed_text("file")?, fields.take_needed_text("text")?);
     let old = Arc::clone(&port.service.policy.load().policy);
-    let turn = Arc::clone(&port.compiling).lock_owned().await;
-    // On another thread, because this one also answers health checks.
-    let compared = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
-        changes(&old, Source { name: &file, text: &text })
-    });
-    Ok(respond_html(compared.await.map_err(|_| wrong("the node is stopping"))?))
+    let compare = move || respond_html(changes(&old, Source { name: &file, text: &text }));
+    port.compiling.run(compare).await
 }
 
 fn changes(old: &Policy, new: Source<'_>) -> Markup {

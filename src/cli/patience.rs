@@ -1,0 +1,91 @@
+//! Waits for the answer of a server for as long as that server shows that it is alive.
+//!
+//! A snapshot or a change may take minutes, and its connection is silent meanwhile. So the client
+//! asks for `/livez` on another connection, and gives up only if that stays unanswered too.
+
+use std::time::{Duration, Instant};
+
+use ureq::config::Config;
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::transport::{
+    Buffers, ConnectionDetails, Connector, DefaultConnector, NextTimeout, Transport,
+};
+use ureq::{Agent, Error};
+
+/// The longest wait for a server that is alive. Its machine may have started again, and then knows
+/// nothing of the request.
+const WORK_TIME_MAX: Duration = Duration::from_secs(3600);
+
+/// How many pauses between two probes fit into the longest silence.
+const PROBES: u32 = 10;
+
+/// A client whose reads fail once neither they nor `probe_url` got an answer for `silence_max`.
+pub(super) fn agent(config: Config, probe_url: String, silence_max: Duration) -> Agent {
+    let patience = Patience { prober: config.new_agent(), probe_url, silence_max };
+    Agent::with_parts(config, DefaultConnector::new().chain(patience), DefaultResolver::default())
+}
+
+#[derive(Clone, Debug)]
+struct Patience {
+    prober: Agent,
+    probe_url: String,
+    silence_max: Duration,
+}
+
+impl Patience {
+    fn is_alive(&self, time_max: Duration) -> bool {
+        let probe = self.prober.get(&self.probe_url).config().timeout_global(Some(time_max));
+        probe.build().call().is_ok_and(|answer| answer.status().is_success())
+    }
+}
+
+impl<T: Transport> Connector<T> for Patience {
+    type Out = PatientTransport<T>;
+
+    fn connect(&self, _: &ConnectionDetails, inner: Option<T>) -> Result<Option<Self::Out>, Error> {
+        Ok(inner.map(|inner| PatientTransport { inner, patience: self.clone() }))
+    }
+}
+
+#[derive(Debug)]
+struct PatientTransport<T> {
+    inner: T,
+    patience: Patience,
+}
+
+impl<T: Transport> Transport for PatientTransport<T> {
+    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
+        let (began, silence_max) = (Instant::now(), self.patience.silence_max);
+        let (pause, mut heard_at) = (silence_max / PROBES, began);
+        loop {
+            let read = self.inner.await_input(NextTimeout { after: pause.into(), ..timeout });
+            let left = silence_max.saturating_sub(heard_at.elapsed());
+            if !matches!(read, Err(Error::Timeout(_))) || left.is_zero() {
+                return read;
+            }
+            if began.elapsed() >= WORK_TIME_MAX {
+                let why = "it is alive, but has not answered this request for an hour";
+                return Err(Error::Other(why.into()));
+            }
+            if left > pause && self.patience.is_alive(left - pause) {
+                heard_at = Instant::now();
+            }
+        }
+    }
+
+    fn buffers(&mut self) -> &mut dyn Buffers {
+        self.inner.buffers()
+    }
+
+    fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
+        self.inner.transmit_output(amount, timeout)
+    }
+
+    fn is_open(&mut self) -> bool {
+        self.inner.is_open()
+    }
+
+    fn is_tls(&self) -> bool {
+        self.inner.is_tls()
+    }
+}
