@@ -151,7 +151,7 @@ proptest! {
             }
             match event {
                 2 => slow.sweep(now.time, PAGES / 2),
-                3 => (0..PAGES / 3).for_each(|_| _ = slow.clear_next_page()),
+                3 => (0..slow.pages.len() / 3).for_each(|_| _ = slow.clear_next_page()),
                 4 => prop_assert_eq!(reloaded(&slow, now.time).hash(now.time), quick.hash(now.time)),
                 _ => {}
             }
