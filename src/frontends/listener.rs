@@ -80,6 +80,15 @@ pub(super) struct AcceptedConnection {
     pub(super) stopped: watch::Receiver<bool>,
 }
 
+#[cfg(test)]
+impl AcceptedConnection {
+    /// A connection without TLS, whose client may do everything.
+    pub(super) fn trusted(stream: tokio::net::TcpStream, stopped: watch::Receiver<bool>) -> Self {
+        let client = Client::trusted(crate::policy::Rights::ALL);
+        Self { stream: Stream::Plain(stream), client, stopped }
+    }
+}
+
 /// Who may connect to a listener, and what for.
 pub struct PortAccess {
     /// The certificates for TLS. `None`: the listener does not speak it.

@@ -264,9 +264,8 @@ mod tests {
     use crate::frontends::http::hosts::Hosts;
     use crate::frontends::http::response::{HttpResult, respond};
     use crate::frontends::http::router::{HttpRequest, HttpRoute};
-    use crate::policy::{Principals, Rights};
+    use crate::policy::Principals;
     use crate::service::ShownToken;
-    use crate::tls::Stream;
 
     #[derive(Default)]
     struct TestPort {
@@ -320,9 +319,8 @@ mod tests {
         client.write_all(requests.as_bytes()).await.unwrap();
         stream.readable().await.unwrap();
         tokio::time::pause();
-        let (stream, (_stop, stopped)) = (Stream::Plain(stream), watch::channel(false));
-        let accepted = AcceptedConnection { stream, client: Client::trusted(Rights::ALL), stopped };
-        serve(Arc::clone(port))(accepted).await;
+        let (_stop, stopped) = watch::channel(false);
+        serve(Arc::clone(port))(AcceptedConnection::trusted(stream, stopped)).await;
         let mut answers = String::new();
         client.read_to_string(&mut answers).await.unwrap();
         answers.matches("done").count()

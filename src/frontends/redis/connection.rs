@@ -251,9 +251,7 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::frontends::Client;
     use crate::metrics::cells::Protocol;
-    use crate::policy::Rights;
     use crate::service::fuzz::{self, Kind};
 
     /// The keys are too many to be cleared in one step.
@@ -263,9 +261,9 @@ mod tests {
         let serve = serve(SharedDecider::new(Protocol::Resp, &service), service);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let stream = Stream::Plain(listener.accept().await.unwrap().0);
+        let stream = listener.accept().await.unwrap().0;
         let (_stop, stopped) = watch::channel(false);
-        let accepted = AcceptedConnection { stream, client: Client::trusted(Rights::ALL), stopped };
+        let accepted = AcceptedConnection::trusted(stream, stopped);
         let mut commands: String = (0..3000).map(|key| format!("INCR {key}\r\n")).collect();
         commands += "EVALSHA f2994557f1daca13bfef97c2a31ca4b174e031ca 1 1*\r\nINCR 1\r\nINCR 2\r\n\
                      FLUSHDB\r\nINCR 2\r\nFLUSHALL\r\nEXISTS 1 2 3\r\nQUIT\r\n";
@@ -288,12 +286,7 @@ mod tests {
         let (stream, _) = listener.accept().await.unwrap();
         client.write_all("PING\r\n".repeat(PINGS).as_bytes()).await.unwrap();
         let (_stop, stopped) = watch::channel(true);
-        let accepted = AcceptedConnection {
-            stream: Stream::Plain(stream),
-            client: Client::trusted(Rights::ALL),
-            stopped,
-        };
-        serve(accepted).await;
+        serve(AcceptedConnection::trusted(stream, stopped)).await;
         let mut replies = String::new();
         client.read_to_string(&mut replies).await.unwrap();
         assert_eq!(replies, "+PONG\r\n".repeat(PINGS));
