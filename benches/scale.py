@@ -1,0 +1,448 @@
+#!/usr/bin/env python3
+"""Measures each admin command at two sizes, and how long it makes others wait.
+
+It starts fresh servers with N and with 10 N counters, identities, overrides, reservations or Redis
+keys. Overrides have a tenth of these numbers. Reservations have a quarter, because a server holds at
+most half a million; they all belong to the subject that `usage` shows.
+
+Each command runs once. Its CPU time is that of all servers together, kernel included, and includes
+what the probe costs: see the row `idle`. Memory is the highest resident size of any server. The probe
+asks for a check and for /livez every 5 ms, at the node that takes the command, which is the leader.
+
+Servers, commands and probe share the machine's cores, and the data directories share the disk of the
+current directory. A single slow answer may be the machine's fault, so repeat a run that surprises you.
+
+With --import it imports 10 N identities and N overrides into three nodes instead. Then it restarts
+them and adds a fourth, and checks the counts and a sample of decisions at each node.
+"""
+
+import argparse
+import http.client
+import json
+import random
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from threading import Event
+from typing import Any, NamedTuple
+
+PATIENCE_SECONDS = 120
+PROBE_PAUSE_SECONDS = 0.005
+# The probe goes on for this long after a command, because a server may answer before it is done.
+AFTERMATH_SECONDS = 0.1
+# Two waits that differ by less than this count as equal.
+NOISE_MS = 10
+FILL_CONNECTIONS, FILL_PIPELINE = 32, 200
+SAMPLES = 200
+
+TIERS = {"basic": 100, "pro": 1000}
+POLICY = """schema = 1
+[api.shop]
+subject.account = ["api_key"]
+tiers = { basic = "Basic", pro = "Pro" }
+limit.plan = { on = "/plan", per = ["account"], align = "first", fixed.tier = { basic = "100/day", pro = "1000/day" } }
+limit.team = { on = "/team", per = ["team"], align = "first", fixed = "1000000000/day" }
+headers.preset = "x-ratelimit"
+[api.probe]
+limit.all = { per = ["team"], bucket = "1000000/s", when_unavailable = "deny" }
+"""
+
+
+def require(holds: bool, what: object) -> None:
+    if not holds:
+        sys.exit(f"scale: {what}")
+
+
+def resp(command: str) -> bytes:
+    words = command.split()
+    return (f"*{len(words)}\r\n" + "".join(f"${len(word)}\r\n{word}\r\n" for word in words)).encode()
+
+
+def read_until_pong(connection: socket.socket) -> bytes:
+    replies = b""
+    while not replies.endswith(b"+PONG\r\n"):
+        more = connection.recv(1 << 20)
+        require(bool(more), "a server has closed a connection")
+        replies += more
+    return replies
+
+
+class Node:
+    """One server process, on ports that were free."""
+
+    def __init__(self, binary: str, directory: Path, number: int, in_cluster: bool) -> None:
+        with ExitStack() as stack:
+            held = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(4)]
+            self.listen, self.admin, self.resp, peer = (f"127.0.0.1:{it.getsockname()[1]}" for it in held)
+        self.binary, self.directory, self.member = binary, directory, f"{number}={peer}"
+        self.command = [binary, "serve", "--policy=policy.toml", f"--data={number}", "--resp-max-bytes=4GiB"]
+        self.command += ["--listen", self.listen, "--admin", self.admin, "--resp", self.resp]
+        if in_cluster:
+            self.command += ["--cluster=scale", f"--node-id={number}", "--peer-listen", peer]
+        else:
+            self.command += ["--snapshot-interval=1h"]
+        self.start()
+
+    def start(self) -> None:
+        environment = {"TOLLKEEPER_LOG": "error"}
+        self.process = subprocess.Popen(self.command, cwd=self.directory, env=environment, stdout=subprocess.DEVNULL)
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+    def run(self, command: str, *more: str) -> bytes:
+        environment = {"TOLLKEEPER_ADMIN": self.admin, "TOLLKEEPER_SERVER": self.listen}
+        words = [self.binary, *command.split(), *more]
+        done = subprocess.run(words, cwd=self.directory, env=environment, capture_output=True, check=False)
+        require(done.returncode == 0, f"`{command}` failed: {done.stderr.decode()}")
+        return done.stdout
+
+    def connect_http(self) -> closing[http.client.HTTPConnection]:
+        return closing(http.client.HTTPConnection(self.admin, timeout=PATIENCE_SECONDS))
+
+    def connect_resp(self) -> socket.socket:
+        return socket.create_connection(("127.0.0.1", int(self.resp.split(":")[1])), PATIENCE_SECONDS)
+
+    def get(self, path: str, body: object = None) -> bytes:
+        with self.connect_http() as connection:
+            if body is None:
+                connection.request("GET", path)
+            else:
+                connection.request("POST", path, json.dumps(body), {"content-type": "application/json"})
+            answer = connection.getresponse()
+            if answer.status != http.client.OK:
+                raise OSError(f"{path} answers {answer.status}: {answer.read()!r}")
+            return answer.read()
+
+    def json(self, command: str) -> Any:
+        return json.loads(self.run(command, "--json"))
+
+    def redis(self, command: str) -> bytes:
+        with self.connect_resp() as connection:
+            connection.sendall(resp(command) + resp("PING"))
+            reply = read_until_pong(connection)
+        require(not reply.startswith(b"-"), f"{command}: {reply!r}")
+        return reply
+
+    def wait_for(self, path: str) -> None:
+        deadline = time.monotonic() + PATIENCE_SECONDS
+        while True:
+            try:
+                self.get(path)
+                return
+            except OSError as error:
+                require(self.process.poll() is None and time.monotonic() < deadline, error)
+                time.sleep(0.02)
+
+    def cpu_seconds(self) -> float:
+        # This is the id that clock_getcpuclockid returns on Linux. /proc counts only in steps of 10 ms.
+        return time.clock_gettime(~self.process.pid << 3 | 2)
+
+    def reset_peak(self) -> None:
+        Path(f"/proc/{self.process.pid}/clear_refs").write_text("5")
+
+    def peak_megabytes(self) -> float:
+        status = Path(f"/proc/{self.process.pid}/status").read_text()
+        return int(status.split("VmHWM:")[1].split()[0]) * 1024 / 1e6
+
+
+@contextmanager
+def servers(binary: str, count: int) -> Iterator[list[Node]]:
+    """Starts a single node or a cluster. Nodes that the caller appends end with the others."""
+    nodes: list[Node] = []
+    with tempfile.TemporaryDirectory(dir=".") as name:
+        directory = Path(name).resolve()
+        (directory / "policy.toml").write_text(POLICY)
+        try:
+            for number in range(1, count + 1):
+                nodes.append(Node(binary, directory, number, in_cluster=count > 1))
+                nodes[-1].wait_for("/livez")
+            if count > 1:
+                nodes[0].run("cluster init", *(f"--member={node.member}" for node in nodes))
+            for node in nodes:
+                node.wait_for("/readyz")
+            yield nodes
+        finally:
+            for node in nodes:
+                node.kill()
+
+
+def leader(nodes: list[Node]) -> Node:
+    if len(nodes) == 1:
+        return nodes[0]
+    nodes[0].wait_for("/readyz")
+    number: int | None = nodes[0].json("cluster status")["leader"]
+    return nodes[number - 1] if number else leader(nodes)
+
+
+def pipeline(node: Node, commands: Iterable[str], success: bytes) -> None:
+    """Sends commands of the Redis protocol. Each reply must contain `success` once."""
+    left = iter(commands)
+    with ExitStack() as stack:
+        connections = [stack.enter_context(node.connect_resp()) for _ in range(FILL_CONNECTIONS)]
+        while any(batches := [list(islice(left, FILL_PIPELINE)) for _ in connections]):
+            for connection, batch in zip(connections, batches, strict=True):
+                connection.sendall(b"".join(map(resp, [*batch, "PING"])))
+            for connection, batch in zip(connections, batches, strict=True):
+                replies = read_until_pong(connection)
+                require(replies.count(success) == len(batch), f"{batch[:1]} and the next got {replies[-300:]!r}")
+
+
+def tier_of(account: int) -> str:
+    return list(TIERS)[account % len(TIERS)]
+
+
+def quota_of(team: int) -> int:
+    return 1000 + team % 997
+
+
+def write_identities(node: Node, count: int) -> None:
+    """Each account has two keys."""
+    rows = (f"key-{key},account-{key // 2},{tier_of(key // 2)}\n" for key in range(count))
+    (node.directory / "identity.csv").write_text("api_key,account,tier\n" + "".join(rows))
+
+
+def write_overrides(node: Node, count: int) -> None:
+    rows = (f"shop.team,team-{team},{quota_of(team)}/day\n" for team in range(count))
+    (node.directory / "override.csv").write_text("limit,team,quota\n" + "".join(rows))
+
+
+def fill_counters(node: Node, count: int) -> None:
+    pipeline(node, (f"TOLL.CHECK shop GET /team team team-{team}" for team in range(count)), b"\r\nallow\r\n")
+
+
+def fill_identities(node: Node, count: int) -> None:
+    write_identities(node, count)
+    node.run("identity import identity.csv")
+
+
+def fill_overrides(node: Node, count: int) -> None:
+    write_overrides(node, count)
+    node.run("override import override.csv")
+
+
+def fill_reservations(node: Node, count: int) -> None:
+    pipeline(node, ("TOLL.RESERVE shop GET /team team team-0" for _ in range(count)), b"\r\nopen\r\n")
+
+
+def fill_redis_keys(node: Node, count: int) -> None:
+    pipeline(node, (f"INCR key-{key}" for key in range(count)), b":1\r\n")
+
+
+# How to make the records of each kind, and by what N is divided for them.
+KINDS: dict[str, tuple[Callable[[Node, int], None], int]] = {
+    "counters": (fill_counters, 1),
+    "identities": (fill_identities, 1),
+    "overrides": (fill_overrides, 10),
+    "reservations": (fill_reservations, 4),
+    "Redis keys": (fill_redis_keys, 1),
+}
+
+
+def change_policy(node: Node, in_cluster: bool) -> None:
+    (node.directory / "policy.toml").write_text(POLICY.replace("1000000000/day", "2000000000/day"))
+    if in_cluster:
+        node.run("policy apply policy.toml")
+        return
+    node.process.send_signal(signal.SIGHUP)
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    while json.loads(node.get("/v1/status"))["policy"]["reloads"] == 0:
+        require(time.monotonic() < deadline, "the policy was not reloaded")
+        time.sleep(0.02)
+
+
+def commands(node: Node, in_cluster: bool) -> dict[str, Callable[[], object]]:
+    """The commands by name, in the order in which they run."""
+    lines = {
+        "snapshot now": "",
+        "backup": "scale.backup",
+        "status": "",
+        "top": "",
+        "usage shop": "team=team-0",
+        "usage redis": "key=key-1",
+        "explain": "shop /team team=team-0",
+        "set": "shop /team team=team-0 --used 5",
+        "reset": "shop /team team=team-0",
+        "override set": "shop.team team=new 5/day",
+        "override list": "",
+        "override export": "override.jsonl",
+        "override import": "override.jsonl --replace",
+        "override remove": "shop.team team=new",
+        "identity put": "api_key=new account=account-0 tier=pro",
+        "identity list": "",
+        "identity export": "identity.jsonl",
+        "identity import": "identity.jsonl --replace",
+        "identity remove": "api_key=new",
+    }
+    if in_cluster:
+        lines |= {"cluster status": "", "cluster snapshot": ""}
+    return {
+        "idle": lambda: time.sleep(AFTERMATH_SECONDS),
+        **{name: partial(node.run, f"{name} {rest}") for name, rest in lines.items()},
+        "/metrics": lambda: node.get("/metrics"),
+        "console": lambda: node.get("/v1/console", {"page": "overview"}),
+        "new policy": lambda: change_policy(node, in_cluster),
+        "FLUSHDB": lambda: node.redis("FLUSHDB"),
+    }
+
+
+class Figures(NamedTuple):
+    seconds: float
+    cpu_ms: float
+    megabytes: float
+    slowest_ms: float
+    # Probes that got no decision.
+    failures: int
+
+
+def probe(node: Node, has_begun: Event, is_over: Event) -> tuple[float, int]:
+    """Returns the slowest answer in seconds, and how many checks were not allowed."""
+    slowest, failures = 0.0, 0
+    check = resp("TOLL.CHECK probe GET / team probe") + resp("PING")
+    with node.connect_resp() as redis, node.connect_http() as admin:
+        while not is_over.wait(PROBE_PAUSE_SECONDS):
+            began = time.perf_counter()
+            redis.sendall(check)
+            failures += b"\r\nallow\r\n" not in read_until_pong(redis)
+            between = time.perf_counter()
+            admin.request("GET", "/livez")
+            admin.getresponse().read()
+            if has_begun.is_set():
+                slowest = max(slowest, between - began, time.perf_counter() - between)
+            has_begun.set()
+    return slowest, failures
+
+
+def measure(nodes: list[Node], asked: Node, command: Callable[[], object]) -> Figures:
+    has_begun, is_over = Event(), Event()
+    with ThreadPoolExecutor(1) as pool:
+        probing = pool.submit(probe, asked, has_begun, is_over)
+        try:
+            require(has_begun.wait(PATIENCE_SECONDS), "the probe gets no answer")
+            for node in nodes:
+                node.reset_peak()
+            cpu, began = sum(node.cpu_seconds() for node in nodes), time.perf_counter()
+            command()
+            seconds = time.perf_counter() - began
+            time.sleep(AFTERMATH_SECONDS)
+        finally:
+            is_over.set()
+        slowest, failures = probing.result()
+    cpu = sum(node.cpu_seconds() for node in nodes) - cpu
+    return Figures(seconds, cpu * 1e3, max(node.peak_megabytes() for node in nodes), slowest * 1e3, failures)
+
+
+def measure_all(binary: str, count: int, fill: Callable[[Node, int], None], size: int) -> dict[str, Figures]:
+    with servers(binary, count) as nodes:
+        fill(leader(nodes), size)
+        node = leader(nodes)
+        return {name: measure(nodes, node, command) for name, command in commands(node, count > 1).items()}
+
+
+def print_table(binary: str, count: int, n: int) -> None:
+    print("Each cell has the figure at N, and the one at 10 N.\n")
+    print("| records | command | seconds | CPU ms | memory MB | slowest probe ms | note |")
+    print("| --- " * 7 + "|")
+    for kind, (fill, divisor) in KINDS.items():
+        size = max(n // divisor, 1)
+        small, large = (measure_all(binary, count, fill, times * size) for times in (1, 10))
+        for name in small:
+            at_n, at_10n = small[name], large[name]
+            cells = [f"{at_n[at]:,.{digits}f} → {at_10n[at]:,.{digits}f}" for at, digits in enumerate((2, 0, 0, 1))]
+            notes = {
+                "CPU grows faster than the records": at_10n.cpu_ms > 15 * at_n.cpu_ms,
+                "waits longer than for a snapshot": at_10n.slowest_ms > large["snapshot now"].slowest_ms + NOISE_MS,
+                "the probe got no decision": at_n.failures + at_10n.failures > 0,
+            }
+            note = "; ".join(text for text, holds in notes.items() if holds)
+            print(f"| {size:,} → {10 * size:,} {kind} | {name} | {' | '.join(cells)} | {note} |", flush=True)
+
+
+def verify(node: Node, identities: int, overrides: int) -> None:
+    """Checks a node's counts, and that a sample of keys and teams has the quotas of the files."""
+
+    def limit(path: str, **attributes: str) -> int:
+        request = {"api": "shop", "method": "GET", "path": path, "attributes": attributes}
+        answer = json.loads(node.get("/v1/check", request))
+        require(answer["decision"] == "allow" and answer["error"] is None, answer)
+        return int(answer["headers"]["X-RateLimit-Limit"])
+
+    node.wait_for("/readyz")
+    # Once this is answered, the node has applied all that came before.
+    limit("/team", team="other")
+    policy = node.json("status")["policy"]
+    require((policy["identities"], policy["overrides"]) == (identities, overrides), policy)
+    chance = random.Random(1)
+    for key in {0, identities - 1, *chance.choices(range(identities), k=SAMPLES)}:
+        require(limit("/plan", api_key=f"key-{key}") == TIERS[tier_of(key // 2)], f"key-{key} has a wrong tier")
+    for team in {0, overrides - 1, *chance.choices(range(overrides), k=SAMPLES)}:
+        require(limit("/team", team=f"team-{team}") == quota_of(team), f"team-{team} has a wrong quota")
+
+
+def print_import(binary: str, identities: int, overrides: int) -> None:
+    print("| step | seconds | CPU s | memory MB | slowest probe ms | probes without a decision |")
+    print("| --- " * 6 + "|")
+
+    def step(name: str, command: Callable[[], object]) -> None:
+        seconds, cpu_ms, megabytes, slowest_ms, failures = measure(nodes, leader(nodes), command)
+        figures = f"{seconds:.1f} | {cpu_ms / 1e3:.1f} | {megabytes:,.0f} | {slowest_ms:,.0f} | {failures}"
+        print(f"| {name} | {figures} |", flush=True)
+
+    with servers(binary, 3) as nodes:
+        write_identities(nodes[0], identities)
+        write_overrides(nodes[0], overrides)
+        step(f"import {identities:,} identities", lambda: leader(nodes).run("identity import identity.csv"))
+        step(f"import {overrides:,} overrides", lambda: leader(nodes).run("override import override.csv"))
+        for node in nodes:
+            verify(node, identities, overrides)
+
+        for node in nodes:
+            node.kill()
+        began = time.perf_counter()
+        for node in nodes:
+            node.start()
+        for node in nodes:
+            node.wait_for("/readyz")
+        seconds, cpu = time.perf_counter() - began, sum(node.cpu_seconds() for node in nodes)
+        megabytes = max(node.peak_megabytes() for node in nodes)
+        print(f"| restart all three after a kill | {seconds:.1f} | {cpu:.1f} | {megabytes:,.0f} | | |", flush=True)
+        for node in nodes:
+            verify(node, identities, overrides)
+
+        # Without the start of the log, the new node needs a snapshot.
+        step("cluster snapshot", lambda: leader(nodes).run("cluster snapshot"))
+        nodes.append(Node(binary, nodes[0].directory, 4, in_cluster=True))
+        nodes[3].wait_for("/livez")
+        step("add a fourth node", lambda: leader(nodes).run("cluster add", nodes[3].member))
+        verify(nodes[3], identities, overrides)
+    print("\nAfter the import, the restart and the join, the nodes had all records and the sampled quotas.")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("binary", metavar="BINARY", type=Path)
+    parser.add_argument("--n", type=int, default=100_000, help="the smaller size (default: 100000)")
+    parser.add_argument("--nodes", type=int, choices=(1, 3), default=1, help="for the table (default: 1)")
+    parser.add_argument("--import", dest="imports", action="store_true", help="measure an import instead")
+    options = parser.parse_args()
+    if options.n < 10:
+        parser.error(f"--n must be at least 10, but is {options.n}")
+    binary = str(options.binary.resolve())
+    if options.imports:
+        print_import(binary, 10 * options.n, options.n)
+    else:
+        print_table(binary, options.nodes, options.n)
+
+
+if __name__ == "__main__":
+    main()
