@@ -526,7 +526,7 @@ async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
         service.observe();
         log::log_unserved(&service);
         log::log_unreported(&service);
-        service.remove_expired_overrides();
+        service.remove_expired_overrides().await;
         log::log_ended_emergencies(&service);
         allocator::give_back();
     }

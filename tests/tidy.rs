@@ -67,7 +67,7 @@ const WITHOUT_CIRCLES: &[&str] = &["engine", "cluster", "service"];
 /// the comment says why.
 const CRATES: &[(&str, &str)] = &[
     // Faster than std's hash, but strangers could choose keys that collide.
-    ("ahash", "src/policy/runtime/overrides.rs src/cluster/batcher/leader.rs src/service/activity"),
+    ("ahash", "src/cluster/batcher/leader.rs src/service/activity"),
     ("annotate_snippets", "src/policy/text/error.rs"),
     ("arc_swap", "src/service/mod.rs src/engine/sync.rs src/cluster/holder.rs"),
     ("base64", "src/node/webhook.rs"),
@@ -123,7 +123,8 @@ const CRATES: &[(&str, &str)] = &[
         "serde",
         "src/config/raw.rs src/frontends/http src/policy/compile/template.rs src/cluster \
          src/service/mod.rs src/service/cluster_control.rs src/service/activity \
-         src/service/redis_state.rs src/policy/runtime/subject.rs src/cli/http.rs",
+         src/service/redis_state.rs src/policy/runtime/subject.rs src/cli/http.rs \
+         src/cli/pages.rs",
     ),
     (
         "serde_json",

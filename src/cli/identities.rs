@@ -8,13 +8,15 @@ use clap::{Args, Subcommand};
 use crate::frontends::http::admin::bodies::{
     AccountReport, IdentityList, NamedIdentity, Recorded, Removed,
 };
+use crate::policy::ACCOUNT;
 
 use super::fail;
 use super::http::{ABSENT, AdminClient};
+use super::pages::{Paging, more};
 use super::request::Attribute;
 use super::text::{dash, table};
 
-/// Records which account and tier an API key or session has.
+/// Records which account an API key or session belongs to, and which tier an account has.
 #[derive(Args)]
 pub(super) struct IdentityCommand {
     #[command(subcommand)]
@@ -23,19 +25,22 @@ pub(super) struct IdentityCommand {
 
 #[derive(Subcommand)]
 enum IdentityAction {
-    /// Record the account of an API key or session, and its tier if you give one
+    /// Record the account of an API key or session, the tier of an account, or both
     ///
-    /// The next check uses it. It survives a restart if the server has a data directory (`serve
-    /// --data`); in a cluster, all nodes use it. Exits 0 once it is recorded, and 2 on an error.
+    /// A tier is for all keys of the account. The next check uses it. It survives a restart if the
+    /// server has a data directory (`serve --data`); in a cluster, all nodes use it. Exits 0 once it
+    /// is recorded, and 2 on an error.
     #[command(after_help = "Examples:
   tollkeeper identity put api_key=@key.txt account=a7 tier=pro
-  tollkeeper identity put studio session=s1 account=a7")]
+  tollkeeper identity put studio session=s1 account=a7
+  tollkeeper identity put account=a7 tier=free")]
     Put(IdentityArgs),
-    /// Show the account and tier of an API key or session; exits 1 if it is not recorded
+    /// Show the account and tier of an API key or session, or the tier of account=…; exits 1 if it
+    /// is not recorded
     Get(IdentityArgs),
     /// List all recorded identities. Their values are not kept, only hashes
     List(List),
-    /// Remove an identity; exits 1 if it was not recorded
+    /// Remove an identity, or the tier of account=…; exits 1 if it was not recorded
     Remove(IdentityArgs),
 }
 
@@ -54,6 +59,11 @@ struct IdentityArgs {
 struct List {
     /// Only identities of this API
     api: Option<String>,
+    /// List the accounts that have a tier instead
+    #[arg(long)]
+    accounts: bool,
+    #[command(flatten)]
+    paging: Paging,
     #[command(flatten)]
     node: AdminClient,
 }
@@ -63,9 +73,9 @@ impl IdentityCommand {
         let done = match self.action {
             IdentityAction::Put(identity) => identity.put(),
             IdentityAction::Get(identity) => identity.get(),
-            IdentityAction::List(List { api, node }) => {
-                let query = api.map_or(String::new(), |api| format!("?api={}", escaped(&api)));
-                Ok(node.show(node.get(&format!("/v1/identities{query}")), |all| list(&all)))
+            IdentityAction::List(List { api, accounts, paging, node }) => {
+                let select = [("api", api.as_deref()), ("attribute", accounts.then_some(ACCOUNT))];
+                Ok(node.show(paging.read(&node, &select), |all| list(&all)))
             }
             IdentityAction::Remove(identity) => identity.remove(),
         };
@@ -74,7 +84,7 @@ impl IdentityCommand {
 }
 
 impl IdentityArgs {
-    fn body(&self, with_account: bool) -> Result<NamedIdentity, String> {
+    fn body(&self, with_tier: bool) -> Result<NamedIdentity, String> {
         let mut body = NamedIdentity::default();
         let mut words = self.words.as_slice();
         if let [api, rest @ ..] = words
@@ -87,25 +97,34 @@ impl IdentityArgs {
             let Attribute { name, value } =
                 word.parse().map_err(|error| format!("`{word}`: {error}"))?;
             match &*name {
-                "account" if with_account => body.account = Some(value),
-                "tier" if with_account => body.tier = Some(value),
+                "account" => body.account = Some(value),
+                "tier" if with_tier => body.tier = Some(value),
                 _ if body.value.is_none() => {
                     (body.attribute, body.value) = (Some(name), Some(value))
                 }
                 _ => return Err(format!("`{word}` is a second identity; give one at a time")),
             }
         }
-        match body.value {
-            Some(_) => Ok(body),
-            None => Err("an identity is missing: name=value, such as api_key=k1".to_owned()),
+        if body.value.is_none() && (body.account.is_none() || with_tier && body.tier.is_none()) {
+            let other = if with_tier { "account=… tier=…" } else { "account=…" };
+            return Err(format!(
+                "an identity is missing: name=value, such as api_key=k1; or {other} for the tier of \
+                 an account"
+            ));
         }
+        Ok(body)
     }
 
     fn put(self) -> Result<ExitCode, String> {
-        let answer = self.node.post("/v1/identities", &self.body(true)?);
-        Ok(self.node.show(answer, |Recorded::<AccountReport> { api, before }| {
-            let was = before.map(|before| format!("; the account was {}", before.account));
-            format!("recorded in {}{}", api.unwrap_or_default(), was.unwrap_or_default())
+        let body = self.body(true)?;
+        let answer = self.node.post("/v1/identities", &body);
+        Ok(self.node.show(answer, |Recorded::<AccountReport> { api, before, note }| {
+            let was = before.map(|before| match body.value {
+                Some(_) => format!("; the account was {}", before.account),
+                None => format!("; the tier was {}", before.tier.unwrap_or_default()),
+            });
+            let (was, note) = (was.unwrap_or_default(), note.map(|note| format!("; {note}")));
+            format!("recorded in {}{was}{}", api.unwrap_or_default(), note.unwrap_or_default())
         }))
     }
 
@@ -125,7 +144,7 @@ impl IdentityArgs {
     }
 }
 
-fn list(IdentityList { identities, all }: &IdentityList) -> String {
+fn list(IdentityList { identities, all, next }: &IdentityList) -> String {
     if identities.is_empty() {
         return "no identities recorded".to_owned();
     }
@@ -134,16 +153,5 @@ fn list(IdentityList { identities, all }: &IdentityList) -> String {
         let identity = format!("{} {}", of.attribute, of.hash);
         [of.api.clone(), identity, of.account.clone(), dash(of.tier.as_ref())]
     }));
-    let more = if *all > identities.len() { format!("… {all} in all") } else { String::new() };
-    table(&rows, &[]) + &more
-}
-
-/// Percent-encodes a value of a URL's query.
-fn escaped(text: &str) -> String {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
-    let one = |byte: u8| match plain(byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    text.bytes().map(one).collect()
+    table(&rows, &[]) + &more(identities.len(), *all, next.as_deref())
 }

@@ -35,6 +35,7 @@ mod top;
 mod explain;
 
 mod overrides;
+mod pages;
 
 mod identities;
 

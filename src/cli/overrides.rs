@@ -12,6 +12,7 @@ use crate::frontends::http::admin::bodies::{NamedOverride, OverrideList, Removed
 use super::fail;
 use super::http::{ABSENT, AdminClient, Answer};
 use super::old_names::OldNames;
+use super::pages::{Paging, more};
 use super::request::Attribute;
 use super::text::{dash_if_empty, table};
 
@@ -37,12 +38,20 @@ enum OverrideAction {
   tollkeeper override set 'media.*' '*' off --for 10min")]
     Set(SetOverrideArgs),
     /// List overrides: who they are for, until when, who set them, and why
-    List(AdminClient),
+    List(ListArgs),
     /// Remove an override; exits 1 if there is none. The next check no longer uses it
     #[command(after_help = "Examples:
   tollkeeper override remove media.images_post team=t9
   tollkeeper override remove media.images_post '*'")]
     Remove(RemoveOverrideArgs),
+}
+
+#[derive(Args)]
+struct ListArgs {
+    #[command(flatten)]
+    paging: Paging,
+    #[command(flatten)]
+    node: AdminClient,
 }
 
 #[derive(Args)]
@@ -103,7 +112,9 @@ impl OverrideCommand {
     pub(super) fn run(self, old_names: &OldNames) -> ExitCode {
         let done = match self.action {
             OverrideAction::Set(set) => set.run(),
-            OverrideAction::List(node) => Ok(node.show(node.get("/v1/overrides"), list)),
+            OverrideAction::List(ListArgs { paging, node }) => {
+                Ok(node.show(paging.read(&node, &[]), list))
+            }
             OverrideAction::Remove(remove) => remove.run(old_names.removed()),
         };
         done.unwrap_or_else(|error| fail(&error))
@@ -173,13 +184,13 @@ impl RemoveOverrideArgs {
     }
 }
 
-fn list(OverrideList { overrides }: OverrideList) -> String {
+fn list(OverrideList { overrides, all, next }: OverrideList) -> String {
     if overrides.is_empty() {
         return "no overrides".to_owned();
     }
     let mut rows = vec![["limit", "for", "is", "until", "set", "who", "reason"].map(str::to_owned)];
     rows.extend(overrides.iter().map(override_row));
-    table(&rows, &[])
+    table(&rows, &[]) + &more(overrides.len(), all, next.as_deref())
 }
 
 fn override_row(of: &OverrideReport) -> [String; 7] {

@@ -43,7 +43,7 @@ use super::host::{Clocks, Host};
 use super::log_budget::LogRoom;
 use super::proposals::Proposals;
 use super::types::{EncodedEntry, LeaderId, NodeId, TypeConfig, since_quorum_ack};
-use super::versions::{CLOCK_RULES, UNITS_RULES};
+use super::versions::{CLOCK_RULES, UNITS_RULES, is_batch};
 
 #[cfg(any(test, fuzzing))]
 pub(super) use forwarding::forwarded_groups;
@@ -427,7 +427,11 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             let rules = match &mut action {
                 Action::Change { change, .. } => {
                     let needed = self.host.rules_of(change);
-                    if lacks_rules(&self.raft, &*self.links, needed).is_some() { 1 } else { needed }
+                    if lacks_change(&self.raft, &*self.links, change, needed).is_some() {
+                        1
+                    } else {
+                        needed
+                    }
                 }
                 Action::Groups(groups) => rules_for(groups, &self.raft, &*self.links),
                 Action::Fence | Action::Checksum => 1,
@@ -485,10 +489,31 @@ pub(super) fn lacks_rules<SM: RaftStateMachine<TypeConfig>>(
     links: &dyn Links,
     rules: u8,
 ) -> Option<NodeId> {
+    find_member(raft, |node| links.rules(node) < rules)
+}
+
+/// The same for a change that needs these rules. Identities and overrides must be changeable while
+/// a member is down, so for them it counts as it was last seen.
+pub(super) fn lacks_change<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+    links: &dyn Links,
+    change: &[u8],
+    rules: u8,
+) -> Option<NodeId> {
+    match is_batch(change) {
+        true => find_member(raft, |node| links.last_rules(node).is_some_and(|last| last < rules)),
+        false => lacks_rules(raft, links, rules),
+    }
+}
+
+pub(super) fn find_member<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+    is_meant: impl Fn(NodeId) -> bool,
+) -> Option<NodeId> {
     let metrics = raft.metrics();
     let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
     let members = metrics.membership_config.membership().nodes();
-    members.map(|(node, _)| *node).find(|node| links.rules(*node) < rules)
+    members.map(|(node, _)| *node).find(|node| is_meant(*node))
 }
 
 /// The rules that every entry has. [`UNITS_RULES`] begin when all members are connected and know them.

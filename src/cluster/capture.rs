@@ -5,13 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Deref;
 
-use bytes::Bytes;
-
 use crate::disk::{PendingSnapshot, VerifiedSnapshot};
 use crate::engine::state::Contents;
 use crate::engine::time::{Now, UtcTime};
 
-use super::host::{Host, SavedRecords};
+use super::host::{Host, LoadedRecords, SavedRecords};
 use super::section::{decode_cluster_section, encode_cluster_section};
 use super::types::{LeaderId, LogId, Member, Membership, NodeId, SnapshotMeta};
 use super::wire::Members;
@@ -60,14 +58,14 @@ pub fn capture<L>(
         captured.ok_or_else(|| io::Error::other("another snapshot is being written"))?;
     // Read after the state, so that every counter in it has a name.
     let SavedRecords { policy, limits, bytes } = host.save_records();
-    let cluster = encode_cluster_section(&meta, &removed, now.lead, &bytes);
+    let cluster = bytes.after(encode_cluster_section(&meta, &removed, now.lead, &[]));
     Ok(PendingSnapshot { state, now, wall, applied, policy, limits, cluster })
 }
 
 /// A snapshot that is loaded completely, and not in force yet.
 pub struct LoadedSnapshot {
     contents: Contents,
-    pub(super) records: Bytes,
+    records: LoadedRecords,
     pub(super) meta: SnapshotMeta,
     pub(super) removed: BTreeSet<NodeId>,
     now: Now,
@@ -87,6 +85,7 @@ impl LoadedSnapshot {
         // A limit has the same number on all nodes, for as long as the cluster exists.
         let loaded = verified.load(host.state(), |limit| Some(limit.id));
         let (contents, _) = loaded.map_err(|damage| io::Error::other(damage.to_string()))?;
+        let records = host.load_records(records).map_err(io::Error::other)?;
         let now = Now { time: header.time, utc: header.utc, lead };
         Ok(Self { contents, records, meta, removed, now })
     }

@@ -3,8 +3,6 @@
 
 use std::io;
 
-use bytes::Bytes;
-
 use crate::disk::log::Entry;
 
 use super::entry::{Action, EntryData, add_owners};
@@ -32,7 +30,7 @@ pub fn upgrade_entry(entry: Entry, host: impl FnOnce(&mut Action)) -> Entry {
 /// The section is malformed.
 pub fn upgrade_section(
     section: &[u8],
-    host: impl FnOnce(Bytes) -> io::Result<Vec<u8>>,
+    host: impl FnOnce(&[u8]) -> io::Result<Vec<u8>>,
 ) -> io::Result<Vec<u8>> {
     if section.is_empty() {
         return Ok(Vec::new());
@@ -45,6 +43,6 @@ pub fn upgrade_section(
 ///
 /// # Errors
 /// The section is malformed.
-pub fn host_bytes(section: &[u8]) -> io::Result<Bytes> {
+pub fn host_bytes(section: &[u8]) -> io::Result<&[u8]> {
     decode_cluster_section(section).map(|(.., opaque)| opaque)
 }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use crate::clock::{ClockReading, SystemClock};
-use crate::disk::{LimitName, Storage};
+use crate::disk::{LimitName, Pieces, Storage};
 use crate::engine::group::{AppliedGroup, Group};
 use crate::engine::memory::Share;
 use crate::engine::state::State;
@@ -53,20 +53,20 @@ pub trait Host: Send + Sync + 'static {
     /// What is wrong with the bytes, for people.
     fn check_change(&self, change: &[u8]) -> Result<(), String>;
 
-    /// The records, for a snapshot.
+    /// The records, for a snapshot. It must be quick: their bytes are made when they are written.
     fn save_records(&self) -> SavedRecords;
 
-    /// Checks that [`Host::restore_records`] can use these bytes.
+    /// Reads the records of a snapshot, which may take long. Changes nothing yet.
     ///
     /// # Errors
-    /// Why not, for people.
-    fn check_records(&self, bytes: Bytes) -> Result<(), String>;
+    /// Why they cannot be used, for people.
+    fn load_records(&self, bytes: &[u8]) -> Result<LoadedRecords, String>;
 
-    /// Replaces the records by those of a snapshot.
+    /// Replaces the records by those that this host has loaded.
     ///
     /// # Errors
     /// Why they cannot be used, for people. The node cannot continue then.
-    fn restore_records(&self, bytes: Bytes, now: Now) -> Result<(), String>;
+    fn restore_records(&self, records: LoadedRecords, now: Now) -> Result<(), String>;
 
     /// Answers what the host of another node asks by [`ask_hosts`](super::ask_hosts). It changes nothing,
     /// and must be quick. `None`: the question is unknown.
@@ -96,8 +96,11 @@ pub struct SavedRecords {
     /// The names of all limits that ever had a number. A later policy may bring one back.
     pub limits: Vec<LimitName>,
     /// The records, as bytes that only the host understands.
-    pub bytes: Vec<u8>,
+    pub bytes: Pieces,
 }
+
+/// The records of a snapshot, in a form that only the host understands.
+pub type LoadedRecords = Box<dyn core::any::Any + Send>;
 
 /// A directory of files that several threads use.
 pub trait Disk: Storage<File: Send + Sync, Bytes: Send + 'static> + Send + Sync + 'static {}

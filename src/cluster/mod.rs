@@ -128,7 +128,7 @@ pub use capture::{LoadedSnapshot, SnapshotPoint, capture};
 pub use counts::{Durations, NodeCounts, OwnSnapshot};
 pub use entry::ProposalId;
 pub use holder::LocalHolder;
-pub use host::{Audit, Clocks, Host, SavedRecords, SystemClocks};
+pub use host::{Audit, Clocks, Host, LoadedRecords, SavedRecords, SystemClocks};
 pub use log_budget::{DiskUse, LogBudget};
 pub use membership::{CAUGHT_UP_ENTRIES, CatchUp};
 pub use node::{ClusterNode, INVITATION, NodeParts, NodeStatus, RaftStatus, ask_hosts};

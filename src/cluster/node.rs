@@ -35,7 +35,7 @@ use tokio::time::timeout;
 use crate::clock::ClockReport;
 use crate::engine::group::{Group, Undecided};
 
-use super::batcher::{Batcher, Inbox, Links, has_quorum, lacks_rules};
+use super::batcher::{Batcher, Inbox, Links, find_member, has_quorum, lacks_change, lacks_rules};
 use super::counts::{NodeCounts, OwnSnapshot};
 use super::holder::LocalHolder;
 use super::host::{Clocks, Disk, Host};
@@ -334,7 +334,15 @@ impl<S: Disk> ClusterNode<S> {
     /// # Errors
     /// Which node must be upgraded or started first, for people.
     pub fn is_known_to_all(&self, change: &[u8]) -> Result<(), String> {
-        self.all_know(self.host.rules_of(change))
+        let rules = self.host.rules_of(change);
+        let lacking = lacks_change(&self.raft, &*self.links, change, rules);
+        lacking.map_or(Ok(()), |_| self.all_know(rules))
+    }
+
+    /// A member for whose rules `is_meant` holds. They are those that it knew when this node last
+    /// saw it, or `None` if this node never has.
+    pub fn member_with_rules(&self, is_meant: impl Fn(Option<u8>) -> bool) -> Option<NodeId> {
+        find_member(&self.raft, |node| is_meant(self.links.last_rules(node)))
     }
 
     fn all_know(&self, rules: u8) -> Result<(), String> {

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 
 use crate::engine::time::Lead;
 
@@ -45,7 +45,7 @@ pub(super) fn encode_cluster_section(
 
 pub(super) fn decode_cluster_section(
     bytes: &[u8],
-) -> io::Result<(SnapshotMeta, BTreeSet<NodeId>, Lead, Bytes)> {
+) -> io::Result<(SnapshotMeta, BTreeSet<NodeId>, Lead, &[u8])> {
     let damaged = || io::Error::other("the snapshot's cluster section is cut off");
     let (length, rest) = bytes.split_first_chunk::<4>().ok_or_else(damaged)?;
     let length = u32::from_le_bytes(*length);
@@ -66,7 +66,7 @@ pub(super) fn decode_cluster_section(
         let mut number = || opaque.try_get_u32_le().map_err(|_| damaged());
         lead = Lead { seconds: number()?, calendar_at: number()? };
     }
-    Ok((meta, removed, lead, Bytes::copy_from_slice(opaque)))
+    Ok((meta, removed, lead, opaque))
 }
 
 /// The lead in a snapshot's cluster section. Old snapshots of single nodes have no such section.
@@ -93,7 +93,7 @@ mod tests {
             let lead = Lead { seconds, calendar_at: 7 * seconds };
             let section = encode_cluster_section(&meta, &removed, lead, &opaque);
             let read = decode_cluster_section(&section).unwrap();
-            prop_assert_eq!(read, (meta, removed, lead, Bytes::from(opaque)));
+            prop_assert_eq!(read, (meta, removed, lead, &opaque[..]));
         }
     }
 }

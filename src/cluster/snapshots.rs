@@ -80,7 +80,7 @@ impl<S: Disk> IncomingSnapshot for Received<S> {
             if loaded.meta != self.meta {
                 return Err("the snapshot is not the one that was announced".to_owned());
             }
-            self.host.check_records(loaded.records)
+            Ok(())
         });
         let number = kept.map_err(|error| io::Error::other(error.to_string()))?;
         // A later snapshot stays the last one. Under the announced meta, Raft would apply some of its

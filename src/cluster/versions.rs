@@ -61,6 +61,7 @@ const VERSIONS: &[Version] = &[
         rules: 6,
         protocol: 7,
         language: Some((5, 0x10)),
+        change: is_batch,
         command: |command| matches!(command, Command::Holder { .. }),
         ..FIRST
     },
@@ -79,6 +80,14 @@ pub(super) const CLOCK_RULES: u8 = 3;
 /// From these rules on, buckets keep the units used when their quota changes. That concerns all entries,
 /// so all have these rules once every member knows them.
 pub(super) const UNITS_RULES: u8 = 6;
+
+/// The rules that a batch of operator changes needs.
+pub const BATCH_RULES: u8 = 6;
+
+/// Whether an encoded change is a batch of operator changes.
+pub(super) fn is_batch(change: &[u8]) -> bool {
+    change.starts_with(&[2, 8, 0])
+}
 
 /// The last rules that have nothing new for groups. The mark of a group counts from here.
 const UNMARKED_RULES: u8 = 3;
@@ -152,6 +161,7 @@ mod tests {
         assert_eq!([1, 2, 3, 4].map(language_bit), [0, 0x80, 0x40, 0x20]);
         let firsts = [1, 2, 3, 0x81, 0x83, 0x41, 0x43, 0x21, 0x23];
         assert_eq!(firsts.map(|first| rules_of_change(&[first])), [1, 1, 1, 2, 2, 4, 4, 5, 5]);
+        assert_eq!([7, 8].map(|kind| rules_of_change(&[2, kind, 0])), [1, BATCH_RULES]);
         assert_eq!([0, 1, 2, 3].map(rules_of_mark), [1, 4, 5, 6]);
         let mark = |command| mark_of(&Group { commands: vec![command], ..Group::default() });
         assert_eq!(mark(Command::Check { charges: 0, id: None }), 0);

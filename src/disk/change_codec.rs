@@ -11,12 +11,13 @@ use crate::engine::session::RequestId;
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
 use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, PRINCIPAL_APIS_MAX};
 use crate::policy::{
-    Account, Identity, Mode, OperatorChange, OverrideRecord, Principal, Rights, SetCounter,
-    SetCounters,
+    Account, AccountRef, Identity, Mode, OperatorChange, OperatorRecords, OverrideRecord,
+    Principal, Rights, SetCounter, SetCounters,
 };
 
 use super::encoding::{ByteReader, put_u64s};
 use super::layout::limit_kind;
+use super::pieces::{PIECE_BYTES, Pieces};
 
 /// The most bytes of one change. The frontends refuse a change well before it has so many.
 pub(super) const CHANGE_BYTES_MAX: usize = 256 << 10;
@@ -30,6 +31,7 @@ mod kind {
     pub(super) const SET_COUNTERS: u16 = 5;
     pub(super) const PUT_PRINCIPAL: u16 = 6;
     pub(super) const REMOVE_PRINCIPAL: u16 = 7;
+    pub(super) const BATCH: u16 = 8;
 }
 
 /// Encodes a change with its kind, for a place outside the file of operator changes.
@@ -38,6 +40,49 @@ pub fn encode_change(change: &OperatorChange) -> Vec<u8> {
     let kind = put_change(&mut out, change);
     out[..2].copy_from_slice(&kind.to_le_bytes());
     out
+}
+
+/// Appends the length of an encoded change, and that change.
+pub fn put_framed(out: &mut Vec<u8>, change: &OperatorChange) {
+    put_frame(out, |out| put_change(out, change));
+}
+
+/// `put` adds a payload, and returns the number of its kind.
+fn put_frame(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>) -> u16) {
+    let start = out.len();
+    out.extend_from_slice(&[0; 6]);
+    let (kind, length) = (put(out), (out.len() - start - 4) as u32);
+    out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+    out[start + 4..start + 6].copy_from_slice(&kind.to_le_bytes());
+}
+
+/// The changes that lead to these records, each as [`put_framed`] has it. None is a batch, so that
+/// nodes of 406ee3e can read them.
+pub fn encode_records(records: OperatorRecords) -> Pieces {
+    Pieces::new(move |sink| {
+        let mut piece = Vec::new();
+        let mut add = |put: &dyn Fn(&mut Vec<u8>) -> u16| {
+            put_frame(&mut piece, put);
+            if piece.len() >= PIECE_BYTES {
+                sink(&piece)?;
+                piece.clear();
+            }
+            std::io::Result::Ok(())
+        };
+        for stored in records.overrides.oldest_first() {
+            let change = OperatorChange::SetOverride(stored.record);
+            add(&|out| put_change(out, &change))?;
+        }
+        for shelf in records.identities.shelves() {
+            for (hash, account) in shelf.starting_at(0) {
+                add(&|out| put_identity(out, [&shelf.api, &shelf.attribute], &hash, account))?;
+            }
+        }
+        for principal in records.principals.iter() {
+            add(&|out| put_change(out, &OperatorChange::PutPrincipal(principal.clone())))?;
+        }
+        sink(&piece)
+    })
 }
 
 /// Decodes what [`encode_change`] has encoded.
@@ -64,12 +109,14 @@ pub(super) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
             kind::REMOVE_OVERRIDE
         }
         OperatorChange::PutIdentity(Identity { api, attribute, value, account }) => {
-            put_text(out, api.as_bytes());
-            put_text(out, attribute.as_bytes());
-            put_text(out, value);
-            put_text(out, account.account.as_bytes());
-            put_optional(out, account.tier.as_deref());
-            kind::PUT_IDENTITY
+            let (tier, account) = (account.tier.as_deref(), account.account.as_bytes());
+            let account = AccountRef { account, tier: tier.map(str::as_bytes) };
+            put_identity(out, [api, attribute], value, account)
+        }
+        OperatorChange::Batch(changes) => {
+            out.extend_from_slice(&(changes.len() as u32).to_le_bytes());
+            changes.iter().for_each(|change| put_framed(out, change));
+            kind::BATCH
         }
         OperatorChange::RemoveIdentity { api, attribute, value } => {
             put_text(out, api.as_bytes());
@@ -102,15 +149,23 @@ pub(super) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
     }
 }
 
+fn put_identity(out: &mut Vec<u8>, names: [&str; 2], hash: &[u8], of: AccountRef<'_>) -> u16 {
+    for text in [names[0].as_bytes(), names[1].as_bytes(), hash, of.account] {
+        put_text(out, text);
+    }
+    put_optional(out, of.tier);
+    kind::PUT_IDENTITY
+}
+
 fn put_text(out: &mut Vec<u8>, text: &[u8]) {
     out.extend_from_slice(&(text.len() as u32).to_le_bytes());
     out.extend_from_slice(text);
 }
 
-fn put_optional(out: &mut Vec<u8>, text: Option<&str>) {
+fn put_optional(out: &mut Vec<u8>, text: Option<&[u8]>) {
     out.push(text.is_some().into());
     if let Some(text) = text {
-        put_text(out, text.as_bytes());
+        put_text(out, text);
     }
 }
 
@@ -128,7 +183,7 @@ fn put_override(out: &mut Vec<u8>, record: &OverrideRecord) {
     put_text(out, record.api.as_bytes());
     put_text(out, record.limit.as_bytes());
     put_key(out, record.key.as_deref());
-    put_optional(out, record.quota.as_deref());
+    put_optional(out, record.quota.as_deref().map(str::as_bytes));
     let mode = record.mode.and_then(|mode| Mode::ALL.into_iter().position(|known| known == mode));
     out.push(mode.map_or(0, |index| index as u8 + 1));
     out.push(record.until.is_some().into());
@@ -202,6 +257,7 @@ pub(super) fn read_change(kind: u16, payload: &[u8]) -> Result<OperatorChange, &
         kind::SET_COUNTERS => OperatorChange::SetCounters(fields.counters()?),
         kind::PUT_PRINCIPAL => OperatorChange::PutPrincipal(fields.principal()?),
         kind::REMOVE_PRINCIPAL => OperatorChange::RemovePrincipal(fields.text()?.into()),
+        kind::BATCH => OperatorChange::Batch(fields.batch()?),
         _ => return Err("the kind of change is unknown"),
     };
     if fields.0.0.is_empty() { Ok(change) } else { Err("bytes follow after the end of the change") }
@@ -273,6 +329,18 @@ impl<'a> FieldReader<'a> {
         let set_at = UtcTime::from_nanos(self.u64()?);
         let (who, reason) = (self.text()?, self.text()?);
         Ok(OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason })
+    }
+
+    fn batch(&mut self) -> Result<Vec<OperatorChange>, &'static str> {
+        let mut changes = Vec::new();
+        for _ in 0..u32::from_le_bytes(self.array()?) {
+            let (kind, payload) = self.bytes()?.split_first_chunk::<2>().ok_or(CUT_OFF)?;
+            changes.push(match u16::from_le_bytes(*kind) {
+                kind @ kind::SET_OVERRIDE..=kind::REMOVE_IDENTITY => read_change(kind, payload)?,
+                _ => return Err("a batch may change only overrides and identities"),
+            });
+        }
+        Ok(changes)
     }
 
     fn principal(&mut self) -> Result<Principal, &'static str> {

@@ -11,7 +11,7 @@ use crate::engine::session::RequestId;
 use crate::engine::state::State;
 use crate::engine::table::{Stamp, SweepCursor, Table};
 use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
-use crate::policy::{EXAMPLES, OperatorChange, Overrides, Policy};
+use crate::policy::{EXAMPLES, OperatorChange, OverrideBook, Policy};
 
 use super::change_codec::{decode_change, encode_change};
 use super::change_file::VerifiedChanges;
@@ -155,9 +155,8 @@ fn correct_changes(bytes: &mut [u8], with_offsets: bool) {
 fn apply(change: &OperatorChange) {
     thread_local!(static POLICY: Policy = Policy::compile(&EXAMPLES, &SEED).expect("the examples"));
     POLICY.with(|policy| match change {
-        OperatorChange::SetOverride(record) => {
-            drop(record.add_to(&mut Overrides::default(), policy))
-        }
+        OperatorChange::SetOverride(record) => drop(OverrideBook::default().set(record, policy)),
+        OperatorChange::Batch(changes) => changes.iter().for_each(apply),
         OperatorChange::SetCounters(set) => {
             let (table, mut readings) = (Table::new(100, &SEED), Vec::new());
             for counter in &set.counters {

@@ -25,6 +25,8 @@ mod layout;
 
 mod snapshot;
 
+mod pieces;
+
 mod change_codec;
 
 mod change_file;
@@ -48,7 +50,7 @@ pub(crate) mod fuzz;
 #[cfg(test)]
 mod tests;
 
-pub use change_codec::{decode_change, encode_change};
+pub use change_codec::{decode_change, encode_change, encode_records, put_framed};
 pub use change_file::{
     ADDED_BYTES_MAX, ChangeFile, ChangeFileDamage, ChangeRecord, ChangeStamp, VerifiedChanges,
 };
@@ -59,6 +61,7 @@ pub use instance::{InstanceIdentity, format_id};
 pub use layout::{
     Damage, LimitName, Outline, Section, SectionKind, SnapshotHeader, Totals, VERSION, verify,
 };
+pub use pieces::Pieces;
 pub use relocate::{UNFINISHED_FOLDER, has_instance, move_in, move_out};
 pub use snapshot::{
     LoadCounts, PendingSnapshot, VerifiedSnapshot, WriteError, WrittenSnapshot, pacer,

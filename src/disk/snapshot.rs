@@ -24,6 +24,7 @@ use super::layout::{
     Totals, put_counter, put_limit, put_session, put_session_permits, put_window, read_outline,
     section_of,
 };
+use super::pieces::{PIECE_BYTES, Pieces};
 use super::storage::{File, Storage};
 
 /// Slots of the table that one step of work reads. A step takes well below a millisecond.
@@ -97,7 +98,7 @@ pub struct PendingSnapshot {
     /// Names of the limits to which counters refer by number.
     pub limits: Vec<LimitName>,
     /// Bytes that only `cluster` reads.
-    pub cluster: Vec<u8>,
+    pub cluster: Pieces,
 }
 
 /// Writes a snapshot to a new file and syncs it. Calls `pace` between steps of work, and while it
@@ -146,8 +147,6 @@ pub(super) fn write<S: Storage>(
         },
     )?;
     out.put_each(SectionKind::Holders, saved.ledger.words(), pace, |out, all| put_u64s(out, &all))?;
-    let count = u32::from(!cluster.is_empty());
-    out.put(SectionKind::Cluster, false, &mut Records { payload: cluster, count })?;
     let mut counters = CounterRecords::default();
     loop {
         let walked =
@@ -164,6 +163,7 @@ pub(super) fn write<S: Storage>(
     out.put_each(SectionKind::RedisKeys, saved.store.live(now.time), pace, |out, entry| {
         entry.encode(out);
     })?;
+    out.put_pieces(SectionKind::Cluster, &cluster, pace)?;
     let (totals, end) = out.encoder.end();
     out.file.write_all(&end)?;
     out.file.sync()?;
@@ -247,14 +247,43 @@ impl<F: File> SectionWriter<F> {
         }
         let Records { payload, count } = records;
         self.file.write_all(&self.encoder.section(kind, is_before_image, *count, payload))?;
-        self.file.write_all(payload)?;
-        self.unsynced += payload.len() as u64;
+        self.write(payload)?;
+        payload.clear();
+        *count = 0;
+        Ok(())
+    }
+
+    /// Writes a section of one record, unless that is empty. It reads the pieces twice, because the
+    /// section's header has their length and checksum.
+    fn put_pieces(
+        &mut self,
+        kind: SectionKind,
+        pieces: &Pieces,
+        pace: &mut dyn FnMut(),
+    ) -> io::Result<()> {
+        let (mut length, mut checksum) = (0, 0);
+        let mut pace = |piece: &[u8]| (piece.len() >= PIECE_BYTES).then(&mut *pace);
+        pieces.each(&mut |piece| {
+            (length, checksum) = (length + piece.len(), crc32c::crc32c_append(checksum, piece));
+            pace(piece);
+            Ok(())
+        })?;
+        if length > 0 {
+            self.file.write_all(&self.encoder.section_of(kind, false, 1, (length, checksum)))?;
+        }
+        pieces.each(&mut |piece| {
+            pace(piece);
+            self.write(piece)
+        })
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.file.write_all(bytes)?;
+        self.unsynced += bytes.len() as u64;
         if self.unsynced >= SYNC_BYTES {
             self.unsynced = 0;
             self.file.sync()?;
         }
-        payload.clear();
-        *count = 0;
         Ok(())
     }
 }

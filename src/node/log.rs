@@ -161,12 +161,15 @@ fn log_policy(service: &Service, old: &Policy, new: &Policy) {
     let [before, version] = [old, new].map(|policy| version_text(policy.version()));
     let (limits, changes) = (new.limits().len(), changes.len());
     tracing::info!(from, before, version, limits, changes, "policy reloaded");
-    for set in service.overrides() {
-        if let Some(problem) = set.problem {
-            let (api, limit) = (&set.record.api, &set.record.limit);
-            let whom = set.record.whom();
-            tracing::warn!("override of {api}.{limit} for {whom} is not in force: {problem}");
-        }
+    let loaded = service.policy.load_full();
+    let (all, unfit) = loaded.overrides().unfit();
+    for set in unfit.take(CHANGES_MAX) {
+        let problem = loaded.overrides().problem(&set, &loaded.policy).unwrap_or_default();
+        let (api, limit, whom) = (&set.record.api, &set.record.limit, set.record.whom());
+        tracing::warn!("override of {api}.{limit} for {whom} is not in force: {problem}");
+    }
+    if all > CHANGES_MAX {
+        tracing::warn!("{all} overrides in all are not in force: `override list` says why");
     }
 }
 

@@ -153,7 +153,7 @@ fn restore_changes(
         );
     }
     tracing::info!(
-        overrides = changed.records.overrides.len(),
+        overrides = changed.records.overrides.count(),
         identities = changed.records.identities.count(),
         principals = changed.records.principals.iter().len(),
         set_again = set,

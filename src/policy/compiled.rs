@@ -9,7 +9,7 @@ use super::compile::overrides::is_called;
 use super::runtime::address::{self, IP, TEXT_BYTES};
 use super::runtime::bytes::lossy_text;
 use super::runtime::handle::Handle;
-use super::runtime::identities::IdentityHasher;
+use super::runtime::identities::{ACCOUNT, Account, Identity, IdentityHasher};
 use super::runtime::limit::Limit;
 use super::script::test::Test;
 use super::text::document::ApiText;
@@ -89,6 +89,18 @@ impl Policy {
     /// The names and texts from which it was compiled.
     pub fn sources(&self) -> &[(String, String)] {
         &self.sources
+    }
+
+    /// What hashes the values of an attribute that identifies accounts.
+    pub fn identity_hasher(&self, api: &str, attribute: &str) -> IdentityHasher {
+        IdentityHasher::new(&self.seed, api, attribute)
+    }
+
+    /// The record that gives an account a tier.
+    pub fn account_record(&self, api: &str, account: &str, tier: &str) -> Identity {
+        let value = self.identity_hasher(api, ACCOUNT).hash(account.as_bytes()).into();
+        let account = Account { account: account.into(), tier: Some(tier.into()) };
+        Identity { api: api.into(), attribute: ACCOUNT.into(), value, account }
     }
 
     /// The hash by which a value that identifies an account is recorded.

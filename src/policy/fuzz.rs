@@ -199,12 +199,19 @@ impl<'a> World<'a> {
                     }
                 };
                 if let Ok(decision) = decision {
-                    handle.render(&resolved, &limits, request, &decision, &readings, &mut rendered);
+                    handle.render(
+                        &resolved,
+                        &limits,
+                        (request, &self.identities),
+                        &decision,
+                        &readings,
+                        &mut rendered,
+                    );
                 }
             }
             Err(error) => {
                 let _ = error.describe(handle).to_string();
-                handle.render_misfit(request, &mut rendered);
+                handle.render_misfit(request, &self.identities, &mut rendered);
             }
         }
         let is_json = rendered.content_type().is_some_and(|kind| kind.contains("json"));
@@ -288,7 +295,7 @@ impl<'a> World<'a> {
                     let account = Account { account: "a1".into(), tier };
                     let value = self.policy.identity_hash(handle.api(), name, b"t1");
                     let (api, attribute) = (handle.api().into(), name.into());
-                    let _ = self.identities.put(Identity { api, attribute, value, account });
+                    self.identities.put(&Identity { api, attribute, value, account });
                 }
             }
             1 | 2 => {

@@ -39,8 +39,11 @@ pub const RULES_MAX: usize = 1024;
 /// ones share the last one.
 pub const RULE_NUMBERS_MAX: usize = 4096;
 
-/// Recorded identities.
-pub const IDENTITIES_MAX: usize = 1 << 20;
+/// Recorded identities, and also accounts with a tier.
+pub const IDENTITIES_MAX: usize = 20_000_000;
+
+/// Identities up to 406ee3e. A change that such nodes can read must not add more.
+pub const OLDER_IDENTITIES_MAX: usize = 1 << 20;
 
 /// Principals.
 pub const PRINCIPALS_MAX: usize = 1000;
@@ -49,7 +52,13 @@ pub const PRINCIPALS_MAX: usize = 1000;
 pub const PRINCIPAL_APIS_MAX: usize = 64;
 
 /// Overrides at one time.
-pub const OVERRIDES_MAX: usize = 10_000;
+pub const OVERRIDES_MAX: usize = 2_000_000;
+
+/// Overrides up to 406ee3e. A change that such nodes can read must not add more.
+pub const OLDER_OVERRIDES_MAX: usize = 10_000;
+
+/// Bytes of all texts of one override.
+pub const OVERRIDE_BYTES_MAX: usize = 240 << 10;
 
 /// Counters that one override may be for, if it leaves out parts of the key. Each window counts.
 pub const OVERRIDE_COUNTERS_MAX: usize = 4096;

@@ -35,6 +35,8 @@ mod describe;
 mod diff;
 mod numbers;
 mod operator_change;
+mod override_book;
+mod override_records;
 mod page;
 mod principals;
 mod window_change;
@@ -66,7 +68,11 @@ pub use diff::{Change, ChangeSort, CounterFate, diff, render_changes};
 pub(crate) use examples::EXAMPLES;
 pub use numbers::{NumberedName, Numbers, OutOfNumbers, RuleNumbers};
 pub use operator_change::{
-    ChangeResult, OperatorChange, OperatorRecords, OverrideRecord, SetCounter, SetCounters,
+    ChangeResult, OperatorChange, OperatorRecords, SetCounter, SetCounters, batches,
+};
+pub use override_book::OverrideBook;
+pub use override_records::{
+    OverrideId, OverrideRecord, OverrideRecords, StoredOverride, override_id,
 };
 pub(crate) use path::is_same_path;
 pub use principals::{ANONYMOUS, Principal, Principals, Rights, TokenHash, parse_token};
@@ -75,7 +81,9 @@ pub use runtime::answer::NoShare;
 pub use runtime::charge::Context;
 pub use runtime::explain::{AnswerExplanation, Applicability, Explanation, LimitExplanation};
 pub use runtime::handle::{AttributeSlot, Handle, Need, Rule, SlotUse};
-pub use runtime::identities::{Account, Identities, Identity, TooManyIdentities, short_hash};
+pub use runtime::identities::{
+    ACCOUNT, Account, AccountRef, Identities, Identity, IdentityHasher, Shelf, short_hash,
+};
 pub use runtime::limit::Limit;
 pub use runtime::overrides::{Override, Overrides};
 pub use runtime::render::Rendered;

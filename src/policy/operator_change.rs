@@ -6,14 +6,13 @@ use crate::engine::key::{Key, Seed};
 use crate::engine::kinds::CounterStorage;
 use crate::engine::quota::Quota;
 use crate::engine::session::RequestId;
-use crate::engine::time::{Now, UtcTime};
+use crate::engine::time::Now;
 
-use super::compile::overrides::OverrideText;
 use super::compiled::Policy;
+use super::maxima::OLDER_OVERRIDES_MAX;
+use super::override_records::{OverrideRecord, OverrideRecords, override_id};
 use super::principals::{Principal, Principals};
-use super::runtime::identities::{Account, Identities, Identity, IdentityHasher, is_hash};
-use super::runtime::overrides::Overrides;
-use super::text::words::Mode;
+use super::runtime::identities::{ACCOUNT, Account, Identities, Identity, IdentityHasher, is_hash};
 
 /// A change that an operator made.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,9 +47,59 @@ pub enum OperatorChange {
     PutPrincipal(Principal),
     /// The principal with this name was removed.
     RemovePrincipal(Box<str>),
+    /// Changes of overrides, identities and accounts, all or none. Nodes of 406ee3e do not know it.
+    Batch(Vec<Self>),
+}
+
+/// The most [weight](OperatorChange::weight) of a batch with several changes. Checks wait while a
+/// cluster applies one, which takes a millisecond or two.
+const BATCH_WEIGHT_MAX: usize = 96 << 10;
+
+/// Joins changes, each with its weight, to batches in the same order.
+pub fn batches(
+    changes: impl IntoIterator<Item = (OperatorChange, usize)>,
+) -> impl Iterator<Item = Vec<OperatorChange>> {
+    let mut changes = changes.into_iter().peekable();
+    core::iter::from_fn(move || {
+        let (first, mut all) = changes.next()?;
+        let mut batch = vec![first];
+        while let Some((next, weight)) = changes.next_if(|of| all + of.1 <= BATCH_WEIGHT_MAX) {
+            all += weight;
+            batch.push(next);
+        }
+        Some(batch)
+    })
 }
 
 impl OperatorChange {
+    /// What a change of a record costs, if it concerns so many counters. It is more than the number
+    /// of its bytes, and 160 stand for about the work of one identity.
+    pub fn weight(&self, counters: usize) -> usize {
+        let own = match self {
+            Self::SetOverride(record) => 512 + record.text_bytes(),
+            Self::RemoveOverride { api, limit, key, who } => {
+                let key = key.iter().flatten().map(|(name, value)| 8 + name.len() + value.len());
+                512 + api.len() + limit.len() + who.len() + key.sum::<usize>()
+            }
+            Self::PutIdentity(Identity { api, attribute, account, .. }) => {
+                160 + api.len() + attribute.len() + account.account.len()
+            }
+            Self::RemoveIdentity { api, attribute, .. } => 160 + api.len() + attribute.len(),
+            _ => BATCH_WEIGHT_MAX,
+        };
+        own + 160 * counters
+    }
+
+    /// Whether it sets or removes the tier of an account.
+    pub fn is_of_account(&self) -> bool {
+        let (Self::PutIdentity(Identity { attribute, .. })
+        | Self::RemoveIdentity { attribute, .. }) = self
+        else {
+            return false;
+        };
+        **attribute == *ACCOUNT
+    }
+
     /// Converts a change of data format 2, which has the value of an identity in place of its hash.
     #[must_use]
     pub fn with_hashed_identity(mut self, seed: &Seed) -> Self {
@@ -67,9 +116,9 @@ impl OperatorChange {
 /// What operators have recorded. A restart, or a node that joins, must know it again.
 #[derive(Clone, Debug, Default)]
 pub struct OperatorRecords {
-    /// All overrides. The latest is last.
-    pub overrides: Vec<OverrideRecord>,
-    /// All identities.
+    /// All overrides.
+    pub overrides: OverrideRecords,
+    /// All identities, and the tiers of accounts.
     pub identities: Identities,
     /// All principals.
     pub principals: Principals,
@@ -80,32 +129,33 @@ impl OperatorRecords {
     /// Counters are not recorded here.
     pub fn replay(&mut self, change: OperatorChange) {
         match change {
-            OperatorChange::SetOverride(record) => {
-                self.forget_override(&record.api, &record.limit, record.key.as_deref());
-                self.overrides.push(record);
-            }
+            OperatorChange::SetOverride(record) => _ = self.overrides.put(&record),
             OperatorChange::RemoveOverride { api, limit, key, .. } => {
-                self.forget_override(&api, &limit, key.as_deref());
+                self.overrides.remove(override_id(&api, &limit, key.as_deref()));
             }
-            // This cannot exceed the maximum, because all of them were in force together.
-            OperatorChange::PutIdentity(identity) => _ = self.identities.put(identity),
-            OperatorChange::RemoveIdentity { value, .. } => _ = self.identities.remove(&value),
+            OperatorChange::PutIdentity(identity) => self.identities.put(&identity),
+            OperatorChange::RemoveIdentity { api, attribute, value } => {
+                self.identities.remove(&api, &attribute, &value);
+            }
+            OperatorChange::Batch(changes) => changes.into_iter().for_each(|it| self.replay(it)),
             OperatorChange::PutPrincipal(principal) => _ = self.principals.put(principal),
             OperatorChange::RemovePrincipal(name) => _ = self.principals.remove(&name),
             OperatorChange::SetCounters(_) => {}
         }
     }
 
-    fn forget_override(&mut self, api: &str, limit: &str, key: Option<&[(String, String)]>) {
-        self.overrides.retain(|other| !other.is_for(api, limit, key));
-    }
-
-    /// The changes that lead to these records.
+    /// The changes that lead to these records. Many come in batches, which take half the room.
     pub fn changes(&self) -> impl Iterator<Item = OperatorChange> {
-        let overrides = self.overrides.iter().cloned().map(OperatorChange::SetOverride);
-        let identities = self.identities.iter().cloned().map(OperatorChange::PutIdentity);
+        let overrides =
+            self.overrides.oldest_first().map(|of| OperatorChange::SetOverride(of.record));
+        let mut records = overrides.chain(self.identities.iter().map(OperatorChange::PutIdentity));
+        let single: Vec<_> = records.by_ref().take(OLDER_OVERRIDES_MAX).collect();
+        let weighed = records.map(|change| {
+            let weight = change.weight(0);
+            (change, weight)
+        });
         let principals = self.principals.iter().cloned().map(OperatorChange::PutPrincipal);
-        overrides.chain(identities).chain(principals)
+        single.into_iter().chain(batches(weighed).map(OperatorChange::Batch)).chain(principals)
     }
 }
 
@@ -134,8 +184,20 @@ pub enum ChangeResult {
     PrincipalPut(Option<Principal>),
     /// This principal was removed. `None`: there was none.
     PrincipalRemoved(Option<Principal>),
+    /// The result of each change of a batch.
+    Batch(Vec<Self>),
     /// The policy with this version is in force.
     Policy(u64),
+}
+
+impl ChangeResult {
+    /// Whether an override was set or removed.
+    pub fn has_changed_overrides(&self) -> bool {
+        match self {
+            Self::Batch(results) => results.iter().any(Self::has_changed_overrides),
+            _ => matches!(self, Self::OverrideSet(_) | Self::OverrideRemoved(true)),
+        }
+    }
 }
 
 /// Counters that were set to the same usage.
@@ -193,63 +255,5 @@ impl SetCounter {
         };
         let limit = policy.limits().iter().find(is_same).map_or(LimitId::INLINE, |limit| limit.id);
         Charge::new(self.key, self.quota, 0, limit)
-    }
-}
-
-/// An override as an operator set it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OverrideRecord {
-    /// Name of the API.
-    pub api: String,
-    /// Name of the limit, or of one of its windows. `*` is every limit of the API.
-    pub limit: String,
-    /// The key: a value for each entry of the limit's `per`, sorted by name. `None` is every key.
-    pub key: Option<Vec<(String, String)>>,
-    /// The new quota, written as in a policy.
-    pub quota: Option<String>,
-    /// The new mode.
-    pub mode: Option<Mode>,
-    /// When the override ends by itself.
-    pub until: Option<UtcTime>,
-    /// When it was set.
-    pub set_at: UtcTime,
-    /// Who set it, as the operator says.
-    pub who: String,
-    /// Why it was set.
-    pub reason: String,
-}
-
-impl OverrideRecord {
-    /// Compiles the override for a policy, and adds it: see [`Overrides::add`].
-    ///
-    /// # Errors
-    /// What is wrong with the override, in words.
-    pub fn add_to(&self, overrides: &mut Overrides, policy: &Policy) -> Result<usize, String> {
-        let key: Option<Vec<(&str, &[u8])>> = self
-            .key
-            .as_ref()
-            .map(|key| key.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect());
-        let text = OverrideText {
-            api: &self.api,
-            limit: &self.limit,
-            key: key.as_deref(),
-            quota: self.quota.as_deref(),
-            mode: self.mode,
-            until: self.until,
-        };
-        overrides.add(policy, &text)
-    }
-
-    /// Whether it is for this limit and key.
-    pub fn is_for(&self, api: &str, limit: &str, key: Option<&[(String, String)]>) -> bool {
-        self.api == api && self.limit == limit && self.key.as_deref() == key
-    }
-
-    /// The key in words, for people.
-    pub fn whom(&self) -> String {
-        let Some(key) = &self.key else { return "*".to_owned() };
-        let parts: Vec<String> =
-            key.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        parts.join(" ")
     }
 }

@@ -27,6 +27,12 @@ pub trait ClusterControl: Send + Sync {
     /// Makes an operator change on all nodes.
     fn apply_change(&self, change: &OperatorChange) -> ChangeReply;
 
+    /// A member that did not know batches of changes when this node last saw it.
+    fn older_member(&self) -> Option<u64>;
+
+    /// A member that this node has not seen since it started.
+    fn unseen_member(&self) -> Option<u64>;
+
     /// Puts a policy in force on all nodes. `origin` says where it comes from; `texts` are its
     /// files by name.
     fn apply_policy(&self, origin: String, texts: Vec<(String, String)>) -> ChangeReply;

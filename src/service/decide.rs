@@ -497,7 +497,7 @@ impl Decider {
             if denials.is_due(cause, now.time) {
                 let due = DueDenial { cause, index: limits.get(position).copied(), missing: None };
                 with_request(position, &mut |request| {
-                    denials.log_denial(handle, due, loaded.policy.version(), request);
+                    denials.log_denial(handle, due, loaded, request);
                 });
             }
         }
@@ -517,7 +517,7 @@ impl Decider {
         let denials = &self.service.denials;
         if denials.is_due(due.cause, now) {
             requests.with_lacking(index, |request| {
-                denials.log_denial(handle, due, loaded.policy.version(), request);
+                denials.log_denial(handle, due, loaded, request);
             });
         }
     }
@@ -538,7 +538,7 @@ impl Decider {
         if decision.verdict == Verdict::Deny && denials.is_due(cause, decision.now.time) {
             let due = DueDenial { cause, index: Some(rule_index), missing: None };
             requests.with_ruled(index, rule_index, |request| {
-                denials.log_denial(handle, due, loaded.policy.version(), request);
+                denials.log_denial(handle, due, loaded, request);
             });
         }
     }

@@ -181,7 +181,7 @@ impl DenialLog {
         &self,
         handle: &Handle,
         due: DueDenial,
-        policy_version: u64,
+        loaded: &super::LoadedPolicy,
         request: &Request<'_>,
     ) {
         let name = due.index.map(usize::from).and_then(|index| match due.cause {
@@ -190,7 +190,7 @@ impl DenialLog {
         });
         let attribute = |slot: usize| Some(handle.slots().get(slot)?.name.to_string());
         let logged = handle.logged().filter_map(|slot| {
-            let value = request.values.get(slot).copied().flatten()?;
+            let value = handle.attribute(slot, request, &loaded.identities)?;
             let cut = &value[..value.len().min(VALUE_BYTES_MAX)];
             Some((attribute(slot)?, String::from_utf8_lossy(cut).into_owned()))
         });
@@ -199,7 +199,7 @@ impl DenialLog {
             // All limits need the method and the path.
             name: name.unwrap_or_else(|| "*".to_owned()),
             missing: due.missing.map(usize::from).and_then(attribute),
-            version: policy_version,
+            version: loaded.policy.version(),
             attributes: logged.collect(),
         };
         self.push(LogEvent::Denied(Denial { cause: due.cause, by }));

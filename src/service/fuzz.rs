@@ -107,7 +107,10 @@ fn override_limits(service: &Service) {
             who: String::new(),
             reason: String::new(),
         };
-        assert!(service.set_override(record).is_ok(), "an override of {limit}");
+        assert!(
+            service.apply_change(crate::policy::OperatorChange::SetOverride(record)).is_ok(),
+            "an override of {limit}"
+        );
     }
 }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::engine::time::{Now, UtcTime};
-use crate::policy::{Context, Identities, Overrides, Policy, Principals};
+use crate::policy::{Context, Identities, OverrideBook, Policy, Principals};
 
 /// A loaded policy with its overrides, identities and principals: everything by which requests are
 /// resolved. It never changes. Operator changes put a new one in force.
@@ -15,13 +15,13 @@ pub struct LoadedPolicy {
     pub origin: String,
     /// When the policy was loaded.
     pub loaded_at: UtcTime,
-    /// The accounts to which API keys and other identities belong.
+    /// The accounts to which API keys and other identities belong, and their tiers.
     pub identities: Identities,
     /// The clients that are known by name. Another `Arc` tells connections that their client's
     /// rights may have changed.
     pub principals: Arc<Principals>,
     /// Limits that an operator has changed for some keys.
-    overrides: Overrides,
+    overrides: OverrideBook,
     /// For each handle, by number from 1, whether an override changes any of its limits. Empty if
     /// there are no overrides.
     overridden: Vec<bool>,
@@ -36,12 +36,14 @@ impl LoadedPolicy {
             loaded_at,
             identities: Identities::default(),
             principals: Arc::default(),
-            overrides: Overrides::default(),
+            overrides: OverrideBook::default(),
             overridden: Vec::new(),
         }
     }
 
-    pub(super) fn with_overrides(mut self, overrides: Overrides) -> Self {
+    /// Replaces the overrides. They must be compiled for this policy.
+    pub(super) fn set_overrides(&mut self, book: OverrideBook) {
+        let overrides = book.compiled();
         self.overridden.clear();
         if !overrides.is_empty() {
             let handles = self.policy.handles();
@@ -52,8 +54,7 @@ impl LoadedPolicy {
                 self.overridden[handle.number() as usize - 1] = touched;
             }
         }
-        self.overrides = overrides;
-        self
+        self.overrides = book;
     }
 
     /// A copy, for the next operator change to modify and put in force.
@@ -70,7 +71,7 @@ impl LoadedPolicy {
     }
 
     /// The overrides, compiled for this policy.
-    pub(super) fn overrides(&self) -> &Overrides {
+    pub fn overrides(&self) -> &OverrideBook {
         &self.overrides
     }
 
@@ -94,8 +95,8 @@ impl LoadedPolicy {
         Context {
             now: now.utc,
             calendar: now.calendar(),
-            identities: Some(&self.identities).filter(|identities| identities.count() > 0),
-            overrides: Some(&self.overrides).filter(|_| self.has_overrides()),
+            identities: Some(&self.identities).filter(|identities| !identities.is_empty()),
+            overrides: Some(self.overrides.compiled()).filter(|_| self.has_overrides()),
         }
     }
 

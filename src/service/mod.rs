@@ -19,7 +19,8 @@
 //! steps 2 and 3 in one call.
 //!
 //! Operators can change the policy, overrides and identities at run time (`operator_changes.rs`).
-//! These changes wait in a queue until they are on disk (`change_queue.rs`). In a cluster,
+//! They ask in rows (`rows.rs`), which are admitted (`admission.rs`) and submitted (`submit.rs`).
+//! The changes wait in a queue until they are on disk (`change_queue.rs`). In a cluster,
 //! [`ClusterControl`] makes them on all nodes, and adds and removes nodes (`cluster_control.rs`).
 //!
 //! [`activity`] tells operators what is going on, and `notices.rs` tells other programs.
@@ -42,7 +43,15 @@ mod room;
 
 mod loaded_policy;
 
+mod record_rules;
+
 mod operator_changes;
+
+mod admission;
+
+mod rows;
+
+mod submit;
 
 mod change_queue;
 
@@ -63,6 +72,8 @@ mod notices;
 mod denial_log;
 
 mod audit;
+
+mod audit_text;
 
 mod connections;
 
@@ -85,7 +96,9 @@ use crate::engine::time::Nanos;
 use crate::metrics::cells::{Cells, Protocol};
 use crate::policy::OutOfNumbers;
 
+pub use admission::Growth;
 pub use audit::{AuditLog, Author, Changed};
+pub use audit_text::perhaps;
 pub use batch::{Batch, SharedDecider};
 pub use change_queue::{ChangeBatch, ChangeLock, ChangeQueue, NotSaved, PendingSave, QueueFull};
 pub use cluster_control::{
@@ -100,7 +113,7 @@ pub use direct::{DirectCheck, DirectChecks, DirectOutcome};
 pub use emergency::Emergencies;
 pub use loaded_policy::LoadedPolicy;
 pub use notices::{Notice, Notices};
-pub use operator_changes::{ChangeControl, ChangeError, OperatorState, OverrideStatus, Reloads};
+pub use operator_changes::{ChangeControl, ChangeError, OperatorState, PreparedPolicy, Reloads};
 pub use problem::Problem;
 pub use redis_state::{RedisLimiter, RedisNode, RedisState};
 pub use request::{
@@ -109,6 +122,10 @@ pub use request::{
 pub use room::{FULL_FOR, LIMIT_KEYS_PERCENT, RefusedKeys, default_limit_keys_max};
 use room::{cap_inline, cap_limits};
 pub use round::Round;
+pub use rows::{
+    HashedIdentity, IdentityName, IdentityValue, ROWS_MAX, Row, RowEffect, RowReport, RowsReport,
+};
+pub use submit::{RowMade, RowsError};
 
 pub use unserved::{Unserved, UnservedCause, UnservedLine};
 use wrong_tokens::WrongTokens;

@@ -2,31 +2,72 @@
 //!
 //! Each change works on a copy of the policy in force ([`LoadedPolicy`]), and then puts the whole
 //! copy in force. So a check sees the complete change or nothing of it. Changes wait for each other
-//! at a lock; checks never take it.
+//! at a lock; checks never take it. The copy shares all records that the change leaves alone, and
+//! nothing walks all of them under that lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::engine::time::UtcTime;
-use crate::policy::maxima::{
-    IDENTITIES_MAX, OVERRIDES_MAX, PRINCIPALS_MAX, REASON_BYTES_MAX, VALUE_BYTES_MAX,
-};
+use crate::policy::maxima::PRINCIPALS_MAX;
 use crate::policy::{
-    Account, ChangeResult, Identity, Numbers, OperatorChange, OperatorRecords, OutOfNumbers,
-    OverrideRecord, Overrides, Policy, Principal, Principals, RuleNumbers, did_you_mean,
+    ACCOUNT, Account, ChangeResult, Identities, Numbers, OperatorChange, OperatorRecords,
+    OutOfNumbers, OverrideBook, OverrideRecords, Policy, Principal, Principals, RuleNumbers,
+    override_id,
 };
 
 use super::change_queue::{ChangeBatch, PendingSave, QueueFull};
+use super::record_rules::{api_named, check_for_older_nodes, check_identity, check_override};
 use super::{LoadedPolicy, Service, cap_limits};
 
-/// An override that an operator has set, and whether it is in force.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OverrideStatus {
-    /// The override as it was set.
-    pub record: OverrideRecord,
-    /// Why the override does not fit the present policy, and so is not in force. `None`: it fits.
-    pub problem: Option<String>,
+/// Overrides that have ended are removed in steps of about so many counters.
+const ENDED_PER_STEP: usize = 256;
+
+/// The most steps of one call, and the pause after each, in which other changes get the lock.
+const STEPS_MAX: usize = 200;
+const STEP_PAUSE: Duration = Duration::from_millis(1);
+
+/// A policy with overrides that are compiled for it, ready to be put in force.
+pub struct PreparedPolicy {
+    policy: Policy,
+    overrides: OverrideBook,
+    /// The other records, if all come from a snapshot and replace those in force.
+    restored: Option<(Identities, Principals)>,
+}
+
+impl PreparedPolicy {
+    /// Compiles overrides for a policy, which takes long if there are many. `numbers` should be
+    /// those with which it will be put in force, or this work is repeated then.
+    ///
+    /// # Errors
+    /// If there are no numbers left for new names.
+    pub fn new(
+        mut policy: Policy,
+        mut numbers: Numbers,
+        overrides: &OverrideRecords,
+    ) -> Result<Self, OutOfNumbers> {
+        numbers.assign(&mut policy)?;
+        Ok(Self { overrides: OverrideBook::new(overrides, &policy), policy, restored: None })
+    }
+
+    /// The same with the records of a snapshot.
+    ///
+    /// # Errors
+    /// As [`PreparedPolicy::new`].
+    pub fn restoring(
+        policy: Policy,
+        numbers: Numbers,
+        OperatorRecords { overrides, identities, principals }: OperatorRecords,
+    ) -> Result<Self, OutOfNumbers> {
+        let restored = Some((identities, principals));
+        Ok(Self { restored, ..Self::new(policy, numbers, &overrides)? })
+    }
+
+    /// The version of the policy.
+    pub fn version(&self) -> u64 {
+        self.policy.version()
+    }
 }
 
 /// What operators have recorded, and the changes that are not saved yet.
@@ -99,7 +140,6 @@ struct ChangeState {
     /// The numbers of limits, APIs and handles. A name keeps its number across policies.
     numbers: Numbers,
     rule_numbers: RuleNumbers,
-    overrides: Vec<OverrideStatus>,
 }
 
 impl ChangeControl {
@@ -111,7 +151,7 @@ impl ChangeControl {
             numbers.assign(policy)?;
             rule_numbers.assign(policy);
         }
-        let state = Mutex::new(ChangeState { numbers, rule_numbers, overrides: Vec::new() });
+        let state = Mutex::new(ChangeState { numbers, rule_numbers });
         Ok(Self { state, reloads: Reloads::default() })
     }
 
@@ -123,27 +163,16 @@ impl ChangeControl {
 /// How often to look whether a replaced policy is still in use.
 const FREE_EVERY: Duration = Duration::from_millis(10);
 
-/// Frees a replaced policy, on a thread of its own. Otherwise the thread that uses it last would do
-/// so, and let its clients wait.
-fn free(policy: Arc<Policy>) {
+/// Frees a replaced policy with its overrides, on a thread of its own. Otherwise the thread that uses
+/// it last would do so, and let its clients wait.
+fn free(loaded: Arc<LoadedPolicy>) {
     let work = move || {
-        while Arc::strong_count(&policy) > 1 {
+        while Arc::strong_count(&loaded) > 1 || Arc::strong_count(&loaded.policy) > 1 {
             std::thread::sleep(FREE_EVERY);
         }
     };
-    // Without a thread, `policy` is dropped here.
+    // Without a thread, `loaded` is dropped here.
     let _ = std::thread::Builder::new().name("free policy".to_owned()).spawn(work);
-}
-
-impl ChangeState {
-    /// Compiles all overrides for `policy`, and records the problems of those that do not fit.
-    fn compile(&mut self, policy: &Policy) -> Overrides {
-        let mut overrides = Overrides::default();
-        for set in &mut self.overrides {
-            set.problem = set.record.add_to(&mut overrides, policy).err();
-        }
-        overrides
-    }
 }
 
 impl Service {
@@ -152,35 +181,46 @@ impl Service {
     /// # Errors
     /// If there are no numbers left for new names. The old policy then stays in force.
     pub fn reload(&self, policy: Policy, origin: String, now: UtcTime) -> Result<(), OutOfNumbers> {
-        let numbers = self.control.lock().numbers.clone();
-        self.replace(policy, origin, now, numbers)
+        let overrides = self.policy.load().overrides().records().clone();
+        let prepared = PreparedPolicy::new(policy, self.numbers(), &overrides)?;
+        self.replace(prepared, origin, now, self.numbers())
     }
 
     /// As [`Service::reload`], but names get their numbers from `numbers`, so that all nodes of a
-    /// cluster use the same ones.
+    /// cluster use the same ones. It compiles only the overrides that have changed since the policy
+    /// was prepared.
     ///
     /// # Errors
     /// As [`Service::reload`].
     pub fn replace(
         &self,
-        mut policy: Policy,
+        PreparedPolicy { mut policy, mut overrides, restored }: PreparedPolicy,
         origin: String,
         now: UtcTime,
         mut numbers: Numbers,
     ) -> Result<(), OutOfNumbers> {
         let mut state = self.control.lock();
         let before = self.policy.load_full();
+        let expected: Vec<_> = policy.limits().iter().map(|limit| limit.id).collect();
         numbers.assign(&mut policy)?;
         state.rule_numbers.assign(&mut policy);
         cap_limits(&self.state.table(), &policy);
         state.numbers = numbers;
-        let overrides = state.compile(&policy);
+        if !policy.limits().iter().map(|limit| limit.id).eq(expected) {
+            overrides = OverrideBook::new(overrides.records(), &policy);
+        }
         let mut loaded = LoadedPolicy::new(policy, origin, now);
-        loaded.identities = before.identities.clone();
-        loaded.principals = Arc::clone(&before.principals);
-        self.policy.store(Arc::new(loaded.with_overrides(overrides)));
+        (loaded.identities, loaded.principals) = match restored {
+            Some((identities, principals)) => (identities, Arc::new(principals)),
+            None => {
+                overrides.follow(before.overrides().records(), &loaded.policy);
+                (before.identities.clone(), Arc::clone(&before.principals))
+            }
+        };
+        loaded.set_overrides(overrides);
+        self.policy.store(Arc::new(loaded));
         self.control.reloads.note_success();
-        free(Arc::clone(&before.policy));
+        free(before);
         self.audit.policy_replaced.notify_one();
         Ok(())
     }
@@ -190,16 +230,9 @@ impl Service {
         self.control.lock().numbers.clone()
     }
 
-    /// All overrides that have not expired.
-    pub fn overrides(&self) -> Vec<OverrideStatus> {
-        let now = self.clock.now().utc;
-        let state = self.control.lock();
-        let is_current = |set: &&OverrideStatus| set.record.until.is_none_or(|until| now < until);
-        state.overrides.iter().filter(is_current).cloned().collect()
-    }
-
     /// Makes an operator change on this node only. Returns the result, and a future that resolves
-    /// once the change is on disk.
+    /// once the change is on disk. Whether there is room for it must be known already: see
+    /// [`Service::admit_records`].
     ///
     /// # Errors
     /// If the change is not valid or a maximum is reached. Nothing has changed then.
@@ -208,23 +241,6 @@ impl Service {
         change: OperatorChange,
     ) -> Result<(ChangeResult, PendingSave), ChangeError> {
         Ok(match change {
-            OperatorChange::SetOverride(record) => {
-                let (counters, save) = self.set_override(record)?;
-                (ChangeResult::OverrideSet(counters), save)
-            }
-            OperatorChange::RemoveOverride { api, limit, key, who } => {
-                let (removed, save) = self.remove_override(&api, &limit, key.as_deref(), &who)?;
-                (ChangeResult::OverrideRemoved(removed), save)
-            }
-            OperatorChange::PutIdentity(identity) => {
-                let api = identity.api.clone();
-                let (before, save) = self.put_identity(identity)?;
-                (ChangeResult::IdentityPut { api, before }, save)
-            }
-            OperatorChange::RemoveIdentity { api, attribute, value } => {
-                let (removed, save) = self.remove_identity(&api, &attribute, &value)?;
-                (ChangeResult::IdentityRemoved { api, removed }, save)
-            }
             OperatorChange::PutPrincipal(principal) => {
                 let (before, save) = self.put_principal(principal)?;
                 (ChangeResult::PrincipalPut(before), save)
@@ -233,129 +249,48 @@ impl Service {
                 let (removed, save) = self.remove_principal(name)?;
                 (ChangeResult::PrincipalRemoved(removed), save)
             }
-            OperatorChange::SetCounters(_) => {
-                let message =
-                    "counters cannot be set here; send a request that sets them".to_owned();
-                return Err(ChangeError::Invalid(message));
-            }
+            change => self.change_records(change)?,
         })
     }
 
-    /// Sets an override. It replaces the one that was set for the same limit and key. Returns how
-    /// many limits it changes; each window of a limit counts as one.
-    ///
-    /// # Errors
-    /// As [`Service::apply_change`].
-    pub fn set_override(
+    /// Makes a change of overrides, identities or accounts, or a batch of them.
+    fn change_records(
         &self,
-        mut record: OverrideRecord,
-    ) -> Result<(usize, PendingSave), ChangeError> {
-        if let Some(key) = &mut record.key {
-            key.sort_unstable();
-        }
-        for (what, text) in [("reason", &record.reason), ("who", &record.who)] {
-            if text.len() > REASON_BYTES_MAX {
-                let bytes = text.len();
-                let message =
-                    format!("`{what}` may have at most {REASON_BYTES_MAX} bytes, but has {bytes}");
-                return Err(ChangeError::Invalid(message));
-            }
-        }
-        if record.until.is_some_and(|until| until <= record.set_at) {
-            return Err(ChangeError::Invalid("`until` must be in the future".to_owned()));
-        }
-        let mut state = self.control.lock();
+        mut change: OperatorChange,
+    ) -> Result<(ChangeResult, PendingSave), ChangeError> {
+        let _state = self.control.lock();
         let loaded = self.policy.load_full();
-        // Tried alone first, so that an override that does not fit changes nothing.
-        let count = record
-            .add_to(&mut Overrides::default(), &loaded.policy)
-            .map_err(ChangeError::Invalid)?;
-        let replaced = state
-            .overrides
-            .iter()
-            .position(|set| set.record.is_for(&record.api, &record.limit, record.key.as_deref()));
-        if replaced.is_none() && state.overrides.len() >= OVERRIDES_MAX {
-            let message = format!(
-                "there may be at most {OVERRIDES_MAX} overrides; remove one to set another"
-            );
-            return Err(ChangeError::TooMany(message));
-        }
-        self.change_queue.has_room()?;
-        let change = OperatorChange::SetOverride(record.clone());
-        let overrides = match replaced {
-            // If two overrides name the same window, the later one counts. So this one goes last.
-            Some(index) => {
-                state.overrides.remove(index);
-                state.overrides.push(OverrideStatus { record, problem: None });
-                state.compile(&loaded.policy)
-            }
-            None => {
-                let mut overrides = loaded.overrides().clone();
-                let _ = record.add_to(&mut overrides, &loaded.policy);
-                state.overrides.push(OverrideStatus { record, problem: None });
-                overrides
-            }
+        let mut changed = loaded.copy();
+        let mut overrides = None;
+        let mut apply = |change: &mut OperatorChange| {
+            change_record(&loaded, &mut changed.identities, &mut overrides, change)
         };
-        self.policy.store(Arc::new(loaded.copy().with_overrides(overrides)));
-        Ok((count, self.change_queue.push(change)))
-    }
-
-    /// Removes the overrides for which `which` is true. Returns how many there were.
-    fn remove_where(
-        &self,
-        state: &mut ChangeState,
-        which: impl Fn(&OverrideRecord) -> bool,
-    ) -> usize {
-        let before = state.overrides.len();
-        state.overrides.retain(|set| !which(&set.record));
-        let removed = before - state.overrides.len();
-        if removed > 0 {
-            let loaded = self.policy.load_full();
-            let overrides = state.compile(&loaded.policy);
-            self.policy.store(Arc::new(loaded.copy().with_overrides(overrides)));
+        let result = match &mut change {
+            OperatorChange::Batch(changes) => {
+                changes.iter_mut().map(apply).collect::<Result<_, _>>().map(ChangeResult::Batch)
+            }
+            change => apply(change)
+                .and_then(|result| check_for_older_nodes(&loaded, change, 0).map(|()| result)),
+        };
+        let result = result.map_err(ChangeError::Invalid)?;
+        if let ChangeResult::OverrideRemoved(false)
+        | ChangeResult::IdentityRemoved { removed: None, .. } = result
+        {
+            return Ok((result, PendingSave::default()));
         }
-        removed
-    }
-
-    /// Removes the override that was set for this limit and key. Returns whether there was one.
-    ///
-    /// # Errors
-    /// If too many changes wait to be saved.
-    pub fn remove_override(
-        &self,
-        api: &str,
-        limit: &str,
-        key: Option<&[(String, String)]>,
-        who: &str,
-    ) -> Result<(bool, PendingSave), ChangeError> {
-        let key = key.map(|key| {
-            let mut key = key.to_vec();
-            key.sort_unstable();
-            key
-        });
-        let mut state = self.control.lock();
         self.change_queue.has_room()?;
-        let is_meant = |record: &OverrideRecord| record.is_for(api, limit, key.as_deref());
-        if self.remove_where(&mut state, is_meant) == 0 {
-            return Ok((false, PendingSave::default()));
-        }
-        let (api, limit, who) = (api.to_owned(), limit.to_owned(), who.to_owned());
-        Ok((true, self.change_queue.push(OperatorChange::RemoveOverride { api, limit, key, who })))
+        overrides.into_iter().for_each(|overrides| changed.set_overrides(overrides));
+        self.policy.store(Arc::new(changed));
+        Ok((result, self.change_queue.push(change)))
     }
 
-    /// Restores the records of an earlier run or of a snapshot. Expired overrides are dropped.
-    /// Overrides that do not fit the policy stay in the list, but are not in force.
+    /// Restores the records of an earlier run. Overrides that do not fit the policy stay in the
+    /// list, but are not in force.
     pub fn restore_operator_state(&self, records: OperatorRecords) {
         let OperatorRecords { overrides, identities, principals } = records;
-        let mut state = self.control.lock();
-        let now = self.clock.now().utc;
-        let is_current = |record: &OverrideRecord| record.until.is_none_or(|until| now < until);
-        let overrides = overrides.into_iter().filter(is_current);
-        state.overrides =
-            overrides.map(|record| OverrideStatus { record, problem: None }).collect();
-        let loaded = self.policy.load_full();
-        let overrides = state.compile(&loaded.policy);
-        let mut changed = loaded.copy().with_overrides(overrides);
+        let _state = self.control.lock();
+        let mut changed = self.policy.load().copy();
+        changed.set_overrides(OverrideBook::new(&overrides, &changed.policy));
         changed.identities = identities;
         changed.principals = Arc::new(principals);
         self.policy.store(Arc::new(changed));
@@ -364,111 +299,49 @@ impl Service {
     /// The records in force. Also takes the changes that wait to be saved out of the queue, because
     /// the caller saves everything together.
     pub fn operator_state(&self) -> OperatorState {
-        let state = self.control.lock();
         // The locked state prevents other changes of records in between.
+        let _state = self.control.lock();
         let unsaved = self.change_queue.lock().map(|mut lock| lock.take()).unwrap_or_default();
-        OperatorState { records: self.records(&state), unsaved }
+        OperatorState { records: self.operator_records(), unsaved }
     }
 
-    /// The records in force.
+    /// The records in force. They share their data with the service.
     pub fn operator_records(&self) -> OperatorRecords {
-        self.records(&self.control.lock())
-    }
-
-    fn records(&self, state: &ChangeState) -> OperatorRecords {
-        let overrides = state.overrides.iter().map(|set| set.record.clone()).collect();
         let loaded = self.policy.load();
-        let identities = loaded.identities.clone();
+        let overrides = loaded.overrides().records().clone();
         let principals = Principals::clone(&loaded.principals);
-        OperatorRecords { overrides, identities, principals }
+        OperatorRecords { overrides, identities: loaded.identities.clone(), principals }
     }
 
-    /// Removes expired overrides from the list. Checks ignore them already.
-    pub fn remove_expired_overrides(&self) {
+    /// Removes overrides that have ended, in small steps. Checks and lists ignore them already.
+    pub async fn remove_expired_overrides(&self) {
+        for _ in 0..STEPS_MAX {
+            if !self.remove_some_expired() {
+                return;
+            }
+            tokio::time::sleep(STEP_PAUSE).await;
+        }
+    }
+
+    /// Returns whether it has removed any.
+    pub(super) fn remove_some_expired(&self) -> bool {
         let now = self.clock.now().utc;
-        let is_expired = |record: &OverrideRecord| record.until.is_some_and(|until| until <= now);
-        if self.policy.load().has_overrides() {
-            let mut state = self.control.lock();
-            self.remove_where(&mut state, is_expired);
+        if self.policy.load().overrides().records().ended(now).next().is_none() {
+            return false;
         }
-    }
-
-    /// Assigns an identity, such as an API key, to an account. Returns the account that it had before.
-    ///
-    /// # Errors
-    /// As [`Service::apply_change`].
-    pub fn put_identity(
-        &self,
-        identity: Identity,
-    ) -> Result<(Option<Account>, PendingSave), ChangeError> {
-        let Identity { api, attribute, account, .. } = &identity;
         let _state = self.control.lock();
         let loaded = self.policy.load_full();
-        let handle = loaded.policy.handle_of(api, None).ok_or_else(|| {
-            let help = did_you_mean(api, loaded.policy.apis()).unwrap_or_default();
-            ChangeError::Invalid(format!("unknown API `{api}`; {help}"))
-        })?;
-        let known: Vec<&str> = handle.identities().collect();
-        if !known.contains(&&**attribute) {
-            let message = match known.as_slice() {
-                [] => format!(
-                    "API `{api}` has no attribute that identifies an account; its policy can name \
-                     some: `subject.account = [\"{attribute}\", …]`"
-                ),
-                known => format!(
-                    "attribute `{attribute}` does not identify an account in API `{api}`; those \
-                     that do are {}",
-                    known.join(", ")
-                ),
-            };
-            return Err(ChangeError::Invalid(message));
+        let (mut overrides, mut work) = (loaded.overrides().clone(), 0);
+        for id in loaded.overrides().records().ended(now) {
+            work += overrides.remove(id, &loaded.policy).unwrap_or_default().max(1);
+            if work >= ENDED_PER_STEP {
+                break;
+            }
         }
-        if let Some(tier) = account.tier.as_deref()
-            && !handle.tiers().any(|known| known == tier)
-        {
-            let tiers = handle.tiers().collect::<Vec<_>>().join(", ");
-            let message = format!("API `{api}` has no tier `{tier}`; its tiers are {tiers}");
-            return Err(ChangeError::Invalid(message));
-        }
-        let bytes = account.account.len();
-        if !(1..=VALUE_BYTES_MAX).contains(&bytes) {
-            let message =
-                format!("`account` must have 1 to {VALUE_BYTES_MAX} bytes, but has {bytes}");
-            return Err(ChangeError::Invalid(message));
-        }
-        self.change_queue.has_room()?;
         let mut changed = loaded.copy();
-        let before = changed.identities.put(identity.clone()).map_err(|_| {
-            let message = format!(
-                "there may be at most {IDENTITIES_MAX} identities; remove one to add another"
-            );
-            ChangeError::TooMany(message)
-        })?;
+        changed.set_overrides(overrides);
         self.policy.store(Arc::new(changed));
-        Ok((before, self.change_queue.push(OperatorChange::PutIdentity(identity))))
-    }
-
-    /// Removes an identity. Returns the account that it had.
-    ///
-    /// # Errors
-    /// If too many changes wait to be saved.
-    pub fn remove_identity(
-        &self,
-        api: &str,
-        attribute: &str,
-        value: &[u8],
-    ) -> Result<(Option<Account>, PendingSave), ChangeError> {
-        let _state = self.control.lock();
-        self.change_queue.has_room()?;
-        let loaded = self.policy.load_full();
-        let mut changed = loaded.copy();
-        let Some(removed) = changed.identities.remove(value) else {
-            return Ok((None, PendingSave::default()));
-        };
-        self.policy.store(Arc::new(changed));
-        let (api, attribute, value) = (api.into(), attribute.into(), value.into());
-        let save = self.change_queue.push(OperatorChange::RemoveIdentity { api, attribute, value });
-        Ok((Some(removed), save))
+        true
     }
 
     /// Adds a principal, or replaces the one with its name. Returns that one.
@@ -482,10 +355,8 @@ impl Service {
         let _state = self.control.lock();
         let loaded = self.policy.load_full();
         principal.check().map_err(ChangeError::Invalid)?;
-        let is_known = |api: &str| loaded.policy.handle_of(api, None).is_some();
-        if let Some(api) = principal.apis.iter().find(|api| !is_known(api)) {
-            let help = did_you_mean(api, loaded.policy.apis()).unwrap_or_default();
-            return Err(ChangeError::Invalid(format!("unknown API `{api}`; {help}")));
+        for api in &principal.apis {
+            api_named(&loaded.policy, api).map_err(ChangeError::Invalid)?;
         }
         let mut principals = Principals::clone(&loaded.principals);
         let same = principal.token.as_ref().and_then(|token| principals.with_token(token));
@@ -537,4 +408,48 @@ impl Service {
         self.policy.store(Arc::new(changed));
         Ok(self.change_queue.push(change))
     }
+}
+
+/// Makes one change in copies of the records of `loaded`. The overrides are copied when they are
+/// needed. After an error the copies must be dropped.
+fn change_record(
+    loaded: &LoadedPolicy,
+    identities: &mut Identities,
+    overrides: &mut Option<OverrideBook>,
+    change: &mut OperatorChange,
+) -> Result<ChangeResult, String> {
+    let policy = &*loaded.policy;
+    let copy = || loaded.overrides().clone();
+    let recorded = |identities: &Identities, api: &str, attribute: &str, hash: &[u8]| {
+        let found = identities.get(api, attribute, hash)?;
+        Some(Account::from(identities.with_tier(&policy.identity_hasher(api, ACCOUNT), found)))
+    };
+    Ok(match change {
+        OperatorChange::SetOverride(record) => {
+            record.key.iter_mut().for_each(|key| key.sort_unstable());
+            check_override(record)?;
+            ChangeResult::OverrideSet(overrides.get_or_insert_with(copy).set(record, policy)?)
+        }
+        OperatorChange::RemoveOverride { api, limit, key, .. } => {
+            key.iter_mut().for_each(|key| key.sort_unstable());
+            let id = override_id(api, limit, key.as_deref());
+            let removed = overrides.get_or_insert_with(copy).remove(id, policy);
+            ChangeResult::OverrideRemoved(removed.is_some())
+        }
+        OperatorChange::PutIdentity(identity) => {
+            check_identity(policy, identity)?;
+            let before = recorded(identities, &identity.api, &identity.attribute, &identity.value);
+            identities.put(identity);
+            ChangeResult::IdentityPut { api: identity.api.clone(), before }
+        }
+        OperatorChange::RemoveIdentity { api, attribute, value } => {
+            let removed = recorded(identities, api, attribute, value);
+            identities.remove(api, attribute, value);
+            ChangeResult::IdentityRemoved { api: api.clone(), removed }
+        }
+        OperatorChange::SetCounters(_) => {
+            return Err("counters cannot be set here; send a request that sets them".to_owned());
+        }
+        _ => return Err("a batch may change only overrides, identities and accounts".to_owned()),
+    })
 }

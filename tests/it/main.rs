@@ -12,6 +12,7 @@ mod support;
 mod traffic;
 mod wires;
 
+mod accounts;
 mod admin;
 mod backup;
 mod broken;

@@ -300,7 +300,7 @@ fn identities_of_one_account_share_its_limits() {
     let used = |windows: &[(Option<u64>, u64)]| windows[0].0.unwrap() - windows[0].1;
     assert_eq!(used(&third), 3);
     let usage = daemon.admin_command(&["usage", "studio", "session=s1", "--json"]).json().remove(0);
-    assert_eq!((&usage["account"], &usage["tier"]), (&json!("a7"), &json!("basic")));
+    assert_eq!((&usage["account"], &usage["tier"]), (&json!("a7"), &json!("pro")));
     let plan = usage["limits"].as_array().unwrap().iter();
     let plan: Vec<_> =
         plan.filter(|limit| limit["limit"].as_str().unwrap().starts_with("plan.")).collect();

@@ -7,10 +7,10 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 
 use crate::cluster::entry::ProposalId;
-use crate::cluster::host::{Audit, Host, SavedRecords};
+use crate::cluster::host::{Audit, Host, LoadedRecords, SavedRecords};
 use crate::disk::encode_change;
 use crate::engine::charge::Amend;
 use crate::engine::group::{AppliedGroup, Command, Group, Outcome};
@@ -71,7 +71,7 @@ impl SimHost {
 
     fn hash_records(&self) {
         // The bytes have names and identities in no fixed order.
-        let mut bytes = self.real.save_records().bytes;
+        let mut bytes = self.real.save_records().bytes.to_vec();
         bytes.sort_unstable();
         self.records.store(crc32c::crc32c(&bytes).into(), Ordering::Relaxed);
     }
@@ -147,12 +147,12 @@ impl Host for SimHost {
         }
     }
 
-    fn check_records(&self, bytes: Bytes) -> Result<(), String> {
-        self.real.check_records(bytes)
+    fn load_records(&self, bytes: &[u8]) -> Result<LoadedRecords, String> {
+        self.real.load_records(bytes)
     }
 
-    fn restore_records(&self, bytes: Bytes, now: Now) -> Result<(), String> {
-        self.real.restore_records(bytes, now)?;
+    fn restore_records(&self, records: LoadedRecords, now: Now) -> Result<(), String> {
+        self.real.restore_records(records, now)?;
         self.hash_records();
         self.oracle.lock().unwrap().restored(self.node);
         Ok(())

@@ -72,17 +72,28 @@ impl Encoder {
         records: u32,
         payload: &[u8],
     ) -> [u8; SECTION_HEADER_BYTES] {
+        self.section_of(kind, is_before_image, records, (payload.len(), crc32c::crc32c(payload)))
+    }
+
+    /// The same for a payload with this length and checksum.
+    pub(in crate::disk) fn section_of(
+        &mut self,
+        kind: SectionKind,
+        is_before_image: bool,
+        records: u32,
+        (length, checksum): (usize, u32),
+    ) -> [u8; SECTION_HEADER_BYTES] {
         let number = self.totals.sections as u32;
         self.totals.add_section(kind, is_before_image, records.into());
-        self.totals.bytes += (SECTION_HEADER_BYTES + payload.len()) as u64;
+        self.totals.bytes += (SECTION_HEADER_BYTES + length) as u64;
         let mut out = Vec::with_capacity(SECTION_HEADER_BYTES);
         out.extend_from_slice(&SECTION_MAGIC);
         out.extend_from_slice(&(kind as u16).to_le_bytes());
         out.extend_from_slice(&u16::from(is_before_image).to_le_bytes());
         out.extend_from_slice(&number.to_le_bytes());
         out.extend_from_slice(&records.to_le_bytes());
-        out.extend_from_slice(&(payload.len() as u64).to_le_bytes());
-        out.extend_from_slice(&crc32c::crc32c(payload).to_le_bytes());
+        out.extend_from_slice(&(length as u64).to_le_bytes());
+        out.extend_from_slice(&checksum.to_le_bytes());
         self.chain = crc32c::crc32c_append(self.chain, &out);
         out.extend_from_slice(&self.chain.to_le_bytes());
         out.try_into().expect("the fields fill the header exactly")

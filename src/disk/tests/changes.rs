@@ -122,6 +122,13 @@ fn change() -> impl Strategy<Value = OperatorChange> {
             attribute: attribute.into(),
             value: value.into(),
         }),
+        proptest::collection::vec(named(), 0..4).prop_map(|all| {
+            let removal = |(api, attribute, value): (String, String, Vec<u8>)| {
+                let (api, attribute, value) = (api.into(), attribute.into(), value.into());
+                OperatorChange::RemoveIdentity { api, attribute, value }
+            };
+            OperatorChange::Batch(all.into_iter().map(removal).collect())
+        }),
         set_counters().prop_map(OperatorChange::SetCounters),
         principal().prop_map(OperatorChange::PutPrincipal),
         text().prop_map(|name| OperatorChange::RemovePrincipal(name.into())),

@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use crate::policy::{ChangeResult, Identity, Policy};
+use crate::policy::ChangeResult;
 
 use super::json::{Fields, excerpt};
 use super::response::HttpError;
@@ -67,9 +67,4 @@ pub(super) fn drop_peer(fields: &mut Fields) {
 pub(super) fn with_snapshot(mut answer: Value) -> Value {
     answer["snapshot"] = json!("asked for");
     answer
-}
-
-/// Whether `/v1/identities?value=VALUE` lists an identity. Only the hash of its value is known.
-pub(super) fn has_value(identity: &Identity, value: &[u8], policy: &Policy) -> bool {
-    policy.identity_hash(&identity.api, &identity.attribute, value) == identity.value
 }

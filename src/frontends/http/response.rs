@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::engine::group::Undecided;
 use crate::policy::{Handle, printable, printable_lines};
-use crate::service::{ChangeError, NotSaved, Problem};
+use crate::service::{ChangeError, NotSaved, Problem, RowsError};
 
 use super::report::{ErrorAnswer, ErrorReport};
 
@@ -114,6 +114,16 @@ impl From<ChangeError> for HttpError {
             ChangeError::TooMany(message) => {
                 Self::new(StatusCode::CONFLICT, "TOO_MANY_ITEMS", message)
             }
+        }
+    }
+}
+
+impl From<RowsError> for HttpError {
+    fn from(error: RowsError) -> Self {
+        match error {
+            RowsError::Refused(error) => error.into(),
+            RowsError::Undecided(error) => error.into(),
+            RowsError::NotSaved(error) => error.into(),
         }
     }
 }

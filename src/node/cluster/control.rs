@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::clock::SystemClock;
+use crate::cluster::versions::BATCH_RULES;
 use crate::cluster::{
     CAUGHT_UP_ENTRIES, CatchUp, Member, NodeId, NodeStatus, OwnSnapshot, SharedHome, ask_hosts,
 };
@@ -103,7 +104,7 @@ impl ClusterControl {
         let (answer, node) = (self.node.proposals.change(change), Arc::clone(&self.node));
         Box::pin(async move {
             let result = answer.await.unwrap_or(Err(Undecided::Unknown))?;
-            if let Ok(ChangeResult::OverrideSet(_) | ChangeResult::OverrideRemoved(true)) = result {
+            if result.as_ref().is_ok_and(ChangeResult::has_changed_overrides) {
                 node.holder.recall_all().await;
             }
             Ok(result)
@@ -126,6 +127,14 @@ impl service::ClusterControl for ClusterControl {
         let mut bytes = vec![OPERATOR_CHANGE];
         bytes.extend_from_slice(&encode_change(change));
         self.change(bytes.into())
+    }
+
+    fn older_member(&self) -> Option<u64> {
+        self.node.member_with_rules(|rules| rules.is_some_and(|rules| rules < BATCH_RULES))
+    }
+
+    fn unseen_member(&self) -> Option<u64> {
+        self.node.member_with_rules(|rules| rules.is_none())
     }
 
     fn apply_policy(&self, origin: String, texts: Vec<(String, String)>) -> ChangeReply {

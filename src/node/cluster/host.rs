@@ -9,8 +9,8 @@ use bytes::{Buf, BufMut, Bytes};
 use crate::clock::{self, Clock};
 use crate::cluster::entry::CHANGE_BYTES_MAX;
 use crate::cluster::versions::{kind_of_change, language_bit, rules_of_change};
-use crate::cluster::{Audit, Host, SavedRecords, wire};
-use crate::disk::{InstanceIdentity, LimitName, decode_change, encode_change};
+use crate::cluster::{Audit, Host, LoadedRecords, SavedRecords, wire};
+use crate::disk::{InstanceIdentity, LimitName, Pieces, decode_change, encode_records, put_framed};
 use crate::engine::charge::LimitId;
 use crate::engine::key::Seed;
 use crate::engine::memory::Share;
@@ -22,7 +22,7 @@ use crate::policy::maxima::{HANDLE_NUMBERS_MAX, LIMITS_MAX};
 use crate::policy::{
     ChangeResult, NumberedName, Numbers, OperatorChange, OperatorRecords, Policy, Source,
 };
-use crate::service::{ChangeError, LoadedPolicy, Service};
+use crate::service::{ChangeError, LoadedPolicy, PreparedPolicy, Service};
 
 /// First byte of a change that replaces the policy. The files follow, see [`PolicySources`].
 pub(super) const POLICY_CHANGE: u8 = 1;
@@ -44,8 +44,8 @@ pub(crate) struct ServiceHost {
     audit: Option<Arc<dyn Audit>>,
 }
 
-/// The files of a policy, and what they compile to.
-type Compiled = (PolicySources, Result<Policy, String>);
+/// The files of a policy, and what they and the overrides compile to.
+type Compiled = (PolicySources, Result<PreparedPolicy, String>);
 
 /// The files of a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -65,10 +65,9 @@ pub(super) enum LoggedChange {
 
 /// The policy in a snapshot, and what operators changed beside it.
 struct SavedPolicy {
-    policy: Policy,
+    policy: PreparedPolicy,
     sources: PolicySources,
     numbers: Numbers,
-    records: OperatorRecords,
 }
 
 impl ServiceHost {
@@ -117,14 +116,21 @@ impl ServiceHost {
         })
     }
 
-    /// The work of compiling a policy ahead of its change.
+    /// The numbers for the next policy. They begin with the first policy of the log, because each
+    /// node may have started with another one.
+    fn numbers(&self) -> Numbers {
+        if self.has_policy() { self.service.numbers() } else { Numbers::default() }
+    }
+
+    /// The work of compiling a policy, and the overrides for it, ahead of its change.
     fn compile_ahead(&self, sources: PolicySources) -> impl FnOnce() + Send + use<> {
-        let (compiled, seed) = (Arc::clone(&self.compiled), *self.state().seed());
+        let (compiled, service) = (Arc::clone(&self.compiled), Arc::clone(&self.service));
+        let numbers = self.numbers();
         let is_in_force = self.sources().as_ref() == Some(&sources);
         move || {
             let mut compiled = lock(&compiled);
             if !is_in_force && compiled.as_ref().is_none_or(|(known, _)| *known != sources) {
-                let policy = sources.compile(&seed);
+                let policy = sources.prepare(&service, numbers);
                 *compiled = Some((sources, policy));
             }
         }
@@ -142,14 +148,14 @@ impl ServiceHost {
     }
 
     /// The policy, if it was compiled ahead. Otherwise compiles it now.
-    fn compiled(&self, sources: &PolicySources) -> Result<Policy, String> {
+    fn compiled(&self, sources: &PolicySources) -> Result<PreparedPolicy, String> {
         let ahead = lock(&self.compiled).take_if(|(known, _)| known == sources);
-        ahead.map_or_else(|| sources.compile(self.state().seed()), |(_, policy)| policy)
+        ahead.map_or_else(|| sources.prepare(&self.service, self.numbers()), |(_, policy)| policy)
     }
 
     fn take_policy(
         &self,
-        policy: Policy,
+        policy: PreparedPolicy,
         sources: PolicySources,
         now: Now,
         numbers: Numbers,
@@ -162,50 +168,61 @@ impl ServiceHost {
     }
 
     /// Decodes the bytes of [`Host::save_records`]. `None`: the log had brought no policy yet.
-    fn decode_saved(&self, bytes: Bytes) -> Result<Option<SavedPolicy>, String> {
-        let Some(SavedState { sources, mut numbers, changes }) = SavedState::decode(bytes)? else {
+    fn decode_saved(&self, bytes: &[u8]) -> Result<Option<SavedPolicy>, String> {
+        let Some(SavedState { sources, numbers, changes }) = SavedState::decode(bytes)? else {
             return Ok(None);
         };
-        let mut policy = sources.compile(self.state().seed())?;
-        numbers.assign(&mut policy).map_err(|error| error.to_string())?;
+        let policy = sources.compile(self.state().seed())?;
         let mut records = OperatorRecords::default();
-        changes.into_iter().for_each(|change| records.replay(change));
-        Ok(Some(SavedPolicy { policy, sources, numbers, records }))
+        for change in changes {
+            records.replay(change?);
+        }
+        let policy = PreparedPolicy::restoring(policy, numbers.clone(), records);
+        Ok(Some(SavedPolicy {
+            policy: policy.map_err(|error| error.to_string())?,
+            sources,
+            numbers,
+        }))
     }
 }
 
 /// The bytes of [`Host::save_records`] as values.
-pub(super) struct SavedState {
+pub(super) struct SavedState<'a> {
     pub(super) sources: PolicySources,
     pub(super) numbers: Numbers,
-    pub(super) changes: Vec<OperatorChange>,
+    pub(super) changes: SavedChanges<'a>,
 }
 
-impl SavedState {
+/// The changes in a snapshot. There may be millions, so each is decoded when it is needed.
+pub(super) struct SavedChanges<'a>(&'a [u8]);
+
+impl Iterator for SavedChanges<'_> {
+    type Item = Result<OperatorChange, &'static str>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let length = self.0.try_get_u32_le().ok()? as usize;
+        let change = self.0.split_off(..length).ok_or("a change in the snapshot is incomplete");
+        Some(change.and_then(decode_change))
+    }
+}
+
+impl<'a> SavedState<'a> {
     /// `None`: the log had brought no policy yet.
-    pub(super) fn decode(mut bytes: Bytes) -> Result<Option<Self>, String> {
+    pub(super) fn decode(mut bytes: &'a [u8]) -> Result<Option<Self>, String> {
         let broken = || "the policy in the snapshot is incomplete".to_owned();
         if bytes.try_get_u8().map_err(|_| broken())? != 1 {
             return Ok(None);
         }
         let sources = PolicySources::decode(&mut bytes).ok_or_else(broken)?;
         let numbers = numbers(&mut bytes).ok_or_else(broken)?;
-        let mut changes = Vec::new();
-        while let Ok(length) = bytes.try_get_u32_le() {
-            if bytes.len() < length as usize {
-                return Err(broken());
-            }
-            changes.push(decode_change(&bytes.split_to(length as usize))?);
-        }
-        Ok(Some(Self { sources, numbers, changes }))
+        Ok(Some(Self { sources, numbers, changes: SavedChanges(bytes) }))
     }
 }
 
-pub(super) fn decode_logged(change: &[u8]) -> Result<LoggedChange, String> {
-    let mut bytes = Bytes::copy_from_slice(change);
+pub(super) fn decode_logged(mut bytes: &[u8]) -> Result<LoggedChange, String> {
     match bytes.try_get_u8() {
         Ok(OPERATOR_CHANGE) => {
-            decode_change(&bytes).map(LoggedChange::Operator).map_err(str::to_owned)
+            decode_change(bytes).map(LoggedChange::Operator).map_err(str::to_owned)
         }
         Ok(kind) => {
             let of_sources = match kind_of_change(kind) {
@@ -248,6 +265,13 @@ impl PolicySources {
         Policy::compile(&texts, seed).map_err(|errors| errors.to_string())
     }
 
+    /// Compiles the policy, and the overrides of a service for it.
+    fn prepare(&self, service: &Service, numbers: Numbers) -> Result<PreparedPolicy, String> {
+        let policy = self.compile(service.state.seed())?;
+        let overrides = service.policy.load().overrides().records().clone();
+        PreparedPolicy::new(policy, numbers, &overrides).map_err(|error| error.to_string())
+    }
+
     /// Encodes the change that puts this policy in force.
     ///
     /// # Errors
@@ -283,15 +307,11 @@ impl PolicySources {
         let mut out = vec![1];
         self.encode(&mut out);
         put_numbers(&mut out, numbers);
-        for change in changes {
-            let bytes = encode_change(&change);
-            out.put_u32_le(bytes.len() as u32);
-            out.put_slice(&bytes);
-        }
+        changes.for_each(|change| put_framed(&mut out, &change));
         out
     }
 
-    fn decode(bytes: &mut Bytes) -> Option<Self> {
+    fn decode(bytes: &mut &[u8]) -> Option<Self> {
         let origin = text(bytes)?;
         let count = bytes.try_get_u32_le().ok()?;
         let mut texts = Vec::new();
@@ -307,12 +327,9 @@ fn put_text(out: &mut Vec<u8>, text: &str) {
     out.put_slice(text.as_bytes());
 }
 
-fn text(bytes: &mut Bytes) -> Option<String> {
+fn text(bytes: &mut &[u8]) -> Option<String> {
     let length = bytes.try_get_u32_le().ok()? as usize;
-    if length > bytes.len() {
-        return None;
-    }
-    String::from_utf8(bytes.split_to(length).to_vec()).ok()
+    String::from_utf8(bytes.split_off(..length)?.to_vec()).ok()
 }
 
 fn put_numbers(out: &mut Vec<u8>, numbers: &Numbers) {
@@ -342,16 +359,16 @@ fn put_numbers(out: &mut Vec<u8>, numbers: &Numbers) {
 }
 
 /// A number from 1 to `max`.
-fn number(bytes: &mut Bytes, max: usize) -> Option<u32> {
+fn number(bytes: &mut &[u8], max: usize) -> Option<u32> {
     let number = bytes.try_get_u32_le().ok()?;
     (1..=max).contains(&(number as usize)).then_some(number)
 }
 
-fn numbers(bytes: &mut Bytes) -> Option<Numbers> {
+fn numbers(bytes: &mut &[u8]) -> Option<Numbers> {
     let count = bytes.try_get_u32_le().ok()?;
     let mut all = Vec::new();
     for _ in 0..count {
-        let name = |bytes: &mut Bytes| text(bytes).map(String::into_boxed_str);
+        let name = |bytes: &mut &[u8]| text(bytes).map(String::into_boxed_str);
         let numbered = match bytes.try_get_u8().ok()? {
             1 => {
                 let names = [name(bytes)?, name(bytes)?, name(bytes)?];
@@ -400,7 +417,7 @@ impl Host for ServiceHost {
     }
 
     fn prepare(&self, change: &Bytes) -> Option<Box<dyn FnOnce() + Send>> {
-        let mut bytes = change.clone();
+        let mut bytes = &change[..];
         let is_policy = bytes.try_get_u8().is_ok_and(|it| kind_of_change(it) == POLICY_CHANGE);
         let sources = is_policy.then(|| PolicySources::decode(&mut bytes)).flatten()?;
         Some(Box::new(self.compile_ahead(sources)))
@@ -417,11 +434,7 @@ impl Host for ServiceHost {
                 Ok(ChangeResult::Policy(self.policy_version()))
             }
             LoggedChange::Policy(sources) => {
-                // The numbers begin with the first policy of the log, because each node may have
-                // started with another one.
-                let numbers =
-                    if self.has_policy() { self.service.numbers() } else { Numbers::default() };
-                self.take_policy(self.compiled(&sources)?, sources, now, numbers)
+                self.take_policy(self.compiled(&sources)?, sources, now, self.numbers())
             }
             LoggedChange::Operator(change) => {
                 // The change is in the log, so there is no need to wait until it is saved.
@@ -441,18 +454,23 @@ impl Host for ServiceHost {
     fn save_records(&self) -> SavedRecords {
         let (policy, sources) = (self.service.policy.load().policy.version(), self.sources());
         let (numbers, records) = (self.service.numbers(), self.service.operator_records());
-        let bytes = sources.map_or(vec![0], |it| it.encode_with(&numbers, records.changes()));
+        let bytes = match sources {
+            Some(sources) => {
+                encode_records(records).after(sources.encode_with(&numbers, [].into_iter()))
+            }
+            None => Pieces::default().after(vec![0]),
+        };
         SavedRecords { policy, limits: limit_names(&numbers), bytes }
     }
 
-    fn check_records(&self, bytes: Bytes) -> Result<(), String> {
-        self.decode_saved(bytes).map(drop)
+    fn load_records(&self, bytes: &[u8]) -> Result<LoadedRecords, String> {
+        Ok(Box::new(self.decode_saved(bytes)?))
     }
 
-    fn restore_records(&self, bytes: Bytes, now: Now) -> Result<(), String> {
-        if let Some(SavedPolicy { policy, sources, numbers, records }) = self.decode_saved(bytes)? {
+    fn restore_records(&self, records: LoadedRecords, now: Now) -> Result<(), String> {
+        let saved = records.downcast().map_err(|_| "another host has loaded the records")?;
+        if let Some(SavedPolicy { policy, sources, numbers }) = *saved {
             self.take_policy(policy, sources, now, numbers)?;
-            self.service.restore_operator_state(records);
         }
         Ok(())
     }

@@ -67,11 +67,12 @@ pub(super) fn prepare_upgrade(data: &Path) -> Result<Option<(Upgrade, Converted)
 /// Converts the cluster's section of a snapshot.
 pub(super) fn upgrade_section(section: &[u8], seed: [u8; 16]) -> io::Result<Vec<u8>> {
     format_2::upgrade_section(section, |bytes| {
-        let Some(saved) = SavedState::decode(bytes.clone()).map_err(io::Error::other)? else {
+        let Some(saved) = SavedState::decode(bytes).map_err(io::Error::other)? else {
             return Ok(bytes.into());
         };
         let seed = Seed::new(seed);
-        let changes = saved.changes.into_iter().map(|change| change.with_hashed_identity(&seed));
+        let changes: Vec<_> = saved.changes.collect::<Result<_, _>>().map_err(io::Error::other)?;
+        let changes = changes.into_iter().map(|change| change.with_hashed_identity(&seed));
         Ok(saved.sources.encode_with(&saved.numbers, changes))
     })
 }

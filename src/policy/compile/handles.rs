@@ -11,7 +11,7 @@ use crate::policy::fingerprint::Fingerprint;
 use crate::policy::maxima::{METERS_MAX, SLOTS_MAX};
 use crate::policy::runtime::address::IP;
 use crate::policy::runtime::handle::{AccountSlots, AttributeSlot, Handle, Need, SlotUse};
-use crate::policy::runtime::identities::IdentityHasher;
+use crate::policy::runtime::identities::{ACCOUNT, IdentityHasher};
 use crate::policy::runtime::key::KeyPart;
 use crate::policy::runtime::limit::Limit;
 use crate::policy::runtime::matcher::{Condition, Matcher};
@@ -25,7 +25,7 @@ use crate::policy::text::document::REQUESTS;
 use crate::policy::text::words::WhenUnavailable;
 
 use super::budget::{CHARGE_STEPS, ENTRY_STEPS, LIMIT_STEPS, NODE_STEPS};
-use super::{ACCOUNT, ApiLimit, Compiler, TIER};
+use super::{ApiLimit, Compiler, TIER};
 
 /// What a limit, or all rules of an API, need to know about the route of a request.
 pub(super) struct RouteNeeds {
@@ -243,9 +243,10 @@ impl Compiler<'_> {
             let index = self.attributes.iter().position(|known| known == name)?;
             slot_of(index as u16)
         };
-        let account = attribute(ACCOUNT).filter(|_| !text.identities.is_empty());
-        let account = account.map(|account| AccountSlots {
+        let account = attribute(ACCOUNT).or(attribute(TIER).map(|_| AccountSlots::NO_SLOT));
+        let account = account.filter(|_| !text.identities.is_empty()).map(|account| AccountSlots {
             account,
+            accounts: IdentityHasher::new(self.seed, &text.name.value, ACCOUNT),
             address: attribute(IP).filter(|_| self.is_address(IP)),
             identities: text
                 .identities

@@ -180,9 +180,6 @@ impl ApiLimit {
 /// The attribute that names the customer's tier.
 const TIER: &str = "tier";
 
-/// The attribute that names the account, if the API maps identities to accounts.
-const ACCOUNT: &str = "account";
-
 impl<'a> Compiler<'a> {
     fn new(
         text: &'a ApiText,

@@ -1,5 +1,7 @@
 //! Compiles overrides: names of limits and keys become numbers and hashes of the policy in force.
 
+use crate::engine::charge::LimitId;
+use crate::engine::key::Key;
 use crate::engine::quota::Quota;
 use crate::engine::time::UtcTime;
 use crate::policy::compiled::Policy;
@@ -9,7 +11,7 @@ use crate::policy::runtime::address::{self, KEY_BYTES, TEXT_BYTES};
 use crate::policy::runtime::handle::Handle;
 use crate::policy::runtime::key::{self, KeyPart};
 use crate::policy::runtime::limit::{Limit, without_window};
-use crate::policy::runtime::overrides::{Override, Overrides};
+use crate::policy::runtime::overrides::Override;
 use crate::policy::runtime::subject::{HASH, parse_hash};
 use crate::policy::text::amount::ValueTextError;
 use crate::policy::text::error::did_you_mean;
@@ -35,63 +37,79 @@ pub struct OverrideText<'a> {
     pub until: Option<UtcTime>,
 }
 
-impl Overrides {
-    /// Adds an override. Returns the number of changes: one for each window and key.
+/// What an override does to one counter, or to all counters of a limit.
+pub(in crate::policy) struct Target {
+    pub(in crate::policy) limit: LimitId,
+    /// `None` is every key.
+    pub(in crate::policy) key: Option<Key>,
+    pub(in crate::policy) value: Override,
+}
+
+#[cfg(any(test, fuzzing))]
+impl crate::policy::Overrides {
+    /// Adds an override without a record. Returns the number of its targets.
+    pub(crate) fn add(
+        &mut self,
+        policy: &Policy,
+        text: &OverrideText<'_>,
+    ) -> Result<usize, String> {
+        let targets = text.targets(policy)?;
+        targets.iter().for_each(|target| self.set(target.limit, target.key, 0, Some(target.value)));
+        Ok(targets.len())
+    }
+}
+
+impl OverrideText<'_> {
+    /// One target for each window and key.
     ///
     /// # Errors
     /// What is wrong with the override, in words.
-    pub fn add(&mut self, policy: &Policy, text: &OverrideText<'_>) -> Result<usize, String> {
-        let Some(handle) = policy.handle_of(text.api, None) else {
-            let help = did_you_mean(text.api, policy.apis()).unwrap_or_default();
-            return Err(format!("unknown API `{}`; {help}", text.api));
+    pub(in crate::policy) fn targets(&self, policy: &Policy) -> Result<Vec<Target>, String> {
+        let Some(handle) = policy.handle_of(self.api, None) else {
+            let help = did_you_mean(self.api, policy.apis()).unwrap_or_default();
+            return Err(format!("unknown API `{}`; {help}", self.api));
         };
-        if text.limit == EVERY {
-            return self.add_to_all(policy, handle, text);
+        if self.limit == EVERY {
+            return self.targets_in_all(policy, handle);
         }
         let limits: Vec<&Limit> =
-            handle.limits.iter().filter(|limit| limit.is_named(text.limit)).collect();
+            handle.limits.iter().filter(|limit| limit.is_named(self.limit)).collect();
         let Some(first) = limits.first() else {
             let names = handle.limits.iter().map(|limit| &*limit.name);
-            let help = did_you_mean(without_window(text.limit), names).unwrap_or_default();
-            return Err(format!("API `{}` has no limit `{}`; {help}", text.api, text.limit));
+            let help = did_you_mean(without_window(self.limit), names).unwrap_or_default();
+            return Err(format!("API `{}` has no limit `{}`; {help}", self.api, self.limit));
         };
-        let quotas = quotas(&limits, text.quota)?;
+        let quotas = quotas(&limits, self.quota)?;
         let hash = |values: Vec<Vec<u8>>| {
             let values: Vec<&[u8]> = values.iter().map(Vec::as_slice).collect();
             key::hash_values(&first.space, &values)
         };
-        let subjects = match text.key {
+        let subjects = match self.key {
             None => vec![],
             Some([(HASH, hash)]) => vec![first.values_hash([0, parse_hash(hash)?])],
             Some(key) => values_of(first, key)?.into_iter().map(hash).collect(),
         };
-        let mut count = 0;
+        let mut targets = Vec::new();
         for (limit, quota) in limits.iter().zip(quotas) {
-            if quota.is_none() && text.mode.is_none() {
+            if quota.is_none() && self.mode.is_none() {
                 continue;
             }
-            let value = Override { quota, mode: text.mode, until: text.until };
-            if text.key.is_none() {
-                self.set_for_all(limit.id, value);
-                count += 1;
-            }
-            for &subject in &subjects {
-                self.set(limit.id, limit.space.key(subject), value);
-                count += 1;
-            }
+            let value = Override { quota, mode: self.mode, until: self.until };
+            let keys = subjects.iter().map(|subject| Some(limit.space.key(*subject)));
+            let keys = keys.chain(self.key.is_none().then_some(None));
+            targets.extend(keys.map(|key| Target { limit: limit.id, key, value }));
         }
-        if count == 0 { Err("the override changes nothing".to_owned()) } else { Ok(count) }
+        if targets.is_empty() {
+            Err("the override changes nothing".to_owned())
+        } else {
+            Ok(targets)
+        }
     }
 
-    /// Adds an override of every limit of an API. It must be for all keys and without numbers,
-    /// since limits differ in both.
-    fn add_to_all(
-        &mut self,
-        policy: &Policy,
-        handle: &Handle,
-        text: &OverrideText<'_>,
-    ) -> Result<usize, String> {
-        if text.key.is_some() || text.quota.is_some_and(|quota| !FOR_EVERY.contains(&quota)) {
+    /// The targets of an override of every limit of an API. It must be for all keys and without
+    /// numbers, since limits differ in both.
+    fn targets_in_all(&self, policy: &Policy, handle: &Handle) -> Result<Vec<Target>, String> {
+        if self.key.is_some() || self.quota.is_some_and(|quota| !FOR_EVERY.contains(&quota)) {
             let message = "all limits together can only be off, shadow, enforce, unlimited or \
                            block, and only for `*`";
             return Err(message.to_owned());
@@ -100,7 +118,11 @@ impl Overrides {
         let on = handle.limits.iter().filter(|limit| limit.mode != Mode::Off);
         let mut names: Vec<&str> = on.map(|limit| &*limit.name).collect();
         names.dedup();
-        names.iter().map(|limit| self.add(policy, &OverrideText { limit, ..*text })).sum()
+        let mut targets = Vec::new();
+        for limit in names {
+            targets.extend(OverrideText { limit, ..*self }.targets(policy)?);
+        }
+        Ok(targets)
     }
 }
 
@@ -221,6 +243,7 @@ mod tests {
     use crate::engine::time::{Nanos, Now, SECOND, Timestamp};
     use crate::policy::runtime::charge::Context;
     use crate::policy::runtime::identities::{Account, Identities, Identity};
+    use crate::policy::runtime::overrides::Overrides;
     use crate::policy::runtime::request::Request;
     use crate::policy::runtime::resolve::Scratch;
     use crate::policy::testing::{SEED, compile_text};
@@ -287,7 +310,7 @@ plan = { per = ["account"], except = "/login", fixed.tier = { free = "5/min, 50/
             let value = policy.identity_hash("a", attribute, value.as_bytes());
             let (api, attribute, account) = ("a".into(), attribute.into(), account.clone());
             let identity = Identity { api, attribute, value: value.clone(), account };
-            assert_eq!(identities.put(identity), Ok(None));
+            identities.put(&identity);
             value
         });
         let context = Context { identities: Some(&identities), ..Context::default() };
@@ -306,8 +329,8 @@ plan = { per = ["account"], except = "/login", fixed.tier = { free = "5/min, 50/
         );
         assert!(same(&of(&[("session", "s1"), ("account", "a1")]), &by_key));
         assert_eq!(identities.count(), 2);
-        assert_eq!(identities.remove(&session), Some(account));
-        assert_eq!((identities.find(&session), identities.count()), (None, 1));
+        identities.remove("a", "session", &session);
+        assert_eq!((identities.get("a", "session", &session), identities.count()), (None, 1));
     }
 
     #[test]

@@ -7,7 +7,8 @@ use crate::policy::text::words::{Mode, RuleEffect};
 use super::address::{self, UNKNOWN_ADDRESS};
 use super::bytes::bytes_equal;
 use super::charge::Context;
-use super::handle::Handle;
+use super::handle::{AccountSlots, Handle};
+use super::identities::Identities;
 use super::key::write_endpoint;
 use super::request::{Facts, Request, ValueProblem};
 use super::resolve::{ResolveError, RouteBuffers};
@@ -62,6 +63,19 @@ impl Handle {
         facts
     }
 
+    /// The value of an attribute in a request. For `account` it is the account that was found.
+    pub fn attribute<'f>(
+        &'f self,
+        slot: usize,
+        request: &Request<'f>,
+        identities: &'f Identities,
+    ) -> Option<&'f [u8]> {
+        let is_account = self.account.as_ref().is_some_and(|of| usize::from(of.account) == slot);
+        let context = Context { identities: Some(identities), ..Context::default() };
+        let found = || is_account.then(|| self.subject_facts(request, &context).account)?;
+        request.values.get(slot).copied().flatten().or_else(found)
+    }
+
     #[inline]
     pub(in crate::policy) fn unrouted<'f>(&'f self, request: &Request<'f>) -> Facts<'f> {
         Facts {
@@ -91,24 +105,24 @@ impl Handle {
         if let Some(slots) = &self.account {
             facts.account_slot = Some(slots.account);
             facts.account = request.value(slots.account);
-            let identity = context.identities.filter(|_| facts.account.is_none() || tier.is_none());
-            let found = identity.and_then(|identities| {
-                slots.identities.iter().find_map(|(slot, _, hasher)| {
+            let is_complete = facts.account.is_some() && tier.is_some();
+            if let Some(identities) = context.identities.filter(|_| !is_complete) {
+                let found = slots.identities.iter().find_map(|(slot, _, hasher)| {
                     let value = request.value(*slot)?;
                     match slots.address == Some(*slot) {
                         true => identities.find_address(hasher, value),
-                        false => identities.find(&hasher.hash(value)),
+                        false => identities.find(hasher, value),
                     }
-                })
-            });
-            if let Some(found) = found {
+                });
                 // What the request says wins over what was recorded.
-                if facts.account.is_none() {
-                    facts.account = Some(found.account.as_bytes());
-                }
-                if facts.account == Some(found.account.as_bytes()) {
-                    tier = tier.or(found.tier.as_deref().map(str::as_bytes));
-                }
+                facts.account = facts.account.or(found.map(|found| found.account));
+                let of_account = || identities.find(&slots.accounts, facts.account?)?.tier;
+                // Earlier releases, which recorded this tier, used it only with a slot for accounts.
+                let of_identity = || {
+                    let found = found.filter(|_| slots.account != AccountSlots::NO_SLOT)?;
+                    found.tier.filter(|_| facts.account == Some(found.account))
+                };
+                tier = tier.or_else(of_account).or_else(of_identity);
             }
         }
         facts.names_tier = tier.is_some();

@@ -82,13 +82,20 @@ pub(crate) struct Tier {
 /// The slots that tell which account a request belongs to.
 #[derive(Clone)]
 pub(crate) struct AccountSlots {
-    /// Slot of the attribute `account`.
+    /// Slot of the attribute `account`, or [`AccountSlots::NO_SLOT`].
     pub(crate) account: u16,
+    /// Hashes the names of accounts.
+    pub(crate) accounts: IdentityHasher,
     /// Slots and names of the attributes that identify an account, such as `api_key`, and what
     /// hashes their values.
     pub(crate) identities: Box<[(u16, Box<str>, IdentityHasher)]>,
     /// Slot of the attribute `ip`, if its values are addresses.
     pub(crate) address: Option<u16>,
+}
+
+impl AccountSlots {
+    /// For a handle that needs the account only for its tier. No request has a value there.
+    pub(crate) const NO_SLOT: u16 = u16::MAX;
 }
 
 /// A rule that answers a request before any limit is looked at.
@@ -303,6 +310,11 @@ impl Handle {
     /// Names of the attributes that identify an account.
     pub fn identities(&self) -> impl Iterator<Item = &str> {
         self.account.iter().flat_map(|slots| slots.identities.iter()).map(|(_, name, _)| &**name)
+    }
+
+    /// Whether a request can name its account. If not, identities only tell the tier.
+    pub fn reads_account(&self) -> bool {
+        self.account.as_ref().is_some_and(|slots| slots.account != AccountSlots::NO_SLOT)
     }
 
     /// Names of the API's tiers.

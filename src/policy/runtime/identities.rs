@@ -1,28 +1,75 @@
-//! Identities: which account an API key, a session or a bot user belongs to.
+//! Identities: which account an API key, a session or a bot user belongs to, and which tier an
+//! account has.
+//!
+//! An account's tier is recorded as an identity of the attribute [`ACCOUNT`], whose value is the
+//! account's name. No policy can give that attribute to other identities.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
+use crate::engine::hex;
 use crate::engine::key::{KeySpace, Seed};
 use crate::policy::fingerprint::Fingerprint;
-use crate::policy::maxima::IDENTITIES_MAX;
 
 use super::address::{self, TEXT_BYTES};
+use super::bytes::lossy_text;
+use super::trie::Trie;
+
+/// The attribute that names the account, if the API maps identities to accounts.
+pub const ACCOUNT: &str = "account";
 
 /// The account that an identity belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
     /// Name of the account.
     pub account: Box<str>,
-    /// The account's tier, if it was recorded.
+    /// In the record of an account, its tier. Earlier releases recorded a tier with each identity.
+    /// That one counts while the account has none.
     pub tier: Option<Box<str>>,
+}
+
+/// An [`Account`] where it is recorded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AccountRef<'a> {
+    /// Name of the account.
+    pub account: &'a [u8],
+    /// See [`Account::tier`].
+    pub tier: Option<&'a [u8]>,
+}
+
+impl Account {
+    /// One more than the length of the tier, or 0 without one; the tier; the name.
+    fn encode(&self) -> Vec<u8> {
+        // No policy has a tier that is too long for this.
+        let tier = self.tier.as_deref().map(|tier| &tier[..tier.floor_char_boundary(254)]);
+        let length = tier.map_or(0, |tier| tier.len() as u8 + 1);
+        [&[length], tier.unwrap_or_default().as_bytes(), self.account.as_bytes()].concat()
+    }
+}
+
+impl<'a> AccountRef<'a> {
+    #[inline]
+    fn decode(bytes: &'a [u8]) -> Option<Self> {
+        let (length, rest) = bytes.split_first()?;
+        let (tier, account) = rest.split_at_checked(length.saturating_sub(1).into())?;
+        Some(Self { account, tier: (*length > 0).then_some(tier) })
+    }
+}
+
+impl From<AccountRef<'_>> for Account {
+    fn from(AccountRef { account, tier }: AccountRef<'_>) -> Self {
+        Self { account: lossy_text(account).into(), tier: tier.map(|it| lossy_text(it).into()) }
+    }
 }
 
 /// Hashes the values of an attribute that identifies accounts. Only the hashes are recorded, because
 /// a value may be a secret, such as an API key. They are keyed, so that nobody can test guesses
 /// without the instance's seed.
 #[derive(Clone, Copy)]
-pub(crate) struct IdentityHasher(KeySpace);
+pub struct IdentityHasher {
+    space: KeySpace,
+    /// See [`Shelf::number`].
+    shelf: u64,
+}
 
 /// The first byte of each hash. `docs/formats/disk.md` describes the rest.
 const HASH_MARK: u8 = 0xFF;
@@ -31,22 +78,57 @@ const HASH_BYTES: usize = 17;
 
 impl IdentityHasher {
     pub(crate) fn new(seed: &Seed, api: &str, attribute: &str) -> Self {
-        Self(KeySpace::derive(seed, ["identity", api, attribute].map(str::as_bytes)))
+        let space = KeySpace::derive(seed, ["identity", api, attribute].map(str::as_bytes));
+        Self { space, shelf: shelf_number(api, attribute) }
     }
 
     #[inline]
+    fn key(&self, value: &[u8]) -> u128 {
+        let [high, low] = self.space.key_of_one(value).words();
+        u128::from(high) << 64 | u128::from(low)
+    }
+
     pub(crate) fn hash(&self, value: &[u8]) -> [u8; HASH_BYTES] {
-        let [high, low] = self.0.key_of_one(value).words();
-        let mut hash = [HASH_MARK; HASH_BYTES];
-        hash[1..9].copy_from_slice(&high.to_be_bytes());
-        hash[9..].copy_from_slice(&low.to_be_bytes());
-        hash
+        hash_of(self.key(value))
+    }
+
+    /// A whole hash in hexadecimal digits, for exports. Eight more digits tell whether it was made
+    /// with this seed, API and attribute: any other hash would be recorded, but never found.
+    pub fn id(&self, hash: &[u8]) -> String {
+        format!("{:032x}{:08x}", key_of(hash).unwrap_or_default(), self.key(hash) as u32)
+    }
+
+    /// The hash in a text of [`IdentityHasher::id`].
+    ///
+    /// # Errors
+    /// What is wrong with the text, in words.
+    pub fn hash_in(&self, id: &str) -> Result<Box<[u8]>, &'static str> {
+        let bytes: [u8; 20] = hex::parse(id.as_bytes())
+            .ok_or("`id` must be 40 hexadecimal digits, as an export has them")?;
+        let hash = [&[HASH_MARK], &bytes[..16]].concat();
+        if bytes[16..] != (self.key(&hash) as u32).to_be_bytes() {
+            return Err(
+                "`id` was changed, or is from another cluster, API or attribute; only the \
+                        value itself can be imported there",
+            );
+        }
+        Ok(hash.into())
     }
 }
 
 /// Whether these bytes are a hash. A value is UTF-8, which never has the first byte of a hash.
 pub(crate) fn is_hash(bytes: &[u8]) -> bool {
-    bytes.len() == HASH_BYTES && bytes[0] == HASH_MARK
+    key_of(bytes).is_some()
+}
+
+fn key_of(hash: &[u8]) -> Option<u128> {
+    Some(u128::from_be_bytes(hash.strip_prefix(&[HASH_MARK])?.try_into().ok()?))
+}
+
+fn hash_of(key: u128) -> [u8; HASH_BYTES] {
+    let mut hash = [HASH_MARK; HASH_BYTES];
+    hash[1..].copy_from_slice(&key.to_be_bytes());
+    hash
 }
 
 /// Bytes of a hash that people see. That is enough to tell values apart.
@@ -54,7 +136,8 @@ const SHORT_HASH_BYTES: usize = 6;
 
 /// The start of a hash, for people.
 pub fn short_hash(hash: &[u8]) -> String {
-    hash.iter().skip(1).take(SHORT_HASH_BYTES).map(|byte| format!("{byte:02x}")).collect()
+    let bytes = hash.iter().skip(1).take(SHORT_HASH_BYTES);
+    format!("{:012x}", bytes.fold(0, |all, byte| all << 8 | u64::from(*byte)))
 }
 
 /// One recorded identity.
@@ -70,86 +153,172 @@ pub struct Identity {
     pub account: Account,
 }
 
-/// All recorded identities.
-///
-/// Clones share their data. A change copies one shard of `SHARDS`, so readers keep the version
-/// that they have.
-#[derive(Clone, Debug, Default)]
-pub struct Identities {
-    /// Empty until the first identity is recorded.
-    shards: Vec<Arc<Shard>>,
-    count: usize,
+impl Identity {
+    /// Whether it records the tier of an account.
+    pub fn is_account(&self) -> bool {
+        *self.attribute == *ACCOUNT
+    }
 }
 
-/// Identities by the hash of their value. API and attribute are part of the hash.
-type Shard = HashMap<Box<[u8]>, Identity>;
+/// All recorded identities and accounts. Clones share their data, see `trie.rs`.
+#[derive(Clone, Debug, Default)]
+pub struct Identities {
+    /// Sorted by number. None is empty.
+    shelves: Vec<Shelf>,
+    count: usize,
+    accounts: usize,
+    bytes: u64,
+}
 
-/// Number of shards.
-const SHARDS: usize = 1024;
+/// The identities of one attribute of one API.
+#[derive(Clone, Debug)]
+pub struct Shelf {
+    /// A hash of the names, by which a check finds the shelf.
+    number: u64,
+    /// Name of the API.
+    pub api: Arc<str>,
+    /// The attribute.
+    pub attribute: Arc<str>,
+    accounts: Trie<u8>,
+}
 
-/// Operator: as many identities are recorded as may be: [`IDENTITIES_MAX`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TooManyIdentities;
+/// The most memory of a shelf without its identities.
+const SHELF_BYTES: u64 = 1024;
+
+fn shelf_number(api: &str, attribute: &str) -> u64 {
+    Fingerprint::new().part(api.as_bytes()).part(attribute.as_bytes()).finish()
+}
+
+impl Shelf {
+    /// How many identities it has.
+    pub fn count(&self) -> usize {
+        self.accounts.len()
+    }
+
+    /// The hashes and accounts of its identities in the order of the hashes, from this number on.
+    pub fn starting_at(&self, key: u128) -> impl Iterator<Item = ([u8; 17], AccountRef<'_>)> {
+        let entries = self.accounts.starting_at(key);
+        entries.filter_map(|(key, bytes)| Some((hash_of(key), AccountRef::decode(bytes)?)))
+    }
+}
 
 impl Identities {
-    /// Records an identity. Returns the account that it belonged to before.
-    ///
-    /// # Errors
-    /// If there is no room for another identity.
-    pub fn put(&mut self, identity: Identity) -> Result<Option<Account>, TooManyIdentities> {
-        let before = self.find(&identity.value).cloned();
-        if before.is_none() {
-            if self.count >= IDENTITIES_MAX {
-                return Err(TooManyIdentities);
-            }
-            self.count += 1;
+    /// Records an identity. One whose value is no hash could never be found, and is dropped.
+    pub fn put(&mut self, Identity { api, attribute, value, account }: &Identity) {
+        if let Some(key) = key_of(value) {
+            self.change(api, attribute, |accounts| accounts.insert(key, &account.encode()));
         }
-        if self.shards.is_empty() {
-            self.shards = vec![Arc::default(); SHARDS];
-        }
-        let shard = Arc::make_mut(&mut self.shards[shard_of(&identity.value)]);
-        shard.insert(identity.value.clone(), identity);
-        Ok(before)
     }
 
-    /// Removes the identity with this hash, and returns its account.
-    pub fn remove(&mut self, hash: &[u8]) -> Option<Account> {
-        self.find(hash)?;
-        let removed = Arc::make_mut(&mut self.shards[shard_of(hash)]).remove(hash)?;
-        self.count -= 1;
-        Some(removed.account)
+    /// Removes the identity with this hash.
+    pub fn remove(&mut self, api: &str, attribute: &str, hash: &[u8]) {
+        if let Some(key) = key_of(hash) {
+            self.change(api, attribute, |accounts| accounts.remove(key));
+        }
     }
 
-    /// The account of the identity with this hash.
+    fn change(&mut self, api: &str, attribute: &str, change: impl FnOnce(&mut Trie<u8>)) {
+        let number = shelf_number(api, attribute);
+        let place = self.place(number).unwrap_or_else(|place| {
+            let (api, attribute) = (api.into(), attribute.into());
+            self.shelves.insert(place, Shelf { number, api, attribute, accounts: Trie::default() });
+            self.bytes += SHELF_BYTES;
+            place
+        });
+        let count = if attribute == ACCOUNT { &mut self.accounts } else { &mut self.count };
+        let accounts = &mut self.shelves[place].accounts;
+        let (had, had_bytes) = (accounts.len(), accounts.bytes());
+        change(accounts);
+        *count = *count + accounts.len() - had;
+        self.bytes = self.bytes + accounts.bytes() - had_bytes;
+        if accounts.is_empty() {
+            self.shelves.remove(place);
+            self.bytes -= SHELF_BYTES;
+        }
+    }
+
     #[inline]
-    pub fn find(&self, hash: &[u8]) -> Option<&Account> {
-        Some(&self.shards.get(shard_of(hash))?.get(hash)?.account)
+    fn place(&self, number: u64) -> Result<usize, usize> {
+        self.shelves.binary_search_by_key(&number, |shelf| shelf.number)
+    }
+
+    /// What is recorded for the identity with this hash.
+    pub fn get(&self, api: &str, attribute: &str, hash: &[u8]) -> Option<AccountRef<'_>> {
+        let shelf = &self.shelves[self.place(shelf_number(api, attribute)).ok()?];
+        AccountRef::decode(shelf.accounts.get(key_of(hash)?)?)
+    }
+
+    /// What is recorded for a value.
+    #[inline]
+    pub fn find(&self, hasher: &IdentityHasher, value: &[u8]) -> Option<AccountRef<'_>> {
+        let shelf = self.shelves.get(self.place(hasher.shelf).ok()?)?;
+        AccountRef::decode(shelf.accounts.get(hasher.key(value))?)
     }
 
     /// The account of an address. Data of 406ee3e can have the hash of an unusual spelling, which
     /// only that spelling finds.
     #[inline(never)]
-    pub(crate) fn find_address(&self, hasher: &IdentityHasher, value: &[u8]) -> Option<&Account> {
+    pub(crate) fn find_address(
+        &self,
+        hasher: &IdentityHasher,
+        value: &[u8],
+    ) -> Option<AccountRef<'_>> {
         let mut text = [0; TEXT_BYTES];
         let usual = address::usual(value, &mut text);
-        let as_sent = || (usual != value).then(|| self.find(&hasher.hash(value)))?;
-        self.find(&hasher.hash(usual)).or_else(as_sent)
+        self.find(hasher, usual).or_else(|| (usual != value).then(|| self.find(hasher, value))?)
     }
 
-    /// How many identities there are.
+    /// An identity's account with the tier that is in force. `accounts` hashes the API's accounts.
+    pub fn with_tier<'a>(
+        &'a self,
+        accounts: &IdentityHasher,
+        of: AccountRef<'a>,
+    ) -> AccountRef<'a> {
+        self.find(accounts, of.account).unwrap_or(of)
+    }
+
+    /// Whether there is neither an identity nor an account.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.shelves.is_empty()
+    }
+
+    /// How many identities there are, without accounts.
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// All identities, in no particular order.
-    pub fn iter(&self) -> impl Iterator<Item = &Identity> {
-        self.shards.iter().flat_map(|shard| shard.values())
+    /// How many accounts have a tier.
+    pub fn accounts(&self) -> usize {
+        self.accounts
     }
-}
 
-/// Spreads ordinary values evenly. Whoever chooses values that collide here gains nothing: the map
-/// of the shard has a keyed hash of its own.
-fn shard_of(value: &[u8]) -> usize {
-    let hash = Fingerprint::new().part(value).finish();
-    (hash ^ hash >> 32) as usize % SHARDS
+    /// The most memory that they take. Equal records have an equal figure.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// What an identity adds to [`Identities::bytes`].
+    pub fn bytes_of(account: &Account) -> u64 {
+        Trie::<u8>::bytes_of(
+            1 + account.tier.as_deref().map_or(0, str::len) + account.account.len(),
+        )
+    }
+
+    /// All identities and accounts, sorted by API and attribute.
+    pub fn shelves(&self) -> Vec<&Shelf> {
+        let mut shelves: Vec<&Shelf> = self.shelves.iter().collect();
+        shelves.sort_unstable_by_key(|shelf| (&shelf.api, &shelf.attribute));
+        shelves
+    }
+
+    /// All identities and accounts, in the same order.
+    pub fn iter(&self) -> impl Iterator<Item = Identity> {
+        self.shelves().into_iter().flat_map(|shelf| {
+            shelf.starting_at(0).map(|(hash, account)| {
+                let (api, attribute) = ((*shelf.api).into(), (*shelf.attribute).into());
+                Identity { api, attribute, value: hash.into(), account: account.into() }
+            })
+        })
+    }
 }

@@ -25,6 +25,7 @@ pub(crate) mod overrides;
 pub(crate) mod prepared;
 pub(crate) mod route_index;
 pub(crate) mod single_limit;
+pub(crate) mod trie;
 
 // Answers.
 mod figures;

@@ -3,8 +3,6 @@
 //! `compile/overrides.rs` makes them from what an operator sets. They are valid for one compiled
 //! policy.
 
-use ahash::AHashMap;
-
 use crate::engine::charge::LimitId;
 use crate::engine::key::Key;
 use crate::engine::quota::Quota;
@@ -13,6 +11,7 @@ use crate::policy::datetime::format_time;
 use crate::policy::text::words::Mode;
 
 use super::limit::Limit;
+use super::trie::Trie;
 
 /// What replaces a limit for some of its keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,17 +41,34 @@ impl Override {
     }
 }
 
-/// All overrides, by the limit numbers of one compiled policy.
+/// All overrides, by the limit numbers of one compiled policy. Clones share their data.
 #[derive(Clone, Debug, Default)]
 pub struct Overrides {
-    /// One bit for each limit that has an override.
-    touched: Vec<u64>,
-    all: AHashMap<u16, Override>,
-    /// By [`Key::short`], which is all that the hash of a subject tells.
-    keyed: AHashMap<(u16, u64), Override>,
+    /// For each limit, how many entries it has in `all` and `keyed`.
+    counts: Vec<u32>,
+    all: Trie<Ranked>,
+    keyed: Trie<Ranked>,
+}
+
+/// An override and its rank. Those of one counter are sorted, the highest rank first: it counts,
+/// and the next one takes over when it ends.
+type Ranked = (u64, Override);
+
+/// [`Key::short`] is all that the hash of a subject tells.
+#[inline]
+fn entry_key(limit: LimitId, key: Option<Key>) -> u128 {
+    u128::from(key.map_or(0, Key::short)) << 64 | u128::from(limit.0) << 48
+}
+
+#[inline]
+fn in_force(ranked: Option<&[Ranked]>, now: UtcTime) -> Option<&Override> {
+    ranked?.iter().map(|(_, value)| value).find(|value| value.holds(now))
 }
 
 impl Overrides {
+    /// The most memory that the override of one counter takes.
+    pub(in crate::policy) const COUNTER_BYTES: u64 = Trie::<Ranked>::bytes_of(1);
+
     /// The override that is in force for this key at `now`. One for the key itself wins over one
     /// for all keys.
     #[inline]
@@ -62,7 +78,7 @@ impl Overrides {
         key: Key,
         now: UtcTime,
     ) -> Option<&Override> {
-        let of_key = self.keyed.get(&(limit.0, key.short())).filter(|found| found.holds(now));
+        let of_key = in_force(self.keyed.get(entry_key(limit, Some(key))), now);
         of_key.or_else(|| self.find_for_all(limit, now))
     }
 
@@ -72,7 +88,7 @@ impl Overrides {
         limit: LimitId,
         now: UtcTime,
     ) -> Option<&Override> {
-        self.all.get(&limit.0).filter(|found| found.holds(now))
+        in_force(self.all.get(entry_key(limit, None)), now)
     }
 
     /// Whether there are none.
@@ -83,27 +99,32 @@ impl Overrides {
     /// Whether the limit has an override. Its quota may then depend on the key.
     #[inline]
     pub fn touches(&self, limit: LimitId) -> bool {
-        let word = self.touched.get(usize::from(limit.0 / 64));
-        word.is_some_and(|word| word >> (limit.0 % 64) & 1 != 0)
+        self.counts.get(usize::from(limit.0)).is_some_and(|count| *count > 0)
     }
 
-    /// Sets the override of a limit for all keys.
-    pub(in crate::policy) fn set_for_all(&mut self, limit: LimitId, value: Override) {
-        self.touch(limit);
-        self.all.insert(limit.0, value);
+    /// The most memory that they take.
+    pub(in crate::policy) fn bytes(&self) -> u64 {
+        self.all.bytes() + self.keyed.bytes()
     }
 
-    /// Sets the override of a limit for one key.
-    pub(in crate::policy) fn set(&mut self, limit: LimitId, key: Key, value: Override) {
-        self.touch(limit);
-        self.keyed.insert((limit.0, key.short()), value);
-    }
-
-    fn touch(&mut self, limit: LimitId) {
-        let word = usize::from(limit.0 / 64);
-        if self.touched.len() <= word {
-            self.touched.resize(word + 1, 0);
+    /// Sets or removes the override of this rank, for one key of a limit or for all.
+    pub(in crate::policy) fn set(
+        &mut self,
+        limit: LimitId,
+        key: Option<Key>,
+        rank: u64,
+        value: Option<Override>,
+    ) {
+        let entries = if key.is_some() { &mut self.keyed } else { &mut self.all };
+        let (key, limit) = (entry_key(limit, key), usize::from(limit.0));
+        let before = entries.get(key).unwrap_or_default();
+        let mut ranked: Vec<Ranked> = before.iter().filter(|of| of.0 != rank).copied().collect();
+        if let Some(value) = value {
+            ranked.insert(ranked.partition_point(|of| of.0 > rank), (rank, value));
         }
-        self.touched[word] |= 1 << (limit.0 % 64);
+        self.counts.resize(self.counts.len().max(limit + 1), 0);
+        self.counts[limit] += u32::from(!ranked.is_empty());
+        self.counts[limit] -= u32::from(!before.is_empty());
+        if ranked.is_empty() { entries.remove(key) } else { entries.insert(key, &ranked) }
     }
 }

@@ -8,7 +8,9 @@ use crate::engine::time::{Nanos, Now};
 use crate::policy::maxima::TEXT_BYTES_MAX;
 use crate::policy::text::words::{BodyType, Pick, RuleEffect, WhenUnavailable};
 
+use super::charge::Context;
 use super::handle::{Handle, Tier};
+use super::identities::Identities;
 use super::limit::Limit;
 use super::reply::DenialTemplates;
 use super::request::Request;
@@ -82,17 +84,25 @@ impl Handle {
         &self,
         resolved: &Resolved,
         limits: &[u16],
-        request: &Request<'_>,
+        (request, identities): (&Request<'_>, &Identities),
         decision: &Decision,
         readings: &[Reading],
         out: &mut Rendered,
     ) {
         if resolved.rule.is_some() {
-            return self.render_ruled(resolved, request, out);
+            return self.render_ruled(resolved, request, identities, out);
         }
         let tier = resolved.tier.or_else(|| self.tier_of(request));
-        let reply =
-            ReplyValues { handle: self, limits, request, decision, readings, tier, rule: None };
+        let reply = ReplyValues {
+            handle: self,
+            limits,
+            request,
+            identities,
+            decision,
+            readings,
+            tier,
+            rule: None,
+        };
         let status = match decision.verdict {
             Verdict::Allow => 200,
             Verdict::Deny => reply.binding_limit().map_or(self.denial_status, |l| l.status),
@@ -101,7 +111,13 @@ impl Handle {
     }
 
     /// Writes the reply to a request that a rule answered.
-    fn render_ruled(&self, resolved: &Resolved, request: &Request<'_>, out: &mut Rendered) {
+    fn render_ruled(
+        &self,
+        resolved: &Resolved,
+        request: &Request<'_>,
+        identities: &Identities,
+        out: &mut Rendered,
+    ) {
         let rule = resolved.rule.filter(|rule| usize::from(*rule) < self.rules.len());
         let Some(decision) = self.ruled(resolved, Now::default()) else { return };
         let denied = decision.verdict == Verdict::Deny;
@@ -109,6 +125,7 @@ impl Handle {
             handle: self,
             limits: &[],
             request,
+            identities,
             decision: &decision,
             readings: &[],
             tier: resolved.tier.or_else(|| self.tier_of(request)),
@@ -156,14 +173,21 @@ impl Handle {
     /// Writes the reply to a request that does not fit the policy, such as one without an attribute
     /// that a limit needs. The status is 400. With 429 the client would try again later, which does
     /// not help.
-    pub fn render_misfit(&self, request: &Request<'_>, out: &mut Rendered) {
+    pub fn render_misfit(
+        &self,
+        request: &Request<'_>,
+        identities: &Identities,
+        out: &mut Rendered,
+    ) {
         let decision =
             &Decision { verdict: Verdict::Deny, binding: None, now: Now::default(), permit: None };
-        let tier = self.tier_of(request);
+        let context = Context { identities: Some(identities), ..Context::default() };
+        let tier = self.subject_facts(request, &context).tier;
         let reply = ReplyValues {
             handle: self,
             limits: &[],
             request,
+            identities,
             decision,
             readings: &[],
             tier,
@@ -192,6 +216,7 @@ struct ReplyValues<'a> {
     handle: &'a Handle,
     limits: &'a [u16],
     request: &'a Request<'a>,
+    identities: &'a Identities,
     decision: &'a Decision,
     readings: &'a [Reading],
     tier: Option<u16>,
@@ -312,7 +337,9 @@ impl PlaceholderValues for ReplyValues<'_> {
             }
             Placeholder::Attribute(index) => {
                 let slot = self.handle.attribute_slots.get(usize::from(index)).copied().flatten();
-                let Some(value) = slot.and_then(|slot| self.request.value(slot)) else {
+                let value =
+                    |slot: u16| self.handle.attribute(slot.into(), self.request, self.identities);
+                let Some(value) = slot.and_then(value) else {
                     return Ok(false);
                 };
                 let value = &value[..value.len().min(crate::policy::maxima::VALUE_BYTES_MAX)];
@@ -402,7 +429,7 @@ always.From = '{from.name}.{from.remaining}'
                     handle.resolve(&request, &context, scratch, &mut charges, &mut limits).unwrap();
                 let mut stamp = Stamp::new(|| now);
                 let decision = table.pin().check(&charges, &mut stamp, &mut readings).unwrap();
-                handle.render(&resolved, &limits, &request, &decision, &readings, &mut rendered);
+                handle.render(&resolved, &limits, (&request, &Identities::default()), &decision, &readings, &mut rendered);
                 let shown: Vec<Option<&str>> = rendered.headers().take(2).collect();
                 prop_assert!(shown[0].is_some());
                 prop_assert_eq!(shown[0], shown[1]);

@@ -65,15 +65,14 @@ pub(crate) fn compile(
                 help,
             );
         }
-        let account = Account {
-            account: identity.account.as_str().into(),
-            tier: identity.tier.as_deref().map(Box::from),
-        };
         let (api, attribute) = (&text.api.value, &identity.attribute.value);
+        let account = Account { account: identity.account.as_str().into(), tier: None };
         let value = policy.identity_hash(api, attribute, identity.value.as_bytes());
-        let (api, attribute) = (api.as_str().into(), attribute.as_str().into());
-        // A policy is too short to contain too many identities.
-        let _ = identities.put(Identity { api, attribute, value, account });
+        let (own, attribute) = (api.as_str().into(), attribute.as_str().into());
+        identities.put(&Identity { api: own, attribute, value, account });
+        if let Some(tier) = &identity.tier {
+            identities.put(&policy.account_record(api, &identity.account, tier));
+        }
     }
     let mut permits: Vec<&str> = Vec::new();
     let mut steps = Vec::new();

@@ -13,6 +13,7 @@ use crate::engine::time::{Now, Timestamp};
 use crate::policy::compiled::Policy;
 use crate::policy::runtime::charge::Context;
 use crate::policy::runtime::handle::Handle;
+use crate::policy::runtime::identities::Identities;
 use crate::policy::runtime::limit::without_window;
 use crate::policy::runtime::render::Rendered;
 use crate::policy::runtime::request::Request;
@@ -195,7 +196,7 @@ impl Run<'_> {
                 }
             }
             if time == step.times {
-                self.buffers.render(self.handle, &request, &sent);
+                self.buffers.render(self.handle, (&request, &test.identities), &sent);
                 compare.granted(self.handle, &self.reservations);
                 compare.answer(self.handle, &self.buffers.rendered);
                 for (limit, expected) in &step.remaining {
@@ -331,12 +332,17 @@ impl Buffers {
         self.details.readings.get(place).map(Reading::remaining)
     }
 
-    fn render(&mut self, handle: &Handle, request: &Request<'_>, sent: &SentRequest) {
+    fn render(
+        &mut self,
+        handle: &Handle,
+        request: (&Request<'_>, &Identities),
+        sent: &SentRequest,
+    ) {
         let SentRequest { resolved, decision } = sent;
         let Self { limits, details: Details { readings, .. }, rendered, .. } = self;
         match resolved {
             Ok(resolved) => handle.render(resolved, limits, request, decision, readings, rendered),
-            Err(_) => handle.render_misfit(request, rendered),
+            Err(_) => handle.render_misfit(request.0, request.1, rendered),
         }
     }
 }

@@ -279,12 +279,21 @@ impl Requests {
             ItemOutcome::Decided { decision, readings, limits } => {
                 let resolved = self.resolved(index)?;
                 self.with_request(index, decision.binding, |request| {
-                    handle.render(resolved, limits, request, decision, readings, out);
+                    handle.render(
+                        resolved,
+                        limits,
+                        (request, &loaded.identities),
+                        decision,
+                        readings,
+                        out,
+                    );
                 });
             }
             ItemOutcome::FailedOpen(_) => handle.render_unavailable(WhenUnavailable::Allow, out),
             ItemOutcome::Failed(Problem::Resolve(_)) => {
-                self.with_lacking(index, |request| handle.render_misfit(request, out));
+                self.with_lacking(index, |request| {
+                    handle.render_misfit(request, &loaded.identities, out)
+                });
             }
             ItemOutcome::Failed(_) => handle.render_unavailable(WhenUnavailable::Deny, out),
             _ => return None,

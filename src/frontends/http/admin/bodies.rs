@@ -51,27 +51,35 @@ pub struct NamedOverride {
     pub who: Option<String>,
 }
 
-/// All overrides.
+/// A page of overrides.
 #[derive(Serialize, Deserialize)]
 pub struct OverrideList {
     /// They have not ended.
     pub overrides: Vec<OverrideReport>,
+    /// How many there are, on all pages and of all APIs.
+    #[serde(default)]
+    pub all: usize,
+    /// The cursor of the next page, unless this is the last.
+    pub next: Option<String>,
 }
 
-/// Records, finds or removes an identity.
+/// Records, finds or removes an identity. With an account but no attribute, it is about that
+/// account's tier.
 #[derive(Default, Serialize, Deserialize)]
 pub struct NamedIdentity {
     /// Required if the attribute identifies accounts in several APIs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub api: Option<String>,
-    /// Such as `api_key`. Required.
+    /// Such as `api_key`.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub attribute: Option<String>,
-    /// The attribute's value. Required.
+    /// The attribute's value.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
     /// The account to record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub account: Option<String>,
-    /// The tier to record.
+    /// The tier to record for the account.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tier: Option<String>,
 }
@@ -79,10 +87,19 @@ pub struct NamedIdentity {
 /// The identities that were asked for.
 #[derive(Serialize, Deserialize)]
 pub struct IdentityList {
-    /// The first of them.
+    /// A page of them.
     pub identities: Vec<IdentityReport>,
     /// How many there are.
     pub all: usize,
+    /// The cursor of the next page, unless this is the last.
+    pub next: Option<String>,
+}
+
+impl IdentityList {
+    /// A list of one page.
+    pub fn of(identities: Vec<IdentityReport>) -> Self {
+        Self { all: identities.len(), identities, next: None }
+    }
 }
 
 /// The account of an identity.
@@ -130,6 +147,9 @@ pub struct Recorded<T> {
     pub api: Option<Box<str>>,
     /// What it has replaced.
     pub before: Option<T>,
+    /// Why a tier is not for the whole account.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
 }
 
 /// The answer to a removal.

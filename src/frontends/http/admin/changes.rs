@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::engine::charge::Amend;
-use crate::engine::group::Undecided;
 use crate::engine::table::Stamp;
 use crate::engine::time::UtcTime;
 use crate::frontends::http::check_request::attribute_text;
@@ -18,23 +17,23 @@ use crate::frontends::http::json::{Fields, excerpt, needed, wrong_field};
 use crate::frontends::http::old_names;
 use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
-use crate::policy::maxima::{KEY_VALUE_BYTES_MAX, REASON_BYTES_MAX};
+use crate::policy::maxima::REASON_BYTES_MAX;
 use crate::policy::{
-    Account, ChangeResult, HASH, Identity, Mode, OperatorChange, OverrideRecord, Principal,
-    format_time, parse_duration, parse_time, short_hash, version_text,
+    ACCOUNT, Account, AccountRef, ChangeResult, HASH, Mode, OperatorChange, OverrideRecord,
+    Principal, StoredOverride, format_time, parse_duration, parse_time, short_hash, version_text,
 };
-use crate::service::{Batch, OverrideStatus, PendingSave};
+use crate::service::{
+    Batch, HashedIdentity, IdentityName, IdentityValue, LoadedPolicy, Row, RowMade,
+};
 
-use super::audit::describe;
 use super::bodies::{
-    AccountReport, IdentityList, NamedIdentity, NamedOverride, OverrideList, PolicyApplied,
-    Recorded, Removed, SetOverride,
+    AccountReport, IdentityList, NamedIdentity, NamedOverride, PolicyApplied, Recorded, Removed,
+    SetOverride,
 };
 use super::explain::counters;
 use super::{AdminPort, PrincipalReport};
 
-/// The most identities that one answer lists.
-const LISTED_MAX: usize = 10_000;
+pub(super) use crate::service::perhaps;
 
 /// As a key: everybody.
 const EVERYBODY: &str = "*";
@@ -62,12 +61,22 @@ pub struct OverrideReport {
     pub reason: String,
     /// Why it has no effect: it does not fit the policy that is in force now.
     pub problem: Option<String>,
+    /// A hash of API, limit and key.
+    #[serde(default)]
+    pub id: String,
+    /// Higher for one that was set later. Of two overrides that name one counter, the later counts.
+    #[serde(default)]
+    pub order: u64,
 }
 
-impl From<OverrideStatus> for OverrideReport {
-    fn from(OverrideStatus { record, problem }: OverrideStatus) -> Self {
+impl OverrideReport {
+    pub(super) fn new(loaded: &LoadedPolicy, stored: StoredOverride) -> Self {
+        let problem = loaded.overrides().problem(&stored, &loaded.policy);
+        let StoredOverride { order, record } = stored;
         let value = |(name, value): (String, String)| (name, Value::String(value));
         Self {
+            id: format!("{:032x}", record.id()),
+            order,
             api: record.api,
             limit: record.limit,
             key: record.key.map(|key| key.into_iter().map(value).collect()),
@@ -93,33 +102,64 @@ pub struct IdentityReport {
     pub hash: String,
     /// The account that it belongs to.
     pub account: String,
-    /// The account's tier, if it is known.
+    /// The tier that is in force for it, if it is known.
     pub tier: Option<String>,
+    /// The whole hash, by which an import can name the identity.
+    #[serde(default)]
+    pub id: String,
+    /// The same as `tier`, if an earlier release has recorded that with this one identity, and its
+    /// account has none.
+    pub key_tier: Option<String>,
 }
 
-impl From<&Identity> for IdentityReport {
-    fn from(identity: &Identity) -> Self {
-        let Account { account, tier } = &identity.account;
-        Self {
-            api: identity.api.to_string(),
-            attribute: identity.attribute.to_string(),
-            hash: short_hash(&identity.value),
-            account: account.to_string(),
-            tier: tier.as_ref().map(ToString::to_string),
+impl IdentityReport {
+    /// Returns what reports the identities of an attribute, each from its hash and its record.
+    pub(super) fn maker<'a>(
+        loaded: &'a LoadedPolicy,
+        api: &'a str,
+        attribute: &'a str,
+    ) -> impl Fn(&[u8], AccountRef<'a>) -> Self {
+        let [own, accounts] = [attribute, ACCOUNT].map(|of| loaded.policy.identity_hasher(api, of));
+        move |hash, recorded| {
+            let of_account = loaded.identities.find(&accounts, recorded.account);
+            let Account { account, tier } = of_account.unwrap_or(recorded).into();
+            let tier = tier.map(String::from);
+            Self {
+                api: api.to_owned(),
+                attribute: attribute.to_owned(),
+                hash: short_hash(hash),
+                account: account.into(),
+                key_tier: tier.clone().filter(|_| of_account.is_none()),
+                tier,
+                id: own.id(hash),
+            }
         }
     }
-}
 
-pub(super) async fn list_overrides(port: &AdminPort, _: HttpRequest) -> HttpResult {
-    let overrides = port.service.overrides().into_iter().map(OverrideReport::from);
-    Ok(respond_json(&OverrideList { overrides: overrides.collect() }))
+    /// The identity with this hash, if it is recorded.
+    pub(super) fn find(
+        loaded: &LoadedPolicy,
+        api: &str,
+        attribute: &str,
+        hash: &[u8],
+    ) -> Option<Self> {
+        let recorded = loaded.identities.get(api, attribute, hash)?;
+        Some(Self::maker(loaded, api, attribute)(hash, recorded))
+    }
 }
 
 pub(super) async fn set_override(port: &AdminPort, request: HttpRequest) -> HttpResult {
     const FIELDS: [&str; 9] =
         ["api", "limit", "key", "quota", "mode", "until", "for", "who", "reason"];
-    let set: SetOverride = parse(&request, &FIELDS)?;
-    let set_at = port.service.clock.now().utc;
+    let record = override_record(parse(&request, &FIELDS)?, port.service.clock.now().utc)?;
+    apply_row(port, &request, Row::SetOverride(record)).await
+}
+
+/// Reads an override that is set at this time.
+pub(super) fn override_record(
+    set: SetOverride,
+    set_at: UtcTime,
+) -> Result<OverrideRecord, HttpError> {
     let until = until(set.until, set.span, set_at)?;
     let mode = set.mode.map(|word| {
         let mode = Mode::ALL.into_iter().find(|mode| mode.name() == word);
@@ -129,7 +169,7 @@ pub(super) async fn set_override(port: &AdminPort, request: HttpRequest) -> Http
     if quota.is_none() && mode.is_none() {
         return Err(wrong("an override needs a `quota`, a `mode` or both"));
     }
-    let mut record = OverrideRecord {
+    Ok(OverrideRecord {
         api: needed("api", set.api)?,
         limit: needed("limit", set.limit)?,
         key: key(set.key)?,
@@ -139,55 +179,17 @@ pub(super) async fn set_override(port: &AdminPort, request: HttpRequest) -> Http
         set_at,
         who: set.who.unwrap_or_default(),
         reason: set.reason.unwrap_or_default(),
-    };
-    let (api, limit, who) = (record.api.clone(), record.limit.clone(), record.who.clone());
-    let (usual, stored) = spellings(port, &api, &limit, record.key.as_deref());
-    record.key.clone_from(&usual);
-    let made = make_change(port, &request, OperatorChange::SetOverride(record)).await?;
-    for key in stored.into_iter().filter(|key| *key != usual) {
-        let (api, limit, who) = (api.clone(), limit.clone(), who.clone());
-        make_change(port, &request, OperatorChange::RemoveOverride { api, limit, key, who })
-            .await?;
-    }
-    Ok(respond(&request, made))
+    })
 }
 
 /// The key of an override. `None` is every key.
-type OverrideKey = Option<Vec<(String, String)>>;
-
-/// A key with its addresses in their usual spelling, and the keys of the overrides that mean the
-/// same. Data of 406ee3e has them as they were typed.
-///
-/// A change names its key exactly, so that nodes of every version apply it alike.
-fn spellings(
-    port: &AdminPort,
-    api: &str,
-    limit: &str,
-    key: Option<&[(String, String)]>,
-) -> (OverrideKey, Vec<OverrideKey>) {
-    let loaded = port.service.policy.load();
-    let usual_of = |key: Option<&[_]>| key.map(|key| loaded.policy.usual_key(api, limit, key));
-    let usual = usual_of(key);
-    let all = port.service.overrides().into_iter().map(|set| set.record);
-    let stored = all.filter(|of| of.api == api && of.limit == limit).map(|of| of.key);
-    let stored = stored.filter(|key| usual_of(key.as_deref()) == usual).collect();
-    (usual, stored)
-}
+pub(super) type OverrideKey = Option<Vec<(String, String)>>;
 
 pub(super) async fn remove_override(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let named: NamedOverride = parse(&request, &["api", "limit", "key", "who"])?;
     let (api, limit) = (needed("api", named.api)?, needed("limit", named.limit)?);
-    let (usual, mut stored) = spellings(port, &api, &limit, key(named.key)?.as_deref());
-    let who = named.who.unwrap_or_default();
-    let removal = |key| {
-        let (api, limit, who) = (api.clone(), limit.clone(), who.clone());
-        OperatorChange::RemoveOverride { api, limit, key, who }
-    };
-    let last = stored.pop().unwrap_or(usual);
-    for key in stored {
-        make_change(port, &request, removal(key)).await?;
-    }
-    apply_change(port, &request, removal(last)).await
+    let (key, who) = (key(named.key)?, named.who.unwrap_or_default());
+    apply_row(port, &request, Row::RemoveOverride { api, limit, key, who }).await
 }
 
 /// Resets one counter of a subject. The body is that of `/v1/usage`, with the `limit` and `place` of one
@@ -222,95 +224,63 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
     checks::amend(batch, api, &[item]).await
 }
 
-/// Lists identities, sorted, and how many there are. `?api=` and `?attribute=` select some of them.
-pub(super) async fn list_identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let [api, attribute, value] = ["api", "attribute", "value"].map(|name| request.parameter(name));
-    let is = |wanted: &Option<Vec<u8>>, found: &[u8]| wanted.as_ref().is_none_or(|it| it == found);
-    let loaded = port.service.policy.load();
-    let identities = loaded.identities.iter().filter(|identity| {
-        is(&api, identity.api.as_bytes())
-            && is(&attribute, identity.attribute.as_bytes())
-            && value.as_ref().is_none_or(|it| old_names::has_value(identity, it, &loaded.policy))
-    });
-    let mut found: Vec<&Identity> = identities.collect();
-    found.sort_unstable_by_key(|identity| (&identity.api, &identity.attribute, &identity.value));
-    let all = found.len();
-    let listed = found.into_iter().take(LISTED_MAX).map(IdentityReport::from);
-    Ok(respond_json(&IdentityList { identities: listed.collect(), all }))
-}
-
 /// Finds an identity by its value, which is in the body and not in the path: others may log paths.
 pub(super) async fn find_identity(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let named = parse(&request, &["api", "attribute", "value"])?;
-    let (api, attribute, hashes) = identity(port, named)?;
-    let found = recorded(port, &hashes).into_iter().next();
-    let found = found.map(|(value, account)| Identity { api, attribute, value, account });
-    let found: Vec<_> = found.iter().map(IdentityReport::from).collect();
-    Ok(respond_json(&IdentityList { all: found.len(), identities: found }))
+    let (name, loaded) = (identity_or_account(&request)?, port.service.policy.load());
+    let HashedIdentity { api, attribute, usual, as_sent } =
+        name.hashed(&loaded.policy).map_err(wrong)?;
+    let mut hashes = [usual].into_iter().chain(as_sent);
+    let found = hashes.find_map(|hash| IdentityReport::find(&loaded, &api, &attribute, &hash));
+    Ok(respond_json(&IdentityList::of(found.into_iter().collect())))
 }
 
 pub(super) async fn put_identity(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let mut put: NamedIdentity =
+    let NamedIdentity { api, attribute, value, account, tier } =
         parse(&request, &["api", "attribute", "value", "account", "tier"])?;
-    let account = needed("account", put.account.take())?.into();
-    let account = Account { account, tier: put.tier.take().map(Into::into) };
-    let (api, attribute, hashes) = identity(port, put)?;
-    let unusual = recorded(port, &hashes).pop().filter(|(value, _)| *value != hashes[0]);
-    let [value, _] = hashes;
-    let identity = Identity { api: api.clone(), attribute: attribute.clone(), value, account };
-    let mut made = make_change(port, &request, OperatorChange::PutIdentity(identity)).await?;
-    if let Some((value, account)) = unusual {
-        let removal = OperatorChange::RemoveIdentity { api, attribute, value };
-        make_change(port, &request, removal).await?;
-        if let ChangeResult::IdentityPut { before, .. } = &mut made {
-            before.get_or_insert(account);
+    let account = needed("account", account)?;
+    let row = match (attribute, value, tier) {
+        (None, None, Some(tier)) => Row::PutAccount { api, account, tier },
+        (attribute, value, tier) => {
+            let name = identity(api, attribute, value)?;
+            Row::PutIdentity { name, account, tier, key_tier: None }
         }
-    }
-    Ok(respond(&request, made))
+    };
+    apply_row(port, &request, row).await
 }
 
 pub(super) async fn remove_identity(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let named = parse(&request, &["api", "attribute", "value"])?;
-    let (api, attribute, hashes) = identity(port, named)?;
-    let mut values = recorded(port, &hashes).into_iter().map(|(value, _)| value);
-    let removal = |value| {
-        let (api, attribute) = (api.clone(), attribute.clone());
-        OperatorChange::RemoveIdentity { api, attribute, value }
-    };
-    let [usual, _] = hashes;
-    let in_force = values.next().unwrap_or(usual);
-    for value in values {
-        make_change(port, &request, removal(value)).await?;
-    }
-    apply_change(port, &request, removal(in_force)).await
+    apply_row(port, &request, Row::RemoveIdentity(identity_or_account(&request)?)).await
 }
 
-/// The API and the attribute of an identity, and the hashes of its value in the usual spelling and
-/// as it was sent.
-type HashedIdentity = (Box<str>, Box<str>, [Box<[u8]>; 2]);
-
-/// Those of the hashes that are recorded, each once and with its account.
-fn recorded(port: &AdminPort, hashes: &[Box<[u8]>; 2]) -> Vec<(Box<[u8]>, Account)> {
-    let loaded = port.service.policy.load();
-    let distinct = hashes.iter().take(if hashes[0] == hashes[1] { 1 } else { 2 });
-    distinct
-        .filter_map(|hash| Some((hash.clone(), loaded.identities.find(hash)?.clone())))
-        .collect()
+/// Reads a request that names an identity, or else an account.
+fn identity_or_account(request: &HttpRequest) -> Result<IdentityName, HttpError> {
+    let NamedIdentity { api, attribute, value, account, .. } =
+        parse(request, &["api", "attribute", "value", "account"])?;
+    match account {
+        None => identity(api, attribute, value),
+        Some(_) if attribute.is_some() || value.is_some() => {
+            Err(wrong("name an identity by `attribute` and `value`, or an `account`, but not both"))
+        }
+        Some(account) => Ok(IdentityName::of_account(api, account)),
+    }
 }
 
-fn identity(port: &AdminPort, named: NamedIdentity) -> Result<HashedIdentity, HttpError> {
-    let attribute = needed("attribute", named.attribute)?;
-    let api = named.api.map_or_else(|| only_api(port, &attribute), Ok)?;
-    let value = needed("value", named.value)?;
-    let bytes = value.len();
-    if !(1..=KEY_VALUE_BYTES_MAX).contains(&bytes) {
-        return Err(wrong(format!(
-            "`value` must have 1 to {KEY_VALUE_BYTES_MAX} bytes, but has {bytes}"
-        )));
-    }
-    let loaded = port.service.policy.load();
-    let hashes = loaded.policy.identity_hashes(&api, &attribute, value.as_bytes());
-    Ok((api.into(), attribute.into(), hashes))
+fn identity(
+    api: Option<String>,
+    attribute: Option<String>,
+    value: Option<String>,
+) -> Result<IdentityName, HttpError> {
+    let (attribute, value) = (needed("attribute", attribute)?, needed("value", value)?);
+    Ok(IdentityName { api, attribute, value: IdentityValue::Plain(value) })
+}
+
+async fn apply_row(port: &AdminPort, request: &HttpRequest, row: Row) -> HttpResult {
+    Ok(match port.service.apply_row(request.author(), row).await? {
+        RowMade { result: ChangeResult::IdentityPut { api, before }, note } => {
+            respond_json(&Recorded { api: Some(api), before: before.map(account_report), note })
+        }
+        RowMade { result, .. } => respond(request, result),
+    })
 }
 
 /// Makes a change on this node, or on all nodes of its cluster, logs it, and answers what came of
@@ -320,39 +290,16 @@ pub(super) async fn apply_change(
     request: &HttpRequest,
     change: OperatorChange,
 ) -> HttpResult {
-    Ok(respond(request, make_change(port, request, change).await?))
+    Ok(respond(request, port.service.make_change(request.author(), change).await?))
 }
 
-async fn make_change(
-    port: &AdminPort,
-    request: &HttpRequest,
-    change: OperatorChange,
-) -> Result<ChangeResult, HttpError> {
-    let [what, before, after] = describe(&port.service, &change);
-    let (made, kept) = match port.service.cluster_control.get() {
-        Some(cluster_control) => {
-            let made = cluster_control.apply_change(&change).await;
-            if let Err(Undecided::Unknown) = made {
-                request.log(&port.service, what.clone(), before.clone(), perhaps(&after));
-            }
-            (made?.map_err(wrong)?, PendingSave::default())
-        }
-        None => port.service.apply_change(change)?,
-    };
-    // The change is in force, even if the client leaves now or the disk is full.
-    request.log(&port.service, what, before, after);
-    kept.await?;
-    Ok(made)
+fn account_report(Account { account, tier }: Account) -> AccountReport {
+    AccountReport { account, tier }
 }
 
 fn respond(request: &HttpRequest, made: ChangeResult) -> HttpResponse {
     let old = old_names::answer(request.head.uri.path(), &made);
     old.map_or_else(|| respond_made(made), |answer| respond_json(&answer))
-}
-
-/// What a change leads to that the cluster has not answered: it may be in force or not.
-pub(super) fn perhaps(after: &str) -> String {
-    format!("perhaps {after}, because the cluster did not answer")
 }
 
 #[derive(Serialize)]
@@ -361,23 +308,25 @@ struct OverrideSet {
 }
 
 pub(super) fn respond_made(made: ChangeResult) -> HttpResponse {
-    let account = |Account { account, tier }| AccountReport { account, tier };
     let principal = |of: Option<Principal>| of.as_ref().map(PrincipalReport::from);
     match made {
         ChangeResult::OverrideSet(counters) => respond_json(&OverrideSet { counters }),
         ChangeResult::OverrideRemoved(removed) => respond_json(&Removed { api: None, removed }),
-        ChangeResult::IdentityPut { api, before } => {
-            respond_json(&Recorded { api: Some(api), before: before.map(account) })
-        }
+        ChangeResult::IdentityPut { api, before } => respond_json(&Recorded {
+            api: Some(api),
+            before: before.map(account_report),
+            note: None,
+        }),
         ChangeResult::IdentityRemoved { api, removed } => {
-            respond_json(&Removed { api: Some(api), removed: removed.map(account) })
+            respond_json(&Removed { api: Some(api), removed: removed.map(account_report) })
         }
         ChangeResult::PrincipalPut(before) => {
-            respond_json(&Recorded { api: None, before: principal(before) })
+            respond_json(&Recorded { api: None, before: principal(before), note: None })
         }
         ChangeResult::PrincipalRemoved(removed) => {
             respond_json(&Removed { api: None, removed: principal(removed) })
         }
+        ChangeResult::Batch(_) => respond_json(&Map::new()),
         ChangeResult::Policy(to) => respond_json(&PolicyApplied { version: version_text(to) }),
     }
 }
@@ -413,7 +362,7 @@ pub(super) fn parse<T: DeserializeOwned>(
 
 /// Reads the attributes of the subjects that an override is for. `None` is everybody, which a
 /// client must write as `"*"`: to leave the field out may be a mistake.
-fn key(found: Option<Value>) -> Result<OverrideKey, HttpError> {
+pub(super) fn key(found: Option<Value>) -> Result<OverrideKey, HttpError> {
     let wrong_key = || wrong("field `key` must be an object of strings, or \"*\" for everybody");
     let pair = |(name, value)| Some((name, attribute_text(value).ok()?));
     match found {
@@ -444,23 +393,5 @@ fn until(
             Err(error) => Err(wrong(format!("field `for`: {error}"))),
         },
         (Some(_), Some(_)) => Err(wrong("an override may have `until` or `for`, but it has both")),
-    }
-}
-
-/// The API of an identity that names none. The attribute must identify accounts in one API only.
-fn only_api(port: &AdminPort, attribute: &str) -> Result<String, HttpError> {
-    let loaded = port.service.policy.load();
-    let identifies = |api: &&str| {
-        let handle = loaded.policy.handle_of(api, None);
-        handle.is_some_and(|handle| handle.identities().any(|known| known == attribute))
-    };
-    let found: Vec<&str> = loaded.policy.apis().filter(identifies).collect();
-    match found.as_slice() {
-        [api] => Ok((*api).to_owned()),
-        [] => Err(wrong(format!("`{attribute}` identifies accounts in no API of the policy"))),
-        apis => {
-            let apis = apis.join(", ");
-            Err(wrong(format!("`{attribute}` identifies accounts in {apis}: say which `api`")))
-        }
     }
 }

@@ -12,8 +12,7 @@ mod cluster;
 mod joining;
 
 mod changes;
-
-mod audit;
+mod lists;
 
 mod principals;
 
@@ -137,10 +136,10 @@ impl Port for AdminPort {
             .with_body_bytes_max(POLICY_BODY_BYTES_MAX),
         HttpRoute::change("/v1/snapshot", &snapshot),
         HttpRoute::get("/v1/backup", &backup).needs(Rights::ADMIN).may_take_long(),
-        HttpRoute::get("/v1/overrides", &changes::list_overrides).needs(Rights::ADMIN),
+        HttpRoute::get("/v1/overrides", &lists::overrides).needs(Rights::ADMIN),
         HttpRoute::change("/v1/overrides", &changes::set_override),
         HttpRoute::change("/v1/overrides/remove", &changes::remove_override),
-        HttpRoute::get("/v1/identities", &changes::list_identities).needs(Rights::ADMIN),
+        HttpRoute::get("/v1/identities", &lists::identities).needs(Rights::ADMIN),
         HttpRoute::change("/v1/identities", &changes::put_identity),
         HttpRoute::change("/v1/identities/find", &changes::find_identity),
         HttpRoute::change("/v1/identities/remove", &changes::remove_identity),

@@ -179,7 +179,7 @@ impl Status {
                     message,
                     age_seconds: (now.utc - at).get() as f64 / 1e9,
                 }),
-                overrides: service.overrides().len() as u64,
+                overrides: loaded.overrides().records().count_at(service.clock.now().utc) as u64,
                 identities: loaded.identities.count() as u64,
             },
             apis: loaded.policy.apis().map(str::to_owned).collect(),

@@ -11,7 +11,7 @@ use crate::frontends::http::checks::{ask_for_report, charge_report};
 use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult};
 use crate::frontends::http::router::HttpRequest;
-use crate::policy::{Handle, Policy, Rendered, Request, Rights};
+use crate::policy::{Handle, Identities, Policy, Rendered, Request, Rights};
 use crate::service::{AdviceTopic, Batch, Intent, ItemOutcome, Problem};
 
 use super::ApiPort;
@@ -45,7 +45,7 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
         return Ok(refuse(
             port,
             handle,
-            &asked,
+            (&asked, &loaded.identities),
             HttpError::bad_request(&error.report.code, message),
         ));
     }
@@ -59,7 +59,7 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
                 advise(port, AdviceTopic::Attribute(handle.slots()[slot].number), &text);
             }
             let error = HttpError::bad_request(problem.code(), error.describe(handle).to_string());
-            return Ok(refuse(port, handle, &asked, error));
+            return Ok(refuse(port, handle, (&asked, &loaded.identities), error));
         }
         ItemOutcome::Failed(problem) | ItemOutcome::FailedOpen(problem) => (None, Some(problem)),
         _ => (None, None),
@@ -116,12 +116,12 @@ fn append_headers(headers: &mut HeaderMap, handle: &Handle, rendered: &Rendered)
 fn refuse(
     port: &ApiPort,
     handle: &Handle,
-    request: &Request<'_>,
+    (request, identities): (&Request<'_>, &Identities),
     error: HttpError,
 ) -> HttpResponse {
     port.decider.count_requests(0, 1);
     let (mut rendered, mut response) = (Rendered::default(), error.into_response());
-    handle.render_misfit(request, &mut rendered);
+    handle.render_misfit(request, identities, &mut rendered);
     let mut headers = HeaderMap::new();
     append_headers(&mut headers, handle, &rendered);
     response.headers_mut().extend(headers);

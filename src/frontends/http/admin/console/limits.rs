@@ -94,6 +94,7 @@ fn one(visit: &Visit<'_>, top: &TopReport, shown: &LimitLoad) -> Markup {
             }
         }
         (offenders(visit, top, usize::MAX))
-        (overrides(visit, &|set| set.api == api.api() && names.contains(&&*set.limit)))
+        @let for_all: Vec<_> = names.iter().map(|name| crate::policy::override_id(api.api(), name, None)).collect();
+        (overrides(visit, &for_all, &|set| set.api == api.api() && names.contains(&&*set.limit)))
     }
 }

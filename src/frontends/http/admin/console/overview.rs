@@ -29,7 +29,7 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
         }
         (memory(top))
         (offenders(visit, top, OFFENDERS_MAX))
-        (overrides(visit, &|_| true))
+        (overrides(visit, &[], &|_| true))
     }
 }
 

@@ -7,13 +7,16 @@ use crate::engine::time::UtcTime;
 use crate::frontends::http::admin::bodies::NamedOverride;
 use crate::frontends::http::admin::{OffenderRow, OverrideReport, TopReport};
 use crate::frontends::http::words::grouped;
-use crate::policy::{HASH, OverrideRecord, Rights, format_time};
+use crate::policy::{HASH, OverrideId, OverrideRecord, Rights, format_time};
 use crate::service::activity::Lookback;
 
 use super::Visit;
 
 /// The most overrides on a page.
 const OVERRIDES_MAX: usize = 20;
+
+/// A page looks through so many of the newest overrides.
+const OVERRIDES_SEARCHED_MAX: usize = 2000;
 
 /// One of our messages. Text in backticks is shown as code.
 pub(super) fn prose(text: &str) -> Markup {
@@ -154,15 +157,29 @@ pub(super) fn offenders(visit: &Visit<'_>, top: &TopReport, count: usize) -> Mar
     }
 }
 
-/// The overrides for which `is_meant` holds, the newest first.
-pub(super) fn overrides(visit: &Visit<'_>, is_meant: &dyn Fn(&OverrideRecord) -> bool) -> Markup {
-    let mut all = visit.port.service.overrides();
-    all.retain(|set| visit.may(Rights::ADMIN) && is_meant(&set.record));
+/// The overrides for which `is_meant` holds, the newest first. It looks among the newest, and at those
+/// with the `likely` ids.
+pub(super) fn overrides(
+    visit: &Visit<'_>,
+    likely: &[OverrideId],
+    is_meant: &dyn Fn(&OverrideRecord) -> bool,
+) -> Markup {
+    let (loaded, now) = (visit.port.service.policy.load(), visit.port.service.clock.now().utc);
+    let records = loaded.overrides().records();
+    let likely = likely.iter().filter_map(|id| records.get(*id));
+    let mut all: Vec<_> =
+        records.newest_first().take(OVERRIDES_SEARCHED_MAX).chain(likely).collect();
+    all.retain(|set| {
+        visit.may(Rights::ADMIN) && !set.record.has_ended(now) && is_meant(&set.record)
+    });
+    all.sort_unstable_by_key(|set| set.order);
+    all.dedup_by_key(|set| set.order);
+    let may_have_more = all.len() > OVERRIDES_MAX || records.count() > OVERRIDES_SEARCHED_MAX;
     html! {
         section .card.overrides hidden[all.is_empty()] {
             h3 { "Overrides" }
             @for set in all.iter().rev().take(OVERRIDES_MAX) {
-                @let OverrideReport { api, limit, key, quota, mode, who, reason, problem, .. } = set.clone().into();
+                @let OverrideReport { api, limit, key, quota, mode, who, reason, problem, .. } = OverrideReport::new(&loaded, set.clone());
                 @let whose = key.as_ref().map_or("everybody".to_owned(), key_text);
                 @let fields = override_fields(visit, &api, &limit, key);
                 // With an id, a refresh never turns the focused button into that of another
@@ -179,7 +196,7 @@ pub(super) fn overrides(visit: &Visit<'_>, is_meant: &dyn Fn(&OverrideRecord) ->
                     button .quiet { "Remove" }
                 }
             }
-            @if all.len() > OVERRIDES_MAX { p .muted { code { "tollkeeper override list" } " shows all " (all.len()) "." } }
+            @if may_have_more { p .muted { code { "tollkeeper override list" } " shows all " (records.count_at(now)) "." } }
         }
     }
 }

@@ -11,7 +11,9 @@ use crate::frontends::http::check_request::CheckRequest;
 use crate::frontends::http::json::Fields;
 use crate::frontends::http::response::HttpError;
 use crate::frontends::http::words::{duration, grouped};
-use crate::policy::{HASH, Handle, OverrideRecord, Rights, Subject, parse_hash};
+use crate::policy::{
+    HASH, Handle, OverrideId, OverrideRecord, Rights, Subject, override_id, parse_hash,
+};
 use crate::service::activity::{Forecast, Lookback, Offender};
 use crate::service::{LoadedPolicy, Service};
 
@@ -129,6 +131,35 @@ impl Listed {
     }
 }
 
+/// The ids that overrides of these counters usually have: with or without the window and the route,
+/// by the subject's hash, or for everybody.
+fn likely_overrides<'a>(
+    loaded: &LoadedPolicy,
+    api: &Handle,
+    counters: &[LimitState],
+    hashes: impl IntoIterator<Item = &'a String> + Copy,
+) -> Vec<OverrideId> {
+    let mut ids = vec![override_id(api.api(), "*", None)];
+    for counter in counters.iter().take(COUNTERS_MAX) {
+        // The attribute of `ip/64` is `ip`.
+        let pair = |(name, value): (&String, &Value)| {
+            Some((name.split('/').next()?.to_owned(), value.as_str()?.to_owned()))
+        };
+        let whole: Vec<_> = counter.key.iter().filter_map(pair).collect();
+        let mut short = whole.clone();
+        short.retain(|(name, _)| !matches!(&**name, "route" | "class"));
+        let by_hash = hashes.into_iter().map(|hash| vec![(HASH.to_owned(), hash.clone())]);
+        let keys: Vec<_> = [whole, short].into_iter().chain(by_hash).collect();
+        for limit in counter.limit.split('.').take(1).chain([&*counter.limit]) {
+            let usual = keys.iter().map(|key| Some(loaded.policy.usual_key(api.api(), limit, key)));
+            ids.extend(
+                usual.chain([None]).map(|key| override_id(api.api(), limit, key.as_deref())),
+            );
+        }
+    }
+    ids
+}
+
 async fn found(
     visit: &Visit<'_>,
     loaded: &LoadedPolicy,
@@ -199,7 +230,7 @@ async fn found(
                 }
             }
         }
-        (overrides(visit, &is_meant))
+        (overrides(visit, &likely_overrides(loaded, api, &usage.limits, &hashes), &is_meant))
         section .card hidden[others.is_empty()] {
             h3 { "Limits without figures" }
             dl .settings.words {

@@ -1,24 +1,60 @@
 //! Says in words what an operator changes, for the log. Secrets are left out.
 
 use crate::policy::{
-    Account, Identity, OperatorChange, OverrideRecord, Policy, Principal, printable_quoted,
-    short_hash,
+    ACCOUNT, Account, Identity, OperatorChange, OverrideRecord, Policy, Principal, override_id,
+    printable_quoted, short_hash,
 };
-use crate::service::Service;
+
+use super::Service;
+
+/// What a change leads to that the cluster has not answered: it may be in force or not.
+pub fn perhaps(after: &str) -> String {
+    format!("perhaps {after}, because the cluster did not answer")
+}
+
+/// The words for many changes like this one, to follow their number.
+pub(super) fn label(change: &OperatorChange) -> [&str; 5] {
+    match change {
+        OperatorChange::SetOverride(OverrideRecord { api, limit, .. }) => {
+            ["overrides of ", api, ".", limit, " set"]
+        }
+        OperatorChange::RemoveOverride { api, limit, .. } => {
+            ["overrides of ", api, ".", limit, " removed"]
+        }
+        OperatorChange::PutIdentity(put) if put.is_account() => {
+            let tier = put.account.tier.as_deref().unwrap_or("none");
+            ["accounts of ", &put.api, " set to tier ", tier, ""]
+        }
+        OperatorChange::RemoveIdentity { api, .. } if change.is_of_account() => {
+            ["accounts of ", api, " left without a tier", "", ""]
+        }
+        OperatorChange::PutIdentity(Identity { api, attribute, .. }) => {
+            ["identities ", api, ".", attribute, " put"]
+        }
+        OperatorChange::RemoveIdentity { api, attribute, .. } => {
+            ["identities ", api, ".", attribute, " removed"]
+        }
+        _ => ["other changes", "", "", "", ""],
+    }
+}
 
 /// Three texts: what is changed, its state before, and its state after.
 pub(super) fn describe(service: &Service, change: &OperatorChange) -> [String; 3] {
     let loaded = service.policy.load();
     let override_of = |api: &str, limit: &str, key: Option<&[(String, String)]>| {
-        let all = service.overrides();
-        let before = all.iter().find(|set| set.record.is_for(api, limit, key));
+        let before = loaded.overrides().records().get(override_id(api, limit, key));
+        let before = before.filter(|set| !set.record.has_ended(service.clock.now().utc));
         let whom = whom(&loaded.policy, api, key);
         let before = before.map_or_else(none, |set| override_text(&set.record));
         (format!("override of {api}.{limit} for {whom}"), before)
     };
     let identity = |api: &str, attribute: &str, value: &[u8]| {
-        let before = loaded.identities.find(value).map_or_else(none, account_text);
-        (format!("identity {api}.{attribute} {}", short_hash(value)), before)
+        let before = loaded.identities.get(api, attribute, value);
+        let before = before.map_or_else(none, |before| account_text(&before.into()));
+        match attribute {
+            ACCOUNT => (format!("tier of an account of {api}"), before),
+            _ => (format!("identity {api}.{attribute} {}", short_hash(value)), before),
+        }
     };
     let principal = |name: &str| {
         let before = loaded.principals.named(name).map_or_else(none, principal_text);
@@ -40,6 +76,9 @@ pub(super) fn describe(service: &Service, change: &OperatorChange) -> [String; 3
         }
         OperatorChange::PutPrincipal(put) => (principal(&put.name), principal_text(put)),
         OperatorChange::RemovePrincipal(name) => (principal(name), none()),
+        OperatorChange::Batch(changes) => {
+            (("records".to_owned(), String::new()), format!("{} changed", changes.len()))
+        }
         OperatorChange::SetCounters(set) => {
             (("counters".to_owned(), String::new()), format!("{} used", set.used))
         }
@@ -77,8 +116,8 @@ fn override_text(record: &OverrideRecord) -> String {
 }
 
 fn account_text(account: &Account) -> String {
-    let tier = account.tier.as_deref().unwrap_or("none");
-    format!("account {}, tier {tier}", account.account)
+    let tier = account.tier.as_ref().map(|tier| format!(", tier {tier}"));
+    format!("account {}{}", account.account, tier.unwrap_or_default())
 }
 
 fn principal_text(principal: &Principal) -> String {

@@ -1,0 +1,124 @@
+//! Reads a list from the admin address, a page at a time.
+
+use clap::Args;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::frontends::http::admin::bodies::{IdentityList, OverrideList};
+
+use super::http::{AdminClient, Answer};
+
+/// The most records that a server puts on a page.
+const PAGE_MAX: u64 = 10_000;
+
+/// Which part of a list to show.
+#[derive(Args)]
+pub(super) struct Paging {
+    /// Show at most so many, and say how to go on [default: all]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    limit: Option<u64>,
+    /// Go on where an earlier list has ended
+    #[arg(long, value_name = "CURSOR")]
+    after: Option<String>,
+}
+
+/// A page of a list.
+pub(super) trait Page: Serialize + DeserializeOwned {
+    const PATH: &str;
+
+    fn count(&self) -> usize;
+
+    fn next(&self) -> Option<&str>;
+
+    /// Adds the next page.
+    fn append(&mut self, page: Self);
+
+    /// Puts the records of all pages in order.
+    fn finish(&mut self) {}
+}
+
+impl Page for IdentityList {
+    const PATH: &str = "/v1/identities";
+
+    fn count(&self) -> usize {
+        self.identities.len()
+    }
+
+    fn next(&self) -> Option<&str> {
+        self.next.as_deref()
+    }
+
+    fn append(&mut self, Self { identities, all, next }: Self) {
+        self.identities.extend(identities);
+        (self.all, self.next) = (all, next);
+    }
+}
+
+impl Page for OverrideList {
+    const PATH: &str = "/v1/overrides";
+
+    fn count(&self) -> usize {
+        self.overrides.len()
+    }
+
+    fn next(&self) -> Option<&str> {
+        self.next.as_deref()
+    }
+
+    fn append(&mut self, Self { overrides, all, next }: Self) {
+        self.overrides.extend(overrides);
+        (self.all, self.next) = (all, next);
+    }
+
+    fn finish(&mut self) {
+        self.overrides.sort_by_key(|report| report.order);
+    }
+}
+
+impl Paging {
+    /// Joins the pages of a list to one answer. `select` are further parameters.
+    pub(super) fn read<T: Page>(
+        &self,
+        node: &AdminClient,
+        select: &[(&str, Option<&str>)],
+    ) -> Answer<T> {
+        let get = |count: usize, after: Option<&str>| {
+            let left = self.limit.map_or(PAGE_MAX, |limit| limit - count as u64);
+            let mut path = format!("{}?limit={}", T::PATH, left.min(PAGE_MAX));
+            for (name, value) in select.iter().chain(&[("after", after)]) {
+                path.extend(value.map(|value| format!("&{name}={}", escaped(value))));
+            }
+            node.get::<T>(&path)
+        };
+        let (mut list, mut json) = get(0, self.after.as_deref())?;
+        while list.next().is_some() && self.limit.is_none_or(|limit| (list.count() as u64) < limit)
+        {
+            list.append(get(list.count(), list.next())?.0);
+            json.clear();
+        }
+        list.finish();
+        if json.is_empty() && node.json {
+            json = serde_json::to_string(&list).unwrap_or_default();
+        }
+        Ok((list, json))
+    }
+}
+
+/// The line below a list that is not complete.
+pub(super) fn more(shown: usize, all: usize, next: Option<&str>) -> String {
+    match next {
+        Some(next) => format!("… {all} in all; go on with --after {next}"),
+        None if all > shown => format!("… {all} in all"),
+        None => String::new(),
+    }
+}
+
+/// Percent-encodes a value of a URL's query.
+fn escaped(text: &str) -> String {
+    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
+    let one = |byte: u8| match plain(byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    text.bytes().map(one).collect()
+}

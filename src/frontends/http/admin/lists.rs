@@ -1,0 +1,150 @@
+//! Lists identities and overrides, a page at a time. A page costs in proportion to its length.
+//!
+//! Records are in the order of their ids, and a cursor names the first record of the next page. So it
+//! works on every node and after any change, and a record that exists during a whole walk is listed
+//! exactly once.
+
+use std::sync::Arc;
+
+use crate::engine::group::Undecided;
+use crate::engine::hex;
+use crate::frontends::http::json::excerpt;
+use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
+use crate::frontends::http::router::HttpRequest;
+use crate::policy::{ACCOUNT, Shelf};
+use crate::service::LoadedPolicy;
+
+use super::AdminPort;
+use super::bodies::{IdentityList, OverrideList};
+use super::changes::{IdentityReport, OverrideReport, wrong};
+
+/// The most records of a page.
+const LISTED_MAX: usize = 10_000;
+
+/// If the client pages, a page ends once its texts have so many bytes. JSON may need six times as
+/// many, and the commands read up to 8 MiB.
+const TEXT_BYTES_MAX: usize = 768 << 10;
+
+/// What a page still has room for.
+struct Room {
+    records: usize,
+    bytes: usize,
+}
+
+impl Room {
+    fn of(request: &HttpRequest) -> Result<Self, HttpError> {
+        let Some(limit) = text(request, "limit") else {
+            return Ok(Self { records: LISTED_MAX, bytes: usize::MAX });
+        };
+        let records = limit.parse().ok().filter(|records| (1..=LISTED_MAX).contains(records));
+        let records = records.ok_or_else(|| {
+            wrong(format!(
+                "`limit` must be between 1 and {LISTED_MAX}, but is `{}`",
+                excerpt(&limit)
+            ))
+        })?;
+        Ok(Self { records, bytes: TEXT_BYTES_MAX })
+    }
+
+    /// Takes the room for a record, unless the page is full.
+    fn take(&mut self, bytes: usize) -> bool {
+        let has_room = self.records > 0 && self.bytes > 0;
+        (self.records, self.bytes) =
+            (self.records.saturating_sub(1), self.bytes.saturating_sub(bytes));
+        has_room
+    }
+}
+
+fn text(request: &HttpRequest, name: &str) -> Option<String> {
+    request.parameter(name).map(|value| String::from_utf8_lossy(&value).into_owned())
+}
+
+/// Reads the cursor in `after`: `N` names and an id, with dots between. The first page has none.
+fn cursor<const N: usize>(request: &HttpRequest) -> Result<([String; N], u128), HttpError> {
+    let Some(after) = text(request, "after").filter(|after| !after.is_empty()) else {
+        return Ok(([const { String::new() }; N], 0));
+    };
+    let mut parts: Vec<String> = after.split('.').map(str::to_owned).collect();
+    let id = parts.pop().and_then(|id| hex::parse(id.as_bytes())).map(u128::from_be_bytes);
+    parts.try_into().ok().zip(id).ok_or_else(|| {
+        wrong(format!("`after` must be the `next` of a page, but is `{}`", excerpt(&after)))
+    })
+}
+
+/// Makes a page on another thread, so that this one goes on answering probes.
+async fn respond<T: serde::Serialize>(
+    port: &AdminPort,
+    page: impl FnOnce(&LoadedPolicy) -> T + Send + 'static,
+) -> HttpResult {
+    let loaded: Arc<LoadedPolicy> = port.service.policy.load_full();
+    let answer = tokio::task::spawn_blocking(move || respond_json(&page(&loaded))).await;
+    answer.map_err(|_| Undecided::Stopping.into())
+}
+
+/// Lists overrides that have not ended. `?api=` selects some of those of each page.
+pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let (mut room, ([], from)) = (Room::of(&request)?, cursor(&request)?);
+    let (api, now) = (text(&request, "api"), port.service.clock.now().utc);
+    let page = move |loaded: &LoadedPolicy| {
+        let records = loaded.overrides().records();
+        let mut list =
+            OverrideList { overrides: Vec::new(), all: records.count_at(now), next: None };
+        for (id, stored) in records.starting_at(from) {
+            if !room.take(stored.record.text_bytes()) {
+                list.next = Some(format!("{id:032x}"));
+                break;
+            }
+            if !stored.record.has_ended(now)
+                && api.as_ref().is_none_or(|it| *it == stored.record.api)
+            {
+                list.overrides.push(OverrideReport::new(loaded, stored));
+            }
+        }
+        list.overrides.sort_unstable_by_key(|report| report.order);
+        list
+    };
+    respond(port, page).await
+}
+
+/// Lists identities. `?api=` and `?attribute=` select some of them, and `?attribute=account` lists
+/// the tiers of accounts instead. `?value=` is from release 4ba7ea8.
+pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let (mut room, ([from_api, from_attribute], from)) = (Room::of(&request)?, cursor(&request)?);
+    let (api, attribute) = (text(&request, "api"), text(&request, "attribute"));
+    let value = request.parameter("value");
+    let page = move |loaded: &LoadedPolicy| {
+        let mut shelves = loaded.identities.shelves();
+        shelves.retain(|shelf| {
+            api.as_ref().is_none_or(|api| **api == *shelf.api)
+                && attribute
+                    .as_ref()
+                    .map_or(*shelf.attribute != *ACCOUNT, |it| **it == *shelf.attribute)
+        });
+        if let Some(value) = value {
+            let find = |Shelf { api, attribute, .. }: &Shelf| {
+                let hash = loaded.policy.identity_hash(api, attribute, &value);
+                IdentityReport::find(loaded, api, attribute, &hash)
+            };
+            return IdentityList::of(shelves.into_iter().filter_map(find).collect());
+        }
+        let all = shelves.iter().map(|shelf| shelf.count()).sum();
+        let mut list = IdentityList { identities: Vec::new(), all, next: None };
+        for shelf @ Shelf { api, attribute, .. } in shelves {
+            let from = match (&**api, &**attribute).cmp(&(&from_api, &from_attribute)) {
+                core::cmp::Ordering::Less => continue,
+                core::cmp::Ordering::Equal => from,
+                core::cmp::Ordering::Greater => 0,
+            };
+            let report = IdentityReport::maker(loaded, api, attribute);
+            for (hash @ [_, id @ ..], account) in shelf.starting_at(from) {
+                if !room.take(api.len() + attribute.len() + account.account.len()) {
+                    list.next = Some(format!("{api}.{attribute}.{:032x}", u128::from_be_bytes(id)));
+                    return list;
+                }
+                list.identities.push(report(&hash, account));
+            }
+        }
+        list
+    };
+    respond(port, page).await
+}

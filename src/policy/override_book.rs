@@ -1,0 +1,131 @@
+//! The recorded overrides together with what they mean under one policy. A change of one override
+//! compiles only that one.
+
+use super::compiled::Policy;
+use super::override_records::{
+    OverrideId, OverrideRecord, OverrideRecords, StoredOverride, order_key, override_id,
+};
+use super::runtime::overrides::Overrides;
+use super::runtime::trie::Trie;
+
+/// Overrides, compiled for a policy. Each method must get that same policy.
+#[derive(Clone, Debug, Default)]
+pub struct OverrideBook {
+    records: OverrideRecords,
+    compiled: Overrides,
+    /// Those that do not fit the policy, by their order.
+    unfit: Trie<OverrideId>,
+    /// Those with an address in an unusual spelling, which data of 406ee3e can have, by the id of
+    /// the usual spelling.
+    respelled: Trie<OverrideId>,
+}
+
+impl OverrideBook {
+    /// Compiles all records. Those that do not fit the policy stay, but are not in force.
+    pub fn new(records: &OverrideRecords, policy: &Policy) -> Self {
+        let mut book = Self::default();
+        book.follow(records, policy);
+        book
+    }
+
+    /// Replaces the records by a later version. Only what differs is compiled.
+    pub fn follow(&mut self, records: &OverrideRecords, policy: &Policy) {
+        let before = core::mem::replace(&mut self.records, records.clone());
+        before.each_not_in(records, |stored| _ = self.retract(&stored, policy));
+        records.each_not_in(&before, |new| _ = self.enact(new.order, &new.record, policy));
+    }
+
+    /// Sets an override, in place of the one for the same limit and key. If two others name the same
+    /// counter, the later one counts. Returns [`OverrideRecord::counters`].
+    ///
+    /// # Errors
+    /// Why it does not fit the policy. It is recorded all the same.
+    pub fn set(&mut self, record: &OverrideRecord, policy: &Policy) -> Result<usize, String> {
+        let (order, before) = self.records.put(record);
+        before.inspect(|before| _ = self.retract(before, policy));
+        self.enact(order, record, policy)
+    }
+
+    /// Removes an override. Returns the number of its counters, or `None` if there was none.
+    pub fn remove(&mut self, id: OverrideId, policy: &Policy) -> Option<usize> {
+        let removed = self.records.remove(id)?;
+        Some(self.retract(&removed, policy))
+    }
+
+    fn enact(&mut self, order: u64, of: &OverrideRecord, policy: &Policy) -> Result<usize, String> {
+        if let Some(usual) = usual_id(of, policy) {
+            let all = [self.respelled.get(usual).unwrap_or_default(), &[of.id()]].concat();
+            self.respelled.insert(usual, &all);
+        }
+        let targets = of.targets(policy);
+        let targets = targets.inspect_err(|_| self.unfit.insert(order_key(order), &[of.id()]))?;
+        for target in &targets {
+            self.compiled.set(target.limit, target.key, order, Some(target.value));
+        }
+        Ok(targets.len())
+    }
+
+    fn retract(
+        &mut self,
+        StoredOverride { order, record }: &StoredOverride,
+        policy: &Policy,
+    ) -> usize {
+        if let Some(usual) = usual_id(record, policy) {
+            let mut others = self.respelled.get(usual).unwrap_or_default().to_vec();
+            others.retain(|id| *id != record.id());
+            match others.is_empty() {
+                true => self.respelled.remove(usual),
+                false => self.respelled.insert(usual, &others),
+            }
+        }
+        let targets = record.targets(policy).inspect_err(|_| self.unfit.remove(order_key(*order)));
+        let targets = targets.unwrap_or_default();
+        targets.iter().for_each(|target| self.compiled.set(target.limit, target.key, *order, None));
+        targets.len()
+    }
+
+    /// The overrides as they were set.
+    pub fn records(&self) -> &OverrideRecords {
+        &self.records
+    }
+
+    /// The overrides as requests find them.
+    #[inline]
+    pub fn compiled(&self) -> &Overrides {
+        &self.compiled
+    }
+
+    /// Why an override does not fit the policy, and so is not in force. `None`: it fits.
+    pub fn problem(&self, stored: &StoredOverride, policy: &Policy) -> Option<String> {
+        self.unfit.get(order_key(stored.order))?;
+        stored.record.counters(policy).err()
+    }
+
+    /// How many overrides do not fit the policy, and which.
+    pub fn unfit(&self) -> (usize, impl Iterator<Item = StoredOverride>) {
+        let unfit = self.unfit.starting_at(0).filter_map(|(_, id)| self.records.get(*id.first()?));
+        (self.unfit.len(), unfit)
+    }
+
+    /// The overrides that mean the same as the one with this id, but spell an address otherwise.
+    pub fn respelled(&self, usual: OverrideId) -> impl Iterator<Item = StoredOverride> {
+        self.respelled.get(usual).into_iter().flatten().filter_map(|id| self.records.get(*id))
+    }
+
+    /// The most memory that they take. Equal records have an equal figure under the same policy.
+    pub fn bytes(&self) -> u64 {
+        self.records.bytes() + self.compiled.bytes() + self.unfit.bytes() + self.respelled.bytes()
+    }
+
+    /// The most that an override with so many counters adds to [`OverrideBook::bytes`].
+    pub fn bytes_of(record: &OverrideRecord, counters: usize) -> u64 {
+        OverrideRecords::bytes_of(record) + counters as u64 * Overrides::COUNTER_BYTES
+    }
+}
+
+/// The id that an override would have with its addresses in their usual spelling, if that is another.
+fn usual_id(record: &OverrideRecord, policy: &Policy) -> Option<OverrideId> {
+    let OverrideRecord { api, limit, key, .. } = record;
+    let usual = policy.usual_key(api, limit, key.as_deref()?);
+    (key.as_ref() != Some(&usual)).then(|| override_id(api, limit, Some(&usual)))
+}

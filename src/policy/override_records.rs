@@ -1,0 +1,260 @@
+//! The overrides that operators have set, as they wrote them. They do not depend on a policy.
+//!
+//! Clones share their data, and no change or search walks all of them: see `runtime/trie.rs`.
+
+use crate::engine::key::{KeySpace, Seed};
+use crate::engine::time::UtcTime;
+
+use super::compile::overrides::{OverrideText, Target};
+use super::compiled::Policy;
+use super::runtime::trie::Trie;
+use super::text::words::Mode;
+
+/// An override as an operator set it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OverrideRecord {
+    /// Name of the API.
+    pub api: String,
+    /// Name of the limit, or of one of its windows. `*` is every limit of the API.
+    pub limit: String,
+    /// The key: a value for each entry of the limit's `per`, sorted by name. `None` is every key.
+    pub key: Option<Vec<(String, String)>>,
+    /// The new quota, written as in a policy.
+    pub quota: Option<String>,
+    /// The new mode.
+    pub mode: Option<Mode>,
+    /// When the override ends by itself.
+    pub until: Option<UtcTime>,
+    /// When it was set.
+    pub set_at: UtcTime,
+    /// Who set it, as the operator says.
+    pub who: String,
+    /// Why it was set.
+    pub reason: String,
+}
+
+/// A hash of the limit and the key of an override. It is the same on every node, and at any time.
+pub type OverrideId = u128;
+
+/// The id of the override for a limit and a key, which is sorted by name.
+pub fn override_id(api: &str, limit: &str, key: Option<&[(String, String)]>) -> OverrideId {
+    let pairs = key.unwrap_or_default().iter().flat_map(|(name, value)| [&**name, &**value]);
+    let parts = [api, limit, if key.is_some() { "" } else { "*" }].into_iter().chain(pairs);
+    // The seed need not be secret: only operators add overrides, and lists show their keys anyway.
+    let [high, low] =
+        KeySpace::derive(&Seed::new([0; 16]), []).key(parts.map(str::as_bytes)).words();
+    u128::from(high) << 64 | u128::from(low)
+}
+
+/// Ends each text of an encoded record. UTF-8 never has this byte.
+const END: u8 = 0xFF;
+
+/// Bytes of an encoded record before its texts.
+const HEAD_BYTES: usize = 28;
+
+impl OverrideRecord {
+    /// See [`OverrideId`].
+    pub fn id(&self) -> OverrideId {
+        override_id(&self.api, &self.limit, self.key.as_deref())
+    }
+
+    /// The number of counters that it changes under a policy. Each window counts, and so does an
+    /// override for all keys.
+    ///
+    /// # Errors
+    /// What is wrong with the override, in words.
+    pub fn counters(&self, policy: &Policy) -> Result<usize, String> {
+        self.targets(policy).map(|targets| targets.len())
+    }
+
+    pub(super) fn targets(&self, policy: &Policy) -> Result<Vec<Target>, String> {
+        let key: Option<Vec<(&str, &[u8])>> = self
+            .key
+            .as_ref()
+            .map(|key| key.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect());
+        let text = OverrideText {
+            api: &self.api,
+            limit: &self.limit,
+            key: key.as_deref(),
+            quota: self.quota.as_deref(),
+            mode: self.mode,
+            until: self.until,
+        };
+        text.targets(policy)
+    }
+
+    /// Whether it has ended by itself.
+    pub fn has_ended(&self, now: UtcTime) -> bool {
+        self.until.is_some_and(|until| until <= now)
+    }
+
+    /// The key in words, for people.
+    pub fn whom(&self) -> String {
+        let Some(key) = &self.key else { return "*".to_owned() };
+        let parts: Vec<String> =
+            key.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        parts.join(" ")
+    }
+
+    /// The bytes of all its texts, with one more for each.
+    pub fn text_bytes(&self) -> usize {
+        self.texts().map(|text| text.len() + 1).sum()
+    }
+
+    fn texts(&self) -> impl Iterator<Item = &String> {
+        let key = self.key.iter().flatten().flat_map(|(name, value)| [name, value]);
+        [&self.api, &self.limit, &self.who, &self.reason].into_iter().chain(&self.quota).chain(key)
+    }
+}
+
+/// An override that is recorded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredOverride {
+    /// An override that was set later has a higher number. Nodes agree on the order, but not on the
+    /// numbers.
+    pub order: u64,
+    /// The override.
+    pub record: OverrideRecord,
+}
+
+impl StoredOverride {
+    fn encode(order: u64, record: &OverrideRecord) -> Vec<u8> {
+        let OverrideRecord { key, quota, mode, until, set_at, .. } = record;
+        let mut out = Vec::with_capacity(HEAD_BYTES + record.text_bytes());
+        let numbers = [order, set_at.as_nanos(), until.unwrap_or_default().as_nanos()];
+        out.extend_from_slice(numbers.map(u64::to_ne_bytes).as_flattened());
+        out.push(mode.map_or(u8::MAX, |mode| mode as u8));
+        out.extend([key.is_some(), quota.is_some(), until.is_some()].map(u8::from));
+        for text in record.texts() {
+            out.extend_from_slice(text.as_bytes());
+            out.push(END);
+        }
+        out
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (head, texts) = bytes.split_at_checked(HEAD_BYTES)?;
+        let (&[order, set_at, until], &[mode, has_key, has_quota, ends]) = head.as_chunks() else {
+            return None;
+        };
+        let time = |bytes| UtcTime::from_nanos(u64::from_ne_bytes(bytes));
+        let mut texts = texts.strip_suffix(&[END])?.split(|byte| *byte == END);
+        let mut text = || String::from_utf8(texts.next()?.to_vec()).ok();
+        let (api, limit, who, reason) = (text()?, text()?, text()?, text()?);
+        let quota = if has_quota == 1 { text() } else { None };
+        let key = (has_key == 1).then(|| core::iter::from_fn(|| text().zip(text())).collect());
+        let mode = Mode::ALL.into_iter().find(|known| *known as u8 == mode);
+        let (until, set_at) = ((ends == 1).then(|| time(until)), time(set_at));
+        let record = OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason };
+        Some(Self { order: u64::from_ne_bytes(order), record })
+    }
+}
+
+/// All overrides.
+#[derive(Clone, Debug, Default)]
+pub struct OverrideRecords {
+    by_id: Trie<u8>,
+    by_order: Trie<OverrideId>,
+    by_end: Trie<OverrideId>,
+    last_order: u64,
+}
+
+/// Many overrides end at the same time, which takes long chains of branches in the index of ends.
+/// This is the share of each.
+const CHAIN_BYTES: u64 = 128;
+
+/// No node sets 2⁴⁸ overrides, so the number moves up to the bits that branches look at first.
+pub(super) fn order_key(order: u64) -> u128 {
+    u128::from(order) << 80
+}
+
+fn end_key(until: UtcTime, order: u64) -> u128 {
+    u128::from(until.as_nanos()) << 64 | order_key(order) >> 64
+}
+
+impl OverrideRecords {
+    /// Records an override as the latest. Returns its number, and the one that it replaces.
+    pub fn put(&mut self, record: &OverrideRecord) -> (u64, Option<StoredOverride>) {
+        let (id, order) = (record.id(), self.last_order + 1);
+        let before = self.remove(id);
+        self.last_order = order;
+        self.by_id.insert(id, &StoredOverride::encode(order, record));
+        self.by_order.insert(order_key(order), &[id]);
+        if let Some(until) = record.until {
+            self.by_end.insert(end_key(until, order), &[id]);
+        }
+        (order, before)
+    }
+
+    /// Removes an override, and returns it.
+    pub fn remove(&mut self, id: OverrideId) -> Option<StoredOverride> {
+        let stored = self.get(id)?;
+        self.by_id.remove(id);
+        self.by_order.remove(order_key(stored.order));
+        if let Some(until) = stored.record.until {
+            self.by_end.remove(end_key(until, stored.order));
+        }
+        Some(stored)
+    }
+
+    /// The override with this id. It may have ended.
+    pub fn get(&self, id: OverrideId) -> Option<StoredOverride> {
+        StoredOverride::decode(self.by_id.get(id)?)
+    }
+
+    /// How many there are, with those that have ended and are not removed yet.
+    pub fn count(&self) -> usize {
+        self.by_id.len()
+    }
+
+    /// How many have not ended.
+    pub fn count_at(&self, now: UtcTime) -> usize {
+        self.count() - self.ended(now).count()
+    }
+
+    /// The overrides in the order of their ids, from this id on.
+    pub fn starting_at(
+        &self,
+        id: OverrideId,
+    ) -> impl Iterator<Item = (OverrideId, StoredOverride)> {
+        let entries = self.by_id.starting_at(id);
+        entries.filter_map(|(id, bytes)| Some((id, StoredOverride::decode(bytes)?)))
+    }
+
+    /// All overrides, the latest last.
+    pub fn oldest_first(&self) -> impl Iterator<Item = StoredOverride> {
+        self.by_order.starting_at(0).filter_map(|(_, id)| self.get(*id.first()?))
+    }
+
+    /// All overrides, the latest first.
+    pub fn newest_first(&self) -> impl Iterator<Item = StoredOverride> {
+        self.by_order.descending().filter_map(|(_, id)| self.get(*id.first()?))
+    }
+
+    /// The overrides that have ended.
+    pub fn ended(&self, now: UtcTime) -> impl Iterator<Item = OverrideId> {
+        let ends = self.by_end.starting_at(0);
+        let ended = ends.take_while(move |(key, _)| (key >> 64) as u64 <= now.as_nanos());
+        ended.filter_map(|(_, id)| id.first().copied())
+    }
+
+    /// Calls `each` with the overrides that `other` does not have as they are here.
+    pub(super) fn each_not_in(&self, other: &Self, mut each: impl FnMut(StoredOverride)) {
+        self.by_id.each_not_in(&other.by_id, |_, bytes| {
+            StoredOverride::decode(bytes).into_iter().for_each(&mut each);
+        });
+    }
+
+    /// The most memory that they take. Equal records have an equal figure.
+    pub(super) fn bytes(&self) -> u64 {
+        let chains = CHAIN_BYTES * self.by_end.len() as u64;
+        self.by_id.bytes() + self.by_order.bytes() + self.by_end.bytes() + chains
+    }
+
+    /// What an override adds to [`OverrideRecords::bytes`].
+    pub(super) fn bytes_of(record: &OverrideRecord) -> u64 {
+        let index = Trie::<OverrideId>::bytes_of(1);
+        let end = record.until.map_or(0, |_| index + CHAIN_BYTES);
+        Trie::<u8>::bytes_of(HEAD_BYTES + record.text_bytes()) + index + end
+    }
+}

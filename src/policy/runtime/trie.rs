@@ -1,0 +1,405 @@
+//! An ordered map from numbers of 128 bits to short slices, whose clones share their data.
+//!
+//! A clone costs nothing. A change copies one leaf, and those branches above it that a clone still
+//! uses. So checks and snapshots read the version that they have without a lock, and a change costs
+//! about the same among millions of entries as among a few.
+//!
+//! Each branch tells keys apart by four more bits. It exists exactly while more than [`LEAF_MAX`]
+//! entries are below it, so removals give their memory back.
+
+use std::sync::Arc;
+
+/// The most entries of a leaf.
+const LEAF_MAX: usize = 64;
+
+/// Bits of a key that choose a child of a branch.
+const BITS: u32 = 4;
+
+/// An entry's share of leaves and branches, if they are as empty as they can be with even keys.
+const SHARE_BYTES: usize = 32;
+
+/// A map from keys to slices of `T`.
+#[derive(Clone, Debug)]
+pub(crate) struct Trie<T> {
+    root: Node<T>,
+    bytes: u64,
+}
+
+#[derive(Clone, Debug)]
+enum Node<T> {
+    Empty,
+    Leaf(Arc<Leaf<T>>),
+    Branch(Arc<Branch<T>>),
+}
+
+#[derive(Clone, Debug)]
+struct Branch<T> {
+    count: usize,
+    children: [Node<T>; 1 << BITS],
+}
+
+/// Entries, sorted by key. Their values are next to each other, so a copy follows no pointers.
+#[derive(Debug)]
+struct Leaf<T> {
+    slots: Box<[Slot]>,
+    items: Box<[T]>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Slot {
+    /// As bytes, because the alignment of `u128` would waste 12 of them.
+    key: [u8; 16],
+    /// Where the value ends in [`Leaf::items`].
+    end: u32,
+}
+
+impl<T> Default for Trie<T> {
+    fn default() -> Self {
+        Self { root: Node::Empty, bytes: 0 }
+    }
+}
+
+impl<T: Copy> Trie<T> {
+    /// The number of entries.
+    pub(crate) fn len(&self) -> usize {
+        self.root.len()
+    }
+
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        matches!(self.root, Node::Empty)
+    }
+
+    /// The sum of [`Trie::bytes_of`] for all entries.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// The most memory that an entry with so many items takes. The allocator may add a quarter.
+    pub(crate) const fn bytes_of(items: usize) -> u64 {
+        ((size_of::<Slot>() + items * size_of::<T>()) * 5 / 4 + SHARE_BYTES) as u64
+    }
+
+    #[inline]
+    pub(crate) fn get(&self, key: u128) -> Option<&[T]> {
+        let (mut node, mut rest) = (&self.root, key);
+        loop {
+            match node {
+                Node::Empty => return None,
+                Node::Branch(branch) => {
+                    (node, rest) = (&branch.children[child(rest)], rest << BITS)
+                }
+                Node::Leaf(leaf) => {
+                    let (found, value) = leaf.entry(leaf.place(key, rest))?;
+                    return (found == key).then_some(value);
+                }
+            }
+        }
+    }
+
+    /// Sets the value of a key.
+    pub(crate) fn insert(&mut self, key: u128, value: &[T]) {
+        let before = self.root.set(0, key, Some(value));
+        self.bytes = self.bytes + Self::bytes_of(value.len()) - before.map_or(0, Self::bytes_of);
+    }
+
+    pub(crate) fn remove(&mut self, key: u128) {
+        self.bytes -= self.root.set(0, key, None).map_or(0, Self::bytes_of);
+    }
+
+    /// The entries from this key on, in ascending order.
+    pub(crate) fn starting_at(&self, key: u128) -> impl Iterator<Item = (u128, &[T])> {
+        let mut next = self.root.first_from(key, key);
+        core::iter::from_fn(move || {
+            let (leaf, place) = next?;
+            let (key, value) = leaf.entry(place)?;
+            next = match place + 1 < leaf.slots.len() {
+                true => Some((leaf, place + 1)),
+                false => key.checked_add(1).and_then(|key| self.root.first_from(key, key)),
+            };
+            Some((key, value))
+        })
+    }
+
+    /// All entries, in descending order.
+    pub(crate) fn descending(&self) -> impl Iterator<Item = (u128, &[T])> {
+        let mut nodes = vec![&self.root];
+        let leaves = core::iter::from_fn(move || {
+            loop {
+                match nodes.pop()? {
+                    Node::Empty => {}
+                    Node::Leaf(leaf) => return Some(leaf),
+                    Node::Branch(branch) => nodes.extend(&branch.children),
+                }
+            }
+        });
+        leaves.flat_map(|leaf| leaf.entries().rev())
+    }
+
+    /// Calls `each` with the entries that `other` lacks, or has with another value. It skips what
+    /// the two share, so it costs in proportion to the changes since one was a clone of the other.
+    pub(crate) fn each_not_in(&self, other: &Self, mut each: impl FnMut(u128, &[T]))
+    where
+        T: PartialEq,
+    {
+        self.root.each_unshared(&other.root, &mut |key, value| {
+            if other.get(key) != Some(value) {
+                each(key, value);
+            }
+        });
+    }
+}
+
+/// The child of a branch that has a key. `rest` is the key without the bits of the branches above.
+#[inline]
+fn child(rest: u128) -> usize {
+    (rest >> (u128::BITS - BITS)) as usize
+}
+
+impl<T: Copy> Node<T> {
+    /// The node for these sorted entries, below branches that have used so many bits.
+    fn of(entries: &[(u128, &[T])], used: u32) -> Self {
+        match entries.len() {
+            0 => Self::Empty,
+            1..=LEAF_MAX => Self::Leaf(Arc::new(Leaf::of(entries))),
+            count => {
+                let mut rest = entries;
+                let children = core::array::from_fn(|index| {
+                    let own = rest.partition_point(|(key, _)| child(key << used) == index);
+                    Self::of(rest.split_off(..own).unwrap_or_default(), used + BITS)
+                });
+                Self::Branch(Arc::new(Branch { count, children }))
+            }
+        }
+    }
+
+    fn len(&self) -> usize {
+        match self {
+            Self::Empty => 0,
+            Self::Leaf(leaf) => leaf.slots.len(),
+            Self::Branch(branch) => branch.count,
+        }
+    }
+
+    /// Sets or removes a value, and returns the length of the one before.
+    fn set(&mut self, used: u32, key: u128, value: Option<&[T]>) -> Option<usize> {
+        let rest = key.unbounded_shl(used);
+        match self {
+            Self::Empty => {
+                *self = Self::of(value.map(|value| (key, value)).as_slice(), used);
+                None
+            }
+            Self::Leaf(leaf) => {
+                let place = leaf.place(key, rest);
+                let before = leaf.entry(place).filter(|(found, _)| *found == key);
+                let before = before.map(|(_, value)| value.len());
+                let replaced = place..place + usize::from(before.is_some());
+                let changed = leaf.with(replaced, value.map(|value| (key, value)));
+                *self = match changed.slots.len() {
+                    1..=LEAF_MAX => Self::Leaf(Arc::new(changed)),
+                    _ => Self::of(&changed.entries().collect::<Vec<_>>(), used),
+                };
+                before
+            }
+            Self::Branch(branch) => {
+                let branch = Arc::make_mut(branch);
+                let child = &mut branch.children[child(rest)];
+                let before = child.set(used + BITS, key, value);
+                branch.count += usize::from(value.is_some());
+                branch.count -= usize::from(before.is_some());
+                if branch.count <= LEAF_MAX {
+                    let mut entries = Vec::new();
+                    self.each_unshared(&Self::Empty, &mut |key, value| entries.push((key, value)));
+                    *self = Self::of(&entries, used);
+                }
+                before
+            }
+        }
+    }
+
+    /// The leaf with the first entry from this key on, and the place of that entry.
+    fn first_from(&self, key: u128, rest: u128) -> Option<(&Leaf<T>, usize)> {
+        match self {
+            Self::Empty => None,
+            Self::Leaf(leaf) => Some((&**leaf, leaf.place(key, rest)))
+                .filter(|(_, place)| *place < leaf.slots.len()),
+            Self::Branch(branch) => {
+                let (own, later) = branch.children[child(rest)..].split_first()?;
+                let found = own.first_from(key, rest << BITS);
+                found.or_else(|| later.iter().find_map(|node| node.first_from(0, 0)))
+            }
+        }
+    }
+
+    /// Calls `each` with all entries in ascending order, except those in nodes that `other` shares.
+    fn each_unshared<'a>(&'a self, other: &Self, each: &mut impl FnMut(u128, &'a [T])) {
+        match (self, other) {
+            (Self::Empty, _) => {}
+            (Self::Leaf(own), Self::Leaf(other)) if Arc::ptr_eq(own, other) => {}
+            (Self::Leaf(own), _) => own.entries().for_each(|(key, value)| each(key, value)),
+            (Self::Branch(own), Self::Branch(other)) if Arc::ptr_eq(own, other) => {}
+            (Self::Branch(own), Self::Branch(other)) => {
+                let pairs = own.children.iter().zip(&other.children);
+                pairs.for_each(|(own, other)| own.each_unshared(other, each));
+            }
+            (Self::Branch(own), _) => {
+                own.children.iter().for_each(|own| own.each_unshared(&Self::Empty, each));
+            }
+        }
+    }
+}
+
+impl<T: Copy> Leaf<T> {
+    fn of(entries: &[(u128, &[T])]) -> Self {
+        let mut items = Vec::with_capacity(entries.iter().map(|(_, value)| value.len()).sum());
+        let slots = entries.iter().map(|(key, value)| {
+            items.extend_from_slice(value);
+            Slot { key: key.to_ne_bytes(), end: items.len() as u32 }
+        });
+        Self { slots: slots.collect(), items: items.into() }
+    }
+
+    /// A copy in which `entry` takes the place of some entries.
+    fn with(&self, replaced: core::ops::Range<usize>, entry: Option<(u128, &[T])>) -> Self {
+        let (from, to) = (self.start(replaced.start), self.start(replaced.end));
+        let value = entry.map_or(&[][..], |(_, value)| value);
+        let end = (from + value.len()) as u32;
+        let new = entry.map(|(key, _)| Slot { key: key.to_ne_bytes(), end });
+        let (before, after) = (&self.slots[..replaced.start], &self.slots[replaced.end..]);
+        let mut slots = [before, new.as_slice(), after].concat();
+        for slot in slots.iter_mut().rev().take(after.len()) {
+            slot.end = slot.end - to as u32 + end;
+        }
+        let items = [&self.items[..from], value, &self.items[to..]].concat();
+        Self { slots: slots.into(), items: items.into() }
+    }
+
+    /// The place of the first entry from this key on. Most keys are hashes, so their next bits say
+    /// about where that is.
+    #[inline]
+    fn place(&self, key: u128, rest: u128) -> usize {
+        let key_at = |place: usize| self.slots.get(place).map(|slot| u128::from_ne_bytes(slot.key));
+        let mut place = ((rest >> (u128::BITS - 16)) as usize * self.slots.len()) >> 16;
+        while key_at(place.wrapping_sub(1)).is_some_and(|found| found >= key) {
+            place -= 1;
+        }
+        while key_at(place).is_some_and(|found| found < key) {
+            place += 1;
+        }
+        place
+    }
+
+    #[inline]
+    fn start(&self, place: usize) -> usize {
+        self.slots.get(place.wrapping_sub(1)).map_or(0, |slot| slot.end as usize)
+    }
+
+    #[inline]
+    fn entry(&self, place: usize) -> Option<(u128, &[T])> {
+        let slot = self.slots.get(place)?;
+        Some((u128::from_ne_bytes(slot.key), self.items.get(self.start(place)..slot.end as usize)?))
+    }
+
+    fn entries(&self) -> impl DoubleEndedIterator<Item = (u128, &[T])> {
+        (0..self.slots.len()).filter_map(|place| self.entry(place))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn spread(number: u128) -> u128 {
+        (number + 1).pow(3).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)
+    }
+
+    fn filled(count: u128) -> Trie<u8> {
+        let mut trie = Trie::default();
+        (0..count).for_each(|number| trie.insert(spread(number), b"account 1234"));
+        trie
+    }
+
+    /// The memory of a node, if the allocator adds a quarter to each block.
+    fn heap(node: &Node<u8>) -> usize {
+        let block = |bytes: usize| (bytes * 5 / 4).next_multiple_of(8);
+        match node {
+            Node::Empty => 0,
+            Node::Leaf(leaf) => {
+                16 + size_of::<Leaf<u8>>()
+                    + block(size_of_val(&*leaf.slots))
+                    + block(leaf.items.len())
+            }
+            Node::Branch(branch) => {
+                block(16 + size_of::<Branch<u8>>())
+                    + branch.children.iter().map(heap).sum::<usize>()
+            }
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(24))]
+        #[test]
+        fn it_agrees_with_a_plain_map_and_clones_keep_their_version(
+            steps in prop::collection::vec((0..300_u128, prop::option::of(0..5_usize)), 0..900),
+            shape in 0..3,
+        ) {
+            let key = |number: u128| [spread(number), number, u128::MAX - number][shape as usize];
+            let (mut trie, mut plain) = (Trie::default(), BTreeMap::new());
+            let mut old = (trie.clone(), plain.clone());
+            for (step, (number, length)) in steps.iter().enumerate() {
+                match length.map(|length| vec![step as u8; length]) {
+                    Some(value) => {
+                        trie.insert(key(*number), &value);
+                        plain.insert(key(*number), value);
+                    }
+                    None => {
+                        trie.remove(key(*number));
+                        plain.remove(&key(*number));
+                    }
+                }
+                if step == steps.len() / 2 {
+                    old = (trie.clone(), plain.clone());
+                }
+            }
+            let mut changed = Vec::new();
+            trie.each_not_in(&old.0, |key, _| changed.push(key));
+            let expected = plain.iter().filter(|(key, value)| old.1.get(key) != Some(value));
+            prop_assert!(expected.map(|(key, _)| key).eq(&changed));
+            for (trie, plain) in [(trie, plain), old] {
+                let from = |key: u128| plain.range(key..).map(|(key, value)| (*key, &value[..]));
+                prop_assert!(trie.starting_at(0).eq(from(0)));
+                prop_assert!(trie.starting_at(key(150)).eq(from(key(150))));
+                prop_assert!(trie.descending().eq(from(0).rev()));
+                for key in (0..300).map(key) {
+                    prop_assert_eq!(trie.get(key), plain.get(&key).map(Vec::as_slice));
+                }
+                let bytes = plain.values().map(|value| Trie::<u8>::bytes_of(value.len())).sum();
+                prop_assert_eq!((trie.len(), trie.bytes()), (plain.len(), bytes));
+            }
+        }
+    }
+
+    #[test]
+    fn a_change_copies_one_leaf_however_many_entries_there_are() {
+        let old = filled(50_000);
+        let (mut new, mut copied) = (old.clone(), 0);
+        new.insert(spread(50_000), b"one more");
+        new.root.each_unshared(&old.root, &mut |_, _| copied += 1);
+        assert!((1..=LEAF_MAX + 1).contains(&copied), "{copied}");
+    }
+
+    /// With 65 and 1,150 entries, most leaves were just split.
+    #[test]
+    fn the_count_of_bytes_covers_the_memory_also_after_removals() {
+        for count in [65, 1150, 20_000] {
+            let mut trie = filled(count);
+            assert!(heap(&trie.root) as u64 <= trie.bytes(), "{count}");
+            (60..count).for_each(|number| trie.remove(spread(number)));
+            assert!(heap(&trie.root) as u64 <= trie.bytes(), "{count}");
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Decides whether there is room for more identities, accounts and overrides.
+//!
+//! Every change that adds records is admitted here, by the node that was asked, before it is made or
+//! proposed. Applying a change refuses nothing for want of room, because nodes could differ in that.
+
+use core::ops::AddAssign;
+
+use crate::policy::maxima::{IDENTITIES_MAX, OVERRIDES_MAX};
+
+use super::Service;
+use super::operator_changes::ChangeError;
+
+/// What changes add to the records. What they remove is not subtracted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Growth {
+    /// New identities.
+    pub identities: u64,
+    /// Accounts that had no tier.
+    pub accounts: u64,
+    /// New overrides.
+    pub overrides: u64,
+    /// What they add to [`Service::record_bytes`].
+    pub bytes: u64,
+}
+
+impl AddAssign for Growth {
+    fn add_assign(&mut self, more: Self) {
+        self.identities += more.identities;
+        self.accounts += more.accounts;
+        self.overrides += more.overrides;
+        self.bytes += more.bytes;
+    }
+}
+
+impl Service {
+    /// The most memory that identities, accounts and overrides take. Nodes with the same records
+    /// have the same figure.
+    pub fn record_bytes(&self) -> u64 {
+        let loaded = self.policy.load();
+        loaded.identities.bytes() + loaded.overrides().bytes()
+    }
+
+    /// Tests whether the records may grow by so much.
+    ///
+    /// # Errors
+    /// Which maximum they would exceed.
+    pub fn admit_records(&self, growth: Growth) -> Result<(), ChangeError> {
+        let loaded = self.policy.load();
+        for (what, count, more, max) in [
+            ("identities", loaded.identities.count(), growth.identities, IDENTITIES_MAX),
+            ("accounts with a tier", loaded.identities.accounts(), growth.accounts, IDENTITIES_MAX),
+            ("overrides", loaded.overrides().records().count(), growth.overrides, OVERRIDES_MAX),
+        ] {
+            if more > max.saturating_sub(count) as u64 {
+                return Err(ChangeError::TooMany(format!(
+                    "there may be at most {max} {what}, and there are {count}; remove some to add \
+                     {more} more"
+                )));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,120 @@
+//! Which identities, accounts and overrides a policy accepts. Pure. All nodes of a cluster apply
+//! these rules to the changes in its log, so they must not depend on the node.
+
+use crate::policy::maxima::{
+    KEY_ATTRIBUTES_MAX, OLDER_IDENTITIES_MAX, OLDER_OVERRIDES_MAX, OVERRIDE_BYTES_MAX,
+    REASON_BYTES_MAX, VALUE_BYTES_MAX,
+};
+use crate::policy::{Handle, Identity, OperatorChange, OverrideRecord, Policy, did_you_mean};
+
+use super::LoadedPolicy;
+
+/// The handle of an API.
+pub(super) fn api_named<'p>(policy: &'p Policy, api: &str) -> Result<&'p Handle, String> {
+    policy.handle_of(api, None).ok_or_else(|| {
+        format!("unknown API `{api}`; {}", did_you_mean(api, policy.apis()).unwrap_or_default())
+    })
+}
+
+/// Checks an identity, or the record of an account.
+pub(super) fn check_identity(policy: &Policy, identity: &Identity) -> Result<(), String> {
+    let Identity { api, attribute, account, .. } = identity;
+    let handle = api_named(policy, api)?;
+    if handle.identities().next().is_none() {
+        let attribute = if identity.is_account() { "api_key" } else { attribute };
+        return Err(format!(
+            "API `{api}` has no attribute that identifies an account; its policy can name some: \
+             `subject.account = [\"{attribute}\", …]`"
+        ));
+    }
+    if !identity.is_account() && !handle.identities().any(|known| known == &**attribute) {
+        let known = handle.identities().collect::<Vec<_>>().join(", ");
+        return Err(format!(
+            "attribute `{attribute}` does not identify an account in API `{api}`; those that do \
+             are {known}"
+        ));
+    }
+    if let Some(tier) = account.tier.as_deref()
+        && !handle.tiers().any(|known| known == tier)
+    {
+        let tiers = handle.tiers().collect::<Vec<_>>().join(", ");
+        return Err(format!("API `{api}` has no tier `{tier}`; its tiers are {tiers}"));
+    }
+    let bytes = account.account.len();
+    if !(1..=VALUE_BYTES_MAX).contains(&bytes) {
+        return Err(format!("`account` must have 1 to {VALUE_BYTES_MAX} bytes, but has {bytes}"));
+    }
+    Ok(())
+}
+
+/// Checks those parts of an override that do not depend on the policy.
+pub(super) fn check_override(record: &OverrideRecord) -> Result<(), String> {
+    for (what, text) in [("reason", &record.reason), ("who", &record.who)] {
+        let bytes = text.len();
+        if bytes > REASON_BYTES_MAX {
+            return Err(format!(
+                "`{what}` may have at most {REASON_BYTES_MAX} bytes, but has {bytes}"
+            ));
+        }
+    }
+    if record.has_ended(record.set_at) {
+        return Err("`until` must be in the future".to_owned());
+    }
+    Ok(())
+}
+
+/// Checks that an override can be written to a file or a log, and read again.
+pub(super) fn check_size(record: &OverrideRecord) -> Result<(), String> {
+    let (bytes, parts) = (record.text_bytes(), record.key.as_ref().map_or(0, Vec::len));
+    if bytes > OVERRIDE_BYTES_MAX {
+        return Err(format!(
+            "an override may have at most {OVERRIDE_BYTES_MAX} bytes, but has {bytes}"
+        ));
+    }
+    if parts > KEY_ATTRIBUTES_MAX {
+        return Err(format!(
+            "a key may have at most {KEY_ATTRIBUTES_MAX} attributes, but has {parts}"
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that nodes of 406ee3e would make a change too, if `others` more records came first. A
+/// change outside a batch must pass, because such nodes may apply the same log.
+pub(super) fn check_for_older_nodes(
+    loaded: &LoadedPolicy,
+    change: &OperatorChange,
+    others: usize,
+) -> Result<(), String> {
+    let too_many = |what: &str, max: usize| {
+        Err(format!("there may be at most {max} {what} until all nodes are upgraded"))
+    };
+    match change {
+        _ if change.is_of_account() => {
+            Err("an account can have a tier of its own only when all nodes are upgraded".to_owned())
+        }
+        OperatorChange::PutIdentity(Identity { api, attribute, value, .. }) => {
+            if loaded.policy.handle_of(api, None).is_some_and(|api| !api.reads_account()) {
+                return Err(format!(
+                    "API `{api}` does not use `account`, so it can have identities only when all \
+                     nodes are upgraded"
+                ));
+            }
+            let is_full = loaded.identities.count() + others >= OLDER_IDENTITIES_MAX;
+            match is_full && loaded.identities.get(api, attribute, value).is_none() {
+                true => too_many("identities", OLDER_IDENTITIES_MAX),
+                false => Ok(()),
+            }
+        }
+        OperatorChange::SetOverride(record) => {
+            let records = loaded.overrides().records();
+            // Nodes remove ended overrides at different times.
+            let is_full = records.count_at(record.set_at) + others >= OLDER_OVERRIDES_MAX;
+            match is_full && records.get(record.id()).is_none() {
+                true => too_many("overrides", OLDER_OVERRIDES_MAX),
+                false => Ok(()),
+            }
+        }
+        _ => Ok(()),
+    }
+}

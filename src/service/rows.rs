@@ -1,0 +1,412 @@
+//! Rows: what an operator asks for about one identity, account or override. A [`Plan`] checks rows,
+//! and finds the changes that they need. Pure: it changes nothing.
+
+use std::collections::{HashMap, HashSet};
+
+use crate::engine::time::SECOND;
+use crate::policy::maxima::KEY_VALUE_BYTES_MAX;
+use crate::policy::{
+    ACCOUNT, Account, Identities, Identity, OperatorChange, OverrideBook, OverrideId,
+    OverrideRecord, Policy, override_id,
+};
+
+use super::LoadedPolicy;
+use super::admission::Growth;
+use super::record_rules::{check_identity, check_override, check_size};
+
+/// The most rows in one call.
+pub const ROWS_MAX: usize = 10_000;
+
+/// The value of an identity.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum IdentityValue {
+    /// The value itself, such as an API key.
+    Plain(String),
+    /// Its hash, as lists show it: see [`IdentityHasher::id`](crate::policy::IdentityHasher::id).
+    Id(String),
+}
+
+/// Names an identity.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IdentityName {
+    /// `None`: the only API in which the attribute identifies accounts.
+    pub api: Option<String>,
+    /// The attribute, such as `api_key`.
+    pub attribute: String,
+    /// Its value.
+    pub value: IdentityValue,
+}
+
+/// What an operator asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Row {
+    /// Records an identity.
+    PutIdentity {
+        /// The identity.
+        name: IdentityName,
+        /// The account that it belongs to.
+        account: String,
+        /// Sets the account's tier. `None` leaves it as it is.
+        tier: Option<String>,
+        /// The tier that an earlier release has recorded with this one identity.
+        key_tier: Option<String>,
+    },
+    /// Removes an identity. Its account keeps its tier.
+    RemoveIdentity(IdentityName),
+    /// Sets the tier of an account.
+    PutAccount {
+        /// `None`: the only API with identities.
+        api: Option<String>,
+        /// Name of the account.
+        account: String,
+        /// Its tier.
+        tier: String,
+    },
+    /// Removes the tier of an account. Its identities stay.
+    RemoveAccount {
+        /// `None`: the only API with identities.
+        api: Option<String>,
+        /// Name of the account.
+        account: String,
+    },
+    /// Sets an override. Its key need not be sorted.
+    SetOverride(OverrideRecord),
+    /// Removes an override.
+    RemoveOverride {
+        /// Name of the API.
+        api: String,
+        /// Name of the limit.
+        limit: String,
+        /// `None` is every key.
+        key: Option<Vec<(String, String)>>,
+        /// Who removes it.
+        who: String,
+    },
+}
+
+/// What a row does to the records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowEffect {
+    /// It adds a record.
+    New,
+    /// It changes a record.
+    Changed,
+    /// The record is already as the row says.
+    Same,
+    /// It removes a record.
+    Removed,
+    /// There is no record to remove.
+    Absent,
+}
+
+impl RowEffect {
+    /// Its name in answers.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::New => "new",
+            Self::Changed => "changed",
+            Self::Same => "same",
+            Self::Removed => "removed",
+            Self::Absent => "absent",
+        }
+    }
+}
+
+/// A row that is valid.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RowReport {
+    /// The id of its record, as lists show it.
+    pub id: String,
+    /// The id of the account's record, if the row of an identity has a tier.
+    pub account_id: Option<String>,
+    /// What it does to the records as they were before all rows.
+    pub effect: RowEffect,
+}
+
+/// What rows do.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RowsReport {
+    /// For each row what it does, or what is wrong with it.
+    pub rows: Vec<Result<RowReport, String>>,
+    /// What they add.
+    pub growth: Growth,
+}
+
+impl RowsReport {
+    /// Whether all rows are valid.
+    pub fn is_valid(&self) -> bool {
+        self.rows.iter().all(Result::is_ok)
+    }
+}
+
+/// An identity by its hashes.
+pub struct HashedIdentity {
+    /// Name of the API.
+    pub api: Box<str>,
+    /// The attribute.
+    pub attribute: Box<str>,
+    /// The hash of the value in its usual spelling.
+    pub usual: Box<[u8]>,
+    /// The hash of an address as it was spelled, if that differs. Data of 406ee3e can have it.
+    pub as_sent: Option<Box<[u8]>>,
+}
+
+impl IdentityName {
+    /// The record of an account.
+    pub fn of_account(api: Option<String>, account: String) -> Self {
+        Self { api, attribute: ACCOUNT.to_owned(), value: IdentityValue::Plain(account) }
+    }
+
+    /// Finds the API, and hashes the value.
+    ///
+    /// # Errors
+    /// What is wrong with the name, in words.
+    pub fn hashed(self, policy: &Policy) -> Result<HashedIdentity, String> {
+        let Self { api, attribute, value } = self;
+        let api = api.map_or_else(|| only_api(policy, &attribute), Ok)?;
+        let (usual, as_sent) = match value {
+            IdentityValue::Id(id) => (policy.identity_hasher(&api, &attribute).hash_in(&id)?, None),
+            IdentityValue::Plain(value) if (1..=KEY_VALUE_BYTES_MAX).contains(&value.len()) => {
+                let [usual, as_sent] = policy.identity_hashes(&api, &attribute, value.as_bytes());
+                let as_sent = (as_sent != usual).then_some(as_sent);
+                (usual, as_sent)
+            }
+            IdentityValue::Plain(value) => {
+                let (what, bytes) =
+                    (if attribute == ACCOUNT { ACCOUNT } else { "value" }, value.len());
+                return Err(format!(
+                    "`{what}` must have 1 to {KEY_VALUE_BYTES_MAX} bytes, but has {bytes}"
+                ));
+            }
+        };
+        Ok(HashedIdentity { api: api.into(), attribute: attribute.into(), usual, as_sent })
+    }
+}
+
+/// The API of an identity that names none. The attribute must identify accounts in one API only.
+fn only_api(policy: &Policy, attribute: &str) -> Result<String, String> {
+    let apis = policy.handles().iter().filter(|handle| handle.class().is_none());
+    let is_meant = |known: &str| known == attribute || attribute == ACCOUNT;
+    let found: Vec<&str> =
+        apis.filter(|api| api.identities().any(is_meant)).map(|api| api.api()).collect();
+    match found.as_slice() {
+        [api] => Ok((*api).to_owned()),
+        [] => Err(format!("`{attribute}` identifies accounts in no API of the policy")),
+        apis => Err(format!(
+            "`{attribute}` identifies accounts in {}: say which `api`",
+            apis.join(", ")
+        )),
+    }
+}
+
+/// Which changes a plan has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Keep {
+    /// Only those that make a difference.
+    Differences,
+    /// Also those that make none here. This node may be behind its cluster.
+    All,
+}
+
+/// The changes that some rows need.
+pub(super) struct Plan<'a> {
+    loaded: &'a LoadedPolicy,
+    keep: Keep,
+    /// Each with its weight.
+    pub(super) changes: Vec<(OperatorChange, usize)>,
+    pub(super) growth: Growth,
+    /// What the changes make of identities and accounts, by their hashes.
+    identities: HashMap<Box<[u8]>, Option<Account>>,
+    /// The overrides that the changes concern.
+    overrides: HashSet<OverrideId>,
+}
+
+impl<'a> Plan<'a> {
+    pub(super) fn new(loaded: &'a LoadedPolicy, keep: Keep) -> Self {
+        let (changes, growth, identities, overrides) = Default::default();
+        Self { loaded, keep, changes, growth, identities, overrides }
+    }
+
+    /// Adds the changes of a row.
+    ///
+    /// # Errors
+    /// What is wrong with the row, in words. The plan is unchanged then.
+    pub(super) fn add(&mut self, row: Row) -> Result<RowReport, String> {
+        let policy = &*self.loaded.policy;
+        match row {
+            Row::PutIdentity { name, .. } if name.attribute == ACCOUNT => Err(format!(
+                "`{ACCOUNT}` is not an identity; to set a tier, give only the account and the tier"
+            )),
+            Row::PutIdentity { name, account, tier, key_tier } => {
+                let account = Account { account: account.into(), tier: key_tier.map(Into::into) };
+                self.put_identity(name.hashed(policy)?, account, tier.as_deref())
+            }
+            Row::PutAccount { api, account, tier } => {
+                let name = IdentityName::of_account(api, account.clone());
+                let account = Account { account: account.into(), tier: Some(tier.into()) };
+                self.put_identity(name.hashed(policy)?, account, None)
+            }
+            Row::RemoveIdentity(name) => Ok(self.remove_identity(name.hashed(policy)?)),
+            Row::RemoveAccount { api, account } => {
+                Ok(self.remove_identity(IdentityName::of_account(api, account).hashed(policy)?))
+            }
+            Row::SetOverride(record) => self.set_override(record),
+            Row::RemoveOverride { api, limit, key, who } => {
+                let key = key.map(|key| policy.usual_key(&api, &limit, &key));
+                let (quota, mode, until, set_at, reason) = Default::default();
+                let named =
+                    OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason };
+                check_size(&named)?;
+                Ok(self.remove_override(named))
+            }
+        }
+    }
+
+    fn push(&mut self, change: OperatorChange, counters: usize) {
+        let weight = change.weight(counters);
+        self.changes.push((change, weight));
+    }
+
+    fn id_of(&self, api: &str, attribute: &str, hash: &[u8]) -> String {
+        self.loaded.policy.identity_hasher(api, attribute).id(hash)
+    }
+
+    fn put_identity(
+        &mut self,
+        HashedIdentity { api, attribute, usual, as_sent }: HashedIdentity,
+        account: Account,
+        tier: Option<&str>,
+    ) -> Result<RowReport, String> {
+        let policy = &*self.loaded.policy;
+        let of_account = tier.map(|tier| policy.account_record(&api, &account.account, tier));
+        let identity = Identity { api, attribute, value: usual, account };
+        [&identity].into_iter().chain(&of_account).try_for_each(|it| check_identity(policy, it))?;
+        let id_of = |of: &Identity| self.id_of(&of.api, &of.attribute, &of.value);
+        let (id, account_id) = (id_of(&identity), of_account.as_ref().map(id_of));
+        let respelled =
+            as_sent.map(|hash| (identity.api.clone(), identity.attribute.clone(), hash));
+        let own = self.put(identity);
+        let was_respelled =
+            respelled.is_some_and(|(api, attribute, hash)| self.remove(api, attribute, hash));
+        let has_new_tier = of_account.is_some_and(|record| self.put(record) != RowEffect::Same);
+        let is_changed = was_respelled || (own == RowEffect::Same && has_new_tier);
+        Ok(RowReport { id, account_id, effect: if is_changed { RowEffect::Changed } else { own } })
+    }
+
+    fn put(&mut self, identity: Identity) -> RowEffect {
+        let Identity { api, attribute, value, account } = &identity;
+        let all = &self.loaded.identities;
+        let before = all.get(api, attribute, value).map(Account::from);
+        // The tier of one identity does not count once its account has one.
+        let has_tier = || {
+            let accounts = self.loaded.policy.identity_hasher(api, ACCOUNT);
+            !identity.is_account() && all.find(&accounts, account.account.as_bytes()).is_some()
+        };
+        let effect = match &before {
+            None => RowEffect::New,
+            Some(before) if before == account => RowEffect::Same,
+            Some(before) if before.account == account.account && has_tier() => RowEffect::Same,
+            Some(_) => RowEffect::Changed,
+        };
+        let planned = self.identities.get(value);
+        let differs = planned.map_or(effect != RowEffect::Same, |it| it.as_ref() != Some(account));
+        if differs || self.keep == Keep::All {
+            let is_new = u64::from(before.is_none() && planned.is_none());
+            match identity.is_account() {
+                true => self.growth.accounts += is_new,
+                false => self.growth.identities += is_new,
+            }
+            let had = before.as_ref().map_or(0, Identities::bytes_of);
+            self.growth.bytes += Identities::bytes_of(account).saturating_sub(had);
+            self.identities.insert(value.clone(), Some(account.clone()));
+            self.push(OperatorChange::PutIdentity(identity), 0);
+        }
+        effect
+    }
+
+    fn remove_identity(&mut self, identity: HashedIdentity) -> RowReport {
+        let HashedIdentity { api, attribute, usual, as_sent } = identity;
+        let (id, planned) = (self.id_of(&api, &attribute, &usual), self.changes.len());
+        let hashes = [usual.clone()].into_iter().chain(as_sent);
+        let removed =
+            hashes.filter(|hash| self.remove(api.clone(), attribute.clone(), hash.clone()));
+        let effect = if removed.count() > 0 { RowEffect::Removed } else { RowEffect::Absent };
+        if self.keep == Keep::All && self.changes.len() == planned {
+            self.push(OperatorChange::RemoveIdentity { api, attribute, value: usual }, 0);
+        }
+        RowReport { id, account_id: None, effect }
+    }
+
+    /// Returns whether the identity is recorded.
+    fn remove(&mut self, api: Box<str>, attribute: Box<str>, value: Box<[u8]>) -> bool {
+        let is_recorded = self.loaded.identities.get(&api, &attribute, &value).is_some();
+        if self.identities.get(&value).map_or(is_recorded, Option::is_some) {
+            self.identities.insert(value.clone(), None);
+            self.push(OperatorChange::RemoveIdentity { api, attribute, value }, 0);
+        }
+        is_recorded
+    }
+
+    fn set_override(&mut self, mut record: OverrideRecord) -> Result<RowReport, String> {
+        let (policy, book) = (&*self.loaded.policy, self.loaded.overrides());
+        record.key = record.key.map(|key| policy.usual_key(&record.api, &record.limit, &key));
+        check_override(&record)?;
+        check_size(&record)?;
+        let (id, counters) = (record.id(), record.counters(policy)?);
+        let before = book.records().get(id).map(|stored| stored.record);
+        let respelled: Vec<_> = book.respelled(id).map(|stored| stored.record).collect();
+        let effect = match &before {
+            _ if !respelled.is_empty() => RowEffect::Changed,
+            Some(before) if is_same(before, &record) => RowEffect::Same,
+            Some(before) if !before.has_ended(record.set_at) => RowEffect::Changed,
+            _ => RowEffect::New,
+        };
+        if effect != RowEffect::Same || self.keep == Keep::All || self.overrides.contains(&id) {
+            let is_first = self.overrides.insert(id);
+            self.growth.overrides += u64::from(is_first && before.is_none());
+            let had = before.map_or(0, |before| {
+                OverrideBook::bytes_of(&before, before.counters(policy).unwrap_or_default())
+            });
+            self.growth.bytes += OverrideBook::bytes_of(&record, counters).saturating_sub(had);
+            let who = record.who.clone();
+            self.push(OperatorChange::SetOverride(record), counters);
+            respelled.into_iter().for_each(|record| self.push_removal(record, &who));
+        }
+        Ok(RowReport { id: format!("{id:032x}"), account_id: None, effect })
+    }
+
+    /// `named` has the limit, the key in its usual spelling, and who removes the override.
+    fn remove_override(&mut self, named: OverrideRecord) -> RowReport {
+        let book = self.loaded.overrides();
+        let (id, who) =
+            (override_id(&named.api, &named.limit, named.key.as_deref()), named.who.clone());
+        let own = book.records().get(id);
+        let is_planned = own.is_none() && self.overrides.contains(&id);
+        let mut all: Vec<_> = book.respelled(id).chain(own).map(|stored| stored.record).collect();
+        let effect = if all.is_empty() { RowEffect::Absent } else { RowEffect::Removed };
+        if is_planned || (all.is_empty() && self.keep == Keep::All) {
+            all.push(named);
+        }
+        all.into_iter().for_each(|record| self.push_removal(record, &who));
+        RowReport { id: format!("{id:032x}"), account_id: None, effect }
+    }
+
+    fn push_removal(&mut self, record: OverrideRecord, who: &str) {
+        let counters = record.counters(&self.loaded.policy).unwrap_or_default();
+        self.overrides.insert(record.id());
+        let OverrideRecord { api, limit, key, .. } = record;
+        self.push(
+            OperatorChange::RemoveOverride { api, limit, key, who: who.to_owned() },
+            counters,
+        );
+    }
+}
+
+/// Whether two overrides of one limit and key say the same. Lists show times to the second.
+fn is_same(a: &OverrideRecord, b: &OverrideRecord) -> bool {
+    let until = |of: &OverrideRecord| of.until.map(|until| until.as_nanos() / SECOND);
+    (&a.quota, a.mode, until(a), &a.reason) == (&b.quota, b.mode, until(b), &b.reason)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,328 @@
+//! Carries out what operators ask for: on this node, or through the log on all nodes of its cluster.
+//! It also writes the lines of the audit log.
+//!
+//! | what is asked | how it is made | in the audit log |
+//! | --- | --- | --- |
+//! | one row that nodes of 406ee3e understand | as single changes | a line for each change |
+//! | any other single row | as one batch | the same |
+//! | several rows | as small batches, one after the other | the same, or one line with counts |
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::engine::group::Undecided;
+use crate::policy::{ChangeResult, OperatorChange, batches};
+
+use super::Service;
+use super::audit::{Author, Changed};
+use super::audit_text::{describe, label, perhaps};
+use super::change_queue::{NotSaved, PendingSave};
+use super::operator_changes::ChangeError;
+use super::record_rules::check_for_older_nodes;
+use super::rows::{Keep, Plan, ROWS_MAX, Row, RowsReport};
+
+/// More changes than this at once share one line of the audit log.
+const LINES_MAX: usize = 20;
+
+/// So many other changes may be on their way to the log, and be applied first.
+const OTHERS_MAX: usize = 2000;
+
+/// Why rows or a change were not carried out, or perhaps only in part.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RowsError {
+    /// Caller or operator: see the error.
+    Refused(ChangeError),
+    /// Operator: the cluster did not decide.
+    Undecided(Undecided),
+    /// Operator: the changes are in force, but not on disk.
+    NotSaved(NotSaved),
+}
+
+impl From<ChangeError> for RowsError {
+    fn from(error: ChangeError) -> Self {
+        Self::Refused(error)
+    }
+}
+
+fn invalid(why: String) -> RowsError {
+    ChangeError::Invalid(why).into()
+}
+
+/// What came of a single row.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RowMade {
+    /// The result.
+    pub result: ChangeResult,
+    /// Why a tier was recorded only with the identity, and not for its account.
+    pub note: Option<String>,
+}
+
+/// Changes, each with its weight.
+type Weighed = Vec<(OperatorChange, usize)>;
+
+impl Service {
+    /// Checks rows, and says what they would do. Changes nothing.
+    ///
+    /// # Errors
+    /// If there are more than [`ROWS_MAX`].
+    pub async fn check_rows(self: &Arc<Self>, rows: Vec<Row>) -> Result<RowsReport, RowsError> {
+        self.plan(rows).await.map(|(report, _)| report)
+    }
+
+    /// Checks rows, and carries them out if all are valid.
+    ///
+    /// # Errors
+    /// A part of the rows may be in force then. It is safe to send them again.
+    pub async fn apply_rows(
+        self: &Arc<Self>,
+        by: Author,
+        rows: Vec<Row>,
+    ) -> Result<RowsReport, RowsError> {
+        self.all_know_batches().map_err(invalid)?;
+        if self.cluster_control.get().is_some() {
+            // Rows that make no difference are skipped, so this node must first have all that the
+            // cluster has answered.
+            drop(self.submit(OperatorChange::Batch(Vec::new())).await?);
+        }
+        let (report, changes) = self.plan(rows).await?;
+        if !report.is_valid() {
+            return Ok(report);
+        }
+        self.admit_records(report.growth)?;
+        let (mut lines, mut last) = (AuditLines::new(self, by, changes.len()), None);
+        for batch in batches(changes) {
+            // Changes reach the disk in order, so it is enough to wait for the last one.
+            last = Some(lines.submit(OperatorChange::Batch(batch)).await?.1);
+            tokio::task::yield_now().await;
+        }
+        drop(lines);
+        last.unwrap_or_default().await.map_err(RowsError::NotSaved)?;
+        Ok(report)
+    }
+
+    async fn plan(self: &Arc<Self>, rows: Vec<Row>) -> Result<(RowsReport, Weighed), RowsError> {
+        if rows.len() > ROWS_MAX {
+            let found = rows.len();
+            return Err(invalid(format!(
+                "a batch may have at most {ROWS_MAX} rows, but has {found}"
+            )));
+        }
+        let loaded = self.policy.load_full();
+        let work = move || {
+            let mut plan = Plan::new(&loaded, Keep::Differences);
+            let rows = rows.into_iter().map(|row| plan.add(row)).collect();
+            // The sort is stable, so the changes of one record stay in their order.
+            plan.changes.sort_by(|(a, _), (b, _)| place(a).cmp(&place(b)));
+            (RowsReport { rows, growth: plan.growth }, plan.changes)
+        };
+        tokio::task::spawn_blocking(work)
+            .await
+            .map_err(|_| RowsError::Undecided(Undecided::Stopping))
+    }
+
+    /// Carries out one row.
+    ///
+    /// # Errors
+    /// See [`RowsError`].
+    pub async fn apply_row(&self, by: Author, row: Row) -> Result<RowMade, RowsError> {
+        let (changes, note) = self.changes_of(row)?;
+        let mut results = Vec::new();
+        for change in changes {
+            match self.make_change(by.clone(), change).await? {
+                ChangeResult::Batch(all) => results.extend(all),
+                result => results.push(result),
+            }
+        }
+        let result = results.into_iter().reduce(with_respelled);
+        Ok(RowMade { result: result.unwrap_or(ChangeResult::Batch(Vec::new())), note })
+    }
+
+    /// The changes of a row in a form that all nodes know, and the [note](RowMade::note).
+    fn changes_of(&self, row: Row) -> Result<(Vec<OperatorChange>, Option<String>), RowsError> {
+        let loaded = self.policy.load_full();
+        let mut plan = Plan::new(&loaded, Keep::All);
+        plan.add(row).map_err(invalid)?;
+        self.admit_records(plan.growth)?;
+        let mut changes: Vec<_> = plan.changes.into_iter().map(|(change, _)| change).collect();
+        let check = |changes: &[OperatorChange], others| {
+            changes.iter().try_for_each(|change| check_for_older_nodes(&loaded, change, others))
+        };
+        if check(&changes, OTHERS_MAX).is_ok() {
+            return Ok((changes, None));
+        }
+        let Err(older) = self.all_know_batches() else {
+            return Ok((vec![OperatorChange::Batch(changes)], None));
+        };
+        let mut note = None;
+        if let [OperatorChange::PutIdentity(own), .., OperatorChange::PutIdentity(account)] =
+            &mut changes[..]
+            && plan.growth.accounts > 0
+        {
+            own.account.tier = account.account.tier.take();
+            changes.pop();
+            note =
+                Some(format!("the tier is only for this identity, not for its account: {older}"));
+        }
+        check(&changes, 0).map_err(|why| invalid(format!("{why}: {older}")))?;
+        Ok((changes, note))
+    }
+
+    /// Makes a change, logs it, and waits until it is on disk.
+    ///
+    /// # Errors
+    /// See [`RowsError`].
+    pub async fn make_change(
+        &self,
+        by: Author,
+        change: OperatorChange,
+    ) -> Result<ChangeResult, RowsError> {
+        let count = parts(&change).len();
+        let (made, saved) = AuditLines::new(self, by, count).submit(change).await?;
+        saved.await.map_err(RowsError::NotSaved)?;
+        Ok(made)
+    }
+
+    async fn submit(
+        &self,
+        change: OperatorChange,
+    ) -> Result<(ChangeResult, PendingSave), RowsError> {
+        let Some(cluster) = self.cluster_control.get() else {
+            return Ok(self.apply_change(change)?);
+        };
+        let made = cluster.apply_change(&change).await.map_err(RowsError::Undecided)?;
+        Ok((made.map_err(invalid)?, PendingSave::default()))
+    }
+
+    /// Checks that all members can apply batches. One that this node has never seen may run an older
+    /// version, unless the log shows that all were upgraded.
+    fn all_know_batches(&self) -> Result<(), String> {
+        let Some(cluster) = self.cluster_control.get() else { return Ok(()) };
+        let has_accounts = self.policy.load().identities.accounts() > 0;
+        let were_upgraded = has_accounts || self.state.table().keeps_units();
+        let unseen = cluster.unseen_member().filter(|_| !were_upgraded);
+        match (cluster.older_member(), unseen) {
+            (Some(node), _) => Err(format!(
+                "node {node} runs an older version, which does not know this change; upgrade it first"
+            )),
+            (None, Some(node)) => Err(format!(
+                "node {node} is not connected, and may run an older version, which does not know \
+                 this change; start it first, or remove it from the cluster"
+            )),
+            (None, None) => Ok(()),
+        }
+    }
+}
+
+/// Where a change goes among others. Accounts come first, so that no identity is in force without
+/// its tier. Identities in the order of their hashes share more of the copies that a batch makes.
+fn place(change: &OperatorChange) -> (bool, &[u8]) {
+    let hash = match change {
+        OperatorChange::PutIdentity(identity) => &identity.value[..],
+        OperatorChange::RemoveIdentity { value, .. } => value,
+        _ => &[],
+    };
+    (!change.is_of_account(), hash)
+}
+
+/// Adds to the result of a change what became of a record with another spelling.
+fn with_respelled(result: ChangeResult, respelled: ChangeResult) -> ChangeResult {
+    match (result, respelled) {
+        (
+            ChangeResult::IdentityPut { api, before: None },
+            ChangeResult::IdentityRemoved { removed, .. },
+        ) => ChangeResult::IdentityPut { api, before: removed },
+        (result, _) => result,
+    }
+}
+
+fn parts(change: &OperatorChange) -> &[OperatorChange] {
+    match change {
+        OperatorChange::Batch(changes) => changes,
+        change => core::slice::from_ref(change),
+    }
+}
+
+/// Makes changes, and logs them. It finishes its lines when it is dropped, because the client may
+/// leave at any time.
+struct AuditLines<'a> {
+    service: &'a Service,
+    by: Author,
+    /// Lines about the change that is on its way.
+    pending: Vec<[String; 3]>,
+    /// `None` if each change gets a line.
+    summary: Option<Summary>,
+}
+
+/// How many changes of each [kind](label) there are.
+#[derive(Default)]
+struct Summary {
+    before: String,
+    made: BTreeMap<String, usize>,
+    pending: BTreeMap<String, usize>,
+}
+
+impl<'a> AuditLines<'a> {
+    fn new(service: &'a Service, by: Author, changes: usize) -> Self {
+        let summary = (changes > LINES_MAX).then(|| {
+            let loaded = service.policy.load();
+            let (identities, accounts) = (loaded.identities.count(), loaded.identities.accounts());
+            let overrides = loaded.overrides().records().count();
+            let before =
+                format!("{identities} identities, {accounts} accounts, {overrides} overrides");
+            Summary { before, ..Summary::default() }
+        });
+        Self { service, by, pending: Vec::new(), summary }
+    }
+
+    async fn submit(
+        &mut self,
+        change: OperatorChange,
+    ) -> Result<(ChangeResult, PendingSave), RowsError> {
+        let all = parts(&change);
+        match &mut self.summary {
+            None => self.pending = all.iter().map(|it| describe(self.service, it)).collect(),
+            Some(summary) => {
+                for alike in all.chunk_by(|a, b| label(a) == label(b)) {
+                    *summary.pending.entry(label(&alike[0]).concat()).or_default() += alike.len();
+                }
+            }
+        }
+        let made = self.service.submit(change).await;
+        if made.as_ref().err() != Some(&RowsError::Undecided(Undecided::Unknown)) {
+            let lines = core::mem::take(&mut self.pending);
+            let counts =
+                self.summary.as_mut().map(|it| (core::mem::take(&mut it.pending), &mut it.made));
+            if made.is_ok() {
+                if let Some((counts, all)) = counts {
+                    counts
+                        .into_iter()
+                        .for_each(|(kind, count)| *all.entry(kind).or_default() += count);
+                }
+                lines.into_iter().for_each(|line| self.log(line));
+            }
+        }
+        made
+    }
+
+    fn log(&self, [what, before, after]: [String; 3]) {
+        self.service.audit.push(Changed { by: self.by.clone(), what, before, after });
+    }
+}
+
+impl Drop for AuditLines<'_> {
+    fn drop(&mut self) {
+        for [what, before, after] in core::mem::take(&mut self.pending) {
+            self.log([what, before, perhaps(&after)]);
+        }
+        let Some(Summary { before, made, pending }) = self.summary.take() else { return };
+        for (counts, is_sure) in [(made, true), (pending, false)] {
+            let all: usize = counts.values().sum();
+            let counts: Vec<_> =
+                counts.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
+            let after = if is_sure { counts.join(", ") } else { perhaps(&counts.join(", ")) };
+            if all > 0 {
+                self.log([format!("{all} records at once"), before.clone(), after]);
+            }
+        }
+    }
+}
