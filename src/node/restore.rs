@@ -64,7 +64,8 @@ pub(super) fn restore(
     }
     state.restore(contents);
     restore_changes(home, &mut restored, policy, state, wall)?;
-    state.table().reach(Now::new(restored.time, wall));
+    state.table().reach(restored.now());
+    state.table().recognize_buckets(&policy.buckets(), restored.now());
     Ok(restored)
 }
 

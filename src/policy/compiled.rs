@@ -2,8 +2,9 @@
 
 use crate::engine::charge::LimitId;
 use crate::engine::key::Seed;
+use crate::engine::kinds::Bucket;
 use crate::engine::memory::Share;
-use crate::engine::quota::Kind;
+use crate::engine::quota::{Kind, Quota};
 
 use super::compile::overrides::is_called;
 use super::runtime::address::{self, IP, TEXT_BYTES};
@@ -203,6 +204,19 @@ impl Policy {
         let mut shares: Vec<Share> = self.api_limits().filter_map(|(_, of)| of.share).collect();
         shares.sort_unstable_by_key(|share| share.limit.0);
         shares
+    }
+
+    /// The quota of every bucket, for each tier and each entry of its table.
+    pub fn buckets(&self) -> Vec<(LimitId, Bucket)> {
+        let mut buckets = Vec::new();
+        for (_, limit) in self.api_limits() {
+            for quota in limit.quotas.all().iter().flatten() {
+                if let Quota::Bucket(bucket) = quota {
+                    buckets.push((limit.id, *bucket));
+                }
+            }
+        }
+        buckets
     }
 
     /// Whether an API or one of its limits has the key `answer`.

@@ -4,7 +4,7 @@ use tollkeeper::disk::{SnapshotHeader, VerifiedSnapshot};
 use tollkeeper::engine::time::{SECOND, Timestamp};
 
 use crate::fleet::Fleet;
-use crate::support::{Daemon, Directory, command, run};
+use crate::support::{BINARY, Daemon, Directory, Starting, command, command_of, run, skipped};
 use crate::traffic::{self, Traffic};
 
 const YEAR: u64 = 365 * 86_400 * SECOND;
@@ -55,6 +55,29 @@ fn a_node_of_thirty_years_keeps_its_buckets_across_restarts_and_changes_of_quota
     assert_eq!(call(&daemon, "ann", "pro", 1980), (true, 3000));
     daemon.admin_command(&["override", "set", "app.calls", "user=ann", "2500/30d"]).ok();
     assert_eq!(call(&daemon, "ann", "pro", 100), (true, 400));
+}
+
+#[test]
+fn a_bucket_that_the_last_release_has_stored_keeps_its_units() {
+    let Ok(old) = std::env::var("TOLLKEEPER_TEST_OLD") else {
+        return skipped("TOLLKEEPER_TEST_OLD does not name the binary of the version before");
+    };
+    let directory = Directory::new("years-stored");
+    let policy = directory.write("policy.toml", &format!("schema = 1\n{BUCKETS}"));
+    let data = directory.0.join("data").display().to_string();
+    let serve = |binary: &str, tier, cost| {
+        let mut serve = command_of(binary, ["serve", "--policy", &policy, "--data", &data]);
+        serve.args(["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
+        let daemon = Starting::of(&mut serve).ready();
+        let answer = call(&daemon, "ann", tier, cost);
+        daemon.terminate();
+        assert!(daemon.wait().0.success());
+        answer
+    };
+    assert_eq!(serve(&old, "free", 20), (true, 0));
+    assert_eq!(serve(BINARY, "pro", 980), (true, 4000));
+    // A single node can still go back.
+    assert_eq!(serve(&old, "pro", 1000), (true, 3000));
 }
 
 /// One node misses the moment. It comes back with a snapshot from before it.

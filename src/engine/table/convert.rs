@@ -8,14 +8,16 @@
 //! The second rule holds for all buckets while a cluster has a member that knows no other, and for a
 //! counter that was last charged in that way: its [`Generation`] does not tell the old rate.
 
+use alloc::collections::BTreeMap;
+
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::kinds::{Bucket, Fill, Generation};
-use crate::engine::quota::Quota;
+use crate::engine::quota::{Kind, Quota};
 use crate::engine::sync::Ordering;
 use crate::engine::time::Now;
 
 use super::locked::LockedCounter;
-use super::slot::{Meta, Slot, Word};
+use super::slot::{Contents, Meta, Slot, SlotId, Word};
 use super::{Pinned, Table};
 
 /// By which quota a bucket was last charged, compared with that of a charge.
@@ -45,6 +47,30 @@ impl Table {
     /// Whether the table was loaded from one that kept units, as far as its counters show.
     pub fn has_loaded_rates(&self) -> bool {
         self.has_loaded_rates.load(Ordering::Relaxed)
+    }
+
+    /// Gives buckets that 406ee3e has stored their rates, if their hashes are of these quotas. So they
+    /// keep their units even if the quota changes before their next check. Not for replicas.
+    pub fn recognize_buckets(&self, quotas: &[(LimitId, Bucket)], now: Now) {
+        if quotas.is_empty() || self.has_loaded_rates() {
+            return;
+        }
+        let by_hash =
+            |&(limit, bucket): &(_, Bucket)| ((limit, bucket.generation(false).0), bucket);
+        let known: BTreeMap<_, _> = quotas.iter().map(by_hash).collect();
+        self.for_each_slot(|pinned, slot| {
+            let meta = slot.meta();
+            if slot.word().has_key()
+                && meta.contents() == Contents::Counter(Kind::Bucket)
+                && let Some(bucket) = known.get(&(meta.limit(), meta.generation().0))
+                && let charge = Charge::new(slot.key(), Quota::Bucket(*bucket), 0, meta.limit())
+                && let Some(mut locked) = pinned.lock_existing(SlotId::of(&charge))
+            {
+                pinned.convert(&mut locked, &charge, now);
+                pinned.unlock(&locked, charge.key);
+            }
+            true
+        });
     }
 
     /// The generation that a charge on this limit leaves in its bucket's slot.

@@ -331,6 +331,20 @@ fn denied_and_charge() -> Result<(), String> {
     Ok(())
 }
 
+/// An empty bucket gets a larger quota. By that, its word of before the conversion looks empty too.
+#[test]
+fn no_check_is_denied_while_another_converts_the_bucket() {
+    explore("convert/check", || {
+        let table = table(8);
+        let large = charge(1, Quota::bucket(10, Nanos::from_secs(1), 10).unwrap());
+        assert!(passes(&table, charge(1, bucket(1)), 1));
+        let other = Arc::clone(&table);
+        let thread = thread::spawn(move || passes(&other, large, 1));
+        assert!(passes(&table, large, 1) && thread.join().unwrap());
+        assert_eq!(remaining(&table, large, 1), 7);
+    });
+}
+
 #[test]
 fn two_locking_checks_in_opposite_order_finish() {
     explore("lock/lock", || {
