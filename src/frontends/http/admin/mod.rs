@@ -108,7 +108,7 @@ struct AdminPort {
     hosts: Hosts,
     /// Compiles pasted policies.
     compiling: Aside,
-    /// Writes the metrics and the status, which list all limits.
+    /// Writes the metrics, the status and the policy's page, which have all limits.
     reporting: Aside,
     /// Reads all keys of Redis clients.
     searching: Aside,

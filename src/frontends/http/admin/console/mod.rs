@@ -91,7 +91,7 @@ pub(super) async fn page(port: &AdminPort, request: HttpRequest) -> HttpResult {
         "overview" => overview::page(&visit, &visit.top().await?),
         "limits" => limits::page(&visit, &visit.top().await?).await?,
         "subject" => subject::page(&visit).await?,
-        "policy" => policy::page(&visit),
+        "policy" => return policy::page(&visit).await,
         "explain" => policy::explain(&visit)?,
         "cluster" => cluster::page(&visit, &visit.top().await?),
         other => return Err(wrong(format!("there is no page `{}`", excerpt(other)))),

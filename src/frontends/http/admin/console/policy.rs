@@ -6,6 +6,7 @@ use maud::{Markup, html};
 use serde_json::{Map, Value};
 
 use crate::engine::key::Seed;
+use crate::frontends::access::Access;
 use crate::frontends::http::admin::AdminPort;
 use crate::frontends::http::admin::changes::fields;
 use crate::frontends::http::admin::explain::explanation;
@@ -15,13 +16,19 @@ use crate::frontends::http::response::HttpResult;
 use crate::frontends::http::router::HttpRequest;
 use crate::frontends::http::words::grouped;
 use crate::policy::{ChangeSort, Policy, Rights, Source, diff, version_text};
+use crate::service::LoadedPolicy;
 
 use super::parts::{attributes, mode, prose, time};
 use super::subject::wait;
 use super::{Page, Visit, respond_html};
 
-pub(super) fn page(visit: &Visit<'_>) -> Markup {
-    let loaded = visit.port.service.policy.load();
+pub(super) async fn page(visit: &Visit<'_>) -> HttpResult {
+    let loaded = visit.port.service.policy.load_full();
+    let access = Arc::clone(&visit.request.access);
+    visit.port.reporting.run(move || respond_html(content(&loaded, &access))).await
+}
+
+fn content(loaded: &LoadedPolicy, access: &Access) -> Markup {
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
     let sources = loaded.policy.sources();
     html! {
@@ -34,7 +41,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Markup {
             div .row {
                 label .short {
                     "API"
-                    select name="api" { @for api in apis.filter(|api| visit.request.access.may_use(api)) { option { (api.api()) } } }
+                    select name="api" { @for api in apis.filter(|api| access.may_use(api)) { option { (api.api()) } } }
                 }
                 label { "Method and path, or a class" input name="request" required placeholder="GET /search" autocapitalize="off"; }
                 label { "Attributes" input name="who" placeholder="name=value name=value" autocapitalize="off"; }
@@ -42,7 +49,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Markup {
             }
             output .stack {}
         }
-        @if visit.may(Rights::ADMIN) {
+        @if access.may(Rights::ADMIN) {
             @for (name, text) in sources {
                 section .card.stack {
                     h3 title=(name) { "In force: " (name.rsplit('/').next().unwrap_or_default()) }
