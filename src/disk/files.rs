@@ -113,6 +113,10 @@ impl File for fs::File {
         self.sync_data()
     }
 
+    fn sync_whole(&self) -> io::Result<()> {
+        self.sync_all()
+    }
+
     fn allocate(&self, bytes: u64) -> io::Result<()> {
         match fallocate(self, FallocateFlags::empty(), 0, bytes) {
             // Some file systems cannot reserve space. A full disk then shows only at a write.

@@ -166,7 +166,7 @@ pub(super) fn write<S: Storage>(
     out.put_pieces(SectionKind::Cluster, &cluster, pace)?;
     let (totals, end) = out.encoder.end();
     out.file.write_all(&end)?;
-    out.file.sync()?;
+    out.file.sync_whole()?;
     Ok(WrittenSnapshot { totals, before_images })
 }
 

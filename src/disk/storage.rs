@@ -70,6 +70,14 @@ pub trait File: Write {
     /// The operating system's. The data may then be lost, even if a later call succeeds.
     fn sync(&self) -> io::Result<()>;
 
+    /// Syncs a finished file with all its metadata.
+    ///
+    /// # Errors
+    /// As for [`File::sync`].
+    fn sync_whole(&self) -> io::Result<()> {
+        self.sync()
+    }
+
     /// Extends the file to this length and reserves disk space for it. The new part reads as zeros.
     ///
     /// # Errors
