@@ -15,6 +15,8 @@ mod change_writer;
 mod clock_steps;
 pub(crate) mod cluster;
 mod log;
+mod memory;
+mod memory_limit;
 mod open_files;
 mod port_access;
 mod redis_nodes;
@@ -254,6 +256,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     let identity = home.as_ref().map_or(fresh, DataDirectory::identity);
     let seed = Seed::new(identity.seed);
     let (policy, origin) = load_policy(config.policy.as_deref(), &seed)?;
+    home.as_ref().map(|home| setup.memory.expect_room(home)).transpose()?;
     let state = State::new(config.keys_max, &seed);
     let restored = home.as_mut().map(|home| restore::restore(home, restore, &policy, &state, wall));
     let mut restored = restored.transpose()?.unwrap_or_default();
@@ -262,6 +265,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     let (id, connections_max) = (identity.id, setup.open_files.connections_max);
     let service = Service::with_state(state, connections_max, id, clock, loaded)
         .map_err(|error| StartError::Policy(error.to_string()))?;
+    setup.memory.enforce(config, &service);
     service.restore_operator_state(std::mem::take(&mut restored.records));
     clock_steps::warn_of_lead(&service);
     service.cells.snapshots.taken_at.store(restored.taken_at.as_nanos(), Ordering::Relaxed);
@@ -359,6 +363,7 @@ async fn serve(
     start_pulse(&service);
     let upkeep = tokio::spawn(upkeep(Arc::clone(&service), vitals));
     let sweeper = tokio::spawn(sweeper::run(Arc::clone(&service)));
+    let memory = tokio::spawn(memory::run(Arc::clone(&service), memory::budgets_file(config)));
     let denials = tokio::spawn(log::run(Arc::clone(&service)));
     let hang_up = signals_of(SignalKind::hangup())?;
     // In a cluster the policy comes through the log, so that all nodes have the same.
@@ -372,10 +377,11 @@ async fn serve(
     let loaded = service.policy.load();
     ready(&format!(
         "tollkeeper {} ready · binary {binary_address} · admin \
-         {scheme}://{admin_address}{other_addresses} · policy: {} · at most {} keys",
+         {scheme}://{admin_address}{other_addresses} · policy: {} · at most {} keys and {}",
         env!("CARGO_PKG_VERSION"),
         loaded.origin,
         config.keys_max,
+        setup.memory.describe(),
     ));
     drop(loaded);
 
@@ -410,7 +416,7 @@ async fn serve(
         () = drained => {}
         () = shutdown.next() => exit_at_once(),
     }
-    for task in [upkeep, sweeper, denials].into_iter().chain(reload).chain(certificates) {
+    for task in [upkeep, sweeper, memory, denials].into_iter().chain(reload).chain(certificates) {
         task.abort();
     }
     log::log_changes(&service);

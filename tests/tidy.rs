@@ -121,7 +121,7 @@ const CRATES: &[(&str, &str)] = &[
     // must be JSON.
     (
         "serde",
-        "src/config/raw.rs src/frontends/http src/policy/compile/template.rs src/cluster \
+        "src/config src/frontends/http src/policy/compile/template.rs src/cluster \
          src/service/mod.rs src/service/cluster_control.rs src/service/activity \
          src/service/redis_state.rs src/policy/runtime/subject.rs src/cli/http.rs \
          src/cli/pages.rs",
@@ -160,7 +160,6 @@ const PURE: &[(&str, &str)] = &[
     ("src/engine", "std::collections"),
     ("src/engine/sync.rs", "core::sync std::sync std::thread::yield_now"),
     ("src/engine/dose.rs", "std::env"),
-    ("src/engine/table/pool.rs", "std::alloc::System"),
     ("src/engine/table/loom.rs", "core::sync std::env"),
     ("src/engine/table/tests", "core::sync std::collections std::thread"),
     ("src/policy", "std::collections std::sync::Arc"),

@@ -19,10 +19,12 @@ clusterDomain: cluster.local
 # More arguments for `serve`, such as --log-max-bytes=2GiB or --insecure=rls.
 extraArgs: []
 
-# Keep the memory in step: a token bucket takes about 49 bytes, a sliding window 234 or more.
 maxKeys: 1000000
+# A node keeps to three quarters of its limit of memory, and refuses new keys before it gets there.
+# This is enough for a million counters of sliding windows.
 resources:
   requests: {cpu: 500m, memory: 1Gi}
+  limits: {memory: 1536Mi}
 
 # For the log (1 GiB by default) and three snapshots.
 storage: 4Gi

@@ -122,6 +122,15 @@ tests:
   - interval: 1m
     input_series:
       - *up
+      - {series: 'tollkeeper_memory_state_bytes{instance="a"}', values: 850x10 900x20}
+      - {series: 'tollkeeper_memory_state_bytes_max{instance="a"}', values: 1000x30}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperMemoryFillsUp"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - *up
       - {series: 'tollkeeper_reservations_fill_ratio{instance="a"}', values: 0.65x10 0.75x20}
       - {series: 'tollkeeper_reservations_fill_ratio{instance="b"}', values: 0.65x10 0.75x20}
     promql_expr_test:

@@ -89,6 +89,13 @@ groups:
         annotations:
           summary: The limit {{ $labels.api }}.{{ $labels.limit }} has no room for new keys, and lets them pass uncounted or denies them.
           runbook_url: docs/node.md#counters
+      - alert: TollkeeperMemoryFillsUp
+        expr: max by (job) (tollkeeper_memory_state_bytes / tollkeeper_memory_state_bytes_max) > 0.875
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Memory is nearly full in {{ $labels.job }}, and new keys are refused once it is. Raise --max-memory.
+          runbook_url: docs/node.md#the-budget
       - alert: TollkeeperTableFillsUp
         expr: sum without (api, limit) (tollkeeper_keys) / tollkeeper_keys_max > 0.7
         for: 5m
@@ -108,7 +115,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Keys of Redis clients take over 70 % of their room in {{ $labels.job }}, and new ones fail from 87.5 %. Raise --resp-max-bytes.
+          summary: Keys of Redis clients take over 70 % of their room in {{ $labels.job }}, and new ones fail from 87.5 %. Raise --resp-max-bytes or --max-memory.
           runbook_url: docs/node.md#counters-of-redis-clients
       - alert: TollkeeperSnapshotFailed
         expr: increase(tollkeeper_snapshots_total{outcome="failed"}[15m]) > 0

@@ -117,6 +117,11 @@ pub(super) struct Serve {
     /// Snapshot from which a single node starts. A cluster node refuses `previous`
     #[arg(long, value_name = "WHICH", value_enum, default_value_t = Which::Latest)]
     restore: Which,
+    /// Maximum memory of this node: 512MB, 2GiB. Near it, new keys are refused and known ones are
+    /// still counted. In a cluster the smallest holds for all [default: a safe part of what the
+    /// cgroup, ulimit and the machine allow]
+    #[arg(long, value_name = "SIZE", env = "TOLLKEEPER_MAX_MEMORY")]
+    max_memory: Option<String>,
     /// Maximum number of counters in memory. Once it is reached, requests with new keys are decided
     /// by their limits' `when_unavailable` [default: 16777216]
     #[arg(long, value_name = "N", env = "TOLLKEEPER_MAX_KEYS")]
@@ -235,6 +240,7 @@ impl Serve {
             policy: self.policy.clone(),
             data: self.data.clone(),
             snapshot_interval: self.snapshot_interval.clone(),
+            max_memory: self.max_memory.clone(),
             max_keys: self.max_keys,
             max_connections: self.max_connections,
             workers: self.workers,

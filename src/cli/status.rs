@@ -75,6 +75,13 @@ fn as_text(status: &Status) -> String {
         },
         status.certificates.iter().map(expiry).collect::<String>(),
     );
+    if let Some(memory) = &status.memory {
+        let (state, source) = (memory.state_bytes, &memory.source);
+        let [now, max, budget] = [state.now, state.max, memory.budget_bytes].map(bytes);
+        let node = memory.smallest_node.map(|node| format!(", as node {node} allows"));
+        let node = node.unwrap_or_default();
+        text += &format!("memory       {now} of {max}{node} · budget {budget}, by {source}\n");
+    }
     text.extend(status.alarms.iter().map(|alarm| format!("alarm        {alarm}\n")));
     let mut rows =
         vec![["api", "limit", "kind", "mode", "keys", "most", "denials"].map(str::to_owned)];
@@ -187,6 +194,7 @@ mod tests {
             inline_keys: Used { now: 0, max: 800 },
             keys: Used { now: 13, max: 1000 },
             table_bytes: 1_250_000,
+            memory: None,
             checks: CountAndRate { total: 121, per_second: 12.1 },
             denials: CountAndRate { total: 131, per_second: 0.1 },
             missing: vec![MissingAttribute {

@@ -21,6 +21,7 @@
 //! leader takes the proposals of a node only in the order of their sequence numbers.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
@@ -168,6 +169,8 @@ struct ProposalsState {
 pub struct Proposals {
     node: u64,
     incarnation: u64,
+    /// [`PENDING_BYTES_MAX`], or less if a member has little memory.
+    pub(super) pending_bytes_max: AtomicUsize,
     clocks: Arc<dyn Clocks>,
     timing: Timing,
     state: Mutex<ProposalsState>,
@@ -193,7 +196,9 @@ impl Proposals {
             leaderless_at: None,
             is_stopping: false,
         };
-        Self { node, incarnation, clocks, timing, state: Mutex::new(state), wake: Notify::new() }
+        let (state, wake) = (Mutex::new(state), Notify::new());
+        let pending_bytes_max = AtomicUsize::new(PENDING_BYTES_MAX);
+        Self { node, incarnation, pending_bytes_max, clocks, timing, state, wake }
     }
 
     fn lock(&self) -> MutexGuard<'_, ProposalsState> {
@@ -294,8 +299,8 @@ impl Proposals {
             deadline_nanos.map_or(u64::MAX, |nanos| submitted_at.saturating_add(nanos));
         let mut state = self.lock();
         let bytes = payload.bytes();
-        let is_full =
-            state.pending.len() >= PENDING_MAX || state.pending_bytes + bytes > PENDING_BYTES_MAX;
+        let is_full = state.pending.len() >= PENDING_MAX
+            || state.pending_bytes + bytes > self.pending_bytes_max.load(Ordering::Relaxed);
         if state.is_stopping {
             return reply.refuse(Undecided::Stopping);
         }

@@ -75,6 +75,14 @@ impl<S: Disk> IncomingSnapshot for Received<S> {
         // If the node could not use the snapshot, it would end when it installs it, and at each start.
         let mut home = lock(&self.home);
         let kept = home.received(self.number, index, |verified| {
+            let least = verified.outline().totals.memory_min();
+            if self.host.state().budget().replica_max().is_some_and(|max| least > max) {
+                let least = least / 1_000_000;
+                return Err(format!(
+                    "the snapshot needs more than {least} MB, which the node that receives it does \
+                     not have: raise its --max-memory"
+                ));
+            }
             let loaded = LoadedSnapshot::load(verified, &*self.host);
             let loaded = loaded.map_err(|error| error.to_string())?;
             if loaded.meta != self.meta {

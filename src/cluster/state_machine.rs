@@ -58,7 +58,7 @@ pub struct StateMachine<S: Disk> {
     membership: Membership,
     now: Now,
     /// The table for the next entry, which sets the clock.
-    next_table: Option<Table>,
+    next_table: Option<Box<Table>>,
     group: Group,
     details: Details,
 }
@@ -243,7 +243,8 @@ impl<S: Disk> StateMachine<S> {
             Action::Fence => {}
             Action::Lead(seconds) => self.now = now.with_lead(seconds),
             Action::SetClock(to) => {
-                let table = self.next_table.take().or_else(self.copy_table(now, to));
+                let table =
+                    self.next_table.take().map(|table| *table).or_else(self.copy_table(now, to));
                 let table = table.ok_or_else(|| io::Error::other("the table is in use"))?;
                 self.now = Now::new(now.time, to);
                 host.set_time(self.now);
@@ -306,7 +307,7 @@ impl<S: Disk> StateMachine<S> {
             }
             Action::SetClock(to) => loop {
                 let copy = self.copy_table(self.now.advanced_to(data.now), to);
-                self.next_table = run_blocking(copy).await?;
+                self.next_table = run_blocking(|| copy().map(Box::new)).await?;
                 if self.next_table.is_some() {
                     break;
                 }

@@ -5,6 +5,7 @@ mod defaults;
 mod network;
 mod old_names;
 mod raw;
+mod size;
 
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
@@ -64,6 +65,8 @@ pub struct Config {
     pub data: Option<PathBuf>,
     /// How often a snapshot is written.
     pub snapshot_interval: Duration,
+    /// The most memory of the node. `None`: a safe part of what the system allows.
+    pub memory_max: Option<u64>,
     /// The most counters in the table.
     pub keys_max: u64,
     /// Threads of each frontend. The admin frontend has one.
@@ -246,6 +249,7 @@ impl Config {
         }
         let resp_advertise = flags.resp_advertise.or(file.resp_advertise);
         let resp_bytes_max = flags.resp_max_bytes.or(file.resp_max_bytes);
+        let memory_max = flags.max_memory.or(file.max_memory);
         let config = Self {
             listen: flags.listen.or(file.listen).unwrap_or(LISTEN),
             admin: flags.admin.or(file.admin).unwrap_or(ADMIN),
@@ -268,6 +272,7 @@ impl Config {
             policy: flags.policy.or(file.policy),
             data,
             snapshot_interval,
+            memory_max: memory_max.as_deref().map(raw::memory_max).transpose()?,
             keys_max,
             workers,
             connections_max,

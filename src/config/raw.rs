@@ -16,6 +16,7 @@ use super::defaults::{
     SNAPSHOT_INTERVAL_MIN,
 };
 use super::old_names::{self, IGNORED_KEYS};
+use super::size;
 
 /// Settings as written. A missing setting is `None`. [`super::Config`] says more about each.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -59,6 +60,9 @@ pub struct RawSettings {
     pub data: Option<PathBuf>,
     /// How often a snapshot is written, such as `60s`.
     pub snapshot_interval: Option<String>,
+    /// The most memory of the node, such as `2GB`.
+    #[serde(default, deserialize_with = "size::text_or_number")]
+    pub max_memory: Option<String>,
     /// The most counters in the table.
     pub max_keys: Option<u64>,
     /// The most connections of each frontend.
@@ -202,5 +206,11 @@ pub(super) fn resp_advertise(text: &str) -> Result<(String, u16), ConfigError> {
 pub(super) fn resp_bytes_max(text: &str) -> Result<u64, ConfigError> {
     parse_amount("resp_bytes", text).map_err(|_| {
         ConfigError(format!("`resp-max-bytes` must be a size such as 500MB, but is `{text}`"))
+    })
+}
+
+pub(super) fn memory_max(text: &str) -> Result<u64, ConfigError> {
+    size::parse(text).ok_or_else(|| {
+        ConfigError(format!("`max-memory` must be a size such as 512MB or 2GiB, but is `{text}`"))
     })
 }

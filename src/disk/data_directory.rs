@@ -433,11 +433,15 @@ impl<S: Storage> Draft<S> {
     }
 
     fn verify(&self, pace: &mut dyn FnMut()) -> Result<(), WriteError> {
-        let bytes = self.storage.read(&self.name())?;
-        let outline = read_outline(&bytes).map_err(WriteError::Unreadable)?;
-        for section in &outline.sections {
-            section.verify(&bytes).map_err(WriteError::Unreadable)?;
-            pace();
+        let map = || self.storage.read(&self.name());
+        let sections = read_outline(&map()?).map_err(WriteError::Unreadable)?.sections;
+        // The pages of a mapped file count as the node's memory, so map it anew for each part.
+        for part in sections.chunks(sections.len().div_ceil(16).max(16)) {
+            let bytes = map()?;
+            for section in part {
+                section.verify(&bytes).map_err(WriteError::Unreadable)?;
+                pace();
+            }
         }
         Ok(())
     }

@@ -188,6 +188,12 @@ pub struct Totals {
 }
 
 impl Totals {
+    /// The least memory that its counters and keys take when they are loaded.
+    pub const fn memory_min(&self) -> u64 {
+        let beside = self.cells * 32 + self.rings * 184 + self.shares * 64 + self.stored * 80;
+        self.counters() * 40 + beside
+    }
+
     /// Number of counters and shares.
     pub const fn counters(&self) -> u64 {
         self.narrow + self.cells + self.rings + self.shares + self.stored

@@ -203,7 +203,7 @@ pub enum Refusal {
     TableFull {
         /// Whose cap was reached. `None`: the table's own.
         limit: Option<LimitId>,
-        /// The cap.
+        /// The cap. Zero: no cap was reached, but there is no memory.
         keys_max: u64,
     },
     /// Caller: a check has more charges than [`super::charge::CHARGES_MAX`].
@@ -240,6 +240,9 @@ pub enum Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::TableFull { keys_max: 0, .. } => {
+                write!(f, "the request needs memory, and the server has reached its --max-memory")
+            }
             Self::TableFull { limit: None, keys_max } => {
                 write!(f, "the table has its maximum of {keys_max} counters, and this key is new")
             }

@@ -26,6 +26,12 @@ pub const PERMITS_MAX: usize = 256;
 /// The most sessions at the same time.
 pub const SESSIONS_MAX: usize = 10_000;
 
+/// The most bytes of a session without permits, in trees that are half empty.
+const SESSION_BYTES: u64 = 640;
+
+/// The same for a permit that it remembers.
+pub(super) const PERMIT_BYTES: u64 = 96;
+
 /// A session may be forgotten if it had no request for this time. If there are too many sessions,
 /// the owner that has the most loses some earlier.
 pub const IDLE: Nanos = Nanos::from_secs(600);
@@ -81,6 +87,8 @@ pub struct Sessions {
     order: Order,
     names: KeySpace,
     opened: u64,
+    /// The bytes of all sessions.
+    bytes: u64,
     /// [`SESSIONS_MAX`], or fewer in tests.
     sessions_max: usize,
 }
@@ -141,6 +149,12 @@ struct SessionRecord {
 }
 
 impl SessionRecord {
+    fn bytes(&self) -> u64 {
+        // The smallest tree has room for eleven permits.
+        let permits = if self.permits.is_empty() { 0 } else { self.permits.len() as u64 + 5 };
+        SESSION_BYTES + permits * PERMIT_BYTES
+    }
+
     fn forget(&mut self, number: u64) {
         let (word, bit) = place(number);
         self.done[word] &= !(1 << bit);
@@ -200,7 +214,17 @@ impl Sessions {
     pub fn new(seed: &Seed) -> Self {
         let names = KeySpace::derive(seed, [&b"session"[..]]);
         let (sessions, order) = (BTreeMap::new(), Order::default());
-        Self { sessions, order, names, opened: 0, sessions_max: SESSIONS_MAX }
+        Self { sessions, order, names, opened: 0, bytes: 0, sessions_max: SESSIONS_MAX }
+    }
+
+    /// An upper bound of the memory that they take. All machines count the same.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Whether a session would take more memory to remember another permit.
+    pub(super) fn grows_by_permit(&self, session: u64) -> bool {
+        self.sessions.get(&session).is_some_and(|session| session.permits.len() < PERMITS_MAX)
     }
 
     /// How many sessions were ever opened, and those that are remembered.
@@ -230,11 +254,14 @@ impl Sessions {
         // A snapshot that another node has sent may have a name twice.
         self.remove(name);
         self.order.insert(owner, place);
-        self.sessions.insert(name, SessionRecord { owner, highest, done, used_at, permits, place });
+        let session = SessionRecord { owner, highest, done, used_at, permits, place };
+        self.bytes += session.bytes();
+        self.sessions.insert(name, session);
     }
 
     fn remove(&mut self, name: u64) {
         if let Some(session) = self.sessions.remove(&name) {
+            self.bytes -= session.bytes();
             self.order.remove(session.owner, session.place);
         }
     }
@@ -315,7 +342,9 @@ impl Sessions {
     /// for it first.
     pub fn mark_done(&mut self, id: RequestId, permit: Option<GivenPermit>) {
         if let Some(session) = self.sessions.get_mut(&id.session) {
+            self.bytes -= session.bytes();
             session.mark_done(id.sequence, permit);
+            self.bytes += session.bytes();
         }
     }
 }

@@ -35,7 +35,7 @@ use crate::tls::{Stream, Tls, begins_with_tls, explain};
 use super::access::{Access, Client};
 use super::connection_slots::ConnectionSlots;
 use super::descriptors::Descriptors;
-use super::reporter::Reporter;
+use super::reporter::{NO_MEMORY, Reporter};
 
 /// The most connections that wait for one thread to take them.
 const QUEUED_CONNECTIONS_MAX: usize = 1024;
@@ -47,6 +47,9 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 /// The most connections of one thread that wait for their client's handshake, or for room. One
 /// more takes the slot of an older one.
 const ENTERING_MAX: usize = 256;
+
+/// However little memory there is, a thread does this many handshakes at a time.
+const HANDSHAKES_MIN: usize = 32;
 
 /// The most strangers of one thread, and the share of all connections that they may have: one of so
 /// many. One more takes the slot of an older one.
@@ -208,6 +211,9 @@ impl Listener {
         let strangers_max = strangers_max.clamp(1, STRANGERS_MAX) as usize;
         // Half of the descriptors stay for the newer connections that take these slots.
         let entering_max = (port_access.descriptors.entering / 2 / count).clamp(1, ENTERING_MAX);
+        let handshakes_max = (connections.handshakes_max() / count).max(HANDSHAKES_MIN);
+        let has_tls = port_access.tls.is_some();
+        let entering_max = if has_tls { entering_max.min(handshakes_max) } else { entering_max };
         let entrance = Entrance {
             protocol,
             port_access,
@@ -337,6 +343,9 @@ impl Entrance {
                     client.reporter = reporter;
                     return Some(Entered { stream, client, guards: (descriptor, guard) });
                 }
+                Some((_, None)) if self.connections.open() < self.connections.max() => {
+                    (UnservedCause::TooManyConnections, NO_MEMORY)
+                }
                 Some((_, None)) => {
                     (UnservedCause::TooManyConnections, ConnectionRefusal::Full.message())
                 }
@@ -356,7 +365,10 @@ impl Entrance {
     fn evict(&self, peer: SocketAddr) -> Option<Entered> {
         let (cause, detail) = match self.entering_max {
             ENTERING_MAX => (UnservedCause::TooManyConnections, "too many clients connect at once"),
-            _ => (UnservedCause::OpenFiles, "more clients connect at once than open files allow"),
+            _ => (
+                UnservedCause::OpenFiles,
+                "more clients connect at once than open files or memory allow",
+            ),
         };
         self.connections.unserved.note(cause, Some(peer.ip()), &detail);
         None

@@ -4,7 +4,7 @@
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::metrics::cells::Protocol;
 use crate::service::{Connections, UnservedCause};
@@ -22,6 +22,81 @@ struct Caller {
     address: IpAddr,
     /// Whether it speaks another protocol. All its later errors follow from that, and do not count.
     is_foreign: AtomicBool,
+    /// The bytes of all its [`Loan`]s. Only its own thread touches this.
+    buffers: AtomicU64,
+}
+
+/// So many bytes of buffers are part of what every connection counts. It borrows the rest.
+const OWN_BYTES: u64 = 8 << 10;
+
+/// The most that one read takes while there is little to borrow. Then fewer requests wait.
+const SHORT_READ_BYTES: usize = 1024;
+
+/// About what requests take while they wait for a cluster, for each of their bytes.
+pub(super) const WAITING_BYTES_PER_BYTE: usize = 16;
+
+/// What a client is told whose request finds no memory.
+pub(super) const NO_MEMORY: &str = "connections have used up their part of the server's memory";
+
+/// The memory of one buffer of a connection. Dropping it gives that back.
+#[derive(Default)]
+pub(super) struct Loan {
+    reporter: Reporter,
+    bytes: usize,
+}
+
+impl Loan {
+    /// Notes the size of the buffer. `false`: there is no memory for it, so the caller must free it.
+    /// That has been reported then.
+    #[inline]
+    pub(super) fn hold(&mut self, bytes: usize) -> bool {
+        if bytes == self.bytes || self.change(bytes) {
+            return true;
+        }
+        self.reporter.report(UnservedCause::TooManyConnections, &NO_MEMORY);
+        false
+    }
+
+    /// As [`Loan::hold`], for a connection with only one such buffer. A short one is never refused.
+    #[inline]
+    pub(super) fn hold_if_long(&mut self, bytes: usize) -> bool {
+        if bytes as u64 > OWN_BYTES {
+            return self.hold(bytes);
+        }
+        self.note(bytes);
+        true
+    }
+
+    /// Notes the size of something that soon ends by itself.
+    #[inline]
+    pub(super) fn note(&mut self, bytes: usize) {
+        if bytes != self.bytes {
+            self.change(bytes);
+        }
+    }
+
+    /// How many bytes the next read may take, if the connection has room for `room`.
+    #[inline]
+    pub(super) fn read_max(&self, room: usize) -> usize {
+        let is_short = self.reporter.0.as_ref().is_some_and(|of| of.connections.is_short());
+        if is_short { room.min(SHORT_READ_BYTES) } else { room }
+    }
+
+    fn change(&mut self, bytes: usize) -> bool {
+        let (from, to) = (std::mem::replace(&mut self.bytes, bytes) as u64, bytes as u64);
+        let Some(caller) = &self.reporter.0 else { return true };
+        let before = caller.buffers.load(Ordering::Relaxed);
+        let after = before - from + to;
+        caller.buffers.store(after, Ordering::Relaxed);
+        let borrowed = (before.saturating_sub(OWN_BYTES), after.saturating_sub(OWN_BYTES));
+        borrowed.0 == borrowed.1 || caller.connections.borrow(borrowed, to)
+    }
+}
+
+impl Drop for Loan {
+    fn drop(&mut self) {
+        self.note(0);
+    }
 }
 
 /// A protocol that a client may speak.
@@ -38,8 +113,13 @@ enum Spoken {
 
 impl Reporter {
     pub(super) fn new(protocol: Protocol, connections: Arc<Connections>, address: IpAddr) -> Self {
-        let is_foreign = AtomicBool::new(false);
-        Self(Some(Arc::new(Caller { protocol, connections, address, is_foreign })))
+        let (is_foreign, buffers) = Default::default();
+        Self(Some(Arc::new(Caller { protocol, connections, address, is_foreign, buffers })))
+    }
+
+    /// An empty buffer of this connection.
+    pub(super) fn loan(&self) -> Loan {
+        Loan { reporter: self.clone(), bytes: 0 }
     }
 
     /// Reports a failure. `detail` is a sentence that says what happened.

@@ -16,7 +16,7 @@ use crate::service::UnservedCause;
 use crate::tls::Stream;
 
 use super::frame_scanner::FrameScanner;
-use super::reporter::{HTTP2_PREFACE, Reporter};
+use super::reporter::{HTTP2_PREFACE, Loan, Reporter};
 
 /// HTTP/2's error codes for a stream that ends in the ordinary way, or that nobody needs any more.
 const NO_ERROR: u32 = 0;
@@ -27,6 +27,9 @@ const REFUSED_STREAM: u32 = 7;
 
 /// The most bytes that a socket reads and discards before it closes.
 const LINGER_BYTES_MAX: usize = 64 << 20;
+
+/// The most that the library keeps of the buffer in which it has read a long head of HTTP/1.
+const KEPT_BYTES_MAX: usize = 256 << 10;
 
 /// A socket that passes all received bytes to `S`.
 pub(super) struct Socket<S> {
@@ -41,6 +44,11 @@ pub(super) struct Socket<S> {
     /// Scans what the server sends. `None`: the client does not speak HTTP/2.
     sent: Option<FrameScanner>,
     linger: Option<Linger>,
+    /// What has arrived since the server last sent anything. The library may still have all of it.
+    unanswered: usize,
+    /// What it keeps of earlier requests.
+    kept: usize,
+    loan: Loan,
 }
 
 /// Reads what a client still sends after its last answer. To close with unread bytes would reset the
@@ -89,6 +97,9 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
             on_read,
             stall_max,
             stall: None,
+            unanswered: 0,
+            kept: 0,
+            loan: reporter.loan(),
             reporter,
             is_greeted: false,
             sent,
@@ -113,6 +124,11 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
     }
 
     fn note_sent(&mut self, bytes: &[u8]) {
+        let answered = std::mem::take(&mut self.unanswered);
+        if self.sent.is_none() {
+            self.kept = self.kept.max(answered).min(KEPT_BYTES_MAX);
+        }
+        self.loan.note(self.kept);
         let Some(sent) = &mut self.sent else { return };
         sent.scan(bytes, |_, code| {
             let detail = match code {
@@ -152,6 +168,12 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncRead for Socket<S> {
         let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
         if let Poll::Ready(Ok(())) = polled {
             self.note_received(&buffer.filled()[before..]);
+            self.unanswered += buffer.filled().len() - before;
+            // A buffer that grows has room for up to twice as much.
+            let bytes = self.kept.max(self.unanswered + self.unanswered / 2);
+            if !self.loan.hold(bytes) {
+                return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
+            }
         }
         polled
     }

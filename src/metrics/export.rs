@@ -43,6 +43,8 @@ pub struct Figures {
     pub keys_max: u64,
     /// Memory of the table of counters.
     pub table_bytes: u64,
+    /// The budget of memory, what the state takes, its maximum, and what it holds unused.
+    pub memory_bytes: [u64; 4],
     /// Memory of the keys of Redis clients, and its maximum.
     pub redis_bytes: [u64; 2],
     /// Requests of limiters that were written for Redis: the limiter's name, the outcome, and how
@@ -276,6 +278,23 @@ const REDIS_REQUESTS: Metric = counter(
     "Requests of limiters that were written for Redis, by project and outcome. If a limiter does \
      not send its quota, all its requests count as allowed.",
 );
+const MEMORY_BYTES: [Metric; 4] = [
+    gauge("tollkeeper_memory_budget_bytes", "The most memory of this node (--max-memory)."),
+    gauge(
+        "tollkeeper_memory_state_bytes",
+        "Memory that counters, sessions, reservations, keys of Redis clients, identities and \
+         overrides count, with the copies that snapshots may need.",
+    ),
+    gauge(
+        "tollkeeper_memory_state_bytes_max",
+        "From this value of tollkeeper_memory_state_bytes on, new keys are refused. In a cluster it \
+         follows the member with the least memory.",
+    ),
+    gauge(
+        "tollkeeper_memory_idle_bytes",
+        "Memory that removed counters have left. Only counters of the same kind can use it again.",
+    ),
+];
 const TABLE_BYTES: Metric = gauge(
     "tollkeeper_table_bytes",
     "Memory that the table of counters uses, in bytes. It grows with tollkeeper_keys.",
@@ -554,6 +573,9 @@ pub fn render(figures: &Figures) -> String {
     page.each(&KEYS, limits, |row| (row.labels(), row.keys));
     page.each(&REFUSED_KEYS, limits, |row| (row.labels(), row.refused_keys));
     page.single(&KEYS_MAX, figures.keys_max);
+    for (metric, bytes) in MEMORY_BYTES.iter().zip(figures.memory_bytes) {
+        page.single(metric, bytes);
+    }
     page.single(&TABLE_BYTES, figures.table_bytes);
     page.single(&REDIS_BYTES, figures.redis_bytes[0]);
     page.single(&REDIS_BYTES_MAX, figures.redis_bytes[1]);

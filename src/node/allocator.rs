@@ -72,6 +72,28 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
+/// Keeps glibc's allocator within a low limit, and returns the address space that it may still waste.
+/// Call it before the second thread starts.
+///
+/// glibc gives threads arenas of their own. Each reserves 64 MiB, and none uses what another has freed.
+pub(super) fn fit_into(limit: u64) -> u64 {
+    let more_arenas = limit.min(LIMIT_BYTES_MIN) >> 30;
+    #[cfg(target_env = "gnu")]
+    if !*USES_MIMALLOC {
+        use std::ffi::c_int;
+        // Safety: this is glibc's declaration, and the function checks its arguments.
+        unsafe extern "C" {
+            safe fn mallopt(setting: c_int, value: c_int) -> c_int;
+        }
+        let [trim_threshold, mmap_threshold, arena_max] = [-1, -3, -8];
+        mallopt(arena_max, 1 + more_arenas as c_int);
+        // By default both rise with the largest block that was freed, and that memory stays.
+        mallopt(mmap_threshold, 1 << 20);
+        mallopt(trim_threshold, 2 << 20);
+    }
+    if *USES_MIMALLOC { 2 << 30 } else { more_arenas * (64 << 20) }
+}
+
 /// Gives back the pages that have been free for a second, whichever thread has freed them. mimalloc does
 /// so by itself only while threads allocate, so an idle node would keep all that a burst has needed.
 pub(super) fn give_back() {

@@ -12,6 +12,7 @@ use crate::cluster::peer::Tcp;
 use crate::config::{ClusterConfig, Config, PeerTls};
 use crate::tls::{Credentials, EXPIRY_NOTICE, KEY, NodeName, Tls};
 
+use super::memory::Budget;
 use super::open_files::OpenFiles;
 use super::watcher::Watcher;
 use super::{StartError, warn_if_exposed};
@@ -23,17 +24,18 @@ pub(super) struct Setup<'c> {
     pub(super) config: &'c Config,
     pub(super) tls: Option<Arc<Tls>>,
     pub(super) open_files: OpenFiles,
+    pub(super) memory: Budget,
 }
 
 impl<'c> Setup<'c> {
-    /// Raises the limit of open files, and loads the certificates.
+    /// Raises the limit of open files, chooses the budget of memory, and loads the certificates.
     ///
     /// # Errors
     /// The certificates cannot be used, or no client could connect to one of the ports.
     pub(super) fn load(config: &'c Config) -> Result<Self, StartError> {
-        let open_files = OpenFiles::raise(config);
+        let (open_files, memory) = (OpenFiles::raise(config), Budget::choose(config)?);
         let Some(directory) = &config.tls else {
-            return Ok(Self { config, tls: None, open_files });
+            return Ok(Self { config, tls: None, open_files, memory });
         };
         warn_if_exposed(&directory.join(KEY));
         let node = config.cluster.as_ref().filter(|cluster| cluster.peer_tls != PeerTls::Off);
@@ -54,7 +56,7 @@ impl<'c> Setup<'c> {
                 port.name
             ))));
         }
-        Ok(Self { config, tls: Some(Arc::new(tls)), open_files })
+        Ok(Self { config, tls: Some(Arc::new(tls)), open_files, memory })
     }
 
     /// How to connect to the other nodes of a cluster.

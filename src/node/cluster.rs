@@ -140,10 +140,13 @@ pub(super) fn run(
         }
     };
     let home = DataDirectory::open(data, joined.identity)?;
+    setup.memory.expect_room(&home)?;
     let identity = home.identity();
     let connections_max = setup.open_files.connections_max;
     let host = Arc::new(ServiceHost::empty(identity, config.keys_max, connections_max)?);
     let service = Arc::clone(&host.service);
+    setup.memory.enforce(config, &service);
+    let log_cache = setup.memory.plan.log_cache;
     let policy = first_policy(config.policy.as_deref())?;
     policy.to_change().map_err(StartError::Policy)?;
     let addresses = Arc::new(address_file::open(data));
@@ -157,7 +160,7 @@ pub(super) fn run(
                 .map_err(system("cluster"))?,
             listen: cluster.peer_listen.to_string(),
             home: Arc::clone(&home),
-            log: Arc::new(open_log(&data.join(LOG), identity, &cluster, bytes_max)?),
+            log: Arc::new(open_log(&data.join(LOG), identity, &cluster, (bytes_max, log_cache))?),
             log_budget: LogBudget {
                 bytes_max: (!cluster.keeps_log).then_some(bytes_max),
                 free_bytes: Box::new(move || DiskSpace::of(&data).map(|disk| disk.free)),
@@ -203,11 +206,12 @@ fn open_log(
     path: &Path,
     identity: InstanceIdentity,
     cluster: &ClusterConfig,
-    bytes_max: u64,
+    (bytes_max, cache_bytes): (u64, u64),
 ) -> Result<Log<Directory>, StartError> {
     let boot = boot_id().map_err(system("boot id"))?;
     let salt = u64::from_le_bytes(first_half(random_bytes()?));
     let mut settings = Settings::new(identity.id, path.display().to_string(), boot, salt);
+    settings.recent_bytes = cache_bytes as usize;
     // The log grows and shrinks by whole segments.
     settings.segment_bytes = (bytes_max / 16).clamp(LOG_BYTES_MAX_LOWEST / 8, SEGMENT_BYTES);
     settings.durability = match cluster.fsync {

@@ -43,7 +43,7 @@ impl Service {
     /// Tests whether the records may grow by so much.
     ///
     /// # Errors
-    /// Which maximum they would exceed.
+    /// Which maximum they would exceed, or that there is no memory for them.
     pub fn admit_records(&self, growth: Growth) -> Result<(), ChangeError> {
         let loaded = self.policy.load();
         for (what, count, more, max) in [
@@ -58,6 +58,6 @@ impl Service {
                 )));
             }
         }
-        Ok(())
+        self.has_memory_for_records(growth.bytes).map_err(ChangeError::TooMany)
     }
 }

@@ -7,7 +7,6 @@
 use std::future::poll_fn;
 use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -146,7 +145,7 @@ impl Batch {
 
     /// As [`Requests::call`], with the memory limit of this node.
     pub fn call(&mut self, calls: &[u8]) -> usize {
-        let bytes_max = self.decider.with(|of| of.service.redis.bytes_max.load(Ordering::Relaxed));
+        let bytes_max = self.decider.with(|of| of.service.redis_bytes_max());
         (**self).call(calls, bytes_max)
     }
 

@@ -1,16 +1,57 @@
-//! Counts the open connections of a frontend, and limits them.
+//! Counts the open connections of a frontend, and limits them and their memory.
+//!
+//! An open connection counts with what it usually takes. For a long request or reply it borrows more,
+//! and is refused if other connections have borrowed all that there is.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use tokio::sync::Notify;
 
+use crate::metrics::cells::Protocol;
+
 use super::unserved::Unserved;
+
+/// Each port takes this many connections, however many the other ports have.
+const CONNECTIONS_MIN: u64 = 32;
+
+/// What TLS adds to a connection.
+const TLS_BYTES: u64 = 32 << 10;
+
+/// Buffers above this size only get three quarters of what there is to borrow. So a flood of long
+/// requests leaves room for many short ones.
+const SHORT_BYTES_MAX: u64 = 16 << 10;
+
+/// The memory of the connections of one or several ports. All operations are relaxed: each number is
+/// read by itself.
+pub(super) struct ConnectionMemory {
+    open: AtomicU64,
+    open_max: u64,
+    borrowed: AtomicU64,
+    borrowed_max: u64,
+}
+
+impl ConnectionMemory {
+    pub(super) fn new(open_max: u64, borrowed_max: u64) -> Arc<Self> {
+        Arc::new(Self {
+            open: AtomicU64::new(0),
+            open_max,
+            borrowed: AtomicU64::new(0),
+            borrowed_max,
+        })
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.open.load(Ordering::Relaxed) + self.borrowed.load(Ordering::Relaxed)
+    }
+}
 
 /// The open connections of a frontend.
 pub struct Connections {
     open: AtomicU64,
     max: AtomicU64,
+    /// Where their memory is counted, and the bytes of each. Unset: there is no budget.
+    memory: OnceLock<(Arc<ConnectionMemory>, u64)>,
     /// Notified when a connection closes.
     ended: Notify,
     /// Its callers that got no decision.
@@ -26,18 +67,67 @@ impl Connections {
         Arc::new(Self {
             open: AtomicU64::new(0),
             max: AtomicU64::new(max),
+            memory: OnceLock::new(),
             ended: Notify::new(),
             unserved: Unserved::default(),
         })
     }
 
-    /// Counts a new connection. Returns `None` if there are too many.
+    /// Counts their memory in `pool`. Call it before the port opens.
+    pub(super) fn share(&self, pool: &Arc<ConnectionMemory>, protocol: Protocol, has_tls: bool) {
+        let kibibytes = match protocol {
+            Protocol::Binary => 12,
+            Protocol::Resp => 16,
+            Protocol::Http | Protocol::Admin => 32,
+            Protocol::Envoy => 48,
+        };
+        let each = (kibibytes << 10) + if has_tls { TLS_BYTES } else { 0 };
+        let _ = self.memory.set((Arc::clone(pool), each));
+    }
+
+    /// Counts a new connection. Returns `None` if there are too many, or there is no memory for it.
     pub fn admit(self: &Arc<Self>) -> Option<ConnectionGuard> {
-        if self.open.fetch_add(1, Ordering::Relaxed) >= self.max() {
-            self.open.fetch_sub(1, Ordering::Relaxed);
+        let before = self.open.fetch_add(1, Ordering::Relaxed);
+        let has_memory = self.memory.get().is_none_or(|(pool, each)| {
+            pool.open.fetch_add(*each, Ordering::Relaxed) + each <= pool.open_max
+        });
+        if before >= self.max() || !has_memory && before >= CONNECTIONS_MIN {
+            self.uncount();
             return None;
         }
         Some(ConnectionGuard(Arc::clone(self)))
+    }
+
+    fn uncount(&self) {
+        self.open.fetch_sub(1, Ordering::Relaxed);
+        if let Some((pool, each)) = self.memory.get() {
+            pool.open.fetch_sub(*each, Ordering::Relaxed);
+        }
+    }
+
+    /// Changes what a connection has borrowed. Returns whether it may keep that, for a buffer of
+    /// `buffer` bytes. It may if it is the only one that borrows.
+    pub fn borrow(&self, (from, to): (u64, u64), buffer: u64) -> bool {
+        let Some((pool, _)) = self.memory.get() else { return true };
+        let others = pool.borrowed.fetch_add(to.wrapping_sub(from), Ordering::Relaxed) - from;
+        let max =
+            if buffer > SHORT_BYTES_MAX { pool.borrowed_max / 4 * 3 } else { pool.borrowed_max };
+        to <= from || others == 0 || others + to <= max
+    }
+
+    /// Whether half of what there is to borrow is gone.
+    #[inline]
+    pub fn is_short(&self) -> bool {
+        let is_short =
+            |pool: &ConnectionMemory| pool.borrowed.load(Ordering::Relaxed) > pool.borrowed_max / 2;
+        self.memory.get().is_some_and(|(pool, _)| is_short(pool))
+    }
+
+    /// How many handshakes of TLS there is memory for.
+    pub fn handshakes_max(&self) -> usize {
+        self.memory
+            .get()
+            .map_or(usize::MAX, |(pool, _)| (pool.borrowed_max / TLS_BYTES / 2) as usize)
     }
 
     /// Waits until another connection may open. Only the task that accepts connections may call it.
@@ -66,7 +156,7 @@ impl Connections {
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.0.open.fetch_sub(1, Ordering::Relaxed);
+        self.0.uncount();
         self.0.ended.notify_one();
     }
 }

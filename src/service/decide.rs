@@ -26,6 +26,7 @@ use crate::policy::{
 use super::activity::Recorder;
 use super::consensus::changes_counters;
 use super::denial_log::{Cause, DueDenial};
+use super::gate::Gate;
 use super::request::{Intent, ItemStage, Operation, Requests, ServiceView};
 use super::{LoadedPolicy, Problem, Service, ShownToken};
 
@@ -38,6 +39,7 @@ pub struct Decider {
     offenders: Recorder,
     pub(super) scratch: Scratch,
     details: Details,
+    pub(super) gate: Gate,
 }
 
 /// Passes the request of a check to a function: the one that has the charge at this position.
@@ -57,7 +59,14 @@ impl Decider {
     pub fn new(protocol: Protocol, service: Arc<Service>) -> Self {
         let cells = service.cells.worker(protocol);
         let offenders = service.activity.offenders.recorder();
-        Self { service, cells, offenders, scratch: Scratch::default(), details: Details::default() }
+        Self {
+            service,
+            cells,
+            offenders,
+            scratch: Scratch::default(),
+            details: Details::default(),
+            gate: Gate::default(),
+        }
     }
 
     /// Finds an item's charges, and starts to load their counters into the processor's cache.
@@ -185,7 +194,9 @@ impl Decider {
             }
             _ => {
                 let command = (requests.command(index), requests.operands(index));
-                self.service.state.apply(command, view.pinned, stamp, &mut self.details)
+                let state = &self.service.state;
+                self.gate.admit(state, command, view.pinned, stamp.now())?;
+                state.apply(command, view.pinned, stamp, &mut self.details)
             }
         };
         requests.outcomes.push_applied(outcome, &mut self.details);
@@ -211,6 +222,7 @@ impl Decider {
             lock => lock.map_err(Problem::TooManyChanges)?,
         };
         let command @ (_, operands) = (requests.command(index), requests.operands(index));
+        self.gate.admit(state, command, view.pinned, stamp.now())?;
         let outcome = state.apply(command, view.pinned, stamp, &mut self.details);
         if let (group::Outcome::Amended(_), Some(mut lock)) = (outcome, lock) {
             let policy = &view.loaded.policy;

@@ -2,7 +2,7 @@
 //! requests. They skip [`Requests`](super::Requests), which takes more time than the decision.
 //!
 //! Such a check is charged, has no id and no deadline, and its answer shows only the decision.
-//! Whatever else happens to it (a rule answers, a value is missing, the table is full) charges
+//! Whatever else happens to it (a rule answers, a value is missing, memory is tight) charges
 //! nothing here, and the caller takes the general way.
 
 use core::slice::from_ref;
@@ -137,6 +137,7 @@ impl Decider {
         let (range, now) = (check.from as usize..check.to as usize, stamp.now());
         view.pinned.look_ahead(charges, range.end, ahead, now);
         let (charges, limits) = (charges.get(range.clone())?, limits.get(range)?);
+        self.gate.is_open(&self.service.state, charges.len(), view.pinned).then_some(())?;
         if let [charge] = charges {
             if let Some(reading) = view.pinned.try_one_bucket(charge, now) {
                 let charged = Charged { handle, charges, readings: &[reading], with_request };

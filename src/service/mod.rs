@@ -41,6 +41,10 @@ mod problem;
 
 mod room;
 
+mod gate;
+
+pub mod budget;
+
 mod loaded_policy;
 
 mod record_rules;
@@ -149,6 +153,8 @@ pub struct Service {
     pub denials: DenialLog,
     /// Keys for which their limits had no room.
     pub refused_keys: RefusedKeys,
+    /// The budget of memory.
+    memory: budget::MemoryBudget,
     /// Notices that wait to be delivered.
     pub notices: Notices,
     /// What operators see in the console.
@@ -281,6 +287,7 @@ impl Service {
             emergencies: Emergencies::default(),
             denials: DenialLog::new(),
             refused_keys: RefusedKeys::new(),
+            memory: budget::MemoryBudget::default(),
             notices: Notices::new(&seed),
             activity: activity::Activity::default(),
             audit: AuditLog::default(),

@@ -85,11 +85,16 @@ impl Service {
     pub fn full_limits(&self) -> Vec<(LimitId, String)> {
         let (loaded, table, now) = (self.policy.load(), self.state.table(), self.clock.now().time);
         let is_full = |limit: LimitId| self.refused_keys.is_recent(limit, now);
+        let usage = table.usage();
+        let overall = match table.is_tight() && usage.keys < usage.keys_max / 4 * 3 {
+            true => self.memory_figures().setting(),
+            false => "`--max-keys`".to_owned(),
+        };
         let alarm = |limit: &LimitInfo| {
             let (LimitInfo { id, api, name, window, .. }, keys) = (limit, table.keys_of(limit.id));
             let dot = if window.is_empty() { "" } else { "." };
             let is_own = limit.keys_max.is_some_and(|max| keys >= max / 10 * 9);
-            let setting = if is_own { "its `max_keys`" } else { "`--max-keys`" };
+            let setting = if is_own { "its `max_keys`" } else { &overall };
             let text = format!(
                 "the limit `{api}.{name}{dot}{window}` is full with {keys} counters, so its \
                  `when_unavailable` lets new keys pass uncounted or denies them: find out who makes \
@@ -101,7 +106,7 @@ impl Service {
             let keys = table.keys_of(LimitId::INLINE);
             let text = format!(
                 "inline limits are full with {keys} counters, and refuse new keys: find out who \
-                 makes up keys, or raise `--max-keys`"
+                 makes up keys, or raise {overall}"
             );
             (LimitId::INLINE, text)
         });
@@ -111,4 +116,4 @@ impl Service {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

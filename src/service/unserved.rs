@@ -98,7 +98,7 @@ impl UnservedCause {
                  `--resp` for Redis, or `--listen` for the binary protocol"
             }
             (Self::TooManyConnections, _) => {
-                "raise `--max-connections`, or have the clients open fewer"
+                "raise `--max-connections` or `--max-memory`, or have the clients open fewer"
             }
             (Self::OpenFiles, _) => {
                 "raise the hard limit of open files: `LimitNOFILE` in systemd, `--ulimit nofile` in \

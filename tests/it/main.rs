@@ -16,6 +16,7 @@ mod accounts;
 mod admin;
 mod backup;
 mod broken;
+mod budget;
 mod chaos;
 mod cli;
 mod clocks;

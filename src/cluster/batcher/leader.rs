@@ -18,10 +18,10 @@ use crate::cluster::host::Host;
 use crate::cluster::pace::{GATHER_NANOS_MAX, Gathering, Pace};
 use crate::cluster::types::{LeaderId, NodeId};
 use crate::engine::charge::Charge;
-use crate::engine::decision::Refusal;
 use crate::engine::group::{Command, Group, Operands};
 use crate::engine::kinds::CounterStorage;
 use crate::engine::state::State;
+use crate::engine::state::room::{Demand, Room};
 use crate::engine::table::Table;
 use crate::engine::time::Now;
 
@@ -53,6 +53,8 @@ pub(super) struct LeaderState {
     pub(super) reports_until: Option<u64>,
     /// The groups in the last entry, until that wait begins.
     last_groups: usize,
+    /// The memory that the last entries may take once they are applied, the newest first.
+    demands: [Demand; UNAPPLIED_MAX],
     /// Memory for checking forwarded groups.
     checked: Group,
 }
@@ -78,6 +80,7 @@ impl LeaderState {
             gathering: Gathering::default(),
             reports_until: None,
             last_groups: 0,
+            demands: Default::default(),
             checked: Group::default(),
         }
     }
@@ -180,6 +183,9 @@ impl LeaderState {
     /// The requests for the next entry, which is applied at about `now`.
     pub(super) fn next_groups(&mut self, host: &dyn Host, now: Now) -> Option<Action> {
         let table = host.state().table();
+        let (mut room, mut demand) = (host.state().room(&table), Demand::default());
+        let unapplied = self.demands.iter().take(self.unapplied.load(Ordering::Acquire));
+        unapplied.for_each(|demand| room.add(*demand));
         let (mut groups, mut bytes, mut commands) = (Vec::new(), 0, 0);
         while let Some(Proposal::Group(_)) = self.queue.front() {
             let Some(Proposal::Group(mut group)) = self.queue.pop_front() else { break };
@@ -201,10 +207,14 @@ impl LeaderState {
                 // The clock was set since. All nodes find the group stale, and it is resolved again.
                 group.policy = NO_POLICY;
             }
-            refuse_without_room(&table, &mut group);
+            demand += refuse_without_room(&table, &mut room, (&mut group, count), now);
             groups.push(group);
         }
         self.last_groups = groups.len();
+        if !groups.is_empty() {
+            self.demands.rotate_right(1);
+            self.demands[0] = demand;
+        }
         (!groups.is_empty()).then_some(Action::Groups(groups))
     }
 }
@@ -226,22 +236,36 @@ fn check(proposal: &Proposal, host: &dyn Host, group: &mut Group) -> Result<(), 
 /// The most new counters that entries on their way may bring. The table has not counted them yet.
 const HEADROOM: u64 = (UNAPPLIED_MAX * COMMANDS_PER_ENTRY) as u64;
 
-/// Marks the commands that need a new counter for which the table may have no room.
+/// What a group is taken to need if it is not looked at: so much for each of its bytes, and for each
+/// command, because equal ones are encoded once.
+const DEMAND_OF_BYTE: usize = 32;
+const DEMAND_OF_COMMAND: usize = 1024;
+
+/// Marks the commands of a group with `count` commands for which there may be no room, in the table or
+/// in memory. Returns the memory that the others may take.
 ///
 /// Only the leader refuses for want of room, before it proposes. Applying an entry never does, so
 /// all nodes apply the same.
-fn refuse_without_room(table: &Table, proposed: &mut ProposedGroup) {
+fn refuse_without_room(
+    table: &Table,
+    room: &mut Room<'_>,
+    (proposed, count): (&mut ProposedGroup, usize),
+    now: Now,
+) -> Demand {
     // A group that Raft rejected comes here again. The refusals of the first time no longer count.
     proposed.refused.clear();
-    if table.surely_has_room(HEADROOM) {
-        return;
+    let most = proposed.body.len() * DEMAND_OF_BYTE + count * DEMAND_OF_COMMAND;
+    let most = Demand::of_heap(most as u64);
+    if table.surely_has_room(HEADROOM) && room.has_plenty(most) {
+        room.add(most);
+        return most;
     }
-    let mut group = Group::default();
+    let (mut group, mut demand) = (Group::default(), Demand::default());
     if decode_group(proposed.body.clone(), &mut group).is_err() {
-        return;
+        return demand;
     }
     let pinned = table.pin();
-    for (place, (command, Operands { charges, .. })) in group.iter().enumerate() {
+    for (place, (command, operands @ Operands { charges, .. })) in group.iter().enumerate() {
         // A check that charges nothing on a limit makes no counter there. Some limits have none.
         let may_charge = matches!(command, Command::Amend { .. } | Command::Reservation { .. });
         let needs_counter = |charge: &&Charge| {
@@ -251,8 +275,10 @@ fn refuse_without_room(table: &Table, proposed: &mut ProposedGroup) {
             let room = table.room_for(charge.limit, 1).err()?;
             (!pinned.has_counter(charge)).then_some(room)
         });
-        if let Some(refusal @ Refusal::TableFull { .. }) = refusal {
-            proposed.refused.push((place as u32, refusal));
+        match refusal.map_or_else(|| room.admit((command, operands), &pinned, now), Err) {
+            Ok(more) => demand += more,
+            Err(refusal) => proposed.refused.push((place as u32, refusal)),
         }
     }
+    demand
 }

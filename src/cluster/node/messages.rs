@@ -13,11 +13,11 @@ use serde::de::DeserializeOwned;
 
 use crate::cluster::batcher::{Inbox, Links};
 use crate::cluster::counts::NodeCounts;
-use crate::cluster::entry::EntryData;
+use crate::cluster::entry::{ENTRY_BYTES_MAX, EntryData};
 use crate::cluster::host::{Clocks, Host};
 use crate::cluster::log_budget::LogRoom;
 use crate::cluster::peer::{self, BoxFuture, LinkDirection, Peers};
-use crate::cluster::proposals::Proposals;
+use crate::cluster::proposals::{PENDING_BYTES_MAX, Proposals};
 use crate::cluster::types::NodeId;
 use crate::cluster::wire;
 
@@ -25,6 +25,13 @@ use super::status::{ASK_STATUS, INVITATION, NodeStatus};
 
 /// First byte of a question for [`Host::answer`].
 const ASK_HOST: u8 = 3;
+
+/// The most bytes of a node's proposals that wait, and of the entries that wait for its log. The
+/// leader's queue has the proposals of all nodes, so this follows the smallest member's memory.
+pub(super) fn queue_bytes_max(host: &dyn Host) -> usize {
+    let part = usize::try_from(host.state().budget().max() / 32).unwrap_or(usize::MAX);
+    part.clamp(ENTRY_BYTES_MAX, PENDING_BYTES_MAX)
+}
 
 /// Asks the hosts of these nodes, all at the same time. A node has no answer if it is late, or does not
 /// know the question.
@@ -118,7 +125,7 @@ impl peer::PeerHandler for MessageHandler {
     }
 
     fn has_room_for(&self, bytes: usize) -> bool {
-        self.log.has_room_for(bytes)
+        bytes <= queue_bytes_max(&*self.host) && self.log.has_room_for(bytes)
     }
 
     fn on_heartbeat(&self, committed: u64) {

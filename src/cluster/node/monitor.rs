@@ -29,6 +29,7 @@ use crate::cluster::types::{NodeId, TypeConfig};
 
 use super::ClusterNode;
 use super::handover::successor;
+use super::messages::queue_bytes_max;
 use super::status::NodeStatus;
 use super::status_logger::StatusLogger;
 
@@ -139,6 +140,10 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, beat: Beat) 
         }
         let Some(running) = running.upgrade() else { return };
         running.update_links();
+        running
+            .proposals
+            .pending_bytes_max
+            .store(queue_bytes_max(&*running.host), Ordering::Relaxed);
         let readiness = running.readiness();
         is_calm = readiness.is_ok() && running.counts.majority_clock().has_caught_up();
         logger.note_leader(running.proposals.node(), running.leader_and_term());

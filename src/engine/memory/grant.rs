@@ -105,7 +105,7 @@ impl Grant {
             // Reports are never refused, so the table must have room for those of all holders.
             let allowance =
                 (pinned.table().keys_max(charge.limit) / NEW_KEYS_PARTS).min(NEW_KEYS_MAX);
-            journal.add_key(allowance)?;
+            journal.add_key(if pinned.table().is_tight() { 0 } else { allowance })?;
             pinned.table().room_for(charge.limit, allowance * (margins.holders + 1)).ok()?;
         }
         Some(quota.with_units(quota.aged(fill, age), pending.saturating_add(owed), now))

@@ -384,6 +384,11 @@ impl Reservations {
         self.all.bytes()
     }
 
+    /// What one more reservation adds to [`Reservations::bytes`], if its pages exist.
+    pub const fn bytes_of_new(amounts: usize, holds: usize) -> u64 {
+        saved::bytes_with(amounts, holds) as u64
+    }
+
     /// The number of reservations, open or expired.
     pub fn kept(&self) -> u64 {
         self.all.sums.kept

@@ -192,5 +192,9 @@ fn hash_of(reservation: &Reservation) -> u64 {
 }
 
 fn bytes_of(Reservation { amounts, holds, .. }: &Reservation) -> usize {
-    RESERVATION_BYTES + amounts.len() * AMOUNT_BYTES + holds.len() * HOLD_BYTES
+    bytes_with(amounts.len(), holds.len())
+}
+
+pub(super) const fn bytes_with(amounts: usize, holds: usize) -> usize {
+    RESERVATION_BYTES + amounts * AMOUNT_BYTES + holds * HOLD_BYTES
 }

@@ -8,7 +8,9 @@
 //! other lock is taken meanwhile but the clock's, so callers may hold theirs.
 
 mod holders;
+mod metered;
 mod once;
+pub mod room;
 
 #[cfg(test)]
 mod tests;
@@ -27,18 +29,12 @@ use super::memory::{Ledger, Waits};
 use super::reservation::{Reservations, SavedReservations};
 use super::session::{RequestId, SavedSession, Sessions};
 use super::store::{Call, Store};
-use super::sync::{ArcSwap, Mutex, MutexGuard, PoisonError, SwapGuard};
+use super::sync::{ArcSwap, SwapGuard};
 use super::table::{Lookahead, Pinned, PreparedSnapshot, Snapshot, Stamp, SweepCursor, Table};
 use super::time::{Now, Timestamp, UtcTime};
 use holders::Holders;
-
-/// If a counter changes before a snapshot's writer has reached it, the table keeps its old value: a
-/// *before-image* of 40 bytes, besides what its slot refers to. The snapshot fails if there are more
-/// before-images than `keys_max` divided by this.
-const CHANGES_DIVISOR: u64 = 2;
-
-/// This many counters may change in any case, also in a small table.
-const CHANGES_MIN: u64 = 65_536;
+use metered::{Lock, Metered};
+use room::Budget;
 
 /// How many slots of the table one sweep looks at.
 const SWEEP_SLOTS: usize = 8192;
@@ -51,11 +47,12 @@ pub struct State {
     seed: Seed,
     /// It is replaced only by a restore, and when the clock is set.
     table: ArcSwap<Table>,
+    budget: Budget,
     holders: Holders,
     // Boxed, so that the locks share no cache line with what checks read.
-    sessions: Box<Mutex<Sessions>>,
-    reservations: Box<Mutex<Reservations>>,
-    store: Box<Mutex<Store>>,
+    sessions: Box<Metered<Sessions>>,
+    reservations: Box<Metered<Reservations>>,
+    store: Box<Metered<Store>>,
 }
 
 /// What a snapshot has of the state, besides the counters.
@@ -90,8 +87,8 @@ pub struct Contents {
     pub saved: Saved,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<L: Lock>(mutex: &L) -> L::Guard<'_> {
+    mutex.locked()
 }
 
 impl State {
@@ -100,10 +97,11 @@ impl State {
         Self {
             seed: *seed,
             table: ArcSwap::from_pointee(Table::new(keys_max, seed)),
+            budget: Budget::new(),
             holders: Holders::new(),
-            sessions: Box::new(Mutex::new(Sessions::new(seed))),
-            reservations: Box::new(Mutex::new(Reservations::new(seed))),
-            store: Box::new(Mutex::new(Store::new(seed))),
+            sessions: Box::new(Metered::new(Sessions::new(seed))),
+            reservations: Box::new(Metered::new(Reservations::new(seed))),
+            store: Box::new(Metered::new(Store::new(seed))),
         }
     }
 
@@ -316,7 +314,7 @@ impl State {
     /// lock for which such a thread may wait. It can take such a lock in `just_before`.
     pub fn capture<T>(&self, just_before: impl FnOnce() -> T) -> Option<(Capture, T)> {
         let table = self.table.load_full();
-        let changes_max = (table.usage().keys_max / CHANGES_DIVISOR).max(CHANGES_MIN);
+        let changes_max = self.budget.before_images_max(&table);
         let prepared = PreparedSnapshot::take(table)?;
         let before = just_before();
         // With these locks, a snapshot has both the charge of a request and the record of it, or

@@ -219,6 +219,12 @@ impl Store {
         self.size.bytes + self.size.bytes / 2 + pages * PAGE_BYTES
     }
 
+    /// A [`Size::bytes`] up to which [`Store::bytes`] stays within `bytes`.
+    pub fn size_within(bytes: u64) -> u64 {
+        // While there are few keys, each may have a page of its own.
+        (bytes.saturating_sub(PAGES as u64 * PAGE_BYTES) / 3 * 2).max(bytes / 8)
+    }
+
     /// The key with this name.
     pub fn key(&self, name: &[u8]) -> Key {
         self.space.key_of_one(name)

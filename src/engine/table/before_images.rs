@@ -11,7 +11,8 @@
 //! 4. The snapshot waits until every thread that may have found no active snapshot has left the
 //!    table (an epoch). From then on, each slot without the tag says what it said at the instant.
 //!    The snapshot reads these slots, shard by shard, and after each shard takes its list. Later
-//!    changes in that shard save nothing.
+//!    changes in that shard save nothing. After each step it also empties the lists of all other
+//!    shards, so only the changes of one step take memory.
 //!
 //! **Why no check is split.** The active snapshot only changes from none to the tag. A thread that
 //! finds the tag changes a slot and unlocks it, which is a release. The next thread that locks this
@@ -23,12 +24,16 @@
 //! has also seen the lists opened, by the same chain of release and acquire. A thread that has seen
 //! none may charge as if before the instant, and the snapshot waits for it in step 4.
 
+use alloc::boxed::Box;
+
 use crate::engine::key::Key;
 use crate::engine::sync::{AtomicU64, Ordering};
 
 use super::Table;
+use super::cells::CellPool;
 use super::pool::{Piece, Pool};
-use super::shares::Link;
+use super::rings::Rings;
+use super::shares::{Link, Shares};
 use super::slot::{Contents, Meta, Payload, SnapshotTag};
 
 /// A shard's before-images for the snapshot that has yet to read this shard. The low half of the
@@ -65,6 +70,16 @@ impl BeforeImageList {
         self.0.swap(0, Ordering::AcqRel) as Link
     }
 
+    /// Empties the list, which stays open. Returns the newest image, as [`BeforeImageList::close`].
+    pub(super) fn take(&self) -> Link {
+        // Checks read this cache line, so write to it only if there is an image.
+        if self.0.load(Ordering::Relaxed) as Link == 0 {
+            return 0;
+        }
+        // Acquire as in `close`.
+        self.0.fetch_and(!u64::from(Link::MAX), Ordering::AcqRel) as Link
+    }
+
     /// Adds an image to the list. `false`: the snapshot with this tag has already read this shard.
     fn push(&self, tag: SnapshotTag, link: Link, images: &Pool<ImageRecord>) -> bool {
         let mut word = self.0.load(Ordering::Relaxed);
@@ -86,6 +101,12 @@ impl BeforeImageList {
 /// The words of one before-image. If its payload is a cell, a ring or a share, that is a copy and
 /// belongs to the image.
 struct ImageRecord([AtomicU64; 5]);
+
+/// Bytes of a before-image, without its copy.
+pub(super) const IMAGE_BYTES: u64 = size_of::<ImageRecord>() as u64;
+
+/// Is set in the count of changes once an image was not saved.
+const IS_VOID: u64 = 1 << 63;
 
 const NEXT: usize = 0;
 const KEY_HIGH: usize = 1;
@@ -119,12 +140,18 @@ pub(super) struct BeforeImage {
 
 /// What all threads know of the snapshot that is being taken, and the memory of all before-images.
 pub(super) struct SnapshotState {
-    images: Pool<ImageRecord>,
+    // Boxed, because tables are moved on stacks, and checks hardly use these.
+    images: Box<Pool<ImageRecord>>,
+    // The copies have pools of their own. In those of the table they would leave free pieces behind,
+    // which new counters would take, so that each snapshot needed more memory.
+    pub(super) cells: Box<CellPool>,
+    pub(super) rings: Box<Rings>,
+    pub(super) shares: Box<Shares>,
     /// The tag of the active snapshot, or zero.
     active: AtomicU64,
     /// How many before-images the active snapshot has, those included that were already read.
     changes: AtomicU64,
-    /// The most of them. With more, the snapshot is void.
+    /// The most of them, which rises as they are read. With more, the snapshot is void.
     changes_max: AtomicU64,
     /// 1 while there is a snapshot. There is one at a time.
     pub(super) busy: AtomicU64,
@@ -135,7 +162,10 @@ pub(super) struct SnapshotState {
 impl SnapshotState {
     pub(super) fn new() -> Self {
         Self {
-            images: Pool::new(),
+            images: Box::new(Pool::new()),
+            cells: Box::new(CellPool::new()),
+            rings: Box::new(Rings::new()),
+            shares: Box::new(Shares::new()),
             active: AtomicU64::new(0),
             changes: AtomicU64::new(0),
             changes_max: AtomicU64::new(0),
@@ -168,16 +198,23 @@ impl SnapshotState {
 
     /// How many before-images the snapshot has.
     pub(super) fn changes(&self) -> u64 {
-        self.changes.load(Ordering::Relaxed)
+        self.changes.load(Ordering::Relaxed) & !IS_VOID
+    }
+
+    /// Lets other images take the place of so many that were read and freed.
+    pub(super) fn note_read(&self, images: u64) {
+        // Only the snapshot's thread writes this.
+        let changes_max = self.changes_max.load(Ordering::Relaxed);
+        self.changes_max.store(changes_max.saturating_add(images), Ordering::Relaxed);
     }
 
     /// Whether there were too many changes, so that before-images are missing.
     pub(super) fn has_too_many_changes(&self) -> bool {
-        self.changes() > self.changes_max.load(Ordering::Relaxed)
+        self.changes.load(Ordering::Relaxed) & IS_VOID != 0
     }
 
     pub(super) fn bytes(&self) -> u64 {
-        self.images.bytes()
+        self.images.bytes() + self.cells.bytes() + self.rings.bytes() + self.shares.bytes()
     }
 }
 
@@ -189,11 +226,12 @@ impl Table {
         if shard.before_images.tag() != tag || self.snapshots.has_too_many_changes() {
             return false;
         }
-        // Count first. Above the maximum the image is not saved, and the count stays too high,
-        // which makes the snapshot void. Relaxed: the caller's unlock is a release after it. So a
-        // snapshot that reads the changed counter also sees the count.
-        self.snapshots.changes.fetch_add(1, Ordering::Relaxed);
-        if self.snapshots.has_too_many_changes() {
+        // Above the maximum the image is not saved, which makes the snapshot void. Relaxed: the
+        // caller's unlock is a release after it. So a snapshot that reads the changed counter also
+        // sees that it is void.
+        let SnapshotState { changes, changes_max, .. } = &self.snapshots;
+        if changes.fetch_add(1, Ordering::Relaxed) >= changes_max.load(Ordering::Relaxed) {
+            changes.fetch_or(IS_VOID, Ordering::Relaxed);
             return false;
         }
         let payload = self.copy_payload(image.meta, image.payload);
@@ -228,9 +266,9 @@ impl Table {
         let (image, _) = self.before_image(link);
         if let (Some(cell), Some(ring)) = (image.payload.cell(), image.payload.ring_id()) {
             match image.meta.contents() {
-                Contents::Share => self.shares.put_back(cell),
-                Contents::Counter(kind) if kind.has_ring() => self.rings.put_back(ring),
-                Contents::Counter(_) => self.cells.put_back(cell),
+                Contents::Share => self.snapshots.shares.put_back(cell),
+                Contents::Counter(kind) if kind.has_ring() => self.snapshots.rings.put_back(ring),
+                Contents::Counter(_) => self.snapshots.cells.put_back(cell),
             }
         }
         self.snapshots.images.put_back(link - 1);
@@ -240,12 +278,15 @@ impl Table {
     /// change meanwhile.
     fn copy_payload(&self, meta: Meta, payload: Payload) -> Payload {
         let (Some(cell), Some(ring)) = (payload.cell(), payload.ring_id()) else { return payload };
+        let SnapshotState { cells, rings, shares, .. } = &self.snapshots;
         match meta.contents() {
-            Contents::Share => Payload::wide(self.shares.take(&self.shares.share(cell))),
-            Contents::Counter(kind) if kind.has_ring() => Payload::ring(self.rings.copy(ring)),
+            Contents::Share => Payload::wide(shares.take(&self.shares.share(cell))),
+            Contents::Counter(kind) if kind.has_ring() => {
+                Payload::ring(rings.copy(&self.rings, ring))
+            }
             Contents::Counter(_) => {
-                let copy = self.cells.take();
-                self.cells.write(copy, self.cells.read(cell));
+                let copy = cells.take();
+                cells.write(copy, self.cells.read(cell));
                 Payload::wide(copy)
             }
         }

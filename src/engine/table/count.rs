@@ -26,6 +26,8 @@ pub(super) struct KeyCounts {
     low_caps: AtomicU64,
     /// Whether the caller respects the caps itself, so that nothing is refused here.
     is_enforced_elsewhere: AtomicBool,
+    /// See [`Table::is_tight`](super::Table::is_tight).
+    pub(super) is_tight: AtomicBool,
 }
 
 struct Count {
@@ -72,6 +74,7 @@ impl KeyCounts {
             reserves_end: AtomicU64::new(0),
             low_caps: AtomicU64::new(0),
             is_enforced_elsewhere: AtomicBool::new(false),
+            is_tight: AtomicBool::new(false),
         }
     }
 
@@ -111,9 +114,11 @@ impl KeyCounts {
 
     /// Whether a limit stays within its reserve with `more` counters.
     fn is_in_reserve(&self, limit: LimitId, more: u64) -> bool {
-        let reserve = self.reserves.get(usize::from(limit.0));
-        let keys = self.of(limit).saturating_add(more);
-        reserve.is_some_and(|reserve| keys <= reserve.load(Ordering::Relaxed))
+        self.of(limit).saturating_add(more) <= self.reserve_of(limit)
+    }
+
+    pub(super) fn reserve_of(&self, limit: LimitId) -> u64 {
+        self.reserves.get(usize::from(limit.0)).map_or(0, |it| it.load(Ordering::Relaxed))
     }
 
     /// Refuses `more` counters beyond a limit's reserve if they would take that of another limit.
@@ -132,7 +137,7 @@ impl KeyCounts {
         if keys.saturating_add(unused) <= self.all.keys_max() {
             return Ok(());
         }
-        Err(Refusal::TableFull { limit: Some(limit), keys_max: self.of(limit) })
+        Err(Refusal::TableFull { limit: Some(limit), keys_max: self.of(limit).max(1) })
     }
 
     pub(super) fn set_reserves(&self, reserves: &BTreeMap<LimitId, u64>) {

@@ -42,6 +42,7 @@
 //! | `settle` | refunds and overruns of reservations |
 //! | `count`, `sweep` | caps on the number of counters, and removal of fresh ones |
 //! | `horizon` | how narrow buckets last longer than their bits can count |
+//! | `footprint` | the bytes that counters take, and that a charge would add |
 //! | `snapshot`, `before_images`, `load` | snapshots while checks go on, and loading them |
 //! | `set_clock` | a copy of the table for another wall time |
 
@@ -58,6 +59,7 @@ mod cells;
 mod check;
 mod convert;
 mod count;
+mod footprint;
 mod grow;
 mod heap;
 mod horizon;
@@ -107,6 +109,7 @@ use shard::Shard;
 use shares::Shares;
 use slot::{SlotId, WordState};
 
+pub use footprint::Footprint;
 #[cfg(any(test, fuzzing))]
 pub(crate) use load::InvalidCounter;
 pub(crate) use load::Loader;

@@ -4,14 +4,21 @@
 //! Because all pieces have one size, any array can use what another gave back, whatever sizes the
 //! arrays have. (When each array was one allocation a quarter larger than the last, a third of the
 //! heap became unusable.) A pool allocates blocks of zeroed memory. The operating system provides a
-//! page when it is first touched. Blocks are freed when the pool is dropped.
+//! page when it is first touched, but limits such as `ulimit -d` count the whole block. So a block
+//! adds at most an eighth to a large pool. Blocks are freed when the pool is dropped.
 
 use core::ptr;
 
 use crate::engine::sync::{AtomicPtr, AtomicU32, AtomicU64, Ordering};
 
-/// Each block is twice as large as the one before, so these address more than any machine has.
-const BLOCKS: usize = 24;
+/// After `1 << STEP_BITS` blocks of one size, blocks are twice as large.
+const STEP_BITS: u32 = if cfg!(table_model) { 0 } else { 3 };
+const STEPS: u32 = 1 << STEP_BITS;
+
+/// How many sizes of blocks there are. They address more than any machine has.
+const SIZES: u32 = 21;
+
+const BLOCKS: usize = (SIZES * STEPS) as usize;
 
 /// A type that a pool can hold. Threads share pieces by reference, so it must be [`Sync`]. The
 /// compiler would not notice: a pool is `Sync` whatever it holds, because it has only pointers.
@@ -19,7 +26,7 @@ const BLOCKS: usize = 24;
 /// # Safety
 /// All bytes zero must be a valid value, and there must be nothing to drop.
 pub(super) unsafe trait Piece: Sync {
-    /// How many pieces the first block has. Each further block doubles the pool.
+    /// How many pieces the first block has. A power of two.
     const FIRST_BLOCK: u32;
 
     /// A new piece. Loom's atomics cannot be made of zeroes.
@@ -39,6 +46,8 @@ pub(super) struct Pool<T: Piece> {
     blocks: [AtomicPtr<T>; BLOCKS],
     /// How many pieces were ever taken. Each of them is in use or on the free list.
     used: AtomicU32,
+    /// How many pieces are in use. The models do not count them: nothing in the table reads this.
+    in_use: AtomicU32,
     /// The free list. The low half is the number of the first free piece plus one. The high half
     /// counts the changes: otherwise a head that was taken and put back meanwhile would look
     /// unchanged (the ABA problem).
@@ -46,18 +55,22 @@ pub(super) struct Pool<T: Piece> {
 }
 
 impl<T: Piece> Pool<T> {
-    const PIECES_MAX: u32 = (T::FIRST_BLOCK << (BLOCKS - 1)) - T::FIRST_BLOCK;
+    const PIECES_MAX: u32 = STEPS * T::FIRST_BLOCK * ((1 << SIZES) - 1);
 
     pub(super) fn new() -> Self {
         Self {
             blocks: core::array::from_fn(|_| AtomicPtr::new(ptr::null_mut())),
             used: AtomicU32::new(0),
+            in_use: AtomicU32::new(0),
             free: AtomicU64::new(0),
         }
     }
 
     /// Takes a piece: a new one, all zero, or a used one after [`Piece::clear`].
     pub(super) fn take(&self) -> u32 {
+        if !cfg!(table_model) {
+            self.in_use.fetch_add(1, Ordering::Relaxed);
+        }
         loop {
             // Acquire pairs with the release in `put_back`: the head's link is seen.
             let head = self.free.load(Ordering::Acquire);
@@ -79,6 +92,9 @@ impl<T: Piece> Pool<T> {
 
     /// Puts a piece back. No thread uses it any more.
     pub(super) fn put_back(&self, piece: u32) {
+        if !cfg!(table_model) {
+            self.in_use.fetch_sub(1, Ordering::Relaxed);
+        }
         loop {
             let head = self.free.load(Ordering::Relaxed);
             // Relaxed: the release of the swap below publishes the link.
@@ -114,6 +130,11 @@ impl<T: Piece> Pool<T> {
         u64::from(self.used.load(Ordering::Relaxed)) * size_of::<T>() as u64
     }
 
+    /// How many pieces are taken and not put back.
+    pub(super) fn in_use(&self) -> u64 {
+        self.in_use.load(Ordering::Relaxed).into()
+    }
+
     /// Allocates a block if it does not exist yet.
     fn ensure_block(&self, block: usize) {
         // Acquire pairs with the release below: the caller may use the block at once.
@@ -146,13 +167,16 @@ impl<T: Piece> Drop for Pool<T> {
 }
 
 const fn block_pieces<T: Piece>(block: usize) -> usize {
-    (T::FIRST_BLOCK as usize) << block
+    (T::FIRST_BLOCK as usize) << (block >> STEP_BITS)
 }
 
-/// The block of a piece and its index there. Block `n` begins at piece `FIRST_BLOCK * (2^n - 1)`.
+/// The block of a piece and its index there.
 const fn place<T: Piece>(piece: u32) -> (usize, usize) {
-    let block = (piece / T::FIRST_BLOCK + 1).ilog2();
-    (block as usize, (piece - T::FIRST_BLOCK * ((1 << block) - 1)) as usize)
+    // Like a floating-point number: the exponent is the block's size, the next bits its step.
+    let number = piece + STEPS * T::FIRST_BLOCK;
+    let bits = number.ilog2() - STEP_BITS;
+    let block = (bits - T::FIRST_BLOCK.ilog2()) * STEPS + (number >> bits) - STEPS;
+    (block as usize, (number & ((1 << bits) - 1)) as usize)
 }
 
 /// The high half of the free list's next value.
@@ -160,79 +184,62 @@ const fn next_change(head: u64) -> u64 {
     ((head >> 32).wrapping_add(1)) << 32
 }
 
-/// Blocks of zeroed memory that begin at a page. They come from the system's allocator, which maps
-/// large ones afresh. mimalloc may take used memory and clear it, which makes a whole block resident.
+/// Blocks of zeroed memory that begin at a page. They come straight from the kernel, and go back to it.
+/// An allocator may keep what is freed, or clear used memory, which makes a whole block resident.
 #[cfg(not(table_model))]
 mod memory {
     use alloc::alloc::handle_alloc_error;
-    use core::alloc::{GlobalAlloc, Layout};
-    use std::alloc::System;
+    use core::alloc::Layout;
+    use core::ptr;
 
-    use rustix::mm::{Advice, madvise};
+    use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
 
     use super::Piece;
-
-    /// Pieces lie at multiples of their size from the start of a page. So a piece no larger than a
-    /// page never lies in two.
-    const PAGE: usize = 4096;
 
     /// The size of a large page. With small pages, the processor's address caches do not reach the
     /// slots of random keys: finding the page then takes longer than loading the slot.
     const LARGE_PAGE: usize = 2 << 20;
 
-    /// A block of this size begins at a multiple of the result.
-    const fn boundary(bytes: usize) -> usize {
-        if bytes >= LARGE_PAGE { LARGE_PAGE } else { PAGE }
-    }
+    /// A multiple of the size of a small page, on every processor.
+    const PAGES: usize = 64 << 10;
 
-    /// The allocation for a block, and the bytes of the block itself. The allocation is larger: it
-    /// has room to find the boundary, and for a word before the block that says how far the block
-    /// is from the start.
+    /// The layout of a block, and how many bytes are mapped for it.
     fn layout<T>(pieces: usize) -> (Layout, usize) {
-        let block = Layout::array::<T>(pieces).expect("a block fits the address space");
-        let bytes = block.size();
-        // A small alignment on purpose: for a large one the allocator clears all of the memory at
-        // once.
-        let layout = Layout::from_size_align(bytes + 2 * boundary(bytes), align_of::<usize>())
-            .expect("a block fits the address space");
-        (layout, bytes)
+        let layout = Layout::array::<T>(pieces).expect("a block fits the address space");
+        (layout, layout.size().next_multiple_of(PAGES))
     }
 
     pub(super) fn allocate<T: Piece>(pieces: usize) -> *mut T {
         let (layout, length) = layout::<T>(pieces);
-        // Safety: the layout's size is not zero.
-        let bytes = unsafe { System.alloc_zeroed(layout) };
-        if bytes.is_null() {
-            handle_alloc_error(layout);
+        // A large block begins at a large page. What is mapped to find one is given back at once.
+        let spare = if length >= LARGE_PAGE { LARGE_PAGE } else { 0 };
+        let access = ProtFlags::READ | ProtFlags::WRITE;
+        // Safety: without an address, the kernel chooses memory that nothing else uses.
+        let mapped =
+            unsafe { mmap_anonymous(ptr::null_mut(), length + spare, access, MapFlags::PRIVATE) };
+        let Ok(mapped) = mapped else { handle_alloc_error(layout) };
+        if spare == 0 {
+            return mapped.cast();
         }
-        let offset = size_of::<usize>();
-        // Safety: the result is inside the allocation, which has room for twice the boundary.
-        let offset = offset + unsafe { bytes.add(offset) }.align_offset(boundary(length));
-        // Safety: `offset` is at least one word and less than twice the boundary, so the block and
-        // the word before it are inside the allocation. The word is aligned because the block
-        // begins at a page.
-        let block = unsafe {
-            let block = bytes.add(offset);
-            block.cast::<usize>().sub(1).write(offset);
-            block
-        };
-        if length >= LARGE_PAGE {
-            // Safety: the memory belongs to this block, and the advice does not change it. It is a
-            // hint: a system without large pages uses small ones.
-            let _ = unsafe { madvise(block.cast(), length, Advice::LinuxHugepage) };
+        let before = mapped.addr().next_multiple_of(LARGE_PAGE) - mapped.addr();
+        // Safety: `before` is less than `spare`, so the block and both ends are inside the mapping.
+        // Nothing refers to the ends. The advice changes no byte. If a call fails, such as for an
+        // empty end or on a system without large pages, the block is as good.
+        unsafe {
+            let block = mapped.byte_add(before);
+            let _ = munmap(mapped, before);
+            let _ = munmap(block.byte_add(length), spare - before);
+            let _ = madvise(block, length, Advice::LinuxHugepage);
+            block.cast()
         }
-        block.cast::<T>()
     }
 
     /// # Safety
     /// `first` must come from [`allocate`] with the same number of pieces, and must not be used
     /// again.
     pub(super) unsafe fn free<T: Piece>(first: *mut T, pieces: usize) {
-        // Safety: `allocate` wrote the offset before the block and used the same layout.
-        unsafe {
-            let offset = first.cast::<usize>().sub(1).read();
-            System.dealloc(first.cast::<u8>().sub(offset), layout::<T>(pieces).0);
-        }
+        // Safety: `allocate` has left exactly these bytes mapped.
+        let _ = unsafe { munmap(first.cast(), layout::<T>(pieces).1) };
     }
 }
 
@@ -280,11 +287,28 @@ mod tests {
 
     #[test]
     fn pieces_lie_one_after_the_other() {
-        assert_eq!(place::<Word>(0), (0, 0));
-        assert_eq!(place::<Word>(31), (0, 31));
-        assert_eq!(place::<Word>(32), (1, 0));
-        assert_eq!(place::<Word>(96), (2, 0));
-        assert_eq!(place::<Word>(Pool::<Word>::PIECES_MAX - 1).0, BLOCKS - 2);
+        let mut first = 0;
+        for block in 0..BLOCKS {
+            let pieces = block_pieces::<Word>(block);
+            assert_eq!(place::<Word>(first as u32), (block, 0));
+            assert_eq!(place::<Word>((first + pieces - 1) as u32), (block, pieces - 1));
+            // Regression: each block doubled the pool, which ended a node under `ulimit -d`.
+            assert!(pieces <= first / 8 + 32, "block {block}");
+            first += pieces;
+        }
+        assert_eq!(first, Pool::<Word>::PIECES_MAX as usize);
+    }
+
+    #[test]
+    fn a_large_block_begins_at_a_large_page_and_is_whole() {
+        let pieces = 3 << 17;
+        let first = memory::allocate::<Word>(pieces);
+        assert_eq!(first.addr() % (2 << 20), 0);
+        // Safety: the block has so many pieces, and is not used after it is freed.
+        unsafe {
+            assert_eq!((*first.add(pieces - 1)).0.swap(7, Ordering::Relaxed), 0);
+            memory::free(first, pieces);
+        }
     }
 
     #[test]
@@ -296,6 +320,7 @@ mod tests {
         }
         pool.put_back(taken[70]);
         pool.put_back(taken[5]);
+        assert_eq!((pool.in_use(), pool.bytes()), (998, 8000));
         for expected in [taken[5], taken[70], 1000] {
             assert_eq!(pool.take(), expected);
             assert_eq!(pool.piece(expected).0.load(Ordering::Relaxed), 0);

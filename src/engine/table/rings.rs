@@ -31,8 +31,13 @@ impl CountWidth {
         }
     }
 
+    /// Bytes of a ring.
+    pub(super) const fn bytes(self) -> u64 {
+        8 * Packed::words(self.bits()) as u64
+    }
+
     /// The narrowest class for counts up to `most`.
-    const fn holding(most: u64) -> Self {
+    pub(super) const fn holding(most: u64) -> Self {
         if most < 1 << 16 {
             Self::Small
         } else if most < 1 << 32 {
@@ -55,7 +60,7 @@ impl CountWidth {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RingId {
     pub(super) number: u32,
-    class: CountWidth,
+    pub(super) class: CountWidth,
 }
 
 impl RingId {
@@ -141,10 +146,10 @@ impl Rings {
         id
     }
 
-    /// A copy in a new ring. The caller has locked the slot of the original.
-    pub(super) fn copy(&self, id: RingId) -> RingId {
+    /// A copy of a ring of `rings`. The caller has locked the slot of the original.
+    pub(super) fn copy(&self, rings: &Self, id: RingId) -> RingId {
         let copy = self.take(id.class);
-        for (to, from) in self.words(copy).iter().zip(self.words(id)) {
+        for (to, from) in self.words(copy).iter().zip(rings.words(id)) {
             to.store(from.load(Ordering::Relaxed), Ordering::Relaxed);
         }
         copy
@@ -166,6 +171,15 @@ impl Rings {
             CountWidth::Medium => self.medium.put_back(id.number),
             CountWidth::Large => self.large.put_back(id.number),
         }
+    }
+
+    /// For each width, how many rings are in use, and the bytes of all that were ever taken.
+    pub(super) fn pools(&self) -> [(u64, u64); 3] {
+        [
+            (self.small.in_use(), self.small.bytes()),
+            (self.medium.in_use(), self.medium.bytes()),
+            (self.large.in_use(), self.large.bytes()),
+        ]
     }
 
     /// Bytes of all rings.

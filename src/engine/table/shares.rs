@@ -77,6 +77,14 @@ impl Shares {
         Self(Pool::new())
     }
 
+    /// Bytes of one record.
+    pub(super) const RECORD_BYTES: u64 = size_of::<Record>() as u64;
+
+    /// How many records are in use.
+    pub(super) fn in_use(&self) -> u64 {
+        self.0.in_use()
+    }
+
     /// Bytes of all records.
     pub(super) fn bytes(&self) -> u64 {
         self.0.bytes()

@@ -24,7 +24,7 @@ use crate::engine::time::{Nanos, Now, Timestamp};
 use super::array::Array;
 use super::before_images::BeforeImage;
 use super::shard::Shard;
-use super::shares::Link;
+use super::shares::{Link, Shares};
 use super::slot::{Contents, Meta, Payload, Slot, SlotId, SnapshotTag, Word, WordState};
 use super::{Pinned, Table};
 
@@ -246,8 +246,8 @@ impl<T: Deref<Target = Table>> PreparedSnapshot<T> {
 }
 
 impl<T: Deref<Target = Table> + Clone> PreparedSnapshot<T> {
-    /// Begins the snapshot. It becomes void if more than `changes_max` counters change before it has
-    /// read them. This waits for no other thread.
+    /// Begins the snapshot. It becomes void if more than `changes_max` counters change between two
+    /// steps of its walk. This waits for no other thread.
     pub(crate) fn begin(mut self, changes_max: u64) -> Snapshot<T> {
         self.is_over = true;
         let (table, tag, snapshots) = (self.table.clone(), self.tag, &self.table.snapshots);
@@ -342,8 +342,11 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
         // The shard's last array has been read. Now take what was saved, which ends the snapshot
         // for this shard.
         if left > 0 {
-            walk.visit_before_images(&mut emit);
+            walk.visit_before_images(shard.before_images.close(), &mut emit);
             (self.shard, self.array, self.slot) = (self.shard + 1, None, 0);
+        }
+        for shard in &self.table.shards[self.shard..] {
+            walk.visit_before_images(shard.before_images.take(), &mut emit);
         }
         drop(pinned);
         if self.table.snapshots.has_too_many_changes() {
@@ -554,7 +557,7 @@ impl<'a> Walk<'a, '_> {
     ) {
         let (table, meta) = (self.pinned.table, slot.meta());
         if meta.tag() != self.tag || self.tag == SnapshotTag::NONE {
-            table.emit_counter(slot.key(), kind, meta, payload, |counter| {
+            table.emit_counter(slot.key(), kind, meta, (payload, FoundIn::Slot), |counter| {
                 emit(FoundIn::Slot, counter)
             });
             if meta.tag() != SnapshotTag::NONE {
@@ -584,7 +587,7 @@ impl<'a> Walk<'a, '_> {
             let tag = shares.tag(link);
             if tag != self.tag || tag == SnapshotTag::NONE {
                 let limit = slot.meta().limit();
-                emit(FoundIn::Slot, &share(pinned.table, link, limit));
+                emit(FoundIn::Slot, &share(shares, link, limit));
                 shares.set_tag(link, SnapshotTag::NONE);
             }
         }
@@ -592,25 +595,32 @@ impl<'a> Walk<'a, '_> {
         is_there
     }
 
-    /// Reports the shard's before-images, and ends the snapshot for this shard.
-    fn visit_before_images(&mut self, emit: &mut impl FnMut(FoundIn, &Counter<'_>)) {
+    /// Reports a list of before-images, and frees them.
+    fn visit_before_images(&self, mut link: Link, emit: &mut impl FnMut(FoundIn, &Counter<'_>)) {
         let table = self.pinned.table;
-        let mut link = self.shard.before_images.close();
         while link != 0 {
             let (BeforeImage { key, meta, payload }, next) = table.before_image(link);
             match meta.contents() {
                 Contents::Share => {
                     if let Some(copy) = payload.cell() {
-                        emit(FoundIn::BeforeImage, &share(table, copy, meta.limit()));
+                        emit(
+                            FoundIn::BeforeImage,
+                            &share(&table.snapshots.shares, copy, meta.limit()),
+                        );
                     }
                 }
                 Contents::Counter(kind) => {
-                    table.emit_counter(key, kind, meta, payload, |counter| {
-                        emit(FoundIn::BeforeImage, counter)
-                    });
+                    table.emit_counter(
+                        key,
+                        kind,
+                        meta,
+                        (payload, FoundIn::BeforeImage),
+                        |counter| emit(FoundIn::BeforeImage, counter),
+                    );
                 }
             }
             table.free_before_image(link);
+            table.snapshots.note_read(1);
             link = next;
         }
     }
@@ -623,17 +633,21 @@ impl Table {
         key: Key,
         kind: Kind,
         meta: Meta,
-        payload: Payload,
+        (payload, found): (Payload, FoundIn),
         emit: impl FnOnce(&Counter<'_>),
     ) {
+        let (cells, rings) = match found {
+            FoundIn::Slot => (&self.cells, &self.rings),
+            FoundIn::BeforeImage => (&*self.snapshots.cells, &*self.snapshots.rings),
+        };
         let (Some(cell), Some(ring)) = (payload.cell(), payload.ring_id()) else {
             return emit(&counter(key, kind, meta, CounterState::Narrow(payload.value())));
         };
         if kind.has_ring() {
-            let ring = self.rings.at(ring).read();
+            let ring = rings.at(ring).read();
             emit(&counter(key, kind, meta, CounterState::Ring(&ring)));
         } else {
-            emit(&counter(key, kind, meta, CounterState::Cell(self.cells.read(cell))));
+            emit(&counter(key, kind, meta, CounterState::Cell(cells.read(cell))));
         }
     }
 }
@@ -648,8 +662,8 @@ fn counter(key: Key, kind: Kind, meta: Meta, state: CounterState<'_>) -> Counter
 }
 
 /// A share as it is reported.
-fn share(table: &Table, link: Link, limit: LimitId) -> Counter<'static> {
-    let share = table.shares.share(link);
+fn share(shares: &Shares, link: Link, limit: LimitId) -> Counter<'static> {
+    let share = shares.share(link);
     let state = CounterState::PermitShare(PermitShare {
         serial: share.serial.word(),
         number: share.number,

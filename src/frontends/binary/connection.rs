@@ -27,6 +27,7 @@ use tollkeeper_protocol::limits::{
 use tollkeeper_protocol::status::Code;
 
 use crate::engine::time::{Nanos, Timestamp};
+use crate::frontends::reporter::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
 use crate::service::{PendingSave, Round};
 use crate::tls::Stream;
 
@@ -150,6 +151,8 @@ struct Connection {
     pause: Option<Pin<Box<Sleep>>>,
     /// Whether the connection closes once `unsent` is sent.
     closes: bool,
+    /// The memory that waits for the client, and that which waits for the server.
+    loans: [Loan; 2],
 }
 
 /// The frames of one read, while the cluster decides them.
@@ -201,6 +204,7 @@ impl Connection {
         state: Rc<RefCell<WorkerState>>,
     ) -> Self {
         Self {
+            loans: [session.loan(), session.loan()],
             stream,
             session,
             deadline,
@@ -222,8 +226,28 @@ impl Connection {
         let polled = self.poll_steps(context);
         if polled.is_pending() {
             self.deadline.set_waker(context);
+            self.count_memory()?;
         }
         polled
+    }
+
+    /// Fails if the connection has no memory for the start of a long frame, or for replies that the
+    /// client does not read.
+    fn count_memory(&mut self) -> io::Result<()> {
+        let unread = self.unread.capacity();
+        let is_whole = self.has_unread_frames || !self.waiting.is_empty();
+        let (whole, begun) = if is_whole { (unread, 0) } else { (0, self.unread.len()) };
+        let waiting: usize = self.waiting.iter().map(|of| of.parsed.1.consumed).sum();
+        self.loans[1].note(whole + waiting * WAITING_BYTES_PER_BYTE);
+        if self.loans[0].hold_if_long(begun + self.unsent.capacity()) {
+            return Ok(());
+        }
+        if self.unsent.is_empty() {
+            let mut last = Vec::new();
+            self.session.close(Code::Overloaded, NO_MEMORY, &mut last);
+            self.send(&last)?;
+        }
+        Err(io::ErrorKind::OutOfMemory.into())
     }
 
     fn poll_steps(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -345,7 +369,8 @@ impl Connection {
         state.input[..kept].copy_from_slice(&self.unread);
         let mut arrived = kept;
         if !self.has_unread_frames {
-            let mut buffer = ReadBuf::new(&mut state.input[kept..]);
+            let room = self.loans[0].read_max(state.input.len() - kept);
+            let mut buffer = ReadBuf::new(&mut state.input[kept..][..room]);
             ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
             arrived += buffer.filled().len();
             if arrived == kept {

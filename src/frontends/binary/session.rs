@@ -38,6 +38,7 @@ use crate::engine::session::RequestId;
 use crate::engine::table::{Pinned, Stamp};
 use crate::engine::time::{Now, Timestamp};
 use crate::frontends::Client;
+use crate::frontends::reporter::Loan;
 use crate::policy::Rendered;
 use crate::service::{Decider, LoadedPolicy, PendingSave, Round, ServiceView, UnservedCause};
 
@@ -197,6 +198,11 @@ impl Session {
     pub fn new(client: Client) -> Self {
         let (stage, tied) = (Stage::AwaitingHello, Vec::new());
         Self { client, stage, protocol_errors: 0, tied, pending_save: None, pause: None }
+    }
+
+    /// An empty buffer of the client's connection.
+    pub(super) fn loan(&self) -> Loan {
+        self.client.reporter.loan()
     }
 
     /// Whether the client's HELLO was accepted.

@@ -29,6 +29,7 @@ use crate::frontends::Client;
 use crate::frontends::access::{self, Access, WRONG_TOKEN, bearer_token, lifetime_over};
 use crate::frontends::frame_scanner::FrameScanner;
 use crate::frontends::listener::{AcceptedConnection, ConnectionHandler};
+use crate::frontends::reporter::{Loan, NO_MEMORY};
 use crate::frontends::socket::Socket;
 use crate::frontends::wakes::{OwnWaker, when_woken};
 use crate::policy::Rights;
@@ -49,6 +50,9 @@ const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+
+/// What a call takes besides its message, while it waits.
+const CALL_BYTES: usize = 2048;
 
 /// The id of the next connection of this process.
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
@@ -341,7 +345,8 @@ async fn answer(
         Err(error) => return Some(Err(error)),
     };
     let late_at = timeout.map(|timeout| arrived_at.after(timeout));
-    match read_body_in_time(body).await {
+    let mut loan = state.client.borrow().reporter.loan();
+    match read_body_in_time(body, &mut loan).await {
         Ok(body) => {
             let from = state.client.borrow().address.ip();
             Some(session::answer(&state.decider, &access, from, path, &body, late_at).await)
@@ -374,7 +379,8 @@ async fn identify(
 
 /// Answers a call that watches this node's health, for as long as it lasts.
 async fn watch(state: &Rc<ConnectionState>, body: RecvStream, mut responder: SendResponse<Bytes>) {
-    let service = match read_body_in_time(body).await {
+    let mut loan = state.client.borrow().reporter.loan();
+    let service = match read_body_in_time(body, &mut loan).await {
         Ok(body) => health::parse(&body),
         Err(Some(error)) => Err(error),
         Err(None) => return,
@@ -404,10 +410,11 @@ async fn watch(state: &Rc<ConnectionState>, body: RecvStream, mut responder: Sen
 }
 
 /// Reads the body of a call. The error is `None` if the client has given the call up.
-async fn read_body_in_time(body: RecvStream) -> Result<Bytes, Option<CallError>> {
-    match timeout(BODY_TIME_MAX, read_body(body)).await {
+async fn read_body_in_time(body: RecvStream, loan: &mut Loan) -> Result<Bytes, Option<CallError>> {
+    match timeout(BODY_TIME_MAX, read_body(body, loan)).await {
         Ok(Ok(body)) => Ok(body),
         Ok(Err(BodyError::GivenUp)) => Err(None),
+        Ok(Err(BodyError::NoMemory)) => Err(Some(CallError::new(Code::Unavailable, NO_MEMORY))),
         Ok(Err(BodyError::TooLong(found))) => Err(Some(grpc::too_long(found))),
         Err(_) => {
             let message = format!("the message did not arrive within {BODY_TIME_MAX:?}");
@@ -420,11 +427,14 @@ async fn read_body_in_time(body: RecvStream) -> Result<Bytes, Option<CallError>>
 enum BodyError {
     /// The client has given the call up.
     GivenUp,
+    /// There is no memory for it.
+    NoMemory,
     /// The message is too long. It has at least this many bytes.
     TooLong(usize),
 }
 
-async fn read_body(mut body: RecvStream) -> Result<Bytes, BodyError> {
+async fn read_body(mut body: RecvStream, loan: &mut Loan) -> Result<Bytes, BodyError> {
+    loan.hold(CALL_BYTES).then_some(()).ok_or(BodyError::NoMemory)?;
     let (mut first, mut more) = (Bytes::new(), BytesMut::new());
     while let Some(data) = body.data().await {
         let data = data.map_err(|_| BodyError::GivenUp)?;
@@ -432,6 +442,7 @@ async fn read_body(mut body: RecvStream) -> Result<Bytes, BodyError> {
         if length > PREFIX_BYTES + MESSAGE_BYTES_MAX {
             return Err(BodyError::TooLong(length - PREFIX_BYTES));
         }
+        loan.hold(CALL_BYTES + 2 * length).then_some(()).ok_or(BodyError::NoMemory)?;
         // Nearly every message arrives in one piece, which needs no copy.
         if first.is_empty() && more.is_empty() {
             first = data;

@@ -4,12 +4,12 @@
 use std::cell::RefCell;
 use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::{BodyExt, LengthLimitError, Limited};
-use hyper::body::{Body, Bytes};
+use hyper::body::{Body, Buf, Bytes};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request;
 use hyper::{Method, Request, StatusCode, Version};
@@ -19,6 +19,7 @@ use crate::frontends::Client;
 use crate::frontends::access::{self, Access, WRONG_TOKEN, bearer_token};
 use crate::frontends::connection_slots::ConnectionSlot;
 use crate::frontends::listener::ConnectionRefusal;
+use crate::frontends::reporter::{Loan, NO_MEMORY};
 use crate::policy::{Handle, Principals, Rights};
 use crate::service::{Author, Changed, Service, ShownToken, UnservedCause};
 
@@ -324,11 +325,18 @@ where
         }
     };
     let peer = client.borrow().address;
+    // The socket counts a request of HTTP/1. It cannot tell when those of HTTP/2 end.
+    let mut loan = match head.version {
+        Version::HTTP_2 => client.borrow().reporter.loan(),
+        _ => Loan::default(),
+    };
     let body = match route.body_bytes_max {
         None => Bytes::new(),
         Some(bytes_max) => {
             expect_json(&head.headers)?;
-            read_body(body, bytes_max).await?
+            let head_bytes =
+                if head.version == Version::HTTP_2 { size_of_head(&head.headers) } else { 0 };
+            read_body(body, bytes_max, |bytes| loan.hold(head_bytes + 2 * bytes)).await?
         }
     };
     slot.is_working.set(true);
@@ -336,9 +344,13 @@ where
     route.handler.call(port, HttpRequest { head, body, peer, access }).await
 }
 
+fn size_of_head(headers: &HeaderMap) -> usize {
+    headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum()
+}
+
 /// Holds the headers of HTTP/2 to their maximum of bytes, as hyper does with those of HTTP/1.
 fn check_size(headers: &HeaderMap, maxima: &Maxima) -> Result<(), HttpError> {
-    let bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    let bytes = size_of_head(headers);
     if bytes <= maxima.head_bytes {
         return Ok(());
     }
@@ -438,8 +450,12 @@ fn expect_json(headers: &HeaderMap) -> Result<(), HttpError> {
 }
 
 /// Reads a body, within its maximum length and time. If the client announces a body that is too
-/// long, reads none of it.
-async fn read_body<B>(body: B, bytes_max: usize) -> Result<Bytes, HttpError>
+/// long, reads none of it. `has_memory` says whether so many bytes may be kept.
+async fn read_body<B>(
+    body: B,
+    bytes_max: usize,
+    mut has_memory: impl FnMut(usize) -> bool,
+) -> Result<Bytes, HttpError>
 where
     B: Body,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
@@ -452,8 +468,21 @@ where
     if announced > bytes_max as u64 {
         return Err(too_large(&announced.to_string()));
     }
-    match timeout(BODY_TIME_MAX, Limited::new(body, bytes_max).collect()).await {
-        Ok(Ok(body)) => Ok(body.to_bytes()),
+    let read = async {
+        let (mut body, mut all) = (pin!(Limited::new(body, bytes_max)), Vec::new());
+        while has_memory(all.len()) {
+            let Some(frame) = body.frame().await else { return Ok(Some(all)) };
+            if let Ok(mut data) = frame?.into_data() {
+                all.extend_from_slice(&data.copy_to_bytes(data.remaining()));
+            }
+        }
+        Ok::<_, Box<dyn Error + Send + Sync>>(None)
+    };
+    match timeout(BODY_TIME_MAX, read).await {
+        Ok(Ok(Some(body))) => Ok(body.into()),
+        Ok(Ok(None)) => {
+            Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "OVERLOADED", NO_MEMORY.to_owned()))
+        }
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large("more")),
         Ok(Err(_)) => {
             let message = "the body is incomplete, or its chunks are malformed";

@@ -15,6 +15,7 @@ use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use crate::frontends::listener::{AcceptedConnection, ConnectionHandler};
+use crate::frontends::reporter::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
 use crate::service::{Batch, Service, SharedDecider};
 use crate::tls::Stream;
 
@@ -56,6 +57,8 @@ struct Connection {
     out: Vec<u8>,
     /// Whether the client's first bytes have arrived.
     is_greeted: bool,
+    /// The memory of its buffers.
+    loan: Loan,
 }
 
 /// The requests of one read, not decided yet.
@@ -73,6 +76,7 @@ pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> Conne
         let mut session = Session::new(IDS.fetch_add(1, Ordering::Relaxed), client);
         session.dialled = stream.local_ip().unwrap_or(session.dialled);
         let connection = Connection {
+            loan: session.client.reporter.loan(),
             stream,
             session,
             service: Arc::clone(&service),
@@ -135,6 +139,7 @@ impl Connection {
                 idle = Duration::ZERO;
             }
             if !batch.is_empty() {
+                self.loan.note(self.unread.len() + progress.consumed * WAITING_BYTES_PER_BYTE);
                 batch.decide().await;
             }
             if let Some(clear) = self.queue.last_clear {
@@ -150,6 +155,12 @@ impl Connection {
                 self.queue.clear();
                 self.send().await?;
             }
+            if progress.more {
+                self.loan.note(self.unread.len());
+            } else if !self.hold(self.session.transaction.bytes()) {
+                reply::error(&mut self.out, &format!("OOM {NO_MEMORY}"));
+                return self.send().await;
+            }
             if progress.closes {
                 return timeout(STALL_TIME_MAX, self.stream.shutdown()).await?;
             }
@@ -159,6 +170,11 @@ impl Connection {
                 tokio::task::yield_now().await;
             }
         }
+    }
+
+    /// Whether there is memory for the unread bytes and `more`, which wait for the client.
+    fn hold(&mut self, more: usize) -> bool {
+        self.loan.hold_if_long(self.unread.len() + more)
     }
 
     /// The error for the client if it was `idle` for too long.
@@ -190,7 +206,8 @@ impl Connection {
         if more {
             input[..kept].copy_from_slice(&self.unread);
         } else {
-            let mut buffer = ReadBuf::new(&mut input[kept..]);
+            let room = self.loan.read_max(input.len() - kept);
+            let mut buffer = ReadBuf::new(&mut input[kept..][..room]);
             ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
             arrived += buffer.filled().len();
             if arrived == kept {
@@ -221,6 +238,7 @@ impl Connection {
             Err(error) => return Err(error),
         };
         while sent < self.out.len() || !self.stream.is_flushed() {
+            self.hold(self.out.capacity()).then_some(()).ok_or(io::ErrorKind::OutOfMemory)?;
             let rest = &self.out[sent..];
             let write = async {
                 match rest.is_empty() {

@@ -86,6 +86,11 @@ pub(super) struct Transaction {
 }
 
 impl Transaction {
+    /// The memory of the commands that wait for `EXEC`.
+    pub(super) fn bytes(&self) -> usize {
+        self.calls.bytes.len() + size_of_val(&self.shapes[..]) + self.error_bytes
+    }
+
     pub(super) fn discard(&mut self) {
         let mut bytes = core::mem::take(&mut self.calls.bytes);
         bytes.clear();
@@ -279,7 +284,7 @@ fn message(error: StoreError) -> String {
         }
         StoreError::Full { bytes_max } => format!(
             "OOM the keys of Redis clients may take {bytes_max} bytes, and there is no room for more: \
-             raise --resp-max-bytes"
+             raise --resp-max-bytes or --max-memory"
         ),
     }
 }

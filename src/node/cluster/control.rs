@@ -27,7 +27,7 @@ use crate::service::{
 };
 
 use super::host::{OPERATOR_CHANGE, PolicySources, ServiceHost};
-use super::join::invite;
+use super::join::{expect_memory, invite};
 use super::{ClusterThread, Node, put_in_force};
 
 /// Makes the service decide, change and save its state through the cluster.
@@ -220,7 +220,7 @@ impl service::ClusterControl for ClusterControl {
 
     fn add(&self, node: u64, peer: String) -> ClusterFuture<()> {
         let running = Arc::clone(&self.node);
-        let identity = self.host.identity();
+        let (identity, used) = (self.host.identity(), self.host.service.memory_figures().used);
         self.on_cluster_thread(async move {
             if running.is_voter(node) {
                 return Err(format!(
@@ -246,6 +246,7 @@ impl service::ClusterControl for ClusterControl {
                     let member = Member { peer, clients: String::new() };
                     let joins = async {
                         invite(&running.peers, node, &member, identity).await?;
+                        expect_memory(&running.peers, node, used).await?;
                         running.add_learner(node, member.clone()).await
                     };
                     running.while_joining(node, joins).await?;

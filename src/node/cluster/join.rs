@@ -10,6 +10,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::clock;
+use crate::cluster::ask_hosts;
 use crate::cluster::peer::{self, BoxFuture, LinkDirection, LocalNode, NO_CLUSTER, Net, Peers};
 use crate::cluster::{INVITATION, Member, NodeId, SnapshotFile, SnapshotMeta, StateMachine};
 use crate::config::ClusterConfig;
@@ -19,6 +20,8 @@ use crate::node::certificates::Setup;
 use crate::node::log::log_change;
 use crate::node::signals::ShutdownSignals;
 use crate::node::{StartError, hosts, random_bytes};
+use crate::service::activity::{Answer, Question};
+use crate::service::budget::{STATE_BYTES_MIN, megabytes};
 use crate::service::{Changed, InitCluster, NewCluster};
 
 use super::node_file::NodeFile;
@@ -229,4 +232,31 @@ pub(super) async fn invite(
     };
     let asked = tokio::time::timeout(JOIN_TIME_MAX, asking).await;
     asked.map_err(|_| failed(why))
+}
+
+/// Checks that a node which was just invited has memory for a state of `used` bytes. One of an older
+/// release does not tell, and is taken as it is.
+pub(super) async fn expect_memory(peers: &Peers, node: NodeId, used: u64) -> Result<(), String> {
+    if used <= STATE_BYTES_MIN {
+        return Ok(());
+    }
+    let asking = async {
+        loop {
+            if let [(_, Some(Answer::Budget(budget)))] =
+                ask_hosts(peers, vec![node], &Question::Budget).await[..]
+            {
+                return budget.planned;
+            }
+            tokio::time::sleep(JOIN_RETRY).await;
+        }
+    };
+    match tokio::time::timeout(JOIN_TIME_MAX / 3, asking).await {
+        Ok(planned) if planned < used => Err(format!(
+            "node {node} has {} for the cluster's state, which takes {}: start it again with a higher \
+             --max-memory, and run the same command again",
+            megabytes(planned),
+            megabytes(used)
+        )),
+        _ => Ok(()),
+    }
 }

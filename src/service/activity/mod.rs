@@ -79,6 +79,8 @@ pub enum Question {
     RedisNode,
     /// How many checks does it answer from memory?
     MemoryUse,
+    /// How much memory does it have for the state?
+    Budget,
 }
 
 /// The answer to a [`Question`].
@@ -92,6 +94,19 @@ pub enum Answer {
     RedisNode(Option<RedisNode>),
     /// How many checks it answers from memory.
     MemoryUse(MemoryUse),
+    /// How much memory it has for the state.
+    Budget(MemberBudget),
+}
+
+/// How much memory a node has for the state, in bytes that all nodes count alike.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberBudget {
+    /// What its settings allow.
+    pub planned: u64,
+    /// What it can take now.
+    pub max: u64,
+    /// What the pools of its table hold.
+    pub held: [u64; 6],
 }
 
 /// How one node is doing.
@@ -159,6 +174,7 @@ impl Service {
         match question {
             Question::RedisNode => Answer::RedisNode(self.redis.own.get().cloned()),
             Question::MemoryUse => Answer::MemoryUse(lock(&self.activity.traffic).memory_use()),
+            Question::Budget => Answer::Budget(self.own_budget()),
             Question::Report => Answer::Report(self.report()),
             Question::Offenders(span, ranking, limit) => {
                 Answer::Offenders(offenders.summary(span, ranking).top(limit.map(LimitId)))

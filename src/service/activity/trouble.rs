@@ -1,7 +1,5 @@
 //! What is wrong with a node right now, in sentences that say what to do.
 
-use std::sync::atomic::Ordering;
-
 use crate::engine::store::bytes_for_new_keys;
 use crate::engine::time::Nanos;
 use crate::metrics::cells::Protocol;
@@ -23,6 +21,7 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
         all.extend(cluster.alarms());
     }
     all.extend(service.clock_alarm());
+    all.extend(service.memory_alarm());
     let is_full =
         |keys: u64, max: u64| keys.saturating_mul(100) >= max.saturating_mul(FULL_PERCENT);
     let usage = table.usage();
@@ -33,11 +32,11 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
             usage.keys, usage.keys_max
         ));
     }
-    let room = bytes_for_new_keys(service.redis.bytes_max.load(Ordering::Relaxed));
+    let room = bytes_for_new_keys(service.redis_bytes_max());
     if is_full(service.state.store().size().bytes, room) {
         all.push(
             "the keys of Redis clients have little room left, and new ones are refused when it is \
-             used up: raise `--resp-max-bytes`"
+             used up: raise `--resp-max-bytes` or `--max-memory`"
                 .to_owned(),
         );
     }

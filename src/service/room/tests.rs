@@ -16,8 +16,8 @@ use crate::service::tests::{Log, reload};
 use crate::service::{Batch, Intent, ItemOutcome, LoadedPolicy, Service, SharedDecider};
 
 /// A single node, or a cluster's node. The log must live as long as the service.
-struct Node {
-    service: Arc<Service>,
+pub(in crate::service) struct Node {
+    pub(in crate::service) service: Arc<Service>,
     log: Option<Arc<Log>>,
     decider: Arc<SharedDecider>,
 }
@@ -25,7 +25,7 @@ struct Node {
 type Attributes<'a> = &'a [(&'a str, &'a str)];
 
 impl Node {
-    fn new(policy: &str, keys_max: u64, is_cluster: bool) -> Self {
+    pub(in crate::service) fn new(policy: &str, keys_max: u64, is_cluster: bool) -> Self {
         let (seed, text) = (Seed::new([7; 16]), &format!("schema = 1\n{policy}"));
         let policy = Policy::compile(&[Source { name: "p", text }], &seed).unwrap();
         let loaded = LoadedPolicy::new(policy, "a test".to_owned(), UtcTime::from_nanos(0));
@@ -46,7 +46,7 @@ impl Node {
         (0..requests.len()).map(|index| answer(&batch, index)).collect()
     }
 
-    fn check(&self, api: &str, attributes: Attributes<'_>) -> &'static str {
+    pub(in crate::service) fn check(&self, api: &str, attributes: Attributes<'_>) -> &'static str {
         self.ask(&[(api, attributes, 1)])[0]
     }
 }

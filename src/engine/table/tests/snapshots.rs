@@ -1,6 +1,7 @@
 //! Tests of snapshots: a snapshot equals the model at one instant, whatever other threads do
 //! meanwhile.
 
+use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec;
 use alloc::vec::Vec;
@@ -227,6 +228,32 @@ fn one_snapshot_at_a_time_and_too_many_changes_void_it() {
         drop(snapshot.finish());
     }
     assert!(table.usage().bytes <= bytes + 64 * 40);
+}
+
+/// Regression: before-images stayed until the walk came to their shard, and added up to 75 %.
+#[test]
+fn a_snapshot_keeps_only_the_changes_of_one_step() {
+    let table = Arc::new(Table::with_shape(1000, &SEED, 4, 4));
+    let check = |number| {
+        assert!(
+            table.pin().check_one(&level(number), &mut Stamp::at(moment(SECOND))).unwrap().fits
+        );
+    };
+    (0..200).for_each(check);
+    let mut snapshot = Snapshot::begin(Arc::clone(&table), 5).unwrap();
+    while !snapshot.can_walk() {
+        std::thread::yield_now();
+    }
+    let (mut found, mut changed) = (BTreeSet::new(), 0..200);
+    let mut note = |_, counter: &Counter<'_>| {
+        assert_eq!(counter.state, CounterState::Narrow(1));
+        found.insert(counter.key);
+    };
+    while snapshot.walk(4, &mut note) == Ok(WalkProgress::Partial) {
+        changed.by_ref().take(5).for_each(check);
+    }
+    assert_eq!(found.len(), 200);
+    assert!(snapshot.changes() > 100 && table.snapshots.bytes() <= 5 * 40);
 }
 
 #[test]

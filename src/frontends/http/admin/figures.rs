@@ -27,6 +27,7 @@ pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
     let loaded = service.policy.load();
     let usage = service.state.table().usage();
     let reservations = service.state.reservations().counts();
+    let memory = service.memory_figures();
     let reloads = &service.control.reloads;
     let limits = loaded.policy.limits().iter().map(|limit| {
         let name = match &*limit.window {
@@ -61,7 +62,8 @@ pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
             .collect(),
         keys_max: usage.keys_max,
         table_bytes: usage.bytes,
-        redis_bytes: [stored.bytes, service.redis.bytes_max.load(Ordering::Relaxed)],
+        memory_bytes: [memory.budget, memory.used, memory.max, memory.idle],
+        redis_bytes: [stored.bytes, service.redis_bytes_max()],
         redis_requests: RedisLimiter::all().flat_map(of_project).collect(),
         certificates: vitals
             .certificates()

@@ -64,8 +64,8 @@ pub use changes::{IdentityReport, OverrideReport};
 pub use explain::{ExplainReport, LimitState, UsageReport};
 pub use principals::PrincipalReport;
 pub use status::{
-    CertificateStatus, CountAndRate, LimitStatus, MissingAttribute, PolicyStatus, ReloadFailure,
-    Status, Used,
+    CertificateStatus, CountAndRate, LimitStatus, MemoryStatus, MissingAttribute, PolicyStatus,
+    ReloadFailure, Status, Used,
 };
 pub use top::{LimitLoad, MemoryReport, NodeRow, OffenderRow, TopQuery, TopReport};
 pub use vitals::Vitals;

@@ -31,6 +31,9 @@ pub struct Status {
     pub keys: Used,
     /// Bytes of the counters' table.
     pub table_bytes: u64,
+    /// The budget of memory. An older server does not tell.
+    #[serde(default)]
+    pub memory: Option<MemoryStatus>,
     /// Checks, including those of inline limits.
     pub checks: CountAndRate,
     /// Denied checks.
@@ -47,6 +50,21 @@ pub struct Status {
     /// The server's certificates, if it speaks TLS.
     #[serde(default)]
     pub certificates: Vec<CertificateStatus>,
+}
+
+/// The budget of memory, in bytes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryStatus {
+    /// This node's budget.
+    pub budget_bytes: u64,
+    /// The setting or the limit of the system from which it comes.
+    pub source: String,
+    /// What counters and other state count, and from where on new keys are refused.
+    pub state_bytes: Used,
+    /// What removed counters have left, for others of their kind.
+    pub idle_bytes: u64,
+    /// The other member of the cluster whose budget holds, because it is smaller.
+    pub smallest_node: Option<u64>,
 }
 
 /// A file with certificates.
@@ -164,6 +182,7 @@ impl Status {
             let (api, attribute) = (api.to_owned(), slot.name.to_string());
             Some(MissingAttribute { api, attribute, denials, age_seconds })
         });
+        let memory = service.memory_figures();
         let binary = service.connections(Protocol::Binary);
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -187,6 +206,13 @@ impl Status {
             inline_keys: Used { now: service.state.table().keys_of(LimitId::INLINE), max: share },
             keys: Used { now: usage.keys, max: usage.keys_max },
             table_bytes: usage.bytes,
+            memory: Some(MemoryStatus {
+                budget_bytes: memory.budget,
+                source: memory.source,
+                state_bytes: Used { now: memory.used, max: memory.max },
+                idle_bytes: memory.idle,
+                smallest_node: memory.smallest_node,
+            }),
             checks,
             denials,
             missing: missing.collect(),
@@ -194,6 +220,7 @@ impl Status {
                 .full_limits()
                 .into_iter()
                 .map(|(_, alarm)| alarm)
+                .chain(service.memory_alarm())
                 .chain(service.clock_alarm())
                 .collect(),
             wrong_tokens: service.cells.sum(|worker| &worker.wrong_tokens),

@@ -1,0 +1,312 @@
+#!/usr/bin/env python3
+"""Floods nodes that have little memory with keys of every kind, while they take snapshots.
+
+Each node runs under a resource limit, with the default of `--max-memory`. Three nodes have 1, 2 and 4
+times the limit, and the smallest is killed and started again halfway, so that it must catch up.
+Meanwhile a known customer of each kind makes requests, and must be counted exactly.
+
+Exits 0 if all nodes stay up, every kind was refused, snapshots were taken, and the counts are exact.
+"""
+
+import argparse
+import http.client
+import itertools
+import json
+import resource
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import Any
+
+QUOTA = 30_000
+LIMITS = {
+    "bucket": f'bucket = "1/day burst {QUOTA}"',
+    "sliding": f'sliding = "{QUOTA}/day"',
+    "permits": f'concurrent = {QUOTA}, lease = "1hour"',
+    "reservations": f'sliding = "{QUOTA}/day"',
+}
+KINDS = [*LIMITS, "redis", "connections"]
+POLICY = "schema = 1\n" + "".join(
+    f'[api.{api}]\nclass.c = ["GET *"]\nlimit.l = {{ per = ["k"], {limit} }}\n'
+    for api, limit in LIMITS.items()
+)
+BATCH = 200
+FAILURES = (OSError, http.client.HTTPException)
+
+
+class Node:
+    """One server, with its ports."""
+
+    def __init__(self, number: int, megabytes: int, ports: list[int], directory: Path) -> None:
+        self.number, self.megabytes, self.directory = number, megabytes, directory
+        self.binary, self.admin, self.http, self.resp, self.peer = ports
+        self.process: subprocess.Popen[bytes] | None = None
+        self.peaks: Counter[str] = Counter()
+
+    def start(self, arguments: argparse.Namespace) -> None:
+        command = ["prlimit", "--core=0", f"--{arguments.limit}={self.megabytes << 20}"]
+        command += [arguments.binary, "serve", "--policy", "policy.toml", "--workers", "2"]
+        command += ["--data", f"data-{self.number}", "--snapshot-interval", "2s"]
+        ports = {"listen": self.binary, "admin": self.admin, "http": self.http, "resp": self.resp}
+        if arguments.nodes > 1:
+            command += ["--cluster", "flood", "--node-id", str(self.number)]
+            command += ["--log-max-bytes", "32MiB"]
+            ports["peer-listen"] = self.peer
+        for flag, port in ports.items():
+            command += [f"--{flag}", f"127.0.0.1:{port}"]
+        with (self.directory / f"log-{self.number}").open("a") as log:
+            self.process = subprocess.Popen(command, cwd=self.directory, stdout=log, stderr=log)
+
+    def kill(self) -> None:
+        if self.process:
+            self.process.kill()
+            self.process.wait()
+
+    def is_up(self) -> bool:
+        """Also notes the peaks of its memory."""
+        if not self.process or self.process.poll() is not None:
+            return False
+        for line in Path(f"/proc/{self.process.pid}/status").read_text().splitlines():
+            name, _, value = line.partition(":")
+            if name in ("VmHWM", "RssAnon", "VmData", "VmPeak"):
+                self.peaks[name] = max(self.peaks[name], int(value.split()[0]) * 1024 // 10**6)
+        return True
+
+
+def ask(port: int, path: str, body: object = None) -> Any:
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
+        text = None if body is None else json.dumps(body)
+        headers = {"content-type": "application/json"}
+        connection.request("GET" if body is None else "POST", path, text, headers)
+        response = connection.getresponse()
+        answer = response.read()
+    return json.loads(answer) if answer.startswith(b"{") else response.status
+
+
+def wait_for(nodes: list[Node], probe: str) -> None:
+    deadline = time.monotonic() + 60
+    for node in nodes:
+        while True:
+            with suppress(*FAILURES):
+                if ask(node.admin, probe) == 200:
+                    break
+            if time.monotonic() > deadline:
+                log = (node.directory / f"log-{node.number}").read_text()
+                sys.exit(f"node {node.number} does not answer {probe}:\n{log[-1000:]}")
+            time.sleep(0.1)
+
+
+def request(api: str, key: str) -> dict[str, object]:
+    return {"api": api, "class": "c", "attributes": {"k": key}}
+
+
+def route(api: str) -> str:
+    return "/v1/reserve" if api == "reservations" else "/v1/check"
+
+
+def increment(port: int, keys: list[str]) -> list[bytes]:
+    with socket.create_connection(("127.0.0.1", port), timeout=30) as stream:
+        stream.sendall("".join(f"INCR {key}\r\n" for key in keys).encode())
+        with stream.makefile("rb") as replies:
+            return [replies.readline() for _ in keys]
+
+
+class Flood:
+    """Sends new keys of each kind, and counts how many are refused."""
+
+    def __init__(self, binary: str, nodes: list[Node]) -> None:
+        self.binary, self.nodes = binary, nodes
+        self.numbers = itertools.count()
+        self.refused: Counter[str] = Counter()
+        self.is_over = threading.Event()
+
+    def repeat(self, step: Callable[[str, Node], None], kind: str) -> None:
+        for node in itertools.cycle(self.nodes):
+            if self.is_over.is_set():
+                return
+            try:
+                step(kind, node)
+            except FAILURES:
+                time.sleep(0.1)
+
+    def bench(self, kind: str, node: Node) -> None:
+        """Each run begins with the same keys, so it also changes counters during snapshots."""
+        command = [self.binary, "bench", "--server", f"127.0.0.1:{node.binary}", "--api", kind]
+        command += ["--class", "c", "--keys", "100000000", "--seconds", "3"]
+        command += ["--connections", "2", "--in-flight", "256"]
+        subprocess.run(command, check=False, capture_output=True)
+
+    def http(self, kind: str, node: Node) -> None:
+        with closing(http.client.HTTPConnection("127.0.0.1", node.http, timeout=30)) as connection:
+            for _ in range(BATCH):
+                body = json.dumps(request(kind, f"new-{next(self.numbers)}"))
+                connection.request("POST", route(kind), body, {"content-type": "application/json"})
+                self.refused[kind] += b"TABLE_FULL" in connection.getresponse().read()
+
+    def redis(self, kind: str, node: Node) -> None:
+        replies = increment(node.resp, [f"new-{next(self.numbers)}" for _ in range(BATCH)])
+        self.refused[kind] += sum(reply.startswith(b"-OOM") for reply in replies)
+
+    def connections(self, kind: str, node: Node) -> None:
+        """Opens connections, and begins a long request on each."""
+        head = b"POST /v1/check HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
+        bulk = b"$16000\r\n" + b"k" * 16_000
+        begun = [
+            (node.http, head + b"content-length: 500000\r\n\r\n" + b" " * 400_000),
+            (node.resp, b"*3\r\n$3\r\nGET\r\n" + bulk + b"\r\n" + bulk),
+        ]
+        with ExitStack() as stack:
+            for port, start in begun * 400:
+                try:
+                    stream = socket.create_connection(("127.0.0.1", port), timeout=1)
+                    stack.enter_context(stream).sendall(start)
+                    stream.setblocking(False)
+                    stream.recv(1)
+                except BlockingIOError:
+                    continue
+                except (ConnectionResetError, BrokenPipeError):
+                    pass
+                self.refused[kind] += 1
+            self.is_over.wait(2)
+        self.is_over.wait(2)
+
+    def threads(self) -> list[threading.Thread]:
+        steps = [(self.bench, api) for api in ("bucket", "sliding", "permits")]
+        steps += [(self.http, api) for api in LIMITS]
+        steps += [(self.redis, "redis"), (self.connections, "connections")]
+        return [threading.Thread(target=self.repeat, args=step, daemon=True) for step in steps]
+
+
+class Customer:
+    """A known customer of each kind. A request without an answer may have been counted or not."""
+
+    def __init__(self) -> None:
+        self.counted: Counter[str] = Counter()
+        self.unknown: Counter[str] = Counter()
+        self.refused: Counter[str] = Counter()
+        self.wrong: list[str] = []
+
+    def used(self, kind: str, node: Node) -> int | None:
+        """Makes a request, and returns what the server has counted with it."""
+        if kind == "redis":
+            reply = increment(node.resp, ["known"])[0]
+            return int(reply[1:]) if reply.startswith(b":") else None
+        answer = ask(node.admin, route(kind), request(kind, "known"))
+        self.refused[kind] += "TABLE_FULL" in json.dumps(answer)
+        limits = answer.get("limits") if isinstance(answer, dict) else None
+        return QUOTA - int(limits[0]["remaining"]) if limits else None
+
+    def request_each(self, node: Node) -> None:
+        for kind in KINDS[:-1]:
+            used = None
+            with suppress(*FAILURES):
+                used = self.used(kind, node)
+            if used is None:
+                self.unknown[kind] += 1
+                continue
+            self.counted[kind] += 1
+            if not 0 <= used - self.counted[kind] <= self.unknown[kind]:
+                self.wrong.append(f"{kind}: {used} counted after {self.counted[kind]} requests")
+
+
+def start(arguments: argparse.Namespace, stack: ExitStack) -> list[Node]:
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    (directory / "policy.toml").write_text(POLICY)
+    nodes = []
+    with ExitStack() as held:
+        for at in range(arguments.nodes):
+            free = [held.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(5)]
+            ports = [listener.getsockname()[1] for listener in free]
+            nodes.append(Node(at + 1, arguments.megabytes << at, ports, directory))
+    for node in nodes:
+        node.start(arguments)
+        stack.callback(node.kill)
+    wait_for(nodes, "/livez")
+    if len(nodes) > 1:
+        command = [arguments.binary, "cluster", "init", "--admin", f"127.0.0.1:{nodes[-1].admin}"]
+        command += [f"--member={node.number}=127.0.0.1:{node.peer}" for node in nodes]
+        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+    wait_for(nodes, "/readyz")
+    return nodes
+
+
+def run(arguments: argparse.Namespace, nodes: list[Node]) -> list[str]:
+    """Floods the nodes, prints the figures, and returns what went wrong."""
+    flood, customer, snapshots = Flood(arguments.binary, nodes), Customer(), 0
+    customer.request_each(nodes[-1])
+    threads = flood.threads()
+    for thread in threads:
+        thread.start()
+    began, restarts = time.monotonic(), len(nodes) > 1
+    for turn in itertools.count():
+        elapsed = time.monotonic() - began
+        if elapsed > arguments.seconds or not all(node.is_up() for node in nodes):
+            break
+        if restarts and elapsed > arguments.seconds / 2:
+            restarts = False
+            nodes[0].kill()
+            time.sleep(arguments.seconds / 10)
+            nodes[0].start(arguments)
+        customer.request_each(nodes[-1])
+        if turn % 10 == 0:
+            admin = f"127.0.0.1:{nodes[turn // 10 % len(nodes)].admin}"
+            command = [arguments.binary, "snapshot", "now", "--admin", admin]
+            snapshots += subprocess.run(command, check=False, capture_output=True).returncode == 0
+        time.sleep(0.2)
+    flood.is_over.set()
+    for thread in threads:
+        thread.join()
+
+    wrong = customer.wrong[:5] + ["no snapshot was taken"] * (snapshots == 0)
+    for node in nodes:
+        if not node.is_up():
+            log = (node.directory / f"log-{node.number}").read_text()
+            wrong.append(f"node {node.number} has ended:\n{log[-1000:]}")
+            continue
+        wait_for([node], "/readyz")
+        status = ask(node.admin, "/v1/status")
+        budget, state = status["memory"]["budget_bytes"], status["memory"]["state_bytes"]
+        print(
+            f"node {node.number}: limit {node.megabytes} MiB, budget {budget // 10**6} MB, state "
+            f"{state['now'] // 10**6} of {state['max'] // 10**6} MB, {status['keys']['now']} "
+            f"counters; peaks in MB: {dict(node.peaks)}"
+        )
+        if node.peaks["RssAnon"] * 10**6 > budget:
+            wrong.append(f"node {node.number} has exceeded its budget")
+    print(f"{snapshots} snapshots on request")
+    for kind in KINDS:
+        known = f"{customer.counted[kind]} counted, {customer.unknown[kind]} without a decision"
+        known = f"; known customer: {known}" if kind in customer.counted else ""
+        print(f"{kind}: {flood.refused[kind]} refused{known}")
+        if flood.refused[kind] == 0:
+            wrong.append(f"{kind}: nothing was refused, so the flood was too short")
+        if customer.refused[kind] > 0:
+            wrong.append(f"{kind}: the known customer was refused {customer.refused[kind]} times")
+    return wrong
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("binary", type=lambda path: str(Path(path).resolve()))
+    parser.add_argument("--seconds", type=int, default=300)
+    parser.add_argument("--nodes", type=int, choices=[1, 3], default=1)
+    parser.add_argument("--megabytes", type=int, default=256, help="the limit of the smallest node")
+    parser.add_argument("--limit", choices=["data", "as"], default="data")
+    arguments = parser.parse_args()
+    most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    with ExitStack() as stack:
+        wrong = run(arguments, start(arguments, stack))
+    print("\n".join(wrong) or "all nodes stayed up, and the known customer was counted exactly")
+    return int(bool(wrong))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,106 @@
+//! A store behind a mutex, whose size can be read without it.
+
+use alloc::boxed::Box;
+use core::ops::{Deref, DerefMut};
+
+use crate::engine::reservation::Reservations;
+use crate::engine::session::Sessions;
+use crate::engine::store::Store;
+use crate::engine::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
+
+/// Something that knows how much memory it takes.
+pub(super) trait Measured {
+    fn measure(&self) -> u64;
+}
+
+impl Measured for Sessions {
+    fn measure(&self) -> u64 {
+        self.bytes()
+    }
+}
+
+impl Measured for Reservations {
+    fn measure(&self) -> u64 {
+        self.bytes()
+    }
+}
+
+impl Measured for Store {
+    fn measure(&self) -> u64 {
+        self.bytes()
+    }
+}
+
+/// A mutex, metered or not. A thread that has panicked does not spoil it.
+pub(super) trait Lock {
+    type Guard<'a>
+    where
+        Self: 'a;
+
+    fn locked(&self) -> Self::Guard<'_>;
+}
+
+impl<T> Lock for Box<Mutex<T>> {
+    type Guard<'a>
+        = MutexGuard<'a, T>
+    where
+        T: 'a;
+
+    fn locked(&self) -> Self::Guard<'_> {
+        self.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A mutex that notes the size of its value whenever it is unlocked.
+pub(super) struct Metered<T> {
+    value: Mutex<T>,
+    bytes: AtomicU64,
+}
+
+impl<T: Measured> Metered<T> {
+    pub(super) fn new(value: T) -> Self {
+        Self { bytes: AtomicU64::new(value.measure()), value: Mutex::new(value) }
+    }
+
+    /// The size as of the last unlock. Relaxed: nothing else is read by it.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+}
+
+impl<T: Measured> Lock for Box<Metered<T>> {
+    type Guard<'a>
+        = MeteredGuard<'a, T>
+    where
+        T: 'a;
+
+    fn locked(&self) -> Self::Guard<'_> {
+        let value = self.value.lock().unwrap_or_else(PoisonError::into_inner);
+        MeteredGuard { value, bytes: &self.bytes }
+    }
+}
+
+pub(super) struct MeteredGuard<'a, T: Measured> {
+    value: MutexGuard<'a, T>,
+    bytes: &'a AtomicU64,
+}
+
+impl<T: Measured> Deref for MeteredGuard<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.value
+    }
+}
+
+impl<T: Measured> DerefMut for MeteredGuard<'_, T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.value
+    }
+}
+
+impl<T: Measured> Drop for MeteredGuard<'_, T> {
+    fn drop(&mut self) {
+        self.bytes.store(self.value.measure(), Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,329 @@
+//! How much memory the state may take, and which commands still get some.
+//!
+//! [`State::apply`] never refuses for want of memory, because replicas must agree. Whoever decides
+//! asks [`Room::admit`] first: a single node before it applies a command, a leader before it proposes
+//! one. The more a command has to do with customers that are known, the longer it gets memory:
+//!
+//! | up to this part of the maximum | there is memory for |
+//! | --- | --- |
+//! | [`NEW_PERCENT`] | new counters, and new keys of Redis clients |
+//! | [`KNOWN_PERCENT`] | what grows: permits, reservations, wider rings, values of Redis clients; records of operators |
+//! | all | a limit within its reserve, and a store that has next to nothing |
+//!
+//! The count includes the copy that a snapshot may cause. Outside the table that is as much again. The
+//! table of a replica also counts twice: it stays in use while the leader's snapshot is loaded.
+
+use alloc::vec::Vec;
+use core::array::from_fn;
+use core::ops::AddAssign;
+
+use crate::engine::charge::{Amend, Charge, LimitId};
+use crate::engine::command::Command;
+use crate::engine::decision::{Refusal, Verdict};
+use crate::engine::group::Operands;
+use crate::engine::kinds::CounterStorage;
+use crate::engine::reservation::{Reservations, Step};
+use crate::engine::session::PERMIT_BYTES;
+use crate::engine::store::Store;
+use crate::engine::sync::{AtomicU64, Ordering};
+use crate::engine::table::{Footprint, Pinned, Stamp, Table};
+use crate::engine::time::Now;
+
+use super::{State, lock};
+
+/// Below this part of the maximum, commands need not be admitted one by one.
+pub const TIGHT_PERCENT: u64 = 70;
+
+/// From here on, new keys are refused.
+pub const NEW_PERCENT: u64 = 80;
+
+/// From here on, nothing grows but reserves.
+pub const KNOWN_PERCENT: u64 = 90;
+
+/// The reserves of all limits together.
+const RESERVES_PERCENT: u64 = 6;
+
+/// The reserve of reservations with sessions, and that of the keys of Redis clients.
+const STORE_RESERVE_PERCENT: u64 = 2;
+
+/// A snapshot of a single node may keep before-images of the maximum divided by this, on top of it.
+pub const SNAPSHOT_DIVISOR: u64 = 6;
+
+/// The maximum, and what counts against it from outside the state. All operations are relaxed: each
+/// number is read by itself.
+pub struct Budget {
+    max: AtomicU64,
+    /// Zero on a single node.
+    replica_max: AtomicU64,
+    held_elsewhere: [AtomicU64; 6],
+    records: AtomicU64,
+}
+
+impl Budget {
+    /// No maximum.
+    pub(super) fn new() -> Self {
+        Self {
+            max: AtomicU64::new(u64::MAX),
+            replica_max: AtomicU64::new(0),
+            held_elsewhere: Default::default(),
+            records: AtomicU64::new(0),
+        }
+    }
+
+    /// The most bytes of the state.
+    pub fn max(&self) -> u64 {
+        self.max.load(Ordering::Relaxed)
+    }
+
+    /// Sets the maximum, and the most that the pools of any other replica hold.
+    pub fn set(&self, max: u64, held_elsewhere: Footprint) {
+        self.max.store(max, Ordering::Relaxed);
+        for (to, bytes) in self.held_elsewhere.iter().zip(held_elsewhere.0) {
+            to.store(bytes, Ordering::Relaxed);
+        }
+    }
+
+    /// Makes the table count twice. `own_max` is the maximum that this replica alone could have.
+    pub fn count_as_replica(&self, own_max: u64) {
+        self.replica_max.store(own_max, Ordering::Relaxed);
+    }
+
+    /// The maximum of this replica alone, if it is one.
+    pub fn replica_max(&self) -> Option<u64> {
+        Some(self.replica_max.load(Ordering::Relaxed)).filter(|max| *max > 0)
+    }
+
+    /// Notes the bytes of identities and overrides.
+    pub fn set_records(&self, bytes: u64) {
+        self.records.store(bytes, Ordering::Relaxed);
+    }
+
+    /// How many before-images of `table` a snapshot may keep at a time.
+    pub(super) fn before_images_max(&self, table: &Table) -> u64 {
+        let divisor = if self.replica_max().is_some() { 2 } else { SNAPSHOT_DIVISOR };
+        self.max() / divisor / table.before_image_bytes()
+    }
+}
+
+/// Memory that is taken, or about to be.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Demand {
+    /// In the table's pools.
+    pub pooled: Footprint,
+    /// Anywhere else.
+    pub heap: u64,
+}
+
+impl Demand {
+    /// So many bytes outside the table.
+    pub fn of_heap(heap: u64) -> Self {
+        Self { heap, ..Self::default() }
+    }
+}
+
+impl AddAssign for Demand {
+    fn add_assign(&mut self, other: Self) {
+        (self.pooled, self.heap) = (self.pooled + other.pooled, self.heap + other.heap);
+    }
+}
+
+/// The memory of the state at one moment, and what was admitted since.
+pub struct Room<'s> {
+    state: &'s State,
+    max: u64,
+    table_copies: u64,
+    needed: Demand,
+    held: Footprint,
+    /// How many counters each limit was given from its reserve.
+    from_reserves: Vec<(LimitId, u64)>,
+}
+
+impl State {
+    /// The maximum of memory.
+    pub fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
+    /// Looks how much memory is used, without a lock. Also sets [`Table::is_tight`].
+    pub fn room(&self, table: &Table) -> Room<'_> {
+        let Budget { held_elsewhere, records, .. } = &self.budget;
+        let stores = self.sessions.bytes() + self.reservations.bytes() + self.store.bytes();
+        let elsewhere = Footprint(from_fn(|pool| held_elsewhere[pool].load(Ordering::Relaxed)));
+        let room = Room {
+            state: self,
+            max: self.budget.max(),
+            table_copies: 1 + u64::from(self.budget.replica_max().is_some()),
+            needed: Demand {
+                pooled: table.needed(),
+                heap: stores + records.load(Ordering::Relaxed),
+            },
+            held: table.held().max(elsewhere),
+            from_reserves: Vec::new(),
+        };
+        table.set_tight(!room.has_plenty(Demand::default()));
+        room
+    }
+}
+
+impl Room<'_> {
+    /// The bytes that count against the maximum.
+    pub fn used(&self) -> u64 {
+        self.used_with(Demand::default())
+    }
+
+    /// The same without the free pieces of pools, which only counters of their kind can use again.
+    pub fn needed(&self) -> u64 {
+        self.table_copies * self.needed.pooled.total() + 2 * self.needed.heap
+    }
+
+    /// So many percent of the maximum.
+    pub fn percent(&self, percent: u64) -> u64 {
+        self.max / 100 * percent
+    }
+
+    /// Whether memory is not tight even with `more`.
+    pub fn has_plenty(&self, more: Demand) -> bool {
+        self.used_with(more) <= self.percent(TIGHT_PERCENT)
+    }
+
+    /// Whether operators may add records of so many bytes.
+    pub fn takes_records(&self, bytes: u64) -> bool {
+        self.fits(Demand::of_heap(bytes), KNOWN_PERCENT)
+    }
+
+    /// Counts memory that is about to be taken.
+    pub fn add(&mut self, more: Demand) {
+        self.needed += more;
+    }
+
+    /// The maximum for [`Command::Call`]. With it, the store takes new keys as long as the table does,
+    /// and lets values grow for longer.
+    pub fn store_bytes_max(&self) -> u64 {
+        let own = self.state.store.bytes();
+        let others = self.used().saturating_sub(2 * own);
+        let reserve = self.percent(STORE_RESERVE_PERCENT);
+        let up_to = |percent| self.percent(percent).saturating_sub(others).max(reserve) / 2;
+        let for_new_keys = Store::size_within(up_to(NEW_PERCENT).max(own));
+        (for_new_keys / 7 * 8).min(Store::size_within(up_to(KNOWN_PERCENT)))
+    }
+
+    /// Counts and returns what a command may take. The caller must hold no lock of the state.
+    ///
+    /// # Errors
+    /// There is no memory for it. Nothing is counted then.
+    pub fn admit(
+        &mut self,
+        (command, Operands { charges, step, .. }): (Command, Operands<'_>),
+        pinned: &Pinned<'_>,
+        now: Now,
+    ) -> Result<Demand, Refusal> {
+        let (mut demand, mut units) = (Demand::default(), None);
+        match (command, step) {
+            (Command::Check { .. } | Command::Amend { amend: Amend::AddCost, .. }, _) => {}
+            (Command::Amend { amend: Amend::Add(more) | Amend::Set(more), .. }, _) => {
+                units = Some(more);
+            }
+            (_, Some(Step::Reserve { amounts, .. })) => {
+                units = Some(amounts.iter().map(|of| of.amount).fold(1, u64::max));
+                demand.heap = Reservations::bytes_of_new(amounts.len(), charges.len());
+            }
+            _ => return Ok(demand),
+        }
+        let gets_permit = |of: &Charge| of.quota.storage() == CounterStorage::Permits;
+        if let Command::Check { id: Some(id), .. } = command
+            && charges.iter().any(gets_permit)
+            && lock(&self.state.sessions).grows_by_permit(id.session)
+        {
+            demand.heap = PERMIT_BYTES;
+        }
+        let (heap, mut is_known) = (demand, true);
+        // The limit that finds no memory, and whether its counter is new.
+        let mut lacking: Option<(Option<LimitId>, bool)> = None;
+        for charge in charges {
+            let (pooled, is_new) = pinned.demand(charge, units.unwrap_or(charge.cost), now);
+            let own = Demand { pooled, heap: 0 };
+            let percent = if is_new { NEW_PERCENT } else { KNOWN_PERCENT };
+            let fits = self.fits(own, percent)
+                || self.fits(own, 100) && self.take_from_reserve(charge.limit, pooled, pinned);
+            if !fits && lacking.is_none_or(|(_, was_new)| !was_new) {
+                lacking = Some((Some(charge.limit), is_new));
+            }
+            demand += own;
+            is_known &= !is_new;
+        }
+        let stores = self.state.sessions.bytes() + self.state.reservations.bytes();
+        let percent = match is_known {
+            _ if 2 * stores < self.percent(STORE_RESERVE_PERCENT) => 100,
+            // A flood of permits must not take the last room for reservations.
+            true => KNOWN_PERCENT + STORE_RESERVE_PERCENT,
+            false => KNOWN_PERCENT,
+        };
+        let lacking = lacking.or((!self.fits(heap, percent)).then_some((None, false)));
+        match lacking {
+            // A refusal may let the request pass. A denial takes no memory, so let it be denied. Only a
+            // check with a new key is tried again without the full limit.
+            Some((_, is_new))
+                if (!is_new || step.is_some() && !charges.iter().any(Charge::counts_denials))
+                    && self.is_denied(command, charges, step, pinned, now) =>
+            {
+                Ok(Demand::default())
+            }
+            Some((limit, _)) => Err(Refusal::TableFull { limit, keys_max: 0 }),
+            None => {
+                self.add(demand);
+                Ok(demand)
+            }
+        }
+    }
+
+    fn used_with(&self, more: Demand) -> u64 {
+        let pooled = self.needed.pooled + more.pooled;
+        let copies = (self.table_copies - 1) * pooled.total() + 2 * (self.needed.heap + more.heap);
+        pooled.max(self.held).total().saturating_add(copies)
+    }
+
+    /// Whether `more` stays below a part of the maximum, or only takes free pieces.
+    fn fits(&self, more: Demand, percent: u64) -> bool {
+        let used = self.used_with(more);
+        used <= self.percent(percent) || used == self.used()
+    }
+
+    /// Whether a limit stays within its reserve with one more counter of this size, and counts that.
+    fn take_from_reserve(&mut self, limit: LimitId, each: Footprint, pinned: &Pinned<'_>) -> bool {
+        let table = pinned.table();
+        let reserve = table.reserved_of(limit, self.percent(RESERVES_PERCENT));
+        let at = self.from_reserves.iter().position(|(of, _)| *of == limit);
+        let keys = table.keys_of(limit) + at.map_or(0, |at| self.from_reserves[at].1) + 1;
+        let fits = keys * each.total() * self.table_copies <= reserve;
+        match at {
+            _ if !fits => {}
+            Some(at) => self.from_reserves[at].1 += 1,
+            None => self.from_reserves.push((limit, 1)),
+        }
+        fits
+    }
+
+    /// Whether the table denies a check, or the least that a reservation accepts.
+    fn is_denied(
+        &self,
+        command: Command,
+        charges: &[Charge],
+        step: Option<&Step>,
+        pinned: &Pinned<'_>,
+        now: Now,
+    ) -> bool {
+        let mut least = step.cloned();
+        if let Some(Step::Reserve { amounts, .. }) = &mut least {
+            amounts.iter_mut().for_each(|of| of.amount = of.at_least.min(of.amount));
+        }
+        let wanted =
+            least.map(|step| lock(&self.state.reservations).wanted(&step, charges, pinned, now));
+        let charges = wanted.as_deref().unwrap_or(charges);
+        let peeked = pinned.peek(charges, &mut Stamp::at(now), &mut Vec::new());
+        !matches!(command, Command::Amend { .. })
+            && peeked.is_ok_and(|decision| decision.verdict == Verdict::Deny)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,156 @@
+//! Whatever is admitted and applied, the state stays within its maximum.
+
+use proptest::prelude::*;
+
+use crate::engine::command::Outcome;
+use crate::engine::group::Details;
+use crate::engine::key::{Key, Seed};
+use crate::engine::quota::Quota;
+use crate::engine::reservation::{Amount, Meter, Terms, Unsettled};
+use crate::engine::store::{Call, Program};
+use crate::engine::table::SweepCursor;
+use crate::engine::time::Nanos;
+
+use super::*;
+
+const MAX: u64 = 400_000;
+const HOUR: Nanos = Nanos::from_secs(3600);
+
+fn state() -> State {
+    let state = State::new(60_000, &Seed::new([7; 16]));
+    state.budget().set(MAX, Footprint::default());
+    state
+}
+
+fn now() -> Now {
+    Now::default().after(HOUR)
+}
+
+fn charge(key: u64, quota: Quota, cost: u64) -> Charge {
+    let key = Key::from_words([(key + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15); 2]);
+    Charge::new(key, quota, cost, LimitId(1))
+}
+
+fn sliding(key: u64, units: u64, cost: u64) -> Charge {
+    charge(key, Quota::sliding(units, HOUR).unwrap(), cost)
+}
+
+/// Admits and applies a command. `None`: it is refused.
+fn perform(state: &State, command: (Command, Operands<'_>)) -> Option<Outcome> {
+    let table = state.table();
+    state.room(&table).admit(command, &table.pin(), now()).ok()?;
+    Some(state.apply_at(command, now(), &mut Details::default()))
+}
+
+fn verdict(outcome: Option<Outcome>) -> Option<Verdict> {
+    let Outcome::Decided(decision) = outcome? else { panic!("{outcome:?}") };
+    Some(decision.verdict)
+}
+
+fn check(state: &State, charge: Charge) -> Option<Verdict> {
+    let operands = Operands { charges: &[charge], ..Operands::default() };
+    verdict(perform(state, (Command::Check { charges: 1, id: None }, operands)))
+}
+
+fn reserve(state: &State, charge: Charge) -> Option<Verdict> {
+    let terms = Vec::from([Terms { meter: 0, each: 1, unsettled: Unsettled::Kept }]);
+    let amounts = Vec::from([Amount::exactly(Meter::named(b"units"), charge.cost)]);
+    let step = Step::Reserve { amounts, terms, lease: None };
+    let operands = Operands { charges: &[charge], step: Some(&step), ..Operands::default() };
+    verdict(perform(state, (Command::Reservation { charges: 1, id: None }, operands)))
+}
+
+/// Sets a key of a Redis client, and returns whether there was room.
+fn set(state: &State, key: u64) -> bool {
+    let (name, mut calls, mut details) = (key.to_le_bytes(), Vec::new(), Details::default());
+    let (names, numbers) = ([&name[..], b""], [7, 1000, 0, 0, 0]);
+    Call { program: Program::Set, project: 0, names, numbers }.encode(&mut calls);
+    let bytes_max = state.room(&state.table()).store_bytes_max();
+    let operands = Operands { calls: &calls, ..Operands::default() };
+    let command = Command::Call { bytes: calls.len() as u32, bytes_max };
+    state.apply_at((command, operands), now(), &mut details);
+    details.called[0].reply.is_ok()
+}
+
+fn flood(mut is_taken: impl FnMut(u64) -> bool) -> usize {
+    (0..50_000).take_while(|key| is_taken(*key)).count()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(16))]
+
+    #[test]
+    fn floods_of_any_kinds_in_any_order_stay_within_the_maximum(
+        floods in prop::collection::vec((0..6, 100..2000_u64), 1..8),
+        is_replica: bool,
+    ) {
+        let state = state();
+        if is_replica {
+            state.budget().count_as_replica(MAX);
+        }
+        let known = sliding(1 << 40, 100, 1);
+        for (round, (kind, keys)) in (1..).zip(floods) {
+            prop_assert_eq!(check(&state, known), Some(Verdict::Allow));
+            let permits = Quota::concurrent(9, HOUR).unwrap();
+            (0..keys).for_each(|key| match kind {
+                0 => _ = check(&state, sliding(key, 9, 1)),
+                // The same keys, whose rings must become wider.
+                1 => _ = check(&state, sliding(key, 1 << 40, 1 << (8 + 4 * round))),
+                2 => _ = check(&state, charge(key, Quota::level(9).unwrap(), 1)),
+                3 => _ = check(&state, charge(key / 4, permits, 1)),
+                4 => _ = reserve(&state, sliding(key / 4, 9, 1)),
+                _ => _ = set(&state, key),
+            });
+            let used = state.room(&state.table()).used();
+            prop_assert!(used <= MAX, "{}", used);
+            prop_assert_eq!(state.table().pin().read(&known, now()).unwrap().used(), Some(round));
+        }
+    }
+}
+
+#[test]
+fn what_one_kind_has_freed_is_room_only_for_that_kind() {
+    let state = state();
+    let rings = flood(|key| check(&state, sliding(key, 9, 1)).is_some());
+    let mut cursor = SweepCursor::default();
+    (0..8).for_each(|_| state.sweep(&mut cursor, || now().after(HOUR).after(HOUR)));
+    let room = state.room(&state.table());
+    assert!(rings > 1100 && room.needed() == 0 && room.used() >= rings as u64 * 184, "{rings}");
+    // Wider rings cannot use the free ones. With all memory they would be 833.
+    let wider = flood(|key| check(&state, sliding(key, 1 << 20, 1)).is_some());
+    assert!(wider < 260, "{wider}");
+    assert!(flood(|key| check(&state, sliding(key + 1000, 9, 1)).is_some()) > rings / 2);
+}
+
+#[test]
+fn a_replica_counts_what_the_pools_of_another_hold() {
+    let state = state();
+    state.budget().count_as_replica(MAX);
+    state.budget().set(MAX, Footprint([0, 0, 0, 0, 0, MAX / 10 * 7]));
+    // A tenth is left, and each counter counts twice.
+    let level = |key| charge(key, Quota::level(9).unwrap(), 1);
+    let taken = flood(|key| check(&state, level(key)).is_some());
+    assert!((190..=208).contains(&taken), "{taken}");
+}
+
+/// A refusal would let the request pass uncounted.
+#[test]
+fn without_memory_a_customer_at_the_quota_is_denied_and_not_refused() {
+    let state = state();
+    let permit = charge(1 << 40, Quota::concurrent(1, HOUR).unwrap(), 1);
+    let (spent, unspent) = (sliding(1 << 41, 1, 1), sliding(1 << 42, 9, 1));
+    for charge in [permit, spent, unspent] {
+        assert_eq!(check(&state, charge), Some(Verdict::Allow));
+    }
+    state.budget().set(0, Footprint::default());
+    assert_eq!([check(&state, permit), reserve(&state, spent)], [Some(Verdict::Deny); 2]);
+    assert_eq!([check(&state, unspent), reserve(&state, unspent)], [Some(Verdict::Allow), None]);
+}
+
+#[test]
+fn redis_clients_keep_a_reserve_and_their_keys_when_counters_have_taken_all() {
+    let state = state();
+    flood(|key| check(&state, sliding(key, 9, 1)).is_some());
+    assert!((1..9).contains(&flood(|key| set(&state, key))));
+    assert!(set(&state, 0));
+}

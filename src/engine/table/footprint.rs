@@ -1,0 +1,160 @@
+//! The bytes that counters take, and that a charge would add. `state::room` decides by them.
+//!
+//! A pool keeps the pieces that come back to it, and no other pool can use them. So each pool has two
+//! figures: what its counters may need, and what it holds. Replicas count the same need for the same
+//! counters. What they hold depends on their past.
+
+use core::array::from_fn;
+use core::ops::Add;
+
+use crate::engine::charge::{Charge, LimitId};
+use crate::engine::kinds::{Cell, CounterStorage};
+use crate::engine::sync::Ordering;
+use crate::engine::time::Now;
+
+use super::before_images::IMAGE_BYTES;
+use super::rings::CountWidth;
+use super::shares::Shares;
+use super::slot::{Payload, SlotId, WordState};
+use super::{Pinned, Table};
+
+/// A slot with its part of the vacant ones, and of the second array of a shard that grows.
+const SLOT_BYTES: u64 = 64;
+
+/// What each shard of an empty table has. It counts with the program, not with the state.
+const FIRST_ARRAY_BYTES: u64 = 16 << 10;
+
+/// Every counter without a ring is charged a cell, because a narrow one may become wide at any time.
+const CELL_BYTES: u64 = size_of::<Cell>() as u64;
+
+const WIDTHS: [CountWidth; 3] = [CountWidth::Small, CountWidth::Medium, CountWidth::Large];
+
+/// Bytes in each pool of a table: slots, cells, shares of permits, and rings of each width.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Footprint(pub [u64; 6]);
+
+impl Footprint {
+    const SLOT: Self = Self([SLOT_BYTES, 0, 0, 0, 0, 0]);
+    const COUNTER: Self = Self([SLOT_BYTES, CELL_BYTES, 0, 0, 0, 0]);
+    const SHARE: Self = Self([SLOT_BYTES, 0, Shares::RECORD_BYTES, 0, 0, 0]);
+
+    fn ring(width: CountWidth) -> Self {
+        Self(from_fn(|pool| if pool == 3 + width as usize { width.bytes() } else { 0 }))
+    }
+
+    /// The bytes of all pools.
+    pub fn total(self) -> u64 {
+        self.0.into_iter().fold(0, u64::saturating_add)
+    }
+
+    /// For each pool, the larger of the two.
+    #[must_use]
+    pub fn max(self, other: Self) -> Self {
+        Self(from_fn(|pool| self.0[pool].max(other.0[pool])))
+    }
+}
+
+impl Add for Footprint {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self(from_fn(|pool| self.0[pool] + other.0[pool]))
+    }
+}
+
+impl Table {
+    /// What the counters may need.
+    pub fn needed(&self) -> Footprint {
+        let (keys, shares, rings) = (self.counts.all(), self.shares.in_use(), self.rings.pools());
+        let cells = keys.saturating_sub(shares + rings.iter().map(|(count, _)| count).sum::<u64>());
+        let [small, medium, large] = from_fn(|width| rings[width].0 * WIDTHS[width].bytes());
+        let shares = shares * Shares::RECORD_BYTES;
+        Footprint([keys * SLOT_BYTES, cells * CELL_BYTES, shares, small, medium, large])
+    }
+
+    /// What the pools hold, free pieces included.
+    pub fn held(&self) -> Footprint {
+        let [small, medium, large] = self.rings.pools().map(|(_, bytes)| bytes);
+        let empty = self.shards.len() as u64 * FIRST_ARRAY_BYTES;
+        let slots = self.shards[0].pool.bytes().saturating_sub(empty);
+        Footprint([slots, self.cells.bytes(), self.shares.bytes(), small, medium, large])
+    }
+
+    /// What the pools for the before-images of snapshots hold.
+    pub fn before_images_held(&self) -> u64 {
+        self.snapshots.bytes()
+    }
+
+    /// The most that a snapshot needs to keep one of today's counters as it was.
+    pub(crate) fn before_image_bytes(&self) -> u64 {
+        let widest = self.rings.pools().iter().rposition(|(count, _)| *count > 0);
+        IMAGE_BYTES + widest.map_or(Shares::RECORD_BYTES, |width| WIDTHS[width].bytes())
+    }
+
+    /// The part of `bytes` that corresponds to a limit's part of all reserves.
+    pub(crate) fn reserved_of(&self, limit: LimitId, bytes: u64) -> u64 {
+        let all = u128::from(self.counts.keys_max().div_ceil(5).max(1));
+        (u128::from(bytes) * u128::from(self.counts.reserve_of(limit)) / all) as u64
+    }
+
+    /// Whether memory was so short at the last look that each new counter must be admitted.
+    #[inline]
+    pub fn is_tight(&self) -> bool {
+        self.counts.is_tight.load(Ordering::Relaxed)
+    }
+
+    /// Sets [`Table::is_tight`]. Checks read the flag, so it is written only if it changes.
+    pub(crate) fn set_tight(&self, is_tight: bool) {
+        if self.is_tight() != is_tight {
+            self.counts.is_tight.store(is_tight, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Pinned<'_> {
+    /// What it takes to add `units` to the charge's counter, and whether that counter is new.
+    pub(crate) fn demand(&self, charge: &Charge, units: u64, now: Now) -> (Footprint, bool) {
+        let storage = charge.quota.storage();
+        if storage == CounterStorage::None || units == 0 {
+            return (Footprint::default(), false);
+        }
+        let (is_new, deepest) = (!self.has_counter(charge), charge.quota.limit().saturating_mul(2));
+        let bytes = match (storage, is_new) {
+            (CounterStorage::Ring, true) => {
+                Footprint::SLOT + Footprint::ring(CountWidth::holding(deepest))
+            }
+            (CounterStorage::Ring, false) => self.wider_ring(charge, units.min(deepest), now),
+            (CounterStorage::Permits, true) => Footprint::COUNTER + Footprint::SHARE,
+            (CounterStorage::Permits, false) => Footprint::SHARE,
+            (_, true) => Footprint::COUNTER,
+            (_, false) => Footprint::default(),
+        };
+        (bytes, is_new)
+    }
+
+    /// The ring that would replace the counter's own, if that has no room for `units` more.
+    fn wider_ring(&self, charge: &Charge, units: u64, now: Now) -> Footprint {
+        let widest = CountWidth::holding(charge.quota.limit().saturating_mul(2));
+        let wider = || {
+            let width = self.payload_of(charge)?.ring_id()?.class;
+            let used = (width < widest).then(|| self.read(charge, now).ok()?.used())??;
+            Some(CountWidth::holding(used.saturating_add(units))).filter(|needed| *needed > width)
+        };
+        let wider = (widest > CountWidth::Small).then(wider).flatten();
+        wider.map_or_else(Footprint::default, Footprint::ring)
+    }
+
+    /// `None`: there is no counter, or another thread has locked it.
+    fn payload_of(&self, charge: &Charge) -> Option<Payload> {
+        let shard = self.table.shard(charge.key);
+        let mut search = shard.search(SlotId::of(charge), self.table.shape, &self.guard);
+        loop {
+            let slot = search.find()?;
+            match slot.word().state() {
+                WordState::Live(payload) | WordState::Moving(payload) => return Some(payload),
+                WordState::Moved => search.follow(slot),
+                _ => return None,
+            }
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! Chooses the node's budget of memory, and keeps the service told of what concerns it: how much the
+//! process really has, and what the other members of a cluster can take.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{interval, sleep};
+
+use crate::config::Config;
+use crate::disk::{DataDirectory, Directory};
+use crate::service::Service;
+use crate::service::budget::{Plan, megabytes};
+
+use super::StartError;
+use super::memory_limit::{self, Limit};
+
+/// The file in the data directory with a line for each other member: its id, and the bytes that it has
+/// for the state. So a member's budget also holds if it is down when this node starts.
+const BUDGETS: &str = "budgets";
+
+/// How often the node looks at its memory, and how often once the state has half of its room.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+const TIGHT_LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// While an alarm lasts, it is logged once in so many seconds.
+const ALARM_SECONDS: u32 = 60;
+
+/// The budget of this node.
+#[derive(Debug)]
+pub(super) struct Budget {
+    pub(super) plan: Plan,
+    /// Where it comes from, for people.
+    source: String,
+    warning: Option<String>,
+    /// The lowest limit of the system.
+    ceiling: Option<Limit>,
+}
+
+impl Budget {
+    /// Chooses the budget, and logs it. Call it before any thread starts.
+    ///
+    /// # Errors
+    /// `--max-memory` is too low for any node with these settings.
+    pub(super) fn choose(config: &Config) -> Result<Self, StartError> {
+        let threads = ((config.ports().count() - 1) * config.workers.get() + 1) as u64;
+        let limits = memory_limit::limits(threads);
+        let budget = Self::within(config.memory_max, &limits, threads, config.cluster.is_some());
+        let budget = budget.map_err(StartError::Refused)?;
+        if let Some(warning) = &budget.warning {
+            tracing::warn!("{warning}");
+        }
+        Ok(budget)
+    }
+
+    fn within(
+        setting: Option<u64>,
+        limits: &[Limit],
+        threads: u64,
+        is_cluster: bool,
+    ) -> Result<Self, String> {
+        let least = Plan::least(threads, is_cluster).total;
+        if let Some(bytes) = setting.filter(|bytes| *bytes < least) {
+            let least = least / 1_000_000;
+            return Err(format!(
+                "`max-memory` must be at least {least}MB for this node's ports and --workers, but is \
+                 {bytes} bytes"
+            ));
+        }
+        let of = |limit: &Limit| format!("{} of {}", limit.name, megabytes(limit.bytes));
+        let ceiling = limits.iter().min_by_key(|limit| limit.bytes);
+        let safest = limits.iter().min_by_key(|limit| limit.safe);
+        let safest_own = limits.iter().filter(|limit| limit.is_own).min_by_key(|limit| limit.safe);
+        let is_lowered = setting.zip(ceiling).is_some_and(|(bytes, limit)| bytes >= limit.bytes);
+        let (total, source) = match (setting, safest) {
+            (Some(bytes), _) if !is_lowered => (bytes, "--max-memory".to_owned()),
+            (_, Some(limit)) => (limit.safe, of(limit)),
+            (_, None) => (u64::MAX / 4, "no limit that the node could find".to_owned()),
+        };
+        let warning = match (ceiling, safest_own) {
+            _ if total < least => Some(format!(
+                "{source} is too low for this node, which needs {} and may run out of memory: raise \
+                 the limit, or lower --workers",
+                megabytes(least)
+            )),
+            (Some(limit), _) if is_lowered => Some(format!(
+                "--max-memory must be below {}, so the node keeps to {}: lower the setting, or raise \
+                 the limit",
+                of(limit),
+                megabytes(total)
+            )),
+            (_, Some(limit)) if total > limit.safe => Some(format!(
+                "--max-memory is so near {} that the node may run out of memory: set at most {}",
+                of(limit),
+                megabytes(limit.safe)
+            )),
+            _ => None,
+        };
+        let plan = Plan::divide(total.clamp(least, u64::MAX / 4), threads, is_cluster);
+        Ok(Self { plan, source, warning, ceiling: ceiling.cloned() })
+    }
+
+    /// The budget and where it comes from, for people.
+    pub(super) fn describe(&self) -> String {
+        format!("{} of memory, by {}", megabytes(self.plan.total), self.source)
+    }
+
+    /// Puts the budget in force, before any port opens.
+    pub(super) fn enforce(&self, config: &Config, service: &Service) {
+        let kind = (config.cluster.is_some(), config.tls.is_some());
+        service.set_budget(self.plan, self.source.clone(), kind);
+        if let Some(path) = budgets_file(config) {
+            service.remember_budgets(&read_budgets(&path));
+        }
+    }
+
+    /// Checks that the last snapshot can be loaded at all. One that only exceeds the budget is loaded,
+    /// because no counter may be lost.
+    ///
+    /// # Errors
+    /// The system would end the node.
+    pub(super) fn expect_room(&self, home: &DataDirectory<Directory>) -> Result<(), StartError> {
+        let (Some(limit), Some(number)) = (&self.ceiling, home.last()) else { return Ok(()) };
+        // No counter takes eight times as much in memory, and most starts need not read the file twice.
+        let bytes = std::fs::metadata(home.path_of(number)).map_or(0, |file| file.len());
+        let verified = (bytes > limit.bytes / 8).then(|| home.read(number).ok()).flatten();
+        let least = verified.map_or(0, |verified| verified.outline().totals.memory_min());
+        if least < limit.bytes {
+            return Ok(());
+        }
+        Err(StartError::Refused(format!(
+            "the counters in {} need more than {}, but {} is {}: give this node more memory",
+            home.path_of(number),
+            megabytes(least),
+            limit.name,
+            megabytes(limit.bytes)
+        )))
+    }
+}
+
+/// Where a cluster's node keeps the budgets of the others.
+pub(super) fn budgets_file(config: &Config) -> Option<PathBuf> {
+    config.cluster.as_ref().and(config.data.as_ref()).map(|data| data.join(BUDGETS))
+}
+
+/// Without the file, the node learns the budgets from the members that answer.
+fn read_budgets(path: &Path) -> BTreeMap<u64, u64> {
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let pairs = text.lines().filter_map(|line| line.split_once(' '));
+    pairs.filter_map(|(node, bytes)| node.parse().ok().zip(bytes.parse().ok())).collect()
+}
+
+fn write_budgets(path: &Path, members: &BTreeMap<u64, u64>) -> io::Result<()> {
+    let unfinished = path.with_extension("new");
+    let mut file = std::fs::File::create(&unfinished)?;
+    members.iter().try_for_each(|(node, bytes)| writeln!(file, "{node} {bytes}"))?;
+    file.sync_all()?;
+    std::fs::rename(unfinished, path)
+}
+
+/// Runs until the task is aborted. `budgets` is from [`budgets_file`].
+pub(super) async fn run(service: Arc<Service>, budgets: Option<PathBuf>) {
+    tokio::join!(watch_process(&service), log_alarm(&service), watch_members(&service, budgets));
+}
+
+async fn watch_process(service: &Service) {
+    loop {
+        let is_tight = service.note_resident(memory_limit::resident().unwrap_or_default());
+        sleep(if is_tight { TIGHT_LOOK_EVERY } else { LOOK_EVERY }).await;
+    }
+}
+
+async fn log_alarm(service: &Service) {
+    let (mut seconds, mut quiet_for) = (interval(LOOK_EVERY), 0_u32);
+    loop {
+        seconds.tick().await;
+        quiet_for = quiet_for.saturating_sub(1);
+        if let Some(alarm) = service.memory_alarm().filter(|_| quiet_for == 0) {
+            quiet_for = ALARM_SECONDS;
+            tracing::warn!("alarm: {alarm}");
+        }
+    }
+}
+
+async fn watch_members(service: &Service, path: Option<PathBuf>) {
+    let Some(path) = path else { return };
+    let mut saved = read_budgets(&path);
+    loop {
+        if let Some(members) = service.ask_budgets().await.filter(|members| *members != saved) {
+            saved.clone_from(&members);
+            let path = path.clone();
+            let written = tokio::task::spawn_blocking(move || write_budgets(&path, &members));
+            if let Ok(Err(error)) = written.await {
+                tracing::warn!(%error, "cannot save how much memory the other nodes have");
+            }
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MB: u64 = 1_000_000;
+
+    fn budget(setting: Option<u64>, cgroup: u64) -> Result<(u64, String, String), String> {
+        let limits = [
+            Limit { name: "a cgroup".into(), bytes: cgroup, safe: cgroup / 4 * 3, is_own: true },
+            Limit { name: "a machine".into(), bytes: 1000 * MB, safe: 500 * MB, is_own: false },
+        ];
+        let budget = Budget::within(setting, &limits, 3, false)?;
+        Ok((budget.plan.total / MB, budget.source, budget.warning.unwrap_or_default()))
+    }
+
+    #[test]
+    fn the_default_is_the_least_safe_part_and_says_of_what() {
+        assert_eq!(budget(None, 400 * MB), Ok((300, "a cgroup of 400 MB".into(), String::new())));
+        assert_eq!(budget(None, 800 * MB), Ok((500, "a machine of 1000 MB".into(), String::new())));
+        assert_eq!(
+            budget(Some(590 * MB), 800 * MB),
+            Ok((590, "--max-memory".into(), String::new()))
+        );
+    }
+
+    #[test]
+    fn a_budget_that_cannot_work_is_refused_or_gets_a_warning() {
+        let error = budget(Some(256), 400 * MB).unwrap_err();
+        assert!(error.starts_with("`max-memory` must be at least 20MB"), "{error}");
+        for (setting, cgroup, total, begins) in [
+            (Some(400 * MB), 400, 300, "--max-memory must be below a cgroup of 400 MB"),
+            (Some(390 * MB), 400, 390, "--max-memory is so near a cgroup of 400 MB"),
+            (None, 16, 20, "a cgroup of 16 MB is too low"),
+        ] {
+            let (found, _, warning) = budget(setting, cgroup * MB).unwrap();
+            assert!(found == total && warning.starts_with(begins), "{found}: {warning}");
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! How much memory the system allows this process, and which part of it is safe to use.
+
+use std::path::{Path, PathBuf};
+
+use rustix::process::{Resource, getrlimit};
+
+use super::allocator;
+
+/// The stack of a thread. It is hardly touched, but resource limits count all of it.
+const STACK_BYTES: u64 = 2 << 20;
+
+/// The threads of a node besides those of its frontends, the ones that run for a moment included.
+const OTHER_THREADS: u64 = 12;
+
+/// One limit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Limit {
+    /// What sets it, for people.
+    pub(super) name: String,
+    pub(super) bytes: u64,
+    /// The budget that leaves room for what the limit counts besides.
+    pub(super) safe: u64,
+    /// Whether the node ends at it. The machine's memory is only shared with others.
+    pub(super) is_own: bool,
+}
+
+/// All limits of a process with so many threads of frontends. Also fits the allocator to them.
+pub(super) fn limits(threads: u64) -> Vec<Limit> {
+    let read = |path: &Path| std::fs::read_to_string(path).ok();
+    let [data, address_space] = [Resource::Data, Resource::As].map(|of| getrlimit(of).current);
+    let waste = data.into_iter().chain(address_space).min().map_or(0, allocator::fit_into);
+    let stacks = (threads + OTHER_THREADS) * STACK_BYTES;
+    let mapped = own_bytes(&["VmSize"]).unwrap_or_default();
+    let limit = |name: &str, bytes: u64, aside: u64, percent: u64| {
+        let safe = bytes.saturating_sub(aside) / 100 * percent;
+        Limit { name: name.to_owned(), bytes, safe, is_own: true }
+    };
+    // A cgroup also counts the buffers of sockets, and files that are not yet written.
+    let mut all: Vec<Limit> = cgroup_limits(&read)
+        .into_iter()
+        .map(|(file, bytes)| limit(&format!("the cgroup's {file}"), bytes, 0, 75))
+        .collect();
+    // These count what is mapped and not yet used, and the second one also mapped snapshots.
+    all.extend(data.map(|bytes| limit("the limit of data (ulimit -d)", bytes, stacks, 80)));
+    let aside = stacks + mapped + waste;
+    let name = "the limit of address space (ulimit -v)";
+    all.extend(address_space.map(|bytes| limit(name, bytes, aside, 60)));
+    let machine = read("/proc/meminfo".as_ref()).and_then(|text| field_bytes(&text, "MemTotal"));
+    let machine = machine.map(|bytes| limit("the machine's memory", bytes, 0, 50));
+    all.extend(machine.map(|limit| Limit { is_own: false, ..limit }));
+    all
+}
+
+/// The memory of this process that is no file.
+pub(super) fn resident() -> Option<u64> {
+    own_bytes(&["RssAnon", "VmSwap"])
+}
+
+fn own_bytes(fields: &[&str]) -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    Some(fields.iter().filter_map(|name| field_bytes(&status, name)).sum())
+}
+
+/// Parses a line such as `MemTotal: 1000 kB`.
+fn field_bytes(text: &str, name: &str) -> Option<u64> {
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+    value.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
+}
+
+/// The limits of this process's cgroups and of their parents, in both versions, with their names.
+fn cgroup_limits(read: &dyn Fn(&Path) -> Option<String>) -> Vec<(&'static str, u64)> {
+    let [groups, mounts] = ["/proc/self/cgroup", "/proc/self/mountinfo"]
+        .map(|of| read(of.as_ref()).unwrap_or_default());
+    let mut limits = Vec::new();
+    for (top, directory) in mounts.lines().filter_map(|mount| own_cgroup(mount, &groups)) {
+        for directory in directory.ancestors().take_while(|it| it.starts_with(&top)) {
+            for file in ["memory.max", "memory.high", "memory.limit_in_bytes"] {
+                let bytes = read(&directory.join(file)).and_then(|text| text.trim().parse().ok());
+                limits.extend(bytes.map(|bytes: u64| (file, bytes)));
+            }
+        }
+        // The first version also tells of parents that a container does not see.
+        let name = "hierarchical_memory_limit";
+        let stat = read(&directory.join("memory.stat")).unwrap_or_default();
+        let bytes = stat.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+        limits.extend(bytes.map(|bytes: u64| (name, bytes)));
+    }
+    limits
+}
+
+/// If this line of `mountinfo` is of cgroups with memory: where they are mounted, and the directory of
+/// this process's group. See proc_pid_mountinfo(5) and cgroups(7).
+fn own_cgroup(mount: &str, groups: &str) -> Option<(PathBuf, PathBuf)> {
+    let (place, system) = mount.split_once(" - ")?;
+    let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
+    let is_second = system.starts_with("cgroup2 ");
+    if !is_second && !has_memory(system.strip_prefix("cgroup ")?.rsplit(' ').next()?) {
+        return None;
+    }
+    let group = groups.lines().find_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+        (if is_second { controllers.is_empty() } else { has_memory(controllers) }).then_some(path)
+    })?;
+    let mut fields = place.split(' ').skip(3);
+    let (root, top) = (fields.next()?, PathBuf::from(fields.next()?));
+    // A container may see its own group as the top, under another name.
+    let directory = top.join(Path::new(group).strip_prefix(root).unwrap_or("".as_ref()));
+    Some((top, directory))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn least(files: &[(&str, &str)]) -> Option<(&'static str, u64)> {
+        let read = |path: &Path| {
+            files.iter().find(|(name, _)| path == Path::new(name)).map(|it| it.1.to_owned())
+        };
+        cgroup_limits(&read).into_iter().min_by_key(|(_, bytes)| *bytes)
+    }
+
+    #[test]
+    fn the_least_limit_of_a_group_and_its_parents_holds() {
+        let mut files = vec![
+            ("/proc/self/cgroup", "0::/pods/a\n"),
+            ("/proc/self/mountinfo", "1 2 0:3 / /sys/fs/cgroup rw shared:4 - cgroup2 none rw\n"),
+            ("/sys/fs/cgroup/pods/a/memory.max", "max\n"),
+            ("/sys/fs/cgroup/pods/b/memory.max", "1\n"),
+            ("/sys/fs/memory.max", "1\n"),
+        ];
+        assert_eq!(least(&files), None);
+        files.push(("/sys/fs/cgroup/pods/memory.max", "500\n"));
+        assert_eq!(least(&files), Some(("memory.max", 500)));
+        files.push(("/sys/fs/cgroup/pods/a/memory.high", "400\n"));
+        assert_eq!(least(&files), Some(("memory.high", 400)));
+    }
+
+    #[test]
+    fn a_container_finds_its_group_of_the_first_version() {
+        let mut files = vec![
+            ("/proc/self/cgroup", "5:cpu:/x\n4:memory:/docker/c\n0::/\n"),
+            (
+                "/proc/self/mountinfo",
+                "1 2 0:3 /x /c/cpu ro - cgroup cgroup rw,cpu\n\
+                 1 2 0:4 /docker/c /c/memory ro - cgroup cgroup rw,memory\n",
+            ),
+            ("/c/memory/memory.limit_in_bytes", "900\n"),
+        ];
+        assert_eq!(least(&files), Some(("memory.limit_in_bytes", 900)));
+        files.push(("/c/memory/memory.stat", "rss 1\nhierarchical_memory_limit 800\n"));
+        assert_eq!(least(&files), Some(("hierarchical_memory_limit", 800)));
+        assert_eq!(field_bytes("MemTotalX: 1 kB\nMemTotal:  2 kB\n", "MemTotal"), Some(2048));
+    }
+}

@@ -1,0 +1,263 @@
+//! The node's budget of memory: how `--max-memory` is divided, and how much of it the state may take.
+//!
+//! [`Plan`] sets aside what the program, connections, a cluster's queues and a snapshot need. The rest
+//! is the maximum of the state, to which [`Room`](crate::engine::state::room::Room) keeps. Two things
+//! lower it while the node runs: a member of the cluster that has less, and memory that the process
+//! holds although nothing counts it, such as what an allocator cannot give back.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use crate::engine::state::room::{NEW_PERCENT, SNAPSHOT_DIVISOR, TIGHT_PERCENT};
+use crate::engine::table::Footprint;
+use crate::metrics::cells::Protocol;
+
+use super::Service;
+use super::activity::{Answer, MemberBudget, Question};
+use super::connections::ConnectionMemory;
+
+/// What the program takes with its policy, its metrics and an empty table.
+const PROGRAM_BYTES: u64 = 12_000_000;
+
+/// What a thread of a frontend takes with its stack and its buffers.
+const THREAD_BYTES: u64 = 400_000;
+
+/// The least that must be left for the state.
+pub const STATE_BYTES_MIN: u64 = 2_000_000;
+
+/// How a budget is divided, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// The whole budget.
+    pub total: u64,
+    /// The program, its threads, and in a cluster the queues and the cache of the log.
+    pub fixed: u64,
+    /// The recent entries of a cluster's log.
+    pub log_cache: u64,
+    /// The open connections of clients.
+    pub connections: u64,
+    /// What they borrow for long requests and replies. The admin port may borrow as much again.
+    pub buffers: u64,
+    /// The state.
+    pub state: u64,
+}
+
+impl Plan {
+    /// Divides a budget for a node with so many threads of frontends.
+    pub fn divide(total: u64, threads: u64, is_cluster: bool) -> Self {
+        let part = |divisor: u64, mebibytes_max: u64| (total / divisor).min(mebibytes_max << 20);
+        let (log_cache, queues) = if is_cluster { (part(32, 64), part(16, 256)) } else { (0, 0) };
+        let fixed = PROGRAM_BYTES + threads * THREAD_BYTES + log_cache + queues;
+        let (connections, buffers) = (total / 8, part(24, 1024));
+        let left = total.saturating_sub(fixed + connections + 2 * buffers);
+        // A replica's state counts twice, and that covers its snapshots.
+        let state = if is_cluster { left } else { left - left / (SNAPSHOT_DIVISOR + 1) };
+        Self { total, fixed, log_cache, connections, buffers, state }
+    }
+
+    /// The smallest plan that works, in whole megabytes.
+    pub fn least(threads: u64, is_cluster: bool) -> Self {
+        let mut plan = Self::divide(0, threads, is_cluster);
+        while plan.state < STATE_BYTES_MIN {
+            plan = Self::divide(plan.total + 1_000_000, threads, is_cluster);
+        }
+        plan
+    }
+}
+
+/// What the service knows of the budget.
+#[derive(Default)]
+pub(super) struct MemoryBudget {
+    /// Unset in tests and in commands, which have no budget.
+    own: OnceLock<OwnBudget>,
+    known: Mutex<Known>,
+}
+
+struct OwnBudget {
+    plan: Plan,
+    source: String,
+    /// Those of the ports for clients, and of the admin port.
+    pools: [Arc<ConnectionMemory>; 2],
+}
+
+#[derive(Default)]
+struct Known {
+    /// What the process holds beyond all that is counted.
+    uncounted: u64,
+    /// The last answer of each other member that has ever given one.
+    members: BTreeMap<u64, MemberBudget>,
+}
+
+/// The budget and its use, for operators.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemoryFigures {
+    /// This node's budget.
+    pub budget: u64,
+    /// Where that comes from.
+    pub source: String,
+    /// What the state counts.
+    pub used: u64,
+    /// What it holds besides, and only counters of the same kind can use again.
+    pub idle: u64,
+    /// From here on, new keys are refused.
+    pub max: u64,
+    /// The other member from which `max` comes.
+    pub smallest_node: Option<u64>,
+}
+
+/// A size for people.
+pub fn megabytes(bytes: u64) -> String {
+    format!("{} MB", bytes.saturating_add(500_000) / 1_000_000)
+}
+
+impl Service {
+    /// Puts a budget in force, before the ports open. `source` says where it comes from.
+    pub fn set_budget(&self, plan: Plan, source: String, (is_cluster, has_tls): (bool, bool)) {
+        let pools =
+            [plan.connections, u64::MAX].map(|max| ConnectionMemory::new(max, plan.buffers));
+        for protocol in Protocol::ALL {
+            let pool = &pools[usize::from(protocol == Protocol::Admin)];
+            self.connections(protocol).share(pool, protocol, has_tls);
+        }
+        if is_cluster {
+            self.state.budget().count_as_replica(plan.state);
+        }
+        let _ = self.memory.own.set(OwnBudget { plan, source, pools });
+        self.settle_budget(&self.known_of_memory());
+    }
+
+    /// Notes how much memory the process really has, files aside. Returns whether the state has taken
+    /// half of its room, so that this should be done often.
+    pub fn note_resident(&self, resident: u64) -> bool {
+        let Some(OwnBudget { plan, pools, .. }) = self.memory.own.get() else { return false };
+        self.state.budget().set_records(self.record_bytes());
+        let table = self.state.table();
+        let before_images = table.before_images_held();
+        let connections: u64 = pools.iter().map(|pool| pool.bytes()).sum();
+        let counted = plan.fixed + connections + before_images + self.state.room(&table).used();
+        let mut known = self.known_of_memory();
+        known.uncounted = resident.saturating_sub(counted);
+        self.settle_budget(&known);
+        let room = self.state.room(&table);
+        room.used() >= room.percent(50)
+    }
+
+    /// Asks the other members for their budgets. One that does not answer keeps its last one. Returns
+    /// the maximum that each has planned for the state, or `None` if there is no cluster to ask.
+    pub async fn ask_budgets(&self) -> Option<BTreeMap<u64, u64>> {
+        let answers = self.cluster_control.get()?.ask_others(Question::Budget).await.ok()?;
+        let mut known = self.known_of_memory();
+        known.members.retain(|node, _| answers.iter().any(|(member, _)| member == node));
+        for (node, answer) in answers {
+            if let Some(Answer::Budget(budget)) = answer {
+                known.members.insert(node, budget);
+            }
+        }
+        self.settle_budget(&known);
+        Some(known.members.iter().map(|(node, budget)| (*node, budget.planned)).collect())
+    }
+
+    /// Takes what [`Service::ask_budgets`] returned before a restart.
+    pub fn remember_budgets(&self, members: &BTreeMap<u64, u64>) {
+        let mut known = self.known_of_memory();
+        let budget = |max| MemberBudget { planned: max, max, held: [0; _] };
+        known.members = members.iter().map(|(node, max)| (*node, budget(*max))).collect();
+        self.settle_budget(&known);
+    }
+
+    /// What this node tells the others.
+    pub(super) fn own_budget(&self) -> MemberBudget {
+        let planned = self.planned_state();
+        let max = planned.saturating_sub(self.known_of_memory().uncounted);
+        MemberBudget { planned, max, held: self.state.table().held().0 }
+    }
+
+    /// The maximum for a call of a Redis client.
+    pub fn redis_bytes_max(&self) -> u64 {
+        let setting = self.redis.bytes_max.load(Ordering::Relaxed);
+        setting.min(self.state.room(&self.state.table()).store_bytes_max())
+    }
+
+    /// Checks that there is memory for more identities and overrides.
+    ///
+    /// # Errors
+    /// That there is none, for people.
+    pub fn has_memory_for_records(&self, bytes: u64) -> Result<(), String> {
+        self.state.budget().set_records(self.record_bytes());
+        if self.state.room(&self.state.table()).takes_records(bytes) {
+            return Ok(());
+        }
+        let figures = self.memory_figures();
+        let [more, used, max] =
+            [2 * bytes, figures.used + figures.idle, figures.max].map(megabytes);
+        let more = if bytes < 1_000_000 { String::new() } else { format!(", which need {more}") };
+        Err(format!(
+            "there is no memory for more identities and overrides{more}: {used} of {max} are used; \
+             remove some, or raise {}",
+            figures.setting()
+        ))
+    }
+
+    /// The budget and its use.
+    pub fn memory_figures(&self) -> MemoryFigures {
+        let Some(own) = self.memory.own.get() else { return MemoryFigures::default() };
+        let (room, known) = (self.state.room(&self.state.table()), self.known_of_memory());
+        let smallest = known.members.iter().min_by_key(|(_, budget)| budget.planned);
+        MemoryFigures {
+            budget: own.plan.total,
+            source: own.source.clone(),
+            used: room.needed(),
+            idle: room.used() - room.needed(),
+            max: room.percent(NEW_PERCENT),
+            smallest_node: smallest.filter(|(_, it)| it.planned < own.plan.state).map(|it| *it.0),
+        }
+    }
+
+    /// The alarm, if the state is near its maximum.
+    pub fn memory_alarm(&self) -> Option<String> {
+        let figures = self.memory_figures();
+        let used = figures.used + figures.idle;
+        // What a past flood has left is no reason by itself: new counters of its kind can use it.
+        let is_near =
+            used > figures.max / NEW_PERCENT * TIGHT_PERCENT && figures.used > figures.idle;
+        is_near.then(|| {
+            format!(
+                "memory is nearly full: counters and other state take {} of {}, and at that new \
+                 keys are refused: find out who makes up keys, or raise {}",
+                megabytes(used),
+                megabytes(figures.max),
+                figures.setting()
+            )
+        })
+    }
+
+    fn planned_state(&self) -> u64 {
+        self.memory.own.get().map_or(u64::MAX, |own| own.plan.state)
+    }
+
+    fn settle_budget(&self, known: &Known) {
+        let (own, members) = (self.planned_state(), known.members.values());
+        let max =
+            members.clone().map(|it| it.max).fold(own.saturating_sub(known.uncounted), u64::min);
+        let held = members.map(|it| Footprint(it.held)).fold(Footprint::default(), Footprint::max);
+        self.state.budget().set(max, held);
+    }
+
+    fn known_of_memory(&self) -> MutexGuard<'_, Known> {
+        self.memory.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl MemoryFigures {
+    /// The setting that an operator must raise.
+    pub fn setting(&self) -> String {
+        match self.smallest_node {
+            Some(node) => format!("`--max-memory` at node {node}, which has the least"),
+            None => "`--max-memory`".to_owned(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,101 @@
+//! A flood ends at the budget, and known customers are still counted.
+
+use proptest::prelude::*;
+
+use crate::service::room::tests::Node;
+use crate::service::{ChangeError, Growth};
+
+use super::*;
+
+const MB: u64 = 1_000_000;
+
+const POLICY: &str = "[api.a.limit]\nring = { per = ['k'], sliding = '3/day' }
+[api.b.limit]\nlevel = { per = ['k'], level = 3 }
+[api.c.limit]\npermits = { per = ['k'], concurrent = 1000000, lease = '1hour' }";
+
+/// A node with a megabyte for its state.
+fn node() -> Node {
+    let node = Node::new(POLICY, 60_000, false);
+    let plan = Plan { state: MB, ..Plan::divide(64 * MB, 1, false) };
+    node.service.set_budget(plan, "a test".to_owned(), (false, false));
+    node
+}
+
+/// Sends new keys until one is refused, and returns how many were taken.
+fn flood(node: &Node, api: &str, prefix: &str) -> usize {
+    let is_taken = |key: &u32| node.check(api, &[("k", &format!("{prefix}{key}"))]) == "allow";
+    (0..50_000).take_while(is_taken).count()
+}
+
+proptest! {
+    #[test]
+    fn the_parts_of_a_plan_fit_its_budget(more in 0..1_u64 << 40, threads in 1..1025_u64, is_cluster: bool) {
+        let plan = Plan::divide(Plan::least(threads, is_cluster).total + more, threads, is_cluster);
+        let snapshot = if is_cluster { 0 } else { plan.state / SNAPSHOT_DIVISOR };
+        let parts = plan.fixed + plan.connections + 2 * plan.buffers + plan.state + snapshot;
+        prop_assert!(parts <= plan.total + 1 && plan.state >= STATE_BYTES_MIN - 3, "{plan:?}");
+    }
+}
+
+/// Regression: with the default of `--max-keys`, new keys were taken until the process ended.
+#[test]
+fn a_flood_is_refused_at_the_budget_and_known_customers_are_counted() {
+    let node = node();
+    assert_eq!(node.check("a", &[("k", "ada")]), "allow");
+    assert_eq!(node.service.memory_alarm(), None);
+    // Four fifths of the megabyte, at 184 bytes for a ring, and 64 for a slot. The only shard needs
+    // more while it grows.
+    let taken = flood(&node, "a", "");
+    assert!((800_000 / 300..800_000 / 248).contains(&taken), "{taken}");
+    let ada = [(); 3].map(|()| node.check("a", &[("k", "ada")]));
+    assert_eq!(ada, ["allow", "allow", "deny"]);
+    assert!(node.service.memory_alarm().unwrap().starts_with("memory is nearly full"));
+    assert!(node.service.full_limits()[0].1.ends_with("raise `--max-memory`"));
+    // Another API has its reserve: a quarter of 6 %, at 96 bytes for a counter.
+    assert_eq!(flood(&node, "b", ""), 15_000 / 96);
+    let admit = |bytes| node.service.admit_records(Growth { bytes, ..Growth::default() });
+    assert!(admit(1000).is_ok());
+    assert!(
+        matches!(admit(50_000), Err(ChangeError::TooMany(why)) if why.contains("--max-memory"))
+    );
+}
+
+#[test]
+fn permits_of_a_known_customer_get_memory_for_longer_but_not_for_ever() {
+    let node = node();
+    assert_eq!(node.check("c", &[("k", "ada")]), "allow");
+    flood(&node, "c", "");
+    let permits = (0..5000).take_while(|_| node.check("c", &[("k", "ada")]) == "allow").count();
+    // About a tenth of the megabyte, at 64 bytes for a permit, and as many unless a slot is vacant.
+    assert!((100_000 / 128..=100_000 / 64).contains(&permits), "{permits}");
+    assert!(node.service.memory_figures().used <= 900_000);
+}
+
+#[test]
+fn the_smallest_member_and_memory_that_nothing_counts_lower_the_maximum() {
+    let Node { service, .. } = node();
+    service.remember_budgets(&[(2, 3 * MB), (3, MB / 2)].into());
+    let figures = service.memory_figures();
+    assert_eq!((figures.max, figures.smallest_node), (400_000, Some(3)));
+    let fixed = service.memory.own.get().unwrap().plan.fixed + figures.idle;
+    service.note_resident(fixed + 3 * MB / 4);
+    assert_eq!((service.memory_figures().max, service.own_budget().max), (200_000, MB / 4));
+    service.note_resident(fixed);
+    assert_eq!(service.memory_figures().max, 400_000);
+}
+
+#[test]
+fn connections_keep_to_their_part_and_leave_each_port_some() {
+    let Node { service, .. } = node();
+    let open =
+        |protocol| std::iter::from_fn(|| service.connections(protocol).admit()).collect::<Vec<_>>();
+    Protocol::ALL.into_iter().for_each(|protocol| service.connections(protocol).set_max(10_000));
+    let http = open(Protocol::Http);
+    assert_eq!((http.len() as u64, open(Protocol::Binary).len()), (8 * MB / (32 << 10), 32));
+    drop(http);
+    assert_eq!(open(Protocol::Binary).len() as u64, 8 * MB / (12 << 10));
+    // There are 2.67 MB to borrow, and long buffers get 2 MB of them.
+    let port = service.connections(Protocol::Http);
+    assert!(port.borrow((0, 3 * MB), 3 * MB) && port.borrow((3 * MB, 2 * MB), 2 * MB));
+    assert!(port.is_short() && port.borrow((0, 1000), 1000) && !port.borrow((0, 20_000), 20_000));
+}

@@ -1,0 +1,62 @@
+//! How the threads of a single node keep to the budget of memory, without a look at it for each check.
+//! In a cluster the leader does that.
+
+use crate::engine::command::Command;
+use crate::engine::group::Operands;
+use crate::engine::state::State;
+use crate::engine::table::Pinned;
+use crate::engine::time::Now;
+
+use super::problem::Problem;
+
+/// While there is plenty of memory, a thread looks at it after this many charges.
+const CHARGES_PER_LOOK: usize = 256;
+
+/// What one thread knows of the memory.
+#[derive(Default)]
+pub(super) struct Gate {
+    /// How many charges may pass before the next look.
+    charges_left: usize,
+}
+
+impl Gate {
+    /// Whether there is so much memory that these charges need not be admitted.
+    #[inline(always)]
+    pub(super) fn is_open(&mut self, state: &State, charges: usize, pinned: &Pinned<'_>) -> bool {
+        if pinned.table().is_tight() {
+            return false;
+        }
+        match self.charges_left.checked_sub(charges) {
+            Some(left) => self.charges_left = left,
+            None => return self.look(state, pinned),
+        }
+        true
+    }
+
+    #[cold]
+    fn look(&mut self, state: &State, pinned: &Pinned<'_>) -> bool {
+        self.charges_left = CHARGES_PER_LOOK;
+        state.room(pinned.table());
+        !pinned.table().is_tight()
+    }
+
+    /// Refuses a command for which there is no memory.
+    #[inline]
+    pub(super) fn admit(
+        &mut self,
+        state: &State,
+        command: (Command, Operands<'_>),
+        pinned: &Pinned<'_>,
+        now: Now,
+    ) -> Result<(), Problem> {
+        // A request that was done before takes no more.
+        let is_done = || command.0.id().is_some_and(|id| state.is_done(id, now.time));
+        if self.is_open(state, command.1.charges.len(), pinned) {
+            return Ok(());
+        }
+        match state.room(pinned.table()).admit(command, pinned, now) {
+            Err(refusal) if !is_done() => Err(Problem::Refused(refusal)),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! The budget of memory, in real processes.
+
+use std::io::Write;
+use std::net::TcpStream;
+
+use serde_json::{Value, json};
+
+use crate::fleet::Fleet;
+use crate::http;
+use crate::support::{Daemon, Directory, command, run, until};
+
+const POLICY: &str = r#"
+schema = 1
+[api.a]
+class.c = ["GET *"]
+limit.s = { per = ["k"], sliding = "3/day" }
+"#;
+
+fn check(daemon: &Daemon, key: &str) -> Value {
+    let check = json!({ "api": "a", "method": "GET", "path": "/", "attributes": { "k": key } });
+    http::post(daemon.admin, "/v1/check", &check.to_string()).json()
+}
+
+fn memory(daemon: &Daemon) -> Value {
+    http::get(daemon.admin, "/v1/status").json()["memory"].clone()
+}
+
+/// Sends more keys than there is room for. A customer who came before is still counted.
+fn flood_and_count(daemon: &Daemon) {
+    assert_eq!(check(daemon, "ada")["decision"], "allow");
+    let keys = memory(daemon)["state_bytes"]["max"].as_u64().unwrap() / 200;
+    let flood =
+        format!("bench --api a --class c --keys 100000000 --connections 2 --requests {keys}");
+    daemon.ask(&flood.split(' ').chain(["--in-flight", "256"]).collect::<Vec<_>>());
+    let mut new = (0..).map(|key| check(daemon, &format!("new {key}")));
+    assert!(new.by_ref().take(2000).any(|answer| answer.to_string().contains("--max-memory")));
+    let ada = [(); 3].map(|()| check(daemon, "ada")["decision"].clone());
+    assert_eq!(ada, ["allow", "allow", "deny"]);
+    assert!(daemon.admin_command(&["status"]).ok().stdout.contains("memory is nearly full"));
+}
+
+#[test]
+fn a_single_node_refuses_new_keys_at_its_budget() {
+    let directory = Directory::new("budget");
+    let policy = directory.write("policy.toml", POLICY);
+    let daemon =
+        Daemon::start_with(&["--policy", &policy, "--workers", "2", "--max-memory", "32M"]);
+    assert_eq!(daemon.metric("tollkeeper_memory_budget_bytes"), 32_000_000);
+    flood_and_count(&daemon);
+    daemon.wait_for_log("alarm: memory is nearly full");
+    let refused = run(&mut command(["serve", "--max-memory", "256"]));
+    assert!(refused.stderr.contains("`max-memory` must be at least"), "{}", refused.stderr);
+}
+
+#[test]
+fn requests_that_never_end_lose_their_connections_when_memory_is_short() {
+    let daemon =
+        Daemon::start_with(&["--workers", "2", "--max-memory", "32M", "--resp", "127.0.0.1:0"]);
+    let begun = format!("*3\r\n$3\r\nGET\r\n$16000\r\n{0}\r\n$16000\r\n{0}", "k".repeat(16_000));
+    let _open = [(); 100].map(|()| {
+        let mut stream = TcpStream::connect(daemon.serves("resp")).unwrap();
+        let _ = stream.write_all(begun.as_bytes());
+        stream
+    });
+    daemon.wait_for_log("connections have used up their part of the server's memory");
+    assert!(http::send(daemon.serves("resp"), b"PING\r\nQUIT\r\n").starts_with("+PONG"));
+}
+
+#[test]
+fn the_smallest_budget_holds_also_while_its_node_is_down() {
+    let _turn = crate::machine::turn();
+    let mut fleet = Fleet::plan("budgets", POLICY, 4);
+    fleet.init(3);
+    let budget = |size: &str| ["--max-memory", size].map(str::to_owned).to_vec();
+    fleet.stop(2);
+    fleet.flags = budget("40M");
+    fleet.restart(&[2]);
+    let has_saved = |node| {
+        let text = std::fs::read_to_string(format!("{}/budgets", fleet.data(node)));
+        let is_small = |bytes: &str| bytes.parse().is_ok_and(|bytes: u64| bytes < 40_000_000);
+        text.is_ok_and(|text| text.lines().filter_map(|line| line.strip_prefix("3 ")).any(is_small))
+    };
+    until("the others know the budget", || has_saved(0) && has_saved(1));
+    fleet.stop_all();
+    fleet.flags.clear();
+    fleet.restart(&[0, 1]);
+    fleet.await_ready_of(&[0, 1]);
+    assert_eq!(memory(fleet.node(0))["smallest_node"], 3);
+    flood_and_count(fleet.node(1 - fleet.leader()));
+
+    fleet.flags = budget("28M");
+    let (_small, member) = (fleet.start(3), fleet.member(3));
+    let added = fleet.admin_command(fleet.leader(), &["cluster", "add", &member]);
+    assert!(added.stderr.contains("start it again with a higher --max-memory"), "{}", added.stderr);
+}
