@@ -83,6 +83,7 @@ const CRATES: &[(&str, &str)] = &[
     // Checksums of files and of messages between peers.
     ("crc32c", "src/disk src/cluster"),
     ("crossbeam_epoch", "src/engine/sync.rs"),
+    ("csv_core", "src/cli/bulk/csv.rs"),
     ("futures_util", "src/cluster"),
     ("h2", "src/frontends/envoy"),
     // Latencies that people read.
@@ -123,7 +124,8 @@ const CRATES: &[(&str, &str)] = &[
         "serde",
         "src/config src/frontends/http src/policy/compile/template.rs src/cluster \
          src/service/mod.rs src/service/cluster_control.rs src/service/activity \
-         src/service/redis_state.rs src/policy/runtime/subject.rs src/cli/http.rs \
+         src/service/redis_state.rs src/policy/runtime/subject.rs src/cli/http.rs src/cli/http \
+         src/cli/bulk \
          src/cli/pages.rs",
     ),
     (

@@ -1,6 +1,8 @@
 //! Arguments, requests and errors for all commands that use a server's admin address (HTTP with
 //! JSON).
 
+pub(super) mod kept;
+
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;

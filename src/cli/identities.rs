@@ -10,6 +10,7 @@ use crate::frontends::http::admin::bodies::{
 };
 use crate::policy::ACCOUNT;
 
+use super::bulk::{ExportArgs, Identities, ImportArgs};
 use super::fail;
 use super::http::{ABSENT, AdminClient};
 use super::pages::{Paging, more};
@@ -42,6 +43,18 @@ enum IdentityAction {
     List(List),
     /// Remove an identity, or the tier of account=…; exits 1 if it was not recorded
     Remove(IdentityArgs),
+    /// Record many identities, from CSV or JSON lines
+    ///
+    /// The columns are an attribute such as api_key, account, and optionally tier and api. An export
+    /// of the same cluster works too. The whole file is checked before anything changes, and it is
+    /// safe to import it again. Exits 0, or 2 on an error.
+    #[command(after_help = "Examples:
+  printf 'api_key,account,tier\\nk1,a7,pro\\n' | tollkeeper identity import -
+  tollkeeper identity import keys.csv --ignore name,email --dry-run
+  tollkeeper identity import keys.jsonl --replace")]
+    Import(ImportArgs),
+    /// Write all identities and tiers as CSV or JSON lines, with hashes in the place of keys
+    Export(ExportArgs),
 }
 
 #[derive(Args)]
@@ -77,6 +90,8 @@ impl IdentityCommand {
                 let select = [("api", api.as_deref()), ("attribute", accounts.then_some(ACCOUNT))];
                 Ok(node.show(paging.read(&node, &select), |all| list(&all)))
             }
+            IdentityAction::Import(import) => Ok(import.run::<Identities>("")),
+            IdentityAction::Export(export) => Ok(export.run::<Identities>()),
             IdentityAction::Remove(identity) => identity.remove(),
         };
         done.unwrap_or_else(|error| fail(&error))

@@ -39,6 +39,8 @@ mod pages;
 
 mod identities;
 
+mod bulk;
+
 mod principals;
 
 mod snapshot;

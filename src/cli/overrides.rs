@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use crate::frontends::http::admin::OverrideReport;
 use crate::frontends::http::admin::bodies::{NamedOverride, OverrideList, Removed, SetOverride};
 
+use super::bulk::{ExportArgs, ImportArgs, Overrides};
 use super::fail;
 use super::http::{ABSENT, AdminClient, Answer};
 use super::old_names::OldNames;
@@ -44,6 +45,22 @@ enum OverrideAction {
   tollkeeper override remove media.images_post team=t9
   tollkeeper override remove media.images_post '*'")]
     Remove(RemoveOverrideArgs),
+    /// Set many overrides, from CSV or JSON lines
+    ///
+    /// The columns are limit (API.LIMIT), key (NAME=VALUE ... or *) or one for each attribute, quota,
+    /// and optionally mode, until, reason, who and api. The whole file is checked before anything
+    /// changes, and it is safe to import it again. Exits 0, or 2 on an error.
+    #[command(after_help = "Examples:
+  printf 'limit,team,quota\\nmedia.images_post,t9,600/min\\n' | tollkeeper override import -
+  tollkeeper override import contracts.csv --replace --dry-run")]
+    Import {
+        #[command(flatten)]
+        import: ImportArgs,
+        #[command(flatten)]
+        by: By,
+    },
+    /// Write all overrides as CSV or JSON lines
+    Export(ExportArgs),
 }
 
 #[derive(Args)]
@@ -115,6 +132,8 @@ impl OverrideCommand {
             OverrideAction::List(ListArgs { paging, node }) => {
                 Ok(node.show(paging.read(&node, &[]), list))
             }
+            OverrideAction::Import { import, by } => Ok(import.run::<Overrides>(&by.who)),
+            OverrideAction::Export(export) => Ok(export.run::<Overrides>()),
             OverrideAction::Remove(remove) => remove.run(old_names.removed()),
         };
         done.unwrap_or_else(|error| fail(&error))

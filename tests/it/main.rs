@@ -17,6 +17,7 @@ mod admin;
 mod backup;
 mod broken;
 mod budget;
+mod bulk;
 mod chaos;
 mod cli;
 mod clocks;

@@ -5,6 +5,8 @@
 
 pub mod bodies;
 
+pub mod batches;
+
 pub(super) mod health;
 
 mod cluster;
@@ -138,10 +140,16 @@ impl Port for AdminPort {
         HttpRoute::get("/v1/backup", &backup).needs(Rights::ADMIN).may_take_long(),
         HttpRoute::get("/v1/overrides", &lists::overrides).needs(Rights::ADMIN),
         HttpRoute::change("/v1/overrides", &changes::set_override),
+        HttpRoute::change("/v1/overrides/batch", &batches::overrides)
+            .with_body_bytes_max(batches::BATCH_BYTES_MAX)
+            .may_take_long(),
         HttpRoute::change("/v1/overrides/remove", &changes::remove_override),
         HttpRoute::get("/v1/identities", &lists::identities).needs(Rights::ADMIN),
         HttpRoute::change("/v1/identities", &changes::put_identity),
         HttpRoute::change("/v1/identities/find", &changes::find_identity),
+        HttpRoute::change("/v1/identities/batch", &batches::identities)
+            .with_body_bytes_max(batches::BATCH_BYTES_MAX)
+            .may_take_long(),
         HttpRoute::change("/v1/identities/remove", &changes::remove_identity),
         HttpRoute::get("/v1/principals", &principals::list).needs(Rights::ADMIN),
         HttpRoute::change("/v1/principals", &principals::put),

@@ -1,0 +1,167 @@
+//! One cell of a CSV file: how a text is written so that a spreadsheet leaves it alone, and how it is
+//! read again.
+//!
+//! | text | cell |
+//! | --- | --- |
+//! | one that a spreadsheet would run or convert | an apostrophe and the text: `'=1+1`, `'007` |
+//! | with spaces at its ends, or hidden characters | an apostrophe and a JSON string: `'" a\n"` |
+//! | any other | the text |
+
+use std::borrow::Cow;
+
+use crate::policy::printable;
+
+/// A cell that begins with one of these is a formula.
+const FORMULA: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+
+/// What spreadsheets save for a formula that failed.
+const FAILURES: [&str; 8] =
+    ["#N/A", "#REF!", "#NAME?", "#VALUE!", "#DIV/0!", "#NUM!", "#NULL!", "#ERROR!"];
+
+/// What is left of a character that a program could not read.
+const LOST: char = char::REPLACEMENT_CHARACTER;
+
+/// Spreadsheets save a number with more digits as 1.23457E+11.
+const DIGITS_MAX: usize = 11;
+
+/// A spreadsheet has put something else in the place of a name or a key.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Ruined;
+
+/// Adds a text to a line of CSV.
+pub(super) fn write(text: &str, line: &mut String) {
+    let is_short_number = is_digits(text) && text.len() <= DIGITS_MAX && !text.starts_with('0');
+    // Where semicolons separate cells, a formula may begin after one.
+    let hides_formula = text
+        .split(';')
+        .skip(1)
+        .any(|rest| rest.trim_start_matches([' ', '"']).starts_with(FORMULA));
+    let is_odd = trim(text) != text || printable(text) != text || text.contains(LOST);
+    let cell = if is_odd || hides_formula {
+        let string = serde_json::Value::from(text).to_string();
+        Cow::Owned(format!(
+            "'{}",
+            printable(&string).replace(';', "\\u003b").replace(LOST, "\\ufffd")
+        ))
+    } else if is_converted(text) && !is_short_number {
+        Cow::Owned(format!("'{text}"))
+    } else {
+        Cow::Borrowed(text)
+    };
+    if cell.contains([',', ';', '"']) {
+        line.extend(["\"", &cell.replace('"', "\"\""), "\""]);
+    } else {
+        line.push_str(&cell);
+    }
+}
+
+/// The text of a cell.
+pub(super) fn read(cell: &str) -> Cow<'_, str> {
+    let cell = trim(cell);
+    if let Some(rest) = cell.strip_prefix('\'') {
+        if is_converted(rest) {
+            return Cow::Borrowed(rest);
+        }
+        return serde_json::from_str::<String>(rest).map_or(Cow::Borrowed(cell), Cow::Owned);
+    }
+    // Other programs protect a number as `="007"`.
+    let inner = cell.strip_prefix("=\"").and_then(|rest| rest.strip_suffix('"'));
+    Cow::Borrowed(inner.filter(|inner| !inner.contains('"')).unwrap_or(cell))
+}
+
+/// Checks that a cell with a name or a key is not what a spreadsheet has made of one.
+pub(super) fn check(cell: &str) -> Result<(), Ruined> {
+    let cell = trim(cell);
+    let is_ruined = is_formatted_number(cell) || FAILURES.contains(&cell) || cell.contains(LOST);
+    if is_ruined { Err(Ruined) } else { Ok(()) }
+}
+
+/// A cell without its padding.
+pub(super) fn trim(cell: &str) -> &str {
+    cell.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}'))
+}
+
+/// Whether a text needs an apostrophe: it is a formula, a number, a date or a truth value, or it
+/// would not be read as it is.
+fn is_converted(text: &str) -> bool {
+    let in_number = |c: char| c.is_ascii_digit() || ".,:/-+eE%$€£() ".contains(c);
+    text.starts_with(FORMULA)
+        || text.starts_with('\'')
+        || (text.chars().all(in_number)
+            && text.contains(|c: char| c.is_ascii_digit())
+            && !text.starts_with(['e', 'E']))
+        || ["true", "false"].iter().any(|word| word.eq_ignore_ascii_case(text))
+        || FAILURES.contains(&text)
+}
+
+/// `1.23E+15`, `42.0` or `1,234`.
+fn is_formatted_number(text: &str) -> bool {
+    if !text.starts_with(|c: char| c.is_ascii_digit()) {
+        return false;
+    }
+    if let Some((digits, exponent)) = text.split_once("E+").or_else(|| text.split_once("e+")) {
+        return digits.splitn(2, ['.', ',']).all(is_digits) && is_digits(exponent);
+    }
+    let Some((whole, rest)) = text.split_once(['.', ',']).filter(|(whole, _)| is_digits(whole))
+    else {
+        return false;
+    };
+    let is_group = |group: &str| group.len() == 3 && is_digits(group);
+    (!rest.is_empty() && rest.bytes().all(|byte| byte == b'0'))
+        || (whole.len() <= 3 && !text.contains('.') && rest.split(',').all(is_group))
+}
+
+fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::super::csv::Records;
+    use super::*;
+
+    #[test]
+    fn what_a_spreadsheet_would_convert_gets_an_apostrophe() {
+        for (text, cell) in [
+            ("acme", "acme"),
+            ("42", "42"),
+            ("007", "'007"),
+            ("123456789012", "'123456789012"),
+            ("1e5", "'1e5"),
+            ("3/4", "'3/4"),
+            ("=1+1", "'=1+1"),
+            ("a;=1", r#""'""a\u003b=1""""#),
+            ("a, b", "\"a, b\""),
+        ] {
+            let mut line = String::new();
+            write(text, &mut line);
+            assert_eq!(line, cell);
+        }
+    }
+
+    #[test]
+    fn ruined_numbers_are_found() {
+        for cell in ["1.23E+15", "1,23E+15", "1e+21", " 42.0", "1,234,567", "#N/A"] {
+            assert_eq!(check(cell), Err(Ruined), "{cell}");
+        }
+        for cell in ["123e45", "10.0.0.0", "192.168.100.200", "1.5", "'1.23E+15", "007"] {
+            assert_eq!(check(cell), Ok(()), "{cell}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_text_is_read_as_it_was_written(
+            text in "[ '\"=+@;,.\\\\\r\n\t01Eaü\u{a0}\u{feff}\u{fffd}]{0,7}"
+        ) {
+            let mut line = "a,b\nx,".to_owned();
+            write(&text, &mut line);
+            let mut records = Records::new(&line).skip(1);
+            let cells = records.next().unwrap().cells.unwrap();
+            prop_assert_eq!((read(&cells[1]), check(&cells[1])), (Cow::from(&text), Ok(())));
+            prop_assert!(!cells[1].trim_start().starts_with(FORMULA) && records.next().is_none());
+        }
+    }
+}

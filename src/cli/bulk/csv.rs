@@ -1,0 +1,166 @@
+//! Splits CSV into records and cells. Finds the separator, and refuses quotes that would swallow
+//! other records.
+
+use csv_core::{ReadFieldResult, Reader, ReaderBuilder};
+
+use super::cell::trim;
+use super::encoding::line_ends;
+
+/// The last of these wins if they are equally frequent in the header.
+const SEPARATORS: [u8; 4] = *b"|\t;,";
+
+/// The most bytes of a cell. A key has at most 64 KiB.
+const CELL_BYTES_MAX: usize = 128 << 10;
+
+/// The most cells of a record: the columns of a spreadsheet.
+const CELLS_MAX: usize = 16_384;
+
+const UNCLOSED: &str = "a quote is not closed, or text follows it; write a quote in a cell as \"\"";
+
+/// One record that is not blank.
+pub(super) struct Record {
+    /// The line in which it begins.
+    pub(super) line: u64,
+    /// After an error there are no more records.
+    pub(super) cells: Result<Vec<String>, &'static str>,
+    /// Whether the text ends without ending its line.
+    pub(super) is_unfinished: bool,
+}
+
+/// The records of a text.
+pub(super) struct Records<'t> {
+    rest: &'t str,
+    /// The line in which `rest` begins.
+    line: u64,
+    reader: Reader,
+    separator: char,
+    cell: Vec<u8>,
+}
+
+impl<'t> Records<'t> {
+    /// Skips what comes before the header: blank lines, comments, and Excel's `sep=;`.
+    pub(super) fn new(text: &'t str) -> Self {
+        let (mut rest, mut stated) = (text, None);
+        let header = loop {
+            rest = rest.trim_start_matches(['\u{feff}', '\r', '\n']);
+            let first = rest.split(['\r', '\n']).next().unwrap_or_default();
+            match first.trim_start_matches('"').as_bytes() {
+                [b's' | b'S', b'e' | b'E', b'p' | b'P', b'=', separator, ..]
+                    if SEPARATORS.contains(separator) =>
+                {
+                    stated = Some(*separator);
+                }
+                [b'#', ..] => {}
+                _ if trim(first).is_empty() && !rest.is_empty() => {}
+                _ => break first,
+            }
+            rest = &rest[first.len()..];
+        };
+        let count = |separator: &u8| header.bytes().filter(|byte| byte == separator).count();
+        let separator = stated.or_else(|| SEPARATORS.into_iter().max_by_key(count)).unwrap_or(b',');
+        Self {
+            rest,
+            line: 1 + line_ends(&text.as_bytes()[..text.len() - rest.len()]),
+            reader: ReaderBuilder::new().delimiter(separator).build(),
+            separator: separator.into(),
+            cell: vec![0; CELL_BYTES_MAX],
+        }
+    }
+
+    /// Bytes of the text that are still to be read.
+    pub(super) fn bytes_left(&self) -> usize {
+        self.rest.len()
+    }
+
+    fn cells(&mut self) -> Result<Vec<String>, &'static str> {
+        let mut cells = Vec::new();
+        while cells.len() < CELLS_MAX {
+            // A quote counts only as the first character of its cell.
+            let is_padding = |c| matches!(c, ' ' | '\t' | '\u{feff}') && c != self.separator;
+            let unpadded = self.rest.trim_start_matches(is_padding);
+            if unpadded.starts_with('"') {
+                self.rest = unpadded;
+            }
+            let (mut result, read, written) =
+                self.reader.read_field(self.rest.as_bytes(), &mut self.cell);
+            let (raw, rest) = self.rest.split_at_checked(read).ok_or(UNCLOSED)?;
+            if raw.starts_with('"') && !is_closed(raw.trim_end_matches(self.separator)) {
+                return Err(UNCLOSED);
+            }
+            if result == ReadFieldResult::InputEmpty {
+                result = self.reader.read_field(&[], &mut []).0;
+            }
+            self.rest = rest;
+            cells.push(String::from_utf8_lossy(&self.cell[..written]).into_owned());
+            match result {
+                ReadFieldResult::Field { record_end: false } => {}
+                ReadFieldResult::OutputFull => return Err("a cell is longer than 128 KiB"),
+                _ => return Ok(cells),
+            }
+        }
+        Err("the line has more columns than a spreadsheet can have")
+    }
+}
+
+impl Iterator for Records<'_> {
+    type Item = Record;
+
+    fn next(&mut self) -> Option<Record> {
+        while !self.rest.is_empty() {
+            let (before, line) = (self.rest, self.line);
+            let is_empty = before.starts_with(['\r', '\n']);
+            let cells = if is_empty { Ok(Vec::new()) } else { self.cells() };
+            self.rest = if cells.is_ok() { self.rest.trim_start_matches(['\r', '\n']) } else { "" };
+            let raw = &before[..before.len() - self.rest.len()];
+            self.line += line_ends(raw.as_bytes());
+            if !cells.as_ref().is_ok_and(|cells| cells.iter().all(|cell| trim(cell).is_empty())) {
+                return Some(Record { line, cells, is_unfinished: !raw.ends_with(['\r', '\n']) });
+            }
+        }
+        None
+    }
+}
+
+/// Whether a cell that begins with a quote ends with one, and has only pairs of them in between.
+fn is_closed(raw: &str) -> bool {
+    let inner = raw[1..].trim_end().strip_suffix('"');
+    inner.is_some_and(|inner| inner.split("\"\"").all(|part| !part.contains('"')))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn read(text: &str) -> String {
+        let one = |Record { line, cells, .. }| match cells {
+            Ok(cells) => format!("{line}:{}", cells.join("|")),
+            Err(_) => format!("{line}:error"),
+        };
+        Records::new(text).map(one).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn records_have_the_line_in_which_they_begin() {
+        for (text, records) in [
+            ("a,b\r\n\r\n,\r\n1,2", "1:a|b 4:1|2"),
+            ("a;b\r1,5;\r\r3;", "1:a|b 2:1,5| 4:3|"),
+            ("\u{feff}sep=;\r\n# note\r\na,b;c\r\n", "3:a,b|c"),
+            ("\n \na\tb\n\t\"x\ny\"\n1\t2\n", "3:a|b 4:|x\ny 6:1|2"),
+            ("a, \"b,\"\"c\"\"\"\n5\" disk,\"\"", "1:a|b,\"c\" 2:5\" disk|"),
+            ("a,b\n1,\"2\n3,4\n", "1:a|b 2:error"),
+            ("a,b\n1,\"2\n3,\"4\"\n", "1:a|b 2:error"),
+            ("", ""),
+        ] {
+            assert_eq!(read(text), records, "{text:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_text_is_read_to_its_end(text in "(sep=)?[ \",;#\r\n\taü\u{feff}]{0,16}") {
+            prop_assert!(Records::new(&text).count() <= text.len());
+        }
+    }
+}

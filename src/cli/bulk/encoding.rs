@@ -1,0 +1,101 @@
+//! Turns the bytes of a file into text, in whichever encoding a spreadsheet or a shell saved it.
+
+/// What the bytes from 0x80 to 0x9F are in Windows-1252. All others are their own code points.
+const WINDOWS_1252: &str = "€\0‚ƒ„…†‡ˆ‰Š‹Œ\0Ž\0\0‘’“”•–—˜™š›œ\0žŸ";
+
+/// The most bytes in a row that are not ASCII, in a Western language. Other scripts have more.
+const ACCENTS_MAX: usize = 2;
+
+const SAVE_AS: &str = "save it as CSV UTF-8";
+
+/// The text of a file.
+#[derive(Debug)]
+pub(super) struct Decoded {
+    pub(super) text: String,
+    /// The first line that is not UTF-8, if the file was taken for Windows-1252.
+    pub(super) guessed_at: Option<u64>,
+}
+
+/// Reads UTF-8, UTF-16 or Windows-1252. A byte order mark stays in the text.
+pub(super) fn decode(bytes: Vec<u8>) -> Result<Decoded, String> {
+    let text = match bytes[..] {
+        [b'P', b'K', 3, 4, ..] | [0xD0, 0xCF, 0x11, 0xE0, ..] => {
+            return Err(format!("it is a workbook or an archive; {SAVE_AS}"));
+        }
+        [0x1F, 0x8B, ..] => return Err("it is compressed; unpack it first".to_owned()),
+        [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => {
+            return Err(format!("it is UTF-32; {SAVE_AS}"));
+        }
+        // Without a mark, the zeros in two characters of ASCII give UTF-16 away.
+        [0xFF, 0xFE, ..] | [1..=0x7F, 0, 1..=0x7F, 0, ..] => utf16(&bytes, u16::from_le_bytes)?,
+        [0xFE, 0xFF, ..] | [0, 1..=0x7F, 0, 1..=0x7F, ..] => utf16(&bytes, u16::from_be_bytes)?,
+        _ => match String::from_utf8(bytes) {
+            Ok(text) => text,
+            Err(error) => {
+                let (bytes, valid) = (error.as_bytes(), error.utf8_error().valid_up_to());
+                let line = 1 + line_ends(&bytes[..valid]);
+                let text = windows_1252(bytes).filter(|_| bytes[..valid].is_ascii());
+                let text = text.ok_or_else(|| format!("line {line} is not UTF-8; {SAVE_AS}"))?;
+                return Ok(Decoded { text, guessed_at: Some(line) });
+            }
+        },
+    };
+    Ok(Decoded { text, guessed_at: None })
+}
+
+/// How many lines end in these bytes, with LF, CRLF or CR.
+pub(super) fn line_ends(bytes: &[u8]) -> u64 {
+    let ends = |&(at, byte): &(usize, &u8)| {
+        *byte == b'\n' || (*byte == b'\r' && bytes.get(at + 1) != Some(&b'\n'))
+    };
+    bytes.iter().enumerate().filter(ends).count() as u64
+}
+
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
+    let damaged = || "it is UTF-16, but damaged or cut off".to_owned();
+    let (pairs, []) = bytes.as_chunks() else { return Err(damaged()) };
+    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
+    text.map_err(|_| damaged())
+}
+
+/// `None` if the bytes look like another code page, or like a mix with UTF-8.
+fn windows_1252(bytes: &[u8]) -> Option<String> {
+    let is_odd = |run: &[u8]| {
+        run.len() > ACCENTS_MAX || (!run.is_empty() && std::str::from_utf8(run).is_ok())
+    };
+    if bytes.split(u8::is_ascii).any(is_odd) {
+        return None;
+    }
+    let one = |byte: &u8| match byte {
+        0x80..=0x9F => WINDOWS_1252.chars().nth(usize::from(byte - 0x80)).filter(|c| *c != '\0'),
+        _ => Some(char::from(*byte)),
+    };
+    bytes.iter().map(one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn western_text_is_read_in_each_encoding() {
+        let text = "\u{feff}a\nMüller €Ÿ";
+        let little = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        for bytes in [little, big, text.into()] {
+            assert_eq!(decode(bytes).unwrap().text, text);
+        }
+        let guessed = decode(b"a\rM\xFCller \x80\x9F".into()).unwrap();
+        assert_eq!((&*guessed.text, guessed.guessed_at), ("a\rMüller €Ÿ", Some(2)));
+    }
+
+    #[test]
+    fn other_code_pages_and_mixed_files_are_refused() {
+        for bytes in [&b"a\n\xC8\xE2\xE0\xED"[..], b"\xC3\xBC\nb\xFC", b"a\nb\xFCc\xC3\xBC"] {
+            assert_eq!(
+                decode(bytes.into()).unwrap_err(),
+                "line 2 is not UTF-8; save it as CSV UTF-8"
+            );
+        }
+    }
+}

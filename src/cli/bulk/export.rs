@@ -1,0 +1,156 @@
+//! `identity export` and `override export`. Nothing is written before the server has listed all
+//! records, so a failure never leaves half an export.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::{Args, ValueEnum};
+use serde_json::{Map, Value, json};
+
+use crate::cli::http::AdminClient;
+use crate::cli::text::count;
+use crate::cli::{fail, succeed};
+use crate::policy::printable;
+
+use super::kind::{Kind, Scope};
+use super::server::Server;
+use super::{STANDARD, cell, key};
+
+#[derive(Args)]
+pub(in crate::cli) struct ExportArgs {
+    /// The file to write; `-` is standard output
+    #[arg(value_name = "FILE", default_value = STANDARD)]
+    path: PathBuf,
+    /// [default: jsonl for a file that ends in .jsonl, .ndjson or .json, and for standard output
+    /// with --json; otherwise csv]
+    #[arg(long)]
+    format: Option<Format>,
+    /// Only records of this API
+    #[arg(long, value_name = "API")]
+    api: Option<String>,
+    #[command(flatten)]
+    node: AdminClient,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Format {
+    Csv,
+    Jsonl,
+}
+
+/// One record as text.
+struct Line {
+    /// Lines are sorted by this.
+    place: u64,
+    text: Box<str>,
+    /// Whether it has a cell for [`Kind::RARE`].
+    is_wide: bool,
+}
+
+impl ExportArgs {
+    pub(in crate::cli) fn run<K: Kind>(self) -> ExitCode {
+        let (format, name) = (self.format(), self.path.display().to_string());
+        let lines = match self.list::<K>(format) {
+            Ok(lines) => lines,
+            Err(why) => return fail(&why),
+        };
+        let write = |out: &mut dyn Write| write::<K>(&lines, format, out);
+        if self.path.as_os_str() == STANDARD {
+            return match write(&mut io::stdout().lock()) {
+                Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+                    fail(&format!("cannot write to standard output: {error}"))
+                }
+                _ => ExitCode::SUCCESS,
+            };
+        }
+        match replace_file(&self.path, write) {
+            Err(error) => fail(&format!("cannot write {name}: {error}")),
+            // It may be standard output by another name.
+            Ok(()) if !self.path.is_file() => ExitCode::SUCCESS,
+            Ok(()) if self.node.json => {
+                succeed(&json!({ "file": name, "rows": lines.len() }).to_string())
+            }
+            Ok(()) => succeed(&format!("{name} · {}", count(lines.len() as u64, "row"))),
+        }
+    }
+
+    fn format(&self) -> Format {
+        let ending = self.path.extension().unwrap_or_default();
+        let is_json = ["jsonl", "ndjson", "json"].iter().any(|it| ending.eq_ignore_ascii_case(it))
+            || (self.node.json && self.path.as_os_str() == STANDARD);
+        self.format.unwrap_or(if is_json { Format::Jsonl } else { Format::Csv })
+    }
+
+    fn list<K: Kind>(&self, format: Format) -> Result<Vec<Line>, String> {
+        let mut server = Server::new(&self.node, K::PATH)?;
+        let scope = Scope::ask(&mut server, self.api.as_deref(), "")?;
+        let mut lines = Vec::new();
+        K::export(&mut server, &scope, &mut |place, values| {
+            let is_wide = values.get(K::EXPORTED.len()).is_some_and(|rare| !rare.is_null());
+            let values = &values[..K::EXPORTED.len() + usize::from(is_wide)];
+            let text = match format {
+                Format::Csv => csv_line(values),
+                Format::Jsonl => json_line(K::EXPORTED.iter().copied().chain(K::RARE), values),
+            };
+            lines.push(Line { place, text: text.as_str().into(), is_wide });
+        })?;
+        // Two exports of the same records are equal, so that they can be compared.
+        lines.sort_unstable_by(|a, b| (a.place, &a.text).cmp(&(b.place, &b.text)));
+        Ok(lines)
+    }
+}
+
+fn csv_line(values: &[Value]) -> String {
+    let mut line = String::new();
+    for value in values {
+        cell::write(&key::write(value).unwrap_or_default(), &mut line);
+        line.push(',');
+    }
+    line.pop();
+    line
+}
+
+fn json_line<'n>(names: impl Iterator<Item = &'n str>, values: &[Value]) -> String {
+    let fields: Map<_, _> = names.map(str::to_owned).zip(values.iter().cloned()).collect();
+    printable(&Value::Object(fields).to_string()).into_owned()
+}
+
+fn write<K: Kind>(lines: &[Line], format: Format, out: &mut dyn Write) -> io::Result<()> {
+    let mut out = BufWriter::with_capacity(64 << 10, out);
+    let is_wide = format == Format::Csv && lines.iter().any(|line| line.is_wide);
+    if format == Format::Csv {
+        // Excel needs the mark to read UTF-8, but many scripts stumble over it.
+        let mark = if lines.iter().all(|line| line.text.is_ascii()) { "" } else { "\u{feff}" };
+        let names: Vec<_> =
+            K::EXPORTED.iter().copied().chain(K::RARE.filter(|_| is_wide)).collect();
+        writeln!(out, "{mark}{}", names.join(","))?;
+    }
+    for line in lines {
+        writeln!(out, "{}{}", line.text, if is_wide && !line.is_wide { "," } else { "" })?;
+    }
+    out.flush()
+}
+
+/// Writes a file beside its place, and renames it once it is on disk.
+fn replace_file(path: &Path, write: impl Fn(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+    let old = fs::metadata(path).ok();
+    // A pipe or a device must stay what it is.
+    if old.as_ref().is_some_and(|old| !old.is_file()) {
+        return write(&mut OpenOptions::new().write(true).open(path)?);
+    }
+    // So must a link.
+    let path = if old.is_some() { fs::canonicalize(path)? } else { std::path::absolute(path)? };
+    let unfinished = path.with_added_extension(format!("{}.tmp", std::process::id()));
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&unfinished)?;
+    let finish = || {
+        write(&mut file)?;
+        old.map_or(Ok(()), |old| file.set_permissions(old.permissions()))?;
+        file.sync_all()?;
+        fs::rename(&unfinished, &path)
+    };
+    finish().inspect_err(|_| _ = fs::remove_file(&unfinished))?;
+    File::open(path.parent().unwrap_or(&path))?.sync_all()
+}

@@ -1,0 +1,139 @@
+//! The columns of a file of identities. A row without an identity has the tier of an account.
+
+use std::collections::{BTreeSet, HashSet};
+
+use serde_json::Value;
+
+use crate::frontends::http::admin::IdentityReport;
+use crate::frontends::http::admin::batches::IdentityRow;
+use crate::frontends::http::admin::bodies::IdentityList;
+use crate::policy::ACCOUNT;
+
+use super::kind::{Kind, Record, Scope, Surplus, digest, json};
+use super::rows::Row;
+use super::server::{Server, progress};
+
+/// Identities, and the tiers of their accounts.
+pub(in crate::cli) struct Identities;
+
+impl Kind for Identities {
+    const PATH: &str = "/v1/identities";
+    const NOUN: &str = "identity";
+    const COLUMNS: &[&str] = &["api", "attribute", "value", "hash", "account", "tier", "key_tier"];
+    const EXPORTED: &[&str] = &["api", "attribute", "hash", "account", "tier"];
+    const RARE: Option<&str> = Some("key_tier");
+
+    fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, String> {
+        let api = scope.api_of(row.take("api"))?;
+        let [attribute, value, hash, account, tier, key_tier] =
+            ["attribute", "value", "hash", "account", "tier", "key_tier"].map(|it| row.take(it));
+        if account.is_none() {
+            return Err("`account` is missing".to_owned());
+        }
+        // The other columns have the names of attributes.
+        let filled = row.cells.iter().filter(|(_, value)| !value.is_empty());
+        let mut named: Vec<_> = filled
+            .map(|(name, value)| (Some((*name).to_owned()), Some(value.clone()), None))
+            .collect();
+        if attribute.is_some() || value.is_some() || hash.is_some() || row.cells.is_empty() {
+            named.push((attribute, value, hash));
+        }
+        if let ([], [(name, _), ..]) = (&*named, &*row.cells) {
+            return Err(format!("`{name}` is empty"));
+        }
+        let record = |(attribute, value, hash)| {
+            let (api, account) = (api.clone(), account.clone());
+            let (tier, key_tier) = (tier.clone(), key_tier.clone());
+            let row =
+                IdentityRow { api, attribute, value, hash, account, tier, key_tier, remove: false };
+            let content = digest((&row.account, &row.key_tier));
+            Record { json: json(&row), content, tier: row.tier.map(digest) }
+        };
+        Ok(named.into_iter().map(record).collect())
+    }
+
+    fn export(
+        server: &mut Server<'_>,
+        scope: &Scope,
+        write: &mut dyn FnMut(u64, &[Value]),
+    ) -> Result<(), String> {
+        let mut written = HashSet::new();
+        list(server, scope, None, |of| {
+            let tier = of.tier.filter(|_| of.key_tier.is_none());
+            if tier.is_some() {
+                written.insert(digest((&of.api, &of.account)));
+            }
+            let named = [of.api, of.attribute, of.id, of.account].map(Some);
+            let cells = named.into_iter().chain([tier, of.key_tier]);
+            write(0, &cells.map(Value::from).collect::<Vec<_>>());
+        })?;
+        list(server, scope, Some(ACCOUNT), |of| {
+            if !written.contains(&digest((&of.api, &of.account))) {
+                write(0, &[Some(of.api), None, None, Some(of.account), of.tier].map(Value::from));
+            }
+        })
+    }
+
+    fn surplus(
+        server: &mut Server<'_>,
+        scope: &Scope,
+        columns: &BTreeSet<&str>,
+        is_in_file: &dyn Fn(&str) -> bool,
+    ) -> Result<Surplus, String> {
+        let covers = |attribute: &str| columns.contains("attribute") || columns.contains(attribute);
+        let has_identities =
+            columns.iter().any(|name| *name == "attribute" || !Self::COLUMNS.contains(name));
+        let mut surplus = Surplus::default();
+        // The accounts of identities that the file cannot have keep their tiers.
+        let mut spared = HashSet::new();
+        if has_identities {
+            list(server, scope, None, |of| {
+                if !covers(&of.attribute) {
+                    spared.insert(digest((&of.api, &of.account)));
+                    return;
+                }
+                surplus.records.compared += 1;
+                if !is_in_file(&of.id) {
+                    let [api, attribute, hash] = [of.api, of.attribute, of.id].map(Some);
+                    let row = IdentityRow { api, attribute, hash, ..removal() };
+                    surplus.records.rows.push(json(&row));
+                }
+            })?;
+        }
+        if columns.contains("tier") {
+            list(server, scope, Some(ACCOUNT), |of| {
+                let mut attributes = scope.attributes.get(&of.api).into_iter().flatten();
+                let is_covered = !has_identities || attributes.any(|name| covers(name));
+                if !is_covered || spared.contains(&digest((&of.api, &of.account))) {
+                    return;
+                }
+                surplus.tiers.compared += 1;
+                if !is_in_file(&of.id) {
+                    let row =
+                        IdentityRow { api: Some(of.api), account: Some(of.account), ..removal() };
+                    surplus.tiers.rows.push(json(&row));
+                }
+            })?;
+        }
+        Ok(surplus)
+    }
+}
+
+fn removal() -> IdentityRow {
+    IdentityRow { remove: true, ..IdentityRow::default() }
+}
+
+fn list(
+    server: &mut Server<'_>,
+    scope: &Scope,
+    attribute: Option<&str>,
+    mut visit: impl FnMut(IdentityReport),
+) -> Result<(), String> {
+    let bar = progress(if attribute.is_some() { "listing tiers" } else { "listing identities" }, 1);
+    server.list(&[("api", scope.api.as_deref()), ("attribute", attribute)], |page: IdentityList| {
+        bar.set_length(page.all as u64);
+        bar.inc(page.identities.len() as u64);
+        page.identities.into_iter().for_each(&mut visit);
+        page.next
+    })
+}

@@ -1,0 +1,317 @@
+//! `identity import` and `override import`: checks a whole file, then makes its changes, and says
+//! what came of it.
+
+use std::fs::File;
+use std::io::{self, IsTerminal, Read};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Args;
+use indicatif::ProgressBar;
+use serde_json::json;
+
+use crate::cli::http::AdminClient;
+use crate::cli::text::count;
+use crate::cli::{fail, print_lines, succeed};
+use crate::frontends::http::admin::batches::BatchGrowth;
+
+use super::STANDARD;
+use super::encoding::{Decoded, decode};
+use super::kind::{Kind, Removals, Scope, Surplus};
+use super::plan::Plan;
+use super::problems::Problems;
+use super::rows::{Columns, Rows};
+use super::server::{Batch, Server, progress};
+
+/// The most bytes of a file. It is kept in memory, so both readings see the same.
+const FILE_BYTES_MAX: u64 = 1 << 30;
+
+/// `--replace` may remove so many records even if they are more than a tenth.
+const FEW_REMOVALS: usize = 10;
+
+#[derive(Args)]
+pub(in crate::cli) struct ImportArgs {
+    /// CSV with a header, or JSON lines; `-` is standard input
+    #[arg(value_name = "FILE")]
+    path: PathBuf,
+    /// Check the file and say what would change, but change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Make the server equal to the file: also remove what the file lacks
+    #[arg(long)]
+    replace: bool,
+    /// The most records that --replace may remove [default: a tenth, or up to 10 if that is at most
+    /// half; none if the file has no rows]
+    #[arg(long, value_name = "N", requires = "replace")]
+    max_removals: Option<usize>,
+    /// The API of all rows. --replace then leaves other APIs alone
+    #[arg(long, value_name = "API")]
+    api: Option<String>,
+    /// Columns to skip, such as name,email
+    #[arg(long, value_name = "COLUMN", value_delimiter = ',')]
+    ignore: Vec<String>,
+    #[command(flatten)]
+    node: AdminClient,
+}
+
+/// How far an import has come.
+#[derive(Default)]
+struct Import<'c> {
+    plan: Plan<'c>,
+    surplus: Surplus,
+    /// Whether the counts of the plan are complete.
+    is_planned: bool,
+    /// Rows and removals that the server has confirmed.
+    applied: usize,
+    /// Those of a batch that failed.
+    uncertain: usize,
+    /// The line of the last row that the server has confirmed.
+    applied_to_line: Option<u64>,
+}
+
+impl ImportArgs {
+    pub(in crate::cli) fn run<K: Kind>(self, who: &str) -> ExitCode {
+        let begin = || {
+            let text = self.read().map_err(|why| format!("cannot read {}: {why}", self.name()))?;
+            let mut server = Server::new(&self.node, K::PATH)?;
+            let scope = Scope::ask(&mut server, self.api.as_deref(), who)?;
+            Ok((text, server, scope))
+        };
+        let (text, mut server, scope) = match begin() {
+            Ok(begun) => begun,
+            Err(why) => return self.report(&Import::default(), Err(why)),
+        };
+        let names = scope.attribute_names().into_iter();
+        let attributes =
+            names.filter(|name| !K::COLUMNS.contains(&name.as_str())).cloned().collect();
+        let columns = Columns { fixed: K::COLUMNS, attributes, ignored: self.ignore.clone() };
+        let mut import = Import::default();
+        let done = self.import::<K>(&text, &columns, &scope, &mut server, &mut import);
+        self.report(&import, done)
+    }
+
+    fn name(&self) -> String {
+        match self.path.as_os_str() == STANDARD {
+            true => "standard input".to_owned(),
+            false => self.path.display().to_string(),
+        }
+    }
+
+    fn read(&self) -> io::Result<String> {
+        let source: Box<dyn Read> = if self.path.as_os_str() != STANDARD {
+            Box::new(File::open(&self.path)?)
+        } else {
+            if io::stdin().is_terminal() {
+                warn("reading standard input; end it with Ctrl-D");
+            }
+            Box::new(io::stdin())
+        };
+        let mut bytes = Vec::new();
+        if source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+            return Err(io::Error::other(format!("it has more than {FILE_BYTES_MAX} bytes")));
+        }
+        let Decoded { text, guessed_at } = decode(bytes).map_err(io::Error::other)?;
+        if let Some(line) = guessed_at {
+            warn(&format!(
+                "{}:{line}: not UTF-8, so the file is read as Windows-1252",
+                self.name()
+            ));
+        }
+        Ok(text)
+    }
+
+    fn import<'c, K: Kind>(
+        &self,
+        text: &str,
+        columns: &'c Columns,
+        scope: &Scope,
+        server: &mut Server<'_>,
+        import: &mut Import<'c>,
+    ) -> Result<(), String> {
+        import.plan = Plan::make::<K>(text, columns, scope, server)?;
+        let plan = &mut import.plan;
+        if plan.problems.count() > 0 {
+            return Err(format!("{} has {}", self.name(), count(plan.problems.count(), "error")));
+        }
+        if plan.to_send.is_empty() {
+            // An export of nothing in JSON lines is empty. It stands for all records.
+            let header = Rows::header_of(text, columns);
+            plan.columns.extend(if header.is_empty() { K::EXPORTED } else { &header });
+            warn(&format!("{} has no rows", self.name()));
+        }
+        if self.replace {
+            import.surplus = K::surplus(server, scope, &plan.columns, &|id| plan.has(id))?;
+        }
+        import.is_planned = true;
+        let Surplus { records, tiers } = &import.surplus;
+        self.check_removals(records, &format!("{} records", K::NOUN), plan)?;
+        self.check_removals(tiers, "tiers of accounts", plan)?;
+        // Removals come last, so that a customer's new key works before the old one stops.
+        let must_remove_first = match server.no_room(plan.growth())? {
+            None => false,
+            Some(why) if records.rows.is_empty() && tiers.rows.is_empty() => return Err(why),
+            Some(_) => {
+                server.no_room(net(plan.growth(), &import.surplus))?.map_or(Ok(true), Err)?
+            }
+        };
+        if self.dry_run {
+            return Ok(());
+        }
+        let bar = progress("importing", import.changes());
+        if must_remove_first {
+            import.remove(server, &bar)?;
+        }
+        import.put::<K>(Rows::new(text, columns), scope, server, &bar)?;
+        if must_remove_first { Ok(()) } else { import.remove(server, &bar) }
+    }
+
+    /// An empty or cut file must not wipe the server.
+    fn check_removals(&self, of: &Removals, what: &str, plan: &Plan<'_>) -> Result<(), String> {
+        let (removals, all) = (of.rows.len(), of.compared);
+        let usual = match plan.to_send.is_empty() {
+            true => 0,
+            false => (all / 10).max(FEW_REMOVALS.min(all.div_ceil(2))),
+        };
+        match self.max_removals.unwrap_or(usual) {
+            allowed if removals <= allowed => Ok(()),
+            allowed => Err(format!(
+                "--replace would remove {removals} of {all} {what}, but may remove {allowed}. If \
+                 the file is complete, allow more with --max-removals"
+            )),
+        }
+    }
+
+    fn report(&self, import: &Import<'_>, done: Result<(), String>) -> ExitCode {
+        let Import { plan, surplus, applied, uncertain, applied_to_line, is_planned } = import;
+        let counts = [
+            ("added", "added", plan.added),
+            ("changed", "changed", plan.changed),
+            ("removed", "removed", surplus.records.rows.len()),
+            ("unchanged", "unchanged", plan.unchanged),
+            ("tiers_removed", "left without a tier", surplus.tiers.rows.len()),
+            ("repeated", "repeated in the file", plan.repeated),
+            ("ended", "skipped because they have ended", plan.ended),
+        ];
+        if let Some(line) = plan.first_ended {
+            let all = count(plan.ended as u64, "row");
+            warn(&format!("{}:{line}: `until` has passed; skipping {all} like this", self.name()));
+        }
+        if self.node.json {
+            let mut report = json!({ "dry_run": self.dry_run });
+            for (name, _, number) in counts {
+                report[name] = is_planned.then_some(number).into();
+            }
+            report["applied"] = json!(applied);
+            report["uncertain"] = json!(uncertain);
+            report["applied_to_line"] = json!(applied_to_line);
+            report["error"] = json!(done.as_ref().err());
+            report["errors"] = plan.problems.json();
+            succeed(&report.to_string());
+        } else if *is_planned && (done.is_ok() || self.dry_run) {
+            let shown = counts.iter().enumerate().filter(|(at, it)| *at < 4 || it.2 > 0);
+            let shown: Vec<_> =
+                shown.map(|(_, (_, what, number))| format!("{number} {what}")).collect();
+            let dry_run = if self.dry_run { "dry run, which changes nothing: " } else { "" };
+            succeed(&format!("{dry_run}{}", shown.join(" · ")));
+        }
+        let Err(why) = done else { return ExitCode::SUCCESS };
+        for line in plan.problems.lines(&self.name()) {
+            let _ = print_lines(&mut io::stderr().lock(), &crate::policy::printable(&line));
+        }
+        if applied + uncertain == 0 {
+            return fail(&format!("{why}\nNothing was changed."));
+        }
+        let rows = applied_to_line.map(|line| format!(", with all rows up to line {line}"));
+        fail(&format!(
+            "{why}\nThe import stopped. {applied} of {} changes are made{}, and the next \
+             {uncertain} may be. Run the same command again to finish it.",
+            import.changes(),
+            rows.unwrap_or_default()
+        ))
+    }
+}
+
+impl Import<'_> {
+    /// How many rows and removals there are to send.
+    fn changes(&self) -> usize {
+        let rows = self.plan.to_send.iter().filter(|is_sent| **is_sent).count();
+        rows + self.surplus.records.rows.len() + self.surplus.tiers.rows.len()
+    }
+
+    /// Reads the file again, and sends the rows that change something.
+    fn put<K: Kind>(
+        &mut self,
+        mut rows: Rows<'_, '_>,
+        scope: &Scope,
+        server: &mut Server<'_>,
+        bar: &ProgressBar,
+    ) -> Result<(), String> {
+        let (mut batch, mut place, mut whole_line) = (Batch::default(), 0, None);
+        while let Some(row) = rows.next(&mut Problems::default()) {
+            let line = row.line;
+            for record in K::read(row, scope)? {
+                if batch.is_full() {
+                    self.send(std::mem::take(&mut batch), server, bar)?;
+                    self.applied_to_line = whole_line;
+                }
+                if self.plan.to_send.get(place) == Some(&true) {
+                    batch.push(record.json);
+                }
+                place += 1;
+            }
+            whole_line = Some(line);
+        }
+        self.send(batch, server, bar)?;
+        self.applied_to_line = whole_line;
+        Ok(())
+    }
+
+    fn remove(&mut self, server: &mut Server<'_>, bar: &ProgressBar) -> Result<(), String> {
+        let Surplus { records, tiers } = &mut self.surplus;
+        // The lists keep their lengths, for the report.
+        let rows: Vec<_> =
+            records.rows.iter_mut().chain(&mut tiers.rows).map(std::mem::take).collect();
+        let mut rows = rows.into_iter();
+        while rows.len() > 0 {
+            self.send(Batch::fill(&mut rows), server, bar)?;
+        }
+        Ok(())
+    }
+
+    fn send(
+        &mut self,
+        batch: Batch,
+        server: &mut Server<'_>,
+        bar: &ProgressBar,
+    ) -> Result<(), String> {
+        self.uncertain = batch.rows().len();
+        if self.uncertain > 0 {
+            server.apply(&batch)?;
+        }
+        self.applied += std::mem::take(&mut self.uncertain);
+        bar.set_position(self.applied as u64);
+        Ok(())
+    }
+}
+
+/// What an import adds if its removals come first. A removed record is taken to be as large as a new
+/// one.
+fn net(growth: BatchGrowth, surplus: &Surplus) -> BatchGrowth {
+    let less = |count: u32, removals: &Removals| count.saturating_sub(removals.rows.len() as u32);
+    let [identities, overrides] =
+        [growth.identities, growth.overrides].map(|count| less(count, &surplus.records));
+    let net = BatchGrowth {
+        identities,
+        accounts: less(growth.accounts, &surplus.tiers),
+        overrides,
+        ..growth
+    };
+    let sum = |of: BatchGrowth| {
+        [of.identities, of.accounts, of.overrides].map(u64::from).iter().sum::<u64>()
+    };
+    BatchGrowth { bytes: growth.bytes / sum(growth).max(1) * sum(net), ..net }
+}
+
+fn warn(message: &str) {
+    let _ = print_lines(&mut io::stderr().lock(), &format!("tollkeeper: {message}"));
+}

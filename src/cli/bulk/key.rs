@@ -1,0 +1,70 @@
+//! The key of an override in one cell: `*`, or `team=t9 route="POST /v1/images"`.
+
+use serde_json::{Map, Value};
+
+/// As a key: everybody.
+pub(super) const EVERYBODY: &str = "*";
+
+/// The text of a JSON value. `None` for fractions, which may be long numbers that were rounded.
+pub(super) fn scalar(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Number(number) if !number.is_f64() => Some(number.to_string()),
+        _ => None,
+    }
+}
+
+/// Writes a key, which is an object or `"*"`. A value with spaces or quotes becomes a JSON string.
+pub(super) fn write(key: &Value) -> Option<String> {
+    let Value::Object(pairs) = key else { return scalar(key) };
+    let pair = |(name, value): (&String, &Value)| {
+        let value = scalar(value)?;
+        let is_plain =
+            !value.is_empty() && !value.contains(|c: char| c.is_whitespace() || c == '"');
+        Some(if is_plain {
+            format!("{name}={value}")
+        } else {
+            format!("{name}={}", Value::from(value))
+        })
+    };
+    Some(pairs.iter().map(pair).collect::<Option<Vec<_>>>()?.join(" "))
+}
+
+/// Reads the pairs of a key. `None` if the text has another form, or a name twice.
+pub(super) fn read(text: &str) -> Option<Map<String, Value>> {
+    let (mut pairs, mut rest) = (Map::new(), text.trim_start());
+    while !rest.is_empty() {
+        let (name, after) = rest.split_once('=')?;
+        let (value, length) = if after.starts_with('"') {
+            let mut strings = serde_json::Deserializer::from_str(after).into_iter::<String>();
+            (strings.next()?.ok()?, strings.byte_offset())
+        } else {
+            let value = after.split(char::is_whitespace).next().filter(|it| !it.is_empty())?;
+            (value.to_owned(), value.len())
+        };
+        let is_name = !name.is_empty() && !name.contains(char::is_whitespace);
+        if !is_name || pairs.insert(name.to_owned(), value.into()).is_some() {
+            return None;
+        }
+        rest = after[length..].trim_start();
+    }
+    Some(pairs)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_key_is_read_as_it_was_written() {
+        let key = json!({ "team": "a=b", "route": "GET /\"x\"", "user": "" });
+        let text = write(&key).unwrap();
+        assert_eq!(text, r#"team=a=b route="GET /\"x\"" user="""#);
+        assert_eq!(read(&text).map(Value::Object), Some(key));
+        for wrong in ["t9", "team=", "team=a b", "team=a b c=d", "a=1 a=2", "a=\"b"] {
+            assert_eq!(read(wrong), None, "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! What identities and overrides have in common, so that one import and one export serve both.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, Hash, RandomState};
+use std::sync::LazyLock;
+
+use serde_json::Value;
+
+use crate::frontends::http::admin::batches::BatchReport;
+use crate::policy::did_you_mean;
+
+use super::rows::Row;
+use super::server::{Batch, Server};
+
+/// A kind of record.
+pub(in crate::cli) trait Kind {
+    /// The route that lists the records.
+    const PATH: &str;
+    /// What one record is called.
+    const NOUN: &str;
+    /// The columns of a file, beside attributes.
+    const COLUMNS: &[&str];
+    /// The columns of an export.
+    const EXPORTED: &[&str];
+    /// The last column of an export, if any row needs it.
+    const RARE: Option<&str>;
+
+    /// The records in a row of a file.
+    fn read(row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, String>;
+
+    /// Gives `write` each record of the server: its place in the file, and a value for each column.
+    fn export(
+        server: &mut Server<'_>,
+        scope: &Scope,
+        write: &mut dyn FnMut(u64, &[Value]),
+    ) -> Result<(), String>;
+
+    /// Finds the records of the server that a file with these columns could have, but lacks.
+    fn surplus(
+        server: &mut Server<'_>,
+        scope: &Scope,
+        columns: &BTreeSet<&str>,
+        is_in_file: &dyn Fn(&str) -> bool,
+    ) -> Result<Surplus, String>;
+}
+
+/// One record of a file.
+pub(in crate::cli) struct Record {
+    /// Its row in a batch.
+    pub(super) json: String,
+    /// A digest of what it says. Two rows for one record must agree in it.
+    pub(super) content: u64,
+    /// A digest of the tier that it gives its account.
+    pub(super) tier: Option<u64>,
+}
+
+/// What a command is about.
+pub(in crate::cli) struct Scope {
+    /// The only API.
+    pub(super) api: Option<String>,
+    /// By API, the attributes that a row may name.
+    pub(super) attributes: BTreeMap<String, BTreeSet<String>>,
+    /// Equal for servers that hash subjects alike.
+    pub(super) origin: String,
+    /// Who makes the changes.
+    pub(super) who: String,
+}
+
+/// What the server has and the file lacks.
+#[derive(Default)]
+pub(in crate::cli) struct Surplus {
+    /// Identities or overrides.
+    pub(super) records: Removals,
+    /// Tiers of accounts.
+    pub(super) tiers: Removals,
+}
+
+/// Records to remove.
+#[derive(Default)]
+pub(super) struct Removals {
+    /// Their rows in a batch.
+    pub(super) rows: Vec<String>,
+    /// How many records were compared with the file.
+    pub(super) compared: usize,
+}
+
+impl Scope {
+    /// Asks the server about its policy.
+    pub(super) fn ask(
+        server: &mut Server<'_>,
+        api: Option<&str>,
+        who: &str,
+    ) -> Result<Self, String> {
+        let BatchReport { attributes, origin, .. } = server.check(&Batch::default())?;
+        if let Some(api) = api.filter(|api| !attributes.contains_key(*api)) {
+            let apis: Vec<&str> = attributes.keys().map(String::as_str).collect();
+            let help = did_you_mean(api, apis.iter().copied());
+            let help = help.unwrap_or_else(|| format!("choose from {}", apis.join(", ")));
+            return Err(format!("unknown API `{api}`; {help}"));
+        }
+        Ok(Self { api: api.map(str::to_owned), attributes, origin, who: who.to_owned() })
+    }
+
+    /// The attributes of all APIs that the command is about.
+    pub(super) fn attribute_names(&self) -> BTreeSet<&String> {
+        let is_meant = |api: &String| self.api.as_ref().is_none_or(|only| only == api);
+        self.attributes.iter().filter(|(api, _)| is_meant(api)).flat_map(|(_, all)| all).collect()
+    }
+
+    /// The API of a row that names this one, or none.
+    pub(super) fn api_of(&self, named: Option<String>) -> Result<Option<String>, String> {
+        match (named, &self.api) {
+            (Some(named), Some(only)) if named != *only => {
+                Err(format!("the row is not for `{only}`, which --api names"))
+            }
+            (named, only) => Ok(named.or_else(|| only.clone())),
+        }
+    }
+}
+
+/// Stands for a value in a map, so that a million of them take little memory. Each run has another
+/// key, so no file can be made to collide.
+pub(super) fn digest(value: impl Hash) -> u64 {
+    static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+    KEY.hash_one(value)
+}
+
+/// A row of a batch as JSON.
+pub(super) fn json(row: &impl serde::Serialize) -> String {
+    serde_json::to_string(row).expect("the keys of all maps in a row are text")
+}

@@ -1,0 +1,45 @@
+//! `identity import` and `export`, and the same for overrides.
+//!
+//! An import reads its file twice. The first time, the server only checks each row, and says what it
+//! would do. If all is well, the second time sends the rows that change something.
+//!
+//! | files | what they do |
+//! | --- | --- |
+//! | `encoding`, `csv`, `cell`, `key`, `rows` | from bytes to rows with named cells |
+//! | `identities`, `overrides` | what the columns mean, for import and export |
+//! | `server` | batches and pages |
+//! | `plan`, `import`, `export` | the commands |
+
+mod encoding;
+
+mod csv;
+
+mod cell;
+
+mod key;
+
+mod problems;
+
+mod rows;
+
+mod server;
+
+mod kind;
+
+mod identities;
+
+mod overrides;
+
+mod plan;
+
+mod import;
+
+mod export;
+
+pub(super) use export::ExportArgs;
+pub(super) use identities::Identities;
+pub(super) use import::ImportArgs;
+pub(super) use overrides::Overrides;
+
+/// As a file: standard input or output.
+const STANDARD: &str = "-";

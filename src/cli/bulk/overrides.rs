@@ -1,0 +1,160 @@
+//! The columns of a file of overrides.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Map, Value};
+
+use crate::frontends::http::admin::OverrideReport;
+use crate::frontends::http::admin::batches::OverrideRow;
+use crate::frontends::http::admin::bodies::OverrideList;
+use crate::policy::{HASH, Mode, parse_time};
+
+use super::key::{self, EVERYBODY};
+use super::kind::{Kind, Record, Scope, Surplus, digest, json};
+use super::problems::repeatable;
+use super::rows::Row;
+use super::server::{Batch, Server, progress};
+
+/// Overrides.
+pub(in crate::cli) struct Overrides;
+
+impl Kind for Overrides {
+    const PATH: &str = "/v1/overrides";
+    const NOUN: &str = "override";
+    const COLUMNS: &[&str] = &["api", "limit", "key", "quota", "mode", "until", "who", "reason"];
+    const EXPORTED: &[&str] = Self::COLUMNS;
+    const RARE: Option<&str> = None;
+
+    fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, String> {
+        let (api, limit) = limit(row.take("api"), row.take("limit"), scope)?;
+        let [key, mut quota, mode, until, who, reason] =
+            ["key", "quota", "mode", "until", "who", "reason"].map(|column| row.take(column));
+        // As in `override set`, a mode may stand in the place of the quota.
+        let is_mode =
+            |text: &mut String| Mode::ALL.iter().any(|it| it.name().eq_ignore_ascii_case(text));
+        let mode = mode.or_else(|| quota.take_if(is_mode)).map(|mode| mode.to_lowercase());
+        let mut key = whom(key, row)?;
+        if let Some(Value::String(text)) = key.get_mut(HASH)
+            && let Some((hash, origin)) = text.split_once('-')
+        {
+            if origin != scope.origin {
+                return Err(format!("`{HASH}` is from another cluster; name the subject instead"));
+            }
+            text.truncate(hash.len());
+        }
+        let ends_at = until.as_deref().and_then(parse_time).map(|at| at.as_nanos());
+        let content = digest((&quota, &mode, ends_at, &reason));
+        let (api, limit, key) = (Some(api), Some(limit), Some(key));
+        let who = who.or_else(|| Some(scope.who.clone()));
+        let row = OverrideRow { api, limit, key, quota, mode, until, who, reason, remove: false };
+        Ok(vec![Record { json: json(&row), content, tier: None }])
+    }
+
+    fn export(
+        server: &mut Server<'_>,
+        scope: &Scope,
+        write: &mut dyn FnMut(u64, &[Value]),
+    ) -> Result<(), String> {
+        list(server, scope, |of| {
+            let mut key = key_value(of.key);
+            if let Some(Value::String(hash)) = key.get_mut(HASH) {
+                // The hash of a subject means nothing to another cluster.
+                hash.extend(["-", &scope.origin]);
+            }
+            let [quota, mode, until] = [of.quota, of.mode, of.until].map(Value::from);
+            let [api, limit, who, reason] = [of.api, of.limit, of.who, of.reason].map(Value::from);
+            // Of two overrides for one counter the later wins, so the file keeps their order.
+            write(of.order, &[api, limit, key, quota, mode, until, who, reason]);
+        })
+    }
+
+    fn surplus(
+        server: &mut Server<'_>,
+        scope: &Scope,
+        _: &BTreeSet<&str>,
+        is_in_file: &dyn Fn(&str) -> bool,
+    ) -> Result<Surplus, String> {
+        let mut surplus = Surplus::default();
+        list(server, scope, |of| {
+            surplus.records.compared += 1;
+            if !is_in_file(&of.id) {
+                let [api, limit, who] = [of.api, of.limit, scope.who.clone()].map(Some);
+                let key = Some(key_value(of.key));
+                let row = OverrideRow { api, limit, key, who, remove: true, ..Default::default() };
+                surplus.records.rows.push(json(&row));
+            }
+        })?;
+        // A removal takes all spellings of an address with it, and the file may have one of them.
+        let mut rows = std::mem::take(&mut surplus.records.rows).into_iter().peekable();
+        while rows.peek().is_some() {
+            let batch = Batch::fill(&mut rows);
+            let checked = batch.rows().iter().zip(server.check(&batch)?.rows);
+            let stray = checked.filter(|(_, of)| !of.id.as_deref().is_some_and(is_in_file));
+            surplus.records.rows.extend(stray.map(|(row, _)| row.clone()));
+        }
+        Ok(surplus)
+    }
+}
+
+/// The API and the limit of a row. Without a cell for the API, the limit is `API.LIMIT`.
+fn limit(
+    api: Option<String>,
+    limit: Option<String>,
+    scope: &Scope,
+) -> Result<(String, String), String> {
+    let limit = limit.ok_or("`limit` is missing")?;
+    let is_api = |api: &str| scope.api.is_none() || scope.attributes.contains_key(api);
+    let (api, limit) =
+        match limit.split_once('.').filter(|(first, _)| api.is_none() && is_api(first)) {
+            Some((api, limit)) => (Some(api.to_owned()), limit.to_owned()),
+            None => (api, limit),
+        };
+    let missing = "the API is missing: write the limit as API.LIMIT, or add a column `api`";
+    Ok((scope.api_of(api)?.ok_or(missing)?, limit))
+}
+
+/// The key of a row, from the column `key` and from those with the names of attributes.
+fn whom(key: Option<String>, row: Row<'_>) -> Result<Value, String> {
+    let mut filled = row.cells.into_iter().filter(|(_, value)| !value.is_empty()).peekable();
+    let mut pairs = match key.as_deref() {
+        Some(EVERYBODY) if filled.peek().is_none() => return Ok(EVERYBODY.into()),
+        Some(EVERYBODY) => return Err("`key` is `*`, but the row also names a subject".to_owned()),
+        // A secret that ends in `=` looks like a name.
+        Some(text) => key::read(text)
+            .filter(|pairs| {
+                pairs.iter().all(|(name, value)| value != "=" || repeatable(name) == name)
+            })
+            .ok_or("`key` must be `*`, or pairs such as `team=t9 route=\"GET /v1/a\"`")?,
+        None => Map::new(),
+    };
+    for (name, value) in filled {
+        if value == EVERYBODY {
+            return Err(format!("`{name}` is `*`; for all keys, write that in a column `key`"));
+        }
+        if pairs.insert(name.to_owned(), value.into()).is_some() {
+            return Err(format!("`{name}` is given twice"));
+        }
+    }
+    match pairs.is_empty() {
+        true => Err("the key is missing; for all keys, write `*` in a column `key`".to_owned()),
+        false => Ok(pairs.into()),
+    }
+}
+
+fn key_value(key: Option<Map<String, Value>>) -> Value {
+    key.map_or(EVERYBODY.into(), Value::Object)
+}
+
+fn list(
+    server: &mut Server<'_>,
+    scope: &Scope,
+    mut visit: impl FnMut(OverrideReport),
+) -> Result<(), String> {
+    let bar = progress("listing overrides", 1);
+    server.list(&[("api", scope.api.as_deref())], |page: OverrideList| {
+        bar.set_length(page.all as u64);
+        bar.inc(page.overrides.len() as u64);
+        page.overrides.into_iter().for_each(&mut visit);
+        page.next
+    })
+}

@@ -1,0 +1,162 @@
+//! The first reading of an import: what each row would do, and which rows are wrong or contradict
+//! each other. It changes nothing.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap};
+
+use crate::frontends::http::admin::batches::{BatchGrowth, Effect, RowOutcome};
+
+use super::kind::{Kind, Record, Scope, digest};
+use super::problems::{Problems, without_secrets};
+use super::rows::{Columns, Rows};
+use super::server::{Batch, ROW_BYTES_MAX, Server, progress};
+
+/// What a file would do to the server.
+#[derive(Default)]
+pub(super) struct Plan<'c> {
+    pub(super) problems: Problems,
+    pub(super) added: usize,
+    pub(super) changed: usize,
+    pub(super) unchanged: usize,
+    /// Records that an earlier row has too.
+    pub(super) repeated: usize,
+    /// Overrides whose end has passed.
+    pub(super) ended: usize,
+    /// The line of the first of them.
+    pub(super) first_ended: Option<u64>,
+    /// For each record of the file, whether it must be sent.
+    pub(super) to_send: Vec<bool>,
+    /// The columns that any row has.
+    pub(super) columns: BTreeSet<&'c str>,
+    growth: BatchGrowth,
+    /// The account of each identity, or the content of each override.
+    records: Claims,
+    /// The tier of each account.
+    tiers: Claims,
+}
+
+/// By the digest of an `id`: the first line that says something about it, and a digest of that.
+#[derive(Default)]
+struct Claims(HashMap<u64, (u32, u32)>);
+
+/// A row contradicts the one in this line.
+struct Contradicts(u32);
+
+impl Claims {
+    /// Returns whether this is the first row about the `id`.
+    fn claim(&mut self, id: &str, line: u64, content: u64) -> Result<bool, Contradicts> {
+        match self.0.entry(digest(id)) {
+            Entry::Vacant(entry) => {
+                entry.insert((line as u32, content as u32));
+                Ok(true)
+            }
+            Entry::Occupied(first) if first.get().1 == content as u32 => Ok(false),
+            Entry::Occupied(first) => Err(Contradicts(first.get().0)),
+        }
+    }
+}
+
+impl<'c> Plan<'c> {
+    /// Reads a text, and has the server check its rows.
+    pub(super) fn make<K: Kind>(
+        text: &str,
+        columns: &'c Columns,
+        scope: &Scope,
+        server: &mut Server<'_>,
+    ) -> Result<Self, String> {
+        let (mut plan, mut rows) = (Self::default(), Rows::new(text, columns));
+        let (mut batch, mut waiting) = (Batch::default(), Vec::new());
+        let bar = progress("checking", text.len());
+        while let Some(row) = rows.next(&mut plan.problems) {
+            let line = row.line;
+            plan.columns.extend(row.cells.iter().map(|(name, _)| name));
+            let records = K::read(row, scope).map_err(|why| plan.problems.add(line, why));
+            for mut record in records.unwrap_or_default() {
+                if record.json.len() > ROW_BYTES_MAX {
+                    plan.problems.add(line, format!("the row has more than {ROW_BYTES_MAX} bytes"));
+                    continue;
+                }
+                batch.push(std::mem::take(&mut record.json));
+                waiting.push((line, record));
+                if batch.is_full() {
+                    plan.check::<K>(server, &std::mem::take(&mut batch), &mut waiting)?;
+                    bar.set_position((text.len() - rows.bytes_left()) as u64);
+                }
+            }
+        }
+        plan.check::<K>(server, &batch, &mut waiting)?;
+        Ok(plan)
+    }
+
+    /// Whether the file has the record with this `id`.
+    pub(super) fn has(&self, id: &str) -> bool {
+        let id = digest(id);
+        self.records.0.contains_key(&id) || self.tiers.0.contains_key(&id)
+    }
+
+    /// What the file adds. The batches may count a record several times, which this corrects.
+    pub(super) fn growth(&self) -> BatchGrowth {
+        let BatchGrowth { identities, accounts, overrides, bytes } = self.growth;
+        let [identities, overrides] = [identities, overrides].map(|it| it.min(self.added as u32));
+        BatchGrowth {
+            identities,
+            accounts: accounts.min(self.tiers.0.len() as u32),
+            overrides,
+            bytes,
+        }
+    }
+
+    fn check<K: Kind>(
+        &mut self,
+        server: &mut Server<'_>,
+        batch: &Batch,
+        waiting: &mut Vec<(u64, Record)>,
+    ) -> Result<(), String> {
+        let report = server.check(batch)?;
+        let (sum, more) = (&mut self.growth, report.growth);
+        sum.identities = sum.identities.saturating_add(more.identities);
+        sum.accounts = sum.accounts.saturating_add(more.accounts);
+        sum.overrides = sum.overrides.saturating_add(more.overrides);
+        sum.bytes = sum.bytes.saturating_add(more.bytes);
+        for (((line, record), outcome), row) in waiting.drain(..).zip(report.rows).zip(batch.rows())
+        {
+            self.to_send.push(matches!(outcome.effect, Effect::Added | Effect::Changed));
+            if let Some(error) = &outcome.error {
+                self.problems.add(line, without_secrets(error, row));
+            } else if let Err(why) = self.count(line, &record, &outcome, K::NOUN) {
+                self.problems.add(line, why);
+            }
+        }
+        Ok(())
+    }
+
+    fn count(
+        &mut self,
+        line: u64,
+        record: &Record,
+        outcome: &RowOutcome,
+        noun: &str,
+    ) -> Result<(), String> {
+        let Some(id) = &outcome.id else {
+            self.ended += 1;
+            self.first_ended.get_or_insert(line);
+            return Ok(());
+        };
+        let is_first =
+            self.records.claim(id, line, record.content).map_err(|Contradicts(first)| {
+                format!("line {first} has the same {noun}, but says something else about it")
+            })?;
+        let account = outcome.account_id.as_ref().unwrap_or(id);
+        let is_first_tier = record.tier.map(|tier| self.tiers.claim(account, line, tier));
+        let is_first_tier = is_first_tier.transpose().map_err(|Contradicts(first)| {
+            format!("line {first} gives this account another tier; an account has only one")
+        })?;
+        *match outcome.effect {
+            Effect::Changed if is_first || is_first_tier == Some(true) => &mut self.changed,
+            _ if !is_first => &mut self.repeated,
+            Effect::Added => &mut self.added,
+            _ => &mut self.unchanged,
+        } += 1;
+        Ok(())
+    }
+}

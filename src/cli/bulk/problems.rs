@@ -1,0 +1,62 @@
+//! Collects what is wrong with a file, so that one run shows many mistakes.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+/// The most problems that are shown. The others are only counted.
+const SHOWN_MAX: usize = 50;
+
+/// A longer text of a file may be a secret key in the wrong column, so no message repeats it.
+const REPEATED_CHARS_MAX: usize = 15;
+
+/// The problems of one file.
+#[derive(Default)]
+pub(super) struct Problems {
+    /// The first of them, by line and in the order in which they were found.
+    first: BTreeMap<(u64, u64), String>,
+    count: u64,
+}
+
+impl Problems {
+    pub(super) fn add(&mut self, line: u64, message: impl Into<String>) {
+        self.first.insert((line, self.count), message.into());
+        self.count += 1;
+        if self.first.len() > SHOWN_MAX {
+            self.first.pop_last();
+        }
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// A line for each, in the form that editors can jump to.
+    pub(super) fn lines(&self, file: &str) -> Vec<String> {
+        let one = |((line, _), message)| format!("{file}:{line}: {message}");
+        let more = self.count - self.first.len() as u64;
+        let more = (more > 0).then(|| format!("… and {more} more"));
+        self.first.iter().map(|(at, message)| one((*at, message))).chain(more).collect()
+    }
+
+    pub(super) fn json(&self) -> Value {
+        let one = |(at, message): (&(u64, u64), _)| json!({ "line": at.0, "message": message });
+        self.first.iter().map(one).collect()
+    }
+}
+
+/// A text of the file as a message may repeat it: if it is short, or only has words in lower case.
+pub(super) fn repeatable(text: &str) -> &str {
+    let is_words = text.len() <= 2 * REPEATED_CHARS_MAX
+        && text.chars().all(|c| c.is_lowercase() || "_. ".contains(c));
+    if is_words || text.chars().count() <= REPEATED_CHARS_MAX { text } else { "…" }
+}
+
+/// The server's error about a row, without what it quotes of the row and may be a secret.
+pub(super) fn without_secrets(error: &str, row: &str) -> String {
+    let parts = error.split('`').enumerate().map(|(at, part)| {
+        let start = &part[..part.floor_char_boundary(REPEATED_CHARS_MAX)];
+        if at % 2 == 1 && row.contains(start) { repeatable(part) } else { part }
+    });
+    parts.collect::<Vec<_>>().join("`")
+}

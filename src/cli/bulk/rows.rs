@@ -1,0 +1,258 @@
+//! Reads the rows of a file, in CSV or in JSON lines, as cells with the names of their columns.
+
+use std::fmt;
+
+use serde::de::{Deserializer, MapAccess, Visitor};
+use serde_json::Value;
+
+use crate::policy::did_you_mean;
+
+use super::csv::{Record, Records};
+use super::problems::{Problems, repeatable};
+use super::{cell, key};
+
+/// Columns with prose or quantities. Any other cell is a name, a key or a time.
+const FREE_TEXT: [&str; 3] = ["quota", "who", "reason"];
+
+/// The columns that a file may have.
+pub(super) struct Columns {
+    /// Those of this kind of record.
+    pub(super) fixed: &'static [&'static str],
+    /// Attributes of the policy, whose names may head a column too.
+    pub(super) attributes: Vec<String>,
+    /// Those that the operator wants to be skipped.
+    pub(super) ignored: Vec<String>,
+}
+
+/// What a name in a header stands for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Column<'c> {
+    Known(&'c str),
+    Ignored,
+    Unnamed,
+}
+
+/// One row of a file.
+pub(in crate::cli) struct Row<'c> {
+    pub(super) line: u64,
+    /// A text for each column of the row, also for the empty ones.
+    pub(super) cells: Vec<(&'c str, String)>,
+}
+
+impl Row<'_> {
+    /// Takes a cell out of the row. `None` if it is absent or empty.
+    pub(super) fn take(&mut self, column: &str) -> Option<String> {
+        let at = self.cells.iter().position(|(name, _)| *name == column)?;
+        Some(self.cells.remove(at).1).filter(|text| !text.is_empty())
+    }
+}
+
+/// The rows of a file.
+pub(super) struct Rows<'t, 'c> {
+    columns: &'c Columns,
+    source: Source<'t, 'c>,
+}
+
+enum Source<'t, 'c> {
+    Csv { records: Box<Records<'t>>, header: Option<Vec<Column<'c>>> },
+    JsonLines { rest: &'t str, line: u64 },
+}
+
+impl<'t, 'c> Rows<'t, 'c> {
+    /// The first character tells the format, so that the name of the file does not matter.
+    pub(super) fn new(text: &'t str, columns: &'c Columns) -> Self {
+        let source = match cell::trim(text).starts_with(['{', '[']) {
+            true => Source::JsonLines { rest: text, line: 0 },
+            false => Source::Csv { records: Box::new(Records::new(text)), header: None },
+        };
+        Self { columns, source }
+    }
+
+    /// The columns that the header of a text names.
+    pub(super) fn header_of(text: &'t str, columns: &'c Columns) -> Vec<&'c str> {
+        let first = Records::new(text).next();
+        let header = first.and_then(|first| columns.header(first, &mut Problems::default()));
+        let name = |column| if let Column::Known(name) = column { Some(name) } else { None };
+        header.into_iter().flatten().filter_map(name).collect()
+    }
+
+    /// Bytes of the text that are still to be read.
+    pub(super) fn bytes_left(&self) -> usize {
+        match &self.source {
+            Source::Csv { records, .. } => records.bytes_left(),
+            Source::JsonLines { rest, .. } => rest.len(),
+        }
+    }
+
+    /// The next row that can be read. Those that cannot become problems.
+    pub(super) fn next(&mut self, problems: &mut Problems) -> Option<Row<'c>> {
+        loop {
+            let (line, cells) = match &mut self.source {
+                Source::Csv { records, header: Some(header) } => {
+                    let record = records.next()?;
+                    (record.line, csv_cells(record, header))
+                }
+                Source::Csv { records, header } => {
+                    *header = Some(self.columns.header(records.next()?, problems)?);
+                    continue;
+                }
+                Source::JsonLines { rest: "", .. } => return None,
+                Source::JsonLines { rest, line } => {
+                    let (text, after) =
+                        rest.split_at(rest.find(['\r', '\n']).unwrap_or(rest.len()));
+                    *rest = after.strip_prefix("\r\n").or_else(|| after.get(1..)).unwrap_or("");
+                    *line += 1;
+                    match cell::trim(text) {
+                        "" => continue,
+                        text if text.starts_with('[') => {
+                            let advice = "each line must be one object, but this is an array; \
+                                          `jq -c '.[]'` converts it";
+                            problems.add(*line, advice);
+                            return None;
+                        }
+                        text => (*line, self.columns.json_cells(text)),
+                    }
+                }
+            };
+            match cells {
+                Ok(cells) => return Some(Row { line, cells }),
+                Err(message) => problems.add(line, message),
+            }
+        }
+    }
+}
+
+impl Columns {
+    fn names(&self) -> impl Iterator<Item = &str> {
+        self.fixed.iter().copied().chain(self.attributes.iter().map(String::as_str))
+    }
+
+    /// `API Key` is `api_key`.
+    fn find(&self, name: &str) -> Option<Column<'_>> {
+        fn letters(name: &str) -> impl Iterator<Item = char> {
+            let counts = |c: &char| !c.is_whitespace() && !matches!(c, '_' | '-');
+            name.chars().filter(counts).flat_map(char::to_lowercase)
+        }
+        let name = cell::trim(name);
+        let is_like = |known: &&str| letters(known).eq(letters(name));
+        if self.ignored.iter().any(|ignored| is_like(&ignored.as_str())) {
+            return Some(Column::Ignored);
+        }
+        let known =
+            self.names().find(|known| *known == name).or_else(|| self.names().find(is_like));
+        known.map(Column::Known).or(name.is_empty().then_some(Column::Unnamed))
+    }
+
+    /// The column of each name, or all that is wrong with the names.
+    fn resolve<'n>(
+        &self,
+        names: impl Iterator<Item = &'n str> + Clone,
+    ) -> Result<Vec<Column<'_>>, Vec<String>> {
+        let found: Vec<_> = names.clone().map(|name| self.find(name)).collect();
+        let all = || self.names().collect::<Vec<_>>().join(", ");
+        // It may be a row of data, with a secret.
+        if !found.iter().any(|column| matches!(column, Some(Column::Known(_)))) {
+            return Err(vec![format!("this line must name its columns; choose from {}", all())]);
+        }
+        let mut wrong = Vec::new();
+        for (at, (name, column)) in names.zip(&found).enumerate() {
+            match column {
+                Some(Column::Known(name)) if found[..at].contains(column) => {
+                    wrong.push(format!("column `{name}` appears twice"));
+                }
+                Some(_) => {}
+                None => {
+                    let name = cell::trim(name);
+                    let help = did_you_mean(name, self.names());
+                    let help = help.unwrap_or_else(|| format!("choose from {}.", all()));
+                    let name = repeatable(name);
+                    wrong.push(format!(
+                        "column {} has the unknown name `{name}`; {help} To skip it, use --ignore",
+                        at + 1
+                    ));
+                }
+            }
+        }
+        if wrong.is_empty() { Ok(found.into_iter().flatten().collect()) } else { Err(wrong) }
+    }
+
+    fn header(&self, record: Record, problems: &mut Problems) -> Option<Vec<Column<'_>>> {
+        let names = record.cells.map_err(|message| vec![message.to_owned()]);
+        let header = names.and_then(|names| self.resolve(names.iter().map(String::as_str)));
+        header.map_err(|all| all.into_iter().for_each(|it| problems.add(record.line, it))).ok()
+    }
+
+    fn json_cells(&self, line: &str) -> Result<Vec<(&str, String)>, String> {
+        let mut parser = serde_json::Deserializer::from_str(line);
+        let fields = parser.deserialize_map(Fields).and_then(|all| parser.end().map(|()| all));
+        // serde's own message may repeat a value.
+        let fields = fields.map_err(|error| match error.is_eof() {
+            true => "the line ends in the middle of its object".to_owned(),
+            false => format!("the line is not one JSON object; see character {}", error.column()),
+        })?;
+        let columns = self.resolve(fields.iter().map(|(name, _)| name.as_str()));
+        let columns = columns.map_err(|all| all.join("; "))?;
+        let mut cells = Vec::new();
+        for (column, (_, value)) in columns.into_iter().zip(fields) {
+            let name = match column {
+                Column::Known(name) => name,
+                Column::Ignored => continue,
+                Column::Unnamed => return Err("a field has no name".to_owned()),
+            };
+            let text = match value {
+                Value::Null => Some(String::new()),
+                Value::Object(_) if name == "key" => key::write(&value),
+                other => key::scalar(&other),
+            };
+            let wrong = || format!("`{name}` must be a string or a whole number of 64 bits");
+            cells.push((name, text.ok_or_else(wrong)?));
+        }
+        Ok(cells)
+    }
+}
+
+fn csv_cells<'c>(record: Record, header: &[Column<'c>]) -> Result<Vec<(&'c str, String)>, String> {
+    let found = record.cells?;
+    // Spreadsheets may leave out empty cells at the end of a row, but they end its line.
+    let named = header.iter().rposition(|column| *column != Column::Unnamed).map_or(0, |at| at + 1);
+    if record.is_unfinished && found.len() < named {
+        return Err("the file ends in the middle of this row; is it cut off?".to_owned());
+    }
+    let mut cells = Vec::new();
+    for at in 0..found.len().max(named) {
+        let text = found.get(at).map_or("", String::as_str);
+        match header.get(at).unwrap_or(&Column::Unnamed) {
+            Column::Known(name) if !FREE_TEXT.contains(name) && cell::check(text).is_err() => {
+                return Err(format!(
+                    "a spreadsheet has ruined `{name}`: it is a number such as 1.23E+15, 42.0 or \
+                     1,234, an error, or has a lost character. Format the column as text and fill \
+                     it again. If the cell is right, begin it with an apostrophe"
+                ));
+            }
+            Column::Known(name) => cells.push((*name, cell::read(text).into_owned())),
+            Column::Unnamed if !cell::trim(text).is_empty() => {
+                return Err(format!(
+                    "column {} has a value, but no name; a cell with a separator needs quotes",
+                    at + 1
+                ));
+            }
+            Column::Unnamed | Column::Ignored => {}
+        }
+    }
+    Ok(cells)
+}
+
+/// Reads the fields of an object. A map would hide that one appears twice.
+struct Fields;
+
+impl<'de> Visitor<'de> for Fields {
+    type Value = Vec<(String, Value)>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
+        std::iter::from_fn(|| fields.next_entry().transpose()).collect()
+    }
+}

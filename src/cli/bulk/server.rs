@@ -1,0 +1,134 @@
+//! What an import or an export asks of the server: batches of rows, and the pages of a list.
+
+use std::io;
+
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use crate::cli::http::kept::KeptClient;
+use crate::cli::http::{AdminClient, AdminError};
+use crate::frontends::http::admin::batches::{BATCH_BYTES_MAX, BatchGrowth, BatchReport};
+
+/// The most rows that one request sends or lists.
+const ROWS_MAX: usize = 5_000;
+
+/// The most bytes of one row, and those at which a batch is full. So the last row always fits.
+pub(super) const ROW_BYTES_MAX: usize = BATCH_BYTES_MAX / 2 - 1024;
+
+/// The server, and the route of one kind of record.
+pub(in crate::cli) struct Server<'n> {
+    node: &'n AdminClient,
+    client: KeptClient<'n>,
+    path: &'static str,
+}
+
+/// Rows that wait to be sent, as JSON.
+#[derive(Default)]
+pub(super) struct Batch {
+    rows: Vec<String>,
+    bytes: usize,
+}
+
+impl Batch {
+    /// Takes as many rows as fit.
+    pub(super) fn fill(rows: &mut impl Iterator<Item = String>) -> Self {
+        let mut batch = Self::default();
+        while !batch.is_full()
+            && let Some(row) = rows.next()
+        {
+            batch.push(row);
+        }
+        batch
+    }
+
+    pub(super) fn push(&mut self, row: String) {
+        self.bytes += row.len() + 1;
+        self.rows.push(row);
+    }
+
+    pub(super) fn rows(&self) -> &[String] {
+        &self.rows
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.rows.len() >= ROWS_MAX || self.bytes >= ROW_BYTES_MAX
+    }
+}
+
+impl<'n> Server<'n> {
+    pub(super) fn new(node: &'n AdminClient, path: &'static str) -> Result<Self, String> {
+        let client = KeptClient::new(node).map_err(|error| describe(node, error))?;
+        Ok(Self { node, client, path })
+    }
+
+    /// Asks what rows would do.
+    pub(super) fn check(&mut self, batch: &Batch) -> Result<BatchReport, String> {
+        self.send(batch, r#""dry_run":true"#)
+    }
+
+    pub(super) fn apply(&mut self, batch: &Batch) -> Result<BatchReport, String> {
+        self.send(batch, r#""dry_run":false"#)
+    }
+
+    /// Why the server has no room for more records.
+    pub(super) fn no_room(&mut self, growth: BatchGrowth) -> Result<Option<String>, String> {
+        let fields = format!(r#""dry_run":true,"room_for":{}"#, json!(growth));
+        Ok(self.send(&Batch::default(), &fields)?.no_room)
+    }
+
+    fn send(&mut self, batch: &Batch, fields: &str) -> Result<BatchReport, String> {
+        let body = format!(r#"{{{fields},"rows":[{}]}}"#, batch.rows.join(","));
+        let report = self.client.ask(&format!("{}/batch", self.path), Some(&body));
+        let report: BatchReport = report.map_err(|error| describe(self.node, error))?;
+        if report.rows.len() != batch.rows.len() {
+            return Err(format!("{}: the answer is not about the rows sent", self.node.admin));
+        }
+        Ok(report)
+    }
+
+    /// Reads a whole list. `visit` takes a page, and returns the cursor of the next. The values of
+    /// `filters` must be names of the policy, which need no escapes.
+    pub(super) fn list<T: DeserializeOwned>(
+        &mut self,
+        filters: &[(&str, Option<&str>)],
+        mut visit: impl FnMut(T) -> Option<String>,
+    ) -> Result<(), String> {
+        let mut after = None;
+        loop {
+            let mut path = format!("{}?limit={ROWS_MAX}", self.path);
+            for (name, value) in filters.iter().chain(&[("after", after.as_deref())]) {
+                path.extend(value.iter().flat_map(|value| ["&", name, "=", value]));
+            }
+            let page = self.client.ask(&path, None).map_err(|error| describe(self.node, error))?;
+            after = visit(page);
+            if after.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+fn describe(node: &AdminClient, error: AdminError) -> String {
+    let admin = node.admin;
+    match error {
+        AdminError::Unreachable(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            format!("cannot reach {admin}; is `tollkeeper serve` running?")
+        }
+        AdminError::Unreachable(error) => format!("{admin}: {error}"),
+        AdminError::Refused(what) if what.starts_with("there is no path") => {
+            format!("{admin} is not an admin address, or its server is too old for this command")
+        }
+        AdminError::Refused(what) => format!("{admin}: {what}"),
+    }
+}
+
+/// A bar that only a terminal shows, and that is cleared when it is dropped.
+pub(super) fn progress(doing: &'static str, length: usize) -> ProgressBar {
+    let style = ProgressStyle::with_template("{bar:40} {percent}% · {msg}");
+    let style = style.unwrap_or(ProgressStyle::default_bar());
+    let bar = ProgressBar::new(length as u64).with_style(style).with_message(doing);
+    let bar = bar.with_finish(ProgressFinish::AndClear);
+    bar.tick();
+    bar
+}

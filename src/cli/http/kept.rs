@@ -1,0 +1,70 @@
+//! Many requests to the admin address on one connection, each of which is safe to send again.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use ureq::http::StatusCode;
+
+use super::{AdminClient, AdminError, Response, parse, read};
+
+/// Longest wait for a server that shows no sign of life.
+const TIME_MAX: Duration = Duration::from_secs(30);
+
+/// The pauses before a request is sent again, in milliseconds. Together they outlast an election.
+const PAUSES: [u64; 7] = [0, 100, 200, 400, 800, 1500, 2000];
+
+/// A client that keeps its connection open.
+pub(in crate::cli) struct KeptClient<'n> {
+    node: &'n AdminClient,
+    agent: ureq::Agent,
+    /// Read once, because its file may be a pipe.
+    token: Option<String>,
+    /// Until then, a failed connection means a wrong address.
+    has_answered: bool,
+}
+
+impl<'n> KeptClient<'n> {
+    pub(in crate::cli) fn new(node: &'n AdminClient) -> Result<Self, AdminError> {
+        let token = node.token.read().map_err(AdminError::Refused)?;
+        Ok(Self { node, agent: node.agent(TIME_MAX)?, token, has_answered: false })
+    }
+
+    /// Sends a POST request with this JSON, or a GET request without any. Tries again if the
+    /// connection ends or the cluster has no leader.
+    pub(in crate::cli) fn ask<T: DeserializeOwned>(
+        &mut self,
+        path: &str,
+        json: Option<&str>,
+    ) -> Result<T, AdminError> {
+        let mut pauses = PAUSES.into_iter();
+        loop {
+            let response = self.send(path, json);
+            let status = response.as_ref().ok().map(|response| response.status());
+            let answer = read(response, TIME_MAX);
+            let may_pass = status == Some(StatusCode::SERVICE_UNAVAILABLE)
+                || (self.has_answered && matches!(answer, Err(AdminError::Unreachable(_))));
+            match pauses.next().filter(|_| may_pass) {
+                Some(pause) => sleep(Duration::from_millis(pause)),
+                None => {
+                    self.has_answered = true;
+                    return Ok(parse(answer?)?.0);
+                }
+            }
+        }
+    }
+
+    fn send(&self, path: &str, json: Option<&str>) -> Response {
+        let mut request = ureq::http::Request::builder().uri(self.node.url(path));
+        if let Some(token) = &self.token {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
+        match json {
+            None => self.agent.run(request.body(())?),
+            Some(json) => {
+                let request = request.method("POST").header("content-type", "application/json");
+                self.agent.run(request.body(json)?)
+            }
+        }
+    }
+}

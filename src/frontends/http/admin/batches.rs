@@ -1,0 +1,367 @@
+//! Many identities or overrides in one request, for `identity import` and `override import`. A batch
+//! with a wrong row changes nothing, and a dry run says what each row would do.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hyper::StatusCode;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::engine::time::UtcTime;
+use crate::frontends::http::json::needed;
+use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
+use crate::frontends::http::router::HttpRequest;
+use crate::policy::{Handle, OverrideRecord, format_time, short_hash};
+use crate::service::{
+    Growth, IdentityName, IdentityValue, LoadedPolicy, ROWS_MAX, Row, RowEffect, RowReport,
+};
+
+use super::AdminPort;
+use super::bodies::SetOverride;
+use super::changes::{key, override_record, wrong};
+
+/// The most bytes of a batch.
+pub const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// The most bytes of the error of one row.
+const ERROR_BYTES_MAX: usize = 512;
+
+/// Rows that are checked or applied together.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Batch<T> {
+    rows: Vec<T>,
+    #[serde(default)]
+    dry_run: bool,
+    /// Asks whether the server has room for this much more.
+    room_for: Option<BatchGrowth>,
+}
+
+/// Puts or removes an identity. Without an identity, it is about the tier of its account.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct IdentityRow {
+    /// Required if several APIs are possible.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub api: Option<String>,
+    /// Such as `api_key`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attribute: Option<String>,
+    /// The attribute's value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value: Option<String>,
+    /// Instead of the value: the `id` that a list shows.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hash: Option<String>,
+    /// The account.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub account: Option<String>,
+    /// The account's tier. `None` leaves it as it is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tier: Option<String>,
+    /// A tier that an earlier release stored with this one identity.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_tier: Option<String>,
+    /// Whether to remove the record.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub remove: bool,
+}
+
+/// Sets or removes an override. The fields are those of [`SetOverride`].
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct OverrideRow {
+    /// Name of the API. Required.
+    pub api: Option<String>,
+    /// Name of the limit. Required.
+    pub limit: Option<String>,
+    /// The subjects' attributes, or `"*"` for everybody. Required.
+    pub key: Option<Value>,
+    /// The quota instead of the policy's.
+    pub quota: Option<String>,
+    /// The mode instead of the policy's.
+    pub mode: Option<String>,
+    /// When it ends.
+    pub until: Option<String>,
+    /// Who changes it.
+    pub who: Option<String>,
+    /// Why.
+    pub reason: Option<String>,
+    /// Whether to remove the record.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub remove: bool,
+}
+
+/// What a batch has done, or would do.
+#[derive(Serialize, Deserialize)]
+pub struct BatchReport {
+    /// One for each row, in their order.
+    pub rows: Vec<RowOutcome>,
+    /// What the rows add.
+    pub growth: BatchGrowth,
+    /// Why there is no room for what `room_for` asks.
+    pub no_room: Option<String>,
+    /// By API, the attributes that a row may name.
+    pub attributes: BTreeMap<String, BTreeSet<String>>,
+    /// Equal for servers that hash subjects alike.
+    pub origin: String,
+}
+
+/// What one row does.
+#[derive(Serialize, Deserialize)]
+pub struct RowOutcome {
+    /// To the record, as it was before the batch.
+    pub effect: Effect,
+    /// The record's `id` in lists.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    /// Of an identity with a tier: the `id` of its account.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub account_id: Option<String>,
+    /// What is wrong with the row.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+/// What a row does to its record.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Effect {
+    /// There was no such record.
+    Added,
+    /// The record was different.
+    Changed,
+    /// The record is gone.
+    Removed,
+    /// The server was as the row says.
+    Unchanged,
+    /// The row is skipped, because its `until` has passed.
+    Ended,
+    /// The row has an error.
+    Wrong,
+}
+
+/// New records, and the memory that they take.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BatchGrowth {
+    /// New identities.
+    pub identities: u32,
+    /// Accounts that get their first tier.
+    pub accounts: u32,
+    /// New overrides.
+    pub overrides: u32,
+    /// Bytes of all of them.
+    pub bytes: u64,
+}
+
+/// A row that has been read.
+enum Read {
+    ForService(Row),
+    /// The service need not see it.
+    Settled(RowOutcome),
+}
+
+/// Reads a row of one kind.
+type Convert<T> = fn(T, &LoadedPolicy, UtcTime) -> Result<Read, HttpError>;
+
+pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let attributes = |api: &Handle| api.identities().map(str::to_owned).collect();
+    run(port, request, identity_row, attributes).await
+}
+
+pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let attributes = |api: &Handle| {
+        let names = api.limits().iter().flat_map(|limit| limit.per());
+        // For `ip/64` the name `ip` is enough.
+        let names = names.flat_map(|name| [&**name, name.split('/').next().unwrap_or(name)]);
+        names.map(str::to_owned).collect()
+    };
+    run(port, request, override_row, attributes).await
+}
+
+async fn run<T: DeserializeOwned + 'static>(
+    port: &AdminPort,
+    request: HttpRequest,
+    convert: Convert<T>,
+    attributes: fn(&Handle) -> BTreeSet<String>,
+) -> HttpResult {
+    let (body, now) = (request.body.clone(), port.service.clock.now().utc);
+    let loaded = port.service.policy.load_full();
+    let batch = off_thread(move || read(&body, convert, &loaded, now)).await??;
+    let (mut rows, mut settled) = (Vec::new(), Vec::new());
+    for row in batch.rows {
+        settled.push(match row {
+            Read::ForService(row) => {
+                rows.push(row);
+                None
+            }
+            Read::Settled(outcome) => Some(outcome),
+        });
+    }
+    let is_readable = settled.iter().flatten().all(|row| row.error.is_none());
+    let report = match !batch.dry_run && is_readable && !rows.is_empty() {
+        true => port.service.apply_rows(request.author(), rows).await?,
+        false => port.service.check_rows(rows).await?,
+    };
+    let mut reported = report.rows.into_iter().map(RowOutcome::from);
+    let rows: Vec<_> =
+        settled.into_iter().filter_map(|it| it.or_else(|| reported.next())).collect();
+    let mut errors = rows.iter().zip(1..).filter_map(|(row, at)| Some((at, row.error.as_ref()?)));
+    if let Some((at, error)) = errors.next().filter(|_| !batch.dry_run) {
+        return Err(wrong(format!("the batch has changed nothing, because of row {at}: {error}")));
+    }
+    let no_room = batch.room_for.and_then(|growth| port.service.admit_records(growth.into()).err());
+    let loaded = port.service.policy.load_full();
+    let of_api =
+        |api: &str| Some((api.to_owned(), attributes(loaded.policy.handle_of(api, None)?)));
+    let report = BatchReport {
+        rows,
+        growth: report.growth.into(),
+        no_room: no_room.map(|error| HttpError::from(error).report.message),
+        // No identity has an API without a name.
+        origin: short_hash(&loaded.policy.identity_hash("", "", b"origin")),
+        attributes: loaded.policy.apis().filter_map(of_api).collect(),
+    };
+    off_thread(move || respond_json(&report)).await
+}
+
+/// The thread of this port also answers probes, so it does not read or write a batch.
+async fn off_thread<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, HttpError> {
+    let stopping =
+        |_| HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "STOPPING", "the node is stopping");
+    tokio::task::spawn_blocking(work).await.map_err(stopping)
+}
+
+fn read<T: DeserializeOwned>(
+    body: &[u8],
+    convert: Convert<T>,
+    loaded: &LoadedPolicy,
+    now: UtcTime,
+) -> Result<Batch<Read>, HttpError> {
+    let unreadable = |error| wrong(short(format!("the body is not a batch: {error}")));
+    let Batch::<T> { rows, dry_run, room_for } =
+        serde_json::from_slice(body).map_err(unreadable)?;
+    if rows.len() > ROWS_MAX {
+        let count = rows.len();
+        return Err(wrong(format!("a batch may have at most {ROWS_MAX} rows, but has {count}")));
+    }
+    let refused = |error: HttpError| Read::Settled(Err(error.report.message).into());
+    let rows = rows.into_iter().map(|row| convert(row, loaded, now).unwrap_or_else(refused));
+    Ok(Batch { rows: rows.collect(), dry_run, room_for })
+}
+
+fn identity_row(row: IdentityRow, _: &LoadedPolicy, _: UtcTime) -> Result<Read, HttpError> {
+    let IdentityRow { api, attribute, value, hash, account, tier, key_tier, remove } = row;
+    let account = || needed("account", account);
+    let value = match (value, hash) {
+        (Some(_), Some(_)) => return Err(wrong("a row may have `value` or `hash`, but has both")),
+        (Some(value), None) => IdentityValue::Plain(value),
+        (None, Some(hash)) => IdentityValue::Id(hash),
+        (None, None) if attribute.is_some() || key_tier.is_some() => {
+            return Err(wrong("the identity needs a `value` or a `hash`"));
+        }
+        (None, None) if remove => {
+            return Ok(Read::ForService(Row::RemoveAccount { api, account: account()? }));
+        }
+        (None, None) => {
+            let tier = tier.ok_or_else(|| wrong("a row needs an identity, a `tier` or both"))?;
+            return Ok(Read::ForService(Row::PutAccount { api, account: account()?, tier }));
+        }
+    };
+    let name = IdentityName { api, attribute: needed("attribute", attribute)?, value };
+    Ok(Read::ForService(match remove {
+        true => Row::RemoveIdentity(name),
+        false => Row::PutIdentity { name, account: account()?, tier, key_tier },
+    }))
+}
+
+fn override_row(row: OverrideRow, loaded: &LoadedPolicy, now: UtcTime) -> Result<Read, HttpError> {
+    let OverrideRow { api, limit, key: whom, quota, mode, until, who, reason, remove } = row;
+    if remove {
+        let (api, limit, key) = (needed("api", api)?, needed("limit", limit)?, key(whom)?);
+        return Ok(Read::ForService(Row::RemoveOverride {
+            api,
+            limit,
+            key,
+            who: who.unwrap_or_default(),
+        }));
+    }
+    let set = SetOverride { api, limit, key: whom, quota, mode, until, span: None, who, reason };
+    let mut record = override_record(set, now)?;
+    record.key.iter_mut().for_each(|key| key.sort_unstable());
+    Ok(if record.has_ended(now) {
+        Read::Settled(RowOutcome::of(Effect::Ended))
+    } else if is_left_over(&record, loaded) {
+        let id = Some(format!("{:032x}", record.id()));
+        Read::Settled(RowOutcome { id, ..RowOutcome::of(Effect::Unchanged) })
+    } else {
+        Read::ForService(Row::SetOverride(record))
+    })
+}
+
+/// Whether this very override is stored, though it could not be set so today: it does not fit the
+/// policy any more, or has an address in an unusual spelling. An export has such overrides.
+fn is_left_over(record: &OverrideRecord, loaded: &LoadedPolicy) -> bool {
+    let OverrideRecord { api, limit, key, .. } = record;
+    let says = |of: &OverrideRecord| {
+        (of.quota.clone(), of.mode, of.until.map(format_time), of.reason.clone())
+    };
+    let stored = loaded.overrides().records().get(record.id());
+    stored.is_some_and(|stored| says(&stored.record) == says(record))
+        && (record.counters(&loaded.policy).is_err()
+            || key.as_ref().is_some_and(|key| loaded.policy.usual_key(api, limit, key) != *key))
+}
+
+fn short(mut message: String) -> String {
+    if message.len() > ERROR_BYTES_MAX {
+        message.truncate(message.floor_char_boundary(ERROR_BYTES_MAX));
+        message.push('…');
+    }
+    message
+}
+
+impl RowOutcome {
+    fn of(effect: Effect) -> Self {
+        Self { effect, id: None, account_id: None, error: None }
+    }
+}
+
+impl From<Result<RowReport, String>> for RowOutcome {
+    fn from(report: Result<RowReport, String>) -> Self {
+        let RowReport { id, account_id, effect } = match report {
+            Ok(report) => report,
+            Err(error) => {
+                // A row has the `id` of an identity as its `hash`.
+                let error = Some(short(error.replacen("`id` ", "`hash` ", 1)));
+                return Self { error, ..Self::of(Effect::Wrong) };
+            }
+        };
+        let effect = match effect {
+            RowEffect::New => Effect::Added,
+            RowEffect::Changed => Effect::Changed,
+            RowEffect::Removed => Effect::Removed,
+            RowEffect::Same | RowEffect::Absent => Effect::Unchanged,
+        };
+        Self { effect, id: Some(id), account_id, error: None }
+    }
+}
+
+impl From<Growth> for BatchGrowth {
+    fn from(Growth { identities, accounts, overrides, bytes }: Growth) -> Self {
+        let [identities, accounts, overrides] =
+            [identities, accounts, overrides].map(|count| count.try_into().unwrap_or(u32::MAX));
+        Self { identities, accounts, overrides, bytes }
+    }
+}
+
+impl From<BatchGrowth> for Growth {
+    fn from(BatchGrowth { identities, accounts, overrides, bytes }: BatchGrowth) -> Self {
+        let [identities, accounts, overrides] = [identities, accounts, overrides].map(u64::from);
+        // No sum with what the server has may overflow.
+        Self { identities, accounts, overrides, bytes: bytes.min(u64::MAX / 4) }
+    }
+}

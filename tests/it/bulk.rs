@@ -1,0 +1,332 @@
+//! `identity import` and `export`, and the same for overrides.
+
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener};
+
+use serde_json::{Value, json};
+
+use crate::fleet::Fleet;
+use crate::frontends::serve_policy;
+use crate::http;
+use crate::support::{Daemon, Directory, Output, command, run, until};
+
+const POLICY: &str = r#"schema = 1
+[api.shop]
+tiers = ["free", "pro"]
+subject.account = ["api_key", "session"]
+[api.shop.limit]
+plan = { per = ["account"], fixed.tier = { free = "5/hour, 50/day", pro = "9/hour, 90/day" } }
+"#;
+
+const KEYS: &str = "api_key,account,tier\nk1,Müller,pro\nk2,Müller,\nk3,b,free\n";
+
+/// A server with a data directory.
+struct Shop {
+    daemon: Daemon,
+    directory: Directory,
+}
+
+impl Shop {
+    fn start(name: &str) -> Self {
+        let directory = Directory::new(&format!("bulk-{name}"));
+        directory.write("shop.toml", POLICY);
+        Self::serve(directory)
+    }
+
+    fn serve(directory: Directory) -> Self {
+        let path = directory.0.display();
+        let daemon =
+            serve_policy(&format!("{path}/shop.toml"), &["--data", &format!("{path}/data")]);
+        Self { daemon, directory }
+    }
+
+    fn import(&self, kind: &str, bytes: impl AsRef<[u8]>, flags: &[&str]) -> Output {
+        import(&self.directory, self.daemon.admin, kind, bytes.as_ref(), flags)
+    }
+
+    /// The summary of an import that succeeds.
+    #[track_caller]
+    fn imported(&self, kind: &str, bytes: impl AsRef<[u8]>, flags: &[&str]) -> String {
+        self.import(kind, bytes, flags).ok().stdout.trim_end().to_owned()
+    }
+
+    /// The errors of an import that fails and changes nothing.
+    #[track_caller]
+    fn refused(&self, kind: &str, bytes: impl AsRef<[u8]>, flags: &[&str]) -> String {
+        let before = self.export(kind, "csv");
+        let Output { code, stderr, .. } = self.import(kind, bytes, flags);
+        assert!(code == 2 && stderr.ends_with("Nothing was changed.\n"), "{code} {stderr}");
+        assert_eq!(self.export(kind, "csv"), before);
+        stderr
+    }
+
+    fn export(&self, kind: &str, format: &str) -> String {
+        self.daemon.admin_command(&[kind, "export", "--format", format]).ok().stdout
+    }
+}
+
+fn import(at: &Directory, admin: SocketAddr, kind: &str, bytes: &[u8], flags: &[&str]) -> Output {
+    fs::write(at.0.join("f"), bytes).unwrap();
+    let mut import = command([kind, "import", "f", "--admin", &admin.to_string()]);
+    run(import.args(flags).current_dir(&at.0))
+}
+
+fn summary([added, changed, removed, unchanged]: [usize; 4]) -> String {
+    format!("{added} added · {changed} changed · {removed} removed · {unchanged} unchanged")
+}
+
+/// What a key may send in an hour.
+fn hourly(admin: SocketAddr, key: &str) -> Value {
+    let body =
+        json!({ "api": "shop", "method": "GET", "path": "/", "attributes": { "api_key": key } });
+    http::post(admin, "/v1/peek", &body.to_string()).json()["limits"][0]["limit"].clone()
+}
+
+fn many_keys(count: usize) -> String {
+    let rows = (0..count).map(|at| format!("key-{at},a{},pro\n", at / 2));
+    rows.fold("api_key,account,tier\n".to_owned(), |all, row| all + &row)
+}
+
+#[test]
+fn an_import_decides_checks_and_survives_a_crash() {
+    let shop = Shop::start("crash");
+    let dry = shop.imported("identity", KEYS, &["--dry-run"]);
+    assert_eq!(dry, format!("dry run, which changes nothing: {}", summary([3, 0, 0, 0])));
+    assert_eq!(shop.imported("identity", KEYS, &[]), summary([3, 0, 0, 0]));
+    let overrides = "limit,account,quota\nshop.plan,b,77/hour\n";
+    assert_eq!(shop.imported("override", overrides, &[]), summary([1, 0, 0, 0]));
+
+    let Shop { daemon, directory } = shop;
+    drop(daemon);
+    let shop = Shop::serve(directory);
+    assert_eq!(["k1", "k2", "k3"].map(|key| hourly(shop.daemon.admin, key)), [9, 9, 77]);
+    assert_eq!(shop.imported("identity", KEYS, &[]), summary([0, 0, 0, 3]));
+    assert_eq!(
+        shop.imported("identity", "account,tier\nMüller,free\n", &[]),
+        summary([0, 1, 0, 0])
+    );
+    assert_eq!(hourly(shop.daemon.admin, "k2"), 5);
+}
+
+#[test]
+fn a_file_means_the_same_however_it_was_saved() {
+    let shop = Shop::start("saved");
+    shop.imported("identity", KEYS, &[]);
+    let tabs = format!("\u{feff}{}", KEYS.replace(',', "\t").replace('\n', "\r\n"));
+    for file in [
+        tabs.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        KEYS.replace('\n', "\r").chars().map(|c| c as u8).collect(),
+        Vec::from(
+            "sep=;\nTier; API Key ;ACCOUNT;;\n\npro; \"k1\";Müller ;;\n;;;;\n;k2;Müller\nfree;k3;b",
+        ),
+        Vec::from(
+            "{\"api_key\":\"k1\",\"account\":\"Müller\",\"tier\":\"pro\"}\r\n\r\n\
+             {\"attribute\":\"api_key\",\"value\":\"k2\",\"account\":\"Müller\",\"tier\":null}\n\
+             {\"api\":\"shop\",\"api_key\":\"k3\",\"account\":\"b\"}",
+        ),
+    ] {
+        assert_eq!(shop.imported("identity", file, &[]), summary([0, 0, 0, 3]));
+    }
+    let file = File::open(shop.directory.write("in", "api_key,account,Name\nk4,b,Bo\nk4,b,Bo\n"));
+    let mut piped = command(["identity", "import", "-", "--ignore", "name", "--json", "--admin"]);
+    let report = run(piped.arg(shop.daemon.admin.to_string()).stdin(file.unwrap())).ok().json();
+    assert_eq!([&report[0]["added"], &report[0]["repeated"]], [1, 1]);
+}
+
+#[test]
+fn all_errors_have_their_line_and_no_secret() {
+    const SECRET: &str = "sk_live_4eC39HqLyjWDarjt";
+    let shop = Shop::start("errors");
+    let keys = format!(
+        "api_key,account,tier\n{SECRET},a,pro\n{SECRET},b,\nk2,a,free\nk3,c,gold\n1.23E+15,d,\n\
+         k4,,\n,e,pro\nk5,f,{SECRET}\nk6,g,pro,{SECRET}\nk7,h"
+    );
+    let overrides = format!(
+        "limit,key,quota,until\nshop.plan,account=a,1/hour,\nshop.plan,account=a,2/hour,\n\
+         shop.plna,*,off,\nshop.plan,account=b,many,\nshop.plan,,block,\nshop.plan,{SECRET}==,block,\n\
+         shop.plan,account=c,block,1/2/2031\n"
+    );
+    let json =
+        format!("{{\"api_key\":1e30,\"account\":\"a\"}}\n\"{SECRET}\"\n{{\"{SECRET}\":\"a\"}}");
+    let of_keys = [
+        (3, "line 2 has the same identity"),
+        (4, "line 2 gives this account another tier"),
+        (5, "no tier `gold`"),
+        (6, "ruined `api_key`"),
+        (7, "`account` is missing"),
+        (8, "`api_key` is empty"),
+        (9, "no tier `…`"),
+        (10, "column 4 has a value"),
+        (11, "cut off"),
+    ];
+    let of_overrides = [
+        (3, "line 2 has the same override"),
+        (4, "did you mean `plan`"),
+        (5, "many"),
+        (6, "the key is missing"),
+        (7, "`key` must be"),
+        (8, "`until` must be"),
+    ];
+    for (kind, file, expected) in [
+        ("identity", keys, &of_keys[..]),
+        ("override", overrides, &of_overrides),
+        ("identity", json, &[(1, "whole number"), (2, "not one JSON"), (3, "must name its")]),
+        ("identity", format!("{SECRET},a,pro\n"), &[(1, "must name its columns")]),
+        ("identity", "api_key,acount,tier,Tier\n".into(), &[(1, "`account`?"), (1, "twice")]),
+    ] {
+        let errors = shop.refused(kind, file, &[]);
+        assert_eq!(errors.lines().count(), expected.len() + 2, "{errors}");
+        for (found, (line, words)) in errors.lines().zip(expected) {
+            assert!(found.starts_with(&format!("f:{line}: ")) && found.contains(words), "{found}");
+        }
+        assert!(!errors.contains(SECRET), "{errors}");
+    }
+    let rows = json!({ "rows": [{ "account": "a", "tier": "pro" }, { "account": "b" }] });
+    assert_eq!(
+        http::post(shop.daemon.admin, "/v1/identities/batch", &rows.to_string()).status,
+        400
+    );
+    assert_eq!(shop.export("identity", "jsonl"), "");
+}
+
+#[test]
+fn an_export_brings_back_exactly_what_was_there_but_only_to_its_own_server() {
+    let (shop, other) = (Shop::start("export"), Shop::start("export-other"));
+    let names = ["=1+1", "007", "1.23E+15", " a\n\"b\", c ", "'d", "é;@e"];
+    let lines = |row: &dyn Fn(&str) -> Value| names.map(|name| format!("{}\n", row(name))).concat();
+    let keys = lines(&|name| json!({ "session": name, "account": name, "tier": "pro" }))
+        + r#"{"account":"keyless","tier":"free"}"#;
+    let overrides = lines(
+        &|name| json!({ "limit": "shop.plan", "key": { "account": name }, "quota": "1/hour, 2/day", "reason": name }),
+    );
+    shop.imported("identity", keys, &[]);
+    shop.imported("override", overrides, &["--who", "=ann"]);
+    let by_hash =
+        ["override", "set", "shop.plan", "@hash=0123456789abcdef", "off", "--for", "1day"];
+    shop.daemon.admin_command(&by_hash).ok();
+
+    for (kind, foreign) in [("identity", 6), ("override", 1)] {
+        let exact = shop.export(kind, "jsonl");
+        for format in ["csv", "jsonl"] {
+            let file = shop.export(kind, format);
+            assert!(![",=", ",@", ",\"=", ",007"].iter().any(|it| file.contains(it)), "{file}");
+            assert_eq!(shop.imported(kind, &file, &["--replace"]), summary([0, 0, 0, 7]));
+            assert_eq!(other.refused(kind, &file, &[]).matches("another cluster").count(), foreign);
+            shop.imported(kind, "", &["--replace", "--max-removals", "7"]);
+            assert_eq!(shop.export(kind, "jsonl"), "");
+            assert_eq!(shop.imported(kind, &file, &[]), summary([7, 0, 0, 0]));
+            assert_eq!(shop.export(kind, "jsonl"), exact);
+        }
+    }
+}
+
+#[test]
+fn an_export_can_be_imported_though_an_override_no_longer_fits_the_policy() {
+    let shop = Shop::start("unfit");
+    shop.imported("override", "limit,account,quota\nshop.plan,a,1/hour\n", &[]);
+    let Shop { daemon, directory } = shop;
+    drop(daemon);
+    directory.write("shop.toml", &POLICY.replace("plan =", "other ="));
+    let shop = Shop::serve(directory);
+    let file = shop.export("override", "csv");
+    assert_eq!(shop.imported("override", &file, &["--replace"]), summary([0, 0, 0, 1]));
+    assert!(shop.refused("override", file.replace("1/", "2/"), &[]).contains("no limit `plan`"));
+}
+
+#[test]
+fn an_export_that_fails_leaves_the_old_file() {
+    let Shop { daemon, directory } = &Shop::start("file");
+    let file = directory.write("keys.csv", "old");
+    let mut export = command(["identity", "export", &file, "--admin", &daemon.admin.to_string()]);
+    assert_eq!(run(&mut export).ok().stdout, format!("{file} · 0 rows\n"));
+    assert_eq!(daemon.admin_command(&["identity", "export", &file, "--api", "shoe"]).code, 2);
+    assert_eq!(fs::read_to_string(&file).unwrap(), "api,attribute,hash,account,tier\n");
+}
+
+#[test]
+fn replace_removes_only_what_the_file_could_have_and_never_much() {
+    let shop = Shop::start("replace");
+    shop.imported("identity", many_keys(40), &[]);
+    shop.imported("identity", "session,account\ns1,a19\n", &[]);
+    for (cut, removals) in
+        [(String::new(), "41 of 41"), (many_keys(0), "40 of 40"), (many_keys(29), "11 of 40")]
+    {
+        let errors = shop.refused("identity", cut, &["--replace"]);
+        assert!(errors.contains(&format!("would remove {removals}")), "{errors}");
+    }
+    let replaced = shop.imported("identity", many_keys(36), &["--replace"]);
+    assert_eq!(replaced, summary([0, 0, 4, 36]) + " · 1 left without a tier");
+    assert!(shop.export("identity", "csv").ends_with(",a19,pro\n"));
+
+    shop.imported("override", "limit,account,quota\nshop.plan,a,off\nshop.plan,b,off\n", &[]);
+    let file = "limit,key,quota,until\nplan,account=a,block,\nplan.day,*,1/day,\nplan,account=c,off,2020-01-01\n";
+    let replaced = shop.imported("override", file, &["--replace", "--api", "shop", "--who", "ann"]);
+    assert_eq!(replaced, summary([1, 1, 1, 0]) + " · 1 skipped because they have ended");
+    let rows = "shop,plan,account=a,block,,,ann,\nshop,plan.day,*,1/day,,,ann,\n";
+    assert_eq!(shop.export("override", "csv").split_once('\n').unwrap().1, rows);
+}
+
+/// Passes the requests of one connection on to a server. Refuses the second batch with changes.
+fn fail_midway(listener: &TcpListener, admin: SocketAddr) {
+    let (mut stream, mut batches) = (BufReader::new(listener.accept().unwrap().0), 0);
+    loop {
+        let head: Vec<_> =
+            (&mut stream).lines().map_while(Result::ok).take_while(|it| !it.is_empty()).collect();
+        let Some(length) = head.iter().find_map(|it| it.strip_prefix("content-length: ")) else {
+            return;
+        };
+        let mut body = String::new();
+        (&mut stream).take(length.parse().unwrap()).read_to_string(&mut body).unwrap();
+        batches += usize::from(body.contains("\"dry_run\":false"));
+        let (status, answer) = match batches {
+            2 => (507, r#"{"error":{"code":"NOT_KEPT","message":"the disk is full"}}"#.to_owned()),
+            _ => (200, http::post(admin, "/v1/identities/batch", &body).body),
+        };
+        let answer =
+            format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{answer}", answer.len());
+        stream.get_mut().write_all(answer.as_bytes()).unwrap();
+    }
+}
+
+#[test]
+fn an_import_that_stops_says_how_far_it_came_and_can_be_repeated() {
+    let (shop, keys) = (Shop::start("midway"), many_keys(5_010));
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (proxy, admin) = (listener.local_addr().unwrap(), shop.daemon.admin);
+    std::thread::spawn(move || fail_midway(&listener, admin));
+    let stopped = import(&shop.directory, proxy, "identity", keys.as_bytes(), &[]);
+    let account = "the disk is full\nThe import stopped. 5000 of 5010 changes are made, with all \
+                   rows up to line 5001, and the next 10 may be.";
+    assert!(stopped.code == 2 && stopped.stderr.contains(account), "{stopped:?}");
+    assert_eq!(shop.imported("identity", &keys, &[]), summary([10, 0, 0, 5_000]));
+    assert_eq!(shop.export("identity", "jsonl").lines().count(), 5_010);
+}
+
+#[test]
+fn all_nodes_have_an_import_after_a_restart_and_so_has_one_that_joins() {
+    let mut fleet = Fleet::begin("bulk-cluster", POLICY, 3, 1);
+    let follower = (fleet.leader() + 1) % 3;
+    let overrides = (0..100).map(|at| format!("shop.plan,a{at},{}/hour\n", 100 + at));
+    let overrides = overrides.fold("limit,account,quota\n".to_owned(), |all, row| all + &row);
+    for (kind, file) in [("identity", many_keys(1_500)), ("override", overrides)] {
+        import(&fleet.directory, fleet.seats[follower].admin, kind, file.as_bytes(), &[]).ok();
+    }
+    let exports = |fleet: &Fleet, node| {
+        ["identity", "override"].map(|kind| fleet.admin_command(node, &[kind, "export"]).stdout)
+    };
+    let expected = exports(&fleet, follower);
+    assert_eq!(expected.each_ref().map(|file| file.lines().count()), [1_501, 101]);
+
+    fleet.stop_all();
+    fleet.restart(&[0, 1, 2]);
+    fleet.join(3);
+    for node in 0..4 {
+        until("the node has all records", || exports(&fleet, node) == expected);
+    }
+    let joined = fleet.seats[3].admin;
+    assert_eq!([hourly(joined, "key-15"), hourly(joined, "key-1499")], [107, 9]);
+    let again =
+        import(&fleet.directory, joined, "identity", expected[0].as_bytes(), &["--replace"]);
+    assert_eq!(again.ok().stdout.trim_end(), summary([0, 0, 0, 1_500]));
+}
