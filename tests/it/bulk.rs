@@ -172,6 +172,11 @@ fn all_errors_have_their_line_and_no_secret() {
         ("identity", keys, &of_keys[..]),
         ("override", overrides, &of_overrides),
         ("identity", json, &[(1, "whole number"), (2, "not one JSON"), (3, "must name its")]),
+        (
+            "identity",
+            "api_key,account\n\"k\n1\",a\nk2,a\0\n".into(),
+            &[(2, "hidden"), (4, "hidden")],
+        ),
         ("identity", format!("{SECRET},a,pro\n"), &[(1, "must name its columns")]),
         ("identity", "api_key,acount,tier,Tier\n".into(), &[(1, "`account`?"), (1, "twice")]),
     ] {

@@ -229,6 +229,11 @@ fn csv_cells<'c>(record: Record, header: &[Column<'c>]) -> Result<Vec<(&'c str, 
                      it again. If the cell is right, begin it with an apostrophe"
                 ));
             }
+            Column::Known(name)
+                if !FREE_TEXT.contains(name) && cell::trim(text).contains(char::is_control) =>
+            {
+                return Err(format!("`{name}` has a line break or another hidden character in it"));
+            }
             Column::Known(name) => cells.push((*name, cell::read(text).into_owned())),
             Column::Unnamed if !cell::trim(text).is_empty() => {
                 return Err(format!(
