@@ -73,6 +73,10 @@ impl<'n> Server<'n> {
 
     /// Why the server has no room for more records.
     pub(super) fn no_room(&mut self, growth: BatchGrowth) -> Result<Option<String>, String> {
+        // A server that is full still takes what adds nothing.
+        if growth == BatchGrowth::default() {
+            return Ok(None);
+        }
         let fields = format!(r#""dry_run":true,"room_for":{}"#, json!(growth));
         Ok(self.send(&Batch::default(), &fields)?.no_room)
     }
