@@ -317,6 +317,8 @@ def probe(node: Node, has_begun: Event, is_over: Event) -> tuple[float, int]:
             between = time.perf_counter()
             admin.request("GET", "/livez")
             admin.getresponse().read()
+            # The admin port ends a connection after 20 s, so each probe opens its own.
+            admin.close()
             if has_begun.is_set():
                 slowest = max(slowest, between - began, time.perf_counter() - between)
             has_begun.set()
