@@ -26,10 +26,11 @@ from pathlib import Path
 from typing import Any
 
 QUOTA = 30_000
+PERMITS = 20
 LIMITS = {
     "bucket": f'bucket = "1/day burst {QUOTA}"',
     "sliding": f'sliding = "{QUOTA}/day"',
-    "permits": f'concurrent = {QUOTA}, lease = "1hour"',
+    "permits": f'concurrent = {PERMITS}, lease = "1hour"',
     "reservations": f'sliding = "{QUOTA}/day"',
 }
 KINDS = [*LIMITS, "redis", "connections"]
@@ -187,32 +188,44 @@ class Flood:
 class Customer:
     """A known customer of each kind. A request without an answer may have been counted or not."""
 
-    def __init__(self) -> None:
+    def __init__(self, node: Node) -> None:
         self.counted: Counter[str] = Counter()
         self.unknown: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
         self.wrong: list[str] = []
+        # It stays open, like that of a gateway.
+        self.connection = http.client.HTTPConnection("127.0.0.1", node.http, timeout=30)
+        self.node = node
 
-    def used(self, kind: str, node: Node) -> int | None:
+    def used(self, kind: str) -> int | None:
         """Makes a request, and returns what the server has counted with it."""
         if kind == "redis":
-            reply = increment(node.resp, ["known"])[0]
+            reply = increment(self.node.resp, ["known"])[0]
+            self.refused[kind] += reply.startswith(b"-OOM")
             return int(reply[1:]) if reply.startswith(b":") else None
-        answer = ask(node.admin, route(kind), request(kind, "known"))
-        self.refused[kind] += "TABLE_FULL" in json.dumps(answer)
-        limits = answer.get("limits") if isinstance(answer, dict) else None
-        return QUOTA - int(limits[0]["remaining"]) if limits else None
+        body = json.dumps(request(kind, "known"))
+        self.connection.request("POST", route(kind), body, {"content-type": "application/json"})
+        answer = self.connection.getresponse().read()
+        self.refused[kind] += b"TABLE_FULL" in answer
+        limits = json.loads(answer).get("limits")
+        return int(limits[0]["limit"] - limits[0]["remaining"]) if limits else None
 
-    def request_each(self, node: Node) -> None:
+    def request_each(self, progress: float) -> None:
+        """The permits last for two thirds of the flood. Then more of them must be denied."""
         for kind in KINDS[:-1]:
-            used = None
-            with suppress(*FAILURES):
-                used = self.used(kind, node)
+            if kind == "permits" and self.counted[kind] > progress * PERMITS * 1.5:
+                continue
+            try:
+                used = self.used(kind)
+            except FAILURES:
+                used = None
+                self.connection.close()
             if used is None:
                 self.unknown[kind] += 1
                 continue
             self.counted[kind] += 1
-            if not 0 <= used - self.counted[kind] <= self.unknown[kind]:
+            least = min(self.counted[kind], PERMITS if kind == "permits" else QUOTA)
+            if not least <= used <= least + self.unknown[kind]:
                 self.wrong.append(f"{kind}: {used} counted after {self.counted[kind]} requests")
 
 
@@ -239,8 +252,8 @@ def start(arguments: argparse.Namespace, stack: ExitStack) -> list[Node]:
 
 def run(arguments: argparse.Namespace, nodes: list[Node]) -> list[str]:
     """Floods the nodes, prints the figures, and returns what went wrong."""
-    flood, customer, snapshots = Flood(arguments.binary, nodes), Customer(), 0
-    customer.request_each(nodes[-1])
+    flood, customer, snapshots = Flood(arguments.binary, nodes), Customer(nodes[-1]), 0
+    customer.request_each(0)
     threads = flood.threads()
     for thread in threads:
         thread.start()
@@ -254,7 +267,7 @@ def run(arguments: argparse.Namespace, nodes: list[Node]) -> list[str]:
             nodes[0].kill()
             time.sleep(arguments.seconds / 10)
             nodes[0].start(arguments)
-        customer.request_each(nodes[-1])
+        customer.request_each(elapsed / arguments.seconds)
         if turn % 10 == 0:
             admin = f"127.0.0.1:{nodes[turn // 10 % len(nodes)].admin}"
             command = [arguments.binary, "snapshot", "now", "--admin", admin]
@@ -287,6 +300,8 @@ def run(arguments: argparse.Namespace, nodes: list[Node]) -> list[str]:
         print(f"{kind}: {flood.refused[kind]} refused{known}")
         if flood.refused[kind] == 0:
             wrong.append(f"{kind}: nothing was refused, so the flood was too short")
+        if kind != "connections" and customer.counted[kind] < 2:
+            wrong.append(f"{kind}: the known customer got no decisions")
         if customer.refused[kind] > 0:
             wrong.append(f"{kind}: the known customer was refused {customer.refused[kind]} times")
     return wrong

@@ -40,6 +40,10 @@ pub const NEW_PERCENT: u64 = 80;
 /// From here on, nothing grows but reserves.
 pub const KNOWN_PERCENT: u64 = 90;
 
+/// Until here, a counter with few permits gets another, and known customers get reservations. So
+/// counters that take thousands of permits leave them some room.
+const MODEST_PERCENT: u64 = 92;
+
 /// The reserves of all limits together.
 const RESERVES_PERCENT: u64 = 6;
 
@@ -244,6 +248,9 @@ impl Room<'_> {
             let own = Demand { pooled, heap: 0 };
             let percent = if is_new { NEW_PERCENT } else { KNOWN_PERCENT };
             let fits = self.fits(own, percent)
+                || !is_new
+                    && self.fits(own, MODEST_PERCENT)
+                    && pinned.holds_few_permits(charge, now)
                 || self.fits(own, 100) && self.take_from_reserve(charge.limit, pooled, pinned);
             if !fits && lacking.is_none_or(|(_, was_new)| !was_new) {
                 lacking = Some((Some(charge.limit), is_new));
@@ -254,8 +261,7 @@ impl Room<'_> {
         let stores = self.state.sessions.bytes() + self.state.reservations.bytes();
         let percent = match is_known {
             _ if 2 * stores < self.percent(STORE_RESERVE_PERCENT) => 100,
-            // A flood of permits must not take the last room for reservations.
-            true => KNOWN_PERCENT + STORE_RESERVE_PERCENT,
+            true => MODEST_PERCENT,
             false => KNOWN_PERCENT,
         };
         let lacking = lacking.or((!self.fits(heap, percent)).then_some((None, false)));

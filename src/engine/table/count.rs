@@ -28,6 +28,10 @@ pub(super) struct KeyCounts {
     is_enforced_elsewhere: AtomicBool,
     /// See [`Table::is_tight`](super::Table::is_tight).
     pub(super) is_tight: AtomicBool,
+    /// How many counters hold permits.
+    pub(super) heaps: AtomicU64,
+    /// For how many permits each of them is charged in advance. See `footprint`.
+    pub(super) permits_ahead: AtomicU64,
 }
 
 struct Count {
@@ -75,6 +79,8 @@ impl KeyCounts {
             low_caps: AtomicU64::new(0),
             is_enforced_elsewhere: AtomicBool::new(false),
             is_tight: AtomicBool::new(false),
+            heaps: AtomicU64::new(0),
+            permits_ahead: AtomicU64::new(1),
         }
     }
 
@@ -89,6 +95,7 @@ impl KeyCounts {
         (0..).zip(&other.limits).for_each(|(limit, of)| self.cap(LimitId(limit), of.keys_max()));
         self.reserves.iter().zip(&other.reserves).for_each(|(to, from)| copy(to, from));
         copy(&self.reserves_end, &other.reserves_end);
+        copy(&self.permits_ahead, &other.permits_ahead);
         if other.is_enforced_elsewhere.load(Ordering::Relaxed) {
             self.leave_caps_to_caller();
         }

@@ -27,6 +27,10 @@ const FIRST_ARRAY_BYTES: u64 = 16 << 10;
 /// Every counter without a ring is charged a cell, because a narrow one may become wide at any time.
 const CELL_BYTES: u64 = size_of::<Cell>() as u64;
 
+/// A counter with permits is charged in advance for as many as the largest concurrency limit allows,
+/// up to this. So the keys of a flood cannot take the permits of known customers by coming again.
+const PERMITS_AHEAD_MAX: u64 = 32;
+
 const WIDTHS: [CountWidth; 3] = [CountWidth::Small, CountWidth::Medium, CountWidth::Large];
 
 /// Bytes in each pool of a table: slots, cells, shares of permits, and rings of each width.
@@ -36,7 +40,10 @@ pub struct Footprint(pub [u64; 6]);
 impl Footprint {
     const SLOT: Self = Self([SLOT_BYTES, 0, 0, 0, 0, 0]);
     const COUNTER: Self = Self([SLOT_BYTES, CELL_BYTES, 0, 0, 0, 0]);
-    const SHARE: Self = Self([SLOT_BYTES, 0, Shares::RECORD_BYTES, 0, 0, 0]);
+
+    const fn shares(count: u64) -> Self {
+        Self([count * SLOT_BYTES, 0, count * Shares::RECORD_BYTES, 0, 0, 0])
+    }
 
     fn ring(width: CountWidth) -> Self {
         Self(from_fn(|pool| if pool == 3 + width as usize { width.bytes() } else { 0 }))
@@ -70,6 +77,32 @@ impl Table {
         let [small, medium, large] = from_fn(|width| rings[width].0 * WIDTHS[width].bytes());
         let shares = shares * Shares::RECORD_BYTES;
         Footprint([keys * SLOT_BYTES, cells * CELL_BYTES, shares, small, medium, large])
+            + Footprint::shares(self.permits_paid())
+    }
+
+    /// How many permits are charged in advance and not given yet.
+    fn permits_paid(&self) -> u64 {
+        let heaps = self.counts.heaps.load(Ordering::Relaxed);
+        (heaps * self.permits_ahead()).saturating_sub(self.shares.in_use())
+    }
+
+    fn permits_ahead(&self) -> u64 {
+        self.counts.permits_ahead.load(Ordering::Relaxed)
+    }
+
+    /// Notes that a counter has got its first permit, or lost its last one. The models leave that out.
+    pub(super) fn count_heaps(&self, more: i64) {
+        if !cfg!(table_model) {
+            self.counts.heaps.fetch_add(more as u64, Ordering::Relaxed);
+        }
+    }
+
+    /// Notes that a limit of so many units gives a permit.
+    pub(super) fn expect_permits(&self, units: u64) {
+        let ahead = units.min(PERMITS_AHEAD_MAX);
+        if !cfg!(table_model) && ahead > self.permits_ahead() {
+            self.counts.permits_ahead.fetch_max(ahead, Ordering::Relaxed);
+        }
     }
 
     /// What the pools hold, free pieces included.
@@ -124,12 +157,24 @@ impl Pinned<'_> {
                 Footprint::SLOT + Footprint::ring(CountWidth::holding(deepest))
             }
             (CounterStorage::Ring, false) => self.wider_ring(charge, units.min(deepest), now),
-            (CounterStorage::Permits, true) => Footprint::COUNTER + Footprint::SHARE,
-            (CounterStorage::Permits, false) => Footprint::SHARE,
+            (CounterStorage::Permits, true) => {
+                let ahead = charge.quota.limit().min(PERMITS_AHEAD_MAX);
+                Footprint::COUNTER + Footprint::shares(ahead.max(self.table.permits_ahead()))
+            }
+            (CounterStorage::Permits, false) => {
+                Footprint::shares(u64::from(self.table.permits_paid() == 0))
+            }
             (_, true) => Footprint::COUNTER,
             (_, false) => Footprint::default(),
         };
         (bytes, is_new)
+    }
+
+    /// Whether the charge's counter holds fewer permits than were charged for it in advance.
+    pub(crate) fn holds_few_permits(&self, charge: &Charge, now: Now) -> bool {
+        let held = || self.read(charge, now).ok()?.used();
+        charge.quota.storage() == CounterStorage::Permits
+            && held().is_some_and(|held| held < self.table.permits_ahead())
     }
 
     /// The ring that would replace the counter's own, if that has no room for `units` more.

@@ -375,10 +375,12 @@ impl Pinned<'_> {
         match (locked.payload.cell(), heap.is_empty()) {
             (Some(cell), false) => cells.write(cell, heap.to_words()),
             (Some(cell), true) => {
+                self.table.count_heaps(-1);
                 locked.payload = Payload::FRESH;
                 cells.put_back(cell);
             }
             (None, false) => {
+                self.table.count_heaps(1);
                 let cell = cells.take();
                 cells.write(cell, heap.to_words());
                 locked.payload = Payload::wide(cell);

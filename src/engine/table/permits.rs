@@ -192,6 +192,7 @@ impl<'t> Pinned<'t> {
         let (shares, mut heap) = (&self.table.shares, self.heap(locked));
         let expires_at = now.time.after(concurrent.lease());
         let lease = concurrent.lease();
+        self.table.expect_permits(concurrent.units());
         let (serial, number) = (grant.serial, grant.given);
         let share = Share { counter: counter.0, serial, number, units, expires_at, lease };
         let link = shares.take(&share);

@@ -65,9 +65,9 @@ fn permits_of_a_known_customer_get_memory_for_longer_but_not_for_ever() {
     let node = node();
     assert_eq!(node.check("c", &[("k", "ada")]), "allow");
     flood(&node, "c", "");
-    let permits = (0..5000).take_while(|_| node.check("c", &[("k", "ada")]) == "allow").count();
-    // About a tenth of the megabyte, at 64 bytes for a permit, and as many unless a slot is vacant.
-    assert!((100_000 / 128..=100_000 / 64).contains(&permits), "{permits}");
+    let permits = (0..20_000).take_while(|_| node.check("c", &[("k", "ada")]) == "allow").count();
+    // Four fifths of the megabyte were charged in advance, at 128 bytes for a permit.
+    assert!((4000..900_000 / 128).contains(&permits), "{permits}");
     assert!(node.service.memory_figures().used <= 900_000);
 }
 

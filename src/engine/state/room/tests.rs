@@ -133,6 +133,22 @@ fn a_replica_counts_what_the_pools_of_another_hold() {
     assert!((190..=208).contains(&taken), "{taken}");
 }
 
+#[test]
+fn keys_of_a_flood_that_come_again_do_not_take_the_permits_of_a_known_customer() {
+    // All permits of a small limit are charged in advance. Of a large one the first 32 are.
+    for (units, given) in [(5, 5), (1000, 32)] {
+        let state = state();
+        let permit = |key| charge(key, Quota::concurrent(units, HOUR).unwrap(), 1);
+        let is_given = |key| check(&state, permit(key)) == Some(Verdict::Allow);
+        assert!(is_given(1 << 40));
+        let keys = flood(is_given) as u64;
+        for _ in 0..50 {
+            (0..keys).for_each(|key| _ = is_given(key));
+        }
+        assert!((1..given).all(|_| is_given(1 << 40)), "{units}");
+    }
+}
+
 /// A refusal would let the request pass uncounted.
 #[test]
 fn without_memory_a_customer_at_the_quota_is_denied_and_not_refused() {
