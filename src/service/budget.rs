@@ -21,7 +21,10 @@ use super::connections::ConnectionMemory;
 const PROGRAM_BYTES: u64 = 12_000_000;
 
 /// What a thread of a frontend takes with its stack and its buffers.
-const THREAD_BYTES: u64 = 400_000;
+const THREAD_BYTES: u64 = 300_000;
+
+/// What Raft takes before it has done anything: nearly all of it is tables for openraft's histograms.
+const RAFT_BYTES: u64 = 28_000_000;
 
 /// The least that must be left for the state.
 pub const STATE_BYTES_MIN: u64 = 2_000_000;
@@ -31,7 +34,7 @@ pub const STATE_BYTES_MIN: u64 = 2_000_000;
 pub struct Plan {
     /// The whole budget.
     pub total: u64,
-    /// The program, its threads, and in a cluster the queues and the cache of the log.
+    /// The program, its threads, and in a cluster Raft, its queues and the cache of the log.
     pub fixed: u64,
     /// The recent entries of a cluster's log.
     pub log_cache: u64,
@@ -47,8 +50,9 @@ impl Plan {
     /// Divides a budget for a node with so many threads of frontends.
     pub fn divide(total: u64, threads: u64, is_cluster: bool) -> Self {
         let part = |divisor: u64, mebibytes_max: u64| (total / divisor).min(mebibytes_max << 20);
-        let (log_cache, queues) = if is_cluster { (part(32, 64), part(16, 256)) } else { (0, 0) };
-        let fixed = PROGRAM_BYTES + threads * THREAD_BYTES + log_cache + queues;
+        let (log_cache, raft) =
+            if is_cluster { (part(32, 64), RAFT_BYTES + part(16, 256)) } else { (0, 0) };
+        let fixed = PROGRAM_BYTES + threads * THREAD_BYTES + log_cache + raft;
         let (connections, buffers) = (total / 8, part(24, 1024));
         let left = total.saturating_sub(fixed + connections + 2 * buffers);
         // A replica's state counts twice, and that covers its snapshots.

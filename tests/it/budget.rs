@@ -73,7 +73,7 @@ fn the_smallest_budget_holds_also_while_its_node_is_down() {
     fleet.init(3);
     let budget = |size: &str| ["--max-memory", size].map(str::to_owned).to_vec();
     fleet.stop(2);
-    fleet.flags = budget("40M");
+    fleet.flags = budget("80M");
     fleet.restart(&[2]);
     let has_saved = |node| {
         let text = std::fs::read_to_string(format!("{}/budgets", fleet.data(node)));
@@ -88,7 +88,7 @@ fn the_smallest_budget_holds_also_while_its_node_is_down() {
     assert_eq!(memory(fleet.node(0))["smallest_node"], 3);
     flood_and_count(fleet.node(1 - fleet.leader()));
 
-    fleet.flags = budget("28M");
+    fleet.flags = budget("68M");
     let (_small, member) = (fleet.start(3), fleet.member(3));
     let added = fleet.admin_command(fleet.leader(), &["cluster", "add", &member]);
     assert!(added.stderr.contains("start it again with a higher --max-memory"), "{}", added.stderr);
