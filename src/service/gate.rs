@@ -9,8 +9,12 @@ use crate::engine::time::Now;
 
 use super::problem::Problem;
 
-/// While there is plenty of memory, a thread looks at it after this many charges.
-const CHARGES_PER_LOOK: usize = 256;
+/// While there is plenty of memory, a thread looks at it after this many charges. It looks
+/// earlier if they could take more than a hundredth of it.
+const CHARGES_PER_LOOK: u64 = 256;
+
+/// About the most that one charge takes: a new counter with the permits that it counts in advance.
+const CHARGE_BYTES: u64 = 4096;
 
 /// What one thread knows of the memory.
 #[derive(Default)]
@@ -35,8 +39,8 @@ impl Gate {
 
     #[cold]
     fn look(&mut self, state: &State, pinned: &Pinned<'_>) -> bool {
-        self.charges_left = CHARGES_PER_LOOK;
-        state.room(pinned.table());
+        let hundredth = state.room(pinned.table()).percent(1);
+        self.charges_left = (hundredth / CHARGE_BYTES).min(CHARGES_PER_LOOK) as usize;
         !pinned.table().is_tight()
     }
 
