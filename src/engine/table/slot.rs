@@ -201,7 +201,7 @@ pub(super) struct SlotId {
 
 impl SlotId {
     /// The counter that this charge is on.
-    #[inline]
+    #[inline(always)]
     pub(super) const fn of(charge: &Charge) -> Self {
         Self::counter(charge.key, charge.quota.kind())
     }
