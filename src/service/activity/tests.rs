@@ -255,7 +255,7 @@ fn a_notice_that_finds_the_queue_full_comes_with_the_next_request() {
     let notices = Notices::new(&SEED);
     let queue = notices.subscribe();
     let rounds = [(); 3].map(|()| {
-        for key in 0..1500 {
+        for key in 0..4500 {
             notices.note(
                 &[80],
                 &charge(1, key),
@@ -266,5 +266,5 @@ fn a_notice_that_finds_the_queue_full_comes_with_the_next_request() {
         }
         queue.try_iter().count()
     });
-    assert_eq!(rounds, [1024, 476, 0]);
+    assert_eq!(rounds, [4096, 404, 0]);
 }
