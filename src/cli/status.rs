@@ -40,8 +40,7 @@ fn as_text(status: &Status) -> String {
          checks       {}\n\
          denials      {}\n\
          {}\
-         connections  {}{}\n\
-         {}",
+         connections  {}{}\n",
         status.version,
         span(status.uptime_seconds),
         if status.draining { "draining" } else { "serving" },
@@ -73,7 +72,6 @@ fn as_text(status: &Status) -> String {
             0 => String::new(),
             many => format!(" · {} refused", count(many, "wrong token")),
         },
-        status.certificates.iter().map(expiry).collect::<String>(),
     );
     if let Some(memory) = &status.memory {
         let (state, source) = (memory.state_bytes, &memory.source);
@@ -82,6 +80,7 @@ fn as_text(status: &Status) -> String {
         let node = node.unwrap_or_default();
         text += &format!("memory       {now} of {max}{node} · budget {budget}, by {source}\n");
     }
+    text.extend(status.certificates.iter().map(expiry));
     text.extend(status.alarms.iter().map(|alarm| format!("alarm        {alarm}\n")));
     let mut rows =
         vec![["api", "limit", "kind", "mode", "keys", "most", "denials"].map(str::to_owned)];

@@ -299,9 +299,8 @@ fn operator_changes_that_were_answered_survive_a_kill() {
     let daemon = start();
     assert_eq!(left(&daemon, "held", "account=a2"), 293);
     assert_eq!(left(&daemon, "held", "account=a1"), 100);
-    // Without the override, the bucket has 50 units instead of 70, and is full again at the same
-    // time as before. So 20 used units become 14.3.
-    assert_eq!(left(&daemon, "slow", "account=a1"), 35);
+    // Without the override, the bucket has 50 units instead of 70, and 20 are still used.
+    assert_eq!(left(&daemon, "slow", "account=a1"), 30);
     ok(daemon.ask(&["check", "shop", "POST /x", "account=a2", "--cost", "3"]));
     take_snapshot(&daemon);
     kill(daemon);
