@@ -262,6 +262,7 @@ impl<S: Disk> StateMachine<S> {
                 // An announced policy is not in force yet.
                 let is_made = match outcome {
                     Ok(ChangeResult::Policy(_)) => self.host.policy_version() != before,
+                    Ok(ChangeResult::Batch(ref all)) => !all.is_empty(),
                     ref outcome => outcome.is_ok(),
                 };
                 if is_made && id.node != self.proposals.node() {

@@ -219,12 +219,14 @@ pub(super) struct Plan<'a> {
     identities: HashMap<Box<[u8]>, Option<Account>>,
     /// The overrides that the changes concern.
     overrides: HashSet<OverrideId>,
+    /// The subjects of the overrides that are set.
+    subjects: HashSet<OverrideId>,
 }
 
 impl<'a> Plan<'a> {
     pub(super) fn new(loaded: &'a LoadedPolicy, keep: Keep) -> Self {
-        let (changes, growth, identities, overrides) = Default::default();
-        Self { loaded, keep, changes, growth, identities, overrides }
+        let (changes, growth, identities, overrides, subjects) = Default::default();
+        Self { loaded, keep, changes, growth, identities, overrides, subjects }
     }
 
     /// Adds the changes of a row.
@@ -279,8 +281,22 @@ impl<'a> Plan<'a> {
     ) -> Result<RowReport, String> {
         let policy = &*self.loaded.policy;
         let of_account = tier.map(|tier| policy.account_record(&api, &account.account, tier));
-        let identity = Identity { api, attribute, value: usual, account };
-        [&identity].into_iter().chain(&of_account).try_for_each(|it| check_identity(policy, it))?;
+        let mut identity = Identity { api, attribute, value: usual, account };
+        let stored = |of: &Identity| {
+            let stored = self.loaded.identities.get(&of.api, &of.attribute, &of.value);
+            stored.map(Account::from).filter(|_| self.keep == Keep::Differences)
+        };
+        if tier.is_none() && identity.account.tier.is_none() {
+            // A row without a tier also leaves the one that an earlier release has stored with the key.
+            let stored = stored(&identity).filter(|it| it.account == identity.account.account);
+            identity.account.tier = stored.and_then(|it| it.tier);
+        }
+        // A record that stays as it is need not fit today's policy. So any export can be imported.
+        for record in [&identity].into_iter().chain(&of_account) {
+            if stored(record).as_ref() != Some(&record.account) {
+                check_identity(policy, record)?;
+            }
+        }
         let id_of = |of: &Identity| self.id_of(&of.api, &of.attribute, &of.value);
         let (id, account_id) = (id_of(&identity), of_account.as_ref().map(id_of));
         let respelled =
@@ -300,7 +316,7 @@ impl<'a> Plan<'a> {
         // The tier of one identity does not count once its account has one.
         let has_tier = || {
             let accounts = self.loaded.policy.identity_hasher(api, ACCOUNT);
-            !identity.is_account() && all.find(&accounts, account.account.as_bytes()).is_some()
+            account.tier.is_none() && all.find(&accounts, account.account.as_bytes()).is_some()
         };
         let effect = match &before {
             None => RowEffect::New,
@@ -355,13 +371,18 @@ impl<'a> Plan<'a> {
         let (id, counters) = (record.id(), record.counters(policy)?);
         let before = book.records().get(id).map(|stored| stored.record);
         let respelled: Vec<_> = book.respelled(id).map(|stored| stored.record).collect();
+        // The later of two overrides of one counter wins. So once one of a subject is set, those after
+        // it are set again.
+        let subject = override_id(&record.api, "", record.key.as_deref());
+        let keeps_place = !self.subjects.contains(&subject);
         let effect = match &before {
             _ if !respelled.is_empty() => RowEffect::Changed,
-            Some(before) if is_same(before, &record) => RowEffect::Same,
+            Some(before) if keeps_place && is_same(before, &record) => RowEffect::Same,
             Some(before) if !before.has_ended(record.set_at) => RowEffect::Changed,
             _ => RowEffect::New,
         };
         if effect != RowEffect::Same || self.keep == Keep::All || self.overrides.contains(&id) {
+            self.subjects.insert(subject);
             let is_first = self.overrides.insert(id);
             self.growth.overrides += u64::from(is_first && before.is_none());
             let had = before.map_or(0, |before| {

@@ -64,8 +64,12 @@ impl Service {
     /// Checks rows, and says what they would do. Changes nothing.
     ///
     /// # Errors
-    /// If there are more than [`ROWS_MAX`].
+    /// There are more than [`ROWS_MAX`], or the cluster could not carry them out.
     pub async fn check_rows(self: &Arc<Self>, rows: Vec<Row>) -> Result<RowsReport, RowsError> {
+        // An export begins without rows, and also works beside older nodes.
+        if !rows.is_empty() || self.all_know_batches().is_ok() {
+            self.catch_up().await?;
+        }
         self.plan(rows).await.map(|(report, _)| report)
     }
 
@@ -78,12 +82,7 @@ impl Service {
         by: Author,
         rows: Vec<Row>,
     ) -> Result<RowsReport, RowsError> {
-        self.all_know_batches().map_err(invalid)?;
-        if self.cluster_control.get().is_some() {
-            // Rows that make no difference are skipped, so this node must first have all that the
-            // cluster has answered.
-            drop(self.submit(OperatorChange::Batch(Vec::new())).await?);
-        }
+        self.catch_up().await?;
         let (report, changes) = self.plan(rows).await?;
         if !report.is_valid() {
             return Ok(report);
@@ -98,6 +97,16 @@ impl Service {
         drop(lines);
         last.unwrap_or_default().await.map_err(RowsError::NotSaved)?;
         Ok(report)
+    }
+
+    /// Waits until this node has all that its cluster has answered. Otherwise a row that makes a
+    /// difference could be skipped.
+    async fn catch_up(&self) -> Result<(), RowsError> {
+        self.all_know_batches().map_err(invalid)?;
+        if self.cluster_control.get().is_some() {
+            drop(self.submit(OperatorChange::Batch(Vec::new())).await?);
+        }
+        Ok(())
     }
 
     async fn plan(self: &Arc<Self>, rows: Vec<Row>) -> Result<(RowsReport, Weighed), RowsError> {

@@ -82,6 +82,12 @@ fn a_tier_is_set_while_a_node_is_down_and_reaches_a_node_that_joins() {
         fleet.await_caught_up(node, leader);
         assert_eq!(tiers(fleet.node(node)), json!(["pro", "pro", "pro"]));
     }
+    // Regression: a node without a majority found a file unchanged, by records that could be stale.
+    (0..3).for_each(|node| fleet.kill(node));
+    let file = fleet.directory.write("keys.csv", "key,account\nk2,a7\n");
+    let url = format!("http://{}/readyz", fleet.seats[3].admin);
+    fleet.until("the node knows that it is alone", |_| ureq::get(&url).call().err());
+    assert_eq!(fleet.admin_command(3, &["identity", "import", &file]).code, 2);
 }
 
 /// The old build must be one without tiers of accounts.
@@ -102,6 +108,9 @@ fn a_tier_is_only_for_one_key_until_the_last_node_is_upgraded() {
     assert!(said.contains("the tier is only for this identity"), "{said}");
     let set = ["identity", "put", "account=a7", "tier=pro"];
     assert!(fleet.admin_command(0, &set).stderr.contains("when all nodes are upgraded"));
+    let file = fleet.directory.write("keys.csv", "key,account\nk3,a8\n");
+    let tried = fleet.admin_command(0, &["identity", "import", &file, "--dry-run"]);
+    assert!(tried.code == 2 && tried.stderr.contains("older version"), "{tried:?}");
     for node in [0, 2] {
         fleet.await_caught_up(node, 0);
         assert_eq!(tiers(fleet.node(node)), json!(["free", "pro", "free"]));

@@ -50,13 +50,15 @@ impl<'t> Records<'t> {
                 {
                     stated = Some(*separator);
                 }
-                [b'#', ..] => {}
+                // A header may begin with a column for the numbers of the rows.
+                [b'#', rest @ ..] if !rest.first().is_some_and(|it| SEPARATORS.contains(it)) => {}
                 _ if trim(first).is_empty() && !rest.is_empty() => {}
                 _ => break first,
             }
             rest = &rest[first.len()..];
         };
-        let count = |separator: &u8| header.bytes().filter(|byte| byte == separator).count();
+        let unquoted = || header.split('"').step_by(2).flat_map(str::bytes);
+        let count = |separator: &u8| unquoted().filter(|byte| byte == separator).count();
         let separator = stated.or_else(|| SEPARATORS.into_iter().max_by_key(count)).unwrap_or(b',');
         Self {
             rest,
@@ -151,6 +153,8 @@ mod tests {
             ("a, \"b,\"\"c\"\"\"\n5\" disk,\"\"", "1:a|b,\"c\" 2:5\" disk|"),
             ("a,b\n1,\"2\n3,4\n", "1:a|b 2:error"),
             ("a,b\n1,\"2\n3,\"4\"\n", "1:a|b 2:error"),
+            ("#,a\n1,2", "1:#|a 2:1|2"),
+            ("a;\"b, c, d\"", "1:a|b, c, d"),
             ("", ""),
         ] {
             assert_eq!(read(text), records, "{text:?}");

@@ -33,6 +33,10 @@ impl Kind for Overrides {
         let is_mode =
             |text: &mut String| Mode::ALL.iter().any(|it| it.name().eq_ignore_ascii_case(text));
         let mode = mode.or_else(|| quota.take_if(is_mode)).map(|mode| mode.to_lowercase());
+        // Spreadsheets begin words with a capital.
+        if let Some(word) = quota.as_mut().filter(|it| it.chars().all(char::is_alphabetic)) {
+            word.make_ascii_lowercase();
+        }
         let mut key = whom(key, row)?;
         if let Some(Value::String(text)) = key.get_mut(HASH)
             && let Some((hash, origin)) = text.split_once('-')

@@ -45,11 +45,14 @@ impl Problems {
     }
 }
 
-/// A text of the file as a message may repeat it: if it is short, or only has words in lower case.
+/// A text of the file as a message may repeat it: if it only has words in lower case, or is short and
+/// does not mix letters and digits.
 pub(super) fn repeatable(text: &str) -> &str {
     let is_words = text.len() <= 2 * REPEATED_CHARS_MAX
         && text.chars().all(|c| c.is_lowercase() || "_. ".contains(c));
-    if is_words || text.chars().count() <= REPEATED_CHARS_MAX { text } else { "…" }
+    let is_mixed = text.contains(char::is_numeric) && text.contains(char::is_alphabetic);
+    let is_short = text.chars().count() <= REPEATED_CHARS_MAX;
+    if is_words || is_short && !is_mixed { text } else { "…" }
 }
 
 /// The server's error about a row, without what it quotes of the row and may be a secret.

@@ -96,6 +96,8 @@ async fn a_tier_is_for_all_keys_of_an_account_and_older_records_count_until_it_i
         let of = [("key", "k1"), ("key", "k2"), ("account", "a1")];
         of.map(|(name, value)| quotas(&service, "a", name, value)[0])
     };
+    // Regression: a row without a tier took the key's own away.
+    assert_eq!(apply(&service, vec![put(key("k1"), "a1", None)]).await, ["same"]);
     assert_eq!(minutes(), [10, 5, 5]);
     assert_eq!(apply(&service, vec![put(key("k3"), "a1", Some("pro"))]).await, ["new"]);
     assert_eq!(minutes(), [10, 10, 10]);
@@ -105,6 +107,33 @@ async fn a_tier_is_for_all_keys_of_an_account_and_older_records_count_until_it_i
     let forget = Row::RemoveAccount { api: Some("a".into()), account: "a1".into() };
     assert_eq!(apply(&service, vec![forget]).await, ["removed"]);
     assert_eq!(minutes(), [10, 5, 5]);
+}
+
+/// Regression: only the changed row was set, and so came to win over the one after it.
+#[tokio::test]
+async fn the_later_override_of_a_file_still_wins_after_the_earlier_one_was_edited() {
+    let service = service(7);
+    let rows = |both| {
+        let records = [record("plan", "a1", both), record("plan.day", "a1", "7/day")];
+        records.map(Row::SetOverride).to_vec()
+    };
+    assert_eq!(apply(&service, rows("6/min, 60/day")).await, ["new", "new"]);
+    assert_eq!(apply(&service, rows("6/min, 60/day")).await, ["same", "same"]);
+    assert_eq!(apply(&service, rows("3/min, 60/day")).await, ["changed", "changed"]);
+    assert_eq!(quotas(&service, "a", "account", "a1"), [3, 7]);
+}
+
+#[tokio::test]
+async fn a_record_that_stays_as_it_is_need_not_fit_the_policy() {
+    let service = service(7);
+    apply(&service, vec![put(key("k1"), "a1", Some("pro"))]).await;
+    let (policy, records) =
+        (compile(&POLICY.replace("pro", "gold"), 7), service.operator_records());
+    let prepared = PreparedPolicy::new(policy, service.numbers(), &records.overrides).unwrap();
+    service.replace(prepared, String::new(), moment().utc, service.numbers()).unwrap();
+    let rows = ["a1", "a2"].map(|account| put(key("k1"), account, Some("pro")));
+    let refusal = "API `a` has no tier `pro`; its tiers are free, gold";
+    assert_eq!(apply(&service, rows.to_vec()).await, ["same", refusal]);
 }
 
 /// Once, such an API refused identities, and such a class ignored them.
