@@ -248,6 +248,12 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
         cluster::expect_alone(data)?;
     }
     let wall = clock::wall_now();
+    if wall.as_nanos() > clock::WALL_NANOS_MAX {
+        tracing::error!(
+            "the system's clock shows a date after 2099, and calendar windows end in 2106: set it \
+             right, and then run `tollkeeper cluster clock --repair`"
+        );
+    }
     let fresh = InstanceIdentity { id: random_bytes()?, seed: random_bytes()?, made_at: wall };
     let mut home = match &config.data {
         Some(path) => Some(DataDirectory::open(path, fresh)?),
@@ -534,7 +540,7 @@ async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
         log::log_unreported(&service);
         service.remove_expired_overrides().await;
         log::log_ended_emergencies(&service);
-        allocator::give_back();
+        allocator::give_back(false);
     }
 }
 

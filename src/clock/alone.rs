@@ -21,7 +21,7 @@ const READINGS: usize = 10;
 const STEP_NANOS_MIN: u64 = SECOND;
 
 /// The start of the year 2100. A later clock is not followed, because calendar windows end in 2106.
-const WALL_NANOS_MAX: u64 = 4_102_444_800 * SECOND;
+pub const WALL_NANOS_MAX: u64 = 4_102_444_800 * SECOND;
 
 /// What a node has followed, and by how much.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

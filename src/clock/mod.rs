@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use crate::engine::table::Stamp;
 use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
 
-pub use alone::ClockStep;
+pub use alone::{ClockStep, WALL_NANOS_MAX};
 use alone::{MachineClock, at_wall};
 pub use majority::{ClockReport, Correction, LEAD_NANOS_MIN, MajorityClock};
 pub use os::SystemClock;

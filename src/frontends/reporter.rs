@@ -78,8 +78,7 @@ impl Loan {
     /// How many bytes the next read may take, if the connection has room for `room`.
     #[inline]
     pub(super) fn read_max(&self, room: usize) -> usize {
-        let is_short = self.reporter.0.as_ref().is_some_and(|of| of.connections.is_short());
-        if is_short { room.min(SHORT_READ_BYTES) } else { room }
+        if self.reporter.is_short() { room.min(SHORT_READ_BYTES) } else { room }
     }
 
     fn change(&mut self, bytes: usize) -> bool {
@@ -115,6 +114,12 @@ impl Reporter {
     pub(super) fn new(protocol: Protocol, connections: Arc<Connections>, address: IpAddr) -> Self {
         let (is_foreign, buffers) = Default::default();
         Self(Some(Arc::new(Caller { protocol, connections, address, is_foreign, buffers })))
+    }
+
+    /// Whether connections have little memory left to borrow.
+    #[inline]
+    pub(super) fn is_short(&self) -> bool {
+        self.0.as_ref().is_some_and(|of| of.connections.is_short())
     }
 
     /// An empty buffer of this connection.

@@ -96,10 +96,19 @@ pub(super) fn fit_into(limit: u64) -> u64 {
 
 /// Gives back the pages that have been free for a second, whichever thread has freed them. mimalloc does
 /// so by itself only while threads allocate, so an idle node would keep all that a burst has needed.
-pub(super) fn give_back() {
+/// With `is_urgent` it gives back all that is free, also of glibc.
+pub(super) fn give_back(is_urgent: bool) {
     if *USES_MIMALLOC {
         // Safety: it has no conditions. Any thread may call it, even if mimalloc is not the allocator.
-        unsafe { mi::mi_collect(false) }
+        unsafe { mi::mi_collect(is_urgent) }
+    }
+    #[cfg(target_env = "gnu")]
+    if is_urgent && !*USES_MIMALLOC {
+        // Safety: this is its declaration in `malloc.h`, and it has no conditions.
+        unsafe extern "C" {
+            safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
+        }
+        malloc_trim(0);
     }
 }
 

@@ -14,8 +14,8 @@ use crate::disk::{DataDirectory, Directory};
 use crate::service::Service;
 use crate::service::budget::{Plan, megabytes};
 
-use super::StartError;
 use super::memory_limit::{self, Limit};
+use super::{StartError, allocator};
 
 /// The file in the data directory with a line for each other member: its id, and the bytes that it has
 /// for the state. So a member's budget also holds if it is down when this node starts.
@@ -167,7 +167,13 @@ pub(super) async fn run(service: Arc<Service>, budgets: Option<PathBuf>) {
 
 async fn watch_process(service: &Service) {
     loop {
-        let is_tight = service.note_resident(memory_limit::resident().unwrap_or_default());
+        let look = || service.note_resident(memory_limit::resident().unwrap_or_default());
+        let mut is_tight = look();
+        if service.has_uncounted_memory() {
+            // What is only kept by the allocator must not make the node refuse keys.
+            allocator::give_back(true);
+            is_tight = look();
+        }
         sleep(if is_tight { TIGHT_LOOK_EVERY } else { LOOK_EVERY }).await;
     }
 }

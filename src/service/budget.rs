@@ -147,6 +147,11 @@ impl Service {
         room.used() >= room.percent(50)
     }
 
+    /// Whether the process holds memory that nothing counts, so that the state gets less.
+    pub fn has_uncounted_memory(&self) -> bool {
+        self.known_of_memory().uncounted > 0
+    }
+
     /// Asks the other members for their budgets. One that does not answer keeps its last one. Returns
     /// the maximum that each has planned for the state, or `None` if there is no cluster to ask.
     pub async fn ask_budgets(&self) -> Option<BTreeMap<u64, u64>> {
@@ -189,7 +194,7 @@ impl Service {
     /// That there is none, for people.
     pub fn has_memory_for_records(&self, bytes: u64) -> Result<(), String> {
         self.state.budget().set_records(self.record_bytes());
-        if self.state.room(&self.state.table()).takes_records(bytes) {
+        if bytes == 0 || self.state.room(&self.state.table()).takes_records(bytes) {
             return Ok(());
         }
         let figures = self.memory_figures();
@@ -197,8 +202,8 @@ impl Service {
             [2 * bytes, figures.used + figures.idle, figures.max].map(megabytes);
         let more = if bytes < 1_000_000 { String::new() } else { format!(", which need {more}") };
         Err(format!(
-            "there is no memory for more identities and overrides{more}: {used} of {max} are used; \
-             remove some, or raise {}",
+            "there is no memory for more identities and overrides{more}: {used} of {max} are used, \
+             and they may take only five eighths; remove some, or raise {}",
             figures.setting()
         ))
     }

@@ -44,6 +44,9 @@ pub const KNOWN_PERCENT: u64 = 90;
 /// counters that take thousands of permits leave them some room.
 const MODEST_PERCENT: u64 = 92;
 
+/// The most for identities and overrides. Their customers need counters too.
+const RECORDS_PERCENT: u64 = 50;
+
 /// The reserves of all limits together.
 const RESERVES_PERCENT: u64 = 6;
 
@@ -192,7 +195,9 @@ impl Room<'_> {
 
     /// Whether operators may add records of so many bytes.
     pub fn takes_records(&self, bytes: u64) -> bool {
-        self.fits(Demand::of_heap(bytes), KNOWN_PERCENT)
+        let records = self.state.budget.records.load(Ordering::Relaxed).saturating_add(bytes);
+        records <= self.percent(RECORDS_PERCENT) / 2
+            && self.fits(Demand::of_heap(bytes), KNOWN_PERCENT)
     }
 
     /// Counts memory that is about to be taken.

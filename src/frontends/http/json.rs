@@ -11,6 +11,9 @@ use super::response::HttpError;
 /// An error repeats at most this many characters of a client's value.
 const EXCERPT_CHARS_MAX: usize = 64;
 
+/// The most values of a body. In memory a short value takes up to 60 times as much as its text.
+const VALUES_MAX: usize = 16_384;
+
 /// The fields of a JSON object. Handlers take them out one by one.
 pub(super) struct Fields(pub(super) Map<String, Value>);
 
@@ -82,8 +85,25 @@ pub(super) fn excerpt(found: &str) -> String {
     }
 }
 
+/// How many of these `marks` a text of JSON has outside of its strings.
+pub(super) fn count_marks(bytes: &[u8], marks: &[u8]) -> usize {
+    let (mut is_in_string, mut is_escaped, mut count) = (false, false, 0);
+    for byte in bytes {
+        match byte {
+            _ if is_escaped => is_escaped = false,
+            b'\\' => is_escaped = is_in_string,
+            b'"' => is_in_string = !is_in_string,
+            _ => count += usize::from(!is_in_string && marks.contains(byte)),
+        }
+    }
+    count
+}
+
 /// Reads one JSON value in which no object has a field twice.
 fn parse(bytes: &[u8]) -> Result<Value, serde_json::Error> {
+    if bytes.len() > VALUES_MAX && count_marks(bytes, b"{[,") > VALUES_MAX {
+        return Err(Error::custom(format!("it has more than {VALUES_MAX} values")));
+    }
     serde_json::from_slice(bytes).map(|Strict(value)| value)
 }
 
@@ -159,6 +179,16 @@ mod tests {
             let expected: Value = serde_json::from_str(text).unwrap();
             assert_eq!(parse(text.as_bytes()).unwrap(), expected);
         }
+    }
+
+    /// Regression: a few bodies of small objects took hundreds of megabytes, and ended a small node.
+    #[test]
+    fn a_body_has_a_maximum_of_values_but_its_strings_may_have_any_commas() {
+        let list = |count| format!("[{}0]", "0,".repeat(count - 1));
+        assert!(parse(list(VALUES_MAX).as_bytes()).is_ok());
+        let error = parse(list(VALUES_MAX + 1).as_bytes()).unwrap_err();
+        assert_eq!(error.to_string(), "it has more than 16384 values");
+        assert!(parse(format!(r#"["\\", "\"{}"]"#, "{,".repeat(VALUES_MAX)).as_bytes()).is_ok());
     }
 
     #[test]

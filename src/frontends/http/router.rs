@@ -33,6 +33,12 @@ use super::response::{HttpError, HttpResponse, HttpResult};
 /// even if JSON escapes each of its bytes.
 const BODY_BYTES_MAX: usize = 512 * 1024;
 
+/// A longer body makes the buffer of its connection grow.
+const LONG_BODY_BYTES: usize = 7 * 1024;
+
+/// What a request of HTTP/2 takes besides its text, while it waits.
+const STREAM_BYTES: usize = 4096;
+
 /// The same for a change. What it stores must fit into a record of 256 KiB.
 const CHANGE_BYTES_MAX: usize = 240 * 1024;
 
@@ -326,22 +332,25 @@ where
     };
     let peer = client.borrow().address;
     // The socket counts a request of HTTP/1. It cannot tell when those of HTTP/2 end.
-    let mut loan = match head.version {
-        Version::HTTP_2 => client.borrow().reporter.loan(),
-        _ => Loan::default(),
-    };
+    let is_http2 = head.version == Version::HTTP_2;
+    let mut loan = if is_http2 { client.borrow().reporter.loan() } else { Loan::default() };
     let body = match route.body_bytes_max {
         None => Bytes::new(),
         Some(bytes_max) => {
             expect_json(&head.headers)?;
-            let head_bytes =
-                if head.version == Version::HTTP_2 { size_of_head(&head.headers) } else { 0 };
+            let head_bytes = if is_http2 { STREAM_BYTES + size_of_head(&head.headers) } else { 0 };
             read_body(body, bytes_max, |bytes| loan.hold(head_bytes + 2 * bytes)).await?
         }
     };
     slot.is_working.set(true);
     slot.stays.set(route.may_take_long);
-    route.handler.call(port, HttpRequest { head, body, peer, access }).await
+    // A connection keeps the buffer of a long request, so only its end gives that memory to others.
+    let closes = !is_http2 && body.len() > LONG_BODY_BYTES && client.borrow().reporter.is_short();
+    let mut response = route.handler.call(port, HttpRequest { head, body, peer, access }).await?;
+    if closes {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    Ok(response)
 }
 
 fn size_of_head(headers: &HeaderMap) -> usize {

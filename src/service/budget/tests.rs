@@ -60,6 +60,14 @@ fn a_flood_is_refused_at_the_budget_and_known_customers_are_counted() {
     );
 }
 
+/// Regression: an import took all room, and its customers then passed uncounted.
+#[test]
+fn records_leave_room_for_counters() {
+    let node = node();
+    let admit = |bytes| node.service.admit_records(Growth { bytes, ..Growth::default() }).is_ok();
+    assert_eq!([250_000, 250_001].map(admit), [true, false]);
+}
+
 #[test]
 fn permits_of_a_known_customer_get_memory_for_longer_but_not_for_ever() {
     let node = node();

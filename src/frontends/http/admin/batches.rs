@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::engine::time::UtcTime;
-use crate::frontends::http::json::needed;
+use crate::frontends::http::json::{count_marks, needed};
 use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::{Handle, OverrideRecord, format_time, short_hash};
@@ -242,6 +242,10 @@ fn read<T: DeserializeOwned>(
     loaded: &LoadedPolicy,
     now: UtcTime,
 ) -> Result<Batch<Read>, HttpError> {
+    // Rows take far more memory than their text, so count them first. Each may have a key.
+    if count_marks(body, b"{[") > 2 * ROWS_MAX + 3 {
+        return Err(wrong(format!("a batch may have at most {ROWS_MAX} rows, but has more")));
+    }
     let unreadable = |error| wrong(short(format!("the body is not a batch: {error}")));
     let Batch::<T> { rows, dry_run, room_for } =
         serde_json::from_slice(body).map_err(unreadable)?;
