@@ -230,6 +230,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
         &config.webhook_secret_file,
     ];
     secrets.into_iter().flatten().for_each(|path| warn_if_exposed(path));
+    let config = &memory::with_fitting_workers(config);
     let setup = Setup::load(config)?;
     if let Some(cluster) = &config.cluster {
         if restore == Restore::Previous {

@@ -71,6 +71,8 @@ pub struct Config {
     pub keys_max: u64,
     /// Threads of each frontend. The admin frontend has one.
     pub workers: NonZeroUsize,
+    /// Whether that is the default, which a node with little memory lowers.
+    pub has_default_workers: bool,
     /// The most connections of each frontend. The admin frontend has a maximum of its own.
     pub connections_max: u64,
     /// How long clients have to finish and disconnect at shutdown.
@@ -275,6 +277,7 @@ impl Config {
             memory_max: memory_max.as_deref().map(raw::memory_max).transpose()?,
             keys_max,
             workers,
+            has_default_workers: flags.workers.or(file.workers).is_none(),
             connections_max,
             drain_grace: DRAIN_GRACE,
             cluster,

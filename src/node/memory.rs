@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +26,9 @@ const BUDGETS: &str = "budgets";
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const TIGHT_LOOK_EVERY: Duration = Duration::from_millis(100);
 
+/// By default, a node has at most one thread of a frontend for so much of its budget.
+const BYTES_PER_THREAD: u64 = 8_000_000;
+
 /// While an alarm lasts, it is logged once in so many seconds.
 const ALARM_SECONDS: u32 = 60;
 
@@ -45,7 +49,7 @@ impl Budget {
     /// # Errors
     /// `--max-memory` is too low for any node with these settings.
     pub(super) fn choose(config: &Config) -> Result<Self, StartError> {
-        let threads = ((config.ports().count() - 1) * config.workers.get() + 1) as u64;
+        let threads = threads(config, config.workers.get());
         let limits = memory_limit::limits(threads);
         let budget = Self::within(config.memory_max, &limits, threads, config.cluster.is_some());
         let budget = budget.map_err(StartError::Refused)?;
@@ -140,6 +144,30 @@ impl Budget {
     }
 }
 
+fn threads(config: &Config, workers: usize) -> u64 {
+    ((config.ports().count() - 1) * workers + 1) as u64
+}
+
+/// The settings, with fewer workers than the default if their threads would take much of the memory.
+/// Call it before any thread starts.
+pub(super) fn with_fitting_workers(config: &Config) -> Config {
+    let budget = |threads| {
+        let safe = memory_limit::limits(threads).into_iter().map(|limit| limit.safe).min();
+        config.memory_max.or(safe).unwrap_or(u64::MAX)
+    };
+    let fits = |workers| {
+        let threads = threads(config, workers);
+        !config.has_default_workers || threads * BYTES_PER_THREAD <= budget(threads)
+    };
+    Config { workers: most_workers(config.workers, fits), ..config.clone() }
+}
+
+/// The most workers that fit, up to `most`. It does not go below two.
+fn most_workers(most: NonZeroUsize, fits: impl Fn(usize) -> bool) -> NonZeroUsize {
+    let workers = (1..=most.get()).rev().find(|workers| *workers <= 2 || fits(*workers));
+    workers.and_then(NonZeroUsize::new).unwrap_or(most)
+}
+
 /// Where a cluster's node keeps the budgets of the others.
 pub(super) fn budgets_file(config: &Config) -> Option<PathBuf> {
     config.cluster.as_ref().and(config.data.as_ref()).map(|data| data.join(BUDGETS))
@@ -229,6 +257,13 @@ mod tests {
             budget(Some(590 * MB), 800 * MB),
             Ok((590, "--max-memory".into(), String::new()))
         );
+    }
+
+    /// Regression: in a small container on a large machine, the threads left nothing for counters.
+    #[test]
+    fn the_default_of_workers_goes_down_until_they_fit() {
+        let of = |most, fit| most_workers(NonZeroUsize::new(most).unwrap(), |it| it <= fit).get();
+        assert_eq!([of(64, 99), of(64, 5), of(64, 0), of(1, 0)], [64, 5, 2, 1]);
     }
 
     #[test]
