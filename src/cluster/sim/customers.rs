@@ -188,6 +188,8 @@ impl Customers {
         let (up, policy, mut readings) = (world.up(node), world.policy_at(node), Vec::new());
         let (state, now) = (up.host.state(), up.now().unwrap());
         let cost = cost.unwrap_or_else(|| {
+            // A real node has had years to move its horizon. This one may begin just before it.
+            state.table().reach(now);
             state.peek(&charges, &state.table().pin(), &mut Stamp::at(now), &mut readings).unwrap();
             let left = readings.iter().map(|reading| reading.remaining()).min().unwrap();
             left.saturating_sub(self.random.pick(&[0, 0, 0, 0, 2, 6, 9]).unwrap()).max(1)
