@@ -20,6 +20,9 @@ pub mod policy;
 pub mod clock;
 
 #[cfg(not(table_model))]
+pub mod redis;
+
+#[cfg(not(table_model))]
 pub mod disk;
 
 #[cfg(not(table_model))]

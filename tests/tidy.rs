@@ -26,16 +26,17 @@ const ARROWS: &[(&str, &str)] = &[
     ),
     ("src/clock", "clock policy engine"),
     ("src/config", "config policy engine"),
+    ("src/redis", "redis engine clock"),
     ("src/metrics", "metrics"),
     ("src/metrics/cells.rs", "metrics::cells"),
-    ("src/service", "service policy engine clock metrics::cells"),
+    ("src/service", "service redis policy engine clock metrics::cells"),
     // The decisions know nothing of it.
     ("src/tls", "tls"),
     // In addition, no frontend may import another.
-    ("src/frontends", "frontends service policy engine clock metrics::cells tls"),
+    ("src/frontends", "frontends service redis policy engine clock metrics::cells tls"),
     ("src/frontends/http", "frontends service policy engine clock metrics"),
     ("src/disk", "disk policy engine clock metrics::cells"),
-    ("src/cluster", "cluster disk policy engine clock metrics::cells tls"),
+    ("src/cluster", "cluster disk redis policy engine clock metrics::cells tls"),
     // The simulation runs the product's host.
     ("src/cluster/sim/host.rs", "cluster disk policy engine node::cluster::host"),
     ("src/node.rs", "node cluster disk frontends service policy engine clock metrics config tls"),
@@ -44,7 +45,7 @@ const ARROWS: &[(&str, &str)] = &[
         "node cluster disk frontends service policy engine clock metrics::cells config tls",
     ),
     // Has one line for each fuzz target. What a target checks is in the module that it tests.
-    ("src/fuzzing", "fuzzing engine policy disk cluster frontends"),
+    ("src/fuzzing", "fuzzing engine policy redis disk cluster frontends"),
     // Commands print the HTTP frontend's answers, and inspect files without a server.
     ("src/cli", "cli node frontends::http load disk policy engine clock config tls"),
     ("src/load", "load tls"),
@@ -115,7 +116,10 @@ const CRATES: &[(&str, &str)] = &[
     ("rcgen", "src/tls/issue.rs"),
     // The client only names the module of rustls that has the same name.
     // Redis clients name scripts by their SHA-1.
-    ("ring", "src/node/webhook.rs src/frontends/redis/scripts.rs protocol/src/client/tls.rs"),
+    (
+        "ring",
+        "src/node/webhook.rs src/frontends/redis/scripts.rs src/redis/lua protocol/src/client/tls.rs",
+    ),
     ("rustls_native_certs", "src/node/webhook.rs"),
     ("saphyr_parser", "src/policy/import/yaml.rs"),
     // The config file, JSON, messages between peers, and reports for operators. Templates of bodies

@@ -14,11 +14,8 @@
 //! | `topology` | `CLUSTER` and `SENTINEL`, by which clients find the other nodes |
 //! | `builtin` | Redis' own commands, such as `PING` and `HELLO` |
 //! | `queue` | the replies to one read, in order; writes them once the service has decided |
-//! | `reply` | values to bytes, in RESP2 and RESP3 |
 
 mod parse;
-
-mod reply;
 
 mod queue;
 
@@ -51,6 +48,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::metrics::cells::Protocol;
+use crate::redis::reply;
 
 use crate::frontends::listener::{ConnectionRefusal, Frontend, Listener, PortAccess};
 use crate::service::{Service, SharedDecider};

@@ -1,0 +1,53 @@
+//! Runs scripts in Redis' dialect of Lua.
+
+use super::budget::Budget;
+use super::reply::{Reply, Version};
+
+/// A script, with its SHA-1 in lower-case hex.
+#[derive(Clone, Copy)]
+pub struct Script<'a> {
+    /// The hash of the text.
+    pub hash: &'a [u8; 40],
+    /// The text. It may begin with a line `#!lua` and flags.
+    pub text: &'a [u8],
+}
+
+/// What a script can reach.
+pub trait World {
+    /// Performs a command for `redis.call`. It counts its own steps. An error is a [`Reply::Error`].
+    fn call(&mut self, words: &[&[u8]]) -> Reply;
+
+    /// The budget of the script.
+    fn budget(&mut self) -> &mut Budget;
+
+    /// Refuses later commands that write, because the script has the flag `no-writes`.
+    fn forbid_writes(&mut self);
+}
+
+/// The SHA-1 of some bytes in lower-case hex.
+pub fn hash_of(text: &[u8]) -> [u8; 40] {
+    let hash = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, text);
+    let digit = |at: usize| hash.as_ref()[at / 2] >> if at.is_multiple_of(2) { 4 } else { 0 } & 15;
+    core::array::from_fn(|at| b"0123456789abcdef"[usize::from(digit(at))])
+}
+
+/// Compiles a script, for `SCRIPT LOAD`. The result means nothing if the budget is exceeded.
+///
+/// # Errors
+/// Redis' error for the client.
+pub fn compile(_: Script<'_>, _: &mut Budget) -> Result<(), String> {
+    Err("ERR scripts are not supported".to_owned())
+}
+
+/// Runs a script for a client that speaks `version`. The reply means nothing if the budget is exceeded.
+///
+/// # Errors
+/// It does not compile, so it has not begun. This is Redis' error for the client.
+pub fn run(
+    script: Script<'_>,
+    [_keys, _arguments]: [&[&[u8]]; 2],
+    _version: Version,
+    world: &mut dyn World,
+) -> Result<Reply, String> {
+    compile(script, world.budget()).map(|()| Reply::Null)
+}

@@ -1,0 +1,220 @@
+//! Values to bytes, in both versions of Redis' protocol, RESP2 and RESP3.
+
+use std::borrow::Cow;
+
+/// A version of Redis' protocol.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Version {
+    /// RESP2. Every connection starts with it.
+    #[default]
+    Two,
+    /// RESP3, which adds maps and nulls.
+    Three,
+}
+
+/// What a command or a script replies.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Reply {
+    /// No value.
+    Null,
+    /// No array. Only RESP2 tells it from [`Reply::Null`].
+    NullArray,
+    /// A short text such as `OK`.
+    Status(Cow<'static, [u8]>),
+    /// An error. Its first word is its code.
+    Error(Cow<'static, str>),
+    /// An integer.
+    Integer(i64),
+    /// Any bytes.
+    Bulk(Vec<u8>),
+    /// A number with a fraction. RESP2 has it as text.
+    Double(f64),
+    /// True or false. RESP2 has it as 1 or 0.
+    Bool(bool),
+    /// An array.
+    Array(Vec<Reply>),
+    /// A set. RESP2 has it as an array.
+    Set(Vec<Reply>),
+    /// Names and values in turns. RESP2 has them as an array.
+    Map(Vec<Reply>),
+    /// Members and scores in turns. RESP2 has one array of all, and RESP3 an array of pairs.
+    Pairs(Vec<Reply>),
+}
+
+impl Reply {
+    /// The status `OK`.
+    pub const OK: Self = Self::Status(Cow::Borrowed(b"OK"));
+
+    /// Appends the reply's bytes.
+    pub fn write(&self, version: Version, out: &mut Vec<u8>) {
+        let is_three = version == Version::Three;
+        let all =
+            |list: &[Self], out: &mut Vec<u8>| list.iter().for_each(|of| of.write(version, out));
+        match self {
+            Self::NullArray if !is_three => out.extend_from_slice(b"*-1\r\n"),
+            Self::Null | Self::NullArray => null(out, version),
+            Self::Status(text) => line(out, b'+', text),
+            Self::Error(text) => error(out, text),
+            Self::Integer(number) => integer(out, *number),
+            Self::Bulk(bytes) => bulk(out, bytes),
+            Self::Double(number) if is_three => line(out, b',', general(*number, 17).as_bytes()),
+            Self::Double(number) => bulk(out, general(*number, 17).as_bytes()),
+            Self::Bool(value) if is_three => line(out, b'#', if *value { b"t" } else { b"f" }),
+            Self::Bool(value) => integer(out, i64::from(*value)),
+            Self::Map(list) => {
+                map(out, version, list.len() / 2);
+                all(list, out);
+            }
+            Self::Pairs(list) if is_three => {
+                array(out, list.len() / 2);
+                for pair in list.chunks_exact(2) {
+                    array(out, 2);
+                    all(pair, out);
+                }
+            }
+            Self::Array(list) | Self::Set(list) | Self::Pairs(list) => {
+                let is_set = is_three && matches!(self, Self::Set(_));
+                head(out, if is_set { b'~' } else { b'*' }, list.len());
+                all(list, out);
+            }
+        }
+    }
+}
+
+/// A number as C's `%g` writes it with so many digits. Redis uses 17 of them, and Lua 14.
+pub fn general(number: f64, digits: usize) -> String {
+    if number != 0.0 && number.fract() == 0.0 && number.abs() < 10_f64.powi(digits.min(17) as i32) {
+        return (number as i64).to_string();
+    }
+    let text = format!("{number:.*e}", digits.saturating_sub(1));
+    let Some((front, exponent)) = text.split_once('e') else { return text.to_ascii_lowercase() };
+    let exponent: i64 = exponent.parse().unwrap_or(0);
+    let sign = if number.is_sign_negative() { "-" } else { "" };
+    let figures = front.replace(['-', '.'], "");
+    let (whole, fraction, end) = match exponent {
+        -4..0 => ("0", "0".repeat(exponent.unsigned_abs() as usize - 1) + &figures, String::new()),
+        0.. if exponent < figures.len() as i64 => {
+            let (whole, fraction) = figures.split_at(exponent as usize + 1);
+            (whole, fraction.to_owned(), String::new())
+        }
+        _ => (&figures[..1], figures[1..].to_owned(), format!("e{exponent:+03}")),
+    };
+    let fraction = fraction.trim_end_matches('0');
+    [sign, whole, if fraction.is_empty() { "" } else { "." }, fraction, &end].concat()
+}
+
+/// Writes a status.
+pub fn simple(out: &mut Vec<u8>, text: &str) {
+    line(out, b'+', text.as_bytes());
+}
+
+/// Writes an error. The first word of `text` is the error's code.
+pub fn error(out: &mut Vec<u8>, text: &str) {
+    line(out, b'-', text.as_bytes());
+}
+
+fn line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
+    // A line break in the text would end the reply, so control characters become blanks.
+    out.push(kind);
+    out.extend(text.iter().map(|&byte| if byte.is_ascii_control() { b' ' } else { byte }));
+    out.extend_from_slice(b"\r\n");
+}
+
+/// Writes an integer.
+pub fn integer(out: &mut Vec<u8>, number: i64) {
+    out.push(b':');
+    if number < 0 {
+        out.push(b'-');
+    }
+    digits(out, number.unsigned_abs());
+    out.extend_from_slice(b"\r\n");
+}
+
+/// Writes a bulk string.
+pub fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
+    head(out, b'$', bytes.len());
+    out.extend_from_slice(bytes);
+    out.extend_from_slice(b"\r\n");
+}
+
+/// A bulk string that is made of several texts.
+pub fn joined(out: &mut Vec<u8>, parts: &[&str]) {
+    head(out, b'$', parts.iter().map(|part| part.len()).sum());
+    parts.iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
+    out.extend_from_slice(b"\r\n");
+}
+
+/// Begins an array. The caller then writes its elements.
+pub fn array(out: &mut Vec<u8>, length: usize) {
+    head(out, b'*', length);
+}
+
+/// Begins a map. The caller then writes each name and its value. In RESP2 this is an array.
+pub fn map(out: &mut Vec<u8>, version: Version, pairs: usize) {
+    match version {
+        Version::Two => head(out, b'*', pairs * 2),
+        Version::Three => head(out, b'%', pairs),
+    }
+}
+
+/// Writes that there is no value.
+pub fn null(out: &mut Vec<u8>, version: Version) {
+    out.extend_from_slice(match version {
+        Version::Two => b"$-1\r\n",
+        Version::Three => b"_\r\n",
+    });
+}
+
+fn head(out: &mut Vec<u8>, kind: u8, length: usize) {
+    out.push(kind);
+    digits(out, length as u64);
+    out.extend_from_slice(b"\r\n");
+}
+
+fn digits(out: &mut Vec<u8>, mut number: u64) {
+    let mut text = [0; 20];
+    let mut at = text.len();
+    loop {
+        at -= 1;
+        text[at] = b'0' + (number % 10) as u8;
+        number /= 10;
+        if number == 0 {
+            break;
+        }
+    }
+    out.extend_from_slice(&text[at..]);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn integers_are_written_in_decimal() {
+        let mut out = Vec::new();
+        for number in [0, 7, -1, 10, i64::MAX, i64::MIN] {
+            integer(&mut out, number);
+        }
+        let expected =
+            ":0\r\n:7\r\n:-1\r\n:10\r\n:9223372036854775807\r\n:-9223372036854775808\r\n";
+        assert_eq!(out, expected.as_bytes());
+    }
+
+    #[test]
+    fn numbers_have_the_digits_that_c_gives_them() {
+        let numbers =
+            [0.0, -0.0, 3.0, -2.5, 0.1, 1e-5, 0.00025, 1e17, 1798234971.951234, f64::INFINITY];
+        let long = "0 -0 3 -2.5 0.10000000000000001 1.0000000000000001e-05 0.00025000000000000001 \
+                    1e+17 1798234971.9512341 inf";
+        assert_eq!(numbers.map(|number| general(number, 17)).join(" "), long);
+        let short = "0 -0 3 -2.5 0.1 1e-05 0.00025 1e+17 1798234971.9512 inf";
+        assert_eq!(numbers.map(|number| general(number, 14)).join(" "), short);
+    }
+
+    #[test]
+    fn an_error_stays_on_its_line() {
+        let mut out = Vec::new();
+        error(&mut out, "ERR a\r\n+OK\r\nb");
+        assert_eq!(out, b"-ERR a  +OK  b\r\n");
+    }
+}
