@@ -300,6 +300,7 @@ async fn serve(
 
     let config = setup.config;
     service.redis.bytes_max.store(config.resp_bytes_max, Ordering::Relaxed);
+    service.redis.scripts.get_or_init(|| config.resp_scripts.clone());
     let hosts = hosts(config)?;
     let port_access = setup.port_access("admin")?;
     let vitals = Arc::new(admin::Vitals::start(&service, Arc::clone(&port_access)));

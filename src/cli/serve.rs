@@ -45,7 +45,7 @@ pub(super) struct Serve {
     /// [default: 127.0.0.1:7442]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_ADMIN")]
     admin: Option<SocketAddr>,
-    /// Listen here for Redis clients (known limiters, CL.THROTTLE, TOLL.CHECK) [default: off]
+    /// Listen here for Redis clients (limiters, CL.THROTTLE, TOLL.CHECK) [default: off]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_RESP")]
     resp: Option<SocketAddr>,
     /// File with the password that Redis clients must send [default: no password]
@@ -59,6 +59,10 @@ pub(super) struct Serve {
     /// refused [default: 256MB]
     #[arg(long, value_name = "SIZE", env = "TOLLKEEPER_RESP_MAX_BYTES")]
     resp_max_bytes: Option<String>,
+    /// The Lua scripts that Redis clients may load and run: all, none, or their SHA-1 hashes,
+    /// separated by commas. The known scripts need no Lua and always work [default: all]
+    #[arg(long, value_name = "SCRIPTS", env = "TOLLKEEPER_RESP_SCRIPTS")]
+    resp_scripts: Option<String>,
     /// Listen here for checks over HTTP: JSON, and forward-auth for proxies [default: off]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_HTTP")]
     http: Option<SocketAddr>,
@@ -228,6 +232,7 @@ impl Serve {
             resp_password_file: self.resp_password_file.clone(),
             resp_advertise: self.resp_advertise.clone(),
             resp_max_bytes: self.resp_max_bytes.clone(),
+            resp_scripts: self.resp_scripts.clone(),
             webhook: self.webhook.clone(),
             webhook_secret_file: self.webhook_secret_file.clone(),
             http: self.http,

@@ -5,8 +5,10 @@
 //! never released. The leader writes each entry with the lowest rules that describe it, so that old
 //! nodes can read the log for as long as one of them is a member.
 
+use crate::disk::decode_change;
 use crate::engine::charge::{Amend, ChargeOn};
 use crate::engine::group::{Command, Group};
+use crate::policy::{OperatorChange, Rights};
 
 /// What is new in one version.
 struct Version {
@@ -61,7 +63,7 @@ const VERSIONS: &[Version] = &[
         rules: 6,
         protocol: 7,
         language: Some((5, 0x10)),
-        change: is_batch,
+        change: |change| is_batch(change) || gives_scripts(change),
         command: |command| matches!(command, Command::Holder { .. }),
         ..FIRST
     },
@@ -87,6 +89,13 @@ pub const BATCH_RULES: u8 = 6;
 /// Whether an encoded change is a batch of operator changes.
 pub(super) fn is_batch(change: &[u8]) -> bool {
     change.starts_with(&[2, 8, 0])
+}
+
+/// Whether an encoded change has a principal with the bit of the right `scripts`.
+fn gives_scripts(change: &[u8]) -> bool {
+    change.starts_with(&[2, 6, 0])
+        && matches!(decode_change(&change[1..]), Ok(OperatorChange::PutPrincipal(principal))
+            if principal.rights.written().contains(Rights::SCRIPTS))
 }
 
 /// The last rules that have nothing new for groups. The mark of a group counts from here.
@@ -143,6 +152,8 @@ pub(super) fn rules_of_mark(mark: u8) -> u8 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::encode_change;
+    use crate::policy::Principal;
 
     #[test]
     fn each_version_follows_the_one_before() {
@@ -152,6 +163,18 @@ mod tests {
         for (language, bit) in VERSIONS.iter().filter_map(|version| version.language) {
             assert_eq!((language_bit(language), kind_of_change(bit | 3)), (bit, 3));
         }
+    }
+
+    #[test]
+    fn only_scripts_without_admin_need_new_rules() {
+        let rules = |rights| {
+            let (name, rights) = ("a".into(), Rights::parse(rights).unwrap());
+            let principal = Principal { name, token: Some([0xFF; 32]), rights, apis: [].into() };
+            let change = encode_change(&OperatorChange::PutPrincipal(principal));
+            rules_of_change(&[&[2], &change[..]].concat())
+        };
+        let rights = ["all", "admin,scripts", "check,inline", "scripts", "check,inline,scripts"];
+        assert_eq!(rights.map(rules), [1, 1, 1, 6, 6]);
     }
 
     /// Logs and running nodes have these numbers.

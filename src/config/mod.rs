@@ -12,6 +12,8 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::policy::AllowedScripts;
+
 pub use defaults::{
     ADMIN, CLUSTER_NAME_BYTES_MAX, CONNECTIONS_MAX, DRAIN_GRACE, ELECTION_TIMEOUT,
     ELECTION_TIMEOUT_MAX, KEYS_MAX, KEYS_MAX_HIGHEST, LISTEN, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST,
@@ -37,6 +39,8 @@ pub struct Config {
     pub resp_advertise: Option<(String, u16)>,
     /// The most memory for the keys of Redis clients.
     pub resp_bytes_max: u64,
+    /// The Lua scripts that Redis clients may load and run.
+    pub resp_scripts: AllowedScripts,
     /// Address of the HTTP frontend. `None`: it is not opened.
     pub http: Option<SocketAddr>,
     /// Addresses and networks of the proxies that may say, by HTTP headers, where a request came
@@ -251,6 +255,7 @@ impl Config {
         }
         let resp_advertise = flags.resp_advertise.or(file.resp_advertise);
         let resp_bytes_max = flags.resp_max_bytes.or(file.resp_max_bytes);
+        let resp_scripts = flags.resp_scripts.or(file.resp_scripts);
         let memory_max = flags.max_memory.or(file.max_memory);
         let config = Self {
             listen: flags.listen.or(file.listen).unwrap_or(LISTEN),
@@ -260,6 +265,7 @@ impl Config {
             resp_bytes_max: resp_bytes_max
                 .as_deref()
                 .map_or(Ok(RESP_BYTES_MAX), raw::resp_bytes_max)?,
+            resp_scripts: raw::resp_scripts(resp_scripts.as_deref().unwrap_or("all"))?,
             resp_password_file: flags.resp_password_file.or(file.resp_password_file),
             webhook: flags.webhook.or(file.webhook),
             webhook_secret_file: flags.webhook_secret_file.or(file.webhook_secret_file),

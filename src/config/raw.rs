@@ -9,7 +9,7 @@ use serde::Deserialize;
 use toml::de::{DeTable, Deserializer};
 
 use crate::engine::time::Nanos;
-use crate::policy::{format_duration, parse_amount, parse_duration};
+use crate::policy::{AllowedScripts, format_duration, parse_amount, parse_duration};
 
 use super::defaults::{
     ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX, LOG_BYTES_MAX_LOWEST, SNAPSHOT_INTERVAL_MAX,
@@ -34,6 +34,8 @@ pub struct RawSettings {
     pub resp_advertise: Option<String>,
     /// The most memory for the keys of Redis clients, such as `1GB`.
     pub resp_max_bytes: Option<String>,
+    /// The Lua scripts that Redis clients may run: `all`, `none`, or hashes with commas between.
+    pub resp_scripts: Option<String>,
     /// Address of the HTTP frontend.
     pub http: Option<SocketAddr>,
     /// Addresses and networks of trusted proxies.
@@ -206,6 +208,15 @@ pub(super) fn resp_advertise(text: &str) -> Result<(String, u16), ConfigError> {
 pub(super) fn resp_bytes_max(text: &str) -> Result<u64, ConfigError> {
     parse_amount("resp_bytes", text).map_err(|_| {
         ConfigError(format!("`resp-max-bytes` must be a size such as 500MB, but is `{text}`"))
+    })
+}
+
+pub(super) fn resp_scripts(text: &str) -> Result<AllowedScripts, ConfigError> {
+    AllowedScripts::parse(text).map_err(|part| {
+        ConfigError(format!(
+            "`resp-scripts` must be `all`, `none`, or SHA-1 hashes of 40 hexadecimal digits with \
+             commas between them, but has `{part}`"
+        ))
     })
 }
 

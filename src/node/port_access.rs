@@ -11,7 +11,7 @@ use crate::tls::digest;
 use super::certificates::Setup;
 use super::{StartError, text_file};
 
-/// The default rights at all ports but the admin port.
+/// The default rights at the ports that have nothing for administrators.
 const USUAL: Rights = Rights::ALL.without(Rights::ADMIN);
 
 impl Setup<'_> {
@@ -34,10 +34,12 @@ impl Setup<'_> {
                 Rights::PEEK
             }
             ("admin", _) => Rights::ALL,
+            // Here `admin` only lists the keys of Redis clients, which limiters do to reset them.
             ("resp", Some(path)) => {
-                own.put(principal("default", &read_password(path)?, USUAL));
+                own.put(principal("default", &read_password(path)?, Rights::ALL));
                 Rights::NONE
             }
+            ("resp", None) => Rights::ALL,
             _ => USUAL,
         };
         let mut port_access = PortAccess::new(self.tls.clone(), is_open, rights, own);

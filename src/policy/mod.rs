@@ -31,6 +31,7 @@ mod script;
 pub mod import;
 
 // What operators ask for and change while a policy is in force.
+mod allowed_scripts;
 mod describe;
 mod diff;
 mod numbers;
@@ -60,6 +61,7 @@ mod old_names;
 #[cfg(test)]
 mod testing;
 
+pub use allowed_scripts::AllowedScripts;
 pub use compile::overrides::OverrideText;
 pub use compiled::{BUILT_IN, LimitInfo, Policy, Source, version_text};
 pub use datetime::{format_time, parse_time};

@@ -18,7 +18,11 @@ const NAME_BYTES_MAX: usize = 63;
 /// The SHA-256 hash of a token. Only this is stored.
 pub type TokenHash = [u8; 32];
 
-/// What a client may do. The bits are those of the binary protocol.
+/// What a client may do. The first six bits are those of the binary protocol.
+///
+/// `admin` includes `scripts`, because an administrator could give itself that right. So `scripts`
+/// is not written beside `admin`, as a bit or as a name. That keeps `all` readable for nodes and
+/// commands that know only six rights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rights(u8);
 
@@ -37,26 +41,39 @@ impl Rights {
     pub const ADJUST: Self = Self(1 << 4);
     /// Change the server, and see customers' keys.
     pub const ADMIN: Self = Self(1 << 5);
+    /// Send Lua scripts to the Redis port, and remove them. To run one needs other rights.
+    pub const SCRIPTS: Self = Self(1 << 6);
     /// Everything.
-    pub const ALL: Self = Self(0x3F);
+    pub const ALL: Self = Self(0x7F);
 
-    const NAMES: [(&'static str, Self); 6] = [
+    const NAMES: [(&'static str, Self); 7] = [
         ("check", Self::CHECK),
         ("peek", Self::PEEK),
         ("inline", Self::INLINE),
         ("permits", Self::PERMITS),
         ("adjust", Self::ADJUST),
+        ("scripts", Self::SCRIPTS),
         ("admin", Self::ADMIN),
     ];
 
-    /// The bits.
+    /// The bits that are written.
     pub const fn bits(self) -> u8 {
-        self.0
+        self.written().0
+    }
+
+    /// These rights except those that others of them include.
+    pub const fn written(self) -> Self {
+        if self.contains(Self::ADMIN) { self.without(Self::SCRIPTS) } else { self }
+    }
+
+    /// These rights and those that they include.
+    const fn completed(self) -> Self {
+        if self.contains(Self::ADMIN) { self.union(Self::SCRIPTS) } else { self }
     }
 
     /// The rights with these bits. `None`: a bit has no meaning.
     pub fn from_bits(bits: u8) -> Option<Self> {
-        Some(Self(bits)).filter(|rights| Self::ALL.contains(*rights))
+        Some(Self(bits).completed()).filter(|rights| Self::ALL.contains(*rights))
     }
 
     /// Whether it includes all rights in `needed`.
@@ -83,7 +100,7 @@ impl Rights {
         text.split(',').map(str::trim).try_fold(Self::NONE, |rights, name| {
             let known = Self::NAMES.into_iter().chain([("all", Self::ALL)]);
             match known.clone().find(|(known, _)| *known == name) {
-                Some((_, right)) => Ok(rights.union(right)),
+                Some((_, right)) => Ok(rights.union(right).completed()),
                 None => {
                     let known: Vec<&str> = known.map(|(name, _)| name).collect();
                     Err(format!("a right must be one of {}, but is `{name}`", known.join(", ")))
@@ -95,7 +112,7 @@ impl Rights {
 
 impl fmt::Display for Rights {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names = Self::NAMES.iter().filter(|(_, right)| self.contains(*right));
+        let names = Self::NAMES.iter().filter(|(_, right)| self.written().contains(*right));
         f.write_str(&names.map(|(name, _)| *name).collect::<Vec<_>>().join(","))
     }
 }
@@ -239,9 +256,24 @@ mod tests {
                 assert_eq!(Rights::parse(&rights.to_string()), Ok(rights));
             }
         }
-        assert_eq!(Rights::from_bits(0x40), None);
+        assert_eq!(Rights::from_bits(0x80), None);
         assert_eq!(Rights::parse("all"), Ok(Rights::ALL));
         assert!(Rights::parse("check,write").unwrap_err().contains("check, peek, inline"));
+    }
+
+    #[test]
+    fn admin_includes_scripts_and_is_written_as_before() {
+        let before = "check,peek,inline,permits,adjust,admin";
+        assert_eq!((Rights::ALL.bits(), &*Rights::ALL.to_string()), (0x3F, before));
+        assert_eq!(Rights::parse(before), Ok(Rights::ALL));
+        assert_eq!(Rights::parse("scripts,admin"), Rights::parse("admin"));
+        for bits in 0..0x40 {
+            let rights = Rights::from_bits(bits).unwrap();
+            assert_eq!(rights.bits(), bits);
+            assert_eq!(rights.contains(Rights::SCRIPTS), rights.contains(Rights::ADMIN));
+        }
+        let rights = Rights::parse("scripts,inline,check").unwrap();
+        assert_eq!((rights.bits(), &*rights.to_string()), (0x45, "check,inline,scripts"));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::engine::charge::LimitId;
 use crate::engine::store::PROJECTS_MAX;
 use crate::engine::table::LIMITS_MAX;
+use crate::policy::AllowedScripts;
 
 /// The name of each project, and its packages. Logs and snapshots store the index, so add new
 /// projects at the end.
@@ -86,6 +87,8 @@ pub struct RedisState {
     /// The store's memory limit in bytes. Each request carries it, so all nodes apply the same
     /// limit.
     pub bytes_max: AtomicU64,
+    /// The Lua scripts that the clients of this node may load and run. Unset: all.
+    pub scripts: OnceLock<AllowedScripts>,
     /// This node, once its port is open.
     pub own: OnceLock<RedisNode>,
     /// The other nodes that answered when they were last asked.
@@ -95,8 +98,8 @@ pub struct RedisState {
 
 impl RedisState {
     pub(super) fn new() -> Self {
-        let (own, others, requests) = Default::default();
-        Self { bytes_max: AtomicU64::new(u64::MAX), own, others, requests }
+        let (scripts, own, others, requests) = Default::default();
+        Self { bytes_max: AtomicU64::new(u64::MAX), scripts, own, others, requests }
     }
 
     /// Three counts of a project's requests on this node: allowed or only counted, denied, and

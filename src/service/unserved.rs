@@ -8,14 +8,17 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::metrics::cells::Protocol;
 
-/// The log has one line for a port and a cause in this many seconds.
+/// The log has one line for a case in this many seconds.
 const LOG_EVERY_SECONDS: u32 = 10;
 
-/// The console shows a cause for this many seconds.
+/// The console shows a case for this many seconds.
 const RECENT_SECONDS: u32 = 60;
 
 /// The most characters of a detail. A longer one is cut.
 const DETAIL_CHARS_MAX: usize = 160;
+
+/// The most details of one cause that are reported by themselves at a time. Others share a line.
+const ITEMS_MAX: usize = 16;
 
 /// Why a caller got no decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,11 +45,17 @@ pub enum UnservedCause {
     BadRequest,
     /// It gave up before the decision.
     GivenUp,
+    /// It sent a command of Redis that the server does not have.
+    UnknownCommand,
+    /// Its Lua script is not allowed, does not compile, or has exceeded its budget.
+    RefusedScript,
+    /// Its command of Redis, or its script, ended with an error.
+    FailedCommand,
 }
 
 impl UnservedCause {
     /// All causes, in the order of their numbers.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 14] = [
         Self::TlsHandshake,
         Self::NeedsTls,
         Self::UnexpectedTls,
@@ -58,6 +67,9 @@ impl UnservedCause {
         Self::NotAllowed,
         Self::BadRequest,
         Self::GivenUp,
+        Self::UnknownCommand,
+        Self::RefusedScript,
+        Self::FailedCommand,
     ];
 
     /// The value of the label in metrics.
@@ -74,7 +86,16 @@ impl UnservedCause {
             Self::NotAllowed => "not_allowed",
             Self::BadRequest => "bad_request",
             Self::GivenUp => "given_up",
+            Self::UnknownCommand => "unknown_command",
+            Self::RefusedScript => "refused_script",
+            Self::FailedCommand => "failed_command",
         }
+    }
+
+    /// Whether each detail is reported by itself. A harmless command that a client tries on
+    /// connecting must not hide the one that its limiter needs.
+    const fn is_itemized(self) -> bool {
+        matches!(self, Self::UnknownCommand | Self::RefusedScript | Self::FailedCommand)
     }
 
     /// What the operator can do.
@@ -115,6 +136,18 @@ impl UnservedCause {
             }
             (Self::BadRequest, _) => "correct what the client sends",
             (Self::GivenUp, _) => "if this is frequent, raise the gateway's `timeout`",
+            (Self::UnknownCommand, _) => {
+                "a limiter that needs this command may let all requests pass, so check that it \
+                 still denies; docs/redis-commands.md lists the commands"
+            }
+            (Self::RefusedScript, _) => {
+                "its limiter may let all requests pass, so allow the script with `--resp-scripts` \
+                 and the right `scripts`, or correct it"
+            }
+            (Self::FailedCommand, _) => {
+                "a limiter that hides this error may let all requests pass, so check that it still \
+                 denies"
+            }
         }
     }
 }
@@ -127,38 +160,50 @@ pub struct Unserved([Tally; UnservedCause::ALL.len()]);
 struct Tally {
     count: AtomicU64,
     /// Whether a caller was described since the last line of the log. Later ones are only counted,
-    /// so a flood takes no lock.
+    /// so a flood takes no lock. It stays false for a cause that is itemized.
     is_described: AtomicBool,
-    latest: Mutex<Latest>,
+    cases: Mutex<Cases>,
 }
 
 #[derive(Default)]
-struct Latest {
+struct Cases {
+    /// The details that are reported by themselves, each with its count.
+    items: Vec<(Case, u64)>,
+    /// All other callers.
+    rest: Case,
+    /// How many callers were counted in items, also in those that are forgotten.
+    itemized: u64,
+}
+
+/// Callers that share a line in the log and a note in the console.
+#[derive(Default)]
+struct Case {
     client: Option<IpAddr>,
     detail: String,
     /// The count at the last line of the log.
     logged: u64,
     /// Seconds until the log may have another line.
     quiet_seconds: u32,
-    /// Seconds until the console forgets the cause.
+    /// Seconds until the console forgets the case.
     recent_seconds: u32,
 }
 
-/// A line for the log.
+/// A line for the log or the console.
 #[derive(Debug)]
 pub struct UnservedLine {
     /// Why the callers got no decision.
     pub cause: UnservedCause,
-    /// How many there were since the last line.
+    /// How many there were.
     pub count: u64,
-    /// The first of them, if its address is known.
+    /// One of them, if its address is known.
     pub client: Option<IpAddr>,
     /// What happened to it, and what helps.
     pub sentence: String,
 }
 
 impl Unserved {
-    /// Counts a caller. `detail` says what happened, and may contain what the caller has sent.
+    /// Counts a caller. `detail` says what happened, and may contain what the caller has sent. For
+    /// commands and scripts, callers with the same detail are counted together.
     #[cold]
     pub fn note(&self, cause: UnservedCause, client: Option<IpAddr>, detail: &dyn Display) {
         let tally = &self.0[cause as usize];
@@ -168,10 +213,12 @@ impl Unserved {
             return;
         }
         let visible = |char: char| if char.is_ascii_graphic() { char } else { ' ' };
-        let mut latest = tally.lock();
-        latest.detail = detail.to_string().chars().take(DETAIL_CHARS_MAX).map(visible).collect();
-        (latest.client, latest.recent_seconds) = (client, RECENT_SECONDS);
-        tally.is_described.store(true, Ordering::Relaxed);
+        let detail: String =
+            detail.to_string().chars().take(DETAIL_CHARS_MAX).map(visible).collect();
+        let mut cases = tally.lock();
+        let case = if cause.is_itemized() { cases.count_item(&detail) } else { &mut cases.rest };
+        (case.client, case.detail, case.recent_seconds) = (client, detail, RECENT_SECONDS);
+        tally.is_described.store(!cause.is_itemized(), Ordering::Relaxed);
         tally.count.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -180,37 +227,77 @@ impl Unserved {
         self.0[cause as usize].count.load(Ordering::Relaxed)
     }
 
-    /// Lets a second pass. Returns the lines that are due in the log.
+    /// Lets a second pass. Returns the lines that are due in the log, each with the number of its
+    /// callers since the last one.
     pub fn tick(&self, protocol: Protocol) -> Vec<UnservedLine> {
-        let due = |(cause, tally): (UnservedCause, &Tally)| {
-            let mut latest = tally.lock();
-            latest.quiet_seconds = latest.quiet_seconds.saturating_sub(1);
-            latest.recent_seconds = latest.recent_seconds.saturating_sub(1);
-            let count = self.count(cause) - latest.logged;
-            if count == 0 || latest.quiet_seconds > 0 {
-                return None;
+        let mut lines = Vec::new();
+        for (cause, tally) in UnservedCause::ALL.into_iter().zip(&self.0) {
+            let mut cases = tally.lock();
+            for (case, count) in cases.with_counts(self.count(cause)) {
+                let Some(count) = case.tick(count) else { continue };
+                tally.is_described.store(false, Ordering::Relaxed);
+                let sentence = sentence(protocol, cause, &case.detail);
+                lines.push(UnservedLine { cause, count, client: case.client, sentence });
             }
-            latest.logged += count;
-            (latest.quiet_seconds, latest.recent_seconds) = (LOG_EVERY_SECONDS, RECENT_SECONDS);
-            tally.is_described.store(false, Ordering::Relaxed);
-            let sentence = sentence(protocol, cause, &latest.detail);
-            Some(UnservedLine { cause, count, client: latest.client, sentence })
-        };
-        UnservedCause::ALL.into_iter().zip(&self.0).filter_map(due).collect()
+            cases.items.retain(|(case, _)| case.recent_seconds > 0);
+        }
+        lines
     }
 
-    /// A sentence for each cause of about the last minute.
-    pub fn recent(&self, protocol: Protocol) -> impl Iterator<Item = (UnservedCause, String)> {
-        UnservedCause::ALL.into_iter().zip(&self.0).filter_map(move |(cause, tally)| {
-            let latest = tally.lock();
-            (latest.recent_seconds > 0).then(|| (cause, sentence(protocol, cause, &latest.detail)))
-        })
+    /// The cases of about the last minute, each with the number of its callers so far.
+    pub fn recent(&self, protocol: Protocol) -> Vec<UnservedLine> {
+        let mut lines = Vec::new();
+        for (cause, tally) in UnservedCause::ALL.into_iter().zip(&self.0) {
+            let mut cases = tally.lock();
+            let cases = cases.with_counts(self.count(cause));
+            for (case, count) in cases.filter(|(case, _)| case.recent_seconds > 0) {
+                let sentence = sentence(protocol, cause, &case.detail);
+                lines.push(UnservedLine { cause, count, client: case.client, sentence });
+            }
+        }
+        lines
     }
 }
 
 impl Tally {
-    fn lock(&self) -> MutexGuard<'_, Latest> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Cases> {
+        self.cases.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Cases {
+    /// Counts a caller in the item with this detail, if there is room for one. Returns its case.
+    fn count_item(&mut self, detail: &str) -> &mut Case {
+        let place = self.items.iter().position(|(case, _)| case.detail == detail);
+        let place = place.unwrap_or(self.items.len());
+        if place == ITEMS_MAX {
+            return &mut self.rest;
+        }
+        if place == self.items.len() {
+            self.items.push(Default::default());
+        }
+        let (case, count) = &mut self.items[place];
+        (*count, self.itemized) = (*count + 1, self.itemized + 1);
+        case
+    }
+
+    /// Each case with its count. `total` is that of the cause, read under the lock.
+    fn with_counts(&mut self, total: u64) -> impl Iterator<Item = (&mut Case, u64)> {
+        let items = self.items.iter_mut().map(|(case, count)| (case, *count));
+        items.chain([(&mut self.rest, total - self.itemized)])
+    }
+}
+
+impl Case {
+    /// Lets a second pass. If a line is due, returns how many callers it is about.
+    fn tick(&mut self, count: u64) -> Option<u64> {
+        self.quiet_seconds = self.quiet_seconds.saturating_sub(1);
+        self.recent_seconds = self.recent_seconds.saturating_sub(1);
+        if count == self.logged || self.quiet_seconds > 0 {
+            return None;
+        }
+        (self.quiet_seconds, self.recent_seconds) = (LOG_EVERY_SECONDS, RECENT_SECONDS);
+        Some(count - std::mem::replace(&mut self.logged, count))
     }
 }
 
@@ -237,9 +324,45 @@ mod tests {
                 unserved.note(UnservedCause::NotFound, None, &second);
             }
             lines.extend(unserved.tick(Protocol::Envoy).iter().map(|line| (second, line.count)));
-            assert_eq!(unserved.recent(Protocol::Envoy).count(), usize::from(second < 90));
+            assert_eq!(unserved.recent(Protocol::Envoy).len(), usize::from(second < 90));
         }
         assert_eq!(lines, [(0, 100), (10, 1000), (20, 1000), (30, 400)]);
+    }
+
+    #[test]
+    fn a_frequent_command_hides_no_other() {
+        let (unserved, cause, mut lines) =
+            (Unserved::default(), UnservedCause::UnknownCommand, Vec::new());
+        let brief = |line: &UnservedLine| (line.sentence.contains("RARE"), line.count);
+        for second in 0..100 {
+            (0..100).for_each(|_| unserved.note(cause, None, &"FREQUENT"));
+            if second == 3 {
+                unserved.note(cause, None, &"RARE");
+            }
+            lines.extend(unserved.tick(Protocol::Resp).iter().map(|line| (second, brief(line))));
+            let mut expected = vec![(false, 100 * (second + 1))];
+            expected.extend((3..63).contains(&second).then_some((true, 1)));
+            assert!(unserved.recent(Protocol::Resp).iter().map(brief).eq(expected), "{second}");
+        }
+        assert_eq!(lines[..3], [(0, (false, 100)), (3, (true, 1)), (10, (false, 1000))]);
+        assert_eq!((lines.len(), unserved.count(cause)), (11, 10_001));
+    }
+
+    #[test]
+    fn details_beyond_the_maximum_share_a_line_and_all_are_counted() {
+        let (unserved, cause) = (Unserved::default(), UnservedCause::RefusedScript);
+        for round in 1..=2 {
+            (0..1000).for_each(|script| unserved.note(cause, None, &(round * 1000 + script)));
+            let lines = unserved.tick(Protocol::Resp);
+            let expected = [1; ITEMS_MAX].into_iter().chain([1000 - ITEMS_MAX as u64]);
+            assert!(lines.iter().map(|line| line.count).eq(expected));
+            assert!(lines[0].sentence.contains(&format!(": {round}000;")));
+            assert!((0..RECENT_SECONDS).all(|_| unserved.tick(Protocol::Resp).is_empty()));
+            assert_eq!(
+                (unserved.recent(Protocol::Resp).len(), unserved.count(cause)),
+                (0, round * 1000)
+            );
+        }
     }
 
     #[test]
@@ -248,7 +371,8 @@ mod tests {
             let unserved = Unserved::default();
             unserved.note(cause, None, &"a\n\u{202e}\u{1b}".repeat(1000));
             for protocol in Protocol::ALL {
-                let [(found, sentence)] = &unserved.recent(protocol).collect::<Vec<_>>()[..] else {
+                let [UnservedLine { cause: found, sentence, .. }] = &unserved.recent(protocol)[..]
+                else {
                     panic!("{cause:?}");
                 };
                 assert_eq!((*found, unserved.count(cause)), (cause, 1));

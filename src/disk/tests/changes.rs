@@ -81,7 +81,7 @@ fn set_counters() -> impl Strategy<Value = SetCounters> {
 
 fn principal() -> impl Strategy<Value = Principal> {
     let apis = proptest::collection::vec(text().prop_map(String::into_boxed_str), 0..4);
-    (text(), proptest::option::of(any::<[u8; 32]>()), 0..0x40_u8, apis).prop_map(
+    (text(), proptest::option::of(any::<[u8; 32]>()), 0..0x80_u8, apis).prop_map(
         |(name, token, rights, apis)| {
             let (name, rights) = (name.into(), Rights::from_bits(rights).unwrap());
             Principal { name, token, rights, apis: apis.into() }

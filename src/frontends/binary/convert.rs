@@ -51,9 +51,9 @@ const _: () = {
     assert!(Rights::ADMIN.bits() as u32 == Capabilities::ADMIN.0);
 };
 
-/// Rights as the protocol has them.
+/// Rights as the protocol has them. It has no scripts.
 pub(super) fn capabilities(rights: Rights) -> Capabilities {
-    Capabilities(rights.bits().into())
+    Capabilities(rights.without(Rights::SCRIPTS).bits().into())
 }
 
 #[inline]

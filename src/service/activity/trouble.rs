@@ -70,10 +70,8 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
 
 fn unserved(service: &Service) -> impl Iterator<Item = (String, u64)> {
     let ports = [Protocol::Envoy, Protocol::Http, Protocol::Resp, Protocol::Binary];
-    ports.into_iter().flat_map(|protocol| {
-        let unserved = &service.connections(protocol).unserved;
-        unserved.recent(protocol).map(|(cause, sentence)| (sentence, unserved.count(cause)))
-    })
+    let recent = |protocol| service.connections(protocol).unserved.recent(protocol);
+    ports.into_iter().flat_map(recent).map(|line| (line.sentence, line.count))
 }
 
 fn missing_attributes(service: &Service) -> Vec<(String, u64)> {

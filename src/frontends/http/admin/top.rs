@@ -283,8 +283,8 @@ fn trouble(
     }
     let own = &port.service.connections(Protocol::Admin).unserved;
     // Browsers cause the other failures on their way to the console.
-    let misled = own.recent(Protocol::Admin).filter(|(of, _)| *of == UnservedCause::WrongProtocol);
-    misled.for_each(|(_, sentence)| say(sentence));
+    let recent = own.recent(Protocol::Admin).into_iter();
+    recent.filter(|of| of.cause == UnservedCause::WrongProtocol).for_each(|of| say(of.sentence));
     let soon = port.service.clock.now().utc.after(CERTIFICATE_NOTICE);
     for (file, at) in port.vitals.certificates().into_iter().filter(|(_, at)| *at < soon) {
         say(format!("`{file}` of this node is valid until {}: replace it", format_time(at)));

@@ -1,0 +1,71 @@
+//! Which Lua scripts of Redis clients a node accepts.
+
+/// The SHA-1 hash of a script, in lower-case hexadecimal digits.
+type Hash = [u8; 40];
+
+/// The Lua scripts that Redis clients may load and run. The known scripts need no Lua, so this does
+/// not concern them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AllowedScripts {
+    /// Sorted. `None`: all scripts are allowed.
+    listed: Option<Box<[Hash]>>,
+}
+
+impl AllowedScripts {
+    /// Reads `all`, `none`, or hashes with commas between them.
+    ///
+    /// # Errors
+    /// The part of the text that is not a hash.
+    pub fn parse(text: &str) -> Result<Self, &str> {
+        let mut listed = match text.trim() {
+            "all" => return Ok(Self::default()),
+            "none" => Vec::new(),
+            list => list.split(',').map(|part| hash(part.trim())).collect::<Result<_, _>>()?,
+        };
+        listed.sort_unstable();
+        Ok(Self { listed: Some(listed.into()) })
+    }
+
+    /// Whether the script with this hash is allowed. Its digits must be in lower case.
+    pub fn allows(&self, hash: &[u8; 40]) -> bool {
+        self.listed.as_ref().is_none_or(|listed| listed.binary_search(hash).is_ok())
+    }
+
+    /// Whether no script is allowed.
+    pub fn are_off(&self) -> bool {
+        self.listed.as_ref().is_some_and(|listed| listed.is_empty())
+    }
+}
+
+fn hash(text: &str) -> Result<Hash, &str> {
+    let digits = Hash::try_from(text.as_bytes()).ok();
+    let digits = digits.filter(|digits| digits.iter().all(u8::is_ascii_hexdigit)).ok_or(text)?;
+    Ok(digits.map(|digit| digit.to_ascii_lowercase()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_none_or_the_listed_scripts_are_allowed() {
+        let allowed = |text: &str| {
+            let scripts = AllowedScripts::parse(text).unwrap();
+            (b"01af".map(|digit| scripts.allows(&[digit; 40])), scripts.are_off())
+        };
+        assert_eq!(allowed("all"), ([true; 4], false));
+        assert_eq!(allowed(" none\n"), ([false; 4], true));
+        let list = ["f", "0", "A", "0"].map(|digit| digit.repeat(40)).join(",\n ");
+        assert_eq!(allowed(&list), ([true, false, true, true], false));
+    }
+
+    #[test]
+    fn the_error_is_the_part_that_is_not_a_hash() {
+        let good = "a".repeat(40);
+        for bad in ["", "off", &good[1..], &"a".repeat(41), &"g".repeat(40), &"é".repeat(20)] {
+            assert_eq!(AllowedScripts::parse(bad), Err(bad));
+            assert_eq!(AllowedScripts::parse(&format!("{good},{bad}")), Err(bad));
+        }
+        assert_eq!(AllowedScripts::parse(&format!("all,{good}")), Err("all"));
+    }
+}
