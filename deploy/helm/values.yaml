@@ -16,7 +16,7 @@ frontends: {}
 # The DNS domain of the Kubernetes cluster, for the names in certificates.
 clusterDomain: cluster.local
 
-# More arguments for `serve`, such as --log-max-bytes=2GiB or --insecure=rls.
+# More arguments for `serve`, such as --log-max-bytes=2GiB, --insecure=rls or --resp-scripts=none.
 extraArgs: []
 
 maxKeys: 1000000

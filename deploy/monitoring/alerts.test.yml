@@ -197,3 +197,34 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperCallersUnserved"}', value: 1}]
+  # Clients try a command on connecting. Then every call of a quiet limiter is unknown.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_unserved_total{protocol="resp",cause="unknown_command"}', values: 0+2x10 32+12x19}
+      - {series: 'tollkeeper_requests_total{protocol="resp"}', values: 0+100x30}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperCallersUnserved"}', value: 1}]
+  # A monitor tries commands. Then one limiter fails beside others that are much busier.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_unserved_total{protocol="resp",cause="unknown_command"}', values: 0+20x10 320+120x19}
+      - {series: 'tollkeeper_requests_total{protocol="resp"}', values: 0+600000x30}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperCallersUnserved"}', value: 1}]
+  # A script fails once. Then another is refused at each of its few calls.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_unserved_total{protocol="resp",cause="failed_command"}', values: 0x2 1x27}
+      - {series: 'tollkeeper_unserved_total{protocol="resp",cause="refused_script"}', values: 0x10 1+1x19}
+      - {series: 'tollkeeper_requests_total{protocol="resp"}', values: 0+600000x30}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperCallersUnserved"}', value: 1}]

@@ -148,7 +148,12 @@ groups:
           summary: Many TLS handshakes fail at {{ $labels.instance }}. Its log says why.
           runbook_url: docs/node.md#certificates
       - alert: TollkeeperCallersUnserved
-        expr: sum by (job, protocol, cause) (rate(tollkeeper_unserved_total{protocol!="admin"}[2m])) > 0
+        # Some Redis clients and monitors try a command and do without it. So unknown commands count
+        # only above one a second, or above a twentieth of the port's requests.
+        expr: >-
+          sum by (job, protocol, cause) (rate(tollkeeper_unserved_total{protocol!="admin",cause!="unknown_command"}[2m])) > 0
+          or sum by (job, protocol, cause) (rate(tollkeeper_unserved_total{cause="unknown_command"}[2m]))
+          > on (job, protocol) group_left clamp_max(sum by (job, protocol) (rate(tollkeeper_requests_total[2m])) / 20, 1)
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -404,6 +404,24 @@ mod tests {
     }
 
     #[test]
+    fn scripts_are_allowed_unless_the_setting_says_otherwise() {
+        let allowed = |flag: Option<&str>, file: &str| {
+            let flags =
+                RawSettings { resp_scripts: flag.map(Into::into), ..RawSettings::default() };
+            let config = Config::resolve(flags, RawSettings::parse("f.toml", file).unwrap());
+            config.map(|it| b"ab".map(|digit| it.resp_scripts.allows(&[digit; 40])))
+        };
+        let listed = format!("resp_scripts = '{}'", "a".repeat(40));
+        assert_eq!(allowed(None, "").unwrap(), [true, true]);
+        assert_eq!(allowed(None, &listed).unwrap(), [true, false]);
+        assert_eq!(allowed(Some("none"), &listed).unwrap(), [false, false]);
+        let error = allowed(Some("off"), "").unwrap_err().to_string();
+        assert!(
+            error.starts_with("`resp-scripts` must be `all`, `none`") && error.ends_with("`off`")
+        );
+    }
+
+    #[test]
     fn an_error_names_the_setting_and_what_is_allowed() {
         let flags = RawSettings { max_keys: Some(0), ..RawSettings::default() };
         let error = Config::resolve(flags, RawSettings::default()).unwrap_err().to_string();

@@ -45,16 +45,17 @@ pub enum UnservedCause {
     BadRequest,
     /// It gave up before the decision.
     GivenUp,
-    /// It sent a command of Redis that the server does not have.
-    UnknownCommand,
     /// Its Lua script is not allowed, does not compile, or has exceeded its budget.
     RefusedScript,
     /// Its command of Redis, or its script, ended with an error.
     FailedCommand,
+    /// It sent a command of Redis that the server does not have.
+    UnknownCommand,
 }
 
 impl UnservedCause {
-    /// All causes, in the order of their numbers.
+    /// All causes, in the order of their numbers. The console shows them in this order, so the one
+    /// that is often harmless comes last.
     pub const ALL: [Self; 14] = [
         Self::TlsHandshake,
         Self::NeedsTls,
@@ -67,9 +68,9 @@ impl UnservedCause {
         Self::NotAllowed,
         Self::BadRequest,
         Self::GivenUp,
-        Self::UnknownCommand,
         Self::RefusedScript,
         Self::FailedCommand,
+        Self::UnknownCommand,
     ];
 
     /// The value of the label in metrics.
@@ -86,9 +87,9 @@ impl UnservedCause {
             Self::NotAllowed => "not_allowed",
             Self::BadRequest => "bad_request",
             Self::GivenUp => "given_up",
-            Self::UnknownCommand => "unknown_command",
             Self::RefusedScript => "refused_script",
             Self::FailedCommand => "failed_command",
+            Self::UnknownCommand => "unknown_command",
         }
     }
 

@@ -2,7 +2,7 @@
 
 use crate::fleet::Fleet;
 use crate::grpc::{Client, OK, OVER_LIMIT, descriptor};
-use crate::support::{BINARY, command, run, skipped};
+use crate::support::{BINARY, command, command_of, run, skipped};
 use crate::traffic::{POLICY, Traffic};
 use crate::years::{BUCKETS, call};
 
@@ -79,6 +79,59 @@ fn an_imported_policy_is_refused_until_the_last_node_is_upgraded() {
     fleet.restart(&[2]);
     fleet.until("the policy is taken", |fleet| (apply(fleet, &imported).code == 0).then_some(()));
     assert_imported_rule_counts(&fleet);
+}
+
+/// The old build must be one that does not know the right `scripts`. It refuses a principal with an
+/// unknown bit, in its log and in a snapshot.
+#[test]
+fn all_rights_can_be_given_during_an_upgrade_and_scripts_alone_after_it() {
+    let Ok(old) = std::env::var("TOLLKEEPER_TEST_OLD") else {
+        return skipped("TOLLKEEPER_TEST_OLD does not name the binary of the version before");
+    };
+    if run(&mut command_of(&old, ["principal", "add", "--help"])).stdout.contains("scripts") {
+        return skipped("TOLLKEEPER_TEST_OLD names a binary that knows the right `scripts`");
+    }
+    let mut fleet = Fleet::plan("upgrade-rights", POLICY, 3);
+    fleet.binaries[2].clone_from(&old);
+    fleet.init(3);
+    let add = |fleet: &Fleet, node, name, rights| {
+        fleet.admin_command(node, &["principal", "add", name, "--rights", rights, "--certificate"])
+    };
+    for (node, name) in ["anonymous", "b", "c"].into_iter().enumerate() {
+        fleet.make_leader(node);
+        fleet
+            .until("all is given", |fleet| (add(fleet, node, name, "all").code == 0).then_some(()));
+        fleet.until("the cluster names the old node", |fleet| {
+            let refused = add(fleet, 0, "shop", "check,inline,scripts");
+            assert_ne!(refused.code, 0, "{refused:?}");
+            refused.stderr.contains("node 3 runs an older version").then_some(())
+        });
+    }
+    let restart = |fleet: &mut Fleet, node: usize, binary: &str| {
+        fleet.admin_command(node, &["cluster", "snapshot"]).ok();
+        fleet.stop(node);
+        binary.clone_into(&mut fleet.binaries[node]);
+        fleet.restart(&[node]);
+        fleet.await_ready();
+    };
+    let assert_listed = |fleet: &Fleet, rights: &[&str]| {
+        for node in 0..3 {
+            fleet.await_caught_up(node, fleet.leader());
+            let list = fleet.admin_command(node, &["principal", "list"]).ok().stdout;
+            let found = list.lines().skip(1).filter_map(|row| row.split_whitespace().nth(1));
+            assert_eq!(found.collect::<Vec<_>>(), rights);
+        }
+    };
+    let all = "check,peek,inline,permits,adjust,admin";
+    restart(&mut fleet, 1, &old);
+    assert_listed(&fleet, &[all; 3]);
+    restart(&mut fleet, 1, BINARY);
+    restart(&mut fleet, 2, BINARY);
+    fleet.until("scripts is given", |fleet| {
+        (add(fleet, 0, "shop", "check,inline,scripts").code == 0).then_some(())
+    });
+    restart(&mut fleet, 0, BINARY);
+    assert_listed(&fleet, &[all, all, all, "check,inline,scripts"]);
 }
 
 /// The leader may be elected before it has heard which versions the other nodes run.

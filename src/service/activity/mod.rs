@@ -198,7 +198,10 @@ impl Service {
         let mut loads: Vec<_> = loads.into_iter().collect();
         loads.sort_unstable_by_key(|(_, load)| load.urgency());
         let mut trouble = trouble::trouble(self);
-        trouble.truncate(SENTENCES_MAX);
+        if trouble.len() > SENTENCES_MAX {
+            let more = trouble.drain(SENTENCES_MAX - 1..).len();
+            trouble.push((format!("{more} more problems do not fit here: read the log"), 0));
+        }
         for (sentence, _) in &mut trouble {
             sentence.truncate(sentence.floor_char_boundary(SENTENCE_BYTES_MAX));
         }

@@ -63,13 +63,14 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
     all.extend(super::lock(&service.activity.unreported).warnings());
     all.into_iter()
         .map(|sentence| (sentence, 0))
-        .chain(unserved(service))
         .chain(missing_attributes(service))
+        .chain(unserved(service))
         .collect()
 }
 
 fn unserved(service: &Service) -> impl Iterator<Item = (String, u64)> {
-    let ports = [Protocol::Envoy, Protocol::Http, Protocol::Resp, Protocol::Binary];
+    // Redis clients come last, because each of their commands and scripts may have a sentence.
+    let ports = [Protocol::Envoy, Protocol::Http, Protocol::Binary, Protocol::Resp];
     let recent = |protocol| service.connections(protocol).unserved.recent(protocol);
     ports.into_iter().flat_map(recent).map(|line| (line.sentence, line.count))
 }
