@@ -103,6 +103,11 @@ pub fn general(number: f64, digits: usize) -> String {
     [sign, whole, if fraction.is_empty() { "" } else { "." }, fraction, &end].concat()
 }
 
+/// What the client sent, cut to a length that fits into an error.
+pub fn shown(found: &[u8]) -> String {
+    String::from_utf8_lossy(&found[..found.len().min(128)]).into_owned()
+}
+
 /// Writes a status.
 pub fn simple(out: &mut Vec<u8>, text: &str) {
     line(out, b'+', text.as_bytes());

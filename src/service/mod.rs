@@ -100,6 +100,7 @@ use crate::engine::time::Nanos;
 use crate::metrics::cells::{Cells, Protocol};
 use crate::policy::OutOfNumbers;
 
+pub use crate::redis::projects::RedisLimiter;
 pub use admission::Growth;
 pub use audit::{AuditLog, Author, Changed};
 pub use audit_text::perhaps;
@@ -119,7 +120,7 @@ pub use loaded_policy::LoadedPolicy;
 pub use notices::{Notice, Notices};
 pub use operator_changes::{ChangeControl, ChangeError, OperatorState, PreparedPolicy, Reloads};
 pub use problem::Problem;
-pub use redis_state::{RedisLimiter, RedisNode, RedisState};
+pub use redis_state::{RedisNode, RedisState};
 pub use request::{
     Intent, ItemOutcome, LogPosition, PartOutcome, Requests, ServiceView, StatedRate,
 };

@@ -4,7 +4,7 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use crate::engine::key::Key;
-use crate::engine::store::{Call, CallOutcome, PAGES, Program, StoreEntry};
+use crate::engine::store::{Call, CallOutcome, DATABASES, PAGES, Program, Store, StoreEntry};
 use crate::policy::Subject;
 
 use super::activity::{Answer, Question, Recorder};
@@ -48,12 +48,17 @@ impl Service {
         is_meant: impl Fn(Key, &StoreEntry) -> bool,
     ) -> Vec<(Key, StoreEntry)> {
         let now = self.clock.now().time;
+        let keys = Store::new(self.state.seed());
         let mut found: Vec<(Key, StoreEntry)> = Vec::new();
         for page in (0..PAGES).map_while(|index| self.state.store().page(index)) {
-            for (key, entry) in page.live(now).filter(|(key, of)| is_meant(**key, of)) {
+            for entry in page.live(now).filter(|entry| entry.database() < DATABASES) {
+                let key = keys.key(entry.name());
+                if !is_meant(key, entry) {
+                    continue;
+                }
                 let is_before = |(_, other): &(Key, StoreEntry)| other.used(now) >= entry.used(now);
                 if found.len() < count || !found.last().is_some_and(is_before) {
-                    found.insert(found.partition_point(is_before), (*key, entry.clone()));
+                    found.insert(found.partition_point(is_before), (key, entry.clone()));
                     found.truncate(count);
                 }
             }

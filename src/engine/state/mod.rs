@@ -18,7 +18,7 @@ mod tests;
 use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use core::ops::Deref;
+use core::ops::{Deref, DerefMut};
 
 use super::charge::Amend;
 use super::command::{Command, Outcome, allowed_before};
@@ -123,6 +123,11 @@ impl State {
 
     /// Locks the keys of Redis clients, to read them.
     pub fn store(&self) -> impl Deref<Target = Store> {
+        lock(&self.store)
+    }
+
+    /// Locks the keys of Redis clients, to change them without a log or to free expired ones.
+    pub fn store_mut(&self) -> impl DerefMut<Target = Store> {
         lock(&self.store)
     }
 

@@ -3,7 +3,10 @@
 
 use alloc::vec::Vec;
 
-use super::{NAME_BYTES_MAX, PROJECTS_MAX};
+use super::PROJECTS_MAX;
+
+/// The most bytes of a name in a call.
+pub const CALL_NAME_BYTES_MAX: usize = 1024;
 
 /// What a call does. Each variant lists its numeric arguments after a colon. Times are in
 /// milliseconds, unless it says otherwise. A *float* is the bits of an `f64`.
@@ -129,7 +132,7 @@ pub struct Call<'a> {
     /// The project under which operators see its keys. It is less than [`PROJECTS_MAX`]. With 0, a
     /// key keeps its project.
     pub project: u8,
-    /// The names of its keys, each of at most [`NAME_BYTES_MAX`].
+    /// The names of its keys, each of at most [`CALL_NAME_BYTES_MAX`] if the call is encoded.
     pub names: [&'a [u8]; 2],
     /// See [`Program`].
     pub numbers: [i64; 5],
@@ -153,7 +156,7 @@ impl<'a> Call<'a> {
             *number = i64::from_le_bytes(take(bytes)?);
         }
         for name in &mut call.names[..program.keys()] {
-            *name = take_name(bytes)?;
+            *name = take_name(bytes).filter(|name| name.len() <= CALL_NAME_BYTES_MAX)?;
         }
         (usize::from(project) < PROJECTS_MAX).then_some(call)
     }
@@ -175,7 +178,7 @@ pub(super) fn put_name(out: &mut Vec<u8>, name: &[u8]) {
 
 pub(super) fn take_name<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::from(u16::from_le_bytes(take(bytes)?));
-    bytes.split_off(..length).filter(|_| length <= NAME_BYTES_MAX)
+    bytes.split_off(..length)
 }
 
 /// The result of a call.
@@ -198,6 +201,17 @@ pub struct QuotaUsage {
     pub is_denied: bool,
 }
 
+/// What operators are told about a key. No decision depends on it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Label {
+    /// The project whose script changed it last, or 0. It is less than [`PROJECTS_MAX`].
+    pub project: u8,
+    /// The quota of its last request, if a known script has passed one.
+    pub quota: Option<u64>,
+    /// The units that were used after that request, unless the value is that number.
+    pub used: Option<u64>,
+}
+
 /// A reply as Redis gives it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum StoreReply {
@@ -211,7 +225,8 @@ pub enum StoreReply {
 }
 
 impl StoreReply {
-    pub(super) fn list(fields: &[ReplyField]) -> Self {
+    /// An array of up to four values.
+    pub fn list(fields: &[ReplyField]) -> Self {
         Self::List(core::array::from_fn(|at| fields.get(at).copied()))
     }
 }

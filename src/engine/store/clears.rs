@@ -9,15 +9,24 @@ use core::task::Poll;
 
 use crate::engine::time::Timestamp;
 
+use super::DATABASES;
 use super::call::ClearId;
+use super::effects::ALL_DATABASES;
 use super::entry::StoreEntry;
 
 /// The most clears that are unfinished. The counts of as many finished ones are remembered.
 pub(super) const CLEARS_MAX: usize = 256;
 
+/// Whether the clear of a database and a prefix deletes the key of a database and a name.
+pub fn is_cleared((cleared, prefix): (u8, &[u8]), (database, name): (u8, &[u8])) -> bool {
+    (cleared == database || cleared == ALL_DATABASES && database < DATABASES)
+        && name.starts_with(prefix)
+}
+
 #[derive(Clone)]
 struct Clear {
     id: ClearId,
+    database: u8,
     prefix: Arc<[u8]>,
     at: Timestamp,
     pages_left: usize,
@@ -27,7 +36,8 @@ struct Clear {
 
 impl Clear {
     fn covers(&self, entry: &StoreEntry) -> bool {
-        self.id.is_after(entry.survived) && entry.name().starts_with(&self.prefix)
+        self.id.is_after(entry.survived)
+            && is_cleared((self.database, &self.prefix), (entry.database(), entry.name()))
     }
 }
 
@@ -41,10 +51,15 @@ pub(super) struct Clears {
 
 impl Clears {
     /// Begins a clear that is finished once this many pages were swept.
-    pub(super) fn begin(&mut self, prefix: &[u8], at: Timestamp, pages_left: usize) -> ClearId {
+    pub(super) fn begin(
+        &mut self,
+        (database, prefix): (u8, &[u8]),
+        at: Timestamp,
+        pages_left: usize,
+    ) -> ClearId {
         self.latest = ClearId(self.latest.0.wrapping_add(1));
         let (id, prefix) = (self.latest, prefix.into());
-        self.unfinished.push_back(Clear { id, prefix, at, pages_left, deleted: 0 });
+        self.unfinished.push_back(Clear { id, database, prefix, at, pages_left, deleted: 0 });
         id
     }
 
@@ -57,7 +72,7 @@ impl Clears {
         self.unfinished.iter().any(|clear| clear.covers(entry))
     }
 
-    /// Whether a clear of all keys has deleted this key.
+    /// Whether a clear of a whole database has deleted this key.
     pub(super) fn have_flushed(&self, entry: &StoreEntry) -> bool {
         self.unfinished.iter().any(|clear| clear.prefix.is_empty() && clear.covers(entry))
     }

@@ -1,95 +1,195 @@
-//! What a key of the store holds, as a value and as bytes. Snapshots contain these bytes.
+//! What a key of the store holds, as a value and as bytes. Snapshots and the log contain these bytes.
 
-use alloc::collections::VecDeque;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::engine::time::{Nanos, Timestamp};
 
-use super::call::{ClearId, QuotaUsage, put_name, take, take_name};
-use super::{PROJECTS_MAX, micros, millis};
+use super::call::{ClearId, Label, put_name, take, take_name};
+use super::frozen::{self, OldValue};
+use super::items::{Items, RUN_BYTES_MAX, unpack};
+use super::{DATABASES, NEVER, PROJECTS_MAX, millis};
 
-/// The expiry of a key that has none.
-pub(super) const NEVER: i64 = i64::MAX;
+/// The bytes that an entry takes besides its head: its place in a page, and what an allocation adds.
+const ENTRY_BYTES: usize = 72;
 
-/// The bytes that an entry takes besides its name, including unused room in its page.
-const ENTRY_BYTES: usize = 160;
+/// The bytes of a head before its label: kind, project, database, the label's length, and the name's.
+const FIXED_BYTES: usize = 6;
 
-/// The bytes that a request in a moving window takes, including unused room in its list.
-const HIT_BYTES: usize = 32;
+/// What the items of a value mean. `src/redis/commands` says how each kind orders them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A string.
+    String = 4,
+    /// A list.
+    List = 5,
+    /// A set.
+    Set = 6,
+    /// A hash with few fields.
+    Hash = 7,
+    /// A hash that has had many fields.
+    LargeHash = 8,
+    /// A sorted set with few members.
+    SortedSet = 9,
+    /// A sorted set that has had many members.
+    LargeSortedSet = 10,
+}
 
-/// One key of the store.
-#[derive(Clone, Debug, PartialEq)]
+impl Kind {
+    /// All kinds. Lower numbers are those of an [`OldValue`].
+    pub const ALL: [Self; 7] = {
+        use Kind::*;
+        [String, List, Set, Hash, LargeHash, SortedSet, LargeSortedSet]
+    };
+
+    fn of_number(number: u8) -> Option<Self> {
+        Self::ALL.get(usize::from(number.checked_sub(Self::String as u8)?)).copied()
+    }
+}
+
+/// The value of a key, in the form in which it is changed.
+#[derive(Clone, Debug)]
+pub struct Value {
+    /// What the items mean.
+    pub kind: Kind,
+    /// The items.
+    pub items: Items,
+    /// Its last millisecond of cluster time, or [`NEVER`].
+    pub expires_at: i64,
+    /// What operators are told.
+    pub label: Label,
+}
+
+/// One key of the store. Most take a single allocation.
+#[derive(Clone, Debug)]
 pub struct StoreEntry {
-    name: Arc<[u8]>,
-    pub(super) value: StoreValue,
-    /// Its last millisecond of cluster time.
+    /// [`FIXED_BYTES`], the label's numbers, the name, and the packed items if they are few.
+    head: Arc<[u8]>,
+    rest: Option<Arc<Rest>>,
     pub(super) expires_at: i64,
-    project: u8,
-    /// The quota of its last request, or -1. No decision depends on it.
-    quota: i64,
+    /// Its place in its page. The store sets it.
+    pub(super) order: u32,
     /// Only later clears can have deleted it. Snapshots do not have this.
     pub(super) survived: ClearId,
 }
 
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum StoreValue {
-    Number(i64),
-    /// A token bucket as it was at a microsecond of cluster time.
-    Bucket {
-        tokens: f64,
-        at: i64,
-    },
-    Hits(Arc<Hits>),
-}
-
-/// The requests in a moving window. Times are microseconds of cluster time.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Hits {
-    pub(super) window: i64,
-    /// All units that were ever added. It may wrap around.
-    pub(super) total: i64,
-    /// For each request its time, and the total before it. The oldest comes first.
-    pub(super) list: VecDeque<[i64; 2]>,
-}
-
-impl Hits {
-    /// The index of the first request that still counts, and the units from there on.
-    pub(super) fn current(&self, now: i64) -> (usize, i64) {
-        let first = self.list.partition_point(|[at, _]| *at < now.saturating_sub(self.window));
-        (first, self.list.get(first).map_or(0, |[_, before]| self.total.wrapping_sub(*before)))
-    }
+#[derive(Clone, Debug)]
+enum Rest {
+    Items(Items),
+    Old(OldValue),
 }
 
 impl StoreEntry {
-    pub(super) fn new(name: &[u8], value: StoreValue) -> Self {
-        let survived = ClearId::default();
-        Self { name: name.into(), value, expires_at: NEVER, project: 0, quota: -1, survived }
+    /// A key with a value. `scratch` is memory to use.
+    pub fn new(database: u8, name: &[u8], value: Value, scratch: &mut Vec<u8>) -> Self {
+        let Value { kind, items, expires_at, label } = value;
+        begin_head(scratch, [kind as u8, database], label, name);
+        let is_short = items.size() <= RUN_BYTES_MAX;
+        if is_short {
+            items.pack_all(scratch);
+        }
+        Self::of_parts(scratch, (!is_short).then_some(Rest::Items(items)), expires_at)
+    }
+
+    pub(super) fn of_old(name: &[u8], value: OldValue, expires_at: i64, label: Label) -> Self {
+        let mut head = Vec::new();
+        begin_head(&mut head, [0, 0], label, name);
+        Self::of_parts(&head, Some(Rest::Old(value)), expires_at)
+    }
+
+    fn of_parts(head: &[u8], rest: Option<Rest>, expires_at: i64) -> Self {
+        let (head, rest) = (head.into(), rest.map(Arc::new));
+        Self { head, rest, expires_at, order: 0, survived: ClearId::default() }
+    }
+
+    /// The label's numbers, the name and the packed items.
+    fn parts(&self) -> [&[u8]; 3] {
+        let (label, rest) = self.head[FIXED_BYTES..].split_at(self.head[3].into());
+        let (name, packed) = rest.split_at(u16::from_le_bytes([self.head[4], self.head[5]]).into());
+        [label, name, packed]
     }
 
     /// The name that the client gave it.
     pub fn name(&self) -> &[u8] {
-        &self.name
+        self.parts()[1]
+    }
+
+    /// The number of its database.
+    pub fn database(&self) -> u8 {
+        self.head[2]
     }
 
     /// The project whose script changed it last, or 0.
     pub fn project(&self) -> u8 {
-        self.project
+        self.head[1]
+    }
+
+    /// What operators are told.
+    pub fn label(&self) -> Label {
+        let mut numbers = self.parts()[0];
+        let mut next = || take(&mut numbers).map(u64::from_le_bytes);
+        Label { project: self.project(), quota: next(), used: next() }
+    }
+
+    /// Its last millisecond of cluster time, or [`NEVER`].
+    pub fn expires_at(&self) -> i64 {
+        self.expires_at
+    }
+
+    /// Its value.
+    ///
+    /// # Errors
+    /// It has the form of data format 3, and must be converted.
+    pub fn value(&self) -> Result<Value, &OldValue> {
+        let items = match self.rest.as_deref() {
+            Some(Rest::Old(old)) => return Err(old),
+            Some(Rest::Items(items)) => items.clone(),
+            None => Items::of_packed(self.parts()[2]).unwrap_or_default(),
+        };
+        let kind = Kind::of_number(self.head[0]).unwrap_or(Kind::String);
+        Ok(Value { kind, items, expires_at: self.expires_at, label: self.label() })
+    }
+
+    /// Its old value. Unlike a clone of it, this can be changed without a copy.
+    pub(super) fn take_old(&mut self) -> Option<OldValue> {
+        match Arc::unwrap_or_clone(self.rest.take()?) {
+            Rest::Old(old) => Some(old),
+            Rest::Items(_) => None,
+        }
+    }
+
+    /// Whether its items are a part of its head, so that it is cheap to copy.
+    pub fn is_short(&self) -> bool {
+        self.rest.is_none()
+    }
+
+    /// Its first item, which is all that a string has.
+    pub fn text(&self) -> &[u8] {
+        match self.rest.as_deref() {
+            Some(Rest::Items(items)) => items.get(0),
+            _ => unpack(&mut self.parts()[2]),
+        }
+        .unwrap_or_default()
     }
 
     /// Its quota, if a script has passed one.
     pub fn quota(&self) -> Option<u64> {
-        u64::try_from(self.quota).ok()
+        self.label().quota
     }
 
-    /// The units that it has used. A bucket shows them as of its last request.
+    /// The units that it has used: a string's number, or the members of a list or a set. Buckets and
+    /// moving windows of known scripts show them as of their last request.
     pub fn used(&self, now: Timestamp) -> u64 {
-        let used = match &self.value {
-            StoreValue::Number(number) => *number,
-            StoreValue::Bucket { tokens, .. } => self.quota.saturating_sub(*tokens as i64),
-            StoreValue::Hits(hits) => hits.current(micros(now)).1,
-        };
-        u64::try_from(used).unwrap_or_default()
+        let number = || core::str::from_utf8(self.text()).ok()?.parse().ok();
+        self.label().used.unwrap_or_else(|| match self.value() {
+            Err(old) => old.used(self.quota(), now),
+            Ok(Value { kind, items, .. }) => match kind {
+                Kind::String => number().unwrap_or(0),
+                Kind::Hash | Kind::LargeHash => 0,
+                Kind::LargeSortedSet => items.len() as u64 / 2,
+                Kind::List | Kind::Set | Kind::SortedSet => items.len() as u64,
+            },
+        })
     }
 
     /// The time until it expires. `None` if it has no expiry.
@@ -103,57 +203,76 @@ impl StoreEntry {
         self.expires_at >= millis(now)
     }
 
-    pub(super) fn label(&mut self, project: u8, usage: Option<QuotaUsage>) {
-        self.project = if project == 0 { self.project } else { project };
-        self.quota = usage.map_or(self.quota, |usage| usage.quota);
-    }
-
-    pub(super) fn bytes(&self) -> u64 {
-        let beside = match &self.value {
-            StoreValue::Hits(hits) => ENTRY_BYTES + hits.list.len() * HIT_BYTES,
-            _ => 0,
+    /// About the memory that it takes.
+    pub fn bytes(&self) -> u64 {
+        let beside = match self.rest.as_deref() {
+            None => 0,
+            Some(Rest::Items(items)) => ENTRY_BYTES + items.size() + items.size() / 2,
+            Some(Rest::Old(old)) => return old.bytes(self.name()),
         };
-        (ENTRY_BYTES + self.name.len() + beside) as u64
+        (ENTRY_BYTES + self.head.len() + beside) as u64
     }
 
     /// Appends the entry's bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let (kind, numbers): (u8, &[i64]) = match &self.value {
-            StoreValue::Number(number) => (1, &[*number]),
-            StoreValue::Bucket { tokens, at } => (2, &[tokens.to_bits() as i64, *at]),
-            StoreValue::Hits(hits) => (3, &[hits.window, hits.total, hits.list.len() as i64]),
+        let [_, name, packed] = self.parts();
+        let items = match self.rest.as_deref() {
+            Some(Rest::Old(old)) => {
+                return frozen::encode(out, name, old, self.expires_at, self.label());
+            }
+            Some(Rest::Items(items)) => Some(items),
+            None => None,
         };
-        out.extend([kind, self.project]);
-        put_name(out, &self.name);
-        let mut put = |number: &i64| out.extend(number.to_le_bytes());
-        [self.expires_at, self.quota].iter().chain(numbers).for_each(&mut put);
-        if let StoreValue::Hits(hits) = &self.value {
-            hits.list.iter().flatten().for_each(put);
-        }
+        self.encode_front(out);
+        out.extend((items.map_or(packed.len(), Items::size) as u32).to_le_bytes());
+        out.extend_from_slice(packed);
+        items.inspect(|items| items.pack_all(out));
+    }
+
+    /// Appends all but the items.
+    pub(super) fn encode_front(&self, out: &mut Vec<u8>) {
+        let [label, name, _] = self.parts();
+        out.extend_from_slice(&self.head[..4]);
+        out.extend_from_slice(label);
+        put_name(out, name);
+        out.extend(self.expires_at.to_le_bytes());
     }
 
     /// Takes an entry from the front of `bytes`. `None`: they do not begin with a valid one.
     pub fn decode(bytes: &mut &[u8]) -> Option<Self> {
-        let [kind, project] = take(bytes)?;
-        let name = take_name(bytes)?.into();
-        let mut next = || take(bytes).map(i64::from_le_bytes);
-        let (expires_at, quota) = (next()?, next()?);
-        let value = match kind {
-            1 => StoreValue::Number(next()?),
-            2 => {
-                let tokens = Some(f64::from_bits(next()? as u64)).filter(|of| of.is_finite())?;
-                StoreValue::Bucket { tokens, at: next()? }
-            }
-            3 => {
-                let mut hits = Hits { window: next()?, total: next()?, list: VecDeque::new() };
-                for _ in 0..next()? {
-                    hits.list.push_back([next()?, next()?]);
-                }
-                StoreValue::Hits(Arc::new(hits))
-            }
-            _ => return None,
-        };
-        let entry = Self { name, value, expires_at, project, quota, survived: ClearId::default() };
-        (usize::from(project) < PROJECTS_MAX).then_some(entry)
+        if *bytes.first()? < Kind::String as u8 {
+            let (name, old, expires_at, label) = frozen::decode(bytes)?;
+            return Some(Self::of_old(name, old, expires_at, label));
+        }
+        let (database, name, value) = decode_front(bytes)?;
+        let items = Items::of_packed(take_bytes(bytes)?)?;
+        Some(Self::new(database, name, Value { items, ..value }, &mut Vec::new()))
     }
+}
+
+/// The reverse of [`StoreEntry::encode_front`]: the database, the name, and a value without items.
+pub(super) fn decode_front<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8], Value)> {
+    let [kind, project, database, length] = take(bytes)?;
+    let mut numbers = bytes.split_off(..usize::from(length))?;
+    let mut next = || take(&mut numbers).map(u64::from_le_bytes);
+    let (kind, label) = (Kind::of_number(kind)?, Label { project, quota: next(), used: next() });
+    let (name, expires_at) = (take_name(bytes)?, i64::from_le_bytes(take(bytes)?));
+    let is_valid =
+        numbers.is_empty() && usize::from(project) < PROJECTS_MAX && database <= DATABASES;
+    is_valid.then(|| (database, name, Value { kind, items: Items::default(), expires_at, label }))
+}
+
+/// Takes bytes that have their length in the four bytes before them.
+pub(super) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = u32::from_le_bytes(take(bytes)?);
+    bytes.split_off(..length as usize)
+}
+
+fn begin_head(head: &mut Vec<u8>, [kind, database]: [u8; 2], label: Label, name: &[u8]) {
+    let numbers = [label.quota, label.used].into_iter().map_while(|number| number);
+    head.clear();
+    head.extend([kind, label.project, database, 8 * numbers.clone().count() as u8]);
+    head.extend((name.len() as u16).to_le_bytes());
+    numbers.for_each(|number| head.extend(number.to_le_bytes()));
+    head.extend_from_slice(name);
 }

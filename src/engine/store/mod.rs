@@ -1,15 +1,15 @@
-//! The store: counters with a name and an expiry, for limiters that were written for Redis.
+//! The store: the keys of Redis clients, each with a value and an expiry.
 //!
-//! Such a limiter sends plain commands or a Lua script. Each of them is a [`Program`] here, and
-//! gives the reply that Redis would give. Only cluster time decides, never a client's clock.
+//! It knows no command. [`crate::redis`] evaluates commands and scripts, and the store gets only
+//! what they have changed.
 //!
 //! | file | owns |
 //! | --- | --- |
-//! | `call` | a program with its arguments, and its reply |
+//! | `items` | the sequence of byte strings that every value is |
 //! | `entry` | what a key holds |
+//! | `effects` | changes as bytes, for the log |
 //! | `clears` | deletions of many keys, which are freed later |
-//! | `commands` | Redis' own commands on one key |
-//! | `scripts` | the scripts, made of these commands |
+//! | `call`, `frozen` | the programs of release 406ee3e, for its logs and its nodes |
 //!
 //! The store has one lock, so that a transaction is atomic. Its keys are spread over pages. A clone
 //! shares these pages until one of them changes, so a snapshot begins without a copy.
@@ -19,35 +19,48 @@
 
 mod call;
 
+pub mod frozen;
+
+mod items;
+
 mod entry;
 
+pub mod effects;
+
 mod clears;
-
-mod commands;
-
-mod scripts;
 
 #[cfg(all(test, not(table_model)))]
 mod tests;
 
-use alloc::collections::BTreeMap;
+use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::ops::RangeInclusive;
 use core::task::Poll;
 
 use super::key::{Key, KeySpace, Seed};
 use super::time::{Now, Timestamp};
 
 pub use call::{
-    Call, CallOutcome, ClearId, Program, QuotaUsage, ReplyField, StoreError, StoreReply, option,
+    CALL_NAME_BYTES_MAX, Call, CallOutcome, ClearId, Label, Program, QuotaUsage, ReplyField,
+    StoreError, StoreReply, option,
 };
-pub use entry::StoreEntry;
+pub use clears::is_cleared;
+pub use entry::{Kind, StoreEntry, Value};
+pub use items::Items;
 
 use clears::{CLEARS_MAX, Clears};
-use commands::OpenKey;
+use effects::{Effect, Record};
+use frozen::{OldEntry, OpenKey};
 
 /// The most bytes of a key's name.
-pub const NAME_BYTES_MAX: usize = 1024;
+pub const NAME_BYTES_MAX: usize = u16::MAX as usize;
+
+/// How many databases clients have. The one with this number has the texts of scripts.
+pub const DATABASES: u8 = 16;
+
+/// The expiry of a key that has none.
+pub const NEVER: i64 = i64::MAX;
 
 /// The most projects whose keys are counted apart.
 pub const PROJECTS_MAX: usize = 32;
@@ -56,23 +69,24 @@ pub const PROJECTS_MAX: usize = 32;
 pub const PAGES: usize = 4096;
 
 /// The bytes that a page takes as soon as it has one key.
-const PAGE_BYTES: u64 = 1024;
+const PAGE_BYTES: u64 = 512;
 
 /// About how many keys one step of a clear reads. A store with no more keys is cleared at once.
 const STEP_KEYS: usize = 1024;
 
-/// All counters of Redis clients.
+/// All keys of Redis clients.
 #[derive(Clone)]
 pub struct Store {
     space: KeySpace,
     /// Empty until the first key comes.
     pages: Vec<StorePage>,
-    /// All that is in the pages.
-    size: Size,
-    /// The part of `size` that a clear of all keys has deleted.
-    flushed: Size,
+    sizes: Sizes,
+    /// The link of the last record of effects. While it is 0, a cluster's log may still have calls.
+    link: u64,
+    /// The link of the last record that was refused here. Snapshots do not have this.
+    refused: u64,
     clears: Clears,
-    /// The time of the last call. Threads may get the lock in another order than they read the
+    /// The time of the last change. Threads may get the lock in another order than they read the
     /// clock.
     latest: Timestamp,
     next_swept: usize,
@@ -83,37 +97,97 @@ pub struct Store {
 
 #[derive(Clone, Default)]
 struct StorePage {
-    entries: Arc<BTreeMap<Key, StoreEntry>>,
+    /// Sorted by their `order`.
+    entries: Arc<Vec<StoreEntry>>,
     /// No entry expires before this millisecond.
     earliest: i64,
 }
 
 /// The keys of one page, which can be read without the store's lock.
 pub struct PageKeys {
-    entries: Arc<BTreeMap<Key, StoreEntry>>,
+    entries: Arc<Vec<StoreEntry>>,
     clears: Clears,
 }
 
 impl PageKeys {
     /// The entries that have neither expired nor been cleared.
-    pub fn live(&self, now: Timestamp) -> impl Iterator<Item = (&Key, &StoreEntry)> {
-        self.entries.iter().filter(move |(_, of)| of.is_live(now) && !self.clears.cover(of))
+    pub fn live(&self, now: Timestamp) -> impl Iterator<Item = &StoreEntry> {
+        self.entries.iter().filter(move |of| of.is_live(now) && !self.clears.cover(of))
     }
 }
 
 /// How much a store holds, with expired keys that were not swept yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Size {
-    /// About the memory that the keys take. All machines count the same.
+    /// About the memory that the keys take.
     pub bytes: u64,
     /// The keys of each project.
     pub keys: [u64; PROJECTS_MAX],
 }
 
 impl Size {
+    fn add(&mut self, entry: &StoreEntry) {
+        self.bytes += entry.bytes();
+        self.keys[usize::from(entry.project())] += 1;
+    }
+
     fn remove(&mut self, entry: &StoreEntry) {
         self.bytes -= entry.bytes();
         self.keys[usize::from(entry.project())] -= 1;
+    }
+}
+
+#[derive(Clone, Default)]
+struct Sizes {
+    /// All that is in the pages.
+    all: Size,
+    /// The same for each database, without what a clear of the whole database has deleted.
+    databases: Box<[Size; DATABASES as usize + 1]>,
+}
+
+impl Sizes {
+    /// Notes that an entry has left its page.
+    fn remove(&mut self, entry: &StoreEntry, clears: &mut Clears) {
+        self.all.remove(entry);
+        if !clears.have_flushed(entry) {
+            self.databases[usize::from(entry.database())].remove(entry);
+        }
+        clears.count(entry);
+    }
+}
+
+/// Where a key is: its page, and its order in that page. It is a keyed hash of 64 bits, so among the
+/// few keys that are being changed at a time, it stands for the key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Place(pub u64);
+
+impl Place {
+    const PAGE_SHIFT: u32 = u64::BITS - PAGES.ilog2();
+
+    /// The index of its page.
+    pub fn page(self) -> usize {
+        (self.0 >> Self::PAGE_SHIFT) as usize
+    }
+
+    /// All places of a page.
+    pub fn of_page(index: usize) -> RangeInclusive<Self> {
+        let first = (index as u64) << Self::PAGE_SHIFT;
+        Self(first)..=Self(first | u64::MAX >> PAGES.ilog2())
+    }
+
+    fn order(self) -> u32 {
+        (self.0 >> (Self::PAGE_SHIFT - u32::BITS)) as u32
+    }
+
+    /// Finds a key in its page, or where it belongs.
+    fn search(self, entries: &[StoreEntry], database: u8, name: &[u8]) -> Result<usize, usize> {
+        // Orders are evenly spread, so the key is near this index.
+        let mut at = ((u64::from(self.order()) * entries.len() as u64) >> 32) as usize;
+        at -= entries[..at].iter().rev().take_while(|of| of.order >= self.order()).count();
+        at += entries[at..].iter().take_while(|of| of.order < self.order()).count();
+        let mut alike = entries[at..].iter().take_while(|of| of.order == self.order());
+        let found = alike.position(|of| of.name() == name && of.database() == database);
+        found.map(|more| at + more).ok_or(at)
     }
 }
 
@@ -123,11 +197,13 @@ pub const fn bytes_for_new_keys(bytes_max: u64) -> u64 {
     bytes_max - bytes_max / 8
 }
 
-fn micros(time: Timestamp) -> i64 {
+/// Cluster time in microseconds.
+pub fn micros(time: Timestamp) -> i64 {
     (time.as_nanos() / 1000) as i64
 }
 
-fn millis(time: Timestamp) -> i64 {
+/// Cluster time in milliseconds.
+pub fn millis(time: Timestamp) -> i64 {
     micros(time) / 1000
 }
 
@@ -135,49 +211,140 @@ impl Store {
     /// An empty store.
     pub fn new(seed: &Seed) -> Self {
         let space = KeySpace::derive(seed, [&b"store"[..]]);
-        let (pages, size, latest, next_swept, earliest) = Default::default();
-        let (flushed, clears, next_cleared) = Default::default();
-        Self { space, pages, size, flushed, clears, latest, next_swept, next_cleared, earliest }
+        let (pages, sizes, latest, next_swept, earliest) = Default::default();
+        let (link, refused, clears, next_cleared) = Default::default();
+        Self {
+            space,
+            pages,
+            sizes,
+            link,
+            refused,
+            clears,
+            latest,
+            next_swept,
+            next_cleared,
+            earliest,
+        }
     }
 
-    /// Performs a call. It adds nothing if the live keys take `bytes_max` already.
+    /// The link of the last record that was applied, and of the last one that was refused.
+    pub fn links(&self) -> (u64, u64) {
+        (self.link, self.refused)
+    }
+
+    /// Sets the link of a snapshot.
+    pub fn load_link(&mut self, link: u64) {
+        self.link = link;
+    }
+
+    /// Applies a valid record. `false`: it does not follow the last one, or comes too late.
+    pub fn apply(&mut self, record: &Record<'_>, now: Timestamp) -> bool {
+        self.advance(now);
+        if record.after != self.link || record.valid_until < millis(now) {
+            self.refused = record.link;
+            return false;
+        }
+        self.link = record.link;
+        let (mut effects, scratch) = (record.effects, &mut Vec::new());
+        while let Some(effect) = Effect::decode(&mut effects) {
+            let (database, name, value) = match effect {
+                Effect::Put(database, name, value, packed) => {
+                    let items = Items::of_packed(packed).unwrap_or_default();
+                    (database, name, Value { items, ..value })
+                }
+                Effect::Splice(database, name, mut value, splices) => {
+                    let old = self.take(self.place(database, name), database, name);
+                    if let Some(old) = old.filter(|old| old.is_live(now)) {
+                        value.items = old.value().map(|old| old.items).unwrap_or_default();
+                    }
+                    effects::splice_all(&mut value.items, splices);
+                    (database, name, value)
+                }
+                Effect::Delete(database, name) => {
+                    self.take(self.place(database, name), database, name);
+                    continue;
+                }
+                Effect::Clear(database, prefix) => {
+                    self.clear(database, prefix);
+                    continue;
+                }
+            };
+            self.load(StoreEntry::new(database, name, value, scratch));
+        }
+        true
+    }
+
+    /// Performs a call of release 406ee3e. It adds nothing if the live keys take `bytes_max` already.
     pub fn perform(&mut self, call: &Call<'_>, now: Now, bytes_max: u64) -> CallOutcome {
-        self.latest = self.latest.max(now.time);
+        self.advance(now.time);
         let now = Now { time: self.latest, ..now };
         if call.program == Program::Clear {
-            return CallOutcome { reply: Ok(self.clear(call.names[0])), usage: None };
+            let id = self.clear(0, call.names[0]);
+            let reply = match self.deleted_by(id) {
+                Poll::Ready(Some(deleted)) => deleted.into(),
+                _ => StoreReply::Clearing(id),
+            };
+            return CallOutcome { reply: Ok(reply), usage: None };
         }
-        let count = call.program.keys();
-        let keys = [0, 1].map(|at| (at < count).then(|| self.key(call.names[at])));
+        let (count, mut labels) = (call.program.keys(), [Label::default(); 2]);
+        let (mut found, mut bytes) = (0, 0);
         let mut open = [0, 1].map(|at| {
-            OpenKey::new(call.names[at], keys[at].and_then(|key| self.take(key)), now.time)
+            let name = call.names[at];
+            let entry = (at < count).then(|| self.take(self.place(0, name), 0, name)).flatten();
+            let old = entry.filter(|entry| entry.is_live(now.time)).and_then(|mut entry| {
+                (found, bytes, labels[at]) = (found + 1, bytes + entry.bytes(), entry.label());
+                Some(OldEntry { value: entry.take_old()?, expires_at: entry.expires_at })
+            });
+            OpenKey::new(old, now.time)
         });
-        let found = || open.iter().filter_map(|key| key.entry.as_ref());
-        let room = match found().count() {
+        let room = match found {
             _ if !call.program.adds_keys() => u64::MAX,
             0 => bytes_for_new_keys(bytes_max),
-            found if found < count || scripts::grows(call, &open[0], now) => bytes_max,
+            _ if found < count || frozen::grows(call, &open[0], now) => bytes_max,
             _ => u64::MAX,
         };
         let mut usage = None;
-        let reply = match self.is_below(room.saturating_sub(found().map(StoreEntry::bytes).sum())) {
-            true => scripts::run(call, &mut open, now, &mut usage),
+        let reply = match self.is_below(room.saturating_sub(bytes)) {
+            true => frozen::run(call, &mut open, now, &mut usage),
             false => Err(StoreError::Full { bytes_max }),
         };
-        for (key, open) in keys.into_iter().zip(open) {
-            if let (Some(key), Some(mut entry)) = (key, open.entry) {
-                if reply.is_ok() && !call.program.only_reads() {
-                    entry.label(call.project, usage);
-                }
-                self.put(key, entry);
+        for ((name, mut label), open) in call.names.into_iter().zip(labels).zip(open).take(count) {
+            if reply.is_ok() && !call.program.only_reads() {
+                label.project = if call.project == 0 { label.project } else { call.project };
+                label.quota = usage.map(|usage| usage.quota as u64).or(label.quota);
+            }
+            if let Some(OldEntry { value, expires_at }) = open.entry {
+                self.load(StoreEntry::of_old(name, value, expires_at, label));
             }
         }
         CallOutcome { reply, usage }
     }
 
-    /// Adds an entry of a snapshot.
+    /// Notes that nothing is changed at an earlier time any more.
+    pub fn advance(&mut self, now: Timestamp) {
+        self.latest = self.latest.max(now);
+    }
+
+    /// Adds or replaces a key.
     pub fn load(&mut self, entry: StoreEntry) {
-        self.put(self.key(entry.name()), entry);
+        self.put(self.place(entry.database(), entry.name()), entry);
+    }
+
+    /// Where a key is, or would be.
+    pub fn place(&self, database: u8, name: &[u8]) -> Place {
+        Place(self.key(name).short().wrapping_add(database.into()))
+    }
+
+    /// A key that was not cleared. It may have expired.
+    pub fn get(&self, place: Place, database: u8, name: &[u8]) -> Option<&StoreEntry> {
+        let entries = &self.pages.get(place.page())?.entries;
+        Some(&entries[place.search(entries, database, name).ok()?])
+            .filter(|of| !self.clears.cover(of))
+    }
+
+    /// The last clear.
+    pub fn last_clear(&self) -> ClearId {
+        self.clears.latest
     }
 
     /// Frees the expired keys of the next pages. No later call may have a time before `now`.
@@ -205,18 +372,25 @@ impl Store {
         self.clears.deleted_by(clear)
     }
 
-    /// How much it holds. Keys that were cleared by their prefix count until they are freed.
+    /// How much the databases of clients hold. Keys that were cleared by their prefix count until they are freed.
     pub fn size(&self) -> Size {
-        let keys = core::array::from_fn(|at| self.size.keys[at] - self.flushed.keys[at]);
-        Size { bytes: self.size.bytes - self.flushed.bytes, keys }
+        self.sizes.databases[..DATABASES.into()].iter().fold(Size::default(), |sum, of| Size {
+            bytes: sum.bytes + of.bytes,
+            keys: core::array::from_fn(|at| sum.keys[at] + of.keys[at]),
+        })
+    }
+
+    /// The same for one database.
+    pub fn size_of(&self, database: u8) -> Size {
+        self.sizes.databases.get(usize::from(database)).copied().unwrap_or_default()
     }
 
     /// An upper bound of the memory that it takes. All machines count the same for the same keys,
     /// but keys that have expired or were cleared count until they are freed.
     pub fn bytes(&self) -> u64 {
-        let pages = self.size.keys.iter().sum::<u64>().min(PAGES as u64);
+        let pages = self.sizes.all.keys.iter().sum::<u64>().min(PAGES as u64);
         // `Size` has what keys usually take. Half as much again covers the emptiest trees and lists.
-        self.size.bytes + self.size.bytes / 2 + pages * PAGE_BYTES
+        self.sizes.all.bytes + self.sizes.all.bytes / 2 + pages * PAGE_BYTES
     }
 
     /// A [`Size::bytes`] up to which [`Store::bytes`] stays within `bytes`.
@@ -238,7 +412,7 @@ impl Store {
 
     /// The entries that have neither expired nor been cleared.
     pub fn live(&self, now: Timestamp) -> impl Iterator<Item = &StoreEntry> {
-        let all = self.pages.iter().flat_map(|page| page.entries.values());
+        let all = self.pages.iter().flat_map(|page| page.entries.iter());
         all.filter(move |entry| entry.is_live(now) && !self.clears.cover(entry))
     }
 
@@ -253,46 +427,43 @@ impl Store {
     }
 
     /// Whether the live keys take less than this. Sweeps until that is known.
-    fn is_below(&mut self, bytes: u64) -> bool {
-        while self.size.bytes >= bytes && self.clears.unfinished() > 0 {
+    pub fn is_below(&mut self, bytes: u64) -> bool {
+        while self.sizes.all.bytes >= bytes && self.clears.unfinished() > 0 {
             self.clear_next_page();
         }
-        if self.size.bytes >= bytes && self.earliest < millis(self.latest) {
+        if self.sizes.all.bytes >= bytes && self.earliest < millis(self.latest) {
             for _ in 0..self.pages.len() {
                 self.sweep(self.latest, 1);
-                if self.size.bytes < bytes {
+                if self.sizes.all.bytes < bytes {
                     return true;
                 }
             }
             // With this bound, a flood of new keys does not walk all pages for each refusal.
             self.earliest = self.pages.iter().map(|page| page.earliest).min().unwrap_or_default();
         }
-        self.size.bytes < bytes
+        self.sizes.all.bytes < bytes
     }
 
-    /// Deletes the keys whose names begin with `prefix`.
-    fn clear(&mut self, prefix: &[u8]) -> StoreReply {
-        if self.size().bytes == 0 {
-            return 0.into();
-        }
-        let id = self.begin_clear(prefix);
-        if self.size.keys.iter().sum::<u64>() <= STEP_KEYS as u64 {
+    /// Deletes the keys of a database whose names begin with `prefix`.
+    pub fn clear(&mut self, database: u8, prefix: &[u8]) -> ClearId {
+        let id = self.begin_clear(database, prefix);
+        if self.sizes.all.keys.iter().sum::<u64>() <= STEP_KEYS as u64 {
             while self.free_cleared() {}
         }
-        match self.deleted_by(id) {
-            Poll::Ready(Some(deleted)) => deleted.into(),
-            _ => StoreReply::Clearing(id),
-        }
+        id
     }
 
-    fn begin_clear(&mut self, prefix: &[u8]) -> ClearId {
+    fn begin_clear(&mut self, database: u8, prefix: &[u8]) -> ClearId {
         while self.clears.unfinished() >= CLEARS_MAX {
             self.clear_next_page();
         }
-        if prefix.is_empty() {
-            self.flushed = self.size;
+        for (number, size) in (0..).zip(self.sizes.databases.iter_mut()) {
+            if is_cleared((database, prefix), (number, b"")) {
+                *size = Size::default();
+            }
         }
-        self.clears.begin(prefix, self.latest, self.pages.len())
+        self.make_pages();
+        self.clears.begin((database, prefix), self.latest, PAGES)
     }
 
     /// Does the work of all unfinished clears on one page. Returns how many keys the page had.
@@ -306,53 +477,64 @@ impl Store {
 
     /// Frees the keys of a page that were cleared, or had expired at `now`.
     fn sweep_page(&mut self, page: usize, now: Timestamp) {
-        let Self { pages, size, flushed, clears, .. } = self;
+        let Self { pages, sizes, clears, .. } = self;
         let StorePage { entries, earliest } = &mut pages[page];
-        *earliest = entry::NEVER;
+        *earliest = NEVER;
         if entries.is_empty() {
             return;
         }
-        Arc::make_mut(entries).retain(|_, entry| {
+        let entries = Arc::make_mut(entries);
+        entries.retain_mut(|entry| {
             let is_kept = entry.is_live(now) && !clears.cover(entry);
             match is_kept {
                 true => {
                     (*earliest, entry.survived) = (entry.expires_at.min(*earliest), clears.latest)
                 }
-                false => note_removed(entry, size, flushed, clears),
+                false => sizes.remove(entry, clears),
             }
             is_kept
         });
+        if entries.capacity() > entries.len() + entries.len() / 4 {
+            entries.shrink_to(entries.len() + entries.len() / 8);
+        }
     }
 
     /// Removes a key. Returns it unless it was cleared.
-    fn take(&mut self, key: Key) -> Option<StoreEntry> {
-        let page = self.pages.get_mut(key.short() as usize % PAGES)?;
-        let entry = Arc::make_mut(&mut page.entries).remove(&key)?;
-        note_removed(&entry, &mut self.size, &mut self.flushed, &mut self.clears);
+    pub fn take(&mut self, place: Place, database: u8, name: &[u8]) -> Option<StoreEntry> {
+        let entries = &mut self.pages.get_mut(place.page())?.entries;
+        let at = place.search(entries, database, name).ok()?;
+        let entry = Arc::make_mut(entries).remove(at);
+        self.sizes.remove(&entry, &mut self.clears);
         (!self.clears.cover(&entry)).then_some(entry)
     }
 
-    fn put(&mut self, key: Key, mut entry: StoreEntry) {
-        if self.pages.is_empty() {
-            self.pages.resize(PAGES, StorePage { earliest: entry::NEVER, ..StorePage::default() });
-        }
-        entry.survived = self.clears.latest;
+    /// As [`Store::load`], for a caller that knows the key's place.
+    pub fn put(&mut self, place: Place, mut entry: StoreEntry) {
+        self.make_pages();
+        (entry.order, entry.survived) = (place.order(), self.clears.latest);
         self.earliest = self.earliest.min(entry.expires_at);
-        self.size.bytes += entry.bytes();
-        self.size.keys[usize::from(entry.project())] += 1;
-        let page = &mut self.pages[key.short() as usize % PAGES];
+        self.sizes.all.add(&entry);
+        self.sizes.databases[usize::from(entry.database())].add(&entry);
+        let page = &mut self.pages[place.page()];
         page.earliest = page.earliest.min(entry.expires_at);
-        if let Some(old) = Arc::make_mut(&mut page.entries).insert(key, entry) {
-            note_removed(&old, &mut self.size, &mut self.flushed, &mut self.clears);
+        let entries = Arc::make_mut(&mut page.entries);
+        match place.search(entries, entry.database(), entry.name()) {
+            Ok(at) => {
+                let old = core::mem::replace(&mut entries[at], entry);
+                self.sizes.remove(&old, &mut self.clears);
+            }
+            Err(at) => {
+                if entries.len() == entries.capacity() {
+                    entries.reserve_exact(entries.len() / 8 + 4);
+                }
+                entries.insert(at, entry);
+            }
         }
     }
-}
 
-/// Notes that an entry has left its page.
-fn note_removed(entry: &StoreEntry, size: &mut Size, flushed: &mut Size, clears: &mut Clears) {
-    size.remove(entry);
-    if clears.have_flushed(entry) {
-        flushed.remove(entry);
+    fn make_pages(&mut self) {
+        if self.pages.is_empty() {
+            self.pages.resize(PAGES, StorePage { earliest: NEVER, ..StorePage::default() });
+        }
     }
-    clears.count(entry);
 }

@@ -145,7 +145,7 @@ proptest! {
             let expected = quick.perform(&call, now, bytes_max);
             if call.program == Program::Clear && !slow.pages.is_empty() {
                 slow.latest = now.time;
-                counts.push((slow.begin_clear(call.names[0]), expected.reply));
+                counts.push((slow.begin_clear(0, call.names[0]), expected.reply));
             } else {
                 prop_assert_eq!(slow.perform(&call, now, bytes_max), expected);
             }
@@ -178,7 +178,7 @@ fn a_clear_frees_no_key_itself_and_each_later_step_frees_few() {
         (0..KEYS).for_each(|key| _ = run(Program::Add, &key.to_le_bytes()));
         let Ok(StoreReply::Clearing(id)) = run(Program::Clear, prefix) else { panic!() };
         assert_eq!(run(Program::Add, &[0; 8]), Ok(1.into()));
-        assert_eq!((store.size.keys[0], store.deleted_by(id)), (KEYS, Poll::Pending));
+        assert_eq!((store.sizes.all.keys[0], store.deleted_by(id)), (KEYS, Poll::Pending));
         let pages = (0..PAGES).filter_map(|index| store.page(index));
         let live: usize = pages.map(|page| page.live(at(0).time).count()).sum();
         assert_eq!(live as u64, KEYS - deleted + 1);
@@ -186,6 +186,6 @@ fn a_clear_frees_no_key_itself_and_each_later_step_frees_few() {
         let steps = core::iter::from_fn(|| store.free_cleared().then_some(())).count();
         assert!((9..=10).contains(&steps), "{steps}");
         assert_eq!(store.deleted_by(id), Poll::Ready(Some(deleted as i64)));
-        assert_eq!(store.size.keys[0], KEYS - deleted + 1);
+        assert_eq!(store.sizes.all.keys[0], KEYS - deleted + 1);
     }
 }

@@ -1,7 +1,7 @@
 //! Redis' commands for counters, such as `INCR` and `EXPIRE`: their arguments become calls to the
 //! store. Errors use Redis' own messages where it has them.
 
-use crate::engine::store::{Call, NAME_BYTES_MAX, Program, option};
+use crate::engine::store::{CALL_NAME_BYTES_MAX as NAME_BYTES_MAX, Call, Program, option};
 
 use super::builtin::NOT_A_NUMBER;
 use super::parse::Arguments;

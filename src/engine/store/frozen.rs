@@ -1,19 +1,238 @@
-//! What each [`Program`] does. `tests/redis/replies.py` compares them with the real scripts in
-//! Redis.
+//! What each [`Program`] did in release 406ee3e, and the values that it left. **Nothing here may
+//! change**: old logs are replayed with it, and it must agree with old nodes during an upgrade.
 //!
 //! Lua computes with floats, and some replies show every digit. So three programs decide with
 //! floats too. They only add, subtract, multiply, divide, round down and compare, which gives the
 //! same bits on all machines.
 
+use alloc::collections::VecDeque;
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 
-use crate::engine::time::Now;
+use crate::engine::time::{Now, Timestamp};
 
 use super::call::ReplyField::{self, Decimal, Digits, Integer, Null};
-use super::call::{Call, Program, QuotaUsage, StoreError, StoreReply, option};
-use super::commands::OpenKey;
-use super::entry::StoreValue;
-use super::micros;
+use super::call::{
+    Call, Label, Program, QuotaUsage, StoreError, StoreReply, option, put_name, take, take_name,
+};
+use super::{NEVER, PROJECTS_MAX, micros, millis};
+
+/// The bytes that an entry counts besides its name.
+const ENTRY_BYTES: usize = 160;
+
+/// The bytes that a request in a moving window counts.
+const HIT_BYTES: usize = 32;
+
+/// A value of data format 3.
+#[derive(Clone, Debug, PartialEq)]
+pub enum OldValue {
+    /// A counter.
+    Number(i64),
+    /// A token bucket.
+    Bucket {
+        /// What it had.
+        tokens: f64,
+        /// When it had that, in microseconds of cluster time.
+        at: i64,
+    },
+    /// A moving window.
+    Hits(Arc<Hits>),
+}
+
+/// The requests in a moving window. Times are microseconds of cluster time.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Hits {
+    /// The length of the window.
+    pub window: i64,
+    /// All units that were ever added. It may wrap around.
+    pub total: i64,
+    /// For each request its time, and the total before it. The oldest comes first.
+    pub list: VecDeque<[i64; 2]>,
+}
+
+impl Hits {
+    /// The index of the first request that still counts, and the units from there on.
+    pub fn current(&self, now: i64) -> (usize, i64) {
+        let first = self.list.partition_point(|[at, _]| *at < now.saturating_sub(self.window));
+        (first, self.list.get(first).map_or(0, |[_, before]| self.total.wrapping_sub(*before)))
+    }
+}
+
+impl OldValue {
+    pub(super) fn used(&self, quota: Option<u64>, now: Timestamp) -> u64 {
+        let used = match self {
+            Self::Number(number) => *number,
+            Self::Bucket { tokens, .. } => {
+                quota.map_or(-1, |quota| quota as i64).saturating_sub(*tokens as i64)
+            }
+            Self::Hits(hits) => hits.current(micros(now)).1,
+        };
+        u64::try_from(used).unwrap_or_default()
+    }
+
+    pub(super) fn bytes(&self, name: &[u8]) -> u64 {
+        let beside = match self {
+            Self::Hits(hits) => ENTRY_BYTES + hits.list.len() * HIT_BYTES,
+            _ => 0,
+        };
+        (ENTRY_BYTES + name.len() + beside) as u64
+    }
+}
+
+pub(super) fn encode(out: &mut Vec<u8>, name: &[u8], old: &OldValue, expires_at: i64, of: Label) {
+    let (kind, numbers): (u8, &[i64]) = match old {
+        OldValue::Number(number) => (1, &[*number]),
+        OldValue::Bucket { tokens, at } => (2, &[tokens.to_bits() as i64, *at]),
+        OldValue::Hits(hits) => (3, &[hits.window, hits.total, hits.list.len() as i64]),
+    };
+    out.extend([kind, of.project]);
+    put_name(out, name);
+    let mut put = |number: &i64| out.extend(number.to_le_bytes());
+    [expires_at, of.quota.map_or(-1, |quota| quota as i64)]
+        .iter()
+        .chain(numbers)
+        .for_each(&mut put);
+    if let OldValue::Hits(hits) = old {
+        hits.list.iter().flatten().for_each(put);
+    }
+}
+
+pub(super) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], OldValue, i64, Label)> {
+    let ([kind, project], name) = (take(bytes)?, take_name(bytes)?);
+    let mut next = || take(bytes).map(i64::from_le_bytes);
+    let (expires_at, quota) = (next()?, u64::try_from(next()?).ok());
+    let value = match kind {
+        1 => OldValue::Number(next()?),
+        2 => {
+            let tokens = Some(f64::from_bits(next()? as u64)).filter(|of| of.is_finite())?;
+            OldValue::Bucket { tokens, at: next()? }
+        }
+        3 => {
+            let mut hits = Hits { window: next()?, total: next()?, list: VecDeque::new() };
+            for _ in 0..next()? {
+                hits.list.push_back([next()?, next()?]);
+            }
+            OldValue::Hits(Arc::new(hits))
+        }
+        _ => return None,
+    };
+    let label = Label { project, quota, used: None };
+    (usize::from(project) < PROJECTS_MAX).then_some((name, value, expires_at, label))
+}
+
+/// A value with its expiry.
+#[derive(Clone, Debug, PartialEq)]
+pub struct OldEntry {
+    /// The value.
+    pub value: OldValue,
+    /// Its last millisecond of cluster time, or [`NEVER`].
+    pub expires_at: i64,
+}
+
+/// A key during one call. Its methods are Redis' commands, with times in milliseconds.
+pub struct OpenKey {
+    /// What it holds.
+    pub entry: Option<OldEntry>,
+    now: i64,
+}
+
+impl OpenKey {
+    /// Opens a key. One that has expired is missing.
+    pub fn new(entry: Option<OldEntry>, now: Timestamp) -> Self {
+        Self { entry: entry.filter(|entry| entry.expires_at >= millis(now)), now: millis(now) }
+    }
+
+    fn value(&self) -> Option<&OldValue> {
+        self.entry.as_ref().map(|entry| &entry.value)
+    }
+
+    fn number(&self) -> Result<Option<i64>, StoreError> {
+        match self.value() {
+            None => Ok(None),
+            Some(OldValue::Number(number)) => Ok(Some(*number)),
+            Some(_) => Err(StoreError::WrongType),
+        }
+    }
+
+    /// `GET`.
+    fn text(&self) -> Result<ReplyField, StoreError> {
+        Ok(self.number()?.map_or(ReplyField::Null, ReplyField::Digits))
+    }
+
+    /// `PTTL`: -2 without a key, and -1 without an expiry.
+    fn ttl(&self) -> i64 {
+        match &self.entry {
+            None => -2,
+            Some(entry) if entry.expires_at == NEVER => -1,
+            Some(entry) => entry.expires_at - self.now,
+        }
+    }
+
+    /// Sets the value, and keeps the expiry.
+    fn put(&mut self, value: OldValue) -> &mut OldEntry {
+        let entry =
+            self.entry.get_or_insert(OldEntry { value: OldValue::Number(0), expires_at: NEVER });
+        entry.value = value;
+        entry
+    }
+
+    /// `INCRBY`.
+    fn add(&mut self, units: i64) -> Result<i64, StoreError> {
+        let sum = self.number()?.unwrap_or(0).checked_add(units).ok_or(StoreError::Overflow)?;
+        self.put(OldValue::Number(sum));
+        Ok(sum)
+    }
+
+    /// `PSETEX`.
+    fn set(&mut self, number: i64, ttl: i64) -> Result<(), StoreError> {
+        if ttl <= 0 {
+            return Err(StoreError::OutOfRange);
+        }
+        self.set_if(number, ttl, 0);
+        Ok(())
+    }
+
+    /// `SET` with options. Returns whether it has set the value.
+    fn set_if(&mut self, number: i64, ttl: i64, options: i64) -> bool {
+        if options & if self.entry.is_some() { option::NX } else { option::XX } != 0 {
+            return false;
+        }
+        let entry = self.put(OldValue::Number(number));
+        if ttl > 0 {
+            self.expire(ttl);
+        } else if options & option::KEEPTTL == 0 {
+            entry.expires_at = NEVER;
+        }
+        true
+    }
+
+    /// `PEXPIRE`. Returns `ttl`, because most scripts put it into their reply.
+    fn expire(&mut self, ttl: i64) -> i64 {
+        match &mut self.entry {
+            Some(entry) if ttl > 0 => {
+                entry.expires_at = self.now.saturating_add(ttl).min(NEVER - 1)
+            }
+            entry => *entry = None,
+        }
+        ttl
+    }
+
+    /// `PEXPIRE` with options. Returns whether the key exists and meets their conditions.
+    fn expire_if(&mut self, ttl: i64, options: i64) -> bool {
+        let met = match self.ttl() {
+            -2 => return false,
+            -1 => option::NX | option::LT,
+            old if ttl > old => option::XX | option::GT,
+            old if ttl < old => option::XX | option::LT,
+            _ => option::XX,
+        };
+        let is_met = options & !met == 0;
+        if is_met {
+            self.expire(ttl);
+        }
+        is_met
+    }
+}
 
 /// Microseconds in a second.
 const SECOND: i64 = 1_000_000;
@@ -29,8 +248,8 @@ type Decided = Result<(StoreReply, QuotaUsage), StoreError>;
 /// Whether a call may make an existing key larger. Only a moving window grows: when it allows a
 /// request, and no old one has left it. So a full store still denies, and still replaces old
 /// requests with new ones. A call that changes the window's length always counts as growing.
-pub(super) fn grows(call: &Call<'_>, key: &OpenKey<'_>, now: Now) -> bool {
-    let (Program::MovingWindow, Some(StoreValue::Hits(hits))) = (call.program, key.value()) else {
+pub(super) fn grows(call: &Call<'_>, key: &OpenKey, now: Now) -> bool {
+    let (Program::MovingWindow, Some(OldValue::Hits(hits))) = (call.program, key.value()) else {
         return false;
     };
     let ([quota, seconds, cost, ..], (gone, used)) = (call.numbers, hits.current(micros(now.time)));
@@ -39,9 +258,9 @@ pub(super) fn grows(call: &Call<'_>, key: &OpenKey<'_>, now: Now) -> bool {
 }
 
 /// Runs a call on its keys. Sets `usage` if the call has a quota.
-pub(super) fn run(
+pub fn run(
     call: &Call<'_>,
-    [key, other]: &mut [OpenKey<'_>; 2],
+    [key, other]: &mut [OpenKey; 2],
     now: Now,
     usage: &mut Option<QuotaUsage>,
 ) -> Result<StoreReply, StoreError> {
@@ -142,14 +361,14 @@ fn acquired(before: i64, cost: i64, quota: i64) -> (StoreReply, QuotaUsage) {
     (StoreReply::One(boolean(!usage.is_denied)), usage)
 }
 
-fn flexible(key: &mut OpenKey<'_>, [cost, seconds, quota, ..]: [i64; 5]) -> Decided {
+fn flexible(key: &mut OpenKey, [cost, seconds, quota, ..]: [i64; 5]) -> Decided {
     let window = window(seconds)?;
     let count = key.add(cost)?;
     key.expire_if(window, option::NX);
     Ok((integers([count, key.ttl()]), counted(count, quota)))
 }
 
-fn fastify(key: &mut OpenKey<'_>, call: &Call<'_>) -> Decided {
+fn fastify(key: &mut OpenKey, call: &Call<'_>) -> Decided {
     let [window, quota, renews, doubles, ban] = call.numbers;
     let count = key.add(1)?;
     let denials = count.saturating_sub(quota);
@@ -169,8 +388,8 @@ fn fastify(key: &mut OpenKey<'_>, call: &Call<'_>) -> Decided {
 }
 
 fn throttler(
-    hits: &mut OpenKey<'_>,
-    block: &mut OpenKey<'_>,
+    hits: &mut OpenKey,
+    block: &mut OpenKey,
     [window, quota, block_time, ..]: [i64; 5],
 ) -> Decided {
     let mut used = hits.add(1)?;
@@ -190,14 +409,14 @@ fn throttler(
     ))
 }
 
-fn moving_window(key: &mut OpenKey<'_>, [quota, seconds, cost, ..]: [i64; 5], now: i64) -> Decided {
+fn moving_window(key: &mut OpenKey, [quota, seconds, cost, ..]: [i64; 5], now: i64) -> Decided {
     let window = window(seconds)?;
     if key.entry.is_none() && cost > 0 {
-        key.put(StoreValue::Hits(Arc::default()));
+        key.put(OldValue::Hits(Arc::default()));
     }
     let hits = match key.entry.as_mut().map(|entry| &mut entry.value) {
         None => return Ok(acquired(0, cost, quota)),
-        Some(StoreValue::Hits(hits)) => Arc::make_mut(hits),
+        Some(OldValue::Hits(hits)) => Arc::make_mut(hits),
         Some(_) => return Err(StoreError::WrongType),
     };
     hits.window = window.saturating_mul(1000);
@@ -218,14 +437,14 @@ fn moving_window(key: &mut OpenKey<'_>, [quota, seconds, cost, ..]: [i64; 5], no
 }
 
 fn read_moving_window(
-    key: &OpenKey<'_>,
+    key: &OpenKey,
     [callers_start, quota, form, ..]: [i64; 5],
     now: i64,
 ) -> Result<StoreReply, StoreError> {
     let nothing = if form == 0 { StoreReply::One(Null) } else { StoreReply::list(&[]) };
     let hits = match key.value() {
         None => return Ok(nothing),
-        Some(StoreValue::Hits(hits)) => hits,
+        Some(OldValue::Hits(hits)) => hits,
         Some(_) => return Err(StoreError::WrongType),
     };
     let (first, used) = hits.current(now);
@@ -239,7 +458,7 @@ fn read_moving_window(
 
 /// A window's key lives for two windows. In the second one, its count moves to the key of the
 /// previous window.
-fn slide(last: &mut OpenKey<'_>, this: &mut OpenKey<'_>, window: i64) -> Result<(), StoreError> {
+fn slide(last: &mut OpenKey, this: &mut OpenKey, window: i64) -> Result<(), StoreError> {
     let ttl = this.ttl();
     if (1..window).contains(&ttl) {
         last.set(this.number()?.unwrap_or(0), ttl)?;
@@ -249,8 +468,8 @@ fn slide(last: &mut OpenKey<'_>, this: &mut OpenKey<'_>, window: i64) -> Result<
 }
 
 fn sliding_window(
-    last: &mut OpenKey<'_>,
-    this: &mut OpenKey<'_>,
+    last: &mut OpenKey,
+    this: &mut OpenKey,
     [quota, seconds, cost, ..]: [i64; 5],
 ) -> Decided {
     let window = window(seconds)?;
@@ -267,10 +486,10 @@ fn sliding_window(
 }
 
 /// The tokens in a bucket. `refill` says how many have come since a time.
-fn tokens(key: &OpenKey<'_>, burst: f64, refill: impl Fn(i64) -> f64) -> Result<f64, StoreError> {
+fn tokens(key: &OpenKey, burst: f64, refill: impl Fn(i64) -> f64) -> Result<f64, StoreError> {
     match key.value() {
         None => Ok(burst),
-        Some(StoreValue::Bucket { tokens, at }) => Ok((tokens + refill(*at)).min(burst)),
+        Some(OldValue::Bucket { tokens, at }) => Ok((tokens + refill(*at)).min(burst)),
         Some(_) => Err(StoreError::WrongType),
     }
 }
@@ -280,20 +499,20 @@ fn of_bucket(tokens: f64, burst: f64) -> QuotaUsage {
 }
 
 /// A request may borrow its token. Traefik then delays it until the token has come.
-fn traefik(key: &mut OpenKey<'_>, [rate, burst, delay_max, ttl, _]: [i64; 5], now: i64) -> Decided {
+fn traefik(key: &mut OpenKey, [rate, burst, delay_max, ttl, _]: [i64; 5], now: i64) -> Decided {
     let (rate, burst, delay_max) = (float(rate)?, float(burst)?, float(delay_max)?);
     let left = tokens(key, burst, |at| rate * now.saturating_sub(at).max(0) as f64)? - 1.0;
     let delay = if left < 0.0 { -left / rate } else { 0.0 };
     let is_denied = delay > delay_max;
     let tokens = if is_denied { (left + 1.0).min(burst) } else { left };
-    key.put(StoreValue::Bucket { tokens, at: now });
+    key.put(OldValue::Bucket { tokens, at: now });
     key.expire(ttl.saturating_mul(1000));
     let reply = StoreReply::list(&[ReplyField::True, Decimal(delay), Decimal(tokens)]);
     Ok((reply, QuotaUsage { is_denied, ..of_bucket(tokens, burst) }))
 }
 
 /// Tokens come once in each whole second.
-fn spring(key: &mut OpenKey<'_>, [rate, burst, cost, ..]: [i64; 5], now: i64) -> Decided {
+fn spring(key: &mut OpenKey, [rate, burst, cost, ..]: [i64; 5], now: i64) -> Decided {
     let (rate, burst, cost) = (float(rate)?, float(burst)?, float(cost)?);
     if rate == 0.0 && burst > 0.0 {
         return Err(StoreError::OutOfRange);
@@ -303,7 +522,7 @@ fn spring(key: &mut OpenKey<'_>, [rate, burst, cost, ..]: [i64; 5], now: i64) ->
     let tokens = if is_denied { found } else { found - cost };
     let ttl = (burst / rate * 2.0) as i64;
     if ttl > 0 {
-        key.put(StoreValue::Bucket { tokens, at: now });
+        key.put(OldValue::Bucket { tokens, at: now });
         key.expire(ttl.saturating_mul(1000));
     }
     let reply = integers([(!is_denied).into(), tokens as i64]);

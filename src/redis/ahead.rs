@@ -1,0 +1,67 @@
+//! What a leader has evaluated and not applied yet. Later commands see it in place of the store.
+
+use std::collections::BTreeMap;
+
+use crate::engine::store::{Place, StoreEntry, is_cleared};
+
+/// The changes that are on their way through the log. A single node has none.
+#[derive(Default)]
+pub(super) struct Ahead {
+    /// Each with the link of its record. `None`: the key is deleted.
+    keys: BTreeMap<Place, (u64, Option<StoreEntry>)>,
+    /// The link, the database and the prefix of each clear.
+    clears: Vec<(u64, u8, Vec<u8>)>,
+    /// By how many bytes each record makes the store larger.
+    growth: Vec<(u64, u64)>,
+    applied: u64,
+}
+
+impl Ahead {
+    /// `None`: the key has no change of its own.
+    pub(super) fn get(&self, place: Place) -> Option<Option<&StoreEntry>> {
+        self.keys.get(&place).map(|(_, entry)| entry.as_ref())
+    }
+
+    /// The changed keys of a page.
+    pub(super) fn page(&self, index: usize) -> impl Iterator<Item = (Place, Option<&StoreEntry>)> {
+        self.keys.range(Place::of_page(index)).map(|(place, (_, entry))| (*place, entry.as_ref()))
+    }
+
+    /// Whether a key of the store is about to be cleared.
+    pub(super) fn clears(&self, key: (u8, &[u8])) -> bool {
+        self.clears.iter().any(|(_, database, prefix)| is_cleared((*database, prefix), key))
+    }
+
+    /// The bytes that the store is about to gain.
+    pub(super) fn growth(&self) -> u64 {
+        self.growth.iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    pub(super) fn put(&mut self, link: u64, place: Place, entry: Option<StoreEntry>) {
+        self.keys.insert(place, (link, entry));
+    }
+
+    pub(super) fn clear(&mut self, link: u64, database: u8, prefix: &[u8]) {
+        for (_, entry) in self.keys.values_mut() {
+            entry.take_if(|of| is_cleared((database, prefix), (of.database(), of.name())));
+        }
+        self.clears.push((link, database, prefix.to_vec()));
+    }
+
+    pub(super) fn grow(&mut self, link: u64, bytes: u64) {
+        match self.growth.last_mut() {
+            Some((last, sum)) if *last == link => *sum += bytes,
+            _ if bytes > 0 => self.growth.push((link, bytes)),
+            _ => {}
+        }
+    }
+
+    /// Forgets what the store has, now that it has applied the record with this link.
+    pub(super) fn note_applied(&mut self, link: u64) {
+        if core::mem::replace(&mut self.applied, link) != link {
+            self.keys.retain(|_, (of, _)| *of > link);
+            self.clears.retain(|(of, ..)| *of > link);
+            self.growth.retain(|(of, _)| *of > link);
+        }
+    }
+}

@@ -1,0 +1,406 @@
+//! The keys as one command, transaction or script sees and changes them. Nobody else sees a change
+//! before the draft is finished, so a draft that is dropped has changed nothing.
+//!
+//! Times are Unix times here, as in Redis. The store has expiries in cluster time.
+
+use core::ops::Range;
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use crate::engine::state::State;
+use crate::engine::store::effects::encode_splice;
+use crate::engine::store::{
+    Items, Kind, Label, NAME_BYTES_MAX, NEVER, Place, StoreEntry, Value, is_cleared, millis,
+};
+use crate::engine::time::Now;
+
+use super::ahead::Ahead;
+use super::budget::{BYTES_MAX, Budget, Exceeded};
+use super::convert;
+
+/// The most bytes of the items of one key.
+pub const VALUE_BYTES_MAX: usize = 16 << 20;
+
+/// To copy so many bytes counts as one step.
+pub const BYTES_PER_STEP: usize = 32;
+
+/// The steps of opening a key or changing it.
+const KEY_STEPS: usize = 20;
+
+/// The memory that an open key counts besides its name and its changes.
+const KEY_BYTES: usize = 512;
+
+/// Names a key that a draft has opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyId(usize);
+
+struct OpenKey {
+    place: Place,
+    database: u8,
+    /// Where its name is in [`Buffers::names`].
+    name: Range<usize>,
+    value: Option<Value>,
+    /// The bytes and the expiry that it had.
+    before: Option<(u64, i64)>,
+    is_changed: bool,
+    /// What has turned its items into the present ones. `None`: the log gets them whole.
+    splices: Option<Vec<u8>>,
+}
+
+/// Memory that one draft after the other uses.
+#[derive(Default)]
+pub(super) struct Buffers {
+    keys: Vec<OpenKey>,
+    names: Vec<u8>,
+    head: Vec<u8>,
+}
+
+/// A changed key of a finished draft.
+pub(super) struct Change {
+    pub(super) place: Place,
+    /// What it holds. If it is deleted, this has its name and no items.
+    pub(super) entry: StoreEntry,
+    pub(super) is_deleted: bool,
+    /// The bytes and the expiry that it had.
+    pub(super) before: Option<(u64, i64)>,
+    pub(super) splices: Option<Vec<u8>>,
+}
+
+/// The keys as one command, transaction or script sees them.
+pub struct Draft<'a> {
+    state: &'a State,
+    ahead: &'a Ahead,
+    buffers: &'a mut Buffers,
+    /// The database and the prefix of each clear. They come before all other changes.
+    pub(super) clears: Vec<(u8, Vec<u8>)>,
+    /// The memory that it has taken.
+    taken: usize,
+    /// Unix time less cluster time, in milliseconds.
+    offset: i64,
+    /// The time of all its commands.
+    pub now: Now,
+    /// The database in which it opens keys.
+    pub database: u8,
+    /// The project under which operators see the keys that it changes. With 0 they keep theirs.
+    pub project: u8,
+    /// What is left for it. Once that is exceeded, the draft is dropped, whatever its command replies.
+    pub budget: Budget,
+}
+
+impl<'a> Draft<'a> {
+    pub(super) fn new(
+        (state, ahead): (&'a State, &'a Ahead),
+        buffers: &'a mut Buffers,
+        now: Now,
+        budget: Budget,
+    ) -> Self {
+        if buffers.names.capacity() + buffers.keys.capacity() * KEY_BYTES > NAME_BYTES_MAX {
+            *buffers = Buffers::default();
+        }
+        buffers.keys.clear();
+        buffers.names.clear();
+        let offset = (now.utc.as_nanos() as i64).saturating_sub(now.time.as_nanos() as i64);
+        let (offset, clears) = (offset.div_euclid(1_000_000), Vec::new());
+        Self {
+            state,
+            ahead,
+            buffers,
+            clears,
+            taken: 0,
+            offset,
+            now,
+            database: 0,
+            project: 0,
+            budget,
+        }
+    }
+
+    /// Unix time in milliseconds, by which keys expire.
+    pub fn millis(&self) -> i64 {
+        millis(self.now.time) + self.offset
+    }
+
+    /// Unix time in microseconds.
+    pub fn micros(&self) -> i64 {
+        (self.now.utc.as_nanos() / 1000) as i64
+    }
+
+    /// Counts steps. `false`: the budget is exceeded, so a loop should end.
+    pub fn spend(&mut self, steps: usize) -> bool {
+        self.budget.spend(steps as u64).is_ok()
+    }
+
+    /// Opens a key of the present database. Each command opens its keys again.
+    pub fn open(&mut self, name: &[u8]) -> KeyId {
+        self.open_in(self.database, name)
+    }
+
+    /// Opens a key of any database.
+    pub fn open_in(&mut self, database: u8, name: &[u8]) -> KeyId {
+        self.spend(KEY_STEPS + self.buffers.keys.len() / 8 + name.len() / BYTES_PER_STEP);
+        let store = self.state.store();
+        let place = store.place(database, name);
+        if let Some(at) = self.buffers.keys.iter().rposition(|key| key.place == place) {
+            self.buffers.keys[at].value.take_if(|value| value.items.is_empty());
+            return KeyId(at);
+        }
+        let stored = || store.get(place, database, name).filter(|of| !self.ahead.clears(id_of(of)));
+        let entry = self.ahead.get(place).unwrap_or_else(stored).filter(|of| self.is_visible(of));
+        let before = entry.map(|entry| (entry.bytes(), entry.expires_at()));
+        let value = entry.map(|entry| entry.value().map_err(|old| (old.clone(), entry.clone())));
+        let is_long = entry.is_some_and(|entry| !entry.is_short());
+        drop(store);
+        let (value, old) = value.map_or((None, None), |of| {
+            of.map_or_else(|old| (None, Some(old)), |new| (Some(new), None))
+        });
+        let splices = (is_long && old.is_none()).then(Vec::new);
+        let Buffers { keys, names, .. } = &mut *self.buffers;
+        let (from, key) = (names.len(), KeyId(keys.len()));
+        names.extend_from_slice(name);
+        let range = from..names.len();
+        keys.push(OpenKey {
+            place,
+            database,
+            name: range,
+            value,
+            before,
+            is_changed: false,
+            splices,
+        });
+        self.take(if name.len() > NAME_BYTES_MAX { usize::MAX } else { KEY_BYTES + name.len() });
+        if let Some((old, entry)) = old {
+            self.convert(key, &entry, convert::convert(&entry, &old, self.now));
+        }
+        key
+    }
+
+    /// Gives an old key its new form. It is written with the draft, even if that only reads it.
+    fn convert(&mut self, key: KeyId, old: &StoreEntry, new: convert::Converted) {
+        let (expires_at, label) = (old.expires_at(), Label { used: new.used, ..old.label() });
+        self.take(new.items.size());
+        self.put(key, Some(Value { kind: new.kind, items: new.items, expires_at, label }));
+        if let Some((name, items)) = new.beside {
+            let other = self.open_in(old.database(), &name);
+            let label = Label { project: old.project(), ..Label::default() };
+            self.put(other, Some(Value { kind: Kind::String, items, expires_at, label }));
+        }
+    }
+
+    /// A key as it was before this draft. Unlike opening it, this copies nothing.
+    pub(super) fn peek(&self, database: u8, name: &[u8]) -> Option<StoreEntry> {
+        let store = self.state.store();
+        let place = store.place(database, name);
+        let stored = || store.get(place, database, name).filter(|of| !self.ahead.clears(id_of(of)));
+        self.ahead.get(place).unwrap_or_else(stored).filter(|of| self.is_visible(of)).cloned()
+    }
+
+    fn is_visible(&self, entry: &StoreEntry) -> bool {
+        let clears =
+            |(database, prefix): &(u8, Vec<u8>)| is_cleared((*database, prefix), id_of(entry));
+        entry.is_live(self.now.time) && !self.clears.iter().any(clears)
+    }
+
+    /// The bytes of a database in the store, without what is on its way there.
+    pub(super) fn bytes_of(&self, database: u8) -> u64 {
+        self.state.store().size_of(database).bytes
+    }
+
+    pub(super) fn place(&self, key: KeyId) -> Place {
+        self.buffers.keys[key.0].place
+    }
+
+    /// The value of a key, if it exists.
+    pub fn value(&self, key: KeyId) -> Option<&Value> {
+        self.buffers.keys[key.0].value.as_ref()
+    }
+
+    /// The kind of a key, if it exists.
+    pub fn kind(&self, key: KeyId) -> Option<Kind> {
+        self.value(key).map(|value| value.kind)
+    }
+
+    /// The items of a key. A missing one has none, and a string has one.
+    pub fn items(&self, key: KeyId) -> &Items {
+        static NONE: LazyLock<Items> = LazyLock::new(Items::default);
+        self.value(key).map_or(&NONE, |value| &value.items)
+    }
+
+    /// The last millisecond of a key, if it exists and has an expiry.
+    pub fn expires_at(&self, key: KeyId) -> Option<i64> {
+        let at = self.value(key).map(|value| value.expires_at).filter(|at| *at != NEVER);
+        at.map(|at| at.saturating_add(self.offset))
+    }
+
+    /// Replaces a key by one without items and expiry. If it gets no item, it does not exist.
+    pub fn create(&mut self, key: KeyId, kind: Kind) {
+        let label = self.value(key).map(|value| Label { used: None, ..value.label });
+        let (items, label) = (Items::default(), label.unwrap_or_default());
+        self.put(key, Some(Value { kind, items, expires_at: NEVER, label }));
+    }
+
+    /// Replaces a key by the value of another one, or deletes it.
+    pub fn put(&mut self, key: KeyId, value: Option<Value>) {
+        self.spend(KEY_STEPS);
+        let key = &mut self.buffers.keys[key.0];
+        key.is_changed |= key.value.is_some() || value.is_some();
+        (key.value, key.splices) = (value, None);
+    }
+
+    /// Replaces a range of the items of an existing key. If none is left, the key is deleted.
+    pub fn splice(&mut self, key: KeyId, range: Range<usize>, items: &[&[u8]]) {
+        let bytes = items.iter().map(|item| item.len() + 16).sum();
+        self.take(bytes);
+        self.spend(KEY_STEPS * items.len().max(1));
+        let OpenKey { value: Some(value), splices, is_changed, .. } = &mut self.buffers.keys[key.0]
+        else {
+            return;
+        };
+        let start = range.start.min(value.items.len());
+        let range = start..range.end.clamp(start, value.items.len());
+        if range.is_empty() && items.is_empty() || self.budget.exceeded().is_some() {
+            return;
+        }
+        if range.len() == value.items.len() {
+            *splices = None;
+        }
+        splices.iter_mut().for_each(|out| encode_splice(out, range.clone(), items));
+        value.items.splice(range, items.iter().copied());
+        *is_changed = true;
+        if value.items.size() > VALUE_BYTES_MAX {
+            self.budget.exceed(Exceeded::Memory);
+        }
+    }
+
+    /// Changes the kind of an existing key, and keeps the rest.
+    pub fn set_kind(&mut self, key: KeyId, kind: Kind) {
+        self.change(key, |value| value.kind = kind);
+    }
+
+    /// Sets or removes the expiry of an existing key. A time that has come deletes it.
+    pub fn set_expiry(&mut self, key: KeyId, at: Option<i64>) {
+        if at.is_some_and(|at| at <= self.millis()) {
+            return self.put(key, None);
+        }
+        let at = at.map_or(NEVER, |at| at.saturating_sub(self.offset).min(NEVER - 1));
+        self.change(key, |value| value.expires_at = at);
+    }
+
+    /// Tells operators the quota of an existing key, and what is used unless its value says that.
+    pub fn set_label(&mut self, key: KeyId, quota: Option<u64>, used: Option<u64>) {
+        if self.value(key).is_some_and(|of| (of.label.quota, of.label.used) != (quota, used)) {
+            self.change(key, |value| value.label = Label { quota, used, ..value.label });
+        }
+    }
+
+    fn change(&mut self, key: KeyId, change: impl FnOnce(&mut Value)) {
+        let OpenKey { value, is_changed, .. } = &mut self.buffers.keys[key.0];
+        *is_changed |= value.as_mut().map(change).is_some();
+    }
+
+    /// Deletes the keys with a prefix, in one database or in
+    /// [all](crate::engine::store::effects::ALL_DATABASES).
+    pub fn clear(&mut self, database: u8, prefix: &[u8]) {
+        self.spend(KEY_STEPS + self.buffers.keys.len());
+        self.take(if prefix.len() > NAME_BYTES_MAX {
+            usize::MAX
+        } else {
+            KEY_BYTES + prefix.len()
+        });
+        let Buffers { keys, names, .. } = &mut *self.buffers;
+        for key in keys {
+            if is_cleared((database, prefix), (key.database, &names[key.name.clone()])) {
+                (key.value, key.before, key.is_changed, key.splices) = (None, None, false, None);
+            }
+        }
+        if !self.clears.iter().any(|(of, known)| *of == database && known == prefix) {
+            self.clears.push((database, prefix.to_vec()));
+        }
+    }
+
+    /// Shows the name of each key of the present database that is in one of the
+    /// [`PAGES`](crate::engine::store::PAGES).
+    pub fn names_in(&mut self, page: usize, mut show: impl FnMut(&[u8])) {
+        let (Buffers { keys, names, .. }, mut steps) = (&*self.buffers, 2);
+        let is_shown = |of: &&StoreEntry| of.database() == self.database && self.is_visible(of);
+        let mut newer: BTreeMap<Place, Option<&[u8]>> = (self.ahead.page(page))
+            .map(|(place, entry)| (place, entry.filter(is_shown).map(StoreEntry::name)))
+            .collect();
+        for key in keys.iter().filter(|of| of.place.page() == page && of.database == self.database)
+        {
+            let exists = key.value.as_ref().is_some_and(|value| !value.items.is_empty());
+            newer.insert(key.place, exists.then(|| &names[key.name.clone()]));
+        }
+        let stored = self.state.store().page(page);
+        for entry in stored.iter().flat_map(|stored| stored.live(self.now.time)) {
+            steps += 4;
+            let place = || self.state.store().place(entry.database(), entry.name());
+            if is_shown(&entry)
+                && !self.ahead.clears(id_of(entry))
+                && (newer.is_empty() || !newer.contains_key(&place()))
+            {
+                show(entry.name());
+            }
+        }
+        steps += newer.len() * 4 + keys.len() / 8;
+        newer.into_values().flatten().for_each(show);
+        self.spend(steps);
+    }
+
+    /// Counts memory, and the steps of filling it.
+    fn take(&mut self, bytes: usize) {
+        self.taken = self.taken.saturating_add(bytes);
+        if self.taken > BYTES_MAX {
+            self.budget.exceed(Exceeded::Memory);
+        }
+        self.spend(bytes / BYTES_PER_STEP);
+    }
+
+    /// Moves the changed keys to `changes`. Returns whether any key that it has opened existed.
+    pub(super) fn finish(&mut self, changes: &mut Vec<Change>) -> bool {
+        let Buffers { keys, names, head } = &mut *self.buffers;
+        let is_known = keys.iter().any(|key| key.before.is_some());
+        for key in keys.drain(..).filter(|key| key.is_changed) {
+            let OpenKey { place, database, name, value, before, splices, .. } = key;
+            let value = value.filter(|value| !value.items.is_empty());
+            let is_deleted = value.is_none();
+            let mut value = value.unwrap_or_else(|| {
+                let (items, label) = Default::default();
+                Value { kind: Kind::String, items, expires_at: NEVER, label }
+            });
+            if self.project != 0 {
+                value.label.project = self.project;
+            }
+            let splices = splices.filter(|splices| splices.len() < value.items.size());
+            let entry = StoreEntry::new(database, &names[name], value, head);
+            changes.push(Change { place, entry, is_deleted, before, splices });
+        }
+        is_known
+    }
+}
+
+fn id_of(entry: &StoreEntry) -> (u8, &[u8]) {
+    (entry.database(), entry.name())
+}
+
+/// A store of its own, for tests of commands and scripts.
+#[cfg(any(test, fuzzing))]
+pub(super) fn with_draft<T>(state: &State, now: Now, run: impl FnOnce(&mut Draft<'_>) -> T) -> T {
+    let (ahead, mut buffers, mut changes) = (Ahead::default(), Buffers::default(), Vec::new());
+    let mut draft = Draft::new((state, &ahead), &mut buffers, now, Budget::full());
+    let result = run(&mut draft);
+    draft.finish(&mut changes);
+    let mut store = state.store_mut();
+    draft.clears.iter().for_each(|(database, prefix)| _ = store.clear(*database, prefix));
+    changes.into_iter().for_each(|change| change.make(&mut store));
+    result
+}
+
+impl Change {
+    /// Makes the change on a node without a cluster.
+    pub(super) fn make(self, store: &mut crate::engine::store::Store) {
+        match self.is_deleted {
+            true => _ = store.take(self.place, self.entry.database(), self.entry.name()),
+            false => store.put(self.place, self.entry),
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! The scripts that are known by their hashes in `scripts.txt`. Each becomes a call of a program that
+//! does the same without Lua, by our clock.
+
+mod native;
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use crate::engine::store::{Call, Program, ReplyField, StoreError, StoreReply};
+
+use super::projects::RedisLimiter;
+use super::reply::{Reply, general, shown};
+
+pub(super) use native::run;
+
+use Argument::{Fixed, Float, Is, Micros, Quota, QuotaIfAny, Whole};
+
+/// Where one of a call's `numbers` comes from. Indexes are those of Lua's `ARGV`, from 1.
+#[derive(Clone, Copy)]
+enum Argument {
+    Whole(usize),
+    /// A number that is only compared with counts. It may have a fraction, or be infinite.
+    Quota(usize),
+    /// A quota that the script itself does not read. -1 if it is missing or not a number.
+    QuotaIfAny(usize),
+    Float(usize),
+    /// Seconds with a fraction, as microseconds.
+    Micros(usize),
+    /// 1 if the argument is this text, or else 0.
+    Is(usize, &'static str),
+    Fixed(i64),
+}
+
+/// The program for a name in `scripts.txt`, and the sources of its numbers. No program that decides
+/// gets the client's time.
+#[rustfmt::skip]
+fn program(name: &str) -> Option<(Program, &'static [Argument])> {
+    Some(match name {
+        "express" => (Program::Express, &[Whole(1)]),
+        "express-4.2.3" => (Program::Express, &[Whole(2), Is(1, "1")]),
+        "express-4.2.1" => (Program::ExpressEarly, &[Whole(2), Is(1, "1")]),
+        "express-3" => (Program::ExpressEarly, &[Whole(2), Is(1, "1"), Fixed(1)]),
+        "express-read" => (Program::ExpressRead, &[]),
+        "flexible" => (Program::Flexible, &[Whole(1), Whole(2), QuotaIfAny(3)]),
+        "fastify" => (Program::Fastify, &[Whole(1), Quota(2), Is(3, "true"), Is(4, "true")]),
+        "fastify-10.2" => (Program::FastifyEarly, &[Whole(1), Quota(2), Is(3, "true"), Is(4, "true")]),
+        "fastify-10" => (Program::FastifyEarly, &[Whole(1), Quota(2), Is(3, "true")]),
+        "fastify-8" => (Program::FastifyBan, &[Whole(1), Quota(2), Is(4, "true"), Fixed(0), Quota(3)]),
+        "fastify-read" => (Program::FastifyRead, &[]),
+        "fastify-refund" => (Program::FastifyRefund, &[Whole(1)]),
+        "throttler" => (Program::Throttler, &[Whole(2), Quota(3), Whole(4)]),
+        "throttler-0.3" => (Program::ExpressEarly, &[Whole(1), Fixed(0), Fixed(1)]),
+        "fixed" => (Program::FixedWindow, &[Whole(1), Whole(2)]),
+        "fixed-2.1" => (Program::FixedWindow, &[Whole(1), Fixed(1)]),
+        "moving" => (Program::MovingWindow, &[Whole(2), Whole(3), Whole(4)]),
+        "moving-2.1" => (Program::MovingWindow, &[Whole(2), Whole(3), Fixed(1)]),
+        "moving-read" => (Program::MovingWindowRead, &[Micros(1), Whole(2)]),
+        "moving-read-3.10" => (Program::MovingWindowRead, &[Micros(1), Whole(2), Fixed(1)]),
+        "moving-read-2.1" => (Program::MovingWindowRead, &[Micros(1), Whole(2), Fixed(2)]),
+        "sliding" => (Program::SlidingWindow, &[Quota(1), Whole(2), Whole(3)]),
+        "sliding-read" => (Program::SlidingWindowRead, &[Whole(1)]),
+        "clear" => (Program::Clear, &[]),
+        "traefik" => (Program::Traefik, &[Float(1), Float(2), Float(5), Whole(3)]),
+        "spring" => (Program::Spring, &[Float(1), Float(2), Float(4)]),
+        _ => return None,
+    })
+}
+
+/// A known script.
+pub struct Known {
+    hash: &'static str,
+    project: RedisLimiter,
+    /// What it does.
+    pub program: Program,
+    sources: &'static [Argument],
+}
+
+const TABLE: &str = include_str!("scripts.txt");
+
+static KNOWN: LazyLock<BTreeMap<&[u8], Known>> = LazyLock::new(|| {
+    TABLE
+        .lines()
+        .filter_map(Known::of_line)
+        .map(|script| (script.hash.as_bytes(), script))
+        .collect()
+});
+
+impl Known {
+    fn of_line(line: &'static str) -> Option<Self> {
+        let mut words = line.split_whitespace();
+        let (hash, (program, sources)) = (words.next()?, program(words.next()?)?);
+        Some(Self { hash, project: RedisLimiter::of_package(words.next()?)?, program, sources })
+    }
+
+    /// The script with a hash in lower case.
+    pub fn of_hash(hash: &[u8]) -> Option<&'static Self> {
+        KNOWN.get(hash)
+    }
+
+    /// The call for the script's `KEYS` and `ARGV`. An `Err` has the text of the error reply.
+    pub(super) fn call<'a>(&self, [keys, arguments]: [&[&'a [u8]]; 2]) -> Result<Call<'a>, String> {
+        let Self { project, program, sources, .. } = *self;
+        let mut call =
+            Call { program, project: project.number(), names: [b""; 2], numbers: [0; 5] };
+        let needed = program.keys();
+        if keys.len() < needed || needed == 2 && keys[0] == keys[1] {
+            return Err(format!(
+                "ERR the number of different keys must be {needed} for this script"
+            ));
+        }
+        for (name, given) in call.names.iter_mut().zip(keys).take(needed) {
+            *name = if program == Program::Clear { prefix(given)? } else { given };
+        }
+        for (number, source) in call.numbers.iter_mut().zip(sources) {
+            *number = source.read(|index| arguments.get(index - 1).copied().unwrap_or_default())?;
+        }
+        Ok(call)
+    }
+}
+
+fn prefix(pattern: &[u8]) -> Result<&[u8], String> {
+    let prefix = pattern.strip_suffix(b"*").filter(|of| !of.iter().any(|it| b"*?[\\".contains(it)));
+    prefix.ok_or_else(|| format!("ERR pattern must be PREFIX*, but is '{}'", shown(pattern)))
+}
+
+impl Argument {
+    fn read<'a>(self, argument: impl Fn(usize) -> &'a [u8]) -> Result<i64, String> {
+        let wrong = |index, allowed| {
+            format!("ERR ARGV[{index}] must be {allowed}, but is '{}'", shown(argument(index)))
+        };
+        let parsed = |index| core::str::from_utf8(argument(index)).ok()?.parse::<f64>().ok();
+        let float = |at| parsed(at).filter(|of| !of.is_nan()).ok_or_else(|| wrong(at, "a number"));
+        Ok(match self {
+            Whole(index) => match parsed(index) {
+                Some(number) if number == number as i64 as f64 => number as i64,
+                _ => return Err(wrong(index, "an integer")),
+            },
+            Quota(index) => float(index)?.floor() as i64,
+            QuotaIfAny(index) => parsed(index).map_or(-1, |quota| quota as i64),
+            Float(index) => float(index)?.to_bits() as i64,
+            Micros(index) => (float(index)? * 1e6).round() as i64,
+            Is(index, text) => (argument(index) == text.as_bytes()).into(),
+            Fixed(number) => number,
+        })
+    }
+}
+
+/// What the client is told about the result of a program.
+pub(super) fn reply_of(result: Result<StoreReply, StoreError>) -> Reply {
+    let field = |field| match field {
+        ReplyField::Null => Reply::Null,
+        ReplyField::Done => Reply::OK,
+        ReplyField::True => Reply::Bulk(b"true".to_vec()),
+        ReplyField::Integer(number) => Reply::Integer(number),
+        ReplyField::Digits(number) => Reply::Bulk(number.to_string().into_bytes()),
+        ReplyField::Decimal(number) => Reply::Bulk(general(number, 14).into_bytes()),
+    };
+    match result {
+        Ok(StoreReply::One(one)) => field(one),
+        Ok(StoreReply::List(all)) => Reply::Array(all.into_iter().flatten().map(field).collect()),
+        Ok(StoreReply::Clearing(_)) => {
+            Reply::Error("ERR the keys are deleted, but their number is not known any more".into())
+        }
+        Err(error) => Reply::Error(message(error).into()),
+    }
+}
+
+fn message(error: StoreError) -> String {
+    match error {
+        StoreError::WrongType => {
+            "WRONGTYPE Operation against a key holding the wrong kind of value".into()
+        }
+        StoreError::Overflow => "ERR increment or decrement would overflow".into(),
+        StoreError::OutOfRange => {
+            "ERR the script needs times and rates above 0, and amounts from 0 to \
+                                   1e19: check the limiter's settings"
+                .into()
+        }
+        StoreError::Full { bytes_max } => format!(
+            "OOM the keys of Redis clients may take {bytes_max} bytes, and there is no room for more: \
+             raise --resp-max-bytes or --max-memory"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_script_in_the_table_has_a_program_or_is_left_out_on_purpose() {
+        for line in TABLE.lines().filter(|line| !line.starts_with('#') && !line.contains(" - ")) {
+            assert!(Known::of_line(line).is_some_and(|script| script.hash.len() == 40), "{line}");
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! The projects under which operators see the keys and requests of Redis clients.
+
+use crate::engine::charge::LimitId;
+use crate::engine::store::PROJECTS_MAX;
+use crate::engine::table::LIMITS_MAX;
+
+/// The name of each project, and its packages. Logs and snapshots store the index, so add new
+/// projects at the end.
+const PROJECTS: [(&str, &[&str]); RedisLimiter::COUNT] = [
+    ("counters", &[]),
+    ("express-rate-limit", &["rate-limit-redis"]),
+    ("rate-limiter-flexible", &["rate-limiter-flexible"]),
+    ("fastify-rate-limit", &["@fastify/rate-limit"]),
+    ("nestjs-throttler", &["@nest-lab/throttler-storage-redis", "nestjs-throttler-storage-redis"]),
+    ("limits", &["limits"]),
+    ("traefik", &["traefik"]),
+    ("spring-cloud-gateway", &["spring-cloud-gateway"]),
+    ("scripts", &[]),
+];
+
+/// In lists of offenders, projects are limits with numbers from here on. No policy has those.
+const FIRST_LIMIT: u16 = 0xff00;
+
+const _: () = assert!(PROJECTS.len() <= PROJECTS_MAX && LIMITS_MAX <= FIRST_LIMIT as usize);
+
+/// A limiter that was written for Redis. The first one stands for all that send plain commands.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RedisLimiter(u8);
+
+impl RedisLimiter {
+    /// How many projects there are.
+    pub const COUNT: usize = 9;
+
+    /// Stands for all scripts that are not known.
+    pub const SCRIPTS: Self = Self(8);
+
+    /// All projects.
+    pub fn all() -> impl Iterator<Item = Self> {
+        (0..PROJECTS.len() as u8).map(Self)
+    }
+
+    /// The project with this number. An unknown number, from a later version, gives the first
+    /// project.
+    pub fn of_number(number: u8) -> Self {
+        Self::all().nth(number.into()).unwrap_or_default()
+    }
+
+    /// The project to which a package belongs.
+    pub fn of_package(package: &str) -> Option<Self> {
+        Self::all().find(|project| PROJECTS[usize::from(project.0)].1.contains(&package))
+    }
+
+    /// The reverse of [`RedisLimiter::limit`].
+    pub fn of_limit(limit: LimitId) -> Option<Self> {
+        Self::all().find(|project| project.limit() == limit)
+    }
+
+    /// Its number in the store.
+    pub fn number(self) -> u8 {
+        self.0
+    }
+
+    /// Its number among limits, for loads and offenders.
+    pub fn limit(self) -> LimitId {
+        LimitId(FIRST_LIMIT + u16::from(self.0))
+    }
+
+    /// Its name for operators.
+    pub fn name(self) -> &'static str {
+        PROJECTS[usize::from(self.0)].0
+    }
+}
