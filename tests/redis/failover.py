@@ -1,8 +1,9 @@
 """Kills Tollkeeper's leader while clients count. Then does the same to the master of a Redis with a
 replica and three Sentinels.
 
-Each client increments a key of its own, with its library's default settings. So the replies show each
-acknowledged count that is *lost*. A count is *extra* if it was made, but its reply never arrived.
+Each client counts on a key of its own, with INCR or with the token bucket of bucket.lua, and with its
+library's default settings. So the replies show each acknowledged count that is *lost*. A count is *extra*
+if it was made, but its reply never arrived.
 
 A second round simulates replicas that lag: the other servers are paused for the last 200 ms before the
 kill, and Redis' master drops its replica's connection. Sentinel waits 1 s for a master; its default is 30 s.
@@ -15,6 +16,19 @@ import redis
 import traefik
 from servers import *
 
+BUCKET = (HERE / "bucket.lua").read_bytes()
+# The clients that had to send the script's text again.
+reloaded = set()
+
+
+def take(client, key):
+    """Takes a token, and returns how many were ever taken."""
+    try:
+        return client.evalsha(hashlib.sha1(BUCKET).hexdigest(), 1, key, 10**9, 1000, 1)[2]
+    except redis.exceptions.NoScriptError:
+        reloaded.add(key)
+        return client.eval(BUCKET, 1, key, 10**9, 1000, 1)[2]
+
 
 def clients(modes, ports, processes):
     """For each client its name, and a function that counts once."""
@@ -24,10 +38,12 @@ def clients(modes, ports, processes):
             client = redis.RedisCluster(startup_nodes=[redis.cluster.ClusterNode(*of) for of in nodes])
         else:
             client = redis.Sentinel(nodes).master_for("mymaster")
-        yield f"redis-py, {mode}", lambda client=client, mode=mode: client.incr(mode)
-        for name in ["ioredis", "node-redis"] if mode == "cluster" else ["ioredis"]:
-            processes.append(spawn("node", HERE / "load.cjs", name, mode, *ports, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
-            yield f"{name}, {mode}", lambda lines=processes[-1].stdout: int(lines.readline())
+        yield f"redis-py, {mode}, INCR", lambda client=client, mode=mode: client.incr(mode)
+        key = f"redis-py, {mode}, bucket.lua"
+        yield key, lambda client=client, key=key: take(client, key)
+        for name, how in [("ioredis", "INCR"), ("ioredis", "bucket.lua"), *[("node-redis", "INCR")] * (mode == "cluster")]:
+            processes.append(spawn("node", HERE / "load.cjs", name, mode, how, *ports, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+            yield f"{name}, {mode}, {how}", lambda lines=processes[-1].stdout: int(lines.readline())
     if "cluster" in modes and TRAEFIK.exists():
         gateway = httpx.Client(base_url=traefik.start(ports, 1, 10**9), headers={"user": "u"}, trust_env=False)
         # It shows no counts, only whether it gets answers.
@@ -47,6 +63,7 @@ def measure(title, modes, ports, kill):
     for name, count in clients(modes, ports, processes):
         threading.Thread(target=load, args=(count, seen.setdefault(name, [])), daemon=True).start()
     until("load", lambda: all(len(answers) > 300 for answers in seen.values()))
+    reloaded.clear()
     kill()
     killed = time.monotonic()
     is_back = lambda answers: answers[-200][1] > killed
@@ -62,7 +79,8 @@ def measure(title, modes, ports, kill):
         gap = max(after - before for (_, before), (_, after) in pairs if after > killed)
         steps = [after - before - 1 for (before, _), (after, _) in pairs if after]
         lost, extra = -sum(min(of, 0) for of in steps), sum(max(of, 0) for of in steps)
-        print(f"  {name:28} {len(answers):6} answers, none for {gap:5.2f} s" + f", {lost} lost, {extra} extra" * bool(steps))
+        print(f"  {name:30} {len(answers):6} answers, none for {gap:5.2f} s" + f", {lost} lost, {extra} extra" * bool(steps)
+              + ", script sent again" * (name in reloaded))
         lost_by_all += lost
     return lost_by_all
 

@@ -10,7 +10,9 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from hashes import NPM, TABLE, scripts_in
 
@@ -25,16 +27,16 @@ signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 PORTS = iter(random.sample(range(10000, 20000), 1000))
 
 
-def is_open(port):
+def is_open(port: int) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def free_port():
+def free_port() -> int:
     return next(port for port in PORTS if not is_open(port))
 
 
-def until(what, attempt):
+def until(what: object, attempt: Callable[[], Any]) -> Any:
     for _ in range(1200):
         try:
             if found := attempt():
@@ -45,27 +47,31 @@ def until(what, attempt):
     sys.exit(f"gave up waiting for {what}")
 
 
-def spawn(*command, **options):
+def spawn(*command: object, **options: Any) -> Any:
     process = subprocess.Popen(map(str, command), **{"stdout": subprocess.DEVNULL, "cwd": TEMP, **options})
     atexit.register(lambda: (process.kill(), process.wait()))
     return process
 
 
-def tollkeeper(*words):
+def tollkeeper(*words: object) -> str:
     return subprocess.run([BINARY, *map(str, words)], check=True, capture_output=True, text=True).stdout
 
 
 class Server:
     """Call it to send a command. Replies keep their types: `:1`, `$1`, `+OK`, `-ERR …`, or a list."""
 
-    def start(self, **options):
+    port: int
+    command: list[object]
+    file: Any
+
+    def start(self, **options: Any) -> None:
         self.process, self.file = spawn(*self.command, stderr=subprocess.DEVNULL, **options), None
 
-    def stop(self, how=signal.SIGKILL):
+    def stop(self, how: int = signal.SIGKILL) -> None:
         self.process.send_signal(how)
         self.process.wait()
 
-    def __call__(self, *words):
+    def __call__(self, *words: Any) -> Any:
         if not self.file:
             connect = lambda: socket.create_connection(("127.0.0.1", self.port), 60)
             self.file = until(self.command, connect).makefile("rwb")
@@ -74,7 +80,7 @@ class Server:
         self.file.flush()
         return self.read()
 
-    def read(self):
+    def read(self) -> Any:
         line = self.file.readline().decode()[:-2]
         if line[0] in "*%":
             return [self.read() for _ in range(int(line[1:]) * (1 + (line[0] == "%")))]
@@ -84,33 +90,34 @@ class Server:
 
 
 class Redis(Server):
-    def __init__(self, *more, port=None, **options):
+    def __init__(self, *more: object, port: int | None = None, program: str = "redis-server", **options: Any) -> None:
         self.port = port or free_port()
         config = Path(tempfile.mkdtemp(dir=TEMP), "redis.conf")
         config.write_text(f'port {self.port}\nbind 127.0.0.1\nsave ""\ndir {config.parent}\n')
-        self.command = ["redis-server", config, *more]
+        self.command = [program, config, *more]
         self.start(**options)
         self("PING")
 
 
 class Tollkeeper(Server):
-    def __init__(self, *more, port=None, **options):
+    def __init__(self, *more: object, port: int | None = None, **options: Any) -> None:
         self.port, self.admin = port or free_port(), f"127.0.0.1:{free_port()}"
-        self.command = [BINARY, "serve", "--listen", "127.0.0.1:0", "--admin", self.admin, "--workers", 1,
+        self.binary = f"127.0.0.1:{free_port()}"
+        self.command = [BINARY, "serve", "--listen", self.binary, "--admin", self.admin, "--workers", 1,
                         "--resp", f"127.0.0.1:{self.port}", *more]
         self.start(**options)
         if "--cluster" not in more:
             self("PING")
 
-    def ask(self, *words):
+    def ask(self, *words: object) -> str:
         return tollkeeper(*words, "--admin", self.admin)
 
 
-def cluster():
+def cluster(*more: object) -> list[Tollkeeper]:
     nodes, members = [], []
     for number in 1, 2, 3:
         peer, data = f"127.0.0.1:{free_port()}", tempfile.mkdtemp(dir=TEMP)
-        nodes.append(Tollkeeper("--cluster", "test", "--node-id", number, "--peer-listen", peer, "--data", data))
+        nodes.append(Tollkeeper("--cluster", "test", "--node-id", number, "--peer-listen", peer, "--data", data, *more))
         nodes[-1].data = data
         members += ["--member", f"{number}={peer}"]
     until("a cluster", lambda: nodes[0].ask("cluster", "init", *members))
