@@ -1,8 +1,20 @@
 //! Converts a key of data format 3 to what its limiter's Lua would have stored.
+//!
+//! Old values have cluster time, and scripts store Unix time. A time keeps its distance from now.
 
 use crate::engine::store::frozen::OldValue;
-use crate::engine::store::{Items, Kind, StoreEntry};
+use crate::engine::store::{Items, Kind, StoreEntry, micros};
 use crate::engine::time::Now;
+
+use super::projects::RedisLimiter;
+use super::reply::general;
+
+/// Microseconds in a second.
+pub(super) const SECOND: i64 = 1_000_000;
+
+/// How the names of Spring's two keys end. The old program had only the first.
+const TOKENS: &[u8] = b"tokens";
+const TIMESTAMP: &[u8] = b"timestamp";
 
 /// The new form of a key. It keeps its expiry, its project and its quota.
 pub(super) struct Converted {
@@ -14,10 +26,79 @@ pub(super) struct Converted {
     pub(super) beside: Option<(Vec<u8>, Items)>,
 }
 
-pub(super) fn convert(_entry: &StoreEntry, old: &OldValue, _now: Now) -> Converted {
-    let mut items = Items::default();
-    if let OldValue::Number(number) = old {
-        items.splice(0..0, [number.to_string().as_bytes()]);
+pub(super) fn convert(entry: &StoreEntry, old: &OldValue, now: Now) -> Converted {
+    let unix = |at: i64| at.saturating_add(unix_micros(now) - micros(now.time));
+    let mut new =
+        Converted { kind: Kind::String, items: Items::default(), used: None, beside: None };
+    match old {
+        OldValue::Number(number) => new.items = items_of([&number.to_string()]),
+        OldValue::Bucket { tokens, at } => {
+            new.used = entry.quota().map(|quota| used_of(quota, *tokens));
+            let tokens = general(*tokens, 17);
+            if let Some(second) = second_of(entry, now) {
+                new.items = items_of([&tokens]);
+                new.beside = Some((stamp_of(entry.name()), items_of([&second.to_string()])));
+            } else {
+                new.kind = Kind::Hash;
+                new.items = items_of(["last", &unix(*at).to_string(), "tokens", &tokens]);
+            }
+        }
+        OldValue::Hits(hits) => {
+            new.kind = Kind::List;
+            let mut after = hits.total;
+            for [at, before] in hits.list.iter().rev() {
+                let (time, cost) = (general(seconds(unix(*at)), 17), after.wrapping_sub(*before));
+                new.items.splice(usize::MAX..usize::MAX, (0..cost).map(|_| time.as_bytes()));
+                after = *before;
+            }
+        }
     }
-    Converted { kind: Kind::String, items, used: None, beside: None }
+    new
+}
+
+/// For an old bucket of Spring: the Unix second of its last request. As many whole seconds have
+/// begun since then as on the cluster's clock, so as many tokens have come.
+pub(super) fn second_of(entry: &StoreEntry, now: Now) -> Option<i64> {
+    let spring = RedisLimiter::of_package("spring-cloud-gateway")?;
+    match (entry.project() == spring.number()).then(|| entry.value())? {
+        Err(OldValue::Bucket { at, .. }) => {
+            Some(unix_micros(now) / SECOND - (micros(now.time) / SECOND - at / SECOND))
+        }
+        _ => None,
+    }
+}
+
+/// Whether a key is old, and becomes two.
+pub(super) fn has_two_keys(entry: &StoreEntry) -> bool {
+    second_of(entry, Now::default()).is_some()
+}
+
+/// The name of the key for the time of one of Spring's buckets.
+pub(super) fn stamp_of(name: &[u8]) -> Vec<u8> {
+    [name.strip_suffix(TOKENS).unwrap_or(name), TIMESTAMP].concat()
+}
+
+/// The name of the old key that may hold the value of a missing one.
+pub(super) fn holder_of(name: &[u8]) -> Option<Vec<u8>> {
+    name.strip_suffix(TIMESTAMP).map(|front| [front, TOKENS].concat())
+}
+
+/// The units that operators see as used of a bucket.
+pub(super) fn used_of(quota: u64, tokens: f64) -> u64 {
+    quota.saturating_add_signed((tokens as i64).saturating_neg())
+}
+
+/// Microseconds as the seconds that a moving window has.
+pub(super) fn seconds(micros: i64) -> f64 {
+    micros as f64 / SECOND as f64
+}
+
+fn unix_micros(now: Now) -> i64 {
+    (now.utc.as_nanos() / 1000) as i64
+}
+
+fn items_of<const N: usize>(texts: [&str; N]) -> Items {
+    let mut items = Items::default();
+    items.splice(0..0, texts.map(str::as_bytes));
+    items
 }

@@ -170,6 +170,11 @@ impl<'a> Draft<'a> {
         self.take(if name.len() > NAME_BYTES_MAX { usize::MAX } else { KEY_BYTES + name.len() });
         if let Some((old, entry)) = old {
             self.convert(key, &entry, convert::convert(&entry, &old, self.now));
+        } else if before.is_none()
+            && let Some(holder) = convert::holder_of(name)
+            && self.peek(database, &holder).is_some_and(|of| convert::has_two_keys(&of))
+        {
+            self.open_in(database, &holder);
         }
         key
     }
@@ -181,7 +186,7 @@ impl<'a> Draft<'a> {
         self.put(key, Some(Value { kind: new.kind, items: new.items, expires_at, label }));
         if let Some((name, items)) = new.beside {
             let other = self.open_in(old.database(), &name);
-            let label = Label { project: old.project(), ..Label::default() };
+            let label = Label { used: Some(0), ..old.label() };
             self.put(other, Some(Value { kind: Kind::String, items, expires_at, label }));
         }
     }

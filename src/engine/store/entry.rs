@@ -177,14 +177,21 @@ impl StoreEntry {
         self.label().quota
     }
 
-    /// The units that it has used: a string's number, or the members of a list or a set. Buckets and
-    /// moving windows of known scripts show them as of their last request.
+    /// The units that it has used: a string's number, or the members of a list or a set. Buckets of
+    /// known scripts show them as of their last request.
     pub fn used(&self, now: Timestamp) -> u64 {
         let number = || core::str::from_utf8(self.text()).ok()?.parse().ok();
         self.label().used.unwrap_or_else(|| match self.value() {
             Err(old) => old.used(self.quota(), now),
             Ok(Value { kind, items, .. }) => match kind {
                 Kind::String => number().unwrap_or(0),
+                // A moving window has times in seconds, and expires when the first leaves it.
+                Kind::List if self.quota().is_some() => {
+                    let time = |of: &[u8]| core::str::from_utf8(of).ok()?.parse::<f64>().ok();
+                    let left = self.expires_at.saturating_sub(millis(now)) as f64 / 1e3;
+                    let start = time(self.text()).map(|newest| newest - left);
+                    items.partition_point(0..items.len(), |of| time(of) >= start) as u64
+                }
                 Kind::Hash | Kind::LargeHash => 0,
                 Kind::LargeSortedSet => items.len() as u64 / 2,
                 Kind::List | Kind::Set | Kind::SortedSet => items.len() as u64,

@@ -1,6 +1,8 @@
 //! The scripts that are known by their hashes in `scripts.txt`. Each becomes a call of a program that
 //! does the same without Lua, by our clock.
 
+mod keys;
+
 mod native;
 
 use std::collections::BTreeMap;
@@ -110,6 +112,10 @@ impl Known {
         }
         for (name, given) in call.names.iter_mut().zip(keys).take(needed) {
             *name = if program == Program::Clear { prefix(given)? } else { given };
+        }
+        if program == Program::Spring {
+            // The frozen program has one key, so the bytes of the call do not have this one.
+            call.names[1] = keys.get(1).filter(|of| **of != keys[0]).copied().unwrap_or_default();
         }
         for (number, source) in call.numbers.iter_mut().zip(sources) {
             *number = source.read(|index| arguments.get(index - 1).copied().unwrap_or_default())?;

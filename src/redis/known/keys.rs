@@ -1,0 +1,101 @@
+//! The commands that known scripts call, on keys that are open already. Times are milliseconds.
+
+use core::ops::Range;
+
+use crate::engine::store::{Items, Kind, StoreError};
+use crate::redis::commands::integer;
+use crate::redis::draft::{Draft, KeyId};
+use crate::redis::reply::{Reply, general};
+
+/// Why a script ends early. As in Redis, what it has done before stays.
+pub(super) struct Failure(pub(super) Reply);
+
+impl From<StoreError> for Failure {
+    fn from(error: StoreError) -> Self {
+        Self(super::reply_of(Err(error)))
+    }
+}
+
+impl From<&'static str> for Failure {
+    fn from(error: &'static str) -> Self {
+        Self(Reply::Error(error.into()))
+    }
+}
+
+/// Where Lua would fail to compute with `nil`.
+pub(super) const NOT_A_NUMBER: &str = "ERR the script's key holds a value that is not a number";
+
+/// Lua's `tonumber`, for decimal numbers.
+pub(super) fn number(text: &[u8]) -> Option<f64> {
+    core::str::from_utf8(text.trim_ascii()).ok()?.parse().ok()
+}
+
+/// The text that a command gets for a number of Lua.
+pub(super) fn text(number: f64) -> String {
+    general(number, 17)
+}
+
+/// A draft with Redis' commands.
+pub(super) struct Keys<'a, 'b>(pub(super) &'a mut Draft<'b>);
+
+impl Keys<'_, '_> {
+    /// The items of a key that is missing or has this kind.
+    pub(super) fn items_as(&self, key: KeyId, kind: Kind) -> Result<&Items, Failure> {
+        match self.0.kind(key) {
+            Some(found) if found != kind => Err(StoreError::WrongType.into()),
+            _ => Ok(self.0.items(key)),
+        }
+    }
+
+    /// `GET`.
+    pub(super) fn get(&self, key: KeyId) -> Result<Option<&[u8]>, Failure> {
+        Ok(self.items_as(key, Kind::String)?.get(0))
+    }
+
+    /// `tonumber` of `GET`.
+    pub(super) fn get_number(&self, key: KeyId) -> Result<Option<f64>, Failure> {
+        Ok(self.get(key)?.and_then(number))
+    }
+
+    /// `PTTL`: -2 without a key, and -1 without an expiry.
+    pub(super) fn pttl(&self, key: KeyId) -> i64 {
+        match self.0.expires_at(key) {
+            Some(at) => at.saturating_sub(self.0.millis()),
+            None if self.0.kind(key).is_some() => -1,
+            None => -2,
+        }
+    }
+
+    /// `PEXPIRE`. Returns `ttl`, because most scripts put it into their reply.
+    pub(super) fn pexpire(&mut self, key: KeyId, ttl: i64) -> i64 {
+        self.0.set_expiry(key, Some(self.0.millis().saturating_add(ttl)));
+        ttl
+    }
+
+    /// `PSETEX`.
+    pub(super) fn psetex(&mut self, key: KeyId, value: &str, ttl: i64) -> Result<(), Failure> {
+        if ttl <= 0 {
+            return Err(StoreError::OutOfRange.into());
+        }
+        self.0.create(key, Kind::String);
+        self.0.splice(key, 0..0, &[value.as_bytes()]);
+        self.pexpire(key, ttl);
+        Ok(())
+    }
+
+    /// `INCRBY`.
+    pub(super) fn incrby(&mut self, key: KeyId, units: i64) -> Result<i64, Failure> {
+        let before = self.get(key)?.map_or(Ok(0), integer)?;
+        let sum = before.checked_add(units).ok_or(StoreError::Overflow)?;
+        self.write(key, Kind::String, 0..1, &[sum.to_string().as_bytes()]);
+        Ok(sum)
+    }
+
+    /// Replaces some items of a key, which is made if it is missing.
+    pub(super) fn write(&mut self, key: KeyId, kind: Kind, range: Range<usize>, items: &[&[u8]]) {
+        if self.0.kind(key).is_none() {
+            self.0.create(key, kind);
+        }
+        self.0.splice(key, range, items);
+    }
+}
