@@ -103,6 +103,7 @@ const CRATES: &[(&str, &str)] = &[
     ("metrics", "src/metrics/export.rs"),
     ("metrics_exporter_prometheus", "src/metrics/export.rs"),
     ("mio", "benches/peers/echo.rs"),
+    ("mlua_sys", "src/redis/lua/machine.rs"),
     ("openraft", "src/cluster"),
     // Unit tests everywhere test properties.
     ("proptest", "src protocol"),
@@ -184,7 +185,8 @@ const WORDS: &[(&str, &str, &str, &str)] = &[
     (
         "unsafe unsafe_code",
         "src protocol tests benches",
-        "src/engine/table src/disk src/node/allocator.rs protocol/src/lib.rs tests/tidy.rs",
+        "src/engine/table src/disk src/node/allocator.rs src/redis/lua/machine.rs \
+         protocol/src/lib.rs tests/tidy.rs",
         "write safe code, or a safe function in engine/table or disk",
     ),
     ("async await", "src/engine src/policy", "", "return a value, and let the caller wait"),

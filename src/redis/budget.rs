@@ -2,23 +2,32 @@
 //!
 //! Each is first tried where it arrives, with [`Budget::quick`]. Nearly all end within that. The
 //! others change nothing, and are tried again on a thread of their own with [`Budget::full`].
+//!
+//! Steps end nearly all work that is too long. The clock ends the rest: one instruction of Lua can
+//! compare two long strings, or search a table whose keys collide.
 
 use crate::clock::SystemClock;
 
-/// The steps of a first try. A step is about one instruction of Lua.
+/// The steps of a first try. A step is about one instruction of Lua, or 10 ns.
 const QUICK_STEPS: u64 = 20_000;
+
+/// The time of a first try. Builds for tests have no limit, so that each of their runs is the same.
+const QUICK_NANOS: u64 = if cfg!(debug_assertions) { u64::MAX } else { 250_000 };
+
+/// The memory of a first try.
+const QUICK_BYTES: usize = 256 << 10;
 
 /// The most steps of a command.
 pub const STEPS_MAX: u64 = 20_000_000;
 
-/// The most time of a command, in nanoseconds.
-pub const NANOS_MAX: u64 = 1_000_000_000;
+/// The most time of a command, in nanoseconds. Builds for tests are slower, and get more.
+pub const NANOS_MAX: u64 = if cfg!(debug_assertions) { 5_000_000_000 } else { 500_000_000 };
 
 /// The most memory of a script.
 pub const BYTES_MAX: usize = 16 << 20;
 
-/// The clock is read once in so many steps.
-const STEPS_PER_READING: u64 = 50_000;
+/// The clock is read once in so many steps, so a usual command never reads it.
+const STEPS_PER_READING: u64 = 2_000;
 
 /// The part of a budget that was used up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,23 +45,36 @@ pub enum Exceeded {
 pub struct Budget {
     spent: u64,
     steps_max: u64,
-    /// The raw time at which it ends.
-    deadline: u64,
+    bytes_max: usize,
+    nanos_max: u64,
+    /// The raw time of the first reading.
+    began_at: Option<u64>,
     next_reading: u64,
     exceeded: Option<Exceeded>,
 }
 
 impl Budget {
-    /// For a thread that has other requests to serve. It depends on no clock.
+    /// For a thread that has other requests to serve.
     pub fn quick() -> Self {
-        let (deadline, next_reading) = (u64::MAX, u64::MAX);
-        Self { spent: 0, steps_max: QUICK_STEPS, deadline, next_reading, exceeded: None }
+        Self { bytes_max: QUICK_BYTES, nanos_max: QUICK_NANOS, ..Self::of_steps(QUICK_STEPS) }
     }
 
     /// All that a command may use.
     pub fn full() -> Self {
-        let deadline = SystemClock::raw().saturating_add(NANOS_MAX);
-        Self { steps_max: STEPS_MAX, deadline, next_reading: STEPS_PER_READING, ..Self::quick() }
+        Self { nanos_max: NANOS_MAX, ..Self::of_steps(STEPS_MAX) }
+    }
+
+    /// So many steps, with all the memory and any time.
+    pub fn of_steps(steps_max: u64) -> Self {
+        Self {
+            spent: 0,
+            steps_max,
+            bytes_max: BYTES_MAX,
+            nanos_max: u64::MAX,
+            began_at: None,
+            next_reading: STEPS_PER_READING,
+            exceeded: None,
+        }
     }
 
     /// Counts steps.
@@ -65,12 +87,30 @@ impl Budget {
         if self.spent > self.steps_max {
             self.exceed(Exceeded::Steps);
         } else if self.spent >= self.next_reading {
-            self.next_reading = self.spent + STEPS_PER_READING;
-            if SystemClock::raw() > self.deadline {
+            self.read_clock();
+        }
+        self.exceeded.map_or(Ok(()), Err)
+    }
+
+    /// Ends the budget if its time is over. The time begins with the first reading.
+    pub fn read_clock(&mut self) {
+        self.next_reading = self.spent.saturating_add(STEPS_PER_READING);
+        if self.nanos_max < u64::MAX {
+            let now = SystemClock::raw();
+            if now.saturating_sub(*self.began_at.get_or_insert(now)) > self.nanos_max {
                 self.exceed(Exceeded::Time);
             }
         }
-        self.exceeded.map_or(Ok(()), Err)
+    }
+
+    /// Adds time for work that later commands need not repeat.
+    pub fn extend(&mut self, nanos: u64) {
+        self.nanos_max = self.nanos_max.saturating_add(nanos);
+    }
+
+    /// The memory that a script may use.
+    pub fn bytes_max(&self) -> usize {
+        self.bytes_max
     }
 
     /// Ends the budget, unless it has ended before.

@@ -1,4 +1,40 @@
 //! Runs scripts in Redis' dialect of Lua.
+//!
+//! The interpreter is Lua 5.1.5, in C. Only `machine` calls it, and gives the other files a safe
+//! interface. `meter` counts what a script uses. `interpreter` compiles, keeps and runs scripts,
+//! and `globals` lists all that they can reach. The other files are the libraries.
+
+mod machine;
+
+mod meter;
+
+mod arguments;
+
+mod interpreter;
+
+mod header;
+
+mod globals;
+
+mod base;
+
+mod api;
+
+mod replies;
+
+mod settings;
+
+mod strings;
+
+mod matcher;
+
+mod json;
+
+mod structs;
+
+mod msgpack;
+
+mod bit;
 
 use super::budget::Budget;
 use super::reply::{Reply, Version};
@@ -35,19 +71,20 @@ pub fn hash_of(text: &[u8]) -> [u8; 40] {
 ///
 /// # Errors
 /// Redis' error for the client.
-pub fn compile(_: Script<'_>, _: &mut Budget) -> Result<(), String> {
-    Err("ERR scripts are not supported".to_owned())
+pub fn compile(script: Script<'_>, budget: &mut Budget) -> Result<(), String> {
+    interpreter::with(|interpreter| interpreter.compile(script, budget).map(drop))
 }
 
-/// Runs a script for a client that speaks `version`. The reply means nothing if the budget is exceeded.
+/// Runs a script. The result means nothing if the budget is exceeded. It is the same for each
+/// version of the protocol: [`Reply::write`] makes the difference.
 ///
 /// # Errors
 /// It does not compile, so it has not begun. This is Redis' error for the client.
 pub fn run(
     script: Script<'_>,
-    [_keys, _arguments]: [&[&[u8]]; 2],
+    keys_and_arguments: [&[&[u8]]; 2],
     _version: Version,
     world: &mut dyn World,
 ) -> Result<Reply, String> {
-    compile(script, world.budget()).map(|()| Reply::Null)
+    interpreter::with(|interpreter| interpreter.run(script, keys_and_arguments, world))
 }

@@ -1,0 +1,141 @@
+//! The table `redis`.
+
+use std::borrow::Cow;
+
+use super::arguments::{Returned, STEPS_PER_NUMBER, quoted};
+use super::globals::Library;
+use super::machine::{Failure, Lua, Outcome, Value};
+use super::settings::Settings;
+use super::{hash_of, replies};
+use crate::redis::reply::{Reply, Version, general};
+
+/// To pass a command and its reply. The command counts its own work.
+const STEPS_PER_COMMAND: usize = 20;
+
+pub(super) const REDIS: Library = Library {
+    unchanged: "",
+    functions: &[
+        ("call", |lua| if command(lua)? { Ok(Outcome::Values(1)) } else { Err(Failure::Thrown) }),
+        ("pcall", |lua| command(lua).map(|_| Outcome::Values(1))),
+        ("error_reply", error_reply),
+        ("status_reply", status_reply),
+        ("sha1hex", sha1hex),
+        ("log", log),
+        ("setresp", setresp),
+        ("set_repl", set_repl),
+        ("replicate_commands", |lua| lua.give(Value::Bool(true))),
+        // What these do in Redis while no debugger is attached.
+        ("breakpoint", |lua| lua.give(Value::Bool(false))),
+        ("debug", |_| Ok(Outcome::Values(0))),
+    ],
+    constants: &[
+        ("LOG_DEBUG", Value::Number(0.0)),
+        ("LOG_VERBOSE", Value::Number(1.0)),
+        ("LOG_NOTICE", Value::Number(2.0)),
+        ("LOG_WARNING", Value::Number(3.0)),
+        ("REPL_NONE", Value::Number(0.0)),
+        ("REPL_AOF", Value::Number(1.0)),
+        ("REPL_SLAVE", Value::Number(2.0)),
+        ("REPL_REPLICA", Value::Number(2.0)),
+        ("REPL_ALL", Value::Number(3.0)),
+        ("REDIS_VERSION", Value::Text(b"7.0.15")),
+        ("REDIS_VERSION_NUM", Value::Number(0x07_00_0f as f64)),
+    ],
+};
+
+/// Performs a command, pushes its reply, and returns whether that is no error.
+fn command(lua: &mut Lua<'_>) -> Result<bool, Failure> {
+    let mut words = Vec::with_capacity(lua.arguments() as usize);
+    for at in 1..=lua.arguments() {
+        words.push(match lua.argument(at) {
+            Value::Text(text) => Cow::Borrowed(text),
+            Value::Number(number) => {
+                lua.spend(STEPS_PER_NUMBER)?;
+                Cow::Owned(general(number, 17).into_bytes())
+            }
+            _ => {
+                let text = "ERR Lua redis lib command arguments must be strings or integers";
+                return replies::push_error(lua, text).map(|_| false);
+            }
+        });
+    }
+    if words.is_empty() {
+        let text = "ERR Please specify at least one argument for this redis lib call";
+        return replies::push_error(lua, text).map(|_| false);
+    }
+    let words: Vec<&[u8]> = words.iter().map(|word| &**word).collect();
+    // The command may store all of them.
+    lua.hold(words.iter().map(|word| word.len()).sum())?;
+    lua.spend(STEPS_PER_COMMAND + words.len())?;
+    let reply = lua.with_world(|world| world.call(&words))?;
+    replies::push(lua, &reply)?;
+    Ok(!matches!(reply, Reply::Error(_)))
+}
+
+/// Raises an error in the form that a command's error has.
+fn throw(lua: &mut Lua<'_>, text: &str) -> Returned {
+    replies::push_error(lua, text).and(Err(Failure::Thrown))
+}
+
+fn wrong_arguments(lua: &mut Lua<'_>) -> Returned {
+    replies::push_error(lua, "ERR wrong number or type of arguments").map(|_| Outcome::Values(1))
+}
+
+fn error_reply(lua: &mut Lua<'_>) -> Returned {
+    let (1, Value::Text(text)) = (lua.arguments(), lua.argument(1)) else {
+        return wrong_arguments(lua);
+    };
+    let text = quoted(text.strip_prefix(b"-").unwrap_or(text));
+    replies::push_error(lua, &text).map(|_| Outcome::Values(1))
+}
+
+fn status_reply(lua: &mut Lua<'_>) -> Returned {
+    let (1, Value::Text(_)) = (lua.arguments(), lua.argument(1)) else {
+        return wrong_arguments(lua);
+    };
+    let table = lua.push(Value::Table)?;
+    lua.put_copy(table, "ok", 1).map(|()| Outcome::Values(1))
+}
+
+fn sha1hex(lua: &mut Lua<'_>) -> Returned {
+    let text = match (lua.arguments(), lua.argument(1)) {
+        (1, Value::Text(_) | Value::Number(_)) => lua.text(1)?,
+        (1, _) => b"",
+        _ => return throw(lua, "ERR wrong number of arguments"),
+    };
+    lua.spend(50 + text.len() / 2)?;
+    lua.give(Value::Text(&hash_of(text)))
+}
+
+/// Writes nothing, since clients must not be able to fill the log.
+fn log(lua: &mut Lua<'_>) -> Returned {
+    match lua.to_number(1).map(|level| level as i32) {
+        _ if lua.arguments() < 2 => throw(lua, "ERR redis.log() requires two arguments or more."),
+        None => throw(lua, "ERR First argument must be a number (log level)."),
+        Some(0..=3) => Ok(Outcome::Values(0)),
+        Some(_) => throw(lua, "ERR Invalid debug level."),
+    }
+}
+
+fn setresp(lua: &mut Lua<'_>) -> Returned {
+    let version = match (lua.arguments(), lua.to_integer(1)) {
+        (1, 2) => Version::Two,
+        (1, 3) => Version::Three,
+        (1, _) => return throw(lua, "ERR RESP version must be 2 or 3."),
+        _ => return throw(lua, "ERR redis.setresp() requires one argument."),
+    };
+    lua.set_settings(Settings { version, ..lua.settings() });
+    Ok(Outcome::Values(0))
+}
+
+/// Changes nothing, since every write is replicated.
+fn set_repl(lua: &mut Lua<'_>) -> Returned {
+    match (lua.arguments(), lua.to_integer(1)) {
+        (1, 0..=3) => Ok(Outcome::Values(0)),
+        (1, _) => throw(
+            lua,
+            "ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.",
+        ),
+        _ => throw(lua, "ERR redis.set_repl() requires two arguments."),
+    }
+}

@@ -1,0 +1,152 @@
+//! What all libraries need: arguments with Lua's conversions and errors, fields, and buffers.
+
+use super::machine::{Failure, Lua, Outcome, Slot, Value};
+use super::meter::BYTES_PER_STEP;
+
+/// The result of a function that scripts can call.
+pub(super) type Returned = Result<Outcome, Failure>;
+
+/// To write a number that may have a fraction.
+pub(super) const STEPS_PER_NUMBER: usize = 30;
+
+/// An error that quotes a script's text has at most so many bytes of it.
+const QUOTED_BYTES_MAX: usize = 64 << 10;
+
+impl Value<'_> {
+    /// The name of the type.
+    pub(super) fn kind(self) -> &'static str {
+        match self {
+            Self::Absent => "no value",
+            Self::Nil => "nil",
+            Self::Bool(_) => "boolean",
+            Self::Number(_) => "number",
+            Self::Text(_) => "string",
+            Self::Table => "table",
+            Self::Function => "function",
+            Self::Null => "userdata",
+        }
+    }
+
+    pub(super) fn is_nil(self) -> bool {
+        matches!(self, Self::Absent | Self::Nil)
+    }
+
+    pub(super) fn is_true(self) -> bool {
+        !self.is_nil() && self != Self::Bool(false)
+    }
+}
+
+impl<'a> Lua<'a> {
+    /// The error for an argument of another type.
+    pub(super) fn expected(&self, at: Slot, kind: &str) -> Failure {
+        Failure::Argument(at, format!("{kind} expected, got {}", self.argument(at).kind()))
+    }
+
+    /// An argument that must be a string or a number.
+    pub(super) fn text(&self, at: Slot) -> Result<&'a [u8], Failure> {
+        match self.argument(at) {
+            Value::Text(text) => Ok(text),
+            Value::Number(_) => {
+                self.spend(STEPS_PER_NUMBER)?;
+                self.convert_to_text(at);
+                self.text(at)
+            }
+            _ => Err(self.expected(at, "string")),
+        }
+    }
+
+    /// An argument that must be a number, or a string with one.
+    pub(super) fn number(&self, at: Slot) -> Result<f64, Failure> {
+        match self.argument(at) {
+            Value::Number(number) => Some(number),
+            Value::Text(text) => self.spend(text.len()).map(|()| self.to_number(at))?,
+            _ => None,
+        }
+        .ok_or_else(|| self.expected(at, "number"))
+    }
+
+    /// The same without its fraction.
+    pub(super) fn integer(&self, at: Slot) -> Result<i64, Failure> {
+        self.number(at).map(|_| self.to_integer(at))
+    }
+
+    /// The same if it may be left out.
+    pub(super) fn integer_or(&self, at: Slot, default: i64) -> Result<i64, Failure> {
+        if self.argument(at).is_nil() { Ok(default) } else { self.integer(at) }
+    }
+
+    /// Returns one value.
+    pub(super) fn give(&self, value: Value<'_>) -> Returned {
+        self.push(value).map(|_| Outcome::Values(1))
+    }
+
+    /// Returns all that the function has pushed.
+    pub(super) fn give_pushed(&self) -> Returned {
+        Ok(Outcome::Values(self.top() - self.arguments()))
+    }
+
+    /// Pushes a field of a table.
+    pub(super) fn push_field(&mut self, table: Slot, name: &str) -> Result<Slot, Failure> {
+        self.push(Value::Text(name.as_bytes()))?;
+        self.look_up(table)
+    }
+
+    /// Sets a field of a table.
+    pub(super) fn put(&mut self, table: Slot, name: &str, value: Value<'_>) -> Result<(), Failure> {
+        self.push(Value::Text(name.as_bytes()))?;
+        self.push(value)?;
+        self.set(table)
+    }
+
+    /// Sets a field of a table to what a slot has.
+    pub(super) fn put_copy(&mut self, table: Slot, name: &str, of: Slot) -> Result<(), Failure> {
+        self.push(Value::Text(name.as_bytes()))?;
+        self.push_copy(of)?;
+        self.set(table)
+    }
+
+    /// Checks that a buffer of this size fits the budget, and counts the steps to fill it.
+    pub(super) fn afford(&self, bytes: usize) -> Result<(), Failure> {
+        self.meter().admits(bytes);
+        self.spend(1 + bytes / BYTES_PER_STEP)
+    }
+
+    /// Counts bytes that stay outside the interpreter until the script ends.
+    pub(super) fn hold(&self, bytes: usize) -> Result<(), Failure> {
+        self.meter().hold(bytes);
+        self.spend(1 + bytes / BYTES_PER_STEP)
+    }
+
+    /// Adds to a buffer, within the budget. A buffer may have twice the room that it uses.
+    pub(super) fn append(&self, out: &mut Vec<u8>, bytes: &[u8]) -> Result<(), Failure> {
+        self.meter().admits(2 * (out.len() + bytes.len()));
+        self.spend(1 + bytes.len() / BYTES_PER_STEP)?;
+        out.extend_from_slice(bytes);
+        Ok(())
+    }
+}
+
+/// An error with the caller's line.
+pub(super) fn fail<T>(message: &str) -> Result<T, Failure> {
+    Err(Failure::Message(message.to_owned()))
+}
+
+/// An error about an argument.
+pub(super) fn refuse<T>(at: Slot, message: &str) -> Result<T, Failure> {
+    Err(Failure::Argument(at, message.to_owned()))
+}
+
+/// What C sees of a string.
+pub(super) fn before_nul(text: &[u8]) -> &[u8] {
+    text.split(|&byte| byte == 0).next().unwrap_or_default()
+}
+
+/// A script's string as a part of an error.
+pub(super) fn quoted(text: &[u8]) -> String {
+    String::from_utf8_lossy(before_nul(&text[..text.len().min(QUOTED_BYTES_MAX)])).into_owned()
+}
+
+/// A number without its fraction. What does not fit is the least integer, as in Redis on x86.
+pub(super) fn truncated(number: f64) -> i64 {
+    if number.abs() < -(i64::MIN as f64) { number as i64 } else { i64::MIN }
+}

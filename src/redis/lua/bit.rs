@@ -1,0 +1,51 @@
+//! The library `bit`: operations on signed integers of 32 bits.
+
+use super::arguments::Returned;
+use super::globals::Library;
+use super::machine::{Failure, Lua, Slot, Value};
+
+pub(super) const BIT: Library = Library {
+    unchanged: "",
+    functions: &[
+        ("tobit", |lua| give(lua, bits(lua, 1)?)),
+        ("bnot", |lua| give(lua, !bits(lua, 1)?)),
+        ("bswap", |lua| give(lua, bits(lua, 1)?.swap_bytes())),
+        ("band", |lua| fold(lua, |left, right| left & right)),
+        ("bor", |lua| fold(lua, |left, right| left | right)),
+        ("bxor", |lua| fold(lua, |left, right| left ^ right)),
+        ("lshift", |lua| shift(lua, |bits, by| bits << by)),
+        ("rshift", |lua| shift(lua, |bits, by| bits >> by)),
+        ("arshift", |lua| shift(lua, |bits, by| (bits as i32 >> by) as u32)),
+        ("rol", |lua| shift(lua, u32::rotate_left)),
+        ("ror", |lua| shift(lua, u32::rotate_right)),
+        ("tohex", tohex),
+    ],
+    constants: &[],
+};
+
+/// The low bits of the nearest integer. The sum has them at the end of its mantissa.
+fn bits(lua: &Lua<'_>, at: Slot) -> Result<u32, Failure> {
+    Ok((lua.number(at)? + (3_u64 << 51) as f64).to_bits() as u32)
+}
+
+fn give(lua: &Lua<'_>, bits: u32) -> Returned {
+    lua.give(Value::Number((bits as i32).into()))
+}
+
+fn fold(lua: &Lua<'_>, combine: fn(u32, u32) -> u32) -> Returned {
+    lua.spend(lua.arguments() as usize)?;
+    let next = |all, at| bits(lua, at).map(|bits| combine(all, bits));
+    give(lua, (2..=lua.arguments()).rev().try_fold(bits(lua, 1)?, next)?)
+}
+
+fn shift(lua: &Lua<'_>, shift: fn(u32, u32) -> u32) -> Returned {
+    give(lua, shift(bits(lua, 1)?, bits(lua, 2)? & 31))
+}
+
+/// A negative number of digits asks for capital letters.
+fn tohex(lua: &mut Lua<'_>) -> Returned {
+    let number = bits(lua, 1)?;
+    let digits = if lua.arguments() < 2 { 8 } else { bits(lua, 2)? as i32 };
+    let text = if digits < 0 { format!("{number:08X}") } else { format!("{number:08x}") };
+    lua.give(Value::Text(&text.as_bytes()[8 - digits.unsigned_abs().min(8) as usize..]))
+}

@@ -1,0 +1,42 @@
+//! The line `#!lua flags=...` with which a script may begin.
+
+use super::arguments::quoted;
+
+/// These allow what we always allow, or concern only Redis Cluster.
+const IGNORED_FLAGS: [&[u8]; 4] =
+    [b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"];
+
+/// A script's text, taken apart.
+pub(super) struct Parts<'a> {
+    /// It has the flag `no-writes`.
+    pub(super) is_read_only: bool,
+    /// The Lua. It has the end of the first line, so that lines keep their numbers.
+    pub(super) code: &'a [u8],
+}
+
+/// Reads the first line. The error is Redis' for the client.
+pub(super) fn split(text: &[u8]) -> Result<Parts<'_>, String> {
+    if !text.starts_with(b"#!") {
+        return Ok(Parts { is_read_only: false, code: text });
+    }
+    let end = text.iter().position(|&byte| byte == b'\n').ok_or("ERR Invalid script shebang")?;
+    let (line, code) = text.split_at(end);
+    let mut words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+    if let Some(engine) = words.next().filter(|engine| engine != b"#!lua") {
+        return Err(format!("ERR Unexpected engine in script shebang: {}", quoted(engine)));
+    }
+    let mut is_read_only = false;
+    for word in words {
+        let Some(flags) = word.strip_prefix(b"flags=") else {
+            return Err(format!("ERR Unknown lua shebang option: {}", quoted(word)));
+        };
+        for flag in flags.split(|&byte| byte == b',').filter(|_| !flags.is_empty()) {
+            if flag == b"no-writes" {
+                is_read_only = true;
+            } else if !IGNORED_FLAGS.contains(&flag) {
+                return Err(format!("ERR Unexpected flag in script shebang: {}", quoted(flag)));
+            }
+        }
+    }
+    Ok(Parts { is_read_only, code })
+}

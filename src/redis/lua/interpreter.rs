@@ -1,0 +1,190 @@
+//! The interpreter of a thread, with the scripts that it has compiled.
+
+use std::cell::Cell;
+use std::collections::{HashMap, VecDeque};
+
+use super::arguments::quoted;
+use super::machine::{Failure, Lua, Machine, Value};
+use super::{Script, World, globals, header, replies};
+use crate::redis::budget::Budget;
+use crate::redis::reply::Reply;
+
+/// The most compiled scripts of a thread, and their memory. The oldest makes room for a new one.
+const SCRIPTS_MAX: u16 = 512;
+const SCRIPT_BYTES_MAX: usize = 1 << 20;
+
+/// An interpreter that one script has grown by more is dropped, which frees all at once.
+const GROWTH_BYTES_MAX: usize = 512 << 10;
+
+/// Lua collects garbage as it runs. We do so if there is this much more than Lua should leave.
+const GARBAGE_BYTES_MAX: usize = 256 << 10;
+
+/// No garbage of this size stays. The next script would get such a string without allocating it,
+/// and the meter would not know that it has a large value.
+const GARBAGE_BLOCK_BYTES_MAX: usize = 32 << 10;
+
+/// To begin and end a script, with its instructions after the last full interval.
+const STEPS_PER_RUN: usize = 100;
+
+/// Compiling counts fewer steps than it takes, and brings its own time. Otherwise a long script
+/// would never fit a quick budget, and so never be compiled on the thread that needs it.
+const COMPILED_BYTES_PER_STEP: usize = 2;
+const NANOS_PER_COMPILED_BYTE: u64 = 50;
+const EXTRA_NANOS_MAX: u64 = 1_000_000;
+
+thread_local! {
+    static INTERPRETER: Cell<Option<Box<Interpreter>>> = const { Cell::new(None) };
+}
+
+pub(super) struct Interpreter {
+    machine: Machine,
+    scripts: HashMap<[u8; 40], Compiled>,
+    /// Their hashes, the oldest first.
+    order: VecDeque<[u8; 40]>,
+    script_bytes: usize,
+    /// The place of the next script, below [`SCRIPTS_MAX`].
+    next_place: u16,
+    /// The memory after the last full collection.
+    live_bytes: usize,
+}
+
+/// A compiled script.
+#[derive(Clone, Copy)]
+pub(super) struct Compiled {
+    /// The number under which the interpreter keeps its function.
+    kept: u16,
+    is_read_only: bool,
+    bytes: usize,
+    /// None of its constants is larger.
+    largest: usize,
+}
+
+/// Lends the thread's interpreter, and cleans up afterwards.
+pub(super) fn with<T>(work: impl FnOnce(&mut Interpreter) -> T) -> T {
+    let mut interpreter = INTERPRETER.take().unwrap_or_else(|| Box::new(Interpreter::new()));
+    let before = interpreter.machine.meter().used();
+    let result = work(&mut interpreter);
+    if interpreter.machine.meter().used() <= before + GROWTH_BYTES_MAX {
+        interpreter.clean();
+        INTERPRETER.set(Some(interpreter));
+    }
+    result
+}
+
+/// The world while no script runs.
+struct Idle<'a>(&'a mut Budget);
+
+impl World for Idle<'_> {
+    fn call(&mut self, _: &[&[u8]]) -> Reply {
+        Reply::Null
+    }
+
+    fn budget(&mut self) -> &mut Budget {
+        self.0
+    }
+
+    fn forbid_writes(&mut self) {}
+}
+
+impl Interpreter {
+    fn new() -> Self {
+        let mut machine = Machine::new();
+        let installed = machine.enter(&mut Idle(&mut Budget::of_steps(u64::MAX)), globals::install);
+        installed.expect("the globals are always the same, and fit the budget");
+        let live_bytes = machine.meter().used();
+        let (scripts, order) = Default::default();
+        Self { machine, scripts, order, script_bytes: 0, next_place: 0, live_bytes }
+    }
+
+    /// Finds a script by its hash, or compiles it.
+    pub(super) fn compile(
+        &mut self,
+        script: Script<'_>,
+        budget: &mut Budget,
+    ) -> Result<Compiled, String> {
+        if let Some(compiled) = self.scripts.get(script.hash) {
+            return Ok(*compiled);
+        }
+        let length = script.text.len();
+        budget.extend((length as u64 * NANOS_PER_COMPILED_BYTE).min(EXTRA_NANOS_MAX));
+        budget
+            .spend((STEPS_PER_RUN + length / COMPILED_BYTES_PER_STEP) as u64)
+            .map_err(|_| over())?;
+        let header::Parts { is_read_only, code } = header::split(script.text)?;
+        let Self { machine, scripts, order, script_bytes, next_place, .. } = self;
+        machine.enter(&mut Idle(budget), |lua| {
+            let (kept, before) = (globals::KEPT + *next_place, lua.meter().used());
+            lua.push_compiled(code).map_err(|failure| match (failure, lua.get(lua.top())) {
+                (Failure::Thrown, Value::Text(text)) => {
+                    format!("ERR Error compiling script (new function): {}", quoted(text))
+                }
+                _ => over(),
+            })?;
+            let bytes = lua.meter().used().saturating_sub(before).max(length);
+            while (order.len() >= SCRIPTS_MAX.into() || *script_bytes + bytes > SCRIPT_BYTES_MAX)
+                && let Some(oldest) = order.pop_front().and_then(|hash| scripts.remove(&hash))
+            {
+                *script_bytes -= oldest.bytes;
+                lua.push(Value::Nil).and_then(|_| lua.keep(oldest.kept)).map_err(|_| over())?;
+            }
+            lua.keep(kept).map_err(|_| over())?;
+            let largest = lua.meter().largest().min(length);
+            let compiled = Compiled { kept, is_read_only, bytes, largest };
+            scripts.insert(*script.hash, compiled);
+            order.push_back(*script.hash);
+            *script_bytes += bytes;
+            *next_place = (*next_place + 1) % SCRIPTS_MAX;
+            Ok(compiled)
+        })
+    }
+
+    pub(super) fn run(
+        &mut self,
+        script: Script<'_>,
+        keys_and_arguments: [&[&[u8]]; 2],
+        world: &mut dyn World,
+    ) -> Result<Reply, String> {
+        let compiled = self.compile(script, world.budget())?;
+        if compiled.is_read_only {
+            world.forbid_writes();
+        }
+        let call = |lua: &mut Lua<'_>| {
+            lua.spend(STEPS_PER_RUN)?;
+            lua.notice(compiled.largest);
+            globals::set_inputs(lua, keys_and_arguments)?;
+            let result = lua.push_kept(compiled.kept)?;
+            match lua.call(0, 1) {
+                Ok(()) => replies::from_value(lua, result),
+                Err(Failure::Thrown) => replies::from_error(lua, result, script.hash),
+                Err(failure) => Err(failure),
+            }
+        };
+        Ok(self.machine.enter(world, call).unwrap_or_else(|failure| match failure {
+            Failure::Message(text) => Reply::Error(format!("ERR {text}").into()),
+            _ => Reply::Error(over().into()),
+        }))
+    }
+
+    fn clean(&mut self) {
+        let meter = self.machine.meter();
+        if meter.largest() > GARBAGE_BLOCK_BYTES_MAX
+            || meter.used() > 2 * self.live_bytes + GARBAGE_BYTES_MAX
+        {
+            let budget = &mut Budget::of_steps(u64::MAX);
+            _ = self.machine.enter(&mut Idle(budget), |lua| globals::set_inputs(lua, [&[], &[]]));
+            self.machine.collect();
+            self.live_bytes = self.machine.meter().used();
+        }
+    }
+
+    /// The memory, with garbage.
+    #[cfg(test)]
+    pub(super) fn bytes(&self) -> usize {
+        self.machine.meter().used()
+    }
+}
+
+/// No client sees this, since the caller asks the budget first.
+fn over() -> String {
+    "ERR the script has exceeded its budget".to_owned()
+}

@@ -1,0 +1,803 @@
+//! A safe interface to Lua's C library. No other file calls that library.
+//!
+//! Lua raises an error with `longjmp`, which must not pass a Rust frame that owns anything. So
+//! nothing that [`Lua`] offers can raise one:
+//!
+//! - It uses no metamethods, checks each slot and key, and runs scripts only in protected calls.
+//! - While Rust code runs, the allocator refuses nothing. It notes that the limit is passed, and
+//!   the next method returns [`Failure::Budget`].
+//! - Scripts cannot make userdata, so the collector calls no finalizers. They have no coroutines,
+//!   so there is one stack.
+//!
+//! Only `dispatch`, `hook`, `less` and `index` raise errors. Lua calls them, and they own nothing.
+
+#![allow(unsafe_code)]
+
+use std::alloc::{self, Layout};
+use std::cell::Cell;
+use std::ffi::{c_char, c_int, c_void};
+use std::ptr::{self, NonNull};
+use std::rc::Rc;
+use std::{mem, slice};
+
+use mlua_sys::{self as c, lua_State};
+
+use super::World;
+use super::meter::{BYTES_PER_STEP, Meter};
+use super::settings::Settings;
+use crate::redis::budget::Exceeded;
+
+/// The steps of a call of any function.
+const STEPS_PER_CALL: u64 = 5;
+
+/// The parser stops after so many bytes, to read the clock.
+const PARSED_BYTES_PER_READING: usize = 512;
+
+/// No type of Lua needs more.
+const ALIGN: usize = 8;
+
+/// The registry has the handler of errors under this number. [`Lua::keep`] uses those above it.
+const HANDLER: c_int = 1;
+
+/// A place on the stack of the current function. Its first argument is at 1.
+pub(super) type Slot = c_int;
+
+/// A function that scripts can call.
+pub(super) type Function = fn(&mut Lua<'_>) -> Result<Outcome, Failure>;
+
+/// What a slot has.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Value<'a> {
+    /// There is no such slot.
+    Absent,
+    Nil,
+    Bool(bool),
+    Number(f64),
+    Text(&'a [u8]),
+    Table,
+    Function,
+    /// `cjson.null`, which is the only userdata.
+    Null,
+}
+
+/// How a [`Function`] ends.
+#[derive(Clone, Copy)]
+pub(super) enum Outcome {
+    /// It returns so many values from the top.
+    Values(c_int),
+    /// The function of Lua's library that it guards does the work.
+    Original,
+    /// The same, but the value on top takes the place of this argument.
+    OriginalWith(Slot),
+}
+
+/// An error that a [`Function`] raises.
+#[derive(Debug)]
+pub(super) enum Failure {
+    /// A text. Lua puts the caller's line before it.
+    Message(String),
+    /// What is wrong with an argument. Lua adds the function's name.
+    Argument(Slot, String),
+    /// The value on top.
+    Thrown,
+    /// The budget is exceeded. No function may catch this.
+    Budget,
+}
+
+/// What the callbacks share. Lua keeps a pointer to it, as the allocator's data.
+#[derive(Default)]
+struct Shared {
+    meter: Meter,
+    settings: Cell<Settings>,
+    /// Both are set only during [`Machine::enter`].
+    state: Cell<Option<NonNull<lua_State>>>,
+    world: Cell<Option<NonNull<dyn World>>>,
+    /// No Rust frame that owns anything lies between the running code and the next protected call.
+    may_raise: Cell<bool>,
+    /// The calls since the clock was read.
+    calls: Cell<usize>,
+    /// Where the error that is on its way was raised.
+    line: Cell<Option<c_int>>,
+}
+
+/// An interpreter.
+pub(super) struct Machine {
+    state: NonNull<lua_State>,
+    shared: Rc<Shared>,
+}
+
+/// The stack of the current function.
+pub(super) struct Lua<'a> {
+    state: *mut lua_State,
+    shared: &'a Shared,
+    arguments: Slot,
+    /// No method removes or changes the slots up to this one, so their strings can be borrowed.
+    floor: Slot,
+    /// [`Lua::each`] is walking a table, so no table may change.
+    is_walking: bool,
+}
+
+impl Machine {
+    /// An interpreter without globals.
+    pub(super) fn new() -> Self {
+        let shared = Rc::new(Shared::default());
+        // Safety: `shared` outlives the state. `allocate` refuses nothing now.
+        let state = unsafe { c::lua_newstate(allocate, Rc::as_ptr(&shared).cast_mut().cast()) };
+        let state = NonNull::new(state).expect("the allocator has refused nothing");
+        // Safety: a new stack has room for 20 values, and nothing here can raise an error.
+        unsafe {
+            c::lua_pushcclosure(state.as_ptr(), note_line, 0);
+            c::lua_rawseti_(state.as_ptr(), c::LUA_REGISTRYINDEX, HANDLER);
+            // A protected call makes this string after its protection has ended. So it must exist.
+            c::lua_pushboolean(state.as_ptr(), 1);
+            c::lua_setfield(
+                state.as_ptr(),
+                c::LUA_REGISTRYINDEX,
+                c"error in error handling".as_ptr(),
+            );
+        }
+        Self { state, shared }
+    }
+
+    /// Does some work on an empty stack, with the default settings and the world's budget.
+    pub(super) fn enter<T>(
+        &mut self,
+        world: &mut dyn World,
+        work: impl FnOnce(&mut Lua<'_>) -> T,
+    ) -> T {
+        let (state, shared) = (self.state.as_ptr(), &*self.shared);
+        shared.meter.begin(world.budget().bytes_max());
+        shared.settings.take();
+        shared.calls.take();
+        shared.line.take();
+        shared.state.set(Some(self.state));
+        // Safety: only the lifetime changes. Only `work` can use the pointer.
+        let world = unsafe { mem::transmute::<NonNull<dyn World + '_>, _>(NonNull::from(world)) };
+        shared.world.set(Some(world));
+        shared.set_hook(shared.meter.interval());
+        let result = work(&mut Lua { state, shared, arguments: 0, floor: 0, is_walking: false });
+        // Safety: nothing borrows from the stack any more.
+        unsafe { c::lua_settop(state, 0) };
+        shared.world.take();
+        shared.state.take();
+        result
+    }
+
+    /// Frees all garbage.
+    pub(super) fn collect(&mut self) {
+        // Safety: it calls no finalizers, and `allocate` refuses nothing now.
+        unsafe { c::lua_gc(self.state.as_ptr(), c::LUA_GCCOLLECT, 0) };
+    }
+
+    pub(super) fn meter(&self) -> &Meter {
+        &self.shared.meter
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        self.shared.state.take();
+        // Safety: this is the last use of the state.
+        unsafe { c::lua_close(self.state.as_ptr()) }
+    }
+}
+
+impl Shared {
+    /// # Safety
+    /// The state is that of a [`Machine`] that outlives the result.
+    unsafe fn of<'a>(state: *mut lua_State) -> &'a Self {
+        let mut shared = ptr::null_mut();
+        // Safety: `Machine::new` has given the state this pointer.
+        unsafe {
+            c::lua_getallocf(state, &raw mut shared);
+            &*shared.cast()
+        }
+    }
+
+    fn with_world<T>(&self, work: impl FnOnce(&mut dyn World) -> T) -> Result<T, Failure> {
+        let mut world = self.world.take().ok_or(Failure::Budget)?;
+        // Safety: `Machine::enter` borrows the world, and we have taken the only pointer to it.
+        let result = work(unsafe { world.as_mut() });
+        self.world.set(Some(world));
+        Ok(result)
+    }
+
+    fn spend(&self, steps: u64) -> Result<(), Failure> {
+        let spent = self.with_world(|world| {
+            let budget = world.budget();
+            if self.meter.is_full() {
+                budget.exceed(Exceeded::Memory);
+            }
+            budget.spend(steps.saturating_add(self.meter.take_unpaid()))
+        });
+        spent?.map_err(|_| Failure::Budget)
+    }
+
+    fn read_clock(&self) {
+        self.calls.take();
+        _ = self.with_world(|world| world.budget().read_clock());
+    }
+
+    fn notice(&self, bytes: usize) {
+        if let Some(interval) = self.meter.notice(bytes) {
+            self.set_hook(interval);
+        }
+    }
+
+    fn set_hook(&self, interval: usize) {
+        if let Some(state) = self.state.get() {
+            let events = c::LUA_MASKCOUNT | c::LUA_MASKCALL;
+            // Safety: it only sets four fields, and may be called at any moment.
+            unsafe { c::lua_sethook(state.as_ptr(), Some(hook), events, interval as c_int) };
+        }
+    }
+}
+
+/// The budget and the world.
+impl<'a> Lua<'a> {
+    /// Counts steps.
+    pub(super) fn spend(&self, steps: usize) -> Result<(), Failure> {
+        self.shared.spend(steps as u64)
+    }
+
+    /// Says that the script has a value of this size, which it has not allocated.
+    pub(super) fn notice(&self, bytes: usize) {
+        self.shared.notice(bytes);
+    }
+
+    pub(super) fn meter(&self) -> &'a Meter {
+        &self.shared.meter
+    }
+
+    pub(super) fn with_world<T>(
+        &self,
+        work: impl FnOnce(&mut dyn World) -> T,
+    ) -> Result<T, Failure> {
+        self.shared.with_world(work)
+    }
+
+    pub(super) fn settings(&self) -> Settings {
+        self.shared.settings.get()
+    }
+
+    pub(super) fn set_settings(&self, settings: Settings) {
+        self.shared.settings.set(settings);
+    }
+
+    /// The line of the script at which [`Lua::call`] has failed.
+    pub(super) fn line_of_error(&self) -> Option<c_int> {
+        self.shared.line.get()
+    }
+}
+
+/// Reading the stack.
+impl<'a> Lua<'a> {
+    /// The number of arguments.
+    pub(super) fn arguments(&self) -> Slot {
+        self.arguments
+    }
+
+    /// The last slot.
+    pub(super) fn top(&self) -> Slot {
+        // Safety: the state is valid.
+        unsafe { c::lua_gettop(self.state) }
+    }
+
+    /// What a slot has.
+    pub(super) fn get(&self, at: Slot) -> Value<'_> {
+        // Safety: only methods that take `&mut self` remove a value.
+        if (1..=self.top()).contains(&at) { unsafe { self.read(at) } } else { Value::Absent }
+    }
+
+    /// An argument.
+    pub(super) fn argument(&self, at: Slot) -> Value<'a> {
+        // Safety: the arguments stay until the function returns.
+        if (1..=self.arguments).contains(&at) { unsafe { self.read(at) } } else { Value::Absent }
+    }
+
+    /// # Safety
+    /// The slot exists, and keeps its value for `'b`.
+    unsafe fn read<'b>(&self, at: Slot) -> Value<'b> {
+        // Safety: nothing is converted. Strings never move, and the slot keeps this one alive.
+        unsafe {
+            match c::lua_type(self.state, at) {
+                c::LUA_TNIL => Value::Nil,
+                c::LUA_TBOOLEAN => Value::Bool(c::lua_toboolean(self.state, at) != 0),
+                c::LUA_TNUMBER => Value::Number(c::lua_tonumber(self.state, at)),
+                c::LUA_TSTRING => {
+                    let mut length = 0;
+                    let bytes = c::lua_tolstring(self.state, at, &raw mut length);
+                    Value::Text(slice::from_raw_parts(bytes.cast(), length))
+                }
+                c::LUA_TTABLE => Value::Table,
+                c::LUA_TFUNCTION => Value::Function,
+                _ => Value::Null,
+            }
+        }
+    }
+
+    /// Turns an argument that is a number into a string, as Lua does.
+    pub(super) fn convert_to_text(&self, at: Slot) {
+        if let Value::Number(_) = self.argument(at) {
+            // Safety: the slot exists, and nothing borrows from a number.
+            unsafe { c::lua_tolstring(self.state, at, ptr::null_mut()) };
+        }
+    }
+
+    /// A number, or a string that Lua reads as one.
+    pub(super) fn to_number(&self, at: Slot) -> Option<f64> {
+        match self.get(at) {
+            Value::Number(number) => Some(number),
+            // Safety: the slot exists, and stays as it is.
+            Value::Text(_) => unsafe {
+                (c::lua_isnumber(self.state, at) != 0).then(|| c::lua_tonumber(self.state, at))
+            },
+            _ => None,
+        }
+    }
+
+    /// The integer that Lua's library reads from a slot. Processors differ for very large numbers.
+    pub(super) fn to_integer(&self, at: Slot) -> i64 {
+        // Safety: the slot exists, and stays as it is.
+        if self.get(at) == Value::Absent { 0 } else { unsafe { c::lua_tointeger_(self.state, at) } }
+    }
+
+    /// What `#` gives for a table, and 0 for all else.
+    pub(super) fn length(&self, table: Slot) -> usize {
+        // Safety: the slot has a table.
+        if self.get(table) == Value::Table {
+            unsafe { c::lua_objlen(self.state, table) }
+        } else {
+            0
+        }
+    }
+}
+
+/// Pushing values. Each method returns the new slot.
+impl Lua<'_> {
+    /// Makes room for one value, which `push` pushes.
+    fn push_with(&self, push: impl FnOnce(*mut lua_State)) -> Result<Slot, Failure> {
+        if self.shared.meter.is_full() {
+            self.spend(0)?;
+        }
+        // Safety: the state is valid.
+        if unsafe { c::lua_checkstack(self.state, 1) } == 0 {
+            return Err(Failure::Message("stack overflow".to_owned()));
+        }
+        push(self.state);
+        Ok(self.top())
+    }
+
+    /// Pushes a value. A table is a new one. What else cannot be made becomes nil.
+    pub(super) fn push(&self, value: Value<'_>) -> Result<Slot, Failure> {
+        if let Value::Text(text) = value {
+            self.shared.meter.admits(text.len());
+            self.spend(2 + text.len() / BYTES_PER_STEP)?;
+            self.notice(text.len());
+        }
+        // Safety: there is room, and Lua copies the text.
+        self.push_with(|state| unsafe {
+            match value {
+                Value::Absent | Value::Nil | Value::Function => c::lua_pushnil(state),
+                Value::Bool(value) => c::lua_pushboolean(state, value.into()),
+                Value::Number(number) => c::lua_pushnumber(state, number),
+                Value::Text([]) => c::lua_pushlstring_(state, c"".as_ptr(), 0),
+                Value::Text(text) => c::lua_pushlstring_(state, text.as_ptr().cast(), text.len()),
+                Value::Table => c::lua_createtable(state, 0, 0),
+                Value::Null => c::lua_pushlightuserdata(state, ptr::null_mut()),
+            }
+        })
+    }
+
+    /// Pushes a table with room for so many elements.
+    pub(super) fn push_array(&self, length: usize) -> Result<Slot, Failure> {
+        let length = length.min(1024) as c_int;
+        // Safety: there is room.
+        self.push_with(|state| unsafe { c::lua_createtable(state, length, 0) })
+    }
+
+    /// Pushes what a slot has.
+    pub(super) fn push_copy(&self, of: Slot) -> Result<Slot, Failure> {
+        require((1..=self.top()).contains(&of))?;
+        // Safety: there is room, and the slot exists.
+        self.push_with(|state| unsafe { c::lua_pushvalue(state, of) })
+    }
+
+    /// Pushes an element of a table.
+    pub(super) fn push_element(&self, table: Slot, index: c_int) -> Result<Slot, Failure> {
+        require(self.get(table) == Value::Table)?;
+        // Safety: there is room, and the slot has a table.
+        self.push_with(|state| unsafe { c::lua_rawgeti_(state, table, index) })
+    }
+
+    /// Pushes what [`Lua::keep`] has stored under a number.
+    pub(super) fn push_kept(&self, number: u16) -> Result<Slot, Failure> {
+        let index = HANDLER + 1 + c_int::from(number);
+        // Safety: there is room.
+        self.push_with(|state| unsafe { c::lua_rawgeti_(state, c::LUA_REGISTRYINDEX, index) })
+    }
+
+    /// Pushes a function that does what `<` does.
+    pub(super) fn push_less(&self) -> Result<Slot, Failure> {
+        // Safety: there is room.
+        self.push_with(|state| unsafe { c::lua_pushcclosure(state, less, 0) })
+    }
+
+    /// Pushes a function that does what `table[key]` does.
+    pub(super) fn push_index(&self) -> Result<Slot, Failure> {
+        // Safety: there is room.
+        self.push_with(|state| unsafe { c::lua_pushcclosure(state, index, 0) })
+    }
+
+    /// Pushes the value that the current function was made with.
+    pub(super) fn push_own(&self) -> Result<Slot, Failure> {
+        // Safety: only `dispatch` has level 0, and its closures have this upvalue.
+        require(unsafe { c::lua_getstack(self.state, 0, &mut mem::zeroed()) } != 0)?;
+        // Safety: there is room.
+        self.push_with(|state| unsafe { c::lua_pushvalue(state, c::lua_upvalueindex(1)) })
+    }
+
+    /// Pushes a table with Lua's own base, string, table and math libraries.
+    pub(super) fn push_libraries(&mut self) -> Result<Slot, Failure> {
+        for open in [c::luaopen_base, c::luaopen_string, c::luaopen_table, c::luaopen_math] {
+            // Safety: there is room.
+            self.push_with(|state| unsafe { c::lua_pushcclosure(state, open, 0) })?;
+            self.call(0, 0)?;
+        }
+        // Safety: there is room.
+        self.push_with(|state| unsafe { c::lua_pushvalue(state, c::LUA_GLOBALSINDEX) })
+    }
+
+    /// Compiles a text, and pushes the function. It throws the compiler's error.
+    pub(super) fn push_compiled(&self, text: &[u8]) -> Result<Slot, Failure> {
+        let mut source = Source { shared: self.shared, has_begun: false, rest: text };
+        let mut status = 0;
+        // Safety: there is room, `lua_load` protects itself, and `source` outlives it. The parser
+        // does not protect all its objects from the collector (CVE-2025-49844), so that is stopped.
+        let slot = self.push_with(|state| unsafe {
+            c::lua_gc(state, c::LUA_GCSTOP, 0);
+            self.shared.may_raise.set(true);
+            status = c::lua_load(state, read, (&raw mut source).cast(), c"@user_script".as_ptr());
+            self.shared.may_raise.set(false);
+            c::lua_gc(state, c::LUA_GCRESTART, 0);
+        })?;
+        self.shared.meter.take_unpaid();
+        // The text may have been cut, and then the function is not the script.
+        self.spend(0)?;
+        if status == 0 { Ok(slot) } else { Err(Failure::Thrown) }
+    }
+}
+
+/// Methods that take values from the top.
+impl Lua<'_> {
+    /// Checks that so many values may be taken, and returns the first of their slots.
+    fn takes(&self, values: c_int) -> Result<Slot, Failure> {
+        let top = self.top();
+        require((1..=top - self.floor).contains(&values)).map(|()| top - values + 1)
+    }
+
+    /// Checks that a table may change.
+    fn changes(&self, table: Slot) -> Result<(), Failure> {
+        require(!self.is_walking && self.get(table) == Value::Table)
+    }
+
+    /// Removes a slot and all above it.
+    pub(super) fn drop_from(&mut self, slot: Slot) {
+        if slot > self.floor && slot <= self.top() {
+            // Safety: the stack only shrinks.
+            unsafe { c::lua_settop(self.state, slot - 1) }
+        }
+    }
+
+    /// Replaces a key with its value in a table.
+    pub(super) fn look_up(&mut self, table: Slot) -> Result<Slot, Failure> {
+        require(self.get(table) == Value::Table)?;
+        // Safety: there are a table and a key.
+        self.takes(1).inspect(|_| unsafe { c::lua_rawget_(self.state, table) })
+    }
+
+    /// Takes a key and a value, and puts them into a table.
+    pub(super) fn set(&mut self, table: Slot) -> Result<(), Failure> {
+        self.changes(table)?;
+        match self.get(self.takes(2)?) {
+            Value::Nil => Err(self.throw_text(b"table index is nil")),
+            Value::Number(key) if key.is_nan() => Err(self.throw_text(b"table index is NaN")),
+            _ => {
+                // Safety: the key is valid. The limit of memory is far below that of a table.
+                unsafe { c::lua_rawset(self.state, table) };
+                Ok(())
+            }
+        }
+    }
+
+    /// Takes a value, and makes it an element of a table.
+    pub(super) fn set_element(&mut self, table: Slot, index: c_int) -> Result<(), Failure> {
+        self.changes(table)?;
+        // Safety: there are a table and a value.
+        self.takes(1).map(|_| unsafe { c::lua_rawseti_(self.state, table, index) })
+    }
+
+    /// Takes a table, and makes it the metatable of a table, or of all strings.
+    pub(super) fn set_metatable(&mut self, of: Slot) -> Result<(), Failure> {
+        self.changes(self.takes(1)?)?;
+        require(matches!(self.get(of), Value::Table | Value::Text(_)))?;
+        // Safety: both slots have the right types.
+        unsafe { c::lua_setmetatable(self.state, of) };
+        Ok(())
+    }
+
+    /// Takes a table, and makes it the globals of all scripts that are compiled later.
+    pub(super) fn set_globals(&mut self) -> Result<(), Failure> {
+        self.changes(self.takes(1)?)?;
+        // Safety: there is a table on top.
+        unsafe { c::lua_replace(self.state, c::LUA_GLOBALSINDEX) };
+        Ok(())
+    }
+
+    /// Takes a value, and stores it where no script can reach it.
+    pub(super) fn keep(&mut self, number: u16) -> Result<(), Failure> {
+        let index = HANDLER + 1 + c_int::from(number);
+        // Safety: there is a value.
+        self.takes(1).map(|_| unsafe { c::lua_rawseti_(self.state, c::LUA_REGISTRYINDEX, index) })
+    }
+
+    /// Replaces a value with a function. That can [get the value](Lua::push_own). If the value is a
+    /// function of Lua's library, it is the [original](Outcome::Original).
+    pub(super) fn make_function(&mut self, function: Function) -> Result<Slot, Failure> {
+        let slot = self.takes(1)?;
+        // Safety: there is room, and then there are two upvalues.
+        self.push_with(|state| unsafe {
+            c::lua_pushlightuserdata(state, function as *mut c_void);
+            c::lua_pushcclosure(state, dispatch, 2);
+        })?;
+        Ok(slot)
+    }
+
+    /// Takes a function and its arguments, calls it, and pushes so many results.
+    pub(super) fn call(&mut self, arguments: c_int, results: c_int) -> Result<(), Failure> {
+        require((0..=1).contains(&results))?;
+        let function = self.takes(arguments + 1)?;
+        // Safety: there is room, and the slot exists.
+        self.push_with(|state| unsafe {
+            c::lua_rawgeti_(state, c::LUA_REGISTRYINDEX, HANDLER);
+            c::lua_insert(state, function);
+        })?;
+        let result = self.protect(arguments, results, function);
+        // Safety: the handler is still in this slot.
+        unsafe { c::lua_remove(self.state, function) };
+        result
+    }
+
+    /// The same with all results, for a caller that catches the error.
+    pub(super) fn try_call(&mut self, arguments: c_int) -> Result<(), Failure> {
+        self.protect(arguments, c::LUA_MULTRET, 0).inspect_err(|_| self.shared.line.set(None))
+    }
+
+    fn protect(&mut self, arguments: c_int, results: c_int, handler: Slot) -> Result<(), Failure> {
+        require(!self.is_walking && arguments >= 0)?;
+        self.takes(arguments + 1)?;
+        self.shared.may_raise.set(true);
+        // Safety: the values are there, and a result takes the slot of the function.
+        let status = unsafe { c::lua_pcall(self.state, arguments, results, handler) };
+        self.shared.may_raise.set(false);
+        self.spend(STEPS_PER_CALL as usize)?;
+        if status == 0 { Ok(()) } else { Err(Failure::Thrown) }
+    }
+
+    /// Gives `visit` the slot of each key of a table. The next slot has its value.
+    pub(super) fn each(
+        &mut self,
+        table: Slot,
+        mut visit: impl FnMut(&mut Lua<'_>, Slot) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        require(self.get(table) == Value::Table)?;
+        let key = self.push(Value::Nil)?;
+        // This makes room for the value.
+        self.push(Value::Nil)?;
+        let mut inner = Lua { floor: key, is_walking: true, ..*self };
+        loop {
+            inner.drop_from(key + 1);
+            // Safety: there is room. `inner` can change neither the key nor the table.
+            if unsafe { c::lua_next(self.state, table) } == 0 {
+                return Ok(());
+            }
+            inner.spend(3)?;
+            visit(&mut inner, key)?;
+        }
+    }
+
+    /// An error with this text, and without a line.
+    pub(super) fn throw_text(&self, text: &[u8]) -> Failure {
+        self.push(Value::Text(text)).err().unwrap_or(Failure::Thrown)
+    }
+}
+
+/// A mistake of ours in using the stack is an error of the script, and harms nothing.
+fn require(is_right: bool) -> Result<(), Failure> {
+    if is_right { Ok(()) } else { Err(Failure::Message("invalid use of the stack".to_owned())) }
+}
+
+/// How [`dispatch`] ends. It owns nothing, and any message is on top of the stack.
+#[derive(Clone, Copy)]
+enum Ending {
+    Done(Outcome),
+    Message,
+    Argument(Slot),
+    Thrown,
+}
+
+/// Runs a [`Function`]. All that it owns is dropped when this returns.
+#[inline(never)]
+fn perform(mut lua: Lua<'_>, function: Function) -> Ending {
+    let (ending, text) = match function(&mut lua) {
+        Ok(outcome) => return Ending::Done(outcome),
+        Err(Failure::Thrown) if lua.top() > 0 => return Ending::Thrown,
+        Err(Failure::Thrown | Failure::Budget) => (Ending::Thrown, String::new()),
+        Err(Failure::Message(text)) => (Ending::Message, text),
+        Err(Failure::Argument(at, text)) => (Ending::Argument(at), text),
+    };
+    // Safety: the function has returned, so nothing borrows from the stack. An empty one has room.
+    unsafe {
+        c::lua_settop(lua.state, 0);
+        c::lua_pushlstring(lua.state, text.as_ptr().cast(), text.len());
+    }
+    ending
+}
+
+/// Lua calls this for each [`Function`].
+unsafe extern "C-unwind" fn dispatch(state: *mut lua_State) -> c_int {
+    // Safety: `make_function` has made the closure, and scripts cannot change its upvalues. Lua
+    // has called us within a protected call, and this frame owns nothing, so it may raise errors.
+    unsafe {
+        let (shared, arguments) = (Shared::of(state), c::lua_gettop(state));
+        let function = c::lua_touserdata(state, c::lua_upvalueindex(2));
+        let function = mem::transmute::<*mut c_void, Function>(function);
+        let lua = Lua { state, shared, arguments, floor: arguments, is_walking: false };
+        shared.may_raise.set(false);
+        let ending = perform(lua, function);
+        shared.may_raise.set(true);
+        let top = c::lua_gettop(state);
+        match ending {
+            Ending::Done(Outcome::Values(values)) => return values.clamp(0, top),
+            Ending::Done(outcome) => {
+                if let Outcome::OriginalWith(at) = outcome
+                    && (1..top).contains(&at)
+                {
+                    c::lua_replace(state, at);
+                    c::lua_settop(state, arguments.max(at));
+                }
+                // An original that has upvalues would find ours instead.
+                let own = c::lua_upvalueindex(1);
+                return match c::lua_tocfunction(state, own) {
+                    Some(original) if c::lua_getupvalue(state, own, 1).is_null() => original(state),
+                    _ => 0,
+                };
+            }
+            Ending::Message => {
+                c::luaL_where(state, 1);
+                c::lua_insert(state, 1);
+                c::lua_concat(state, 2);
+            }
+            Ending::Argument(at) => return c::luaL_argerror(state, at, c::lua_tostring(state, 1)),
+            Ending::Thrown => {}
+        }
+        c::lua_error(state)
+    }
+}
+
+/// Lua calls this before each call, and after each interval of instructions.
+unsafe extern "C-unwind" fn hook(state: *mut lua_State, event: *mut c::lua_Debug) {
+    // Safety: a hook gets a valid event, has room for 20 values, and may raise an error.
+    unsafe {
+        let shared = Shared::of(state);
+        let (is_call, interval) = ((*event).event == c::LUA_HOOKCALL, shared.meter.interval());
+        shared.calls.set(shared.calls.get() + 1);
+        if !is_call || shared.calls.get() >= interval {
+            shared.read_clock();
+        }
+        let is_over = shared.spend(if is_call { STEPS_PER_CALL } else { interval as u64 }).is_err();
+        if is_over {
+            c::lua_pushnil(state);
+            c::lua_error(state)
+        }
+    }
+}
+
+/// The only handler of errors. Hooks may be off while one runs, so none may come from a script.
+unsafe extern "C-unwind" fn note_line(state: *mut lua_State) -> c_int {
+    // Safety: zeros are a valid `lua_Debug`, and asking for the line pushes nothing.
+    unsafe {
+        let (shared, mut frame) = (Shared::of(state), mem::zeroed::<c::lua_Debug>());
+        for level in 1..8 {
+            if shared.line.get().is_none() && c::lua_getstack(state, level, &raw mut frame) != 0 {
+                c::lua_getinfo(state, c"l".as_ptr(), &raw mut frame);
+                shared.line.set(Some(frame.currentline).filter(|&line| line > 0));
+            }
+        }
+    }
+    1
+}
+
+unsafe extern "C-unwind" fn less(state: *mut lua_State) -> c_int {
+    // Safety: Lua accepts absent arguments here, and this frame owns nothing.
+    unsafe { c::lua_pushboolean(state, c::lua_lessthan(state, 1, 2)) };
+    1
+}
+
+unsafe extern "C-unwind" fn index(state: *mut lua_State) -> c_int {
+    // Safety: there are two values then, and this frame owns nothing.
+    unsafe {
+        c::lua_settop(state, 2);
+        c::lua_gettable_(state, 1);
+    }
+    1
+}
+
+/// A text that the parser reads.
+struct Source<'a> {
+    shared: &'a Shared,
+    has_begun: bool,
+    rest: &'a [u8],
+}
+
+unsafe extern "C-unwind" fn read(
+    _: *mut lua_State,
+    source: *mut c_void,
+    length: *mut usize,
+) -> *const c_char {
+    // Safety: `push_compiled` has passed this pointer.
+    let source = unsafe { &mut *source.cast::<Source<'_>>() };
+    source.shared.meter.take_unpaid();
+    source.shared.read_clock();
+    let piece = if !mem::replace(&mut source.has_begun, true) {
+        // Lua knows bytecode by its first byte. After a blank, all is text.
+        b" "
+    } else if source.shared.spend(0).is_ok() {
+        let length = source.rest.len().min(PARSED_BYTES_PER_READING);
+        source.rest.split_off(..length).unwrap_or_default()
+    } else {
+        &[]
+    };
+    // Safety: Lua passes a valid pointer.
+    unsafe { *length = piece.len() };
+    piece.as_ptr().cast()
+}
+
+unsafe extern "C" fn allocate(
+    shared: *mut c_void,
+    block: *mut c_void,
+    old: usize,
+    new: usize,
+) -> *mut c_void {
+    // Safety: `Machine::new` has given Lua this pointer.
+    let shared = unsafe { &*shared.cast::<Shared>() };
+    let may_refuse = new > old && shared.may_raise.get();
+    if new > old && !shared.meter.admits(new - old) && may_refuse {
+        return ptr::null_mut();
+    }
+    // Safety: Lua passes a block of ours with its size, or null. A size that the meter admits is
+    // far below `isize::MAX`, and so is that of a copy of something that exists.
+    let moved = unsafe {
+        let layout = |bytes| Layout::from_size_align_unchecked(bytes, ALIGN);
+        let moved = match (block.is_null(), new) {
+            (true, 0) => ptr::null_mut(),
+            (true, _) => alloc::alloc(layout(new)),
+            (false, 0) => {
+                alloc::dealloc(block.cast(), layout(old));
+                ptr::null_mut()
+            }
+            (false, _) => alloc::realloc(block.cast(), layout(old), new),
+        };
+        if moved.is_null() && new > 0 {
+            if !may_refuse {
+                alloc::handle_alloc_error(layout(new));
+            }
+            shared.meter.admits(usize::MAX);
+            return ptr::null_mut();
+        }
+        moved
+    };
+    shared.meter.resize(old, new);
+    shared.notice(new);
+    moved.cast()
+}

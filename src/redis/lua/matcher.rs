@@ -1,0 +1,262 @@
+//! Matches Lua's patterns. Unlike Lua's own matcher, it counts its steps and limits its depth.
+
+/// As in Lua.
+const CAPTURES_MAX: usize = 32;
+
+/// The most items of a pattern that may wait to try something else. Later versions of Lua have it too.
+const DEPTH_MAX: usize = 200;
+
+/// Why there is no answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stop {
+    /// The pattern is wrong. This is Lua's message.
+    Invalid(&'static str),
+    /// The steps are used up.
+    Budget,
+}
+
+/// What a pair of parentheses has matched.
+#[derive(Clone, Copy)]
+pub(super) enum Capture {
+    /// It begins here, and has not ended yet.
+    Open(usize),
+    /// From one offset to another.
+    Text(usize, usize),
+    /// `()`, at this offset.
+    Position(usize),
+}
+
+/// The offset after a match, if there is one.
+type Matched = Result<Option<usize>, Stop>;
+
+/// Matches patterns in one text.
+pub(super) struct Matcher<'a> {
+    text: &'a [u8],
+    /// Counts steps, and says whether the work may go on.
+    spend: &'a dyn Fn(usize) -> bool,
+    /// Those of the last match.
+    pub(super) captures: Vec<Capture>,
+}
+
+impl<'a> Matcher<'a> {
+    pub(super) fn new(text: &'a [u8], spend: &'a dyn Fn(usize) -> bool) -> Self {
+        Self { text, spend, captures: Vec::new() }
+    }
+
+    /// Matches a pattern that begins exactly at an offset.
+    pub(super) fn match_at(&mut self, at: usize, pattern: &[u8]) -> Matched {
+        self.captures.clear();
+        self.rest(at, pattern, 0)
+    }
+
+    fn count(&self, bytes: usize) -> Result<(), Stop> {
+        if (self.spend)(1 + bytes / 4) { Ok(()) } else { Err(Stop::Budget) }
+    }
+
+    /// Whether the byte at an offset belongs to a class.
+    fn has(&self, at: usize, class: &[u8]) -> Result<bool, Stop> {
+        self.count(class.len())?;
+        Ok(self.text.get(at).is_some_and(|&byte| is_in_class(byte, class)))
+    }
+
+    fn rest(&mut self, mut at: usize, mut pattern: &[u8], depth: usize) -> Matched {
+        if depth > DEPTH_MAX {
+            return Err(Stop::Invalid("pattern too complex"));
+        }
+        loop {
+            self.count(0)?;
+            let (end, rest) = match pattern {
+                [] => return Ok(Some(at)),
+                [b'$'] => return Ok((at == self.text.len()).then_some(at)),
+                [b'(', b')', rest @ ..] => {
+                    return self.open(Capture::Position(at), at, rest, depth);
+                }
+                [b'(', rest @ ..] => return self.open(Capture::Open(at), at, rest, depth),
+                [b')', rest @ ..] => return self.close(at, rest, depth),
+                [b'%', b'b', open, close, rest @ ..] => (self.balanced(at, [*open, *close])?, rest),
+                [b'%', b'b', ..] => return Err(Stop::Invalid("unbalanced pattern")),
+                [b'%', b'f', rest @ ..] => self.frontier(at, rest)?,
+                [b'%', digit @ b'0'..=b'9', rest @ ..] => (self.repeated(at, *digit)?, rest),
+                _ => match split_class(pattern)? {
+                    (class, [b'?', rest @ ..]) => {
+                        if self.has(at, class)?
+                            && let Some(end) = self.rest(at + 1, rest, depth + 1)?
+                        {
+                            return Ok(Some(end));
+                        }
+                        (Some(at), rest)
+                    }
+                    (class, [b'*', rest @ ..]) => return self.longest(at, 0, class, rest, depth),
+                    (class, [b'+', rest @ ..]) => return self.longest(at, 1, class, rest, depth),
+                    (class, [b'-', rest @ ..]) => return self.shortest(at, class, rest, depth),
+                    (class, rest) => (self.has(at, class)?.then_some(at + 1), rest),
+                },
+            };
+            let Some(end) = end else { return Ok(None) };
+            (at, pattern) = (end, rest);
+        }
+    }
+
+    fn longest(
+        &mut self,
+        at: usize,
+        least: usize,
+        class: &[u8],
+        rest: &[u8],
+        depth: usize,
+    ) -> Matched {
+        let mut last = at;
+        while self.has(last, class)? {
+            last += 1;
+        }
+        for next in (at + least..=last).rev() {
+            if let Some(end) = self.rest(next, rest, depth + 1)? {
+                return Ok(Some(end));
+            }
+        }
+        Ok(None)
+    }
+
+    fn shortest(&mut self, mut at: usize, class: &[u8], rest: &[u8], depth: usize) -> Matched {
+        loop {
+            let end = self.rest(at, rest, depth + 1)?;
+            if end.is_some() || !self.has(at, class)? {
+                return Ok(end);
+            }
+            at += 1;
+        }
+    }
+
+    fn open(&mut self, capture: Capture, at: usize, rest: &[u8], depth: usize) -> Matched {
+        if self.captures.len() >= CAPTURES_MAX {
+            return Err(Stop::Invalid("too many captures"));
+        }
+        self.captures.push(capture);
+        let end = self.rest(at, rest, depth + 1)?;
+        if end.is_none() {
+            self.captures.pop();
+        }
+        Ok(end)
+    }
+
+    fn close(&mut self, at: usize, rest: &[u8], depth: usize) -> Matched {
+        let last_open = self.captures.iter().enumerate().rev().find_map(|(index, capture)| {
+            if let Capture::Open(start) = capture { Some((index, *start)) } else { None }
+        });
+        let (index, start) = last_open.ok_or(Stop::Invalid("invalid pattern capture"))?;
+        self.captures[index] = Capture::Text(start, at);
+        let end = self.rest(at, rest, depth + 1)?;
+        if end.is_none() {
+            self.captures[index] = Capture::Open(start);
+        }
+        Ok(end)
+    }
+
+    /// `%b()`.
+    fn balanced(&self, at: usize, [open, close]: [u8; 2]) -> Matched {
+        if self.text.get(at) != Some(&open) {
+            return Ok(None);
+        }
+        let mut unclosed = 1_usize;
+        let length = self.text[at + 1..].iter().position(|&byte| {
+            unclosed =
+                if byte == close { unclosed - 1 } else { unclosed + usize::from(byte == open) };
+            unclosed == 0
+        });
+        self.count(length.unwrap_or(self.text.len() - at))?;
+        Ok(length.map(|length| at + length + 2))
+    }
+
+    /// `%f[set]`. It also returns the pattern after the set.
+    fn frontier<'p>(
+        &self,
+        at: usize,
+        pattern: &'p [u8],
+    ) -> Result<(Option<usize>, &'p [u8]), Stop> {
+        if !pattern.starts_with(b"[") {
+            return Err(Stop::Invalid("missing '[' after '%f' in pattern"));
+        }
+        let (set, rest) = split_class(pattern)?;
+        self.count(2 * set.len())?;
+        let has = |at: usize| is_in_class(self.text.get(at).copied().unwrap_or(0), set);
+        Ok(((!has(at.wrapping_sub(1)) && has(at)).then_some(at), rest))
+    }
+
+    /// `%1`.
+    fn repeated(&self, at: usize, digit: u8) -> Matched {
+        match self.captures.get(usize::from(digit.wrapping_sub(b'1'))) {
+            Some(&Capture::Text(start, end)) => {
+                self.count((end - start) / 4)?;
+                Ok(self.text[at..].starts_with(&self.text[start..end]).then_some(at + end - start))
+            }
+            Some(Capture::Position(_)) => Ok(None),
+            _ => Err(Stop::Invalid("invalid capture index")),
+        }
+    }
+}
+
+/// Splits a pattern after its first class: a byte, an escape or a set.
+fn split_class(pattern: &[u8]) -> Result<(&[u8], &[u8]), Stop> {
+    let length = match pattern {
+        [b'%'] => return Err(Stop::Invalid("malformed pattern (ends with '%')")),
+        [b'%', ..] => 2,
+        [b'[', rest @ ..] => {
+            // The first byte of a set may be `]`.
+            let first = 1 + usize::from(rest.starts_with(b"^"));
+            let mut at = first;
+            loop {
+                match pattern.get(at) {
+                    None => return Err(Stop::Invalid("malformed pattern (missing ']')")),
+                    Some(b']') if at > first => break at + 1,
+                    Some(b'%') => at += 2,
+                    Some(_) => at += 1,
+                }
+            }
+        }
+        _ => pattern.len().min(1),
+    };
+    Ok(pattern.split_at(length))
+}
+
+fn is_in_class(byte: u8, class: &[u8]) -> bool {
+    match class {
+        [b'.'] => true,
+        [b'%', letter] => is_named(byte, *letter),
+        [b'[', b'^', set @ .., b']'] => !is_in_set(byte, set),
+        [b'[', set @ .., b']'] => is_in_set(byte, set),
+        _ => class == [byte],
+    }
+}
+
+fn is_in_set(byte: u8, mut set: &[u8]) -> bool {
+    loop {
+        let is_in;
+        (is_in, set) = match set {
+            [] => return false,
+            [b'%', letter, rest @ ..] => (is_named(byte, *letter), rest),
+            [least, b'-', most, rest @ ..] => ((*least..=*most).contains(&byte), rest),
+            [only, rest @ ..] => (*only == byte, rest),
+        };
+        if is_in {
+            return true;
+        }
+    }
+}
+
+/// Whether a byte belongs to a class such as `%d`. A capital letter names the opposite.
+fn is_named(byte: u8, letter: u8) -> bool {
+    let is_in = match letter.to_ascii_lowercase() {
+        b'a' => byte.is_ascii_alphabetic(),
+        b'c' => byte.is_ascii_control(),
+        b'd' => byte.is_ascii_digit(),
+        b'l' => byte.is_ascii_lowercase(),
+        b'p' => byte.is_ascii_punctuation(),
+        b's' => matches!(byte, b' ' | b'\t'..=b'\r'),
+        b'u' => byte.is_ascii_uppercase(),
+        b'w' => byte.is_ascii_alphanumeric(),
+        b'x' => byte.is_ascii_hexdigit(),
+        b'z' => byte == 0,
+        _ => return byte == letter,
+    };
+    is_in != letter.is_ascii_uppercase()
+}

@@ -1,0 +1,192 @@
+//! Replies to values of Lua, and back, by Redis' rules.
+
+use super::arguments::{before_nul, quoted, truncated};
+use super::machine::{Failure, Lua, Slot, Value};
+use crate::redis::reply::{Reply, Version, general};
+
+/// A table that lies deeper in a script's result becomes an error. So does one that contains itself.
+const DEPTH_MAX: usize = 32;
+
+/// Pushes the reply of a command.
+pub(super) fn push(lua: &mut Lua<'_>, reply: &Reply) -> Result<(), Failure> {
+    lua.spend(2)?;
+    let is_three = lua.settings().version == Version::Three;
+    match reply {
+        Reply::Null | Reply::NullArray if is_three => lua.push(Value::Nil),
+        Reply::Null | Reply::NullArray => lua.push(Value::Bool(false)),
+        Reply::Integer(number) => lua.push(Value::Number(*number as f64)),
+        Reply::Bulk(bytes) => lua.push(Value::Text(bytes)),
+        Reply::Status(text) => push_wrapped(lua, "ok", Value::Text(text)),
+        Reply::Error(text) => {
+            let table = push_error(lua, text)?;
+            return lua.put(table, "ignore_error_stats_update", Value::Bool(true));
+        }
+        Reply::Bool(value) if is_three => lua.push(Value::Bool(*value)),
+        Reply::Bool(value) => lua.push(Value::Number(u8::from(*value).into())),
+        Reply::Double(number) if is_three => push_wrapped(lua, "double", Value::Number(*number)),
+        Reply::Double(number) => lua.push(Value::Text(general(*number, 17).as_bytes())),
+        Reply::Map(list) if is_three => {
+            return push_entries(
+                lua,
+                "map",
+                list.as_chunks().0.iter().map(|[key, value]| (key, value)),
+            );
+        }
+        Reply::Set(list) if is_three => {
+            return push_entries(lua, "set", list.iter().map(|key| (key, &Reply::Bool(true))));
+        }
+        Reply::Pairs(list) if is_three => {
+            return push_list(lua, list.chunks_exact(2), |lua, pair| {
+                push_list(lua, pair.iter(), push)
+            });
+        }
+        Reply::Array(list) | Reply::Set(list) | Reply::Map(list) | Reply::Pairs(list) => {
+            return push_list(lua, list.iter(), push);
+        }
+    }
+    .map(drop)
+}
+
+/// Pushes a table with the field `err`. A text of one word gets the code `ERR`.
+pub(super) fn push_error(lua: &mut Lua<'_>, text: &str) -> Result<Slot, Failure> {
+    let (code, message) = text.split_once(' ').unwrap_or(("ERR", text));
+    let text = format!("{code} {}", message.trim_matches(['\r', '\n']));
+    push_wrapped(lua, "err", Value::Text(text.as_bytes()))
+}
+
+fn push_wrapped(lua: &mut Lua<'_>, name: &str, value: Value<'_>) -> Result<Slot, Failure> {
+    let table = lua.push(Value::Table)?;
+    lua.put(table, name, value).map(|()| table)
+}
+
+fn push_list<T>(
+    lua: &mut Lua<'_>,
+    list: impl ExactSizeIterator<Item = T>,
+    push: impl Fn(&mut Lua<'_>, T) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let table = lua.push_array(list.len())?;
+    for (index, element) in (1..).zip(list) {
+        push(lua, element)?;
+        lua.set_element(table, index)?;
+    }
+    Ok(())
+}
+
+fn push_entries<'r>(
+    lua: &mut Lua<'_>,
+    name: &str,
+    entries: impl Iterator<Item = (&'r Reply, &'r Reply)>,
+) -> Result<(), Failure> {
+    let outer = lua.push(Value::Table)?;
+    lua.push(Value::Text(name.as_bytes()))?;
+    let inner = lua.push(Value::Table)?;
+    for (key, value) in entries {
+        push(lua, key)?;
+        push(lua, value)?;
+        lua.set(inner)?;
+    }
+    lua.set(outer)
+}
+
+/// The reply for what a script returns.
+pub(super) fn from_value(lua: &mut Lua<'_>, at: Slot) -> Result<Reply, Failure> {
+    convert(lua, at, 0)
+}
+
+fn convert(lua: &mut Lua<'_>, at: Slot, depth: usize) -> Result<Reply, Failure> {
+    // A list may have twice the room that it uses.
+    lua.hold(2 * size_of::<Reply>())?;
+    Ok(match lua.get(at) {
+        Value::Text(text) => Reply::Bulk(copy(lua, text)?),
+        Value::Number(number) => Reply::Integer(truncated(number)),
+        Value::Bool(value) if lua.settings().version == Version::Three => Reply::Bool(value),
+        Value::Bool(true) => Reply::Integer(1),
+        Value::Table if depth >= DEPTH_MAX => Reply::Error("ERR reached lua stack limit".into()),
+        Value::Table => {
+            let free = lua.top() + 1;
+            let reply = match from_fields(lua, at, depth + 1)? {
+                Some(reply) => reply,
+                None => from_elements(lua, at, depth + 1)?,
+            };
+            lua.drop_from(free);
+            reply
+        }
+        _ => Reply::Null,
+    })
+}
+
+fn copy(lua: &Lua<'_>, text: &[u8]) -> Result<Vec<u8>, Failure> {
+    lua.hold(text.len()).map(|()| text.to_vec())
+}
+
+/// The reply for a table with a field that names a type of reply.
+fn from_fields(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Option<Reply>, Failure> {
+    for name in ["err", "ok", "double", "big_number", "verbatim_string", "map", "set"] {
+        let field = lua.push_field(table, name)?;
+        let reply = match (name, lua.get(field)) {
+            ("err", Value::Text(text)) => {
+                let text = quoted(text);
+                lua.hold(2 * text.len())?;
+                Reply::Error(text.trim_end_matches(['\r', '\n']).to_owned().into())
+            }
+            ("ok", Value::Text(text)) => Reply::Status(copy(lua, before_nul(text))?.into()),
+            ("double", Value::Number(number)) => Reply::Double(number),
+            ("big_number", Value::Text(text)) => Reply::Bulk(copy(lua, text)?),
+            ("verbatim_string", Value::Table) => {
+                let (format, text) =
+                    (lua.push_field(field, "format")?, lua.push_field(field, "string")?);
+                let (Value::Text(_), Value::Text(text)) = (lua.get(format), lua.get(text)) else {
+                    continue;
+                };
+                Reply::Bulk(copy(lua, text)?)
+            }
+            ("map" | "set", Value::Table) => {
+                let mut list = Vec::new();
+                lua.each(field, |lua, key| {
+                    list.push(convert(lua, key, depth)?);
+                    if name == "map" {
+                        list.push(convert(lua, key + 1, depth)?);
+                    }
+                    Ok(())
+                })?;
+                if name == "map" { Reply::Map(list) } else { Reply::Set(list) }
+            }
+            _ => continue,
+        };
+        return Ok(Some(reply));
+    }
+    Ok(None)
+}
+
+/// The elements before the first nil.
+fn from_elements(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Reply, Failure> {
+    let mut list = Vec::new();
+    loop {
+        let element = lua.push_element(table, list.len() as i32 + 1)?;
+        if lua.get(element).is_nil() {
+            return Ok(Reply::Array(list));
+        }
+        list.push(convert(lua, element, depth)?);
+        lua.drop_from(element);
+    }
+}
+
+/// The reply for an error that a script has not caught.
+pub(super) fn from_error(lua: &mut Lua<'_>, at: Slot, hash: &[u8; 40]) -> Result<Reply, Failure> {
+    let is_table = lua.get(at) == Value::Table;
+    let at = if is_table { lua.push_field(at, "err")? } else { at };
+    let mut text = match lua.get(at) {
+        Value::Text(text) => quoted(text),
+        Value::Number(number) => general(number, 14),
+        _ if is_table => "ERR unknown error".to_owned(),
+        Value::Bool(value) => value.to_string(),
+        other => other.kind().to_owned(),
+    };
+    if !is_table {
+        text.insert_str(0, "ERR ");
+    }
+    if let Some(line) = lua.line_of_error() {
+        text += &format!(" script: {}, on @user_script:{line}.", quoted(hash));
+    }
+    Ok(Reply::Error(text.into()))
+}

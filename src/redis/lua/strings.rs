@@ -1,0 +1,285 @@
+//! Lua's string library. The functions with patterns are ours, and so is `rep`.
+
+use std::ops::Range;
+
+use super::arguments::{Returned, STEPS_PER_NUMBER, before_nul, fail, refuse};
+use super::base::reads_text;
+use super::globals::Library;
+use super::machine::{Failure, Lua, Outcome, Slot, Value};
+use super::matcher::{Capture, Matcher, Stop};
+use super::meter::BYTES_PER_STEP;
+use crate::redis::reply::general;
+
+pub(super) const STRING: Library = Library {
+    unchanged: "char len sub",
+    functions: &[
+        ("byte", byte),
+        ("find", find),
+        ("format", format),
+        ("gfind", gmatch),
+        ("gmatch", gmatch),
+        ("gsub", gsub),
+        ("lower", reads_text),
+        ("match", first_match),
+        ("rep", rep),
+        ("reverse", reads_text),
+        ("upper", reads_text),
+    ],
+    constants: &[],
+};
+
+/// A match in a text.
+struct Found<'a> {
+    text: &'a [u8],
+    range: Range<usize>,
+    captures: Vec<Capture>,
+}
+
+impl<'a> Found<'a> {
+    /// Finds the first match that begins at one of these offsets.
+    fn search(
+        lua: &Lua<'_>,
+        text: &'a [u8],
+        pattern: &[u8],
+        starts: Range<usize>,
+    ) -> Result<Option<Self>, Failure> {
+        let spend = |steps| lua.spend(steps).is_ok();
+        let mut matcher = Matcher::new(text, &spend);
+        for start in starts {
+            match matcher.match_at(start, pattern) {
+                Ok(None) => {}
+                Ok(Some(end)) => {
+                    return Ok(Some(Self { text, range: start..end, captures: matcher.captures }));
+                }
+                Err(Stop::Invalid(message)) => return fail(message),
+                Err(Stop::Budget) => return Err(Failure::Budget),
+            }
+        }
+        Ok(None)
+    }
+
+    /// A capture. If there are none, the first is the whole match.
+    fn capture(&self, index: usize) -> Result<Value<'a>, Failure> {
+        match self.captures.get(index) {
+            Some(&Capture::Text(start, end)) => Ok(Value::Text(&self.text[start..end])),
+            Some(&Capture::Position(at)) => Ok(Value::Number(at as f64 + 1.0)),
+            Some(Capture::Open(_)) => fail("unfinished capture"),
+            None if index == 0 => Ok(Value::Text(&self.text[self.range.clone()])),
+            None => fail("invalid capture index"),
+        }
+    }
+
+    /// Pushes the captures, but at least so many, and returns their number.
+    fn push(&self, lua: &Lua<'_>, least: usize) -> Result<Slot, Failure> {
+        let count = self.captures.len().max(least);
+        (0..count).try_for_each(|index| lua.push(self.capture(index)?).map(drop))?;
+        Ok(count as Slot)
+    }
+}
+
+/// The second argument. Lua's patterns end at a zero byte.
+fn pattern<'a>(lua: &Lua<'a>) -> Result<&'a [u8], Failure> {
+    let pattern = lua.text(2)?;
+    lua.spend(pattern.len() / 4).map(|()| before_nul(pattern))
+}
+
+/// Searches from an offset, or only there if the pattern begins with `^`.
+fn search<'a>(lua: &Lua<'a>, pattern: &[u8], from: usize) -> Result<Option<Found<'a>>, Failure> {
+    let text = lua.text(1)?;
+    match pattern.strip_prefix(b"^") {
+        Some(pattern) => Found::search(lua, text, pattern, from..from + 1),
+        None => Found::search(lua, text, pattern, from..text.len() + 1),
+    }
+}
+
+/// The offset that the third argument names.
+fn start(lua: &Lua<'_>, text: &[u8]) -> Result<usize, Failure> {
+    let (position, length) = (lua.integer_or(3, 1)?, text.len() as i64);
+    Ok(if position < 0 { position + length } else { position - 1 }.clamp(0, length) as usize)
+}
+
+fn find(lua: &mut Lua<'_>) -> Returned {
+    let (text, pattern) = (lua.text(1)?, pattern(lua)?);
+    let from = start(lua, text)?;
+    let is_plain =
+        lua.argument(4).is_true() || !pattern.iter().any(|of| b"^$*+?.([%-".contains(of));
+    let found = if is_plain {
+        find_plain(lua, text, lua.text(2)?, from)?
+    } else {
+        search(lua, pattern, from)?
+    };
+    let Some(found) = found else { return lua.give(Value::Nil) };
+    lua.push(Value::Number(found.range.start as f64 + 1.0))?;
+    lua.push(Value::Number(found.range.end as f64))?;
+    found.push(lua, 0).and_then(|_| lua.give_pushed())
+}
+
+fn find_plain<'a>(
+    lua: &Lua<'_>,
+    text: &'a [u8],
+    part: &[u8],
+    from: usize,
+) -> Result<Option<Found<'a>>, Failure> {
+    for at in from..(text.len() + 1).saturating_sub(part.len()) {
+        if at % BYTES_PER_STEP == 0 {
+            lua.spend(2)?;
+        }
+        if part.first().is_none_or(|&first| first == text[at]) {
+            lua.spend(1 + part.len() / BYTES_PER_STEP)?;
+            if text[at..].starts_with(part) {
+                return Ok(Some(Found { text, range: at..at + part.len(), captures: Vec::new() }));
+            }
+        }
+    }
+    Ok(None)
+}
+
+fn first_match(lua: &mut Lua<'_>) -> Returned {
+    let (text, pattern) = (lua.text(1)?, pattern(lua)?);
+    match search(lua, pattern, start(lua, text)?)? {
+        Some(found) => found.push(lua, 1).map(Outcome::Values),
+        None => lua.give(Value::Nil),
+    }
+}
+
+/// The iterator owns a table with the text, the pattern and the next offset.
+fn gmatch(lua: &mut Lua<'_>) -> Returned {
+    let (_, pattern) = (lua.text(1)?, pattern(lua)?);
+    let own = lua.push_array(3)?;
+    lua.push_copy(1)?;
+    lua.push(Value::Text(pattern))?;
+    lua.push(Value::Number(0.0))?;
+    (1..=3).rev().try_for_each(|index| lua.set_element(own, index))?;
+    lua.make_function(next_match).map(|_| Outcome::Values(1))
+}
+
+fn next_match(lua: &mut Lua<'_>) -> Returned {
+    let own = lua.push_own()?;
+    let field = |index| lua.push_element(own, index).map(|slot| lua.get(slot));
+    let (Value::Text(text), Value::Text(pattern), Value::Number(from)) =
+        (field(1)?, field(2)?, field(3)?)
+    else {
+        return Ok(Outcome::Values(0));
+    };
+    let Some(found) = Found::search(lua, text, pattern, from as usize..text.len() + 1)? else {
+        return Ok(Outcome::Values(0));
+    };
+    let values = found.push(lua, 1)?;
+    lua.push(Value::Number(found.range.end.max(found.range.start + 1) as f64))?;
+    lua.set_element(own, 3).map(|()| Outcome::Values(values))
+}
+
+fn gsub(lua: &mut Lua<'_>) -> Returned {
+    let (text, pattern) = (lua.text(1)?, pattern(lua)?);
+    let mut most = lua.integer_or(4, text.len() as i64 + 1)? as i32;
+    if !matches!(
+        lua.argument(3),
+        Value::Number(_) | Value::Text(_) | Value::Table | Value::Function
+    ) {
+        return refuse(3, "string/function/table expected");
+    }
+    if pattern.starts_with(b"^") {
+        most = most.min(1);
+    }
+    let (mut out, mut held) = (Vec::new(), 0);
+    let (mut copied, mut from, mut count) = (0, 0, 0);
+    while count < most
+        && from <= text.len()
+        && let Some(found) = search(lua, pattern, from)?
+    {
+        lua.append(&mut out, &text[copied..found.range.start])?;
+        if matches!(lua.argument(3), Value::Table | Value::Function) {
+            // The script runs again, and may begin another buffer while this one waits.
+            lua.hold(out.capacity() - held)?;
+            held = out.capacity();
+            replace_by_script(lua, &found, &mut out)?;
+        } else {
+            replace_by_template(lua, &found, &mut out)?;
+        }
+        (copied, from, count) =
+            (found.range.end, found.range.end.max(found.range.start + 1), count + 1);
+    }
+    lua.meter().release(held);
+    lua.append(&mut out, &text[copied..])?;
+    lua.push(Value::Text(&out))?;
+    lua.push(Value::Number(count.into())).map(|_| Outcome::Values(2))
+}
+
+fn replace_by_template(lua: &Lua<'_>, found: &Found<'_>, out: &mut Vec<u8>) -> Result<(), Failure> {
+    let mut template = lua.text(3)?;
+    lua.spend(template.len() / 4)?;
+    while let Some(at) = template.iter().position(|&byte| byte == b'%') {
+        lua.append(out, &template[..at])?;
+        match template.get(at + 1).copied().unwrap_or(0) {
+            b'0' => lua.append(out, &found.text[found.range.clone()])?,
+            digit @ b'1'..=b'9' => append_value(lua, out, found.capture((digit - b'1').into())?)?,
+            other => lua.append(out, &[other])?,
+        }
+        template = template.get(at + 2..).unwrap_or_default();
+    }
+    lua.append(out, template)
+}
+
+fn replace_by_script(
+    lua: &mut Lua<'_>,
+    found: &Found<'_>,
+    out: &mut Vec<u8>,
+) -> Result<(), Failure> {
+    let result = lua.top() + 1;
+    if lua.argument(3) == Value::Table {
+        lua.push_index()?;
+        lua.push_copy(3)?;
+        lua.push(found.capture(0)?)?;
+        lua.call(2, 1)?;
+    } else {
+        lua.push_copy(3)?;
+        let captures = found.push(lua, 1)?;
+        lua.call(captures, 1)?;
+    }
+    match lua.get(result) {
+        value if value.is_true() => append_value(lua, out, value)?,
+        _ => lua.append(out, &found.text[found.range.clone()])?,
+    }
+    lua.drop_from(result);
+    Ok(())
+}
+
+fn append_value(lua: &Lua<'_>, out: &mut Vec<u8>, value: Value<'_>) -> Result<(), Failure> {
+    match value {
+        Value::Text(text) => lua.append(out, text),
+        Value::Number(number) => {
+            lua.spend(STEPS_PER_NUMBER)?;
+            lua.append(out, general(number, 14).as_bytes())
+        }
+        _ => fail(&format!("invalid replacement value (a {})", value.kind())),
+    }
+}
+
+/// Lua's own repeats an empty string two thousand million times without a pause.
+fn rep(lua: &mut Lua<'_>) -> Returned {
+    let (text, times) = (lua.text(1)?, (lua.integer(2)? as i32).max(0) as usize);
+    lua.afford(text.len().saturating_mul(times).saturating_mul(2))?;
+    lua.give(Value::Text(&text.repeat(if text.is_empty() { 0 } else { times })))
+}
+
+fn byte(lua: &mut Lua<'_>) -> Returned {
+    if let (Value::Text(text), false) = (lua.argument(1), lua.argument(3).is_nil()) {
+        let (first, last) = (lua.to_integer(2), lua.to_integer(3));
+        let range =
+            if (first < 0) == (last < 0) { last.abs_diff(first) as usize } else { usize::MAX };
+        lua.spend(range.min(text.len()))?;
+    }
+    Ok(Outcome::Original)
+}
+
+fn format(lua: &mut Lua<'_>) -> Returned {
+    for at in 1..=lua.arguments() {
+        lua.spend(match lua.argument(at) {
+            Value::Text(text) => 10 + text.len() / 4,
+            // `%f` writes all digits of a large number.
+            Value::Number(number) if number.abs() > 1e20 => 20 * STEPS_PER_NUMBER,
+            _ => STEPS_PER_NUMBER,
+        })?;
+    }
+    Ok(Outcome::Original)
+}

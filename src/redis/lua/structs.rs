@@ -1,0 +1,214 @@
+//! The library `struct`: values to binary records, and back. Sizes are those of 64-bit Linux.
+
+use super::arguments::{Returned, before_nul, fail, refuse, truncated};
+use super::globals::Library;
+use super::machine::{Failure, Lua, Value};
+
+/// The most bytes of an integer.
+const INTEGER_BYTES_MAX: usize = 32;
+
+pub(super) const STRUCT: Library = Library {
+    unchanged: "",
+    functions: &[("pack", pack), ("unpack", unpack), ("size", size)],
+    constants: &[],
+};
+
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    Signed,
+    Unsigned,
+    Float,
+    Padding,
+    /// A string of a fixed size. With size 0, it is as long as the value, or as the number before.
+    Fixed,
+    /// A string that ends with a zero byte.
+    Terminated,
+}
+
+/// What is left of a format.
+struct Format<'a> {
+    rest: &'a [u8],
+    is_big_endian: bool,
+    alignment: usize,
+}
+
+struct Field {
+    kind: Kind,
+    size: usize,
+    /// The bytes before it that align it.
+    gap: usize,
+}
+
+impl<'a> Format<'a> {
+    fn of(lua: &Lua<'a>) -> Result<Self, Failure> {
+        let text = lua.text(1)?;
+        lua.spend(3 * text.len())?;
+        Ok(Self { rest: before_nul(text), is_big_endian: false, alignment: 1 })
+    }
+
+    /// The next field, if the last one ends at this offset.
+    fn next(&mut self, offset: usize) -> Result<Option<Field>, Failure> {
+        while let Some(&letter) = self.rest.split_off_first() {
+            let integer = if letter.is_ascii_lowercase() { Kind::Signed } else { Kind::Unsigned };
+            let (kind, size) = match letter {
+                b'b' | b'B' => (integer, 1),
+                b'h' | b'H' => (integer, 2),
+                b'l' | b'L' | b'T' => (integer, 8),
+                b'i' | b'I' => match self.number(4)? {
+                    size @ ..=INTEGER_BYTES_MAX => (integer, size),
+                    size => {
+                        let most = INTEGER_BYTES_MAX;
+                        return fail(&format!(
+                            "integral size {size} is larger than limit of {most}"
+                        ));
+                    }
+                },
+                b'f' => (Kind::Float, 4),
+                b'd' => (Kind::Float, 8),
+                b'x' => (Kind::Padding, 1),
+                b'c' => (Kind::Fixed, self.number(1)?),
+                b's' => (Kind::Terminated, 0),
+                _ => {
+                    self.set_option(letter)?;
+                    continue;
+                }
+            };
+            let mask = if kind == Kind::Fixed { 0 } else { size.clamp(1, self.alignment) - 1 };
+            return Ok(Some(Field { kind, size, gap: (mask + 1 - (offset & mask)) & mask }));
+        }
+        Ok(None)
+    }
+
+    fn set_option(&mut self, letter: u8) -> Result<(), Failure> {
+        match letter {
+            b' ' => {}
+            b'<' | b'>' => self.is_big_endian = letter == b'>',
+            b'!' => match self.number(8)? {
+                alignment if alignment.is_power_of_two() => self.alignment = alignment,
+                other => return fail(&format!("alignment {other} is not a power of 2")),
+            },
+            _ => return refuse(1, &format!("invalid format option '{}'", char::from(letter))),
+        }
+        Ok(())
+    }
+
+    fn number(&mut self, default: usize) -> Result<usize, Failure> {
+        let digits = self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
+        let next = |sum: i32, digit: &u8| sum.checked_mul(10)?.checked_add((digit - b'0').into());
+        match self.rest.split_off(..digits).unwrap_or_default().iter().try_fold(0, next) {
+            _ if digits == 0 => Ok(default),
+            Some(number) => Ok(number as usize),
+            None => fail("integral size overflow"),
+        }
+    }
+
+    /// Turns little-endian bytes into the format's order, or back.
+    fn order(&self, bytes: &mut [u8]) {
+        if self.is_big_endian {
+            bytes.reverse();
+        }
+    }
+}
+
+fn pack(lua: &mut Lua<'_>) -> Returned {
+    let (mut format, mut out, mut at) = (Format::of(lua)?, Vec::new(), 1);
+    while let Some(Field { kind, size, gap }) = format.next(out.len())? {
+        let mut bytes = [0; INTEGER_BYTES_MAX];
+        lua.append(&mut out, &bytes[..gap])?;
+        at += i32::from(kind != Kind::Padding);
+        // Redis calls the first missing value nil.
+        if kind != Kind::Padding && at > lua.arguments() {
+            let wanted =
+                if matches!(kind, Kind::Fixed | Kind::Terminated) { "string" } else { "number" };
+            return refuse(at, &format!("{wanted} expected, got nil"));
+        }
+        let bits = match kind {
+            Kind::Fixed | Kind::Terminated => {
+                let text = lua.text(at)?;
+                let Some(text) = text.get(..if size == 0 { text.len() } else { size }) else {
+                    return refuse(at + 1, "string too short");
+                };
+                lua.append(&mut out, text)?;
+                out.extend((kind == Kind::Terminated).then_some(0));
+                continue;
+            }
+            Kind::Padding => 0,
+            Kind::Float if size == 4 => (lua.number(at)? as f32).to_bits().into(),
+            Kind::Float => lua.number(at)?.to_bits(),
+            Kind::Signed | Kind::Unsigned => match lua.number(at)? {
+                number if number >= u64::MAX as f64 => 0,
+                number if number >= 0.0 => number as u64,
+                number => truncated(number) as u64,
+            },
+        };
+        bytes[..8].copy_from_slice(&bits.to_le_bytes());
+        format.order(&mut bytes[..size]);
+        lua.append(&mut out, &bytes[..size])?;
+    }
+    lua.give(Value::Text(&out))
+}
+
+fn unpack(lua: &mut Lua<'_>) -> Returned {
+    let (mut format, data) = (Format::of(lua)?, lua.text(2)?);
+    let Some(mut offset) = (lua.integer_or(3, 1)? as usize).checked_sub(1) else {
+        return refuse(3, "offset must be 1 or greater");
+    };
+    while let Some(Field { kind, mut size, gap }) = format.next(offset)? {
+        offset = offset.saturating_add(gap);
+        if kind == Kind::Fixed && size == 0 {
+            let last = lua.top();
+            let Some(number) = lua.to_number(last).filter(|_| last > lua.arguments()) else {
+                return fail("format 'c0' needs a previous size");
+            };
+            size = truncated(number) as usize;
+            lua.drop_from(last);
+        }
+        let Some((bytes, rest)) = data.get(offset..).and_then(|rest| rest.split_at_checked(size))
+        else {
+            return refuse(2, "data string too short");
+        };
+        match kind {
+            Kind::Padding => {}
+            Kind::Fixed => _ = lua.push(Value::Text(bytes))?,
+            Kind::Terminated => {
+                let text = before_nul(rest);
+                lua.spend(text.len() / 8)?;
+                if text.len() == rest.len() {
+                    return fail("unfinished string in data");
+                }
+                lua.push(Value::Text(text))?;
+                size = text.len() + 1;
+            }
+            _ => _ = lua.push(Value::Number(number(&format, kind, bytes)))?,
+        }
+        offset += size;
+    }
+    lua.push(Value::Number(offset as f64 + 1.0))?;
+    lua.give_pushed()
+}
+
+fn number(format: &Format<'_>, kind: Kind, bytes: &[u8]) -> f64 {
+    let mut all = [0; INTEGER_BYTES_MAX];
+    all[..bytes.len()].copy_from_slice(bytes);
+    format.order(&mut all[..bytes.len()]);
+    let bits = u64::from_le_bytes(core::array::from_fn(|at| all[at]));
+    let unused = 64 - 8 * bytes.len().clamp(1, 8);
+    match kind {
+        Kind::Float if bytes.len() == 4 => f32::from_bits(bits as u32).into(),
+        Kind::Float => f64::from_bits(bits),
+        Kind::Signed => ((bits << unused) as i64 >> unused) as f64,
+        _ => bits as f64,
+    }
+}
+
+fn size(lua: &mut Lua<'_>) -> Returned {
+    let (mut format, mut total) = (Format::of(lua)?, 0);
+    while let Some(Field { kind, size, gap }) = format.next(total)? {
+        match (kind, size) {
+            (Kind::Terminated, _) => return refuse(1, "option 's' has no fixed size"),
+            (Kind::Fixed, 0) => return refuse(1, "option 'c0' has no fixed size"),
+            _ => total += gap + size,
+        }
+    }
+    lua.give(Value::Number(total as f64))
+}
