@@ -1,5 +1,6 @@
 //! Values to bytes, in both versions of Redis' protocol, RESP2 and RESP3.
 
+use core::ops::Deref;
 use std::borrow::Cow;
 
 /// A version of Redis' protocol.
@@ -57,8 +58,16 @@ impl Reply {
             Self::Error(text) => error(out, text),
             Self::Integer(number) => integer(out, *number),
             Self::Bulk(bytes) => bulk(out, bytes),
-            Self::Double(number) if is_three => line(out, b',', general(*number, 17).as_bytes()),
-            Self::Double(number) => bulk(out, general(*number, 17).as_bytes()),
+            Self::Double(number) => {
+                let mut write = |text: &[u8]| match is_three {
+                    true => line(out, b',', text),
+                    false => bulk(out, text),
+                };
+                match whole(*number, 17) {
+                    Some(whole) => write(&Decimal::of(whole)),
+                    None => write(general(*number, 17).as_bytes()),
+                }
+            }
             Self::Bool(value) if is_three => line(out, b'#', if *value { b"t" } else { b"f" }),
             Self::Bool(value) => integer(out, i64::from(*value)),
             Self::Map(list) => {
@@ -83,8 +92,8 @@ impl Reply {
 
 /// A number as C's `%g` writes it with so many digits. Redis uses 17 of them, and Lua 14.
 pub fn general(number: f64, digits: usize) -> String {
-    if number != 0.0 && number.fract() == 0.0 && number.abs() < 10_f64.powi(digits.min(17) as i32) {
-        return (number as i64).to_string();
+    if let Some(whole) = whole(number, digits) {
+        return whole.to_string();
     }
     let text = format!("{number:.*e}", digits.saturating_sub(1));
     let Some((front, exponent)) = text.split_once('e') else { return text.to_ascii_lowercase() };
@@ -101,6 +110,42 @@ pub fn general(number: f64, digits: usize) -> String {
     };
     let fraction = fraction.trim_end_matches('0');
     [sign, whole, if fraction.is_empty() { "" } else { "." }, fraction, &end].concat()
+}
+
+/// The integer as which [`general`] writes a number, if it does.
+pub fn whole(number: f64, digits: usize) -> Option<i64> {
+    let whole = number as i64;
+    let is_same = (whole as f64).to_bits() == number.to_bits();
+    (is_same && whole.unsigned_abs() < 10_u64.pow(digits.min(17) as u32)).then_some(whole)
+}
+
+/// The text of an integer. It takes no allocation.
+pub struct Decimal {
+    text: [u8; 20],
+    start: usize,
+}
+
+impl Decimal {
+    /// Writes an integer.
+    pub fn of(number: i64) -> Self {
+        let (mut text, mut start, mut rest) = ([b'-'; 20], 20, number.unsigned_abs());
+        loop {
+            start -= 1;
+            text[start] = b'0' + (rest % 10) as u8;
+            rest /= 10;
+            if rest == 0 {
+                return Self { text, start: start - usize::from(number < 0) };
+            }
+        }
+    }
+}
+
+impl Deref for Decimal {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.text[self.start..]
+    }
 }
 
 /// What the client sent, cut to a length that fits into an error.
@@ -128,10 +173,7 @@ fn line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
 /// Writes an integer.
 pub fn integer(out: &mut Vec<u8>, number: i64) {
     out.push(b':');
-    if number < 0 {
-        out.push(b'-');
-    }
-    digits(out, number.unsigned_abs());
+    out.extend_from_slice(&Decimal::of(number));
     out.extend_from_slice(b"\r\n");
 }
 
@@ -172,22 +214,8 @@ pub fn null(out: &mut Vec<u8>, version: Version) {
 
 fn head(out: &mut Vec<u8>, kind: u8, length: usize) {
     out.push(kind);
-    digits(out, length as u64);
+    out.extend_from_slice(&Decimal::of(length as i64));
     out.extend_from_slice(b"\r\n");
-}
-
-fn digits(out: &mut Vec<u8>, mut number: u64) {
-    let mut text = [0; 20];
-    let mut at = text.len();
-    loop {
-        at -= 1;
-        text[at] = b'0' + (number % 10) as u8;
-        number /= 10;
-        if number == 0 {
-            break;
-        }
-    }
-    out.extend_from_slice(&text[at..]);
 }
 
 #[cfg(test)]

@@ -1,9 +1,114 @@
-//! Redis' commands on keys.
+//! Redis' commands on keys, with the replies and errors of Redis 7.0.
+//!
+//! A command finds all its errors before it changes anything, and in the order in which Redis finds
+//! them. It counts the steps of what it reads before it builds a reply.
+//!
+//! Every value is a sequence of items. Their order is saved and replicated, so it must not change:
+//!
+//! | kind | items |
+//! | --- | --- |
+//! | `String` | one |
+//! | `List` | the elements, from left to right |
+//! | `Set` | the members: integers by their value, then all others by their bytes |
+//! | `Hash` | field and value in turns, in the order in which the fields were added |
+//! | `LargeHash` | the same, sorted by the bytes of the fields |
+//! | `SortedSet` | for each member, 8 bytes of its score and then the member, sorted by these bytes |
+//! | `LargeSortedSet` | the same, and then all these items again, sorted by the bytes of the members |
+//!
+//! A score is its bits in big-endian order, all inverted if it is negative, or else only the sign.
+//! A hash or a sorted set becomes large with its 129th element, and stays so. A command on one
+//! element changes few items, because the log carries those. Items that break these rules give wrong
+//! replies, but no panic.
+
+mod arguments;
+
+mod values;
+
+mod strings;
+
+mod long_double;
+
+mod keys;
+
+mod hashes;
+
+mod lists;
+
+mod sets;
+
+mod sorted_sets;
+
+mod random;
+
+mod scans;
+
+mod glob;
 
 use std::borrow::Cow;
 
 use super::draft::Draft;
 use super::reply::Reply;
+
+pub use arguments::integer;
+
+const GROUPS: [&[Command]; 8] = [
+    strings::COMMANDS,
+    keys::COMMANDS,
+    hashes::COMMANDS,
+    lists::COMMANDS,
+    sets::COMMANDS,
+    sorted_sets::COMMANDS,
+    random::COMMANDS,
+    scans::COMMANDS,
+];
+
+/// The slots of [`BY_NAME`]. Most are empty.
+const SLOTS: usize = 512;
+
+/// Each command is in the first free slot from that of its name on.
+static BY_NAME: [Option<&Command>; SLOTS] = {
+    let (mut slots, mut group) = ([None; SLOTS], 0);
+    while group < GROUPS.len() {
+        let mut rest = GROUPS[group];
+        while let [command, others @ ..] = rest {
+            let mut slot = slot_of(command.name.as_bytes());
+            while slots[slot].is_some() {
+                slot = (slot + 1) % SLOTS;
+            }
+            (slots[slot], rest) = (Some(command), others);
+        }
+        group += 1;
+    }
+    slots
+};
+
+/// The families of commands that a limiter does without.
+const LEFT_OUT: [(&str, &str); 6] = [
+    (
+        "publish and subscribe",
+        "publish spublish pubsub subscribe psubscribe ssubscribe unsubscribe punsubscribe \
+         sunsubscribe",
+    ),
+    (
+        "streams",
+        "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup \
+         xrevrange xsetid xtrim",
+    ),
+    ("blocking commands", "blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin"),
+    ("functions", "fcall fcall_ro function"),
+    ("HyperLogLogs", "pfadd pfcount pfmerge"),
+    (
+        "geospatial indexes",
+        "geoadd geodist geohash geopos georadius georadius_ro georadiusbymember \
+         georadiusbymember_ro geosearch geosearchstore",
+    ),
+];
+
+// Where the keys of a command are.
+const NO_KEY: [i64; 3] = [0, 0, 0];
+const ONE_KEY: [i64; 3] = [1, 1, 1];
+const TWO_KEYS: [i64; 3] = [1, 2, 1];
+const ALL_KEYS: [i64; 3] = [1, -1, 1];
 
 /// What a command does with keys. The rights that it needs follow from this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +132,9 @@ pub enum Access {
 /// A command's reply, or the text of its error.
 pub type Replied = Result<Reply, Cow<'static, str>>;
 
+/// The words of a command, with its name.
+type Words<'a> = &'a [&'a [u8]];
+
 /// One command.
 pub struct Command {
     /// Its name in lower case.
@@ -48,27 +156,51 @@ impl Command {
     }
 }
 
+/// A row of a table of commands.
+const fn row(
+    name: &'static str,
+    arity: i64,
+    keys: [i64; 3],
+    access: Access,
+    run: fn(&mut Draft<'_>, &[&[u8]]) -> Replied,
+) -> Command {
+    Command { name, arity, keys, access, run }
+}
+
 /// All commands.
 pub fn all() -> impl Iterator<Item = &'static Command> + Clone {
-    [].iter()
+    GROUPS.into_iter().flatten()
 }
 
 /// The command with a name, in any case.
 pub fn find(name: &[u8]) -> Option<&'static Command> {
-    all().find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()))
+    let first = slot_of(name);
+    let mut near = (first..first + SLOTS).map_while(|slot| BY_NAME[slot % SLOTS]);
+    near.find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()))
+}
+
+const fn slot_of(name: &[u8]) -> usize {
+    let [first, second, third, ..] = *name else { return 0 };
+    let [.., before, last] = *name else { return 0 };
+    let bytes = [first, second, third, name[name.len() / 2], before, last, 0, 0];
+    let lower = u64::from_le_bytes(bytes) | 0x2020_2020_2020 | (name.len() as u64) << 48;
+    (lower.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - SLOTS.ilog2())) as usize
+}
+
+/// Finds a command and performs it.
+///
+/// # Errors
+/// There is no such command, or it has failed.
+pub fn call(draft: &mut Draft<'_>, words: &[&[u8]]) -> Replied {
+    let command = words.first().and_then(|name| find(name)).ok_or("ERR unknown command")?;
+    match command.takes(words.len()) {
+        true => (command.run)(draft, words),
+        false => Err(arguments::wrong_number(words)),
+    }
 }
 
 /// If Redis has a command that a limiter does without, the name of its family, such as "streams".
-pub fn left_out(_name: &[u8]) -> Option<&'static str> {
-    None
-}
-
-/// Reads an integer as strictly as Redis: without a plus sign, and without leading zeros.
-///
-/// # Errors
-/// Redis' error.
-pub fn integer(text: &[u8]) -> Result<i64, &'static str> {
-    let is_plain = matches!(text, b"0" | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
-    let text = core::str::from_utf8(text).ok().filter(|_| is_plain);
-    text.and_then(|text| text.parse().ok()).ok_or("ERR value is not an integer or out of range")
+pub fn left_out(name: &[u8]) -> Option<&'static str> {
+    let has = |names: &str| names.split(' ').any(|of| name.eq_ignore_ascii_case(of.as_bytes()));
+    LEFT_OUT.into_iter().find(|(_, names)| has(names)).map(|(family, _)| family)
 }

@@ -1,0 +1,134 @@
+//! Reads the words of commands, with Redis' errors.
+
+use core::ops::{Deref, Range};
+use std::borrow::Cow;
+
+use super::Words;
+use super::long_double::LongDouble;
+
+pub(super) const SYNTAX: &str = "ERR syntax error";
+pub(super) const NO_FLOAT: &str = "ERR value is not a valid float";
+const NO_INTEGER: &str = "ERR value is not an integer or out of range";
+
+/// A word in lower case, to match it with the names of options. One that is too long is empty.
+pub(super) struct Keyword {
+    text: [u8; 12],
+    length: usize,
+}
+
+impl Keyword {
+    pub(super) fn of(word: &[u8]) -> Self {
+        let mut text = [0; 12];
+        let length = if word.len() <= text.len() { word.len() } else { 0 };
+        text.iter_mut().zip(word).for_each(|(to, byte)| *to = byte.to_ascii_lowercase());
+        Self { text, length }
+    }
+}
+
+impl Deref for Keyword {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.text[..self.length]
+    }
+}
+
+/// Reads an integer as strictly as Redis: without a plus sign, and without leading zeros.
+///
+/// # Errors
+/// Redis' error.
+pub fn integer(text: &[u8]) -> Result<i64, &'static str> {
+    let size = |digits: &[u8]| match digits {
+        [b'1'..=b'9', ..] if digits.len() < 20 => digits.iter().try_fold(0, |sum: u64, digit| {
+            digit.is_ascii_digit().then(|| sum * 10 + u64::from(digit - b'0'))
+        }),
+        _ => None,
+    };
+    match text {
+        b"0" => Some(0),
+        [b'-', digits @ ..] => size(digits).and_then(|size| 0_i64.checked_sub_unsigned(size)),
+        digits => size(digits).and_then(|size| size.try_into().ok()),
+    }
+    .ok_or(NO_INTEGER)
+}
+
+/// Reads an integer that is not negative.
+pub(super) fn natural(text: &[u8]) -> Option<usize> {
+    integer(text).ok()?.try_into().ok()
+}
+
+/// Reads how many elements to pop, if a command says so after its key.
+pub(super) fn pop_count(words: Words) -> Result<Option<usize>, &'static str> {
+    let count = |word| natural(word).ok_or("ERR value is out of range, must be positive");
+    words.get(2).copied().map(count).transpose()
+}
+
+/// Reads all of a text as C's `strtod` does, but not NaN.
+pub(super) fn any_double(text: &[u8]) -> Option<f64> {
+    if let Ok(number) = integer(text) {
+        return Some(number as f64);
+    }
+    let decimal = core::str::from_utf8(text).ok()?.parse().ok();
+    let hexadecimal = || LongDouble::parse(text).map(LongDouble::to_double);
+    decimal.or_else(hexadecimal).filter(|number| !number.is_nan())
+}
+
+/// Reads a number that is neither too large nor too small for a double.
+pub(super) fn double(text: &[u8]) -> Result<f64, &'static str> {
+    let is_in_range = |number: &f64| {
+        let is_meant = || LongDouble::parse(text).is_some_and(|exact| !exact.is_ordinary());
+        number.is_finite() && *number != 0.0 || is_meant()
+    };
+    any_double(text).filter(is_in_range).ok_or(NO_FLOAT)
+}
+
+/// The first and the last of some elements. Negative ones count from the end.
+#[derive(Clone, Copy)]
+pub(super) struct Ranks(pub(super) i64, pub(super) i64);
+
+impl Ranks {
+    pub(super) fn parse(first: &[u8], last: &[u8]) -> Result<Self, &'static str> {
+        Ok(Self(integer(first)?, integer(last)?))
+    }
+
+    /// Their indexes among so many elements.
+    pub(super) fn among(self, count: usize) -> Range<usize> {
+        let count = count as i64;
+        let [first, last] = [self.0, self.1].map(|at| if at < 0 { at + count } else { at });
+        let start = first.clamp(0, count);
+        start as usize..last.saturating_add(1).clamp(start, count) as usize
+    }
+}
+
+/// How a command gives an expiry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TimeForm {
+    Seconds,
+    Millis,
+    UnixSeconds,
+    UnixMillis,
+}
+
+impl TimeForm {
+    /// The Unix time in milliseconds that a number means. `None`: it overflows.
+    pub(super) fn unix_millis(self, number: i64, now: i64) -> Option<i64> {
+        match self {
+            Self::Seconds => number.checked_mul(1000)?.checked_add(now),
+            Self::Millis => number.checked_add(now),
+            Self::UnixSeconds => number.checked_mul(1000),
+            Self::UnixMillis => Some(number),
+        }
+    }
+}
+
+pub(super) fn wrong_number(words: Words) -> Cow<'static, str> {
+    format!("ERR wrong number of arguments for '{}' command", name(words)).into()
+}
+
+pub(super) fn invalid_expiry(words: Words) -> Cow<'static, str> {
+    format!("ERR invalid expire time in '{}' command", name(words)).into()
+}
+
+fn name(words: Words) -> String {
+    String::from_utf8_lossy(words[0]).to_ascii_lowercase()
+}

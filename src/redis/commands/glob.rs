@@ -1,0 +1,76 @@
+//! The patterns of `KEYS` and `SCAN`: `*`, `?`, `[a-c]`, `[^a]`, and `\` before any of these.
+
+use crate::redis::draft::Draft;
+
+use super::values::{Checked, spend};
+
+/// A pattern, with the work of matching it. That is at most its length times that of the text.
+pub(super) struct Glob<'a> {
+    pattern: &'a [u8],
+    steps: usize,
+    steps_max: usize,
+}
+
+impl<'a> Glob<'a> {
+    pub(super) fn new(pattern: &'a [u8], draft: &Draft) -> Self {
+        Self { pattern, steps: 0, steps_max: draft.budget.left() as usize }
+    }
+
+    /// Counts the work so far. If that fails, some matches were given up.
+    pub(super) fn settle(&mut self, draft: &mut Draft) -> Checked {
+        spend(draft, core::mem::take(&mut self.steps))?;
+        self.steps_max = draft.budget.left() as usize;
+        Ok(())
+    }
+
+    pub(super) fn matches(&mut self, mut text: &[u8]) -> bool {
+        let mut pattern = self.pattern;
+        if text.is_empty() {
+            return matches!(pattern, b"" | b"*");
+        }
+        // Only the last star ever needs to take more. This is what follows it, and what it has left.
+        let mut retry = None;
+        while self.steps <= self.steps_max {
+            self.steps += 1;
+            match (pattern, text) {
+                (b"*", _) | ([], []) => return true,
+                ([b'*', rest @ ..], _) => (pattern, retry) = (rest, Some((rest, text))),
+                (_, []) => return false,
+                (_, [byte, others @ ..]) => {
+                    let (is_match, rest) = match_one(pattern, *byte);
+                    self.steps += (pattern.len() - rest.len()) / 2;
+                    (pattern, text) = match retry {
+                        _ if is_match => (rest, others),
+                        Some((after, [_, left @ ..])) => *retry.insert((after, left)),
+                        _ => return false,
+                    };
+                }
+            }
+        }
+        false
+    }
+}
+
+/// Whether the first part of a pattern matches a byte, and what follows that part.
+fn match_one(pattern: &[u8], byte: u8) -> (bool, &[u8]) {
+    let (is_negated, mut class) = match pattern {
+        [] => return (false, pattern),
+        [b'?', rest @ ..] => return (true, rest),
+        [b'[', b'^', class @ ..] => (true, class),
+        [b'[', class @ ..] => (false, class),
+        [b'\\', one, rest @ ..] | [one, rest @ ..] => return (*one == byte, rest),
+    };
+    let mut is_found = false;
+    loop {
+        let (low, high, rest) = match class {
+            [b'\\', one, rest @ ..] => (one, one, rest),
+            [b']', rest @ ..] | rest @ [] => return (is_found != is_negated, rest),
+            [low, b'-', high, rest @ ..] => (low, high, rest),
+            [one, rest @ ..] => (one, one, rest),
+        };
+        // Redis compares C's signed characters.
+        let [low, high, byte] = [*low, *high, byte].map(u8::cast_signed);
+        is_found |= (low.min(high)..=low.max(high)).contains(&byte);
+        class = rest;
+    }
+}

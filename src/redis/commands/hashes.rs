@@ -1,0 +1,187 @@
+//! The commands of hashes.
+
+use crate::engine::store::Kind;
+use crate::redis::draft::{Draft, KeyId};
+use crate::redis::reply::{Decimal, Reply};
+
+use super::Access::{Count, Read, Write};
+use super::arguments::{NO_FLOAT, integer, wrong_number};
+use super::long_double::LongDouble;
+use super::strings::OVERFLOW;
+use super::values::{
+    Checked, ReplySize, SMALL_MAX, bulk, copy, copy_range, insert, number, open, scan_steps,
+    search_steps, spend,
+};
+use super::{Command, ONE_KEY, Replied, Words, row};
+
+pub(super) const COMMANDS: &[Command] = &[
+    row("hget", 3, ONE_KEY, Read, hget),
+    row("hmget", -3, ONE_KEY, Read, hmget),
+    row("hexists", 3, ONE_KEY, Read, hexists),
+    row("hstrlen", 3, ONE_KEY, Read, hstrlen),
+    row("hlen", 2, ONE_KEY, Read, hlen),
+    row("hgetall", 2, ONE_KEY, Read, hgetall),
+    row("hkeys", 2, ONE_KEY, Read, |draft, words| every_other(draft, words, 0)),
+    row("hvals", 2, ONE_KEY, Read, |draft, words| every_other(draft, words, 1)),
+    row("hset", -4, ONE_KEY, Write, hset),
+    row("hmset", -4, ONE_KEY, Write, |draft, words| hset(draft, words).map(|_| Reply::OK)),
+    row("hsetnx", 4, ONE_KEY, Write, hsetnx),
+    row("hdel", -3, ONE_KEY, Write, hdel),
+    row("hincrby", 4, ONE_KEY, Count, hincrby),
+    row("hincrbyfloat", 4, ONE_KEY, Count, hincrbyfloat),
+];
+
+/// A field of an open hash.
+struct Field<'a> {
+    key: KeyId,
+    name: &'a [u8],
+    /// The index of its item, or where that belongs.
+    at: usize,
+    exists: bool,
+}
+
+impl<'a> Field<'a> {
+    /// The field that a command names after its key.
+    fn of(draft: &mut Draft, words: Words<'a>) -> Checked<Self> {
+        let key = open(draft, words[1], Kind::Hash)?;
+        Self::find(draft, key, words[2])
+    }
+
+    fn find(draft: &mut Draft, key: KeyId, name: &'a [u8]) -> Checked<Self> {
+        let items = draft.items(key);
+        let (mut start, mut end) = (0, items.len() / 2);
+        if draft.kind(key) != Some(Kind::LargeHash) {
+            let found = items.range(0..2 * end).step_by(2).position(|field| field == name);
+            let at = 2 * found.unwrap_or(end);
+            spend(draft, 2 + scan_steps(draft, key, at, name))?;
+            return Ok(Self { key, name, at, exists: found.is_some() });
+        }
+        while start < end {
+            let middle = start.midpoint(end);
+            match items.get(2 * middle) < Some(name) {
+                true => start = middle + 1,
+                false => end = middle,
+            }
+        }
+        let exists = items.get(2 * start) == Some(name);
+        spend(draft, search_steps(items.len(), name))?;
+        Ok(Self { key, name, at: 2 * start, exists })
+    }
+
+    /// The index of its value. If it is missing, no item has that index.
+    fn value_at(&self) -> usize {
+        if self.exists { self.at + 1 } else { usize::MAX }
+    }
+
+    fn value<'d>(&self, draft: &'d Draft) -> Option<&'d [u8]> {
+        draft.items(self.key).get(self.value_at())
+    }
+
+    fn set(&self, draft: &mut Draft, value: &[u8]) {
+        let Self { key, name, at, exists } = *self;
+        if exists {
+            return draft.splice(key, at + 1..at + 2, &[value]);
+        }
+        insert(draft, key, Kind::Hash, at, &[name, value]);
+        if draft.kind(key) == Some(Kind::Hash) && draft.items(key).len() > 2 * SMALL_MAX {
+            let old = draft.items(key).clone();
+            let mut items: Vec<_> = old.range(0..old.len()).collect();
+            items.as_chunks_mut::<2>().0.sort_unstable();
+            draft.splice(key, 0..old.len(), &items);
+            draft.set_kind(key, Kind::LargeHash);
+        }
+    }
+}
+
+fn hget(draft: &mut Draft, words: Words) -> Replied {
+    let field = Field::of(draft, words)?;
+    Ok(copy(draft, field.key, field.value_at())?)
+}
+
+fn hmget(draft: &mut Draft, words: Words) -> Replied {
+    let key = open(draft, words[1], Kind::Hash)?;
+    let (mut size, mut values) = (ReplySize::default(), Vec::with_capacity(words.len() - 2));
+    for name in &words[2..] {
+        let at = Field::find(draft, key, name)?.value_at();
+        values.push(size.copy(draft, key, at)?);
+    }
+    Ok(Reply::Array(values))
+}
+
+fn hexists(draft: &mut Draft, words: Words) -> Replied {
+    Ok(number(Field::of(draft, words)?.exists))
+}
+
+fn hstrlen(draft: &mut Draft, words: Words) -> Replied {
+    Ok(number(Field::of(draft, words)?.value(draft).map_or(0, <[u8]>::len)))
+}
+
+fn hlen(draft: &mut Draft, words: Words) -> Replied {
+    let key = open(draft, words[1], Kind::Hash)?;
+    Ok(number(draft.items(key).len() / 2))
+}
+
+fn hgetall(draft: &mut Draft, words: Words) -> Replied {
+    let key = open(draft, words[1], Kind::Hash)?;
+    Ok(Reply::Map(copy_range(draft, key, 0..draft.items(key).len() / 2 * 2)?))
+}
+
+fn every_other(draft: &mut Draft, words: Words, first: usize) -> Replied {
+    let (key, mut size) = (open(draft, words[1], Kind::Hash)?, ReplySize::default());
+    let range = first..draft.items(key).len() / 2 * 2;
+    size.add(draft, range.end / 2, 0)?;
+    size.add(draft, 0, draft.items(key).range(range.clone()).step_by(2).map(<[u8]>::len).sum())?;
+    Ok(Reply::Array(draft.items(key).range(range).step_by(2).map(bulk).collect()))
+}
+
+fn hset(draft: &mut Draft, words: Words) -> Replied {
+    let (pairs, []) = words[2..].as_chunks() else { return Err(wrong_number(words)) };
+    let (key, mut added) = (open(draft, words[1], Kind::Hash)?, 0);
+    for &[name, value] in pairs {
+        let field = Field::find(draft, key, name)?;
+        field.set(draft, value);
+        added += usize::from(!field.exists);
+    }
+    Ok(number(added))
+}
+
+fn hsetnx(draft: &mut Draft, words: Words) -> Replied {
+    let field = Field::of(draft, words)?;
+    if !field.exists {
+        field.set(draft, words[3]);
+    }
+    Ok(number(!field.exists))
+}
+
+fn hdel(draft: &mut Draft, words: Words) -> Replied {
+    let (key, mut deleted) = (open(draft, words[1], Kind::Hash)?, 0_usize);
+    for name in &words[2..] {
+        if let Field { at, exists: true, .. } = Field::find(draft, key, name)? {
+            draft.splice(key, at..at + 2, &[]);
+            deleted += 1;
+        }
+    }
+    Ok(number(deleted))
+}
+
+fn hincrby(draft: &mut Draft, words: Words) -> Replied {
+    let (more, field) = (integer(words[3])?, Field::of(draft, words)?);
+    let old = field.value(draft).map_or(Ok(0), integer);
+    let sum = old.or(Err("ERR hash value is not an integer"))?.checked_add(more).ok_or(OVERFLOW)?;
+    field.set(draft, &Decimal::of(sum));
+    Ok(Reply::Integer(sum))
+}
+
+fn hincrbyfloat(draft: &mut Draft, words: Words) -> Replied {
+    spend(draft, LongDouble::parse_steps(words[3]))?;
+    let more = LongDouble::parse(words[3]).ok_or(NO_FLOAT)?;
+    if more.is_infinite() {
+        return Err("ERR value is NaN or Infinity".into());
+    }
+    let field = Field::of(draft, words)?;
+    spend(draft, field.value(draft).map_or(0, LongDouble::parse_steps))?;
+    let old = field.value(draft).map_or(Some(LongDouble::ZERO), LongDouble::parse);
+    let sum = old.ok_or("ERR hash value is not a float")?.add_as_text(more, draft)?;
+    field.set(draft, sum.as_bytes());
+    Ok(Reply::Bulk(sum.into_bytes()))
+}

@@ -1,0 +1,241 @@
+//! The commands of lists.
+
+use crate::engine::store::Kind;
+use crate::redis::draft::{Draft, KeyId};
+use crate::redis::reply::Reply;
+
+use super::Access::{Count, Read, Write};
+use super::arguments::{Keyword, Ranks, SYNTAX, integer, natural, pop_count, wrong_number};
+use super::values::{
+    Checked, NO_KEY_ERROR, ReplySize, copy, copy_range, insert, number, open, remove_all,
+    scan_steps, spend,
+};
+use super::{Command, ONE_KEY, Replied, TWO_KEYS, Words, row};
+
+use End::{Left, Right};
+
+pub(super) const COMMANDS: &[Command] = &[
+    row("llen", 2, ONE_KEY, Read, llen),
+    row("lindex", 3, ONE_KEY, Read, lindex),
+    row("lrange", 4, ONE_KEY, Read, lrange),
+    row("lpos", -3, ONE_KEY, Read, lpos),
+    row("lpush", -3, ONE_KEY, Count, |draft, words| push(draft, words, Left)),
+    row("rpush", -3, ONE_KEY, Count, |draft, words| push(draft, words, Right)),
+    row("lpushx", -3, ONE_KEY, Count, |draft, words| push_if_exists(draft, words, Left)),
+    row("rpushx", -3, ONE_KEY, Count, |draft, words| push_if_exists(draft, words, Right)),
+    row("lpop", -2, ONE_KEY, Write, |draft, words| pop(draft, words, Left)),
+    row("rpop", -2, ONE_KEY, Write, |draft, words| pop(draft, words, Right)),
+    row("lset", 4, ONE_KEY, Write, lset),
+    row("linsert", 5, ONE_KEY, Write, linsert),
+    row("ltrim", 4, ONE_KEY, Write, ltrim),
+    row("lrem", 4, ONE_KEY, Write, lrem),
+    row("rpoplpush", 3, TWO_KEYS, Write, |draft, words| move_one(draft, words, [Right, Left])),
+    row("lmove", 5, TWO_KEYS, Write, |draft, words| {
+        move_one(draft, words, [End::parse(words[3])?, End::parse(words[4])?])
+    }),
+];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum End {
+    Left,
+    Right,
+}
+
+impl End {
+    fn parse(word: &[u8]) -> Checked<Self> {
+        match &*Keyword::of(word) {
+            b"left" => Ok(Left),
+            b"right" => Ok(Right),
+            _ => Err(SYNTAX),
+        }
+    }
+
+    /// The end from which a count with this sign begins.
+    fn of_sign(count: i64) -> Self {
+        if count < 0 { Right } else { Left }
+    }
+
+    /// The index of the first of `count` elements at this end of a list.
+    fn start(self, count: usize, length: usize) -> usize {
+        if self == Left { 0 } else { length.saturating_sub(count) }
+    }
+}
+
+/// Opens the list of a command, and tells its length.
+fn open_list(draft: &mut Draft, words: Words) -> Checked<(KeyId, usize)> {
+    let key = open(draft, words[1], Kind::List)?;
+    Ok((key, draft.items(key).len()))
+}
+
+/// The indexes of up to `most` elements that equal a word, from an end on. It reads at most `reach`
+/// elements.
+fn positions(
+    draft: &mut Draft,
+    (key, word): (KeyId, &[u8]),
+    end: End,
+    most: usize,
+    reach: usize,
+) -> Checked<Vec<usize>> {
+    const BLOCK: usize = 128;
+    let (length, mut found) = (draft.items(key).len(), Vec::new());
+    let reach = reach.min(length);
+    for read in (0..reach).step_by(BLOCK) {
+        let (count, before) = (BLOCK.min(reach - read), found.len());
+        let start = if end == Left { read } else { length - read - count };
+        spend(draft, scan_steps(draft, key, count, word))?;
+        let block = (start..).zip(draft.items(key).range(start..start + count));
+        found.extend(block.filter(|(_, item)| *item == word).map(|(at, _)| at));
+        if end == Right {
+            found[before..].reverse();
+        }
+        if found.len() >= most {
+            break;
+        }
+    }
+    found.truncate(most);
+    Ok(found)
+}
+
+/// Redis takes a count of 0 for no limit.
+fn or_all(count: usize) -> usize {
+    if count == 0 { usize::MAX } else { count }
+}
+
+fn index(word: &[u8], length: usize) -> Checked<Option<usize>> {
+    Ok(Ranks::parse(word, word)?.among(length).next())
+}
+
+fn llen(draft: &mut Draft, words: Words) -> Replied {
+    Ok(number(open_list(draft, words)?.1))
+}
+
+fn lindex(draft: &mut Draft, words: Words) -> Replied {
+    match open_list(draft, words)? {
+        (_, 0) => Ok(Reply::Null),
+        (key, length) => Ok(copy(draft, key, index(words[2], length)?.unwrap_or(length))?),
+    }
+}
+
+fn lrange(draft: &mut Draft, words: Words) -> Replied {
+    let (ranks, (key, length)) = (Ranks::parse(words[2], words[3])?, open_list(draft, words)?);
+    Ok(Reply::Array(copy_range(draft, key, ranks.among(length))?))
+}
+
+fn lpos(draft: &mut Draft, words: Words) -> Replied {
+    let (mut rank, mut count, mut reach) = (1, None, 0);
+    for option in words[3..].chunks(2) {
+        let &[name, value] = option else { return Err(SYNTAX.into()) };
+        match &*Keyword::of(name) {
+            b"rank" if value == b"0" => {
+                return Err("ERR RANK can't be zero: use 1 to start from the first match, 2 from \
+                            the second ... or use negative to start from the end of the list"
+                    .into());
+            }
+            b"rank" => rank = integer(value)?,
+            b"count" => count = Some(natural(value).ok_or("ERR COUNT can't be negative")?),
+            b"maxlen" => reach = natural(value).ok_or("ERR MAXLEN can't be negative")?,
+            _ => return Err(SYNTAX.into()),
+        }
+    }
+    let ((key, _), skipped) = (open_list(draft, words)?, rank.unsigned_abs() as usize - 1);
+    let most = count.map_or(1, or_all).saturating_add(skipped);
+    let found = positions(draft, (key, words[2]), End::of_sign(rank), most, or_all(reach))?;
+    let mut found = found.into_iter().skip(skipped).map(number);
+    ReplySize::default().add(draft, found.len(), 0)?;
+    Ok(match count {
+        Some(_) => Reply::Array(found.collect()),
+        None => found.next().unwrap_or(Reply::Null),
+    })
+}
+
+fn push(draft: &mut Draft, words: Words, end: End) -> Replied {
+    let (key, length) = open_list(draft, words)?;
+    match (end, &words[2..]) {
+        (Left, many @ [_, _, ..]) => {
+            insert(draft, key, Kind::List, 0, &many.iter().rev().copied().collect::<Vec<_>>());
+        }
+        (_, new) => insert(draft, key, Kind::List, end.start(0, length), new),
+    }
+    Ok(number(length + words.len() - 2))
+}
+
+fn push_if_exists(draft: &mut Draft, words: Words, end: End) -> Replied {
+    match open_list(draft, words)? {
+        (_, 0) => Ok(Reply::Integer(0)),
+        _ => push(draft, words, end),
+    }
+}
+
+fn pop(draft: &mut Draft, words: Words, end: End) -> Replied {
+    if words.len() > 3 {
+        return Err(wrong_number(words));
+    }
+    let (wanted, (key, length)) = (pop_count(words)?, open_list(draft, words)?);
+    let count = wanted.unwrap_or(1).min(length);
+    let start = end.start(count, length);
+    let reply = match wanted {
+        None => copy(draft, key, start)?,
+        Some(_) if length == 0 => Reply::NullArray,
+        Some(_) => {
+            let mut popped = copy_range(draft, key, start..start + count)?;
+            if end == Right {
+                popped.reverse();
+            }
+            Reply::Array(popped)
+        }
+    };
+    draft.splice(key, start..start + count, &[]);
+    Ok(reply)
+}
+
+fn lset(draft: &mut Draft, words: Words) -> Replied {
+    let (key, length @ 1..) = open_list(draft, words)? else { return Err(NO_KEY_ERROR.into()) };
+    let at = index(words[2], length)?.ok_or("ERR index out of range")?;
+    draft.splice(key, at..at + 1, &words[3..]);
+    Ok(Reply::OK)
+}
+
+fn linsert(draft: &mut Draft, words: Words) -> Replied {
+    let after = match &*Keyword::of(words[2]) {
+        b"before" => 0,
+        b"after" => 1,
+        _ => return Err(SYNTAX.into()),
+    };
+    let (key, length @ 1..) = open_list(draft, words)? else { return Ok(Reply::Integer(0)) };
+    let [at] = positions(draft, (key, words[3]), Left, 1, length)?[..] else {
+        return Ok(Reply::Integer(-1));
+    };
+    draft.splice(key, at + after..at + after, &words[4..]);
+    Ok(number(length + 1))
+}
+
+fn ltrim(draft: &mut Draft, words: Words) -> Replied {
+    let (ranks, (key, length)) = (Ranks::parse(words[2], words[3])?, open_list(draft, words)?);
+    let kept = ranks.among(length);
+    // For `WATCH` this changes the key, even if it removes nothing.
+    draft.set_kind(key, Kind::List);
+    draft.splice(key, kept.end..length, &[]);
+    draft.splice(key, 0..kept.start, &[]);
+    Ok(Reply::OK)
+}
+
+fn lrem(draft: &mut Draft, words: Words) -> Replied {
+    let (count, (key, length)) = (integer(words[2])?, open_list(draft, words)?);
+    let most = or_all(count.unsigned_abs() as usize);
+    let mut found = positions(draft, (key, words[3]), End::of_sign(count), most, length)?;
+    if count < 0 {
+        found.reverse();
+    }
+    remove_all(draft, key, &found);
+    Ok(number(found.len()))
+}
+
+fn move_one(draft: &mut Draft, words: Words, [from, to]: [End; 2]) -> Replied {
+    let (source, length) = open_list(draft, words)?;
+    let at = from.start(1, length);
+    let Reply::Bulk(element) = copy(draft, source, at)? else { return Ok(Reply::Null) };
+    let target = open(draft, words[2], Kind::List)?;
+    draft.splice(source, at..at + 1, &[]);
+    insert(draft, target, Kind::List, to.start(0, draft.items(target).len()), &[&element]);
+    Ok(Reply::Bulk(element))
+}

@@ -1,0 +1,206 @@
+//! The 80-bit numbers of x87, in which Redis computes `INCRBYFLOAT`. With doubles, 0.1 + 0.2 would
+//! show as 0.30000000000000004, and not as 0.3.
+//!
+//! Sums and texts are exact. A text is read with more than 100 bits, and then rounded to 64.
+
+use core::fmt::Write as _;
+
+use crate::redis::draft::Draft;
+
+use super::values::{Checked, spend};
+
+/// Redis reads no longer text.
+const TEXT_BYTES_MAX: usize = 5119;
+
+/// The exponents of the largest number and of the smallest one.
+const EXPONENT_MAX: i32 = 16384 - 64;
+const EXPONENT_MIN: i32 = -16445 - 64;
+
+/// `mantissa` times 2 to the `exponent`. The mantissa is 0, or has its highest bit set. With an
+/// exponent above [`EXPONENT_MAX`] it is infinite.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LongDouble {
+    is_negative: bool,
+    mantissa: u64,
+    exponent: i32,
+}
+
+impl LongDouble {
+    pub(super) const ZERO: Self = Self { is_negative: false, mantissa: 0, exponent: EXPONENT_MIN };
+
+    /// Reads all of a text as C's `strtold` does. `None` also if it is NaN or out of range.
+    pub(super) fn parse(text: &[u8]) -> Option<Self> {
+        let text = core::str::from_utf8(text).ok().filter(|text| text.len() <= TEXT_BYTES_MAX)?;
+        let is_negative = text.starts_with('-');
+        let text = text.strip_prefix(['-', '+']).unwrap_or(text);
+        if text.eq_ignore_ascii_case("inf") || text.eq_ignore_ascii_case("infinity") {
+            return Some(Self { is_negative, mantissa: 1 << 63, exponent: EXPONENT_MAX + 1 });
+        }
+        let (text, radix, marks) = match text.strip_prefix("0x").or(text.strip_prefix("0X")) {
+            Some(text) => (text, 16, ['p', 'P']),
+            None => (text, 10, ['e', 'E']),
+        };
+        let (digits, power) = text.split_once(marks).unwrap_or((text, "0"));
+        let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
+        // Wherever bits are lost, the lowest one is set. So no such number is taken for a tie.
+        let (mut bits, mut places) = (0_u128, -(fraction.len() as i32));
+        for digit in whole.chars().chain(fraction.chars()) {
+            let digit = u128::from(digit.to_digit(radix)?);
+            match bits >> 120 {
+                0 => bits = bits * u128::from(radix) + digit,
+                _ => (bits, places) = (bits | u128::from(digit != 0), places + 1),
+            }
+        }
+        let power = parse_power(power).filter(|_| whole.len() + fraction.len() > 0)?;
+        if bits == 0 {
+            return Some(Self { is_negative, ..Self::ZERO });
+        }
+        let (bits, exponent) = match radix {
+            16 => (bits, power + 4 * places),
+            _ => times_power_of_ten(bits, power + places)?,
+        };
+        let number = Self::rounded(is_negative, bits, exponent);
+        (EXPONENT_MIN..=EXPONENT_MAX).contains(&number.exponent).then_some(number)
+    }
+
+    /// At most the steps of reading a text as a number of any kind.
+    pub(super) fn parse_steps(text: &[u8]) -> usize {
+        let has_long_power =
+            text.iter().rev().skip(4).take(TEXT_BYTES_MAX).any(|of| of | 32 == b'e');
+        text.len() + if has_long_power { 1500 } else { 0 }
+    }
+
+    /// The nearest number to `bits` times 2 to the `exponent`. A tie goes to the even one.
+    fn rounded(is_negative: bool, bits: u128, exponent: i32) -> Self {
+        if bits == 0 {
+            return Self::ZERO;
+        }
+        let zeros = bits.leading_zeros();
+        let mantissa = shift_to_nearest(bits << zeros, 64);
+        let carry = (mantissa >> 64) as i32;
+        let exponent = exponent + 64 - zeros as i32 + carry;
+        Self { is_negative, mantissa: (mantissa >> carry) as u64, exponent }
+    }
+
+    pub(super) fn is_infinite(self) -> bool {
+        self.exponent > EXPONENT_MAX
+    }
+
+    /// Whether it is neither 0 nor infinite.
+    pub(super) fn is_ordinary(self) -> bool {
+        self.mantissa != 0 && !self.is_infinite()
+    }
+
+    pub(super) fn to_double(self) -> f64 {
+        let half = (self.exponent / 2).clamp(-1000, 1000);
+        let size = self.mantissa as f64 * 2_f64.powi(half) * 2_f64.powi(self.exponent - half);
+        if self.is_negative { -size } else { size }
+    }
+
+    /// The text of a sum, as Redis stores it.
+    pub(super) fn add_as_text(self, other: Self, draft: &mut Draft) -> Checked<String> {
+        let sum = self.plus(other);
+        if [self, other, sum].into_iter().any(Self::is_infinite) {
+            return Err("ERR increment would produce NaN or Infinity");
+        }
+        spend(draft, 60 + (sum.exponent.max(0) as usize / 32).pow(2))?;
+        Ok(sum.text())
+    }
+
+    fn plus(self, other: Self) -> Self {
+        let is_larger = (self.exponent, self.mantissa) >= (other.exponent, other.mantissa);
+        let (large, small) = if is_larger { (self, other) } else { (other, self) };
+        let [one, two] = [large, small].map(|of| u128::from(of.mantissa) << 63);
+        let two = shift_to_odd(two, large.exponent.abs_diff(small.exponent));
+        let bits = if large.is_negative == small.is_negative { one + two } else { one - two };
+        Self::rounded(large.is_negative, bits, large.exponent - 63)
+    }
+
+    /// What `%.17Lf` writes, without the zeros at the end.
+    fn text(self) -> String {
+        const ONE: u128 = 10_u128.pow(17);
+        let right = self.exponent.min(0).unsigned_abs();
+        let scaled = shift_to_nearest(u128::from(self.mantissa) * ONE, right);
+        // Each limb has 17 digits. The first one is the fraction.
+        let mut limbs = vec![scaled % ONE, scaled / ONE % ONE, scaled / ONE / ONE];
+        let mut left = self.exponent.max(0);
+        while left > 0 {
+            let (shift, mut carry) = (left.min(56), 0);
+            for limb in &mut limbs {
+                let product = (*limb << shift) + carry;
+                (*limb, carry) = (product % ONE, product / ONE);
+            }
+            limbs.push(carry);
+            left -= shift;
+        }
+        let mut digits = String::with_capacity(17 * limbs.len());
+        limbs.iter().rev().for_each(|limb| _ = write!(digits, "{:017}", *limb as u64));
+        let (whole, fraction) = digits.split_at(digits.len() - 17);
+        let (whole, fraction) = (whole.trim_start_matches('0'), fraction.trim_end_matches('0'));
+        let sign = if self.is_negative && scaled != 0 { "-" } else { "" };
+        let point = if fraction.is_empty() { "" } else { "." };
+        [sign, if whole.is_empty() { "0" } else { whole }, point, fraction].concat()
+    }
+}
+
+/// Reads an exponent. One that is far out of range stays so.
+fn parse_power(text: &str) -> Option<i32> {
+    let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
+    let add = |sum: i32, digit: char| Some((sum * 10 + digit.to_digit(10)? as i32).min(1 << 20));
+    let size = digits.chars().try_fold(0, add).filter(|_| !digits.is_empty())?;
+    Some(if text.starts_with('-') { -size } else { size })
+}
+
+/// The product as bits and a binary exponent. `None`: it is out of range.
+fn times_power_of_ten(mut bits: u128, power: i32) -> Option<(u128, i32)> {
+    const FIVES: u32 = 8;
+    let (mut left, mut exponent) = (Some(power.unsigned_abs()).filter(|of| *of < 5000)?, power);
+    while left > 0 {
+        let (factor, zeros) = (5_u128.pow(left.min(FIVES)), bits.leading_zeros());
+        (bits, exponent) = (bits << zeros, exponent - zeros as i32);
+        (bits, exponent) = match power > 0 {
+            true => (shift_to_odd(bits, 19) * factor, exponent + 19),
+            false => ((bits / factor) | u128::from(!bits.is_multiple_of(factor)), exponent),
+        };
+        left -= left.min(FIVES);
+    }
+    Some((bits, exponent))
+}
+
+/// Shifts to the right, and sets the lowest bit if any is lost.
+fn shift_to_odd(bits: u128, by: u32) -> u128 {
+    let kept = bits.unbounded_shr(by);
+    kept | u128::from(kept.unbounded_shl(by) != bits)
+}
+
+/// Shifts to the right, and rounds to the nearest number. A tie goes to the even one.
+fn shift_to_nearest(bits: u128, by: u32) -> u128 {
+    let (kept, half) = (bits.unbounded_shr(by), 1_u128.unbounded_shl(by.wrapping_sub(1)));
+    let lost = bits - kept.unbounded_shl(by);
+    kept + u128::from(half != 0 && (lost > half || lost == half && kept % 2 == 1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sums_have_the_digits_that_redis_gives_them() {
+        for (one, other, sum) in [
+            ("0.1", "0.2", "0.3"),
+            ("10.6", "1000", "1010.59999999999999998"),
+            ("1010.59999999999999998", "1e30", "1000000000000000000024696061952"),
+            ("5.0e3", "-.5E+4", "0"),
+            ("0", "-1e-20", "0"),
+            ("-0x1.8p1", "+1.", "-2"),
+            ("18446744073709551615", "2", "18446744073709551616"),
+        ] {
+            let [one, other] = [one, other].map(|of| LongDouble::parse(of.as_bytes()).unwrap());
+            assert_eq!(one.plus(other).text(), sum);
+        }
+        for text in ["", ".", "-", "1e", "e1", " 1", "1 ", "nan", "0x", "--1", "1e4933", "1e-4960"]
+        {
+            assert!(LongDouble::parse(text.as_bytes()).is_none(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! The commands that choose elements at random. The choice follows from the time and from the work
+//! that the draft has done, so it is not for secrets.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
+use crate::engine::store::Kind;
+use crate::redis::draft::{Draft, KeyId};
+use crate::redis::reply::Reply;
+
+use super::Access::{Read, Write};
+use super::arguments::{Keyword, SYNTAX, integer, pop_count};
+use super::sorted_sets::{SortedSet, member_of, score_of};
+use super::values::{Checked, ReplySize, bulk, open, remove_all, search_steps, spend};
+use super::{Command, ONE_KEY, Replied, Words, row};
+
+pub(super) const COMMANDS: &[Command] = &[
+    row("spop", -2, ONE_KEY, Write, spop),
+    row("srandmember", -2, ONE_KEY, Read, |draft, words| show(draft, words, Kind::Set)),
+    row("hrandfield", -2, ONE_KEY, Read, |draft, words| show(draft, words, Kind::Hash)),
+    row("zrandmember", -2, ONE_KEY, Read, |draft, words| show(draft, words, Kind::SortedSet)),
+];
+
+/// The indexes of `count` different elements, or of all. With a negative count they may repeat.
+fn choose(draft: &mut Draft, length: usize, count: i64) -> Checked<Vec<usize>> {
+    let wanted = count.unsigned_abs() as usize;
+    let wanted = if count < 0 && length > 0 { wanted } else { wanted.min(length) };
+    ReplySize::default().add(draft, wanted, 0)?;
+    spend(draft, wanted * (8 + search_steps(length, b"")))?;
+    let seed = (draft.now.utc.as_nanos(), draft.budget.spent(), length);
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+    let below = |turn: usize, end: usize| hasher.hash_one((seed, turn)) as usize % end;
+    if count < 0 {
+        return Ok((0..wanted).map(|turn| below(turn, length)).collect());
+    }
+    // The first steps of a Fisher-Yates shuffle, which notes only the indexes that have moved.
+    let mut moved = BTreeMap::new();
+    let swap = |turn: usize| {
+        let (at, first) = (turn + below(turn, length - turn), moved.remove(&turn).unwrap_or(turn));
+        if at == turn { first } else { moved.insert(at, first).unwrap_or(at) }
+    };
+    Ok((0..wanted).map(swap).collect())
+}
+
+fn spop(draft: &mut Draft, words: Words) -> Replied {
+    if words.len() > 3 {
+        return Err(SYNTAX.into());
+    }
+    let (count, key) = (pop_count(words)?, open(draft, words[1], Kind::Set)?);
+    let mut chosen = choose(draft, draft.items(key).len(), count.unwrap_or(1) as i64)?;
+    chosen.sort_unstable();
+    let mut size = ReplySize::default();
+    let members = chosen.iter().map(|at| size.copy(draft, key, *at));
+    let mut members = members.collect::<Checked<Vec<_>>>()?;
+    remove_all(draft, key, &chosen);
+    Ok(if count.is_some() { Reply::Set(members) } else { members.pop().unwrap_or(Reply::Null) })
+}
+
+fn show(draft: &mut Draft, words: Words, kind: Kind) -> Replied {
+    if kind == Kind::Set && words.len() > 3 {
+        return Err(SYNTAX.into());
+    }
+    let count = words.get(2).copied().map(integer).transpose()?;
+    if count == Some(i64::MIN) {
+        return Err("ERR value is out of range, value must between -9223372036854775807 and \
+                    9223372036854775807"
+            .into());
+    }
+    let option = if kind == Kind::Hash { b"withvalues" } else { b"withscores" };
+    let has_pairs = match words.get(3..).unwrap_or_default() {
+        [] => false,
+        [word] if *Keyword::of(word) == *option => true,
+        _ => return Err(SYNTAX.into()),
+    };
+    if has_pairs && count.is_some_and(|count| count.abs() > i64::MAX / 2) {
+        return Err("ERR value is out of range".into());
+    }
+    let key = open(draft, words[1], kind)?;
+    let length = SortedSet(key).len(draft) >> u8::from(kind == Kind::Hash);
+    let (mut size, mut elements) = (ReplySize::default(), Vec::new());
+    for at in choose(draft, length, count.unwrap_or(1))? {
+        let pair = element(draft, &mut size, (key, kind), at)?;
+        elements.extend(pair.into_iter().take(1 + usize::from(has_pairs)));
+    }
+    Ok(match count {
+        None => elements.pop().unwrap_or(Reply::Null),
+        Some(_) if has_pairs => Reply::Pairs(elements),
+        Some(_) => Reply::Array(elements),
+    })
+}
+
+/// A member with its score, or a field with its value.
+fn element(
+    draft: &mut Draft,
+    size: &mut ReplySize,
+    (key, kind): (KeyId, Kind),
+    at: usize,
+) -> Checked<[Reply; 2]> {
+    Ok(match kind {
+        Kind::Hash => [size.copy(draft, key, 2 * at)?, size.copy(draft, key, 2 * at + 1)?],
+        Kind::SortedSet => {
+            size.add(draft, 2, draft.items(key).get(at).map_or(0, <[u8]>::len))?;
+            let item = draft.items(key).get(at).unwrap_or_default();
+            [bulk(member_of(item)), Reply::Double(score_of(item))]
+        }
+        _ => [size.copy(draft, key, at)?, Reply::Null],
+    })
+}

@@ -1,0 +1,184 @@
+//! The commands that go through all keys of a database, or through all elements of a key.
+//!
+//! A cursor is a position among hashes: of the names of keys, or of the elements. So whatever exists
+//! during a whole scan is shown exactly once, no matter what else is added or removed.
+
+use crate::engine::store::{Kind, PAGES};
+use crate::redis::draft::{BYTES_PER_STEP, Draft};
+use crate::redis::reply::{Decimal, Reply, general};
+
+use super::Access::{List, Read};
+use super::arguments::{Keyword, SYNTAX, integer};
+use super::glob::Glob;
+use super::sorted_sets::{SortedSet, member_of, score_of};
+use super::values::{Checked, ELEMENT_BYTES, ReplySize, bulk, number, open, spend, type_name};
+use super::{Command, NO_KEY, ONE_KEY, Replied, Words, row};
+
+pub(super) const COMMANDS: &[Command] = &[
+    row("dbsize", 1, NO_KEY, Read, dbsize),
+    row("keys", 2, NO_KEY, List, keys),
+    row("scan", -2, NO_KEY, List, scan),
+    row("hscan", -3, ONE_KEY, Read, |draft, words| scan_key(draft, words, Kind::Hash)),
+    row("sscan", -3, ONE_KEY, Read, |draft, words| scan_key(draft, words, Kind::Set)),
+    row("zscan", -3, ONE_KEY, Read, |draft, words| scan_key(draft, words, Kind::SortedSet)),
+];
+
+/// The steps after which `SCAN` ends, besides those for its count. They are enough for all pages of a
+/// nearly empty store, and fewer than those of a first try.
+const SCAN_STEPS: u64 = 12_000;
+
+/// A higher `COUNT` is taken for this one.
+const COUNT_MAX: usize = 10_000;
+
+/// The same with `TYPE`, for which each key is opened.
+const TYPED_COUNT_MAX: usize = 500;
+
+/// About the most bytes of a reply that shows elements. Nearly every key is shown in one.
+const PART_BYTES: usize = 1 << 20;
+
+struct Options<'a> {
+    pattern: &'a [u8],
+    count: usize,
+    type_name: Option<&'a [u8]>,
+}
+
+impl<'a> Options<'a> {
+    fn parse(words: Words<'a>, names: &[&[u8]]) -> Checked<Self> {
+        let mut options = Self { pattern: b"*", count: 10, type_name: None };
+        for option in words.chunks(2) {
+            let &[name, value] = option else { return Err(SYNTAX) };
+            match &*Keyword::of(name) {
+                name if !names.contains(&name) => return Err(SYNTAX),
+                b"match" => options.pattern = value,
+                b"type" => options.type_name = Some(value),
+                _ => match integer(value)? {
+                    ..1 => return Err(SYNTAX),
+                    count => options.count = count as usize,
+                },
+            }
+        }
+        Ok(options)
+    }
+}
+
+/// Reads a cursor as C's `strtoul` does.
+fn cursor(word: &[u8]) -> Checked<u64> {
+    let size = |digits| core::str::from_utf8(digits).ok()?.parse::<u64>().ok();
+    match word {
+        [] => Some(0),
+        [b'-', b'0'..=b'9', ..] => size(&word[1..]).map(u64::wrapping_neg),
+        _ => size(word),
+    }
+    .ok_or("ERR invalid cursor")
+}
+
+fn with_cursor(cursor: u64, elements: Vec<Reply>) -> Reply {
+    Reply::Array(vec![bulk(&Decimal::of(cursor as i64)), Reply::Array(elements)])
+}
+
+fn dbsize(draft: &mut Draft, _: Words) -> Replied {
+    let mut count = 0_usize;
+    for page in 0..PAGES {
+        draft.names_in(page, |_| count += 1);
+        spend(draft, 0)?;
+    }
+    Ok(number(count))
+}
+
+/// The names that match a pattern, from one page after the other.
+struct Names<'a> {
+    glob: Glob<'a>,
+    size: ReplySize,
+    found: Vec<Reply>,
+    /// How many names it has read, with those that do not match.
+    read: usize,
+}
+
+impl<'a> Names<'a> {
+    fn new(pattern: &'a [u8], draft: &Draft) -> Self {
+        let (size, found, read) = Default::default();
+        Self { glob: Glob::new(pattern, draft), size, found, read }
+    }
+
+    fn read_page(&mut self, draft: &mut Draft, page: usize) -> Checked {
+        let (before, mut bytes) = (self.found.len(), 0);
+        draft.names_in(page, |name| {
+            self.read += 1;
+            if self.glob.matches(name) {
+                bytes += name.len();
+                self.found.push(bulk(name));
+            }
+        });
+        self.glob.settle(draft)?;
+        self.size.add(draft, self.found.len() - before, bytes)
+    }
+}
+
+fn keys(draft: &mut Draft, words: Words) -> Replied {
+    let mut names = Names::new(words[1], draft);
+    (0..PAGES).try_for_each(|page| names.read_page(draft, page))?;
+    Ok(Reply::Array(names.found))
+}
+
+fn scan(draft: &mut Draft, words: Words) -> Replied {
+    let mut page = cursor(words[1])?.min(PAGES as u64) as usize;
+    let options = Options::parse(&words[2..], &[b"match", b"count", b"type"])?;
+    let count = options.count.min(options.type_name.map_or(COUNT_MAX, |_| TYPED_COUNT_MAX));
+    let steps_max = draft.budget.spent() + SCAN_STEPS + 16 * count as u64;
+    let mut names = Names::new(options.pattern, draft);
+    while page < PAGES && names.read < count && draft.budget.spent() < steps_max {
+        names.read_page(draft, page)?;
+        page += 1;
+    }
+    if let Some(wanted) = options.type_name {
+        names.found.retain(|name| {
+            let key = match name {
+                Reply::Bulk(name) if draft.spend(0) => draft.open(name),
+                _ => return false,
+            };
+            type_name(draft.kind(key)).eq_ignore_ascii_case(wanted)
+        });
+    }
+    Ok(with_cursor((page % PAGES) as u64, names.found))
+}
+
+/// The position of an element in a scan: its FNV-1a hash, mixed. All nodes must agree on it.
+fn position(element: &[u8]) -> u64 {
+    let add = |hash: u32, byte: &u8| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
+    element.iter().fold(0x811c_9dc5, add).wrapping_mul(0x9e37_79b1).into()
+}
+
+fn scan_key(draft: &mut Draft, words: Words, kind: Kind) -> Replied {
+    const END: u64 = 1 << u32::BITS;
+    let (start, key) = (cursor(words[2])? % END, open(draft, words[1], kind)?);
+    if draft.kind(key).is_none() {
+        return Ok(with_cursor(0, Vec::new()));
+    }
+    let pattern = Options::parse(&words[3..], &[b"match", b"count"])?.pattern;
+    let (items, count) = (draft.items(key).clone(), SortedSet(key).len(draft));
+    spend(draft, count + 8 * items.size() / BYTES_PER_STEP)?;
+    let parts = (items.size() + count * ELEMENT_BYTES) / PART_BYTES + 1;
+    let end = END.min(start + END.div_ceil(parts as u64));
+    let (mut glob, mut size) = (Glob::new(pattern, draft), ReplySize::default());
+    let (mut found, mut items) = (Vec::new(), items.range(0..count));
+    while let Some(item) = items.next() {
+        let name = if kind == Kind::SortedSet { member_of(item) } else { item };
+        let value = (kind == Kind::Hash).then(|| items.next().unwrap_or_default());
+        if (start..end).contains(&position(name)) && glob.matches(name) {
+            size.add(draft, 2, item.len() + value.map_or(0, <[u8]>::len))?;
+            found.push(bulk(name));
+            found.extend(value.map(bulk));
+            found.extend((kind == Kind::SortedSet).then(|| score_text(score_of(item))));
+        }
+    }
+    glob.settle(draft)?;
+    Ok(with_cursor(end % END, found))
+}
+
+/// `ZSCAN` has scores as text, and writes integers up to 2^62 in full.
+fn score_text(score: f64) -> Reply {
+    match score.fract() == 0.0 && score.abs() <= (1_u64 << 62) as f64 {
+        true => bulk(&Decimal::of(score as i64)),
+        false => Reply::Bulk(general(score, 17).into_bytes()),
+    }
+}

@@ -1,0 +1,211 @@
+//! The items of a sorted set: how to find, add and remove its members.
+
+use core::ops::Range;
+
+use crate::engine::store::Kind;
+use crate::redis::commands::values::{
+    Checked, ReplySize, SMALL_MAX, bulk, insert, open, remove_all, replace, scan_steps,
+    search_steps, spend,
+};
+use crate::redis::draft::{BYTES_PER_STEP, Draft, KeyId};
+use crate::redis::reply::Reply;
+
+const SCORE_BYTES: usize = 8;
+const SIGN: u64 = 1 << 63;
+
+/// The item of a member. It has no negative zero.
+pub(super) fn item(score: f64, member: &[u8]) -> Vec<u8> {
+    let bits = (score + 0.0).to_bits();
+    [&if bits & SIGN == 0 { bits | SIGN } else { !bits }.to_be_bytes(), member].concat()
+}
+
+pub(in crate::redis::commands) fn score_of(item: &[u8]) -> f64 {
+    let bits = item.first_chunk().map_or(SIGN, |bytes| u64::from_be_bytes(*bytes));
+    f64::from_bits(if bits & SIGN == 0 { !bits } else { bits ^ SIGN })
+}
+
+pub(in crate::redis::commands) fn member_of(item: &[u8]) -> &[u8] {
+    item.get(SCORE_BYTES..).unwrap_or_default()
+}
+
+/// An open sorted set. It may be missing.
+#[derive(Clone, Copy)]
+pub(in crate::redis::commands) struct SortedSet(pub(in crate::redis::commands) KeyId);
+
+/// What a search for a member has found.
+pub(super) struct Found {
+    /// In a small set its rank. In a large one its index in the second half, or where it belongs.
+    at: usize,
+    pub(super) score: Option<f64>,
+}
+
+impl SortedSet {
+    pub(super) fn open(draft: &mut Draft, name: &[u8]) -> Checked<Self> {
+        open(draft, name, Kind::SortedSet).map(Self)
+    }
+
+    fn is_large(self, draft: &Draft) -> bool {
+        draft.kind(self.0) == Some(Kind::LargeSortedSet)
+    }
+
+    /// The number of members.
+    pub(in crate::redis::commands) fn len(self, draft: &Draft) -> usize {
+        draft.items(self.0).len() >> u8::from(self.is_large(draft))
+    }
+
+    pub(super) fn find(self, draft: &mut Draft, member: &[u8]) -> Checked<Found> {
+        let (items, count) = (draft.items(self.0), self.len(draft));
+        let (at, steps) = if self.is_large(draft) {
+            let at = items.partition_point(count..items.len(), |item| member_of(item) < member);
+            (at, search_steps(count, member))
+        } else {
+            let at = items.range(0..count).take_while(|item| member_of(item) != member).count();
+            (at, scan_steps(draft, self.0, at, member))
+        };
+        let score = items.get(at).filter(|item| member_of(item) == member).map(score_of);
+        spend(draft, 2 + steps).map(|()| Found { at, score })
+    }
+
+    /// How many items are `is_before`. `word` is what that compares them with.
+    pub(super) fn count_while(
+        self,
+        draft: &mut Draft,
+        word: &[u8],
+        is_before: impl FnMut(&[u8]) -> bool,
+    ) -> Checked<usize> {
+        let count = self.len(draft);
+        spend(draft, search_steps(count, word))?;
+        Ok(draft.items(self.0).partition_point(0..count, is_before))
+    }
+
+    /// The rank of a member that was found.
+    pub(super) fn rank(self, draft: &mut Draft, found: &Found) -> Checked<usize> {
+        let (items, count) = (draft.items(self.0), self.len(draft));
+        if !self.is_large(draft) {
+            return Ok(found.at);
+        }
+        let wanted = items.get(found.at).unwrap_or_default();
+        let rank = items.partition_point(0..count, |item| item < wanted);
+        spend(draft, search_steps(count, wanted)).map(|()| rank)
+    }
+
+    /// Adds a member that was searched, or changes its score.
+    pub(super) fn set(self, draft: &mut Draft, found: &Found, new: &[u8]) -> Checked {
+        let (key, at) = (self.0, found.at);
+        let old_rank = found.score.map(|_| self.rank(draft, found)).transpose()?;
+        let rank = self.count_while(draft, new, |item| item < new)?;
+        if self.is_large(draft) {
+            draft.splice(key, at..at + usize::from(old_rank.is_some()), &[new]);
+        }
+        match old_rank {
+            Some(old) if rank == old || rank == old + 1 => draft.splice(key, old..old + 1, &[new]),
+            Some(old) => {
+                draft.splice(key, old..old + 1, &[]);
+                insert(draft, key, Kind::SortedSet, rank - usize::from(rank > old), &[new]);
+            }
+            None => insert(draft, key, Kind::SortedSet, rank, &[new]),
+        }
+        self.grow(draft)
+    }
+
+    /// Replaces a key of any type by the sorted set of these items.
+    pub(super) fn store(draft: &mut Draft, name: &[u8], mut items: Vec<&[u8]>) -> Checked {
+        spend(draft, items.iter().map(|item| search_steps(items.len(), item) / 4).sum())?;
+        items.sort_unstable();
+        let key = draft.open(name);
+        replace(draft, key, Kind::SortedSet, &items);
+        Self(key).grow(draft)
+    }
+
+    /// Makes it large if it has too many members for a small one.
+    fn grow(self, draft: &mut Draft) -> Checked {
+        let count = draft.items(self.0).len();
+        if count > SMALL_MAX && !self.is_large(draft) {
+            let old = draft.items(self.0).clone();
+            spend(draft, (count + old.size() / BYTES_PER_STEP) * count.ilog2() as usize)?;
+            let mut items: Vec<_> = old.range(0..count).collect();
+            items.sort_unstable_by_key(|item| member_of(item));
+            draft.splice(self.0, count..count, &items);
+            draft.set_kind(self.0, Kind::LargeSortedSet);
+        }
+        Ok(())
+    }
+
+    /// Removes a member that was found.
+    pub(super) fn remove(self, draft: &mut Draft, found: &Found) -> Checked {
+        let rank = self.rank(draft, found)?;
+        if self.is_large(draft) {
+            draft.splice(self.0, found.at..found.at + 1, &[]);
+        }
+        draft.splice(self.0, rank..rank + 1, &[]);
+        Ok(())
+    }
+
+    pub(super) fn remove_ranks(self, draft: &mut Draft, ranks: Range<usize>) -> Checked {
+        let count = self.len(draft);
+        if ranks.is_empty() {
+            return Ok(());
+        }
+        if ranks.len() == count {
+            draft.put(self.0, None);
+            return Ok(());
+        }
+        if self.is_large(draft) {
+            let twins = self.twins(draft, ranks.clone())?;
+            remove_all(draft, self.0, &twins);
+        }
+        draft.splice(self.0, ranks, &[]);
+        Ok(())
+    }
+
+    /// The ascending indexes that the members with some ranks have in the second half. It searches
+    /// each of them, or reads the whole half if that is less work.
+    fn twins(self, draft: &mut Draft, ranks: Range<usize>) -> Checked<Vec<usize>> {
+        let (items, count) = (draft.items(self.0), self.len(draft));
+        let (half, reading) = (count..items.len(), 2 * count + items.size() / BYTES_PER_STEP);
+        let removed = items.range(ranks.clone()).take(reading / 32);
+        let searching: usize = removed.map(|item| search_steps(count, item).max(32)).sum();
+        let searches = searching + 32 < reading;
+        spend(draft, searching.min(reading))?;
+        let items = draft.items(self.0);
+        if searches {
+            let search = |of| items.partition_point(half.clone(), |item| member_of(item) < of);
+            let mut twins: Vec<_> = items.range(ranks).map(member_of).map(search).collect();
+            twins.sort_unstable();
+            return Ok(twins);
+        }
+        let removed = items.get(ranks.start)..=items.get(ranks.end - 1);
+        let all = half.clone().zip(items.range(half));
+        Ok(all.filter(|(_, item)| removed.contains(&Some(item))).map(|(at, _)| at).collect())
+    }
+
+    /// The members with some ranks as the elements of a reply, in the order and form of a listing.
+    pub(super) fn copy(
+        self,
+        draft: &mut Draft,
+        ranks: Range<usize>,
+        Listing { is_reversed, has_scores }: Listing,
+    ) -> Checked<Vec<Reply>> {
+        let (mut size, scores) = (ReplySize::default(), if has_scores { ranks.len() } else { 0 });
+        size.add(draft, scores, 0)?;
+        size.add_range(draft, self.0, ranks.clone())?;
+        let mut elements = Vec::with_capacity(ranks.len() + scores);
+        for item in draft.items(self.0).range(ranks) {
+            elements.push(bulk(member_of(item)));
+            elements.extend(has_scores.then(|| Reply::Double(score_of(item))));
+        }
+        match (is_reversed, has_scores) {
+            (true, true) => elements.as_chunks_mut::<2>().0.reverse(),
+            (true, false) => elements.reverse(),
+            (false, _) => {}
+        }
+        Ok(elements)
+    }
+}
+
+/// How a reply lists members.
+#[derive(Clone, Copy)]
+pub(super) struct Listing {
+    pub(super) is_reversed: bool,
+    pub(super) has_scores: bool,
+}

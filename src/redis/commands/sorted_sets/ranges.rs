@@ -1,0 +1,150 @@
+//! The commands for a range of a sorted set: by rank, by score, or by the bytes of the members.
+
+use core::ops::Range;
+
+use crate::redis::commands::arguments::{Keyword, Ranks, SYNTAX, any_double, integer};
+use crate::redis::commands::long_double::LongDouble;
+use crate::redis::commands::values::{Checked, number, spend};
+use crate::redis::commands::{Replied, Words};
+use crate::redis::draft::Draft;
+use crate::redis::reply::Reply;
+
+use super::members::{Listing, SortedSet, member_of, score_of};
+
+/// What the ends of a range are.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum By {
+    Rank,
+    Score,
+    Lex,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Order {
+    Ascending,
+    Descending,
+}
+
+/// A place between two members.
+#[derive(Clone, Copy)]
+enum Cut<'a> {
+    First,
+    Last,
+    BelowScore(f64),
+    AboveScore(f64),
+    BelowMember(&'a [u8]),
+    AboveMember(&'a [u8]),
+}
+
+impl<'a> Cut<'a> {
+    /// The cut for the lower end of a range, and that for the upper end.
+    fn parse(word: &'a [u8], by: By) -> Checked<[Self; 2]> {
+        // Redis gives the text to `strtod`, which skips blanks, and takes nothing for 0.
+        let score = |text: &[u8]| match text {
+            [] => Ok(0.0),
+            _ => any_double(text.trim_ascii_start()).ok_or("ERR min or max is not a float"),
+        };
+        match (by, word) {
+            (By::Lex, b"-") => Ok([Self::First; 2]),
+            (By::Lex, b"+") => Ok([Self::Last; 2]),
+            (By::Lex, [b'[', of @ ..]) => Ok([Self::BelowMember(of), Self::AboveMember(of)]),
+            (By::Lex, [b'(', of @ ..]) => Ok([Self::AboveMember(of), Self::BelowMember(of)]),
+            (By::Lex, _) => Err("ERR min or max not valid string range item"),
+            (_, [b'(', of @ ..]) => {
+                score(of).map(|of| [Self::AboveScore(of), Self::BelowScore(of)])
+            }
+            (_, of) => score(of).map(|of| [Self::BelowScore(of), Self::AboveScore(of)]),
+        }
+    }
+
+    /// How many members come before it.
+    fn rank(self, draft: &mut Draft, set: SortedSet) -> Checked<usize> {
+        match self {
+            Self::First | Self::BelowScore(f64::NEG_INFINITY) => Ok(0),
+            Self::Last | Self::AboveScore(f64::INFINITY) => Ok(set.len(draft)),
+            Self::BelowScore(of) => set.count_while(draft, b"", |item| score_of(item) < of),
+            Self::AboveScore(of) => set.count_while(draft, b"", |item| score_of(item) <= of),
+            Self::BelowMember(of) => set.count_while(draft, of, |item| member_of(item) < of),
+            Self::AboveMember(of) => set.count_while(draft, of, |item| member_of(item) <= of),
+        }
+    }
+}
+
+/// Opens the set of a command, and finds the ranks of the range that follows the key.
+fn select(
+    draft: &mut Draft,
+    words: Words,
+    by: By,
+    order: Order,
+) -> Checked<(SortedSet, Range<usize>)> {
+    if by == By::Rank {
+        let (ranks, set) = (Ranks::parse(words[2], words[3])?, SortedSet::open(draft, words[1])?);
+        let count = set.len(draft);
+        return Ok((set, order.part(0..count, ranks.among(count))));
+    }
+    spend(draft, LongDouble::parse_steps(words[2]) + LongDouble::parse_steps(words[3]))?;
+    let (low, high) = if order == Order::Ascending { (2, 3) } else { (3, 2) };
+    let ([low, _], [_, high]) = (Cut::parse(words[low], by)?, Cut::parse(words[high], by)?);
+    let set = SortedSet::open(draft, words[1])?;
+    let start = low.rank(draft, set)?;
+    Ok((set, start..high.rank(draft, set)?.max(start)))
+}
+
+impl Order {
+    /// The part of some ranks that has these positions in this order, as far as they exist.
+    pub(super) fn part(self, all: Range<usize>, positions: Range<usize>) -> Range<usize> {
+        let [start, end] = [positions.start, positions.end].map(|at| at.min(all.len()));
+        match self {
+            Self::Ascending => all.start + start..all.start + end,
+            Self::Descending => all.end - end..all.end - start,
+        }
+    }
+}
+
+/// `ZRANGE`, whose options say what the names of its older forms say.
+pub(super) fn list(draft: &mut Draft, words: Words, form: Option<(By, Order)>) -> Replied {
+    let ((mut by, mut order), mut rest) = (form.unzip(), &words[4..]);
+    let (mut has_scores, mut offset, mut limit) = (false, 0, -1);
+    while let Some(word) = rest.split_off_first() {
+        match (&*Keyword::of(word), rest) {
+            (b"withscores", _) => has_scores = true,
+            (b"limit", [first, second, others @ ..]) => {
+                (offset, limit, rest) = (integer(first)?, integer(second)?, others);
+            }
+            (b"rev", _) if order.is_none() => order = Some(Order::Descending),
+            (b"byscore", _) if by.is_none() => by = Some(By::Score),
+            (b"bylex", _) if by.is_none() => by = Some(By::Lex),
+            _ => return Err(SYNTAX.into()),
+        }
+    }
+    let (by, order) = (by.unwrap_or(By::Rank), order.unwrap_or(Order::Ascending));
+    if by == By::Rank && limit != -1 {
+        return Err(
+            "ERR syntax error, LIMIT is only supported in combination with either BYSCORE \
+                    or BYLEX"
+                .into(),
+        );
+    }
+    if by == By::Lex && has_scores {
+        return Err("ERR syntax error, WITHSCORES not supported in combination with BYLEX".into());
+    }
+    let (set, mut ranks) = select(draft, words, by, order)?;
+    if by != By::Rank {
+        let [offset, limit] = [offset, limit].map(|of| usize::try_from(of).unwrap_or(usize::MAX));
+        ranks = order.part(ranks, offset..offset.saturating_add(limit));
+    }
+    let listing = Listing { is_reversed: order == Order::Descending, has_scores };
+    set.copy(draft, ranks, listing)
+        .map(if has_scores { Reply::Pairs } else { Reply::Array })
+        .map_err(Into::into)
+}
+
+pub(super) fn count(draft: &mut Draft, words: Words, by: By) -> Replied {
+    Ok(number(select(draft, words, by, Order::Ascending)?.1.len()))
+}
+
+pub(super) fn remove(draft: &mut Draft, words: Words, by: By) -> Replied {
+    let (set, ranks) = select(draft, words, by, Order::Ascending)?;
+    set.remove_ranks(draft, ranks.clone())?;
+    Ok(number(ranks.len()))
+}

@@ -1,0 +1,284 @@
+//! The commands of strings and of the numbers in them.
+
+use std::borrow::Cow;
+
+use crate::engine::store::{Kind, Value, millis};
+use crate::redis::draft::{Draft, KeyId};
+use crate::redis::reply::{Decimal, Reply};
+
+use super::Access::{Count, Read, Write};
+use super::arguments::{
+    Keyword, NO_FLOAT, Ranks, SYNTAX, TimeForm, integer, invalid_expiry, wrong_number,
+};
+use super::long_double::LongDouble;
+use super::values::{Checked, ReplySize, bulk, copy, number, open, replace, spend};
+use super::{ALL_KEYS, Command, ONE_KEY, Replied, Words, row};
+
+pub(super) const COMMANDS: &[Command] = &[
+    row("get", 2, ONE_KEY, Read, get),
+    row("mget", -2, ALL_KEYS, Read, mget),
+    row("strlen", 2, ONE_KEY, Read, strlen),
+    row("getrange", 4, ONE_KEY, Read, getrange),
+    row("substr", 4, ONE_KEY, Read, getrange),
+    row("getex", -2, ONE_KEY, Write, getex),
+    row("getdel", 2, ONE_KEY, Write, getdel),
+    row("getset", 3, ONE_KEY, Write, getset),
+    row("set", -3, ONE_KEY, Write, set),
+    row("setnx", 3, ONE_KEY, Write, msetnx),
+    row("setex", 4, ONE_KEY, Write, |draft, words| setex(draft, words, TimeForm::Seconds)),
+    row("psetex", 4, ONE_KEY, Write, |draft, words| setex(draft, words, TimeForm::Millis)),
+    row("mset", -3, [1, -1, 2], Write, mset),
+    row("msetnx", -3, [1, -1, 2], Write, msetnx),
+    row("append", 3, ONE_KEY, Write, append),
+    row("setrange", 4, ONE_KEY, Write, setrange),
+    row("incr", 2, ONE_KEY, Count, |draft, words| add(draft, words[1], 1)),
+    row("decr", 2, ONE_KEY, Count, |draft, words| add(draft, words[1], -1)),
+    row("incrby", 3, ONE_KEY, Count, |draft, words| add(draft, words[1], integer(words[2])?)),
+    row("decrby", 3, ONE_KEY, Count, decrby),
+    row("incrbyfloat", 3, ONE_KEY, Count, incrbyfloat),
+];
+
+pub(super) const OVERFLOW: &str = "ERR increment or decrement would overflow";
+
+/// The most bytes of a string in Redis. Ours are shorter, but beyond this the error is the same.
+const REDIS_BYTES_MAX: usize = 512 << 20;
+
+/// What `SET` or `GETEX` does with the expiry.
+#[derive(Clone, Copy, Default)]
+enum Expiry<'a> {
+    #[default]
+    Unnamed,
+    Keep,
+    Remove,
+    Set(TimeForm, &'a [u8]),
+}
+
+/// The options of `SET` and `GETEX`.
+#[derive(Default)]
+struct Options<'a> {
+    must_exist: Option<bool>,
+    replies_old: bool,
+    expiry: Expiry<'a>,
+}
+
+impl<'a> Options<'a> {
+    fn parse(words: Words<'a>) -> Checked<Self> {
+        let (mut options, mut words) = (Self::default(), words.iter());
+        while let Some(word) = words.next() {
+            let mut time = |form| words.next().map(|time| Expiry::Set(form, time)).ok_or(SYNTAX);
+            match &*Keyword::of(word) {
+                b"nx" if options.must_exist != Some(true) => options.must_exist = Some(false),
+                b"xx" if options.must_exist != Some(false) => options.must_exist = Some(true),
+                b"get" => options.replies_old = true,
+                b"keepttl" => options.name_expiry(Expiry::Keep)?,
+                b"persist" => options.name_expiry(Expiry::Remove)?,
+                b"ex" => options.name_expiry(time(TimeForm::Seconds)?)?,
+                b"px" => options.name_expiry(time(TimeForm::Millis)?)?,
+                b"exat" => options.name_expiry(time(TimeForm::UnixSeconds)?)?,
+                b"pxat" => options.name_expiry(time(TimeForm::UnixMillis)?)?,
+                _ => return Err(SYNTAX),
+            }
+        }
+        Ok(options)
+    }
+
+    /// An option may be repeated, but no other one for the expiry may follow it.
+    fn name_expiry(&mut self, expiry: Expiry<'a>) -> Checked {
+        match (core::mem::replace(&mut self.expiry, expiry), expiry) {
+            (Expiry::Unnamed, _) | (Expiry::Keep, Expiry::Keep) => Ok(()),
+            (Expiry::Remove, Expiry::Remove) => Ok(()),
+            (Expiry::Set(one, _), Expiry::Set(other, _)) if one == other => Ok(()),
+            _ => Err(SYNTAX),
+        }
+    }
+
+    /// The Unix time of the expiry in milliseconds, if they give one.
+    fn expires_at(&self, draft: &Draft, words: Words) -> Result<Option<i64>, Cow<'static, str>> {
+        let Expiry::Set(form, time) = self.expiry else { return Ok(None) };
+        let time = Some(integer(time)?).filter(|time| *time > 0);
+        let at = time.and_then(|time| form.unix_millis(time, draft.millis()));
+        at.map(Some).ok_or_else(|| invalid_expiry(words))
+    }
+}
+
+fn text<'a>(draft: &'a Draft, key: KeyId) -> &'a [u8] {
+    draft.items(key).get(0).unwrap_or_default()
+}
+
+/// Sets the text of a string or of a missing key, and keeps the expiry.
+fn update(draft: &mut Draft, key: KeyId, text: &[u8]) {
+    match draft.kind(key) {
+        Some(Kind::String) => draft.splice(key, 0..usize::MAX, &[text]),
+        _ => replace(draft, key, Kind::String, &[text]),
+    }
+}
+
+fn get(draft: &mut Draft, words: Words) -> Replied {
+    let key = open(draft, words[1], Kind::String)?;
+    Ok(copy(draft, key, 0)?)
+}
+
+fn mget(draft: &mut Draft, words: Words) -> Replied {
+    let (mut size, mut texts) = (ReplySize::default(), Vec::with_capacity(words.len() - 1));
+    for name in &words[1..] {
+        texts.push(match open(draft, name, Kind::String) {
+            Ok(key) => size.copy(draft, key, 0)?,
+            Err(_) => size.add(draft, 1, 0).map(|()| Reply::Null)?,
+        });
+    }
+    Ok(Reply::Array(texts))
+}
+
+fn strlen(draft: &mut Draft, words: Words) -> Replied {
+    let key = open(draft, words[1], Kind::String)?;
+    Ok(number(text(draft, key).len()))
+}
+
+fn getrange(draft: &mut Draft, words: Words) -> Replied {
+    let Ranks(first, last) = Ranks::parse(words[2], words[3])?;
+    let key = open(draft, words[1], Kind::String)?;
+    let length = text(draft, key).len();
+    // Unlike in a list, an end before the first byte means the first byte.
+    let range = match first < 0 && first > last {
+        true => 0..0,
+        false => Ranks(first, last.max(-(length as i64))).among(length),
+    };
+    ReplySize::default().add(draft, 1, range.len())?;
+    Ok(bulk(&text(draft, key)[range]))
+}
+
+fn getex(draft: &mut Draft, words: Words) -> Replied {
+    let options = Options::parse(&words[2..])?;
+    if options.must_exist.is_some() || options.replies_old || matches!(options.expiry, Expiry::Keep)
+    {
+        return Err(SYNTAX.into());
+    }
+    let key = open(draft, words[1], Kind::String)?;
+    if draft.kind(key).is_none() {
+        return Ok(Reply::Null);
+    }
+    let (at, reply) = (options.expires_at(draft, words)?, copy(draft, key, 0)?);
+    if at.is_some() || matches!(options.expiry, Expiry::Remove) && draft.expires_at(key).is_some() {
+        draft.set_expiry(key, at);
+    }
+    Ok(reply)
+}
+
+fn getdel(draft: &mut Draft, words: Words) -> Replied {
+    let key = open(draft, words[1], Kind::String)?;
+    let reply = copy(draft, key, 0)?;
+    draft.put(key, None);
+    Ok(reply)
+}
+
+fn getset(draft: &mut Draft, words: Words) -> Replied {
+    set_with(draft, words, words[2], &Options { replies_old: true, ..Options::default() })
+}
+
+fn set(draft: &mut Draft, words: Words) -> Replied {
+    match Options::parse(&words[3..])? {
+        Options { expiry: Expiry::Remove, .. } => Err(SYNTAX.into()),
+        options => set_with(draft, words, words[2], &options),
+    }
+}
+
+fn setex(draft: &mut Draft, words: Words, form: TimeForm) -> Replied {
+    let options = Options { expiry: Expiry::Set(form, words[2]), ..Options::default() };
+    set_with(draft, words, words[3], &options)
+}
+
+fn set_with(draft: &mut Draft, words: Words, text: &[u8], options: &Options) -> Replied {
+    let at = options.expires_at(draft, words)?;
+    let (key, old) = match options.replies_old {
+        true => {
+            let key = open(draft, words[1], Kind::String)?;
+            (key, Some(copy(draft, key, 0)?))
+        }
+        false => (draft.open(words[1]), None),
+    };
+    if options.must_exist.is_some_and(|must| must != draft.kind(key).is_some()) {
+        return Ok(old.unwrap_or(Reply::Null));
+    }
+    let at = at.or(draft.expires_at(key).filter(|_| matches!(options.expiry, Expiry::Keep)));
+    replace(draft, key, Kind::String, &[text]);
+    if at == Some(draft.millis()) {
+        // `EXPIRE` would delete it, but after `SET` it lives through this millisecond.
+        let expires_at = millis(draft.now.time);
+        draft.put(key, draft.value(key).map(|value| Value { expires_at, ..value.clone() }));
+    } else if at.is_some() {
+        draft.set_expiry(key, at);
+    }
+    Ok(old.unwrap_or(Reply::OK))
+}
+
+fn mset(draft: &mut Draft, words: Words) -> Replied {
+    let (pairs, []) = words[1..].as_chunks() else { return Err(wrong_number(words)) };
+    for &[name, text] in pairs {
+        let key = draft.open(name);
+        replace(draft, key, Kind::String, &[text]);
+        spend(draft, 0)?;
+    }
+    Ok(Reply::OK)
+}
+
+fn msetnx(draft: &mut Draft, words: Words) -> Replied {
+    let (pairs, []) = words[1..].as_chunks() else { return Err(wrong_number(words)) };
+    for &[name, _] in pairs {
+        let key = draft.open(name);
+        spend(draft, 0)?;
+        if draft.kind(key).is_some() {
+            return Ok(number(false));
+        }
+    }
+    mset(draft, words).map(|_| number(true))
+}
+
+fn append(draft: &mut Draft, words: Words) -> Replied {
+    let key = open(draft, words[1], Kind::String)?;
+    overwrite(draft, key, text(draft, key).len(), words[2])
+}
+
+fn setrange(draft: &mut Draft, words: Words) -> Replied {
+    let start = usize::try_from(integer(words[2])?).or(Err("ERR offset is out of range"))?;
+    let key = open(draft, words[1], Kind::String)?;
+    match words[3] {
+        [] => Ok(number(text(draft, key).len())),
+        part => overwrite(draft, key, start, part),
+    }
+}
+
+fn overwrite(draft: &mut Draft, key: KeyId, start: usize, part: &[u8]) -> Replied {
+    let end = start.saturating_add(part.len());
+    if end > REDIS_BYTES_MAX {
+        return Err("ERR string exceeds maximum allowed size (proto-max-bulk-len)".into());
+    }
+    let length = end.max(text(draft, key).len());
+    ReplySize::default().add(draft, 1, length)?;
+    let mut new = Vec::with_capacity(length);
+    new.extend_from_slice(text(draft, key));
+    new.resize(length, 0);
+    new[start..end].copy_from_slice(part);
+    update(draft, key, &new);
+    Ok(number(length))
+}
+
+fn decrby(draft: &mut Draft, words: Words) -> Replied {
+    add(draft, words[1], integer(words[2])?.checked_neg().ok_or("ERR decrement would overflow")?)
+}
+
+fn add(draft: &mut Draft, name: &[u8], more: i64) -> Replied {
+    let key = open(draft, name, Kind::String)?;
+    let sum = draft.items(key).get(0).map_or(Ok(0), integer)?.checked_add(more).ok_or(OVERFLOW)?;
+    update(draft, key, &Decimal::of(sum));
+    Ok(Reply::Integer(sum))
+}
+
+fn incrbyfloat(draft: &mut Draft, words: Words) -> Replied {
+    let key = open(draft, words[1], Kind::String)?;
+    spend(draft, LongDouble::parse_steps(text(draft, key)) + LongDouble::parse_steps(words[2]))?;
+    let old = draft.items(key).get(0).map_or(Some(LongDouble::ZERO), LongDouble::parse);
+    let (old, more) = old.zip(LongDouble::parse(words[2])).ok_or(NO_FLOAT)?;
+    let sum = old.add_as_text(more, draft)?;
+    update(draft, key, sum.as_bytes());
+    Ok(Reply::Bulk(sum.into_bytes()))
+}

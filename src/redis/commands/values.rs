@@ -1,0 +1,136 @@
+//! What the commands of all types do with values: check their type, copy them into replies, and count
+//! that work.
+
+use core::ops::Range;
+
+use crate::engine::store::Kind;
+use crate::redis::budget::{BYTES_MAX, Exceeded};
+use crate::redis::draft::{BYTES_PER_STEP, Draft, KeyId};
+use crate::redis::reply::Reply;
+
+/// A hash or a sorted set with more elements is large.
+pub(super) const SMALL_MAX: usize = 128;
+
+/// The memory that an element of a reply takes besides its bytes.
+pub(super) const ELEMENT_BYTES: usize = size_of::<Reply>();
+
+/// The steps of allocating an element of a reply, writing it and freeing it.
+const ELEMENT_STEPS: usize = 6;
+
+pub(super) const NO_KEY_ERROR: &str = "ERR no such key";
+const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
+
+/// No client sees this: whoever drops the draft tells what was exceeded.
+const OVER_BUDGET: &str = "ERR the command has exceeded its budget";
+
+/// A result, or Redis' error.
+pub(super) type Checked<T = ()> = Result<T, &'static str>;
+
+/// The type of a kind, as `TYPE` names it.
+pub(super) fn type_name(kind: Option<Kind>) -> &'static [u8] {
+    match kind {
+        None => b"none",
+        Some(Kind::String) => b"string",
+        Some(Kind::List) => b"list",
+        Some(Kind::Set) => b"set",
+        Some(Kind::Hash | Kind::LargeHash) => b"hash",
+        Some(Kind::SortedSet | Kind::LargeSortedSet) => b"zset",
+    }
+}
+
+/// Opens a key that is missing, or has a kind or the large form of that kind.
+pub(super) fn open(draft: &mut Draft, name: &[u8], kind: Kind) -> Checked<KeyId> {
+    let key = draft.open(name);
+    spend(draft, 0)?;
+    match (draft.kind(key).unwrap_or(kind), kind) {
+        (Kind::LargeHash, Kind::Hash) | (Kind::LargeSortedSet, Kind::SortedSet) => Ok(key),
+        (found, _) if found == kind => Ok(key),
+        _ => Err(WRONG_TYPE),
+    }
+}
+
+/// Inserts items, and creates the key if it is missing.
+pub(super) fn insert(draft: &mut Draft, key: KeyId, kind: Kind, at: usize, items: &[&[u8]]) {
+    if draft.kind(key).is_none() {
+        draft.create(key, kind);
+    }
+    draft.splice(key, at..at, items);
+}
+
+/// Replaces a key of any type. Without items it is deleted.
+pub(super) fn replace(draft: &mut Draft, key: KeyId, kind: Kind, items: &[&[u8]]) {
+    if items.is_empty() {
+        return draft.put(key, None);
+    }
+    draft.create(key, kind);
+    draft.splice(key, 0..0, items);
+}
+
+/// Removes the items at ascending indexes.
+pub(super) fn remove_all(draft: &mut Draft, key: KeyId, indexes: &[usize]) {
+    for run in indexes.chunk_by(|one, next| one + 1 == *next).rev() {
+        draft.splice(key, run[0]..run[0] + run.len(), &[]);
+    }
+}
+
+pub(super) fn spend(draft: &mut Draft, steps: usize) -> Checked {
+    draft.spend(steps).then_some(()).ok_or(OVER_BUDGET)
+}
+
+/// The steps of a binary search for a word among so many items.
+pub(super) fn search_steps(count: usize, word: &[u8]) -> usize {
+    (count + 1).ilog2() as usize * (8 + word.len() / BYTES_PER_STEP)
+}
+
+/// The steps of comparing a word with so many items. Only those of its length are read.
+pub(super) fn scan_steps(draft: &Draft, key: KeyId, count: usize, word: &[u8]) -> usize {
+    count + draft.items(key).size().min(count.saturating_mul(word.len())) / BYTES_PER_STEP
+}
+
+/// Counts the elements and bytes of one reply, before they are copied.
+#[derive(Default)]
+pub(super) struct ReplySize(usize);
+
+impl ReplySize {
+    pub(super) fn add(&mut self, draft: &mut Draft, elements: usize, bytes: usize) -> Checked {
+        self.0 = elements.saturating_mul(ELEMENT_BYTES).saturating_add(self.0 + bytes);
+        if self.0 > BYTES_MAX {
+            draft.budget.exceed(Exceeded::Memory);
+            return Err(OVER_BUDGET);
+        }
+        spend(draft, elements * ELEMENT_STEPS + bytes / BYTES_PER_STEP)
+    }
+
+    /// Counts the items in a range.
+    pub(super) fn add_range(&mut self, draft: &mut Draft, key: KeyId, of: Range<usize>) -> Checked {
+        self.add(draft, of.len(), 0)?;
+        let bytes = draft.items(key).range(of).map(<[u8]>::len).sum();
+        self.add(draft, 0, bytes)
+    }
+
+    /// Counts and copies one item. A missing one is null.
+    pub(super) fn copy(&mut self, draft: &mut Draft, key: KeyId, at: usize) -> Checked<Reply> {
+        self.add(draft, 1, draft.items(key).get(at).map_or(0, <[u8]>::len))?;
+        Ok(draft.items(key).get(at).map_or(Reply::Null, bulk))
+    }
+}
+
+/// One item as a reply. A missing one is null.
+pub(super) fn copy(draft: &mut Draft, key: KeyId, at: usize) -> Checked<Reply> {
+    ReplySize::default().copy(draft, key, at)
+}
+
+/// The items in a range as the elements of a reply.
+pub(super) fn copy_range(draft: &mut Draft, key: KeyId, of: Range<usize>) -> Checked<Vec<Reply>> {
+    ReplySize::default().add_range(draft, key, of.clone())?;
+    Ok(draft.items(key).range(of).map(bulk).collect())
+}
+
+pub(super) fn bulk(bytes: &[u8]) -> Reply {
+    Reply::Bulk(bytes.to_vec())
+}
+
+/// An integer that counts something, or 1 for true.
+pub(super) fn number(count: impl Into<usize>) -> Reply {
+    Reply::Integer(count.into() as i64)
+}
