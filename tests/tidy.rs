@@ -112,7 +112,8 @@ const CRATES: &[(&str, &str)] = &[
     // The kernel's clocks, files and memory; random numbers and priorities for the whole process.
     (
         "rustix",
-        "src/clock/os.rs src/disk/files.rs src/engine/table/pool.rs src/node src/load/pacer.rs",
+        "src/clock/os.rs src/disk/files.rs src/engine/table/pool.rs src/node src/load/pacer.rs \
+         src/redis/slow.rs",
     ),
     ("rcgen", "src/tls/issue.rs"),
     // The client only names the module of rustls that has the same name.

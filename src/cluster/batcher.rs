@@ -14,6 +14,8 @@
 
 mod clock;
 
+mod evaluation;
+
 mod forwarding;
 
 mod inbox;
@@ -34,6 +36,7 @@ use openraft::storage::RaftStateMachine;
 use tokio::time::sleep;
 
 use crate::clock::Stamper;
+use crate::engine::group::ANY_POLICY;
 use crate::engine::time::Nanos;
 
 use super::beat::{Beat, after};
@@ -184,15 +187,22 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                     } else if is_check {
                         self.correct_clock();
                         self.end_due_reservations();
+                        self.announce_rules();
                     }
                     // Proposals that the leader has not taken expire soon, and surely uncharged.
+                    let mut has_more = false;
                     if log.has_room_for(0) {
                         self.collect();
+                        has_more = self.evaluate(raw);
                     } else {
                         self.return_unproposed();
                     }
                     if self.propose(&*log).await.is_err() {
                         break;
+                    }
+                    if has_more {
+                        self.proposals.wake.notify_one();
+                        tokio::task::yield_now().await;
                     }
                 }
                 Role::Follower(leader, term) => {
@@ -242,8 +252,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     fn is_idle(&self, role: Role) -> bool {
         let is_settled = match role {
             Role::Leader(leader) => {
-                self.leading.as_ref().is_some_and(|it| it.leader == leader && it.queue.is_empty())
-                    && !self.is_reservation_due(Beat::SLOW)
+                self.leading.as_ref().is_some_and(|it| {
+                    it.leader == leader && it.queue.is_empty() && it.evaluation.is_idle()
+                }) && !self.is_reservation_due(Beat::SLOW)
             }
             Role::Follower(..) => true,
             Role::UnreadyLeader | Role::NoLeader => false,
@@ -281,6 +292,27 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         if self.is_reservation_due(Duration::ZERO) {
             self.counts.fence_due.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// Asks for an entry once the last member is upgraded. By its rules all nodes learn of that.
+    fn announce_rules(&self) {
+        if !self.host.state().table().keeps_units()
+            && least_rules(&self.raft, &*self.links, &*self.host) >= UNITS_RULES
+        {
+            self.counts.fence_due.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Evaluates requests of Redis clients. Returns whether it should go on soon.
+    fn evaluate(&mut self, raw: u64) -> bool {
+        let Some(leading) = self.leading.as_mut().filter(|it| !it.evaluation.is_idle()) else {
+            return false;
+        };
+        let now = self.proposals.applied().now.advanced_to(leading.stamper.now(raw));
+        let are_all_new = self.host.state().store().links().0 > 0
+            || least_rules(&self.raft, &*self.links, &*self.host) >= UNITS_RULES;
+        let node = (&self.host, &self.proposals);
+        leading.evaluation.go_on(node, now, are_all_new, &mut leading.queue)
     }
 
     fn is_reservation_due(&self, within: Duration) -> bool {
@@ -361,7 +393,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         {
             // No check for duplicates: `Proposals` hands out each proposal once, or again after it
             // was returned.
-            leading.queue.push_back(Proposal::new(id, payload));
+            leading.push(Proposal::new(id, payload));
         }
         if leading.queue.len() >= QUEUE_MAX {
             return;
@@ -385,10 +417,11 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let Some(leading) = &mut self.leading else { return };
         leading.requeue_rejected();
         let node = self.proposals.node();
-        let (own, forwarded) = core::mem::take(&mut leading.queue)
+        let (mut own, forwarded) = core::mem::take(&mut leading.queue)
             .into_iter()
             .partition::<VecDeque<Proposal>, _>(|proposal| proposal.id().node == node);
         leading.queue = forwarded;
+        own.extend(leading.evaluation.take_of(node));
         self.proposals.return_unproposed(own.iter().map(|proposal| proposal.id().sequence));
     }
 
@@ -549,7 +582,8 @@ fn rules_for<SM: RaftStateMachine<TypeConfig>>(
     let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
     let members = metrics.membership_config.membership().nodes();
     let known = members.filter_map(|(node, _)| links.last_rules(*node)).min().unwrap_or(needed);
-    let too_new = groups.iter_mut().filter(|group| group.rules() > known);
+    let too_new =
+        groups.iter_mut().filter(|group| group.rules() > known && group.policy != ANY_POLICY);
     too_new.for_each(|group| group.policy = TOO_NEW);
     groups.iter().map(ProposedGroup::rules).max().unwrap_or(1)
 }

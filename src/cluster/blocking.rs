@@ -14,6 +14,15 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
 }
 
+/// Like [`start_blocking`], on the thread for long scripts.
+pub(super) fn start_slow(work: impl FnOnce() + Send + 'static) {
+    #[cfg(test)]
+    if super::sim::is_running() {
+        return work();
+    }
+    crate::redis::slow::start(work);
+}
+
 /// Like [`run_blocking`], for work that nobody waits for.
 pub(super) fn start_blocking(work: impl FnOnce() + Send + 'static) {
     #[cfg(test)]

@@ -16,6 +16,7 @@ use crate::engine::quota::{Quota, UNITS_MAX};
 use crate::engine::reservation::Step;
 use crate::engine::session::{NO_OWNER, RequestId};
 use crate::engine::store::Call;
+use crate::engine::store::effects::Record;
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
 
 use super::versions::{RULES_MAX, mark_of, rules_of_mark};
@@ -364,6 +365,8 @@ const OP_OPEN: u8 = 5;
 const OP_RESERVATION: u8 = 6;
 const OP_HOLDER: u8 = 7;
 const OP_CALL: u8 = 16;
+const OP_EVALUATE: u8 = 17;
+const OP_EFFECTS: u8 = 18;
 
 /// The bit of an op that says that a request id follows.
 const WITH_ID: u8 = 0x80;
@@ -432,6 +435,8 @@ fn encode_command(
         Command::Renew(..) => (OP_RENEW, None),
         Command::Open { .. } => (OP_OPEN, None),
         Command::Call { .. } => (OP_CALL, None),
+        Command::Evaluate { .. } => (OP_EVALUATE, None),
+        Command::Effects { .. } => (OP_EFFECTS, None),
         Command::Holder { .. } => (OP_HOLDER, None),
     };
     let flag = if id.is_some() { WITH_ID } else { 0 };
@@ -461,7 +466,8 @@ fn encode_command(
             out.put_slice(&id.0);
             out.put_u64_le(lease.map_or(0, Nanos::get));
         }
-        Command::Call { bytes, bytes_max } => {
+        Command::Effects { bytes } => out.put_u32_le(bytes),
+        Command::Call { bytes, bytes_max } | Command::Evaluate { bytes, bytes_max } => {
             out.put_u64_le(bytes_max);
             out.put_u32_le(bytes);
         }
@@ -611,7 +617,7 @@ fn decode_command(
             let step = step.ok_or_else(|| malformed("the step of a holder", code))?;
             Command::Holder { charges, holder: HolderId(holder), number, step }
         }
-        OP_CALL if count == 1 => decode_calls(bytes, &mut group.calls)?,
+        op @ OP_CALL..=OP_EFFECTS if count == 1 => decode_for_store(op, bytes, &mut group.calls)?,
         OP_OPEN => Command::Open { owner: take(bytes, 8)?.get_u64_le() },
         other => return Err(malformed("the op of a command", other)),
     };
@@ -674,15 +680,25 @@ pub(super) fn add_owners(mut old: Bytes) -> Result<Bytes, Malformed> {
     if old.is_empty() { Ok(new.freeze()) } else { Err(Malformed::Long(old.len())) }
 }
 
-fn decode_calls(bytes: &mut Bytes, all: &mut Vec<u8>) -> Result<Command, Malformed> {
-    let mut front = take(bytes, 12)?;
-    let (bytes_max, length) = (front.get_u64_le(), front.get_u32_le());
+fn decode_for_store(op: u8, bytes: &mut Bytes, all: &mut Vec<u8>) -> Result<Command, Malformed> {
+    let bytes_max = if op == OP_EFFECTS { 0 } else { take(bytes, 8)?.get_u64_le() };
+    let length = take(bytes, 4)?.get_u32_le();
     let mut calls = &take(bytes, length as usize)?[..];
     all.extend_from_slice(calls);
-    while let Some(&program) = calls.first() {
-        Call::decode(&mut calls).ok_or_else(|| malformed("a call of the store", program))?;
+    match op {
+        OP_EVALUATE => Ok(Command::Evaluate { bytes: length, bytes_max }),
+        OP_EFFECTS => match Record::decode(calls).is_some_and(|record| record.is_valid()) {
+            true => Ok(Command::Effects { bytes: length }),
+            false => Err(malformed("the length of malformed effects", length)),
+        },
+        _ => {
+            while let Some(&program) = calls.first() {
+                Call::decode(&mut calls)
+                    .ok_or_else(|| malformed("a call of the store", program))?;
+            }
+            Ok(Command::Call { bytes: length, bytes_max })
+        }
     }
-    Ok(Command::Call { bytes: length, bytes_max })
 }
 
 fn permit(bytes: &mut Bytes) -> Result<PermitId, Malformed> {

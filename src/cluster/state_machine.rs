@@ -12,7 +12,7 @@ use openraft::{EntryPayload, OptionalSend};
 
 use crate::clock::SystemClock;
 use crate::disk::{DataDirectory, PendingSnapshot, Totals, WriteError, pacer};
-use crate::engine::group::{AppliedGroup, Details, Group, Outcomes, Undecided};
+use crate::engine::group::{ANY_POLICY, AppliedGroup, Details, Group, Outcomes, Undecided};
 use crate::engine::table::{Stamp, Table};
 use crate::engine::time::{Now, SECOND, UtcTime};
 use crate::policy::ChangeResult;
@@ -209,7 +209,7 @@ impl<S: Disk> StateMachine<S> {
                         self.proposals.answer_group(&proposed.id, Err(Undecided::OlderNode));
                         continue;
                     }
-                    if proposed.policy != version {
+                    if proposed.policy != version && proposed.policy != ANY_POLICY {
                         self.proposals.answer_stale(&proposed.id, version);
                         continue;
                     }

@@ -64,7 +64,12 @@ const VERSIONS: &[Version] = &[
         protocol: 7,
         language: Some((5, 0x10)),
         change: |change| is_batch(change) || gives_scripts(change),
-        command: |command| matches!(command, Command::Holder { .. }),
+        command: |command| {
+            matches!(
+                command,
+                Command::Holder { .. } | Command::Evaluate { .. } | Command::Effects { .. }
+            )
+        },
         ..FIRST
     },
 ];

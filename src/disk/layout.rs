@@ -107,12 +107,14 @@ pub enum SectionKind {
     Holders = 11,
     /// Keys of Redis clients.
     RedisKeys = 16,
+    /// One record with the link of the last effects on those keys.
+    RedisLink = 17,
     /// Totals.
     End = 255,
 }
 
 impl SectionKind {
-    const ALL: [Self; 13] = [
+    const ALL: [Self; 14] = [
         Self::Limits,
         Self::Windows,
         Self::Narrow,
@@ -125,6 +127,7 @@ impl SectionKind {
         Self::Reservations,
         Self::Holders,
         Self::RedisKeys,
+        Self::RedisLink,
         Self::End,
     ];
 
@@ -143,6 +146,7 @@ impl SectionKind {
             Self::Reservations => "reservations",
             Self::Holders => "holders of shares",
             Self::RedisKeys => "keys of Redis clients",
+            Self::RedisLink => "link of effects",
             Self::End => "end",
         }
     }
@@ -158,6 +162,7 @@ impl SectionKind {
             Self::Sessions => Some(SESSION_BYTES),
             Self::SessionPermits => Some(SESSION_PERMIT_BYTES),
             Self::Holders | Self::RedisKeys => None,
+            Self::RedisLink => Some(size_of::<u64>()),
             Self::End => Some(END_BYTES),
         }
     }

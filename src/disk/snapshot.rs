@@ -14,6 +14,7 @@ use crate::engine::reservation::{RECORDS_MAX, Reservation};
 use crate::engine::session::{GivenPermit, RequestId, SavedSession};
 use crate::engine::state::{Capture, Contents, Saved, State};
 use crate::engine::store::StoreEntry;
+use crate::engine::store::effects::LINK_MAX;
 use crate::engine::table::{Counter, FoundIn, Loader, Table, TooManyChanges, WalkProgress};
 use crate::engine::time::{Nanos, Now, UtcTime};
 
@@ -163,6 +164,8 @@ pub(super) fn write<S: Storage>(
     out.put_each(SectionKind::RedisKeys, saved.store.live(now.time), pace, |out, entry| {
         entry.encode(out);
     })?;
+    let link = Some(saved.store.links().0).filter(|link| *link > 0);
+    out.put_each(SectionKind::RedisLink, link, pace, |out, link| put_u64s(out, &[link]))?;
     out.put_pieces(SectionKind::Cluster, &cluster, pace)?;
     let (totals, end) = out.encoder.end();
     out.file.write_all(&end)?;
@@ -467,6 +470,11 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             read.renumber(number_of);
             records += read.records();
             (records <= RECORDS_MAX).then(|| saved.reservations.push(Arc::new(read)))
+        })?;
+        self.read_each(SectionKind::RedisLink, "the link of effects is too high", |reader| {
+            Some(reader.u64())
+                .filter(|link| *link <= LINK_MAX)
+                .map(|link| saved.store.load_link(link))
         })?;
         self.read_each(SectionKind::RedisKeys, "the key is malformed", |reader| {
             StoreEntry::decode(&mut reader.0).map(|entry| saved.store.load(entry))

@@ -6,6 +6,7 @@ use super::memory::{HolderId, HolderStep, Recall};
 use super::permit::{Permit, PermitId};
 use super::quota::QuotaError;
 use super::session::{RequestId, SessionError};
+use super::store::ClearId;
 use super::time::{Nanos, Now};
 
 /// One request.
@@ -46,12 +47,26 @@ pub enum Command {
     },
     /// Renews a permit, for this long or for as long as it was first given.
     Renew(PermitId, Option<Nanos>),
-    /// Performs the next calls of the group on the store, with nothing between them.
+    /// Performs the next calls of the group on the store, with nothing between them. They are ignored
+    /// once the store has applied effects.
     Call {
         /// The length of the encoded calls.
         bytes: u32,
         /// The store's maximum.
         bytes_max: u64,
+    },
+    /// Asks the leader to evaluate the next bytes of the group as a request of Redis clients. It puts
+    /// [`Command::Effects`] into the log in its place. If it does not, this is ignored.
+    Evaluate {
+        /// The length of the request.
+        bytes: u32,
+        /// The store's maximum.
+        bytes_max: u64,
+    },
+    /// Applies the next bytes of the group as a [record](super::store::effects::Record).
+    Effects {
+        /// The length of the record.
+        bytes: u32,
     },
     /// Changes what a node may answer from memory, or reports the next charges as admitted.
     Holder {
@@ -100,7 +115,7 @@ impl Command {
             Self::Reservation { .. } => "reservation",
             Self::Renew(..) => "renew",
             Self::Open { .. } => "session",
-            Self::Call { .. } => "redis",
+            Self::Call { .. } | Self::Evaluate { .. } | Self::Effects { .. } => "redis",
             Self::Holder { step, .. } => step.name(),
         }
     }
@@ -132,13 +147,9 @@ pub enum Outcome {
     Renewed(Option<Nanos>),
     /// The lease that the caller asked for is out of range.
     BadLease(QuotaError),
-    /// The store was called. The replies are in [`Outcomes::called`](super::group::Outcomes::called).
-    Called {
-        /// The index of the first one.
-        from: usize,
-        /// The index after the last one.
-        to: usize,
-    },
+    /// The store has performed calls or applied effects, and this is its last clear. The replies are in
+    /// [`Outcomes`](super::group::Outcomes).
+    Called(ClearId),
     /// A session with this name was opened.
     Opened(u64),
     /// The request id is unknown or too old. Nothing was charged.
@@ -146,6 +157,7 @@ pub enum Outcome {
     /// Nothing was done, because holders must report first. Submit the command again then.
     Waiting(Recall),
     /// Whether the command of a holder took effect. It does not if it comes twice, or out of order.
+    /// Commands for the store that took no effect have this too.
     Held(bool),
 }
 

@@ -6,6 +6,7 @@
 //! stay equal.
 
 use alloc::vec::Vec;
+use core::mem::take;
 
 use super::charge::Charge;
 use super::decision::Reading;
@@ -19,6 +20,9 @@ pub use super::command::{Command, Outcome};
 /// The most commands in one group.
 pub const COMMANDS_MAX: usize = 4096;
 
+/// Stands for the version of the policy in a group that means the same under every policy.
+pub const ANY_POLICY: u64 = u64::MAX - 2;
+
 /// The resolved requests of one read of a connection.
 #[derive(Clone, Debug, Default)]
 pub struct Group {
@@ -28,7 +32,7 @@ pub struct Group {
     pub charges: Vec<Charge>,
     /// The step of each [`Command::Reservation`], in their order.
     pub steps: Vec<Step>,
-    /// The encoded calls of all commands that call the store.
+    /// The bytes of all commands for the store.
     pub calls: Vec<u8>,
 }
 
@@ -39,7 +43,7 @@ pub struct Operands<'a> {
     pub charges: &'a [Charge],
     /// The step, which every [`Command::Reservation`] must have.
     pub step: Option<&'a Step>,
-    /// The encoded calls of a [`Command::Call`].
+    /// The bytes of a command for the store.
     pub calls: &'a [u8],
 }
 
@@ -52,6 +56,8 @@ pub struct Details {
     pub receipt: Option<Receipt>,
     /// What came of its calls of the store.
     pub called: Vec<CallOutcome>,
+    /// The answer in its record of effects.
+    pub answer: Vec<u8>,
     /// The commands before it that wait for holders.
     pub(super) waits: Waits,
 }
@@ -63,8 +69,10 @@ pub struct Outcomes {
     pub now: Now,
     /// The outcome of each command.
     pub list: Vec<Outcome>,
-    /// What came of each call of the store.
+    /// What came of the calls of the store in the last command that had any.
     pub called: Vec<CallOutcome>,
+    /// The answer in the last record of effects.
+    pub answer: Vec<u8>,
     /// The readings of all commands, one command's after the other's.
     readings: Vec<Reading>,
     /// Where the readings of each command end.
@@ -82,11 +90,9 @@ impl Outcomes {
     }
 
     /// Adds the outcome of the next command, and takes its details.
-    pub fn push_applied(&mut self, mut outcome: Outcome, details: &mut Details) {
-        if let Outcome::Called { from, to } = &mut outcome {
-            *from = self.called.len();
-            self.called.append(&mut details.called);
-            *to = self.called.len();
+    pub fn push_applied(&mut self, outcome: Outcome, details: &mut Details) {
+        if let Outcome::Called(_) = outcome {
+            (self.called, self.answer) = (take(&mut details.called), take(&mut details.answer));
         }
         if details.receipt.is_some() {
             self.receipts.extend(details.receipt.take().map(|it| (self.list.len(), it)));
@@ -117,12 +123,7 @@ impl Outcomes {
         self.now = other.now;
         let moved = |(place, receipt)| (self.list.len() + place, receipt);
         self.receipts.extend(other.receipts.into_iter().map(moved));
-        let calls = self.called.len();
-        self.list.extend(other.list.into_iter().map(|outcome| match outcome {
-            Outcome::Called { from, to } => Outcome::Called { from: calls + from, to: calls + to },
-            outcome => outcome,
-        }));
-        self.called.extend(other.called);
+        self.list.extend(other.list);
         self.readings.extend(other.readings);
         self.ends.extend(other.ends.into_iter().map(|end| before + end));
     }
@@ -130,7 +131,6 @@ impl Outcomes {
     /// Removes everything and keeps the memory.
     pub fn clear(&mut self) {
         self.list.clear();
-        self.called.clear();
         self.readings.clear();
         self.ends.clear();
         self.receipts.clear();
@@ -192,6 +192,11 @@ pub struct AppliedGroup {
 }
 
 impl Group {
+    /// A group of one command for the store, with its bytes.
+    pub fn for_store(command: Command, calls: Vec<u8>) -> Self {
+        Self { commands: vec![command], calls, ..Self::default() }
+    }
+
     /// Empties the group and keeps the memory.
     pub fn clear(&mut self) {
         self.calls.clear();
@@ -221,7 +226,9 @@ impl Group {
             let mut operands = Operands { charges, ..Operands::default() };
             match *command {
                 Command::Reservation { .. } => operands.step = steps.next(),
-                Command::Call { bytes, .. } => {
+                Command::Call { bytes, .. }
+                | Command::Evaluate { bytes, .. }
+                | Command::Effects { bytes } => {
                     operands.calls = calls.split_off(..bytes as usize).unwrap_or_default();
                 }
                 _ => {}

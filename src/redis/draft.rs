@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use crate::engine::state::State;
-use crate::engine::store::effects::encode_splice;
+use crate::engine::store::effects::{encode_delete, encode_put, encode_splice};
 use crate::engine::store::{
-    Items, Kind, Label, NAME_BYTES_MAX, NEVER, Place, StoreEntry, Value, is_cleared, millis,
+    DATABASES, Items, Kind, Label, NAME_BYTES_MAX, NEVER, Place, Store, StoreEntry, Value,
+    is_cleared, millis,
 };
 use crate::engine::time::Now;
 
@@ -363,7 +364,7 @@ impl<'a> Draft<'a> {
     /// Moves the changed keys to `changes`. Returns whether any key that it has opened existed.
     pub(super) fn finish(&mut self, changes: &mut Vec<Change>) -> bool {
         let Buffers { keys, names, head } = &mut *self.buffers;
-        let is_known = keys.iter().any(|key| key.before.is_some());
+        let is_known = keys.iter().any(|key| key.before.is_some() && key.database != DATABASES);
         for key in keys.drain(..).filter(|key| key.is_changed) {
             let OpenKey { place, database, name, value, before, splices, .. } = key;
             let value = value.filter(|value| !value.items.is_empty());
@@ -401,8 +402,16 @@ pub(super) fn with_draft<T>(state: &State, now: Now, run: impl FnOnce(&mut Draft
 }
 
 impl Change {
+    /// Appends the change as an effect.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        match self.is_deleted {
+            true => encode_delete(out, self.entry.database(), self.entry.name()),
+            false => encode_put(out, &self.entry, self.splices.as_deref()),
+        }
+    }
+
     /// Makes the change on a node without a cluster.
-    pub(super) fn make(self, store: &mut crate::engine::store::Store) {
+    pub(super) fn make(self, store: &mut Store) {
         match self.is_deleted {
             true => _ = store.take(self.place, self.entry.database(), self.entry.name()),
             false => store.put(self.place, self.entry),

@@ -1,6 +1,26 @@
-//! Evaluates Redis' commands and scripts against the [store](crate::engine::store).
+//! Evaluates Redis' commands and scripts against the [store](crate::engine::store). A single node does
+//! that for its own clients. In a cluster the leader does it for all, and the log carries the effects.
+//!
+//! | file | owns |
+//! | --- | --- |
+//! | `reply` | replies as values and as bytes |
+//! | `budget` | how much work a command may be |
+//! | `request` | commands on their way to the evaluator, and its answer |
+//! | `ahead` | what a leader has evaluated and not applied |
+//! | `draft`, `convert` | the keys as a command sees them, also those of data format 3 |
+//! | `commands` | Redis' commands on keys |
+//! | `lua` | the interpreter and its libraries |
+//! | `known`, `projects` | the scripts that run without Lua, and the names of their limiters |
+//! | `scripts`, `watches` | `EVAL` and `SCRIPT`, and `WATCH` |
+//! | `unit` | one command or transaction |
+//! | `evaluator`, `slow` | all requests in one order, and the thread for the long ones |
+//! | `older` | requests while a cluster has a node of release 406ee3e |
+
+pub mod reply;
 
 pub mod budget;
+
+pub mod request;
 
 mod ahead;
 
@@ -10,10 +30,20 @@ pub mod draft;
 
 pub mod commands;
 
+pub mod lua;
+
 pub mod projects;
 
 pub mod known;
 
-pub mod lua;
+pub mod scripts;
 
-pub mod reply;
+pub mod watches;
+
+pub mod unit;
+
+pub mod evaluator;
+
+pub mod slow;
+
+pub mod older;

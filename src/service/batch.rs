@@ -68,6 +68,11 @@ impl SharedDecider {
         self.lock().clock.now().time
     }
 
+    /// Cluster time and wall time by that clock.
+    pub fn moment(&self) -> Now {
+        self.lock().clock.now()
+    }
+
     /// When a request arrived that is read now, see [`Clock::arrival`](crate::clock::Clock::arrival).
     pub fn arrival(&self) -> Timestamp {
         let mut inner = self.lock();
@@ -141,12 +146,6 @@ impl Batch {
     /// The policy that resolves the batch.
     pub fn loaded(&self) -> &Arc<LoadedPolicy> {
         &self.round.loaded
-    }
-
-    /// As [`Requests::call`], with the memory limit of this node.
-    pub fn call(&mut self, calls: &[u8]) -> usize {
-        let bytes_max = self.decider.with(|of| of.service.redis_bytes_max());
-        (**self).call(calls, bytes_max)
     }
 
     /// Decides all items in order, as of the same time.

@@ -36,7 +36,7 @@ pub struct Decider {
     pub service: Arc<Service>,
     /// This thread's counts.
     pub cells: Arc<Worker>,
-    offenders: Recorder,
+    pub(super) offenders: Recorder,
     pub(super) scratch: Scratch,
     details: Details,
     pub(super) gate: Gate,
@@ -249,8 +249,6 @@ impl Decider {
         now: Timestamp,
     ) -> ItemStage {
         let may_be_done = matches!(problem, Problem::Undecided(Undecided::Unknown));
-        let author = requests.author.as_ref().filter(|_| may_be_done);
-        self.service.count_calls(requests.calls(index), &[], author);
         if may_be_done {
             self.log_change(requests, index, None, loaded);
         }
@@ -393,11 +391,6 @@ impl Decider {
                     let counter = (charge, &Reading { fits: true, ..*reading });
                     self.note_subject(handle, counter, (with_request, position), loaded, now);
                 }
-            }
-            (_, group::Outcome::Called { from, to }) => {
-                let (calls, called) = (requests.calls(index), &requests.outcomes.called[from..to]);
-                self.service.count_calls(calls, called, requests.author.as_ref());
-                self.service.note_offenders(calls, called, &mut self.offenders);
             }
             (_, group::Outcome::Amended(_)) => {
                 self.log_change(requests, index, Some(outcome), loaded);

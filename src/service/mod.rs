@@ -69,6 +69,8 @@ mod redis_state;
 
 mod redis;
 
+mod redis_requests;
+
 pub mod activity;
 
 mod notices;
@@ -120,6 +122,7 @@ pub use loaded_policy::LoadedPolicy;
 pub use notices::{Notice, Notices};
 pub use operator_changes::{ChangeControl, ChangeError, OperatorState, PreparedPolicy, Reloads};
 pub use problem::Problem;
+pub use redis_requests::StoreRequest;
 pub use redis_state::{RedisNode, RedisState};
 pub use request::{
     Intent, ItemOutcome, LogPosition, PartOutcome, Requests, ServiceView, StatedRate,

@@ -4,11 +4,12 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use crate::engine::key::Key;
-use crate::engine::store::{Call, CallOutcome, DATABASES, PAGES, Program, Store, StoreEntry};
+use crate::engine::store::{DATABASES, PAGES, Store, StoreEntry};
 use crate::policy::Subject;
+use crate::redis::request::Note;
 
-use super::activity::{Answer, Question, Recorder};
-use super::{Author, RedisLimiter, RedisNode, Service};
+use super::activity::{Answer, Question};
+use super::{Author, Decider, RedisLimiter, RedisNode, Service};
 
 impl Service {
     /// The number of this node. One that runs alone has number 0.
@@ -65,51 +66,34 @@ impl Service {
         }
         found
     }
+}
 
-    /// Counts calls for the metrics. `called` is empty if they got no decision.
-    pub(super) fn count_calls(
-        &self,
-        calls: &[u8],
-        called: &[CallOutcome],
-        author: Option<&Author>,
-    ) {
-        for (index, call) in Call::all(calls).enumerate() {
-            let called = called.get(index).filter(|called| called.reply.is_ok());
-            if call.program.counts_request() {
-                let is_denied = |of: &CallOutcome| of.usage.is_some_and(|usage| usage.is_denied);
-                let requests = &self.redis.requests
-                    [usize::from(RedisLimiter::of_number(call.project).number())];
-                requests[called.map_or(2, |of| is_denied(of).into())]
-                    .fetch_add(1, Ordering::Relaxed);
+impl Decider {
+    /// Counts what an answer of the store tells about requests, and logs what `author` has deleted.
+    pub fn count_note(&mut self, note: Note<'_>, author: impl FnOnce() -> Author) {
+        let (project, result) = match note {
+            Note::Counted(project, is_done) => (project, if is_done { 0 } else { 2 }),
+            Note::Used(project, usage, name) => {
+                let (limit, key) = (
+                    RedisLimiter::of_number(project).limit(),
+                    self.service.state.store().key(name),
+                );
+                self.offenders.note_redis_key(&Subject::of_name(limit, key, name), usage);
+                (project, usage.is_denied.into())
             }
-            if let (Program::Delete | Program::Clear, Some(author)) = (call.program, author)
-                && called.is_none_or(|called| called.reply != Ok(0.into()))
-            {
-                let what = match call.program {
-                    Program::Clear => "all keys of Redis clients, or those with one prefix",
-                    _ => "key of a Redis client",
+            Note::Deleted { is_clear, is_sure } => {
+                let what = match is_clear {
+                    true => "all keys of Redis clients, or those with one prefix",
+                    false => "key of a Redis client",
                 };
                 let after =
-                    called.map_or("unknown, because the cluster did not answer", |_| "unused");
-                self.audit.push_counters(author, || [what, "used", after].map(str::to_owned));
+                    if is_sure { "unused" } else { "unknown, because the cluster did not answer" };
+                let line = || [what, "used", after].map(str::to_owned);
+                return self.service.audit.push_counters(&author(), line);
             }
-        }
-    }
-
-    /// Notes the keys of calls that were denied, or are over half of their quotas.
-    pub(super) fn note_offenders(
-        &self,
-        calls: &[u8],
-        called: &[CallOutcome],
-        offenders: &mut Recorder,
-    ) {
-        for (call, called) in Call::all(calls).zip(called) {
-            if let Some(usage) = called.usage.filter(|of| of.is_denied || of.used > of.quota / 2) {
-                let name = call.names[usize::from(call.program == Program::SlidingWindow)];
-                let key = self.state.store().key(name);
-                let limit = RedisLimiter::of_number(call.project).limit();
-                offenders.note_redis_key(&Subject::of_name(limit, key, name), usage);
-            }
-        }
+            _ => return,
+        };
+        let project = usize::from(RedisLimiter::of_number(project).number());
+        self.service.redis.requests[project][result].fetch_add(1, Ordering::Relaxed);
     }
 }

@@ -2,11 +2,13 @@
 //! project is, and where their clients find the nodes. Their counters are in [`crate::engine::store`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use serde::{Deserialize, Serialize};
+use tokio::sync::RwLock;
 
 use crate::policy::AllowedScripts;
+use crate::redis::evaluator::Evaluator;
 use crate::redis::projects::RedisLimiter;
 
 /// Where Redis clients reach a node.
@@ -31,13 +33,25 @@ pub struct RedisState {
     pub own: OnceLock<RedisNode>,
     /// The other nodes that answered when they were last asked.
     pub(super) others: Mutex<Vec<RedisNode>>,
+    /// Used only by a node without a cluster.
+    pub(super) evaluator: Mutex<Evaluator>,
+    /// A long command has this for writing, so that no worker blocks on the evaluator meanwhile.
+    pub(super) turn: Arc<RwLock<()>>,
     pub(super) requests: [[AtomicU64; 3]; RedisLimiter::COUNT],
 }
 
 impl RedisState {
     pub(super) fn new() -> Self {
         let (scripts, own, others, requests) = Default::default();
-        Self { bytes_max: AtomicU64::new(u64::MAX), scripts, own, others, requests }
+        Self {
+            bytes_max: AtomicU64::new(u64::MAX),
+            evaluator: Mutex::new(Evaluator::alone()),
+            turn: Arc::default(),
+            scripts,
+            own,
+            others,
+            requests,
+        }
     }
 
     /// Three counts of a project's requests on this node: allowed or only counted, denied, and

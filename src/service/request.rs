@@ -13,8 +13,6 @@ mod outcome;
 
 mod no_room;
 
-mod calls;
-
 mod change;
 
 mod reservation;
@@ -187,8 +185,6 @@ pub(super) enum Operation {
     Renew(PermitId, Option<Nanos>),
     /// Open a session of request ids.
     OpenSession { owner: u64 },
-    /// Call the store of Redis clients.
-    Call { calls: ValueRange, bytes_max: u64 },
 }
 
 /// How far an item has come.
@@ -499,7 +495,6 @@ impl Requests {
             Operation::Release(permit) => Command::Release(permit),
             Operation::Renew(permit, lease) => Command::Renew(permit, lease),
             Operation::OpenSession { owner } => Command::Open { owner },
-            Operation::Call { calls, bytes_max } => Command::Call { bytes: calls.bytes, bytes_max },
         }
     }
 
@@ -508,7 +503,7 @@ impl Requests {
     pub(super) fn operands(&self, index: usize) -> Operands<'_> {
         let item = &self.items[index];
         let step = item.step.map(|step| &self.steps[step as usize]);
-        Operands { charges: &self.charges[item.charges.clone()], step, calls: self.calls(index) }
+        Operands { charges: &self.charges[item.charges.clone()], step, calls: &[] }
     }
 
     /// The handle that an item asks, if it asks one.

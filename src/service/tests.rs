@@ -6,9 +6,12 @@ use tokio::sync::oneshot;
 
 use crate::engine::charge::Charge;
 use crate::engine::decision::{Decision, Reading};
-use crate::engine::group::{AppliedGroup, Details, Group, Outcomes, Undecided};
+use crate::engine::group::{
+    ANY_POLICY, AppliedGroup, Command, Details, Group, Outcomes, Undecided,
+};
 use crate::engine::memory::Recall;
 use crate::engine::time::{Now, Timestamp, UtcTime};
+use crate::redis::evaluator::{Effort, Evaluator};
 
 use super::Service;
 use super::consensus::{Consensus, GroupReply};
@@ -17,6 +20,7 @@ use super::consensus::{Consensus, GroupReply};
 pub(crate) struct Log {
     service: Weak<Service>,
     state: Mutex<State>,
+    evaluator: Mutex<Option<Evaluator>>,
 }
 
 #[derive(Default)]
@@ -38,7 +42,11 @@ impl Log {
     /// the service's clock.
     pub(crate) fn decides_for(service: &Arc<Service>) -> Arc<Self> {
         service.clock.follow(moment());
-        let log = Arc::new(Self { service: Arc::downgrade(service), state: Mutex::default() });
+        let log = Arc::new(Self {
+            service: Arc::downgrade(service),
+            state: Mutex::default(),
+            evaluator: Mutex::default(),
+        });
         assert!(service.consensus.set(Arc::clone(&log) as Arc<dyn Consensus>).is_ok());
         log
     }
@@ -78,9 +86,17 @@ impl Log {
         self.apply(waiting);
     }
 
-    fn apply(&self, Waiting { group, policy, reply }: Waiting) {
+    fn apply(&self, Waiting { mut group, policy, reply }: Waiting) {
         let service = self.service.upgrade().expect("a service asks");
-        let performed = if service.policy.load().policy.version() == policy {
+        if let [Command::Evaluate { bytes_max, .. }] = group.commands[..] {
+            let (state, mut record) = (&service.state, Vec::new());
+            let how = (service.clock.sweep_time(0), Effort::Full);
+            let mut evaluator = self.evaluator.lock().unwrap();
+            let evaluator = evaluator.get_or_insert_with(|| Evaluator::leading(1));
+            evaluator.evaluate(state, (&group.calls, bytes_max), how, &mut record);
+            group = Group::for_store(Command::Effects { bytes: record.len() as u32 }, record);
+        }
+        let performed = if [service.policy.load().policy.version(), ANY_POLICY].contains(&policy) {
             let (mut outcomes, now) = (Outcomes::default(), service.clock.sweep_time(0));
             let details = &mut Details::default();
             service.state.apply_group(&group, now, |_| None, Some(&mut outcomes), details);

@@ -12,13 +12,13 @@ use crate::clock::Stamper;
 use crate::cluster::counts::NodeCounts;
 use crate::cluster::entry::{
     Action, CHANGE_BYTES_MAX, COMMANDS_PER_ENTRY, ENTRY_BYTES_MAX, GROUPS_MAX, ProposalId,
-    ProposedGroup, decode_group, has_other_window, is_of_holder,
+    ProposedGroup, TOO_NEW, decode_group, has_other_window, is_of_holder,
 };
 use crate::cluster::host::Host;
 use crate::cluster::pace::{GATHER_NANOS_MAX, Gathering, Pace};
 use crate::cluster::types::{LeaderId, NodeId};
 use crate::engine::charge::Charge;
-use crate::engine::group::{Command, Group, Operands};
+use crate::engine::group::{ANY_POLICY, Command, Group, Operands};
 use crate::engine::kinds::CounterStorage;
 use crate::engine::state::State;
 use crate::engine::state::room::{Demand, Room};
@@ -26,6 +26,7 @@ use crate::engine::table::Table;
 use crate::engine::time::Now;
 
 use super::UNAPPLIED_MAX;
+use super::evaluation::Evaluation;
 use super::forwarding::{ForwardFrame, Proposal};
 
 /// Stands for the version of a policy that is not in force.
@@ -37,6 +38,8 @@ pub(super) struct LeaderState {
     pub(super) stamper: Stamper,
     /// Proposals that wait for an entry.
     pub(super) queue: VecDeque<Proposal>,
+    /// Requests of Redis clients, which go into the queue once they are evaluated.
+    pub(super) evaluation: Evaluation,
     /// What each other node has forwarded so far.
     received: AHashMap<NodeId, Received>,
     /// Entries that are proposed and not applied.
@@ -72,6 +75,7 @@ impl LeaderState {
             leader,
             stamper,
             queue: VecDeque::new(),
+            evaluation: Evaluation::new(leader.term),
             received: AHashMap::new(),
             unapplied: Arc::default(),
             rejected: Arc::default(),
@@ -82,6 +86,15 @@ impl LeaderState {
             last_groups: 0,
             demands: Default::default(),
             checked: Group::default(),
+        }
+    }
+
+    /// Queues a proposal that this leader has not had before.
+    #[inline]
+    pub(super) fn push(&mut self, proposal: Proposal) {
+        match proposal {
+            Proposal::Group(group) if group.policy == ANY_POLICY => self.evaluation.push(group),
+            proposal => self.queue.push_back(proposal),
         }
     }
 
@@ -119,7 +132,7 @@ impl LeaderState {
             }
             last.sequence = sequence;
             match check(&proposal, host, &mut self.checked) {
-                Ok(()) => self.queue.push_back(proposal),
+                Ok(()) => self.push(proposal),
                 Err(why) if counts.malformed.is_due() => {
                     tracing::warn!(peer = node, why, "refused a forwarded proposal");
                 }
@@ -199,7 +212,7 @@ impl LeaderState {
             }
             bytes += group.bytes();
             commands += count;
-            if is_of_holder(&group.body) {
+            if is_of_holder(&group.body) || matches!(group.policy, ANY_POLICY | TOO_NEW) {
                 groups.push(group);
                 continue;
             }

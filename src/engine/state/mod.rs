@@ -28,6 +28,7 @@ use super::key::Seed;
 use super::memory::{Ledger, Waits};
 use super::reservation::{Reservations, SavedReservations};
 use super::session::{RequestId, SavedSession, Sessions};
+use super::store::effects::Record;
 use super::store::{Call, Store};
 use super::sync::{ArcSwap, SwapGuard};
 use super::table::{Lookahead, Pinned, PreparedSnapshot, Snapshot, Stamp, SweepCursor, Table};
@@ -166,8 +167,9 @@ impl State {
         (command, Operands { charges, step, calls }): (Command, Operands<'_>),
         pinned: &Pinned<'_>,
         stamp: &mut Stamp<F>,
-        Details { readings, receipt, called, .. }: &mut Details,
+        details: &mut Details,
     ) -> Outcome {
+        let Details { readings, receipt, .. } = details;
         readings.clear();
         *receipt = None;
         let with_sessions = |id| (id, lock(&self.sessions));
@@ -217,11 +219,8 @@ impl State {
             Command::Renew(permit, lease) => {
                 pinned.renew(permit, lease, stamp).map_or_else(Outcome::BadLease, Outcome::Renewed)
             }
-            Command::Call { bytes_max, .. } => {
-                let (mut store, now) = (lock(&self.store), stamp.now());
-                called.clear();
-                called.extend(Call::all(calls).map(|call| store.perform(&call, now, bytes_max)));
-                Outcome::Called { from: 0, to: called.len() }
+            Command::Call { .. } | Command::Evaluate { .. } | Command::Effects { .. } => {
+                self.apply_to_store(command, calls, stamp.now(), details)
             }
             Command::Holder { holder, number, step, .. } => {
                 self.holders.perform((holder, number, step), charges, pinned, stamp.now())
@@ -230,6 +229,28 @@ impl State {
                 Outcome::Opened(lock(&self.sessions).open(owner, stamp.now().time))
             }
         }
+    }
+
+    #[inline(never)]
+    fn apply_to_store(
+        &self,
+        command: Command,
+        bytes: &[u8],
+        now: Now,
+        to: &mut Details,
+    ) -> Outcome {
+        let mut store = lock(&self.store);
+        match (command, Record::decode(bytes)) {
+            (Command::Call { bytes_max, .. }, _) if store.links().0 == 0 => {
+                to.called =
+                    Call::all(bytes).map(|call| store.perform(&call, now, bytes_max)).collect();
+            }
+            (Command::Effects { .. }, Some(record)) if store.apply(&record, now.time) => {
+                record.answer.clone_into(&mut to.answer);
+            }
+            _ => return Outcome::Held(false),
+        }
+        Outcome::Called(store.last_clear())
     }
 
     /// Applies a single command at a given time.

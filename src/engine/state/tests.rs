@@ -22,7 +22,7 @@ fn set_key(state: &State, name: &[u8]) {
     let command = Command::Call { bytes: calls.len() as u32, bytes_max: u64::MAX };
     let operands = Operands { calls: &calls, ..Operands::default() };
     let outcome = state.apply_at((command, operands), at(0), &mut Details::default());
-    assert_eq!(outcome, Outcome::Called { from: 0, to: 1 });
+    assert!(matches!(outcome, Outcome::Called(_)));
 }
 
 fn has_room(state: &State, key: u64, limit: u16) -> bool {

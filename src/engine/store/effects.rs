@@ -20,6 +20,9 @@ const CLEAR: u8 = 4;
 /// In a clear, this stands for all databases of clients.
 pub const ALL_DATABASES: u8 = u8::MAX;
 
+/// The highest link.
+pub const LINK_MAX: u64 = u64::MAX / 2;
+
 /// One change.
 pub(super) enum Effect<'a> {
     /// A key has this value, whatever it had before.
@@ -80,7 +83,7 @@ impl<'a> Record<'a> {
                 return false;
             }
         }
-        self.link > self.after
+        self.link > self.after && self.link <= LINK_MAX
     }
 }
 

@@ -4,16 +4,18 @@
 use std::fmt::Write;
 use std::sync::Arc;
 
+use crate::engine::store::DATABASES;
 use crate::engine::time::SECOND;
 use crate::metrics::cells::Protocol;
 use crate::policy::Principals;
+use crate::redis::commands;
 use crate::service::{Service, ShownToken, UnservedCause};
 
 use super::parse::Arguments;
 use super::queue::ReplyQueue;
 use super::reply::{self, Version};
 use super::session::{Session, Then, shown, wrong_argument_count};
-use super::{scripts, topology, transaction};
+use super::{topology, transaction};
 
 /// The version of Redis that this frontend claims to be. Clients use it to decide which commands to
 /// send.
@@ -22,25 +24,21 @@ const REDIS_VERSION: &str = "7.2.0";
 /// The most bytes of a connection's name.
 const NAME_BYTES_MAX: usize = 128;
 
-/// The commands of this frontend, except for those in [`transaction::COMMANDS`].
-pub(super) const COMMANDS: [&str; 27] = [
+/// The commands of this frontend, except for those in [`transaction::COMMANDS`] and [`commands::all`].
+pub(super) const COMMANDS: [&str; 24] = [
     "auth",
     "cl.throttle",
     "client",
     "cluster",
     "command",
     "config",
-    "echo",
     "hello",
     "info",
-    "ping",
     "quit",
     "readonly",
     "readwrite",
     "reset",
     "role",
-    "script",
-    "select",
     "sentinel",
     "toll.cancel",
     "toll.check",
@@ -51,14 +49,13 @@ pub(super) const COMMANDS: [&str; 27] = [
     "toll.report",
     "toll.reserve",
     "toll.settle",
+    "wait",
 ];
 
 /// The user of clients that only give a password.
 const DEFAULT_USER: &[u8] = b"default";
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
-
-pub(super) const NOT_A_NUMBER: &str = "ERR value is not an integer or out of range";
 
 impl Session {
     /// Runs one of Redis's own commands. `name` is in capitals.
@@ -78,11 +75,23 @@ impl Session {
             }
             b"HELLO" => self.hello(arguments, principals, queue),
             b"AUTH" if count == 2 || count == 3 => self.auth(arguments, principals, queue),
-            b"SELECT" if count == 2 => match arguments.get(1) {
-                b"0" => ok(queue),
-                other if is_number(other) => queue.push_error("ERR DB index is out of range"),
-                _ => queue.push_error(NOT_A_NUMBER),
+            b"SELECT" if count == 2 => match database(arguments) {
+                Ok(database) => {
+                    self.database = database;
+                    ok(queue);
+                }
+                Err(message) => queue.push_error(message),
             },
+            b"UNWATCH" if count == 1 => {
+                self.transaction.unwatch();
+                ok(queue);
+            }
+            // Each reply has waited for a majority already.
+            b"WAIT" if count == 3 => {
+                queue.push_encoded(|out| {
+                    reply::integer(out, service.redis_nodes().len() as i64 / 2)
+                });
+            }
             b"CLIENT" if count >= 2 => self.client(arguments, queue),
             b"COMMAND" => self.command(arguments, queue),
             b"CONFIG" if count >= 2 => self.config(arguments, queue),
@@ -98,7 +107,6 @@ impl Session {
                     reply::bulk(out, (nanos % SECOND / 1000).to_string().as_bytes());
                 });
             }
-            b"SCRIPT" => scripts::script(arguments, queue),
             b"CLUSTER" | b"SENTINEL" | b"ROLE" => {
                 topology::run(name, service, arguments, self, queue)
             }
@@ -112,10 +120,30 @@ impl Session {
                 return Then::Close;
             }
             b"PING" | b"ECHO" | b"AUTH" | b"SELECT" | b"CLIENT" | b"CONFIG" | b"TIME"
-            | b"READONLY" | b"RESET" => queue.push_error(&wrong_argument_count(arguments)),
-            _ => queue.push_error(&unknown_command(arguments)),
+            | b"READONLY" | b"RESET" | b"UNWATCH" | b"WAIT" => {
+                queue.push_error(&wrong_argument_count(arguments))
+            }
+            _ => queue.push_error(&self.unknown_command(arguments)),
         }
         Then::Continue
+    }
+
+    /// Reports a command that does not exist here, and returns the error for it.
+    pub(super) fn unknown_command(&self, arguments: Arguments<'_>) -> String {
+        let name = shown(arguments.get(0));
+        let detail = format_args!("the command `{}` is unknown", name.to_ascii_uppercase());
+        self.client.reporter.report(UnservedCause::UnknownCommand, &detail);
+        let mut text = format!("ERR unknown command '{name}', with args beginning with: ");
+        for argument in arguments.from(1) {
+            if text.len() > 128 {
+                break;
+            }
+            let _ = write!(text, "'{}' ", shown(argument));
+        }
+        let lacks =
+            commands::left_out(arguments.get(0)).map(|family| format!(", and has no {family}"));
+        let lacks = lacks.unwrap_or_default();
+        text + &format!("(Tollkeeper is a rate limiter{lacks}. COMMAND LIST names its commands.)")
     }
 
     fn hello(
@@ -263,11 +291,13 @@ impl Session {
                     _ => queue.push_error(&format!("ERR Unrecognized option '{}'", shown(&name))),
                 }
             }
-            (b"NO-EVICT" | b"NO-TOUCH", 3) => ok(queue),
+            (b"NO-EVICT" | b"NO-TOUCH" | b"CAPA", 3) => ok(queue),
+            // This tracks no key before a `CLIENT CACHING`, which is refused.
+            (b"TRACKING", 4) if arguments.get(3).eq_ignore_ascii_case(b"OPTIN") => ok(queue),
             (b"INFO", 2) => {
                 let resp = if version == Version::Three { 3 } else { 2 };
                 let name = String::from_utf8_lossy(&self.name);
-                let text = format!("id={} name={name} db=0 resp={resp}\n", self.id);
+                let text = format!("id={} name={name} db={} resp={resp}\n", self.id, self.database);
                 queue.push_encoded(|out| reply::bulk(out, text.as_bytes()));
             }
             (
@@ -282,21 +312,21 @@ impl Session {
 
     fn command(&self, arguments: Arguments<'_>, queue: &mut ReplyQueue) {
         // The first argument of our own commands serves as their key.
-        let own = COMMANDS.into_iter().map(|name| (name, -1, i64::from(name.contains('.'))));
-        let all = own.chain(transaction::COMMANDS);
+        let own = COMMANDS.into_iter().map(|name| (name, -1, [i64::from(name.contains('.')); 3]));
+        let keys = |name| if name == "watch" { [1, -1, 1] } else { [0; 3] };
+        let own = own.chain(transaction::COMMANDS.map(|(name, arity)| (name, arity, keys(name))));
+        let all = own.chain(commands::all().map(|of| (of.name, of.arity, of.keys)));
         let version = self.version;
         match (&arguments.get(1).to_ascii_uppercase()[..], arguments.len()) {
             // Clients in cluster mode find the keys of a command by this.
             (b"", 1) => queue.push_encoded(|out| {
                 reply::array(out, all.clone().count());
-                for (name, words, last_key) in all {
+                for (name, words, keys) in all {
                     reply::array(out, 7);
                     reply::bulk(out, name.as_bytes());
                     reply::integer(out, words);
                     reply::array(out, 0);
-                    [last_key.abs(), last_key, last_key.abs()]
-                        .into_iter()
-                        .for_each(|at| reply::integer(out, at));
+                    keys.into_iter().for_each(|at| reply::integer(out, at));
                     reply::array(out, 0);
                 }
             }),
@@ -320,8 +350,8 @@ impl Session {
         }
     }
 
-    /// Load generators and libraries read a few settings of Redis. Tollkeeper has none of them, so
-    /// it replies that each is empty.
+    /// Load generators and libraries read a few settings of Redis. Those that mean nothing here
+    /// are empty.
     fn config(&self, arguments: Arguments<'_>, queue: &mut ReplyQueue) {
         let version = self.version;
         match (&arguments.get(1).to_ascii_uppercase()[..], arguments.len()) {
@@ -329,7 +359,12 @@ impl Session {
                 reply::map(out, version, arguments.len() - 2);
                 for name in arguments.from(2) {
                     reply::bulk(out, name);
-                    reply::bulk(out, b"");
+                    let value = match &name.to_ascii_lowercase()[..] {
+                        b"databases" => DATABASES.to_string(),
+                        b"maxmemory-policy" => "noeviction".to_owned(),
+                        _ => String::new(),
+                    };
+                    reply::bulk(out, value.as_bytes());
                 }
             }),
             (b"GET", _) => queue.push_error(&wrong_subcommand_arguments(arguments)),
@@ -342,12 +377,20 @@ pub(super) fn ok(queue: &mut ReplyQueue) {
     queue.push_encoded(|out| reply::simple(out, "OK"));
 }
 
+/// The database that a `SELECT` names.
+pub(super) fn database(arguments: Arguments<'_>) -> Result<u8, &'static str> {
+    let number = i32::try_from(commands::integer(arguments.get(1))?);
+    let number = number
+        .or(Err("ERR value is out of range, value must between -2147483648 and 2147483647"))?;
+    u8::try_from(number).ok().filter(|of| *of < DATABASES).ok_or("ERR DB index is out of range")
+}
+
 fn is_number(text: &[u8]) -> bool {
     let text = text.strip_prefix(b"-").unwrap_or(text);
     !text.is_empty() && text.len() < 10 && text.iter().all(u8::is_ascii_digit)
 }
 
-fn wrong_subcommand_arguments(arguments: Arguments<'_>) -> String {
+pub(super) fn wrong_subcommand_arguments(arguments: Arguments<'_>) -> String {
     let name = |index| shown(arguments.get(index)).to_ascii_lowercase();
     format!("ERR wrong number of arguments for '{}|{}' command", name(0), name(1))
 }
@@ -357,24 +400,18 @@ pub(super) fn unknown_subcommand(arguments: Arguments<'_>) -> String {
     format!("ERR unknown subcommand '{sub}'. Try {name} HELP.")
 }
 
-pub(super) fn unknown_command(arguments: Arguments<'_>) -> String {
-    let mut text =
-        format!("ERR unknown command '{}', with args beginning with: ", shown(arguments.get(0)));
-    for argument in arguments.from(1) {
-        if text.len() > 128 {
-            break;
-        }
-        let _ = write!(text, "'{}' ", shown(argument));
-    }
-    text + "(Tollkeeper is a rate limiter. It has counters such as INCR, GET, SET and EXPIRE, MULTI, \
-            the scripts of known limiters, CL.THROTTLE and TOLL.CHECK. COMMAND LIST names all.)"
-}
-
 /// The reply to `INFO`. It is the same for every section.
 fn info(service: &Service) -> String {
     let uptime = service.uptime().get() / SECOND;
     let (connections, usage) = (service.connections(Protocol::Resp), service.state.table().usage());
-    let keys = usage.keys + service.state.store().size().keys.iter().sum::<u64>();
+    let mut keyspace = String::new();
+    for database in 0..DATABASES {
+        let stored: u64 = service.state.store().size_of(database).keys.iter().sum();
+        let keys = stored + if database == 0 { usage.keys } else { 0 };
+        if keys > 0 || database == 0 {
+            let _ = write!(keyspace, "db{database}:keys={keys},expires={keys},avg_ttl=0\r\n");
+        }
+    }
     let (replicas, is_cluster) =
         (topology::replicas(service), u8::from(service.consensus.get().is_some()));
     format!(
@@ -382,10 +419,11 @@ fn info(service: &Service) -> String {
          tollkeeper_version:{}\r\nredis_mode:standalone\r\nprocess_id:{}\r\n\
          uptime_in_seconds:{uptime}\r\n\r\n\
          # Clients\r\nconnected_clients:{}\r\nmaxclients:{}\r\n\r\n\
+         # Memory\r\nmaxmemory_policy:noeviction\r\n\r\n\
          # Persistence\r\nloading:0\r\n\r\n\
          # Replication\r\nrole:master\r\n{replicas}master_repl_offset:0\r\n\r\n\
          # Cluster\r\ncluster_enabled:{is_cluster}\r\n\r\n\
-         # Keyspace\r\ndb0:keys={keys},expires={keys},avg_ttl=0\r\n",
+         # Keyspace\r\n{keyspace}",
         env!("CARGO_PKG_VERSION"),
         std::process::id(),
         connections.open(),

@@ -20,17 +20,18 @@ use crate::service::{Batch, Service, SharedDecider};
 use crate::tls::Stream;
 
 use super::parse::RedisCommand;
-use super::queue::ReplyQueue;
+use super::queue::{KEPT_BYTES, ReplyQueue};
 use super::session::{Progress, Session};
 use super::{
-    CHECK_EVERY, COMMAND_BYTES_MAX, COMMAND_TIME_MAX, IDLE_TIME_MAX, STALL_TIME_MAX, reply,
+    CHECK_EVERY, COMMAND_BYTES_MAX, COMMAND_TIME_MAX, IDLE_TIME_MAX, REPLY_BYTES_MAX,
+    STALL_TIME_MAX, reply,
 };
 
-/// Room for the start of the longest command, and for a read of the same size behind it.
-const INPUT_BYTES: usize = 2 * COMMAND_BYTES_MAX;
+/// The most bytes of one read.
+const READ_BYTES: usize = 64 * 1024;
 
-/// The most room that each buffer of a connection keeps. One that grew larger is freed.
-const KEPT_BYTES: usize = 4096;
+/// Room for the start of the longest command, and for a read behind it.
+const INPUT_BYTES: usize = COMMAND_BYTES_MAX + READ_BYTES;
 
 /// After a read with this many bytes of commands, the other connections of the thread go first.
 const TURN_BYTES: usize = 4096;
@@ -138,15 +139,19 @@ impl Connection {
             if progress.consumed > 0 || was_empty {
                 idle = Duration::ZERO;
             }
+            if !batch.is_empty() || !self.queue.store.is_answered() {
+                // Commands for the store wait as they are, and get no larger.
+                let waiting = match batch.is_empty() {
+                    true => 3 * self.queue.store.units.len(),
+                    false => progress.consumed * WAITING_BYTES_PER_BYTE,
+                };
+                self.loan.note(self.unread.len() + waiting);
+            }
             if !batch.is_empty() {
-                self.loan.note(self.unread.len() + progress.consumed * WAITING_BYTES_PER_BYTE);
                 batch.decide().await;
             }
-            if let Some(clear) = self.queue.last_clear {
-                self.queue.deleted = clear.finish(&batch, &self.service.state).await;
-            }
             if self.queue.commands > 0 {
-                let errors = self.queue.write(&batch, &mut self.out);
+                let errors = self.write_replies(&batch).await?;
                 self.decider.count_requests(self.queue.commands, errors);
                 if let Some(token) = self.queue.token {
                     let client = self.session.client.address.ip();
@@ -169,6 +174,24 @@ impl Connection {
                 // The other connections of this thread go first.
                 tokio::task::yield_now().await;
             }
+        }
+    }
+
+    /// Writes the replies of the queue, and asks the store for those that are its. Returns how many
+    /// are errors.
+    async fn write_replies(&mut self, batch: &Batch) -> io::Result<u64> {
+        loop {
+            if !self.queue.store.is_answered() {
+                let (asked, now) = ((&self.service, &*self.decider), || self.decider.moment());
+                self.session.ask_store(asked, &mut self.queue.store, now).await;
+            }
+            if let Some(errors) = self.queue.write(batch, &mut self.out) {
+                return Ok(errors);
+            }
+            if self.out.len() >= REPLY_BYTES_MAX {
+                self.send().await?;
+            }
+            tokio::task::yield_now().await;
         }
     }
 
@@ -206,7 +229,7 @@ impl Connection {
         if more {
             input[..kept].copy_from_slice(&self.unread);
         } else {
-            let room = self.loan.read_max(input.len() - kept);
+            let room = self.loan.read_max(READ_BYTES.min(input.len() - kept));
             let mut buffer = ReadBuf::new(&mut input[kept..][..room]);
             ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
             arrived += buffer.filled().len();
@@ -252,11 +275,9 @@ impl Connection {
             };
             sent += written?;
         }
-        for buffer in [&mut self.out, &mut self.queue.encoded] {
-            buffer.clear();
-            if buffer.capacity() > KEPT_BYTES {
-                *buffer = Vec::new();
-            }
+        self.out.clear();
+        if self.out.capacity() > KEPT_BYTES {
+            self.out = Vec::new();
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The frontend for Redis clients. They rate limit with redis-cell's command `CL.THROTTLE`, or
+//! The frontend for Redis clients. They bring their own limiter, use redis-cell's `CL.THROTTLE`, or
 //! check the policy with `TOLL.CHECK`. `docs/redis-commands.md` describes all commands for users.
 //!
 //! | file | does |
@@ -9,8 +9,8 @@
 //! | `throttle` | `CL.THROTTLE`, and `DEL` for its keys |
 //! | `check` | `TOLL.CHECK` and the other commands that use the policy |
 //! | `reservation` | `TOLL.RESERVE`, `TOLL.PROLONG`, `TOLL.SETTLE` and `TOLL.CANCEL` |
-//! | `counters`, `scripts` | `INCR`, `EVALSHA` and the like, for limiters that were written for Redis |
-//! | `transaction` | makes one request of one or several of those, and writes their replies |
+//! | `transaction`, `scripts` | commands on keys, `MULTI` and `EVAL`, for [`crate::redis`] to evaluate |
+//! | `answers` | what that evaluation returns |
 //! | `topology` | `CLUSTER` and `SENTINEL`, by which clients find the other nodes |
 //! | `builtin` | Redis' own commands, such as `PING` and `HELLO` |
 //! | `queue` | the replies to one read, in order; writes them once the service has decided |
@@ -25,11 +25,7 @@ mod check;
 
 mod reservation;
 
-mod counters;
-
 mod scripts;
-
-mod clear;
 
 mod transaction;
 
@@ -38,6 +34,8 @@ mod topology;
 mod builtin;
 
 mod session;
+
+mod answers;
 
 mod connection;
 
@@ -57,13 +55,10 @@ use crate::service::{Service, SharedDecider};
 pub(crate) use session::tests::redis as fuzz;
 
 /// The most bytes of one command.
-pub const COMMAND_BYTES_MAX: usize = 32 * 1024;
-
-/// The most bytes of one argument.
-pub const ARGUMENT_BYTES_MAX: usize = 16 * 1024;
+pub const COMMAND_BYTES_MAX: usize = 256 * 1024;
 
 /// The most arguments of one command, including its name.
-pub const ARGUMENTS_MAX: usize = 256;
+pub const ARGUMENTS_MAX: usize = 1024;
 
 /// The most bytes of a key of `CL.THROTTLE`. The binary protocol has the same maximum.
 pub const KEY_BYTES_MAX: usize = 512;
@@ -71,14 +66,17 @@ pub const KEY_BYTES_MAX: usize = 512;
 /// The most commands that are answered with one write.
 pub const COMMANDS_MAX: usize = 1024;
 
-/// A transaction takes no more commands once they have this many bytes.
-pub const TRANSACTION_BYTES_MAX: usize = 32 * 1024;
+/// The most bytes of the commands of a transaction.
+pub const TRANSACTION_BYTES_MAX: usize = 256 * 1024;
+
+/// If a client watches more keys, its next `EXEC` aborts.
+pub const WATCHED_MAX: usize = 1024;
 
 /// The most checks of the policy that are answered with one write. Their replies may be long.
 pub const CHECKS_MAX: usize = 16;
 
-/// Once replies that need no decision have this many bytes, they are sent before more commands are
-/// parsed.
+/// Once replies, or commands for the store, have this many bytes, they are sent before more commands
+/// are parsed.
 pub const REPLY_BYTES_MAX: usize = 64 * 1024;
 
 /// How often a connection checks its deadlines. It closes at most twice this time after one has

@@ -3,7 +3,7 @@
 
 use core::ops::Range;
 
-use super::{ARGUMENT_BYTES_MAX, ARGUMENTS_MAX, COMMAND_BYTES_MAX};
+use super::{ARGUMENTS_MAX, COMMAND_BYTES_MAX};
 
 /// The most bytes of a line with a length, without its `\r\n`.
 const LENGTH_BYTES_MAX: usize = 20;
@@ -93,7 +93,7 @@ impl RedisCommand {
             let Some((length, from)) = length_line(input, at + 1, ProtocolError::Length)? else {
                 return Ok(None);
             };
-            let length = usize::try_from(length).ok().filter(|bytes| *bytes <= ARGUMENT_BYTES_MAX);
+            let length = usize::try_from(length).ok().filter(|bytes| *bytes <= COMMAND_BYTES_MAX);
             let Some(length) = length else { return Err(ProtocolError::Length) };
             let end = from + length;
             match input.get(end..end + 2) {

@@ -1,32 +1,34 @@
 //! The replies to the commands of one read, in their order. Some are known when their command is
-//! parsed; the others are written from the outcomes of the service's batch.
+//! parsed; the others are written from the outcomes of the service's batch, and from the store's answers.
 
 use crate::engine::decision::{Refusal, Verdict};
 use crate::engine::time::Nanos;
 use crate::policy::Rendered;
-use crate::service::{Batch, ItemOutcome, Problem, ShownToken};
+use crate::redis::request::Note;
+use crate::service::{Batch, ItemOutcome, Problem, ShownToken, StoreRequest};
 
-use super::clear::QueuedClear;
 use super::reply::{self, Version};
 use super::reservation::write_receipt;
-use super::transaction::{self, ReplyShape};
 use super::{CHECKS_MAX, COMMANDS_MAX, REPLY_BYTES_MAX, check, throttle};
+
+/// The most room that each buffer of a connection keeps. One that grew larger is freed.
+pub(super) const KEPT_BYTES: usize = 4096;
 
 /// The replies that the client has not got yet.
 #[derive(Default)]
 pub(super) struct ReplyQueue {
     /// Replies that were known at once, as bytes.
-    pub(super) encoded: Vec<u8>,
+    encoded: Vec<u8>,
     replies: Vec<QueuedReply>,
-    /// The shapes of the replies from the store.
-    pub(super) shapes: Vec<ReplyShape>,
-    /// The last command, if it clears keys.
-    pub(super) last_clear: Option<QueuedClear>,
-    /// How many keys that command has deleted, if they had to be counted.
-    pub(super) deleted: Option<i64>,
+    /// How many replies are written, and how many bytes of `encoded`.
+    written: (usize, usize),
+    /// The commands for the store.
+    pub(super) store: StoreRequest,
+    /// Whether the next command depends on what came of the last one.
+    pub(super) ends_here: bool,
     /// How many commands are answered.
     pub(super) commands: u64,
-    /// How many of the encoded replies are errors.
+    /// How many of the encoded and written replies are errors.
     errors: u64,
     checks: usize,
     /// Memory for the headers and the body of a check.
@@ -46,10 +48,10 @@ pub(super) enum QueuedReply {
     /// The reply to the other commands of reservations, with the meters that they named.
     Receipt(usize, Box<[Box<str>]>, Version),
     /// The reply to `DEL`. Each of the `keys` has two requests: a check, and then a reset.
-    /// A request to the store may follow them.
+    /// The store's next reply says for each key whether it was there.
     Deleted { first: usize, keys: usize },
-    /// A reply from the store, and where its shapes begin and end.
-    Stored(usize, [u16; 2], Version),
+    /// The store's next reply.
+    Stored,
     /// A single number: the reply to `TOLL.REPORT`, `TOLL.RELEASE` or `TOLL.RENEW`.
     Number(usize),
 }
@@ -60,14 +62,18 @@ impl ReplyQueue {
         self.encoded.clear();
         self.replies.clear();
         (self.commands, self.errors, self.checks) = (0, 0, 0);
-        self.shapes.clear();
-        (self.token, self.last_clear, self.deleted) = (None, None, None);
+        self.store.clear_answer();
+        (self.token, self.written, self.ends_here) = (None, (0, 0), false);
+        if self.encoded.capacity() > KEPT_BYTES {
+            self.encoded = Vec::new();
+        }
     }
 
     /// Whether the replies must be sent before more commands are parsed.
     pub(super) fn is_full(&self) -> bool {
         self.token.is_some()
-            || self.last_clear.is_some()
+            || self.ends_here
+            || self.store.units.len() >= REPLY_BYTES_MAX
             || self.checks >= CHECKS_MAX
             || self.commands >= COMMANDS_MAX as u64
             || self.encoded.len() >= REPLY_BYTES_MAX
@@ -94,15 +100,18 @@ impl ReplyQueue {
         self.push_encoded(|out| reply::error(out, message));
     }
 
-    /// Appends all replies, once the batch is decided. Returns how many are errors.
-    pub(super) fn write(&mut self, batch: &Batch, out: &mut Vec<u8>) -> u64 {
-        let mut errors = self.errors;
-        let mut encoded_from = 0;
-        for reply in &self.replies {
+    /// Appends replies, once the batch is decided. Returns how many of all are errors, or `None` if the
+    /// others need the store's next answer.
+    pub(super) fn write(&mut self, batch: &Batch, out: &mut Vec<u8>) -> Option<u64> {
+        let mut stored = Note::all(&self.store.answer).filter_map(|note| match note {
+            Note::Reply(bytes) => Some(bytes),
+            _ => None,
+        });
+        for reply in &self.replies[self.written.0..] {
             let written = match *reply {
                 QueuedReply::Encoded(end) => {
-                    out.extend_from_slice(&self.encoded[encoded_from..end]);
-                    encoded_from = end;
+                    out.extend_from_slice(&self.encoded[self.written.1..end]);
+                    self.written.1 = end;
                     Ok(())
                 }
                 QueuedReply::Throttle(index) => write_throttle(batch, index, out),
@@ -117,19 +126,24 @@ impl ReplyQueue {
                     ItemOutcome::Failed(problem) => Err(problem_message(problem)),
                     _ => Err(undecided()),
                 },
-                QueuedReply::Deleted { first, keys } => write_deleted(batch, first, keys, out),
-                QueuedReply::Stored(index, [from, to], version) => {
-                    let shapes = &self.shapes[from.into()..to.into()];
-                    transaction::write(batch, index, (shapes, self.deleted), version, out)
+                QueuedReply::Deleted { first, keys } => {
+                    write_deleted(batch, (first, keys), stored.next()?, out)
+                }
+                QueuedReply::Stored => {
+                    let bytes = stored.next()?;
+                    self.errors += u64::from(bytes.starts_with(b"-"));
+                    out.extend_from_slice(bytes);
+                    Ok(())
                 }
                 QueuedReply::Number(index) => write_number(batch, index, out),
             };
             if let Err(message) = written {
                 reply::error(out, &message);
-                errors += 1;
+                self.errors += 1;
             }
+            self.written.0 += 1;
         }
-        errors
+        Some(self.errors)
     }
 }
 
@@ -167,11 +181,14 @@ fn write_throttle(batch: &Batch, index: usize, out: &mut Vec<u8>) -> Result<(), 
 
 fn write_deleted(
     batch: &Batch,
-    first: usize,
-    keys: usize,
+    (first, keys): (usize, usize),
+    stored: &[u8],
     out: &mut Vec<u8>,
 ) -> Result<(), String> {
-    let called = batch.called(first + 2 * keys).map_err(problem_message)?;
+    if let Some(error) = stored.strip_prefix(b"-") {
+        return Err(String::from_utf8_lossy(error.trim_ascii_end()).into_owned());
+    }
+    let mut lines = stored.split(|byte| *byte == b'\n').skip(1);
     let mut deleted = 0;
     for key in 0..keys {
         let (check, reset) = (first + 2 * key, first + 2 * key + 1);
@@ -181,7 +198,7 @@ fn write_deleted(
         {
             return Err(problem_message(problem));
         }
-        if called.get(key).is_some_and(|called| called.reply == Ok(1.into())) {
+        if lines.next() == Some(b":1\r") {
             deleted += 1;
         } else if let ItemOutcome::Decided { readings: [reading], .. } = batch.outcome(check) {
             deleted += i64::from(reading.full_after().is_some_and(|span| span > Nanos::ZERO));

@@ -1,223 +1,142 @@
-//! `EVAL`, `EVALSHA` and `SCRIPT`. No Lua runs here: a script is known by its hash in `scripts.txt`,
-//! and becomes a call of the program that does the same.
+//! `EVAL`, `EVALSHA` and `SCRIPT`: who may send which script. The node that is asked decides that.
 
-use std::collections::BTreeMap;
-use std::sync::LazyLock;
+use crate::engine::store::Program;
+use crate::policy::Rights;
+use crate::redis::known::Known;
+use crate::redis::lua::hash_of;
+use crate::redis::request::put_command;
+use crate::service::{Batch, Service, UnservedCause};
 
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
-
-use crate::engine::store::{Call, Program};
-use crate::service::RedisLimiter;
-
-use super::builtin::{ok, unknown_subcommand};
-use super::counters::{integer, key};
+use super::builtin::{unknown_subcommand, wrong_subcommand_arguments};
 use super::parse::Arguments;
-use super::queue::ReplyQueue;
-use super::reply;
-use super::session::shown;
-use super::transaction::{PendingCalls, ReplyShape};
+use super::reply::{Reply, shown};
+use super::session::Session;
 
-use Argument::{Fixed, Float, Is, Micros, Quota, QuotaIfAny, Whole};
+/// The most bytes of a script that a connection remembers.
+const LAST_BYTES_MAX: usize = 4096;
 
-/// Where one of a call's `numbers` comes from. Indexes are those of Lua's `ARGV`, from 1.
-#[derive(Clone, Copy)]
-enum Argument {
-    Whole(usize),
-    /// A number that is only compared with counts. It may have a fraction, or be infinite.
-    Quota(usize),
-    /// A quota that the script itself does not read. -1 if it is missing or not a number.
-    QuotaIfAny(usize),
-    Float(usize),
-    /// Seconds with a fraction, as microseconds.
-    Micros(usize),
-    /// 1 if the argument is this text, or else 0.
-    Is(usize, &'static str),
-    Fixed(i64),
-}
-
-/// The program for a name in `scripts.txt`, and the sources of its numbers. No program that decides
-/// gets the client's time.
-#[rustfmt::skip]
-fn program(name: &str) -> Option<(Program, &'static [Argument])> {
-    Some(match name {
-        "express" => (Program::Express, &[Whole(1)]),
-        "express-4.2.3" => (Program::Express, &[Whole(2), Is(1, "1")]),
-        "express-4.2.1" => (Program::ExpressEarly, &[Whole(2), Is(1, "1")]),
-        "express-3" => (Program::ExpressEarly, &[Whole(2), Is(1, "1"), Fixed(1)]),
-        "express-read" => (Program::ExpressRead, &[]),
-        "flexible" => (Program::Flexible, &[Whole(1), Whole(2), QuotaIfAny(3)]),
-        "fastify" => (Program::Fastify, &[Whole(1), Quota(2), Is(3, "true"), Is(4, "true")]),
-        "fastify-10.2" => (Program::FastifyEarly, &[Whole(1), Quota(2), Is(3, "true"), Is(4, "true")]),
-        "fastify-10" => (Program::FastifyEarly, &[Whole(1), Quota(2), Is(3, "true")]),
-        "fastify-8" => (Program::FastifyBan, &[Whole(1), Quota(2), Is(4, "true"), Fixed(0), Quota(3)]),
-        "fastify-read" => (Program::FastifyRead, &[]),
-        "fastify-refund" => (Program::FastifyRefund, &[Whole(1)]),
-        "throttler" => (Program::Throttler, &[Whole(2), Quota(3), Whole(4)]),
-        "throttler-0.3" => (Program::ExpressEarly, &[Whole(1), Fixed(0), Fixed(1)]),
-        "fixed" => (Program::FixedWindow, &[Whole(1), Whole(2)]),
-        "fixed-2.1" => (Program::FixedWindow, &[Whole(1), Fixed(1)]),
-        "moving" => (Program::MovingWindow, &[Whole(2), Whole(3), Whole(4)]),
-        "moving-2.1" => (Program::MovingWindow, &[Whole(2), Whole(3), Fixed(1)]),
-        "moving-read" => (Program::MovingWindowRead, &[Micros(1), Whole(2)]),
-        "moving-read-3.10" => (Program::MovingWindowRead, &[Micros(1), Whole(2), Fixed(1)]),
-        "moving-read-2.1" => (Program::MovingWindowRead, &[Micros(1), Whole(2), Fixed(2)]),
-        "sliding" => (Program::SlidingWindow, &[Quota(1), Whole(2), Whole(3)]),
-        "sliding-read" => (Program::SlidingWindowRead, &[Whole(1)]),
-        "clear" => (Program::Clear, &[]),
-        "traefik" => (Program::Traefik, &[Float(1), Float(2), Float(5), Whole(3)]),
-        "spring" => (Program::Spring, &[Float(1), Float(2), Float(4)]),
-        _ => return None,
-    })
-}
-
-struct Script {
-    hash: &'static str,
-    project: RedisLimiter,
-    program: Program,
-    sources: &'static [Argument],
-}
-
-const TABLE: &str = include_str!("scripts.txt");
-
-static KNOWN: LazyLock<BTreeMap<&[u8], Script>> = LazyLock::new(|| {
-    TABLE
-        .lines()
-        .filter_map(Script::of_line)
-        .map(|script| (script.hash.as_bytes(), script))
-        .collect()
-});
-
-impl Script {
-    fn of_line(line: &'static str) -> Option<Self> {
-        let mut words = line.split_whitespace();
-        let (hash, (program, sources)) = (words.next()?, program(words.next()?)?);
-        Some(Self { hash, project: RedisLimiter::of_package(words.next()?)?, program, sources })
-    }
-
-    fn of_hash(hash: &[u8]) -> Option<&'static Self> {
-        KNOWN.get(hash).or_else(|| KNOWN.get(&hash.to_ascii_lowercase()[..]))
-    }
-
-    fn of_text(text: &[u8]) -> Result<&'static Self, String> {
-        let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, text);
-        let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        Self::of_hash(hash.as_bytes()).ok_or_else(|| format!("ERR {}", unknown(&hash)))
-    }
-}
-
-fn unknown(hash: &str) -> String {
-    format!(
-        "script {hash} is unknown: Tollkeeper is a rate limiter, and runs only the scripts of known \
-         limiters. To add it, or to say the same as a policy, see \
-         docs/redis-limiters.md#an-unknown-script"
-    )
-}
-
-/// The last known script that a connection sent as text. Some clients send it with every call, and
+/// The last script that a connection sent as text. Some clients send it with every call, and
 /// comparing is faster than hashing.
 #[derive(Default)]
-pub(super) struct LastScript(Option<(Box<[u8]>, &'static Script)>);
+pub(super) struct LastScript(Option<(Box<[u8]>, [u8; 40])>);
 
 impl LastScript {
-    fn find(&mut self, text: &[u8]) -> Result<&'static Script, String> {
+    pub(super) fn bytes(&self) -> usize {
+        self.0.as_ref().map_or(0, |(text, _)| text.len())
+    }
+
+    fn hash(&mut self, text: &[u8]) -> [u8; 40] {
         match &self.0 {
-            Some((last, script)) if **last == *text => Ok(script),
-            _ => Ok(self.0.insert((text.into(), Script::of_text(text)?)).1),
+            Some((last, hash)) if **last == *text => *hash,
+            _ if text.len() > LAST_BYTES_MAX => hash_of(text),
+            _ => self.0.insert((text.into(), hash_of(text))).1,
         }
     }
 }
 
-/// Adds the call for `EVAL`, `EVALSHA` or their `_RO` forms. An `Err` has the text of the error
-/// reply.
-pub(super) fn parse(
-    name: &str,
+/// Encodes the command for the evaluator, and returns the rights that it needs. The inner `Err` is a
+/// reply that needs no evaluator, and the outer one has the text of an error reply.
+pub(super) fn put(
+    session: &mut Session,
+    name: &'static str,
+    service: &Service,
     arguments: Arguments<'_>,
-    last: &mut LastScript,
-    calls: &mut PendingCalls,
-) -> Result<ReplyShape, String> {
-    let keys = usize::try_from(integer(arguments.get(2))?);
-    let keys = keys.map_err(|_| "ERR Number of keys can't be negative")?;
-    if keys > arguments.len() - 3 {
-        return Err("ERR Number of keys can't be greater than number of args".to_owned());
+    batch: &Batch,
+) -> Result<Result<Rights, Reply>, String> {
+    if name == "script" {
+        return put_script(session, service, arguments, batch);
     }
-    let given = arguments.get(1);
-    let &Script { project, program, sources, .. } = match name.starts_with("evalsha") {
-        true => {
-            Script::of_hash(given).ok_or_else(|| format!("NOSCRIPT {}", unknown(&shown(given))))?
-        }
-        false => last.find(given)?,
+    let (given, only_reads) = (arguments.get(1), name.ends_with("_ro"));
+    let text = (!name.starts_with("evalsha")).then_some(given);
+    let mut hash = match text {
+        Some(text) => session.transaction.last_script.hash(text),
+        // No script has this hash.
+        None => given.try_into().unwrap_or([b'-'; 40]),
     };
-    if name.ends_with("_ro") && !program.only_reads() {
-        return Err("ERR Write commands are not allowed from read-only scripts.".to_owned());
-    }
-    let mut call = Call { program, project: project.number(), names: [b""; 2], numbers: [0; 5] };
-    let needed = program.keys();
-    if keys < needed || needed == 2 && arguments.get(3) == arguments.get(4) {
-        return Err(format!("ERR the number of different keys must be {needed} for this script"));
-    }
-    for (name, given) in call.names.iter_mut().zip(arguments.from(3)).take(needed) {
-        *name = if program == Program::Clear { prefix(key(given)?)? } else { key(given)? };
-    }
-    for (number, source) in call.numbers.iter_mut().zip(sources) {
-        *number = source.read(|index| arguments.get(2 + keys + index))?;
-    }
-    calls.push(&call);
-    Ok(ReplyShape::One)
-}
-
-fn prefix(pattern: &[u8]) -> Result<&[u8], String> {
-    let prefix = pattern.strip_suffix(b"*").filter(|of| !of.iter().any(|it| b"*?[\\".contains(it)));
-    prefix.ok_or_else(|| format!("ERR pattern must be PREFIX*, but is '{}'", shown(pattern)))
-}
-
-impl Argument {
-    fn read<'a>(self, argument: impl Fn(usize) -> &'a [u8]) -> Result<i64, String> {
-        let wrong = |index, allowed| {
-            format!("ERR ARGV[{index}] must be {allowed}, but is '{}'", shown(argument(index)))
-        };
-        let parsed = |index| core::str::from_utf8(argument(index)).ok()?.parse::<f64>().ok();
-        let float = |at| parsed(at).filter(|of| !of.is_nan()).ok_or_else(|| wrong(at, "a number"));
-        Ok(match self {
-            Whole(index) => match parsed(index) {
-                Some(number) if number == number as i64 as f64 => number as i64,
-                _ => return Err(wrong(index, "an integer")),
-            },
-            Quota(index) => float(index)?.floor() as i64,
-            QuotaIfAny(index) => parsed(index).map_or(-1, |quota| quota as i64),
-            Float(index) => float(index)?.to_bits() as i64,
-            Micros(index) => (float(index)? * 1e6).round() as i64,
-            Is(index, text) => (argument(index) == text.as_bytes()).into(),
-            Fixed(number) => number,
-        })
-    }
-}
-
-/// Runs `SCRIPT`. Known scripts are always loaded, at every node.
-pub(super) fn script(arguments: Arguments<'_>, queue: &mut ReplyQueue) {
-    match (&arguments.get(1).to_ascii_uppercase()[..], arguments.len()) {
-        (b"LOAD", 3) => match Script::of_text(arguments.get(2)) {
-            Ok(script) => queue.push_encoded(|out| reply::bulk(out, script.hash.as_bytes())),
-            Err(message) => queue.push_error(&message),
-        },
-        (b"EXISTS", count @ 3..) => queue.push_encoded(|out| {
-            reply::array(out, count - 2);
-            for hash in arguments.from(2) {
-                reply::integer(out, Script::of_hash(hash).is_some().into());
-            }
-        }),
-        (b"FLUSH", 2 | 3) => ok(queue),
-        _ => queue.push_error(&unknown_subcommand(arguments)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_script_in_the_table_has_a_program_or_is_left_out_on_purpose() {
-        for line in TABLE.lines().filter(|line| !line.starts_with('#') && !line.contains(" - ")) {
-            assert!(Script::of_line(line).is_some_and(|script| script.hash.len() == 40), "{line}");
+    hash.make_ascii_lowercase();
+    let program = Known::of_hash(&hash).map(|known| known.program);
+    let needed = match program {
+        Some(Program::Clear) if session.transaction.is_open => {
+            return Err(
+                "ERR a transaction cannot count the keys of a clear: send it by itself".into()
+            );
         }
+        Some(Program::Clear) => Rights::ADJUST,
+        Some(program) if program.only_reads() => Rights::PEEK,
+        Some(_) => Rights::CHECK,
+        None => {
+            admit(session, service, (&hash, text.is_some()), batch)?;
+            if only_reads { Rights::PEEK } else { Rights::CHECK }
+        }
+    };
+    let text = text.filter(|_| program.is_none());
+    let name =
+        if text.is_some() { name } else { ["evalsha", "evalsha_ro"][usize::from(only_reads)] };
+    let words = [name.as_bytes(), &hash].into_iter();
+    let words = words.chain((2..arguments.len()).map(|index| arguments.get(index))).chain(text);
+    put_command(&mut session.transaction.commands, words);
+    Ok(Ok(needed.union(Rights::INLINE)))
+}
+
+fn put_script(
+    session: &mut Session,
+    service: &Service,
+    arguments: Arguments<'_>,
+    batch: &Batch,
+) -> Result<Result<Rights, Reply>, String> {
+    let is_alone = !session.transaction.is_open;
+    let may_send = session.client.access(&batch.loaded().principals).may(Rights::SCRIPTS);
+    let is_mode = |mode: &[u8]| matches!(&mode.to_ascii_lowercase()[..], b"sync" | b"async");
+    let hash = hash_of(arguments.get(2));
+    let mut words = vec![&b"script"[..]];
+    match (&arguments.get(1).to_ascii_lowercase()[..], arguments.len()) {
+        (b"load", 3) => {
+            match Known::of_hash(&hash) {
+                Some(_) if is_alone => return Ok(Err(Reply::Bulk(hash.to_vec()))),
+                Some(_) => {}
+                None => admit(session, service, (&hash, true), batch)?,
+            }
+            words.extend([b"load", &hash[..], arguments.get(2)]);
+        }
+        (b"exists", count @ 3..) => {
+            if is_alone && arguments.from(2).all(|hash| Known::of_hash(hash).is_some()) {
+                return Ok(Err(Reply::Array(vec![Reply::Integer(1); count - 2])));
+            }
+            words.push(b"exists");
+            words.extend((2..count).map(|index| arguments.get(index)));
+        }
+        (b"flush", count) if count == 2 || count == 3 && is_mode(arguments.get(2)) => {
+            match may_send {
+                true => words.push(b"flush"),
+                // Such a client has sent no script, and must not remove those of others.
+                false if is_alone => return Ok(Err(Reply::OK)),
+                false => return Err("NOPERM SCRIPT FLUSH needs the right `scripts`".to_owned()),
+            }
+        }
+        (b"flush", _) => return Err("ERR SCRIPT FLUSH only support SYNC|ASYNC option".to_owned()),
+        (b"kill", 2) => return Err("NOTBUSY No scripts in execution right now.".to_owned()),
+        (b"load" | b"exists" | b"kill", _) => return Err(wrong_subcommand_arguments(arguments)),
+        _ => return Err(unknown_subcommand(arguments)),
     }
+    put_command(&mut session.transaction.commands, words);
+    Ok(Ok(Rights::NONE))
+}
+
+/// Checks that a script in Lua may run here, and that this client may send it if it has.
+fn admit(
+    session: &mut Session,
+    service: &Service,
+    (hash, is_sent): (&[u8; 40], bool),
+    batch: &Batch,
+) -> Result<(), String> {
+    let access = session.client.access(&batch.loaded().principals);
+    let why = match service.redis.scripts.get().filter(|allowed| !allowed.allows(hash)) {
+        Some(allowed) if allowed.are_off() => "`--resp-scripts` turns scripts off".to_owned(),
+        Some(_) => "it is not in `--resp-scripts`".to_owned(),
+        None if is_sent && !access.may(Rights::SCRIPTS) => access.lacks(Rights::SCRIPTS),
+        None => return Ok(()),
+    };
+    let detail = format!("the script {} is refused: {why}", shown(hash));
+    session.client.reporter.report(UnservedCause::RefusedScript, &detail);
+    Err(format!("NOPERM {detail}"))
 }

@@ -14,6 +14,7 @@ use super::check;
 use super::parse::{Arguments, RedisCommand};
 use super::queue::{QueuedReply, ReplyQueue};
 use super::reply::Version;
+pub(super) use super::reply::shown;
 use super::reservation;
 use super::throttle::{self, LastQuota, Throttle};
 use super::transaction::Transaction;
@@ -27,6 +28,7 @@ pub(super) struct Session {
     pub(super) dialled: IpAddr,
     /// The name that the client has given to the connection.
     pub(super) name: Vec<u8>,
+    pub(super) database: u8,
     last_quota: LastQuota,
     pub(super) transaction: Transaction,
 }
@@ -58,6 +60,7 @@ impl Session {
             client,
             dialled: Ipv4Addr::LOCALHOST.into(),
             name,
+            database: 0,
             last_quota,
             transaction: Transaction::default(),
         }
@@ -68,7 +71,7 @@ impl Session {
         self.client.forget_token();
         (self.version, self.last_quota) = (Version::Two, LastQuota::default());
         self.name.clear();
-        self.transaction.discard();
+        (self.database, self.transaction) = (0, Transaction::default());
     }
 
     /// Parses the commands of `input` until the queue is full. Requests go to the `batch`, and for
@@ -135,7 +138,7 @@ impl Session {
             return Then::Close;
         }
         let may_be_stored = self.transaction.is_open || name.get("TOLL".len()) != Some(&b'.');
-        if is_known && may_be_stored && self.run_stored(arguments, batch, queue) {
+        if is_known && may_be_stored && self.run_stored(service, arguments, batch, queue) {
             return Then::Continue;
         }
         let upper = match name.eq_ignore_ascii_case(b"TOLL.CHECK") {
@@ -184,7 +187,7 @@ impl Session {
             }
             b"TOLL.RELEASE" => check::release(arguments, batch),
             b"TOLL.RENEW" => check::renew(arguments, batch),
-            _ => throttle::delete(arguments, service, batch),
+            _ => throttle::delete(arguments, (service, self.database), batch, queue),
         };
         match added {
             Ok(reply) => queue.push(reply),
@@ -222,11 +225,6 @@ impl Session {
 pub(super) fn wrong_argument_count(arguments: Arguments<'_>) -> String {
     let name = shown(arguments.get(0)).to_ascii_lowercase();
     format!("ERR wrong number of arguments for '{name}' command")
-}
-
-/// What the client sent, cut to a length that fits into an error.
-pub(super) fn shown(found: &[u8]) -> String {
-    String::from_utf8_lossy(&found[..found.len().min(128)]).into_owned()
 }
 
 #[cfg(any(test, fuzzing))]

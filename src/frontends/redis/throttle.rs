@@ -6,13 +6,13 @@ use crate::engine::decision::{Reading, Retry, Verdict};
 use crate::engine::key::{Key, KeySpace};
 use crate::engine::quota::{Quota, UNITS_MAX, WINDOW_MAX};
 use crate::engine::time::{Nanos, SECOND};
+use crate::redis::request::{Unit, flag, put_command};
 use crate::service::{Batch, Intent, Service};
 
 use super::parse::Arguments;
-use super::queue::QueuedReply;
+use super::queue::{QueuedReply, ReplyQueue};
 use super::session::wrong_argument_count;
-use super::transaction::PendingCalls;
-use super::{KEY_BYTES_MAX, counters, reply};
+use super::{KEY_BYTES_MAX, reply};
 
 /// The numbers as the client sent them: `max_burst`, which is the burst less one, units, and
 /// seconds.
@@ -77,11 +77,12 @@ pub(super) fn parse(
 }
 
 /// Parses `DEL key ...`. Each key gets two requests: a free check, which shows whether there
-/// was a counter, and a reset. One more request deletes the keys from the store.
+/// was a counter, and a reset. A transaction deletes the keys from the database.
 pub(super) fn delete(
     arguments: Arguments<'_>,
-    service: &Service,
+    (service, database): (&Service, u8),
     batch: &mut Batch,
+    queue: &mut ReplyQueue,
 ) -> Result<QueuedReply, String> {
     if arguments.len() < 2 {
         return Err(wrong_argument_count(arguments));
@@ -90,15 +91,16 @@ pub(super) fn delete(
     // `DEL` does not know the key's quota. This one refills so slowly that any used counter still
     // shows some use.
     let quota = Quota::bucket(1, WINDOW_MAX, UNITS_MAX).map_err(|error| format!("ERR {error}"))?;
-    let mut calls = PendingCalls::default();
-    counters::parse("del", arguments, &mut calls)?;
+    let mut commands = Vec::new();
     for name in arguments.from(1) {
+        put_command(&mut commands, [b"del", name]);
         let charge = Charge::new(service.inline.bucket.key_of_one(name), quota, 0, LimitId::INLINE);
         // Not a peek: in a cluster that would come after the reset.
         batch.inline(&[charge], Intent::Charge);
         batch.amend_inline(charge, Amend::Set(0), None);
     }
-    batch.call(&calls.bytes);
+    let unit = Unit { flags: flag::TRANSACTION, database, watched: &[], commands: &commands };
+    unit.encode(&mut queue.store.units);
     Ok(QueuedReply::Deleted { first, keys: arguments.len() - 1 })
 }
 

@@ -302,7 +302,7 @@ impl Found {
             Outcome::Released(_) => &mut commands.released,
             Outcome::Renewed(_) => &mut commands.renewed,
             Outcome::Opened(_) => &mut commands.opened,
-            Outcome::Called { .. } => &mut commands.called,
+            Outcome::Called(_) => &mut commands.called,
             Outcome::Refused(_) | Outcome::BadLease(_) | Outcome::BadId(_) => &mut commands.refused,
             Outcome::Held(true) if is_report(command) => &mut commands.reports,
             Outcome::Held(false) => &mut commands.ignored,

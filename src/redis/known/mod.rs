@@ -8,10 +8,11 @@ mod native;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use crate::engine::store::{Call, Program, ReplyField, StoreError, StoreReply};
+use crate::engine::store::{Call, Program, QuotaUsage, ReplyField, StoreError, StoreReply};
 
 use super::projects::RedisLimiter;
 use super::reply::{Reply, general, shown};
+use super::request::Note;
 
 pub(super) use native::run;
 
@@ -99,6 +100,10 @@ impl Known {
         KNOWN.get(hash)
     }
 
+    pub(super) fn project(&self) -> u8 {
+        self.project.number()
+    }
+
     /// The call for the script's `KEYS` and `ARGV`. An `Err` has the text of the error reply.
     pub(super) fn call<'a>(&self, [keys, arguments]: [&[&'a [u8]]; 2]) -> Result<Call<'a>, String> {
         let Self { project, program, sources, .. } = *self;
@@ -151,8 +156,22 @@ impl Argument {
     }
 }
 
+/// Tells operators about a call: whether it was done, and its key's usage.
+pub(super) fn note(
+    call: &Call<'_>,
+    (is_done, usage): (bool, Option<QuotaUsage>),
+    out: &mut Vec<u8>,
+) {
+    let name = call.names[usize::from(call.program == Program::SlidingWindow)];
+    match usage.filter(|of| is_done && (of.is_denied || of.used > of.quota / 2)) {
+        Some(usage) => Note::Used(call.project, usage, name).encode(out),
+        None if call.program.counts_request() => Note::Counted(call.project, is_done).encode(out),
+        None => {}
+    }
+}
+
 /// What the client is told about the result of a program.
-pub(super) fn reply_of(result: Result<StoreReply, StoreError>) -> Reply {
+pub fn reply_of(result: Result<StoreReply, StoreError>) -> Reply {
     let field = |field| match field {
         ReplyField::Null => Reply::Null,
         ReplyField::Done => Reply::OK,
@@ -171,7 +190,7 @@ pub(super) fn reply_of(result: Result<StoreReply, StoreError>) -> Reply {
     }
 }
 
-fn message(error: StoreError) -> String {
+pub(super) fn message(error: StoreError) -> String {
     match error {
         StoreError::WrongType => {
             "WRONGTYPE Operation against a key holding the wrong kind of value".into()

@@ -183,11 +183,8 @@ impl Requests {
                 ItemOutcome::Failed(Problem::Refused(*refusal))
             }
             Some(group::Outcome::BadId(error)) => ItemOutcome::Failed(Problem::BadId(*error)),
-            // `Requests::called` has the replies of the store.
             Some(
-                group::Outcome::Called { .. }
-                | group::Outcome::Waiting(_)
-                | group::Outcome::Held(_),
+                group::Outcome::Called(_) | group::Outcome::Waiting(_) | group::Outcome::Held(_),
             )
             | None => ItemOutcome::Pending,
         }

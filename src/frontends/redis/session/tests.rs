@@ -106,7 +106,15 @@ impl TestClient {
                 batch.decide_at(&mut Stamp::new(|| now));
             }
             let (commands, before) = (self.queue.commands, out.len());
-            let errors = self.queue.write(&batch, &mut out);
+            let errors = loop {
+                if !self.queue.store.is_answered() {
+                    let asked = (&self.service, &*self.decider);
+                    wait(self.session.ask_store(asked, &mut self.queue.store, || now));
+                }
+                if let Some(errors) = self.queue.write(&batch, &mut out) {
+                    break errors;
+                }
+            };
             assert!(errors <= commands && (commands == 0) == (out.len() == before));
             self.queue.clear();
             self.closed = progress.closes;
@@ -320,7 +328,7 @@ fn wrong_arguments_get_the_errors_of_redis_and_redis_cell() {
         ("CL.THROTTLE k 1 1 1 -9223372036854775808", "-ERR quantity must be between"),
         ("GET", "-ERR wrong number of arguments for 'get' command\r\n"),
         ("ECHO", "-ERR wrong number of arguments for 'echo' command\r\n"),
-        ("SELECT 1", "-ERR DB index is out of range\r\n"),
+        ("SELECT 16", "-ERR DB index is out of range\r\n"),
         ("SELECT x", "-ERR value is not an integer or out of range\r\n"),
         ("HELLO 4", "-NOPROTO unsupported protocol version\r\n"),
         ("HELLO 3 BAD", "-ERR Syntax error in HELLO option 'BAD'\r\n"),
@@ -392,18 +400,18 @@ fn a_check_replies_with_the_response_to_send() {
 fn replies(mut out: &[u8]) -> usize {
     fn one(out: &mut &[u8]) {
         let end = out.windows(2).position(|pair| pair == b"\r\n").expect("a line");
-        let line = std::str::from_utf8(&out[..end]).unwrap().to_owned();
+        let line = String::from_utf8_lossy(&out[..end]).into_owned();
         *out = &out[end + 2..];
         let number = || line[1..].parse::<i64>().unwrap();
         match line.as_bytes()[0] {
-            b'+' | b'-' | b'_' | b':' => {}
+            b'+' | b'-' | b'_' | b':' | b',' | b'#' => {}
             b'$' if number() >= 0 => {
                 let (bytes, rest) = out.split_at(number() as usize);
                 let _ = bytes;
                 *out = rest.strip_prefix(b"\r\n").expect("an end");
             }
             b'$' => {}
-            b'*' => (0..number()).for_each(|_| one(out)),
+            b'*' | b'~' => (0..number()).for_each(|_| one(out)),
             b'%' => (0..2 * number()).for_each(|_| one(out)),
             other => panic!("{other}"),
         }
@@ -561,9 +569,9 @@ fn the_replies_to_one_read_are_bounded() {
 #[test]
 fn invalid_lengths_are_refused_at_once() {
     for (bytes, expected) in [
-        ("*257\r\n", "-ERR Protocol error: invalid multibulk length\r\n"),
+        ("*1025\r\n", "-ERR Protocol error: invalid multibulk length\r\n"),
         ("*9999999999999999999999\r\n", "-ERR Protocol error: too big mbulk count string\r\n"),
-        ("*1\r\n$16385\r\n", "-ERR Protocol error: invalid bulk length\r\n"),
+        ("*1\r\n$262145\r\n", "-ERR Protocol error: invalid bulk length\r\n"),
         ("*1\r\n$-1\r\n", "-ERR Protocol error: invalid bulk length\r\n"),
         ("*1\r\n:1\r\n", "-ERR Protocol error: expected '$', got ':'\r\n"),
         ("*1\r\n$1\r\nabc", "-ERR Protocol error: expected CRLF after a bulk string\r\n"),

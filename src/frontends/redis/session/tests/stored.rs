@@ -7,7 +7,7 @@ use crate::frontends::redis::ARGUMENTS_MAX;
 
 /// `EVALSHA` and the hash of the newest script that has this program.
 fn script(program: &str) -> String {
-    let mut lines = include_str!("../../scripts.txt").lines();
+    let mut lines = include_str!("../../../../redis/known/scripts.txt").lines();
     let line = lines.rfind(|line| line.split(' ').nth(1) == Some(program)).unwrap();
     format!("EVALSHA {}", &line[..40])
 }
@@ -46,17 +46,15 @@ fn a_time_in_a_reply_is_on_the_clock_of_the_caller() {
 fn what_a_rate_limiter_cannot_do_gets_an_error_that_says_so() {
     let mut client = TestClient::new(None);
     for (line, expected) in [
-        ("EVAL 'return 1' 0", "-ERR script e0e1f9fabfc9d4800c877a703b823ac0578ff8db is unknown"),
         ("EVALSHA e0e1 0", "-NOSCRIPT"),
-        ("SET k text", "this is a rate limiter"),
-        ("HSET k a 1", "Tollkeeper is a rate limiter"),
-        (&format!("INCR {}", "k".repeat(1025)), "at most 1024 bytes, but has 1025"),
+        ("SUBSCRIBE k", "Tollkeeper is a rate limiter, and has no publish"),
+        (&format!("INCR {}", "k".repeat(65_536)), "a key name of more than 65535"),
         (&format!("{} 1 k nan 1 1 1 1", script("traefik")), "ARGV[1] must be a number"),
         (&format!("{} 1 k inf 1 1 1 1", script("traefik")), "check the limiter's settings"),
         (&format!("{} 1 k 9", script("express").replace(' ', "_RO ")), "read-only"),
         (&format!("{} 1 a*b*", script("clear")), "pattern must be PREFIX*"),
         ("MULTI\nINCR k\nCL.THROTTLE k 1 1 1\nEXEC", "by itself\r\n-EXECABORT"),
-        ("MULTI\nINCR k\nFLUSHALL\nEXEC", "by itself\r\n-EXECABORT"),
+        (&format!("MULTI\nINCR k\n{} 1 a*\nEXEC", script("clear")), "by itself\r\n-EXECABORT"),
         (&format!("MULTI\n{}EXEC", "INCR k\n".repeat(COMMANDS_MAX + 1)), "split it\r\n-EXECABORT"),
         ("MULTI\nINCR k\nRESET\nEXEC", "-ERR EXEC without MULTI"),
     ] {
@@ -77,31 +75,15 @@ fn one_read_may_mix_counters_with_buckets_alone_and_in_a_cluster() {
     }
 }
 
-/// `DEL` left the store out if its own node had never had a key there. But a node may lag, and the
-/// first key may be in the log already.
-#[test]
-fn del_finds_a_key_that_its_node_has_not_applied_yet() {
-    let service = fuzz::service(Kind { is_clustered: true, is_overridden: false }, 50);
-    let [mut client, mut other] = [(); 2].map(|()| TestClient::of(Arc::clone(&service), None));
-    let (mut batch, mut reply) = (Batch::new(&client.decider), Vec::new());
-    let TestClient { session, command, queue, .. } = &mut client;
-    session.parse(&service, b"DEL k\r\n", command, &mut batch, queue);
-    assert_eq!(other.integers("INCR k"), [1]);
-    wait(batch.decide());
-    queue.write(&batch, &mut reply);
-    assert_eq!(reply, b":1\r\n");
-    assert_eq!(other.integers("EXISTS k"), [0]);
-}
-
 /// `DEL` makes two requests for each key. A long pipeline made more than one group of the log may
 /// have, so a cluster refused all of them.
 #[test]
 fn a_long_pipeline_of_del_is_split_into_groups_that_fit_the_log() {
     let mut client = TestClient::new(None);
-    let input = format!("DEL{}\r\n", " k".repeat(ARGUMENTS_MAX - 1)).repeat(20);
+    let input = format!("DEL{}\r\n", " k".repeat(ARGUMENTS_MAX - 1)).repeat(5);
     let mut batch = Batch::new(&client.decider);
     let TestClient { service, session, command, queue, .. } = &mut client;
     let progress = session.parse(service, input.as_bytes(), command, &mut batch, queue);
     assert!(progress.more && batch.len() <= group::COMMANDS_MAX, "{} requests", batch.len());
-    assert_eq!(TestClient::new(None).integers(input.trim_end()), [0; 20]);
+    assert_eq!(TestClient::new(None).integers(input.trim_end()), [0; 5]);
 }

@@ -1,0 +1,135 @@
+//! The requests of Redis clients at the leader. Each is evaluated, and its effects take its place in
+//! the queue. A long one runs on another thread. Later requests wait for it, and nothing else does.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use tokio::sync::oneshot;
+
+use crate::cluster::blocking::start_slow;
+use crate::cluster::entry::{ProposedGroup, TOO_NEW, decode_group, encode_group};
+use crate::cluster::host::Host;
+use crate::cluster::proposals::Proposals;
+use crate::cluster::types::NodeId;
+use crate::engine::group::{Command, Group};
+use crate::engine::state::State;
+use crate::engine::time::{Now, Timestamp};
+use crate::redis::evaluator::{ANSWER_STEPS, Effort, Evaluator};
+
+use super::QUEUE_MAX;
+use super::forwarding::Proposal;
+
+/// No request is evaluated while the queue has so many bytes.
+const QUEUED_BYTES_MAX: usize = 4 << 20;
+
+pub(super) struct Evaluation {
+    /// Each with the time when it was first seen here.
+    waiting: VecDeque<(ProposedGroup, Option<Timestamp>)>,
+    /// `None` while it is on the other thread.
+    evaluator: Option<Box<Evaluator>>,
+    /// By this it comes back, with what it has made of the request.
+    back: Option<oneshot::Receiver<(Box<Evaluator>, ProposedGroup)>>,
+}
+
+impl Evaluation {
+    pub(super) fn new(term: u64) -> Self {
+        let evaluator = Some(Box::new(Evaluator::leading(term)));
+        Self { waiting: VecDeque::new(), evaluator, back: None }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.waiting.is_empty() && self.back.is_none()
+    }
+
+    pub(super) fn push(&mut self, group: ProposedGroup) {
+        self.waiting.push_back((group, None));
+    }
+
+    /// Removes the waiting requests of a node.
+    pub(super) fn take_of(&mut self, node: NodeId) -> impl Iterator<Item = Proposal> + use<> {
+        let (taken, others): (VecDeque<_>, _) =
+            self.waiting.drain(..).partition(|(group, _)| group.id.node == node);
+        self.waiting = others;
+        taken.into_iter().map(|(group, _)| Proposal::Group(group))
+    }
+
+    /// Evaluates some requests, and appends them to the queue. Returns whether it should go on soon.
+    pub(super) fn go_on(
+        &mut self,
+        (host, proposals): (&Arc<dyn Host>, &Arc<Proposals>),
+        now: Now,
+        are_all_new: bool,
+        queue: &mut VecDeque<Proposal>,
+    ) -> bool {
+        if let Some((evaluator, group)) = self.back.as_mut().and_then(|back| back.try_recv().ok()) {
+            (self.evaluator, self.back) = (Some(evaluator), None);
+            queue.push_back(Proposal::Group(group));
+        }
+        // Their callers must hear of it before they stop waiting. Then nothing is done behind their backs.
+        let patience = proposals.timing().forwarded().as_nanos() as u64 / 2;
+        let new = self.waiting.iter_mut().rev().take_while(|(_, since)| since.is_none());
+        new.for_each(|(_, since)| *since = Some(now.time));
+        let (mut steps, mut bytes) = (0, queue.iter().map(Proposal::bytes).sum::<usize>());
+        while let Some((mut group, since)) = self.waiting.pop_front() {
+            let is_late = since.is_some_and(|since| now.time.since(since).get() > patience);
+            if !are_all_new || is_late || self.waiting.len() >= QUEUE_MAX {
+                group.policy = if are_all_new { group.policy } else { TOO_NEW };
+                set_command(&mut group, Command::Evaluate { bytes: 0, bytes_max: 0 }, Vec::new());
+                queue.push_back(Proposal::Group(group));
+                continue;
+            }
+            let may_begin = steps < ANSWER_STEPS && bytes < QUEUED_BYTES_MAX;
+            let Some(mut evaluator) = self.evaluator.take_if(|_| may_begin) else {
+                self.waiting.push_front((group, since));
+                break;
+            };
+            if let Some(more) =
+                evaluate(&mut evaluator, host.state(), &mut group, now, Effort::Quick)
+            {
+                (steps, bytes) = (steps + more, bytes + group.bytes());
+                queue.push_back(Proposal::Group(group));
+                self.evaluator = Some(evaluator);
+                continue;
+            }
+            let ((sender, back), host, proposals) =
+                (oneshot::channel(), Arc::clone(host), Arc::clone(proposals));
+            self.back = Some(back);
+            start_slow(move || {
+                evaluate(&mut evaluator, host.state(), &mut group, now, Effort::Full);
+                // Nobody listens if the term is over.
+                let _ = sender.send((evaluator, group));
+                proposals.wake.notify_one();
+            });
+        }
+        steps >= ANSWER_STEPS && !self.waiting.is_empty()
+    }
+}
+
+/// Replaces a request by its effects, as [`Evaluator::evaluate`] does it.
+fn evaluate(
+    evaluator: &mut Evaluator,
+    state: &State,
+    proposed: &mut ProposedGroup,
+    now: Now,
+    effort: Effort,
+) -> Option<u64> {
+    let (mut group, mut record) = (Group::default(), Vec::new());
+    let bytes_max = match (decode_group(proposed.body.clone(), &mut group), &group.commands[..]) {
+        (Ok(()), [Command::Evaluate { bytes_max, .. }]) => *bytes_max,
+        // No node sends anything else, and it must not be applied under any policy.
+        _ => {
+            proposed.policy = TOO_NEW;
+            return Some(0);
+        }
+    };
+    let steps = evaluator.evaluate(state, (&group.calls, bytes_max), (now, effort), &mut record)?;
+    set_command(proposed, Command::Effects { bytes: record.len() as u32 }, record);
+    Some(steps)
+}
+
+fn set_command(proposed: &mut ProposedGroup, command: Command, bytes: Vec<u8>) {
+    let mut body = BytesMut::new();
+    encode_group(&Group::for_store(command, bytes), &mut body);
+    proposed.body = body.freeze();
+}

@@ -1,0 +1,43 @@
+//! Gets the store's answers to the commands of one read, and passes on what they tell besides replies.
+
+use std::sync::Arc;
+
+use crate::engine::time::Now;
+use crate::redis::request::{Note, Trouble};
+use crate::service::{Service, SharedDecider, StoreRequest, UnservedCause};
+
+use super::session::Session;
+
+impl Session {
+    /// Replaces the answer of a request by the one to its next units.
+    pub(super) async fn ask_store(
+        &mut self,
+        (service, decider): (&Arc<Service>, &SharedDecider),
+        request: &mut StoreRequest,
+        now: impl Fn() -> Now,
+    ) {
+        let began = now();
+        request.clear_answer();
+        service.ask_store(request, began).await;
+        let (took, mut replies) = (now().time.since(began.time), 0);
+        decider.with(|decider| {
+            for note in Note::all(&request.answer) {
+                match note {
+                    Note::Reply(_) => replies += 1,
+                    Note::Watched(versions) => self.transaction.note_watched(versions),
+                    Note::Trouble(trouble, text) => {
+                        let cause = match trouble {
+                            Trouble::UnknownCommand => UnservedCause::UnknownCommand,
+                            Trouble::RefusedScript => UnservedCause::RefusedScript,
+                            Trouble::FailedCommand => UnservedCause::FailedCommand,
+                        };
+                        self.client.reporter.report(cause, &String::from_utf8_lossy(text));
+                    }
+                    note => decider.count_note(note, || self.client.author()),
+                }
+            }
+            decider.end_batch();
+            decider.cells.duration(took.get(), replies);
+        });
+    }
+}

@@ -1,0 +1,260 @@
+//! Evaluates requests, one after the other. A single node makes the changes of each unit at once. A
+//! leader turns them into a record for the log, and remembers them until that is applied.
+
+use crate::engine::state::State;
+use crate::engine::store::effects::{self, Record};
+use crate::engine::store::{DATABASES, NAME_BYTES_MAX, NEVER, StoreError, bytes_for_new_keys};
+use crate::engine::time::{Now, Timestamp};
+
+use super::ahead::Ahead;
+use super::budget::{BYTES_MAX, Budget, Exceeded, NANOS_MAX, STEPS_MAX};
+use super::draft::{Buffers, Change, Draft};
+use super::known;
+use super::request::Unit;
+use super::unit;
+use super::watches::Watches;
+
+/// The most bytes of a unit's reply and effects together. With [`ANSWER_BYTES`] they fit a group of
+/// the log. A single node has the same maximum, so that what works there works in a cluster.
+pub const OUTPUT_BYTES_MAX: usize = 448 << 10;
+
+/// Once the answer and the effects have so many bytes, the other units must be sent again.
+const ANSWER_BYTES: usize = 48 << 10;
+
+/// The same for steps, so that other work need not wait for a long pipeline.
+pub const ANSWER_STEPS: u64 = 100_000;
+
+/// Even a full store lets keys grow by so many bytes, so that a counter can get another digit.
+const SLIGHT_BYTES: u64 = 32;
+
+/// How much work a request may be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effort {
+    /// Units are evaluated for as long as each fits [`Budget::quick`].
+    Quick,
+    /// Only the first unit is evaluated, with [`Budget::full`].
+    Full,
+}
+
+/// Where the next record of a leader goes in the chain.
+struct Chain {
+    /// The link of the last record, or 0 if the store has to say.
+    last: u64,
+    /// The link of the next one. No link is used twice.
+    next: u64,
+    /// Records from this link on were evaluated on what `ahead` has.
+    first: u64,
+    effects: Vec<u8>,
+    valid_until: i64,
+}
+
+/// Evaluates all requests of a single node, or those of a leader in one term.
+pub struct Evaluator {
+    /// `None` on a single node.
+    chain: Option<Chain>,
+    ahead: Ahead,
+    watches: Watches,
+    buffers: Buffers,
+    changes: Vec<Change>,
+    latest: Timestamp,
+}
+
+impl Evaluator {
+    /// For a node without a cluster.
+    pub fn alone() -> Self {
+        let (chain, ahead, buffers, changes, latest) = Default::default();
+        Self { chain, ahead, watches: Watches::new(0), buffers, changes, latest }
+    }
+
+    /// For a leader that has applied all entries of earlier terms.
+    pub fn leading(term: u64) -> Self {
+        let chain = Chain { last: 0, next: 0, first: 0, effects: Vec::new(), valid_until: NEVER };
+        Self { chain: Some(chain), watches: Watches::new(term), ..Self::alone() }
+    }
+
+    /// Evaluates the first units of a request. New keys are refused once the store nears `bytes_max`.
+    /// Appends the answer to `out`, or on a leader the [`Record`] with it.
+    ///
+    /// Returns the steps that it took. `None`: nothing was done, because the first unit needs
+    /// [`Effort::Full`].
+    pub fn evaluate(
+        &mut self,
+        state: &State,
+        (request, bytes_max): (&[u8], u64),
+        (now, effort): (Now, Effort),
+        out: &mut Vec<u8>,
+    ) -> Option<u64> {
+        // Threads may come in another order than they read the clock.
+        let now = now.after(self.latest.since(now.time));
+        self.latest = now.time;
+        let Some(chain) = &mut self.chain else {
+            return self.evaluate_units(state, (request, bytes_max), (now, effort), out);
+        };
+        let (applied, refused) = state.store().links();
+        if chain.last == 0 || refused >= chain.first {
+            // All records behind a refused one are refused too, and their requests come again.
+            chain.next = chain.next.max(applied.max(refused) + 1);
+            (chain.last, chain.first) = (applied, chain.next);
+            self.ahead = Ahead::default();
+            self.watches.forget_all();
+        }
+        self.ahead.note_applied(applied);
+        let (mut answer, mut steps) = (Vec::new(), 0);
+        // The first record of a cluster is empty. Calls of older nodes may change keys until it is applied.
+        if applied > 0 {
+            steps = self.evaluate_units(state, (request, bytes_max), (now, effort), &mut answer)?;
+        }
+        let chain = self.chain.as_mut()?;
+        let effects = core::mem::take(&mut chain.effects);
+        let valid_until = core::mem::replace(&mut chain.valid_until, NEVER);
+        let (after, link) = (chain.last, chain.next);
+        Record { after, link, valid_until, effects: &effects, answer: &answer }.encode(out);
+        (chain.last, chain.next) = (if applied > 0 { link } else { 0 }, link + 1);
+        Some(steps)
+    }
+
+    fn evaluate_units(
+        &mut self,
+        state: &State,
+        (request, bytes_max): (&[u8], u64),
+        (now, effort): (Now, Effort),
+        answer: &mut Vec<u8>,
+    ) -> Option<u64> {
+        let (begin, mut steps) = (answer.len(), 0);
+        for unit in Unit::all(request) {
+            let budget = if effort == Effort::Quick { Budget::quick() } else { Budget::full() };
+            let mut draft = Draft::new((state, &self.ahead), &mut self.buffers, now, budget);
+            let from = answer.len();
+            unit::run(&unit, &mut draft, &mut self.watches, answer);
+            steps += draft.budget.spent();
+            let done = match draft.budget.exceeded() {
+                Some(Exceeded::Steps) if effort == Effort::Quick => {
+                    answer.truncate(from);
+                    return (from > begin).then_some(steps);
+                }
+                Some(part) => Err(Refusal::Exceeded(part)),
+                None => {
+                    let is_known = draft.finish(&mut self.changes);
+                    let clears = draft.clears;
+                    let done =
+                        self.commit(state, &clears, (is_known, bytes_max), answer.len() - from);
+                    self.changes.clear();
+                    // A node finds the count of a clear by its being the last one.
+                    steps += if clears.is_empty() { 0 } else { ANSWER_STEPS };
+                    done
+                }
+            };
+            if let Err(refusal) = done {
+                answer.truncate(from);
+                unit::fail(&unit, &refusal.message(), !matches!(refusal, Refusal::Full(_)), answer);
+            }
+            let effects = self.chain.as_ref().map_or(0, |chain| chain.effects.len());
+            let is_long = answer.len() - begin + effects >= ANSWER_BYTES;
+            if is_long || steps >= ANSWER_STEPS || effort == Effort::Full {
+                break;
+            }
+        }
+        Some(steps)
+    }
+
+    /// Makes the changes of a unit, or none of them. `is_known`: one of its keys existed.
+    fn commit(
+        &mut self,
+        state: &State,
+        clears: &[(u8, Vec<u8>)],
+        (is_known, bytes_max): (bool, u64),
+        answer_bytes: usize,
+    ) -> Result<(), Refusal> {
+        let (is_leader, mut unused) = (self.chain.is_some(), Vec::new());
+        let effects = self.chain.as_mut().map_or(&mut unused, |chain| &mut chain.effects);
+        let (from, mut growth, mut has_new_key) = (effects.len(), 0, false);
+        let mut most = answer_bytes + clears.iter().map(|(_, of)| 4 + of.len()).sum::<usize>();
+        for Change { entry, before, is_deleted, splices, .. } in &self.changes {
+            most += splices
+                .as_ref()
+                .map_or(entry.bytes() as usize, |of| of.len() + 64 + entry.name().len());
+            // Scripts have a maximum of their own.
+            if entry.database() != DATABASES {
+                growth += if *is_deleted { 0 } else { entry.bytes() as i64 };
+                growth -= before.map_or(0, |(bytes, _)| bytes as i64);
+                has_new_key |= before.is_none() && !is_deleted;
+            }
+        }
+
+        if is_leader || most > OUTPUT_BYTES_MAX {
+            clears.iter().for_each(|(of, prefix)| effects::encode_clear(effects, *of, prefix));
+            self.changes.iter().for_each(|change| change.encode(effects));
+        }
+        let growth = u64::try_from(growth).unwrap_or(0);
+        let room = match (has_new_key, is_known) {
+            (true, false) => bytes_for_new_keys(bytes_max),
+            (false, _) if growth <= SLIGHT_BYTES => bytes_max.saturating_add(bytes_max / 16),
+            _ => bytes_max,
+        };
+        if answer_bytes + effects.len() - from > OUTPUT_BYTES_MAX {
+            effects.truncate(from);
+            return Err(Refusal::Output);
+        }
+        if clears.is_empty() && self.changes.is_empty() {
+            return Ok(());
+        }
+        let mut store = state.store_mut();
+        if !is_leader {
+            store.advance(self.latest);
+        }
+        let fits = growth == 0 || store.is_below(room.saturating_sub(self.ahead.growth()));
+        if !fits {
+            effects.truncate(from);
+            return Err(Refusal::Full(bytes_max));
+        }
+        clears.iter().for_each(|(database, _)| self.watches.note_clear(*database));
+        self.changes.iter().for_each(|change| self.watches.note_change(change.place));
+        let Some(chain) = &mut self.chain else {
+            clears.iter().for_each(|(database, prefix)| _ = store.clear(*database, prefix));
+            self.changes.drain(..).for_each(|change| change.make(&mut store));
+            return Ok(());
+        };
+        drop(store);
+        clears
+            .iter()
+            .for_each(|(database, prefix)| self.ahead.clear(chain.next, *database, prefix));
+        self.ahead.grow(chain.next, growth);
+        for Change { place, entry, is_deleted, before, splices } in self.changes.drain(..) {
+            if let (Some(_), Some((_, expires_at))) = (splices, before) {
+                chain.valid_until = chain.valid_until.min(expires_at);
+            }
+            self.ahead.put(chain.next, place, (!is_deleted).then_some(entry));
+        }
+        Ok(())
+    }
+}
+
+/// Why a unit has changed nothing.
+enum Refusal {
+    Exceeded(Exceeded),
+    Output,
+    /// The store may have so many bytes.
+    Full(u64),
+}
+
+impl Refusal {
+    fn message(&self) -> String {
+        let what = match *self {
+            Self::Full(bytes_max) => return known::message(StoreError::Full { bytes_max }),
+            Self::Exceeded(Exceeded::Steps) => format!("it took more than {STEPS_MAX} steps"),
+            Self::Exceeded(Exceeded::Time) => {
+                format!("it took more than {} ms", NANOS_MAX / 1_000_000)
+            }
+            Self::Exceeded(Exceeded::Memory) => format!(
+                "it needed more than {BYTES_MAX} bytes of memory, or a key name of more than {NAME_BYTES_MAX}"
+            ),
+            Self::Output => {
+                format!("its reply and what it wrote had more than {OUTPUT_BYTES_MAX} bytes")
+            }
+        };
+        format!("ERR over budget: {what}; nothing was changed")
+    }
+}
+
+#[cfg(any(test, fuzzing))]
+pub(crate) mod tests;

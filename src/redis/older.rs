@@ -1,0 +1,232 @@
+//! Requests while a node of release 406ee3e is a member of the cluster. That release knows only the
+//! [frozen](crate::engine::store::frozen) programs, so commands become calls of those, or get an error.
+
+use crate::engine::store::{CALL_NAME_BYTES_MAX, Call, CallOutcome, Program, option};
+
+use super::commands::{self, integer};
+use super::known::{self, Known};
+use super::reply::{Reply, shown};
+use super::request::{Note, Unit, flag};
+use super::scripts::Evaluation;
+use super::unit;
+
+const SYNTAX: &str = "ERR syntax error";
+
+const OLDER: &str = "ERR a node runs a version that cannot do this; upgrade all nodes first";
+
+/// The longest time to live. Redis refuses one that overflows when it adds the time since 1970.
+const TTL_MILLIS_MAX: i64 = i64::MAX - (1 << 42);
+
+/// How a command's reply follows from the replies of its calls.
+enum Shape {
+    One,
+    /// One call, and the reply `OK`.
+    Done,
+    /// One call that clears keys, and their count.
+    Count,
+    Sum(usize),
+    List(usize),
+    /// No call.
+    Fixed(Reply),
+}
+
+/// The calls for the first units of a request.
+pub struct OlderCalls<'a> {
+    /// The encoded calls.
+    pub bytes: Vec<u8>,
+    /// `None`: an older node cannot perform the unit.
+    units: Vec<(Unit<'a>, Option<Vec<Shape>>)>,
+}
+
+impl<'a> OlderCalls<'a> {
+    /// Translates units, up to the first that clears keys.
+    pub fn new(request: &'a [u8]) -> Self {
+        let (mut bytes, mut units) = (Vec::new(), Vec::new());
+        for unit in Unit::all(request) {
+            let from = bytes.len();
+            let shapes = unit.commands().map(|words| {
+                let from = bytes.len();
+                match translate(&words, &mut bytes) {
+                    Err(message) if message == OLDER => None,
+                    Err(message) => {
+                        bytes.truncate(from);
+                        Some(Shape::Fixed(Reply::Error(message.into())))
+                    }
+                    Ok(shape) => Some(shape),
+                }
+            });
+            let shapes = shapes.collect::<Option<Vec<_>>>();
+            let shapes = shapes.filter(|_| unit.database == 0 && unit.watched.is_empty());
+            bytes.truncate(if shapes.is_some() { bytes.len() } else { from });
+            let is_last = matches!(shapes.as_deref(), Some([Shape::Done | Shape::Count]));
+            units.push((unit, shapes));
+            if is_last {
+                break;
+            }
+        }
+        Self { bytes, units }
+    }
+
+    /// Appends the answer, given what came of the calls.
+    pub fn answer(self, called: &[CallOutcome], notes: &mut Vec<u8>) {
+        let mut called = Call::all(&self.bytes).zip(called);
+        for (unit, shapes) in self.units {
+            let Some(shapes) = shapes else {
+                unit::fail(&unit, OLDER, false, notes);
+                continue;
+            };
+            let is_count = matches!(shapes[..], [Shape::Count]) && !unit.is(flag::TRANSACTION);
+            let mut next = || {
+                let Some((call, CallOutcome { reply, usage })) = called.next() else {
+                    return Reply::Error(OLDER.into());
+                };
+                known::note(&call, (reply.is_ok(), *usage), notes);
+                if matches!(call.program, Program::Delete | Program::Clear)
+                    && *reply != Ok(0.into())
+                {
+                    let is_clear = call.program == Program::Clear;
+                    Note::Deleted { is_clear, is_sure: true }.encode(notes);
+                }
+                known::reply_of(*reply)
+            };
+            let mut replies = shapes.into_iter().map(|shape| match shape {
+                Shape::One | Shape::Count => next(),
+                Shape::Done => {
+                    next();
+                    Reply::OK
+                }
+                Shape::Sum(keys) => {
+                    Reply::Integer((0..keys).filter(|_| next() == Reply::Integer(1)).count() as i64)
+                }
+                Shape::List(keys) => {
+                    let text = |reply| if let Reply::Bulk(_) = reply { reply } else { Reply::Null };
+                    Reply::Array((0..keys).map(|_| text(next())).collect())
+                }
+                Shape::Fixed(reply) => reply,
+            });
+            let reply = match unit.is(flag::TRANSACTION) {
+                true => Reply::Array(replies.collect()),
+                false => replies.next().unwrap_or(Reply::Null),
+            };
+            match is_count {
+                true => Note::ClearCount.encode(notes),
+                false => Note::encode_reply(notes, |out| reply.write(unit.version(), out)),
+            }
+        }
+    }
+}
+
+/// Appends the calls for a command. An `Err` has the text of the error reply.
+fn translate(words: &[&[u8]], calls: &mut Vec<u8>) -> Result<Shape, String> {
+    let mut push =
+        |call: Call<'_>| match call.names.iter().all(|of| of.len() <= CALL_NAME_BYTES_MAX) {
+            true => Ok(call.encode(calls)),
+            false => Err(OLDER),
+        };
+    if let Some(evaluation) = Evaluation::of(words).transpose()? {
+        let call = evaluation.call(Known::of_hash(evaluation.hash).ok_or(OLDER)?)?;
+        push(call)?;
+        return Ok(if call.program == Program::Clear { Shape::Count } else { Shape::One });
+    }
+    let name = match *words {
+        [b"script", b"load", hash, _] if Known::of_hash(hash).is_some() => {
+            return Ok(Shape::Fixed(Reply::Bulk(hash.to_vec())));
+        }
+        [b"script", b"exists", ref hashes @ ..] => {
+            let is_known = |hash: &[u8]| Known::of_hash(&hash.to_ascii_lowercase()).is_some();
+            let all = hashes.iter().map(|hash| Reply::Integer(is_known(hash).into()));
+            return Ok(Shape::Fixed(Reply::Array(all.collect())));
+        }
+        [b"script", b"flush"] => return Ok(Shape::Fixed(Reply::OK)),
+        _ => commands::find(words[0]).filter(|of| of.takes(words.len())).ok_or(OLDER)?.name,
+    };
+    let mut push = |program, name, [one, two, three]: [i64; 3]| {
+        push(Call { program, project: 0, names: [name, b""], numbers: [one, two, three, 0, 0] })
+    };
+    let number = |index: usize| integer(words[index]);
+    let unit = if name.starts_with('p') { 1 } else { 1000 };
+    let (program, numbers) = match name {
+        "incr" => (Program::Add, [1, 0, 0]),
+        "decr" => (Program::Add, [-1, 0, 0]),
+        "incrby" => (Program::Add, [number(2)?, 0, 0]),
+        "decrby" => {
+            (Program::Add, [number(2)?.checked_neg().ok_or("ERR decrement would overflow")?, 0, 0])
+        }
+        "get" => (Program::Get, [0; 3]),
+        "set" => (Program::Set, set(words)?),
+        "setex" | "psetex" => {
+            let ttl = millis(name, number(2)?, unit, 1)?;
+            (Program::Set, [number(3).or(Err(OLDER))?, ttl, 0])
+        }
+        "expire" | "pexpire" => {
+            let options = expire_options(words)?;
+            (Program::Expire, [millis(name, number(2)?, unit, i64::MIN)?, options, 0])
+        }
+        "ttl" | "pttl" => (Program::TimeToLive, [unit, 0, 0]),
+        "time" => (Program::Time, [0; 3]),
+        "flushdb" | "flushall" => {
+            let mode = words[1..].concat().to_ascii_uppercase();
+            if words.len() > 2 || !matches!(&mode[..], b"" | b"SYNC" | b"ASYNC") {
+                return Err(SYNTAX.to_owned());
+            }
+            push(Program::Clear, b"", [0; 3])?;
+            return Ok(Shape::Done);
+        }
+        _ => {
+            let keys = words.len() - 1;
+            let (program, shape) = match name {
+                "mget" => (Program::Get, Shape::List(keys)),
+                "exists" => (Program::Exists, Shape::Sum(keys)),
+                "del" | "unlink" => (Program::Delete, Shape::Sum(keys)),
+                _ => return Err(OLDER.to_owned()),
+            };
+            words[1..].iter().try_for_each(|key| push(program, key, [0; 3]))?;
+            return Ok(shape);
+        }
+    };
+    push(program, words.get(1).copied().unwrap_or_default(), numbers)?;
+    Ok(Shape::One)
+}
+
+fn millis(command: &str, ttl: i64, unit: i64, min: i64) -> Result<i64, String> {
+    let millis = ttl.checked_mul(unit).filter(|millis| (min..=TTL_MILLIS_MAX).contains(millis));
+    millis.ok_or_else(|| format!("ERR invalid expire time in '{command}' command"))
+}
+
+fn set(arguments: &[&[u8]]) -> Result<[i64; 3], String> {
+    let (mut words, mut options, mut ttl) = (arguments[3..].iter().copied(), 0, None);
+    while let Some(word) = words.next() {
+        let may_expire =
+            |unit| options & option::KEEPTTL == 0 && ttl.is_none_or(|(_, of)| of == unit);
+        match &word.to_ascii_uppercase()[..] {
+            b"NX" if options & option::XX == 0 => options |= option::NX,
+            b"XX" if options & option::NX == 0 => options |= option::XX,
+            b"KEEPTTL" if ttl.is_none() => options |= option::KEEPTTL,
+            b"EX" if may_expire(1000) => ttl = Some((words.next().ok_or(SYNTAX)?, 1000)),
+            b"PX" if may_expire(1) => ttl = Some((words.next().ok_or(SYNTAX)?, 1)),
+            b"GET" | b"EXAT" | b"PXAT" => return Err(OLDER.to_owned()),
+            _ => return Err(SYNTAX.to_owned()),
+        }
+    }
+    let ttl = ttl.map_or(Ok(0), |(text, unit)| millis("set", integer(text)?, unit, 1))?;
+    Ok([integer(arguments[2]).or(Err(OLDER))?, ttl, options])
+}
+
+fn expire_options(arguments: &[&[u8]]) -> Result<i64, String> {
+    let mut options = 0;
+    for word in arguments[3..].iter().copied() {
+        options |= match &word.to_ascii_uppercase()[..] {
+            b"NX" => option::NX,
+            b"XX" => option::XX,
+            b"GT" => option::GT,
+            b"LT" => option::LT,
+            _ => return Err(format!("ERR Unsupported option {}", shown(word))),
+        };
+    }
+    let clash = match options {
+        _ if options & option::NX != 0 && options != option::NX => "NX and XX, GT or LT",
+        _ if options & option::GT != 0 && options & option::LT != 0 => "GT and LT",
+        _ => return Ok(options),
+    };
+    Err(format!("ERR {clash} options at the same time are not compatible"))
+}

@@ -1,0 +1,190 @@
+//! A request to the store and its answer, as bytes. In a cluster a request is forwarded to the leader,
+//! and its answer comes back in the log. `docs/formats/cluster.md` describes both.
+//!
+//! A request is a row of *units*: single commands and transactions, each of which is atomic. An answer
+//! is a row of *notes*, with one reply for each of the first units. The others must be sent again.
+
+use crate::engine::store::QuotaUsage;
+
+use super::reply::Version;
+
+/// The bits of [`Unit::flags`].
+pub mod flag {
+    /// The client speaks RESP3.
+    pub const RESP3: u8 = 1;
+    /// The commands came between `MULTI` and `EXEC`.
+    pub const TRANSACTION: u8 = 2;
+    /// Its scripts may delete all keys.
+    pub const MAY_CLEAR: u8 = 4;
+    /// Its scripts may list keys.
+    pub const MAY_LIST: u8 = 8;
+}
+
+/// A single command, or a transaction.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Unit<'a> {
+    /// See [`flag`].
+    pub flags: u8,
+    /// The client's database.
+    pub database: u8,
+    /// What [`Note::Watched`] has said about the keys that must not have changed.
+    pub watched: &'a [u8],
+    /// The commands, each as [`put_command`] writes it.
+    pub commands: &'a [u8],
+}
+
+impl<'a> Unit<'a> {
+    /// Appends the unit to a request.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.extend([self.flags, self.database]);
+        put_bytes(out, self.watched);
+        put_bytes(out, self.commands);
+    }
+
+    /// Takes a unit from the front of a request.
+    pub fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
+        let [flags, database] = take(bytes)?;
+        Some(Self { flags, database, watched: take_bytes(bytes)?, commands: take_bytes(bytes)? })
+    }
+
+    /// The units of a request, up to the first that is not whole.
+    pub fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
+        core::iter::from_fn(move || Self::decode(&mut bytes))
+    }
+
+    /// The words of each command. There is at least one.
+    pub fn commands(&self) -> impl Iterator<Item = Vec<&'a [u8]>> + use<'a> {
+        let mut bytes = self.commands;
+        core::iter::from_fn(move || {
+            let count = u16::from_le_bytes(take(&mut bytes)?).into();
+            let mut words = Vec::with_capacity(count);
+            words.extend((0..count).map_while(|_| take_bytes(&mut bytes)));
+            (count > 0 && words.len() == count).then_some(words)
+        })
+    }
+
+    /// Whether it has one of the [`flag`]s.
+    pub fn is(&self, flag: u8) -> bool {
+        self.flags & flag != 0
+    }
+
+    /// The protocol of its replies.
+    pub fn version(&self) -> Version {
+        if self.is(flag::RESP3) { Version::Three } else { Version::Two }
+    }
+}
+
+/// Appends a command.
+pub fn put_command<'a>(out: &mut Vec<u8>, words: impl IntoIterator<Item = &'a [u8]>) {
+    let from = out.len();
+    out.extend([0; 2]);
+    let count = words.into_iter().fold(0_u16, |count, word| {
+        put_bytes(out, word);
+        count + 1
+    });
+    out[from..from + 2].copy_from_slice(&count.to_le_bytes());
+}
+
+/// Why a command was not performed, for operators.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Trouble {
+    /// A script has called a command that does not exist here.
+    UnknownCommand = 0,
+    /// A script does not compile, or has exceeded its budget.
+    RefusedScript = 1,
+    /// A command or a script has got an error.
+    FailedCommand = 2,
+}
+
+/// One part of an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Note<'a> {
+    /// The reply to a unit, in its protocol. The other notes about the unit come before it.
+    Reply(&'a [u8]),
+    /// Stands for the reply of a unit that tells how many keys it has cleared. It ends the answer.
+    ClearCount,
+    /// A limiter of this project has counted a request, or has got an error for it.
+    Counted(u8, bool),
+    /// The same, with the key's usage after the request, and its name.
+    Used(u8, QuotaUsage, &'a [u8]),
+    /// A command has deleted keys that it named, or many. `false`: it is not known whether it did.
+    Deleted {
+        /// Whether it was a clear.
+        is_clear: bool,
+        /// Whether it surely happened.
+        is_sure: bool,
+    },
+    /// What the next `EXEC` must carry about the keys of a `WATCH`.
+    Watched(&'a [u8]),
+    /// Something that operators should know, with a sentence about it.
+    Trouble(Trouble, &'a [u8]),
+}
+
+impl<'a> Note<'a> {
+    /// Appends the note to an answer.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let (front, bytes): ([u8; 3], &[u8]) = match *self {
+            Self::Reply(bytes) => ([0; 3], bytes),
+            Self::ClearCount => ([1, 0, 0], b""),
+            Self::Counted(project, is_done) => ([2, project, is_done.into()], b""),
+            Self::Used(project, usage, name) => ([3, project, usage.is_denied.into()], name),
+            Self::Deleted { is_clear, is_sure } => ([4, is_clear.into(), is_sure.into()], b""),
+            Self::Watched(bytes) => ([5, 0, 0], bytes),
+            Self::Trouble(trouble, text) => ([6, trouble as u8, 0], text),
+        };
+        out.extend(front);
+        put_bytes(out, bytes);
+        if let Self::Used(_, usage, _) = self {
+            out.extend([usage.used, usage.quota].map(i64::to_le_bytes).as_flattened());
+        }
+    }
+
+    /// Appends a [`Note::Reply`] with what `write` appends.
+    pub fn encode_reply(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+        Note::Reply(b"").encode(out);
+        let from = out.len();
+        write(out);
+        let length = (out.len() - from) as u32;
+        out[from - 4..from].copy_from_slice(&length.to_le_bytes());
+    }
+
+    /// The notes of an answer, up to the first that is not valid.
+    pub fn all(mut answer: &'a [u8]) -> impl Iterator<Item = Self> {
+        use Trouble::{FailedCommand, RefusedScript, UnknownCommand};
+        core::iter::from_fn(move || {
+            let ([code, one, two], bytes) = (take(&mut answer)?, take_bytes(&mut answer)?);
+            let mut number = || take(&mut answer).map(i64::from_le_bytes);
+            Some(match code {
+                0 => Self::Reply(bytes),
+                1 => Self::ClearCount,
+                2 => Self::Counted(one, two != 0),
+                3 => {
+                    let usage =
+                        QuotaUsage { used: number()?, quota: number()?, is_denied: two != 0 };
+                    Self::Used(one, usage, bytes)
+                }
+                4 => Self::Deleted { is_clear: one != 0, is_sure: two != 0 },
+                5 => Self::Watched(bytes),
+                6 => {
+                    let all = [UnknownCommand, RefusedScript, FailedCommand];
+                    Self::Trouble(*all.get(usize::from(one))?, bytes)
+                }
+                _ => return None,
+            })
+        })
+    }
+}
+
+fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.extend((bytes.len() as u32).to_le_bytes());
+    out.extend_from_slice(bytes);
+}
+
+fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    bytes.split_off(..N)?.try_into().ok()
+}
+
+fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = u32::from_le_bytes(take(bytes)?);
+    bytes.split_off(..length as usize)
+}

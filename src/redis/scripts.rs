@@ -1,0 +1,271 @@
+//! `EVAL`, `EVALSHA` and `SCRIPT`. The text of a script is a key in a database that clients cannot
+//! select, with its hash as the name. So it is replicated and saved like any other key.
+
+use crate::engine::store::{Call, DATABASES, Kind, Program, StoreEntry, millis};
+
+use super::budget::Budget;
+use super::commands::{self, Access};
+use super::draft::Draft;
+use super::known::{self, Known};
+use super::lua::{self, Script, World};
+use super::projects::RedisLimiter;
+use super::reply::{Reply, shown};
+use super::request::{Note, Trouble, Unit, flag};
+
+/// The most bytes of all scripts. Beyond half of this, `EVAL` runs a script without keeping it.
+pub const SCRIPTS_BYTES_MAX: u64 = 8 << 20;
+
+/// How long a script is kept that came only with `EVAL`. Some clients make a new text for each call.
+const SENT_MILLIS: i64 = 86_400_000;
+
+/// How long a script is kept after `SCRIPT LOAD`, and at least half as long after each `EVALSHA`.
+const LOADED_MILLIS: i64 = 90 * SENT_MILLIS;
+
+const READ_ONLY: &str = "ERR Write commands are not allowed from read-only scripts.";
+
+/// An `EVAL` or `EVALSHA` in a request. Its words are those of `EVALSHA`, with the hash in lower case.
+/// `EVAL` has the script's text after them.
+pub(super) struct Evaluation<'a> {
+    pub(super) hash: &'a [u8],
+    text: Option<&'a [u8]>,
+    /// `KEYS` and `ARGV`.
+    pub(super) lists: [&'a [&'a [u8]]; 2],
+    only_reads: bool,
+}
+
+impl<'a> Evaluation<'a> {
+    /// `None`: it is another command. An `Err` has the text of the error reply.
+    pub(super) fn of(words: &'a [&'a [u8]]) -> Option<Result<Self, &'static str>> {
+        let [name, hash, count, rest @ ..] = words else { return None };
+        let (text, rest) = match (*name, rest) {
+            (b"evalsha" | b"evalsha_ro", _) => (None, rest),
+            (b"eval" | b"eval_ro", [rest @ .., text]) => (Some(*text), rest),
+            _ => return None,
+        };
+        Some(commands::integer(count).and_then(|count| {
+            let count = usize::try_from(count).or(Err("ERR Number of keys can't be negative"))?;
+            let lists = rest.split_at_checked(count);
+            let lists = lists.ok_or("ERR Number of keys can't be greater than number of args")?;
+            Ok(Self { hash, text, lists: lists.into(), only_reads: name.ends_with(b"_ro") })
+        }))
+    }
+
+    /// The call of a known script.
+    pub(super) fn call(&self, known: &Known) -> Result<Call<'a>, String> {
+        if self.only_reads && !known.program.only_reads() {
+            return Err(READ_ONLY.to_owned());
+        }
+        known.call(self.lists)
+    }
+
+    /// Runs the script. Returns `None` if the reply is the count of a clear.
+    pub(super) fn run(
+        &self,
+        unit: &Unit<'_>,
+        draft: &mut Draft<'_>,
+        notes: &mut Vec<u8>,
+    ) -> Option<Reply> {
+        let Some(known) = Known::of_hash(self.hash) else {
+            return Some(self.run_lua(unit, draft, notes));
+        };
+        let call = match self.call(known) {
+            Ok(call) => call,
+            Err(message) => return Some(failed(self.hash, message, notes)),
+        };
+        if call.program == Program::Clear {
+            draft.clear(draft.database, call.names[0]);
+            Note::Deleted { is_clear: true, is_sure: true }.encode(notes);
+            return None;
+        }
+        draft.project = call.project;
+        let (reply, usage) = known::run(&call, draft);
+        known::note(&call, (!matches!(reply, Reply::Error(_)), usage), notes);
+        Some(match reply {
+            Reply::Error(message) => failed(self.hash, message.into_owned(), notes),
+            reply => reply,
+        })
+    }
+
+    fn run_lua(&self, unit: &Unit<'_>, draft: &mut Draft<'_>, notes: &mut Vec<u8>) -> Reply {
+        let stored = find(self.hash, draft);
+        let text = self.text.or(stored.as_ref().map(StoreEntry::text));
+        let (Ok(hash), Some(text)) = (self.hash.try_into(), text) else {
+            return Reply::Error("NOSCRIPT No matching script. Please use EVAL.".into());
+        };
+        let (script, database) = (Script { hash, text }, draft.database);
+        draft.project = RedisLimiter::SCRIPTS.number();
+        let mut world = Caller { unit, draft, notes, only_reads: self.only_reads };
+        let ran = lua::run(script, self.lists, unit.version(), &mut world);
+        draft.database = database;
+        let reply = match ran {
+            Ok(reply) => reply,
+            Err(message) => return refused(hash, message, notes),
+        };
+        match self.text {
+            Some(_) => keep(script, stored.as_ref(), (SENT_MILLIS, SCRIPTS_BYTES_MAX / 2), draft),
+            None => keep(script, stored.as_ref(), (LOADED_MILLIS, SCRIPTS_BYTES_MAX), draft),
+        };
+        // An error that a script returns on purpose does not say where it was raised.
+        let has_failed = matches!(&reply, Reply::Error(text) if text.contains("user_script:"));
+        Note::Counted(RedisLimiter::SCRIPTS.number(), !has_failed).encode(notes);
+        match reply {
+            Reply::Error(message) if has_failed => failed(hash, message.into_owned(), notes),
+            reply => reply,
+        }
+    }
+}
+
+/// A script that was kept, perhaps by an earlier command of the draft.
+fn find(hash: &[u8], draft: &mut Draft<'_>) -> Option<StoreEntry> {
+    draft.peek(DATABASES, hash).or_else(|| {
+        let key = draft.open_in(DATABASES, hash);
+        Some(StoreEntry::new(DATABASES, hash, draft.value(key)?.clone(), &mut Vec::new()))
+    })
+}
+
+/// Keeps a script for some time, unless it is new and all scripts take so many bytes already.
+fn keep(
+    script: Script<'_>,
+    stored: Option<&StoreEntry>,
+    (span, bytes_max): (i64, u64),
+    draft: &mut Draft<'_>,
+) -> bool {
+    match stored {
+        Some(stored) if stored.expires_at() > millis(draft.now.time) + span / 2 => return true,
+        None if draft.bytes_of(DATABASES) + script.text.len() as u64 > bytes_max => return false,
+        _ => {}
+    }
+    let key = draft.open_in(DATABASES, script.hash);
+    if draft.kind(key).is_none() {
+        draft.create(key, Kind::String);
+        draft.splice(key, 0..0, &[script.text]);
+    }
+    draft.set_expiry(key, Some(draft.millis() + span));
+    true
+}
+
+/// Runs `SCRIPT`. Its second word is in lower case, and `load` has the hash before the text.
+pub(super) fn script(words: &[&[u8]], draft: &mut Draft<'_>, notes: &mut Vec<u8>) -> Reply {
+    match *words {
+        [_, b"load", hash, _] if Known::of_hash(hash).is_some() => Reply::Bulk(hash.to_vec()),
+        [_, b"load", hash, text] if let Ok(hash) = hash.try_into() => {
+            let (script, stored) = (Script { hash, text }, find(hash, draft));
+            if let Err(message) = lua::compile(script, &mut draft.budget) {
+                return refused(hash, message, notes);
+            }
+            if keep(script, stored.as_ref(), (LOADED_MILLIS, SCRIPTS_BYTES_MAX), draft) {
+                return Reply::Bulk(hash.to_vec());
+            }
+            let message =
+                format!("OOM all scripts may take {SCRIPTS_BYTES_MAX} bytes: send SCRIPT FLUSH");
+            refused(hash, message, notes)
+        }
+        [_, b"exists", ref hashes @ ..] => {
+            let exists = |hash: &&[u8]| {
+                let hash = hash[..hash.len().min(41)].to_ascii_lowercase();
+                Reply::Integer(
+                    (Known::of_hash(&hash).is_some() || find(&hash, draft).is_some()).into(),
+                )
+            };
+            Reply::Array(hashes.iter().map(exists).collect())
+        }
+        [_, b"flush"] => {
+            draft.clear(DATABASES, b"");
+            Reply::OK
+        }
+        _ => Reply::Error("ERR syntax error".into()),
+    }
+}
+
+fn failed(hash: &[u8], message: String, notes: &mut Vec<u8>) -> Reply {
+    let text = format!("the script {} has failed: {}", shown(hash), shown(message.as_bytes()));
+    Note::Trouble(Trouble::FailedCommand, text.as_bytes()).encode(notes);
+    Reply::Error(message.into())
+}
+
+fn refused(hash: &[u8], message: String, notes: &mut Vec<u8>) -> Reply {
+    let text = format!("the script {} is refused: {}", shown(hash), shown(message.as_bytes()));
+    Note::Trouble(Trouble::RefusedScript, text.as_bytes()).encode(notes);
+    Reply::Error(message.into())
+}
+
+/// What a running script reaches.
+struct Caller<'a, 'd> {
+    unit: &'a Unit<'a>,
+    draft: &'a mut Draft<'d>,
+    notes: &'a mut Vec<u8>,
+    only_reads: bool,
+}
+
+impl World for Caller<'_, '_> {
+    fn call(&mut self, words: &[&[u8]]) -> Reply {
+        let name = words.first().copied().unwrap_or_default();
+        let Some(command) = commands::find(name) else { return self.unknown(name) };
+        let error = match command.access {
+            _ if command.name == "unwatch" => return self.unknown(name),
+            _ if !command.takes(words.len()) => {
+                "ERR Wrong number of args calling Redis command from script"
+            }
+            Access::Write | Access::Count | Access::Delete | Access::Clear if self.only_reads => {
+                READ_ONLY
+            }
+            Access::Clear if !self.unit.is(flag::MAY_CLEAR) => {
+                "NOPERM the script deletes all keys, which needs the right `adjust`"
+            }
+            Access::List if !self.unit.is(flag::MAY_LIST) => {
+                "NOPERM the script lists keys, which needs the right `admin`"
+            }
+            access => {
+                if access == Access::Clear {
+                    Note::Deleted { is_clear: true, is_sure: true }.encode(self.notes);
+                }
+                return (command.run)(self.draft, words).unwrap_or_else(Reply::Error);
+            }
+        };
+        Reply::Error(error.into())
+    }
+
+    fn budget(&mut self) -> &mut Budget {
+        &mut self.draft.budget
+    }
+
+    fn forbid_writes(&mut self) {
+        self.only_reads = true;
+    }
+}
+
+impl Caller<'_, '_> {
+    fn unknown(&mut self, name: &[u8]) -> Reply {
+        const NOT_FOR_SCRIPTS: [&str; 14] = [
+            "auth",
+            "client",
+            "config",
+            "discard",
+            "eval",
+            "eval_ro",
+            "evalsha",
+            "evalsha_ro",
+            "exec",
+            "hello",
+            "multi",
+            "script",
+            "unwatch",
+            "watch",
+        ];
+        let name = shown(name).to_ascii_uppercase();
+        // A loop may call it again and again, and a note has about so many bytes.
+        self.draft.spend(2000);
+        let text = format!("the command `{name}`, which a script calls, is unknown");
+        Note::Trouble(Trouble::UnknownCommand, text.as_bytes()).encode(self.notes);
+        Reply::Error(match commands::left_out(name.as_bytes()) {
+            Some(family) => format!(
+                "ERR Unknown Redis command called from script (Tollkeeper is a rate limiter, and has no {family})"
+            )
+            .into(),
+            None if NOT_FOR_SCRIPTS.iter().any(|of| name.eq_ignore_ascii_case(of)) => {
+                "ERR This Redis command is not allowed from script".into()
+            }
+            None => "ERR Unknown Redis command called from script".into(),
+        })
+    }
+}

@@ -1,0 +1,90 @@
+//! The keys that clients watch. `WATCH` gives the client a version of each, and `EXEC` runs only if
+//! these versions are still here. A change removes a key's version, and a new leader has none. So a
+//! transaction aborts unless it is proven that nothing has changed.
+
+use std::collections::HashMap;
+
+use crate::engine::store::effects::ALL_DATABASES;
+use crate::engine::store::{NEVER, Place, millis};
+
+use super::draft::Draft;
+
+/// The bytes that `EXEC` carries for each key: its place and its version.
+pub const WATCH_BYTES: usize = 16;
+
+/// A watch is forgotten after at least so many keys were watched since.
+const GENERATION_MAX: usize = if cfg!(test) { 8 } else { 14_000 };
+
+#[derive(Clone, Copy)]
+struct Watch {
+    version: u64,
+    /// The key's database if it exists.
+    database: Option<u8>,
+    expires_at: i64,
+}
+
+pub(super) struct Watches {
+    /// The newer generation comes first.
+    generations: [HashMap<Place, Watch>; 2],
+    last_version: u64,
+}
+
+impl Watches {
+    /// No two evaluators that a connection can reach may have the same `term`.
+    pub(super) fn new(term: u64) -> Self {
+        Self { generations: Default::default(), last_version: term << 40 }
+    }
+
+    /// Appends what `EXEC` must carry for a key.
+    pub(super) fn watch(&mut self, draft: &mut Draft<'_>, name: &[u8], out: &mut Vec<u8>) {
+        let key = draft.open(name);
+        let (place, value) = (draft.place(key), draft.value(key));
+        let watch = self.find(place, draft).unwrap_or_else(|| {
+            self.last_version += 1;
+            let expires_at = value.map_or(NEVER, |value| value.expires_at);
+            Watch {
+                version: self.last_version,
+                database: value.map(|_| draft.database),
+                expires_at,
+            }
+        });
+        if self.generations[0].len() >= GENERATION_MAX {
+            self.generations.swap(0, 1);
+            self.generations[0].clear();
+        }
+        self.generations[0].insert(place, watch);
+        out.extend([place.0, watch.version].map(u64::to_le_bytes).as_flattened());
+    }
+
+    fn find(&self, place: Place, draft: &Draft<'_>) -> Option<Watch> {
+        let watch = self.generations.iter().find_map(|generation| generation.get(&place))?;
+        Some(*watch).filter(|watch| watch.expires_at >= millis(draft.now.time))
+    }
+
+    /// Whether none of these keys has changed or expired.
+    pub(super) fn hold(&self, watched: &[u8], draft: &Draft<'_>) -> bool {
+        let numbers = watched.as_chunks().0.as_chunks().0;
+        numbers.iter().map(|pair: &[[u8; 8]; 2]| pair.map(u64::from_le_bytes)).all(
+            |[place, version]| {
+                self.find(Place(place), draft).is_some_and(|watch| watch.version == version)
+            },
+        )
+    }
+
+    pub(super) fn note_change(&mut self, place: Place) {
+        for generation in self.generations.iter_mut().filter(|of| !of.is_empty()) {
+            generation.remove(&place);
+        }
+    }
+
+    pub(super) fn note_clear(&mut self, cleared: u8) {
+        let stays = |database| cleared != database && cleared != ALL_DATABASES;
+        for generation in &mut self.generations {
+            generation.retain(|_, watch| watch.database.is_none_or(stays));
+        }
+    }
+
+    pub(super) fn forget_all(&mut self) {
+        self.generations.iter_mut().for_each(HashMap::clear);
+    }
+}

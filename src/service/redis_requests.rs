@@ -1,0 +1,191 @@
+//! Gets the answers to requests for the store of Redis clients: from this node's evaluator, or through
+//! the cluster's log.
+
+use std::sync::{Arc, PoisonError};
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+use crate::engine::group::{ANY_POLICY, Command, Group, Outcome, Outcomes, Undecided};
+use crate::engine::store::{ClearId, StoreReply};
+use crate::engine::time::Now;
+use crate::redis::evaluator::Effort;
+use crate::redis::older::OlderCalls;
+use crate::redis::request::{Note, Unit};
+use crate::redis::{known, slow, unit};
+
+use super::{Consensus, Service};
+
+/// How many times in a row a cluster may ignore a request. It does so if the effects before it were
+/// lost, or if long scripts keep the leader busy.
+const TRIES_MAX: u32 = 6;
+
+/// The pause between two steps of freeing cleared keys. Without it, a thread that waits for the store
+/// might not get it.
+const STEP_PAUSE: Duration = Duration::from_millis(1);
+
+/// Each buffer of a request keeps up to so many bytes for the next one.
+const KEPT_BYTES: usize = 2048;
+
+/// The commands of one read that use the store, and what came of them.
+#[derive(Default)]
+pub struct StoreRequest {
+    /// The encoded [units](Unit).
+    pub units: Vec<u8>,
+    /// The [notes](Note) about them.
+    pub answer: Vec<u8>,
+    /// Where the units begin that have no reply yet.
+    answered: usize,
+}
+
+impl StoreRequest {
+    /// Whether each unit has its reply.
+    pub fn is_answered(&self) -> bool {
+        self.answered >= self.units.len()
+    }
+
+    /// Forgets the units that are answered, if all are, and the answer.
+    pub fn clear_answer(&mut self) {
+        if self.is_answered() {
+            self.units.clear();
+            self.units.shrink_to(KEPT_BYTES);
+            self.answered = 0;
+        }
+        self.answer.clear();
+        self.answer.shrink_to(KEPT_BYTES);
+    }
+
+    fn rest(&self) -> &[u8] {
+        &self.units[self.answered..]
+    }
+}
+
+impl Service {
+    /// Answers at least one more unit of a request. The caller must have cleared the last answer.
+    pub async fn ask_store(self: &Arc<Self>, request: &mut StoreRequest, now: Now) {
+        let asked = match self.consensus.get() {
+            Some(consensus) => self.ask_cluster(&**consensus, request).await,
+            None => self.ask_evaluator(request, now).await,
+        };
+        let StoreRequest { units, answer, answered } = request;
+        let mut rest = &units[*answered..];
+        let clear = match asked {
+            Ok(clear) => clear,
+            Err(why) => {
+                // Like Redis when its cluster has no majority. Clients know how to react to that.
+                let message = format!("CLUSTERDOWN {}", why.describe());
+                let may_be_done = why == Undecided::Unknown;
+                Unit::all(rest).for_each(|unit| unit::refuse(&unit, &message, may_be_done, answer));
+                *answered = units.len();
+                return;
+            }
+        };
+        let mut awaited = None;
+        for note in Note::all(answer) {
+            match note {
+                Note::Reply(_) | Note::ClearCount => _ = Unit::decode(&mut rest),
+                // One client must not pile up clears.
+                Note::Deleted { is_clear: true, .. } => awaited = Some(clear.previous()),
+                _ => {}
+            }
+            awaited = if note == Note::ClearCount { Some(clear) } else { awaited };
+        }
+        *answered = units.len() - rest.len();
+        let Some(awaited) = awaited else { return };
+        let deleted = loop {
+            if let Poll::Ready(deleted) = self.state.store().deleted_by(awaited) {
+                break deleted;
+            }
+            sleep(STEP_PAUSE).await;
+            self.state.free_cleared();
+        };
+        if awaited == clear {
+            let reply =
+                known::reply_of(Ok(deleted.map_or(StoreReply::Clearing(clear), Into::into)));
+            Note::encode_reply(answer, |out| reply.write(Default::default(), out));
+        }
+    }
+
+    /// Returns the store's last clear.
+    async fn ask_evaluator(
+        self: &Arc<Self>,
+        request: &mut StoreRequest,
+        now: Now,
+    ) -> Result<ClearId, Undecided> {
+        let (turn, now) = match self.redis.turn.try_read() {
+            Ok(turn) => (turn, now),
+            Err(_) => (self.redis.turn.read().await, self.clock.now()),
+        };
+        if let Some(clear) = self.evaluate(request, (now, Effort::Quick)) {
+            return Ok(clear);
+        }
+        drop(turn);
+        let turn = Arc::clone(&self.redis.turn).write_owned().await;
+        let mut moved = StoreRequest { units: request.rest().to_vec(), ..StoreRequest::default() };
+        let ((sender, done), service) = (oneshot::channel(), Arc::clone(self));
+        slow::start(move || {
+            let clear = service.evaluate(&mut moved, (service.clock.now(), Effort::Full));
+            drop(turn);
+            let _ = sender.send(clear.map(|clear| (clear, moved.answer)));
+        });
+        let (clear, answer) = done.await.ok().flatten().ok_or(Undecided::Unknown)?;
+        request.answer = answer;
+        Ok(clear)
+    }
+
+    fn evaluate(&self, request: &mut StoreRequest, how: (Now, Effort)) -> Option<ClearId> {
+        let units = (&request.units[request.answered..], self.redis_bytes_max());
+        let mut evaluator = self.redis.evaluator.lock().unwrap_or_else(PoisonError::into_inner);
+        evaluator.evaluate(&self.state, units, how, &mut request.answer)?;
+        Some(self.state.store().last_clear())
+    }
+
+    async fn ask_cluster(
+        &self,
+        consensus: &dyn Consensus,
+        request: &mut StoreRequest,
+    ) -> Result<ClearId, Undecided> {
+        let perform = async |command, bytes, policy| {
+            let reply = consensus.perform((&Group::for_store(command, bytes), policy), None, None);
+            // The sender is dropped without a reply when the node stops.
+            let Outcomes { list, called, answer, .. } =
+                reply.await.unwrap_or(Err(Undecided::Unknown))?.outcomes;
+            match list[..] {
+                [Outcome::Called(clear)] => Ok((clear, called, answer)),
+                _ => Err(Undecided::Stale),
+            }
+        };
+        let (rest, bytes_max) = (&request.units[request.answered..], self.redis_bytes_max());
+        let mut has_older_node = !self.state.table().keeps_units()
+            && self.cluster_control.get().is_some_and(|cluster| cluster.older_member().is_some());
+        for _ in 0..TRIES_MAX {
+            let performed = if has_older_node && self.state.store().links().0 == 0 {
+                let calls = OlderCalls::new(rest);
+                let command = Command::Call { bytes: calls.bytes.len() as u32, bytes_max };
+                let policy = self.policy.load().policy.version();
+                perform(command, calls.bytes.clone(), policy).await.map(
+                    |(clear, called, mut answer)| {
+                        calls.answer(&called, &mut answer);
+                        (clear, answer)
+                    },
+                )
+            } else {
+                let command = Command::Evaluate { bytes: rest.len() as u32, bytes_max };
+                let performed = perform(command, rest.to_vec(), ANY_POLICY).await;
+                performed.map(|(clear, _, answer)| (clear, answer))
+            };
+            match performed {
+                Ok((clear, answer)) if !answer.is_empty() => {
+                    request.answer = answer;
+                    return Ok(clear);
+                }
+                Err(Undecided::OlderNode) if !has_older_node => has_older_node = true,
+                Ok(_) | Err(Undecided::Stale) => {}
+                Err(why) => return Err(why),
+            }
+        }
+        Err(Undecided::Overloaded)
+    }
+}
