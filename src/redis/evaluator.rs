@@ -128,7 +128,7 @@ impl Evaluator {
             unit::run(&unit, &mut draft, &mut self.watches, answer);
             steps += draft.budget.spent();
             let done = match draft.budget.exceeded() {
-                Some(Exceeded::Steps) if effort == Effort::Quick => {
+                Some(_) if effort == Effort::Quick => {
                     answer.truncate(from);
                     return (from > begin).then_some(steps);
                 }
