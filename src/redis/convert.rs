@@ -2,8 +2,8 @@
 //!
 //! Old values have cluster time, and scripts store Unix time. A time keeps its distance from now.
 
-use crate::engine::store::frozen::OldValue;
-use crate::engine::store::{Items, Kind, StoreEntry, micros};
+use crate::engine::store::frozen::{Hits, OldValue};
+use crate::engine::store::{ITEMS_MAX, Items, Kind, StoreEntry, micros};
 use crate::engine::time::Now;
 
 use super::projects::RedisLimiter;
@@ -12,14 +12,26 @@ use super::reply::general;
 /// Microseconds in a second.
 pub(super) const SECOND: i64 = 1_000_000;
 
+/// The most bytes of a moving window in which each request has a time of its own. Beyond them, all
+/// requests in one of the window's [`SLOTS`] get the time of the last. So they count a little longer,
+/// and no quota is too large for a key.
+pub(super) const EXACT_BYTES_MAX: usize = if cfg!(test) { 4 << 10 } else { 2 << 20 };
+
+const SLOTS: i64 = (EXACT_BYTES_MAX / TIME_BYTES) as i64;
+
+/// About the bytes of a time in a list.
+const TIME_BYTES: usize = 20;
+
 /// How the names of Spring's two keys end. The old program had only the first.
 const TOKENS: &[u8] = b"tokens";
 const TIMESTAMP: &[u8] = b"timestamp";
 
-/// The new form of a key. It keeps its expiry, its project and its quota.
+/// The new form of a key. It keeps its project and its quota.
 pub(super) struct Converted {
     pub(super) kind: Kind,
     pub(super) items: Items,
+    /// Its last millisecond of cluster time.
+    pub(super) expires_at: i64,
     /// The units that it has used, unless its value is that number.
     pub(super) used: Option<u64>,
     /// The name and the item of another string, which has a part of the old value.
@@ -28,8 +40,13 @@ pub(super) struct Converted {
 
 pub(super) fn convert(entry: &StoreEntry, old: &OldValue, now: Now) -> Converted {
     let unix = |at: i64| at.saturating_add(unix_micros(now) - micros(now.time));
-    let mut new =
-        Converted { kind: Kind::String, items: Items::default(), used: None, beside: None };
+    let mut new = Converted {
+        kind: Kind::String,
+        items: Items::default(),
+        expires_at: entry.expires_at(),
+        used: None,
+        beside: None,
+    };
     match old {
         OldValue::Number(number) => new.items = items_of([&number.to_string()]),
         OldValue::Bucket { tokens, at } => {
@@ -44,16 +61,37 @@ pub(super) fn convert(entry: &StoreEntry, old: &OldValue, now: Now) -> Converted
             }
         }
         OldValue::Hits(hits) => {
-            new.kind = Kind::List;
-            let mut after = hits.total;
-            for [at, before] in hits.list.iter().rev() {
-                let (time, cost) = (general(seconds(unix(*at)), 17), after.wrapping_sub(*before));
-                new.items.splice(usize::MAX..usize::MAX, (0..cost).map(|_| time.as_bytes()));
-                after = *before;
-            }
+            (new.kind, new.items) = (Kind::List, times_of(hits, micros(now.time), unix));
+            // A read finds the window by the expiry, which a request of cost 0 may have moved.
+            let end = hits.list.back().map_or(0, |[at, _]| at.saturating_add(hits.window) / 1000);
+            new.expires_at = new.expires_at.min(end);
         }
     }
     new
+}
+
+/// The list of a moving window: a time for each unit that still counts, with the newest first.
+fn times_of(hits: &Hits, now: i64, unix: impl Fn(i64) -> i64) -> Items {
+    let first = hits.current(now).0;
+    let is_merged = (hits.list.len() - first) * TIME_BYTES > EXACT_BYTES_MAX;
+    let slot = |at: i64| if is_merged { slot_of(unix(at), hits.window) } else { at };
+    let (mut times, mut after) = (Items::default(), hits.total);
+    let mut list = hits.list.range(first..).rev().peekable();
+    while let Some(&[at, mut before]) = list.next() {
+        while let Some([_, earlier]) = list.next_if(|[other, _]| slot(*other) == slot(at)) {
+            before = *earlier;
+        }
+        let units = (after.wrapping_sub(before) as usize).min(ITEMS_MAX - times.len());
+        let (time, end) = (general(seconds(unix(at)), 17), times.len());
+        times.splice_repeated(end..end, (units > 0).then_some((time.as_bytes(), units)));
+        after = before;
+    }
+    times
+}
+
+/// Where the slot of a time begins. All three are microseconds.
+pub(super) fn slot_of(at: i64, window: i64) -> i64 {
+    at.saturating_sub(at.rem_euclid((window / SLOTS).max(1)))
 }
 
 /// For an old bucket of Spring: the Unix second of its last request. As many whole seconds have

@@ -10,8 +10,8 @@ use std::sync::LazyLock;
 use crate::engine::state::State;
 use crate::engine::store::effects::{encode_delete, encode_put, encode_splice};
 use crate::engine::store::{
-    DATABASES, Items, Kind, Label, NAME_BYTES_MAX, NEVER, Place, Store, StoreEntry, Value,
-    is_cleared, millis,
+    DATABASES, ITEMS_MAX, Items, Kind, Label, NAME_BYTES_MAX, NEVER, Place, REPEATED_BYTES_MAX,
+    Repeated, Store, StoreEntry, Value, is_cleared, millis,
 };
 use crate::engine::time::Now;
 
@@ -182,9 +182,10 @@ impl<'a> Draft<'a> {
 
     /// Gives an old key its new form. It is written with the draft, even if that only reads it.
     fn convert(&mut self, key: KeyId, old: &StoreEntry, new: convert::Converted) {
-        let (expires_at, label) = (old.expires_at(), Label { used: new.used, ..old.label() });
+        let (expires_at, label) = (new.expires_at, Label { used: new.used, ..old.label() });
         self.take(new.items.size());
-        self.put(key, Some(Value { kind: new.kind, items: new.items, expires_at, label }));
+        let value = Value { kind: new.kind, items: new.items, expires_at, label };
+        self.put(key, Some(value).filter(|value| !value.items.is_empty()));
         if let Some((name, items)) = new.beside {
             let other = self.open_in(old.database(), &name);
             let label = Label { used: Some(0), ..old.label() };
@@ -254,25 +255,41 @@ impl<'a> Draft<'a> {
 
     /// Replaces a range of the items of an existing key. If none is left, the key is deleted.
     pub fn splice(&mut self, key: KeyId, range: Range<usize>, items: &[&[u8]]) {
-        let bytes = items.iter().map(|item| item.len() + 16).sum();
-        self.take(bytes);
-        self.spend(KEY_STEPS * items.len().max(1));
+        self.spend(items.len());
+        let equal = items.chunk_by(|one, next| one.len() <= REPEATED_BYTES_MAX && one == next);
+        self.splice_repeated(key, range, equal.map(|equal| (equal[0], equal.len())));
+    }
+
+    /// The same for items with their counts. A count takes neither memory nor steps.
+    pub fn splice_repeated<'b>(
+        &mut self,
+        key: KeyId,
+        range: Range<usize>,
+        items: impl Iterator<Item = Repeated<'b>> + Clone,
+    ) {
+        let (mut bytes, mut steps, mut count) = (0, 0, 0_usize);
+        for (item, times) in items.clone() {
+            (bytes, steps) = (bytes + item.len() + 16, steps + KEY_STEPS);
+            count = count.saturating_add(times);
+        }
+        self.take(if count > ITEMS_MAX { usize::MAX } else { bytes });
+        self.spend(steps.max(KEY_STEPS));
         let OpenKey { value: Some(value), splices, is_changed, .. } = &mut self.buffers.keys[key.0]
         else {
             return;
         };
         let start = range.start.min(value.items.len());
         let range = start..range.end.clamp(start, value.items.len());
-        if range.is_empty() && items.is_empty() || self.budget.exceeded().is_some() {
+        if range.is_empty() && count == 0 || self.budget.exceeded().is_some() {
             return;
         }
         if range.len() == value.items.len() {
             *splices = None;
         }
-        splices.iter_mut().for_each(|out| encode_splice(out, range.clone(), items));
-        value.items.splice(range, items.iter().copied());
+        splices.iter_mut().for_each(|out| encode_splice(out, range.clone(), items.clone()));
+        value.items.splice_repeated(range, items);
         *is_changed = true;
-        if value.items.size() > VALUE_BYTES_MAX {
+        if value.items.size() > VALUE_BYTES_MAX || value.items.len() > ITEMS_MAX {
             self.budget.exceed(Exceeded::Memory);
         }
     }

@@ -10,7 +10,7 @@ use core::ops::Range;
 use super::DATABASES;
 use super::call::{put_name, take, take_name};
 use super::entry::{StoreEntry, Value, decode_front, take_bytes};
-use super::items::{Items, pack, unpack};
+use super::items::{ITEMS_MAX, Items, Repeated, count_packed, pack, unpack};
 
 const PUT: u8 = 1;
 const SPLICE: u8 = 2;
@@ -96,8 +96,8 @@ fn consumes<'a, T>(bytes: &mut &'a [u8], next: impl Fn(&mut &'a [u8]) -> Option<
     true
 }
 
-fn is_packed(mut bytes: &[u8]) -> bool {
-    consumes(&mut bytes, unpack)
+fn is_packed(bytes: &[u8]) -> bool {
+    count_packed(bytes).is_some()
 }
 
 impl<'a> Effect<'a> {
@@ -140,24 +140,31 @@ pub fn encode_clear(out: &mut Vec<u8>, database: u8, prefix: &[u8]) {
     put_name(out, prefix);
 }
 
-/// Appends an [`Items::splice`] to a list of splices.
-pub fn encode_splice(out: &mut Vec<u8>, range: Range<usize>, items: &[&[u8]]) {
-    [range.start, range.len(), 0].iter().for_each(|of| out.extend((*of as u32).to_le_bytes()));
+/// Appends an [`Items::splice_repeated`] to a list of splices.
+pub fn encode_splice<'a>(
+    out: &mut Vec<u8>,
+    range: Range<usize>,
+    items: impl Iterator<Item = Repeated<'a>>,
+) {
+    [range.start, range.len()].iter().for_each(|of| out.extend((*of as u64).to_le_bytes()));
+    out.extend([0; 4]);
     let from = out.len();
-    items.iter().for_each(|item| pack(out, item));
+    items.for_each(|item| pack(out, item));
     let length = (out.len() - from) as u32;
     out[from - 4..from].copy_from_slice(&length.to_le_bytes());
 }
 
 fn take_splice<'a>(bytes: &mut &'a [u8]) -> Option<(Range<usize>, &'a [u8])> {
-    let mut next = || take(bytes).map(|number| u32::from_le_bytes(number) as usize);
+    let mut next = || take(bytes).map(|number| u64::from_le_bytes(number) as usize);
     let (start, count) = (next()?, next()?);
     Some((start..start.saturating_add(count), take_bytes(bytes)?))
 }
 
 /// Makes the splices of a list.
 pub(super) fn splice_all(items: &mut Items, mut splices: &[u8]) {
-    while let Some((range, mut packed)) = take_splice(&mut splices) {
-        items.splice(range, core::iter::from_fn(|| unpack(&mut packed)));
+    while let Some((range, mut packed)) = take_splice(&mut splices)
+        && items.len() <= ITEMS_MAX
+    {
+        items.splice_repeated(range, core::iter::from_fn(|| unpack(&mut packed)));
     }
 }

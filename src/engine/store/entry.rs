@@ -167,7 +167,7 @@ impl StoreEntry {
     pub fn text(&self) -> &[u8] {
         match self.rest.as_deref() {
             Some(Rest::Items(items)) => items.get(0),
-            _ => unpack(&mut self.parts()[2]),
+            _ => unpack(&mut self.parts()[2]).map(|(item, _)| item),
         }
         .unwrap_or_default()
     }
@@ -188,8 +188,8 @@ impl StoreEntry {
                 // A moving window has times in seconds, and expires when the first leaves it.
                 Kind::List if self.quota().is_some() => {
                     let time = |of: &[u8]| core::str::from_utf8(of).ok()?.parse::<f64>().ok();
-                    let left = self.expires_at.saturating_sub(millis(now)) as f64 / 1e3;
-                    let start = time(self.text()).map(|newest| newest - left);
+                    let left = self.expires_at.saturating_sub(millis(now)) as f64;
+                    let start = time(self.text()).map(|newest| newest - (left + 0.5) / 1e3);
                     items.partition_point(0..items.len(), |of| time(of) >= start) as u64
                 }
                 Kind::Hash | Kind::LargeHash => 0,

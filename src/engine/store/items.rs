@@ -2,10 +2,16 @@
 //!
 //! A short sequence is one run of packed bytes. A long one is a tree of such runs, whose clones share
 //! all that has not changed. So a change costs about the same, however long the sequence is.
+//!
+//! Some limiters add an item for each unit of a cost. So equal items that come together are packed
+//! once, with their count. The packed bytes follow from the splices alone, and not from the shape of
+//! the tree, so all replicas have the same.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Range;
+
+use super::call::take;
 
 /// A run with more bytes is split, unless it has only one item.
 pub(super) const RUN_BYTES_MAX: usize = if cfg!(test) { 96 } else { 512 };
@@ -15,6 +21,19 @@ const CHILDREN_MAX: usize = if cfg!(test) { 4 } else { 32 };
 
 /// An item of this length or more has its length in the next four bytes.
 const LONG: u8 = u8::MAX;
+
+/// After this byte come a count in six bytes, and an item that the sequence has so many times.
+const REPEAT: u8 = LONG - 1;
+
+/// A longer item is not packed with a count, so that the work on an item stays small or is paid for.
+pub const REPEATED_BYTES_MAX: usize = 32;
+
+/// The most items of a sequence.
+pub const ITEMS_MAX: usize = usize::MAX >> 17;
+
+/// An item, and how many times it comes: once, or more often if it has at most
+/// [`REPEATED_BYTES_MAX`].
+pub type Repeated<'a> = (&'a [u8], usize);
 
 /// A sequence of byte strings.
 #[derive(Clone, Debug, Default)]
@@ -38,10 +57,14 @@ impl Default for Node {
     }
 }
 
-/// Appends an item with its length.
-pub(super) fn pack(out: &mut Vec<u8>, item: &[u8]) {
+/// Appends an item with its count and its length.
+pub(super) fn pack(out: &mut Vec<u8>, (item, times): Repeated<'_>) {
+    if times > 1 {
+        out.push(REPEAT);
+        out.extend_from_slice(&(times as u64).to_le_bytes()[..6]);
+    }
     match u8::try_from(item.len()) {
-        Ok(length) if length < LONG => out.push(length),
+        Ok(length) if length < REPEAT => out.push(length),
         _ => {
             out.push(LONG);
             out.extend((item.len() as u32).to_le_bytes());
@@ -51,35 +74,64 @@ pub(super) fn pack(out: &mut Vec<u8>, item: &[u8]) {
 }
 
 /// Takes an item from the front of packed bytes.
-pub(super) fn unpack<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = match *bytes.split_off_first()? {
-        LONG => u32::from_le_bytes(bytes.split_off(..4)?.try_into().ok()?) as usize,
-        length => length.into(),
+pub(super) fn unpack<'a>(bytes: &mut &'a [u8]) -> Option<Repeated<'a>> {
+    let (length, times) = match *bytes.split_off_first()? {
+        LONG => (u32::from_le_bytes(take(bytes)?) as usize, 1),
+        REPEAT => {
+            let [a, b, c, d, e, f, length] = take(bytes)?;
+            let times = u64::from_le_bytes([a, b, c, d, e, f, 0, 0]) as usize;
+            let is_valid = times > 1 && usize::from(length) <= REPEATED_BYTES_MAX;
+            is_valid.then_some((length.into(), times))?
+        }
+        length => (length.into(), 1),
     };
-    bytes.split_off(..length)
+    Some((bytes.split_off(..length)?, times))
 }
 
-/// What comes after the first `count` items.
-fn skip(mut bytes: &[u8], count: usize) -> &[u8] {
-    (0..count).for_each(|_| _ = unpack(&mut bytes));
-    bytes
+/// The number of packed items. `None`: the bytes are not whole items, or these are too many.
+pub(super) fn count_packed(mut bytes: &[u8]) -> Option<usize> {
+    let mut count = 0;
+    while !bytes.is_empty() {
+        count = Some(count + unpack(&mut bytes)?.1).filter(|count| *count <= ITEMS_MAX)?;
+    }
+    Some(count)
+}
+
+/// The packed bytes from the item at an index on, and how many times that item comes before the index.
+fn seek(mut bytes: &[u8], mut index: usize) -> (&[u8], usize) {
+    while index > 0 {
+        let from = bytes;
+        match unpack(&mut bytes) {
+            Some((_, times)) if times <= index => index -= times,
+            Some(_) => return (from, index),
+            None => break,
+        }
+    }
+    (bytes, 0)
+}
+
+/// Where the item at an index begins. If it is one of several equal ones, these are parted there.
+fn cut(bytes: &mut Vec<u8>, index: usize) -> usize {
+    let (mut rest, before) = seek(bytes, index);
+    let from = bytes.len() - rest.len();
+    let Some((item, times)) = unpack(&mut rest).filter(|_| before > 0) else { return from };
+    let (to, mut parts) = (bytes.len() - rest.len(), Vec::new());
+    pack(&mut parts, (item, before));
+    let at = from + parts.len();
+    pack(&mut parts, (item, times - before));
+    bytes.splice(from..to, parts);
+    at
 }
 
 impl Items {
-    /// The sequence of packed items. `None`: the bytes end within an item.
+    /// The sequence of packed items. `None`: they are not valid.
     pub(super) fn of_packed(mut bytes: &[u8]) -> Option<Self> {
-        let (all, mut items) = (bytes, Self::default());
-        while !bytes.is_empty() {
-            let item = unpack(&mut bytes)?;
-            if all.len() > RUN_BYTES_MAX {
-                items.insert(items.count, item);
-            } else {
-                items.count += 1;
-            }
+        let count = count_packed(bytes)?;
+        if bytes.len() <= RUN_BYTES_MAX {
+            return Some(Self { count, size: bytes.len(), node: Node::Run(bytes.to_vec()) });
         }
-        if all.len() <= RUN_BYTES_MAX {
-            (items.size, items.node) = (all.len(), Node::Run(all.to_vec()));
-        }
+        let mut items = Self::default();
+        items.splice_repeated(0..0, core::iter::from_fn(|| unpack(&mut bytes)));
         Some(items)
     }
 
@@ -93,24 +145,30 @@ impl Items {
         self.count == 0
     }
 
-    /// The bytes of all items, with their lengths.
+    /// The bytes of all items when they are packed.
     pub fn size(&self) -> usize {
         self.size
     }
 
     /// The item at an index.
     pub fn get(&self, index: usize) -> Option<&[u8]> {
-        unpack(&mut self.run_from(index))
+        unpack(&mut self.run_from(index).0).map(|(item, _)| item)
     }
 
     /// The items in a range, as far as they exist.
     pub fn range(&self, range: Range<usize>) -> impl ExactSizeIterator<Item = &[u8]> {
-        let mut run = &[][..];
+        let (mut run, mut item, mut left) = (&[][..], &[][..], 0);
         (range.start..range.end.min(self.count)).map(move |index| {
-            if run.is_empty() {
-                run = self.run_from(index);
+            if left == 0 {
+                let mut before = 0;
+                if run.is_empty() {
+                    (run, before) = self.run_from(index);
+                }
+                (item, left) = unpack(&mut run).unwrap_or((&[], 1));
+                left -= before;
             }
-            unpack(&mut run).unwrap_or_default()
+            left -= 1;
+            item
         })
     }
 
@@ -133,6 +191,15 @@ impl Items {
 
     /// Replaces the items in a range, as far as they exist, by others.
     pub fn splice<'a>(&mut self, range: Range<usize>, items: impl IntoIterator<Item = &'a [u8]>) {
+        self.splice_repeated(range, items.into_iter().map(|item| (item, 1)));
+    }
+
+    /// The same for items with their counts.
+    pub fn splice_repeated<'a>(
+        &mut self,
+        range: Range<usize>,
+        items: impl IntoIterator<Item = Repeated<'a>>,
+    ) {
         let start = range.start.min(self.count);
         self.remove(start..range.end.clamp(start, self.count));
         while let Node::Branch(children) = &mut self.node
@@ -140,7 +207,10 @@ impl Items {
         {
             *self = children.pop().map(|(_, only)| Arc::unwrap_or_clone(only)).unwrap_or_default();
         }
-        (start..).zip(items).for_each(|(index, item)| self.insert(index, item));
+        items.into_iter().fold(start, |index, item| {
+            self.insert(index, item);
+            index + item.1
+        });
     }
 
     /// Appends all items, packed.
@@ -151,10 +221,10 @@ impl Items {
         }
     }
 
-    /// The rest of the run that has an index, from that item on.
-    fn run_from(&self, mut index: usize) -> &[u8] {
+    /// The rest of the run that has an index, as [`seek`] gives it.
+    fn run_from(&self, mut index: usize) -> (&[u8], usize) {
         match &self.node {
-            Node::Run(bytes) => skip(bytes, index.min(self.count)),
+            Node::Run(bytes) => seek(bytes, index),
             Node::Branch(children) => {
                 for (count, child) in children {
                     match index.checked_sub(*count) {
@@ -162,37 +232,47 @@ impl Items {
                         None => return child.run_from(index),
                     }
                 }
-                &[]
+                (&[], 0)
             }
         }
     }
 
-    fn insert(&mut self, index: usize, item: &[u8]) {
+    fn insert(&mut self, index: usize, item: Repeated<'_>) {
         if let Some(right) = self.insert_below(index, item) {
             *self = Self::of_children(vec![core::mem::take(self).counted(), right.counted()]);
         }
     }
 
     /// Returns the right part, if this node had to be split.
-    fn insert_below(&mut self, mut index: usize, item: &[u8]) -> Option<Self> {
-        let size = item.len() + if item.len() < LONG.into() { 1 } else { 5 };
-        (self.count, self.size) = (self.count + 1, self.size + size);
+    fn insert_below(&mut self, mut index: usize, item: Repeated<'_>) -> Option<Self> {
+        self.count += item.1;
         let right = match &mut self.node {
             Node::Run(bytes) => {
-                let at = bytes.len() - skip(bytes, index).len();
-                if bytes.capacity() < self.size {
-                    bytes.reserve_exact(size + 32);
+                let (at, end) = (cut(bytes, index), bytes.len());
+                if bytes.capacity() <= end + item.0.len() {
+                    bytes.reserve_exact(item.0.len() + 33);
                 }
                 pack(bytes, item);
-                bytes[at..].rotate_right(size);
-                if self.size <= RUN_BYTES_MAX || self.count == 1 {
+                self.size = bytes.len();
+                bytes[at..].rotate_right(self.size - end);
+                if self.size <= RUN_BYTES_MAX {
                     return None;
                 }
                 // A sequence that grows at its end leaves full runs behind.
-                let left = if index + 1 == self.count { index } else { self.count / 2 };
-                let right = bytes.split_off(bytes.len() - skip(bytes, left).len());
+                let wanted = if at == end { self.size - end } else { self.size / 2 };
+                let (mut rest, mut size, mut count) = (&bytes[..], self.size, self.count);
+                while size > wanted
+                    && let Some((_, times)) = unpack(&mut rest)
+                    && !rest.is_empty()
+                {
+                    (size, count) = (rest.len(), count - times);
+                }
+                if size == self.size {
+                    return None;
+                }
+                let right = bytes.split_off(self.size - size);
                 bytes.shrink_to_fit();
-                Self { count: self.count - left, size: right.len(), node: Node::Run(right) }
+                Self { count, size, node: Node::Run(right) }
             }
             Node::Branch(children) => {
                 let mut at = 0;
@@ -200,7 +280,9 @@ impl Items {
                     (index, at) = (index - children[at].0, at + 1);
                 }
                 let (count, child) = &mut children[at];
+                self.size -= child.size;
                 let right = Arc::make_mut(child).insert_below(index, item);
+                self.size += child.size + right.as_ref().map_or(0, Self::size);
                 *count = child.count;
                 children.insert(at + 1, right?.counted());
                 if children.len() <= CHILDREN_MAX {
@@ -220,8 +302,8 @@ impl Items {
         self.count -= range.len();
         match &mut self.node {
             Node::Run(bytes) => {
-                let [from, to] = [range.start, range.end].map(|at| skip(bytes, at).len());
-                bytes.drain(self.size - from..self.size - to);
+                let [from, to] = [range.start, range.end].map(|at| cut(bytes, at));
+                bytes.drain(from..to);
                 self.size = bytes.len();
                 if bytes.capacity() > 2 * self.size + 128 {
                     bytes.shrink_to_fit();
@@ -301,16 +383,26 @@ mod tests {
         #[test]
         fn items_change_as_a_vector_does_and_clones_stay(
             steps in vec((0..300_usize, prop_oneof![4 => 0..3_usize, 1 => 0..200_usize],
-                vec((any::<u8>(), prop_oneof![9 => 0..20_usize, 1 => 253..258_usize]), 0..30)), 1..40),
+                vec((any::<u8>(), prop_oneof![9 => 0..20_usize, 1 => 252..258_usize],
+                    prop_oneof![4 => Just(1), 1 => 2..9_usize]), 0..30)), 1..40),
         ) {
-            let (mut items, mut model) = (Items::default(), Vec::<Vec<u8>>::new());
+            let (mut items, mut model, mut packed) = (Items::default(), Vec::<Vec<u8>>::new(), Vec::new());
             for (at, removed, new) in steps {
-                let new: Vec<_> = new.into_iter().map(|(byte, length)| vec![byte; length]).collect();
+                let new: Vec<_> = (new.into_iter())
+                    .map(|(byte, length, times)| (vec![byte; length], if length < 20 { times } else { 1 }))
+                    .collect();
                 let before = (items.clone(), model.clone());
-                items.splice(at..at + removed, new.iter().map(|item| &item[..]));
+                // A replica that has restarted has a tree of another shape.
+                let (mut replica, mut others) = (Items::of_packed(&packed).unwrap(), Vec::new());
+                for items in [&mut items, &mut replica] {
+                    items.splice_repeated(at..at + removed, new.iter().map(|(item, times)| (&item[..], *times)));
+                }
+                let new = new.into_iter().flat_map(|(item, times)| vec![item; times]);
                 model.splice(at.min(model.len())..(at + removed).min(model.len()), new);
-                let mut packed = Vec::new();
+                packed.clear();
                 items.pack_all(&mut packed);
+                replica.pack_all(&mut others);
+                prop_assert_eq!(&others, &packed);
                 prop_assert_eq!((items.len(), items.size()), (model.len(), packed.len()));
                 prop_assert_eq!(items.get(at), model.get(at).map(|item| &item[..]));
                 prop_assert!(items.range(at..at + 9).eq(model.iter().skip(at).take(9)));
@@ -318,6 +410,19 @@ mod tests {
                 prop_assert!(before.0.range(0..usize::MAX).eq(&before.1));
             }
         }
+    }
+
+    #[test]
+    fn counts_that_no_sequence_has_are_refused() {
+        let packed = |items: &[Repeated<'_>]| {
+            let mut bytes = Vec::new();
+            items.iter().for_each(|item| pack(&mut bytes, *item));
+            count_packed(&bytes)
+        };
+        assert_eq!(packed(&[(b"a", ITEMS_MAX - 1), (b"b", 1)]), Some(ITEMS_MAX));
+        assert_eq!(packed(&[(b"a", ITEMS_MAX), (b"b", 1)]), None);
+        assert_eq!(packed(&[(&[0; REPEATED_BYTES_MAX + 1], 2)]), None);
+        assert_eq!(count_packed(&[REPEAT, 0, 0, 0, 0, 0, 0, 0]), None);
     }
 
     #[test]

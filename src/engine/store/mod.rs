@@ -47,7 +47,7 @@ pub use call::{
 };
 pub use clears::is_cleared;
 pub use entry::{Kind, StoreEntry, Value};
-pub use items::Items;
+pub use items::{ITEMS_MAX, Items, REPEATED_BYTES_MAX, Repeated};
 
 use clears::{CLEARS_MAX, Clears};
 use effects::{Effect, Record};

@@ -5,6 +5,9 @@ mod keys;
 
 mod native;
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
@@ -205,17 +208,5 @@ pub(super) fn message(error: StoreError) -> String {
             "OOM the keys of Redis clients may take {bytes_max} bytes, and there is no room for more: \
              raise --resp-max-bytes or --max-memory"
         ),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_script_in_the_table_has_a_program_or_is_left_out_on_purpose() {
-        for line in TABLE.lines().filter(|line| !line.starts_with('#') && !line.contains(" - ")) {
-            assert!(Known::of_line(line).is_some_and(|script| script.hash.len() == 40), "{line}");
-        }
     }
 }

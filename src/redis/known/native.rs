@@ -6,7 +6,7 @@
 
 use crate::engine::store::{Call, Kind, Program, QuotaUsage, StoreError};
 use crate::redis::commands;
-use crate::redis::convert::{self, SECOND, seconds};
+use crate::redis::convert::{self, EXACT_BYTES_MAX, SECOND, seconds};
 use crate::redis::draft::{Draft, KeyId};
 use crate::redis::reply::{Reply, general};
 
@@ -20,7 +20,7 @@ const FLOAT_MAX: f64 = 1e19;
 
 /// The Lua of a moving window keeps as many times as its quota. A list with more bytes than this
 /// loses those that have left the window, so that a large quota alone cannot overfill it.
-const STALE_BYTES_MAX: usize = 256 << 10;
+const STALE_BYTES_MAX: usize = EXACT_BYTES_MAX / 2;
 
 /// The reply, and the usage if the script has a quota.
 type Decided = Result<(Reply, Option<QuotaUsage>), Failure>;
@@ -208,12 +208,13 @@ fn moving_window(keys: &mut Keys<'_, '_>, key: KeyId, numbers: [i64; 5]) -> Deci
     usage.is_denied = last.and_then(|at| number(keys.0.items(key).get(at)?)) >= Some(start);
     // Unlike in the Lua, a cost of 0 leaves the expiry, because a read finds the window by it.
     if !usage.is_denied && cost > 0 {
-        let is_long = keys.0.items(key).size() > STALE_BYTES_MAX;
-        let kept = last.unwrap_or(usize::MAX).min(if is_long { before } else { usize::MAX });
-        keys.write(key, Kind::List, kept..usize::MAX, &[]);
-        if keys.0.spend(cost as usize) {
-            keys.0.splice(key, 0..0, &vec![text(now).as_bytes(); cost as usize]);
-        }
+        let size = keys.0.items(key).size();
+        let kept = if size > STALE_BYTES_MAX { before } else { usize::MAX };
+        keys.write(key, Kind::List, kept.min(last.unwrap_or(kept))..usize::MAX, &[]);
+        let slot = seconds(convert::slot_of(keys.0.micros(), window.saturating_mul(1000)));
+        let merged = if size > EXACT_BYTES_MAX { since(keys, key, slot, usize::MAX)? } else { 0 };
+        let (time, units) = (text(now), merged.saturating_add(cost as usize));
+        keys.0.splice_repeated(key, 0..merged, [(time.as_bytes(), units)].into_iter());
         keys.pexpire(key, window);
     }
     acquired(usage)
