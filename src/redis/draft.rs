@@ -101,7 +101,8 @@ impl<'a> Draft<'a> {
         buffers.keys.clear();
         buffers.names.clear();
         let offset = (now.utc.as_nanos() as i64).saturating_sub(now.time.as_nanos() as i64);
-        let (offset, clears) = (offset.div_euclid(1_000_000), Vec::new());
+        // Cluster time begins at 1 ns, which must not cost a whole millisecond.
+        let (offset, clears) = (offset.saturating_add(1).div_euclid(1_000_000), Vec::new());
         Self {
             state,
             ahead,

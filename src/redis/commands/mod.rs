@@ -44,6 +44,9 @@ mod scans;
 
 mod glob;
 
+#[cfg(test)]
+mod tests;
+
 use std::borrow::Cow;
 
 use super::draft::Draft;

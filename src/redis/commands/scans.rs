@@ -33,8 +33,8 @@ const COUNT_MAX: usize = 10_000;
 /// The same with `TYPE`, for which each key is opened.
 const TYPED_COUNT_MAX: usize = 500;
 
-/// About the most bytes of a reply that shows elements. Nearly every key is shown in one.
-const PART_BYTES: usize = 1 << 20;
+/// About the most bytes of one reply of a scan. Nearly every key is shown in one.
+const PART_BYTES: usize = 128 << 10;
 
 struct Options<'a> {
     pattern: &'a [u8],
@@ -126,9 +126,12 @@ fn scan(draft: &mut Draft, words: Words) -> Replied {
     let count = options.count.min(options.type_name.map_or(COUNT_MAX, |_| TYPED_COUNT_MAX));
     let steps_max = draft.budget.spent() + SCAN_STEPS + 16 * count as u64;
     let mut names = Names::new(options.pattern, draft);
-    while page < PAGES && names.read < count && draft.budget.spent() < steps_max {
+    while page < PAGES && names.read < count && names.size.bytes() < PART_BYTES {
         names.read_page(draft, page)?;
         page += 1;
+        if draft.budget.spent() >= steps_max {
+            break;
+        }
     }
     if let Some(wanted) = options.type_name {
         names.found.retain(|name| {

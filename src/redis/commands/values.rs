@@ -4,7 +4,7 @@
 use core::ops::Range;
 
 use crate::engine::store::Kind;
-use crate::redis::budget::{BYTES_MAX, Exceeded};
+use crate::redis::budget::Exceeded;
 use crate::redis::draft::{BYTES_PER_STEP, Draft, KeyId};
 use crate::redis::reply::Reply;
 
@@ -94,11 +94,15 @@ pub(super) struct ReplySize(usize);
 impl ReplySize {
     pub(super) fn add(&mut self, draft: &mut Draft, elements: usize, bytes: usize) -> Checked {
         self.0 = elements.saturating_mul(ELEMENT_BYTES).saturating_add(self.0 + bytes);
-        if self.0 > BYTES_MAX {
+        if self.0 > draft.budget.bytes_max() {
             draft.budget.exceed(Exceeded::Memory);
             return Err(OVER_BUDGET);
         }
         spend(draft, elements * ELEMENT_STEPS + bytes / BYTES_PER_STEP)
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.0
     }
 
     /// Counts the items in a range.
