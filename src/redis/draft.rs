@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use crate::engine::state::State;
-use crate::engine::store::effects::{encode_delete, encode_put, encode_splice};
+use crate::engine::store::effects::{
+    encode_delete, encode_put, encode_splice, ranges_backwards, shorten_removals,
+};
 use crate::engine::store::{
     DATABASES, ITEMS_MAX, Items, Kind, Label, NAME_BYTES_MAX, NEVER, Place, REPEATED_BYTES_MAX,
     Repeated, Store, StoreEntry, Value, is_cleared, millis,
@@ -293,6 +295,15 @@ impl<'a> Draft<'a> {
         if value.items.size() > VALUE_BYTES_MAX || value.items.len() > ITEMS_MAX {
             self.budget.exceed(Exceeded::Memory);
         }
+    }
+
+    /// Removes the items at ascending indexes. However scattered they are, the log gets at most a bit
+    /// for each item of the key.
+    pub fn remove_all(&mut self, key: KeyId, indexes: &[usize]) {
+        let from = self.buffers.keys[key.0].splices.as_ref().map_or(0, Vec::len);
+        ranges_backwards(indexes).for_each(|range| self.splice(key, range, &[]));
+        let splices = self.buffers.keys[key.0].splices.iter_mut();
+        splices.for_each(|splices| shorten_removals(splices, from, indexes));
     }
 
     /// Changes the kind of an existing key, and keeps the rest.

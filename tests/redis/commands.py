@@ -176,6 +176,14 @@ class Client:
         return first
 
 
+def remove_scattered(client: Client) -> None:
+    """Half of a long sliding window expires at once. That must fit one entry of the log."""
+    for first in range(0, 50_000, 500):
+        client("ZADD", "window", *(word for at in range(first, first + 500) for word in (at % 2, f"{at:06}")))
+    assert client("ZREMRANGEBYSCORE", "window", 0, 0) == b":25000"
+    client("ZMSCORE", "window", *(f"{at:06}" for at in range(0, 50_000, 99)))
+
+
 def run(nodes: Sequence[Server], calls: int) -> None:
     errors = 0
     for version, is_large in (2, False), (3, False), (2, True), (3, True):
@@ -183,12 +191,15 @@ def run(nodes: Sequence[Server], calls: int) -> None:
         clients[0]("FLUSHALL")
         for _ in range(calls):
             clock[0] += pick(0, 0, 0, 250_000 - clock[0] % 250_000, dice.randrange(10_000))
-            errors += pick(*clients)(*command())[:1] == b"-"
+            # A follower's clock lags if the test moves it before the follower has applied the last entry.
+            if str((words := command())[0]).upper() != "TIME" or len(nodes) == 1:
+                errors += pick(*clients)(*words)[:1] == b"-"
         last = Client(nodes[len(nodes) // 2], version, is_large)
         for database in 0, 1, 15:
             last("SELECT", database)
             names = last("KEYS", "*")[1:]
             compare(["DBSIZE"], b":%d" % len(names), last.both[1]("DBSIZE"))
+    remove_scattered(last)
     finish()
     assert errors < 2 * calls, f"{errors} of the replies are errors"
     print(f"{4 * calls} equal replies on {len(nodes)} of our nodes, {errors} of them errors")

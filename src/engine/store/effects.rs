@@ -17,6 +17,9 @@ const SPLICE: u8 = 2;
 const DELETE: u8 = 3;
 const CLEAR: u8 = 4;
 
+/// A splice whose range ends here has no items, but a bitmap of those that it removes.
+const BITMAP: usize = usize::MAX;
+
 /// In a clear, this stands for all databases of clients.
 pub const ALL_DATABASES: u8 = u8::MAX;
 
@@ -75,7 +78,8 @@ impl<'a> Record<'a> {
             let is_whole = match Effect::decode(&mut bytes) {
                 Some(Effect::Put(.., packed)) => is_packed(packed),
                 Some(Effect::Splice(.., mut splices)) => {
-                    consumes(&mut splices, |rest| take_splice(rest).filter(|of| is_packed(of.1)))
+                    let is_valid = |of: &(Range<usize>, _)| of.0.end == BITMAP || is_packed(of.1);
+                    consumes(&mut splices, |rest| take_splice(rest).filter(is_valid))
                 }
                 effect => effect.is_some(),
             };
@@ -154,6 +158,26 @@ pub fn encode_splice<'a>(
     out[from - 4..from].copy_from_slice(&length.to_le_bytes());
 }
 
+/// Replaces the splices from a byte on by one with a bitmap, if that is shorter. They must have
+/// removed the items at these ascending indexes.
+pub fn shorten_removals(splices: &mut Vec<u8>, from: usize, indexes: &[usize]) {
+    let [first, .., last] = *indexes else { return };
+    let length = (last - first) / 8 + 1;
+    if from + 20 + length < splices.len() {
+        splices.truncate(from);
+        splices.extend([first as u64, u64::MAX].map(u64::to_le_bytes).as_flattened());
+        splices.extend((length as u32).to_le_bytes());
+        let mut bitmap = alloc::vec![0; length];
+        indexes.iter().for_each(|at| bitmap[(at - first) / 8] |= 1 << ((at - first) % 8));
+        splices.extend(bitmap);
+    }
+}
+
+/// The ranges that ascending indexes make, from the last to the first.
+pub fn ranges_backwards(indexes: &[usize]) -> impl Iterator<Item = Range<usize>> {
+    indexes.chunk_by(|one, next| one + 1 == *next).rev().map(|run| run[0]..run[0] + run.len())
+}
+
 fn take_splice<'a>(bytes: &mut &'a [u8]) -> Option<(Range<usize>, &'a [u8])> {
     let mut next = || take(bytes).map(|number| u64::from_le_bytes(number) as usize);
     let (start, count) = (next()?, next()?);
@@ -165,6 +189,12 @@ pub(super) fn splice_all(items: &mut Items, mut splices: &[u8]) {
     while let Some((range, mut packed)) = take_splice(&mut splices)
         && items.len() <= ITEMS_MAX
     {
-        items.splice_repeated(range, core::iter::from_fn(|| unpack(&mut packed)));
+        if range.end == BITMAP {
+            let bits = packed.iter().flat_map(|byte| (0..8).map(move |bit| byte >> bit & 1 == 1));
+            let indexes = (range.start..items.len()).zip(bits).filter(|of| of.1).map(|of| of.0);
+            ranges_backwards(&indexes.collect::<Vec<_>>()).for_each(|of| items.splice(of, []));
+        } else {
+            items.splice_repeated(range, core::iter::from_fn(|| unpack(&mut packed)));
+        }
     }
 }

@@ -7,8 +7,7 @@ use crate::redis::reply::Reply;
 use super::Access::{Count, Read, Write};
 use super::arguments::{Keyword, Ranks, SYNTAX, integer, natural, pop_count, wrong_number};
 use super::values::{
-    Checked, NO_KEY_ERROR, ReplySize, copy, copy_range, insert, number, open, remove_all,
-    scan_steps, spend,
+    Checked, NO_KEY_ERROR, ReplySize, copy, copy_range, insert, number, open, scan_steps, spend,
 };
 use super::{Command, ONE_KEY, Replied, TWO_KEYS, Words, row};
 
@@ -226,7 +225,7 @@ fn lrem(draft: &mut Draft, words: Words) -> Replied {
     if count < 0 {
         found.reverse();
     }
-    remove_all(draft, key, &found);
+    draft.remove_all(key, &found);
     Ok(number(found.len()))
 }
 

@@ -11,7 +11,7 @@ use crate::redis::reply::Reply;
 use super::Access::{Read, Write};
 use super::arguments::{Keyword, SYNTAX, integer, pop_count};
 use super::sorted_sets::{SortedSet, member_of, score_of};
-use super::values::{Checked, ReplySize, bulk, open, remove_all, search_steps, spend};
+use super::values::{Checked, ReplySize, bulk, open, search_steps, spend};
 use super::{Command, ONE_KEY, Replied, Words, row};
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -52,7 +52,7 @@ fn spop(draft: &mut Draft, words: Words) -> Replied {
     let mut size = ReplySize::default();
     let members = chosen.iter().map(|at| size.copy(draft, key, *at));
     let mut members = members.collect::<Checked<Vec<_>>>()?;
-    remove_all(draft, key, &chosen);
+    draft.remove_all(key, &chosen);
     Ok(if count.is_some() { Reply::Set(members) } else { members.pop().unwrap_or(Reply::Null) })
 }
 

@@ -66,13 +66,6 @@ pub(super) fn replace(draft: &mut Draft, key: KeyId, kind: Kind, items: &[&[u8]]
     draft.splice(key, 0..0, items);
 }
 
-/// Removes the items at ascending indexes.
-pub(super) fn remove_all(draft: &mut Draft, key: KeyId, indexes: &[usize]) {
-    for run in indexes.chunk_by(|one, next| one + 1 == *next).rev() {
-        draft.splice(key, run[0]..run[0] + run.len(), &[]);
-    }
-}
-
 pub(super) fn spend(draft: &mut Draft, steps: usize) -> Checked {
     draft.spend(steps).then_some(()).ok_or(OVER_BUDGET)
 }

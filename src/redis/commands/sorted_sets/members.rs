@@ -4,8 +4,7 @@ use core::ops::Range;
 
 use crate::engine::store::Kind;
 use crate::redis::commands::values::{
-    Checked, ReplySize, SMALL_MAX, bulk, insert, open, remove_all, replace, scan_steps,
-    search_steps, spend,
+    Checked, ReplySize, SMALL_MAX, bulk, insert, open, replace, scan_steps, search_steps, spend,
 };
 use crate::redis::draft::{BYTES_PER_STEP, Draft, KeyId};
 use crate::redis::reply::Reply;
@@ -152,7 +151,7 @@ impl SortedSet {
         }
         if self.is_large(draft) {
             let twins = self.twins(draft, ranks.clone())?;
-            remove_all(draft, self.0, &twins);
+            draft.remove_all(self.0, &twins);
         }
         draft.splice(self.0, ranks, &[]);
         Ok(())
