@@ -40,6 +40,8 @@ targets! {
     import => crate::policy::fuzz::import;
     /// Segments of a node's log.
     log => crate::disk::log::fuzz::log;
+    /// Lua scripts, and what their libraries read: JSON, records, MessagePack and patterns.
+    lua => crate::redis::lua::fuzz::lua;
     /// Messages between the nodes of a cluster.
     peers => crate::cluster::fuzz::peers;
     /// Texts of policies, and requests to those that compile.

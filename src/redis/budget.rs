@@ -14,17 +14,20 @@ const QUICK_STEPS: u64 = 20_000;
 /// The time of a first try. Builds for tests have no limit, so that each of their runs is the same.
 const QUICK_NANOS: u64 = if cfg!(debug_assertions) { u64::MAX } else { 250_000 };
 
-/// The memory of a first try.
+/// The memory of a script's first try.
 const QUICK_BYTES: usize = 256 << 10;
 
 /// The most steps of a command.
 pub const STEPS_MAX: u64 = 20_000_000;
 
 /// The most time of a command, in nanoseconds. Builds for tests are slower, and get more.
-pub const NANOS_MAX: u64 = if cfg!(debug_assertions) { 5_000_000_000 } else { 500_000_000 };
+pub const NANOS_MAX: u64 = if cfg!(debug_assertions) { 5_000_000_000 } else { 300_000_000 };
+
+/// The most that a command may write.
+pub const BYTES_MAX: usize = 16 << 20;
 
 /// The most memory of a script.
-pub const BYTES_MAX: usize = 16 << 20;
+pub const SCRIPT_BYTES_MAX: usize = 8 << 20;
 
 /// The clock is read once in so many steps, so a usual command never reads it.
 const STEPS_PER_READING: u64 = 2_000;
@@ -69,7 +72,7 @@ impl Budget {
         Self {
             spent: 0,
             steps_max,
-            bytes_max: BYTES_MAX,
+            bytes_max: SCRIPT_BYTES_MAX,
             nanos_max: u64::MAX,
             began_at: None,
             next_reading: STEPS_PER_READING,

@@ -7,9 +7,13 @@ use super::arguments::{Returned, STEPS_PER_NUMBER, fail, refuse};
 use super::globals::{self, Library, READ_ONLY};
 use super::machine::{Failure, Lua, Outcome, Value};
 use super::settings::Settings;
+use crate::redis::reply::general;
 
 /// The most values on the stack of a function of Lua's library.
 const SLOTS_MAX: i64 = 8_000;
+
+/// A longer number is left to Lua.
+const DECIMAL_BYTES_MAX: usize = 32;
 
 pub(super) const BASE: Library = Library {
     unchanged: "_VERSION assert error getmetatable ipairs rawequal select type",
@@ -20,8 +24,8 @@ pub(super) const BASE: Library = Library {
         ("rawget", reads_table),
         ("rawset", writes_table),
         ("setmetatable", writes_table),
-        ("tonumber", reads_text),
-        ("tostring", |lua| lua.spend(STEPS_PER_NUMBER).map(|()| Outcome::Original)),
+        ("tonumber", tonumber),
+        ("tostring", tostring),
         ("unpack", unpack),
         ("xpcall", xpcall),
     ],
@@ -31,7 +35,7 @@ pub(super) const BASE: Library = Library {
 pub(super) const TABLE: Library = Library {
     unchanged: "foreach foreachi getn setn",
     functions: &[
-        ("concat", |lua| lua.spend(4 * lua.length(1)).map(|()| Outcome::Original)),
+        ("concat", concat),
         ("insert", insert),
         ("maxn", |lua| lua.spend(2 * lua.length(1)).map(|()| Outcome::Original)),
         (
@@ -58,6 +62,28 @@ pub(super) fn reads_text(lua: &mut Lua<'_>) -> Returned {
     Ok(Outcome::Original)
 }
 
+/// Limiters mostly read plain decimals. Rust gives the same number for those, and much sooner.
+fn tonumber(lua: &mut Lua<'_>) -> Returned {
+    if let (1, Value::Text(text)) = (lua.arguments(), lua.argument(1))
+        && text.len() <= DECIMAL_BYTES_MAX
+        && text.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b'-'))
+        && let Some(number) = str::from_utf8(text).ok().and_then(|text| text.parse().ok())
+    {
+        return lua.give(Value::Number(number));
+    }
+    reads_text(lua)
+}
+
+fn tostring(lua: &mut Lua<'_>) -> Returned {
+    lua.spend(STEPS_PER_NUMBER)?;
+    match lua.argument(1) {
+        Value::Number(number) if number.is_finite() => {
+            lua.give(Value::Text(general(number, 14).as_bytes()))
+        }
+        _ => Ok(Outcome::Original),
+    }
+}
+
 fn reads_table(lua: &mut Lua<'_>) -> Returned {
     Ok(if globals::push_real_table(lua)? { Outcome::OriginalWith(1) } else { Outcome::Original })
 }
@@ -73,7 +99,8 @@ fn pairs(lua: &mut Lua<'_>) -> Returned {
     if lua.argument(1) != Value::Table {
         return Err(lua.expected(1, "table"));
     }
-    globals::push_global(lua, "next")?;
+    let is_view = globals::push_real_table(lua)?;
+    lua.push_kept(if is_view { globals::NEXT_OF_VIEW } else { globals::NEXT })?;
     lua.push_copy(1)?;
     lua.push(Value::Nil).map(|_| Outcome::Values(3))
 }
@@ -141,6 +168,24 @@ fn xpcall(lua: &mut Lua<'_>) -> Returned {
         Err(failure) => return Err(failure),
     }
     Ok(Outcome::Values(2))
+}
+
+fn concat(lua: &mut Lua<'_>) -> Returned {
+    if lua.argument(1) == Value::Table {
+        let first = lua.integer_or(3, 1)? as i32;
+        for index in first..=lua.integer_or(4, lua.length(1) as i64)? as i32 {
+            let element = lua.push_element(1, index)?;
+            let steps = match lua.get(element) {
+                Value::Text(text) => Some(4 + text.len() / 4),
+                Value::Number(_) => Some(2 * STEPS_PER_NUMBER),
+                _ => None,
+            };
+            lua.drop_from(element);
+            let Some(steps) = steps else { break };
+            lua.spend(steps)?;
+        }
+    }
+    Ok(Outcome::Original)
 }
 
 fn insert(lua: &mut Lua<'_>) -> Returned {

@@ -11,8 +11,12 @@ use super::{api, base, bit, json, msgpack, strings, structs};
 const GLOBALS: u16 = 0;
 const REAL_TABLES: u16 = 1;
 
+/// Lua's own `next`, and the one that also walks a view.
+pub(super) const NEXT: u16 = 2;
+pub(super) const NEXT_OF_VIEW: u16 = 3;
+
 /// The first number that is free.
-pub(super) const KEPT: u16 = 2;
+pub(super) const KEPT: u16 = 4;
 
 /// Redis' error for a change of a shared table.
 pub(super) const READ_ONLY: &str = "Attempt to modify a readonly table";
@@ -43,6 +47,10 @@ pub(super) fn install(lua: &mut Lua<'_>) -> Result<(), Failure> {
     lua.keep(REAL_TABLES)?;
     let originals = lua.push_libraries()?;
     let globals = push_library(lua, &base::BASE, originals)?;
+    for (table, number) in [(originals, NEXT), (globals, NEXT_OF_VIEW)] {
+        lua.push_field(table, "next")?;
+        lua.keep(number)?;
+    }
     for (name, library) in LIBRARIES {
         let original = lua.push_field(originals, name)?;
         let real = push_library(lua, library, original)?;
@@ -160,10 +168,4 @@ fn put_function(
 fn undefined(lua: &mut Lua<'_>) -> Returned {
     let name = quoted(lua.text(2)?);
     fail(&format!("Script attempted to access nonexistent global variable '{name}'"))
-}
-
-/// Pushes a global.
-pub(super) fn push_global(lua: &mut Lua<'_>, name: &str) -> Result<Slot, Failure> {
-    let globals = lua.push_kept(GLOBALS)?;
-    lua.push_field(globals, name)
 }

@@ -11,7 +11,7 @@ use crate::redis::reply::Reply;
 
 /// The most compiled scripts of a thread, and their memory. The oldest makes room for a new one.
 const SCRIPTS_MAX: u16 = 512;
-const SCRIPT_BYTES_MAX: usize = 1 << 20;
+const COMPILED_BYTES_MAX: usize = 1 << 20;
 
 /// An interpreter that one script has grown by more is dropped, which frees all at once.
 const GROWTH_BYTES_MAX: usize = 512 << 10;
@@ -121,7 +121,7 @@ impl Interpreter {
                 _ => over(),
             })?;
             let bytes = lua.meter().used().saturating_sub(before).max(length);
-            while (order.len() >= SCRIPTS_MAX.into() || *script_bytes + bytes > SCRIPT_BYTES_MAX)
+            while (order.len() >= SCRIPTS_MAX.into() || *script_bytes + bytes > COMPILED_BYTES_MAX)
                 && let Some(oldest) = order.pop_front().and_then(|hash| scripts.remove(&hash))
             {
                 *script_bytes -= oldest.bytes;

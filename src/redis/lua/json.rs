@@ -6,8 +6,8 @@ use super::machine::{Failure, Lua, Outcome, Slot, Value};
 use super::settings::{Settings, Sparse};
 use crate::redis::reply::general;
 
-/// As in Redis.
-const DEPTH_MAX: usize = 1_000;
+/// Redis allows 1,000 levels. Those could overflow the stack of an unoptimised build.
+const DEPTH_MAX: usize = 200;
 
 pub(super) const CJSON: Library = Library {
     unchanged: "",

@@ -31,7 +31,11 @@ use crate::redis::budget::Exceeded;
 const STEPS_PER_CALL: u64 = 5;
 
 /// The parser stops after so many bytes, to read the clock.
-const PARSED_BYTES_PER_READING: usize = 512;
+const PARSED_BYTES_PER_READING: usize = 128;
+
+/// The most protected calls within each other. Lua's own limit of 200 would take most of a thread's
+/// stack in an unoptimised build.
+const DEPTH_MAX: usize = 64;
 
 /// No type of Lua needs more.
 const ALIGN: usize = 8;
@@ -94,6 +98,8 @@ struct Shared {
     world: Cell<Option<NonNull<dyn World>>>,
     /// No Rust frame that owns anything lies between the running code and the next protected call.
     may_raise: Cell<bool>,
+    /// The protected calls that have not ended.
+    depth: Cell<usize>,
     /// The calls since the clock was read.
     calls: Cell<usize>,
     /// Where the error that is on its way was raised.
@@ -576,10 +582,16 @@ impl Lua<'_> {
     fn protect(&mut self, arguments: c_int, results: c_int, handler: Slot) -> Result<(), Failure> {
         require(!self.is_walking && arguments >= 0)?;
         self.takes(arguments + 1)?;
+        let depth = self.shared.depth.get();
+        if depth >= DEPTH_MAX {
+            return Err(self.throw_text(b"C stack overflow"));
+        }
+        self.shared.depth.set(depth + 1);
         self.shared.may_raise.set(true);
         // Safety: the values are there, and a result takes the slot of the function.
         let status = unsafe { c::lua_pcall(self.state, arguments, results, handler) };
         self.shared.may_raise.set(false);
+        self.shared.depth.set(depth);
         self.spend(STEPS_PER_CALL as usize)?;
         if status == 0 { Ok(()) } else { Err(Failure::Thrown) }
     }

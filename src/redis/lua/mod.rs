@@ -36,6 +36,12 @@ mod msgpack;
 
 mod bit;
 
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
+
+#[cfg(test)]
+mod tests;
+
 use super::budget::Budget;
 use super::reply::{Reply, Version};
 

@@ -121,6 +121,15 @@ fn copy(lua: &Lua<'_>, text: &[u8]) -> Result<Vec<u8>, Failure> {
 
 /// The reply for a table with a field that names a type of reply.
 fn from_fields(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Option<Reply>, Failure> {
+    // Most tables are short arrays. To walk one is quicker than to look for all the names.
+    let mut has_names = false;
+    lua.each(table, |lua, key| {
+        has_names |= matches!(lua.get(key), Value::Text(_));
+        Ok(())
+    })?;
+    if !has_names {
+        return Ok(None);
+    }
     for name in ["err", "ok", "double", "big_number", "verbatim_string", "map", "set"] {
         let field = lua.push_field(table, name)?;
         let reply = match (name, lua.get(field)) {

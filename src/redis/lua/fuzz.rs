@@ -1,0 +1,83 @@
+//! The rules of the fuzz target `lua`. The first byte of the input chooses one.
+
+use super::{Script, World, hash_of, run};
+use crate::redis::budget::Budget;
+use crate::redis::reply::{Reply, Version};
+
+/// The steps of one input.
+const STEPS: u64 = 200_000;
+
+/// Each gets the input in `ARGV[1]`, and its parts before and after the first `|` in the next two.
+/// It must return 1.
+const RULES: [&str; 4] = [
+    "local function same(a, b)
+       if type(a) == 'number' then return tostring(a) == tostring(b) or math.abs(a) > 1e308 end
+       if type(a) ~= 'table' then return a == b end
+       for key, value in pairs(a) do if not same(value, b[key]) then return false end end
+       return #a == #b
+     end
+     local ok, value = pcall(cjson.decode, ARGV[1])
+     if not ok then return value:find('at character %d+$') or value:find('UTF%-16') end
+     local ok, text = pcall(cjson.encode, value)
+     if not ok then return text:find('NaN or Inf') and 1 end
+     return same(value, cjson.decode(text))",
+    "local format, data = ARGV[2], ARGV[3]
+     local values = {pcall(struct.unpack, format, data)}
+     pcall(struct.pack, format, data, #data, -1, 0.5, 1e300)
+     if not values[1] then return 1 end
+     local ends, has_size, size = table.remove(values), pcall(struct.size, format)
+     if not has_size then return ends <= #data + 1 end
+     return ends == size + 1 and #struct.pack(format, unpack(values, 2)) == size",
+    "local ok, value = pcall(cmsgpack.unpack, ARGV[1])
+     if not ok then return 1 end
+     local packed = cmsgpack.pack(value)
+     local again = cmsgpack.unpack(packed)
+     if type(value) == 'table' then return type(again) == 'table' end
+     return value == again or value ~= value",
+    "local pattern, text = ARGV[2], ARGV[3]
+     pcall(string.gsub, text, pattern, text)
+     pcall(function() for _ in text:gmatch(pattern) do end end)
+     local ok, first, last = pcall(string.find, text, pattern)
+     if not ok or not first then return 1 end
+     local ok, replaced = pcall(string.gsub, text, pattern, '%0')
+     return first >= 1 and last >= first - 1 and last <= #text and (not ok or replaced == text)",
+];
+
+/// What no earlier script may have changed.
+const UNCHANGED: &str = "local count = 0
+    for _ in pairs(_G) do count = count + 1 end
+    return count == 30 and ('a'):rep(2) == 'aa' and math.floor(1.5) == 1 and #math == 0
+      and cjson.encode(1 / 3) == '0.33333333333333' and redis.call('x') == 'x'";
+
+/// A world whose commands reply with their last word.
+struct Echo(Budget);
+
+impl World for Echo {
+    fn call(&mut self, words: &[&[u8]]) -> Reply {
+        Reply::Bulk(words.last().copied().unwrap_or_default().to_vec())
+    }
+
+    fn budget(&mut self) -> &mut Budget {
+        &mut self.0
+    }
+
+    fn forbid_writes(&mut self) {}
+}
+
+pub(crate) fn lua(input: &[u8]) {
+    let Some((choice, input)) = input.split_first() else { return };
+    let mut parts = input.splitn(2, |&byte| byte == b'|');
+    let arguments = [input, parts.next().unwrap_or_default(), parts.next().unwrap_or_default()];
+    let reply_of = |text: &[u8]| {
+        let (script, mut world) =
+            (Script { hash: &hash_of(text), text }, Echo(Budget::of_steps(STEPS)));
+        let result = run(script, [&[], &arguments], Version::Two, &mut world);
+        world.0.exceeded().is_none().then_some(result)
+    };
+    let rule = RULES.get(usize::from(*choice) % (RULES.len() + 1)).copied().unwrap_or_else(|| {
+        reply_of(input);
+        UNCHANGED
+    });
+    let result = reply_of(rule.as_bytes());
+    assert!(matches!(result, None | Some(Ok(Reply::Integer(1..)))), "{result:?}");
+}
