@@ -32,6 +32,9 @@ pub const SCRIPT_BYTES_MAX: usize = 8 << 20;
 /// The clock is read once in so many steps, so a usual command never reads it.
 const STEPS_PER_READING: u64 = 2_000;
 
+/// No work takes longer between two readings. The thread has not run, and that is not the command's fault.
+const NANOS_PER_READING_MAX: u64 = 100_000_000;
+
 /// The part of a budget that was used up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exceeded {
@@ -50,8 +53,9 @@ pub struct Budget {
     steps_max: u64,
     bytes_max: usize,
     nanos_max: u64,
-    /// The raw time of the first reading.
-    began_at: Option<u64>,
+    nanos: u64,
+    /// The raw time of the last reading.
+    read_at: Option<u64>,
     next_reading: u64,
     exceeded: Option<Exceeded>,
 }
@@ -74,7 +78,8 @@ impl Budget {
             steps_max,
             bytes_max: SCRIPT_BYTES_MAX,
             nanos_max: u64::MAX,
-            began_at: None,
+            nanos: 0,
+            read_at: None,
             next_reading: STEPS_PER_READING,
             exceeded: None,
         }
@@ -99,10 +104,15 @@ impl Budget {
     pub fn read_clock(&mut self) {
         self.next_reading = self.spent.saturating_add(STEPS_PER_READING);
         if self.nanos_max < u64::MAX {
-            let now = SystemClock::raw();
-            if now.saturating_sub(*self.began_at.get_or_insert(now)) > self.nanos_max {
-                self.exceed(Exceeded::Time);
-            }
+            self.handle_time(SystemClock::raw());
+        }
+    }
+
+    fn handle_time(&mut self, now: u64) {
+        let passed = now.saturating_sub(self.read_at.replace(now).unwrap_or(now));
+        self.nanos += passed.min(NANOS_PER_READING_MAX);
+        if self.nanos > self.nanos_max {
+            self.exceed(Exceeded::Time);
         }
     }
 
@@ -134,5 +144,21 @@ impl Budget {
     /// The steps that are left.
     pub fn left(&self) -> u64 {
         self.steps_max.saturating_sub(self.spent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_ends_a_budget_but_one_long_pause_does_not() {
+        let mut budget = Budget { nanos_max: 300_000_000, ..Budget::full() };
+        for millis in [7_000, 7_050, 60_000, 60_100, 60_150] {
+            budget.handle_time(millis * 1_000_000);
+            assert_eq!(budget.spend(1), Ok(()));
+        }
+        budget.handle_time(60_151_000_000);
+        assert_eq!(budget.spend(1), Err(Exceeded::Time));
     }
 }

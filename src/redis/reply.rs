@@ -95,6 +95,9 @@ pub fn general(number: f64, digits: usize) -> String {
     if let Some(whole) = whole(number, digits) {
         return whole.to_string();
     }
+    if (1.0..1e13).contains(&number) && (14..=17).contains(&digits) {
+        return fixed(number, digits);
+    }
     let text = format!("{number:.*e}", digits.saturating_sub(1));
     let Some((front, exponent)) = text.split_once('e') else { return text.to_ascii_lowercase() };
     let exponent: i64 = exponent.parse().unwrap_or(0);
@@ -110,6 +113,21 @@ pub fn general(number: f64, digits: usize) -> String {
     };
     let fraction = fraction.trim_end_matches('0');
     [sign, whole, if fraction.is_empty() { "" } else { "." }, fraction, &end].concat()
+}
+
+/// [`general`] for usual times and balances. It is exact, and several times as fast.
+fn fixed(number: f64, digits: usize) -> String {
+    let decimals = digits as u32 - 1 - (number as u64).ilog10();
+    // From 1 on, a number has at most 52 bits after its point.
+    let scaled = u128::from((number.fract() * (1_u64 << 52) as f64) as u64) * 10_u128.pow(decimals);
+    let rounded = ((scaled + (1 << 51) - 1 + (scaled >> 52 & 1)) >> 52) as i64;
+    let one = 10_i64.pow(decimals);
+    let (whole, fraction) =
+        (Decimal::of(number as i64 + rounded / one), Decimal::of(one + rounded % one));
+    let fraction = &fraction.text[fraction.start + 1..];
+    let length = fraction.iter().rposition(|&digit| digit != b'0').map_or(0, |last| last + 1);
+    let parts = [&whole.text[whole.start..], &b"."[..length.min(1)], &fraction[..length]];
+    String::from_utf8(parts.concat()).unwrap_or_default()
 }
 
 /// The integer as which [`general`] writes a number, if it does.
@@ -242,6 +260,17 @@ mod tests {
         assert_eq!(numbers.map(|number| general(number, 17)).join(" "), long);
         let short = "0 -0 3 -2.5 0.1 1e-05 0.00025 1e+17 1798234971.9512 inf";
         assert_eq!(numbers.map(|number| general(number, 14)).join(" "), short);
+    }
+
+    #[test]
+    fn the_quick_way_to_write_a_number_agrees_with_the_general_one() {
+        let spread = (0..20_000).map(|step| 1.0015_f64.powi(step));
+        let ties = (1..2_000).map(|step| 1e12 + f64::from(step) / 64.0);
+        for number in spread.chain(ties).chain([10_f64.next_down(), 1e13_f64.next_down()]) {
+            for digits in [14, 17] {
+                assert_eq!(general(number, digits), general(-number, digits)[1..]);
+            }
+        }
     }
 
     #[test]

@@ -203,7 +203,7 @@ fn memory_is_limited_wherever_it_lies_and_is_given_back() {
         "local t = {} for i = 1, 999 do t[i] = big end table.concat(t)",
         "local t = {} for i = 1, 999 do t[i] = big end cjson.encode(t)",
         "big:gsub('', big)",
-        "local function f() (big .. 'y'):gsub('y', f) end f()",
+        "local s = big:rep(3) .. 'y' local function f() s:gsub('y', f) end f()",
         "cjson.decode('[' .. ('{},'):rep(2e5) .. '1]')",
     ];
     for text in hungry {
