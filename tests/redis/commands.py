@@ -53,6 +53,8 @@ FORMS = {
         MULTI; MULTI; EXEC; EXEC; EXEC; EXEC|DISCARD|UNWATCH; WATCH any [any]; WATCH any; SELECT 0|0|0|0|1|15|16|-1""",
 }
 ODD = ["", " 1", "1 ", "+1", "01", "-0", "1.0", "x", "nan", "inf", "1e400", "0x10", "(", "NX", b"\xff\r\n", 2**63, -(2**31) - 1]
+# The jumps of the test's clock make a cluster slew its wall time, so there these are left out.
+WALL_TIME = {"TIME", "EXAT", "PXAT", "EXPIREAT", "PEXPIREAT", "EXPIRETIME", "PEXPIRETIME"}
 # Redis shows these in the order of a hash table. For large values, it also does so with hashes.
 UNORDERED = {"KEYS", "SCAN", "SMEMBERS", "SUNION", "SINTER", "SDIFF", "SPOP", "SSCAN", "SRANDMEMBER", "HRANDFIELD", "ZRANDMEMBER"}
 UNORDERED_IF_LARGE = {"HGETALL", "HKEYS", "HVALS", "HSCAN", "ZSCAN"}
@@ -185,15 +187,16 @@ def remove_scattered(client: Client) -> None:
 
 
 def run(nodes: Sequence[Server], calls: int) -> None:
-    errors = 0
+    errors, compared, unit = 0, 0, 1 if len(nodes) == 1 else 1000
     for version, is_large in (2, False), (3, False), (2, True), (3, True):
         command, clients = Commands(is_large), [Client(of, version, is_large) for of in (nodes[0], nodes[-1])]
         clients[0]("FLUSHALL")
         for _ in range(calls):
-            clock[0] += pick(0, 0, 0, 250_000 - clock[0] % 250_000, dice.randrange(10_000))
-            # A follower's clock lags if the test moves it before the follower has applied the last entry.
-            if str((words := command())[0]).upper() != "TIME" or len(nodes) == 1:
+            clock[0] += pick(0, 0, 0, 250_000 - clock[0] % 250_000, dice.randrange(10_000) // unit * unit)
+            words = command()
+            if len(nodes) == 1 or not WALL_TIME & {str(word).upper() for word in words}:
                 errors += pick(*clients)(*words)[:1] == b"-"
+                compared += 1
         last = Client(nodes[len(nodes) // 2], version, is_large)
         for database in 0, 1, 15:
             last("SELECT", database)
@@ -201,10 +204,12 @@ def run(nodes: Sequence[Server], calls: int) -> None:
             compare(["DBSIZE"], b":%d" % len(names), last.both[1]("DBSIZE"))
     remove_scattered(last)
     finish()
-    assert errors < 2 * calls, f"{errors} of the replies are errors"
-    print(f"{4 * calls} equal replies on {len(nodes)} of our nodes, {errors} of them errors")
+    assert errors < compared / 2, f"{errors} of the replies are errors"
+    print(f"{compared} equal replies on {len(nodes)} of our nodes, {errors} of them errors")
 
 
 redis = reference()
 run([Tollkeeper()], CALLS)
+# A cluster counts its milliseconds from its start.
+clock[0] += -clock[0] % 1000
 run(cluster(), CALLS // 5)
