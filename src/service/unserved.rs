@@ -142,8 +142,7 @@ impl UnservedCause {
                  still denies; docs/redis-commands.md lists the commands"
             }
             (Self::RefusedScript, _) => {
-                "its limiter may let all requests pass, so allow the script with `--resp-scripts` \
-                 and the right `scripts`, or correct it"
+                "its limiter may let all requests pass, so allow or correct the script"
             }
             (Self::FailedCommand, _) => {
                 "a limiter that hides this error may let all requests pass, so check that it still \
@@ -310,6 +309,7 @@ fn sentence(protocol: Protocol, cause: UnservedCause, detail: &str) -> String {
         Protocol::Http => ("--http", "decision"),
         Protocol::Envoy => ("--rls", "decision"),
     };
+    let detail = detail.trim_end_matches('.');
     format!("callers of `{flag}` get no {lacking}: {detail}; {}", cause.help(protocol))
 }
 

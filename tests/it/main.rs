@@ -54,6 +54,7 @@ mod releases;
 mod reports;
 mod reservations;
 mod runbook;
+mod scripts;
 mod snapshot;
 mod strangers;
 mod surface;

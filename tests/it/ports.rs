@@ -53,7 +53,7 @@ fn send(address: SocketAddr, bytes: &[u8]) -> String {
 }
 
 /// The lines of the metric that are not zero, as `protocol cause count`.
-fn unserved(daemon: &Daemon) -> Vec<String> {
+pub(crate) fn unserved(daemon: &Daemon) -> Vec<String> {
     let page = http::get(daemon.admin, "/metrics").body;
     let lines = page.lines().filter(|line| line.starts_with("tollkeeper_unserved_total{"));
     let short = |line: &str| match line.split('"').collect::<Vec<_>>()[..] {
@@ -64,7 +64,7 @@ fn unserved(daemon: &Daemon) -> Vec<String> {
 }
 
 /// Waits until the log and the console have these words.
-fn assert_told(daemon: &Daemon, words: &str) {
+pub(crate) fn assert_told(daemon: &Daemon, words: &str) {
     until(words, || daemon.log().contains(words));
     let json = ["content-type: application/json"];
     let top = http::ask(daemon.admin, "POST", "/v1/top", &json, "{}").unwrap().body;

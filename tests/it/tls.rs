@@ -90,7 +90,7 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Sends one request with the certificates in a directory, and returns all that comes back.
-async fn ask(port: SocketAddr, certificates: &str, request: &str) -> String {
+pub(crate) async fn ask(port: SocketAddr, certificates: &str, request: &str) -> String {
     let config = Credentials::read(certificates.as_ref()).unwrap().client_config().unwrap();
     let stream = tokio::net::TcpStream::connect(local(port)).await.unwrap();
     let mut stream = tls::connect(Arc::new(config), "127.0.0.1", stream).await.unwrap();
