@@ -12,15 +12,9 @@ use super::reply::general;
 /// Microseconds in a second.
 pub(super) const SECOND: i64 = 1_000_000;
 
-/// The most bytes of a moving window in which each request has a time of its own. Beyond them, all
-/// requests in one of the window's [`SLOTS`] get the time of the last. So they count a little longer,
-/// and no quota is too large for a key.
-pub(super) const EXACT_BYTES_MAX: usize = if cfg!(test) { 4 << 10 } else { 2 << 20 };
-
-const SLOTS: i64 = (EXACT_BYTES_MAX / TIME_BYTES) as i64;
-
-/// About the bytes of a time in a list.
-const TIME_BYTES: usize = 20;
+/// The slots of a moving window. If it has more requests, all of one slot get the time of the last,
+/// and count a little longer. So the converted key, at 26 bytes a time, fits one entry of the log.
+const SLOTS: usize = if cfg!(test) { 200 } else { 12_000 };
 
 /// How the names of Spring's two keys end. The old program had only the first.
 const TOKENS: &[u8] = b"tokens";
@@ -73,7 +67,7 @@ pub(super) fn convert(entry: &StoreEntry, old: &OldValue, now: Now) -> Converted
 /// The list of a moving window: a time for each unit that still counts, with the newest first.
 fn times_of(hits: &Hits, now: i64, unix: impl Fn(i64) -> i64) -> Items {
     let first = hits.current(now).0;
-    let is_merged = (hits.list.len() - first) * TIME_BYTES > EXACT_BYTES_MAX;
+    let is_merged = hits.list.len() - first > SLOTS;
     let slot = |at: i64| if is_merged { slot_of(unix(at), hits.window) } else { at };
     let (mut times, mut after) = (Items::default(), hits.total);
     let mut list = hits.list.range(first..).rev().peekable();
@@ -91,7 +85,7 @@ fn times_of(hits: &Hits, now: i64, unix: impl Fn(i64) -> i64) -> Items {
 
 /// Where the slot of a time begins. All three are microseconds.
 pub(super) fn slot_of(at: i64, window: i64) -> i64 {
-    at.saturating_sub(at.rem_euclid((window / SLOTS).max(1)))
+    at.saturating_sub(at.rem_euclid((window / SLOTS as i64).max(1)))
 }
 
 /// For an old bucket of Spring: the Unix second of its last request. As many whole seconds have

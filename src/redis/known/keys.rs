@@ -5,7 +5,7 @@ use core::ops::Range;
 use crate::engine::store::{Items, Kind, StoreError};
 use crate::redis::commands::integer;
 use crate::redis::draft::{Draft, KeyId};
-use crate::redis::reply::{Reply, general};
+use crate::redis::reply::{Decimal, Reply, general};
 
 /// Why a script ends early. As in Redis, what it has done before stays.
 pub(super) struct Failure(pub(super) Reply);
@@ -87,7 +87,7 @@ impl Keys<'_, '_> {
     pub(super) fn incrby(&mut self, key: KeyId, units: i64) -> Result<i64, Failure> {
         let before = self.get(key)?.map_or(Ok(0), integer)?;
         let sum = before.checked_add(units).ok_or(StoreError::Overflow)?;
-        self.write(key, Kind::String, 0..1, &[sum.to_string().as_bytes()]);
+        self.write(key, Kind::String, 0..1, &[&Decimal::of(sum)]);
         Ok(sum)
     }
 

@@ -6,7 +6,7 @@
 
 use crate::engine::store::{Call, Kind, Program, QuotaUsage, StoreError};
 use crate::redis::commands;
-use crate::redis::convert::{self, EXACT_BYTES_MAX, SECOND, seconds};
+use crate::redis::convert::{self, SECOND, seconds};
 use crate::redis::draft::{Draft, KeyId};
 use crate::redis::reply::{Reply, general};
 
@@ -17,6 +17,10 @@ const BACKOFF_MAX: i64 = (1 << 53) - 1;
 
 /// The largest rate, burst or cost of a bucket. Products of such numbers stay finite.
 const FLOAT_MAX: f64 = 1e19;
+
+/// In a longer list of a moving window, new requests of one [slot](convert::slot_of) share their time.
+/// So no quota is too large for a key.
+const EXACT_BYTES_MAX: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
 
 /// The Lua of a moving window keeps as many times as its quota. A list with more bytes than this
 /// loses those that have left the window, so that a large quota alone cannot overfill it.
@@ -89,6 +93,7 @@ fn count(keys: &mut Keys<'_, '_>, [key, other]: [KeyId; 2], call: &Call<'_>) -> 
         (Program::MovingWindowRead, _) => read_moving_window(keys, key, call)?,
         (Program::SlidingWindow, numbers) => return sliding_window(keys, [key, other], numbers),
         (Program::SlidingWindowRead, [seconds, ..]) => {
+            _ = (keys.get(key)?, keys.get(other)?);
             slide(keys, [key, other], window(seconds)?)?;
             Reply::Array(read(keys, key)?.into_iter().chain(read(keys, other)?).collect())
         }
@@ -297,9 +302,9 @@ fn traefik(keys: &mut Keys<'_, '_>, call: &Call<'_>) -> Decided {
     let new = [b"last", texts[0].as_bytes(), b"tokens", texts[1].as_bytes()];
     if fields.is_empty() || !is_large && fields.range(0..5).step_by(2).eq([new[0], new[2]]) {
         keys.write(key, Kind::Hash, 0..4, &new);
-    } else if let Some(hset) = commands::find(b"hset") {
+    } else {
         let words = [&[&b"hset"[..], call.names[0]][..], &new].concat();
-        (hset.run)(keys.0, &words).map_err(|error| Failure(Reply::Error(error)))?;
+        commands::call(keys.0, &words).map_err(|error| Failure(Reply::Error(error)))?;
     }
     keys.pexpire(key, ttl.saturating_mul(1000));
     let reply = Reply::Array(vec![Reply::Bulk(b"true".to_vec()), decimal(delay), decimal(tokens)]);
