@@ -1,57 +1,54 @@
-"""Sends random calls to redis-server and to Tollkeeper, and compares them reply by reply.
+"""Sends random calls of each known script to redis-server and to Tollkeeper, and compares the replies
+and the keys after each call.
 
-Both read a clock that only this test moves. Tollkeeper's callers have clocks that are off by up to
-an hour, which must change no decision. $CALLS is the number of calls of each script.
+Both read a clock that only this test moves. Tollkeeper's callers have clocks that are off by up to an
+hour, which must change nothing. In turns with them comes the same script with one more byte, which
+runs as Lua. $CALLS is the number of calls of each script.
 """
-import mmap
+import os
+import random
+from typing import Any
 
 from calls import call
-from servers import *
+from servers import Tollkeeper, scripts
+from twins import clock, compare, finish, reference
 
-CALLS = int(os.environ.get("CALLS", 10_000))
+CALLS = int(os.environ.get("CALLS", "10000"))
+DUMP = """
+local all, commands = {}, {string = {'get'}, hash = {'hgetall'}, list = {'lrange', 0, -1}, none = {'exists'}}
+for index, key in ipairs(KEYS) do
+    local command = commands[redis.call('type', key).ok]
+    all[index] = {command[1], redis.call('pttl', key), redis.call(command[1], key, unpack(command, 2))}
+end
+return all
+"""
+# What other programs may leave in a key.
+ODD: list[list[object]] = [
+    ["SET", "2.5"], ["SET", "-3"], ["SET", "x"], ["SET", " 7"], ["RPUSH", "1"], ["HSET", "count", "1"],
+    ["HSET", "tokens", "1", "last", "2"], ["HSET", "a", "x", "b", "y"], ["RPUSH", "1e11"],
+]
 random.seed(24)
 pick = random.choice
-subprocess.run(["cc", "-shared", "-fPIC", "-o", TEMP / "clock.so", HERE / "clock.c"], check=True)
-with open(TEMP / "clock", "w+b") as file:
-    file.truncate(8)
-    clock = memoryview(mmap.mmap(file.fileno(), 8)).cast("q")
-clock[0] = 1_800_000_000 * 10**6
-env = {**os.environ, "LD_PRELOAD": str(TEMP / "clock.so"), "TEST_CLOCK": str(TEMP / "clock")}
-redis, ours = Redis(env=env), Tollkeeper(env=env)
+redis, ours = reference(), Tollkeeper()
 
 
-def pass_time():
+def pass_time() -> None:
     # A step to the next quarter of a second can land exactly on the end of a window.
     clock[0] += pick([0, 0, 0, 250_000 - clock[0] % 250_000, random.randrange(100_000)])
     clock[0] += 3_000_000 * (random.random() < 0.01)
 
 
-def both(*words):
-    expected, found = redis(*words), ours(*words)
-    assert expected == found, f"{words}: Redis replies {expected}, and Tollkeeper {found}"
+def both(*words: object) -> Any:
+    expected = redis(*words)
+    compare(words, expected, ours(*words))
+    return expected
 
 
-def command():
-    key = lambda: pick("abc")
-    number = pick([0, 1, 1, 5, -3, 2**63 - 1, -(2**63)])
-    ttl = pick([1, 1, 2, 250, 500, 1500, 0, -1, "x", "01", "+1", 2**63 - 1])
-    some = lambda *options: sum(random.choices(options, k=pick([0, 1, 1, 2])), [])
-    words = pick([
-        [pick(["INCR", "decr", "GET", "TTL", "PTTL"]), key()], ["PTTL", key()],
-        [pick(["INCRBY", "DECRBY"]), key(), pick([number, ttl])],
-        [pick(["SETEX", "PSETEX"]), key(), ttl, number],
-        ["SET", key(), number, *some(["NX"], ["xx"], ["KEEPTTL"], ["EX", ttl], ["PX", ttl], ["PX"])],
-        [pick(["EXPIRE", "PEXPIRE"]), key(), ttl, *some(["NX"], ["XX"], ["gt"], ["LT"], ["no"])],
-        [pick(["DEL", "UNLINK", "EXISTS", "MGET"]), key(), key()],
-        [pick(["MULTI", "MULTI", "EXEC", "EXEC", "EXEC", "DISCARD", "TIME"])],
-    ])
-    return words[:-1] if len(words) > 1 and random.random() < 0.03 else words
-
-
-def run(row, key):
-    sha, program, project, first, _, text = row
-    seed, wrong = random.random(), 0 if "moving-read" in program else pick([0, 3600, -3600]) * 10**6
-    start = pick([["EVALSHA", sha], ["EVAL", text]])
+def run(row: tuple[Any, ...], key: str, is_odd: bool) -> str:
+    sha, program, _, first, _, text = row
+    start = pick([["EVALSHA", sha], ["EVAL", text], ["EVAL", text + b" "]])
+    is_trusted = "moving-read" in program or start[1] == text + b" "
+    seed, wrong = random.random(), 0 if is_trusted else pick([0, 3600, -3600]) * 10**6
     calls = [call(program, seed, key, clock[0] + by) for by in (0, wrong)]
     for words in calls:
         if program == "spring" and first >= "3.0.6":
@@ -59,23 +56,20 @@ def run(row, key):
         if (program, first) == ("moving", "2.3.0"):
             # With higher costs this version forgets requests. Tollkeeper does not copy that bug.
             words[-1] = 1
-    expected, found = redis(*start, *calls[0]), ours(*start, *calls[1])
-    assert expected == found, f"{row[:5]} {calls[0]}: Redis replies {expected}, and Tollkeeper {found}"
+    replies = [redis(*start, *calls[0]), ours(*start, *calls[1])]
+    # Redis' errors name a line of the script, so only their first word is compared.
+    expected, found = (of.split()[0] if str(of).startswith("-") and is_odd else of for of in replies)
+    compare([*row[:5], start[0], *calls[1]], expected, found)
+    dumps = (of("EVALSHA", dump, 2, key, key + "/other") for of in (redis, ours))
+    compare(["the keys after", *row[:5], start[0], *calls[1]], *dumps)
     return str(found)
 
 
-for version in 2, 3:
-    redis("HELLO", version), ours("HELLO", version)
-    for _ in range(2 * CALLS):
-        pass_time()
-        both(*command())
-    both("DISCARD")
-print(f"{4 * CALLS} equal replies to plain commands and transactions, in RESP2 and RESP3")
-
+dump = both("SCRIPT", "LOAD", DUMP)[1:]
 rows = scripts()
 newest = {row[1]: row for row in rows}
 for row in rows:
-    both("SCRIPT", "LOAD", row[-1])
+    redis("SCRIPT", "LOAD", row[-1])
 for row in rows:
     both("FLUSHALL")
     _, program, project, first, last, _ = row
@@ -83,8 +77,14 @@ for row in rows:
     for index in range(CALLS):
         key = f"k{index // 100 + random.randrange(3)}"
         if writer[1] != program:
-            run(writer, key)
+            run(writer, key, False)
         pass_time()
-        seen.add(run(row, key))
+        seen.add(run(row, key, False))
     assert len(seen) > 1 and not any(reply.startswith("-") for reply in seen), seen
-    print(f"{CALLS} equal replies ({len(seen)} distinct): {project} {first} to {last}, {program}")
+    for index, (command, *values) in enumerate(ODD * 8):
+        name = pick([f"odd{index}", f"odd{index}", f"odd{index}/other"])
+        both(command, name, *values)
+        both(*pick([["PERSIST", name], ["PEXPIRE", name, 700], ["PEXPIRE", name, 9000]]))
+        run(row, f"odd{index}", True)
+    print(f"{CALLS} equal replies and keys ({len(seen)} distinct): {project} {first} to {last}, {program}")
+finish()

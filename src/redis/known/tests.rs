@@ -166,8 +166,8 @@ proptest! {
 }
 
 #[test]
-fn each_script_in_the_table_has_a_program_or_is_left_out_on_purpose() {
-    for line in TABLE.lines().filter(|line| !line.starts_with('#') && !line.contains(" - ")) {
+fn each_script_in_the_table_has_a_program() {
+    for line in TABLE.lines().filter(|line| !line.starts_with('#')) {
         assert!(Known::of_line(line).is_some_and(|script| script.hash.len() == 40), "{line}");
     }
 }
