@@ -50,6 +50,7 @@ mod ports;
 mod power;
 mod principals;
 mod quorum;
+mod redis_upgrade;
 mod releases;
 mod reports;
 mod reservations;

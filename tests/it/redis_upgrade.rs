@@ -1,0 +1,247 @@
+//! The keys of Redis clients during an upgrade from a build that runs no Lua. `TOLLKEEPER_TEST_OLD` is
+//! its path.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::fleet::Fleet;
+use crate::support::{BINARY, Daemon, Directory, PATIENCE, Starting, command_of, run, skipped};
+use crate::traffic::POLICY;
+
+const FIXED: &str = "EVALSHA 628bd136a573a06b346879695681af12ccef300f 1";
+const MOVING: &str = "EVALSHA 741eab638ba93ed71020bb821c45c022d0fa02c4 1";
+const MOVING_READ: &str = "EVALSHA ad795214f59fe26d6fdec07973836dd16586f5ec 1";
+const TRAEFIK: &str = "EVALSHA 7d2a5c0821964964e7f36858db0f3c4a49951c4d 1";
+const SPRING: &str = "EVALSHA 0ad5736ed1c04aae6ec194376c784b89b8c08a7a 2";
+
+/// What only a build with Lua can do.
+const NEW_COMMANDS: [&str; 3] = ["HSET hash field 1", "SET text abc", "EVAL return(1) 0"];
+
+/// The size of each bucket. None gets a whole token during a test.
+const BURST: i64 = 100_000;
+
+/// The cost of each request in the moving window, whose quota is [`BURST`] times as much.
+const COST: i64 = 5000;
+
+/// More requests than one entry of the log has room for, if each has a time of its own.
+const LONG: usize = 40_000;
+
+#[test]
+fn a_single_node_keeps_the_counts_of_an_older_build() {
+    let Some(old) = old_build() else { return };
+    let directory = Directory::new("redis-upgrade-single");
+    let data = directory.0.join("data").display().to_string();
+    let mut count = 0;
+    for binary in [&old, BINARY, BINARY] {
+        let mut serve = command_of(binary, ["serve", "--data", &data, "--resp", "127.0.0.1:0"]);
+        let daemon =
+            Starting::of(serve.args(["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"])).ready();
+        let address = daemon.serves("resp");
+        if count == 0 {
+            fill_long_window(address);
+            (1..=3).for_each(|count| assert_eq!(request(address, "idle"), [Some(count); 4]));
+        }
+        for _ in 0..3 {
+            count += 1;
+            assert_eq!(request(address, "ann"), [Some(count); 4]);
+        }
+        assert!(
+            ask(address, &format!("{MOVING_READ} long 0 {LONG}")).ends_with(&format!(":{LONG}"))
+        );
+        assert_eq!(ask(address, &format!("{MOVING} long 0 {LONG} 3600 1")), "$-1");
+        assert_usage(&daemon, "ann", count);
+        assert_usage(&daemon, "idle", 3);
+        if count == 9 {
+            assert_keys_of_lua(address, "ann", count);
+            assert_keys_of_lua(address, "idle", 3);
+        }
+        daemon.terminate();
+        assert!(daemon.wait().0.success());
+    }
+}
+
+/// Two nodes are upgraded, one of them goes back, and then all are upgraded. Each leads once it has
+/// restarted, and the other two serve a client all the while.
+#[test]
+fn a_cluster_keeps_its_counts_and_switches_with_its_last_node() {
+    let Some(old) = old_build() else { return };
+    let mut fleet = Fleet::plan("redis-upgrade", POLICY, 3);
+    fleet.flags.extend(["--resp", "127.0.0.1:0"].map(str::to_owned));
+    fleet.binaries.fill(old.clone());
+    fleet.init(3);
+    let address = |fleet: &Fleet, node: usize| fleet.node(node).serves("resp");
+    let mut counts = Counts::default();
+    (1..=3).for_each(|count| assert_eq!(request(address(&fleet, 0), "idle"), [Some(count); 4]));
+    for (node, binary) in [(0, BINARY), (1, BINARY), (0, &old), (0, BINARY), (2, BINARY)] {
+        let others = [1, 2].map(|next| address(&fleet, (node + next) % 3));
+        counts.during(others, || {
+            fleet.admin_command(node, &["cluster", "snapshot"]).ok();
+            fleet.stop(node);
+            binary.clone_into(&mut fleet.binaries[node]);
+            fleet.restart(&[node]);
+            fleet.await_ready();
+            fleet.make_leader(node);
+            if node == 2 {
+                fleet.until("the cluster switches", |fleet| {
+                    (ask(address(fleet, 0), NEW_COMMANDS[0]) == ":1").then_some(())
+                });
+            }
+        });
+        counts.add(address(&fleet, node));
+        if node == 1 {
+            for command in NEW_COMMANDS {
+                let reply = decided(&fleet, 0, command);
+                assert!(reply.contains("upgrade all nodes"), "{command}: {reply}");
+            }
+            fleet.assert_tables_are_equal();
+        }
+    }
+    for (node, replies) in [[":0", "+OK", ":1"]; 3].into_iter().enumerate() {
+        assert_eq!(NEW_COMMANDS.map(|command| decided(&fleet, node, command)), replies);
+        counts.add(address(&fleet, node));
+        assert_usage(fleet.node(node), "idle", 3);
+    }
+    assert!(counts.ranges.iter().all(|[least, _]| *least > 5), "{:?}", counts.ranges);
+    assert_keys_of_lua(address(&fleet, 1), "idle", 3);
+    assert_eq!(request(address(&fleet, 0), "idle"), [Some(4); 4]);
+    fleet.assert_tables_are_equal();
+}
+
+fn old_build() -> Option<String> {
+    let lacks_lua = |old: &String| {
+        !run(&mut command_of(old, ["serve", "--help"])).stdout.contains("--resp-scripts")
+    };
+    let old = std::env::var("TOLLKEEPER_TEST_OLD").ok().filter(lacks_lua);
+    if old.is_none() {
+        skipped("TOLLKEEPER_TEST_OLD does not name the binary of a version without Lua");
+    }
+    old
+}
+
+/// For each of one client's keys, the least and the most that it may have counted.
+#[derive(Default)]
+struct Counts {
+    ranges: [[i64; 2]; 4],
+}
+
+impl Counts {
+    /// Sends a request. One that gets no decision may have counted.
+    fn add(&mut self, address: SocketAddr) {
+        for ([least, most], found) in self.ranges.iter_mut().zip(request(address, "busy")) {
+            *most += 1;
+            if let Some(count) = found {
+                assert!(*least < count && count <= *most, "{count} after {least}, of {most}");
+                *least = count;
+            }
+        }
+    }
+
+    /// Sends requests to two nodes in turns, until `work` is done.
+    fn during(&mut self, addresses: [SocketAddr; 2], work: impl FnOnce()) {
+        struct Done<'a>(&'a AtomicBool);
+        impl Drop for Done<'_> {
+            fn drop(&mut self) {
+                self.0.store(true, Ordering::Relaxed);
+            }
+        }
+        let is_done = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_done.load(Ordering::Relaxed) {
+                    addresses.into_iter().for_each(|address| self.add(address));
+                    std::thread::sleep(Duration::from_millis(10));
+                }
+            });
+            let _also_in_a_panic = Done(&is_done);
+            work();
+        });
+    }
+}
+
+/// Counts one request in a counter, a moving window and both buckets. Returns what each has counted
+/// then, or `None` if the cluster had no leader.
+fn request(address: SocketAddr, user: &str) -> [Option<i64>; 4] {
+    let last = |command: String| {
+        let reply = ask(address, &command);
+        let number = || reply.rsplit([' ', ':']).next()?.parse::<f64>().ok();
+        (!reply.starts_with("-CLUSTERDOWN")).then(|| number().expect(&reply) as i64)
+    };
+    let (quota, spring) = (BURST * COST, format!("{{{user}}}.tokens {{{user}}}.timestamp"));
+    [
+        last(format!("{FIXED} {user}.count 3600 1")),
+        last(format!("{MOVING} {user}.window 0 {quota} 3600 {COST}"))
+            .and_then(|_| last(format!("{MOVING_READ} {user}.window 0 {quota}")))
+            .map(|units| units / COST),
+        last(format!("{TRAEFIK} {user}.bucket 1e-10 {BURST} 3600 0 0")).map(|left| BURST - left),
+        last(format!("{SPRING} {spring} 0.0001 {BURST} 0 1")).map(|left| BURST - left),
+    ]
+}
+
+fn fill_long_window(address: SocketAddr) {
+    let stream = TcpStream::connect(address).unwrap();
+    let mut lines = BufReader::new(&stream).lines().map(Result::unwrap);
+    let request = format!("{MOVING} long 0 {LONG} 3600 1\r\n");
+    for _ in 0..LONG {
+        (&stream).write_all(request.as_bytes()).unwrap();
+        assert_eq!(read(&mut lines), ":1");
+    }
+}
+
+fn assert_usage(daemon: &Daemon, user: &str, count: i64) {
+    let report =
+        daemon.admin_command(&["usage", "redis", &format!("key={user}"), "--json"]).ok().json();
+    let rows = report[0]["limits"].as_array().unwrap().iter().filter(|row| row["used"] != 0);
+    let mut found: Vec<_> =
+        rows.map(|row| (row["limit"].as_str().unwrap(), row["used"].as_i64().unwrap())).collect();
+    found.sort_unstable();
+    let expected = [("limits", count * COST), ("spring-cloud-gateway", count), ("traefik", count)];
+    assert_eq!(found, [&[("limits", count)][..], &expected].concat());
+}
+
+/// Reads the keys with plain commands, and Spring's time before its tokens.
+fn assert_keys_of_lua(address: SocketAddr, user: &str, count: i64) {
+    let number = |command: &str| -> f64 {
+        let reply = ask(address, &command.replace("USER", user));
+        reply.trim_start_matches(':').parse().expect(&reply)
+    };
+    let now = number("EVAL return(redis.call('time')[1]) 0");
+    let times = [
+        number("GET {USER}.timestamp"),
+        number("HGET USER.bucket last") / 1e6,
+        number("LINDEX USER.window -1"),
+    ];
+    assert!(times.iter().all(|time| (now - 3600.0..now + 2.0).contains(time)), "{times:?} {now}");
+    let counts =
+        ["GET USER.count", "LLEN USER.window", "HGET USER.bucket tokens", "GET {USER}.tokens"];
+    let expected = [count, count * COST, BURST - count, BURST - count];
+    assert_eq!(counts.map(|command| number(command) as i64), expected);
+}
+
+/// Asks again while there is no leader.
+fn decided(fleet: &Fleet, node: usize, command: &str) -> String {
+    fleet.until(command, |fleet| {
+        Some(ask(fleet.node(node).serves("resp"), command))
+            .filter(|of| !of.starts_with("-CLUSTERDOWN"))
+    })
+}
+
+/// Sends a command, and returns the values of its reply with blanks between them.
+fn ask(address: SocketAddr, command: &str) -> String {
+    let words = command.split(' ').map(|word| format!("${}\r\n{word}\r\n", word.len()));
+    let bytes = format!("*{}\r\n{}", words.clone().count(), words.collect::<String>());
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.write_all(bytes.as_bytes()).unwrap();
+    read(&mut BufReader::new(stream).lines().map(Result::unwrap))
+}
+
+fn read(lines: &mut impl Iterator<Item = String>) -> String {
+    let line = lines.next().unwrap();
+    match (&line[..1], line[1..].parse::<usize>()) {
+        ("*", Ok(count)) => (0..count).map(|_| read(lines)).collect::<Vec<_>>().join(" "),
+        ("$", Ok(_)) => lines.next().unwrap(),
+        _ => line,
+    }
+}
