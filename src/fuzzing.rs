@@ -30,6 +30,8 @@ targets! {
     changes => crate::disk::fuzz::changes;
     /// Frames of the binary protocol and their contents.
     codec => codec::codec;
+    /// Effects of Redis commands in the log, and requests to the leader.
+    effects => crate::redis::evaluator::tests::effects;
     /// Sequences of operations on a table of counters.
     engine => crate::engine::table::tests::fuzz::engine;
     /// Calls of Envoy's rate limit service.

@@ -62,10 +62,6 @@ pub use status::{INVITATION, NodeStatus};
 /// The longest time for installing a snapshot, in milliseconds.
 const INSTALL_MILLIS: u64 = 120_000;
 
-/// How many entries the log keeps that a snapshot already covers. A node that was away for a moment
-/// can then catch up without a snapshot.
-const LOG_ENTRIES_KEPT: u64 = if cfg!(test) { 50 } else { 20_000 };
-
 /// The most entries in one AppendEntries request.
 pub(super) const APPEND_ENTRIES_MAX: u64 = 64;
 
@@ -163,7 +159,7 @@ impl<S: Disk> ClusterNode<S> {
             Arc::clone(&local.removed),
         )
         .with_holder(Arc::clone(&holder));
-        let config = Arc::new(config(&log_budget, timing).map_err(io::Error::other)?);
+        let config = Arc::new(config(timing).map_err(io::Error::other)?);
         let log = Arc::new(BudgetedLog::new(log, log_budget));
         let store = LogStore::new(Arc::clone(&log.log), Arc::clone(&proposals));
         let inbox: Arc<Inbox> = Arc::default();
@@ -425,7 +421,7 @@ impl<S: Disk> ClusterNode<S> {
     }
 }
 
-fn config(budget: &LogBudget, timing: Timing) -> Result<Config, openraft::ConfigError> {
+fn config(timing: Timing) -> Result<Config, openraft::ConfigError> {
     let millis = |wait: Duration| wait.as_millis() as u64;
     let config = Config {
         cluster_name: "tollkeeper".to_owned(),
@@ -436,7 +432,8 @@ fn config(budget: &LogBudget, timing: Timing) -> Result<Config, openraft::Config
         install_snapshot_timeout: INSTALL_MILLIS,
         max_payload_entries: APPEND_ENTRIES_MAX,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_ENTRIES),
-        max_in_snapshot_log_to_keep: budget.bytes_max.map_or(u64::MAX, |_| LOG_ENTRIES_KEPT),
+        // Only `compaction` deletes entries. Raft's own rule could ask for less than that already has.
+        max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
         // A restarted leader has lost its cluster time and its proposals, so it must win an
         // election first.

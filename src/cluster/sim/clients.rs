@@ -11,11 +11,11 @@ use crate::engine::decision::Verdict;
 use crate::engine::group::{AppliedGroup, Command, Group, Operands, Outcome, Undecided};
 use crate::engine::permit::PermitId;
 use crate::engine::session::RequestId;
-use crate::engine::store::Program;
 
 use super::history::{FinishedCheck, KnownOutcome, RequestedCharges};
-use super::limits::{KEYS, Limit, SUM, call};
+use super::limits::{KEYS, Limit};
 use super::random::Random;
+use super::redis::RedisClient;
 use super::streams::Stream;
 use super::world::World;
 
@@ -38,6 +38,8 @@ pub(super) struct Client {
     next_at: u64,
     /// The first client makes reservations too.
     pub(super) stream: Option<Stream>,
+    /// The first ones are Redis clients too.
+    redis: Option<RedisClient>,
 }
 
 struct Pending {
@@ -75,6 +77,7 @@ pub(super) struct Tally {
 impl Client {
     pub(super) fn new(number: usize, mut random: Random) -> Self {
         let stream = (number == 0).then(|| Stream::new(Random::new(random.below(u64::MAX))));
+        let redis = (number < 3).then(|| RedisClient::new(random.fork()));
         let next_at = 100 + number as u64;
         Self {
             number,
@@ -86,6 +89,7 @@ impl Client {
             pending: None,
             next_at,
             stream,
+            redis,
         }
     }
 
@@ -94,12 +98,16 @@ impl Client {
         self.pending.is_none()
             && self.unanswered.is_none()
             && self.stream.iter().all(Stream::is_done)
+            && self.redis.iter().all(RedisClient::is_done)
     }
 
     /// Takes an answer, or sends a request. Only starts a new request if `asks` is set.
     pub(super) fn step(&mut self, world: &mut World, asks: bool) {
         if let Some(stream) = &mut self.stream {
             stream.step(world, asks);
+        }
+        if let Some(redis) = &mut self.redis {
+            redis.step(world, asks);
         }
         if let Some(mut pending) = self.pending.take() {
             let is_gone = world.boot(pending.node) != pending.boot;
@@ -164,7 +172,7 @@ impl Client {
             return (What::Permit, group);
         }
         if self.random.in_thousand(150) {
-            return self.amend_and_call();
+            return self.amend();
         }
         let count = self.random.between(1, 4);
         let asked: Vec<RequestedCharges> = (0..count).map(|_| self.check()).collect();
@@ -175,23 +183,10 @@ impl Client {
         (What::Checks(asked), group)
     }
 
-    /// Adds the same to a counter and to a key of Redis clients, and uses another key that expires.
-    fn amend_and_call(&mut self) -> (What, Group) {
-        let (mut group, mut calls, cost) =
-            (Group::default(), Vec::new(), self.random.between(1, 3));
+    fn amend(&mut self) -> (What, Group) {
+        let (mut group, cost) = (Group::default(), self.random.between(1, 3));
         let amend = Command::Amend { charges: 1, amend: Amend::Add(cost), id: None };
         group.push(amend, Operands { charges: &[Limit::Amended.charge(0)], ..Operands::default() });
-        let (name, millis) = ([self.random.below(8) as u8], self.random.between(1, 900) as i64);
-        let others = [
-            call(Program::Set, &name, [7, millis, 0]),
-            call(Program::Express, &name, [millis, 0, 0]),
-            call(Program::MovingWindow, &name, [3, 1, 1]),
-            call(Program::Delete, &name, [0; 3]),
-        ];
-        call(Program::Add, SUM, [cost as i64, 0, 0]).encode(&mut calls);
-        others[self.random.below(4) as usize].encode(&mut calls);
-        let command = Command::Call { bytes: calls.len() as u32, bytes_max: 1 << 20 };
-        group.push(command, Operands { calls: &calls, ..Operands::default() });
         (What::Checks(vec![RequestedCharges { charges: vec![(Limit::Amended, cost)] }]), group)
     }
 

@@ -12,6 +12,7 @@ use super::invariants::cluster_time::ClusterTime;
 use super::invariants::performed_once::PerformedOnce;
 use super::invariants::permits::Permits;
 use super::invariants::policy::Policies;
+use super::invariants::redis_sum::Addition;
 use super::invariants::same_state::{SameState, State};
 use super::invariants::shares::Shares;
 use super::invariants::votes::Votes;
@@ -79,6 +80,7 @@ pub(super) struct Oracle {
     pub(super) done: Vec<FinishedCheck>,
     /// The cost of each request with an id that a client was told is charged, by client and number.
     pub(super) once: BTreeMap<(usize, u64), u64>,
+    pub(super) additions: Vec<Addition>,
     pub(super) same_state: SameState,
     pub(super) time: ClusterTime,
     pub(super) permits: Permits,
@@ -104,6 +106,7 @@ impl Oracle {
             now: 0,
             done: Vec::new(),
             once: BTreeMap::new(),
+            additions: Vec::new(),
             same_state: SameState::default(),
             time: ClusterTime::new(nodes),
             permits: Permits::default(),

@@ -4,7 +4,6 @@ use crate::disk::{InstanceIdentity, LimitName};
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::key::{KeySpace, Seed};
 use crate::engine::quota::{Align, Kind, Quota};
-use crate::engine::store::{Call, Program};
 use crate::engine::time::{Nanos, UtcTime};
 
 /// The secret from which the cluster derives its keys.
@@ -141,14 +140,6 @@ impl Limit {
         let quota = if matches!(self, Self::Hot) && cost > 1 { slower } else { self.quota() };
         Charge::new(key, quota, cost, LimitId(number))
     }
-}
-
-/// The key that counts what [`Limit::Amended`] counts.
-pub(super) const SUM: &[u8] = b"sum";
-
-/// A call of a Redis client.
-pub(super) fn call(program: Program, name: &[u8], [a, b, c]: [i64; 3]) -> Call<'_> {
-    Call { program, project: 0, names: [name, b""], numbers: [a, b, c, 0, 0] }
 }
 
 /// The names of the limits, for snapshots.

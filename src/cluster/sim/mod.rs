@@ -40,6 +40,7 @@ mod network;
 mod node;
 mod plans;
 mod random;
+mod redis;
 mod runtime;
 mod strangers;
 mod streams;

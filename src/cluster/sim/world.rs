@@ -14,7 +14,6 @@ use crate::cluster::holder::LocalHolder;
 use crate::cluster::host::Host;
 use crate::engine::group::{AppliedGroup, Group, Undecided};
 use crate::engine::memory::Lease;
-use crate::engine::store::Program;
 use crate::engine::table::{Stamp, SweepCursor};
 
 use super::clients::{Client, Tally};
@@ -23,9 +22,9 @@ use super::customers::Customers;
 use super::faults::{Fault, Planned, Weather, plan};
 use super::history::{Oracle, SharedOracle};
 use super::invariants::{
-    all_or_none, lost_charges, over_admission, recovery, request_ids, reservations,
+    all_or_none, lost_charges, over_admission, recovery, redis_sum, request_ids, reservations,
 };
-use super::limits::{FIRST_POLICY, KEYS, Limit, SUM, call};
+use super::limits::{FIRST_POLICY, KEYS, Limit};
 use super::network::Network;
 use super::node::{Node, RunningNode, id, member};
 use super::plans::{self, Plan};
@@ -340,13 +339,8 @@ impl World {
             for limit in [Limit::Total, Limit::TwinBefore, Limit::TwinAfter, Limit::Day] {
                 lost_charges::check(limit, used(limit)?, &oracle.done)?;
             }
-            let amended = used(Limit::Amended)?;
-            lost_charges::check(Limit::Amended, amended, &oracle.done)?;
-            let mut store = up.host.state().store().clone();
-            let sum = store.perform(&call(Program::Add, SUM, [0; 3]), now, u64::MAX).reply;
-            if sum != Ok((amended as i64).into()) {
-                return Err(format!("{amended} units were amended, but the Redis key has {sum:?}"));
-            }
+            lost_charges::check(Limit::Amended, used(Limit::Amended)?, &oracle.done)?;
+            redis_sum::check(&up.host.state().store(), now.time, &oracle.additions)?;
             request_ids::check(used(Limit::TotalById)?, &oracle.once)?;
             let settled = clients.iter().flat_map(|of| &of.stream).map(|stream| stream.settled);
             reservations::check(used(Limit::Budget)?, settled.sum())?;

@@ -19,11 +19,11 @@ impl Session {
         let began = now();
         request.clear_answer();
         service.ask_store(request, began).await;
-        let (took, mut replies) = (now().time.since(began.time), 0);
+        let (took, mut replies, mut last) = (now().time.since(began.time), 0, &[][..]);
         decider.with(|decider| {
             for note in Note::all(&request.answer) {
                 match note {
-                    Note::Reply(_) => replies += 1,
+                    Note::Reply(reply) => (replies, last) = (replies + 1, reply),
                     Note::Watched(versions) => self.transaction.note_watched(versions),
                     Note::Trouble(trouble, text) => {
                         let cause = match trouble {
@@ -39,5 +39,10 @@ impl Session {
             decider.end_batch();
             decider.cells.duration(took.get(), replies);
         });
+        if let Some(database) = self.next_database.take_if(|_| request.is_answered())
+            && matches!(last, [b'*', b'1'..=b'9', ..])
+        {
+            self.database = database;
+        }
     }
 }

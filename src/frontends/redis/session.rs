@@ -29,6 +29,8 @@ pub(super) struct Session {
     /// The name that the client has given to the connection.
     pub(super) name: Vec<u8>,
     pub(super) database: u8,
+    /// The database that the last `EXEC` selects, unless it aborts.
+    pub(super) next_database: Option<u8>,
     last_quota: LastQuota,
     pub(super) transaction: Transaction,
 }
@@ -61,6 +63,7 @@ impl Session {
             dialled: Ipv4Addr::LOCALHOST.into(),
             name,
             database: 0,
+            next_database: None,
             last_quota,
             transaction: Transaction::default(),
         }

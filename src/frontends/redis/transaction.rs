@@ -225,7 +225,8 @@ impl Session {
         let watched = if *is_open { &watched[..] } else { &[] };
         Unit { flags, database: self.database, watched, commands }.encode(&mut queue.store.units);
         queue.push(QueuedReply::Stored);
-        self.database = selected.unwrap_or(self.database);
+        self.next_database = *selected;
+        queue.ends_here |= selected.is_some();
         Ok(())
     }
 }

@@ -87,3 +87,24 @@ fn a_long_pipeline_of_del_is_split_into_groups_that_fit_the_log() {
     assert!(progress.more && batch.len() <= group::COMMANDS_MAX, "{} requests", batch.len());
     assert_eq!(TestClient::new(None).integers(input.trim_end()), [0; 5]);
 }
+
+#[test]
+fn select_in_a_transaction_holds_only_if_that_runs() {
+    let mut client = TestClient::new(None);
+    let reply = client.ask("WATCH k\nINCR k\nMULTI\nSELECT 1\nEXEC\nINCR k");
+    assert!(reply.ends_with("*-1\r\n:2\r\n"), "{reply}");
+    assert_eq!(
+        client.integers("MULTI\nSELECT 1\nINCR k\nEXEC\nINCR k\nSELECT 0\nINCR k"),
+        [1, 2, 3]
+    );
+}
+
+#[test]
+fn long_replies_and_long_scripts_keep_their_order_alone_and_in_a_cluster() {
+    for is_clustered in [false, true] {
+        let service = fuzz::service(Kind { is_clustered, is_overridden: false }, 50);
+        let round = "GET big\nINCR k\nPING\nEVAL 'for i = 1, 50000 do end return redis.call(\"incr\", \"k\")' 0\n";
+        let lines = format!("SET big {}\n{}", "x".repeat(60_000), round.repeat(3));
+        assert_eq!(TestClient::of(service, None).integers(&lines), [1, 2, 3, 4, 5, 6]);
+    }
+}

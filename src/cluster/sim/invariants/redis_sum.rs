@@ -1,0 +1,42 @@
+//! A key of Redis clients is linearizable, whichever leader has run their scripts: no two additions hear
+//! the same sum, a later one hears a higher sum, and the key has all that were acknowledged.
+
+use crate::engine::store::Store;
+use crate::engine::time::Timestamp;
+
+/// The name of the key.
+pub(in super::super) const SUM: &[u8] = b"sum";
+
+/// A request that has added 1, or may have.
+#[derive(Clone, Copy, Debug)]
+pub(in super::super) struct Addition {
+    pub(in super::super) called_at: u64,
+    pub(in super::super) replied_at: u64,
+    /// `None`: its outcome is unknown.
+    pub(in super::super) sum: Option<i64>,
+}
+
+pub(in super::super) fn check(
+    store: &Store,
+    now: Timestamp,
+    all: &[Addition],
+) -> Result<(), String> {
+    let stored = store.get(store.place(0, SUM), 0, SUM).map_or(0, |entry| entry.used(now));
+    let mut known: Vec<_> = all.iter().filter(|addition| addition.sum.is_some()).collect();
+    known.sort_by_key(|addition| addition.sum);
+    let mut called_at = 0;
+    for (before, addition) in known.iter().zip(known.iter().skip(1)) {
+        called_at = before.called_at.max(called_at);
+        if before.sum == addition.sum || addition.replied_at < called_at {
+            return Err(format!("{addition:?} cannot follow {before:?}, or an earlier one"));
+        }
+    }
+    let highest = known.last().and_then(|addition| addition.sum).unwrap_or(0) as u64;
+    if !(highest..=all.len() as u64).contains(&stored) || store.links().0 == 0 {
+        let (count, links) = (all.len(), store.links());
+        return Err(format!(
+            "{count} additions heard up to {highest}; the key has {stored}, after {links:?}"
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,168 @@
+//! Simulated Redis clients. Each adds 1 to the same key, in one of several ways, and hears the sum. At
+//! first they send the calls of release 406ee3e, and from a random moment on commands and scripts.
+
+use tokio::sync::oneshot::error::TryRecvError;
+
+use crate::engine::group::{ANY_POLICY, Command, Group, Outcome, Outcomes, Undecided};
+use crate::engine::store::{Call, Program, ReplyField, StoreReply};
+use crate::redis::lua::hash_of;
+use crate::redis::request::{Note, Unit, flag, put_command};
+
+use super::clients::Answer;
+use super::invariants::redis_sum::{Addition, SUM};
+use super::random::Random;
+use super::world::World;
+
+/// Keeps a long list beside a count of its items. Both expire soon, and must always agree.
+const SCRIPT: &str = "for i = 1, tonumber(ARGV[2]) do end
+    local count = tonumber(redis.call('get', 'count') or 0)
+    if redis.call('llen', 'list') ~= count then return redis.error_reply('the list differs') end
+    local sum = redis.call('incr', 'sum')
+    redis.call('rpush', 'list', sum .. string.rep('.', 40), sum)
+    if count > 8 then redis.call('ltrim', 'list', 2, -1) else count = count + 2 end
+    redis.call('set', 'count', count, 'px', ARGV[1])
+    redis.call('pexpire', 'list', ARGV[1])
+    return sum";
+
+pub(super) struct RedisClient {
+    random: Random,
+    /// The tick from which it sends no calls.
+    upgrades_at: u64,
+    /// What its `WATCH` has got, and the sum that it has read then.
+    watched: Option<(Vec<u8>, i64)>,
+    /// Whether it has heard that the cluster has the script.
+    has_sent_script: bool,
+    /// The node that was asked, its boot, the time of the call, and its answer.
+    pending: Option<(usize, u64, u64, Answer)>,
+    /// Whether that request adds 1.
+    adds: bool,
+    next_at: u64,
+}
+
+impl RedisClient {
+    pub(super) fn new(mut random: Random) -> Self {
+        let (upgrades_at, next_at) = (random.between(300, 4000), 100);
+        let (watched, has_sent_script, pending, adds) = Default::default();
+        Self { random, upgrades_at, watched, has_sent_script, pending, adds, next_at }
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.pending.is_none()
+    }
+
+    /// Takes an answer, or sends a request if `asks` is set.
+    pub(super) fn step(&mut self, world: &mut World, asks: bool) {
+        if let Some((node, boot, called_at, answer)) = &mut self.pending {
+            let called_at = *called_at;
+            let sum = match answer.try_recv() {
+                Err(TryRecvError::Empty) if world.boot(*node) == *boot => return,
+                Ok(Ok(performed)) => self.sum_in(&performed.outcomes).map(|sum| sum.map(Some)),
+                Ok(Err(Undecided::Unknown)) | Err(_) => Ok(Some(None)),
+                Ok(Err(_)) => Ok(None),
+            };
+            let mut oracle = world.oracle.lock().unwrap();
+            if let (true, Ok(Some(sum))) = (self.adds, &sum) {
+                oracle.additions.push(Addition { called_at, replied_at: world.nanos(), sum: *sum });
+                oracle.note(
+                    || format!("a Redis client hears {sum:?}"),
+                    &[9, sum.unwrap_or(0) as u64],
+                );
+            }
+            oracle.require(sum.map(drop));
+            (self.pending, self.next_at) = (None, world.tick + self.random.between(1, 15));
+        }
+        if asks
+            && world.tick >= self.next_at
+            && let Some(node) = world.random_running_node(&mut self.random)
+        {
+            let (group, policy) = match world.tick < self.upgrades_at {
+                true => (self.calls(), world.policy_at(node)),
+                false => (self.request(), ANY_POLICY),
+            };
+            let answer = world.ask(node, &group, policy);
+            self.pending = Some((node, world.boot(node), world.nanos(), answer));
+        }
+    }
+
+    /// Also uses another key, which expires.
+    fn calls(&mut self) -> Group {
+        let (name, millis) = ([self.random.below(8) as u8], self.random.between(1, 900) as i64);
+        let others = [
+            (Program::Set, [7, millis, 0]),
+            (Program::Express, [millis, 0, 0]),
+            (Program::MovingWindow, [3, 1, 1]),
+            (Program::Delete, [0; 3]),
+        ];
+        let (other, mut calls) = (self.random.pick(&others).unwrap(), Vec::new());
+        for ((program, [a, b, c]), name) in [((Program::Add, [1, 0, 0]), SUM), (other, &name)] {
+            Call { program, project: 0, names: [name, b""], numbers: [a, b, c, 0, 0] }
+                .encode(&mut calls);
+        }
+        self.adds = true;
+        Group::for_store(Command::Call { bytes: calls.len() as u32, bytes_max: 1 << 20 }, calls)
+    }
+
+    fn request(&mut self) -> Group {
+        let (mut request, choice) = (Vec::new(), self.random.below(10));
+        let mut push = |flags, watched: &[u8], all: &[&[&[u8]]]| {
+            let mut commands = Vec::new();
+            all.iter().for_each(|words| put_command(&mut commands, words.iter().copied()));
+            Unit { flags, database: 0, watched, commands: &commands }.encode(&mut request);
+        };
+        self.adds = self.watched.is_some() || choice > 1;
+        if let Some((watched, sum)) = self.watched.take() {
+            let sum = sum.to_string();
+            push(flag::TRANSACTION, &watched, &[&[b"set", SUM, sum.as_bytes()], &[b"incr", SUM]]);
+        } else if choice <= 1 {
+            // Both are quick, so nothing comes between them.
+            push(0, b"", &[&[b"incrby", SUM, b"0"]]);
+            push(0, b"", &[&[b"watch", SUM]]);
+        } else if choice == 2 {
+            push(
+                flag::TRANSACTION,
+                b"",
+                &[&[b"type", &[self.random.below(8) as u8]], &[b"incr", SUM]],
+            );
+        } else {
+            let (hash, millis) =
+                (hash_of(SCRIPT.as_bytes()), self.random.between(1, 80).to_string());
+            // Too many for the first try.
+            let rounds: &[u8] = if choice == 3 { b"30000" } else { b"0" };
+            match self.has_sent_script {
+                true => push(0, b"", &[&[b"evalsha", &hash, b"0", millis.as_bytes(), rounds]]),
+                false => {
+                    push(
+                        0,
+                        b"",
+                        &[&[b"eval", &hash, b"0", millis.as_bytes(), rounds, SCRIPT.as_bytes()]],
+                    );
+                }
+            }
+        }
+        let command = Command::Evaluate { bytes: request.len() as u32, bytes_max: 1 << 20 };
+        Group::for_store(command, request)
+    }
+
+    /// The sum in an answer. `None`: the request was ignored, or its transaction has aborted.
+    fn sum_in(&mut self, outcomes: &Outcomes) -> Result<Option<i64>, String> {
+        let mut sum = match (&outcomes.list[..], outcomes.called.first().map(|of| of.reply)) {
+            ([Outcome::Held(false)], _) | ([Outcome::Called(_)], None) => None,
+            (_, Some(Ok(StoreReply::One(ReplyField::Integer(sum))))) => Some(sum),
+            other => return Err(format!("a Redis client hears {other:?}")),
+        };
+        for note in Note::all(&outcomes.answer) {
+            match note {
+                Note::Watched(watched) => self.watched = sum.map(|sum| (watched.to_vec(), sum)),
+                Note::Counted(1.., _) => self.has_sent_script = true,
+                Note::Reply(b"*-1\r\n" | b"+OK\r\n") => {}
+                Note::Reply(reply) => {
+                    let reply = String::from_utf8_lossy(reply);
+                    let number = reply.rsplit(':').next().and_then(|of| of.trim_end().parse().ok());
+                    sum = Some(number.ok_or_else(|| format!("a Redis client hears {reply}"))?);
+                }
+                _ => {}
+            }
+        }
+        Ok(sum)
+    }
+}
