@@ -158,7 +158,7 @@ impl Machine {
         shared.line.take();
         shared.state.set(Some(self.state));
         // Safety: only the lifetime changes. Only `work` can use the pointer.
-        let world = unsafe { mem::transmute::<NonNull<dyn World + '_>, _>(NonNull::from(world)) };
+        let world = unsafe { mem::transmute::<&mut dyn World, NonNull<dyn World>>(world) };
         shared.world.set(Some(world));
         shared.set_hook(shared.meter.interval());
         let result = work(&mut Lua { state, shared, arguments: 0, floor: 0, is_walking: false });
@@ -350,12 +350,11 @@ impl<'a> Lua<'a> {
 
     /// What `#` gives for a table, and 0 for all else.
     pub(super) fn length(&self, table: Slot) -> usize {
-        // Safety: the slot has a table.
-        if self.get(table) == Value::Table {
-            unsafe { c::lua_objlen(self.state, table) }
-        } else {
-            0
+        if self.get(table) != Value::Table {
+            return 0;
         }
+        // Safety: the slot has a table.
+        unsafe { c::lua_objlen(self.state, table) }
     }
 }
 
