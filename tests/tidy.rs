@@ -118,10 +118,7 @@ const CRATES: &[(&str, &str)] = &[
     ("rcgen", "src/tls/issue.rs"),
     // The client only names the module of rustls that has the same name.
     // Redis clients name scripts by their SHA-1.
-    (
-        "ring",
-        "src/node/webhook.rs src/frontends/redis/scripts.rs src/redis/lua protocol/src/client/tls.rs",
-    ),
+    ("ring", "src/node/webhook.rs src/redis/lua protocol/src/client/tls.rs"),
     ("rustls_native_certs", "src/node/webhook.rs"),
     ("saphyr_parser", "src/policy/import/yaml.rs"),
     // The config file, JSON, messages between peers, and reports for operators. Templates of bodies
