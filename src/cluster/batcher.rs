@@ -312,7 +312,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let are_all_new = self.host.state().store().links().0 > 0
             || least_rules(&self.raft, &*self.links, &*self.host) >= UNITS_RULES;
         let node = (&self.host, &self.proposals);
-        leading.evaluation.go_on(node, now, are_all_new, &mut leading.queue)
+        let clocks = Arc::clone(&self.clocks);
+        let clock = move || now.after(Nanos::new(clocks.read().raw.saturating_sub(raw)));
+        leading.evaluation.go_on(node, clock, are_all_new, &mut leading.queue)
     }
 
     fn is_reservation_due(&self, within: Duration) -> bool {

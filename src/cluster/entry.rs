@@ -8,7 +8,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn, Effect, LimitId};
 use crate::engine::decision::Refusal;
-use crate::engine::group::{COMMANDS_MAX, Command, Group, Operands};
+use crate::engine::group::{ANY_POLICY, COMMANDS_MAX, Command, Group, Operands};
 use crate::engine::key::Key;
 use crate::engine::memory::{HolderId, HolderStep};
 use crate::engine::permit::PermitId;
@@ -30,7 +30,7 @@ const TEMPLATE_BYTES: usize = 32;
 const CHARGE_BYTES: usize = 26;
 const REFUSAL_BYTES: usize = 16;
 
-/// The most bytes of an encoded group.
+/// The most bytes of an encoded group. Only effects on the store may fill a whole entry.
 pub const GROUP_BYTES_MAX: usize = 1 << 19;
 
 /// The most bytes of an entry with groups.
@@ -340,7 +340,7 @@ impl ProposedGroup {
         let mut header = take(bytes, GROUP_HEADER_BYTES - ProposalId::BYTES)?;
         let policy = header.get_u64_le();
         let (body, refused) = (header.get_u32_le() as usize, header.get_u32_le() as usize);
-        if body > GROUP_BYTES_MAX {
+        if body > if policy == ANY_POLICY { ENTRY_BYTES_MAX } else { GROUP_BYTES_MAX } {
             return Err(malformed("the bytes of a group", body as u64));
         }
         if refused > COMMANDS_MAX {

@@ -82,6 +82,8 @@ pub struct Draft<'a> {
     offset: i64,
     /// The time of all its commands.
     pub now: Now,
+    /// How many scripts in Lua it has run. Each moves [`Draft::micros`] on.
+    pub(super) scripts: u16,
     /// The database in which it opens keys.
     pub database: u8,
     /// The project under which operators see the keys that it changes. With 0 they keep theirs.
@@ -113,6 +115,7 @@ impl<'a> Draft<'a> {
             taken: 0,
             offset,
             now,
+            scripts: 0,
             database: 0,
             project: 0,
             budget,
@@ -126,7 +129,7 @@ impl<'a> Draft<'a> {
 
     /// Unix time in microseconds.
     pub fn micros(&self) -> i64 {
-        (self.now.utc.as_nanos() / 1000) as i64
+        (self.now.utc.as_nanos() / 1000) as i64 + i64::from(self.scripts)
     }
 
     /// Counts steps. `false`: the budget is exceeded, so a loop should end.

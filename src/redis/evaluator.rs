@@ -14,9 +14,9 @@ use super::request::Unit;
 use super::unit;
 use super::watches::Watches;
 
-/// The most bytes of a unit's reply and effects together. With [`ANSWER_BYTES`] they fit a group of
-/// the log. A single node has the same maximum, so that what works there works in a cluster.
-pub const OUTPUT_BYTES_MAX: usize = 448 << 10;
+/// The most bytes of a unit's reply and effects together in a cluster, where they must fit an entry of
+/// the log. On a single node it is [`BYTES_MAX`].
+pub const OUTPUT_BYTES_MAX: usize = 1536 << 10;
 
 /// Once the answer and the effects have so many bytes, the other units must be sent again.
 const ANSWER_BYTES: usize = 48 << 10;
@@ -81,12 +81,9 @@ impl Evaluator {
         &mut self,
         state: &State,
         (request, bytes_max): (&[u8], u64),
-        (now, effort): (Now, Effort),
+        (now, effort): (&dyn Fn() -> Now, Effort),
         out: &mut Vec<u8>,
     ) -> Option<u64> {
-        // Threads may come in another order than they read the clock.
-        let now = now.after(self.latest.since(now.time));
-        self.latest = now.time;
         let Some(chain) = &mut self.chain else {
             return self.evaluate_units(state, (request, bytes_max), (now, effort), out);
         };
@@ -117,11 +114,16 @@ impl Evaluator {
         &mut self,
         state: &State,
         (request, bytes_max): (&[u8], u64),
-        (now, effort): (Now, Effort),
+        (now, effort): (&dyn Fn() -> Now, Effort),
         answer: &mut Vec<u8>,
     ) -> Option<u64> {
         let (begin, mut steps) = (answer.len(), 0);
         for unit in Unit::all(request) {
+            // Each has a time of its own, because scripts name the members of a log by it. The clocks
+            // of two threads may differ slightly.
+            let now = now();
+            let now = now.after(self.latest.since(now.time));
+            self.latest = now.time;
             let budget = if effort == Effort::Quick { Budget::quick() } else { Budget::full() };
             let mut draft = Draft::new((state, &self.ahead), &mut self.buffers, now, budget);
             let from = answer.len();
@@ -168,11 +170,7 @@ impl Evaluator {
         let (is_leader, mut unused) = (self.chain.is_some(), Vec::new());
         let effects = self.chain.as_mut().map_or(&mut unused, |chain| &mut chain.effects);
         let (from, mut growth, mut has_new_key) = (effects.len(), 0, false);
-        let mut most = answer_bytes + clears.iter().map(|(_, of)| 4 + of.len()).sum::<usize>();
-        for Change { entry, before, is_deleted, splices, .. } in &self.changes {
-            most += splices
-                .as_ref()
-                .map_or(entry.bytes() as usize, |of| of.len() + 64 + entry.name().len());
+        for Change { entry, before, is_deleted, .. } in &self.changes {
             // Scripts have a maximum of their own.
             if entry.database() != DATABASES {
                 growth += if *is_deleted { 0 } else { entry.bytes() as i64 };
@@ -181,7 +179,7 @@ impl Evaluator {
             }
         }
 
-        if is_leader || most > OUTPUT_BYTES_MAX {
+        if is_leader {
             clears.iter().for_each(|(of, prefix)| effects::encode_clear(effects, *of, prefix));
             self.changes.iter().for_each(|change| change.encode(effects));
         }
@@ -191,9 +189,10 @@ impl Evaluator {
             (false, _) if growth <= SLIGHT_BYTES => bytes_max.saturating_add(bytes_max / 16),
             _ => bytes_max,
         };
-        if answer_bytes + effects.len() - from > OUTPUT_BYTES_MAX {
+        let output_max = if is_leader { OUTPUT_BYTES_MAX } else { BYTES_MAX };
+        if answer_bytes + effects.len() - from > output_max {
             effects.truncate(from);
-            return Err(Refusal::Output);
+            return Err(Refusal::Output(output_max));
         }
         if clears.is_empty() && self.changes.is_empty() {
             return Ok(());
@@ -232,7 +231,7 @@ impl Evaluator {
 /// Why a unit has changed nothing.
 enum Refusal {
     Exceeded(Exceeded),
-    Output,
+    Output(usize),
     /// The store may have so many bytes.
     Full(u64),
 }
@@ -248,8 +247,8 @@ impl Refusal {
             Self::Exceeded(Exceeded::Memory) => format!(
                 "it needed more than {BYTES_MAX} bytes of memory, or a key name of more than {NAME_BYTES_MAX}"
             ),
-            Self::Output => {
-                format!("its reply and what it wrote had more than {OUTPUT_BYTES_MAX} bytes")
+            Self::Output(bytes) => {
+                format!("its reply and what it wrote had more than {bytes} bytes")
             }
         };
         format!("ERR over budget: {what}; nothing was changed")

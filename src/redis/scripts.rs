@@ -96,7 +96,7 @@ impl<'a> Evaluation<'a> {
         draft.project = RedisLimiter::SCRIPTS.number();
         let mut world = Caller { unit, draft, notes, only_reads: self.only_reads };
         let ran = lua::run(script, self.lists, unit.version(), &mut world);
-        draft.database = database;
+        (draft.database, draft.scripts) = (database, draft.scripts.saturating_add(1));
         let reply = match ran {
             Ok(reply) => reply,
             Err(message) => return refused(hash, message, notes),

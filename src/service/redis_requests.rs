@@ -64,7 +64,7 @@ impl StoreRequest {
 
 impl Service {
     /// Answers at least one more unit of a request. The caller must have cleared the last answer.
-    pub async fn ask_store(self: &Arc<Self>, request: &mut StoreRequest, now: Now) {
+    pub async fn ask_store(self: &Arc<Self>, request: &mut StoreRequest, now: &dyn Fn() -> Now) {
         let asked = match self.consensus.get() {
             Some(consensus) => self.ask_cluster(&**consensus, request).await,
             None => self.ask_evaluator(request, now).await,
@@ -112,12 +112,9 @@ impl Service {
     async fn ask_evaluator(
         self: &Arc<Self>,
         request: &mut StoreRequest,
-        now: Now,
+        now: &dyn Fn() -> Now,
     ) -> Result<ClearId, Undecided> {
-        let (turn, now) = match self.redis.turn.try_read() {
-            Ok(turn) => (turn, now),
-            Err(_) => (self.redis.turn.read().await, self.clock.now()),
-        };
+        let turn = self.redis.turn.read().await;
         if let Some(clear) = self.evaluate(request, (now, Effort::Quick)) {
             return Ok(clear);
         }
@@ -126,7 +123,7 @@ impl Service {
         let mut moved = StoreRequest { units: request.rest().to_vec(), ..StoreRequest::default() };
         let ((sender, done), service) = (oneshot::channel(), Arc::clone(self));
         slow::start(move || {
-            let clear = service.evaluate(&mut moved, (service.clock.now(), Effort::Full));
+            let clear = service.evaluate(&mut moved, (&|| service.clock.now(), Effort::Full));
             drop(turn);
             let _ = sender.send(clear.map(|clear| (clear, moved.answer)));
         });
@@ -135,7 +132,11 @@ impl Service {
         Ok(clear)
     }
 
-    fn evaluate(&self, request: &mut StoreRequest, how: (Now, Effort)) -> Option<ClearId> {
+    fn evaluate(
+        &self,
+        request: &mut StoreRequest,
+        how: (&dyn Fn() -> Now, Effort),
+    ) -> Option<ClearId> {
         let units = (&request.units[request.answered..], self.redis_bytes_max());
         let mut evaluator = self.redis.evaluator.lock().unwrap_or_else(PoisonError::into_inner);
         evaluator.evaluate(&self.state, units, how, &mut request.answer)?;

@@ -90,10 +90,10 @@ impl Log {
         let service = self.service.upgrade().expect("a service asks");
         if let [Command::Evaluate { bytes_max, .. }] = group.commands[..] {
             let (state, mut record) = (&service.state, Vec::new());
-            let how = (service.clock.sweep_time(0), Effort::Full);
+            let now = || service.clock.sweep_time(0);
             let mut evaluator = self.evaluator.lock().unwrap();
             let evaluator = evaluator.get_or_insert_with(|| Evaluator::leading(1));
-            evaluator.evaluate(state, (&group.calls, bytes_max), how, &mut record);
+            evaluator.evaluate(state, (&group.calls, bytes_max), (&now, Effort::Full), &mut record);
             group = Group::for_store(Command::Effects { bytes: record.len() as u32 }, record);
         }
         let performed = if [service.policy.load().policy.version(), ANY_POLICY].contains(&policy) {

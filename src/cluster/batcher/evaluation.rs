@@ -58,7 +58,7 @@ impl Evaluation {
     pub(super) fn go_on(
         &mut self,
         (host, proposals): (&Arc<dyn Host>, &Arc<Proposals>),
-        now: Now,
+        clock: impl Fn() -> Now + Clone + Send + 'static,
         are_all_new: bool,
         queue: &mut VecDeque<Proposal>,
     ) -> bool {
@@ -67,6 +67,7 @@ impl Evaluation {
             queue.push_back(Proposal::Group(group));
         }
         // Their callers must hear of it before they stop waiting. Then nothing is done behind their backs.
+        let now = clock();
         let patience = proposals.timing().forwarded().as_nanos() as u64 / 2;
         let new = self.waiting.iter_mut().rev().take_while(|(_, since)| since.is_none());
         new.for_each(|(_, since)| *since = Some(now.time));
@@ -85,7 +86,7 @@ impl Evaluation {
                 break;
             };
             if let Some(more) =
-                evaluate(&mut evaluator, host.state(), &mut group, now, Effort::Quick)
+                evaluate(&mut evaluator, host.state(), &mut group, &clock, Effort::Quick)
             {
                 (steps, bytes) = (steps + more, bytes + group.bytes());
                 queue.push_back(Proposal::Group(group));
@@ -95,8 +96,9 @@ impl Evaluation {
             let ((sender, back), host, proposals) =
                 (oneshot::channel(), Arc::clone(host), Arc::clone(proposals));
             self.back = Some(back);
+            let clock = clock.clone();
             start_slow(move || {
-                evaluate(&mut evaluator, host.state(), &mut group, now, Effort::Full);
+                evaluate(&mut evaluator, host.state(), &mut group, &clock, Effort::Full);
                 // Nobody listens if the term is over.
                 let _ = sender.send((evaluator, group));
                 proposals.wake.notify_one();
@@ -111,7 +113,7 @@ fn evaluate(
     evaluator: &mut Evaluator,
     state: &State,
     proposed: &mut ProposedGroup,
-    now: Now,
+    now: &dyn Fn() -> Now,
     effort: Effort,
 ) -> Option<u64> {
     let (mut group, mut record) = (Group::default(), Vec::new());

@@ -18,7 +18,7 @@ impl Session {
     ) {
         let began = now();
         request.clear_answer();
-        service.ask_store(request, began).await;
+        service.ask_store(request, &now).await;
         let (took, mut replies, mut last) = (now().time.since(began.time), 0, &[][..]);
         decider.with(|decider| {
             for note in Note::all(&request.answer) {

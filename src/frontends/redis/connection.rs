@@ -261,7 +261,9 @@ impl Connection {
             Err(error) => return Err(error),
         };
         while sent < self.out.len() || !self.stream.is_flushed() {
-            self.hold(self.out.capacity()).then_some(()).ok_or(io::ErrorKind::OutOfMemory)?;
+            self.hold(self.out.capacity() + self.queue.store.answer.capacity())
+                .then_some(())
+                .ok_or(io::ErrorKind::OutOfMemory)?;
             let rest = &self.out[sent..];
             let write = async {
                 match rest.is_empty() {

@@ -67,7 +67,12 @@ impl Node {
 
     fn evaluate(&mut self, request: &[u8], now: Now, effort: Effort) -> Option<Vec<u8>> {
         let mut out = Vec::new();
-        self.evaluator.evaluate(&self.state, (request, self.bytes_max), (now, effort), &mut out)?;
+        self.evaluator.evaluate(
+            &self.state,
+            (request, self.bytes_max),
+            (&|| now, effort),
+            &mut out,
+        )?;
         Some(out)
     }
 
@@ -186,8 +191,7 @@ fn a_unit_that_is_too_much_changes_nothing() {
     assert_eq!(node.evaluate(&unit(long, b""), at(0), Effort::Quick), None);
     for (rest, why) in [
         ("while true do pcall(string.rep, 'x', 1e9) end", "over budget"),
-        ("return string.rep('x', 500000)", "more than 458752 bytes; nothing was changed"),
-        ("redis.call('set', 'l', string.rep('x', 500000))", "more than 458752 bytes"),
+        ("local s = string.rep('x', 3e6) return {s, s, s}", "nothing was changed"),
     ] {
         let reply = node.ask(&format!("incr k;lua redis.call('flushall') {rest}"), 0);
         assert!(reply.starts_with("-ERR over budget") && reply.contains(why), "{reply}");
@@ -247,4 +251,37 @@ fn a_script_is_kept_while_it_is_used() {
         [(by_hash, 0), ("lua return 1", 0), (by_hash, 1), ("lua return 1", 1), ("flushall", 1)];
     assert_eq!(found.map(|(line, day)| ask(line, day)), ["-NO", ":1\r", "-NO", ":1\r", "+OK"]);
     assert_eq!([1, 80, 160, 251].map(|day| ask(by_hash, day)), [":1\r", ":1\r", ":1\r", "-NO"]);
+}
+
+#[test]
+fn a_leader_refuses_what_does_not_fit_an_entry() {
+    let mut leader = Node::new(Evaluator::leading(1));
+    let lines = [
+        "get k",
+        "lua redis.call('set', 'k', string.rep('x', 1.5e6))",
+        "incr l;get k;get k",
+        "lua redis.call('set', 'l', string.rep('x', 1.6e6))",
+        "exists l",
+    ];
+    let found = lines.map(|line| {
+        let bytes = leader.evaluate(&unit(line, b""), at(0), Effort::Full).unwrap();
+        let record = Record::decode(&bytes).unwrap();
+        assert!(leader.state.store_mut().apply(&record, at(0).time));
+        replies(record.answer).split(':').next().unwrap().to_owned()
+    });
+    assert_eq!(found, ["", "$-1\r\n", "-ERR over budget", "-ERR over budget", ""]);
+    assert_eq!(leader.state.store().size().keys.iter().sum::<u64>(), 1);
+}
+
+/// Scripts of one pipeline or transaction saw the same time, so a log that names its members by the
+/// time counted them once.
+#[test]
+fn each_script_sees_another_time() {
+    let mut node = Node::new(Evaluator::alone());
+    let add = "lua return redis.call('sadd', 'k', table.concat(redis.call('time')))";
+    let request = [unit(add, b""), unit(&[add; 2].join(";"), b""), unit(add, b"")].concat();
+    let (millis, mut answer) = (core::cell::Cell::new(0), Vec::new());
+    let now = || at(millis.replace(millis.get() + 1));
+    node.evaluator.evaluate(&node.state, (&request, u64::MAX), (&now, Effort::Quick), &mut answer);
+    assert_eq!(replies(&answer), ":1\r\n*2\r\n:1\r\n:1\r\n:1\r\n");
 }
