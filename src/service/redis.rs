@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use crate::engine::key::Key;
 use crate::engine::store::{DATABASES, PAGES, Store, StoreEntry};
 use crate::policy::Subject;
+use crate::redis::known;
 use crate::redis::request::Note;
 
 use super::activity::{Answer, Question};
@@ -54,7 +55,7 @@ impl Service {
         for page in (0..PAGES).map_while(|index| self.state.store().page(index)) {
             for entry in page.live(now).filter(|entry| entry.database() < DATABASES) {
                 let key = keys.key(entry.name());
-                if !is_meant(key, entry) {
+                if !is_meant(key, entry) || known::is_only_a_time(entry) {
                     continue;
                 }
                 let is_before = |(_, other): &(Key, StoreEntry)| other.used(now) >= entry.used(now);

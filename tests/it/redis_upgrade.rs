@@ -192,7 +192,7 @@ fn fill_long_window(address: SocketAddr) {
 fn assert_usage(daemon: &Daemon, user: &str, count: i64) {
     let report =
         daemon.admin_command(&["usage", "redis", &format!("key={user}"), "--json"]).ok().json();
-    let rows = report[0]["limits"].as_array().unwrap().iter().filter(|row| row["used"] != 0);
+    let rows = report[0]["limits"].as_array().unwrap().iter();
     let mut found: Vec<_> =
         rows.map(|row| (row["limit"].as_str().unwrap(), row["used"].as_i64().unwrap())).collect();
     found.sort_unstable();

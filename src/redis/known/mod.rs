@@ -11,8 +11,11 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use crate::engine::store::{Call, Program, QuotaUsage, ReplyField, StoreError, StoreReply};
+use crate::engine::store::{
+    Call, Program, QuotaUsage, ReplyField, StoreEntry, StoreError, StoreReply,
+};
 
+use super::convert;
 use super::projects::RedisLimiter;
 use super::reply::{Reply, general, shown};
 use super::request::Note;
@@ -171,6 +174,11 @@ pub(super) fn note(
         None if call.program.counts_request() => Note::Counted(call.project, is_done).encode(out),
         None => {}
     }
+}
+
+/// Whether a key has the time of one of Spring's buckets. Reports show only the key of its tokens.
+pub fn is_only_a_time(entry: &StoreEntry) -> bool {
+    entry.label().used == Some(0) && convert::holder_of(entry.name()).is_some()
 }
 
 /// What the client is told about the result of a program.
