@@ -27,6 +27,11 @@ pub const VALUE_BYTES_MAX: usize = 16 << 20;
 /// To copy so many bytes counts as one step.
 pub const BYTES_PER_STEP: usize = 32;
 
+/// A splice that is applied after its key has expired is refused, with all effects behind it. So a key
+/// that expires this soon is logged whole, if it has at most so many bytes.
+const SOON_MILLIS: i64 = if cfg!(test) { 3 } else { 100 };
+const SOON_BYTES_MAX: usize = 32 << 10;
+
 /// The steps of opening a key or changing it.
 const KEY_STEPS: usize = 20;
 
@@ -84,6 +89,8 @@ pub struct Draft<'a> {
     pub now: Now,
     /// How many scripts in Lua it has run. Each moves [`Draft::micros`] on.
     pub(super) scripts: u16,
+    /// The most bytes of all texts of scripts.
+    pub(super) script_bytes_max: u64,
     /// The database in which it opens keys.
     pub database: u8,
     /// The project under which operators see the keys that it changes. With 0 they keep theirs.
@@ -116,6 +123,7 @@ impl<'a> Draft<'a> {
             offset,
             now,
             scripts: 0,
+            script_bytes_max: 0,
             database: 0,
             project: 0,
             budget,
@@ -408,7 +416,9 @@ impl<'a> Draft<'a> {
             if self.project != 0 {
                 value.label.project = self.project;
             }
-            let splices = splices.filter(|splices| splices.len() < value.items.size());
+            let ends_soon = before.is_some_and(|(_, at)| at < millis(self.now.time) + SOON_MILLIS);
+            let whole_max = if ends_soon { SOON_BYTES_MAX } else { 0 };
+            let splices = splices.filter(|of| value.items.size() > of.len().max(whole_max));
             let entry = StoreEntry::new(database, &names[name], value, head);
             changes.push(Change { place, entry, is_deleted, before, splices });
         }

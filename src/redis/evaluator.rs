@@ -11,8 +11,8 @@ use super::budget::{BYTES_MAX, Budget, Exceeded, NANOS_MAX, STEPS_MAX};
 use super::draft::{Buffers, Change, Draft};
 use super::known;
 use super::request::Unit;
-use super::unit;
 use super::watches::Watches;
+use super::{scripts, unit};
 
 /// The most bytes of a unit's reply and effects together in a cluster, where they must fit an entry of
 /// the log. On a single node it is [`BYTES_MAX`].
@@ -93,7 +93,6 @@ impl Evaluator {
             chain.next = chain.next.max(applied.max(refused) + 1);
             (chain.last, chain.first) = (applied, chain.next);
             self.ahead = Ahead::default();
-            self.watches.forget_all();
         }
         self.ahead.note_applied(applied);
         let (mut answer, mut steps) = (Vec::new(), 0);
@@ -126,6 +125,7 @@ impl Evaluator {
             self.latest = now.time;
             let budget = if effort == Effort::Quick { Budget::quick() } else { Budget::full() };
             let mut draft = Draft::new((state, &self.ahead), &mut self.buffers, now, budget);
+            draft.script_bytes_max = scripts::bytes_max(bytes_max);
             let from = answer.len();
             unit::run(&unit, &mut draft, &mut self.watches, answer);
             steps += draft.budget.spent();

@@ -36,7 +36,7 @@ pub mod projects;
 
 pub mod known;
 
-pub mod scripts;
+mod scripts;
 
 pub mod watches;
 

@@ -114,6 +114,8 @@ pub enum Note<'a> {
         /// Whether it surely happened.
         is_sure: bool,
     },
+    /// All scripts were removed.
+    Flushed,
     /// What the next `EXEC` must carry about the keys of a `WATCH`.
     Watched(&'a [u8]),
     /// Something that operators should know, with a sentence about it.
@@ -129,6 +131,7 @@ impl<'a> Note<'a> {
             Self::Counted(project, is_done) => ([2, project, is_done.into()], b""),
             Self::Used(project, usage, name) => ([3, project, usage.is_denied.into()], name),
             Self::Deleted { is_clear, is_sure } => ([4, is_clear.into(), is_sure.into()], b""),
+            Self::Flushed => ([7, 0, 0], b""),
             Self::Watched(bytes) => ([5, 0, 0], bytes),
             Self::Trouble(trouble, text) => ([6, trouble as u8, 0], text),
         };
@@ -169,6 +172,7 @@ impl<'a> Note<'a> {
                     let all = [UnknownCommand, RefusedScript, FailedCommand];
                     Self::Trouble(*all.get(usize::from(one))?, bytes)
                 }
+                7 => Self::Flushed,
                 _ => return None,
             })
         })

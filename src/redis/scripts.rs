@@ -12,8 +12,11 @@ use super::projects::RedisLimiter;
 use super::reply::{Reply, shown};
 use super::request::{Note, Trouble, Unit, flag};
 
-/// The most bytes of all scripts. Beyond half of this, `EVAL` runs a script without keeping it.
-pub const SCRIPTS_BYTES_MAX: u64 = 8 << 20;
+/// The most bytes of all scripts in a store of `bytes_max`. Beyond half of this, `EVAL` runs a script
+/// without keeping it.
+pub(super) fn bytes_max(bytes_max: u64) -> u64 {
+    (bytes_max / 8).clamp(64 << 10, 8 << 20)
+}
 
 /// How long a script is kept that came only with `EVAL`. Some clients make a new text for each call.
 const SENT_MILLIS: i64 = 86_400_000;
@@ -101,10 +104,7 @@ impl<'a> Evaluation<'a> {
             Ok(reply) => reply,
             Err(message) => return refused(hash, message, notes),
         };
-        match self.text {
-            Some(_) => keep(script, stored.as_ref(), (SENT_MILLIS, SCRIPTS_BYTES_MAX / 2), draft),
-            None => keep(script, stored.as_ref(), (LOADED_MILLIS, SCRIPTS_BYTES_MAX), draft),
-        };
+        keep(script, stored.as_ref(), self.text.map_or(LOADED_MILLIS, |_| SENT_MILLIS), draft);
         // An error that a script returns on purpose does not say where it was raised.
         let has_failed = matches!(&reply, Reply::Error(text) if text.contains("user_script:"));
         Note::Counted(RedisLimiter::SCRIPTS.number(), !has_failed).encode(notes);
@@ -123,13 +123,9 @@ fn find(hash: &[u8], draft: &mut Draft<'_>) -> Option<StoreEntry> {
     })
 }
 
-/// Keeps a script for some time, unless it is new and all scripts take so many bytes already.
-fn keep(
-    script: Script<'_>,
-    stored: Option<&StoreEntry>,
-    (span, bytes_max): (i64, u64),
-    draft: &mut Draft<'_>,
-) -> bool {
+/// Keeps a script for some time, unless it is new and there is no room for it.
+fn keep(script: Script<'_>, stored: Option<&StoreEntry>, span: i64, draft: &mut Draft<'_>) -> bool {
+    let bytes_max = draft.script_bytes_max / if span == SENT_MILLIS { 2 } else { 1 };
     match stored {
         Some(stored) if stored.expires_at() > millis(draft.now.time) + span / 2 => return true,
         None if draft.bytes_of(DATABASES) + script.text.len() as u64 > bytes_max => return false,
@@ -153,11 +149,13 @@ pub(super) fn script(words: &[&[u8]], draft: &mut Draft<'_>, notes: &mut Vec<u8>
             if let Err(message) = lua::compile(script, &mut draft.budget) {
                 return refused(hash, message, notes);
             }
-            if keep(script, stored.as_ref(), (LOADED_MILLIS, SCRIPTS_BYTES_MAX), draft) {
+            if keep(script, stored.as_ref(), LOADED_MILLIS, draft) {
                 return Reply::Bulk(hash.to_vec());
             }
-            let message =
-                format!("OOM all scripts may take {SCRIPTS_BYTES_MAX} bytes: send SCRIPT FLUSH");
+            let message = format!(
+                "OOM all scripts may take {} bytes: send SCRIPT FLUSH",
+                draft.script_bytes_max
+            );
             refused(hash, message, notes)
         }
         [_, b"exists", ref hashes @ ..] => {
@@ -171,6 +169,7 @@ pub(super) fn script(words: &[&[u8]], draft: &mut Draft<'_>, notes: &mut Vec<u8>
         }
         [_, b"flush"] => {
             draft.clear(DATABASES, b"");
+            Note::Flushed.encode(notes);
             Reply::OK
         }
         _ => Reply::Error("ERR syntax error".into()),

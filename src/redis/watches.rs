@@ -39,15 +39,13 @@ impl Watches {
     pub(super) fn watch(&mut self, draft: &mut Draft<'_>, name: &[u8], out: &mut Vec<u8>) {
         let key = draft.open(name);
         let (place, value) = (draft.place(key), draft.value(key));
-        let watch = self.find(place, draft).unwrap_or_else(|| {
-            self.last_version += 1;
-            let expires_at = value.map_or(NEVER, |value| value.expires_at);
-            Watch {
-                version: self.last_version,
-                database: value.map(|_| draft.database),
-                expires_at,
-            }
-        });
+        self.last_version += 1;
+        // The rest is renewed, because an earlier `WATCH` may have seen effects that were then lost.
+        let watch = Watch {
+            version: self.find(place, draft).map_or(self.last_version, |watch| watch.version),
+            database: value.map(|_| draft.database),
+            expires_at: value.map_or(NEVER, |value| value.expires_at),
+        };
         if self.generations[0].len() >= GENERATION_MAX {
             self.generations.swap(0, 1);
             self.generations[0].clear();
@@ -82,9 +80,5 @@ impl Watches {
         for generation in &mut self.generations {
             generation.retain(|_, watch| watch.database.is_none_or(stays));
         }
-    }
-
-    pub(super) fn forget_all(&mut self) {
-        self.generations.iter_mut().for_each(HashMap::clear);
     }
 }

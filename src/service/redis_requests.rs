@@ -87,7 +87,9 @@ impl Service {
             match note {
                 Note::Reply(_) | Note::ClearCount => _ = Unit::decode(&mut rest),
                 // One client must not pile up clears.
-                Note::Deleted { is_clear: true, .. } => awaited = Some(clear.previous()),
+                Note::Deleted { is_clear: true, .. } | Note::Flushed => {
+                    awaited = Some(clear.previous())
+                }
                 _ => {}
             }
             awaited = if note == Note::ClearCount { Some(clear) } else { awaited };

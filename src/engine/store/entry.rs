@@ -88,7 +88,7 @@ impl StoreEntry {
         if is_short {
             items.pack_all(scratch);
         }
-        Self::of_parts(scratch, (!is_short).then_some(Rest::Items(items)), expires_at)
+        Self::of_parts(scratch, (!is_short).then(|| Rest::Items(items.shared())), expires_at)
     }
 
     pub(super) fn of_old(name: &[u8], value: OldValue, expires_at: i64, label: Label) -> Self {

@@ -130,9 +130,32 @@ impl Items {
         if bytes.len() <= RUN_BYTES_MAX {
             return Some(Self { count, size: bytes.len(), node: Node::Run(bytes.to_vec()) });
         }
-        let mut items = Self::default();
-        items.splice_repeated(0..0, core::iter::from_fn(|| unpack(&mut bytes)));
-        Some(items)
+        let mut level = Vec::new();
+        while !bytes.is_empty() {
+            let (run, mut count, mut size) = (bytes, 0, 0);
+            while let Some((_, times)) = unpack(&mut bytes)
+                && (size == 0 || run.len() - bytes.len() <= RUN_BYTES_MAX)
+            {
+                (count, size) = (count + times, run.len() - bytes.len());
+            }
+            bytes = &run[size..];
+            level.push(Self { count, size, node: Node::Run(run[..size].to_vec()) }.counted());
+        }
+        while level.len() > CHILDREN_MAX {
+            level = level
+                .chunks(CHILDREN_MAX)
+                .map(|of| Self::of_children(of.to_vec()).counted())
+                .collect();
+        }
+        Some(Self::of_children(level))
+    }
+
+    /// The same sequence, such that a clone copies none of its bytes.
+    pub(super) fn shared(self) -> Self {
+        match self.node {
+            Node::Run(_) => Self::of_children(vec![self.counted()]),
+            Node::Branch(_) => self,
+        }
     }
 
     /// The number of items.

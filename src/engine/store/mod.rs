@@ -372,9 +372,10 @@ impl Store {
         self.clears.deleted_by(clear)
     }
 
-    /// How much the databases of clients hold. Keys that were cleared by their prefix count until they are freed.
+    /// The keys of clients, and their bytes with those of scripts. Keys that were cleared by their prefix count until they are freed.
     pub fn size(&self) -> Size {
-        self.sizes.databases[..DATABASES.into()].iter().fold(Size::default(), |sum, of| Size {
+        let scripts = Size { bytes: self.size_of(DATABASES).bytes, ..Size::default() };
+        self.sizes.databases[..DATABASES.into()].iter().fold(scripts, |sum, of| Size {
             bytes: sum.bytes + of.bytes,
             keys: core::array::from_fn(|at| sum.keys[at] + of.keys[at]),
         })

@@ -51,7 +51,7 @@ pub(super) struct Transaction {
 impl Transaction {
     /// The memory that it keeps between reads.
     pub(super) fn bytes(&self) -> usize {
-        self.commands.len() + self.watched.len() + self.last_script.bytes()
+        self.commands.capacity() + self.watched.capacity() + self.last_script.bytes()
     }
 
     /// Forgets the commands, and the watched keys too if they were a transaction.
@@ -199,7 +199,7 @@ impl Session {
             return self.submit(batch, queue);
         }
         if transaction.count > COMMANDS_MAX || transaction.commands.len() > TRANSACTION_BYTES_MAX {
-            transaction.commands.clear();
+            transaction.commands = Vec::new();
             return Err(format!(
                 "ERR a transaction has at most {COMMANDS_MAX} commands and {TRANSACTION_BYTES_MAX} \
                  bytes: split it"

@@ -285,3 +285,15 @@ fn each_script_sees_another_time() {
     node.evaluator.evaluate(&node.state, (&request, u64::MAX), (&now, Effort::Quick), &mut answer);
     assert_eq!(replies(&answer), ":1\r\n*2\r\n:1\r\n:1\r\n:1\r\n");
 }
+
+/// Scripts took all the room of a small store, and no key could be added for a day.
+#[test]
+fn scripts_leave_room_for_keys() {
+    let mut node = Node { bytes_max: 1_000_000, ..Node::new(Evaluator::alone()) };
+    for number in 0..60 {
+        let reply = node.ask(&format!("lua return {number} --{}", "x".repeat(20_000)), 0);
+        assert_eq!(reply, format!(":{number}\r\n"));
+    }
+    assert_eq!(node.ask("incr k", 0), ":1\r\n");
+    assert!((40_000..125_000).contains(&node.state.store().size().bytes));
+}
