@@ -32,6 +32,9 @@ pub const BYTES_PER_STEP: usize = 32;
 const SOON_MILLIS: i64 = if cfg!(test) { 3 } else { 100 };
 const SOON_BYTES_MAX: usize = 32 << 10;
 
+/// If `TIME` is so many microseconds ahead of the clock, that has been set back.
+const TOLD_AHEAD_MAX: i64 = 100_000;
+
 /// The steps of opening a key or changing it.
 const KEY_STEPS: usize = 20;
 
@@ -61,6 +64,8 @@ pub(super) struct Buffers {
     keys: Vec<OpenKey>,
     names: Vec<u8>,
     head: Vec<u8>,
+    /// The last nanosecond that `TIME` has read, and the microsecond that it has told.
+    told: (u64, i64),
 }
 
 /// A changed key of a finished draft.
@@ -85,10 +90,9 @@ pub struct Draft<'a> {
     taken: usize,
     /// Unix time less cluster time, in milliseconds.
     offset: i64,
-    /// The time of all its commands.
+    /// The time at which it began. Keys expire by this.
     pub now: Now,
-    /// How many scripts in Lua it has run. Each moves [`Draft::micros`] on.
-    pub(super) scripts: u16,
+    clock: &'a dyn Fn() -> Now,
     /// The most bytes of all texts of scripts.
     pub(super) script_bytes_max: u64,
     /// The database in which it opens keys.
@@ -103,11 +107,11 @@ impl<'a> Draft<'a> {
     pub(super) fn new(
         (state, ahead): (&'a State, &'a Ahead),
         buffers: &'a mut Buffers,
-        now: Now,
+        (now, clock): (Now, &'a dyn Fn() -> Now),
         budget: Budget,
     ) -> Self {
         if buffers.names.capacity() + buffers.keys.capacity() * KEY_BYTES > NAME_BYTES_MAX {
-            *buffers = Buffers::default();
+            *buffers = Buffers { told: buffers.told, ..Buffers::default() };
         }
         buffers.keys.clear();
         buffers.names.clear();
@@ -122,7 +126,7 @@ impl<'a> Draft<'a> {
             taken: 0,
             offset,
             now,
-            scripts: 0,
+            clock,
             script_bytes_max: 0,
             database: 0,
             project: 0,
@@ -137,7 +141,18 @@ impl<'a> Draft<'a> {
 
     /// Unix time in microseconds.
     pub fn micros(&self) -> i64 {
-        (self.now.utc.as_nanos() / 1000) as i64 + i64::from(self.scripts)
+        (self.now.utc.as_nanos() / 1000) as i64
+    }
+
+    /// Unix time in microseconds for `TIME`. It goes on during a script, as in Redis. Two calls get two
+    /// times unless the clock stands still, because scripts name the members of a log by it.
+    pub fn next_micros(&mut self) -> i64 {
+        let (nanos, (read, told)) = ((self.clock)().utc.as_nanos(), self.buffers.told);
+        let micros = (nanos / 1000) as i64;
+        let is_taken = (micros..micros + TOLD_AHEAD_MAX).contains(&told);
+        self.buffers.told =
+            (nanos, if is_taken { told + i64::from(nanos != read) } else { micros });
+        self.buffers.told.1
     }
 
     /// Counts steps. `false`: the budget is exceeded, so a loop should end.
@@ -403,7 +418,7 @@ impl<'a> Draft<'a> {
 
     /// Moves the changed keys to `changes`. Returns whether any key that it has opened existed.
     pub(super) fn finish(&mut self, changes: &mut Vec<Change>) -> bool {
-        let Buffers { keys, names, head } = &mut *self.buffers;
+        let Buffers { keys, names, head, .. } = &mut *self.buffers;
         let is_known = keys.iter().any(|key| key.before.is_some() && key.database != DATABASES);
         for key in keys.drain(..).filter(|key| key.is_changed) {
             let OpenKey { place, database, name, value, before, splices, .. } = key;
@@ -434,7 +449,8 @@ fn id_of(entry: &StoreEntry) -> (u8, &[u8]) {
 #[cfg(any(test, fuzzing))]
 pub(super) fn with_draft<T>(state: &State, now: Now, run: impl FnOnce(&mut Draft<'_>) -> T) -> T {
     let (ahead, mut buffers, mut changes) = (Ahead::default(), Buffers::default(), Vec::new());
-    let mut draft = Draft::new((state, &ahead), &mut buffers, now, Budget::full());
+    let clock = || now;
+    let mut draft = Draft::new((state, &ahead), &mut buffers, (now, &clock), Budget::full());
     let result = run(&mut draft);
     draft.finish(&mut changes);
     let mut store = state.store_mut();

@@ -7,7 +7,7 @@ use crate::engine::store::{DATABASES, NAME_BYTES_MAX, NEVER, StoreError, bytes_f
 use crate::engine::time::{Now, Timestamp};
 
 use super::ahead::Ahead;
-use super::budget::{BYTES_MAX, Budget, Exceeded, NANOS_MAX, STEPS_MAX};
+use super::budget::{BYTES_MAX, Budget, Exceeded, NANOS_MAX, SCRIPT_BYTES_MAX, STEPS_MAX};
 use super::draft::{Buffers, Change, Draft};
 use super::known;
 use super::request::Unit;
@@ -81,11 +81,11 @@ impl Evaluator {
         &mut self,
         state: &State,
         (request, bytes_max): (&[u8], u64),
-        (now, effort): (&dyn Fn() -> Now, Effort),
+        (clock, effort): (&dyn Fn() -> Now, Effort),
         out: &mut Vec<u8>,
     ) -> Option<u64> {
         let Some(chain) = &mut self.chain else {
-            return self.evaluate_units(state, (request, bytes_max), (now, effort), out);
+            return self.evaluate_units(state, (request, bytes_max), (clock, effort), out);
         };
         let (applied, refused) = state.store().links();
         if chain.last == 0 || refused >= chain.first {
@@ -98,7 +98,8 @@ impl Evaluator {
         let (mut answer, mut steps) = (Vec::new(), 0);
         // The first record of a cluster is empty. Calls of older nodes may change keys until it is applied.
         if applied > 0 {
-            steps = self.evaluate_units(state, (request, bytes_max), (now, effort), &mut answer)?;
+            steps =
+                self.evaluate_units(state, (request, bytes_max), (clock, effort), &mut answer)?;
         }
         let chain = self.chain.as_mut()?;
         let effects = core::mem::take(&mut chain.effects);
@@ -113,18 +114,18 @@ impl Evaluator {
         &mut self,
         state: &State,
         (request, bytes_max): (&[u8], u64),
-        (now, effort): (&dyn Fn() -> Now, Effort),
+        (clock, effort): (&dyn Fn() -> Now, Effort),
         answer: &mut Vec<u8>,
     ) -> Option<u64> {
         let (begin, mut steps) = (answer.len(), 0);
         for unit in Unit::all(request) {
-            // Each has a time of its own, because scripts name the members of a log by it. The clocks
-            // of two threads may differ slightly.
-            let now = now();
+            // The clocks of two threads may differ slightly.
+            let now = clock();
             let now = now.after(self.latest.since(now.time));
             self.latest = now.time;
             let budget = if effort == Effort::Quick { Budget::quick() } else { Budget::full() };
-            let mut draft = Draft::new((state, &self.ahead), &mut self.buffers, now, budget);
+            let mut draft =
+                Draft::new((state, &self.ahead), &mut self.buffers, (now, clock), budget);
             draft.script_bytes_max = scripts::bytes_max(bytes_max);
             let from = answer.len();
             unit::run(&unit, &mut draft, &mut self.watches, answer);
@@ -245,7 +246,8 @@ impl Refusal {
                 format!("it took more than {} ms", NANOS_MAX / 1_000_000)
             }
             Self::Exceeded(Exceeded::Memory) => format!(
-                "it needed more than {BYTES_MAX} bytes of memory, or a key name of more than {NAME_BYTES_MAX}"
+                "it needed more than {SCRIPT_BYTES_MAX} bytes in Lua, or {BYTES_MAX} for keys, or a key \
+                 name of more than {NAME_BYTES_MAX}"
             ),
             Self::Output(bytes) => {
                 format!("its reply and what it wrote had more than {bytes} bytes")

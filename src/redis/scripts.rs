@@ -98,8 +98,8 @@ impl<'a> Evaluation<'a> {
         let (script, database) = (Script { hash, text }, draft.database);
         draft.project = RedisLimiter::SCRIPTS.number();
         let mut world = Caller { unit, draft, notes, only_reads: self.only_reads };
-        let ran = lua::run(script, self.lists, unit.version(), &mut world);
-        (draft.database, draft.scripts) = (database, draft.scripts.saturating_add(1));
+        let ran = lua::run(script, self.lists, &mut world);
+        draft.database = database;
         let reply = match ran {
             Ok(reply) => reply,
             Err(message) => return refused(hash, message, notes),

@@ -157,7 +157,8 @@ fn select(draft: &mut Draft, words: Words) -> Replied {
 }
 
 fn time(draft: &mut Draft, _: Words) -> Replied {
-    let parts = [draft.micros() / 1_000_000, draft.micros() % 1_000_000];
+    let micros = draft.next_micros();
+    let parts = [micros / 1_000_000, micros % 1_000_000];
     Ok(Reply::Array(parts.map(|part| bulk(&Decimal::of(part))).into()))
 }
 

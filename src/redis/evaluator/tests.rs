@@ -276,14 +276,15 @@ fn a_leader_refuses_what_does_not_fit_an_entry() {
 /// Scripts of one pipeline or transaction saw the same time, so a log that names its members by the
 /// time counted them once.
 #[test]
-fn each_script_sees_another_time() {
+fn each_call_of_time_gets_another_microsecond() {
     let mut node = Node::new(Evaluator::alone());
-    let add = "lua return redis.call('sadd', 'k', table.concat(redis.call('time')))";
+    let add = "lua local function t() return table.concat(redis.call('time')) end \
+               return redis.call('sadd', 'k', t(), t())";
     let request = [unit(add, b""), unit(&[add; 2].join(";"), b""), unit(add, b"")].concat();
-    let (millis, mut answer) = (core::cell::Cell::new(0), Vec::new());
-    let now = || at(millis.replace(millis.get() + 1));
+    let (nanos, mut answer) = (core::cell::Cell::new(0), Vec::new());
+    let now = || at(0).after(Nanos::new(nanos.replace(nanos.get() + 1)));
     node.evaluator.evaluate(&node.state, (&request, u64::MAX), (&now, Effort::Quick), &mut answer);
-    assert_eq!(replies(&answer), ":1\r\n*2\r\n:1\r\n:1\r\n:1\r\n");
+    assert_eq!(replies(&answer), ":2\r\n*2\r\n:2\r\n:2\r\n:2\r\n");
 }
 
 /// Scripts took all the room of a small store, and no key could be added for a day.

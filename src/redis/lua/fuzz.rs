@@ -71,7 +71,7 @@ pub(crate) fn lua(input: &[u8]) {
     let reply_of = |text: &[u8]| {
         let (script, mut world) =
             (Script { hash: &hash_of(text), text }, Echo(Budget::of_steps(STEPS)));
-        let result = run(script, [&[], &arguments], Version::Two, &mut world);
+        let result = run(script, [&[], &arguments], &mut world);
         world.0.exceeded().is_none().then_some(result)
     };
     let rule = RULES.get(usize::from(*choice) % (RULES.len() + 1)).copied().unwrap_or_else(|| {

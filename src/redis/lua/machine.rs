@@ -219,6 +219,14 @@ impl Shared {
         spent?.map_err(|_| Failure::Budget)
     }
 
+    /// Reads the clock after each interval of calls, or now if that `is_due`.
+    fn count_call(&self, is_due: bool) {
+        self.calls.set(self.calls.get() + 1);
+        if is_due || self.calls.get() >= self.meter.interval() {
+            self.read_clock();
+        }
+    }
+
     fn read_clock(&self) {
         self.calls.take();
         _ = self.with_world(|world| world.budget().read_clock());
@@ -602,6 +610,9 @@ impl Lua<'_> {
         mut visit: impl FnMut(&mut Lua<'_>, Slot) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         require(self.get(table) == Value::Table)?;
+        // A table that was emptied is as much work as a full one.
+        self.shared.count_call(false);
+        self.spend(0)?;
         let key = self.push(Value::Nil)?;
         // This makes room for the value.
         self.push(Value::Nil)?;
@@ -702,10 +713,7 @@ unsafe extern "C-unwind" fn hook(state: *mut lua_State, event: *mut c::lua_Debug
     unsafe {
         let shared = Shared::of(state);
         let (is_call, interval) = ((*event).event == c::LUA_HOOKCALL, shared.meter.interval());
-        shared.calls.set(shared.calls.get() + 1);
-        if !is_call || shared.calls.get() >= interval {
-            shared.read_clock();
-        }
+        shared.count_call(!is_call);
         let is_over = shared.spend(if is_call { STEPS_PER_CALL } else { interval as u64 }).is_err();
         if is_over {
             c::lua_pushnil(state);

@@ -43,7 +43,7 @@ pub(crate) mod fuzz;
 mod tests;
 
 use super::budget::Budget;
-use super::reply::{Reply, Version};
+use super::reply::Reply;
 
 /// A script, with its SHA-1 in lower-case hex.
 #[derive(Clone, Copy)]
@@ -89,7 +89,6 @@ pub fn compile(script: Script<'_>, budget: &mut Budget) -> Result<(), String> {
 pub fn run(
     script: Script<'_>,
     keys_and_arguments: [&[&[u8]]; 2],
-    _version: Version,
     world: &mut dyn World,
 ) -> Result<Reply, String> {
     interpreter::with(|interpreter| interpreter.run(script, keys_and_arguments, world))
