@@ -118,11 +118,10 @@ impl<'a> OlderCalls<'a> {
 
 /// Appends the calls for a command. An `Err` has the text of the error reply.
 fn translate(words: &[&[u8]], calls: &mut Vec<u8>) -> Result<Shape, String> {
-    let mut push =
-        |call: Call<'_>| match call.names.iter().all(|of| of.len() <= CALL_NAME_BYTES_MAX) {
-            true => Ok(call.encode(calls)),
-            false => Err(OLDER),
-        };
+    let mut push = |call: Call<'_>| {
+        let fits = call.names.iter().all(|name| name.len() <= CALL_NAME_BYTES_MAX);
+        fits.then(|| call.encode(calls)).ok_or(OLDER)
+    };
     if let Some(evaluation) = Evaluation::of(words).transpose()? {
         let call = evaluation.call(Known::of_hash(evaluation.hash).ok_or(OLDER)?)?;
         push(call)?;

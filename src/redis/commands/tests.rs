@@ -253,7 +253,7 @@ fn damaged_items_cause_no_panic_and_a_failed_command_changes_nothing() {
     let dump = |draft: &mut Draft, keys: [_; 2]| format!("{:?}", keys.map(|of| draft.value(of)));
     for command in all().cycle().take(24_000) {
         let mut line = vec![command.name, "a"];
-        let length = command.arity.abs() as usize + bench.below(2) * bench.below(3);
+        let length = command.arity.unsigned_abs() as usize + bench.below(2) * bench.below(3);
         line.resize_with(length, || words[bench.below(words.len())]);
         let values = [(); 2].map(|()| {
             let mut item = || ["12345678", ""][bench.below(2)].to_owned() + words[bench.below(9)];

@@ -2,7 +2,7 @@
 
 use super::{Script, World, hash_of, run};
 use crate::redis::budget::Budget;
-use crate::redis::reply::{Reply, Version};
+use crate::redis::reply::Reply;
 
 /// The steps of one input.
 const STEPS: u64 = 200_000;
