@@ -178,14 +178,6 @@ class Client:
         return first
 
 
-def remove_scattered(client: Client) -> None:
-    """Half of a long sliding window expires at once. That must fit one entry of the log."""
-    for first in range(0, 50_000, 500):
-        client("ZADD", "window", *(word for at in range(first, first + 500) for word in (at % 2, f"{at:06}")))
-    assert client("ZREMRANGEBYSCORE", "window", 0, 0) == b":25000"
-    client("ZMSCORE", "window", *(f"{at:06}" for at in range(0, 50_000, 99)))
-
-
 def run(nodes: Sequence[Server], calls: int) -> None:
     errors, compared, unit = 0, 0, 1 if len(nodes) == 1 else 1000
     for version, is_large in (2, False), (3, False), (2, True), (3, True):
@@ -202,7 +194,6 @@ def run(nodes: Sequence[Server], calls: int) -> None:
             last("SELECT", database)
             names = last("KEYS", "*")[1:]
             compare(["DBSIZE"], b":%d" % len(names), last.both[1]("DBSIZE"))
-    remove_scattered(last)
     finish()
     assert errors < compared / 2, f"{errors} of the replies are errors"
     print(f"{compared} equal replies on {len(nodes)} of our nodes, {errors} of them errors")

@@ -300,6 +300,19 @@ fn a_command_on_one_element_of_a_large_key_takes_few_steps() {
     assert!(steps < 200_000, "{steps}");
 }
 
+/// When many members of a sliding window expired at once, their splices were too much for an entry
+/// of the log, and so were those of each later call.
+#[test]
+fn the_log_gets_a_bit_for_each_member_when_scattered_ones_are_removed() {
+    let (bench, mut changes) = (Bench::new(), Vec::new());
+    bench.fill("zadd z", 4000, |at| format!("{} {at:04}", at % 2));
+    bench.draft(|draft| {
+        assert_eq!(run(draft, "zremrangebyscore z 0 0"), Ok(Reply::Integer(2000)));
+        draft.finish(&mut changes)
+    });
+    assert_eq!(changes[0].splices.as_ref().map(Vec::len), Some(4000 / 8 + 2 * 20));
+}
+
 #[test]
 fn a_scan_shows_each_key_once_and_is_short_in_a_small_store() {
     let bench = Bench::new();
