@@ -98,11 +98,13 @@ pub fn general(number: f64, digits: usize) -> String {
     if (1.0..1e13).contains(&number) && (14..=17).contains(&digits) {
         return fixed(number, digits);
     }
-    let text = format!("{number:.*e}", digits.saturating_sub(1));
-    let Some((front, exponent)) = text.split_once('e') else { return text.to_ascii_lowercase() };
-    let exponent: i64 = exponent.parse().unwrap_or(0);
+    let text = format!("{:.*e}", digits.saturating_sub(1), number.abs());
     let sign = if number.is_sign_negative() { "-" } else { "" };
-    let figures = front.replace(['-', '.'], "");
+    let Some((front, exponent)) = text.split_once('e') else {
+        return [sign, &text.to_ascii_lowercase()].concat();
+    };
+    let exponent: i64 = exponent.parse().unwrap_or(0);
+    let figures = front.replace('.', "");
     let (whole, fraction, end) = match exponent {
         -4..0 => ("0", "0".repeat(exponent.unsigned_abs() as usize - 1) + &figures, String::new()),
         0.. if exponent < figures.len() as i64 => {
@@ -260,6 +262,8 @@ mod tests {
         assert_eq!(numbers.map(|number| general(number, 17)).join(" "), long);
         let short = "0 -0 3 -2.5 0.1 1e-05 0.00025 1e+17 1798234971.9512 inf";
         assert_eq!(numbers.map(|number| general(number, 14)).join(" "), short);
+        let odd = [f64::NEG_INFINITY, f64::NAN.copysign(1.0), f64::NAN.copysign(-1.0)];
+        assert_eq!(odd.map(|number| general(number, 17)), ["-inf", "nan", "-nan"]);
     }
 
     #[test]
