@@ -1,5 +1,6 @@
 //! What a key of the store holds, as a value and as bytes. Snapshots and the log contain these bytes.
 
+use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
@@ -63,14 +64,22 @@ pub struct Value {
 /// One key of the store. Most take a single allocation.
 #[derive(Clone, Debug)]
 pub struct StoreEntry {
-    /// [`FIXED_BYTES`], the label's numbers, the name, and the packed items if they are few.
-    head: Arc<[u8]>,
-    rest: Option<Arc<Rest>>,
+    body: Body,
     pub(super) expires_at: i64,
     /// Its place in its page. The store sets it.
     pub(super) order: u32,
     /// Only later clears can have deleted it. Snapshots do not have this.
     pub(super) survived: ClearId,
+}
+
+const _: () = assert!(size_of::<StoreEntry>() <= 32);
+
+/// Both begin with the *head*: [`FIXED_BYTES`], the label's numbers, the name, and the packed items if
+/// they are few.
+#[derive(Clone, Debug)]
+enum Body {
+    Short(Box<[u8]>),
+    Long(Arc<(Box<[u8]>, Rest)>),
 }
 
 #[derive(Clone, Debug)]
@@ -98,14 +107,29 @@ impl StoreEntry {
     }
 
     fn of_parts(head: &[u8], rest: Option<Rest>, expires_at: i64) -> Self {
-        let (head, rest) = (head.into(), rest.map(Arc::new));
-        Self { head, rest, expires_at, order: 0, survived: ClearId::default() }
+        let body = match rest {
+            None => Body::Short(head.into()),
+            Some(rest) => Body::Long(Arc::new((head.into(), rest))),
+        };
+        Self { body, expires_at, order: 0, survived: ClearId::default() }
+    }
+
+    fn head(&self) -> &[u8] {
+        match &self.body {
+            Body::Short(head) => head,
+            Body::Long(long) => &long.0,
+        }
+    }
+
+    fn rest(&self) -> Option<&Rest> {
+        if let Body::Long(long) = &self.body { Some(&long.1) } else { None }
     }
 
     /// The label's numbers, the name and the packed items.
     fn parts(&self) -> [&[u8]; 3] {
-        let (label, rest) = self.head[FIXED_BYTES..].split_at(self.head[3].into());
-        let (name, packed) = rest.split_at(u16::from_le_bytes([self.head[4], self.head[5]]).into());
+        let (label, rest) = self.head()[FIXED_BYTES..].split_at(self.head()[3].into());
+        let (name, packed) =
+            rest.split_at(u16::from_le_bytes([self.head()[4], self.head()[5]]).into());
         [label, name, packed]
     }
 
@@ -116,12 +140,12 @@ impl StoreEntry {
 
     /// The number of its database.
     pub fn database(&self) -> u8 {
-        self.head[2]
+        self.head()[2]
     }
 
     /// The project whose script changed it last, or 0.
     pub fn project(&self) -> u8 {
-        self.head[1]
+        self.head()[1]
     }
 
     /// What operators are told.
@@ -141,31 +165,29 @@ impl StoreEntry {
     /// # Errors
     /// It has the form of data format 3, and must be converted.
     pub fn value(&self) -> Result<Value, &OldValue> {
-        let items = match self.rest.as_deref() {
+        let items = match self.rest() {
             Some(Rest::Old(old)) => return Err(old),
             Some(Rest::Items(items)) => items.clone(),
             None => Items::of_packed(self.parts()[2]).unwrap_or_default(),
         };
-        let kind = Kind::of_number(self.head[0]).unwrap_or(Kind::String);
+        let kind = Kind::of_number(self.head()[0]).unwrap_or(Kind::String);
         Ok(Value { kind, items, expires_at: self.expires_at, label: self.label() })
     }
 
     /// Its old value. Unlike a clone of it, this can be changed without a copy.
-    pub(super) fn take_old(&mut self) -> Option<OldValue> {
-        match Arc::unwrap_or_clone(self.rest.take()?) {
-            Rest::Old(old) => Some(old),
-            Rest::Items(_) => None,
-        }
+    pub(super) fn into_old(self) -> Option<OldValue> {
+        let Body::Long(long) = self.body else { return None };
+        if let Rest::Old(old) = Arc::unwrap_or_clone(long).1 { Some(old) } else { None }
     }
 
     /// Whether its items are a part of its head, so that it is cheap to copy.
     pub fn is_short(&self) -> bool {
-        self.rest.is_none()
+        self.rest().is_none()
     }
 
     /// Its first item, which is all that a string has.
     pub fn text(&self) -> &[u8] {
-        match self.rest.as_deref() {
+        match self.rest() {
             Some(Rest::Items(items)) => items.get(0),
             _ => unpack(&mut self.parts()[2]).map(|(item, _)| item),
         }
@@ -212,18 +234,18 @@ impl StoreEntry {
 
     /// About the memory that it takes.
     pub fn bytes(&self) -> u64 {
-        let beside = match self.rest.as_deref() {
+        let beside = match self.rest() {
             None => 0,
             Some(Rest::Items(items)) => ENTRY_BYTES + items.size() + items.size() / 2,
             Some(Rest::Old(old)) => return old.bytes(self.name()),
         };
-        (ENTRY_BYTES + self.head.len() + beside) as u64
+        (ENTRY_BYTES + self.head().len() + beside) as u64
     }
 
     /// Appends the entry's bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let [_, name, packed] = self.parts();
-        let items = match self.rest.as_deref() {
+        let items = match self.rest() {
             Some(Rest::Old(old)) => {
                 return frozen::encode(out, name, old, self.expires_at, self.label());
             }
@@ -239,7 +261,7 @@ impl StoreEntry {
     /// Appends all but the items.
     pub(super) fn encode_front(&self, out: &mut Vec<u8>) {
         let [label, name, _] = self.parts();
-        out.extend_from_slice(&self.head[..4]);
+        out.extend_from_slice(&self.head()[..4]);
         out.extend_from_slice(label);
         put_name(out, name);
         out.extend(self.expires_at.to_le_bytes());

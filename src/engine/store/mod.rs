@@ -291,9 +291,9 @@ impl Store {
         let mut open = [0, 1].map(|at| {
             let name = call.names[at];
             let entry = (at < count).then(|| self.take(self.place(0, name), 0, name)).flatten();
-            let old = entry.filter(|entry| entry.is_live(now.time)).and_then(|mut entry| {
+            let old = entry.filter(|entry| entry.is_live(now.time)).and_then(|entry| {
                 (found, bytes, labels[at]) = (found + 1, bytes + entry.bytes(), entry.label());
-                Some(OldEntry { value: entry.take_old()?, expires_at: entry.expires_at })
+                Some(OldEntry { expires_at: entry.expires_at, value: entry.into_old()? })
             });
             OpenKey::new(old, now.time)
         });

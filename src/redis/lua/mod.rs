@@ -81,8 +81,7 @@ pub fn compile(script: Script<'_>, budget: &mut Budget) -> Result<(), String> {
     interpreter::with(|interpreter| interpreter.compile(script, budget).map(drop))
 }
 
-/// Runs a script. The result means nothing if the budget is exceeded. It is the same for each
-/// version of the protocol: [`Reply::write`] makes the difference.
+/// Runs a script. The result means nothing if the budget is exceeded.
 ///
 /// # Errors
 /// It does not compile, so it has not begun. This is Redis' error for the client.
