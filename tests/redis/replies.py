@@ -5,15 +5,11 @@ Both read a clock that only this test moves. Tollkeeper's callers have clocks th
 hour, which must change nothing. In turns with them comes the same script with one more byte, which
 runs as Lua. $CALLS is the number of calls of each script.
 """
-import os
-import random
-from typing import Any
-
 from calls import call
-from servers import Tollkeeper, scripts
+from servers import *
 from twins import clock, compare, finish, reference
 
-CALLS = int(os.environ.get("CALLS", "10000"))
+CALLS = int(os.environ.get("CALLS", 10_000))
 DUMP = """
 local all, commands = {}, {string = {'get'}, hash = {'hgetall'}, list = {'lrange', 0, -1}, none = {'exists'}}
 for index, key in ipairs(KEYS) do
@@ -32,19 +28,19 @@ pick = random.choice
 redis, ours = reference(), Tollkeeper()
 
 
-def pass_time() -> None:
+def pass_time():
     # A step to the next quarter of a second can land exactly on the end of a window.
     clock[0] += pick([0, 0, 0, 250_000 - clock[0] % 250_000, random.randrange(100_000)])
     clock[0] += 3_000_000 * (random.random() < 0.01)
 
 
-def both(*words: object) -> Any:
+def both(*words):
     expected = redis(*words)
     compare(words, expected, ours(*words))
     return expected
 
 
-def run(row: tuple[Any, ...], key: str, is_odd: bool) -> str:
+def run(row, key, is_odd):
     sha, program, _, first, _, text = row
     start = pick([["EVALSHA", sha], ["EVAL", text], ["EVAL", text + b" "]])
     is_trusted = "moving-read" in program or start[1] == text + b" "

@@ -10,9 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 from hashes import NPM, TABLE, scripts_in
 
@@ -27,16 +25,16 @@ signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 PORTS = iter(random.sample(range(10000, 20000), 1000))
 
 
-def is_open(port: int) -> bool:
+def is_open(port):
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def free_port() -> int:
+def free_port():
     return next(port for port in PORTS if not is_open(port))
 
 
-def until(what: object, attempt: Callable[[], Any]) -> Any:
+def until(what, attempt):
     for _ in range(1200):
         try:
             if found := attempt():
@@ -47,31 +45,27 @@ def until(what: object, attempt: Callable[[], Any]) -> Any:
     sys.exit(f"gave up waiting for {what}")
 
 
-def spawn(*command: object, **options: Any) -> Any:
+def spawn(*command, **options):
     process = subprocess.Popen(map(str, command), **{"stdout": subprocess.DEVNULL, "cwd": TEMP, **options})
     atexit.register(lambda: (process.kill(), process.wait()))
     return process
 
 
-def tollkeeper(*words: object) -> str:
+def tollkeeper(*words):
     return subprocess.run([BINARY, *map(str, words)], check=True, capture_output=True, text=True).stdout
 
 
 class Server:
     """Call it to send a command. Replies keep their types: `:1`, `$1`, `+OK`, `-ERR …`, or a list."""
 
-    port: int
-    command: list[object]
-    file: Any
-
-    def start(self, **options: Any) -> None:
+    def start(self, **options):
         self.process, self.file = spawn(*self.command, stderr=subprocess.DEVNULL, **options), None
 
-    def stop(self, how: int = signal.SIGKILL) -> None:
+    def stop(self, how=signal.SIGKILL):
         self.process.send_signal(how)
         self.process.wait()
 
-    def __call__(self, *words: Any) -> Any:
+    def __call__(self, *words):
         if not self.file:
             connect = lambda: socket.create_connection(("127.0.0.1", self.port), 60)
             self.file = until(self.command, connect).makefile("rwb")
@@ -80,7 +74,7 @@ class Server:
         self.file.flush()
         return self.read()
 
-    def read(self) -> Any:
+    def read(self):
         line = self.file.readline().decode()[:-2]
         if line[0] in "*%":
             return [self.read() for _ in range(int(line[1:]) * (1 + (line[0] == "%")))]
@@ -90,7 +84,7 @@ class Server:
 
 
 class Redis(Server):
-    def __init__(self, *more: object, port: int | None = None, program: str = "redis-server", **options: Any) -> None:
+    def __init__(self, *more, port=None, program="redis-server", **options):
         self.port = port or free_port()
         config = Path(tempfile.mkdtemp(dir=TEMP), "redis.conf")
         config.write_text(f'port {self.port}\nbind 127.0.0.1\nsave ""\ndir {config.parent}\n')
@@ -100,7 +94,7 @@ class Redis(Server):
 
 
 class Tollkeeper(Server):
-    def __init__(self, *more: object, port: int | None = None, **options: Any) -> None:
+    def __init__(self, *more, port=None, **options):
         self.port, self.admin = port or free_port(), f"127.0.0.1:{free_port()}"
         self.binary = f"127.0.0.1:{free_port()}"
         self.command = [BINARY, "serve", "--listen", self.binary, "--admin", self.admin, "--workers", 1,
@@ -109,11 +103,11 @@ class Tollkeeper(Server):
         if "--cluster" not in more:
             self("PING")
 
-    def ask(self, *words: object) -> str:
+    def ask(self, *words):
         return tollkeeper(*words, "--admin", self.admin)
 
 
-def cluster(*more: object) -> list[Tollkeeper]:
+def cluster(*more):
     nodes, members = [], []
     for number in 1, 2, 3:
         peer, data = f"127.0.0.1:{free_port()}", tempfile.mkdtemp(dir=TEMP)

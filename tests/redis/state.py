@@ -1,13 +1,10 @@
 """Follows keys of each type, databases and a loaded script through a cluster's log, snapshots, a backup
 and a restart, and the keys of known scripts into reports."""
 import json
-import signal
-from typing import Any
-
-from hashes import TABLE
-from servers import TEMP, Tollkeeper, cluster, tollkeeper, until
 
 import redis
+
+from servers import *
 
 HASHES = {line.split()[1]: line[:40] for line in TABLE.read_text().splitlines()}
 MANY = [f"{number:03}" for number in range(300)]
@@ -24,12 +21,12 @@ TYPES: list[tuple[list[object], list[object], object]] = [
 ]
 
 
-def used(node: Tollkeeper) -> dict[str, object]:
+def used(node):
     report = json.loads(node.ask("usage", "redis", "key=limit", "--json"))
     return {of["key"]["key"]: (of["limit"], of["used"], of["of"]) for of in report["limits"]}
 
 
-def decided(node: Tollkeeper, *words: object) -> Any:
+def decided(node, *words):
     # A starved machine may hold an election. All these calls come to the same if they are repeated.
     return until(words, lambda: not str(reply := node(*words)).startswith("-CLUSTERDOWN") and [reply])[0]
 
