@@ -41,6 +41,9 @@ def megabytes(server: Server, commands: list[str]) -> tuple[float, float]:
             for _ in range(len(numbers) * len(commands)):
                 assert (reply := replies.readline()).startswith((b":", b"+")), reply
     assert server("DBSIZE") == f":{KEYS}"
+    if isinstance(server, Redis):
+        # Its allocator would give freed pages back only after some seconds.
+        server("MEMORY", "PURGE")
     full = resident(server)
     server.stop()
     return full, full - empty

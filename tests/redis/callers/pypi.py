@@ -63,7 +63,7 @@ def rest_framework(url: str, key: str, limit: int, seconds: int) -> Ask:
     # This import reads the settings.
     from rest_framework.throttling import SimpleRateThrottle
 
-    class Throttle(SimpleRateThrottle):
+    class Throttle(SimpleRateThrottle):  # type: ignore[misc]
         cache, rate = RedisCache(url + "/1", {}), f"{limit}/day"
 
         def get_cache_key(self, *_: object) -> str:
@@ -143,10 +143,10 @@ def own(file: str, url: str, key: str, limit: int, seconds: int) -> Ask:
     script = connection.register_script((Path(__file__).parent.parent / file).read_text())
 
     def ask() -> bool | int:
-        arguments = [limit, limit / seconds, 1] if file == "bucket.lua" else [limit, seconds * 1000, uuid.uuid4().hex]
+        arguments: list[Any] = [limit, limit / seconds, 1] if file == "bucket.lua" else [limit, seconds * 1000, uuid.uuid4().hex]
         # A pipeline sends SCRIPT EXISTS, loads what is missing, and calls the script in MULTI.
         allowed, remaining, *_ = script([key], arguments, connection.pipeline()).execute()[0]
-        return allowed == 1 and remaining
+        return bool(allowed) and int(remaining)
     return ask
 
 
@@ -178,7 +178,8 @@ SETUPS: dict[str, tuple[Any, ...]] = {
 @functools.cache
 def limiter(name: str, port: int, *quota: object) -> Ask:
     make, *options = SETUPS[name]
-    return make(*options, f"redis://127.0.0.1:{port}", *quota)
+    ask: Ask = make(*options, f"redis://127.0.0.1:{port}", *quota)
+    return ask
 
 
 def answer(*setup: object) -> bool | int | str:
