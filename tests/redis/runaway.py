@@ -17,7 +17,7 @@ from statistics import median
 from servers import Tollkeeper, cluster, tollkeeper
 
 ROUNDS, SECONDS, RATE = int(os.environ.get("ROUNDS", "5")), 2, 1000
-# The budget is a second. The rest is for the first try, the log and a busy machine.
+# The budget is 0.3 s. The rest is for the first try, the log and a busy machine.
 SECONDS_MAX = 2
 WRITES = "redis.call('SET', 'new', 1) redis.call('INCR', 'old') redis.call('DEL', 'kept') "
 SLOW = "string.rep('a', 200), string.rep('.-', 12) .. 'b'"

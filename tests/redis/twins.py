@@ -48,6 +48,9 @@ class Connection:
         kind, rest = line[:1], line[1:]
         if not line:
             sys.exit("the server has closed the connection")
+        if kind == b"-":
+            # Our errors are UTF-8, and keep the blanks for a line break at their end.
+            return line.decode(errors="replace").rstrip(" ").encode()
         if kind in b"*~%" and rest != b"-1":
             return [kind, *(self.read() for _ in range(int(rest) * (1 + (kind == b"%"))))]
         return kind + self.file.read(int(rest) + 2)[:-2] if kind in b"$=" and rest != b"-1" else line
