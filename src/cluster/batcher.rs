@@ -309,8 +309,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             return false;
         };
         let now = self.proposals.applied().now.advanced_to(leading.stamper.now(raw));
-        let are_all_new = self.host.state().store().links().0 > 0
-            || least_rules(&self.raft, &*self.links, &*self.host) >= UNITS_RULES;
+        let are_all_new = least_rules(&self.raft, &*self.links, &*self.host) >= UNITS_RULES
+            || self.host.state().store().links().0 > 0;
         let node = (&self.host, &self.proposals);
         let clocks = Arc::clone(&self.clocks);
         let clock = move || now.after(Nanos::new(clocks.read().raw.saturating_sub(raw)));

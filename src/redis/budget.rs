@@ -32,6 +32,11 @@ pub const SCRIPT_BYTES_MAX: usize = 8 << 20;
 /// The clock is read once in so many steps, so a usual command never reads it.
 const STEPS_PER_READING: u64 = 2_000;
 
+/// Long work offers its processor to others after the first time, and then this often. Otherwise a
+/// thread that wakes for a check of a policy can wait for milliseconds, whatever its priority.
+const FIRST_YIELD_NANOS: u64 = 500_000;
+const YIELD_NANOS: u64 = 30_000;
+
 /// No work takes longer between two readings. The thread has not run, and that is not the command's fault.
 const NANOS_PER_READING_MAX: u64 = 100_000_000;
 
@@ -57,6 +62,8 @@ pub struct Budget {
     /// The raw time of the last reading.
     read_at: Option<u64>,
     next_reading: u64,
+    /// It yields once it has taken so many nanoseconds.
+    next_yield: u64,
     exceeded: Option<Exceeded>,
 }
 
@@ -68,7 +75,7 @@ impl Budget {
 
     /// All that a command may use.
     pub fn full() -> Self {
-        Self { nanos_max: NANOS_MAX, ..Self::of_steps(STEPS_MAX) }
+        Self { nanos_max: NANOS_MAX, next_yield: FIRST_YIELD_NANOS, ..Self::of_steps(STEPS_MAX) }
     }
 
     /// So many steps, with all the memory and any time.
@@ -81,6 +88,7 @@ impl Budget {
             nanos: 0,
             read_at: None,
             next_reading: STEPS_PER_READING,
+            next_yield: u64::MAX,
             exceeded: None,
         }
     }
@@ -104,7 +112,14 @@ impl Budget {
     pub fn read_clock(&mut self) {
         self.next_reading = self.spent.saturating_add(STEPS_PER_READING);
         if self.nanos_max < u64::MAX {
-            self.handle_time(SystemClock::raw());
+            let now = SystemClock::raw();
+            self.handle_time(now);
+            if self.nanos >= self.next_yield {
+                std::thread::yield_now();
+                // On a busy machine, it gives away at most half of its time.
+                let given = SystemClock::raw().saturating_sub(now);
+                self.next_yield = self.nanos + 2 * given + YIELD_NANOS;
+            }
         }
     }
 
