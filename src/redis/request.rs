@@ -4,7 +4,7 @@
 //! A request is a row of *units*: single commands and transactions, each of which is atomic. An answer
 //! is a row of *notes*, with one reply for each of the first units. The others must be sent again.
 
-use crate::engine::store::QuotaUsage;
+use crate::engine::store::{DATABASES, QuotaUsage};
 
 use super::reply::Version;
 
@@ -43,11 +43,11 @@ impl<'a> Unit<'a> {
 
     /// Takes a unit from the front of a request.
     pub fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
-        let [flags, database] = take(bytes)?;
+        let [flags, database] = take(bytes).filter(|[_, database]| *database < DATABASES)?;
         Some(Self { flags, database, watched: take_bytes(bytes)?, commands: take_bytes(bytes)? })
     }
 
-    /// The units of a request, up to the first that is not whole.
+    /// The units of a request, up to the first that is not valid.
     pub fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
         core::iter::from_fn(move || Self::decode(&mut bytes))
     }

@@ -31,7 +31,9 @@ const RULES: [&str; 4] = [
     "local ok, value = pcall(cmsgpack.unpack, ARGV[1])
      if not ok then return 1 end
      local packed = cmsgpack.pack(value)
-     local again = cmsgpack.unpack(packed)
+     local ok, again = pcall(cmsgpack.unpack, packed)
+     -- As in Redis, a key that lies too deep is packed as nil.
+     if not ok then return again:find('index is nil') end
      if type(value) == 'table' then return type(again) == 'table' end
      return value == again or value ~= value",
     "local pattern, text = ARGV[2], ARGV[3]
