@@ -171,6 +171,9 @@ impl StoreEntry {
             None => Items::of_packed(self.parts()[2]).unwrap_or_default(),
         };
         let kind = Kind::of_number(self.head()[0]).unwrap_or(Kind::String);
+        // Only a list can have long rows of equal items. Commands would never end on such damage.
+        let is_sound = kind == Kind::List || items.len() <= items.size();
+        let items = if is_sound { items } else { Items::default() };
         Ok(Value { kind, items, expires_at: self.expires_at, label: self.label() })
     }
 
