@@ -226,14 +226,13 @@ fn the_python_client_agrees_with_the_server() {
 #[test]
 fn invalid_redis_commands_get_an_error() {
     let daemon = serve(&[]);
-    let long = "x".repeat(40_000);
-    let huge = format!("*2\r\n$4\r\nECHO\r\n$40000\r\n{long}\r\n");
+    let long = "x".repeat(262_144);
     for (bytes, expected) in [
         ("*99999999\r\n", "-ERR Protocol error: invalid multibulk length\r\n"),
         ("*-5\r\nPING\r\nQUIT\r\n", "+PONG\r\n+OK\r\n"),
         ("*1\r\n$99999999999\r\n", "-ERR Protocol error: invalid bulk length\r\n"),
-        (&huge, "-ERR Protocol error: invalid bulk length\r\n"),
-        (&long, "-ERR Protocol error: a command has at most 32768 bytes\r\n"),
+        ("*2\r\n$4\r\nECHO\r\n$262145\r\n", "-ERR Protocol error: invalid bulk length\r\n"),
+        (&long, "-ERR Protocol error: a command has at most 262144 bytes\r\n"),
         ("GET / HTTP/1.1\r\nHost: x\r\n", "-ERR wrong number of arguments for 'get'"),
         ("\x16\x03\x01\x02\r\nQUIT\r\n", "-ERR unknown command"),
     ] {
