@@ -203,6 +203,7 @@ mod tests {
             policy_version: String::new(),
             error: None,
             from_memory: false,
+            permit_expires_after_ms: None,
         }
     }
 

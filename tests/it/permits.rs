@@ -3,10 +3,14 @@
 
 use std::time::Duration;
 
+use serde_json::{Value, json};
 use tollkeeper_protocol::client::{CheckArgs, Client, ClientError, OnUnavailable, Options};
 use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::status::{Code, Decision, Retry};
 
+use crate::fleet::Fleet;
+use crate::frontends::serve_policy;
+use crate::http;
 use crate::support::{Daemon, Directory, PATIENCE};
 
 const POLICY: &str = r#"
@@ -49,6 +53,39 @@ fn another_process_can_release_a_permit() {
     assert_eq!(guessed.json()[0]["units"], 0);
     assert_eq!(daemon.ask(&["reset", "jobs", "/run", "key=k"]).code, 0);
     assert_eq!(check().json()[0]["limits"][0]["remaining"], 1);
+}
+
+#[test]
+fn a_permit_is_renewed_over_http() {
+    let directory = Directory::new("permits-http");
+    let daemon = serve_policy(&directory.write("policy.toml", POLICY), &[]);
+    let post = |path, body: Value| http::post(daemon.serves("http"), path, &body.to_string());
+    let check = json!({"api": "jobs", "method": "GET", "path": "/", "attributes": {"key": "k"}});
+    assert!(post("/v1/peek", check.clone()).json().get("permit_expires_after_ms").is_none());
+    let allowed = post("/v1/check", check).json();
+    assert_eq!(allowed["permit_expires_after_ms"], 600_000);
+    let permit = &allowed["permit"];
+    let renew = |lease: u64| post("/v1/renew", json!({"permit": permit, "lease_ms": lease}));
+    assert_eq!(renew(900_000).json(), json!({"held": true, "expires_after_ms": 900_000}));
+    for lease in [0, u64::MAX] {
+        assert_eq!(renew(lease).error().0, "BAD_LIMIT");
+    }
+    assert_eq!(post("/v1/renew", json!({"permit": permit})).json()["expires_after_ms"], 600_000);
+    assert_eq!(post("/v1/release", json!({"permit": permit})).json()["units"], 1);
+    assert_eq!(renew(1000).json(), json!({"held": false, "expires_after_ms": 0}));
+}
+
+#[test]
+fn without_a_majority_a_release_over_http_says_that_it_failed() {
+    let mut fleet = Fleet::plan("permits-quorum", POLICY, 3);
+    fleet.flags = vec!["--http".into(), "127.0.0.1:0".into()];
+    fleet.init(3);
+    fleet.kill(1);
+    fleet.kill(2);
+    let body = json!({"permit": "0".repeat(32)}).to_string();
+    for path in ["/v1/release", "/v1/renew"] {
+        assert_eq!(http::post(fleet.node(0).serves("http"), path, &body).status, 503, "{path}");
+    }
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! The routes by which clients charge counters: checks, batches of them, reports, adjustments and
-//! releases. The gateways' port has all of them, the operators' port only checks and peeks.
+//! The routes by which clients charge counters: checks, batches of them, reports and adjustments.
+//! The gateways' port has all of them, the operators' port only checks and peeks.
 
 use std::sync::Arc;
 
@@ -8,8 +8,6 @@ use hyper::header::{HeaderName, HeaderValue};
 use serde_json::{Value, json};
 
 use crate::engine::charge::Amend;
-use crate::engine::hex;
-use crate::engine::permit::PermitId;
 use crate::engine::quota::UNITS_MAX;
 use crate::policy::{Handle, Limit, Request, RequestPart, Rights, version_text};
 use crate::service::{Batch, Intent, ItemOutcome, SharedDecider};
@@ -22,7 +20,7 @@ use super::response::{HttpError, HttpResponse, HttpResult, respond_json, respond
 use super::router::HttpRequest;
 
 /// The most checks, or permits, of one body.
-const ITEMS_MAX: usize = 64;
+pub(super) const ITEMS_MAX: usize = 64;
 
 /// Header that asks the gateway for a report once the request is answered.
 const REPORT: HeaderName = HeaderName::from_static("x-toll-report");
@@ -192,36 +190,4 @@ pub(super) async fn adjust<P: Decides>(port: &P, request: HttpRequest) -> HttpRe
     let add = |limit| batch.amend(handle, &part, limit, change, None);
     let items: Vec<usize> = limits.into_iter().map(add).collect();
     amend(batch, handle, &items).await
-}
-
-/// Releases permits: `{"permit": "…"}` or `{"permits": ["…", …]}`.
-pub(super) async fn release<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
-    let mut fields = Fields::parse(&request.body)?.only(&["permit", "permits"])?;
-    let permits = match (fields.take("permit"), fields.take("permits")) {
-        (Some(one), None) => vec![one],
-        (None, Some(Value::Array(several))) if several.len() <= ITEMS_MAX => several,
-        (None, Some(Value::Array(several))) => {
-            let found = several.len();
-            let message = format!("`permits` must have at most {ITEMS_MAX} items, but has {found}");
-            return Err(HttpError::bad_request("TOO_MANY_ITEMS", message));
-        }
-        _ => {
-            let message = "a release needs either a `permit`, or an array of `permits`";
-            return Err(HttpError::bad_request("BAD_REQUEST", message));
-        }
-    };
-    let ids: Vec<PermitId> = permits.iter().map(permit_id).collect::<Result<_, _>>()?;
-    let mut batch = Batch::new(port.decider());
-    let items: Vec<usize> = ids.into_iter().map(|id| batch.release(id)).collect();
-    batch.decide().await;
-    let units = items.into_iter().map(|item| match batch.outcome(item) {
-        ItemOutcome::Released(units) => units,
-        _ => 0,
-    });
-    Ok(respond_json(&json!({ "units": units.sum::<u64>() })))
-}
-
-fn permit_id(value: &Value) -> Result<PermitId, HttpError> {
-    let id = value.as_str().and_then(|text| hex::parse(text.as_bytes())).map(PermitId);
-    id.ok_or_else(|| wrong_field("permit", value, "32 hexadecimal digits"))
 }

@@ -12,7 +12,8 @@
 //! | `response` | writes answers and errors |
 //! | `check_request`, `usual_check`, `json` | read a check from JSON. Pure |
 //! | `old_names` | accepts the routes and fields of release 4ba7ea8. Pure |
-//! | `checks` | has checks, adjustments and releases decided |
+//! | `checks` | has checks, reports and adjustments decided |
+//! | `permits` | releases and renews permits |
 //! | `report` | writes the answer to a check as JSON |
 //! | `words` | writes durations, sizes and counts for people. Pure |
 
@@ -41,6 +42,8 @@ mod json;
 mod old_names;
 
 mod checks;
+
+mod permits;
 
 mod reservations;
 

@@ -40,6 +40,9 @@ pub struct CheckReport {
     /// Whether a node of a cluster allowed it from memory. Absent if not.
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub from_memory: bool,
+    /// How long the permit lasts unless it is renewed. Absent without a permit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub permit_expires_after_ms: Option<u64>,
 }
 
 /// A limit's name and window.
@@ -138,6 +141,9 @@ impl CheckReport {
         if self.from_memory {
             write_fields!(out, self: from_memory);
         }
+        if self.permit_expires_after_ms.is_some() {
+            write_fields!(out, self: permit_expires_after_ms);
+        }
         close(&mut out, b'}');
         String::from_utf8(out).unwrap_or_default()
     }
@@ -167,6 +173,7 @@ impl CheckReport {
             policy_version: version_text(batch.loaded().policy.version()),
             error: None,
             from_memory: batch.is_from_memory(index),
+            permit_expires_after_ms: None,
         };
         match batch.outcome(index) {
             ItemOutcome::Decided { decision, readings, limits } => {
@@ -204,6 +211,7 @@ impl CheckReport {
                 .map(|limit| Binding { name: String::from(&*limit.name), window: window(limit) }),
             limits: reports.collect(),
             permit: decision.permit.map(|permit| permit.id.to_string()),
+            permit_expires_after_ms: decision.permit.map(|it| it.expires_after.get() / 1_000_000),
             ..self
         }
     }
@@ -265,6 +273,7 @@ mod tests {
         fn a_report_is_written_as_serde_writes_it(
             status: u16,
             from_memory: bool,
+            permit_expires_after_ms: Option<u64>,
             limits in vec(limit(), 0..3),
             headers in btree_map(TEXT, TEXT, 0..3),
             texts in prop::array::uniform6(option::of(TEXT)),
@@ -282,6 +291,7 @@ mod tests {
                 policy_version: version_text(status.into()),
                 error: code.map(|code| ErrorReport { code, message: "why".to_owned() }),
                 from_memory,
+                permit_expires_after_ms,
             };
             prop_assert_eq!(report.to_json().contains("\"from_memory\":"), from_memory);
             prop_assert_eq!(report.to_json(), serde_json::to_string(&report).unwrap());

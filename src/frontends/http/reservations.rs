@@ -65,7 +65,7 @@ fn parse(request: &HttpRequest, known: &[&str]) -> Result<(ReservationId, Fields
     Ok((id.ok_or_else(|| wrong_field("reservation", &found, "32 hexadecimal digits"))?, fields))
 }
 
-fn lease(fields: &mut Fields) -> Result<Option<Nanos>, HttpError> {
+pub(super) fn lease(fields: &mut Fields) -> Result<Option<Nanos>, HttpError> {
     let Some(found) = fields.take("lease_ms") else { return Ok(None) };
     let millis = found.as_u64().ok_or_else(|| wrong_field("lease_ms", &found, "a whole number"))?;
     Ok(Some(Nanos::from_millis(millis)))
@@ -86,15 +86,20 @@ async fn follow_up(port: &impl Decides, step: Step, named: &[(String, u64)]) -> 
         ItemOutcome::Reservation(receipt) => {
             Ok(respond_json(&shown(receipt, named.iter().map(|(name, _)| &**name))))
         }
-        ItemOutcome::Failed(problem) => {
-            let status = match problem.is_caller_error() {
-                true => StatusCode::BAD_REQUEST,
-                false => StatusCode::SERVICE_UNAVAILABLE,
-            };
-            Err(HttpError::new(status, problem.code(), problem.to_string()))
-        }
-        _ => Err(HttpError::bad_request("INTERNAL", "the reservation was not changed")),
+        other => Err(not_changed(&other)),
     }
+}
+
+/// The error for a step of a reservation or permit that was not performed.
+pub(super) fn not_changed(outcome: &ItemOutcome<'_>) -> HttpError {
+    let ItemOutcome::Failed(problem) = outcome else {
+        return HttpError::bad_request("INTERNAL", "nothing was changed");
+    };
+    let status = match problem.is_caller_error() {
+        true => StatusCode::BAD_REQUEST,
+        false => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    HttpError::new(status, problem.code(), problem.to_string())
 }
 
 fn shown<'a>(receipt: &Receipt, meters: impl Iterator<Item = &'a str>) -> Value {

@@ -43,8 +43,8 @@ pub(crate) fn http(input: &[u8]) {
         assert_ne!(response.status(), StatusCode::NOT_FOUND, "{path}");
     };
     let paths = ["/v1/check", "/v1/peek", "/v1/batch", "/v1/adjust", "/v1/release", "/v1/report"];
-    let of_reservations = ["/v1/reserve", "/v1/prolong", "/v1/settle", "/v1/cancel"];
-    let paths = if first & 0x80 == 0 { &paths[..] } else { &of_reservations };
+    let of_leases = ["/v1/reserve", "/v1/prolong", "/v1/settle", "/v1/cancel", "/v1/renew"];
+    let paths = if first & 0x80 == 0 { &paths[..] } else { &of_leases };
     if let Some(path) = paths.get(usize::from(first & 7)) {
         let json = HeaderValue::from_static("application/json");
         let headers = [(hyper::header::CONTENT_TYPE, json)].into_iter().collect();

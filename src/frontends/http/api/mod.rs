@@ -27,6 +27,7 @@ use super::admin::health;
 use super::checks::{self, Decides};
 use super::connection::{Maxima, refuse, serve};
 use super::hosts::Hosts;
+use super::permits;
 use super::reservations;
 use super::response::HttpResult;
 use super::router::{HttpRequest, HttpRoute, Port};
@@ -55,7 +56,8 @@ impl Port for ApiPort {
         HttpRoute::post("/v1/settle", &reservations::settle::<Self>).needs(Rights::CHECK),
         HttpRoute::post("/v1/cancel", &reservations::cancel::<Self>).needs(Rights::CHECK),
         HttpRoute::post("/v1/adjust", &checks::adjust::<Self>).needs(Rights::ADJUST),
-        HttpRoute::post("/v1/release", &checks::release::<Self>).needs(Rights::PERMITS),
+        HttpRoute::post("/v1/release", &permits::release::<Self>).needs(Rights::PERMITS),
+        HttpRoute::post("/v1/renew", &permits::renew::<Self>).needs(Rights::PERMITS),
         HttpRoute::any_method("/v1/authorize/{api}", &forward_auth::authorize).needs(Rights::CHECK),
         HttpRoute::probe("/livez", &health::live::<Self>),
         HttpRoute::probe("/readyz", &ready),

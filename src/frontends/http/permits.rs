@@ -1,0 +1,62 @@
+//! The routes of permits: release and renew.
+
+use serde_json::{Value, json};
+
+use crate::engine::hex;
+use crate::engine::permit::PermitId;
+use crate::service::{Batch, ItemOutcome};
+
+use super::checks::{Decides, ITEMS_MAX};
+use super::json::{Fields, wrong_field};
+use super::reservations::{lease, not_changed};
+use super::response::{HttpError, HttpResult, respond_json};
+use super::router::HttpRequest;
+
+/// Releases permits: `{"permit": "…"}` or `{"permits": ["…", …]}`.
+pub(super) async fn release<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+    let mut fields = Fields::parse(&request.body)?.only(&["permit", "permits"])?;
+    let permits = match (fields.take("permit"), fields.take("permits")) {
+        (Some(one), None) => vec![one],
+        (None, Some(Value::Array(several))) if several.len() <= ITEMS_MAX => several,
+        (None, Some(Value::Array(several))) => {
+            let found = several.len();
+            let message = format!("`permits` must have at most {ITEMS_MAX} items, but has {found}");
+            return Err(HttpError::bad_request("TOO_MANY_ITEMS", message));
+        }
+        _ => {
+            let message = "a release needs either a `permit`, or an array of `permits`";
+            return Err(HttpError::bad_request("BAD_REQUEST", message));
+        }
+    };
+    let ids: Vec<PermitId> = permits.iter().map(permit_id).collect::<Result<_, _>>()?;
+    let mut batch = Batch::new(port.decider());
+    let items: Vec<usize> = ids.into_iter().map(|id| batch.release(id)).collect();
+    batch.decide().await;
+    let units = items.into_iter().map(|item| match batch.outcome(item) {
+        ItemOutcome::Released(units) => Ok(units),
+        other => Err(not_changed(&other)),
+    });
+    Ok(respond_json(&json!({ "units": units.sum::<Result<u64, _>>()? })))
+}
+
+/// Starts the lease of a permit again.
+pub(super) async fn renew<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+    let mut fields = Fields::parse(&request.body)?.only(&["permit", "lease_ms"])?;
+    let id = permit_id(&fields.take("permit").unwrap_or_default())?;
+    let mut batch = Batch::new(port.decider());
+    let item = batch.renew(id, lease(&mut fields)?);
+    batch.decide().await;
+    match batch.outcome(item) {
+        ItemOutcome::Renewed(left) => Ok(respond_json(&json!({
+            "held": left.is_some(),
+            "expires_after_ms": left.map_or(0, |left| left.get() / 1_000_000),
+        }))),
+        ItemOutcome::BadLease(error) => Err(HttpError::bad_request("BAD_LIMIT", error.to_string())),
+        other => Err(not_changed(&other)),
+    }
+}
+
+fn permit_id(value: &Value) -> Result<PermitId, HttpError> {
+    let id = value.as_str().and_then(|text| hex::parse(text.as_bytes())).map(PermitId);
+    id.ok_or_else(|| wrong_field("permit", value, "32 hexadecimal digits"))
+}
