@@ -33,6 +33,7 @@ mod frontends;
 mod full_table;
 mod gateways;
 mod hostile;
+mod java;
 mod join;
 mod large_policy;
 mod links;
