@@ -1,0 +1,118 @@
+package tollkeeper
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+)
+
+// Config has the settings of a [Client]. Only API is required.
+type Config struct {
+	// API is the name of an API in the policy, or "API/CLASS".
+	API string
+	// Servers has the binary port of one server, or of each node of a cluster, as "HOST:PORT".
+	// The default is 127.0.0.1:7440.
+	Servers []string
+	// Attributes tells the middleware about a request. What it returns wins over method, path and
+	// ip. An empty value is left out, because that is what [http.Header.Get] gives for a header
+	// that is missing. After an error the caller gets 500.
+	Attributes func(*http.Request) (Attributes, error)
+	// Costs tells the middleware what a request costs. After an error the caller gets 500.
+	Costs func(*http.Request) (Costs, error)
+	// Timeout is the longest wait of a call, with all its tries. The default is 2 seconds.
+	Timeout time.Duration
+	// Token is the token of a principal.
+	Token string
+	// Certs is a directory that `tollkeeper cert client` made. It turns TLS on.
+	Certs string
+	// TLS turns TLS on with your own settings, in place of Certs.
+	TLS *tls.Config
+	// WhenUnavailable applies until a server has said what the policy wants. The default is Allow.
+	WhenUnavailable Fallback
+	// Logger gets the warnings. The default is [slog.Default].
+	Logger *slog.Logger
+}
+
+// Fallback says what happens to a request without a decision.
+type Fallback string
+
+// The values of [Config.WhenUnavailable].
+const (
+	Allow Fallback = "allow"
+	Deny  Fallback = "deny"
+)
+
+// complete checks the settings, and fills in the defaults.
+func (c *Config) complete() error {
+	api, class, hasClass := strings.Cut(c.API, "/")
+	switch {
+	case !isName(api) || hasClass && !isName(class):
+		return fmt.Errorf("API must be NAME or NAME/CLASS, each of 1 to %d bytes, but is %q", nameBytesMax, c.API)
+	case c.Timeout < 0 || 0 < c.Timeout && c.Timeout < time.Millisecond:
+		return fmt.Errorf("the timeout must be at least 1ms, but is %v", c.Timeout)
+	case len(c.Token) > tokenBytesMax:
+		return fmt.Errorf("the token may have %d bytes, but has %d", tokenBytesMax, len(c.Token))
+	case c.WhenUnavailable != "" && c.WhenUnavailable != Allow && c.WhenUnavailable != Deny:
+		return fmt.Errorf("WhenUnavailable must be %q or %q, but is %q", Allow, Deny, c.WhenUnavailable)
+	case c.Certs != "" && c.TLS != nil:
+		return errors.New("set Certs or TLS, but not both")
+	}
+	for _, server := range c.Servers {
+		host, port, _ := net.SplitHostPort(server)
+		if number, err := strconv.ParseUint(port, 10, 16); err != nil || number == 0 || strings.ContainsAny(host, " /,") {
+			return fmt.Errorf("a server must be HOST:PORT, but is %q", server)
+		}
+	}
+	if len(c.Servers) == 0 {
+		c.Servers = []string{"127.0.0.1:7440"}
+	}
+	if c.Timeout == 0 {
+		c.Timeout = 2 * time.Second
+	}
+	if c.Certs != "" {
+		var err error
+		if c.TLS, err = readCerts(c.Certs); err != nil {
+			return fmt.Errorf("cannot use the certificates in %q: %w", c.Certs, err)
+		}
+	}
+	return nil
+}
+
+func isName(name string) bool {
+	return name != "" && len(name) <= nameBytesMax && utf8.ValidString(name)
+}
+
+// readCerts reads the CA, and the client's own certificate if the directory has one.
+func readCerts(directory string) (*tls.Config, error) {
+	ca, err := os.ReadFile(filepath.Join(directory, "ca.crt"))
+	if err != nil {
+		return nil, err
+	}
+	config := &tls.Config{RootCAs: x509.NewCertPool(), MinVersion: tls.VersionTLS12}
+	if !config.RootCAs.AppendCertsFromPEM(ca) {
+		return nil, errors.New("ca.crt has no certificate")
+	}
+	certificate, key := filepath.Join(directory, "tls.crt"), filepath.Join(directory, "tls.key")
+	if isMissing(certificate) && isMissing(key) {
+		return config, nil
+	}
+	own, err := tls.LoadX509KeyPair(certificate, key)
+	config.Certificates = []tls.Certificate{own}
+	return config, err
+}
+
+func isMissing(path string) bool {
+	_, err := os.Stat(path)
+	return errors.Is(err, fs.ErrNotExist)
+}

@@ -1,0 +1,253 @@
+package tollkeeper
+
+// This file has one connection to one node, which all calls share. It never sends anything twice.
+
+import (
+	"bufio"
+	"container/list"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"sync"
+	"time"
+)
+
+const (
+	// inFlightMax is the most requests that are written and not answered. The others wait in the
+	// queue, which a call leaves when it gives up.
+	inFlightMax = 256
+	// tokenDelayMax is how long a server may hold back its answer to a token.
+	tokenDelayMax = 2 * time.Second
+)
+
+// exchange is one request on one connection.
+type exchange struct {
+	request frame
+	queued  *list.Element // nil once the request is written
+	done    chan struct{} // closed when answer or err is set
+	answer  frame
+	err     error
+}
+
+type connection struct {
+	ready    chan struct{} // closed when the handshake has ended, well or not
+	greeting               // set before ready is closed
+	wake     chan struct{} // tells the writer that there may be work
+	life     context.Context
+	close    context.CancelCauseFunc
+
+	mu       sync.Mutex
+	queue    list.List
+	inFlight map[uint64]*exchange
+	heardAt  time.Time
+	err      error // why the connection takes no more requests
+	failedAt time.Time
+}
+
+// connect starts to open a connection, which ends with life at the latest.
+func connect(life context.Context, address string, config *Config) *connection {
+	c := &connection{ready: make(chan struct{}), wake: make(chan struct{}, 1), inFlight: map[uint64]*exchange{}}
+	c.life, c.close = context.WithCancelCause(life)
+	go func() {
+		socket, err := c.open(address, config)
+		if err != nil {
+			c.end(err)
+			close(c.ready)
+			return
+		}
+		close(c.ready)
+		go c.write(socket)
+		c.end(c.read(bufio.NewReaderSize(socket, 1<<15)))
+	}()
+	return c
+}
+
+func (c *connection) open(address string, config *Config) (net.Conn, error) {
+	deadline := time.Now().Add(max(config.Timeout, time.Second))
+	if config.Token != "" {
+		deadline = deadline.Add(tokenDelayMax)
+	}
+	plain, err := (&net.Dialer{Deadline: deadline}).DialContext(c.life, "tcp", address)
+	if err != nil {
+		return nil, err
+	}
+	context.AfterFunc(c.life, func() { _ = plain.Close() })
+	socket := plain
+	if config.TLS != nil {
+		settings := config.TLS.Clone()
+		if settings.ServerName == "" {
+			settings.ServerName, _, _ = net.SplitHostPort(address)
+		}
+		socket = tls.Client(plain, settings)
+	}
+	_ = socket.SetDeadline(deadline) // If this fails, the write fails too.
+	if _, err := socket.Write(helloFrame("tollkeeper-go", config.Token).appendTo(nil, 1)); err != nil {
+		return nil, err
+	}
+	answer, _, err := readFrame(socket)
+	if err == nil {
+		err = answer.failure(opHello)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if c.greeting, err = readGreeting(answer); err != nil {
+		return nil, err
+	}
+	return socket, socket.SetDeadline(time.Time{})
+}
+
+func readFrame(from io.Reader) (f frame, callID uint64, err error) {
+	var header [headerBytes]byte
+	if _, err := io.ReadFull(from, header[:]); err != nil {
+		return f, 0, err
+	}
+	length := le.Uint32(header[:])
+	if length < headerBytes || length > answerBytesMax {
+		return f, 0, errDamaged
+	}
+	f = frame{le.Uint16(header[4:]), le.Uint16(header[6:]), make([]byte, length-headerBytes)}
+	_, err = io.ReadFull(from, f.body)
+	return f, le.Uint64(header[8:]), err
+}
+
+// read hands out answers until the connection ends.
+func (c *connection) read(from io.Reader) error {
+	for {
+		answer, callID, err := readFrame(from)
+		switch {
+		case err != nil:
+			return err
+		case answer.op == opGoAway:
+			c.retire(errRetired)
+		case answer.op == opError && callID == 0:
+			// This is about the connection. It must not pass for the answer to somebody's request.
+			return errors.New(answer.failure(0).Error())
+		}
+		c.mu.Lock()
+		if e := c.inFlight[callID]; e != nil {
+			delete(c.inFlight, callID)
+			c.heardAt, e.answer = time.Now(), answer
+			close(e.done)
+		}
+		if c.queue.Len() > 0 {
+			c.wakeWriter()
+		}
+		drained := c.err != nil && len(c.inFlight) == 0
+		c.mu.Unlock()
+		if drained {
+			return errRetired
+		}
+	}
+}
+
+// write sends all requests that have queued up in one piece.
+func (c *connection) write(to io.Writer) {
+	var buffer []byte
+	for callID := uint64(1); ; {
+		select {
+		case <-c.life.Done():
+			return
+		case <-c.wake:
+		}
+		buffer = buffer[:0]
+		c.mu.Lock()
+		for c.queue.Len() > 0 && len(c.inFlight) < c.greeting.inFlight {
+			e := c.queue.Remove(c.queue.Front()).(*exchange)
+			callID++
+			e.queued, c.inFlight[callID] = nil, e
+			buffer = e.request.appendTo(buffer, callID)
+		}
+		c.mu.Unlock()
+		if len(buffer) == 0 {
+			continue
+		}
+		if _, err := to.Write(buffer); err != nil {
+			c.close(err)
+		}
+	}
+}
+
+func (c *connection) wakeWriter() {
+	select {
+	case c.wake <- struct{}{}:
+	default:
+	}
+}
+
+// send queues a request. The server gets requests in the order of these calls.
+func (c *connection) send(request frame) *exchange {
+	e := &exchange{request: request, done: make(chan struct{})}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if e.err = c.err; e.err != nil {
+		close(e.done)
+		return e
+	}
+	e.queued = c.queue.PushBack(e)
+	c.wakeWriter()
+	return e
+}
+
+// withdraw takes a request out of the queue, and reports whether it was still there.
+func (c *connection) withdraw(e *exchange) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if e.queued == nil {
+		return false
+	}
+	c.queue.Remove(e.queued)
+	e.queued = nil
+	return true
+}
+
+// state returns when the last answer came, and when and why the connection stopped taking requests.
+func (c *connection) state() (heardAt, failedAt time.Time, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.heardAt, c.failedAt, c.err
+}
+
+// retire takes no more requests, but leaves the connection open for the answers to those in flight.
+func (c *connection) retire(why error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.err == nil {
+		c.err, c.failedAt = why, time.Now()
+	}
+	for c.queue.Len() > 0 {
+		e := c.queue.Remove(c.queue.Front()).(*exchange)
+		e.queued, e.err = nil, why
+		close(e.done)
+	}
+}
+
+// end closes the connection, and fails all its requests.
+func (c *connection) end(why error) {
+	c.close(why)
+	why = classify(context.Cause(c.life))
+	c.retire(why)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for callID, e := range c.inFlight {
+		delete(c.inFlight, callID)
+		e.err = why
+		close(e.done)
+	}
+}
+
+// classify wraps the error of a connection in ErrRefused or ErrUnavailable.
+func classify(err error) error {
+	var untrusted *tls.CertificateVerificationError
+	var alert *net.OpError
+	switch {
+	case errors.Is(err, ErrRefused), errors.Is(err, ErrUnavailable):
+		return err
+	case errors.As(err, &untrusted), errors.As(err, &alert) && alert.Op == "remote error":
+		return fmt.Errorf("%w: %w", ErrRefused, err)
+	}
+	return fmt.Errorf("%w: %w", ErrUnavailable, err)
+}

@@ -1,0 +1,76 @@
+package tollkeeper
+
+import (
+	"errors"
+	"fmt"
+)
+
+// A failed call matches one of these with [errors.Is], unless its context was cancelled. A denial
+// is not an error.
+var (
+	// ErrUnavailable means that no decision came. A later call may get one.
+	ErrUnavailable = errors.New("tollkeeper is unavailable")
+	// ErrBadRequest means that an attribute or a cost is missing or cannot be used.
+	ErrBadRequest = errors.New("tollkeeper cannot use the request")
+	// ErrRefused means that the setup is wrong: an unknown API or class, a wrong token or
+	// certificate, or a missing right.
+	ErrRefused = errors.New("tollkeeper refuses the setup")
+)
+
+var (
+	errClosed     = fmt.Errorf("%w: the client is closed", ErrUnavailable)
+	errFull       = fmt.Errorf("%w: %d calls wait already", ErrUnavailable, callsMax)
+	errSilent     = fmt.Errorf("%w: no answer in time", ErrUnavailable)
+	errRetired    = fmt.Errorf("%w: the node stops or does not answer", ErrUnavailable)
+	errDamaged    = fmt.Errorf("%w: the answer is damaged", ErrUnavailable)
+	errFailedOpen = fmt.Errorf("%w: the server failed open", ErrUnavailable)
+)
+
+// The error codes that the client acts on.
+const (
+	codeTooLarge       = 0x0105
+	codeTimedOut       = 0x0107
+	codeUnknownHandle  = 0x010A
+	codeStaleHandle    = 0x010B
+	codeBadAttribute   = 0x010C
+	codeBadLimit       = 0x010D
+	codeBadCost        = 0x010E
+	codeUnknownSession = 0x0111
+	codeStaleSequence  = 0x0112
+	codeEnded          = 0x0113
+	codeForbidden      = 0x0202
+	codeTableFull      = 0x0203
+)
+
+// ServerError is an ERROR that a server sent. Get it with [errors.As].
+type ServerError struct {
+	Code    uint16 // as in section 7 of the protocol's specification
+	Message string
+}
+
+func (e *ServerError) Error() string {
+	return fmt.Sprintf("%v: %s (error 0x%04X)", e.Unwrap(), e.Message, e.Code)
+}
+
+// Unwrap returns [ErrBadRequest], [ErrRefused] or [ErrUnavailable].
+func (e *ServerError) Unwrap() error {
+	switch e.Code {
+	case codeTooLarge, codeBadAttribute, codeBadLimit, codeBadCost:
+		return ErrBadRequest
+	case codeTimedOut:
+		return ErrUnavailable
+	}
+	if 0x0101 <= e.Code && e.Code < codeUnknownHandle || e.Code == 0x0201 || e.Code == codeForbidden {
+		return ErrRefused
+	}
+	return ErrUnavailable
+}
+
+// codeOf returns the code of a server's error, and 0 for other errors.
+func codeOf(err error) uint16 {
+	var sent *ServerError
+	if errors.As(err, &sent) {
+		return sent.Code
+	}
+	return 0
+}

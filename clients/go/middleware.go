@@ -1,0 +1,121 @@
+package tollkeeper
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"net"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+)
+
+// renewAfterMin keeps a tiny lease from flooding the server with renewals.
+const renewAfterMin = 5 * time.Millisecond
+
+var errLeaseEnded = errors.New("its lease has ended")
+
+// Middleware limits the requests to next. It answers denied requests as the policy says, and adds
+// the policy's headers to the others. It also holds permits and sends reports.
+func (c *Client) Middleware(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		attributes, costs, err := c.describe(r)
+		if err != nil {
+			c.log.warn(notDescribed, err)
+			http.Error(w, http.StatusText(http.StatusInternalServerError), http.StatusInternalServerError)
+			return
+		}
+		// The check does not end with the request's context. Otherwise a caller could pass
+		// uncounted by closing its side of the connection. An error is logged, and d follows it.
+		d, _ := c.decide(context.Background(), question{op: opCheck, attributes: attributes, Estimate: Estimate{Costs: costs}})
+		maps.Copy(w.Header(), d.Header)
+		if !d.Allowed {
+			if d.Header["Content-Type"] == nil {
+				w.Header()["Content-Type"] = nil // This keeps net/http from guessing one.
+			}
+			w.WriteHeader(d.Status)
+			_, _ = w.Write(d.Body) // This fails only if the caller has left or wants no body.
+			return
+		}
+		if d.Permit != nil {
+			defer c.hold(r.Context(), d)()
+		}
+		response := &response{ResponseWriter: w, request: r, header: d.Header}
+		if h := c.handle.Load(); h != nil && h.countsReports {
+			response.onStatus = func(status int) {
+				attributes["status"] = strconv.Itoa(status)
+				c.errand(notReported, func(k *call) error { return c.report(k, attributes, costs) })
+			}
+		}
+		// This counts only if next panics before it has sent a status. The panic goes on.
+		defer response.begin(http.StatusInternalServerError)
+		next.ServeHTTP(response, r)
+		response.begin(http.StatusOK)
+	})
+}
+
+func (c *Client) describe(r *http.Request) (Attributes, Costs, error) {
+	attributes := Attributes{"method": strings.ToUpper(r.Method), "path": wholePath(r)}
+	if host, _, err := net.SplitHostPort(r.RemoteAddr); err == nil {
+		attributes["ip"] = host
+	} else if r.RemoteAddr != "" {
+		attributes["ip"] = r.RemoteAddr // Middleware for proxies often sets it without a port.
+	}
+	if c.config.Attributes != nil {
+		own, err := c.config.Attributes(r)
+		if err != nil {
+			return nil, nil, err
+		}
+		for name, value := range own {
+			if value != "" {
+				attributes[name] = value
+			}
+		}
+	}
+	if c.config.Costs == nil {
+		return attributes, nil, nil
+	}
+	costs, err := c.config.Costs(r)
+	return attributes, maps.Clone(costs), err
+}
+
+// wholePath returns the path that [http.ServeMux] routes by, with what [http.StripPrefix] has cut off.
+func wholePath(r *http.Request) string {
+	path := r.URL.EscapedPath()
+	if sent, _, _ := strings.Cut(r.RequestURI, "?"); sent != path {
+		if whole, err := url.ParseRequestURI(sent); err == nil && strings.HasSuffix(whole.Path, r.URL.Path) {
+			return whole.EscapedPath()
+		}
+	}
+	return path
+}
+
+// hold renews the permit of a decision. It releases it when ctx ends or the result is called.
+func (c *Client) hold(ctx context.Context, d Decision) (release func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	release = sync.OnceFunc(func() {
+		cancel()
+		c.giveBack(d)
+	})
+	go func() {
+		every := max(d.Permit.Lease/3, renewAfterMin)
+		for next := time.Now().Add(every); sleep(ctx, time.Until(next)); {
+			next = time.Now().Add(every)
+			lease, err := d.Permit.Renew(ctx)
+			if ctx.Err() != nil {
+				break
+			}
+			if err != nil {
+				c.log.warn(notRenewed, err)
+			} else if lease == 0 {
+				c.log.warn(notRenewed, errLeaseEnded)
+				return
+			}
+		}
+		release()
+	}()
+	return release
+}

@@ -1,0 +1,211 @@
+package tollkeeper
+
+// This file turns requests into bytes. It refuses what the server would count as a protocol error,
+// because sixteen of those close the connection that all calls share.
+
+import (
+	"encoding/binary"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+)
+
+const (
+	opHello   = 0x0001
+	opPrepare = 0x0004
+	opCheck   = 0x0010
+	opPeek    = 0x0012
+	opReport  = 0x001A
+	opRelease = 0x0020
+	opRenew   = 0x0021
+	opSettle  = 0x0022
+	opReserve = 0x0025
+	opProlong = 0x0026
+	opCancel  = 0x0027
+	opSession = 0x0028
+	opAnswer  = 0x8000
+	opGoAway  = 0x8003
+	opError   = 0xFFFF
+
+	flagNumbers     = 0x0001
+	flagRendered    = 0x0002
+	flagDeadline    = 0x0004
+	flagRequestID   = 0x0008
+	flagMayForgetID = 0x1000
+	flagFailedOpen  = 0x0200
+	flagPermit      = 0x0800
+	flagReservation = 0x1000
+
+	headerBytes    = 16
+	answerBytesMax = 262_144
+	nameBytesMax   = 64
+	tokenBytesMax  = 2048
+	valueBytesMax  = 1024
+	slotsMax       = 32
+	metersMax      = 16
+	costMax        = 1 << 53
+	leaseMax       = 12 * time.Hour
+)
+
+var le = binary.LittleEndian
+
+// frame is a message without its length and call id.
+type frame struct {
+	op, flags uint16
+	body      []byte
+}
+
+func (f frame) appendTo(b []byte, callID uint64) []byte {
+	b = le.AppendUint32(b, uint32(headerBytes+len(f.body)))
+	b = le.AppendUint16(le.AppendUint16(b, f.op), f.flags)
+	return append(le.AppendUint64(b, callID), f.body...)
+}
+
+func appendName(b []byte, name string) []byte {
+	return append(append(b, byte(len(name))), name...)
+}
+
+func appendBytes(b []byte, value string) []byte {
+	return append(le.AppendUint16(b, uint16(len(value))), value...)
+}
+
+func helloFrame(client, token string) frame {
+	b := appendName([]byte("TOLL\x01\x00\x01\x00"), client)
+	scheme := byte(min(len(token), 1))
+	return frame{op: opHello, body: appendBytes(append(b, scheme), token)}
+}
+
+func prepareFrame(name string) frame {
+	api, class, _ := strings.Cut(name, "/")
+	return frame{op: opPrepare, body: appendName(appendName(nil, api), class)}
+}
+
+// question is a CHECK, PEEK, REPORT or RESERVE. Its flags say which of the last three fields count.
+type question struct {
+	op, flags uint16
+	Estimate
+	attributes        Attributes
+	deadline          time.Duration
+	session, sequence uint64
+}
+
+func (q *question) frame(h *handle) (frame, error) {
+	w := writer{b: make([]byte, 0, 160)}
+	if q.op == opReserve {
+		w.lease(q.Lease)
+		w.amounts(h.meters[:w.count(h, q.AtLeast)], q.AtLeast, q.Costs)
+	}
+	var presence uint32
+	for slot, name := range h.slots {
+		if _, ok := q.attributes[name]; ok {
+			presence |= 1 << slot
+		}
+	}
+	w.b = le.AppendUint64(le.AppendUint32(le.AppendUint32(w.b, h.number), presence), h.layout)
+	meters := h.meters[:w.count(h, q.Costs)]
+	if q.flags&flagDeadline != 0 {
+		w.b = le.AppendUint64(w.b, uint64(max(q.deadline, 0)))
+	}
+	if q.flags&flagRequestID != 0 {
+		w.b = le.AppendUint64(le.AppendUint64(w.b, q.session), q.sequence)
+	}
+	w.amounts(meters, q.Costs, nil)
+	for _, name := range h.slots {
+		if value, ok := q.attributes[name]; ok {
+			w.value(name, value)
+		}
+	}
+	return frame{q.op, q.flags, w.b}, w.err
+}
+
+func renewFrame(permit [16]byte) frame {
+	return frame{op: opRenew, body: le.AppendUint64(permit[:], 0)}
+}
+
+// followUpFrame makes a PROLONG, SETTLE or CANCEL, and returns the meters that it names.
+func followUpFrame(op uint16, reservation [16]byte, meters []string, e Estimate) (frame, []string, error) {
+	if op == opCancel {
+		return frame{op: op, body: reservation[:]}, nil, nil
+	}
+	named := slices.DeleteFunc(slices.Clone(meters), func(meter string) bool {
+		_, ok := e.Costs[meter]
+		return !ok
+	})
+	w := writer{b: reservation[:]}
+	if op == opProlong {
+		w.lease(e.Lease)
+	}
+	w.b = append(w.b, byte(len(named)))
+	for i, meter := range named {
+		w.amounts(named[i:i+1], e.Costs, nil)
+		if op == opProlong {
+			w.amounts(named[i:i+1], e.AtLeast, e.Costs)
+		}
+		w.b = appendName(w.b, meter)
+	}
+	return frame{op: op, body: w.b}, named, w.err
+}
+
+// writer appends fields that have a range, and remembers if one was outside it.
+type writer struct {
+	b   []byte
+	err error
+}
+
+func (w *writer) lease(lease time.Duration) {
+	if lease != 0 && (lease < time.Millisecond || lease > leaseMax) {
+		w.err = fmt.Errorf("%w: a lease must be between 1ms and %v, but is %v", ErrBadRequest, leaseMax, lease)
+	}
+	w.b = le.AppendUint64(w.b, uint64(lease))
+}
+
+// count appends and returns the number of amounts: one for each meter, or none.
+func (w *writer) count(h *handle, amounts Costs) int {
+	count := len(h.meters) * min(len(amounts), 1)
+	w.b = append(w.b, byte(count))
+	return count
+}
+
+// amounts appends the amount of each meter: from first, or else from second, or else its default.
+func (w *writer) amounts(meters []string, first, second Costs) {
+	for _, meter := range meters {
+		amount, ok := first[meter]
+		if !ok {
+			amount, ok = second[meter]
+		}
+		if !ok && meter == "requests" {
+			amount = 1
+		}
+		if amount < 0 || amount > costMax {
+			w.err = fmt.Errorf("%w: the cost on %s must be between 0 and 2^53, but is %d", ErrBadRequest, meter, amount)
+		}
+		w.b = le.AppendUint64(w.b, uint64(amount))
+	}
+}
+
+func (w *writer) value(name, value string) {
+	size := len(value)
+	if name == "path" {
+		size = max(size, escapedSize(value))
+	}
+	if size > valueBytesMax {
+		w.err = fmt.Errorf("%w: %s may have %d bytes, but has %d", ErrBadRequest, name, valueBytesMax, size)
+		return
+	}
+	w.b = appendBytes(w.b, value)
+}
+
+// escapedSize is the most bytes that a path has in the server's normal form, which escapes bytes.
+func escapedSize(path string) int {
+	const hex = "0123456789abcdefABCDEF"
+	const plain = hex + `ghijklmnopqrstuvwxyzGHIJKLMNOPQRSTUVWXYZ-._~!$&'()*+,=:@/\;`
+	size := 1 + len(strings.TrimPrefix(path, "/"))
+	for i := range len(path) {
+		isEscape := path[i] == '%' && i+2 < len(path) && strings.Trim(path[i+1:i+3], hex) == ""
+		if !isEscape && strings.IndexByte(plain, path[i]) < 0 {
+			size += 2
+		}
+	}
+	return size
+}

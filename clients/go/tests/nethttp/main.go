@@ -1,0 +1,151 @@
+// The application that the scenarios in clients/tests speak to.
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log"
+	"maps"
+	"net"
+	"net/http"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	tollkeeper "tollkeeper.example/tollkeeper.git/clients/go"
+)
+
+func main() {
+	client, err := tollkeeper.New(tollkeeper.Config{
+		Servers:         strings.Split(os.Getenv("APP_SERVERS"), ","),
+		API:             os.Getenv("APP_API"),
+		Timeout:         millis(os.Getenv("APP_TIMEOUT_MS")),
+		Token:           os.Getenv("APP_TOKEN"),
+		Certs:           os.Getenv("APP_CERTS"),
+		WhenUnavailable: tollkeeper.Fallback(os.Getenv("APP_WHEN_UNAVAILABLE")),
+		Attributes:      fromHeader[tollkeeper.Attributes]("X-Attributes"),
+		Costs:           fromHeader[tollkeeper.Costs]("X-Costs"),
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println("listening", listener.Addr().(*net.TCPAddr).Port)
+	limited := client.Middleware(http.HandlerFunc(answer))
+	log.Fatal(http.Serve(listener, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		defer func() {
+			if recover() != nil {
+				http.Error(w, "failed", http.StatusInternalServerError)
+			}
+		}()
+		if r.URL.Path == "/-/call" {
+			serveCall(client, w, r)
+		} else {
+			limited.ServeHTTP(w, r)
+		}
+	})))
+}
+
+func millis(text string) time.Duration {
+	number, _ := strconv.Atoi(text)
+	return time.Duration(number) * time.Millisecond
+}
+
+func fromHeader[T any](name string) func(*http.Request) (T, error) {
+	return func(r *http.Request) (value T, err error) {
+		if text := r.Header.Get(name); text != "" {
+			err = json.Unmarshal([]byte(text), &value)
+		}
+		return value, err
+	}
+}
+
+func answer(w http.ResponseWriter, r *http.Request) {
+	time.Sleep(millis(r.Header.Get("X-Hold-Ms")))
+	if r.Header.Get("X-Fail") != "" {
+		panic("the application fails")
+	}
+	w.Header().Set("X-App", "1")
+	if status, err := strconv.Atoi(r.Header.Get("X-Status")); err == nil {
+		w.WriteHeader(status)
+	}
+	for end := time.Now().Add(millis(r.Header.Get("X-Stream-Ms"))); time.Now().Before(end); {
+		w.(http.Flusher).Flush()
+		time.Sleep(50 * time.Millisecond)
+		fmt.Fprint(w, ".")
+	}
+	fmt.Fprint(w, "ok")
+}
+
+type order struct {
+	Op                     string
+	Attributes             tollkeeper.Attributes
+	Costs, Prolong, Settle tollkeeper.Costs
+	AtLeast                tollkeeper.Costs `json:"at_least"`
+}
+
+func serveCall(client *tollkeeper.Client, w http.ResponseWriter, r *http.Request) {
+	var o order
+	if err := json.NewDecoder(r.Body).Decode(&o); err != nil {
+		http.Error(w, err.Error(), http.StatusBadRequest)
+		return
+	}
+	perform := check
+	if o.Op == "reserve" {
+		perform = reserve
+	}
+	result, err := perform(r.Context(), client, o)
+	if errors.Is(err, tollkeeper.ErrUnavailable) {
+		result = map[string]any{"error": "unavailable"}
+	} else if err != nil {
+		result = map[string]any{"error": "refused"}
+	}
+	w.Header().Set("Content-Type", "application/json")
+	_ = json.NewEncoder(w).Encode(result)
+}
+
+func check(ctx context.Context, client *tollkeeper.Client, o order) (map[string]any, error) {
+	ask := client.Check
+	if o.Op == "peek" {
+		ask = client.Peek
+	}
+	d, err := ask(ctx, o.Attributes, o.Costs)
+	remaining := map[string]int64{}
+	for name, limit := range d.Limits {
+		remaining[name] = limit.Remaining
+	}
+	result := map[string]any{"allowed": d.Allowed, "binding": nil, "retry_after_ms": d.RetryAfter.Milliseconds(), "remaining": remaining}
+	if d.Binding != "" {
+		result["binding"] = d.Binding
+	}
+	return result, err
+}
+
+func reserve(ctx context.Context, client *tollkeeper.Client, o order) (map[string]any, error) {
+	d, err := client.Reserve(ctx, o.Attributes, tollkeeper.Estimate{Costs: o.Costs, AtLeast: o.AtLeast})
+	granted := tollkeeper.Costs{}
+	result := map[string]any{"allowed": d.Allowed, "granted": granted}
+	if d.Reservation == nil {
+		return result, err
+	}
+	maps.Copy(granted, d.Reservation.Granted)
+	if o.Prolong != nil {
+		receipt, err := d.Reservation.Prolong(ctx, tollkeeper.Estimate{Costs: o.Prolong})
+		if err != nil {
+			return nil, err
+		}
+		maps.Copy(granted, receipt.Granted)
+	}
+	if o.Settle != nil {
+		_, err = d.Reservation.Settle(ctx, o.Settle)
+	} else {
+		_, err = d.Reservation.Cancel(ctx)
+	}
+	return result, err
+}

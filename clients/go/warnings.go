@@ -1,0 +1,106 @@
+package tollkeeper
+
+import (
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// warnEvery is the least time between two lines of one kind.
+const warnEvery = 10 * time.Second
+
+// kind is a kind of warning, and its message.
+type kind string
+
+const (
+	passed       kind = "tollkeeper: no decision, so the request passed (allow)"
+	denied       kind = "tollkeeper: no decision, so the request was denied (deny)"
+	failedOpen   kind = "tollkeeper: the server failed open, so the request passed"
+	refused      kind = "tollkeeper: the setup is refused, so the request was denied"
+	badRequest   kind = "tollkeeper: an attribute or a cost cannot be used, so the request was denied"
+	notDescribed kind = "tollkeeper: the function for attributes or costs failed, so the request was denied"
+	notPrepared  kind = "tollkeeper: cannot read the policy"
+	notRenewed   kind = "tollkeeper: a permit could not be renewed"
+	notReleased  kind = "tollkeeper: a permit or a reservation could not be given back"
+	notReported  kind = "tollkeeper: a report could not be sent"
+)
+
+// warnings logs the first failure of each kind at once, and then counts them for a line in warnEvery.
+type warnings struct {
+	logger *slog.Logger
+	api    string
+	// undecided is set from a line about a missing decision to the line that says they are back.
+	undecided atomic.Bool
+
+	mu      sync.Mutex
+	tallies map[kind]*tally
+}
+
+// tally has the failures since the last line of a kind.
+type tally struct {
+	count  int
+	reason error
+	timer  *time.Timer
+}
+
+func (w *warnings) warn(k kind, reason error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if t := w.tallies[k]; t != nil {
+		t.count, t.reason = t.count+1, reason
+		return
+	}
+	t := &tally{count: 1, reason: reason}
+	w.write(k, t)
+	t.timer = time.AfterFunc(warnEvery, func() { w.tick(k, t) })
+	if w.tallies == nil {
+		w.tallies = map[kind]*tally{}
+	}
+	w.tallies[k] = t
+}
+
+func (w *warnings) tick(k kind, t *tally) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if t.count > 0 {
+		w.write(k, t)
+		t.timer.Reset(warnEvery)
+	} else if w.tallies[k] == t {
+		delete(w.tallies, k)
+	}
+}
+
+func (w *warnings) write(k kind, t *tally) {
+	w.log().Warn(string(k), "reason", t.reason.Error(), "count", t.count)
+	t.count = 0
+	if k == passed || k == denied || k == failedOpen || k == refused {
+		w.undecided.Store(true)
+	}
+}
+
+// flush writes what is counted, so that the next failure of each kind is logged at once.
+func (w *warnings) flush() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for k, t := range w.tallies {
+		if t.timer.Stop(); t.count > 0 {
+			w.write(k, t)
+		}
+	}
+	clear(w.tallies)
+}
+
+// decided notes that a server has decided a request.
+func (w *warnings) decided() {
+	if w.undecided.Load() && w.undecided.Swap(false) {
+		w.log().Info("tollkeeper: decisions are back")
+	}
+}
+
+func (w *warnings) log() *slog.Logger {
+	if w.logger == nil {
+		return slog.With("api", w.api)
+	}
+	return w.logger.With("api", w.api)
+}
