@@ -1,0 +1,385 @@
+// Takes each call to its answer or its deadline: it queues it, sends it, and sends it again at
+// another node. One timer serves all deadlines, and keeps the process alive while a call waits.
+
+import * as answers from "./answers";
+import { Code, type ErrorKind, kindOf, messageOf, TollkeeperError } from "./errors";
+import { Log } from "./log";
+import { type Link, Nodes, type Session } from "./nodes";
+import * as requests from "./requests";
+import type { Settings } from "./settings";
+import { amount, type Amounts, bind, type Lookup } from "./values";
+import { Flag, Op, type Reader, type Writer } from "./wire";
+
+const WAITING_MAX = 10_000;
+const TRIES_MAX = 64;
+/** How often a call goes on at another node after a node failed open. */
+const FAILED_OPEN_MAX = 2;
+const TICK_MS_MAX = 25;
+/** A timer that is later than this shows that the process stood still. */
+const STALL_MS = 100;
+const NO_SESSION = new Uint8Array(8);
+
+/** Errors that say nothing against the call: it may succeed at another node. */
+const OF_THE_NODE: readonly number[] = [
+  Code.deadlineExceeded,
+  Code.unknownOutcome,
+  Code.overloaded,
+  Code.shuttingDown,
+  Code.noQuorum,
+  Code.notLeader,
+];
+
+/** A request by handle: CHECK, PEEK, RESERVE or REPORT. */
+export interface Question {
+  op: number;
+  flags: number;
+  lookup: Lookup;
+  costs: Amounts | undefined;
+  reserve?: { leaseMs: number; atLeast: Amounts | undefined };
+}
+
+/** A request about a permit or a reservation. It is always safe to send it again. */
+export interface Change<T> {
+  op: number;
+  write: (out: Writer) => void;
+  read: (body: Reader) => T;
+}
+
+interface Call {
+  request: Question | Change<unknown>;
+  resolve: (answer: never) => void;
+  reject: (error: unknown) => void;
+  startedAt: number;
+  sentAt: number;
+  tries: number;
+  failedOpen: number;
+  /** Where the latest try waits for its answer. */
+  link: Link | undefined;
+  values: requests.Values | undefined;
+  session: Session | undefined;
+  sequence: number;
+  /** The permit or reservation that the caller got. */
+  kept: Uint8Array | undefined;
+}
+
+export class Calls {
+  readonly log: Log;
+  readonly nodes: Nodes;
+  /** All calls without an answer, the oldest first, and those of them that are to be sent. */
+  private readonly waiting = new Set<Call>();
+  private unsent = new Set<Call>();
+  private answeredAt = -Infinity;
+  private isDown = false;
+  private isClosed = false;
+  private timer: NodeJS.Timeout | undefined;
+  private tickedAt = 0;
+  private hasSkippedTick = false;
+  private onIdle: (() => void)[] = [];
+
+  constructor(private readonly settings: Settings) {
+    this.log = new Log(settings.api, settings.log);
+    this.nodes = new Nodes(settings, {
+      found: () => {
+        if (this.isDown) this.answeredAt = performance.now();
+        this.isDown = false;
+        this.sendUnsent();
+      },
+      lost: () => {
+        for (const call of this.waiting) call.link = undefined;
+        this.unsent = new Set(this.waiting);
+        this.wake();
+      },
+      refused: (reason) => {
+        if (this.waiting.size === 0 && !this.nodes.handle) this.log.warn("setup", refusal(reason));
+        for (const call of this.waiting) this.fail(call, "setup", reason);
+      },
+    });
+    this.nodes.seek();
+    this.wake();
+  }
+
+  /** CHECK, PEEK or RESERVE. */
+  decide(question: Question): Promise<answers.Verdict> {
+    return this.start(question);
+  }
+
+  /** The report is written at once, so that it is ahead of the caller's next request. */
+  report(lookup: Lookup, costs: Amounts | undefined): Promise<number> {
+    const counters = this.start<number>({ op: Op.report, flags: 0, lookup, costs });
+    this.nodes.link?.connection.flush();
+    return counters;
+  }
+
+  change<T>(change: Change<T>): Promise<T> {
+    return this.start(change);
+  }
+
+  /** Takes no new calls, and waits for the others, each until its deadline at most. */
+  async close(): Promise<void> {
+    this.isClosed = true;
+    if (this.waiting.size > 0) await new Promise<void>((resolve) => this.onIdle.push(resolve));
+    this.nodes.close();
+    this.sleep();
+    this.log.close();
+  }
+
+  private start<T>(request: Call["request"]): Promise<T> {
+    return new Promise<T>((resolve, reject) => {
+      const call: Call = {
+        request,
+        resolve,
+        reject,
+        startedAt: performance.now(),
+        sentAt: 0,
+        tries: 0,
+        failedOpen: 0,
+        link: undefined,
+        values: undefined,
+        session: undefined,
+        sequence: 0,
+        kept: undefined,
+      };
+      const { handle, maxima, refusal, trouble, link } = this.nodes;
+      // This comes first, so that a wrong value is refused even while no server answers.
+      if (handle && "lookup" in request) {
+        call.values = bind(handle, maxima, request.lookup, request.costs);
+      }
+      if (this.isClosed) this.fail(call, "unavailable", "the client is closed");
+      else if (refusal !== undefined) this.fail(call, "setup", refusal);
+      else if (this.isDown) this.fail(call, "unavailable", `all servers are down: ${trouble}`);
+      else if (this.waiting.size >= WAITING_MAX) {
+        this.fail(call, "unavailable", `${WAITING_MAX} calls are waiting already`);
+      } else {
+        this.waiting.add(call);
+        this.wake();
+        if (link && this.unsent.size === 0 && hasRoom(link)) this.send(call, link, call.startedAt);
+        else this.unsent.add(call);
+      }
+    });
+  }
+
+  private sendUnsent(): void {
+    if (this.unsent.size === 0) return;
+    const now = performance.now();
+    for (const call of this.unsent) {
+      const { link } = this.nodes;
+      if (!link || !hasRoom(link)) return;
+      this.unsent.delete(call);
+      this.send(call, link, now);
+    }
+  }
+
+  private send(call: Call, link: Link, now: number): void {
+    const { request } = call;
+    call.link = link;
+    call.sentAt = now;
+    call.tries += 1;
+    if (call.tries > TRIES_MAX) {
+      this.fail(call, "unavailable", `no answer in ${TRIES_MAX} tries: ${this.nodes.trouble}`);
+    } else if ("lookup" in request) {
+      try {
+        this.ask(call, link, request);
+      } catch (error) {
+        this.fail(call, "invalid", messageOf(error));
+      }
+    } else {
+      link.connection.send(request.op, 0, request.write, {
+        answered: (body) => {
+          this.succeed(call, request.read(body));
+          this.sendUnsent();
+        },
+        failed: (failure) => {
+          this.handleFailure(call, link, failure);
+        },
+      });
+    }
+  }
+
+  /** Sends one try of a request by handle. It throws if a value cannot be used. */
+  private ask(call: Call, link: Link, { op, flags, lookup, costs, reserve }: Question): void {
+    const { handle, maxima } = this.nodes;
+    if (!handle) throw new Error("a node is only taken after it has prepared the API");
+    if (call.values?.handle !== handle) call.values = bind(handle, maxima, lookup, costs);
+    const { values } = call;
+    const minimums =
+      reserve?.atLeast &&
+      handle.meters.map((meter, at) => amount(reserve.atLeast, meter) ?? values.costs[at] ?? 0);
+
+    // A server with other counters knows nothing of the earlier tries, or of their session.
+    if (op !== Op.peek && call.session?.instance !== link.hello.instance) {
+      call.session = link.session;
+      if (link.session) call.sequence = link.session.lastSequence += 1;
+      if (op === Op.check) flags |= Flag.mayForgetId;
+    }
+    if (call.session) flags |= Flag.requestId;
+    if (op !== Op.report) flags |= Flag.deadline;
+    const stamp = {
+      flags,
+      deadlineMs: Math.max(0, call.startedAt + this.settings.timeoutMs - call.sentAt),
+      session: call.session?.id ?? NO_SESSION,
+      sequence: call.sequence,
+    };
+    const write = (out: Writer): void => {
+      if (reserve) requests.reserve(out, reserve.leaseMs, minimums ?? []);
+      requests.check(out, values, stamp);
+    };
+    link.connection.send(op, flags, write, {
+      answered: (body, found) => {
+        if (op === Op.report) {
+          this.succeed(call, answers.reported(body));
+        } else {
+          this.handleVerdict(call, link, answers.verdict(body, found, handle));
+        }
+        // Without a session this should have been forbidden, so the principal has got the right.
+        if (op !== Op.peek && !link.session) this.nodes.leave(link, "there is no session");
+        this.sendUnsent();
+      },
+      failed: (failure) => {
+        this.handleFailure(call, link, failure);
+      },
+    });
+  }
+
+  private handleVerdict(call: Call, link: Link, verdict: answers.Verdict): void {
+    if (!this.waiting.has(call)) {
+      this.giveBack(call, link, verdict);
+      return;
+    }
+    const isUndecided = verdict.failedOpen && !verdict.isFromLog && link.hello.isInCluster;
+    // A later try may still be charged, so an earlier one ends the call only if it was charged.
+    if (call.link && call.link !== link && (isUndecided || !verdict.allowed)) return;
+    if (isUndecided && call.failedOpen < FAILED_OPEN_MAX) {
+      call.failedOpen += 1;
+      this.nodes.leave(link, "the node has no quorum");
+      return;
+    }
+    if (verdict.policyVersion !== this.nodes.handle?.policyVersion && link === this.nodes.link) {
+      this.nodes.refresh(link);
+    }
+    if (verdict.failedOpen) this.log.warn("open", "the server failed open, so a request passed");
+    else this.log.decided();
+    call.kept = (verdict.permit ?? verdict.reservation)?.id;
+    this.succeed(call, verdict);
+  }
+
+  private handleFailure(call: Call, link: Link, failure: answers.Failure): void {
+    const { code, message, handle } = failure;
+    if (call.link !== link || !this.waiting.has(call)) {
+      // The call has ended, or has gone on at another node.
+    } else if (code === Code.staleHandle && handle) {
+      this.nodes.handle = handle;
+      this.send(call, link, performance.now());
+    } else if (code === Code.unknownSession) {
+      const isOfLink = call.session === link.session;
+      call.session = undefined;
+      if (isOfLink) this.nodes.leave(link, message);
+      else this.send(call, link, performance.now());
+    } else if ([Code.staleHandle, Code.unknownHandle, ...OF_THE_NODE].includes(code)) {
+      this.nodes.leave(link, message);
+    } else {
+      this.answeredAt = performance.now();
+      this.fail(call, kindOf(code), message);
+    }
+    this.sendUnsent();
+  }
+
+  /** Gives back what a late answer holds, unless another try brought the caller the same. */
+  private giveBack(call: Call, link: Link, { permit, reservation }: answers.Verdict): void {
+    const id = (permit ?? reservation)?.id;
+    if (!id || (call.kept && Buffer.compare(call.kept, id) === 0)) return;
+    const write = (out: Writer): void => {
+      requests.change(out, id);
+    };
+    link.connection.send(permit ? Op.release : Op.cancel, 0, write, {
+      answered: () => {
+        this.sendUnsent();
+      },
+      failed: ({ message }) => {
+        this.log.warn("permit", `what a late answer held was not given back: ${message}`);
+        this.sendUnsent();
+      },
+    });
+  }
+
+  private succeed(call: Call, answer: unknown): void {
+    if (!this.waiting.has(call)) return;
+    this.answeredAt = performance.now();
+    call.resolve(answer as never);
+    this.remove(call);
+  }
+
+  private fail(call: Call, kind: ErrorKind, reason: string): void {
+    const { request } = call;
+    const isDecision = "lookup" in request && request.op !== Op.report;
+    const { allowsWhenUnavailable } = this.nodes.handle ?? this.settings;
+    const allowed = isDecision && kind === "unavailable" && allowsWhenUnavailable;
+    if (isDecision && kind === "setup") this.log.warn("setup", refusal(reason));
+    if (isDecision && kind === "unavailable") {
+      const outcome = allowed ? "passed" : "denied";
+      const told = allowed ? "passed" : "was denied";
+      this.log.warn(outcome, `a request ${told} without a decision: ${reason}`);
+    }
+    call.reject(new TollkeeperError(kind, reason, allowed));
+    this.remove(call);
+  }
+
+  private remove(call: Call): void {
+    this.waiting.delete(call);
+    if (this.unsent.size > 0) this.unsent.delete(call);
+    if (this.isClosed && this.waiting.size === 0) for (const wake of this.onIdle.splice(0)) wake();
+  }
+
+  private wake(): void {
+    if (!this.timer) {
+      const tickMs = Math.min(Math.ceil(this.settings.timeoutMs / 20), TICK_MS_MAX);
+      this.tickedAt = performance.now();
+      // Answers that have arrived are read between a timer and an immediate.
+      this.timer = setInterval(() => setImmediate(this.tick), tickMs).unref();
+    }
+    if (this.waiting.size > 0) this.timer.ref();
+  }
+
+  private sleep(): void {
+    clearInterval(this.timer);
+    this.timer = undefined;
+  }
+
+  private readonly tick = (): void => {
+    const now = performance.now();
+    // After this process stood still, the servers get one more tick to answer.
+    this.hasSkippedTick = !this.hasSkippedTick && now - this.tickedAt > STALL_MS;
+    this.tickedAt = now;
+    if (this.hasSkippedTick) return;
+    this.expire(now);
+    this.nodes.tick(now, this.isDown);
+    if (this.waiting.size > 0) return;
+    if (this.nodes.link) this.sleep();
+    else this.timer?.unref();
+  };
+
+  private expire(now: number): void {
+    const { nodes } = this;
+    const { timeoutMs } = this.settings;
+    for (const call of this.waiting) {
+      if (now - call.startedAt < nodes.tryMs) return;
+      if (now - call.startedAt >= timeoutMs) {
+        if (this.answeredAt < call.startedAt) {
+          this.isDown = true;
+          nodes.leave(nodes.link, "no answer");
+        }
+        const cause = nodes.link ? "the server is slow" : nodes.trouble;
+        this.fail(call, "unavailable", `no answer within ${timeoutMs} ms: ${cause}`);
+      } else if (now - call.sentAt >= nodes.tryMs) {
+        nodes.leave(call.link, "no answer");
+      }
+    }
+  }
+}
+
+function hasRoom({ connection, hello }: Link): boolean {
+  return connection.inFlight < hello.maxima.inFlight;
+}
+
+function refusal(reason: string): string {
+  return `the server refuses the setup, so no request passes: ${reason}`;
+}

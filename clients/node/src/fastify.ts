@@ -1,0 +1,62 @@
+// A plugin for Fastify.
+
+import type { FastifyPluginCallback, FastifyReply, FastifyRequest } from "fastify";
+
+import { Gate, type MiddlewareOptions } from "./gate";
+import { demand } from "./settings";
+
+const HOOKS = ["onRequest", "preValidation", "preHandler"] as const;
+
+export type Options = MiddlewareOptions<FastifyRequest> & {
+  /** When to check. The default is `onRequest`. The later hooks can read the body. */
+  hook?: (typeof HOOKS)[number] | undefined;
+};
+
+/**
+ * `app.register(tollkeeper, { api: "shop" })` limits the routes of the context that registers it,
+ * and of all plugins within that.
+ */
+export const tollkeeper: FastifyPluginCallback<Options> = (app, options, registered) => {
+  const { hook = "onRequest", ...rest } = options;
+  let gate: Gate<FastifyRequest>;
+  try {
+    demand(HOOKS.includes(hook), `hook must be one of ${HOOKS.join(", ")}`);
+    gate = new Gate(rest, {
+      method: (request) => request.method,
+      path: ({ url }) => url.split(/[?#]/, 1)[0],
+      ip: (request) => request.ip,
+    });
+  } catch (error) {
+    registered(error as Error);
+    return;
+  }
+
+  // After an async hook Fastify may go on to the handler while a refusal is still being sent. With
+  // a callback it goes on only when that is called.
+  const check = (request: FastifyRequest, reply: FastifyReply, next: (e?: Error) => void): void => {
+    gate
+      .admit(request, { request: request.raw, response: reply.raw })
+      .then((outcome) => {
+        if (outcome.allowed) {
+          next();
+        } else if (!reply.sent) {
+          reply
+            .code(outcome.status)
+            .headers(Object.fromEntries(outcome.headers))
+            .send(outcome.body);
+        }
+      })
+      .catch((error: unknown) => {
+        next(typeof error === "object" && error ? (error as Error) : new Error(String(error)));
+      });
+  };
+  app.addHook(hook as "onRequest", check);
+  app.addHook("onClose", () => gate.close());
+  registered();
+};
+
+// Without `skip-override`, the hook would only be in force within this plugin, which has no routes.
+Object.assign(tollkeeper, {
+  [Symbol.for("skip-override")]: true,
+  [Symbol.for("fastify.display-name")]: "tollkeeper",
+});

@@ -1,0 +1,200 @@
+// What the middleware does in every framework: it decides a request, and looks after its permit
+// and its report. The frameworks' files only read requests and send refusals.
+
+import { validateHeaderName, validateHeaderValue } from "node:http";
+
+import type { Header, Rendered, Verdict } from "./answers";
+import type { Calls } from "./calls";
+import { Client } from "./client";
+import { messageOf, TollkeeperError } from "./errors";
+import { type Exchange, onEnd, onStatus } from "./exchange";
+import { Permit } from "./leases";
+import { type ClientOptions, demand } from "./settings";
+import { type Amounts, type Attributes, type Lookup, own } from "./values";
+import { Flag, Op } from "./wire";
+
+const TIMER_MS_MAX = 2 ** 31 - 1;
+
+type From<Request, T> = (request: Request) => T | undefined | PromiseLike<T | undefined>;
+
+/** The settings of a client, or a client that you have made, and how to read a request. */
+export type MiddlewareOptions<Request> = (ClientOptions | { client: Client }) & {
+  /** They win over `method`, `path` and `ip`, which the middleware sends by itself. */
+  attributes?: From<Request, Attributes> | undefined;
+  /** The cost on each meter. `requests` costs 1 and the others 0, unless they are named. */
+  costs?: From<Request, Amounts> | undefined;
+};
+
+/** How a framework sees a request. Each is only called if the policy reads that attribute. */
+export type Defaults<Request> = Record<"method" | "path" | "ip", (request: Request) => unknown>;
+
+/** A request that may pass, and what is left to do for it. */
+export interface Pass {
+  allowed: true;
+  headers: Header[];
+  release: (() => void) | undefined;
+  report: ((status: number) => void) | undefined;
+}
+
+export type Refusal = Rendered & { allowed: false };
+
+export class Gate<Request> {
+  private readonly calls: Calls;
+  private readonly ownsClient: boolean;
+  private readonly attributes: From<Request, Attributes> | undefined;
+  private readonly costs: From<Request, Amounts> | undefined;
+
+  constructor(
+    { attributes, costs, ...rest }: MiddlewareOptions<Request>,
+    private readonly defaults: Defaults<Request>,
+  ) {
+    for (const [name, given] of Object.entries({ attributes, costs })) {
+      demand(given === undefined || typeof given === "function", `${name} must be a function`);
+    }
+    this.ownsClient = !("client" in rest);
+    demand(this.ownsClient || Object.keys(rest).length === 1, "a client has its own settings");
+    const client = "client" in rest ? rest.client : new Client(rest);
+    demand(client instanceof Client, "client must be a Client");
+    this.calls = client.calls;
+    this.attributes = attributes;
+    this.costs = costs;
+  }
+
+  /** Decides a request. It rejects only if a function of the application fails. */
+  async admit(request: Request, exchange: Exchange | undefined): Promise<Pass | Refusal> {
+    // Node forgets the address when the caller leaves, unless somebody has asked for it before.
+    const socket = exchange?.request.socket;
+    const hasLostAddress = socket?.remoteAddress === undefined && socket?.destroyed === true;
+    let attributes = this.attributes?.(request);
+    if (isPromise(attributes)) attributes = await attributes;
+    let costs = this.costs?.(request);
+    if (isPromise(costs)) costs = await costs;
+
+    // Routers change the path as they go on, and the report must have that of the check.
+    const method = this.defaults.method(request);
+    const path = this.defaults.path(request);
+    const lookup: Lookup = (name) => {
+      const value = own(attributes, name);
+      if (value != null) return value;
+      if (name !== "ip") return name === "path" ? path : name === "method" ? method : undefined;
+      if (hasLostAddress) throw new TollkeeperError("invalid", "a caller left without an address");
+      return this.defaults.ip(request);
+    };
+
+    let verdict: Verdict | undefined;
+    try {
+      verdict = await this.calls.decide({ op: Op.check, flags: Flag.rendered, lookup, costs });
+    } catch (error) {
+      if (!(error instanceof TollkeeperError)) throw error;
+      if (!error.allowed) return this.refusal(error);
+    }
+    if (verdict?.allowed === false) {
+      const { handle, response = plain(handle.deniedStatus, handle.staticHeaders) } = verdict;
+      return this.sendable(response);
+    }
+    // A new policy may count reports, although the handle does not say so yet.
+    const handle = verdict?.handle ?? this.calls.nodes.handle;
+    const isNewPolicy = verdict !== undefined && verdict.policyVersion !== handle?.policyVersion;
+    const pass: Pass = {
+      allowed: true,
+      headers: verdict?.response?.headers ?? [],
+      release: verdict?.permit && this.hold(new Permit(this.calls, verdict.permit)),
+      report: handle?.countsReports || isNewPolicy ? this.reporter(lookup, costs) : undefined,
+    };
+    if (exchange) this.attach(pass, exchange);
+    return pass;
+  }
+
+  /** A client that the application gave is left open. */
+  async close(): Promise<void> {
+    if (this.ownsClient) await this.calls.close();
+  }
+
+  private attach({ headers, release, report }: Pass, exchange: Exchange): void {
+    if (release) onEnd(exchange, release);
+    if (report) onStatus(exchange, report);
+    if (exchange.response.headersSent) return;
+    for (const [name, value] of headers) {
+      try {
+        exchange.response.setHeader(name, value);
+      } catch (error) {
+        this.calls.log.warn("header", `a header was left out: ${messageOf(error)}`);
+      }
+    }
+  }
+
+  /** Renews a permit until the function that it returns is called, which releases the permit. */
+  private hold(permit: Permit): () => void {
+    const { log } = this.calls;
+    let isRenewing = false;
+    let isReleased = false;
+    const renew = async (): Promise<void> => {
+      isRenewing = true;
+      try {
+        if ((await permit.renew()) || isReleased) return;
+        clearInterval(timer);
+        log.warn("permit", "a permit ended before its request did");
+      } catch (error) {
+        log.warn("permit", `a permit was not renewed: ${messageOf(error)}`);
+      } finally {
+        isRenewing = false;
+      }
+    };
+    const everyMs = Math.min(permit.expiresAfterMs / 3, TIMER_MS_MAX);
+    const timer = setInterval(() => void (isRenewing || renew()), everyMs).unref();
+    return () => {
+      isReleased = true;
+      clearInterval(timer);
+      permit.release().catch((error: unknown) => {
+        log.warn("permit", `a permit was not released: ${messageOf(error)}`);
+      });
+    };
+  }
+
+  private reporter(lookup: Lookup, costs: Amounts | undefined): (status: number) => void {
+    return (status) => {
+      const withStatus: Lookup = (name) => (name === "status" ? status : lookup(name));
+      this.calls.report(withStatus, costs).catch((error: unknown) => {
+        this.calls.log.warn("report", `a report was not counted: ${messageOf(error)}`);
+      });
+    };
+  }
+
+  private refusal({ kind, message }: TollkeeperError): Refusal {
+    const { handle } = this.calls.nodes;
+    if (kind === "setup") return this.sendable(plain(500, [], "Internal Server Error"));
+    if (kind === "invalid") {
+      this.calls.log.warn("invalid", `a request was refused with 400: ${message}`);
+      return this.sendable(plain(400, handle?.staticHeaders ?? [], "Bad Request"));
+    }
+    const status = handle?.deniedStatus ?? 503;
+    const text = status === 503 ? "Service Unavailable" : undefined;
+    return this.sendable(plain(status, handle?.staticHeaders ?? [], text));
+  }
+
+  /** Adds the content type to the headers, and leaves out those for which Node would throw. */
+  private sendable(response: Rendered): Refusal {
+    const { contentType } = response;
+    const type: Header[] = contentType === "" ? [] : [["Content-Type", contentType]];
+    const headers = [...response.headers, ...type].filter(([name, value]) => {
+      try {
+        validateHeaderName(name);
+        validateHeaderValue(name, value);
+        return true;
+      } catch (error) {
+        this.calls.log.warn("header", `a header was left out: ${messageOf(error)}`);
+        return false;
+      }
+    });
+    return { ...response, headers, allowed: false };
+  }
+}
+
+function plain(status: number, headers: Header[], text?: string): Rendered {
+  if (text === undefined) return { status, headers, contentType: "", body: undefined };
+  return { status, headers, contentType: "text/plain; charset=utf-8", body: Buffer.from(text) };
+}
+
+function isPromise<T>(value: T | PromiseLike<T>): value is PromiseLike<T> {
+  return typeof (value as Partial<PromiseLike<T>> | undefined)?.then === "function";
+}

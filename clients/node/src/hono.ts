@@ -1,0 +1,57 @@
+// Middleware for Hono on Node.
+
+import type { IncomingMessage, ServerResponse } from "node:http";
+
+import type { Context, Env, MiddlewareHandler } from "hono";
+
+import type { Exchange } from "./exchange";
+import { Gate, type MiddlewareOptions } from "./gate";
+
+const WITHOUT_BODY = [204, 205, 304];
+
+export type Options<E extends Env = Env> = MiddlewareOptions<Context<E>>;
+
+/** What `@hono/node-server` gives as `c.env`. */
+interface Bindings {
+  incoming?: IncomingMessage;
+  outgoing?: ServerResponse;
+  server?: Bindings;
+}
+
+/** `app.use(tollkeeper({ api: "shop" }))` limits the routes that come after it. */
+export function tollkeeper<E extends Env = Env>(options: Options<E>): MiddlewareHandler<E> {
+  const gate = new Gate(options, {
+    method: (c) => c.req.method,
+    // Hono has decoded `%5C`, and the server would take a backslash for the end of a segment.
+    path: (c) => c.req.path.replaceAll("\\", "%5C"),
+    ip: (c) => exchangeOf(c.env)?.request.socket.remoteAddress,
+  });
+  return async function tollkeeper(c, next) {
+    const exchange = exchangeOf(c.env);
+    const outcome = await gate.admit(c, exchange);
+    if (!outcome.allowed) {
+      const { status, headers } = outcome;
+      const body = WITHOUT_BODY.includes(status) ? undefined : outcome.body;
+      const bytes = body ? new Uint8Array(body) : null;
+      return c.newResponse(bytes, status as 429, Object.fromEntries(headers));
+    }
+    if (exchange) return next();
+
+    // `app.request()` in a test has no response of Node, so the request ends with its handler.
+    let status = 500;
+    try {
+      await next();
+      status = c.res.status;
+      for (const [name, value] of outcome.headers) c.header(name, value);
+    } finally {
+      outcome.report?.(status);
+      outcome.release?.();
+    }
+  };
+}
+
+function exchangeOf(env: unknown): Exchange | undefined {
+  const bindings = env as Bindings | undefined;
+  const { incoming, outgoing } = bindings?.server ?? bindings ?? {};
+  return incoming && outgoing && { request: incoming, response: outgoing };
+}

@@ -1,0 +1,73 @@
+// Writes warnings: the first of a kind at once, and then one in 10 seconds, with a count.
+
+const QUIET_MS = 10_000;
+
+type Kind = "passed" | "denied" | "open" | "setup" | "invalid" | "permit" | "report" | "header";
+
+/** The kinds that mean that requests get no decision. */
+const OUTAGES: readonly Kind[] = ["passed", "denied", "open", "setup"];
+
+export class Log {
+  /** For each kind that was written in the last 10 seconds, what has been held back since. */
+  private readonly quiet = new Map<Kind, { count: number; message: string }>();
+  private hasToldOutage = false;
+  private hasDecisions = true;
+
+  constructor(
+    private readonly api: string,
+    private readonly sink: (line: string) => void,
+  ) {}
+
+  warn(kind: Kind, message: string): void {
+    if (OUTAGES.includes(kind)) this.hasDecisions = false;
+    const held = this.quiet.get(kind);
+    if (held) {
+      held.count += 1;
+      held.message = message;
+      return;
+    }
+    this.write(message, kind);
+    this.quiet.set(kind, { count: 0, message });
+    const timer = setInterval(() => {
+      if (!this.flush(kind)) {
+        clearInterval(timer);
+        this.quiet.delete(kind);
+      } else if (this.hasDecisions) {
+        this.decided();
+      }
+    }, QUIET_MS).unref();
+  }
+
+  /** Notes that a request got a decision. */
+  decided(): void {
+    this.hasDecisions = true;
+    if (!this.hasToldOutage) return;
+    for (const kind of OUTAGES) this.flush(kind);
+    this.hasToldOutage = false;
+    this.write("decisions are back");
+  }
+
+  close(): void {
+    for (const kind of this.quiet.keys()) this.flush(kind);
+  }
+
+  private flush(kind: Kind): boolean {
+    const held = this.quiet.get(kind);
+    if (!held?.count) return false;
+    this.write(`${held.message} (${held.count} more since the last such line)`, kind);
+    held.count = 0;
+    return true;
+  }
+
+  private write(message: string, kind?: Kind): void {
+    if (kind && OUTAGES.includes(kind)) this.hasToldOutage = true;
+    // The server's messages can repeat what a caller sent.
+    const escape = (char: string): string => `\\u{${(char.codePointAt(0) ?? 0).toString(16)}}`;
+    const line = `tollkeeper: ${this.api}: ${message}`.replace(/[\p{C}\p{Zl}\p{Zp}]/gu, escape);
+    try {
+      this.sink(line);
+    } catch {
+      console.warn(line);
+    }
+  }
+}

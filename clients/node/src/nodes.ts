@@ -1,0 +1,216 @@
+// Finds the node that calls go to, and knows what the servers have said about the API.
+//
+// A node is taken when it has granted a session, because in a cluster that needs a quorum. The
+// connection to a node that was left stays open, so that its late answers still arrive.
+
+import * as answers from "./answers";
+import { Connection } from "./connection";
+import { Code, kindOf, messageOf } from "./errors";
+import * as requests from "./requests";
+import type { Address, Settings } from "./settings";
+import { Op, type Reader, type Writer } from "./wire";
+
+/** The shortest time between two tries of one node, and the same after it refused the setup. */
+const PAUSE_MS = 100;
+const REFUSED_PAUSE_MS = 500;
+/** How long a silent connection is kept at least. A server may take 2 s to answer a token. */
+const PATIENCE_MS = 3000;
+
+export interface Session {
+  id: Uint8Array;
+  instance: string;
+  lastSequence: number;
+}
+
+/** A node that takes calls. There is a new one each time a node is taken. */
+export interface Link {
+  connection: Connection;
+  hello: answers.Hello;
+  /** A principal that may only peek gets none. */
+  session: Session | undefined;
+}
+
+interface Node {
+  address: Address;
+  connection?: Connection | undefined;
+  hello?: answers.Hello | undefined;
+  triedAt: number;
+  isOpening: boolean;
+  isStopping: boolean;
+}
+
+export interface Events {
+  found(): void;
+  lost(): void;
+  refused(reason: string): void;
+}
+
+export class Nodes {
+  link: Link | undefined;
+  handle: answers.Handle | undefined;
+  maxima = answers.MAXIMA;
+  /** Why the servers refuse the setup, as long as they do. */
+  refusal: string | undefined;
+  /** What went wrong last. */
+  trouble = "no server has answered";
+  /** How long one node may stay silent before the next one is asked. */
+  readonly tryMs: number;
+  private readonly nodes: Node[];
+  /** The node of `link`, or the one that was tried last. */
+  private current: Node | undefined;
+  private isClosed = false;
+  private refreshing: Connection | undefined;
+
+  constructor(
+    private readonly settings: Settings,
+    private readonly events: Events,
+  ) {
+    const fresh = { triedAt: -Infinity, isOpening: false, isStopping: false };
+    this.nodes = settings.servers.map((address) => ({ address, ...fresh }));
+    this.tryMs = settings.timeoutMs / Math.min(this.nodes.length, 3);
+  }
+
+  /** Tries the next node, unless the one before it has had less than `waitMs` to answer. */
+  seek(waitMs = this.tryMs): void {
+    if (this.link || this.isClosed) return;
+    const now = performance.now();
+    if (this.current?.isOpening && now - this.current.triedAt < waitMs) return;
+    const pauseMs = this.refusal === undefined ? PAUSE_MS : REFUSED_PAUSE_MS;
+    const next = this.current ? this.nodes.indexOf(this.current) + 1 : 0;
+    const node = [...this.nodes.slice(next), ...this.nodes.slice(0, next)].find(
+      ({ isOpening, isStopping, triedAt }) => !isOpening && !isStopping && now - triedAt >= pauseMs,
+    );
+    if (node) this.open(node, now);
+  }
+
+  /** Ends the connections that have been silent for too long, and goes on seeking. */
+  tick(now: number, isDown: boolean): void {
+    const patienceMs = Math.max(this.settings.timeoutMs, PATIENCE_MS);
+    for (const node of this.nodes) {
+      if ((node.isOpening || node.isStopping) && now - node.triedAt > patienceMs) {
+        node.connection?.close("no answer");
+      }
+    }
+    this.seek(isDown ? PAUSE_MS : this.tryMs);
+  }
+
+  /** Stops sending calls to the node of `link`. */
+  leave(link: Link | undefined, reason: string): void {
+    if (!link || link !== this.link) return;
+    this.link = undefined;
+    this.trouble = `${this.current?.address.text ?? ""}: ${reason}`;
+    this.events.lost();
+    this.seek();
+  }
+
+  /** Prepares the API again. A policy can change what a handle says without making it stale. */
+  refresh({ connection }: Link): void {
+    if (this.refreshing === connection) return;
+    this.refreshing = connection;
+    const done = (): void => {
+      this.refreshing = undefined;
+    };
+    connection.send(Op.prepare, 0, this.writePrepare, {
+      answered: (body) => {
+        this.handle = answers.handle(body);
+        done();
+      },
+      failed: done,
+    });
+  }
+
+  close(): void {
+    this.isClosed = true;
+    for (const node of this.nodes) node.connection?.close("the client is closed");
+  }
+
+  private readonly writePrepare = (out: Writer): void => {
+    requests.prepare(out, this.settings.api, this.settings.className);
+  };
+
+  /** Sends HELLO if the connection is new, then PREPARE and SESSION. */
+  private open(node: Node, now: number): void {
+    this.current = node;
+    node.triedAt = now;
+    node.isOpening = true;
+    let connection: Connection;
+    try {
+      connection = node.connection ??= this.connect(node);
+    } catch (error) {
+      this.fail(node, messageOf(error));
+      return;
+    }
+    const failed = ({ message, code }: answers.Failure): void => {
+      this.fail(node, message, code);
+    };
+    const prepare = (hello: answers.Hello): void => {
+      const answered = (body: Reader): void => {
+        this.handle = answers.handle(body);
+        this.openSession(node, connection, hello);
+      };
+      connection.send(Op.prepare, 0, this.writePrepare, { answered, failed });
+    };
+    if (node.hello) {
+      prepare(node.hello);
+      return;
+    }
+    const writeHello = (out: Writer): void => {
+      requests.hello(out, "tollkeeper-node", this.settings.token);
+    };
+    const answered = (body: Reader): void => {
+      prepare((node.hello = answers.hello(body)));
+    };
+    connection.send(Op.hello, 0, writeHello, { answered, failed });
+  }
+
+  private openSession(node: Node, connection: Connection, hello: answers.Hello): void {
+    const take = (session: Session | undefined): void => {
+      node.isOpening = false;
+      if (this.link || node.isStopping) return;
+      this.current = node;
+      this.link = { connection, hello, session };
+      this.maxima = hello.maxima;
+      this.refusal = undefined;
+      this.events.found();
+    };
+    connection.send(Op.session, 0, () => undefined, {
+      answered: (body) => {
+        take({ id: answers.session(body), instance: hello.instance, lastSequence: 0 });
+      },
+      failed: ({ message, code }) => {
+        if (code === Code.forbidden) take(undefined);
+        else this.fail(node, message, code);
+      },
+    });
+  }
+
+  private connect(node: Node): Connection {
+    const leave = (reason: string): void => {
+      if (node === this.current) this.leave(this.link, reason);
+    };
+    return new Connection(node.address, this.settings.tls?.(), {
+      stopping: () => {
+        node.isStopping = true;
+        node.triedAt = performance.now();
+        leave("the server is stopping");
+      },
+      closed: (reason, code) => {
+        node.connection = node.hello = undefined;
+        node.isStopping = false;
+        if (node.isOpening) this.fail(node, reason, code);
+        else leave(reason);
+      },
+    });
+  }
+
+  private fail(node: Node, reason: string, code = 0): void {
+    node.isOpening = false;
+    if (this.link || this.isClosed) return;
+    this.trouble = `${node.address.text}: ${reason}`;
+    if (kindOf(code) === "setup") {
+      this.refusal = this.trouble;
+      this.events.refused(this.refusal);
+    }
+    this.seek();
+  }
+}

@@ -1,0 +1,175 @@
+// The protocol's types as bytes. A u64 is a number here: counts go up to 2^53 and so are exact,
+// and ids stay bytes.
+
+export const HEADER_BYTES = 16;
+const SLAB_BYTES = 65_536;
+const TWO_32 = 2 ** 32;
+
+export const Op = {
+  hello: 0x0001,
+  prepare: 0x0004,
+  check: 0x0010,
+  peek: 0x0012,
+  report: 0x001a,
+  release: 0x0020,
+  renew: 0x0021,
+  settle: 0x0022,
+  reserve: 0x0025,
+  prolong: 0x0026,
+  cancel: 0x0027,
+  session: 0x0028,
+  answer: 0x8000,
+  goaway: 0x8003,
+  error: 0xffff,
+} as const;
+
+/** The flags of requests, and from `failedOpen` on those that only answers have. */
+export const Flag = {
+  numbers: 0x0001,
+  rendered: 0x0002,
+  deadline: 0x0004,
+  requestId: 0x0008,
+  mayForgetId: 0x1000,
+  failedOpen: 0x0200,
+  permit: 0x0800,
+  reservation: 0x1000,
+} as const;
+
+/** Reads the body of one frame. Every method throws if the frame ends too early. */
+export class Reader {
+  constructor(
+    private readonly buffer: Buffer,
+    private at = 0,
+    private readonly end = buffer.length,
+  ) {}
+
+  /** Passes over some bytes, and returns where they begin. */
+  skip(count: number): number {
+    const at = this.at;
+    if (count > this.end - at) throw new Error("the answer is cut off");
+    this.at += count;
+    return at;
+  }
+
+  u8(): number {
+    return this.buffer.readUInt8(this.skip(1));
+  }
+
+  u16(): number {
+    return this.buffer.readUInt16LE(this.skip(2));
+  }
+
+  u32(): number {
+    return this.buffer.readUInt32LE(this.skip(4));
+  }
+
+  /** 2^64 − 1, which stands for "unlimited" or "not known", becomes `Infinity`. */
+  u64(): number {
+    const value = this.u32() + this.u32() * TWO_32;
+    return value === 2 ** 64 ? Infinity : value;
+  }
+
+  /** Reads nanoseconds. */
+  milliseconds(): number {
+    return this.u64() / 1e6;
+  }
+
+  /** A copy, so that an id that is kept does not hold on to all that was read with it. */
+  bytes(count: number): Buffer {
+    return Buffer.from(this.buffer.subarray(this.skip(count), this.at));
+  }
+
+  /** One character for each byte, which is how Node takes the values of headers. */
+  latin1(): string {
+    return this.buffer.toString("latin1", this.skip(this.u16()), this.at);
+  }
+
+  text(): string {
+    return this.buffer.toString("utf8", this.skip(this.u16()), this.at);
+  }
+
+  name(): string {
+    return this.buffer.toString("utf8", this.skip(this.u8()), this.at);
+  }
+
+  list<T>(count: number, item: () => T): T[] {
+    return Array.from({ length: count }, item);
+  }
+}
+
+/** Gathers frames in one buffer, so that they leave in one write. */
+export class Writer {
+  private buffer = Buffer.alloc(0);
+  private start = 0;
+  private at = 0;
+  /** Where the open frame begins, counted from `start`. */
+  private frame = 0;
+
+  begin(op: number, flags: number, callId: number): this {
+    this.frame = this.at - this.start;
+    return this.u32(0).u16(op).u16(flags).u64(callId);
+  }
+
+  end(): void {
+    const begin = this.start + this.frame;
+    this.buffer.writeUInt32LE(this.at - begin, begin);
+  }
+
+  /** Hands out the frames so far. Their bytes are never written over. */
+  take(): Buffer {
+    const frames = this.buffer.subarray(this.start, this.at);
+    this.start = this.at;
+    return frames;
+  }
+
+  u8(value: number): this {
+    this.at = this.room(1).writeUInt8(value, this.at);
+    return this;
+  }
+
+  u16(value: number): this {
+    this.at = this.room(2).writeUInt16LE(value, this.at);
+    return this;
+  }
+
+  u32(value: number): this {
+    this.at = this.room(4).writeUInt32LE(value, this.at);
+    return this;
+  }
+
+  u64(value: number): this {
+    return this.u32(value >>> 0).u32(Math.floor(value / TWO_32));
+  }
+
+  /** Writes nanoseconds. */
+  milliseconds(value: number): this {
+    return this.u64(Math.round(value * 1e6));
+  }
+
+  raw(bytes: Uint8Array): this {
+    this.room(bytes.length).set(bytes, this.at);
+    this.at += bytes.length;
+    return this;
+  }
+
+  bytes(value: string | Uint8Array): this {
+    if (typeof value !== "string") return this.u16(value.length).raw(value);
+    const length = this.room(2 + 3 * value.length).write(value, this.at + 2);
+    this.u16(length).at += length;
+    return this;
+  }
+
+  name(value: string): this {
+    return this.u8(Buffer.byteLength(value)).raw(Buffer.from(value));
+  }
+
+  private room(count: number): Buffer {
+    if (this.at + count > this.buffer.length) {
+      const used = this.at - this.start;
+      const larger = Buffer.allocUnsafe(Math.max(SLAB_BYTES, 2 * (used + count)));
+      this.buffer.copy(larger, 0, this.start, this.at);
+      [this.buffer, this.start, this.at] = [larger, 0, used];
+    }
+    return this.buffer;
+  }
+}
