@@ -71,6 +71,7 @@ const CRATES: &[(&str, &str)] = &[
     ("ahash", "src/cluster/batcher/leader.rs src/service/activity"),
     ("annotate_snippets", "src/policy/text/error.rs"),
     ("arc_swap", "src/service/mod.rs src/engine/sync.rs src/cluster/holder.rs"),
+    ("axum", "protocol/src/client/tower/request.rs"),
     ("base64", "src/node/webhook.rs"),
     // It is unmaintained. To replace it, only one file must change.
     ("bincode", "src/cluster/wire/values.rs"),
@@ -89,6 +90,8 @@ const CRATES: &[(&str, &str)] = &[
     ("h2", "src/frontends/envoy"),
     // Latencies that people read.
     ("hdrhistogram", "src/load.rs src/cluster/counts.rs"),
+    ("http", "protocol/src/client/tower"),
+    ("http_body", "protocol/src/client/tower"),
     ("http_body_util", "src/frontends/http"),
     // Envoy speaks gRPC, which is HTTP/2.
     ("hyper", "src/frontends/http src/frontends/envoy"),
@@ -105,6 +108,7 @@ const CRATES: &[(&str, &str)] = &[
     ("mio", "benches/peers/echo.rs"),
     ("mlua_sys", "src/redis/lua/machine.rs"),
     ("openraft", "src/cluster"),
+    ("pin_project_lite", "protocol/src/client/tower/body.rs"),
     // Unit tests everywhere test properties.
     ("proptest", "src protocol"),
     ("prost", "src/frontends/envoy"),
@@ -153,6 +157,8 @@ const CRATES: &[(&str, &str)] = &[
     ),
     // Policies, where errors need a position, and the config file.
     ("toml", "src/policy/text/tree.rs src/config/raw.rs"),
+    ("tower_layer", "protocol/src/client/tower/service.rs"),
+    ("tower_service", "protocol/src/client/tower/service.rs"),
     ("tracing", "src/node src/cluster src/cli/old_names.rs src/cli/log_format.rs"),
     ("tracing_subscriber", "src/cli/serve.rs src/cli/log_format.rs"),
     // Commands ask the admin port, and the node calls webhooks.

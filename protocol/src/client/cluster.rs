@@ -15,6 +15,7 @@ use alloc::vec::Vec;
 use core::sync::atomic::{AtomicUsize, Ordering};
 use core::time::Duration;
 
+use tokio::sync::Mutex;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -62,6 +63,9 @@ macro_rules! once {
     }};
 }
 
+#[cfg(feature = "tower")]
+mod steady;
+
 /// Connections to all nodes of a cluster. Clones share them. Requests go to one node as long as it
 /// answers, and then to the next one.
 #[derive(Clone, Debug)]
@@ -75,6 +79,17 @@ struct Inner {
     ids: Ids,
     deadline: Duration,
     pause: Duration,
+    /// Only the tower layer's cluster has this.
+    steady: Option<Steady>,
+}
+
+/// Makes all tries equally long, and lets them go on until the deadline.
+#[derive(Debug)]
+struct Steady {
+    try_within: Duration,
+    pause_max: Duration,
+    /// Held while a session is opened, so that a burst of requests opens only one.
+    opening: Mutex<()>,
 }
 
 impl Cluster {
@@ -103,18 +118,18 @@ impl Cluster {
             nodes.push(node);
         }
         let Some(preferred) = preferred else { return Err(refused) };
-        Ok(Self::new(nodes, preferred))
+        Ok(Self::new(nodes, preferred, None))
     }
 
     /// Sends all tries of a request to the same node.
     pub(super) fn of_one(node: Client) -> Self {
-        Self::new(alloc::vec![node], 0)
+        Self::new(alloc::vec![node], 0, None)
     }
 
-    fn new(nodes: Vec<Client>, preferred: usize) -> Self {
+    fn new(nodes: Vec<Client>, preferred: usize, steady: Option<Steady>) -> Self {
         let Options { deadline, backoff_min: pause, .. } = nodes[preferred].shared.options;
         let preferred = AtomicUsize::new(preferred);
-        Self(Arc::new(Inner { nodes, preferred, ids: Ids::default(), deadline, pause }))
+        Self(Arc::new(Inner { nodes, preferred, ids: Ids::default(), deadline, pause, steady }))
     }
 
     /// What the node that answered last sent in the handshake.
@@ -304,6 +319,15 @@ impl Cluster {
                 NextId::Id(id) => return Ok(id),
                 NextId::Full => timeout_at(until, freed).await.map_err(|_| ClientError::Busy)?,
                 NextId::NeedsSession => {
+                    let mut _opening = None;
+                    if let Some(steady) = &self.0.steady {
+                        let late = |_| ClientError::TimedOut { after: self.0.deadline };
+                        _opening =
+                            Some(timeout_at(until, steady.opening.lock()).await.map_err(late)?);
+                        if let NextId::Id(id) = self.0.ids.find() {
+                            return Ok(id);
+                        }
+                    }
                     let mut tries = self.tries(until);
                     let session = at_any_node!(tries, |node, _within| node.session())?;
                     self.0.ids.add(session);
@@ -337,7 +361,8 @@ impl<'c> Tries<'c> {
     /// some is left for further tries.
     fn begin(&self) -> (&'c Client, Duration) {
         let left = self.left();
-        (&self.inner.nodes[self.index()], (left / 2).max(TRY_MIN).min(left))
+        let within = self.inner.steady.as_ref().map_or(left / 2, |steady| steady.try_within);
+        (&self.inner.nodes[self.index()], within.max(TRY_MIN).min(left))
     }
 
     /// Ends a try. Returns the outcome of the request, or `None` to try again.
@@ -354,6 +379,14 @@ impl<'c> Tries<'c> {
             }
         };
         self.charged |= !error.charged_nothing();
+        if let Some(steady) = &self.inner.steady {
+            self.failed_tries += 1;
+            if self.failed_tries.is_multiple_of(self.inner.nodes.len()) {
+                sleep(self.pause.min(self.left())).await;
+                self.pause = (self.pause * 2).min(steady.pause_max);
+            }
+            return self.left().is_zero().then_some(Err(error));
+        }
         if self.left() <= self.pause {
             return Some(Err(error));
         }
@@ -380,7 +413,7 @@ impl<'c> Tries<'c> {
 }
 
 /// Whether another node, or the same one later, may give a better answer.
-fn may_try_again(error: &ClientError) -> bool {
+pub(super) fn may_try_again(error: &ClientError) -> bool {
     match error {
         ClientError::Refused(error) => matches!(
             error.code,

@@ -51,7 +51,12 @@ const UNANSWERED_CALL: u64 = 0;
 pub(super) struct Command {
     pub(super) frame: Bytes,
     pub(super) reply: Option<oneshot::Sender<Result<Bytes, ClientError>>>,
+    pub(super) grants: Option<Grants>,
 }
+
+/// Gets a copy of each answer to a request that has a permit or a reservation, even if the try was
+/// given up. Only who sends all tries of a request knows whether to give that back.
+pub(super) type Grants = mpsc::Sender<Bytes>;
 
 /// What the driver and the clients share.
 #[derive(Debug)]
@@ -293,6 +298,7 @@ struct Waiting {
     /// Whether the request has a request id. The caller may then send it again, and gets the same
     /// permit.
     has_id: bool,
+    grants: Option<Grants>,
 }
 
 /// Writes some of the output and flushes it. A later call continues if this one is dropped.
@@ -430,7 +436,7 @@ impl<'s> Driver<'s> {
                 let call = self.next_call;
                 self.next_call += 1;
                 let has_id = has_request_id(&command.frame);
-                self.waiting.insert(call, Waiting { reply, has_id });
+                self.waiting.insert(call, Waiting { reply, has_id, grants: command.grants });
                 call
             }
             None => UNANSWERED_CALL,
@@ -457,12 +463,23 @@ impl<'s> Driver<'s> {
                 if let Some(end) = self.handle_unsolicited(header.op, &frame) {
                     return Some(end);
                 }
-            } else if let Some(Waiting { reply, has_id }) = self.waiting.remove(&header.call)
-                && let Err(Ok(frame)) = reply.send(Ok(frame))
-                && !has_id
+            } else if let Some(Waiting { reply, has_id, grants }) =
+                self.waiting.remove(&header.call)
             {
-                // The caller has given up, so nobody would release the permit in this answer.
-                self.give_back(&frame);
+                if let Some(grants) = grants
+                    && [Flags::PERMIT, Flags::RESERVATION]
+                        .iter()
+                        .any(|&flag| header.flags.contains(flag))
+                {
+                    // All tries get the same grant, so a full channel has it already.
+                    let _ = grants.try_send(frame.clone());
+                }
+                if let Err(Ok(frame)) = reply.send(Ok(frame))
+                    && !has_id
+                {
+                    // The caller has given up, so nobody would release the permit in this answer.
+                    self.give_back(&frame);
+                }
             }
         }
     }

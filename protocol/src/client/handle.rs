@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 use std::sync::{PoisonError, RwLock};
 
+use super::connection::Grants;
 use super::error::ClientError;
 use crate::codec::{List, Sparse};
 use crate::limits::COST_MAX;
@@ -182,6 +183,9 @@ pub struct CheckArgs {
     at_least: Amounts,
     pub(super) lease: Option<Duration>,
     pub(super) charged_at: Option<u64>,
+    /// Whether a value for a slot that the handle does not have is left out, and is no error.
+    pub(super) ignores_unknown_slots: bool,
+    pub(super) grants: Option<Grants>,
 }
 
 impl CheckArgs {
@@ -286,7 +290,8 @@ impl CheckArgs {
                     written_for.slots.get(*index).map(|slot| slot.name.as_str())
                 }
             };
-            let name = name.filter(|name| written_for.slot(name).is_some());
+            let name =
+                name.filter(|name| self.ignores_unknown_slots || written_for.slot(name).is_some());
             let Some(name) = name else {
                 let slot = match at {
                     SlotRef::Name(name) => name.to_string(),

@@ -7,7 +7,8 @@
 //! has a maximum. If the server does not decide a check, the handle's `when_unavailable` does. The
 //! client then counts the check and reports it to [`Options::on_event`].
 //!
-//! With the crate's feature `tls`, [`Options`] also takes certificates for TLS.
+//! With the crate's feature `tls`, [`Options`] also takes certificates for TLS. With the feature
+//! `tower`, the module `tower` has a layer that limits the requests of an HTTP service.
 
 mod answer;
 mod cluster;
@@ -20,6 +21,8 @@ mod session;
 pub mod text_file;
 #[cfg(feature = "tls")]
 pub mod tls;
+#[cfg(feature = "tower")]
+pub mod tower;
 
 pub use answer::{Answer, Numbers, Receipt, Rendered};
 pub use cluster::Cluster;
@@ -54,7 +57,7 @@ use crate::request::{
 use crate::reservation::{FollowUp, ReservationId, Reserve, Step};
 use crate::response::{PrepareAnswer, ReleaseAnswer, RenewAnswer, Response, SetAnswer};
 use crate::status::{Code, Decision};
-use connection::{Command, Shared};
+use connection::{Command, Grants, Shared};
 
 /// Requests that can wait in the queue while the maximum is in flight. If the queue is full too,
 /// the caller waits until its deadline.
@@ -273,7 +276,7 @@ impl Client {
                 reserve.encode(envelope, &mut frame)?;
             }
         }
-        let frame = self.exchange(frame, args.deadline).await?;
+        let frame = self.exchange(frame, args.deadline, args.grants.as_ref()).await?;
         answer(&frame, Some(description))
     }
 
@@ -500,7 +503,7 @@ impl Client {
     pub fn release_and_forget(&self, permit: PermitId) -> Result<(), ClientError> {
         let mut frame = Vec::new();
         Release { permit, reply: Reply::None }.encode(Envelope::Call(0), &mut frame)?;
-        let command = Command { frame: Bytes::from(frame), reply: None };
+        let command = Command { frame: Bytes::from(frame), reply: None, grants: None };
         self.commands.try_send(command).map_err(|error| match error {
             TrySendError::Full(_) => ClientError::Busy,
             TrySendError::Closed(_) => ClientError::Closed,
@@ -558,7 +561,7 @@ impl Client {
             item.encode(description.as_deref(), &mut batch)?;
         }
         batch.finish();
-        let outcomes = match self.exchange(frame, None).await {
+        let outcomes = match self.exchange(frame, None, None).await {
             Ok(frame) => batch_answers(&frame, &known)?,
             Err(error) if error.is_unavailable() => {
                 items.iter().map(|_| Err(error.copy())).collect()
@@ -617,7 +620,7 @@ impl Client {
     ) -> Result<Bytes, ClientError> {
         let mut frame = Vec::new();
         request.encode(Envelope::Call(0), &mut frame)?;
-        self.exchange(frame, deadline).await
+        self.exchange(frame, deadline, None).await
     }
 
     /// Sends a frame and waits for its answer. If the answer is `SHUTTING_DOWN`, nothing was
@@ -626,6 +629,7 @@ impl Client {
         &self,
         frame: Vec<u8>,
         deadline: Option<Duration>,
+        grants: Option<&Grants>,
     ) -> Result<Bytes, ClientError> {
         let after = deadline.unwrap_or(self.shared.options.deadline);
         let until = Instant::now() + after;
@@ -633,7 +637,8 @@ impl Client {
         let mut may_repeat = true;
         loop {
             let (reply, answered) = oneshot::channel();
-            let command = Command { frame: frame.clone(), reply: Some(reply) };
+            let command =
+                Command { frame: frame.clone(), reply: Some(reply), grants: grants.cloned() };
             let exchange = async {
                 self.commands.send(command).await.map_err(|_| ClientError::Closed)?;
                 answered.await.map_err(|_| ClientError::Closed)?

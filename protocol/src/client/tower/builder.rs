@@ -1,0 +1,235 @@
+//! The settings of a [`Limiter`], which are checked when it is built.
+
+use alloc::borrow::Cow;
+use alloc::boxed::Box;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::convert::Infallible;
+use core::error::Error;
+use core::fmt;
+use core::time::Duration;
+use std::io::{self, Write};
+
+use http::request::Parts;
+
+use super::Limiter;
+use super::health::PROBE_PAUSE;
+use crate::client::{OnUnavailable, Options};
+use crate::limits::{CREDENTIAL_BYTES_MAX, NAME_BYTES_MAX};
+use crate::status::WhenUnavailable;
+
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
+const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+pub(super) type BoxError = Box<dyn Error + Send + Sync>;
+/// Attributes or costs by name. If a name comes twice, the last one counts.
+pub(super) type Named<T> = Vec<(Cow<'static, str>, T)>;
+type Extract<T> = Box<dyn Fn(&Parts) -> Result<Named<T>, BoxError> + Send + Sync>;
+
+/// The settings of a [`Limiter`]. [`Limiter::builder`] makes them.
+#[must_use]
+pub struct Builder {
+    pub(super) api: String,
+    pub(super) servers: Vec<String>,
+    pub(super) options: Options,
+    pub(super) when_unavailable: WhenUnavailable,
+    pub(super) attributes: Extract<Vec<u8>>,
+    pub(super) costs: Extract<u64>,
+    pub(super) log: Box<dyn Fn(&str) + Send + Sync>,
+    #[cfg(feature = "tls")]
+    certs: Option<std::path::PathBuf>,
+}
+
+impl Builder {
+    pub(super) fn new(api: String) -> Self {
+        Self {
+            api,
+            servers: alloc::vec!["127.0.0.1:7440".into()],
+            options: Options {
+                deadline: TIMEOUT_DEFAULT,
+                backoff_max: PROBE_PAUSE,
+                on_unavailable: OnUnavailable::Report,
+                ..Options::default()
+            },
+            when_unavailable: WhenUnavailable::Allow,
+            attributes: Box::new(|_| Ok(Vec::new())),
+            costs: Box::new(|_| Ok(Vec::new())),
+            // Unlike `eprintln!`, this does not panic if standard error is closed.
+            log: Box::new(|line| _ = io::stderr().write_all(format!("{line}\n").as_bytes())),
+            #[cfg(feature = "tls")]
+            certs: None,
+        }
+    }
+
+    /// Sets the binary port (`host:port`) of one server, or of each node of a cluster. The default
+    /// is `127.0.0.1:7440`.
+    pub fn servers(mut self, servers: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.servers = servers.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Sets the function from a request to its attributes. One without a value is left out. The
+    /// others win over `method`, `path` and `ip`, which the layer sends by itself.
+    pub fn attributes<I, K, V>(self, of: impl Fn(&Parts) -> I + Send + Sync + 'static) -> Self
+    where
+        I: IntoIterator<Item = (K, Option<V>)>,
+        K: Into<Cow<'static, str>>,
+        V: AsRef<[u8]>,
+    {
+        self.try_attributes(move |request| Ok::<_, Infallible>(of(request)))
+    }
+
+    /// Like [`attributes`](Self::attributes). If the function fails, the caller gets a 500 and the
+    /// log has the error.
+    pub fn try_attributes<I, K, V, E>(
+        mut self,
+        of: impl Fn(&Parts) -> Result<I, E> + Send + Sync + 'static,
+    ) -> Self
+    where
+        I: IntoIterator<Item = (K, Option<V>)>,
+        K: Into<Cow<'static, str>>,
+        V: AsRef<[u8]>,
+        E: Into<BoxError>,
+    {
+        self.attributes = Box::new(move |request| {
+            let own = |(name, value): (K, Option<V>)| Some((name.into(), value?.as_ref().to_vec()));
+            Ok(of(request).map_err(Into::into)?.into_iter().filter_map(own).collect())
+        });
+        self
+    }
+
+    /// Sets the function from a request to its cost on each meter. A meter without a cost costs 0,
+    /// except that `requests` costs 1.
+    pub fn costs<I, K>(self, of: impl Fn(&Parts) -> I + Send + Sync + 'static) -> Self
+    where
+        I: IntoIterator<Item = (K, u64)>,
+        K: Into<Cow<'static, str>>,
+    {
+        self.try_costs(move |request| Ok::<_, Infallible>(of(request)))
+    }
+
+    /// Like [`costs`](Self::costs). If the function fails, the caller gets a 500 and the log has
+    /// the error.
+    pub fn try_costs<I, K, E>(
+        mut self,
+        of: impl Fn(&Parts) -> Result<I, E> + Send + Sync + 'static,
+    ) -> Self
+    where
+        I: IntoIterator<Item = (K, u64)>,
+        K: Into<Cow<'static, str>>,
+        E: Into<BoxError>,
+    {
+        self.costs = Box::new(move |request| {
+            let own = |(meter, units): (K, u64)| (meter.into(), units);
+            Ok(of(request).map_err(Into::into)?.into_iter().map(own).collect())
+        });
+        self
+    }
+
+    /// Sets the longest wait for a decision, with all tries. The default is 2 seconds.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.options.deadline = timeout;
+        self
+    }
+
+    /// Sets the token of a principal.
+    pub fn token(mut self, token: impl Into<String>) -> Self {
+        self.options.token = Some(token.into());
+        self
+    }
+
+    /// Speaks TLS with the certificates in a directory that `tollkeeper cert client` made.
+    #[cfg(feature = "tls")]
+    pub fn certs(mut self, directory: impl Into<std::path::PathBuf>) -> Self {
+        self.certs = Some(directory.into());
+        self
+    }
+
+    /// Speaks TLS with these settings.
+    #[cfg(feature = "tls")]
+    pub fn tls(mut self, config: alloc::sync::Arc<crate::client::tls::ClientConfig>) -> Self {
+        (self.options.tls, self.certs) = (Some(config), None);
+        self
+    }
+
+    /// Says what happens to requests as long as no server has answered, so that the policy is not
+    /// known. By default they pass.
+    pub fn when_unavailable(mut self, when_unavailable: WhenUnavailable) -> Self {
+        self.when_unavailable = when_unavailable;
+        self
+    }
+
+    /// Sends warnings to this function in place of standard error. It must return quickly.
+    pub fn log(mut self, log: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        self.log = Box::new(log);
+        self
+    }
+
+    /// Makes the limiter. It connects in the background: at once within a tokio runtime, and
+    /// otherwise with the first request.
+    ///
+    /// # Errors
+    /// A setting is wrong, or the certificates cannot be used. A server that is down is no error.
+    pub fn build(self) -> io::Result<Limiter> {
+        let wrong = |why| io::Error::new(io::ErrorKind::InvalidInput, format!("tollkeeper: {why}"));
+        self.validate().map_err(wrong)?;
+        #[cfg(feature = "tls")]
+        if let Some(directory) = &self.certs {
+            let config = crate::client::tls::Credentials::read(directory)?.client_config()?;
+            return Ok(Limiter::new(self.tls(config.into())));
+        }
+        Ok(Limiter::new(self))
+    }
+
+    pub(super) fn api_and_class(&self) -> (&str, Option<&str>) {
+        self.api.split_once('/').map_or((&self.api, None), |(api, class)| (api, Some(class)))
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        let (api, class) = self.api_and_class();
+        let is_name = |name: &str| (1..=NAME_BYTES_MAX).contains(&name.len());
+        if !is_name(api) || !class.is_none_or(is_name) {
+            let names = format!("names of 1 to {NAME_BYTES_MAX} bytes");
+            return Err(format!(
+                "the API must be API or API/CLASS, with {names}, but is {:?}",
+                self.api
+            ));
+        }
+        if self.servers.is_empty() {
+            return Err("the list of servers is empty".into());
+        }
+        if let Some(server) = self.servers.iter().find(|server| !is_address(server)) {
+            return Err(format!("a server must be HOST:PORT, but is {server:?}"));
+        }
+        let timeout = self.options.deadline;
+        if timeout.is_zero() || timeout > TIMEOUT_MAX {
+            return Err(format!(
+                "the timeout must be above 0 and at most a day, but is {timeout:?}"
+            ));
+        }
+        match self.options.token.as_ref().map(String::len) {
+            Some(bytes) if !(1..=CREDENTIAL_BYTES_MAX).contains(&bytes) => Err(format!(
+                "the token must have 1 to {CREDENTIAL_BYTES_MAX} bytes, but has {bytes}"
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl fmt::Debug for Builder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Builder")
+            .field("api", &self.api)
+            .field("servers", &self.servers)
+            .finish_non_exhaustive()
+    }
+}
+
+fn is_address(server: &str) -> bool {
+    server.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty()
+            && !host.contains(|c: char| c.is_whitespace() || "/,".contains(c))
+            && port.parse::<u16>().is_ok_and(|port| port > 0)
+    })
+}

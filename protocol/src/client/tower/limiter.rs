@@ -1,0 +1,255 @@
+//! The client behind the layer: one API at one cluster. It knows nothing of HTTP.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use core::fmt;
+use core::time::Duration;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+
+use bytes::Bytes;
+use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::health::{Health, PROBE_PAUSE};
+use super::log::{Log, Warning};
+use super::report::ABANDONED_MAX;
+use super::{Builder, HeldPermit};
+use crate::client::{
+    Answer, CheckArgs, ClientError, Cluster, Description, Handle, Question, Reservation, answer,
+};
+use crate::request::Intent;
+
+/// How often the log is asked for counts that are due.
+const LOG_TICK: Duration = Duration::from_secs(1);
+
+/// A layer that limits requests by one API of the policy. Clones share their connections.
+///
+/// A handler can also ask it by itself. Values for slots that the API does not have are ignored
+/// then, and a call without a decision is an error.
+#[derive(Clone)]
+pub struct Limiter {
+    pub(super) shared: Arc<Shared>,
+    /// The tasks in the background. They end with the last clone.
+    tasks: Arc<OnceLock<JoinSet<()>>>,
+}
+
+/// What a limiter shares with its tasks.
+pub(super) struct Shared {
+    pub(super) settings: Builder,
+    pub(super) health: Health,
+    /// A place for each request that goes on without its caller.
+    pub(super) abandoned: Semaphore,
+    cluster: OnceLock<Cluster>,
+    handle: OnceLock<Handle>,
+    /// Notified if the handle's description may be out of date.
+    outdated: Notify,
+    log: Mutex<Log>,
+}
+
+impl Limiter {
+    /// Begins the settings for an API of the policy, or for `API/CLASS`.
+    pub fn builder(api: impl Into<String>) -> Builder {
+        Builder::new(api.into())
+    }
+
+    pub(super) fn new(settings: Builder) -> Self {
+        let shared = Arc::new(Shared {
+            settings,
+            health: Health::new(),
+            abandoned: Semaphore::new(ABANDONED_MAX),
+            cluster: OnceLock::new(),
+            handle: OnceLock::new(),
+            outdated: Notify::new(),
+            log: Mutex::default(),
+        });
+        let limiter = Self { shared, tasks: Arc::default() };
+        if tokio::runtime::Handle::try_current().is_ok() {
+            limiter.start();
+        }
+        limiter
+    }
+
+    /// What a server has last said about the API; `None` if none has answered yet.
+    pub fn description(&self) -> Option<Arc<Description>> {
+        self.shared.description()
+    }
+
+    /// Like [`Cluster::check`]. A permit is renewed until its guard is dropped.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn check(
+        &self,
+        args: CheckArgs,
+    ) -> Result<(Answer, Option<HeldPermit>), ClientError> {
+        let charge = Question::Check(Intent::Charge);
+        let question = if args.id.is_some() { charge } else { Question::FirstTry };
+        let (answer, permit, _) = self.ask(args, question).await?;
+        Ok((answer, permit))
+    }
+
+    /// Like [`Cluster::peek`].
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn peek(&self, args: CheckArgs) -> Result<Answer, ClientError> {
+        Ok(self.ask(args, Question::Check(Intent::Peek)).await?.0)
+    }
+
+    /// Like [`Cluster::reserve`].
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn reserve(
+        &self,
+        args: CheckArgs,
+    ) -> Result<(Answer, Option<Reservation>), ClientError> {
+        let (answer, _, reservation) = self.ask(args, Question::Reserve).await?;
+        Ok((answer, reservation))
+    }
+
+    /// Asks in a task. So even if the caller leaves, a silent node is noticed, and the guards give
+    /// back what the answer grants.
+    async fn ask(
+        &self,
+        mut args: CheckArgs,
+        question: Question,
+    ) -> Result<(Answer, Option<HeldPermit>, Option<Reservation>), ClientError> {
+        self.start();
+        let shared = self.shared.clone();
+        let task = tokio::spawn(async move {
+            let (grants, granted) = mpsc::channel(1);
+            (args.grants, args.ignores_unknown_slots) = (Some(grants), true);
+            let outcome = shared.health.call(shared.decide(args, question)).await;
+            let has_grant = |answer: &Answer| answer.permit.is_some() || answer.receipt.is_some();
+            let is_over = granted.is_closed() && granted.is_empty();
+            if !is_over && !outcome.as_ref().is_ok_and(has_grant) {
+                tokio::spawn(shared.clone().give_back(granted));
+            }
+            outcome.map(|answer| shared.guard(answer))
+        });
+        task.await.map_err(|_| ClientError::Closed)?
+    }
+
+    fn start(&self) {
+        self.tasks.get_or_init(|| {
+            let mut tasks = JoinSet::new();
+            tasks.spawn(self.shared.clone().follow_policy());
+            tasks.spawn(self.shared.clone().write_counts());
+            for node in 0..self.shared.settings.servers.len() {
+                tasks.spawn(self.shared.clone().watch(node));
+            }
+            tasks
+        });
+    }
+}
+
+impl fmt::Debug for Limiter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Limiter").field(&self.shared.settings).finish()
+    }
+}
+
+impl Shared {
+    pub(super) fn cluster(&self) -> &Cluster {
+        self.cluster.get_or_init(|| Cluster::start(&self.settings.servers, &self.settings.options))
+    }
+
+    pub(super) fn description(&self) -> Option<Arc<Description>> {
+        self.handle.get().map(Handle::description)
+    }
+
+    pub(super) async fn report(&self, mut args: CheckArgs) {
+        let Some(handle) = self.handle.get() else { return };
+        args.ignores_unknown_slots = true;
+        if let Err(error) = self.health.call(self.cluster().report(handle, &args)).await {
+            self.warn(Warning::Report, format!("could not send a report: {error}"));
+        }
+    }
+
+    pub(super) fn warn(&self, kind: Warning, text: String) {
+        let line = self.log().warn(kind, text, Instant::now());
+        self.write(line);
+    }
+
+    /// Notes that a request has got a decision.
+    pub(super) fn decided(&self) {
+        let line = self.log().decided();
+        self.write(line);
+    }
+
+    pub(super) fn log(&self) -> MutexGuard<'_, Log> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write(&self, lines: impl IntoIterator<Item = String>) {
+        lines.into_iter().for_each(|line| (self.settings.log)(&line));
+    }
+
+    async fn decide(&self, args: CheckArgs, question: Question) -> Result<Answer, ClientError> {
+        let until = Instant::now() + args.deadline.unwrap_or(self.settings.options.deadline);
+        let handle = match self.handle.get() {
+            Some(handle) => handle,
+            None => self.prepare().await?,
+        };
+        let args = args.deadline(until.saturating_duration_since(Instant::now()));
+        let answer = self.cluster().ask(handle, &args, question).await?;
+        // A new policy may keep the layout, and still change `when_unavailable` or the reports.
+        if answer.provenance.policy_version != handle.description().policy_version {
+            self.outdated.notify_one();
+        }
+        Ok(answer)
+    }
+
+    async fn prepare(&self) -> Result<&Handle, ClientError> {
+        let (api, class) = self.settings.api_and_class();
+        let fresh = self.cluster().prepare(api, class).await?;
+        let handle = self.handle.get_or_init(|| fresh.clone());
+        handle.replace(Description::clone(&fresh.description()));
+        Ok(handle)
+    }
+
+    fn guard(self: Arc<Self>, answer: Answer) -> (Answer, Option<HeldPermit>, Option<Reservation>) {
+        let (answer, reservation) = Reservation::guard(answer, self.cluster().clone());
+        let permit = answer.permit.map(|permit| HeldPermit::new(self, permit));
+        (answer, permit, reservation)
+    }
+
+    /// Gives back what tries are granted after their call has ended without it.
+    async fn give_back(self: Arc<Self>, mut granted: mpsc::Receiver<Bytes>) {
+        while let Some(frame) = granted.recv().await {
+            if let Ok(answer) = answer(&frame, None) {
+                drop(self.clone().guard(answer));
+            }
+        }
+    }
+
+    /// Prepares the API at the start, and whenever its description may be out of date.
+    async fn follow_policy(self: Arc<Self>) {
+        loop {
+            // Only calls decide whether Tollkeeper is down, and they meet any error again.
+            let outcome = self.prepare().await.map(drop);
+            sleep(PROBE_PAUSE).await;
+            if !outcome.is_err_and(|error| error.is_unavailable()) {
+                self.outdated.notified().await;
+            }
+        }
+    }
+
+    async fn write_counts(self: Arc<Self>) {
+        loop {
+            sleep(LOG_TICK).await;
+            let lines = self.log().due(Instant::now());
+            self.write(lines);
+        }
+    }
+
+    async fn watch(self: Arc<Self>, node: usize) {
+        loop {
+            self.health.recover(self.cluster(), node).await;
+            self.outdated.notify_one();
+        }
+    }
+}

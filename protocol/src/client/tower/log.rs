@@ -1,0 +1,118 @@
+//! Decides which warnings become lines: the first of its kind, and then one in 10 seconds with a
+//! count. It writes nothing itself.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use tokio::time::Instant;
+
+/// The time between two lines of one kind.
+const LINE_PAUSE: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy)]
+pub(super) enum Warning {
+    NoDecision,
+    FailedOpen,
+    RefusedSetup,
+    BadRequest,
+    Function,
+    Header,
+    Permit,
+    Report,
+}
+
+/// The kinds that end when a request gets a decision.
+const OUTAGES: [Warning; 3] = [Warning::NoDecision, Warning::FailedOpen, Warning::RefusedSetup];
+
+#[derive(Default)]
+pub(super) struct Log {
+    kinds: [Tally; Warning::Report as usize + 1],
+}
+
+#[derive(Default)]
+struct Tally {
+    written_at: Option<Instant>,
+    /// Warnings since the last line, and the text of the latest.
+    count: u64,
+    text: String,
+    /// Whether a line was written since decisions were last said to be back.
+    is_open: bool,
+}
+
+impl Tally {
+    fn line(&mut self, now: Instant) -> Option<String> {
+        if self.count == 0 || self.written_at.is_some_and(|at| now < at + LINE_PAUSE) {
+            return None;
+        }
+        // The text may quote a caller, who must not be able to begin a line.
+        let text = self.text.replace(char::is_control, "\u{fffd}");
+        let line = match core::mem::take(&mut self.count) {
+            1 => format!("tollkeeper: {text}"),
+            count => format!("tollkeeper: {text} ({count} times since the last such line)"),
+        };
+        (self.written_at, self.is_open) = (Some(now), true);
+        Some(line)
+    }
+}
+
+impl Log {
+    pub(super) fn warn(&mut self, kind: Warning, text: String, now: Instant) -> Option<String> {
+        let tally = &mut self.kinds[kind as usize];
+        (tally.count, tally.text) = (tally.count + 1, text);
+        tally.line(now)
+    }
+
+    /// The lines for warnings that were only counted, if it is time for them.
+    pub(super) fn due(&mut self, now: Instant) -> Vec<String> {
+        let line = |tally: &mut Tally| {
+            // A late count does not say that the outage goes on.
+            let is_open = tally.is_open;
+            tally.line(now).inspect(|_| tally.is_open = is_open)
+        };
+        self.kinds.iter_mut().filter_map(line).collect()
+    }
+
+    /// Lets the first request of a new outage have its line, however short ago the last one was.
+    pub(super) fn begin_outage(&mut self) {
+        let tally = &mut self.kinds[Warning::NoDecision as usize];
+        tally.written_at.take_if(|_| !tally.is_open);
+    }
+
+    /// The line that says that decisions are back, if one has said that they were not.
+    pub(super) fn decided(&mut self) -> Option<String> {
+        if !OUTAGES.iter().any(|&kind| self.kinds[kind as usize].is_open) {
+            return None;
+        }
+        let mut count = 0;
+        for kind in OUTAGES {
+            let tally = &mut self.kinds[kind as usize];
+            count += core::mem::take(&mut tally.count);
+            tally.is_open = false;
+        }
+        Some(format!("tollkeeper: decisions are back ({count} more requests had none)"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kind_has_one_line_in_ten_seconds_and_no_count_is_lost() {
+        let (mut log, now) = (Log::default(), Instant::now());
+        let mut warn = |kind, text: &str| log.warn(kind, text.into(), now);
+        assert_eq!(warn(Warning::NoDecision, "a\nb").unwrap(), "tollkeeper: a\u{fffd}b");
+        assert_eq!([warn(Warning::NoDecision, "c"), warn(Warning::NoDecision, "d")], [None, None]);
+        assert_eq!(warn(Warning::Report, "e").unwrap(), "tollkeeper: e");
+        assert!(log.due(now + LINE_PAUSE / 2).is_empty());
+        let now = now + LINE_PAUSE;
+        assert_eq!(log.due(now), ["tollkeeper: d (2 times since the last such line)"]);
+        assert_eq!(log.warn(Warning::NoDecision, "f".into(), now), None);
+        let back = "tollkeeper: decisions are back (1 more requests had none)";
+        assert_eq!([log.decided(), log.decided()], [Some(back.into()), None]);
+        log.begin_outage();
+        assert_eq!(log.warn(Warning::NoDecision, "g".into(), now).unwrap(), "tollkeeper: g");
+    }
+}

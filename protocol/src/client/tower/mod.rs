@@ -1,0 +1,53 @@
+//! A tower layer that limits the requests of an HTTP service, for axum, hyper and others.
+//!
+//! It asks Tollkeeper about each request, and sends the policy's status, headers and body. It holds
+//! and renews permits until the response has ended, and reports statuses. `clients/BEHAVIOUR.md` in
+//! Tollkeeper's repository describes all cases.
+//!
+//! ```
+//! use tollkeeper_protocol::client::tower::Limiter;
+//! # use tower_layer::Layer;
+//!
+//! // No server has to run yet.
+//! let limiter = Limiter::builder("shop")
+//!     .servers(["127.0.0.1:7440"])
+//!     .attributes(|request| [("key", request.headers.get("x-api-key").cloned())])
+//!     .build()?;
+//! # let service = ();
+//! // With axum, this is `router.layer(limiter)`.
+//! let service = limiter.layer(service);
+//! # Ok::<(), std::io::Error>(())
+//! ```
+//!
+//! # The path and the caller's address
+//!
+//! | attribute | with the feature `axum` | otherwise, or if that is missing |
+//! | --- | --- | --- |
+//! | `path` | `OriginalUri`, which has the prefix of a nested router | the request's URI |
+//! | `ip` | `ConnectInfo<SocketAddr>` | an extension of the type `SocketAddr` |
+//!
+//! axum knows the address only if you serve `into_make_service_with_connect_info::<SocketAddr>()`.
+//! Behind a proxy, return `ip` from [`Builder::attributes`].
+//!
+//! # If the caller leaves, or the service fails
+//!
+//! The permit lives in the response's future and then in its body, so a drop releases it. If a limit
+//! waits for reports, a dropped future goes on in a task for up to a minute, so that a caller
+//! cannot hide a status by leaving. An error or a panic of the service is reported as 500, and
+//! passed on.
+
+mod body;
+mod builder;
+mod health;
+mod limiter;
+mod log;
+mod permit;
+mod report;
+mod request;
+mod service;
+
+pub use body::ResponseBody;
+pub use builder::Builder;
+pub use limiter::Limiter;
+pub use permit::HeldPermit;
+pub use service::Limited;

@@ -1,0 +1,210 @@
+//! The service: turns the outcome of a check into a response, or calls the inner service.
+
+use alloc::boxed::Box;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::pin::Pin;
+use core::task::{Context, Poll};
+
+use bytes::Bytes;
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
+use tower_layer::Layer;
+use tower_service::Service;
+
+use super::health::CALLS_MAX;
+use super::log::Warning;
+use super::report::reported;
+use super::request::Facts;
+use super::{HeldPermit, Limiter, ResponseBody};
+use crate::client::{Answer, ClientError};
+use crate::status::{Code, WhenUnavailable};
+
+/// A service whose requests a [`Limiter`] decides.
+#[derive(Clone, Debug)]
+pub struct Limited<S> {
+    inner: S,
+    limiter: Limiter,
+}
+
+impl<S> Layer<S> for Limiter {
+    type Service = Limited<S>;
+
+    fn layer(&self, inner: S) -> Limited<S> {
+        Limited { inner, limiter: self.clone() }
+    }
+}
+
+impl<S, In, Out> Service<Request<In>> for Limited<S>
+where
+    S: Service<Request<In>, Response = Response<Out>> + Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Send,
+    In: Send + 'static,
+    Out: Send + 'static,
+{
+    type Response = Response<ResponseBody<Out>>;
+    type Error = S::Error;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, S::Error>> + Send>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<In>) -> Self::Future {
+        // The request takes the service that is ready. Its clone may not be.
+        let fresh = self.clone();
+        let Self { mut inner, limiter } = core::mem::replace(self, fresh);
+        Box::pin(async move {
+            let (head, body) = request.into_parts();
+            let facts = Facts::of(&head, &limiter.shared.settings);
+            let verdict = match &facts {
+                Ok(facts) => limiter.judge(facts).await,
+                Err(error) => {
+                    let text = format!("the function for attributes or costs failed: {error}");
+                    limiter.shared.warn(Warning::Function, text);
+                    plain(StatusCode::INTERNAL_SERVER_ERROR, HeaderMap::new())
+                }
+            };
+            let (mut headers, permit) = match verdict {
+                Verdict::Pass(headers, permit) => (headers, permit),
+                Verdict::Refuse(response) => return Ok(response.map(ResponseBody::of_layer)),
+            };
+            let response = async move { inner.call(Request::from_parts(head, body)).await };
+            let mut response = match (facts, limiter.description()) {
+                (Ok(facts), Some(known)) if known.counts_reports => {
+                    reported(&limiter.shared, facts.args(), response).await?
+                }
+                _ => response.await?,
+            };
+            // A header that the service has set replaces the policy's.
+            headers.extend(core::mem::take(response.headers_mut()));
+            *response.headers_mut() = headers;
+            Ok(response.map(|body| ResponseBody::of_service(body, permit)))
+        })
+    }
+}
+
+enum Verdict {
+    Pass(HeaderMap, Option<HeldPermit>),
+    Refuse(Response<Bytes>),
+}
+
+impl Limiter {
+    async fn judge(&self, facts: &Facts) -> Verdict {
+        if let Some(fault) = self.description().and_then(|known| facts.fault(&known)) {
+            return self.bad_request(&fault);
+        }
+        let error = match self.check(facts.args()).await {
+            Ok((answer, permit)) => return self.decided(answer, permit),
+            Err(error) => error,
+        };
+        match (&error, error.code()) {
+            (ClientError::BadArgument(_), _)
+            | (_, Some(Code::BadAttribute | Code::BadCost | Code::TooLarge)) => {
+                self.bad_request(&error.to_string())
+            }
+            (
+                _,
+                Some(
+                    Code::UnknownApi
+                    | Code::UnknownClass
+                    | Code::Unauthenticated
+                    | Code::Forbidden
+                    | Code::UnsupportedVersion,
+                ),
+            ) => {
+                let text = format!("the server refuses the setup, so a request got 500: {error}");
+                self.shared.warn(Warning::RefusedSetup, text);
+                plain(StatusCode::INTERNAL_SERVER_ERROR, HeaderMap::new())
+            }
+            (ClientError::Busy, _) => self.undecided(&format!("{CALLS_MAX} calls are waiting")),
+            _ => self.undecided(&error.to_string()),
+        }
+    }
+
+    fn decided(&self, answer: Answer, permit: Option<HeldPermit>) -> Verdict {
+        if answer.failed_open {
+            let text = "the server failed open, so a request passed without a decision";
+            self.shared.warn(Warning::FailedOpen, text.into());
+        } else {
+            self.shared.decided();
+        }
+        let is_allowed = answer.is_allowed();
+        let Some(mut rendered) = answer.rendered else {
+            return match is_allowed {
+                true => Verdict::Pass(HeaderMap::new(), permit),
+                false => plain(StatusCode::TOO_MANY_REQUESTS, self.static_headers()),
+            };
+        };
+        if is_allowed {
+            return Verdict::Pass(self.header_map(&rendered.headers), permit);
+        }
+        if !rendered.content_type.is_empty() {
+            rendered.headers.retain(|(name, _)| !name.eq_ignore_ascii_case(CONTENT_TYPE.as_str()));
+            rendered.headers.push((CONTENT_TYPE.to_string(), rendered.content_type.into_bytes()));
+        }
+        let body = rendered.body.unwrap_or_default().into();
+        refusal(status(rendered.status), self.header_map(&rendered.headers), body)
+    }
+
+    fn undecided(&self, reason: &str) -> Verdict {
+        let (when_unavailable, status) = match self.description() {
+            Some(known) => (known.when_unavailable, status(known.denied_status)),
+            None => (self.shared.settings.when_unavailable, StatusCode::SERVICE_UNAVAILABLE),
+        };
+        let (verdict, outcome) = match when_unavailable {
+            WhenUnavailable::Allow => (Verdict::Pass(HeaderMap::new(), None), "passed"),
+            WhenUnavailable::Deny => (plain(status, self.static_headers()), "was denied"),
+        };
+        if self.shared.health.is_down() {
+            self.shared.log().begin_outage();
+        }
+        self.shared
+            .warn(Warning::NoDecision, format!("no decision, so a request {outcome}: {reason}"));
+        verdict
+    }
+
+    fn bad_request(&self, reason: &str) -> Verdict {
+        self.shared.warn(Warning::BadRequest, format!("a request got 400: {reason}"));
+        plain(StatusCode::BAD_REQUEST, self.static_headers())
+    }
+
+    fn static_headers(&self) -> HeaderMap {
+        self.description().map(|known| self.header_map(&known.static_headers)).unwrap_or_default()
+    }
+
+    fn header_map(&self, headers: &[(String, Vec<u8>)]) -> HeaderMap {
+        let mut map = HeaderMap::with_capacity(headers.len());
+        for (name, value) in headers {
+            if let (Ok(name), Ok(value)) =
+                (HeaderName::try_from(name), HeaderValue::from_bytes(value))
+            {
+                map.append(name, value);
+            } else {
+                let text = format!("left out the header {name:?}, because HTTP does not allow it");
+                self.shared.warn(Warning::Header, text);
+            }
+        }
+        map
+    }
+}
+
+/// The status of a denial. One that cannot end a response becomes 429.
+fn status(number: u16) -> StatusCode {
+    let status = StatusCode::from_u16(number).ok().filter(|status| !status.is_informational());
+    status.unwrap_or(StatusCode::TOO_MANY_REQUESTS)
+}
+
+/// A refusal whose text says no more than its status.
+fn plain(status: StatusCode, mut headers: HeaderMap) -> Verdict {
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    refusal(status, headers, status.canonical_reason().unwrap_or("Refused").into())
+}
+
+fn refusal(status: StatusCode, headers: HeaderMap, body: Bytes) -> Verdict {
+    let mut response = Response::new(body);
+    (*response.status_mut(), *response.headers_mut()) = (status, headers);
+    Verdict::Refuse(response)
+}
