@@ -1,0 +1,133 @@
+"""A proxy between a client and a server, which knows frames and can lose, delay or replace them."""
+
+import contextlib
+import socket
+import struct
+import threading
+from collections import Counter
+
+from stage import Port
+
+CHECK, BATCH, REPORT, RELEASE, RESERVE, SESSION = 0x10, 0x18, 0x1A, 0x20, 0x25, 0x28
+ANSWER, ERROR = 0x8000, 0xFFFF
+SHUTTING_DOWN, NO_QUORUM, UNKNOWN_OUTCOME = 0x0205, 0x0206, 0x0110
+DEADLINE, FAILED_OPEN = 0x0004, 0x0200
+
+
+def op(frame):
+    return struct.unpack_from("<H", frame, 4)[0]
+
+
+def items(frame):
+    """The op, the flags and the offset of the body: of a frame, or of each item of a batch."""
+    if op(frame) & ~ANSWER != BATCH:
+        yield *struct.unpack_from("<HH", frame, 4), 16
+        return
+    offset = 20
+    while offset < len(frame):
+        length, item, flags = struct.unpack_from("<IHH", frame, offset)
+        yield item, flags, offset + 8
+        offset += length
+
+
+def ops(frame):
+    return [item for item, _, _ in items(frame)]
+
+
+def lift_deadlines(frame):
+    for item, flags, body in items(frame):
+        if item == CHECK and flags & DEADLINE:
+            struct.pack_into("<Q", frame, body + 17, 2**60)
+
+
+def error(frame, code):
+    """An ERROR with the call id of this frame."""
+    body = struct.pack("<HBBIQHI", code, 0, 0, 0xFFFFFFFF, 0, 0, 0)
+    return struct.pack("<IHH", 16 + len(body), ERROR, 0) + frame[8:16] + body
+
+
+def frames(connection):
+    with contextlib.suppress(OSError), connection.makefile("rb") as stream:
+        while len(head := stream.read(4)) == 4:
+            yield bytearray(head) + stream.read(int.from_bytes(head, "little") - 4)
+
+
+class Cut(Exception):
+    """A hook raises this to end the connection."""
+
+
+class Proxy:
+    def __init__(self, server):
+        self.server, self.address = server, Port()
+        self.connections = 0
+        # The connections that have carried a check.
+        self.checking = set()
+        # How often the client has sent each op.
+        self.sent = Counter()
+        # While this is cleared, answers wait in the proxy.
+        self.flowing = threading.Event()
+        self.flowing.set()
+        # This may change a request. If it returns an answer, the server does not get the request.
+        self.on_request = lambda frame: None
+        # This returns what the client gets in place of an answer.
+        self.on_answer = lambda frame: frame
+        self.address.socket.listen(128)
+        threading.Thread(target=self.accept, daemon=True).start()
+
+    def accept(self):
+        while True:
+            client, _ = self.address.socket.accept()
+            self.connections += 1
+            try:
+                server = socket.create_connection(("127.0.0.1", self.server.address.number))
+            except OSError:
+                client.close()
+                continue
+            for end in (client, server):
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            link = (client, server, threading.Lock())
+            for direction in (self.requests, self.answers):
+                threading.Thread(target=self.carry, args=(direction, link), daemon=True).start()
+
+    def carry(self, direction, link):
+        with contextlib.suppress(OSError, Cut):
+            direction(*link)
+        for end in link[:2]:
+            with contextlib.suppress(OSError):
+                end.shutdown(socket.SHUT_RDWR)
+
+    def requests(self, client, server, writing):
+        for frame in frames(client):
+            self.sent.update(ops(frame))
+            if CHECK in ops(frame):
+                self.checking.add(client)
+            if answer := self.on_request(frame):
+                with writing:
+                    client.sendall(answer)
+            else:
+                server.sendall(frame)
+
+    def answers(self, client, server, writing):
+        for frame in frames(server):
+            self.flowing.wait()
+            answer = self.on_answer(frame)
+            with writing:
+                client.sendall(answer)
+
+    def spoil_next(self, request_op, how=None):
+        """Replaces the next answer to this op by what `how` makes of it, or cuts the connection there.
+
+        The server has performed the request by then. Returns an event that is set when it has happened.
+        """
+        happened = threading.Event()
+
+        def spoil(frame):
+            if happened.is_set() or request_op | ANSWER not in ops(frame):
+                return frame
+            happened.set()
+            if how is None:
+                raise Cut
+            return how(frame)
+
+        self.on_answer = spoil
+        return happened

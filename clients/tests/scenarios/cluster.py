@@ -1,0 +1,121 @@
+"""Three real nodes."""
+
+import signal
+import threading
+import time
+
+from caller import Caller, equal, together, until
+from stage import new_user, scenario
+
+CALLERS = 8
+# How many requests are answered before a node ends, and how many after it.
+REQUESTS = 100
+
+
+def leads(node):
+    return node.status("/v1/cluster")["state"] == "leader"
+
+
+def node_in_use(app, nodes):
+    def only_one():
+        before = [node.status()["checks"]["total"] for node in nodes]
+        app.until_decided()
+        used = [node for node, checks in zip(nodes, before) if node.status()["checks"]["total"] > checks]
+        return len(used) == 1 and used[0]
+
+    return until("one node gets the checks", only_one)
+
+
+def give_role(app, nodes, leading):
+    """Moves the leadership to the node in use or away from it, and returns that node."""
+
+    def has_role():
+        node = node_in_use(app, nodes)
+        if leads(node) == leading:
+            return node
+        node.command("cluster", "transfer", (nodes.index(node) + (0 if leading else 1)) % 3 + 1)
+        return None
+
+    return until("the node in use has its role", has_role, despite=AssertionError)
+
+
+def used(node, user, api):
+    """Asks with a check that costs nothing, because a peek shows only what this node has applied."""
+    check = {"api": api, "method": "GET", "path": "/many", "attributes": user, "cost": 0}
+    (counter,) = until("a check is decided", lambda: node.post("/v1/check", check)["limits"])
+    return counter["limit"] - counter["remaining"]
+
+
+def ends_under_load(stage, leading, ending):
+    nodes = stage.cluster()
+    app, user = stage.app(*nodes, api="strict"), new_user()
+    victim, waits, done = give_role(app, nodes, leading), [], threading.Event()
+
+    def visit(number):
+        try:
+            if number == CALLERS:
+                until("the load runs", lambda: len(waits) >= REQUESTS or done.is_set())
+                victim.child.send_signal(ending)
+                victim.child.wait()
+                enough = len(waits) + REQUESTS
+                until("the load goes on", lambda: len(waits) >= enough or done.is_set())
+                return
+            with Caller(app.port) as caller:
+                while not done.is_set():
+                    began = time.monotonic()
+                    response = caller.ask("GET /many", user)
+                    assert response.from_app and "x-remaining" in response.headers, response
+                    waits.append(time.monotonic() - began)
+        finally:
+            done.set()
+
+    together(CALLERS + 1, visit)
+    equal(used(next(node for node in nodes if node is not victim), user, "strict"), len(waits))
+    return f"{len(waits)} requests, each counted once; the longest wait was {max(waits) * 1000:.0f} ms"
+
+
+@scenario(client_only=True)
+def the_leader_in_use_is_killed_under_load(stage):
+    return ends_under_load(stage, True, signal.SIGKILL)
+
+
+@scenario(client_only=True)
+def the_follower_in_use_is_killed_under_load(stage):
+    return ends_under_load(stage, False, signal.SIGKILL)
+
+
+@scenario(client_only=True)
+def the_leader_in_use_stops_under_load(stage):
+    return ends_under_load(stage, True, signal.SIGTERM)
+
+
+@scenario(client_only=True)
+def without_a_majority_the_policy_decides_until_it_is_back(stage):
+    nodes = stage.cluster()
+    app = stage.app(*nodes, api="strict", timeout_ms=1500)
+    app.until_decided()
+    for node in nodes[1:]:
+        node.kill()
+    for _ in range(5):
+        app.ask("GET /many", new_user()).denied(498)
+    nodes[0].kill()
+    app.ask("GET /many", new_user()).denied(498)
+    app.until_warned()
+    for node in nodes:
+        node.launch()
+    app.until_decided()
+
+
+@scenario(client_only=True)
+def answers_come_from_memory_and_are_counted(stage):
+    nodes = stage.cluster()
+    app, user, sent = stage.app(*nodes, api="quick"), new_user(), []
+
+    def from_memory():
+        for _ in range(10):
+            sent.append(app.ask("GET /many", user))
+            assert sent[-1].from_app and "x-remaining" in sent[-1].headers, sent[-1]
+        return sum(node.metric('tollkeeper_checks_from_memory_total{api="quick"}') for node in nodes) >= 20
+
+    until("twenty answers have come from memory", from_memory)
+    until(f"{len(sent)} requests are counted", lambda: used(nodes[0], user, "quick") == len(sent))

@@ -1,0 +1,147 @@
+"""Settings, TLS, tokens, and policies that change."""
+
+from caller import Caller, equal, together
+from stage import POLICY, App, Port, Server, new_user, scenario
+
+
+def add_principal(server, name, *flags):
+    """Returns its token. From the first principal on, clients without a name have no rights."""
+    if not server.status("/v1/principals")["principals"]:
+        server.command("principal", "add", "operator", "--rights", "all")
+    return server.command("principal", "add", name, *flags)
+
+
+def is_refused(app):
+    app.ask("GET /three", new_user()).refused(500)
+    app.ask("GET /three", new_user()).refused(500)
+    equal(app.call("check", "/three", new_user()), {"error": "refused"})
+    app.until_warned()
+
+
+@scenario(client_only=True)
+def wrong_settings_are_an_error_at_the_start(stage):
+    address = Port()
+    for wrong in ({"api": ""}, {"servers": "127.0.0.1:port"}, {"certs": stage.directory / "none"}):
+        app = App(stage, [address], **wrong)
+        assert not app.port, f"the application started with {wrong}"
+        assert app.child.returncode != 0 and app.log(), f"the application did not say what is wrong with {wrong}"
+
+
+@scenario(client_only=True)
+def a_class_is_named_after_its_api(stage):
+    server = stage.server()
+    app = stage.app(server, api="shop/basket")
+    app.ask("GET /basket/1", new_user()).passed(6)
+    is_refused(stage.app(server, api="shop/nowhere"))
+
+
+@scenario()
+def an_unknown_api_gets_500_until_the_policy_has_it(stage):
+    server = stage.server()
+    app = stage.app(server, api="nowhere", when_unavailable="allow")
+    is_refused(app)
+    app.until_warned("nowhere")
+    server.reload(POLICY.replace("api.quick", "api.nowhere"))
+    app.until_decided()
+
+
+@scenario(client_only=True)
+def a_token_gives_its_rights(stage):
+    server = stage.server()
+    app, user = stage.app(server, token=add_principal(server, "gateway")), new_user()
+    app.ask("GET /job", user).passed(1)
+    server.until_used(0, "job", user)
+    equal(app.call("peek", "/three", user)["remaining"], {"three": 3})
+
+
+@scenario(client_only=True)
+def a_wrong_token_or_a_missing_right_gets_500(stage):
+    server = stage.server()
+    weak, foreign = add_principal(server, "weak", "--rights", "peek"), add_principal(server, "other", "--api", "quick")
+    # The wrong token is last, because the server then delays all tokens.
+    for token in (None, weak, foreign, "a-wrong-token-of-some-length"):
+        app = stage.app(server, token=token)
+        is_refused(app)
+        assert not token or token not in app.log(), "the token is in the log"
+        app.kill()
+
+
+def tls_server(stage, host):
+    """A server at this address, with a certificate for 127.0.0.1."""
+    for words in (["ca"], ["node", "127.0.0.1"], ["client", "gateway"]):
+        stage.command("cert", *words)
+    server = Server(stage, flags=["--tls", stage.directory / "node"])
+    server.address = Port(host)
+    return server.start()
+
+
+def does_not_trust(server, app):
+    user = new_user()
+    response = app.ask("GET /three", user)
+    assert response.status in (500, 503) and not response.from_app, response
+    equal(server.used("three", user), 0)
+    app.until_warned()
+
+
+@scenario(client_only=True)
+def a_certificate_names_the_client(stage):
+    server = tls_server(stage, "127.0.0.1")
+    add_principal(server, "gateway", "--certificate")
+    app, user = stage.app(server, certs=stage.directory / "gateway"), new_user()
+    together(20, lambda _: app.ask("GET /hundred", user).has(200, {"X-Limit": "hundred"}))
+    equal(server.used("hundred", user), 20)
+    # This client has a certificate that the server takes, but trusts another CA.
+    stage.command("cert", "ca", "--ca", "other")
+    (stage.directory / "other/ca.crt").replace(stage.directory / "gateway/ca.crt")
+    does_not_trust(server, stage.app(server, certs=stage.directory / "gateway", timeout_ms=1000, when_unavailable="deny"))
+
+
+@scenario(client_only=True)
+def a_certificate_for_another_host_is_not_trusted(stage):
+    server = tls_server(stage, "127.0.0.2")
+    does_not_trust(server, stage.app(server, certs=stage.directory / "gateway", timeout_ms=1000, when_unavailable="deny"))
+
+
+BEFORE = """schema = 1
+[api.shop]
+limit.many = { per = ["user"], meter = "tokens", bucket = "1/day burst 100000" }
+headers.always.X-Remaining = "{many.remaining}"
+"""
+# An attribute, a meter, a limit and a header come before the old ones, and reports begin to count.
+AFTER = f"""{BEFORE}
+limit.area = {{ per = ["area"], meter = "bytes", bucket = "1/day burst 100000" }}
+limit.login = {{ on = "/login", per = ["user"], bucket = "1/week burst 1", charge = {{ status = "401" }} }}
+headers.always.A-Area = "{{area.remaining}}"
+"""
+
+
+@scenario()
+def nobody_notices_a_policy_with_a_new_layout(stage):
+    server = stage.server(BEFORE)
+    app, user, costs = stage.app(server), new_user() | {"area": "north"}, {"tokens": 2, "bytes": 5}
+    app.ask("GET /", user, costs=costs).passed(99_998)
+    server.reload(AFTER)
+    app.ask("GET /", user, costs=costs).passed(99_996).has(200, {"A-Area": "99995"})
+    app.ask("GET /login", user, status=401).passed(99_996, 401)
+    app.ask("GET /login", user).has(429, {"X-App": None})
+    reloaded = []
+
+    def visit(number):
+        if number == 0:
+            try:
+                for policy in (BEFORE, AFTER):
+                    server.reload(policy)
+                    app.ask("GET /", user, costs={"tokens": 0}).has(200, {"X-App": "1"})
+            finally:
+                reloaded.append(True)
+            return 0
+        with Caller(app.port) as caller:
+            sent = 0
+            while not reloaded:
+                response = caller.ask("GET /", user, costs=costs)
+                assert response.from_app and int(response.headers["x-remaining"]) % 2 == 0, response
+                sent += 1
+            return sent
+
+    sent = sum(together(6, visit))
+    equal(server.used("many", user), 4 + 2 * sent)
