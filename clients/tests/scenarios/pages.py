@@ -127,7 +127,7 @@ class Replay:
         if answer["permit"]:
             # A test holds a permit until it releases it. So this response does not end until then.
             self.streams.append(self.app.begin(line, attributes, costs=costs, stream_ms=FOREVER))
-            self.permits[step.get("permit")] = self.streams[-1], answer["permit"]["id"], request
+            self.permits[step.get("permit")] = self.streams[-1], answer["permit"], request
             response = self.streams[-1].head()
         else:
             response = self.caller.ask(line, attributes, costs=costs)
