@@ -21,7 +21,6 @@ const NO_SESSION = new Uint8Array(8);
 
 /** Errors that say nothing against the call: it may succeed at another node. */
 const OF_THE_NODE: readonly number[] = [
-  Code.deadlineExceeded,
   Code.unknownOutcome,
   Code.overloaded,
   Code.shuttingDown,
@@ -53,6 +52,7 @@ interface Call {
   sentAt: number;
   tries: number;
   failedOpen: number;
+  hasDeadline: boolean;
   /** Where the latest try waits for its answer. */
   link: Link | undefined;
   values: requests.Values | undefined;
@@ -133,6 +133,7 @@ export class Calls {
         sentAt: 0,
         tries: 0,
         failedOpen: 0,
+        hasDeadline: request.op !== Op.report,
         link: undefined,
         values: undefined,
         session: undefined,
@@ -212,7 +213,7 @@ export class Calls {
       if (op === Op.check) flags |= Flag.mayForgetId;
     }
     if (call.session) flags |= Flag.requestId;
-    if (op !== Op.report) flags |= Flag.deadline;
+    if (call.hasDeadline) flags |= Flag.deadline;
     const stamp = {
       flags,
       deadlineMs: Math.max(0, call.startedAt + this.settings.timeoutMs - call.sentAt),
@@ -268,6 +269,10 @@ export class Calls {
       // The call has ended, or has gone on at another node.
     } else if (code === Code.staleHandle && handle) {
       this.nodes.handle = handle;
+      this.send(call, link, performance.now());
+    } else if (code === Code.deadlineExceeded && call.hasDeadline) {
+      // The call still has time. A server whose clock has jumped counts the jump against it.
+      call.hasDeadline = false;
       this.send(call, link, performance.now());
     } else if (code === Code.unknownSession) {
       const isOfLink = call.session === link.session;

@@ -1,6 +1,6 @@
 // Middleware for Hono on Node.
 
-import type { IncomingMessage, ServerResponse } from "node:http";
+import type { IncomingMessage, OutgoingHttpHeaders, ServerResponse } from "node:http";
 
 import type { Context, Env, MiddlewareHandler } from "hono";
 
@@ -33,6 +33,7 @@ export function tollkeeper<E extends Env = Env>(options: Options<E>): Middleware
       const { status, headers } = outcome;
       const body = WITHOUT_BODY.includes(status) ? undefined : outcome.body;
       const bytes = body ? new Uint8Array(body) : null;
+      if (exchange && outcome.contentType === "") omitContentType(exchange.response);
       return c.newResponse(bytes, status as 429, Object.fromEntries(headers));
     }
     if (exchange) return next();
@@ -54,4 +55,13 @@ function exchangeOf(env: unknown): Exchange | undefined {
   const bindings = env as Bindings | undefined;
   const { incoming, outgoing } = bindings?.server ?? bindings ?? {};
   return incoming && outgoing && { request: incoming, response: outgoing };
+}
+
+/** `@hono/node-server` adds a content type to a response that has none, even without a body. */
+function omitContentType(response: ServerResponse): void {
+  const writeHead = response.writeHead.bind(response);
+  response.writeHead = ((status: number, headers?: OutgoingHttpHeaders) => {
+    delete headers?.["content-type"];
+    return writeHead(status, headers);
+  }) as ServerResponse["writeHead"];
 }
