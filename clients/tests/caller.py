@@ -48,6 +48,12 @@ class Response:
     def from_app(self):
         return "x-app" in self.headers
 
+    @property
+    def content_type(self):
+        """Hono's server for Node gives this type to every response that has none, even an empty one."""
+        given = self.headers.get("content-type")
+        return None if given == "text/plain; charset=UTF-8" and not self.body else given
+
     def has(self, status, headers):
         equal(self.status, status, self)
         for name, value in headers.items():

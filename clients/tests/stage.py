@@ -25,6 +25,7 @@ FRAMEWORKS = {
     "rust": ["axum"],
 }
 LANGUAGE = {framework: language for language, own in FRAMEWORKS.items() for framework in own}
+WSGI = ("flask", "django")
 ENVIRONMENT_OF_OTHERS = ("TOLLKEEPER_", "APP_")
 CAPTURED = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
 ADMIN_TOKEN = "the-token-of-the-scenarios"

@@ -1,13 +1,19 @@
 """No server answers. These scenarios have short timeouts, so they wait for a decision where they need one."""
 
+import json
 import re
+import resource
+import select
+import socket
 import time
+from collections import Counter
 
-from caller import equal, together, until
+from caller import FOREVER, PATIENCE, equal, together, until
 from proxy import ANSWER, CHECK, NO_QUORUM, RELEASE, REPORT, SESSION, Proxy, error, ops
-from stage import POLICY, Port, Server, new_user, scenario
+from stage import POLICY, WSGI, Port, Server, Skipped, new_user, scenario
 
 TIMEOUT_MS = 1500
+WAITING_MAX = 10_000
 
 
 def keeps_its_speed(ask):
@@ -65,21 +71,49 @@ def a_node_that_accepts_and_never_answers_hangs_nothing(stage):
 @scenario(client_only=True)
 def a_node_that_falls_silent_is_down_after_two_seconds_and_only_probed(stage):
     proxy = Proxy(stage.server())
-    app = stage.app(proxy, timeout_ms=None)
+    app = stage.app(proxy, api="strict", timeout_ms=None)
     app.until_decided()
     # Everything is answered but checks and sessions.
     proxy.on_answer = lambda frame: b"" if {ANSWER | CHECK, ANSWER | SESSION} & set(ops(frame)) else frame
     began = time.monotonic()
-    app.ask("GET /many", new_user()).passed(None)
+    app.ask("GET /many", new_user()).denied(498)
     waited = time.monotonic() - began
     assert waited > 1.9, f"the request waited only {waited:.2f} s"
     checks, sessions = proxy.sent[CHECK], proxy.sent[SESSION]
-    keeps_its_speed(lambda: app.ask("GET /many", new_user()).passed(None))
+    keeps_its_speed(lambda: app.ask("GET /many", new_user()).denied(498))
     until("the client tries by itself", lambda: proxy.sent[SESSION] > sessions)
     equal(proxy.sent[CHECK], checks, "checks that were sent")
     proxy.on_answer = lambda frame: frame
     app.until_decided()
     return f"the first request waited {waited:.2f} s"
+
+
+@scenario(client_only=True)
+def at_most_ten_thousand_calls_wait(stage):
+    if stage.framework in WSGI:
+        raise Skipped("the application has a thread for each request")
+    _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if files < WAITING_MAX + 500:
+        raise Skipped(f"a process may open only {files} files")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
+    server = stage.server()
+    proxy = Proxy(server)
+    app, user = stage.app(proxy, api="strict", timeout_ms=FOREVER), new_user()
+    app.until_decided()
+    proxy.flowing.clear()
+    request = f"GET /many HTTP/1.1\r\nHost: 127.0.0.1\r\nX-Attributes: {json.dumps(user)}\r\n\r\n".encode()
+    callers, answered = [], select.epoll()
+    for number in range(WAITING_MAX + 20):
+        callers.append(socket.create_connection(("127.0.0.1", app.port), 2 * PATIENCE))
+        callers[-1].sendall(request)
+        answered.register(callers[-1], select.EPOLLIN)
+        if number % 100 == 0:
+            # This waits until the application has accepted the callers so far.
+            app.ask("GET /many", headers={"X-Attributes": "{"})
+    until("twenty callers have an answer", lambda: len(answered.poll(0)) >= 20)
+    proxy.flowing.set()
+    equal(Counter(caller.recv(4096).split()[1] for caller in callers), {b"200": WAITING_MAX, b"498": 20})
+    equal(server.used("many", user, "strict"), WAITING_MAX)
 
 
 @scenario(client_only=True)

@@ -6,10 +6,10 @@ step's expected values, which are those that `policy test` compares.
 """
 
 import re
+import tomllib
 from collections import Counter
 from datetime import datetime
 
-import tomllib
 from caller import FOREVER, Caller, equal, until
 from proxy import Proxy, lift_deadlines
 from stage import ROOT, FrozenServer, scenario
@@ -40,7 +40,7 @@ def compare_with_twin(response, answer, head_only):
     if answer["error"]:
         response.refused(400)
     elif not allowed:
-        equal(response.headers.get("content-type"), answer["content_type"], response)
+        equal(response.content_type, answer["content_type"], response)
         equal(response.body, b"" if head_only else (answer["body"] or "").encode(), response)
     elif not head_only:
         equal(response.body, b"ok", response)

@@ -42,7 +42,8 @@ def a_denial_may_have_status_200_or_no_body(stage):
     user = new_user()
     app.ask("POST /graph", user).passed(0)
     equal(app.ask("POST /graph", user).denied(200).body, b'{"errors": [{"message": "slow down"}]}')
-    equal(app.ask("GET /forbidden").denied(403).has(403, {"Content-Type": None, "Retry-After": None}).body, b"")
+    response = app.ask("GET /forbidden").denied(403).has(403, {"Retry-After": None})
+    equal((response.content_type, response.body), (None, b""))
 
 
 @scenario(shared=True)

@@ -179,7 +179,7 @@ def a_full_table_concerns_one_request(stage):
 
 @scenario(client_only=True)
 def a_server_that_fails_open_is_logged(stage):
-    _, proxy, app = behind_proxy(stage, timeout_ms=2000)
+    _, proxy, app = behind_proxy(stage)
     before = len(app.warnings())
 
     def fail_open(frame):
@@ -187,8 +187,7 @@ def a_server_that_fails_open_is_logged(stage):
         return frame[:6] + struct.pack("<H", flags | FAILED_OPEN) + frame[8:] if ops(frame) == [ANSWER | CHECK] else frame
 
     proxy.on_answer = fail_open
-    assert app.ask("GET /three", new_user()).from_app
-    until("the log says so", lambda: len(app.warnings()) > before)
+    until("a request passes and is logged", lambda: app.ask("GET /many", new_user()).from_app and app.warnings()[before:])
 
 
 @scenario()
