@@ -20,6 +20,7 @@ mod budget;
 mod bulk;
 mod chaos;
 mod cli;
+mod clients;
 mod clocks;
 mod cluster;
 mod console;

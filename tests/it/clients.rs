@@ -1,0 +1,37 @@
+//! The scenarios of `clients/tests`, for each language whose applications are installed. These
+//! tests download nothing.
+
+use std::process::Command;
+
+use crate::machine::turn;
+use crate::support::{BINARY, skipped};
+
+fn scenarios(language: &str) {
+    let _turn = turn();
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/tests/run");
+    let run = Command::new("python3").args([script, "--no-install", BINARY, language]).output();
+    let Ok(run) = run else { return skipped("there is no python3") };
+    let report = String::from_utf8_lossy(&run.stdout);
+    assert!(run.status.success(), "{report}{}", String::from_utf8_lossy(&run.stderr));
+    report.lines().filter_map(|line| line.strip_prefix("SKIPPED ")).for_each(skipped);
+}
+
+#[test]
+fn the_scenarios_pass_for_node() {
+    scenarios("node");
+}
+
+#[test]
+fn the_scenarios_pass_for_go() {
+    scenarios("go");
+}
+
+#[test]
+fn the_scenarios_pass_for_python() {
+    scenarios("python");
+}
+
+#[test]
+fn the_scenarios_pass_for_rust() {
+    scenarios("rust");
+}
