@@ -46,6 +46,11 @@ def error(frame, code):
     return struct.pack("<IHH", 16 + len(body), ERROR, 0) + frame[8:16] + body
 
 
+def failed_open(frame):
+    """What a node without a quorum answers to this check, if the policy allows when unavailable."""
+    return struct.pack("<IHH", 56, ANSWER | CHECK, FAILED_OPEN) + frame[8:16] + struct.pack("<BBH36x", 1, 0, 0xFFFF)
+
+
 def frames(connection):
     with contextlib.suppress(OSError), connection.makefile("rb") as stream:
         while len(head := stream.read(4)) == 4:

@@ -5,6 +5,7 @@ import threading
 import time
 
 from caller import Caller, equal, together, until
+from proxy import CHECK, Proxy, failed_open, op
 from stage import new_user, scenario
 
 CALLERS = 8
@@ -46,9 +47,9 @@ def used(node, user, api):
     return counter["limit"] - counter["remaining"]
 
 
-def ends_under_load(stage, leading, ending):
+def ends_under_load(stage, leading, ending, api="strict"):
     nodes = stage.cluster()
-    app, user = stage.app(*nodes, api="strict"), new_user()
+    app, user = stage.app(*nodes, api=api), new_user()
     victim, waits, done = give_role(app, nodes, leading), [], threading.Event()
 
     def visit(number):
@@ -70,13 +71,18 @@ def ends_under_load(stage, leading, ending):
             done.set()
 
     together(CALLERS + 1, visit)
-    equal(used(next(node for node in nodes if node is not victim), user, "strict"), len(waits))
+    equal(used(next(node for node in nodes if node is not victim), user, api), len(waits))
     return f"{len(waits)} requests, each counted once; the longest wait was {max(waits) * 1000:.0f} ms"
 
 
 @scenario(client_only=True)
 def the_leader_in_use_is_killed_under_load(stage):
     return ends_under_load(stage, True, signal.SIGKILL)
+
+
+@scenario(client_only=True)
+def the_leader_in_use_is_killed_and_the_policy_allows_when_unavailable(stage):
+    return ends_under_load(stage, True, signal.SIGKILL, "shop")
 
 
 @scenario(client_only=True)
@@ -87,6 +93,17 @@ def the_follower_in_use_is_killed_under_load(stage):
 @scenario(client_only=True)
 def the_leader_in_use_stops_under_load(stage):
     return ends_under_load(stage, True, signal.SIGTERM)
+
+
+@scenario(client_only=True)
+def a_node_that_fails_open_is_left(stage):
+    nodes = stage.cluster()
+    proxies = [Proxy(node) for node in nodes]
+    app, user = stage.app(*proxies), new_user()
+    proxy = proxies[nodes.index(node_in_use(app, nodes))]
+    proxy.on_request = lambda frame: op(frame) == CHECK and failed_open(frame)
+    app.ask("GET /many", user).passed(99_999)
+    equal(used(nodes[0], user, "shop"), 1)
 
 
 @scenario(client_only=True)
