@@ -140,6 +140,7 @@ export class Calls {
         sequence: 0,
         kept: undefined,
       };
+      this.nodes.calledAt = call.startedAt;
       const { handle, maxima, refusal, trouble, link } = this.nodes;
       // This comes first, so that a wrong value is refused even while no server answers.
       if (handle && "lookup" in request) {

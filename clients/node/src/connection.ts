@@ -1,5 +1,5 @@
 // One connection to one node. It writes frames together, and matches answers to requests. It has
-// no deadlines and tries nothing again. Its socket never keeps the process alive.
+// no deadlines and tries nothing again. Its open socket does not keep the process alive.
 
 import { connect, isIP, type Socket } from "node:net";
 import { connect as connectTls, type ConnectionOptions } from "node:tls";
@@ -57,6 +57,11 @@ export class Connection {
     this.socket.on("close", () => {
       this.close("the server closed the connection");
     });
+  }
+
+  /** Until the node has accepted the connection, Node keeps the process alive for it. */
+  get isConnecting(): boolean {
+    return this.socket.connecting;
   }
 
   get inFlight(): number {

@@ -55,6 +55,10 @@ export class Nodes {
   trouble = "no server has answered";
   /** How long one node may stay silent before the next one is asked. */
   readonly tryMs: number;
+  /** When the application made its latest call. */
+  calledAt = performance.now();
+  private connectingAt = -Infinity;
+  private readonly patienceMs: number;
   private readonly nodes: Node[];
   /** The node of `link`, or the one that was tried last. */
   private current: Node | undefined;
@@ -67,6 +71,7 @@ export class Nodes {
   ) {
     const fresh = { triedAt: -Infinity, isOpening: false, isStopping: false };
     this.nodes = settings.servers.map((address) => ({ address, ...fresh }));
+    this.patienceMs = Math.max(settings.timeoutMs, PATIENCE_MS);
     this.tryMs = settings.timeoutMs / Math.min(this.nodes.length, 3);
   }
 
@@ -75,6 +80,8 @@ export class Nodes {
     if (this.link || this.isClosed) return;
     const now = performance.now();
     if (this.current?.isOpening && now - this.current.triedAt < waitMs) return;
+    // An idle client leaves gaps between connections that hang, in which the process can end.
+    if (now - this.calledAt > this.patienceMs && now - this.connectingAt < PAUSE_MS) return;
     const pauseMs = this.refusal === undefined ? PAUSE_MS : REFUSED_PAUSE_MS;
     const next = this.current ? this.nodes.indexOf(this.current) + 1 : 0;
     const node = [...this.nodes.slice(next), ...this.nodes.slice(0, next)].find(
@@ -85,9 +92,9 @@ export class Nodes {
 
   /** Ends the connections that have been silent for too long, and goes on seeking. */
   tick(now: number, isDown: boolean): void {
-    const patienceMs = Math.max(this.settings.timeoutMs, PATIENCE_MS);
     for (const node of this.nodes) {
-      if ((node.isOpening || node.isStopping) && now - node.triedAt > patienceMs) {
+      if (node.connection?.isConnecting) this.connectingAt = now;
+      if ((node.isOpening || node.isStopping) && now - node.triedAt > this.patienceMs) {
         node.connection?.close("no answer");
       }
     }

@@ -1,7 +1,9 @@
 // The client against servers that misbehave.
 
 import assert from "node:assert/strict";
-import { execFile } from "node:child_process";
+import { execFile, spawn } from "node:child_process";
+import { once } from "node:events";
+import { connect } from "node:net";
 import { test } from "node:test";
 import { setImmediate as turn } from "node:timers/promises";
 import { promisify } from "node:util";
@@ -157,6 +159,28 @@ test("a process lives while a call waits, and ends when its client is idle", asy
     .check().then(() => console.log("answered"), () => console.log("answered"))`;
   const { stdout } = await promisify(execFile)("node", ["-e", program], { timeout: 60_000 });
   assert.equal(stdout, "answered\n");
+});
+
+test("a process ends although its client's connections hang", async (t) => {
+  // This server accepts nothing, so once its backlog is full, connections to it hang.
+  const stuck = `const server = net.createServer().listen(0, "127.0.0.1", 1, () => {
+    fs.writeSync(1, String(server.address().port));
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 120_000);
+    process.exit();
+  })`;
+  const server = spawn("node", ["-e", stuck]);
+  const port = Number(await once(server.stdout, "data"));
+  const backlog = [1, 2, 3].map(() => connect(port, "127.0.0.1").on("error", silent));
+  t.after(() => {
+    for (const socket of backlog) socket.destroy();
+    server.kill();
+  });
+  const program = `const now = performance.now.bind(performance);
+    performance.now = () => 20 * now();
+    new (require("tollkeeper").Client)({ api: "a", servers: Array(2).fill("127.0.0.1:${port}") })
+      .check().catch((error) => console.log(error.kind))`;
+  const { stdout } = await promisify(execFile)("node", ["-e", program], { timeout: 60_000 });
+  assert.equal(stdout, "unavailable\n");
 });
 
 test("the log counts what it holds back, and keeps a caller's text on its line", (t) => {
