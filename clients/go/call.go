@@ -25,7 +25,8 @@ type call struct {
 	ctx    context.Context
 	// evenIfDown is set for a call that gives something back.
 	evenIfDown bool
-	// sent, if set, is called whenever the request has got its place in a connection's queue.
+	// sent, if set, is called whenever the request has got its place in a connection's queue,
+	// or all nodes have failed it.
 	sent func()
 
 	// The try in progress:
@@ -75,6 +76,9 @@ func (k *call) run(try func() error) error {
 		if tries%len(c.nodes) == 0 {
 			if errors.Is(failure, ErrRefused) {
 				break
+			}
+			if k.sent != nil {
+				k.sent()
 			}
 			sleep(k.ctx, min(roundPause, time.Until(deadline)))
 		}

@@ -148,7 +148,7 @@ func (c *Client) giveBack(d Decision) {
 
 // errand makes a call in the background, and logs its failure. It returns when the request is in
 // the queue of a connection, so that later checks are decided after it. It does not wait for that
-// while Tollkeeper is down.
+// if all nodes fail.
 func (c *Client) errand(failure kind, do func(*call) error) {
 	queued, sent := context.WithCancel(context.Background())
 	c.errands.Add(1)

@@ -88,6 +88,25 @@ func TestACallerWhoHasLeftIsStillChecked(t *testing.T) {
 	equal(t, w.Code, 429)
 }
 
+func TestAResponseDoesNotWaitForAServerThatHasGone(t *testing.T) {
+	m := newMock(t)
+	client, _ := newClient(t, m)
+	sent := start(func() (received, error) {
+		r := <-m.requests
+		m.answer(r, "answer_permit_full")
+		return r, nil
+	})
+	w := httptest.NewRecorder()
+	client.Middleware(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		connection := client.nodes[0].connection(client.life, &client.config)
+		m.listener.Close()
+		must(sent()).socket.Close()
+		until(func() bool { _, _, err := connection.state(); return err != nil })
+		w.WriteHeader(http.StatusTeapot)
+	})).ServeHTTP(w, httptest.NewRequest("GET", "/", nil))
+	equal(t, w.Code, http.StatusTeapot)
+}
+
 func TestAttributesOfARequest(t *testing.T) {
 	own := Attributes{"team": "", "ip": "", "tier": "pro"}
 	client := Client{config: Config{Attributes: func(*http.Request) (Attributes, error) { return own, nil }}}

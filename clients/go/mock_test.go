@@ -14,7 +14,7 @@ import (
 // mock is a server that answers HELLO, PREPARE and SESSION, and hands other requests to the test.
 type mock struct {
 	t        *testing.T
-	address  string
+	listener net.Listener
 	requests chan received
 }
 
@@ -29,7 +29,7 @@ type received struct {
 func newMock(t *testing.T) *mock {
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
 	t.Cleanup(func() { listener.Close() })
-	m := &mock{t, listener.Addr().String(), make(chan received, 2*callsMax)}
+	m := &mock{t, listener, make(chan received, 2*callsMax)}
 	hello, prepared := vector(t, "hello_answer"), vector(t, "prepare_answer")
 	hello.body[32], prepared.body[5] = 1, 1
 	prepared.body = bytes.Replace(prepared.body, []byte("\x0arequest_id"), []byte("\x06status"), 1)
@@ -93,7 +93,7 @@ func newClient(t *testing.T, mocks ...*mock) (*Client, *lines) {
 	log := &lines{}
 	config := Config{API: "media", Timeout: time.Hour, Logger: slog.New(slog.NewTextHandler(log, nil))}
 	for _, m := range mocks {
-		config.Servers = append(config.Servers, m.address)
+		config.Servers = append(config.Servers, m.listener.Addr().String())
 	}
 	c := must(New(config))
 	t.Cleanup(func() { c.end(errClosed) })
