@@ -1,5 +1,6 @@
 """Three real nodes."""
 
+import itertools
 import signal
 import threading
 import time
@@ -103,7 +104,12 @@ def a_node_that_fails_open_is_left(stage):
     proxy = proxies[nodes.index(node_in_use(app, nodes))]
     proxy.on_request = lambda frame: op(frame) == CHECK and failed_open(frame)
     app.ask("GET /many", user).passed(99_999)
-    equal(used(nodes[0], user, "shop"), 1)
+    # An election takes long: no node has a quorum for the next six tries.
+    tries = itertools.count()
+    for proxy in proxies:
+        proxy.on_request = lambda frame: op(frame) == CHECK and next(tries) < 6 and failed_open(frame)
+    app.ask("GET /many", user).passed(99_998)
+    equal(used(nodes[0], user, "shop"), 2)
 
 
 @scenario(client_only=True)
