@@ -382,6 +382,19 @@ async fn a_status_is_reported_after_a_panic_and_after_the_caller_has_left() {
 }
 
 #[tokio::test]
+async fn a_request_that_passes_is_reported_even_if_its_caller_left_during_the_check() {
+    let mut mock = Mock::start(true).await;
+    let limiter = mock.builder().build().unwrap();
+    let reply = get(&limiter, "/");
+    let check = mock.expect("check").await;
+    reply.abort();
+    assert!(reply.await.unwrap_err().is_cancelled());
+    check.answer(&decision(Decision::Allow, Some(LONG)));
+    mock.expect("Release").await;
+    mock.expect("report method=GET path=/ status=401").await;
+}
+
+#[tokio::test]
 async fn a_cut_damaged_or_huge_answer_is_asked_for_again_with_the_same_id() {
     let mut mock = Mock::start(false).await;
     let limiter = mock.builder().build().unwrap();

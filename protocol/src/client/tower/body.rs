@@ -22,8 +22,12 @@ pin_project! {
 }
 
 impl<B> ResponseBody<B> {
-    pub(super) fn of_service(inner: B, permit: Option<HeldPermit>) -> Self {
-        Self { inner: Some(inner), own: None, permit }
+    pub(super) fn of_service(inner: B) -> Self {
+        Self { inner: Some(inner), own: None, permit: None }
+    }
+
+    pub(super) fn holding(self, permit: Option<HeldPermit>) -> Self {
+        Self { permit, ..self }
     }
 
     pub(super) fn of_layer(bytes: Bytes) -> Self {

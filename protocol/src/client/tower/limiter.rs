@@ -161,6 +161,10 @@ impl Shared {
         self.handle.get().map(Handle::description)
     }
 
+    pub(super) fn counts_reports(&self) -> bool {
+        self.description().is_some_and(|known| known.counts_reports)
+    }
+
     pub(super) async fn report(&self, mut args: CheckArgs) {
         let Some(handle) = self.handle.get() else { return };
         args.ignores_unknown_slots = true;
@@ -230,9 +234,9 @@ impl Shared {
     async fn follow_policy(self: Arc<Self>) {
         loop {
             // Only calls decide whether Tollkeeper is down, and they meet any error again.
-            let outcome = self.prepare().await.map(drop);
-            sleep(PROBE_PAUSE).await;
-            if !outcome.is_err_and(|error| error.is_unavailable()) {
+            if self.prepare().await.is_err_and(|error| error.is_unavailable()) {
+                sleep(PROBE_PAUSE).await;
+            } else {
                 self.outdated.notified().await;
             }
         }

@@ -4,7 +4,7 @@ use alloc::boxed::Box;
 use alloc::sync::Arc;
 use core::future::poll_fn;
 use core::pin::{Pin, pin};
-use core::task::Poll;
+use core::task::{Context, Poll};
 use core::time::Duration;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
@@ -24,46 +24,60 @@ const ABANDONED_TIME_MAX: Duration = Duration::from_secs(60);
 const REPORT_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// Awaits the service's response, and reports its status before the caller gets it.
-pub(super) async fn reported<B: Send + 'static, E: Send + 'static>(
-    shared: &Arc<Shared>,
+pub(super) async fn reported<B, E>(
+    shared: Arc<Shared>,
     args: CheckArgs,
-    response: impl Future<Output = Result<Response<B>, E>> + Send + 'static,
+    response: impl Future<Output = Result<Response<B>, E>>,
 ) -> Result<Response<B>, E> {
-    let reporter = shared.clone();
-    let work = async move {
-        let mut response = pin!(response);
-        let outcome = poll_fn(|context| {
-            match catch_unwind(AssertUnwindSafe(|| response.as_mut().poll(context))) {
-                Ok(poll) => poll.map(Ok),
-                Err(panic) => Poll::Ready(Err(panic)),
-            }
-        });
-        let outcome = outcome.await;
-        let status = match &outcome {
-            Ok(Ok(response)) => response.status(),
-            _ => StatusCode::INTERNAL_SERVER_ERROR,
-        };
-        let args = args.value("status", status.as_str());
-        let report = tokio::spawn(async move { reporter.report(args).await });
-        let _ = timeout(REPORT_WAIT_MAX, report).await;
-        outcome
+    let mut response = pin!(response);
+    let outcome = poll_fn(|context| {
+        match catch_unwind(AssertUnwindSafe(|| response.as_mut().poll(context))) {
+            Ok(poll) => poll.map(Ok),
+            Err(panic) => Poll::Ready(Err(panic)),
+        }
+    });
+    let outcome = outcome.await;
+    let status = match &outcome {
+        Ok(Ok(response)) => response.status(),
+        _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    let mut guard = Unfinished { shared, runtime: runtime::Handle::current(), work: None };
-    let outcome = guard.work.insert(Box::pin(work)).await;
-    guard.work = None;
+    let args = args.value("status", status.as_str());
+    let report = tokio::spawn(async move { shared.report(args).await });
+    let _ = timeout(REPORT_WAIT_MAX, report).await;
     outcome.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// If this is dropped with its work, a task finishes that.
-struct Unfinished<'s, F: Future + Send + 'static> {
-    shared: &'s Arc<Shared>,
+/// The work on a request. If it is dropped and a limit waits for reports, a task finishes it.
+pub(super) struct Work<F: Future + Send + 'static> {
+    shared: Arc<Shared>,
     runtime: runtime::Handle,
-    work: Option<Pin<Box<F>>>,
+    unfinished: Option<Pin<Box<F>>>,
 }
 
-impl<F: Future + Send + 'static> Drop for Unfinished<'_, F> {
+impl<F: Future + Send + 'static> Work<F> {
+    pub(super) fn new(shared: Arc<Shared>, work: F) -> Self {
+        Self { shared, runtime: runtime::Handle::current(), unfinished: Some(Box::pin(work)) }
+    }
+}
+
+impl<F: Future + Send + 'static> Future for Work<F> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        // It is taken out, so that work which panics is not polled again.
+        let mut work = self.unfinished.take().expect("a future is not polled after its end");
+        let poll = work.as_mut().poll(context);
+        self.unfinished = poll.is_pending().then_some(work);
+        poll
+    }
+}
+
+impl<F: Future + Send + 'static> Drop for Work<F> {
     fn drop(&mut self) {
-        let Some(work) = self.work.take() else { return };
+        let Some(work) = self.unfinished.take() else { return };
+        if !self.shared.counts_reports() {
+            return;
+        }
         let shared = self.shared.clone();
         self.runtime.spawn(async move {
             let place = shared.abandoned.try_acquire();

@@ -10,12 +10,13 @@ use core::task::{Context, Poll};
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
+use tokio::sync::oneshot;
 use tower_layer::Layer;
 use tower_service::Service;
 
 use super::health::CALLS_MAX;
 use super::log::Warning;
-use super::report::reported;
+use super::report::{Work, reported};
 use super::request::Facts;
 use super::{HeldPermit, Limiter, ResponseBody};
 use crate::client::{Answer, ClientError};
@@ -56,7 +57,10 @@ where
         // The request takes the service that is ready. Its clone may not be.
         let fresh = self.clone();
         let Self { mut inner, limiter } = core::mem::replace(self, fresh);
-        Box::pin(async move {
+        // The permit stays with the caller, even if the work goes on without them.
+        let (hand_over, mut permit) = oneshot::channel();
+        let shared = limiter.shared.clone();
+        let work = async move {
             let (head, body) = request.into_parts();
             let facts = Facts::of(&head, &limiter.shared.settings);
             let verdict = match &facts {
@@ -71,17 +75,22 @@ where
                 Verdict::Pass(headers, permit) => (headers, permit),
                 Verdict::Refuse(response) => return Ok(response.map(ResponseBody::of_layer)),
             };
+            drop(hand_over.send(permit));
             let response = async move { inner.call(Request::from_parts(head, body)).await };
-            let mut response = match (facts, limiter.description()) {
-                (Ok(facts), Some(known)) if known.counts_reports => {
-                    reported(&limiter.shared, facts.args(), response).await?
+            let mut response = match facts {
+                Ok(facts) if limiter.shared.counts_reports() => {
+                    reported(limiter.shared.clone(), facts.args(), response).await?
                 }
                 _ => response.await?,
             };
             // A header that the service has set replaces the policy's.
             headers.extend(core::mem::take(response.headers_mut()));
             *response.headers_mut() = headers;
-            Ok(response.map(|body| ResponseBody::of_service(body, permit)))
+            Ok(response.map(ResponseBody::of_service))
+        };
+        Box::pin(async move {
+            let response = Work::new(shared, work).await?;
+            Ok(response.map(|body| body.holding(permit.try_recv().ok().flatten())))
         })
     }
 }
