@@ -1,20 +1,25 @@
 """A client for the Tollkeeper rate limiter.
 
 Use `Client` in threads, and `AsyncClient` in asyncio. Below them, `connection` is one socket.
+`asgi` and `wsgi` are the middleware, and `gate` is what both do with a request.
 `requests` and `answers` are the protocol of `SPEC.md`, without I/O. `old_names` serves programs
 that were written against the first client.
 """
 
 from . import old_names
 from .answers import Answer, BadAnswer, Code, Error, Refused, Retry, State
+from .asgi import ASGIMiddleware
 from .blocking import Reservation
 from .client import AsyncClient, AsyncReservation, Denied, Unavailable
 from .connection import certificates
+from .incoming import HTTPRequest
 from .old_names import *  # noqa: F403
 from .old_names import Client, Inline
 from .requests import Kind
+from .wsgi import WSGIMiddleware
 
 __all__ = [
+    "ASGIMiddleware",
     "Answer",
     "AsyncClient",
     "AsyncReservation",
@@ -23,6 +28,7 @@ __all__ = [
     "Code",
     "Denied",
     "Error",
+    "HTTPRequest",
     "Inline",
     "Kind",
     "Refused",
@@ -30,6 +36,7 @@ __all__ = [
     "Retry",
     "State",
     "Unavailable",
+    "WSGIMiddleware",
     "certificates",
 ]
 __all__ += old_names.__all__

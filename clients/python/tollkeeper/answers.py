@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import struct
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -90,6 +91,11 @@ class Refused(Error):
         super().__init__(f"{getattr(self.code, 'name', code)}: {reader.text()}")
 
 
+@functools.lru_cache
+def _layout(form: str) -> struct.Struct:
+    return struct.Struct(f"<{form}")
+
+
 class Reader:
     """Reads the fields of a body. Later versions may add fields, so it ignores the rest."""
 
@@ -97,13 +103,19 @@ class Reader:
         self.flags, self._body, self._at = flags, body, 0
 
     def raw(self, count: int) -> bytes:
-        if not 0 <= count <= len(self._body) - self._at:
+        at = self._at
+        if not 0 <= count <= len(self._body) - at:
             raise BadAnswer("an answer ends within a field")
-        self._at += count
-        return self._body[self._at - count : self._at]
+        self._at = at + count
+        return self._body[at : at + count]
 
     def take(self, form: str) -> tuple[int, ...]:
-        return struct.unpack(f"<{form}", self.raw(struct.calcsize(f"<{form}")))
+        layout = _layout(form)
+        return layout.unpack(self.raw(layout.size))
+
+    def counted(self) -> bytes:
+        low, high = self.raw(2)
+        return self.raw(low | high << 8)
 
     def number(self, form: str) -> int:
         return self.take(form)[0]
@@ -122,7 +134,7 @@ class Reader:
         return self.raw(self.number("B")).decode(errors="replace")
 
     def text(self) -> str:
-        return self.raw(self.number("H")).decode(errors="replace")
+        return self.counted().decode(errors="replace")
 
     def amounts(self, meters: list[str]) -> dict[str, int]:
         return dict(zip(meters, self.take(f"{self.number('B')}Q")))
@@ -139,6 +151,10 @@ class Handle:
     meters: list[str]
     limits: list[str]  # A limit with several windows has an entry for each: `plan.day`.
     headers: list[str]
+    counts_reports: bool = False
+    denied_status: int = 429
+    policy_version: int = 0
+    static_headers: list[tuple[str, bytes]] = field(default_factory=list)
 
     @staticmethod
     def read(reader: Reader) -> Handle:
@@ -146,14 +162,16 @@ class Handle:
             reader.take(form)
             return reader.name()
 
-        number, unavailable, _, _, layout, _ = reader.take("IBBHQQ")
+        number, unavailable, reports, status, layout, version = reader.take("IBBHQQ")
         _api, _class = reader.name(), reader.name()
         attributes = [name_after("BB") for _ in range(reader.number("B"))]
         meters = [reader.name() for _ in range(reader.number("B"))]
         windows = [(name_after("BBQ"), reader.name()) for _ in range(reader.number("H"))]
         limits = [f"{name}.{window}" if window else name for name, window in windows]
         headers = [reader.name() for _ in range(reader.number("B"))]
-        return Handle(number, layout, unavailable == 1, attributes, meters, limits, headers)
+        static = [(reader.name(), reader.counted()) for _ in range(reader.number("B"))]
+        names = attributes, meters, limits, headers
+        return Handle(number, layout, unavailable == 1, *names, reports == 1, status, version, static)
 
 
 @dataclass

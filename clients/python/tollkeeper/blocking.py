@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import logging
+import os
 import ssl
 import threading
+import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -36,11 +39,13 @@ class Client:
         timeout: float = 5.0,
         tls: ssl.SSLContext | None = None,
         token: str | None = None,
+        fail_fast: bool = False,
+        log: logging.Logger | None = None,
     ) -> None:
-        self._inner = AsyncClient(servers, timeout=timeout, tls=tls, token=token)
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="tollkeeper", daemon=True)
-        self._thread.start()
+        self._inner = AsyncClient(servers, timeout=timeout, tls=tls, token=token, fail_fast=fail_fast, log=log)
+        self._thread = LoopThread(self._inner)
+        # At exit the client stays open, because the application's own exit handlers may use it.
+        weakref.finalize(self, self._thread.stop).atexit = False
 
     def __enter__(self) -> Client:
         return self
@@ -66,20 +71,60 @@ class Client:
 
     def close(self) -> None:
         """Waits for the requests of other threads, and closes the connection."""
-        if self._thread.is_alive():
-            asyncio.run_coroutine_threadsafe(self._inner.close(), self._loop).result()
-            self._loop.call_soon_threadsafe(self._loop.stop)
-            self._thread.join()
-            self._loop.close()
+        self._thread.close()
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
-        async def tracked() -> T:
-            return await self._inner._spawn(work)
+        return self._thread.run(work)
 
-        if not self._thread.is_alive():
+
+class LoopThread:
+    """The thread and the event loop of a client."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self.client, self.loop = client, asyncio.new_event_loop()
+        self._pid, self._stopping = os.getpid(), self.loop.create_future()
+        # A request gets onto the loop either before the order to stop, or not at all.
+        self._lock, self._is_open = threading.RLock(), True
+        self._thread = threading.Thread(target=self._serve, name="tollkeeper", daemon=True)
+        self._thread.start()
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        async def tracked() -> T:
+            return await self.client._spawn(work)
+
+        running = None
+        if self._pid == os.getpid():
+            with self._lock:
+                running = asyncio.run_coroutine_threadsafe(tracked(), self.loop) if self._is_open else None
+        if not running:
             work.close()
             raise RuntimeError("the client is closed, or was created before a fork")
-        return asyncio.run_coroutine_threadsafe(tracked(), self._loop).result()
+        return running.result()
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        with self._lock:
+            if self._is_open:
+                self.loop.call_soon_threadsafe(callback)
+
+    def stop(self) -> None:
+        """Does not wait, so the garbage collector may call it in any thread."""
+        if self._pid == os.getpid():
+            with self._lock:
+                if self._is_open:
+                    self._is_open = False
+                    self.loop.call_soon_threadsafe(self._stopping.set_result, None)
+
+    def close(self) -> None:
+        self.stop()
+        if self._pid == os.getpid() and self._thread is not threading.current_thread():
+            self._thread.join()
+
+    def _serve(self) -> None:
+        self.loop.run_until_complete(self._stopping)
+        self.loop.run_until_complete(self.client.close())
+        if rest := asyncio.all_tasks(self.loop):
+            self.loop.run_until_complete(asyncio.wait(rest))
+        self.loop.close()
 
 
 class Reservation:

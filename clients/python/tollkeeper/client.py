@@ -4,20 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
+import logging
 import ssl
 import time
+import weakref
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from . import requests
-from .answers import NUMBERS, RENDERED, Answer, Code, Error, Handle, Lease, Receipt, Refused, State
-from .connection import Connection
-from .requests import Amounts, Attributes, Inline, Request, RequestId
+from .answers import NUMBERS, RENDERED, Answer, BadAnswer, Code, Error, Handle, Lease, Reader, Receipt, Refused, State
+from .connection import Connection, background
+from .log import UNDECIDED, Log
+from .requests import CHECK, CHECK_INLINE, MAY_FORGET_ID, RESERVE, Amounts, Attributes, Inline, Request, RequestId
 
+WAITING_MAX = 10_000
+# One connection takes requests. The others only wait for late answers.
+CONNECTIONS_MAX = 8
 IN_FLIGHT_MAX = 256
 RETRY_PAUSE = 0.05
+PROBE_PAUSE = 0.1
+# After wrong tokens from an address, the server delays its answer to any token by less than this.
+TOKEN_DELAY = 2.5
 # An answer from memory is no use of the session. So after this many seconds, a check goes through the log.
 KEEP_ALIVE = 120.0
 DETAILS = NUMBERS | RENDERED
@@ -28,6 +38,9 @@ IN_DOUBT = {Code.UNKNOWN_OUTCOME, Code.INTERNAL}
 NODE_FAILED = IN_DOUBT | {Code.SHUTTING_DOWN, Code.NO_QUORUM}
 # After these, a later try may do better.
 NODE_BUSY = {Code.DEADLINE_EXCEEDED, Code.OVERLOADED, Code.TABLE_FULL}
+
+_TAKES_LEASE = (CHECK, CHECK_INLINE, RESERVE)
+_POLICY_VERSION = slice(24, 32)  # In the frame of a decision.
 
 T = TypeVar("T")
 
@@ -49,20 +62,38 @@ class Denied(Error):
         self.answer = answer
 
 
-@dataclass
+@dataclass(slots=True)
 class _Tries:
     """What the tries of one request have in common."""
 
-    connection: Connection | None = None
+    ends_at: float
+    is_patient: bool  # It goes on while Tollkeeper is down.
     id: RequestId | None = None
+    unanswered: dict[int, None] | None = None  # That of the session of `id`.
     may_be_performed: bool = False
+    has_ended: bool = False
+    result: object = None
+    late: tuple[Answer, ...] = ()
+
+
+@dataclass
+class _Session:
+    number: int
+    window: int
+    sequence: int = 0
+    unanswered: dict[int, None] = field(default_factory=dict)  # Sequences, the oldest first.
+
+    def is_full(self) -> bool:
+        """Whether one more sequence would make the server forget one that may be sent again."""
+        return bool(self.unanswered) and self.sequence + 1 - next(iter(self.unanswered)) >= self.window
 
 
 class AsyncClient:
-    """A client for one event loop. It connects at the first request.
+    """A client for one event loop at a time. It connects at the first request.
 
     `servers` is `host:port`, or several nodes of a cluster with commas between. A request takes at
-    most `timeout` seconds. In all methods, `api` is the name of an API, or `API/CLASS`.
+    most `timeout` seconds. With `fail_fast`, requests fail at once while Tollkeeper is down. In all
+    methods, `api` is the name of an API, or `API/CLASS`.
     """
 
     def __init__(
@@ -72,20 +103,31 @@ class AsyncClient:
         timeout: float = 5.0,
         tls: ssl.SSLContext | None = None,
         token: str | None = None,
+        fail_fast: bool = False,
+        log: logging.Logger | None = None,
     ) -> None:
         addresses = [_address(server.strip()) for server in servers.split(",")]
-        self._addresses = itertools.cycle(addresses)
+        self._addresses, self._nodes = itertools.cycle(addresses), len(addresses)
         # A node that does not answer must leave time for the next one.
         self._timeout, self._try_timeout = timeout, timeout / min(len(addresses), 3)
-        self._tls, self._token = tls, token
-        self._connection: Connection | None = None
+        self._tls, self._token, self._fail_fast, self._log = tls, token, fail_fast, Log(log)
         self._handles: dict[str, Handle] = {}
-        self._session: int | None = None
-        self._kept_alive_at = 0.0
-        self._sequences = itertools.count(1)
-        self._setup = asyncio.Lock()
+        self._kept_alive_at = self._answered_at = 0.0
+        self._connections: list[Connection] = []
+        weakref.finalize(self, _close_all, self._connections).atexit = False
+        self._start_on(None)
+
+    def _start_on(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        """Forgets all that belongs to another event loop, or to the parent of this process."""
+        _close_all(self._connections)
+        self._loop = loop
+        self._connection: Connection | None = None
+        self._session: _Session | None = None
+        self._down: Exception | None = None  # Why requests fail at once.
+        self._waiting = 0
         self._in_flight = asyncio.Semaphore(IN_FLIGHT_MAX)
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._chores: dict[str, asyncio.Task[Exception | None]] = {}
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -95,9 +137,15 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Waits for settlements that are on their way, and closes the connection."""
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        if self._connection:
-            self._connection.close()
+        if self._loop is asyncio.get_running_loop():
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+            self._down = None
+            for chore in self._chores.values():
+                chore.cancel()
+            for connection in self._connections:
+                connection.close()
+            await asyncio.gather(*self._chores.values(), asyncio.sleep(0), return_exceptions=True)
+        _close_all(self._connections)
 
     async def check(self, api: str, attributes: Attributes, costs: Amounts = {}) -> Answer:
         """Charges all limits that apply, or none. `requests` costs 1 by default, other meters 0."""
@@ -162,76 +210,244 @@ class AsyncClient:
 
     def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Starts work that must go on if its caller is cancelled."""
-        task = asyncio.create_task(work)
+        if self._loop is not (loop := asyncio.get_running_loop()):
+            self._start_on(loop)
+        task = background(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _ask(self, api: str, request: Callable[[Handle], Request[T]]) -> T:
-        """Sends a request that needs a handle. Prepares the handle if it is new or the policy changed."""
-        ends_at, tries = time.monotonic() + self._timeout, _Tries()
+    async def _call(self, request: Request[T]) -> T:
+        return await self._ask(None, lambda _: request)
+
+    async def _ask(self, api: str | None, request: Callable[[Any], Request[T]]) -> T:
+        """Performs a request of the application, and logs if it gets no decision."""
         try:
-            while True:
-                try:
-                    if handle := self._handles.get(api):
-                        return await self._retry(request(handle), tries, ends_at)
-                except Refused as refused:
-                    if refused.code not in (Code.STALE_HANDLE, Code.UNKNOWN_HANDLE):
-                        raise
-                self._handles[api] = await self._retry(requests.prepare(api), _Tries(), ends_at)
+            result = await self._perform(api, request)
         except Unavailable as error:
             error.allowed = api in self._handles and self._handles[api].allows_when_unavailable
+            advice = "may pass" if error.allowed else "must not pass"
+            self._log.warn(UNDECIDED, str(error) if api is None else f"{error}; a request to `{api}` {advice}")
             raise
+        if isinstance(result, Answer) and result.failed_open:
+            self._log.failed_open(api or "inline limits")
+        else:
+            self._log.decided()
+        return result
 
-    async def _call(self, request: Request[T]) -> T:
-        return await self._retry(request, _Tries(), time.monotonic() + self._timeout)
+    async def _perform(self, api: str | None, request: Callable[[Any], Request[T]], *, patient: bool = False) -> T:
+        """Sends a request. With an API, `request` gets its handle, which is prepared if it is new or stale."""
+        if self._loop is not (loop := asyncio.get_running_loop()):
+            self._start_on(loop)
+        if self._down and not patient:
+            raise self._why_down()
+        if self._waiting >= WAITING_MAX:
+            raise Unavailable(f"no server decided the request: {WAITING_MAX} others are waiting")
+        tries = _Tries(time.monotonic() + self._timeout, patient)
+        self._waiting += 1
+        try:
+            # This wait needs no timer. The requests that are in flight came earlier, so they end earlier.
+            async with self._in_flight:
+                while True:
+                    handle = None if api is None else self._handles.get(api)
+                    try:
+                        if handle or api is None:
+                            tries.result = result = await self._retry(request(handle), tries, api)
+                            return result
+                    except Refused as refused:
+                        if api is None or refused.code not in (Code.STALE_HANDLE, Code.UNKNOWN_HANDLE):
+                            raise
+                    if self._handles.get(api) is handle:
+                        await self._prepare(api, _Tries(tries.ends_at, patient))
+        finally:
+            self._waiting -= 1
+            tries.has_ended = True
+            _drop_id(tries)
+            for answer in tries.late:
+                self._give_back(answer, tries)
 
-    async def _retry(self, request: Request[T], tries: _Tries, ends_at: float) -> T:
-        problem = "no answer came"
-        while (left := min(ends_at - time.monotonic(), self._try_timeout)) > 0:
-            tries.connection = None
+    async def _prepare(self, api: str, tries: _Tries) -> None:
+        self._handles[api] = await self._retry(requests.prepare(api), tries, None)
+
+    async def _retry(self, request: Request[T], tries: _Tries, api: str | None) -> T:
+        problem, failures = "no answer came", 0
+        while (now := time.monotonic()) < tries.ends_at:
+            if self._down and not tries.is_patient:
+                raise self._why_down()
+            connection = self._connection
             try:
-                return await asyncio.wait_for(self._try(request, tries, left), left)
-            except (OSError, asyncio.TimeoutError) as error:
+                if not connection or not connection.takes_requests:
+                    connection = None
+                    await _finish(self._chore("connect", self._connect), tries.ends_at)
+                elif request.takes_id and not tries.id and (not self._session or self._session.is_full()):
+                    await _finish(self._chore("session", self._open_session), tries.ends_at)
+                else:
+                    return await self._try(connection, request, tries, api, now)
+                continue
+            except OSError as error:
                 problem = str(error) or problem
-                _leave_node(tries)
+                # A single server that answers other requests is only slow, and there is no better one.
+                if connection and (self._nodes > 1 or connection.heard_at < now or isinstance(error, BadAnswer)):
+                    connection.retire()
             except Refused as refused:
                 problem = str(refused)
                 if refused.code in (Code.UNKNOWN_SESSION, Code.STALE_SEQUENCE):
-                    if tries.id and tries.id[0] == self._session:
+                    if tries.id and self._session and tries.id[0] == self._session.number:
                         self._session = None
                     if tries.may_be_performed:
                         break
-                    tries.id = None
-                elif refused.code in NODE_FAILED:
-                    _leave_node(tries)
+                    _drop_id(tries)
+                elif self._has_node_failed(refused):
+                    if connection:
+                        connection.retire()
+                elif refused.code == Code.TABLE_FULL and self._fail_fast:
+                    self._answered_at = now
+                    break
                 elif refused.code not in NODE_BUSY:
+                    self._answered_at = now
+                    if refused.code == Code.UNAUTHENTICATED:
+                        self._go_down(refused)
                     raise
-            await asyncio.sleep(min(RETRY_PAUSE, ends_at - time.monotonic()))
+            failures += 1
+            if failures >= self._nodes:
+                await asyncio.sleep(min(RETRY_PAUSE, tries.ends_at - time.monotonic()))
+        else:
+            if self._answered_at < tries.ends_at - self._timeout:
+                self._go_down(ConnectionError(problem))
         raise Unavailable(f"no server decided the request: {problem}")
 
-    async def _try(self, request: Request[T], tries: _Tries, deadline: float) -> T:
-        async with self._in_flight:
-            async with self._setup:
-                if not self._connection or not self._connection.takes_requests:
-                    address = next(self._addresses)
-                    self._connection = await Connection.open(address, self._tls, self._token)
-                connection = tries.connection = self._connection
-                if request.takes_id and not tries.id:
-                    if self._session is None:
-                        self._session = await connection.call(requests.session())
-                        self._kept_alive_at = time.monotonic()
-                    tries.id = self._session, next(self._sequences)
-                    if time.monotonic() - self._kept_alive_at < KEEP_ALIVE:
-                        request = request.first_try()
-                    else:
-                        self._kept_alive_at = time.monotonic()
-            before, tries.may_be_performed = tries.may_be_performed, True
+    async def _try(self, connection: Connection, request: Request[T], tries: _Tries, api: str | None, now: float) -> T:
+        hints = 0
+        if not tries.id and request.takes_id and (session := self._session):
+            session.sequence += 1
+            session.unanswered[session.sequence] = None
+            tries.id, tries.unanswered = (session.number, session.sequence), session.unanswered
+            if now - self._kept_alive_at >= KEEP_ALIVE:
+                self._kept_alive_at = now
+            elif request.op == CHECK:
+                hints = MAY_FORGET_ID
+        left, handle = min(tries.ends_at - now, self._try_timeout), self._handles.get(api or "")
+        late = functools.partial(self._handle_late, tries, handle) if request.op in _TAKES_LEASE else None
+        sent = connection.send(request, tries.id, left, hints, now + left, late)
+        before, tries.may_be_performed = tries.may_be_performed, True
+        try:
+            frame = await sent
+            result = request.answer(frame)
+        except Refused as refused:
+            tries.may_be_performed = before or refused.code in IN_DOUBT or not isinstance(refused.code, Code)
+            raise
+        except asyncio.CancelledError:
+            if late and sent.done() and not sent.cancelled() and not sent.exception():
+                late(sent.result())
+            raise
+        if request.op != requests.PREPARE:
+            self._answered_at = connection.heard_at
+        # A new policy can keep the handle valid, and still change what to do without a decision.
+        if api and handle and late and int.from_bytes(frame[_POLICY_VERSION], "little") != handle.policy_version:
+            self._refresh(api)
+        return result
+
+    def _has_node_failed(self, refused: Refused) -> bool:
+        is_rare = refused.code in (Code.NOT_LEADER, Code.DISK_FULL) or not isinstance(refused.code, Code)
+        return refused.code in NODE_FAILED or (self._fail_fast and is_rare)
+
+    def _handle_late(self, tries: _Tries, handle: Handle | None, frame: bytes) -> None:
+        _, op, flags, _ = requests.HEADER.unpack_from(frame)
+        if op ^ requests.ANSWER not in _TAKES_LEASE:
+            return
+        answer = Answer.read(Reader(frame[requests.HEADER.size :], flags), handle)
+        if tries.has_ended:
+            self._give_back(answer, tries)
+        else:
+            tries.late += (answer,)
+
+    def _give_back(self, late: Answer, tries: _Tries) -> None:
+        """Ends the lease in a late answer, unless another try has brought the same one to the caller."""
+        for name, end in ("permit", requests.release), ("reservation", requests.cancel):
+            lease, kept = getattr(late, name), getattr(tries.result, name, None)
+            if lease and not (kept and kept.id == lease.id):
+                self._spawn(self._deliver(end(lease.id), f"give back a {name}"))
+
+    async def _deliver(self, request: Request[T], purpose: str) -> T | None:
+        """Sends a request about a lease that no caller waits for."""
+        try:
+            return await self._perform(None, lambda _: request, patient=True)
+        except Error as error:
+            self._log.warn(purpose, f"could not {purpose}: {error}")
+            return None
+
+    def _chore(self, name: str, work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[Exception | None]:
+        """Starts work that serves all requests, unless it is running. The task's result is its error."""
+
+        async def run() -> Exception | None:
             try:
-                return await connection.call(request, tries.id, deadline)
-            except Refused as refused:
-                tries.may_be_performed = before or refused.code in IN_DOUBT
-                raise
+                await work()
+            except asyncio.TimeoutError:
+                return TimeoutError("no answer came")
+            except (OSError, ValueError, Error) as error:
+                return error
+            return None
+
+        if name not in self._chores or self._chores[name].done():
+            self._chores[name] = background(run())
+        return self._chores[name]
+
+    def _refresh(self, api: str) -> None:
+        self._chore(f"prepare {api}", lambda: self._prepare(api, _Tries(time.monotonic() + self._timeout, False)))
+
+    async def _connect(self) -> None:
+        patience = self._try_timeout + (TOKEN_DELAY if self._token and self._down else 0)
+        opening = Connection.open(next(self._addresses), self._tls, self._token)
+        self._connection = await asyncio.wait_for(opening, patience)
+        self._connections[:] = [each for each in self._connections if not each.is_closed] + [self._connection]
+        if len(self._connections) > CONNECTIONS_MAX:
+            self._connections.pop(0).close()
+
+    async def _open_session(self) -> None:
+        assert self._connection
+        connection, request = self._connection, Request(requests.SESSION, lambda reader: reader.take("QI"))
+        try:
+            frame = await connection.send(request, ends_at=time.monotonic() + self._try_timeout)
+            number, window = request.answer(frame)
+        except (OSError, Refused) as error:
+            if not isinstance(error, Refused) or self._has_node_failed(error):
+                connection.retire()
+            raise
+        self._session, self._kept_alive_at = _Session(number, window), time.monotonic()
+
+    def _go_down(self, why: Exception) -> None:
+        if self._fail_fast and not self._down:
+            self._down = why
+            self._log.outage_begins()
+            self._probe_later()
+
+    def _why_down(self) -> Exception:
+        if isinstance(self._down, Refused):
+            return self._down.with_traceback(None)
+        return Unavailable(f"no server decided the request: {self._down}")
+
+    def _probe_later(self) -> None:
+        # The timer must not keep a client alive that the application has dropped.
+        def probe() -> None:
+            if (client := weak()) and client._down and client._loop is loop:
+                client._chore("probe", client._probe)
+
+        weak, loop = weakref.ref(self), asyncio.get_running_loop()
+        loop.call_later(TOKEN_DELAY if isinstance(self._down, Refused) else PROBE_PAUSE, probe)
+
+    async def _probe(self) -> None:
+        error = None
+        if not self._connection or not self._connection.takes_requests:
+            error = await self._chore("connect", self._connect)
+        error = error or await self._chore("session", self._open_session)
+        code = error.code if isinstance(error, Refused) else None
+        # A principal that may only peek gets no session, but the server is there.
+        if not error or code == Code.FORBIDDEN:
+            self._down, self._answered_at = None, time.monotonic()
+            return
+        if code == Code.UNAUTHENTICATED:
+            self._down = error
+        self._probe_later()
 
 
 class AsyncReservation:
@@ -291,10 +507,22 @@ class AsyncReservation:
         return {meter: cost for meter, cost in costs.items() if meter in self.answer.granted}
 
 
-def _leave_node(tries: _Tries) -> None:
-    # After GOAWAY the server closes the connection itself, once it has answered the other requests.
-    if tries.connection and tries.connection.takes_requests:
-        tries.connection.close()
+async def _finish(chore: asyncio.Task[Exception | None], ends_at: float) -> None:
+    """Waits for a chore until `ends_at`, and raises its error. The chore goes on for other requests."""
+    await asyncio.wait([chore], timeout=ends_at - time.monotonic())
+    if chore.done() and not chore.cancelled() and (error := chore.result()):
+        raise error.with_traceback(None)
+
+
+def _drop_id(tries: _Tries) -> None:
+    if tries.id and tries.unanswered:
+        del tries.unanswered[tries.id[1]]
+    tries.id = None
+
+
+def _close_all(connections: list[Connection]) -> None:
+    while connections:
+        connections.pop().close_from_any_thread()
 
 
 def _address(server: str) -> tuple[str, int]:

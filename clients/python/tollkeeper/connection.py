@@ -3,16 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
+import math
+import os
 import ssl
-from typing import TypeVar
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar, cast
 
 from .answers import BadAnswer, Reader, Refused
 from .requests import ANSWER, ERROR, GOAWAY, HEADER, Request, RequestId, hello
 
 ANSWER_BYTES_MAX = 262_144
+# Requests without an answer, including those whose callers have given up.
+UNANSWERED_MAX = 1024
+# A retired connection waits this many seconds for late answers.
+LINGER = 30.0
+# If the application has blocked the event loop, the socket gets this many seconds to catch up.
+CATCH_UP = 0.05
 
 T = TypeVar("T")
+Late = Callable[[bytes], None]
 
 
 def certificates(directory: str) -> ssl.SSLContext:
@@ -22,17 +34,36 @@ def certificates(directory: str) -> ssl.SSLContext:
     return context
 
 
-class Connection:
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+def background(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Starts a task that may be left behind: nothing is lost if the program ends first."""
+    task = asyncio.create_task(work)
+    task._log_destroy_pending = False  # type: ignore[attr-defined]
+    return task
+
+
+class Connection(asyncio.Protocol):
+    """`open` makes a connection. The constructor can take over the socket of a pair of streams."""
+
+    def __init__(self, reader: asyncio.StreamReader | None = None, writer: asyncio.StreamWriter | None = None) -> None:
         self.takes_requests = True
-        self._writer = writer
+        self.is_closed = False
+        self.heard_at = 0.0
+        self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
         self._call_ids = itertools.count(1)
-        self._waiting: dict[int, asyncio.Future[bytes]] = {}
-        self._reading = asyncio.create_task(self._read(reader))
+        self._waiting: dict[int, tuple[asyncio.Future[bytes], float, Late | None]] = {}
+        self._unsent: list[bytes] = []
+        self._unread = bytearray()
+        # One timer serves all requests. It is set for the earliest of their deadlines.
+        self._alarm: asyncio.TimerHandle | None = None
+        self._alarm_at = self._closes_at = math.inf
+        self._writer = writer  # A writer that is dropped closes its socket.
+        if writer:
+            writer.transport.set_protocol(self)
+            self.connection_made(writer.transport)
 
     @staticmethod
     async def open(address: tuple[str, int], tls: ssl.SSLContext | None, token: str | None) -> Connection:
-        connection = Connection(*await asyncio.open_connection(*address, ssl=tls))
+        _, connection = await asyncio.get_running_loop().create_connection(Connection, *address, ssl=tls)
         try:
             await connection.call(hello("tollkeeper-python", token))
         except BaseException:
@@ -41,39 +72,127 @@ class Connection:
         return connection
 
     async def call(self, request: Request[T], once: RequestId | None = None, deadline: float | None = None) -> T:
+        return request.answer(await self.send(request, once, deadline))
+
+    def send(
+        self,
+        request: Request[Any],
+        once: RequestId | None = None,
+        deadline: float | None = None,
+        hints: int = 0,
+        ends_at: float = math.inf,
+        late: Late | None = None,
+    ) -> asyncio.Future[bytes]:
+        """Returns the answer's frame, or `TimeoutError` at `ends_at`. A frame that nobody awaits goes to `late`."""
+        if len(self._waiting) >= UNANSWERED_MAX:
+            self.retire()
         if not self.takes_requests:
             raise ConnectionError("the connection is closed")
         call_id = next(self._call_ids)
-        self._writer.write(request.frame(call_id, once, deadline))
-        answer = self._waiting[call_id] = asyncio.get_running_loop().create_future()
-        try:
-            return request.answer(await answer)
-        finally:
-            del self._waiting[call_id]
+        self._unsent.append(request.frame(call_id, once, deadline, hints))
+        if len(self._unsent) == 1:
+            self._loop.call_soon(self._write)
+        answer = self._loop.create_future()
+        self._waiting[call_id] = answer, ends_at, late
+        if ends_at < self._alarm_at:
+            self._set_alarm(ends_at)
+        return answer
+
+    def retire(self) -> None:
+        """Takes no new requests, and closes when no answer is of use any more."""
+        self.takes_requests = False
+        self._closes_at = min(self._closes_at, time.monotonic() + LINGER)
+        if all(answer.done() and not late for answer, _, late in self._waiting.values()):
+            self.close()
+        elif self._alarm_at == math.inf:
+            self._set_alarm(self._closes_at)
 
     def close(self, why: str = "the client closed it") -> None:
-        self.takes_requests = False
-        self._reading.cancel()
-        self._writer.transport.abort()
-        for answer in self._waiting.values():
+        was_closed, self.is_closed, self.takes_requests = self.is_closed, True, False
+        # After a fork, the socket and the event loop still belong to the parent.
+        if was_closed or self._loop.is_closed() or self._pid != os.getpid():
+            return
+        if self._alarm:
+            self._alarm.cancel()
+        self._watch.cancel()
+        self._transport.abort()
+        for answer, _, _ in self._waiting.values():
             if not answer.done():
                 answer.set_exception(ConnectionError(f"the connection ended: {why}"))
+        self._waiting.clear()
 
-    async def _read(self, reader: asyncio.StreamReader) -> None:
+    def close_from_any_thread(self) -> None:
+        if self._pid == os.getpid():
+            with contextlib.suppress(RuntimeError):  # The event loop is closed.
+                self._loop.call_soon_threadsafe(self.close)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        # `asyncio.run` cancels all tasks at its end. So this one closes a connection that nobody else has closed.
+        self._watch = background(asyncio.Event().wait())
+        self._watch.add_done_callback(lambda _: self.close())
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.close(str(exc or "the server closed it"))
+
+    def data_received(self, data: bytes) -> None:
+        unread, at = self._unread, 0
+        unread += data
         try:
-            while True:
-                frame = await reader.readexactly(HEADER.size)
-                length, op, _, call_id = HEADER.unpack(frame)
+            while len(unread) - at >= HEADER.size:
+                length, op, _, call_id = HEADER.unpack_from(unread, at)
                 if not HEADER.size <= length <= ANSWER_BYTES_MAX:
                     raise BadAnswer(f"an answer has {length} bytes")
-                frame += await reader.readexactly(length - HEADER.size)
-                if op == GOAWAY | ANSWER:
-                    self.takes_requests = False
-                elif op == ERROR and call_id == 0:
-                    raise Refused(Reader(frame[HEADER.size :], 0))
-                elif (answer := self._waiting.get(call_id)) and not answer.done():
-                    answer.set_result(frame)
-        except EOFError:
-            self.close("the server closed it")
-        except (OSError, Refused) as error:
+                if len(unread) - at < length:
+                    break
+                self._handle_frame(op, call_id, bytes(unread[at : at + length]))
+                at += length
+        except (BadAnswer, Refused) as error:
             self.close(str(error))
+        del unread[:at]
+        self.heard_at = time.monotonic()
+        if not self.takes_requests:
+            self.retire()
+
+    def _handle_frame(self, op: int, call_id: int, frame: bytes) -> None:
+        if op == GOAWAY | ANSWER:
+            self.takes_requests = False
+        elif op == ERROR and call_id == 0:
+            raise Refused(Reader(frame[HEADER.size :], 0))
+        elif waiting := self._waiting.pop(call_id, None):
+            answer, _, late = waiting
+            if not answer.done():
+                answer.set_result(frame)
+            elif late:
+                late(frame)
+
+    def _write(self) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(b"".join(self._unsent))
+        self._unsent.clear()
+
+    def _set_alarm(self, at: float) -> None:
+        if self._alarm:
+            self._alarm.cancel()
+        self._alarm_at = at
+        if at < math.inf:
+            self._alarm = self._loop.call_later(max(at - time.monotonic(), 0.001), self._ring)
+
+    def _ring(self) -> None:
+        if time.monotonic() - self._alarm_at > CATCH_UP:
+            self._alarm = self._loop.call_later(CATCH_UP, self._expire)
+        else:
+            self._expire()
+
+    def _expire(self) -> None:
+        now, next_at = time.monotonic(), self._closes_at
+        if now >= self._closes_at:
+            return self.close("no answer came")
+        for answer, ends_at, _ in self._waiting.values():
+            if answer.done():
+                continue
+            if ends_at <= now:
+                answer.set_exception(TimeoutError("no answer came"))
+            else:
+                next_at = min(next_at, ends_at)
+        self._set_alarm(next_at)

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import builtins
 import functools
+import logging
 import select
 import socket
 import ssl
@@ -453,8 +454,9 @@ class Client(blocking.Client):
 
     @overload
     def __init__(
-        self, servers: str = ..., *, timeout: float = ..., tls: ssl.SSLContext | None = ..., token: str | None = ...
-    ) -> None: ...
+        self, servers: str = ..., *, timeout: float = ..., tls: ssl.SSLContext | None = ..., token: str | None = ...,
+        fail_fast: bool = ..., log: logging.Logger | None = ...,
+    ) -> None: ...  # fmt: skip
     @overload
     def __init__(self, host: str, port: int, client: str = ..., timeout: float | None = ...) -> None: ...
     def __init__(self, *given: Any, **named: Any) -> None:

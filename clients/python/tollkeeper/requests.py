@@ -42,8 +42,10 @@ class Request(Generic[T]):
         """Lets the server answer a check from memory, and then ignore its request id."""
         return replace(self, flags=self.flags | MAY_FORGET_ID) if self.op == CHECK else self
 
-    def frame(self, call_id: int, once: RequestId | None = None, deadline: float | None = None) -> bytes:
-        flags, body = self.flags, self.head
+    def frame(
+        self, call_id: int, once: RequestId | None = None, deadline: float | None = None, hints: int = 0
+    ) -> bytes:
+        flags, body = self.flags | hints, self.head
         if deadline is not None and self.op in (CHECK, CHECK_INLINE, RESERVE):
             flags, body = flags | DEADLINE, body + _pack("Q", _nanos(deadline))
         if once:
@@ -98,10 +100,16 @@ def session() -> Request[int]:
 
 
 def check(handle: Handle, attributes: Attributes, costs: Amounts, flags: int = 0) -> Request[Answer]:
+    return Request(CHECK, lambda reader: Answer.read(reader, handle), *check_body(handle, attributes, costs), flags)
+
+
+def check_body(handle: Handle, attributes: Attributes, costs: Amounts) -> tuple[bytes, bytes]:
+    """The head and the tail of a check."""
     head, values = _subject(handle, attributes)
+    if not costs:
+        return head + b"\0", values
     amounts = _by_meter(handle, costs)
-    head, tail = head + _pack("B", len(amounts)), _pack(f"{len(amounts)}Q", *amounts) + values
-    return Request(CHECK, lambda reader: Answer.read(reader, handle), head, tail, flags)
+    return head + _pack("B", len(amounts)), _pack(f"{len(amounts)}Q", *amounts) + values
 
 
 def peek(handle: Handle, attributes: Attributes, costs: Amounts, flags: int = 0) -> Request[Answer]:
@@ -118,8 +126,7 @@ def check_inline(limits: Sequence[Inline], flags: int = 0) -> Request[Answer]:
 
 
 def report(handle: Handle, attributes: Attributes, costs: Amounts) -> Request[int]:
-    checked = check(handle, attributes, costs)
-    return Request(REPORT, _counters, checked.head, checked.tail)
+    return Request(REPORT, _counters, *check_body(handle, attributes, costs))
 
 
 def set_used(handle: Handle, attributes: Attributes, used: int, limit: str | None) -> Request[int]:
@@ -186,9 +193,11 @@ def _subject(handle: Handle, attributes: Attributes) -> tuple[bytes, bytes]:
 
 def _value(value: str | bytes | int | float) -> bytes:
     """A number is its text, so that 401, 401.0 and `HTTPStatus.UNAUTHORIZED` all equal "401"."""
+    if isinstance(value, str):
+        return value.encode()
     if isinstance(value, int | float):
-        value = str(int(value) if isinstance(value, int) or value.is_integer() else value)
-    return value.encode() if isinstance(value, str) else value
+        return str(int(value) if isinstance(value, int) or value.is_integer() else value).encode()
+    return value
 
 
 def _by_meter(handle: Handle, costs: Amounts) -> list[int]:

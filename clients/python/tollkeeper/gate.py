@@ -1,0 +1,225 @@
+"""What the ASGI and the WSGI middleware do with a request. All of it runs on a client's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import re
+import ssl
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from . import requests
+from .answers import FAILED_OPEN, NO_BODY, PERMIT, RENDERED, BadAnswer, Code, Error, Handle, Lease, Reader, Refused
+from .client import AsyncClient, Unavailable
+from .connection import certificates
+from .log import UNDECIDED, Log
+from .requests import Amounts, Attributes, Request
+
+NAME_BYTES_MAX, TOKEN_BYTES_MAX = 64, 2048
+RENEW_PAUSE_MIN, RENEW_PAUSE_MAX = 0.001, 3600.0
+# Seconds between two looks at a caller who can leave without an event.
+WATCH_PAUSE = 0.05
+
+Fields = list[tuple[bytes, bytes]]
+Servers = str | Sequence[str]
+Tls = ssl.SSLContext | str | os.PathLike[str] | None
+WhenUnavailable = Literal["allow", "deny"]
+
+_CALLER_IS_WRONG = (Code.BAD_ATTRIBUTE, Code.BAD_COST, Code.TOO_LARGE)
+_TERSE_BYTES = 40
+_CONTROL = re.compile(rb"[\0-\x08\n-\x1f\x7f]")
+
+
+@dataclass(slots=True)
+class Verdict:
+    """What becomes of a request. If it passes, only `headers` are for the response."""
+
+    passes: bool
+    headers: Fields
+    status: int = 200
+    body: bytes = b""
+    permit: Lease | None = None
+    is_decided: bool = False  # By the server's limits.
+    wants_report: bool = False
+
+    @staticmethod
+    def refusal(status: int, headers: Fields, content_type: bytes, body: bytes) -> Verdict:
+        if content_type:
+            headers = [field for field in headers if field[0].lower() != b"content-type"]
+            headers.append((b"Content-Type", content_type))
+        return Verdict(False, [*headers, (b"Content-Length", b"%d" % len(body))], status, body)
+
+    @staticmethod
+    def read(reader: Reader, handle: Handle) -> Verdict:
+        """Reads only what the middleware needs of an answer, and leaves the policy's bytes as they are."""
+        terse = reader.raw(_TERSE_BYTES)
+        if terse[0] not in (1, 2) or terse[1] > 3:
+            raise BadAnswer(f"an answer has decision {terse[0]} and retry kind {terse[1]}")
+        status, headers, content_type, body = handle.denied_status, [], b"", b""
+        if reader.flags & RENDERED:
+            status, presence = reader.take("HQ")
+            for bit, name in enumerate(handle.headers):
+                if presence >> bit & 1:
+                    headers.append((name.encode(), _header_value(reader.counted())))
+            content_type, length = _header_value(reader.counted()), reader.number("I")
+            body = b"" if length == NO_BODY else reader.raw(length)
+        if terse[0] == 1:
+            verdict = Verdict(True, headers, wants_report=handle.counts_reports)
+        elif 200 <= status <= 599:
+            verdict = Verdict.refusal(status, headers, content_type, body)
+        else:
+            raise BadAnswer(f"a denial has status {status}")
+        verdict.is_decided = not reader.flags & FAILED_OPEN
+        if reader.flags & PERMIT:
+            verdict.permit = Lease(reader.raw(16), reader.seconds())
+        return verdict
+
+
+class Gate:
+    """The settings of a middleware, and what its clients in all event loops know of the policy."""
+
+    def __init__(
+        self,
+        api: str,
+        servers: Servers,
+        timeout: float,
+        token: str | None,
+        tls: Tls,
+        when_unavailable: WhenUnavailable,
+        log: logging.Logger | None,
+        functions: Mapping[str, object],
+    ) -> None:
+        names = api.split("/") if isinstance(api, str) else []
+        if not 1 <= len(names) <= 2 or not all(0 < len(name.encode()) <= NAME_BYTES_MAX for name in names):
+            raise ValueError(f"`api` must be `API` or `API/CLASS`, but is {api!r}")
+        if not 0 < timeout < math.inf:
+            raise ValueError(f"`timeout` must be a positive number of seconds, but is {timeout}")
+        if when_unavailable not in ("allow", "deny"):
+            raise ValueError(f"`when_unavailable` must be `allow` or `deny`, but is {when_unavailable!r}")
+        if token and len(token.encode()) > TOKEN_BYTES_MAX:
+            raise ValueError(f"`token` may have {TOKEN_BYTES_MAX} bytes, but has {len(token.encode())}")
+        if not (log is None or isinstance(log, logging.Logger | logging.LoggerAdapter)):
+            raise TypeError(f"`log` must be a logger, but is {log!r}")
+        for name, function in functions.items():
+            if function is not None and not callable(function):
+                raise TypeError(f"`{name}` must be a function of a request, but is {function!r}")
+        self.api, self._allows_unknown = api, when_unavailable == "allow"
+        self._servers = servers if isinstance(servers, str) else ",".join(servers)
+        self._tls = tls if tls is None or isinstance(tls, ssl.SSLContext) else certificates(os.fspath(tls))
+        self._timeout, self._token, self._log = timeout, token, Log(log)
+        self._handles: dict[str, Handle] = {}
+        addresses = self.new_client()._addresses
+        for _ in self._servers.split(","):
+            host, port = next(addresses)
+            if not 0 < port < 2**16 or "/" in host or not host.encode("idna"):
+                raise ValueError(f"a server must be `host:port`, but is `{host}:{port}`")
+
+    def new_client(self) -> AsyncClient:
+        client = AsyncClient(self._servers, timeout=self._timeout, tls=self._tls, token=self._token, fail_fast=True)
+        client._handles, client._log = self._handles, self._log
+        return client
+
+    async def check(self, client: AsyncClient, attributes: Attributes, costs: Amounts) -> Verdict:
+        def request(handle: Handle) -> Request[Verdict]:
+            head, tail = requests.check_body(handle, attributes, costs)
+            return Request(requests.CHECK, lambda reader: Verdict.read(reader, handle), head, tail, RENDERED)
+
+        try:
+            verdict = await client._perform(self.api, request)
+        except Unavailable as error:
+            return self._without_decision(error, attributes, costs)
+        except (Refused, ValueError, TypeError) as error:
+            if not isinstance(error, Refused) or error.code in _CALLER_IS_WRONG:
+                return self._bad_request(error)
+            self._log.warn("setup", f"the server refuses the setup of `{self.api}`, so a request got 500: {error}")
+            return _plain(500, None, "Internal Server Error")
+        if verdict.is_decided:
+            self._log.decided()
+        else:
+            self._log.failed_open(self.api)
+        return verdict
+
+    async def report(self, client: AsyncClient, attributes: Attributes, costs: Amounts, status: int) -> None:
+        answered = {**attributes, "status": status}
+        try:
+            await client._perform(self.api, lambda handle: requests.report(handle, answered, costs))
+        except (Error, ValueError, TypeError) as error:
+            self._log.warn("report", f"could not send a report for `{self.api}`: {error}")
+
+    def _without_decision(self, error: Unavailable, attributes: Attributes, costs: Amounts) -> Verdict:
+        if handle := self._handles.get(self.api):
+            try:
+                requests.check_body(handle, attributes, costs)
+            except (ValueError, TypeError) as wrong:
+                return self._bad_request(wrong)
+        passes = handle.allows_when_unavailable if handle else self._allows_unknown
+        self._log.warn(UNDECIDED, f"{error}; a request to `{self.api}` {'passed' if passes else 'was denied'}")
+        if passes:
+            return Verdict(True, [], wants_report=bool(handle and handle.counts_reports))
+        return _plain(handle.denied_status if handle else 503, handle, "Service Unavailable")
+
+    def _bad_request(self, error: Exception) -> Verdict:
+        self._log.warn("bad request", f"a request to `{self.api}` got 400: {error}")
+        return _plain(400, self._handles.get(self.api), "Bad Request")
+
+
+class HeldPermit:
+    """Renews a permit until `release` is called, or until `has_left` says that the caller is gone."""
+
+    def __init__(self, client: AsyncClient, permit: Lease, has_left: Callable[[], bool] | None = None) -> None:
+        self._client, self._id, self._is_held = client, permit.id, True
+        self._pause = min(max(permit.expires_after / 3, RENEW_PAUSE_MIN), RENEW_PAUSE_MAX)
+        self._loop = asyncio.get_running_loop()
+        self._timer = self._loop.call_later(self._pause, self._renew)
+        if has_left:
+            self._watch(has_left)
+
+    def release(self) -> None:
+        if self._is_held:
+            self._is_held = False
+            self._timer.cancel()
+            self._client._spawn(self._client._deliver(requests.release(self._id), "release a permit"))
+
+    def _watch(self, has_left: Callable[[], bool]) -> None:
+        if self._is_held and not has_left():
+            self._loop.call_later(WATCH_PAUSE, self._watch, has_left)
+        else:
+            self.release()
+
+    def _renew(self) -> None:
+        async def renew() -> None:
+            next_at = self._loop.time() + self._pause
+            was_held = await self._client._deliver(requests.renew(self._id, None), "renew a permit")
+            if self._is_held and was_held is False:
+                self._is_held = False
+                self._client._log.warn("lost permit", "a permit has ended before its request did")
+            elif self._is_held:
+                self._timer = self._loop.call_at(next_at, self._renew)
+
+        self._client._spawn(renew())
+
+
+def merge(attributes: dict[str, Any], given: Attributes | None) -> None:
+    """Adds what the application's function has returned. Header bytes that are not UTF-8 stay as they came."""
+    for name, value in (given or {}).items():
+        if isinstance(value, str) and not value.isascii():
+            try:
+                value = value.encode(errors="surrogateescape")
+            except UnicodeEncodeError:
+                pass  # The check fails in the same way, if the policy reads this attribute.
+        if value is not None:
+            attributes[name] = value
+
+
+def _plain(status: int, handle: Handle | None, text: str) -> Verdict:
+    headers = [(name.encode(), _header_value(value)) for name, value in handle.static_headers] if handle else []
+    return Verdict.refusal(status, headers, b"text/plain; charset=utf-8", f"{text}\n".encode())
+
+
+def _header_value(value: bytes) -> bytes:
+    """A value can repeat what the caller has sent. Web servers fail on control characters and outer spaces."""
+    return value if value.isdigit() else _CONTROL.sub(b" ", value).strip()

@@ -1,0 +1,68 @@
+"""A request to the application, as the functions for attributes and costs see it."""
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping
+from typing import Any
+from urllib.parse import quote
+
+_PLAIN = "/!$&'()*+,=:@"
+_IS_PLAIN = re.compile(rb"[\w/!$&'()*+,=:@~.-]*").fullmatch
+_DOTS = re.compile(r"(?<![^/])\.\.?(?![^/])")
+
+
+class Headers(Mapping[str, str]):
+    """Names ignore case. Of a repeated header it has the value that the framework shows."""
+
+    def __init__(self, fields: Iterable[tuple[bytes, bytes]]) -> None:
+        self._values = {name.lower(): value for name, value in reversed(list(fields))}
+
+    def __getitem__(self, name: str) -> str:
+        return self._values[name.lower().encode()].decode(errors="surrogateescape")
+
+    def __iter__(self) -> Iterator[str]:
+        return (name.decode("latin-1") for name in self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+
+class HTTPRequest:
+    """`scope` is the ASGI scope or the WSGI environ. `path` is whole and decoded, without the query."""
+
+    def __init__(self, scope: MutableMapping[str, Any], method: str, path: bytes, ip: str | None) -> None:
+        self.scope, self.method, self.ip = scope, method, ip
+        self._path = path
+        self._headers: Headers | None = None
+
+    @property
+    def path(self) -> str:
+        return self._path.decode(errors="replace")
+
+    @property
+    def headers(self) -> Headers:
+        if self._headers is None:
+            self._headers = Headers(_fields(self.scope) if "REQUEST_METHOD" in self.scope else self.scope["headers"])
+        return self._headers
+
+    def attributes(self) -> dict[str, Any]:
+        """The attributes that the middleware sends by itself."""
+        # The server decodes the path and cuts it at `?`, `;` or `..`. To the framework all that is
+        # plain text by now, so it is escaped: otherwise `/files/..` would leave the limit on `/files/*`.
+        path = self._path.decode() if _IS_PLAIN(self._path) else quote(self._path, _PLAIN)
+        if "/." in path:
+            path = _DOTS.sub(lambda dots: "%252E" * len(dots[0]), path)
+        return {"method": self.method, "path": path or "/", "ip": self.ip or None}
+
+
+def _fields(environ: Mapping[str, Any]) -> Iterator[tuple[bytes, bytes]]:
+    for key, value in environ.items():
+        if key.startswith("HTTP_") or (key in ("CONTENT_TYPE", "CONTENT_LENGTH") and value):
+            yield key.removeprefix("HTTP_").replace("_", "-").encode("latin-1"), wsgi_bytes(value)
+
+
+def wsgi_bytes(text: str) -> bytes:
+    """WSGI has bytes as Latin-1. Test clients sometimes pass other text."""
+    try:
+        return text.encode("latin-1")
+    except UnicodeEncodeError:
+        return text.encode(errors="replace")

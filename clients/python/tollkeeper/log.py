@@ -1,0 +1,63 @@
+"""Warnings that say every failure, and never flood the log."""
+
+import asyncio
+import logging
+import math
+import time
+from dataclasses import dataclass
+
+# Each kind of warning gets one line in this many seconds.
+PERIOD = 10.0
+UNDECIDED, FAILED_OPEN = "undecided", "failed open"
+
+
+@dataclass
+class _Kind:
+    said_at: float = -math.inf
+    unsaid: int = 0
+    text: str = ""
+
+
+class Log:
+    def __init__(self, logger: logging.Logger | None) -> None:
+        self.undecided = 0  # Requests without a decision, since the log last said that decisions are back.
+        self._logger = logger or logging.getLogger("tollkeeper")
+        self._kinds: dict[str, _Kind] = {}
+        self._owes_last_line = False
+
+    def warn(self, name: str, text: str) -> None:
+        """Logs the text now, or counts it for the next line of its kind. Call it on an event loop."""
+        kind = self._kinds.setdefault(name, _Kind())
+        kind.unsaid, kind.text = kind.unsaid + 1, text
+        self.undecided += name in (UNDECIDED, FAILED_OPEN)
+        wait = kind.said_at + PERIOD - time.monotonic()
+        if wait <= 0:
+            self._say(name, kind.said_at)
+        elif kind.unsaid == 1:
+            asyncio.get_running_loop().call_later(wait, self._say, name, kind.said_at)
+
+    def failed_open(self, api: str) -> None:
+        self.warn(FAILED_OPEN, f"the server could not decide for `{api}` and failed open, so the request passed")
+
+    def outage_begins(self) -> None:
+        """The next request without a decision is logged at once, even if the last outage was just now."""
+        if not self._owes_last_line and UNDECIDED in self._kinds:
+            self._kinds[UNDECIDED].said_at = -math.inf
+
+    def decided(self) -> None:
+        if self._owes_last_line:
+            self._logger.warning("tollkeeper: decisions are back, after %d requests without one", self.undecided)
+            self._owes_last_line, self.undecided = False, 0
+            for name in {UNDECIDED, FAILED_OPEN} & self._kinds.keys():
+                self._kinds[name].unsaid = 0
+
+    def _say(self, name: str, last_said_at: float) -> None:
+        kind = self._kinds[name]
+        if not kind.unsaid or kind.said_at != last_said_at:
+            return
+        # The server's messages can repeat what a caller has sent.
+        text = "".join(letter if letter.isprintable() else ascii(letter)[1:-1] for letter in kind.text)
+        count = f" ({kind.unsaid} times since the last such line)" if kind.unsaid > 1 else ""
+        self._logger.warning("tollkeeper: %s%s", text, count)
+        kind.said_at, kind.unsaid = time.monotonic(), 0
+        self._owes_last_line |= name in (UNDECIDED, FAILED_OPEN)
