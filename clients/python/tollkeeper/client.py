@@ -15,7 +15,21 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from . import requests
-from .answers import NUMBERS, RENDERED, Answer, BadAnswer, Code, Error, Handle, Lease, Reader, Receipt, Refused, State
+from .answers import (
+    FAILED_OPEN,
+    NUMBERS,
+    RENDERED,
+    Answer,
+    BadAnswer,
+    Code,
+    Error,
+    Handle,
+    Lease,
+    Reader,
+    Receipt,
+    Refused,
+    State,
+)
 from .connection import Connection, background
 from .log import UNDECIDED, Log
 from .requests import CHECK, CHECK_INLINE, MAY_FORGET_ID, RESERVE, Amounts, Attributes, Inline, Request, RequestId
@@ -40,7 +54,7 @@ NODE_FAILED = IN_DOUBT | {Code.SHUTTING_DOWN, Code.NO_QUORUM}
 NODE_BUSY = {Code.DEADLINE_EXCEEDED, Code.OVERLOADED, Code.TABLE_FULL}
 
 _TAKES_LEASE = (CHECK, CHECK_INLINE, RESERVE)
-_POLICY_VERSION = slice(24, 32)  # In the frame of a decision.
+_POLICY_VERSION, _LOG_INDEX = slice(24, 32), slice(32, 40)  # In the frame of a decision.
 
 T = TypeVar("T")
 
@@ -60,6 +74,10 @@ class Denied(Error):
     def __init__(self, answer: Answer) -> None:
         super().__init__(f"denied by {answer.binding_limit or 'the policy'}")
         self.answer = answer
+
+
+class _FailedOpen(Exception):
+    """A node allowed the request without the log. The argument is its answer, in case no node does better."""
 
 
 @dataclass(slots=True)
@@ -271,6 +289,7 @@ class AsyncClient:
 
     async def _retry(self, request: Request[T], tries: _Tries, api: str | None) -> T:
         problem, failures = "no answer came", 0
+        failed_open: list[T] = []
         while (now := time.monotonic()) < tries.ends_at:
             if self._down and not tries.is_patient:
                 raise self._why_down()
@@ -284,6 +303,8 @@ class AsyncClient:
                 else:
                     return await self._try(connection, request, tries, api, now)
                 continue
+            except _FailedOpen as answer:
+                problem, failed_open = "the nodes have no quorum", [answer.args[0]]
             except OSError as error:
                 problem = str(error) or problem
                 # A single server that answers other requests is only slow, and there is no better one.
@@ -314,6 +335,8 @@ class AsyncClient:
         else:
             if self._answered_at < tries.ends_at - self._timeout:
                 self._go_down(ConnectionError(problem))
+        if failed_open:
+            return failed_open[0]
         raise Unavailable(f"no server decided the request: {problem}")
 
     async def _try(self, connection: Connection, request: Request[T], tries: _Tries, api: str | None, now: float) -> T:
@@ -340,6 +363,9 @@ class AsyncClient:
             if late and sent.done() and not sent.cancelled() and not sent.exception():
                 late(sent.result())
             raise
+        if late and self._fail_fast and self._nodes > 1 and _has_no_quorum(frame):
+            connection.retire()
+            raise _FailedOpen(result)
         if request.op != requests.PREPARE:
             self._answered_at = connection.heard_at
         # A new policy can keep the handle valid, and still change what to do without a decision.
@@ -512,6 +538,10 @@ async def _finish(chore: asyncio.Task[Exception | None], ends_at: float) -> None
     await asyncio.wait([chore], timeout=ends_at - time.monotonic())
     if chore.done() and not chore.cancelled() and (error := chore.result()):
         raise error.with_traceback(None)
+
+
+def _has_no_quorum(frame: bytes) -> bool:
+    return bool(requests.HEADER.unpack_from(frame)[2] & FAILED_OPEN) and not any(frame[_LOG_INDEX])
 
 
 def _drop_id(tries: _Tries) -> None:

@@ -5,9 +5,15 @@ from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from typing import Any
 from urllib.parse import quote
 
+from .requests import Unusable
+
 _PLAIN = "/!$&'()*+,=:@"
 _IS_PLAIN = re.compile(rb"[\w/!$&'()*+,=:@~.-]*").fullmatch
-_DOTS = re.compile(r"(?<![^/])\.\.?(?![^/])")
+_DOT_SEGMENT = re.compile(r"/\.\.?(/|$)")
+# A `;` that the server may cut at, because the segment before it stays a segment.
+_PARAMETERS = re.compile(r"(/(?!\.{0,2}%3B)[^/]*?)%3B")
+# The router reads `.` and `..` as text, and the server as steps. Either reading would let some request leave its limit.
+_AMBIGUOUS = Unusable("has a segment `.` or `..`")
 
 
 class Headers(Mapping[str, str]):
@@ -46,12 +52,10 @@ class HTTPRequest:
 
     def attributes(self) -> dict[str, Any]:
         """The attributes that the middleware sends by itself."""
-        # The server decodes the path and cuts it at `?`, `;` or `..`. To the framework all that is
-        # plain text by now, so it is escaped: otherwise `/files/..` would leave the limit on `/files/*`.
-        path = self._path.decode() if _IS_PLAIN(self._path) else quote(self._path, _PLAIN)
-        if "/." in path:
-            path = _DOTS.sub(lambda dots: "%252E" * len(dots[0]), path)
-        return {"method": self.method, "path": path or "/", "ip": self.ip or None}
+        # The framework has decoded the path. What is text now, such as `?` or `%`, must be text to the server too.
+        path = self._path.decode() if _IS_PLAIN(self._path) else _PARAMETERS.sub(r"\1;", quote(self._path, _PLAIN))
+        is_ambiguous = "/." in path and _DOT_SEGMENT.search(path)
+        return {"method": self.method, "path": _AMBIGUOUS if is_ambiguous else path or "/", "ip": self.ip or None}
 
 
 def _fields(environ: Mapping[str, Any]) -> Iterator[tuple[bytes, bytes]]:

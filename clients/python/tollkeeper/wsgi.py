@@ -59,7 +59,7 @@ class WSGIMiddleware:
 
         async def check() -> tuple[Verdict, HeldPermit | None]:
             verdict = await self._gate.check(thread.client, attributes, costs)
-            return verdict, verdict.permit and HeldPermit(thread.client, verdict.permit, _watcher(environ))
+            return verdict, HeldPermit(thread.client, verdict.permit, _watcher(environ)) if verdict.permit else None
 
         async def report(status: int) -> None:
             reporting = thread.client._spawn(self._gate.report(thread.client, attributes, costs, status))

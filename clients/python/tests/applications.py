@@ -1,0 +1,183 @@
+"""The applications of the scenarios, as clients/tests/README.md describes them. `app` runs this file."""
+
+import asyncio
+import functools
+import json
+import os
+import socket
+import sys
+import time
+
+import tollkeeper
+
+METHODS = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"]
+API, CERTS = os.environ.get("APP_API"), os.environ.get("APP_CERTS")
+CLIENT = {
+    "servers": os.environ.get("APP_SERVERS", "127.0.0.1:7440"),
+    "timeout": int(os.environ.get("APP_TIMEOUT_MS") or 2000) / 1000,
+    "token": os.environ.get("APP_TOKEN"),
+    "tls": tollkeeper.certificates(CERTS) if CERTS else None,
+}
+SETTINGS = {
+    **CLIENT,
+    "api": API,
+    "when_unavailable": os.environ.get("APP_WHEN_UNAVAILABLE") or "allow",
+    "attributes": lambda request: json.loads(request.headers.get("X-Attributes", "{}")),
+    "costs": lambda request: json.loads(request.headers.get("X-Costs", "{}")),
+}
+
+
+@functools.cache
+def client():
+    return tollkeeper.Client(**CLIENT, fail_fast=True)
+
+
+def call(body):
+    """Answers `POST /-/call`."""
+    asked = json.loads(body)
+    subject = API, asked.get("attributes", {}), asked.get("costs", {})
+    try:
+        if asked["op"] == "reserve":
+            reservation = client().reserve(*subject, at_least=asked.get("at_least", {}))
+            if "prolong" in asked:
+                reservation.prolong(asked["prolong"])
+            reservation.settle(asked["settle"]) if "settle" in asked else reservation.cancel()
+            return {"allowed": True, "granted": reservation.granted}
+        answer = getattr(client(), asked["op"])(*subject)
+    except tollkeeper.Denied:
+        return {"allowed": False, "granted": {}}
+    except tollkeeper.Unavailable:
+        return {"error": "unavailable"}
+    except (tollkeeper.Refused, ValueError):
+        return {"error": "refused"}
+    return {
+        "allowed": answer.allowed,
+        "binding": answer.binding_limit,
+        "retry_after_ms": round(answer.retry_after * 1000),
+        "remaining": {name: numbers.remaining for name, numbers in answer.limits.items()},
+    }
+
+
+def orders(headers):
+    """Returns the seconds to wait, the dots to stream, and the head of the response."""
+    if headers.get("X-Fail"):
+        raise RuntimeError("the request asked for a failure")
+    hold, dots = int(headers.get("X-Hold-Ms", 0)) / 1000, int(headers.get("X-Stream-Ms", 0)) // 50
+    return hold, dots, int(headers.get("X-Status", 200)), {"X-App": "1"}
+
+
+def stream(dots):
+    for _ in range(dots):
+        yield b"."
+        time.sleep(0.05)
+    yield b"ok"
+
+
+def fastapi_app():
+    from fastapi import FastAPI, Request
+    from fastapi.responses import JSONResponse, PlainTextResponse, StreamingResponse
+
+    async def stream(dots):
+        for _ in range(dots):
+            yield b"."
+            await asyncio.sleep(0.05)
+        yield b"ok"
+
+    app = FastAPI(openapi_url=None)
+    app.add_middleware(tollkeeper.ASGIMiddleware, **SETTINGS)
+
+    @app.api_route("/{path:path}", methods=METHODS)
+    async def answer(request: Request):
+        hold, dots, status, headers = orders(request.headers)
+        await asyncio.sleep(hold)
+        return StreamingResponse(stream(dots), status, headers) if dots else PlainTextResponse("ok", status, headers)
+
+    async def outer(scope, receive, send):
+        if scope.get("path") != "/-/call":
+            return await app(scope, receive, send)
+        body = await Request(scope, receive).body()
+        await JSONResponse(await asyncio.to_thread(call, body))(scope, receive, send)
+
+    return outer
+
+
+def flask_app():
+    from flask import Flask, request
+
+    app = Flask(__name__, static_folder=None)
+    app.wsgi_app = tollkeeper.WSGIMiddleware(app.wsgi_app, **SETTINGS)
+
+    @app.before_request
+    def answer():
+        hold, dots, status, headers = orders(request.headers)
+        time.sleep(hold)
+        return stream(dots) if dots else "ok", status, headers
+
+    return app
+
+
+def django_app():
+    from django.conf import settings
+    from django.core.wsgi import get_wsgi_application
+    from django.http import HttpResponse, StreamingHttpResponse
+    from django.urls import re_path
+
+    def answer(request):
+        hold, dots, status, headers = orders(request.headers)
+        time.sleep(hold)
+        kind, body = (StreamingHttpResponse, stream(dots)) if dots else (HttpResponse, "ok")
+        return kind(body, status=status, headers=headers)
+
+    class Urls:
+        urlpatterns = (re_path("", answer),)
+
+    settings.configure(ROOT_URLCONF=Urls, ALLOWED_HOSTS=["*"], MIDDLEWARE=["django.middleware.common.CommonMiddleware"])
+    return tollkeeper.WSGIMiddleware(get_wsgi_application(), **SETTINGS)
+
+
+def serve_asgi(app, listener, announce):
+    import uvicorn
+
+    class Server(uvicorn.Server):
+        async def startup(self, sockets):
+            await super().startup(sockets)
+            announce()
+
+    Server(uvicorn.Config(app, log_level="warning", timeout_keep_alive=600)).run([listener])
+
+
+def serve_wsgi(app, listener, announce):
+    """The application is loaded before the fork, as with `--preload`."""
+    from gunicorn.app.base import BaseApplication
+
+    def outer(environ, start_response):
+        if environ["PATH_INFO"] != "/-/call":
+            return app(environ, start_response)
+        body = json.dumps(call(environ["wsgi.input"].read())).encode()
+        start_response("200 OK", [("Content-Type", "application/json"), ("Content-Length", str(len(body)))])
+        return [body]
+
+    class Server(BaseApplication):
+        def load_config(self):
+            options = {"bind": f"fd://{listener.detach()}", "threads": 80, "loglevel": "warning", "keepalive": 600}
+            options |= {"control_socket_disable": True, "post_worker_init": lambda _: announce()}
+            for name, value in options.items():
+                self.cfg.set(name, value)
+
+        def load(self):
+            return outer
+
+    Server().run()
+
+
+def main(framework):
+    app = {"fastapi": fastapi_app, "flask": flask_app, "django": django_app}[framework]()
+    listener = socket.socket(proto=socket.IPPROTO_TCP)
+    listener.bind(("127.0.0.1", 0))
+    listener.listen(2048)
+    announce = functools.partial(print, "listening", listener.getsockname()[1], flush=True)
+    (serve_asgi if framework == "fastapi" else serve_wsgi)(app, listener, announce)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])
