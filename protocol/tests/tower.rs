@@ -155,7 +155,7 @@ async fn serve(
                     capabilities: Capabilities::ALL,
                     features: 0,
                     instance: [1; 16],
-                    node: 0,
+                    node: 1,
                     principal: "default",
                     server: "mock/1",
                     maxima: Maxima::default(),
@@ -439,6 +439,20 @@ async fn a_permit_is_given_back_if_it_comes_after_its_call_has_failed() {
         "tollkeeper: decisions are back (0 more requests had none)",
     ];
     assert_eq!(slow.lines(), lines);
+}
+
+#[tokio::test]
+async fn a_node_that_fails_open_is_left_unless_the_log_has_decided_so() {
+    let (mut first, mut second) = (Mock::start(false).await, Mock::start(false).await);
+    let limiter = first.builder().servers([&first.addr, &second.addr]).build().unwrap();
+    let reply = get(&limiter, "/");
+    let Response::Check(mut open) = decision(Decision::Allow, None) else { unreachable!() };
+    open.terse.failed_open = true;
+    first.expect("check 1 ").await.answer(&Response::Check(open));
+    open.terse.provenance.log_index = 5;
+    second.expect("check 1 ").await.answer(&Response::Check(open));
+    assert!(text(reply).await.starts_with("401"));
+    assert!(first.lines()[0].contains("the server failed open"));
 }
 
 #[tokio::test]

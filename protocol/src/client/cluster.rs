@@ -26,7 +26,7 @@ use super::{
 use crate::permit::PermitId;
 use crate::request::{Form, InlineLimit, Intent, RequestId};
 use crate::reservation::{ReservationId, Step};
-use crate::response::{ReleaseAnswer, RenewAnswer, SetAnswer};
+use crate::response::{ErrorAnswer, ReleaseAnswer, RenewAnswer, SetAnswer};
 use crate::status::Code;
 use ids::{IdGuard, Ids, NextId};
 
@@ -218,8 +218,26 @@ impl Cluster {
         once!(self, self.until(args.deadline), |node, within, taken| {
             let question = first.take().filter(|_| taken.may_be_forgotten()).unwrap_or(again);
             let args = args.clone().once(taken.id()).deadline(within);
-            async move { node.decide_or_fail(handle, &args, question).await }
+            async move { self.try_at(node, handle, &args, question).await }
         })
+    }
+
+    /// Makes one try. A node without a quorum may fail open. For a steady cluster that is an error,
+    /// so that the next node counts the request.
+    async fn try_at(
+        &self,
+        node: &Client,
+        handle: &Handle,
+        args: &CheckArgs,
+        question: Question,
+    ) -> Result<Answer, ClientError> {
+        let answer = node.decide_or_fail(handle, args, question).await?;
+        let is_undecided = answer.failed_open && answer.provenance.log_index == 0;
+        if is_undecided && self.0.steady.is_some() && node.server().node != 0 {
+            let error = ErrorAnswer::new(Code::UnknownOutcome, "the node failed open");
+            return Err(ClientError::refused(&error));
+        }
+        Ok(answer)
     }
 
     /// Like [`Client::peek`].
@@ -230,7 +248,7 @@ impl Cluster {
         let mut tries = self.tries(self.until(args.deadline));
         let outcome = at_any_node!(tries, |node, within| {
             let args = args.clone().deadline(within);
-            async move { node.decide_or_fail(handle, &args, Question::Check(Intent::Peek)).await }
+            async move { self.try_at(node, handle, &args, Question::Check(Intent::Peek)).await }
         });
         self.preferred().or_fallback(handle, outcome)
     }
