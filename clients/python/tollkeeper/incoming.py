@@ -5,15 +5,10 @@ from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from typing import Any
 from urllib.parse import quote
 
-from .requests import Unusable
-
 _PLAIN = "/!$&'()*+,=:@"
 _IS_PLAIN = re.compile(rb"[\w/!$&'()*+,=:@~.-]*").fullmatch
-_DOT_SEGMENT = re.compile(r"/\.\.?(/|$)")
 # A `;` that the server may cut at, because the segment before it stays a segment.
 _PARAMETERS = re.compile(r"(/(?!\.{0,2}%3B)[^/]*?)%3B")
-# The router reads `.` and `..` as text, and the server as steps. Either reading would let some request leave its limit.
-_AMBIGUOUS = Unusable("has a segment `.` or `..`")
 
 
 class Headers(Mapping[str, str]):
@@ -54,8 +49,7 @@ class HTTPRequest:
         """The attributes that the middleware sends by itself."""
         # The framework has decoded the path. What is text now, such as `?` or `%`, must be text to the server too.
         path = self._path.decode() if _IS_PLAIN(self._path) else _PARAMETERS.sub(r"\1;", quote(self._path, _PLAIN))
-        is_ambiguous = "/." in path and _DOT_SEGMENT.search(path)
-        return {"method": self.method, "path": _AMBIGUOUS if is_ambiguous else path or "/", "ip": self.ip or None}
+        return {"method": self.method, "path": path or "/", "ip": self.ip or None}
 
 
 def _fields(environ: Mapping[str, Any]) -> Iterator[tuple[bytes, bytes]]:

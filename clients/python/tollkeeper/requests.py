@@ -63,13 +63,6 @@ class Request(Generic[T]):
         return self.read(reader)
 
 
-@dataclass(frozen=True)
-class Unusable:
-    """Stands for a value that must not be sent. That is an error only if the policy reads the attribute."""
-
-    reason: str
-
-
 class Kind(IntEnum):
     BUCKET = 1
     SLIDING = 2
@@ -190,8 +183,6 @@ def _subject(handle: Handle, attributes: Attributes) -> tuple[bytes, bytes]:
     presence, values = 0, b""
     for bit, name in enumerate(handle.attributes):
         if (value := attributes.get(name)) is not None:
-            if isinstance(value, Unusable):
-                raise ValueError(f"`{name}` {value.reason}")
             data = _value(value)
             # The server would close the connection, which other requests share.
             if len(data) > VALUE_BYTES_MAX:
