@@ -26,7 +26,8 @@ FRAMEWORKS = {
 }
 LANGUAGE = {framework: language for language, own in FRAMEWORKS.items() for framework in own}
 WSGI = ("flask", "django")
-ENVIRONMENT_OF_OTHERS = ("TOLLKEEPER_", "APP_")
+# Without its cache of bytecode, which is under $CLIENTS_WORK, a Python application takes seconds to start.
+NOT_INHERITED = ("TOLLKEEPER_", "APP_", "PYTHONDONTWRITEBYTECODE")
 CAPTURED = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
 ADMIN_TOKEN = "the-token-of-the-scenarios"
 LOG_LINES_SHOWN = 25
@@ -86,7 +87,7 @@ def kill(pid):
 
 
 def environment(more):
-    return {name: value for name, value in os.environ.items() if not name.startswith(ENVIRONMENT_OF_OTHERS)} | more
+    return {name: value for name, value in os.environ.items() if not name.startswith(NOT_INHERITED)} | more
 
 
 class Port:
