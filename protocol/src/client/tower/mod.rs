@@ -29,6 +29,9 @@
 //! axum knows the address only if you serve `into_make_service_with_connect_info::<SocketAddr>()`.
 //! Behind a proxy, return `ip` from [`Builder::attributes`].
 //!
+//! Tollkeeper reads the segments `.` and `..` as steps. If axum has taken one for a parameter of a
+//! route, and the policy reads `path`, the request gets a 400, because it could leave its limit.
+//!
 //! # If the caller leaves, or the service fails
 //!
 //! The permit lives in the response's future and then in its body, so a drop releases it. If a limit

@@ -17,14 +17,20 @@ use crate::request::Form;
 pub(super) struct Facts {
     attributes: Named<Vec<u8>>,
     costs: Named<u64>,
+    /// Whether the router has taken a segment `.` or `..` of the layer's own `path` for a parameter.
+    /// The server reads it as a step, so the request could leave its limit.
+    is_path_ambiguous: bool,
 }
 
 impl Facts {
     pub(super) fn of(request: &Parts, settings: &Builder) -> Result<Self, BoxError> {
         let mut attributes = (settings.attributes)(request)?;
+        let is_path_ambiguous = has_route(request)
+            && path(request).split('/').any(|segment| matches!(dots(segment), Some(1 | 2)))
+            && !attributes.iter().any(|(name, _)| name == "path");
         let own = [
             ("method", Some(request.method.as_str().to_ascii_uppercase())),
-            ("path", Some(path(request).into())),
+            ("path", Some(with_same_segments(path(request)))),
             ("ip", address(request).map(|address| address.ip().to_canonical().to_string())),
         ];
         for (name, value) in own {
@@ -32,12 +38,15 @@ impl Facts {
                 attributes.extend(value.map(|value| (name.into(), value.into_bytes())));
             }
         }
-        Ok(Self { attributes, costs: (settings.costs)(request)? })
+        Ok(Self { attributes, costs: (settings.costs)(request)?, is_path_ambiguous })
     }
 
-    /// Why the server would refuse these facts. It must not see them, because it closes the
-    /// connection, which all requests share, after some values that are too long.
+    /// Why these facts cannot be used. The server must not see values that are too long, because
+    /// after some of them it closes the connection, which all requests share.
     pub(super) fn fault(&self, description: &Description) -> Option<String> {
+        if self.is_path_ambiguous && description.slot("path").is_some() {
+            return Some("`path` has a segment `.` or `..`".into());
+        }
         for slot in &description.slots {
             let Some((name, value)) = self.attributes.iter().rfind(|(name, _)| *name == slot.name)
             else {
@@ -70,12 +79,46 @@ fn path(request: &Parts) -> &str {
     request.uri.path()
 }
 
+/// Whether the router has chosen a route by the path, other than one for all paths.
+#[cfg(feature = "axum")]
+fn has_route(request: &Parts) -> bool {
+    let route = request.extensions.get::<axum::extract::MatchedPath>();
+    route.is_some_and(|route| !route.as_str().starts_with("/{*"))
+}
+
+#[cfg(not(feature = "axum"))]
+fn has_route(_: &Parts) -> bool {
+    false
+}
+
 fn address(request: &Parts) -> Option<SocketAddr> {
     #[cfg(feature = "axum")]
     if let Some(info) = request.extensions.get::<axum::extract::ConnectInfo<SocketAddr>>() {
         return Some(info.0);
     }
     request.extensions.get().copied()
+}
+
+/// How many dots a text has, plain or escaped, if it has nothing else.
+fn dots(mut text: &str) -> Option<usize> {
+    let mut count = 0;
+    while !text.is_empty() {
+        text = [".", "%2e", "%2E"].iter().find_map(|dot| text.strip_prefix(dot))?;
+        count += 1;
+    }
+    Some(count)
+}
+
+/// Escapes what is text to a router, but would make the server split or remove a segment.
+fn with_same_segments(path: &str) -> String {
+    if !path.contains(['\\', ';']) {
+        return path.into();
+    }
+    let escape = |segment: &str| match segment.split_once(';') {
+        Some((before, _)) if dots(before).is_some() => segment.replacen(';', "%3B", 1),
+        _ => segment.into(),
+    };
+    path.replace('\\', "%5C").split('/').map(escape).collect::<Vec<_>>().join("/")
 }
 
 /// The most bytes that a path has in normal form, where the server escapes unusual bytes.

@@ -102,10 +102,16 @@ enum Verdict {
 
 impl Limiter {
     async fn judge(&self, facts: &Facts) -> Verdict {
-        if let Some(fault) = self.description().and_then(|known| facts.fault(&known)) {
+        let fault = || self.description().and_then(|known| facts.fault(&known));
+        if let Some(fault) = fault() {
             return self.bad_request(&fault);
         }
-        let error = match self.check(facts.args()).await {
+        let outcome = self.check(facts.args()).await;
+        // The policy may have become known, or another one, during the check.
+        if let Some(fault) = fault() {
+            return self.bad_request(&fault);
+        }
+        let error = match outcome {
             Ok((answer, permit)) => return self.decided(answer, permit),
             Err(error) => error,
         };
