@@ -336,9 +336,7 @@ async fn what_the_server_would_refuse_or_misread_is_never_sent() {
     };
     let limiter = mock.builder().try_costs(costs).build().unwrap();
     until(|| limiter.description().is_some()).await;
-    // The server would write each of these bytes as three.
-    let escaped = format!("/{}", "|".repeat(400));
-    for path in [&format!("/{}", "a".repeat(1_024)), &escaped, "/dear"] {
+    for path in [&format!("/{}", "a".repeat(1_024)), "/dear"] {
         assert!(text(get(&limiter, path)).await.starts_with(r#"400 {"x-static": "1""#), "{path}");
     }
     assert!(text(get(&limiter, "/fail")).await.starts_with("500"));

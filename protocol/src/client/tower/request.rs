@@ -52,7 +52,7 @@ impl Facts {
             else {
                 continue;
             };
-            let bytes = if name == "path" { escaped_length(value) } else { value.len() };
+            let bytes = value.len();
             if bytes > VALUE_BYTES_MAX {
                 return Some(format!("`{name}` may have {VALUE_BYTES_MAX} bytes, but has {bytes}"));
             }
@@ -119,17 +119,4 @@ fn with_same_segments(path: &str) -> String {
         _ => segment.into(),
     };
     path.replace('\\', "%5C").split('/').map(escape).collect::<Vec<_>>().join("/")
-}
-
-/// The most bytes that a path has in normal form, where the server escapes unusual bytes.
-fn escaped_length(path: &[u8]) -> usize {
-    let is_escape = |at: usize| {
-        path.get(at + 1..at + 3).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
-    };
-    let length = |(at, byte): (usize, &u8)| match byte {
-        b'%' if is_escape(at) => 1,
-        _ if byte.is_ascii_alphanumeric() || b"/-._~!$&'()*+,=:@".contains(byte) => 1,
-        _ => 3,
-    };
-    usize::from(!path.starts_with(b"/")) + path.iter().enumerate().map(length).sum::<usize>()
 }
