@@ -2,7 +2,7 @@
 //
 //   export CLIENTS_WORK=$PWD/target/clients
 //   clients/node/tests/app install
-//   node benches/express.mjs target/release/tollkeeper [ROUNDS] [SECONDS]
+//   node benches/express.mjs target/release/tollkeeper [ROUNDS] [REQUESTS]
 //
 // Both limiters count 1,000 customers in fixed windows, allow every request, and send three
 // X-RateLimit headers. The applications take turns, with 64 connections each, and the table has
@@ -11,7 +11,7 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { connect, createServer } from "node:net";
 import { tmpdir } from "node:os";
@@ -21,7 +21,7 @@ import { fileURLToPath } from "node:url";
 const CONNECTIONS = 64;
 const CUSTOMERS = 1000;
 const QUOTA = 1_000_000_000;
-const MICROSECONDS_PER_TICK = 10_000;
+const WARM_UP_REQUESTS = 15_000;
 const POLICY = `schema = 1
 [api.shop.limit]
 all = { per = ["customer"], fixed = "${QUOTA}/min" }
@@ -78,12 +78,13 @@ async function freePort() {
 
 function cpuMicroseconds(program) {
   if (!program) return 0;
-  const fields = readFileSync(`/proc/${program.pid}/stat`, "utf8").split(") ")[1].split(" ");
-  return (Number(fields[11]) + Number(fields[12])) * MICROSECONDS_PER_TICK;
+  const threads = `/proc/${program.pid}/task`;
+  const nanoseconds = (id) => parseInt(readFileSync(`${threads}/${id}/schedstat`, "utf8"));
+  return readdirSync(threads).reduce((sum, id) => sum + nanoseconds(id), 0) / 1000;
 }
 
 /** One turn. A response that is not 200, or that its limiter has not counted, ends the bench. */
-async function measure({ app, server }, seconds) {
+async function measure({ app, server }, requests) {
   const before = [cpuMicroseconds(app), cpuMicroseconds(server)];
   const began = performance.now();
   let count = 0;
@@ -100,7 +101,7 @@ async function measure({ app, server }, seconds) {
       if (!isWrong && !response.endsWith("\r\n\r\nok")) return;
       if (isWrong || (server && !/x-ratelimit-remaining/i.test(response))) {
         socket.destroy(new Error(`wrong response: ${response}`));
-      } else if (performance.now() - began < seconds * 1000) ask();
+      } else if (count < requests) ask();
       else socket.destroy();
       response = "";
     });
@@ -115,7 +116,7 @@ async function measure({ app, server }, seconds) {
   return [rate, own, other, own + other];
 }
 
-async function compare(binary, rounds = 7, seconds = 2) {
+async function compare(binary, rounds = 15, requests = 5000) {
   const directory = mkdtempSync(join(tmpdir(), "tollkeeper-express-"));
   process.on("SIGINT", () => process.exit(130)).on("SIGTERM", () => process.exit(143));
   process.on("exit", () => {
@@ -145,10 +146,10 @@ async function compare(binary, rounds = 7, seconds = 2) {
     const args = [fileURLToPath(import.meta.url), "--application", limiter, server?.port ?? 0];
     const app = await start(process.execPath, args, /port (\d+)\n/);
     rows.push({ limiter, server, app, turns: [] });
-    await measure({ app, server }, seconds);
+    await measure({ app, server }, WARM_UP_REQUESTS);
   }
   for (let round = 0; round < rounds; round++) {
-    for (const row of rows) row.turns.push(await measure(row, seconds));
+    for (const row of rows) row.turns.push(await measure(row, requests));
   }
   console.log("| limiter | requests a second | application, µs | its server, µs | both, µs |");
   console.log("| --- | --: | --: | --: | --: |");
@@ -164,6 +165,6 @@ const [first, ...rest] = process.argv.slice(2);
 if (first === "--application") await application(...rest);
 else if (first && rest.every((each) => each > 0)) await compare(first, ...rest.map(Number));
 else {
-  console.error("usage: node benches/express.mjs BINARY [ROUNDS] [SECONDS]");
+  console.error("usage: node benches/express.mjs BINARY [ROUNDS] [REQUESTS]");
   process.exitCode = 2;
 }

@@ -70,13 +70,13 @@ export class Gate<Request> {
     let costs = this.costs?.(request);
     if (isPromise(costs)) costs = await costs;
 
-    // Routers change the path as they go on, and the report must have that of the check.
-    const method = this.defaults.method(request);
-    const path = this.defaults.path(request);
+    let method: unknown, path: unknown;
     const lookup: Lookup = (name) => {
       const value = own(attributes, name);
       if (value != null) return value;
-      if (name !== "ip") return name === "path" ? path : name === "method" ? method : undefined;
+      if (name === "method") return (method ??= this.defaults.method(request));
+      if (name === "path") return (path ??= this.defaults.path(request));
+      if (name !== "ip") return undefined;
       if (hasLostAddress) throw new TollkeeperError("invalid", "a caller left without an address");
       return this.defaults.ip(request);
     };
@@ -152,6 +152,9 @@ export class Gate<Request> {
   }
 
   private reporter(lookup: Lookup, costs: Amounts | undefined): (status: number) => void {
+    // The lookup keeps these from now on. Routers change them as they go.
+    lookup("method");
+    lookup("path");
     return (status) => {
       const withStatus: Lookup = (name) => (name === "status" ? status : lookup(name));
       this.calls.report(withStatus, costs).catch((error: unknown) => {
