@@ -3,6 +3,7 @@
 import { Flag, Reader } from "./wire";
 
 const LAYOUT_DETAIL = 4;
+const FROM_MEMORY = 0xffff_ffff;
 const NO_BODY = 0xffff_ffff;
 const STATES = ["open", "denied", "closed", "expired", "unknown"] as const;
 
@@ -68,7 +69,8 @@ export interface Verdict {
   handle: Handle;
   allowed: boolean;
   failedOpen: boolean;
-  isFromLog: boolean;
+  /** The log of a cluster has counted it, or a node has in its memory. */
+  isCounted: boolean;
   policyVersion: number;
   binding: string | undefined;
   retryAfterMs: number;
@@ -152,16 +154,16 @@ export function verdict(body: Reader, flags: number, handle: Handle): Verdict {
   if (decision !== 1 && decision !== 2) throw new Error(`${decision} is not a decision`);
   const retryKind = body.u8();
   const binding = handle.limits[body.u16()]?.name;
-  body.skip(4);
+  const isFromMemory = body.u32() === FROM_MEMORY;
   const policyVersion = version(body);
-  const isFromLog = body.u64() !== 0;
+  const isCounted = body.u64() !== 0 || isFromMemory;
   body.skip(8);
   const retry = body.milliseconds();
   return {
     handle,
     allowed: decision === 1,
     failedOpen: (flags & Flag.failedOpen) !== 0,
-    isFromLog,
+    isCounted,
     policyVersion,
     binding,
     retryAfterMs: retryKind === 2 ? Infinity : Math.ceil(retry),

@@ -7,13 +7,12 @@ import { Log } from "./log";
 import { type Link, Nodes, type Session } from "./nodes";
 import * as requests from "./requests";
 import type { Settings } from "./settings";
+import { Slots } from "./slots";
 import { amount, type Amounts, bind, type Lookup } from "./values";
 import { Flag, Op, type Reader, type Writer } from "./wire";
 
 const WAITING_MAX = 10_000;
-const TRIES_MAX = 64;
-/** How often a call goes on at another node after a node failed open. */
-const FAILED_OPEN_MAX = 2;
+const TRIES_MAX = 1000;
 const TICK_MS_MAX = 25;
 /** A timer that is later than this shows that the process stood still. */
 const STALL_MS = 100;
@@ -45,13 +44,14 @@ export interface Change<T> {
 }
 
 interface Call {
+  /** Its key among those that wait, or 0. */
+  key: number;
   request: Question | Change<unknown>;
   resolve: (answer: never) => void;
   reject: (error: unknown) => void;
   startedAt: number;
   sentAt: number;
   tries: number;
-  failedOpen: number;
   hasDeadline: boolean;
   /** Where the latest try waits for its answer. */
   link: Link | undefined;
@@ -65,8 +65,8 @@ interface Call {
 export class Calls {
   readonly log: Log;
   readonly nodes: Nodes;
-  /** All calls without an answer, the oldest first, and those of them that are to be sent. */
-  private readonly waiting = new Set<Call>();
+  /** All calls without an answer, and those of them that are to be sent, the oldest first. */
+  private readonly waiting = new Slots<Call>();
   private unsent = new Set<Call>();
   private answeredAt = -Infinity;
   private isDown = false;
@@ -85,13 +85,13 @@ export class Calls {
         this.sendUnsent();
       },
       lost: () => {
-        for (const call of this.waiting) call.link = undefined;
-        this.unsent = new Set(this.waiting);
+        this.unsent = new Set(this.waiting.values().sort((a, b) => a.startedAt - b.startedAt));
+        for (const call of this.unsent) call.link = undefined;
         this.wake();
       },
       refused: (reason) => {
         if (this.waiting.size === 0 && !this.nodes.handle) this.log.warn("setup", refusal(reason));
-        for (const call of this.waiting) this.fail(call, "setup", reason);
+        for (const call of this.waiting.values()) this.fail(call, "setup", reason);
       },
     });
     this.nodes.seek();
@@ -126,13 +126,13 @@ export class Calls {
   private start<T>(request: Call["request"]): Promise<T> {
     return new Promise<T>((resolve, reject) => {
       const call: Call = {
+        key: 0,
         request,
         resolve,
         reject,
         startedAt: performance.now(),
         sentAt: 0,
         tries: 0,
-        failedOpen: 0,
         hasDeadline: request.op !== Op.report,
         link: undefined,
         values: undefined,
@@ -152,7 +152,7 @@ export class Calls {
       else if (this.waiting.size >= WAITING_MAX) {
         this.fail(call, "unavailable", `${WAITING_MAX} calls are waiting already`);
       } else {
-        this.waiting.add(call);
+        call.key = this.waiting.add(call);
         this.wake();
         if (link && this.unsent.size === 0 && hasRoom(link)) this.send(call, link, call.startedAt);
         else this.unsent.add(call);
@@ -243,15 +243,14 @@ export class Calls {
   }
 
   private handleVerdict(call: Call, link: Link, verdict: answers.Verdict): void {
-    if (!this.waiting.has(call)) {
+    if (call.key === 0) {
       this.giveBack(call, link, verdict);
       return;
     }
-    const isUndecided = verdict.failedOpen && !verdict.isFromLog && link.hello.isInCluster;
+    const isUndecided = verdict.failedOpen && !verdict.isCounted && link.hello.isInCluster;
     // A later try may still be charged, so an earlier one ends the call only if it was charged.
     if (call.link && call.link !== link && (isUndecided || !verdict.allowed)) return;
-    if (isUndecided && call.failedOpen < FAILED_OPEN_MAX) {
-      call.failedOpen += 1;
+    if (isUndecided) {
       this.nodes.leave(link, "the node has no quorum");
       return;
     }
@@ -266,7 +265,7 @@ export class Calls {
 
   private handleFailure(call: Call, link: Link, failure: answers.Failure): void {
     const { code, message, handle } = failure;
-    if (call.link !== link || !this.waiting.has(call)) {
+    if (call.link !== link || call.key === 0) {
       // The call has ended, or has gone on at another node.
     } else if (code === Code.staleHandle && handle) {
       this.nodes.handle = handle;
@@ -308,7 +307,7 @@ export class Calls {
   }
 
   private succeed(call: Call, answer: unknown): void {
-    if (!this.waiting.has(call)) return;
+    if (call.key === 0) return;
     this.answeredAt = performance.now();
     call.resolve(answer as never);
     this.remove(call);
@@ -330,7 +329,8 @@ export class Calls {
   }
 
   private remove(call: Call): void {
-    this.waiting.delete(call);
+    this.waiting.delete(call.key);
+    call.key = 0;
     if (this.unsent.size > 0) this.unsent.delete(call);
     if (this.isClosed && this.waiting.size === 0) for (const wake of this.onIdle.splice(0)) wake();
   }
@@ -366,8 +366,8 @@ export class Calls {
   private expire(now: number): void {
     const { nodes } = this;
     const { timeoutMs } = this.settings;
-    for (const call of this.waiting) {
-      if (now - call.startedAt < nodes.tryMs) return;
+    for (const call of this.waiting.values()) {
+      if (call.key === 0 || now - call.startedAt < nodes.tryMs) continue;
       if (now - call.startedAt >= timeoutMs) {
         if (this.answeredAt < call.startedAt) {
           this.isDown = true;

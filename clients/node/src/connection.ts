@@ -7,6 +7,7 @@ import { connect as connectTls, type ConnectionOptions } from "node:tls";
 import { type Failure, failure } from "./answers";
 import { messageOf } from "./errors";
 import type { Address } from "./settings";
+import { Slots } from "./slots";
 import { HEADER_BYTES, Op, Reader, Writer } from "./wire";
 
 const ANSWER_BYTES_MAX = 262_144;
@@ -29,8 +30,7 @@ export class Connection {
   isClosed = false;
   private readonly socket: Socket;
   private readonly out = new Writer();
-  private readonly pending = new Map<number, { op: number; receiver: Receiver }>();
-  private lastCallId = 0;
+  private readonly pending = new Slots<{ op: number; receiver: Receiver }>();
   private willFlush = false;
   /** The beginning of a frame, and how many more bytes it needs. */
   private parts: Buffer[] = [];
@@ -71,10 +71,8 @@ export class Connection {
   /** `write` must not throw. The frame leaves with all others of this turn of the event loop. */
   send(op: number, flags: number, write: (out: Writer) => void, receiver: Receiver): void {
     if (this.isClosed) return;
-    this.lastCallId += 1;
-    write(this.out.begin(op, flags, this.lastCallId));
+    write(this.out.begin(op, flags, this.pending.add({ op, receiver })));
     this.out.end();
-    this.pending.set(this.lastCallId, { op, receiver });
     if (this.willFlush) return;
     this.willFlush = true;
     setImmediate(this.flush);
@@ -90,7 +88,6 @@ export class Connection {
     if (this.isClosed) return;
     this.isClosed = true;
     this.socket.destroy();
-    this.pending.clear();
     this.events.closed(reason, code);
   }
 
