@@ -13,7 +13,20 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from . import requests
-from .answers import FAILED_OPEN, NO_BODY, PERMIT, RENDERED, BadAnswer, Code, Error, Handle, Lease, Reader, Refused
+from .answers import (
+    FAILED_OPEN,
+    NO_BODY,
+    NUMBERS,
+    PERMIT,
+    RENDERED,
+    BadAnswer,
+    Code,
+    Error,
+    Handle,
+    Lease,
+    Reader,
+    Refused,
+)
 from .client import AsyncClient, Unavailable
 from .connection import certificates
 from .log import UNDECIDED, Log
@@ -30,7 +43,8 @@ Tls = ssl.SSLContext | str | os.PathLike[str] | None
 WhenUnavailable = Literal["allow", "deny"]
 
 _CALLER_IS_WRONG = (Code.BAD_ATTRIBUTE, Code.BAD_COST, Code.TOO_LARGE)
-_TERSE_BYTES = 40
+_TERSE_BYTES, _NUMBERS_BYTES = 40, 48
+_NEEDS_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})|[^\w/!$&'()*+,=:@~.%#;\\-]")
 _CONTROL = re.compile(rb"[\0-\x08\n-\x1f\x7f]")
 
 
@@ -60,6 +74,8 @@ class Verdict:
         if terse[0] not in (1, 2) or terse[1] > 3:
             raise BadAnswer(f"an answer has decision {terse[0]} and retry kind {terse[1]}")
         status, headers, content_type, body = handle.denied_status, [], b"", b""
+        if reader.flags & NUMBERS:
+            reader.raw(reader.take("QH")[1] * _NUMBERS_BYTES)
         if reader.flags & RENDERED:
             status, presence = reader.take("HQ")
             for bit, name in enumerate(handle.headers):
@@ -211,8 +227,16 @@ def merge(attributes: dict[str, Any], given: Attributes | None) -> None:
                 value = value.encode(errors="surrogateescape")
             except UnicodeEncodeError:
                 pass  # The check fails in the same way, if the policy reads this attribute.
+        if name == "path" and isinstance(value, str | bytes):
+            value = _escaped(value.encode(errors="replace") if isinstance(value, str) else value)
         if value is not None:
             attributes[name] = value
+
+
+def _escaped(path: bytes) -> bytes:
+    """The server escapes a path too. If it grew too long there, the server would count a protocol error."""
+    path = _NEEDS_ESCAPE.sub(lambda found: b"%%%02X" % ord(found[0]), path.partition(b"?")[0])
+    return path if path.startswith((b"/", b"http://", b"https://")) else b"/" + path
 
 
 def _plain(status: int, handle: Handle | None, text: str) -> Verdict:

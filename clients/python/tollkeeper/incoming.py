@@ -49,7 +49,9 @@ class HTTPRequest:
         """The attributes that the middleware sends by itself."""
         # The framework has decoded the path. What is text now, such as `?` or `%`, must be text to the server too.
         path = self._path.decode() if _IS_PLAIN(self._path) else _PARAMETERS.sub(r"\1;", quote(self._path, _PLAIN))
-        return {"method": self.method, "path": path or "/", "ip": self.ip or None}
+        if not path.startswith(("/", "http://", "https://")):
+            path = f"/{path}"
+        return {"method": self.method, "path": path, "ip": self.ip or None}
 
 
 def _fields(environ: Mapping[str, Any]) -> Iterator[tuple[bytes, bytes]]:
