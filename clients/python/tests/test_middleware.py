@@ -89,21 +89,14 @@ class Middleware(unittest.IsolatedAsyncioTestCase):
             ("/v1", "/images", b"/v1/images"),
             ("/v1", "/v1x", b"/v1/v1x"),
             ("", "/images\n", b"/images"),
-            ("", "/a?b#%41\\é", b"/a%3Fb%23%2541%5C%C3%A9"),
+            ("", "/a?b#%41\\é", b"/a%3Fb%23%2541%5C\xc3\xa9"),
             ("", "/;a/..;/b;c", b"/%3Ba/..%3B/b;c"),
         ]:
             await self.asgi(ok, root_path=root, path=path)
             self.assert_sent(b"GET", sent)
         self.answer(vector("answer_full"))
         self.assertEqual(await self.wsgi(None, SCRIPT_NAME="/v1", PATH_INFO="/\xc3\xa9"), b'{"error":"too many"}')
-        self.assert_sent(b"GET", b"/v1/%C3%A9")
-
-    async def test_a_path_that_would_grow_too_long_at_the_server_is_not_sent(self):
-        for path in ("/" + "|" * 400, "/" + "%" * 400, "x" * 1024):
-            with self.assertLogs("tollkeeper"):
-                await self.asgi(ok, path=path)
-                await self.asgi(ok, lambda _, path=path: {"path": path})
-        self.assertEqual(([message["status"] for message in self.sent[::2]], self.mock.count(CHECK)), ([400] * 6, 0))
+        self.assert_sent(b"GET", b"/v1/\xc3\xa9")
 
     async def test_a_header_reaches_the_server_as_it_came(self):
         def team(request):

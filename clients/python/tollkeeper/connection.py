@@ -35,7 +35,7 @@ def certificates(directory: str) -> ssl.SSLContext:
 
 
 def background(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-    """Starts a task that may be left behind: nothing is lost if the program ends first."""
+    """Starts a task that ends quietly if the program leaves its event loop without closing the client."""
     task = asyncio.create_task(work)
     task._log_destroy_pending = False  # type: ignore[attr-defined]
     return task

@@ -44,7 +44,6 @@ WhenUnavailable = Literal["allow", "deny"]
 
 _CALLER_IS_WRONG = (Code.BAD_ATTRIBUTE, Code.BAD_COST, Code.TOO_LARGE)
 _TERSE_BYTES, _NUMBERS_BYTES = 40, 48
-_NEEDS_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})|[^\w/!$&'()*+,=:@~.%#;\\-]")
 _CONTROL = re.compile(rb"[\0-\x08\n-\x1f\x7f]")
 
 
@@ -227,16 +226,8 @@ def merge(attributes: dict[str, Any], given: Attributes | None) -> None:
                 value = value.encode(errors="surrogateescape")
             except UnicodeEncodeError:
                 pass  # The check fails in the same way, if the policy reads this attribute.
-        if name == "path" and isinstance(value, str | bytes):
-            value = _escaped(value.encode(errors="replace") if isinstance(value, str) else value)
         if value is not None:
             attributes[name] = value
-
-
-def _escaped(path: bytes) -> bytes:
-    """The server escapes a path too. If it grew too long there, the server would count a protocol error."""
-    path = _NEEDS_ESCAPE.sub(lambda found: b"%%%02X" % ord(found[0]), path.partition(b"?")[0])
-    return path if path.startswith((b"/", b"http://", b"https://")) else b"/" + path
 
 
 def _plain(status: int, handle: Handle | None, text: str) -> Verdict:

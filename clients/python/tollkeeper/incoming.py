@@ -3,12 +3,11 @@
 import re
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from typing import Any
-from urllib.parse import quote
 
-_PLAIN = "/!$&'()*+,=:@"
-_IS_PLAIN = re.compile(rb"[\w/!$&'()*+,=:@~.-]*").fullmatch
-# A `;` that the server may cut at, because the segment before it stays a segment.
-_PARAMETERS = re.compile(r"(/(?!\.{0,2}%3B)[^/]*?)%3B")
+# What the server would decode, cut or split at.
+_SPECIAL = re.compile(rb"[%?#;\\]")
+# A `;` that the server may cut at, because what stands before it stays a segment.
+_PARAMETERS = re.compile(rb"(/(?!\.{0,2}%3B)[^/]*?)%3B")
 
 
 class Headers(Mapping[str, str]):
@@ -48,9 +47,9 @@ class HTTPRequest:
     def attributes(self) -> dict[str, Any]:
         """The attributes that the middleware sends by itself."""
         # The framework has decoded the path. What is text now, such as `?` or `%`, must be text to the server too.
-        path = self._path.decode() if _IS_PLAIN(self._path) else _PARAMETERS.sub(r"\1;", quote(self._path, _PLAIN))
-        if not path.startswith(("/", "http://", "https://")):
-            path = f"/{path}"
+        path = self._path or b"/"
+        if _SPECIAL.search(path):
+            path = _PARAMETERS.sub(rb"\1;", _SPECIAL.sub(lambda found: b"%%%02X" % ord(found[0]), path))
         return {"method": self.method, "path": path, "ip": self.ip or None}
 
 

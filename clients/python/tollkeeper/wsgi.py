@@ -124,7 +124,7 @@ class _Response:
     def __iter__(self) -> Iterator[bytes]:
         try:
             for chunk in self.body:
-                # An error can replace the status until the first chunk. Some servers send the head with an empty one.
+                # The status is final now: the server sends the head with the first chunk.
                 self._report(self._status)
                 self._unsent -= len(chunk)
                 if self.release and chunk and self._unsent == 0:
