@@ -182,9 +182,8 @@ def a_burst_among_bad_values_is_counted_exactly_over_one_connection(stage):
                 return [caller.ask("GET /hundred", user) for _ in range(4)]
             for line, attributes, costs in BAD:
                 caller.ask(line, attributes, costs=costs).denied(400)
-            # The server escapes each of these bytes, and only then is the path too long.
-            response = caller.ask("POST /edit", new_user() | {"path": f"/items/{'|' * 400}/edit"})
-            assert response.status == 400 or response.passed(99)
+            # Only the bytes that are sent must fit, not the path in normal form.
+            caller.ask("POST /edit", new_user() | {"path": f"/items/{'|' * 400}/edit"}).passed(99)
             return []
 
     responses = [response for each in together(60, visit) for response in each]
