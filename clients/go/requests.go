@@ -186,26 +186,9 @@ func (w *writer) amounts(meters []string, first, second Costs) {
 
 func (w *writer) value(name, value string) {
 	size := len(value)
-	if name == "path" {
-		size = max(size, escapedSize(value))
-	}
 	if size > valueBytesMax {
 		w.err = fmt.Errorf("%w: %s may have %d bytes, but has %d", ErrBadRequest, name, valueBytesMax, size)
 		return
 	}
 	w.b = appendBytes(w.b, value)
-}
-
-// escapedSize is the most bytes that a path has in the server's normal form, which escapes bytes.
-func escapedSize(path string) int {
-	const hex = "0123456789abcdefABCDEF"
-	const plain = hex + `ghijklmnopqrstuvwxyzGHIJKLMNOPQRSTUVWXYZ-._~!$&'()*+,=:@/\;`
-	size := 1 + len(strings.TrimPrefix(path, "/"))
-	for i := range len(path) {
-		isEscape := path[i] == '%' && i+2 < len(path) && strings.Trim(path[i+1:i+3], hex) == ""
-		if !isEscape && strings.IndexByte(plain, path[i]) < 0 {
-			size += 2
-		}
-	}
-	return size
 }
