@@ -82,9 +82,9 @@ impl Policy {
     /// texts that need version 2: with dates as HTTP has them, with bodies of plain text, with
     /// `notify`, and with routes of which only the paths say which comes first. Version 3 has
     /// `unsettled` and `charge = "debt"`. Version 4 has `envoy`, and takes some names and settings
-    /// that are errors up to version 3. Version 5 has `answer`.
+    /// that are errors up to version 3. Version 5 has all that came later, such as `answer`.
     pub fn language(&self) -> u8 {
-        self.language
+        self.tests.iter().map(|test| test.language).fold(self.language, u8::max)
     }
 
     /// The names and texts from which it was compiled.

@@ -13,6 +13,7 @@ use crate::policy::text::error::{Errors, did_you_mean};
 use crate::policy::text::tree::{Text, TomlNode, TomlValue};
 
 use super::test::{Expected, ReservationStep, StepAction, Test, TestStep};
+use super::words::Quotes;
 
 /// A source with the ends of its lines. A policy may have thousands of steps, and each has a line.
 pub(crate) struct Lines<'a> {
@@ -74,6 +75,13 @@ pub(crate) fn compile(
             identities.put(&policy.account_record(api, &identity.account, tier));
         }
     }
+    let requests = text.steps.iter().filter_map(|step| match &step.action {
+        ActionText::Send { send, .. }
+        | ActionText::Adjust { send, .. }
+        | ActionText::Report { report: send, .. } => Some(send.value.as_str()),
+        ActionText::FollowUp { .. } | ActionText::Release(_) => None,
+    });
+    let quotes = Quotes::of(requests, handle);
     let mut permits: Vec<&str> = Vec::new();
     let mut steps = Vec::new();
     for step in &text.steps {
@@ -89,7 +97,7 @@ pub(crate) fn compile(
             }
             _ => {}
         }
-        steps.extend(compile_step(step, handle, source.line(step.span.start), errors));
+        steps.extend(compile_step(step, handle, quotes, source.line(step.span.start), errors));
     }
     Some(Test {
         name: text.name.clone(),
@@ -99,12 +107,14 @@ pub(crate) fn compile(
         start: text.start,
         identities,
         steps,
+        language: if quotes == Quotes::Text { 1 } else { 5 },
     })
 }
 
 fn compile_step(
     text: &StepText,
     handle: &Handle,
+    quotes: Quotes,
     line: usize,
     errors: &mut Errors,
 ) -> Option<TestStep> {
@@ -128,10 +138,10 @@ fn compile_step(
     let (action, said, values) = match &text.action {
         ActionText::Send { send, permit, .. } => {
             let permit = permit.as_ref().map(|permit| permit.value.clone());
-            (StepAction::Send { permit }, &send.value, compile_send(send, handle, errors))
+            (StepAction::Send { permit }, &send.value, compile_send(send, handle, quotes, errors))
         }
         ActionText::Report { report, .. } => {
-            (StepAction::Report, &report.value, compile_send(report, handle, errors))
+            (StepAction::Report, &report.value, compile_send(report, handle, quotes, errors))
         }
         ActionText::FollowUp { said, .. } => (StepAction::FollowUp, said, Some(Vec::new())),
         ActionText::Release(permit) => {
@@ -141,7 +151,7 @@ fn compile_step(
             let amend = amendment(limit, by, handle, errors);
             let limit = limit_of(limit, handle, errors).unwrap_or_default();
             let action = StepAction::Adjust { limit, amend: amend.unwrap_or(Amend::Add(0)) };
-            (action, &send.value, compile_send(send, handle, errors))
+            (action, &send.value, compile_send(send, handle, quotes, errors))
         }
     };
     let said = match &action {
@@ -289,7 +299,12 @@ fn limit_of(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<String>
 }
 
 /// Reads `METHOD PATH name=value ...` into the values of slots.
-fn compile_send(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<Vec<Option<Vec<u8>>>> {
+fn compile_send(
+    text: &Text,
+    handle: &Handle,
+    quotes: Quotes,
+    errors: &mut Errors,
+) -> Option<Vec<Option<Vec<u8>>>> {
     let place = |word: &str| {
         let start = word.as_ptr() as usize - text.value.as_ptr() as usize;
         text.span_of(start..start + word.len())
@@ -298,7 +313,7 @@ fn compile_send(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<Vec
     let first = text.value.split_whitespace().next();
     let is_descriptor = handle.has_plain_keys() && first.is_some_and(|word| word.contains('='));
     let no_route: &[&str] = if is_descriptor { &["GET", "/"] } else { &[] };
-    let mut words = no_route.iter().copied().chain(text.value.split_whitespace());
+    let mut words = no_route.iter().copied().chain(quotes.words(&text.value));
     let (Some(method), Some(path)) = (words.next(), words.next()) else {
         let help = "a request is written as \"POST /v1/images team=t1\"";
         errors.push_with_help(ErrorCode::Test, text.span, "no request", help);
@@ -313,7 +328,7 @@ fn compile_send(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<Vec
     }
     for word in words {
         let Some((name, value)) = word.split_once('=') else {
-            let help = "an attribute is written as `name=value`";
+            let help = "an attribute is written as `name=value`, or `name=\"two words\"`";
             errors.push_with_help(
                 ErrorCode::Test,
                 place(word),
@@ -327,7 +342,7 @@ fn compile_send(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<Vec
             Some(slot) if values[slot].is_some() => {
                 errors.push(ErrorCode::Duplicate, place(word), format!("`{name}` is listed twice"));
             }
-            Some(slot) => values[slot] = Some(value.as_bytes().to_vec()),
+            Some(slot) => values[slot] = Some(quotes.value(value).as_bytes().to_vec()),
             None => {
                 let known = || attributes().map(|slot| &*slot.name);
                 let help = did_you_mean(name, known()).unwrap_or_else(|| {

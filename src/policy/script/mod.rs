@@ -6,6 +6,7 @@ pub(crate) mod report;
 mod reservations;
 mod run;
 pub(crate) mod test;
+mod words;
 
 #[cfg(test)]
 mod tests;

@@ -15,6 +15,8 @@ pub struct Test {
     pub(super) start: UtcTime,
     pub(super) identities: Identities,
     pub(super) steps: Vec<TestStep>,
+    /// The version of the policy language that it needs.
+    pub(in crate::policy) language: u8,
 }
 
 impl Test {

@@ -191,3 +191,42 @@ steps = [
         ]
     );
 }
+
+/// A policy whose denials show two attributes, and a test that expects these bodies.
+fn echo(steps: &[(&str, &str)]) -> String {
+    let steps = steps.iter().map(|(send, body)| {
+        format!("{{ send = {:?}, expect = 'deny', body = {body:?} }},\n", format!("GET /x {send}"))
+    });
+    format!(
+        "schema = 1\n[api.a]\nlimit.l = {{ cap.attr.team = {{ x = 1, '*' = 0 }} }}\n\
+         denied = {{ type = 'text', body = '<{{attr.user}}|{{attr.team}}>' }}\n\
+         [[test]]\napi = 'a'\nsteps = [\n{}]\n",
+        steps.collect::<String>()
+    )
+}
+
+#[test]
+fn a_value_in_quotes_may_have_spaces() {
+    let policy = compile_text(&echo(&[
+        (r#"user="Ada Lovelace" team=t"#, "<Ada Lovelace|t>"),
+        (r#"user=" ada  " team='é b'"#, "< ada  |é b>"),
+        (r#"user="ada" team="""#, "<ada|>"),
+        (r#"user=" " team="a team=b""#, "< |a team=b>"),
+        (r#"user='say "hi" now' team=o'b"#, r#"<say "hi" now|o'b>"#),
+    ]));
+    let report = policy.run_tests();
+    assert_eq!((report.failed(), policy.language()), (0, 5), "{}", render_report(&report));
+    let open = problems(&echo(&[(r#"user="Ada Lovelace"#, "")]));
+    assert!(open[0].contains("`Lovelace` is not an attribute"), "{open:?}");
+}
+
+#[test]
+fn quotes_are_text_in_a_test_that_does_not_need_them() {
+    let policy = compile_text(&echo(&[
+        (r#"user="ada" team='t'"#, r#"<"ada"|'t'>"#),
+        (r#"user="a team=b""#, r#"<"a|b">"#),
+    ]));
+    let report = policy.run_tests();
+    assert_eq!(report.failed(), 0, "{}", render_report(&report));
+    assert!(policy.language() < 5);
+}

@@ -1,0 +1,54 @@
+//! Splits the request of a step into words, and knows when quotes hold a value together.
+
+use crate::policy::runtime::handle::Handle;
+
+/// What quotes around a value mean in a test.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Quotes {
+    /// They are part of the value, as in an ETag.
+    Text,
+    /// They are not part of the value, which may have spaces.
+    Delimiters,
+}
+
+impl Quotes {
+    /// Quotes are delimiters in a test with a request that cannot be read otherwise.
+    pub(super) fn of<'t>(mut requests: impl Iterator<Item = &'t str>, handle: &Handle) -> Self {
+        let is_attribute =
+            |word: &str| word.split_once('=').is_some_and(|(name, _)| handle.slot(name).is_some());
+        let needs_them = |request: &str| {
+            Self::Delimiters
+                .words(request)
+                .any(|word| word.split_whitespace().skip(1).any(|part| !is_attribute(part)))
+        };
+        if requests.any(needs_them) { Self::Delimiters } else { Self::Text }
+    }
+
+    /// The words of a request, with their quotes.
+    pub(super) fn words(self, request: &str) -> impl Iterator<Item = &str> {
+        let mut rest = request;
+        core::iter::from_fn(move || {
+            rest = rest.trim_start();
+            let plain = rest.find(char::is_whitespace).unwrap_or(rest.len());
+            let equals = rest[..plain].find('=').filter(|_| !rest.starts_with('/'));
+            let quoted = equals.and_then(|at| Some(at + 1 + self.length(&rest[at + 1..])?));
+            let word;
+            (word, rest) = rest.split_at(quoted.unwrap_or(plain));
+            (!word.is_empty()).then_some(word)
+        })
+    }
+
+    /// The value that the text after the `=` of a word stands for.
+    pub(super) fn value(self, written: &str) -> &str {
+        self.length(written).map_or(written, |length| &written[1..length - 1])
+    }
+
+    /// The length of the quoted value that a text begins with. It ends with the first quote of the
+    /// same kind that ends a word.
+    fn length(self, text: &str) -> Option<usize> {
+        let is_quote = |first: &char| self == Self::Delimiters && matches!(first, '"' | '\'');
+        let quote = text.chars().next().filter(is_quote)?;
+        let mut ends = text.match_indices(quote).skip(1).map(|(at, _)| at + 1);
+        ends.find(|end| text[*end..].chars().next().is_none_or(char::is_whitespace))
+    }
+}
