@@ -18,6 +18,7 @@ use crate::engine::session::{NO_OWNER, RequestId};
 use crate::engine::store::Call;
 use crate::engine::store::effects::Record;
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
+use crate::engine::turn::Patience;
 
 use super::versions::{RULES_MAX, mark_of, rules_of_mark};
 
@@ -501,10 +502,12 @@ fn template_of(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
         ChargeOn::Always => 2,
         ChargeOn::Report => 4,
         ChargeOn::Debt => 6,
+        ChargeOn::Turn(_) => 8,
     };
     let mut template = [0; TEMPLATE_BYTES];
     (template[0], template[1]) = (code, shadow | on);
     template[2..4].copy_from_slice(&charge.limit.0.to_le_bytes());
+    template[4..8].copy_from_slice(&charge.on.patience().millis().to_le_bytes());
     for (word, to) in words.iter().zip(template[8..].chunks_exact_mut(8)) {
         to.copy_from_slice(&word.to_le_bytes());
     }
@@ -515,7 +518,7 @@ fn template_of(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
 fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> {
     let (code, flags) = (template.get_u8(), template.get_u8());
     let limit = LimitId(template.get_u16_le());
-    template.advance(4);
+    let patience = Patience::of(Nanos::from_millis(template.get_u32_le().into()));
     let words = [template.get_u64_le(), template.get_u64_le(), template.get_u64_le()];
     let quota = Quota::from_words(code, words);
     let quota = quota.ok_or_else(|| malformed("the kind or a number of a quota", code))?;
@@ -525,6 +528,7 @@ fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> {
         2 => ChargeOn::Always,
         4 => ChargeOn::Report,
         6 => ChargeOn::Debt,
+        8 => ChargeOn::Turn(patience),
         _ => return Err(malformed("the flags of a quota", flags)),
     };
     Ok(Charge { key: Key::from_words([0; 2]), quota, cost: 0, limit, effect, on })

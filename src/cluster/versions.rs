@@ -70,7 +70,7 @@ const VERSIONS: &[Version] = &[
                 Command::Holder { .. } | Command::Evaluate { .. } | Command::Effects { .. }
             )
         },
-        ..FIRST
+        charge: |on| matches!(on, ChargeOn::Turn(_)),
     },
 ];
 

@@ -1,7 +1,9 @@
 //! What a check charges: resolved charges, after all rules of the policy have been applied.
 
 use super::key::Key;
+use super::kinds::Fill;
 use super::quota::{Kind, Quota};
+use super::turn::Patience;
 
 pub use super::amend::{Amend, PastCharge};
 
@@ -42,6 +44,8 @@ pub enum ChargeOn {
     /// All requests, because their cost is what was used already. It is charged whole, also into
     /// debt. A check passes if one unit was left before it.
     Debt,
+    /// Requests that are allowed, now or once they have waited for [their turn](super::turn).
+    Turn(Patience),
 }
 
 impl ChargeOn {
@@ -49,6 +53,18 @@ impl ChargeOn {
     #[inline]
     pub const fn is_afterwards(self) -> bool {
         matches!(self, Self::Report | Self::Debt)
+    }
+
+    /// Whether a cost that does not fit may change the counter all the same.
+    #[inline]
+    pub const fn goes_on_if_full(self) -> bool {
+        matches!(self, Self::Always | Self::Turn(_))
+    }
+
+    /// How long a request may wait.
+    #[inline]
+    pub const fn patience(self) -> Patience {
+        if let Self::Turn(patience) = self { patience } else { Patience::NONE }
     }
 }
 
@@ -79,6 +95,13 @@ impl Charge {
     /// A charge of an enforced limit, for allowed requests only.
     pub const fn new(key: Key, quota: Quota, cost: u64, limit: LimitId) -> Self {
         Self { key, quota, cost, limit, effect: Effect::Enforce, on: ChargeOn::Allow }
+    }
+
+    /// Whether `cost` units fit the counter, now or within the time that the request may wait.
+    #[inline]
+    pub(super) fn fits(&self, fill: Fill, cost: u64) -> bool {
+        self.quota.fits(fill, cost)
+            || matches!(self.on, ChargeOn::Turn(it) if it.wait(&self.quota, fill, cost).is_some())
     }
 
     /// Whether a check changes the counter even if it is denied.

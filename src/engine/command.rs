@@ -164,5 +164,6 @@ pub enum Outcome {
 /// An earlier decision to allow, as it is reported now.
 pub(super) fn allowed_before(now: Now, permit: Option<Permit>, readings: &[Reading]) -> Decision {
     let verdict = Verdict::Allow;
-    Decision { verdict, binding: binding(verdict, readings), now, permit }
+    let delay = readings.iter().map(Reading::last_turn).max().unwrap_or_default();
+    Decision { verdict, binding: binding(verdict, readings), now, permit, delay }
 }

@@ -7,6 +7,7 @@ use super::kinds::{Fill, NextUnit};
 use super::permit::Permit;
 use super::quota::Quota;
 use super::time::{Nanos, Now};
+use super::turn::Patience;
 
 /// Whether a request may pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -30,6 +31,16 @@ pub struct Decision {
     pub now: Now,
     /// The permit, if the check has concurrency limits and was given one.
     pub permit: Option<Permit>,
+    /// How long an allowed request must wait for [its turn](super::turn) before it starts.
+    pub delay: Nanos,
+}
+
+impl Decision {
+    /// A decision without a permit and without a delay.
+    #[inline(always)]
+    pub const fn plain(verdict: Verdict, binding: Option<usize>, now: Now) -> Self {
+        Self { verdict, binding, now, permit: None, delay: Nanos::ZERO }
+    }
 }
 
 /// When the same request would pass.
@@ -59,6 +70,8 @@ pub struct Reading {
     pub fits: bool,
     /// Whether this limit decides, or is a shadow.
     pub effect: Effect,
+    /// How long the request may wait for its turn at this limit.
+    pub patience: Patience,
 }
 
 impl Reading {
@@ -100,7 +113,8 @@ impl Reading {
             _ if self.fits => Retry::Now,
             // The same as below, but quicker. During an attack, most checks end here.
             (Quota::Bucket(bucket), Fill::Bucket { backlog }) if self.cost <= bucket.burst() => {
-                Retry::After(bucket.fits_after(backlog, self.cost))
+                let wait = bucket.fits_after(backlog, self.cost).get();
+                Retry::After(Nanos::new(wait.saturating_sub(self.patience.span().get())))
             }
             _ => self.wait(),
         }

@@ -7,6 +7,8 @@
 
 pub mod time;
 
+pub mod turn;
+
 mod amend;
 
 pub mod kinds;

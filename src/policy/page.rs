@@ -266,6 +266,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         reports,
         unsettled,
         retry_after,
+        delay,
         status,
         warn,
         notify,
@@ -292,7 +293,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         Align::First => "first",
     };
     let charge = match (charge, reports) {
-        (ChargeOn::Allow, _) => "allowed".to_owned(),
+        (ChargeOn::Allow | ChargeOn::Turn(_), _) => "allowed".to_owned(),
         (ChargeOn::Always, _) => "always".to_owned(),
         (ChargeOn::Debt, _) => "debt".to_owned(),
         (ChargeOn::Report, None) => "reported".to_owned(),
@@ -325,6 +326,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         PageSetting::new("anchor", value_or_none(anchor.as_ref()), NONE),
         PageSetting::new("lease", duration((*kind == Kind::Concurrent).then_some(*lease)), NONE),
         PageSetting::new("block", duration((*block != Nanos::ZERO).then_some(*block)), NONE),
+        PageSetting::new("delay", duration(*delay), NONE),
         PageSetting::new("retry_after", duration(*retry_after), NONE),
         PageSetting::new("charge", charge, "allowed"),
         PageSetting::new("unsettled", if returns { "returned" } else { "kept" }, "kept"),

@@ -165,7 +165,7 @@ impl Decider {
         decision: &Decision,
         view: ServiceView<'_>,
     ) -> DirectOutcome {
-        let Decision { verdict, binding, permit, now } = *decision;
+        let Decision { verdict, binding, permit, now, .. } = *decision;
         self.cells.check(charged.handle.api_number(), label(verdict));
         self.count_charges(charged, limits, decision, view.loaded);
         let retry = match (verdict, binding.and_then(|binding| charged.readings.get(binding))) {
@@ -183,5 +183,5 @@ impl Decider {
 #[inline(always)]
 fn decision_of(reading: &Reading, now: Now) -> Decision {
     let verdict = if reading.passes() { Verdict::Allow } else { Verdict::Deny };
-    Decision { verdict, binding: binding(verdict, from_ref(reading)), now, permit: None }
+    Decision::plain(verdict, binding(verdict, from_ref(reading)), now)
 }

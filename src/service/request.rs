@@ -32,6 +32,7 @@ use crate::engine::reservation::Step;
 use crate::engine::session::RequestId;
 use crate::engine::state::State;
 use crate::engine::time::{Nanos, Now, Timestamp};
+use crate::engine::turn::Patience;
 use crate::policy::maxima::SLOTS_MAX;
 use crate::policy::{Handle, Request, RequestPart, ResolveError, Resolved, SingleLimit};
 
@@ -149,6 +150,8 @@ pub(super) struct Item {
     pub(super) progress: ItemStage,
     /// From then on the client no longer waits for the outcome.
     pub(super) deadline: Option<Timestamp>,
+    /// How long the client can wait for the request's turn.
+    patience: Patience,
     /// Whether its permit is released when the client's connection closes.
     pub(super) is_tied: bool,
     /// Whether it may be answered from memory although it has an id.
@@ -275,6 +278,14 @@ impl Requests {
     pub fn set_deadline(&mut self, index: usize, deadline: Timestamp) {
         if let Some(item) = self.items.get_mut(index) {
             item.deadline = Some(deadline);
+        }
+    }
+
+    /// Lets limits with a `delay` make a check wait up to this long, in place of denying it. The item
+    /// must not be resolved yet. A reservation is never delayed.
+    pub fn set_patience(&mut self, index: usize, patience: Nanos) {
+        if let Some(item) = self.items.get_mut(index) {
+            item.patience = Patience::of(patience);
         }
     }
 
@@ -434,6 +445,7 @@ impl Requests {
             charges,
             progress: ItemStage::New,
             deadline: None,
+            patience: Patience::NONE,
             is_tied: false,
             may_forget_id: false,
             is_from_memory: false,

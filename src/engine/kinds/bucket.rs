@@ -235,6 +235,11 @@ impl Bucket {
         backlog.saturating_sub(u128::from(age.get()) * u128::from(self.ticks_per_ns))
     }
 
+    /// The backlog after a charge that counts from `delay` on.
+    pub(super) fn charged_after(&self, backlog: u128, cost: u64, delay: Nanos) -> u128 {
+        backlog.max(u128::from(delay.get()) * u128::from(self.ticks_per_ns)) + self.ticks(cost)
+    }
+
     /// The backlog after an overrun.
     pub(super) fn overrun(&self, backlog: u128, units: u64) -> u128 {
         backlog.max(backlog.saturating_add(self.ticks(units)).min(BACKLOG_MAX))

@@ -333,6 +333,19 @@ impl Quota {
         }
     }
 
+    /// The same for a request that starts after `delay`. Only a bucket counts it from then on.
+    pub(crate) fn charged_after(&self, fill: Fill, cost: u64, delay: Nanos) -> Fill {
+        match (self, fill) {
+            // At its own turn the backlog says the start more exactly than a nanosecond does.
+            (Self::Bucket(bucket), Fill::Bucket { backlog })
+                if delay > bucket.fits_after(backlog, cost) =>
+            {
+                Fill::Bucket { backlog: bucket.charged_after(backlog, cost, delay) }
+            }
+            _ => self.charged(fill, cost),
+        }
+    }
+
     /// The fill after a charge of `cost` that stops when nothing is left. This is what `charge =
     /// "always"` takes for a denied request. It never makes debt, and it leaves existing debt
     /// alone.

@@ -57,13 +57,20 @@ impl Grant {
                     }
                     _ => self.admit_one(charge, journal, pinned, now)?,
                 };
-                readings.push(Reading { quota, fill, cost, fits: true, effect });
+                readings.push(Reading {
+                    quota,
+                    fill,
+                    cost,
+                    fits: true,
+                    effect,
+                    patience: on.patience(),
+                });
             }
             // Last: the table may be of an entry at which another holder has joined.
             self.margins.is_current().then_some(())
         })?;
         let verdict = Verdict::Allow;
-        Some(Decision { verdict, binding: binding(verdict, readings), now, permit: None })
+        Some(Decision::plain(verdict, binding(verdict, readings), now))
     }
 
     /// Returns how full the counter is at `now`, as far as this node knows.

@@ -136,12 +136,13 @@ impl Margins {
                 let cost = reading.cost.saturating_add(owed);
                 let fill = pinned.read(&Charge { cost, ..*charge }, now)?;
                 reading.fill = charge.quota.with_units(fill, owed, now);
-                reading.fits = charge.quota.fits(reading.fill, reading.cost);
+                reading.fits = charge.fits(reading.fill, reading.cost);
             }
         }
         let passes = readings.iter().all(Reading::passes);
         let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
-        Ok(Decision { verdict, binding: binding(verdict, readings), ..decision })
+        let delay = if passes { decision.delay } else { Default::default() };
+        Ok(Decision { verdict, binding: binding(verdict, readings), delay, ..decision })
     }
 }
 

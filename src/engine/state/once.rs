@@ -65,7 +65,7 @@ pub(super) fn check<F: FnMut() -> Now>(
     match decide_permit_again(pinned, charges, now, readings) {
         Ok(decision) if decision.verdict == Verdict::Allow => {
             mark_allowed(sessions, id, &decision);
-            Outcome::Repeated(decision)
+            Outcome::Repeated(allowed_before(now, decision.permit, readings))
         }
         Ok(denial) => Outcome::Decided(denial),
         Err(refusal) => Outcome::Refused(refusal),

@@ -8,7 +8,7 @@ use crate::engine::decision::{Reading, Refusal};
 use crate::engine::kinds::{CounterStorage, Fill};
 use crate::engine::permit::Permit;
 use crate::engine::quota::Quota;
-use crate::engine::time::Now;
+use crate::engine::time::{Nanos, Now};
 
 use super::check::{
     first_reading, needed, reading, taken, total_cost, within_charges, within_window,
@@ -40,7 +40,7 @@ impl Pinned<'_> {
                 }
                 for index in 0..counters.len() {
                     let fill = counters.fill(index);
-                    let fits = counters.charge(index).quota.fits(fill, counters.costs[index]);
+                    let fits = counters.charge(index).fits(fill, counters.costs[index]);
                     counters.set_readings(readings, index, fill, fits);
                 }
                 Ok(())
@@ -99,15 +99,17 @@ impl Pinned<'_> {
 
     /// Decides with all counters locked. Reads all of them. If no enforced limit denies, charges
     /// every limit that has room. Otherwise charges only those limits that count denied requests
-    /// too. There are at most `N` charges, and `readings` has the [`first_reading`] of each.
+    /// too. There are at most `N` charges, and `readings` has the [`first_reading`] of each. Returns the
+    /// permit and the delay.
     pub(super) fn check_locked<const N: usize, F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
         stamp: &mut Stamp<F>,
         readings: &mut [Reading],
-    ) -> Result<Option<Permit>, Refusal> {
+    ) -> Result<(Option<Permit>, Nanos), Refusal> {
         let is_charged =
             |charge: &Charge, cost| taken(charge, cost) > 0 || owed(charges, charge) > 0;
+        let mut delay = Nanos::ZERO;
         let permit = self.with_all_locked::<N, _, _>(charges, stamp, is_charged, |counters| {
             counters.catch_up();
             let mut allow = readings.iter().all(Reading::passes);
@@ -116,13 +118,18 @@ impl Pinned<'_> {
             for (index, seen) in seen.iter_mut().enumerate().take(counters.len()) {
                 let (charge, cost) = (counters.charge(index), counters.costs[index]);
                 let fill = counters.fill(index);
-                let fits = charge.quota.fits(fill, cost);
+                let fits = charge.fits(fill, cost);
                 *seen = (fill, fits);
-                allow &= Reading { fits, ..reading(charge, fill) }.passes();
+                let read = Reading { cost, fits, ..reading(charge, fill) };
+                allow &= read.passes();
+                delay = delay.max(read.turn());
                 if counters.grants_permit(index, fits) {
                     limits[shares] = charge.limit;
                     shares += 1;
                 }
+            }
+            if !allow {
+                delay = Nanos::ZERO;
             }
             // Reserve room for the permit first. If the table is full, nothing has been charged
             // yet.
@@ -138,6 +145,9 @@ impl Pinned<'_> {
                         units => counters.change(index, CounterChange::Overrun(units)),
                     },
                     _ if taken(charge, cost) == 0 => fill,
+                    (true, ChargeOn::Turn(_)) => {
+                        counters.change(index, CounterChange::ChargeAfter(cost, delay))
+                    }
                     (true, _) => match &mut grant {
                         Some(grant) if counters.grants_permit(index, true) => {
                             counters.grant(index, grant)
@@ -156,7 +166,7 @@ impl Pinned<'_> {
         if permit.is_some() {
             self.help_moves(charges);
         }
-        Ok(permit)
+        Ok((permit, delay))
     }
 
     /// Locks every counter in key order, reads the clock, runs `work`, and unlocks all of them.

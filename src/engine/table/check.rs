@@ -12,7 +12,7 @@
 //! | read only | `read_all` | several charges, and one limit denies already |
 //! | lock all, wait for each | `check_locked` | everything else |
 //!
-//! A *swap* is one compare-and-swap on the slot's state word. "Everything else" is: permits,
+//! A *swap* is one compare-and-swap on the slot's state word. "Everything else" is: permits, delays,
 //! lockouts, a new counter that is wide or beside others, a bucket whose quota has changed, a counter
 //! that a snapshot has yet to read, and a wide counter or one of several that another thread has
 //! locked.
@@ -22,7 +22,6 @@ use alloc::vec::Vec;
 use crate::engine::charge::{CHARGES_MAX, Charge, ChargeOn, Effect};
 use crate::engine::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::engine::kinds::{CounterStorage, Fill, NarrowCharge};
-use crate::engine::permit::Permit;
 use crate::engine::quota::Quota;
 use crate::engine::sync::SpinWait;
 use crate::engine::time::Now;
@@ -43,7 +42,7 @@ enum SwapOutcome {
 
 impl Pinned<'_> {
     /// Decides a check of one charge, like [`Pinned::check`]. The charge must not be on a
-    /// concurrency limit, since this function returns no permit.
+    /// concurrency limit or wait for its turn, since this function returns no permit and no delay.
     ///
     /// # Errors
     /// See [`Refusal`]. Nothing is charged then.
@@ -83,7 +82,7 @@ impl Pinned<'_> {
         let is_decided = match fits {
             true => slot.swap(Word::live(from), Word::live(Payload::narrow(value))),
             // A denial needs no swap, but the word may be of before a conversion.
-            false => charge.on != ChargeOn::Always && slot.word() == Word::live(from),
+            false => !charge.on.goes_on_if_full() && slot.word() == Word::live(from),
         };
         is_decided.then(|| Reading { fits, ..reading(charge, fill) })
     }
@@ -194,6 +193,7 @@ impl Pinned<'_> {
     ) -> Result<Decision, Refusal> {
         if let [charge] = charges
             && charge.quota.storage() != CounterStorage::Permits
+            && !matches!(charge.on, ChargeOn::Turn(_))
         {
             return self.check_single(charge, stamp, readings);
         }
@@ -202,8 +202,7 @@ impl Pinned<'_> {
         if !charges.is_empty()
             && let Some(verdict) = self.try_several(charges, stamp.now(), readings)
         {
-            let binding = binding(verdict, readings);
-            return Ok(Decision { verdict, binding, now: stamp.now(), permit: None });
+            return Ok(Decision::plain(verdict, binding(verdict, readings), stamp.now()));
         }
         self.check_several_slow(charges, stamp, readings)
     }
@@ -218,7 +217,7 @@ impl Pinned<'_> {
     ) -> Result<Decision, Refusal> {
         readings.clear();
         readings.push(self.check_one(charge, stamp)?);
-        Ok(decision(readings, stamp.now(), None))
+        Ok(decision(readings, stamp.now()))
     }
 
     /// Decides a check for which [`Pinned::try_several`] has no answer.
@@ -244,11 +243,11 @@ impl Pinned<'_> {
         self.help_moves(charges);
         readings.extend(charges.iter().map(first_reading));
         // Reserves stack space for as many counters as there may be. Most checks have few.
-        let permit = match charges.len() {
+        let (permit, delay) = match charges.len() {
             0..=CHARGES_USUAL => self.check_locked::<CHARGES_USUAL, _>(charges, stamp, readings)?,
             _ => self.check_locked::<CHARGES_MAX, _>(charges, stamp, readings)?,
         };
-        Ok(decision(readings, stamp.now(), permit))
+        Ok(Decision { permit, delay, ..decision(readings, stamp.now()) })
     }
 
     /// Whether a limit denies the request, judged from a narrow counter that exists and is not
@@ -269,7 +268,7 @@ impl Pinned<'_> {
             return false;
         }
         let fill = charge.quota.fill_narrow(payload.value(), now);
-        !charge.quota.fits(fill, needed(charge, charge.cost))
+        !charge.fits(fill, needed(charge, charge.cost))
     }
 
     /// Helps each shard of these charges to grow, one step each. The caller must hold no lock: a
@@ -312,7 +311,10 @@ impl Pinned<'_> {
         if !self.read_unlocked(charges, stamp.now(), readings)? {
             self.read_locked(charges, stamp, readings, catches_up)?;
         }
-        Ok(decision(readings, stamp.now(), None))
+        let decision = decision(readings, stamp.now());
+        let turns =
+            readings.iter().filter(|_| decision.verdict == Verdict::Allow).map(Reading::turn);
+        Ok(Decision { delay: turns.max().unwrap_or_default(), ..decision })
     }
 
     /// Reads all counters without a lock. Returns false if one of them must be locked to be read.
@@ -326,7 +328,7 @@ impl Pinned<'_> {
         for charge in charges {
             let cost = total_cost(charges, charge)?;
             let Some(fill) = self.fill_unlocked(charge, now)? else { return Ok(false) };
-            let fits = charge.quota.fits(fill, cost);
+            let fits = charge.fits(fill, cost);
             readings.push(Reading { cost, fits, ..reading(charge, fill) });
         }
         Ok(true)
@@ -484,8 +486,8 @@ impl Pinned<'_> {
 
 #[inline]
 pub(super) fn reading(charge: &Charge, fill: Fill) -> Reading {
-    let Charge { quota, cost, effect, .. } = *charge;
-    Reading { quota, fill, cost, fits: true, effect }
+    let Charge { quota, cost, effect, on, .. } = *charge;
+    Reading { quota, fill, cost, fits: true, effect, patience: on.patience() }
 }
 
 /// The reading of a charge before its counter was read. If the limit keeps no counter, it is final.
@@ -497,10 +499,10 @@ pub(super) fn first_reading(charge: &Charge) -> Reading {
     Reading { cost, fits, ..reading(charge, Fill::Stateless) }
 }
 
-fn decision(readings: &[Reading], now: Now, permit: Option<Permit>) -> Decision {
+fn decision(readings: &[Reading], now: Now) -> Decision {
     let passes = readings.iter().all(Reading::passes);
     let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
-    Decision { verdict, binding: binding(verdict, readings), now, permit }
+    Decision::plain(verdict, binding(verdict, readings), now)
 }
 
 /// The units that must be left for a check of this cost to pass. That is the cost, but at least one

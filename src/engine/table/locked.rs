@@ -41,6 +41,8 @@ impl<'g> LockedCounter<'g> {
 pub(super) enum CounterChange {
     /// Charges units, which are known to fit.
     Charge(u64),
+    /// Charges units for a request that starts after this delay.
+    ChargeAfter(u64, Nanos),
     /// Charges units until nothing is left.
     Saturate(u64),
     /// Amends the counter after the fact.
@@ -235,6 +237,9 @@ impl Pinned<'_> {
                 }
                 let fill = match change {
                     CounterChange::Charge(cost) => quota.charged(fill, cost),
+                    CounterChange::ChargeAfter(cost, delay) => {
+                        quota.charged_after(fill, cost, delay)
+                    }
                     CounterChange::Saturate(cost) => quota.saturated(fill, cost),
                     CounterChange::Amend(amend) => quota.amended(fill, amend, cost, now),
                     CounterChange::Overrun(units) => quota.overrun(fill, units),
@@ -316,7 +321,7 @@ impl Pinned<'_> {
         let room = |most: u64| most.saturating_sub(total);
         let deepest = units.saturating_mul(2);
         let (more, less) = match change {
-            CounterChange::Charge(cost) => (cost, 0),
+            CounterChange::Charge(cost) | CounterChange::ChargeAfter(cost, _) => (cost, 0),
             CounterChange::Saturate(cost) => (cost.min(room(units)), 0),
             CounterChange::Amend(Amend::Add(units)) => (units.min(room(deepest)), 0),
             CounterChange::Amend(Amend::AddCost) => (cost.min(room(deepest)), 0),

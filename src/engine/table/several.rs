@@ -41,6 +41,7 @@ const BLANK: Reading = Reading {
     cost: 0,
     fits: true,
     effect: Charge::BLANK.effect,
+    patience: Charge::BLANK.on.patience(),
 };
 
 /// A counter that the check is going to charge.
@@ -102,6 +103,7 @@ impl Pinned<'_> {
         }
         for (index, (charge, read)) in charges.iter().zip(readings.iter_mut()).enumerate() {
             read.quota = charge.quota;
+            read.patience = charge.on.patience();
             (read.fill, read.fits, read.effect) = (Fill::Stateless, true, charge.effect);
             if charge.quota.storage() == CounterStorage::None {
                 let first = first_reading(charge);
@@ -119,8 +121,9 @@ impl Pinned<'_> {
                 Some((slot, word)) if let Some(from) = word.narrow_live() => {
                     let NarrowCharge { value, fill, fits } =
                         charge.quota.charge_narrow(from.value(), cost, now)?;
-                    let must_saturate = !fits && charge.on == ChargeOn::Always;
-                    if must_saturate || self.table.is_stale_word(slot, word, charge) {
+                    if !fits && charge.on.goes_on_if_full()
+                        || self.table.is_stale_word(slot, word, charge)
+                    {
                         return None;
                     }
                     (read.fill, read.fits) = (fill, fits);

@@ -6,7 +6,7 @@
 //! counters. If another thread has moved the counter on to a later window or sub-window, it gives up
 //! too: the way that waits reads the clock again.
 
-use crate::engine::charge::{Charge, ChargeOn};
+use crate::engine::charge::Charge;
 use crate::engine::decision::Reading;
 use crate::engine::kinds::Fill;
 use crate::engine::quota::{Align, Quota};
@@ -69,7 +69,7 @@ impl Pinned<'_> {
         }
         let fits = self.fits_wide(&LockedCounter::new(slot, payload), charge, now);
         let wide = WideCounter { slot, payload, fits: fits == Some(true) };
-        if !wide.fits && (fits.is_none() || charge.on == ChargeOn::Always) {
+        if !wide.fits && (fits.is_none() || charge.on.goes_on_if_full()) {
             wide.unlock();
             return None;
         }

@@ -429,8 +429,7 @@ mod tests {
         let check = Command::Check { charges: 1, id: None };
         let report = of_holder(HolderStep::Report { seen: 0 });
         let waiting = Outcome::Waiting(Recall { closing: 1, patience: Nanos::ZERO });
-        let allow =
-            Decision { verdict: Verdict::Allow, binding: None, now: Now::default(), permit: None };
+        let allow = Decision::plain(Verdict::Allow, None, Now::default());
         let (one, three) = ([charge(1, 2)], [charge(1, 5), charge(2, 4), charge(1, 6)]);
         let log: [(Command, Outcome, &[Charge], &str); 7] = [
             (report, Outcome::Held(true), &three, "done"),

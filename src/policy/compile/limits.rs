@@ -92,7 +92,8 @@ impl<'a> Compiler<'a> {
         let windows = limit_windows(text, &quotas, kinds);
         let anchor = self.anchor(text, &windows);
         let answer = text.answer.map(|(answer, _)| answer).or(self.text.answer).unwrap_or_default();
-        let may_share = answer == AnswerFrom::Memory && text.charge == ChargeOn::Allow;
+        let may_share =
+            answer == AnswerFrom::Memory && text.charge == ChargeOn::Allow && text.delay.is_none();
         let first = self.limits.len();
         for window in windows {
             if policy.limits.len() >= LIMITS_MAX {
@@ -147,6 +148,7 @@ impl<'a> Compiler<'a> {
                 },
                 reports: reports.clone(),
                 retry_after: text.retry_after,
+                delay: text.delay,
                 per: per.clone(),
                 per_fingerprint: Fingerprint::new().part(per_text.as_bytes()).finish(),
                 key_group: key_group as u16,

@@ -77,7 +77,7 @@ impl Policy {
                 }
             }
             if errors.has_tolerated || apis.iter().any(needs_language_4) {
-                policy.language = 4;
+                policy.language = policy.language.max(4);
             }
             if apis.iter().any(ApiText::names_answer) {
                 policy.language = 5;
@@ -226,7 +226,10 @@ impl<'a> Compiler<'a> {
             policy.language = policy.language.max(2);
         }
         if self.text.limits.iter().any(|of| of.unsettled.is_some() || of.charge == ChargeOn::Debt) {
-            policy.language = 3;
+            policy.language = policy.language.max(3);
+        }
+        if self.text.limits.iter().any(|limit| limit.delay.is_some()) {
+            policy.language = 5;
         }
         for mut handle in self.handles(reply) {
             handle.number = policy.handles.len() as u32 + 1;

@@ -80,6 +80,9 @@ impl Limit {
             (_, ChargeOn::Always) => ("it has `charge = \"always\"`", CHARGE),
             (_, ChargeOn::Debt) => ("it has `charge = \"debt\"`", CHARGE),
             (_, ChargeOn::Report) => ("it counts reports", CHARGE),
+            _ if self.delay.is_some() => {
+                ("it has `delay`", "only the log can give requests their turns in order")
+            }
             _ if context.block != Nanos::ZERO => {
                 ("it has `block`", "only a sliding window without `block` can")
             }

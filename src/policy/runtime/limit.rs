@@ -67,6 +67,8 @@ pub struct Limit {
     pub(in crate::policy) unsettled: Unsettled,
     /// How long a denied request is told to wait, for kinds where time alone frees nothing.
     pub(in crate::policy) retry_after: Option<Nanos>,
+    /// How long a request may wait for its turn at a bucket.
+    pub delay: Option<Nanos>,
     /// What makes the key.
     pub(in crate::policy) per: Box<[KeyPart]>,
     /// Limits of one handle with the same `key_group` have the same `per`, so they share one hash.

@@ -34,6 +34,7 @@ pub(crate) mod structured;
 pub(crate) mod template;
 
 // Handles, and the questions that they answer.
+mod delay;
 mod descriptors;
 pub(crate) mod explain;
 mod facts;

@@ -147,7 +147,7 @@ impl Handle {
             RuleEffect::Deny => Verdict::Deny,
             RuleEffect::Bypass => Verdict::Allow,
         };
-        Some(Decision { verdict, binding: None, now, permit: None })
+        Some(Decision::plain(verdict, None, now))
     }
 
     fn write(&self, reply: &ReplyValues<'_>, status: u16, out: &mut Rendered) {
@@ -179,8 +179,7 @@ impl Handle {
         identities: &Identities,
         out: &mut Rendered,
     ) {
-        let decision =
-            &Decision { verdict: Verdict::Deny, binding: None, now: Now::default(), permit: None };
+        let decision = &Decision::plain(Verdict::Deny, None, Now::default());
         let context = Context { identities: Some(identities), ..Context::default() };
         let tier = self.subject_facts(request, &context).tier;
         let reply = ReplyValues {

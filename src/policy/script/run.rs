@@ -266,7 +266,7 @@ impl Buffers {
             Ok(resolved) => resolved,
             Err(error @ ResolveError::BadAttribute { .. }) => {
                 let (verdict, now) = (Verdict::Deny, at.now);
-                let decision = Decision { verdict, binding: None, now, permit: None };
+                let decision = Decision::plain(verdict, None, now);
                 return Ok(SentRequest { resolved: Err(error), decision });
             }
             Err(error) => return Err(format!("no decision: {}", error.describe(handle))),

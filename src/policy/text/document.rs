@@ -138,6 +138,7 @@ pub(crate) struct LimitText {
     /// `None` if the limit does not say.
     pub(crate) unsettled: Option<Unsettled>,
     pub(crate) retry_after: Option<Nanos>,
+    pub(crate) delay: Option<Nanos>,
     pub(crate) status: u16,
     /// From this percentage of the quota on, replies warn.
     pub(crate) warn: Option<u8>,

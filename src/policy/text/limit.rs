@@ -4,6 +4,7 @@ use crate::engine::charge::ChargeOn;
 use crate::engine::quota::{Align, Kind, UNITS_MAX, WINDOW_MAX, WINDOW_MIN, check_lease};
 use crate::engine::reservation::Unsettled;
 use crate::engine::time::Nanos;
+use crate::engine::turn::Patience;
 use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, LIST_ENTRIES_MAX, NESTED_TABLES_MAX};
 
 use super::amount::{self, Measure, ValueTextError};
@@ -62,6 +63,10 @@ const HINTS: Hints = Hints {
         ("dry_run shadow_mode", "write `mode = \"shadow\"`"),
         ("weight hits points quantity", "write `cost = 5`"),
         ("timezone time_zone zone", "write `tz = \"Europe/Berlin\"`"),
+        (
+            "wait max_wait max_delay queue nodelay",
+            "a bucket can make requests wait: `delay = \"5s\"`",
+        ),
         ("ttl timeout expires", "write `lease = \"2min\"`"),
         ("status_code http_status code", "write `status = 429`"),
         ("message body error response", "write `[api.NAME.denied]`, and there `body = …`"),
@@ -143,6 +148,8 @@ pub(super) fn limit(
     let lease = lease_entry.and_then(|entry| read_duration(&entry.node, errors));
     let retry_entry = keys.take("retry_after");
     let retry_after = retry_entry.and_then(|entry| read_duration(&entry.node, errors));
+    let delay_entry = keys.take("delay");
+    let delay = delay_entry.and_then(|entry| delay(&entry.node, errors));
     keys.finish(errors);
     let (kind, quota_entry) = kind?;
     let mut only_for = |entry: Option<&TomlEntry>, fits: bool, message: &str| {
@@ -166,6 +173,12 @@ pub(super) fn limit(
         "`block` is only for `sliding`, as in `sliding = \"5/10min\", block = \"30min\"`",
     );
     only_for(lease_entry, kind == Kind::Concurrent, "`lease` is only for `concurrent`");
+    only_for(delay_entry, kind == Kind::Bucket, "`delay` is only for `bucket`");
+    only_for(
+        delay_entry,
+        charge == ChargeOn::Allow,
+        "only a limit with `charge = \"allowed\"` can give requests their turns",
+    );
     let waits_on_others = matches!(kind, Kind::Concurrent | Kind::Level);
     only_for(retry_entry, waits_on_others, "`retry_after` is only for `concurrent` and `level`");
     only_for(
@@ -249,6 +262,7 @@ pub(super) fn limit(
         reports,
         unsettled,
         retry_after,
+        delay,
         status: status.unwrap_or(429),
         warn,
         notify,
@@ -291,6 +305,16 @@ fn block(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
         errors.push(ErrorCode::Range, node.span, message);
     }
     is_allowed.then_some(block)
+}
+
+fn delay(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
+    let delay = read_duration(node, errors)?;
+    let is_allowed = delay != Nanos::ZERO && Patience::of(delay).span() == delay;
+    if !is_allowed {
+        let message = "a delay must be a whole number of milliseconds, between 1ms and 10min";
+        errors.push(ErrorCode::Range, node.span, message);
+    }
+    is_allowed.then_some(delay)
 }
 
 /// The kind of a limit, and the entry with its quota. A limit has exactly one.

@@ -24,7 +24,14 @@ const SEED: Seed = Seed::new([7; 16]);
 fn window(used: u64, seconds_left: u64) -> Reading {
     let quota = Quota::fixed(1000, Nanos::from_secs(3600), Align::Clock).unwrap();
     let fill = Fill::Window { used, opened: 1, ends_after: Nanos::from_secs(seconds_left) };
-    Reading { quota, fill, cost: 1, fits: true, effect: Effect::Enforce }
+    Reading {
+        quota,
+        fill,
+        cost: 1,
+        fits: true,
+        effect: Effect::Enforce,
+        patience: Default::default(),
+    }
 }
 
 fn charge(limit: u16, key: u64) -> Charge {
@@ -227,6 +234,7 @@ fn a_notice_has_one_id_for_each_subject_share_and_window() {
         for (key, opened) in [(1, 1), (2, 1), (1, 2)] {
             for used in 0..=1000 {
                 let reading = Reading {
+                    patience: Default::default(),
                     fill: Fill::Window { used, opened, ends_after: Nanos::ZERO },
                     ..window(0, 0)
                 };

@@ -6,6 +6,7 @@ use core::ops::Range;
 use crate::engine::charge::Charge;
 use crate::engine::table::Pinned;
 use crate::engine::time::Now;
+use crate::engine::turn::Patience;
 use crate::policy::{Handle, Request, ResolveError, Resolved, Scratch};
 use crate::service::{LoadedPolicy, Problem};
 
@@ -67,6 +68,11 @@ impl Requests {
         if let (Some(step), Ok(Some(found))) = (item.step, &resolved) {
             let (charges, limits) = (&mut self.charges[from..], &self.limits[found.limits()]);
             handle.complete_reservation(&mut self.steps[step as usize], charges, limits);
+        } else if item.patience != Patience::NONE
+            && let (Operation::Check { .. }, Ok(Some(found))) = (&item.operation, &resolved)
+        {
+            let (charges, limits) = (&mut self.charges[from..], &self.limits[found.limits()]);
+            handle.let_wait(item.patience.span(), charges, limits);
         }
         match (&mut item.operation, resolved) {
             (Operation::Check { resolved, .. }, Ok(found)) => *resolved = found,

@@ -365,7 +365,7 @@ impl TableAndModel {
                 }
                 (true, _) => Some(model.clone().charged(spec, cost, now)),
                 (false, ChargeOn::Always) => Some(model.clone().saturated(spec, cost, now)),
-                (false, ChargeOn::Allow) => None,
+                (false, ChargeOn::Allow | ChargeOn::Turn(_)) => None,
             };
             if let Some(charged) = charged {
                 after.insert(place, charged);

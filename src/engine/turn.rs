@@ -1,0 +1,74 @@
+//! Buckets that delay a request in place of denying it.
+//!
+//! A request *waits for its turn*: it is charged now, and starts when its cost would fit. The bucket's
+//! backlog then exceeds its burst, so later requests wait longer, and nobody who cannot wait gets
+//! ahead of them. The queue is only that backlog.
+//!
+//! With several such buckets a request starts at the latest of its turns, and each is charged as of
+//! that start. Charged at its arrival, a bucket would let requests that another one has held back
+//! start together. All other limits count a request when it arrives.
+
+use super::charge::Effect;
+use super::decision::Reading;
+use super::kinds::Fill;
+use super::quota::Quota;
+use super::time::Nanos;
+
+/// The longest that a request may wait for its turn, in whole milliseconds. It takes three bytes, so
+/// that charges and readings are no larger for it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Patience([u8; 3]);
+
+impl Patience {
+    /// The request cannot wait.
+    pub const NONE: Self = Self([0; 3]);
+
+    /// The most patience.
+    pub const MAX: Nanos = Nanos::from_secs(600);
+
+    /// This span, rounded down, and at most [`Patience::MAX`].
+    pub fn of(span: Nanos) -> Self {
+        let [low, middle, high, ..] = (span.min(Self::MAX).get() / 1_000_000).to_le_bytes();
+        Self([low, middle, high])
+    }
+
+    /// Its milliseconds.
+    pub const fn millis(self) -> u32 {
+        let [low, middle, high] = self.0;
+        u32::from_le_bytes([low, middle, high, 0])
+    }
+
+    /// Its span.
+    pub const fn span(self) -> Nanos {
+        Nanos::from_millis(self.millis() as u64)
+    }
+
+    /// How long `cost` waits for its turn at a counter. `None`: too long, or the quota is no bucket.
+    pub(super) fn wait(self, quota: &Quota, fill: Fill, cost: u64) -> Option<Nanos> {
+        let (Quota::Bucket(bucket), Fill::Bucket { backlog }) = (quota, fill) else { return None };
+        let wait = bucket.fits_after(backlog, cost);
+        (cost <= bucket.burst() && wait <= self.span()).then_some(wait)
+    }
+}
+
+impl Reading {
+    /// How long this limit delays a request, if the counter was read before the charge.
+    pub(super) fn turn(&self) -> Nanos {
+        if self.patience == Patience::NONE || self.effect == Effect::Shadow || self.cost == 0 {
+            return Nanos::ZERO;
+        }
+        self.patience.wait(&self.quota, self.fill, self.cost).unwrap_or_default()
+    }
+
+    /// The delay of a request that was charged before and comes again. Its own turn is not known any
+    /// more, so it gets that of the last request in the queue, which is no earlier.
+    pub(super) fn last_turn(&self) -> Nanos {
+        if self.patience == Patience::NONE || self.effect == Effect::Shadow || self.cost == 0 {
+            return Nanos::ZERO;
+        }
+        self.quota.fits_after(self.fill, 0).unwrap_or_default().min(Patience::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,24 @@
+//! Limits with a `delay`. Their charges deny like any other, unless the caller can wait.
+
+use crate::engine::charge::{Charge, ChargeOn};
+use crate::engine::time::Nanos;
+use crate::engine::turn::Patience;
+
+use super::handle::Handle;
+
+impl Handle {
+    /// The longest `delay` of its limits, if one has any. This looks at all of them.
+    pub fn longest_delay(&self) -> Option<Nanos> {
+        self.limits().iter().filter_map(|limit| limit.delay).max()
+    }
+
+    /// Lets the charges of a resolved check wait for their turn, each for its limit's `delay` and at
+    /// most for `patience`. `limits` has the index of each charge's limit.
+    pub fn let_wait(&self, patience: Nanos, charges: &mut [Charge], limits: &[u16]) {
+        for (charge, index) in charges.iter_mut().zip(limits) {
+            if let Some(delay) = self.limits().get(usize::from(*index)).and_then(|of| of.delay) {
+                charge.on = ChargeOn::Turn(Patience::of(delay.min(patience)));
+            }
+        }
+    }
+}
