@@ -110,8 +110,8 @@ func TestRequestVectors(t *testing.T) {
 	}
 }
 
-// The client refuses what the invalid requests of the vectors have wrong, and what the server's
-// normal form makes too long.
+// The client refuses what the invalid requests of the vectors have wrong. A path that is long only in
+// normal form is sent.
 func TestInvalidRequestsAreNotMade(t *testing.T) {
 	_, llm := handles(t)
 	path := func(path string) question { return question{attributes: Attributes{"path": path}} }
@@ -122,12 +122,12 @@ func TestInvalidRequestsAreNotMade(t *testing.T) {
 		{op: opReserve, Estimate: Estimate{Lease: time.Microsecond}},
 		{op: opReserve, Estimate: Estimate{AtLeast: Costs{"tokens": -1}}},
 		{attributes: Attributes{"team": strings.Repeat("é", 513)}},
-		path("/" + strings.Repeat("[", 342)), path("/" + strings.Repeat("%", 342)), path(strings.Repeat("a", 1024)),
+		path(strings.Repeat("a", 1025)),
 	} {
 		_, err := q.frame(llm)
 		is(t, err, ErrBadRequest)
 	}
-	for _, q := range []question{path("/" + strings.Repeat("[", 341)), path("/" + strings.Repeat("%5b", 341))} {
+	for _, q := range []question{path("/" + strings.Repeat("[", 342)), path("/" + strings.Repeat("%5b", 341))} {
 		must(q.frame(llm))
 	}
 	_, _, err := followUpFrame(opSettle, reservationID, llm.meters, Estimate{Costs: Costs{"tokens": costMax + 1}})
