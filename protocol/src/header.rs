@@ -164,6 +164,9 @@ impl Flags {
     /// Request: the server may answer a CHECK from memory, and then ignores its request id. Servers
     /// that do not know this flag ignore it.
     pub const MAY_FORGET_ID: Self = Self(1 << 12);
+    /// Request: the client can wait, so an allowed CHECK or PEEK may have a
+    /// [delay](crate::response::Terse::delay_nanos). Servers that do not know this flag ignore it.
+    pub const CAN_WAIT: Self = Self(1 << 13);
     /// Answer: no limit applied to the request.
     pub const UNMATCHED: Self = Self(1 << 8);
     /// Answer: the server could not decide, and `when_unavailable` allowed the request.
@@ -200,6 +203,14 @@ impl Flags {
     #[inline]
     pub const fn only_if(self, yes: bool) -> Self {
         Self(self.0 * yes as u16)
+    }
+
+    /// Sets these bits in the encoded frame or batch item with which `message` begins. This is for
+    /// hints such as [`CAN_WAIT`](Self::CAN_WAIT), which do not change the body.
+    pub fn set_in(self, message: &mut [u8]) {
+        for (byte, bits) in message.iter_mut().skip(6).zip(self.0.to_le_bytes()) {
+            *byte |= bits;
+        }
     }
 }
 

@@ -356,6 +356,14 @@ pub enum Retry {
 }
 
 impl Retry {
+    /// The delay of an answer with this decision.
+    pub(crate) const fn delay_nanos(self, decision: Decision) -> u64 {
+        match (decision, self) {
+            (Decision::Allow, Self::After(nanos)) => nanos,
+            _ => 0,
+        }
+    }
+
     /// The fields `retry kind` and `retry`.
     #[inline]
     pub const fn to_wire(self) -> (u8, u64) {

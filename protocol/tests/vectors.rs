@@ -18,8 +18,8 @@ use tollkeeper_protocol::response::{
 };
 use tollkeeper_protocol::status::Align;
 use tollkeeper_protocol::{
-    Capabilities, Code, Decision, DecodeError, Envelope, Form, Intent, Op, Permit, PermitId, Reply,
-    Request, RequestId, ReservationState, Response, Retry, next_frame,
+    Capabilities, Code, Decision, DecodeError, Envelope, Flags, Form, Intent, Op, Permit, PermitId,
+    Reply, Request, RequestId, ReservationState, Response, Retry, next_frame,
 };
 
 struct Vector {
@@ -70,7 +70,7 @@ fn valid(name: &str) -> Vector {
 }
 
 /// A decoded request has no ignorable bits, so these vectors cannot be encoded again from it.
-const ONE_WAY: [&str; 2] = ["check_ignorable_flag", "check_may_forget_id"];
+const ONE_WAY: [&str; 3] = ["check_ignorable_flag", "check_can_wait", "check_may_forget_id"];
 
 #[test]
 fn valid_vectors_decode_and_encode_to_the_same_bytes() {
@@ -191,6 +191,9 @@ fn requests_decode_to_the_expected_values() {
         ..check
     };
     assert_request("check_full", Request::Check(full));
+    let mut can_wait = valid("check").bytes;
+    Flags::CAN_WAIT.set_in(&mut can_wait);
+    assert_eq!(can_wait, valid("check_can_wait").bytes);
     let id = |sequence| Some(RequestId { session: SESSION, sequence });
     let once = Check { id: id(12), deadline_nanos: Some(50_000_000), ..check };
     assert_request("check_once", Request::Check(once));
@@ -451,6 +454,9 @@ fn answers_decode_to_the_expected_values() {
     let deny = Terse { decision: Decision::Deny, retry, ..allow };
     assert_response("answer_terse_allow", Op::CHECK, Response::Check(allow.into()));
     assert_response("answer_terse_deny", Op::CHECK, Response::Check(deny.into()));
+    let delayed = Terse { retry: Retry::After(250_000_000), ..allow };
+    assert_response("answer_delayed", Op::CHECK, Response::Check(delayed.into()));
+    assert_eq!([allow, deny, delayed].map(|terse| terse.delay_nanos()), [0, 0, 250_000_000]);
     let marked = Provenance { position: Provenance::MEMORY_POSITION, ..provenance };
     assert_eq!([provenance, marked].map(|of| of.is_from_memory()), [false, true]);
     let from_memory = Terse { provenance: marked, ..allow };

@@ -4,6 +4,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use super::error::ClientError;
 use super::handle::Description;
@@ -20,7 +21,7 @@ pub struct Answer {
     /// The limit that denied the request, or else the one with the smallest share left: an index
     /// into the handle's limits, or into the inline limits.
     pub binding: Option<u16>,
-    /// When the same request can pass.
+    /// When the same request can pass. In an allow, this is the [delay](Self::delay).
     pub retry: Retry,
     /// Whether the request was allowed because no limit applies.
     pub unmatched: bool,
@@ -81,6 +82,12 @@ impl Answer {
     /// Whether the request may pass.
     pub fn is_allowed(&self) -> bool {
         self.decision == Decision::Allow
+    }
+
+    /// The time after which an allowed request may start. It is zero unless the check said that it
+    /// [can wait](super::CheckArgs::can_wait).
+    pub fn delay(&self) -> Duration {
+        Duration::from_nanos(self.retry.delay_nanos(self.decision))
     }
 
     /// Whether a node of a cluster allowed the check from its memory, before the log had it. The

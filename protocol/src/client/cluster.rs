@@ -327,7 +327,8 @@ impl Cluster {
 
     fn tries(&self, until: Instant) -> Tries<'_> {
         let first = self.0.preferred.load(Ordering::Relaxed);
-        Tries { inner: &self.0, until, first, failed_tries: 0, pause: self.0.pause, charged: false }
+        let (inner, pause) = (&*self.0, self.0.pause);
+        Tries { inner, until, first, failed_tries: 0, pause, charged: false, untrusted: None }
     }
 
     async fn take_id(&self, until: Instant) -> Result<IdGuard<'_>, ClientError> {
@@ -364,6 +365,8 @@ struct Tries<'c> {
     pause: Duration,
     /// Whether a failed try may have been charged.
     charged: bool,
+    /// The error of a node with a wrong certificate. It counts only if all other nodes fail too.
+    untrusted: Option<ClientError>,
 }
 
 impl<'c> Tries<'c> {
@@ -399,7 +402,13 @@ impl<'c> Tries<'c> {
         self.charged |= !error.charged_nothing();
         if let Some(steady) = &self.inner.steady {
             self.failed_tries += 1;
+            if error.is_untrusted() {
+                self.untrusted = Some(error.copy());
+            }
             if self.failed_tries.is_multiple_of(self.inner.nodes.len()) {
+                if let Some(untrusted) = self.untrusted.take() {
+                    return Some(Err(untrusted));
+                }
                 sleep(self.pause.min(self.left())).await;
                 self.pause = (self.pause * 2).min(steady.pause_max);
             }

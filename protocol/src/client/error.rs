@@ -132,6 +132,13 @@ impl ClientError {
         }
     }
 
+    /// Whether TLS failed because one side does not trust the certificate of the other.
+    pub fn is_untrusted(&self) -> bool {
+        matches!(self, Self::Unreachable { source, .. }
+            if source.kind() == std::io::ErrorKind::PermissionDenied
+                && source.raw_os_error().is_none())
+    }
+
     /// Whether the request certainly charged nothing.
     pub fn charged_nothing(&self) -> bool {
         match self {

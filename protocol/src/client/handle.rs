@@ -10,6 +10,7 @@ use std::sync::{PoisonError, RwLock};
 use super::connection::Grants;
 use super::error::ClientError;
 use crate::codec::{List, Sparse};
+use crate::header::Flags;
 use crate::limits::COST_MAX;
 use crate::request::{
     BatchRequest, Check, CheckInline, Form, InlineLimit, Intent, Request, RequestId,
@@ -178,6 +179,7 @@ pub struct CheckArgs {
     form: Form,
     tied: bool,
     no_forward: bool,
+    pub(super) hints: Flags,
     pub(super) id: Option<RequestId>,
     pub(super) deadline: Option<Duration>,
     at_least: Amounts,
@@ -235,6 +237,14 @@ impl CheckArgs {
     /// NOT_LEADER.
     pub fn no_forward(mut self) -> Self {
         self.no_forward = true;
+        self
+    }
+
+    /// Says that the caller can wait. A bucket with `delay` may then allow a check that it would
+    /// deny, and the caller must wait for [`Answer::delay`](super::Answer::delay) before it starts
+    /// the request. Reservations are never delayed.
+    pub fn can_wait(mut self) -> Self {
+        self.hints = Flags::CAN_WAIT;
         self
     }
 
@@ -401,7 +411,8 @@ impl BatchItem<'_> {
             (Self::Handle { args, intent, .. }, Some(description)) => {
                 let values = args.values_for(description, description)?;
                 let costs = args.costs_for(description);
-                batch.push(&Request::Check(args.request(description, *intent, &costs, &values)))?;
+                let check = args.request(description, *intent, &costs, &values);
+                batch.push_with_hints(&Request::Check(check), args.hints)?;
             }
             (Self::Inline { intent, form, limits }, _) => {
                 let (intent, form, limits) = (*intent, *form, List::from(*limits));

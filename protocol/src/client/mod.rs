@@ -276,6 +276,7 @@ impl Client {
                 reserve.encode(envelope, &mut frame)?;
             }
         }
+        args.hints.set_in(&mut frame);
         let frame = self.exchange(frame, args.deadline, args.grants.as_ref()).await?;
         answer(&frame, Some(description))
     }

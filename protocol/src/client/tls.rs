@@ -141,7 +141,12 @@ pub fn explain(error: Error) -> Error {
         Some(TlsError::AlertReceived(alert)) => format!("it refused this end: {alert:?}"),
         _ => return error,
     };
-    Error::new(ErrorKind::InvalidData, text)
+    // `ClientError::is_untrusted` looks at this kind.
+    let kind = match tls {
+        Some(TlsError::InvalidMessage(_)) => ErrorKind::InvalidData,
+        _ => ErrorKind::PermissionDenied,
+    };
+    Error::new(kind, text)
 }
 
 /// The certificates in a file. Empty if there is no file.

@@ -115,12 +115,21 @@ impl<'b> BatchRequest<'b> {
     /// # Errors
     /// If the item does not fit. The batch is then unchanged and can be finished.
     pub fn push(&mut self, item: &Request<'_>) -> Result<(), EncodeError> {
+        self.push_with_hints(item, Flags::default())
+    }
+
+    /// Appends an item with hints such as [`Flags::CAN_WAIT`].
+    ///
+    /// # Errors
+    /// Those of [`push`](Self::push).
+    pub fn push_with_hints(&mut self, item: &Request<'_>, hints: Flags) -> Result<(), EncodeError> {
         if self.items == BATCH_ITEMS_MAX {
             let max = BATCH_ITEMS_MAX as u64;
             return Err(EncodeError { field: "count of items", found: max + 1, max });
         }
         let end = self.out.len();
         item.encode(Envelope::Item, self.out)?;
+        hints.set_in(&mut self.out[end..]);
         let length = self.out.len() - self.start;
         if length > FRAME_BYTES_MAX {
             self.out.truncate(end);

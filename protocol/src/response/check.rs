@@ -73,13 +73,19 @@ pub struct Terse {
     /// The limit that denied the request, or else the one with the smallest share left: an index
     /// into the handle's limits, or into the inline limits of the check. `None` if there is none.
     pub binding: Option<u16>,
-    /// When the same request can pass.
+    /// When the same request can pass. In an allow, this is the [delay](Self::delay_nanos).
     pub retry: Retry,
     /// Where and when it was decided.
     pub provenance: Provenance,
 }
 
 impl Terse {
+    /// Nanoseconds after which an allowed request may start. This is 0 unless the request had the
+    /// flag [`Flags::CAN_WAIT`].
+    pub const fn delay_nanos(&self) -> u64 {
+        self.retry.delay_nanos(self.decision)
+    }
+
     fn to_flags(self) -> Flags {
         Flags::UNMATCHED.only_if(self.unmatched).union(Flags::FAILED_OPEN.only_if(self.failed_open))
     }

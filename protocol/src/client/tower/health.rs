@@ -47,7 +47,7 @@ impl Health {
         match &outcome {
             // A server delays its answers to wrong tokens. If calls waited for those, they would
             // time out, and requests would pass.
-            Err(error) if is_wrong_token(error) => self.fail(error),
+            Err(error) if is_wrong_credential(error) => self.fail(error),
             // A cluster returns such an error only when the time is up.
             Err(error) if may_try_again(error) => {
                 if self.answered.load(Ordering::Relaxed) == answered {
@@ -67,7 +67,7 @@ impl Health {
         let probe = async {
             loop {
                 match cluster.probe(node).await {
-                    Err(error) if is_wrong_token(&error) => self.fail(&error),
+                    Err(error) if is_wrong_credential(&error) => self.fail(&error),
                     Err(error) if may_try_again(&error) => {}
                     _ => break,
                 }
@@ -84,7 +84,7 @@ impl Health {
 
     fn fail(&self, error: &ClientError) {
         self.down.send_if_modified(|down| {
-            let is_news = down.is_none() || is_wrong_token(error);
+            let is_news = down.is_none() || is_wrong_credential(error);
             if is_news {
                 *down = Some(error.copy());
             }
@@ -93,6 +93,7 @@ impl Health {
     }
 }
 
-fn is_wrong_token(error: &ClientError) -> bool {
-    matches!(error.code(), Some(Code::Unauthenticated | Code::UnsupportedVersion))
+fn is_wrong_credential(error: &ClientError) -> bool {
+    error.is_untrusted()
+        || matches!(error.code(), Some(Code::Unauthenticated | Code::UnsupportedVersion))
 }

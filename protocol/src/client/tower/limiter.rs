@@ -23,6 +23,8 @@ use crate::request::Intent;
 
 /// How often the log is asked for counts that are due.
 const LOG_TICK: Duration = Duration::from_secs(1);
+/// Most requests that wait for their turn, or that have told the server that they can.
+const DELAYED_MAX: usize = 10_000;
 
 /// A layer that limits requests by one API of the policy. Clones share their connections.
 ///
@@ -41,6 +43,8 @@ pub(super) struct Shared {
     pub(super) health: Health,
     /// A place for each request that goes on without its caller.
     pub(super) abandoned: Semaphore,
+    /// A place for each request that may be delayed.
+    pub(super) delayed: Semaphore,
     cluster: OnceLock<Cluster>,
     handle: OnceLock<Handle>,
     /// Notified if the handle's description may be out of date.
@@ -59,6 +63,7 @@ impl Limiter {
             settings,
             health: Health::new(),
             abandoned: Semaphore::new(ABANDONED_MAX),
+            delayed: Semaphore::new(DELAYED_MAX),
             cluster: OnceLock::new(),
             handle: OnceLock::new(),
             outdated: Notify::new(),

@@ -38,6 +38,10 @@
 //! waits for reports, a dropped future goes on in a task for up to a minute, so that a caller
 //! cannot hide a status by leaving. An error or a panic of the service is reported as 500, and
 //! passed on.
+//!
+//! If the policy delays a request, the future waits before it calls the service. If it is dropped
+//! meanwhile, the service is not called. Put a timeout layer inside this one, so that the delay does
+//! not count against it.
 
 mod body;
 mod builder;

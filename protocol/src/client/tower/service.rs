@@ -6,11 +6,13 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::pin::Pin;
 use core::task::{Context, Poll};
+use core::time::Duration;
 
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 use tower_layer::Layer;
 use tower_service::Service;
 
@@ -19,7 +21,7 @@ use super::log::Warning;
 use super::report::{Work, reported};
 use super::request::Facts;
 use super::{HeldPermit, Limiter, ResponseBody};
-use crate::client::{Answer, ClientError};
+use crate::client::{Answer, CheckArgs, ClientError};
 use crate::status::{Code, WhenUnavailable};
 
 /// A service whose requests a [`Limiter`] decides.
@@ -58,23 +60,30 @@ where
         let fresh = self.clone();
         let Self { mut inner, limiter } = core::mem::replace(self, fresh);
         // The permit stays with the caller, even if the work goes on without them.
-        let (hand_over, mut permit) = oneshot::channel();
+        let (mut hand_over, mut permit) = oneshot::channel();
         let shared = limiter.shared.clone();
         let work = async move {
             let (head, body) = request.into_parts();
             let facts = Facts::of(&head, &limiter.shared.settings);
+            let place = limiter.shared.delayed.try_acquire();
             let verdict = match &facts {
-                Ok(facts) => limiter.judge(facts).await,
+                Ok(facts) if place.is_ok() => limiter.judge(facts, facts.args().can_wait()).await,
+                Ok(facts) => limiter.judge(facts, facts.args()).await,
                 Err(error) => {
                     let text = format!("the function for attributes or costs failed: {error}");
                     limiter.shared.warn(Warning::Function, text);
                     plain(StatusCode::INTERNAL_SERVER_ERROR, HeaderMap::new())
                 }
             };
-            let (mut headers, permit) = match verdict {
-                Verdict::Pass(headers, permit) => (headers, permit),
+            let (mut headers, permit, delay) = match verdict {
+                Verdict::Pass(headers, permit, delay) => (headers, permit, delay),
                 Verdict::Refuse(response) => return Ok(response.map(ResponseBody::of_layer)),
             };
+            // The channel closes when the caller leaves. Nobody reads this response then.
+            if !delay.is_zero() && timeout(delay, hand_over.closed()).await.is_ok() {
+                return Ok(Response::new(ResponseBody::of_layer(Bytes::new())));
+            }
+            drop(place);
             drop(hand_over.send(permit));
             let response = async move { inner.call(Request::from_parts(head, body)).await };
             let mut response = match facts {
@@ -96,17 +105,18 @@ where
 }
 
 enum Verdict {
-    Pass(HeaderMap, Option<HeldPermit>),
+    /// The request may start after the duration.
+    Pass(HeaderMap, Option<HeldPermit>, Duration),
     Refuse(Response<Bytes>),
 }
 
 impl Limiter {
-    async fn judge(&self, facts: &Facts) -> Verdict {
+    async fn judge(&self, facts: &Facts, args: CheckArgs) -> Verdict {
         let fault = || self.description().and_then(|known| facts.fault(&known));
         if let Some(fault) = fault() {
             return self.bad_request(&fault);
         }
-        let outcome = self.check(facts.args()).await;
+        let outcome = self.check(args).await;
         // The policy may have become known, or another one, during the check.
         if let Some(fault) = fault() {
             return self.bad_request(&fault);
@@ -120,16 +130,7 @@ impl Limiter {
             | (_, Some(Code::BadAttribute | Code::BadCost | Code::TooLarge)) => {
                 self.bad_request(&error.to_string())
             }
-            (
-                _,
-                Some(
-                    Code::UnknownApi
-                    | Code::UnknownClass
-                    | Code::Unauthenticated
-                    | Code::Forbidden
-                    | Code::UnsupportedVersion,
-                ),
-            ) => {
+            _ if is_refused_setup(&error) => {
                 let text = format!("the server refuses the setup, so a request got 500: {error}");
                 self.shared.warn(Warning::RefusedSetup, text);
                 plain(StatusCode::INTERNAL_SERVER_ERROR, HeaderMap::new())
@@ -146,15 +147,15 @@ impl Limiter {
         } else {
             self.shared.decided();
         }
-        let is_allowed = answer.is_allowed();
+        let (is_allowed, delay) = (answer.is_allowed(), answer.delay());
         let Some(mut rendered) = answer.rendered else {
             return match is_allowed {
-                true => Verdict::Pass(HeaderMap::new(), permit),
+                true => Verdict::Pass(HeaderMap::new(), permit, delay),
                 false => plain(StatusCode::TOO_MANY_REQUESTS, self.static_headers()),
             };
         };
         if is_allowed {
-            return Verdict::Pass(self.header_map(&rendered.headers), permit);
+            return Verdict::Pass(self.header_map(&rendered.headers), permit, delay);
         }
         if !rendered.content_type.is_empty() {
             rendered.headers.retain(|(name, _)| !name.eq_ignore_ascii_case(CONTENT_TYPE.as_str()));
@@ -170,7 +171,9 @@ impl Limiter {
             None => (self.shared.settings.when_unavailable, StatusCode::SERVICE_UNAVAILABLE),
         };
         let (verdict, outcome) = match when_unavailable {
-            WhenUnavailable::Allow => (Verdict::Pass(HeaderMap::new(), None), "passed"),
+            WhenUnavailable::Allow => {
+                (Verdict::Pass(HeaderMap::new(), None, Duration::ZERO), "passed")
+            }
             WhenUnavailable::Deny => (plain(status, self.static_headers()), "was denied"),
         };
         if self.shared.health.is_down() {
@@ -204,6 +207,15 @@ impl Limiter {
         }
         map
     }
+}
+
+fn is_refused_setup(error: &ClientError) -> bool {
+    use Code::{Forbidden, Unauthenticated, UnknownApi, UnknownClass, UnsupportedVersion};
+    error.is_untrusted()
+        || matches!(
+            error.code(),
+            Some(UnknownApi | UnknownClass | Unauthenticated | Forbidden | UnsupportedVersion)
+        )
 }
 
 /// The status of a denial. One that cannot end a response becomes 429.

@@ -118,12 +118,16 @@ async fn call(State(limiter): State<Limiter>, body: Bytes) -> impl IntoResponse 
     for (meter, units) in amounts(&call["costs"]) {
         args = args.cost(meter, units);
     }
+    if call["can_wait"] == true {
+        args = args.can_wait();
+    }
     let outcome = match call["op"].as_str() {
         Some("reserve") => reserve(&limiter, args, &call).await,
         op => decide(&limiter, args, op).await,
     };
     let answer = outcome.unwrap_or_else(|error| {
         let is_refused = !error.is_unavailable()
+            || error.is_untrusted()
             || matches!(&error, ClientError::Refused(error) if error.code == Code::BadAttribute);
         json!({"error": if is_refused { "refused" } else { "unavailable" }})
     });
@@ -143,11 +147,15 @@ async fn decide(
     let name = |index: u16| description.limits[usize::from(index)].name.clone();
     let limits = answer.numbers.iter().flat_map(|numbers| &numbers.limits);
     let remaining: Map<_, _> = limits.map(|of| (name(of.index), json!(of.remaining))).collect();
-    let retry_nanos = if let Retry::After(nanos) = answer.retry { nanos } else { 0 };
+    let retry_nanos = match answer.retry {
+        Retry::After(nanos) if !answer.is_allowed() => nanos,
+        _ => 0,
+    };
     Ok(json!({
         "allowed": answer.is_allowed(),
         "binding": answer.binding.map(name),
         "retry_after_ms": retry_nanos.div_ceil(1_000_000),
+        "delay_ms": answer.delay().as_millis() as u64,
         "remaining": remaining,
     }))
 }
