@@ -168,7 +168,11 @@ func readDecision(f frame, h *handle) (Decision, error) {
 	r.take(4)
 	d.policy, d.logIndex = r.uint(8), r.uint(8)
 	r.take(8)
-	d.RetryAfter = r.duration()
+	if d.Allowed {
+		d.Delay = r.duration()
+	} else {
+		d.RetryAfter = r.duration()
+	}
 	if f.flags&flagNumbers != 0 {
 		r.take(8)
 		d.Limits = map[string]Limit{}

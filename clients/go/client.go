@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 	"sync/atomic"
 	"time"
 )
@@ -21,6 +22,20 @@ type Attributes map[string]string
 // unless they are named. Meters that the policy does not read are ignored.
 type Costs map[string]int64
 
+// Option changes a check or a peek.
+type Option uint16
+
+// CanWait lets a bucket with a delay allow a request for later, instead of denying it. The caller
+// must then wait for the decision's Delay.
+const CanWait Option = flagCanWait
+
+func flagsOf(options []Option) uint16 {
+	if slices.Contains(options, CanWait) {
+		return flagNumbers | flagCanWait
+	}
+	return flagNumbers
+}
+
 // Decision says whether a request may pass, and what its caller should be told.
 type Decision struct {
 	Allowed bool
@@ -30,6 +45,8 @@ type Decision struct {
 	Binding string
 	// RetryAfter is the wait until a denied request can pass. It is 0 if that is not known.
 	RetryAfter time.Duration
+	// Delay is the wait until an allowed request may start. It is 0 without [CanWait].
+	Delay time.Duration
 	// Never is set if waiting does not help.
 	Never bool
 	// Limits has the limits that applied, by name. One with several windows is "NAME.WINDOW".
@@ -66,6 +83,7 @@ type Client struct {
 	refreshing atomic.Bool            // set while the handle is renewed in the background
 	current    atomic.Int32           // the node in use
 	calls      atomic.Int32           // how many calls wait
+	delayed    atomic.Int32           // how many requests are being checked or wait for their turn
 	errands    atomic.Int32           // how many releases and reports run in the background
 	answers    atomic.Uint64          // how many calls have got an answer
 	down       atomic.Pointer[error]  // why calls fail at once, if they do
@@ -100,13 +118,13 @@ func (c *Client) Close() error {
 //
 // The decision is usable even with an error, which is also logged. After [ErrUnavailable] it is
 // what the policy's when_unavailable says. After other errors it is a denial with 400 or 500.
-func (c *Client) Check(ctx context.Context, attributes Attributes, costs Costs) (Decision, error) {
-	return c.decide(ctx, question{op: opCheck, flags: flagNumbers, attributes: attributes, Estimate: Estimate{Costs: costs}})
+func (c *Client) Check(ctx context.Context, attributes Attributes, costs Costs, options ...Option) (Decision, error) {
+	return c.decide(ctx, question{op: opCheck, flags: flagsOf(options), attributes: attributes, Estimate: Estimate{Costs: costs}})
 }
 
 // Peek is like [Client.Check], but charges nothing.
-func (c *Client) Peek(ctx context.Context, attributes Attributes, costs Costs) (Decision, error) {
-	return c.decide(ctx, question{op: opPeek, flags: flagNumbers, attributes: attributes, Estimate: Estimate{Costs: costs}})
+func (c *Client) Peek(ctx context.Context, attributes Attributes, costs Costs, options ...Option) (Decision, error) {
+	return c.decide(ctx, question{op: opPeek, flags: flagsOf(options), attributes: attributes, Estimate: Estimate{Costs: costs}})
 }
 
 // Reserve is like [Client.Check], but sets an estimate aside until the real costs are known.

@@ -19,7 +19,7 @@ const renewAfterMin = 5 * time.Millisecond
 var errLeaseEnded = errors.New("its lease has ended")
 
 // Middleware limits the requests to next. It answers denied requests as the policy says, and adds
-// the policy's headers to the others. It also holds permits and sends reports.
+// the policy's headers to the others. It also waits out delays, holds permits and sends reports.
 func (c *Client) Middleware(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		attributes, costs, err := c.describe(r)
@@ -30,7 +30,11 @@ func (c *Client) Middleware(next http.Handler) http.Handler {
 		}
 		// The check does not end with the request's context. Otherwise a caller could pass
 		// uncounted by closing its side of the connection. An error is logged, and d follows it.
-		d, _ := c.decide(context.Background(), question{op: opCheck, attributes: attributes, Estimate: Estimate{Costs: costs}})
+		q := question{op: opCheck, flags: uint16(c.takePlace()), attributes: attributes, Estimate: Estimate{Costs: costs}}
+		d, _ := c.decide(context.Background(), q)
+		if d.Delay == 0 {
+			c.freePlace()
+		}
 		maps.Copy(w.Header(), d.Header)
 		if !d.Allowed {
 			if d.Header["Content-Type"] == nil {
@@ -42,6 +46,12 @@ func (c *Client) Middleware(next http.Handler) http.Handler {
 		}
 		if d.Permit != nil {
 			defer c.hold(r.Context(), d)()
+		}
+		if d.Delay > 0 {
+			if r = c.awaitTurn(r, d.Delay); r == nil {
+				http.Error(w, http.StatusText(http.StatusServiceUnavailable), http.StatusServiceUnavailable)
+				return
+			}
 		}
 		response := &response{ResponseWriter: w, request: r, header: d.Header}
 		if h := c.handle.Load(); h != nil && h.countsReports {

@@ -123,3 +123,27 @@ func TestAttributesOfARequest(t *testing.T) {
 	rewritten.URL.Path = "/new"
 	equal(t, wholePath(rewritten), "/new")
 }
+
+// The last place is taken while a request is checked and while it waits, and is then free again.
+func TestDelayedRequestsAreBounded(t *testing.T) {
+	m := newMock(t)
+	client, _ := newClient(t, m)
+	client.delayed.Store(delayedMax - 1)
+	handler := client.Middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { io.Copy(w, r.Body) }))
+	post := func() (string, error) {
+		w := httptest.NewRecorder()
+		handler.ServeHTTP(w, httptest.NewRequest("POST", "/", strings.NewReader("body")))
+		return w.Body.String(), nil
+	}
+	first := start(post)
+	patient := m.expect(opCheck)
+	start(post)
+	other := m.expect(opCheck)
+	equal(t, []uint16{patient.flags & flagCanWait, other.flags & flagCanWait}, []uint16{flagCanWait, 0})
+	began := time.Now()
+	m.answer(other, "answer_rendered")
+	m.answer(patient, "answer_delayed")
+	equal(t, must(first()), "body")
+	equal(t, time.Since(began) >= 250*time.Millisecond, true)
+	until(func() bool { return client.delayed.Load() == delayedMax-1 })
+}

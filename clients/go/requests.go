@@ -33,6 +33,7 @@ const (
 	flagDeadline    = 0x0004
 	flagRequestID   = 0x0008
 	flagMayForgetID = 0x1000
+	flagCanWait     = 0x2000
 	flagFailedOpen  = 0x0200
 	flagPermit      = 0x0800
 	flagReservation = 0x1000

@@ -74,6 +74,7 @@ export interface Verdict {
   policyVersion: number;
   binding: string | undefined;
   retryAfterMs: number;
+  delayMs: number;
   limits: Limit[];
   response: Rendered | undefined;
   permit: Lease | undefined;
@@ -159,6 +160,7 @@ export function verdict(body: Reader, flags: number, handle: Handle): Verdict {
   const isCounted = body.u64() !== 0 || isFromMemory;
   body.skip(8);
   const retry = body.milliseconds();
+  const delayMs = decision === 1 && retryKind === 1 ? retry : 0;
   return {
     handle,
     allowed: decision === 1,
@@ -166,7 +168,8 @@ export function verdict(body: Reader, flags: number, handle: Handle): Verdict {
     isCounted,
     policyVersion,
     binding,
-    retryAfterMs: retryKind === 2 ? Infinity : Math.ceil(retry),
+    retryAfterMs: decision === 1 ? 0 : retryKind === 2 ? Infinity : Math.ceil(retry),
+    delayMs,
     limits: flags & Flag.numbers ? numbers(body, handle) : [],
     response: flags & Flag.rendered ? rendered(body, handle) : undefined,
     permit: flags & Flag.permit ? lease(body) : undefined,

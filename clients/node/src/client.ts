@@ -14,6 +14,8 @@ export interface CheckOptions {
   numbers?: boolean | undefined;
   /** Fills `response` in the decision. */
   response?: boolean | undefined;
+  /** Lets a bucket with `delay` allow a check later instead of denying it. See `delayMs`. */
+  canWait?: boolean | undefined;
 }
 
 export interface Decision {
@@ -24,6 +26,8 @@ export interface Decision {
   binding: string | undefined;
   /** 0 if the request is allowed or the wait is not known, `Infinity` if waiting does not help. */
   retryAfterMs: number;
+  /** Wait this long before you start an allowed request. It is 0 without the option `canWait`. */
+  delayMs: number;
   /** The limits that applied. It is empty without the option `numbers`. */
   limits: Limit[];
   /** The policy's status, headers and body, with the option `response`. */
@@ -80,15 +84,16 @@ export class Client {
   }
 
   private decision(verdict: Verdict): Decision {
-    const { allowed, failedOpen, binding, retryAfterMs, limits, response } = verdict;
+    const { allowed, failedOpen, binding, retryAfterMs, delayMs, limits, response } = verdict;
     const permit = verdict.permit && new Permit(this.calls, verdict.permit);
-    const reservation = undefined;
-    return { allowed, failedOpen, binding, retryAfterMs, limits, response, permit, reservation };
+    const held = { permit, reservation: undefined };
+    return { allowed, failedOpen, binding, retryAfterMs, delayMs, limits, response, ...held };
   }
 }
 
 function question(op: number, attributes: Attributes | undefined, options: CheckOptions): Question {
-  const flags = (options.numbers ? Flag.numbers : 0) | (options.response ? Flag.rendered : 0);
+  const form = (options.numbers ? Flag.numbers : 0) | (options.response ? Flag.rendered : 0);
+  const flags = form | (options.canWait ? Flag.canWait : 0);
   return { op, flags, lookup: lookupIn(attributes), costs: options.costs && { ...options.costs } };
 }
 

@@ -2,10 +2,10 @@
 // no deadlines and tries nothing again. Its open socket does not keep the process alive.
 
 import { connect, isIP, type Socket } from "node:net";
-import { connect as connectTls, type ConnectionOptions } from "node:tls";
+import { connect as connectTls, type ConnectionOptions, type TLSSocket } from "node:tls";
 
 import { type Failure, failure } from "./answers";
-import { messageOf } from "./errors";
+import { Code, messageOf } from "./errors";
 import type { Address } from "./settings";
 import { Slots } from "./slots";
 import { HEADER_BYTES, Op, Reader, Writer } from "./wire";
@@ -51,8 +51,12 @@ export class Connection {
         this.close(`damaged answer: ${messageOf(error)}`);
       }
     });
-    this.socket.on("error", (error) => {
-      this.close(messageOf(error));
+    this.socket.on("error", (error: NodeJS.ErrnoException) => {
+      // A server that does not trust this client says so with an alert.
+      const isUntrusted =
+        Boolean((this.socket as Partial<TLSSocket>).authorizationError) ||
+        /^ERR_SSL_.*ALERT/.test(error.code ?? "");
+      this.close(messageOf(error), isUntrusted ? Code.untrusted : undefined);
     });
     this.socket.on("close", () => {
       this.close("the server closed the connection");

@@ -5,7 +5,7 @@
  *
  * - `unavailable`: there was no decision. The call may or may not have been counted.
  * - `invalid`: an attribute or a cost of this call is missing or cannot be used.
- * - `setup`: the server refuses the API, the class or the token, or a right is missing.
+ * - `setup`: the API, the class, the token or a certificate is wrong, or a right is missing.
  */
 export type ErrorKind = "unavailable" | "invalid" | "setup";
 
@@ -24,6 +24,8 @@ export class TollkeeperError extends Error {
 
 /** The codes of SPEC.md, section 7, that the client tells apart. */
 export const Code = {
+  /** The client's own: one side does not trust the certificate of the other. */
+  untrusted: -1,
   unsupportedVersion: 0x0102,
   unsupportedOp: 0x0103,
   tooLarge: 0x0105,

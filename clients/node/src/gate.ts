@@ -6,6 +6,7 @@ import { validateHeaderName, validateHeaderValue } from "node:http";
 import type { Header, Rendered, Verdict } from "./answers";
 import type { Calls } from "./calls";
 import { Client } from "./client";
+import { Delays, TIMER_MS_MAX } from "./delays";
 import { messageOf, TollkeeperError } from "./errors";
 import { type Exchange, onEnd, onStatus } from "./exchange";
 import { Permit } from "./leases";
@@ -13,7 +14,8 @@ import { type ClientOptions, demand } from "./settings";
 import { type Amounts, type Attributes, type Lookup, own } from "./values";
 import { Flag, Op } from "./wire";
 
-const TIMER_MS_MAX = 2 ** 31 - 1;
+/** The most requests that wait for their turn, or have told the server that they can. */
+const DELAYED_MAX = 10_000;
 
 type From<Request, T> = (request: Request) => T | undefined | PromiseLike<T | undefined>;
 
@@ -43,6 +45,8 @@ export class Gate<Request> {
   private readonly ownsClient: boolean;
   private readonly attributes: From<Request, Attributes> | undefined;
   private readonly costs: From<Request, Amounts> | undefined;
+  private readonly delays = new Delays();
+  private delayed = 0;
 
   constructor(
     { attributes, costs, ...rest }: MiddlewareOptions<Request>,
@@ -82,11 +86,21 @@ export class Gate<Request> {
     };
 
     let verdict: Verdict | undefined;
+    let release: (() => void) | undefined;
+    const flags = Flag.rendered | (this.delayed < DELAYED_MAX ? Flag.canWait : 0);
+    this.delayed += 1;
     try {
-      verdict = await this.calls.decide({ op: Op.check, flags: Flag.rendered, lookup, costs });
+      verdict = await this.calls.decide({ op: Op.check, flags, lookup, costs });
+      release = verdict.permit && this.hold(new Permit(this.calls, verdict.permit));
+      if (verdict.delayMs > 0 && !(await this.delays.wait(verdict.delayMs, exchange))) {
+        release?.();
+        return this.sendable(plain(503, [], "Service Unavailable"));
+      }
     } catch (error) {
       if (!(error instanceof TollkeeperError)) throw error;
       if (!error.allowed) return this.refusal(error);
+    } finally {
+      this.delayed -= 1;
     }
     if (verdict?.allowed === false) {
       const { handle, response = plain(handle.deniedStatus, handle.staticHeaders) } = verdict;
@@ -98,7 +112,7 @@ export class Gate<Request> {
     const pass: Pass = {
       allowed: true,
       headers: verdict?.response?.headers ?? [],
-      release: verdict?.permit && this.hold(new Permit(this.calls, verdict.permit)),
+      release,
       report: handle?.countsReports || isNewPolicy ? this.reporter(lookup, costs) : undefined,
     };
     if (exchange) this.attach(pass, exchange);

@@ -62,6 +62,9 @@ export class Nodes {
   private readonly nodes: Node[];
   /** The node of `link`, or the one that was tried last. */
   private current: Node | undefined;
+  /** The nodes that have failed since one was last taken, and a wrong certificate among them. */
+  private readonly failed = new Set<Node>();
+  private distrust: string | undefined;
   private isClosed = false;
   private refreshing: Connection | undefined;
 
@@ -177,7 +180,8 @@ export class Nodes {
       this.current = node;
       this.link = { connection, hello, session };
       this.maxima = hello.maxima;
-      this.refusal = undefined;
+      this.refusal = this.distrust = undefined;
+      this.failed.clear();
       this.events.found();
     };
     connection.send(Op.session, 0, () => undefined, {
@@ -214,9 +218,14 @@ export class Nodes {
     node.isOpening = false;
     if (this.link || this.isClosed) return;
     this.trouble = `${node.address.text}: ${reason}`;
-    if (kindOf(code) === "setup") {
-      this.refusal = this.trouble;
-      this.events.refused(this.refusal);
+    this.failed.add(node);
+    if (code === Code.untrusted) this.distrust = this.trouble;
+    // A wrong certificate of one node counts only if all other nodes fail too.
+    const distrust = this.failed.size === this.nodes.length ? this.distrust : undefined;
+    const refusal = kindOf(code) === "setup" ? this.trouble : distrust;
+    if (refusal !== undefined) {
+      this.refusal = refusal;
+      this.events.refused(refusal);
     }
     this.seek();
   }

@@ -30,6 +30,7 @@ export const Flag = {
   deadline: 0x0004,
   requestId: 0x0008,
   mayForgetId: 0x1000,
+  canWait: 0x2000,
   failedOpen: 0x0200,
   permit: 0x0800,
   reservation: 0x1000,

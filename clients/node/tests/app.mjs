@@ -39,14 +39,23 @@ async function answer(headers) {
   return { status: Number(headers["x-status"] ?? 200), stream };
 }
 
-async function call({ op, attributes, costs, at_least: atLeast, prolong, settle }) {
+async function call({
+  op,
+  attributes,
+  costs,
+  at_least: atLeast,
+  can_wait: canWait,
+  prolong,
+  settle,
+}) {
   try {
-    const decision = await client[op](attributes, { costs, atLeast, numbers: true });
+    const decision = await client[op](attributes, { costs, atLeast, canWait, numbers: true });
     const { allowed, binding = null, limits, reservation, permit } = decision;
     if (op !== "reserve") {
       await permit?.release();
       const remaining = Object.fromEntries(limits.map((limit) => [limit.name, limit.remaining]));
-      return { allowed, binding, retry_after_ms: decision.retryAfterMs, remaining };
+      const times = { retry_after_ms: decision.retryAfterMs, delay_ms: decision.delayMs };
+      return { allowed, binding, ...times, remaining };
     }
     if (prolong) await reservation?.prolong(prolong);
     await (settle ? reservation?.settle(settle) : reservation?.cancel());

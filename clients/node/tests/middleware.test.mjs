@@ -15,6 +15,7 @@ import { tollkeeper as forExpress } from "tollkeeper/express";
 import { tollkeeper as forFastify } from "tollkeeper/fastify";
 import { tollkeeper as forHono } from "tollkeeper/hono";
 
+import { Delays } from "../dist/delays.js";
 import { clientOf, mock, until, vector } from "./mock.mjs";
 
 /** The path of a CHECK whose method is GET. */
@@ -116,4 +117,23 @@ test("hono works without a server of Node, and keeps an escaped backslash", asyn
   assert.equal((await app.request("/a/b")).headers.get("retry-after"), "1");
   assert.deepEqual(server.seen.check.map(pathOf), ["/a/b%5Cc", "/a/b"]);
   assert.equal(server.seen.release.length, 1);
+});
+
+test("delayed requests start in order, also if all of them are overdue", async (t) => {
+  // Node's own timers would run the two of 20 ms one after the other.
+  const delays = new Delays();
+  const started = [];
+  const stall = (ms) => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
+  let now = 0;
+  t.mock.method(performance, "now", () => now);
+  const wait = (name, ms) => delays.wait(ms).then(() => started.push(name));
+  const waits = [wait("second", 25), wait("first", 20)];
+  now = 10;
+  waits.push(wait("third", 20));
+  stall(30);
+  await turn();
+  assert.deepEqual(started, []);
+  now = 30;
+  await Promise.all(waits);
+  assert.deepEqual(started, ["first", "second", "third"]);
 });

@@ -43,7 +43,7 @@ def call(body):
                 reservation.prolong(asked["prolong"])
             reservation.settle(asked["settle"]) if "settle" in asked else reservation.cancel()
             return {"allowed": True, "granted": reservation.granted}
-        answer = getattr(client(), asked["op"])(*subject)
+        answer = getattr(client(), asked["op"])(*subject, can_wait=asked.get("can_wait", False))
     except tollkeeper.Denied:
         return {"allowed": False, "granted": {}}
     except tollkeeper.Unavailable:
@@ -54,6 +54,7 @@ def call(body):
         "allowed": answer.allowed,
         "binding": answer.binding_limit,
         "retry_after_ms": round(answer.retry_after * 1000),
+        "delay_ms": round(answer.delay * 1000),
         "remaining": {name: numbers.remaining for name, numbers in answer.limits.items()},
     }
 

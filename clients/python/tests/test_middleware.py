@@ -12,7 +12,7 @@ from tollkeeper import ASGIMiddleware, BadAnswer, WSGIMiddleware
 from tollkeeper.answers import Reader
 from tollkeeper.asgi import READ_AHEAD_BYTES_MAX
 from tollkeeper.gate import Verdict
-from tollkeeper.requests import CHECK, HEADER, HELLO, PREPARE, RELEASE, REPORT
+from tollkeeper.requests import CAN_WAIT, CHECK, HEADER, HELLO, PREPARE, RELEASE, REPORT
 
 from .mock import PATIENCE, Mock, until, with_permit
 from .test_vectors import MEDIA, vector
@@ -41,6 +41,26 @@ class Middleware(unittest.IsolatedAsyncioTestCase):
 
     def answer(self, frame):
         self.mock.script[CHECK] = lambda *_: frame
+
+    async def test_a_wsgi_request_can_wait_only_while_there_is_a_thread_for_it(self):
+        def flags(threads, **settings):
+            def app(environ, start_response):
+                return []
+
+            middleware = WSGIMiddleware(app, **self.settings, **settings)
+            for _ in range(2):
+                middleware({"REQUEST_METHOD": "GET", "wsgi.multithread": threads}, None)
+            return bool(HEADER.unpack_from(self.mock.seen[CHECK][-1])[2] & CAN_WAIT)
+
+        for threads, max_delayed, expected in (
+            (True, None, True),
+            (False, None, False),
+            (False, 1, True),
+            (True, 0, False),
+        ):
+            self.assertEqual(await asyncio.to_thread(flags, threads, max_delayed=max_delayed), expected)
+        with self.assertRaisesRegex(ValueError, "max_delayed"):
+            WSGIMiddleware(None, "media", max_delayed=-1)
 
     def count_reports(self):
         """Has the API count reports, with `status` in place of its last attribute."""

@@ -91,6 +91,14 @@ class Refused(Error):
         super().__init__(f"{getattr(self.code, 'name', code)}: {reader.text()}")
 
 
+class Untrusted(Refused):
+    """One side does not trust the certificate of the other. Only a client with `fail_fast` raises this."""
+
+    def __init__(self, why: Exception) -> None:
+        self.code = Code.UNAUTHENTICATED
+        Error.__init__(self, f"a certificate is not trusted: {why}")
+
+
 @functools.lru_cache
 def _layout(form: str) -> struct.Struct:
     return struct.Struct(f"<{form}")
@@ -228,6 +236,7 @@ class Answer:
     reservation: Lease | None = None
     granted: dict[str, int] = field(default_factory=dict)
     from_memory: bool = False  # A node of a cluster allowed it before the log had it.
+    delay: float = 0.0  # With `can_wait`: the wait until an allowed request may start.
 
     def __bool__(self) -> bool:
         return self.allowed
@@ -250,6 +259,8 @@ class Answer:
             response=Response(200 if allowed else 429),
             from_memory=position == MEMORY_POSITION,
         )
+        if allowed and retry == Retry.AFTER:
+            answer.delay, answer.retry, answer.retry_after = answer.retry_after, Retry.NONE, 0.0
         if reader.flags & NUMBERS:
             _wall_time, count = reader.take("QH")
             for _ in range(count):

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
 from .client import AsyncClient
-from .gate import Gate, HeldPermit, Servers, Tls, Verdict, WhenUnavailable, merge
+from .gate import DELAYED_MAX, Gate, HeldPermit, Servers, Tls, Verdict, WhenUnavailable, merge
 from .incoming import HTTPRequest
 from .requests import Amounts, Attributes
 
@@ -77,16 +78,35 @@ class ASGIMiddleware:
             merge(attributes, await _result(self._attributes(request)))
         costs = dict(await _result(self._costs(request)) or {}) if self._costs else {}
         client = self._client()
-        verdict = await self._gate.check(client, attributes, costs)
-        if not verdict.passes:
-            return await _refuse(scope, receive, send, verdict)
-        if verdict.permit or verdict.wants_report:
-            return await self._follow(scope, receive, send, client, verdict, attributes, costs)
+        permit: HeldPermit | None = None
+        inbox: _Inbox | None = None
+        can_wait = self._gate.places.take(DELAYED_MAX)
+        try:
+            try:
+                verdict = await self._gate.check(client, attributes, costs, can_wait=can_wait)
+                permit = HeldPermit(client, verdict.permit) if verdict.permit else None
+                if permit or verdict.due_at:
+                    inbox = _Inbox(scope, receive, permit.release if permit else lambda: None)
+                    receive = inbox.receive
+                    if verdict.due_at and not await inbox.stays_until(verdict.due_at):
+                        return
+            finally:
+                if can_wait:
+                    self._gate.places.free()
+            if not verdict.passes:
+                return await _refuse(scope, receive, send, verdict)
+            if permit or verdict.wants_report:
+                return await self._follow(scope, receive, send, client, verdict, permit, attributes, costs)
 
-        def send_with_headers(message: Message) -> Awaitable[None]:
-            return send(_with_headers(message, verdict))
+            def send_with_headers(message: Message) -> Awaitable[None]:
+                return send(_with_headers(message, verdict))
 
-        await self.app(scope, receive, send_with_headers)
+            await self.app(scope, receive, send_with_headers)
+        finally:
+            if permit:
+                permit.release()
+            if inbox:
+                inbox.close()
 
     async def _follow(
         self,
@@ -95,6 +115,7 @@ class ASGIMiddleware:
         send: Send,
         client: AsyncClient,
         verdict: Verdict,
+        permit: HeldPermit | None,
         attributes: Attributes,
         costs: Amounts,
     ) -> None:
@@ -116,18 +137,15 @@ class ASGIMiddleware:
             if permit and (kind == "websocket.close" or (kind in _BODIES and not message.get("more_body"))):
                 permit.release()
 
-        permit = verdict.permit and HeldPermit(client, verdict.permit)
-        inbox = permit and _Inbox(scope, receive, permit.release)
         try:
-            await self.app(scope, inbox.receive if inbox else receive, send_and_follow)
+            await self.app(scope, receive, send_and_follow)
         except asyncio.CancelledError:
             verdict.is_decided = False
             await report(499)
             raise
         finally:
-            if permit and inbox:
+            if permit:
                 permit.release()
-                inbox.close()
             await report(500)
 
     async def _lifespan(self, scope: Message, receive: Receive, send: Send) -> None:
@@ -182,6 +200,12 @@ class _Inbox:
         if self._bytes < READ_AHEAD_BYTES_MAX:
             self._has_room.set()
         return message
+
+    async def stays_until(self, due_at: float) -> bool:
+        """Waits, and returns False as soon as the caller has left. A timer can fire early, so the clock decides."""
+        while not self._reading.done() and (left := due_at - time.monotonic()) > 0:
+            await asyncio.wait([self._reading], timeout=left)
+        return not self._reading.done()
 
     def close(self) -> None:
         self._reading.cancel()

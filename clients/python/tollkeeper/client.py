@@ -29,10 +29,22 @@ from .answers import (
     Receipt,
     Refused,
     State,
+    Untrusted,
 )
-from .connection import Connection, background
+from .connection import Connection, background, is_untrusted
 from .log import UNDECIDED, Log
-from .requests import CHECK, CHECK_INLINE, MAY_FORGET_ID, RESERVE, Amounts, Attributes, Inline, Request, RequestId
+from .requests import (
+    CAN_WAIT,
+    CHECK,
+    CHECK_INLINE,
+    MAY_FORGET_ID,
+    RESERVE,
+    Amounts,
+    Attributes,
+    Inline,
+    Request,
+    RequestId,
+)
 
 WAITING_MAX = 10_000
 # One connection takes requests. The others only wait for late answers.
@@ -165,13 +177,18 @@ class AsyncClient:
             await asyncio.gather(*self._chores.values(), asyncio.sleep(0), return_exceptions=True)
         _close_all(self._connections)
 
-    async def check(self, api: str, attributes: Attributes, costs: Amounts = {}) -> Answer:
-        """Charges all limits that apply, or none. `requests` costs 1 by default, other meters 0."""
-        return await self._ask(api, lambda handle: requests.check(handle, attributes, costs, DETAILS))
+    async def check(self, api: str, attributes: Attributes, costs: Amounts = {}, *, can_wait: bool = False) -> Answer:
+        """Charges all limits that apply, or none. `requests` costs 1 by default, other meters 0.
 
-    async def peek(self, api: str, attributes: Attributes, costs: Amounts = {}) -> Answer:
+        With `can_wait`, the request may be allowed for later. Wait for the answer's `delay` then.
+        """
+        flags = DETAILS | (CAN_WAIT if can_wait else 0)
+        return await self._ask(api, lambda handle: requests.check(handle, attributes, costs, flags))
+
+    async def peek(self, api: str, attributes: Attributes, costs: Amounts = {}, *, can_wait: bool = False) -> Answer:
         """Returns the decision that a check would get, and charges nothing."""
-        return await self._ask(api, lambda handle: requests.peek(handle, attributes, costs, DETAILS))
+        flags = DETAILS | (CAN_WAIT if can_wait else 0)
+        return await self._ask(api, lambda handle: requests.peek(handle, attributes, costs, flags))
 
     async def check_inline(self, *limits: Inline) -> Answer:
         """Checks limits that are not in the policy."""
@@ -290,6 +307,7 @@ class AsyncClient:
     async def _retry(self, request: Request[T], tries: _Tries, api: str | None) -> T:
         problem, failures = "no answer came", 0
         failed_open: list[T] = []
+        untrusted: Untrusted | None = None
         while (now := time.monotonic()) < tries.ends_at:
             if self._down and not tries.is_patient:
                 raise self._why_down()
@@ -307,6 +325,8 @@ class AsyncClient:
                 problem, failed_open = "the nodes have no quorum", [answer.args[0]]
             except OSError as error:
                 problem = str(error) or problem
+                if self._fail_fast and is_untrusted(error):
+                    untrusted = Untrusted(error)
                 # A single server that answers other requests is only slow, and there is no better one.
                 if connection and (self._nodes > 1 or connection.heard_at < now or isinstance(error, BadAnswer)):
                     connection.retire()
@@ -331,6 +351,10 @@ class AsyncClient:
                     raise
             failures += 1
             if failures >= self._nodes:
+                # A wrong certificate of one node counts only if all other nodes fail too.
+                if untrusted:
+                    self._go_down(untrusted)
+                    raise untrusted
                 await asyncio.sleep(min(RETRY_PAUSE, tries.ends_at - time.monotonic()))
         else:
             if self._answered_at < tries.ends_at - self._timeout:
@@ -466,6 +490,8 @@ class AsyncClient:
         if not self._connection or not self._connection.takes_requests:
             error = await self._chore("connect", self._connect)
         error = error or await self._chore("session", self._open_session)
+        if is_untrusted(error):
+            error = Untrusted(error)
         code = error.code if isinstance(error, Refused) else None
         # A principal that may only peek gets no session, but the server is there.
         if not error or code == Code.FORBIDDEN:

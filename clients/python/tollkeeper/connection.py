@@ -10,7 +10,7 @@ import os
 import ssl
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar, cast
+from typing import Any, TypeGuard, TypeVar, cast
 
 from .answers import BadAnswer, Reader, Refused
 from .requests import ANSWER, ERROR, GOAWAY, HEADER, Request, RequestId, hello
@@ -34,6 +34,12 @@ def certificates(directory: str) -> ssl.SSLContext:
     return context
 
 
+def is_untrusted(error: Exception | None) -> TypeGuard[ssl.SSLError]:
+    """Whether this side has refused the server's certificate, or the server has sent an alert."""
+    is_alert = isinstance(error, ssl.SSLError) and "ALERT" in (getattr(error, "reason", None) or "")
+    return is_alert or isinstance(error, ssl.SSLCertVerificationError)
+
+
 def background(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Starts a task that ends quietly if the program leaves its event loop without closing the client."""
     task = asyncio.create_task(work)
@@ -48,6 +54,7 @@ class Connection(asyncio.Protocol):
         self.takes_requests = True
         self.is_closed = False
         self.heard_at = 0.0
+        self._lost_by: Exception | None = None
         self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
         self._call_ids = itertools.count(1)
         self._waiting: dict[int, tuple[asyncio.Future[bytes], float, Late | None]] = {}
@@ -66,8 +73,11 @@ class Connection(asyncio.Protocol):
         _, connection = await asyncio.get_running_loop().create_connection(Connection, *address, ssl=tls)
         try:
             await connection.call(hello("tollkeeper-python", token))
-        except BaseException:
+        except BaseException as error:
             connection.close()
+            # With TLS 1.3, a server refuses the client's certificate only after the handshake.
+            if isinstance(error, ConnectionError) and isinstance(connection._lost_by, ssl.SSLError):
+                raise connection._lost_by from None
             raise
         return connection
 
@@ -133,6 +143,7 @@ class Connection(asyncio.Protocol):
         self._watch.add_done_callback(lambda _: self.close())
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._lost_by = exc
         self.close(str(exc or "the server closed it"))
 
     def data_received(self, data: bytes) -> None:

@@ -8,6 +8,8 @@ import math
 import os
 import re
 import ssl
+import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -19,6 +21,7 @@ from .answers import (
     NUMBERS,
     PERMIT,
     RENDERED,
+    SECOND,
     BadAnswer,
     Code,
     Error,
@@ -30,12 +33,14 @@ from .answers import (
 from .client import AsyncClient, Unavailable
 from .connection import certificates
 from .log import UNDECIDED, Log
-from .requests import Amounts, Attributes, Request
+from .requests import CAN_WAIT, Amounts, Attributes, Request
 
 NAME_BYTES_MAX, TOKEN_BYTES_MAX = 64, 2048
 RENEW_PAUSE_MIN, RENEW_PAUSE_MAX = 0.001, 3600.0
 # Seconds between two looks at a caller who can leave without an event.
 WATCH_PAUSE = 0.05
+# The most requests that wait for their turn, or have told the server that they can. Under WSGI each takes a thread.
+DELAYED_MAX, DELAYED_THREADS_MAX = 10_000, 64
 
 Fields = list[tuple[bytes, bytes]]
 Servers = str | Sequence[str]
@@ -58,6 +63,7 @@ class Verdict:
     permit: Lease | None = None
     is_decided: bool = False  # By the server's limits.
     wants_report: bool = False
+    due_at: float | None = None  # When a delayed request may start, by `time.monotonic`.
 
     @staticmethod
     def refusal(status: int, headers: Fields, content_type: bytes, body: bytes) -> Verdict:
@@ -84,6 +90,8 @@ class Verdict:
             body = b"" if length == NO_BODY else reader.raw(length)
         if terse[0] == 1:
             verdict = Verdict(True, headers, wants_report=handle.counts_reports)
+            if terse[1] == 1:
+                verdict.due_at = time.monotonic() + int.from_bytes(terse[32:], "little") / SECOND
         elif 200 <= status <= 599:
             verdict = Verdict.refusal(status, headers, content_type, body)
         else:
@@ -92,6 +100,23 @@ class Verdict:
         if reader.flags & PERMIT:
             verdict.permit = Lease(reader.raw(16), reader.seconds())
         return verdict
+
+
+class Places:
+    """Counts the requests that may be delayed. Threads share it."""
+
+    def __init__(self) -> None:
+        self._taken, self._lock = 0, threading.Lock()
+
+    def take(self, maximum: int) -> bool:
+        with self._lock:
+            has_room = self._taken < maximum
+            self._taken += has_room
+        return has_room
+
+    def free(self) -> None:
+        with self._lock:
+            self._taken -= 1
 
 
 class Gate:
@@ -127,6 +152,7 @@ class Gate:
         self._tls = tls if tls is None or isinstance(tls, ssl.SSLContext) else certificates(os.fspath(tls))
         self._timeout, self._token, self._log = timeout, token, Log(log)
         self._handles: dict[str, Handle] = {}
+        self.places = Places()
         addresses = self.new_client()._addresses
         for _ in self._servers.split(","):
             host, port = next(addresses)
@@ -138,10 +164,12 @@ class Gate:
         client._handles, client._log = self._handles, self._log
         return client
 
-    async def check(self, client: AsyncClient, attributes: Attributes, costs: Amounts) -> Verdict:
+    async def check(self, client: AsyncClient, attributes: Attributes, costs: Amounts, *, can_wait: bool) -> Verdict:
+        flags = RENDERED | (CAN_WAIT if can_wait else 0)
+
         def request(handle: Handle) -> Request[Verdict]:
             head, tail = requests.check_body(handle, attributes, costs)
-            return Request(requests.CHECK, lambda reader: Verdict.read(reader, handle), head, tail, RENDERED)
+            return Request(requests.CHECK, lambda reader: Verdict.read(reader, handle), head, tail, flags)
 
         try:
             verdict = await client._perform(self.api, request)
@@ -216,6 +244,11 @@ class HeldPermit:
                 self._timer = self._loop.call_at(next_at, self._renew)
 
         self._client._spawn(renew())
+
+
+def abandoned() -> Verdict:
+    """For a caller who left while it waited. It may have closed only its sending side, and still read."""
+    return _plain(503, None, "Service Unavailable")
 
 
 def merge(attributes: dict[str, Any], given: Attributes | None) -> None:

@@ -7,13 +7,26 @@ import inspect
 import logging
 import os
 import select
+import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from http.client import responses
 from typing import Any
 
 from .blocking import LoopThread
-from .gate import Fields, Gate, HeldPermit, Servers, Tls, Verdict, WhenUnavailable, merge
+from .gate import (
+    DELAYED_THREADS_MAX,
+    WATCH_PAUSE,
+    Fields,
+    Gate,
+    HeldPermit,
+    Servers,
+    Tls,
+    Verdict,
+    WhenUnavailable,
+    abandoned,
+    merge,
+)
 from .incoming import HTTPRequest, wsgi_bytes
 from .requests import Amounts, Attributes
 
@@ -39,7 +52,11 @@ class WSGIMiddleware:
         tls: Tls = None,
         when_unavailable: WhenUnavailable = "allow",
         log: logging.Logger | None = None,
+        max_delayed: int | None = None,
     ) -> None:
+        if max_delayed is not None and (type(max_delayed) is not int or max_delayed < 0):
+            raise ValueError(f"`max_delayed` must be a whole number from 0, but is {max_delayed!r}")
+        self._max_delayed = max_delayed
         functions = {"attributes": attributes, "costs": costs}
         for name, function in functions.items():
             if inspect.iscoroutinefunction(function):
@@ -58,7 +75,7 @@ class WSGIMiddleware:
         thread = self._thread()
 
         async def check() -> tuple[Verdict, HeldPermit | None]:
-            verdict = await self._gate.check(thread.client, attributes, costs)
+            verdict = await self._gate.check(thread.client, attributes, costs, can_wait=can_wait)
             return verdict, HeldPermit(thread.client, verdict.permit, _watcher(environ)) if verdict.permit else None
 
         async def report(status: int) -> None:
@@ -67,7 +84,20 @@ class WSGIMiddleware:
             if verdict.is_decided:
                 await reporting
 
-        verdict, permit = thread.run(check())
+        # Without threads, one caller that waits would stop all others.
+        usual_max = DELAYED_THREADS_MAX if environ.get("wsgi.multithread") else 0
+        can_wait = self._gate.places.take(usual_max if self._max_delayed is None else self._max_delayed)
+        permit, has_turn = None, False
+        try:
+            verdict, permit = thread.run(check())
+            has_turn = not verdict.due_at or _stays_until(verdict.due_at, _watcher(environ))
+        finally:
+            if can_wait:
+                self._gate.places.free()
+            if permit and not has_turn:
+                thread.call_soon(permit.release)
+        if not has_turn:
+            verdict = abandoned()
         if not verdict.passes:
             start_response(f"{verdict.status} {responses.get(verdict.status, 'Denied')}", _text(verdict.headers))
             return [b"" if request.method == "HEAD" else verdict.body]
@@ -159,6 +189,15 @@ class _Response:
 
 def _text(fields: Fields) -> list[tuple[str, str]]:
     return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in fields]
+
+
+def _stays_until(due_at: float, has_left: Callable[[], bool] | None) -> bool:
+    """Blocks, and returns False as soon as the caller has left."""
+    while not (has_left and has_left()):
+        if (left := due_at - time.monotonic()) <= 0:
+            return True
+        time.sleep(min(left, WATCH_PAUSE))
+    return False
 
 
 def _watcher(environ: Environ) -> Callable[[], bool] | None:

@@ -8,14 +8,14 @@ from stage import new_user, scenario
 def a_check_charges_and_a_peek_does_not(stage):
     server, app = stage.usual()
     user = new_user()
-    allowed = {"allowed": True, "binding": "three", "retry_after_ms": 0}
+    allowed = {"allowed": True, "binding": "three", "retry_after_ms": 0, "delay_ms": 0}
     equal(app.call("peek", "/three", user), allowed | {"remaining": {"three": 3}})
     equal(app.call("check", "/three", user), allowed | {"remaining": {"three": 2}})
     equal(app.call("check", "/three", user, costs={"requests": 2}), allowed | {"remaining": {"three": 0}})
     for op in ("peek", "check"):
         denied = app.call(op, "/three", user)
         assert 600_000_000 < denied.pop("retry_after_ms") <= 604_800_000
-        equal(denied, {"allowed": False, "binding": "three", "remaining": {"three": 0}})
+        equal(denied, {"allowed": False, "binding": "three", "delay_ms": 0, "remaining": {"three": 0}})
     equal(app.call("check", "/tokens", user, costs={"tokens": 7})["remaining"], {"tokens": 993, "calls": 9999})
     equal(app.call("check", "/unlimited", user), allowed | {"binding": None, "remaining": {}})
     equal(server.used("three", user), 3)

@@ -1,5 +1,7 @@
 """Settings, TLS, tokens, and policies that change."""
 
+import shutil
+
 from caller import Caller, equal, together
 from stage import POLICY, App, Port, Server, new_user, scenario
 
@@ -77,10 +79,9 @@ def tls_server(stage, host):
 
 def does_not_trust(server, app):
     user = new_user()
-    response = app.ask("GET /three", user)
-    assert response.status in (500, 503) and not response.from_app, response
+    app.ask("GET /three", user).refused(500)
     equal(server.used("three", user), 0)
-    app.until_warned()
+    is_refused(app)
 
 
 @scenario(client_only=True)
@@ -90,16 +91,23 @@ def a_certificate_names_the_client(stage):
     app, user = stage.app(server, certs=stage.directory / "gateway"), new_user()
     together(20, lambda _: app.ask("GET /hundred", user).has(200, {"X-Limit": "hundred"}))
     equal(server.used("hundred", user), 20)
-    # This client has a certificate that the server takes, but trusts another CA.
+    # This client trusts the server, but has its certificate from another CA.
     stage.command("cert", "ca", "--ca", "other")
+    stage.command("cert", "client", "stranger", "--ca", "other")
+    shutil.copy(stage.directory / "gateway/ca.crt", stage.directory / "stranger")
+    does_not_trust(server, stage.app(server, certs=stage.directory / "stranger"))
+    # This client has a certificate that the server takes, but trusts another CA.
     (stage.directory / "other/ca.crt").replace(stage.directory / "gateway/ca.crt")
-    does_not_trust(server, stage.app(server, certs=stage.directory / "gateway", timeout_ms=1000, when_unavailable="deny"))
+    does_not_trust(server, stage.app(server, certs=stage.directory / "gateway"))
 
 
 @scenario(client_only=True)
 def a_certificate_for_another_host_is_not_trusted(stage):
     server = tls_server(stage, "127.0.0.2")
-    does_not_trust(server, stage.app(server, certs=stage.directory / "gateway", timeout_ms=1000, when_unavailable="deny"))
+    does_not_trust(server, stage.app(server, certs=stage.directory / "gateway"))
+    # That is no reason to refuse requests while another node is trusted.
+    trusted = Server(stage, flags=server.flags).start()
+    stage.app(server, trusted, certs=stage.directory / "gateway").ask("GET /three", new_user()).passed(2)
 
 
 BEFORE = """schema = 1

@@ -84,6 +84,7 @@ func answer(w http.ResponseWriter, r *http.Request) {
 }
 
 type order struct {
+	CanWait                bool `json:"can_wait"`
 	Op                     string
 	Attributes             tollkeeper.Attributes
 	Costs, Prolong, Settle tollkeeper.Costs
@@ -115,12 +116,17 @@ func check(ctx context.Context, client *tollkeeper.Client, o order) (map[string]
 	if o.Op == "peek" {
 		ask = client.Peek
 	}
-	d, err := ask(ctx, o.Attributes, o.Costs)
+	var options []tollkeeper.Option
+	if o.CanWait {
+		options = append(options, tollkeeper.CanWait)
+	}
+	d, err := ask(ctx, o.Attributes, o.Costs, options...)
 	remaining := map[string]int64{}
 	for name, limit := range d.Limits {
 		remaining[name] = limit.Remaining
 	}
 	result := map[string]any{"allowed": d.Allowed, "binding": nil, "retry_after_ms": d.RetryAfter.Milliseconds(), "remaining": remaining}
+	result["delay_ms"] = d.Delay.Milliseconds()
 	if d.Binding != "" {
 		result["binding"] = d.Binding
 	}

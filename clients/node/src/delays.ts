@@ -1,0 +1,46 @@
+// Lets delayed requests wait for their turn. They share one timer, because Node's timers keep no
+// order among each other when several are overdue.
+
+import { type Exchange, onEnd } from "./exchange";
+
+export const TIMER_MS_MAX = 2 ** 31 - 1;
+
+interface Waiter {
+  dueAt: number;
+  resolve: (hasTurn: boolean) => void;
+}
+
+export class Delays {
+  /** The earliest is first. */
+  private readonly waiters: Waiter[] = [];
+  private timer: NodeJS.Timeout | undefined;
+
+  /** Gives true after `delayMs`, or false as soon as the caller has left. */
+  wait(delayMs: number, exchange: Exchange | undefined): Promise<boolean> {
+    return new Promise((resolve) => {
+      const waiter = { dueAt: performance.now() + delayMs, resolve };
+      let at = this.waiters.length;
+      while ((this.waiters[at - 1]?.dueAt ?? -Infinity) > waiter.dueAt) at -= 1;
+      this.waiters.splice(at, 0, waiter);
+      if (at === 0) this.wake();
+      if (!exchange) return;
+      onEnd(exchange, () => {
+        const place = this.waiters.indexOf(waiter);
+        if (place < 0) return;
+        this.waiters.splice(place, 1);
+        resolve(false);
+        if (place === 0) this.wake();
+      });
+    });
+  }
+
+  /** Starts the requests that are due. A timer can fire early, so the clock decides. */
+  private readonly wake = (): void => {
+    clearTimeout(this.timer);
+    const now = performance.now();
+    while ((this.waiters[0]?.dueAt ?? Infinity) <= now) this.waiters.shift()?.resolve(true);
+    const next = this.waiters[0];
+    if (!next) return;
+    this.timer = setTimeout(this.wake, Math.min(Math.ceil(next.dueAt - now), TIMER_MS_MAX));
+  };
+}
