@@ -3,6 +3,7 @@
 import time
 
 from caller import equal, together, until
+from proxy import CHECK, Proxy
 from stage import FrozenServer, new_user, scenario
 
 STEP = 0.25
@@ -29,6 +30,17 @@ def requests_wait_for_their_turn_and_are_denied_beyond_the_delay(stage):
     equal(sorted(response.status for response, _ in ends), [200] * 4 + [429] * 2)
     waits = sorted(seconds for response, seconds in ends if response.from_app and "x-remaining" in response.headers)
     assert len(waits) == 4 and all(seconds >= turn * STEP for turn, seconds in enumerate(waits)), waits
+
+
+@scenario(client_only=True)
+def a_request_whose_answer_is_lost_takes_one_turn_and_waits_for_it(stage):
+    proxy = Proxy(FrozenServer(stage, POLICY).start())
+    app, user = stage.app(proxy), new_user()
+    app.ask("GET /paced", user).passed(0)
+    cut, began = proxy.spoil_next(CHECK), time.monotonic()
+    app.ask("GET /paced", user).passed(0)
+    assert cut.is_set() and time.monotonic() - began >= STEP
+    equal(app.call("peek", "/paced", user, can_wait=True)["delay_ms"], 500)
 
 
 @scenario(client_only=True)

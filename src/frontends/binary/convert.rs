@@ -169,7 +169,8 @@ pub(super) fn terse(
 ) -> Terse {
     let binding = decision.binding;
     let wait = match (decision.verdict, binding.and_then(|binding| readings.get(binding))) {
-        (Verdict::Allow, _) => status::Retry::None,
+        (Verdict::Allow, _) if decision.delay == Nanos::ZERO => status::Retry::None,
+        (Verdict::Allow, _) => status::Retry::After(decision.delay.get()),
         (Verdict::Deny, Some(reading)) => retry(reading.retry()),
         // A rule of the policy has denied the request, and will deny it again.
         (Verdict::Deny, None) => status::Retry::Never,

@@ -167,6 +167,10 @@ impl Session {
                 if message.flags.contains(Flags::MAY_FORGET_ID) {
                     requests.may_forget_id(at);
                 }
+                if message.flags.contains(Flags::CAN_WAIT) {
+                    // The client waits, so only the policy bounds the delay.
+                    requests.set_patience(at, Nanos::new(u64::MAX));
+                }
                 at
             }
             Request::CheckInline(ref check) => {

@@ -4,6 +4,8 @@
 pub(crate) mod fuzz;
 
 #[cfg(test)]
+mod delays;
+#[cfg(test)]
 mod plain;
 #[cfg(test)]
 mod reservations;

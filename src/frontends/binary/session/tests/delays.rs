@@ -1,0 +1,52 @@
+//! The flag CAN_WAIT, from frames to frames.
+
+use super::*;
+
+const SECOND: u64 = 1_000_000_000;
+const POLICY: &str = "schema = 1\n[api.shop]\nclass.all = ['GET *']\n\
+    limit.team = { on = 'all', per = ['team'], bucket = '1/second burst 1', delay = '2s' }\n";
+
+#[test]
+fn only_a_check_that_can_wait_is_delayed() {
+    for is_clustered in [false, true] {
+        let service = service_with(POLICY, 1000);
+        let _log = is_clustered.then(|| Log::decides_for(&service));
+        let mut client = TestClient::new(&service);
+        client.send(&hello());
+        let (session, loaded) = (open_session(&mut client), service.policy.load());
+        let handle = loaded.policy.handle_of("shop", Some("all")).unwrap();
+        let values = [Some(&b"t"[..])];
+        let mut ask = |intent, hints: Flags, sequence: Option<u64>| {
+            let check = Check {
+                intent,
+                form: Form::TERSE,
+                tied: false,
+                no_forward: false,
+                id: sequence.map(|sequence| RequestId { session, sequence }),
+                handle: handle.number(),
+                layout: handle.layout(),
+                deadline_nanos: None,
+                costs: List::EMPTY,
+                values: Sparse::from(&values[..]),
+            };
+            let (mut bytes, before) = (Vec::new(), client.out.len());
+            check.encode(Envelope::Call(9), &mut bytes).unwrap();
+            hints.set_in(&mut bytes);
+            client.send(&bytes);
+            let (frame, _) = next_frame(&client.out[before..], ANSWER_BYTES_MAX).unwrap().unwrap();
+            let Ok(Response::Check(answer)) = Response::decode(&frame.message()) else { panic!() };
+            (answer.terse.decision, answer.terse.retry)
+        };
+        let (waits, plain) = (Flags::CAN_WAIT, Flags::default());
+        let after = |decision, seconds| (decision, Retry::After(seconds * SECOND));
+        assert_eq!(ask(Intent::Charge, waits, None), (Decision::Allow, Retry::None));
+        assert_eq!(ask(Intent::Charge, plain, None), after(Decision::Deny, 1));
+        assert_eq!(ask(Intent::Peek, plain, None), after(Decision::Deny, 1));
+        assert_eq!(ask(Intent::Peek, waits, None), after(Decision::Allow, 1));
+        assert_eq!(ask(Intent::Charge, waits, Some(1)), after(Decision::Allow, 1));
+        // A second try takes no further turn, and must still wait.
+        assert_eq!(ask(Intent::Charge, waits, Some(1)), after(Decision::Allow, 1));
+        assert_eq!(ask(Intent::Charge, waits, None), after(Decision::Allow, 2));
+        assert_eq!(ask(Intent::Charge, waits, None), after(Decision::Deny, 1));
+    }
+}
