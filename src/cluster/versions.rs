@@ -6,8 +6,9 @@
 //! nodes can read the log for as long as one of them is a member.
 
 use crate::disk::decode_change;
-use crate::engine::charge::{Amend, ChargeOn};
+use crate::engine::charge::{Amend, Charge, ChargeOn};
 use crate::engine::group::{Command, Group};
+use crate::engine::quota::Quota;
 use crate::policy::{OperatorChange, Rights};
 
 /// What is new in one version.
@@ -24,7 +25,7 @@ struct Version {
     /// Whether a command needs this version.
     command: fn(&Command) -> bool,
     /// Whether a charge needs this version.
-    charge: fn(ChargeOn) -> bool,
+    charge: fn(&Charge) -> bool,
 }
 
 const FIRST: Version = Version {
@@ -55,7 +56,7 @@ const VERSIONS: &[Version] = &[
             Command::Amend { amend, .. } => matches!(amend, Amend::Refund { .. }),
             _ => matches!(command, Command::Call { .. } | Command::Reservation { .. }),
         },
-        charge: |on| on == ChargeOn::Debt,
+        charge: |charge| charge.on == ChargeOn::Debt,
         ..FIRST
     },
     Version { rules: 5, protocol: 6, language: Some((4, 0x20)), ..FIRST },
@@ -63,14 +64,14 @@ const VERSIONS: &[Version] = &[
         rules: 6,
         protocol: 7,
         language: Some((5, 0x10)),
-        change: |change| is_batch(change) || gives_scripts(change),
+        change: |change| is_batch(change) || gives_scripts(change) || has_long_period(change),
         command: |command| {
             matches!(
                 command,
                 Command::Holder { .. } | Command::Evaluate { .. } | Command::Effects { .. }
             )
         },
-        charge: |on| matches!(on, ChargeOn::Turn(_)),
+        charge: |charge| matches!(charge.on, ChargeOn::Turn(_)) || is_long(&charge.quota),
     },
 ];
 
@@ -101,6 +102,23 @@ fn gives_scripts(change: &[u8]) -> bool {
     change.starts_with(&[2, 6, 0])
         && matches!(decode_change(&change[1..]), Ok(OperatorChange::PutPrincipal(principal))
             if principal.rights.written().contains(Rights::SCRIPTS))
+}
+
+/// Whether a quota is for a calendar quarter or year.
+fn is_long(quota: &Quota) -> bool {
+    matches!(quota, Quota::Calendar(calendar) if calendar.period().is_long())
+}
+
+/// Whether an encoded change sets an override or a counter for a calendar quarter or year.
+fn has_long_period(change: &[u8]) -> bool {
+    let [2, 1 | 5, 0, ..] = change else { return false };
+    match decode_change(&change[1..]) {
+        Ok(OperatorChange::SetOverride(record)) => {
+            record.quota.is_some_and(|text| text.contains("quarter") || text.contains("year"))
+        }
+        Ok(OperatorChange::SetCounters(set)) => set.counters.iter().any(|of| is_long(&of.quota)),
+        _ => false,
+    }
 }
 
 /// The last rules that have nothing new for groups. The mark of a group counts from here.
@@ -138,13 +156,15 @@ pub fn kind_of_change(first: u8) -> u8 {
 pub(super) fn mark_of(group: &Group) -> u8 {
     // Most groups have only plain checks, which every version knows.
     if group.commands.iter().all(|command| matches!(command, Command::Check { .. }))
-        && group.charges.iter().all(|charge| charge.on == ChargeOn::Allow)
+        && group
+            .charges
+            .iter()
+            .all(|charge| charge.on == ChargeOn::Allow && !is_long(&charge.quota))
     {
         return 0;
     }
     let rules = newest(|version| {
-        group.commands.iter().any(version.command)
-            || group.charges.iter().any(|charge| (version.charge)(charge.on))
+        group.commands.iter().any(version.command) || group.charges.iter().any(version.charge)
     });
     rules.saturating_sub(UNMARKED_RULES)
 }
@@ -158,7 +178,11 @@ pub(super) fn rules_of_mark(mark: u8) -> u8 {
 mod tests {
     use super::*;
     use crate::disk::encode_change;
-    use crate::policy::Principal;
+    use crate::engine::charge::LimitId;
+    use crate::engine::key::Key;
+    use crate::engine::kinds::{Boundaries, Period};
+    use crate::engine::time::{Now, Timestamp, UtcTime};
+    use crate::policy::{OverrideRecord, Principal, SetCounter, SetCounters};
 
     #[test]
     fn each_version_follows_the_one_before() {
@@ -180,6 +204,35 @@ mod tests {
         };
         let rights = ["all", "admin,scripts", "check,inline", "scripts", "check,inline,scripts"];
         assert_eq!(rights.map(rules), [1, 1, 1, 6, 6]);
+    }
+
+    #[test]
+    fn quarters_and_years_need_new_rules() {
+        let rules = |change| rules_of_change(&[&[2], &encode_change(&change)[..]].concat());
+        let (key, set_at) = (Key::from_words([1, 2]), UtcTime::from_nanos(1));
+        let names = ["day", "week", "month", "quarter", "year"];
+        for ((period, name), needed) in Period::ALL.into_iter().zip(names).zip([1, 1, 1, 6, 6]) {
+            let at = Boundaries { opens_at: 0, ends_at: 1, next_ends_at: 2 };
+            let quota = Quota::calendar(5, period, at).unwrap();
+            let (code, words) = quota.words();
+            assert_eq!(Quota::from_words(code, words), Some(quota));
+            let group = Group {
+                commands: vec![Command::Check { charges: 1, id: None }],
+                charges: vec![Charge::new(key, quota, 1, LimitId(1))],
+                ..Group::default()
+            };
+            assert_eq!(rules_of_mark(mark_of(&group)), needed, "{name}");
+            let (api, limit, window) = ("a".into(), "l".into(), name.into());
+            let counters = vec![SetCounter { key, quota, api, limit, window }];
+            let now = Now::new(Timestamp::from_nanos(1), set_at);
+            let set = SetCounters { now, used: 1, id: None, counters };
+            assert_eq!(rules(OperatorChange::SetCounters(set)), needed, "{name}");
+            let [api, limit, who, reason] = ["a", "l", "me", "a year"].map(String::from);
+            let (key, quota, mode, until) = (None, Some(format!("5/{name}")), None, None);
+            let record =
+                OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason };
+            assert_eq!(rules(OperatorChange::SetOverride(record)), needed, "{name}");
+        }
     }
 
     /// Logs and running nodes have these numbers.

@@ -391,8 +391,7 @@ fn quota_from(kind: Kind, [a, b, c, d, e]: [u64; 5]) -> Option<Quota> {
             Quota::fixed(a, Nanos::new(b), align)
         }
         Kind::Calendar => {
-            let periods = [Period::Day, Period::Week, Period::Month];
-            let period = periods.into_iter().find(|it| *it as u64 == b)?;
+            let period = Period::of_number(b)?;
             let (opens_at, ends_at, next_ends_at) = (seconds(c)?, seconds(d)?, seconds(e)?);
             Quota::calendar(a, period, Boundaries { opens_at, ends_at, next_ends_at })
         }

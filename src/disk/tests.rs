@@ -166,6 +166,30 @@ fn a_restart_restores_counters_of_every_kind() {
 }
 
 #[test]
+fn a_restart_keeps_the_counters_of_quarters_and_years_to_their_end() {
+    // The second quota is too large for a narrow counter.
+    for units in [9, 1 << 40] {
+        for (period, days) in [(Period::Quarter, 92), (Period::Year, 366)] {
+            let (opens_at, length) = ((START_UTC / SECOND) as u32 / 60 * 60, days * 86_400);
+            let (ends_at, next_ends_at) = (opens_at + length, opens_at + 2 * length);
+            let quota =
+                Quota::calendar(units, period, Boundaries { opens_at, ends_at, next_ends_at });
+            let charges = [Charge { quota: quota.unwrap(), ..charge(4, 0, units) }];
+            let check = |table: &Table, seconds: u32| {
+                let mut stamp = Stamp::new(|| time(seconds.into()));
+                table.pin().check(&charges, &mut stamp, &mut Vec::new()).unwrap().verdict
+            };
+            let (disk, before) = (FaultyDisk::default(), state());
+            assert_eq!(check(&before.table(), 1), Verdict::Allow);
+            save(&mut open(&disk).unwrap(), &before, time((length - 60).into())).unwrap();
+            let after = load(&open(&disk).unwrap().restore(Restore::Latest).unwrap().unwrap());
+            assert_ne!(check(&after, length - 30), Verdict::Allow);
+            assert_eq!(check(&after, length), Verdict::Allow);
+        }
+    }
+}
+
+#[test]
 fn counters_of_removed_limits_count_as_inline_ones() {
     let bytes = snapshot_of(5);
     let verified = VerifiedSnapshot::verify(&bytes[..]).unwrap();

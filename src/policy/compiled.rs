@@ -84,7 +84,9 @@ impl Policy {
     /// `unsettled` and `charge = "debt"`. Version 4 has `envoy`, and takes some names and settings
     /// that are errors up to version 3. Version 5 has all that came later, such as `answer`.
     pub fn language(&self) -> u8 {
-        self.tests.iter().map(|test| test.language).fold(self.language, u8::max)
+        let limits = self.handles.iter().flat_map(|handle| handle.limits());
+        let calendars = limits.filter_map(|limit| Some(limit.calendar.as_ref()?.language()));
+        self.tests.iter().map(|test| test.language).chain(calendars).fold(self.language, u8::max)
     }
 
     /// The names and texts from which it was compiled.

@@ -30,7 +30,7 @@ const fn promise(row: &'static str, policy: &'static str, steps: &'static str) -
     Promise { row, policy, steps, test: "start = '2024-05-03T00:00:00Z'" }
 }
 
-const PROMISES: [Promise; 43] = [
+const PROMISES: [Promise; 46] = [
     promise(
         "60 requests per minute",
         "[api.a.limit]\nl = { per = ['user'], {0} }",
@@ -99,6 +99,29 @@ const PROMISES: [Promise; 43] = [
          { at = '1s', send = 'GET / user=u billing_day=15', times = 500, expect = 'allow' },
          { send = 'GET / user=u billing_day=15', expect = 'deny l' },",
     },
+    Promise {
+        row: "900 a fiscal year, from 6 April",
+        policy: "[api.a.limit]\nl = { per = ['user'], {0} }",
+        test: "start = '2023-04-05T23:59:59Z'",
+        steps: "{ send = 'GET / user=u', times = 900, expect = 'allow' },
+         { send = 'GET / user=u', expect = 'deny l', headers = { Retry-After = '1' } },
+         { at = '1s', send = 'GET / user=u', times = 900, expect = 'allow' },
+         { at = '366day', send = 'GET / user=u', expect = 'deny l' },",
+    },
+    promise(
+        "100 a day, from 13:40 UTC",
+        "[api.a.limit]\nl = { per = ['user'], {0} }",
+        "{ at = '819min', send = 'GET / user=u', times = 100, expect = 'allow' },
+         { send = 'GET / user=u', expect = 'deny l', headers = { Retry-After = '60' } },
+         { at = '820min', send = 'GET / user=u', expect = 'allow' },",
+    ),
+    promise(
+        "HEAD requests do not count",
+        "[api.a.limit]\nl = { fixed = '1/day', {0} }",
+        "{ send = 'HEAD /x', times = 2, expect = 'allow' },
+         { send = 'GET /x', expect = 'allow' },
+         { send = 'GET /x', expect = 'deny l' },",
+    ),
     Promise {
         row: "midnight Pacific time",
         policy: "[api.a.limit]\nl = { per = ['user'], {0} }",

@@ -4,6 +4,7 @@
 //! all nodes of a cluster agree.
 
 use core::fmt::{self, Write};
+use core::ops::RangeInclusive;
 use jiff::civil::{Date, Weekday};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Span, Timestamp};
@@ -68,42 +69,98 @@ impl Zone {
 pub(super) enum Anchor {
     /// At this hour of the day, 0 to 23.
     Hour(u8),
+    /// At this hour and minute of the day.
+    Minute(u8, u8),
     /// On this day of the week. Monday is 1.
     Weekday(u8),
     /// On this day of the month, 1 to 31. In a shorter month it is the last day.
     Day(u8),
+    /// In this month, 1 to 12, on this day. In a shorter month it is the last day.
+    Date(u8, u8),
 }
+
+const MONTHS: [&str; 12] = [
+    "january",
+    "february",
+    "march",
+    "april",
+    "may",
+    "june",
+    "july",
+    "august",
+    "september",
+    "october",
+    "november",
+    "december",
+];
 
 const WEEKDAYS: [&str; 7] =
     ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
 impl Anchor {
-    /// Where windows begin if the policy does not say: at midnight, on Monday, on the first.
+    /// Where windows begin if the policy does not say: at midnight, on Monday, on the first, in January.
     pub(super) fn default_of(period: Period) -> Self {
         match period {
             Period::Day => Self::Hour(0),
             Period::Week => Self::Weekday(1),
             Period::Month => Self::Day(1),
+            Period::Quarter | Period::Year => Self::Date(1, 1),
         }
     }
 
-    /// Reads the anchor of a period: an hour, the name of a weekday, or a day of the month.
+    /// Reads the anchor of a period: a time of day, a weekday, a day of the month, or a date.
     pub(super) fn parse(period: Period, text: &str) -> Option<Self> {
-        let number =
-            || text.parse::<u8>().ok().filter(|_| text.bytes().all(|b| b.is_ascii_digit()));
         match period {
-            Period::Day => number().filter(|hour| *hour < 24).map(Self::Hour),
+            Period::Day => match text.split_once(':') {
+                None => number(text, 0..=23).map(Self::Hour),
+                Some((_, minute)) if minute.len() != 2 => None,
+                Some((hour, minute)) => {
+                    Some(Self::Minute(number(hour, 0..=23)?, number(minute, 0..=59)?))
+                }
+            },
             Period::Week => {
                 let place = WEEKDAYS.iter().position(|day| day.eq_ignore_ascii_case(text))?;
                 Some(Self::Weekday(place as u8 + 1))
             }
-            Period::Month => number().filter(|day| (1..=31).contains(day)).map(Self::Day),
+            Period::Month => number(text, 1..=31).map(Self::Day).or_else(|| Self::date(text)),
+            // A number alone could be a month or a day.
+            Period::Quarter | Period::Year => Self::date(text),
         }
+    }
+
+    /// Reads `april`, `april 6`, `6 april`, `04-06`, or `2024-04-06`, whose year does not count.
+    fn date(text: &str) -> Option<Self> {
+        /// A year that has every date.
+        const LEAP_YEAR: i16 = 2000;
+        let named = |name: &str| {
+            let is_it = |month: &&str| {
+                month.eq_ignore_ascii_case(name) || month[..3].eq_ignore_ascii_case(name)
+            };
+            MONTHS.iter().position(is_it).map(|place| place as u8 + 1)
+        };
+        let (month, day) = match (text.split_once(' '), text.split_once('-')) {
+            (Some((day, month)), _) if named(month).is_some() => (named(month)?, day),
+            (Some((month, day)), _) => (named(month)?, day),
+            (None, Some((year, rest))) if year.len() == 4 && rest.len() == 5 => {
+                let date: Date = text.parse().ok()?;
+                return Some(Self::Date(date.month() as u8, date.day() as u8));
+            }
+            (None, Some((month, day))) => (number(month, 1..=12)?, day),
+            (None, None) => (named(text)?, "1"),
+        };
+        let day = number(day, 1..=31)?;
+        Date::new(LEAP_YEAR, month as i8, day as i8).ok().map(|_| Self::Date(month, day))
     }
 }
 
+/// Reads digits, if their number is in the range.
+fn number(text: &str, range: RangeInclusive<u8>) -> Option<u8> {
+    let is_digits = text.bytes().all(|byte| byte.is_ascii_digit());
+    text.parse().ok().filter(|number| is_digits && range.contains(number))
+}
+
 /// The window that is open at `now`, and the end of the next one. An anchor of another period is
-/// ignored. `None` after the year 2105, which is too late for a counter.
+/// ignored. `None` if that ends after the year 2105, which is too late for a counter.
 pub(super) fn boundaries(
     zone: &Zone,
     period: Period,
@@ -144,28 +201,44 @@ pub(super) fn boundaries(
 /// When the window begins that is `steps` periods after the one of `today`, in seconds since the
 /// epoch.
 fn begins_at(zone: &Zone, period: Period, anchor: Anchor, today: Date, steps: i32) -> Option<i64> {
-    let (date, hour) = match period {
+    let (date, (hour, minute)) = match period {
         Period::Day => {
-            let hour = if let Anchor::Hour(hour) = anchor { hour } else { 0 };
-            (today.checked_add(Span::new().try_days(steps).ok()?).ok()?, hour)
+            let time = match anchor {
+                Anchor::Hour(hour) => (hour, 0),
+                Anchor::Minute(hour, minute) => (hour, minute),
+                _ => (0, 0),
+            };
+            (today.checked_add(Span::new().try_days(steps).ok()?).ok()?, time)
         }
         Period::Week => {
             let weekday = if let Anchor::Weekday(weekday) = anchor { weekday } else { 1 };
             let weekday = Weekday::from_monday_one_offset(weekday as i8).ok()?;
             let back = i64::from(today.weekday().since(weekday));
             let days = i64::from(steps) * 7 - back;
-            (today.checked_add(Span::new().try_days(days).ok()?).ok()?, 0)
+            (today.checked_add(Span::new().try_days(days).ok()?).ok()?, (0, 0))
         }
-        Period::Month => {
-            let day = if let Anchor::Day(day) = anchor { day } else { 1 };
+        Period::Month | Period::Quarter | Period::Year => {
+            let (month, day) = match anchor {
+                Anchor::Day(day) => (1, day),
+                Anchor::Date(month, day) => (month, day),
+                _ => (1, 1),
+            };
+            let months = match period {
+                Period::Year => 12,
+                Period::Quarter => 3,
+                _ => 1,
+            };
+            let back = (i32::from(today.month()) - i32::from(month)).rem_euclid(months);
             let first = today.first_of_month();
-            let first = first.checked_add(Span::new().try_months(steps).ok()?).ok()?;
+            let first =
+                first.checked_add(Span::new().try_months(steps * months - back).ok()?).ok()?;
             let day = (day as i8).min(first.days_in_month());
-            (Date::new(first.year(), first.month(), day).ok()?, 0)
+            (Date::new(first.year(), first.month(), day).ok()?, (0, 0))
         }
     };
-    // If the clocks skip this hour, the window begins right after the gap.
-    let begins = date.at(hour as i8, 0, 0, 0).to_zoned(zone.0.clone()).ok()?;
+    // If the clocks skip this time, the window begins as much later as they jump. If they show it
+    // twice, it begins the first time.
+    let begins = date.at(hour as i8, minute as i8, 0, 0).to_zoned(zone.0.clone()).ok()?;
     Some(begins.timestamp().as_second())
 }
 
@@ -252,6 +325,96 @@ mod tests {
     }
 
     #[test]
+    fn anchors_are_times_and_dates_that_exist() {
+        for text in ["april 6", "6 April", "APR 06", "04-06", "4-6", "2023-04-06"] {
+            assert_eq!(Anchor::parse(Period::Year, text), Some(Anchor::Date(4, 6)), "{text}");
+        }
+        assert_eq!(Anchor::parse(Period::Quarter, "feb"), Some(Anchor::Date(2, 1)));
+        for text in "|4|april 31|02-30|13-01|2023-02-29|april |é|13:40|april may|-4".split('|') {
+            assert_eq!(Anchor::parse(Period::Year, text), None, "{text}");
+        }
+        assert_eq!(Anchor::parse(Period::Day, "9:05"), Some(Anchor::Minute(9, 5)));
+        for text in ["24:00", "13:60", "13:4", ":40", "13:+4", "13:40:00", "april"] {
+            assert_eq!(Anchor::parse(Period::Day, text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_minute_that_the_clocks_skip_or_repeat_begins_one_window() {
+        let day = |now| window("Europe/Berlin", Period::Day, "02:30", now);
+        assert_eq!(
+            day("2024-03-31T01:29:59Z"),
+            ["2024-03-30T01:30:00Z", "2024-03-31T01:30:00Z", "2024-04-01T00:30:00Z"]
+        );
+        assert_eq!(
+            day("2024-10-27T01:10:00Z"),
+            ["2024-10-27T00:30:00Z", "2024-10-28T01:30:00Z", "2024-10-29T01:30:00Z"]
+        );
+    }
+
+    /// Walks through the days around `now`, and asks of each whether a window begins on it.
+    fn plain(zone: &Zone, period: Period, anchor: Anchor, now: i64) -> [i64; 3] {
+        let (months, reach) = match period {
+            Period::Day => (0, 4),
+            Period::Month => (1, 70),
+            Period::Quarter => (3, 190),
+            _ => (12, 740),
+        };
+        let begins = |date: Date| match anchor {
+            Anchor::Minute(hour, minute) => Some(date.at(hour as i8, minute as i8, 0, 0)),
+            Anchor::Date(month, day) if (date.month() - month as i8) % months == 0 => {
+                let is_last = date.tomorrow().unwrap().day() == 1;
+                let is_it = date.day() == day as i8 || (is_last && date.day() < day as i8);
+                is_it.then(|| date.at(0, 0, 0, 0))
+            }
+            _ => None,
+        };
+        let mut all: Vec<i64> = (-reach..=reach)
+            .map(|days| Timestamp::from_second(now + days * 86_400).unwrap())
+            .filter_map(|at| begins(TimeZone::UTC.to_datetime(at).date()))
+            .map(|civil| zone.0.to_timestamp(civil).unwrap().as_second())
+            .collect();
+        all.dedup();
+        let open = all.iter().rposition(|at| *at <= now).unwrap();
+        [all[open], all[open + 1], all[open + 2]]
+    }
+
+    #[test]
+    fn windows_agree_with_a_walk_through_the_days_in_every_zone() {
+        let mut state = 41_u64;
+        let mut below = |end: u64| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (state >> 31) % end
+        };
+        let mut names = Zone::names();
+        names.sort();
+        for name in names {
+            let zone = Zone::named(&name).unwrap();
+            for period in [Period::Day, Period::Day, Period::Month, Period::Quarter, Period::Year] {
+                let day = [1, 28, 29, 30, 31, 1 + below(31)][below(6) as usize];
+                let anchor = match period {
+                    Period::Day => Anchor::Minute(below(24) as u8, below(60) as u8),
+                    _ => Anchor::Date(1 + below(12) as u8, day as u8),
+                };
+                // From 1975 to 2102, and often around a change of the clocks.
+                let mut now = 160_000_000 + below(4_000_000_000) as i64;
+                let change = zone.0.following(Timestamp::from_second(now).unwrap()).next();
+                if let Some(change) = change.filter(|_| below(2) == 0) {
+                    now = change.timestamp().as_second() - 86_400 + below(2 * 86_400) as i64;
+                }
+                let expected = plain(&zone, period, anchor, now);
+                for now in [now, expected[0], expected[1] - 1] {
+                    let utc = UtcTime::from_nanos(now as u64 * SECOND);
+                    let at = boundaries(&zone, period, anchor, utc).unwrap();
+                    let found = [at.opens_at, at.ends_at, at.next_ends_at].map(i64::from);
+                    assert_eq!(found, expected, "{name} {period:?} {anchor:?} {now}");
+                    crate::engine::quota::Quota::calendar(1, period, at).unwrap();
+                }
+            }
+        }
+    }
+
+    #[test]
     fn the_open_window_contains_now_and_the_next_one_follows() {
         for zone in ["UTC", "America/Sao_Paulo", "Asia/Kathmandu", "Australia/Lord_Howe"] {
             let zone = Zone::named(zone).unwrap();
@@ -262,7 +425,7 @@ mod tests {
                     let anchor = match period {
                         Period::Day => Anchor::Hour(anchor),
                         Period::Week => Anchor::Weekday(anchor),
-                        Period::Month => Anchor::Day(anchor),
+                        _ => Anchor::Day(anchor),
                     };
                     for step in 0..60u64 {
                         let secs = 1_500_000_000 + step * 7 * 86_311;

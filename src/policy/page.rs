@@ -309,6 +309,8 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
     // Under an API that answers from memory, the log is worth a word.
     answers.is_default &= answer.is_none() && windows.iter().all(|of| of.left_on_log().is_none());
     let share = |of: &Limit| of.share.map_or(NONE.to_owned(), |share| measure.write(share.units));
+    let is_head_apart = handle.normal_method(b"HEAD") == b"HEAD"
+        && per.iter().any(|part| matches!(&*part.value, "method" | "endpoint"));
     let settings = vec![
         quotas,
         PageSetting::new("meter", meter.as_ref().map_or(REQUESTS, |meter| &meter.value), REQUESTS),
@@ -318,6 +320,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
             [] => PageSetting::new("", "all callers together", ""),
             per => PageSetting::new("per", joined(per, ""), ""),
         },
+        PageSetting::new("HEAD", if is_head_apart { "apart from GET" } else { "as GET" }, "as GET"),
         PageSetting::list("on", on.as_deref().map_or(Vec::new(), matches), "every request"),
         PageSetting::list("except", matches(except), NONE),
         PageSetting { name: "cost", rows: costs, is_default: is_one },

@@ -1,4 +1,4 @@
-//! Calendar windows: at most N units in each day, week or month of a time zone.
+//! Calendar windows: at most N units in each day, week, month, quarter or year of a time zone.
 //!
 //! The engine knows no calendar. Every charge brings the boundaries of the current window and the
 //! end of the next one. The counter holds when its window opened, and the units used in it.
@@ -17,9 +17,26 @@ pub enum Period {
     Week = 2,
     /// From a day of a month to that day of the next.
     Month = 3,
+    /// Three months.
+    Quarter = 4,
+    /// Twelve months.
+    Year = 5,
 }
 
 impl Period {
+    /// All periods, the shortest first.
+    pub const ALL: [Self; 5] = [Self::Day, Self::Week, Self::Month, Self::Quarter, Self::Year];
+
+    /// The period that files and log entries call by this number.
+    pub(crate) fn of_number(number: u64) -> Option<Self> {
+        Self::ALL.into_iter().find(|period| *period as u64 == number)
+    }
+
+    /// Whether it lasts several months.
+    pub(crate) const fn is_long(self) -> bool {
+        matches!(self, Self::Quarter | Self::Year)
+    }
+
     /// Longer than any window of this period in any zone: clocks change by at most a few hours, and
     /// no zone has skipped more than a day.
     pub const fn longest(self) -> Nanos {
@@ -28,6 +45,8 @@ impl Period {
             Self::Day => Nanos::from_secs(50 * HOUR),
             Self::Week => Nanos::from_secs((7 * 24 + 26) * HOUR),
             Self::Month => Nanos::from_secs((31 * 24 + 26) * HOUR),
+            Self::Quarter => Nanos::from_secs((92 * 24 + 26) * HOUR),
+            Self::Year => Nanos::from_secs((366 * 24 + 26) * HOUR),
         }
     }
 }

@@ -28,7 +28,7 @@ pub enum Kind {
     Sliding = 2,
     /// At most N units in each window. Windows follow one another without overlap.
     Fixed = 3,
-    /// At most N units in each day, week or month of a time zone.
+    /// At most N units in each day, week, month, quarter or year of a time zone.
     Calendar = 4,
     /// At most N units held at the same time, by permits that expire.
     Concurrent = 5,
@@ -87,7 +87,7 @@ pub enum Quota {
     Sliding(Sliding),
     /// At most N units in each window.
     Fixed(Fixed),
-    /// At most N units in each day, week or month.
+    /// At most N units in each period of the calendar.
     Calendar(Calendar),
     /// At most N units held at the same time.
     Concurrent(Concurrent),
@@ -286,12 +286,7 @@ impl Quota {
                 Self::fixed(first, Nanos::new(second), align).ok()
             }
             Kind::Calendar => {
-                let period = match high(third) {
-                    1 => Period::Day,
-                    2 => Period::Week,
-                    3 => Period::Month,
-                    _ => return None,
-                };
+                let period = Period::of_number(high(third).into())?;
                 let at = Boundaries {
                     opens_at: low(second),
                     ends_at: high(second),

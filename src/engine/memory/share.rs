@@ -73,5 +73,5 @@ fn lengths(quota: &Quota) -> Option<(Nanos, Nanos)> {
         Quota::Calendar(calendar) => (calendar.period().longest(), calendar.period().longest()),
         _ => return None,
     };
-    (length <= WINDOW_MAX).then_some((length, lasts))
+    (length <= WINDOW_MAX || matches!(quota, Quota::Calendar(_))).then_some((length, lasts))
 }

@@ -11,7 +11,7 @@ use core::fmt;
 
 use crate::engine::charge::LimitId;
 use crate::engine::key::Key;
-use crate::engine::kinds::{Cell, Generation, Ring, VALUE_BITS};
+use crate::engine::kinds::{Cell, Generation, Period, Ring, VALUE_BITS};
 use crate::engine::permit::Serial;
 use crate::engine::quota::{Align, Kind, UNITS_MAX, WINDOW_MAX, WINDOW_MIN};
 use crate::engine::sync::Ordering;
@@ -93,7 +93,7 @@ impl<'t> Loader<'t> {
             return Err(InvalidCounter("more lengths of windows than a table can have"));
         }
         let number = |&length: &Nanos| {
-            let is_valid = (WINDOW_MIN..=WINDOW_MAX).contains(&length);
+            let is_valid = (WINDOW_MIN..=WINDOW_MAX).contains(&length) || length == YEAR;
             is_valid.then(|| (length, table.windows.number(length)))
         };
         let windows = windows.iter().map(number).collect::<Option<_>>();
@@ -297,6 +297,9 @@ fn narrow_fits(kind: Kind, value: u64, window: Option<Nanos>) -> Result<(), Inva
     }
 }
 
+/// The length that counters of calendar years have. It is above [`WINDOW_MAX`].
+const YEAR: Nanos = Period::Year.longest();
+
 fn cell_fits(kind: Kind, words: Cell) -> Result<(), InvalidCounter> {
     let is_window = |nanos| (WINDOW_MIN.get()..=WINDOW_MAX.get()).contains(&nanos);
     let fits = match (kind, words) {
@@ -309,7 +312,7 @@ fn cell_fits(kind: Kind, words: Cell) -> Result<(), InvalidCounter> {
             let is_align = align == Align::Clock as u64 || align == Align::First as u64;
             opened < u64::MAX && is_window(window) && is_align
         }
-        (Kind::Calendar, [_, _, longest, _]) => is_window(longest),
+        (Kind::Calendar, [_, _, longest, _]) => is_window(longest) || longest == YEAR.get(),
         (Kind::Level, _) => true,
         _ => return Err(InvalidCounter("a cell for a kind that uses none")),
     };

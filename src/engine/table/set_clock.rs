@@ -82,8 +82,8 @@ mod tests {
 
     impl Limit {
         fn any() -> impl Strategy<Value = Self> {
-            let periods = [(Period::Day, 1), (Period::Week, 7), (Period::Month, 31)];
-            let mut windows = periods.map(|(period, days)| (Some(period), days * DAY)).to_vec();
+            let periods = Period::ALL.into_iter().zip([1, 7, 31, 92, 366]);
+            let mut windows: Vec<_> = periods.map(|(of, days)| (Some(of), days * DAY)).collect();
             windows.extend([(None, 5), (None, DAY)]);
             // Narrow and wide counters.
             (prop::sample::select(windows), prop::sample::select(&[10, 1 << 50][..]))

@@ -417,7 +417,10 @@ impl<'a> Compiler<'a> {
         let periods: Vec<Period> =
             windows.iter().filter_map(|window| period_of(window.kind)).collect();
         if let Some(name) = value.strip_prefix(OF_ATTRIBUTE) {
-            if periods.len() > 1 {
+            // One date suits months, quarters and years.
+            if periods.len() > 1
+                && periods.iter().any(|of| matches!(of, Period::Day | Period::Week))
+            {
                 let message = format!(
                     "a request has one value for `{name}`, but this limit has {} periods",
                     periods.len()
@@ -433,10 +436,19 @@ impl<'a> Compiler<'a> {
                 );
                 return None;
             }
+        } else if periods.iter().any(|period| period.is_long())
+            && periods.contains(&Period::Month)
+            && let Some(Anchor::Day(day)) = Anchor::parse(Period::Month, value)
+        {
+            let message = format!("`{day}` does not say in which month a quarter or year begins");
+            let help = format!("write \"january {day}\"");
+            self.errors.push_with_help(ErrorCode::Anchor, anchor.span, message, help);
+            return None;
         } else if periods.iter().all(|period| Anchor::parse(*period, value).is_none()) {
             let message = format!("`{value}` is not an anchor for these windows");
             let help = "a month begins on a day 1 to 31, a week on a weekday such as \"monday\", \
-                        a day at an hour 0 to 23";
+                        a day at an hour 0 to 23 or a time such as \"13:40\", a quarter or year on \
+                        a date such as \"april 6\"";
             self.errors.push_with_help(ErrorCode::Anchor, anchor.span, message, help);
             return None;
         }
@@ -514,7 +526,7 @@ fn values_of<'t>(all: &'t [(Text, Vec<Text>)], key: &str) -> impl Iterator<Item 
 
 fn period_of(kind: WindowKind) -> Option<Period> {
     let WindowKind::Period(number) = kind else { return None };
-    [Period::Day, Period::Week, Period::Month].into_iter().find(|known| *known as u8 == number)
+    Period::of_number(number.into())
 }
 
 /// All windows that any value of a limit names, the shortest first, with their names.

@@ -72,7 +72,17 @@ impl<'a> Compiler<'a> {
                     self.attribute(TIER);
                     Clause::Tier(BitSet::new(tiers))
                 }
-                "method" => Clause::Method(patterns()),
+                "method" => {
+                    if values.iter().any(|value| value.value == "HEAD") {
+                        self.routes.name_head();
+                    }
+                    // What fits `GET` fits `HEAD`, too.
+                    let mut methods = patterns().to_vec();
+                    if methods.iter().any(|method| method.holds(b"GET")) {
+                        methods.push(Pattern::plain("HEAD"));
+                    }
+                    Clause::Method(methods.into())
+                }
                 "path" => Clause::Path(patterns()),
                 "limit" => {
                     let limits: Vec<u16> =

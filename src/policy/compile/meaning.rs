@@ -1,6 +1,9 @@
 //! Tests what policies mean: conditions, tables, keys, costs and replies. The policies contain the
 //! tests.
 
+mod calendar;
+mod head;
+
 use crate::policy::script::report::render_report;
 use crate::policy::testing::compile_text;
 

@@ -231,6 +231,9 @@ impl<'a> Compiler<'a> {
         if self.text.limits.iter().any(|limit| limit.delay.is_some()) {
             policy.language = 5;
         }
+        if self.routes.router().names_head {
+            policy.language = policy.language.max(5);
+        }
         for mut handle in self.handles(reply) {
             handle.number = policy.handles.len() as u32 + 1;
             policy.handles.push(handle);

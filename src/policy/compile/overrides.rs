@@ -6,7 +6,7 @@ use crate::engine::quota::Quota;
 use crate::engine::time::UtcTime;
 use crate::policy::compiled::Policy;
 use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, OVERRIDE_COUNTERS_MAX};
-use crate::policy::path::{normalize, normalize_method};
+use crate::policy::path::normalize;
 use crate::policy::runtime::address::{self, KEY_BYTES, TEXT_BYTES};
 use crate::policy::runtime::handle::Handle;
 use crate::policy::runtime::key::{self, KeyPart};
@@ -87,7 +87,7 @@ impl OverrideText<'_> {
         let subjects = match self.key {
             None => vec![],
             Some([(HASH, hash)]) => vec![first.values_hash([0, parse_hash(hash)?])],
-            Some(key) => values_of(first, key)?.into_iter().map(hash).collect(),
+            Some(key) => values_of(handle, first, key)?.into_iter().map(hash).collect(),
         };
         let mut targets = Vec::new();
         for (limit, quota) in limits.iter().zip(quotas) {
@@ -168,7 +168,11 @@ fn quotas(limits: &[&Limit], text: Option<&str>) -> Result<Vec<Option<Quota>>, S
 }
 
 /// The values of every key that the override is for.
-fn values_of(limit: &Limit, key: &[(&str, &[u8])]) -> Result<Vec<Vec<Vec<u8>>>, String> {
+fn values_of(
+    handle: &Handle,
+    limit: &Limit,
+    key: &[(&str, &[u8])],
+) -> Result<Vec<Vec<Vec<u8>>>, String> {
     let names: Vec<&str> = limit.per_names.iter().map(|name| &**name).collect();
     let by = names.join(", ");
     if let Some((odd, _)) = key.iter().find(|(name, _)| !names.iter().any(|n| is_called(n, name))) {
@@ -187,8 +191,8 @@ fn values_of(limit: &Limit, key: &[(&str, &[u8])]) -> Result<Vec<Vec<Vec<u8>>>, 
             (KeyPart::Ip(_), Some(value)) => {
                 vec![address::usual(value, &mut [0; TEXT_BYTES]).to_vec()]
             }
-            (KeyPart::Endpoint, Some(value)) => vec![endpoint_of(value)],
-            (KeyPart::Method, Some(value)) => vec![normalize_method(value).to_vec()],
+            (KeyPart::Endpoint, Some(value)) => vec![endpoint_of(handle, value)],
+            (KeyPart::Method, Some(value)) => vec![handle.normal_method(value).to_vec()],
             (KeyPart::Path, Some(value)) => vec![normalize(value, &mut Vec::new()).to_vec()],
             (_, Some(value)) => vec![value.to_vec()],
             (KeyPart::Set(sets), None) => sets.iter().map(|(_, name)| name.to_vec()).collect(),
@@ -215,12 +219,12 @@ fn values_of(limit: &Limit, key: &[(&str, &[u8])]) -> Result<Vec<Vec<Vec<u8>>>, 
 }
 
 /// The endpoint of a request that is written as `GET /users/7`.
-fn endpoint_of(request: &[u8]) -> Vec<u8> {
+fn endpoint_of(handle: &Handle, request: &[u8]) -> Vec<u8> {
     let space = request.iter().position(|byte| *byte == b' ').unwrap_or(0);
     let (method, path) = request.split_at(space);
     let (mut normal, mut endpoint) = (Vec::new(), Vec::new());
     key::write_endpoint(
-        normalize_method(method),
+        handle.normal_method(method),
         normalize(path.trim_ascii(), &mut normal),
         &mut endpoint,
     );

@@ -36,6 +36,11 @@ impl RouteSets {
         &self.router
     }
 
+    /// Notes that a condition names `HEAD`.
+    pub(super) fn name_head(&mut self) {
+        self.router.names_head = true;
+    }
+
     pub(super) fn into_router(self) -> Router {
         self.router
     }
@@ -44,7 +49,8 @@ impl RouteSets {
         self.sets.get(usize::from(set)).map_or(&[], Vec::as_slice)
     }
 
-    /// Adds a list of routes. No two of them may match the same request.
+    /// Adds a list of routes. No two of them may match the same request, except that `HEAD` may
+    /// stand beside `GET`.
     pub(super) fn add_list<'t>(
         &mut self,
         list: impl IntoIterator<Item = &'t RouteText>,
@@ -63,6 +69,7 @@ impl RouteSets {
             overlapping.fill(0);
             self.router.related(&second.route, Relation::Overlaps, steps, &mut overlapping);
             if Router::is_in(set, &overlapping) {
+                *steps += if self.router.names_head { index as u64 } else { 0 };
                 for first in &list[..index] {
                     if errors.is_full() {
                         break;
@@ -139,8 +146,9 @@ impl RouteSets {
     }
 
     /// The indexes of `sets`, the narrowest set first. If two routes overlap and neither contains the
-    /// other, the one with the narrower path comes first: `/a/b` before `GET /a/:id`. It is an error
-    /// if neither is narrower: for a request in both, it would be unclear which counts.
+    /// other, one for `HEAD` comes first, and else the one with the narrower path: `/a/b` before
+    /// `GET /a/:id`. It is an error if neither is narrower: for a request in both, it would be
+    /// unclear which counts.
     pub(super) fn narrowest_first(
         &mut self,
         sets: &[(RouteSetId, Span, String)],
@@ -165,7 +173,9 @@ impl RouteSets {
                 let Some(&known) = indexes.get(&other) else { continue };
                 let known_name = &sets[known].2;
                 let mut within = (is_within(*set, other, steps), is_within(other, *set, steps));
-                if within == (false, false) {
+                if within == (false, false) && self.is_head(*set) != self.is_head(other) {
+                    within = (self.is_head(*set), self.is_head(other));
+                } else if within == (false, false) {
                     within = (self.is_path_within(*set, other), self.is_path_within(other, *set));
                     are_ordered_by_path |= within != (false, false);
                 }
@@ -199,6 +209,11 @@ impl RouteSets {
         order
     }
 
+    /// Whether a set has only routes for `HEAD`.
+    fn is_head(&self, set: RouteSetId) -> bool {
+        self.routes_of(set).iter().all(Route::is_head)
+    }
+
     /// Whether both sets are single routes, and the path of the first is narrower than the other's.
     fn is_path_within(&self, inner: RouteSetId, outer: RouteSetId) -> bool {
         let ([inner], [outer]) = (self.routes_of(inner), self.routes_of(outer)) else {
@@ -227,6 +242,11 @@ fn place(index: usize, narrower: &[Vec<u16>], is_placed: &mut [bool], order: &mu
 }
 
 fn check_pair(first: &RouteText, second: &RouteText, errors: &mut Errors) {
+    if first.route.is_get_beside_head(&second.route)
+        || second.route.is_get_beside_head(&first.route)
+    {
+        return;
+    }
     let (a, b) = (&first.text.value, &second.text.value);
     let (hidden, by) = if first.route.covers(&second.route) {
         (second, a)

@@ -120,7 +120,7 @@ fn every_sort_of_error_is_reported() {
         ),
         (class, "l = { bucket = '1/s', on = { class = 'x', auth = 'key' } }", ""),
         (class, "l = { bucket = '1/s', on = { } }", "a condition needs at least one key"),
-        ("", "l = { bucket = '1/s', on = { method = 'HEAD' } }", "`HEAD` counts as `GET`"),
+        ("", "l = { bucket = '1/s', on = { method = 'HEAD' } }", ""),
         ("", "l = { bucket = '1/s', on = [] }", "an empty list matches nothing"),
         ("", "l = { }", "limit `l` has no kind"),
         ("", "l = { bucket = '1/s', fixed = '1/s' }", "limit `l` has a second kind"),

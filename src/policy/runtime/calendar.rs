@@ -1,4 +1,4 @@
-//! Finds the calendar window of a request: the day, week or month in its time zone.
+//! Finds the calendar window of a request: the day, week, month, quarter or year in its time zone.
 
 use crate::engine::kinds::{Boundaries, Period};
 use crate::engine::quota::Quota;
@@ -106,6 +106,12 @@ pub(crate) enum NoWindow {
 }
 
 impl CalendarWindow {
+    /// The version of the policy language that it needs.
+    pub(crate) fn language(&self) -> u8 {
+        let is_new = matches!(self.anchor, Setting::Fixed(Anchor::Minute(..) | Anchor::Date(..)));
+        if is_new || self.period.is_long() { 5 } else { 1 }
+    }
+
     /// Puts the attributes in their slots of a handle.
     pub(crate) fn move_slots(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
         self.zone.move_slot(&slot_of);

@@ -41,7 +41,7 @@ impl Handle {
         RouteBuffers { path, endpoint, matched }: &'f mut RouteBuffers,
         facts: &mut Facts<'f>,
     ) -> Result<(), ResolveError> {
-        facts.method = normalize_method(self.route_value(&facts.request, context, 0)?);
+        facts.method = router.normal_method(self.route_value(&facts.request, context, 0)?);
         facts.path = normalize(self.route_value(&facts.request, context, 1)?, path);
         router.matches(facts.method, facts.path, matched);
         facts.matched = matched;
@@ -50,6 +50,11 @@ impl Handle {
             facts.endpoint = endpoint;
         }
         Ok(())
+    }
+
+    /// The method of a request as conditions and keys have it.
+    pub(in crate::policy) fn normal_method<'m>(&self, method: &'m [u8]) -> &'m [u8] {
+        self.router.as_ref().map_or(normalize_method(method), |of| of.normal_method(method))
     }
 
     /// Finds the customer of a request, but not its route sets.

@@ -78,7 +78,7 @@ impl Pattern {
     }
 
     #[inline]
-    fn holds(&self, value: &[u8]) -> bool {
+    pub(crate) fn holds(&self, value: &[u8]) -> bool {
         match self {
             Self::Equal(known) => bytes_equal(known, value),
             Self::Glob(pieces) => glob(pieces, value),

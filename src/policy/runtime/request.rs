@@ -42,7 +42,8 @@ pub(crate) struct Facts<'a> {
     pub(crate) request: Request<'a>,
     /// The route sets that the request matches, one bit each.
     pub(crate) matched: &'a [u64],
-    /// The method, with `HEAD` as `GET`. Empty if the caller has routed the request.
+    /// The method, with `HEAD` as `GET` unless the API names it. Empty if the caller has routed
+    /// the request.
     pub(crate) method: &'a [u8],
     /// The path in normal form. Empty if the caller has routed the request.
     pub(crate) path: &'a [u8],

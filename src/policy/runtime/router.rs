@@ -10,6 +10,7 @@
 use std::sync::Arc;
 
 use crate::policy::maxima::STEPS_MAX;
+use crate::policy::path::normalize_method;
 use crate::policy::text::route::{PathSegment, Route};
 
 /// Number of a route set within its API.
@@ -94,6 +95,8 @@ pub(crate) struct Router {
     nodes: Vec<RouteNode>,
     /// Words in a bit set that has one bit for each route set.
     words: usize,
+    /// Whether a route or a condition of the API names `HEAD`. Otherwise it counts as `GET`.
+    pub(crate) names_head: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -132,7 +135,7 @@ impl RouteNode {
 
 impl Default for Router {
     fn default() -> Self {
-        Self { methods: Vec::new(), nodes: vec![RouteNode::default()], words: 0 }
+        Self { methods: Vec::new(), nodes: vec![RouteNode::default()], words: 0, names_head: false }
     }
 }
 
@@ -153,8 +156,22 @@ impl Router {
         matched.get(usize::from(set / 64)).is_some_and(|word| word >> (set % 64) & 1 == 1)
     }
 
+    /// The method of a request as conditions and keys have it.
+    #[inline]
+    pub(crate) fn normal_method<'m>(&self, method: &'m [u8]) -> &'m [u8] {
+        let is_apart = self.names_head && method.eq_ignore_ascii_case(b"HEAD");
+        if is_apart { b"HEAD" } else { normalize_method(method) }
+    }
+
+    /// The index of a method. If no route names it, only routes for all methods match.
+    #[inline]
+    fn index_of(&self, method: &[u8]) -> Option<u16> {
+        self.methods.iter().position(|known| **known == *method).map(|index| index as u16)
+    }
+
     /// Adds a route of a route set.
     pub(crate) fn add(&mut self, set: RouteSetId, route: &Route) {
+        self.names_head |= route.is_head();
         self.words = self.words.max(usize::from(set / 64) + 1);
         let method = route.method.as_ref().map(|method| {
             let known = self.methods.iter().position(|known| **known == *method.as_bytes());
@@ -193,11 +210,12 @@ impl Router {
     pub(crate) fn matches(&self, method: &[u8], path: &[u8], matched: &mut Vec<u64>) {
         matched.clear();
         matched.resize(self.words, 0);
-        let method = if method == b"HEAD" { b"GET" } else { method };
-        let method = self.methods.iter().position(|known| **known == *method);
         let path = path.strip_prefix(b"/").unwrap_or(path);
         let rest = (!path.is_empty()).then_some(path);
-        self.walk(0, rest, method.map(|index| index as u16), matched);
+        self.walk(0, rest, self.index_of(method), matched);
+        if method == b"HEAD" {
+            self.walk(0, rest, self.index_of(b"GET"), matched);
+        }
     }
 
     /// Does the same for one method. If `method` is empty, there is one result for each method that
@@ -218,14 +236,15 @@ impl Router {
 
     /// The route sets of which only the path can say whether a request with this method is in them.
     pub(crate) fn depending_on_path(&self, method: &[u8]) -> Vec<u64> {
-        let method = self.methods.iter().position(|known| **known == *method);
-        let method = method.map(|index| index as u16);
+        let also = if method == b"HEAD" { b"GET" } else { method };
         let (mut some, mut all) = (vec![0; self.words], vec![0; self.words]);
-        for node in &self.nodes {
-            mark(&node.ends, method, &mut some);
-            mark(&node.rests, method, &mut some);
+        for method in [method, also].map(|method| self.index_of(method)) {
+            for node in &self.nodes {
+                mark(&node.ends, method, &mut some);
+                mark(&node.rests, method, &mut some);
+            }
+            mark(&self.nodes[0].rests, method, &mut all);
         }
-        mark(&self.nodes[0].rests, method, &mut all);
         some.iter().zip(all).map(|(some, all)| some & !all).collect()
     }
 
@@ -246,10 +265,14 @@ impl Router {
         steps: &mut u64,
         found: &mut [u64],
     ) {
-        let known = |method: &String| self.methods.iter().position(|it| **it == *method.as_bytes());
-        // A method that no route names has no index. Then only routes for all methods match.
-        let method = route.method.as_ref().map(|method| known(method).map(|index| index as u16));
-        let mut search = Search { router: self, relation, method, rest: route.rest, steps, found };
+        let method = route.method.as_ref().map(|method| self.index_of(method.as_bytes()));
+        let also = match (route.method.as_deref(), relation) {
+            (Some("HEAD"), _) => self.index_of(b"GET"),
+            (Some("GET"), Relation::Overlaps) => self.index_of(b"HEAD"),
+            _ => None,
+        };
+        let mut search =
+            Search { router: self, relation, method, also, rest: route.rest, steps, found };
         search.visit(0, &route.segments);
     }
 
@@ -281,6 +304,8 @@ struct Search<'r> {
     relation: Relation,
     /// The method of the given route, if it has one, by its index in [`Router::methods`].
     method: Option<Option<u16>>,
+    /// Another method that relates to it, since `GET` matches `HEAD` too.
+    also: Option<u16>,
     /// Whether the given route ends in `*`.
     rest: bool,
     steps: &'r mut u64,
@@ -301,8 +326,9 @@ impl Search<'_> {
         let reaches_ends = segments.is_empty() && (overlaps || !self.rest);
         let ends = if reaches_ends { &*node.ends } else { &[] };
         for end in node.rests.iter().chain(ends) {
-            let is_related =
-                end.method.is_none() || self.method.map_or(overlaps, |method| method == end.method);
+            let is_related = end.method.is_none()
+                || end.method == self.also
+                || self.method.map_or(overlaps, |method| method == end.method);
             if is_related {
                 self.found[usize::from(end.set / 64)] |= 1 << (end.set % 64);
             }
@@ -378,8 +404,8 @@ mod tests {
 
     /// The rule for one route, as `docs/policy.md` has it.
     fn naive(route: &Route, method: &str, path: &str) -> bool {
-        let method = if method == "HEAD" { "GET" } else { method };
-        if route.method.as_ref().is_some_and(|wanted| wanted != method) {
+        let also = if method == "HEAD" { "GET" } else { method };
+        if route.method.as_ref().is_some_and(|wanted| wanted != method && wanted != also) {
             return false;
         }
         let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
@@ -396,7 +422,7 @@ mod tests {
 
     fn route_text() -> impl Strategy<Value = String> {
         let segment = prop::sample::select(vec!["a", "b", "C", ":x", ":y"]);
-        let method = prop::sample::select(vec!["", "GET ", "POST "]);
+        let method = prop::sample::select(vec!["", "GET ", "HEAD ", "POST "]);
         (method, prop::collection::vec(segment, 0..4), any::<bool>()).prop_map(
             |(method, segments, rest)| {
                 let mut text = format!("{method}/{}", segments.join("/"));

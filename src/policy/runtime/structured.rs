@@ -117,7 +117,7 @@ fn write_name(limit: &Limit, out: &mut impl Write) -> fmt::Result {
 }
 
 /// The seconds in which the whole quota returns, rounded up. For a bucket it is the time from empty
-/// to full, for a calendar month 30 days.
+/// to full, for a calendar month 30 days, for a quarter 90, and for a year 365.
 pub(crate) fn window_secs(quota: &Quota) -> Option<u64> {
     match quota {
         Quota::Bucket(bucket) => {
@@ -130,6 +130,8 @@ pub(crate) fn window_secs(quota: &Quota) -> Option<u64> {
             Period::Day => 86_400,
             Period::Week => 7 * 86_400,
             Period::Month => 30 * 86_400,
+            Period::Quarter => 90 * 86_400,
+            Period::Year => 365 * 86_400,
         }),
         _ => None,
     }

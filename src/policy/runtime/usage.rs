@@ -6,7 +6,7 @@
 
 use crate::engine::charge::Charge;
 use crate::policy::maxima::OVERRIDE_COUNTERS_MAX;
-use crate::policy::path::{normalize, normalize_method};
+use crate::policy::path::normalize;
 use crate::policy::text::words::Mode;
 
 use super::bytes::lossy_text;
@@ -103,7 +103,7 @@ impl Handle {
 
     /// Finds the route sets, as far as method and path are known.
     fn routed<'a>(&self, request: &Request<'a>, scratch: &'a mut Vec<u8>) -> Routed<'a> {
-        let method = normalize_method(request.value(0).unwrap_or_default());
+        let method = self.normal_method(request.value(0).unwrap_or_default());
         let path = match request.value(1) {
             Some(path) => normalize(path, scratch),
             None => &[],

@@ -371,6 +371,14 @@ impl<'t> Tokenizer<'t> {
                     "a month has no fixed length".to_owned(),
                     "write `30day` if 30 days are meant, or count by the calendar: `calendar = \"500/month\"`",
                 ),
+                "quarter" | "quarters" => error(
+                    "a quarter has no fixed length".to_owned(),
+                    "write `90day` if 90 days are meant, or count by the calendar: `calendar = \"500/quarter\"`",
+                ),
+                "year" | "years" => error(
+                    "a year has no fixed length".to_owned(),
+                    "write `365day` if 365 days are meant, or count by the calendar: `calendar = \"500/year\"`",
+                ),
                 "m" => error("`m` is not a unit of time".to_owned(), MINUTE_OR_MONTH),
                 word if time_unit(&word.to_lowercase()).is_some() => {
                     error(format!("`{word}` is not a unit of time"), "units are in lower case")

@@ -11,11 +11,7 @@ use super::tree::Text;
 /// Reports a value that the attribute never has.
 pub(crate) fn report(attribute: &str, value: &Text, errors: &mut Errors) {
     if let Err(problem) = check(attribute, &value.value) {
-        let code = match (attribute, value.value.as_str()) {
-            ("method", "HEAD") => ErrorCode::HeadMethod,
-            _ => ErrorCode::NoMatch,
-        };
-        errors.push_problem(code, value.span, problem);
+        errors.push_problem(ErrorCode::NoMatch, value.span, problem);
     } else if attribute == "ip" && is_unusual_glob(&value.value) {
         let message = format!("`{}` misses these addresses in their usual spelling", value.value);
         let help = "write a network, such as `2001:db8::/32` or `10.0.0.0/8`";
@@ -181,7 +177,6 @@ mod tests {
             ("agent", "^curl", "`*`"),
             ("auth", "!session", "`except`"),
             ("method", "post", "`POST`"),
-            ("method", "HEAD", "`GET`"),
             ("path", "/users/:id", "`route = \"/users/:id\"`"),
             ("path", "/users/{id}", "`route = \"/users/:id\"`"),
             ("path", "/users/", "`/users`"),
@@ -208,6 +203,7 @@ mod tests {
             ("agent", "a-b"),
             ("auth", ""),
             ("method", "P*"),
+            ("method", "HEAD"),
             ("method", "PROPFIND"),
             ("path", "*"),
             ("path", "/v1/images.*"),

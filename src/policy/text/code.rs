@@ -81,8 +81,6 @@ pub enum ErrorCode {
     SecondKind,
     /// A limit whose `except` leaves out everything in its `on`.
     UnreachableLimit,
-    /// `HEAD` in a condition. It counts as `GET`.
-    HeadMethod,
     /// An empty list or table.
     Empty,
     /// Tables of values that are nested too deep.
@@ -109,7 +107,7 @@ pub enum ErrorCode {
 
 impl ErrorCode {
     /// All codes.
-    pub const ALL: [Self; 50] = [
+    pub const ALL: [Self; 49] = [
         Self::Syntax,
         Self::Schema,
         Self::UnknownKey,
@@ -148,7 +146,6 @@ impl ErrorCode {
         Self::HeaderName,
         Self::SecondKind,
         Self::UnreachableLimit,
-        Self::HeadMethod,
         Self::Empty,
         Self::Nesting,
         Self::Segment,
@@ -203,7 +200,6 @@ impl ErrorCode {
             Self::HeaderName => "header-name",
             Self::SecondKind => "second-kind",
             Self::UnreachableLimit => "unreachable-limit",
-            Self::HeadMethod => "head-method",
             Self::Empty => "empty",
             Self::Nesting => "nesting",
             Self::Segment => "segment",

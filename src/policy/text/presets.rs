@@ -230,6 +230,8 @@ const PRESETS: [Preset; 11] = [
             of_window("X-RateLimit-Remaining-Day", "day", &[REMAINING]),
             of_window("X-RateLimit-Limit-Month", "month", &[LIMIT]),
             of_window("X-RateLimit-Remaining-Month", "month", &[REMAINING]),
+            of_window("X-RateLimit-Limit-Year", "year", &[LIMIT]),
+            of_window("X-RateLimit-Remaining-Year", "year", &[REMAINING]),
             header("RateLimit-Limit", &[LIMIT_INTEGER]),
             header("RateLimit-Remaining", &[REMAINING_INTEGER]),
             header("RateLimit-Reset", &[Piece::Reset(SECONDS)]),

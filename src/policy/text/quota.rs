@@ -13,8 +13,13 @@ use super::amount::{
 };
 
 /// Calendar periods, as written.
-const PERIODS: [(&str, Period); 3] =
-    [("day", Period::Day), ("week", Period::Week), ("month", Period::Month)];
+const PERIODS: [(&str, Period); 5] = [
+    ("day", Period::Day),
+    ("week", Period::Week),
+    ("month", Period::Month),
+    ("quarter", Period::Quarter),
+    ("year", Period::Year),
+];
 
 /// Units per window, as written: `60/min`, `10/5min`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -373,7 +378,9 @@ impl CalendarRate {
             let message = format!("`{}` is not a calendar period", word.text);
             return Err(ValueTextError::new(word.range(), message).with_help(match word.text {
                 "m" => MINUTE_OR_MONTH,
-                _ => "periods are day, week and month; `fixed` and `sliding` take other lengths",
+                _ => {
+"periods are day, week, month, quarter and year; `fixed` and `sliding` take other lengths"
+},
             }));
         };
         Ok(Self { units, period })

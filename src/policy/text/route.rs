@@ -112,7 +112,21 @@ impl Route {
 
     /// Whether this route matches every request that `other` matches.
     pub(crate) fn covers(&self, other: &Self) -> bool {
-        (self.method.is_none() || self.method == other.method) && self.covers_path(other)
+        self.covers_method(other) && self.covers_path(other)
+    }
+
+    fn covers_method(&self, other: &Self) -> bool {
+        self.method.is_none() || self.method == other.method || self.is_get_beside_head(other)
+    }
+
+    /// Whether this route is for `HEAD` alone.
+    pub(crate) fn is_head(&self) -> bool {
+        self.method.as_deref() == Some("HEAD")
+    }
+
+    /// Whether this route is for `GET`, which matches `HEAD` too, and the other is for `HEAD`.
+    pub(crate) fn is_get_beside_head(&self, other: &Self) -> bool {
+        self.method.as_deref() == Some("GET") && other.is_head()
     }
 
     /// Whether the pattern of this route matches every path that the other's matches.
@@ -133,10 +147,10 @@ impl Route {
 
     /// A request that both routes match, if there is one.
     pub(crate) fn overlap(&self, other: &Self) -> Option<String> {
-        let method = match (&self.method, &other.method) {
-            (Some(a), Some(b)) if a != b => return None,
-            (Some(method), _) | (None, Some(method)) => method,
-            (None, None) => "GET",
+        let method = match (self.covers_method(other), other.covers_method(self)) {
+            (true, _) => other.method.as_deref().unwrap_or("GET"),
+            (false, true) => self.method.as_deref().unwrap_or("GET"),
+            (false, false) => return None,
         };
         let (a, b) = (&self.segments, &other.segments);
         let reaches = |route: &Self, length: usize| route.rest || route.segments.len() == length;
@@ -177,11 +191,6 @@ pub(super) fn check_ends(text: &str) -> Result<(), TextProblem> {
 
 /// Refuses a method that no request has.
 pub(super) fn check_method(method: &str) -> Result<(), TextProblem> {
-    if method == "HEAD" {
-        return Err(
-            TextProblem::new("`HEAD` counts as `GET`").with_help("write `GET`; it matches both")
-        );
-    }
     if METHODS.contains(&method) {
         return Ok(());
     }
@@ -259,7 +268,6 @@ mod tests {
     fn route_errors_say_what_is_wrong() {
         for (text, message) in [
             ("get /x", "`get` is not a method"),
-            ("HEAD /x", "`HEAD` counts as `GET`"),
             ("GET x", "`x` is not a path pattern"),
             ("/a/*/b", "`*` may only stand at the end of a pattern"),
             ("/a/.*", "`.*` is a regular expression"),

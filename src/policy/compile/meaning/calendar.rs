@@ -1,0 +1,81 @@
+//! Tests quarters, years and their anchors in policies.
+
+use crate::policy::script::report::render_report;
+use crate::policy::testing::{compile_text, errors_of};
+
+fn text(limit: &str) -> String {
+    format!("schema = 1\n[api.a.limit]\nl = {{ {limit} }}\n")
+}
+
+/// Runs steps against a limit, from the last second of 5 April 2023 in London.
+fn passes(limit: &str, more: &str, steps: &str) {
+    let test = format!("[[test]]\napi = 'a'\nstart = '2023-04-05T22:59:59Z'\nsteps = [{steps}]");
+    let report = compile_text(&format!("{}{more}\n{test}", text(limit))).run_tests();
+    assert!(report.failed() == 0 && report.passed() > 0, "{}", render_report(&report));
+}
+
+#[test]
+fn a_fiscal_year_lasts_over_its_leap_day() {
+    // The second quota is too large for a narrow counter.
+    for units in [2_u64, 1 << 40] {
+        passes(
+            &format!("calendar = '{units}/year', tz = 'Europe/London', anchor = 'april 6'"),
+            "[api.a.headers]\npreset = 'kong'",
+            &format!(
+                "{{ send = 'GET /', cost = {units}, expect = 'allow' }},
+                 {{ send = 'GET /', expect = 'deny l.year', headers = {{ Retry-After = '1' }} }},
+                 {{ at = '1s', send = 'GET /', cost = {units}, headers = {{ X-RateLimit-Remaining-Year = '0' }} }},
+                 {{ send = 'GET /', headers = {{ Retry-After = '31622400' }} }},
+                 {{ at = '31622400s', send = 'GET /', expect = 'deny l' }},
+                 {{ at = '31622401s', send = 'GET /', expect = 'allow' }}"
+            ),
+        );
+    }
+}
+
+#[test]
+fn one_date_from_the_request_begins_month_quarter_and_year() {
+    passes(
+        "calendar = '1/month, 2/quarter, 3/year', anchor = 'attr.since'",
+        "",
+        "{ send = 'GET / since=2019-11-30', expect = 'allow' },
+         { send = 'GET / since=2019-11-30', expect = 'deny l.month' },
+         { at = '25day', send = 'GET / since=2019-11-30', remaining = { 'l.quarter' = 0 } },
+         { at = '55day', send = 'GET / since=2019-11-30', remaining = { 'l.quarter' = 1 } },
+         { at = '238day', send = 'GET / since=2019-11-30', expect = 'deny l.year' },
+         { at = '239day', send = 'GET / since=2019-11-30', expect = 'allow' },
+         { send = 'GET / since=11', expect = 'deny l', status = 400 }",
+    );
+}
+
+#[test]
+fn only_new_periods_and_anchors_need_a_newer_language() {
+    let language = |limit| compile_text(&text(limit)).language();
+    let old = ["calendar = '1/day', anchor = 13", "calendar = '1/month', anchor = 'attr.a'"];
+    assert_eq!(old.map(language), [1; 2]);
+    let new = [
+        "calendar = '1/quarter'",
+        "calendar = '1/day, 2 per year', mode = 'off'",
+        "calendar = '1/day', anchor = '13:40'",
+        "calendar = '1/month', anchor = 'may 5'",
+    ];
+    assert_eq!(new.map(language), [5; 4]);
+}
+
+#[test]
+fn a_year_can_answer_from_memory() {
+    assert_eq!(compile_text(&text("calendar = '5120/year', answer = 'memory'")).shares().len(), 1);
+}
+
+#[test]
+fn a_number_is_no_anchor_of_a_year() {
+    let errors = |limit| errors_of(&text(limit));
+    assert_eq!(
+        errors("calendar = '1/year', anchor = 4"),
+        ["`4` is not an anchor for these windows"]
+    );
+    assert_eq!(
+        errors("calendar = '1/month, 9/year', anchor = 4"),
+        ["`4` does not say in which month a quarter or year begins"]
+    );
+}
