@@ -394,7 +394,7 @@ fn moments(text: &str) {
     }
     let _ = parse_time(text);
     Zone::named(text);
-    for period in [Period::Day, Period::Week, Period::Month] {
+    for period in Period::ALL {
         let _ = Anchor::parse(period, text);
     }
 }
@@ -404,10 +404,13 @@ fn calendar(input: &[u8]) {
     thread_local!(static ZONES: OnceCell<Vec<String>> = const { OnceCell::new() });
     let mut choices = Choices(input);
     let (period, number) = (choices.u8(), choices.u8());
-    let (period, anchor) = match period % 3 {
+    let (period, anchor) = match period % 6 {
         0 => (Period::Day, Anchor::Hour(number % 24)),
         1 => (Period::Week, Anchor::Weekday(number % 7 + 1)),
-        _ => (Period::Month, Anchor::Day(number % 31 + 1)),
+        2 => (Period::Month, Anchor::Day(number % 31 + 1)),
+        3 => (Period::Day, Anchor::Minute(number % 24, period / 6 + number / 24)),
+        4 => (Period::Quarter, Anchor::Date(period / 6 % 12 + 1, number % 31 + 1)),
+        _ => (Period::Year, Anchor::Date(period / 6 % 12 + 1, number % 31 + 1)),
     };
     let secs = u32::from(choices.u16()) | u32::from(choices.u16()) << 16;
     let named = core::str::from_utf8(choices.0).ok().and_then(Zone::named);
