@@ -45,6 +45,7 @@ use crate::config::{self, Config};
 use crate::disk::{DataDirectory, Directory, DiskError, InstanceIdentity};
 use crate::engine::key::Seed;
 use crate::engine::state::State;
+use crate::engine::time::Nanos;
 use crate::frontends::http::{Hosts, admin, api};
 use crate::frontends::{Listener, binary, envoy, redis};
 use crate::policy::{self, Policy, Source};
@@ -453,6 +454,9 @@ fn open_http(
     let forwarded = api::Forwarded::parse(&config.http_trusted, &config.http_headers);
     let forwarded = forwarded.map_err(StartError::Http)?;
     let Some(address) = config.http else { return Ok(None) };
+    if let Some(hold) = config.http_hold {
+        service.holding.http_max.get_or_init(|| Nanos::from_millis(hold.as_millis() as u64));
+    }
     let (threads, grace) = (config.workers, config.drain_grace);
     let (port_access, hosts) = (setup.port_access("http")?, hosts(config)?);
     let frontend = api::open(address, port_access, threads, grace, forwarded, hosts, service);

@@ -76,6 +76,10 @@ pub(super) struct Serve {
     /// its clients can choose them [default: no attributes but `ip`]
     #[arg(long, value_name = "LIST", env = "TOLLKEEPER_HTTP_HEADERS", value_delimiter = ',')]
     http_headers: Option<Vec<String>>,
+    /// How long --http may hold an answer for a limit with `delay`: 5s. Your gateways must wait longer
+    /// than this, or they may let the request pass [default: none, so such requests are denied]
+    #[arg(long, value_name = "DURATION", env = "TOLLKEEPER_HTTP_HOLD")]
+    http_hold: Option<String>,
     /// Host names by which clients may address --http and --admin: toll.example.com. Other names
     /// are refused, to keep web pages out. IP addresses, names without a dot, *.localhost,
     /// *.internal and *.cluster.local are always allowed. Health checks and /metrics take every
@@ -236,6 +240,7 @@ impl Serve {
             webhook: self.webhook.clone(),
             webhook_secret_file: self.webhook_secret_file.clone(),
             http: self.http,
+            http_hold: self.http_hold.clone(),
             http_trusted: self.http_trusted.clone(),
             http_headers: self.http_headers.clone(),
             allowed_hosts: self.allowed_hosts.clone(),

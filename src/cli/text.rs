@@ -204,6 +204,7 @@ mod tests {
             error: None,
             from_memory: false,
             permit_expires_after_ms: None,
+            delay_ms: None,
         }
     }
 

@@ -46,6 +46,8 @@ pub struct Config {
     /// Addresses and networks of the proxies that may say, by HTTP headers, where a request came
     /// from.
     pub http_trusted: Vec<String>,
+    /// The longest that the HTTP port holds an answer. `None`: it holds none.
+    pub http_hold: Option<Duration>,
     /// The headers in which proxies describe a request, each as `what=Header`.
     pub http_headers: Vec<String>,
     /// Names by which clients may address the HTTP and admin frontends, besides addresses and
@@ -270,6 +272,12 @@ impl Config {
             webhook: flags.webhook.or(file.webhook),
             webhook_secret_file: flags.webhook_secret_file.or(file.webhook_secret_file),
             http: flags.http.or(file.http),
+            http_hold: flags
+                .http_hold
+                .or(file.http_hold)
+                .as_deref()
+                .map(raw::http_hold)
+                .transpose()?,
             http_trusted: flags.http_trusted.or(file.http_trusted).unwrap_or_default(),
             http_headers: flags.http_headers.or(file.http_headers).unwrap_or_default(),
             allowed_hosts: flags.allowed_hosts.or(file.allowed_hosts).unwrap_or_default(),

@@ -42,6 +42,8 @@ pub struct RawSettings {
     pub http_trusted: Option<Vec<String>>,
     /// Headers that describe a request, each as `what=Header`.
     pub http_headers: Option<Vec<String>>,
+    /// The longest that the HTTP port holds an answer.
+    pub http_hold: Option<String>,
     /// Names by which HTTP clients may address the server.
     pub allowed_hosts: Option<Vec<String>>,
     /// Address of Envoy's rate limit service.
@@ -134,6 +136,12 @@ impl std::error::Error for ConfigError {}
 pub(super) fn snapshot_interval(text: &str) -> Result<Duration, ConfigError> {
     let allowed = (SNAPSHOT_INTERVAL_MIN, SNAPSHOT_INTERVAL_MAX);
     duration("`snapshot-interval` must be a duration", &old_names::snapshot_interval(text), allowed)
+}
+
+/// Parses the longest time for which the HTTP port holds an answer.
+pub(super) fn http_hold(text: &str) -> Result<Duration, ConfigError> {
+    let allowed = (Duration::from_millis(1), Duration::from_secs(600));
+    duration("`http-hold` must be a duration", text, allowed)
 }
 
 /// The shortest and the longest interval at which a log may be synced.

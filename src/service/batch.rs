@@ -148,6 +148,11 @@ impl Batch {
         &self.round.loaded
     }
 
+    /// The service that decides the batch.
+    pub(super) fn service(&self) -> Arc<Service> {
+        Arc::clone(&self.decider.lock().decider.service)
+    }
+
     /// Decides all items in order, as of the same time.
     pub async fn decide(&mut self) {
         let Self { decider: shared, round, requests } = self;

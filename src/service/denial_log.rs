@@ -43,6 +43,8 @@ pub enum AdviceTopic {
     BadAddress,
     /// Another header is missing, ambiguous or wrong.
     Header,
+    /// A limit with a `delay` denies, because the answer cannot be held.
+    Hold,
     /// The attribute with this number in the metrics is missing.
     Attribute(u16),
 }
@@ -225,7 +227,8 @@ impl DenialLog {
             AdviceTopic::NoAddress => 0,
             AdviceTopic::BadAddress => 1,
             AdviceTopic::Header => 2,
-            AdviceTopic::Attribute(number) => number.saturating_add(3),
+            AdviceTopic::Hold => 3,
+            AdviceTopic::Attribute(number) => number.saturating_add(4),
         };
         if self.advice.is_due_every(60 * SECOND, number, now) {
             self.push(LogEvent::Advice(text()));

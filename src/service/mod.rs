@@ -37,6 +37,8 @@ mod round;
 
 mod batch;
 
+mod hold;
+
 mod problem;
 
 mod room;
@@ -153,6 +155,8 @@ pub struct Service {
     pub change_queue: ChangeQueue,
     /// What an operator wants answered while the cluster has no majority.
     pub emergencies: Emergencies,
+    /// Answers that wait for the turn of their request.
+    pub holding: hold::Holding,
     /// Denials that wait to be logged.
     pub denials: DenialLog,
     /// Keys for which their limits had no room.
@@ -305,6 +309,7 @@ impl Service {
             consensus: OnceLock::new(),
             cluster_control: OnceLock::new(),
             snapshots: OnceLock::new(),
+            holding: hold::Holding::default(),
             draining: AtomicBool::new(false),
             started_at: SystemClock::raw(),
         }))

@@ -289,6 +289,17 @@ impl Requests {
         }
     }
 
+    /// Denies all checks that were allowed with a delay. They stay charged.
+    pub(super) fn fail_delayed(&mut self, problem: Problem) {
+        for index in 0..self.items.len() {
+            if let ItemOutcome::Decided { decision, .. } = self.outcome(index)
+                && decision.delay != Nanos::ZERO
+            {
+                self.items[index].progress = ItemStage::Failed(problem);
+            }
+        }
+    }
+
     /// Ties the permit of a check to the client's connection. When the connection closes, the
     /// frontend performs [`Command::after_close`] for it.
     pub fn tie(&mut self, index: usize) {

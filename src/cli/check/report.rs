@@ -67,6 +67,7 @@ pub(super) fn report(answer: &Answer, description: &Description) -> CheckReport 
         }),
         from_memory: answer.is_from_memory(),
         permit_expires_after_ms: answer.permit.map(|permit| permit.expires_nanos / 1_000_000),
+        delay_ms: None,
     }
 }
 
@@ -98,6 +99,7 @@ pub(super) fn undecided(error: &ServerError, description: &Description) -> Check
         error: Some(ErrorReport { code: error.code.name().into(), message }),
         from_memory: false,
         permit_expires_after_ms: None,
+        delay_ms: None,
     }
 }
 

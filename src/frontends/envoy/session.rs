@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::engine::permit::PermitId;
-use crate::engine::time::Timestamp;
+use crate::engine::time::{Nanos, Timestamp};
 use crate::frontends::access::Access;
 use crate::policy::Rights;
 use crate::service::{Author, Batch, SharedDecider};
@@ -84,12 +84,19 @@ async fn should_rate_limit(
     }
     let mut outcomes = plan::add(&mut batch, &call, &context, late_at);
     outcomes.resize(message.descriptors.len(), OutcomeIndex::LeftOut);
-    batch.decide().await;
+    let left = || late_at.map_or(Nanos::ZERO, |at| at.since(decider.now()));
+    batch.decide_and_hold(|| Some(patience(left()))).await;
     let (response, permit) = reply::write(&batch, call.handle, &outcomes, &mut call.flaw)?;
     if call.flaw.is_some() {
         decider.count_requests(0, 1);
     }
     Ok(CallReply { body: frame(&response), permit })
+}
+
+/// How long a reply may be held if its call has this much time left. The rest is for the decision and
+/// the way back. With Envoy's default timeout of 20 ms, nothing is held.
+fn patience(left: Nanos) -> Nanos {
+    Nanos::new((left.get() / 10 * 9).saturating_sub(Nanos::from_millis(50).get()))
 }
 
 /// Releases a permit whose reply the client did not get.

@@ -9,15 +9,16 @@ use serde_json::{Value, json};
 
 use crate::engine::charge::Amend;
 use crate::engine::quota::UNITS_MAX;
+use crate::engine::turn::Patience;
 use crate::policy::{Handle, Limit, Request, RequestPart, Rights, version_text};
 use crate::service::{Batch, Intent, ItemOutcome, SharedDecider};
 
 use super::check_request::CheckRequest;
 use super::json::{Fields, excerpt, wrong_field};
-use super::old_names;
 use super::report::CheckReport;
 use super::response::{HttpError, HttpResponse, HttpResult, respond_json, respond_written};
 use super::router::HttpRequest;
+use super::{old_names, usual_check};
 
 /// The most checks, or permits, of one body.
 pub(super) const ITEMS_MAX: usize = 64;
@@ -41,11 +42,24 @@ pub(super) async fn peek<P: Decides>(port: &P, request: HttpRequest) -> HttpResu
 }
 
 async fn decide(port: &impl Decides, request: &HttpRequest, intent: Intent) -> HttpResult {
-    let check = CheckRequest::parse(&request.body)?;
+    let (check, can_wait) = match usual_check::parse(&request.body) {
+        Some(check) => (check, false),
+        None => {
+            let mut fields = Fields::parse(&request.body)?;
+            let can_wait = flag(&mut fields, "can_wait")?;
+            (CheckRequest::from_fields(fields)?, can_wait)
+        }
+    };
     let mut batch = Batch::new(port.decider());
-    let index = add(&mut batch, request, &check, intent)?;
-    batch.decide().await;
-    let mut response = respond_written(StatusCode::OK, CheckReport::new(&batch, index)?.to_json());
+    let index = add(&mut batch, request, (&check, can_wait), intent)?;
+    match can_wait || intent == Intent::Peek {
+        true => batch.decide().await,
+        false => batch.decide_and_hold(|| None).await,
+    }
+    let mut report = CheckReport::new(&batch, index)?;
+    // An answer that was held has no delay left.
+    report.delay_ms.take_if(|_| !can_wait);
+    let mut response = respond_written(StatusCode::OK, report.to_json());
     if intent == Intent::Charge {
         ask_for_report(&mut response, batch.handle(index));
     }
@@ -63,14 +77,26 @@ pub(super) fn ask_for_report(response: &mut HttpResponse, handle: Option<&Handle
 fn add(
     batch: &mut Batch,
     request: &HttpRequest,
-    check: &CheckRequest<'_>,
+    (check, can_wait): (&CheckRequest<'_>, bool),
     intent: Intent,
 ) -> Result<usize, HttpError> {
     let loaded = Arc::clone(batch.loaded());
     let prepared = check.prepare(&loaded.policy)?;
     let needed = if intent == Intent::Peek { Rights::PEEK } else { Rights::CHECK };
     request.may(needed, prepared.handle)?;
-    Ok(batch.check(prepared.handle, &prepared.request(), intent))
+    let index = batch.check(prepared.handle, &prepared.request(), intent);
+    if can_wait {
+        batch.set_patience(index, Patience::MAX);
+    }
+    Ok(index)
+}
+
+fn flag(fields: &mut Fields, name: &str) -> Result<bool, HttpError> {
+    match fields.take(name) {
+        None => Ok(false),
+        Some(Value::Bool(is_set)) => Ok(is_set),
+        Some(other) => Err(wrong_field(name, &other, "true or false")),
+    }
 }
 
 /// Decides several checks at the same time, each by itself: `{"checks": [{...}, ...]}`. One with
@@ -96,12 +122,9 @@ pub(super) async fn batch<P: Decides>(port: &P, request: HttpRequest) -> HttpRes
                 return Err(wrong_field("checks", &check, "an array of objects"));
             };
             let mut fields = Fields(fields);
-            let intent = match fields.take("peek") {
-                None | Some(Value::Bool(false)) => Intent::Charge,
-                Some(Value::Bool(true)) => Intent::Peek,
-                Some(other) => return Err(wrong_field("peek", &other, "true or false")),
-            };
-            add(&mut batch, &request, &CheckRequest::from_fields(fields)?, intent)
+            let intent = if flag(&mut fields, "peek")? { Intent::Peek } else { Intent::Charge };
+            let can_wait = flag(&mut fields, "can_wait")?;
+            add(&mut batch, &request, (&CheckRequest::from_fields(fields)?, can_wait), intent)
         })
         .collect();
     batch.decide().await;

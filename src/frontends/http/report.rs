@@ -43,6 +43,9 @@ pub struct CheckReport {
     /// How long the permit lasts unless it is renewed. Absent without a permit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub permit_expires_after_ms: Option<u64>,
+    /// How long a caller that can wait must do so before it starts the request. Absent if not at all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delay_ms: Option<u64>,
 }
 
 /// A limit's name and window.
@@ -144,6 +147,9 @@ impl CheckReport {
         if self.permit_expires_after_ms.is_some() {
             write_fields!(out, self: permit_expires_after_ms);
         }
+        if self.delay_ms.is_some() {
+            write_fields!(out, self: delay_ms);
+        }
         close(&mut out, b'}');
         String::from_utf8(out).unwrap_or_default()
     }
@@ -174,6 +180,7 @@ impl CheckReport {
             error: None,
             from_memory: batch.is_from_memory(index),
             permit_expires_after_ms: None,
+            delay_ms: None,
         };
         match batch.outcome(index) {
             ItemOutcome::Decided { decision, readings, limits } => {
@@ -212,6 +219,7 @@ impl CheckReport {
             limits: reports.collect(),
             permit: decision.permit.map(|permit| permit.id.to_string()),
             permit_expires_after_ms: decision.permit.map(|it| it.expires_after.get() / 1_000_000),
+            delay_ms: Some(decision.delay.get().div_ceil(1_000_000)).filter(|delay| *delay > 0),
             ..self
         }
     }
@@ -292,6 +300,7 @@ mod tests {
                 error: code.map(|code| ErrorReport { code, message: "why".to_owned() }),
                 from_memory,
                 permit_expires_after_ms,
+                delay_ms: permit_expires_after_ms.filter(|it| it % 2 == 0),
             };
             prop_assert_eq!(report.to_json().contains("\"from_memory\":"), from_memory);
             prop_assert_eq!(report.to_json(), serde_json::to_string(&report).unwrap());

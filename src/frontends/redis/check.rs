@@ -10,6 +10,7 @@ use crate::engine::kinds::finite;
 use crate::engine::permit::PermitId;
 use crate::engine::quota::UNITS_MAX;
 use crate::engine::time::Nanos;
+use crate::engine::turn::Patience;
 use crate::frontends::access::Access;
 use crate::policy::maxima::SLOTS_MAX;
 use crate::policy::{Handle, REQUESTS, Rendered, Request, SlotUse};
@@ -21,6 +22,9 @@ use super::reply::{self, Version};
 use super::reservation::write_receipt;
 use super::session::{shown, wrong_argument_count};
 
+/// The option by which a caller says that it waits for its turn itself.
+const CAN_WAIT: &[u8] = b"@can_wait";
+
 /// Parses `TOLL.CHECK API METHOD PATH [name value ...]`. The names `@cost` and `@cost.METER` give
 /// costs, all others attributes. Without an intent it is a `TOLL.REPORT`, which has the same
 /// arguments. An error is the text of the reply, here and below.
@@ -31,12 +35,31 @@ pub(super) fn check(
     intent: Option<Intent>,
     version: Version,
 ) -> Result<QueuedReply, String> {
-    with_request(arguments, pairs(arguments, 4)?, access, batch, |batch, handle, request| {
-        Ok(match intent {
-            Some(intent) => QueuedReply::Check(batch.check(handle, &request, intent), version),
-            None => QueuedReply::Number(batch.report(handle, request, None)),
-        })
-    })
+    let pairs = pairs(arguments, 4)?;
+    let is_wait = |(name, _): &Pair<'_>| intent.is_some() && *name == CAN_WAIT;
+    let can_wait = match pairs.clone().find(is_wait) {
+        None | Some((_, b"0")) => false,
+        Some((_, b"1")) => true,
+        Some((_, other)) => {
+            return Err(format!("ERR @can_wait must be 0 or 1, but is '{}'", shown(other)));
+        }
+    };
+    with_request(
+        arguments,
+        pairs.filter(|pair| !is_wait(pair)),
+        access,
+        batch,
+        |batch, handle, request| {
+            let Some(intent) = intent else {
+                return Ok(QueuedReply::Number(batch.report(handle, request, None)));
+            };
+            let index = batch.check(handle, &request, intent);
+            if can_wait {
+                batch.set_patience(index, Patience::MAX);
+            }
+            Ok(QueuedReply::Check(index, version))
+        },
+    )
 }
 
 /// A name and its value.
@@ -208,7 +231,15 @@ pub(super) fn write(
     };
     batch.render(index, rendered).ok_or_else(undecided)?;
     let receipt = batch.receipt(index);
-    reply::map(out, version, REPLY_NAMES.len() + usize::from(receipt.is_some()));
+    let delay = match batch.outcome(index) {
+        ItemOutcome::Decided { decision, .. } => decision.delay.get().div_ceil(1_000_000),
+        _ => 0,
+    };
+    reply::map(
+        out,
+        version,
+        REPLY_NAMES.len() + usize::from(receipt.is_some()) + usize::from(delay > 0),
+    );
     for name in REPLY_NAMES {
         reply::bulk(out, name.as_bytes());
         match name {
@@ -242,6 +273,10 @@ pub(super) fn write(
                 write_text(out, version, text);
             }
         }
+    }
+    if delay > 0 {
+        reply::bulk(out, b"delay_ms");
+        write_number(out, version, Some(delay));
     }
     if let Some(receipt) = receipt {
         reply::bulk(out, b"reservation");

@@ -50,7 +50,7 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
         ));
     }
     let index = batch.check(handle, &asked, Intent::Charge);
-    batch.decide().await;
+    batch.decide_and_hold(|| None).await;
     let (decision, problem) = match batch.outcome(index) {
         ItemOutcome::Decided { decision, .. } => (Some(*decision), None),
         ItemOutcome::Failed(problem @ Problem::Resolve(error)) => {
