@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use core::mem::take;
 
 use super::charge::Charge;
-use super::decision::Reading;
+use super::decision::{Decision, Reading};
 use super::memory::Waits;
 use super::reservation::{Receipt, Step};
 use super::store::CallOutcome;
@@ -98,6 +98,17 @@ impl Outcomes {
             self.receipts.extend(details.receipt.take().map(|it| (self.list.len(), it)));
         }
         self.push(outcome, &details.readings);
+    }
+
+    /// The decision of a command and its readings, for a caller that changes how they are shown.
+    pub fn decided_mut(&mut self, place: usize) -> Option<(&mut Decision, &mut [Reading])> {
+        let (Outcome::Decided(decision) | Outcome::Repeated(decision)) =
+            self.list.get_mut(place)?
+        else {
+            return None;
+        };
+        let start = place.checked_sub(1).map_or(0, |before| self.ends[before]);
+        Some((decision, self.readings.get_mut(start..*self.ends.get(place)?)?))
     }
 
     /// Makes room for the outcomes of a group.

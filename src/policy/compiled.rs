@@ -121,7 +121,8 @@ impl Policy {
         [usual, value].map(|value| hasher.hash(value).into())
     }
 
-    /// The key of an override, sorted by name, with each address in its usual spelling.
+    /// The key of an override, sorted by name, with each address in its usual spelling, and the name
+    /// of a table's entry in place of a value that falls to it.
     pub fn usual_key(
         &self,
         api: &str,
@@ -137,6 +138,13 @@ impl Policy {
                 || parts.any(|(part, per)| part.is_address() && is_called(per, name))
             {
                 *value = lossy_text(address::usual(value.as_bytes(), &mut [0; TEXT_BYTES]));
+            }
+            let parts = limit.iter().flat_map(|limit| limit.per.iter().zip(&limit.per_names));
+            let mut parts = parts.filter(|(_, per)| is_called(per, name));
+            if let Some(entry) =
+                parts.find_map(|(part, _)| part.entries()?.meant_by(value.as_bytes()))
+            {
+                *value = lossy_text(&entry);
             }
         }
         key.sort_unstable();

@@ -376,6 +376,7 @@ fn matches(entries: &[MatchText]) -> Vec<String> {
         let mut of = values(of);
         of.sort_unstable();
         match key.value.as_str() {
+            name if of.is_empty() => format!("no {name}"),
             "route" => of.join("|"),
             "class" => of.iter().map(|name| class_named(name)).collect::<Vec<_>>().join("|"),
             name => format!("{name}={}", of.join("|")),

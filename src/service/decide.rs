@@ -135,6 +135,7 @@ impl Decider {
         match performed {
             Ok(outcome) => {
                 requests.items[index].progress = ItemStage::Counted(outcome);
+                requests.show_free(view.loaded, index, outcome);
                 self.count(requests, index, outcome, view.loaded);
             }
             Err(problem) => {
@@ -285,7 +286,11 @@ impl Decider {
             | Problem::StaleHandle(_) => false,
             _ => {
                 let limits = limits.iter().filter_map(|at| handle.limits().get(usize::from(*at)));
-                limits.into_iter().all(|limit| limit.when_unavailable == WhenUnavailable::Allow)
+                let mut charges = requests.charges[requests.items[index].charges.clone()].iter();
+                limits.into_iter().all(|limit| {
+                    charges.next().is_some_and(|charge| limit.is_free(charge.effect, charge.cost))
+                        || limit.when_unavailable == WhenUnavailable::Allow
+                })
             }
         };
         if charges {

@@ -14,6 +14,17 @@ static_resources:
         typed_config:
           "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
           stat_prefix: front
+          # Envoy gives all denials one status. This passes on the policy's 401, as for an unknown key.
+          local_reply_config:
+            mappers:
+            - status_code: 401
+              filter:
+                metadata_filter:
+                  match_if_key_not_found: false
+                  matcher:
+                    filter: envoy.filters.http.ratelimit
+                    path: [{ key: status }]
+                    value: { string_match: { exact: "401" } }
           # Your authentication must set the headers that identify the client (x-team, x-user,
           # x-tier). Here clients can set them, so that you can try the example with curl.
           route_config:

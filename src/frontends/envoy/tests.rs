@@ -95,6 +95,17 @@ fn imported(yaml: &str) -> TestClient {
     TestClient::new(&imported.policy)
 }
 
+/// The engine decides once for each counter, so a free descriptor must not decide for the others.
+#[test]
+fn a_free_descriptor_does_not_free_others_on_its_counter() {
+    let client = TestClient::new(
+        "schema = 1\n[api.a.limit]\nl = { fixed = '1/min', cost.attr.kind = { free = 0, '*' = 1 } }",
+    );
+    let (free, paid): (&[_], &[_]) = (&[("kind", "free")], &[("kind", "paid")]);
+    let calls: [&[_]; 4] = [&[free, paid], &[free, paid], &[paid, free], &[free, free]];
+    assert_eq!(calls.map(|call| client.ask("a", call)[0]), [true, false, false, true]);
+}
+
 /// Once, the entry `limit` was ignored beside `report`. So such a report charged other limits.
 #[test]
 fn a_report_can_name_its_limit() {

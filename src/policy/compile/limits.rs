@@ -15,6 +15,7 @@ use crate::policy::maxima::LIMITS_MAX;
 use crate::policy::runtime::address::KeyBits;
 use crate::policy::runtime::answer::NoShare;
 use crate::policy::runtime::calendar::{CalendarWindow, Setting};
+use crate::policy::runtime::entries::{ENTRY, Entries};
 use crate::policy::runtime::key::{KeyPart, NamedSets};
 use crate::policy::runtime::limit::Limit;
 use crate::policy::runtime::matcher::{Condition, Matcher};
@@ -27,7 +28,7 @@ use crate::policy::text::keys::is_name;
 use crate::policy::text::quota::{QuotaText, WindowKind, period_name};
 use crate::policy::text::route::Route;
 use crate::policy::text::tree::Text;
-use crate::policy::text::value_tree::{OTHERS, Selector};
+use crate::policy::text::value_tree::{OTHERS, Selector, ValueTree};
 use crate::policy::text::words::AnswerFrom;
 
 use super::budget::{ENTRY_STEPS, KEY_STEPS};
@@ -61,8 +62,14 @@ impl<'a> Compiler<'a> {
         let quotas = self.read_tree(&text.quotas, &what);
         let costs = self.read_tree(&text.costs, &format!("the cost of {what}"));
         let (Some(quotas), Some(costs)) = (quotas, costs) else { return };
-        let per: Box<[KeyPart]> =
-            text.per.iter().filter_map(|part| self.part(part, text)).collect();
+        let per: Box<[KeyPart]> = text
+            .per
+            .iter()
+            .filter_map(|part| match part.value.split_once('/') {
+                Some((name, ENTRY)) => self.entry(part, name, text, (&quotas, &costs)),
+                _ => self.part(part, text),
+            })
+            .collect();
         let same_key = self.limits.iter().position(|known| known.limit.per == per);
         let key_group = same_key.unwrap_or(self.limits.len());
         // A report is never refused, whatever it costs.
@@ -269,6 +276,32 @@ impl<'a> Compiler<'a> {
             name if self.is_address(name) => KeyPart::Ip(self.attribute(name)),
             name => KeyPart::Slot(self.attribute(name)),
         })
+    }
+
+    /// Compiles `NAME/entry` in `per`, by the tables of the quota, or else by those of the cost.
+    fn entry(
+        &mut self,
+        part: &Text,
+        name: &str,
+        text: &LimitText,
+        (quotas, costs): (&ResolvedTree<QuotaText>, &ResolvedTree<u64>),
+    ) -> Option<KeyPart> {
+        let (slot, others) = (self.attribute(name), OTHERS.as_bytes().into());
+        let names = if has_table_by(&text.quotas, name) {
+            quotas.entry_names(slot, &others)
+        } else if has_table_by(&text.costs, name) {
+            costs.entry_names(slot, &others)
+        } else {
+            let message = format!("`{}` in `per` needs a table by `{name}`", part.value);
+            let help = format!(
+                "write `{}.attr.{name} = {{ \"a-*\" = …, \"*\" = … }}`; for a table by tier, class \
+                 or route, put that word into `per`",
+                text.kind.name()
+            );
+            self.errors.push_with_help(ErrorCode::Key, part.span, message, help);
+            return None;
+        };
+        Some(KeyPart::Entry(Box::new(Entries { slot, names: names.values(&mut Clone::clone) })))
     }
 
     fn told_apart(
@@ -517,6 +550,10 @@ fn key_bits(name: &str, text: &str) -> Result<KeyBits, TextProblem> {
                 )))
         }
     }
+}
+
+fn has_table_by<T>(tree: &ValueTree<T>, attribute: &str) -> bool {
+    tree.branches().iter().any(|of| of.by == Selector::Attribute && of.at.value == attribute)
 }
 
 fn values_of<'t>(all: &'t [(Text, Vec<Text>)], key: &str) -> impl Iterator<Item = &'t str> {

@@ -53,7 +53,13 @@ impl<'a> Compiler<'a> {
         for (key, values) in all {
             let patterns =
                 || values.iter().map(|value| pattern(&value.value)).collect::<Arc<[_]>>();
+            self.tests_absence |= values.is_empty();
             tests.push(match key.value.as_str() {
+                TIER if values.is_empty() => {
+                    self.attribute(TIER);
+                    Clause::LacksTier
+                }
+                name if values.is_empty() => Clause::Lacks(self.attribute(name)),
                 "class" => {
                     let classes: Vec<RouteSetId> =
                         values.iter().filter_map(|name| self.class_named(name)).collect();

@@ -309,6 +309,148 @@ steps = [
     );
 }
 
+#[test]
+fn a_condition_may_ask_that_an_attribute_is_absent() {
+    let text = r#"schema = 1
+[api.a]
+tiers = ["free", "pro"]
+tier_default = "free"
+subject.account = ["api_key"]
+deny = [
+  { when = { api_key = false, account = false }, unless = "/public", status = 401, code = "no_key" },
+  { when = { account = false, api_key = "*" }, status = 401, code = "bad_key" },
+  { when = { tier = false, route = "/paid" }, code = "no_plan" },
+]
+text.challenge = { no_key = "Bearer", bad_key = 'Bearer error="invalid_token"' }
+headers.denied.WWW-Authenticate = "{text.challenge}"
+denied.body = { bad_key = '{"error": "bad key"}' }
+limit.known = { except = { account = false }, per = ["account"], fixed = "1/min" }
+limit.others = { on = { account = false }, per = ["ip"], fixed = "2/min" }
+[[test]]
+api = "a"
+identities = [{ api_key = "k", account = "a" }, { api_key = "p", account = "b", tier = "pro" }]
+steps = [
+  { send = "GET /", expect = "deny no_key", status = 401, headers = { WWW-Authenticate = "Bearer" }, body = false },
+  { send = "GET /public api_key=x", expect = "deny bad_key", status = 401, body = '{"error": "bad key"}' },
+  { send = "GET /public ip=192.0.2.1", expect = "allow", remaining = { others = 1 } },
+  { send = "GET / api_key=k", expect = "allow", headers = { WWW-Authenticate = false } },
+  { send = "GET / account=a", expect = "deny known", status = 429, headers = { WWW-Authenticate = false } },
+  { send = "GET /paid api_key=k", expect = "deny no_plan" },
+  { send = "GET /paid api_key=p", expect = "allow" },
+]
+"#;
+    passes(text);
+    assert!(compile_text(text).show().contains("when api_key=* and no account"));
+}
+
+#[test]
+fn a_free_request_reads_the_counter_and_always_passes() {
+    for kind in [
+        "bucket = '2/min'",
+        "sliding = '2/min'",
+        "fixed = '2/min', charge = 'always'",
+        "calendar = '2/day', charge = 'debt'",
+        "level = 2",
+        "concurrent = 2, lease = '1min'",
+    ] {
+        let debt = match kind.starts_with("concurrent") {
+            true => String::new(),
+            false => format!("{{ adjust = 'l', by = 1, send = 'GET / user=u' }},"),
+        };
+        passes(&format!(
+            "schema = 1
+[api.a]
+headers.preset = 'x-ratelimit'
+limit.l = {{ per = ['user'], {kind}, cost.route = {{ '/free' = 0, '*' = 1 }} }}
+[[test]]
+api = 'a'
+steps = [
+  {{ send = 'GET /free user=u', times = 3, expect = 'allow', headers = {{ X-RateLimit-Remaining = '2' }} }},
+  {{ send = 'GET / user=u', times = 2, expect = 'allow', remaining = {{ l = 0 }} }},
+  {debt}
+  {{ send = 'GET / user=u', expect = 'deny l' }},
+  {{ send = 'GET /free user=u', cost = 9, expect = 'allow', headers = {{ X-RateLimit-Remaining = '0' }} }},
+  {{ send = 'GET /free', expect = 'allow', headers = {{ X-RateLimit-Remaining = false }} }},
+  {{ send = 'GET /', expect = 'deny', status = 400 }},
+]"
+        ));
+    }
+    passes(
+        r#"schema = 1
+[api.a]
+tiers = ["none", "staff", "pro"]
+[api.a.limit]
+plan   = { on = "/plan", fixed.tier = { pro = "1/day", "*" = "0/day" }, cost.tier = { staff = 0, "*" = 1 } }
+logins = { on = "/login/*", charge = "reported", fixed = "1/day", cost.route = { "/login/help" = 0 } }
+tokens = { on = "/tokens/*", meter = "tokens", bucket = "5/min", cost.route = { "/tokens/count" = 0 } }
+[[test]]
+api = "a"
+steps = [
+  { send = "GET /plan tier=none", expect = "deny plan" },
+  { send = "GET /plan tier=staff", times = 2, expect = "allow" },
+  { report = "GET /login/help" },
+  { send = "GET /login", expect = "allow" },
+  { report = "GET /login" },
+  { send = "GET /login", expect = "deny logins" },
+  { send = "GET /login/help", expect = "allow" },
+  { send = "GET /tokens/count", reserve = "r", cost = { tokens = 9 }, expect = "allow" },
+  { settle = "r", cost = { tokens = 20 } },
+  { send = "GET /tokens", cost = { tokens = 5 }, expect = "allow" },
+]
+"#,
+    );
+}
+
+#[test]
+fn the_values_that_fall_to_one_entry_share_a_counter() {
+    passes(
+        r#"schema = 1
+[api.a]
+tiers = ["free", "pro", "top"]
+[api.a.limit.l]
+per = ["org", "model/entry"]
+fixed.tier.free.attr.model = { "haiku-*" = "5/min", "*" = "5/min" }
+fixed.tier.pro.attr.model = { "opus-*" = "9/min", "haiku-*" = "9/min", haiku-3 = "9/min", "*" = "9/min" }
+fixed.tier.top = "20/min"
+[[test]]
+api = "a"
+steps = [
+  { send = "GET / org=o tier=free model=haiku-3", expect = "allow", remaining = { l = 4 } },
+  { send = "GET / org=o tier=free model=haiku-4", expect = "allow", remaining = { l = 3 } },
+  { send = "GET / org=p tier=free model=haiku-4", expect = "allow", remaining = { l = 4 } },
+  { send = "GET / org=o tier=free model=opus-4", expect = "allow", remaining = { l = 4 } },
+  { send = "GET / org=o tier=free", expect = "allow", remaining = { l = 3 } },
+  # The counter goes with the name of the entry, wherever that is in the table.
+  { send = "GET / org=o tier=pro model=haiku-5", expect = "allow", remaining = { l = 6 } },
+  { send = "GET / org=o tier=pro model=haiku-3", expect = "allow", remaining = { l = 8 } },
+  { send = "GET / org=o tier=pro model=opus-4", expect = "allow", remaining = { l = 8 } },
+  { send = "GET / org=o tier=top model=opus-4", expect = "allow", remaining = { l = 17 } },
+]
+"#,
+    );
+}
+
+#[test]
+fn absence_free_requests_and_entries_are_checked_and_need_language_5() {
+    let text = |more: &str| format!("schema = 1\n[api.a]\nlimit.l = {{ bucket = '9/s', {more} }}");
+    for (more, error) in [
+        ("on.user = true", "expected a string or `false`"),
+        ("on.path = false", "`path` is not an attribute that a request may have or lack"),
+        ("per = ['model/entry']", "`model/entry` in `per` needs a table by `model`"),
+    ] {
+        let errors = crate::policy::testing::errors_of(&text(more));
+        assert!(matches!(&*errors, [one] if one.starts_with(error)), "{errors:?}");
+    }
+    for (more, language) in [
+        ("on.user = '*', cost.attr.m = { a = 2, '*' = 1 }", 1),
+        ("on.user = false", 5),
+        ("cost = 0", 5),
+        ("per = ['m/entry'], cost.attr.m = { a = 2, '*' = 1 }", 5),
+    ] {
+        assert_eq!(compile_text(&text(more)).language(), language, "{more}");
+    }
+}
+
 /// Once, such a table was an error: neither route contains the other.
 #[test]
 fn the_route_with_the_narrower_path_counts_whatever_the_methods() {

@@ -158,6 +158,8 @@ struct Compiler<'a> {
     /// Names of all attributes that the API uses. Until handles are built, an attribute is an
     /// index into this list.
     attributes: Vec<String>,
+    /// Whether a condition asks that an attribute is absent.
+    tests_absence: bool,
 }
 
 /// A limit of the API, with attributes by their index in [`Compiler::attributes`]. Each handle gets
@@ -202,6 +204,7 @@ impl<'a> Compiler<'a> {
             limit_texts: Vec::new(),
             limits: Vec::new(),
             attributes: Vec::new(),
+            tests_absence: false,
         }
     }
 
@@ -232,6 +235,12 @@ impl<'a> Compiler<'a> {
             policy.language = 5;
         }
         if self.routes.router().names_head {
+            policy.language = policy.language.max(5);
+        }
+        let is_newer = |ApiLimit { limit, .. }: &ApiLimit| {
+            limit.costs.all().contains(&0) || limit.entries().next().is_some()
+        };
+        if self.tests_absence || self.limits.iter().any(is_newer) {
             policy.language = policy.language.max(5);
         }
         for mut handle in self.handles(reply) {

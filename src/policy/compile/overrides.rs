@@ -8,6 +8,7 @@ use crate::policy::compiled::Policy;
 use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, OVERRIDE_COUNTERS_MAX};
 use crate::policy::path::normalize;
 use crate::policy::runtime::address::{self, KEY_BYTES, TEXT_BYTES};
+use crate::policy::runtime::bytes::lossy_text;
 use crate::policy::runtime::handle::Handle;
 use crate::policy::runtime::key::{self, KeyPart};
 use crate::policy::runtime::limit::{Limit, without_window};
@@ -190,6 +191,20 @@ fn values_of(
             }
             (KeyPart::Ip(_), Some(value)) => {
                 vec![address::usual(value, &mut [0; TEXT_BYTES]).to_vec()]
+            }
+            (KeyPart::Entry(entries), given) => {
+                let mut all = entries.all();
+                if let Some(value) = given {
+                    // Only names, so that an override never moves to another entry with the policy.
+                    if !all.contains(&value) {
+                        let (value, all) = (lossy_text(value), lossy_text(&all.join(&b", "[..])));
+                        return Err(format!(
+                            "`{name}` has no entry `{value}`, its entries are {all}"
+                        ));
+                    }
+                    all = vec![value];
+                }
+                all.into_iter().map(<[u8]>::to_vec).collect()
             }
             (KeyPart::Endpoint, Some(value)) => vec![endpoint_of(handle, value)],
             (KeyPart::Method, Some(value)) => vec![handle.normal_method(value).to_vec()],

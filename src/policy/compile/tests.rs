@@ -244,8 +244,8 @@ fn every_sort_of_error_is_reported() {
         ),
         (
             "",
-            "l = { bucket = '9/s', cost = 0 }",
-            "the number must be from 1 to 9007199254740992, but is 0",
+            "l = { bucket = '9/s', cost = -1 }",
+            "the number must be from 0 to 9007199254740992, but is -1",
         ),
         ("", "l = { bucket = '9/s', cost = 1.5 }", "expected an integer, but found a float"),
         (

@@ -1,6 +1,7 @@
 //! Compiles tables of values, so that a request finds its value in a few steps.
 
 use core::cmp::Reverse;
+use std::sync::Arc;
 
 use crate::policy::maxima::VALUES_MAX;
 use crate::policy::runtime::address::IpNetwork;
@@ -246,6 +247,31 @@ impl<T> ResolvedTree<T> {
         let mut found = Vec::new();
         gather(self, &mut found);
         found
+    }
+
+    /// The same tables, but each value is the key of the entry above it in a table by `by`. Where
+    /// there is no such table, it is `name`.
+    pub(super) fn entry_names(&self, by: u16, name: &Arc<[u8]>) -> ResolvedTree<Arc<[u8]>> {
+        let below = |tree: &Self| tree.entry_names(by, name);
+        let rest = |other: &Option<Box<Self>>| other.as_deref().map(below).map(Box::new);
+        let each = |of: &[(u16, Self)]| of.iter().map(|(key, tree)| (*key, below(tree))).collect();
+        match self {
+            Self::Leaf(_) => ResolvedTree::Leaf(name.clone()),
+            Self::Tier { of, other } => ResolvedTree::Tier { of: each(of), other: rest(other) },
+            Self::Routes { of, other } => ResolvedTree::Routes { of: each(of), other: rest(other) },
+            &Self::Attribute { attribute, is_address, ref of, ref other } => {
+                let of = of.iter().map(|(key, tree)| match attribute == by {
+                    true => (key.clone(), tree.entry_names(by, &key.as_slice().into())),
+                    false => (key.clone(), below(tree)),
+                });
+                ResolvedTree::Attribute {
+                    attribute,
+                    is_address,
+                    of: of.collect(),
+                    other: rest(other),
+                }
+            }
+        }
     }
 
     /// Flattens the tree. `of` converts each value.

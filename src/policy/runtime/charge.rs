@@ -215,6 +215,11 @@ impl Limit {
         Ok(Some(Charge { key, quota, cost, limit: self.id, effect, on: self.charge_on }))
     }
 
+    /// Whether the policy gives the request a `cost` of 0.
+    pub(super) fn is_free_for(&self, facts: &Facts<'_>) -> bool {
+        self.costs.find(facts) == Ok(Some(&0))
+    }
+
     /// What the request costs.
     fn cost(&self, facts: &Facts<'_>) -> Result<u64, ChargeError> {
         let each = self.costs.find(facts);
@@ -246,7 +251,8 @@ impl Limit {
         cache: &mut RequestCache<'_>,
     ) -> Result<Option<Charge>, ChargeError> {
         let counts = self.charge_on == ChargeOn::Report
-            && self.reports.as_ref().is_none_or(|reports| reports.holds(facts));
+            && self.reports.as_ref().is_none_or(|reports| reports.holds(facts))
+            && !self.is_free_for(facts);
         let charge = if counts { self.charge(facts, context, cache)? } else { None };
         charge.map(|charge| Ok(Charge { cost: self.cost(facts)?, ..charge })).transpose()
     }

@@ -108,9 +108,12 @@ impl Handle {
                     Applicability::OtherRequests
                 }
                 () if limit.except.holds(&facts) => Applicability::Excepted,
-                () => match limit.charge(&facts, context, &mut cache) {
+                () => match limit.checked_charge(&facts, context, &mut cache) {
                     Ok(Some(charge)) => Applicability::Charged(charge),
                     Ok(None) if limit.mode_for(&facts, context) == Mode::Off => Applicability::Off,
+                    Ok(None) if limit.is_free_for(&facts) => {
+                        Applicability::Skipped("the request is free".to_owned())
+                    }
                     Ok(None) => Applicability::NoValue,
                     Err(ChargeError::Cost(_)) => Applicability::TooCostly,
                     Err(ChargeError::Value((slot, found))) => {

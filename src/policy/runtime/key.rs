@@ -6,6 +6,7 @@ use crate::engine::key::{LimitSpace, ValuesHash};
 use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, KEY_VALUE_BYTES_MAX};
 
 use super::address::{self, KEY_BYTES, KeyBits, TEXT_BYTES, UNKNOWN_ADDRESS};
+use super::entries::Entries;
 use super::request::{Facts, ValueProblem};
 use super::router::{RouteSetId, Router};
 
@@ -23,6 +24,8 @@ pub(crate) enum KeyPart {
     Address { slot: u16, bits: KeyBits },
     /// The name of the customer's tier. The slot is that of the attribute `tier`.
     Tier { slot: u16 },
+    /// The name of the entry to which the request falls in the limit's tables by an attribute.
+    Entry(Box<Entries>),
     /// The method.
     Method,
     /// The path in normal form.
@@ -67,6 +70,7 @@ impl KeyPart {
                 }
             }
             Self::Tier { slot } => facts.tier_name.ok_or_else(|| facts.tier_problem(*slot)),
+            Self::Entry(entries) => Ok(entries.of(facts)),
             Self::Method => Ok(facts.method),
             Self::Path if facts.path.len() > KEY_VALUE_BYTES_MAX => {
                 let found = ValueProblem::TooLong {
@@ -126,7 +130,12 @@ impl KeyPart {
         }
     }
 
-    /// The slot of the attribute that it reads.
+    /// Its entries, if it is the entry of a table.
+    pub(crate) fn entries(&self) -> Option<&Entries> {
+        if let Self::Entry(entries) = self { Some(entries) } else { None }
+    }
+
+    /// The slot of the attribute that it needs.
     pub(crate) fn slot(&self) -> Option<u16> {
         match self {
             Self::Slot(slot)
@@ -153,6 +162,10 @@ impl KeyPart {
 
     /// Moves its attribute to its slot of a handle.
     pub(crate) fn move_slot(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
+        if let Self::Entry(entries) = self {
+            entries.slot = slot_of(entries.slot).unwrap_or(u16::MAX);
+            entries.names.move_slots(&slot_of);
+        }
         if let Self::Slot(slot)
         | Self::Ip(slot)
         | Self::Address { slot, .. }

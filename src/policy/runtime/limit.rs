@@ -9,10 +9,12 @@ use crate::engine::memory::Share;
 use crate::engine::quota::{Kind, Quota};
 use crate::engine::reservation::Unsettled;
 use crate::engine::time::Nanos;
+use crate::policy::maxima::OVERRIDE_COUNTERS_MAX;
 use crate::policy::text::quota::{QuotaContext, WindowKind, format_quota};
 use crate::policy::text::words::{AnswerFrom, Mode, WhenUnavailable};
 
 use super::calendar::CalendarWindow;
+use super::entries::Entries;
 use super::key::{self, KeyPart};
 use super::matcher::Matcher;
 use super::request::{Facts, Limits};
@@ -161,6 +163,35 @@ impl Limit {
     /// The entries of `per`, as the policy names them.
     pub fn per(&self) -> &[Box<str>] {
         &self.per_names
+    }
+
+    /// The parts of its key that are entries of tables.
+    pub(in crate::policy) fn entries(&self) -> impl Iterator<Item = &Entries> {
+        self.per.iter().filter_map(KeyPart::entries)
+    }
+
+    /// The values of a request, once for each counter that it may mean: where it lacks an attribute
+    /// whose entries have counters, the name of each entry stands in.
+    pub(super) fn for_each_entry<'v>(
+        &'v self,
+        values: &[Option<&'v [u8]>],
+    ) -> Vec<Vec<Option<&'v [u8]>>> {
+        let mut all = vec![values.to_vec()];
+        for entries in self.entries() {
+            let (slot, names) = (usize::from(entries.slot), entries.all());
+            if values.get(slot).is_some_and(Option::is_some) {
+                continue;
+            }
+            let pairs = all.iter().flat_map(|values| names.iter().map(move |name| (values, name)));
+            let filled = pairs.take(OVERRIDE_COUNTERS_MAX).map(|(values, name)| {
+                let mut values = values.clone();
+                values.resize(values.len().max(slot + 1), None);
+                values[slot] = Some(*name);
+                values
+            });
+            all = filled.collect();
+        }
+        all
     }
 
     /// Writes a quota of this limit for people: `60/min burst 120`, `25GB`.

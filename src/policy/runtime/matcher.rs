@@ -37,6 +37,10 @@ pub(crate) enum Clause {
     Attribute(u16, Arc<[Pattern]>),
     /// The same for an address, which also matches by its usual spelling.
     Address(u16, Arc<[Pattern]>),
+    /// The request does not have the attribute in this slot.
+    Lacks(u16),
+    /// Neither the request nor its account names a tier.
+    LacksTier,
     /// One of these limits is for the request. They are named by [`Limit::number`], and have no
     /// such clause themselves.
     ///
@@ -147,6 +151,8 @@ impl Clause {
                 let usual = address::usual(value, &mut text);
                 patterns.iter().any(|of| of.holds(usual) || (usual != value && of.holds(value)))
             }),
+            Self::Lacks(slot) => facts.value(*slot).is_none(),
+            Self::LacksTier => !facts.names_tier,
             Self::Limits(limits) => facts.limits.is_some_and(|all| all.any_is_for(limits, facts)),
         }
     }
@@ -183,14 +189,16 @@ impl Matcher {
     /// Attributes that it reads, by index or slot.
     pub(crate) fn attributes(&self) -> impl Iterator<Item = u16> {
         self.tests().filter_map(|test| match test {
-            Clause::Attribute(slot, _) | Clause::Address(slot, _) => Some(*slot),
+            Clause::Attribute(slot, _) | Clause::Address(slot, _) | Clause::Lacks(slot) => {
+                Some(*slot)
+            }
             _ => None,
         })
     }
 
     /// Whether it reads the customer's tier.
     pub(crate) fn reads_tier(&self) -> bool {
-        self.tests().any(|test| matches!(test, Clause::Tier(_)))
+        self.tests().any(|test| matches!(test, Clause::Tier(_) | Clause::LacksTier))
     }
 
     /// Whether it compares the method or the path themselves.
@@ -215,7 +223,9 @@ impl Matcher {
     /// Moves each attribute to its slot of a handle.
     pub(crate) fn move_slots(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
         for test in self.conditions.iter_mut().flat_map(|condition| &mut condition.tests) {
-            if let Clause::Attribute(slot, _) | Clause::Address(slot, _) = test {
+            if let Clause::Attribute(slot, _) | Clause::Address(slot, _) | Clause::Lacks(slot) =
+                test
+            {
                 *slot = slot_of(*slot).unwrap_or(u16::MAX);
             }
         }

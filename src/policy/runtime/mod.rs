@@ -10,6 +10,7 @@
 pub(crate) mod address;
 pub(crate) mod bytes;
 pub(crate) mod calendar;
+pub(crate) mod entries;
 pub(crate) mod key;
 pub(crate) mod matcher;
 pub(crate) mod request;
@@ -38,6 +39,7 @@ mod delay;
 mod descriptors;
 pub(crate) mod explain;
 mod facts;
+mod free;
 mod half_route;
 pub(crate) mod handle;
 pub(crate) mod render;

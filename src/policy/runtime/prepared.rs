@@ -98,7 +98,8 @@ impl PreparedCharge {
         let facts = Facts::of_tier(tier);
         let is_fixed = limit.mode != Mode::Off
             && limit.quotas.depends_only_on_tier()
-            && limit.costs.depends_only_on_tier();
+            && limit.costs.depends_only_on_tier()
+            && !limit.is_free_for(&facts);
         let quota = limit.quotas.find(&facts).ok().flatten().copied().flatten();
         let cost = limit.costs.find(&facts).ok().map(|cost| match limit.charge_on {
             ChargeOn::Report => 0,

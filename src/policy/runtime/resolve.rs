@@ -17,7 +17,7 @@ use super::key::BadSlot;
 use super::limit::Limit;
 use super::request::{Facts, Request, ValueProblem};
 
-/// How a limit charges a request: [`Limit::charge`], or [`Limit::reported_charge`] for a report.
+/// How a limit charges a request: [`Limit::checked_charge`], or [`Limit::reported_charge`] for a report.
 type ChargeOf = fn(
     &Limit,
     &Facts<'_>,
@@ -67,6 +67,8 @@ pub struct Resolved {
     /// What a limit in shadow mode needs and the request lacks. The limit has no charge then, and
     /// would deny the request if it were enforced.
     pub lacks: Option<Lack>,
+    /// Whether it is free for some limit. Then the decision needs [`Handle::show_free`].
+    pub has_free: bool,
 }
 
 /// An attribute that a limit needs, and that is missing or cannot be used.
@@ -190,6 +192,7 @@ impl Handle {
             rule: None,
             tier: None,
             lacks: None,
+            has_free: false,
         };
         match self.append(request, context, scratch, charges, limits, &mut resolved) {
             Ok(()) if charges.len() - charges_at <= CHARGES_MAX => {
@@ -245,10 +248,13 @@ impl Handle {
                 limits.push(index as u16);
                 continue;
             }
-            match limit.charge(&facts, context, &mut cache) {
-                Ok(Some(charge)) => charges.push(charge),
+            match limit.checked_charge(&facts, context, &mut cache) {
+                Ok(Some(charge)) => {
+                    resolved.has_free |= limit.is_free(charge.effect, charge.cost);
+                    charges.push(charge);
+                }
                 // The limit's tables leave out this request, so the limit does not match it.
-                Ok(None) if limit.mode != Mode::Off => continue,
+                Ok(None) if limit.mode != Mode::Off && !limit.is_free_for(&facts) => continue,
                 Ok(None) => {
                     resolved.unmatched = false;
                     continue;
@@ -284,7 +290,7 @@ impl Handle {
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
     ) -> Result<Resolved, ResolveError> {
-        let named = (named.iter().copied(), Limit::charge as ChargeOf);
+        let named = (named.iter().copied(), Limit::checked_charge as ChargeOf);
         self.resolve_each(named, request, context, scratch, charges, limits)
     }
 
@@ -328,11 +334,12 @@ impl Handle {
             false => self.subject_facts(request, context),
         };
         let rule = self.rule_for(&facts)?;
-        let (mut cache, mut lacks) = (RequestCache::new(calendars), None);
+        let (mut cache, mut lacks, mut has_free) = (RequestCache::new(calendars), None, false);
         for index in indexes.filter(|_| rule.is_none()) {
             let Some(limit) = self.limits.get(usize::from(index)) else { continue };
             let error = match charge_of(limit, &facts, context, &mut cache) {
                 Ok(Some(charge)) => {
+                    has_free |= limit.is_free(charge.effect, charge.cost);
                     charges.push(charge);
                     limits.push(index);
                     continue;
@@ -355,7 +362,7 @@ impl Handle {
         }
         let count = charges.len() - charges_at;
         let tier = facts.tier;
-        Ok(Resolved { charges_at, limits_at, count, unmatched: false, rule, tier, lacks })
+        Ok(Resolved { charges_at, limits_at, count, unmatched: false, rule, tier, lacks, has_free })
     }
 
     /// Joins several requests of this handle into one check. Their charges must be next to each
@@ -378,6 +385,7 @@ impl Handle {
             },
             tier: all.tier.or(part.tier),
             lacks: all.lacks.or(part.lacks),
+            has_free: all.has_free || part.has_free,
         })
     }
 }

@@ -63,7 +63,7 @@ impl SingleLimit {
             slot,
             limit_index: index as u16,
             limit: limit.id,
-            cost: limit.default_cost(*limit.costs.same()?),
+            cost: limit.default_cost(*limit.costs.same().filter(|cost| **cost > 0)?),
             quota,
             space: limit.space,
             is_address: *limit.per == [KeyPart::Ip(slot)],

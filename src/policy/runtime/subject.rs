@@ -15,7 +15,9 @@ use crate::policy::text::words::Mode;
 
 use super::address::TEXT_BYTES;
 use super::charge::{Context, RequestCache};
+use super::entries::Entries;
 use super::handle::Handle;
+use super::key::KeyPart;
 use super::limit::Limit;
 use super::request::{Facts, Request};
 use super::resolve::Scratch;
@@ -133,7 +135,10 @@ impl Handle {
         let (values, mut at) = (subject.values.as_flattened_mut(), 0);
         for part in &limit.per {
             let slot = part.slot().filter(|slot| self.logged.contains(slot));
-            let value = slot.and_then(|slot| facts.value(slot)).unwrap_or_default();
+            let value = match part.entries() {
+                Some(entries) if self.shows_entry(limit, entries) => entries.of(&facts),
+                _ => slot.and_then(|slot| facts.value(slot)).unwrap_or_default(),
+            };
             let mut text = [0; TEXT_BYTES];
             let value = part.spelled(value, &mut text);
             if let Some([length, room @ ..]) = values.get_mut(at..=at + value.len()) {
@@ -146,15 +151,33 @@ impl Handle {
         subject
     }
 
+    /// Whether a subject has the name of its entry. That is no secret, but alone it would make all
+    /// customers look alike. And a subject does not know its route.
+    fn shows_entry(&self, limit: &Limit, entries: &Entries) -> bool {
+        let mut slots = limit.per.iter().filter_map(KeyPart::slot);
+        (self.logged.contains(&entries.slot) || slots.all(|slot| self.logged.contains(&slot)))
+            && entries.names.sets().next().is_none()
+    }
+
     /// The hashes of the subject with these attributes: one for each `per` that needs no other
     /// attributes.
     pub fn hashes_of(&self, request: &Request<'_>, context: &Context<'_>) -> BTreeSet<u64> {
         let facts = self.subject_facts(request, context);
         let has_only_attributes = |limit: &&Limit| {
-            !limit.per.is_empty() && limit.per.iter().all(|part| part.slot().is_some())
+            let is_known = |part: &KeyPart| part.slot().is_some() || part.entries().is_some();
+            let is_named = |part: &KeyPart| {
+                part.entries().is_none_or(|entries| facts.value(entries.slot).is_some())
+            };
+            limit.per.iter().any(is_named) && limit.per.iter().all(is_known)
         };
-        let limits = self.limits.iter().filter(has_only_attributes);
-        limits.filter_map(|limit| Some(limit.subject_hash(limit.key(&facts)?))).collect()
+        let mut hashes = BTreeSet::new();
+        for limit in self.limits.iter().filter(has_only_attributes) {
+            for values in limit.for_each_entry(request.values) {
+                let facts = Facts { request: Request { values: &values, ..*request }, ..facts };
+                hashes.extend(limit.key(&facts).map(|key| limit.subject_hash(key)));
+            }
+        }
+        hashes
     }
 
     /// The tier with which this API has seen a subject.

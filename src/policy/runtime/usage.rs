@@ -25,7 +25,7 @@ use super::router::{BitSet, RouteSetId, Router};
 pub struct CounterUsage {
     /// Index in [`Handle::limits`].
     pub limit: u16,
-    /// The route or class of this counter, if the limit has one for each.
+    /// The route, class or entry of a table of this counter, if the limit has one for each.
     pub place: Option<String>,
     /// The names in `per`, each with its value, or `?` if that is unknown.
     pub key: Vec<(String, String)>,
@@ -88,10 +88,22 @@ impl Handle {
         let subject = self.subject_facts(&request, context);
         let mut path = Vec::new();
         let routed = self.routed(&request, &mut path);
-        let mut uses = Vec::new();
+        let mut uses: Vec<CounterUsage> = Vec::new();
         for (index, limit) in self.limits.iter().enumerate() {
-            let more = self.counters_of(index, limit, &subject, &routed, context, scratch);
-            uses.extend(more);
+            let first = uses.len();
+            for values in limit.for_each_entry(request.values) {
+                let facts = Facts { request: Request { values: &values, ..request }, ..subject };
+                let mut more = self.counters_of(index, limit, &facts, &routed, context, scratch);
+                if values != request.values {
+                    more.iter_mut().for_each(|counter| limit.name_entries(counter));
+                    // The entries of another tier fall to those of the customer's.
+                    more.retain(|new| uses[first..].iter().all(|old| old.key != new.key));
+                }
+                uses.extend(more);
+                if uses.len() >= OVERRIDE_COUNTERS_MAX {
+                    break;
+                }
+            }
             uses.truncate(OVERRIDE_COUNTERS_MAX);
         }
         Usage {
@@ -296,6 +308,14 @@ const NO_ROUTE: &str = "*";
 const OTHER_ROUTES: &str = "is for other methods and paths";
 
 impl Limit {
+    /// Adds to the place of a counter the entries of tables that tell it from others.
+    fn name_entries(&self, counter: &mut CounterUsage) {
+        let parts = self.per.iter().zip(&counter.key).filter(|(part, _)| part.entries().is_some());
+        let names = parts.map(|(_, (_, name))| name.clone());
+        let place: Vec<String> = counter.place.take().into_iter().chain(names).collect();
+        counter.place = Some(place.join(" "));
+    }
+
     /// The classes or routes that tell the limit's counters apart, with their names.
     fn named_sets(&self) -> &[(RouteSetId, Box<[u8]>)] {
         let sets = self.per.iter().find_map(|part| match part {
@@ -316,6 +336,7 @@ impl Limit {
         let earlier = named.iter().take_while(|of| !is_place(of)).map(|(set, _)| *set);
         let earlier = BitSet::new(earlier);
         self.quotas.are_same_for(facts, |set| !earlier.has(set))
+            && self.entries().all(|of| of.names.are_same_for(facts, |set| !earlier.has(set)))
     }
 
     /// The parts of the route that the key needs and the caller has not named.
@@ -385,6 +406,7 @@ impl Limit {
                 | KeyPart::Ip(_)
                 | KeyPart::Address { .. }
                 | KeyPart::Tier { .. } => true,
+                KeyPart::Entry(entries) => entries.names.sets().next().is_none(),
                 KeyPart::Set(_) => place.is_some(),
                 KeyPart::Method => !facts.method.is_empty(),
                 KeyPart::Path | KeyPart::Segment(_) => !facts.path.is_empty(),

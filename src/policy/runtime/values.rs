@@ -11,7 +11,7 @@ use super::request::Facts;
 use super::router::{RouteSetId, Router};
 
 /// One value for all requests, or a choice among several.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Values<T> {
     /// One value for all requests.
     Same(T),
@@ -31,7 +31,7 @@ pub(crate) enum Next {
 }
 
 /// One level of tables. Each picks the next step.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Choice {
     /// By the index of the tier.
     Tier { of: Arc<[Next]>, other: Option<Next> },
@@ -156,6 +156,20 @@ impl<T> Values<T> {
     pub(crate) fn attributes(&self) -> impl Iterator<Item = u16> {
         self.choices().iter().filter_map(|choice| match choice {
             Choice::Attribute { slot, .. } => Some(*slot),
+            _ => None,
+        })
+    }
+
+    /// For each table by the attribute in this slot, the key of the entry for a value.
+    pub(crate) fn keys_for(&self, attribute: u16, value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+        self.choices().iter().filter_map(move |choice| match choice {
+            Choice::Attribute { slot, of, begins, .. } if *slot == attribute => {
+                if of.iter().any(|(known, _)| **known == *value) {
+                    return Some(value.to_vec());
+                }
+                let begin = begins.iter().find(|(begin, _)| value.starts_with(begin));
+                Some([begin.map_or(&[][..], |(begin, _)| begin), b"*"].concat())
+            }
             _ => None,
         })
     }

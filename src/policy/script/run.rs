@@ -281,7 +281,10 @@ impl Buffers {
                 .apply(None, &self.charges, &mut self.details)
                 .map_err(|refusal| format!("no decision: {refusal}"))?,
         };
-        let Outcome::Decided(decision) = outcome else { return Err("no decision".to_owned()) };
+        let Outcome::Decided(mut decision) = outcome else { return Err("no decision".to_owned()) };
+        if resolved.has_free {
+            handle.show_free(&self.limits, &mut decision, &mut self.details.readings);
+        }
         Ok(SentRequest { resolved: Ok(resolved), decision })
     }
 

@@ -101,7 +101,7 @@ pub(crate) struct RouteText {
 pub(crate) enum MatchText {
     Class(Text),
     Route(RouteText),
-    /// A table: each key must match one of its values.
+    /// A table: each key must match one of its values. A key without values must be absent.
     All(Vec<(Text, Vec<Text>)>),
 }
 

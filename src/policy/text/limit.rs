@@ -100,7 +100,7 @@ pub(super) fn limit(
         warnings::check_meter(meter, errors);
     }
     let costs = keys.take("cost").and_then(|entry| {
-        let mut leaf = |node: &TomlNode, errors: &mut Errors| integer(node, 1, UNITS_MAX, errors);
+        let mut leaf = |node: &TomlNode, errors: &mut Errors| integer(node, 0, UNITS_MAX, errors);
         tree(&entry.node, NESTED_TABLES_MAX, &mut leaf, errors)
     });
     let mode_entry = keys.take("mode");

@@ -5,9 +5,9 @@ use crate::policy::maxima::LIST_ENTRIES_MAX;
 use super::code::ErrorCode;
 use super::document::MatchText;
 use super::error::Errors;
-use super::keys::{check_name, route, text, texts, too_many, unknown};
+use super::keys::{check_name, expected_with_help, route, text, texts, too_many, unknown};
 use super::route::Route;
-use super::tree::{Text, TomlNode, TomlTable, TomlValue};
+use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
 use super::words::DescriptorKeys;
 use super::{attribute_value, warnings};
 
@@ -63,6 +63,11 @@ fn condition(
             let known = ["class", "route", "tier", "method", "path", "limit"];
             unknown("key", &entry.key, &known, errors);
         }
+        if let TomlValue::Boolean(has) = entry.node.value {
+            check_absence(entry, has, form, errors);
+            all.push((entry.key.clone(), Vec::new()));
+            continue;
+        }
         let values: Vec<Text> = texts(&entry.node, errors).into_iter().cloned().collect();
         if values.is_empty() {
             errors.push(
@@ -83,4 +88,19 @@ fn condition(
         all.push((entry.key.clone(), values));
     }
     MatchText::All(all)
+}
+
+/// Checks `NAME = false`, which fits requests that lack the attribute.
+fn check_absence(entry: &TomlEntry, has: bool, form: DescriptorKeys, errors: &mut Errors) {
+    let name = entry.key.value.as_str();
+    if matches!(name, "class" | "route" | "method" | "path" | "limit") {
+        let message = format!("`{name}` is not an attribute that a request may have or lack");
+        let help = "`except` and `unless` say what to leave out";
+        errors.push_with_help(ErrorCode::NoMatch, entry.node.span, message, help);
+    } else if has {
+        let help = "`\"*\"` fits any value, `\"true\"` that text, and `false` requests without it";
+        expected_with_help(&entry.node, "a string or `false`", help, errors);
+    } else if form == DescriptorKeys::Special {
+        warnings::check_condition(&entry.key, &[], errors);
+    }
 }

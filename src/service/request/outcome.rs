@@ -128,6 +128,23 @@ impl Requests {
         }
     }
 
+    /// Completes the outcome of an item, if it is a check that was free for some limit.
+    #[inline]
+    pub(in crate::service) fn show_free(
+        &mut self,
+        loaded: &LoadedPolicy,
+        index: usize,
+        outcome: usize,
+    ) {
+        if let Operation::Check { resolved: Some(resolved), .. } = &self.items[index].operation
+            && resolved.has_free
+            && let Some(handle) = self.handle(loaded, index)
+            && let Some((decision, readings)) = self.outcomes.decided_mut(outcome)
+        {
+            handle.show_free(&self.limits[resolved.limits()], decision, readings);
+        }
+    }
+
     /// Marks all items that set counters as failed, because the change could not be saved.
     pub(in crate::service) fn fail_unsaved_sets(&mut self, not_saved: NotSaved) {
         for item in &mut self.items {

@@ -120,7 +120,11 @@ impl Requests {
         }
         let joined = handle.join(self.parts[parts].iter().filter_map(|part| part.resolved?.ok()));
         if let Some(joined) = joined {
-            agree_on_quotas(&mut self.charges[joined.charges()]);
+            let charges = &mut self.charges[joined.charges()];
+            if joined.has_free {
+                handle.join_free(charges, &self.limits[joined.limits()]);
+            }
+            agree_on_quotas(charges);
         }
         Ok(joined)
     }

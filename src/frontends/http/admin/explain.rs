@@ -171,7 +171,11 @@ pub(super) fn explanation(
     let answer = handle.explain_answer(&explained, nodes);
     let mut readings = Vec::new();
     let state = &port.service.state;
-    let peeked = state.peek(&charges, &state.table().pin(), &mut Stamp::at(now), &mut readings);
+    let mut peeked = state.peek(&charges, &state.table().pin(), &mut Stamp::at(now), &mut readings);
+    if let Ok(decision) = &mut peeked {
+        let charged = explained.limits.iter().filter(|of| charge_of(of).is_some());
+        handle.show_free(&charged.map(|of| of.limit).collect::<Vec<_>>(), decision, &mut readings);
+    }
     let decision = match (rule.map(|rule| rule.effect), &peeked) {
         (Some(RuleEffect::Deny), _) => Some(Verdict::Deny),
         (Some(RuleEffect::Bypass), _) => Some(Verdict::Allow),

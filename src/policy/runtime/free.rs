@@ -1,0 +1,70 @@
+//! Free requests: those for which a limit's `cost` is 0.
+//!
+//! Such a request only reads the counter, so that its reply has the usual figures. For the engine that
+//! is a charge of 0 units in shadow mode, which takes nothing, makes no counter and never denies. After
+//! the decision, [`Handle::show_free`] gives the reading the mode of its limit.
+
+use crate::engine::charge::{Charge, ChargeOn, Effect};
+use crate::engine::decision::{Decision, Reading, Verdict, binding};
+
+use super::charge::{ChargeError, Context, RequestCache};
+use super::handle::Handle;
+use super::limit::Limit;
+use super::request::Facts;
+
+impl Limit {
+    /// As [`Limit::charge`], for a check. A free one has no charge if it lacks a value of the key.
+    pub(super) fn checked_charge(
+        &self,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+        cache: &mut RequestCache<'_>,
+    ) -> Result<Option<Charge>, ChargeError> {
+        match self.charge(facts, context, cache) {
+            Ok(Some(charge)) if charge.cost == 0 && self.is_free_for(facts) => {
+                Ok(Some(Charge { effect: Effect::Shadow, on: ChargeOn::Allow, ..charge }))
+            }
+            Err(ChargeError::Value(_)) if self.is_free_for(facts) => Ok(None),
+            other => other,
+        }
+    }
+
+    /// Whether a charge or a reading of this limit is that of a free request.
+    #[inline]
+    pub fn is_free(&self, effect: Effect, cost: u64) -> bool {
+        cost == 0 && effect == Effect::Shadow && self.costs.all().contains(&0)
+    }
+}
+
+impl Handle {
+    /// Makes free requests pay together with others of the same check that are on the same counter,
+    /// because the engine decides once for each counter. `limits` has the limit of each charge.
+    #[cold]
+    pub fn join_free(&self, charges: &mut [Charge], limits: &[u16]) {
+        for (place, index) in limits.iter().enumerate() {
+            let Some(limit) = self.limits.get(usize::from(*index)) else { continue };
+            let is_free = |charge: &Charge| limit.is_free(charge.effect, charge.cost);
+            let Some(own) = charges.get(place).copied().filter(is_free) else { continue };
+            let pays = |of: &&Charge| (of.limit, of.key) == (own.limit, own.key) && !is_free(of);
+            if let Some(paying) = charges.iter().find(pays) {
+                charges[place] = Charge { cost: 0, ..*paying };
+            }
+        }
+    }
+
+    /// Shows the limits for which a request was free as limits that have allowed it. `limits` has the
+    /// limit of each reading.
+    #[cold]
+    pub fn show_free(&self, limits: &[u16], decision: &mut Decision, readings: &mut [Reading]) {
+        for (index, reading) in limits.iter().zip(readings.iter_mut()) {
+            if let Some(limit) = self.limits.get(usize::from(*index))
+                && limit.is_free(reading.effect, reading.cost)
+            {
+                (reading.fits, reading.effect) = (true, limit.effect());
+            }
+        }
+        if decision.verdict == Verdict::Allow {
+            decision.binding = binding(Verdict::Allow, readings);
+        }
+    }
+}
