@@ -104,5 +104,5 @@ const CHANGES: [Changes; 7] = [
     Changes { failed: 72, not_loaded: 2, left: 0 },
     Changes { failed: 28, not_loaded: 2, left: 0 },
     Changes { failed: 35, not_loaded: 3, left: 1 },
-    Changes { failed: 30, not_loaded: 4, left: 0 },
+    Changes { failed: 31, not_loaded: 3, left: 0 },
 ];
