@@ -54,6 +54,9 @@ pub(super) struct Check {
     /// Send this many checks on one connection and print a summary; they are decided in order
     #[arg(long, value_name = "N")]
     count: Option<NonZeroU64>,
+    /// Accept a delay from a bucket that has one, and print it; this command does not wait
+    #[arg(long)]
+    can_wait: bool,
 }
 
 /// Asks a server whether a request may pass, without charging it.
@@ -69,12 +72,15 @@ pub(super) struct Peek {
     request: RequestArgs,
     #[command(flatten)]
     costs: Costs,
+    /// Accept a delay from a bucket that has one, and print it; this command does not wait
+    #[arg(long)]
+    can_wait: bool,
 }
 
 impl Check {
     pub(super) fn run(self) -> ExitCode {
         block_on(async {
-            let prepared = self.request.prepare(&self.costs).await?;
+            let prepared = self.request.prepare(&self.costs).await?.waiting_if(self.can_wait);
             match self.count {
                 None => prepared.ask_once(Intent::Charge).await,
                 Some(count) => prepared.check_many(count.get()).await,
@@ -85,11 +91,18 @@ impl Check {
 
 impl Peek {
     pub(super) fn run(self) -> ExitCode {
-        block_on(async { self.request.prepare(&self.costs).await?.ask_once(Intent::Peek).await })
+        block_on(async {
+            let prepared = self.request.prepare(&self.costs).await?.waiting_if(self.can_wait);
+            prepared.ask_once(Intent::Peek).await
+        })
     }
 }
 
 impl CheckSender {
+    fn waiting_if(self, can_wait: bool) -> Self {
+        if can_wait { Self { args: self.args.can_wait(), ..self } } else { self }
+    }
+
     async fn ask_once(&self, intent: Intent) -> Result<ExitCode, CommandError> {
         let outcome = match intent {
             Intent::Charge => self.client.check(&self.handle, &self.args).await,

@@ -29,6 +29,9 @@ pub(super) fn answer(report: &CheckReport) -> String {
     if let Some(limit) = report.limits.iter().find(binds) {
         push_numbers(limit, report.decision == "deny", &mut line);
     }
+    if let Some(ms) = report.delay_ms {
+        let _ = write!(line, " · start in {}", duration(ms.saturating_mul(1_000_000)));
+    }
     if let Some(permit) = &report.permit {
         let _ = write!(line, " · permit {permit}");
     }

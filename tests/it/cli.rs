@@ -43,6 +43,25 @@ fn exit_codes_are_0_allowed_and_1_denied() {
 }
 
 #[test]
+fn a_check_that_can_wait_shows_its_delay() {
+    let directory = Directory::new("can-wait");
+    let policy = "schema = 1\n[api.paced.limit]\n\
+        x = { per = ['user'], bucket = '6/hour burst 1', delay = '10minutes' }\n";
+    let daemon = Daemon::start_with(&["--policy", &directory.write("paced.toml", policy)]);
+    let ask = |command: &str, more: &[&str]| {
+        daemon.ask(&[&[command, "paced", "GET /", "user=a"], more].concat())
+    };
+    assert!(!ask("check", &["--can-wait"]).stdout.contains("start in"));
+    assert_eq!(ask("check", &[]).code, 1);
+    let peek = ask("peek", &["--can-wait"]);
+    assert!(peek.code == 0 && peek.stdout.contains(" · start in "), "{}", peek.stdout);
+    let check: Value =
+        serde_json::from_str(&ask("check", &["--can-wait", "--json"]).stdout).unwrap();
+    assert!((1..=600_000).contains(&check["delay_ms"].as_u64().unwrap()), "{check}");
+    assert_eq!(ask("check", &["--can-wait"]).code, 1);
+}
+
+#[test]
 fn many_checks_are_decided_in_order_and_summed_up() {
     let (_directory, daemon) = slow("many");
     let check = |user: &str, more: &[&str]| {

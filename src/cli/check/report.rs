@@ -67,7 +67,7 @@ pub(super) fn report(answer: &Answer, description: &Description) -> CheckReport 
         }),
         from_memory: answer.is_from_memory(),
         permit_expires_after_ms: answer.permit.map(|permit| permit.expires_nanos / 1_000_000),
-        delay_ms: None,
+        delay_ms: Some(answer.delay().as_nanos().div_ceil(1_000_000) as u64).filter(|ms| *ms > 0),
     }
 }
 
