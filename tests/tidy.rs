@@ -72,7 +72,7 @@ const CRATES: &[(&str, &str)] = &[
     ("annotate_snippets", "src/policy/text/error.rs"),
     ("arc_swap", "src/service/mod.rs src/engine/sync.rs src/cluster/holder.rs"),
     ("axum", "protocol/src/client/tower/request.rs"),
-    ("base64", "src/node/webhook.rs"),
+    ("base64", "src/node/webhook.rs src/policy/runtime/carried"),
     // It is unmaintained. To replace it, only one file must change.
     ("bincode", "src/cluster/wire/values.rs"),
     // For payloads with several owners.
@@ -130,6 +130,7 @@ const CRATES: &[(&str, &str)] = &[
     (
         "serde",
         "src/config src/frontends/http src/policy/compile/template.rs src/cluster \
+         src/policy/runtime/carried \
          src/service/mod.rs src/service/cluster_control.rs src/service/activity \
          src/service/redis_state.rs src/policy/runtime/subject.rs src/cli/http.rs src/cli/http \
          src/cli/bulk \
@@ -138,7 +139,7 @@ const CRATES: &[(&str, &str)] = &[
     (
         "serde_json",
         "src/frontends/http src/cli src/policy/compile/template.rs src/policy/fuzz.rs \
-         src/node/webhook.rs",
+         src/policy/runtime/carried src/node/webhook.rs",
     ),
     ("siphasher", "src/engine/sip.rs"),
     ("thiserror", "src/node.rs src/cluster/entry.rs"),

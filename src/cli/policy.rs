@@ -296,7 +296,13 @@ fn apis(policy: &Policy) -> impl Iterator<Item = &Handle> {
 
 /// The attributes that requests of an API bring besides method and path.
 fn attributes_of(api: &Handle) -> impl Iterator<Item = &AttributeSlot> {
-    api.slots().iter().filter(|slot| slot.slot_use != SlotUse::Route)
+    api.slots().iter().filter(|slot| slot.slot_use != SlotUse::Route && !slot.is_carrier())
+}
+
+/// The header from which forward-auth takes an attribute.
+fn header_for(api: &Handle, slot: &AttributeSlot) -> String {
+    let origin = api.slot(&slot.name).and_then(|index| api.origin(index));
+    header_of(origin.map_or(&slot.name, |origin| origin.carrier()))
 }
 
 /// The attributes of an API as a table, or nothing if it reads none.
@@ -308,7 +314,7 @@ fn attributes(api: &Handle) -> String {
             Need::Recorded => format!("yes, or {}", identities.join(" or ")),
             Need::Optional => "no".to_owned(),
         };
-        [String::new(), slot.name.to_string(), need, header_of(&slot.name)]
+        [String::new(), slot.name.to_string(), need, header_for(api, slot)]
     };
     let mut rows = vec![["", "attribute", "needed", "forward-auth header"].map(str::to_owned)];
     rows.extend(attributes_of(api).map(row));
@@ -435,7 +441,7 @@ fn describe(name: &str, policy: &Policy) -> Value {
                 "name": slot.name,
                 "needed": slot.need != Need::Optional,
                 "or": handle.identities().filter(|_| recorded).collect::<Vec<_>>(),
-                "header": header_of(&slot.name),
+                "header": header_for(handle, slot),
             })
         });
         let limits = handle.limits().iter().map(|limit| {

@@ -1,5 +1,7 @@
 //! A compiled policy: its handles, limits and tests.
 
+use std::borrow::Cow;
+
 use crate::engine::charge::LimitId;
 use crate::engine::key::Seed;
 use crate::engine::kinds::Bucket;
@@ -101,9 +103,21 @@ impl Policy {
 
     /// The record that gives an account a tier.
     pub fn account_record(&self, api: &str, account: &str, tier: &str) -> Identity {
-        let value = self.identity_hasher(api, ACCOUNT).hash(account.as_bytes()).into();
-        let account = Account { account: account.into(), tier: Some(tier.into()) };
+        let value = self.identity_hash(api, ACCOUNT, account.as_bytes());
+        let account = Account {
+            account: self.normal_text(api, ACCOUNT, account).into(),
+            tier: Some(tier.into()),
+        };
         Identity { api: api.into(), attribute: ACCOUNT.into(), value, account }
+    }
+
+    /// A value of an attribute in the normal form that the API declares for it.
+    pub fn normal_text(&self, api: &str, attribute: &str, value: &str) -> String {
+        lossy_text(&self.normal_value(api, attribute, value.as_bytes()))
+    }
+
+    fn normal_value<'v>(&self, api: &str, attribute: &str, value: &'v [u8]) -> Cow<'v, [u8]> {
+        self.handle_of(api, None).map_or(value.into(), |api| api.normal_value(attribute, value))
     }
 
     /// The hash by which a value that identifies an account is recorded.
@@ -117,11 +131,12 @@ impl Policy {
     pub fn identity_hashes(&self, api: &str, attribute: &str, value: &[u8]) -> [Box<[u8]>; 2] {
         let (hasher, mut text) = (IdentityHasher::new(&self.seed, api, attribute), [0; TEXT_BYTES]);
         let is_address = self.is_address(api, attribute);
-        let usual = if is_address { address::usual(value, &mut text) } else { value };
+        let normal = self.normal_value(api, attribute, value);
+        let usual = if is_address { address::usual(value, &mut text) } else { &normal };
         [usual, value].map(|value| hasher.hash(value).into())
     }
 
-    /// The key of an override, sorted by name, with each address in its usual spelling, and the name
+    /// The key of an override, sorted by name, with each value in its usual spelling, and the name
     /// of a table's entry in place of a value that falls to it.
     pub fn usual_key(
         &self,
@@ -133,6 +148,7 @@ impl Policy {
         let limit = limits.iter().find(|of| Some(&*of.name) == limit.split('.').next());
         let mut key = key.to_vec();
         for (name, value) in &mut key {
+            *value = self.normal_text(api, name, value);
             let mut parts = limit.iter().flat_map(|limit| limit.per.iter().zip(&limit.per_names));
             if self.is_address(api, name)
                 || parts.any(|(part, per)| part.is_address() && is_called(per, name))

@@ -100,6 +100,7 @@ pub use script::report::{TestFailure, TestOutcome, TestReport, render_report};
 pub use script::test::Test;
 pub(crate) use text::amount::{Measure, format_duration};
 pub use text::amount::{parse_amount, parse_duration};
+pub use text::attribute::{CARRIERS, Origin};
 pub use text::code::ErrorCode;
 pub use text::document::REQUESTS;
 pub use text::error::{LoadError, LoadErrors, did_you_mean};

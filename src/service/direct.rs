@@ -113,6 +113,9 @@ impl Decider {
         request: &Request<'_>,
         context: &Context<'_>,
     ) -> Option<DirectCheck> {
+        if handle.declares_attributes() {
+            return None;
+        }
         // If a rule answers the request or no limit matches it, it has no charges.
         checks.add(|charges, limits| {
             let resolved = handle.resolve(request, context, &mut self.scratch, charges, limits);

@@ -65,7 +65,9 @@ impl Problem {
     pub fn describe(&self, handle: &Handle, how_to_send: impl FnOnce(&str) -> String) -> String {
         let Self::Resolve(error) = self else { return self.to_string() };
         let text = error.describe(handle).to_string();
-        match error.missing(handle) {
+        // If the policy says where an attribute comes from, the text has that already.
+        let has_origin = |name: &&str| handle.slot(name).and_then(|at| handle.origin(at)).is_some();
+        match error.missing(handle).filter(|name| !has_origin(name)) {
             Some(attribute) => format!("{text}: {}", how_to_send(attribute)),
             None => text,
         }

@@ -85,6 +85,8 @@ pub struct Requests {
     parts: Vec<StoredPart>,
     /// Bytes of all values.
     text: Vec<u8>,
+    /// Room in which the policy decodes a parameter, a cookie or a token.
+    decoded: Vec<u8>,
     /// For each slot of each part, where its value lies in `text`.
     values: Vec<Option<ValueRange>>,
     costs: Vec<u64>,
@@ -252,6 +254,7 @@ impl Requests {
     /// Whether the buffers are small enough to be kept for the next read.
     pub fn is_worth_keeping(&self) -> bool {
         let bytes = self.text.capacity()
+            + self.decoded.capacity()
             + self.items.capacity() * size_of::<Item>()
             + self.parts.capacity() * size_of::<StoredPart>()
             + self.charges.capacity() * size_of::<Charge>();
@@ -470,9 +473,13 @@ impl Requests {
     /// Stores the values of a request. Returns the index of the new part.
     fn store(&mut self, handle: &Handle, request: &Request<'_>, picked: Option<&[u16]>) -> usize {
         let (values, costs) = (self.values.len(), self.costs.len());
-        for value in request.values {
-            let value = value.map(|value| self.store_value(value));
-            self.values.push(value);
+        if handle.declares_attributes() {
+            self.store_declared(handle, request);
+        } else {
+            for value in request.values {
+                let value = value.map(|value| self.store_value(value));
+                self.values.push(value);
+            }
         }
         self.costs.extend_from_slice(request.costs);
         let picked = picked.map(|picked| {
@@ -490,6 +497,17 @@ impl Requests {
             resolved: None,
         });
         self.parts.len() - 1
+    }
+
+    /// Stores the values as limits see them, if the policy takes some from the request.
+    #[inline(never)]
+    fn store_declared(&mut self, handle: &Handle, request: &Request<'_>) {
+        for slot in 0..handle.slots().len() {
+            let start = self.text.len() as u32;
+            let is_there = handle.write_value(slot, request, &mut self.decoded, &mut self.text);
+            let bytes = self.text.len() as u32 - start;
+            self.values.push(is_there.then_some(ValueRange { start, bytes }));
+        }
     }
 
     fn store_value(&mut self, value: &[u8]) -> ValueRange {

@@ -276,10 +276,11 @@ impl<'a> Plan<'a> {
     fn put_identity(
         &mut self,
         HashedIdentity { api, attribute, usual, as_sent }: HashedIdentity,
-        account: Account,
+        mut account: Account,
         tier: Option<&str>,
     ) -> Result<RowReport, String> {
         let policy = &*self.loaded.policy;
+        account.account = policy.normal_text(&api, ACCOUNT, &account.account).into();
         let of_account = tier.map(|tier| policy.account_record(&api, &account.account, tier));
         let mut identity = Identity { api, attribute, value: usual, account };
         let stored = |of: &Identity| {

@@ -14,6 +14,7 @@ mod wires;
 
 mod accounts;
 mod admin;
+mod attributes;
 mod backup;
 mod broken;
 mod budget;

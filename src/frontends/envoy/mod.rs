@@ -27,6 +27,7 @@
 //! The frontend uses an HTTP/2 library and no gRPC server. It needs the number of each stream and
 //! its reset to release permits, and a gRPC server hides both.
 
+mod carried;
 mod connection;
 
 mod session;

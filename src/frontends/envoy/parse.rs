@@ -6,6 +6,7 @@
 //! | key | meaning |
 //! | --- | --- |
 //! | `method`, `path` | choose the route |
+//! | `@cookie`, `@host`, `@authorization`, `@query` | have attributes in them |
 //! | `limit` | the request is for this limit only |
 //! | `@cost`, `@cost.METER` | a cost |
 //! | `settle` | charge what was used, after the request is done |
@@ -31,6 +32,7 @@ use crate::policy::import::{
 use crate::policy::{Context, Handle, Limit, Policy, REQUESTS, Request, RequestPart};
 use crate::service::{LoadedPolicy, SharedDecider, StatedRate};
 
+use super::carried;
 use super::grpc::{CallError, shown};
 use super::proto::{RateLimitDescriptor, RateLimitOverride, RateLimitRequest, UNITS};
 use super::{DESCRIPTORS_MAX, ENTRIES_MAX};
@@ -239,10 +241,13 @@ fn parse_descriptor<'a>(
         }
         DescriptorAction::Amend(_) | DescriptorAction::Release(_) => Vec::new(),
     };
-    let values = match handle.has_plain_keys() {
+    let mut values = match handle.has_plain_keys() {
         true => plain_values(&attributes, handle),
         false => values(&attributes, handle),
     };
+    if handle.declares_attributes() {
+        values = carried::values(values, &attributes, handle);
+    }
     let mut descriptor = Descriptor { action, rate, values, costs, limits };
     descriptor.complete_route(handle, context);
     Some(descriptor)

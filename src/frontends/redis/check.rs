@@ -13,7 +13,7 @@ use crate::engine::time::Nanos;
 use crate::engine::turn::Patience;
 use crate::frontends::access::Access;
 use crate::policy::maxima::SLOTS_MAX;
-use crate::policy::{Handle, REQUESTS, Rendered, Request, SlotUse};
+use crate::policy::{CARRIERS, Handle, REQUESTS, Rendered, Request, SlotUse};
 use crate::service::{Batch, Intent, ItemOutcome};
 
 use super::parse::Arguments;
@@ -124,6 +124,7 @@ fn costs<'a>(handle: &Handle, pairs: impl Iterator<Item = Pair<'a>>) -> Result<V
     for (name, value) in pairs {
         let meter = match meter_in(name, "@cost") {
             Some(meter) => meter,
+            None if CARRIERS.iter().any(|known| known.as_bytes() == name) => continue,
             None if name.starts_with(b"@") => {
                 let name = shown(name);
                 return Err(format!("ERR option must be @cost or @cost.METER, but is '{name}'"));

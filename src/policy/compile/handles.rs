@@ -179,7 +179,8 @@ impl Compiler<'_> {
         };
         let needs_router = !known.is_complete;
         let known = known.sets;
-        let (slots, attribute_slots) = self.slots(needs_router, limits, shared);
+        let (mut slots, attribute_slots) = self.slots(needs_router, limits, shared);
+        let declared = self.declare(&mut slots);
         let meters = meters(limits);
         let deciding = || limits.iter().filter(|of| of.decides());
         let unavailable = deciding().map(|of| of.limit.when_unavailable).max();
@@ -273,6 +274,7 @@ impl Compiler<'_> {
         // A check on a single limit keeps only one value, and logging would need the others.
         let single_limit = class
             .filter(|_| !needs_router && !has_rules && logged.is_empty() && !notifies)
+            .filter(|_| declared.is_empty())
             .and_then(|_| SingleLimit::of(&flat))
             .filter(|single| account.as_ref().is_none_or(|of| of.account != single.slot));
         let follows_calendar = flat.iter().any(|limit| limit.calendar.is_some());
@@ -285,6 +287,7 @@ impl Compiler<'_> {
             api: text.name.value.as_str().into(),
             class: class.map(|class| self.classes[usize::from(class.set)].into()),
             slots: slots.into(),
+            declared,
             meters: meters.into(),
             route_index: RouteIndex::new(&flat, known.bits()),
             prepared: PreparedCharges::new(&flat, self.tiers.len()),
@@ -480,6 +483,10 @@ fn layout(handle: &Handle) -> u64 {
     for slot in &handle.slots {
         hash.part(slot.name.as_bytes()).part(slot.slot_use.name().as_bytes());
         hash.part(&[u8::from(slot.need == Need::Required)]);
+    }
+    // Requests that wait were read by these declarations.
+    for attribute in handle.declared.iter().flatten() {
+        hash.part(attribute.to_string().as_bytes());
     }
     hash.part(&(handle.meters.len() as u64).to_le_bytes());
     for meter in &handle.meters {

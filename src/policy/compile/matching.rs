@@ -51,8 +51,8 @@ impl<'a> Compiler<'a> {
             DescriptorKeys::Plain => Pattern::plain,
         };
         for (key, values) in all {
-            let patterns =
-                || values.iter().map(|value| pattern(&value.value)).collect::<Arc<[_]>>();
+            let normal: Vec<_> = values.iter().map(|it| self.normal_text(&key.value, it)).collect();
+            let patterns = || normal.iter().map(|value| pattern(value)).collect::<Arc<[_]>>();
             self.tests_absence |= values.is_empty();
             tests.push(match key.value.as_str() {
                 TIER if values.is_empty() => {

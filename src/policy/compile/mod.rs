@@ -3,6 +3,7 @@
 //! Names become numbers here. The compiler also finds errors that take more than one line to see,
 //! such as a tier without a value, or two routes that overlap.
 
+mod attributes;
 mod budget;
 mod envoy;
 mod handles;
@@ -81,6 +82,9 @@ impl Policy {
             }
             if apis.iter().any(ApiText::names_answer) {
                 policy.language = 5;
+            }
+            if apis.iter().any(|api| !api.attributes.is_empty()) {
+                policy.language = policy.language.max(5);
             }
             policy.index_handles();
             if errors.len() == 0 {
@@ -224,6 +228,7 @@ impl<'a> Compiler<'a> {
         }
         self.check_envoy();
         let reply = self.read_reply();
+        self.check_attributes();
         let notifies = self.text.limits.iter().any(|limit| !limit.notify.is_empty());
         if self.routes.are_ordered_by_path || notifies || reply.are_newer() {
             policy.language = policy.language.max(2);

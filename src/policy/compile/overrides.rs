@@ -209,7 +209,7 @@ fn values_of(
             (KeyPart::Endpoint, Some(value)) => vec![endpoint_of(handle, value)],
             (KeyPart::Method, Some(value)) => vec![handle.normal_method(value).to_vec()],
             (KeyPart::Path, Some(value)) => vec![normalize(value, &mut Vec::new()).to_vec()],
-            (_, Some(value)) => vec![value.to_vec()],
+            (_, Some(value)) => vec![handle.normal_value(name, value).into_owned()],
             (KeyPart::Set(sets), None) => sets.iter().map(|(_, name)| name.to_vec()).collect(),
             (_, None) => {
                 return Err(format!("limit `{}` is per {by}, and `{name}` is missing", limit.name));

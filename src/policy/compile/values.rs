@@ -1,6 +1,7 @@
 //! Compiles tables of values, so that a request finds its value in a few steps.
 
 use core::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::policy::maxima::VALUES_MAX;
@@ -194,11 +195,16 @@ impl<'a> Compiler<'a> {
             let help = "requests may say anything: `\"*\" = …` is for all other values, and none";
             self.errors.push_with_help(ErrorCode::Missing, branch.at.span, message, help);
         }
-        let mut of = Vec::new();
+        let (mut of, mut keys) = (Vec::new(), BTreeSet::new());
         for (key, tree) in branch.entries.iter().filter(|(key, _)| key.value != OTHERS) {
             self.check_attribute_key(&branch.at.value, key);
             let value = self.read_level(tree, what, &outer);
-            of.extend(value.map(|value| (key.value.clone().into_bytes(), value)));
+            let normal = self.normal_text(&branch.at.value, key);
+            if !keys.insert(normal.clone()) {
+                let message = format!("the table has `{normal}` twice, in different spellings");
+                self.errors.push(ErrorCode::Duplicate, key.span, message);
+            }
+            of.extend(value.map(|value| (normal.into_bytes(), value)));
         }
         of.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
         let is_address = self.is_address(&branch.at.value);

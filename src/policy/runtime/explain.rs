@@ -91,8 +91,17 @@ impl Handle {
     /// Explains a request.
     ///
     /// # Errors
-    /// If the router cannot use the request's method or path.
+    /// If the router cannot use the request's method or path, or an attribute is unclear.
     pub fn explain(
+        &self,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Result<Explanation, ResolveError> {
+        self.with_attributes(request, |request| self.explain_values(request, context, scratch))
+    }
+
+    fn explain_values(
         &self,
         request: &Request<'_>,
         context: &Context<'_>,
@@ -100,6 +109,7 @@ impl Handle {
     ) -> Result<Explanation, ResolveError> {
         let Scratch { route, calendars } = scratch;
         let facts = self.facts(request, context, route)?;
+        self.check_unclear(None, &facts, context)?;
         let mut cache = RequestCache::new(calendars);
         let mut limits = Vec::new();
         for (index, limit) in self.limits.iter().enumerate() {
@@ -173,14 +183,22 @@ impl Handle {
     /// Says in words what is wrong with the value in a slot.
     pub(in crate::policy) fn describe_problem(&self, slot: u16, found: ValueProblem) -> String {
         let name = self.slots.get(usize::from(slot)).map_or("?", |slot| &*slot.name);
+        let origin = self.origin(slot.into()).map_or(String::new(), |of| format!(" ({of})"));
         match found {
             ValueProblem::Missing if self.account.as_ref().is_some_and(|of| of.account == slot) => {
                 let identities: Vec<&str> = self.identities().collect();
                 let identities = identities.join(" or ");
                 format!("attribute `{name}` is missing, and none is recorded for {identities}")
             }
-            ValueProblem::Missing => format!("attribute `{name}` is missing"),
-            ValueProblem::Invalid => format!("attribute `{name}` has a value that is not allowed"),
+            ValueProblem::Missing => format!("attribute `{name}`{origin} is missing"),
+            ValueProblem::Ambiguous => {
+                format!(
+                    "attribute `{name}`{origin} has several values, or can be read in several ways"
+                )
+            }
+            ValueProblem::Invalid => {
+                format!("attribute `{name}`{origin} has a value that is not allowed")
+            }
             ValueProblem::TooLong { bytes, bytes_max } => {
                 format!("attribute `{name}` must have at most {bytes_max} bytes, but has {bytes}")
             }

@@ -128,7 +128,7 @@ impl HalfRoute<'_> {
     }
 }
 
-fn any(each: impl IntoIterator<Item = Option<bool>>) -> Option<bool> {
+pub(super) fn any(each: impl IntoIterator<Item = Option<bool>>) -> Option<bool> {
     let mut found = Some(false);
     for holds in each {
         match holds {
@@ -140,6 +140,6 @@ fn any(each: impl IntoIterator<Item = Option<bool>>) -> Option<bool> {
     found
 }
 
-fn all(each: impl IntoIterator<Item = Option<bool>>) -> Option<bool> {
+pub(super) fn all(each: impl IntoIterator<Item = Option<bool>>) -> Option<bool> {
     any(each.into_iter().map(|holds| holds.map(|holds| !holds))).map(|fails| !fails)
 }

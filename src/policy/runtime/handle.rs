@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use crate::engine::charge::{ChargeOn, LimitId};
+use crate::policy::text::attribute::AttributeText;
 use crate::policy::text::document::EnvoyText;
 use crate::policy::text::document::REQUESTS;
 use crate::policy::text::words::{RuleEffect, WhenUnavailable};
@@ -29,6 +30,8 @@ pub struct Handle {
     pub(in crate::policy) api: Box<str>,
     pub(in crate::policy) class: Option<Box<str>>,
     pub(in crate::policy) slots: Box<[AttributeSlot]>,
+    /// For each slot what `attribute` says about it. Empty if it says nothing about any.
+    pub(in crate::policy) declared: Box<[Option<AttributeText>]>,
     pub(in crate::policy) meters: Box<[Box<str>]>,
     pub(in crate::policy) limits: Box<[Limit]>,
     /// Finds the limits that are for a request by its route sets.
@@ -132,6 +135,13 @@ pub struct AttributeSlot {
     /// Its index in metrics. Requests that lack it are counted as if a rule denied them: see
     /// [`RuleNumbers`](crate::policy::RuleNumbers).
     pub number: u16,
+}
+
+impl AttributeSlot {
+    /// Whether it is for a part of the request that has attributes in it, such as `@cookie`.
+    pub fn is_carrier(&self) -> bool {
+        self.name.starts_with('@')
+    }
 }
 
 /// Whether requests must have an attribute.

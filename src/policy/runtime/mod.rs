@@ -10,6 +10,8 @@
 pub(crate) mod address;
 pub(crate) mod bytes;
 pub(crate) mod calendar;
+pub(crate) mod carried;
+pub(crate) mod declared;
 pub(crate) mod entries;
 pub(crate) mod key;
 pub(crate) mod matcher;
@@ -35,6 +37,7 @@ pub(crate) mod structured;
 pub(crate) mod template;
 
 // Handles, and the questions that they answer.
+mod attributes;
 mod delay;
 mod descriptors;
 pub(crate) mod explain;

@@ -209,6 +209,7 @@ impl Handle {
             && self.router.is_none()
             && self.rule_matchers.is_empty()
             && self.account.is_none()
+            && self.declared.is_empty()
             && self.address_slot.is_none();
         let tier = match self.tier_slot {
             _ if !is_plain => return None,

@@ -27,6 +27,8 @@ pub enum ValueProblem {
     Missing,
     /// It is not allowed: an unknown tier, not an IP address, not a time zone.
     Invalid,
+    /// It has several values, or servers read it in different ways.
+    Ambiguous,
     /// It is too long.
     TooLong {
         /// Its length.

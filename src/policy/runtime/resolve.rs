@@ -151,7 +151,9 @@ impl fmt::Display for Described<'_> {
                 f.write_str(&self.handle.describe_problem(slot, found))?;
                 match limit {
                     Some(limit) => write!(f, "; limit `{}` needs it", limit_name(limit)),
-                    None if found == ValueProblem::Invalid => write!(f, "; a rule needs it"),
+                    None if matches!(found, ValueProblem::Invalid | ValueProblem::Ambiguous) => {
+                        write!(f, "; a rule needs it")
+                    }
                     None => write!(f, "; routing needs it"),
                 }
             }
@@ -221,6 +223,9 @@ impl Handle {
         let Scratch { route, calendars } = scratch;
         let facts = self.facts(request, context, route)?;
         resolved.tier = facts.tier;
+        if self.declares_attributes() {
+            self.check_unclear(None, &facts, context)?;
+        }
         if !self.rule_matchers.is_empty()
             && let Some(rule) = self.rule_for(&facts)?
         {
@@ -290,7 +295,7 @@ impl Handle {
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
     ) -> Result<Resolved, ResolveError> {
-        let named = (named.iter().copied(), Limit::checked_charge as ChargeOf);
+        let named = (Some(named), Limit::checked_charge as ChargeOf);
         self.resolve_each(named, request, context, scratch, charges, limits)
     }
 
@@ -309,17 +314,16 @@ impl Handle {
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
     ) -> Result<Resolved, ResolveError> {
-        if let Some(named) = named {
-            let named = (named.iter().copied(), Limit::named_reported_charge as ChargeOf);
-            return self.resolve_each(named, request, context, scratch, charges, limits);
-        }
-        let all = (0..self.limits.len() as u16, Limit::reported_charge as ChargeOf);
-        self.resolve_each(all, request, context, scratch, charges, limits)
+        let charge_of: ChargeOf = match named {
+            Some(_) => Limit::named_reported_charge,
+            None => Limit::reported_charge,
+        };
+        self.resolve_each((named, charge_of), request, context, scratch, charges, limits)
     }
 
     fn resolve_each(
         &self,
-        (indexes, charge_of): (impl Iterator<Item = u16>, ChargeOf),
+        (named, charge_of): (Option<&[u16]>, ChargeOf),
         request: &Request<'_>,
         context: &Context<'_>,
         scratch: &mut Scratch,
@@ -333,6 +337,11 @@ impl Handle {
             true => self.facts(request, context, route)?,
             false => self.subject_facts(request, context),
         };
+        if self.declares_attributes() {
+            self.check_unclear(named, &facts, context)?;
+        }
+        let all = 0..named.map_or(self.limits.len() as u16, |_| 0);
+        let indexes = named.unwrap_or_default().iter().copied().chain(all);
         let rule = self.rule_for(&facts)?;
         let (mut cache, mut lacks, mut has_free) = (RequestCache::new(calendars), None, false);
         for index in indexes.filter(|_| rule.is_none()) {

@@ -162,6 +162,10 @@ impl Handle {
     /// The hashes of the subject with these attributes: one for each `per` that needs no other
     /// attributes.
     pub fn hashes_of(&self, request: &Request<'_>, context: &Context<'_>) -> BTreeSet<u64> {
+        self.with_attributes(request, |request| self.hashes_by_values(request, context))
+    }
+
+    fn hashes_by_values(&self, request: &Request<'_>, context: &Context<'_>) -> BTreeSet<u64> {
         let facts = self.subject_facts(request, context);
         let has_only_attributes = |limit: &&Limit| {
             let is_known = |part: &KeyPart| part.slot().is_some() || part.entries().is_some();

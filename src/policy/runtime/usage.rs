@@ -83,6 +83,15 @@ impl Handle {
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> Usage {
+        self.with_attributes(request, |request| self.usage_by_values(request, context, scratch))
+    }
+
+    fn usage_by_values(
+        &self,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Usage {
         let costs = vec![0; self.meters.len()];
         let request = Request { values: request.values, costs: &costs };
         let subject = self.subject_facts(&request, context);

@@ -4,8 +4,9 @@ use crate::engine::charge::Amend;
 use crate::engine::quota::UNITS_MAX;
 use crate::policy::compiled::{Policy, Source};
 use crate::policy::runtime::handle::{Handle, SlotUse};
-use crate::policy::runtime::identities::{Account, Identities, Identity};
+use crate::policy::runtime::identities::{ACCOUNT, Account, Identities, Identity};
 use crate::policy::runtime::limit::without_window;
+use crate::policy::runtime::request::Request;
 use crate::policy::text::amount::{Measure, amount_alone};
 use crate::policy::text::code::ErrorCode;
 use crate::policy::text::document::{ActionText, REQUESTS, StepText, TestText};
@@ -67,7 +68,8 @@ pub(crate) fn compile(
             );
         }
         let (api, attribute) = (&text.api.value, &identity.attribute.value);
-        let account = Account { account: identity.account.as_str().into(), tier: None };
+        let account = policy.normal_text(api, ACCOUNT, &identity.account);
+        let account = Account { account: account.into(), tier: None };
         let value = policy.identity_hash(api, attribute, identity.value.as_bytes());
         let (own, attribute) = (api.as_str().into(), attribute.as_str().into());
         identities.put(&Identity { api: own, attribute, value, account });
@@ -181,6 +183,10 @@ fn compile_step(
         remaining.extend(named.zip(unsigned(amount, measure_of(limit, handle), errors)));
     }
     let values = values?;
+    let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
+    let values = handle.with_attributes(&Request { values: &values, costs: &[] }, |request| {
+        request.values.iter().map(|value| value.map(<[u8]>::to_vec)).collect()
+    });
     (errors.len() == before).then(|| TestStep {
         line,
         at: text.at,

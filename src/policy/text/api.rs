@@ -14,7 +14,7 @@ use super::keys::{
 use super::matching::matches;
 use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
 use super::words::{BodyType, DescriptorKeys};
-use super::{envoy, limit, reply};
+use super::{attribute, envoy, limit, reply};
 
 /// The name under which metrics count limits that callers bring themselves. No API may have it.
 const INLINE: &str = "inline";
@@ -29,7 +29,8 @@ const HINTS: Hints = Hints {
     others: None,
 };
 
-/// The keys of an API, except `envoy` and `answer`: APIs had these names before they were keys.
+/// The keys of an API, except `envoy`, `answer` and `attribute`: APIs had these names before
+/// they were keys.
 const SETTINGS: [&str; 11] = [
     "tiers",
     "tier_default",
@@ -78,6 +79,7 @@ pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
         tier_default: None,
         identities: Vec::new(),
         log_attributes: Vec::new(),
+        attributes: Vec::new(),
         answer: None,
         classes: Vec::new(),
         rules: Vec::new(),
@@ -100,6 +102,9 @@ pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
     }
     if let Some(entry) = keys.take("log_attrs") {
         api.log_attributes = logged(&entry.node, errors);
+    }
+    if let Some(entry) = keys.take("attribute") {
+        api.attributes = attribute::attributes(&entry.node, errors);
     }
     if let Some(entry) = keys.take("answer") {
         api.answer = limit::answer(&entry.node, errors);

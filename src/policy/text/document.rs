@@ -8,6 +8,7 @@ use crate::engine::quota::Kind;
 use crate::engine::reservation::Unsettled;
 use crate::engine::time::{Nanos, UtcTime};
 
+use super::attribute::AttributeText;
 use super::error::Span;
 use super::field::Field;
 use super::presets::Preset;
@@ -40,6 +41,8 @@ pub(crate) struct ApiText {
     pub(crate) identities: Vec<Text>,
     /// `log_attrs`: attributes that may be logged when a request is denied.
     pub(crate) log_attributes: Vec<Text>,
+    /// `attribute`: those that come from the request, or that ignore case.
+    pub(crate) attributes: Vec<AttributeText>,
     /// `answer`: the default for its limits. `None` if the API does not say.
     pub(crate) answer: Option<AnswerFrom>,
     pub(crate) classes: Vec<ClassText>,

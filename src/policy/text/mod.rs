@@ -3,6 +3,7 @@
 
 pub(crate) mod amount;
 pub(crate) mod api;
+pub(crate) mod attribute;
 pub(crate) mod attribute_value;
 pub(crate) mod code;
 pub(crate) mod document;

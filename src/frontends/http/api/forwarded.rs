@@ -8,12 +8,14 @@
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
 
-use hyper::header::{FORWARDED, HeaderMap, HeaderName, HeaderValue};
+use hyper::header::{AUTHORIZATION, COOKIE, FORWARDED, HeaderMap, HeaderName, HeaderValue};
 
 use crate::engine::quota::UNITS_MAX;
 use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::HttpError;
-use crate::policy::{Handle, REQUESTS, SlotUse, UNKNOWN_ADDRESS, is_same_path, parse_address};
+use crate::policy::{
+    CARRIERS, Handle, REQUESTS, SlotUse, UNKNOWN_ADDRESS, is_same_path, parse_address,
+};
 use crate::service::AdviceTopic;
 
 use super::networks::Networks;
@@ -32,6 +34,7 @@ const URI: [HeaderName; 3] = [
     HeaderName::from_static("x-original-url"),
 ];
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
 /// Takes advice for the operator. The text is made only if it is logged.
 pub(super) type Advise<'a> = &'a dyn Fn(AdviceTopic, &dyn Fn() -> String);
@@ -110,15 +113,32 @@ impl Forwarded {
         peer: SocketAddr,
         advise: Advise<'_>,
     ) -> impl Iterator<Item = Result<Value<'h>, HttpError>> {
-        handle.slots().iter().map(move |slot| {
+        handle.slots().iter().enumerate().map(move |(index, slot)| {
             Ok(match (slot.slot_use, &*slot.name) {
                 (SlotUse::Route, "method") => {
                     Some(self.needed("method", headers, &self.method, &METHOD)?.into())
                 }
                 (SlotUse::Route, _) => Some(self.needed("uri", headers, &self.uri, &URI)?.into()),
                 (_, "ip") => Some(self.address(headers, peer, advise).into()),
+                // A client could send such a header, and choose another value than it carries.
+                _ if handle.origin(index).is_some() => None,
+                (_, name) if slot.is_carrier() => self.carrier(name, headers),
                 (_, name) => self.header(name, headers)?.map(|value| value.as_bytes().into()),
             })
+        })
+    }
+
+    /// All lines of the header with the cookies, the host or the token. The policy decides whether
+    /// they agree.
+    fn carrier<'h>(&self, name: &str, headers: &'h HeaderMap) -> Value<'h> {
+        let (usual, separator) = carrier_header(name)?;
+        let named = self.attributes.iter().find(|(known, _)| known == name);
+        let lines = headers.get_all(named.map_or(&usual, |(_, header)| header));
+        let lines = lines.into_iter().map(|line| Cow::Borrowed(line.as_bytes()));
+        lines.reduce(|mut all, line| {
+            all.to_mut().push(separator);
+            all.to_mut().extend_from_slice(&line);
+            all
         })
     }
 
@@ -268,9 +288,22 @@ impl Forwarded {
     }
 }
 
+/// The usual header with a part of the request, and what joins its lines. The query is in the URI.
+fn carrier_header(carrier: &str) -> Option<(HeaderName, u8)> {
+    match carrier {
+        "@cookie" => Some((COOKIE, b';')),
+        "@host" => Some((FORWARDED_HOST, b',')),
+        "@authorization" => Some((AUTHORIZATION, b',')),
+        _ => None,
+    }
+}
+
 /// The usual header for an attribute, for people: `X-Toll-Team`.
 pub fn header_of(attribute: &str) -> String {
     match attribute {
+        _ if CARRIERS.contains(&attribute) => capitalized(
+            carrier_header(attribute).as_ref().map_or("x-forwarded-uri", |of| of.0.as_str()),
+        ),
         "ip" => capitalized(FORWARDED_FOR.as_str()),
         _ => capitalized(&with_prefix("x-toll-", attribute)),
     }

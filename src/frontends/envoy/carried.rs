@@ -1,0 +1,37 @@
+//! Attributes that the policy takes from the entries `path`, `@query`, `@cookie`, `@host` and
+//! `@authorization` of a descriptor. No I/O.
+
+use std::borrow::Cow;
+
+use crate::policy::{Handle, Origin, Request};
+
+type Values<'a> = Vec<Option<Cow<'a, [u8]>>>;
+
+/// Completes the values of a descriptor, one for each slot, from its entries.
+///
+/// Proxies make entries of a client's headers. So an entry with the name of an attribute counts only
+/// if the descriptor lacks the part of the request that the attribute comes from.
+pub(super) fn values<'a>(
+    mut values: Values<'a>,
+    entries: &[(Cow<'a, str>, &'a [u8])],
+    handle: &Handle,
+) -> Values<'a> {
+    for (slot, value) in handle.slots().iter().zip(&mut values).filter(|of| of.0.is_carrier()) {
+        let separator: &[u8] = if &*slot.name == "@query" { b"&" } else { b"," };
+        let found = entries.iter().filter(|(key, _)| **key == *slot.name);
+        let found: Vec<&[u8]> = found.map(|(_, value)| *value).collect();
+        *value = (!found.is_empty()).then(|| found.join(separator).into());
+    }
+    let has_query = matches!(values.get(1), Some(Some(path)) if path.contains(&b'?'));
+    for slot in 0..values.len() {
+        let Some(origin) = handle.origin(slot) else { continue };
+        let is_sent = entries.iter().any(|(key, _)| key == origin.carrier());
+        if is_sent || (has_query && matches!(origin, Origin::Query(_))) {
+            values[slot] = None;
+        }
+    }
+    let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
+    handle.with_attributes(&Request { values: &values, costs: &[] }, |request| {
+        request.values.iter().map(|value| value.map(|value| value.to_vec().into())).collect()
+    })
+}

@@ -1,0 +1,68 @@
+//! Compiles `attribute`. Values that the policy compares with such an attribute get its normal form.
+
+use crate::policy::runtime::address::IpNetwork;
+use crate::policy::runtime::bytes::lossy_text;
+use crate::policy::runtime::handle::{AttributeSlot, Need, SlotUse};
+use crate::policy::text::attribute::{AttributeText, Origin};
+use crate::policy::text::code::ErrorCode;
+use crate::policy::text::error::did_you_mean;
+use crate::policy::text::tree::Text;
+
+use super::{Compiler, TIER};
+
+impl<'a> Compiler<'a> {
+    fn declared(&self, name: &str) -> Option<&'a AttributeText> {
+        self.text.attributes.iter().find(|known| known.name.value == name)
+    }
+
+    /// A value of a condition, or a key of a table, in the normal form of its attribute.
+    pub(super) fn normal_text(&mut self, attribute: &str, text: &Text) -> String {
+        let Some(declared) = self.declared(attribute) else { return text.value.clone() };
+        if declared.origin != Some(Origin::Host) {
+            return lossy_text(&declared.normal(text.value.as_bytes()));
+        }
+        let host = text.value.trim_end_matches('.').to_ascii_lowercase();
+        let sample = host.replace('*', "x");
+        let is_host = declared.is_normal(sample.as_bytes()) || IpNetwork::parse(&host).is_some();
+        if !is_host {
+            let message = format!("`{}` is not a host in normal form", text.value);
+            let help = "write it in ASCII and without scheme, port or brackets: `shop.example`";
+            self.errors.push_with_help(ErrorCode::NoMatch, text.span, message, help);
+        }
+        host
+    }
+
+    /// Reports declarations that cannot have the effect that they seem to have.
+    pub(super) fn check_attributes(&mut self) {
+        let text = self.text;
+        for AttributeText { name, .. } in &text.attributes {
+            if !self.attributes.contains(&name.value) && !self.errors.is_full() {
+                let known = self.attributes.iter().map(String::as_str);
+                let help = did_you_mean(&name.value, known)
+                    .unwrap_or_else(|| format!("use it, as in `per = [\"{}\"]`", name.value));
+                let message = format!("nothing reads the attribute `{}`", name.value);
+                self.errors.warn(ErrorCode::UnknownAttribute, name.span, message, help);
+            }
+        }
+        let Some(declared) = self.declared(TIER) else { return };
+        for tier in text.tiers.iter().filter(|it| !declared.is_normal(it.name.value.as_bytes())) {
+            let message = format!("no request has the tier `{}`", tier.name.value);
+            let help = "the attribute `tier` ignores case, so write the tier in lower case";
+            self.errors.push_with_help(ErrorCode::NoMatch, tier.name.span, message, help);
+        }
+    }
+
+    /// Adds the slots for the parts of a request that have the attributes in `slots`. Returns the
+    /// declaration for each slot, or nothing if no slot has one.
+    pub(super) fn declare(&self, slots: &mut Vec<AttributeSlot>) -> Box<[Option<AttributeText>]> {
+        let declared = slots.iter().map(|slot| self.declared(&slot.name).cloned());
+        let declared: Box<[_]> = declared.collect();
+        for origin in declared.iter().flatten().filter_map(|it| it.origin.as_ref()) {
+            if slots.iter().all(|slot| *slot.name != *origin.carrier()) {
+                let (name, slot_use) = (origin.carrier().into(), SlotUse::Select);
+                slots.push(AttributeSlot { name, slot_use, need: Need::Optional, number: 0 });
+            }
+        }
+        if declared.iter().any(Option::is_some) { declared } else { Box::default() }
+    }
+}

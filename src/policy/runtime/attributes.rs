@@ -1,0 +1,200 @@
+//! Gives a request the values of the attributes that its API declares.
+//!
+//! This happens once, where a request comes in. So keys, conditions, tables, identities and replies
+//! all see the same normal form. To do it a second time changes nothing.
+
+use std::borrow::Cow;
+
+use crate::policy::maxima::SLOTS_MAX;
+use crate::policy::text::attribute::{AttributeText, Origin};
+use crate::policy::text::words::Mode;
+
+use super::carried::Unclear;
+use super::charge::Context;
+use super::declared::Given;
+use super::half_route::{all, any};
+use super::handle::Handle;
+use super::limit::Limit;
+use super::matcher::{Clause, Matcher};
+use super::request::{Facts, Request, ValueProblem};
+use super::resolve::ResolveError;
+
+impl Handle {
+    /// Whether requests must pass [`Handle::write_value`] before they are resolved.
+    #[inline]
+    pub fn declares_attributes(&self) -> bool {
+        !self.declared.is_empty()
+    }
+
+    /// Where the attribute in a slot comes from, if the policy says so.
+    pub fn origin(&self, slot: usize) -> Option<&Origin> {
+        self.declared_in(slot)?.origin.as_ref()
+    }
+
+    fn declared_in(&self, slot: usize) -> Option<&AttributeText> {
+        self.declared.get(slot)?.as_ref()
+    }
+
+    /// A value of an attribute in the normal form that the policy declares.
+    pub fn normal_value<'v>(&self, attribute: &str, value: &'v [u8]) -> Cow<'v, [u8]> {
+        let declared = self.slot(attribute).and_then(|slot| self.declared_in(slot));
+        declared.map_or(value.into(), |declared| declared.normal(value).into())
+    }
+
+    /// Appends the value that limits see in a slot, and returns whether there is one. Cookies and
+    /// tokens themselves are left behind. `buffer` is only for the work.
+    pub fn write_value(
+        &self,
+        slot: usize,
+        request: &Request<'_>,
+        buffer: &mut Vec<u8>,
+        out: &mut Vec<u8>,
+    ) -> bool {
+        let value = request.value(slot as u16);
+        let Some(attribute) = self.declared_in(slot) else {
+            let value = value.filter(|_| self.slots.get(slot).is_some_and(|it| !it.is_carrier()));
+            out.extend_from_slice(value.unwrap_or_default());
+            return value.is_some();
+        };
+        let carrier = attribute.origin.as_ref().and_then(|origin| self.slot(origin.carrier()));
+        let carrier = carrier.and_then(|slot| request.value(slot as u16));
+        let target = self.router.as_ref().and_then(|_| request.value(1));
+        attribute.write(Given { value, carrier, target }, buffer, out)
+    }
+
+    /// Calls `take` with the request as limits see it. It allocates, so it is not for each check.
+    pub fn with_attributes<R>(
+        &self,
+        request: &Request<'_>,
+        take: impl FnOnce(&Request<'_>) -> R,
+    ) -> R {
+        if !self.declares_attributes() {
+            return take(request);
+        }
+        let mut buffer = Vec::new();
+        let value = |slot: usize| {
+            let mut out = Vec::new();
+            self.write_value(slot, request, &mut buffer, &mut out).then_some(out)
+        };
+        let values: Vec<Option<Vec<u8>>> = (0..self.slots.len()).map(value).collect();
+        let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
+        take(&Request { values: &values, costs: request.costs })
+    }
+
+    /// Fails if an unclear value could change what a rule or an enforced limit does with the request.
+    /// `named` are the limits that the caller picked.
+    #[inline(never)]
+    pub(super) fn check_unclear(
+        &self,
+        named: Option<&[u16]>,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+    ) -> Result<(), ResolveError> {
+        let unclear = |slot: u16| {
+            self.declared_in(slot.into())?;
+            Some((slot, Unclear::of_marker(facts.request.value(slot)?)?))
+        };
+        // They are in doubt together, or the marker of one would settle a condition on both.
+        let mut doubt = Doubt { handle: self, facts, slots: 0 };
+        for (slot, unclear) in (0..self.slots.len() as u16).filter_map(unclear) {
+            doubt.slots |= 1 << slot;
+            if let Some(limit) = doubt.matters_to(named, context) {
+                let found = match unclear {
+                    Unclear::Ambiguous => ValueProblem::Ambiguous,
+                    Unclear::Unreadable => ValueProblem::Invalid,
+                };
+                return Err(ResolveError::BadAttribute { limit, slot, found });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A request in which some values may be any. A condition holds, fails, or is open.
+struct Doubt<'a> {
+    handle: &'a Handle,
+    facts: &'a Facts<'a>,
+    /// The slots of these values, one bit each.
+    slots: u32,
+}
+
+const _: () = assert!(SLOTS_MAX <= u32::BITS as usize);
+
+impl Doubt<'_> {
+    /// The first limit to which the values matter, or `Some(None)` for a rule.
+    fn matters_to(&self, named: Option<&[u16]>, context: &Context<'_>) -> Option<Option<u16>> {
+        for (when, unless) in &self.handle.rule_matchers {
+            match self.holds_unless(when.as_ref(), unless) {
+                Some(true) => return None,
+                Some(false) => {}
+                None => return Some(None),
+            }
+        }
+        let mut limits = (0..).zip(&self.handle.limits);
+        let found = limits.find(|(index, limit)| {
+            let applies = match named {
+                Some(named) => Some(named.contains(index)),
+                None => self.holds_unless(limit.on.as_ref(), &limit.except),
+            };
+            applies.is_none_or(|applies| applies && self.is_read_by(limit))
+                && limit.mode_for(self.facts, context) == Mode::Enforce
+        });
+        found.map(|(index, _)| Some(index))
+    }
+
+    /// Whether the value in a slot is in doubt. An identity chooses the account, and that the tier.
+    fn affects(&self, slot: u16) -> bool {
+        let Handle { account, tier_slot, .. } = self.handle;
+        let is_unclear =
+            |slot: u16| self.slots.checked_shr(slot.into()).is_some_and(|it| it & 1 == 1);
+        let follows = account.as_ref().is_some_and(|of| {
+            let is_identity = of.identities.iter().any(|(known, ..)| is_unclear(*known));
+            (is_identity || is_unclear(of.account))
+                && (slot == of.account || Some(slot) == *tier_slot)
+        });
+        is_unclear(slot) || (follows && self.facts.request.value(slot).is_none())
+    }
+
+    fn affects_tier(&self) -> bool {
+        self.handle.tier_slot.is_some_and(|slot| self.affects(slot))
+    }
+
+    fn is_read_by(&self, limit: &Limit) -> bool {
+        let calendar = limit.calendar.iter().flat_map(|of| [of.zone.slot(), of.anchor.slot()]);
+        let slots = limit.per.iter().map(|part| part.slot()).chain(calendar).flatten();
+        let mut slots = slots.chain(limit.quotas.attributes()).chain(limit.costs.attributes());
+        let reads_tier = limit.quotas.reads_tier() || limit.costs.reads_tier();
+        let of_reports = |of: &Matcher| {
+            of.attributes().any(|slot| self.affects(slot))
+                || (of.reads_tier() && self.affects_tier())
+        };
+        slots.any(|slot| self.affects(slot))
+            || (reads_tier && self.affects_tier())
+            || limit.reports.iter().any(of_reports)
+    }
+
+    fn holds_unless(&self, when: Option<&Matcher>, unless: &Matcher) -> Option<bool> {
+        let when = when.map_or(Some(true), |when| self.holds(when));
+        all([when, self.holds(unless).map(|holds| !holds)])
+    }
+
+    fn holds(&self, matcher: &Matcher) -> Option<bool> {
+        let conditions = matcher.conditions.iter();
+        let conditions = conditions.map(|of| all(of.tests.iter().map(|test| self.passes(test))));
+        any(conditions.chain([Some(self.facts.is_in(&matcher.sets))]))
+    }
+
+    fn passes(&self, test: &Clause) -> Option<bool> {
+        let is_open = match test {
+            Clause::Attribute(slot, _) | Clause::Lacks(slot) => self.affects(*slot),
+            Clause::Tier(_) | Clause::LacksTier => self.affects_tier(),
+            // These limits name no others, so the recursion ends.
+            Clause::Limits(numbers) => self.handle.limits.iter().any(|limit| {
+                numbers.has(limit.number)
+                    && self.holds_unless(limit.on.as_ref(), &limit.except).is_none()
+            }),
+            _ => false,
+        };
+        (!is_open).then(|| test.holds(self.facts))
+    }
+}

@@ -1,0 +1,40 @@
+//! Text in which case and outer spaces make no difference.
+
+/// Follows `i` in the lower case of the Turkish `İ`.
+const DOT_ABOVE: char = '\u{307}';
+
+/// Appends a value in lower case and without outer spaces. Bytes that are not UTF-8 stay.
+///
+/// Servers compare in lower or in upper case, so the way leads through both: `ß` is `ss`, `ς` is
+/// `σ`, and `ı` and `İ` are `i`.
+pub(crate) fn fold(value: &[u8], out: &mut Vec<u8>) {
+    let mut chunks = value.utf8_chunks().enumerate().peekable();
+    while let Some((index, chunk)) = chunks.next() {
+        let mut text = chunk.valid();
+        if index == 0 {
+            text = text.trim_start_matches(is_space);
+        }
+        if chunks.peek().is_none() && chunk.invalid().is_empty() {
+            text = text.trim_end_matches(is_space);
+        }
+        if text.is_ascii() {
+            out.extend(text.bytes().map(|byte| byte.to_ascii_lowercase()));
+        } else {
+            let upper = text.chars().flat_map(char::to_lowercase).flat_map(char::to_uppercase);
+            let mut last = ' ';
+            for char in upper.flat_map(char::to_lowercase) {
+                if (last, char) != ('i', DOT_ABOVE) {
+                    out.extend_from_slice(char.encode_utf8(&mut [0; 4]).as_bytes());
+                    last = char;
+                }
+            }
+        }
+        out.extend_from_slice(chunk.invalid());
+    }
+}
+
+/// What `trim` removes in some language: Java and PHP remove control characters, and JavaScript the
+/// byte order mark.
+fn is_space(char: char) -> bool {
+    char <= ' ' || char.is_whitespace() || char == '\u{feff}'
+}

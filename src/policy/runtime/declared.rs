@@ -1,0 +1,94 @@
+//! An attribute that the policy declares: how its value is found, and put into normal form.
+
+use crate::policy::text::attribute::{AttributeText, Origin};
+
+use super::carried::{Found, Seen, Unclear, case, host, pairs, token};
+
+/// What a request has for one attribute.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Given<'a> {
+    /// The value, if the caller names it.
+    pub(crate) value: Option<&'a [u8]>,
+    /// What the caller sent as [`Origin::carrier`].
+    pub(crate) carrier: Option<&'a [u8]>,
+    /// The path with its query.
+    pub(crate) target: Option<&'a [u8]>,
+}
+
+impl AttributeText {
+    /// Appends the value in normal form, or the [marker](Unclear::marker) of why it is unclear.
+    /// Returns whether the request has the attribute.
+    pub(crate) fn write(&self, given: Given<'_>, buffer: &mut Vec<u8>, out: &mut Vec<u8>) -> bool {
+        let (start, mut first_end, mut is_sure) = (out.len(), None, false);
+        let result = self.find(given, buffer, &mut |value, seen| {
+            self.normalize(value, out)?;
+            is_sure |= seen == Seen::ByAll;
+            let Some(end) = first_end else {
+                first_end = Some(out.len());
+                return Ok(());
+            };
+            let is_same = out[start..end] == out[end..];
+            out.truncate(end);
+            if is_same { Ok(()) } else { Err(Unclear::Ambiguous) }
+        });
+        let unclear = match result {
+            Ok(()) if is_sure || first_end.is_none() => return is_sure,
+            Ok(()) => Unclear::Ambiguous,
+            Err(unclear) => unclear,
+        };
+        out.truncate(start);
+        out.extend_from_slice(unclear.marker());
+        true
+    }
+
+    /// A value that somebody names, in normal form. It stays as it is if it has none.
+    pub(crate) fn normal(&self, value: &[u8]) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.normalize(value, &mut out).map_or_else(|_| value.to_vec(), |()| out)
+    }
+
+    /// Whether a request can have this value.
+    pub(crate) fn is_normal(&self, value: &[u8]) -> bool {
+        let mut out = Vec::new();
+        self.normalize(value, &mut out).is_ok() && out == value
+    }
+
+    fn find(
+        &self,
+        given: Given<'_>,
+        buffer: &mut Vec<u8>,
+        found: Found<'_>,
+    ) -> Result<(), Unclear> {
+        if let Some(value) = given.value {
+            return Unclear::of_marker(value).map_or_else(|| found(value, Seen::ByAll), Err);
+        }
+        let carrier = given.carrier.unwrap_or_default();
+        // A gateway sends a marker for what is too long for its protocol.
+        Unclear::of_marker(carrier).map_or(Ok(()), Err)?;
+        match &self.origin {
+            None => Ok(()),
+            Some(Origin::Query(name)) => {
+                pairs::in_target(given.target.unwrap_or_default(), name.as_bytes(), buffer, found)?;
+                pairs::in_query(carrier, name.as_bytes(), buffer, found)
+            }
+            Some(Origin::Cookie(name)) => {
+                pairs::in_cookies(carrier, name.as_bytes(), buffer, found)
+            }
+            Some(Origin::Claim(name)) => token::claim(carrier, name.as_bytes(), buffer, found),
+            Some(Origin::Host) if carrier.is_empty() => Ok(()),
+            // A proxy may append its host to the one that its client has sent.
+            Some(Origin::Host) => {
+                carrier.split(|byte| *byte == b',').try_for_each(|host| found(host, Seen::ByAll))
+            }
+        }
+    }
+
+    fn normalize(&self, value: &[u8], out: &mut Vec<u8>) -> Result<(), Unclear> {
+        match self.origin {
+            Some(Origin::Host) => return host::normalize(value, out),
+            _ if self.ignores_case => case::fold(value, out),
+            _ => out.extend_from_slice(value),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,180 @@
+//! Reads `[api.NAME.attribute]`: where attributes come from, and which spellings count as the same.
+
+use core::fmt;
+
+use crate::policy::maxima::SLOTS_MAX;
+
+use super::code::ErrorCode;
+use super::error::Errors;
+use super::keys::{Hints, Keys, check_name, entries_or, expected, table_or, text, too_many};
+use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
+
+/// The longest name of a parameter, a cookie or a claim.
+const SOURCE_NAME_BYTES_MAX: usize = 256;
+
+/// Names whose values the language defines.
+const BUILT_IN: [&str; 7] = ["ip", "method", "path", "route", "class", "endpoint", "limit"];
+
+/// The names under which callers send the parts of a request that have attributes in them.
+pub const CARRIERS: [&str; 4] = ["@query", "@cookie", "@host", "@authorization"];
+
+const VERIFIED: &str = "verified_by_gateway";
+
+const HINTS: Hints = Hints {
+    words: &[
+        ("param parameter arg", "write `query = \"api_key\"`"),
+        ("jwt token", "write `claim = \"sub\"`"),
+        ("verified", "write `verified_by_gateway = true`"),
+        ("lowercase lower trim fold case normalize", "write `ignore_case = true`"),
+        ("header", "the server names headers: `--http-headers team=X-Team`"),
+    ],
+    others: None,
+};
+
+/// One entry of `attribute`.
+#[derive(Clone, Debug)]
+pub(crate) struct AttributeText {
+    pub(crate) name: Text,
+    /// `None` if only callers name its value.
+    pub(crate) origin: Option<Origin>,
+    /// Whether case and outer spaces make no difference.
+    pub(crate) ignores_case: bool,
+}
+
+/// Where in a request an attribute is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// In the query parameter with this name.
+    Query(Box<str>),
+    /// In the cookie with this name.
+    Cookie(Box<str>),
+    /// It is the host.
+    Host,
+    /// In this claim of the bearer token.
+    Claim(Box<str>),
+}
+
+impl Origin {
+    /// The name under which callers send the part of the request that has the attribute.
+    pub fn carrier(&self) -> &'static str {
+        let [query, cookie, host, authorization] = CARRIERS;
+        match self {
+            Self::Query(_) => query,
+            Self::Cookie(_) => cookie,
+            Self::Host => host,
+            Self::Claim(_) => authorization,
+        }
+    }
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Query(name) => write!(f, "the query parameter `{name}`"),
+            Self::Cookie(name) => write!(f, "the cookie `{name}`"),
+            Self::Host => f.write_str("the host"),
+            Self::Claim(name) => write!(f, "the claim `{name}` of the bearer token"),
+        }
+    }
+}
+
+impl fmt::Display for AttributeText {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name.value)?;
+        if let Some(origin) = &self.origin {
+            write!(f, " from {origin}")?;
+        }
+        f.write_str(if self.ignores_case { " in any case" } else { "" })
+    }
+}
+
+pub(super) fn attributes(node: &TomlNode, errors: &mut Errors) -> Vec<AttributeText> {
+    let help = "each attribute has a name, as in `attribute.key = { query = \"api_key\" }`";
+    let entries = entries_or(node, help, errors);
+    too_many("attributes", entries.len(), SLOTS_MAX, node.span, errors);
+    if matches!(&node.value, TomlValue::Table(table) if table.entries.is_empty()) {
+        errors.push_with_help(ErrorCode::Empty, node.span, "`attribute` is empty", help);
+    }
+    entries.iter().take(SLOTS_MAX).filter_map(|entry| attribute(entry, errors)).collect()
+}
+
+fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
+    let (name, before) = (&entry.key, errors.len());
+    check_name("attribute", name, errors);
+    if BUILT_IN.contains(&&*name.value) {
+        let message = format!("`{}` has a meaning of its own", name.value);
+        errors.push_with_help(ErrorCode::ReservedName, name.span, message, "choose another name");
+    }
+    let help = "write `{ query = \"api_key\" }`, `{ cookie = \"sid\" }`, `{ host = true }`, \
+                `{ claim = \"sub\" }` or `{ ignore_case = true }`";
+    let table = table_or(&entry.node, help, errors)?;
+    let mut keys = Keys::with_hints(table, HINTS);
+    let mut origins = Vec::new();
+    origins.extend(source_name(&mut keys, "query", "&=#;", errors).map(Origin::Query));
+    origins.extend(source_name(&mut keys, "cookie", "=;,\" \t", errors).map(Origin::Cookie));
+    origins.extend(source_name(&mut keys, "claim", "", errors).map(Origin::Claim));
+    origins.extend(is_set(&mut keys, "host", errors).then_some(Origin::Host));
+    let is_verified = is_set(&mut keys, VERIFIED, errors);
+    let ignores_case = is_set(&mut keys, "ignore_case", errors);
+    keys.finish(errors);
+    match (origins.as_slice(), is_verified) {
+        _ if errors.len() > before => {}
+        ([first, second, ..], _) => {
+            let message = format!("`{}` comes from {first} and from {second}", name.value);
+            let help = "give each of them an attribute of its own";
+            errors.push_with_help(ErrorCode::Misplaced, name.span, message, help);
+        }
+        ([Origin::Claim(_)], true) => {}
+        ([Origin::Claim(claim)], false) => {
+            let message = format!(
+                "Tollkeeper does not verify tokens, so callers could forge the claim `{claim}` and \
+                 choose their own `{}`",
+                name.value
+            );
+            let help = format!(
+                "have the gateway refuse requests with an invalid token before it asks Tollkeeper, \
+                 and then add `{VERIFIED} = true`"
+            );
+            errors.push_with_help(ErrorCode::Missing, name.span, message, help);
+        }
+        (_, true) => {
+            errors.push(
+                ErrorCode::Misplaced,
+                name.span,
+                format!("`{VERIFIED}` is only for `claim`"),
+            );
+        }
+        ([], false) if table.entries.is_empty() => {
+            let message = format!("attribute `{}` is empty", name.value);
+            errors.push_with_help(ErrorCode::Empty, name.span, message, help);
+        }
+        (_, false) => {}
+    }
+    Some(AttributeText { name: name.clone(), origin: origins.pop(), ignores_case })
+}
+
+/// Reads the name of a parameter, a cookie or a claim. It must have none of `separators`.
+fn source_name(
+    keys: &mut Keys<'_>,
+    key: &'static str,
+    separators: &str,
+    errors: &mut Errors,
+) -> Option<Box<str>> {
+    let name = text(&keys.take(key)?.node, errors)?;
+    too_many("bytes", name.value.len(), SOURCE_NAME_BYTES_MAX, name.span, errors);
+    let is_odd = |char: char| char.is_control() || separators.contains(char);
+    if name.value.is_empty() || name.value.contains(is_odd) || name.value.trim() != name.value {
+        let message = format!("`{}` is not a valid name in `{key}`", name.value);
+        errors.push(ErrorCode::Name, name.span, message);
+    }
+    Some(name.value.as_str().into())
+}
+
+fn is_set(keys: &mut Keys<'_>, key: &'static str, errors: &mut Errors) -> bool {
+    let Some(entry) = keys.take(key) else { return false };
+    if let TomlValue::Boolean(is_set) = entry.node.value {
+        return is_set;
+    }
+    expected(&entry.node, "`true` or `false`", errors);
+    false
+}

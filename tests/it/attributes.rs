@@ -1,0 +1,61 @@
+//! Attributes that a policy declares: all frontends and commands agree on the key.
+
+use crate::http;
+use crate::support::{Daemon, Directory};
+
+const POLICY: &str = r#"schema = 1
+[api.shop]
+subject.account = ["email"]
+class.login = ["/login"]
+attribute.email = { query = "email", ignore_case = true }
+attribute.account = { ignore_case = true }
+attribute.site = { host = true }
+limit.login = { on = "login", per = ["email"], bucket = "5/day" }
+limit.plan = { on = "/plan", per = ["account"], bucket = "1/day" }
+limit.site = { on = "/site", per = ["site"], bucket = "1/day", missing = "skip" }
+"#;
+
+#[test]
+fn frontends_and_commands_agree_on_the_key() {
+    let directory = Directory::new("attributes");
+    let policy = directory.write("policy.toml", POLICY);
+    let headers = ["--http-trusted", "127.0.0.1", "--http-headers", "X-Toll-*,@host=X-Site"];
+    let daemon =
+        Daemon::start_with(&[["--policy", &policy, "--http", "127.0.0.1:0"], headers].concat());
+    let port = daemon.serves("http");
+    let authorize = |uri: &str, header: &str| {
+        let headers = ["x-forwarded-method: GET", &format!("x-forwarded-uri: {uri}"), header];
+        http::ask(port, "GET", "/v1/authorize/shop", &headers, "").unwrap()
+    };
+    let left = |path: &str, attributes: &str| {
+        let body =
+            format!(r#"{{"api":"shop","method":"GET","path":"{path}","attributes":{attributes}}}"#);
+        http::post(port, "/v1/check", &body).json()["limits"][0]["remaining"].clone()
+    };
+    let admin = |words: &[&str]| daemon.admin_command(words).ok().stdout;
+
+    daemon.ask(&["check", "shop", "login", "email= ÉVA@x "]).ok();
+    daemon.ask(&["check", "shop", "GET /login?email=%C3%89va@X"]).ok();
+    assert_eq!(authorize("/login?email=+%C3%A9va@x", "x-toll-email: other").status, 200);
+    assert_eq!(left("/login?email=other", r#"{"email":"Éva@x"}"#), 1);
+    let twice = authorize("/login?email=a&email=b", "a: b");
+    assert_eq!(twice.status, 400);
+    assert!(twice.body.contains("(the query parameter `email`) has several values"), "{twice:?}");
+
+    assert!(admin(&["explain", "shop", "GET /login?email=%C3%89VA@X"]).contains("éva@x"));
+    assert!(admin(&["usage", "shop", "email=ÉVA@X"]).contains("éva@x"));
+    daemon.ask(&["reset", "shop", "login", "email=ÉVA@X"]).ok();
+    assert_eq!(left("/login", r#"{"email":"éva@x"}"#), 4);
+    admin(&["override", "set", "shop.login", "email=Bob", "50/day", "--reason", "test"]);
+    assert_eq!(left("/login?email=BOB", "{}"), 49);
+    admin(&["override", "remove", "shop.login", "email=bOB"]);
+
+    admin(&["identity", "put", "email=Ann", "account=Acme"]);
+    assert_eq!(left("/plan", r#"{"account":"ACME"}"#), 0);
+    assert_eq!(authorize("/plan?email=aNN", "a: b").status, 429);
+    assert_eq!(authorize("/plan?email=ann&email=bob", "a: b").status, 400);
+
+    assert_eq!(left("/site", r#"{"@host":"A.example:80"}"#), 0);
+    assert_eq!(authorize("/site", "x-site: a.example.").status, 429);
+    assert_eq!(authorize("/site", "x-site: b.example, a.example").status, 400);
+}
