@@ -6,6 +6,7 @@
 
 #![allow(clippy::print_stdout)]
 
+mod carried;
 mod envoy;
 mod envoy_ai;
 mod front;

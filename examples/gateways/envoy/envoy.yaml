@@ -28,6 +28,8 @@ static_resources:
           # Your authentication must set the headers that identify the client (x-team, x-user,
           # x-tier). Here clients can set them, so that you can try the example with curl.
           route_config:
+            # The upstream server must not see another host than Tollkeeper.
+            request_headers_to_remove: [x-forwarded-host]
             virtual_hosts:
             - name: generate
               domains: ["generate.example"]
@@ -39,6 +41,23 @@ static_resources:
                   - actions:
                     - request_headers: { header_name: ":method", descriptor_key: method }
                     - request_headers: { header_name: ":path", descriptor_key: path }
+                    # For policies that read the host, a cookie or a claim. Of a header that comes twice,
+                    # `request_headers` would send only the first line. An expression sends all.
+                    - request_headers: { header_name: ":authority", descriptor_key: "@host" }
+                    - &cookie
+                      extension:
+                        name: cookie
+                        typed_config:
+                          "@type": type.googleapis.com/envoy.extensions.rate_limit_descriptors.expr.v3.Descriptor
+                          descriptor_key: "@cookie"
+                          text: "'cookie' in request.headers ? request.headers['cookie'] : ''"
+                    - &authorization
+                      extension:
+                        name: authorization
+                        typed_config:
+                          "@type": type.googleapis.com/envoy.extensions.rate_limit_descriptors.expr.v3.Descriptor
+                          descriptor_key: "@authorization"
+                          text: "'authorization' in request.headers ? request.headers['authorization'] : ''"
                     # If a request lacks the header, `skip_if_absent` leaves out only this entry. The
                     # request is denied if a limit needs it. Without `skip_if_absent`, Envoy leaves
                     # out the whole descriptor and does not ask, so the request passes.
@@ -71,6 +90,9 @@ static_resources:
                           text: response.code
                     - request_headers: { header_name: ":method", descriptor_key: method }
                     - request_headers: { header_name: ":path", descriptor_key: path }
+                    - request_headers: { header_name: ":authority", descriptor_key: "@host" }
+                    - *cookie
+                    - *authorization
                     - request_headers: { header_name: x-team, descriptor_key: team, skip_if_absent: true }
                     - request_headers: { header_name: x-user, descriptor_key: user, skip_if_absent: true }
                     - request_headers: { header_name: x-tier, descriptor_key: tier, skip_if_absent: true }

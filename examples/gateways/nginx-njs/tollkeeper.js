@@ -37,6 +37,12 @@ function send(r, route, status) {
         // Bytes that are not UTF-8 become U+FFFD.
         attributes.team = r.rawVariables.http_x_team.toString();
     }
+    // For policies that take attributes from these. Then remove such an attribute above.
+    attributes['@host'] = r.variables.host;
+    ['cookie', 'authorization'].forEach((name) => {
+        const value = r.rawVariables['http_' + name];
+        attributes['@' + name] = value && value.toString();
+    });
     r.variables.toll_authorization = TOKEN && 'Bearer ' + TOKEN;
     const path = escaped(r.rawVariables.request_uri);
     const request = { api: 'media', method: r.method, path: path, attributes: attributes };
