@@ -30,7 +30,7 @@ const fn promise(row: &'static str, policy: &'static str, steps: &'static str) -
     Promise { row, policy, steps, test: "start = '2024-05-03T00:00:00Z'" }
 }
 
-const PROMISES: [Promise; 46] = [
+const PROMISES: [Promise; 48] = [
     promise(
         "60 requests per minute",
         "[api.a.limit]\nl = { per = ['user'], {0} }",
@@ -183,12 +183,29 @@ const PROMISES: [Promise; 46] = [
     ),
     promise(
         "all versions of a model share one limit",
-        "[api.a.limit]\nl = { {0}, per = ['user'], fixed = '2/min' }",
-        "{ send = 'POST / user=u model=lite-1', expect = 'allow' },
+        "[api.a.limit]\nl = { {0}, {1} }",
+        "{ send = 'POST / user=u model=lite-1', times = 8, expect = 'allow' },
          { send = 'POST / user=u model=lite-2', expect = 'allow' },
          { send = 'POST / user=u model=lite-3', expect = 'deny l' },
-         { send = 'POST / user=u model=large-1', expect = 'allow' },",
+         { send = 'POST / user=u model=large-1', times = 2, expect = 'allow' },
+         { send = 'POST / user=u model=large-2', expect = 'deny l' },
+         { send = 'POST / user=v model=large-2', expect = 'allow' },",
     ),
+    promise(
+        "asking for your usage is free",
+        "[api.a.limit]\nl = { per = ['user'], fixed = '2/min', {0} }",
+        "{ send = 'GET /usage user=u', expect = 'allow', remaining = { l = 2 } },
+         { send = 'GET / user=u', times = 2, expect = 'allow', remaining = { l = 0 } },
+         { send = 'GET /usage user=u', expect = 'allow', remaining = { l = 0 } },",
+    ),
+    Promise {
+        row: "a key that is unknown or missing gets 401",
+        policy: "[api.a]\nsubject.account = ['key']\n{0}\n{1}\nlimit.l = { per = ['account'], fixed = '2/min' }",
+        test: "identities = [{ key = 'k', account = 'a' }]",
+        steps: r#"{ send = 'GET / key=k', expect = 'allow' },
+         { send = 'GET / key=x', expect = 'deny bad_key', status = 401, body = '{"error": "invalid_api_key"}' },
+         { send = 'GET /', expect = 'deny bad_key', status = 401 },"#,
+    },
     promise(
         "writes count five",
         "[api.a.limit]\nl = { per = ['user'], fixed = '10/min', {0} }",
@@ -585,7 +602,7 @@ fn every_row_of_the_cookbook_keeps_its_promise_by_its_own_numbers() {
             assert!(none.is_err(), "{row}: nobody misses {}", spans[at]);
             for range in numbers(&spans[at]) {
                 let number: u64 = spans[at][range.clone()].parse().unwrap();
-                for other in [number + 1, number.saturating_sub(1)] {
+                for other in [Some(number + 1), number.checked_sub(1)].into_iter().flatten() {
                     let mut changed = spans[at].clone();
                     changed.replace_range(range.clone(), &other.to_string());
                     let kept = promise.kept(&with(changed.clone()));

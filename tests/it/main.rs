@@ -4,6 +4,7 @@
 mod browser;
 #[path = "../../src/engine/dose.rs"]
 mod dose;
+mod families;
 mod fleet;
 mod grpc;
 mod http;
