@@ -38,6 +38,8 @@ fn frontends_and_commands_agree_on_the_key() {
     daemon.ask(&["check", "shop", "GET /login?email=%C3%89va@X"]).ok();
     assert_eq!(authorize("/login?email=+%C3%A9va@x", "x-toll-email: other").status, 200);
     assert_eq!(left("/login?email=other", r#"{"email":"Éva@x"}"#), 1);
+    assert_eq!(authorize("/login?email=a", "x-original-uri: /login?email=b").status, 400);
+    assert_eq!(authorize("/login?email=a", "x-original-url: http://h/login?email=a").status, 200);
     let twice = authorize("/login?email=a&email=b", "a: b");
     assert_eq!(twice.status, 400);
     assert!(twice.body.contains("(the query parameter `email`) has several values"), "{twice:?}");

@@ -115,10 +115,13 @@ impl Forwarded {
     ) -> impl Iterator<Item = Result<Value<'h>, HttpError>> {
         handle.slots().iter().enumerate().map(move |(index, slot)| {
             Ok(match (slot.slot_use, &*slot.name) {
-                (SlotUse::Route, "method") => {
-                    Some(self.needed("method", headers, &self.method, &METHOD)?.into())
+                (SlotUse::Route, "method") => Some(
+                    self.needed("method", headers, &self.method, &METHOD, |_, _| false)?.into(),
+                ),
+                (SlotUse::Route, _) => {
+                    let same = |a: &[u8], b: &[u8]| is_same_target(handle, a, b);
+                    Some(self.needed("uri", headers, &self.uri, &URI, same)?.into())
                 }
-                (SlotUse::Route, _) => Some(self.needed("uri", headers, &self.uri, &URI)?.into()),
                 (_, "ip") => Some(self.address(headers, peer, advise).into()),
                 // A client could send such a header, and choose another value than it carries.
                 _ if handle.origin(index).is_some() => None,
@@ -151,16 +154,14 @@ impl Forwarded {
         headers: &'h HeaderMap,
         named: &Option<HeaderName>,
         usual: &[HeaderName],
+        means_the_same: impl Fn(&[u8], &[u8]) -> bool,
     ) -> Result<&'h [u8], HttpError> {
         let names = named.as_ref().map_or(usual, core::slice::from_ref);
         let mut found: Option<(&HeaderName, &[u8])> = None;
         for name in names {
             let Some(value) = single(headers, name)?.map(HeaderValue::as_bytes) else { continue };
             match found {
-                // One may begin with scheme and host, and the other with the path.
-                Some((first, known))
-                    if known != value && (what == "method" || !is_same_path(known, value)) =>
-                {
+                Some((first, known)) if known != value && !means_the_same(known, value) => {
                     let message = format!(
                         "the headers `{first}` and `{name}` differ: have the proxy remove one, or \
                          start the daemon with --http-headers {what}=HEADER"
@@ -286,6 +287,13 @@ impl Forwarded {
         }
         Some(client)
     }
+}
+
+/// Whether two URIs are the same to an API. One may begin with scheme and host, and the other with
+/// the path. The query counts only if the API reads it.
+fn is_same_target(handle: &Handle, a: &[u8], b: &[u8]) -> bool {
+    let [query_a, query_b] = [a, b].map(|uri| uri.iter().skip_while(|byte| !b"?#".contains(byte)));
+    is_same_path(a, b) && (handle.slot("@query").is_none() || query_a.eq(query_b))
 }
 
 /// The usual header with a part of the request, and what joins its lines. The query is in the URI.
@@ -426,7 +434,7 @@ mod tests {
     fn a_client_cannot_name_another_path_than_the_proxy() {
         let uri = |pairs: &[(&str, &str)]| {
             let headers = headers(pairs);
-            let found = Forwarded::default().needed("uri", &headers, &None, &URI);
+            let found = Forwarded::default().needed("uri", &headers, &None, &URI, is_same_path);
             found.map(<[u8]>::to_vec).map_err(|error| error.report.message)
         };
         let original = ("x-original-uri", "/v1/images?size=1");
@@ -444,7 +452,9 @@ mod tests {
     #[test]
     fn a_client_cannot_name_another_method_than_the_proxy() {
         let both = headers(&[("x-original-method", "POST"), ("x-forwarded-method", "POST?")]);
-        assert!(Forwarded::default().needed("method", &both, &None, &METHOD).is_err());
+        assert!(
+            Forwarded::default().needed("method", &both, &None, &METHOD, |_, _| false).is_err()
+        );
     }
 
     #[test]
