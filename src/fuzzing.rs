@@ -26,6 +26,8 @@ macro_rules! targets {
 targets! {
     /// Requests of operators to the admin port.
     admin => crate::frontends::http::admin::fuzz::admin;
+    /// Queries, cookies, hosts and tokens, from which a policy takes attributes.
+    carried => crate::policy::fuzz_carried;
     /// Operator changes: files of them, and single ones.
     changes => crate::disk::fuzz::changes;
     /// Frames of the binary protocol and their contents.

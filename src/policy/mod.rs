@@ -80,6 +80,8 @@ pub(crate) use path::is_same_path;
 pub use principals::{ANONYMOUS, Principal, Principals, Rights, TokenHash, parse_token};
 pub use runtime::address::{UNKNOWN_ADDRESS, parse_address};
 pub use runtime::answer::NoShare;
+#[cfg(any(test, fuzzing))]
+pub(crate) use runtime::carried::fuzz::carried as fuzz_carried;
 pub use runtime::charge::Context;
 pub use runtime::explain::{AnswerExplanation, Applicability, Explanation, LimitExplanation};
 pub use runtime::handle::{AttributeSlot, Handle, Need, Rule, SlotUse};

@@ -8,6 +8,11 @@ pub(crate) mod host;
 pub(crate) mod pairs;
 pub(crate) mod token;
 
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
+#[cfg(test)]
+mod tests;
+
 /// Why an attribute has no value that can be relied on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unclear {
