@@ -24,6 +24,7 @@ pub(super) fn try_out(gateway: &Gateway) {
     drop(daemon);
     let response = request(front.address, "t1").unwrap();
     assert!(gateway.statuses_without_server.contains(&response.status), "{response:?}");
+    refuse_unknown_keys(gateway, &program);
     if gateway.applies_when_unavailable {
         deny_without_server(gateway, &program);
     }
@@ -63,6 +64,25 @@ fn burst(gateway: &Gateway, front: SocketAddr) {
     let message = "\"message\": \"Rate limit exceeded for images_post. Retry after 1s.\"";
     assert!(denied.body.contains("\"code\": \"too_many_requests\""), "{denied:?}");
     assert!(denied.body.contains(message), "{denied:?}");
+}
+
+/// A key that is unknown or missing must get the policy's 401, with its header and body.
+fn refuse_unknown_keys(gateway: &Gateway, program: &Path) {
+    let text = r#"schema = 1
+[api.media]
+subject.account = ["team"]
+deny = [{ when = { account = false, method = "POST" }, unless = { team = "warm" }, status = 401 }]
+headers.denied.WWW-Authenticate = "Bearer"
+denied.body = '{"error": "unknown key"}'
+"#;
+    let directory = Directory::new(&format!("unknown-{}", gateway.folder));
+    let daemon = daemon(&directory.write("policy.toml", text));
+    let front = front(gateway, program, &daemon, upstream());
+    let without_key = ask(front.address, "/v1/images", &["host: api.example"]);
+    for response in [request(front.address, "t1").unwrap(), without_key.unwrap()] {
+        let found = (response.status, response.header("www-authenticate"), &*response.body);
+        assert_eq!(found, (401, Some("Bearer"), r#"{"error": "unknown key"}"#), "{response:?}");
+    }
 }
 
 /// When the server is gone, the gateway must also respect `when_unavailable = "deny"`.
