@@ -16,7 +16,11 @@ pub(super) fn answer(report: &CheckReport) -> String {
         return line;
     }
     let Some(binding) = &report.binding else {
-        line.push_str(" · no limit applies");
+        line.push_str(if report.decision == "deny" {
+            " · by a rule"
+        } else {
+            " · no limit applies"
+        });
         return line;
     };
     line.push(' ');
@@ -236,6 +240,8 @@ mod tests {
         assert_eq!(answer(&allowed), "allow images_post.day · 119 of 120 left · full in 1 s");
         let unmatched = CheckReport { binding: None, limits: Vec::new(), ..allowed.clone() };
         assert_eq!(answer(&unmatched), "allow · no limit applies");
+        let ruled = CheckReport { decision: "deny", ..unmatched.clone() };
+        assert_eq!(answer(&ruled), "deny · by a rule");
         let error = Some(ErrorReport { code: "TABLE_FULL".into(), message: "m".into() });
         assert_eq!(
             answer(&CheckReport { error, ..unmatched }),
