@@ -149,7 +149,13 @@ fn likely_overrides<'a>(
         let mut short = whole.clone();
         short.retain(|(name, _)| !matches!(&**name, "route" | "class"));
         let by_hash = hashes.into_iter().map(|hash| vec![(HASH.to_owned(), hash.clone())]);
-        let keys: Vec<_> = [whole, short].into_iter().chain(by_hash).collect();
+        let of_all_entries = [&whole, &short].map(|key| {
+            let mut key = key.clone();
+            key.retain(|(name, _)| !counter.key.contains_key(&format!("{name}/entry")));
+            key
+        });
+        let keys: Vec<_> =
+            [whole, short].into_iter().chain(of_all_entries).chain(by_hash).collect();
         for limit in counter.limit.split('.').take(1).chain([&*counter.limit]) {
             let usual = keys.iter().map(|key| Some(loaded.policy.usual_key(api.api(), limit, key)));
             ids.extend(
