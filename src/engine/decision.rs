@@ -132,6 +132,23 @@ impl Reading {
         }
     }
 
+    /// How long this limit delays a request, if the counter was read before the charge.
+    pub fn turn(&self) -> Nanos {
+        if self.patience == Patience::NONE || self.effect == Effect::Shadow || self.cost == 0 {
+            return Nanos::ZERO;
+        }
+        self.patience.wait(&self.quota, self.fill, self.cost).unwrap_or_default()
+    }
+
+    /// The delay of a request that was charged before and comes again. Its own turn is not known any
+    /// more, so it gets that of the last request in the queue, which is no earlier.
+    pub(super) fn last_turn(&self) -> Nanos {
+        if self.patience == Patience::NONE || self.effect == Effect::Shadow || self.cost == 0 {
+            return Nanos::ZERO;
+        }
+        self.quota.fits_after(self.fill, 0).unwrap_or_default().min(Patience::MAX)
+    }
+
     /// When one more unit is available.
     pub fn next_unit(&self) -> NextUnit {
         self.quota.next_unit(self.fill)

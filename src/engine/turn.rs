@@ -8,8 +8,6 @@
 //! that start. Charged at its arrival, a bucket would let requests that another one has held back
 //! start together. All other limits count a request when it arrives.
 
-use super::charge::Effect;
-use super::decision::Reading;
 use super::kinds::Fill;
 use super::quota::Quota;
 use super::time::Nanos;
@@ -48,25 +46,6 @@ impl Patience {
         let (Quota::Bucket(bucket), Fill::Bucket { backlog }) = (quota, fill) else { return None };
         let wait = bucket.fits_after(backlog, cost);
         (cost <= bucket.burst() && wait <= self.span()).then_some(wait)
-    }
-}
-
-impl Reading {
-    /// How long this limit delays a request, if the counter was read before the charge.
-    pub(super) fn turn(&self) -> Nanos {
-        if self.patience == Patience::NONE || self.effect == Effect::Shadow || self.cost == 0 {
-            return Nanos::ZERO;
-        }
-        self.patience.wait(&self.quota, self.fill, self.cost).unwrap_or_default()
-    }
-
-    /// The delay of a request that was charged before and comes again. Its own turn is not known any
-    /// more, so it gets that of the last request in the queue, which is no earlier.
-    pub(super) fn last_turn(&self) -> Nanos {
-        if self.patience == Patience::NONE || self.effect == Effect::Shadow || self.cost == 0 {
-            return Nanos::ZERO;
-        }
-        self.quota.fits_after(self.fill, 0).unwrap_or_default().min(Patience::MAX)
     }
 }
 

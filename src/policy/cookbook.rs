@@ -30,7 +30,7 @@ const fn promise(row: &'static str, policy: &'static str, steps: &'static str) -
     Promise { row, policy, steps, test: "start = '2024-05-03T00:00:00Z'" }
 }
 
-const PROMISES: [Promise; 48] = [
+const PROMISES: [Promise; 52] = [
     promise(
         "60 requests per minute",
         "[api.a.limit]\nl = { per = ['user'], {0} }",
@@ -433,6 +433,37 @@ const PROMISES: [Promise; 48] = [
          { send = 'GET / user=u', expect = 'deny l.minute', headers = { X-RateLimit-Type = 'minute' } },
          { at = '60s', send = 'GET / user=u', expect = 'allow' },
          { send = 'GET / user=u', expect = 'deny l.day', headers = { X-RateLimit-Type = 'daily' } },",
+    ),
+    promise(
+        "requests beyond 10 a second wait, for up to 2 seconds",
+        "[api.a.limit]\nl = { per = ['user'], {0} }",
+        "{ send = 'GET / user=u', times = 10, expect = 'allow', delay = '0s' },
+         { send = 'GET / user=u', times = 20, expect = 'allow', delay = '2s' },
+         { send = 'GET / user=u', expect = 'deny l', headers = { Retry-After = '1' } },
+         { at = '100ms', send = 'GET / user=u', expect = 'allow', delay = '2s' },",
+    ),
+    promise(
+        "nginx: `rate=5r/s`, `limit_req burst=10`",
+        "[api.a.limit]\nl = { per = ['user'], {0} }",
+        "{ send = 'GET / user=u', times = 2, expect = 'allow', delay = '200ms' },
+         { send = 'GET / user=u', times = 9, expect = 'allow', delay = '2s' },
+         { at = '199ms', send = 'GET / user=u', expect = 'deny l' },
+         { at = '200ms', send = 'GET / user=u', expect = 'allow' },",
+    ),
+    promise(
+        "nginx: `rate=5r/s`, `limit_req burst=10 nodelay`",
+        "[api.a.limit]\nl = { per = ['user'], {0} }",
+        "{ send = 'GET / user=u', times = 11, expect = 'allow', delay = '0s' },
+         { at = '199ms', send = 'GET / user=u', expect = 'deny l' },
+         { at = '200ms', send = 'GET / user=u', expect = 'allow' },",
+    ),
+    promise(
+        "nginx: `rate=5r/s`, `limit_req burst=10 delay=4`",
+        "[api.a.limit]\nl = { per = ['user'], {0} }",
+        "{ send = 'GET / user=u', times = 5, expect = 'allow', delay = '0s' },
+         { send = 'GET / user=u', times = 6, expect = 'allow', delay = '1200ms' },
+         { at = '199ms', send = 'GET / user=u', expect = 'deny l' },
+         { at = '200ms', send = 'GET / user=u', expect = 'allow' },",
     ),
     promise(
         "we will enforce this from June",

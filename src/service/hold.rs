@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::sleep;
 
 use crate::engine::decision::Verdict;
 use crate::engine::group::Undecided;
@@ -26,7 +26,7 @@ const HELD_MAX: u64 = 512;
 const CONNECTIONS_PER_HELD: u64 = 4;
 
 /// How often a held answer looks whether the node is stopping.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const LOOK_EVERY: Nanos = Nanos::from_millis(500);
 
 /// The answers that are being held.
 #[derive(Default)]
@@ -94,14 +94,17 @@ impl Batch {
                 });
             }
         }
-        let turn = Instant::now() + Duration::from_nanos(delay.get());
-        while delay != Nanos::ZERO && Instant::now() < turn {
-            if service.is_draining() && Instant::now() + LOOK_EVERY < turn {
+        let turn = service.clock.now().time.after(delay);
+        while delay != Nanos::ZERO {
+            if service.is_draining() && delay > LOOK_EVERY {
                 // The node would be gone before the turn, and the gateway might let the request pass.
                 self.fail_delayed(Problem::Undecided(Undecided::Stopping));
                 break;
             }
-            sleep_until(turn.min(Instant::now() + LOOK_EVERY)).await;
+            sleep(Duration::from_nanos(delay.min(LOOK_EVERY).get())).await;
+            // A cluster's time can stand still or step back, and the wait must end all the same.
+            let left = delay.get().saturating_sub(LOOK_EVERY.get());
+            delay = turn.since(service.clock.now().time).min(Nanos::new(left));
         }
         drop(guard);
     }

@@ -26,6 +26,7 @@ mod clients;
 mod clocks;
 mod cluster;
 mod console;
+mod delay;
 mod disks;
 mod drain;
 mod envoy;

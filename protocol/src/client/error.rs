@@ -11,6 +11,24 @@ use crate::error::{DecodeError, EncodeError};
 use crate::response::{Detail, ErrorAnswer};
 use crate::status::Code;
 
+/// The cause of an I/O error if one side does not trust the certificate of the other.
+#[derive(Clone, Debug)]
+pub(super) struct Untrusted(pub(super) String);
+
+impl Untrusted {
+    pub(super) fn within(error: &std::io::Error) -> Option<&Self> {
+        error.get_ref()?.downcast_ref()
+    }
+}
+
+impl fmt::Display for Untrusted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl core::error::Error for Untrusted {}
+
 /// Why a request failed. Each variant says who must act.
 #[derive(Debug)]
 pub enum ClientError {
@@ -134,9 +152,7 @@ impl ClientError {
 
     /// Whether TLS failed because one side does not trust the certificate of the other.
     pub fn is_untrusted(&self) -> bool {
-        matches!(self, Self::Unreachable { source, .. }
-            if source.kind() == std::io::ErrorKind::PermissionDenied
-                && source.raw_os_error().is_none())
+        matches!(self, Self::Unreachable { source, .. } if Untrusted::within(source).is_some())
     }
 
     /// Whether the request certainly charged nothing.

@@ -724,8 +724,9 @@ fn batch_answers(
 
 /// Copies an I/O error, so that several callers can get it. Only the kind and the text are kept.
 fn copy_io(error: &std::io::Error) -> std::io::Error {
-    match error.raw_os_error() {
-        Some(number) => std::io::Error::from_raw_os_error(number),
-        None => std::io::Error::new(error.kind(), error.to_string()),
+    match (error.raw_os_error(), error::Untrusted::within(error)) {
+        (Some(number), _) => std::io::Error::from_raw_os_error(number),
+        (_, Some(untrusted)) => std::io::Error::new(error.kind(), untrusted.clone()),
+        _ => std::io::Error::new(error.kind(), error.to_string()),
     }
 }

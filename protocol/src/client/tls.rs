@@ -141,12 +141,10 @@ pub fn explain(error: Error) -> Error {
         Some(TlsError::AlertReceived(alert)) => format!("it refused this end: {alert:?}"),
         _ => return error,
     };
-    // `ClientError::is_untrusted` looks at this kind.
-    let kind = match tls {
-        Some(TlsError::InvalidMessage(_)) => ErrorKind::InvalidData,
-        _ => ErrorKind::PermissionDenied,
-    };
-    Error::new(kind, text)
+    match tls {
+        Some(TlsError::InvalidMessage(_)) => Error::new(ErrorKind::InvalidData, text),
+        _ => Error::new(ErrorKind::InvalidData, super::error::Untrusted(text)),
+    }
 }
 
 /// The certificates in a file. Empty if there is no file.

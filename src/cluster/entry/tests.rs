@@ -40,6 +40,7 @@ fn charge() -> impl Strategy<Value = Charge> {
         ChargeOn::Always,
         ChargeOn::Report,
         ChargeOn::Debt,
+        ChargeOn::Turn(crate::engine::turn::Patience::of(Nanos::from_secs(599))),
     ]);
     (0..3_u64, quota(), 0..5_u64, 0..3_u16, any::<bool>(), on).prop_map(
         |(key, quota, cost, limit, shadow, on)| Charge {

@@ -13,7 +13,7 @@ use crate::engine::permit::PermitId;
 use crate::engine::session::RequestId;
 
 use super::history::{FinishedCheck, KnownOutcome, RequestedCharges};
-use super::limits::{KEYS, Limit};
+use super::limits::{KEYS, Limit, QUEUES};
 use super::random::Random;
 use super::redis::RedisClient;
 use super::streams::Stream;
@@ -64,6 +64,7 @@ enum What {
 pub(super) struct Tally {
     pub(super) allowed: u64,
     pub(super) denied: u64,
+    pub(super) delayed: u64,
     pub(super) repeated: u64,
     pub(super) unknown: u64,
     pub(super) stale: u64,
@@ -201,6 +202,11 @@ impl Client {
             6 => &[Limit::Permits],
             7 => &[Limit::Permits, Limit::Hot],
             8 => return RequestedCharges { charges: vec![(Limit::Total, cost)] },
+            _ if self.number.is_multiple_of(2) => {
+                let queues = QUEUES.into_iter().zip([1, 2]).filter(|(_, bit)| cost & bit != 0);
+                let charges = queues.map(|(queue, _)| (queue, 1)).chain([(Limit::Total, cost)]);
+                return RequestedCharges { charges: charges.collect() };
+            }
             _ => {
                 let key = Limit::PerKey(self.random.below(KEYS));
                 return RequestedCharges { charges: vec![(key, 1), (Limit::Total, cost)] };
@@ -291,6 +297,8 @@ impl Client {
                             Outcome::Decided(decision) => match decision.verdict {
                                 Verdict::Allow => {
                                     world.tally.allowed += 1;
+                                    world.tally.delayed += u64::from(decision.delay.get() > 0);
+                                    oracle.turns.allowed(&asked, decision, (called_at, replied_at));
                                     if let Some(permit) = decision.permit {
                                         let units = asked.cost_of(Limit::Permits);
                                         oracle

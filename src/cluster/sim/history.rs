@@ -15,6 +15,7 @@ use super::invariants::policy::Policies;
 use super::invariants::redis_sum::Addition;
 use super::invariants::same_state::{SameState, State};
 use super::invariants::shares::Shares;
+use super::invariants::turns::Turns;
 use super::invariants::votes::Votes;
 use super::limits::Limit;
 
@@ -84,6 +85,7 @@ pub(super) struct Oracle {
     pub(super) same_state: SameState,
     pub(super) time: ClusterTime,
     pub(super) permits: Permits,
+    pub(super) turns: Turns,
     pub(super) policies: Policies,
     pub(super) performed_once: PerformedOnce,
     pub(super) votes: Votes,
@@ -110,6 +112,7 @@ impl Oracle {
             same_state: SameState::default(),
             time: ClusterTime::new(nodes),
             permits: Permits::default(),
+            turns: Turns::default(),
             policies: Policies::default(),
             performed_once: PerformedOnce::new(nodes),
             votes: Votes::new(nodes),

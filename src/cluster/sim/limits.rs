@@ -1,10 +1,11 @@
 //! The limits that simulated clients are charged on, and the guarantee of each.
 
 use crate::disk::{InstanceIdentity, LimitName};
-use crate::engine::charge::{Charge, LimitId};
+use crate::engine::charge::{Charge, ChargeOn, LimitId};
 use crate::engine::key::{KeySpace, Seed};
 use crate::engine::quota::{Align, Kind, Quota};
 use crate::engine::time::{Nanos, UtcTime};
+use crate::engine::turn::Patience;
 
 /// The secret from which the cluster derives its keys.
 pub(super) const SEED: [u8; 16] = [5; 16];
@@ -26,6 +27,9 @@ pub(super) const PERMITS: u64 = 4;
 /// For how long a permit is given.
 pub(super) const LEASE: Nanos = Nanos::new(400_000_000);
 
+/// The buckets at which requests wait for their turn.
+pub(super) const QUEUES: [Limit; 2] = [Limit::Queue(2), Limit::Queue(3)];
+
 const DAY: Nanos = Nanos::from_secs(86_400);
 
 /// A limit.
@@ -41,6 +45,8 @@ pub(super) enum Limit {
     Day,
     /// A bucket for each of a few keys.
     PerKey(u64),
+    /// A bucket with so many units a second, at which requests may wait for a second.
+    Queue(u64),
     /// The first charge of every check of several limits.
     TwinBefore,
     /// The last charge of the same checks.
@@ -78,6 +84,7 @@ impl Limit {
             Self::DayBucket => Quota::bucket(1000, DAY, 60),
             Self::Day => Quota::fixed(80, DAY, Align::First),
             Self::PerKey(_) => Quota::bucket(2, second, 3),
+            Self::Queue(rate) => Quota::bucket(rate, second, rate - 1),
             Self::TwinBefore | Self::TwinAfter | Self::Total | Self::TotalById => counts(),
             Self::Budget | Self::Amended => Quota::level(1 << 40),
             Self::Permits => Quota::concurrent(PERMITS, LEASE),
@@ -96,6 +103,7 @@ impl Limit {
             Self::Hot => Some(bucket(20, Nanos::from_secs(1), 10)),
             Self::DayBucket => Some(bucket(1000, DAY, 60)),
             Self::PerKey(_) => Some(bucket(2, Nanos::from_secs(1), 3)),
+            Self::Queue(rate) => Some(bucket(rate, Nanos::from_secs(1), rate - 1)),
             Self::Sliding => Some(Bound {
                 burst: 30,
                 units: 0,
@@ -121,6 +129,7 @@ impl Limit {
             Self::DayBucket => (3, 0),
             Self::Day => (4, 0),
             Self::PerKey(key) => (5, key),
+            Self::Queue(rate) => (5, KEYS + rate),
             Self::TwinBefore => (6, 0),
             Self::TwinAfter => (7, 0),
             Self::Total => (8, 0),
@@ -138,7 +147,11 @@ impl Limit {
         // A slower quota for some checks. The bound holds only if the bucket keeps its units.
         let slower = Quota::bucket(14, Nanos::from_secs(1), 10).unwrap();
         let quota = if matches!(self, Self::Hot) && cost > 1 { slower } else { self.quota() };
-        Charge::new(key, quota, cost, LimitId(number))
+        let on = match self {
+            Self::Queue(_) => ChargeOn::Turn(Patience::of(Nanos::from_secs(1))),
+            _ => ChargeOn::Allow,
+        };
+        Charge { on, ..Charge::new(key, quota, cost, LimitId(number)) }
     }
 }
 

@@ -53,6 +53,7 @@ struct Campaign {
     /// For each run, how many milliseconds after the last fault every node decided again.
     recovered_after: Vec<u64>,
     repeated: u64,
+    delayed: u64,
     unknown: u64,
     stale: u64,
     allowed: u64,
@@ -96,6 +97,7 @@ impl Campaign {
         self.restores += report.restores;
         self.recovered_after.extend(report.recovered_after);
         self.repeated += report.tally.repeated;
+        self.delayed += report.tally.delayed;
         self.unknown += report.tally.unknown;
         self.stale += report.tally.stale;
         self.allowed += report.tally.allowed;
@@ -153,6 +155,7 @@ impl Campaign {
         for (what, times) in [
             ("snapshot taken over", restores),
             ("request repeated", repeated),
+            ("request delayed", &self.delayed),
             ("outcome unknown", unknown),
             ("group of another policy", stale),
         ] {

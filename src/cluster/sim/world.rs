@@ -320,6 +320,7 @@ impl World {
         let oracle = self.oracle.lock().unwrap();
         oracle.policies.check()?;
         oracle.permits.check()?;
+        oracle.turns.check()?;
         let keys = (0..KEYS).map(Limit::PerKey);
         let bounded = [Limit::Hot, Limit::Sliding, Limit::DayBucket, Limit::Day];
         for limit in bounded.into_iter().chain(keys) {

@@ -1,3 +1,5 @@
+//! The law of delays, against a plain model.
+
 use alloc::vec::Vec;
 
 use proptest::collection::vec;
@@ -5,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::engine::charge::{Charge, ChargeOn, LimitId};
-use crate::engine::decision::{Decision, Retry, Verdict};
+use crate::engine::decision::{Decision, Reading, Retry, Verdict};
 use crate::engine::group::{Command, Details, Operands, Outcome};
 use crate::engine::key::{Key, Seed};
 use crate::engine::session::RequestId;

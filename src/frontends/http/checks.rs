@@ -42,14 +42,7 @@ pub(super) async fn peek<P: Decides>(port: &P, request: HttpRequest) -> HttpResu
 }
 
 async fn decide(port: &impl Decides, request: &HttpRequest, intent: Intent) -> HttpResult {
-    let (check, can_wait) = match usual_check::parse(&request.body) {
-        Some(check) => (check, false),
-        None => {
-            let mut fields = Fields::parse(&request.body)?;
-            let can_wait = flag(&mut fields, "can_wait")?;
-            (CheckRequest::from_fields(fields)?, can_wait)
-        }
-    };
+    let (check, can_wait) = parse(&request.body)?;
     let mut batch = Batch::new(port.decider());
     let index = add(&mut batch, request, (&check, can_wait), intent)?;
     match can_wait || intent == Intent::Peek {
@@ -64,6 +57,16 @@ async fn decide(port: &impl Decides, request: &HttpRequest, intent: Intent) -> H
         ask_for_report(&mut response, batch.handle(index));
     }
     Ok(response)
+}
+
+/// Reads a check, and whether its caller can wait for its turn.
+fn parse(body: &[u8]) -> Result<(CheckRequest<'_>, bool), HttpError> {
+    if let Some(check) = usual_check::parse(body) {
+        return Ok((check, false));
+    }
+    let mut fields = Fields::parse(body)?;
+    let can_wait = flag(&mut fields, "can_wait")?;
+    Ok((CheckRequest::from_fields(fields)?, can_wait))
 }
 
 /// Tells the gateway that some limit of the handle waits for a report.
@@ -140,7 +143,7 @@ pub(super) async fn batch<P: Decides>(port: &P, request: HttpRequest) -> HttpRes
 
 /// Reports a request that was answered, so that limits can count it now.
 pub(super) async fn report<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
-    let check = CheckRequest::parse(&request.body)?;
+    let (check, _) = parse(&request.body)?;
     let batch = Batch::new(port.decider());
     let loaded = Arc::clone(batch.loaded());
     let prepared = check.prepare(&loaded.policy)?;

@@ -118,6 +118,23 @@ fn a_wrong_word_gets_a_suggestion() {
 }
 
 #[test]
+fn a_delay_needs_a_bucket_that_the_log_decides() {
+    let delayed = policy("answer = 'memory'", "l = { bucket = '99/s', delay = '1s' }");
+    assert_eq!((units(&delayed), delayed.language()), (vec![0], 5));
+    assert_eq!(policy("", "l = { bucket = '99/s', delay = '1s' }").language(), 5);
+    for (limit, error) in [
+        ("fixed = '9/s', delay = '1s'", "only for `bucket`"),
+        ("bucket = '9/s', delay = '11min'", "between 1ms and 10min"),
+        ("bucket = '9/s', delay = '1500us'", "whole number of milliseconds"),
+        ("bucket = '9/s', delay = '1s', charge = 'always'", "their turns"),
+        ("bucket = '99/s', delay = '1s', answer = 'memory'", "it has `delay`"),
+    ] {
+        let found = errors("", &format!("l = {{ {limit} }}"));
+        assert!(found.len() == 1 && found[0].contains(error), "{found:?}");
+    }
+}
+
+#[test]
 fn only_the_key_needs_a_newer_language() {
     let debt = "l = { bucket = '99/s', charge = 'debt' }";
     assert_eq!(policy("answer = 'log'", debt).language(), 5);

@@ -201,6 +201,7 @@ fn compile_step(
         headers,
         remaining,
         body: text.body.clone(),
+        delay: text.delay,
     })
 }
 

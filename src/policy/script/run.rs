@@ -9,7 +9,8 @@ use crate::engine::key::Seed;
 use crate::engine::permit::PermitId;
 use crate::engine::state::State;
 use crate::engine::table::Stamp;
-use crate::engine::time::{Now, Timestamp};
+use crate::engine::time::{Nanos, Now, Timestamp};
+use crate::engine::turn::Patience;
 use crate::policy::compiled::Policy;
 use crate::policy::runtime::charge::Context;
 use crate::policy::runtime::handle::Handle;
@@ -199,6 +200,10 @@ impl Run<'_> {
                 self.buffers.render(self.handle, (&request, &test.identities), &sent);
                 compare.granted(self.handle, &self.reservations);
                 compare.answer(self.handle, &self.buffers.rendered);
+                if let Some(expected) = step.delay {
+                    let millis = |span: Nanos| format!("{}ms", span.get().div_ceil(1_000_000));
+                    compare.value("delay", &millis(sent.decision.delay), &millis(expected));
+                }
                 for (limit, expected) in &step.remaining {
                     let found = self.buffers.remaining(self.handle, limit);
                     let found = found.map_or("(none)".to_owned(), |found| found.to_string());
@@ -277,9 +282,11 @@ impl Buffers {
                 handle.complete_reservation(&mut step, &mut self.charges, &self.limits);
                 all.perform(name, &step, &self.charges, at.state, at.now, &mut self.details)?
             }
-            (None, None) => at
-                .apply(None, &self.charges, &mut self.details)
-                .map_err(|refusal| format!("no decision: {refusal}"))?,
+            (None, None) => {
+                handle.let_wait(Patience::MAX, &mut self.charges, &self.limits);
+                at.apply(None, &self.charges, &mut self.details)
+                    .map_err(|refusal| format!("no decision: {refusal}"))?
+            }
         };
         let Outcome::Decided(mut decision) = outcome else { return Err("no decision".to_owned()) };
         if resolved.has_free {

@@ -62,6 +62,8 @@ pub(super) struct TestStep {
     pub(super) remaining: Vec<(String, u64)>,
     /// The inner `None`: there must be no body.
     pub(super) body: Option<Option<String>>,
+    /// How long the request must wait for its turn, in whole milliseconds.
+    pub(super) delay: Option<Nanos>,
 }
 
 /// What a step does with a reservation. Amounts are by the index of the meter.

@@ -223,6 +223,7 @@ pub(crate) struct StepText {
     pub(crate) remaining: Vec<(Text, TomlNode)>,
     /// The inner `None`: there must be no body.
     pub(crate) body: Option<Option<String>>,
+    pub(crate) delay: Option<Nanos>,
 }
 
 /// Amounts by meter. One without a name is of `requests`.

@@ -174,6 +174,7 @@ fn step(node: &TomlNode, before: Nanos, errors: &mut Errors) -> Option<StepText>
         TomlValue::Boolean(false) => Some(None),
         _ => text(&entry.node, errors).map(|text| Some(text.value.clone())),
     });
+    let delay = keys.take("delay").and_then(|entry| read_duration(&entry.node, errors));
     keys.finish(errors);
     let sends = matches!(action, Some(ActionText::Send { .. }));
     let reports = matches!(action, Some(ActionText::Report { .. }));
@@ -182,6 +183,7 @@ fn step(node: &TomlNode, before: Nanos, errors: &mut Errors) -> Option<StepText>
         ("expect", expect.is_some()),
         ("status", status.is_some()),
         ("body", body.is_some()),
+        ("delay", delay.is_some()),
         ("headers", !headers.is_empty()),
         ("remaining", !remaining.is_empty()),
         ("times", times.is_some() && !reports),
@@ -205,6 +207,7 @@ fn step(node: &TomlNode, before: Nanos, errors: &mut Errors) -> Option<StepText>
         headers,
         remaining,
         body,
+        delay,
     })
 }
 

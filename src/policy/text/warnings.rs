@@ -2,8 +2,10 @@
 //!
 //! They are not errors, because a request can have them, and a stored policy must still load.
 
+use crate::engine::quota::Kind;
+
 use super::code::ErrorCode;
-use super::document::MatchText;
+use super::document::{LimitText, MatchText};
 use super::error::{Errors, did_you_mean};
 use super::tree::Text;
 
@@ -83,4 +85,38 @@ pub(crate) fn check_template(text: &Text, errors: &mut Errors) {
 fn is_range(value: &str) -> bool {
     value.starts_with(|c: char| c.is_ascii_digit() || c == '<' || c == '>')
         && !value.chars().all(|c| c.is_ascii_digit() || c == '*')
+}
+
+/// Warns of limits that a `delay` would make behave unexpectedly. It looks only at pairs of which one
+/// is for every request, so that the two surely meet.
+pub(super) fn check_delays(limits: &[LimitText], errors: &mut Errors) {
+    for (place, limit) in limits.iter().enumerate() {
+        let Some(delay) = limit.delay else { continue };
+        let meets = |other: &&LimitText| limit.on.is_none() || other.on.is_none();
+        let differs = |other: &&LimitText| {
+            other.delay.is_some()
+                && !other.per.iter().map(|it| &it.value).eq(limit.per.iter().map(|it| &it.value))
+        };
+        if let Some(other) = limits[..place].iter().filter(meets).find(differs) {
+            let message = format!(
+                "a request that waits at this limit or at `{}` holds up the queues of both",
+                other.name.value
+            );
+            let help =
+                "they differ in `per`, so one caller can delay others: give only one a `delay`";
+            errors.warn(ErrorCode::Misplaced, limit.name.span, message, help);
+        }
+        let is_short =
+            |of: &&LimitText| of.kind == Kind::Concurrent && of.quota_context.lease <= delay;
+        if let Some(other) = limits.iter().filter(meets).find(is_short) {
+            let message =
+                format!("a permit of `{}` can end while its request waits", other.name.value);
+            errors.warn(
+                ErrorCode::Range,
+                limit.name.span,
+                message,
+                "make its `lease` longer than the delay and the work",
+            );
+        }
+    }
 }

@@ -14,4 +14,5 @@ pub(super) mod request_ids;
 pub(super) mod reservations;
 pub(super) mod same_state;
 pub(super) mod shares;
+pub(super) mod turns;
 pub(super) mod votes;

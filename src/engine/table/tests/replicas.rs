@@ -69,6 +69,7 @@ fn part() -> impl Strategy<Value = Part> {
         6 => Just(ChargeOn::Allow),
         1 => Just(ChargeOn::Always),
         1 => Just(ChargeOn::Report),
+        1 => Just(ChargeOn::Turn(crate::engine::turn::Patience::of(Nanos::from_secs(5)))),
     ];
     (0..9_u64, 0..3_usize, 0..6_u64, effect, on)
 }

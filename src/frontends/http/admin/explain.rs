@@ -10,6 +10,7 @@ use crate::engine::decision::{Reading, Retry, Verdict};
 use crate::engine::kinds::finite;
 use crate::engine::table::Stamp;
 use crate::engine::time::Nanos;
+use crate::engine::turn::Patience;
 use crate::frontends::http::check_request::CheckRequest;
 use crate::frontends::http::json::Fields;
 use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
@@ -154,7 +155,9 @@ pub(super) fn explanation(
         handle.explain(&prepared.request(), &context, &mut Scratch::default()).map_err(
             |error| HttpError::bad_request("BAD_ATTRIBUTE", error.describe(handle).to_string()),
         )?;
-    let charges: Vec<Charge> = explained.limits.iter().filter_map(charge_of).collect();
+    let charged = explained.limits.iter().filter_map(|of| Some((charge_of(of)?, of.limit)));
+    let (mut charges, indexes): (Vec<Charge>, Vec<u16>) = charged.unzip();
+    handle.let_wait(Patience::MAX, &mut charges, &indexes);
     if charges.len() > CHARGES_MAX {
         let found = charges.len();
         let message = format!("at most {CHARGES_MAX} limits may apply to a request, not {found}");
@@ -197,7 +200,14 @@ pub(super) fn explanation(
         limits.push(LimitState {
             why: match rule {
                 Some(_) => "not asked: a rule answers first".to_owned(),
-                None => explained.part.to_string(),
+                None => match counter.map(Reading::turn).filter(|turn| *turn != Nanos::ZERO) {
+                    Some(turn) => format!(
+                        "{}; delays it by {} ms, or denies a caller that cannot wait",
+                        explained.part,
+                        turn.get().div_ceil(1_000_000)
+                    ),
+                    None => explained.part.to_string(),
+                },
             },
             applies: rule.is_none() && reading.is_some(),
             binds: lacking == Some(index)

@@ -1,0 +1,59 @@
+//! Requests that wait for their turn start no faster than each bucket allows, and in order.
+
+use crate::engine::decision::Decision;
+
+use super::super::history::RequestedCharges;
+use super::super::limits::{Limit, QUEUES};
+use super::over_admission::check_intervals;
+
+/// How much longer than its delay a request may wait in true time, because clocks are wrong.
+const DRIFT_PER_MILLE: u64 = 2;
+
+/// An allowed check of buckets with a delay.
+struct Turn {
+    queues: [bool; 2],
+    called_at: u64,
+    replied_at: u64,
+    delay: u64,
+    /// The cluster time of its start.
+    starts_at: u64,
+}
+
+#[derive(Default)]
+pub(in super::super) struct Turns(Vec<Turn>);
+
+impl Turns {
+    pub(in super::super) fn allowed(
+        &mut self,
+        asked: &RequestedCharges,
+        decision: &Decision,
+        (called_at, replied_at): (u64, u64),
+    ) {
+        let (queues, delay) = (QUEUES.map(|queue| asked.cost_of(queue) > 0), decision.delay.get());
+        let starts_at = decision.now.time.as_nanos() + delay;
+        if queues.contains(&true) {
+            self.0.push(Turn { queues, called_at, replied_at, delay, starts_at });
+        }
+    }
+
+    pub(in super::super) fn check(&self) -> Result<(), String> {
+        for (index, queue) in QUEUES.into_iter().enumerate() {
+            let starts = self.0.iter().filter(|turn| turn.queues[index]).map(|turn| {
+                let drift = turn.delay * DRIFT_PER_MILLE / 1000;
+                (turn.called_at + turn.delay - drift, turn.replied_at + turn.delay + drift, 1)
+            });
+            check_intervals(&queue, Limit::bound(queue).unwrap(), starts.collect())?;
+        }
+        for later in &self.0 {
+            let is_earlier =
+                |of: &&Turn| of.queues == later.queues && of.replied_at < later.called_at;
+            if let Some(earlier) =
+                self.0.iter().filter(is_earlier).find(|of| of.starts_at > later.starts_at)
+            {
+                let (first, second) = (earlier.called_at, later.called_at);
+                return Err(format!("the request of {second} ns starts before that of {first} ns"));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,115 @@
+//! Limits with `delay` at the frontends. Only lower bounds on time are asserted.
+
+use std::io::Write;
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use crate::frontends::serve_policy;
+use crate::grpc::{self, descriptor};
+use crate::http::{self, Response};
+use crate::support::{Daemon, Directory, read_to_end, until};
+
+/// `slow` takes so long that no test sees a unit come back.
+const POLICY: &str = r#"
+schema = 1
+[api.slow.limit]
+l = { per = ["user"], bucket = "1/4min", delay = "10min" }
+[api.quick.limit]
+l = { per = ["user"], bucket = "5/s burst 1", delay = "1min" }
+"#;
+
+const AUTHORIZE: [&str; 3] = ["x-forwarded-method: GET", "x-forwarded-uri: /", "x-user: u"];
+
+fn serve(directory: &Directory, more: &[&str]) -> Daemon {
+    let flags = ["--http-trusted", "127.0.0.1", "--http-headers", "user=X-User"];
+    serve_policy(&directory.write("policy.toml", POLICY), &[&flags, more].concat())
+}
+
+fn ask(daemon: &Daemon, route: &str, api: &str, can_wait: bool) -> Value {
+    let mut check = json!({"api": api, "method": "GET", "path": "/", "attributes": {"user": "u"}});
+    if can_wait {
+        check["can_wait"] = true.into();
+    }
+    http::post(daemon.serves("http"), route, &check.to_string()).json()
+}
+
+fn authorize(daemon: &Daemon, api: &str) -> Response {
+    let path = format!("/v1/authorize/{api}");
+    http::ask(daemon.serves("http"), "GET", &path, &AUTHORIZE, "").unwrap()
+}
+
+/// The delay in whole turns of `slow`.
+fn turns(answer: &Value) -> Option<u64> {
+    answer["delay_ms"].as_u64().map(|delay| delay.div_ceil(240_000))
+}
+
+#[test]
+fn only_a_caller_that_can_wait_gets_a_delay() {
+    let directory = Directory::new("delay-told");
+    let daemon = serve(&directory, &[]);
+    assert_eq!(turns(&ask(&daemon, "/v1/check", "slow", true)), None);
+    assert_eq!(ask(&daemon, "/v1/check", "slow", false)["decision"], "deny");
+    assert_eq!(authorize(&daemon, "slow").status, 429);
+    daemon.wait_for_log("raise --http-hold");
+    assert_eq!(turns(&ask(&daemon, "/v1/peek", "slow", true)), Some(1));
+    let explained = daemon.admin_command(&["explain", "slow", "GET /", "user=u"]).ok().stdout;
+    assert!(explained.contains("delays it by 2"), "{explained}");
+    assert_eq!(turns(&ask(&daemon, "/v1/check", "slow", true)), Some(1));
+
+    let redis = |more| {
+        let command = format!("TOLL.CHECK slow GET / user u {more}\r\nQUIT\r\n");
+        http::send(daemon.serves("resp"), command.as_bytes())
+    };
+    assert!(redis("").contains("deny"));
+    assert!(redis("@can_wait yes").starts_with("-ERR @can_wait must be 0 or 1"));
+    let reply = redis("@can_wait 1");
+    let delay = reply.split("delay_ms\r\n:").nth(1).unwrap().lines().next().unwrap();
+    assert_eq!(delay.parse::<u64>().unwrap().div_ceil(240_000), 2);
+
+    // The third turn is 12 minutes away, and 10 are allowed.
+    let denied = ask(&daemon, "/v1/check", "slow", true);
+    assert_eq!((&denied["decision"], turns(&denied)), (&json!("deny"), None));
+    assert!(denied["limits"][0]["retry_after_ns"].as_u64().unwrap() <= 120_000_000_000);
+}
+
+#[test]
+fn an_answer_is_held_only_as_long_as_the_gateway_waits() {
+    let directory = Directory::new("delay-held");
+    let daemon = serve(&directory, &["--http-hold", "1min"]);
+    let mut envoy = grpc::Client::connect(&daemon);
+    let mut passes_envoy = |api, timeout| {
+        envoy.connection.timeout = timeout;
+        envoy.ask(api, &[descriptor(&[("user", "u")])]).code == 1
+    };
+    let began = Instant::now();
+    assert_eq!([(); 2].map(|()| authorize(&daemon, "quick").status), [200; 2]);
+    let held = ask(&daemon, "/v1/check", "quick", false);
+    assert_eq!((&held["decision"], held.get("delay_ms")), (&json!("allow"), None));
+    assert!(passes_envoy("quick", Some("60S")));
+    assert!(began.elapsed() >= Duration::from_millis(595));
+
+    assert_eq!([(); 2].map(|()| authorize(&daemon, "slow").status), [200, 429]);
+    assert!(!passes_envoy("slow", Some("240S")) && !passes_envoy("slow", None));
+}
+
+#[test]
+fn held_answers_are_bounded_and_denied_if_the_node_stops() {
+    let directory = Directory::new("delay-bound");
+    let daemon = serve(&directory, &["--http-hold", "10min", "--max-connections", "7"]);
+    assert_eq!(authorize(&daemon, "slow").status, 200);
+    let mut held = TcpStream::connect(daemon.serves("http")).unwrap();
+    let head = AUTHORIZE.join("\r\n");
+    write!(held, "GET /v1/authorize/slow HTTP/1.1\r\nhost: x\r\n{head}\r\n\r\n").unwrap();
+    let peek =
+        r#"{"api":"slow","method":"GET","path":"/","attributes":{"user":"u"},"can_wait":true}"#;
+    until("an answer is held", || {
+        turns(&http::post(daemon.admin, "/v1/peek", peek).json()) == Some(2)
+    });
+    assert_eq!(authorize(&daemon, "slow").status, 429);
+    daemon.wait_for_log("holds as many answers as it may");
+    daemon.terminate();
+    let answer = Response::parse(&String::from_utf8_lossy(&read_to_end(&mut held))).unwrap();
+    assert_eq!((answer.status, answer.header("x-toll-error")), (429, Some("SHUTTING_DOWN")));
+}
