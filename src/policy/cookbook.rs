@@ -30,7 +30,7 @@ const fn promise(row: &'static str, policy: &'static str, steps: &'static str) -
     Promise { row, policy, steps, test: "start = '2024-05-03T00:00:00Z'" }
 }
 
-const PROMISES: [Promise; 52] = [
+const PROMISES: [Promise; 57] = [
     promise(
         "60 requests per minute",
         "[api.a.limit]\nl = { per = ['user'], {0} }",
@@ -263,6 +263,41 @@ const PROMISES: [Promise; 52] = [
          { send = 'GET / ip=192.0.2.2', expect = 'allow' },
          { send = 'GET / ip=::ffff:192.0.2.1', expect = 'deny l' },
          { at = '60s', send = 'GET / ip=192.0.2.1', expect = 'allow' },",
+    ),
+    promise(
+        "per API key in the URL",
+        "[api.a]\n{0}\nlimit.l = { bucket = '1/min', {1} }",
+        "{ send = 'GET /?api_key=a', expect = 'allow' },
+         { send = 'GET /?x&api_key=%61', expect = 'deny l', status = 429 },
+         { send = 'GET /?api_key=b', expect = 'allow' },",
+    ),
+    promise(
+        "per session cookie",
+        "[api.a]\n{0}\nlimit.l = { bucket = '1/min', {1} }",
+        "{ send = 'GET / @cookie=sid=a', expect = 'allow' },
+         { send = 'GET / @cookie=x=y;sid=a', expect = 'deny l', status = 429 },
+         { send = 'GET / @cookie=sid=b', expect = 'allow' },",
+    ),
+    promise(
+        "per domain",
+        "[api.a]\n{0}\nlimit.l = { bucket = '1/min', {1} }",
+        "{ send = 'GET / @host=a.example', expect = 'allow' },
+         { send = 'GET / @host=A.example.:443', expect = 'deny l', status = 429 },
+         { send = 'GET / @host=b.example', expect = 'allow' },",
+    ),
+    promise(
+        "per user of a JWT",
+        "[api.a]\n{0}\nlimit.l = { bucket = '1/min', {1} }",
+        "{ send = 'GET / @authorization=\"Bearer e30.eyJzdWIiOiJhIn0.c2ln\"', expect = 'allow' },
+         { send = 'GET / user=a', expect = 'deny l', status = 429 },
+         { send = 'GET / user=b', expect = 'allow' },",
+    ),
+    promise(
+        "per e-mail address, however it is typed",
+        "[api.a]\n{0}\nlimit.l = { bucket = '1/min', {1} }",
+        "{ send = 'GET / email=ann@x', expect = 'allow' },
+         { send = 'GET / email=Ann@X', expect = 'deny l', status = 429 },
+         { send = 'GET / email=bob@x', expect = 'allow' },",
     ),
     promise(
         "per network of clients",
