@@ -1,6 +1,6 @@
 //! A compiled policy: its handles, limits and tests.
 
-use std::borrow::Cow;
+use alloc::borrow::Cow;
 
 use crate::engine::charge::LimitId;
 use crate::engine::key::Seed;

@@ -3,7 +3,7 @@
 //! This happens once, where a request comes in. So keys, conditions, tables, identities and replies
 //! all see the same normal form. To do it a second time changes nothing.
 
-use std::borrow::Cow;
+use alloc::borrow::Cow;
 
 use crate::policy::maxima::SLOTS_MAX;
 use crate::policy::text::attribute::{AttributeText, Origin};

@@ -1,6 +1,6 @@
 //! Claims of a JWT (RFC 7519) in an `Authorization` header. Nothing is verified here.
 
-use std::borrow::Cow;
+use alloc::borrow::Cow;
 
 use base64::Engine;
 use base64::alphabet::URL_SAFE;
