@@ -184,6 +184,11 @@ fn explained(report: &ExplainReport) -> String {
 
 pub(super) fn used(report: &UsageReport) -> String {
     let mut text = head(report.api.clone(), report.tier.as_deref(), report.account.as_deref());
+    if let Some(rule) = &report.denied_by {
+        text.push_str(&format!(" · denied by rule {rule}"));
+    } else if !report.may_deny.is_empty() {
+        text.push_str(&format!(" · rules that may deny: {}", report.may_deny.join(", ")));
+    }
     if report.limits.is_empty() {
         text.push_str(if report.api == "redis" {
             " · no such key"

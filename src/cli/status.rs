@@ -97,9 +97,14 @@ fn as_text(status: &Status) -> String {
 }
 
 fn missing(missing: &MissingAttribute) -> String {
-    let MissingAttribute { api, attribute, denials, age_seconds } = missing;
+    let MissingAttribute { api, attribute, denials, invalid, age_seconds } = missing;
     let last = span(*age_seconds);
-    format!("             {denials} in {api} for lack of `{attribute}` · the last {last} ago\n")
+    let why = match denials.saturating_sub(*invalid) {
+        0 => format!("an invalid `{attribute}`"),
+        _ if *invalid == 0 => format!("lack of `{attribute}`"),
+        lacking => format!("`{attribute}`: {lacking} missing, {invalid} invalid"),
+    };
+    format!("             {denials} in {api} for {why} · the last {last} ago\n")
 }
 
 /// Says when a certificate expires, if that is soon.
@@ -200,6 +205,7 @@ mod tests {
                 api: "media".into(),
                 attribute: "mode".into(),
                 denials: 130,
+                invalid: 0,
                 age_seconds: 3.4,
             }],
             alarms: Vec::new(),

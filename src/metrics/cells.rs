@@ -122,8 +122,10 @@ impl Protocol {
 /// Counts of one limit.
 #[derive(Default)]
 pub struct LimitCells {
-    /// Checks that had enough units left in this limit.
+    /// Checks that had enough units left in this limit, and were allowed.
     pub allow: Cell,
+    /// Checks that had enough units left in this limit, but that another limit denied.
+    pub denied_elsewhere: Cell,
     /// Checks that this limit denied.
     pub deny: Cell,
     /// Checks that this limit would have denied if it were not in shadow mode.

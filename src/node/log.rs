@@ -183,9 +183,10 @@ fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u6
     });
     let before = logged.insert(*cause, all).unwrap_or_default();
     let denials = all.wrapping_sub(before).max(1);
-    let (api, name, missing, version, attributes) = match by {
-        DeniedBy::Policy { api, name, missing, version, attributes } => {
-            (api, name, missing.as_deref(), version, attributes)
+    let (api, name, missing, problem, version, attributes) = match by {
+        DeniedBy::Policy { api, name, missing, is_invalid, version, attributes } => {
+            let problem = missing.as_ref().map(|_| if *is_invalid { "invalid" } else { "missing" });
+            (api, name, missing.as_deref(), problem, version, attributes)
         }
         DeniedBy::Inline(reading) => {
             let kind = reading.quota.kind().name();
@@ -211,6 +212,7 @@ fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u6
                 api,
                 limit = name,
                 missing,
+                problem,
                 policy,
                 would_deny,
                 attributes,
@@ -227,6 +229,7 @@ fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u6
                 api,
                 missing,
                 limit = name,
+                problem,
                 policy,
                 denials,
                 attributes,

@@ -317,10 +317,11 @@ impl Decider {
         now: Timestamp,
         loaded: &LoadedPolicy,
     ) -> bool {
-        let Problem::Resolve(ResolveError::BadAttribute { limit, slot, .. }) = *problem else {
+        let Problem::Resolve(ResolveError::BadAttribute { limit, slot, found }) = *problem else {
             return false;
         };
         if let Some(AttributeSlot { number, .. }) = handle.slots().get(usize::from(slot)) {
+            self.service.denials.attributes.note(*number, found, now);
             self.cells.rule(*number).add(1);
             let (cause, missing) = (Cause::Attribute(*number), Some(slot));
             let due = DueDenial { cause, index: limit, missing };
@@ -486,9 +487,13 @@ impl Decider {
             }
             let cells = self.cells.limit(charge.limit.0);
             let cause = match (reading.fits, reading.effect) {
-                (true, _) => {
+                (true, _) if verdict == Verdict::Allow => {
                     cells.allow.add(1);
-                    cells.units.add(if verdict == Verdict::Allow { charge.cost } else { 0 });
+                    cells.units.add(charge.cost);
+                    continue;
+                }
+                (true, _) => {
+                    cells.denied_elsewhere.add(1);
                     continue;
                 }
                 (false, Effect::Enforce) => {

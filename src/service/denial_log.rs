@@ -15,7 +15,7 @@ use crate::engine::charge::LimitId;
 use crate::engine::decision::Reading;
 use crate::engine::time::{SECOND, Timestamp};
 use crate::metrics::cells::{LIMITS_MAX, Protocol, RULES_MAX};
-use crate::policy::{Handle, Request};
+use crate::policy::{Context, Handle, Request, ValueProblem};
 
 /// The most events that may wait. Further ones are dropped.
 const WAITING_MAX: usize = 8192;
@@ -83,6 +83,8 @@ pub enum DeniedBy {
         name: String,
         /// The attribute that the limit needs, if it was missing or could not be used.
         missing: Option<String>,
+        /// Whether that attribute had a value, which could not be used.
+        is_invalid: bool,
         /// Version of the policy that denied the request.
         version: u64,
         /// The attributes of the request that the policy allows to be logged, with their values.
@@ -112,6 +114,37 @@ pub struct DenialLog {
     rules: LastLogged,
     wrong_tokens: LastLogged,
     advice: LastLogged,
+    /// Tells missing attributes from invalid ones.
+    pub attributes: AttributeDenials,
+}
+
+/// For each attribute, by its number in the metrics, what was wrong when it made a check fail.
+/// All accesses are relaxed, because each number is read by itself.
+pub struct AttributeDenials {
+    missing: LastLogged,
+    invalid: LastLogged,
+    invalid_counts: Box<[AtomicU64]>,
+}
+
+impl AttributeDenials {
+    pub(super) fn note(&self, attribute: u16, found: ValueProblem, now: Timestamp) {
+        if found == ValueProblem::Missing {
+            self.missing.is_due(attribute, now);
+        } else if let Some(count) = self.invalid_counts.get(usize::from(attribute)) {
+            count.fetch_add(1, Ordering::Relaxed);
+            self.invalid.is_due(attribute, now);
+        }
+    }
+
+    /// When it was last missing, and when it was last invalid, to the second.
+    pub fn last(&self, attribute: u16) -> [Option<Timestamp>; 2] {
+        [self.missing.at(attribute), self.invalid.at(attribute)]
+    }
+
+    /// How often it had a value that could not be used.
+    pub fn invalid(&self, attribute: u16) -> u64 {
+        self.invalid_counts.get(usize::from(attribute)).map_or(0, |of| of.load(Ordering::Relaxed))
+    }
 }
 
 /// For each limit or each rule, the time of its last logged denial. 0 means never.
@@ -120,6 +153,12 @@ struct LastLogged(Box<[AtomicU64]>);
 impl LastLogged {
     fn new(count: usize) -> Self {
         Self((0..count).map(|_| AtomicU64::new(0)).collect())
+    }
+
+    fn at(&self, number: u16) -> Option<Timestamp> {
+        // Relaxed: the time is read by itself.
+        let logged_at = self.0.get(usize::from(number))?.load(Ordering::Relaxed);
+        (logged_at > 0).then(|| Timestamp::from_nanos(logged_at))
     }
 
     #[inline]
@@ -151,6 +190,11 @@ impl DenialLog {
             rules: LastLogged::new(RULES_MAX),
             wrong_tokens: LastLogged::new(1),
             advice: LastLogged::new(3 + RULES_MAX),
+            attributes: AttributeDenials {
+                missing: LastLogged::new(RULES_MAX),
+                invalid: LastLogged::new(RULES_MAX),
+                invalid_counts: (0..RULES_MAX).map(|_| AtomicU64::new(0)).collect(),
+            },
         }
     }
 
@@ -172,9 +216,7 @@ impl DenialLog {
 
     /// When a request was last logged that lacks the attribute with this number.
     pub fn last_missing(&self, attribute: u16) -> Option<Timestamp> {
-        // Relaxed: the time is read by itself.
-        let logged_at = self.rules.0.get(usize::from(attribute))?.load(Ordering::Relaxed);
-        (logged_at > 0).then(|| Timestamp::from_nanos(logged_at))
+        self.rules.at(attribute)
     }
 
     /// Logs a denial of a request of `handle`.
@@ -196,11 +238,13 @@ impl DenialLog {
             let cut = &value[..value.len().min(VALUE_BYTES_MAX)];
             Some((attribute(slot)?, String::from_utf8_lossy(cut).into_owned()))
         });
+        let context = Context { identities: Some(&loaded.identities), ..Context::default() };
         let by = DeniedBy::Policy {
             api: handle.api().to_owned(),
             // All limits need the method and the path.
             name: name.unwrap_or_else(|| "*".to_owned()),
             missing: due.missing.map(usize::from).and_then(attribute),
+            is_invalid: due.missing.is_some_and(|slot| handle.has_value(slot, request, &context)),
             version: loaded.policy.version(),
             attributes: logged.collect(),
         };

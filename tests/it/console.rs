@@ -1,7 +1,9 @@
 //! The console in a real browser: the tasks that operators come for, at three nodes under load.
 //!
-//! With `TOLLKEEPER_TEST_PICTURES=DIR`, the first test also takes the pictures of
+//! With `TOLLKEEPER_TEST_PICTURES=DIR`, the tests named `operators_…` also take the pictures of
 //! `docs/console.md`.
+
+mod figures;
 
 use std::path::Path;
 use std::time::Duration;
@@ -188,4 +190,39 @@ fn looking_needs_one_principal_and_changing_another() {
     browser.press("[name=token]", &format!("{admin}\n"));
     browser.see("h1", team);
     browser.see(".counter summary", "Override");
+}
+
+/// "This customer has paid for the larger plan." The operator knows only the account's name.
+#[test]
+fn operators_see_the_keys_of_an_account_and_change_its_tier() {
+    let _turn = turn();
+    let Some(browser) = Browser::start() else { return };
+    let directory = Directory::new("console-account");
+    let policy = "schema = 1
+[api.blog]
+limit.posts = { per = ['user'], sliding = '100/hour' }
+[api.shop]
+tiers = ['free', 'pro']
+tier_default = 'free'
+subject.account = ['api_key', 'session']
+deny = [{ when = '/internal/*', code = 'internal' }]
+limit.orders = { per = ['account'], sliding.tier = { free = '20/hour, 200/day', pro = '100/hour, 2000/day' } }
+";
+    let daemon = Daemon::start_with(&["--policy", &directory.write("policy.toml", policy)]);
+    for key in ["api_key=k1", "api_key=k2", "session=s1"] {
+        daemon.admin_command(&["identity", "put", key, "account=acme", "tier=free"]).ok();
+    }
+    daemon.ask(&["check", "shop", "/", "api_key=k1", "--count", "520"]);
+    browser.go(&format!("http://{}", daemon.admin));
+    browser.press("main", "/");
+    browser.press("#search", "acme\n");
+    browser.see("#verdict", "Denied by orders.hour");
+    browser.see(".counter", "500");
+    assert!(browser.see(".account", "3 keys").contains("tier free"));
+    browser.click(".account summary");
+    look(&browser, "account");
+    browser.press(".account select", "p\t\n");
+    browser.see(".account .tag", "tier pro");
+    browser.see(".counter[id^='orders.hour'] .facts", "Left\n80");
+    assert!(daemon.wait_for_log("tier pro").contains("acme"));
 }

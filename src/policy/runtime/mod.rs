@@ -45,6 +45,7 @@ mod facts;
 mod free;
 mod half_route;
 pub(crate) mod handle;
+mod partial;
 pub(crate) mod render;
 pub(crate) mod reserve;
 pub(crate) mod resolve;

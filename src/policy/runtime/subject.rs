@@ -190,18 +190,25 @@ impl Handle {
         own.find_map(|subject| self.tiers().nth(subject.tier?.into()))
     }
 
-    /// Like [`Handle::usage`], for a subject that is known by its hash. `seen` has one entry for
-    /// each limit that lists the subject as an offender.
-    pub fn usage_of(&self, seen: &[Subject], context: &Context<'_>) -> Usage {
+    /// The values of a request, as far as the lists of offenders know them.
+    pub fn values_in<'a>(&'a self, seen: &'a [Subject]) -> Vec<Option<&'a [u8]>> {
         let tier = self.tier_in(seen);
-        let seen = || seen.iter().filter_map(|of| Some((of, self.limit(of.limit())?)));
-        let attributes = seen().flat_map(|(subject, limit)| subject.attributes(limit));
+        let seen = seen.iter().filter_map(|of| Some((of, self.limit(of.limit())?)));
+        let attributes = seen.flat_map(|(subject, limit)| subject.attributes(limit));
         let mut values = vec![None; self.slots.len()];
         for (name, value) in attributes.chain(tier.map(|tier| ("tier", tier))) {
             if let Some(slot) = self.slot(name) {
                 values[slot] = Some(value.as_bytes());
             }
         }
+        values
+    }
+
+    /// Like [`Handle::usage`], for a subject that is known by its hash. `seen` has one entry for
+    /// each limit that lists the subject as an offender.
+    pub fn usage_of(&self, seen: &[Subject], context: &Context<'_>) -> Usage {
+        let values = self.values_in(seen);
+        let seen = || seen.iter().filter_map(|of| Some((of, self.limit(of.limit())?)));
         let request = Request { values: &values, costs: &[] };
         let mut usage = self.usage(&request, context, &mut Scratch::default());
         let facts = self.subject_facts(&request, context);

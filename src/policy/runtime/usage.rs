@@ -16,6 +16,7 @@ use super::key::{KeyPart, write_endpoint};
 use super::limit::Limit;
 use super::matcher::Matcher;
 use super::overrides::Override;
+use super::partial::Reach;
 use super::request::{Facts, Request, ValueProblem};
 use super::resolve::Scratch;
 use super::router::{BitSet, RouteSetId, Router};
@@ -386,10 +387,16 @@ impl Limit {
         Some(place).filter(|_| !sets.is_empty())
     }
 
-    /// Whether the limit is for some path in these route sets.
+    /// Whether the limit is for some path in these route sets, with some values of unnamed attributes.
     fn may_apply(&self, facts: &Facts<'_>) -> bool {
         let depends_on_more = |on: &Matcher| on.reads_path() || on.reads_limits();
-        self.on.as_ref().is_none_or(|on| on.holds(facts) || depends_on_more(on))
+        let needs_attribute = |on: &Matcher| {
+            on.attributes().any(|slot| facts.value(slot).is_none())
+                && on.reach(facts) != Reach::None
+        };
+        self.on
+            .as_ref()
+            .is_none_or(|on| on.holds(facts) || depends_on_more(on) || needs_attribute(on))
     }
 
     /// Whether the limit is for any request of the customer at all.

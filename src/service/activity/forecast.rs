@@ -6,6 +6,9 @@
 //! | --- | --- |
 //! | usage has grown since a reading in the last minute, as by the console | that growth |
 //! | otherwise, for fixed and calendar windows | the average since the window opened |
+//!
+//! Either may warn at once. But that a counter lasts is said only after it was watched for a while:
+//! the average of a month says nothing about a customer who began to hammer a minute ago.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -25,6 +28,9 @@ const MEMORY: Nanos = Nanos::from_secs(60);
 
 /// Two readings must be at least this far apart to give a rate.
 const GAP: Nanos = Nanos::from_secs(1);
+
+/// A counter must be watched for this long before it is said to last.
+const WATCH: Nanos = Nanos::from_secs(10);
 
 /// A smaller change is no trend. A bucket that is used at its own rate goes up and down by one.
 const CHANGE_MIN: u64 = 2;
@@ -62,11 +68,12 @@ impl Forecasts {
         let change =
             first.map(|of| (of.remaining.saturating_sub(remaining), now.since(of.at).get()));
         let rate = change.filter(|(units, _)| *units >= CHANGE_MIN).or_else(|| average(reading));
+        let is_watched = first.is_some_and(|first| now.since(first.at) >= WATCH);
+        let lasts = if is_watched { Forecast::Lasts } else { Forecast::Unknown };
         let (units, nanos) = match rate {
             _ if remaining == 0 => return Forecast::RunsOutNs(0),
             Some(rate) => rate,
-            None if first.is_some() || remaining == reading.limit() => return Forecast::Lasts,
-            None => return Forecast::Unknown,
+            None => return lasts,
         };
         let after = u128::from(remaining) * u128::from(nanos) / u128::from(units);
         let horizon = match (reading.fill, reading.quota) {
@@ -74,11 +81,7 @@ impl Forecasts {
             (_, Quota::Sliding(sliding)) => sliding.window().get(),
             _ => u64::MAX,
         };
-        if after < u128::from(horizon) {
-            Forecast::RunsOutNs((after as u64).max(1))
-        } else {
-            Forecast::Lasts
-        }
+        if after < u128::from(horizon) { Forecast::RunsOutNs((after as u64).max(1)) } else { lasts }
     }
 
     /// Records a reading, and returns the earliest one that it can be compared with.

@@ -220,7 +220,11 @@ fn a_forecast_follows_the_present_rate_or_else_that_of_the_window() {
             Timestamp::from_nanos(second * SECOND),
         )
     };
-    assert_eq!(look(1000, 100), Forecast::Lasts);
+    assert_eq!(look(100, 0), Forecast::Unknown);
+    assert_eq!(look(102, 0), Forecast::Unknown);
+    assert_eq!(look(110, 0), Forecast::Lasts);
+    // The average of the window would last, but says nothing about the present.
+    assert_eq!(look(1000, 100), Forecast::Unknown);
     assert_eq!(look(1010, 200), Forecast::RunsOutNs(80 * SECOND));
     assert_eq!(look(1500, 500), Forecast::RunsOutNs(1500 * SECOND));
     assert_eq!(look(1501, 1000), Forecast::RunsOutNs(0));

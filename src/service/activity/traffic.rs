@@ -159,14 +159,40 @@ impl Traffic {
     }
 
     /// The limits that had checks lately. Those in shadow mode count what they would have denied.
+    ///
+    /// They are averaged like [`Rates::recent`], also if a limit is younger than the samples. So no
+    /// limit seems to have more checks than the node.
     pub(super) fn loads(&self) -> Vec<(LimitId, Rates)> {
-        let Some(now) = self.samples.back() else { return Vec::new() };
-        let load = |(limit, totals): (&LimitId, &Totals)| {
-            let (then, before) =
-                self.samples.iter().find_map(|of| Some((of, of.limits.get(limit)?)))?;
-            let rates = Rates::between(*before, *totals, now.uptime.saturating_sub(then.uptime));
-            (before != totals).then_some((*limit, rates))
+        let Some(last) = self.samples.back() else { return Vec::new() };
+        let steps = || self.samples.iter().zip(self.samples.iter().skip(1));
+        let load = |limit: &LimitId| {
+            let of_step = |(then, now): (&TrafficSample, &TrafficSample)| {
+                let nanos = now.uptime.saturating_sub(then.uptime);
+                Some(Rates::between(*then.limits.get(limit)?, *now.limits.get(limit)?, nanos))
+            };
+            let sum = steps().filter_map(of_step).fold(Rates::default(), |sum, of| sum + of);
+            (sum.total() > 0.0).then(|| (*limit, sum.over(steps().len() as f32)))
         };
-        now.limits.iter().filter_map(load).collect()
+        last.limits.keys().filter_map(load).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_limit_is_averaged_over_as_many_seconds_as_the_node() {
+        let sample = |second: u64| TrafficSample {
+            uptime: Nanos::from_secs(second).get(),
+            limits: second
+                .checked_sub(8)
+                .map(|age| (LimitId(1), [27 * age, 0, 0]))
+                .into_iter()
+                .collect(),
+            ..TrafficSample::default()
+        };
+        let traffic = Traffic { history: VecDeque::new(), samples: (0..=10).map(sample).collect() };
+        assert_eq!(traffic.loads(), [(LimitId(1), Rates { allowed: 5.4, ..Rates::default() })]);
     }
 }

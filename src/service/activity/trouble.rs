@@ -78,14 +78,33 @@ fn unserved(service: &Service) -> impl Iterator<Item = (String, u64)> {
 fn missing_attributes(service: &Service) -> Vec<(String, u64)> {
     let (loaded, now) = (service.policy.load(), service.clock.now().time);
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
-    let slots = apis.flat_map(|api| api.slots().iter().map(|slot| (api.api(), slot)));
-    let missing = slots.filter_map(|(api, AttributeSlot { name, number, .. })| {
-        service.denials.last_missing(*number).filter(|at| now.since(*at) < RECENT)?;
-        let sentence = format!(
-            "requests to `{api}` are denied because they lack the attribute `{name}`: have the gateway \
-             send it"
-        );
-        Some((sentence, service.cells.sum(|worker| worker.rule(*number))))
-    });
-    missing.collect()
+    let mut all = Vec::new();
+    for (handle, AttributeSlot { name, number, .. }) in
+        apis.flat_map(|api| api.slots().iter().map(move |slot| (api, slot)))
+    {
+        let (api, denials) = (handle.api(), &service.denials.attributes);
+        let [is_missing, is_invalid] =
+            denials.last(*number).map(|at| at.is_some_and(|at| now.since(at) < RECENT));
+        if is_missing {
+            let sentence = format!(
+                "requests to `{api}` are denied because they lack the attribute `{name}`: have the \
+                 gateway send it"
+            );
+            let both = service.cells.sum(|worker| worker.rule(*number));
+            all.push((sentence, both.saturating_sub(denials.invalid(*number))));
+        }
+        if is_invalid {
+            let tiers: Vec<_> = handle.tiers().filter(|_| **name == *"tier").collect();
+            let advice = match tiers.is_empty() {
+                true => "`tollkeeper explain` says what is wrong with a value".to_owned(),
+                false => format!("the policy has the tiers {}", tiers.join(", ")),
+            };
+            let sentence = format!(
+                "requests to `{api}` are denied because their attribute `{name}` has an invalid \
+                 value: {advice}"
+            );
+            all.push((sentence, denials.invalid(*number)));
+        }
+    }
+    all
 }

@@ -202,7 +202,7 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
     let reason = &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)];
     let mut batch = Batch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
-    let (api, usage) = counters(port, &request, &loaded, fields).await?;
+    let (api, usage, _) = counters(port, &request, &loaded, fields).await?;
     let counter = usage.uses.into_iter().filter(|of| of.place == place).find_map(|of| {
         let limit = api.limits().get(usize::from(of.limit))?;
         Some((limit, of.charge.ok().filter(|_| limit.full_name() == name)?))

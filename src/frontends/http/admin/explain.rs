@@ -16,8 +16,8 @@ use crate::frontends::http::json::Fields;
 use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::{
-    Applicability, Handle, Limit, LimitExplanation, Override, Rights, RuleEffect, Scratch, Usage,
-    version_text,
+    Applicability, Handle, Limit, LimitExplanation, Override, Request, Rights, RuleEffect, Scratch,
+    Usage, version_text,
 };
 use crate::service::LoadedPolicy;
 use crate::service::activity::{Forecast, Survey};
@@ -64,7 +64,7 @@ impl ExplainReport {
 }
 
 /// What one subject has used of the limits of an API.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct UsageReport {
     /// Name of the API.
     pub api: String,
@@ -76,6 +76,12 @@ pub struct UsageReport {
     pub policy_version: String,
     /// Every limit that may apply to the subject, by name.
     pub limits: Vec<LimitState>,
+    /// The rule that denies all requests of the subject.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub denied_by: Option<String>,
+    /// If there is none: the rules that may deny some, by their route or by other attributes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub may_deny: Vec<String>,
 }
 
 /// One limit, and the counter that it has for a request or subject.
@@ -256,13 +262,14 @@ pub(super) async fn usage(port: &AdminPort, request: HttpRequest) -> HttpResult 
     }))
 }
 
-/// Finds the counters of a subject, which the fields name by its attributes or by its hash.
+/// Finds the counters of a subject, which the fields name by its attributes or by its hash,
+/// and the [rules that deny it](Handle::denying_rules).
 pub(super) async fn counters<'l>(
     port: &AdminPort,
     request: &HttpRequest,
     loaded: &'l LoadedPolicy,
     subject: Fields,
-) -> Result<(&'l Handle, Usage), HttpError> {
+) -> Result<(&'l Handle, Usage, (Option<String>, Vec<String>)), HttpError> {
     let mut check = CheckRequest::of_subject(subject)?;
     let hash = check.take_hash()?;
     let handle = check.handle(&loaded.policy)?;
@@ -271,7 +278,8 @@ pub(super) async fn counters<'l>(
     let context = loaded.context(port.service.clock.now());
     let Some(hash) = hash else {
         let prepared = check.prepare(&loaded.policy)?;
-        return Ok((handle, handle.usage(&prepared.request(), &context, &mut Scratch::default())));
+        let usage = handle.usage(&prepared.request(), &context, &mut Scratch::default());
+        return Ok((handle, usage, handle.denying_rules(&prepared.request(), &context)));
     };
     let Survey { found, silent } = port.service.find_subject(hash).await;
     let seen = found.into_iter().filter(|subject| handle.limit(subject.limit()).is_some());
@@ -287,7 +295,9 @@ pub(super) async fn counters<'l>(
         );
         return Err(HttpError::bad_request("BAD_ATTRIBUTE", message));
     }
-    Ok((handle, handle.usage_of(&seen, &context)))
+    let rules =
+        handle.denying_rules(&Request { values: &handle.values_in(&seen), costs: &[] }, &context);
+    Ok((handle, handle.usage_of(&seen, &context), rules))
 }
 
 pub(super) async fn usage_report(
@@ -296,7 +306,7 @@ pub(super) async fn usage_report(
     subject: Fields,
 ) -> Result<UsageReport, HttpError> {
     let loaded = port.service.policy.load_full();
-    let (handle, usage) = counters(port, request, &loaded, subject).await?;
+    let (handle, usage, (denied_by, may_deny)) = counters(port, request, &loaded, subject).await?;
     let now = port.service.clock.now();
     let table = port.service.state.table();
     let pinned = table.pin();
@@ -325,6 +335,8 @@ pub(super) async fn usage_report(
         api: handle.api().to_owned(),
         tier: usage.tier,
         account: usage.account,
+        denied_by,
+        may_deny,
         policy_version: version_text(loaded.policy.version()),
         limits,
     })

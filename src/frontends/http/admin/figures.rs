@@ -156,7 +156,8 @@ fn limit_figures(service: &Service, api: &str, limit: String, id: LimitId) -> Li
     LimitFigures {
         api: api.to_owned(),
         limit,
-        allow: cells.sum(|worker| &worker.limit(id.0).allow),
+        allow: cells.sum(|worker| &worker.limit(id.0).allow)
+            + cells.sum(|worker| &worker.limit(id.0).denied_elsewhere),
         deny: cells.sum(|worker| &worker.limit(id.0).deny),
         shadow_deny: cells.sum(|worker| &worker.limit(id.0).shadow_deny),
         units: cells.sum(|worker| &worker.limit(id.0).units),

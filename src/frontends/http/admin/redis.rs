@@ -118,5 +118,5 @@ pub(super) async fn usage(
     };
     let limits = found.into_iter().map(state).collect();
     let policy_version = version_text(port.service.policy.load().policy.version());
-    Ok(UsageReport { api: API.to_owned(), tier: None, account: None, policy_version, limits })
+    Ok(UsageReport { api: API.to_owned(), policy_version, limits, ..UsageReport::default() })
 }

@@ -115,6 +115,9 @@ pub struct MissingAttribute {
     pub attribute: String,
     /// Checks that were denied because of it.
     pub denials: u64,
+    /// How many of these had a value that could not be used. The others had none.
+    #[serde(default)]
+    pub invalid: u64,
     /// Time since the last one, to the second.
     pub age_seconds: f64,
 }
@@ -180,7 +183,8 @@ impl Status {
             let last = service.denials.last_missing(slot.number).filter(|_| denials > 0)?;
             let age_seconds = now.time.since(last).get() as f64 / 1e9;
             let (api, attribute) = (api.to_owned(), slot.name.to_string());
-            Some(MissingAttribute { api, attribute, denials, age_seconds })
+            let invalid = service.denials.attributes.invalid(slot.number).min(denials);
+            Some(MissingAttribute { api, attribute, denials, invalid, age_seconds })
         });
         let memory = service.memory_figures();
         let binary = service.connections(Protocol::Binary);

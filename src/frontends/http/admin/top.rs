@@ -340,7 +340,11 @@ impl LimitLoad {
 }
 
 impl OffenderRow {
-    fn new((api, limit): (&Handle, &Limit), subject: &Subject, [score, error]: [u64; 2]) -> Self {
+    pub(super) fn new(
+        (api, limit): (&Handle, &Limit),
+        subject: &Subject,
+        [score, error]: [u64; 2],
+    ) -> Self {
         let known = subject.attributes(limit).map(|(name, value)| format!("{name}={value}"));
         let name = match limit.per() {
             [] => "all callers together".to_owned(),

@@ -83,6 +83,9 @@ function show(page) {
   const href = link?.href;
   update(main, page);
   if (link?.href !== href) [...main.querySelectorAll("a")].find((a) => a.href === href)?.focus();
+  // What the server has chosen becomes part of the address, so a refresh does not choose again.
+  const kept = main.querySelector("[data-keep]");
+  if (kept && !address()[kept.name]) history.replaceState(null, "", hashOf({ ...address(), [kept.name]: kept.value }));
   document.title = `${$("h1")?.textContent} · Tollkeeper`;
   isNewPage = false;
 }
@@ -118,6 +121,8 @@ async function send(form, fields) {
     const answer = await post(form.dataset.post, { ...JSON.parse(form.dataset.with ?? "{}"), ...fields });
     if (output) return output.replaceChildren(parse(answer));
     toast(form.dataset.done, "good");
+    // A tier that was chosen only to look would hide the new one.
+    if (fields.tier) history.replaceState(null, "", hashOf({ ...address(), tier: "" }));
     form.reset();
     form.closest("details")?.removeAttribute("open");
     refresh();
@@ -148,7 +153,7 @@ function choose({ name, value, form }) {
 
 main.addEventListener("input", ({ target }) => choose(target));
 main.addEventListener("click", ({ target }) => target.matches("button") && choose(target));
-main.addEventListener("toggle", ({ target }) => target.querySelector(target.open ? "input" : "summary").focus(), true);
+main.addEventListener("toggle", ({ target }) => target.querySelector(target.open ? "input, select" : "summary").focus(), true);
 $("#cancel").addEventListener("click", () => dialog.close());
 $("#account").addEventListener("click", () => {
   if (!sessionStorage.token) return dialog.showModal();

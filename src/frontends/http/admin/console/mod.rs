@@ -11,6 +11,12 @@ mod limits;
 
 mod subject;
 
+mod search;
+
+mod verdict;
+
+mod account;
+
 mod redis;
 
 mod policy;
@@ -91,6 +97,7 @@ pub(super) async fn page(port: &AdminPort, request: HttpRequest) -> HttpResult {
         "overview" => overview::page(&visit, &visit.top().await?),
         "limits" => limits::page(&visit, &visit.top().await?).await?,
         "subject" => subject::page(&visit).await?,
+        "keys" => account::asked_keys(&visit).await?,
         "policy" => return policy::page(&visit).await,
         "explain" => policy::explain(&visit)?,
         "cluster" => cluster::page(&visit, &visit.top().await?),

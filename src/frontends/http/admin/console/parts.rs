@@ -106,21 +106,23 @@ pub(super) fn trouble(top: &TopReport) -> Markup {
     }
 }
 
+/// One entry in a list of offenders.
+pub(super) fn offender(row: &OffenderRow, score: &str, bar: &Markup) -> Markup {
+    html! {
+        li {
+            a href={ "#subject?api=" (row.api) "&who=" (HASH) "=" (row.hash) } title=(row.title()) {
+                span .name { (row.title()) }
+                span .number { (score) }
+                small { (row.api) "." (row.limit) }
+                (bar)
+            }
+        }
+    }
+}
+
 /// The two lists of offenders, each with at most `count`.
 pub(super) fn offenders(visit: &Visit<'_>, top: &TopReport, count: usize) -> Markup {
     let (span, most) = (visit.query.span, top.denied.first().map_or(1, |row| row.score.max(1)));
-    let entry = |row: &OffenderRow, score: &str, bar: Markup| {
-        html! {
-            li {
-                a href={ "#subject?api=" (row.api) "&who=" (HASH) "=" (row.hash) } title=(row.title()) {
-                    span .name { (row.title()) }
-                    span .number { (score) }
-                    small { (row.api) "." (row.limit) }
-                    (bar)
-                }
-            }
-        }
-    };
     let has_hashes = top.denied.iter().chain(&top.nearest).any(|row| row.name.is_empty());
     html! {
         div .heading {
@@ -136,7 +138,7 @@ pub(super) fn offenders(visit: &Visit<'_>, top: &TopReport, count: usize) -> Mar
                 h3 { "Denied most" }
                 ol .ranking {
                     @for row in top.denied.iter().take(count) {
-                        (entry(row, &row.denials(), bar(row.score.saturating_mul(100) / most, "bad")))
+                        (offender(row, &row.denials(), &bar(row.score.saturating_mul(100) / most, "bad")))
                     }
                 }
                 @if top.denied.is_empty() { p .empty { "No key stands out in the last " (span.name()) "." } }
@@ -145,7 +147,7 @@ pub(super) fn offenders(visit: &Visit<'_>, top: &TopReport, count: usize) -> Mar
                 h3 { "Nearest to their quota" }
                 ol .ranking {
                     @for row in top.nearest.iter().take(count) {
-                        (entry(row, &format!("{}%", row.score), gauge(row.score)))
+                        (offender(row, &format!("{}%", row.score), &gauge(row.score)))
                     }
                 }
                 @if top.nearest.is_empty() { p .empty { "No other key has passed half of its quota." } }

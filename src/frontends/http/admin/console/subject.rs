@@ -6,21 +6,24 @@ use serde_json::{Map, Value, json};
 
 use crate::engine::time::Nanos;
 use crate::frontends::http::admin::explain::usage_report;
-use crate::frontends::http::admin::{LimitState, UsageReport, redis};
+use crate::frontends::http::admin::top::visible;
+use crate::frontends::http::admin::{LimitState, OffenderRow, UsageReport, redis};
 use crate::frontends::http::check_request::CheckRequest;
 use crate::frontends::http::json::Fields;
 use crate::frontends::http::response::HttpError;
 use crate::frontends::http::words::{duration, grouped};
 use crate::policy::{
-    HASH, Handle, OverrideId, OverrideRecord, Rights, Subject, override_id, parse_hash,
+    ACCOUNT, HASH, Handle, Limit, OverrideId, OverrideRecord, Rights, Subject, override_id,
 };
 use crate::service::activity::{Forecast, Lookback, Offender};
 use crate::service::{LoadedPolicy, Service};
 
-use super::parts::{attributes, gauge, key_text, mode, override_fields, overrides, prose, time};
-use super::{Page, Visit};
+use super::parts::{gauge, key_text, mode, offender, override_fields, overrides, prose, time};
+use super::search::{Guess, Signs, has_accounts, main_attribute, readings, search, subject_fields};
+use super::verdict::{doubts, verdict};
+use super::{Page, Visit, account};
 
-/// The most APIs that the help lists.
+/// The most APIs that the help lists, and the most links in other lists.
 const APIS_MAX: usize = 12;
 
 /// The page asks the nodes about at most this many hashes of one subject.
@@ -37,48 +40,57 @@ pub(super) async fn page(visit: &Visit<'_>) -> Page {
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
     let apis: Vec<_> = apis.filter(|api| visit.request.access.may_use(api)).collect();
     let who = visit.query.who.trim();
-    let typed = attributes(who);
-    let named = apis.iter().find(|api| api.api() == visit.query.api);
-    let fitting = apis.iter().find(|api| typed.keys().all(|name| api.slot(name).is_some()));
-    let Some(api) = named.or(fitting).or(apis.first()).filter(|_| !who.is_empty()) else {
+    let named = apis.iter().copied().find(|api| api.api() == visit.query.api);
+    let Some(first) = apis.first().copied().filter(|_| !who.is_empty()) else {
         return Ok(help(&apis));
     };
+    let mut others = search(visit, &loaded, &apis, who).await;
+    let best = others.iter().position(|of| named.is_none_or(|api| api.api() == of.api.api()));
+    let guess = best.map(|at| others.remove(at)).unwrap_or_else(|| {
+        let api = named.unwrap_or(first);
+        let typed = readings(api, who).into_iter().next().unwrap_or_default();
+        Guess { api, typed, signs: Signs::default(), offenders: Vec::new() }
+    });
     let choice = html! {
         @if apis.len() > 1 {
-            select name="api" aria-label="API" {
-                @for other in &apis { option selected[other.api() == api.api()] { (other.api()) } }
+            // The script keeps this choice, so that no form changes its API under the operator's hands.
+            select name="api" aria-label="API" data-keep {
+                @for other in &apis { option selected[other.api() == guess.api.api()] { (other.api()) } }
             }
         }
     };
-    let typed = match who.contains('=') {
-        true => typed,
-        false => {
-            let listed = match parse_hash(who.as_bytes()) {
-                Ok(hash) => visit.port.service.find_subject(hash).await.found,
-                Err(_) => Vec::new(),
-            };
-            attributes(&format!(
-                "{}={who}",
-                if listed.is_empty() { main_attribute(api) } else { HASH }
-            ))
-        }
-    };
-    match found(visit, &loaded, api, typed, &choice).await {
+    others.retain(|other| other.signs.has_denials());
+    match found(visit, &loaded, guess, &others, &choice).await {
         // The operator may have meant another API.
         Err(error) if error.report.code == "BAD_ATTRIBUTE" => Ok(html! {
             div .heading { h1 { (who) } (choice) }
             p .notice.bad { (prose(&error.report.message)) "." }
+            (elsewhere(&others))
         }),
         page => page,
     }
 }
 
-/// The attribute by which most limits of an API count. If an operator types a value without a name,
-/// it is taken as a value of this attribute.
-fn main_attribute(api: &Handle) -> &str {
-    let keys = || api.limits().iter().flat_map(|limit| limit.per());
-    let uses = |name: &&str| keys().filter(|per| per.split('/').next() == Some(name)).count();
-    api.slots().iter().map(|slot| &*slot.name).max_by_key(uses).unwrap_or_default()
+/// The address of a subject's page.
+fn link(api: &Handle, who: &str) -> String {
+    let escaped = who.bytes().map(|byte| match byte.is_ascii_alphanumeric() {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    });
+    format!("#subject?api={}&who={}", api.api(), escaped.collect::<String>())
+}
+
+/// Leads to the other APIs and attributes under which the customer is denied.
+fn elsewhere(others: &[Guess<'_>]) -> Markup {
+    html! {
+        p #elsewhere .notice.warn hidden[others.is_empty()] {
+            strong { "Denied elsewhere:" }
+            @for (index, Guess { api, typed, .. }) in others.iter().take(APIS_MAX).enumerate() {
+                @if index > 0 { "," } " "
+                a href=(link(api, &key_text(typed))) { (key_text(typed)) " in " (api.api()) }
+            }
+        }
+    }
 }
 
 fn help(apis: &[&Handle]) -> Markup {
@@ -169,38 +181,71 @@ fn likely_overrides<'a>(
 async fn found(
     visit: &Visit<'_>,
     loaded: &LoadedPolicy,
-    api: &Handle,
-    mut typed: Map<String, Value>,
+    Guess { api, typed, offenders, .. }: Guess<'_>,
+    others: &[Guess<'_>],
     choice: &Markup,
 ) -> Page {
     let (mut title, is_hashed) = (key_text(&typed), typed.contains_key(HASH));
-    let mut subject = Map::from_iter([("api".to_owned(), api.api().into())]);
-    subject.extend(["method", "path"].into_iter().filter_map(|name| typed.remove_entry(name)));
-    let asks_tier = !is_hashed && !typed.contains_key("tier") && api.slot("tier").is_some();
-    subject.insert("attributes".to_owned(), typed.into());
-    let Listed { hashes, seen, denials } =
-        Listed::find(&visit.port.service, loaded, &subject).await?;
-    // Operators rarely know the tier, and with the wrong tier all figures would be wrong.
-    let chosen = api.tiers().find(|tier| *tier == visit.query.tier);
-    if let Some(tier) = chosen.or(api.tier_in(&seen)).filter(|_| asks_tier) {
-        subject["attributes"]["tier"] = tier.into();
+    let named_account = typed.get(ACCOUNT).and_then(Value::as_str).filter(|_| has_accounts(api));
+    if let Some(account) = named_account.filter(|_| !api.reads_account()) {
+        return Ok(html! {
+            div .heading { h1 { (title) } (choice) }
+            p .muted { "No limit of this API counts by account. Look up a key to see its counters." }
+            (account::card(visit, loaded, api, account).await?)
+        });
     }
-    let usage = usage_report(visit.port, visit.request, Fields(subject.clone())).await?;
-    let (mut counters, others): (Vec<_>, Vec<_>) = usage
-        .limits
-        .iter()
-        .filter(|limit| limit.kind != "cap")
-        .partition(|limit| limit.fits.is_some());
+    let asks_tier = !is_hashed && !typed.contains_key("tier") && api.slot("tier").is_some();
+    let mut subject = subject_fields(api, typed.clone());
+    let Listed { hashes, mut seen, mut denials } =
+        Listed::find(&visit.port.service, loaded, &subject).await?;
+    denials.retain(|of| api.limit(of.subject.limit()).is_some());
+    // Keys that have more than the typed attributes, such as a route or an address.
+    let mut wider = offenders;
+    wider.retain(|of| denials.iter().all(|known| known.key != of.key));
+    seen.extend(wider.iter().map(|of| of.subject));
+    let mut usage = usage_report(visit.port, visit.request, Fields(subject.clone())).await?;
+    let account = usage.account.clone().filter(|_| has_accounts(api));
+    // Operators rarely know the tier, and with the wrong tier all figures would be wrong. The lists
+    // of offenders may be older than the tier of an account.
+    let is_recorded = account.as_ref().is_some_and(|of| account::tier(loaded, api, of).is_some());
+    let chosen = api.tiers().find(|tier| *tier == visit.query.tier);
+    let tier = chosen.or(api.tier_in(&seen).filter(|_| !is_recorded));
+    if let Some(tier) = tier.filter(|tier| asks_tier && usage.tier.as_deref() != Some(tier)) {
+        subject["attributes"]["tier"] = tier.into();
+        usage = usage_report(visit.port, visit.request, Fields(subject.clone())).await?;
+    }
+    let mut counters: Vec<_> =
+        usage.limits.iter().filter(|limit| limit.kind != "cap" && limit.fits.is_some()).collect();
+    let certain = |of: &Offender| of.score.saturating_sub(of.error);
     let denials_by = |counter: &LimitState| {
         let is_its = |id| api.limit(id).is_some_and(|limit| limit.full_name() == counter.limit);
-        let listed = denials.iter().find(|of| is_its(of.subject.limit()));
-        listed.map_or(0, |of| of.score.saturating_sub(of.error))
+        denials.iter().find(|of| is_its(of.subject.limit())).map_or(0, certain)
     };
-    counters.sort_by_cached_key(|counter| (denials_by(counter) == 0, counter.key.is_empty()));
+    counters.sort_by_cached_key(|counter| {
+        (counter.fits != Some(false), denials_by(counter) == 0, counter.key.is_empty())
+    });
     if let Some(first) = counters.iter().find(|counter| is_hashed && !counter.key.is_empty()) {
         title = key_text(&first.key);
     }
-    let was_denied = counters.iter().any(|of| of.mode == "enforce" && denials_by(of) > 0);
+    let is_enforced = |of: &&Offender| {
+        let limit = api.limit(of.subject.limit()).map(Limit::full_name);
+        usage.limits.iter().all(|of| Some(&of.limit) != limit.as_ref() || of.mode == "enforce")
+    };
+    let all_denials = denials.iter().chain(&wider).filter(is_enforced).map(certain);
+    let all_denials = all_denials.fold(0, u64::saturating_add);
+    let doubts = doubts(&usage, |counter| {
+        let limit = api.limits().iter().find(|limit| limit.full_name() == counter.limit)?;
+        let is_known = |name: &str| {
+            typed.contains_key(name)
+                || counter.key.contains_key(name)
+                || name == ACCOUNT && account.is_some()
+        };
+        api.quota_attributes(limit).find(|name| !is_known(name))
+    });
+    let card = match &account {
+        Some(account) => account::card(visit, loaded, api, account).await?,
+        None => Markup::default(),
+    };
     let is_theirs = |(name, value): &(String, String)| {
         hashes.contains(value)
             || usage.limits.iter().any(|of| of.key.get(name).is_some_and(|is| is == value))
@@ -215,18 +260,19 @@ async fn found(
             h1 { (title) }
             div .row { (tiers(api, &usage, asks_tier)) (choice) }
         }
-        @if let Some(limit) = denying(&counters) {
-            p #verdict .notice.bad { strong { "Denied by " (limit.limit) "." } " " (wait(visit, limit)) }
-        } @else if was_denied {
-            p #verdict .notice.warn {
-                strong { "Denied in the last hour." } " Right now, these limits have at least one unit left."
+        (verdict(visit, &usage, all_denials, &doubts))
+        (elsewhere(others))
+        (card)
+        section #wider .card hidden[wider.is_empty()] {
+            h3 { "Denied in the last hour, by keys with more parts" }
+            ol .ranking {
+                @for of in wider.iter().take(APIS_MAX) {
+                    @if let Some(limit) = api.limit(of.subject.limit()) {
+                        @let row = OffenderRow::new((api, limit), &visible(of.subject, visit.request), [of.score, of.error]);
+                        (offender(&row, &row.denials(), &Markup::default()))
+                    }
+                }
             }
-        } @else if others.iter().any(|limit| limit.mode == "enforce") {
-            p #verdict .notice.warn {
-                strong { "No denial was found," } " but some limits have no figures. The list below says why."
-            }
-        } @else {
-            p #verdict .notice.good { strong { "All limits have room." } }
         }
         div .stack {
             @for counter in counters.iter().take(COUNTERS_MAX) {
@@ -237,19 +283,20 @@ async fn found(
             }
         }
         (overrides(visit, &likely_overrides(loaded, api, &usage.limits, &hashes), &is_meant))
-        section .card hidden[others.is_empty()] {
-            h3 { "Limits without figures" }
+        section #unchecked .card hidden[doubts.is_empty()] {
+            h3 { "Not checked" }
             dl .settings.words {
-                @for limit in others.iter().take(COUNTERS_MAX) { dt { (limit.limit) } dd { (prose(&limit.why)) } }
+                @for doubt in doubts.iter().take(COUNTERS_MAX) { dt { (doubt.name) } dd { (prose(&doubt.why)) } }
             }
         }
-        @if counters.len().max(others.len()) > COUNTERS_MAX { p .muted { code { "tollkeeper usage" } " shows more." } }
+        @if counters.len().max(doubts.len()) > COUNTERS_MAX { p .muted { code { "tollkeeper usage" } " shows more." } }
     })
 }
 
 fn tiers(api: &Handle, usage: &UsageReport, can_choose: bool) -> Markup {
     html! {
         @if can_choose {
+            span .muted { "Show as" }
             div .choice role="group" aria-label="Tier" {
                 @for tier in api.tiers() {
                     button name="tier" value=(tier) aria-pressed=(usage.tier.as_deref() == Some(tier)) { (tier) }
@@ -259,12 +306,6 @@ fn tiers(api: &Handle, usage: &UsageReport, can_choose: bool) -> Markup {
             span .tag { "tier " (tier) }
         }
     }
-}
-
-/// The limit that holds the subject back longest.
-fn denying<'a>(counters: &[&'a LimitState]) -> Option<&'a LimitState> {
-    let denying = counters.iter().filter(|of| of.fits == Some(false) && of.mode == "enforce");
-    denying.max_by_key(|of| of.retry_after_ns.unwrap_or(u64::MAX)).copied()
 }
 
 /// Says when a limit that denies lets the next request pass.

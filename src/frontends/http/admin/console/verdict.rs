@@ -1,0 +1,79 @@
+//! The first sentence about a subject. It says that there is room only if the page has looked at
+//! everything that can deny.
+
+use maud::{Markup, html};
+
+use crate::frontends::http::admin::{LimitState, UsageReport};
+use crate::frontends::http::words::grouped;
+use crate::policy::maxima::OVERRIDE_COUNTERS_MAX;
+
+use super::Visit;
+use super::subject::wait;
+
+/// Something that may deny the subject, and why the page cannot tell.
+pub(super) struct Doubt {
+    pub(super) name: String,
+    pub(super) why: String,
+    pub(super) can_deny: bool,
+}
+
+/// `unnamed` gives an attribute that chooses a limit's quota, and that the operator has not named.
+pub(super) fn doubts<'a>(
+    usage: &UsageReport,
+    unnamed: impl Fn(&LimitState) -> Option<&'a str>,
+) -> Vec<Doubt> {
+    let doubt = |name: String, why: &str| Doubt { name, why: why.to_owned(), can_deny: true };
+    let why = "denies some requests, by their route or by other attributes";
+    let rules = usage.may_deny.iter().map(|rule| doubt(format!("rule {rule}"), why));
+    let limits = usage.limits.iter().filter_map(|limit| {
+        let why = match (limit.fits, unnamed(limit)) {
+            _ if limit.kind == "cap" => "denies requests that are too large".to_owned(),
+            (None, _) => limit.why.clone(),
+            (_, Some(name)) => format!("its quota depends on `{name}`: add {name}=…"),
+            _ => return None,
+        };
+        Some(Doubt { name: limit.limit.clone(), why, can_deny: limit.mode == "enforce" })
+    });
+    let is_cut = usage.limits.len() >= OVERRIDE_COUNTERS_MAX;
+    let rest =
+        is_cut.then(|| doubt("others".to_owned(), "there are too many counters to read all"));
+    rules.chain(limits).chain(rest).collect()
+}
+
+/// `denials` are those of the last hour.
+pub(super) fn verdict(
+    visit: &Visit<'_>,
+    usage: &UsageReport,
+    denials: u64,
+    doubts: &[Doubt],
+) -> Markup {
+    let denying = usage.limits.iter().filter(|of| of.kind != "cap" && of.mode == "enforce");
+    // The limit that holds the subject back longest.
+    let denying = denying
+        .filter(|of| of.fits == Some(false))
+        .max_by_key(|of| of.retry_after_ns.unwrap_or(u64::MAX));
+    let has_doubts = doubts.iter().any(|doubt| doubt.can_deny);
+    html! {
+        @if let Some(rule) = &usage.denied_by {
+            p #verdict .notice.bad { strong { "Denied by the rule " (rule) "." } " Waiting does not help." }
+        } @else if let Some(limit) = denying {
+            p #verdict .notice.bad { strong { "Denied by " (limit.limit) "." } " " (wait(visit, limit)) }
+        } @else if denials > 0 {
+            p #verdict .notice.warn {
+                strong { "Denied " @if denials == 1 { "once" } @else { (grouped(denials)) " times" } " in the last hour." }
+                @if has_doubts { " The page could not check everything: see the list below." }
+                @else { " Right now, each limit has at least one unit left." }
+            }
+        } @else if has_doubts {
+            p #verdict .notice.warn {
+                strong { "No denial was found," } " but the page could not check everything: see the list below."
+            }
+        } @else if usage.limits.is_empty() {
+            p #verdict .notice.good { strong { "No limit applies." } }
+        } @else {
+            p #verdict .notice.good {
+                strong { "All limits have room" @if let Some(tier) = &usage.tier { " in the tier " (tier) } "." }
+            }
+        }
+    }
+}
