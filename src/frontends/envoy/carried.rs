@@ -23,11 +23,11 @@ pub(super) fn values<'a>(
         *value = (!found.is_empty()).then(|| found.join(separator).into());
     }
     let has_query = matches!(values.get(1), Some(Some(path)) if path.contains(&b'?'));
-    for slot in 0..values.len() {
+    for (slot, value) in values.iter_mut().enumerate() {
         let Some(origin) = handle.origin(slot) else { continue };
         let is_sent = entries.iter().any(|(key, _)| key == origin.carrier());
         if is_sent || (has_query && matches!(origin, Origin::Query(_))) {
-            values[slot] = None;
+            *value = None;
         }
     }
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();

@@ -355,7 +355,7 @@ fn a_free_request_reads_the_counter_and_always_passes() {
     ] {
         let debt = match kind.starts_with("concurrent") {
             true => String::new(),
-            false => format!("{{ adjust = 'l', by = 1, send = 'GET / user=u' }},"),
+            false => "{ adjust = 'l', by = 1, send = 'GET / user=u' },".to_owned(),
         };
         passes(&format!(
             "schema = 1
