@@ -19,7 +19,7 @@ use crate::policy::{ChangeSort, Policy, Rights, Source, diff, version_text};
 use crate::service::LoadedPolicy;
 
 use super::parts::{attributes, mode, prose, time};
-use super::subject::wait;
+use super::verdict::wait;
 use super::{Page, Visit, respond_html};
 
 pub(super) async fn page(visit: &Visit<'_>) -> HttpResult {

@@ -4,7 +4,6 @@
 use maud::{Markup, html};
 use serde_json::{Map, Value, json};
 
-use crate::engine::time::Nanos;
 use crate::frontends::http::admin::explain::usage_report;
 use crate::frontends::http::admin::top::visible;
 use crate::frontends::http::admin::{LimitState, OffenderRow, UsageReport, redis};
@@ -18,9 +17,9 @@ use crate::policy::{
 use crate::service::activity::{Forecast, Lookback, Offender};
 use crate::service::{LoadedPolicy, Service};
 
-use super::parts::{gauge, key_text, mode, offender, override_fields, overrides, prose, time};
+use super::parts::{gauge, key_text, mode, offender, override_fields, overrides, prose};
 use super::search::{Guess, Signs, has_accounts, main_attribute, readings, search, subject_fields};
-use super::verdict::{doubts, verdict};
+use super::verdict::{after, doubts, verdict};
 use super::{Page, Visit, account};
 
 /// The most APIs that the help lists, and the most links in other lists.
@@ -306,24 +305,6 @@ fn tiers(api: &Handle, usage: &UsageReport, can_choose: bool) -> Markup {
             span .tag { "tier " (tier) }
         }
     }
-}
-
-/// Says when a limit that denies lets the next request pass.
-pub(super) fn wait(visit: &Visit<'_>, limit: &LimitState) -> Markup {
-    html! {
-        @match (limit.retry.as_deref(), limit.retry_after_ns) {
-            (Some("after"), Some(nanos)) => {
-                "It allows " (limit.quota.as_deref().unwrap_or_default()) ". The next request passes in "
-                (duration(nanos)) ", at " (after(visit, nanos)) "."
-            },
-            (Some("on_others"), _) => "Requests pass again when some units are given back.",
-            _ => "Waiting does not help.",
-        }
-    }
-}
-
-fn after(visit: &Visit<'_>, nanos: u64) -> Markup {
-    time(visit.port.service.clock.now().utc.after(Nanos::new(nanos)))
 }
 
 fn figures(visit: &Visit<'_>, api: &Handle, counter: &LimitState, denials: u64) -> Markup {

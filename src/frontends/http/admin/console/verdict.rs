@@ -3,12 +3,13 @@
 
 use maud::{Markup, html};
 
+use crate::engine::time::Nanos;
 use crate::frontends::http::admin::{LimitState, UsageReport};
-use crate::frontends::http::words::grouped;
+use crate::frontends::http::words::{duration, grouped};
 use crate::policy::maxima::OVERRIDE_COUNTERS_MAX;
 
 use super::Visit;
-use super::subject::wait;
+use super::parts::time;
 
 /// Something that may deny the subject, and why the page cannot tell.
 pub(super) struct Doubt {
@@ -76,4 +77,23 @@ pub(super) fn verdict(
             }
         }
     }
+}
+
+/// Says when a limit that denies lets the next request pass.
+pub(super) fn wait(visit: &Visit<'_>, limit: &LimitState) -> Markup {
+    html! {
+        @match (limit.retry.as_deref(), limit.retry_after_ns) {
+            (Some("after"), Some(nanos)) => {
+                "It allows " (limit.quota.as_deref().unwrap_or_default()) ". The next request passes in "
+                (duration(nanos)) ", at " (after(visit, nanos)) "."
+            },
+            (Some("on_others"), _) => "Requests pass again when some units are given back.",
+            _ => "Waiting does not help.",
+        }
+    }
+}
+
+/// The time after so many nanoseconds.
+pub(super) fn after(visit: &Visit<'_>, nanos: u64) -> Markup {
+    time(visit.port.service.clock.now().utc.after(Nanos::new(nanos)))
 }
