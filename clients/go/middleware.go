@@ -30,7 +30,7 @@ func (c *Client) Middleware(next http.Handler) http.Handler {
 		}
 		// The check does not end with the request's context. Otherwise a caller could pass
 		// uncounted by closing its side of the connection. An error is logged, and d follows it.
-		q := question{op: opCheck, flags: uint16(c.takePlace()), attributes: attributes, Estimate: Estimate{Costs: costs}}
+		q := question{op: opCheck, flags: uint16(c.takePlace()), attributes: attributes, request: r, Estimate: Estimate{Costs: costs}}
 		d, _ := c.decide(context.Background(), q)
 		if d.Delay == 0 {
 			c.freePlace()
@@ -55,6 +55,7 @@ func (c *Client) Middleware(next http.Handler) http.Handler {
 		}
 		response := &response{ResponseWriter: w, request: r, header: d.Header}
 		if h := c.handle.Load(); h != nil && h.countsReports {
+			addParts(attributes, r, h) // The check may have had another handle, or none.
 			response.onStatus = func(status int) {
 				attributes["status"] = strconv.Itoa(status)
 				c.errand(notReported, func(k *call) error { return c.report(k, attributes, costs) })

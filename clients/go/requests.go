@@ -6,6 +6,7 @@ package tollkeeper
 import (
 	"encoding/binary"
 	"fmt"
+	"net/http"
 	"slices"
 	"strings"
 	"time"
@@ -87,6 +88,7 @@ type question struct {
 	op, flags uint16
 	Estimate
 	attributes        Attributes
+	request           *http.Request // if set, its parts are added to attributes
 	deadline          time.Duration
 	session, sequence uint64
 }
@@ -96,6 +98,9 @@ func (q *question) frame(h *handle) (frame, error) {
 	if q.op == opReserve {
 		w.lease(q.Lease)
 		w.amounts(h.meters[:w.count(h, q.AtLeast)], q.AtLeast, q.Costs)
+	}
+	if q.request != nil {
+		addParts(q.attributes, q.request, h)
 	}
 	var presence uint32
 	for slot, name := range h.slots {

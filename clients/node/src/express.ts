@@ -3,6 +3,7 @@
 import type { Request, RequestHandler } from "express";
 
 import { Gate, type MiddlewareOptions } from "./gate";
+import { authorizationOf, queryOf } from "./parts";
 
 export type Options = MiddlewareOptions<Request>;
 
@@ -13,6 +14,10 @@ export function tollkeeper(options: Options): RequestHandler {
     // Unlike `originalUrl`, this follows middleware that rewrites the URL.
     path: (request) => request.baseUrl + request.path,
     ip: (request) => request.ip,
+    "@query": (request) => queryOf(request.url),
+    "@cookie": (request) => request.headers.cookie,
+    "@host": (request) => request.hostname,
+    "@authorization": authorizationOf,
   });
   return function tollkeeper(request, response, next) {
     gate

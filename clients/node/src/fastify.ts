@@ -3,6 +3,7 @@
 import type { FastifyPluginCallback, FastifyReply, FastifyRequest } from "fastify";
 
 import { Gate, type MiddlewareOptions } from "./gate";
+import { authorizationOf, queryOf } from "./parts";
 import { demand } from "./settings";
 
 const HOOKS = ["onRequest", "preValidation", "preHandler"] as const;
@@ -25,6 +26,10 @@ export const tollkeeper: FastifyPluginCallback<Options> = (app, options, registe
       method: (request) => request.method,
       path: ({ url }) => url.split(/[?#]/, 1)[0],
       ip: (request) => request.ip,
+      "@query": (request) => queryOf(request.url),
+      "@cookie": (request) => request.headers.cookie,
+      "@host": (request) => request.hostname,
+      "@authorization": (request) => authorizationOf(request.raw),
     });
   } catch (error) {
     registered(error as Error);

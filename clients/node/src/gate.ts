@@ -10,6 +10,7 @@ import { Delays, TIMER_MS_MAX } from "./delays";
 import { messageOf, TollkeeperError } from "./errors";
 import { type Exchange, onEnd, onStatus } from "./exchange";
 import { Permit } from "./leases";
+import { isPart, type Part, sendablePart } from "./parts";
 import { type ClientOptions, demand } from "./settings";
 import { type Amounts, type Attributes, type Lookup, own } from "./values";
 import { Flag, Op } from "./wire";
@@ -21,14 +22,15 @@ type From<Request, T> = (request: Request) => T | undefined | PromiseLike<T | un
 
 /** The settings of a client, or a client that you have made, and how to read a request. */
 export type MiddlewareOptions<Request> = (ClientOptions | { client: Client }) & {
-  /** They win over `method`, `path` and `ip`, which the middleware sends by itself. */
+  /** They win over what the middleware sends by itself, such as `method`, `path` and `ip`. */
   attributes?: From<Request, Attributes> | undefined;
   /** The cost on each meter. `requests` costs 1 and the others 0, unless they are named. */
   costs?: From<Request, Amounts> | undefined;
 };
 
 /** How a framework sees a request. Each is only called if the policy reads that attribute. */
-export type Defaults<Request> = Record<"method" | "path" | "ip", (request: Request) => unknown>;
+export type Defaults<Request> = Record<"method" | "path" | "ip", (request: Request) => unknown> &
+  Record<Part, (request: Request) => string | undefined>;
 
 /** A request that may pass, and what is left to do for it. */
 export interface Pass {
@@ -75,11 +77,18 @@ export class Gate<Request> {
     if (isPromise(costs)) costs = await costs;
 
     let method: unknown, path: unknown;
+    // A report has the parts that the check had, whatever the application does to the request.
+    let parts: Map<Part, unknown> | undefined;
     const lookup: Lookup = (name) => {
       const value = own(attributes, name);
       if (value != null) return value;
       if (name === "method") return (method ??= this.defaults.method(request));
       if (name === "path") return (path ??= this.defaults.path(request));
+      if (isPart(name)) {
+        parts ??= new Map();
+        if (!parts.has(name)) parts.set(name, sendablePart(this.defaults[name](request)));
+        return parts.get(name);
+      }
       if (name !== "ip") return undefined;
       if (hasLostAddress) throw new TollkeeperError("invalid", "a caller left without an address");
       return this.defaults.ip(request);

@@ -6,6 +6,7 @@ import type { Context, Env, MiddlewareHandler } from "hono";
 
 import type { Exchange } from "./exchange";
 import { Gate, type MiddlewareOptions } from "./gate";
+import { queryOf } from "./parts";
 
 const WITHOUT_BODY = [204, 205, 304];
 
@@ -25,6 +26,10 @@ export function tollkeeper<E extends Env = Env>(options: Options<E>): Middleware
     // Hono has decoded `%5C`, and the server would take a backslash for the end of a segment.
     path: (c) => c.req.path.replaceAll("\\", "%5C"),
     ip: (c) => exchangeOf(c.env)?.request.socket.remoteAddress,
+    "@query": (c) => queryOf(c.req.url),
+    "@cookie": (c) => c.req.header("cookie"),
+    "@host": (c) => c.req.url.split("/", 3)[2],
+    "@authorization": (c) => c.req.raw.headers.get("authorization") ?? undefined,
   });
   return async function tollkeeper(c, next) {
     const exchange = exchangeOf(c.env);

@@ -83,7 +83,7 @@ class ASGIMiddleware:
         can_wait = self._gate.places.take(DELAYED_MAX)
         try:
             try:
-                verdict = await self._gate.check(client, attributes, costs, can_wait=can_wait)
+                verdict = await self._gate.check(client, scope, attributes, costs, can_wait=can_wait)
                 permit = HeldPermit(client, verdict.permit) if verdict.permit else None
                 if permit or verdict.due_at:
                     inbox = _Inbox(scope, receive, permit.release if permit else lambda: None)

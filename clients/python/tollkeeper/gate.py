@@ -32,6 +32,7 @@ from .answers import (
 )
 from .client import AsyncClient, Unavailable
 from .connection import certificates
+from .incoming import add_parts
 from .log import UNDECIDED, Log
 from .requests import CAN_WAIT, Amounts, Attributes, Request
 
@@ -164,16 +165,28 @@ class Gate:
         client._handles, client._log = self._handles, self._log
         return client
 
-    async def check(self, client: AsyncClient, attributes: Attributes, costs: Amounts, *, can_wait: bool) -> Verdict:
+    async def check(
+        self,
+        client: AsyncClient,
+        scope: Mapping[str, Any],
+        attributes: dict[str, Any],
+        costs: Amounts,
+        *,
+        can_wait: bool,
+    ) -> Verdict:
+        """The parts of `scope` that the policy reads are added to `attributes`, so that a report has them too."""
         flags = RENDERED | (CAN_WAIT if can_wait else 0)
 
         def request(handle: Handle) -> Request[Verdict]:
+            add_parts(attributes, scope, handle.attributes)
             head, tail = requests.check_body(handle, attributes, costs)
             return Request(requests.CHECK, lambda reader: Verdict.read(reader, handle), head, tail, flags)
 
         try:
             verdict = await client._perform(self.api, request)
         except Unavailable as error:
+            if known := self._handles.get(self.api):
+                add_parts(attributes, scope, known.attributes)
             return self._without_decision(error, attributes, costs)
         except (Refused, ValueError, TypeError) as error:
             if not isinstance(error, Refused) or error.code in _CALLER_IS_WRONG:

@@ -4,6 +4,12 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from typing import Any
 
+from .requests import VALUE_BYTES_MAX
+
+# The slots for the parts of a request from which a policy takes attributes.
+_PARTS = frozenset(("@query", "@cookie", "@host", "@authorization"))
+# Stands for a part that is too long. The server refuses the request only if a limit needs it.
+_UNREADABLE = b"(unreadable value)"
 # What the server would decode, cut or split at.
 _SPECIAL = re.compile(rb"[%?#;\\]")
 # A `;` that the server may cut at, because what stands before it stays a segment.
@@ -51,6 +57,27 @@ class HTTPRequest:
         if _SPECIAL.search(path):
             path = _PARAMETERS.sub(rb"\1;", _SPECIAL.sub(lambda found: b"%%%02X" % ord(found[0]), path))
         return {"method": self.method, "path": path, "ip": self.ip or None}
+
+
+def add_parts(attributes: dict[str, Any], scope: Mapping[str, Any], slots: Iterable[str]) -> None:
+    """Adds the parts of a request that have a slot, unless they are there."""
+    for slot in _PARTS.intersection(slots):
+        if slot not in attributes and (part := _part(scope, slot[1:])):
+            attributes[slot] = part if len(part) <= VALUE_BYTES_MAX else _UNREADABLE
+
+
+def _part(scope: Mapping[str, Any], name: str) -> bytes:
+    """Without a header `Host`, frameworks take the name of the web server for the host."""
+    if "REQUEST_METHOD" in scope:
+        text = scope.get("QUERY_STRING" if name == "query" else f"HTTP_{name.upper()}", "")
+        return wsgi_bytes(scope.get("SERVER_NAME", "") if name == "host" and not text else text)
+    if name == "query":
+        return bytes(scope.get("query_string", b""))
+    header = name.encode()
+    values = [value for key, value in scope["headers"] if key.lower() == header]
+    if name == "host" and not values and scope.get("server"):
+        values = [scope["server"][0].encode()]
+    return (b"; " if name == "cookie" else b",").join(values)
 
 
 def _fields(environ: Mapping[str, Any]) -> Iterator[tuple[bytes, bytes]]:

@@ -75,7 +75,7 @@ class WSGIMiddleware:
         thread = self._thread()
 
         async def check() -> tuple[Verdict, HeldPermit | None]:
-            verdict = await self._gate.check(thread.client, attributes, costs, can_wait=can_wait)
+            verdict = await self._gate.check(thread.client, environ, attributes, costs, can_wait=can_wait)
             return verdict, HeldPermit(thread.client, verdict.permit, _watcher(environ)) if verdict.permit else None
 
         async def report(status: int) -> None:

@@ -1,5 +1,6 @@
 """What the middleware sends for a request, and what the caller gets."""
 
+import base64
 import json
 import socket
 
@@ -211,3 +212,80 @@ def the_log_says_why_a_request_got_400(stage):
     app.ask("GET /address", new_user() | {"ip": "x\nforged\x1b[2J"}).refused(400)
     app.until_warned(r"\bip\b")
     assert "\nforged" not in app.log() and "\x1b[2J" not in app.log(), "a caller's text is not escaped in the log"
+
+
+PARTS = """
+schema = 1
+[api.shop.attribute]
+key     = { query = "key" }
+session = { cookie = "sid" }
+site    = { host = true }
+user    = { claim = "sub", verified_by_gateway = true }
+[api.shop.limit]
+key     = { on = "/key", per = ["key"], bucket = "1/week burst 9", missing = "skip" }
+session = { on = "/session", per = ["session"], bucket = "1/week burst 9", missing = "skip" }
+site    = { on = "/site", per = ["site"], bucket = "1/week burst 9" }
+user    = { on = "/user", per = ["user"], bucket = "1/week burst 9" }
+login   = { on = "/login", per = ["key", "session", "site", "user"], bucket = "1/week burst 9", charge = { status = ["401"] } }
+[api.shop.headers]
+always.X-Remaining = "{binding.remaining}"
+"""
+
+
+def bearer(user):
+    claims = base64.urlsafe_b64encode(json.dumps({"sub": user}).encode()).decode().rstrip("=")
+    return f"Bearer e30.{claims}.c2ln"
+
+
+@scenario()
+def the_policy_takes_attributes_from_parts_of_the_request(stage):
+    server = stage.server()
+    app = stage.app(server)
+
+    def ask(target, *fields, host="shop.example"):
+        """Unlike `app.ask`, this can repeat a header."""
+        with Caller(app.port) as caller:
+            caller.request = f"{target[:100]} {str(fields)[:200]}"
+            caller.connection.putrequest("GET", target, skip_host=True)
+            for name, value in (("Host", host), *fields):
+                caller.connection.putheader(name, value)
+            caller.connection.endheaders()
+            return caller.answer()
+
+    # The first request after the change still has a handle without these slots.
+    app.ask("GET /three", new_user()).passed(2)
+    server.reload(PARTS)
+    ask("/key?key=a%26b").passed(8)
+    ask("/key?x=?&k%65y=a%26b&key=a%26b").passed(7)
+    ask("/key?key=a").passed(8)
+    ask("/key").passed(None)
+    ask("/key?key=a&key=b").refused(400)
+    app.ask("GET /key?key=b", {"key": "a&b"}).passed(6)
+    app.ask("GET /key?key=b", {"@query": "key=a"}).passed(7)
+
+    ask("/session", ("Cookie", "theme=dark; sid=s1")).passed(8)
+    ask("/session", ("Cookie", "theme=dark"), ("Cookie", "sid=s1")).passed(7)
+    ask("/session", ("Cookie", "sid=s1"), ("Cookie", "sid=s2")).refused(400)
+
+    ask("/site").passed(8)
+    ask("/site", host="Shop.Example:8443").passed(7)
+    ask("/site", host="other.example").passed(8)
+
+    ann = ("Authorization", bearer("ann"))
+    ask("/user", ann).passed(8)
+    ask("/user", ("Authorization", bearer("bob"))).passed(8)
+    ask("/user", ann, ("Authorization", bearer("bob"))).refused(400)
+    ask("/user").refused(400)
+    equal(server.used("user", {"user": "ann"}), 1)
+
+    # A part may have 1,024 bytes. A longer one matters only where a limit reads it.
+    longest = b"sid=s1; x=".ljust(1024, b"\xe9")
+    ask("/session", ("Cookie", longest)).passed(6)
+    ask("/session", ("Cookie", longest + b"x")).refused(400)
+    app.ask("GET /session", {"session": "s1"}, headers={"Cookie": longest + b"x"}).passed(5)
+    ask(f"/key?key=a&x={'x' * 1024}").refused(400)
+    ask("/user", ("Authorization", bearer("x" * 1024))).refused(400)
+    ask(f"/site?{'x' * 1025}", ("Cookie", longest + b"x"), ("Authorization", bearer("x" * 1024))).passed(6)
+
+    ask("/login?key=a", ("Cookie", "sid=s1"), ann, ("X-Status", "401")).passed(9, 401)
+    server.until_used(1, "login", {"key": "a", "session": "s1", "site": "shop.example", "user": "ann"})

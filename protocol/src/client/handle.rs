@@ -188,6 +188,9 @@ pub struct CheckArgs {
     /// Whether a value for a slot that the handle does not have is left out, and is no error.
     pub(super) ignores_unknown_slots: bool,
     pub(super) grants: Option<Grants>,
+    /// Fills the slots for parts of an HTTP request, unless they have values.
+    #[cfg(feature = "tower")]
+    pub(super) parts: Option<super::parts::RequestParts>,
 }
 
 impl CheckArgs {
@@ -293,6 +296,12 @@ impl CheckArgs {
         description: &Description,
     ) -> Result<Vec<Option<&[u8]>>, ClientError> {
         let mut values = alloc::vec![None; description.slots.len()];
+        #[cfg(feature = "tower")]
+        if let Some(parts) = &self.parts {
+            for (value, slot) in values.iter_mut().zip(&description.slots) {
+                *value = parts.get(&slot.name);
+            }
+        }
         for (at, value) in &self.values {
             let name = match at {
                 SlotRef::Name(name) => Some(&**name),

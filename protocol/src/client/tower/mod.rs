@@ -29,6 +29,9 @@
 //! axum knows the address only if you serve `into_make_service_with_connect_info::<SocketAddr>()`.
 //! Behind a proxy, return `ip` from [`Builder::attributes`].
 //!
+//! If the policy takes attributes from them, the layer also sends the query, the cookies, the header
+//! `Host` and the headers `Authorization`, as `@query`, `@cookie`, `@host` and `@authorization`.
+//!
 //! Tollkeeper reads the segments `.` and `..` as steps. If axum has taken one for a parameter of a
 //! route, and the policy reads `path`, the request gets a 400, because it could leave its limit.
 //!

@@ -1,0 +1,57 @@
+//! The parts of an HTTP request from which a policy takes attributes (`SPEC.md`, section 5.3).
+
+use alloc::vec::Vec;
+
+use http::header::{AUTHORIZATION, COOKIE, GetAll, HOST};
+use http::request::Parts;
+use http::{HeaderValue, Uri};
+
+use crate::limits::VALUE_BYTES_MAX;
+
+/// Stands for a part that is too long. The server refuses the request only if a limit needs it.
+const UNREADABLE: &str = "(unreadable value)";
+
+/// Shares the bytes of a request's head, because the slots may change during a check.
+#[derive(Clone, Debug)]
+pub(super) struct RequestParts {
+    uri: Uri,
+    cookie: Option<HeaderValue>,
+    host: Option<HeaderValue>,
+    authorization: Option<HeaderValue>,
+}
+
+impl RequestParts {
+    pub(super) fn of(request: &Parts) -> Self {
+        Self {
+            uri: request.uri.clone(),
+            cookie: joined(&request.headers.get_all(COOKIE), b"; "),
+            host: joined(&request.headers.get_all(HOST), b","),
+            authorization: joined(&request.headers.get_all(AUTHORIZATION), b","),
+        }
+    }
+
+    /// The value for the slot with this name.
+    pub(super) fn get(&self, slot: &str) -> Option<&[u8]> {
+        let part = match slot {
+            "@query" => self.uri.query()?.as_bytes(),
+            "@cookie" => self.cookie.as_ref()?.as_bytes(),
+            "@host" => match &self.host {
+                Some(host) => host.as_bytes(),
+                None => self.uri.host()?.as_bytes(),
+            },
+            "@authorization" => self.authorization.as_ref()?.as_bytes(),
+            _ => return None,
+        };
+        let part = if part.len() > VALUE_BYTES_MAX { UNREADABLE.as_bytes() } else { part };
+        (!part.is_empty()).then_some(part)
+    }
+}
+
+fn joined(values: &GetAll<'_, HeaderValue>, separator: &[u8]) -> Option<HeaderValue> {
+    if values.iter().nth(1).is_none() {
+        return values.iter().next().cloned();
+    }
+    let all: Vec<&[u8]> = values.iter().map(HeaderValue::as_bytes).collect();
+    let whole = HeaderValue::from_bytes(&all.join(separator));
+    Some(whole.unwrap_or_else(|_| HeaderValue::from_static(UNREADABLE)))
+}
