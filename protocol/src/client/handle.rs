@@ -169,6 +169,14 @@ enum SlotRef {
 /// Units by the name of their meter. If a meter is named twice, the last one counts.
 type Amounts = Vec<(Cow<'static, str>, u64)>;
 
+/// Has values that are looked up only if the handle has a slot for them.
+#[cfg(feature = "tower")]
+pub(super) trait Fallback:
+    core::fmt::Debug + Send + Sync + core::panic::RefUnwindSafe
+{
+    fn get(&self, slot: &str) -> Option<&[u8]>;
+}
+
 /// The arguments of one check: values, costs, the form of the answer, and options.
 #[derive(Clone, Debug, Default)]
 pub struct CheckArgs {
@@ -188,9 +196,9 @@ pub struct CheckArgs {
     /// Whether a value for a slot that the handle does not have is left out, and is no error.
     pub(super) ignores_unknown_slots: bool,
     pub(super) grants: Option<Grants>,
-    /// Fills the slots for parts of an HTTP request, unless they have values.
+    /// Fills the slots that have no value.
     #[cfg(feature = "tower")]
-    pub(super) parts: Option<super::parts::RequestParts>,
+    pub(super) fallback: Option<Arc<dyn Fallback>>,
 }
 
 impl CheckArgs {
@@ -297,9 +305,9 @@ impl CheckArgs {
     ) -> Result<Vec<Option<&[u8]>>, ClientError> {
         let mut values = alloc::vec![None; description.slots.len()];
         #[cfg(feature = "tower")]
-        if let Some(parts) = &self.parts {
+        if let Some(fallback) = &self.fallback {
             for (value, slot) in values.iter_mut().zip(&description.slots) {
-                *value = parts.get(&slot.name);
+                *value = fallback.get(&slot.name);
             }
         }
         for (at, value) in &self.values {

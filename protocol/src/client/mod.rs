@@ -16,8 +16,6 @@ mod connection;
 mod error;
 mod handle;
 mod options;
-#[cfg(feature = "tower")]
-mod parts;
 mod reservation;
 mod session;
 pub mod text_file;

@@ -51,6 +51,7 @@ mod builder;
 mod health;
 mod limiter;
 mod log;
+mod parts;
 mod permit;
 mod report;
 mod request;

@@ -2,6 +2,7 @@
 
 use alloc::format;
 use alloc::string::{String, ToString};
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 
@@ -9,7 +10,7 @@ use http::request::Parts;
 
 use super::Builder;
 use super::builder::{BoxError, Named};
-use crate::client::parts::RequestParts;
+use super::parts::RequestParts;
 use crate::client::{CheckArgs, Description};
 use crate::limits::{COST_MAX, VALUE_BYTES_MAX};
 use crate::request::Form;
@@ -18,7 +19,7 @@ use crate::request::Form;
 pub(super) struct Facts {
     attributes: Named<Vec<u8>>,
     costs: Named<u64>,
-    parts: RequestParts,
+    parts: Arc<RequestParts>,
     /// Whether the router has taken a segment `.` or `..` of the layer's own `path` for a parameter.
     /// The server reads it as a step, so the request could leave its limit.
     is_path_ambiguous: bool,
@@ -41,7 +42,12 @@ impl Facts {
             }
         }
         let costs = (settings.costs)(request)?;
-        Ok(Self { attributes, costs, parts: RequestParts::of(request), is_path_ambiguous })
+        Ok(Self {
+            attributes,
+            costs,
+            parts: Arc::new(RequestParts::of(request)),
+            is_path_ambiguous,
+        })
     }
 
     /// Why these facts cannot be used. The server must not see values that are too long, because
@@ -68,7 +74,7 @@ impl Facts {
 
     pub(super) fn args(&self) -> CheckArgs {
         let mut args = CheckArgs::new().form(Form { numbers: false, rendered: true });
-        args.parts = Some(self.parts.clone());
+        args.fallback = Some(self.parts.clone());
         let args = (self.attributes.iter().cloned())
             .fold(args.cost("requests", 1), |args, (name, value)| args.value(name, value));
         self.costs.iter().cloned().fold(args, |args, (meter, units)| args.cost(meter, units))

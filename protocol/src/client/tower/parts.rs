@@ -6,13 +6,14 @@ use http::header::{AUTHORIZATION, COOKIE, GetAll, HOST};
 use http::request::Parts;
 use http::{HeaderValue, Uri};
 
+use crate::client::handle::Fallback;
 use crate::limits::VALUE_BYTES_MAX;
 
 /// Stands for a part that is too long. The server refuses the request only if a limit needs it.
 const UNREADABLE: &str = "(unreadable value)";
 
 /// Shares the bytes of a request's head, because the slots may change during a check.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) struct RequestParts {
     uri: Uri,
     cookie: Option<HeaderValue>,
@@ -29,9 +30,10 @@ impl RequestParts {
             authorization: joined(&request.headers.get_all(AUTHORIZATION), b","),
         }
     }
+}
 
-    /// The value for the slot with this name.
-    pub(super) fn get(&self, slot: &str) -> Option<&[u8]> {
+impl Fallback for RequestParts {
+    fn get(&self, slot: &str) -> Option<&[u8]> {
         let part = match slot {
             "@query" => self.uri.query()?.as_bytes(),
             "@cookie" => self.cookie.as_ref()?.as_bytes(),
