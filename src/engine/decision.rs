@@ -146,7 +146,7 @@ impl Reading {
         if self.patience == Patience::NONE || self.effect == Effect::Shadow || self.cost == 0 {
             return Nanos::ZERO;
         }
-        self.quota.fits_after(self.fill, 0).unwrap_or_default().min(Patience::MAX)
+        self.quota.fits_after(self.fill, 0).unwrap_or_default().min(self.patience.span())
     }
 
     /// When one more unit is available.

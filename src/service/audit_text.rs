@@ -1,8 +1,8 @@
 //! Says in words what an operator changes, for the log. Secrets are left out.
 
 use crate::policy::{
-    ACCOUNT, Account, Identity, OperatorChange, OverrideRecord, Policy, Principal, override_id,
-    printable_quoted, short_hash,
+    ACCOUNT, Account, Identity, OperatorChange, Origin, OverrideRecord, Policy, Principal,
+    override_id, printable_quoted, short_hash,
 };
 
 use super::Service;
@@ -90,12 +90,17 @@ fn none() -> String {
     "none".to_owned()
 }
 
-/// The key of an override. Values that identify accounts are hashed, because they may be secrets.
+/// The key of an override. Values that identify accounts, cookies and parameters are hashed, because
+/// they may be secrets.
 fn whom(policy: &Policy, api: &str, key: Option<&[(String, String)]>) -> String {
     let Some(key) = key else { return "*".to_owned() };
     let is_secret = |name: &str| {
         let handle = policy.handle_of(api, None);
-        handle.is_some_and(|handle| handle.identities().any(|known| known == name))
+        handle.is_some_and(|handle| {
+            let origin = handle.slot(name).and_then(|slot| handle.origin(slot));
+            matches!(origin, Some(Origin::Cookie(_) | Origin::Query(_)))
+                || handle.identities().any(|known| known == name)
+        })
     };
     let parts = key.iter().map(|(name, value)| match is_secret(name) {
         true => {

@@ -148,6 +148,11 @@ impl Batch {
         &self.round.loaded
     }
 
+    /// An empty batch on the same thread.
+    pub(super) fn sibling(&self) -> Self {
+        Self::new(&self.decider)
+    }
+
     /// The service that decides the batch.
     pub(super) fn service(&self) -> Arc<Service> {
         Arc::clone(&self.decider.lock().decider.service)

@@ -10,14 +10,13 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::engine::decision::Verdict;
-use crate::engine::group::Undecided;
 use crate::engine::time::Nanos;
 use crate::metrics::cells::Protocol;
 
+use super::Service;
 use super::batch::Batch;
 use super::denial_log::AdviceTopic;
 use super::request::ItemOutcome;
-use super::{Problem, Service};
 
 /// The most answers that a node holds. Envoy fails calls beyond 1,024 open ones.
 const HELD_MAX: u64 = 512;
@@ -98,7 +97,11 @@ impl Batch {
         while delay != Nanos::ZERO {
             if service.is_draining() && delay > LOOK_EVERY {
                 // The node would be gone before the turn, and the gateway might let the request pass.
-                self.fail_delayed(Problem::Undecided(Undecided::Stopping));
+                let mut releases = self.sibling();
+                for permit in self.fail_delayed() {
+                    releases.release(permit);
+                }
+                releases.decide().await;
                 break;
             }
             sleep(Duration::from_nanos(delay.min(LOOK_EVERY).get())).await;

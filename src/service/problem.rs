@@ -22,6 +22,8 @@ pub enum Problem {
     Undecided(Undecided),
     /// The cluster has no majority, and an operator wants such requests denied.
     DeniedInEmergency,
+    /// The node stops while it holds the answer. The request stays charged.
+    StoppedHolding,
     /// Us: the policy changed while the request waited, and the handle with this number now expects
     /// other values.
     StaleHandle(u32),
@@ -51,7 +53,7 @@ impl Problem {
             Self::Undecided(Undecided::Unknown) => "UNKNOWN_OUTCOME",
             Self::Undecided(Undecided::Stale | Undecided::Overloaded) => "OVERLOADED",
             Self::Undecided(Undecided::Late) => "DEADLINE_EXCEEDED",
-            Self::Undecided(Undecided::Stopping) => "SHUTTING_DOWN",
+            Self::Undecided(Undecided::Stopping) | Self::StoppedHolding => "SHUTTING_DOWN",
             Self::StaleHandle(_) => "STALE_HANDLE",
             Self::BadId(SessionError::Unknown) => "UNKNOWN_SESSION",
             Self::BadId(SessionError::Stale { .. }) => "STALE_SEQUENCE",
@@ -96,6 +98,7 @@ impl fmt::Display for Problem {
             Self::DeniedInEmergency => {
                 f.write_str("the cluster has no majority, and an operator has closed the API")
             }
+            Self::StoppedHolding => f.write_str("the node is stopping before the request's turn"),
             Self::BadId(error) => error.fmt(f),
             Self::TooManyChanges(full) => full.fmt(f),
             Self::NotSaved(not_saved) => not_saved.fmt(f),

@@ -292,15 +292,18 @@ impl Requests {
         }
     }
 
-    /// Denies all checks that were allowed with a delay. They stay charged.
-    pub(super) fn fail_delayed(&mut self, problem: Problem) {
+    /// Denies all checks that were allowed with a delay, and returns their permits. They stay charged.
+    pub(super) fn fail_delayed(&mut self) -> Vec<PermitId> {
+        let mut permits = Vec::new();
         for index in 0..self.items.len() {
             if let ItemOutcome::Decided { decision, .. } = self.outcome(index)
                 && decision.delay != Nanos::ZERO
             {
-                self.items[index].progress = ItemStage::Failed(problem);
+                permits.extend(decision.permit.map(|permit| permit.id));
+                self.items[index].progress = ItemStage::Failed(Problem::StoppedHolding);
             }
         }
+        permits
     }
 
     /// Ties the permit of a check to the client's connection. When the connection closes, the

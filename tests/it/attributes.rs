@@ -12,6 +12,9 @@ attribute.account = { ignore_case = true }
 attribute.site = { host = true }
 limit.login = { on = "login", per = ["email"], bucket = "5/day" }
 limit.plan = { on = "/plan", per = ["account"], bucket = "1/day" }
+attribute.sid = { cookie = "sid" }
+limit.cart = { on = "/cart", per = ["sid"], bucket = "1/day" }
+deny = [{ when = { email = "bad@x" }, code = "banned" }]
 limit.site = { on = "/site", per = ["site"], bucket = "1/day", missing = "skip" }
 "#;
 
@@ -51,6 +54,9 @@ fn frontends_and_commands_agree_on_the_key() {
     admin(&["override", "set", "shop.login", "email=Bob", "50/day", "--reason", "test"]);
     assert_eq!(left("/login?email=BOB", "{}"), 49);
     admin(&["override", "remove", "shop.login", "email=bOB"]);
+    assert!(admin(&["usage", "shop", "email=Bad@X"]).contains("denied by rule"));
+    admin(&["override", "set", "shop.cart", "sid=SECRET", "block", "--reason", "test"]);
+    assert!(!daemon.wait_for_log("shop.cart for sid").contains("SECRET"));
 
     admin(&["identity", "put", "email=Ann", "account=Acme"]);
     assert_eq!(left("/plan", r#"{"account":"ACME"}"#), 0);

@@ -104,8 +104,9 @@ class Client(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(watched.write.call_count, 1)
 
     async def test_one_call_too_many_fails_at_once(self):
-        client = await self.connected()
+        client, patient = await self.connected(fail_fast=True), await self.connected()
         with patch("tollkeeper.client.WAITING_MAX", 300):
+            self.assertTrue(all(await asyncio.gather(*(patient.check("media", IMAGE) for _ in range(301)))))
             results = await asyncio.gather(*(client.check("media", IMAGE) for _ in range(301)), return_exceptions=True)
         self.assertEqual([isinstance(result, Unavailable) for result in results], [False] * 300 + [True])
 

@@ -42,6 +42,10 @@ class Middleware(unittest.IsolatedAsyncioTestCase):
     def answer(self, frame):
         self.mock.script[CHECK] = lambda *_: frame
 
+    async def test_a_cost_without_a_value_is_left_out(self):
+        middleware = WSGIMiddleware(lambda *_: [b"ok"], costs=lambda _: {"requests": None}, **self.settings)
+        self.assertEqual(await asyncio.to_thread(middleware, {"REQUEST_METHOD": "GET"}, None), [b"ok"])
+
     async def test_a_wsgi_request_can_wait_only_while_there_is_a_thread_for_it(self):
         def flags(threads, **settings):
             def app(environ, start_response):

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
 from .client import AsyncClient
-from .gate import DELAYED_MAX, Gate, HeldPermit, Servers, Tls, Verdict, WhenUnavailable, merge
+from .gate import DELAYED_MAX, Gate, HeldPermit, Servers, Tls, Verdict, WhenUnavailable, given_costs, merge
 from .incoming import HTTPRequest
 from .requests import Amounts, Attributes
 
@@ -76,7 +76,7 @@ class ASGIMiddleware:
         attributes = request.attributes()
         if self._attributes:
             merge(attributes, await _result(self._attributes(request)))
-        costs = dict(await _result(self._costs(request)) or {}) if self._costs else {}
+        costs = given_costs(await _result(self._costs(request))) if self._costs else {}
         client = self._client()
         permit: HeldPermit | None = None
         inbox: _Inbox | None = None

@@ -51,6 +51,7 @@ WAITING_MAX = 10_000
 CONNECTIONS_MAX = 8
 IN_FLIGHT_MAX = 256
 RETRY_PAUSE = 0.05
+STALL = 0.25
 PROBE_PAUSE = 0.1
 # After wrong tokens from an address, the server delays its answer to any token by less than this.
 TOKEN_DELAY = 2.5
@@ -276,7 +277,7 @@ class AsyncClient:
             self._start_on(loop)
         if self._down and not patient:
             raise self._why_down()
-        if self._waiting >= WAITING_MAX:
+        if self._fail_fast and self._waiting >= WAITING_MAX:
             raise Unavailable(f"no server decided the request: {WAITING_MAX} others are waiting")
         tries = _Tries(time.monotonic() + self._timeout, patient)
         self._waiting += 1
@@ -357,7 +358,8 @@ class AsyncClient:
                     raise untrusted
                 await asyncio.sleep(min(RETRY_PAUSE, tries.ends_at - time.monotonic()))
         else:
-            if self._answered_at < tries.ends_at - self._timeout:
+            # If the event loop stood still beyond the deadline, the servers may have done nothing wrong.
+            if self._answered_at < tries.ends_at - self._timeout and now < tries.ends_at + STALL:
                 self._go_down(ConnectionError(problem))
         if failed_open:
             return failed_open[0]

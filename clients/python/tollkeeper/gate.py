@@ -284,3 +284,8 @@ def _plain(status: int, handle: Handle | None, text: str) -> Verdict:
 def _header_value(value: bytes) -> bytes:
     """A value can repeat what the caller has sent. Web servers fail on control characters and outer spaces."""
     return value if value.isdigit() else _CONTROL.sub(b" ", value).strip()
+
+
+def given_costs(costs: Amounts | None) -> Amounts:
+    """What the application's function has returned, without the meters that have no value."""
+    return {meter: cost for meter, cost in (costs or {}).items() if cost is not None}

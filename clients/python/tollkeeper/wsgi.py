@@ -25,6 +25,7 @@ from .gate import (
     Verdict,
     WhenUnavailable,
     abandoned,
+    given_costs,
     merge,
 )
 from .incoming import HTTPRequest, wsgi_bytes
@@ -71,7 +72,7 @@ class WSGIMiddleware:
         attributes = request.attributes()
         if self._attributes:
             merge(attributes, self._attributes(request))
-        costs = dict(self._costs(request) or {}) if self._costs else {}
+        costs = given_costs(self._costs(request)) if self._costs else {}
         thread = self._thread()
 
         async def check() -> tuple[Verdict, HeldPermit | None]:

@@ -100,7 +100,8 @@ impl Reservation {
 fn write_hold(put: &mut Writer<'_>, Hold { charge, terms, refundable }: &Hold) {
     let ((code, quota), [low, high]) = (charge.quota.words(), charge.limit.0.to_le_bytes());
     let (shadow, always) = (charge.effect == Effect::Shadow, charge.on == ChargeOn::Always);
-    put(&[u64::from_le_bytes([low, high, code, shadow.into(), always.into(), 0, 0, 0])]);
+    let queues = matches!(charge.on, ChargeOn::Turn(_)).into();
+    put(&[u64::from_le_bytes([low, high, code, shadow.into(), always.into(), queues, 0, 0])]);
     put(&charge.key.words());
     put(&quota);
     put(&[charge.cost]);
@@ -111,14 +112,18 @@ fn write_hold(put: &mut Writer<'_>, Hold { charge, terms, refundable }: &Hold) {
 }
 
 fn read_hold(next: &mut Reader<'_>) -> Option<Hold> {
-    let [low, high, code, shadow, always, ..] = next()?.to_le_bytes();
+    let [low, high, code, shadow, always, queues, ..] = next()?.to_le_bytes();
     let charge = Charge {
         key: Key::from_words([next()?, next()?]),
         quota: Quota::from_words(code, [next()?, next()?, next()?])?,
         cost: units(next()?)?,
         limit: LimitId(u16::from_le_bytes([low, high])),
         effect: if shadow == 0 { Effect::Enforce } else { Effect::Shadow },
-        on: if always == 0 { ChargeOn::Allow } else { ChargeOn::Always },
+        on: match (always, queues) {
+            (0, 0) => ChargeOn::Allow,
+            (0, _) => ChargeOn::Turn(Default::default()),
+            _ => ChargeOn::Always,
+        },
     };
     let terms = read_terms(next)?;
     let refundable = read_list(next, REFUNDABLE_MAX, |next| {

@@ -5,7 +5,7 @@
 //! one store. Other threads spin briefly and then yield the processor. Each function that takes a
 //! [`LockedCounter`] relies on the lock.
 
-use crate::engine::charge::{Amend, Charge, LimitId, PastCharge};
+use crate::engine::charge::{Amend, Charge, ChargeOn, LimitId, PastCharge};
 use crate::engine::decision::Refusal;
 use crate::engine::key::Key;
 use crate::engine::kinds::{CounterStorage, Fill, USED_MAX};
@@ -243,6 +243,12 @@ impl Pinned<'_> {
                     CounterChange::Saturate(cost) => quota.saturated(fill, cost),
                     CounterChange::Amend(amend) => quota.amended(fill, amend, cost, now),
                     CounterChange::Overrun(units) => quota.overrun(fill, units),
+                    // Requests wait for turns that were given with these units counted.
+                    CounterChange::Refund(..)
+                        if matches!(charge.on, ChargeOn::Turn(_)) && !quota.fits(fill, 0) =>
+                    {
+                        fill
+                    }
                     CounterChange::Refund(units, past) => quota.refunded(fill, units, past, now),
                 };
                 self.write_numbers(locked, quota, fill, now);

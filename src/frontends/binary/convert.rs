@@ -149,7 +149,7 @@ pub(super) fn problem_code(problem: &Problem) -> Code {
         // Not STALE_HANDLE: the policy changed, but perhaps not the layout of this handle.
         Problem::Undecided(Undecided::Stale | Undecided::Overloaded) => Code::Overloaded,
         Problem::Undecided(Undecided::Late) => Code::DeadlineExceeded,
-        Problem::Undecided(Undecided::Stopping) => Code::ShuttingDown,
+        Problem::Undecided(Undecided::Stopping) | Problem::StoppedHolding => Code::ShuttingDown,
         Problem::StaleHandle(_) => Code::StaleHandle,
         Problem::BadId(SessionError::Unknown) => Code::UnknownSession,
         Problem::BadId(SessionError::Stale { .. }) => Code::StaleSequence,

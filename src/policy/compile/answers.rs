@@ -135,6 +135,22 @@ fn a_delay_needs_a_bucket_that_the_log_decides() {
 }
 
 #[test]
+fn a_refund_does_not_shorten_a_queue() {
+    let report = policy(
+        "",
+        "l = { bucket = '1/s burst 10', delay = '30s' }\n[[test]]\napi = 'a'\nsteps = [
+         { send = 'GET /', cost = 10, reserve = 'early', expect = 'allow' },
+         { cancel = 'early' },
+         { send = 'GET /', cost = 10, reserve = 'late', expect = 'allow' },
+         { send = 'GET /', cost = 10, delay = '10s' },
+         { cancel = 'late' },
+         { send = 'GET /', cost = 10, delay = '20s' }]",
+    )
+    .run_tests();
+    assert!(report.tests[0].passed == 4 && report.tests[0].failures.is_empty(), "{report}");
+}
+
+#[test]
 fn only_the_key_needs_a_newer_language() {
     let debt = "l = { bucket = '99/s', charge = 'debt' }";
     assert_eq!(policy("answer = 'log'", debt).language(), 5);

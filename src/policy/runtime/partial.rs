@@ -61,6 +61,14 @@ impl Handle {
         request: &Request<'_>,
         context: &Context<'_>,
     ) -> (Option<String>, Vec<String>) {
+        self.with_attributes(request, |request| self.rules_denying(request, context))
+    }
+
+    fn rules_denying(
+        &self,
+        request: &Request<'_>,
+        context: &Context<'_>,
+    ) -> (Option<String>, Vec<String>) {
         let mut scratch = Scratch::default();
         let has_route = request.value(0).is_some() && request.value(1).is_some();
         let routed = self.facts(request, context, &mut scratch.route).ok().filter(|_| has_route);

@@ -7,6 +7,7 @@
 use crate::engine::charge::{Charge, ChargeOn};
 use crate::engine::reservation::{self, Amount, Meter, Step, Terms};
 use crate::engine::time::Nanos;
+use crate::engine::turn::Patience;
 use crate::policy::maxima::METERS_MAX;
 use crate::policy::text::document::REQUESTS;
 
@@ -74,6 +75,10 @@ impl Handle {
             // An estimate has not been used yet, so it must fit.
             if charge.on == ChargeOn::Debt {
                 charge.on = ChargeOn::Allow;
+            }
+            // It does not wait itself, but its refund must not shorten the queue of those who do.
+            if limit.delay.is_some() {
+                charge.on = ChargeOn::Turn(Patience::NONE);
             }
         }
     }

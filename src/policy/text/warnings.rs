@@ -87,12 +87,17 @@ fn is_range(value: &str) -> bool {
         && !value.chars().all(|c| c.is_ascii_digit() || c == '*')
 }
 
-/// Warns of limits that a `delay` would make behave unexpectedly. It looks only at pairs of which one
-/// is for every request, so that the two surely meet.
+/// Warns of limits that a `delay` would make behave unexpectedly. Limits for different routes, or
+/// for different classes, count as apart.
 pub(super) fn check_delays(limits: &[LimitText], errors: &mut Errors) {
     for (place, limit) in limits.iter().enumerate() {
         let Some(delay) = limit.delay else { continue };
-        let meets = |other: &&LimitText| limit.on.is_none() || other.on.is_none();
+        let meets = |other: &&LimitText| match (&limit.on, &other.on) {
+            (Some(one), Some(other)) => {
+                one.iter().any(|one| other.iter().any(|other| may_meet(one, other)))
+            }
+            _ => true,
+        };
         let differs = |other: &&LimitText| {
             other.delay.is_some()
                 && !other.per.iter().map(|it| &it.value).eq(limit.per.iter().map(|it| &it.value))
@@ -102,8 +107,7 @@ pub(super) fn check_delays(limits: &[LimitText], errors: &mut Errors) {
                 "a request that waits at this limit or at `{}` holds up the queues of both",
                 other.name.value
             );
-            let help =
-                "they differ in `per`, so one caller can delay others: give only one a `delay`";
+            let help = "they differ in `per`, so one caller can have others delayed or denied: give only one a `delay`";
             errors.warn(ErrorCode::Misplaced, limit.name.span, message, help);
         }
         let is_short =
@@ -118,5 +122,15 @@ pub(super) fn check_delays(limits: &[LimitText], errors: &mut Errors) {
                 "make its `lease` longer than the delay and the work",
             );
         }
+    }
+}
+
+fn may_meet(one: &MatchText, other: &MatchText) -> bool {
+    match (one, other) {
+        (MatchText::Route(one), MatchText::Route(other)) => {
+            one.route.overlap(&other.route).is_some()
+        }
+        (MatchText::Class(one), MatchText::Class(other)) => one.value == other.value,
+        _ => true,
     }
 }

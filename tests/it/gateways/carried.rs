@@ -88,6 +88,7 @@ fn try_out(gateway: &Gateway) {
     passes("/cookie", &["cookie: a=1", "cookie: sid=s2"]);
     is_limited("/cookie", &["cookie: a=1; sid=\"%731\""]);
     is_limited("/cookie", &["cookie: a=1", "cookie: sid=s1", "cookie: b=2"]);
+    expect(&[400, 429], "/cookie", &["cookie: sid=s1", "cookie: x1"]);
     is_refused("/cookie", &["cookie: sid=a; sid=s1"]);
     is_refused("/cookie", &["cookie: sid=b", "cookie: sid=s1"]);
     is_refused("/cookie", &["cookie: sid=s1", "cookie: sid=c"]);

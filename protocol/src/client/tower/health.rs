@@ -33,9 +33,11 @@ impl Health {
         self.down.borrow().is_some()
     }
 
-    /// Makes a call, unless Tollkeeper is down or too many calls wait.
+    /// Makes a call, unless Tollkeeper is down or too many calls wait. One that `is_hasty` has less
+    /// time than the settings give, so its failure says nothing about Tollkeeper.
     pub(super) async fn call<T>(
         &self,
+        is_hasty: bool,
         call: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
         if let Some(why) = &*self.down.borrow() {
@@ -50,7 +52,7 @@ impl Health {
             Err(error) if is_wrong_credential(error) => self.fail(error),
             // A cluster returns such an error only when the time is up.
             Err(error) if may_try_again(error) => {
-                if self.answered.load(Ordering::Relaxed) == answered {
+                if !is_hasty && self.answered.load(Ordering::Relaxed) == answered {
                     self.fail(error);
                 }
             }

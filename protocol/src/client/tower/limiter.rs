@@ -127,7 +127,8 @@ impl Limiter {
         let task = tokio::spawn(async move {
             let (grants, granted) = mpsc::channel(1);
             (args.grants, args.ignores_unknown_slots) = (Some(grants), true);
-            let outcome = shared.health.call(shared.decide(args, question)).await;
+            let is_hasty = args.deadline.is_some_and(|own| own < shared.settings.options.deadline);
+            let outcome = shared.health.call(is_hasty, shared.decide(args, question)).await;
             let has_grant = |answer: &Answer| answer.permit.is_some() || answer.receipt.is_some();
             let is_over = granted.is_closed() && granted.is_empty();
             if !is_over && !outcome.as_ref().is_ok_and(has_grant) {
@@ -173,7 +174,7 @@ impl Shared {
     pub(super) async fn report(&self, mut args: CheckArgs) {
         let Some(handle) = self.handle.get() else { return };
         args.ignores_unknown_slots = true;
-        if let Err(error) = self.health.call(self.cluster().report(handle, &args)).await {
+        if let Err(error) = self.health.call(false, self.cluster().report(handle, &args)).await {
             self.warn(Warning::Report, format!("could not send a report: {error}"));
         }
     }

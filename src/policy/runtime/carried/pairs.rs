@@ -75,6 +75,8 @@ pub(crate) fn in_cookies(
             [b'"', inner @ .., b'"'] if !inner.iter().any(|byte| b"\"\\".contains(byte)) => inner,
             [b'"', ..] | [.., b'"'] => return Err(Unclear::Ambiguous),
             value if value.iter().any(u8::is_ascii_whitespace) => return Err(Unclear::Ambiguous),
+            // What follows the comma may have been a header of its own.
+            value if value.contains(&b',') && !is_json(value) => return Err(Unclear::Ambiguous),
             value => value,
         };
         found(decode(value, Plus::Itself, buffer), seen)?;
@@ -95,6 +97,10 @@ fn split_joined(text: &[u8]) -> impl Iterator<Item = &[u8]> {
         rest = at.map(|at| &text[at + 1..]);
         Some(&text[..at.unwrap_or(text.len())])
     })
+}
+
+fn is_json(text: &[u8]) -> bool {
+    serde_json::from_slice::<serde::de::IgnoredAny>(text).is_ok()
 }
 
 fn halves(pair: &[u8]) -> (&[u8], &[u8]) {
