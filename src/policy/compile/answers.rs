@@ -17,7 +17,10 @@ fn policy(api: &str, limits: &str) -> Policy {
 fn errors(api: &str, limits: &str) -> Vec<String> {
     let source = Source { name: "p.toml", text: &text(api, limits) };
     let errors = Policy::compile(&[source], &SEED).unwrap_err();
-    errors.iter().map(|of| format!("{}; {}", of.message, of.help.as_deref().unwrap())).collect()
+    errors
+        .iter()
+        .map(|of| format!("{}; {}", of.message, of.help.as_deref().unwrap_or("")))
+        .collect()
 }
 
 /// The units of each window's share, or 0.
@@ -147,7 +150,7 @@ fn a_refund_does_not_shorten_a_queue() {
          { send = 'GET /', cost = 10, delay = '20s' }]",
     )
     .run_tests();
-    assert!(report.tests[0].passed == 4 && report.tests[0].failures.is_empty(), "{report}");
+    assert!(report.tests[0].passed == 4 && report.tests[0].failures.is_empty(), "{report:?}");
 }
 
 #[test]

@@ -139,7 +139,12 @@ fn keys_of_a_flood_that_come_again_do_not_take_the_permits_of_a_known_customer()
     for (units, given) in [(5, 5), (1000, 32)] {
         let state = state();
         let permit = |key| charge(key, Quota::concurrent(units, HOUR).unwrap(), 1);
-        let is_given = |key| check(&state, permit(key)) == Some(Verdict::Allow);
+        let is_given = |key: u64| {
+            if key.is_multiple_of(16) {
+                Table::await_freed_arrays();
+            }
+            check(&state, permit(key)) == Some(Verdict::Allow)
+        };
         assert!(is_given(1 << 40));
         let keys = flood(is_given) as u64;
         for _ in 0..50 {
