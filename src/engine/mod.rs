@@ -7,14 +7,14 @@
 
 pub mod time;
 
-pub mod turn;
-
 mod amend;
 
 pub mod kinds;
 pub use kinds::quota;
 
 pub mod key;
+
+pub mod turn;
 
 pub mod charge;
 

@@ -16,7 +16,7 @@
 //!    [`Problem`] that prevented a decision, and writes it in its protocol.
 //!
 //! The binary frontend does these steps itself. All others use a [`Batch`] (`batch.rs`), which does
-//! steps 2 and 3 in one call.
+//! steps 2 and 3 in one call. It can also hold the answer to a delayed request (`hold.rs`).
 //!
 //! Operators can change the policy, overrides and identities at run time (`operator_changes.rs`).
 //! They ask in rows (`rows.rs`), which are admitted (`admission.rs`) and submitted (`submit.rs`).
