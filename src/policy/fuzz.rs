@@ -156,8 +156,11 @@ impl<'a> World<'a> {
             };
             let costs: Vec<u64> = (0..costs).map(|_| self.choices.number(1 << 54)).collect();
             let request = Request { values: &values, costs: &costs };
-            self.request(handle, &request);
-            self.by_class(handle, &request, text);
+            // The service does this when it takes a request.
+            handle.with_attributes(&request, |request| {
+                self.request(handle, request);
+                self.by_class(handle, request, text);
+            });
             self.change(handle);
         }
     }
