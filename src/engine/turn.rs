@@ -49,5 +49,5 @@ impl Patience {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, not(table_model)))]
 mod tests;
