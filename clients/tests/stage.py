@@ -235,6 +235,8 @@ class App(Process):
 
     def __init__(self, stage, targets, **settings):
         super().__init__(stage, f"the application ({stage.framework})")
+        # A port that nobody keeps is closed, and the server of another scenario may get it.
+        self.targets = targets
         addresses = ",".join(str(getattr(target, "address", target)) for target in targets)
         settings = {"servers": addresses, "api": "shop", "timeout_ms": PATIENCE * 1000} | settings
         variables = {f"APP_{name.upper()}": str(value) for name, value in settings.items() if value is not None}
