@@ -155,7 +155,8 @@ SETUPS: dict[str, tuple[Any, ...]] = {
     "django-ratelimit, Django's Redis cache": (django_ratelimit, DjangoCache),
     "Django REST framework, django-redis (racy)": (rest_framework,),
     "limits, moving window": (moving_window,),
-    "pyrate-limiter, log": (pyrate, "log"),
+    # Its script counts only entries up to the caller's time, and so misses those of a caller that overtook it.
+    "pyrate-limiter, log (racy)": (pyrate, "log"),
     "pyrate-limiter, GCRA": (pyrate, "gcra"),
     **{f"throttled-py, {kind}": (throttled_py, kind)
        for kind in ("fixed_window", "sliding_window", "token_bucket", "leaking_bucket", "gcra")},
