@@ -291,7 +291,7 @@ class Stage:
             peer = Port()
             flags = ["--cluster", "shop", "--node-id", number, "--peer-listen", peer, "--data", "data"]
             nodes.append(Server(self, flags=[*flags, "--fsync", "os", "--log-max-bytes", "128MiB"]))
-            nodes[-1].name = f"node {number}"
+            nodes[-1].name, nodes[-1].peer = f"node {number}", peer
             nodes[-1].launch()
             members += ["--member", f"{number}={peer}"]
         until("the cluster is made", lambda: nodes[0].command("cluster", "init", *members), despite=AssertionError)
