@@ -12,6 +12,7 @@ use tokio::time::sleep;
 use crate::engine::decision::Verdict;
 use crate::engine::time::Nanos;
 use crate::metrics::cells::Protocol;
+use crate::policy::Handle;
 
 use super::Service;
 use super::batch::Batch;
@@ -48,7 +49,7 @@ impl Batch {
     /// Decides all items, and returns once the turn of each has come, after `longest` at the latest.
     /// `None` means as long as the HTTP port may hold an answer.
     pub async fn decide_and_hold(&mut self, longest: impl FnOnce() -> Option<Nanos>) {
-        let delays = |index| self.handle(index).is_some_and(|of| of.longest_delay().is_some());
+        let delays = |index| self.handle(index).is_some_and(Handle::delays);
         if !(0..self.len()).any(delays) {
             return self.decide().await;
         }

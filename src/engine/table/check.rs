@@ -25,6 +25,7 @@ use crate::engine::kinds::{CounterStorage, Fill, NarrowCharge};
 use crate::engine::quota::Quota;
 use crate::engine::sync::SpinWait;
 use crate::engine::time::Now;
+use crate::engine::turn::Patience;
 
 use super::shard::{KeySlot, Shard};
 use super::slot::{Payload, Slot, SlotId, Word, WordState};
@@ -69,7 +70,9 @@ impl Pinned<'_> {
     #[inline(always)]
     pub fn try_one_bucket(&self, charge: &Charge, now: Now) -> Option<Reading> {
         let Quota::Bucket(bucket) = &charge.quota else { return None };
-        if !bucket.is_narrow() || taken(charge, charge.cost) == 0 || charge.cost > bucket.burst() {
+        // Buckets that delay are left out, so that the others do not pay for copying a patience.
+        let is_plain = matches!(charge.on, ChargeOn::Allow | ChargeOn::Always);
+        if !bucket.is_narrow() || !is_plain || charge.cost == 0 || charge.cost > bucket.burst() {
             return None;
         }
         self.table.within_horizon(now).ok()?;
@@ -82,9 +85,9 @@ impl Pinned<'_> {
         let is_decided = match fits {
             true => slot.swap(Word::live(from), Word::live(Payload::narrow(value))),
             // A denial needs no swap, but the word may be of before a conversion.
-            false => !charge.on.goes_on_if_full() && slot.word() == Word::live(from),
+            false => charge.on == ChargeOn::Allow && slot.word() == Word::live(from),
         };
-        is_decided.then(|| Reading { fits, ..reading(charge, fill) })
+        is_decided.then(|| Reading { fits, patience: Patience::NONE, ..reading(charge, fill) })
     }
 
     /// The same for the other counters that exist, except permits. It is not inlined: these are

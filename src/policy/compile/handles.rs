@@ -291,6 +291,7 @@ impl Compiler<'_> {
             meters: meters.into(),
             route_index: RouteIndex::new(&flat, known.bits()),
             prepared: PreparedCharges::new(&flat, self.tiers.len()),
+            delays: flat.iter().any(|limit| limit.delay.is_some()),
             limits: flat.into(),
             when_unavailable: unavailable.unwrap_or(WhenUnavailable::Allow),
             denial_status: status.unwrap_or(429),

@@ -7,9 +7,10 @@ use crate::engine::turn::Patience;
 use super::handle::Handle;
 
 impl Handle {
-    /// The longest `delay` of its limits, if one has any. This looks at all of them.
-    pub fn longest_delay(&self) -> Option<Nanos> {
-        self.limits().iter().filter_map(|limit| limit.delay).max()
+    /// Whether one of its limits has a `delay`.
+    #[inline]
+    pub fn delays(&self) -> bool {
+        self.delays
     }
 
     /// Lets the charges of a resolved check wait for their turn, each for its limit's `delay` and at

@@ -59,6 +59,7 @@ pub struct Handle {
     pub(in crate::policy) account: Option<AccountSlots>,
     pub(in crate::policy) follows_calendar: bool,
     pub(in crate::policy) notifies: bool,
+    pub(in crate::policy) delays: bool,
     pub(in crate::policy) has_shares: bool,
     /// Whether some key has an endpoint in it.
     pub(in crate::policy) has_endpoint_keys: bool,
