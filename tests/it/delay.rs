@@ -18,6 +18,9 @@ schema = 1
 l = { per = ["user"], bucket = "1/4min", delay = "10min" }
 [api.quick.limit]
 l = { per = ["user"], bucket = "5/s burst 1", delay = "1min" }
+[api.jobs.limit]
+l = { per = ["user"], bucket = "1/4min", delay = "10min" }
+running = { per = ["user"], concurrent = 5, lease = "1h" }
 "#;
 
 const AUTHORIZE: [&str; 3] = ["x-forwarded-method: GET", "x-forwarded-uri: /", "x-user: u"];
@@ -43,6 +46,18 @@ fn authorize(daemon: &Daemon, api: &str) -> Response {
 /// The delay in whole turns of `slow`.
 fn turns(answer: &Value) -> Option<u64> {
     answer["delay_ms"].as_u64().map(|delay| delay.div_ceil(240_000))
+}
+
+/// Sends the second request to an API, and returns its connection once the answer is held.
+fn hold_second(daemon: &Daemon, api: &str) -> TcpStream {
+    let mut held = TcpStream::connect(daemon.serves("http")).unwrap();
+    let head = AUTHORIZE.join("\r\n");
+    write!(held, "GET /v1/authorize/{api} HTTP/1.1\r\nhost: x\r\n{head}\r\n\r\n").unwrap();
+    let peek = json!({"api": api, "method": "GET", "path": "/", "attributes": {"user": "u"}, "can_wait": true});
+    until("an answer is held", || {
+        turns(&http::post(daemon.admin, "/v1/peek", &peek.to_string()).json()) == Some(2)
+    });
+    held
 }
 
 #[test]
@@ -99,17 +114,29 @@ fn held_answers_are_bounded_and_denied_if_the_node_stops() {
     let directory = Directory::new("delay-bound");
     let daemon = serve(&directory, &["--http-hold", "10min", "--max-connections", "7"]);
     assert_eq!(authorize(&daemon, "slow").status, 200);
-    let mut held = TcpStream::connect(daemon.serves("http")).unwrap();
-    let head = AUTHORIZE.join("\r\n");
-    write!(held, "GET /v1/authorize/slow HTTP/1.1\r\nhost: x\r\n{head}\r\n\r\n").unwrap();
-    let peek =
-        r#"{"api":"slow","method":"GET","path":"/","attributes":{"user":"u"},"can_wait":true}"#;
-    until("an answer is held", || {
-        turns(&http::post(daemon.admin, "/v1/peek", peek).json()) == Some(2)
-    });
+    let mut held = hold_second(&daemon, "slow");
     assert_eq!(authorize(&daemon, "slow").status, 429);
     daemon.wait_for_log("holds as many answers as it may");
     daemon.terminate();
     let answer = Response::parse(&String::from_utf8_lossy(&read_to_end(&mut held))).unwrap();
     assert_eq!((answer.status, answer.header("x-toll-error")), (429, Some("SHUTTING_DOWN")));
+}
+
+#[test]
+fn a_node_that_stops_releases_the_permit_of_a_held_answer() {
+    let directory = Directory::new("delay-permit");
+    let data = directory.0.join("data");
+    let flags = ["--http-hold", "10min", "--data", data.to_str().unwrap()];
+    let free = |daemon: &Daemon| {
+        let peeked = ask(daemon, "/v1/peek", "jobs", false);
+        assert_eq!(peeked["limits"][1]["name"], "running");
+        peeked["limits"][1]["remaining"].as_u64().unwrap()
+    };
+    let daemon = serve(&directory, &flags);
+    assert_eq!(ask(&daemon, "/v1/check", "jobs", false)["decision"], "allow");
+    let _held = hold_second(&daemon, "jobs");
+    assert_eq!(free(&daemon), 3);
+    daemon.terminate();
+    assert!(daemon.wait().0.success());
+    assert_eq!(free(&serve(&directory, &flags)), 4);
 }
