@@ -61,7 +61,7 @@ local byte, char, floor = string.byte, string.char, math.floor
 local unpack = table.unpack or unpack
 
 local HELLO, PREPARE, CHECK, REPORT, ERROR = 0x0001, 0x0004, 0x0010, 0x001A, 0xFFFF
-local ANSWER, RENDERED = 0x8000, 0x0002
+local ANSWER, RENDERED, LONG_VALUES = 0x8000, 0x0002, 0x4000
 local UNKNOWN_HANDLE, STALE_HANDLE, BAD_ATTRIBUTE, TABLE_FULL = 0x010A, 0x010B, 0x010C, 0x0203
 local TOO_LARGE, UNKNOWN_OUTCOME = 0x0105, 0x0110
 -- OVERLOADED, SHUTTING_DOWN and NO_QUORUM: nothing was charged, and another node may decide.
@@ -69,7 +69,7 @@ local TRY_ANOTHER = { [0x0204] = true, [0x0205] = true, [0x0206] = true }
 local UNMATCHED, FAILED_OPEN, PERMIT = 0x0100, 0x0200, 0x0800
 local MEMORY_POSITION = "\255\255\255\255"
 local ANSWER_BYTES_MAX = 262144
-local VALUE_BYTES_MAX = 1024
+local VALUE_BYTES_MAX, PART_BYTES_MAX = 1024, 8192
 -- What is kept of each end of a longer value.
 local END_BYTES = 496
 -- The longest segment that a long path keeps: the first of these with which the path fits.
@@ -304,6 +304,13 @@ local function short_value(value)
   return value:sub(1, END_BYTES) .. checksum(value) .. value:sub(-END_BYTES)
 end
 
+-- A part of the request, such as `@cookie`, is never shortened: that could lose the cookie.
+---@param part string
+---@return string
+local function whole_part(part)
+  return #part <= PART_BYTES_MAX and part or "(unreadable value)"
+end
+
 -- The segments of a path in the server's normal form (docs/policy.md, "Routes").
 ---@param path string
 ---@return string[]
@@ -347,7 +354,7 @@ local function body_of(handle, values, cost)
   for index, slot in ipairs(handle.slots) do
     local value = values[slot]
     if value ~= nil then
-      local shorten = slot == "path" and short_path or short_value
+      local shorten = slot == "path" and short_path or slot:sub(1, 1) == "@" and whole_part or short_value
       presence = presence + 2 ^ (index - 1)
       given[#given + 1] = counted(shorten(tostring(value)))
     end
@@ -367,8 +374,9 @@ function Client:ask(socket, request, api, values, cost)
       handle, why = self:prepare(socket, api)
       if not handle then return nil, why, false, true end
     end
-    local wanted = request == CHECK and RENDERED or 0
-    local op, body, flags = self:call(socket, request, wanted, body_of(handle, values, cost))
+    local asked = body_of(handle, values, cost)
+    local wanted = (request == CHECK and RENDERED or 0) + (#asked > VALUE_BYTES_MAX and LONG_VALUES or 0)
+    local op, body, flags = self:call(socket, request, wanted, asked)
     if not op then return nil, body, false, request == CHECK end
     if op == request + ANSWER then
       return request == REPORT or read_answer(handle, flags, reader(body)), nil, true

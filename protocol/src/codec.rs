@@ -386,13 +386,24 @@ pub struct Sparse<'a>(SparseRepr<'a>);
 
 #[derive(Clone, Copy)]
 enum SparseRepr<'a> {
-    Values(&'a [Option<&'a [u8]>]),
+    Values { values: &'a [Option<&'a [u8]>], may_be_long: bool },
     Wire { presence: u64, reader: Reader<'a> },
 }
 
 impl<'a> Sparse<'a> {
     /// No values.
-    pub const EMPTY: Self = Self(SparseRepr::Values(&[]));
+    pub const EMPTY: Self = Self(SparseRepr::Values { values: &[], may_be_long: false });
+
+    /// Like [`Sparse::from`], but a request takes longer values, and then has
+    /// [`Flags::LONG_VALUES`].
+    pub fn long(values: &'a [Option<&'a [u8]>]) -> Self {
+        Self(SparseRepr::Values { values, may_be_long: true })
+    }
+
+    /// Whether values may be long. Decoded ones may, so that they can be encoded again.
+    pub(crate) fn may_be_long(&self) -> bool {
+        !matches!(self.0, SparseRepr::Values { may_be_long: false, .. })
+    }
 
     /// The values in `bytes`, if `bytes` holds exactly one for each bit of `presence` and none is
     /// longer than `max`. This is for the fast path: its only state is the position in `bytes`.
@@ -418,7 +429,7 @@ impl<'a> Sparse<'a> {
     #[inline]
     pub fn presence(&self) -> u64 {
         match self.0 {
-            SparseRepr::Values(values) => values
+            SparseRepr::Values { values, .. } => values
                 .iter()
                 .take(64)
                 .enumerate()
@@ -454,7 +465,7 @@ impl<'a> Sparse<'a> {
 
 impl<'a> From<&'a [Option<&'a [u8]>]> for Sparse<'a> {
     fn from(values: &'a [Option<&'a [u8]>]) -> Self {
-        Self(SparseRepr::Values(values))
+        Self(SparseRepr::Values { values, may_be_long: false })
     }
 }
 
@@ -488,7 +499,7 @@ impl<'a> Iterator for SparseIter<'a> {
         let index = self.left.trailing_zeros() as usize;
         self.left &= self.left - 1;
         let value = match &mut self.repr {
-            SparseRepr::Values(values) => (*values.get(index)?)?,
+            SparseRepr::Values { values, .. } => (*values.get(index)?)?,
             SparseRepr::Wire { reader, .. } => reader.try_bytes16(usize::MAX)?,
         };
         Some((index, value))
@@ -523,6 +534,11 @@ impl<'b> Writer<'b> {
     pub fn bare(out: &'b mut Vec<u8>) -> Self {
         let start = out.len();
         Self { out, start, error: None }
+    }
+
+    /// Adds flags to the header with which the message began.
+    pub(crate) fn add_flags(&mut self, flags: Flags) {
+        flags.set_in(self.out.get_mut(self.start..).unwrap_or_default());
     }
 
     /// Appends a byte.

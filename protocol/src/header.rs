@@ -167,6 +167,9 @@ impl Flags {
     /// Request: the client can wait, so an allowed CHECK or PEEK may have a
     /// [delay](crate::response::Terse::delay_nanos). Servers that do not know this flag ignore it.
     pub const CAN_WAIT: Self = Self(1 << 13);
+    /// Request: a value may have [`LONG_VALUE_BYTES_MAX`](crate::limits::LONG_VALUE_BYTES_MAX) bytes.
+    /// Servers that do not know this flag refuse such a value.
+    pub const LONG_VALUES: Self = Self(1 << 14);
     /// Answer: no limit applied to the request.
     pub const UNMATCHED: Self = Self(1 << 8);
     /// Answer: the server could not decide, and `when_unavailable` allowed the request.

@@ -48,6 +48,8 @@ pub const PROTOCOL_ERRORS_MAX: usize = 16;
 pub const SLOTS_MAX: usize = 32;
 /// Bytes of one slot's value.
 pub const VALUE_BYTES_MAX: usize = 1_024;
+/// Bytes of one slot's value in a request with [`LONG_VALUES`](crate::Flags::LONG_VALUES).
+pub const LONG_VALUE_BYTES_MAX: usize = 8_192;
 /// Limits in one check with inline limits.
 pub const INLINE_LIMITS_MAX: usize = 16;
 /// Bytes of an inline limit's key.
@@ -115,7 +117,7 @@ const _: () = {
             <= ANSWER_BYTES_MAX
     );
     // The largest single check, by handle or inline, fits in a frame, also as the only item of a
-    // batch.
+    // batch, and with long values for the four parts of an HTTP request.
     assert!(
         HEADER_BYTES
             + 4
@@ -123,6 +125,7 @@ const _: () = {
             + 32
             + METERS_MAX * 8
             + SLOTS_MAX * (2 + VALUE_BYTES_MAX)
+            + 4 * (LONG_VALUE_BYTES_MAX - VALUE_BYTES_MAX)
             <= FRAME_BYTES_MAX
     );
     assert!(

@@ -385,6 +385,34 @@ proptest! {
         }
     }
 
+    /// A value of more than 1,024 bytes needs `Sparse::long` and the flag, and ends at 8,192 bytes.
+    #[test]
+    fn long_values_need_their_flag(length in prop_oneof![1_020..1_030usize, 8_188..8_198usize], op in 0..3) {
+        let value = vec![7; length];
+        let values = [Some(&b"short"[..]), None, Some(&value[..])];
+        let (handle, layout, id, reply, limit) = (1, 2, None, Reply::Wanted, None);
+        let request = |values| match op {
+            0 => Request::Report(Report { handle, layout, id, reply, costs: List::EMPTY, values }),
+            1 => Request::Set(Set { handle, layout, used: 0, limit, id, reply, values }),
+            _ => Request::Adjust(Adjust { handle, layout, units: 1, charged_at: None, limit, id, reply, values }),
+        };
+        let encode = |request: Request<'_>| {
+            let mut out = vec![];
+            request.encode(Envelope::Call(1), &mut out).ok().map(|()| out)
+        };
+        let (usual, long) = (request(Sparse::from(&values[..])), request(Sparse::long(&values)));
+        prop_assert_eq!(encode(usual).is_some(), length <= 1_024);
+        prop_assert_eq!(encode(long).is_some(), length <= 8_192);
+        if let Some(bytes) = encode(long) {
+            let message = next_frame(&bytes, FRAME_BYTES_MAX).unwrap().unwrap().0.message();
+            prop_assert_eq!(message.flags, Flags::LONG_VALUES.only_if(length > 1_024));
+            prop_assert_eq!(Request::decode(&message).unwrap(), long);
+            prop_assert_eq!(encode(Request::decode(&message).unwrap()), Some(bytes.clone()));
+            let unmarked = tollkeeper_protocol::Message { flags: Flags::default(), ..message };
+            prop_assert_eq!(Request::decode(&unmarked).is_ok(), length <= 1_024);
+        }
+    }
+
     /// A frame with NO_REPLY gets no answer, if its op allows the flag. In a batch item, the flag
     /// is an error.
     #[test]

@@ -278,14 +278,15 @@ def the_policy_takes_attributes_from_parts_of_the_request(stage):
     ask("/user").refused(400)
     equal(server.used("user", {"user": "ann"}), 1)
 
-    # A part may have 1,024 bytes. A longer one matters only where a limit reads it.
-    longest = b"sid=s1; x=".ljust(1024, b"\xe9")
+    # A part may have 8,192 bytes. A longer one matters only where a limit reads it.
+    longest = b"sid=s1; x=".ljust(8192, b"\xe9")
     ask("/session", ("Cookie", longest)).passed(6)
     ask("/session", ("Cookie", longest + b"x")).refused(400)
     app.ask("GET /session", {"session": "s1"}, headers={"Cookie": longest + b"x"}).passed(5)
-    ask(f"/key?key=a&x={'x' * 1024}").refused(400)
-    ask("/user", ("Authorization", bearer("x" * 1024))).refused(400)
-    ask(f"/site?{'x' * 1025}", ("Cookie", longest + b"x"), ("Authorization", bearer("x" * 1024))).passed(6)
+    ask(f"/key?x={'x' * 3000}&key=c").passed(8)
+    ask("/user", ("Authorization", bearer("x" * 3000))).passed(8)
+    ask("/user", ("Authorization", bearer("x" * 6200))).refused(400)
+    ask("/site", ("Cookie", longest + b"x")).passed(6)
 
-    ask("/login?key=a", ("Cookie", "sid=s1"), ann, ("X-Status", "401")).passed(9, 401)
+    ask("/login?key=a", ("Cookie", longest), ann, ("X-Status", "401")).passed(9, 401)
     server.until_used(1, "login", {"key": "a", "session": "s1", "site": "shop.example", "user": "ann"})

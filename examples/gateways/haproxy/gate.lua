@@ -15,14 +15,9 @@ core.register_task(function()
   while not client:warm("media") do core.msleep(1000) end
 end)
 
--- The client would shorten a long value, and could lose a parameter or a cookie in it.
-local function whole(value)
-  return value and #value > 1024 and "(unreadable value)" or value
-end
-
 -- All lines of a header. HAProxy counts them from 0.
 local function joined(lines)
-  return lines and whole(table.concat(lines, ",", 0, #lines))
+  return lines and table.concat(lines, ",", 0, #lines)
 end
 
 core.register_action("toll_check", { "http-req" }, function(txn, api)
@@ -34,7 +29,7 @@ core.register_action("toll_check", { "http-req" }, function(txn, api)
     team = txn:get_var("txn.team"),
     ip = txn.f:src(),
     -- For policies that take attributes from these. Then remove such an attribute above.
-    ["@query"] = whole((txn.f:pathq() or ""):match("%?(.*)")),
+    ["@query"] = (txn.f:pathq() or ""):match("%?(.*)"),
     ["@host"] = joined(headers.host),
     ["@cookie"] = joined(headers.cookie),
     ["@authorization"] = joined(headers.authorization),

@@ -11,7 +11,7 @@ use super::connection::Grants;
 use super::error::ClientError;
 use crate::codec::{List, Sparse};
 use crate::header::Flags;
-use crate::limits::COST_MAX;
+use crate::limits::{COST_MAX, LONG_VALUE_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::request::{
     BatchRequest, Check, CheckInline, Form, InlineLimit, Intent, Request, RequestId,
 };
@@ -80,6 +80,13 @@ pub struct SlotDescription {
     pub usage: SlotUse,
     /// Without this value, the server may refuse the request.
     pub required: bool,
+}
+
+impl SlotDescription {
+    /// The most bytes of its value. The parts of an HTTP request, such as `@cookie`, may be long.
+    pub fn bytes_max(&self) -> usize {
+        if self.name.starts_with('@') { LONG_VALUE_BYTES_MAX } else { VALUE_BYTES_MAX }
+    }
 }
 
 /// A limit of a handle.
@@ -152,6 +159,15 @@ impl Description {
     /// The index of the slot with this name.
     pub fn slot(&self, name: &str) -> Option<usize> {
         self.slots.iter().position(|slot| slot.name == name)
+    }
+
+    /// Values in the order of the slots, such that encoding refuses one that is too long for its slot.
+    pub(super) fn sparse<'a>(&self, values: &'a [Option<&'a [u8]>]) -> Sparse<'a> {
+        let mut each = self.slots.iter().zip(values);
+        match each.all(|(slot, value)| value.is_none_or(|it| it.len() <= slot.bytes_max())) {
+            true => Sparse::long(values),
+            false => Sparse::from(values),
+        }
     }
 
     /// The index of the meter with this name.
@@ -366,7 +382,7 @@ impl CheckArgs {
                 .deadline
                 .map(|after| u64::try_from(after.as_nanos()).unwrap_or(u64::MAX)),
             costs: List::from(costs),
-            values: Sparse::from(values),
+            values: description.sparse(values),
         }
     }
 }

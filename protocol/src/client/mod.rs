@@ -416,7 +416,7 @@ impl Client {
         let values = args.values_for(written_for, description)?;
         let costs = args.costs_for(description);
         let Description { handle, layout, .. } = *description;
-        let (reply, values) = (Reply::Wanted, values[..].into());
+        let (reply, values) = (Reply::Wanted, description.sparse(&values));
         let request = match change {
             Change::Set(used) => {
                 Request::Set(Set { handle, layout, used, limit, id, reply, values })

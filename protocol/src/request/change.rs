@@ -6,14 +6,14 @@ use crate::codec::{Element, List, Reader, Sparse, Writer};
 use crate::error::{DecodeError, EncodeError};
 use crate::framing::Message;
 use crate::header::{Envelope, Flags, Op};
-use crate::limits::{COST_MAX, FRAME_BYTES_MAX, VALUE_BYTES_MAX, WINDOW_NANOS_MAX};
+use crate::limits::{COST_MAX, FRAME_BYTES_MAX, WINDOW_NANOS_MAX};
 use crate::permit::PermitId;
 use crate::status::Code;
 
 use super::check::Check;
 use super::fields::{
     Form, Intent, NO_LIMIT, Reply, RequestId, change_flags, index_or_none, open, read_cost,
-    read_lease, write_lease, write_presence,
+    read_lease, read_values, write_lease, write_presence, write_values,
 };
 use super::inline::{InlineLimit, InlineQuota};
 
@@ -45,7 +45,7 @@ impl<'a> Set<'a> {
         let used = read_cost(&mut reader, "used")?;
         let limit = index_or_none(reader.u16("limit")?);
         let id = RequestId::read(&mut reader, message.flags)?;
-        let values = reader.sparse(u64::from(presence), "value", VALUE_BYTES_MAX)?;
+        let values = read_values(&mut reader, presence, message.flags)?;
         reader.finish()?;
         let reply = Reply::from_flags(message.flags);
         Ok(Self { handle, layout, used, limit, id, reply, values })
@@ -65,7 +65,7 @@ impl<'a> Set<'a> {
         writer.u64(self.used);
         writer.u16(self.limit.unwrap_or(NO_LIMIT));
         RequestId::write(self.id, &mut writer);
-        self.values.write(&mut writer, "value", VALUE_BYTES_MAX);
+        write_values(&mut writer, &self.values);
         writer.finish(FRAME_BYTES_MAX)
     }
 }
@@ -146,7 +146,7 @@ impl<'a> Adjust<'a> {
         let limit = index_or_none(reader.u16("limit")?);
         let id = RequestId::read(&mut reader, message.flags)?;
         let charged_at = read_charged_at(&mut reader, message.flags)?;
-        let values = reader.sparse(u64::from(presence), "value", VALUE_BYTES_MAX)?;
+        let values = read_values(&mut reader, presence, message.flags)?;
         reader.finish()?;
         let reply = Reply::from_flags(message.flags);
         Ok(Self { handle, layout, units, charged_at, limit, id, reply, values })
@@ -169,7 +169,7 @@ impl<'a> Adjust<'a> {
         if let Some(nanos) = self.charged_at {
             writer.u64(nanos);
         }
-        self.values.write(&mut writer, "value", VALUE_BYTES_MAX);
+        write_values(&mut writer, &self.values);
         writer.finish(FRAME_BYTES_MAX)
     }
 }

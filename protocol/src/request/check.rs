@@ -9,7 +9,8 @@ use crate::header::{Envelope, Flags, Op};
 use crate::limits::{COST_MAX, FRAME_BYTES_MAX, METERS_MAX, VALUE_BYTES_MAX};
 
 use super::fields::{
-    Form, Intent, RequestId, open, options, read_costs, read_deadline, write_presence,
+    Form, Intent, RequestId, open, options, read_costs, read_deadline, read_values, write_presence,
+    write_values,
 };
 
 /// CHECK or PEEK by handle.
@@ -100,7 +101,7 @@ impl<'a> Check<'a> {
         let deadline_nanos = read_deadline(&mut reader, flags)?;
         let id = RequestId::read(&mut reader, flags)?;
         let costs = if costs == 0 { List::EMPTY } else { read_costs(&mut reader, costs, "cost")? };
-        let values = reader.sparse(u64::from(presence), "value", VALUE_BYTES_MAX)?;
+        let values = read_values(&mut reader, presence, flags)?;
         reader.finish()?;
         let (form, tied) = (Form::from_flags(flags), flags.contains(Flags::TIED));
         let no_forward = flags.contains(Flags::NO_FORWARD);
@@ -169,7 +170,7 @@ impl<'a> Check<'a> {
             writer.check("cost", cost, COST_MAX);
             writer.u64(cost);
         }
-        self.values.write(&mut writer, "value", VALUE_BYTES_MAX);
+        write_values(&mut writer, &self.values);
         writer.finish(FRAME_BYTES_MAX)
     }
 }

@@ -4,7 +4,9 @@ use crate::codec::{List, Reader, Sparse, Writer};
 use crate::error::DecodeError;
 use crate::framing::Message;
 use crate::header::{Envelope, Flags};
-use crate::limits::{COST_MAX, METERS_MAX, SLOTS_MAX, WINDOW_NANOS_MIN};
+use crate::limits::{
+    COST_MAX, LONG_VALUE_BYTES_MAX, METERS_MAX, SLOTS_MAX, VALUE_BYTES_MAX, WINDOW_NANOS_MIN,
+};
 use crate::status::Code;
 
 /// The limit index that means all limits that apply (in SET and ADJUST) or no limit (in an answer).
@@ -162,6 +164,27 @@ pub(crate) fn read_cost(reader: &mut Reader<'_>, field: &'static str) -> Result<
         return Err(at.out_of_range(Code::BadCost, field, cost, 0, COST_MAX));
     }
     Ok(cost)
+}
+
+#[inline]
+pub(super) fn read_values<'a>(
+    reader: &mut Reader<'a>,
+    presence: u32,
+    flags: Flags,
+) -> Result<Sparse<'a>, DecodeError> {
+    reader.sparse(u64::from(presence), "value", value_bytes_max(flags))
+}
+
+pub(super) fn write_values(writer: &mut Writer<'_>, values: &Sparse<'_>) {
+    let is_long = values.may_be_long() && values.iter().any(|(_, it)| it.len() > VALUE_BYTES_MAX);
+    let flags = Flags::LONG_VALUES.only_if(is_long);
+    writer.add_flags(flags);
+    values.write(writer, "value", value_bytes_max(flags));
+}
+
+#[inline]
+fn value_bytes_max(flags: Flags) -> usize {
+    if flags.contains(Flags::LONG_VALUES) { LONG_VALUE_BYTES_MAX } else { VALUE_BYTES_MAX }
 }
 
 pub(super) fn write_presence(writer: &mut Writer<'_>, values: &Sparse<'_>) {

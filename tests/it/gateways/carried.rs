@@ -62,7 +62,7 @@ fn try_out(gateway: &Gateway) {
     is_refused("/claim", &[&ann.replace("Bearer ", "")]);
     is_refused("/claim", &[&bearer(r#"{"sub":"fresh","sub":"ann"}"#)]);
     let long = bearer(&format!(r#"{{"pad":"{}","sub":"ann"}}"#, "x".repeat(4000)));
-    expect(&[400, 429], "/claim", &[&long]);
+    is_limited("/claim", &[&long]);
     // The scripts of the other gateways name the team themselves.
     if [CADDY, ENVOY, NGINX, TRAEFIK].iter().any(|known| known.folder == gateway.folder) {
         is_limited("/claim", &[&ann, "x-team: fresh"]);
@@ -78,8 +78,8 @@ fn try_out(gateway: &Gateway) {
     for query in ["api_key=a&api_key=k2", "api_key=k2&api%5fkey=b", "api_key[]=k2", "API_KEY=k2"] {
         is_refused(&format!("/query?{query}"), &[]);
     }
-    let long = format!("{0}&api_key=k2&{0}", "x".repeat(2000));
-    for query in ["x=1;api_key=k2", "api_key=k2;x=1", &long] {
+    is_limited(&format!("/query?{0}&api_key=k2&{0}", "x".repeat(1000)), &[]);
+    for query in ["x=1;api_key=k2", "api_key=k2;x=1"] {
         expect(&[400, 429], &format!("/query?{query}"), &[]);
     }
     passes("/other?api_key=a&api_key=b", &[]);
@@ -88,6 +88,9 @@ fn try_out(gateway: &Gateway) {
     passes("/cookie", &["cookie: a=1", "cookie: sid=s2"]);
     is_limited("/cookie", &["cookie: a=1; sid=\"%731\""]);
     is_limited("/cookie", &["cookie: a=1", "cookie: sid=s1", "cookie: b=2"]);
+    let long = format!("cookie: a={0}; sid=s3; b={0}", "x".repeat(2000));
+    passes("/cookie", &[&long]);
+    is_limited("/cookie", &["cookie: sid=s3"]);
     expect(&[400, 429], "/cookie", &["cookie: sid=s1", "cookie: x1"]);
     is_refused("/cookie", &["cookie: sid=a; sid=s1"]);
     is_refused("/cookie", &["cookie: sid=b", "cookie: sid=s1"]);

@@ -7,7 +7,7 @@ use http::request::Parts;
 use http::{HeaderValue, Uri};
 
 use crate::client::handle::Fallback;
-use crate::limits::VALUE_BYTES_MAX;
+use crate::limits::LONG_VALUE_BYTES_MAX;
 
 /// Stands for a part that is too long. The server refuses the request only if a limit needs it.
 const UNREADABLE: &str = "(unreadable value)";
@@ -44,7 +44,7 @@ impl Fallback for RequestParts {
             "@authorization" => self.authorization.as_ref()?.as_bytes(),
             _ => return None,
         };
-        let part = if part.len() > VALUE_BYTES_MAX { UNREADABLE.as_bytes() } else { part };
+        let part = if part.len() > LONG_VALUE_BYTES_MAX { UNREADABLE.as_bytes() } else { part };
         (!part.is_empty()).then_some(part)
     }
 }

@@ -12,7 +12,7 @@ use super::Builder;
 use super::builder::{BoxError, Named};
 use super::parts::RequestParts;
 use crate::client::{CheckArgs, Description};
-use crate::limits::{COST_MAX, VALUE_BYTES_MAX};
+use crate::limits::COST_MAX;
 use crate::request::Form;
 
 /// The attributes and costs of a request.
@@ -61,9 +61,9 @@ impl Facts {
             else {
                 continue;
             };
-            let bytes = value.len();
-            if bytes > VALUE_BYTES_MAX {
-                return Some(format!("`{name}` may have {VALUE_BYTES_MAX} bytes, but has {bytes}"));
+            let (bytes, most) = (value.len(), slot.bytes_max());
+            if bytes > most {
+                return Some(format!("`{name}` may have {most} bytes, but has {bytes}"));
             }
         }
         description.meters.iter().find_map(|meter| {
