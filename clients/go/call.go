@@ -162,14 +162,20 @@ func (k *call) exchange(request frame, late func(frame)) (frame, error) {
 
 // awaitLate waits for an answer that the call no longer needs. Only a request in flight has one.
 func (k *call) awaitLate(e *exchange, late func(frame)) {
-	select {
-	case <-e.done:
-	case <-time.After(time.Until(k.endsAt)):
-		k.leaveIfSilent()
-		<-e.done
-	}
-	if late != nil && e.err == nil && e.answer.failure(e.request.op) == nil {
-		late(e.answer)
+	for {
+		select {
+		case <-e.done:
+			if late != nil && e.err == nil && e.answer.failure(e.request.op) == nil {
+				late(e.answer)
+			}
+			return
+		case <-time.After(time.Until(k.endsAt)):
+			k.leaveIfSilent()
+			// A node that answered others in this try may have gone silent since. If its connection is
+			// full, no later request gets far enough to notice.
+			k.startedAt = time.Now()
+			k.endsAt = k.startedAt.Add(k.client.config.Timeout / 3)
+		}
 	}
 }
 

@@ -175,3 +175,15 @@ func TestWarningsAreCountedAndStayOnOneLine(t *testing.T) {
 	w.decided()
 	equal(t, []int{log.count("count=5"), log.count("decisions are back"), log.count("\n")}, []int{1, 1, 2})
 }
+
+// Calls that give up early must not stay at a node that went silent with its connection full.
+func TestAFullConnectionThatGoesSilentIsLeft(t *testing.T) {
+	m := newMock(t)
+	c, _ := newClient(t, m)
+	connection := c.nodes[0].connection(c.life, &c.config)
+	c.config.Timeout = 30 * time.Millisecond
+	// This try began before the node's last answer, as all do that waited in the queue.
+	k := call{client: c, connection: connection}
+	go k.awaitLate(connection.send(renewFrame(permitID)), nil)
+	until(func() bool { _, _, err := connection.state(); return err != nil })
+}
