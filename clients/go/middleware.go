@@ -35,8 +35,8 @@ func (c *Client) Middleware(next http.Handler) http.Handler {
 		if d.Delay == 0 {
 			c.freePlace()
 		}
-		maps.Copy(w.Header(), d.Header)
 		if !d.Allowed {
+			maps.Copy(w.Header(), d.Header)
 			if d.Header["Content-Type"] == nil {
 				w.Header()["Content-Type"] = nil // This keeps net/http from guessing one.
 			}

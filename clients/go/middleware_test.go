@@ -73,6 +73,17 @@ func TestResponses(t *testing.T) {
 	}
 }
 
+func TestAHeaderThatTheApplicationAddsIsNotDoubled(t *testing.T) {
+	m := newMock(t)
+	client, _ := newClient(t, m)
+	go func() { m.answer(<-m.requests, "answer_permit_full") }()
+	w := httptest.NewRecorder()
+	client.Middleware(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Add("X-RateLimit-Limit", "own")
+	})).ServeHTTP(w, httptest.NewRequest("GET", "/", nil))
+	equal(t, w.Header().Values("X-RateLimit-Limit"), []string{"own"})
+}
+
 func TestACallerWhoHasLeftIsStillChecked(t *testing.T) {
 	m := newMock(t)
 	client, _ := newClient(t, m)

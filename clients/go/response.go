@@ -14,7 +14,6 @@ type response struct {
 	request  *http.Request
 	header   http.Header // the policy's headers
 	onStatus func(int)   // may be nil
-	informed bool        // whether a 1xx has been sent
 	begun    bool
 }
 
@@ -24,12 +23,11 @@ func (w *response) begin(status int) {
 		return
 	}
 	w.begun = true
-	if w.informed {
-		// httputil.ReverseProxy clears the headers after it has passed on a 1xx.
-		for name, values := range w.header {
-			if _, ok := w.Header()[name]; !ok {
-				w.Header()[name] = values
-			}
+	// The policy's headers come last: httputil.ReverseProxy adds to those that it finds, and clears
+	// them after a 1xx.
+	for name, values := range w.header {
+		if _, ok := w.Header()[name]; !ok {
+			w.Header()[name] = values
 		}
 	}
 	if w.onStatus != nil {
@@ -38,9 +36,7 @@ func (w *response) begin(status int) {
 }
 
 func (w *response) WriteHeader(status int) {
-	if status < http.StatusOK && status != http.StatusSwitchingProtocols {
-		w.informed = true
-	} else {
+	if status >= http.StatusOK || status == http.StatusSwitchingProtocols {
 		w.begin(status)
 	}
 	w.ResponseWriter.WriteHeader(status)
