@@ -70,13 +70,15 @@ export class Gate<Request> {
   async admit(request: Request, exchange: Exchange | undefined): Promise<Pass | Refusal> {
     // Node forgets the address when the caller leaves, unless somebody has asked for it before.
     const socket = exchange?.request.socket;
-    const hasLostAddress = socket?.remoteAddress === undefined && socket?.destroyed === true;
+    const address = socket?.remoteAddress;
+    // After a reset the socket still looks open. Unlike a Unix socket, it has a local address.
+    const hasLostAddress = !address && Boolean(socket?.destroyed === true || socket?.localAddress);
     let attributes = this.attributes?.(request);
     if (isPromise(attributes)) attributes = await attributes;
     let costs = this.costs?.(request);
     if (isPromise(costs)) costs = await costs;
 
-    let method: unknown, path: unknown;
+    let method: unknown, path: unknown, ip: unknown;
     // A report has the parts that the check had, whatever the application does to the request.
     let parts: Map<Part, unknown> | undefined;
     const lookup: Lookup = (name) => {
@@ -91,7 +93,8 @@ export class Gate<Request> {
       }
       if (name !== "ip") return undefined;
       if (hasLostAddress) throw new TollkeeperError("invalid", "a caller left without an address");
-      return this.defaults.ip(request);
+      // A stream of HTTP/2 forgets the address when it closes, whoever has asked for it.
+      return (ip ??= this.defaults.ip(request) ?? address);
     };
 
     let verdict: Verdict | undefined;

@@ -12,7 +12,7 @@ const WITHOUT_BODY = [204, 205, 304];
 
 export type Options<E extends Env = Env> = MiddlewareOptions<Context<E>>;
 
-/** What `@hono/node-server` gives as `c.env`. */
+/** What `@hono/node-server` gives as `c.env`. An upgrade to a WebSocket has no `outgoing`. */
 interface Bindings {
   incoming?: IncomingMessage;
   outgoing?: ServerResponse;
@@ -25,7 +25,7 @@ export function tollkeeper<E extends Env = Env>(options: Options<E>): Middleware
     method: (c) => c.req.method,
     // Hono has decoded `%5C`, and the server would take a backslash for the end of a segment.
     path: (c) => c.req.path.replaceAll("\\", "%5C"),
-    ip: (c) => exchangeOf(c.env)?.request.socket.remoteAddress,
+    ip: (c) => bindingsOf(c.env).incoming?.socket.remoteAddress,
     "@query": (c) => queryOf(c.req.url),
     "@cookie": (c) => c.req.header("cookie"),
     "@host": (c) => c.req.url.split("/", 3)[2],
@@ -56,9 +56,13 @@ export function tollkeeper<E extends Env = Env>(options: Options<E>): Middleware
   };
 }
 
-function exchangeOf(env: unknown): Exchange | undefined {
+function bindingsOf(env: unknown): Bindings {
   const bindings = env as Bindings | undefined;
-  const { incoming, outgoing } = bindings?.server ?? bindings ?? {};
+  return bindings?.server ?? bindings ?? {};
+}
+
+function exchangeOf(env: unknown): Exchange | undefined {
+  const { incoming, outgoing } = bindingsOf(env);
   return incoming && outgoing && { request: incoming, response: outgoing };
 }
 

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";
+import { connect as connectHttp2 } from "node:http2";
 import { connect } from "node:net";
 import { test } from "node:test";
 import { setImmediate as turn } from "node:timers/promises";
@@ -20,6 +21,15 @@ import { clientOf, mock, until, vector } from "./mock.mjs";
 
 /** The path of a CHECK whose method is GET. */
 const pathOf = (check) => check.toString("utf8", 72, 72 + check.readUInt16LE(70));
+
+/** The answer to PREPARE of a policy that counts reports, and reads `name` as its last slot. */
+function reading(name) {
+  const [before, after] = vector("prepare_answer").toString("latin1").split("\x0arequest_id");
+  const frame = Buffer.from(before + String.fromCharCode(name.length) + name + after, "latin1");
+  frame.writeUInt32LE(frame.length);
+  frame[21] = 1;
+  return () => frame;
+}
 
 async function listen(t, app) {
   const server = app.listen(0, "127.0.0.1");
@@ -103,6 +113,40 @@ test("fastify can check after it has read the body", async (t) => {
   assert.equal((await app.inject({ method: "POST", url: "/", body: { team: "red" } })).body, "ok");
   assert.ok(server.seen.check[0].includes("red"));
   await until(() => server.seen.release.length === 1);
+});
+
+test("a caller whose address is lost in a reset does not pass without one", async (t) => {
+  const client = clientOf(t, await mock(t, { prepare: reading("ip") }));
+  const reset = ({ socket }, response, next) => {
+    Object.defineProperty(socket, "remoteAddress", { value: undefined });
+    next();
+  };
+  const { get } = await listen(t, express5().use(reset, forExpress({ client })));
+  assert.equal((await get("/")).status, 400);
+});
+
+test("a report has the address after a stream of HTTP/2 has closed", async (t) => {
+  const server = await mock(t, { prepare: reading("ip") });
+  const app = fastify({ http2: true }).register(forFastify, { client: clientOf(t, server) });
+  app.get("/", async ({ raw }) => {
+    await once(raw.stream.destroy(), "close");
+    return "late";
+  });
+  const caller = connectHttp2(await app.listen({ host: "127.0.0.1", port: 0 }));
+  t.after(() => {
+    caller.destroy();
+    return app.close();
+  });
+  caller.request().on("error", () => {});
+  await until(() => server.seen.report.length === 1);
+  assert.ok(server.seen.report[0].includes("127.0.0.1"));
+});
+
+test("hono sends the address of an upgrade to a WebSocket", async (t) => {
+  const server = await mock(t, { prepare: reading("ip") });
+  const app = new Hono().use(forHono({ client: clientOf(t, server) }));
+  await app.request("/", {}, { incoming: { socket: { remoteAddress: "192.0.2.1" } } });
+  assert.ok(server.seen.check[0].includes("192.0.2.1"));
 });
 
 test("hono works without a server of Node, and keeps an escaped backslash", async (t) => {
