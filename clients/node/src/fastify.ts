@@ -3,10 +3,24 @@
 import type { FastifyPluginCallback, FastifyReply, FastifyRequest } from "fastify";
 
 import { Gate, type MiddlewareOptions } from "./gate";
-import { authorizationOf, queryOf } from "./parts";
+import { authorizationOf } from "./parts";
 import { demand } from "./settings";
 
 const HOOKS = ["onRequest", "preValidation", "preHandler"] as const;
+
+/**
+ * The path of a request's target, and what Fastify takes for its query. Other targets get 400,
+ * because some versions route `*a` and `http://host?/a` to `/a`.
+ */
+const TARGET = /^(\*$|(?:\w+:\/\/[^/?#]*)?\/[^?#]*)(?:.(.*))?/s;
+const TARGET_WITH_SEMICOLON = /^(\*$|(?:\w+:\/\/[^/?#]*)?\/[^?#;]*)(?:.(.*))?/s;
+const UNUSABLE = Symbol("unusable");
+
+/** Old versions have no such setting, and always let `;` begin the query. */
+interface Routing {
+  useSemicolonDelimiter?: boolean;
+  routerOptions?: Routing;
+}
 
 export type Options = MiddlewareOptions<FastifyRequest> & {
   /** When to check. The default is `onRequest`. The later hooks can read the body. */
@@ -19,14 +33,17 @@ export type Options = MiddlewareOptions<FastifyRequest> & {
  */
 export const tollkeeper: FastifyPluginCallback<Options> = (app, options, registered) => {
   const { hook = "onRequest", ...rest } = options;
+  const { useSemicolonDelimiter = true, routerOptions } = app.initialConfig as Routing;
+  const hasSemicolon = useSemicolonDelimiter || routerOptions?.useSemicolonDelimiter === true;
+  const target = hasSemicolon ? TARGET_WITH_SEMICOLON : TARGET;
   let gate: Gate<FastifyRequest>;
   try {
     demand(HOOKS.includes(hook), `hook must be one of ${HOOKS.join(", ")}`);
     gate = new Gate(rest, {
       method: (request) => request.method,
-      path: ({ url }) => url.split(/[?#]/, 1)[0],
+      path: ({ url }) => target.exec(url)?.[1] ?? UNUSABLE,
       ip: (request) => request.ip,
-      "@query": (request) => queryOf(request.url),
+      "@query": ({ url }) => target.exec(url)?.[2],
       "@cookie": (request) => request.headers.cookie,
       "@host": (request) => request.hostname,
       "@authorization": (request) => authorizationOf(request.raw),

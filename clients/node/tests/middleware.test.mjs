@@ -149,6 +149,24 @@ test("hono sends the address of an upgrade to a WebSocket", async (t) => {
   assert.ok(server.seen.check[0].includes("192.0.2.1"));
 });
 
+test("fastify sends the path and the query that its router reads", async (t) => {
+  const server = await mock(t, { prepare: reading("@query") });
+  const client = clientOf(t, server);
+  const sent = async (target, useSemicolonDelimiter = false) => {
+    const app = fastify({ routerOptions: { useSemicolonDelimiter }, rewriteUrl: () => target });
+    app.addHook("onRequest", async ({ raw }) => void (raw.url = raw.url.replace("/odd/", "")));
+    const { statusCode } = await app.register(forFastify, { client }).inject("/");
+    if (statusCode === 400) return 400;
+    const check = server.seen.check.at(-1);
+    return [pathOf(check), check.toString("utf8", 74 + pathOf(check).length)];
+  };
+  assert.deepEqual(await sent("/a;b?c"), ["/a;b", "c"]);
+  assert.deepEqual(await sent("/a#k=1&?k=2"), ["/a", "k=1&?k=2"]);
+  assert.deepEqual(await sent("/a;k=1/&?k=2", true), ["/a", "k=1/&?k=2"]);
+  assert.deepEqual(await sent("/odd/http://h;x/a", true), ["http://h;x/a", ""]);
+  assert.deepEqual([await sent("/odd/*a"), await sent("/odd/http://h?/a")], [400, 400]);
+});
+
 test("hono works without a server of Node, and keeps an escaped backslash", async (t) => {
   const frames = [vector("answer_permit"), vector("answer_rendered")];
   const server = await mock(t, { check: () => frames.shift() });
