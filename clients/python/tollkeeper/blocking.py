@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from .client import AsyncClient, AsyncReservation
+from .greenlets import hide_loop
 from .requests import Amounts, Attributes
 
 P = ParamSpec("P")
@@ -120,6 +121,7 @@ class LoopThread:
             self._thread.join()
 
     def _serve(self) -> None:
+        hide_loop()
         self.loop.run_until_complete(self._stopping)
         self.loop.run_until_complete(self.client.close())
         if rest := asyncio.all_tasks(self.loop):

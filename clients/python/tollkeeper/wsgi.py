@@ -28,6 +28,7 @@ from .gate import (
     given_costs,
     merge,
 )
+from .greenlets import system_poll
 from .incoming import HTTPRequest, wsgi_bytes
 from .requests import Amounts, Attributes
 
@@ -211,7 +212,7 @@ def _watcher(environ: Environ) -> Callable[[], bool] | None:
     def has_left() -> bool:
         if (descriptor := socket.fileno()) < 0:
             return True
-        poll = select.poll()
+        poll = system_poll()
         poll.register(descriptor, hang_up)
         return bool(poll.poll(0))
 
