@@ -4,10 +4,11 @@ import asyncio
 import logging
 import struct
 import sys
+import time
 import unittest
 from unittest.mock import patch
 
-from tollkeeper import AsyncClient, Code, Refused, Unavailable, requests
+from tollkeeper import Answer, AsyncClient, Code, Refused, Unavailable, requests
 from tollkeeper.connection import Connection
 from tollkeeper.requests import CHECK, HELLO, RELEASE, SESSION
 
@@ -175,6 +176,27 @@ class Client(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(self.lines[-1], "tollkeeper: decisions are back, after 51 requests without one")
         self.assertLess(len(self.lines), 10)
         self.assertNotIn("\n", "".join(self.lines))
+
+    async def test_a_stalled_event_loop_is_not_an_outage(self):
+        async def stays_up(overdue):
+            """The client's clock stands still, apart from one jump beyond the deadline of a check."""
+            self.mock.script, self.held = {}, []
+            client = await self.connected(fail_fast=True)
+            self.mock.script = {CHECK: self.hold, SESSION: lambda *_: None}
+            with patch("tollkeeper.client.time") as clock:
+                clock.monotonic.return_value = time.monotonic() + 1
+                check = asyncio.create_task(client.check("media", IMAGE))
+                await until(lambda: self.held)
+                clock.monotonic.return_value += PATIENCE + overdue
+                self.held[0](error(Code.DEADLINE_EXCEEDED))
+                with self.assertRaises(Unavailable):
+                    await check
+            del self.mock.script[CHECK]
+            (answer,) = await asyncio.gather(client.check("media", IMAGE), return_exceptions=True)
+            return isinstance(answer, Answer)
+
+        self.assertTrue(await stays_up(overdue=1))
+        self.assertFalse(await stays_up(overdue=0.01))
 
     async def test_a_full_table_concerns_one_request(self):
         client = await self.connected(fail_fast=True)
