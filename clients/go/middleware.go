@@ -69,7 +69,7 @@ func (c *Client) Middleware(next http.Handler) http.Handler {
 }
 
 func (c *Client) describe(r *http.Request) (Attributes, Costs, error) {
-	attributes := Attributes{"method": strings.ToUpper(r.Method), "path": wholePath(r)}
+	attributes := Attributes{"method": strings.ToUpper(r.Method), "path": sendablePath(wholePath(r))}
 	if host, _, err := net.SplitHostPort(r.RemoteAddr); err == nil {
 		attributes["ip"] = host
 	} else if r.RemoteAddr != "" {

@@ -2,6 +2,7 @@ package tollkeeper
 
 import (
 	"net/http"
+	"regexp"
 	"strings"
 )
 
@@ -22,11 +23,29 @@ func addParts(attributes Attributes, r *http.Request, h *handle) {
 		case "@authorization":
 			part = strings.Join(r.Header["Authorization"], ",")
 		}
-		if len(part) > valueBytesMax {
+		if len(part) > partBytesMax {
 			part = unreadable
 		}
 		if part != "" && attributes[name] == "" {
 			attributes[name] = part
 		}
 	}
+}
+
+var (
+	dotSegment    = regexp.MustCompile(`(?i)/(\.|%2e){1,2}(/|$)`)
+	lostSemicolon = regexp.MustCompile(`(?i)(/(?:\.|%2e){0,2});`)
+)
+
+// hasDotSegment finds a segment that the server takes for a step, and a router may take for a parameter.
+func hasDotSegment(path string) bool {
+	return strings.ContainsAny(path, ".%") && dotSegment.MatchString(path)
+}
+
+// sendablePath escapes each ; that would make the server remove a segment.
+func sendablePath(path string) string {
+	if !strings.Contains(path, ";") {
+		return path
+	}
+	return lostSemicolon.ReplaceAllString(path, "${1}%3B")
 }

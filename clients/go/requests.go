@@ -35,6 +35,7 @@ const (
 	flagRequestID   = 0x0008
 	flagMayForgetID = 0x1000
 	flagCanWait     = 0x2000
+	flagLongValues  = 0x4000
 	flagFailedOpen  = 0x0200
 	flagPermit      = 0x0800
 	flagReservation = 0x1000
@@ -44,6 +45,7 @@ const (
 	nameBytesMax   = 64
 	tokenBytesMax  = 2048
 	valueBytesMax  = 1024
+	partBytesMax   = 8192
 	slotsMax       = 32
 	metersMax      = 16
 	costMax        = 1 << 53
@@ -101,6 +103,9 @@ func (q *question) frame(h *handle) (frame, error) {
 	}
 	if q.request != nil {
 		addParts(q.attributes, q.request, h)
+		if path := q.attributes["path"]; hasDotSegment(path) && slices.Contains(h.slots, "path") {
+			w.err = fmt.Errorf("%w: a segment of the path is only dots", ErrBadRequest)
+		}
 	}
 	var presence uint32
 	for slot, name := range h.slots {
@@ -117,12 +122,16 @@ func (q *question) frame(h *handle) (frame, error) {
 		w.b = le.AppendUint64(le.AppendUint64(w.b, q.session), q.sequence)
 	}
 	w.amounts(meters, q.Costs, nil)
+	flags := q.flags
 	for _, name := range h.slots {
 		if value, ok := q.attributes[name]; ok {
 			w.value(name, value)
+			if len(value) > valueBytesMax {
+				flags |= flagLongValues
+			}
 		}
 	}
-	return frame{q.op, q.flags, w.b}, w.err
+	return frame{q.op, flags, w.b}, w.err
 }
 
 func renewFrame(permit [16]byte) frame {
@@ -191,9 +200,12 @@ func (w *writer) amounts(meters []string, first, second Costs) {
 }
 
 func (w *writer) value(name, value string) {
-	size := len(value)
-	if size > valueBytesMax {
-		w.err = fmt.Errorf("%w: %s may have %d bytes, but has %d", ErrBadRequest, name, valueBytesMax, size)
+	size, most := len(value), valueBytesMax
+	if strings.HasPrefix(name, "@") {
+		most = partBytesMax
+	}
+	if size > most {
+		w.err = fmt.Errorf("%w: %s may have %d bytes, but has %d", ErrBadRequest, name, most, size)
 		return
 	}
 	w.b = appendBytes(w.b, value)

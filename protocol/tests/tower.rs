@@ -311,22 +311,6 @@ async fn axum_gives_the_whole_path_and_the_address() {
     mock.expect("check 1 method=GET path=/a/b ip=192.0.2.1").await;
 }
 
-#[cfg(feature = "axum")]
-#[tokio::test]
-async fn dots_that_axum_takes_for_a_parameter_get_400() {
-    let mut mock = Mock::start(false).await;
-    let limiter = mock.builder().build().unwrap();
-    until(|| limiter.description().is_some()).await;
-    let edit = axum::routing::get(|| async {});
-    let mut router = axum::Router::<()>::new().route("/a/{id}/edit", edit).layer(limiter);
-    let mut call = |path| router.call(HttpRequest::get(path).body(String::new()).unwrap());
-    for path in ["/a/../edit", "/a/.%2E/edit", "/a/./edit"] {
-        assert_eq!(call(path).await.unwrap().status(), 400, "{path}");
-    }
-    tokio::spawn(call("/b/../a"));
-    mock.expect("check 1 method=GET path=/b/../a").await;
-}
-
 #[tokio::test]
 async fn what_the_server_would_refuse_or_misread_is_never_sent() {
     let mut mock = Mock::start(false).await;
@@ -336,7 +320,7 @@ async fn what_the_server_would_refuse_or_misread_is_never_sent() {
     };
     let limiter = mock.builder().try_costs(costs).build().unwrap();
     until(|| limiter.description().is_some()).await;
-    for path in [&format!("/{}", "a".repeat(1_024)), "/dear"] {
+    for path in [&format!("/{}", "a".repeat(1_024)), "/dear", "/a/../b", "/a/.%2E", "/./b"] {
         assert!(text(get(&limiter, path)).await.starts_with(r#"400 {"x-static": "1""#), "{path}");
     }
     assert!(text(get(&limiter, "/fail")).await.starts_with("500"));

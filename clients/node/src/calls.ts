@@ -215,6 +215,7 @@ export class Calls {
     }
     if (call.session) flags |= Flag.requestId;
     if (call.hasDeadline) flags |= Flag.deadline;
+    if (values.isLong) flags |= Flag.longValues;
     const stamp = {
       flags,
       deadlineMs: Math.max(0, call.startedAt + this.settings.timeoutMs - call.sentAt),

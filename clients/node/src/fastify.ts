@@ -2,6 +2,7 @@
 
 import type { FastifyPluginCallback, FastifyReply, FastifyRequest } from "fastify";
 
+import { TollkeeperError } from "./errors";
 import { Gate, type MiddlewareOptions } from "./gate";
 import { authorizationOf } from "./parts";
 import { demand } from "./settings";
@@ -14,7 +15,6 @@ const HOOKS = ["onRequest", "preValidation", "preHandler"] as const;
  */
 const TARGET = /^(\*$|(?:\w+:\/\/[^/?#]*)?\/[^?#]*)(?:.(.*))?/s;
 const TARGET_WITH_SEMICOLON = /^(\*$|(?:\w+:\/\/[^/?#]*)?\/[^?#;]*)(?:.(.*))?/s;
-const UNUSABLE = Symbol("unusable");
 
 /** Old versions have no such setting, and always let `;` begin the query. */
 interface Routing {
@@ -41,7 +41,8 @@ export const tollkeeper: FastifyPluginCallback<Options> = (app, options, registe
     demand(HOOKS.includes(hook), `hook must be one of ${HOOKS.join(", ")}`);
     gate = new Gate(rest, {
       method: (request) => request.method,
-      path: ({ url }) => target.exec(url)?.[1] ?? UNUSABLE,
+      path: ({ url }) =>
+        target.exec(url)?.[1] ?? new TollkeeperError("invalid", "the request has no path"),
       ip: (request) => request.ip,
       "@query": ({ url }) => target.exec(url)?.[2],
       "@cookie": (request) => request.headers.cookie,

@@ -10,7 +10,7 @@ import { Delays, TIMER_MS_MAX } from "./delays";
 import { messageOf, TollkeeperError } from "./errors";
 import { type Exchange, onEnd, onStatus } from "./exchange";
 import { Permit } from "./leases";
-import { isPart, type Part, sendablePart } from "./parts";
+import { hasDotSegment, isPart, type Part, sendablePart, sendablePath } from "./parts";
 import { type ClientOptions, demand } from "./settings";
 import { type Amounts, type Attributes, type Lookup, own } from "./values";
 import { Flag, Op } from "./wire";
@@ -83,9 +83,13 @@ export class Gate<Request> {
     let parts: Map<Part, unknown> | undefined;
     const lookup: Lookup = (name) => {
       const value = own(attributes, name);
+      if (name === "path") {
+        path ??= value ?? sendablePath(this.defaults.path(request));
+        if (!hasDotSegment(path)) return path;
+        return new TollkeeperError("invalid", "the path has a segment . or ..");
+      }
       if (value != null) return value;
       if (name === "method") return (method ??= this.defaults.method(request));
-      if (name === "path") return (path ??= this.defaults.path(request));
       if (isPart(name)) {
         parts ??= new Map();
         if (!parts.has(name)) parts.set(name, sendablePart(this.defaults[name](request)));

@@ -23,8 +23,7 @@ interface Bindings {
 export function tollkeeper<E extends Env = Env>(options: Options<E>): MiddlewareHandler<E> {
   const gate = new Gate(options, {
     method: (c) => c.req.method,
-    // Hono has decoded `%5C`, and the server would take a backslash for the end of a segment.
-    path: (c) => c.req.path.replaceAll("\\", "%5C"),
+    path: (c) => c.req.path,
     ip: (c) => bindingsOf(c.env).incoming?.socket.remoteAddress,
     "@query": (c) => queryOf(c.req.url),
     "@cookie": (c) => c.req.header("cookie"),

@@ -2,7 +2,7 @@
 
 import type { IncomingMessage } from "node:http";
 
-const PART_BYTES_MAX = 1024;
+export const PART_BYTES_MAX = 8192;
 /** The server refuses a request with this only if a limit needs the part. */
 const UNREADABLE = "(unreadable value)";
 
@@ -16,6 +16,17 @@ export function isPart(name: string): name is Part {
 export function sendablePart(text: string | undefined): string | Uint8Array | undefined {
   if (!text) return undefined;
   return text.length > PART_BYTES_MAX ? UNREADABLE : Buffer.from(text, "latin1");
+}
+
+/** Escapes what is text to a router, but would make the server split or remove a segment. */
+export function sendablePath(path: unknown): unknown {
+  if (typeof path !== "string") return path;
+  return path.replaceAll("\\", "%5C").replace(/(\/(?:\.|%2e){0,2});/gi, "$1%3B");
+}
+
+/** The server takes such a segment for a step, while a router may take it for a parameter. */
+export function hasDotSegment(path: unknown): boolean {
+  return typeof path === "string" && /\/(?:\.|%2e){1,2}(?:\/|$)/i.test(path);
 }
 
 export function queryOf(url: string): string | undefined {

@@ -9,6 +9,8 @@ export interface Values {
   presence: number;
   attributes: (string | Uint8Array)[];
   costs: number[];
+  /** Whether the request needs the flag LONG_VALUES. */
+  isLong: boolean;
 }
 
 /** The fields that the flags DEADLINE and REQUEST_ID announce. */

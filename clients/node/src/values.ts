@@ -3,6 +3,7 @@
 
 import type { Handle, Maxima } from "./answers";
 import { TollkeeperError } from "./errors";
+import { isPart, PART_BYTES_MAX } from "./parts";
 import type { Values } from "./requests";
 
 const COST_MAX = 2 ** 53;
@@ -34,13 +35,16 @@ export function bind(handle: Handle, maxima: Maxima, lookup: Lookup, given?: Amo
   const attributes: (string | Uint8Array)[] = [];
   let presence = 0;
   let bit = 1;
+  let isLong = false;
   let frameBytes = FIXED_BYTES_MAX;
   for (const name of handle.slots) {
     const value = attribute(name, lookup(name));
     if (value !== undefined) {
       const bytes = Buffer.byteLength(value);
       frameBytes += 2 + bytes;
-      if (bytes > maxima.valueBytes || frameBytes > maxima.frameBytes) {
+      const bytesMax = isPart(name) ? PART_BYTES_MAX : maxima.valueBytes;
+      isLong ||= bytes > maxima.valueBytes;
+      if (bytes > bytesMax || frameBytes > maxima.frameBytes) {
         throw invalid(`the attribute ${name} is too long: it has ${bytes} bytes`);
       }
       attributes.push(value);
@@ -49,7 +53,7 @@ export function bind(handle: Handle, maxima: Maxima, lookup: Lookup, given?: Amo
     bit *= 2;
   }
   const costs = handle.meters.map((name) => amount(given, name) ?? (name === "requests" ? 1 : 0));
-  return { handle, presence, attributes, costs };
+  return { handle, presence, attributes, costs, isLong };
 }
 
 export function amount(amounts: Amounts | undefined, meter: string): number | undefined {
@@ -74,6 +78,7 @@ function attribute(name: string, given: unknown): string | Uint8Array | undefine
   if (value == null) return undefined;
   if (typeof value === "boolean" || typeof value === "bigint") return String(value);
   if (typeof value === "number" && Number.isFinite(value)) return String(value);
+  if (value instanceof TollkeeperError) throw value;
   throw invalid(`the attribute ${name} is not one text, number or boolean`);
 }
 

@@ -31,6 +31,7 @@ export const Flag = {
   requestId: 0x0008,
   mayForgetId: 0x1000,
   canWait: 0x2000,
+  longValues: 0x4000,
   failedOpen: 0x0200,
   permit: 0x0800,
   reservation: 0x1000,

@@ -162,6 +162,7 @@ def serve_wsgi(app, listener, announce):
         def load_config(self):
             options = {"bind": f"fd://{listener.detach()}", "threads": 80, "loglevel": "warning", "keepalive": 600}
             options |= {"control_socket_disable": True, "post_worker_init": lambda _: announce()}
+            options |= {"limit_request_field_size": 16384}
             for name, value in options.items():
                 self.cfg.set(name, value)
 

@@ -32,7 +32,7 @@ from .answers import (
 )
 from .client import AsyncClient, Unavailable
 from .connection import certificates
-from .incoming import add_parts
+from .incoming import add_parts, check_path
 from .log import UNDECIDED, Log
 from .requests import CAN_WAIT, Amounts, Attributes, Request
 
@@ -179,6 +179,7 @@ class Gate:
 
         def request(handle: Handle) -> Request[Verdict]:
             add_parts(attributes, scope, handle.attributes)
+            check_path(attributes, handle.attributes)
             head, tail = requests.check_body(handle, attributes, costs)
             return Request(requests.CHECK, lambda reader: Verdict.read(reader, handle), head, tail, flags)
 
@@ -209,6 +210,7 @@ class Gate:
     def _without_decision(self, error: Unavailable, attributes: Attributes, costs: Amounts) -> Verdict:
         if handle := self._handles.get(self.api):
             try:
+                check_path(attributes, handle.attributes)
                 requests.check_body(handle, attributes, costs)
             except (ValueError, TypeError) as wrong:
                 return self._bad_request(wrong)

@@ -1,10 +1,10 @@
 """A request to the application, as the functions for attributes and costs see it."""
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import Container, Iterable, Iterator, Mapping, MutableMapping
 from typing import Any
 
-from .requests import VALUE_BYTES_MAX
+from .requests import PART_BYTES_MAX
 
 # The slots for the parts of a request from which a policy takes attributes.
 _PARTS = frozenset(("@query", "@cookie", "@host", "@authorization"))
@@ -14,6 +14,7 @@ _UNREADABLE = b"(unreadable value)"
 _SPECIAL = re.compile(rb"[%?#;\\]")
 # A `;` that the server may cut at, because what stands before it stays a segment.
 _PARAMETERS = re.compile(rb"(/(?!\.{0,2}%3B)[^/]*?)%3B")
+_DOT_SEGMENT = re.compile(rb"/(\.|%2[eE]){1,2}(/|\Z)")
 
 
 class Headers(Mapping[str, str]):
@@ -63,7 +64,14 @@ def add_parts(attributes: dict[str, Any], scope: Mapping[str, Any], slots: Itera
     """Adds the parts of a request that have a slot, unless they are there."""
     for slot in _PARTS.intersection(slots):
         if slot not in attributes and (part := _part(scope, slot[1:])):
-            attributes[slot] = part if len(part) <= VALUE_BYTES_MAX else _UNREADABLE
+            attributes[slot] = part if len(part) <= PART_BYTES_MAX else _UNREADABLE
+
+
+def check_path(attributes: Mapping[str, Any], slots: Container[str]) -> None:
+    """Raises `ValueError` for a segment that the server takes for a step, and a router for a parameter."""
+    path = attributes.get("path") if "path" in slots else None
+    if isinstance(path, str | bytes) and _DOT_SEGMENT.search(path.encode() if isinstance(path, str) else path):
+        raise ValueError("`path` has a segment `.` or `..`")
 
 
 def _part(scope: Mapping[str, Any], name: str) -> bytes:

@@ -17,6 +17,8 @@ DEADLINE, REQUEST_ID, CHARGED_AT, MAY_FORGET_ID, CAN_WAIT = 0x0004, 0x0008, 0x01
 
 HEADER = struct.Struct("<IHHQ")
 VALUE_BYTES_MAX = 1024
+# The parts of an HTTP request, such as `@cookie`, may be longer. They need this flag then.
+PART_BYTES_MAX, LONG_VALUES = 8192, 0x4000
 
 Attributes = Mapping[str, str | bytes | int | float | None]
 Amounts = Mapping[str, int]
@@ -50,6 +52,8 @@ class Request(Generic[T]):
             flags, body = flags | DEADLINE, body + _pack("Q", _nanos(deadline))
         if once:
             flags, body = flags | REQUEST_ID, body + _pack("QQ", *once)
+        if len(self.tail) > VALUE_BYTES_MAX:
+            flags |= LONG_VALUES
         body += self.tail
         return HEADER.pack(HEADER.size + len(body), self.op, flags, call_id) + body
 
@@ -185,8 +189,8 @@ def _subject(handle: Handle, attributes: Attributes) -> tuple[bytes, bytes]:
         if (value := attributes.get(name)) is not None:
             data = _value(value)
             # The server would close the connection, which other requests share.
-            if len(data) > VALUE_BYTES_MAX:
-                raise ValueError(f"`{name}` may have {VALUE_BYTES_MAX} bytes, but has {len(data)}")
+            if len(data) > (most := PART_BYTES_MAX if name.startswith("@") else VALUE_BYTES_MAX):
+                raise ValueError(f"`{name}` may have {most} bytes, but has {len(data)}")
             presence, values = presence | 1 << bit, values + _counted(data)
     return _pack("IIQ", handle.number, presence, handle.layout), values
 

@@ -65,6 +65,12 @@ def no_spelling_of_a_path_gets_around_its_limit(stage):
     plain = ["/items/1/edit", "/items/1/edit?a=/b", "/items/1/edit?" + "q" * 2000, "/items/1/%65dit", "/caf%C3%A9"]
     # If the middleware sent these decoded, the server would cut or split them.
     plain += [f"/items/{name}/edit" for name in ("a%3Fb", "a%23b", "%3Bb", "a%5Cb", "%252e%252e", "%C3%A9", "a%20b")]
+    plain += [f"/items/{name}/edit" for name in (";b", "..;b", "%2E;b", "...", ".a")]
+    if stage.framework != "hono":
+        # Hono reads the target as a browser does, and routes by the result.
+        plain.append("/items/a\\b/edit")
+        for name in (".", "..", "%2e%2E", ".%2e"):
+            app.ask(f"POST /items/{name}/edit", new_user()).refused(400)
     if LANGUAGE[stage.framework] == "python":
         # ASGI and WSGI route by the decoded path.
         plain.append("/items%2F1/edit")

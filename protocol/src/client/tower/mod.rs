@@ -32,8 +32,8 @@
 //! If the policy takes attributes from them, the layer also sends the query, the cookies, the header
 //! `Host` and the headers `Authorization`, as `@query`, `@cookie`, `@host` and `@authorization`.
 //!
-//! Tollkeeper reads the segments `.` and `..` as steps. If axum has taken one for a parameter of a
-//! route, and the policy reads `path`, the request gets a 400, because it could leave its limit.
+//! Tollkeeper reads the segments `.` and `..` as steps. A router may take them for parameters, and
+//! the request would then leave its limit. So it gets a 400 if the policy reads `path`.
 //!
 //! # If the caller leaves, or the service fails
 //!

@@ -20,17 +20,11 @@ pub(super) struct Facts {
     attributes: Named<Vec<u8>>,
     costs: Named<u64>,
     parts: Arc<RequestParts>,
-    /// Whether the router has taken a segment `.` or `..` of the layer's own `path` for a parameter.
-    /// The server reads it as a step, so the request could leave its limit.
-    is_path_ambiguous: bool,
 }
 
 impl Facts {
     pub(super) fn of(request: &Parts, settings: &Builder) -> Result<Self, BoxError> {
         let mut attributes = (settings.attributes)(request)?;
-        let is_path_ambiguous = has_route(request)
-            && path(request).split('/').any(|segment| matches!(dots(segment), Some(1 | 2)))
-            && !attributes.iter().any(|(name, _)| name == "path");
         let own = [
             ("method", Some(request.method.as_str().to_ascii_uppercase())),
             ("path", Some(with_same_segments(path(request)))),
@@ -42,25 +36,20 @@ impl Facts {
             }
         }
         let costs = (settings.costs)(request)?;
-        Ok(Self {
-            attributes,
-            costs,
-            parts: Arc::new(RequestParts::of(request)),
-            is_path_ambiguous,
-        })
+        Ok(Self { attributes, costs, parts: Arc::new(RequestParts::of(request)) })
     }
 
     /// Why these facts cannot be used. The server must not see values that are too long, because
     /// after some of them it closes the connection, which all requests share.
     pub(super) fn fault(&self, description: &Description) -> Option<String> {
-        if self.is_path_ambiguous && description.slot("path").is_some() {
-            return Some("`path` has a segment `.` or `..`".into());
-        }
         for slot in &description.slots {
             let Some((name, value)) = self.attributes.iter().rfind(|(name, _)| *name == slot.name)
             else {
                 continue;
             };
+            if name == "path" && has_dot_segment(&String::from_utf8_lossy(value)) {
+                return Some("`path` has a segment `.` or `..`".into());
+            }
             let (bytes, most) = (value.len(), slot.bytes_max());
             if bytes > most {
                 return Some(format!("`{name}` may have {most} bytes, but has {bytes}"));
@@ -89,24 +78,17 @@ fn path(request: &Parts) -> &str {
     request.uri.path()
 }
 
-/// Whether the router has chosen a route by the path, other than one for all paths.
-#[cfg(feature = "axum")]
-fn has_route(request: &Parts) -> bool {
-    let route = request.extensions.get::<axum::extract::MatchedPath>();
-    route.is_some_and(|route| !route.as_str().starts_with("/{*"))
-}
-
-#[cfg(not(feature = "axum"))]
-fn has_route(_: &Parts) -> bool {
-    false
-}
-
 fn address(request: &Parts) -> Option<SocketAddr> {
     #[cfg(feature = "axum")]
     if let Some(info) = request.extensions.get::<axum::extract::ConnectInfo<SocketAddr>>() {
         return Some(info.0);
     }
     request.extensions.get().copied()
+}
+
+/// The server takes such a segment for a step, while a router may take it for a parameter.
+fn has_dot_segment(path: &str) -> bool {
+    path.split('/').any(|segment| matches!(dots(segment), Some(1 | 2)))
 }
 
 /// How many dots a text has, plain or escaped, if it has nothing else.
