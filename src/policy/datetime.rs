@@ -128,6 +128,23 @@ impl Anchor {
         }
     }
 
+    /// One text for all anchors that give a period the same windows. It is empty for the default.
+    /// Keys of counters contain it, so it must never change.
+    pub(super) fn spelling(self, period: Period) -> String {
+        let plain = match (self, period) {
+            (Self::Minute(hour, 0), _) => Self::Hour(hour),
+            (Self::Date(_, day), Period::Month) => Self::Day(day),
+            (Self::Date(month, day), Period::Quarter) => Self::Date((month + 2) % 3 + 1, day),
+            _ => self,
+        };
+        match plain {
+            _ if plain == Self::default_of(period) => String::new(),
+            Self::Hour(number) | Self::Weekday(number) | Self::Day(number) => number.to_string(),
+            Self::Minute(hour, minute) => format!("{hour}:{minute:02}"),
+            Self::Date(month, day) => format!("{month:02}-{day:02}"),
+        }
+    }
+
     /// Reads `april`, `april 6`, `6 april`, `04-06`, or `2024-04-06`, whose year does not count.
     fn date(text: &str) -> Option<Self> {
         /// A year that has every date.

@@ -97,7 +97,9 @@ impl<'a> Compiler<'a> {
             return;
         }
         let windows = limit_windows(text, &quotas, kinds);
-        let anchor = self.anchor(text, &windows);
+        let periods: Vec<Period> =
+            windows.iter().filter_map(|window| period_of(window.kind)).collect();
+        let anchor = self.anchor(text, &periods);
         let answer = text.answer.map(|(answer, _)| answer).or(self.text.answer).unwrap_or_default();
         let may_share =
             answer == AnswerFrom::Memory && text.charge == ChargeOn::Allow && text.delay.is_none();
@@ -122,7 +124,7 @@ impl<'a> Compiler<'a> {
                 mode: text.mode,
                 keys_max: text.keys_max,
             });
-            let identity = window_identity(text, window.kind);
+            let identity = window_identity(text, window.kind, &periods);
             let fixed = ["policy", api, name, &identity, text.kind.name()];
             let names = text.per.iter().map(|name| name.value.as_str());
             let per_text = names.clone().collect::<Vec<_>>().join(" ");
@@ -444,11 +446,9 @@ impl<'a> Compiler<'a> {
     }
 
     /// The limit's anchor, if it is valid for one of the windows.
-    fn anchor(&mut self, text: &LimitText, windows: &[LimitWindow]) -> Option<Box<str>> {
+    fn anchor(&mut self, text: &LimitText, periods: &[Period]) -> Option<Box<str>> {
         let anchor = text.anchor.as_ref()?;
         let value = anchor.value.as_str();
-        let periods: Vec<Period> =
-            windows.iter().filter_map(|window| period_of(window.kind)).collect();
         if let Some(name) = value.strip_prefix(OF_ATTRIBUTE) {
             // One date suits months, quarters and years.
             if periods.len() > 1
@@ -607,7 +607,7 @@ fn limit_windows(
 /// The quota is not part of it: a new quota keeps the usage. Length, alignment, zone and anchor
 /// are. The name and the order of windows are not, so a limit may get a second window and keep the
 /// first.
-pub(super) fn window_identity(text: &LimitText, kind: WindowKind) -> String {
+fn window_identity(text: &LimitText, kind: WindowKind, periods: &[Period]) -> String {
     match kind {
         WindowKind::None => String::new(),
         WindowKind::Length(length) if text.kind == Kind::Fixed => {
@@ -619,10 +619,32 @@ pub(super) fn window_identity(text: &LimitText, kind: WindowKind) -> String {
         }
         WindowKind::Length(length) => format!("{} ns", length.get()),
         WindowKind::Period(_) => {
-            let period = period_of(kind).map_or("", period_name);
+            let Some(period) = period_of(kind) else { return String::new() };
             let zone = text.tz.as_ref().map_or(ZONE_DEFAULT, |tz| &tz.value);
             let anchor = text.anchor.as_ref().map_or("", |anchor| &anchor.value);
-            format!("{period} {zone} {anchor}").trim_end().to_owned()
+            let anchor = anchor_identity(anchor, period, periods);
+            format!("{} {zone} {anchor}", period_name(period)).trim_end().to_owned()
         }
     }
+}
+
+/// The anchor in the identity of the window of `period`, in a limit with the windows of `periods`.
+///
+/// Stored counters of days, weeks and months have a number, a weekday or an attribute as it was
+/// written, even if it does not suit their period. So these stay, and a time or a date becomes the
+/// number that means the same, if there is one.
+fn anchor_identity(text: &str, period: Period, periods: &[Period]) -> String {
+    let is_time_or_date = |of: &Period| {
+        matches!(Anchor::parse(*of, text), Some(Anchor::Minute(..) | Anchor::Date(..)))
+    };
+    if text.starts_with(OF_ATTRIBUTE) || !(period.is_long() || periods.iter().any(is_time_or_date))
+    {
+        return text.to_owned();
+    }
+    let spelled = |of: &Period| Some(Anchor::parse(*of, text)?.spelling(*of));
+    let means_the_same = |number: &String| {
+        !period.is_long() && number.parse::<u8>().is_ok() && Anchor::parse(period, number).is_none()
+    };
+    let of_others = || periods.iter().filter_map(spelled).find(means_the_same);
+    spelled(&period).or_else(of_others).unwrap_or_default()
 }

@@ -79,3 +79,45 @@ fn a_number_is_no_anchor_of_a_year() {
         ["`4` does not say in which month a quarter or year begins"]
     );
 }
+
+/// What identifies the counters of each window, without the zone.
+fn identities(quota: &str, anchor: &str) -> String {
+    let policy = compile_text(&text(&format!("calendar = '{quota}', anchor = '{anchor}'")));
+    let limits = policy.handle_of("a", None).unwrap().limits().iter();
+    limits.map(|of| of.window_identity.replace(" UTC", "")).collect::<Vec<_>>().join(", ")
+}
+
+#[test]
+fn anchors_that_earlier_releases_accept_identify_counters_as_written() {
+    for (quota, anchor, expected) in [
+        ("1/month", "1", "month 1"),
+        ("1/month", "05", "month 05"),
+        ("1/day, 2/week", "0", "day 0, week 0"),
+        ("1/day, 2/month", "28", "day 28, month 28"),
+        ("1/week, 2/month", "Monday", "week Monday, month Monday"),
+        ("1/month, 2/year", "attr.a", "month attr.a, year attr.a"),
+    ] {
+        assert_eq!(identities(quota, anchor), expected);
+    }
+}
+
+#[test]
+fn the_spelling_of_a_time_or_date_does_not_identify_counters() {
+    for (quota, anchors, expected) in [
+        ("1/month, 2/year", "april 15|15 Apr|04-15|2024-04-15", "month 15, year 04-15"),
+        ("1/month, 2/quarter, 3/year", "april|4-1", "month, quarter, year 04-01"),
+        ("1/quarter", "march 6|december 6", "quarter 03-06"),
+        ("1/day, 2/week", "13|13:00", "day 13, week 13"),
+        ("1/day, 2/week", "9:05|09:05", "day 9:05, week"),
+        ("1/day, 2/month", "28|may 28", "day 28, month 28"),
+        // The number alone would move both windows.
+        ("1/day, 2/month", "13:00", "day 13, month"),
+        ("1/day, 2/month", "may 13", "day, month 13"),
+        ("1/day, 2/year", "may 28", "day, year 05-28"),
+        ("1/day, 2/year", "13|13:00", "day 13, year"),
+    ] {
+        for anchor in anchors.split('|') {
+            assert_eq!(identities(quota, anchor), expected, "{anchor}");
+        }
+    }
+}
