@@ -183,6 +183,7 @@ fn values_of(
     let mut all: Vec<Vec<Vec<u8>>> = vec![Vec::new()];
     for (part, name) in limit.per.iter().zip(names) {
         let given = key.iter().find(|(known, _)| is_called(name, known)).map(|(_, value)| *value);
+        let attribute = name.split_once('/').map_or(name, |(attribute, _)| attribute);
         let values: Vec<Vec<u8>> = match (part, given) {
             (KeyPart::Address { bits, .. }, Some(value)) => {
                 let address = address::parse(value);
@@ -194,7 +195,8 @@ fn values_of(
             }
             (KeyPart::Entry(entries), given) => {
                 let mut all = entries.all();
-                if let Some(value) = given {
+                let normal = given.map(|value| handle.normal_value(attribute, value));
+                if let Some(value) = normal.as_deref() {
                     // Only names, so that an override never moves to another entry with the policy.
                     if !all.contains(&value) {
                         let (value, all) = (lossy_text(value), lossy_text(&all.join(&b", "[..])));
@@ -209,7 +211,17 @@ fn values_of(
             (KeyPart::Endpoint, Some(value)) => vec![endpoint_of(handle, value)],
             (KeyPart::Method, Some(value)) => vec![handle.normal_method(value).to_vec()],
             (KeyPart::Path, Some(value)) => vec![normalize(value, &mut Vec::new()).to_vec()],
-            (_, Some(value)) => vec![handle.normal_value(name, value).into_owned()],
+            (_, Some(value)) => {
+                let normal = handle.normal_value(name, value).into_owned();
+                // Only hosts can lack a normal form.
+                if handle.declaration(name).is_some_and(|declared| !declared.is_normal(&normal)) {
+                    return Err(format!(
+                        "`{name}` is a host, such as `shop.example`, and no request has the host `{}`",
+                        lossy_text(value)
+                    ));
+                }
+                vec![normal]
+            }
             (KeyPart::Set(sets), None) => sets.iter().map(|(_, name)| name.to_vec()).collect(),
             (_, None) => {
                 return Err(format!("limit `{}` is per {by}, and `{name}` is missing", limit.name));
@@ -485,6 +497,36 @@ plan = { per = ["account"], except = "/login", fixed.tier = { free = "5/min, 50/
             let of = |path: &str| numbers(&charges(&policy, &context, path, &[]));
             assert_eq!((of("/things/9"), of("/things")), ("l.=3".into(), "l.=9".into()));
         }
+    }
+
+    #[test]
+    fn an_override_of_an_entry_holds_in_the_normal_form_of_its_attribute() {
+        for declaration in ["ignore_case = true", "host = true"] {
+            let policy = compile_text(&format!(
+                "schema = 1\n[api.a]\nattribute.m = {{ {declaration} }}\n\
+                 limit.l = {{ per = ['m/entry'], bucket.attr.m = {{ 'GPT-*' = '9/s', '*' = '5/s' }} }}"
+            ));
+            let mut overrides = Overrides::default();
+            overrides.add(&policy, &for_key("l", &[("m", b"GPT-*")], "3/s")).unwrap();
+            let context = Context { overrides: Some(&overrides), ..Context::default() };
+            let of = |model| numbers(&charges(&policy, &context, "/", &[("m", model)]));
+            assert_eq!([of("gpt-4"), of("other")], ["l.=3", "l.=5"]);
+        }
+    }
+
+    #[test]
+    fn an_override_for_a_host_needs_a_host() {
+        let policy = compile_text(
+            "schema = 1\n[api.a]\nattribute.site.host = true\nlimit.l = { per = ['site'], bucket = '9/s' }",
+        );
+        let add = |host: &str| {
+            Overrides::default().add(&policy, &for_key("l", &[("site", host.as_bytes())], "3/s"))
+        };
+        assert_eq!(add("B.example:443"), Ok(1));
+        assert_eq!(
+            add("https://b.example").unwrap_err(),
+            "`site` is a host, such as `shop.example`, and no request has the host `https://b.example`"
+        );
     }
 
     #[test]

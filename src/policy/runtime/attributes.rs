@@ -35,10 +35,14 @@ impl Handle {
         self.declared.get(slot)?.as_ref()
     }
 
+    /// What the policy declares for the attribute with this name.
+    pub(in crate::policy) fn declaration(&self, attribute: &str) -> Option<&AttributeText> {
+        self.declared_in(self.slot(attribute)?)
+    }
+
     /// A value of an attribute in the normal form that the policy declares.
     pub fn normal_value<'v>(&self, attribute: &str, value: &'v [u8]) -> Cow<'v, [u8]> {
-        let declared = self.slot(attribute).and_then(|slot| self.declared_in(slot));
-        declared.map_or(value.into(), |declared| declared.normal(value).into())
+        self.declaration(attribute).map_or(value.into(), |declared| declared.normal(value).into())
     }
 
     /// Appends the value that limits see in a slot, and returns whether there is one. Cookies and

@@ -41,10 +41,11 @@ impl AttributeText {
         true
     }
 
-    /// A value that somebody names, in normal form. It stays as it is if it has none.
+    /// A value that somebody names, in normal form. What is not a host, such as the key `API.*` of a
+    /// table, is only put into lower case.
     pub(crate) fn normal(&self, value: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
-        self.normalize(value, &mut out).map_or_else(|_| value.to_vec(), |()| out)
+        self.normalize(value, &mut out).map_or_else(|_| value.to_ascii_lowercase(), |()| out)
     }
 
     /// Whether a request can have this value.
