@@ -230,3 +230,18 @@ fn quotes_are_text_in_a_test_that_does_not_need_them() {
     assert_eq!(report.failed(), 0, "{}", render_report(&report));
     assert!(policy.language() < 5);
 }
+
+#[test]
+fn quotes_always_delimit_carriers_and_declared_attributes() {
+    for step in [
+        (r#"@cookie="theme=dark; team=t; sid=s""#, "<s|>"),
+        (r#"@cookie="sid=s; team=t""#, "<s|>"),
+        (r#"@cookie="sid=1""#, "<1|>"),
+        ("user='a team=b'", "<a team=b|>"),
+        (r#"user=a team="t""#, r#"<a|"t">"#),
+    ] {
+        let text = echo(&[step]).replace("limit.l", "attribute.user.cookie = 'sid'\nlimit.l");
+        let report = compile_text(&text).run_tests();
+        assert_eq!(report.failed(), 0, "{}", render_report(&report));
+    }
+}

@@ -12,14 +12,20 @@ pub(super) enum Quotes {
 }
 
 impl Quotes {
-    /// Quotes are delimiters in a test with a request that cannot be read otherwise.
+    /// Quotes are delimiters in a test with a request that cannot be read otherwise, or that has them
+    /// around the value of a name such as `@cookie`, or of an attribute that the policy declares.
     pub(super) fn of<'t>(mut requests: impl Iterator<Item = &'t str>, handle: &Handle) -> Self {
         let is_attribute =
             |word: &str| word.split_once('=').is_some_and(|(name, _)| handle.slot(name).is_some());
+        let always_has_them = |(name, value): (&str, &str)| {
+            (name.starts_with('@') || handle.declaration(name).is_some())
+                && Self::Delimiters.length(value).is_some()
+        };
         let needs_them = |request: &str| {
-            Self::Delimiters
-                .words(request)
-                .any(|word| word.split_whitespace().skip(1).any(|part| !is_attribute(part)))
+            Self::Delimiters.words(request).any(|word| {
+                word.split_once('=').is_some_and(always_has_them)
+                    || word.split_whitespace().skip(1).any(|part| !is_attribute(part))
+            })
         };
         if requests.any(needs_them) { Self::Delimiters } else { Self::Text }
     }
