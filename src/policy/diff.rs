@@ -1,14 +1,18 @@
 //! Compares two policies: what changes for callers, and which counters keep their usage.
 
 use core::fmt;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use crate::engine::quota::Kind;
 
 use super::compiled::Policy;
 use super::describe::{columns, phrase, short_classes};
 use super::page::{Page, PageEntry, PageSection, PageSetting, Row, classes_in};
+use super::runtime::bytes::lossy_text;
+use super::runtime::handle::Handle;
+use super::runtime::key::KeyPart;
 use super::runtime::limit::Limit;
+use super::text::attribute::Origin;
 
 /// The most characters of one setting of an entry that is new or gone.
 const PHRASE_CHARS_MAX: usize = 300;
@@ -54,7 +58,8 @@ pub enum CounterFate {
     Kept,
     /// They start anew.
     New(Kind),
-    /// Those of some windows start anew. The others go on.
+    /// Those of these windows start anew, and those of keys that [`Change::details`] names. The others
+    /// go on.
     Partly(Vec<String>),
     /// They vanish.
     Gone,
@@ -69,6 +74,7 @@ impl fmt::Display for CounterFate {
             }
             Self::New(Kind::Level) => f.write_str("starts at 0: what is in use now is not counted"),
             Self::New(_) => f.write_str("everybody starts with a full quota"),
+            Self::Partly(windows) if windows.is_empty() => f.write_str("other usage is kept"),
             Self::Partly(windows) => {
                 let windows = windows.join(", ");
                 write!(f, "usage is kept, but everybody starts with a full quota for {windows}")
@@ -114,13 +120,14 @@ pub fn render_changes(changes: &[Change]) -> String {
 
 /// Lists what changes when `new` replaces `old`. Another order or another spelling is no change.
 pub fn diff(old: &Policy, new: &Policy) -> Vec<Change> {
+    let handles = |api: &str| old.handle_of(api, None).zip(new.handle_of(api, None));
     let (old, new) = (Page::all(old), Page::all(new));
     let mut apis: Vec<&str> = old.iter().chain(&new).map(|page| page.api).collect();
     apis.sort_unstable();
     apis.dedup();
     let mut changes = Vec::new();
     for api in apis {
-        compare(api, entries(&old, api), entries(&new, api), &mut changes);
+        compare(api, handles(api), entries(&old, api), entries(&new, api), &mut changes);
     }
     changes
 }
@@ -131,7 +138,13 @@ fn entries<'p, 'a>(pages: &'p [Page<'a>], api: &str) -> &'p [PageEntry<'a>] {
     index.map_or(&[], |index| &pages[index].entries)
 }
 
-fn compare(api: &str, old: &[PageEntry<'_>], new: &[PageEntry<'_>], changes: &mut Vec<Change>) {
+fn compare(
+    api: &str,
+    handles: Option<(&Handle, &Handle)>,
+    old: &[PageEntry<'_>],
+    new: &[PageEntry<'_>],
+    changes: &mut Vec<Change>,
+) {
     // The names of headers have no case.
     let id = |entry: &PageEntry<'_>| match entry.section {
         PageSection::Header => (entry.section, entry.name.to_ascii_lowercase()),
@@ -156,12 +169,26 @@ fn compare(api: &str, old: &[PageEntry<'_>], new: &[PageEntry<'_>], changes: &mu
             rules.push(index);
         }
         let settings = before.settings.iter().zip(&entry.settings);
-        let details: Vec<String> = settings.filter_map(|(old, new)| difference(old, new)).collect();
+        let mut details: Vec<String> =
+            settings.filter_map(|(old, new)| difference(old, new)).collect();
+        let mut fate = fate(&before.windows, &entry.windows);
+        if let (
+            Some(handles),
+            [old, ..],
+            [new, ..],
+            Some(CounterFate::Kept | CounterFate::Partly(_)),
+        ) = (handles, &*before.windows, &*entry.windows, &fate)
+        {
+            let keys = changed_keys(handles, old, new);
+            if !keys.is_empty() && fate == Some(CounterFate::Kept) {
+                fate = Some(CounterFate::Partly(Vec::new()));
+            }
+            details.extend(keys);
+        }
         if !details.is_empty() {
             if entry.section == PageSection::Class {
                 class_changes.push(changes.len());
             }
-            let fate = fate(&before.windows, &entry.windows);
             changes.push(change(api, entry, ChangeSort::Changed, details, fate));
         }
     }
@@ -244,6 +271,35 @@ fn fate(old: &[&Limit], new: &[&Limit]) -> Option<CounterFate> {
             Some(CounterFate::Partly(windows.collect()))
         }
     }
+}
+
+/// Says which keys have other counters, in a limit whose `per` stays the same.
+fn changed_keys((before, after): (&Handle, &Handle), old: &Limit, new: &Limit) -> Vec<String> {
+    fn names(part: &KeyPart) -> BTreeSet<&[u8]> {
+        part.entries().into_iter().flat_map(|entries| entries.all()).collect()
+    }
+    let mut found = Vec::new();
+    for ((old, new), name) in old.per.iter().zip(&new.per).zip(new.per()) {
+        let name = name.split_once('/').map_or(&**name, |(attribute, _)| attribute);
+        let form = |handle: &Handle| match handle.declaration(name) {
+            Some(declared) if declared.origin == Some(Origin::Host) => "as a host",
+            Some(declared) if declared.ignores_case => "in lower case",
+            _ => "as it is written",
+        };
+        if matches!(new, KeyPart::Slot(_) | KeyPart::Entry(_)) && form(before) != form(after) {
+            let form = form(after);
+            found.push(format!("{name} now counts {form}, so some spellings get another counter"));
+        }
+        let (old, new) = (names(old), names(new));
+        for (what, of, other) in [("start anew", &new, &old), ("vanish", &old, &new)] {
+            let only: Vec<String> = of.difference(other).map(|entry| lossy_text(entry)).collect();
+            if !only.is_empty() {
+                let only = part(&only.join("|"), 0, PHRASE_CHARS_MAX);
+                found.push(format!("the counters of {name}={only} {what}"));
+            }
+        }
+    }
+    found
 }
 
 /// How a setting differs: `status 429 → 403`. `None` if it does not.
@@ -401,6 +457,33 @@ mod tests {
             assert_eq!(changes(&limits(old), &limits(new)), [expected], "{new}");
             assert!(changes(&limits(new), &limits(new)).is_empty(), "{new}");
         }
+    }
+
+    #[test]
+    fn a_diff_names_the_keys_that_get_other_counters() {
+        let old = "limit.l = { per = ['m/entry'], fixed.attr.m = { 'A-*' = '1/s', '*' = '2/s' } }
+            limit.u = { per = ['u'], fixed = '1/s' }";
+        let last = |new: &str| changes(old, new).pop().unwrap();
+        assert_eq!(
+            last(&old.replace("A-*", "A*")),
+            "a: ~ limit l: fixed + 1/s for m=A*, - 1/s for m=A-* · the counters of m=A* start anew · \
+             the counters of m=A-* vanish · other usage is kept"
+        );
+        assert_eq!(
+            last(&old.replace("2/s", "3/s")),
+            "a: ~ limit l: fixed 2/s → 3/s for other m · usage is kept"
+        );
+        assert_eq!(
+            last(&format!("{old}\nattribute.m.ignore_case = true")),
+            "a: ~ limit l: m now counts in lower case, so some spellings get another counter · the \
+             counters of m=a-* start anew · the counters of m=A-* vanish · other usage is kept"
+        );
+        assert_eq!(
+            last(&format!("{old}\nattribute.u.host = true")),
+            "a: ~ limit u: u now counts as a host, so some spellings get another counter · other \
+             usage is kept"
+        );
+        assert_eq!(changes(old, &format!("{old}\nattribute.u.query = 'u'")).len(), 1);
     }
 
     /// Regression: `policy diff` showed none of these changes.
