@@ -14,6 +14,7 @@ use super::charge::Context;
 use super::declared::Given;
 use super::half_route::{all, any};
 use super::handle::Handle;
+use super::key::BadSlot;
 use super::limit::Limit;
 use super::matcher::{Clause, Matcher};
 use super::request::{Facts, Request, ValueProblem};
@@ -94,23 +95,33 @@ impl Handle {
         facts: &Facts<'_>,
         context: &Context<'_>,
     ) -> Result<(), ResolveError> {
-        let unclear = |slot: u16| {
-            self.declared_in(slot.into())?;
-            Some((slot, Unclear::of_marker(facts.request.value(slot)?)?))
-        };
         // They are in doubt together, or the marker of one would settle a condition on both.
         let mut doubt = Doubt { handle: self, facts, slots: 0 };
-        for (slot, unclear) in (0..self.slots.len() as u16).filter_map(unclear) {
+        for (slot, found) in self.unclear_slots(facts) {
             doubt.slots |= 1 << slot;
             if let Some(limit) = doubt.matters_to(named, context) {
-                let found = match unclear {
-                    Unclear::Ambiguous => ValueProblem::Ambiguous,
-                    Unclear::Unreadable => ValueProblem::Invalid,
-                };
                 return Err(ResolveError::BadAttribute { limit, slot, found });
             }
         }
         Ok(())
+    }
+
+    /// The first unclear value that a limit reads, in its key, its tables or its conditions.
+    pub(super) fn unclear_for(&self, limit: &Limit, facts: &Facts<'_>) -> Option<BadSlot> {
+        self.unclear_slots(facts).find(|(slot, _)| {
+            let doubt = Doubt { handle: self, facts, slots: 1 << slot };
+            doubt.is_read_by(limit) || limit.matchers().any(|of| doubt.is_tested_by(of))
+        })
+    }
+
+    fn unclear_slots(&self, facts: &Facts<'_>) -> impl Iterator<Item = BadSlot> {
+        (0..self.slots.len() as u16).filter_map(move |slot| {
+            self.declared_in(slot.into())?;
+            Some(match Unclear::of_marker(facts.request.value(slot)?)? {
+                Unclear::Ambiguous => (slot, ValueProblem::Ambiguous),
+                Unclear::Unreadable => (slot, ValueProblem::Invalid),
+            })
+        })
     }
 }
 
@@ -168,13 +179,14 @@ impl Doubt<'_> {
         let slots = limit.per.iter().map(|part| part.slot()).chain(calendar).flatten();
         let mut slots = slots.chain(limit.quotas.attributes()).chain(limit.costs.attributes());
         let reads_tier = limit.quotas.reads_tier() || limit.costs.reads_tier();
-        let of_reports = |of: &Matcher| {
-            of.attributes().any(|slot| self.affects(slot))
-                || (of.reads_tier() && self.affects_tier())
-        };
         slots.any(|slot| self.affects(slot))
             || (reads_tier && self.affects_tier())
-            || limit.reports.iter().any(of_reports)
+            || limit.reports.iter().any(|of| self.is_tested_by(of))
+    }
+
+    fn is_tested_by(&self, matcher: &Matcher) -> bool {
+        matcher.attributes().any(|slot| self.affects(slot))
+            || (matcher.reads_tier() && self.affects_tier())
     }
 
     fn holds_unless(&self, when: Option<&Matcher>, unless: &Matcher) -> Option<bool> {

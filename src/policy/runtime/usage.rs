@@ -155,6 +155,12 @@ impl Handle {
         context: &Context<'_>,
         scratch: &mut Scratch,
     ) -> Vec<CounterUsage> {
+        if let Some((slot, found)) = self.unclear_for(limit, subject)
+            && limit.mode_for(subject, context) != Mode::Off
+        {
+            let unknown = UnknownCounter::because(self.describe_problem(slot, found));
+            return vec![limit.unknown(index, None, subject, unknown)];
+        }
         let words = self.router.as_ref().map_or(0, |router| router.words());
         if !limit.may_apply_to(subject, words) {
             return Vec::new();

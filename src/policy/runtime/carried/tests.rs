@@ -3,7 +3,9 @@
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
+use crate::policy::runtime::charge::Context;
 use crate::policy::runtime::request::Request;
+use crate::policy::runtime::resolve::Scratch;
 use crate::policy::testing::{compile_text, errors_of};
 
 use super::case;
@@ -192,6 +194,30 @@ steps = [
     );
     let report = policy.run_tests();
     assert_eq!(report.failed(), 0, "{:?}", report.tests);
+}
+
+#[test]
+fn usage_says_why_an_unclear_value_has_no_counter() {
+    let policy = compile_text(
+        "schema = 1\n[api.a]\nattribute = { s.cookie = 'sid', site.host = true }\n\
+         limit.a = { per = ['s'], bucket = '1/s' }\nlimit.b = { per = ['site'], bucket = '2/s' }\n\
+         limit.c = { on = { s = 'a' }, bucket = '3/s' }",
+    );
+    let handle = policy.handle_of("a", None).unwrap();
+    let usage = |cookie: &str, host: &str| -> Vec<String> {
+        let mut values = vec![None; handle.slots().len()];
+        values[handle.slot("@cookie").unwrap()] = Some(cookie.as_bytes());
+        values[handle.slot("@host").unwrap()] = Some(host.as_bytes());
+        let request = Request { values: &values, costs: &[] };
+        let uses = handle.usage(&request, &Context::default(), &mut Scratch::default()).uses;
+        let charges = uses.into_iter().map(|of| of.charge);
+        charges.map(|of| of.map_or_else(|it| it.why, |it| it.quota.limit().to_string())).collect()
+    };
+    let twice =
+        "attribute `s` (the cookie `sid`) has several values, or can be read in several ways";
+    assert_eq!(usage("sid=a; sid=b", "h"), [twice, "2", twice]);
+    let no_host = "attribute `site` (the host) has a value that is not allowed";
+    assert_eq!(usage("sid=a", "https://h"), ["1", no_host, "3"]);
 }
 
 #[test]
