@@ -19,6 +19,7 @@ use super::limit::Limit;
 use super::matcher::{Clause, Matcher};
 use super::request::{Facts, Request, ValueProblem};
 use super::resolve::ResolveError;
+use super::values::Choice;
 
 impl Handle {
     /// Whether requests must pass [`Handle::write_value`] before they are resolved.
@@ -152,6 +153,7 @@ impl Doubt<'_> {
                 None => self.holds_unless(limit.on.as_ref(), &limit.except),
             };
             applies.is_none_or(|applies| applies && self.is_read_by(limit))
+                && !self.is_surely_free(limit)
                 && limit.mode_for(self.facts, context) == Mode::Enforce
         });
         found.map(|(index, _)| Some(index))
@@ -172,6 +174,16 @@ impl Doubt<'_> {
 
     fn affects_tier(&self) -> bool {
         self.handle.tier_slot.is_some_and(|slot| self.affects(slot))
+    }
+
+    /// Whether the request is free, and no value in doubt takes part in choosing its cost.
+    fn is_surely_free(&self, limit: &Limit) -> bool {
+        let is_sure = |choice: &Choice| match choice {
+            Choice::Tier { .. } => !self.affects_tier(),
+            Choice::Attribute { slot, .. } => !self.affects(*slot),
+            Choice::Routes { .. } => true,
+        };
+        limit.is_free_for(self.facts) && limit.costs.choices_for(self.facts).all(is_sure)
     }
 
     fn is_read_by(&self, limit: &Limit) -> bool {

@@ -7,13 +7,16 @@
 use crate::engine::charge::{Charge, ChargeOn, Effect};
 use crate::engine::decision::{Decision, Reading, Verdict, binding};
 
+use super::carried::Unclear;
 use super::charge::{ChargeError, Context, RequestCache};
 use super::handle::Handle;
+use super::key::KeyPart;
 use super::limit::Limit;
 use super::request::Facts;
 
 impl Limit {
-    /// As [`Limit::charge`], for a check. A free one has no charge if it lacks a value of the key.
+    /// As [`Limit::charge`], for a check. A free one has no charge if it lacks a value of the key, or
+    /// if its key or quota depends on an unclear one.
     pub(super) fn checked_charge(
         &self,
         facts: &Facts<'_>,
@@ -22,7 +25,15 @@ impl Limit {
     ) -> Result<Option<Charge>, ChargeError> {
         match self.charge(facts, context, cache) {
             Ok(Some(charge)) if charge.cost == 0 && self.is_free_for(facts) => {
-                Ok(Some(Charge { effect: Effect::Shadow, on: ChargeOn::Allow, ..charge }))
+                let slots =
+                    self.per.iter().filter_map(KeyPart::slot).chain(self.quotas.attributes());
+                let mut values = slots.filter_map(|slot| facts.value(slot));
+                let is_clear = values.all(|value| Unclear::of_marker(value).is_none());
+                Ok(is_clear.then_some(Charge {
+                    effect: Effect::Shadow,
+                    on: ChargeOn::Allow,
+                    ..charge
+                }))
             }
             Err(ChargeError::Value(_)) if self.is_free_for(facts) => Ok(None),
             other => other,

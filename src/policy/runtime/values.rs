@@ -147,6 +147,16 @@ impl<T> Values<T> {
         }
     }
 
+    /// The tables that a request passes on the way to its value.
+    pub(super) fn choices_for(&self, facts: &Facts<'_>) -> impl Iterator<Item = &Choice> {
+        let choice = move |next: Next| match next {
+            Next::Choice(index) => self.choices().get(usize::from(index)),
+            Next::Value(_) | Next::Nothing => None,
+        };
+        let first = if let Self::Chosen { root, .. } = self { choice(*root) } else { None };
+        core::iter::successors(first, move |last| choice(last.next(facts).ok()?))
+    }
+
     /// The number of its tables.
     pub(crate) fn tables(&self) -> usize {
         self.choices().len()

@@ -197,6 +197,36 @@ steps = [
 }
 
 #[test]
+fn an_unclear_value_neither_stops_a_free_request_nor_makes_one() {
+    let policy = compile_text(
+        r#"schema = 1
+[api.a]
+tiers = ["free", "pro"]
+tier_default = "free"
+subject.account = ["k"]
+attribute = { k.query = "k", m.query = "m" }
+headers.always.Left = "{binding.remaining}"
+[api.a.limit]
+key = { on = "/k/*", per = ["k"], bucket = "5/hour", cost.route = { "/k/u" = 0, "*" = 1 } }
+nested = { on = "/n/*", bucket = "5/hour", cost.route = { "/n/u" = 0, "*".attr.m = { big = 1, "*" = 0 } } }
+plan = { on = "/t", bucket = "5/hour", cost.tier = { free = 0, pro = 1 } }
+[[test]]
+api = "a"
+steps = [
+  { send = "GET /k/u?k=1", expect = "allow", headers = { Left = "5" } },
+  { send = "GET /k/u?k=1&k=2", expect = "allow", headers = { Left = false } },
+  { send = "GET /k/x?k=1&k=2", expect = "deny key", status = 400 },
+  { send = "GET /n/u?m=big&m=x", expect = "allow", remaining = { nested = 5 } },
+  { send = "GET /n/x?m=big&m=x", expect = "deny nested", status = 400 },
+  { send = "GET /n/x?m=x&k=1&k=2", expect = "allow", remaining = { nested = 5 } },
+  { send = "GET /t?k=1&k=2", expect = "deny plan", status = 400 },
+]"#,
+    );
+    let report = policy.run_tests();
+    assert_eq!(report.failed(), 0, "{:?}", report.tests);
+}
+
+#[test]
 fn usage_says_why_an_unclear_value_has_no_counter() {
     let policy = compile_text(
         "schema = 1\n[api.a]\nattribute = { s.cookie = 'sid', site.host = true }\n\
