@@ -200,10 +200,10 @@ const PROMISES: [Promise; 57] = [
     ),
     Promise {
         row: "a key that is unknown or missing gets 401",
-        policy: "[api.a]\nsubject.account = ['key']\n{0}\n{1}\nlimit.l = { per = ['account'], fixed = '2/min' }",
-        test: "identities = [{ key = 'k', account = 'a' }]",
-        steps: r#"{ send = 'GET / key=k', expect = 'allow' },
-         { send = 'GET / key=x', expect = 'deny bad_key', status = 401, body = '{"error": "invalid_api_key"}' },
+        policy: "[api.a]\n{0}\n{1}\n{2}\nlimit.l = { per = ['account'], fixed = '2/min' }",
+        test: "identities = [{ api_key = 'k', account = 'a' }]",
+        steps: r#"{ send = 'GET / api_key=k', expect = 'allow' },
+         { send = 'GET / api_key=x', expect = 'deny bad_key', status = 401, body = '{"error": "invalid_api_key"}' },
          { send = 'GET /', expect = 'deny bad_key', status = 401 },"#,
     },
     promise(
@@ -725,4 +725,21 @@ fn every_example_in_the_reference_works() {
     ));
     let lines = |text: &str| text.lines().filter(|line| !line.is_empty()).count();
     assert_eq!(lines(&fixed) + lines(&cap) + lines(&bucket), lines(tables));
+}
+
+#[test]
+fn the_lines_for_unknown_keys_work_as_they_stand() {
+    let (_, section) = include_str!("../../docs/policy.md").split_once("### Unknown keys").unwrap();
+    let lines = section.split("```").nth(1).unwrap().strip_prefix("text").unwrap();
+    let promise = Promise {
+        row: "",
+        policy: "[api.a]{0}",
+        test: "identities = [{ api_key = 'k', account = 'a' }]",
+        steps:
+            "{ send = 'GET / api_key=k', expect = 'allow', remaining = { plan = 999 } },
+         { send = 'GET / api_key=x', expect = 'deny bad_key', status = 401 },
+         { send = 'GET /', expect = 'deny no_key', headers = { WWW-Authenticate = 'Bearer' } },
+         { send = 'GET /public/a ip=192.0.2.1', expect = 'allow', remaining = { anonymous = 59 } },",
+    };
+    assert_eq!(promise.kept(&[lines.to_owned()]), Ok(()));
 }

@@ -653,3 +653,11 @@ from = ["calls.minute", "calls.hour", "calls.day"]"#,
         RateLimit-Reset = '40'",
     );
 }
+
+#[test]
+fn a_request_without_an_entry_in_a_table_of_costs_costs_one() {
+    passes(
+        "schema = 1\n[api.a]\nlimit.l = { bucket = '9/hour', cost.route = { '/x' = 5 } }\n\
+         [[test]]\napi = 'a'\nsteps = [{ send = 'GET /y', remaining = { l = 8 } }]",
+    );
+}
