@@ -264,3 +264,30 @@ fn usual_settings_cause_no_warning() {
         assert!(helps_for(setting).is_empty(), "{setting}");
     }
 }
+
+#[test]
+fn delays_that_get_in_the_way_of_other_limits_cause_a_warning() {
+    let queues = "a request that waits at this limit or at `a` holds up the queues of both";
+    let shorter = "while a request waits at `b`, the shorter delay of `a` can deny those behind it";
+    let longer = "while a request waits at `a`, the shorter delay of `b` can deny those behind it";
+    let lease = "a permit of `b` can end while its request waits";
+    for (other, expected) in [
+        ("per = ['u'], bucket = '12/min burst 1', delay = '30s'", Some(shorter)),
+        ("per = ['u'], bucket = '12/min burst 1', delay = '1s'", Some(longer)),
+        ("per = ['u'], bucket = '12/min burst 1', delay = '2s'", None),
+        ("bucket = '99/s', delay = '2s'", Some(queues)),
+        ("bucket = '99/s', delay = '3s', on = '/a/b'", Some(queues)),
+        ("bucket = '99/s', delay = '3s', on = '/b'", None),
+        ("bucket = '99/s'", None),
+        ("concurrent = 1, lease = '2s'", Some(lease)),
+        ("concurrent = 1, lease = '2s', on = '/b'", None),
+        ("concurrent = 1, lease = '3s'", None),
+    ] {
+        let policy = super::testing::compile_text(&format!(
+            "schema = 1\n[api.a.limit]\n\
+             a = {{ on = '/a/*', per = ['u'], bucket = '10/s', delay = '2s' }}\nb = {{ {other} }}"
+        ));
+        let found: Vec<&str> = policy.warnings().iter().map(|it| &*it.message).collect();
+        assert_eq!(found, expected.as_slice(), "{other}");
+    }
+}

@@ -102,12 +102,22 @@ pub(super) fn check_delays(limits: &[LimitText], errors: &mut Errors) {
             other.delay.is_some()
                 && !other.per.iter().map(|it| &it.value).eq(limit.per.iter().map(|it| &it.value))
         };
-        if let Some(other) = limits[..place].iter().filter(meets).find(differs) {
+        let earlier = || limits[..place].iter().filter(meets);
+        if let Some(other) = earlier().find(differs) {
             let message = format!(
                 "a request that waits at this limit or at `{}` holds up the queues of both",
                 other.name.value
             );
             let help = "they differ in `per`, so one caller can have others delayed or denied: give only one a `delay`";
+            errors.warn(ErrorCode::Misplaced, limit.name.span, message, help);
+        } else if let Some(other) = earlier().find(|of| of.delay.is_some_and(|it| it != delay)) {
+            let (short, long) =
+                if other.delay < limit.delay { (other, limit) } else { (limit, other) };
+            let message = format!(
+                "while a request waits at `{}`, the shorter delay of `{}` can deny those behind it",
+                long.name.value, short.name.value
+            );
+            let help = "give both the same `delay`, or give only one a `delay`";
             errors.warn(ErrorCode::Misplaced, limit.name.span, message, help);
         }
         let is_short =
