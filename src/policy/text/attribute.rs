@@ -167,6 +167,15 @@ fn source_name(
         let message = format!("`{}` is not a valid name in `{key}`", name.value);
         errors.push(ErrorCode::Name, name.span, message);
     }
+    // Names in requests are decoded, so an encoded name would miss its other spellings.
+    let is_escape = |bytes: &[u8]| bytes[0] == b'%' && bytes[1..].iter().all(u8::is_ascii_hexdigit);
+    let has_escape = name.value.as_bytes().windows(3).any(is_escape);
+    if (has_escape && key != "claim") || (name.value.contains('+') && key == "query") {
+        let message = format!("the name `{}` in `{key}` is encoded", name.value);
+        let help = "write it decoded, as `a[]` for `a%5B%5D`, and in a query with a space for `+`; \
+                    that matches every spelling";
+        errors.push_with_help(ErrorCode::Name, name.span, message, help);
+    }
     Some(name.value.as_str().into())
 }
 

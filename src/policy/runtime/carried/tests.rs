@@ -57,6 +57,10 @@ fn a_parameter_has_one_value_or_is_ambiguous() {
     reads("query = 'api_key'", "path", &cases);
     reads("query = 'q', ignore_case = true", "@query", &[("q=A&q=+a", "a"), ("q=a&q", AMBIGUOUS)]);
     reads("query = 'f[id]'", "path", &[("/?f%5Bid%5D=1&f[x]=2", "1")]);
+    let lists = [("/?a[]=1", "1"), ("/?a%5B%5d=1", "1"), ("/?a[]=1&a%5B%5D=2", AMBIGUOUS)];
+    reads("query = 'a[]'", "path", &lists);
+    reads("query = 'a b%'", "path", &[("/?a+b%=1", "1"), ("/?a%20b%25=1", "1")]);
+    reads("cookie = 'a[]'", "@cookie", &[("a[]=1", "1"), ("a%5B%5D=1", "1")]);
 }
 
 #[test]
@@ -259,6 +263,9 @@ fn wrong_declarations_do_not_load() {
         ("v = { query = 'a', verified_by_gateway = true }", "", "only for `claim`"),
         ("v = { query = 'a', host = true }", "", "and from the host"),
         ("v = { cookie = 'a b' }", "", "not a valid name"),
+        ("v = { query = 'a%5B%5D' }", "", "the name `a%5B%5D` in `query` is encoded"),
+        ("v = { query = 'a+b' }", "", "is encoded"),
+        ("v = { cookie = 'a%5b' }", "", "is encoded"),
         ("v = { host = 'yes' }", "", "`true` or `false`"),
         ("v = {}", "", "is empty"),
         ("ip = { query = 'ip' }", "", "a meaning of its own"),
