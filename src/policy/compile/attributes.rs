@@ -36,7 +36,21 @@ impl<'a> Compiler<'a> {
     pub(super) fn check_attributes(&mut self) {
         let text = self.text;
         for AttributeText { name, .. } in &text.attributes {
-            if !self.attributes.contains(&name.value) && !self.errors.is_full() {
+            if self.attributes.contains(&name.value) || self.errors.is_full() {
+                continue;
+            }
+            let mut parts = text.limits.iter().flat_map(|limit| &limit.per);
+            if parts.any(|part| part.value.strip_prefix(':') == Some(&name.value)) {
+                let message = format!(
+                    "`:{}` in `per` is a segment of the path, not this attribute, and keeps its case",
+                    name.value
+                );
+                let help = format!(
+                    "have the caller send the segment as the attribute `{0}`, and write `\"{0}\"` in `per`",
+                    name.value
+                );
+                self.errors.warn(ErrorCode::UnknownAttribute, name.span, message, help);
+            } else {
                 let known = self.attributes.iter().map(String::as_str);
                 let help = did_you_mean(&name.value, known)
                     .unwrap_or_else(|| format!("use it, as in `per = [\"{}\"]`", name.value));

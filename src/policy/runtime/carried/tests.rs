@@ -277,3 +277,18 @@ fn wrong_declarations_do_not_load() {
         assert!(matches!(&errors[..], [only] if only.contains(words)), "{declaration}: {errors:?}");
     }
 }
+
+#[test]
+fn a_declaration_is_not_for_a_segment_and_the_warning_says_so() {
+    let warnings = |per: &str| -> Vec<String> {
+        let policy = compile_text(&format!(
+            "schema = 1\n[api.a]\nattribute.id.ignore_case = true\n\
+             limit.l = {{ on = '/login/:id', per = [{per}], bucket = '1/s' }}"
+        ));
+        policy.warnings().iter().map(|it| it.message.clone()).collect()
+    };
+    let segment = "`:id` in `per` is a segment of the path, not this attribute, and keeps its case";
+    assert_eq!(warnings("':id'"), [segment]);
+    assert_eq!(warnings(""), ["nothing reads the attribute `id`"]);
+    assert!(warnings("'id'").is_empty());
+}
