@@ -1,6 +1,8 @@
 //! The recorded overrides together with what they mean under one policy. A change of one override
 //! compiles only that one.
 
+use std::collections::BTreeSet;
+
 use super::compiled::Policy;
 use super::override_records::{
     OverrideId, OverrideRecord, OverrideRecords, StoredOverride, order_key, override_id,
@@ -95,10 +97,23 @@ impl OverrideBook {
         &self.compiled
     }
 
-    /// Why an override does not fit the policy, and so is not in force. `None`: it fits.
+    /// Why an override is not in force: it does not fit the policy, or a later one has its key in
+    /// another spelling.
     pub fn problem(&self, stored: &StoredOverride, policy: &Policy) -> Option<String> {
-        self.unfit.get(order_key(stored.order))?;
-        stored.record.counters(policy).err()
+        if self.unfit.get(order_key(stored.order)).is_some() {
+            return stored.record.counters(policy).err();
+        }
+        let usual = usual_id(&stored.record, policy).unwrap_or_else(|| stored.record.id());
+        self.respelled.get(usual)?;
+        // The later one may be for fewer windows.
+        let windows = |of: &StoredOverride| -> BTreeSet<u16> {
+            of.record.targets(policy).iter().flatten().map(|target| target.limit.0).collect()
+        };
+        let hides = |of: &StoredOverride| {
+            of.order > stored.order && windows(of).is_superset(&windows(stored))
+        };
+        let later = self.respelled(usual).chain(self.records.get(usual)).find(hides)?;
+        Some(format!("the later override for {} has the same key", later.record.whom()))
     }
 
     /// How many overrides do not fit the policy, and which.
@@ -128,4 +143,56 @@ fn usual_id(record: &OverrideRecord, policy: &Policy) -> Option<OverrideId> {
     let OverrideRecord { api, limit, key, .. } = record;
     let usual = policy.usual_key(api, limit, key.as_deref()?);
     (key.as_ref() != Some(&usual)).then(|| override_id(api, limit, Some(&usual)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    use crate::policy::testing::compile_text;
+
+    #[test]
+    fn an_override_that_a_later_spelling_hides_is_not_in_force() {
+        let mut records = OverrideRecords::default();
+        let both = "2/min, 3/day";
+        for (user, quota) in [
+            ("bob", both),
+            ("Bob", both),
+            ("Ann", both),
+            ("ANN", "2/min"),
+            ("Eve", both),
+            ("eve", both),
+        ] {
+            let (mode, until, set_at, who, reason) = Default::default();
+            let (api, limit, quota) = ("a".into(), "l".into(), Some(quota.into()));
+            let key = Some(vec![("u".into(), user.into())]);
+            records.put(&OverrideRecord {
+                api,
+                limit,
+                key,
+                quota,
+                mode,
+                until,
+                set_at,
+                who,
+                reason,
+            });
+        }
+        let problems = |more: &str| -> Vec<String> {
+            let limit = "limit.l = { per = ['u'], fixed = '1/min, 9/day' }";
+            let policy = compile_text(&format!("schema = 1\n[api.a]\n{limit}\n{more}"));
+            let book = OverrideBook::new(&records, &policy);
+            let line =
+                |of| Some(format!("{1}: {0}", book.problem(&of, &policy)?, of.record.whom()));
+            records.oldest_first().filter_map(line).collect()
+        };
+        assert!(problems("").is_empty());
+        assert_eq!(
+            problems("attribute.u.ignore_case = true"),
+            [
+                "u=bob: the later override for u=Bob has the same key",
+                "u=Eve: the later override for u=eve has the same key"
+            ]
+        );
+    }
 }
