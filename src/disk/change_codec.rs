@@ -16,6 +16,7 @@ use crate::policy::{
 };
 
 use super::encoding::{ByteReader, put_u64s};
+use super::format::Format;
 use super::layout::limit_kind;
 use super::pieces::{PIECE_BYTES, Pieces};
 
@@ -57,9 +58,10 @@ fn put_frame(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>) -> u16) {
 }
 
 /// The changes that lead to these records, each as [`put_framed`] has it. None is a batch, so that
-/// nodes of 406ee3e can read them.
+/// they have format 3 unless a record needs more.
 pub fn encode_records(records: OperatorRecords) -> Pieces {
-    Pieces::new(move |sink| {
+    let same = records.clone();
+    let pieces = Pieces::new(move |sink| {
         let mut piece = Vec::new();
         let mut add = |put: &dyn Fn(&mut Vec<u8>) -> u16| {
             put_frame(&mut piece, put);
@@ -82,7 +84,8 @@ pub fn encode_records(records: OperatorRecords) -> Pieces {
             add(&|out| put_change(out, &OperatorChange::PutPrincipal(principal.clone())))?;
         }
         sink(&piece)
-    })
+    });
+    pieces.needing(move || Format::of_records(&same))
 }
 
 /// Decodes what [`encode_change`] has encoded.

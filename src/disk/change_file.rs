@@ -18,6 +18,8 @@ use crate::policy::OperatorChange;
 
 use super::change_codec::{CHANGE_BYTES_MAX, put_change, read_change};
 use super::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
+use super::format::Format;
+use super::instance::InstanceFile;
 use super::storage::{File, Storage};
 
 /// Name of the file.
@@ -272,7 +274,7 @@ fn was_synced(bytes: &[u8], offset: usize, file_checksum: u32) -> bool {
 /// Writes the file of operator changes.
 pub struct ChangeFile<S: Storage> {
     storage: Arc<S>,
-    instance: [u8; 16],
+    instance: Arc<InstanceFile<S>>,
     /// `None` if there is no file yet, or if the last write failed. The file must be rewritten
     /// then, because its end may be incomplete.
     open: Option<OpenFile<S::File>>,
@@ -297,7 +299,7 @@ struct OpenFile<F> {
 }
 
 impl<S: Storage> ChangeFile<S> {
-    pub(super) fn new(storage: Arc<S>, instance: [u8; 16]) -> Self {
+    pub(super) fn new(storage: Arc<S>, instance: Arc<InstanceFile<S>>) -> Self {
         Self { storage, instance, open: None }
     }
 
@@ -329,6 +331,7 @@ impl<S: Storage> ChangeFile<S> {
             return Err(io::Error::other("the file must be rewritten first"));
         };
         for record in records {
+            self.instance.raise_to(Format::of_change(&record.change))?;
             open.put(record)?;
         }
         open.sync()?;
@@ -356,8 +359,9 @@ impl<S: Storage> ChangeFile<S> {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let mut open = OpenFile::new(self.storage.create(UNFINISHED)?, self.instance);
+        let mut open = OpenFile::new(self.storage.create(UNFINISHED)?, self.instance.identity().id);
         for record in records {
+            self.instance.raise_to(Format::of_change(&record.change))?;
             open.put(&record)?;
         }
         open.last = stamp;

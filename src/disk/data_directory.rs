@@ -13,11 +13,11 @@ use std::sync::Arc;
 use super::change_file::{self, ChangeFile, VerifiedChanges};
 use super::error::DiskError;
 use super::files::{self, Directory, OpenError};
-use super::instance::{self, InstanceIdentity};
+use super::instance::{self, InstanceFile, InstanceIdentity};
 use super::layout::{Damage, SnapshotHeader, read_outline};
 use super::relocate::UNFINISHED_FOLDER;
 use super::snapshot::{PendingSnapshot, VerifiedSnapshot, WriteError, WrittenSnapshot, write};
-use super::storage::{File, Storage, number_in, replace_file};
+use super::storage::{File, Storage, number_in};
 
 /// Ending of the names of snapshots.
 pub(super) const ENDING: &str = ".snap";
@@ -51,7 +51,7 @@ pub enum Restore {
 /// A snapshot that is being written. That takes long, and others can use the data directory
 /// meanwhile.
 pub struct Draft<S: Storage> {
-    identity: InstanceIdentity,
+    instance: Arc<InstanceFile<S>>,
     storage: Arc<S>,
     number: u64,
 }
@@ -61,7 +61,7 @@ pub struct DataDirectory<S: Storage> {
     storage: Arc<S>,
     /// For messages.
     path: String,
-    identity: InstanceIdentity,
+    instance: Arc<InstanceFile<S>>,
     /// Numbers of the snapshots, in ascending order.
     numbers: Vec<u64>,
     /// The highest number that a snapshot has ever had.
@@ -140,7 +140,7 @@ impl<S: Storage> DataDirectory<S> {
             let bytes = bytes.map_err(|error| failed("read", instance::FILE_NAME, error))?;
             let path = || format!("{path}/{}", instance::FILE_NAME);
             if let Some(found) = instance::other_version(&bytes) {
-                let supported = instance::VERSION;
+                let supported = instance::VERSION_MAX;
                 return Err(DiskError::OtherVersion { path: path(), found, supported });
             }
             InstanceIdentity::decode(&bytes)
@@ -148,8 +148,7 @@ impl<S: Storage> DataDirectory<S> {
         } else if let Some(found) = names.first() {
             return Err(DiskError::Foreign { path, found: found.clone() });
         } else {
-            let unfinished = format!("{}{UNFINISHED}", instance::FILE_NAME);
-            replace_file(&storage, &unfinished, instance::FILE_NAME, &fresh.encode())
+            instance::write(&storage, &fresh.encode())
                 .map_err(|error| failed("write", instance::FILE_NAME, error))?;
             fresh
         };
@@ -159,7 +158,8 @@ impl<S: Storage> DataDirectory<S> {
         let set_aside = names.iter().filter_map(|name| number_in(name, SET_ASIDE));
         let last_number = numbers.iter().copied().chain(set_aside).max().unwrap_or_default();
         let storage = Arc::new(storage);
-        Ok(Self { storage, path, identity, numbers, last_number, last_index: 0 })
+        let instance = Arc::new(InstanceFile::new(Arc::clone(&storage), identity));
+        Ok(Self { storage, path, instance, numbers, last_number, last_index: 0 })
     }
 
     /// Reads and verifies the file of operator changes. Returns `None` if there is no file yet.
@@ -172,19 +172,19 @@ impl<S: Storage> DataDirectory<S> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(|source| DiskError::Io { doing: "read", path: path(), source })?,
         };
-        let verified = VerifiedChanges::verify(bytes, self.identity.id);
+        let verified = VerifiedChanges::verify(bytes, self.identity().id);
         verified.map(Some).map_err(|damage| DiskError::Changes { path: path(), damage })
     }
 
     /// Returns a writer for the file of operator changes. It must rewrite the file before it can
     /// append to it.
     pub fn change_file(&self) -> ChangeFile<S> {
-        ChangeFile::new(Arc::clone(&self.storage), self.identity.id)
+        ChangeFile::new(Arc::clone(&self.storage), Arc::clone(&self.instance))
     }
 
     /// The identity of the instance.
     pub fn identity(&self) -> InstanceIdentity {
-        self.identity
+        self.instance.identity()
     }
 
     /// The number for the next snapshot.
@@ -276,8 +276,8 @@ impl<S: Storage> DataDirectory<S> {
             .and_then(|verified| check(&verified))
             .map_err(|why| WriteError::Io(io::Error::new(io::ErrorKind::InvalidData, why)))
             .and_then(|()| {
-                let (storage, identity) = (Arc::clone(&self.storage), self.identity);
-                self.keep_at(&Draft { storage, identity, number }, index)
+                let (storage, instance) = (Arc::clone(&self.storage), Arc::clone(&self.instance));
+                self.keep_at(&Draft { storage, instance, number }, index)
             });
         if kept.is_err() {
             self.forget(number);
@@ -308,9 +308,9 @@ impl<S: Storage> DataDirectory<S> {
         })?;
         let verified = VerifiedSnapshot::verify(bytes);
         let verified = verified.map_err(|damage| self.damaged(number, damage))?;
-        let header = verified.outline().header;
-        if header.instance != self.identity.id || header.seed != self.identity.seed {
-            let (found, expected) = (header.instance, self.identity.id);
+        let (header, identity) = (verified.outline().header, self.identity());
+        if header.instance != identity.id || header.seed != identity.seed {
+            let (found, expected) = (header.instance, identity.id);
             return Err(DiskError::OtherInstance { path, found, expected });
         }
         Ok(verified)
@@ -362,7 +362,7 @@ impl<S: Storage> DataDirectory<S> {
         self.last_number += 1;
         Draft {
             storage: Arc::clone(&self.storage),
-            identity: self.identity,
+            instance: Arc::clone(&self.instance),
             number: self.last_number,
         }
     }
@@ -412,8 +412,8 @@ impl<S: Storage> Draft<S> {
         format!("{:012}{UNFINISHED}", self.number)
     }
 
-    /// Writes the snapshot, and reads it back: memory and disks can fail. [`DataDirectory::keep_at`] then
-    /// makes it the last one.
+    /// Writes the snapshot, and reads it back: memory and disks can fail. Raises the format of the
+    /// directory to that of the snapshot. [`DataDirectory::keep_at`] then makes it the last one.
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -422,9 +422,12 @@ impl<S: Storage> Draft<S> {
         snapshot: PendingSnapshot,
         pace: &mut dyn FnMut(),
     ) -> Result<WrittenSnapshot, WriteError> {
-        let name = self.name();
-        let written = write(&*self.storage, &name, (self.identity, self.number), snapshot, pace)
-            .and_then(|written| self.verify(pace).map(|()| written));
+        let (name, whose) = (self.name(), (self.instance.identity(), self.number));
+        let written = write(&*self.storage, &name, whose, snapshot, pace).and_then(|written| {
+            self.verify(pace)?;
+            self.instance.raise_to(written.format)?;
+            Ok(written)
+        });
         if written.is_err() {
             // The file may not exist. If it does and this fails, the next start removes it.
             let _ = self.storage.remove(&name);

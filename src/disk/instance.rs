@@ -1,21 +1,29 @@
 //! The identity of an instance: its id, and the seed from which all keys, key spaces and permit ids
-//! derive. An instance creates both at its first start and writes them once, to a file of its data
-//! directory.
+//! derive. An instance creates both at its first start and writes them to a file of its data
+//! directory. That file also has the format of the directory.
 
 use core::fmt;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::engine::time::UtcTime;
 
 use super::encoding::{checksum_mismatch, u32_at, u64_at};
+use super::format::Format;
+use super::storage::{Storage, replace_file};
 
 /// Name of the file.
 pub(super) const FILE_NAME: &str = "instance";
 
+/// Name of the file until it is complete.
+const UNFINISHED: &str = "instance.tmp";
+
 const MAGIC: [u8; 8] = *b"TKINST\r\n";
-/// Version of the file's format, and of the way that keys derive from the seed. So it also applies
-/// to the keys in all other files of the directory. Snapshots contain it too, because a backup is
-/// used without this file.
-pub(super) const VERSION: u32 = 3;
+/// Version of the way that keys derive from the seed, which formats 3 and 4 share. Snapshots contain
+/// it, because a backup is used without this file.
+pub(super) const KEYS_VERSION: u32 = 3;
+/// The highest version of the file that this program reads.
+pub(super) const VERSION_MAX: u32 = Format::Four.number();
 /// The version of the first release. `upgrade` converts its directories.
 pub(super) const FORMAT_2: u32 = 2;
 const BYTES: usize = 64;
@@ -43,18 +51,72 @@ pub fn format_id(id: [u8; 16]) -> String {
     format!("{:032x}", u128::from_be_bytes(id))
 }
 
-/// The format version of an instance file, if it is not the one that this program reads.
+/// The format version of an instance file, if it is not one that this program reads.
 pub(super) fn other_version(bytes: &[u8]) -> Option<u32> {
     let is_instance = bytes.len() >= 12 && bytes[..8] == MAGIC;
-    is_instance.then(|| u32_at(bytes, 8)).filter(|version| *version != VERSION)
+    let known = Format::Three.number()..=VERSION_MAX;
+    is_instance.then(|| u32_at(bytes, 8)).filter(|version| !known.contains(version))
+}
+
+/// Writes the file. The writers of snapshots and of operator changes share it.
+pub(super) struct InstanceFile<S> {
+    storage: Arc<S>,
+    identity: InstanceIdentity,
+    /// The file has at least this format, also after a power failure. Locked while it is written.
+    synced: Mutex<Format>,
+}
+
+impl<S: Storage> InstanceFile<S> {
+    pub(super) fn new(storage: Arc<S>, identity: InstanceIdentity) -> Self {
+        Self { storage, identity, synced: Mutex::default() }
+    }
+
+    pub(super) fn identity(&self) -> InstanceIdentity {
+        self.identity
+    }
+
+    /// Raises the format of the directory, unless it is as high. This must succeed before a start
+    /// can find anything of that format.
+    ///
+    /// # Errors
+    /// The operating system's. The file is then the old one or the new one.
+    pub(super) fn raise_to(&self, format: Format) -> io::Result<()> {
+        if format == Format::Three {
+            return Ok(());
+        }
+        let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
+        if *synced < format {
+            let bytes = self.identity.encode_as(format);
+            if *self.storage.read(FILE_NAME)? == bytes {
+                // An earlier attempt may have ended right after its rename.
+                self.storage.sync_names()?;
+            } else {
+                write(&*self.storage, &bytes)?;
+            }
+            *synced = format;
+        }
+        Ok(())
+    }
+}
+
+/// Creates or replaces the file in one step.
+pub(super) fn write<S: Storage>(storage: &S, bytes: &[u8]) -> io::Result<()> {
+    replace_file(storage, UNFINISHED, FILE_NAME, bytes).inspect_err(|_| {
+        // The file may not exist. If it does and this fails, the next attempt tries again.
+        let _ = storage.remove(UNFINISHED);
+    })
 }
 
 impl InstanceIdentity {
-    /// Encodes the file.
+    /// Encodes the file of a new directory. Nodes of a cluster also send these bytes to each other.
     pub fn encode(&self) -> [u8; BYTES] {
+        self.encode_as(Format::Three)
+    }
+
+    fn encode_as(&self, format: Format) -> [u8; BYTES] {
         let mut out = [0; BYTES];
         out[..8].copy_from_slice(&MAGIC);
-        out[8..12].copy_from_slice(&VERSION.to_le_bytes());
+        out[8..12].copy_from_slice(&format.number().to_le_bytes());
         out[16..32].copy_from_slice(&self.id);
         out[32..48].copy_from_slice(&self.seed);
         out[48..56].copy_from_slice(&self.made_at.as_nanos().to_le_bytes());
@@ -75,8 +137,10 @@ impl InstanceIdentity {
             return Err("the file does not begin with `TKINST`".to_owned());
         }
         let version = u32_at(bytes, 8);
-        if !(FORMAT_2..=VERSION).contains(&version) {
-            return Err(format!("format version is {version}, but this program reads {VERSION}"));
+        if !(FORMAT_2..=VERSION_MAX).contains(&version) {
+            return Err(format!(
+                "format version is {version}, but this program reads {VERSION_MAX}"
+            ));
         }
         let (found, expected) = (u32_at(bytes, 60), crc32c::crc32c(&bytes[..60]));
         if found != expected {

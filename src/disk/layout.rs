@@ -277,7 +277,7 @@ impl SnapshotHeader {
             self.sessions_opened,
         ];
         put_u64s(&mut out, &numbers);
-        out.extend_from_slice(&instance::VERSION.to_le_bytes());
+        out.extend_from_slice(&instance::KEYS_VERSION.to_le_bytes());
         let checksum = crc32c::crc32c(&out);
         out.extend_from_slice(&checksum.to_le_bytes());
         out.try_into().expect("the fields fill the header exactly")
@@ -325,11 +325,11 @@ impl SnapshotHeader {
         };
         match reader.u32() {
             // Format 2 left it out.
-            0 | instance::VERSION => Ok((header, checksum)),
+            0 | instance::KEYS_VERSION => Ok((header, checksum)),
             keys => {
                 let what = format!(
                     "its keys are of version {keys}, but this program has keys of version {}",
-                    instance::VERSION
+                    instance::KEYS_VERSION
                 );
                 Err(damage(120, what))
             }

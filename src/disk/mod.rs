@@ -19,6 +19,8 @@ mod files;
 
 mod encoding;
 
+mod format;
+
 mod instance;
 
 mod layout;
@@ -57,6 +59,7 @@ pub use change_file::{
 pub use data_directory::{DataDirectory, Draft, Restore, SNAPSHOTS_KEPT, lock, lock_empty};
 pub use error::DiskError;
 pub use files::{Directory, DiskSpace, MappedFile, boot_id};
+pub use format::Format;
 pub use instance::{InstanceIdentity, format_id};
 pub use layout::{
     Damage, LimitName, Outline, Section, SectionKind, SnapshotHeader, Totals, VERSION, verify,

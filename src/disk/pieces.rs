@@ -2,6 +2,8 @@
 
 use std::io;
 
+use super::format::Format;
+
 /// A piece is full with so many bytes. Making one takes well below a millisecond.
 pub(super) const PIECE_BYTES: usize = 64 << 10;
 
@@ -11,7 +13,11 @@ pub(super) type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
 type Make = Box<dyn Fn(Sink<'_>) -> io::Result<()> + Send + Sync>;
 
 /// Bytes in pieces. They can be read several times, and are the same each time.
-pub struct Pieces(Make);
+pub struct Pieces {
+    make: Make,
+    /// Finds the format that the bytes need. That takes time too, so it is left to the writer.
+    format: Box<dyn Fn() -> Format + Send + Sync>,
+}
 
 impl Default for Pieces {
     fn default() -> Self {
@@ -22,13 +28,24 @@ impl Default for Pieces {
 impl Pieces {
     /// The pieces that `make` gives to its sink.
     pub fn new(make: impl Fn(Sink<'_>) -> io::Result<()> + Send + Sync + 'static) -> Self {
-        Self(Box::new(make))
+        Self { make: Box::new(make), format: Box::new(Format::default) }
+    }
+
+    /// These pieces, which need the format that `format` finds.
+    pub(super) fn needing(self, format: impl Fn() -> Format + Send + Sync + 'static) -> Self {
+        Self { format: Box::new(format), ..self }
+    }
+
+    /// The format that the bytes need.
+    pub(super) fn format(&self) -> Format {
+        (self.format)()
     }
 
     /// These pieces, after `first`.
     #[must_use]
     pub fn after(self, first: Vec<u8>) -> Self {
-        Self::new(move |sink| sink(&first).and_then(|()| self.each(sink)))
+        let Self { make, format } = self;
+        Self { format, ..Self::new(move |sink| sink(&first).and_then(|()| make(sink))) }
     }
 
     /// Gives all pieces to a sink.
@@ -36,7 +53,7 @@ impl Pieces {
     /// # Errors
     /// The first one of the sink.
     pub fn each(&self, sink: Sink<'_>) -> io::Result<()> {
-        self.0(sink)
+        (self.make)(sink)
     }
 
     /// All bytes.

@@ -1,5 +1,6 @@
 //! Writes a captured state as a snapshot while decisions go on, and loads one.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::ops::Deref;
@@ -19,6 +20,7 @@ use crate::engine::table::{Counter, FoundIn, Loader, Table, TooManyChanges, Walk
 use crate::engine::time::{Nanos, Now, UtcTime};
 
 use super::encoding::{ByteReader, put_u64s};
+use super::format::Format;
 use super::instance::InstanceIdentity;
 use super::layout::{
     Damage, Encoder, LimitName, Outline, SECTION_BYTES, Section, SectionKind, SnapshotHeader,
@@ -119,6 +121,8 @@ pub(super) fn write<S: Storage>(
     while !snapshot.can_walk() {
         pace();
     }
+    let format = Cell::new(Format::Three);
+    let need = |needed: Format| format.set(format.get().max(needed));
     let header = SnapshotHeader {
         instance: identity.id,
         seed: identity.seed,
@@ -136,7 +140,10 @@ pub(super) fn write<S: Storage>(
     file.write_all(&header)?;
     let mut out = SectionWriter { file, encoder: Encoder::new(&header), unsynced: 0 };
     out.put_all(SectionKind::Limits, &limits, pace, |out, limit| put_limit(out, limit).into())?;
-    out.put_each(SectionKind::Windows, snapshot.windows(), pace, put_window)?;
+    out.put_each(SectionKind::Windows, snapshot.windows(), pace, |out, window| {
+        need(Format::of_window(window.get()));
+        put_window(out, window);
+    })?;
     out.put_each(SectionKind::Sessions, &saved.sessions, pace, put_session)?;
     out.put_all(SectionKind::SessionPermits, &saved.sessions, pace, put_session_permits)?;
     out.put_each(
@@ -144,14 +151,20 @@ pub(super) fn write<S: Storage>(
         saved.reservations.iter(),
         pace,
         |out, reservation| {
+            need(Format::four_if(reservation.has_long_period()));
             reservation.write(&mut |words| put_u64s(out, words));
         },
     )?;
-    out.put_each(SectionKind::Holders, saved.ledger.words(), pace, |out, all| put_u64s(out, &all))?;
+    out.put_each(SectionKind::Holders, saved.ledger.words(), pace, |out, all| {
+        need(Format::Four);
+        put_u64s(out, &all);
+    })?;
     let mut counters = CounterRecords::default();
     loop {
-        let walked =
-            snapshot.walk(SLOTS_PER_STEP, |found, counter| counters.add(found, counter))?;
+        let walked = snapshot.walk(SLOTS_PER_STEP, |found, counter| {
+            need(Format::of_counter(counter));
+            counters.add(found, counter);
+        })?;
         counters
             .flush(if walked == WalkProgress::Complete { 0 } else { SECTION_BYTES }, &mut out)?;
         if walked == WalkProgress::Complete {
@@ -162,15 +175,20 @@ pub(super) fn write<S: Storage>(
     let before_images = snapshot.changes();
     drop(snapshot);
     out.put_each(SectionKind::RedisKeys, saved.store.live(now.time), pace, |out, entry| {
+        need(Format::four_if(!entry.is_old()));
         entry.encode(out);
     })?;
     let link = Some(saved.store.links().0).filter(|link| *link > 0);
-    out.put_each(SectionKind::RedisLink, link, pace, |out, link| put_u64s(out, &[link]))?;
+    out.put_each(SectionKind::RedisLink, link, pace, |out, link| {
+        need(Format::Four);
+        put_u64s(out, &[link]);
+    })?;
     out.put_pieces(SectionKind::Cluster, &cluster, pace)?;
+    need(cluster.format());
     let (totals, end) = out.encoder.end();
     out.file.write_all(&end)?;
     out.file.sync_whole()?;
-    Ok(WrittenSnapshot { totals, before_images })
+    Ok(WrittenSnapshot { format: format.get(), totals, before_images })
 }
 
 /// Returns a function to call between steps of work. It pauses as long as the step took, so that
@@ -187,6 +205,8 @@ pub fn pacer() -> impl FnMut() {
 /// What a snapshot on disk holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrittenSnapshot {
+    /// The format that its contents need.
+    pub format: Format,
     /// The totals in its last section.
     pub totals: Totals,
     /// Counters whose old state the table saved, because they changed while the snapshot was

@@ -2,6 +2,7 @@
 //! snapshot, a damaged one, or one of another instance.
 
 mod changes;
+mod formats;
 
 use std::collections::BTreeMap;
 

@@ -36,6 +36,7 @@ mod envoy_model;
 mod frontends;
 mod full_table;
 mod gateways;
+mod going_back;
 mod hostile;
 mod java;
 mod join;

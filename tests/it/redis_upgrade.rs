@@ -228,7 +228,7 @@ fn decided(fleet: &Fleet, node: usize, command: &str) -> String {
 }
 
 /// Sends a command, and returns the values of its reply with blanks between them.
-fn ask(address: SocketAddr, command: &str) -> String {
+pub(crate) fn ask(address: SocketAddr, command: &str) -> String {
     let words = command.split(' ').map(|word| format!("${}\r\n{word}\r\n", word.len()));
     let bytes = format!("*{}\r\n{}", words.clone().count(), words.collect::<String>());
     let mut stream = TcpStream::connect(address).unwrap();

@@ -1,12 +1,15 @@
 //! Tests of the file of operator changes. It must never lose an acknowledged change, return one
 //! twice, or take damage for an unfinished end.
 
+use std::sync::Arc;
+
 use proptest::prelude::*;
 
 use crate::disk::change_codec::{put_change, read_change};
 use crate::disk::change_file::{ChangeFile, ChangeRecord, ChangeStamp, VerifiedChanges};
 use crate::disk::error::DiskError;
 use crate::disk::faulty::{Fault, FaultyDisk};
+use crate::disk::instance::InstanceFile;
 use crate::disk::layout::verify;
 use crate::disk::snapshot::VerifiedSnapshot;
 use crate::disk::storage::{File, Storage};
@@ -152,7 +155,8 @@ fn stamp(number: u64) -> ChangeStamp {
 }
 
 fn file(disk: &FaultyDisk) -> ChangeFile<FaultyDisk> {
-    ChangeFile::new(std::sync::Arc::new(disk.clone()), identity().id)
+    let disk = Arc::new(disk.clone());
+    ChangeFile::new(Arc::clone(&disk), Arc::new(InstanceFile::new(disk, identity())))
 }
 
 fn read(bytes: Vec<u8>) -> Result<Vec<ChangeRecord>, String> {

@@ -32,7 +32,7 @@ use super::command::{Outcome, allowed_before};
 use super::decision::{Decision, Reading, Refusal, Verdict};
 use super::key::{Key, KeySpace, Seed};
 use super::permit::PermitId;
-use super::quota::{UNITS_MAX, WINDOW_MIN};
+use super::quota::{Quota, UNITS_MAX, WINDOW_MIN};
 use super::session::{RequestId, Sessions};
 use super::table::{Pinned, Stamp};
 use super::time::{Nanos, Now, Timestamp};
@@ -427,6 +427,12 @@ impl Reservation {
     /// How much of [`RECORDS_MAX`] it takes.
     pub fn records(&self) -> usize {
         1 + self.holds.len()
+    }
+
+    /// Whether one of its limits is a calendar quarter or year.
+    pub fn has_long_period(&self) -> bool {
+        let mut quotas = self.holds.iter().map(|hold| &hold.charge.quota);
+        quotas.any(|quota| matches!(quota, Quota::Calendar(it) if it.period().is_long()))
     }
 
     /// Gives its limits the numbers that they have in another policy.

@@ -177,6 +177,11 @@ impl StoreEntry {
         Ok(Value { kind, items, expires_at: self.expires_at, label: self.label() })
     }
 
+    /// Whether it has the form of data format 3.
+    pub fn is_old(&self) -> bool {
+        matches!(self.rest(), Some(Rest::Old(_)))
+    }
+
     /// Its old value. Unlike a clone of it, this can be changed without a copy.
     pub(super) fn into_old(self) -> Option<OldValue> {
         let Body::Long(long) = self.body else { return None };

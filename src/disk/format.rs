@@ -1,0 +1,86 @@
+//! The two data formats that this program writes, and what needs the later one. Pure.
+//!
+//! Release 406ee3e reads only format 3. A directory has that format for as long as the release can
+//! read all of it, so that a node can go back. So nothing may count as format 4 that a cluster allows
+//! beside a node of that release.
+//!
+//! A snapshot does not say its format, because the command `backup` of 406ee3e would refuse it.
+
+use crate::engine::quota::{Kind, Quota, WINDOW_MAX};
+use crate::engine::table::{Counter, CounterState};
+use crate::policy::maxima::OLDER_IDENTITIES_MAX;
+use crate::policy::{OperatorChange, OperatorRecords, OverrideRecord, Principal, Rights};
+
+/// A data format. Each has all that the one before it has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Format {
+    /// What release 406ee3e reads whole.
+    #[default]
+    Three,
+    /// What that release would call damaged, or read only in part.
+    Four,
+}
+
+impl Format {
+    /// Its version in the file `instance`.
+    pub const fn number(self) -> u32 {
+        match self {
+            Self::Three => 3,
+            Self::Four => 4,
+        }
+    }
+
+    /// Format 4 if something is new, else format 3.
+    pub(super) const fn four_if(is_new: bool) -> Self {
+        if is_new { Self::Four } else { Self::Three }
+    }
+
+    /// The format that a change needs.
+    pub(super) fn of_change(change: &OperatorChange) -> Self {
+        Self::four_if(match change {
+            OperatorChange::Batch(_) => true,
+            OperatorChange::PutIdentity(_) | OperatorChange::RemoveIdentity { .. } => {
+                change.is_of_account()
+            }
+            OperatorChange::SetOverride(record) => names_long_period(record),
+            OperatorChange::SetCounters(set) => set.counters.iter().any(
+                |of| matches!(&of.quota, Quota::Calendar(calendar) if calendar.period().is_long()),
+            ),
+            OperatorChange::PutPrincipal(principal) => has_new_right(principal),
+            OperatorChange::RemoveOverride { .. } | OperatorChange::RemovePrincipal(_) => false,
+        })
+    }
+
+    /// The format that these records need in a snapshot. 406ee3e would drop the identities above its
+    /// maximum, and would never find the tiers of accounts.
+    pub(super) fn of_records(records: &OperatorRecords) -> Self {
+        let OperatorRecords { overrides, identities, principals } = records;
+        Self::four_if(
+            identities.accounts() > 0
+                || identities.count() > OLDER_IDENTITIES_MAX
+                || principals.iter().any(has_new_right)
+                || overrides.oldest_first().any(|stored| names_long_period(&stored.record)),
+        )
+    }
+
+    /// The format that a window of so many nanoseconds needs. Only calendar years are too long.
+    pub(super) const fn of_window(nanos: u64) -> Self {
+        Self::four_if(nanos > WINDOW_MAX.get())
+    }
+
+    /// The format that a counter needs. Only a wide one has the length of its window itself.
+    pub(super) fn of_counter(counter: &Counter<'_>) -> Self {
+        match (counter.kind, &counter.state) {
+            (Kind::Calendar, CounterState::Cell([_, _, longest, _])) => Self::of_window(*longest),
+            _ => Self::Three,
+        }
+    }
+}
+
+fn names_long_period(record: &OverrideRecord) -> bool {
+    record.quota.as_ref().is_some_and(|text| text.contains("quarter") || text.contains("year"))
+}
+
+fn has_new_right(principal: &Principal) -> bool {
+    principal.rights.written().contains(Rights::SCRIPTS)
+}

@@ -1,0 +1,136 @@
+//! Tests of formats 3 and 4. A start must never find something of format 4 in a directory that says 3.
+
+use crate::disk::{ChangeRecord, ChangeStamp, Format, Restore, Storage};
+use crate::engine::charge::{Charge, LimitId};
+use crate::engine::kinds::{Boundaries, Period};
+use crate::engine::quota::Quota;
+use crate::engine::state::State;
+use crate::engine::table::Stamp;
+use crate::engine::time::SECOND;
+use crate::policy::maxima::OLDER_IDENTITIES_MAX;
+use crate::policy::{Account, Identity, OperatorChange, OperatorRecords};
+
+use super::{Fault, FaultyDisk, START_UTC, charge, fill, load, open, remaining, save, state, time};
+
+const SNAPSHOT: &str = "000000000001.snap";
+
+fn version(disk: &FaultyDisk, name: &str) -> Option<u8> {
+    disk.read(name).ok().map(|bytes| bytes[8])
+}
+
+/// Counters of all kinds, and one with this calendar quota.
+fn state_with(units: u64, period: Period) -> State {
+    let opens_at = (START_UTC / SECOND / 60 * 60) as u32;
+    let at = Boundaries { opens_at, ends_at: opens_at + 86_400, next_ends_at: opens_at + 172_800 };
+    let quota = Quota::calendar(units, period, at).unwrap();
+    let charge = Charge::new(charge(4, 99, 1).key, quota, 1, LimitId(4));
+    let state = state();
+    fill(&state.table(), 2, time(1));
+    assert!(state.table().pin().check_one(&charge, &mut Stamp::new(|| time(1))).unwrap().fits);
+    state
+}
+
+fn identity(attribute: &str, number: usize) -> OperatorChange {
+    let value = [&[0xFF][..], &(number as u128).to_le_bytes()].concat().into();
+    let account = Account { account: "a".into(), tier: Some("pro".into()) };
+    let (api, attribute) = ("shop".into(), attribute.into());
+    OperatorChange::PutIdentity(Identity { api, attribute, value, account })
+}
+
+fn record(change: OperatorChange) -> ChangeRecord {
+    ChangeRecord { number: 0, time: time(1).time, wall: time(1).utc, change }
+}
+
+#[test]
+fn only_counters_of_a_year_raise_the_version() {
+    // The larger quota makes the counter wide.
+    for units in [9, 1 << 40] {
+        for (period, versions) in [(Period::Quarter, [3, 1]), (Period::Year, [4, 1])] {
+            let (disk, before) = (FaultyDisk::default(), state_with(units, period));
+            save(&mut open(&disk).unwrap(), &before, time(2)).unwrap();
+            assert_eq!(["instance", SNAPSHOT].map(|name| version(&disk, name).unwrap()), versions);
+            assert_eq!(disk.read(SNAPSHOT).unwrap()[120], 3, "the keys stay the same");
+            let mut directory = open(&disk).unwrap();
+            assert_eq!(directory.identity(), super::identity());
+            let after = load(&directory.restore(Restore::Latest).unwrap().unwrap());
+            assert_eq!(remaining(&after, 2, time(2)), remaining(&before.table(), 2, time(2)));
+            // The directory never goes back.
+            save(&mut directory, &state(), time(3)).unwrap();
+            assert_eq!(version(&disk, "instance"), Some(versions[0]));
+        }
+    }
+}
+
+#[test]
+fn one_identity_more_than_406ee3e_keeps_needs_format_4() {
+    let mut records = OperatorRecords::default();
+    (0..OLDER_IDENTITIES_MAX).for_each(|number| records.replay(identity("key", number)));
+    assert_eq!(Format::of_records(&records), Format::Three);
+    records.replay(identity("key", OLDER_IDENTITIES_MAX));
+    assert_eq!(Format::of_records(&records), Format::Four);
+}
+
+/// Lets each disk operation fail or lose power. `store` is tried twice, as the threads that write do.
+/// `is_stored` says whether a start would find what it stores.
+fn assert_the_version_comes_first(
+    store: impl Fn(&FaultyDisk) -> bool,
+    is_stored: impl Fn(&FaultyDisk) -> bool,
+) {
+    let new_disk = || {
+        let disk = FaultyDisk::default();
+        drop(open(&disk).unwrap());
+        disk
+    };
+    let whole = new_disk();
+    let first = whole.operations();
+    assert!(store(&whole) && is_stored(&whole));
+    for at in first..whole.operations() {
+        for fault in [Fault::Crash { at }, Fault::Fail { at }] {
+            let disk = new_disk();
+            disk.set_fault(fault);
+            let was_stored = store(&disk) || store(&disk);
+            assert!(was_stored || disk.has_lost_power(), "operation {at}");
+            for seed in 0..8 {
+                let after = disk.after_power_failure(seed);
+                assert!(version(&after, "instance").is_some(), "operation {at}");
+                assert_eq!(open(&after).unwrap().identity(), super::identity());
+                match is_stored(&after) {
+                    true => assert_eq!(version(&after, "instance"), Some(4), "operation {at}"),
+                    false => assert!(!was_stored, "operation {at}"),
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn no_crash_leaves_a_new_snapshot_in_a_directory_of_format_3() {
+    let state = state_with(9, Period::Year);
+    assert_the_version_comes_first(
+        |disk| open(disk).is_ok_and(|mut directory| save(&mut directory, &state, time(2)).is_ok()),
+        |disk| {
+            let restored = open(disk).unwrap().restore(Restore::Latest).unwrap();
+            restored.is_some()
+        },
+    );
+}
+
+#[test]
+fn no_crash_leaves_a_new_change_in_a_directory_of_format_3() {
+    let (old, new) = (record(identity("key", 1)), record(OperatorChange::Batch(Vec::new())));
+    let is_stored = |disk: &FaultyDisk| {
+        let read = open(disk).unwrap().read_changes().unwrap();
+        read.is_some_and(|read| read.records().any(|found| found == new))
+    };
+    for is_appended in [false, true] {
+        let store = |disk: &FaultyDisk| {
+            let Ok(mut file) = open(disk).map(|directory| directory.change_file()) else {
+                return false;
+            };
+            let first = if is_appended { &old } else { &new };
+            file.rewrite(ChangeStamp::default(), [first.clone()].into_iter()).is_ok()
+                && file.add([&new]).is_ok()
+        };
+        assert_the_version_comes_first(store, is_stored);
+    }
+}

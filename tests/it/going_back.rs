@@ -1,0 +1,151 @@
+//! Release 406ee3e opens whole a directory of this build, or refuses it by its version and changes
+//! nothing. `TOLLKEEPER_TEST_OLD` is the path of its binary.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use crate::http::post;
+use crate::redis_upgrade::ask;
+use crate::support::{BINARY, Daemon, Directory, Starting, command_of, run, skipped};
+
+const POLICY: &str = r#"
+schema = 1
+[api.shop]
+tiers = ["free", "pro"]
+tier_default = "free"
+subject.account = ["key"]
+limit.plan = { per = ["account"], calendar.tier = { free = "10/month", pro = "100/month" } }
+"#;
+
+/// What only this build has.
+const LONG_PERIODS: &str = r#"
+[api.yearly]
+limit.calls = { per = ["user"], calendar = "9/year" }
+[api.quarterly]
+limit.calls = { per = ["user"], calendar = "9/quarter" }
+"#;
+
+/// What is stored, and then the version of `instance`.
+const CASES: [(&str, u8); 13] = [
+    ("admin identity put key=k2 account=a2", 3),
+    ("admin override set shop.plan account=a2 5/month", 3),
+    ("check quarterly", 3),
+    ("import key,account\nk3,a3\n", 4),
+    ("check yearly", 4),
+    ("reserve quarterly", 4),
+    ("redis INCR n", 4),
+    ("redis EVAL return(1) 0", 4),
+    ("admin identity put account=a2 tier=pro", 4),
+    ("admin override set quarterly.calls user=ann 5/quarter", 4),
+    ("admin override set yearly.calls user=ann 5/year", 4),
+    ("rights check", 3),
+    ("rights check,scripts", 4),
+];
+
+/// The data directory and the backup of a node that has stored one of [`CASES`].
+struct Stored {
+    directory: Directory,
+    data: String,
+    backup: String,
+}
+
+fn serve(binary: &str, data: &str, policy: &str, more: &[&str]) -> Result<Daemon, String> {
+    let mut serve = command_of(binary, ["serve", "--data", data, "--policy", policy]);
+    for port in ["--listen", "--admin", "--resp", "--http"] {
+        serve.args([port, "127.0.0.1:0"]);
+    }
+    Starting::of(serve.args(more)).or_ended()
+}
+
+fn has_long_periods(case: &str) -> bool {
+    case.contains("yearly") || case.contains("quarterly")
+}
+
+fn stop(daemon: Daemon) {
+    daemon.terminate();
+    assert!(daemon.wait().0.success());
+}
+
+/// Asserts that a node has what [`store`] stores in every case: an identity, its override and its counter.
+fn assert_whole(daemon: Daemon) {
+    let peeked = daemon.ask(&["peek", "shop", "GET /", "key=k1", "--json"]).ok();
+    assert_eq!(peeked.json()[0]["limits"][0]["remaining"], 43, "{peeked:?}");
+    stop(daemon);
+}
+
+/// The program `client` takes the backup.
+fn store(name: &str, case: &str, client: &str) -> Stored {
+    let directory = Directory::new(name);
+    let [data, backup] =
+        ["data", "backup"].map(|name| directory.0.join(name).display().to_string());
+    let more = if has_long_periods(case) { LONG_PERIODS } else { "" };
+    let policy = directory.write("new.toml", &format!("{POLICY}{more}"));
+    let daemon = serve(BINARY, &data, &policy, &[]).unwrap();
+    let admin = |words: &str| daemon.admin_command(&words.split(' ').collect::<Vec<_>>()).ok();
+    admin("identity put key=k1 account=a1");
+    admin("override set shop.plan account=a1 50/month");
+    daemon.ask(&["check", "shop", "GET /", "key=k1", "--cost", "7"]).ok();
+    match case.split_once(' ').unwrap() {
+        ("admin", words) => drop(admin(words)),
+        ("check", api) => drop(daemon.ask(&["check", api, "GET /", "user=ann"]).ok()),
+        ("redis", command) => assert_eq!(ask(daemon.serves("resp"), command), ":1"),
+        ("rights", rights) => {
+            admin("principal add anonymous --rights all --certificate");
+            admin(&format!("principal add app --rights {rights} --certificate"));
+        }
+        ("import", rows) => {
+            let file = directory.write("keys.csv", rows);
+            daemon.admin_command(&["identity", "import", &file]).ok();
+        }
+        (_, api) => {
+            let body = format!(
+                r#"{{"api":"{api}","method":"GET","path":"/","attributes":{{"user":"ann"}},"cost":{{"requests":2}}}}"#
+            );
+            assert_eq!(post(daemon.serves("http"), "/v1/reserve", &body).status, 200);
+        }
+    }
+    run(&mut command_of(client, ["backup", &backup, "--admin", &daemon.admin.to_string()])).ok();
+    stop(daemon);
+    Stored { directory, data, backup }
+}
+
+fn files(data: &str) -> BTreeMap<String, Vec<u8>> {
+    let paths = fs::read_dir(data).unwrap().map(|entry| entry.unwrap().path());
+    paths.map(|path| (path.display().to_string(), fs::read(path).unwrap())).collect()
+}
+
+#[test]
+fn the_version_rises_only_with_what_406ee3e_cannot_read() {
+    for (case, format) in CASES {
+        let Stored { directory, data, backup } = store("going-back-versions", case, BINARY);
+        assert_eq!(fs::read(format!("{data}/instance")).unwrap()[8], format, "{case}");
+        let restored = directory.0.join("restored").display().to_string();
+        run(&mut command_of(BINARY, ["restore", &backup, "--data", &restored])).ok();
+        for data in [data, restored.clone()] {
+            assert_whole(serve(BINARY, &data, &format!("{restored}/policy"), &[]).unwrap());
+        }
+    }
+}
+
+#[test]
+fn the_last_release_takes_backups_and_opens_all_or_refuses_by_the_version() {
+    let Ok(old) = std::env::var("TOLLKEEPER_TEST_OLD") else {
+        return skipped("TOLLKEEPER_TEST_OLD does not name the binary of the version before");
+    };
+    if run(&mut command_of(&old, ["serve", "--help"])).stdout.contains("--resp-scripts") {
+        return skipped("TOLLKEEPER_TEST_OLD names a binary that knows data format 4");
+    }
+    for (case, format) in CASES {
+        let Stored { directory, data, .. } = store("going-back-old", case, &old);
+        let (policy, before) = (directory.write("old.toml", POLICY), files(&data));
+        if format == 3 {
+            assert_whole(serve(&old, &data, &policy, &[]).unwrap());
+        } else {
+            for more in [&[][..], &["--restore", "previous"]] {
+                let log = serve(&old, &data, &policy, more).err().expect(case);
+                assert!(log.contains("has format version 4, but this program reads 3"), "{log}");
+                assert!(files(&data) == before, "{case}");
+            }
+        }
+    }
+}
