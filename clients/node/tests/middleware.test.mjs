@@ -127,7 +127,8 @@ test("a caller whose address is lost in a reset does not pass without one", asyn
 
 test("a report has the address after a stream of HTTP/2 has closed", async (t) => {
   const server = await mock(t, { prepare: reading("ip") });
-  const app = fastify({ http2: true }).register(forFastify, { client: clientOf(t, server) });
+  const client = clientOf(t, server);
+  const app = fastify({ http2: true }).register(forFastify, { client });
   app.get("/", async ({ raw }) => {
     await once(raw.stream.destroy(), "close");
     return "late";
@@ -140,13 +141,16 @@ test("a report has the address after a stream of HTTP/2 has closed", async (t) =
   caller.request().on("error", () => {});
   await until(() => server.seen.report.length === 1);
   assert.ok(server.seen.report[0].includes("127.0.0.1"));
+  await client.close();
 });
 
 test("hono sends the address of an upgrade to a WebSocket", async (t) => {
   const server = await mock(t, { prepare: reading("ip") });
-  const app = new Hono().use(forHono({ client: clientOf(t, server) }));
+  const client = clientOf(t, server);
+  const app = new Hono().use(forHono({ client }));
   await app.request("/", {}, { incoming: { socket: { remoteAddress: "192.0.2.1" } } });
   assert.ok(server.seen.check[0].includes("192.0.2.1"));
+  await client.close();
 });
 
 test("fastify sends the path and the query that its router reads", async (t) => {
@@ -165,6 +169,7 @@ test("fastify sends the path and the query that its router reads", async (t) => 
   assert.deepEqual(await sent("/a;k=1/&?k=2", true), ["/a", "k=1/&?k=2"]);
   assert.deepEqual(await sent("/odd/http://h;x/a", true), ["http://h;x/a", ""]);
   assert.deepEqual([await sent("/odd/*a"), await sent("/odd/http://h?/a")], [400, 400]);
+  await client.close();
 });
 
 test("hono works without a server of Node, and keeps an escaped backslash", async (t) => {
