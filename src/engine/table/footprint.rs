@@ -113,6 +113,25 @@ impl Table {
         Footprint([slots, self.cells.bytes(), self.shares.bytes(), small, medium, large])
     }
 
+    /// Waits until the arrays that the table has outgrown are free. All tables share one collector, so
+    /// other tests can put that off, and the pool would hold more. The caller must not be in a table.
+    #[cfg(all(test, not(table_model)))]
+    pub(crate) fn await_freed_arrays(&self) {
+        use crate::engine::sync::{SpinWait, epoch};
+
+        // Each shard and each array has one reference to the pool.
+        let (guard, mut wait) = (epoch::pin(), SpinWait::new());
+        let arrays = self.shards.iter().flat_map(|shard| {
+            core::iter::successors(Some(shard.array(&guard)), |array| array.next(&guard))
+        });
+        let in_use = self.shards.len() + arrays.count();
+        drop(guard);
+        while alloc::sync::Arc::strong_count(&self.shards[0].pool) > in_use {
+            epoch::pin().flush();
+            wait.wait();
+        }
+    }
+
     /// What the pools for the before-images of snapshots hold.
     pub fn before_images_held(&self) -> u64 {
         self.snapshots.bytes()

@@ -415,16 +415,6 @@ fn have_all_left(all_left: &AtomicU64) -> bool {
 }
 
 impl Table {
-    /// Waits until the arrays that tables have outgrown are free. All tables share one collector, so
-    /// other tests can put that off.
-    #[cfg(all(test, not(table_model)))]
-    pub(in crate::engine) fn await_freed_arrays() {
-        let all_left = when_all_left();
-        while !have_all_left(&all_left) {
-            core::hint::spin_loop();
-        }
-    }
-
     /// Removes all tags from all slots. No snapshot is in progress.
     fn clear_tags(&self) {
         // A thread that still knows the last snapshot could set its tag again. Wait until it has

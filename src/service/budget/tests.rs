@@ -23,8 +23,12 @@ fn node() -> Node {
 
 /// Sends new keys until one is refused, and returns how many were taken.
 fn flood(node: &Node, api: &str, prefix: &str) -> usize {
-    let is_taken = |key: &u32| node.check(api, &[("k", &format!("{prefix}{key}"))]) == "allow";
-    (0..50_000).take_while(is_taken).count()
+    (0..50_000).take_while(|key| allows(node, api, &format!("{prefix}{key}"))).count()
+}
+
+fn allows(node: &Node, api: &str, key: &str) -> bool {
+    node.service.state.table().await_freed_arrays();
+    node.check(api, &[("k", key)]) == "allow"
 }
 
 proptest! {
@@ -73,7 +77,7 @@ fn permits_of_a_known_customer_get_memory_for_longer_but_not_for_ever() {
     let node = node();
     assert_eq!(node.check("c", &[("k", "ada")]), "allow");
     flood(&node, "c", "");
-    let permits = (0..20_000).take_while(|_| node.check("c", &[("k", "ada")]) == "allow").count();
+    let permits = (0..20_000).take_while(|_| allows(&node, "c", "ada")).count();
     // Four fifths of the megabyte were charged in advance, at 128 bytes for a permit.
     assert!((4000..900_000 / 128).contains(&permits), "{permits}");
     assert!(node.service.memory_figures().used <= 900_000);

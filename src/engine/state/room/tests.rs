@@ -38,6 +38,7 @@ fn sliding(key: u64, units: u64, cost: u64) -> Charge {
 /// Admits and applies a command. `None`: it is refused.
 fn perform(state: &State, command: (Command, Operands<'_>)) -> Option<Outcome> {
     let table = state.table();
+    table.await_freed_arrays();
     state.room(&table).admit(command, &table.pin(), now()).ok()?;
     Some(state.apply_at(command, now(), &mut Details::default()))
 }
@@ -65,6 +66,7 @@ fn set(state: &State, key: u64) -> bool {
     let (name, mut calls, mut details) = (key.to_le_bytes(), Vec::new(), Details::default());
     let (names, numbers) = ([&name[..], b""], [7, 1000, 0, 0, 0]);
     Call { program: Program::Set, project: 0, names, numbers }.encode(&mut calls);
+    state.table().await_freed_arrays();
     let bytes_max = state.room(&state.table()).store_bytes_max();
     let operands = Operands { calls: &calls, ..Operands::default() };
     let command = Command::Call { bytes: calls.len() as u32, bytes_max };
@@ -139,12 +141,7 @@ fn keys_of_a_flood_that_come_again_do_not_take_the_permits_of_a_known_customer()
     for (units, given) in [(5, 5), (1000, 32)] {
         let state = state();
         let permit = |key| charge(key, Quota::concurrent(units, HOUR).unwrap(), 1);
-        let is_given = |key: u64| {
-            if key.is_multiple_of(16) {
-                Table::await_freed_arrays();
-            }
-            check(&state, permit(key)) == Some(Verdict::Allow)
-        };
+        let is_given = |key| check(&state, permit(key)) == Some(Verdict::Allow);
         assert!(is_given(1 << 40));
         let keys = flood(is_given) as u64;
         for _ in 0..50 {
