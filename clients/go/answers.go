@@ -160,7 +160,7 @@ func readDecision(f frame, h *handle) (Decision, error) {
 		}
 		return h.limits[index]
 	}
-	d := Decision{Allowed: r.allows(), FailedOpen: f.flags&flagFailedOpen != 0}
+	d := Decision{Allowed: r.allows(), FailedOpen: f.flags&flagFailedOpen != 0, unmatched: f.flags&flagUnmatched != 0}
 	d.Never = r.uint(1) == 2
 	if binding := r.uint(2); binding != 0xFFFF {
 		d.Binding = limitName(binding)

@@ -61,6 +61,7 @@ type Decision struct {
 	Reservation *Reservation
 
 	policy, logIndex uint64
+	unmatched        bool
 }
 
 // Limit has the numbers of one limit after a decision. [math.MaxInt64] stands for unlimited.

@@ -31,6 +31,7 @@ func (c *Client) Middleware(next http.Handler) http.Handler {
 		// The check does not end with the request's context. Otherwise a caller could pass
 		// uncounted by closing its side of the connection. An error is logged, and d follows it.
 		q := question{op: opCheck, flags: uint16(c.takePlace()), attributes: attributes, request: r, Estimate: Estimate{Costs: costs}}
+		q.hidesLimit = c.mayHideLimit(attributes, r)
 		d, _ := c.decide(context.Background(), q)
 		if d.Delay == 0 {
 			c.freePlace()
@@ -91,6 +92,19 @@ func (c *Client) describe(r *http.Request) (Attributes, Costs, error) {
 	}
 	costs, err := c.config.Costs(r)
 	return attributes, maps.Clone(costs), err
+}
+
+// mayHideLimit reports whether the path has a segment . or .., unless the server says that the
+// policy has no limit and no rule for the request if these are text.
+func (c *Client) mayHideLimit(attributes Attributes, r *http.Request) bool {
+	asText := dotsAsText(attributes["path"])
+	if asText == attributes["path"] {
+		return false
+	}
+	attributes = maps.Clone(attributes)
+	attributes["path"] = asText
+	d, _ := c.decide(context.Background(), question{op: opPeek, attributes: attributes, request: r})
+	return !d.unmatched
 }
 
 // wholePath returns the path that [http.ServeMux] routes by, with what [http.StripPrefix] has cut off.

@@ -33,13 +33,21 @@ func addParts(attributes Attributes, r *http.Request, h *handle) {
 }
 
 var (
-	dotSegment    = regexp.MustCompile(`(?i)/(\.|%2e){1,2}(/|$)`)
+	dotSegment    = regexp.MustCompile(`(?i)^(\.|%2e){1,2}$`)
 	lostSemicolon = regexp.MustCompile(`(?i)(/(?:\.|%2e){0,2});`)
 )
 
-// hasDotSegment finds a segment that the server takes for a step, and a router may take for a parameter.
-func hasDotSegment(path string) bool {
-	return strings.ContainsAny(path, ".%") && dotSegment.MatchString(path)
+// dotsAsText replaces the segments . and .., which the server takes for steps and a router may take
+// for parameters. The server reads the result as that router reads path.
+func dotsAsText(path string) string {
+	if !strings.Contains(path, "/.") && !strings.Contains(path, "/%2") {
+		return path
+	}
+	segments := strings.Split(path, "/")
+	for i, segment := range segments {
+		segments[i] = dotSegment.ReplaceAllLiteralString(segment, "...")
+	}
+	return strings.Join(segments, "/")
 }
 
 // sendablePath escapes each ; that would make the server remove a segment.

@@ -36,6 +36,7 @@ const (
 	flagMayForgetID = 0x1000
 	flagCanWait     = 0x2000
 	flagLongValues  = 0x4000
+	flagUnmatched   = 0x0100
 	flagFailedOpen  = 0x0200
 	flagPermit      = 0x0800
 	flagReservation = 0x1000
@@ -91,6 +92,7 @@ type question struct {
 	Estimate
 	attributes        Attributes
 	request           *http.Request // if set, its parts are added to attributes
+	hidesLimit        bool          // if set, the path must not be sent
 	deadline          time.Duration
 	session, sequence uint64
 }
@@ -103,9 +105,9 @@ func (q *question) frame(h *handle) (frame, error) {
 	}
 	if q.request != nil {
 		addParts(q.attributes, q.request, h)
-		if path := q.attributes["path"]; hasDotSegment(path) && slices.Contains(h.slots, "path") {
-			w.err = fmt.Errorf("%w: a segment of the path is only dots", ErrBadRequest)
-		}
+	}
+	if q.hidesLimit && slices.Contains(h.slots, "path") {
+		w.err = fmt.Errorf("%w: a segment . or .. of the path may hide a limit", ErrBadRequest)
 	}
 	var presence uint32
 	for slot, name := range h.slots {

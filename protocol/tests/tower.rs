@@ -184,6 +184,9 @@ async fn serve(
                 }
                 request => {
                     asked.text = match request {
+                        Request::Check(check) if op == Op::PEEK => {
+                            format!("peek{}", values(check.values))
+                        }
                         Request::Check(check) => {
                             format!("check {}{}", check.id.unwrap().sequence, values(check.values))
                         }
@@ -320,7 +323,7 @@ async fn what_the_server_would_refuse_or_misread_is_never_sent() {
     };
     let limiter = mock.builder().try_costs(costs).build().unwrap();
     until(|| limiter.description().is_some()).await;
-    for path in [&format!("/{}", "a".repeat(1_024)), "/dear", "/a/../b", "/a/.%2E", "/./b"] {
+    for path in [&format!("/{}", "a".repeat(1_024)), "/dear"] {
         assert!(text(get(&limiter, path)).await.starts_with(r#"400 {"x-static": "1""#), "{path}");
     }
     assert!(text(get(&limiter, "/fail")).await.starts_with("500"));
@@ -328,6 +331,28 @@ async fn what_the_server_would_refuse_or_misread_is_never_sent() {
     mock.expect("check 1 method=GET path=/%7C").await;
     get(&limiter, r"/a\b/;c/..;d/e;f/...");
     mock.expect("check 2 method=GET path=/a%5Cb/%3Bc/..%3Bd/e;f/...").await;
+}
+
+#[tokio::test]
+async fn a_dot_segment_is_sent_only_if_no_limit_is_for_it_as_text() {
+    let mut mock = Mock::start(false).await;
+    let limiter = mock.builder().build().unwrap();
+    let Response::Check(mut seen) = decision(Decision::Allow, None) else { unreachable!() };
+    for (path, as_text) in [("/a/../b", "/a/.../b"), ("/a/.%2E", "/a/..."), ("/./.b", "/.../.b")] {
+        let reply = get(&limiter, path);
+        mock.expect(&format!("peek method=GET path={as_text}"))
+            .await
+            .answer(&Response::Check(seen));
+        assert!(text(reply).await.starts_with(r#"400 {"x-static": "1""#), "{path}");
+    }
+    let reply = get(&limiter, "/a/../b");
+    mock.expect("peek").await.fail(Code::Forbidden);
+    assert!(text(reply).await.starts_with("400"));
+
+    get(&limiter, "/a/../b");
+    seen.terse.unmatched = true;
+    mock.expect("peek").await.answer(&Response::Check(seen));
+    mock.expect("check 1 method=GET path=/a/../b").await;
 }
 
 #[tokio::test]

@@ -68,6 +68,7 @@ export interface Lease {
 export interface Verdict {
   handle: Handle;
   allowed: boolean;
+  unmatched: boolean;
   failedOpen: boolean;
   /** The log of a cluster has counted it, or a node has in its memory. */
   isCounted: boolean;
@@ -164,6 +165,7 @@ export function verdict(body: Reader, flags: number, handle: Handle): Verdict {
   return {
     handle,
     allowed: decision === 1,
+    unmatched: (flags & Flag.unmatched) !== 0,
     failedOpen: (flags & Flag.failedOpen) !== 0,
     isCounted,
     policyVersion,

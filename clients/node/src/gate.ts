@@ -10,7 +10,7 @@ import { Delays, TIMER_MS_MAX } from "./delays";
 import { messageOf, TollkeeperError } from "./errors";
 import { type Exchange, onEnd, onStatus } from "./exchange";
 import { Permit } from "./leases";
-import { hasDotSegment, isPart, type Part, sendablePart, sendablePath } from "./parts";
+import { dotsAsText, isPart, type Part, sendablePart, sendablePath } from "./parts";
 import { type ClientOptions, demand } from "./settings";
 import { type Amounts, type Attributes, type Lookup, own } from "./values";
 import { Flag, Op } from "./wire";
@@ -28,7 +28,7 @@ export type MiddlewareOptions<Request> = (ClientOptions | { client: Client }) & 
   costs?: From<Request, Amounts> | undefined;
 };
 
-/** How a framework sees a request. Each is only called if the policy reads that attribute. */
+/** How a framework sees a request. All but `path` are only called if the policy reads them. */
 export type Defaults<Request> = Record<"method" | "path" | "ip", (request: Request) => unknown> &
   Record<Part, (request: Request) => string | undefined>;
 
@@ -78,16 +78,13 @@ export class Gate<Request> {
     let costs = this.costs?.(request);
     if (isPromise(costs)) costs = await costs;
 
-    let method: unknown, path: unknown, ip: unknown;
+    let method: unknown, ip: unknown;
+    let path = own(attributes, "path") ?? sendablePath(this.defaults.path(request));
     // A report has the parts that the check had, whatever the application does to the request.
     let parts: Map<Part, unknown> | undefined;
     const lookup: Lookup = (name) => {
+      if (name === "path") return path;
       const value = own(attributes, name);
-      if (name === "path") {
-        path ??= value ?? sendablePath(this.defaults.path(request));
-        if (!hasDotSegment(path)) return path;
-        return new TollkeeperError("invalid", "the path has a segment . or ..");
-      }
       if (value != null) return value;
       if (name === "method") return (method ??= this.defaults.method(request));
       if (isPart(name)) {
@@ -100,6 +97,11 @@ export class Gate<Request> {
       // A stream of HTTP/2 forgets the address when it closes, whoever has asked for it.
       return (ip ??= this.defaults.ip(request) ?? address);
     };
+
+    const asText = dotsAsText(path);
+    if (asText && !(await this.isUnmatched((name) => (name === "path" ? asText : lookup(name))))) {
+      path = new TollkeeperError("invalid", "a segment . or .. of the path may hide a limit");
+    }
 
     let verdict: Verdict | undefined;
     let release: (() => void) | undefined;
@@ -138,6 +140,16 @@ export class Gate<Request> {
   /** A client that the application gave is left open. */
   async close(): Promise<void> {
     if (this.ownsClient) await this.calls.close();
+  }
+
+  /** Whether the server says that the policy has no limit and no rule for a request. */
+  private async isUnmatched(lookup: Lookup): Promise<boolean> {
+    try {
+      return (await this.calls.decide({ op: Op.peek, flags: 0, lookup, costs: {} })).unmatched;
+    } catch (error) {
+      if (error instanceof TollkeeperError) return false;
+      throw error;
+    }
   }
 
   private attach({ headers, release, report }: Pass, exchange: Exchange): void {
@@ -182,9 +194,8 @@ export class Gate<Request> {
   }
 
   private reporter(lookup: Lookup, costs: Amounts | undefined): (status: number) => void {
-    // The lookup keeps these from now on. Routers change them as they go.
+    // The lookup keeps it from now on. Routers change it as they go.
     lookup("method");
-    lookup("path");
     return (status) => {
       const withStatus: Lookup = (name) => (name === "status" ? status : lookup(name));
       this.calls.report(withStatus, costs).catch((error: unknown) => {

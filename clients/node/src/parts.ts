@@ -24,9 +24,14 @@ export function sendablePath(path: unknown): unknown {
   return path.replaceAll("\\", "%5C").replace(/(\/(?:\.|%2e){0,2});/gi, "$1%3B");
 }
 
-/** The server takes such a segment for a step, while a router may take it for a parameter. */
-export function hasDotSegment(path: unknown): boolean {
-  return typeof path === "string" && /\/(?:\.|%2e){1,2}(?:\/|$)/i.test(path);
+/**
+ * The server takes a segment `.` or `..` for a step, while a router may take it for a parameter.
+ * If a path has such segments, this returns one that the server reads as that router does.
+ */
+export function dotsAsText(path: unknown): string | undefined {
+  if (typeof path !== "string") return undefined;
+  const asText = path.replace(/\/(?:\.|%2e){1,2}(?=\/|$)/gi, "/...");
+  return asText === path ? undefined : asText;
 }
 
 export function queryOf(url: string): string | undefined {

@@ -23,7 +23,7 @@ export const Op = {
   error: 0xffff,
 } as const;
 
-/** The flags of requests, and from `failedOpen` on those that only answers have. */
+/** The flags of requests, and from `unmatched` on those that only answers have. */
 export const Flag = {
   numbers: 0x0001,
   rendered: 0x0002,
@@ -32,6 +32,7 @@ export const Flag = {
   mayForgetId: 0x1000,
   canWait: 0x2000,
   longValues: 0x4000,
+  unmatched: 0x0100,
   failedOpen: 0x0200,
   permit: 0x0800,
   reservation: 0x1000,

@@ -22,6 +22,7 @@ from .answers import (
     PERMIT,
     RENDERED,
     SECOND,
+    Answer,
     BadAnswer,
     Code,
     Error,
@@ -32,7 +33,7 @@ from .answers import (
 )
 from .client import AsyncClient, Unavailable
 from .connection import certificates
-from .incoming import add_parts, check_path
+from .incoming import add_parts, dots_as_text
 from .log import UNDECIDED, Log
 from .requests import CAN_WAIT, Amounts, Attributes, Request
 
@@ -176,19 +177,20 @@ class Gate:
     ) -> Verdict:
         """The parts of `scope` that the policy reads are added to `attributes`, so that a report has them too."""
         flags = RENDERED | (CAN_WAIT if can_wait else 0)
+        as_text = dots_as_text(attributes.get("path"))
+        hides_limit = as_text and not await self._is_unmatched(client, scope, attributes | {"path": as_text})
 
         def request(handle: Handle) -> Request[Verdict]:
             add_parts(attributes, scope, handle.attributes)
-            check_path(attributes, handle.attributes)
+            if hides_limit and "path" in handle.attributes:
+                raise ValueError("a segment `.` or `..` of the path may hide a limit")
             head, tail = requests.check_body(handle, attributes, costs)
             return Request(requests.CHECK, lambda reader: Verdict.read(reader, handle), head, tail, flags)
 
         try:
             verdict = await client._perform(self.api, request)
         except Unavailable as error:
-            if known := self._handles.get(self.api):
-                add_parts(attributes, scope, known.attributes)
-            return self._without_decision(error, attributes, costs)
+            return self._without_decision(error, request)
         except (Refused, ValueError, TypeError) as error:
             if not isinstance(error, Refused) or error.code in _CALLER_IS_WRONG:
                 return self._bad_request(error)
@@ -207,11 +209,22 @@ class Gate:
         except (Error, ValueError, TypeError) as error:
             self._log.warn("report", f"could not send a report for `{self.api}`: {error}")
 
-    def _without_decision(self, error: Unavailable, attributes: Attributes, costs: Amounts) -> Verdict:
+    async def _is_unmatched(self, client: AsyncClient, scope: Mapping[str, Any], attributes: dict[str, Any]) -> bool:
+        """Whether the server says that the policy has no limit and no rule for a request."""
+
+        def request(handle: Handle) -> Request[Answer]:
+            add_parts(attributes, scope, handle.attributes)
+            return requests.peek(handle, attributes, {})
+
+        try:
+            return (await client._perform(self.api, request)).unmatched
+        except (Error, ValueError, TypeError):
+            return False  # The check meets the same error, or is refused for its path.
+
+    def _without_decision(self, error: Unavailable, request: Callable[[Handle], object]) -> Verdict:
         if handle := self._handles.get(self.api):
             try:
-                check_path(attributes, handle.attributes)
-                requests.check_body(handle, attributes, costs)
+                request(handle)
             except (ValueError, TypeError) as wrong:
                 return self._bad_request(wrong)
         passes = handle.allows_when_unavailable if handle else self._allows_unknown

@@ -1,7 +1,7 @@
 """A request to the application, as the functions for attributes and costs see it."""
 
 import re
-from collections.abc import Container, Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from typing import Any
 
 from .requests import PART_BYTES_MAX
@@ -14,7 +14,7 @@ _UNREADABLE = b"(unreadable value)"
 _SPECIAL = re.compile(rb"[%?#;\\]")
 # A `;` that the server may cut at, because what stands before it stays a segment.
 _PARAMETERS = re.compile(rb"(/(?!\.{0,2}%3B)[^/]*?)%3B")
-_DOT_SEGMENT = re.compile(rb"/(\.|%2[eE]){1,2}(/|\Z)")
+_DOT_SEGMENT = re.compile(rb"/(\.|%2[eE]){1,2}(?=/|\Z)")
 
 
 class Headers(Mapping[str, str]):
@@ -67,11 +67,15 @@ def add_parts(attributes: dict[str, Any], scope: Mapping[str, Any], slots: Itera
             attributes[slot] = part if len(part) <= PART_BYTES_MAX else _UNREADABLE
 
 
-def check_path(attributes: Mapping[str, Any], slots: Container[str]) -> None:
-    """Raises `ValueError` for a segment that the server takes for a step, and a router for a parameter."""
-    path = attributes.get("path") if "path" in slots else None
-    if isinstance(path, str | bytes) and _DOT_SEGMENT.search(path.encode() if isinstance(path, str) else path):
-        raise ValueError("`path` has a segment `.` or `..`")
+def dots_as_text(path: object) -> bytes | None:
+    """The server takes a segment `.` or `..` for a step, while a router may take it for a parameter.
+
+    If a path has such segments, this returns one that the server reads as that router does.
+    """
+    if not isinstance(path, str | bytes):
+        return None
+    as_text, found = _DOT_SEGMENT.subn(b"/...", path.encode(errors="replace") if isinstance(path, str) else path)
+    return as_text if found else None
 
 
 def _part(scope: Mapping[str, Any], name: str) -> bytes:

@@ -71,11 +71,14 @@ def no_spelling_of_a_path_gets_around_its_limit(stage):
         plain.append("/items/a\\b/edit")
         for name in (".", "..", "%2e%2E", ".%2e"):
             app.ask(f"POST /items/{name}/edit", new_user()).refused(400)
+        # As text, the first is in a class with a limit, although its normal form is free. No limit is for the others.
+        app.ask("GET /basket/a/../../free", new_user()).refused(400)
+        plain += ["/x/../items/1/edit", "/x/y/../%2E./items/./1/edit"]
     if LANGUAGE[stage.framework] == "python":
         # ASGI and WSGI route by the decoded path.
         plain.append("/items%2F1/edit")
     # A framework may refuse or redirect these by itself.
-    odd = ["/items/1/edit/", "/items//1/edit", "//items/1/edit", "/ITEMS/1/Edit", "/items/./1/edit", "/x/../items/1/edit"]
+    odd = ["/items/1/edit/", "/items//1/edit", "//items/1/edit", "/ITEMS/1/Edit", "/items/./1/edit"]
     odd += ["/items/%FF/edit", "/items/%/edit", "/items/%00/edit", "/items/1/edit;a", "/caf%c3%a9"]
     odd.append(f"http://127.0.0.1:{app.port}/items/1/edit")
     for path in plain + odd:

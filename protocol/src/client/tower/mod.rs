@@ -33,7 +33,8 @@
 //! `Host` and the headers `Authorization`, as `@query`, `@cookie`, `@host` and `@authorization`.
 //!
 //! Tollkeeper reads the segments `.` and `..` as steps. A router may take them for parameters, and
-//! the request would then leave its limit. So it gets a 400 if the policy reads `path`.
+//! the request would then leave its limit. So it gets a 400 if the policy has a limit or a rule for
+//! the path as that router reads it.
 //!
 //! # If the caller leaves, or the service fails
 //!

@@ -41,14 +41,14 @@ impl Facts {
 
     /// Why these facts cannot be used. The server must not see values that are too long, because
     /// after some of them it closes the connection, which all requests share.
-    pub(super) fn fault(&self, description: &Description) -> Option<String> {
+    pub(super) fn fault(&self, description: &Description, hides_limit: bool) -> Option<String> {
         for slot in &description.slots {
             let Some((name, value)) = self.attributes.iter().rfind(|(name, _)| *name == slot.name)
             else {
                 continue;
             };
-            if name == "path" && has_dot_segment(&String::from_utf8_lossy(value)) {
-                return Some("`path` has a segment `.` or `..`".into());
+            if name == "path" && hides_limit {
+                return Some("a segment `.` or `..` of the path may hide a limit".into());
             }
             let (bytes, most) = (value.len(), slot.bytes_max());
             if bytes > most {
@@ -68,6 +68,16 @@ impl Facts {
             .fold(args.cost("requests", 1), |args, (name, value)| args.value(name, value));
         self.costs.iter().cloned().fold(args, |args, (meter, units)| args.cost(meter, units))
     }
+
+    /// The server takes a segment `.` or `..` for a step, while a router may take it for a parameter.
+    /// If the path has such segments, this returns one that the server reads as that router does.
+    pub(super) fn dots_as_text(&self) -> Option<String> {
+        let (_, path) = self.attributes.iter().rfind(|(name, _)| name == "path")?;
+        let path = String::from_utf8_lossy(path);
+        let is_step = |segment: &str| matches!(dots(segment), Some(1 | 2));
+        let segments = path.split('/').map(|each| if is_step(each) { "..." } else { each });
+        path.split('/').any(is_step).then(|| segments.collect::<Vec<_>>().join("/"))
+    }
 }
 
 fn path(request: &Parts) -> &str {
@@ -84,11 +94,6 @@ fn address(request: &Parts) -> Option<SocketAddr> {
         return Some(info.0);
     }
     request.extensions.get().copied()
-}
-
-/// The server takes such a segment for a step, while a router may take it for a parameter.
-fn has_dot_segment(path: &str) -> bool {
-    path.split('/').any(|segment| matches!(dots(segment), Some(1 | 2)))
 }
 
 /// How many dots a text has, plain or escaped, if it has nothing else.

@@ -112,7 +112,13 @@ enum Verdict {
 
 impl Limiter {
     async fn judge(&self, facts: &Facts, args: CheckArgs) -> Verdict {
-        let fault = || self.description().and_then(|known| facts.fault(&known));
+        let hides_limit = match facts.dots_as_text() {
+            Some(path) => {
+                !self.peek(facts.args().value("path", path)).await.is_ok_and(|seen| seen.unmatched)
+            }
+            None => false,
+        };
+        let fault = || self.description().and_then(|known| facts.fault(&known, hides_limit));
         if let Some(fault) = fault() {
             return self.bad_request(&fault);
         }
