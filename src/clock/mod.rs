@@ -64,7 +64,7 @@ impl Clock {
     /// A clock that goes on from `saved`, at the system's wall time. If that is earlier than the
     /// saved one, windows stay ahead of it.
     pub fn resume(saved: Now) -> Arc<Self> {
-        let ClockReading { raw, wall } = SystemClock::read();
+        let ClockReading { raw, wall } = SystemClock::read_together();
         let base = Mutex::new(TimeBase::at(at_wall(saved, UtcTime::from_nanos(wall)), raw));
         let (changes, last_entry, last_jump, machine, pauses) = Default::default();
         Arc::new(Self { base, changes, last_entry, last_jump, machine, pauses })
@@ -76,7 +76,7 @@ impl Clock {
         let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
         let suspended = SystemClock::suspended();
         let mut base = self.base.lock().unwrap_or_else(PoisonError::into_inner);
-        let reading = SystemClock::read();
+        let reading = SystemClock::read_together();
         let before = base.now(reading.raw);
         let (now, step) = machine.note(before, reading, suspended)?;
         *self.last_jump.lock().unwrap_or_else(PoisonError::into_inner) = Some((before, now.time));
@@ -89,7 +89,7 @@ impl Clock {
     /// then move the windows of all counters.
     pub fn set_back(&self) {
         let mut base = self.base.lock().unwrap_or_else(PoisonError::into_inner);
-        let reading = SystemClock::read();
+        let reading = SystemClock::read_together();
         *self.last_jump.lock().unwrap_or_else(PoisonError::into_inner) = None;
         *base = TimeBase::start(base.now(reading.raw).time, reading);
         self.changes.fetch_add(1, Ordering::Release);
@@ -101,9 +101,9 @@ impl Clock {
         let mut base = self.base.lock().unwrap_or_else(PoisonError::into_inner);
         if self.last_entry().is_some() {
             // In a cluster the leader slews wall time. This only measures the offset.
-            return { *base }.slew(SystemClock::read());
+            return { *base }.slew(SystemClock::read_together());
         }
-        let ahead = base.slew(SystemClock::read());
+        let ahead = base.slew(SystemClock::read_together());
         self.changes.fetch_add(1, Ordering::Release);
         ahead
     }

@@ -4,6 +4,11 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::stamp::ClockReading;
 
+/// A reading that takes longer was interrupted, and is taken again.
+const READING_NANOS_MAX: u64 = 10_000;
+/// The last try counts, however long it takes.
+const READING_TRIES_MAX: usize = 4;
+
 /// The operating system's clocks.
 pub struct SystemClock;
 
@@ -30,6 +35,24 @@ impl SystemClock {
     pub fn read() -> ClockReading {
         ClockReading { raw: Self::raw(), wall: nanos(ClockId::Realtime) }
     }
+
+    /// Like [`Self::read`], but tries again if the process was paused between the two clocks. The
+    /// wall clock would then seem to be ahead by that long.
+    pub(super) fn read_together() -> ClockReading {
+        read_together(nanos)
+    }
+}
+
+fn read_together(mut nanos: impl FnMut(ClockId) -> u64) -> ClockReading {
+    let mut raw = nanos(ClockId::MonotonicRaw);
+    for _ in 1..READING_TRIES_MAX {
+        let (wall, after) = (nanos(ClockId::Realtime), nanos(ClockId::MonotonicRaw));
+        if after.saturating_sub(raw) <= READING_NANOS_MAX {
+            return ClockReading { raw, wall };
+        }
+        raw = after;
+    }
+    ClockReading { raw, wall: nanos(ClockId::Realtime) }
 }
 
 #[inline]
@@ -37,4 +60,24 @@ fn nanos(clock: ClockId) -> u64 {
     let time = clock_gettime(clock);
     // A time before 1970 counts as 1970.
     (time.tv_sec.max(0) as u64).saturating_mul(1_000_000_000).saturating_add(time.tv_nsec as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_at_any_point_of_a_reading_does_not_put_the_wall_clock_ahead() {
+        const BOOTED: u64 = 1 << 60;
+        // Each bit says whether the process is paused before one look at a clock.
+        for pauses in (0..256_u32).filter(|pauses| pauses.count_ones() < 4) {
+            let (mut left, mut now) = (pauses, 0);
+            let reading = read_together(|clock| {
+                now += u64::from(left & 1) * (READING_NANOS_MAX + 1);
+                left >>= 1;
+                now + if clock == ClockId::Realtime { BOOTED } else { 0 }
+            });
+            assert_eq!(reading.wall - reading.raw, BOOTED, "{pauses:b}");
+        }
+    }
 }
