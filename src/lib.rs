@@ -10,44 +10,31 @@
 
 extern crate alloc;
 
-pub mod engine;
+pub use tollkeeper_engine as engine;
 
-// The loom models of the table build only the engine.
-#[cfg(not(table_model))]
-pub mod policy;
+pub use tollkeeper_policy as policy;
 
-#[cfg(not(table_model))]
 pub mod clock;
 
-#[cfg(not(table_model))]
 pub mod redis;
 
-#[cfg(not(table_model))]
 pub mod disk;
 
-#[cfg(not(table_model))]
 pub mod cluster;
 
-#[cfg(not(table_model))]
 pub mod metrics;
 
-#[cfg(not(table_model))]
 pub mod service;
 
-#[cfg(not(table_model))]
 pub mod tls;
 
-#[cfg(not(table_model))]
 pub mod frontends;
 
-#[cfg(not(table_model))]
 pub mod config;
 
-#[cfg(not(table_model))]
 pub mod node;
 
-#[cfg(not(table_model))]
 pub mod load;
 
-#[cfg(all(any(test, fuzzing), not(table_model)))]
+#[cfg(any(test, fuzzing))]
 pub mod fuzzing;

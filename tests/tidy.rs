@@ -60,6 +60,9 @@ const ARROWS: &[(&str, &str)] = &[
     ),
 ];
 
+/// The folders of `src` that are crates. In all rules here they count as modules of the program.
+const PURE_CRATES: [&str; 2] = ["engine", "policy"];
+
 /// In these modules, at every depth, the children of one parent do not import each other in a
 /// circle. The parent's own items and test code do not count.
 const WITHOUT_CIRCLES: &[&str] = &["engine", "cluster", "service"];
@@ -150,6 +153,9 @@ const CRATES: &[(&str, &str)] = &[
          protocol/src/client",
     ),
     ("tokio_rustls", "src/tls protocol/src/client/tls.rs"),
+    // All other files know these two as `crate::engine` and `crate::policy`.
+    ("tollkeeper_engine", "src/lib.rs src/policy/lib.rs"),
+    ("tollkeeper_policy", "src/lib.rs"),
     // The binary frontend, the commands that are its clients, and the node, which has the
     // protocol's defaults. Servers read the same files with certificates as clients.
     (
@@ -172,6 +178,7 @@ const PURE: &[(&str, &str)] = &[
     ("src/engine", "std::collections"),
     ("src/engine/sync.rs", "core::sync std::sync std::thread::yield_now"),
     ("src/engine/dose.rs", "std::env"),
+    ("src/engine/fuzzing.rs", "std::fs std::panic"),
     ("src/engine/table/loom.rs", "core::sync std::env"),
     ("src/engine/table/tests", "core::sync std::collections std::thread"),
     ("src/policy", "std::collections std::sync::Arc"),
@@ -210,9 +217,9 @@ fn the_source_follows_the_rules() {
 #[test]
 fn each_broken_rule_is_found() {
     let breaks = [
-        ("src/engine/key.rs", "use crate::policy::Policy;", "`policy::Policy`"),
-        ("src/policy/text/api.rs", "fn f() { crate::node::run::<u8>(); }", "`node::run`"),
-        ("src/policy/text/quota.rs", "use crate::policy::runtime::X;", "`policy::runtime::X`"),
+        ("src/engine/key.rs", "use tollkeeper_policy::Policy;", "crate `tollkeeper_policy`"),
+        ("src/redis/reply.rs", "fn f() { crate::node::run::<u8>(); }", "`node::run`"),
+        ("src/policy/text/quota.rs", "use crate::runtime::X;", "`policy::runtime::X`"),
         ("src/clock/mod.rs", "use super::service::X;", "`service::X`"),
         ("src/clock/stamp.rs", "mod tests {\n    use super::super::super::cli::X;\n}", "`cli::X`"),
         ("src/config/mod.rs", "use crate::{\n    engine::{X, Y},\n    disk::Z,\n};", "`disk::Z`"),
@@ -391,7 +398,8 @@ fn product_modules(files: &Files) -> Modules {
     let mut modules = Modules::new();
     let mut next: Vec<String> = WITHOUT_CIRCLES.iter().map(ToString::to_string).collect();
     while let Some(module) = next.pop() {
-        let paths = [".rs", "/mod.rs"].map(|end| format!("src/{}{end}", module.replace("::", "/")));
+        let folder = module.replace("::", "/");
+        let paths = [".rs", "/mod.rs", "/lib.rs"].map(|end| format!("src/{folder}{end}"));
         let path = paths.into_iter().find(|path| files.contains_key(path)).unwrap();
         let is_test = |line: &str| {
             line.trim().starts_with("#[cfg(") && line.contains("test") && !line.contains("not(test")
@@ -478,8 +486,12 @@ fn is_declared(path: &str, files: &Files) -> bool {
 
 fn dependencies(files: &Files) -> Vec<String> {
     let mut findings = Vec::new();
-    for (manifest, package) in [("Cargo.toml", "src benches"), ("protocol/Cargo.toml", "protocol")]
-    {
+    for (manifest, package) in [
+        ("Cargo.toml", "src benches"),
+        ("src/engine/Cargo.toml", "src"),
+        ("src/policy/Cargo.toml", "src"),
+        ("protocol/Cargo.toml", "protocol"),
+    ] {
         let has_place = |name: &str| {
             let places = CRATES.iter().filter(|(row, _)| *row == name);
             places.flat_map(|(_, places)| places.split(' ')).any(|place| lies_in(place, package))
@@ -580,7 +592,7 @@ fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
 /// expanded: `a::{b, c}` gives `a::b` and `a::c`.
 fn names(path: &str, text: &str) -> Vec<(usize, String)> {
     let file = path.trim_start_matches("protocol/").trim_start_matches("src/");
-    let file = file.trim_end_matches(".rs").trim_end_matches("/mod");
+    let file = file.trim_end_matches(".rs").trim_end_matches("/mod").trim_end_matches("/lib");
     let mut module: Vec<&str> = file.split('/').collect();
     let (mut names, mut groups, mut name) = (Vec::new(), Vec::<String>::new(), String::new());
     for (line, text) in code(text) {
@@ -622,6 +634,12 @@ fn names(path: &str, text: &str) -> Vec<(usize, String)> {
 fn absolute(path: &str, module: &[&str]) -> String {
     let rest = path.trim_start_matches("self::").trim_start_matches("super::");
     let above = path.matches("super::").count();
+    if let Some(item) = path.strip_prefix("crate::")
+        && PURE_CRATES.contains(&module[0])
+        && !begins(item, "engine")
+    {
+        return format!("crate::{}::{item}", module[0]);
+    }
     match path.strip_prefix("tollkeeper::") {
         Some(ours) => format!("crate::{ours}"),
         None if rest == path => path.to_owned(),

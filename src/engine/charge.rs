@@ -89,8 +89,7 @@ pub struct Charge {
 impl Charge {
     /// Stands for a charge in a list until it is written in place. One that is put together
     /// elsewhere is copied twice.
-    pub(crate) const BLANK: Self =
-        Self::new(Key::NONE, Quota::Unlimited(Kind::Cap), 0, LimitId::INLINE);
+    pub const BLANK: Self = Self::new(Key::NONE, Quota::Unlimited(Kind::Cap), 0, LimitId::INLINE);
 
     /// A charge of an enforced limit, for allowed requests only.
     pub const fn new(key: Key, quota: Quota, cost: u64, limit: LimitId) -> Self {

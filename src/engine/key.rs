@@ -36,22 +36,22 @@ pub struct Key {
 
 impl Key {
     /// For charges without a counter.
-    pub(crate) const NONE: Self = Self { high: 0, low: 0 };
+    pub const NONE: Self = Self { high: 0, low: 0 };
 
     /// The key as snapshots store it: the high half first.
-    pub(crate) const fn words(self) -> [u64; 2] {
+    pub const fn words(self) -> [u64; 2] {
         [self.high, self.low]
     }
 
     /// The half that says nothing about the counter's place in the table. It is enough to tell the
     /// keys of a limit apart where a collision costs no count.
     #[inline]
-    pub(crate) const fn short(self) -> u64 {
+    pub const fn short(self) -> u64 {
         self.low
     }
 
     /// The key with these words, as [`Key::words`] returned them.
-    pub(crate) const fn from_words([high, low]: [u64; 2]) -> Self {
+    pub const fn from_words([high, low]: [u64; 2]) -> Self {
         Self { high, low }
     }
 }
@@ -95,12 +95,12 @@ pub struct ValuesHash {
 
 impl ValuesHash {
     /// The high half, which is secret, and the low half, which people may see.
-    pub(crate) const fn words(self) -> [u64; 2] {
+    pub const fn words(self) -> [u64; 2] {
         [self.high, self.low]
     }
 
     /// The hash with these words.
-    pub(crate) const fn from_words([high, low]: [u64; 2]) -> Self {
+    pub const fn from_words([high, low]: [u64; 2]) -> Self {
         Self { high, low }
     }
 }
@@ -119,12 +119,12 @@ pub struct LimitSpace {
 /// The secret that makes the keys of one space differ from those of others. It is as secret as the
 /// seed, and collisions are as hard to find.
 #[derive(Clone, Copy)]
-pub(crate) struct KeyMask(Key);
+pub struct KeyMask(Key);
 
 impl KeyMask {
     /// The key of the counter with these values.
     #[inline]
-    pub(crate) fn key(self, subject: ValuesHash) -> Key {
+    pub fn key(self, subject: ValuesHash) -> Key {
         Key { high: subject.high ^ self.0.high, low: subject.low ^ self.0.low }
     }
 }
@@ -158,12 +158,12 @@ impl LimitSpace {
     }
 
     /// The reverse of [`LimitSpace::key`].
-    pub(crate) fn hash_in(&self, key: Key) -> ValuesHash {
+    pub fn hash_in(&self, key: Key) -> ValuesHash {
         ValuesHash::from_words(self.key(ValuesHash::from_words(key.words())).words())
     }
 
     /// The secret of this space.
-    pub(crate) fn mask(&self) -> KeyMask {
+    pub fn mask(&self) -> KeyMask {
         self.mask
     }
 }

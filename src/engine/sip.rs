@@ -95,7 +95,7 @@ mod tests {
     use proptest::prelude::*;
     use siphasher::sip128::SipHasher13;
 
-    use crate::engine::dose::dose;
+    use crate::dose::dose;
 
     use super::*;
 

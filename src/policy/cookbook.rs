@@ -2,7 +2,7 @@
 
 use crate::engine::key::Seed;
 
-use super::examples::numbers;
+use super::examples::tests::numbers;
 use super::{Policy, Source};
 
 /// Rows that cannot be run, and why.

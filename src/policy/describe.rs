@@ -234,7 +234,7 @@ fn wrap(line: &str, chars_max: usize) -> Vec<String> {
 mod tests {
     use super::*;
 
-    use crate::policy::testing::{EXAMPLES, compile, compile_text};
+    use crate::testing::{EXAMPLES, compile, compile_text};
 
     #[test]
     fn a_policy_reads_like_a_page_on_rate_limits() {

@@ -375,8 +375,8 @@ fn part(text: &str, from: usize, chars: usize) -> String {
 mod tests {
     use super::*;
 
-    use crate::policy::examples::numbers;
-    use crate::policy::testing::{EXAMPLES, SEED, Source, compile_text};
+    use crate::examples::tests::numbers;
+    use crate::testing::{EXAMPLES, SEED, Source, compile_text};
 
     fn changes(old: &str, new: &str) -> Vec<String> {
         let policy = |api: &str| compile_text(&format!("schema = 1\n[api.a]\n{api}\n"));

@@ -3,10 +3,10 @@
 use core::cell::OnceCell;
 
 use crate::engine::charge::Charge;
+use crate::engine::fuzzing::Choices;
 use crate::engine::key::Seed;
 use crate::engine::kinds::Period;
 use crate::engine::quota::{Align, Kind};
-use crate::engine::table::tests::fuzz::Choices;
 use crate::engine::table::{Stamp, Table};
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
 
@@ -61,7 +61,7 @@ fn moment(nanos: u64) -> Now {
 
 /// A text has errors that can be shown, or it is a policy whose tests run and for which [`World`]
 /// holds. After a NUL, the input chooses requests.
-pub(crate) fn policy(input: &[u8]) {
+pub fn policy(input: &[u8]) {
     let mut parts = input.splitn(2, |byte| *byte == 0);
     let Ok(text) = core::str::from_utf8(parts.next().unwrap_or_default()) else { return };
     let Ok(policy) = compile(text) else { return };
@@ -73,7 +73,7 @@ pub(crate) fn policy(input: &[u8]) {
 }
 
 /// Imported rules of envoyproxy/ratelimit are a valid policy, unless they are too large for one.
-pub(crate) fn import(input: &[u8]) {
+pub fn import(input: &[u8]) {
     let Ok(text) = core::str::from_utf8(input) else { return };
     let Ok(imported) = import::envoy(text, import::Overrun::Deny) else { return };
     match compile(&imported.policy) {
@@ -324,7 +324,7 @@ impl<'a> World<'a> {
 }
 
 /// Reads small texts: quotas, durations, times, calendars, routes, templates, addresses.
-pub(crate) fn texts(input: &[u8]) {
+pub fn texts(input: &[u8]) {
     let Some((kind, rest)) = input.split_first() else { return };
     let text = core::str::from_utf8(rest).ok();
     match (kind & 7, text) {
@@ -470,5 +470,30 @@ fn template(text: &str) {
         if let Ok(policy) = compile(&text) {
             World::new(&policy, &text, &[]).run();
         }
+    }
+}
+
+#[cfg(test)]
+mod corpus {
+    use crate::engine::fuzzing::replay;
+
+    #[test]
+    fn carried() {
+        replay("../..", "carried", crate::fuzz_carried);
+    }
+
+    #[test]
+    fn import() {
+        replay("../..", "import", super::import);
+    }
+
+    #[test]
+    fn policy() {
+        replay("../..", "policy", super::policy);
+    }
+
+    #[test]
+    fn texts() {
+        replay("../..", "texts", super::texts);
     }
 }

@@ -195,15 +195,15 @@ impl Numbers {
 mod tests {
     use super::*;
 
-    use crate::policy::runtime::handle::Handle;
-    use crate::policy::testing::compile_text;
+    use crate::runtime::handle::Handle;
+    use crate::testing::compile_text;
 
     fn policy(text: &str) -> Policy {
         compile_text(&format!("schema = 1\n{text}"))
     }
 
     fn ids(policy: &Policy) -> Vec<(String, u16)> {
-        let of = |limit: &crate::policy::LimitInfo| {
+        let of = |limit: &crate::LimitInfo| {
             (format!("{}.{}.{}", limit.api, limit.name, limit.window), limit.id.0)
         };
         policy.limits().iter().map(of).collect()

@@ -149,7 +149,7 @@ fn usual_id(record: &OverrideRecord, policy: &Policy) -> Option<OverrideId> {
 mod tests {
     use super::*;
 
-    use crate::policy::testing::compile_text;
+    use crate::testing::compile_text;
 
     #[test]
     fn an_override_that_a_later_spelling_hides_is_not_in_force() {

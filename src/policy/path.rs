@@ -40,7 +40,7 @@ pub(crate) fn normalize<'a>(target: &'a [u8], scratch: &'a mut Vec<u8>) -> &'a [
 }
 
 /// Whether two targets have the same path.
-pub(crate) fn is_same_path(a: &[u8], b: &[u8]) -> bool {
+pub fn is_same_path(a: &[u8], b: &[u8]) -> bool {
     normalize(a, &mut Vec::new()) == normalize(b, &mut Vec::new())
 }
 

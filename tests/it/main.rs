@@ -1,9 +1,9 @@
 //! Black-box tests: they start the built binary and talk to it over real sockets. A test that
 //! cannot run here prints a line that begins with `SKIPPED`.
 
+use tollkeeper::engine::dose;
+
 mod browser;
-#[path = "../../src/engine/dose.rs"]
-mod dose;
 mod families;
 mod fleet;
 mod grpc;

@@ -8,7 +8,7 @@
 //! A narrow value is the TAT modulo 2^61 ticks, which is 8.1 years. It stands for the one TAT that is
 //! at most [`NARROW_PAST`] ago. So in the first seven years it is simply the TAT.
 
-use crate::engine::time::{Nanos, Now, Timestamp};
+use crate::time::{Nanos, Now, Timestamp};
 
 use super::{Cell, Fill, Generation, NarrowCharge, VALUE_BITS, WINDOW_MIN};
 
@@ -24,7 +24,7 @@ pub(super) const NARROW_TICKS: u64 = 9;
 const YEAR: u64 = 365 * 86_400 * 1_000_000_000;
 
 /// The longest time that a narrow bucket may have been full when it is read. The table sees to that.
-pub(in crate::engine) const NARROW_PAST: Nanos = Nanos::new(7 * YEAR);
+pub(crate) const NARROW_PAST: Nanos = Nanos::new(7 * YEAR);
 
 /// The most ticks of a narrow backlog once values wrap around. Up to the modulus, 44 days are left for
 /// a thread that reads the value at an earlier time.
@@ -60,7 +60,7 @@ pub struct Bucket {
 
 impl Bucket {
     /// The numbers are in the ranges that `Quota::bucket` checks.
-    pub(in crate::engine) fn new(units: u64, window: Nanos, burst: u64) -> Self {
+    pub(crate) fn new(units: u64, window: Nanos, burst: u64) -> Self {
         let divisor = gcd(units, window.get());
         let (emission, ticks_per_ns) = (window.get() / divisor, units / divisor);
         let hash = Generation::hash(emission, ticks_per_ns, burst);
@@ -78,7 +78,7 @@ impl Bucket {
 
     /// A bucket of one unit, with the rate by which a counter was last charged. `cell` is the counter if
     /// it is wide. `None`: its generation does not tell.
-    pub(in crate::engine) fn of_counter(rate: Generation, cell: Option<Cell>) -> Option<Self> {
+    pub(crate) fn of_counter(rate: Generation, cell: Option<Cell>) -> Option<Self> {
         let (emission, ticks_per_ns) = (rate.emission()?, Self::ticks_per_ns_of(cell));
         let narrow_span = if cell.is_none() { emission } else { 0 };
         Some(Self { emission, ticks_per_ns, burst: 1, narrow_span, hash: rate, rate })
@@ -89,23 +89,23 @@ impl Bucket {
     }
 
     /// Whether a counter, which is narrow or in this cell, is written in this bucket's ticks.
-    pub(in crate::engine) fn has_ticks_of(&self, cell: Option<Cell>) -> bool {
+    pub(crate) fn has_ticks_of(&self, cell: Option<Cell>) -> bool {
         self.ticks_per_ns == Self::ticks_per_ns_of(cell)
     }
 
     /// Its generation, as a rate or as a hash.
     #[inline]
-    pub(in crate::engine) const fn generation(&self, as_rate: bool) -> Generation {
+    pub(crate) const fn generation(&self, as_rate: bool) -> Generation {
         if as_rate { self.rate } else { self.hash }
     }
 
     /// The backlog of as many units as `backlog` has in the bucket `past`, rounded up to a tick.
-    pub(in crate::engine) fn keeping_units(&self, past: &Self, backlog: u128) -> u128 {
+    pub(crate) fn keeping_units(&self, past: &Self, backlog: u128) -> u128 {
         scaled(backlog, past.emission, self.emission)
     }
 
     /// A backlog that another quota has left, cut to one full refill. It is in this bucket's ticks.
-    pub(in crate::engine) fn keeping_time(&self, backlog: u128) -> u128 {
+    pub(crate) fn keeping_time(&self, backlog: u128) -> u128 {
         backlog.min(self.ticks(self.burst))
     }
 
@@ -115,7 +115,7 @@ impl Bucket {
     }
 
     /// The time from empty to full.
-    pub(in crate::engine) fn refills_in(&self) -> Nanos {
+    pub(crate) fn refills_in(&self) -> Nanos {
         self.full_after(self.ticks(self.burst))
     }
 
@@ -143,7 +143,7 @@ impl Bucket {
 
     /// Whether this backlog is more than half of the burst.
     #[inline]
-    pub(in crate::engine) fn is_over_half(&self, backlog: u128) -> bool {
+    pub(crate) fn is_over_half(&self, backlog: u128) -> bool {
         backlog > self.ticks(self.burst / 2)
     }
 
@@ -251,7 +251,7 @@ impl Bucket {
         self.refilled(self.ticks(units), age)
     }
 
-    pub(in crate::engine) fn fits_after(&self, backlog: u128, cost: u64) -> Nanos {
+    pub(crate) fn fits_after(&self, backlog: u128, cost: u64) -> Nanos {
         let allowed = self.ticks(self.burst.saturating_sub(cost));
         self.nanos_ceil(backlog.saturating_sub(allowed))
     }
@@ -278,17 +278,13 @@ impl Bucket {
 
     /// Whether a narrow counter is full again at `now`, whatever its quota.
     #[inline]
-    pub(in crate::engine) fn narrow_is_fresh(value: u64, now: Now) -> bool {
+    pub(crate) fn narrow_is_fresh(value: u64, now: Now) -> bool {
         backlog_narrow(value, now.time) == 0
     }
 
     /// Whether a narrow counter that can be read at `horizon` is full at `time`, which may be any time.
     #[inline]
-    pub(in crate::engine) fn narrow_is_full(
-        value: u64,
-        horizon: Timestamp,
-        time: Timestamp,
-    ) -> bool {
+    pub(crate) fn narrow_is_full(value: u64, horizon: Timestamp, time: Timestamp) -> bool {
         let earliest = horizon.as_nanos().saturating_sub(NARROW_PAST.get());
         let after_earliest = value.wrapping_sub(earliest.wrapping_mul(NARROW_TICKS)) & VALUE_MASK;
         let passed = time.as_nanos().checked_sub(earliest);
@@ -296,7 +292,7 @@ impl Bucket {
     }
 
     /// Whether a wide counter is full again at `now`, whatever its quota.
-    pub(in crate::engine) fn wide_is_fresh(cell: Cell, now: Now) -> bool {
+    pub(crate) fn wide_is_fresh(cell: Cell, now: Now) -> bool {
         let [tat_ns, tat_ns_high, tat_ticks, _] = cell;
         (tat_ns_high, tat_ns, tat_ticks) <= (0, now.time.as_nanos(), 0)
     }

@@ -3,7 +3,7 @@
 //! The engine knows no calendar. Every charge brings the boundaries of the current window and the
 //! end of the next one. The counter holds when its window opened, and the units used in it.
 
-use crate::engine::time::{Nanos, Now, SECOND, UtcTime};
+use crate::time::{Nanos, Now, SECOND, UtcTime};
 
 use super::{Cell, Fill, VALUE_BITS, WindowState};
 
@@ -28,12 +28,12 @@ impl Period {
     pub const ALL: [Self; 5] = [Self::Day, Self::Week, Self::Month, Self::Quarter, Self::Year];
 
     /// The period that files and log entries call by this number.
-    pub(crate) fn of_number(number: u64) -> Option<Self> {
+    pub fn of_number(number: u64) -> Option<Self> {
         Self::ALL.into_iter().find(|period| *period as u64 == number)
     }
 
     /// Whether it lasts several months.
-    pub(crate) const fn is_long(self) -> bool {
+    pub const fn is_long(self) -> bool {
         matches!(self, Self::Quarter | Self::Year)
     }
 
@@ -81,14 +81,14 @@ const COUNT_BITS: u32 = 34;
 
 impl Calendar {
     /// The numbers are in the ranges that `Quota::calendar` checks.
-    pub(in crate::engine) fn new(units: u64, period: Period, at: Boundaries) -> Self {
+    pub(crate) fn new(units: u64, period: Period, at: Boundaries) -> Self {
         Self { units, at, period }
     }
 
     /// Sets the boundaries of another window. They must be valid for the period, as
     /// `Quota::calendar` checks it.
     #[inline]
-    pub(crate) fn move_to(&mut self, at: Boundaries) {
+    pub fn move_to(&mut self, at: Boundaries) {
         self.at = at;
     }
 
@@ -109,16 +109,16 @@ impl Calendar {
 
     /// Whether `now` is after all windows that the charge knows, because it was resolved too long
     /// ago.
-    pub(in crate::engine) fn is_stale(&self, now: Now) -> bool {
+    pub(crate) fn is_stale(&self, now: Now) -> bool {
         now.calendar() >= utc(self.at.next_ends_at)
     }
 
     /// Whether the charge was resolved at about `now`, and not before the clock was set.
-    pub(crate) fn is_for(&self, now: Now) -> bool {
+    pub fn is_for(&self, now: Now) -> bool {
         !self.is_stale(now) && utc(self.at.opens_at.saturating_sub(60)) <= now.calendar()
     }
 
-    pub(in crate::engine) fn is_narrow(&self) -> bool {
+    pub(crate) fn is_narrow(&self) -> bool {
         self.units == super::UNLIMITED || self.units < 1 << COUNT_BITS
     }
 
@@ -135,7 +135,7 @@ impl Calendar {
     }
 
     /// When the window at `now` has opened.
-    pub(in crate::engine) fn opening(&self, now: Now) -> UtcTime {
+    pub(crate) fn opening(&self, now: Now) -> UtcTime {
         UtcTime::from_nanos(self.current(now).0 * SECOND)
     }
 
@@ -198,13 +198,13 @@ impl Calendar {
     }
 
     /// Moves a narrow counter to the window at `now`, if its own is later.
-    pub(in crate::engine) fn narrow_moved_back(value: u64, now: Now) -> u64 {
+    pub(crate) fn narrow_moved_back(value: u64, now: Now) -> u64 {
         let opened = Self::moved_back((value >> COUNT_BITS) * 60, now);
         (opened / 60) << COUNT_BITS | value & ((1 << COUNT_BITS) - 1)
     }
 
     /// Moves a wide counter to the window at `now`, if its own is later.
-    pub(in crate::engine) fn wide_moved_back([opened, used, longest, _]: Cell, now: Now) -> Cell {
+    pub(crate) fn wide_moved_back([opened, used, longest, _]: Cell, now: Now) -> Cell {
         [Self::moved_back(opened, now), used, longest, 0]
     }
 
@@ -218,12 +218,12 @@ impl Calendar {
 
     /// Whether a narrow counter's window has ended at `now` for certain. No window is longer than
     /// `longest`.
-    pub(in crate::engine) fn narrow_is_fresh(value: u64, longest: Nanos, now: Now) -> bool {
+    pub(crate) fn narrow_is_fresh(value: u64, longest: Nanos, now: Now) -> bool {
         Self::is_over((value >> COUNT_BITS) * 60, longest.get(), now)
     }
 
     /// Whether a wide counter's window has ended at `now` for certain.
-    pub(in crate::engine) fn wide_is_fresh(cell: Cell, now: Now) -> bool {
+    pub(crate) fn wide_is_fresh(cell: Cell, now: Now) -> bool {
         let [opened, _, longest_ns, _] = cell;
         Self::is_over(opened, longest_ns, now)
     }
@@ -242,8 +242,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::engine::quota::Quota;
-    use crate::engine::time::Timestamp;
+    use crate::quota::Quota;
+    use crate::time::Timestamp;
 
     const DAY: u32 = 86_400;
 

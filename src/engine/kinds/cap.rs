@@ -8,7 +8,7 @@ pub struct Cap {
 
 impl Cap {
     /// The number is in the range that `Quota::cap` checks.
-    pub(in crate::engine) const fn new(units: u64) -> Self {
+    pub(crate) const fn new(units: u64) -> Self {
         Self { units }
     }
 

@@ -1,7 +1,7 @@
 //! Concurrency: clients hold at most N units at the same time, by permits. A permit expires unless
 //! the client renews it. So the units of a client that has disappeared become free by themselves.
 
-use crate::engine::time::Nanos;
+use crate::time::Nanos;
 
 /// The quota of a concurrency limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,7 +12,7 @@ pub struct Concurrent {
 
 impl Concurrent {
     /// The caller, `Quota::concurrent`, has checked the numbers.
-    pub(in crate::engine) const fn new(units: u64, lease: Nanos) -> Self {
+    pub(crate) const fn new(units: u64, lease: Nanos) -> Self {
         Self { units, lease_ns: lease.get() }
     }
 

@@ -5,7 +5,7 @@
 //! holds the time of that charge. This takes more bits than a narrow value has, so such counters
 //! are always wide.
 
-use crate::engine::time::{Nanos, Now};
+use crate::time::{Nanos, Now};
 
 use super::{Cell, Fill, UNLIMITED, VALUE_BITS, WindowState};
 
@@ -35,7 +35,7 @@ pub struct Fixed {
 
 impl Fixed {
     /// The caller, `Quota::fixed`, has checked the numbers.
-    pub(in crate::engine) fn new(units: u64, window: Nanos, align: Align) -> Self {
+    pub(crate) fn new(units: u64, window: Nanos, align: Align) -> Self {
         let count_bits = Self::count_bits(window.get());
         let is_narrow = align == Align::Clock && (units == UNLIMITED || units < 1 << count_bits);
         Self { units, window_ns: window.get(), align, count_bits: count_bits as u8, is_narrow }
@@ -65,7 +65,7 @@ impl Fixed {
 
     /// Whether every state of this window fits the narrow form.
     #[inline]
-    pub(in crate::engine) fn is_narrow(&self) -> bool {
+    pub(crate) fn is_narrow(&self) -> bool {
         self.is_narrow
     }
 
@@ -128,14 +128,14 @@ impl Fixed {
     }
 
     /// Moves a narrow counter to the window at `now`, if its own is later.
-    pub(in crate::engine) fn narrow_moved_back(value: u64, window: Nanos, now: Now) -> u64 {
+    pub(crate) fn narrow_moved_back(value: u64, window: Nanos, now: Now) -> u64 {
         let count_bits = Self::count_bits(window.get());
         let ordinal = (value >> count_bits).min(now.aligned().as_nanos() / window.get());
         ordinal << count_bits | value & ((1 << count_bits) - 1)
     }
 
     /// Moves a wide counter to the window at `now`, if its own is later.
-    pub(in crate::engine) fn wide_moved_back(cell: Cell, now: Now) -> Cell {
+    pub(crate) fn wide_moved_back(cell: Cell, now: Now) -> Cell {
         let [opened, used, window_ns, align] = cell;
         if align != Align::Clock as u64 {
             return cell;
@@ -144,13 +144,13 @@ impl Fixed {
     }
 
     /// Whether a narrow counter's window, which has this length, has ended at `now`.
-    pub(in crate::engine) fn narrow_is_fresh(value: u64, window: Nanos, now: Now) -> bool {
+    pub(crate) fn narrow_is_fresh(value: u64, window: Nanos, now: Now) -> bool {
         let ordinal = value >> Self::count_bits(window.get());
         ordinal < now.aligned().as_nanos() / window.get()
     }
 
     /// Whether a wide counter's window has ended at `now`.
-    pub(in crate::engine) fn wide_is_fresh(cell: Cell, now: Now) -> bool {
+    pub(crate) fn wide_is_fresh(cell: Cell, now: Now) -> bool {
         let [opened, _, window_ns, align] = cell;
         if align == Align::Clock as u64 {
             opened < now.aligned().as_nanos() / window_ns.max(1)

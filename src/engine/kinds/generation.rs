@@ -25,7 +25,7 @@ const EMISSION_MAX: u64 = 1 << 59;
 
 /// Says by which quota a bucket was last charged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::engine) struct Generation(pub(in crate::engine) u32);
+pub(crate) struct Generation(pub(crate) u32);
 
 impl Generation {
     /// Multiplies and keeps the highest bits (Knuth, The Art of Computer Programming 6.4).
@@ -59,19 +59,19 @@ impl Generation {
     }
 
     /// The ticks that a unit takes. `None`: this is a hash.
-    pub(in crate::engine) fn emission(self) -> Option<u64> {
+    pub(crate) fn emission(self) -> Option<u64> {
         let (twos, fives, odd) =
             (self.0 >> 24 & 63, self.0 >> 20 & 15, (self.0 & 0xf_ffff) * 2 + 1);
         let ticks = (u128::from(odd) * 5_u128.pow(fives)) << twos;
         self.is_rate().then_some(ticks.min(EMISSION_MAX.into()) as u64)
     }
 
-    pub(in crate::engine) const fn is_rate(self) -> bool {
+    pub(crate) const fn is_rate(self) -> bool {
         self.0 & IS_RATE != 0
     }
 
     /// Whether these bits are of one of the two forms.
-    pub(in crate::engine) const fn is_valid(self) -> bool {
+    pub(crate) const fn is_valid(self) -> bool {
         self.is_rate() || self.0 >> HASH_BITS == 0
     }
 }
@@ -81,8 +81,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::engine::kinds::Bucket;
-    use crate::engine::time::{Nanos, SECOND};
+    use crate::kinds::Bucket;
+    use crate::time::{Nanos, SECOND};
 
     proptest! {
         #[test]

@@ -11,7 +11,7 @@ pub struct Level {
 
 impl Level {
     /// The number is in the range that `Quota::level` checks.
-    pub(in crate::engine) const fn new(units: u64) -> Self {
+    pub(crate) const fn new(units: u64) -> Self {
         Self { units }
     }
 

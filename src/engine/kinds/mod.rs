@@ -20,15 +20,15 @@ pub mod quota;
 mod sliding;
 
 pub use bucket::Bucket;
-pub(in crate::engine) use bucket::NARROW_PAST;
+pub(crate) use bucket::NARROW_PAST;
 pub use calendar::{Boundaries, Calendar, Period};
 pub use cap::Cap;
 pub use concurrent::Concurrent;
 pub use fixed::Fixed;
-pub(in crate::engine) use generation::Generation;
+pub(crate) use generation::Generation;
 pub use level::Level;
 pub use sliding::Sliding;
-pub(crate) use sliding::{Packed, Ring, SUB_WINDOWS};
+pub use sliding::{Packed, Ring, SUB_WINDOWS};
 
 use quota::{Align, Quota};
 
@@ -103,7 +103,7 @@ pub enum Fill {
 
 /// What a quota needs to store for each counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CounterStorage {
+pub enum CounterStorage {
     /// A few numbers, in a narrow value or a [`Cell`]. A [`Fill`] has all of them.
     Numbers,
     /// A [`Ring`].
@@ -183,7 +183,7 @@ fn within(used: u64, cost: u64, units: u64) -> Option<u64> {
 impl Quota {
     /// What counters of this quota store.
     #[inline]
-    pub(crate) const fn storage(&self) -> CounterStorage {
+    pub const fn storage(&self) -> CounterStorage {
         match self {
             Self::Bucket(_) | Self::Fixed(_) | Self::Calendar(_) | Self::Level(_) => {
                 CounterStorage::Numbers
@@ -324,7 +324,7 @@ impl Quota {
 
     /// The fill after a charge of `cost` units.
     #[inline]
-    pub(crate) fn charged(&self, fill: Fill, cost: u64) -> Fill {
+    pub fn charged(&self, fill: Fill, cost: u64) -> Fill {
         match (self, fill) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
                 Fill::Bucket { backlog: backlog + bucket.ticks(cost) }
@@ -564,7 +564,7 @@ impl Fill {
 
     /// Whether nothing is charged. Such a counter may be removed, and no later decision changes.
     #[inline]
-    pub(crate) fn is_fresh(self) -> bool {
+    pub fn is_fresh(self) -> bool {
         match self {
             Self::Bucket { backlog } => backlog == 0,
             Self::Window { used, .. } | Self::Sliding { used, .. } | Self::Level { used } => {
@@ -592,8 +592,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::engine::quota::Align;
-    use crate::engine::time::{Timestamp, UtcTime};
+    use crate::quota::Align;
+    use crate::time::{Timestamp, UtcTime};
 
     const MINUTE: u64 = 60;
     const DAY: u32 = 86_400;

@@ -2,7 +2,7 @@
 
 use core::fmt;
 
-use crate::engine::time::Nanos;
+use crate::time::Nanos;
 
 use super::{
     Boundaries, Bucket, Calendar, Cap, Concurrent, Fixed, Level, Period, Sliding, UNLIMITED,
@@ -46,7 +46,7 @@ const BLOCKED_CODE: u8 = 0x40;
 
 impl Kind {
     /// The kind with this code.
-    pub(crate) const fn of_code(code: u8) -> Option<Self> {
+    pub const fn of_code(code: u8) -> Option<Self> {
         Some(match code {
             1 => Self::Bucket,
             2 => Self::Sliding,
@@ -60,7 +60,7 @@ impl Kind {
     }
 
     /// Whether counters of this kind have sub-windows.
-    pub(in crate::engine) const fn has_ring(self) -> bool {
+    pub(crate) const fn has_ring(self) -> bool {
         matches!(self, Self::Sliding)
     }
 
@@ -229,7 +229,7 @@ impl Quota {
 
     /// The quota in a fixed layout, for logs: a code and three words. Equal quotas have equal
     /// words.
-    pub(crate) fn words(&self) -> (u8, [u64; 3]) {
+    pub fn words(&self) -> (u8, [u64; 3]) {
         let pair = |low: u32, high: u32| u64::from(low) | u64::from(high) << 32;
         match *self {
             Self::Bucket(bucket) => {
@@ -264,7 +264,7 @@ impl Quota {
 
     /// The quota with these words, as [`Quota::words`] returned them. `None`: no quota has such
     /// words.
-    pub(crate) fn from_words(code: u8, [first, second, third]: [u64; 3]) -> Option<Self> {
+    pub fn from_words(code: u8, [first, second, third]: [u64; 3]) -> Option<Self> {
         let kind = Kind::of_code(code & !(UNLIMITED_CODE | BLOCKED_CODE))?;
         match code & (UNLIMITED_CODE | BLOCKED_CODE) {
             0 => {}

@@ -11,15 +11,15 @@
 //! A *lockout* is a sliding window with a block. The charge that takes the last unit moves all units
 //! to the time at which the block ends, so the counter needs no other state.
 
-use crate::engine::time::{Nanos, Now, Timestamp};
+use crate::time::{Nanos, Now, Timestamp};
 
-use crate::engine::sync::{AtomicU64, Ordering};
+use crate::sync::{AtomicU64, Ordering};
 
 use super::{Fill, within};
 
 /// How many sub-windows count at the same time: the current one, and those before it that may share
 /// a window with it.
-pub(crate) const SUB_WINDOWS: usize = 76;
+pub const SUB_WINDOWS: usize = 76;
 
 /// W is made longer by this fraction: one five-hundredth.
 const DRIFT_PARTS: u64 = 500;
@@ -38,7 +38,7 @@ pub struct Sliding {
 
 impl Sliding {
     /// The numbers are in the ranges that `Quota::lockout` checks.
-    pub(in crate::engine) fn new(units: u64, window: Nanos, block: Nanos) -> Self {
+    pub(crate) fn new(units: u64, window: Nanos, block: Nanos) -> Self {
         let window_ns = window.get();
         let enforced_ns = window_ns + window_ns.div_ceil(DRIFT_PARTS);
         Self { units, window_ns, sub_ns: enforced_ns.div_ceil(SUB_WINDOWS as u64 - 1), block }
@@ -65,27 +65,27 @@ impl Sliding {
     }
 
     /// The length of a sub-window.
-    pub(in crate::engine) const fn sub_window_length(&self) -> Nanos {
+    pub(crate) const fn sub_window_length(&self) -> Nanos {
         Nanos::new(self.sub_ns)
     }
 
     /// The number of the sub-window that counts a charge at this time.
-    pub(in crate::engine) const fn sub_window(&self, at: Timestamp) -> u64 {
+    pub(crate) const fn sub_window(&self, at: Timestamp) -> u64 {
         at.as_nanos() / self.sub_ns
     }
 }
 
 /// A copy of a counter: the units charged in each sub-window that may still count.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Ring {
+pub struct Ring {
     /// Length of a sub-window.
-    pub(crate) sub_ns: u64,
+    pub sub_ns: u64,
     /// The number of the newest sub-window, counted since the instance began.
-    pub(crate) newest: u64,
+    pub newest: u64,
     /// The units of sub-window `o` are at `o % SUB_WINDOWS`.
-    pub(crate) counts: [u64; SUB_WINDOWS],
+    pub counts: [u64; SUB_WINDOWS],
     /// The sum of all counts.
-    pub(crate) total: u64,
+    pub total: u64,
 }
 
 impl Ring {
@@ -117,7 +117,7 @@ const BLOCKED_SUB_NS: u64 = 1;
 /// `bits` bits. Counts are read and written in place, since a decision needs few of them. All
 /// operations are relaxed, because the slot's lock orders them.
 #[derive(Clone, Copy)]
-pub(crate) struct Packed<'w> {
+pub struct Packed<'w> {
     words: &'w [AtomicU64],
     bits: u32,
 }
@@ -460,7 +460,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::engine::time::{SECOND, UtcTime};
+    use crate::time::{SECOND, UtcTime};
 
     fn at(nanos: u64) -> Now {
         Now::new(Timestamp::from_nanos(nanos), UtcTime::from_nanos(nanos))

@@ -3,12 +3,12 @@
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use crate::engine::charge::{Charge, ChargeOn};
-use crate::engine::decision::{Decision, Reading, Verdict, binding};
-use crate::engine::kinds::{CounterStorage, Fill};
-use crate::engine::quota::Quota;
-use crate::engine::table::Pinned;
-use crate::engine::time::{Nanos, Now};
+use crate::charge::{Charge, ChargeOn};
+use crate::decision::{Decision, Reading, Verdict, binding};
+use crate::kinds::{CounterStorage, Fill};
+use crate::quota::Quota;
+use crate::table::Pinned;
+use crate::time::{Nanos, Now};
 
 use super::margins::Margins;
 use super::marks::Mark;

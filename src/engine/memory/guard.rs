@@ -12,12 +12,12 @@
 
 use alloc::vec::Vec;
 
-use crate::engine::charge::{Amend, Charge, Effect, PastCharge};
-use crate::engine::decision::{Reading, Refusal, Verdict};
-use crate::engine::kinds::{Fill, SUB_WINDOWS};
-use crate::engine::quota::Quota;
-use crate::engine::table::{Pinned, Stamp};
-use crate::engine::time::{Nanos, Now};
+use crate::charge::{Amend, Charge, Effect, PastCharge};
+use crate::decision::{Reading, Refusal, Verdict};
+use crate::kinds::{Fill, SUB_WINDOWS};
+use crate::quota::Quota;
+use crate::table::{Pinned, Stamp};
+use crate::time::{Nanos, Now};
 
 use super::ledger::{Closing, Holder, Ledger};
 use super::margins::Margins;
@@ -28,7 +28,7 @@ const RETRY_AFTER: Nanos = Nanos::from_secs(1);
 
 /// The commands of a group that wait so far.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::engine) struct Waits {
+pub(crate) struct Waits {
     recall: Option<Recall>,
     has_amendment: bool,
 }
@@ -36,11 +36,7 @@ pub(in crate::engine) struct Waits {
 impl Waits {
     /// What the next command waits for, given its `own` wait. Checks may overtake each other, but an
     /// amendment keeps its place among the commands around it.
-    pub(in crate::engine) fn next(
-        &mut self,
-        own: Option<Recall>,
-        is_amendment: bool,
-    ) -> Option<Recall> {
+    pub(crate) fn next(&mut self, own: Option<Recall>, is_amendment: bool) -> Option<Recall> {
         let earlier = self.recall.filter(|_| is_amendment || self.has_amendment);
         let recall = own.or(earlier)?;
         self.recall = Some(recall.and(self.recall));
@@ -51,9 +47,9 @@ impl Waits {
 
 /// How a command may go on.
 #[derive(Default)]
-pub(in crate::engine) struct Passage {
+pub(crate) struct Passage {
     /// What it must wait for.
-    pub(in crate::engine) recall: Option<Recall>,
+    pub(crate) recall: Option<Recall>,
     aside: Vec<Aside>,
 }
 
@@ -69,7 +65,7 @@ struct Aside {
 impl Ledger {
     /// Prepares a check or a reservation. `takes_less` says whether the command may take less than its
     /// charges cost. `readings` is memory to use.
-    pub(in crate::engine) fn guard_charges(
+    pub(crate) fn guard_charges(
         &mut self,
         (charges, takes_less): (&[Charge], bool),
         (margins, pinned): (&Margins, &Pinned<'_>),
@@ -105,7 +101,7 @@ impl Ledger {
     }
 
     /// Prepares an amendment. It waits until no holder can answer from memory without knowing of it.
-    pub(in crate::engine) fn guard_amendment(
+    pub(crate) fn guard_amendment(
         &mut self,
         (charges, amend): (&[Charge], Amend),
         (margins, pinned): (&Margins, &Pinned<'_>),
@@ -137,7 +133,7 @@ impl Ledger {
     ///
     /// A counter that is set owes nothing for write-offs. A refund to a sliding window also looks in
     /// the sub-windows after that of its charge, where a report may have put the units.
-    pub(in crate::engine) fn amend(
+    pub(crate) fn amend(
         &self,
         (charges, amend): (&[Charge], Amend),
         (margins, pinned): (&Margins, &Pinned<'_>),
@@ -180,7 +176,7 @@ impl Ledger {
 impl Passage {
     /// Calls `perform` while the counters contain the units that are set aside. So it decides, grants
     /// and reads as if they were used. Nothing else may change these counters meanwhile.
-    pub(in crate::engine) fn with_units_aside<R>(
+    pub(crate) fn with_units_aside<R>(
         &self,
         pinned: &Pinned<'_>,
         now: Now,
@@ -201,7 +197,7 @@ impl Passage {
     }
 
     /// Shortens the wait of windows that deny only because of a holder. It may answer at any moment.
-    pub(in crate::engine) fn shorten_waits(&self, charges: &[Charge], readings: &mut [Reading]) {
+    pub(crate) fn shorten_waits(&self, charges: &[Charge], readings: &mut [Reading]) {
         for (charge, reading) in charges.iter().zip(readings).filter(|(_, it)| !it.fits) {
             let aside = self.aside.iter().find(|aside| aside.charge.key == charge.key);
             if let Fill::Window { used, ends_after: wait, .. }

@@ -5,13 +5,13 @@ mod encoding;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use crate::engine::charge::{Charge, LimitId};
+use crate::charge::{Charge, LimitId};
 
-use crate::engine::decision::Refusal;
-use crate::engine::key::Key;
-use crate::engine::quota::Quota;
-use crate::engine::table::{LIMITS_MAX, Pinned, Stamp};
-use crate::engine::time::{Nanos, Now, Timestamp};
+use crate::decision::Refusal;
+use crate::key::Key;
+use crate::quota::Quota;
+use crate::table::{LIMITS_MAX, Pinned, Stamp};
+use crate::time::{Nanos, Now, Timestamp};
 
 use super::margins::{Margin, Margins};
 use super::marks::Mark;
@@ -150,7 +150,7 @@ impl Ledger {
     }
 
     /// Performs a command of a holder.
-    pub(in crate::engine) fn perform(
+    pub(crate) fn perform(
         &mut self,
         (id, number, step): (HolderId, u64, HolderStep),
         charges: &[Charge],
@@ -273,7 +273,7 @@ impl Ledger {
     }
 
     /// Now and then, removes what has ended. Returns whether the margins have changed.
-    pub(in crate::engine) fn tidy(&mut self, now: Now) -> bool {
+    pub(crate) fn tidy(&mut self, now: Now) -> bool {
         if now.time.since(self.tidied_at) < TIDY_EVERY {
             return false;
         }

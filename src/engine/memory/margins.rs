@@ -2,13 +2,13 @@
 
 use alloc::vec::Vec;
 
-use crate::engine::charge::{Charge, LimitId, PastCharge};
-use crate::engine::decision::{Decision, Reading, Refusal, Verdict, binding};
-use crate::engine::kinds::CounterStorage;
-use crate::engine::quota::Quota;
-use crate::engine::sync::{AtomicBool, Ordering};
-use crate::engine::table::{Pinned, Stamp};
-use crate::engine::time::{Nanos, Now};
+use crate::charge::{Charge, LimitId, PastCharge};
+use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
+use crate::kinds::CounterStorage;
+use crate::quota::Quota;
+use crate::sync::{AtomicBool, Ordering};
+use crate::table::{Pinned, Stamp};
+use crate::time::{Nanos, Now};
 
 use super::marks::{Mark, Marks};
 use super::write_off::WriteOff;

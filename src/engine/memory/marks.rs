@@ -4,12 +4,12 @@
 //! bucket is full. So snapshots, hashes, the sweeper and the cap on memory need to know nothing of
 //! marks. They are counted with the inline limits.
 
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::decision::Refusal;
-use crate::engine::key::Key;
-use crate::engine::quota::{Quota, UNITS_MAX, WINDOW_MIN};
-use crate::engine::table::{Pinned, Stamp};
-use crate::engine::time::{Nanos, Now, Timestamp};
+use crate::charge::{Charge, LimitId};
+use crate::decision::Refusal;
+use crate::key::Key;
+use crate::quota::{Quota, UNITS_MAX, WINDOW_MIN};
+use crate::table::{Pinned, Stamp};
+use crate::time::{Nanos, Now, Timestamp};
 
 /// What a mark says. The number is mixed into its key.
 #[derive(Clone, Copy)]

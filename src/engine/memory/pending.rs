@@ -13,9 +13,9 @@
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-use crate::engine::charge::Charge;
-use crate::engine::key::Key;
-use crate::engine::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
+use crate::charge::Charge;
+use crate::key::Key;
+use crate::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 
 use super::share::SHARE_MAX;
 

@@ -2,10 +2,10 @@
 
 use alloc::vec::Vec;
 
-use crate::engine::charge::LimitId;
-use crate::engine::kinds::SUB_WINDOWS;
-use crate::engine::quota::{Align, Quota, WINDOW_MAX};
-use crate::engine::time::Nanos;
+use crate::charge::LimitId;
+use crate::kinds::SUB_WINDOWS;
+use crate::quota::{Align, Quota, WINDOW_MAX};
+use crate::time::Nanos;
 
 /// A share is one of this many parts of a quota.
 const PARTS: u64 = 16;

@@ -1,6 +1,6 @@
 //! What holders tell the log, and the times that they promise to keep.
 
-use crate::engine::time::Nanos;
+use crate::time::Nanos;
 
 use super::share::Share;
 

@@ -3,16 +3,16 @@
 
 use alloc::vec::Vec;
 
-use crate::engine::charge::{Amend, Charge, LimitId};
-use crate::engine::command::{Command, Outcome};
-use crate::engine::decision::{Retry, Verdict};
-use crate::engine::group::{Details, Group, Operands, Outcomes};
-use crate::engine::key::{Key, Seed};
-use crate::engine::kinds::{Boundaries, Period};
-use crate::engine::quota::{Align, Quota};
-use crate::engine::state::State;
-use crate::engine::table::Stamp;
-use crate::engine::time::{Nanos, Now};
+use crate::charge::{Amend, Charge, LimitId};
+use crate::command::{Command, Outcome};
+use crate::decision::{Retry, Verdict};
+use crate::group::{Details, Group, Operands, Outcomes};
+use crate::key::{Key, Seed};
+use crate::kinds::{Boundaries, Period};
+use crate::quota::{Align, Quota};
+use crate::state::State;
+use crate::table::Stamp;
+use crate::time::{Nanos, Now};
 
 use super::*;
 

@@ -6,9 +6,9 @@
 
 use alloc::vec::Vec;
 
-use crate::engine::kinds::SUB_WINDOWS;
-use crate::engine::quota::Quota;
-use crate::engine::time::{Nanos, Now, Timestamp};
+use crate::kinds::SUB_WINDOWS;
+use crate::quota::Quota;
+use crate::time::{Nanos, Now, Timestamp};
 
 use super::share::Share;
 

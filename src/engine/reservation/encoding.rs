@@ -4,11 +4,11 @@
 
 use alloc::vec::Vec;
 
-use crate::engine::charge::{CHARGES_MAX, Charge, ChargeOn, Effect, LimitId, PastCharge};
-use crate::engine::key::Key;
-use crate::engine::permit::PermitId;
-use crate::engine::quota::{Quota, UNITS_MAX};
-use crate::engine::time::{Nanos, Timestamp};
+use crate::charge::{CHARGES_MAX, Charge, ChargeOn, Effect, LimitId, PastCharge};
+use crate::key::Key;
+use crate::permit::PermitId;
+use crate::quota::{Quota, UNITS_MAX};
+use crate::time::{Nanos, Timestamp};
 
 use super::Reservation;
 use super::hold::{Hold, REFUNDABLE_MAX};

@@ -2,12 +2,12 @@
 
 use alloc::vec::Vec;
 
-use crate::engine::charge::{Charge, ChargeOn, Effect, PastCharge};
-use crate::engine::decision::{Reading, Refusal};
-use crate::engine::kinds::{CounterStorage, Fill};
-use crate::engine::quota::{Quota, UNITS_MAX};
-use crate::engine::table::{Pinned, Stamp};
-use crate::engine::time::{Now, Timestamp};
+use crate::charge::{Charge, ChargeOn, Effect, PastCharge};
+use crate::decision::{Reading, Refusal};
+use crate::kinds::{CounterStorage, Fill};
+use crate::quota::{Quota, UNITS_MAX};
+use crate::table::{Pinned, Stamp};
+use crate::time::{Now, Timestamp};
 
 use super::step::{Amount, Terms};
 

@@ -8,7 +8,7 @@ use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
-use crate::engine::key::Key;
+use crate::key::Key;
 
 use super::step::ReservationId;
 use super::{Reservation, encoding};

@@ -3,9 +3,9 @@
 use alloc::vec::Vec;
 use core::fmt;
 
-use crate::engine::hex;
-use crate::engine::sip::Sip;
-use crate::engine::time::Nanos;
+use crate::hex;
+use crate::sip::Sip;
+use crate::time::Nanos;
 
 /// The most meters of a reservation.
 pub const METERS_MAX: usize = 16;

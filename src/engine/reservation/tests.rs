@@ -8,14 +8,14 @@ use alloc::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestCaseResult, TestRunner};
 
-use crate::engine::charge::Amend;
-use crate::engine::dose::dose;
-use crate::engine::group::{Command, Details, Group, Operands, Outcomes};
-use crate::engine::kinds::{Boundaries, Period};
-use crate::engine::quota::{Align, Quota};
-use crate::engine::state::{Capture, Contents, State};
-use crate::engine::table::SweepCursor;
-use crate::engine::time::{SECOND, UtcTime};
+use crate::charge::Amend;
+use crate::dose::dose;
+use crate::group::{Command, Details, Group, Operands, Outcomes};
+use crate::kinds::{Boundaries, Period};
+use crate::quota::{Align, Quota};
+use crate::state::{Capture, Contents, State};
+use crate::table::SweepCursor;
+use crate::time::{SECOND, UtcTime};
 
 use super::*;
 

@@ -7,7 +7,7 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::cmp::Reverse;
 
-use crate::engine::time::{Nanos, Timestamp};
+use crate::time::{Nanos, Timestamp};
 
 /// The rank of a session among those of its owner. The lowest is evicted first: sessions that
 /// remember no request, then the least recently used.

@@ -5,14 +5,14 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Deref;
 
-use crate::engine::charge::{Amend, Charge, LimitId};
-use crate::engine::command::{Command, Outcome};
-use crate::engine::decision::{Decision, Reading, Refusal, Verdict, binding};
-use crate::engine::group::{Details, Operands};
-use crate::engine::memory::{HolderId, HolderStep, Ledger, Margins, Passage, StepOutcome};
-use crate::engine::sync::{ArcSwap, AtomicBool, AtomicU64, Mutex, Ordering};
-use crate::engine::table::{LIMITS_MAX, Pinned, Stamp};
-use crate::engine::time::Now;
+use crate::charge::{Amend, Charge, LimitId};
+use crate::command::{Command, Outcome};
+use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
+use crate::group::{Details, Operands};
+use crate::memory::{HolderId, HolderStep, Ledger, Margins, Passage, StepOutcome};
+use crate::sync::{ArcSwap, AtomicBool, AtomicU64, Mutex, Ordering};
+use crate::table::{LIMITS_MAX, Pinned, Stamp};
+use crate::time::Now;
 
 use super::{State, lock};
 

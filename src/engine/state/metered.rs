@@ -3,10 +3,10 @@
 use alloc::boxed::Box;
 use core::ops::{Deref, DerefMut};
 
-use crate::engine::reservation::Reservations;
-use crate::engine::session::Sessions;
-use crate::engine::store::Store;
-use crate::engine::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
+use crate::reservation::Reservations;
+use crate::session::Sessions;
+use crate::store::Store;
+use crate::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 
 /// Something that knows how much memory it takes.
 pub(super) trait Measured {

@@ -75,7 +75,8 @@ pub struct Saved {
 /// The state of one instant. The counters are read later, while decisions go on: the table keeps the
 /// old value of each one that changes first. To abandon the snapshot, drop this.
 pub struct Capture {
-    pub(crate) counters: Snapshot<Arc<Table>>,
+    /// The counters, which are read while the table goes on.
+    pub counters: Snapshot<Arc<Table>>,
     /// All the rest.
     pub saved: Saved,
 }
@@ -133,8 +134,8 @@ impl State {
     }
 
     /// The sessions, which the hash leaves out.
-    #[cfg(any(test, fuzzing))]
-    pub(crate) fn saved_sessions(&self) -> (u64, Vec<SavedSession>) {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn saved_sessions(&self) -> (u64, Vec<SavedSession>) {
         lock(&self.sessions).saved()
     }
 

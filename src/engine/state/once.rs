@@ -2,14 +2,14 @@
 
 use alloc::vec::Vec;
 
-use crate::engine::charge::Charge;
-use crate::engine::command::{Outcome, allowed_before};
-use crate::engine::decision::{Decision, Reading, Refusal, Verdict, binding};
-use crate::engine::permit::{Permit, PermitId};
-use crate::engine::quota::Quota;
-use crate::engine::session::{GivenPermit, RequestId, Sessions};
-use crate::engine::table::{Pinned, Stamp};
-use crate::engine::time::Now;
+use crate::charge::Charge;
+use crate::command::{Outcome, allowed_before};
+use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
+use crate::permit::{Permit, PermitId};
+use crate::quota::Quota;
+use crate::session::{GivenPermit, RequestId, Sessions};
+use crate::table::{Pinned, Stamp};
+use crate::time::Now;
 
 /// Decides a check that is charged only once, however often the client sends it. A denial is not
 /// remembered, so the check is decided again.

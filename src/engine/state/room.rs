@@ -17,17 +17,17 @@ use alloc::vec::Vec;
 use core::array::from_fn;
 use core::ops::AddAssign;
 
-use crate::engine::charge::{Amend, Charge, LimitId};
-use crate::engine::command::Command;
-use crate::engine::decision::{Refusal, Verdict};
-use crate::engine::group::Operands;
-use crate::engine::kinds::CounterStorage;
-use crate::engine::reservation::{Reservations, Step};
-use crate::engine::session::PERMIT_BYTES;
-use crate::engine::store::Store;
-use crate::engine::sync::{AtomicU64, Ordering};
-use crate::engine::table::{Footprint, Pinned, Stamp, Table};
-use crate::engine::time::Now;
+use crate::charge::{Amend, Charge, LimitId};
+use crate::command::Command;
+use crate::decision::{Refusal, Verdict};
+use crate::group::Operands;
+use crate::kinds::CounterStorage;
+use crate::reservation::{Reservations, Step};
+use crate::session::PERMIT_BYTES;
+use crate::store::Store;
+use crate::sync::{AtomicU64, Ordering};
+use crate::table::{Footprint, Pinned, Stamp, Table};
+use crate::time::Now;
 
 use super::{State, lock};
 

@@ -1,11 +1,11 @@
 //! What the state adds to its stores. The simulation of a cluster tests it as a whole.
 
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::key::Key;
-use crate::engine::quota::Quota;
-use crate::engine::reservation::Reservation;
-use crate::engine::store::Program;
-use crate::engine::time::Nanos;
+use crate::charge::{Charge, LimitId};
+use crate::key::Key;
+use crate::quota::Quota;
+use crate::reservation::Reservation;
+use crate::store::Program;
+use crate::time::Nanos;
 
 use super::*;
 

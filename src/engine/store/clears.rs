@@ -7,7 +7,7 @@ use alloc::collections::VecDeque;
 use alloc::sync::Arc;
 use core::task::Poll;
 
-use crate::engine::time::Timestamp;
+use crate::time::Timestamp;
 
 use super::DATABASES;
 use super::call::ClearId;

@@ -4,7 +4,7 @@ use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use crate::engine::time::{Nanos, Timestamp};
+use crate::time::{Nanos, Timestamp};
 
 use super::call::{ClearId, Label, put_name, take, take_name};
 use super::frozen::{self, OldValue};

@@ -9,7 +9,7 @@ use alloc::collections::VecDeque;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use crate::engine::time::{Now, Timestamp};
+use crate::time::{Now, Timestamp};
 
 use super::call::ReplyField::{self, Decimal, Digits, Integer, Null};
 use super::call::{

@@ -1,6 +1,6 @@
 //! The store: the keys of Redis clients, each with a value and an expiry.
 //!
-//! It knows no command. [`crate::redis`] evaluates commands and scripts, and the store gets only
+//! It knows no command. The program's `redis` evaluates commands and scripts, and the store gets only
 //! what they have changed.
 //!
 //! | file | owns |

@@ -4,7 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use crate::engine::time::Nanos;
+use crate::time::Nanos;
 
 use super::*;
 

@@ -3,12 +3,12 @@
 
 use alloc::vec::Vec;
 
-use crate::engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn, LimitId};
-use crate::engine::decision::{Reading, Refusal};
-use crate::engine::kinds::{CounterStorage, Fill};
-use crate::engine::permit::Permit;
-use crate::engine::quota::Quota;
-use crate::engine::time::{Nanos, Now};
+use crate::charge::{Amend, CHARGES_MAX, Charge, ChargeOn, LimitId};
+use crate::decision::{Reading, Refusal};
+use crate::kinds::{CounterStorage, Fill};
+use crate::permit::Permit;
+use crate::quota::Quota;
+use crate::time::{Nanos, Now};
 
 use super::check::{
     first_reading, needed, reading, taken, total_cost, within_charges, within_window,

@@ -7,9 +7,9 @@
 
 use alloc::sync::Arc;
 
-use crate::engine::key::Key;
-use crate::engine::sync::epoch::{Atomic, Guard, Owned, Shared};
-use crate::engine::sync::{AtomicU32, Ordering, SpinWait};
+use crate::key::Key;
+use crate::sync::epoch::{Atomic, Guard, Owned, Shared};
+use crate::sync::{AtomicU32, Ordering, SpinWait};
 
 use super::prefetch::prefetch;
 use super::probe;

@@ -26,8 +26,8 @@
 
 use alloc::boxed::Box;
 
-use crate::engine::key::Key;
-use crate::engine::sync::{AtomicU64, Ordering};
+use crate::key::Key;
+use crate::sync::{AtomicU64, Ordering};
 
 use super::Table;
 use super::cells::CellPool;

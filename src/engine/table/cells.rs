@@ -2,8 +2,8 @@
 //! the slot whose word has its number. Only the thread that has locked the slot touches it, so all
 //! reads and writes are relaxed: locking is the acquire, unlocking the release.
 
-use crate::engine::kinds;
-use crate::engine::sync::{AtomicU64, Ordering};
+use crate::kinds;
+use crate::sync::{AtomicU64, Ordering};
 
 use super::pool::{Piece, Pool};
 

@@ -19,13 +19,13 @@
 
 use alloc::vec::Vec;
 
-use crate::engine::charge::{CHARGES_MAX, Charge, ChargeOn, Effect};
-use crate::engine::decision::{Decision, Reading, Refusal, Verdict, binding};
-use crate::engine::kinds::{CounterStorage, Fill, NarrowCharge};
-use crate::engine::quota::Quota;
-use crate::engine::sync::SpinWait;
-use crate::engine::time::Now;
-use crate::engine::turn::Patience;
+use crate::charge::{CHARGES_MAX, Charge, ChargeOn, Effect};
+use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
+use crate::kinds::{CounterStorage, Fill, NarrowCharge};
+use crate::quota::Quota;
+use crate::sync::SpinWait;
+use crate::time::Now;
+use crate::turn::Patience;
 
 use super::shard::{KeySlot, Shard};
 use super::slot::{Payload, Slot, SlotId, Word, WordState};

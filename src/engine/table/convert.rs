@@ -10,11 +10,11 @@
 
 use alloc::collections::BTreeMap;
 
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::kinds::{Bucket, Fill, Generation};
-use crate::engine::quota::{Kind, Quota};
-use crate::engine::sync::Ordering;
-use crate::engine::time::Now;
+use crate::charge::{Charge, LimitId};
+use crate::kinds::{Bucket, Fill, Generation};
+use crate::quota::{Kind, Quota};
+use crate::sync::Ordering;
+use crate::time::Now;
 
 use super::locked::LockedCounter;
 use super::slot::{Contents, Meta, Slot, SlotId, Word};

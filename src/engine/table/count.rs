@@ -5,10 +5,10 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use crate::engine::charge::LimitId;
-use crate::engine::decision::Refusal;
-use crate::engine::sync::{AtomicBool, AtomicU64, Ordering};
-use crate::engine::time::Nanos;
+use crate::charge::LimitId;
+use crate::decision::Refusal;
+use crate::sync::{AtomicBool, AtomicU64, Ordering};
+use crate::time::Nanos;
 
 use super::LIMITS_MAX;
 

@@ -7,10 +7,10 @@
 use core::array::from_fn;
 use core::ops::Add;
 
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::kinds::{Cell, CounterStorage};
-use crate::engine::sync::Ordering;
-use crate::engine::time::Now;
+use crate::charge::{Charge, LimitId};
+use crate::kinds::{Cell, CounterStorage};
+use crate::sync::Ordering;
+use crate::time::Now;
 
 use super::before_images::IMAGE_BYTES;
 use super::rings::CountWidth;
@@ -115,9 +115,9 @@ impl Table {
 
     /// Waits until the arrays that the table has outgrown are free. All tables share one collector, so
     /// other tests can put that off, and the pool would hold more. The caller must not be in a table.
-    #[cfg(all(test, not(table_model)))]
-    pub(crate) fn await_freed_arrays(&self) {
-        use crate::engine::sync::{SpinWait, epoch};
+    #[cfg(all(any(test, feature = "testing"), not(table_model)))]
+    pub fn await_freed_arrays(&self) {
+        use crate::sync::{SpinWait, epoch};
 
         // Each shard and each array has one reference to the pool.
         let (guard, mut wait) = (epoch::pin(), SpinWait::new());

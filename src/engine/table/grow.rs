@@ -12,9 +12,9 @@
 //! The next array may itself fill up before the first one has left. It then gets a next one too. So
 //! the arrays form a chain, and every search walks it from the first.
 
-use crate::engine::key::Key;
-use crate::engine::sync::epoch::Guard;
-use crate::engine::sync::{Ordering, SpinWait};
+use crate::key::Key;
+use crate::sync::epoch::Guard;
+use crate::sync::{Ordering, SpinWait};
 
 use super::ShardLayout;
 use super::array::Array;

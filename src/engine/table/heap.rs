@@ -1,7 +1,7 @@
 //! The heap of a counter's permits: its top, and the units in it. `shares` has its records.
 
-use crate::engine::kinds::{Cell, Fill};
-use crate::engine::time::{Now, Timestamp};
+use crate::kinds::{Cell, Fill};
+use crate::time::{Now, Timestamp};
 
 use super::shares::Link;
 use super::{Pinned, Table};

@@ -8,11 +8,11 @@
 //! The sweep takes that walk every four years, while checks go on. Only after a jump must a check
 //! take it, or wait for it. It changes no decision, so each replica moves its horizon when it likes.
 
-use crate::engine::decision::Refusal;
-use crate::engine::kinds::{Bucket, NARROW_PAST};
-use crate::engine::quota::Kind;
-use crate::engine::sync::{AtomicBool, AtomicU64, Ordering, SpinWait};
-use crate::engine::time::{Nanos, Now, Timestamp};
+use crate::decision::Refusal;
+use crate::kinds::{Bucket, NARROW_PAST};
+use crate::quota::Kind;
+use crate::sync::{AtomicBool, AtomicU64, Ordering, SpinWait};
+use crate::time::{Nanos, Now, Timestamp};
 
 use super::locked::LockedCounter;
 use super::slot::{Contents, Payload, Slot, Word, WordState};
@@ -65,7 +65,7 @@ impl Table {
     }
 
     /// Tells a table that was just loaded at which time its counters were saved.
-    pub(crate) fn loaded_at(&mut self, time: Timestamp) {
+    pub fn loaded_at(&mut self, time: Timestamp) {
         let horizon = time.max(self.horizon.get());
         self.horizon.nanos.store(horizon.as_nanos(), Ordering::Relaxed);
         self.keep_horizon_far(Now { time, ..Now::default() });

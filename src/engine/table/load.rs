@@ -9,13 +9,13 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::fmt;
 
-use crate::engine::charge::LimitId;
-use crate::engine::key::Key;
-use crate::engine::kinds::{Cell, Generation, Period, Ring, VALUE_BITS};
-use crate::engine::permit::Serial;
-use crate::engine::quota::{Align, Kind, UNITS_MAX, WINDOW_MAX, WINDOW_MIN};
-use crate::engine::sync::Ordering;
-use crate::engine::time::Nanos;
+use crate::charge::LimitId;
+use crate::key::Key;
+use crate::kinds::{Cell, Generation, Period, Ring, VALUE_BITS};
+use crate::permit::Serial;
+use crate::quota::{Align, Kind, UNITS_MAX, WINDOW_MAX, WINDOW_MIN};
+use crate::sync::Ordering;
+use crate::time::Nanos;
 
 use super::locked::LockedCounter;
 use super::segment::SEGMENT_SLOTS;
@@ -34,7 +34,7 @@ const UNCOUNTED_MAX: u32 = (SEGMENT_SLOTS as u32).div_ceil(16);
 
 /// Why a counter cannot be loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct InvalidCounter(pub(crate) &'static str);
+pub struct InvalidCounter(pub &'static str);
 
 impl fmt::Display for InvalidCounter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -44,7 +44,7 @@ impl fmt::Display for InvalidCounter {
 
 /// Loads counters into a table. Several loaders may work at the same time, each with its own
 /// counters.
-pub(crate) struct Loader<'t> {
+pub struct Loader<'t> {
     pinned: Pinned<'t>,
     limits: &'t [LimitId],
     /// For each window of the snapshot: its length, and its number in this table if it got one.
@@ -62,7 +62,7 @@ pub(crate) struct Loader<'t> {
 impl Table {
     /// Makes room for `keys` counters, so that the table need not grow while they are loaded. The
     /// table must be empty.
-    pub(crate) fn reserve(&mut self, keys: u64) {
+    pub fn reserve(&mut self, keys: u64) {
         let shards = self.shards.len() as u64;
         let each = keys.div_ceil(shards);
         // Keys spread evenly: one shard in 30,000 gets more than four standard deviations above the
@@ -84,7 +84,7 @@ impl<'t> Loader<'t> {
     ///
     /// # Errors
     /// A window's length is out of range, or there are more windows than any table has.
-    pub(crate) fn new(
+    pub fn new(
         table: &'t Table,
         limits: &'t [LimitId],
         windows: &[Nanos],
@@ -106,7 +106,7 @@ impl<'t> Loader<'t> {
     ///
     /// # Errors
     /// The counter is invalid. Do not use the table then.
-    pub(crate) fn load(&mut self, counter: &Counter<'_>) -> Result<bool, InvalidCounter> {
+    pub fn load(&mut self, counter: &Counter<'_>) -> Result<bool, InvalidCounter> {
         self.loads += 1;
         if self.loads.is_multiple_of(LOADS_PER_PIN) {
             self.pinned.guard.repin();

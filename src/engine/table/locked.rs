@@ -5,13 +5,13 @@
 //! one store. Other threads spin briefly and then yield the processor. Each function that takes a
 //! [`LockedCounter`] relies on the lock.
 
-use crate::engine::charge::{Amend, Charge, ChargeOn, LimitId, PastCharge};
-use crate::engine::decision::Refusal;
-use crate::engine::key::Key;
-use crate::engine::kinds::{CounterStorage, Fill, USED_MAX};
-use crate::engine::quota::{Kind, Quota};
-use crate::engine::sync::SpinWait;
-use crate::engine::time::{Nanos, Now};
+use crate::charge::{Amend, Charge, ChargeOn, LimitId, PastCharge};
+use crate::decision::Refusal;
+use crate::key::Key;
+use crate::kinds::{CounterStorage, Fill, USED_MAX};
+use crate::quota::{Kind, Quota};
+use crate::sync::SpinWait;
+use crate::time::{Nanos, Now};
 
 use super::before_images::BeforeImage;
 use super::heap::Heap;

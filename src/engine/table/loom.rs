@@ -18,13 +18,13 @@ use core::sync::atomic::{AtomicU64, Ordering};
 
 use loom::thread;
 
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::decision::Verdict;
-use crate::engine::dose::dose;
-use crate::engine::key::{Key, Seed};
-use crate::engine::permit::PermitId;
-use crate::engine::quota::{Align, Quota};
-use crate::engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
+use crate::charge::{Charge, LimitId};
+use crate::decision::Verdict;
+use crate::dose::dose;
+use crate::key::{Key, Seed};
+use crate::permit::PermitId;
+use crate::quota::{Align, Quota};
+use crate::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
 
 use super::{CounterState, Snapshot, Stamp, SweepCursor, Table, WalkProgress};
 

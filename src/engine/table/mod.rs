@@ -85,7 +85,7 @@ mod wide;
 #[cfg(all(test, table_model))]
 mod loom;
 #[cfg(all(any(test, fuzzing), not(table_model)))]
-pub(crate) mod tests;
+pub mod tests;
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -110,11 +110,10 @@ use shares::Shares;
 use slot::{SlotId, WordState};
 
 pub use footprint::Footprint;
-#[cfg(any(test, fuzzing))]
-pub(crate) use load::InvalidCounter;
-pub(crate) use load::Loader;
+pub use load::InvalidCounter;
+pub use load::Loader;
 pub use prefetch::Lookahead;
-pub(crate) use snapshot::{
+pub use snapshot::{
     Counter, CounterState, FoundIn, PermitShare, PreparedSnapshot, Snapshot, TooManyChanges,
     WalkProgress,
 };

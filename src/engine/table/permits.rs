@@ -9,14 +9,14 @@
 //! To release a permit, a thread has only the id. It reads the share's slot without a lock, learns
 //! from it which counter to lock, locks that, and then looks again.
 
-use crate::engine::charge::LimitId;
-use crate::engine::decision::Refusal;
-use crate::engine::key::Key;
-use crate::engine::kinds::Concurrent;
-use crate::engine::permit::{Permit, PermitId, Serial};
-use crate::engine::quota::{Kind, QuotaError, check_lease};
-use crate::engine::sync::SpinWait;
-use crate::engine::time::{Nanos, Now, Timestamp};
+use crate::charge::LimitId;
+use crate::decision::Refusal;
+use crate::key::Key;
+use crate::kinds::Concurrent;
+use crate::permit::{Permit, PermitId, Serial};
+use crate::quota::{Kind, QuotaError, check_lease};
+use crate::sync::SpinWait;
+use crate::time::{Nanos, Now, Timestamp};
 
 use super::before_images::BeforeImage;
 use super::heap::Heap;

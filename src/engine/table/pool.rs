@@ -9,7 +9,7 @@
 
 use core::ptr;
 
-use crate::engine::sync::{AtomicPtr, AtomicU32, AtomicU64, Ordering};
+use crate::sync::{AtomicPtr, AtomicU32, AtomicU64, Ordering};
 
 /// After `1 << STEP_BITS` blocks of one size, blocks are twice as large.
 const STEP_BITS: u32 = if cfg!(table_model) { 0 } else { 3 };

@@ -5,11 +5,11 @@
 //! processor overlaps these waits only for counters that are prefetched in one short loop. So a
 //! batch is prefetched in steps of several counters, not one counter with each request.
 
-use crate::engine::charge::Charge;
-use crate::engine::key::Key;
-use crate::engine::kinds::CounterStorage;
-use crate::engine::quota::Quota;
-use crate::engine::time::Now;
+use crate::charge::Charge;
+use crate::key::Key;
+use crate::kinds::CounterStorage;
+use crate::quota::Quota;
+use crate::time::Now;
 
 use super::Pinned;
 use super::slot::SlotId;

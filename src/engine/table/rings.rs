@@ -5,8 +5,8 @@
 //! Each count takes 16, 32 or 64 bits, as the largest count of the ring needs. So a limit of a few
 //! thousand units takes 184 bytes for each key, and no count is ever cut.
 
-use crate::engine::kinds::{Packed, Ring, Sliding};
-use crate::engine::sync::{AtomicU64, Ordering};
+use crate::kinds::{Packed, Ring, Sliding};
+use crate::sync::{AtomicU64, Ordering};
 
 use super::pool::{Piece, Pool};
 

@@ -4,7 +4,7 @@ use alloc::boxed::Box;
 use alloc::sync::Arc;
 use core::ptr::NonNull;
 
-use crate::engine::sync::AtomicU64;
+use crate::sync::AtomicU64;
 
 use super::pool::{Piece, Pool};
 use super::slot::Slot;

@@ -6,11 +6,11 @@
 
 use alloc::vec::Vec;
 
-use crate::engine::charge::LimitId;
-use crate::engine::kinds::{Calendar, Fixed};
-use crate::engine::quota::Kind;
-use crate::engine::sync::Ordering;
-use crate::engine::time::{Now, UtcTime};
+use crate::charge::LimitId;
+use crate::kinds::{Calendar, Fixed};
+use crate::quota::Kind;
+use crate::sync::Ordering;
+use crate::time::{Now, UtcTime};
 
 use super::CounterState::{Cell, Narrow};
 use super::{Counter, LIMITS_MAX, Loader, Table};
@@ -54,13 +54,13 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::engine::charge::Charge;
-    use crate::engine::decision::Verdict;
-    use crate::engine::key::{KeySpace, Seed};
-    use crate::engine::kinds::{Boundaries, Period};
-    use crate::engine::quota::{Align, Quota};
-    use crate::engine::table::{Stamp, SweepCursor};
-    use crate::engine::time::{Nanos, SECOND, Timestamp};
+    use crate::charge::Charge;
+    use crate::decision::Verdict;
+    use crate::key::{KeySpace, Seed};
+    use crate::kinds::{Boundaries, Period};
+    use crate::quota::{Align, Quota};
+    use crate::table::{Stamp, SweepCursor};
+    use crate::time::{Nanos, SECOND, Timestamp};
 
     const DAY: u32 = 86_400;
 

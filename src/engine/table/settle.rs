@@ -3,12 +3,12 @@
 //! The charge has the quota from the time of the reservation, which may be out of date. So these
 //! functions never convert a bucket, as a check would.
 
-use crate::engine::charge::{Charge, PastCharge};
-use crate::engine::decision::Refusal;
-use crate::engine::kinds::CounterStorage;
-use crate::engine::quota::Quota;
-use crate::engine::sync::Ordering;
-use crate::engine::time::Now;
+use crate::charge::{Charge, PastCharge};
+use crate::decision::Refusal;
+use crate::kinds::CounterStorage;
+use crate::quota::Quota;
+use crate::sync::Ordering;
+use crate::time::Now;
 
 use super::convert::PastQuota;
 use super::locked::{CounterChange, LockedCounter};

@@ -18,10 +18,10 @@
 
 use alloc::vec::Vec;
 
-use crate::engine::charge::{Charge, ChargeOn};
-use crate::engine::decision::{Reading, Verdict};
-use crate::engine::kinds::{CounterStorage, Fill, NarrowCharge};
-use crate::engine::time::Now;
+use crate::charge::{Charge, ChargeOn};
+use crate::decision::{Reading, Verdict};
+use crate::kinds::{CounterStorage, Fill, NarrowCharge};
+use crate::time::Now;
 
 use super::Pinned;
 use super::array::Located;

@@ -4,9 +4,9 @@
 
 use alloc::sync::Arc;
 
-use crate::engine::key::Key;
-use crate::engine::sync::epoch::{self, Atomic, Guard, Owned, Shared};
-use crate::engine::sync::{AtomicU32, Ordering};
+use crate::key::Key;
+use crate::sync::epoch::{self, Atomic, Guard, Owned, Shared};
+use crate::sync::{AtomicU32, Ordering};
 
 use super::ShardLayout;
 use super::array::{Array, Home, Located};

@@ -7,10 +7,10 @@
 //! locked the counter touches it, so all reads and writes are relaxed. The exceptions are
 //! [`Shares::counter`] and [`Shares::expires_at`], which other threads read too.
 
-use crate::engine::key::Key;
-use crate::engine::permit::Serial;
-use crate::engine::sync::{AtomicU64, Ordering};
-use crate::engine::time::{Nanos, Timestamp};
+use crate::key::Key;
+use crate::permit::Serial;
+use crate::sync::{AtomicU64, Ordering};
+use crate::time::{Nanos, Timestamp};
 
 use super::pool::{Piece, Pool};
 use super::slot::SnapshotTag;

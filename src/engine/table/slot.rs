@@ -21,11 +21,11 @@
 //! CANCELLED --move--> CANCELLED_RETIRED       DEAD --move--> MOVED
 //! ```
 
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::key::Key;
-use crate::engine::kinds::Generation;
-use crate::engine::quota::Kind;
-use crate::engine::sync::{AtomicU64, Ordering};
+use crate::charge::{Charge, LimitId};
+use crate::key::Key;
+use crate::kinds::Generation;
+use crate::quota::Kind;
+use crate::sync::{AtomicU64, Ordering};
 
 use super::rings::RingId;
 

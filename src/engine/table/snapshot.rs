@@ -13,13 +13,13 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Deref;
 
-use crate::engine::charge::LimitId;
-use crate::engine::key::Key;
-use crate::engine::kinds::{Bucket, Calendar, Cell, Fixed, Ring};
-use crate::engine::quota::Kind;
-use crate::engine::sync::epoch::{self, Guard};
-use crate::engine::sync::{AtomicU64, Ordering, SpinWait};
-use crate::engine::time::{Nanos, Now, Timestamp};
+use crate::charge::LimitId;
+use crate::key::Key;
+use crate::kinds::{Bucket, Calendar, Cell, Fixed, Ring};
+use crate::quota::Kind;
+use crate::sync::epoch::{self, Guard};
+use crate::sync::{AtomicU64, Ordering, SpinWait};
+use crate::time::{Nanos, Now, Timestamp};
 
 use super::array::Array;
 use super::before_images::BeforeImage;
@@ -30,23 +30,23 @@ use super::{Pinned, Table};
 
 /// One counter, or one share of a permit, as it was when the snapshot began.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Counter<'a> {
+pub struct Counter<'a> {
     /// The counter's key.
-    pub(crate) key: Key,
+    pub key: Key,
     /// The kind of its limit.
-    pub(crate) kind: Kind,
+    pub kind: Kind,
     /// The limit that it is counted with, as the policy of that time numbered it.
-    pub(crate) limit: LimitId,
+    pub limit: LimitId,
     /// For a bucket, the generation of its quota. For a window, the number of its length in
     /// [`Snapshot::windows`], or a number past the end.
-    pub(crate) detail: u32,
+    pub detail: u32,
     /// What was charged.
-    pub(crate) state: CounterState<'a>,
+    pub state: CounterState<'a>,
 }
 
 /// What a counter holds.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum CounterState<'a> {
+pub enum CounterState<'a> {
     /// The value of a narrow counter.
     Narrow(u64),
     /// The numbers of a wide counter.
@@ -59,17 +59,17 @@ pub(crate) enum CounterState<'a> {
 
 /// A share of a permit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PermitShare {
+pub struct PermitShare {
     /// The permit's number, and how many shares it has.
-    pub(crate) serial: u64,
+    pub serial: u64,
     /// The share's number within the permit.
-    pub(crate) number: u8,
+    pub number: u8,
     /// The units that it holds.
-    pub(crate) units: u64,
+    pub units: u64,
     /// When they are free again, unless the permit is renewed.
-    pub(crate) expires_at: Timestamp,
+    pub expires_at: Timestamp,
     /// How long the share was given for.
-    pub(crate) lease: Nanos,
+    pub lease: Nanos,
 }
 
 impl Table {
@@ -174,7 +174,7 @@ impl Mixer {
 
 /// How far a snapshot has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WalkProgress {
+pub enum WalkProgress {
     /// There is more to read.
     Partial,
     /// Everything has been reported.
@@ -183,7 +183,7 @@ pub(crate) enum WalkProgress {
 
 /// Where a counter was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FoundIn {
+pub enum FoundIn {
     /// In its slot. These come in the order of their keys, except for what probing and growth
     /// shift.
     Slot,
@@ -193,13 +193,13 @@ pub(crate) enum FoundIn {
 
 /// More counters changed than may be saved, so the snapshot is void.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TooManyChanges {
+pub struct TooManyChanges {
     /// The most before-images that there may be.
-    pub(crate) changes_max: u64,
+    pub changes_max: u64,
 }
 
 /// A snapshot that is being taken. If it is dropped before its end, it is void and leaves no trace.
-pub(crate) struct Snapshot<T: Deref<Target = Table>> {
+pub struct Snapshot<T: Deref<Target = Table>> {
     table: T,
     tag: SnapshotTag,
     changes_max: u64,
@@ -215,7 +215,7 @@ pub(crate) struct Snapshot<T: Deref<Target = Table>> {
 }
 
 /// The right to take the next snapshot of a table. Only one caller at a time has it.
-pub(crate) struct PreparedSnapshot<T: Deref<Target = Table>> {
+pub struct PreparedSnapshot<T: Deref<Target = Table>> {
     table: T,
     tag: SnapshotTag,
     tags_in_use: u64,
@@ -287,12 +287,12 @@ impl<T: Deref<Target = Table> + Clone> Snapshot<T> {
 impl<T: Deref<Target = Table>> Snapshot<T> {
     /// Whether every thread that may not know of the snapshot has left the table. Only then may
     /// [`Snapshot::walk`] begin. Ask again after a pause until it is so.
-    pub(crate) fn can_walk(&self) -> bool {
+    pub fn can_walk(&self) -> bool {
         have_all_left(&self.all_left)
     }
 
     /// The lengths of windows, by number. Ask once [`Snapshot::can_walk`] says `true`.
-    pub(crate) fn windows(&self) -> Vec<Nanos> {
+    pub fn windows(&self) -> Vec<Nanos> {
         self.table.windows.lengths()
     }
 
@@ -302,7 +302,7 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
     }
 
     /// How many before-images there are so far.
-    pub(crate) fn changes(&self) -> u64 {
+    pub fn changes(&self) -> u64 {
         self.table.snapshots.changes()
     }
 
@@ -311,7 +311,7 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
     ///
     /// # Errors
     /// [`TooManyChanges`]. Nothing that was reported counts.
-    pub(crate) fn walk(
+    pub fn walk(
         &mut self,
         slots_max: usize,
         mut emit: impl FnMut(FoundIn, &Counter<'_>),

@@ -1,10 +1,10 @@
 //! Sweeping: removes counters that are fresh again, so that new keys have room. No decision depends
 //! on it, since a fresh counter and a missing one mean the same.
 
-use crate::engine::kinds::{Bucket, Calendar, Fixed};
-use crate::engine::quota::Kind;
-use crate::engine::sync::Ordering;
-use crate::engine::time::Now;
+use crate::kinds::{Bucket, Calendar, Fixed};
+use crate::quota::Kind;
+use crate::sync::Ordering;
+use crate::time::Now;
 
 use super::locked::LockedCounter;
 use super::prefetch::prefetch;

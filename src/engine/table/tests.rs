@@ -2,7 +2,7 @@
 //! `tests/`.
 
 mod conversions;
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod laws;
 mod model;
 #[cfg(test)]
@@ -13,10 +13,10 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::sync::atomic::{AtomicU64, Ordering};
 
-use crate::engine::charge::{CHARGES_MAX, Charge, ChargeOn, LimitId};
-use crate::engine::decision::{Refusal, Verdict};
-use crate::engine::quota::{Align, Quota};
-use crate::engine::time::{Nanos, Now, SECOND};
+use crate::charge::{CHARGES_MAX, Charge, ChargeOn, LimitId};
+use crate::decision::{Refusal, Verdict};
+use crate::quota::{Align, Quota};
+use crate::time::{Nanos, Now, SECOND};
 
 use super::{Stamp, SweepCursor, Table};
 

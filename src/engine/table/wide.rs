@@ -6,11 +6,11 @@
 //! counters. If another thread has moved the counter on to a later window or sub-window, it gives up
 //! too: the way that waits reads the clock again.
 
-use crate::engine::charge::Charge;
-use crate::engine::decision::Reading;
-use crate::engine::kinds::Fill;
-use crate::engine::quota::{Align, Quota};
-use crate::engine::time::Now;
+use crate::charge::Charge;
+use crate::decision::Reading;
+use crate::kinds::Fill;
+use crate::quota::{Align, Quota};
+use crate::time::Now;
 
 use super::Pinned;
 use super::check::{needed, reading, taken};

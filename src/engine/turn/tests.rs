@@ -6,14 +6,14 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::engine::charge::{Charge, ChargeOn, LimitId};
-use crate::engine::decision::{Decision, Reading, Retry, Verdict};
-use crate::engine::group::{Command, Details, Operands, Outcome};
-use crate::engine::key::{Key, Seed};
-use crate::engine::session::RequestId;
-use crate::engine::state::State;
-use crate::engine::table::Stamp;
-use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
+use crate::charge::{Charge, ChargeOn, LimitId};
+use crate::decision::{Decision, Reading, Retry, Verdict};
+use crate::group::{Command, Details, Operands, Outcome};
+use crate::key::{Key, Seed};
+use crate::session::RequestId;
+use crate::state::State;
+use crate::table::Stamp;
+use crate::time::{Now, SECOND, Timestamp, UtcTime};
 
 const MILLI: u64 = 1_000_000;
 

@@ -1,7 +1,7 @@
 //! Tests the key `answer`: which limits get a share, and what is said of the others.
 
-use crate::policy::testing::{Numbers, Policy, SEED, Source, compile_text};
-use crate::policy::{AnswerFrom, Context, Request, Scratch, diff};
+use crate::testing::{Numbers, Policy, SEED, Source, compile_text};
+use crate::{AnswerFrom, Context, Request, Scratch, diff};
 
 const MEMORY: &str = "answer = 'memory'";
 

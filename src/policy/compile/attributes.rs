@@ -1,12 +1,12 @@
 //! Compiles `attribute`. Values that the policy compares with such an attribute get its normal form.
 
-use crate::policy::runtime::address::IpNetwork;
-use crate::policy::runtime::bytes::lossy_text;
-use crate::policy::runtime::handle::{AttributeSlot, Need, SlotUse};
-use crate::policy::text::attribute::{AttributeText, Origin};
-use crate::policy::text::code::ErrorCode;
-use crate::policy::text::error::did_you_mean;
-use crate::policy::text::tree::Text;
+use crate::runtime::address::IpNetwork;
+use crate::runtime::bytes::lossy_text;
+use crate::runtime::handle::{AttributeSlot, Need, SlotUse};
+use crate::text::attribute::{AttributeText, Origin};
+use crate::text::code::ErrorCode;
+use crate::text::error::did_you_mean;
+use crate::text::tree::Text;
 
 use super::{Compiler, TIER};
 

@@ -6,9 +6,9 @@
 //!
 //! Work that grows only as fast as the text is not counted: the length of the text limits it.
 
-use crate::policy::maxima::STEPS_MAX;
-use crate::policy::text::code::ErrorCode;
-use crate::policy::text::error::{Errors, Span};
+use crate::maxima::STEPS_MAX;
+use crate::text::code::ErrorCode;
+use crate::text::error::{Errors, Span};
 
 /// Steps for one value of a limit, or one part of a condition.
 pub(super) const ENTRY_STEPS: usize = 10;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::policy::runtime::matcher::Matcher;
-use crate::policy::text::code::ErrorCode;
-use crate::policy::text::error::did_you_mean;
-use crate::policy::text::words::DescriptorKeys;
+use crate::runtime::matcher::Matcher;
+use crate::text::code::ErrorCode;
+use crate::text::error::did_you_mean;
+use crate::text::words::DescriptorKeys;
 
 use super::Compiler;
 
@@ -57,8 +57,8 @@ impl Compiler<'_> {
 
 #[cfg(test)]
 mod tests {
-    use crate::policy::diff;
-    use crate::policy::testing::{compile_text, errors_of};
+    use crate::diff;
+    use crate::testing::{compile_text, errors_of};
 
     fn api(settings: &str) -> String {
         format!(

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use crate::policy::runtime::address::IP;
-use crate::policy::runtime::matcher::{Clause, Condition, Matcher, Pattern};
-use crate::policy::runtime::router::{BitSet, RouteSetId};
-use crate::policy::text::code::ErrorCode;
-use crate::policy::text::document::MatchText;
-use crate::policy::text::error::did_you_mean;
-use crate::policy::text::keys;
-use crate::policy::text::route::Route;
-use crate::policy::text::tree::Text;
-use crate::policy::text::words::DescriptorKeys;
+use crate::runtime::address::IP;
+use crate::runtime::matcher::{Clause, Condition, Matcher, Pattern};
+use crate::runtime::router::{BitSet, RouteSetId};
+use crate::text::code::ErrorCode;
+use crate::text::document::MatchText;
+use crate::text::error::did_you_mean;
+use crate::text::keys;
+use crate::text::route::Route;
+use crate::text::tree::Text;
+use crate::text::words::DescriptorKeys;
 
 use super::{Compiler, TIER};
 

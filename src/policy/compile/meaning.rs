@@ -4,8 +4,8 @@
 mod calendar;
 mod head;
 
-use crate::policy::script::report::render_report;
-use crate::policy::testing::compile_text;
+use crate::script::report::render_report;
+use crate::testing::compile_text;
 
 /// Runs the tests of a policy. All must pass.
 fn passes(text: &str) {
@@ -438,7 +438,7 @@ fn absence_free_requests_and_entries_are_checked_and_need_language_5() {
         ("on.path = false", "`path` is not an attribute that a request may have or lack"),
         ("per = ['model/entry']", "`model/entry` in `per` needs a table by `model`"),
     ] {
-        let errors = crate::policy::testing::errors_of(&text(more));
+        let errors = crate::testing::errors_of(&text(more));
         assert!(matches!(&*errors, [one] if one.starts_with(error)), "{errors:?}");
     }
     for (more, language) in [

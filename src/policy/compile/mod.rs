@@ -17,23 +17,21 @@ mod values;
 
 use std::sync::Arc;
 
+use crate::compiled::{Policy, Source};
 use crate::engine::charge::ChargeOn;
 use crate::engine::key::Seed;
-use crate::policy::compiled::{Policy, Source};
-use crate::policy::fingerprint::Fingerprint;
-use crate::policy::maxima::{
-    ATTRIBUTES_MAX, HANDLE_LIMITS_MAX, HANDLES_MAX, POLICY_BYTES_MAX, RULES_MAX,
-};
-use crate::policy::runtime::handle::{Rule, Tier};
-use crate::policy::runtime::limit::Limit;
-use crate::policy::runtime::matcher::Matcher;
-use crate::policy::script::compile::Lines;
-use crate::policy::text::code::ErrorCode;
-use crate::policy::text::document::{ApiText, Document, LimitText, MatchText, TierText};
-use crate::policy::text::error::{Errors, LoadErrors, Span};
-use crate::policy::text::limit::HIDDEN_BY_LIMITS;
-use crate::policy::text::words::{Mode, RuleEffect};
-use crate::policy::{script, text};
+use crate::fingerprint::Fingerprint;
+use crate::maxima::{ATTRIBUTES_MAX, HANDLE_LIMITS_MAX, HANDLES_MAX, POLICY_BYTES_MAX, RULES_MAX};
+use crate::runtime::handle::{Rule, Tier};
+use crate::runtime::limit::Limit;
+use crate::runtime::matcher::Matcher;
+use crate::script::compile::Lines;
+use crate::text::code::ErrorCode;
+use crate::text::document::{ApiText, Document, LimitText, MatchText, TierText};
+use crate::text::error::{Errors, LoadErrors, Span};
+use crate::text::limit::HIDDEN_BY_LIMITS;
+use crate::text::words::{Mode, RuleEffect};
+use crate::{script, text};
 
 use budget::Budget;
 use handles::RouteNeeds;

@@ -1,23 +1,23 @@
 //! Compiles overrides: names of limits and keys become numbers and hashes of the policy in force.
 
+use crate::compiled::Policy;
 use crate::engine::charge::LimitId;
 use crate::engine::key::Key;
 use crate::engine::quota::Quota;
 use crate::engine::time::UtcTime;
-use crate::policy::compiled::Policy;
-use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, OVERRIDE_COUNTERS_MAX};
-use crate::policy::path::normalize;
-use crate::policy::runtime::address::{self, KEY_BYTES, TEXT_BYTES};
-use crate::policy::runtime::bytes::lossy_text;
-use crate::policy::runtime::handle::Handle;
-use crate::policy::runtime::key::{self, KeyPart};
-use crate::policy::runtime::limit::{Limit, without_window};
-use crate::policy::runtime::overrides::Override;
-use crate::policy::runtime::subject::{HASH, parse_hash};
-use crate::policy::text::amount::ValueTextError;
-use crate::policy::text::error::did_you_mean;
-use crate::policy::text::quota::QuotaText;
-use crate::policy::text::words::Mode;
+use crate::maxima::{KEY_ATTRIBUTES_MAX, OVERRIDE_COUNTERS_MAX};
+use crate::path::normalize;
+use crate::runtime::address::{self, KEY_BYTES, TEXT_BYTES};
+use crate::runtime::bytes::lossy_text;
+use crate::runtime::handle::Handle;
+use crate::runtime::key::{self, KeyPart};
+use crate::runtime::limit::{Limit, without_window};
+use crate::runtime::overrides::Override;
+use crate::runtime::subject::{HASH, parse_hash};
+use crate::text::amount::ValueTextError;
+use crate::text::error::did_you_mean;
+use crate::text::quota::QuotaText;
+use crate::text::words::Mode;
 
 /// An override as an operator writes it.
 #[derive(Clone, Copy, Debug)]
@@ -39,15 +39,15 @@ pub struct OverrideText<'a> {
 }
 
 /// What an override does to one counter, or to all counters of a limit.
-pub(in crate::policy) struct Target {
-    pub(in crate::policy) limit: LimitId,
+pub(crate) struct Target {
+    pub(crate) limit: LimitId,
     /// `None` is every key.
-    pub(in crate::policy) key: Option<Key>,
-    pub(in crate::policy) value: Override,
+    pub(crate) key: Option<Key>,
+    pub(crate) value: Override,
 }
 
 #[cfg(any(test, fuzzing))]
-impl crate::policy::Overrides {
+impl crate::Overrides {
     /// Adds an override without a record. Returns the number of its targets.
     pub(crate) fn add(
         &mut self,
@@ -65,7 +65,7 @@ impl OverrideText<'_> {
     ///
     /// # Errors
     /// What is wrong with the override, in words.
-    pub(in crate::policy) fn targets(&self, policy: &Policy) -> Result<Vec<Target>, String> {
+    pub(crate) fn targets(&self, policy: &Policy) -> Result<Vec<Target>, String> {
         let Some(handle) = policy.handle_of(self.api, None) else {
             let help = did_you_mean(self.api, policy.apis()).unwrap_or_default();
             return Err(format!("unknown API `{}`; {help}", self.api));
@@ -149,7 +149,7 @@ fn quotas(limits: &[&Limit], text: Option<&str>) -> Result<Vec<Option<Quota>>, S
         }
         QuotaText::Windows(windows) => windows,
     };
-    let known = |window: &&crate::policy::text::quota::Window| {
+    let known = |window: &&crate::text::quota::Window| {
         limits.iter().all(|limit| limit.window_kind != window.kind)
     };
     if let Some(odd) = windows.iter().find(known) {
@@ -259,7 +259,7 @@ fn endpoint_of(handle: &Handle, request: &[u8]) -> Vec<u8> {
 }
 
 /// Whether an entry of `per` has this name. For `ip/64` the name `ip` is enough.
-pub(in crate::policy) fn is_called(part: &str, name: &str) -> bool {
+pub(crate) fn is_called(part: &str, name: &str) -> bool {
     part == name || part.split_once('/').is_some_and(|(attribute, _)| attribute == name)
 }
 
@@ -272,12 +272,12 @@ mod tests {
     use crate::engine::kinds::UNLIMITED;
     use crate::engine::table::{Stamp, Table};
     use crate::engine::time::{Nanos, Now, SECOND, Timestamp};
-    use crate::policy::runtime::charge::Context;
-    use crate::policy::runtime::identities::{Account, Identities, Identity};
-    use crate::policy::runtime::overrides::Overrides;
-    use crate::policy::runtime::request::Request;
-    use crate::policy::runtime::resolve::Scratch;
-    use crate::policy::testing::{SEED, compile_text};
+    use crate::runtime::charge::Context;
+    use crate::runtime::identities::{Account, Identities, Identity};
+    use crate::runtime::overrides::Overrides;
+    use crate::runtime::request::Request;
+    use crate::runtime::resolve::Scratch;
+    use crate::testing::{SEED, compile_text};
 
     const POLICY: &str = r#"schema = 1
 [api.a]

@@ -1,19 +1,17 @@
 //! Compiles the templates of replies: headers, texts and bodies.
 
 use crate::engine::quota::Kind;
-use crate::policy::maxima::{HEADERS_MAX, STATIC_HEADERS_MAX};
-use crate::policy::runtime::reply::{
-    DenialTemplates, LimitCandidates, ReplyHeader, ReplyTemplates,
-};
-use crate::policy::runtime::template::{Figure, Placeholder, Placement, ShownLimit, Template};
-use crate::policy::text::code::ErrorCode;
-use crate::policy::text::document::{FromText, HeaderText, HeadersText, REQUESTS, TextsByDenial};
-use crate::policy::text::error::{Errors, did_you_mean};
-use crate::policy::text::field::Form;
-use crate::policy::text::presets::{Piece, PresetSource};
-use crate::policy::text::tree::Text;
-use crate::policy::text::value_tree::OTHERS;
-use crate::policy::text::words::{BodyType, Pick, RuleEffect};
+use crate::maxima::{HEADERS_MAX, STATIC_HEADERS_MAX};
+use crate::runtime::reply::{DenialTemplates, LimitCandidates, ReplyHeader, ReplyTemplates};
+use crate::runtime::template::{Figure, Placeholder, Placement, ShownLimit, Template};
+use crate::text::code::ErrorCode;
+use crate::text::document::{FromText, HeaderText, HeadersText, REQUESTS, TextsByDenial};
+use crate::text::error::{Errors, did_you_mean};
+use crate::text::field::Form;
+use crate::text::presets::{Piece, PresetSource};
+use crate::text::tree::Text;
+use crate::text::value_tree::OTHERS;
+use crate::text::words::{BodyType, Pick, RuleEffect};
 
 use super::template::{NamedLimit, Names, limit_named};
 use super::{Compiler, TIER};

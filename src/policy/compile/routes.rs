@@ -4,12 +4,12 @@
 
 use std::collections::HashMap;
 
-use crate::policy::maxima::ROUTES_MAX;
-use crate::policy::runtime::router::{BitSet, Relation, RouteSetId, Router, ids_of};
-use crate::policy::text::code::ErrorCode;
-use crate::policy::text::document::RouteText;
-use crate::policy::text::error::{Errors, Span};
-use crate::policy::text::route::Route;
+use crate::maxima::ROUTES_MAX;
+use crate::runtime::router::{BitSet, Relation, RouteSetId, Router, ids_of};
+use crate::text::code::ErrorCode;
+use crate::text::document::RouteText;
+use crate::text::error::{Errors, Span};
+use crate::text::route::Route;
 
 /// All route sets of an API.
 #[derive(Default)]

@@ -5,19 +5,19 @@
 use core::ops::Range;
 
 use crate::engine::quota::Kind;
-use crate::policy::maxima::{
+use crate::maxima::{
     ATTRIBUTES_MAX, BODY_BYTES_MAX, HEADER_VALUE_BYTES_MAX, NAME_BYTES_MAX, TEXT_BYTES_MAX,
     VALUE_BYTES_MAX,
 };
-use crate::policy::runtime::template::{
+use crate::runtime::template::{
     Figure, Placeholder, Placement, ShownLimit, Template, TemplatePart,
 };
-use crate::policy::text::code::ErrorCode;
-use crate::policy::text::error::{Errors, did_you_mean};
-use crate::policy::text::field::{Field, Form};
-use crate::policy::text::keys::is_name;
-use crate::policy::text::tree::Text;
-use crate::policy::text::warnings;
+use crate::text::code::ErrorCode;
+use crate::text::error::{Errors, did_you_mean};
+use crate::text::field::{Field, Form};
+use crate::text::keys::is_name;
+use crate::text::tree::Text;
+use crate::text::warnings;
 
 /// Length of the longest value that is not an attribute: a time, or a name.
 const VALUE_PART_BYTES_MAX: usize = NAME_BYTES_MAX;
@@ -34,7 +34,7 @@ pub(crate) struct NamedLimit<'a> {
 pub(crate) struct Names<'a> {
     pub(crate) limits: &'a [NamedLimit<'a>],
     /// The roles in `from`. Their indexes are those in
-    /// [`ReplyTemplates::sources`](crate::policy::runtime::reply::ReplyTemplates::sources).
+    /// [`ReplyTemplates::sources`](crate::runtime::reply::ReplyTemplates::sources).
     pub(crate) roles: &'a [Option<&'a str>],
     /// Attributes of the API. A template adds those that nothing else uses.
     pub(crate) attributes: &'a mut Vec<String>,
@@ -521,8 +521,8 @@ mod tests {
 
     use core::fmt::{self, Write};
 
-    use crate::policy::runtime::template::PlaceholderValues;
-    use crate::policy::text::tree::{self, TomlValue};
+    use crate::runtime::template::PlaceholderValues;
+    use crate::text::tree::{self, TomlValue};
 
     fn text(value: &str) -> Text {
         let quoted = serde_json::to_string(value).unwrap().replace('\u{7f}', "\\u007f");

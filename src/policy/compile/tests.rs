@@ -5,13 +5,13 @@ use proptest::prelude::*;
 use super::*;
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::time::UtcTime;
-use crate::policy::maxima::STEPS_MAX;
-use crate::policy::runtime::charge::Context;
-use crate::policy::runtime::handle::{Handle, Need, SlotUse};
-use crate::policy::runtime::request::Request;
-use crate::policy::runtime::resolve::Scratch;
-use crate::policy::script::report::render_report;
-use crate::policy::testing::{BUILT_IN, EXAMPLES, SEED, compile_text, errors_of};
+use crate::maxima::STEPS_MAX;
+use crate::runtime::charge::Context;
+use crate::runtime::handle::{Handle, Need, SlotUse};
+use crate::runtime::request::Request;
+use crate::runtime::resolve::Scratch;
+use crate::script::report::render_report;
+use crate::testing::{BUILT_IN, EXAMPLES, SEED, compile_text, errors_of};
 
 /// The errors of a policy with these lines under `[api.a]` and `[api.a.limit]`.
 fn problems_of(api: &str, limits: &str) -> Vec<String> {

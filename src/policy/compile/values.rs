@@ -4,16 +4,16 @@ use core::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::policy::maxima::VALUES_MAX;
-use crate::policy::runtime::address::IpNetwork;
-use crate::policy::runtime::router::RouteSetId;
-use crate::policy::runtime::values::{Choice, Next, Values};
-use crate::policy::text::attribute_value;
-use crate::policy::text::code::ErrorCode;
-use crate::policy::text::error::{Span, TextProblem};
-use crate::policy::text::keys;
-use crate::policy::text::tree::Text;
-use crate::policy::text::value_tree::{OTHERS, Selector, ValueTable, ValueTree};
+use crate::maxima::VALUES_MAX;
+use crate::runtime::address::IpNetwork;
+use crate::runtime::router::RouteSetId;
+use crate::runtime::values::{Choice, Next, Values};
+use crate::text::attribute_value;
+use crate::text::code::ErrorCode;
+use crate::text::error::{Span, TextProblem};
+use crate::text::keys;
+use crate::text::tree::Text;
+use crate::text::value_tree::{OTHERS, Selector, ValueTable, ValueTree};
 
 use super::{Compiler, TIER};
 

@@ -5,7 +5,7 @@
 
 use super::Note;
 use super::yaml::{YamlEntry, YamlNode, YamlValue};
-use crate::policy::text::error::did_you_mean;
+use crate::text::error::did_you_mean;
 
 /// Who reads the keys of a rule set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

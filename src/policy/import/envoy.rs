@@ -13,11 +13,9 @@ use super::names::{
 };
 use super::yaml::{YamlNode, YamlValue};
 use super::{Imported, Note};
-use crate::policy::maxima::{
-    HANDLE_LIMITS_MAX, LIST_ENTRIES_MAX, POLICY_BYTES_MAX, RULES_MAX, SLOTS_MAX,
-};
-use crate::policy::text::keys::is_name;
-use crate::policy::text::limit::{HIDDEN_BY_LIMITS, NOT_FOR_LIMITS};
+use crate::maxima::{HANDLE_LIMITS_MAX, LIST_ENTRIES_MAX, POLICY_BYTES_MAX, RULES_MAX, SLOTS_MAX};
+use crate::text::keys::is_name;
+use crate::text::limit::{HIDDEN_BY_LIMITS, NOT_FOR_LIMITS};
 
 /// The most attributes for keys. An API also has `method`, `path` and `descriptor`.
 const KEY_NAMES_MAX: usize = SLOTS_MAX - 3;

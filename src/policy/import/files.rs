@@ -8,9 +8,9 @@ use super::names::api_name;
 use super::rule_sets::{RuleSet, Search};
 use super::yaml::{YamlNode, YamlValue};
 use super::{Imported, Note};
-use crate::policy::compiled::Source;
-use crate::policy::maxima::{HANDLES_MAX, POLICY_BYTES_MAX};
-use crate::policy::text::printable::printable;
+use crate::compiled::Source;
+use crate::maxima::{HANDLES_MAX, POLICY_BYTES_MAX};
+use crate::text::printable::printable;
 
 /// The most notes of each sort at the top of a policy.
 const NOTES_MAX: usize = 100;

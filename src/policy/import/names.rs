@@ -2,10 +2,10 @@
 
 use alloc::borrow::Cow;
 
-use crate::policy::maxima::NAME_BYTES_MAX;
-use crate::policy::text::api::is_reserved;
-use crate::policy::text::keys::is_name;
-use crate::policy::text::matching::NOT_ATTRIBUTES;
+use crate::maxima::NAME_BYTES_MAX;
+use crate::text::api::is_reserved;
+use crate::text::keys::is_name;
+use crate::text::matching::NOT_ATTRIBUTES;
 
 /// Names that have another meaning in conditions and keys.
 const KEPT: [&str; 3] = ["class", "route", "endpoint"];

@@ -5,7 +5,7 @@ use crate::engine::charge::{Charge, ChargeOn};
 use crate::engine::memory::Share;
 use crate::engine::quota::{Align, Kind, Quota};
 use crate::engine::time::Nanos;
-use crate::policy::text::words::AnswerFrom;
+use crate::text::words::AnswerFrom;
 
 use super::limit::Limit;
 use super::overrides::Override;
@@ -64,7 +64,7 @@ impl Limit {
     }
 
     /// Why it has no share. `None` if it has one.
-    pub(in crate::policy) fn no_share(&self) -> Option<NoShare> {
+    pub(crate) fn no_share(&self) -> Option<NoShare> {
         const NEEDS_NOTHING: &str =
             "remove `answer`: the other limits can answer from memory without it";
         const KINDS: &str = "only `bucket`, `sliding`, `fixed` and `calendar` can";

@@ -5,9 +5,9 @@
 
 use alloc::borrow::Cow;
 
-use crate::policy::maxima::SLOTS_MAX;
-use crate::policy::text::attribute::{AttributeText, Origin};
-use crate::policy::text::words::Mode;
+use crate::maxima::SLOTS_MAX;
+use crate::text::attribute::{AttributeText, Origin};
+use crate::text::words::Mode;
 
 use super::carried::Unclear;
 use super::charge::Context;
@@ -38,7 +38,7 @@ impl Handle {
     }
 
     /// What the policy declares for the attribute with this name.
-    pub(in crate::policy) fn declaration(&self, attribute: &str) -> Option<&AttributeText> {
+    pub(crate) fn declaration(&self, attribute: &str) -> Option<&AttributeText> {
         self.declared_in(self.slot(attribute)?)
     }
 

@@ -1,10 +1,10 @@
 //! Finds the calendar window of a request: the day, week, month, quarter or year in its time zone.
 
+use crate::datetime::{self, Anchor, Zone};
 use crate::engine::kinds::{Boundaries, Period};
 use crate::engine::quota::Quota;
 use crate::engine::time::{SECOND, UtcTime};
-use crate::policy::datetime::{self, Anchor, Zone};
-use crate::policy::fingerprint::Fingerprint;
+use crate::fingerprint::Fingerprint;
 
 use super::bytes::bytes_equal;
 use super::request::Facts;

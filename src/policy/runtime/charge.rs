@@ -18,7 +18,7 @@ use crate::engine::key::{Key, ValuesHash};
 use crate::engine::kinds::Boundaries;
 use crate::engine::quota::{Quota, UNITS_MAX};
 use crate::engine::time::UtcTime;
-use crate::policy::text::words::Mode;
+use crate::text::words::Mode;
 
 use super::calendar::{CalendarCache, NoWindow};
 use super::identities::Identities;
@@ -146,7 +146,7 @@ pub(crate) fn cost_of(amount: Option<&u64>, each: u64, default_cost: u64) -> Res
 impl Limit {
     /// Whether the limit is for this request.
     #[inline]
-    pub(in crate::policy) fn applies(&self, facts: &Facts<'_>) -> bool {
+    pub(crate) fn applies(&self, facts: &Facts<'_>) -> bool {
         self.on.as_ref().is_none_or(|on| on.holds(facts)) && !self.except.holds(facts)
     }
 
@@ -157,7 +157,7 @@ impl Limit {
 
     /// The charge for a request to which the limit applies. `None` if the limit is off, or if its
     /// tables have no value for the request.
-    pub(in crate::policy) fn charge(
+    pub(crate) fn charge(
         &self,
         facts: &Facts<'_>,
         context: &Context<'_>,
@@ -231,7 +231,7 @@ impl Limit {
 
     /// The charge for a report of a request that was answered. `None` if the limit does not count
     /// the report.
-    pub(in crate::policy) fn reported_charge(
+    pub(crate) fn reported_charge(
         &self,
         facts: &Facts<'_>,
         context: &Context<'_>,
@@ -244,7 +244,7 @@ impl Limit {
     }
 
     /// The same for a limit that the caller named. It may be for other requests.
-    pub(in crate::policy) fn named_reported_charge(
+    pub(crate) fn named_reported_charge(
         &self,
         facts: &Facts<'_>,
         context: &Context<'_>,
@@ -259,11 +259,7 @@ impl Limit {
 
     /// The override for a request. If a value of its key is missing, only one for all keys counts.
     #[cold]
-    pub(in crate::policy) fn overridden(
-        &self,
-        facts: &Facts<'_>,
-        context: &Context<'_>,
-    ) -> Option<Override> {
+    pub(crate) fn overridden(&self, facts: &Facts<'_>, context: &Context<'_>) -> Option<Override> {
         let overrides = context.overrides?;
         let found = match self.key(facts) {
             Some(key) => overrides.find(self.id, key, context.now),
@@ -273,12 +269,12 @@ impl Limit {
     }
 
     /// The limit's mode for a request: that of an override, or else the policy's.
-    pub(in crate::policy) fn mode_for(&self, facts: &Facts<'_>, context: &Context<'_>) -> Mode {
+    pub(crate) fn mode_for(&self, facts: &Facts<'_>, context: &Context<'_>) -> Mode {
         self.overridden(facts, context).and_then(|found| found.mode).unwrap_or(self.mode)
     }
 
     /// The same for a request with a problem. If the limit ignores such requests, it is `Off`.
-    pub(in crate::policy) fn mode_despite(
+    pub(crate) fn mode_despite(
         &self,
         problem: ValueProblem,
         facts: &Facts<'_>,

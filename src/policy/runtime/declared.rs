@@ -1,6 +1,6 @@
 //! An attribute that the policy declares: how its value is found, and put into normal form.
 
-use crate::policy::text::attribute::{AttributeText, Origin};
+use crate::text::attribute::{AttributeText, Origin};
 
 use super::carried::{Found, Seen, Unclear, case, host, pairs, token};
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::policy::text::words::{CountedDescriptors, DescriptorKeys, Mode};
+use crate::text::words::{CountedDescriptors, DescriptorKeys, Mode};
 
 use super::charge::Context;
 use super::handle::Handle;

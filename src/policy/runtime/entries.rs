@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use crate::policy::text::value_tree::OTHERS;
+use crate::text::value_tree::OTHERS;
 
 use super::request::Facts;
 use super::values::Values;

@@ -4,7 +4,7 @@
 use core::fmt;
 
 use crate::engine::charge::Charge;
-use crate::policy::text::words::{AnswerFrom, Mode};
+use crate::text::words::{AnswerFrom, Mode};
 
 use super::address::TEXT_BYTES;
 use super::answer::keeps_counter;
@@ -181,7 +181,7 @@ impl Handle {
     }
 
     /// Says in words what is wrong with the value in a slot.
-    pub(in crate::policy) fn describe_problem(&self, slot: u16, found: ValueProblem) -> String {
+    pub(crate) fn describe_problem(&self, slot: u16, found: ValueProblem) -> String {
         let name = self.slots.get(usize::from(slot)).map_or("?", |slot| &*slot.name);
         let origin = self.origin(slot.into()).map_or(String::new(), |of| format!(" ({of})"));
         match found {
@@ -207,7 +207,7 @@ impl Handle {
 }
 
 impl Limit {
-    pub(in crate::policy) fn key_parts(&self, facts: &Facts<'_>) -> Vec<(String, String)> {
+    pub(crate) fn key_parts(&self, facts: &Facts<'_>) -> Vec<(String, String)> {
         let parts = self.per.iter().zip(&self.per_names);
         let shown = parts.map(|(part, name)| {
             let value = part.value(facts).unwrap_or(b"?");
@@ -222,7 +222,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    use crate::policy::testing::{EXAMPLES, compile};
+    use crate::testing::{EXAMPLES, compile};
 
     /// An explanation has the charges that resolving gives.
     #[test]

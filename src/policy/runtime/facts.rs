@@ -1,8 +1,8 @@
 //! What a handle finds out about a request before it looks at limits: its route sets, its customer,
 //! and the rule that answers it.
 
-use crate::policy::path::{normalize, normalize_method};
-use crate::policy::text::words::{Mode, RuleEffect};
+use crate::path::{normalize, normalize_method};
+use crate::text::words::{Mode, RuleEffect};
 
 use super::address::{self, UNKNOWN_ADDRESS};
 use super::bytes::bytes_equal;
@@ -17,7 +17,7 @@ use super::router::Router;
 impl Handle {
     /// Finds the route sets and the customer of a request.
     #[inline(always)]
-    pub(in crate::policy) fn facts<'f>(
+    pub(crate) fn facts<'f>(
         &'f self,
         request: &Request<'f>,
         context: &Context<'f>,
@@ -53,12 +53,12 @@ impl Handle {
     }
 
     /// The method of a request as conditions and keys have it.
-    pub(in crate::policy) fn normal_method<'m>(&self, method: &'m [u8]) -> &'m [u8] {
+    pub(crate) fn normal_method<'m>(&self, method: &'m [u8]) -> &'m [u8] {
         self.router.as_ref().map_or(normalize_method(method), |of| of.normal_method(method))
     }
 
     /// Finds the customer of a request, but not its route sets.
-    pub(in crate::policy) fn subject_facts<'f>(
+    pub(crate) fn subject_facts<'f>(
         &'f self,
         request: &Request<'f>,
         context: &Context<'f>,
@@ -82,7 +82,7 @@ impl Handle {
     }
 
     #[inline]
-    pub(in crate::policy) fn unrouted<'f>(&'f self, request: &Request<'f>) -> Facts<'f> {
+    pub(crate) fn unrouted<'f>(&'f self, request: &Request<'f>) -> Facts<'f> {
         Facts {
             request: *request,
             matched: self.known_sets.bits(),
@@ -145,7 +145,7 @@ impl Handle {
     }
 
     /// The tier that the request names, or else the default tier.
-    pub(in crate::policy) fn tier_of(&self, request: &Request<'_>) -> Option<u16> {
+    pub(crate) fn tier_of(&self, request: &Request<'_>) -> Option<u16> {
         match request.value(self.tier_slot?) {
             Some(name) => self.tier_named(name),
             None => self.tier_default,
@@ -154,10 +154,7 @@ impl Handle {
 
     /// The first rule that is for this request. Fails if a rule needs an address that is unreadable.
     #[inline]
-    pub(in crate::policy) fn rule_for(
-        &self,
-        facts: &Facts<'_>,
-    ) -> Result<Option<u16>, ResolveError> {
+    pub(crate) fn rule_for(&self, facts: &Facts<'_>) -> Result<Option<u16>, ResolveError> {
         if let Some(slot) = self.address_slot
             && facts.value(slot).is_some_and(|value| address::parse(value).is_none())
         {

@@ -2,12 +2,12 @@
 
 use core::fmt::{self, Write};
 
+use crate::datetime;
 use crate::engine::decision::Reading;
 use crate::engine::kinds::{Fill, NextUnit, UNLIMITED};
 use crate::engine::quota::Quota;
 use crate::engine::time::{Nanos, Now};
-use crate::policy::datetime;
-use crate::policy::text::field::{Field, Form};
+use crate::text::field::{Field, Form};
 
 impl Field {
     /// Writes the value. Returns `false` if there is none.

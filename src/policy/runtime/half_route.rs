@@ -4,7 +4,7 @@
 //! `POST /login` needs no method if the path is another. So here a condition holds, fails, or is
 //! open, which is `None`.
 
-use crate::policy::text::words::{Mode, RuleEffect};
+use crate::text::words::{Mode, RuleEffect};
 
 use super::charge::Context;
 use super::handle::Handle;

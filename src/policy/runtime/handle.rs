@@ -6,10 +6,10 @@
 use std::sync::Arc;
 
 use crate::engine::charge::{ChargeOn, LimitId};
-use crate::policy::text::attribute::AttributeText;
-use crate::policy::text::document::EnvoyText;
-use crate::policy::text::document::REQUESTS;
-use crate::policy::text::words::{RuleEffect, WhenUnavailable};
+use crate::text::attribute::AttributeText;
+use crate::text::document::EnvoyText;
+use crate::text::document::REQUESTS;
+use crate::text::words::{RuleEffect, WhenUnavailable};
 
 use super::identities::IdentityHasher;
 use super::limit::Limit;
@@ -23,56 +23,56 @@ use super::single_limit::SingleLimit;
 /// An API or one of its classes.
 #[derive(Clone)]
 pub struct Handle {
-    pub(in crate::policy) number: u32,
+    pub(crate) number: u32,
     /// Index of the API in metrics.
-    pub(in crate::policy) api_number: u16,
-    pub(in crate::policy) layout: u64,
-    pub(in crate::policy) api: Box<str>,
-    pub(in crate::policy) class: Option<Box<str>>,
-    pub(in crate::policy) slots: Box<[AttributeSlot]>,
+    pub(crate) api_number: u16,
+    pub(crate) layout: u64,
+    pub(crate) api: Box<str>,
+    pub(crate) class: Option<Box<str>>,
+    pub(crate) slots: Box<[AttributeSlot]>,
     /// For each slot what `attribute` says about it. Empty if it says nothing about any.
-    pub(in crate::policy) declared: Box<[Option<AttributeText>]>,
-    pub(in crate::policy) meters: Box<[Box<str>]>,
-    pub(in crate::policy) limits: Box<[Limit]>,
+    pub(crate) declared: Box<[Option<AttributeText>]>,
+    pub(crate) meters: Box<[Box<str>]>,
+    pub(crate) limits: Box<[Limit]>,
     /// Finds the limits that are for a request by its route sets.
-    pub(in crate::policy) route_index: RouteIndex,
+    pub(crate) route_index: RouteIndex,
     /// Charges that are complete but for a few fields.
-    pub(in crate::policy) prepared: PreparedCharges,
-    pub(in crate::policy) when_unavailable: WhenUnavailable,
-    pub(in crate::policy) denial_status: u16,
-    pub(in crate::policy) denial_headers: Box<[(Box<str>, Box<str>)]>,
+    pub(crate) prepared: PreparedCharges,
+    pub(crate) when_unavailable: WhenUnavailable,
+    pub(crate) denial_status: u16,
+    pub(crate) denial_headers: Box<[(Box<str>, Box<str>)]>,
     /// `None` for most classes: the caller knows the class, and nothing else depends on the route.
-    pub(in crate::policy) router: Option<Arc<Router>>,
+    pub(crate) router: Option<Arc<Router>>,
     /// Without a router, the route sets that every request of this handle is in.
-    pub(in crate::policy) known_sets: BitSet,
+    pub(crate) known_sets: BitSet,
     /// Rules in the order in which they are tried. All handles of an API share them.
-    pub(in crate::policy) rules: Arc<[Rule]>,
+    pub(crate) rules: Arc<[Rule]>,
     /// For each rule its `when` and `unless`, with this handle's slots. `None` matches every
     /// request.
-    pub(in crate::policy) rule_matchers: Box<[(Option<Matcher>, Matcher)]>,
-    pub(in crate::policy) tiers: Arc<[Tier]>,
+    pub(crate) rule_matchers: Box<[(Option<Matcher>, Matcher)]>,
+    pub(crate) tiers: Arc<[Tier]>,
     /// Slot of the attribute `tier`, if anything depends on it.
-    pub(in crate::policy) tier_slot: Option<u16>,
+    pub(crate) tier_slot: Option<u16>,
     /// Slot of the attribute `ip`, if a condition or a table reads it.
-    pub(in crate::policy) address_slot: Option<u16>,
-    pub(in crate::policy) tier_default: Option<u16>,
-    pub(in crate::policy) account: Option<AccountSlots>,
-    pub(in crate::policy) follows_calendar: bool,
-    pub(in crate::policy) notifies: bool,
-    pub(in crate::policy) delays: bool,
-    pub(in crate::policy) has_shares: bool,
+    pub(crate) address_slot: Option<u16>,
+    pub(crate) tier_default: Option<u16>,
+    pub(crate) account: Option<AccountSlots>,
+    pub(crate) follows_calendar: bool,
+    pub(crate) notifies: bool,
+    pub(crate) delays: bool,
+    pub(crate) has_shares: bool,
     /// Whether some key has an endpoint in it.
-    pub(in crate::policy) has_endpoint_keys: bool,
+    pub(crate) has_endpoint_keys: bool,
     /// Slots of the attributes that may be logged when a request is denied.
-    pub(in crate::policy) logged: Box<[u16]>,
-    pub(in crate::policy) reply: Arc<ReplyTemplates>,
-    pub(in crate::policy) envoy: Arc<EnvoyText>,
+    pub(crate) logged: Box<[u16]>,
+    pub(crate) reply: Arc<ReplyTemplates>,
+    pub(crate) envoy: Arc<EnvoyText>,
     /// Set if every check of the class comes down to one limit by one attribute.
-    pub(in crate::policy) single_limit: Option<SingleLimit>,
+    pub(crate) single_limit: Option<SingleLimit>,
     /// For each attribute of the API its slot in this handle.
-    pub(in crate::policy) attribute_slots: Box<[Option<u16>]>,
+    pub(crate) attribute_slots: Box<[Option<u16>]>,
     /// For each limit of the API its index in this handle.
-    pub(in crate::policy) limit_indexes: Box<[Option<u16>]>,
+    pub(crate) limit_indexes: Box<[Option<u16>]>,
 }
 
 /// A customer plan.
@@ -113,7 +113,7 @@ pub struct Rule {
     pub code: Box<str>,
     /// Its position among the API's rules with the same effect, from 1.
     pub place: u16,
-    /// Its index in metrics: see [`RuleNumbers`](crate::policy::RuleNumbers).
+    /// Its index in metrics: see [`RuleNumbers`](crate::RuleNumbers).
     pub number: u16,
 }
 
@@ -134,7 +134,7 @@ pub struct AttributeSlot {
     /// Whether requests must have it.
     pub need: Need,
     /// Its index in metrics. Requests that lack it are counted as if a rule denied them: see
-    /// [`RuleNumbers`](crate::policy::RuleNumbers).
+    /// [`RuleNumbers`](crate::RuleNumbers).
     pub number: u16,
 }
 
@@ -297,7 +297,7 @@ impl Handle {
     }
 
     /// Names of a reply's headers, in the order of
-    /// [`Rendered::headers`](crate::policy::Rendered::headers).
+    /// [`Rendered::headers`](crate::Rendered::headers).
     pub fn header_names(&self) -> impl ExactSizeIterator<Item = &str> {
         self.reply.header_names()
     }

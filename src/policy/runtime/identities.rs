@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::engine::hex;
 use crate::engine::key::{KeySpace, Seed};
-use crate::policy::fingerprint::Fingerprint;
+use crate::fingerprint::Fingerprint;
 
 use super::address::{self, TEXT_BYTES};
 use super::bytes::lossy_text;
@@ -147,7 +147,7 @@ pub struct Identity {
     pub api: Box<str>,
     /// The attribute, such as `api_key`.
     pub attribute: Box<str>,
-    /// The keyed hash of its value: see [`Policy::identity_hash`](crate::policy::Policy).
+    /// The keyed hash of its value: see [`Policy::identity_hash`](crate::Policy).
     pub value: Box<[u8]>,
     /// The account that it belongs to.
     pub account: Account,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::engine::key::{LimitSpace, ValuesHash};
-use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, KEY_VALUE_BYTES_MAX};
+use crate::maxima::{KEY_ATTRIBUTES_MAX, KEY_VALUE_BYTES_MAX};
 
 use super::address::{self, KEY_BYTES, KeyBits, TEXT_BYTES, UNKNOWN_ADDRESS};
 use super::entries::Entries;

@@ -9,9 +9,9 @@ use crate::engine::memory::Share;
 use crate::engine::quota::{Kind, Quota};
 use crate::engine::reservation::Unsettled;
 use crate::engine::time::Nanos;
-use crate::policy::maxima::OVERRIDE_COUNTERS_MAX;
-use crate::policy::text::quota::{QuotaContext, WindowKind, format_quota};
-use crate::policy::text::words::{AnswerFrom, Mode, WhenUnavailable};
+use crate::maxima::OVERRIDE_COUNTERS_MAX;
+use crate::text::quota::{QuotaContext, WindowKind, format_quota};
+use crate::text::words::{AnswerFrom, Mode, WhenUnavailable};
 
 use super::calendar::CalendarWindow;
 use super::entries::Entries;
@@ -33,66 +33,66 @@ pub struct Limit {
     /// Number under which the table counts this limit's keys.
     pub id: LimitId,
     /// Its place among the limits of the API, sorted by name. All its windows have the same.
-    pub(in crate::policy) number: u16,
+    pub(crate) number: u16,
     /// Whether the limit is in force.
     pub mode: Mode,
     /// HTTP status of a denial by this limit.
     pub status: u16,
     /// From this percentage of the quota on, replies warn.
-    pub(in crate::policy) warn: Option<u8>,
+    pub(crate) warn: Option<u8>,
     /// At these percentages of the quota, a notice is sent. Ascending.
     pub notify: Box<[u8]>,
     /// What to answer during an outage, when the limit cannot be decided.
     pub when_unavailable: WhenUnavailable,
     /// What the limit, or else its API, asks for. Only `share` says whether it gets answers from memory.
-    pub(in crate::policy) answer: AnswerFrom,
+    pub(crate) answer: AnswerFrom,
     /// What one node of a cluster may admit from memory on each counter. `None`: checks use the log.
     pub share: Option<Share>,
-    /// Index in [`Handle::meters`](crate::policy::Handle::meters) of the meter that it charges.
+    /// Index in [`Handle::meters`](crate::Handle::meters) of the meter that it charges.
     pub meter: u16,
     /// Whether the meter is `requests`. A check that names no amount brings 1 of it, and 0 of
     /// others.
-    pub(in crate::policy) counts_requests: bool,
+    pub(crate) counts_requests: bool,
     /// Units charged for one unit of the meter.
-    pub(in crate::policy) costs: Values<u64>,
+    pub(crate) costs: Values<u64>,
     /// The quota for each request. `None` where the tables leave this window out.
-    pub(in crate::policy) quotas: Values<Option<Quota>>,
+    pub(crate) quotas: Values<Option<Quota>>,
     /// Slot of the attribute `tier`, if values depend on it.
-    pub(in crate::policy) tier_slot: u16,
+    pub(crate) tier_slot: u16,
     /// For calendar limits, how the windows lie.
-    pub(in crate::policy) calendar: Option<CalendarWindow>,
+    pub(crate) calendar: Option<CalendarWindow>,
     /// Which requests are charged.
-    pub(in crate::policy) charge_on: ChargeOn,
+    pub(crate) charge_on: ChargeOn,
     /// For [`ChargeOn::Report`], the reports that count; `None` is all of them.
-    pub(in crate::policy) reports: Option<Matcher>,
+    pub(crate) reports: Option<Matcher>,
     /// What becomes of a reservation that expires.
-    pub(in crate::policy) unsettled: Unsettled,
+    pub(crate) unsettled: Unsettled,
     /// How long a denied request is told to wait, for kinds where time alone frees nothing.
-    pub(in crate::policy) retry_after: Option<Nanos>,
+    pub(crate) retry_after: Option<Nanos>,
     /// How long a request may wait for its turn at a bucket.
     pub delay: Option<Nanos>,
     /// What makes the key.
-    pub(in crate::policy) per: Box<[KeyPart]>,
+    pub(crate) per: Box<[KeyPart]>,
     /// Limits of one handle with the same `key_group` have the same `per`, so they share one hash.
-    pub(in crate::policy) key_group: u16,
+    pub(crate) key_group: u16,
     /// The entries of `per`, as the policy names them.
-    pub(in crate::policy) per_names: Box<[Box<str>]>,
+    pub(crate) per_names: Box<[Box<str>]>,
     /// A fingerprint of these names.
-    pub(in crate::policy) per_fingerprint: u64,
+    pub(crate) per_fingerprint: u64,
     /// Which window of the limit it is.
-    pub(in crate::policy) window_kind: WindowKind,
+    pub(crate) window_kind: WindowKind,
     /// What tells the window's counters from others, besides the kind and `per`.
-    pub(in crate::policy) window_identity: Box<str>,
+    pub(crate) window_identity: Box<str>,
     /// What the text of a quota means for this limit. Overrides need it.
-    pub(in crate::policy) quota_context: QuotaContext,
+    pub(crate) quota_context: QuotaContext,
     /// Whether the limit ignores requests that lack one of its attributes. Otherwise they are
     /// denied.
-    pub(in crate::policy) skip_missing: bool,
-    pub(in crate::policy) space: LimitSpace,
+    pub(crate) skip_missing: bool,
+    pub(crate) space: LimitSpace,
     /// Which requests it is for; `None` is all of them.
-    pub(in crate::policy) on: Option<Matcher>,
+    pub(crate) on: Option<Matcher>,
     /// Which of them it leaves out.
-    pub(in crate::policy) except: Matcher,
+    pub(crate) except: Matcher,
 }
 
 impl Limits for Box<[Limit]> {
@@ -113,7 +113,7 @@ impl Limit {
     }
 
     /// Whether it goes on with the counters of a limit that had its name in an earlier policy.
-    pub(in crate::policy) fn has_counters_of(&self, old: &Self) -> bool {
+    pub(crate) fn has_counters_of(&self, old: &Self) -> bool {
         old.kind() == self.kind()
             && old.window_identity == self.window_identity
             && old.per_names == self.per_names
@@ -166,7 +166,7 @@ impl Limit {
     }
 
     /// The parts of its key that are entries of tables.
-    pub(in crate::policy) fn entries(&self) -> impl Iterator<Item = &Entries> {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &Entries> {
         self.per.iter().filter_map(KeyPart::entries)
     }
 
@@ -200,17 +200,17 @@ impl Limit {
     }
 
     /// The key of the request's counter. `None` if a value is missing or wrong.
-    pub(in crate::policy) fn key(&self, facts: &Facts<'_>) -> Option<Key> {
+    pub(crate) fn key(&self, facts: &Facts<'_>) -> Option<Key> {
         Some(self.space.key(key::hash_parts(&self.space, &self.per, facts)?))
     }
 
     /// Everything that says which requests it is for, or which of them it counts.
-    pub(in crate::policy) fn matchers(&self) -> impl Iterator<Item = &Matcher> + Clone {
+    pub(crate) fn matchers(&self) -> impl Iterator<Item = &Matcher> + Clone {
         self.on.iter().chain([&self.except]).chain(&self.reports)
     }
 
     /// Whether its verdict counts.
-    pub(in crate::policy) fn effect(&self) -> Effect {
+    pub(crate) fn effect(&self) -> Effect {
         match self.mode {
             Mode::Shadow => Effect::Shadow,
             Mode::Enforce | Mode::Off => Effect::Enforce,
@@ -219,7 +219,7 @@ impl Limit {
 
     /// The cost of a request that names no amount of the meter.
     #[inline]
-    pub(in crate::policy) fn default_cost(&self, cost: u64) -> u64 {
+    pub(crate) fn default_cost(&self, cost: u64) -> u64 {
         if self.counts_requests { cost } else { 0 }
     }
 }

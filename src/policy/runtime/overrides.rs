@@ -3,12 +3,12 @@
 //! `compile/overrides.rs` makes them from what an operator sets. They are valid for one compiled
 //! policy.
 
+use crate::datetime::format_time;
 use crate::engine::charge::LimitId;
 use crate::engine::key::Key;
 use crate::engine::quota::Quota;
 use crate::engine::time::UtcTime;
-use crate::policy::datetime::format_time;
-use crate::policy::text::words::Mode;
+use crate::text::words::Mode;
 
 use super::limit::Limit;
 use super::trie::Trie;
@@ -67,27 +67,18 @@ fn in_force(ranked: Option<&[Ranked]>, now: UtcTime) -> Option<&Override> {
 
 impl Overrides {
     /// The most memory that the override of one counter takes.
-    pub(in crate::policy) const COUNTER_BYTES: u64 = Trie::<Ranked>::bytes_of(1);
+    pub(crate) const COUNTER_BYTES: u64 = Trie::<Ranked>::bytes_of(1);
 
     /// The override that is in force for this key at `now`. One for the key itself wins over one
     /// for all keys.
     #[inline]
-    pub(in crate::policy) fn find(
-        &self,
-        limit: LimitId,
-        key: Key,
-        now: UtcTime,
-    ) -> Option<&Override> {
+    pub(crate) fn find(&self, limit: LimitId, key: Key, now: UtcTime) -> Option<&Override> {
         let of_key = in_force(self.keyed.get(entry_key(limit, Some(key))), now);
         of_key.or_else(|| self.find_for_all(limit, now))
     }
 
     /// The override that is in force for all keys at `now`.
-    pub(in crate::policy) fn find_for_all(
-        &self,
-        limit: LimitId,
-        now: UtcTime,
-    ) -> Option<&Override> {
+    pub(crate) fn find_for_all(&self, limit: LimitId, now: UtcTime) -> Option<&Override> {
         in_force(self.all.get(entry_key(limit, None)), now)
     }
 
@@ -103,12 +94,12 @@ impl Overrides {
     }
 
     /// The most memory that they take.
-    pub(in crate::policy) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.all.bytes() + self.keyed.bytes()
     }
 
     /// Sets or removes the override of this rank, for one key of a limit or for all.
-    pub(in crate::policy) fn set(
+    pub(crate) fn set(
         &mut self,
         limit: LimitId,
         key: Option<Key>,

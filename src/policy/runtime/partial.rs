@@ -1,7 +1,7 @@
 //! What follows from a part of a request. An operator names a customer, and the customer's requests
 //! may have any route and any other attribute.
 
-use crate::policy::text::words::RuleEffect;
+use crate::text::words::RuleEffect;
 
 use super::charge::Context;
 use super::handle::Handle;

@@ -9,8 +9,8 @@ use crate::engine::key::{Key, KeyMask, ValuesHash};
 use crate::engine::kinds::Boundaries;
 use crate::engine::quota::Quota;
 use crate::engine::time::UtcTime;
-use crate::policy::maxima::KEY_VALUE_BYTES_MAX;
-use crate::policy::text::words::Mode;
+use crate::maxima::KEY_VALUE_BYTES_MAX;
+use crate::text::words::Mode;
 
 use super::charge::{Context, RequestCache, cost_of};
 use super::handle::Handle;
@@ -266,12 +266,12 @@ mod tests {
     use core::cell::Cell;
 
     use crate::engine::time::{SECOND, UtcTime};
-    use crate::policy::maxima::SLOTS_MAX;
-    use crate::policy::runtime::handle::{AttributeSlot, Handle};
-    use crate::policy::runtime::overrides::Overrides;
-    use crate::policy::runtime::request::Request;
-    use crate::policy::runtime::resolve::{ResolveError, Scratch};
-    use crate::policy::testing::{EXAMPLES, Numbers, OverrideText, Source, compile};
+    use crate::maxima::SLOTS_MAX;
+    use crate::runtime::handle::{AttributeSlot, Handle};
+    use crate::runtime::overrides::Overrides;
+    use crate::runtime::request::Request;
+    use crate::runtime::resolve::{ResolveError, Scratch};
+    use crate::testing::{EXAMPLES, Numbers, OverrideText, Source, compile};
 
     /// Limits whose charges can be prepared for all tiers, for some, or for none.
     const POLICY: &str = r#"schema = 1

@@ -5,8 +5,8 @@ use core::fmt::{self, Write};
 use crate::engine::charge::Effect;
 use crate::engine::decision::{Decision, Reading, Retry, Verdict, binding};
 use crate::engine::time::{Nanos, Now};
-use crate::policy::maxima::TEXT_BYTES_MAX;
-use crate::policy::text::words::{BodyType, Pick, RuleEffect, WhenUnavailable};
+use crate::maxima::TEXT_BYTES_MAX;
+use crate::text::words::{BodyType, Pick, RuleEffect, WhenUnavailable};
 
 use super::charge::Context;
 use super::handle::{Handle, Tier};
@@ -341,7 +341,7 @@ impl PlaceholderValues for ReplyValues<'_> {
                 let Some(value) = slot.and_then(value) else {
                     return Ok(false);
                 };
-                let value = &value[..value.len().min(crate::policy::maxima::VALUE_BYTES_MAX)];
+                let value = &value[..value.len().min(crate::maxima::VALUE_BYTES_MAX)];
                 for chunk in value.utf8_chunks() {
                     out.write_str(chunk.valid())?;
                     if !chunk.invalid().is_empty() {
@@ -392,9 +392,9 @@ mod tests {
 
     use super::*;
     use crate::engine::table::{Stamp, Table};
-    use crate::policy::runtime::charge::Context;
-    use crate::policy::runtime::resolve::Scratch;
-    use crate::policy::testing::{SEED, compile_text};
+    use crate::runtime::charge::Context;
+    use crate::runtime::resolve::Scratch;
+    use crate::testing::{SEED, compile_text};
 
     const POLICY: &str = "schema = 1
 [api.x.limit]

@@ -1,8 +1,8 @@
 //! Templates for the headers, texts and bodies of an API's replies.
 
 use crate::engine::decision::Verdict;
-use crate::policy::text::field::{Field, Form};
-use crate::policy::text::words::{BodyType, Pick};
+use crate::text::field::{Field, Form};
+use crate::text::words::{BodyType, Pick};
 
 use super::template::{Figure, Placeholder, ShownLimit, Template};
 
@@ -90,7 +90,7 @@ impl ReplyTemplates {
 
     /// Whether they need version 2 of the language, see [`Policy::language`].
     ///
-    /// [`Policy::language`]: crate::policy::Policy::language
+    /// [`Policy::language`]: crate::Policy::language
     pub(crate) fn are_newer(&self) -> bool {
         let has_date = |shown| match shown {
             Placeholder::RetryAfter(form)

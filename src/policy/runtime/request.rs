@@ -5,17 +5,17 @@ use super::router::BitSet;
 /// One request, in the positions that a handle gives to attributes and meters.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Request<'a> {
-    /// One value for each slot, in the order of [`Handle::slots`](crate::policy::Handle::slots).
+    /// One value for each slot, in the order of [`Handle::slots`](crate::Handle::slots).
     /// Slots past the end have no value.
     pub values: &'a [Option<&'a [u8]>],
     /// One amount for each meter, in the order of
-    /// [`Handle::meters`](crate::policy::Handle::meters). Past the end the amount is 1 for the
+    /// [`Handle::meters`](crate::Handle::meters). Past the end the amount is 1 for the
     /// meter `requests`, and 0 for any other.
     pub costs: &'a [u64],
 }
 
 impl<'a> Request<'a> {
-    pub(in crate::policy) fn value(&self, slot: u16) -> Option<&'a [u8]> {
+    pub(crate) fn value(&self, slot: u16) -> Option<&'a [u8]> {
         self.values.get(usize::from(slot)).copied().flatten()
     }
 }

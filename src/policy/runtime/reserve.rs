@@ -8,8 +8,8 @@ use crate::engine::charge::{Charge, ChargeOn};
 use crate::engine::reservation::{self, Amount, Meter, Step, Terms};
 use crate::engine::time::Nanos;
 use crate::engine::turn::Patience;
-use crate::policy::maxima::METERS_MAX;
-use crate::policy::text::document::REQUESTS;
+use crate::maxima::METERS_MAX;
+use crate::text::document::REQUESTS;
 
 use super::handle::Handle;
 

@@ -8,7 +8,7 @@ use core::ops::Range;
 
 use crate::engine::charge::{CHARGES_MAX, Charge};
 use crate::engine::quota::UNITS_MAX;
-use crate::policy::text::words::{Mode, RuleEffect};
+use crate::text::words::{Mode, RuleEffect};
 
 use super::calendar::CalendarCache;
 use super::charge::{ChargeError, Context, RequestCache};
@@ -38,8 +38,8 @@ pub struct RequestPart<'a> {
 /// Buffers that one thread uses for all its requests.
 #[derive(Clone, Debug, Default)]
 pub struct Scratch {
-    pub(in crate::policy) route: RouteBuffers,
-    pub(in crate::policy) calendars: CalendarCache,
+    pub(crate) route: RouteBuffers,
+    pub(crate) calendars: CalendarCache,
 }
 
 /// What a handle writes down about the route of a request.
@@ -48,7 +48,7 @@ pub(crate) struct RouteBuffers {
     /// The path in normal form, if the request has another.
     pub(super) path: Vec<u8>,
     pub(super) endpoint: Vec<u8>,
-    pub(in crate::policy) matched: Vec<u64>,
+    pub(crate) matched: Vec<u64>,
 }
 
 /// Where the charges of a request are, and what else resolving found out.
@@ -63,7 +63,7 @@ pub struct Resolved {
     /// and the caller takes the decision from [`Handle::ruled`] instead of the engine.
     pub rule: Option<u16>,
     /// Index of the customer's tier, if one was found.
-    pub(in crate::policy) tier: Option<u16>,
+    pub(crate) tier: Option<u16>,
     /// What a limit in shadow mode needs and the request lacks. The limit has no charge then, and
     /// would deny the request if it were enforced.
     pub lacks: Option<Lack>,
@@ -421,10 +421,10 @@ mod tests {
     use proptest::prelude::*;
 
     use crate::engine::time::UtcTime;
-    use crate::policy::maxima::KEY_VALUE_BYTES_MAX;
-    use crate::policy::path::tests::disguise;
-    use crate::policy::runtime::overrides::Overrides;
-    use crate::policy::testing::{BUILT_IN, EXAMPLES, OverrideText, compile, compile_text};
+    use crate::maxima::KEY_VALUE_BYTES_MAX;
+    use crate::path::tests::disguise;
+    use crate::runtime::overrides::Overrides;
+    use crate::testing::{BUILT_IN, EXAMPLES, OverrideText, compile, compile_text};
 
     const NOW: Context<'static> = Context::at(UtcTime::from_nanos(0));
 
@@ -707,7 +707,7 @@ o = { on = "/off", bucket = "9/s", per = ["other"], mode = "off" }
         proptest!(|(values in prop::collection::vec(value, 24))| {
         for (api, class, method, path) in WITHIN {
             let of = |handle: &Handle| {
-                let value = |slot: &crate::policy::runtime::handle::AttributeSlot| match &*slot.name {
+                let value = |slot: &crate::runtime::handle::AttributeSlot| match &*slot.name {
                     "method" => Some(method.as_bytes()),
                     "path" => Some(path.as_bytes()),
                     name => {

@@ -166,9 +166,9 @@ impl Iterator for ApplicableLimits<'_> {
 mod tests {
     use proptest::prelude::*;
 
-    use crate::policy::runtime::handle::Handle;
-    use crate::policy::runtime::request::{Facts, Request};
-    use crate::policy::testing::{EXAMPLES, Source, compile};
+    use crate::runtime::handle::Handle;
+    use crate::runtime::request::{Facts, Request};
+    use crate::testing::{EXAMPLES, Source, compile};
 
     /// Limits with and without route sets and conditions. There are more than a word has bits.
     fn many() -> String {

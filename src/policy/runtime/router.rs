@@ -9,9 +9,9 @@
 
 use std::sync::Arc;
 
-use crate::policy::maxima::STEPS_MAX;
-use crate::policy::path::normalize_method;
-use crate::policy::text::route::{PathSegment, Route};
+use crate::maxima::STEPS_MAX;
+use crate::path::normalize_method;
+use crate::text::route::{PathSegment, Route};
 
 /// Number of a route set within its API.
 pub(crate) type RouteSetId = u16;
@@ -366,7 +366,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    use crate::policy::path::normalize;
+    use crate::path::normalize;
 
     /// A tree in which each route is a set of its own.
     fn router_of(routes: &[Route]) -> Router {

@@ -4,7 +4,7 @@
 use crate::engine::charge::{ChargeOn, LimitId};
 use crate::engine::key::{Key, LimitSpace};
 use crate::engine::quota::{Kind, Quota};
-use crate::policy::text::words::Mode;
+use crate::text::words::Mode;
 
 use super::address::{self, TEXT_BYTES};
 use super::key::KeyPart;
@@ -45,7 +45,7 @@ impl SingleLimit {
     }
 
     /// The only limit that is charged, if there is exactly one and it is simple enough.
-    pub(in crate::policy) fn of(limits: &[Limit]) -> Option<Self> {
+    pub(crate) fn of(limits: &[Limit]) -> Option<Self> {
         let mut charged = limits.iter().enumerate().filter(|(_, limit)| limit.mode != Mode::Off);
         let (Some((index, limit)), None) = (charged.next(), charged.next()) else { return None };
         let plain = limit.mode == Mode::Enforce

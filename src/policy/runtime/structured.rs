@@ -6,9 +6,9 @@ use core::fmt::{self, Write};
 use crate::engine::decision::Reading;
 use crate::engine::kinds::{Fill, NextUnit, Period, UNLIMITED};
 use crate::engine::quota::Quota;
-use crate::policy::maxima::HEADER_VALUE_BYTES_MAX;
-use crate::policy::text::field::Field;
-use crate::policy::text::presets::PolicyForm;
+use crate::maxima::HEADER_VALUE_BYTES_MAX;
+use crate::text::field::Field;
+use crate::text::presets::PolicyForm;
 
 use super::limit::Limit;
 
@@ -118,7 +118,7 @@ fn write_name(limit: &Limit, out: &mut impl Write) -> fmt::Result {
 
 /// The seconds in which the whole quota returns, rounded up. For a bucket it is the time from empty
 /// to full, for a calendar month 30 days, for a quarter 90, and for a year 365.
-pub(crate) fn window_secs(quota: &Quota) -> Option<u64> {
+pub fn window_secs(quota: &Quota) -> Option<u64> {
     match quota {
         Quota::Bucket(bucket) => {
             let empty = quota.charged(Fill::Bucket { backlog: 0 }, bucket.burst());

@@ -11,7 +11,7 @@ use crate::engine::charge::{Charge, LimitId};
 use crate::engine::hex;
 use crate::engine::key::{Key, ValuesHash};
 use crate::engine::quota::{Kind, Quota};
-use crate::policy::text::words::Mode;
+use crate::text::words::Mode;
 
 use super::address::TEXT_BYTES;
 use super::charge::{Context, RequestCache};
@@ -244,7 +244,7 @@ impl Limit {
     }
 
     /// The hash of a subject's values alone, from which its key is made.
-    pub(in crate::policy) fn values_hash(&self, [high, low]: [u64; 2]) -> ValuesHash {
+    pub(crate) fn values_hash(&self, [high, low]: [u64; 2]) -> ValuesHash {
         ValuesHash::from_words([high, low ^ self.per_fingerprint])
     }
 

@@ -5,9 +5,9 @@
 
 use core::fmt::{self, Write};
 
-use crate::policy::maxima::HEADER_VALUE_BYTES_MAX;
-use crate::policy::text::field::{Field, Form};
-use crate::policy::text::presets::PolicyForm;
+use crate::maxima::HEADER_VALUE_BYTES_MAX;
+use crate::text::field::{Field, Form};
+use crate::text::presets::PolicyForm;
 
 /// What a placeholder stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,9 +5,9 @@
 //! the key contains the method, the path or a segment of it, the caller must name them.
 
 use crate::engine::charge::Charge;
-use crate::policy::maxima::OVERRIDE_COUNTERS_MAX;
-use crate::policy::path::normalize;
-use crate::policy::text::words::Mode;
+use crate::maxima::OVERRIDE_COUNTERS_MAX;
+use crate::path::normalize;
+use crate::text::words::Mode;
 
 use super::bytes::lossy_text;
 use super::charge::{ChargeError, Context, RequestCache};
@@ -447,7 +447,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    use crate::policy::testing::{EXAMPLES, Policy, Source, compile};
+    use crate::testing::{EXAMPLES, Policy, Source, compile};
 
     const SHOP: Source<'static> = Source {
         name: "shop",

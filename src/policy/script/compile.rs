@@ -1,17 +1,17 @@
 //! Compiles tests: looks up the limits, attributes, headers and meters that their steps name.
 
+use crate::compiled::{Policy, Source};
 use crate::engine::charge::Amend;
 use crate::engine::quota::UNITS_MAX;
-use crate::policy::compiled::{Policy, Source};
-use crate::policy::runtime::handle::{Handle, SlotUse};
-use crate::policy::runtime::identities::{ACCOUNT, Account, Identities, Identity};
-use crate::policy::runtime::limit::without_window;
-use crate::policy::runtime::request::Request;
-use crate::policy::text::amount::{Measure, amount_alone};
-use crate::policy::text::code::ErrorCode;
-use crate::policy::text::document::{ActionText, REQUESTS, StepText, TestText};
-use crate::policy::text::error::{Errors, did_you_mean};
-use crate::policy::text::tree::{Text, TomlNode, TomlValue};
+use crate::runtime::handle::{Handle, SlotUse};
+use crate::runtime::identities::{ACCOUNT, Account, Identities, Identity};
+use crate::runtime::limit::without_window;
+use crate::runtime::request::Request;
+use crate::text::amount::{Measure, amount_alone};
+use crate::text::code::ErrorCode;
+use crate::text::document::{ActionText, REQUESTS, StepText, TestText};
+use crate::text::error::{Errors, did_you_mean};
+use crate::text::tree::{Text, TomlNode, TomlValue};
 
 use super::test::{Expected, ReservationStep, StepAction, Test, TestStep};
 use super::words::Quotes;

@@ -7,8 +7,8 @@ use crate::engine::group::{Command, Details, Operands, Outcome};
 use crate::engine::reservation::{Amount, Meter, Receipt, ReservationState, Step};
 use crate::engine::state::State;
 use crate::engine::time::Now;
-use crate::policy::runtime::handle::Handle;
-use crate::policy::text::document::Verb;
+use crate::runtime::handle::Handle;
+use crate::text::document::Verb;
 
 use super::test::ReservationStep;
 

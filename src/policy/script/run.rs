@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use crate::compiled::Policy;
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::decision::{Decision, Reading, Verdict};
 use crate::engine::group::{Command, Details, Operands, Outcome};
@@ -11,15 +12,14 @@ use crate::engine::state::State;
 use crate::engine::table::Stamp;
 use crate::engine::time::{Nanos, Now, Timestamp};
 use crate::engine::turn::Patience;
-use crate::policy::compiled::Policy;
-use crate::policy::runtime::charge::Context;
-use crate::policy::runtime::handle::Handle;
-use crate::policy::runtime::identities::Identities;
-use crate::policy::runtime::limit::without_window;
-use crate::policy::runtime::render::Rendered;
-use crate::policy::runtime::request::Request;
-use crate::policy::runtime::resolve::{ResolveError, Resolved, Scratch};
-use crate::policy::text::words::RuleEffect;
+use crate::runtime::charge::Context;
+use crate::runtime::handle::Handle;
+use crate::runtime::identities::Identities;
+use crate::runtime::limit::without_window;
+use crate::runtime::render::Rendered;
+use crate::runtime::request::Request;
+use crate::runtime::resolve::{ResolveError, Resolved, Scratch};
+use crate::text::words::RuleEffect;
 
 use super::report::{TestFailure, TestOutcome, TestReport};
 use super::reservations::NamedReservations;

@@ -2,8 +2,8 @@
 
 use crate::engine::charge::Amend;
 use crate::engine::time::{Nanos, UtcTime};
-use crate::policy::runtime::identities::Identities;
-use crate::policy::text::document::Verb;
+use crate::runtime::identities::Identities;
+use crate::text::document::Verb;
 
 /// One `[[test]]` of a policy.
 #[derive(Clone, Debug)]
@@ -16,7 +16,7 @@ pub struct Test {
     pub(super) identities: Identities,
     pub(super) steps: Vec<TestStep>,
     /// The version of the policy language that it needs.
-    pub(in crate::policy) language: u8,
+    pub(crate) language: u8,
 }
 
 impl Test {
@@ -37,7 +37,7 @@ impl Test {
 
     /// The number of requests that it sends.
     #[cfg(any(test, fuzzing))]
-    pub(in crate::policy) fn requests(&self) -> u64 {
+    pub(crate) fn requests(&self) -> u64 {
         self.steps.iter().map(|step| step.times).sum()
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of the `[[test]]` tables: which pass, which fail, and what the report says.
 
 use super::report::{TestReport, render_report};
-use crate::policy::testing::{BUILT_IN, Policy, SEED, Source, compile_text};
+use crate::testing::{BUILT_IN, Policy, SEED, Source, compile_text};
 
 fn run(text: &str) -> TestReport {
     compile_text(text).run_tests()

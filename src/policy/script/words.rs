@@ -1,6 +1,6 @@
 //! Splits the request of a step into words, and knows when quotes hold a value together.
 
-use crate::policy::runtime::handle::Handle;
+use crate::runtime::handle::Handle;
 
 /// What quotes around a value mean in a test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -82,7 +82,7 @@ impl ValueTextError {
 
 /// What a meter measures. The end of its name says so, and it decides which units amounts may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Measure {
+pub enum Measure {
     /// Anything that is counted.
     Count,
     /// `…_bytes`.
@@ -207,7 +207,7 @@ pub fn parse_duration(text: &str) -> Result<Nanos, String> {
 }
 
 /// Writes a duration in policy syntax, in the longest unit that fits: `90s`, `2min`.
-pub(crate) fn format_duration(duration: Nanos) -> String {
+pub fn format_duration(duration: Nanos) -> String {
     let (count, unit) = in_longest_unit(duration);
     format!("{count}{}", TIME_UNITS[unit].written[0])
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::policy::maxima::{LIST_ENTRIES_MAX, SLOTS_MAX};
+use crate::maxima::{LIST_ENTRIES_MAX, SLOTS_MAX};
 
 use super::code::ErrorCode;
 use super::document::{ApiText, ClassText, HeadersText, RuleText, TextsByDenial, TierText};

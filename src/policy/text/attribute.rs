@@ -2,7 +2,7 @@
 
 use core::fmt;
 
-use crate::policy::maxima::SLOTS_MAX;
+use crate::maxima::SLOTS_MAX;
 
 use super::code::ErrorCode;
 use super::error::Errors;

@@ -1,6 +1,6 @@
 //! Reads `envoy` of an API: how it understands the calls of Envoy's rate limit service.
 
-use crate::policy::maxima::LIST_ENTRIES_MAX;
+use crate::maxima::LIST_ENTRIES_MAX;
 
 use super::document::EnvoyText;
 use super::error::Errors;

@@ -9,7 +9,7 @@ use annotate_snippets::{AnnotationKind, Level, Origin, Renderer, Snippet};
 
 use super::code::ErrorCode;
 use super::printable::{printable, printable_lines};
-use crate::policy::maxima::{ERRORS_MAX, NAME_BYTES_MAX};
+use crate::maxima::{ERRORS_MAX, NAME_BYTES_MAX};
 
 /// The longest line that is shown. For a longer one only the line number is.
 const LINE_BYTES_MAX: usize = 4096;

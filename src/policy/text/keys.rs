@@ -1,6 +1,6 @@
 //! Reads tables and values, and reports keys that are unknown and values of the wrong type.
 
-use crate::policy::maxima::NAME_BYTES_MAX;
+use crate::maxima::NAME_BYTES_MAX;
 
 use super::code::ErrorCode;
 use super::document::RouteText;

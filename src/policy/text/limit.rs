@@ -5,7 +5,7 @@ use crate::engine::quota::{Align, Kind, UNITS_MAX, WINDOW_MAX, WINDOW_MIN, check
 use crate::engine::reservation::Unsettled;
 use crate::engine::time::Nanos;
 use crate::engine::turn::Patience;
-use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, LIST_ENTRIES_MAX, NESTED_TABLES_MAX};
+use crate::maxima::{KEY_ATTRIBUTES_MAX, LIST_ENTRIES_MAX, NESTED_TABLES_MAX};
 
 use super::amount::{self, Measure, ValueTextError};
 use super::code::ErrorCode;

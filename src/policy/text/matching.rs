@@ -1,6 +1,6 @@
 //! Reads which requests a limit or a rule is for.
 
-use crate::policy::maxima::LIST_ENTRIES_MAX;
+use crate::maxima::LIST_ENTRIES_MAX;
 
 use super::code::ErrorCode;
 use super::document::MatchText;

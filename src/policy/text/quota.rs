@@ -230,7 +230,7 @@ impl QuotaContext {
 }
 
 /// Writes a quota for people, as a policy could have it: `60/min burst 120`, `25GB`.
-pub(crate) fn format_quota(quota: &Quota, measure: Measure) -> String {
+pub fn format_quota(quota: &Quota, measure: Measure) -> String {
     let amount = |units| match units {
         UNLIMITED => "unlimited".to_owned(),
         units => measure.write(units),
@@ -403,7 +403,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    use crate::policy::text::amount::read_duration;
+    use crate::text::amount::read_duration;
 
     fn context(kind: Kind, measure: Measure) -> QuotaContext {
         let (lease, block) = (Nanos::from_secs(60), Nanos::ZERO);

@@ -1,6 +1,6 @@
 //! Reads `headers`, and texts and bodies by what denied.
 
-use crate::policy::maxima::{HEADERS_MAX, LIST_ENTRIES_MAX, NAME_BYTES_MAX};
+use crate::maxima::{HEADERS_MAX, LIST_ENTRIES_MAX, NAME_BYTES_MAX};
 
 use super::code::ErrorCode;
 use super::document::{FromText, HeaderText, HeadersText, TextsByDenial};

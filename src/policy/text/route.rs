@@ -1,7 +1,7 @@
 //! Routes as a policy writes them: a method and a pattern for paths.
 
-use crate::policy::maxima::ROUTE_SEGMENTS_MAX;
-use crate::policy::path::{METHODS, normalize};
+use crate::maxima::ROUTE_SEGMENTS_MAX;
+use crate::path::{METHODS, normalize};
 
 use super::error::{TextProblem, did_you_mean};
 

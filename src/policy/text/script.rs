@@ -1,8 +1,8 @@
 //! Reads `[[test]]`: steps, and what is expected of them.
 
+use crate::datetime;
 use crate::engine::time::{Nanos, UtcTime};
-use crate::policy::datetime;
-use crate::policy::maxima::{LIST_ENTRIES_MAX, TEST_CHECKS_MAX};
+use crate::maxima::{LIST_ENTRIES_MAX, TEST_CHECKS_MAX};
 
 use super::code::ErrorCode;
 use super::document::{

@@ -2,13 +2,13 @@
 
 use alloc::vec::Vec;
 
-use crate::engine::charge::LimitId;
-use crate::engine::key::Key;
-use crate::engine::memory::share::{SHARE_MAX, Share};
-use crate::engine::memory::step::{HolderId, HolderStep, Lease};
-use crate::engine::memory::write_off::{WRITE_OFFS_MAX, WriteOff};
-use crate::engine::table::LIMITS_MAX;
-use crate::engine::time::{Lead, Nanos, Now, Timestamp, UtcTime};
+use crate::charge::LimitId;
+use crate::key::Key;
+use crate::memory::share::{SHARE_MAX, Share};
+use crate::memory::step::{HolderId, HolderStep, Lease};
+use crate::memory::write_off::{WRITE_OFFS_MAX, WriteOff};
+use crate::table::LIMITS_MAX;
+use crate::time::{Lead, Nanos, Now, Timestamp, UtcTime};
 
 use super::{CLOSINGS_MAX, Closing, HOLDERS_MAX, Holder, LOSSES_MAX, Ledger, is_of_policy};
 

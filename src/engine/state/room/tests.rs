@@ -2,14 +2,14 @@
 
 use proptest::prelude::*;
 
-use crate::engine::command::Outcome;
-use crate::engine::group::Details;
-use crate::engine::key::{Key, Seed};
-use crate::engine::quota::Quota;
-use crate::engine::reservation::{Amount, Meter, Terms, Unsettled};
-use crate::engine::store::{Call, Program};
-use crate::engine::table::SweepCursor;
-use crate::engine::time::Nanos;
+use crate::command::Outcome;
+use crate::group::Details;
+use crate::key::{Key, Seed};
+use crate::quota::Quota;
+use crate::reservation::{Amount, Meter, Terms, Unsettled};
+use crate::store::{Call, Program};
+use crate::table::SweepCursor;
+use crate::time::Nanos;
 
 use super::*;
 

@@ -5,12 +5,12 @@ use alloc::vec::Vec;
 
 use loom::thread;
 
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::memory::{
+use crate::charge::{Charge, LimitId};
+use crate::memory::{
     Admitted, Grant, HolderId, HolderStep, Lease, Ledger, Margins, Pending, Share, StepOutcome,
 };
-use crate::engine::table::Table;
-use crate::engine::time::Nanos;
+use crate::table::Table;
+use crate::time::Nanos;
 
 use super::{bucket, charge, check_law, moment, passes, table};
 

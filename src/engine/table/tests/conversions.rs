@@ -6,13 +6,13 @@ use alloc::vec::Vec;
 
 use proptest::prelude::*;
 
-use crate::engine::charge::{Amend, Charge, LimitId};
-use crate::engine::decision::{Reading, Verdict};
-use crate::engine::dose::dose;
-use crate::engine::kinds::Bucket;
-use crate::engine::quota::Quota;
-use crate::engine::table::{Stamp, SweepCursor, Table};
-use crate::engine::time::{Nanos, SECOND};
+use crate::charge::{Amend, Charge, LimitId};
+use crate::decision::{Reading, Verdict};
+use crate::dose::dose;
+use crate::kinds::Bucket;
+use crate::quota::Quota;
+use crate::table::{Stamp, SweepCursor, Table};
+use crate::time::{Nanos, SECOND};
 
 use super::laws::{LawResult, SEED, charge, run};
 use super::model::{YEAR, moment, starts};

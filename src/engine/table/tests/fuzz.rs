@@ -4,10 +4,11 @@ use alloc::vec::Vec;
 
 use proptest::test_runner::TestCaseError;
 
-use crate::engine::charge::{ChargeOn, Effect};
-use crate::engine::kinds::UNLIMITED;
-use crate::engine::quota::{Align, UNITS_MAX, WINDOW_MAX};
-use crate::engine::time::SECOND;
+use crate::charge::{ChargeOn, Effect};
+use crate::fuzzing::Choices;
+use crate::kinds::UNLIMITED;
+use crate::quota::{Align, UNITS_MAX, WINDOW_MAX};
+use crate::time::SECOND;
 
 use super::conversions::time_is_kept;
 use super::laws::{
@@ -16,38 +17,7 @@ use super::laws::{
 };
 use super::model::{LAST, QuotaSpec};
 
-/// Reads a fuzzer's input as a series of choices. After its end every choice is 0.
-pub(crate) struct Choices<'a>(pub(crate) &'a [u8]);
-
 impl Choices<'_> {
-    pub(crate) fn u8(&mut self) -> u8 {
-        self.0.split_off_first().copied().unwrap_or_default()
-    }
-
-    pub(crate) fn u16(&mut self) -> u16 {
-        u16::from_le_bytes([self.u8(), self.u8()])
-    }
-
-    /// Usually a small number, sometimes one at an edge, sometimes any up to `max`.
-    pub(crate) fn number(&mut self, max: u64) -> u64 {
-        let kind = self.u8();
-        let found = match kind >> 4 {
-            0..=7 => u64::from(kind) % 20,
-            8 | 9 => u64::from(self.u16()),
-            10 => max,
-            11 => max - 1,
-            12 => max / 2 + u64::from(kind & 15),
-            13 => 1 << (self.u8() & 63),
-            14 => (1 << (self.u8() & 63)) - 1,
-            _ => u64::from_le_bytes(core::array::from_fn(|_| self.u8())),
-        };
-        if found > max { found % (max + 1) } else { found }
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// A list of at most `most` items, which ends with the input.
     fn list<T>(&mut self, most: usize, mut of: impl FnMut(&mut Self) -> T) -> Vec<T> {
         let mut list = Vec::new();
@@ -167,7 +137,7 @@ impl Choices<'_> {
 }
 
 /// Checks one law on the case that the input describes.
-pub(crate) fn engine(input: &[u8]) {
+pub fn engine(input: &[u8]) {
     let choices = &mut Choices(input);
     match choices.u8() {
         0..170 => {
@@ -218,4 +188,9 @@ fn assert_holds<C: Clone + core::fmt::Debug>(law: impl Fn(C) -> LawResult, case:
     if let Err(TestCaseError::Fail(why)) = law(case.clone()) {
         panic!("{why}\n{case:?}");
     }
+}
+
+#[test]
+fn the_corpus_passes() {
+    crate::fuzzing::replay("../..", "engine", engine);
 }

@@ -10,15 +10,15 @@ use std::collections::HashMap;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestError, TestRunner};
 
-use crate::engine::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
-use crate::engine::decision::{Reading, Retry, Verdict};
-use crate::engine::dose::dose;
-use crate::engine::key::{Key, KeySpace, Seed};
-use crate::engine::kinds::{Fill, UNLIMITED};
-use crate::engine::permit::PermitId;
-use crate::engine::quota::{Align, Quota, UNITS_MAX};
-use crate::engine::table::{Stamp, SweepCursor, Table};
-use crate::engine::time::{Nanos, Now, SECOND};
+use crate::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
+use crate::decision::{Reading, Retry, Verdict};
+use crate::dose::dose;
+use crate::key::{Key, KeySpace, Seed};
+use crate::kinds::{Fill, UNLIMITED};
+use crate::permit::PermitId;
+use crate::quota::{Align, Quota, UNITS_MAX};
+use crate::table::{Stamp, SweepCursor, Table};
+use crate::time::{Nanos, Now, SECOND};
 
 use super::model::{LAST, Lease, ModelCounter, QuotaKind, QuotaSpec, moment, starts};
 use super::snapshots::SnapshotRun;

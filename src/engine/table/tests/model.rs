@@ -5,12 +5,12 @@ use alloc::vec::Vec;
 
 use proptest::prelude::*;
 
-use crate::engine::charge::Amend;
-use crate::engine::decision::Retry;
-use crate::engine::kinds::{Boundaries, Period, UNLIMITED};
-use crate::engine::permit::PermitId;
-use crate::engine::quota::{Align, Quota, UNITS_MAX, WINDOW_MAX};
-use crate::engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
+use crate::charge::Amend;
+use crate::decision::Retry;
+use crate::kinds::{Boundaries, Period, UNLIMITED};
+use crate::permit::PermitId;
+use crate::quota::{Align, Quota, UNITS_MAX, WINDOW_MAX};
+use crate::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
 
 /// The wall time at which cluster time is zero.
 pub(super) const START_UTC: u64 = 1_700_000_000 * SECOND;
@@ -167,8 +167,8 @@ impl QuotaSpec {
             Self::Concurrent { units, lease } => Quota::concurrent(units, Nanos::new(lease)),
             Self::Level { units } => Quota::level(units),
             Self::Cap { units } => Quota::cap(units),
-            Self::Unlimited => return Quota::Unlimited(crate::engine::quota::Kind::Bucket),
-            Self::Blocked => return Quota::Blocked(crate::engine::quota::Kind::Bucket),
+            Self::Unlimited => return Quota::Unlimited(crate::quota::Kind::Bucket),
+            Self::Blocked => return Quota::Blocked(crate::quota::Kind::Bucket),
         }
         .unwrap()
     }

@@ -5,17 +5,17 @@ use alloc::vec::Vec;
 
 use proptest::prelude::*;
 
-use crate::engine::charge::{Amend, Charge, ChargeOn, Effect};
-use crate::engine::decision::{Reading, Refusal};
-use crate::engine::dose::dose;
-use crate::engine::group::{Command, Details, Group, Outcome, Outcomes};
-use crate::engine::kinds::UNLIMITED;
-use crate::engine::permit::PermitId;
-use crate::engine::quota::{Align, UNITS_MAX};
-use crate::engine::session::RequestId;
-use crate::engine::state::{Contents, State};
-use crate::engine::table::{SweepCursor, Table};
-use crate::engine::time::{Nanos, Now, SECOND};
+use crate::charge::{Amend, Charge, ChargeOn, Effect};
+use crate::decision::{Reading, Refusal};
+use crate::dose::dose;
+use crate::group::{Command, Details, Group, Outcome, Outcomes};
+use crate::kinds::UNLIMITED;
+use crate::permit::PermitId;
+use crate::quota::{Align, UNITS_MAX};
+use crate::session::RequestId;
+use crate::state::{Contents, State};
+use crate::table::{SweepCursor, Table};
+use crate::time::{Nanos, Now, SECOND};
 
 use super::laws::{LawResult, SEED, charge, run};
 use super::model::{QuotaSpec, YEAR, moment};
@@ -69,7 +69,7 @@ fn part() -> impl Strategy<Value = Part> {
         6 => Just(ChargeOn::Allow),
         1 => Just(ChargeOn::Always),
         1 => Just(ChargeOn::Report),
-        1 => Just(ChargeOn::Turn(crate::engine::turn::Patience::of(Nanos::from_secs(5)))),
+        1 => Just(ChargeOn::Turn(crate::turn::Patience::of(Nanos::from_secs(5)))),
     ];
     (0..9_u64, 0..3_usize, 0..6_u64, effect, on)
 }

@@ -9,17 +9,17 @@ use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use proptest::prelude::*;
 
-use crate::engine::charge::{Charge, LimitId};
-use crate::engine::decision::Verdict;
-use crate::engine::key::Key;
-use crate::engine::kinds::Ring;
-use crate::engine::permit::PermitId;
-use crate::engine::quota::{Kind, Quota, UNITS_MAX};
-use crate::engine::table::{
+use crate::charge::{Charge, LimitId};
+use crate::decision::Verdict;
+use crate::key::Key;
+use crate::kinds::Ring;
+use crate::permit::PermitId;
+use crate::quota::{Kind, Quota, UNITS_MAX};
+use crate::table::{
     Counter, CounterState, FoundIn, InvalidCounter, Loader, PermitShare, Pinned, Snapshot, Stamp,
     SweepCursor, Table, WalkProgress,
 };
-use crate::engine::time::{Nanos, SECOND};
+use crate::time::{Nanos, SECOND};
 
 use super::laws::{LawResult, SEED, key};
 use super::model::moment;

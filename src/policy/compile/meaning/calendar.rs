@@ -1,7 +1,7 @@
 //! Tests quarters, years and their anchors in policies.
 
-use crate::policy::script::report::render_report;
-use crate::policy::testing::{compile_text, errors_of};
+use crate::script::report::render_report;
+use crate::testing::{compile_text, errors_of};
 
 fn text(limit: &str) -> String {
     format!("schema = 1\n[api.a.limit]\nl = {{ {limit} }}\n")

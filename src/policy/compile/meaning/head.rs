@@ -1,7 +1,7 @@
 //! Tests what it means when a policy names `HEAD`.
 
-use crate::policy::script::report::render_report;
-use crate::policy::testing::{OverrideText, compile_text, errors_of};
+use crate::script::report::render_report;
+use crate::testing::{OverrideText, compile_text, errors_of};
 
 /// Runs steps against an API, and returns the version of the language that it needs.
 fn passes(api: &str, steps: &str) -> u8 {

@@ -5,11 +5,11 @@ use proptest::prelude::*;
 use super::*;
 use crate::engine::key::Seed;
 use crate::engine::time::UtcTime;
-use crate::policy::testing::compile_text;
-use crate::policy::{AttributeSlot, Context, Policy, Request, Scratch, Source};
+use crate::testing::compile_text;
+use crate::{AttributeSlot, Context, Policy, Request, Scratch, Source};
 
 fn envoy(text: &str) -> Result<Imported, Note> {
-    crate::policy::import::envoy(text, Overrun::Deny)
+    crate::import::envoy(text, Overrun::Deny)
 }
 
 fn notes(text: &str) -> String {

@@ -3,8 +3,8 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::policy::import::envoy;
-use crate::policy::testing::compile_text;
+use crate::import::envoy;
+use crate::testing::compile_text;
 
 const RULES: &str = "\
 domain: app

@@ -18,7 +18,8 @@ fn all(parser: Parser, text: &[u8], name: &str) -> Result<Vec<Vec<u8>>, Unclear>
     Ok(values)
 }
 
-pub(crate) fn carried(input: &[u8]) {
+/// Checks queries, cookies, hosts and tokens, from which a policy takes attributes.
+pub fn carried(input: &[u8]) {
     let (mut once, mut twice) = (Vec::new(), Vec::new());
     case::fold(input, &mut once);
     case::fold(&once, &mut twice);

@@ -1,6 +1,6 @@
 //! Hosts. A host counts as the same whatever its case, port or final dot.
 
-use crate::policy::runtime::address::{self, TEXT_BYTES};
+use crate::runtime::address::{self, TEXT_BYTES};
 
 use super::Unclear;
 

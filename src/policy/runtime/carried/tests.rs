@@ -3,10 +3,10 @@
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
-use crate::policy::runtime::charge::Context;
-use crate::policy::runtime::request::Request;
-use crate::policy::runtime::resolve::Scratch;
-use crate::policy::testing::{compile_text, errors_of};
+use crate::runtime::charge::Context;
+use crate::runtime::request::Request;
+use crate::runtime::resolve::Scratch;
+use crate::testing::{compile_text, errors_of};
 
 use super::case;
 

@@ -7,7 +7,7 @@ use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use serde::de::IgnoredAny;
 
-use crate::policy::maxima::KEY_VALUE_BYTES_MAX;
+use crate::maxima::KEY_VALUE_BYTES_MAX;
 
 use super::{Found, Seen, Unclear};
 

@@ -2,7 +2,7 @@
 
 use tollkeeper_protocol::Op;
 
-use crate::engine::table::tests::fuzz::Choices;
+use crate::engine::fuzzing::Choices;
 use crate::service::fuzz::{Kind, service};
 
 use super::*;

@@ -17,6 +17,15 @@
 //!
 //! This folder is pure. It reads no file, clock or random number, logs nothing and awaits nothing.
 //! No text, request or decision makes it panic. `docs/policy.md` is the reference of the language.
+//!
+//! This crate is a part of the program `tollkeeper`, and no public API.
+
+// Fuzz builds include the helpers of unit tests, but use only some of them.
+#![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports))]
+
+extern crate alloc;
+
+use tollkeeper_engine as engine;
 
 mod text;
 
@@ -50,10 +59,10 @@ mod path;
 
 #[cfg(test)]
 mod cookbook;
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "testing"))]
 mod examples;
 #[cfg(any(test, fuzzing))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 #[cfg(test)]
 mod mistakes;
 #[cfg(test)]
@@ -66,8 +75,8 @@ pub use compile::overrides::OverrideText;
 pub use compiled::{BUILT_IN, LimitInfo, Policy, Source, version_text};
 pub use datetime::{format_time, parse_time};
 pub use diff::{Change, ChangeSort, CounterFate, diff, render_changes};
-#[cfg(any(test, fuzzing))]
-pub(crate) use examples::EXAMPLES;
+#[cfg(any(test, feature = "testing"))]
+pub use examples::EXAMPLES;
 pub use numbers::{NumberedName, Numbers, OutOfNumbers, RuleNumbers};
 pub use operator_change::{
     ChangeResult, OperatorChange, OperatorRecords, SetCounter, SetCounters, batches,
@@ -76,12 +85,12 @@ pub use override_book::OverrideBook;
 pub use override_records::{
     OverrideId, OverrideRecord, OverrideRecords, StoredOverride, override_id,
 };
-pub(crate) use path::is_same_path;
+pub use path::is_same_path;
 pub use principals::{ANONYMOUS, Principal, Principals, Rights, TokenHash, parse_token};
 pub use runtime::address::{UNKNOWN_ADDRESS, parse_address};
 pub use runtime::answer::NoShare;
 #[cfg(any(test, fuzzing))]
-pub(crate) use runtime::carried::fuzz::carried as fuzz_carried;
+pub use runtime::carried::fuzz::carried as fuzz_carried;
 pub use runtime::charge::Context;
 pub use runtime::explain::{AnswerExplanation, Applicability, Explanation, LimitExplanation};
 pub use runtime::handle::{AttributeSlot, Handle, Need, Rule, SlotUse};
@@ -95,18 +104,18 @@ pub use runtime::request::{Request, ValueProblem};
 pub use runtime::reserve::follow_up_amounts;
 pub use runtime::resolve::{Lack, RequestPart, ResolveError, Resolved, Scratch};
 pub use runtime::single_limit::SingleLimit;
-pub(crate) use runtime::structured::window_secs;
+pub use runtime::structured::window_secs;
 pub use runtime::subject::{HASH, Subject, parse_hash};
 pub use runtime::usage::{CounterUsage, UnknownCounter, Usage};
 pub use script::report::{TestFailure, TestOutcome, TestReport, render_report};
 pub use script::test::Test;
-pub(crate) use text::amount::{Measure, format_duration};
+pub use text::amount::{Measure, format_duration};
 pub use text::amount::{parse_amount, parse_duration};
 pub use text::attribute::{CARRIERS, Origin};
 pub use text::code::ErrorCode;
 pub use text::document::REQUESTS;
 pub use text::error::{LoadError, LoadErrors, did_you_mean};
 pub use text::printable::{printable, printable_lines, printable_quoted, printable_toml};
-pub(crate) use text::quota::format_quota;
+pub use text::quota::format_quota;
 pub use text::words::{AnswerFrom, Mode, RuleEffect, WhenUnavailable};
 pub use window_change::WindowChange;

@@ -4,6 +4,13 @@
 //! counters. It never reads a clock, a random number, the environment, a socket or a file. It
 //! spawns no task, awaits nothing and logs nothing. It imports `core`, `alloc`, collections and,
 //! through `sync`, atomics, locks and epochs. The modules below are in reading order.
+//!
+//! This crate is a part of the program `tollkeeper`, and no public API.
+
+// Fuzz builds include the helpers of unit tests, but use only some of them.
+#![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
+
+extern crate alloc;
 
 pub mod time;
 
@@ -41,8 +48,11 @@ pub mod state;
 
 pub mod hex;
 
-#[cfg(any(test, fuzzing))]
-pub(crate) mod dose;
+#[cfg(any(test, feature = "testing"))]
+pub mod dose;
+
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzzing;
 
 mod sip;
 

@@ -1,0 +1,55 @@
+//! What the fuzz targets of all crates share.
+
+/// Reads a fuzzer's input as a series of choices. After its end every choice is 0.
+pub struct Choices<'a>(pub &'a [u8]);
+
+impl Choices<'_> {
+    /// The next byte.
+    pub fn u8(&mut self) -> u8 {
+        self.0.split_off_first().copied().unwrap_or_default()
+    }
+
+    /// The next two bytes.
+    pub fn u16(&mut self) -> u16 {
+        u16::from_le_bytes([self.u8(), self.u8()])
+    }
+
+    /// Usually a small number, sometimes one at an edge, sometimes any up to `max`.
+    pub fn number(&mut self, max: u64) -> u64 {
+        let kind = self.u8();
+        let found = match kind >> 4 {
+            0..=7 => u64::from(kind) % 20,
+            8 | 9 => u64::from(self.u16()),
+            10 => max,
+            11 => max - 1,
+            12 => max / 2 + u64::from(kind & 15),
+            13 => 1 << (self.u8() & 63),
+            14 => (1 << (self.u8() & 63)) - 1,
+            _ => u64::from_le_bytes(core::array::from_fn(|_| self.u8())),
+        };
+        if found > max { found % (max + 1) } else { found }
+    }
+
+    /// Whether the input has ended.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// Runs a target on each input in its folder of the corpus. Tests run in the folder of their package,
+/// and `root` leads from there to the repository's root.
+///
+/// # Panics
+/// If the target panics, or has no inputs.
+pub fn replay(root: &str, name: &str, target: fn(&[u8])) {
+    let folder = format!("{root}/fuzz/corpus/{name}");
+    let files = std::fs::read_dir(&folder).unwrap_or_else(|error| panic!("{folder}: {error}"));
+    let mut inputs = 0;
+    for path in files.map(|file| file.unwrap().path()) {
+        let input = std::fs::read(&path).unwrap();
+        let held = std::panic::catch_unwind(|| target(&input));
+        assert!(held.is_ok(), "{name} panicked on {}", path.display());
+        inputs += 1;
+    }
+    assert!(inputs > 0, "{folder} is empty");
+}
