@@ -58,7 +58,7 @@ pub use cluster::recover::{NewInstance, Successor, recover, restore_backup};
 
 use certificates::Setup;
 use change_writer::ChangeWriter;
-use cluster::upgrade::upgrade;
+use cluster::legacy::format_2::upgrade;
 use restore::Restored;
 use signals::{ShutdownSignals, signals_of};
 use snapshotter::Snapshotter;

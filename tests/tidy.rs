@@ -166,7 +166,7 @@ const CRATES: &[(&str, &str)] = &[
     ("toml", "src/policy/text/tree.rs src/config/raw.rs"),
     ("tower_layer", "protocol/src/client/tower/service.rs"),
     ("tower_service", "protocol/src/client/tower/service.rs"),
-    ("tracing", "src/node src/cluster src/cli/old_names.rs src/cli/log_format.rs"),
+    ("tracing", "src/node src/cluster src/cli/legacy.rs src/cli/log_format.rs"),
     ("tracing_subscriber", "src/cli/serve.rs src/cli/log_format.rs"),
     // Commands ask the admin port, and the node calls webhooks.
     ("ureq", "src/cli src/node/webhook.rs"),

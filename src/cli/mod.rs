@@ -57,7 +57,7 @@ mod log;
 
 mod manual;
 
-mod old_names;
+mod legacy;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -141,7 +141,7 @@ enum CliCommand {
 /// Runs the command that the arguments name.
 pub(crate) fn run() -> ExitCode {
     let mut arguments = std::env::args_os().collect();
-    let old_names = match old_names::OldNames::replace(&mut arguments) {
+    let old_names = match legacy::OldNames::replace(&mut arguments) {
         Ok(old_names) => old_names,
         Err(error) => return fail(&error.to_string()),
     };

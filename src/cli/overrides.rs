@@ -12,7 +12,7 @@ use crate::frontends::http::admin::bodies::{NamedOverride, OverrideList, Removed
 use super::bulk::{ExportArgs, ImportArgs, Overrides};
 use super::fail;
 use super::http::{ABSENT, AdminClient, Answer};
-use super::old_names::OldNames;
+use super::legacy::OldNames;
 use super::pages::{Paging, more};
 use super::request::Attribute;
 use super::text::{dash_if_empty, table};

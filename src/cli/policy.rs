@@ -21,7 +21,7 @@ use crate::policy::{
 
 use super::http::AdminClient;
 use super::import::ImportEnvoy;
-use super::old_names::with_diff_fields;
+use super::legacy::with_diff_fields;
 use super::text::table;
 use super::{FAILED, fail};
 

@@ -12,7 +12,7 @@ use crate::config::{self, Config, RawSettings};
 use crate::node::{self, Restore};
 
 use super::fail;
-use super::old_names::{OldNames, warn_of_log_levels};
+use super::legacy::{OldNames, warn_of_log_levels};
 
 /// Runs the server until SIGTERM or SIGINT. It then tells clients to leave, answers the requests it
 /// has read, and exits 0 within 4 seconds. A second signal exits at once.

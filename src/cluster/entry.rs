@@ -14,7 +14,7 @@ use crate::engine::memory::{HolderId, HolderStep};
 use crate::engine::permit::PermitId;
 use crate::engine::quota::{Quota, UNITS_MAX};
 use crate::engine::reservation::Step;
-use crate::engine::session::{NO_OWNER, RequestId};
+use crate::engine::session::RequestId;
 use crate::engine::store::Call;
 use crate::engine::store::effects::Record;
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
@@ -27,8 +27,8 @@ pub(super) const FORMAT: u8 = 1;
 
 const HEADER_BYTES: usize = 32;
 const GROUP_HEADER_BYTES: usize = 40;
-const TEMPLATE_BYTES: usize = 32;
-const CHARGE_BYTES: usize = 26;
+pub(super) const TEMPLATE_BYTES: usize = 32;
+pub(super) const CHARGE_BYTES: usize = 26;
 const REFUSAL_BYTES: usize = 16;
 
 /// The most bytes of an encoded group. Only effects on the store may fill a whole entry.
@@ -149,12 +149,12 @@ const KIND_SET_CLOCK: u8 = 6;
 /// Stands for the policy of a group that some node could not read. So all nodes skip the group.
 pub(super) const TOO_NEW: u64 = u64::MAX - 1;
 
-fn malformed(field: &'static str, found: impl Into<u64>) -> Malformed {
+pub(super) fn malformed(field: &'static str, found: impl Into<u64>) -> Malformed {
     Malformed::Field { field, found: found.into() }
 }
 
 /// Takes the first `count` bytes.
-fn take(bytes: &mut Bytes, count: usize) -> Result<Bytes, Malformed> {
+pub(super) fn take(bytes: &mut Bytes, count: usize) -> Result<Bytes, Malformed> {
     if bytes.len() < count { Err(Malformed::Short) } else { Ok(bytes.split_to(count)) }
 }
 
@@ -358,11 +358,11 @@ impl ProposedGroup {
     }
 }
 
-const OP_CHECK: u8 = 1;
-const OP_AMEND: u8 = 2;
-const OP_RELEASE: u8 = 3;
-const OP_RENEW: u8 = 4;
-const OP_OPEN: u8 = 5;
+pub(super) const OP_CHECK: u8 = 1;
+pub(super) const OP_AMEND: u8 = 2;
+pub(super) const OP_RELEASE: u8 = 3;
+pub(super) const OP_RENEW: u8 = 4;
+pub(super) const OP_OPEN: u8 = 5;
 const OP_RESERVATION: u8 = 6;
 const OP_HOLDER: u8 = 7;
 const OP_CALL: u8 = 16;
@@ -370,7 +370,7 @@ const OP_EVALUATE: u8 = 17;
 const OP_EFFECTS: u8 = 18;
 
 /// The bit of an op that says that a request id follows.
-const WITH_ID: u8 = 0x80;
+pub(super) const WITH_ID: u8 = 0x80;
 
 /// Encodes a group of commands.
 ///
@@ -652,36 +652,6 @@ fn decode_command(
         group.charges.extend_from_within(begin..end);
     }
     Ok(())
-}
-
-/// Converts a group of data format 2, in which the opening of a session has no owner.
-///
-/// # Errors
-/// See [`Malformed`].
-pub(super) fn add_owners(mut old: Bytes) -> Result<Bytes, Malformed> {
-    let mut new = BytesMut::with_capacity(old.len());
-    let mut copy =
-        |new: &mut BytesMut, count| take(&mut old, count).inspect(|it| new.put_slice(it));
-    let mut header = copy(&mut new, 8)?;
-    let (records, templates) = (header.get_u32_le(), header.get_u16_le());
-    copy(&mut new, usize::from(templates) * TEMPLATE_BYTES)?;
-    for _ in 0..records {
-        let mut front = copy(&mut new, 4)?;
-        let (op, charges) = (front.get_u8(), usize::from(front.get_u8()));
-        let id = if op & WITH_ID == 0 { 0 } else { 16 };
-        let fields = match op & !WITH_ID {
-            OP_CHECK | OP_OPEN => 0,
-            OP_AMEND => 9,
-            OP_RELEASE => 16,
-            OP_RENEW => 24,
-            other => return Err(malformed("the op of a command", other)),
-        };
-        copy(&mut new, id + fields + CHARGE_BYTES * charges)?;
-        if op == OP_OPEN {
-            new.put_u64_le(NO_OWNER);
-        }
-    }
-    if old.is_empty() { Ok(new.freeze()) } else { Err(Malformed::Long(old.len())) }
 }
 
 fn decode_for_store(op: u8, bytes: &mut Bytes, all: &mut Vec<u8>) -> Result<Command, Malformed> {

@@ -101,7 +101,7 @@ mod capture;
 
 mod section;
 
-pub mod format_2;
+pub mod legacy;
 
 pub mod peer;
 

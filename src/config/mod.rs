@@ -2,8 +2,8 @@
 //! `TOLLKEEPER_*` environment variable, the config file, the default.
 
 mod defaults;
+mod legacy;
 mod network;
-mod old_names;
 mod raw;
 mod size;
 
@@ -20,8 +20,8 @@ pub use defaults::{
     PEER_LISTEN, RESP_BYTES_MAX, SNAPSHOT_INTERVAL, SNAPSHOT_INTERVAL_MAX, SNAPSHOT_INTERVAL_MIN,
     WORKERS_MAX,
 };
+pub use legacy::IGNORED_KEYS;
 pub use network::ClientPort;
-pub use old_names::IGNORED_KEYS;
 pub use raw::{ConfigError, RawSettings, host_and_port};
 
 /// The settings of a node.

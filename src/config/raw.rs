@@ -15,7 +15,7 @@ use super::defaults::{
     ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX, LOG_BYTES_MAX_LOWEST, SNAPSHOT_INTERVAL_MAX,
     SNAPSHOT_INTERVAL_MIN,
 };
-use super::old_names::{self, IGNORED_KEYS};
+use super::legacy::{self, IGNORED_KEYS};
 use super::size;
 
 /// Settings as written. A missing setting is `None`. [`super::Config`] says more about each.
@@ -135,7 +135,7 @@ impl std::error::Error for ConfigError {}
 /// Parses the time between snapshots, such as `500ms`, `60s` or `1h`.
 pub(super) fn snapshot_interval(text: &str) -> Result<Duration, ConfigError> {
     let allowed = (SNAPSHOT_INTERVAL_MIN, SNAPSHOT_INTERVAL_MAX);
-    duration("`snapshot-interval` must be a duration", &old_names::snapshot_interval(text), allowed)
+    duration("`snapshot-interval` must be a duration", &legacy::snapshot_interval(text), allowed)
 }
 
 /// Parses the longest time for which the HTTP port holds an answer.

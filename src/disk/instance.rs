@@ -24,7 +24,7 @@ const MAGIC: [u8; 8] = *b"TKINST\r\n";
 pub(super) const KEYS_VERSION: u32 = 3;
 /// The highest version of the file that this program reads.
 pub(super) const VERSION_MAX: u32 = Format::Four.number();
-/// The version of the first release. `upgrade` converts its directories.
+/// The version of the first release. `legacy::format_2` converts its directories.
 pub(super) const FORMAT_2: u32 = 2;
 const BYTES: usize = 64;
 

@@ -9,7 +9,7 @@ mod sections;
 
 mod records;
 
-mod format_2;
+mod legacy;
 
 use core::fmt;
 

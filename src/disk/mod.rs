@@ -39,7 +39,7 @@ mod relocate;
 
 mod data_directory;
 
-mod upgrade;
+mod legacy;
 
 pub mod log;
 
@@ -64,10 +64,10 @@ pub use instance::{InstanceIdentity, format_id};
 pub use layout::{
     Damage, LimitName, Outline, Section, SectionKind, SnapshotHeader, Totals, VERSION, verify,
 };
+pub use legacy::format_2::{OLD_FOLDER, Upgrade, UpgradedFiles, finish_upgrade};
 pub use pieces::Pieces;
 pub use relocate::{UNFINISHED_FOLDER, has_instance, move_in, move_out};
 pub use snapshot::{
     LoadCounts, PendingSnapshot, VerifiedSnapshot, WriteError, WrittenSnapshot, pacer,
 };
 pub use storage::{File, Storage};
-pub use upgrade::{OLD_FOLDER, Upgrade, UpgradedFiles, finish_upgrade};

@@ -17,7 +17,7 @@ mod thread;
 
 pub(crate) mod host;
 
-pub(super) mod upgrade;
+pub(super) mod legacy;
 
 pub(super) mod inspect;
 

@@ -49,7 +49,8 @@ mod override_book;
 mod override_records;
 mod page;
 mod principals;
-mod window_change;
+
+mod legacy;
 
 // Shared by all of the above.
 mod datetime;
@@ -66,8 +67,6 @@ pub mod fuzz;
 #[cfg(test)]
 mod mistakes;
 #[cfg(test)]
-mod old_names;
-#[cfg(test)]
 mod testing;
 
 pub use allowed_scripts::AllowedScripts;
@@ -77,6 +76,7 @@ pub use datetime::{format_time, parse_time};
 pub use diff::{Change, ChangeSort, CounterFate, diff, render_changes};
 #[cfg(any(test, feature = "testing"))]
 pub use examples::EXAMPLES;
+pub use legacy::names::WindowChange;
 pub use numbers::{NumberedName, Numbers, OutOfNumbers, RuleNumbers};
 pub use operator_change::{
     ChangeResult, OperatorChange, OperatorRecords, SetCounter, SetCounters, batches,
@@ -118,4 +118,3 @@ pub use text::error::{LoadError, LoadErrors, did_you_mean};
 pub use text::printable::{printable, printable_lines, printable_quoted, printable_toml};
 pub use text::quota::format_quota;
 pub use text::words::{AnswerFrom, Mode, RuleEffect, WhenUnavailable};
-pub use window_change::WindowChange;

@@ -2,7 +2,7 @@
 //! to a value. They are saved, and a cluster replicates them.
 
 use crate::engine::charge::{Charge, LimitId};
-use crate::engine::key::{Key, Seed};
+use crate::engine::key::Key;
 use crate::engine::kinds::CounterStorage;
 use crate::engine::quota::Quota;
 use crate::engine::session::RequestId;
@@ -12,7 +12,7 @@ use super::compiled::Policy;
 use super::maxima::OLDER_OVERRIDES_MAX;
 use super::override_records::{OverrideRecord, OverrideRecords, override_id};
 use super::principals::{Principal, Principals};
-use super::runtime::identities::{ACCOUNT, Account, Identities, Identity, IdentityHasher, is_hash};
+use super::runtime::identities::{ACCOUNT, Account, Identities, Identity};
 
 /// A change that an operator made.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -98,18 +98,6 @@ impl OperatorChange {
             return false;
         };
         **attribute == *ACCOUNT
-    }
-
-    /// Converts a change of data format 2, which has the value of an identity in place of its hash.
-    #[must_use]
-    pub fn with_hashed_identity(mut self, seed: &Seed) -> Self {
-        if let Self::PutIdentity(Identity { api, attribute, value, .. })
-        | Self::RemoveIdentity { api, attribute, value } = &mut self
-            && !is_hash(value)
-        {
-            *value = IdentityHasher::new(seed, api, attribute).hash(value).into();
-        }
-        self
     }
 }
 

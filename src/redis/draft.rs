@@ -19,7 +19,8 @@ use crate::engine::time::Now;
 
 use super::ahead::Ahead;
 use super::budget::{BYTES_MAX, Budget, Exceeded};
-use super::convert;
+use super::legacy::format_3_keys;
+use super::stored;
 
 /// The most bytes of the items of one key.
 pub const VALUE_BYTES_MAX: usize = 16 << 20;
@@ -199,10 +200,10 @@ impl<'a> Draft<'a> {
         });
         self.take(if name.len() > NAME_BYTES_MAX { usize::MAX } else { KEY_BYTES + name.len() });
         if let Some((old, entry)) = old {
-            self.convert(key, &entry, convert::convert(&entry, &old, self.now));
+            self.convert(key, &entry, format_3_keys::convert(&entry, &old, self.now));
         } else if before.is_none()
-            && let Some(holder) = convert::holder_of(name)
-            && self.peek(database, &holder).is_some_and(|of| convert::has_two_keys(&of))
+            && let Some(holder) = stored::holder_of(name)
+            && self.peek(database, &holder).is_some_and(|entry| format_3_keys::has_two_keys(&entry))
         {
             self.open_in(database, &holder);
         }
@@ -210,7 +211,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Gives an old key its new form. It is written with the draft, even if that only reads it.
-    fn convert(&mut self, key: KeyId, old: &StoreEntry, new: convert::Converted) {
+    fn convert(&mut self, key: KeyId, old: &StoreEntry, new: format_3_keys::Converted) {
         let (expires_at, label) = (new.expires_at, Label { used: new.used, ..old.label() });
         self.take(new.items.size());
         let value = Value { kind: new.kind, items: new.items, expires_at, label };

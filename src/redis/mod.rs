@@ -7,7 +7,8 @@
 //! | `budget` | how much work a command may be |
 //! | `request` | commands on their way to the evaluator, and its answer |
 //! | `ahead` | what a leader has evaluated and not applied |
-//! | `draft`, `convert` | the keys as a command sees them, also those of data format 3 |
+//! | `stored` | how known limiters store times and tokens |
+//! | `draft` | the keys as a command sees them |
 //! | `commands` | Redis' commands on keys |
 //! | `lua` | the interpreter and its libraries |
 //! | `known`, `projects` | the scripts that run without Lua, and the names of their limiters |
@@ -24,7 +25,7 @@ pub mod request;
 
 mod ahead;
 
-mod convert;
+mod stored;
 
 pub mod draft;
 
@@ -47,3 +48,5 @@ pub mod evaluator;
 pub mod slow;
 
 pub mod older;
+
+pub mod legacy;

@@ -1,5 +1,5 @@
 //! Requests while a node of release 406ee3e is a member of the cluster. That release knows only the
-//! [frozen](crate::engine::store::frozen) programs, so commands become calls of those, or get an error.
+//! [frozen](crate::engine::store::legacy::format_3) programs, so commands become calls of those, or get an error.
 
 use crate::engine::store::{CALL_NAME_BYTES_MAX, Call, CallOutcome, Program, option};
 

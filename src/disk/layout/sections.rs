@@ -12,7 +12,7 @@ use crate::engine::session::{GivenPermit, RequestId, SavedSession};
 use crate::engine::table::Counter;
 use crate::engine::time::Nanos;
 
-use super::format_2::{short_record_bytes, widen};
+use super::legacy::format_2::{short_record_bytes, widen};
 use super::{
     Damage, END_BYTES, HEADER_BYTES, SECTION_HEADER_BYTES, SESSION_BYTES, SESSION_PERMIT_BYTES,
     SectionKind, SnapshotHeader, Totals, WINDOW_BYTES,

@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 use crate::time::{Nanos, Timestamp};
 
 use super::call::{ClearId, Label, put_name, take, take_name};
-use super::frozen::{self, OldValue};
 use super::items::{Items, RUN_BYTES_MAX, unpack};
+use super::legacy::format_3::{self, OldValue};
 use super::{DATABASES, NEVER, PROJECTS_MAX, millis};
 
 /// The bytes that an entry takes besides its head: its place in a page, and what an allocation adds.
@@ -255,7 +255,7 @@ impl StoreEntry {
         let [_, name, packed] = self.parts();
         let items = match self.rest() {
             Some(Rest::Old(old)) => {
-                return frozen::encode(out, name, old, self.expires_at, self.label());
+                return format_3::encode(out, name, old, self.expires_at, self.label());
             }
             Some(Rest::Items(items)) => Some(items),
             None => None,
@@ -278,7 +278,7 @@ impl StoreEntry {
     /// Takes an entry from the front of `bytes`. `None`: they do not begin with a valid one.
     pub fn decode(bytes: &mut &[u8]) -> Option<Self> {
         if *bytes.first()? < Kind::String as u8 {
-            let (name, old, expires_at, label) = frozen::decode(bytes)?;
+            let (name, old, expires_at, label) = format_3::decode(bytes)?;
             return Some(Self::of_old(name, old, expires_at, label));
         }
         let (database, name, value) = decode_front(bytes)?;

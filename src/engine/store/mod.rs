@@ -9,7 +9,7 @@
 //! | `entry` | what a key holds |
 //! | `effects` | changes as bytes, for the log |
 //! | `clears` | deletions of many keys, which are freed later |
-//! | `call`, `frozen` | the programs of release 406ee3e, for its logs and its nodes |
+//! | `call`, `legacy` | the programs of release 406ee3e, for its logs and its nodes |
 //!
 //! The store has one lock, so that a transaction is atomic. Its keys are spread over pages. A clone
 //! shares these pages until one of them changes, so a snapshot begins without a copy.
@@ -19,7 +19,7 @@
 
 mod call;
 
-pub mod frozen;
+pub mod legacy;
 
 mod items;
 
@@ -51,7 +51,7 @@ pub use items::{ITEMS_MAX, Items, REPEATED_BYTES_MAX, Repeated};
 
 use clears::{CLEARS_MAX, Clears};
 use effects::{Effect, Record};
-use frozen::{OldEntry, OpenKey};
+use legacy::format_3::{self, OldEntry, OpenKey};
 
 /// The most bytes of a key's name.
 pub const NAME_BYTES_MAX: usize = u16::MAX as usize;
@@ -300,12 +300,12 @@ impl Store {
         let room = match found {
             _ if !call.program.adds_keys() => u64::MAX,
             0 => bytes_for_new_keys(bytes_max),
-            _ if found < count || frozen::grows(call, &open[0], now) => bytes_max,
+            _ if found < count || format_3::grows(call, &open[0], now) => bytes_max,
             _ => u64::MAX,
         };
         let mut usage = None;
         let reply = match self.is_below(room.saturating_sub(bytes)) {
-            true => frozen::run(call, &mut open, now, &mut usage),
+            true => format_3::run(call, &mut open, now, &mut usage),
             false => Err(StoreError::Full { bytes_max }),
         };
         for ((name, mut label), open) in call.names.into_iter().zip(labels).zip(open).take(count) {

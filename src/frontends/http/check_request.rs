@@ -9,7 +9,7 @@ use crate::policy::{HASH, Handle, Policy, REQUESTS, Request, SlotUse, parse_hash
 
 use super::json::{Fields, excerpt, wrong_field};
 use super::response::HttpError;
-use super::{old_names, usual_check};
+use super::{legacy, usual_check};
 
 /// The fields of a check.
 pub(super) const FIELDS: [&str; 6] = ["api", "method", "path", "class", "attributes", "cost"];
@@ -63,7 +63,7 @@ impl<'b> CheckRequest<'b> {
     }
 
     pub(super) fn from_fields(mut fields: Fields) -> Result<Self, HttpError> {
-        old_names::rename_costs(&mut fields)?;
+        legacy::rename_costs(&mut fields)?;
         let mut fields = fields.only(&FIELDS)?;
         Ok(Self {
             api: fields.take_needed_text("api")?.into(),

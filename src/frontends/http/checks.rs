@@ -18,7 +18,7 @@ use super::json::{Fields, excerpt, wrong_field};
 use super::report::CheckReport;
 use super::response::{HttpError, HttpResponse, HttpResult, respond_json, respond_written};
 use super::router::HttpRequest;
-use super::{old_names, usual_check};
+use super::{legacy, usual_check};
 
 /// The most checks, or permits, of one body.
 pub(super) const ITEMS_MAX: usize = 64;
@@ -180,7 +180,7 @@ pub(super) async fn amend(mut batch: Batch, handle: &Handle, items: &[usize]) ->
 /// all limits of the request, or for the one that `limit` names.
 pub(super) async fn adjust<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
     let mut fields = Fields::parse(&request.body)?;
-    old_names::rename_units(&mut fields)?;
+    legacy::rename_units(&mut fields)?;
     let name = fields.take_text("limit")?;
     let by = fields.take("by").unwrap_or_default();
     let change = match by.as_i64().filter(|units| units.unsigned_abs() <= UNITS_MAX) {

@@ -26,7 +26,7 @@ use crate::service::{Author, Changed, Service, ShownToken, UnservedCause};
 use super::connection::Maxima;
 use super::hosts::{Hosts, host_of};
 use super::json::excerpt;
-use super::old_names;
+use super::legacy;
 use super::response::{HttpError, HttpResponse, HttpResult};
 
 /// The most bytes of a request's body, unless its route has another maximum. A value of 64 KiB fits,
@@ -251,7 +251,7 @@ where
     let is_grpc = request.version() == Version::HTTP_2
         && (request.headers().get(header::CONTENT_TYPE))
             .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
-    let route = find(P::ROUTES, method.as_str(), old_names::path(request.uri().path()));
+    let route = find(P::ROUTES, method.as_str(), legacy::path(request.uri().path()));
     let is_probe = route.as_ref().is_ok_and(|route| route.is_probe);
     let is_for_proxy = route.as_ref().is_ok_and(|route| route.method.is_none());
     let answered = handle(port, client, slot, route, request).await;

@@ -21,8 +21,8 @@ use crate::node::StartError;
 use crate::service::Service;
 
 use super::host::{ServiceHost, limit_names};
+use super::legacy::format_2::prepare_upgrade;
 use super::node_file::NodeFile;
-use super::upgrade::prepare_upgrade;
 use super::{LOG, system};
 
 /// Called with each command that is replayed.

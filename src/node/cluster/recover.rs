@@ -23,9 +23,9 @@ use crate::policy::format_time;
 
 use super::host::ServiceHost;
 use super::inspect::{StoppedNode, empty_host};
+use super::legacy::format_2::{upgrade, upgrade_section};
 use super::node_file::NodeFile;
 use super::system;
-use super::upgrade::{upgrade, upgrade_section};
 
 /// The folder to which `cluster recover` moves the files of the old cluster.
 const OLD_FOLDER: &str = "before-recovery";

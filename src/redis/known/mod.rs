@@ -15,10 +15,10 @@ use crate::engine::store::{
     Call, Program, QuotaUsage, ReplyField, StoreEntry, StoreError, StoreReply,
 };
 
-use super::convert;
 use super::projects::RedisLimiter;
 use super::reply::{Reply, general, shown};
 use super::request::Note;
+use super::stored;
 
 pub(super) use native::run;
 
@@ -178,7 +178,7 @@ pub(super) fn note(
 
 /// Whether a key has the time of one of Spring's buckets. Reports show only the key of its tokens.
 pub fn is_only_a_time(entry: &StoreEntry) -> bool {
-    entry.label().used == Some(0) && convert::holder_of(entry.name()).is_some()
+    entry.label().used == Some(0) && stored::holder_of(entry.name()).is_some()
 }
 
 /// What the client is told about the result of a program.

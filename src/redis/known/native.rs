@@ -6,9 +6,10 @@
 
 use crate::engine::store::{Call, Kind, Program, QuotaUsage, StoreError};
 use crate::redis::commands;
-use crate::redis::convert::{self, SECOND, seconds};
 use crate::redis::draft::{Draft, KeyId};
+use crate::redis::legacy::format_3_keys;
 use crate::redis::reply::{Reply, general};
+use crate::redis::stored::{self, SECOND, seconds};
 
 use super::keys::{Failure, Keys, NOT_A_NUMBER, number, text};
 
@@ -18,7 +19,7 @@ const BACKOFF_MAX: i64 = (1 << 53) - 1;
 /// The largest rate, burst or cost of a bucket. Products of such numbers stay finite.
 const FLOAT_MAX: f64 = 1e19;
 
-/// In a longer list of a moving window, new requests of one [slot](convert::slot_of) share their time.
+/// In a longer list of a moving window, new requests of one [slot](stored::slot_of) share their time.
 /// So no quota is too large for a key.
 const EXACT_BYTES_MAX: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
 
@@ -216,7 +217,7 @@ fn moving_window(keys: &mut Keys<'_, '_>, key: KeyId, numbers: [i64; 5]) -> Deci
         let size = keys.0.items(key).size();
         let kept = if size > STALE_BYTES_MAX { before } else { usize::MAX };
         keys.write(key, Kind::List, kept.min(last.unwrap_or(kept))..usize::MAX, &[]);
-        let slot = seconds(convert::slot_of(keys.0.micros(), window.saturating_mul(1000)));
+        let slot = seconds(stored::slot_of(keys.0.micros(), window.saturating_mul(1000)));
         let merged = if size > EXACT_BYTES_MAX { since(keys, key, slot, usize::MAX)? } else { 0 };
         let (time, units) = (text(now), merged.saturating_add(cost as usize));
         keys.0.splice_repeated(key, 0..merged, [(time.as_bytes(), units)].into_iter());
@@ -280,7 +281,7 @@ fn sliding_window(
 
 /// Tells operators what a bucket has used.
 fn of_bucket(draft: &mut Draft<'_>, key: KeyId, [tokens, burst]: [f64; 2]) -> QuotaUsage {
-    draft.set_label(key, Some(burst as u64), Some(convert::used_of(burst as u64, tokens)));
+    draft.set_label(key, Some(burst as u64), Some(stored::used_of(burst as u64, tokens)));
     QuotaUsage { used: (burst - tokens) as i64, quota: burst as i64, is_denied: false }
 }
 
@@ -320,11 +321,12 @@ fn spring(keys: &mut Keys<'_, '_>, call: &Call<'_>) -> Decided {
     }
     let key = keys.0.open(call.names[0]);
     let stamp = match call.names[1] {
-        b"" => keys.0.open(&convert::stamp_of(call.names[0])),
+        b"" => keys.0.open(&stored::stamp_of(call.names[0])),
         name => keys.0.open(name),
     };
     // A conversion knows the name of the second key only if it is the usual one.
-    let old = || convert::second_of(&keys.0.peek(keys.0.database, call.names[0])?, keys.0.now);
+    let old =
+        || format_3_keys::second_of(&keys.0.peek(keys.0.database, call.names[0])?, keys.0.now);
     let tokens = keys.get_number(key)?.unwrap_or(burst);
     let last = keys.get_number(stamp)?.or_else(|| Some(old()? as f64)).unwrap_or(0.0);
     let found = (tokens + (now - last).max(0.0) * rate).min(burst);

@@ -14,7 +14,7 @@ use crate::engine::time::UtcTime;
 use crate::frontends::http::check_request::attribute_text;
 use crate::frontends::http::checks;
 use crate::frontends::http::json::{Fields, excerpt, needed, wrong_field};
-use crate::frontends::http::old_names;
+use crate::frontends::http::legacy;
 use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::maxima::REASON_BYTES_MAX;
@@ -298,7 +298,7 @@ fn account_report(Account { account, tier }: Account) -> AccountReport {
 }
 
 fn respond(request: &HttpRequest, made: ChangeResult) -> HttpResponse {
-    let old = old_names::answer(request.head.uri.path(), &made);
+    let old = legacy::answer(request.head.uri.path(), &made);
     old.map_or_else(|| respond_made(made), |answer| respond_json(&answer))
 }
 

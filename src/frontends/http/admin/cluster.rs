@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::engine::group::Undecided;
 use crate::frontends::http::json::{Fields, excerpt};
-use crate::frontends::http::old_names;
+use crate::frontends::http::legacy;
 use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::{
@@ -102,7 +102,7 @@ struct Promoted {
 impl Node {
     fn parse(request: &HttpRequest) -> Result<Self, HttpError> {
         let mut fields = Fields::parse(&request.body)?;
-        old_names::drop_peer(&mut fields);
+        legacy::drop_peer(&mut fields);
         serde_json::from_value(fields.0.into()).map_err(|error| does_not_fit(&error))
     }
 }
@@ -151,7 +151,7 @@ pub(super) async fn snapshot(port: &AdminPort, _: HttpRequest) -> HttpResult {
     let log_bytes_before = Some(cluster.figures().log_bytes);
     cluster.snapshot().await.map_err(refused)?;
     let answer = Compacted { log_bytes_before, log_bytes: Some(cluster.figures().log_bytes) };
-    Ok(respond_json(&old_names::with_snapshot(json!(answer))))
+    Ok(respond_json(&legacy::with_snapshot(json!(answer))))
 }
 
 pub(super) async fn repair_clock(port: &AdminPort, request: HttpRequest) -> HttpResult {

@@ -10,16 +10,15 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use crate::disk::change_file::{self, ChangeRecord, VerifiedChanges};
+use crate::disk::data_directory::{DataDirectory, ENDING, lock};
+use crate::disk::error::DiskError;
+use crate::disk::files::{Directory, LOCK, create_directory};
+use crate::disk::instance::{self, FILE_NAME as INSTANCE, InstanceIdentity};
+use crate::disk::relocate::{move_in_from, names, sync};
+use crate::disk::snapshot::VerifiedSnapshot;
+use crate::disk::storage::{File, Storage, number_in};
 use crate::engine::key::Seed;
-
-use super::change_file::{self, ChangeRecord, VerifiedChanges};
-use super::data_directory::{DataDirectory, ENDING, lock};
-use super::error::DiskError;
-use super::files::{Directory, LOCK, create_directory};
-use super::instance::{self, FILE_NAME as INSTANCE, InstanceIdentity};
-use super::relocate::{move_in_from, names, sync};
-use super::snapshot::VerifiedSnapshot;
-use super::storage::{File, Storage, number_in};
 
 /// The folder in which the new files are written.
 const NEW_FOLDER: &str = "upgrading";

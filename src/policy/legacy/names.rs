@@ -4,10 +4,10 @@
 use crate::engine::kinds::UNLIMITED;
 use crate::engine::quota::Quota;
 
-use super::compiled::Policy;
-use super::diff::Change;
-use super::page::PageSection;
-use super::runtime::limit::Limit;
+use crate::compiled::Policy;
+use crate::diff::Change;
+use crate::page::PageSection;
+use crate::runtime::limit::Limit;
 
 /// What becomes of the counters of one window.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

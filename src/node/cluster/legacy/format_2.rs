@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 
 use crate::cluster::entry::Action;
-use crate::cluster::format_2;
+use crate::cluster::legacy::format_2;
 use crate::config::LOG_BYTES_MAX_LOWEST;
 use crate::disk::log::{self, ReadOnlyLog, SEGMENT_BYTES, Settings};
 use crate::disk::{
@@ -15,15 +15,16 @@ use crate::disk::{
     finish_upgrade, lock,
 };
 use crate::engine::key::Seed;
+use crate::node::cluster::host::{
+    LoggedChange, OPERATOR_CHANGE, PolicySources, SavedState, decode_logged,
+};
+use crate::node::cluster::node_file::NodeFile;
+use crate::node::cluster::{LOG, system};
 use crate::node::{StartError, load_policy};
-
-use super::host::{LoggedChange, OPERATOR_CHANGE, PolicySources, SavedState, decode_logged};
-use super::node_file::NodeFile;
-use super::{LOG, system};
 
 /// How much was converted.
 #[derive(Default)]
-pub(super) struct Converted {
+pub(in crate::node) struct Converted {
     files: UpgradedFiles,
     entries: u64,
 }
@@ -52,7 +53,9 @@ pub(in crate::node) fn upgrade(data: &Path, policy: Option<&Path>) -> Result<(),
 }
 
 /// Writes the new files of a directory of format 2, and changes no old one.
-pub(super) fn prepare_upgrade(data: &Path) -> Result<Option<(Upgrade, Converted)>, StartError> {
+pub(in crate::node) fn prepare_upgrade(
+    data: &Path,
+) -> Result<Option<(Upgrade, Converted)>, StartError> {
     let Some(upgrade) = Upgrade::begin(data)? else { return Ok(None) };
     let seed = upgrade.identity().seed;
     let files = upgrade.convert(|section| upgrade_section(section, seed))?;
@@ -65,7 +68,7 @@ pub(super) fn prepare_upgrade(data: &Path) -> Result<Option<(Upgrade, Converted)
 }
 
 /// Converts the cluster's section of a snapshot.
-pub(super) fn upgrade_section(section: &[u8], seed: [u8; 16]) -> io::Result<Vec<u8>> {
+pub(in crate::node) fn upgrade_section(section: &[u8], seed: [u8; 16]) -> io::Result<Vec<u8>> {
     format_2::upgrade_section(section, |bytes| {
         let Some(saved) = SavedState::decode(bytes).map_err(io::Error::other)? else {
             return Ok(bytes.into());

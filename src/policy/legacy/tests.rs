@@ -1,11 +1,12 @@
 //! Tests that policies may use the names that release 4ba7ea8 allowed.
 
-use super::testing::{compile_text, errors_of};
+use crate::render_report;
+use crate::testing::{compile_text, errors_of};
 
 /// Runs the one test of a policy.
 fn passes(text: &str) {
     let report = compile_text(text).run_tests();
-    assert!(report.tests.len() == 1 && report.failed() == 0, "{}", super::render_report(&report));
+    assert!(report.tests.len() == 1 && report.failed() == 0, "{}", render_report(&report));
 }
 
 #[test]

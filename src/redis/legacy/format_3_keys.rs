@@ -2,37 +2,26 @@
 //!
 //! Old values have cluster time, and scripts store Unix time. A time keeps its distance from now.
 
-use crate::engine::store::frozen::{Hits, OldValue};
+use crate::engine::store::legacy::format_3::{Hits, OldValue};
 use crate::engine::store::{ITEMS_MAX, Items, Kind, StoreEntry, micros};
 use crate::engine::time::Now;
-
-use super::projects::RedisLimiter;
-use super::reply::general;
-
-/// Microseconds in a second.
-pub(super) const SECOND: i64 = 1_000_000;
-
-/// The slots of a moving window. If it has more requests, all of one slot get the time of the last,
-/// and count a little longer. So the converted key, at 26 bytes a time, fits one entry of the log.
-const SLOTS: usize = if cfg!(test) { 200 } else { 12_000 };
-
-/// How the names of Spring's two keys end. The old program had only the first.
-const TOKENS: &[u8] = b"tokens";
-const TIMESTAMP: &[u8] = b"timestamp";
+use crate::redis::projects::RedisLimiter;
+use crate::redis::reply::general;
+use crate::redis::stored::{SECOND, SLOTS, seconds, slot_of, stamp_of, used_of};
 
 /// The new form of a key. It keeps its project and its quota.
-pub(super) struct Converted {
-    pub(super) kind: Kind,
-    pub(super) items: Items,
+pub(in crate::redis) struct Converted {
+    pub(in crate::redis) kind: Kind,
+    pub(in crate::redis) items: Items,
     /// Its last millisecond of cluster time.
-    pub(super) expires_at: i64,
+    pub(in crate::redis) expires_at: i64,
     /// The units that it has used, unless its value is that number.
-    pub(super) used: Option<u64>,
+    pub(in crate::redis) used: Option<u64>,
     /// The name and the item of another string, which has a part of the old value.
-    pub(super) beside: Option<(Vec<u8>, Items)>,
+    pub(in crate::redis) beside: Option<(Vec<u8>, Items)>,
 }
 
-pub(super) fn convert(entry: &StoreEntry, old: &OldValue, now: Now) -> Converted {
+pub(in crate::redis) fn convert(entry: &StoreEntry, old: &OldValue, now: Now) -> Converted {
     let unix = |at: i64| at.saturating_add(unix_micros(now) - micros(now.time));
     let mut new = Converted {
         kind: Kind::String,
@@ -83,14 +72,9 @@ fn times_of(hits: &Hits, now: i64, unix: impl Fn(i64) -> i64) -> Items {
     times
 }
 
-/// Where the slot of a time begins. All three are microseconds.
-pub(super) fn slot_of(at: i64, window: i64) -> i64 {
-    at.saturating_sub(at.rem_euclid((window / SLOTS as i64).max(1)))
-}
-
 /// For an old bucket of Spring: the Unix second of its last request. As many whole seconds have
 /// begun since then as on the cluster's clock, so as many tokens have come.
-pub(super) fn second_of(entry: &StoreEntry, now: Now) -> Option<i64> {
+pub(in crate::redis) fn second_of(entry: &StoreEntry, now: Now) -> Option<i64> {
     let spring = RedisLimiter::of_package("spring-cloud-gateway")?;
     match (entry.project() == spring.number()).then(|| entry.value())? {
         Err(OldValue::Bucket { at, .. }) => {
@@ -101,28 +85,8 @@ pub(super) fn second_of(entry: &StoreEntry, now: Now) -> Option<i64> {
 }
 
 /// Whether a key is old, and becomes two.
-pub(super) fn has_two_keys(entry: &StoreEntry) -> bool {
+pub(in crate::redis) fn has_two_keys(entry: &StoreEntry) -> bool {
     second_of(entry, Now::default()).is_some()
-}
-
-/// The name of the key for the time of one of Spring's buckets.
-pub(super) fn stamp_of(name: &[u8]) -> Vec<u8> {
-    [name.strip_suffix(TOKENS).unwrap_or(name), TIMESTAMP].concat()
-}
-
-/// The name of the old key that may hold the value of a missing one.
-pub(super) fn holder_of(name: &[u8]) -> Option<Vec<u8>> {
-    name.strip_suffix(TIMESTAMP).map(|front| [front, TOKENS].concat())
-}
-
-/// The units that operators see as used of a bucket.
-pub(super) fn used_of(quota: u64, tokens: f64) -> u64 {
-    quota.saturating_add_signed((tokens as i64).saturating_neg())
-}
-
-/// Microseconds as the seconds that a moving window has.
-pub(super) fn seconds(micros: i64) -> f64 {
-    micros as f64 / SECOND as f64
 }
 
 fn unix_micros(now: Now) -> i64 {

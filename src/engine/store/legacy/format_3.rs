@@ -9,13 +9,12 @@ use alloc::collections::VecDeque;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use crate::time::{Now, Timestamp};
-
-use super::call::ReplyField::{self, Decimal, Digits, Integer, Null};
-use super::call::{
+use crate::store::call::ReplyField::{self, Decimal, Digits, Integer, Null};
+use crate::store::call::{
     Call, Label, Program, QuotaUsage, StoreError, StoreReply, option, put_name, take, take_name,
 };
-use super::{NEVER, PROJECTS_MAX, micros, millis};
+use crate::store::{NEVER, PROJECTS_MAX, micros, millis};
+use crate::time::{Now, Timestamp};
 
 /// The bytes that an entry counts besides its name.
 const ENTRY_BYTES: usize = 160;
@@ -59,7 +58,7 @@ impl Hits {
 }
 
 impl OldValue {
-    pub(super) fn used(&self, quota: Option<u64>, now: Timestamp) -> u64 {
+    pub(crate) fn used(&self, quota: Option<u64>, now: Timestamp) -> u64 {
         let used = match self {
             Self::Number(number) => *number,
             Self::Bucket { tokens, .. } => {
@@ -70,7 +69,7 @@ impl OldValue {
         u64::try_from(used).unwrap_or_default()
     }
 
-    pub(super) fn bytes(&self, name: &[u8]) -> u64 {
+    pub(crate) fn bytes(&self, name: &[u8]) -> u64 {
         let beside = match self {
             Self::Hits(hits) => ENTRY_BYTES + hits.list.len() * HIT_BYTES,
             _ => 0,
@@ -79,7 +78,7 @@ impl OldValue {
     }
 }
 
-pub(super) fn encode(out: &mut Vec<u8>, name: &[u8], old: &OldValue, expires_at: i64, of: Label) {
+pub(crate) fn encode(out: &mut Vec<u8>, name: &[u8], old: &OldValue, expires_at: i64, of: Label) {
     let (kind, numbers): (u8, &[i64]) = match old {
         OldValue::Number(number) => (1, &[*number]),
         OldValue::Bucket { tokens, at } => (2, &[tokens.to_bits() as i64, *at]),
@@ -97,7 +96,7 @@ pub(super) fn encode(out: &mut Vec<u8>, name: &[u8], old: &OldValue, expires_at:
     }
 }
 
-pub(super) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], OldValue, i64, Label)> {
+pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], OldValue, i64, Label)> {
     let ([kind, project], name) = (take(bytes)?, take_name(bytes)?);
     let mut next = || take(bytes).map(i64::from_le_bytes);
     let (expires_at, quota) = (next()?, u64::try_from(next()?).ok());
@@ -248,7 +247,7 @@ type Decided = Result<(StoreReply, QuotaUsage), StoreError>;
 /// Whether a call may make an existing key larger. Only a moving window grows: when it allows a
 /// request, and no old one has left it. So a full store still denies, and still replaces old
 /// requests with new ones. A call that changes the window's length always counts as growing.
-pub(super) fn grows(call: &Call<'_>, key: &OpenKey, now: Now) -> bool {
+pub(crate) fn grows(call: &Call<'_>, key: &OpenKey, now: Now) -> bool {
     let (Program::MovingWindow, Some(OldValue::Hits(hits))) = (call.program, key.value()) else {
         return false;
     };

@@ -1,0 +1,83 @@
+//! Converts what a cluster stored in data format 2: entries of the log, and its section of a
+//! snapshot. Pure, so all nodes get the same bytes, as Raft needs.
+
+use std::io;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use crate::cluster::entry::{
+    Action, CHARGE_BYTES, EntryData, Malformed, OP_AMEND, OP_CHECK, OP_OPEN, OP_RELEASE, OP_RENEW,
+    TEMPLATE_BYTES, WITH_ID, malformed, take,
+};
+use crate::cluster::log_store::NORMAL;
+use crate::cluster::section::{decode_cluster_section, encode_cluster_section};
+use crate::disk::log::Entry;
+use crate::engine::session::NO_OWNER;
+
+/// Converts the groups of an entry. Then `host` sees what the entry does, and converts a change.
+/// What is malformed stays as it is, and all nodes skip it.
+pub fn upgrade_entry(entry: Entry, host: impl FnOnce(&mut Action)) -> Entry {
+    let (NORMAL, Ok(mut data)) = (entry.kind, EntryData::decode(entry.payload.clone())) else {
+        return entry;
+    };
+    if let Action::Groups(groups) = &mut data.action {
+        for group in groups {
+            group.body = add_owners(group.body.clone()).unwrap_or_else(|_| group.body.clone());
+        }
+    }
+    host(&mut data.action);
+    Entry { payload: data.encode(), ..entry }
+}
+
+/// Converts the cluster's section of a snapshot. `host` converts the bytes of the host.
+///
+/// # Errors
+/// The section is malformed.
+pub fn upgrade_section(
+    section: &[u8],
+    host: impl FnOnce(&[u8]) -> io::Result<Vec<u8>>,
+) -> io::Result<Vec<u8>> {
+    if section.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (meta, removed, lead, opaque) = decode_cluster_section(section)?;
+    Ok(encode_cluster_section(&meta, &removed, lead, &host(opaque)?))
+}
+
+/// The bytes of the host in the cluster's section of a snapshot.
+///
+/// # Errors
+/// The section is malformed.
+pub fn host_bytes(section: &[u8]) -> io::Result<&[u8]> {
+    decode_cluster_section(section).map(|(.., opaque)| opaque)
+}
+
+/// Converts a group of data format 2, in which the opening of a session has no owner.
+///
+/// # Errors
+/// See [`Malformed`].
+fn add_owners(mut old: Bytes) -> Result<Bytes, Malformed> {
+    let mut new = BytesMut::with_capacity(old.len());
+    let mut copy =
+        |new: &mut BytesMut, count| take(&mut old, count).inspect(|bytes| new.put_slice(bytes));
+    let mut header = copy(&mut new, 8)?;
+    let (records, templates) = (header.get_u32_le(), header.get_u16_le());
+    copy(&mut new, usize::from(templates) * TEMPLATE_BYTES)?;
+    for _ in 0..records {
+        let mut front = copy(&mut new, 4)?;
+        let (op, charges) = (front.get_u8(), usize::from(front.get_u8()));
+        let id = if op & WITH_ID == 0 { 0 } else { 16 };
+        let fields = match op & !WITH_ID {
+            OP_CHECK | OP_OPEN => 0,
+            OP_AMEND => 9,
+            OP_RELEASE => 16,
+            OP_RENEW => 24,
+            other => return Err(malformed("the op of a command", other)),
+        };
+        copy(&mut new, id + fields + CHARGE_BYTES * charges)?;
+        if op == OP_OPEN {
+            new.put_u64_le(NO_OWNER);
+        }
+    }
+    if old.is_empty() { Ok(new.freeze()) } else { Err(Malformed::Long(old.len())) }
+}

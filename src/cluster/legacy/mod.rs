@@ -1,0 +1,3 @@
+//! What only the logs and the snapshots of old releases need.
+
+pub mod format_2;

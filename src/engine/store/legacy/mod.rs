@@ -1,0 +1,3 @@
+//! What only the logs, the snapshots and the nodes of old releases need.
+
+pub mod format_3;

@@ -1,0 +1,19 @@
+//! Operator changes of data format 2.
+
+use crate::engine::key::Seed;
+use crate::operator_change::OperatorChange;
+use crate::runtime::identities::{Identity, IdentityHasher, is_hash};
+
+impl OperatorChange {
+    /// Converts a change of data format 2, which has the value of an identity in place of its hash.
+    #[must_use]
+    pub fn with_hashed_identity(mut self, seed: &Seed) -> Self {
+        if let Self::PutIdentity(Identity { api, attribute, value, .. })
+        | Self::RemoveIdentity { api, attribute, value } = &mut self
+            && !is_hash(value)
+        {
+            *value = IdentityHasher::new(seed, api, attribute).hash(value).into();
+        }
+        self
+    }
+}
