@@ -71,7 +71,7 @@ const WITHOUT_CIRCLES: &[&str] = &["engine", "cluster", "service"];
 /// the comment says why.
 const CRATES: &[(&str, &str)] = &[
     // Faster than std's hash, but strangers could choose keys that collide.
-    ("ahash", "src/cluster/batcher/leader.rs src/service/activity"),
+    ("ahash", "src/cluster/batcher/leader.rs src/service/observe/activity"),
     ("annotate_snippets", "src/policy/text/error.rs"),
     ("arc_swap", "src/service/mod.rs src/engine/sync.rs src/cluster/holder.rs"),
     ("axum", "protocol/src/client/tower/request.rs"),
@@ -134,7 +134,7 @@ const CRATES: &[(&str, &str)] = &[
         "serde",
         "src/config src/frontends/http src/policy/compile/template.rs src/cluster \
          src/policy/runtime/carried \
-         src/service/mod.rs src/service/cluster_control.rs src/service/activity \
+         src/service/mod.rs src/service/cluster_control.rs src/service/observe/activity \
          src/service/redis_state.rs src/policy/runtime/subject.rs src/cli/http.rs src/cli/http \
          src/cli/bulk \
          src/cli/pages.rs",

@@ -13,7 +13,7 @@ use crate::service::{
     Author, Cause, Changed, Denial, DeniedBy, FULL_FOR, LogEvent, Service, UnservedLine,
 };
 
-/// How often changes without a line of their own are counted, see `service/audit.rs`.
+/// How often changes without a line of their own are counted, see `service/observe/audit.rs`.
 const COUNT_EVERY: Duration = Duration::from_secs(60);
 
 /// How often to look for limits that are full.

@@ -5,6 +5,8 @@
 //! lower it while the node runs: a member of the cluster that has less, and memory that the process
 //! holds although nothing counts it, such as what an allocator cannot give back.
 
+pub(super) mod connections;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -14,8 +16,9 @@ use crate::engine::table::Footprint;
 use crate::metrics::cells::Protocol;
 
 use super::Service;
-use super::activity::{Answer, MemberBudget, Question};
-use super::connections::ConnectionMemory;
+use super::observe::activity::{Answer, MemberBudget, Question};
+
+use connections::ConnectionMemory;
 
 /// What the program takes with its policy, its metrics and an empty table.
 const PROGRAM_BYTES: u64 = 12_000_000;

@@ -12,7 +12,7 @@ use crate::metrics::cells::ClusterFigures;
 use crate::policy::{ChangeResult, OperatorChange};
 
 use super::Author;
-use super::activity::{Answer, DiskReport, Question};
+use super::observe::activity::{Answer, DiskReport, Question};
 
 /// Resolves to the result of a command, or to the reason why it failed, for people.
 pub type ClusterFuture<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;

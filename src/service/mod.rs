@@ -2,92 +2,31 @@
 //! and the counts for metrics. It opens no sockets and no files, and writes no log lines. `node`
 //! starts it, and does these things for it.
 //!
-//! A request passes through it in four steps:
+//! | folder | what it does |
+//! | --- | --- |
+//! | [`check`] | decides the requests of clients |
+//! | [`operator`] | changes records: the policy, overrides, identities and principals |
+//! | [`observe`] | tells people what happens |
 //!
-//! 1. **Collect** (`request.rs`). The frontend parses what it has read from a connection, and adds
-//!    each request to [`Requests`].
-//! 2. **Resolve** (`request/resolve.rs`). The policy says which counters each request charges, and
-//!    how many units.
-//! 3. **Decide** (`decide.rs`). A [`Decider`] charges the table, and counts the result. In a
-//!    cluster, requests that change counters go through the replicated log (`consensus.rs`). They
-//!    are sent as one group, which every node performs. A [`Round`] waits until this node has
-//!    performed it (`round.rs`).
-//! 4. **Answer** (`request/outcome.rs`). The frontend reads each [`ItemOutcome`], or the
-//!    [`Problem`] that prevented a decision, and writes it in its protocol.
-//!
-//! The binary frontend does these steps itself. All others use a [`Batch`] (`batch.rs`), which does
-//! steps 2 and 3 in one call. It can also hold the answer to a delayed request (`hold.rs`).
-//!
-//! Operators can change the policy, overrides and identities at run time (`operator_changes.rs`).
-//! They ask in rows (`rows.rs`), which are admitted (`admission.rs`) and submitted (`submit.rs`).
-//! The changes wait in a queue until they are on disk (`change_queue.rs`). In a cluster,
-//! [`ClusterControl`] makes them on all nodes, and adds and removes nodes (`cluster_control.rs`).
-//!
-//! [`activity`] tells operators what is going on, and `notices.rs` tells other programs.
+//! Each of them imports only those below it. Beside them stands what they share: the policy in force
+//! (`loaded_policy.rs`), the cluster (`cluster_control.rs`), the [`budget`] of memory, the room of
+//! each limit in the table (`room.rs`), and the state for Redis clients (`redis_state.rs`).
 
-mod request;
+pub mod check;
 
-mod decide;
+pub mod operator;
 
-mod direct;
-
-mod consensus;
-
-mod round;
-
-mod batch;
-
-mod hold;
-
-mod problem;
-
-mod room;
-
-mod gate;
-
-pub mod budget;
+pub mod observe;
 
 mod loaded_policy;
 
-mod record_rules;
-
-mod operator_changes;
-
-mod admission;
-
-mod rows;
-
-mod submit;
-
-mod change_queue;
-
 mod cluster_control;
 
-mod clock_repair;
+pub mod budget;
 
-mod emergency;
+mod room;
 
 mod redis_state;
-
-mod redis;
-
-mod redis_requests;
-
-pub mod activity;
-
-mod notices;
-
-mod denial_log;
-
-mod audit;
-
-mod audit_text;
-
-mod connections;
-
-mod unserved;
-
-mod wrong_tokens;
 
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -104,42 +43,50 @@ use crate::engine::time::Nanos;
 use crate::metrics::cells::{Cells, Protocol};
 use crate::policy::OutOfNumbers;
 
+use check::hold::Holding;
+use check::wrong_tokens::WrongTokens;
+use observe::activity::Activity;
+use room::{cap_inline, cap_limits};
+
 pub use crate::redis::projects::RedisLimiter;
-pub use admission::Growth;
-pub use audit::{AuditLog, Author, Changed};
-pub use audit_text::perhaps;
-pub use batch::{Batch, SharedDecider};
-pub use change_queue::{ChangeBatch, ChangeLock, ChangeQueue, NotSaved, PendingSave, QueueFull};
+pub use budget::connections::{ConnectionGuard, Connections};
+pub use check::batch::{Batch, SharedDecider};
+pub use check::consensus::{Consensus, GroupReply};
+pub use check::decide::{Decider, WithRequest};
+pub use check::direct::{DirectCheck, DirectChecks, DirectOutcome};
+pub use check::problem::Problem;
+pub use check::redis_requests::StoreRequest;
+pub use check::request::{
+    Intent, ItemOutcome, LogPosition, PartOutcome, Requests, ServiceView, StatedRate,
+};
+pub use check::round::Round;
+pub use check::wrong_tokens::{ShownToken, client_number};
 pub use cluster_control::{
     ChangeReply, ClusterControl, ClusterCounts, ClusterFuture, ClusterStatus, InitCluster,
     MemberStatus, NewCluster, Promotion,
 };
-pub use connections::{ConnectionGuard, Connections};
-pub use consensus::{Consensus, GroupReply};
-pub use decide::{Decider, WithRequest};
-pub use denial_log::{AdviceTopic, Cause, Denial, DenialLog, DeniedBy, DueDenial, LogEvent};
-pub use direct::{DirectCheck, DirectChecks, DirectOutcome};
-pub use emergency::Emergencies;
 pub use loaded_policy::LoadedPolicy;
-pub use notices::{Notice, Notices};
-pub use operator_changes::{ChangeControl, ChangeError, OperatorState, PreparedPolicy, Reloads};
-pub use problem::Problem;
-pub use redis_requests::StoreRequest;
-pub use redis_state::{RedisNode, RedisState};
-pub use request::{
-    Intent, ItemOutcome, LogPosition, PartOutcome, Requests, ServiceView, StatedRate,
+pub use observe::audit::{AuditLog, Author, Changed};
+pub use observe::denial_log::{
+    AdviceTopic, Cause, Denial, DenialLog, DeniedBy, DueDenial, LogEvent,
 };
-pub use room::{FULL_FOR, LIMIT_KEYS_PERCENT, RefusedKeys, default_limit_keys_max};
-use room::{cap_inline, cap_limits};
-pub use round::Round;
-pub use rows::{
+pub use observe::notices::{Notice, Notices};
+pub use observe::unserved::{Unserved, UnservedCause, UnservedLine};
+pub use operator::admission::Growth;
+pub use operator::audit_text::perhaps;
+pub use operator::change_queue::{
+    ChangeBatch, ChangeLock, ChangeQueue, NotSaved, PendingSave, QueueFull,
+};
+pub use operator::emergency::Emergencies;
+pub use operator::operator_changes::{
+    ChangeControl, ChangeError, OperatorState, PreparedPolicy, Reloads,
+};
+pub use operator::rows::{
     HashedIdentity, IdentityName, IdentityValue, ROWS_MAX, Row, RowEffect, RowReport, RowsReport,
 };
-pub use submit::{RowMade, RowsError};
-
-pub use unserved::{Unserved, UnservedCause, UnservedLine};
-use wrong_tokens::WrongTokens;
-pub use wrong_tokens::{ShownToken, client_number};
+pub use operator::submit::{RowMade, RowsError};
+pub use redis_state::{RedisNode, RedisState};
+pub use room::{FULL_FOR, LIMIT_KEYS_PERCENT, RefusedKeys, default_limit_keys_max};
 
 /// The running limiter, which all frontends share.
 pub struct Service {
@@ -156,7 +103,7 @@ pub struct Service {
     /// What an operator wants answered while the cluster has no majority.
     pub emergencies: Emergencies,
     /// Answers that wait for the turn of their request.
-    pub holding: hold::Holding,
+    pub holding: Holding,
     /// Denials that wait to be logged.
     pub denials: DenialLog,
     /// Keys for which their limits had no room.
@@ -166,7 +113,7 @@ pub struct Service {
     /// Notices that wait to be delivered.
     pub notices: Notices,
     /// What operators see in the console.
-    activity: activity::Activity,
+    activity: Activity,
     /// Changes that wait to be logged.
     pub audit: AuditLog,
     /// Slows down clients that guess tokens.
@@ -297,7 +244,7 @@ impl Service {
             refused_keys: RefusedKeys::new(),
             memory: budget::MemoryBudget::default(),
             notices: Notices::new(&seed),
-            activity: activity::Activity::default(),
+            activity: Activity::default(),
             audit: AuditLog::default(),
             wrong_tokens: WrongTokens::new(),
             clock,
@@ -309,7 +256,7 @@ impl Service {
             consensus: OnceLock::new(),
             cluster_control: OnceLock::new(),
             snapshots: OnceLock::new(),
-            holding: hold::Holding::default(),
+            holding: Holding::default(),
             draining: AtomicBool::new(false),
             started_at: SystemClock::raw(),
         }))

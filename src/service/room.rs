@@ -1,8 +1,8 @@
 //! How the limits share the table, and which of them have run out of room.
 //!
 //! Callers can make up keys, so any limit may be flooded. Each limit therefore has a maximum, and a
-//! reserve that no other limit can take. `request/no_room.rs` says what becomes of a request that
-//! finds no room.
+//! reserve that no other limit can take. `check/request/no_room.rs` says what becomes of a request
+//! that finds no room.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -14,7 +14,7 @@ use crate::engine::time::{Now, Timestamp, UtcTime};
 use crate::redis::evaluator::{Effort, Evaluator};
 
 use super::Service;
-use super::consensus::{Consensus, GroupReply};
+use super::check::consensus::{Consensus, GroupReply};
 
 /// The log of a cluster with one node. A test can pause it.
 pub(crate) struct Log {

@@ -20,7 +20,7 @@ use crate::engine::memory::Recall;
 use crate::engine::time::Now;
 use crate::metrics::cells::{ClusterFigures, PeerFigures};
 use crate::policy::{ChangeResult, OperatorChange, format_time, version_text};
-use crate::service::activity::{Answer, DiskReport, Question};
+use crate::service::observe::activity::{Answer, DiskReport, Question};
 use crate::service::{
     self, ChangeReply, ClusterCounts, ClusterFuture, ClusterStatus, GroupReply, MemberStatus,
     Promotion, RequestSnapshot, Service, SnapshotReport, TakenSnapshot,

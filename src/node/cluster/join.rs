@@ -20,8 +20,8 @@ use crate::node::certificates::Setup;
 use crate::node::log::log_change;
 use crate::node::signals::ShutdownSignals;
 use crate::node::{StartError, hosts, random_bytes};
-use crate::service::activity::{Answer, Question};
 use crate::service::budget::{STATE_BYTES_MIN, megabytes};
+use crate::service::observe::activity::{Answer, Question};
 use crate::service::{Changed, InitCluster, NewCluster};
 
 use super::node_file::NodeFile;

@@ -20,7 +20,7 @@ use crate::policy::{
     Usage, version_text,
 };
 use crate::service::LoadedPolicy;
-use crate::service::activity::{Forecast, Survey};
+use crate::service::observe::activity::{Forecast, Survey};
 
 use super::top::visible;
 use super::{AdminPort, redis};

@@ -61,7 +61,7 @@ use super::hosts::Hosts;
 use super::response::{HttpError, HttpResult, respond, respond_json};
 use super::router::{BODY_TIME_MAX, HttpRequest, HttpRoute, Port};
 
-pub use crate::service::activity::{Forecast, Lookback, Rates};
+pub use crate::service::observe::activity::{Forecast, Lookback, Rates};
 pub use changes::{IdentityReport, OverrideReport};
 pub use explain::{ExplainReport, LimitState, UsageReport};
 pub use principals::PrincipalReport;

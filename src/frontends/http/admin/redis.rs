@@ -13,7 +13,7 @@ use crate::frontends::http::response::HttpError;
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::{HASH, Rights, Subject, parse_hash, version_text};
 use crate::service::RedisLimiter;
-use crate::service::activity::Load;
+use crate::service::observe::activity::Load;
 
 use super::{AdminPort, LimitLoad, LimitState, OffenderRow, UsageReport};
 

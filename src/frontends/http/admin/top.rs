@@ -13,7 +13,7 @@ use crate::frontends::http::words::{bytes, grouped, rate};
 use crate::metrics::cells::Protocol;
 use crate::policy::{Handle, Limit, Policy, Rights, Subject, format_time};
 use crate::service::UnservedCause;
-use crate::service::activity::{
+use crate::service::observe::activity::{
     DiskReport, HISTORY_SECONDS, Load, Lookback, NodeReport, Offender, Ranking, Rates, Survey,
 };
 use crate::service::{MemberStatus, RedisLimiter, Service};

@@ -34,7 +34,7 @@ use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult, respond};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::{Rights, printable, printable_lines};
-use crate::service::activity::Lookback;
+use crate::service::observe::activity::Lookback;
 
 use super::AdminPort;
 use super::changes::wrong;

@@ -4,7 +4,7 @@ use maud::{Markup, html};
 
 use crate::frontends::http::admin::TopReport;
 use crate::frontends::http::words::{grouped, rate};
-use crate::service::activity::Rates;
+use crate::service::observe::activity::Rates;
 
 use super::Visit;
 use super::parts::{figure, memory, offenders, overrides, trouble};

@@ -8,7 +8,7 @@ use crate::frontends::http::admin::bodies::NamedOverride;
 use crate::frontends::http::admin::{OffenderRow, OverrideReport, TopReport};
 use crate::frontends::http::words::grouped;
 use crate::policy::{HASH, OverrideId, OverrideRecord, Rights, format_time};
-use crate::service::activity::Lookback;
+use crate::service::observe::activity::Lookback;
 
 use super::Visit;
 

@@ -11,7 +11,7 @@ use crate::frontends::http::check_request::CheckRequest;
 use crate::frontends::http::json::Fields;
 use crate::policy::{ACCOUNT, HASH, Handle, Mode, Request, Scratch, SlotUse, parse_hash};
 use crate::service::LoadedPolicy;
-use crate::service::activity::{Lookback, Offender, Ranking};
+use crate::service::observe::activity::{Lookback, Offender, Ranking};
 
 use super::Visit;
 use super::parts::attributes;

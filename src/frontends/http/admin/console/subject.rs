@@ -14,7 +14,7 @@ use crate::frontends::http::words::{duration, grouped};
 use crate::policy::{
     ACCOUNT, HASH, Handle, Limit, OverrideId, OverrideRecord, Rights, Subject, override_id,
 };
-use crate::service::activity::{Forecast, Lookback, Offender};
+use crate::service::observe::activity::{Forecast, Lookback, Offender};
 use crate::service::{LoadedPolicy, Service};
 
 use super::parts::{gauge, key_text, mode, offender, override_fields, overrides, prose};

@@ -37,12 +37,11 @@ use crate::engine::decision::Reading;
 use crate::engine::key::Key;
 use crate::engine::time::{SECOND, Timestamp};
 use crate::policy::Subject;
-
-use super::{RedisLimiter, RedisNode, Service};
+use crate::service::{RedisLimiter, RedisNode, Service};
 
 pub use forecast::Forecast;
 pub use offenders::Lookback;
-pub(super) use offenders::Recorder;
+pub(in crate::service) use offenders::Recorder;
 pub use summary::{Offender, Ranking, TopList};
 pub use traffic::{HISTORY_SECONDS, MemoryUse, Rates};
 
@@ -53,8 +52,8 @@ const SENTENCE_BYTES_MAX: usize = 400;
 
 /// What a node has seen.
 #[derive(Default)]
-pub(super) struct Activity {
-    pub(super) offenders: offenders::Offenders,
+pub(in crate::service) struct Activity {
+    pub(in crate::service) offenders: offenders::Offenders,
     traffic: Mutex<traffic::Traffic>,
     forecasts: Mutex<forecast::Forecasts>,
     unreported: Mutex<unreported::Unreported>,

@@ -9,8 +9,7 @@ use std::collections::BTreeMap;
 use crate::clock::SystemClock;
 use crate::engine::time::Nanos;
 use crate::policy::{WhenUnavailable, format_duration};
-
-use super::{ArcSwap, Service};
+use crate::service::{ArcSwap, Service};
 
 /// The longest time for an emergency answer. Anything longer belongs in the policy.
 const SPAN_MAX: Nanos = Nanos::from_secs(86_400);

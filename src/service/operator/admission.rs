@@ -6,8 +6,8 @@
 use core::ops::AddAssign;
 
 use crate::policy::maxima::{IDENTITIES_MAX, OVERRIDES_MAX};
+use crate::service::Service;
 
-use super::Service;
 use super::operator_changes::ChangeError;
 
 /// What changes add to the records. What they remove is not subtracted.

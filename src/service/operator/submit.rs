@@ -12,9 +12,9 @@ use std::sync::Arc;
 
 use crate::engine::group::Undecided;
 use crate::policy::{ChangeResult, OperatorChange, batches};
+use crate::service::Service;
+use crate::service::observe::audit::{Author, Changed};
 
-use super::Service;
-use super::audit::{Author, Changed};
 use super::audit_text::{describe, label, perhaps};
 use super::change_queue::{NotSaved, PendingSave};
 use super::operator_changes::ChangeError;

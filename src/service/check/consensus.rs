@@ -21,9 +21,9 @@ use crate::engine::quota::Quota;
 use crate::engine::session::RequestId;
 use crate::engine::table::Stamp;
 use crate::engine::time::Now;
+use crate::service::{LoadedPolicy, Problem, Service};
 
 use super::request::{Intent, ItemStage, Operation, Requests, ServiceView};
-use super::{LoadedPolicy, Problem, Service};
 
 /// How many times the same requests are submitted if the policy keeps changing.
 const TRIES_MAX: u32 = 3;

@@ -8,9 +8,8 @@ use crate::engine::store::{DATABASES, PAGES, Store, StoreEntry};
 use crate::policy::Subject;
 use crate::redis::known;
 use crate::redis::request::Note;
-
-use super::activity::{Answer, Question};
-use super::{Author, Decider, RedisLimiter, RedisNode, Service};
+use crate::service::observe::activity::{Answer, Question};
+use crate::service::{Author, Decider, RedisLimiter, RedisNode, Service};
 
 impl Service {
     /// The number of this node. One that runs alone has number 0.

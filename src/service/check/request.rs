@@ -35,9 +35,8 @@ use crate::engine::time::{Nanos, Now, Timestamp};
 use crate::engine::turn::Patience;
 use crate::policy::maxima::SLOTS_MAX;
 use crate::policy::{Handle, Request, RequestPart, ResolveError, Resolved, SingleLimit};
-
-use super::change_queue::PendingSave;
-use super::{Author, LoadedPolicy, Problem};
+use crate::service::operator::change_queue::PendingSave;
+use crate::service::{Author, LoadedPolicy, Problem};
 
 pub use outcome::{ItemOutcome, LogPosition, PartOutcome};
 pub use resolve::ServiceView;

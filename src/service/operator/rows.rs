@@ -9,8 +9,8 @@ use crate::policy::{
     ACCOUNT, Account, Identities, Identity, OperatorChange, OverrideBook, OverrideId,
     OverrideRecord, Policy, override_id,
 };
+use crate::service::LoadedPolicy;
 
-use super::LoadedPolicy;
 use super::admission::Growth;
 use super::record_rules::{check_identity, check_override, check_size};
 

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use crate::engine::table::Stamp;
 use crate::engine::time::{Now, Timestamp};
+use crate::service::{LoadedPolicy, Service};
 
 use super::consensus::PendingRequests;
 use super::decide::Decider;
 use super::request::{Requests, ServiceView};
-use super::{LoadedPolicy, Service};
 
 /// The way of some requests through the service: [`Round::submit`] them, [`Round::poll_log`] if
 /// they wait, and [`Round::finish`].

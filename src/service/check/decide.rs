@@ -22,13 +22,13 @@ use crate::policy::{
     AttributeSlot, Handle, Lack, OperatorChange, Request, ResolveError, Scratch, SetCounter,
     SetCounters, Subject, WhenUnavailable,
 };
+use crate::service::observe::activity::Recorder;
+use crate::service::observe::denial_log::{Cause, DueDenial};
+use crate::service::{LoadedPolicy, Problem, Service, ShownToken};
 
-use super::activity::Recorder;
 use super::consensus::changes_counters;
-use super::denial_log::{Cause, DueDenial};
 use super::gate::Gate;
 use super::request::{Intent, ItemStage, Operation, Requests, ServiceView};
-use super::{LoadedPolicy, Problem, Service, ShownToken};
 
 /// Resolves and decides requests for one thread, with buffers and counts of its own.
 pub struct Decider {

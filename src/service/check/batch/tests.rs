@@ -12,7 +12,7 @@ use crate::engine::table::Stamp;
 use crate::engine::time::{Nanos, Now, UtcTime};
 use crate::metrics::cells::{self, Protocol};
 use crate::policy::{Policy, Rendered, Request, RequestPart, Source};
-use crate::service::denial_log::Cause;
+use crate::service::observe::denial_log::Cause;
 use crate::service::tests::Log;
 use crate::service::{
     Author, Changed, Denial, DeniedBy, Intent, ItemOutcome, LogEvent, Problem, Service,

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use crate::clock::{LEAD_NANOS_MIN, wall_now};
 use crate::engine::time::{Nanos, SECOND};
-
-use super::Service;
+use crate::service::Service;
 
 /// After this time, every batch of checks that has read the old time is done.
 const BATCH_TIME_MAX: Duration = Duration::from_secs(1);

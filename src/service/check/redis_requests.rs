@@ -15,8 +15,7 @@ use crate::redis::evaluator::Effort;
 use crate::redis::older::OlderCalls;
 use crate::redis::request::{Note, Unit};
 use crate::redis::{known, slow, unit};
-
-use super::{Consensus, Service};
+use crate::service::{Consensus, Service};
 
 /// How many times in a row a cluster may ignore a request. It does so if the effects before it were
 /// lost, or if long scripts keep the leader busy.

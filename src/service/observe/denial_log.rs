@@ -127,7 +127,7 @@ pub struct AttributeDenials {
 }
 
 impl AttributeDenials {
-    pub(super) fn note(&self, attribute: u16, found: ValueProblem, now: Timestamp) {
+    pub(in crate::service) fn note(&self, attribute: u16, found: ValueProblem, now: Timestamp) {
         if found == ValueProblem::Missing {
             self.missing.is_due(attribute, now);
         } else if let Some(count) = self.invalid_counts.get(usize::from(attribute)) {
@@ -180,7 +180,7 @@ impl LastLogged {
 }
 
 impl DenialLog {
-    pub(super) fn new() -> Self {
+    pub(in crate::service) fn new() -> Self {
         let (events, receiver) = mpsc::channel(WAITING_MAX);
         Self {
             events,
@@ -225,7 +225,7 @@ impl DenialLog {
         &self,
         handle: &Handle,
         due: DueDenial,
-        loaded: &super::LoadedPolicy,
+        loaded: &crate::service::LoadedPolicy,
         request: &Request<'_>,
     ) {
         let name = due.index.map(usize::from).and_then(|index| match due.cause {
@@ -259,7 +259,12 @@ impl DenialLog {
     }
 
     /// Logs that a client has shown a wrong token, at most once a second.
-    pub(super) fn log_wrong_token(&self, protocol: Protocol, client: IpAddr, now: Timestamp) {
+    pub(in crate::service) fn log_wrong_token(
+        &self,
+        protocol: Protocol,
+        client: IpAddr,
+        now: Timestamp,
+    ) {
         if self.wrong_tokens.is_due(0, now) {
             self.push(LogEvent::WrongToken(protocol, client));
         }

@@ -1,5 +1,5 @@
 //! Checks that a node without a cluster decides straight on its table, without storing their
-//! requests. They skip [`Requests`](super::Requests), which takes more time than the decision.
+//! requests. They skip [`Requests`](crate::service::Requests), which takes more time than the decision.
 //!
 //! Such a check is charged, has no id and no deadline, and its answer shows only the decision.
 //! Whatever else happens to it (a rule answers, a value is missing, memory is tight) charges

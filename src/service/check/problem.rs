@@ -6,8 +6,7 @@ use crate::engine::decision::Refusal;
 use crate::engine::group::Undecided;
 use crate::engine::session::SessionError;
 use crate::policy::{Handle, ResolveError};
-
-use super::change_queue::{NotSaved, QueueFull};
+use crate::service::operator::change_queue::{NotSaved, QueueFull};
 
 /// Why a request got no decision. Nothing was charged, unless the cluster did not answer in time
 /// ([`Undecided::Unknown`]). The word before a colon says who must act: the caller, the operator,

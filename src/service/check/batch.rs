@@ -15,11 +15,11 @@ use crate::engine::table::Stamp;
 use crate::engine::time::{Now, Timestamp};
 use crate::metrics::cells::Protocol;
 use crate::policy::{Handle, Principals, Rendered};
+use crate::service::{LoadedPolicy, Service, ShownToken};
 
 use super::decide::Decider;
 use super::request::{PartOutcome, Requests, ServiceView};
 use super::round::Round;
-use super::{LoadedPolicy, Service, ShownToken};
 
 /// The most buffers that a thread keeps for later batches. In a cluster, each of its connections may
 /// have a batch that waits.

@@ -4,8 +4,7 @@ use crate::policy::{
     ACCOUNT, Account, Identity, OperatorChange, Origin, OverrideRecord, Policy, Principal,
     override_id, printable_quoted, short_hash,
 };
-
-use super::Service;
+use crate::service::Service;
 
 /// What a change leads to that the cluster has not answered: it may be in force or not.
 pub fn perhaps(after: &str) -> String {

@@ -11,7 +11,7 @@ use crate::engine::quota::QuotaError;
 use crate::engine::reservation::Receipt;
 use crate::engine::time::{Nanos, Now};
 use crate::policy::{Rendered, Request, Resolved, RuleEffect, WhenUnavailable};
-use crate::service::change_queue::NotSaved;
+use crate::service::operator::change_queue::NotSaved;
 use crate::service::{LoadedPolicy, Problem};
 
 use super::{Item, ItemStage, LoggedGroup, Operation, Requests, StoredPart, with_values};

@@ -16,10 +16,10 @@ use crate::policy::{
     OutOfNumbers, OverrideBook, OverrideRecords, Policy, Principal, Principals, RuleNumbers,
     override_id,
 };
+use crate::service::{LoadedPolicy, Service, cap_limits};
 
 use super::change_queue::{ChangeBatch, PendingSave, QueueFull};
 use super::record_rules::{api_named, check_for_older_nodes, check_identity, check_override};
-use super::{LoadedPolicy, Service, cap_limits};
 
 /// Overrides that have ended are removed in steps of about so many counters.
 const ENDED_PER_STEP: usize = 256;
@@ -144,7 +144,7 @@ struct ChangeState {
 
 impl ChangeControl {
     /// Begins with the first policy of a service, and numbers its limits, APIs, handles and rules.
-    pub(super) fn begin(loaded: &mut LoadedPolicy) -> Result<Self, OutOfNumbers> {
+    pub(in crate::service) fn begin(loaded: &mut LoadedPolicy) -> Result<Self, OutOfNumbers> {
         let (mut numbers, mut rule_numbers) = (Numbers::default(), RuleNumbers::default());
         // The policy is not shared yet, so this always succeeds.
         if let Some(policy) = Arc::get_mut(&mut loaded.policy) {

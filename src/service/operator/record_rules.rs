@@ -6,8 +6,7 @@ use crate::policy::maxima::{
     REASON_BYTES_MAX, VALUE_BYTES_MAX,
 };
 use crate::policy::{Handle, Identity, OperatorChange, OverrideRecord, Policy, did_you_mean};
-
-use super::LoadedPolicy;
+use crate::service::LoadedPolicy;
 
 /// The handle of an API.
 pub(super) fn api_named<'p>(policy: &'p Policy, api: &str) -> Result<&'p Handle, String> {

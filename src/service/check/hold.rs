@@ -13,10 +13,10 @@ use crate::engine::decision::Verdict;
 use crate::engine::time::Nanos;
 use crate::metrics::cells::Protocol;
 use crate::policy::Handle;
+use crate::service::Service;
+use crate::service::observe::denial_log::AdviceTopic;
 
-use super::Service;
 use super::batch::Batch;
-use super::denial_log::AdviceTopic;
 use super::request::ItemOutcome;
 
 /// The most answers that a node holds. Envoy fails calls beyond 1,024 open ones.

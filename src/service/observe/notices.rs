@@ -68,7 +68,7 @@ struct NoticeQueue {
 }
 
 impl Notices {
-    pub(super) fn new(seed: &Seed) -> Self {
+    pub(in crate::service) fn new(seed: &Seed) -> Self {
         let (queue, failure, unqueued, delivered, failed, dropped) = Default::default();
         let ids = KeySpace::derive(seed, [&b"notice"[..]]);
         Self { ids, queue, failure, unqueued, delivered, failed, dropped }
@@ -108,7 +108,7 @@ impl Notices {
     }
 
     /// Queues a notice for each of these shares that a counter has reached.
-    pub(super) fn note(
+    pub(in crate::service) fn note(
         &self,
         shares: &[u8],
         charge: &Charge,

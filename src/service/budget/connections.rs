@@ -9,8 +9,7 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
 
 use crate::metrics::cells::Protocol;
-
-use super::unserved::Unserved;
+use crate::service::observe::unserved::Unserved;
 
 /// Each port takes this many connections, however many the other ports have.
 const CONNECTIONS_MIN: u64 = 32;
