@@ -7,10 +7,7 @@ use crate::service::Service;
 
 /// Must be called about once a second.
 pub(super) fn follow(service: &Service) {
-    if service.cluster_control.get().is_some() {
-        return;
-    }
-    let Some(step) = service.clock.follow_system() else { return };
+    let Some(step) = service.follow_system_clock() else { return };
     let (span, what) = match step {
         ClockStep::Suspend(span) => {
             (span, "the machine was suspended, and this node's clock skips that time")

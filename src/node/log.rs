@@ -110,8 +110,7 @@ pub(super) fn log_unreported(service: &Service) {
 
 async fn log_policies(service: &Arc<Service>) {
     // In a cluster the log brings the first policy, so there is none to compare it with.
-    let is_alone = service.consensus.get().is_none();
-    let mut policy = is_alone.then(|| Arc::clone(&service.policy.load().policy));
+    let mut policy = (!service.is_in_cluster()).then(|| Arc::clone(&service.policy.load().policy));
     policy.iter().for_each(|policy| log_warnings(policy));
     loop {
         service.audit.policy_replaced.notified().await;

@@ -16,16 +16,18 @@ pub(super) fn start(config: &Config, address: SocketAddr, service: Arc<Service>)
     let listened =
         (!address.ip().is_unspecified()).then(|| (address.ip().to_string(), address.port()));
     let alone = config.cluster.is_none().then(|| (String::new(), address.port()));
-    let number = service.node();
+    let number = service.peers().node();
     if let Some((host, port)) = config.resp_advertise.clone().or(listened).or(alone) {
         let _ = service.redis.own.set(RedisNode { number, host, port });
     }
-    let Some(cluster) = service.cluster_control.get().cloned() else { return };
+    if config.cluster.is_none() {
+        return;
+    }
     tokio::spawn(async move {
         while !service.is_draining() {
             // This node listens on all its addresses. Clients get the one that its peers use.
             if service.redis.own.get().is_none()
-                && let Ok(status) = cluster.status().await
+                && let Ok(status) = service.peers().status().await
                 && let Some(own) = status.nodes.iter().find(|member| member.node == number)
                 && let Some((host, _)) = host_and_port(&own.peer)
             {

@@ -44,7 +44,7 @@ pub(super) async fn run(service: Arc<Service>) {
     loop {
         let time = || service.clock.sweep_time(LAG_NANOS);
         // In a cluster the log ends reservations, and each entry moves the time.
-        let last_entry = service.consensus.get().map(|_| time());
+        let last_entry = service.is_in_cluster().then(time);
         if last_entry.is_none() {
             state.expire(&mut service.clock.stamp());
         }

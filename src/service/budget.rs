@@ -158,7 +158,7 @@ impl Service {
     /// Asks the other members for their budgets. One that does not answer keeps its last one. Returns
     /// the maximum that each has planned for the state, or `None` if there is no cluster to ask.
     pub async fn ask_budgets(&self) -> Option<BTreeMap<u64, u64>> {
-        let answers = self.cluster_control.get()?.ask_others(Question::Budget).await.ok()?;
+        let answers = self.peers().ask_others(Question::Budget).await.ok()?;
         let mut known = self.known_of_memory();
         known.members.retain(|node, _| answers.iter().any(|(member, _)| member == node));
         for (node, answer) in answers {

@@ -9,7 +9,7 @@
 //! | [`observe`] | tells people what happens |
 //!
 //! Each of them imports only those below it. Beside them stands what they share: the policy in force
-//! (`loaded_policy.rs`), the cluster (`cluster_control.rs`), the [`budget`] of memory, the room of
+//! (`loaded_policy.rs`), the cluster (`cluster.rs`), the [`budget`] of memory, the room of
 //! each limit in the table (`room.rs`), and the state for Redis clients (`redis_state.rs`).
 
 pub mod check;
@@ -20,7 +20,7 @@ pub mod observe;
 
 mod loaded_policy;
 
-mod cluster_control;
+mod cluster;
 
 pub mod budget;
 
@@ -45,13 +45,13 @@ use crate::policy::OutOfNumbers;
 
 use check::hold::Holding;
 use check::wrong_tokens::WrongTokens;
+use cluster::Membership;
 use observe::activity::Activity;
 use room::{cap_inline, cap_limits};
 
 pub use crate::redis::projects::RedisLimiter;
 pub use budget::connections::{ConnectionGuard, Connections};
 pub use check::batch::{Batch, SharedDecider};
-pub use check::consensus::{Consensus, GroupReply};
 pub use check::decide::{Decider, WithRequest};
 pub use check::direct::{DirectCheck, DirectChecks, DirectOutcome};
 pub use check::problem::Problem;
@@ -61,12 +61,13 @@ pub use check::request::{
 };
 pub use check::round::Round;
 pub use check::wrong_tokens::{ShownToken, client_number};
-pub use cluster_control::{
-    ChangeReply, ClusterControl, ClusterCounts, ClusterFuture, ClusterStatus, InitCluster,
-    MemberStatus, NewCluster, Promotion,
+pub use cluster::{
+    ChangeReply, ClusterControl, ClusterError, ClusterFuture, Consensus, GroupReply, InitCluster,
+    NewCluster, Peers, Promotion,
 };
 pub use loaded_policy::LoadedPolicy;
 pub use observe::audit::{AuditLog, Author, Changed};
+pub use observe::cluster_status::{ClusterCounts, ClusterStatus, MemberStatus};
 pub use observe::denial_log::{
     AdviceTopic, Cause, Denial, DenialLog, DeniedBy, DueDenial, LogEvent,
 };
@@ -129,10 +130,7 @@ pub struct Service {
     /// What concerns limiters that were written for Redis.
     pub redis: Box<RedisState>,
     connections: [Arc<Connections>; Protocol::ALL.len()],
-    /// The cluster's log, if this node is in a cluster. Set before any frontend opens.
-    pub consensus: OnceLock<Arc<dyn Consensus>>,
-    /// Commands for the cluster, if this node is in one. Set before any frontend opens.
-    pub cluster_control: OnceLock<Arc<dyn ClusterControl>>,
+    cluster: Membership,
     /// Asks for a snapshot. Set if the node has a data directory.
     pub snapshots: OnceLock<RequestSnapshot>,
     draining: AtomicBool,
@@ -253,8 +251,7 @@ impl Service {
             inline: InlineSpaces::derive(&seed),
             redis: Box::new(RedisState::new()),
             connections: Protocol::ALL.map(|_| Connections::new(connections_max)),
-            consensus: OnceLock::new(),
-            cluster_control: OnceLock::new(),
+            cluster: Membership::default(),
             snapshots: OnceLock::new(),
             holding: Holding::default(),
             draining: AtomicBool::new(false),
@@ -281,6 +278,11 @@ impl Service {
     /// Whether [`Service::drain`] was called.
     pub fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Acquire)
+    }
+
+    /// Whether the node takes new work, and can decide it.
+    pub fn is_ready(&self) -> bool {
+        !self.is_draining() && self.peers().problem().is_none()
     }
 }
 

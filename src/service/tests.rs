@@ -13,8 +13,7 @@ use crate::engine::memory::Recall;
 use crate::engine::time::{Now, Timestamp, UtcTime};
 use crate::redis::evaluator::{Effort, Evaluator};
 
-use super::Service;
-use super::check::consensus::{Consensus, GroupReply};
+use super::{Consensus, GroupReply, Peers, Service};
 
 /// The log of a cluster with one node. A test can pause it.
 pub(crate) struct Log {
@@ -47,7 +46,7 @@ impl Log {
             state: Mutex::default(),
             evaluator: Mutex::default(),
         });
-        assert!(service.consensus.set(Arc::clone(&log) as Arc<dyn Consensus>).is_ok());
+        service.join_log(Arc::clone(&log) as Arc<dyn Consensus>);
         log
     }
 
@@ -111,14 +110,18 @@ impl Log {
     }
 }
 
+/// It is node 0, so its answer to HELLO equals that of a node that runs alone.
+impl Peers for Log {}
+
 impl Consensus for Log {
-    fn allow(&self, _: (&[Charge], u64), _: Now, _: &mut Vec<Reading>) -> Option<Decision> {
+    fn allow(&self, _: &[Charge], _: u64, _: Now, _: &mut Vec<Reading>) -> Option<Decision> {
         None
     }
 
     fn perform(
         &self,
-        (group, policy): (&Group, u64),
+        group: &Group,
+        policy: u64,
         deadline_nanos: Option<u64>,
         _: Option<Recall>,
     ) -> GroupReply {
@@ -133,19 +136,6 @@ impl Consensus for Log {
 
     fn perform_without_reply(&self, group: &Group, policy: u64) {
         self.submit(Waiting { group: group.clone(), policy, reply: None });
-    }
-
-    fn is_in_contact(&self) -> bool {
-        true
-    }
-
-    /// So its answer to HELLO equals that of a node that runs alone.
-    fn node(&self) -> u64 {
-        0
-    }
-
-    fn other_leader(&self) -> Option<u64> {
-        None
     }
 
     fn count_shortcuts(&self, _: u64) {}

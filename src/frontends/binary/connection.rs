@@ -386,7 +386,7 @@ impl Connection {
             self.arrived_at = began_at;
         }
         workspace.arrived_at = Some(self.arrived_at);
-        if workspace.decider.service.consensus.get().is_some() {
+        if workspace.decider.service.is_in_cluster() {
             let mut parsed = self.session.parse_frames(workspace, &mut stamp, input);
             let (round, progress) = &mut parsed;
             self.keep_unread(&input[progress.consumed..]);

@@ -73,9 +73,6 @@ fn status(decider: &Arc<SharedDecider>, service: &str) -> Health {
     if !["", SERVICE].contains(&service) {
         return Health::ServiceUnknown;
     }
-    let serves = decider.with(|decider| {
-        let cluster_control = decider.service.cluster_control.get();
-        !decider.service.is_draining() && cluster_control.is_none_or(|it| it.readiness().is_ok())
-    });
+    let serves = decider.with(|decider| decider.service.is_ready());
     if serves { Health::Serving } else { Health::NotServing }
 }

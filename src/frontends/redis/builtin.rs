@@ -412,8 +412,7 @@ fn info(service: &Service) -> String {
             let _ = write!(keyspace, "db{database}:keys={keys},expires={keys},avg_ttl=0\r\n");
         }
     }
-    let (replicas, is_cluster) =
-        (topology::replicas(service), u8::from(service.consensus.get().is_some()));
+    let (replicas, is_cluster) = (topology::replicas(service), u8::from(service.is_in_cluster()));
     format!(
         "# Server\r\nredis_version:{REDIS_VERSION}\r\nserver_name:tollkeeper\r\n\
          tollkeeper_version:{}\r\nredis_mode:standalone\r\nprocess_id:{}\r\n\

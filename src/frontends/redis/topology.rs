@@ -58,7 +58,7 @@ pub(super) fn run(
     session: &Session,
     queue: &mut ReplyQueue,
 ) {
-    let (mut nodes, own) = (service.redis_nodes(), service.node());
+    let (mut nodes, own) = (service.redis_nodes(), service.peers().node());
     for node in nodes.iter_mut().filter(|node| node.host.is_empty()) {
         node.host = session.dialled.to_string();
     }
@@ -114,7 +114,7 @@ pub(super) fn run(
 /// The lines of `INFO` about the other nodes.
 pub(super) fn replicas(service: &Service) -> String {
     let mut others = service.redis_nodes();
-    others.retain(|node| node.number != service.node());
+    others.retain(|node| node.number != service.peers().node());
     let lines = others.iter().enumerate().map(|(index, RedisNode { host, port, .. })| {
         format!("slave{index}:ip={host},port={port},state=online,offset=0,lag=0\r\n")
     });

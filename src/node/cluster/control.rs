@@ -22,8 +22,9 @@ use crate::metrics::cells::{ClusterFigures, PeerFigures};
 use crate::policy::{ChangeResult, OperatorChange, format_time, version_text};
 use crate::service::observe::activity::{Answer, DiskReport, Question};
 use crate::service::{
-    self, ChangeReply, ClusterCounts, ClusterFuture, ClusterStatus, GroupReply, MemberStatus,
-    Promotion, RequestSnapshot, Service, SnapshotReport, TakenSnapshot,
+    ChangeReply, ClusterControl, ClusterCounts, ClusterError, ClusterFuture, ClusterStatus,
+    Consensus, GroupReply, MemberStatus, Peers, Promotion, RequestSnapshot, Service,
+    SnapshotReport, TakenSnapshot,
 };
 
 use super::host::{OPERATOR_CHANGE, PolicySources, ServiceHost};
@@ -38,65 +39,51 @@ pub(super) fn connect(
     home: SharedHome<Directory>,
 ) {
     let (node, runtime) = (Arc::clone(&thread.node), thread.runtime.clone());
-    let _ = service.consensus.set(Arc::new(Consensus(Arc::clone(&node))));
-    let _ = service.snapshots.set(request_snapshot(Arc::clone(&node), home, runtime.clone()));
-    let control =
-        ClusterControl { node, service: Arc::clone(service), host: Arc::clone(host), runtime };
-    let _ = service.cluster_control.set(Arc::new(control));
+    let snapshots = request_snapshot(Arc::clone(&node), home, runtime.clone());
+    let host = Arc::clone(host);
+    service.join(Arc::new(ClusterLink { node, service: Arc::clone(service), host, runtime }));
+    let _ = service.snapshots.set(snapshots);
 }
 
-/// Sends the service's groups to the log.
-struct Consensus(Arc<Node>);
-
-impl service::Consensus for Consensus {
-    fn perform(
-        &self,
-        group: (&Group, u64),
-        deadline_nanos: Option<u64>,
-        recall: Option<Recall>,
-    ) -> GroupReply {
-        self.0.holder.perform(group, deadline_nanos, recall)
-    }
-
-    fn allow(
-        &self,
-        check: (&[Charge], u64),
-        now: Now,
-        readings: &mut Vec<Reading>,
-    ) -> Option<Decision> {
-        self.0.holder.allow(check, now, readings)
-    }
-
-    fn perform_without_reply(&self, group: &Group, policy: u64) {
-        self.0.proposals.perform_unheard(group, policy);
-    }
-
-    fn is_in_contact(&self) -> bool {
-        self.0.is_in_contact()
-    }
-
-    fn node(&self) -> u64 {
-        self.0.proposals.node()
-    }
-
-    fn other_leader(&self) -> Option<u64> {
-        self.0.leader().filter(|leader| *leader != self.node())
-    }
-
-    fn count_shortcuts(&self, denials: u64) {
-        self.0.counts.shortcut_denials.fetch_add(denials, Ordering::Relaxed);
-    }
-}
-
-/// Runs operators' commands for the cluster.
-struct ClusterControl {
+/// Sends the service's groups to the log, and runs its questions and commands for the cluster.
+struct ClusterLink {
     node: Arc<Node>,
     service: Arc<Service>,
     host: Arc<ServiceHost>,
     runtime: tokio::runtime::Handle,
 }
 
-impl ClusterControl {
+impl Consensus for ClusterLink {
+    fn perform(
+        &self,
+        group: &Group,
+        policy: u64,
+        deadline_nanos: Option<u64>,
+        recall: Option<Recall>,
+    ) -> GroupReply {
+        self.node.holder.perform((group, policy), deadline_nanos, recall)
+    }
+
+    fn allow(
+        &self,
+        charges: &[Charge],
+        policy: u64,
+        now: Now,
+        readings: &mut Vec<Reading>,
+    ) -> Option<Decision> {
+        self.node.holder.allow((charges, policy), now, readings)
+    }
+
+    fn perform_without_reply(&self, group: &Group, policy: u64) {
+        self.node.proposals.perform_unheard(group, policy);
+    }
+
+    fn count_shortcuts(&self, denials: u64) {
+        self.node.counts.shortcut_denials.fetch_add(denials, Ordering::Relaxed);
+    }
+}
+
+impl ClusterLink {
     fn change(&self, change: Bytes) -> ChangeReply {
         if let Err(why) = self.node.is_known_to_all(&change) {
             return Box::pin(core::future::ready(Ok(Err(why))));
@@ -118,15 +105,22 @@ impl ClusterControl {
         F: Future<Output = Result<T, String>> + Send + 'static,
     {
         let work = self.runtime.spawn(work);
-        Box::pin(async { work.await.unwrap_or_else(|_| Err("the node is stopping".to_owned())) })
+        let stopping = |_| Err("the node is stopping".to_owned());
+        Box::pin(async move { work.await.unwrap_or_else(stopping).map_err(ClusterError::Refused) })
     }
 }
 
-impl service::ClusterControl for ClusterControl {
-    fn apply_change(&self, change: &OperatorChange) -> ChangeReply {
-        let mut bytes = vec![OPERATOR_CHANGE];
-        bytes.extend_from_slice(&encode_change(change));
-        self.change(bytes.into())
+impl Peers for ClusterLink {
+    fn is_in_contact(&self) -> bool {
+        self.node.is_in_contact()
+    }
+
+    fn node(&self) -> u64 {
+        self.node.proposals.node()
+    }
+
+    fn other_leader(&self) -> Option<u64> {
+        self.node.leader().filter(|leader| *leader != self.node())
     }
 
     fn older_member(&self) -> Option<u64> {
@@ -137,14 +131,7 @@ impl service::ClusterControl for ClusterControl {
         self.node.member_with_rules(|rules| rules.is_none())
     }
 
-    fn apply_policy(&self, origin: String, texts: Vec<(String, String)>) -> ChangeReply {
-        let (node, host) = (Arc::clone(&self.node), Arc::clone(&self.host));
-        let policy = PolicySources { origin, texts };
-        let work = self.runtime.spawn(async move { put_in_force(&node, &host, policy).await });
-        Box::pin(async { work.await.unwrap_or(Err(Undecided::Unknown)) })
-    }
-
-    fn figures(&self) -> ClusterFigures {
+    fn figures(&self) -> Option<ClusterFigures> {
         let (view, counts) = (self.node.raft_status(), &self.node.counts);
         let own = self.node.status();
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
@@ -155,11 +142,11 @@ impl service::ClusterControl for ClusterControl {
             lag_entries: own.applied.saturating_sub(status.applied),
             clock_offset_seconds: status.seconds_ahead_of(&own),
         };
-        ClusterFigures {
+        Some(ClusterFigures {
             leads: view.leader == Some(view.node),
             term: view.term,
             applied: own.applied,
-            in_contact: service::ClusterControl::readiness(self).is_ok(),
+            in_contact: self.problem().is_none(),
             diverged: counts.diverged.load(Ordering::Relaxed),
             clock_handovers: load(&counts.clock_handovers),
             entries: load(&counts.entries),
@@ -183,12 +170,12 @@ impl service::ClusterControl for ClusterControl {
             alarms: alarms(&self.node, &self.service)
                 .map(|(name, text)| (name, text.is_some()))
                 .collect(),
-        }
+        })
     }
 
     fn status(&self) -> ClusterFuture<ClusterStatus> {
         let (node, service) = (Arc::clone(&self.node), Arc::clone(&self.service));
-        let problem = service::ClusterControl::readiness(self).err();
+        let problem = self.problem();
         self.on_cluster_thread(async move { Ok(status(&node, &service, problem)) })
     }
 
@@ -196,9 +183,9 @@ impl service::ClusterControl for ClusterControl {
         alarms(&self.node, &self.service).filter_map(|(_, text)| text).collect()
     }
 
-    fn disk(&self) -> DiskReport {
+    fn disk(&self) -> Option<DiskReport> {
         let disk = self.node.disk_use();
-        DiskReport { log_bytes: disk.log, free_bytes: disk.free }
+        Some(DiskReport { log_bytes: disk.log, free_bytes: disk.free })
     }
 
     fn ask_others(&self, question: Question) -> ClusterFuture<Vec<(u64, Option<Answer>)>> {
@@ -210,12 +197,26 @@ impl service::ClusterControl for ClusterControl {
         })
     }
 
-    fn readiness(&self) -> Result<String, String> {
-        self.node.readiness()?;
-        if !self.host.has_policy() {
-            return Err("the log does not contain a policy yet".to_owned());
-        }
-        Ok("in contact with a majority".to_owned())
+    fn readiness(&self) -> Option<Result<String, String>> {
+        Some(self.node.readiness().and_then(|_| match self.host.has_policy() {
+            true => Ok("in contact with a majority".to_owned()),
+            false => Err("the log does not contain a policy yet".to_owned()),
+        }))
+    }
+}
+
+impl ClusterControl for ClusterLink {
+    fn apply_change(&self, change: &OperatorChange) -> ChangeReply {
+        let mut bytes = vec![OPERATOR_CHANGE];
+        bytes.extend_from_slice(&encode_change(change));
+        self.change(bytes.into())
+    }
+
+    fn apply_policy(&self, origin: String, texts: Vec<(String, String)>) -> ChangeReply {
+        let (node, host) = (Arc::clone(&self.node), Arc::clone(&self.host));
+        let policy = PolicySources { origin, texts };
+        let work = self.runtime.spawn(async move { put_in_force(&node, &host, policy).await });
+        Box::pin(async { work.await.unwrap_or(Err(Undecided::Unknown)) })
     }
 
     fn add(&self, node: u64, peer: String) -> ClusterFuture<()> {

@@ -14,61 +14,18 @@ use tokio::runtime;
 use tokio::sync::oneshot;
 
 use crate::engine::charge::{Amend, CHARGES_MAX, Charge, LimitId};
-use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
-use crate::engine::group::{AppliedGroup, Command, Details, Group, Operands, Outcome, Undecided};
-use crate::engine::memory::Recall;
+use crate::engine::decision::{Refusal, Verdict};
+use crate::engine::group::{Command, Details, Group, Operands, Outcome, Undecided};
 use crate::engine::quota::Quota;
 use crate::engine::session::RequestId;
 use crate::engine::table::Stamp;
 use crate::engine::time::Now;
-use crate::service::{LoadedPolicy, Problem, Service};
+use crate::service::{GroupReply, LoadedPolicy, Problem, Service};
 
 use super::request::{Intent, ItemStage, Operation, Requests, ServiceView};
 
 /// How many times the same requests are submitted if the policy keeps changing.
 const TRIES_MAX: u32 = 3;
-
-/// Resolves to the outcomes of a group once this node has performed it.
-pub type GroupReply = oneshot::Receiver<Result<AppliedGroup, Undecided>>;
-
-/// The cluster's log, as the service uses it. `node` implements it.
-pub trait Consensus: Send + Sync {
-    /// Sends a group to the log. The number is the version of the policy that resolved it. If no
-    /// leader takes the group within `deadline_nanos`, it is not performed.
-    /// A group that has had to wait is sent once the `recall` is over.
-    fn perform(
-        &self,
-        group: (&Group, u64),
-        deadline_nanos: Option<u64>,
-        recall: Option<Recall>,
-    ) -> GroupReply;
-
-    /// Allows a check from this node's memory, and gives it its readings. The number is the version of
-    /// the policy that resolved it. `None`: the log must decide.
-    fn allow(
-        &self,
-        check: (&[Charge], u64),
-        now: Now,
-        readings: &mut Vec<Reading>,
-    ) -> Option<Decision>;
-
-    /// Sends a group to the log. Nobody needs its outcomes.
-    fn perform_without_reply(&self, group: &Group, policy: u64);
-
-    /// Whether this node's table is up to date: less than an election timeout ago the node heard
-    /// from a leader with a majority, and it has caught up with that leader. Only then may it deny
-    /// a check by its own table.
-    fn is_in_contact(&self) -> bool;
-
-    /// The number of this node in the cluster.
-    fn node(&self) -> u64;
-
-    /// The node that leads, unless it is this one or unknown.
-    fn other_leader(&self) -> Option<u64>;
-
-    /// Counts checks that this node denied by its own table, without the log.
-    fn count_shortcuts(&self, denials: u64);
-}
 
 impl Service {
     /// Performs commands without operands, whose outcomes nobody needs: at once, or through the
@@ -78,7 +35,7 @@ impl Service {
         commands: Vec<Command>,
         stamp: &mut Stamp<F>,
     ) {
-        if let Some(consensus) = self.consensus.get() {
+        if let Some(consensus) = self.log() {
             let group = Group { commands, ..Group::default() };
             return consensus.perform_without_reply(&group, self.policy.load().policy.version());
         }
@@ -250,7 +207,7 @@ fn submit<F: FnMut() -> Now>(
     requests: &mut Requests,
     stamp: &mut Stamp<F>,
 ) -> Option<GroupReply> {
-    let consensus = service.consensus.get()?;
+    let consensus = service.log()?;
     // Asked only when needed, because it takes a lock.
     let is_in_contact = LazyCell::new(|| consensus.is_in_contact());
     let (version, mut has_only_checks) = (loaded.policy.version(), true);
@@ -283,7 +240,7 @@ fn submit<F: FnMut() -> Now>(
         } else if service.state.has_margin(charges)
             && has_only_checks
             && is_plain
-            && let Some(decision) = consensus.allow((charges, version), stamp.now(), &mut readings)
+            && let Some(decision) = consensus.allow(charges, version, stamp.now(), &mut readings)
         {
             (requests.items[index].is_from_memory, requests.has_memory_answers) = (true, true);
             requests.outcomes.push(Outcome::Decided(decision), &readings);
@@ -313,7 +270,7 @@ fn submit<F: FnMut() -> Now>(
     let left = group_deadline.map(|deadline| deadline.since(stamp.now().time).get());
     let recall = requests.recall.take();
     let reply =
-        (!group.commands.is_empty()).then(|| consensus.perform((&group, version), left, recall));
+        (!group.commands.is_empty()).then(|| consensus.perform(&group, version, left, recall));
     (requests.group, requests.readings) = (group, readings);
     reply
 }

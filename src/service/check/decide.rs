@@ -142,7 +142,7 @@ impl Decider {
                 let (service, now) = (&self.service, stamp.now());
                 // In a cluster, `PendingRequests` has done this.
                 if let Problem::Refused(Refusal::TableFull { limit, .. }) = problem
-                    && service.consensus.get().is_none()
+                    && !service.is_in_cluster()
                     && requests.go_on_without_room(index, limit, (view, now), &service.refused_keys)
                 {
                     return self.decide(requests, index, view, stamp);
@@ -158,8 +158,7 @@ impl Decider {
     /// nothing but the log changes them.
     fn must_be_logged(&self, requests: &Requests, index: usize) -> bool {
         let item = &requests.items[index];
-        self.service.consensus.get().is_some()
-            && changes_counters(&item.operation, item.charges.len())
+        self.service.is_in_cluster() && changes_counters(&item.operation, item.charges.len())
     }
 
     /// Performs an item on this node's table. Returns the index of its outcome.

@@ -12,15 +12,9 @@ use crate::service::observe::activity::{Answer, Question};
 use crate::service::{Author, Decider, RedisLimiter, RedisNode, Service};
 
 impl Service {
-    /// The number of this node. One that runs alone has number 0.
-    pub fn node(&self) -> u64 {
-        self.consensus.get().map_or(0, |log| log.node())
-    }
-
     /// Asks the other nodes where Redis clients reach them.
     pub async fn find_redis_nodes(&self) {
-        let Some(cluster) = self.cluster_control.get() else { return };
-        let answers = cluster.ask_others(Question::RedisNode).await.unwrap_or_default();
+        let answers = self.peers().ask_others(Question::RedisNode).await.unwrap_or_default();
         let found = answers.into_iter().filter_map(|(number, answer)| match answer? {
             Answer::RedisNode(node) => Some(RedisNode { number, ..node? }),
             _ => None,
@@ -32,12 +26,12 @@ impl Service {
     /// this node is cut off, so that its clients ask another one.
     pub fn redis_nodes(&self) -> Vec<RedisNode> {
         let mut nodes = self.redis.others.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let log = self.consensus.get();
-        if !nodes.is_empty() || log.is_none_or(|log| log.is_in_contact()) {
+        let peers = self.peers();
+        if !nodes.is_empty() || peers.is_in_contact() {
             nodes.extend(self.redis.own.get().cloned());
         }
-        let leader = log.and_then(|log| log.other_leader());
-        nodes.sort_by_key(|node| (Some(node.number) != leader, node.number != self.node()));
+        let leader = peers.other_leader();
+        nodes.sort_by_key(|node| (Some(node.number) != leader, node.number != peers.node()));
         nodes
     }
 

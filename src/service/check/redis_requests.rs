@@ -64,8 +64,8 @@ impl StoreRequest {
 impl Service {
     /// Answers at least one more unit of a request. The caller must have cleared the last answer.
     pub async fn ask_store(self: &Arc<Self>, request: &mut StoreRequest, now: &dyn Fn() -> Now) {
-        let asked = match self.consensus.get() {
-            Some(consensus) => self.ask_cluster(&**consensus, request).await,
+        let asked = match self.log() {
+            Some(consensus) => self.ask_cluster(consensus, request).await,
             None => self.ask_evaluator(request, now).await,
         };
         let StoreRequest { units, answer, answered } = request;
@@ -150,7 +150,7 @@ impl Service {
         request: &mut StoreRequest,
     ) -> Result<ClearId, Undecided> {
         let perform = async |command, bytes, policy| {
-            let reply = consensus.perform((&Group::for_store(command, bytes), policy), None, None);
+            let reply = consensus.perform(&Group::for_store(command, bytes), policy, None, None);
             // The sender is dropped without a reply when the node stops.
             let Outcomes { list, called, answer, .. } =
                 reply.await.unwrap_or(Err(Undecided::Unknown))?.outcomes;
@@ -160,8 +160,8 @@ impl Service {
             }
         };
         let (rest, bytes_max) = (&request.units[request.answered..], self.redis_bytes_max());
-        let mut has_older_node = !self.state.table().keeps_units()
-            && self.cluster_control.get().is_some_and(|cluster| cluster.older_member().is_some());
+        let mut has_older_node =
+            !self.state.table().keeps_units() && consensus.older_member().is_some();
         for _ in 0..TRIES_MAX {
             let performed = if has_older_node && self.state.store().links().0 == 0 {
                 let calls = OlderCalls::new(rest);

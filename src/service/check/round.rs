@@ -38,7 +38,7 @@ impl Round {
         requests: &mut Requests,
         stamp: &mut Stamp<F>,
     ) -> bool {
-        if service.consensus.get().is_some() {
+        if service.is_in_cluster() {
             self.pending = PendingRequests::submit(service, &self.loaded, requests, stamp);
         }
         self.pending.is_some()

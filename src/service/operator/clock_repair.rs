@@ -1,12 +1,13 @@
-//! The wall time of a node without a cluster, as operators see it and repair it. A cluster does both
-//! through its log.
+//! The wall time, as operators see it and repair it. A single node keeps its own. In a cluster the
+//! log brings it, and a repair goes through the log too.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::clock::{LEAD_NANOS_MIN, wall_now};
+use crate::clock::{ClockStep, LEAD_NANOS_MIN, wall_now};
 use crate::engine::time::{Nanos, SECOND};
-use crate::service::Service;
+use crate::policy::format_time;
+use crate::service::{Author, Changed, ClusterError, ClusterStatus, Service};
 
 /// After this time, every batch of checks that has read the old time is done.
 const BATCH_TIME_MAX: Duration = Duration::from_secs(1);
@@ -21,11 +22,16 @@ const SKIPPED_PERMITS: u64 = 1 << 32;
 static REPAIRING: Mutex<()> = Mutex::new(());
 
 impl Service {
+    /// Makes a single node follow a step of its machine's clock, and returns the step.
+    pub fn follow_system_clock(&self) -> Option<ClockStep> {
+        if self.is_in_cluster() { None } else { self.clock.follow_system() }
+    }
+
     /// What is wrong with the time of a node without a cluster, and what to do.
     pub fn clock_alarm(&self) -> Option<String> {
         let (now, wall) = (self.clock.now(), wall_now());
         let (ahead, behind) = ((now.aligned() - wall).get(), (wall - now.utc).get());
-        if self.cluster_control.get().is_some() || ahead.max(behind) <= LEAD_NANOS_MIN {
+        if self.is_in_cluster() || ahead.max(behind) <= LEAD_NANOS_MIN {
             return None;
         }
         if behind > ahead {
@@ -41,11 +47,51 @@ impl Service {
         ))
     }
 
+    /// Sets the wall time right, logs that, and returns the new status.
+    ///
+    /// # Errors
+    /// If the cluster refuses, or a single node cannot save the result.
+    pub async fn repair_clock(self: &Arc<Self>, by: Author) -> Result<ClusterStatus, ClusterError> {
+        let (service, before) = (Arc::clone(self), format_time(self.clock.now().aligned()));
+        let log = move |service: &Self, what: &str| {
+            let after = format_time(service.clock.now().aligned());
+            service.audit.push(Changed { by, what: what.to_owned(), before, after });
+        };
+        if let Ok(cluster) = self.cluster_control() {
+            cluster.repair_clock().await?;
+            log(self, "clock of the cluster");
+            return cluster.status().await;
+        }
+        // On a thread of its own, the repair also ends if the client leaves.
+        let repair = tokio::task::spawn_blocking(move || {
+            service.set_windows_back().then(|| log(&service, "clock of the node"))?;
+            service.snapshots.get().map(|ask| ask())
+        });
+        if let Some(saved) =
+            repair.await.map_err(|error| ClusterError::Refused(error.to_string()))?
+            && let Ok(Err(why)) = saved.await
+        {
+            return Err(ClusterError::Refused(format!(
+                "the clock is repaired, but a restart would undo that: {why}; run `tollkeeper \
+                 snapshot now`"
+            )));
+        }
+        let now = self.clock.now();
+        Ok(ClusterStatus {
+            state: "alone".to_owned(),
+            alarms: self.clock_alarm().into_iter().map(|text| ("clock".to_owned(), text)).collect(),
+            cluster_time_ns: now.time.as_nanos(),
+            wall_time: format_time(now.utc),
+            calendar_time: format_time(now.calendar()),
+            ..ClusterStatus::default()
+        })
+    }
+
     /// Sets windows back to the system's clock. Those that then lie in the future become the current
     /// ones, and keep their usage. Returns whether they were ahead. This blocks for some seconds.
     ///
     /// Checks go on, but the table is replaced by a copy. What they charge during the copy is lost.
-    pub fn repair_clock(&self) -> bool {
+    fn set_windows_back(&self) -> bool {
         let _only = REPAIRING.lock().unwrap_or_else(PoisonError::into_inner);
         if self.clock.now().aligned() - wall_now() <= Nanos::from_secs(1) {
             return false;

@@ -103,7 +103,7 @@ impl Service {
     /// difference could be skipped.
     async fn catch_up(&self) -> Result<(), RowsError> {
         self.all_know_batches().map_err(invalid)?;
-        if self.cluster_control.get().is_some() {
+        if self.cluster_control().is_ok() {
             drop(self.submit(OperatorChange::Batch(Vec::new())).await?);
         }
         Ok(())
@@ -195,7 +195,7 @@ impl Service {
         &self,
         change: OperatorChange,
     ) -> Result<(ChangeResult, PendingSave), RowsError> {
-        let Some(cluster) = self.cluster_control.get() else {
+        let Ok(cluster) = self.cluster_control() else {
             return Ok(self.apply_change(change)?);
         };
         let made = cluster.apply_change(&change).await.map_err(RowsError::Undecided)?;
@@ -205,11 +205,10 @@ impl Service {
     /// Checks that all members can apply batches. One that this node has never seen may run an older
     /// version, unless the log shows that all were upgraded.
     fn all_know_batches(&self) -> Result<(), String> {
-        let Some(cluster) = self.cluster_control.get() else { return Ok(()) };
         let has_accounts = self.policy.load().identities.accounts() > 0;
         let were_upgraded = has_accounts || self.state.table().keeps_units();
-        let unseen = cluster.unseen_member().filter(|_| !were_upgraded);
-        match (cluster.older_member(), unseen) {
+        let unseen = self.peers().unseen_member().filter(|_| !were_upgraded);
+        match (self.peers().older_member(), unseen) {
             (Some(node), _) => Err(format!(
                 "node {node} runs an older version, which does not know this change; upgrade it first"
             )),

@@ -134,7 +134,7 @@ fn greet<'c, F>(
         capabilities: convert::capabilities(access.rights()),
         features: 0,
         instance: service.id,
-        node: service.consensus.get().map_or(0, |consensus| consensus.node()),
+        node: service.peers().node(),
         principal: &access.name,
         server: SERVER,
         maxima: Maxima::default()

@@ -274,11 +274,8 @@ impl Session {
 impl<F: FnMut() -> Now> Context<'_, F> {
     /// Fails if the request must not be forwarded and another node leads.
     fn check_forwarding(&self, no_forward: bool) -> Result<(), RequestError> {
-        let consensus = self.decider.service.consensus.get().filter(|_| no_forward);
-        match consensus.and_then(|consensus| consensus.other_leader()) {
-            Some(leader) => Err(RequestError::NotLeader(leader)),
-            None => Ok(()),
-        }
+        let leader = no_forward.then(|| self.decider.service.peers().other_leader()).flatten();
+        leader.map_or(Ok(()), |leader| Err(RequestError::NotLeader(leader)))
     }
 
     fn charge(&self, limit: &request::InlineLimit<'_>) -> Result<Charge, RequestError> {

@@ -135,7 +135,7 @@ impl TestClient {
         let mut more = !self.closed;
         while more {
             let mut out = Vec::new();
-            let progress = if self.workspace.decider.service.consensus.get().is_some() {
+            let progress = if self.workspace.decider.service.is_in_cluster() {
                 match self.submit(&mut out) {
                     Some(progress) => progress,
                     None => return,

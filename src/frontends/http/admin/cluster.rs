@@ -1,7 +1,6 @@
 //! Routes to manage a cluster: the state of its nodes, its members, and the policy that all of them
 //! use.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
@@ -14,10 +13,8 @@ use crate::frontends::http::json::{Fields, excerpt};
 use crate::frontends::http::legacy;
 use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
-use crate::policy::{
-    ChangeResult, WhenUnavailable, format_duration, format_time, parse_duration, version_text,
-};
-use crate::service::{ClusterControl, ClusterStatus, Promotion};
+use crate::policy::{ChangeResult, WhenUnavailable, format_duration, parse_duration, version_text};
+use crate::service::{ClusterError, Promotion};
 
 use super::AdminPort;
 use super::bodies::{
@@ -28,12 +25,14 @@ use super::changes::{perhaps, respond_made, wrong};
 /// A change of the members is answered with an error after this many seconds without a majority.
 const UNREADY_SECONDS_MAX: u32 = 15;
 
-/// The cluster that this node belongs to.
-fn cluster_control(port: &AdminPort) -> Result<Arc<dyn ClusterControl>, HttpError> {
-    port.service.cluster_control.get().cloned().ok_or_else(|| {
-        let message = "this node belongs to no cluster: start it with `serve --cluster NAME`";
-        HttpError::new(StatusCode::CONFLICT, "NO_CLUSTER", message)
-    })
+impl From<ClusterError> for HttpError {
+    fn from(error: ClusterError) -> Self {
+        let alone = "this node belongs to no cluster: start it with `serve --cluster NAME`";
+        match error {
+            ClusterError::Alone => Self::new(StatusCode::CONFLICT, "NO_CLUSTER", alone),
+            ClusterError::Refused(why) => refused(why),
+        }
+    }
 }
 
 /// The cluster cannot do what it was asked.
@@ -44,22 +43,22 @@ pub(super) fn refused(message: String) -> HttpError {
 /// Waits for a change of the members, unless this node is not ready for too long. Raft itself would
 /// wait for a majority without end.
 async fn while_ready<T>(
-    readiness: impl Fn() -> Result<String, String>,
-    change: impl Future<Output = Result<T, String>>,
+    problem: impl Fn() -> Option<String>,
+    change: impl Future<Output = Result<T, ClusterError>>,
 ) -> Result<T, HttpError> {
     let stuck = async {
         let mut seconds = 0;
         loop {
             sleep(Duration::from_secs(1)).await;
-            match readiness() {
-                Ok(_) => seconds = 0,
-                Err(_) if seconds + 1 < UNREADY_SECONDS_MAX => seconds += 1,
-                Err(why) => break why,
+            match problem() {
+                None => seconds = 0,
+                Some(_) if seconds + 1 < UNREADY_SECONDS_MAX => seconds += 1,
+                Some(why) => break why,
             }
         }
     };
     tokio::select! {
-        changed = change => changed.map_err(refused),
+        changed = change => Ok(changed?),
         why = stuck => Err(refused(format!(
             "{why}; the change may still be made later: `tollkeeper cluster status` shows the members"
         ))),
@@ -76,11 +75,11 @@ fn does_not_fit(error: &serde_json::Error) -> HttpError {
 }
 
 pub(super) async fn status(port: &AdminPort, _: HttpRequest) -> HttpResult {
-    Ok(respond_json(&cluster_control(port)?.status().await.map_err(refused)?))
+    Ok(respond_json(&port.service.peers().status().await?))
 }
 
 pub(super) async fn init(port: &AdminPort, _: HttpRequest) -> HttpResult {
-    cluster_control(port)?;
+    port.service.cluster_control()?;
     let message = "the node belongs to a cluster already; if `cluster init` has failed before, run it \
                    again at the node where it failed";
     Err(HttpError::new(StatusCode::CONFLICT, "ALREADY", message))
@@ -114,16 +113,16 @@ fn log_member(port: &AdminPort, request: &HttpRequest, node: u64, before: &str, 
 pub(super) async fn add(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let Add { node, peer } = parse(&request)?;
     let after = format!("learner at {peer}");
-    let cluster = cluster_control(port)?;
-    while_ready(|| cluster.readiness(), cluster.add(node, peer)).await?;
+    let cluster = port.service.cluster_control()?;
+    while_ready(|| cluster.problem(), cluster.add(node, peer)).await?;
     log_member(port, &request, node, "none", after);
     Ok(respond_json(&Added { node, role: "learner" }))
 }
 
 pub(super) async fn promote(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let Node { node } = Node::parse(&request)?;
-    let cluster = cluster_control(port)?;
-    let promotion = while_ready(|| cluster.readiness(), cluster.promote(node)).await?;
+    let cluster = port.service.cluster_control()?;
+    let promotion = while_ready(|| cluster.problem(), cluster.promote(node)).await?;
     if let Promotion::Votes = promotion {
         log_member(port, &request, node, "learner", "voter".to_owned());
     }
@@ -132,73 +131,36 @@ pub(super) async fn promote(port: &AdminPort, request: HttpRequest) -> HttpResul
 
 pub(super) async fn remove(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let Node { node } = Node::parse(&request)?;
-    let cluster = cluster_control(port)?;
-    while_ready(|| cluster.readiness(), cluster.remove(node)).await?;
+    let cluster = port.service.cluster_control()?;
+    while_ready(|| cluster.problem(), cluster.remove(node)).await?;
     log_member(port, &request, node, "member", "none".to_owned());
     Ok(respond_json(&Removed { api: None, removed: node }))
 }
 
 pub(super) async fn transfer(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let Transfer { node } = parse(&request)?;
-    let leader = cluster_control(port)?.transfer(node).await.map_err(refused)?;
+    let leader = port.service.cluster_control()?.transfer(node).await?;
     let (before, after) = ("another node".to_owned(), format!("node {leader}"));
     request.log(&port.service, "leader of the cluster".to_owned(), before, after);
     Ok(respond_json(&Transferred { leader }))
 }
 
 pub(super) async fn snapshot(port: &AdminPort, _: HttpRequest) -> HttpResult {
-    let cluster = cluster_control(port)?;
-    let log_bytes_before = Some(cluster.figures().log_bytes);
-    cluster.snapshot().await.map_err(refused)?;
-    let answer = Compacted { log_bytes_before, log_bytes: Some(cluster.figures().log_bytes) };
+    let cluster = port.service.cluster_control()?;
+    let log_bytes = || cluster.disk().map(|disk| disk.log_bytes);
+    let log_bytes_before = log_bytes();
+    cluster.snapshot().await?;
+    let answer = Compacted { log_bytes_before, log_bytes: log_bytes() };
     Ok(respond_json(&legacy::with_snapshot(json!(answer))))
 }
 
 pub(super) async fn repair_clock(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let windows_at = || format_time(port.service.clock.now().aligned());
-    let before = windows_at();
-    if port.service.cluster_control.get().is_none() {
-        return repair_clock_alone(port, request, before).await;
-    }
-    cluster_control(port)?.repair_clock().await.map_err(refused)?;
-    request.log(&port.service, "clock of the cluster".to_owned(), before, windows_at());
-    status(port, request).await
-}
-
-/// Repairs the clock of a node without a cluster, whose windows are at the time `before`.
-async fn repair_clock_alone(port: &AdminPort, request: HttpRequest, before: String) -> HttpResult {
-    let service = Arc::clone(&port.service);
-    // On a thread of its own, the repair also ends if the client leaves.
-    let repair = tokio::task::spawn_blocking(move || {
-        if !service.repair_clock() {
-            return None;
-        }
-        let after = format_time(service.clock.now().aligned());
-        request.log(&service, "clock of the node".to_owned(), before, after);
-        service.snapshots.get().map(|request_snapshot| request_snapshot())
-    });
-    if let Some(saved) = repair.await.map_err(|error| refused(error.to_string()))?
-        && let Ok(Err(why)) = saved.await
-    {
-        return Err(refused(format!(
-            "the clock is repaired, but a restart would undo that: {why}; run `tollkeeper snapshot \
-             now`"
-        )));
-    }
-    let now = port.service.clock.now();
-    Ok(respond_json(&ClusterStatus {
-        state: "alone".to_owned(),
-        alarms: port.service.clock_alarm().map(|it| ("clock".to_owned(), it)).into_iter().collect(),
-        cluster_time_ns: now.time.as_nanos(),
-        wall_time: format_time(now.utc),
-        calendar_time: format_time(now.calendar()),
-        ..ClusterStatus::default()
-    }))
+    Ok(respond_json(&port.service.repair_clock(request.author()).await?))
 }
 
 /// Sets what this node answers for an API while it has no majority.
 pub(super) async fn set_emergency(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    cluster_control(port)?;
+    port.service.cluster_control()?;
     let SetEmergency { api, answer, span } = parse(&request)?;
     let known = [WhenUnavailable::Allow, WhenUnavailable::Deny];
     let emergency = match (known.into_iter().find(|known| known.name() == answer), span) {
@@ -227,7 +189,7 @@ pub(super) async fn set_policy(port: &AdminPort, request: HttpRequest) -> HttpRe
     let texts = files.into_iter().map(|file| (file.name, file.text)).collect();
     let before = version_text(port.service.policy.load().policy.version());
     let log = |after| request.log(&port.service, "policy".to_owned(), before, after);
-    let made = cluster_control(port)?.apply_policy(origin.clone(), texts).await;
+    let made = port.service.cluster_control()?.apply_policy(origin.clone(), texts).await;
     match &made {
         Ok(Ok(ChangeResult::Policy(after))) => {
             log(format!("{} from {origin}", version_text(*after)));
@@ -248,8 +210,8 @@ mod tests {
             sleep(Duration::from_secs(600)).await;
             Ok(7)
         };
-        assert_eq!(while_ready(|| Ok(String::new()), change()).await.ok(), Some(7));
-        let error = while_ready(|| Err("no majority".to_owned()), change()).await.err().unwrap();
+        assert_eq!(while_ready(|| None, change()).await.ok(), Some(7));
+        let error = while_ready(|| Some("no majority".to_owned()), change()).await.err().unwrap();
         assert!(error.report.message.starts_with("no majority; the change may still be made"));
     }
 }

@@ -175,8 +175,8 @@ pub(super) fn explanation(
     // Index of the first limit that denies the request because it lacks an attribute.
     let lacks = |limit: &LimitExplanation| matches!(limit.part, Applicability::Lacks(_));
     let lacking = explained.limits.iter().position(lacks).filter(|_| rule.is_none());
-    let cluster = port.service.cluster_control.get();
-    let nodes = cluster.map_or(USUAL_NODES, |cluster| cluster.figures().peers.len() as u64 + 1);
+    let cluster = port.service.peers().figures();
+    let nodes = cluster.map_or(USUAL_NODES, |cluster| cluster.peers.len() as u64 + 1);
     let answer = handle.explain_answer(&explained, nodes);
     let mut readings = Vec::new();
     let state = &port.service.state;

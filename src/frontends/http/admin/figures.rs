@@ -27,7 +27,7 @@ pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
     let loaded = service.policy.load();
     let usage = service.state.table().usage();
     let reservations = service.state.reservations().counts();
-    let memory = service.memory_figures();
+    let (memory, cluster) = (service.memory_figures(), service.peers().figures());
     let reloads = &service.control.reloads;
     let limits = loaded.policy.limits().iter().map(|limit| {
         let name = match &*limit.window {
@@ -84,12 +84,9 @@ pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
         uptime_seconds: service.uptime().get() as f64 / 1e9,
         wall_offset_seconds: vitals.wall_offset_nanos() as f64 / 1e9,
         // Those of a cluster's node are among its figures.
-        snapshots: service
-            .snapshots
-            .get()
-            .filter(|_| service.cluster_control.get().is_none())
-            .map(|_| snapshot_figures(service)),
-        cluster: service.cluster_control.get().map(|cluster_control| cluster_control.figures()),
+        snapshots: (service.snapshots.get().is_some() && cluster.is_none())
+            .then(|| snapshot_figures(service)),
+        cluster,
         process: Process::observe(),
     }
 }

@@ -42,10 +42,7 @@ pub(in crate::frontends::http) fn readiness(
         false => Ok("the binary protocol is answered".to_owned()),
         true => Err("the node is draining".to_owned()),
     };
-    let cluster = service
-        .cluster_control
-        .get()
-        .map(|cluster_control| ("cluster", cluster_control.readiness()));
+    let cluster = service.peers().readiness().map(|readiness| ("cluster", readiness));
     let checks = [("policy", policy), ("serving", serving)];
     let checks: Vec<Check<'_>> = checks.into_iter().chain(cluster).collect();
     report("readyz", &checks, request)

@@ -61,7 +61,7 @@ use super::hosts::Hosts;
 use super::response::{HttpError, HttpResult, respond, respond_json};
 use super::router::{BODY_TIME_MAX, HttpRequest, HttpRoute, Port};
 
-pub use crate::service::observe::activity::{Forecast, Lookback, Rates};
+pub use crate::service::observe::activity::{Forecast, Lookback, MemoryReport, Rates};
 pub use changes::{IdentityReport, OverrideReport};
 pub use explain::{ExplainReport, LimitState, UsageReport};
 pub use principals::PrincipalReport;
@@ -69,7 +69,7 @@ pub use status::{
     CertificateStatus, CountAndRate, LimitStatus, MemoryStatus, MissingAttribute, PolicyStatus,
     ReloadFailure, Status, Used,
 };
-pub use top::{LimitLoad, MemoryReport, NodeRow, OffenderRow, TopQuery, TopReport};
+pub use top::{LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
 pub use vitals::Vitals;
 
 /// The most connections. One more waits until another ends, which is soon: see [`SLOTS`].

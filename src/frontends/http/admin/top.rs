@@ -11,12 +11,12 @@ use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::frontends::http::words::{bytes, grouped, rate};
 use crate::metrics::cells::Protocol;
-use crate::policy::{Handle, Limit, Policy, Rights, Subject, format_time};
-use crate::service::UnservedCause;
+use crate::policy::{Handle, Limit, Rights, Subject, format_time};
 use crate::service::observe::activity::{
-    DiskReport, HISTORY_SECONDS, Load, Lookback, NodeReport, Offender, Ranking, Rates, Survey,
+    DiskReport, HISTORY_SECONDS, Load, Lookback, MemoryReport, NodeReport, Offender, Ranking,
+    Rates, Survey,
 };
-use crate::service::{MemberStatus, RedisLimiter, Service};
+use crate::service::{MemberStatus, RedisLimiter, UnservedCause};
 
 use super::changes::wrong;
 use super::cluster::parse;
@@ -66,17 +66,6 @@ pub struct TopReport {
     /// Answers from memory. `None` unless this is a cluster whose policy has them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<MemoryReport>,
-}
-
-/// Answers from memory in the whole cluster.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct MemoryReport {
-    /// Their percentage of the checks that were allowed in ten seconds. `None` if there were none.
-    pub percent: Option<f32>,
-    /// The nodes that hold shares, in ascending order.
-    pub holders: Vec<u64>,
-    /// How many holders the cluster has ever written off.
-    pub write_offs: u64,
 }
 
 /// A limit, and how busy it is.
@@ -170,7 +159,7 @@ impl TopReport {
         };
         let offenders = |ranking| service.offenders(query.span, ranking, only);
         let (memory, reports, denied, nearest) = tokio::join!(
-            MemoryReport::new(service, &loaded.policy),
+            service.memory_report(&loaded.policy),
             service.reports(),
             offenders(Ranking::Denied),
             offenders(Ranking::Nearest)
@@ -293,8 +282,7 @@ fn trouble(
 }
 
 async fn nodes(port: &AdminPort, reports: &BTreeMap<u64, NodeReport>) -> Vec<NodeRow> {
-    let Some(cluster) = port.service.cluster_control.get() else { return Vec::new() };
-    let Ok(status) = cluster.status().await else { return Vec::new() };
+    let Ok(status) = port.service.peers().status().await else { return Vec::new() };
     let row = |MemberStatus { node, peer, role, reachable, lag, clock_offset_ms, .. }| {
         let report = reports.get(&node);
         let state = match &*role {
@@ -308,21 +296,6 @@ async fn nodes(port: &AdminPort, reports: &BTreeMap<u64, NodeReport>) -> Vec<Nod
         NodeRow { node, peer, state: state.to_owned(), checks, lag, clock_offset_ms, disk }
     };
     status.nodes.into_iter().map(row).collect()
-}
-
-impl MemoryReport {
-    async fn new(service: &Service, policy: &Policy) -> Option<Self> {
-        if service.cluster_control.get().is_none() || policy.shares().is_empty() {
-            return None;
-        }
-        let (holders, write_offs) = service.holders_and_write_offs();
-        Some(Self { percent: service.percent_from_memory().await, holders, write_offs })
-    }
-
-    /// The percentage in words. It is rounded down, so `100%` means all.
-    pub fn percent_text(&self) -> String {
-        self.percent.map_or("–".to_owned(), |percent| format!("{}%", percent.floor()))
-    }
 }
 
 impl LimitLoad {

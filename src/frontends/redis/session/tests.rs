@@ -100,7 +100,7 @@ impl TestClient {
                 Timestamp::from_nanos(self.nanos),
                 UtcTime::from_nanos(1_714_752_900_000_000_000 + self.nanos),
             );
-            if service.consensus.get().is_some() {
+            if service.is_in_cluster() {
                 wait(batch.decide());
             } else {
                 batch.decide_at(&mut Stamp::new(|| now));

@@ -36,7 +36,7 @@ use crate::engine::charge::LimitId;
 use crate::engine::decision::Reading;
 use crate::engine::key::Key;
 use crate::engine::time::{SECOND, Timestamp};
-use crate::policy::Subject;
+use crate::policy::{Policy, Subject};
 use crate::service::{RedisLimiter, RedisNode, Service};
 
 pub use forecast::Forecast;
@@ -140,6 +140,24 @@ pub struct Load {
     pub peak_percent: u8,
 }
 
+/// Answers from memory in the whole cluster.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct MemoryReport {
+    /// Their percentage of the checks that were allowed in ten seconds. `None` if there were none.
+    pub percent: Option<f32>,
+    /// The nodes that hold shares, in ascending order.
+    pub holders: Vec<u64>,
+    /// How many holders the cluster has ever written off.
+    pub write_offs: u64,
+}
+
+impl MemoryReport {
+    /// The percentage in words. It is rounded down, so `100%` means all.
+    pub fn percent_text(&self) -> String {
+        self.percent.map_or("–".to_owned(), |percent| format!("{}%", percent.floor()))
+    }
+}
+
 /// What all nodes say.
 pub struct Survey<T> {
     /// What they have found.
@@ -205,7 +223,7 @@ impl Service {
             sentence.truncate(sentence.floor_char_boundary(SENTENCE_BYTES_MAX));
         }
         let history = lock(&self.activity.traffic).history.iter().copied().collect();
-        let disk = self.cluster_control.get().map(|cluster| cluster.disk());
+        let disk = self.peers().disk();
         if disk.is_some() {
             loads.truncate(LOADS_MAX);
         }
@@ -214,11 +232,10 @@ impl Service {
 
     /// The answers of all nodes, by their numbers. A node that runs alone has number 0.
     async fn ask_all(&self, question: Question) -> Survey<BTreeMap<u64, Answer>> {
-        let own = self.node();
+        let own = self.peers().node();
         let mut survey =
             Survey { found: BTreeMap::from([(own, self.answer(question))]), silent: Vec::new() };
-        let Some(cluster) = self.cluster_control.get() else { return survey };
-        for (node, answer) in cluster.ask_others(question).await.unwrap_or_default() {
+        for (node, answer) in self.peers().ask_others(question).await.unwrap_or_default() {
             match answer {
                 Some(answer) => _ = survey.found.insert(node, answer),
                 None => survey.silent.push(node),
@@ -245,14 +262,19 @@ impl Service {
         (nodes, ledger.written_off())
     }
 
-    /// The percentage of allowed checks that all nodes together have lately answered from memory.
-    /// `None` if they allowed none. A node of an older release does not answer, and is left out.
-    pub async fn percent_from_memory(&self) -> Option<f32> {
+    /// What all nodes together have lately answered from memory. `None` if `policy` lets no node do
+    /// that. A node of an older release does not answer, and is left out.
+    pub async fn memory_report(&self, policy: &Policy) -> Option<MemoryReport> {
+        if !self.is_in_cluster() || policy.shares().is_empty() {
+            return None;
+        }
+        let (holders, write_offs) = self.holders_and_write_offs();
         let answers = self.ask_all(Question::MemoryUse).await.found.into_values();
-        MemoryUse::percent(answers.filter_map(|answer| match answer {
-            Answer::MemoryUse(of) => Some(of),
+        let percent = MemoryUse::percent(answers.filter_map(|answer| match answer {
+            Answer::MemoryUse(counts) => Some(counts),
             _ => None,
-        }))
+        }));
+        Some(MemoryReport { percent, holders, write_offs })
     }
 
     /// The worst offenders of one limit, or of all limits, at all nodes together.

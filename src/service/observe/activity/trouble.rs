@@ -16,10 +16,8 @@ const FULL_PERCENT: u64 = 90;
 pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
     let mut all = Vec::new();
     let (loaded, table) = (service.policy.load(), service.state.table());
-    if let Some(cluster) = service.cluster_control.get() {
-        all.extend(cluster.readiness().err().map(|why| format!("cannot decide requests: {why}")));
-        all.extend(cluster.alarms());
-    }
+    all.extend(service.peers().problem().map(|why| format!("cannot decide requests: {why}")));
+    all.extend(service.peers().alarms());
     all.extend(service.clock_alarm());
     all.extend(service.memory_alarm());
     let is_full =

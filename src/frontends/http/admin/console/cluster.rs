@@ -16,7 +16,7 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
     html! {
         h1 { "Cluster" }
         (trouble(top))
-        @if let Some(own) = service.consensus.get().map(|log| log.node()) {
+        @if service.is_in_cluster() {
             dl .card.figures {
                 (figure("plain", "Leader", &leader, ""))
                 (figure("plain", "Nodes up", &answering.to_string(), &format!("of {}", top.nodes.len())))
@@ -30,7 +30,7 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
                 }
             }
             p .muted {
-                "As node " (own) " sees it, at " (time(service.clock.now().utc)) " by the cluster's clock. "
+                "As node " (service.peers().node()) " sees it, at " (time(service.clock.now().utc)) " by the cluster's clock. "
                 "Under load, a node may seem behind by the entries of one second."
             }
         } @else {

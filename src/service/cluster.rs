@@ -1,0 +1,254 @@
+//! The cluster as the service sees it, and the only file that knows whether there is one. `node`
+//! implements the three traits, and joins the service to its cluster before any frontend opens.
+//!
+//! | trait | what it is for | on a single node |
+//! | --- | --- | --- |
+//! | [`Peers`] | questions about this node and the others | answers that there are no others |
+//! | [`Consensus`] | the log, which decides requests | absent, see `check/way.rs` |
+//! | [`ClusterControl`] | the commands of operators | absent: [`ClusterError::Alone`] |
+
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use crate::engine::charge::Charge;
+use crate::engine::decision::{Decision, Reading};
+use crate::engine::group::{AppliedGroup, Group, Undecided};
+use crate::engine::memory::Recall;
+use crate::engine::time::Now;
+use crate::metrics::cells::ClusterFigures;
+use crate::policy::{ChangeResult, OperatorChange};
+
+use super::observe::activity::{Answer, DiskReport, Question};
+use super::{Author, ClusterStatus, Service};
+
+/// The service's cluster, once it has joined one.
+#[derive(Default)]
+pub(super) struct Membership {
+    log: OnceLock<Arc<dyn Consensus>>,
+    control: OnceLock<Arc<dyn ClusterControl>>,
+}
+
+impl Service {
+    /// Makes the service decide and change records through a cluster. Only the first call counts.
+    pub fn join(&self, cluster: Arc<impl Consensus + ClusterControl + 'static>) {
+        let _ = self.cluster.log.set(Arc::clone(&cluster) as Arc<dyn Consensus>);
+        let _ = self.cluster.control.set(cluster);
+    }
+
+    /// Makes the service decide through a log, but change records by itself.
+    #[cfg(any(test, fuzzing))]
+    pub(super) fn join_log(&self, log: Arc<dyn Consensus>) {
+        assert!(self.cluster.log.set(log).is_ok());
+    }
+
+    /// The cluster's log. `None` on a single node.
+    #[inline]
+    pub(super) fn log(&self) -> Option<&dyn Consensus> {
+        self.cluster.log.get().map(|log| &**log)
+    }
+
+    /// Whether this node is in a cluster. Most callers need not know, and ask [`Service::peers`].
+    #[inline]
+    pub fn is_in_cluster(&self) -> bool {
+        self.log().is_some()
+    }
+
+    /// What this node knows about itself and the others. A single node answers too.
+    pub fn peers(&self) -> &dyn Peers {
+        self.log().map_or(&Alone, |log| log)
+    }
+
+    /// The commands for this node's cluster.
+    ///
+    /// # Errors
+    /// If the node is in none.
+    pub fn cluster_control(&self) -> Result<&dyn ClusterControl, ClusterError> {
+        self.cluster.control.get().map(|control| &**control).ok_or(ClusterError::Alone)
+    }
+}
+
+/// Why a command or a question for the cluster has failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ClusterError {
+    /// Caller: this node is in no cluster.
+    Alone,
+    /// Operator: it cannot be done; the text says why.
+    Refused(String),
+}
+
+/// Resolves to the result of a command, or to the reason why it failed.
+pub type ClusterFuture<T, E = ClusterError> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
+
+/// Resolves once a change is replicated and this node has applied it. The outer error says that the
+/// cluster did not decide; the inner one says, for people, why the change is not valid.
+pub type ChangeReply = ClusterFuture<Result<ChangeResult, String>, Undecided>;
+
+/// Resolves to the outcomes of a group once this node has performed it.
+pub type GroupReply = oneshot::Receiver<Result<AppliedGroup, Undecided>>;
+
+/// What a node knows about itself and the other nodes. The provided methods answer for a single node.
+pub trait Peers: Send + Sync {
+    /// The number of this node. A single node has number 0.
+    fn node(&self) -> u64 {
+        0
+    }
+
+    /// The node that leads, unless it is this one or unknown.
+    fn other_leader(&self) -> Option<u64> {
+        None
+    }
+
+    /// Whether this node's table is up to date: less than an election timeout ago the node heard
+    /// from a leader with a majority, and it has caught up with that leader. Only then may it deny
+    /// a check by its own table.
+    fn is_in_contact(&self) -> bool {
+        true
+    }
+
+    /// Whether the cluster lets this node decide requests: a sentence about its state, or what it is
+    /// waiting for.
+    fn readiness(&self) -> Option<Result<String, String>> {
+        None
+    }
+
+    /// Why this node cannot decide requests. `None`: it can.
+    fn problem(&self) -> Option<String> {
+        self.readiness()?.err()
+    }
+
+    /// A member that did not know batches of changes when this node last saw it.
+    fn older_member(&self) -> Option<u64> {
+        None
+    }
+
+    /// A member that this node has not seen since it started.
+    fn unseen_member(&self) -> Option<u64> {
+        None
+    }
+
+    /// This node's metrics of the cluster.
+    fn figures(&self) -> Option<ClusterFigures> {
+        None
+    }
+
+    /// The alarms about the cluster that this node has raised: what is wrong, and what to do.
+    fn alarms(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// The disk that has this node's log.
+    fn disk(&self) -> Option<DiskReport> {
+        None
+    }
+
+    /// The status of all nodes, as this one sees them.
+    fn status(&self) -> ClusterFuture<ClusterStatus> {
+        Box::pin(ready(Err(ClusterError::Alone)))
+    }
+
+    /// Asks all other nodes. Returns the number of each, and its answer if that has come in time.
+    fn ask_others(&self, _: Question) -> ClusterFuture<Vec<(u64, Option<Answer>)>> {
+        Box::pin(ready(Err(ClusterError::Alone)))
+    }
+}
+
+/// The peers of a single node.
+struct Alone;
+
+impl Peers for Alone {}
+
+/// The cluster's log. In all methods, `policy` is the version of the policy that resolved the requests.
+pub trait Consensus: Peers {
+    /// Sends a group to the log. If no leader takes the group within `deadline_nanos`, it is not
+    /// performed. A group that has had to wait is sent once the `recall` is over.
+    fn perform(
+        &self,
+        group: &Group,
+        policy: u64,
+        deadline_nanos: Option<u64>,
+        recall: Option<Recall>,
+    ) -> GroupReply;
+
+    /// Allows a check from this node's memory, and gives it its readings. `None`: the log must decide.
+    fn allow(
+        &self,
+        charges: &[Charge],
+        policy: u64,
+        now: Now,
+        readings: &mut Vec<Reading>,
+    ) -> Option<Decision>;
+
+    /// Sends a group to the log. Nobody needs its outcomes.
+    fn perform_without_reply(&self, group: &Group, policy: u64);
+
+    /// Counts checks that this node denied by its own table, without the log.
+    fn count_shortcuts(&self, denials: u64);
+}
+
+/// Commands for a cluster, given to any of its nodes.
+pub trait ClusterControl: Peers {
+    /// Makes an operator change on all nodes.
+    fn apply_change(&self, change: &OperatorChange) -> ChangeReply;
+
+    /// Puts a policy in force on all nodes. `origin` says where it comes from; `texts` are its
+    /// files by name.
+    fn apply_policy(&self, origin: String, texts: Vec<(String, String)>) -> ChangeReply;
+
+    /// Adds a node as a learner. `peer` is its address for other nodes. Does nothing if it is one
+    /// already.
+    fn add(&self, node: u64, peer: String) -> ClusterFuture<()>;
+
+    /// Makes a learner a voter if it has caught up with the log. Returns how far it is.
+    fn promote(&self, node: u64) -> ClusterFuture<Promotion>;
+
+    /// Removes a node.
+    fn remove(&self, node: u64) -> ClusterFuture<()>;
+
+    /// Transfers leadership to a node; `None`: to any node that has caught up. Returns the new
+    /// leader.
+    fn transfer(&self, to: Option<u64>) -> ClusterFuture<u64>;
+
+    /// Writes a snapshot on this node, and deletes the log entries that it has.
+    fn snapshot(&self) -> ClusterFuture<()>;
+
+    /// Sets the cluster's wall time to the clocks of a majority.
+    fn repair_clock(&self) -> ClusterFuture<()>;
+}
+
+/// Starts a new cluster of these members: node ids with their addresses for peers. Also logs who
+/// has started it.
+pub type InitCluster =
+    Box<dyn Fn(Author, BTreeMap<u64, String>) -> ClusterFuture<NewCluster, String> + Send + Sync>;
+
+/// A cluster that was just started.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NewCluster {
+    /// The cluster's name.
+    pub cluster: String,
+    /// The cluster's random id.
+    pub id: String,
+    /// Addresses for peers, by node id.
+    pub members: BTreeMap<u64, String>,
+}
+
+/// Whether a node has become a voter.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(tag = "role")]
+pub enum Promotion {
+    /// It is a voter.
+    #[serde(rename = "voter")]
+    Votes,
+    /// It is still a learner.
+    #[serde(rename = "learner")]
+    Learns {
+        /// How many log entries it has yet to apply. `None` if it does not answer.
+        lag: Option<u64>,
+        /// It becomes a voter once its lag is at most this.
+        lag_max: u64,
+    },
+}
