@@ -158,8 +158,8 @@ struct Context<'w, F> {
     arrived_at: Option<Timestamp>,
     rendered: &'w mut Rendered,
     numbers: &'w mut Vec<LimitNumbers>,
-    /// Whether no check may be direct. That also holds while write-offs of a restored cluster count.
-    is_in_cluster: bool,
+    /// Whether no check may be direct: in a cluster, and while write-offs of a restored cluster count.
+    stores_requests: bool,
     /// The bytes of the read. Empty once a cluster has decided its requests.
     input: &'w [u8],
     /// The handle of the last plain check.
@@ -173,7 +173,7 @@ impl<'w, F> Context<'w, F> {
         rendered: &'w mut Rendered,
         numbers: &'w mut Vec<LimitNumbers>,
     ) -> Self {
-        let (arrived_at, is_in_cluster, input, last_handle) = (None, true, &[], None);
+        let (arrived_at, stores_requests, input, last_handle) = (None, true, &[], None);
         Self {
             decider,
             view,
@@ -181,7 +181,7 @@ impl<'w, F> Context<'w, F> {
             arrived_at,
             rendered,
             numbers,
-            is_in_cluster,
+            stores_requests,
             input,
             last_handle,
         }
@@ -317,7 +317,7 @@ impl Session {
             }
             if self.stage == Stage::Open {
                 let mut frames_max = replies_max - progress.replies;
-                if context.is_in_cluster {
+                if context.stores_requests {
                     frames_max = frames_max.min(long_max - queue.long_replies());
                 }
                 let (access, rest) = (self.client.last_access(), &input[progress.consumed..]);
@@ -407,7 +407,7 @@ impl Workspace {
         pinned: &'w Pinned<'w>,
         stamp: &'w mut Stamp<F>,
         input: &'w [u8],
-        is_in_cluster: bool,
+        stores_requests: bool,
     ) -> (&'w mut ReplyQueue, Context<'w, F>) {
         let Self { decider, queue, arrived_at, rendered, numbers, .. } = self;
         let (view, arrived_at) = (ServiceView { loaded, pinned }, *arrived_at);
@@ -418,7 +418,7 @@ impl Workspace {
             arrived_at,
             rendered,
             numbers,
-            is_in_cluster,
+            stores_requests,
             input,
             last_handle: None,
         };

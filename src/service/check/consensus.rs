@@ -5,7 +5,6 @@
 //! its own table. If the policy changes in between, the cluster refuses the group as stale. This
 //! node then resolves the requests again, from the values that they kept, and submits a new group.
 
-use core::cell::LazyCell;
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
 use std::sync::Arc;
@@ -13,16 +12,17 @@ use std::sync::Arc;
 use tokio::runtime;
 use tokio::sync::oneshot;
 
-use crate::engine::charge::{Amend, CHARGES_MAX, Charge, LimitId};
-use crate::engine::decision::{Refusal, Verdict};
+use crate::engine::charge::LimitId;
+use crate::engine::decision::Refusal;
 use crate::engine::group::{Command, Details, Group, Operands, Outcome, Undecided};
 use crate::engine::quota::Quota;
 use crate::engine::session::RequestId;
 use crate::engine::table::Stamp;
 use crate::engine::time::Now;
-use crate::service::{GroupReply, LoadedPolicy, Problem, Service};
+use crate::service::{GroupReply, LoadedPolicy, Service};
 
-use super::request::{Intent, ItemStage, Operation, Requests, ServiceView};
+use super::request::{ItemStage, Requests, ServiceView};
+use super::way::{Chooser, Way};
 
 /// How many times the same requests are submitted if the policy keeps changing.
 const TRIES_MAX: u32 = 3;
@@ -192,12 +192,9 @@ impl Drop for PendingRequests {
     }
 }
 
-/// Submits the items that change counters, as one group. Returns `None` if there are none.
+/// Submits the items that need the log, as one group. Returns `None` if there are none.
 ///
-/// A check that this node may allow from memory is allowed at once, unless an item before it must go
-/// to the log and is no check. One that this node's table already denies is denied at once, unless any
-/// item before it must go to the log: that one could free units. A bucket with a new quota needs the
-/// log once, because it refills at the old rate until then.
+/// `way.rs` says which items those are. Items that it answers without the log get their outcome here.
 ///
 /// A group has the earliest deadline of its items. If it misses that, the items with more time go with
 /// the next group. So no item is refused because of another one's shorter deadline.
@@ -208,59 +205,39 @@ fn submit<F: FnMut() -> Now>(
     stamp: &mut Stamp<F>,
 ) -> Option<GroupReply> {
     let consensus = service.log()?;
-    // Asked only when needed, because it takes a lock.
-    let is_in_contact = LazyCell::new(|| consensus.is_in_contact());
-    let (version, mut has_only_checks) = (loaded.policy.version(), true);
+    let version = loaded.policy.version();
     let table = service.state.table();
     let pinned = table.pin();
+    let mut chooser = Chooser::new(consensus, &service.state, &pinned, version);
     let mut group = core::mem::take(&mut requests.group);
     group.clear();
     let mut readings = core::mem::take(&mut requests.readings);
     let (mut denied, mut group_deadline) = (0, None);
     requests.has_more = false;
     for index in 0..requests.len() {
-        let item = &requests.items[index];
-        let is_new = matches!(item.progress, ItemStage::New);
-        if !is_new || !changes_counters(&item.operation, item.charges.len()) {
+        if !matches!(requests.items[index].progress, ItemStage::New) {
             continue;
         }
-        requests.note_before(index, &pinned, stamp);
-        let item = &requests.items[index];
-        let charges = &requests.charges[item.charges.clone()];
-        let command = requests.command(index);
-        let deadline = item.deadline;
-        let is_plain =
-            matches!(command, Command::Check { id, .. } if id.is_none() || item.may_forget_id);
-        let progress = if deadline.is_some_and(|deadline| stamp.renew().time >= deadline) {
-            ItemStage::Rejected(Problem::Undecided(Undecided::Late))
-        } else if charges.len() > CHARGES_MAX {
-            // Refused here, because no node could apply a log entry with such a command.
-            let refusal = Refusal::TooManyCharges { found: charges.len() };
-            ItemStage::Rejected(Problem::Refused(refusal))
-        } else if service.state.has_margin(charges)
-            && has_only_checks
-            && is_plain
-            && let Some(decision) = consensus.allow(charges, version, stamp.now(), &mut readings)
-        {
-            (requests.items[index].is_from_memory, requests.has_memory_answers) = (true, true);
-            requests.outcomes.push(Outcome::Decided(decision), &readings);
-            ItemStage::Performed(requests.outcomes.list.len() - 1)
-        } else if group.commands.is_empty()
-            && (is_plain || matches!(command, Command::Reservation { id: None, .. }))
-            && !charges.iter().any(Charge::counts_denials)
-            && let Ok(decision) = service.state.peek(charges, &pinned, stamp, &mut readings)
-            && decision.verdict == Verdict::Deny
-            && !charges.iter().any(|charge| pinned.would_convert(charge, decision.now))
-            && *is_in_contact
-        {
-            denied += 1;
-            requests.outcomes.push(Outcome::Decided(decision), &readings);
-            ItemStage::Performed(requests.outcomes.list.len() - 1)
-        } else {
-            group_deadline = deadline.into_iter().chain(group_deadline).min();
-            has_only_checks &= matches!(command, Command::Check { .. });
-            group.push(command, requests.operands(index));
-            ItemStage::Submitted(group.commands.len() - 1)
+        let progress = match chooser.choose(requests, index, stamp, &mut readings) {
+            Ok(Way::OwnTable) => continue,
+            Ok(Way::Memory(decision)) => {
+                (requests.items[index].is_from_memory, requests.has_memory_answers) = (true, true);
+                requests.outcomes.push(Outcome::Decided(decision), &readings);
+                ItemStage::Performed(requests.outcomes.list.len() - 1)
+            }
+            Ok(Way::TableDenial(decision)) => {
+                denied += 1;
+                requests.outcomes.push(Outcome::Decided(decision), &readings);
+                ItemStage::Performed(requests.outcomes.list.len() - 1)
+            }
+            Ok(Way::Log(command)) => {
+                requests.note_before(index, &pinned, stamp);
+                group_deadline =
+                    requests.items[index].deadline.into_iter().chain(group_deadline).min();
+                group.push(command, requests.operands(index));
+                ItemStage::Submitted(group.commands.len() - 1)
+            }
+            Err(problem) => ItemStage::Rejected(problem),
         };
         requests.items[index].progress = progress;
     }
@@ -273,20 +250,4 @@ fn submit<F: FnMut() -> Now>(
         (!group.commands.is_empty()).then(|| consensus.perform(&group, version, left, recall));
     (requests.group, requests.readings) = (group, readings);
     reply
-}
-
-/// Whether an operation with this many charges may change a counter. Every node of a cluster must
-/// then perform it.
-pub(super) fn changes_counters(operation: &Operation, charges: usize) -> bool {
-    match operation {
-        Operation::CheckOne { .. } => true,
-        Operation::Check { resolved: Some(resolved), intent, .. } => {
-            intent.charges() && resolved.rule.is_none() && (charges > 0 || intent.id().is_some())
-        }
-        Operation::Check { resolved: None, .. } => false,
-        Operation::CheckInline(intent) => *intent != Intent::Peek,
-        // Gateways may report every request, and the policy counts few of them.
-        Operation::Amend { amend: Amend::AddCost, id: None, .. } => charges > 0,
-        _ => true,
-    }
 }

@@ -1,11 +1,8 @@
 //! Decides items, in their order, and counts the outcomes in the metrics.
 //!
-//! | item | decided by |
-//! | --- | --- |
-//! | any, on a node alone | the node's own table, at once |
-//! | one that changes counters, in a cluster | the cluster's log: see `consensus.rs` |
-//! | one that a rule of the policy answers | the rule |
-//! | a peek, in a cluster | the node's own table, after the items before it |
+//! It performs the items that take this node's own table: all of them on a single node, and in a
+//! cluster peeks and those that a rule answers. `way.rs` has the other ways. Their outcomes are only
+//! counted here.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,9 +23,9 @@ use crate::service::observe::activity::Recorder;
 use crate::service::observe::denial_log::{Cause, DueDenial};
 use crate::service::{LoadedPolicy, Problem, Service, ShownToken};
 
-use super::consensus::changes_counters;
 use super::gate::Gate;
 use super::request::{Intent, ItemStage, Operation, Requests, ServiceView};
+use super::way::takes_own_table;
 
 /// Resolves and decides requests for one thread, with buffers and counts of its own.
 pub struct Decider {
@@ -123,7 +120,7 @@ impl Decider {
             {
                 Err(Problem::Undecided(Undecided::Late))
             }
-            ItemStage::New if self.must_be_logged(requests, index) => {
+            ItemStage::New if !takes_own_table(self.service.log(), item) => {
                 Err(Problem::Undecided(Undecided::Unknown))
             }
             ItemStage::New => self.perform(requests, index, view, stamp),
@@ -152,13 +149,6 @@ impl Decider {
                 requests.items[index].progress = progress;
             }
         }
-    }
-
-    /// Whether only the cluster's log may perform an item. All nodes have the same counters because
-    /// nothing but the log changes them.
-    fn must_be_logged(&self, requests: &Requests, index: usize) -> bool {
-        let item = &requests.items[index];
-        self.service.is_in_cluster() && changes_counters(&item.operation, item.charges.len())
     }
 
     /// Performs an item on this node's table. Returns the index of its outcome.

@@ -7,10 +7,10 @@
 //!    each request to [`Requests`](super::Requests).
 //! 2. **Resolve** (`request/resolve.rs`). The policy says which counters each request charges, and
 //!    how many units.
-//! 3. **Decide** (`decide.rs`). A [`Decider`](super::Decider) charges the table, and counts the
-//!    result. In a cluster, requests that change counters go through the replicated log
-//!    (`consensus.rs`). They are sent as one group, which every node performs. A
-//!    [`Round`](super::Round) waits until this node has performed it (`round.rs`).
+//! 3. **Decide**. `way.rs` chooses how each request is answered: by this node's table, from memory,
+//!    or through the cluster's log. Requests for the log are sent as one group (`consensus.rs`), and a
+//!    [`Round`](super::Round) waits until this node has performed it (`round.rs`). A
+//!    [`Decider`](super::Decider) performs the rest, and counts all outcomes (`decide.rs`).
 //! 4. **Answer** (`request/outcome.rs`). The frontend reads each
 //!    [`ItemOutcome`](super::ItemOutcome), or the [`Problem`](super::Problem) that prevented a
 //!    decision, and writes it in its protocol.
@@ -23,11 +23,13 @@
 
 pub(super) mod request;
 
+mod way;
+
 pub(super) mod decide;
 
 pub(super) mod direct;
 
-pub(super) mod consensus;
+mod consensus;
 
 pub(super) mod round;
 

@@ -122,7 +122,7 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
         };
         let value = values.value(usize::from(one.slot))?;
         let key = one.key(value);
-        if self.is_in_cluster {
+        if self.stores_requests {
             self.view.pinned.prefetch(key);
             // The request keeps its value: the policy may change while it waits for the cluster.
             let at = queue.requests.check_one(usable.handle, one, key, value) as u32;
@@ -169,7 +169,7 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
         values: Sparse<'_>,
         costs: &[u64],
     ) -> Option<DirectCheck> {
-        if self.is_in_cluster {
+        if self.stores_requests {
             return None;
         }
         let request = (move |slot| values.value(usize::from(slot)), costs);
@@ -205,7 +205,7 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
         checks: &mut DirectChecks,
         body: &[u8],
     ) -> Option<ReplySource> {
-        if self.is_in_cluster {
+        if self.stores_requests {
             return None;
         }
         let Check { handle: number, layout, costs: named, values, .. } = decode(body)?;

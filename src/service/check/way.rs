@@ -1,0 +1,136 @@
+//! Chooses how a request is answered. [`Chooser::choose`] takes the first row that fits.
+//!
+//! | [`Way`] | taken when | the answer waits for |
+//! | --- | --- | --- |
+//! | `OwnTable` | the node is in no cluster, or the request changes no counter | nothing |
+//! | `Memory` | this node's shares cover a check without an id to remember, and only checks before it go to the log | nothing |
+//! | `TableDenial` | this node's table is up to date and denies the request, and nothing before it goes to the log | nothing |
+//! | `Log` | in all other cases | a majority, and this node's apply |
+//!
+//! A request that is too late or too large for the log takes no way, and is rejected.
+//!
+//! `decide.rs` carries out the first way, and `consensus.rs` the others. On a single node the first row
+//! always fits, so no chooser is made there, and plain checks need not even be stored (`direct.rs`).
+
+use crate::engine::charge::{Amend, CHARGES_MAX, Charge};
+use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
+use crate::engine::group::{Command, Undecided};
+use crate::engine::state::State;
+use crate::engine::table::{Pinned, Stamp};
+use crate::engine::time::Now;
+use crate::service::Consensus;
+
+use super::problem::Problem;
+use super::request::{Intent, Item, Operation, Requests};
+
+/// How a request is answered.
+#[derive(Debug)]
+pub(super) enum Way {
+    /// This node performs it on its own table, after the requests before it.
+    OwnTable,
+    /// This node has allowed it from memory, and tells the log later.
+    Memory(Decision),
+    /// This node's table has denied it, so it needs no log entry.
+    TableDenial(Decision),
+    /// Every node performs this command when it applies the log.
+    Log(Command),
+}
+
+/// Chooses the ways of the requests of one group, which it must get in their order.
+pub(super) struct Chooser<'a> {
+    log: &'a dyn Consensus,
+    state: &'a State,
+    pinned: &'a Pinned<'a>,
+    /// The version of the policy that resolved the requests.
+    policy: u64,
+    /// Whether an earlier request goes to the log. It could free units, so the table cannot deny.
+    has_logged: bool,
+    /// Whether all of those are checks. No answer from memory may overtake another command.
+    has_only_checks: bool,
+    /// Asked once, and only when needed, because it takes a lock.
+    is_in_contact: Option<bool>,
+}
+
+impl<'a> Chooser<'a> {
+    /// A chooser for requests that the policy with this version has resolved.
+    pub(super) fn new(
+        log: &'a dyn Consensus,
+        state: &'a State,
+        pinned: &'a Pinned<'a>,
+        policy: u64,
+    ) -> Self {
+        let (has_logged, has_only_checks, is_in_contact) = (false, true, None);
+        Self { log, state, pinned, policy, has_logged, has_only_checks, is_in_contact }
+    }
+
+    /// The way of an item. If that comes with a decision, `readings` has the decision's readings.
+    #[inline(always)]
+    pub(super) fn choose<F: FnMut() -> Now>(
+        &mut self,
+        requests: &Requests,
+        index: usize,
+        stamp: &mut Stamp<F>,
+        readings: &mut Vec<Reading>,
+    ) -> Result<Way, Problem> {
+        let item = &requests.items[index];
+        if takes_own_table(Some(self.log), item) {
+            return Ok(Way::OwnTable);
+        }
+        let (charges, command) = (&requests.charges[item.charges.clone()], requests.command(index));
+        if item.deadline.is_some_and(|deadline| stamp.renew().time >= deadline) {
+            return Err(Problem::Undecided(Undecided::Late));
+        }
+        if charges.len() > CHARGES_MAX {
+            // Refused here, because no node could apply a log entry with such a command.
+            return Err(Problem::Refused(Refusal::TooManyCharges { found: charges.len() }));
+        }
+        let is_plain =
+            matches!(command, Command::Check { id, .. } if id.is_none() || item.may_forget_id);
+        if self.state.has_margin(charges)
+            && self.has_only_checks
+            && is_plain
+            && let Some(decision) = self.log.allow(charges, self.policy, stamp.now(), readings)
+        {
+            return Ok(Way::Memory(decision));
+        }
+        if !self.has_logged
+            && (is_plain || matches!(command, Command::Reservation { id: None, .. }))
+            && !charges.iter().any(Charge::counts_denials)
+            && let Ok(decision) = self.state.peek(charges, self.pinned, stamp, readings)
+            && decision.verdict == Verdict::Deny
+            // A bucket with a new quota needs the log once: it refills at the old rate until then.
+            && !charges.iter().any(|charge| self.pinned.would_convert(charge, decision.now))
+            && *self.is_in_contact.get_or_insert_with(|| self.log.is_in_contact())
+        {
+            return Ok(Way::TableDenial(decision));
+        }
+        self.has_logged = true;
+        self.has_only_checks &= matches!(command, Command::Check { .. });
+        Ok(Way::Log(command))
+    }
+}
+
+/// Whether an item takes [`Way::OwnTable`] on a node with this log, or without one. All nodes of a
+/// cluster have the same counters because nothing but the log changes them.
+#[inline(always)]
+pub(super) fn takes_own_table(log: Option<&dyn Consensus>, item: &Item) -> bool {
+    log.is_none() || !changes_counters(&item.operation, item.charges.len())
+}
+
+/// Whether an operation with this many charges may change a counter.
+fn changes_counters(operation: &Operation, charges: usize) -> bool {
+    match operation {
+        Operation::CheckOne { .. } => true,
+        Operation::Check { resolved: Some(resolved), intent, .. } => {
+            intent.charges() && resolved.rule.is_none() && (charges > 0 || intent.id().is_some())
+        }
+        Operation::Check { resolved: None, .. } => false,
+        Operation::CheckInline(intent) => *intent != Intent::Peek,
+        // Gateways may report every request, and the policy counts few of them.
+        Operation::Amend { amend: Amend::AddCost, id: None, .. } => charges > 0,
+        _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests;

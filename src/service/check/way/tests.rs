@@ -1,0 +1,195 @@
+//! Each row of the table of ways, and each condition that sends a request on to the log.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::*;
+use crate::engine::charge::{ChargeOn, LimitId};
+use crate::engine::group::{Details, Group, Operands};
+use crate::engine::key::{KeySpace, Seed};
+use crate::engine::memory::{HolderId, HolderStep, Lease, Recall, Share};
+use crate::engine::quota::Quota;
+use crate::engine::session::RequestId;
+use crate::engine::time::Nanos;
+use crate::service::tests::moment;
+use crate::service::{GroupReply, Peers};
+
+const SEED: Seed = Seed::new([7; 16]);
+const POLICY: u64 = 77;
+const MINUTE: Nanos = Nanos::from_secs(60);
+
+/// The limit of which the node holds a share, and one of which it holds none.
+const SHARED: LimitId = LimitId(1);
+const EXACT: LimitId = LimitId(2);
+
+/// A node of a cluster. Its table has used up the key `spent` of both limits.
+struct Node {
+    state: State,
+    is_in_contact: bool,
+    has_units: bool,
+    contacts_asked: AtomicU64,
+}
+
+impl Peers for Node {
+    fn is_in_contact(&self) -> bool {
+        self.contacts_asked.fetch_add(1, Ordering::Relaxed);
+        self.is_in_contact
+    }
+}
+
+impl Consensus for Node {
+    fn allow(&self, _: &[Charge], policy: u64, now: Now, _: &mut Vec<Reading>) -> Option<Decision> {
+        assert_eq!(policy, POLICY);
+        self.has_units.then(|| Decision::plain(Verdict::Allow, None, now))
+    }
+
+    fn perform(&self, _: &Group, _: u64, _: Option<u64>, _: Option<Recall>) -> GroupReply {
+        unreachable!("a chooser submits nothing")
+    }
+
+    fn perform_without_reply(&self, _: &Group, _: u64) {
+        unreachable!("a chooser submits nothing")
+    }
+
+    fn count_shortcuts(&self, _: u64) {
+        unreachable!("a chooser counts nothing")
+    }
+}
+
+impl Node {
+    fn new() -> Self {
+        let state = State::new(1000, &SEED);
+        let apply = |command, charges: &[Charge]| {
+            let (table, operands) = (state.table(), Operands { charges, ..Operands::default() });
+            let (stamp, details) = (&mut Stamp::at(moment()), &mut Details::default());
+            state.apply((command, operands), &table.pin(), stamp, details);
+        };
+        for limit in [SHARED, EXACT] {
+            let all = Charge { cost: 100, ..charge(limit, "spent") };
+            apply(Command::Check { charges: 1, id: None }, &[all]);
+        }
+        let join = HolderStep::Join { node: 1, lease: Lease(MINUTE), may_sleep: false };
+        let hold = HolderStep::Hold(Share { limit: SHARED, units: 1, lasts: MINUTE });
+        for (number, step) in (1..).zip([join, hold, HolderStep::Report { seen: 0 }]) {
+            apply(Command::Holder { charges: 0, holder: HolderId(1), number, step }, &[]);
+        }
+        Self { state, is_in_contact: true, has_units: true, contacts_asked: AtomicU64::new(0) }
+    }
+
+    /// The ways of the items that `add` adds to one group.
+    fn ways<R>(&self, add: impl FnOnce(&mut Requests) -> R) -> Vec<&'static str> {
+        let (mut requests, table) = (Requests::default(), self.state.table());
+        add(&mut requests);
+        let (pinned, stamp) = (table.pin(), &mut Stamp::at(moment()));
+        let mut chooser = Chooser::new(self, &self.state, &pinned, POLICY);
+        let way = |index| match chooser.choose(&requests, index, stamp, &mut Vec::new()) {
+            Ok(Way::OwnTable) => "own table",
+            Ok(Way::Memory(_)) => "memory",
+            Ok(Way::TableDenial(_)) => "denial",
+            Ok(Way::Log(_)) => "log",
+            Err(problem) => problem.code(),
+        };
+        (0..requests.len()).map(way).collect()
+    }
+
+    /// The ways of plain checks, one for each charge.
+    fn checks(&self, charges: &[Charge]) -> Vec<&'static str> {
+        self.ways(|requests| charges.iter().for_each(|charge| _ = check(requests, *charge)))
+    }
+}
+
+fn charge(limit: LimitId, subject: &str) -> Charge {
+    let space = KeySpace::derive(&SEED, [&limit.0.to_le_bytes()[..]]);
+    let quota = Quota::bucket(100, MINUTE, 100).unwrap();
+    Charge::new(space.key_of_one(subject.as_bytes()), quota, 1, limit)
+}
+
+fn check(requests: &mut Requests, charge: Charge) -> usize {
+    requests.inline(&[charge], Intent::Charge)
+}
+
+#[test]
+fn a_single_node_performs_everything_on_its_own_table() {
+    let mut requests = Requests::default();
+    check(&mut requests, charge(EXACT, "fresh"));
+    requests.amend_inline(charge(EXACT, "spent"), Amend::Set(0), None);
+    requests.open_session(1);
+    let node = Node::new();
+    for item in &requests.items {
+        assert!(takes_own_table(None, item));
+        assert!(!takes_own_table(Some(&node), item));
+    }
+}
+
+#[test]
+fn a_peek_in_a_cluster_takes_the_own_table_and_holds_up_nothing() {
+    let ways = Node::new().ways(|requests| {
+        requests.inline(&[charge(SHARED, "fresh")], Intent::Peek);
+        check(requests, charge(EXACT, "spent"))
+    });
+    assert_eq!(ways, ["own table", "denial"]);
+}
+
+#[test]
+fn memory_answers_only_for_a_share_that_has_units() {
+    let charges = [charge(SHARED, "fresh"), charge(EXACT, "fresh")];
+    assert_eq!(Node::new().checks(&charges), ["memory", "log"]);
+    let charges = [charge(SHARED, "spent"), charge(SHARED, "fresh")];
+    assert_eq!(Node { has_units: false, ..Node::new() }.checks(&charges), ["denial", "log"]);
+}
+
+#[test]
+fn memory_overtakes_checks_but_no_other_command() {
+    let ways = Node::new().ways(|requests| {
+        check(requests, charge(EXACT, "fresh"));
+        check(requests, charge(SHARED, "fresh"));
+        requests.amend_inline(charge(SHARED, "fresh"), Amend::Set(100), None);
+        check(requests, charge(SHARED, "fresh"))
+    });
+    assert_eq!(ways, ["log", "memory", "log", "log"]);
+}
+
+#[test]
+fn the_table_denies_until_a_request_goes_to_the_log() {
+    let (node, spent) = (Node::new(), charge(EXACT, "spent"));
+    let ways = node.checks(&[spent, charge(SHARED, "fresh"), spent, charge(EXACT, "fresh"), spent]);
+    assert_eq!(ways, ["denial", "memory", "denial", "log", "log"]);
+    assert_eq!(node.contacts_asked.into_inner(), 1);
+}
+
+#[test]
+fn the_table_denies_nothing_without_contact() {
+    let node = Node { is_in_contact: false, ..Node::new() };
+    assert_eq!(node.checks(&[charge(EXACT, "spent")]), ["log"]);
+}
+
+#[test]
+fn a_denial_that_changes_its_counter_needs_the_log() {
+    let spent = charge(EXACT, "spent");
+    assert_eq!(Node::new().checks(&[Charge { on: ChargeOn::Always, ..spent }]), ["log"]);
+    let quota = Quota::bucket(50, MINUTE, 50).unwrap();
+    assert_eq!(Node::new().checks(&[Charge { quota, ..spent }]), ["log"]);
+}
+
+#[test]
+fn a_check_with_an_id_needs_the_log_unless_the_id_may_be_forgotten() {
+    let once = Intent::ChargeOnce(RequestId { session: 1, sequence: 1 });
+    for (charge, way) in [(charge(SHARED, "fresh"), "memory"), (charge(EXACT, "spent"), "denial")] {
+        assert_eq!(Node::new().ways(|requests| requests.inline(&[charge], once)), ["log"]);
+        let ways = Node::new().ways(|requests| {
+            let index = requests.inline(&[charge], once);
+            requests.may_forget_id(index);
+        });
+        assert_eq!(ways, [way]);
+    }
+}
+
+#[test]
+fn a_late_or_large_check_is_rejected_and_holds_up_nothing() {
+    let ways = Node::new().ways(|requests| {
+        let late = check(requests, charge(SHARED, "fresh"));
+        requests.set_deadline(late, moment().time);
+        requests.inline(&[charge(EXACT, "fresh"); CHARGES_MAX + 1], Intent::Charge);
+        check(requests, charge(EXACT, "spent"))
+    });
+    assert_eq!(ways, ["DEADLINE_EXCEEDED", "TOO_MANY_ITEMS", "denial"]);
+}
