@@ -276,7 +276,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     setup.memory.enforce(config, &service);
     service.restore_operator_state(std::mem::take(&mut restored.records));
     clock_steps::warn_of_lead(&service);
-    service.cells.snapshots.taken_at.store(restored.taken_at.as_nanos(), Ordering::Relaxed);
+    service.cells().snapshots.taken_at.store(restored.taken_at.as_nanos(), Ordering::Relaxed);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -300,8 +300,8 @@ async fn serve(
     let listen = |frontend, address| move |source| StartError::Listen { frontend, address, source };
 
     let config = setup.config;
-    service.redis.bytes_max.store(config.resp_bytes_max, Ordering::Relaxed);
-    service.redis.scripts.get_or_init(|| config.resp_scripts.clone());
+    service.redis().bytes_max.store(config.resp_bytes_max, Ordering::Relaxed);
+    service.redis().scripts.get_or_init(|| config.resp_scripts.clone());
     let hosts = hosts(config)?;
     let port_access = setup.port_access("admin")?;
     let vitals = Arc::new(admin::Vitals::start(&service, Arc::clone(&port_access)));
@@ -378,12 +378,12 @@ async fn serve(
     // In a cluster the policy comes through the log, so that all nodes have the same.
     let reload = cluster.is_none().then(|| {
         let (path, service) = (config.policy.clone(), Arc::clone(&service));
-        tokio::spawn(reload::run(path, *service.state.seed(), service, hang_up))
+        tokio::spawn(reload::run(path, *service.state().seed(), service, hang_up))
     });
     let tls = setup.tls.clone();
     let hang_up = signals_of(SignalKind::hangup())?;
     let certificates = tls.map(|tls| tokio::spawn(certificates::watch(tls, hang_up)));
-    let loaded = service.policy.load();
+    let loaded = service.loaded();
     ready(&format!(
         "tollkeeper {} ready · binary {binary_address} · admin \
          {scheme}://{admin_address}{other_addresses} · policy: {} · at most {} keys and {}",
@@ -455,7 +455,7 @@ fn open_http(
     let forwarded = forwarded.map_err(StartError::Http)?;
     let Some(address) = config.http else { return Ok(None) };
     if let Some(hold) = config.http_hold {
-        service.holding.http_max.get_or_init(|| Nanos::from_millis(hold.as_millis() as u64));
+        service.set_http_hold_max(Nanos::from_millis(hold.as_millis() as u64));
     }
     let (threads, grace) = (config.workers, config.drain_grace);
     let (port_access, hosts) = (setup.port_access("http")?, hosts(config)?);
@@ -515,7 +515,7 @@ fn exit_at_once() -> ! {
 /// Tells the clock that the process runs. It has a thread of its own, because no other work may delay
 /// it: a late beat looks as if the process had stood still.
 fn start_pulse(service: &Service) {
-    let clock = Arc::downgrade(&service.clock);
+    let clock = Arc::downgrade(service.clock());
     let (has_beaten, first_beat) = std::sync::mpsc::channel::<()>();
     let mut has_beaten = Some(has_beaten);
     let beat = move || {
@@ -539,7 +539,7 @@ async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
     loop {
         slews.tick().await;
         clock_steps::follow(&service);
-        let ahead_nanos = service.clock.slew();
+        let ahead_nanos = service.clock().slew();
         vitals.observe(&service, ahead_nanos);
         service.observe();
         log::log_unserved(&service);

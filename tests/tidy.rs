@@ -134,7 +134,7 @@ const CRATES: &[(&str, &str)] = &[
         "serde",
         "src/config src/frontends/http src/policy/compile/template.rs src/cluster \
          src/policy/runtime/carried \
-         src/service/mod.rs src/service/cluster.rs src/service/observe/activity \
+         src/service/cluster.rs src/service/operator/snapshots.rs src/service/observe/activity \
          src/service/observe/cluster_status.rs \
          src/service/redis_state.rs src/policy/runtime/subject.rs src/cli/http.rs src/cli/http \
          src/cli/bulk \

@@ -42,7 +42,7 @@ impl ChangeWriter {
         last: u64,
         sets: impl IntoIterator<Item = ChangeRecord>,
     ) -> std::io::Result<Self> {
-        service.change_queue.start_saving(last);
+        service.change_queue().start_saving(last);
         let service = Arc::clone(service);
         let mut writer = ChangeSaver {
             file,
@@ -63,7 +63,7 @@ impl ChangeWriter {
     /// Waits until the thread has written all changes and ended. The caller must make sure that no
     /// more changes are made.
     pub(super) fn stop(self) {
-        self.service.change_queue.close();
+        self.service.change_queue().close();
         if self.thread.join().is_err() {
             tracing::error!(
                 "the thread that writes operator changes has panicked: the last ones may be lost"
@@ -88,7 +88,7 @@ struct ChangeSaver {
 impl ChangeSaver {
     fn run(mut self) {
         loop {
-            let batch = self.service.change_queue.take(RETRY_AFTER);
+            let batch = self.service.change_queue().take(RETRY_AFTER);
             let is_last = batch.is_last;
             if !batch.changes.is_empty() {
                 self.write(batch);
@@ -176,7 +176,7 @@ impl ChangeSaver {
 
     /// Forgets counters that all snapshots contain.
     fn forget(&mut self) {
-        let in_snapshots = self.service.change_queue.in_snapshots();
+        let in_snapshots = self.service.change_queue().in_snapshots();
         let is_there = |record: &mut ChangeRecord| record.number <= in_snapshots;
         while let Some(record) = self.sets.pop_front_if(is_there) {
             if let OperatorChange::SetCounters(set) = &record.change {
@@ -191,17 +191,17 @@ impl ChangeSaver {
         if self.file.is_long() {
             self.rewrite_and_reply(ChangeBatch::default());
         }
-        self.service.change_queue.refuse_counters(self.counters >= COUNTERS_MAX);
+        self.service.change_queue().refuse_counters(self.counters >= COUNTERS_MAX);
         let is_requested = self.snapshot.as_mut().is_some_and(|report| {
             matches!(report.try_recv(), Err(oneshot::error::TryRecvError::Empty))
         });
         if self.counters >= SNAPSHOT_COUNTERS && !is_requested {
-            self.snapshot = self.service.snapshots.get().map(|ask| ask());
+            self.snapshot = self.service.request_snapshot();
         }
     }
 
     fn stamp(&self, number: u64) -> ChangeStamp {
-        let time = self.service.clock.now().time;
+        let time = self.service.now().time;
         ChangeStamp { number, time, wall: clock::wall_now() }
     }
 }

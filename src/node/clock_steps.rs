@@ -19,20 +19,18 @@ pub(super) fn follow(service: &Service) {
             (span, "the system's clock has gone back, but no window goes back with it")
         }
     };
-    let (seconds, now) = (span.get() as f64 / SECOND as f64, service.clock.now());
+    let (seconds, now) = (span.get() as f64 / SECOND as f64, service.now());
     tracing::warn!(seconds, now = format_time(now.utc), "{what}");
     warn_of_lead(service);
-    if span.get() > LEAD_NANOS_MIN
-        && let Some(request_snapshot) = service.snapshots.get()
-    {
+    if span.get() > LEAD_NANOS_MIN {
         // So that the node knows after a crash how far its windows have come. A failure is logged.
-        drop(request_snapshot());
+        drop(service.request_snapshot());
     }
 }
 
 /// Logs what to do if windows are ahead of the system's clock.
 pub(super) fn warn_of_lead(service: &Service) {
-    if let Some(alarm) = service.clock_alarm().filter(|_| service.clock.now().lead != Lead::NONE) {
+    if let Some(alarm) = service.clock_alarm().filter(|_| service.now().lead != Lead::NONE) {
         tracing::warn!("{alarm}");
     }
 }

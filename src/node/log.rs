@@ -34,7 +34,7 @@ pub(super) async fn run(service: Arc<Service>) {
     let changes = async {
         loop {
             tokio::select! {
-                () = service.audit.filled.notified() => write_changes(&service),
+                () = service.audit().filled.notified() => write_changes(&service),
                 _ = minutes.tick() => log_changes(&service),
             }
         }
@@ -53,7 +53,7 @@ async fn log_full(service: &Service) {
                 .is_none_or(|at| now - *at > Duration::from_nanos(FULL_FOR.get()))
             {
                 logged_at.insert(limit, now);
-                tracing::warn!(refused_keys = service.refused_keys.of(limit), "alarm: {alarm}");
+                tracing::warn!(refused_keys = service.refused_keys(limit), "alarm: {alarm}");
             }
         }
     }
@@ -62,18 +62,18 @@ async fn log_full(service: &Service) {
 /// Writes the lines of all changes that have none yet.
 pub(super) fn log_changes(service: &Service) {
     write_changes(service);
-    for (Author { who, from }, count) in service.audit.take_unlisted() {
+    for (Author { who, from }, count) in service.audit().take_unlisted() {
         tracing::info!(who = &*who, %from, count, "changed more counters than have lines here");
     }
 }
 
 fn write_changes(service: &Service) {
-    service.audit.take().into_iter().for_each(log_change);
+    service.audit().take().into_iter().for_each(log_change);
 }
 
 /// Writes a line for each emergency answer that has ended.
 pub(super) fn log_ended_emergencies(service: &Service) {
-    for (api, answer) in service.emergencies.take_ended() {
+    for (api, answer) in service.emergencies().take_ended() {
         let answer = answer.name();
         tracing::warn!(
             api,
@@ -110,11 +110,11 @@ pub(super) fn log_unreported(service: &Service) {
 
 async fn log_policies(service: &Arc<Service>) {
     // In a cluster the log brings the first policy, so there is none to compare it with.
-    let mut policy = (!service.is_in_cluster()).then(|| Arc::clone(&service.policy.load().policy));
+    let mut policy = (!service.is_in_cluster()).then(|| Arc::clone(&service.loaded().policy));
     policy.iter().for_each(|policy| log_warnings(policy));
     loop {
-        service.audit.policy_replaced.notified().await;
-        let new = Arc::clone(&service.policy.load().policy);
+        service.audit().policy_replaced.notified().await;
+        let new = Arc::clone(&service.loaded().policy);
         let old = policy.replace(Arc::clone(&new)).unwrap_or_else(|| Arc::clone(&new));
         let service = Arc::clone(service);
         // To compare large policies takes long, and this thread also answers metrics.
@@ -124,14 +124,14 @@ async fn log_policies(service: &Arc<Service>) {
 }
 
 async fn log_denials(service: &Service) {
-    let Some(mut events) = service.denials.take() else { return };
+    let Some(mut events) = service.denials().take() else { return };
     let (mut logged, mut wrong_tokens) = (HashMap::new(), 0);
     while let Some(event) = events.recv().await {
         match event {
             LogEvent::Denied(denial) => log_denial(service, &denial, &mut logged),
             LogEvent::Advice(text) => tracing::warn!("forward-auth: {text}"),
             LogEvent::WrongToken(protocol, client) => {
-                let all = service.cells.sum(|worker| &worker.wrong_tokens);
+                let all = service.cells().sum(|worker| &worker.wrong_tokens);
                 let count = all.wrapping_sub(mem::replace(&mut wrong_tokens, all));
                 let protocol = protocol.name();
                 tracing::warn!(%client, protocol, count, "wrong tokens; the last client is named");
@@ -156,11 +156,11 @@ fn log_policy(service: &Service, old: &Policy, new: &Policy) {
         let line: String = change.to_string().chars().take(CHANGE_CHARS_MAX).collect();
         tracing::info!("{line}");
     }
-    let from = service.policy.load().origin.clone();
+    let from = service.loaded().origin.clone();
     let [before, version] = [old, new].map(|policy| version_text(policy.version()));
     let (limits, changes) = (new.limits().len(), changes.len());
     tracing::info!(from, before, version, limits, changes, "policy reloaded");
-    let loaded = service.policy.load_full();
+    let loaded = service.loaded_full();
     let (all, unfit) = loaded.overrides().unfit();
     for set in unfit.take(CHANGES_MAX) {
         let problem = loaded.overrides().problem(&set, &loaded.policy).unwrap_or_default();
@@ -175,7 +175,7 @@ fn log_policy(service: &Service, old: &Policy, new: &Policy) {
 /// Writes one line for all denials with the same cause since its last line.
 fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u64>) {
     let Denial { cause, by } = denial;
-    let all = service.cells.sum(|worker| match cause {
+    let all = service.cells().sum(|worker| match cause {
         Cause::Limit(limit) => &worker.limit(limit.0).deny,
         Cause::Shadow(limit) => &worker.limit(limit.0).shadow_deny,
         Cause::Rule(number) | Cause::Attribute(number) => worker.rule(*number),

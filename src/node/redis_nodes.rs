@@ -18,7 +18,7 @@ pub(super) fn start(config: &Config, address: SocketAddr, service: Arc<Service>)
     let alone = config.cluster.is_none().then(|| (String::new(), address.port()));
     let number = service.peers().node();
     if let Some((host, port)) = config.resp_advertise.clone().or(listened).or(alone) {
-        let _ = service.redis.own.set(RedisNode { number, host, port });
+        let _ = service.redis().own.set(RedisNode { number, host, port });
     }
     if config.cluster.is_none() {
         return;
@@ -26,12 +26,12 @@ pub(super) fn start(config: &Config, address: SocketAddr, service: Arc<Service>)
     tokio::spawn(async move {
         while !service.is_draining() {
             // This node listens on all its addresses. Clients get the one that its peers use.
-            if service.redis.own.get().is_none()
+            if service.redis().own.get().is_none()
                 && let Ok(status) = service.peers().status().await
                 && let Some(own) = status.nodes.iter().find(|member| member.node == number)
                 && let Some((host, _)) = host_and_port(&own.peer)
             {
-                let _ = service.redis.own.set(RedisNode { number, host, port: address.port() });
+                let _ = service.redis().own.set(RedisNode { number, host, port: address.port() });
             }
             service.find_redis_nodes().await;
             tokio::time::sleep(ASK_EVERY).await;

@@ -30,7 +30,7 @@ pub(super) async fn run(
     };
     let mut current = read(&path);
     // The files may have changed since the node has loaded them.
-    if version(&current) != Some(service.policy.load().policy.version()) {
+    if version(&current) != Some(service.loaded().policy.version()) {
         current = Ok(Vec::new());
     }
     let path_read = path.clone();
@@ -57,7 +57,7 @@ fn version(texts: &Texts) -> Option<u64> {
 /// Compiles the policy and puts it in force, or logs what is wrong with it.
 fn reload(path: &Path, texts: Texts, seed: &Seed, service: &Service) {
     let now = clock::wall_now();
-    let failed = |why: String| service.control.reloads.note_failure(why, now);
+    let failed = |why: String| service.reloads().note_failure(why, now);
     let texts = match texts {
         Ok(texts) => texts,
         Err(error) => {

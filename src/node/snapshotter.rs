@@ -58,7 +58,7 @@ impl Snapshotter {
             let _ = sender.send(SnapshotRequest::Now(reply));
             answer
         };
-        let _ = service.snapshots.set(Box::new(request_snapshot));
+        service.save_snapshots_with(Box::new(request_snapshot));
         let writer = SnapshotSaver {
             home,
             service: Arc::clone(service),
@@ -94,7 +94,7 @@ struct SnapshotSaver {
 /// The number of answered requests, except probes of the admin port. While it stays the same, no
 /// request has changed a counter.
 fn activity(service: &Service) -> u64 {
-    service.cells.sum(|worker| &worker.requests)
+    service.cells().sum(|worker| &worker.requests)
 }
 
 impl SnapshotSaver {
@@ -115,7 +115,7 @@ impl SnapshotSaver {
         }
         // A connection that closes releases its tied permits without a request. So here probes
         // count too: one more snapshot at the end costs little.
-        let was_probed = self.service.cells.sum(|worker| &worker.probes) > 0;
+        let was_probed = self.service.cells().sum(|worker| &worker.probes) > 0;
         if was_probed || activity(&self.service) != self.saved_activity {
             // The workers have stopped, so there is no need to rest.
             let _ = self.save(&mut std::thread::yield_now);
@@ -134,7 +134,7 @@ impl SnapshotSaver {
         let saved_activity = activity(&self.service);
         let written = self.write(pace);
         let duration = SystemClock::raw().saturating_sub(began);
-        let cells = &self.service.cells.snapshots;
+        let cells = &self.service.cells().snapshots;
         match written {
             Ok((report, now, before_images)) => {
                 self.saved_activity = saved_activity;
@@ -160,11 +160,11 @@ impl SnapshotSaver {
         let point = || {
             // With this lock, the snapshot has the counters that operators have set up to
             // `last_change`, and no later ones.
-            let lock = service.change_queue.lock();
+            let lock = service.change_queue().lock();
             let last_change = lock.as_ref().map_or(0, ChangeLock::last);
             // A counter that is charged between now and the capture is newer than the snapshot says.
             // It refills later than it should, never earlier.
-            (SnapshotPoint::alone(service.clock.now(), clock::wall_now(), last_change), lock)
+            (SnapshotPoint::alone(service.now(), clock::wall_now(), last_change), lock)
         };
         let host = ServiceHost::alone(Arc::clone(service), self.home.identity());
         let snapshot = capture(&host, point).map_err(|error| error.to_string())?;
@@ -176,7 +176,7 @@ impl SnapshotSaver {
             // The oldest snapshot on disk has the counters set up to this change, and so do all
             // newer ones.
             let oldest = self.last_changes.pop_front().unwrap_or_default();
-            service.change_queue.note_in_snapshots(oldest);
+            service.change_queue().note_in_snapshots(oldest);
         }
         let report = SnapshotReport {
             file: self.home.path_of(number),

@@ -39,14 +39,14 @@ pub(super) async fn run(service: Arc<Service>) {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
             ticks
         });
-    let (state, mut cursor) = (&service.state, SweepCursor::default());
+    let (state, mut cursor) = (service.state(), SweepCursor::default());
     let (mut seen, mut unchanged) = (None, 0_u32);
     loop {
-        let time = || service.clock.sweep_time(LAG_NANOS);
+        let time = || service.clock().sweep_time(LAG_NANOS);
         // In a cluster the log ends reservations, and each entry moves the time.
         let last_entry = service.is_in_cluster().then(time);
         if last_entry.is_none() {
-            state.expire(&mut service.clock.stamp());
+            state.expire(&mut service.clock().stamp());
         }
         state.sweep(&mut cursor, time);
         if state.free_cleared() {
@@ -54,7 +54,7 @@ pub(super) async fn run(service: Arc<Service>) {
             continue;
         }
         let (size, keys) = (state.size(), state.table().usage().keys);
-        let found = Some((service.cells.sum(|worker| &worker.requests), last_entry, size));
+        let found = Some((service.cells().sum(|worker| &worker.requests), last_entry, size));
         let is_same = std::mem::replace(&mut seen, found) == found;
         unchanged = if is_same { unchanged.saturating_add(1) } else { 0 };
         let is_urgent = keys > 0 && !state.table().surely_has_room(ROOM_KEYS)

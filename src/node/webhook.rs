@@ -75,13 +75,13 @@ pub(super) fn start(config: &Config, service: &Arc<Service>) -> Result<(), Start
             Some(Webhook::new(url, secret.as_deref()).map_err(StartError::Refused)?)
         }
     };
-    let (notices, service) = (service.notices.subscribe(), Arc::clone(service));
+    let (notices, service) = (service.notices().subscribe(), Arc::clone(service));
     let file = config.data.as_ref().map(|data| data.join(OUTBOX));
     let run = move || match webhook {
         Some(webhook) => Courier::load(service, file).run(&notices, &Arc::new(webhook)),
         None => {
             for _ in notices {
-                service.notices.dropped.fetch_add(1, Ordering::Relaxed);
+                service.notices().dropped.fetch_add(1, Ordering::Relaxed);
                 report(
                     &service,
                     Some("the policy has `notify`, but the server has no `--webhook`".into()),
@@ -95,12 +95,12 @@ pub(super) fn start(config: &Config, service: &Arc<Service>) -> Result<(), Start
 
 /// Records for the console whether delivery fails. Logs when it begins or stops failing.
 fn report(service: &Service, failure: Option<String>) {
-    match (service.notices.failure(), &failure) {
+    match (service.notices().failure(), &failure) {
         (None, Some(why)) => tracing::warn!(why, "notices are not delivered"),
         (Some(_), None) => tracing::info!("notices are delivered again"),
         _ => {}
     }
-    service.notices.set_failure(failure);
+    service.notices().set_failure(failure);
 }
 
 /// Moves notices from the service through the outbox to the receiver. Its times are raw nanoseconds.
@@ -168,7 +168,7 @@ impl Courier {
                 notices.recv().ok()
             };
             for notice in first.into_iter().chain(notices.try_iter()).take(NOTICES_MAX) {
-                match body(&notice, &self.service.policy.load().policy).and_then(message) {
+                match body(&notice, &self.service.loaded().policy).and_then(message) {
                     Some(message) => self.add(message),
                     None => self.note_dropped(
                         "a new policy has removed their limit",
@@ -204,17 +204,18 @@ impl Courier {
 
     /// Lets the next requests of their subjects queue the displaced notices again.
     fn release_displaced(&mut self) {
-        self.displaced.drain(..).for_each(|id| self.service.notices.forget(id));
+        self.displaced.drain(..).for_each(|id| self.service.notices().forget(id));
     }
 
     fn end(&mut self, number: u64, outcome: Result<(), String>) {
-        let utc = self.service.clock.now().utc;
+        let utc = self.service.now().utc;
         let stays = |message: &Message| outcome.is_err() && message.made_at.after(AGE_MAX) >= utc;
         let gone = self.outbox.end(number, SystemClock::raw(), stays);
         self.is_saved &= gone.is_none();
+        let notices = self.service.notices();
         match (gone, &outcome) {
-            (None, _) => _ = self.service.notices.failed.fetch_add(1, Ordering::Relaxed),
-            (Some(_), Ok(())) => _ = self.service.notices.delivered.fetch_add(1, Ordering::Relaxed),
+            (None, _) => _ = notices.failed.fetch_add(1, Ordering::Relaxed),
+            (Some(_), Ok(())) => _ = notices.delivered.fetch_add(1, Ordering::Relaxed),
             (Some(old), Err(_)) => self.note_dropped("they have failed for a day", 1, Some(old.id)),
         }
         if outcome.is_err() || !self.outbox.has_failures() {
@@ -223,7 +224,7 @@ impl Courier {
     }
 
     fn note_dropped(&mut self, why: &'static str, count: u64, id: Option<u128>) {
-        self.service.notices.dropped.fetch_add(count, Ordering::Relaxed);
+        self.service.notices().dropped.fetch_add(count, Ordering::Relaxed);
         let unlogged = self.unlogged.entry(why).or_default();
         *unlogged = (unlogged.0 + count, id);
     }
@@ -231,7 +232,7 @@ impl Courier {
     /// Saves the outbox, logs what was dropped, and releases displaced notices, each if it is due.
     fn keep_records(&mut self) {
         let now = SystemClock::raw();
-        if let count @ 1.. = self.service.notices.take_unqueued() {
+        if let count @ 1.. = self.service.notices().take_unqueued() {
             self.note_dropped("they came faster than the outbox took them", count, None);
         }
         if now >= self.log_at && !self.unlogged.is_empty() {

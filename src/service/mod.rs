@@ -28,29 +28,27 @@ mod room;
 
 mod redis_state;
 
-use std::ops::Deref;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 
-use arc_swap::ArcSwap;
-use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
+use arc_swap::{ArcSwap, Guard};
 
 use crate::clock::{Clock, SystemClock};
-use crate::engine::key::{KeySpace, Seed};
+use crate::engine::key::Seed;
 use crate::engine::state::State;
-use crate::engine::time::Nanos;
-use crate::metrics::cells::{Cells, Protocol};
+use crate::engine::time::{Nanos, Now};
+use crate::metrics::cells::Protocol;
 use crate::policy::OutOfNumbers;
 
-use check::hold::Holding;
-use check::wrong_tokens::WrongTokens;
+use check::CheckPart;
 use cluster::Membership;
-use observe::activity::Activity;
-use room::{cap_inline, cap_limits};
+use observe::ObservePart;
+use operator::OperatorPart;
+use room::{RefusedKeys, cap_inline, cap_limits};
 
 pub use crate::redis::projects::RedisLimiter;
 pub use budget::connections::{ConnectionGuard, Connections};
+pub use check::InlineSpaces;
 pub use check::batch::{Batch, SharedDecider};
 pub use check::decide::{Decider, WithRequest};
 pub use check::direct::{DirectCheck, DirectChecks, DirectOutcome};
@@ -79,124 +77,34 @@ pub use operator::change_queue::{
     ChangeBatch, ChangeLock, ChangeQueue, NotSaved, PendingSave, QueueFull,
 };
 pub use operator::emergency::Emergencies;
-pub use operator::operator_changes::{
-    ChangeControl, ChangeError, OperatorState, PreparedPolicy, Reloads,
-};
+pub use operator::operator_changes::{ChangeError, OperatorState, PreparedPolicy, Reloads};
 pub use operator::rows::{
     HashedIdentity, IdentityName, IdentityValue, ROWS_MAX, Row, RowEffect, RowReport, RowsReport,
 };
+pub use operator::snapshots::{RequestSnapshot, SnapshotReply, SnapshotReport, TakenSnapshot};
 pub use operator::submit::{RowMade, RowsError};
 pub use redis_state::{RedisNode, RedisState};
-pub use room::{FULL_FOR, LIMIT_KEYS_PERCENT, RefusedKeys, default_limit_keys_max};
+pub use room::{FULL_FOR, LIMIT_KEYS_PERCENT, default_limit_keys_max};
 
-/// The running limiter, which all frontends share.
+/// The running limiter, which all frontends share. Each folder keeps its own part private, and has the
+/// methods for it.
 pub struct Service {
-    /// All that requests change.
-    pub state: State,
-    /// The policy in force, with overrides and identities. A frontend loads it once for a batch of
-    /// requests. Operator changes replace it as a whole.
-    pub policy: ArcSwap<LoadedPolicy>,
-    /// What operator changes need besides the policy in force.
-    pub control: ChangeControl,
-    /// Operator changes that wait to be saved. It has a lock. Whoever also needs `control` must
-    /// lock that first.
-    pub change_queue: ChangeQueue,
-    /// What an operator wants answered while the cluster has no majority.
-    pub emergencies: Emergencies,
-    /// Answers that wait for the turn of their request.
-    pub holding: Holding,
-    /// Denials that wait to be logged.
-    pub denials: DenialLog,
-    /// Keys for which their limits had no room.
-    pub refused_keys: RefusedKeys,
-    /// The budget of memory.
-    memory: budget::MemoryBudget,
-    /// Notices that wait to be delivered.
-    pub notices: Notices,
-    /// What operators see in the console.
-    activity: Activity,
-    /// Changes that wait to be logged.
-    pub audit: AuditLog,
-    /// Slows down clients that guess tokens.
-    wrong_tokens: WrongTokens,
-    /// The clock that decides requests.
-    pub clock: Arc<Clock>,
-    /// Counts for metrics.
-    pub cells: Arc<Cells>,
-    /// Identifies the counters: a service with another id has other counters.
-    pub id: [u8; 16],
-    /// Key spaces of inline limits.
-    pub inline: InlineSpaces,
-    /// What concerns limiters that were written for Redis.
-    pub redis: Box<RedisState>,
-    connections: [Arc<Connections>; Protocol::ALL.len()],
+    state: State,
+    /// Operator changes replace it as a whole.
+    policy: ArcSwap<LoadedPolicy>,
+    clock: Arc<Clock>,
+    check: CheckPart,
+    operator: OperatorPart,
+    observe: ObservePart,
     cluster: Membership,
-    /// Asks for a snapshot. Set if the node has a data directory.
-    pub snapshots: OnceLock<RequestSnapshot>,
+    memory: budget::MemoryBudget,
+    connections: [Arc<Connections>; Protocol::ALL.len()],
+    refused_keys: RefusedKeys,
+    redis: Box<RedisState>,
+    id: [u8; 16],
     draining: AtomicBool,
     /// When the service started, by the system's raw clock.
     started_at: u64,
-}
-
-/// A snapshot that was written.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct SnapshotReport {
-    /// Path of the file.
-    pub file: String,
-    /// The number of counters in it, including those of permits.
-    pub counters: u64,
-    /// Size of the file.
-    pub bytes: u64,
-    /// How long it took to write.
-    pub seconds: f64,
-}
-
-/// A snapshot that was written, and the bytes of its file.
-pub struct TakenSnapshot {
-    /// What was written.
-    pub report: SnapshotReport,
-    /// The file's bytes. They stay readable when a later snapshot replaces the file.
-    pub bytes: Box<dyn Deref<Target = [u8]> + Send>,
-}
-
-impl AsRef<[u8]> for TakenSnapshot {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
-/// Resolves to a snapshot, or to the reason why none was written.
-pub type SnapshotReply = oneshot::Receiver<Result<TakenSnapshot, String>>;
-
-/// Asks for a snapshot now.
-pub type RequestSnapshot = Box<dyn Fn() -> SnapshotReply + Send + Sync>;
-
-/// Key spaces of inline limits, which clients define in their requests. No policy uses these
-/// spaces, so no client can change a counter of the policy.
-pub struct InlineSpaces {
-    /// Buckets.
-    pub bucket: KeySpace,
-    /// Sliding windows. The key contains the length.
-    pub sliding: KeySpace,
-    /// Fixed windows. The key contains length and alignment.
-    pub fixed: KeySpace,
-    /// Concurrency limits.
-    pub concurrent: KeySpace,
-    /// Levels.
-    pub level: KeySpace,
-}
-
-impl InlineSpaces {
-    fn derive(seed: &Seed) -> Self {
-        let space = |kind: &str| KeySpace::derive(seed, [&b"inline"[..], kind.as_bytes()]);
-        Self {
-            bucket: space("bucket"),
-            sliding: space("sliding"),
-            fixed: space("fixed"),
-            concurrent: space("concurrent"),
-            level: space("level"),
-        }
-    }
 }
 
 impl Service {
@@ -230,33 +138,63 @@ impl Service {
         cap_inline(&table);
         // The counters of a restored table refer to limits by number. So the first policy must keep
         // the numbers that it was compiled with.
-        let control = ChangeControl::begin(&mut loaded)?;
+        let operator = OperatorPart::begin(&mut loaded)?;
         cap_limits(&table, &loaded.policy);
         Ok(Arc::new(Self {
             state,
             policy: ArcSwap::from_pointee(loaded),
-            control,
-            change_queue: ChangeQueue::default(),
-            emergencies: Emergencies::default(),
-            denials: DenialLog::new(),
-            refused_keys: RefusedKeys::new(),
-            memory: budget::MemoryBudget::default(),
-            notices: Notices::new(&seed),
-            activity: Activity::default(),
-            audit: AuditLog::default(),
-            wrong_tokens: WrongTokens::new(),
             clock,
-            cells: Cells::new(),
-            id,
-            inline: InlineSpaces::derive(&seed),
-            redis: Box::new(RedisState::new()),
-            connections: Protocol::ALL.map(|_| Connections::new(connections_max)),
+            check: CheckPart::new(&seed),
+            operator,
+            observe: ObservePart::new(&seed),
             cluster: Membership::default(),
-            snapshots: OnceLock::new(),
-            holding: Holding::default(),
+            memory: budget::MemoryBudget::default(),
+            connections: Protocol::ALL.map(|_| Connections::new(connections_max)),
+            refused_keys: RefusedKeys::new(),
+            redis: Box::new(RedisState::new()),
+            id,
             draining: AtomicBool::new(false),
             started_at: SystemClock::raw(),
         }))
+    }
+
+    /// All that requests change.
+    #[inline]
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// The policy in force, with overrides and identities, for a short look.
+    #[inline]
+    pub fn loaded(&self) -> Guard<Arc<LoadedPolicy>> {
+        self.policy.load()
+    }
+
+    /// The same, for a caller that keeps it while it waits.
+    pub fn loaded_full(&self) -> Arc<LoadedPolicy> {
+        self.policy.load_full()
+    }
+
+    /// The clock that decides requests.
+    #[inline]
+    pub fn clock(&self) -> &Arc<Clock> {
+        &self.clock
+    }
+
+    /// The time by that clock.
+    #[inline]
+    pub fn now(&self) -> Now {
+        self.clock.now()
+    }
+
+    /// Identifies the counters: a service with another id has other counters.
+    pub fn id(&self) -> [u8; 16] {
+        self.id
+    }
+
+    /// What concerns limiters that were written for Redis.
+    pub fn redis(&self) -> &RedisState {
+        &self.redis
     }
 
     /// The open connections of the frontend that speaks `protocol`.

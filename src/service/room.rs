@@ -53,7 +53,7 @@ pub(crate) fn cap_limits(table: &Table, policy: &Policy) {
 
 /// For each limit, how many keys it has refused for want of room, and when it last did. All
 /// operations are relaxed: each number is read by itself.
-pub struct RefusedKeys(Box<[[AtomicU64; 2]]>);
+pub(super) struct RefusedKeys(Box<[[AtomicU64; 2]]>);
 
 impl RefusedKeys {
     pub(super) fn new() -> Self {
@@ -67,11 +67,6 @@ impl RefusedKeys {
         }
     }
 
-    /// How many keys a limit has refused since the start.
-    pub fn of(&self, limit: LimitId) -> u64 {
-        self.0.get(usize::from(limit.0)).map_or(0, |[count, _]| count.load(Ordering::Relaxed))
-    }
-
     fn is_recent(&self, limit: LimitId, now: Timestamp) -> bool {
         self.0.get(usize::from(limit.0)).is_some_and(|[count, at]| {
             let at = Timestamp::from_nanos(at.load(Ordering::Relaxed));
@@ -81,9 +76,15 @@ impl RefusedKeys {
 }
 
 impl Service {
+    /// How many keys a limit has refused since the start.
+    pub fn refused_keys(&self, limit: LimitId) -> u64 {
+        let counts = self.refused_keys.0.get(usize::from(limit.0));
+        counts.map_or(0, |[count, _]| count.load(Ordering::Relaxed))
+    }
+
     /// The alarm of each limit that is full: what happens, and what to do.
     pub fn full_limits(&self) -> Vec<(LimitId, String)> {
-        let (loaded, table, now) = (self.policy.load(), self.state.table(), self.clock.now().time);
+        let (loaded, table, now) = (self.policy.load(), self.state.table(), self.now().time);
         let is_full = |limit: LimitId| self.refused_keys.is_recent(limit, now);
         let usage = table.usage();
         let overall = match table.is_tight() && usage.keys < usage.keys_max / 4 * 3 {

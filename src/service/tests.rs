@@ -152,5 +152,5 @@ pub(crate) fn reload(service: &Service, text: &str) {
     let seed = crate::engine::key::Seed::new([7; 16]);
     let source = crate::policy::Source { name: "p", text };
     let policy = crate::policy::Policy::compile(&[source], &seed).unwrap();
-    service.reload(policy, "a test".to_owned(), service.clock.now().utc).unwrap();
+    service.reload(policy, "a test".to_owned(), service.now().utc).unwrap();
 }

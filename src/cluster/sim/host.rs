@@ -106,7 +106,7 @@ impl Host for SimHost {
     }
 
     fn policy_version(&self) -> u64 {
-        self.real.service.policy.load().origin.parse().unwrap()
+        self.real.service.loaded().origin.parse().unwrap()
     }
 
     fn shares(&self) -> Vec<Share> {

@@ -391,7 +391,7 @@ impl Connection {
             let (round, progress) = &mut parsed;
             self.keep_unread(&input[progress.consumed..]);
             let (service, requests) = (&workspace.decider.service, &mut workspace.queue.requests);
-            let order = match requests.may_overtake(&service.state)
+            let order = match requests.may_overtake(service.state())
                 && !progress.closes
                 && !self.session.has_pause()
                 && self.deadline.waits_for.get() != WaitsFor::ClientToLeave

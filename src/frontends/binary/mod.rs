@@ -48,9 +48,7 @@ pub fn open(
     let shown = Arc::clone(&port_access);
     let refuse = move |why| match why {
         // The client may show a token in its HELLO.
-        ConnectionRefusal::NeedsCertificate
-            if shown.takes_tokens(&asked.policy.load().principals) =>
-        {
+        ConnectionRefusal::NeedsCertificate if shown.takes_tokens(&asked.loaded().principals) => {
             None
         }
         why => Some(refuse(why)),

@@ -226,10 +226,10 @@ impl Session {
         out: &mut Vec<u8>,
     ) -> Progress {
         let service = Arc::clone(&workspace.decider.service);
-        let (loaded, table) = (service.policy.load(), service.state.table());
+        let (loaded, table) = (service.loaded(), service.state().table());
         let pinned = table.pin();
         let (queue, mut context) =
-            workspace.split(&loaded, &pinned, stamp, input, service.state.has_margins());
+            workspace.split(&loaded, &pinned, stamp, input, service.state().has_margins());
         let mut progress = Progress::default();
         loop {
             queue.clear();
@@ -259,7 +259,7 @@ impl Session {
         input: &[u8],
     ) -> (Round, Progress) {
         let round = Round::new(&workspace.decider.service, stamp.now().time);
-        let table = workspace.decider.service.state.table();
+        let table = workspace.decider.service.state().table();
         let pinned = table.pin();
         let (queue, mut context) = workspace.split(&round.loaded, &pinned, stamp, input, true);
         queue.clear();

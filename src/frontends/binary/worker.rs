@@ -37,7 +37,7 @@ impl WorkerState {
     /// The state of a thread without connections.
     pub(super) fn new(service: Arc<Service>, grace: Duration) -> Self {
         Self {
-            clock: service.clock.local(),
+            clock: service.clock().local(),
             workspace: Workspace::new(Decider::new(Protocol::Binary, service)),
             input: vec![0; INPUT_BYTES].into_boxed_slice(),
             out: Vec::new(),

@@ -151,7 +151,7 @@ pub(super) fn call<'a>(
 pub(super) fn context<'a>(decider: &SharedDecider, loaded: &'a LoadedPolicy) -> Context<'a> {
     // Only overrides end with time.
     loaded.context(match loaded.has_overrides() {
-        true => decider.with(|decider| decider.service.clock.now()),
+        true => decider.with(|decider| decider.service.now()),
         false => Now::default(),
     })
 }

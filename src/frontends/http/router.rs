@@ -99,7 +99,7 @@ impl HttpRequest {
 
     /// Logs a change that the client has made.
     pub(super) fn log(&self, service: &Service, what: String, before: String, after: String) {
-        service.audit.push(Changed { by: self.author(), what, before, after });
+        service.audit().push(Changed { by: self.author(), what, before, after });
     }
 
     /// The decoded value of a query parameter. It is empty if the parameter has only a name.

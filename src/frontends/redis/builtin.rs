@@ -100,7 +100,7 @@ impl Session {
                 queue.push_encoded(|out| reply::bulk(out, text.as_bytes()));
             }
             b"TIME" if count == 1 => {
-                let nanos = service.clock.now().utc.as_nanos();
+                let nanos = service.now().utc.as_nanos();
                 queue.push_encoded(|out| {
                     reply::array(out, 2);
                     reply::bulk(out, (nanos / SECOND).to_string().as_bytes());
@@ -403,10 +403,11 @@ pub(super) fn unknown_subcommand(arguments: Arguments<'_>) -> String {
 /// The reply to `INFO`. It is the same for every section.
 fn info(service: &Service) -> String {
     let uptime = service.uptime().get() / SECOND;
-    let (connections, usage) = (service.connections(Protocol::Resp), service.state.table().usage());
+    let (connections, usage) =
+        (service.connections(Protocol::Resp), service.state().table().usage());
     let mut keyspace = String::new();
     for database in 0..DATABASES {
-        let stored: u64 = service.state.store().size_of(database).keys.iter().sum();
+        let stored: u64 = service.state().store().size_of(database).keys.iter().sum();
         let keys = stored + if database == 0 { usage.keys } else { 0 };
         if keys > 0 || database == 0 {
             let _ = write!(keyspace, "db{database}:keys={keys},expires={keys},avg_ttl=0\r\n");

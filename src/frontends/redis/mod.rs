@@ -113,9 +113,7 @@ pub fn open(
         // In Redis' words.
         ConnectionRefusal::Full => Some(b"-ERR max number of clients reached\r\n".to_vec()),
         // The client may show a token with AUTH.
-        ConnectionRefusal::NeedsCertificate
-            if shown.takes_tokens(&asked.policy.load().principals) =>
-        {
+        ConnectionRefusal::NeedsCertificate if shown.takes_tokens(&asked.loaded().principals) => {
             None
         }
         why => Some(format!("-NOAUTH {}\r\n", why.message()).into_bytes()),

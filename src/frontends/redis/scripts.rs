@@ -130,7 +130,7 @@ fn admit(
     batch: &Batch,
 ) -> Result<(), String> {
     let access = session.client.access(&batch.loaded().principals);
-    let why = match service.redis.scripts.get().filter(|allowed| !allowed.allows(hash)) {
+    let why = match service.redis().scripts.get().filter(|allowed| !allowed.allows(hash)) {
         Some(allowed) if allowed.are_off() => "`--resp-scripts` turns scripts off".to_owned(),
         Some(_) => "it is not in `--resp-scripts`".to_owned(),
         None if is_sent && !access.may(Rights::SCRIPTS) => access.lacks(Rights::SCRIPTS),

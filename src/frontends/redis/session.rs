@@ -205,7 +205,7 @@ impl Session {
         arguments: Arguments<'_>,
         batch: &mut Batch,
     ) -> Result<usize, String> {
-        let command = throttle::parse(arguments, &service.inline.bucket, &mut self.last_quota)?;
+        let command = throttle::parse(arguments, &service.inline().bucket, &mut self.last_quota)?;
         let needed = Rights::INLINE.union(match command {
             Throttle::Take(_) => Rights::CHECK,
             Throttle::GiveBack(..) => Rights::ADJUST,

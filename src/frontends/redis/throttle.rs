@@ -94,7 +94,8 @@ pub(super) fn delete(
     let mut commands = Vec::new();
     for name in arguments.from(1) {
         put_command(&mut commands, [b"del", name]);
-        let charge = Charge::new(service.inline.bucket.key_of_one(name), quota, 0, LimitId::INLINE);
+        let charge =
+            Charge::new(service.inline().bucket.key_of_one(name), quota, 0, LimitId::INLINE);
         // Not a peek: in a cluster that would come after the reset.
         batch.inline(&[charge], Intent::Charge);
         batch.amend_inline(charge, Amend::Set(0), None);

@@ -42,7 +42,7 @@ pub(super) fn connect(
     let snapshots = request_snapshot(Arc::clone(&node), home, runtime.clone());
     let host = Arc::clone(host);
     service.join(Arc::new(ClusterLink { node, service: Arc::clone(service), host, runtime }));
-    let _ = service.snapshots.set(snapshots);
+    service.save_snapshots_with(snapshots);
 }
 
 /// Sends the service's groups to the log, and runs its questions and commands for the cluster.
@@ -323,7 +323,7 @@ async fn take_snapshot(node: &Node, home: SharedHome<Directory>) -> Result<Taken
 
 /// The name of each alarm, and its text if it is raised.
 fn alarms(node: &Node, service: &Service) -> impl Iterator<Item = (&'static str, Option<String>)> {
-    node.alarms().into_iter().chain([("emergency", service.emergencies.describe())])
+    node.alarms().into_iter().chain([("emergency", service.emergencies().describe())])
 }
 
 /// The status of the cluster, as this node sees it.
@@ -352,7 +352,7 @@ fn status(node: &Node, service: &Service, problem: Option<String>) -> ClusterSta
     let counts = &node.counts;
     let (commits, committed) = counts.commits_at(&[0.5, 0.99, 0.999]);
     let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
-    let (now, disk) = (service.clock.now(), node.disk_use());
+    let (now, disk) = (service.now(), node.disk_use());
     ClusterStatus {
         node: view.node,
         state: view.state.to_owned(),
@@ -370,7 +370,7 @@ fn status(node: &Node, service: &Service, problem: Option<String>) -> ClusterSta
         log_bytes: disk.log,
         log_bytes_max: disk.log_max,
         disk_free_bytes: disk.free,
-        policy: version_text(service.policy.load().policy.version()),
+        policy: version_text(service.loaded().policy.version()),
         snapshot_index: view.snapshot,
         purged_index: view.purged,
         diverged: counts.diverged.load(Ordering::Relaxed),

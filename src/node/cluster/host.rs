@@ -88,7 +88,7 @@ impl ServiceHost {
         let clock = Clock::start_at(Timestamp::from_nanos(1));
         let service = Service::new(keys_max, connections_max, identity.id, &seed, clock, loaded)
             .map_err(|error| StartError::Policy(error.to_string()))?;
-        service.state.table().leave_caps_to_caller();
+        service.state().table().leave_caps_to_caller();
         Ok(Self { has_policy: false.into(), ..Self::alone(service, identity) })
     }
 
@@ -109,7 +109,7 @@ impl ServiceHost {
 
     /// The files of the policy in force, once the log has brought one.
     fn sources(&self) -> Option<PolicySources> {
-        let loaded = self.has_policy().then(|| self.service.policy.load())?;
+        let loaded = self.has_policy().then(|| self.service.loaded())?;
         Some(PolicySources {
             origin: loaded.origin.clone(),
             texts: loaded.policy.sources().to_vec(),
@@ -267,8 +267,8 @@ impl PolicySources {
 
     /// Compiles the policy, and the overrides of a service for it.
     fn prepare(&self, service: &Service, numbers: Numbers) -> Result<PreparedPolicy, String> {
-        let policy = self.compile(service.state.seed())?;
-        let overrides = service.policy.load().overrides().records().clone();
+        let policy = self.compile(service.state().seed())?;
+        let overrides = service.loaded().overrides().records().clone();
         PreparedPolicy::new(policy, numbers, &overrides).map_err(|error| error.to_string())
     }
 
@@ -400,20 +400,20 @@ pub(super) fn limit_names(numbers: &Numbers) -> Vec<LimitName> {
 
 impl Host for ServiceHost {
     fn state(&self) -> &State {
-        &self.service.state
+        self.service.state()
     }
 
     fn policy_version(&self) -> u64 {
         // Until the log brings a policy, no request may be resolved.
-        if self.has_policy() { self.service.policy.load().policy.version() } else { 0 }
+        if self.has_policy() { self.service.loaded().policy.version() } else { 0 }
     }
 
     fn shares(&self) -> Vec<Share> {
-        if self.has_policy() { self.service.policy.load().policy.shares() } else { Vec::new() }
+        if self.has_policy() { self.service.loaded().policy.shares() } else { Vec::new() }
     }
 
     fn set_time(&self, now: Now) {
-        self.service.clock.follow(now);
+        self.service.clock().follow(now);
     }
 
     fn prepare(&self, change: &Bytes) -> Option<Box<dyn FnOnce() + Send>> {
@@ -452,7 +452,7 @@ impl Host for ServiceHost {
     }
 
     fn save_records(&self) -> SavedRecords {
-        let (policy, sources) = (self.service.policy.load().policy.version(), self.sources());
+        let (policy, sources) = (self.service.loaded().policy.version(), self.sources());
         let (numbers, records) = (self.service.numbers(), self.service.operator_records());
         let bytes = match sources {
             Some(sources) => {

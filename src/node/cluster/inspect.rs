@@ -246,9 +246,9 @@ pub fn inspect(data: &Path, inspection: Inspection) -> Result<Inspected, StartEr
             LimitTotals { name, kind, asked, allowed, units, reported }
         })
         .collect();
-    inspected.keys = service.state.table().usage().keys;
-    inspected.keys += service.state.store().live(inspected.replayed.now.time).count() as u64;
-    inspected.policy = service.policy.load().policy.version();
+    inspected.keys = service.state().table().usage().keys;
+    inspected.keys += service.state().store().live(inspected.replayed.now.time).count() as u64;
+    inspected.policy = service.loaded().policy.version();
     (inspected.holders, inspected.write_offs) = service.holders_and_write_offs();
     Ok(inspected)
 }

@@ -242,7 +242,7 @@ fn prepare(
             let changes = changes.map(|change| ChangeRecord { number, time, wall, change });
             let saved = home.change_file().rewrite(ChangeStamp { number, time, wall }, changes);
             saved.map_err(system("operator changes"))?;
-            write_policy(&folder.join(POLICY_FOLDER), service.policy.load().policy.sources())
+            write_policy(&folder.join(POLICY_FOLDER), service.loaded().policy.sources())
                 .map_err(system("policy"))?;
             policy = Some(data.join(POLICY_FOLDER));
         }

@@ -134,7 +134,7 @@ fn go_on_without_room(
     requests: &mut Requests,
     from: usize,
 ) {
-    let (table, now) = (service.state.table(), service.clock.now());
+    let (table, now) = (service.state.table(), service.now());
     let view = ServiceView { loaded, pinned: &table.pin() };
     for index in 0..requests.len() {
         if let ItemStage::Performed(outcome) = requests.items[index].progress

@@ -54,8 +54,8 @@ pub(super) struct Charged<'a> {
 impl Decider {
     /// A decider for one thread of the frontend that speaks `protocol`.
     pub fn new(protocol: Protocol, service: Arc<Service>) -> Self {
-        let cells = service.cells.worker(protocol);
-        let offenders = service.activity.offenders.recorder();
+        let cells = service.cells().worker(protocol);
+        let offenders = service.recorder();
         Self {
             service,
             cells,
@@ -77,7 +77,7 @@ impl Decider {
         view: ServiceView<'_>,
     ) -> Result<(), Problem> {
         let service = &self.service;
-        requests.resolve(index, view, &mut self.scratch, || service.clock.now())
+        requests.resolve(index, view, &mut self.scratch, || service.now())
     }
 
     /// Hands in the offenders that were counted. Call it when the requests of a read are decided.
@@ -90,12 +90,12 @@ impl Decider {
     /// them at most once a second.
     #[cold]
     pub fn token_pause(&self, client: IpAddr, token: ShownToken) -> Duration {
-        let (service, now) = (&self.service, self.service.clock.now().time);
+        let (service, now) = (&self.service, self.service.now().time);
         if token == ShownToken::Wrong {
             self.cells.wrong_tokens.add(1);
-            service.denials.log_wrong_token(self.cells.protocol(), client, now);
+            service.denials().log_wrong_token(self.cells.protocol(), client, now);
         }
-        Duration::from_nanos(service.wrong_tokens.pause(client, token, now).get())
+        Duration::from_nanos(service.check.wrong_tokens.pause(client, token, now).get())
     }
 
     /// Decides an item, unless the cluster's log has decided it, and counts the outcome. Does
@@ -205,7 +205,7 @@ impl Decider {
         stamp: &mut Stamp<F>,
         (used, id): (u64, Option<RequestId>),
     ) -> Result<group::Outcome, Problem> {
-        let Service { state, change_queue, .. } = &*self.service;
+        let (state, change_queue) = (&self.service.state, self.service.change_queue());
         let lock = match change_queue.lock_to_set_counters() {
             // A repeated request saves nothing, so it needs no room in the queue.
             Err(_) if id.is_some_and(|id| state.is_done(id, stamp.now().time)) => None,
@@ -259,7 +259,7 @@ impl Decider {
         };
         let emergency = match problem {
             Problem::Undecided(Undecided::NoQuorum) => {
-                self.service.emergencies.answer(handle.api())
+                self.service.emergencies().answer(handle.api())
             }
             _ => None,
         };
@@ -310,7 +310,7 @@ impl Decider {
             return false;
         };
         if let Some(AttributeSlot { number, .. }) = handle.slots().get(usize::from(slot)) {
-            self.service.denials.attributes.note(*number, found, now);
+            self.service.denials().attributes.note(*number, found, now);
             self.cells.rule(*number).add(1);
             let (cause, missing) = (Cause::Attribute(*number), Some(slot));
             let due = DueDenial { cause, index: limit, missing };
@@ -378,9 +378,8 @@ impl Decider {
                 }
                 let Some(handle) = requests.handle(loaded, index) else { return };
                 self.cells.reports(handle.api_number()).add(1);
-                let now = requests
-                    .log_position(index)
-                    .map_or_else(|| self.service.clock.now(), |at| at.now);
+                let now =
+                    requests.log_position(index).map_or_else(|| self.service.now(), |at| at.now);
                 for (position, (charge, reading)) in charges.iter().zip(readings).enumerate() {
                     // A report is never denied.
                     let counter = (charge, &Reading { fits: true, ..*reading });
@@ -400,7 +399,7 @@ impl Decider {
                     return;
                 }
                 cells.deny.add(1);
-                let denials = &self.service.denials;
+                let denials = self.service.denials();
                 if denials.is_due(Cause::Limit(LimitId::INLINE), decision.now.time)
                     && let Some(reading) = decision.binding.and_then(|charge| readings.get(charge))
                 {
@@ -434,7 +433,7 @@ impl Decider {
         if handle.notifies()
             && let Some(limit) = handle.limit(charge.limit)
         {
-            self.service.notices.note(&limit.notify, charge, reading, now, &subject);
+            self.service.notices().note(&limit.notify, charge, reading, now, &subject);
         }
     }
 
@@ -449,7 +448,7 @@ impl Decider {
     ) {
         if let Some(author) = requests.author_of(index) {
             let describe = || requests.describe_change(loaded, index, outcome);
-            self.service.audit.push_counters(author, describe);
+            self.service.audit().push_counters(author, describe);
         }
     }
 
@@ -497,7 +496,7 @@ impl Decider {
                     Cause::Shadow(charge.limit)
                 }
             };
-            let denials = &self.service.denials;
+            let denials = self.service.denials();
             if denials.is_due(cause, now.time) {
                 let due = DueDenial { cause, index: limits.get(position).copied(), missing: None };
                 with_request(position, &mut |request| {
@@ -518,7 +517,7 @@ impl Decider {
         now: Timestamp,
         loaded: &LoadedPolicy,
     ) {
-        let denials = &self.service.denials;
+        let denials = self.service.denials();
         if denials.is_due(due.cause, now) {
             requests.with_lacking(index, |request| {
                 denials.log_denial(handle, due, loaded, request);
@@ -538,7 +537,7 @@ impl Decider {
     ) {
         let Some(rule) = handle.rules().get(usize::from(rule_index)) else { return };
         self.cells.rule(rule.number).add(1);
-        let (denials, cause) = (&self.service.denials, Cause::Rule(rule.number));
+        let (denials, cause) = (self.service.denials(), Cause::Rule(rule.number));
         if decision.verdict == Verdict::Deny && denials.is_due(cause, decision.now.time) {
             let due = DueDenial { cause, index: Some(rule_index), missing: None };
             requests.with_ruled(index, rule_index, |request| {

@@ -3,8 +3,8 @@
 //! A gateway that gives up on an answer may let the request pass. So a check is delayed only for as
 //! long as its gateway is known to wait, and otherwise it is denied.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -16,6 +16,7 @@ use crate::policy::Handle;
 use crate::service::Service;
 use crate::service::observe::denial_log::AdviceTopic;
 
+use super::CheckPart;
 use super::batch::Batch;
 use super::request::ItemOutcome;
 
@@ -28,20 +29,12 @@ const CONNECTIONS_PER_HELD: u64 = 4;
 /// How often a held answer looks whether the node is stopping.
 const LOOK_EVERY: Nanos = Nanos::from_millis(500);
 
-/// The answers that are being held.
-#[derive(Default)]
-pub struct Holding {
-    /// The longest that the HTTP port holds an answer.
-    pub http_max: OnceLock<Nanos>,
-    held: AtomicU64,
-}
-
 /// Counts one held answer, until it is sent or its caller has left.
 struct Held(Arc<Service>);
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.0.holding.held.fetch_sub(1, Ordering::Relaxed);
+        self.0.check.held.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -59,8 +52,8 @@ impl Batch {
 
     async fn hold(&mut self, longest: Option<Nanos>) {
         let service = self.service();
-        let Holding { http_max, held } = &service.holding;
-        let longest = longest.or(http_max.get().copied()).unwrap_or_default();
+        let CheckPart { http_hold_max, held, .. } = &service.check;
+        let longest = longest.or(http_hold_max.get().copied()).unwrap_or_default();
         let most = HELD_MAX.min(service.connections(Protocol::Http).max() / CONNECTIONS_PER_HELD);
         let (place, guard) = (held.fetch_add(1, Ordering::Relaxed), Held(Arc::clone(&service)));
         let may_hold = place < most && longest != Nanos::ZERO && !service.is_draining();
@@ -79,7 +72,7 @@ impl Batch {
             if let Some(limit) = limit.filter(|_| decision.verdict == Verdict::Deny)
                 && limit.delay.is_some_and(|delay| delay > longest || place >= most)
             {
-                service.denials.advise(AdviceTopic::Hold, decision.now.time, || {
+                service.denials().advise(AdviceTopic::Hold, decision.now.time, || {
                     let why = match place < most {
                         true => {
                             "the gateway is not known to wait that long: raise --http-hold, or \
@@ -94,7 +87,7 @@ impl Batch {
                 });
             }
         }
-        let turn = service.clock.now().time.after(delay);
+        let turn = service.now().time.after(delay);
         while delay != Nanos::ZERO {
             if service.is_draining() && delay > LOOK_EVERY {
                 // The node would be gone before the turn, and the gateway might let the request pass.
@@ -108,7 +101,7 @@ impl Batch {
             sleep(Duration::from_nanos(delay.min(LOOK_EVERY).get())).await;
             // A cluster's time can stand still or step back, and the wait must end all the same.
             let left = delay.get().saturating_sub(LOOK_EVERY.get());
-            delay = turn.since(service.clock.now().time).min(Nanos::new(left));
+            delay = turn.since(service.now().time).min(Nanos::new(left));
         }
         drop(guard);
     }

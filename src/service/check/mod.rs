@@ -35,7 +35,7 @@ pub(super) mod round;
 
 pub(super) mod batch;
 
-pub(super) mod hold;
+mod hold;
 
 pub(super) mod problem;
 
@@ -46,3 +46,81 @@ mod redis;
 pub(super) mod redis_requests;
 
 pub(super) mod wrong_tokens;
+
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicU64;
+
+use crate::engine::charge::Charge;
+use crate::engine::decision::Reading;
+use crate::engine::key::{KeySpace, Seed};
+use crate::engine::table::Stamp;
+use crate::engine::time::{Nanos, Now};
+
+use super::Service;
+
+use wrong_tokens::WrongTokens;
+
+/// What the service keeps for checks, besides the state.
+pub(super) struct CheckPart {
+    inline: InlineSpaces,
+    wrong_tokens: WrongTokens,
+    /// How many answers wait for the turn of their request.
+    held: AtomicU64,
+    /// The longest that the HTTP port holds an answer.
+    http_hold_max: OnceLock<Nanos>,
+}
+
+impl CheckPart {
+    pub(super) fn new(seed: &Seed) -> Self {
+        let (inline, wrong_tokens) = (InlineSpaces::derive(seed), WrongTokens::new());
+        Self { inline, wrong_tokens, held: AtomicU64::new(0), http_hold_max: OnceLock::new() }
+    }
+}
+
+impl Service {
+    /// The key spaces of inline limits.
+    #[inline]
+    pub fn inline(&self) -> &InlineSpaces {
+        &self.check.inline
+    }
+
+    /// Sets the longest that the HTTP port holds an answer. Only the first call counts.
+    pub fn set_http_hold_max(&self, longest: Nanos) {
+        let _ = self.check.http_hold_max.set(longest);
+    }
+
+    /// Reads a counter in this node's table, and charges nothing. `None`: the engine refuses.
+    pub fn read_counter(&self, charge: Charge, now: Now) -> Option<Reading> {
+        let (table, mut readings) = (self.state.table(), Vec::new());
+        let _ = self.state.peek(&[charge], &table.pin(), &mut Stamp::at(now), &mut readings);
+        readings.pop()
+    }
+}
+
+/// Key spaces of inline limits, which clients define in their requests. No policy uses these
+/// spaces, so no client can change a counter of the policy.
+pub struct InlineSpaces {
+    /// Buckets.
+    pub bucket: KeySpace,
+    /// Sliding windows. The key contains the length.
+    pub sliding: KeySpace,
+    /// Fixed windows. The key contains length and alignment.
+    pub fixed: KeySpace,
+    /// Concurrency limits.
+    pub concurrent: KeySpace,
+    /// Levels.
+    pub level: KeySpace,
+}
+
+impl InlineSpaces {
+    fn derive(seed: &Seed) -> Self {
+        let space = |kind: &str| KeySpace::derive(seed, [&b"inline"[..], kind.as_bytes()]);
+        Self {
+            bucket: space("bucket"),
+            sliding: space("sliding"),
+            fixed: space("fixed"),
+            concurrent: space("concurrent"),
+            level: space("level"),
+        }
+    }
+}

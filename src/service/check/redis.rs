@@ -42,7 +42,7 @@ impl Service {
         count: usize,
         is_meant: impl Fn(Key, &StoreEntry) -> bool,
     ) -> Vec<(Key, StoreEntry)> {
-        let now = self.clock.now().time;
+        let now = self.now().time;
         let keys = Store::new(self.state.seed());
         let mut found: Vec<(Key, StoreEntry)> = Vec::new();
         for page in (0..PAGES).map_while(|index| self.state.store().page(index)) {
@@ -83,7 +83,7 @@ impl Decider {
                 let after =
                     if is_sure { "unused" } else { "unknown, because the cluster did not answer" };
                 let line = || [what, "used", after].map(str::to_owned);
-                return self.service.audit.push_counters(&author(), line);
+                return self.service.audit().push_counters(&author(), line);
             }
             _ => return,
         };

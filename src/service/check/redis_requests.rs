@@ -124,7 +124,7 @@ impl Service {
         let mut moved = StoreRequest { units: request.rest().to_vec(), ..StoreRequest::default() };
         let ((sender, done), service) = (oneshot::channel(), Arc::clone(self));
         slow::start(move || {
-            let clear = service.evaluate(&mut moved, (&|| service.clock.now(), Effort::Full));
+            let clear = service.evaluate(&mut moved, (&|| service.now(), Effort::Full));
             drop(turn);
             let _ = sender.send(clear.map(|clear| (clear, moved.answer)));
         });

@@ -30,10 +30,10 @@ pub enum ShownToken {
 }
 
 /// For each slot the time at which its pauses end.
-pub(in crate::service) struct WrongTokens(Box<[AtomicU64]>);
+pub(super) struct WrongTokens(Box<[AtomicU64]>);
 
 impl WrongTokens {
-    pub(in crate::service) fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self((0..SLOTS).map(|_| AtomicU64::new(0)).collect())
     }
 

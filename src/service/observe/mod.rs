@@ -22,3 +22,56 @@ pub(super) mod unserved;
 pub(super) mod audit;
 
 pub(super) mod notices;
+
+use std::sync::Arc;
+
+use crate::engine::key::Seed;
+use crate::metrics::cells::Cells;
+
+use super::Service;
+
+use activity::Activity;
+use audit::AuditLog;
+use denial_log::DenialLog;
+use notices::Notices;
+
+/// What the service keeps to tell people.
+pub(super) struct ObservePart {
+    cells: Arc<Cells>,
+    activity: Activity,
+    denials: DenialLog,
+    audit: AuditLog,
+    notices: Notices,
+}
+
+impl ObservePart {
+    pub(super) fn new(seed: &Seed) -> Self {
+        let (activity, audit, notices) =
+            (Activity::default(), AuditLog::default(), Notices::new(seed));
+        Self { cells: Cells::new(), activity, denials: DenialLog::new(), audit, notices }
+    }
+}
+
+impl Service {
+    /// The counts for metrics.
+    pub fn cells(&self) -> &Arc<Cells> {
+        &self.observe.cells
+    }
+
+    /// Denials that wait to be logged.
+    #[inline]
+    pub fn denials(&self) -> &DenialLog {
+        &self.observe.denials
+    }
+
+    /// Changes that wait to be logged.
+    pub fn audit(&self) -> &AuditLog {
+        &self.observe.audit
+    }
+
+    /// Notices that wait to be delivered.
+    #[inline]
+    pub fn notices(&self) -> &Notices {
+        &self.observe.notices
+    }
+}

@@ -84,6 +84,11 @@ impl Notices {
         receiver
     }
 
+    /// How many notices were delivered, how many attempts failed, and how many notices were dropped.
+    pub fn counts(&self) -> [u64; 3] {
+        [&self.delivered, &self.failed, &self.dropped].map(|count| count.load(Ordering::Relaxed))
+    }
+
     /// Why the last notice was not delivered. `None`: it was.
     pub fn failure(&self) -> Option<String> {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()

@@ -42,7 +42,7 @@ pub(super) fn describe(service: &Service, change: &OperatorChange) -> [String; 3
     let loaded = service.policy.load();
     let override_of = |api: &str, limit: &str, key: Option<&[(String, String)]>| {
         let before = loaded.overrides().records().get(override_id(api, limit, key));
-        let before = before.filter(|set| !set.record.has_ended(service.clock.now().utc));
+        let before = before.filter(|set| !set.record.has_ended(service.now().utc));
         let whom = whom(&loaded.policy, api, key);
         let before = before.map_or_else(none, |set| override_text(&set.record));
         (format!("override of {api}.{limit} for {whom}"), before)

@@ -29,7 +29,7 @@ impl Service {
 
     /// What is wrong with the time of a node without a cluster, and what to do.
     pub fn clock_alarm(&self) -> Option<String> {
-        let (now, wall) = (self.clock.now(), wall_now());
+        let (now, wall) = (self.now(), wall_now());
         let (ahead, behind) = ((now.aligned() - wall).get(), (wall - now.utc).get());
         if self.is_in_cluster() || ahead.max(behind) <= LEAD_NANOS_MIN {
             return None;
@@ -52,10 +52,10 @@ impl Service {
     /// # Errors
     /// If the cluster refuses, or a single node cannot save the result.
     pub async fn repair_clock(self: &Arc<Self>, by: Author) -> Result<ClusterStatus, ClusterError> {
-        let (service, before) = (Arc::clone(self), format_time(self.clock.now().aligned()));
+        let (service, before) = (Arc::clone(self), format_time(self.now().aligned()));
         let log = move |service: &Self, what: &str| {
-            let after = format_time(service.clock.now().aligned());
-            service.audit.push(Changed { by, what: what.to_owned(), before, after });
+            let after = format_time(service.now().aligned());
+            service.audit().push(Changed { by, what: what.to_owned(), before, after });
         };
         if let Ok(cluster) = self.cluster_control() {
             cluster.repair_clock().await?;
@@ -65,7 +65,7 @@ impl Service {
         // On a thread of its own, the repair also ends if the client leaves.
         let repair = tokio::task::spawn_blocking(move || {
             service.set_windows_back().then(|| log(&service, "clock of the node"))?;
-            service.snapshots.get().map(|ask| ask())
+            service.request_snapshot()
         });
         if let Some(saved) =
             repair.await.map_err(|error| ClusterError::Refused(error.to_string()))?
@@ -76,7 +76,7 @@ impl Service {
                  snapshot now`"
             )));
         }
-        let now = self.clock.now();
+        let now = self.now();
         Ok(ClusterStatus {
             state: "alone".to_owned(),
             alarms: self.clock_alarm().into_iter().map(|text| ("clock".to_owned(), text)).collect(),
@@ -93,14 +93,14 @@ impl Service {
     /// Checks go on, but the table is replaced by a copy. What they charge during the copy is lost.
     fn set_windows_back(&self) -> bool {
         let _only = REPAIRING.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.clock.now().aligned() - wall_now() <= Nanos::from_secs(1) {
+        if self.now().aligned() - wall_now() <= Nanos::from_secs(1) {
             return false;
         }
         // The clock first, so that no check opens a window of the old time in the copy.
         self.clock.set_back();
         std::thread::sleep(BATCH_TIME_MAX);
         loop {
-            let now = self.clock.now();
+            let now = self.now();
             if let Some(table) = self.state.table_for_clock(now, now.utc) {
                 table.skip_permits(SKIPPED_PERMITS);
                 self.state.set_clock(table);

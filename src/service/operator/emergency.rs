@@ -72,7 +72,7 @@ impl Service {
             return Err(format!("an emergency answer may last at most {max}, but not {found}"));
         }
         let entry = emergency.map(|(answer, span)| (answer, SystemClock::raw() + span.get()));
-        self.emergencies.0.rcu(|all| {
+        self.emergencies().0.rcu(|all| {
             let mut all = BTreeMap::clone(all);
             all.remove(api);
             all.extend(entry.map(|entry| (api.to_owned(), entry)));

@@ -9,7 +9,8 @@
 //! 3. Each node changes a copy of the policy in force, and swaps it in (`operator_changes.rs`).
 //! 4. On a single node, the changes wait in a queue until they are on disk (`change_queue.rs`).
 //!
-//! Operators also set emergency answers (`emergency.rs`), and repair the clock (`clock_repair.rs`).
+//! Operators also set emergency answers (`emergency.rs`), repair the clock (`clock_repair.rs`), and ask
+//! for snapshots (`snapshots.rs`).
 
 pub(super) mod rows;
 
@@ -28,3 +29,64 @@ pub(super) mod change_queue;
 pub(super) mod emergency;
 
 mod clock_repair;
+
+pub(super) mod snapshots;
+
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use crate::policy::{Numbers, OutOfNumbers, RuleNumbers};
+
+use super::{ChangeQueue, Emergencies, LoadedPolicy, Reloads, RequestSnapshot, Service};
+
+/// What the service keeps for operators, besides the policy in force.
+pub(super) struct OperatorPart {
+    /// Its lock admits one change at a time. Whoever also locks `change_queue` must lock this first.
+    state: Mutex<ChangeState>,
+    change_queue: ChangeQueue,
+    reloads: Reloads,
+    emergencies: Emergencies,
+    /// Set if the node has a data directory.
+    snapshots: OnceLock<RequestSnapshot>,
+}
+
+struct ChangeState {
+    /// The numbers of limits, APIs and handles. A name keeps its number across policies.
+    numbers: Numbers,
+    rule_numbers: RuleNumbers,
+}
+
+impl OperatorPart {
+    /// Begins with the first policy of a service, and numbers its limits, APIs, handles and rules.
+    pub(super) fn begin(loaded: &mut LoadedPolicy) -> Result<Self, OutOfNumbers> {
+        let (mut numbers, mut rule_numbers) = (Numbers::default(), RuleNumbers::default());
+        // The policy is not shared yet, so this always succeeds.
+        if let Some(policy) = Arc::get_mut(&mut loaded.policy) {
+            numbers.assign(policy)?;
+            rule_numbers.assign(policy);
+        }
+        let state = Mutex::new(ChangeState { numbers, rule_numbers });
+        let (reloads, change_queue, emergencies, snapshots) = Default::default();
+        Ok(Self { state, reloads, change_queue, emergencies, snapshots })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, ChangeState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Service {
+    /// Operator changes that wait to be saved.
+    pub fn change_queue(&self) -> &ChangeQueue {
+        &self.operator.change_queue
+    }
+
+    /// Counts of policy reloads.
+    pub fn reloads(&self) -> &Reloads {
+        &self.operator.reloads
+    }
+
+    /// What an operator wants answered while the cluster has no majority.
+    pub fn emergencies(&self) -> &Emergencies {
+        &self.operator.emergencies
+    }
+}

@@ -6,15 +6,14 @@
 //! nothing walks all of them under that lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::engine::time::UtcTime;
 use crate::policy::maxima::PRINCIPALS_MAX;
 use crate::policy::{
     ACCOUNT, Account, ChangeResult, Identities, Numbers, OperatorChange, OperatorRecords,
-    OutOfNumbers, OverrideBook, OverrideRecords, Policy, Principal, Principals, RuleNumbers,
-    override_id,
+    OutOfNumbers, OverrideBook, OverrideRecords, Policy, Principal, Principals, override_id,
 };
 use crate::service::{LoadedPolicy, Service, cap_limits};
 
@@ -129,37 +128,6 @@ impl Reloads {
     }
 }
 
-/// What operator changes need besides the policy in force. Its lock admits one change at a time.
-pub struct ChangeControl {
-    state: Mutex<ChangeState>,
-    /// Counts of policy reloads.
-    pub reloads: Reloads,
-}
-
-struct ChangeState {
-    /// The numbers of limits, APIs and handles. A name keeps its number across policies.
-    numbers: Numbers,
-    rule_numbers: RuleNumbers,
-}
-
-impl ChangeControl {
-    /// Begins with the first policy of a service, and numbers its limits, APIs, handles and rules.
-    pub(in crate::service) fn begin(loaded: &mut LoadedPolicy) -> Result<Self, OutOfNumbers> {
-        let (mut numbers, mut rule_numbers) = (Numbers::default(), RuleNumbers::default());
-        // The policy is not shared yet, so this always succeeds.
-        if let Some(policy) = Arc::get_mut(&mut loaded.policy) {
-            numbers.assign(policy)?;
-            rule_numbers.assign(policy);
-        }
-        let state = Mutex::new(ChangeState { numbers, rule_numbers });
-        Ok(Self { state, reloads: Reloads::default() })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ChangeState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// How often to look whether a replaced policy is still in use.
 const FREE_EVERY: Duration = Duration::from_millis(10);
 
@@ -199,7 +167,7 @@ impl Service {
         now: UtcTime,
         mut numbers: Numbers,
     ) -> Result<(), OutOfNumbers> {
-        let mut state = self.control.lock();
+        let mut state = self.operator.lock();
         let before = self.policy.load_full();
         let expected: Vec<_> = policy.limits().iter().map(|limit| limit.id).collect();
         numbers.assign(&mut policy)?;
@@ -219,15 +187,15 @@ impl Service {
         };
         loaded.set_overrides(overrides);
         self.policy.store(Arc::new(loaded));
-        self.control.reloads.note_success();
+        self.reloads().note_success();
         free(before);
-        self.audit.policy_replaced.notify_one();
+        self.audit().policy_replaced.notify_one();
         Ok(())
     }
 
     /// The numbers of all limits, APIs and handles that were named since the start.
     pub fn numbers(&self) -> Numbers {
-        self.control.lock().numbers.clone()
+        self.operator.lock().numbers.clone()
     }
 
     /// Makes an operator change on this node only. Returns the result, and a future that resolves
@@ -258,7 +226,7 @@ impl Service {
         &self,
         mut change: OperatorChange,
     ) -> Result<(ChangeResult, PendingSave), ChangeError> {
-        let _state = self.control.lock();
+        let _state = self.operator.lock();
         let loaded = self.policy.load_full();
         let mut changed = loaded.copy();
         let mut overrides = None;
@@ -278,17 +246,17 @@ impl Service {
         {
             return Ok((result, PendingSave::default()));
         }
-        self.change_queue.has_room()?;
+        self.change_queue().has_room()?;
         overrides.into_iter().for_each(|overrides| changed.set_overrides(overrides));
         self.policy.store(Arc::new(changed));
-        Ok((result, self.change_queue.push(change)))
+        Ok((result, self.change_queue().push(change)))
     }
 
     /// Restores the records of an earlier run. Overrides that do not fit the policy stay in the
     /// list, but are not in force.
     pub fn restore_operator_state(&self, records: OperatorRecords) {
         let OperatorRecords { overrides, identities, principals } = records;
-        let _state = self.control.lock();
+        let _state = self.operator.lock();
         let mut changed = self.policy.load().copy();
         changed.set_overrides(OverrideBook::new(&overrides, &changed.policy));
         changed.identities = identities;
@@ -300,8 +268,8 @@ impl Service {
     /// the caller saves everything together.
     pub fn operator_state(&self) -> OperatorState {
         // The locked state prevents other changes of records in between.
-        let _state = self.control.lock();
-        let unsaved = self.change_queue.lock().map(|mut lock| lock.take()).unwrap_or_default();
+        let _state = self.operator.lock();
+        let unsaved = self.change_queue().lock().map(|mut lock| lock.take()).unwrap_or_default();
         OperatorState { records: self.operator_records(), unsaved }
     }
 
@@ -325,11 +293,11 @@ impl Service {
 
     /// Returns whether it has removed any.
     pub(super) fn remove_some_expired(&self) -> bool {
-        let now = self.clock.now().utc;
+        let now = self.now().utc;
         if self.policy.load().overrides().records().ended(now).next().is_none() {
             return false;
         }
-        let _state = self.control.lock();
+        let _state = self.operator.lock();
         let loaded = self.policy.load_full();
         let (mut overrides, mut work) = (loaded.overrides().clone(), 0);
         for id in loaded.overrides().records().ended(now) {
@@ -352,7 +320,7 @@ impl Service {
         &self,
         principal: Principal,
     ) -> Result<(Option<Principal>, PendingSave), ChangeError> {
-        let _state = self.control.lock();
+        let _state = self.operator.lock();
         let loaded = self.policy.load_full();
         principal.check().map_err(ChangeError::Invalid)?;
         for api in &principal.apis {
@@ -382,7 +350,7 @@ impl Service {
         &self,
         name: Box<str>,
     ) -> Result<(Option<Principal>, PendingSave), ChangeError> {
-        let _state = self.control.lock();
+        let _state = self.operator.lock();
         let mut principals = Principals::clone(&self.policy.load().principals);
         let Some(removed) = principals.remove(&name) else {
             return Ok((None, PendingSave::default()));
@@ -402,11 +370,11 @@ impl Service {
                            principals any more: add one with `--rights all` first";
             return Err(ChangeError::Invalid(message.to_owned()));
         }
-        self.change_queue.has_room()?;
+        self.change_queue().has_room()?;
         let mut changed = self.policy.load().copy();
         changed.principals = Arc::new(principals);
         self.policy.store(Arc::new(changed));
-        Ok(self.change_queue.push(change))
+        Ok(self.change_queue().push(change))
     }
 }
 

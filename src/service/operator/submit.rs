@@ -313,7 +313,7 @@ impl<'a> AuditLines<'a> {
     }
 
     fn log(&self, [what, before, after]: [String; 3]) {
-        self.service.audit.push(Changed { by: self.by.clone(), what, before, after });
+        self.service.audit().push(Changed { by: self.by.clone(), what, before, after });
     }
 }
 

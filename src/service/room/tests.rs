@@ -170,7 +170,7 @@ fn a_full_limit_is_counted_and_raises_an_alarm() {
         let alarms = node.service.full_limits();
         assert!(alarms[0].1.starts_with("the limit `a.ip` is full with 1 counters"), "{alarms:?}");
         assert!(alarms[0].1.ends_with("its `max_keys`") && alarms.len() == 2, "{alarms:?}");
-        assert_eq!(node.service.refused_keys.of(alarms[0].0), 4);
+        assert_eq!(node.service.refused_keys(alarms[0].0), 4);
     }
 }
 

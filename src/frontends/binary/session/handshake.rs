@@ -133,7 +133,7 @@ fn greet<'c, F>(
         version: hello.version_max.min(VERSION_MAX),
         capabilities: convert::capabilities(access.rights()),
         features: 0,
-        instance: service.id,
+        instance: service.id(),
         node: service.peers().node(),
         principal: &access.name,
         server: SERVER,

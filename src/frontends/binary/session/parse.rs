@@ -239,7 +239,7 @@ impl Session {
         tied &= context.decider.resolve(requests, at, context.view).is_ok();
         if let Some(nanos) = deadline_nanos {
             let read_at = context.arrived_at.unwrap_or(context.stamp.now().time);
-            let arrived_at = context.decider.service.clock.arrival(read_at);
+            let arrived_at = context.decider.service.clock().arrival(read_at);
             requests.set_deadline(at, arrived_at.after(Nanos::new(nanos)));
         }
         if tied {
@@ -279,7 +279,7 @@ impl<F: FnMut() -> Now> Context<'_, F> {
     }
 
     fn charge(&self, limit: &request::InlineLimit<'_>) -> Result<Charge, RequestError> {
-        convert::charge(&self.decider.service.inline, limit).map_err(RequestError::Quota)
+        convert::charge(self.decider.service.inline(), limit).map_err(RequestError::Quota)
     }
 
     /// Writes the reply to PREPARE.

@@ -108,7 +108,7 @@ impl TestClient {
     /// Lets time pass.
     fn pass(&mut self, nanos: u64) {
         self.now = self.now.after(Nanos::new(nanos));
-        self.workspace.decider.service.clock.follow(self.now);
+        self.workspace.decider.service.clock().follow(self.now);
     }
 
     /// The clock of one call of the session.
@@ -306,7 +306,7 @@ fn any_request() -> impl Strategy<Value = TestRequest> {
 
 /// Passes the request to `take`, with the handles of this service.
 fn with_request(service: &Service, request: &TestRequest, take: impl FnOnce(&Request<'_>)) {
-    let loaded = service.policy.load();
+    let loaded = service.loaded();
     let handle = |api: usize| loaded.policy.handle_of(HANDLES[api].0, HANDLES[api].1).unwrap();
     let borrow = |values: &'_ [Option<Vec<u8>>], api: usize| -> Vec<Option<Vec<u8>>> {
         values[..handle(api).slots().len().min(values.len())].to_vec()
@@ -869,7 +869,7 @@ fn an_unknown_session_is_an_error_even_if_the_limits_fail_open() {
     let mut client = TestClient::new(&service);
     client.send(&hello());
     let values: [Option<&[u8]>; 4] = [Some(b"GET"), Some(b"/"), Some(b"t"), Some(b"u")];
-    let loaded = service.policy.load();
+    let loaded = service.loaded();
     for (api, class) in HANDLES {
         let handle = loaded.policy.handle_of(api, class).unwrap();
         let slots = handle.slots().len().min(values.len());
@@ -918,7 +918,7 @@ fn a_check_that_may_forget_its_id_is_charged_once_by_the_log() {
         let _log = is_clustered.then(|| Log::decides_for(&service));
         let mut client = TestClient::new(&service);
         client.send(&hello());
-        let (session, loaded) = (open_session(&mut client), service.policy.load());
+        let (session, loaded) = (open_session(&mut client), service.loaded());
         let handle = loaded.policy.handle_of("narrow", Some("all")).unwrap();
         let values = [Some(&b"t"[..])];
         let check = |sequence| Check {
@@ -955,9 +955,9 @@ fn client_with_tied(service: &Arc<Service>, permits: usize) -> TestClient {
     client.send(&hello());
     client.out.clear();
     let quota = Quota::concurrent(1 << 20, Nanos::from_secs(3600)).unwrap();
-    let key = service.inline.concurrent.key_of_one(b"held");
+    let key = service.inline().concurrent.key_of_one(b"held");
     let charge = [Charge::new(key, quota, 1, LimitId::INLINE)];
-    let (table, mut readings) = (service.state.table(), Vec::new());
+    let (table, mut readings) = (service.state().table(), Vec::new());
     for _ in 0..permits {
         let decision = table.pin().check(&charge, &mut Stamp::new(moment), &mut readings).unwrap();
         client.session.tied.push(TiedPermit { permit: decision.permit.unwrap().id, id: None });
@@ -1021,7 +1021,7 @@ fn a_refused_request_does_not_take_the_outcome_of_the_next() {
     client.send(&input);
     assert_eq!(log.commands(), 1);
     // The tied permits are released meanwhile. There is room now, but the first was refused before.
-    let table = service.state.table();
+    let table = service.state().table();
     for tied in &client.session.tied {
         table.pin().release(tied.permit, &mut Stamp::new(moment));
     }
@@ -1095,7 +1095,7 @@ fn answers_say_what_the_client_can_do() {
     reload(&service, TEXT);
     let mut client = TestClient::new(&service);
     client.send(&hello());
-    let loaded = service.policy.load_full();
+    let loaded = service.loaded_full();
     let handle = loaded.policy.handle_of("a", Some("all")).unwrap();
     let mut ask = |team: &'static [u8], tier: &'static [u8], read: &dyn Fn(Response<'_>)| {
         let mut values = vec![None; handle.slots().len()];
@@ -1158,7 +1158,7 @@ fn a_waiting_check_is_resolved_again_if_the_policy_changes() {
         client.send(&hello());
         client.out.clear();
         log.pause();
-        let loaded = service.policy.load_full();
+        let loaded = service.loaded_full();
         let handle = loaded.policy.handle_of("a", Some("all")).unwrap();
         let values: Vec<Option<&[u8]>> = vec![Some(b"t"); handle.slots().len()];
         let check = Check {
@@ -1187,7 +1187,7 @@ fn a_waiting_check_is_resolved_again_if_the_policy_changes() {
 #[tokio::test]
 async fn permits_granted_after_the_connection_closed_are_released() {
     let service = service();
-    service.clock.follow(moment());
+    service.clock().follow(moment());
     let log = Log::decides_for(&service);
     let mut client = TestClient::new(&service);
     client.send(&hello());
@@ -1205,9 +1205,9 @@ async fn permits_granted_after_the_connection_closed_are_released() {
     }
     assert_eq!(log.commands(), 3 + 3);
     let quota = Quota::concurrent(9, Nanos::from_secs(60)).unwrap();
-    let key = service.inline.concurrent.key_of_one(b"k");
+    let key = service.inline().concurrent.key_of_one(b"k");
     let charge = [Charge::new(key, quota, 9, LimitId::INLINE)];
-    let (table, now) = (service.state.table(), service.clock.now());
+    let (table, now) = (service.state().table(), service.now());
     let peeked = table.pin().peek(&charge, &mut Stamp::new(|| now), &mut Vec::new()).unwrap();
     assert_eq!(peeked.verdict, Verdict::Allow);
 }

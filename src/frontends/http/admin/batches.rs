@@ -187,8 +187,8 @@ async fn run<T: DeserializeOwned + 'static>(
     convert: Convert<T>,
     attributes: fn(&Handle) -> BTreeSet<String>,
 ) -> HttpResult {
-    let (body, now) = (request.body.clone(), port.service.clock.now().utc);
-    let loaded = port.service.policy.load_full();
+    let (body, now) = (request.body.clone(), port.service.now().utc);
+    let loaded = port.service.loaded_full();
     let batch = off_thread(move || read(&body, convert, &loaded, now)).await??;
     let (mut rows, mut settled) = (Vec::new(), Vec::new());
     for row in batch.rows {
@@ -213,7 +213,7 @@ async fn run<T: DeserializeOwned + 'static>(
         return Err(wrong(format!("the batch has changed nothing, because of row {at}: {error}")));
     }
     let no_room = batch.room_for.and_then(|growth| port.service.admit_records(growth.into()).err());
-    let loaded = port.service.policy.load_full();
+    let loaded = port.service.loaded_full();
     let of_api =
         |api: &str| Some((api.to_owned(), attributes(loaded.policy.handle_of(api, None)?)));
     let report = BatchReport {

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::engine::charge::Amend;
-use crate::engine::table::Stamp;
 use crate::engine::time::UtcTime;
 use crate::frontends::http::check_request::attribute_text;
 use crate::frontends::http::checks;
@@ -151,7 +150,7 @@ impl IdentityReport {
 pub(super) async fn set_override(port: &AdminPort, request: HttpRequest) -> HttpResult {
     const FIELDS: [&str; 9] =
         ["api", "limit", "key", "quota", "mode", "until", "for", "who", "reason"];
-    let record = override_record(parse(&request, &FIELDS)?, port.service.clock.now().utc)?;
+    let record = override_record(parse(&request, &FIELDS)?, port.service.now().utc)?;
     apply_row(port, &request, Row::SetOverride(record)).await
 }
 
@@ -210,23 +209,22 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
     let Some((limit, charge)) = counter else {
         return Err(wrong(format!("`usage` shows no such counter of `{}`", excerpt(&name))));
     };
-    let (mut readings, now) = (Vec::new(), port.service.clock.now());
-    let state = &port.service.state;
     // Without a reading, the log says nothing of before.
-    let _ = state.peek(&[charge], &state.table().pin(), &mut Stamp::at(now), &mut readings);
-    let before = readings.iter().map(|of| format!("{} of {} left", of.remaining(), of.limit()));
+    let reading = port.service.read_counter(charge, port.service.now());
+    let before =
+        reading.map(|reading| format!("{} of {} left", reading.remaining(), reading.limit()));
     let what =
         format!("counter of {}.{name} {HASH}={:016x}", api.api(), limit.subject_hash(charge.key));
     let item = batch.amend_inline(charge, Amend::Set(0), None);
     let after = format!("asked to reset, reason {}", crate::policy::printable_quoted(reason));
     // Logged first, because the client may leave while the cluster decides.
-    request.log(&port.service, what, before.collect(), after);
+    request.log(&port.service, what, before.unwrap_or_default(), after);
     checks::amend(batch, api, &[item]).await
 }
 
 /// Finds an identity by its value, which is in the body and not in the path: others may log paths.
 pub(super) async fn find_identity(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let (name, loaded) = (identity_or_account(&request)?, port.service.policy.load());
+    let (name, loaded) = (identity_or_account(&request)?, port.service.loaded());
     let HashedIdentity { api, attribute, usual, as_sent } =
         name.hashed(&loaded.policy).map_err(wrong)?;
     let mut hashes = [usual].into_iter().chain(as_sent);

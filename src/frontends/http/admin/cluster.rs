@@ -172,7 +172,7 @@ pub(super) async fn set_emergency(port: &AdminPort, request: HttpRequest) -> Htt
             return Err(wrong(format!("the answer must be allow, deny or off, but is `{found}`")));
         }
     };
-    let before = port.service.emergencies.answer(&api).map_or("off", WhenUnavailable::name);
+    let before = port.service.emergencies().answer(&api).map_or("off", WhenUnavailable::name);
     port.service.set_emergency(&api, emergency).map_err(wrong)?;
     let after = match emergency {
         Some((_, span)) => format!("{answer} for {}", format_duration(span)),
@@ -187,7 +187,7 @@ pub(super) async fn set_emergency(port: &AdminPort, request: HttpRequest) -> Htt
 pub(super) async fn set_policy(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let PolicyFiles { origin, files } = parse(&request)?;
     let texts = files.into_iter().map(|file| (file.name, file.text)).collect();
-    let before = version_text(port.service.policy.load().policy.version());
+    let before = version_text(port.service.loaded().policy.version());
     let log = |after| request.log(&port.service, "policy".to_owned(), before, after);
     let made = port.service.cluster_control()?.apply_policy(origin.clone(), texts).await;
     match &made {

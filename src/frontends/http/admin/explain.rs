@@ -150,12 +150,12 @@ pub(super) fn explanation(
     request: &HttpRequest,
     check: &CheckRequest<'_>,
 ) -> Result<ExplainReport, HttpError> {
-    let loaded = port.service.policy.load();
+    let loaded = port.service.loaded();
     let prepared = check.prepare(&loaded.policy)?;
     let handle = prepared.handle;
     request.may(Rights::PEEK, handle)?;
     check.refuse_unknown_attributes(handle)?;
-    let now = port.service.clock.now();
+    let now = port.service.now();
     let context = loaded.context(now);
     let explained =
         handle.explain(&prepared.request(), &context, &mut Scratch::default()).map_err(
@@ -179,7 +179,7 @@ pub(super) fn explanation(
     let nodes = cluster.map_or(USUAL_NODES, |cluster| cluster.peers.len() as u64 + 1);
     let answer = handle.explain_answer(&explained, nodes);
     let mut readings = Vec::new();
-    let state = &port.service.state;
+    let state = port.service.state();
     let mut peeked = state.peek(&charges, &state.table().pin(), &mut Stamp::at(now), &mut readings);
     if let Ok(decision) = &mut peeked {
         let charged = explained.limits.iter().filter(|of| charge_of(of).is_some());
@@ -240,7 +240,7 @@ pub(super) fn explanation(
 }
 
 fn reserved(port: &AdminPort, charge: Option<Charge>) -> u64 {
-    charge.map_or(0, |charge| port.service.state.reservations().reserved(charge.key))
+    charge.map_or(0, |charge| port.service.state().reservations().reserved(charge.key))
 }
 
 fn charge_of(explained: &LimitExplanation) -> Option<Charge> {
@@ -275,7 +275,7 @@ pub(super) async fn counters<'l>(
     let handle = check.handle(&loaded.policy)?;
     request.may(Rights::PEEK, handle)?;
     check.refuse_unknown_attributes(handle)?;
-    let context = loaded.context(port.service.clock.now());
+    let context = loaded.context(port.service.now());
     let Some(hash) = hash else {
         let prepared = check.prepare(&loaded.policy)?;
         let usage = handle.usage(&prepared.request(), &context, &mut Scratch::default());
@@ -305,24 +305,20 @@ pub(super) async fn usage_report(
     request: &HttpRequest,
     subject: Fields,
 ) -> Result<UsageReport, HttpError> {
-    let loaded = port.service.policy.load_full();
+    let loaded = port.service.loaded_full();
     let (handle, usage, (denied_by, may_deny)) = counters(port, request, &loaded, subject).await?;
-    let now = port.service.clock.now();
-    let table = port.service.state.table();
-    let pinned = table.pin();
-    let (mut readings, mut limits) = (Vec::new(), Vec::new());
+    let now = port.service.now();
+    let mut limits = Vec::new();
     for found in usage.uses {
         let limit = &handle.limits()[usize::from(found.limit)];
-        readings.clear();
-        let mut forecast = None;
-        if let Ok(charge) = found.charge {
-            // So the reading also says when the next unit fits.
-            let charge = Charge { cost: 1, ..charge };
-            // If the engine refuses there is no reading, and the limit is listed without numbers.
-            let _ = port.service.state.peek(&[charge], &pinned, &mut Stamp::at(now), &mut readings);
-            forecast = readings.first().map(|of| port.service.forecast(charge.key, of, now.time));
-        }
-        let state = LimitState::new(limit, found.key, found.overridden, readings.first());
+        // With this cost, the reading also says when the next unit fits.
+        let charge = found.charge.clone().ok().map(|charge| Charge { cost: 1, ..charge });
+        // If the engine refuses there is no reading, and the limit is listed without numbers.
+        let reading = charge.and_then(|charge| port.service.read_counter(charge, now));
+        let forecast = charge
+            .zip(reading)
+            .map(|(charge, reading)| port.service.forecast(charge.key, &reading, now.time));
+        let state = LimitState::new(limit, found.key, found.overridden, reading.as_ref());
         let state = LimitState { reserved: reserved(port, found.charge.clone().ok()), ..state };
         let applies = found.charge.is_ok();
         let (why, needs) = match found.charge {

@@ -19,16 +19,16 @@ use super::vitals::Vitals;
 
 /// Collects all figures.
 pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
-    let stored = service.state.store().size();
+    let stored = service.state().store().size();
     let of_project = |project: RedisLimiter| {
-        let counts = ["allow", "deny", "error"].into_iter().zip(service.redis.requests(project));
+        let counts = ["allow", "deny", "error"].into_iter().zip(service.redis().requests(project));
         counts.map(move |(outcome, count)| (project.name(), outcome, count))
     };
-    let loaded = service.policy.load();
-    let usage = service.state.table().usage();
-    let reservations = service.state.reservations().counts();
+    let loaded = service.loaded();
+    let usage = service.state().table().usage();
+    let reservations = service.state().reservations().counts();
     let (memory, cluster) = (service.memory_figures(), service.peers().figures());
-    let reloads = &service.control.reloads;
+    let reloads = service.reloads();
     let limits = loaded.policy.limits().iter().map(|limit| {
         let name = match &*limit.window {
             "" => limit.name.to_string(),
@@ -70,9 +70,8 @@ pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
             .into_iter()
             .map(|(file, expires_at)| (file, expires_at.as_nanos() / SECOND))
             .collect(),
-        connections_dropped: service.cells.sum(|worker| &worker.connections_dropped),
-        notices: [&service.notices.delivered, &service.notices.failed, &service.notices.dropped]
-            .map(|count| count.load(Ordering::Relaxed)),
+        connections_dropped: service.cells().sum(|worker| &worker.connections_dropped),
+        notices: service.notices().counts(),
         reservations_open: reservations.open,
         reservations_fill: reservations.records as f64 / RECORDS_MAX as f64,
         reservations_ended: [reservations.settled, reservations.cancelled, reservations.expired],
@@ -84,7 +83,7 @@ pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
         uptime_seconds: service.uptime().get() as f64 / 1e9,
         wall_offset_seconds: vitals.wall_offset_nanos() as f64 / 1e9,
         // Those of a cluster's node are among its figures.
-        snapshots: (service.snapshots.get().is_some() && cluster.is_none())
+        snapshots: (service.saves_snapshots() && cluster.is_none())
             .then(|| snapshot_figures(service)),
         cluster,
         process: Process::observe(),
@@ -99,7 +98,7 @@ fn rule_figures(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleFigures> {
     {
         let (api, effect, title) = (handle.api(), rule.effect.name(), rule.title());
         if listed.insert((api, effect, title.clone())) {
-            let checks = service.cells.sum(|worker| worker.rule(rule.number));
+            let checks = service.cells().sum(|worker| worker.rule(rule.number));
             figures.push(RuleFigures { api: api.to_owned(), effect, rule: title, checks });
         }
     }
@@ -116,14 +115,14 @@ pub(super) fn missing_attributes<'l>(
     let slots = apis.flat_map(|api| api.slots().iter().map(|slot| (api.api(), slot)));
     slots
         .filter(|(_, slot)| slot.slot_use != SlotUse::Text)
-        .map(|(api, slot)| (api, slot, service.cells.sum(|worker| worker.rule(slot.number))))
+        .map(|(api, slot)| (api, slot, service.cells().sum(|worker| worker.rule(slot.number))))
 }
 
 fn snapshot_figures(service: &Service) -> SnapshotFigures {
-    let cells = &service.cells.snapshots;
+    let cells = &service.cells().snapshots;
     let load = |cell: &AtomicU64| cell.load(Ordering::Relaxed);
     let taken_at = Some(load(&cells.taken_at)).filter(|taken_at| *taken_at > 0);
-    let age = taken_at.map(|at| service.clock.now().utc - UtcTime::from_nanos(at));
+    let age = taken_at.map(|at| service.now().utc - UtcTime::from_nanos(at));
     SnapshotFigures {
         written: load(&cells.written),
         failed: load(&cells.failed),
@@ -135,7 +134,7 @@ fn snapshot_figures(service: &Service) -> SnapshotFigures {
 }
 
 fn api_figures(service: &Service, number: usize, name: &str) -> ApiFigures {
-    let checks = |outcome| service.cells.checks(number, outcome);
+    let checks = |outcome| service.cells().checks(number, outcome);
     let unmatched = checks(OutcomeLabel::Unmatched);
     ApiFigures {
         api: name.to_owned(),
@@ -144,12 +143,12 @@ fn api_figures(service: &Service, number: usize, name: &str) -> ApiFigures {
         unavailable: checks(OutcomeLabel::Unavailable),
         error: checks(OutcomeLabel::Error),
         unmatched,
-        from_memory: service.cells.sum(|worker| worker.memory_answers(number)),
+        from_memory: service.cells().sum(|worker| worker.memory_answers(number)),
     }
 }
 
 fn limit_figures(service: &Service, api: &str, limit: String, id: LimitId) -> LimitFigures {
-    let cells = &service.cells;
+    let cells = service.cells();
     LimitFigures {
         api: api.to_owned(),
         limit,
@@ -158,13 +157,13 @@ fn limit_figures(service: &Service, api: &str, limit: String, id: LimitId) -> Li
         deny: cells.sum(|worker| &worker.limit(id.0).deny),
         shadow_deny: cells.sum(|worker| &worker.limit(id.0).shadow_deny),
         units: cells.sum(|worker| &worker.limit(id.0).units),
-        keys: service.state.table().keys_of(id),
-        refused_keys: service.refused_keys.of(id),
+        keys: service.state().table().keys_of(id),
+        refused_keys: service.refused_keys(id),
     }
 }
 
 fn protocol_figures(service: &Service, protocol: Protocol) -> ProtocolFigures {
-    let cells = &service.cells;
+    let cells = service.cells();
     let connections = service.connections(protocol);
     ProtocolFigures {
         protocol: protocol.name(),

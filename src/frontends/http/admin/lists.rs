@@ -76,7 +76,7 @@ async fn respond<T: serde::Serialize>(
     port: &AdminPort,
     page: impl FnOnce(&LoadedPolicy) -> T + Send + 'static,
 ) -> HttpResult {
-    let loaded: Arc<LoadedPolicy> = port.service.policy.load_full();
+    let loaded: Arc<LoadedPolicy> = port.service.loaded_full();
     let answer = tokio::task::spawn_blocking(move || respond_json(&page(&loaded))).await;
     answer.map_err(|_| Undecided::Stopping.into())
 }
@@ -84,7 +84,7 @@ async fn respond<T: serde::Serialize>(
 /// Lists overrides that have not ended. `?api=` selects some of those of each page.
 pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let (mut room, ([], from)) = (Room::of(&request)?, cursor(&request)?);
-    let (api, now) = (text(&request, "api"), port.service.clock.now().utc);
+    let (api, now) = (text(&request, "api"), port.service.now().utc);
     let page = move |loaded: &LoadedPolicy| {
         let records = loaded.overrides().records();
         let mut list =

@@ -287,11 +287,11 @@ async fn backup(port: &AdminPort, request: HttpRequest) -> HttpResult {
 }
 
 async fn take_snapshot(port: &AdminPort) -> Result<TakenSnapshot, HttpError> {
-    let Some(ask) = port.service.snapshots.get() else {
+    let Some(reply) = port.service.request_snapshot() else {
         let message = "there is no data directory: start the daemon with `serve --data DIR`";
         return Err(HttpError::new(StatusCode::CONFLICT, "NO_DATA", message));
     };
-    match ask().await {
+    match reply.await {
         Ok(Ok(taken)) => Ok(taken),
         Ok(Err(message)) => {
             let status = StatusCode::INTERNAL_SERVER_ERROR;

@@ -29,7 +29,7 @@ pub(super) const KEYS_MAX: usize = 20;
 pub(super) fn is_visible(port: &AdminPort, request: &HttpRequest) -> bool {
     request.access.may_use_all()
         && request.access.may(Rights::PEEK)
-        && port.service.policy.load().policy.handle_of(API, None).is_none()
+        && port.service.loaded().policy.handle_of(API, None).is_none()
 }
 
 pub(super) fn name_of(project: RedisLimiter) -> String {
@@ -37,7 +37,7 @@ pub(super) fn name_of(project: RedisLimiter) -> String {
 }
 
 pub(super) fn limit_row(port: &AdminPort, project: RedisLimiter, load: Load) -> LimitLoad {
-    let keys = port.service.state.store().size().keys[usize::from(project.number())];
+    let keys = port.service.state().store().size().keys[usize::from(project.number())];
     LimitLoad { name: name_of(project), quota: QUOTA.into(), mode: "enforce".into(), keys, load }
 }
 
@@ -97,7 +97,7 @@ pub(super) async fn usage(
     };
     let service = Arc::clone(&port.service);
     let found = port.searching.run(move || service.fullest_keys(KEYS_MAX, is_meant)).await?;
-    let now = port.service.clock.now().time;
+    let now = port.service.now().time;
     let state = |(key, entry): (Key, StoreEntry)| {
         let (name, value) = match is_admin {
             true => ("key", entry.name().escape_ascii().to_string()),
@@ -117,6 +117,6 @@ pub(super) async fn usage(
         }
     };
     let limits = found.into_iter().map(state).collect();
-    let policy_version = version_text(port.service.policy.load().policy.version());
+    let policy_version = version_text(port.service.loaded().policy.version());
     Ok(UsageReport { api: API.to_owned(), policy_version, limits, ..UsageReport::default() })
 }

@@ -163,10 +163,10 @@ pub struct CountAndRate {
 
 impl Status {
     pub(super) fn new(service: &Service, vitals: &Vitals) -> Self {
-        let loaded = service.policy.load();
-        let usage = service.state.table().usage();
-        let reloads = &service.control.reloads;
-        let now = service.clock.now();
+        let loaded = service.loaded();
+        let usage = service.state().table().usage();
+        let reloads = service.reloads();
+        let now = service.now();
         let share = default_limit_keys_max(usage.keys_max);
         let [checks, denials] = vitals.rates(VitalsSample::take(service));
         let limits = loaded.policy.limits().iter().map(|limit| LimitStatus {
@@ -175,15 +175,15 @@ impl Status {
             window: (!limit.window.is_empty()).then(|| limit.window.to_string()),
             kind: limit.kind.name().to_owned(),
             mode: limit.mode.name().to_owned(),
-            keys: service.state.table().keys_of(limit.id),
+            keys: service.state().table().keys_of(limit.id),
             keys_max: limit.keys_max.unwrap_or(share),
-            denials: service.cells.sum(|worker| &worker.limit(limit.id.0).deny),
+            denials: service.cells().sum(|worker| &worker.limit(limit.id.0).deny),
         });
         let missing = missing_attributes(service, &loaded).filter_map(|(api, slot, denials)| {
-            let last = service.denials.last_missing(slot.number).filter(|_| denials > 0)?;
+            let last = service.denials().last_missing(slot.number).filter(|_| denials > 0)?;
             let age_seconds = now.time.since(last).get() as f64 / 1e9;
             let (api, attribute) = (api.to_owned(), slot.name.to_string());
-            let invalid = service.denials.attributes.invalid(slot.number).min(denials);
+            let invalid = service.denials().attributes.invalid(slot.number).min(denials);
             Some(MissingAttribute { api, attribute, denials, invalid, age_seconds })
         });
         let memory = service.memory_figures();
@@ -202,12 +202,12 @@ impl Status {
                     message,
                     age_seconds: (now.utc - at).get() as f64 / 1e9,
                 }),
-                overrides: loaded.overrides().records().count_at(service.clock.now().utc) as u64,
+                overrides: loaded.overrides().records().count_at(service.now().utc) as u64,
                 identities: loaded.identities.count() as u64,
             },
             apis: loaded.policy.apis().map(str::to_owned).collect(),
             limits: limits.collect(),
-            inline_keys: Used { now: service.state.table().keys_of(LimitId::INLINE), max: share },
+            inline_keys: Used { now: service.state().table().keys_of(LimitId::INLINE), max: share },
             keys: Used { now: usage.keys, max: usage.keys_max },
             table_bytes: usage.bytes,
             memory: Some(MemoryStatus {
@@ -227,7 +227,7 @@ impl Status {
                 .chain(service.memory_alarm())
                 .chain(service.clock_alarm())
                 .collect(),
-            wrong_tokens: service.cells.sum(|worker| &worker.wrong_tokens),
+            wrong_tokens: service.cells().sum(|worker| &worker.wrong_tokens),
             connections: Used { now: binary.open(), max: binary.max() },
             certificates: vitals
                 .certificates()

@@ -139,7 +139,7 @@ impl TopReport {
         request: &HttpRequest,
         query: &TopQuery,
     ) -> Result<Self, HttpError> {
-        let (service, loaded) = (&port.service, port.service.policy.load_full());
+        let (service, loaded) = (&port.service, port.service.loaded_full());
         let limits = loaded.policy.api_limits().filter(|(api, _)| request.access.may_use(api));
         let mut limits: Vec<_> = limits.filter(|of| query.takes(&name_of(*of))).collect();
         let is_meant = |of: &RedisLimiter| {
@@ -188,7 +188,7 @@ impl TopReport {
             name: name_of((api, limit)),
             quota: format!("{} {}", limit.kind().name(), limit.quota_range()),
             mode: limit.mode.name().to_owned(),
-            keys: service.state.table().keys_of(limit.id),
+            keys: service.state().table().keys_of(limit.id),
             load: load_of(limit),
         };
         let of_project = |of: &RedisLimiter| {
@@ -274,7 +274,7 @@ fn trouble(
     // Browsers cause the other failures on their way to the console.
     let recent = own.recent(Protocol::Admin).into_iter();
     recent.filter(|of| of.cause == UnservedCause::WrongProtocol).for_each(|of| say(of.sentence));
-    let soon = port.service.clock.now().utc.after(CERTIFICATE_NOTICE);
+    let soon = port.service.now().utc.after(CERTIFICATE_NOTICE);
     for (file, at) in port.vitals.certificates().into_iter().filter(|(_, at)| *at < soon) {
         say(format!("`{file}` of this node is valid until {}: replace it", format_time(at)));
     }

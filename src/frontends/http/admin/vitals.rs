@@ -82,7 +82,7 @@ impl VitalsSample {
     /// The totals now. Checks of inline limits are counted with their limits, all others with their
     /// APIs.
     pub(super) fn take(service: &Service) -> Self {
-        let cells = &service.cells;
+        let cells = service.cells();
         let of_all = |outcome| cells.checks_of_all(outcome);
         let inline = LimitId::INLINE.0;
         let inline_allow = cells.sum(|worker| &worker.limit(inline).allow);

@@ -130,7 +130,7 @@ fn refuse(
 
 fn advise(port: &ApiPort, topic: AdviceTopic, text: &dyn Fn() -> String) {
     let now = port.decider.now();
-    port.decider.with(|decider| decider.service.denials.advise(topic, now, text));
+    port.decider.with(|decider| decider.service.denials().advise(topic, now, text));
 }
 
 /// Takes the report of a request that the upstream server has answered.

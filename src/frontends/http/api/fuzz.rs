@@ -60,7 +60,7 @@ pub(crate) fn http(input: &[u8]) {
             headers.append(name, value);
         }
     }
-    for api in service.policy.load().policy.apis() {
+    for api in service.loaded().policy.apis() {
         ask(&format!("/v1/authorize/{api}"), headers.clone(), Bytes::new());
         ask(&format!("/v1/report/{api}"), headers.clone(), Bytes::new());
     }

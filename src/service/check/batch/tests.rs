@@ -97,7 +97,7 @@ fn each_operation_has_its_outcome() {
     let mut batch = Batch::new(&decider);
     let held = check(&mut batch, b"t", Some(b"u"), Intent::Charge);
     let quota = Quota::bucket(1, Nanos::from_secs(60), 5).unwrap();
-    let charge = Charge::new(service.inline.bucket.key_of_one(b"k"), quota, 2, LimitId::INLINE);
+    let charge = Charge::new(service.inline().bucket.key_of_one(b"k"), quota, 2, LimitId::INLINE);
     let inline = batch.inline(&[charge], Intent::Charge);
     let given = batch.amend_inline(charge, Amend::GiveBack(1), None);
     let loaded = Arc::clone(batch.loaded());
@@ -131,7 +131,7 @@ fn each_operation_has_its_outcome() {
     assert!(matches!(batch.outcome(wrong), ItemOutcome::BadLease(_)));
     assert!(matches!(batch.outcome(released), ItemOutcome::Released(1)));
     assert!(matches!(batch.outcome(again), ItemOutcome::Released(0)));
-    assert_eq!(service.cells.checks(0, cells::OutcomeLabel::Deny), 1);
+    assert_eq!(service.cells().checks(0, cells::OutcomeLabel::Deny), 1);
 }
 
 /// Regression: the metric had no durations of requests that waited for the cluster's log.
@@ -144,7 +144,7 @@ async fn the_durations_of_all_requests_are_counted() {
         check(&mut batch, b"t", None, Intent::Charge);
         check(&mut batch, b"t", None, Intent::Peek);
         batch.decide().await;
-        assert_eq!(service.cells.durations(Protocol::Admin).iter().sum::<u64>(), 2);
+        assert_eq!(service.cells().durations(Protocol::Admin).iter().sum::<u64>(), 2);
     }
 }
 
@@ -205,9 +205,9 @@ fn logged(events: &mut tokio::sync::mpsc::Receiver<LogEvent>) -> Vec<(Cause, Str
 #[test]
 fn each_limit_and_each_rule_logs_one_denial_a_second() {
     let service = service_of(LOGGED);
-    let (decider, mut events) = (decider(&service), service.denials.take().unwrap());
+    let (decider, mut events) = (decider(&service), service.denials().take().unwrap());
     let quota = Quota::bucket(1, Nanos::from_secs(60), 1).unwrap();
-    let key = service.inline.bucket.key_of_one(b"k");
+    let key = service.inline().bucket.key_of_one(b"k");
     let charge = Charge::new(key, quota, 2, LimitId::INLINE);
     let ask = |nanos: u64, asked: &[(&str, &str)], intent: Intent| {
         let mut batch = Batch::new(&decider);
@@ -269,7 +269,7 @@ fn each_limit_and_each_rule_logs_one_denial_a_second() {
 #[test]
 fn the_log_shows_which_of_several_requests_was_denied() {
     let service = service_of(LOGGED);
-    let (decider, mut events) = (decider(&service), service.denials.take().unwrap());
+    let (decider, mut events) = (decider(&service), service.denials().take().unwrap());
     let ask = |nanos: u64, asked: &[(&str, &str)]| {
         let mut batch = Batch::new(&decider);
         let loaded = Arc::clone(batch.loaded());
@@ -314,7 +314,7 @@ fn a_check_without_a_needed_attribute_is_denied_and_logged() {
     let text = POLICY.replace("missing = 'skip'", "mode = 'shadow'");
     let text = text.replace("[api.a]", "[api.a]\nlog_attrs = ['team']");
     let service = service_of(&text);
-    let (decider, mut events) = (decider(&service), service.denials.take().unwrap());
+    let (decider, mut events) = (decider(&service), service.denials().take().unwrap());
     let ask = |nanos: u64, values: &[(&str, &str)], intent| {
         let mut batch = Batch::new(&decider);
         let loaded = Arc::clone(batch.loaded());
@@ -357,12 +357,15 @@ fn a_check_without_a_needed_attribute_is_denied_and_logged() {
     let loaded = service.policy.load();
     let handle = loaded.policy.handle_of("a", None).unwrap();
     let number_of = |name| handle.slots()[handle.slot(name).unwrap()].number;
-    let denied = |name| service.cells.sum(|worker| worker.rule(number_of(name)));
+    let denied = |name| service.cells().sum(|worker| worker.rule(number_of(name)));
     assert_eq!([denied("team"), denied("user")], [2, 0]);
-    assert_eq!(service.denials.last_missing(number_of("team")).unwrap().as_nanos(), 1_000_000_000);
-    assert_eq!(service.denials.last_missing(number_of("user")), None);
+    assert_eq!(
+        service.denials().last_missing(number_of("team")).unwrap().as_nanos(),
+        1_000_000_000
+    );
+    assert_eq!(service.denials().last_missing(number_of("user")), None);
     let slots = loaded.policy.limits().iter().find(|limit| *limit.name == *"slots").unwrap().id;
-    assert_eq!(service.cells.sum(|worker| &worker.limit(slots.0).shadow_deny), 2);
+    assert_eq!(service.cells().sum(|worker| &worker.limit(slots.0).shadow_deny), 2);
 }
 
 /// Once, a report without an attribute of its limit was refused, but neither counted nor logged. So
@@ -373,7 +376,7 @@ fn a_report_without_a_needed_attribute_is_counted_and_logged() {
         "schema = 1\n[api.a]\nlog_attrs = ['ip']\n[api.a.limit]\n\
          login = { per = ['user'], sliding = '5/min', charge = 'reported' }\n",
     );
-    let (decider, mut events) = (decider(&service), service.denials.take().unwrap());
+    let (decider, mut events) = (decider(&service), service.denials().take().unwrap());
     let loaded = service.policy.load();
     let handle = loaded.policy.handle_of("a", None).unwrap();
     let mut values = [Some(&b"GET"[..]); 4];
@@ -385,7 +388,7 @@ fn a_report_without_a_needed_attribute_is_counted_and_logged() {
     decide(&mut batch, 1_000_000_000);
     assert!(matches!(batch.outcome(reported), ItemOutcome::Failed(Problem::Resolve(_))));
     let number = handle.slots()[handle.slot("user").unwrap()].number;
-    assert_eq!(service.cells.sum(|worker| worker.rule(number)), 1);
+    assert_eq!(service.cells().sum(|worker| worker.rule(number)), 1);
     let logged = events.try_recv();
     let Ok(LogEvent::Denied(Denial { by: DeniedBy::Policy { missing, attributes, .. }, .. })) =
         logged
@@ -419,7 +422,7 @@ async fn each_change_of_counters_is_logged_with_its_outcome() {
         // Reports a request, which is no change.
         amend(&values, Amend::AddCost);
         let quota = Quota::bucket(1, Nanos::from_secs(60), 5).unwrap();
-        let key = service.inline.bucket.key_of_one(b"k");
+        let key = service.inline().bucket.key_of_one(b"k");
         batch.amend_inline(Charge::new(key, quota, 0, LimitId::INLINE), Amend::Set(0), None);
         batch.decide().await;
         let changed = |what: &str, before: &str, after: &str| {
@@ -430,6 +433,6 @@ async fn each_change_of_counters_is_logged_with_its_outcome() {
             changed("counters of a team=\"t\"", "1 of 1 left", "0 of 1 left"),
             changed("counter of an inline limit", "unused", "unused"),
         ];
-        assert_eq!(service.audit.take(), expected);
+        assert_eq!(service.audit().take(), expected);
     }
 }

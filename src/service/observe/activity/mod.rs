@@ -52,8 +52,8 @@ const SENTENCE_BYTES_MAX: usize = 400;
 
 /// What a node has seen.
 #[derive(Default)]
-pub(in crate::service) struct Activity {
-    pub(in crate::service) offenders: offenders::Offenders,
+pub(super) struct Activity {
+    offenders: offenders::Offenders,
     traffic: Mutex<traffic::Traffic>,
     forecasts: Mutex<forecast::Forecasts>,
     unreported: Mutex<unreported::Unreported>,
@@ -167,30 +167,37 @@ pub struct Survey<T> {
 }
 
 impl Service {
+    /// What one thread counts its offenders with.
+    pub(in crate::service) fn recorder(&self) -> Recorder {
+        self.observe.activity.offenders.recorder()
+    }
+
     /// Takes samples, and collects offenders. The node calls it once a second.
     pub fn observe(&self) {
         let uptime = self.uptime();
-        lock(&self.activity.traffic).observe(
-            &self.cells,
+        lock(&self.observe.activity.traffic).observe(
+            self.cells(),
             &self.redis,
             &self.policy.load().policy,
             uptime,
         );
-        self.activity.offenders.collect(uptime.get() / SECOND);
+        self.observe.activity.offenders.collect(uptime.get() / SECOND);
     }
 
     /// Looks for limits that wait for reports in vain, and returns the warnings that are due in the
     /// log. The node calls it once a second.
     pub fn look_for_unreported(&self) -> Vec<String> {
-        lock(&self.activity.unreported).look(self, self.uptime().get() / SECOND)
+        lock(&self.observe.activity.unreported).look(self, self.uptime().get() / SECOND)
     }
 
     /// This node's answer.
     pub fn answer(&self, question: Question) -> Answer {
-        let offenders = &self.activity.offenders;
+        let offenders = &self.observe.activity.offenders;
         match question {
             Question::RedisNode => Answer::RedisNode(self.redis.own.get().cloned()),
-            Question::MemoryUse => Answer::MemoryUse(lock(&self.activity.traffic).memory_use()),
+            Question::MemoryUse => {
+                Answer::MemoryUse(lock(&self.observe.activity.traffic).memory_use())
+            }
             Question::Budget => Answer::Budget(self.own_budget()),
             Question::Report => Answer::Report(self.report()),
             Question::Offenders(span, ranking, limit) => {
@@ -205,10 +212,10 @@ impl Service {
 
     fn report(&self) -> NodeReport {
         let mut loads: BTreeMap<u16, Load> = BTreeMap::new();
-        for (limit, rates) in lock(&self.activity.traffic).loads() {
+        for (limit, rates) in lock(&self.observe.activity.traffic).loads() {
             loads.entry(limit.0).or_default().rates = rates;
         }
-        for (limit, percent) in self.activity.offenders.peaks() {
+        for (limit, percent) in self.observe.activity.offenders.peaks() {
             let peak = &mut loads.entry(limit.0).or_default().peak_percent;
             *peak = percent.max(*peak);
         }
@@ -222,7 +229,7 @@ impl Service {
         for (sentence, _) in &mut trouble {
             sentence.truncate(sentence.floor_char_boundary(SENTENCE_BYTES_MAX));
         }
-        let history = lock(&self.activity.traffic).history.iter().copied().collect();
+        let history = lock(&self.observe.activity.traffic).history.iter().copied().collect();
         let disk = self.peers().disk();
         if disk.is_some() {
             loads.truncate(LOADS_MAX);
@@ -321,7 +328,7 @@ impl Service {
     /// When a counter will run out. Each call also records a sample, from which later calls get the
     /// rate.
     pub fn forecast(&self, key: Key, reading: &Reading, now: Timestamp) -> Forecast {
-        lock(&self.activity.forecasts).look(key, reading, now)
+        lock(&self.observe.activity.forecasts).look(key, reading, now)
     }
 }
 

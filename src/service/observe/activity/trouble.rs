@@ -51,14 +51,14 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
             ));
         }
     }
-    let refused = service.control.reloads.last_failure();
+    let refused = service.reloads().last_failure();
     all.extend(
         refused.map(|(why, _)| format!("a new policy was refused, the old one stays: {why}")),
     );
     let notifies = loaded.policy.handles().iter().any(|handle| handle.notifies());
-    let failure = service.notices.failure().filter(|_| notifies);
+    let failure = service.notices().failure().filter(|_| notifies);
     all.extend(failure.map(|why| format!("notices are not delivered: {why}")));
-    all.extend(super::lock(&service.activity.unreported).warnings());
+    all.extend(super::lock(&service.observe.activity.unreported).warnings());
     all.into_iter()
         .map(|sentence| (sentence, 0))
         .chain(missing_attributes(service))
@@ -74,13 +74,13 @@ fn unserved(service: &Service) -> impl Iterator<Item = (String, u64)> {
 }
 
 fn missing_attributes(service: &Service) -> Vec<(String, u64)> {
-    let (loaded, now) = (service.policy.load(), service.clock.now().time);
+    let (loaded, now) = (service.policy.load(), service.now().time);
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
     let mut all = Vec::new();
     for (handle, AttributeSlot { name, number, .. }) in
         apis.flat_map(|api| api.slots().iter().map(move |slot| (api, slot)))
     {
-        let (api, denials) = (handle.api(), &service.denials.attributes);
+        let (api, denials) = (handle.api(), &service.denials().attributes);
         let [is_missing, is_invalid] =
             denials.last(*number).map(|at| at.is_some_and(|at| now.since(at) < RECENT));
         if is_missing {
@@ -88,7 +88,7 @@ fn missing_attributes(service: &Service) -> Vec<(String, u64)> {
                 "requests to `{api}` are denied because they lack the attribute `{name}`: have the \
                  gateway send it"
             );
-            let both = service.cells.sum(|worker| worker.rule(*number));
+            let both = service.cells().sum(|worker| worker.rule(*number));
             all.push((sentence, both.saturating_sub(denials.invalid(*number))));
         }
         if is_invalid {

@@ -30,7 +30,7 @@ struct Wait {
 impl Unreported {
     /// Reads the counts. Returns the warnings that are due in the log.
     pub(super) fn look(&mut self, service: &Service, now: u64) -> Vec<String> {
-        let (loaded, cells) = (service.policy.load(), &service.cells);
+        let (loaded, cells) = (service.policy.load(), service.cells());
         let (mut before, mut due) = (core::mem::take(&mut self.0), Vec::new());
         let limits = loaded.policy.api_limits();
         for (api, limit) in limits.filter(|(_, limit)| limit.counts_reports()) {

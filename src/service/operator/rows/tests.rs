@@ -157,7 +157,7 @@ async fn one_wrong_row_changes_nothing_and_an_id_is_only_for_its_own_cluster() {
     assert_eq!(found[0], "new");
     assert!(found[1].contains("is from another cluster"), "{found:?}");
     assert_eq!(found[2], "API `a` has no tier `gold`; its tiers are free, pro");
-    assert_eq!((other.record_bytes(), other.audit.take()), (0, vec![]));
+    assert_eq!((other.record_bytes(), other.audit().take()), (0, vec![]));
     assert_eq!(apply(&own, vec![by_id]).await, ["new"]);
     assert_eq!(quotas(&own, "a", "key", "k1"), [10, 99]);
 }
@@ -170,10 +170,10 @@ async fn many_rows_share_one_audit_line_and_one_count_of_bytes() {
     let growth = service.apply_rows(by(), rows.clone()).await.unwrap().growth;
     assert_eq!((growth.identities, growth.accounts), (1500, 1500));
     assert!((growth.bytes..growth.bytes + 4096).contains(&service.record_bytes()));
-    let lines: Vec<_> = service.audit.take().into_iter().map(|line| line.after).collect();
+    let lines: Vec<_> = service.audit().take().into_iter().map(|line| line.after).collect();
     assert_eq!(lines, ["1500 accounts of a set to tier pro, 1500 identities a.key put"]);
     assert!(apply(&service, rows).await.iter().all(|effect| effect == "same"));
-    assert_eq!(service.audit.take(), []);
+    assert_eq!(service.audit().take(), []);
 
     let (mut records, restarted) = (OperatorRecords::default(), self::service(7));
     service.operator_records().changes().for_each(|change| records.replay(change));

@@ -13,7 +13,7 @@ fn only_a_check_that_can_wait_is_delayed() {
         let _log = is_clustered.then(|| Log::decides_for(&service));
         let mut client = TestClient::new(&service);
         client.send(&hello());
-        let (session, loaded) = (open_session(&mut client), service.policy.load());
+        let (session, loaded) = (open_session(&mut client), service.loaded());
         let handle = loaded.policy.handle_of("shop", Some("all")).unwrap();
         let values = [Some(&b"t"[..])];
         let mut ask = |intent, hints: Flags, sequence: Option<u64>| {

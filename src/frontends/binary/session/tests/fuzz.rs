@@ -130,7 +130,7 @@ fn fill_in(client: &TestClient, frame: &mut [u8], compares_cluster: bool) {
             Op::PROLONG | Op::SETTLE | Op::CANCEL => put(0, &reservation),
             Op::CHECK | Op::PEEK | Op::SET | Op::ADJUST => {
                 let number = body.first_chunk().map_or(0, |number| u32::from_le_bytes(*number));
-                let loaded = client.workspace.decider.service.policy.load();
+                let loaded = client.workspace.decider.service.loaded();
                 let layout = loaded.policy.handle(number).map_or(0, crate::policy::Handle::layout);
                 if let Some(field) = body.get_mut(8..16).filter(|field| *field == [0; 8]) {
                     field.copy_from_slice(&layout.to_le_bytes());

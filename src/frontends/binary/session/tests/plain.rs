@@ -86,7 +86,7 @@ type Read = (u64, bool, Vec<Picked>);
 /// The replies, counts and log lines of a node that gets these reads.
 fn run(reads: &[Read], keys_max: u64, deadline: Option<u64>) -> (Vec<u8>, Vec<u64>, Vec<LogEvent>) {
     let service = service_with(POLICY, keys_max);
-    let (loaded, mut log) = (service.policy.load_full(), service.denials.take().unwrap());
+    let (loaded, mut log) = (service.loaded_full(), service.denials().take().unwrap());
     let (mut client, mut events) = (TestClient::new(&service), Vec::new());
     client.send(&hello());
     for (seconds, is_batch, checks) in reads {
@@ -109,7 +109,7 @@ fn run(reads: &[Read], keys_max: u64, deadline: Option<u64>) -> (Vec<u8>, Vec<u6
         events.extend(core::iter::from_fn(|| log.try_recv().ok()));
     }
     client.assert_replies();
-    let mut counts = OutcomeLabel::ALL.map(|label| service.cells.checks_of_all(label)).to_vec();
+    let mut counts = OutcomeLabel::ALL.map(|label| service.cells().checks_of_all(label)).to_vec();
     for limit in loaded.policy.handles().iter().flat_map(|handle| handle.limits()) {
         let of = client.workspace.decider.cells.limit(limit.id.0);
         counts.extend([&of.allow, &of.deny, &of.shadow_deny, &of.units].map(|cell| cell.count()));

@@ -12,7 +12,7 @@ const TEAM: &[Option<&[u8]>] = &[Some(b"t1")];
 
 /// A check of 3 requests, which is all that the class's bucket holds. It refills 1 in 20 seconds.
 fn check_of(service: &Service, api: &str, class: &str) -> Check<'static> {
-    let loaded = service.policy.load();
+    let loaded = service.loaded();
     let handle = loaded.policy.handle_of(api, Some(class)).unwrap();
     Check {
         intent: Intent::Charge,

@@ -98,7 +98,7 @@ pub(super) async fn card(
 
 /// The answer to the button "Show keys".
 pub(super) async fn asked_keys(visit: &Visit<'_>) -> Page {
-    let (loaded, name) = (visit.port.service.policy.load_full(), &visit.query.api);
+    let (loaded, name) = (visit.port.service.loaded_full(), &visit.query.api);
     let api = loaded.policy.handles().iter().find(|api| api.api() == name);
     let api = api.ok_or_else(|| wrong(format!("there is no API `{}`", excerpt(name))))?;
     visit.request.may(Rights::ADMIN, api)?;
@@ -107,7 +107,7 @@ pub(super) async fn asked_keys(visit: &Visit<'_>) -> Page {
 
 /// Reads a copy of the identities on another thread, so it holds up neither checks nor changes.
 async fn keys(visit: &Visit<'_>, api: &str, account: &str) -> Result<Markup, HttpError> {
-    let loaded: Arc<LoadedPolicy> = visit.port.service.policy.load_full();
+    let loaded: Arc<LoadedPolicy> = visit.port.service.loaded_full();
     let (api, account) = (api.to_owned(), account.to_owned());
     let find = move || {
         let (mut keys, mut count) = (Vec::new(), 0);

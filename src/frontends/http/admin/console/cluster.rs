@@ -20,7 +20,7 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
             dl .card.figures {
                 (figure("plain", "Leader", &leader, ""))
                 (figure("plain", "Nodes up", &answering.to_string(), &format!("of {}", top.nodes.len())))
-                (figure("plain", "Counters", &grouped(service.state.table().usage().keys), ""))
+                (figure("plain", "Counters", &grouped(service.state().table().usage().keys), ""))
             }
             (memory(top))
             section .card {
@@ -30,7 +30,7 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
                 }
             }
             p .muted {
-                "As node " (service.peers().node()) " sees it, at " (time(service.clock.now().utc)) " by the cluster's clock. "
+                "As node " (service.peers().node()) " sees it, at " (time(service.now().utc)) " by the cluster's clock. "
                 "Under load, a node may seem behind by the entries of one second."
             }
         } @else {

@@ -64,7 +64,7 @@ fn row(limit: &LimitLoad) -> Markup {
 }
 
 fn one(visit: &Visit<'_>, top: &TopReport, shown: &LimitLoad) -> Markup {
-    let policy = &visit.port.service.policy.load().policy;
+    let policy = &visit.port.service.loaded().policy;
     let Some((api, limit)) = policy.api_limits().find(|of| name_of(*of) == shown.name) else {
         return list(visit, top);
     };

@@ -166,7 +166,7 @@ pub(super) fn overrides(
     likely: &[OverrideId],
     is_meant: &dyn Fn(&OverrideRecord) -> bool,
 ) -> Markup {
-    let (loaded, now) = (visit.port.service.policy.load(), visit.port.service.clock.now().utc);
+    let (loaded, now) = (visit.port.service.loaded(), visit.port.service.now().utc);
     let records = loaded.overrides().records();
     let likely = likely.iter().filter_map(|id| records.get(*id));
     let mut all: Vec<_> =

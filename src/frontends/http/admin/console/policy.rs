@@ -23,7 +23,7 @@ use super::verdict::wait;
 use super::{Page, Visit, respond_html};
 
 pub(super) async fn page(visit: &Visit<'_>) -> HttpResult {
-    let loaded = visit.port.service.policy.load_full();
+    let loaded = visit.port.service.loaded_full();
     let access = Arc::clone(&visit.request.access);
     visit.port.reporting.run(move || respond_html(content(&loaded, &access))).await
 }
@@ -120,7 +120,7 @@ pub(super) fn explain(visit: &Visit<'_>) -> Page {
 pub(in super::super) async fn compare(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let mut fields = fields(&request, &["file", "text"])?;
     let (file, text) = (fields.take_needed_text("file")?, fields.take_needed_text("text")?);
-    let old = Arc::clone(&port.service.policy.load().policy);
+    let old = Arc::clone(&port.service.loaded().policy);
     let compare = move || respond_html(changes(&old, Source { name: &file, text: &text }));
     port.compiling.run(compare).await
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value};
 
 use crate::engine::charge::Charge;
-use crate::engine::table::Stamp;
 use crate::frontends::http::admin::top::visible;
 use crate::frontends::http::check_request::CheckRequest;
 use crate::frontends::http::json::Fields;
@@ -101,7 +100,7 @@ pub(super) async fn search<'a>(
     apis.retain(|api| seen.is_empty() || seen.iter().any(|of| api.limit(of.limit()).is_some()));
     apis.sort_by_cached_key(|api| {
         let denies = hour.found.iter().any(|of| api.limit(of.subject.limit()).is_some());
-        let is_idle = api.limits().iter().all(|of| service.state.table().keys_of(of.id) == 0);
+        let is_idle = api.limits().iter().all(|of| service.state().table().keys_of(of.id) == 0);
         (api.api() != visit.query.api, !denies, is_idle)
     });
     let fits = |api: &Handle, name: &str| {
@@ -136,7 +135,7 @@ struct Search<'a> {
 impl Search<'_> {
     /// `None` if the attributes make no request. The page says why.
     fn look(&mut self, api: &Handle, typed: &Map<String, Value>) -> Option<(Signs, Vec<Offender>)> {
-        let (state, now) = (&self.visit.port.service.state, self.visit.port.service.clock.now());
+        let (service, now) = (&self.visit.port.service, self.visit.port.service.now());
         let subject = Fields(subject_fields(api, typed.clone()));
         let mut check = CheckRequest::of_subject(subject).ok()?;
         let named = check.take_hash().ok()?;
@@ -156,19 +155,15 @@ impl Search<'_> {
                 !typed.contains_key(ACCOUNT)
                     || super::account::tier(self.loaded, api, account).is_some()
             });
-            let table = state.table();
-            let (pinned, mut readings) = (table.pin(), Vec::new());
             for found in own.uses {
                 let limit = api.limits().get(usize::from(found.limit))?;
                 let Some(charge) = found.charge.ok().filter(|_| limit.is_per_customer()) else {
                     continue;
                 };
                 keys.insert(charge.key.short());
-                readings.clear();
-                let charges = [Charge { cost: 1, ..charge }];
                 // If the engine refuses, there is no reading, and so no sign.
-                let _ = state.peek(&charges, &pinned, &mut Stamp::at(now), &mut readings);
-                let Some(reading) = readings.first() else { continue };
+                let reading = service.read_counter(Charge { cost: 1, ..charge }, now);
+                let Some(reading) = reading else { continue };
                 let is_used = reading.remaining() < reading.limit();
                 // A quota of 0 denies every name that one may type.
                 signs.is_denied_now |= !reading.passes() && (is_used || found.overridden.is_some());

@@ -35,7 +35,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Page {
     if visit.query.api == redis::API && redis::is_visible(visit.port, visit.request) {
         return super::redis::subject(visit).await;
     }
-    let loaded = visit.port.service.policy.load_full();
+    let loaded = visit.port.service.loaded_full();
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
     let apis: Vec<_> = apis.filter(|api| visit.request.access.may_use(api)).collect();
     let who = visit.query.who.trim();
@@ -126,8 +126,7 @@ impl Listed {
     ) -> Result<Self, HttpError> {
         let mut check = CheckRequest::of_subject(Fields(subject.clone()))?;
         let named = check.take_hash()?;
-        let (prepared, context) =
-            (check.prepare(&loaded.policy)?, loaded.context(service.clock.now()));
+        let (prepared, context) = (check.prepare(&loaded.policy)?, loaded.context(service.now()));
         let hashes =
             named.into_iter().chain(prepared.handle.hashes_of(&prepared.request(), &context));
         let mut listed = Self::default();

@@ -95,5 +95,5 @@ pub(super) fn wait(visit: &Visit<'_>, limit: &LimitState) -> Markup {
 
 /// The time after so many nanoseconds.
 pub(super) fn after(visit: &Visit<'_>, nanos: u64) -> Markup {
-    time(visit.port.service.clock.now().utc.after(Nanos::new(nanos)))
+    time(visit.port.service.now().utc.after(Nanos::new(nanos)))
 }

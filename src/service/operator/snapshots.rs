@@ -1,0 +1,58 @@
+//! Snapshots that are asked for. `node` writes them.
+
+use std::ops::Deref;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use crate::service::Service;
+
+/// A snapshot that was written.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct SnapshotReport {
+    /// Path of the file.
+    pub file: String,
+    /// The number of counters in it, including those of permits.
+    pub counters: u64,
+    /// Size of the file.
+    pub bytes: u64,
+    /// How long it took to write.
+    pub seconds: f64,
+}
+
+/// A snapshot that was written, and the bytes of its file.
+pub struct TakenSnapshot {
+    /// What was written.
+    pub report: SnapshotReport,
+    /// The file's bytes. They stay readable when a later snapshot replaces the file.
+    pub bytes: Box<dyn Deref<Target = [u8]> + Send>,
+}
+
+impl AsRef<[u8]> for TakenSnapshot {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// Resolves to a snapshot, or to the reason why none was written.
+pub type SnapshotReply = oneshot::Receiver<Result<TakenSnapshot, String>>;
+
+/// Asks for a snapshot now.
+pub type RequestSnapshot = Box<dyn Fn() -> SnapshotReply + Send + Sync>;
+
+impl Service {
+    /// Says how to ask for a snapshot, if the node has a data directory. Only the first call counts.
+    pub fn save_snapshots_with(&self, request: RequestSnapshot) {
+        let _ = self.operator.snapshots.set(request);
+    }
+
+    /// Whether the node writes snapshots.
+    pub fn saves_snapshots(&self) -> bool {
+        self.operator.snapshots.get().is_some()
+    }
+
+    /// Asks for a snapshot now. `None`: the node has no data directory.
+    pub fn request_snapshot(&self) -> Option<SnapshotReply> {
+        self.operator.snapshots.get().map(|request| request())
+    }
+}
