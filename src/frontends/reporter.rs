@@ -87,8 +87,8 @@ impl Loan {
         let before = caller.buffers.load(Ordering::Relaxed);
         let after = before - from + to;
         caller.buffers.store(after, Ordering::Relaxed);
-        let borrowed = (before.saturating_sub(OWN_BYTES), after.saturating_sub(OWN_BYTES));
-        borrowed.0 == borrowed.1 || caller.connections.borrow(borrowed, to)
+        let (had, needs) = (before.saturating_sub(OWN_BYTES), after.saturating_sub(OWN_BYTES));
+        had == needs || caller.connections.borrow(had, needs, to)
     }
 }
 

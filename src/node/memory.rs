@@ -113,8 +113,7 @@ impl Budget {
 
     /// Puts the budget in force, before any port opens.
     pub(super) fn enforce(&self, config: &Config, service: &Service) {
-        let kind = (config.cluster.is_some(), config.tls.is_some());
-        service.set_budget(self.plan, self.source.clone(), kind);
+        service.set_budget(self.plan, self.source.clone(), config.tls.is_some());
         if let Some(path) = budgets_file(config) {
             service.remember_budgets(&read_budgets(&path));
         }

@@ -47,6 +47,8 @@ pub struct Plan {
     pub buffers: u64,
     /// The state.
     pub state: u64,
+    /// Whether it is for a node of a cluster.
+    pub is_cluster: bool,
 }
 
 impl Plan {
@@ -60,7 +62,7 @@ impl Plan {
         let left = total.saturating_sub(fixed + connections + 2 * buffers);
         // A replica's state counts twice, and that covers its snapshots.
         let state = if is_cluster { left } else { left - left / (SNAPSHOT_DIVISOR + 1) };
-        Self { total, fixed, log_cache, connections, buffers, state }
+        Self { total, fixed, log_cache, connections, buffers, state, is_cluster }
     }
 
     /// The smallest plan that works, in whole megabytes.
@@ -120,14 +122,14 @@ pub fn megabytes(bytes: u64) -> String {
 
 impl Service {
     /// Puts a budget in force, before the ports open. `source` says where it comes from.
-    pub fn set_budget(&self, plan: Plan, source: String, (is_cluster, has_tls): (bool, bool)) {
+    pub fn set_budget(&self, plan: Plan, source: String, has_tls: bool) {
         let pools =
             [plan.connections, u64::MAX].map(|max| ConnectionMemory::new(max, plan.buffers));
         for protocol in Protocol::ALL {
             let pool = &pools[usize::from(protocol == Protocol::Admin)];
             self.connections(protocol).share(pool, protocol, has_tls);
         }
-        if is_cluster {
+        if plan.is_cluster {
             self.state.budget().count_as_replica(plan.state);
         }
         let _ = self.memory.own.set(OwnBudget { plan, source, pools });
@@ -222,7 +224,9 @@ impl Service {
             used: room.needed(),
             idle: room.used() - room.needed(),
             max: room.percent(NEW_PERCENT),
-            smallest_node: smallest.filter(|(_, it)| it.planned < own.plan.state).map(|it| *it.0),
+            smallest_node: smallest
+                .filter(|(_, member)| member.planned < own.plan.state)
+                .map(|(node, _)| *node),
         }
     }
 
@@ -250,9 +254,12 @@ impl Service {
 
     fn settle_budget(&self, known: &Known) {
         let (own, members) = (self.planned_state(), known.members.values());
-        let max =
-            members.clone().map(|it| it.max).fold(own.saturating_sub(known.uncounted), u64::min);
-        let held = members.map(|it| Footprint(it.held)).fold(Footprint::default(), Footprint::max);
+        let max = members
+            .clone()
+            .map(|member| member.max)
+            .fold(own.saturating_sub(known.uncounted), u64::min);
+        let held =
+            members.map(|member| Footprint(member.held)).fold(Footprint::default(), Footprint::max);
         self.state.budget().set(max, held);
     }
 

@@ -51,7 +51,7 @@ pub use budget::connections::{ConnectionGuard, Connections};
 pub use check::InlineSpaces;
 pub use check::batch::{Batch, SharedDecider};
 pub use check::decide::{Decider, WithRequest};
-pub use check::direct::{DirectCheck, DirectChecks, DirectOutcome};
+pub use check::direct::{DirectCheck, DirectChecks, DirectOutcome, DirectRequest};
 pub use check::problem::Problem;
 pub use check::redis_requests::StoreRequest;
 pub use check::request::{

@@ -106,7 +106,7 @@ impl Connections {
 
     /// Changes what a connection has borrowed. Returns whether it may keep that, for a buffer of
     /// `buffer` bytes. It may if it is the only one that borrows.
-    pub fn borrow(&self, (from, to): (u64, u64), buffer: u64) -> bool {
+    pub fn borrow(&self, from: u64, to: u64, buffer: u64) -> bool {
         let Some((pool, _)) = self.memory.get() else { return true };
         let others = pool.borrowed.fetch_add(to.wrapping_sub(from), Ordering::Relaxed) - from;
         let max =

@@ -17,7 +17,7 @@ const POLICY: &str = "[api.a.limit]\nring = { per = ['k'], sliding = '3/day' }
 fn node() -> Node {
     let node = Node::new(POLICY, 60_000, false);
     let plan = Plan { state: MB, ..Plan::divide(64 * MB, 1, false) };
-    node.service.set_budget(plan, "a test".to_owned(), (false, false));
+    node.service.set_budget(plan, "a test".to_owned(), false);
     node
 }
 
@@ -108,6 +108,6 @@ fn connections_keep_to_their_part_and_leave_each_port_some() {
     assert_eq!(open(Protocol::Binary).len() as u64, 8 * MB / (12 << 10));
     // There are 2.67 MB to borrow, and long buffers get 2 MB of them.
     let port = service.connections(Protocol::Http);
-    assert!(port.borrow((0, 3 * MB), 3 * MB) && port.borrow((3 * MB, 2 * MB), 2 * MB));
-    assert!(port.is_short() && port.borrow((0, 1000), 1000) && !port.borrow((0, 20_000), 20_000));
+    assert!(port.borrow(0, 3 * MB, 3 * MB) && port.borrow(3 * MB, 2 * MB, 2 * MB));
+    assert!(port.is_short() && port.borrow(0, 1000, 1000) && !port.borrow(0, 20_000, 20_000));
 }

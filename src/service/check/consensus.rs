@@ -101,7 +101,10 @@ impl Future for PendingRequests {
                 }
                 let from = this.requests.outcomes.list.len();
                 this.requests.record_performed(performed);
-                if this.requests.outcomes.list[from..].iter().any(|of| lacks_room(of).is_some()) {
+                if this.requests.outcomes.list[from..]
+                    .iter()
+                    .any(|outcome| lacks_room(outcome).is_some())
+                {
                     go_on_without_room(&this.service, &this.loaded, &mut this.requests, from);
                 }
                 if !this.requests.has_more {
@@ -140,7 +143,7 @@ fn go_on_without_room(
         if let ItemStage::Performed(outcome) = requests.items[index].progress
             && outcome >= from
             && let Some(full) = lacks_room(&requests.outcomes.list[outcome])
-            && requests.go_on_without_room(index, full, (view, now), &service.refused_keys)
+            && requests.go_on_without_room(index, full, view, now, &service.refused_keys)
         {
             requests.has_more = true;
         }
@@ -167,7 +170,7 @@ impl Drop for PendingRequests {
             }
             let charges = &self.requests.charges[item.charges.clone()];
             if let ItemStage::Submitted(number) = item.progress
-                && charges.iter().any(|of| matches!(of.quota, Quota::Concurrent(_)))
+                && charges.iter().any(|charge| matches!(charge.quota, Quota::Concurrent(_)))
             {
                 awaited.push((number, id));
             }

@@ -11,7 +11,6 @@ use std::time::Duration;
 use crate::engine::charge::{Amend, Charge, Effect, LimitId};
 use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
 use crate::engine::group::{self, Details, Undecided};
-use crate::engine::session::RequestId;
 use crate::engine::table::Stamp;
 use crate::engine::time::{Now, Timestamp};
 use crate::metrics::cells::{self, Protocol, Worker};
@@ -140,7 +139,7 @@ impl Decider {
                 // In a cluster, `PendingRequests` has done this.
                 if let Problem::Refused(Refusal::TableFull { limit, .. }) = problem
                     && !service.is_in_cluster()
-                    && requests.go_on_without_room(index, limit, (view, now), &service.refused_keys)
+                    && requests.go_on_without_room(index, limit, view, now, &service.refused_keys)
                 {
                     return self.decide(requests, index, view, stamp);
                 }
@@ -178,9 +177,9 @@ impl Decider {
                 );
                 group::Outcome::Decided(peeked.map_err(Problem::Refused)?)
             }
-            Operation::Amend { amend: Amend::Set(used), id, .. }
-            | Operation::AmendInline(Amend::Set(used), id) => {
-                self.set_counters(requests, index, view, stamp, (used, id))?
+            Operation::Amend { amend: Amend::Set(used), .. }
+            | Operation::AmendInline(Amend::Set(used), _) => {
+                self.set_counters(requests, index, view, stamp, used)?
             }
             _ => {
                 let command = (requests.command(index), requests.operands(index));
@@ -203,9 +202,10 @@ impl Decider {
         index: usize,
         view: ServiceView<'_>,
         stamp: &mut Stamp<F>,
-        (used, id): (u64, Option<RequestId>),
+        used: u64,
     ) -> Result<group::Outcome, Problem> {
         let (state, change_queue) = (&self.service.state, self.service.change_queue());
+        let id = requests.id(index);
         let lock = match change_queue.lock_to_set_counters() {
             // A repeated request saves nothing, so it needs no room in the queue.
             Err(_) if id.is_some_and(|id| state.is_done(id, stamp.now().time)) => None,
@@ -354,7 +354,7 @@ impl Decider {
                     self.cells.memory_answers(handle.api_number()).add(1);
                 }
                 if let Some(rule) = resolved.rule {
-                    self.count_rule(requests, index, (handle, rule), &decision, loaded);
+                    self.count_rule(requests, index, handle, rule, &decision, loaded);
                 }
                 let charged = Charged { handle, charges, readings, with_request };
                 self.count_charges(charged, &requests.limits[resolved.limits()], &decision, loaded);
@@ -373,18 +373,7 @@ impl Decider {
                 }
             }
             (Operation::Amend { amend: Amend::AddCost, .. }, group::Outcome::Amended(_)) => {
-                for charge in charges {
-                    self.cells.limit(charge.limit.0).units.add(charge.cost);
-                }
-                let Some(handle) = requests.handle(loaded, index) else { return };
-                self.cells.reports(handle.api_number()).add(1);
-                let now =
-                    requests.log_position(index).map_or_else(|| self.service.now(), |at| at.now);
-                for (position, (charge, reading)) in charges.iter().zip(readings).enumerate() {
-                    // A report is never denied.
-                    let counter = (charge, &Reading { fits: true, ..*reading });
-                    self.note_subject(handle, counter, (with_request, position), loaded, now);
-                }
+                self.count_report(requests, index, readings, loaded);
             }
             (_, group::Outcome::Amended(_)) => {
                 self.log_change(requests, index, Some(outcome), loaded);
@@ -392,21 +381,53 @@ impl Decider {
             (Operation::CheckInline(intent), group::Outcome::Decided(decision))
                 if intent.charges() =>
             {
-                let cells = self.cells.limit(LimitId::INLINE.0);
-                if decision.verdict == Verdict::Allow {
-                    cells.allow.add(1);
-                    cells.units.add(charges.iter().map(|charge| charge.cost).sum());
-                    return;
-                }
-                cells.deny.add(1);
-                let denials = self.service.denials();
-                if denials.is_due(Cause::Limit(LimitId::INLINE), decision.now.time)
-                    && let Some(reading) = decision.binding.and_then(|charge| readings.get(charge))
-                {
-                    denials.log_inline_denial(reading);
-                }
+                self.count_inline(charges, readings, &decision);
             }
             _ => {}
+        }
+    }
+
+    /// Counts a report, and notes its offenders.
+    #[inline]
+    fn count_report(
+        &mut self,
+        requests: &Requests,
+        index: usize,
+        readings: &[Reading],
+        loaded: &LoadedPolicy,
+    ) {
+        let charges = requests.operands(index).charges;
+        let with_request = &|position, take: &mut dyn FnMut(&Request<'_>)| {
+            requests.with_request(index, Some(position), take);
+        };
+        for charge in charges {
+            self.cells.limit(charge.limit.0).units.add(charge.cost);
+        }
+        let Some(handle) = requests.handle(loaded, index) else { return };
+        self.cells.reports(handle.api_number()).add(1);
+        let now = requests.log_position(index).map_or_else(|| self.service.now(), |at| at.now);
+        for (position, (charge, reading)) in charges.iter().zip(readings).enumerate() {
+            // A report is never denied.
+            let counter = (charge, &Reading { fits: true, ..*reading });
+            self.note_subject(handle, counter, (with_request, position), loaded, now);
+        }
+    }
+
+    /// Counts a check of inline limits. A denial is logged, at most once a second.
+    #[inline]
+    fn count_inline(&self, charges: &[Charge], readings: &[Reading], decision: &Decision) {
+        let cells = self.cells.limit(LimitId::INLINE.0);
+        if decision.verdict == Verdict::Allow {
+            cells.allow.add(1);
+            cells.units.add(charges.iter().map(|charge| charge.cost).sum());
+            return;
+        }
+        cells.deny.add(1);
+        let denials = self.service.denials();
+        if denials.is_due(Cause::Limit(LimitId::INLINE), decision.now.time)
+            && let Some(reading) = decision.binding.and_then(|charge| readings.get(charge))
+        {
+            denials.log_inline_denial(reading);
         }
     }
 
@@ -531,7 +552,8 @@ impl Decider {
         &self,
         requests: &Requests,
         index: usize,
-        (handle, rule_index): (&Handle, u16),
+        handle: &Handle,
+        rule_index: u16,
         decision: &Decision,
         loaded: &LoadedPolicy,
     ) {

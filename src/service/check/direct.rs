@@ -36,6 +36,16 @@ pub struct DirectCheck {
     to: u32,
 }
 
+/// A direct check with the request that it was made from.
+pub struct DirectRequest<'a> {
+    /// Its charges.
+    pub check: DirectCheck,
+    /// The handle that it asks.
+    pub handle: &'a Handle,
+    /// Parses its request again, for logs and notices.
+    pub with_request: WithRequest<'a>,
+}
+
 /// The outcome of a direct check.
 #[derive(Clone, Copy, Debug)]
 pub struct DirectOutcome {
@@ -131,11 +141,13 @@ impl Decider {
     #[inline(always)]
     pub fn decide_direct<F: FnMut() -> Now>(
         &mut self,
-        (checks, check): (&mut DirectChecks, DirectCheck),
-        (handle, with_request): (&Handle, WithRequest<'_>),
-        (view, stamp): (ServiceView<'_>, &mut Stamp<F>),
+        checks: &mut DirectChecks,
+        request: DirectRequest<'_>,
+        view: ServiceView<'_>,
+        stamp: &mut Stamp<F>,
         take: impl FnOnce(DirectOutcome),
     ) -> Option<()> {
+        let DirectRequest { check, handle, with_request } = request;
         let DirectChecks { charges, limits, ahead, readings } = checks;
         let (range, now) = (check.from as usize..check.to as usize, stamp.now());
         view.pinned.look_ahead(charges, range.end, ahead, now);

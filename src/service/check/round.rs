@@ -50,7 +50,9 @@ impl Round {
         decider: &mut Decider,
         decide: impl FnOnce(&mut Requests, &mut Decider, ServiceView<'_>),
     ) {
-        if let Some(pending) = self.pending.as_mut().filter(|it| it.requests.has_memory_answers) {
+        if let Some(pending) =
+            self.pending.as_mut().filter(|pending| pending.requests.has_memory_answers)
+        {
             let table = decider.service.state.table();
             decide(
                 &mut pending.requests,

@@ -143,7 +143,9 @@ impl AttributeDenials {
 
     /// How often it had a value that could not be used.
     pub fn invalid(&self, attribute: u16) -> u64 {
-        self.invalid_counts.get(usize::from(attribute)).map_or(0, |of| of.load(Ordering::Relaxed))
+        self.invalid_counts
+            .get(usize::from(attribute))
+            .map_or(0, |count| count.load(Ordering::Relaxed))
     }
 }
 

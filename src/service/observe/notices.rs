@@ -126,7 +126,7 @@ impl Notices {
         // Requests with large costs are denied before the last unit is used.
         let is_used_up = !reading.fits && reading.cost <= reading.limit();
         let used = reading.percent_used();
-        for &percent in shares.iter().filter(|of| **of <= used || is_used_up) {
+        for &percent in shares.iter().filter(|share| **share <= used || is_used_up) {
             let [high, low] = charge.key.words();
             let words = [high, low, window_of(reading, now), percent.into(), reading.limit()];
             let [high, low] =

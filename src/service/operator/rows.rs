@@ -283,14 +283,15 @@ impl<'a> Plan<'a> {
         account.account = policy.normal_text(&api, ACCOUNT, &account.account).into();
         let of_account = tier.map(|tier| policy.account_record(&api, &account.account, tier));
         let mut identity = Identity { api, attribute, value: usual, account };
-        let stored = |of: &Identity| {
-            let stored = self.loaded.identities.get(&of.api, &of.attribute, &of.value);
+        let stored = |record: &Identity| {
+            let stored = self.loaded.identities.get(&record.api, &record.attribute, &record.value);
             stored.map(Account::from).filter(|_| self.keep == Keep::Differences)
         };
         if tier.is_none() && identity.account.tier.is_none() {
             // A row without a tier also leaves the one that an earlier release has stored with the key.
-            let stored = stored(&identity).filter(|it| it.account == identity.account.account);
-            identity.account.tier = stored.and_then(|it| it.tier);
+            let stored =
+                stored(&identity).filter(|stored| stored.account == identity.account.account);
+            identity.account.tier = stored.and_then(|stored| stored.tier);
         }
         // A record that stays as it is need not fit today's policy. So any export can be imported.
         for record in [&identity].into_iter().chain(&of_account) {
@@ -298,7 +299,7 @@ impl<'a> Plan<'a> {
                 check_identity(policy, record)?;
             }
         }
-        let id_of = |of: &Identity| self.id_of(&of.api, &of.attribute, &of.value);
+        let id_of = |record: &Identity| self.id_of(&record.api, &record.attribute, &record.value);
         let (id, account_id) = (id_of(&identity), of_account.as_ref().map(id_of));
         let respelled =
             as_sent.map(|hash| (identity.api.clone(), identity.attribute.clone(), hash));
@@ -326,7 +327,8 @@ impl<'a> Plan<'a> {
             Some(_) => RowEffect::Changed,
         };
         let planned = self.identities.get(value);
-        let differs = planned.map_or(effect != RowEffect::Same, |it| it.as_ref() != Some(account));
+        let differs =
+            planned.map_or(effect != RowEffect::Same, |planned| planned.as_ref() != Some(account));
         if differs || self.keep == Keep::All {
             let is_new = u64::from(before.is_none() && planned.is_none());
             match identity.is_account() {
@@ -426,7 +428,7 @@ impl<'a> Plan<'a> {
 
 /// Whether two overrides of one limit and key say the same. Lists show times to the second.
 fn is_same(a: &OverrideRecord, b: &OverrideRecord) -> bool {
-    let until = |of: &OverrideRecord| of.until.map(|until| until.as_nanos() / SECOND);
+    let until = |record: &OverrideRecord| record.until.map(|until| until.as_nanos() / SECOND);
     (&a.quota, a.mode, until(a), &a.reason) == (&b.quota, b.mode, until(b), &b.reason)
 }
 

@@ -288,7 +288,7 @@ impl<'a> AuditLines<'a> {
     ) -> Result<(ChangeResult, PendingSave), RowsError> {
         let all = parts(&change);
         match &mut self.summary {
-            None => self.pending = all.iter().map(|it| describe(self.service, it)).collect(),
+            None => self.pending = all.iter().map(|part| describe(self.service, part)).collect(),
             Some(summary) => {
                 for alike in all.chunk_by(|a, b| label(a) == label(b)) {
                     *summary.pending.entry(label(&alike[0]).concat()).or_default() += alike.len();
@@ -298,8 +298,10 @@ impl<'a> AuditLines<'a> {
         let made = self.service.submit(change).await;
         if made.as_ref().err() != Some(&RowsError::Undecided(Undecided::Unknown)) {
             let lines = core::mem::take(&mut self.pending);
-            let counts =
-                self.summary.as_mut().map(|it| (core::mem::take(&mut it.pending), &mut it.made));
+            let counts = self
+                .summary
+                .as_mut()
+                .map(|summary| (core::mem::take(&mut summary.pending), &mut summary.made));
             if made.is_ok() {
                 if let Some((counts, all)) = counts {
                     counts

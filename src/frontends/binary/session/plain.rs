@@ -19,7 +19,9 @@ use tollkeeper_protocol::{Flags, Message, Op, Permit, next_frame};
 use crate::engine::time::Now;
 use crate::frontends::access::Access;
 use crate::policy::{self, Handle, Rights, SingleLimit};
-use crate::service::{DirectCheck, DirectChecks, DirectOutcome, Intent, LogPosition, Requests};
+use crate::service::{
+    DirectCheck, DirectChecks, DirectOutcome, DirectRequest, Intent, LogPosition, Requests,
+};
 
 use super::super::convert;
 use super::Context;
@@ -234,9 +236,10 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
             plain.with_request(input, handle, take);
         };
         self.decider.decide_direct(
-            (checks, plain.check),
-            (handle, &with_request),
-            (self.view, self.stamp),
+            checks,
+            DirectRequest { check: plain.check, handle, with_request: &with_request },
+            self.view,
+            self.stamp,
             #[inline(always)]
             |DirectOutcome { verdict, binding, retry, permit, now }| {
                 let here = LogPosition { index: 0, position: 0, now };

@@ -94,7 +94,8 @@ pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
 fn rule_figures(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleFigures> {
     let (mut figures, mut listed) = (Vec::new(), HashSet::new());
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
-    for (handle, rule) in apis.flat_map(|handle| handle.rules().iter().map(move |of| (handle, of)))
+    for (handle, rule) in
+        apis.flat_map(|handle| handle.rules().iter().map(move |rule| (handle, rule)))
     {
         let (api, effect, title) = (handle.api(), rule.effect.name(), rule.title());
         if listed.insert((api, effect, title.clone())) {
@@ -172,7 +173,9 @@ fn protocol_figures(service: &Service, protocol: Protocol) -> ProtocolFigures {
         errors: cells.sum_of(protocol, |worker| &worker.errors),
         wrong_tokens: cells.sum_of(protocol, |worker| &worker.wrong_tokens),
         failed_handshakes: connections.unserved.count(UnservedCause::TlsHandshake),
-        unserved: UnservedCause::ALL.map(|of| (of.name(), connections.unserved.count(of))).into(),
+        unserved: UnservedCause::ALL
+            .map(|cause| (cause.name(), connections.unserved.count(cause)))
+            .into(),
         connections: connections.open(),
         connections_max: connections.max(),
         durations: cells.durations(protocol),

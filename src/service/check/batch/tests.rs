@@ -223,9 +223,9 @@ fn each_limit_and_each_rule_logs_one_denial_a_second() {
         batch.inline(&[charge], intent);
         decide(&mut batch, nanos);
     };
-    let limit = |of: &str| {
+    let limit = |name: &str| {
         let loaded = service.policy.load();
-        loaded.policy.limits().iter().find(|limit| *limit.name == *of).unwrap().id
+        loaded.policy.limits().iter().find(|limit| *limit.name == *name).unwrap().id
     };
     let (one, trial) = (Cause::Limit(limit("one")), Cause::Shadow(limit("trial")));
     let inline = Cause::Limit(LimitId::INLINE);
@@ -257,7 +257,7 @@ fn each_limit_and_each_rule_logs_one_denial_a_second() {
     ask(2_000_000_000, &all, Intent::Charge);
     assert_eq!(logged(&mut events), first);
     // The log lines say how many denials they stand for, and compute it from these counts.
-    let count = |of: &dyn Fn(&cells::Worker) -> u64| decider.with(|decider| of(&decider.cells));
+    let count = |cell: &dyn Fn(&cells::Worker) -> u64| decider.with(|decider| cell(&decider.cells));
     assert_eq!(count(&|worker| worker.rule(0).count()), 6);
     assert_eq!(count(&|worker| worker.rule(1).count()), 3);
     assert_eq!(count(&|worker| worker.rule(2).count()), 3);
@@ -277,10 +277,10 @@ fn the_log_shows_which_of_several_requests_was_denied() {
         let team = handle.slot("team").unwrap();
         let values: Vec<Vec<Option<&[u8]>>> = asked
             .iter()
-            .map(|(path, of)| {
+            .map(|(path, team_name)| {
                 let mut values = vec![None; handle.slots().len()];
                 (values[0], values[1]) = (Some(&b"GET"[..]), Some(path.as_bytes()));
-                values[team] = Some(of.as_bytes());
+                values[team] = Some(team_name.as_bytes());
                 values
             })
             .collect();
@@ -319,7 +319,8 @@ fn a_check_without_a_needed_attribute_is_denied_and_logged() {
         let mut batch = Batch::new(&decider);
         let loaded = Arc::clone(batch.loaded());
         let handle = loaded.policy.handle_of("a", Some("all")).unwrap();
-        let value = |name: &str| values.iter().find(|of| of.0 == name).map(|of| of.1.as_bytes());
+        let value =
+            |name: &str| values.iter().find(|pair| pair.0 == name).map(|pair| pair.1.as_bytes());
         let values: Vec<_> = handle.slots().iter().map(|slot| value(&slot.name)).collect();
         let index = batch.check(handle, &Request { values: &values, costs: &[] }, intent);
         decide(&mut batch, nanos);

@@ -102,7 +102,9 @@ impl Requests {
 }
 
 fn left(readings: &[Reading]) -> String {
-    let counters = readings.iter().filter(|of| of.quota.storage() != CounterStorage::None);
-    let counters = counters.map(|of| format!("{} of {} left", of.remaining(), of.limit()));
+    let counters =
+        readings.iter().filter(|reading| reading.quota.storage() != CounterStorage::None);
+    let counters =
+        counters.map(|reading| format!("{} reading {} left", reading.remaining(), reading.limit()));
     counters.collect::<Vec<_>>().join(", ")
 }

@@ -28,7 +28,8 @@ impl Requests {
         &mut self,
         index: usize,
         full: Option<LimitId>,
-        (view, now): (ServiceView<'_>, Now),
+        view: ServiceView<'_>,
+        now: Now,
         refused: &RefusedKeys,
     ) -> bool {
         let range = self.items[index].charges.clone();

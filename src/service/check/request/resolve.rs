@@ -215,7 +215,7 @@ impl Requests {
                 continue;
             }
             let handle = self.handle(before, index).map(Handle::number);
-            match handle.filter(|of| layout(before, *of) != layout(view.loaded, *of)) {
+            match handle.filter(|number| layout(before, *number) != layout(view.loaded, *number)) {
                 Some(number) => {
                     self.items[index].progress = ItemStage::Rejected(Problem::StaleHandle(number));
                 }

@@ -65,8 +65,8 @@ impl Forecasts {
         let Some(remaining) = finite(reading.remaining()) else { return Forecast::Lasts };
         let first =
             self.remember(key, CounterSample { at: now, remaining, limit: reading.limit() });
-        let change =
-            first.map(|of| (of.remaining.saturating_sub(remaining), now.since(of.at).get()));
+        let change = first
+            .map(|sample| (sample.remaining.saturating_sub(remaining), now.since(sample.at).get()));
         let rate = change.filter(|(units, _)| *units >= CHANGE_MIN).or_else(|| average(reading));
         let is_watched = first.is_some_and(|first| now.since(first.at) >= WATCH);
         let lasts = if is_watched { Forecast::Lasts } else { Forecast::Unknown };

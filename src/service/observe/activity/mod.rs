@@ -315,7 +315,7 @@ impl Service {
         // A new policy may have removed a limit, or given it other keys.
         let loaded = self.policy.load();
         let limits: BTreeMap<_, _> =
-            loaded.policy.api_limits().map(|(_, of)| (of.id, of)).collect();
+            loaded.policy.api_limits().map(|(_, limit)| (limit.id, limit)).collect();
         found.retain(|Offender { key, subject, .. }| {
             RedisLimiter::of_limit(subject.limit()).is_some()
                 || limits

@@ -188,8 +188,10 @@ impl Offenders {
         for slices in self.spans.iter().map(lock) {
             let summaries = slices.iter().rev().flat_map(|slice| &slice.summaries);
             let listed = summaries.flat_map(Summary::offenders);
-            for found in listed.filter(|of| of.subject.hash() == hash) {
-                if offenders.len() < LISTED_MAX && offenders.iter().all(|of| of.key != found.key) {
+            for found in listed.filter(|offender| offender.subject.hash() == hash) {
+                if offenders.len() < LISTED_MAX
+                    && offenders.iter().all(|other| other.key != found.key)
+                {
                     offenders.push(*found);
                 }
             }
@@ -201,8 +203,13 @@ impl Offenders {
     pub(super) fn peaks(&self) -> Vec<(LimitId, u8)> {
         let nearest = self.summary(Lookback::Minute, Ranking::Nearest);
         let denied = self.summary(Lookback::Minute, Ranking::Denied);
-        let peaks = nearest.offenders().iter().map(|of| (of.subject.limit(), of.percent()));
-        peaks.chain(denied.offenders().iter().map(|of| (of.subject.limit(), 100))).collect()
+        let peaks = nearest
+            .offenders()
+            .iter()
+            .map(|offender| (offender.subject.limit(), offender.percent()));
+        peaks
+            .chain(denied.offenders().iter().map(|offender| (offender.subject.limit(), 100)))
+            .collect()
     }
 
     /// The memory of all slices and tallies.
@@ -210,7 +217,7 @@ impl Offenders {
     pub(super) fn bytes(&self) -> usize {
         let bytes = |all: &[Summary; 2]| all.iter().map(Summary::bytes).sum::<usize>();
         let of_span = |slices: &VecDeque<Slice>| -> usize {
-            slices.iter().map(|of| bytes(&of.summaries)).sum()
+            slices.iter().map(|slice| bytes(&slice.summaries)).sum()
         };
         let tallies = 2 * lock(&self.mailboxes).len() * bytes(&new_tally());
         self.spans.iter().map(|slices| of_span(&lock(slices))).sum::<usize>() + tallies

@@ -80,7 +80,7 @@ impl Offender {
     /// Adds the denials that the key may have had while it was not listed.
     fn with_unseen(self, ranking: Ranking, floor: u64) -> Self {
         let unseen = if ranking == Ranking::Denied { floor } else { 0 };
-        let [score, error] = [self.score, self.error].map(|of| of.saturating_add(unseen));
+        let [score, error] = [self.score, self.error].map(|count| count.saturating_add(unseen));
         Self { score, error, ..self }
     }
 }
@@ -194,7 +194,9 @@ impl Summary {
             return;
         }
         ranks.clear();
-        ranks.extend(offenders.iter().map(|of| (0, Reverse(of.score), of.subject.limit())));
+        ranks.extend(
+            offenders.iter().map(|offender| (0, Reverse(offender.score), offender.subject.limit())),
+        );
         // With one limit, the scores alone give the order. That saves a sort during an attack.
         if ranks.iter().any(|(.., limit)| *limit != ranks[0].2) {
             ranks.sort_unstable_by_key(|(_, score, limit)| (*limit, *score));
@@ -207,10 +209,11 @@ impl Summary {
             let floor = floors.entry(*limit).or_default();
             *floor = *score.max(floor);
         }
-        offenders
-            .retain(|of| floors.get(&of.subject.limit()).is_none_or(|floor| of.score > *floor));
+        offenders.retain(|offender| {
+            floors.get(&offender.subject.limit()).is_none_or(|floor| offender.score > *floor)
+        });
         indexes.clear();
-        indexes.extend(offenders.iter().map(|of| of.key).zip(0..));
+        indexes.extend(offenders.iter().map(|offender| offender.key).zip(0..));
     }
 
     /// Trims a summary that was merged, and frees the memory that the merge took.
@@ -223,19 +226,22 @@ impl Summary {
 
     /// The worst offenders of one limit, or of all. They are sorted by score minus error.
     pub(super) fn top(self, limit: Option<LimitId>) -> TopList {
-        let is_meant = |of: LimitId| limit.is_none_or(|limit| of == limit);
+        let is_meant = |id: LimitId| limit.is_none_or(|limit| id == limit);
         let mut offenders = self.offenders;
-        offenders.retain(|of| is_meant(of.subject.limit()));
-        offenders.sort_unstable_by_key(|of| (Reverse(of.score.saturating_sub(of.error)), of.key));
-        let floors = self.floors.iter().filter(|(of, _)| is_meant(**of)).map(|(_, floor)| *floor);
-        let floor = floors.chain(offenders.iter().skip(LISTED_MAX).map(|of| of.score)).max();
+        offenders.retain(|offender| is_meant(offender.subject.limit()));
+        offenders.sort_unstable_by_key(|offender| {
+            (Reverse(offender.score.saturating_sub(offender.error)), offender.key)
+        });
+        let floors = self.floors.iter().filter(|(id, _)| is_meant(**id)).map(|(_, floor)| *floor);
+        let floor =
+            floors.chain(offenders.iter().skip(LISTED_MAX).map(|offender| offender.score)).max();
         offenders.truncate(LISTED_MAX);
         TopList { offenders, floor: floor.unwrap_or_default() }
     }
 
     /// The entries of one subject.
     pub(super) fn of_subject(mut self, hash: u64) -> TopList {
-        self.offenders.retain(|of| of.subject.hash() == hash);
+        self.offenders.retain(|offender| offender.subject.hash() == hash);
         self.top(None)
     }
 
@@ -262,7 +268,9 @@ pub struct TopList {
 impl TopList {
     /// One list for several nodes.
     pub(super) fn merge(ranking: Ranking, lists: &[Self]) -> Self {
-        let limits = || lists.iter().flat_map(|list| &list.offenders).map(|of| of.subject.limit());
+        let limits = || {
+            lists.iter().flat_map(|list| &list.offenders).map(|offender| offender.subject.limit())
+        };
         let mut all = Summary::new(ranking);
         for list in lists {
             let mut summary = Summary::new(ranking);

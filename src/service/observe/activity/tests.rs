@@ -113,10 +113,10 @@ proptest! {
         }
         nodes.iter_mut().for_each(|node| node.collect(59));
         for span in Lookback::ALL {
-            let top = TopList::merge(Ranking::Denied, &nodes.each_ref().map(|of| of.denied(span, None)));
+            let top = TopList::merge(Ranking::Denied, &nodes.each_ref().map(|node| node.denied(span, None)));
             for (key, count) in &truth {
-                let listed = top.offenders.iter().find(|of| of.key == *key);
-                let range = listed.map_or(0..=top.floor, |of| of.score - of.error..=of.score);
+                let listed = top.offenders.iter().find(|offender| offender.key == *key);
+                let range = listed.map_or(0..=top.floor, |offender| offender.score - offender.error..=offender.score);
                 prop_assert!(range.contains(count), "{key} has {count}, not {range:?}");
             }
         }
@@ -146,7 +146,7 @@ fn the_top_20_of_ten_million_keys_are_found_in_8_mb() {
         "{denials} denials, {bytes} bytes, the 20th has {} with error {}",
         top[19].score, top[19].error
     );
-    assert_eq!(top.iter().map(|of| of.key).collect::<Vec<_>>(), expected[..20]);
+    assert_eq!(top.iter().map(|offender| offender.key).collect::<Vec<_>>(), expected[..20]);
     assert!(bytes < 8_000_000, "{bytes}");
 }
 
@@ -167,7 +167,10 @@ fn nobody_stands_out_if_all_are_denied_alike() {
     (0..50).for_each(|_| node.deny(0, 1, 7));
     node.collect(0);
     let listed = node.denied(Lookback::Minute, None).offenders.into_iter();
-    assert_eq!(listed.filter(Offender::stands_out).map(|of| of.key).collect::<Vec<_>>(), [7]);
+    assert_eq!(
+        listed.filter(Offender::stands_out).map(|offender| offender.key).collect::<Vec<_>>(),
+        [7]
+    );
 }
 
 #[test]
@@ -253,10 +256,10 @@ fn a_notice_has_one_id_for_each_subject_share_and_window() {
         }
         let sent: Vec<_> = queue.try_iter().collect();
         assert_eq!(
-            sent.iter().map(|of| of.reading.remaining()).collect::<Vec<_>>(),
+            sent.iter().map(|notice| notice.reading.remaining()).collect::<Vec<_>>(),
             [200, 0].repeat(3)
         );
-        sent.iter().map(|of| of.id).collect::<std::collections::BTreeSet<_>>()
+        sent.iter().map(|notice| notice.id).collect::<std::collections::BTreeSet<_>>()
     };
     let [at_one_node, at_another] = [ids(), ids()];
     assert_eq!((at_one_node.len(), at_one_node), (6, at_another));

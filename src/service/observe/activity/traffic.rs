@@ -84,8 +84,8 @@ impl MemoryUse {
     /// The percentage of allowed checks that were answered from memory at these nodes together. `None`
     /// if they allowed none.
     pub fn percent(nodes: impl Iterator<Item = Self>) -> Option<f32> {
-        let (allowed, from_memory) = nodes.fold((0.0, 0.0), |(allowed, from_memory), of| {
-            (allowed + of.allowed as f64, from_memory + of.from_memory as f64)
+        let (allowed, from_memory) = nodes.fold((0.0, 0.0), |(allowed, from_memory), node| {
+            (allowed + node.allowed as f64, from_memory + node.from_memory as f64)
         });
         // The two counts are not read at the same instant.
         (allowed > 0.0).then(|| (from_memory * 100.0 / allowed).min(100.0) as f32)
@@ -120,9 +120,9 @@ impl Traffic {
         uptime: Nanos,
     ) {
         let of_limit = |LimitId(id)| {
-            let denied =
-                cells.sum(|of| &of.limit(id).deny) + cells.sum(|of| &of.limit(id).shadow_deny);
-            [cells.sum(|of| &of.limit(id).allow), denied, 0]
+            let denied = cells.sum(|worker| &worker.limit(id).deny)
+                + cells.sum(|worker| &worker.limit(id).shadow_deny);
+            [cells.sum(|worker| &worker.limit(id).allow), denied, 0]
         };
         let from_memory = cells.memory_answers_of_all();
         let (inline, checks) = (of_limit(LimitId::INLINE), |outcome| cells.checks_of_all(outcome));
@@ -170,7 +170,7 @@ impl Traffic {
                 let nanos = now.uptime.saturating_sub(then.uptime);
                 Some(Rates::between(*then.limits.get(limit)?, *now.limits.get(limit)?, nanos))
             };
-            let sum = steps().filter_map(of_step).fold(Rates::default(), |sum, of| sum + of);
+            let sum = steps().filter_map(of_step).fold(Rates::default(), |sum, rates| sum + rates);
             (sum.total() > 0.0).then(|| (*limit, sum.over(steps().len() as f32)))
         };
         last.limits.keys().filter_map(load).collect()

@@ -166,7 +166,7 @@ async fn one_wrong_row_changes_nothing_and_an_id_is_only_for_its_own_cluster() {
 async fn many_rows_share_one_audit_line_and_one_count_of_bytes() {
     let service = service(7);
     let numbers = || (0..1500).map(|number| number.to_string());
-    let rows: Vec<_> = numbers().map(|it| put(key(&it), &it, Some("pro"))).collect();
+    let rows: Vec<_> = numbers().map(|number| put(key(&number), &number, Some("pro"))).collect();
     let growth = service.apply_rows(by(), rows.clone()).await.unwrap().growth;
     assert_eq!((growth.identities, growth.accounts), (1500, 1500));
     assert!((growth.bytes..growth.bytes + 4096).contains(&service.record_bytes()));
@@ -182,7 +182,8 @@ async fn many_rows_share_one_audit_line_and_one_count_of_bytes() {
     assert_eq!(quotas(&restarted, "a", "key", "1499"), [10, 99]);
 
     let account = |account| Row::RemoveAccount { api: Some("a".into()), account };
-    let removals = numbers().flat_map(|it| [Row::RemoveIdentity(key(&it)), account(it)]);
+    let removals =
+        numbers().flat_map(|number| [Row::RemoveIdentity(key(&number)), account(number)]);
     service.apply_rows(by(), removals.collect()).await.unwrap();
     assert_eq!(service.record_bytes(), 0);
     let too_many = Growth { overrides: OVERRIDES_MAX as u64 + 1, ..Growth::default() };
@@ -201,7 +202,7 @@ async fn more_overrides_than_older_nodes_take_come_in_batches_and_end_in_steps()
     let lasting = record("plan", "a1", "8/min");
     assert!(service.apply_change(OperatorChange::SetOverride(lasting.clone())).is_err());
     service.apply_row(by(), Row::SetOverride(lasting)).await.unwrap();
-    assert_eq!(["77", "a1"].map(|it| quotas(&service, "a", "account", it)[0]), [7, 8]);
+    assert_eq!(["77", "a1"].map(|account| quotas(&service, "a", "account", account)[0]), [7, 8]);
 
     let later = Nanos::from_secs(7200);
     service.clock.follow(Now::new(moment().time.after(later), moment().utc.after(later)));
@@ -239,13 +240,13 @@ proptest! {
             let record = record(name, &account.to_string(), &quota[limit]);
             let row = if units.is_some() { Row::SetOverride(record) } else { removal(record) };
             runtime.block_on(service.apply_row(by(), row)).unwrap();
-            list.retain(|(of, whose, _)| (*of, *whose) != (limit, account));
+            list.retain(|(listed, whose, _)| (*listed, *whose) != (limit, account));
             list.extend(units.map(|units| (limit, account, units)));
         }
         let expected = [0, 1].map(|account| {
             Vec::from([(0, 5), (1, 50)].map(|(window, usual)| {
-                let latest = list.iter().rfind(|of| of.1 == account && [window, 2].contains(&of.0));
-                latest.map_or(usual, |of| of.2)
+                let latest = list.iter().rfind(|entry| entry.1 == account && [window, 2].contains(&entry.0));
+                latest.map_or(usual, |entry| entry.2)
             }))
         });
         let found = || ["0", "1"].map(|account| quotas(&service, "a", "account", account));
