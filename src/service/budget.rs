@@ -9,14 +9,14 @@ pub(super) mod connections;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use crate::engine::state::room::{NEW_PERCENT, SNAPSHOT_DIVISOR, TIGHT_PERCENT};
 use crate::engine::table::Footprint;
 use crate::metrics::cells::Protocol;
 
-use super::Service;
 use super::observe::activity::{Answer, MemberBudget, Question};
+use super::{Service, lock};
 
 use connections::ConnectionMemory;
 
@@ -133,7 +133,7 @@ impl Service {
             self.state.budget().count_as_replica(plan.state);
         }
         let _ = self.memory.own.set(OwnBudget { plan, source, pools });
-        self.settle_budget(&self.known_of_memory());
+        self.settle_budget(&lock(&self.memory.known));
     }
 
     /// Notes how much memory the process really has, files aside. Returns whether the state has taken
@@ -145,7 +145,7 @@ impl Service {
         let before_images = table.before_images_held();
         let connections: u64 = pools.iter().map(|pool| pool.bytes()).sum();
         let counted = plan.fixed + connections + before_images + self.state.room(&table).used();
-        let mut known = self.known_of_memory();
+        let mut known = lock(&self.memory.known);
         known.uncounted = resident.saturating_sub(counted);
         self.settle_budget(&known);
         let room = self.state.room(&table);
@@ -154,14 +154,14 @@ impl Service {
 
     /// Whether the process holds memory that nothing counts, so that the state gets less.
     pub fn has_uncounted_memory(&self) -> bool {
-        self.known_of_memory().uncounted > 0
+        lock(&self.memory.known).uncounted > 0
     }
 
     /// Asks the other members for their budgets. One that does not answer keeps its last one. Returns
     /// the maximum that each has planned for the state, or `None` if there is no cluster to ask.
     pub async fn ask_budgets(&self) -> Option<BTreeMap<u64, u64>> {
         let answers = self.peers().ask_others(Question::Budget).await.ok()?;
-        let mut known = self.known_of_memory();
+        let mut known = lock(&self.memory.known);
         known.members.retain(|node, _| answers.iter().any(|(member, _)| member == node));
         for (node, answer) in answers {
             if let Some(Answer::Budget(budget)) = answer {
@@ -174,7 +174,7 @@ impl Service {
 
     /// Takes what [`Service::ask_budgets`] returned before a restart.
     pub fn remember_budgets(&self, members: &BTreeMap<u64, u64>) {
-        let mut known = self.known_of_memory();
+        let mut known = lock(&self.memory.known);
         let budget = |max| MemberBudget { planned: max, max, held: [0; _] };
         known.members = members.iter().map(|(node, max)| (*node, budget(*max))).collect();
         self.settle_budget(&known);
@@ -183,7 +183,7 @@ impl Service {
     /// What this node tells the others.
     pub(super) fn own_budget(&self) -> MemberBudget {
         let planned = self.planned_state();
-        let max = planned.saturating_sub(self.known_of_memory().uncounted);
+        let max = planned.saturating_sub(lock(&self.memory.known).uncounted);
         MemberBudget { planned, max, held: self.state.table().held().0 }
     }
 
@@ -216,7 +216,7 @@ impl Service {
     /// The budget and its use.
     pub fn memory_figures(&self) -> MemoryFigures {
         let Some(own) = self.memory.own.get() else { return MemoryFigures::default() };
-        let (room, known) = (self.state.room(&self.state.table()), self.known_of_memory());
+        let (room, known) = (self.state.room(&self.state.table()), lock(&self.memory.known));
         let smallest = known.members.iter().min_by_key(|(_, budget)| budget.planned);
         MemoryFigures {
             budget: own.plan.total,
@@ -261,10 +261,6 @@ impl Service {
         let held =
             members.map(|member| Footprint(member.held)).fold(Footprint::default(), Footprint::max);
         self.state.budget().set(max, held);
-    }
-
-    fn known_of_memory(&self) -> MutexGuard<'_, Known> {
-        self.memory.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

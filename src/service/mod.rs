@@ -28,8 +28,8 @@ mod room;
 
 mod redis_state;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::{ArcSwap, Guard};
 
@@ -222,6 +222,11 @@ impl Service {
     pub fn is_ready(&self) -> bool {
         !self.is_draining() && self.peers().problem().is_none()
     }
+}
+
+/// Locks a mutex, also if a thread has panicked with it.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(any(test, fuzzing))]

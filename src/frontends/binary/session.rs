@@ -169,7 +169,9 @@ struct Context<'w, F> {
 impl<'w, F> Context<'w, F> {
     /// For the replies to requests that a cluster has decided.
     fn of_replies(
-        (decider, view, stamp): (&'w mut Decider, ServiceView<'w>, &'w mut Stamp<F>),
+        decider: &'w mut Decider,
+        view: ServiceView<'w>,
+        stamp: &'w mut Stamp<F>,
         rendered: &'w mut Rendered,
         numbers: &'w mut Vec<LimitNumbers>,
     ) -> Self {
@@ -278,7 +280,7 @@ impl Session {
     ) {
         let Workspace { decider, queue, rendered, numbers, .. } = workspace;
         round.finish(decider, stamp, progress.frames, |decider, view, stamp| {
-            let mut context = Context::of_replies((decider, view, stamp), rendered, numbers);
+            let mut context = Context::of_replies(decider, view, stamp, rendered, numbers);
             self.reply(queue, &mut context, out);
         });
     }
@@ -293,7 +295,7 @@ impl Session {
     ) {
         let Workspace { decider, queue, rendered, numbers, .. } = workspace;
         round.finish_early(decider, |requests, decider, view| {
-            let mut context = Context::of_replies((decider, view, stamp), rendered, numbers);
+            let mut context = Context::of_replies(decider, view, stamp, rendered, numbers);
             self.reply_early(queue, requests, &mut context, out);
         });
     }
@@ -411,18 +413,8 @@ impl Workspace {
     ) -> (&'w mut ReplyQueue, Context<'w, F>) {
         let Self { decider, queue, arrived_at, rendered, numbers, .. } = self;
         let (view, arrived_at) = (ServiceView { loaded, pinned }, *arrived_at);
-        let context = Context {
-            decider,
-            view,
-            stamp,
-            arrived_at,
-            rendered,
-            numbers,
-            stores_requests,
-            input,
-            last_handle: None,
-        };
-        (queue, context)
+        let base = Context::of_replies(decider, view, stamp, rendered, numbers);
+        (queue, Context { arrived_at, stores_requests, input, ..base })
     }
 }
 

@@ -225,14 +225,19 @@ impl CheckReport {
     }
 }
 
+/// When a counter takes the same request again: a word, and the time if there is one.
+pub(super) fn retry_words(reading: &Reading) -> (&'static str, Option<Nanos>) {
+    match reading.retry() {
+        Retry::Now => ("now", None),
+        Retry::After(span) => ("after", Some(span)),
+        Retry::Never => ("never", None),
+        Retry::OnOthers(span) => ("on_others", span),
+    }
+}
+
 impl LimitReport {
     fn new(limit: &Limit, reading: &Reading) -> Self {
-        let (retry, retry_after) = match reading.retry() {
-            Retry::Now => ("now", None),
-            Retry::After(span) => ("after", Some(span)),
-            Retry::Never => ("never", None),
-            Retry::OnOthers(span) => ("on_others", span),
-        };
+        let (retry, retry_after) = retry_words(reading);
         Self {
             name: String::from(&*limit.name),
             window: window(limit),

@@ -98,13 +98,13 @@ impl ClusterLink {
         })
     }
 
-    /// Runs `work` on the cluster's thread.
-    fn on_cluster_thread<T, F>(&self, work: F) -> ClusterFuture<T>
+    /// Runs `work` with the node on the cluster's thread.
+    fn on_cluster_thread<T, F>(&self, work: impl FnOnce(Arc<Node>) -> F) -> ClusterFuture<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, String>> + Send + 'static,
     {
-        let work = self.runtime.spawn(work);
+        let work = self.runtime.spawn(work(Arc::clone(&self.node)));
         let stopping = |_| Err("the node is stopping".to_owned());
         Box::pin(async move { work.await.unwrap_or_else(stopping).map_err(ClusterError::Refused) })
     }
@@ -174,9 +174,8 @@ impl Peers for ClusterLink {
     }
 
     fn status(&self) -> ClusterFuture<ClusterStatus> {
-        let (node, service) = (Arc::clone(&self.node), Arc::clone(&self.service));
-        let problem = self.problem();
-        self.on_cluster_thread(async move { Ok(status(&node, &service, problem)) })
+        let (service, problem) = (Arc::clone(&self.service), self.problem());
+        self.on_cluster_thread(|node| async move { Ok(status(&node, &service, problem)) })
     }
 
     fn alarms(&self) -> Vec<String> {
@@ -189,8 +188,7 @@ impl Peers for ClusterLink {
     }
 
     fn ask_others(&self, question: Question) -> ClusterFuture<Vec<(u64, Option<Answer>)>> {
-        let node = Arc::clone(&self.node);
-        self.on_cluster_thread(async move {
+        self.on_cluster_thread(|node| async move {
             let view = node.raft_status();
             let others = view.members.iter().map(|(id, ..)| *id).filter(|id| *id != view.node);
             Ok(ask_hosts(&node.peers, others.collect(), &question).await)
@@ -220,9 +218,8 @@ impl ClusterControl for ClusterLink {
     }
 
     fn add(&self, node: u64, peer: String) -> ClusterFuture<()> {
-        let running = Arc::clone(&self.node);
         let (identity, used) = (self.host.identity(), self.host.service.memory_figures().used);
-        self.on_cluster_thread(async move {
+        self.on_cluster_thread(|running| async move {
             if running.is_voter(node) {
                 return Err(format!(
                     "node {node} is a member already, and node ids cannot be used again; choose \
@@ -258,8 +255,7 @@ impl ClusterControl for ClusterLink {
     }
 
     fn promote(&self, node: u64) -> ClusterFuture<Promotion> {
-        let running = Arc::clone(&self.node);
-        self.on_cluster_thread(async move {
+        self.on_cluster_thread(|running| async move {
             Ok(match running.promote(node).await? {
                 CatchUp::Votes => Promotion::Votes,
                 CatchUp::Learns { lag } => Promotion::Learns { lag, lag_max: CAUGHT_UP_ENTRIES },
@@ -268,23 +264,19 @@ impl ClusterControl for ClusterLink {
     }
 
     fn remove(&self, node: u64) -> ClusterFuture<()> {
-        let running = Arc::clone(&self.node);
-        self.on_cluster_thread(async move { running.remove(node).await })
+        self.on_cluster_thread(|running| async move { running.remove(node).await })
     }
 
     fn transfer(&self, to: Option<u64>) -> ClusterFuture<u64> {
-        let running = Arc::clone(&self.node);
-        self.on_cluster_thread(async move { running.transfer(to).await })
+        self.on_cluster_thread(|running| async move { running.transfer(to).await })
     }
 
     fn snapshot(&self) -> ClusterFuture<()> {
-        let running = Arc::clone(&self.node);
-        self.on_cluster_thread(async move { running.compact().await })
+        self.on_cluster_thread(|running| async move { running.compact().await })
     }
 
     fn repair_clock(&self) -> ClusterFuture<()> {
-        let running = Arc::clone(&self.node);
-        self.on_cluster_thread(async move { running.repair_clock().await })
+        self.on_cluster_thread(|running| async move { running.repair_clock().await })
     }
 }
 

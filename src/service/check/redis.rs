@@ -1,6 +1,5 @@
 //! Counts the calls of Redis clients, and finds their nodes and their fullest keys.
 
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use crate::engine::key::Key;
@@ -9,7 +8,7 @@ use crate::policy::Subject;
 use crate::redis::known;
 use crate::redis::request::Note;
 use crate::service::observe::activity::{Answer, Question};
-use crate::service::{Author, Decider, RedisLimiter, RedisNode, Service};
+use crate::service::{Author, Decider, RedisLimiter, RedisNode, Service, lock};
 
 impl Service {
     /// Asks the other nodes where Redis clients reach them.
@@ -19,13 +18,13 @@ impl Service {
             Answer::RedisNode(node) => Some(RedisNode { number, ..node? }),
             _ => None,
         });
-        *self.redis.others.lock().unwrap_or_else(PoisonError::into_inner) = found.collect();
+        *lock(&self.redis.others) = found.collect();
     }
 
     /// The nodes that Redis clients can use. The leader comes first, or else this node. Empty if
     /// this node is cut off, so that its clients ask another one.
     pub fn redis_nodes(&self) -> Vec<RedisNode> {
-        let mut nodes = self.redis.others.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut nodes = lock(&self.redis.others).clone();
         let peers = self.peers();
         if !nodes.is_empty() || peers.is_in_contact() {
             nodes.extend(self.redis.own.get().cloned());

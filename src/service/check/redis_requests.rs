@@ -1,7 +1,7 @@
 //! Gets the answers to requests for the store of Redis clients: from this node's evaluator, or through
 //! the cluster's log.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::redis::evaluator::Effort;
 use crate::redis::older::OlderCalls;
 use crate::redis::request::{Note, Unit};
 use crate::redis::{known, slow, unit};
-use crate::service::{Consensus, Service};
+use crate::service::{Consensus, Service, lock};
 
 /// How many times in a row a cluster may ignore a request. It does so if the effects before it were
 /// lost, or if long scripts keep the leader busy.
@@ -139,7 +139,7 @@ impl Service {
         how: (&dyn Fn() -> Now, Effort),
     ) -> Option<ClearId> {
         let units = (&request.units[request.answered..], self.redis_bytes_max());
-        let mut evaluator = self.redis.evaluator.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut evaluator = lock(&self.redis.evaluator);
         evaluator.evaluate(&self.state, units, how, &mut request.answer)?;
         Some(self.state.store().last_clear())
     }

@@ -7,9 +7,11 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
+
+use crate::service::lock;
 
 /// The most changes that wait in the queue to be written.
 const WAITING_MAX: usize = 4096;
@@ -77,10 +79,6 @@ impl AuditState {
 }
 
 impl AuditLog {
-    fn lock(&self) -> MutexGuard<'_, AuditState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Logs a change.
     pub fn push(&self, mut changed: Changed) {
         for text in [&mut changed.what, &mut changed.before, &mut changed.after] {
@@ -89,7 +87,7 @@ impl AuditLog {
                 text.push('…');
             }
         }
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.waiting.len() < WAITING_MAX {
             state.waiting.push(changed);
         } else {
@@ -102,7 +100,7 @@ impl AuditLog {
     /// Logs a change of counters. `describe` says what was changed, and how it was before and
     /// after.
     pub fn push_counters(&self, by: &Author, describe: impl FnOnce() -> [String; 3]) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         // The other half of the queue is kept for other kinds of changes.
         let has_room = state.waiting.len() < WAITING_MAX / 2;
         let lines = state.lines_of(by);
@@ -118,13 +116,13 @@ impl AuditLog {
 
     /// The changes since the last call.
     pub fn take(&self) -> Vec<Changed> {
-        core::mem::take(&mut self.lock().waiting)
+        core::mem::take(&mut lock(&self.state).waiting)
     }
 
     /// Who has made changes without a line of their own since the last call, and how many. Must be
     /// called once a minute.
     pub fn take_unlisted(&self) -> Vec<(Author, u64)> {
-        let principals = core::mem::take(&mut self.lock().principals).into_iter();
+        let principals = core::mem::take(&mut lock(&self.state).principals).into_iter();
         let unlisted = principals.filter(|(_, lines)| lines.unlisted > 0);
         unlisted.map(|(who, lines)| (Author { who, from: lines.from }, lines.unlisted)).collect()
     }

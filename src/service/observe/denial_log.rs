@@ -6,8 +6,8 @@
 //! lines.
 
 use std::net::IpAddr;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::mpsc;
 
@@ -16,6 +16,7 @@ use crate::engine::decision::Reading;
 use crate::engine::time::{SECOND, Timestamp};
 use crate::metrics::cells::{LIMITS_MAX, Protocol, RULES_MAX};
 use crate::policy::{Context, Handle, Request, ValueProblem};
+use crate::service::lock;
 
 /// The most events that may wait. Further ones are dropped.
 const WAITING_MAX: usize = 8192;
@@ -202,7 +203,7 @@ impl DenialLog {
 
     /// The receiver of all events. Only the first call returns it.
     pub fn take(&self) -> Option<mpsc::Receiver<LogEvent>> {
-        self.receiver.lock().unwrap_or_else(PoisonError::into_inner).take()
+        lock(&self.receiver).take()
     }
 
     /// Whether a denial should be logged now. Returns true to one thread once a second for each

@@ -8,7 +8,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
 use crate::engine::charge::{Charge, Effect};
 use crate::engine::decision::Reading;
@@ -16,6 +16,7 @@ use crate::engine::key::{KeySpace, Seed};
 use crate::engine::kinds::Fill;
 use crate::engine::time::{Now, SECOND, UtcTime};
 use crate::policy::{Subject, window_secs};
+use crate::service::lock;
 
 /// The most notices that wait for the thread that delivers them.
 const QUEUED_MAX: usize = 4096;
@@ -91,12 +92,12 @@ impl Notices {
 
     /// Why the last notice was not delivered. `None`: it was.
     pub fn failure(&self) -> Option<String> {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.failure).clone()
     }
 
     /// Sets [`Notices::failure`].
     pub fn set_failure(&self, why: Option<String>) {
-        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = why;
+        *lock(&self.failure) = why;
     }
 
     /// Returns how often a notice has found the queue full since the last call.

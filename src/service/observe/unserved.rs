@@ -3,10 +3,11 @@
 
 use std::fmt::Display;
 use std::net::IpAddr;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::metrics::cells::Protocol;
+use crate::service::lock;
 
 /// The log has one line for a case in this many seconds.
 const LOG_EVERY_SECONDS: u32 = 10;
@@ -215,7 +216,7 @@ impl Unserved {
         let visible = |char: char| if char.is_ascii_graphic() { char } else { ' ' };
         let detail: String =
             detail.to_string().chars().take(DETAIL_CHARS_MAX).map(visible).collect();
-        let mut cases = tally.lock();
+        let mut cases = lock(&tally.cases);
         let case = if cause.is_itemized() { cases.count_item(&detail) } else { &mut cases.rest };
         (case.client, case.detail, case.recent_seconds) = (client, detail, RECENT_SECONDS);
         tally.is_described.store(!cause.is_itemized(), Ordering::Relaxed);
@@ -232,7 +233,7 @@ impl Unserved {
     pub fn tick(&self, protocol: Protocol) -> Vec<UnservedLine> {
         let mut lines = Vec::new();
         for (cause, tally) in UnservedCause::ALL.into_iter().zip(&self.0) {
-            let mut cases = tally.lock();
+            let mut cases = lock(&tally.cases);
             for (case, count) in cases.with_counts(self.count(cause)) {
                 let Some(count) = case.tick(count) else { continue };
                 tally.is_described.store(false, Ordering::Relaxed);
@@ -248,7 +249,7 @@ impl Unserved {
     pub fn recent(&self, protocol: Protocol) -> Vec<UnservedLine> {
         let mut lines = Vec::new();
         for (cause, tally) in UnservedCause::ALL.into_iter().zip(&self.0) {
-            let mut cases = tally.lock();
+            let mut cases = lock(&tally.cases);
             let cases = cases.with_counts(self.count(cause));
             for (case, count) in cases.filter(|(case, _)| case.recent_seconds > 0) {
                 let sentence = sentence(protocol, cause, &case.detail);
@@ -256,12 +257,6 @@ impl Unserved {
             }
         }
         lines
-    }
-}
-
-impl Tally {
-    fn lock(&self) -> MutexGuard<'_, Cases> {
-        self.cases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

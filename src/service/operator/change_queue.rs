@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use crate::policy::OperatorChange;
+use crate::service::lock;
 
 /// The most changes that may wait. While so many wait, further ones are refused.
 const WAITING_MAX: usize = 65_536;
@@ -123,12 +124,8 @@ impl ChangeBatch {
 impl ChangeQueue {
     /// From now on changes are saved. The first one gets the number after `last`.
     pub fn start_saving(&self, last: u64) {
-        self.lock_queue().last = last;
+        lock(&self.queue).last = last;
         self.is_saving.store(true, Ordering::Release);
-    }
-
-    fn lock_queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the queue to make a change. Returns `None` if changes are not saved. The lock is never
@@ -137,7 +134,7 @@ impl ChangeQueue {
         if !self.is_saving.load(Ordering::Acquire) {
             return None;
         }
-        Some(ChangeLock { queue: self.lock_queue(), filled: &self.filled })
+        Some(ChangeLock { queue: lock(&self.queue), filled: &self.filled })
     }
 
     /// Tests whether one more change may be made now.
@@ -171,7 +168,7 @@ impl ChangeQueue {
 
     /// Takes all changes that wait. If there are none, waits for one, but no longer than `timeout`.
     pub fn take(&self, timeout: Duration) -> ChangeBatch {
-        let queue = self.lock_queue();
+        let queue = lock(&self.queue);
         let is_empty = |queue: &mut Queue| queue.waiting.is_empty() && !queue.is_closed;
         let waited = self.filled.wait_timeout_while(queue, timeout, is_empty);
         let (mut queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
@@ -181,7 +178,7 @@ impl ChangeQueue {
     /// Closes the queue: no more changes will come. Wakes the thread that waits in
     /// [`ChangeQueue::take`].
     pub fn close(&self) {
-        self.lock_queue().is_closed = true;
+        lock(&self.queue).is_closed = true;
         self.filled.notify_all();
     }
 

@@ -6,7 +6,7 @@
 //! nothing walks all of them under that lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::engine::time::UtcTime;
@@ -15,7 +15,7 @@ use crate::policy::{
     ACCOUNT, Account, ChangeResult, Identities, Numbers, OperatorChange, OperatorRecords,
     OutOfNumbers, OverrideBook, OverrideRecords, Policy, Principal, Principals, override_id,
 };
-use crate::service::{LoadedPolicy, Service, cap_limits};
+use crate::service::{LoadedPolicy, Service, cap_limits, lock};
 
 use super::change_queue::{ChangeBatch, PendingSave, QueueFull};
 use super::record_rules::{api_named, check_for_older_nodes, check_identity, check_override};
@@ -77,6 +77,9 @@ pub struct OperatorState {
     pub unsaved: ChangeBatch,
 }
 
+/// The result of a change, and a future that resolves once it is on disk.
+pub(super) type Made = (ChangeResult, PendingSave);
+
 /// Why a change was not made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangeError {
@@ -114,17 +117,17 @@ impl Reloads {
     /// Counts a reload that failed, and remembers why.
     pub fn note_failure(&self, why: String, at: UtcTime) {
         self.failed.fetch_add(1, Ordering::Relaxed);
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some((why, at));
+        *lock(&self.last) = Some((why, at));
     }
 
     fn note_success(&self) {
         self.succeeded.fetch_add(1, Ordering::Relaxed);
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *lock(&self.last) = None;
     }
 
     /// Why and when the last reload failed. `None` if it succeeded.
     pub fn last_failure(&self) -> Option<(String, UtcTime)> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.last).clone()
     }
 }
 
@@ -204,28 +207,16 @@ impl Service {
     ///
     /// # Errors
     /// If the change is not valid or a maximum is reached. Nothing has changed then.
-    pub fn apply_change(
-        &self,
-        change: OperatorChange,
-    ) -> Result<(ChangeResult, PendingSave), ChangeError> {
-        Ok(match change {
-            OperatorChange::PutPrincipal(principal) => {
-                let (before, save) = self.put_principal(principal)?;
-                (ChangeResult::PrincipalPut(before), save)
-            }
-            OperatorChange::RemovePrincipal(name) => {
-                let (removed, save) = self.remove_principal(name)?;
-                (ChangeResult::PrincipalRemoved(removed), save)
-            }
-            change => self.change_records(change)?,
-        })
+    pub fn apply_change(&self, change: OperatorChange) -> Result<Made, ChangeError> {
+        match change {
+            OperatorChange::PutPrincipal(principal) => self.put_principal(principal),
+            OperatorChange::RemovePrincipal(name) => self.remove_principal(name),
+            change => self.change_records(change),
+        }
     }
 
     /// Makes a change of overrides, identities or accounts, or a batch of them.
-    fn change_records(
-        &self,
-        mut change: OperatorChange,
-    ) -> Result<(ChangeResult, PendingSave), ChangeError> {
+    fn change_records(&self, mut change: OperatorChange) -> Result<Made, ChangeError> {
         let _state = self.operator.lock();
         let loaded = self.policy.load_full();
         let mut changed = loaded.copy();
@@ -312,14 +303,8 @@ impl Service {
         true
     }
 
-    /// Adds a principal, or replaces the one with its name. Returns that one.
-    ///
-    /// # Errors
-    /// As [`Service::apply_change`].
-    pub fn put_principal(
-        &self,
-        principal: Principal,
-    ) -> Result<(Option<Principal>, PendingSave), ChangeError> {
+    /// Adds a principal, or replaces the one with its name.
+    fn put_principal(&self, principal: Principal) -> Result<Made, ChangeError> {
         let _state = self.operator.lock();
         let loaded = self.policy.load_full();
         principal.check().map_err(ChangeError::Invalid)?;
@@ -339,24 +324,18 @@ impl Service {
             )));
         }
         let save = self.replace_principals(principals, OperatorChange::PutPrincipal(principal))?;
-        Ok((before, save))
+        Ok((ChangeResult::PrincipalPut(before), save))
     }
 
-    /// Removes a principal, and returns it.
-    ///
-    /// # Errors
-    /// As [`Service::apply_change`].
-    pub fn remove_principal(
-        &self,
-        name: Box<str>,
-    ) -> Result<(Option<Principal>, PendingSave), ChangeError> {
+    /// Removes a principal.
+    fn remove_principal(&self, name: Box<str>) -> Result<Made, ChangeError> {
         let _state = self.operator.lock();
         let mut principals = Principals::clone(&self.policy.load().principals);
         let Some(removed) = principals.remove(&name) else {
-            return Ok((None, PendingSave::default()));
+            return Ok((ChangeResult::PrincipalRemoved(None), PendingSave::default()));
         };
         let save = self.replace_principals(principals, OperatorChange::RemovePrincipal(name))?;
-        Ok((Some(removed), save))
+        Ok((ChangeResult::PrincipalRemoved(Some(removed)), save))
     }
 
     /// Puts other principals in force, unless nobody could change them any more.

@@ -17,7 +17,7 @@ use crate::service::observe::audit::{Author, Changed};
 
 use super::audit_text::{describe, label, perhaps};
 use super::change_queue::{NotSaved, PendingSave};
-use super::operator_changes::ChangeError;
+use super::operator_changes::{ChangeError, Made};
 use super::record_rules::check_for_older_nodes;
 use super::rows::{Keep, Plan, ROWS_MAX, Row, RowsReport};
 
@@ -191,10 +191,7 @@ impl Service {
         Ok(made)
     }
 
-    async fn submit(
-        &self,
-        change: OperatorChange,
-    ) -> Result<(ChangeResult, PendingSave), RowsError> {
+    async fn submit(&self, change: OperatorChange) -> Result<Made, RowsError> {
         let Ok(cluster) = self.cluster_control() else {
             return Ok(self.apply_change(change)?);
         };
@@ -282,10 +279,7 @@ impl<'a> AuditLines<'a> {
         Self { service, by, pending: Vec::new(), summary }
     }
 
-    async fn submit(
-        &mut self,
-        change: OperatorChange,
-    ) -> Result<(ChangeResult, PendingSave), RowsError> {
+    async fn submit(&mut self, change: OperatorChange) -> Result<Made, RowsError> {
         let all = parts(&change);
         match &mut self.summary {
             None => self.pending = all.iter().map(|part| describe(self.service, part)).collect(),

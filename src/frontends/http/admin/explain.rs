@@ -6,13 +6,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::engine::charge::{CHARGES_MAX, Charge};
-use crate::engine::decision::{Reading, Retry, Verdict};
+use crate::engine::decision::{Reading, Verdict};
 use crate::engine::kinds::finite;
 use crate::engine::table::Stamp;
 use crate::engine::time::Nanos;
 use crate::engine::turn::Patience;
 use crate::frontends::http::check_request::CheckRequest;
 use crate::frontends::http::json::Fields;
+use crate::frontends::http::report::retry_words;
 use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::{
@@ -349,12 +350,7 @@ impl LimitState {
         let used = |reading: &Reading| {
             reading.fill.used().or_else(|| Some(finite(reading.limit())? - reading.remaining()))
         };
-        let retry = reading.map(|reading| match reading.retry() {
-            Retry::Now => ("now", None),
-            Retry::After(span) => ("after", Some(span)),
-            Retry::Never => ("never", None),
-            Retry::OnOthers(span) => ("on_others", span),
-        });
+        let retry = reading.map(retry_words);
         Self {
             limit: limit.full_name(),
             kind: limit.kind().name().to_owned(),

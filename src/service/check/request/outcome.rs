@@ -175,19 +175,17 @@ impl Requests {
         };
         let readings = self.outcomes.readings(outcome);
         match self.outcomes.list.get(outcome) {
-            Some(group::Outcome::Decided(decision)) => {
+            Some(group::Outcome::Repeated(_))
+                if matches!(
+                    item.operation,
+                    Operation::Amend { .. } | Operation::AmendInline(..)
+                ) =>
+            {
+                ItemOutcome::Amended(item.charges.len(), readings)
+            }
+            Some(group::Outcome::Decided(decision) | group::Outcome::Repeated(decision)) => {
                 ItemOutcome::Decided { decision, readings, limits: self.limits_of(item, readings) }
             }
-            Some(group::Outcome::Repeated(decision)) => match item.operation {
-                Operation::Amend { .. } | Operation::AmendInline(..) => {
-                    ItemOutcome::Amended(item.charges.len(), readings)
-                }
-                _ => ItemOutcome::Decided {
-                    decision,
-                    readings,
-                    limits: self.limits_of(item, readings),
-                },
-            },
             Some(group::Outcome::Amended(counters)) => ItemOutcome::Amended(*counters, readings),
             Some(group::Outcome::FollowedUp) => {
                 self.receipt(index).map_or(ItemOutcome::Pending, ItemOutcome::Reservation)

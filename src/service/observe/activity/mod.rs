@@ -28,7 +28,7 @@ mod trouble;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +37,7 @@ use crate::engine::decision::Reading;
 use crate::engine::key::Key;
 use crate::engine::time::{SECOND, Timestamp};
 use crate::policy::{Policy, Subject};
-use crate::service::{RedisLimiter, RedisNode, Service};
+use crate::service::{RedisLimiter, RedisNode, Service, lock};
 
 pub use forecast::Forecast;
 pub use offenders::Lookback;
@@ -57,10 +57,6 @@ pub(super) struct Activity {
     traffic: Mutex<traffic::Traffic>,
     forecasts: Mutex<forecast::Forecasts>,
     unreported: Mutex<unreported::Unreported>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// What one node asks another. Its layout is the wire format, so a change needs a new variant.
