@@ -5,18 +5,17 @@
 
 use alloc::borrow::Cow;
 
-use crate::maxima::SLOTS_MAX;
 use crate::text::attribute::{AttributeText, Origin};
 use crate::text::words::Mode;
 
 use super::carried::Unclear;
 use super::charge::Context;
 use super::declared::Given;
-use super::half_route::{all, any};
 use super::handle::Handle;
 use super::key::BadSlot;
 use super::limit::Limit;
-use super::matcher::{Clause, Matcher};
+use super::matcher::Matcher;
+use super::partly_known::{PartlyKnown, Unknown};
 use super::request::{Facts, Request, ValueProblem};
 use super::resolve::ResolveError;
 use super::values::Choice;
@@ -58,7 +57,8 @@ impl Handle {
     ) -> bool {
         let value = request.value(slot as u16);
         let Some(attribute) = self.declared_in(slot) else {
-            let value = value.filter(|_| self.slots.get(slot).is_some_and(|it| !it.is_carrier()));
+            let value =
+                value.filter(|_| self.slots.get(slot).is_some_and(|slot| !slot.is_carrier()));
             out.extend_from_slice(value.unwrap_or_default());
             return value.is_some();
         };
@@ -96,11 +96,12 @@ impl Handle {
         facts: &Facts<'_>,
         context: &Context<'_>,
     ) -> Result<(), ResolveError> {
-        // They are in doubt together, or the marker of one would settle a condition on both.
-        let mut doubt = Doubt { handle: self, facts, slots: 0 };
+        // They are unknown together, or the marker of one would settle a condition on both.
+        let mut slots = 0;
         for (slot, found) in self.unclear_slots(facts) {
-            doubt.slots |= 1 << slot;
-            if let Some(limit) = doubt.matters_to(named, context) {
+            slots |= 1 << slot;
+            let request = PartlyKnown { handle: self, facts, unknown: Unknown::Values(slots) };
+            if let Some(limit) = request.matters_to(named, context) {
                 return Err(ResolveError::BadAttribute { limit, slot, found });
             }
         }
@@ -110,8 +111,9 @@ impl Handle {
     /// The first unclear value that a limit reads, in its key, its tables or its conditions.
     pub(super) fn unclear_for(&self, limit: &Limit, facts: &Facts<'_>) -> Option<BadSlot> {
         self.unclear_slots(facts).find(|(slot, _)| {
-            let doubt = Doubt { handle: self, facts, slots: 1 << slot };
-            doubt.is_read_by(limit) || limit.matchers().any(|of| doubt.is_tested_by(of))
+            let request = PartlyKnown { handle: self, facts, unknown: Unknown::Values(1 << slot) };
+            request.is_read_by(limit)
+                || limit.matchers().any(|matcher| request.is_tested_by(matcher))
         })
     }
 
@@ -126,17 +128,8 @@ impl Handle {
     }
 }
 
-/// A request in which some values may be any. A condition holds, fails, or is open.
-struct Doubt<'a> {
-    handle: &'a Handle,
-    facts: &'a Facts<'a>,
-    /// The slots of these values, one bit each.
-    slots: u32,
-}
-
-const _: () = assert!(SLOTS_MAX <= u32::BITS as usize);
-
-impl Doubt<'_> {
+/// What the unclear values of a request matter to.
+impl PartlyKnown<'_> {
     /// The first limit to which the values matter, or `Some(None)` for a rule.
     fn matters_to(&self, named: Option<&[u16]>, context: &Context<'_>) -> Option<Option<u16>> {
         for (when, unless) in &self.handle.rule_matchers {
@@ -150,7 +143,7 @@ impl Doubt<'_> {
         let found = limits.find(|(index, limit)| {
             let applies = match named {
                 Some(named) => Some(named.contains(index)),
-                None => self.holds_unless(limit.on.as_ref(), &limit.except),
+                None => self.applies(limit),
             };
             applies.is_none_or(|applies| applies && self.is_read_by(limit))
                 && !self.is_surely_free(limit)
@@ -159,70 +152,29 @@ impl Doubt<'_> {
         found.map(|(index, _)| Some(index))
     }
 
-    /// Whether the value in a slot is in doubt. An identity chooses the account, and that the tier.
-    fn affects(&self, slot: u16) -> bool {
-        let Handle { account, tier_slot, .. } = self.handle;
-        let is_unclear =
-            |slot: u16| self.slots.checked_shr(slot.into()).is_some_and(|it| it & 1 == 1);
-        let follows = account.as_ref().is_some_and(|of| {
-            let is_identity = of.identities.iter().any(|(known, ..)| is_unclear(*known));
-            (is_identity || is_unclear(of.account))
-                && (slot == of.account || Some(slot) == *tier_slot)
-        });
-        is_unclear(slot) || (follows && self.facts.request.value(slot).is_none())
-    }
-
-    fn affects_tier(&self) -> bool {
-        self.handle.tier_slot.is_some_and(|slot| self.affects(slot))
-    }
-
-    /// Whether the request is free, and no value in doubt takes part in choosing its cost.
+    /// Whether the request is free, and no unclear value takes part in choosing its cost.
     fn is_surely_free(&self, limit: &Limit) -> bool {
         let is_sure = |choice: &Choice| match choice {
-            Choice::Tier { .. } => !self.affects_tier(),
-            Choice::Attribute { slot, .. } => !self.affects(*slot),
+            Choice::Tier { .. } => !self.is_tier_unclear(),
+            Choice::Attribute { slot, .. } => !self.is_unclear(*slot),
             Choice::Routes { .. } => true,
         };
         limit.is_free_for(self.facts) && limit.costs.choices_for(self.facts).all(is_sure)
     }
 
     fn is_read_by(&self, limit: &Limit) -> bool {
-        let calendar = limit.calendar.iter().flat_map(|of| [of.zone.slot(), of.anchor.slot()]);
+        let calendar =
+            limit.calendar.iter().flat_map(|window| [window.zone.slot(), window.anchor.slot()]);
         let slots = limit.per.iter().map(|part| part.slot()).chain(calendar).flatten();
         let mut slots = slots.chain(limit.quotas.attributes()).chain(limit.costs.attributes());
         let reads_tier = limit.quotas.reads_tier() || limit.costs.reads_tier();
-        slots.any(|slot| self.affects(slot))
-            || (reads_tier && self.affects_tier())
-            || limit.reports.iter().any(|of| self.is_tested_by(of))
+        slots.any(|slot| self.is_unclear(slot))
+            || (reads_tier && self.is_tier_unclear())
+            || limit.reports.iter().any(|reports| self.is_tested_by(reports))
     }
 
     fn is_tested_by(&self, matcher: &Matcher) -> bool {
-        matcher.attributes().any(|slot| self.affects(slot))
-            || (matcher.reads_tier() && self.affects_tier())
-    }
-
-    fn holds_unless(&self, when: Option<&Matcher>, unless: &Matcher) -> Option<bool> {
-        let when = when.map_or(Some(true), |when| self.holds(when));
-        all([when, self.holds(unless).map(|holds| !holds)])
-    }
-
-    fn holds(&self, matcher: &Matcher) -> Option<bool> {
-        let conditions = matcher.conditions.iter();
-        let conditions = conditions.map(|of| all(of.tests.iter().map(|test| self.passes(test))));
-        any(conditions.chain([Some(self.facts.is_in(&matcher.sets))]))
-    }
-
-    fn passes(&self, test: &Clause) -> Option<bool> {
-        let is_open = match test {
-            Clause::Attribute(slot, _) | Clause::Lacks(slot) => self.affects(*slot),
-            Clause::Tier(_) | Clause::LacksTier => self.affects_tier(),
-            // These limits name no others, so the recursion ends.
-            Clause::Limits(numbers) => self.handle.limits.iter().any(|limit| {
-                numbers.has(limit.number)
-                    && self.holds_unless(limit.on.as_ref(), &limit.except).is_none()
-            }),
-            _ => false,
-        };
-        (!is_open).then(|| test.holds(self.facts))
+        matcher.attributes().any(|slot| self.is_unclear(slot))
+            || (matcher.reads_tier() && self.is_tier_unclear())
     }
 }

@@ -46,6 +46,7 @@ mod free;
 mod half_route;
 pub(crate) mod handle;
 mod partial;
+mod partly_known;
 pub(crate) mod render;
 pub(crate) mod reserve;
 pub(crate) mod resolve;

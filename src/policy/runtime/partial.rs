@@ -7,52 +7,9 @@ use super::charge::Context;
 use super::handle::Handle;
 use super::key::KeyPart;
 use super::limit::Limit;
-use super::matcher::{Clause, Matcher};
-use super::request::{Facts, Request};
+use super::partly_known::{PartlyKnown, Unknown};
+use super::request::Request;
 use super::resolve::Scratch;
-
-/// Which of a customer's requests a condition matches.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Reach {
-    None,
-    /// It depends on what the operator has not named.
-    Some,
-    All,
-}
-
-impl Reach {
-    fn of(holds: bool) -> Self {
-        if holds { Self::All } else { Self::None }
-    }
-
-    fn opposite(self) -> Self {
-        [Self::All, Self::Some, Self::None][self as usize]
-    }
-}
-
-impl Matcher {
-    /// The route counts as unknown if the facts have no path.
-    pub(super) fn reach(&self, facts: &Facts<'_>) -> Reach {
-        let of_clause = |clause: &Clause| match clause {
-            Clause::Attribute(slot, _) | Clause::Address(slot, _)
-                if facts.value(*slot).is_none() =>
-            {
-                Reach::Some
-            }
-            Clause::Routes(_) | Clause::Method(_) | Clause::Path(_) if facts.path.is_empty() => {
-                Reach::Some
-            }
-            Clause::Limits(_) => Reach::Some,
-            _ => Reach::of(clause.holds(facts)),
-        };
-        let of_sets = match facts.path.is_empty() && !self.sets.is_empty() {
-            true => Reach::Some,
-            false => Reach::of(facts.is_in(&self.sets)),
-        };
-        let all = self.conditions.iter().map(|all| all.tests.iter().map(of_clause).min());
-        all.map(|reach| reach.unwrap_or(Reach::All)).fold(of_sets, Ord::max)
-    }
-}
 
 impl Handle {
     /// The first rule that denies all requests of a customer, and the rules that may deny some.
@@ -73,12 +30,12 @@ impl Handle {
         let has_route = request.value(0).is_some() && request.value(1).is_some();
         let routed = self.facts(request, context, &mut scratch.route).ok().filter(|_| has_route);
         let facts = routed.unwrap_or_else(|| self.subject_facts(request, context));
+        let customer = PartlyKnown { handle: self, facts: &facts, unknown: Unknown::Unnamed };
         let mut some = Vec::new();
         for (rule, (when, unless)) in self.rules.iter().zip(&self.rule_matchers) {
-            let when = when.as_ref().map_or(Reach::All, |when| when.reach(&facts));
-            match (rule.effect, when.min(unless.reach(&facts).opposite())) {
-                (RuleEffect::Deny, Reach::All) => return (Some(rule.title()), Vec::new()),
-                (RuleEffect::Deny, Reach::Some) => some.push(rule.title()),
+            match (rule.effect, customer.holds_unless(when.as_ref(), unless)) {
+                (RuleEffect::Deny, Some(true)) => return (Some(rule.title()), Vec::new()),
+                (RuleEffect::Deny, None) => some.push(rule.title()),
                 _ => {}
             }
         }

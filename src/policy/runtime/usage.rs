@@ -16,7 +16,7 @@ use super::key::{KeyPart, write_endpoint};
 use super::limit::Limit;
 use super::matcher::Matcher;
 use super::overrides::Override;
-use super::partial::Reach;
+use super::partly_known::{PartlyKnown, Unknown};
 use super::request::{Facts, Request, ValueProblem};
 use super::resolve::Scratch;
 use super::router::{BitSet, RouteSetId, Router};
@@ -162,7 +162,7 @@ impl Handle {
             return vec![limit.unknown(index, None, subject, unknown)];
         }
         let words = self.router.as_ref().map_or(0, |router| router.words());
-        if !limit.may_apply_to(subject, words) {
+        if !limit.may_apply_to(self, subject, words) {
             return Vec::new();
         }
         let mut uses: Vec<CounterUsage> = Vec::new();
@@ -245,7 +245,7 @@ impl Handle {
                 if uses.len() > before {
                     continue;
                 }
-                if place.as_deref() == Some(NO_ROUTE) && !limit.may_apply(&facts) {
+                if place.as_deref() == Some(NO_ROUTE) && !limit.may_apply(self, &facts) {
                     continue;
                 }
                 if limit.has_one_quota(place.as_deref(), &facts) {
@@ -394,11 +394,11 @@ impl Limit {
     }
 
     /// Whether the limit is for some path in these route sets, with some values of unnamed attributes.
-    fn may_apply(&self, facts: &Facts<'_>) -> bool {
+    fn may_apply(&self, handle: &Handle, facts: &Facts<'_>) -> bool {
         let depends_on_more = |on: &Matcher| on.reads_path() || on.reads_limits();
         let needs_attribute = |on: &Matcher| {
             on.attributes().any(|slot| facts.value(slot).is_none())
-                && on.reach(facts) != Reach::None
+                && PartlyKnown { handle, facts, unknown: Unknown::Unnamed }.holds(on) != Some(false)
         };
         self.on
             .as_ref()
@@ -406,11 +406,11 @@ impl Limit {
     }
 
     /// Whether the limit is for any request of the customer at all.
-    fn may_apply_to(&self, facts: &Facts<'_>, words: usize) -> bool {
+    fn may_apply_to(&self, handle: &Handle, facts: &Facts<'_>, words: usize) -> bool {
         let (all, none) = (vec![u64::MAX; words], vec![0; words]);
         let anywhere = Facts { matched: &all, ..*facts };
         let nowhere = Facts { matched: &none, ..*facts };
-        self.may_apply(&anywhere) && !self.except.holds(&nowhere)
+        self.may_apply(handle, &anywhere) && !self.except.holds(&nowhere)
     }
 
     /// An entry for a limit whose counter could not be found.

@@ -1,0 +1,146 @@
+//! Evaluates conditions for a request of which a part is unknown.
+//!
+//! A condition then holds, fails, or is *open*, because it depends on that part. An open clause
+//! leaves its condition open unless the other clauses settle it, as in Kleene's logic. A request of
+//! which all is known does not come here: [`Matcher::holds`] is quicker.
+
+use crate::maxima::SLOTS_MAX;
+
+use super::handle::Handle;
+use super::limit::Limit;
+use super::matcher::{Clause, Matcher};
+use super::request::Facts;
+use super::router::{BitSet, RouteSetId, Router};
+
+/// Whether a condition holds. `None` means that it is open.
+pub(super) type Truth = Option<bool>;
+
+/// The part of a request that is unknown.
+pub(super) enum Unknown {
+    /// The values in these slots, one bit each, and the account and the tier that follow from them.
+    Values(u32),
+    /// The method, and so whether the request is in these route sets.
+    Method(Vec<u64>),
+    /// The path, and so whether the request is in these route sets.
+    Path(Vec<u64>),
+    /// What an operator has not named: the route if the facts have no path, and the attributes
+    /// without a value. `NAME = false` holds for such an attribute.
+    Unnamed,
+}
+
+const _: () = assert!(SLOTS_MAX <= u32::BITS as usize);
+
+/// A request of which a part is unknown.
+pub(super) struct PartlyKnown<'a> {
+    pub(super) handle: &'a Handle,
+    pub(super) facts: &'a Facts<'a>,
+    pub(super) unknown: Unknown,
+}
+
+impl PartlyKnown<'_> {
+    /// Whether the request fits a limit's `on` and not its `except`.
+    pub(super) fn applies(&self, limit: &Limit) -> Truth {
+        self.holds_unless(limit.on.as_ref(), &limit.except)
+    }
+
+    /// Whether the request fits `when` and not `unless`. Without `when`, all requests fit.
+    pub(super) fn holds_unless(&self, when: Option<&Matcher>, unless: &Matcher) -> Truth {
+        all([when.map_or(Some(true), |when| self.holds(when)), not(self.holds(unless))])
+    }
+
+    pub(super) fn holds(&self, matcher: &Matcher) -> Truth {
+        let conditions = matcher.conditions.iter().map(|condition| condition.tests.iter());
+        let conditions = conditions.map(|clauses| all(clauses.map(|clause| self.passes(clause))));
+        any(conditions.chain([self.is_in(&matcher.sets)]))
+    }
+
+    fn passes(&self, clause: &Clause) -> Truth {
+        let is_open = match (clause, &self.unknown) {
+            (Clause::Routes(sets), _) => return self.is_in(sets),
+            (Clause::Limits(numbers), _) => return self.is_for_any(numbers),
+            (Clause::Method(_), Unknown::Method(_)) | (Clause::Path(_), Unknown::Path(_)) => true,
+            (Clause::Method(_) | Clause::Path(_), Unknown::Unnamed) => self.facts.path.is_empty(),
+            (Clause::Attribute(slot, _) | Clause::Address(slot, _), Unknown::Unnamed) => {
+                self.facts.value(*slot).is_none()
+            }
+            (Clause::Attribute(slot, _) | Clause::Lacks(slot), _) => self.is_unclear(*slot),
+            (Clause::Tier(_) | Clause::LacksTier, _) => self.is_tier_unclear(),
+            (Clause::Method(_) | Clause::Path(_) | Clause::Address(..), _) => false,
+        };
+        (!is_open).then(|| clause.holds(self.facts))
+    }
+
+    fn is_in(&self, sets: &BitSet) -> Truth {
+        let is_in = |set| Router::is_in(set, self.facts.matched);
+        any(sets.ids().map(|set| (!self.is_set_open(set)).then(|| is_in(set))))
+    }
+
+    /// Whether a limit with one of these numbers is for the request. Such limits name no others, so
+    /// the recursion ends.
+    fn is_for_any(&self, numbers: &BitSet) -> Truth {
+        let mut named = self.handle.limits.iter().filter(|limit| numbers.has(limit.number));
+        match self.unknown {
+            Unknown::Unnamed => None,
+            Unknown::Values(_) if named.clone().any(|limit| self.applies(limit).is_none()) => None,
+            Unknown::Values(_) => Some(named.any(|limit| limit.is_for(self.facts))),
+            Unknown::Method(_) | Unknown::Path(_) => any(named.map(|limit| {
+                let is_open = self.applies(limit)? && self.has_open_routes(limit);
+                (!is_open).then(|| limit.is_for(self.facts))
+            })),
+        }
+    }
+
+    /// Whether the tables of a limit choose by a route set that is open.
+    pub(super) fn has_open_routes(&self, limit: &Limit) -> bool {
+        limit.quotas.sets().chain(limit.costs.sets()).any(|set| self.is_set_open(set))
+    }
+
+    /// Whether the request may or may not be in a route set.
+    pub(super) fn is_set_open(&self, set: RouteSetId) -> bool {
+        match &self.unknown {
+            Unknown::Values(_) => false,
+            Unknown::Method(sets) | Unknown::Path(sets) => Router::is_in(set, sets),
+            Unknown::Unnamed => self.facts.path.is_empty(),
+        }
+    }
+
+    /// Whether the value in a slot is one of [`Unknown::Values`]. An identity chooses the account,
+    /// and the account chooses the tier, unless the request names them.
+    pub(super) fn is_unclear(&self, slot: u16) -> bool {
+        let Unknown::Values(slots) = self.unknown else { return false };
+        let has = |slot: u16| slots.checked_shr(slot.into()).is_some_and(|bits| bits & 1 == 1);
+        let follows = self.handle.account.as_ref().is_some_and(|accounts| {
+            let has_identity = accounts.identities.iter().any(|(identity, ..)| has(*identity));
+            (has_identity || has(accounts.account))
+                && (slot == accounts.account || Some(slot) == self.handle.tier_slot)
+        });
+        has(slot) || (follows && self.facts.request.value(slot).is_none())
+    }
+
+    pub(super) fn is_tier_unclear(&self) -> bool {
+        self.handle.tier_slot.is_some_and(|slot| self.is_unclear(slot))
+    }
+}
+
+fn not(truth: Truth) -> Truth {
+    truth.map(|holds| !holds)
+}
+
+fn any(each: impl IntoIterator<Item = Truth>) -> Truth {
+    let mut found = Some(false);
+    for truth in each {
+        match truth {
+            Some(true) => return truth,
+            Some(false) => {}
+            None => found = None,
+        }
+    }
+    found
+}
+
+fn all(each: impl IntoIterator<Item = Truth>) -> Truth {
+    not(any(each.into_iter().map(not)))
+}
+
+#[cfg(test)]
+mod tests;
