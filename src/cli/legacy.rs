@@ -1,6 +1,6 @@
-//! The commands, flags, variables and JSON fields of release 4ba7ea8 that have other names today, or
-//! none. They are taken out of the arguments before clap reads them, so they are in no help, man
-//! page, completion or hint.
+//! The commands, flags, variables and JSON fields of the release of format 2 that have other names
+//! today, or none. They are taken out of the arguments before clap reads them, so they are in no
+//! help, man page, completion or hint.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;

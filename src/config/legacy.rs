@@ -1,5 +1,5 @@
-//! The settings of release 4ba7ea8 that are gone, and its spellings that policies do not have. A
-//! node still starts with them, but no error message offers them.
+//! The settings of the release of format 2 that are gone, and its spellings that policies do not
+//! have. A node still starts with them, but no error message offers them.
 
 use std::borrow::Cow;
 

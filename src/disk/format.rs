@@ -1,10 +1,10 @@
 //! The two data formats that this program writes, and what needs the later one. Pure.
 //!
-//! Release 406ee3e reads only format 3. A directory has that format for as long as the release can
-//! read all of it, so that a node can go back. So nothing may count as format 4 that a cluster allows
-//! beside a node of that release.
+//! The release of format 3 reads no later one. A directory has format 3 for as long as that release
+//! can read all of it, so that a node can go back. So nothing may count as format 4 that a cluster
+//! allows beside a node of that release.
 //!
-//! A snapshot does not say its format, because the command `backup` of 406ee3e would refuse it.
+//! A snapshot does not say its format, because the command `backup` of that release would refuse it.
 
 use crate::engine::quota::{Kind, Quota, WINDOW_MAX};
 use crate::engine::table::{Counter, CounterState};
@@ -14,7 +14,7 @@ use crate::policy::{OperatorChange, OperatorRecords, OverrideRecord, Principal, 
 /// A data format. Each has all that the one before it has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Format {
-    /// What release 406ee3e reads whole.
+    /// What the release of format 3 reads whole.
     #[default]
     Three,
     /// What that release would call damaged, or read only in part.
@@ -51,8 +51,8 @@ impl Format {
         })
     }
 
-    /// The format that these records need in a snapshot. 406ee3e would drop the identities above its
-    /// maximum, and would never find the tiers of accounts.
+    /// The format that these records need in a snapshot. A node of format 3 would drop the identities
+    /// above its maximum, and would never find the tiers of accounts.
     pub(super) fn of_records(records: &OperatorRecords) -> Self {
         let OperatorRecords { overrides, identities, principals } = records;
         Self::four_if(

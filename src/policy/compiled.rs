@@ -127,7 +127,7 @@ impl Policy {
     }
 
     /// That hash, and the one of the value as it is spelled. They differ for an address in an unusual
-    /// spelling, which data of 406ee3e can have.
+    /// spelling, which data of format 3 can have.
     pub fn identity_hashes(&self, api: &str, attribute: &str, value: &[u8]) -> [Box<[u8]>; 2] {
         let (hasher, mut text) = (IdentityHasher::new(&self.seed, api, attribute), [0; TEXT_BYTES]);
         let is_address = self.is_address(api, attribute);

@@ -42,7 +42,7 @@ pub const RULE_NUMBERS_MAX: usize = 4096;
 /// Recorded identities, and also accounts with a tier.
 pub const IDENTITIES_MAX: usize = 20_000_000;
 
-/// Identities up to 406ee3e. A change that such nodes can read must not add more.
+/// Identities in format 3. A change that nodes of that format can read must not add more.
 pub const OLDER_IDENTITIES_MAX: usize = 1 << 20;
 
 /// Principals.
@@ -54,7 +54,7 @@ pub const PRINCIPAL_APIS_MAX: usize = 64;
 /// Overrides at one time.
 pub const OVERRIDES_MAX: usize = 2_000_000;
 
-/// Overrides up to 406ee3e. A change that such nodes can read must not add more.
+/// Overrides at a node of format 3. A change that such a node can read must not add more.
 pub const OLDER_OVERRIDES_MAX: usize = 10_000;
 
 /// Bytes of all texts of one override.

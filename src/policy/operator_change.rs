@@ -47,7 +47,7 @@ pub enum OperatorChange {
     PutPrincipal(Principal),
     /// The principal with this name was removed.
     RemovePrincipal(Box<str>),
-    /// Changes of overrides, identities and accounts, all or none. Nodes of 406ee3e do not know it.
+    /// Changes of overrides, identities and accounts, all or none. It needs format 4.
     Batch(Vec<Self>),
 }
 

@@ -17,7 +17,7 @@ pub struct OverrideBook {
     compiled: Overrides,
     /// Those that do not fit the policy, by their order.
     unfit: Trie<OverrideId>,
-    /// Those with an address in an unusual spelling, which data of 406ee3e can have, by the id of
+    /// Those with an address in an unusual spelling, which data of format 3 can have, by the id of
     /// the usual spelling.
     respelled: Trie<OverrideId>,
 }

@@ -28,7 +28,7 @@ pub(in crate::disk) fn section_of(counter: &Counter<'_>) -> SectionKind {
 pub(in crate::disk) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
     let [high, low] = counter.key.words();
     let limit = counter.limit.0.to_le_bytes();
-    // 406ee3e ignores the byte before the detail, and refuses a detail with more than 24 bits.
+    // A node of format 3 ignores the byte before the detail, and refuses a detail above 24 bits.
     let (detail, detail_high) = (counter.detail & 0xff_ffff, (counter.detail >> 24) as u8);
     match counter.state {
         CounterState::Narrow(value) => {

@@ -62,7 +62,7 @@ fn only_counters_of_a_year_raise_the_version() {
 }
 
 #[test]
-fn one_identity_more_than_406ee3e_keeps_needs_format_4() {
+fn one_identity_more_than_format_3_keeps_needs_format_4() {
     let mut records = OperatorRecords::default();
     (0..OLDER_IDENTITIES_MAX).for_each(|number| records.replay(identity("key", number)));
     assert_eq!(Format::of_records(&records), Format::Three);

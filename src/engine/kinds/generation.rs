@@ -2,7 +2,7 @@
 //! finds another generation converts the counter first. There are two forms.
 //!
 //! - A *hash* of rate and burst only tells that the quota was another one. Inline buckets have it,
-//!   and all buckets of 406ee3e.
+//!   and all buckets that the release of format 3 stored.
 //! - A *rate* is the ticks that one unit takes, so the units used can be computed. The ticks in a
 //!   nanosecond are nine for a narrow counter, and a wide one stores them.
 //!

@@ -9,7 +9,8 @@
 //! | `entry` | what a key holds |
 //! | `effects` | changes as bytes, for the log |
 //! | `clears` | deletions of many keys, which are freed later |
-//! | `call`, `legacy` | the programs of release 406ee3e, for its logs and its nodes |
+//! | `call` | a call of a known program, and its reply |
+//! | `legacy` | the values of format 3, and what the programs did to them |
 //!
 //! The store has one lock, so that a transaction is atomic. Its keys are spread over pages. A clone
 //! shares these pages until one of them changes, so a snapshot begins without a copy.
@@ -274,7 +275,7 @@ impl Store {
         true
     }
 
-    /// Performs a call of release 406ee3e. It adds nothing if the live keys take `bytes_max` already.
+    /// Performs a call as in format 3. It adds nothing if the live keys take `bytes_max` already.
     pub fn perform(&mut self, call: &Call<'_>, now: Now, bytes_max: u64) -> CallOutcome {
         self.advance(now.time);
         let now = Now { time: self.latest, ..now };

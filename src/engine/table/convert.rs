@@ -49,8 +49,8 @@ impl Table {
         self.has_loaded_rates.load(Ordering::Relaxed)
     }
 
-    /// Gives buckets that 406ee3e has stored their rates, if their hashes are of these quotas. So they
-    /// keep their units even if the quota changes before their next check. Not for replicas.
+    /// Gives rates to buckets from the release of format 3, if their hashes are of these quotas. So
+    /// they keep their units even if the quota changes before their next check. Not for replicas.
     pub fn recognize_buckets(&self, quotas: &[(LimitId, Bucket)], now: Now) {
         if quotas.is_empty() || self.has_loaded_rates() {
             return;
@@ -143,7 +143,7 @@ impl Pinned<'_> {
         if converted.is_some() || locked.slot.meta().generation() != generation {
             let stored = self.fill(locked, &charge.quota, 0, now);
             // With a rate, a cell must get the new ticks even if its backlog stays. Without one it must
-            // not, because replicas of 406ee3e leave it as it is.
+            // not, because replicas that know only rules 5 leave it as it is.
             if generation.is_rate() || converted.is_some_and(|fill| fill != stored) {
                 self.write_numbers(locked, &charge.quota, converted.unwrap_or(stored), now);
             }

@@ -1,5 +1,5 @@
-//! The routes and JSON fields of release 4ba7ea8 that have other names today, or none. Programs may
-//! still use them, but no error message offers them. Pure.
+//! The routes and JSON fields of the release of format 2 that have other names today, or none.
+//! Programs may still use them, but no error message offers them. Pure.
 
 use serde_json::{Value, json};
 

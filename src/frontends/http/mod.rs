@@ -11,7 +11,7 @@
 //! | `hosts` | refuses requests that a web page may have sent. Pure |
 //! | `response` | writes answers and errors |
 //! | `check_request`, `usual_check`, `json` | read a check from JSON. Pure |
-//! | `legacy` | accepts the routes and fields of release 4ba7ea8. Pure |
+//! | `legacy` | accepts the routes and fields of the release of format 2. Pure |
 //! | `checks` | has checks, reports and adjustments decided |
 //! | `permits` | releases and renews permits |
 //! | `report` | writes the answer to a check as JSON |

@@ -337,7 +337,8 @@ fn field_of(limit: u16, name: &str, names: &Names<'_>) -> Result<Placeholder, Pr
     Ok(Placeholder::Limit(ShownLimit::Limit(limit), Figure::Field(field)))
 }
 
-/// Why a placeholder never has a value. Release 4ba7ea8 loaded these, so they are no errors.
+/// Why a placeholder never has a value. The release of format 2 loaded these, so they are not
+/// errors.
 fn why_empty(placeholder: Placeholder, names: &Names<'_>) -> Option<&'static str> {
     let Placeholder::Limit(ShownLimit::Limit(limit), Figure::Field(field)) = placeholder else {
         return None;

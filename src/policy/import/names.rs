@@ -94,7 +94,7 @@ pub fn plain_descriptor<'a>(keys: impl IntoIterator<Item = &'a str>) -> String {
     out
 }
 
-/// Whether a policy of release 4ba7ea8 reads this key by this name: `tiers`, and not `tiers_`.
+/// Whether the release of format 2 reads this key by this name: `tiers`, and not `tiers_`.
 pub fn is_old_attribute_name(name: &str, key: &str) -> bool {
     name == key && NOT_ATTRIBUTES.contains(&key)
 }

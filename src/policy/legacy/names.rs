@@ -1,5 +1,5 @@
-//! What an edit does to one window of a limit, in the words of release 4ba7ea8. Programs read them
-//! in `policy diff --json`.
+//! What an edit does to one window of a limit, in the words of the release of format 2. Programs
+//! read them in `policy diff --json`.
 
 use crate::engine::kinds::UNLIMITED;
 use crate::engine::quota::Quota;

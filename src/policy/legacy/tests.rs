@@ -1,4 +1,4 @@
-//! Tests that policies may use the names that release 4ba7ea8 allowed.
+//! Tests that policies may use the names that the release of format 2 allowed.
 
 use crate::render_report;
 use crate::testing::{compile_text, errors_of};

@@ -255,7 +255,7 @@ impl Identities {
         AccountRef::decode(shelf.accounts.get(hasher.key(value))?)
     }
 
-    /// The account of an address. Data of 406ee3e can have the hash of an unusual spelling, which
+    /// The account of an address. Data of format 3 can have the hash of an unusual spelling, which
     /// only that spelling finds.
     #[inline(never)]
     pub(crate) fn find_address(

@@ -94,7 +94,7 @@ pub(super) fn headers(node: &TomlNode, errors: &mut Errors) -> HeadersText {
 
 /// Reads `from` or one of its roles: a limit, a list, or `{ binding = … }`.
 fn from(role: Option<Text>, node: &TomlNode, errors: &mut Errors) -> FromText {
-    // Release 4ba7ea8 loaded an empty list. Without a role, it means the binding limit.
+    // The release of format 2 loaded an empty list. Without a role, it means the binding limit.
     if matches!(&node.value, TomlValue::List(list) if list.is_empty()) {
         errors.tolerate(ErrorCode::Empty, node.span, NO_LIMIT, "name a limit, or leave this out");
         let binding = role.is_none().then(|| Text::made(BINDING.to_owned(), node.span));

@@ -1,4 +1,4 @@
-//! What each [`Program`] did in release 406ee3e, and the values that it left. **Nothing here may
+//! What each [`Program`] does in data format 3, and the values that it leaves. **Nothing here may
 //! change**: old logs are replayed with it, and it must agree with old nodes during an upgrade.
 //!
 //! Lua computes with floats, and some replies show every digit. So three programs decide with

@@ -107,7 +107,7 @@ pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpRes
 }
 
 /// Lists identities. `?api=` and `?attribute=` select some of them, and `?attribute=account` lists
-/// the tiers of accounts instead. `?value=` is from release 4ba7ea8.
+/// the tiers of accounts instead. `?value=` is from the release of format 2.
 pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let (mut room, ([from_api, from_attribute], from)) = (Room::of(&request)?, cursor(&request)?);
     let (api, attribute) = (text(&request, "api"), text(&request, "attribute"));
