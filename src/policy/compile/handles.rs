@@ -20,8 +20,8 @@ use crate::runtime::reply::{ReplyHeader, ReplyTemplates};
 use crate::runtime::route_index::RouteIndex;
 use crate::runtime::router::{BitSet, RouteSetId, Router};
 use crate::runtime::single_limit::SingleLimit;
-use crate::text::code::ErrorCode;
 use crate::text::document::REQUESTS;
+use crate::text::keys::too_many;
 use crate::text::words::WhenUnavailable;
 
 use super::budget::{CHARGE_STEPS, ENTRY_STEPS, LIMIT_STEPS, NODE_STEPS};
@@ -198,17 +198,9 @@ impl Compiler<'_> {
                     .is_none_or(|on| !needs_router && on.sets.intersects(known.bits()))
             })
             .count();
-        let problems = [
-            ("attributes", slots.len(), SLOTS_MAX),
-            ("meters", meters.len(), METERS_MAX),
-            ("limits that apply at once", at_once, CHARGES_MAX),
-        ];
-        for (what, found, max) in problems {
-            if found > max {
-                let message = format!("{found} {what}, but at most {max} are allowed");
-                self.errors.push(ErrorCode::Maximum, text.name.span, message);
-            }
-        }
+        too_many("attributes", slots.len(), SLOTS_MAX, text.name.span, self.errors);
+        too_many("meters", meters.len(), METERS_MAX, text.name.span, self.errors);
+        too_many("limits that apply at once", at_once, CHARGES_MAX, text.name.span, self.errors);
         let slot_of = |attribute: u16| -> Option<u16> {
             attribute_slots.get(usize::from(attribute)).copied().flatten()
         };

@@ -7,7 +7,7 @@ use crate::runtime::matcher::{Clause, Condition, Matcher, Pattern};
 use crate::runtime::router::{BitSet, RouteSetId};
 use crate::text::code::ErrorCode;
 use crate::text::document::MatchText;
-use crate::text::error::did_you_mean;
+use crate::text::error::{did_you_mean, similar_or_all};
 use crate::text::keys;
 use crate::text::route::Route;
 use crate::text::tree::Text;
@@ -122,10 +122,8 @@ impl<'a> Compiler<'a> {
             // The limit may be one that could not be read.
             Err(_) if self.text.incomplete || self.errors.is_full() => {}
             Err(_) => {
-                let names = || known.iter().map(|(limit, _)| limit.name.value.as_str());
-                let help = did_you_mean(&name.value, names()).unwrap_or_else(|| {
-                    format!("limits are {}", names().collect::<Vec<_>>().join(", "))
-                });
+                let names = known.iter().map(|(limit, _)| limit.name.value.as_str());
+                let help = similar_or_all(&name.value, "limits are", names);
                 let message = format!("unknown limit `{}`", name.value);
                 self.errors.push_with_help(ErrorCode::UnknownLimit, name.span, message, help);
             }

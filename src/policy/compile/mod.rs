@@ -29,6 +29,7 @@ use crate::script::compile::Lines;
 use crate::text::code::ErrorCode;
 use crate::text::document::{ApiText, Document, LimitText, MatchText, TierText};
 use crate::text::error::{Errors, LoadErrors, Span};
+use crate::text::keys::too_many;
 use crate::text::limit::HIDDEN_BY_LIMITS;
 use crate::text::words::{Mode, RuleEffect};
 use crate::{script, text};
@@ -120,12 +121,7 @@ fn needs_language_4(api: &ApiText) -> bool {
 
 fn has_allowed_length(sources: &[Source<'_>], errors: &mut Errors) -> bool {
     let bytes: usize = sources.iter().map(|source| source.text.len()).sum();
-    if bytes > POLICY_BYTES_MAX {
-        let message =
-            format!("{bytes} bytes of policy, but at most {POLICY_BYTES_MAX} are allowed");
-        errors.push(ErrorCode::Maximum, Span::new(0, 0..0), message);
-    }
-    bytes <= POLICY_BYTES_MAX
+    !too_many("bytes of policy", bytes, POLICY_BYTES_MAX, Span::new(0, 0..0), errors)
 }
 
 fn read(sources: &[Source<'_>], errors: &mut Errors) -> Document {
@@ -293,11 +289,7 @@ impl<'a> Compiler<'a> {
 
     fn read_rules(&mut self) {
         let text = self.text;
-        if text.rules.len() > RULES_MAX {
-            let message =
-                format!("{} rules, but at most {RULES_MAX} are allowed", text.rules.len());
-            self.errors.push(ErrorCode::Maximum, text.name.span, message);
-        }
+        too_many("rules", text.rules.len(), RULES_MAX, text.name.span, self.errors);
         let mut rules = Vec::new();
         let (mut denying, mut bypassing) = (0, 0);
         for rule in text.rules.iter().take(RULES_MAX) {

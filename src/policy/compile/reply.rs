@@ -6,8 +6,9 @@ use crate::runtime::reply::{DenialTemplates, LimitCandidates, ReplyHeader, Reply
 use crate::runtime::template::{Figure, Placeholder, Placement, ShownLimit, Template};
 use crate::text::code::ErrorCode;
 use crate::text::document::{FromText, HeaderText, HeadersText, REQUESTS, TextsByDenial};
-use crate::text::error::{Errors, did_you_mean};
+use crate::text::error::{Errors, did_you_mean, similar_or_all};
 use crate::text::field::Form;
+use crate::text::keys::too_many;
 use crate::text::presets::{Piece, PresetSource};
 use crate::text::tree::Text;
 use crate::text::value_tree::OTHERS;
@@ -84,17 +85,8 @@ impl Compiler<'_> {
             }
         }
         let constant = headers.iter().filter(|h| h.constant_on_denial().is_some()).count();
-        if constant > STATIC_HEADERS_MAX {
-            let message = format!(
-                "{constant} headers of constant value, but at most {STATIC_HEADERS_MAX} are allowed"
-            );
-            errors.push(ErrorCode::Maximum, text.name.span, message);
-        }
-        if headers.len() > HEADERS_MAX {
-            let message =
-                format!("{} headers, but at most {HEADERS_MAX} are allowed", headers.len());
-            errors.push(ErrorCode::Maximum, text.name.span, message);
-        }
+        too_many("headers of constant value", constant, STATIC_HEADERS_MAX, text.name.span, errors);
+        too_many("headers", headers.len(), HEADERS_MAX, text.name.span, errors);
         let read = match text.body_type {
             BodyType::Json => Template::json,
             BodyType::Text => Template::plain,
@@ -218,9 +210,7 @@ fn header_value(
     let name = text.name.value.as_str();
     let known = || headers.iter().map(|header| &*header.name).chain(DENIAL_HEADERS);
     if !known().any(|known| known.eq_ignore_ascii_case(name)) {
-        let help = did_you_mean(name, known()).unwrap_or_else(|| {
-            format!("`false` leaves out one of {}", known().collect::<Vec<_>>().join(", "))
-        });
+        let help = similar_or_all(name, "`false` leaves out one of", known());
         let message = format!("no reply has the header `{name}`");
         errors.push_with_help(ErrorCode::UnknownName, text.name.span, message, help);
     }

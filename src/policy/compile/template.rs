@@ -13,7 +13,7 @@ use crate::runtime::template::{
     Figure, Placeholder, Placement, ShownLimit, Template, TemplatePart,
 };
 use crate::text::code::ErrorCode;
-use crate::text::error::{Errors, did_you_mean};
+use crate::text::error::{Errors, did_you_mean, similar_or_all};
 use crate::text::field::{Field, Form};
 use crate::text::keys::is_name;
 use crate::text::tree::Text;
@@ -58,12 +58,7 @@ impl Template {
     /// Reads a text that headers and bodies may show. Its value is cut to [`TEXT_BYTES_MAX`] bytes.
     pub(crate) fn text(text: &Text, names: &mut Names<'_>, errors: &mut Errors) -> Option<Self> {
         let before = errors.len();
-        if text.value.len() > TEXT_BYTES_MAX {
-            let message = format!(
-                "a text of {} bytes, but at most {TEXT_BYTES_MAX} are allowed",
-                text.value.len()
-            );
-            errors.push(ErrorCode::Maximum, text.span, message);
+        if too_long("a text of", text.value.len(), TEXT_BYTES_MAX, text, errors) {
             return None;
         }
         let template = Self::read(text, |_| Placement::Header, names, errors);
@@ -81,12 +76,7 @@ impl Template {
                 "a header value may only contain visible ASCII characters and spaces",
             );
         }
-        if text.value.len() > HEADER_VALUE_BYTES_MAX {
-            let message = format!(
-                "a header value of {} bytes, but at most {HEADER_VALUE_BYTES_MAX} are allowed",
-                text.value.len()
-            );
-            errors.push(ErrorCode::Maximum, text.span, message);
+        if too_long("a header value of", text.value.len(), HEADER_VALUE_BYTES_MAX, text, errors) {
             return None;
         }
         let template = Self::read(text, |_| Placement::Header, names, errors);
@@ -104,11 +94,7 @@ impl Template {
     /// Reads a body. It must be JSON whatever values its placeholders have.
     pub(crate) fn json(text: &Text, names: &mut Names<'_>, errors: &mut Errors) -> Option<Self> {
         let before = errors.len();
-        let bytes = text.value.len();
-        if bytes > BODY_BYTES_MAX {
-            let message =
-                format!("a body of {bytes} bytes, but at most {BODY_BYTES_MAX} are allowed");
-            errors.push(ErrorCode::Maximum, text.span, message);
+        if too_long("a body of", text.value.len(), BODY_BYTES_MAX, text, errors) {
             return None;
         }
         let within = within_strings(&text.value);
@@ -211,12 +197,17 @@ impl Template {
                 TemplatePart::Value { .. } => VALUE_PART_BYTES_MAX,
             })
             .sum();
-        if bytes > BODY_BYTES_MAX {
-            let message =
-                format!("a body of up to {bytes} bytes, but at most {BODY_BYTES_MAX} are allowed");
-            errors.push(ErrorCode::Maximum, text.span, message);
-        }
+        too_long("a body of up to", bytes, BODY_BYTES_MAX, text, errors);
     }
+}
+
+/// Reports a length that is above its maximum, and returns whether it is.
+fn too_long(what: &str, bytes: usize, max: usize, text: &Text, errors: &mut Errors) -> bool {
+    if bytes > max {
+        let message = format!("{what} {bytes} bytes, but at most {max} are allowed");
+        errors.push(ErrorCode::Maximum, text.span, message);
+    }
+    bytes > max
 }
 
 struct PlaceholderText<'t> {
@@ -365,9 +356,8 @@ fn shown_from(role: Option<&str>, names: &Names<'_>) -> Result<ShownLimit, Probl
 
 fn named_field<const N: usize>(name: &str, more: [&'static str; N]) -> Result<Field, Problem> {
     Field::named(name).ok_or_else(|| {
-        let known = || Field::NAMES.into_iter().chain(more);
-        let help = did_you_mean(name, known())
-            .unwrap_or_else(|| format!("fields are {}", known().collect::<Vec<_>>().join(", ")));
+        let known = Field::NAMES.into_iter().chain(more);
+        let help = similar_or_all(name, "fields are", known);
         (format!("unknown field `{name}`"), Some(help))
     })
 }

@@ -10,7 +10,7 @@ use crate::runtime::request::Request;
 use crate::text::amount::{Measure, amount_alone};
 use crate::text::code::ErrorCode;
 use crate::text::document::{ActionText, REQUESTS, StepText, TestText};
-use crate::text::error::{Errors, did_you_mean};
+use crate::text::error::{Errors, did_you_mean, similar_or_all};
 use crate::text::tree::{Text, TomlNode, TomlValue};
 
 use super::test::{Expected, ReservationStep, StepAction, Test, TestStep};
@@ -42,9 +42,7 @@ pub(crate) fn compile(
     errors: &mut Errors,
 ) -> Option<Test> {
     let Some(handle) = policy.handle_of(&text.api.value, None) else {
-        let help = did_you_mean(&text.api.value, policy.apis()).unwrap_or_else(|| {
-            format!("APIs are {}", policy.apis().collect::<Vec<_>>().join(", "))
-        });
+        let help = similar_or_all(&text.api.value, "APIs are", policy.apis());
         let message = format!("unknown API `{}`", text.api.value);
         errors.push_with_help(ErrorCode::UnknownApi, text.api.span, message, help);
         return None;
@@ -169,9 +167,7 @@ fn compile_step(
         match handle.header_names().position(same) {
             Some(index) => headers.push((index, value.clone())),
             None => {
-                let help = did_you_mean(&name.value, handle.header_names()).unwrap_or_else(|| {
-                    format!("headers are {}", handle.header_names().collect::<Vec<_>>().join(", "))
-                });
+                let help = similar_or_all(&name.value, "headers are", handle.header_names());
                 let message = format!("the API never sends the header `{}`", name.value);
                 errors.push_with_help(ErrorCode::UnknownName, name.span, message, help);
             }
@@ -352,9 +348,7 @@ fn compile_send(
             Some(slot) => values[slot] = Some(quotes.value(value).as_bytes().to_vec()),
             None => {
                 let known = || attributes().map(|slot| &*slot.name);
-                let help = did_you_mean(name, known()).unwrap_or_else(|| {
-                    format!("attributes are {}", known().collect::<Vec<_>>().join(", "))
-                });
+                let help = similar_or_all(name, "attributes are", known());
                 let message = format!("no limit reads the attribute `{name}`");
                 errors.push_with_help(ErrorCode::UnknownAttribute, place(name), message, help);
             }

@@ -272,10 +272,7 @@ fn rules(
     form: DescriptorKeys,
     errors: &mut Errors,
 ) -> Vec<RuleText> {
-    let nodes = match &node.value {
-        TomlValue::List(list) => list.as_slice(),
-        _ => core::slice::from_ref(node),
-    };
+    let nodes = node.as_list();
     too_many("rules", nodes.len(), LIST_ENTRIES_MAX, node.span, errors);
     nodes
         .iter()

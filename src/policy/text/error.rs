@@ -288,6 +288,17 @@ pub fn did_you_mean<'a>(
         .map(|(_, candidate)| format!("did you mean `{candidate}`?"))
 }
 
+/// Asks for the most similar of the candidates. If none is similar, it lists them all after `intro`.
+pub(crate) fn similar_or_all<'a>(
+    found: &str,
+    intro: &str,
+    candidates: impl IntoIterator<Item = &'a str>,
+) -> String {
+    let all: Vec<&str> = candidates.into_iter().collect();
+    did_you_mean(found, all.iter().copied())
+        .unwrap_or_else(|| format!("{intro} {}", all.join(", ")))
+}
+
 /// How many edits lead from one word to the other: insert, remove, replace, or swap two neighbours.
 fn distance(a: &str, b: &str) -> usize {
     let a: Vec<char> = a.chars().flat_map(char::to_lowercase).collect();

@@ -4,7 +4,7 @@ use crate::maxima::NAME_BYTES_MAX;
 
 use super::code::ErrorCode;
 use super::document::RouteText;
-use super::error::{Errors, Span, did_you_mean};
+use super::error::{Errors, Span, did_you_mean, similar_or_all};
 use super::route::Route;
 use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
 use super::warnings;
@@ -68,19 +68,23 @@ impl<'t> Keys<'t> {
 
 pub(super) fn unknown(what: &str, text: &Text, known: &[&str], errors: &mut Errors) {
     let code = if what == "key" { ErrorCode::UnknownKey } else { ErrorCode::UnknownName };
-    let help = did_you_mean(&text.value, known.iter().copied())
-        .unwrap_or_else(|| format!("use one of {}", known.join(", ")));
+    let help = similar_or_all(&text.value, "use one of", known.iter().copied());
     errors.push_with_help(code, text.span, format!("unknown {what} `{}`", text.value), help);
 }
 
-pub(super) fn too_many(what: &str, found: usize, max: usize, span: Span, errors: &mut Errors) {
+/// Reports a count that is above its maximum, and returns whether it is.
+pub(crate) fn too_many(
+    what: &str,
+    found: usize,
+    max: usize,
+    span: Span,
+    errors: &mut Errors,
+) -> bool {
     if found > max {
-        errors.push(
-            ErrorCode::Maximum,
-            span,
-            format!("{found} {what}, but at most {max} are allowed"),
-        );
+        let message = format!("{found} {what}, but at most {max} are allowed");
+        errors.push(ErrorCode::Maximum, span, message);
     }
+    found > max
 }
 
 /// Whether a text may be the name of an API, a class, a limit, an attribute or a meter.
@@ -179,10 +183,7 @@ pub(super) fn text<'t>(node: &'t TomlNode, errors: &mut Errors) -> Option<&'t Te
 
 /// Reads a string, or a list of strings.
 pub(super) fn texts<'t>(node: &'t TomlNode, errors: &mut Errors) -> Vec<&'t Text> {
-    match &node.value {
-        TomlValue::List(list) => list.iter().filter_map(|node| text(node, errors)).collect(),
-        _ => text(node, errors).into_iter().collect(),
-    }
+    node.as_list().iter().filter_map(|node| text(node, errors)).collect()
 }
 
 pub(super) fn integer(node: &TomlNode, min: u64, max: u64, errors: &mut Errors) -> Option<u64> {

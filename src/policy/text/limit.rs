@@ -523,10 +523,7 @@ fn anchor(node: &TomlNode, errors: &mut Errors) -> Option<Text> {
 
 /// Reads `notify`: one share of the quota or several, as `80` or `"80%"`.
 fn notify(node: &TomlNode, errors: &mut Errors) -> Vec<u8> {
-    let nodes = match &node.value {
-        TomlValue::List(list) => list,
-        _ => core::slice::from_ref(node),
-    };
+    let nodes = node.as_list();
     let share = |node: &TomlNode| match node.value {
         TomlValue::Integer(_) => integer(node, 1, 100, errors).map(|percent| percent as u8),
         _ => percent(node, errors),

@@ -22,10 +22,7 @@ pub(super) fn matches(
     form: DescriptorKeys,
     errors: &mut Errors,
 ) -> Vec<MatchText> {
-    let nodes = match &node.value {
-        TomlValue::List(list) => list.as_slice(),
-        _ => core::slice::from_ref(node),
-    };
+    let nodes = node.as_list();
     if nodes.is_empty() {
         errors.push(ErrorCode::Empty, node.span, "an empty list matches nothing");
     }

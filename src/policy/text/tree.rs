@@ -14,6 +14,13 @@ pub(crate) struct TomlNode {
     pub(crate) value: TomlValue,
 }
 
+impl TomlNode {
+    /// The entries of a list. Any other value counts as a list of one.
+    pub(super) fn as_list(&self) -> &[Self] {
+        if let TomlValue::List(list) = &self.value { list } else { core::slice::from_ref(self) }
+    }
+}
+
 /// A TOML value.
 #[derive(Clone, Debug)]
 pub(crate) enum TomlValue {
