@@ -4,6 +4,7 @@
 //! A request is a row of *units*: single commands and transactions, each of which is atomic. An answer
 //! is a row of *notes*, with one reply for each of the first units. The others must be sent again.
 
+use crate::engine::store::framing::{put_bytes, put_written, take, take_bytes};
 use crate::engine::store::{DATABASES, QuotaUsage};
 
 use super::reply::Version;
@@ -122,11 +123,14 @@ pub enum Note<'a> {
     Trouble(Trouble, &'a [u8]),
 }
 
+/// The first bytes of a [`Note::Reply`].
+const REPLY: [u8; 3] = [0; 3];
+
 impl<'a> Note<'a> {
     /// Appends the note to an answer.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let (front, bytes): ([u8; 3], &[u8]) = match *self {
-            Self::Reply(bytes) => ([0; 3], bytes),
+            Self::Reply(bytes) => (REPLY, bytes),
             Self::ClearCount => ([1, 0, 0], b""),
             Self::Counted(project, is_done) => ([2, project, is_done.into()], b""),
             Self::Used(project, usage, name) => ([3, project, usage.is_denied.into()], name),
@@ -144,11 +148,8 @@ impl<'a> Note<'a> {
 
     /// Appends a [`Note::Reply`] with what `write` appends.
     pub fn encode_reply(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
-        Note::Reply(b"").encode(out);
-        let from = out.len();
-        write(out);
-        let length = (out.len() - from) as u32;
-        out[from - 4..from].copy_from_slice(&length.to_le_bytes());
+        out.extend(REPLY);
+        put_written(out, write);
     }
 
     /// The notes of an answer, up to the first that is not valid.
@@ -177,18 +178,4 @@ impl<'a> Note<'a> {
             })
         })
     }
-}
-
-fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    out.extend((bytes.len() as u32).to_le_bytes());
-    out.extend_from_slice(bytes);
-}
-
-fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
-    bytes.split_off(..N)?.try_into().ok()
-}
-
-fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = u32::from_le_bytes(take(bytes)?);
-    bytes.split_off(..length as usize)
 }

@@ -4,6 +4,7 @@
 use alloc::vec::Vec;
 
 use super::PROJECTS_MAX;
+use super::framing::{put_name, take, take_name};
 
 /// The most bytes of a name in a call.
 pub const CALL_NAME_BYTES_MAX: usize = 1024;
@@ -165,20 +166,6 @@ impl<'a> Call<'a> {
     pub fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
         core::iter::from_fn(move || Self::decode(&mut bytes))
     }
-}
-
-pub(super) fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
-    bytes.split_off(..N)?.try_into().ok()
-}
-
-pub(super) fn put_name(out: &mut Vec<u8>, name: &[u8]) {
-    out.extend((name.len() as u16).to_le_bytes());
-    out.extend_from_slice(name);
-}
-
-pub(super) fn take_name<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = usize::from(u16::from_le_bytes(take(bytes)?));
-    bytes.split_off(..length)
 }
 
 /// The result of a call.

@@ -8,8 +8,8 @@ use alloc::vec::Vec;
 use core::ops::Range;
 
 use super::DATABASES;
-use super::call::{put_name, take, take_name};
-use super::entry::{StoreEntry, Value, decode_front, take_bytes};
+use super::entry::{StoreEntry, Value, decode_front};
+use super::framing::{put_bytes, put_name, put_written, take, take_bytes, take_name};
 use super::items::{ITEMS_MAX, Items, Repeated, count_packed, pack, unpack};
 
 const PUT: u8 = 1;
@@ -58,8 +58,7 @@ impl<'a> Record<'a> {
         out.reserve(28 + self.effects.len() + self.answer.len());
         let numbers = [self.after, self.link, self.valid_until as u64];
         numbers.iter().for_each(|number| out.extend(number.to_le_bytes()));
-        out.extend((self.effects.len() as u32).to_le_bytes());
-        out.extend_from_slice(self.effects);
+        put_bytes(out, self.effects);
         out.extend_from_slice(self.answer);
     }
 
@@ -128,8 +127,7 @@ pub fn encode_put(out: &mut Vec<u8>, entry: &StoreEntry, splices: Option<&[u8]>)
     out.push(if splices.is_some() { SPLICE } else { PUT });
     let Some(splices) = splices else { return entry.encode(out) };
     entry.encode_front(out);
-    out.extend((splices.len() as u32).to_le_bytes());
-    out.extend_from_slice(splices);
+    put_bytes(out, splices);
 }
 
 /// Appends the effect that a key is deleted.
@@ -151,11 +149,7 @@ pub fn encode_splice<'a>(
     items: impl Iterator<Item = Repeated<'a>>,
 ) {
     [range.start, range.len()].iter().for_each(|of| out.extend((*of as u64).to_le_bytes()));
-    out.extend([0; 4]);
-    let from = out.len();
-    items.for_each(|item| pack(out, item));
-    let length = (out.len() - from) as u32;
-    out[from - 4..from].copy_from_slice(&length.to_le_bytes());
+    put_written(out, |out| items.for_each(|item| pack(out, item)));
 }
 
 /// Replaces the splices from a byte on by one with a bitmap, if that is shorter. They must have
@@ -166,10 +160,9 @@ pub fn shorten_removals(splices: &mut Vec<u8>, from: usize, indexes: &[usize]) {
     if from + 20 + length < splices.len() {
         splices.truncate(from);
         splices.extend([first as u64, u64::MAX].map(u64::to_le_bytes).as_flattened());
-        splices.extend((length as u32).to_le_bytes());
         let mut bitmap = alloc::vec![0; length];
         indexes.iter().for_each(|at| bitmap[(at - first) / 8] |= 1 << ((at - first) % 8));
-        splices.extend(bitmap);
+        put_bytes(splices, &bitmap);
     }
 }
 

@@ -6,7 +6,8 @@ use alloc::vec::Vec;
 
 use crate::time::{Nanos, Timestamp};
 
-use super::call::{ClearId, Label, put_name, take, take_name};
+use super::call::{ClearId, Label};
+use super::framing::{put_name, take, take_bytes, take_name};
 use super::items::{Items, RUN_BYTES_MAX, unpack};
 use super::legacy::format_3::{self, OldValue};
 use super::{DATABASES, NEVER, PROJECTS_MAX, millis};
@@ -297,12 +298,6 @@ pub(super) fn decode_front<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8], Va
     let is_valid =
         numbers.is_empty() && usize::from(project) < PROJECTS_MAX && database <= DATABASES;
     is_valid.then(|| (database, name, Value { kind, items: Items::default(), expires_at, label }))
-}
-
-/// Takes bytes that have their length in the four bytes before them.
-pub(super) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = u32::from_le_bytes(take(bytes)?);
-    bytes.split_off(..length as usize)
 }
 
 fn begin_head(head: &mut Vec<u8>, [kind, database]: [u8; 2], label: Label, name: &[u8]) {

@@ -11,7 +11,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use super::call::take;
+use super::framing::take;
 
 /// A run with more bytes is split, unless it has only one item.
 pub(super) const RUN_BYTES_MAX: usize = if cfg!(test) { 96 } else { 512 };

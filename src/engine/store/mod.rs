@@ -5,6 +5,7 @@
 //!
 //! | file | owns |
 //! | --- | --- |
+//! | `framing` | bytes with their length |
 //! | `items` | the sequence of byte strings that every value is |
 //! | `entry` | what a key holds |
 //! | `effects` | changes as bytes, for the log |
@@ -17,6 +18,8 @@
 //!
 //! An expired or cleared key counts as a missing one, also for the memory limit. So replicas decide
 //! alike, no matter when each of them sweeps.
+
+pub mod framing;
 
 mod call;
 

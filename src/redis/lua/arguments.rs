@@ -37,6 +37,20 @@ impl Value<'_> {
 }
 
 impl<'a> Lua<'a> {
+    /// How many keys a table has, and the largest. That is infinite if some key is not an index.
+    pub(super) fn count_keys(&mut self, table: Slot) -> Result<(u64, f64), Failure> {
+        let (mut count, mut last) = (0, 0.0_f64);
+        self.each(table, |lua, key| {
+            count += 1;
+            last = match lua.get(key) {
+                Value::Number(index) if index >= 1.0 && index.fract() == 0.0 => last.max(index),
+                _ => f64::INFINITY,
+            };
+            Ok(())
+        })?;
+        Ok((count, last))
+    }
+
     /// The error for an argument of another type.
     pub(super) fn expected(&self, at: Slot, kind: &str) -> Failure {
         Failure::Argument(at, format!("{kind} expected, got {}", self.argument(at).kind()))

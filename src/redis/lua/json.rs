@@ -86,17 +86,9 @@ fn array_length(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<i32, Fai
     if depth > DEPTH_MAX {
         return fail(&format!("Cannot serialise, excessive nesting ({depth})"));
     }
-    let (mut count, mut last) = (0.0, 0.0_f64);
-    lua.each(table, |lua, key| {
-        count += 1.0;
-        last = match lua.get(key) {
-            Value::Number(index) if index >= 1.0 && index.fract() == 0.0 => last.max(index),
-            _ => f64::INFINITY,
-        };
-        Ok(())
-    })?;
+    let (count, last) = lua.count_keys(table)?;
     let Sparse { becomes_object, ratio, safe } = lua.settings().sparse;
-    let is_sparse = ratio > 0 && last > count * f64::from(ratio) && last > safe.into();
+    let is_sparse = ratio > 0 && last > count as f64 * f64::from(ratio) && last > safe.into();
     match (last > i32::MAX.into() || is_sparse && becomes_object, is_sparse) {
         (true, _) => Ok(0),
         (false, true) => cannot(Value::Table, "excessively sparse array"),

@@ -77,15 +77,7 @@ fn write_table(
     depth: usize,
     out: &mut Vec<u8>,
 ) -> Result<(), Failure> {
-    let (mut count, mut last) = (0, 0.0_f64);
-    lua.each(table, |lua, key| {
-        count += 1;
-        last = match lua.get(key) {
-            Value::Number(index) if index >= 1.0 && index.fract() == 0.0 => last.max(index),
-            _ => f64::INFINITY,
-        };
-        Ok(())
-    })?;
+    let (count, last) = lua.count_keys(table)?;
     let is_array = last == count as f64;
     let (short, long) = if is_array { (0x90, 0xdc) } else { (0x80, 0xde) };
     let head = match count {

@@ -10,9 +10,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::store::call::ReplyField::{self, Decimal, Digits, Integer, Null};
-use crate::store::call::{
-    Call, Label, Program, QuotaUsage, StoreError, StoreReply, option, put_name, take, take_name,
-};
+use crate::store::call::{Call, Label, Program, QuotaUsage, StoreError, StoreReply, option};
+use crate::store::framing::{put_name, take, take_name};
 use crate::store::{NEVER, PROJECTS_MAX, micros, millis};
 use crate::time::{Now, Timestamp};
 

@@ -1,0 +1,41 @@
+//! Writes and reads bytes that have their length before them. Entries, effects and requests to the
+//! store are made of these.
+
+use alloc::vec::Vec;
+
+/// Takes `N` bytes from the front of `bytes`.
+pub fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    bytes.split_off(..N)?.try_into().ok()
+}
+
+/// Appends bytes, after their length in four bytes.
+pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.extend((bytes.len() as u32).to_le_bytes());
+    out.extend_from_slice(bytes);
+}
+
+/// As [`put_bytes`], with the bytes that `write` appends.
+pub fn put_written(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+    out.extend([0; 4]);
+    let from = out.len();
+    write(out);
+    let length = (out.len() - from) as u32;
+    out[from - 4..from].copy_from_slice(&length.to_le_bytes());
+}
+
+/// The reverse of [`put_bytes`].
+pub fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = u32::from_le_bytes(take(bytes)?);
+    bytes.split_off(..length as usize)
+}
+
+/// Appends a name, after its length in two bytes.
+pub(super) fn put_name(out: &mut Vec<u8>, name: &[u8]) {
+    out.extend((name.len() as u16).to_le_bytes());
+    out.extend_from_slice(name);
+}
+
+pub(super) fn take_name<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::from(u16::from_le_bytes(take(bytes)?));
+    bytes.split_off(..length)
+}
