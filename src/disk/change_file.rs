@@ -20,6 +20,7 @@ use super::change_codec::{CHANGE_BYTES_MAX, put_change, read_change};
 use super::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
 use super::format::Format;
 use super::instance::InstanceFile;
+use super::layout::{Damage, verify_header};
 use super::storage::{File, Storage};
 
 /// Name of the file.
@@ -173,25 +174,10 @@ impl RecordHeader {
 /// Returns how many bytes are verified, and the stamp of the last record.
 fn verify(bytes: &[u8], instance: [u8; 16]) -> Result<(usize, ChangeStamp), ChangeFileDamage> {
     let damage = |offset: usize, what: String| ChangeFileDamage { offset: offset as u64, what };
-    let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else {
-        let what = format!("the file has {} bytes, but a header has {HEADER_BYTES}", bytes.len());
-        return Err(damage(0, what));
-    };
-    if header[..8] != MAGIC {
-        return Err(damage(0, "the file does not begin with `TKHAND`".to_owned()));
-    }
-    let mut reader = ByteReader(&header[8..]);
-    let version = reader.u32();
-    if version != VERSION {
-        let what = format!("format version is {version}, but this program reads {VERSION}");
-        return Err(damage(8, what));
-    }
-    let file_checksum = crc32c::crc32c(&header[..HEADER_BYTES - 4]);
-    let found = u32_at(header, HEADER_BYTES - 4);
-    if found != file_checksum {
-        return Err(damage(0, checksum_mismatch(file_checksum, found)));
-    }
-    reader.u32();
+    let other_kind = "the file does not begin with `TKHAND`";
+    let (mut reader, file_checksum) =
+        verify_header::<HEADER_BYTES>(bytes, MAGIC, VERSION, other_kind)
+            .map_err(|Damage { offset, what, .. }| ChangeFileDamage { offset, what })?;
     if reader.array() != instance {
         return Err(damage(16, "the file belongs to another instance".to_owned()));
     }

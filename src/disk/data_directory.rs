@@ -104,10 +104,9 @@ pub fn lock_empty(path: &Path) -> Result<Directory, DiskError> {
     // If this fails, the folder is found below.
     let _ = std::fs::remove_dir_all(path.join(UNFINISHED_FOLDER));
     let path = path.display().to_string();
-    let names = directory.names();
-    let names = names.map_err(|source| DiskError::Io { doing: "list", path: path.clone(), source });
+    let names = directory.names().map_err(DiskError::io("list", &path))?;
     let is_file = |name: &String| !EMPTY.contains(&&**name) && !name.ends_with(UNFINISHED);
-    match names?.into_iter().find(is_file) {
+    match names.into_iter().find(is_file) {
         Some(found) => Err(DiskError::NotEmpty { path, found }),
         None => Ok(directory),
     }
@@ -124,20 +123,16 @@ impl<S: Storage> DataDirectory<S> {
         path: String,
         fresh: InstanceIdentity,
     ) -> Result<Self, DiskError> {
-        let failed = |doing, name: &str, source| DiskError::Io {
-            doing,
-            path: if name.is_empty() { path.clone() } else { format!("{path}/{name}") },
-            source,
-        };
-        let mut names = storage.names().map_err(|error| failed("list", "", error))?;
+        let failed = |doing, name: &str| DiskError::io(doing, format!("{path}/{name}"));
+        let mut names = storage.names().map_err(DiskError::io("list", &path))?;
         names.sort_unstable();
         for name in names.iter().filter(|name| name.ends_with(UNFINISHED)) {
-            storage.remove(name).map_err(|error| failed("remove", name, error))?;
+            storage.remove(name).map_err(failed("remove", name))?;
         }
         names.retain(|name| !name.ends_with(UNFINISHED) && !HARMLESS.contains(&&**name));
         let identity = if names.iter().any(|name| name == instance::FILE_NAME) {
             let bytes = storage.read(instance::FILE_NAME);
-            let bytes = bytes.map_err(|error| failed("read", instance::FILE_NAME, error))?;
+            let bytes = bytes.map_err(failed("read", instance::FILE_NAME))?;
             let path = || format!("{path}/{}", instance::FILE_NAME);
             if let Some(found) = instance::other_version(&bytes) {
                 let supported = instance::VERSION_MAX;
@@ -149,7 +144,7 @@ impl<S: Storage> DataDirectory<S> {
             return Err(DiskError::Foreign { path, found: found.clone() });
         } else {
             instance::write(&storage, &fresh.encode())
-                .map_err(|error| failed("write", instance::FILE_NAME, error))?;
+                .map_err(failed("write", instance::FILE_NAME))?;
             fresh
         };
         let mut numbers: Vec<u64> =
@@ -170,7 +165,7 @@ impl<S: Storage> DataDirectory<S> {
         let path = || format!("{}/{}", self.path, change_file::FILE_NAME);
         let bytes = match self.storage.read(change_file::FILE_NAME) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            read => read.map_err(|source| DiskError::Io { doing: "read", path: path(), source })?,
+            read => read.map_err(DiskError::io("read", path()))?,
         };
         let verified = VerifiedChanges::verify(bytes, self.identity().id);
         verified.map(Some).map_err(|damage| DiskError::Changes { path: path(), damage })
@@ -221,11 +216,9 @@ impl<S: Storage> DataDirectory<S> {
             // count as the previous one once there is a new snapshot.
             let set_aside = format!("{number:012}{SET_ASIDE}");
             let renamed = self.storage.rename(&snapshot_name(number), &set_aside);
-            renamed.and_then(|()| self.storage.sync_names()).map_err(|source| DiskError::Io {
-                doing: "set aside",
-                path: self.path_of(number),
-                source,
-            })?;
+            renamed
+                .and_then(|()| self.storage.sync_names())
+                .map_err(DiskError::io("set aside", self.path_of(number)))?;
         }
         Ok(Some(verified))
     }
@@ -301,11 +294,7 @@ impl<S: Storage> DataDirectory<S> {
 
     fn read_file(&self, number: u64, name: &str) -> Result<VerifiedSnapshot<S::Bytes>, DiskError> {
         let path = self.path_of(number);
-        let bytes = self.storage.read(name).map_err(|source| DiskError::Io {
-            doing: "read",
-            path: path.clone(),
-            source,
-        })?;
+        let bytes = self.storage.read(name).map_err(DiskError::io("read", &path))?;
         let verified = VerifiedSnapshot::verify(bytes);
         let verified = verified.map_err(|damage| self.damaged(number, damage))?;
         let (header, identity) = (verified.outline().header, self.identity());

@@ -107,6 +107,16 @@ const REJOIN: &str = "The log has lost records that this node had acknowledged, 
                       not use it any more: remove the node from the cluster, move its log away, \
                       and add it again under a new number";
 
+impl DiskError {
+    /// Makes [`DiskError::Io`] of an error of the operating system, for `map_err`.
+    pub(super) fn io(
+        doing: &'static str,
+        path: impl fmt::Display,
+    ) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Io { doing, path: path.to_string(), source }
+    }
+}
+
 impl fmt::Display for DiskError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

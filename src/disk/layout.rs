@@ -246,6 +246,32 @@ pub struct Damage {
     pub what: String,
 }
 
+/// Verifies the header of a snapshot or of the file of changes. It has `N` bytes, begins with `magic`
+/// and `version`, and ends with its checksum. Returns its bytes from offset 16 on, and that checksum.
+pub(super) fn verify_header<'a, const N: usize>(
+    bytes: &'a [u8],
+    magic: [u8; 8],
+    version: u32,
+    other_kind: &str,
+) -> Result<(ByteReader<'a>, u32), Damage> {
+    let damage = |offset, what| Err(Damage { section: None, offset, what });
+    let Some(header) = bytes.first_chunk::<N>() else {
+        return damage(0, format!("the file has {} bytes, but a header has {N}", bytes.len()));
+    };
+    if header[..8] != magic {
+        return damage(0, other_kind.to_owned());
+    }
+    let found = u32_at(header, 8);
+    if found != version {
+        return damage(8, format!("format version is {found}, but this program reads {version}"));
+    }
+    let (checksum, found) = (crc32c::crc32c(&header[..N - 4]), u32_at(header, N - 4));
+    if found != checksum {
+        return damage(0, checksum_mismatch(checksum, found));
+    }
+    Ok((ByteReader(&header[16..]), checksum))
+}
+
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.section {
@@ -289,28 +315,9 @@ impl SnapshotHeader {
     /// # Errors
     /// The header is damaged, or has another version.
     pub fn decode(bytes: &[u8]) -> Result<(Self, u32), Damage> {
-        let damage = |offset, what| Damage { section: None, offset, what };
-        let Some(bytes) = bytes.first_chunk::<HEADER_BYTES>() else {
-            let found = bytes.len();
-            let what = format!("the file has {found} bytes, but a header has {HEADER_BYTES}");
-            return Err(damage(0, what));
-        };
-        if bytes[..8] != MAGIC {
-            let what = "the file is not a snapshot: it does not begin with `TKSNAP`";
-            return Err(damage(0, what.to_owned()));
-        }
-        let mut reader = ByteReader(&bytes[8..]);
-        let version = reader.u32();
-        if version != VERSION {
-            let what = format!("format version is {version}, but this program reads {VERSION}");
-            return Err(damage(8, what));
-        }
-        let found = u32_at(bytes, HEADER_BYTES - 4);
-        let checksum = crc32c::crc32c(&bytes[..HEADER_BYTES - 4]);
-        if found != checksum {
-            return Err(damage(0, checksum_mismatch(checksum, found)));
-        }
-        reader.u32();
+        let other_kind = "the file is not a snapshot: it does not begin with `TKSNAP`";
+        let (mut reader, checksum) =
+            verify_header::<HEADER_BYTES>(bytes, MAGIC, VERSION, other_kind)?;
         let header = Self {
             instance: reader.array(),
             seed: reader.array(),
@@ -331,7 +338,7 @@ impl SnapshotHeader {
                     "its keys are of version {keys}, but this program has keys of version {}",
                     instance::KEYS_VERSION
                 );
-                Err(damage(120, what))
+                Err(Damage { section: None, offset: 120, what })
             }
         }
     }

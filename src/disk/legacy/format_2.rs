@@ -44,8 +44,7 @@ pub struct UpgradedFiles {
 }
 
 fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DiskError {
-    let path = path.display().to_string();
-    move |source| DiskError::Io { doing, path, source }
+    DiskError::io(doing, path.display())
 }
 
 impl Upgrade {

@@ -30,10 +30,7 @@ pub(super) fn read_mark<S: Storage>(
         return Ok(None);
     }
     let path = format!("{path}/{MARK_NAME}");
-    let bytes = match storage.read(MARK_NAME) {
-        Ok(bytes) => bytes,
-        Err(source) => return Err(DiskError::Io { doing: "read", path, source }),
-    };
+    let bytes = storage.read(MARK_NAME).map_err(DiskError::io("read", &path))?;
     match Mark::decode(&bytes) {
         Ok(mark) if mark.id == id => Ok(Some(mark)),
         Ok(Mark { id: found, .. }) => Err(DiskError::OtherInstance { path, found, expected: id }),
@@ -67,11 +64,8 @@ pub(super) fn read_segments<S: Storage>(
 ) -> Result<Vec<(u64, S::Bytes)>, DiskError> {
     let read = |number| {
         let name = segment_name(number);
-        let bytes = storage.read(&name).map_err(|source| DiskError::Io {
-            doing: "read",
-            path: format!("{path}/{name}"),
-            source,
-        })?;
+        let bytes =
+            storage.read(&name).map_err(DiskError::io("read", format_args!("{path}/{name}")))?;
         Ok((number, bytes))
     };
     numbers.into_iter().map(read).collect()

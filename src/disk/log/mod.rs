@@ -130,11 +130,7 @@ impl<S: Storage> Log<S> {
         let writer = Arc::clone(log.writer.insert(Arc::new(Mutex::new(writer))));
         let thread = std::thread::Builder::new().name("log".to_owned());
         let thread = thread.spawn(move || Writer::run(&writer));
-        let thread = thread.map_err(|source| DiskError::Io {
-            doing: "start a thread to write",
-            path,
-            source,
-        })?;
+        let thread = thread.map_err(DiskError::io("start a thread to write", path))?;
         *log.thread.lock().unwrap_or_else(PoisonError::into_inner) = Some(thread);
         Ok((log, recovered))
     }

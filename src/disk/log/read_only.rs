@@ -34,11 +34,7 @@ impl<S: Storage> ReadOnlyLog<S> {
     /// # Errors
     /// See [`DiskError`]. A directory without a log is an error too.
     pub fn read(storage: &S, path: &str, id: [u8; 16], boot: [u8; 16]) -> Result<Self, DiskError> {
-        let names = storage.names().map_err(|source| DiskError::Io {
-            doing: "list",
-            path: path.to_owned(),
-            source,
-        })?;
+        let names = storage.names().map_err(DiskError::io("list", path))?;
         let mark = read_mark(storage, &names, path, id)?;
         let current = take_current(&mut segment_numbers(&names));
         let segments = read_segments(storage, current, path)?;

@@ -40,12 +40,9 @@ pub(super) fn recover<S: Storage>(
     settings: Settings,
 ) -> Result<(Writer<S>, Recovered), DiskError> {
     let path = settings.path;
-    let failed = |doing, name: &str| {
-        let path = if name.is_empty() { path.clone() } else { format!("{path}/{name}") };
-        move |source| DiskError::Io { doing, path, source }
-    };
+    let failed = |doing, name: &str| DiskError::io(doing, format!("{path}/{name}"));
     let segment_bytes = settings.segment_bytes.max(SEGMENT_BYTES_MIN);
-    let names = storage.names().map_err(failed("list", ""))?;
+    let names = storage.names().map_err(DiskError::io("list", &path))?;
     for name in names.iter().filter(|name| name.ends_with(UNFINISHED)) {
         storage.remove(name).map_err(failed("remove", name))?;
     }
