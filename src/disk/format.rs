@@ -8,7 +8,7 @@
 
 use crate::engine::quota::{Kind, Quota, WINDOW_MAX};
 use crate::engine::table::{Counter, CounterState};
-use crate::policy::maxima::OLDER_IDENTITIES_MAX;
+use crate::policy::maxima::FORMAT_3_IDENTITIES_MAX;
 use crate::policy::{OperatorChange, OperatorRecords, OverrideRecord, Principal, Rights};
 
 /// A data format. Each has all that the one before it has.
@@ -57,7 +57,7 @@ impl Format {
         let OperatorRecords { overrides, identities, principals } = records;
         Self::four_if(
             identities.accounts() > 0
-                || identities.count() > OLDER_IDENTITIES_MAX
+                || identities.count() > FORMAT_3_IDENTITIES_MAX
                 || principals.iter().any(has_new_right)
                 || overrides.oldest_first().any(|stored| names_long_period(&stored.record)),
         )

@@ -43,7 +43,7 @@ pub const RULE_NUMBERS_MAX: usize = 4096;
 pub const IDENTITIES_MAX: usize = 20_000_000;
 
 /// Identities in format 3. A change that nodes of that format can read must not add more.
-pub const OLDER_IDENTITIES_MAX: usize = 1 << 20;
+pub const FORMAT_3_IDENTITIES_MAX: usize = 1 << 20;
 
 /// Principals.
 pub const PRINCIPALS_MAX: usize = 1000;
@@ -55,7 +55,7 @@ pub const PRINCIPAL_APIS_MAX: usize = 64;
 pub const OVERRIDES_MAX: usize = 2_000_000;
 
 /// Overrides at a node of format 3. A change that such a node can read must not add more.
-pub const OLDER_OVERRIDES_MAX: usize = 10_000;
+pub const FORMAT_3_OVERRIDES_MAX: usize = 10_000;
 
 /// Bytes of all texts of one override.
 pub const OVERRIDE_BYTES_MAX: usize = 240 << 10;

@@ -9,7 +9,7 @@ use crate::engine::session::RequestId;
 use crate::engine::time::Now;
 
 use super::compiled::Policy;
-use super::maxima::OLDER_OVERRIDES_MAX;
+use super::maxima::FORMAT_3_OVERRIDES_MAX;
 use super::override_records::{OverrideRecord, OverrideRecords, override_id};
 use super::principals::{Principal, Principals};
 use super::runtime::identities::{ACCOUNT, Account, Identities, Identity};
@@ -137,7 +137,7 @@ impl OperatorRecords {
         let overrides =
             self.overrides.oldest_first().map(|of| OperatorChange::SetOverride(of.record));
         let mut records = overrides.chain(self.identities.iter().map(OperatorChange::PutIdentity));
-        let single: Vec<_> = records.by_ref().take(OLDER_OVERRIDES_MAX).collect();
+        let single: Vec<_> = records.by_ref().take(FORMAT_3_OVERRIDES_MAX).collect();
         let weighed = records.map(|change| {
             let weight = change.weight(0);
             (change, weight)

@@ -15,7 +15,7 @@
 //! | `scripts`, `watches` | `EVAL` and `SCRIPT`, and `WATCH` |
 //! | `unit` | one command or transaction |
 //! | `evaluator`, `slow` | all requests in one order, and the thread for the long ones |
-//! | `older` | requests while a cluster has a node of release 406ee3e |
+//! | `legacy` | keys of format 3, and requests while a cluster has a node of that format |
 
 pub mod reply;
 
@@ -46,7 +46,5 @@ pub mod unit;
 pub mod evaluator;
 
 pub mod slow;
-
-pub mod older;
 
 pub mod legacy;

@@ -7,7 +7,7 @@ use crate::engine::quota::Quota;
 use crate::engine::state::State;
 use crate::engine::table::Stamp;
 use crate::engine::time::SECOND;
-use crate::policy::maxima::OLDER_IDENTITIES_MAX;
+use crate::policy::maxima::FORMAT_3_IDENTITIES_MAX;
 use crate::policy::{Account, Identity, OperatorChange, OperatorRecords};
 
 use super::{Fault, FaultyDisk, START_UTC, charge, fill, load, open, remaining, save, state, time};
@@ -64,9 +64,9 @@ fn only_counters_of_a_year_raise_the_version() {
 #[test]
 fn one_identity_more_than_format_3_keeps_needs_format_4() {
     let mut records = OperatorRecords::default();
-    (0..OLDER_IDENTITIES_MAX).for_each(|number| records.replay(identity("key", number)));
+    (0..FORMAT_3_IDENTITIES_MAX).for_each(|number| records.replay(identity("key", number)));
     assert_eq!(Format::of_records(&records), Format::Three);
-    records.replay(identity("key", OLDER_IDENTITIES_MAX));
+    records.replay(identity("key", FORMAT_3_IDENTITIES_MAX));
     assert_eq!(Format::of_records(&records), Format::Four);
 }
 

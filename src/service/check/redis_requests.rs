@@ -12,7 +12,7 @@ use crate::engine::group::{ANY_POLICY, Command, Group, Outcome, Outcomes, Undeci
 use crate::engine::store::{ClearId, StoreReply};
 use crate::engine::time::Now;
 use crate::redis::evaluator::Effort;
-use crate::redis::older::OlderCalls;
+use crate::redis::legacy::format_3_calls::Format3Calls;
 use crate::redis::request::{Note, Unit};
 use crate::redis::{known, slow, unit};
 use crate::service::{Consensus, Service, lock};
@@ -164,7 +164,7 @@ impl Service {
             !self.state.table().keeps_units() && consensus.older_member().is_some();
         for _ in 0..TRIES_MAX {
             let performed = if has_older_node && self.state.store().links().0 == 0 {
-                let calls = OlderCalls::new(rest);
+                let calls = Format3Calls::new(rest);
                 let command = Command::Call { bytes: calls.bytes.len() as u32, bytes_max };
                 let policy = self.policy.load().policy.version();
                 perform(command, calls.bytes.clone(), policy).await.map(

@@ -2,7 +2,7 @@
 //! these rules to the changes in its log, so they must not depend on the node.
 
 use crate::policy::maxima::{
-    KEY_ATTRIBUTES_MAX, OLDER_IDENTITIES_MAX, OLDER_OVERRIDES_MAX, OVERRIDE_BYTES_MAX,
+    FORMAT_3_IDENTITIES_MAX, FORMAT_3_OVERRIDES_MAX, KEY_ATTRIBUTES_MAX, OVERRIDE_BYTES_MAX,
     REASON_BYTES_MAX, VALUE_BYTES_MAX,
 };
 use crate::policy::{Handle, Identity, OperatorChange, OverrideRecord, Policy, did_you_mean};
@@ -78,7 +78,7 @@ pub(super) fn check_size(record: &OverrideRecord) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that nodes of 406ee3e would make a change too, if `others` more records came first. A
+/// Checks that nodes of format 3 would make a change too, if `others` more records came first. A
 /// change outside a batch must pass, because such nodes may apply the same log.
 pub(super) fn check_for_older_nodes(
     loaded: &LoadedPolicy,
@@ -99,18 +99,18 @@ pub(super) fn check_for_older_nodes(
                      nodes are upgraded"
                 ));
             }
-            let is_full = loaded.identities.count() + others >= OLDER_IDENTITIES_MAX;
+            let is_full = loaded.identities.count() + others >= FORMAT_3_IDENTITIES_MAX;
             match is_full && loaded.identities.get(api, attribute, value).is_none() {
-                true => too_many("identities", OLDER_IDENTITIES_MAX),
+                true => too_many("identities", FORMAT_3_IDENTITIES_MAX),
                 false => Ok(()),
             }
         }
         OperatorChange::SetOverride(record) => {
             let records = loaded.overrides().records();
             // Nodes remove ended overrides at different times.
-            let is_full = records.count_at(record.set_at) + others >= OLDER_OVERRIDES_MAX;
+            let is_full = records.count_at(record.set_at) + others >= FORMAT_3_OVERRIDES_MAX;
             match is_full && records.get(record.id()).is_none() {
-                true => too_many("overrides", OLDER_OVERRIDES_MAX),
+                true => too_many("overrides", FORMAT_3_OVERRIDES_MAX),
                 false => Ok(()),
             }
         }

@@ -147,7 +147,7 @@ pub struct HashedIdentity {
     pub attribute: Box<str>,
     /// The hash of the value in its usual spelling.
     pub usual: Box<[u8]>,
-    /// The hash of an address as it was spelled, if that differs. Data of 406ee3e can have it.
+    /// The hash of an address as it was spelled, if that differs. Data of format 3 can have it.
     pub as_sent: Option<Box<[u8]>>,
 }
 

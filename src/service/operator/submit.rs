@@ -3,7 +3,7 @@
 //!
 //! | what is asked | how it is made | in the audit log |
 //! | --- | --- | --- |
-//! | one row that nodes of 406ee3e understand | as single changes | a line for each change |
+//! | one row that nodes of format 3 understand | as single changes | a line for each change |
 //! | any other single row | as one batch | the same |
 //! | several rows | as small batches, one after the other | the same, or one line with counts |
 

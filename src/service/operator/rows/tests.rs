@@ -9,7 +9,7 @@ use super::*;
 use crate::clock::Clock;
 use crate::engine::key::Seed;
 use crate::engine::time::{Nanos, Now};
-use crate::policy::maxima::{OLDER_OVERRIDES_MAX, OVERRIDES_MAX};
+use crate::policy::maxima::{FORMAT_3_OVERRIDES_MAX, OVERRIDES_MAX};
 use crate::policy::{OperatorRecords, Request, Scratch, Source};
 use crate::service::tests::moment;
 use crate::service::{Author, PreparedPolicy, Service};
@@ -190,14 +190,14 @@ async fn many_rows_share_one_audit_line_and_one_count_of_bytes() {
     assert!(service.admit_records(too_many).is_err());
 }
 
-/// Nodes of 406ee3e refuse the single change, so all nodes must.
+/// Nodes of format 3 refuse the single change, so all nodes must.
 #[tokio::test]
 async fn more_overrides_than_older_nodes_take_come_in_batches_and_end_in_steps() {
     let service = service(7);
     let until = Some(moment().utc.after(Nanos::from_secs(3600)));
     let ending =
         |number: usize| OverrideRecord { until, ..record("plan", &number.to_string(), "7/min") };
-    let rows = (0..OLDER_OVERRIDES_MAX).map(|number| Row::SetOverride(ending(number)));
+    let rows = (0..FORMAT_3_OVERRIDES_MAX).map(|number| Row::SetOverride(ending(number)));
     service.apply_rows(by(), rows.collect()).await.unwrap();
     let lasting = record("plan", "a1", "8/min");
     assert!(service.apply_change(OperatorChange::SetOverride(lasting.clone())).is_err());
@@ -208,7 +208,7 @@ async fn more_overrides_than_older_nodes_take_come_in_batches_and_end_in_steps()
     service.clock.follow(Now::new(moment().time.after(later), moment().utc.after(later)));
     let count = || service.policy.load().overrides().records().count();
     assert!(service.remove_some_expired());
-    assert_eq!(count(), OLDER_OVERRIDES_MAX + 1 - 256);
+    assert_eq!(count(), FORMAT_3_OVERRIDES_MAX + 1 - 256);
     while service.remove_some_expired() {}
     assert_eq!(count(), 1);
 }

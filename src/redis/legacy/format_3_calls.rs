@@ -1,14 +1,14 @@
-//! Requests while a node of release 406ee3e is a member of the cluster. That release knows only the
-//! [frozen](crate::engine::store::legacy::format_3) programs, so commands become calls of those, or get an error.
+//! Requests while a node of format 3 is a member of the cluster. Such a node knows only
+//! [some programs](crate::engine::store::legacy::format_3), so commands become calls of those, or get
+//! an error.
 
 use crate::engine::store::{CALL_NAME_BYTES_MAX, Call, CallOutcome, Program, option};
-
-use super::commands::{self, integer};
-use super::known::{self, Known};
-use super::reply::{Reply, shown};
-use super::request::{Note, Unit, flag};
-use super::scripts::Evaluation;
-use super::unit;
+use crate::redis::commands::{self, integer};
+use crate::redis::known::{self, Known};
+use crate::redis::reply::{Reply, shown};
+use crate::redis::request::{Note, Unit, flag};
+use crate::redis::scripts::Evaluation;
+use crate::redis::unit;
 
 const SYNTAX: &str = "ERR syntax error";
 
@@ -31,14 +31,14 @@ enum Shape {
 }
 
 /// The calls for the first units of a request.
-pub struct OlderCalls<'a> {
+pub struct Format3Calls<'a> {
     /// The encoded calls.
     pub bytes: Vec<u8>,
     /// `None`: an older node cannot perform the unit.
     units: Vec<(Unit<'a>, Option<Vec<Shape>>)>,
 }
 
-impl<'a> OlderCalls<'a> {
+impl<'a> Format3Calls<'a> {
     /// Translates units, up to the first that clears keys.
     pub fn new(request: &'a [u8]) -> Self {
         let (mut bytes, mut units) = (Vec::new(), Vec::new());
