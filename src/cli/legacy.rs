@@ -134,10 +134,10 @@ pub(super) fn with_diff_fields(
     let found = WindowChange::of(change, old, new);
     let found = found.as_ref();
     line["limit"] = json!(found.map(|_| &change.name));
-    line["window"] = json!(found.map(|it| &it.window).filter(|window| !window.is_empty()));
-    line["changed"] = json!(found.map_or(&[][..], |it| &it.changed));
-    line["why"] = json!(found.and_then(|it| it.why.as_ref()));
-    line["survive"] = json!(found.map(|it| it.survives));
+    line["window"] = json!(found.map(|change| &change.window).filter(|window| !window.is_empty()));
+    line["changed"] = json!(found.map_or(&[][..], |change| &change.changed));
+    line["why"] = json!(found.and_then(|change| change.why.as_ref()));
+    line["survive"] = json!(found.map(|change| change.survives));
     line
 }
 

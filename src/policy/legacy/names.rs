@@ -33,7 +33,9 @@ impl WindowChange {
         let is_gone = |old: &&&Limit| after.iter().all(|new| new.window != old.window);
         let gone = before.iter().filter(is_gone).map(|limit| Self::without_usage(limit, None));
         let all = after.iter().map(|limit| Self::new(&before, limit)).chain(gone);
-        let most = all.min_by_key(|it| (it.why.is_none(), it.survives, it.changed.is_empty()));
+        let most = all.min_by_key(|window| {
+            (window.why.is_none(), window.survives, window.changed.is_empty())
+        });
         Some(most.unwrap_or_default())
     }
 

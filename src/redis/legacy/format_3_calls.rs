@@ -2,6 +2,8 @@
 //! [some programs](crate::engine::store::legacy::format_3), so commands become calls of those, or get
 //! an error.
 
+use std::borrow::Cow;
+
 use crate::engine::store::{CALL_NAME_BYTES_MAX, Call, CallOutcome, Program, option};
 use crate::redis::commands::{self, integer};
 use crate::redis::known::{self, Known};
@@ -16,6 +18,20 @@ const OLDER: &str = "ERR a node runs a version that cannot do this; upgrade all 
 
 /// The longest time to live. Redis refuses one that overflows when it adds the time since 1970.
 const TTL_MILLIS_MAX: i64 = i64::MAX - (1 << 42);
+
+/// Why a command has no calls.
+enum Refusal {
+    /// Operator: a node of format 3 cannot perform it.
+    Unknown,
+    /// Caller: it is wrong. This is the text of the error reply.
+    Wrong(Cow<'static, str>),
+}
+
+impl<T: Into<Cow<'static, str>>> From<T> for Refusal {
+    fn from(text: T) -> Self {
+        Self::Wrong(text.into())
+    }
+}
 
 /// How a command's reply follows from the replies of its calls.
 enum Shape {
@@ -47,10 +63,10 @@ impl<'a> Format3Calls<'a> {
             let shapes = unit.commands().map(|words| {
                 let from = bytes.len();
                 match translate(&words, &mut bytes) {
-                    Err(message) if message == OLDER => None,
-                    Err(message) => {
+                    Err(Refusal::Unknown) => None,
+                    Err(Refusal::Wrong(message)) => {
                         bytes.truncate(from);
-                        Some(Shape::Fixed(Reply::Error(message.into())))
+                        Some(Shape::Fixed(Reply::Error(message)))
                     }
                     Ok(shape) => Some(shape),
                 }
@@ -116,29 +132,22 @@ impl<'a> Format3Calls<'a> {
     }
 }
 
-/// Appends the calls for a command. An `Err` has the text of the error reply.
-fn translate(words: &[&[u8]], calls: &mut Vec<u8>) -> Result<Shape, String> {
+/// Appends the calls for a command.
+fn translate(words: &[&[u8]], calls: &mut Vec<u8>) -> Result<Shape, Refusal> {
     let mut push = |call: Call<'_>| {
         let fits = call.names.iter().all(|name| name.len() <= CALL_NAME_BYTES_MAX);
-        fits.then(|| call.encode(calls)).ok_or(OLDER)
+        fits.then(|| call.encode(calls)).ok_or(Refusal::Unknown)
     };
     if let Some(evaluation) = Evaluation::of(words).transpose()? {
-        let call = evaluation.call(Known::of_hash(evaluation.hash).ok_or(OLDER)?)?;
+        let call = evaluation.call(Known::of_hash(evaluation.hash).ok_or(Refusal::Unknown)?)?;
         push(call)?;
         return Ok(if call.program == Program::Clear { Shape::Count } else { Shape::One });
     }
-    let name = match *words {
-        [b"script", b"load", hash, _] if Known::of_hash(hash).is_some() => {
-            return Ok(Shape::Fixed(Reply::Bulk(hash.to_vec())));
-        }
-        [b"script", b"exists", ref hashes @ ..] => {
-            let is_known = |hash: &[u8]| Known::of_hash(&hash.to_ascii_lowercase()).is_some();
-            let all = hashes.iter().map(|hash| Reply::Integer(is_known(hash).into()));
-            return Ok(Shape::Fixed(Reply::Array(all.collect())));
-        }
-        [b"script", b"flush"] => return Ok(Shape::Fixed(Reply::OK)),
-        _ => commands::find(words[0]).filter(|of| of.takes(words.len())).ok_or(OLDER)?.name,
-    };
+    if let Some(reply) = about_scripts(words) {
+        return Ok(Shape::Fixed(reply));
+    }
+    let command = commands::find(words[0]).filter(|command| command.takes(words.len()));
+    let name = command.ok_or(Refusal::Unknown)?.name;
     let mut push = |program, name, [one, two, three]: [i64; 3]| {
         push(Call { program, project: 0, names: [name, b""], numbers: [one, two, three, 0, 0] })
     };
@@ -155,7 +164,7 @@ fn translate(words: &[&[u8]], calls: &mut Vec<u8>) -> Result<Shape, String> {
         "set" => (Program::Set, set(words)?),
         "setex" | "psetex" => {
             let ttl = millis(name, number(2)?, unit, 1)?;
-            (Program::Set, [number(3).or(Err(OLDER))?, ttl, 0])
+            (Program::Set, [number(3).or(Err(Refusal::Unknown))?, ttl, 0])
         }
         "expire" | "pexpire" => {
             let options = expire_options(words)?;
@@ -166,7 +175,7 @@ fn translate(words: &[&[u8]], calls: &mut Vec<u8>) -> Result<Shape, String> {
         "flushdb" | "flushall" => {
             let mode = words[1..].concat().to_ascii_uppercase();
             if words.len() > 2 || !matches!(&mode[..], b"" | b"SYNC" | b"ASYNC") {
-                return Err(SYNTAX.to_owned());
+                return Err(SYNTAX.into());
             }
             push(Program::Clear, b"", [0; 3])?;
             return Ok(Shape::Done);
@@ -177,7 +186,7 @@ fn translate(words: &[&[u8]], calls: &mut Vec<u8>) -> Result<Shape, String> {
                 "mget" => (Program::Get, Shape::List(keys)),
                 "exists" => (Program::Exists, Shape::Sum(keys)),
                 "del" | "unlink" => (Program::Delete, Shape::Sum(keys)),
-                _ => return Err(OLDER.to_owned()),
+                _ => return Err(Refusal::Unknown),
             };
             words[1..].iter().try_for_each(|key| push(program, key, [0; 3]))?;
             return Ok(shape);
@@ -187,31 +196,45 @@ fn translate(words: &[&[u8]], calls: &mut Vec<u8>) -> Result<Shape, String> {
     Ok(Shape::One)
 }
 
-fn millis(command: &str, ttl: i64, unit: i64, min: i64) -> Result<i64, String> {
-    let millis = ttl.checked_mul(unit).filter(|millis| (min..=TTL_MILLIS_MAX).contains(millis));
-    millis.ok_or_else(|| format!("ERR invalid expire time in '{command}' command"))
+/// The reply to `SCRIPT`, as far as the known scripts give one.
+fn about_scripts(words: &[&[u8]]) -> Option<Reply> {
+    match *words {
+        [b"script", b"load", hash, _] => Known::of_hash(hash).map(|_| Reply::Bulk(hash.to_vec())),
+        [b"script", b"exists", ref hashes @ ..] => {
+            let is_known = |hash: &[u8]| Known::of_hash(&hash.to_ascii_lowercase()).is_some();
+            let all = hashes.iter().map(|hash| Reply::Integer(is_known(hash).into()));
+            Some(Reply::Array(all.collect()))
+        }
+        [b"script", b"flush"] => Some(Reply::OK),
+        _ => None,
+    }
 }
 
-fn set(arguments: &[&[u8]]) -> Result<[i64; 3], String> {
+fn millis(command: &str, ttl: i64, unit: i64, min: i64) -> Result<i64, Refusal> {
+    let millis = ttl.checked_mul(unit).filter(|millis| (min..=TTL_MILLIS_MAX).contains(millis));
+    millis.ok_or_else(|| format!("ERR invalid expire time in '{command}' command").into())
+}
+
+fn set(arguments: &[&[u8]]) -> Result<[i64; 3], Refusal> {
     let (mut words, mut options, mut ttl) = (arguments[3..].iter().copied(), 0, None);
     while let Some(word) = words.next() {
         let may_expire =
-            |unit| options & option::KEEPTTL == 0 && ttl.is_none_or(|(_, of)| of == unit);
+            |unit| options & option::KEEPTTL == 0 && ttl.is_none_or(|(_, given)| given == unit);
         match &word.to_ascii_uppercase()[..] {
             b"NX" if options & option::XX == 0 => options |= option::NX,
             b"XX" if options & option::NX == 0 => options |= option::XX,
             b"KEEPTTL" if ttl.is_none() => options |= option::KEEPTTL,
             b"EX" if may_expire(1000) => ttl = Some((words.next().ok_or(SYNTAX)?, 1000)),
             b"PX" if may_expire(1) => ttl = Some((words.next().ok_or(SYNTAX)?, 1)),
-            b"GET" | b"EXAT" | b"PXAT" => return Err(OLDER.to_owned()),
-            _ => return Err(SYNTAX.to_owned()),
+            b"GET" | b"EXAT" | b"PXAT" => return Err(Refusal::Unknown),
+            _ => return Err(SYNTAX.into()),
         }
     }
     let ttl = ttl.map_or(Ok(0), |(text, unit)| millis("set", integer(text)?, unit, 1))?;
-    Ok([integer(arguments[2]).or(Err(OLDER))?, ttl, options])
+    Ok([integer(arguments[2]).or(Err(Refusal::Unknown))?, ttl, options])
 }
 
-fn expire_options(arguments: &[&[u8]]) -> Result<i64, String> {
+fn expire_options(arguments: &[&[u8]]) -> Result<i64, Refusal> {
     let mut options = 0;
     for word in arguments[3..].iter().copied() {
         options |= match &word.to_ascii_uppercase()[..] {
@@ -219,7 +242,7 @@ fn expire_options(arguments: &[&[u8]]) -> Result<i64, String> {
             b"XX" => option::XX,
             b"GT" => option::GT,
             b"LT" => option::LT,
-            _ => return Err(format!("ERR Unsupported option {}", shown(word))),
+            _ => return Err(format!("ERR Unsupported option {}", shown(word)).into()),
         };
     }
     let clash = match options {
@@ -227,5 +250,5 @@ fn expire_options(arguments: &[&[u8]]) -> Result<i64, String> {
         _ if options & option::GT != 0 && options & option::LT != 0 => "GT and LT",
         _ => return Ok(options),
     };
-    Err(format!("ERR {clash} options at the same time are not compatible"))
+    Err(format!("ERR {clash} options at the same time are not compatible").into())
 }

@@ -102,7 +102,8 @@ pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], OldValue, i6
     let value = match kind {
         1 => OldValue::Number(next()?),
         2 => {
-            let tokens = Some(f64::from_bits(next()? as u64)).filter(|of| of.is_finite())?;
+            let tokens =
+                Some(f64::from_bits(next()? as u64)).filter(|tokens| tokens.is_finite())?;
             OldValue::Bucket { tokens, at: next()? }
         }
         3 => {
