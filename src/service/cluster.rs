@@ -1,4 +1,4 @@
-//! The cluster as the service sees it, and the only file that knows whether there is one. `node`
+//! The cluster as the service sees it, and the only file that holds handles to it. `node`
 //! implements the three traits, and joins the service to its cluster before any frontend opens.
 //!
 //! | trait | what it is for | on a single node |

@@ -20,6 +20,7 @@
 //! request (`hold.rs`).
 //!
 //! Commands and scripts of Redis limiters have no policy, and go to the store (`redis_requests.rs`).
+//! `redis.rs` counts them.
 
 pub(super) mod request;
 

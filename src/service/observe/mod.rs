@@ -10,6 +10,7 @@
 //! | `unserved.rs` | which callers got no decision, and why |
 //! | `audit.rs` | who has changed what |
 //! | `notices.rs` | that a subject has used a share of its quota |
+//! | `redis.rs` | where Redis clients reach the nodes, and which of their keys are fullest |
 
 pub mod activity;
 
@@ -22,6 +23,8 @@ pub(super) mod unserved;
 pub(super) mod audit;
 
 pub(super) mod notices;
+
+mod redis;
 
 use std::sync::Arc;
 

@@ -1,0 +1,59 @@
+//! Finds the nodes that Redis clients can use, and their fullest keys.
+
+use crate::engine::key::Key;
+use crate::engine::store::{DATABASES, PAGES, Store, StoreEntry};
+use crate::redis::known;
+use crate::service::{RedisNode, Service, lock};
+
+use super::activity::{Answer, Question};
+
+impl Service {
+    /// Asks the other nodes where Redis clients reach them.
+    pub async fn find_redis_nodes(&self) {
+        let answers = self.peers().ask_others(Question::RedisNode).await.unwrap_or_default();
+        let found = answers.into_iter().filter_map(|(number, answer)| match answer? {
+            Answer::RedisNode(node) => Some(RedisNode { number, ..node? }),
+            _ => None,
+        });
+        *lock(&self.redis.others) = found.collect();
+    }
+
+    /// The nodes that Redis clients can use. The leader comes first, or else this node. Empty if
+    /// this node is cut off, so that its clients ask another one.
+    pub fn redis_nodes(&self) -> Vec<RedisNode> {
+        let mut nodes = lock(&self.redis.others).clone();
+        let peers = self.peers();
+        if !nodes.is_empty() || peers.is_in_contact() {
+            nodes.extend(self.redis.own.get().cloned());
+        }
+        let leader = peers.other_leader();
+        nodes.sort_by_key(|node| (Some(node.number) != leader, node.number != peers.node()));
+        nodes
+    }
+
+    /// The `count` keys with the highest usage, among those that `is_meant` accepts. It reads all
+    /// keys, but holds the store's lock only to fetch each page.
+    pub fn fullest_keys(
+        &self,
+        count: usize,
+        is_meant: impl Fn(Key, &StoreEntry) -> bool,
+    ) -> Vec<(Key, StoreEntry)> {
+        let now = self.now().time;
+        let keys = Store::new(self.state.seed());
+        let mut found: Vec<(Key, StoreEntry)> = Vec::new();
+        for page in (0..PAGES).map_while(|index| self.state.store().page(index)) {
+            for entry in page.live(now).filter(|entry| entry.database() < DATABASES) {
+                let key = keys.key(entry.name());
+                if !is_meant(key, entry) || known::is_only_a_time(entry) {
+                    continue;
+                }
+                let is_before = |(_, other): &(Key, StoreEntry)| other.used(now) >= entry.used(now);
+                if found.len() < count || !found.last().is_some_and(is_before) {
+                    found.insert(found.partition_point(is_before), (key, entry.clone()));
+                    found.truncate(count);
+                }
+            }
+        }
+        found
+    }
+}
