@@ -105,6 +105,6 @@ fn left(readings: &[Reading]) -> String {
     let counters =
         readings.iter().filter(|reading| reading.quota.storage() != CounterStorage::None);
     let counters =
-        counters.map(|reading| format!("{} reading {} left", reading.remaining(), reading.limit()));
+        counters.map(|reading| format!("{} of {} left", reading.remaining(), reading.limit()));
     counters.collect::<Vec<_>>().join(", ")
 }
