@@ -454,7 +454,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             if action.is_none() && !leading.queue.is_empty() && log.has_room_for(0) {
                 let stamp = leading.stamper.now(self.clocks.read().raw);
                 let now = self.proposals.applied().now.advanced_to(stamp);
-                action = leading.next_groups(&*self.host, now);
+                action = leading.next_groups(&*self.host, log.entry_bytes_max(), now);
             }
             let Some(mut action) = action else { return Ok(()) };
             let proposed_at = self.clocks.read().raw;

@@ -25,7 +25,8 @@ use super::versions::{RULES_MAX, mark_of, rules_of_mark};
 /// The number of the layout.
 pub(super) const FORMAT: u8 = 1;
 
-const HEADER_BYTES: usize = 32;
+/// The bytes of an entry besides what it does.
+pub(super) const HEADER_BYTES: usize = 32;
 const GROUP_HEADER_BYTES: usize = 40;
 pub(super) const TEMPLATE_BYTES: usize = 32;
 pub(super) const CHARGE_BYTES: usize = 26;

@@ -79,6 +79,9 @@ impl DiskUse {
 pub(super) trait LogRoom: Send + Sync {
     /// Whether it can take an entry with requests, after `bytes` more.
     fn has_room_for(&self, bytes: usize) -> bool;
+
+    /// The most bytes of one entry. It must fit into a segment.
+    fn entry_bytes_max(&self) -> usize;
 }
 
 /// A log with its budget.
@@ -122,6 +125,10 @@ impl<S: Disk> BudgetedLog<S> {
 impl<S: Disk> LogRoom for BudgetedLog<S> {
     fn has_room_for(&self, bytes: usize) -> bool {
         self.disk_use().allows(self.log.size(bytes as u64))
+    }
+
+    fn entry_bytes_max(&self) -> usize {
+        self.log.payload_max()
     }
 }
 

@@ -11,8 +11,8 @@ use bytes::Buf;
 use crate::clock::Stamper;
 use crate::cluster::counts::NodeCounts;
 use crate::cluster::entry::{
-    Action, CHANGE_BYTES_MAX, COMMANDS_PER_ENTRY, ENTRY_BYTES_MAX, GROUPS_MAX, ProposalId,
-    ProposedGroup, TOO_NEW, decode_group, has_other_window, is_of_holder,
+    Action, CHANGE_BYTES_MAX, COMMANDS_PER_ENTRY, ENTRY_BYTES_MAX, GROUPS_MAX, HEADER_BYTES,
+    ProposalId, ProposedGroup, TOO_NEW, decode_group, has_other_window, is_of_holder,
 };
 use crate::cluster::host::Host;
 use crate::cluster::pace::{GATHER_NANOS_MAX, Gathering, Pace};
@@ -193,34 +193,41 @@ impl LeaderState {
         None
     }
 
-    /// The requests for the next entry, which is applied at about `now`.
-    pub(super) fn next_groups(&mut self, host: &dyn Host, now: Now) -> Option<Action> {
+    /// The requests for the next entry, which is applied at about `now`. It has at most `bytes_max`,
+    /// unless a single group has more. The segments of a real node have room for the largest one.
+    pub(super) fn next_groups(
+        &mut self,
+        host: &dyn Host,
+        bytes_max: usize,
+        now: Now,
+    ) -> Option<Action> {
         let table = host.state().table();
         let (mut room, mut demand) = (host.state().room(&table), Demand::default());
         let unapplied = self.demands.iter().take(self.unapplied.load(Ordering::Acquire));
         unapplied.for_each(|demand| room.add(*demand));
-        let (mut groups, mut bytes, mut commands) = (Vec::new(), 0, 0);
+        let (mut groups, mut bytes, mut commands) = (Vec::new(), HEADER_BYTES, 0);
         while let Some(Proposal::Group(_)) = self.queue.front() {
             let Some(Proposal::Group(mut group)) = self.queue.pop_front() else { break };
             let count = group.body.get(..4).map_or(0, |mut count| count.get_u32_le() as usize);
-            let is_over = bytes + group.bytes() > ENTRY_BYTES_MAX
-                || commands + count > COMMANDS_PER_ENTRY
+            let mut needs = Demand::default();
+            if !is_of_holder(&group.body) && !matches!(group.policy, ANY_POLICY | TOO_NEW) {
+                if has_other_window(&group.body, now) {
+                    // The clock was set since. All nodes find the group stale, and it is resolved again.
+                    group.policy = NO_POLICY;
+                }
+                needs = refuse_without_room(&table, &mut room, (&mut group, count), now);
+            }
+            // Only now, because its refusals may have far more bytes than the group itself.
+            bytes += group.bytes();
+            commands += count;
+            let is_over = bytes > bytes_max.min(ENTRY_BYTES_MAX)
+                || commands > COMMANDS_PER_ENTRY
                 || groups.len() >= GROUPS_MAX;
             if is_over && !groups.is_empty() {
                 self.queue.push_front(Proposal::Group(group));
                 break;
             }
-            bytes += group.bytes();
-            commands += count;
-            if is_of_holder(&group.body) || matches!(group.policy, ANY_POLICY | TOO_NEW) {
-                groups.push(group);
-                continue;
-            }
-            if has_other_window(&group.body, now) {
-                // The clock was set since. All nodes find the group stale, and it is resolved again.
-                group.policy = NO_POLICY;
-            }
-            demand += refuse_without_room(&table, &mut room, (&mut group, count), now);
+            demand += needs;
             groups.push(group);
         }
         self.last_groups = groups.len();
@@ -265,7 +272,7 @@ fn refuse_without_room(
     (proposed, count): (&mut ProposedGroup, usize),
     now: Now,
 ) -> Demand {
-    // A group that Raft rejected comes here again. The refusals of the first time no longer count.
+    // A group comes here again if Raft rejected it, or its entry was full. The refusals of the first time no longer count.
     proposed.refused.clear();
     let most = proposed.body.len() * DEMAND_OF_BYTE + count * DEMAND_OF_COMMAND;
     let most = Demand::of_heap(most as u64);

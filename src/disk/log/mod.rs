@@ -300,6 +300,11 @@ impl<S: Storage> Log<S> {
         self.shared.lock().log.purged
     }
 
+    /// The most bytes that the payload of an entry may have, so that it fits into a segment.
+    pub fn payload_max(&self) -> usize {
+        self.payload_max
+    }
+
     /// Whether the queue has room, so that [`Log::append`] and [`Log::save_vote`] do not wait.
     pub fn has_room(&self) -> bool {
         self.shared.lock().has_room()
