@@ -46,7 +46,7 @@ use super::host::{Clocks, Host};
 use super::log_budget::LogRoom;
 use super::proposals::Proposals;
 use super::types::{EncodedEntry, LeaderId, NodeId, TypeConfig, since_quorum_ack};
-use super::versions::{CLOCK_RULES, UNITS_RULES, is_batch};
+use super::versions::{CLOCK_RULES, SKIPS_RULES, UNITS_RULES, is_batch};
 
 #[cfg(any(test, fuzzing))]
 pub(super) use forwarding::forwarded_groups;
@@ -296,9 +296,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
     /// Asks for an entry once the last member is upgraded. By its rules all nodes learn of that.
     fn announce_rules(&self) {
-        if !self.host.state().table().keeps_units()
-            && least_rules(&self.raft, &*self.links, &*self.host) >= UNITS_RULES
-        {
+        if least_rules(&self.raft, &*self.links, &*self.host) > begun_rules(&*self.host) {
             self.counts.fence_due.store(true, Ordering::Relaxed);
         }
     }
@@ -551,22 +549,29 @@ pub(super) fn find_member<SM: RaftStateMachine<TypeConfig>>(
     members.map(|(node, _)| *node).find(|node| is_meant(*node))
 }
 
-/// The rules that every entry has. [`UNITS_RULES`] begin when all members are connected and know them.
-/// They go on while a member is down.
+/// The rules that every entry has. [`UNITS_RULES`] and [`SKIPS_RULES`] each begin when all members are
+/// connected and know them. They go on while a member is down.
 fn least_rules<SM: RaftStateMachine<TypeConfig>>(
     raft: &Raft<TypeConfig, SM>,
     links: &dyn Links,
     host: &dyn Host,
 ) -> u8 {
-    let has_begun = host.state().table().keeps_units();
-    let is_new = |node: NodeId| match has_begun {
-        true => links.last_rules(node).is_none_or(|rules| rules >= UNITS_RULES),
-        false => links.rules(node) >= UNITS_RULES,
+    let begun = begun_rules(host);
+    let lacks = |node: NodeId, rules: u8| match begun >= rules {
+        true => links.last_rules(node).is_some_and(|last| last < rules),
+        false => links.rules(node) < rules,
     };
-    let metrics = raft.metrics();
-    let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
-    let mut members = metrics.membership_config.membership().nodes();
-    if members.all(|(node, _)| is_new(*node)) { UNITS_RULES } else { 1 }
+    let all_know = |rules: &u8| find_member(raft, |node| lacks(node, *rules)).is_none();
+    [SKIPS_RULES, UNITS_RULES].into_iter().find(all_know).unwrap_or(1)
+}
+
+/// The [`least_rules`] as of the last applied entry.
+fn begun_rules(host: &dyn Host) -> u8 {
+    match host.state().skips().all() {
+        [_, ..] => SKIPS_RULES,
+        [] if host.state().table().keeps_units() => UNITS_RULES,
+        [] => 1,
+    }
 }
 
 /// The rules for an entry with these groups. Those that a member cannot read are marked, and

@@ -7,7 +7,7 @@ use std::ops::Deref;
 
 use crate::disk::{PendingSnapshot, VerifiedSnapshot};
 use crate::engine::state::Contents;
-use crate::engine::time::{Now, UtcTime};
+use crate::engine::time::{Nanos, Now, UtcTime};
 
 use super::host::{Host, LoadedRecords, SavedRecords};
 use super::section::{decode_cluster_section, encode_cluster_section};
@@ -54,8 +54,10 @@ pub fn capture<L>(
     point: impl FnOnce() -> (SnapshotPoint, L),
 ) -> io::Result<PendingSnapshot> {
     let captured = host.state().capture(point).map(|(state, (point, _))| (state, point));
-    let (state, SnapshotPoint { now, wall, applied, meta, removed }) =
+    let (mut state, SnapshotPoint { now, wall, applied, meta, removed }) =
         captured.ok_or_else(|| io::Error::other("another snapshot is being written"))?;
+    // A single node may not have noted the last step of its clock yet.
+    state.saved.skips.note(now, Nanos::ZERO);
     // Read after the state, so that every counter in it has a name.
     let SavedRecords { policy, limits, bytes } = host.save_records();
     let cluster = bytes.after(encode_cluster_section(&meta, &removed, now.lead, &[]));
@@ -98,6 +100,7 @@ impl LoadedSnapshot {
         host.set_time(self.now);
         host.restore_records(self.records, self.now).map_err(io::Error::other)?;
         host.state().restore(self.contents);
+        host.state().note_time(self.now);
         Ok(self.now)
     }
 }

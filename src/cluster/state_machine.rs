@@ -29,7 +29,7 @@ use super::types::{
     ApplyResponse, EncodedEntry, LogEntry, LogId, Membership, REMOVED_NODES_MAX, RemovedNodes,
     Snapshot, SnapshotFile, SnapshotMeta, TypeConfig,
 };
-use super::versions::UNITS_RULES;
+use super::versions::{SKIPS_RULES, UNITS_RULES};
 use super::wire;
 
 /// How often a node that must set the clock looks whether its snapshot is finished.
@@ -172,6 +172,7 @@ impl<S: Disk> StateMachine<S> {
 
     fn note_time(&self) {
         self.host.set_time(self.now);
+        self.host.state().note_time(self.now);
         self.host.audit().inspect(|audit| audit.reached(self.now));
     }
 
@@ -195,6 +196,11 @@ impl<S: Disk> StateMachine<S> {
         let host = Arc::clone(&self.host);
         let state = host.state();
         state.table().set_keeps_units(data.rules >= UNITS_RULES);
+        if data.rules >= SKIPS_RULES {
+            state.begin_skips(now.time)
+        } else {
+            state.forget_skips()
+        }
         let concerns_holder = state.has_margins() || !matches!(data.action, Action::Groups(_));
         // The table for another clock has been copied already, so that entry must change no counter.
         if !matches!(data.action, Action::SetClock(_)) {

@@ -73,6 +73,7 @@ const VERSIONS: &[Version] = &[
         },
         charge: |charge| matches!(charge.on, ChargeOn::Turn(_)) || is_long(&charge.quota),
     },
+    Version { rules: SKIPS_RULES, protocol: 8, ..FIRST },
 ];
 
 pub(super) const RULES_MAX: u8 = VERSIONS[VERSIONS.len() - 1].rules;
@@ -88,6 +89,10 @@ pub(super) const CLOCK_RULES: u8 = 3;
 /// From these rules on, buckets keep the units used when their quota changes. That concerns all entries,
 /// so all have these rules once every member knows them.
 pub(super) const UNITS_RULES: u8 = 6;
+
+/// From these rules on, a refund allows for the skips of wall time since its charge. Any entry may be a
+/// skip, so all have these rules too once every member knows them.
+pub(super) const SKIPS_RULES: u8 = 7;
 
 /// The rules that a batch of operator changes needs.
 pub const BATCH_RULES: u8 = 6;
@@ -238,7 +243,7 @@ mod tests {
     /// Logs and running nodes have these numbers.
     #[test]
     fn released_numbers_stay() {
-        assert_eq!([2, 3, 4, 5, 6].map(rules_of_protocol), [1, 2, 3, 4, 5]);
+        assert_eq!([2, 3, 4, 5, 6, 7].map(rules_of_protocol), [1, 2, 3, 4, 5, 6]);
         assert_eq!([1, 2, 3, 4].map(language_bit), [0, 0x80, 0x40, 0x20]);
         let firsts = [1, 2, 3, 0x81, 0x83, 0x41, 0x43, 0x21, 0x23];
         assert_eq!(firsts.map(|first| rules_of_change(&[first])), [1, 1, 1, 2, 2, 4, 4, 5, 5]);

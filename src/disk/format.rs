@@ -1,8 +1,8 @@
-//! The two data formats that this program writes, and what needs the later one. Pure.
+//! The data formats that this program writes, and what needs the later ones. Pure.
 //!
 //! The release of format 3 reads no later one. A directory has format 3 for as long as that release
 //! can read all of it, so that a node can go back. So nothing may count as format 4 that a cluster
-//! allows beside a node of that release.
+//! allows beside a node of that release. The same holds for format 5 and the release of format 4.
 //!
 //! A snapshot does not say its format, because the command `backup` of that release would refuse it.
 
@@ -19,6 +19,8 @@ pub enum Format {
     Three,
     /// What that release would call damaged, or read only in part.
     Four,
+    /// Also the skips of wall time, which the release of format 4 would call damaged.
+    Five,
 }
 
 impl Format {
@@ -27,6 +29,7 @@ impl Format {
         match self {
             Self::Three => 3,
             Self::Four => 4,
+            Self::Five => 5,
         }
     }
 

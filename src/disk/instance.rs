@@ -19,11 +19,11 @@ pub(super) const FILE_NAME: &str = "instance";
 const UNFINISHED: &str = "instance.tmp";
 
 const MAGIC: [u8; 8] = *b"TKINST\r\n";
-/// Version of the way that keys derive from the seed, which formats 3 and 4 share. Snapshots contain
+/// Version of the way that keys derive from the seed, which formats 3 to 5 share. Snapshots contain
 /// it, because a backup is used without this file.
 pub(super) const KEYS_VERSION: u32 = 3;
 /// The highest version of the file that this program reads.
-pub(super) const VERSION_MAX: u32 = Format::Four.number();
+pub(super) const VERSION_MAX: u32 = Format::Five.number();
 /// The version of the first release. `legacy::format_2` converts its directories.
 pub(super) const FORMAT_2: u32 = 2;
 const BYTES: usize = 64;
@@ -86,12 +86,12 @@ impl<S: Storage> InstanceFile<S> {
         }
         let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
         if *synced < format {
-            let bytes = self.identity.encode_as(format);
-            if *self.storage.read(FILE_NAME)? == bytes {
+            let found = self.storage.read(FILE_NAME)?;
+            if [format, Format::Five].iter().any(|high| *found == self.identity.encode_as(*high)) {
                 // An earlier attempt may have ended right after its rename.
                 self.storage.sync_names()?;
             } else {
-                write(&*self.storage, &bytes)?;
+                write(&*self.storage, &self.identity.encode_as(format))?;
             }
             *synced = format;
         }

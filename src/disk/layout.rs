@@ -105,6 +105,8 @@ pub enum SectionKind {
     Reservations = 10,
     /// One record with the nodes that answer from memory.
     Holders = 11,
+    /// Skips of wall time.
+    Skips = 12,
     /// Keys of Redis clients.
     RedisKeys = 16,
     /// One record with the link of the last effects on those keys.
@@ -114,7 +116,7 @@ pub enum SectionKind {
 }
 
 impl SectionKind {
-    const ALL: [Self; 14] = [
+    const ALL: [Self; 15] = [
         Self::Limits,
         Self::Windows,
         Self::Narrow,
@@ -126,6 +128,7 @@ impl SectionKind {
         Self::SessionPermits,
         Self::Reservations,
         Self::Holders,
+        Self::Skips,
         Self::RedisKeys,
         Self::RedisLink,
         Self::End,
@@ -145,6 +148,7 @@ impl SectionKind {
             Self::SessionPermits => "permits of sessions",
             Self::Reservations => "reservations",
             Self::Holders => "holders of shares",
+            Self::Skips => "skips of wall time",
             Self::RedisKeys => "keys of Redis clients",
             Self::RedisLink => "link of effects",
             Self::End => "end",
@@ -162,6 +166,7 @@ impl SectionKind {
             Self::Sessions => Some(SESSION_BYTES),
             Self::SessionPermits => Some(SESSION_PERMIT_BYTES),
             Self::Holders | Self::RedisKeys => None,
+            Self::Skips => Some(2 * size_of::<u64>()),
             Self::RedisLink => Some(size_of::<u64>()),
             Self::End => Some(END_BYTES),
         }

@@ -13,11 +13,11 @@ use crate::engine::charge::LimitId;
 use crate::engine::memory::Ledger;
 use crate::engine::reservation::{RECORDS_MAX, Reservation};
 use crate::engine::session::{GivenPermit, RequestId, SavedSession};
-use crate::engine::state::{Capture, Contents, Saved, State};
+use crate::engine::state::{Capture, Contents, Saved, Skip, State};
 use crate::engine::store::StoreEntry;
 use crate::engine::store::effects::LINK_MAX;
 use crate::engine::table::{Counter, FoundIn, Loader, Table, TooManyChanges, WalkProgress};
-use crate::engine::time::{Nanos, Now, UtcTime};
+use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
 
 use super::encoding::{ByteReader, put_u64s};
 use super::format::Format;
@@ -158,6 +158,10 @@ pub(super) fn write<S: Storage>(
     out.put_each(SectionKind::Holders, saved.ledger.words(), pace, |out, all| {
         need(Format::Four);
         put_u64s(out, &all);
+    })?;
+    out.put_each(SectionKind::Skips, saved.skips.all(), pace, |out, skip| {
+        need(Format::Five);
+        put_u64s(out, &[skip.at.as_nanos(), skip.span.get()]);
     })?;
     let mut counters = CounterRecords::default();
     loop {
@@ -482,6 +486,11 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
         self.read_each(SectionKind::Holders, "the holders are malformed", |reader| {
             saved.ledger = Ledger::read(&mut || (reader.0.len() >= 8).then(|| reader.u64()))?;
             saved.ledger.renumber(number_of);
+            Some(())
+        })?;
+        self.read_each(SectionKind::Skips, "a skip is malformed", |reader| {
+            let (at, span) = (Timestamp::from_nanos(reader.u64()), Nanos::new(reader.u64()));
+            saved.skips.push(Skip { at, span });
             Some(())
         })?;
         let (malformed, mut records) = ("a reservation is malformed, or one too many", 0);

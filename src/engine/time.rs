@@ -60,6 +60,12 @@ impl Nanos {
         self.0
     }
 
+    /// The most that wall time advances in this much cluster time, unless it skips. It is slewed by
+    /// half as much.
+    pub const fn on_wall_max(self) -> Self {
+        Self(self.0.saturating_add(self.0 / 500))
+    }
+
     /// Whole seconds, rounded up, so that a client that waits for them does not ask too early.
     pub const fn as_secs_ceil(self) -> u64 {
         self.0.div_ceil(SECOND)

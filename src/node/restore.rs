@@ -63,6 +63,7 @@ pub(super) fn restore(
         *number = number.saturating_add(SKIPPED_NUMBERS).max(number_at(wall));
     }
     state.restore(contents);
+    state.note_time(restored.saved);
     restore_changes(home, &mut restored, policy, state, wall)?;
     state.table().reach(restored.now());
     state.table().recognize_buckets(&policy.buckets(), restored.now());

@@ -1,5 +1,5 @@
 //! Removes counters that equal fresh ones from the table, in small steps. On a node without a cluster,
-//! it also ends reservations.
+//! it also ends reservations, and notes when wall time skips.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,6 +46,7 @@ pub(super) async fn run(service: Arc<Service>) {
         // In a cluster the log ends reservations, and each entry moves the time.
         let last_entry = service.is_in_cluster().then(time);
         if last_entry.is_none() {
+            state.note_time(service.clock().now());
             state.expire(&mut service.clock().stamp());
         }
         state.sweep(&mut cursor, time);

@@ -1,12 +1,12 @@
-//! Tests of formats 3 and 4. A start must never find something of format 4 in a directory that says 3.
+//! Tests of formats 3 to 5. A start must never find something of a later format than its directory says.
 
 use crate::disk::{ChangeRecord, ChangeStamp, Format, Restore, Storage};
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::kinds::{Boundaries, Period};
 use crate::engine::quota::Quota;
-use crate::engine::state::State;
+use crate::engine::state::{Skip, State};
 use crate::engine::table::Stamp;
-use crate::engine::time::SECOND;
+use crate::engine::time::{Now, SECOND};
 use crate::policy::maxima::FORMAT_3_IDENTITIES_MAX;
 use crate::policy::{Account, Identity, OperatorChange, OperatorRecords};
 
@@ -59,6 +59,24 @@ fn only_counters_of_a_year_raise_the_version() {
             assert_eq!(version(&disk, "instance"), Some(versions[0]));
         }
     }
+}
+
+#[test]
+fn a_skip_of_wall_time_needs_format_5_and_format_4_does_not_undo_that() {
+    let (disk, before) = (FaultyDisk::default(), state());
+    before.note_time(time(1));
+    before.note_time(time(2));
+    save(&mut open(&disk).unwrap(), &before, time(2)).unwrap();
+    assert_eq!(version(&disk, "instance"), Some(3));
+    let later = Now { utc: time(9000).utc, ..time(2) };
+    before.note_time(later);
+    save(&mut open(&disk).unwrap(), &before, later).unwrap();
+    let mut directory = open(&disk).unwrap();
+    let verified = directory.restore(Restore::Latest).unwrap().unwrap();
+    let (after, _) = verified.load(&state(), |limit| Some(limit.id)).unwrap();
+    assert_eq!(after.saved.skips.all(), [Skip { at: later.time, span: later.utc - time(2).utc }]);
+    save(&mut directory, &state_with(9, Period::Year), later).unwrap();
+    assert_eq!(version(&disk, "instance"), Some(5));
 }
 
 #[test]

@@ -361,13 +361,21 @@ impl Quota {
 
     /// The fill after an amendment, which is never refused. Debt grows to at most one further
     /// quota, and giving back stops when the counter is fresh. `cost` is for [`Amend::AddCost`].
-    pub(crate) fn amended(&self, fill: Fill, amend: Amend, cost: u64, now: Now) -> Fill {
+    /// `skipped` is as in [`Quota::refunded`].
+    pub(crate) fn amended(
+        &self,
+        fill: Fill,
+        amend: Amend,
+        cost: u64,
+        skipped: Nanos,
+        now: Now,
+    ) -> Fill {
         let full = self.limit();
         let deepest = full.saturating_mul(2);
         match (self, fill, amend) {
-            (_, _, Amend::AddCost) => self.amended(fill, Amend::Add(cost), cost, now),
+            (_, _, Amend::AddCost) => self.amended(fill, Amend::Add(cost), cost, skipped, now),
             (_, _, Amend::Refund { units, charged_at: at }) => {
-                self.refunded(fill, units, PastCharge { units, at, window: None }, now)
+                self.refunded(fill, units, PastCharge { units, at, window: None }, skipped, now)
             }
             (Self::Bucket(bucket), Fill::Bucket { backlog }, Amend::Add(units)) => {
                 Fill::Bucket { backlog: bucket.with_debt(backlog, units) }
@@ -442,10 +450,19 @@ impl Quota {
 
     /// The fill after a refund of up to `units` of an earlier charge. Only units that still count
     /// come back. Other requests may have taken the others again.
-    pub(crate) fn refunded(&self, fill: Fill, units: u64, past: PastCharge, now: Now) -> Fill {
+    ///
+    /// If the charge does not know its window, `skipped` is how far wall time has skipped since.
+    pub(crate) fn refunded(
+        &self,
+        fill: Fill,
+        units: u64,
+        past: PastCharge,
+        skipped: Nanos,
+        now: Now,
+    ) -> Fill {
         let age = now.time.since(past.at);
-        // Wall time may run a little faster than cluster time.
-        let earliest = |now: u64| now.saturating_sub(age.get()).saturating_sub(age.get() / 500);
+        let earliest =
+            |now: u64| now.saturating_sub(age.on_wall_max().get()).saturating_sub(skipped.get());
         let counts = match (self, fill, past.window) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }, _) => {
                 let refund = bucket.ticks(units).min(bucket.not_refilled(past.units, age));

@@ -146,7 +146,7 @@ impl Ledger {
         if !perform() {
             return Ok(false);
         }
-        let lease = self.holders().iter().map(|holder| holder.lease.0).max().unwrap_or_default();
+        let lease = self.longest_lease();
         for (charge, before) in shared().zip(before) {
             match (amend, charge.quota) {
                 (Amend::Set(_), _) => _ = margins.mark_paid(charge, pinned, now),

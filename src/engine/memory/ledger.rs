@@ -112,6 +112,11 @@ impl Ledger {
         &self.losses
     }
 
+    /// The longest lease of any holder.
+    pub(crate) fn longest_lease(&self) -> Nanos {
+        self.holders().iter().map(|holder| holder.lease.0).max().unwrap_or_default()
+    }
+
     /// Whether a command may be waiting for some holder to confirm a closing.
     pub fn is_recalling(&self) -> bool {
         !self.closings.is_empty()

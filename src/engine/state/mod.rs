@@ -11,6 +11,7 @@ mod holders;
 mod metered;
 mod once;
 pub mod room;
+mod skips;
 
 #[cfg(test)]
 mod tests;
@@ -30,12 +31,14 @@ use super::reservation::{Reservations, SavedReservations};
 use super::session::{RequestId, SavedSession, Sessions};
 use super::store::effects::Record;
 use super::store::{Call, Store};
-use super::sync::{ArcSwap, SwapGuard};
+use super::sync::{ArcSwap, Mutex, SwapGuard};
 use super::table::{Lookahead, Pinned, PreparedSnapshot, Snapshot, Stamp, SweepCursor, Table};
-use super::time::{Now, Timestamp, UtcTime};
+use super::time::{Nanos, Now, Timestamp, UtcTime};
 use holders::Holders;
 use metered::{Lock, Metered};
 use room::Budget;
+
+pub use skips::{Skip, Skips};
 
 /// How many slots of the table one sweep looks at.
 const SWEEP_SLOTS: usize = 8192;
@@ -54,6 +57,7 @@ pub struct State {
     sessions: Box<Metered<Sessions>>,
     reservations: Box<Metered<Reservations>>,
     store: Box<Metered<Store>>,
+    skips: Box<Mutex<Skips>>,
 }
 
 /// What a snapshot has of the state, besides the counters.
@@ -70,6 +74,8 @@ pub struct Saved {
     pub store: Store,
     /// The nodes that answer from memory.
     pub ledger: Ledger,
+    /// When wall time has skipped.
+    pub skips: Skips,
 }
 
 /// The state of one instant. The counters are read later, while decisions go on: the table keeps the
@@ -104,6 +110,7 @@ impl State {
             sessions: Box::new(Metered::new(Sessions::new(seed))),
             reservations: Box::new(Metered::new(Reservations::new(seed))),
             store: Box::new(Metered::new(Store::new(seed))),
+            skips: Box::default(),
         }
     }
 
@@ -131,6 +138,31 @@ impl State {
     /// Locks the keys of Redis clients, to change them without a log or to free expired ones.
     pub fn store_mut(&self) -> impl DerefMut<Target = Store> {
         lock(&self.store)
+    }
+
+    /// Locks the skips of wall time, to read them.
+    pub fn skips(&self) -> impl Deref<Target = Skips> {
+        lock(&self.skips)
+    }
+
+    /// Notes the time, to learn when wall time skips. A cluster calls this after each entry, and a
+    /// single node several times a second.
+    pub fn note_time(&self, now: Now) {
+        let lease = self.ledger().longest_lease();
+        lock(&self.skips).note(now, lease);
+    }
+
+    /// Lets refunds ignore skips until the time is noted, as all nodes do while one has older rules.
+    pub fn forget_skips(&self) {
+        *lock(&self.skips) = Skips::default();
+    }
+
+    /// Marks that all nodes keep skips from `at` on, by a skip of no length if there is none yet.
+    pub fn begin_skips(&self, at: Timestamp) {
+        let mut skips = lock(&self.skips);
+        if skips.all().is_empty() {
+            skips.push(Skip { at, span: Nanos::ZERO });
+        }
     }
 
     /// The sessions, which the hash leaves out.
@@ -192,10 +224,12 @@ impl State {
                 }
                 // No reservation may be refunded between the two steps of a set.
                 let set = matches!(amend, Amend::Set(_)).then(|| lock(&self.reservations));
-                let counters = match pinned.amend(charges, amend, stamp, readings) {
-                    Ok((counters, _)) => counters,
-                    Err(refusal) => return Outcome::Refused(refusal),
-                };
+                let skipped = &|now| self.skipped_for(amend, now);
+                let counters =
+                    match pinned.amend_after_skips(charges, amend, skipped, stamp, readings) {
+                        Ok((counters, _)) => counters,
+                        Err(refusal) => return Outcome::Refused(refusal),
+                    };
                 if let Some(mut reservations) = set {
                     reservations.note_set(charges);
                 }
@@ -230,6 +264,12 @@ impl State {
                 Outcome::Opened(lock(&self.sessions).open(owner, stamp.now().time))
             }
         }
+    }
+
+    /// How far wall time has skipped since the charge of a refund.
+    fn skipped_for(&self, amend: Amend, now: Now) -> Nanos {
+        let Amend::Refund { charged_at, .. } = amend else { return Nanos::ZERO };
+        self.skips().since(charged_at, now)
     }
 
     #[inline(never)]
@@ -351,22 +391,27 @@ impl State {
         let counters = prepared.begin(changes_max);
         let (next_permit, store) = (counters.next_permit(), lock(&self.store).clone());
         let ((sessions_opened, sessions), reservations) = (sessions.saved(), reservations.saved());
-        let ledger = ledger.clone();
-        let saved = Saved { next_permit, sessions_opened, sessions, reservations, store, ledger };
+        let (ledger, skips) = (ledger.clone(), self.skips().clone());
+        let saved =
+            Saved { next_permit, sessions_opened, sessions, reservations, store, ledger, skips };
         Some((Capture { counters, saved }, before))
     }
 
     /// Empty contents, into which a snapshot is loaded.
     pub fn empty(&self) -> Contents {
-        let (next_permit, sessions_opened, sessions, reservations, ledger) = Default::default();
+        let (next_permit, sessions_opened, sessions, reservations, ledger, skips) =
+            Default::default();
         let store = Store::new(&self.seed);
-        let saved = Saved { next_permit, sessions_opened, sessions, reservations, store, ledger };
+        let saved =
+            Saved { next_permit, sessions_opened, sessions, reservations, store, ledger, skips };
         Contents { table: Table::new(self.table().usage().keys_max, &self.seed), saved }
     }
 
     /// Replaces the whole state. The table's caps stay.
     pub fn restore(&self, Contents { table, saved }: Contents) {
-        let Saved { next_permit, sessions_opened, sessions, reservations, store, ledger } = saved;
+        let Saved { next_permit, sessions_opened, sessions, reservations, store, ledger, skips } =
+            saved;
+        *lock(&self.skips) = skips;
         table.number_permits_from(next_permit);
         self.holders.change(|known| {
             self.replace_table(table);
@@ -389,6 +434,7 @@ impl State {
 
     /// Goes on with the table of [`State::table_for_clock`]. No command may be applied in between.
     pub fn set_clock(&self, table: Table) {
+        lock(&self.skips).note_clock_set();
         self.holders.change(|_| self.replace_table(table));
         lock(&self.reservations).note_clock_set();
     }
@@ -407,7 +453,7 @@ impl State {
     /// Begins [`State::hash`]. The result finishes it, on any thread and while the state changes.
     pub fn begin_hash(&self, now: Now) -> Option<impl FnOnce() -> u64 + Send + use<>> {
         let (counters, store) = (self.table().hash(now)?, lock(&self.store).clone());
-        let holders = self.ledger().hash();
+        let holders = self.ledger().hash() ^ self.skips().hash();
         let others = holders ^ lock(&self.reservations).hash();
         Some(move || counters.wrapping_add(store.hash(now.time)) ^ others)
     }

@@ -62,6 +62,19 @@ impl Pinned<'_> {
         stamp: &mut Stamp<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<(usize, Now), Refusal> {
+        self.amend_after_skips(charges, amend, &|_| Nanos::ZERO, stamp, readings)
+    }
+
+    /// Like [`Pinned::amend`]. For a refund, `skipped` says how far wall time has skipped between its
+    /// charge and a time. It is asked once the counters are locked, because the clock is read again then.
+    pub(crate) fn amend_after_skips<F: FnMut() -> Now>(
+        &self,
+        charges: &[Charge],
+        amend: Amend,
+        skipped: &dyn Fn(Now) -> Nanos,
+        stamp: &mut Stamp<F>,
+        readings: &mut Vec<Reading>,
+    ) -> Result<(usize, Now), Refusal> {
         readings.clear();
         self.table.reach(stamp.now());
         within_charges(charges)?;
@@ -88,8 +101,9 @@ impl Pinned<'_> {
             |_, _| true,
             |counters| {
                 counters.catch_up();
+                let change = CounterChange::Amend(amend, skipped(counters.now));
                 for index in 0..counters.len() {
-                    let fill = counters.change(index, CounterChange::Amend(amend));
+                    let fill = counters.change(index, change);
                     counters.set_readings(readings, index, fill, true);
                 }
                 Ok((counters.len(), counters.now))

@@ -45,8 +45,8 @@ pub(super) enum CounterChange {
     ChargeAfter(u64, Nanos),
     /// Charges units until nothing is left.
     Saturate(u64),
-    /// Amends the counter after the fact.
-    Amend(Amend),
+    /// Amends the counter after the fact. For a refund, wall time has skipped this far since the charge.
+    Amend(Amend, Nanos),
     /// Charges units that were used already, also into debt.
     Overrun(u64),
     /// Gives back up to so many units of an earlier charge.
@@ -241,7 +241,9 @@ impl Pinned<'_> {
                         quota.charged_after(fill, cost, delay)
                     }
                     CounterChange::Saturate(cost) => quota.saturated(fill, cost),
-                    CounterChange::Amend(amend) => quota.amended(fill, amend, cost, now),
+                    CounterChange::Amend(amend, skipped) => {
+                        quota.amended(fill, amend, cost, skipped, now)
+                    }
                     CounterChange::Overrun(units) => quota.overrun(fill, units),
                     // Requests wait for turns that were given with these units counted.
                     CounterChange::Refund(..)
@@ -249,7 +251,9 @@ impl Pinned<'_> {
                     {
                         fill
                     }
-                    CounterChange::Refund(units, past) => quota.refunded(fill, units, past, now),
+                    CounterChange::Refund(units, past) => {
+                        quota.refunded(fill, units, past, Nanos::ZERO, now)
+                    }
                 };
                 self.write_numbers(locked, quota, fill, now);
                 fill
@@ -259,7 +263,7 @@ impl Pinned<'_> {
                 self.fill(locked, quota, cost, now)
             }
             CounterStorage::Permits => {
-                if change == CounterChange::Amend(Amend::Set(0)) {
+                if let CounterChange::Amend(Amend::Set(0), _) = change {
                     let mut heap = self.heap(locked);
                     self.release_all(locked, &mut heap);
                     self.write_heap(locked, heap);
@@ -329,18 +333,18 @@ impl Pinned<'_> {
         let (more, less) = match change {
             CounterChange::Charge(cost) | CounterChange::ChargeAfter(cost, _) => (cost, 0),
             CounterChange::Saturate(cost) => (cost.min(room(units)), 0),
-            CounterChange::Amend(Amend::Add(units)) => (units.min(room(deepest)), 0),
-            CounterChange::Amend(Amend::AddCost) => (cost.min(room(deepest)), 0),
-            CounterChange::Amend(Amend::GiveBack(units)) => (0, units),
+            CounterChange::Amend(Amend::Add(units), _) => (units.min(room(deepest)), 0),
+            CounterChange::Amend(Amend::AddCost, _) => (cost.min(room(deepest)), 0),
+            CounterChange::Amend(Amend::GiveBack(units), _) => (0, units),
             CounterChange::Overrun(units) => (units.min(room(USED_MAX)), 0),
             CounterChange::Refund(units, PastCharge { at: charged_at, .. })
-            | CounterChange::Amend(Amend::Refund { units, charged_at }) => {
+            | CounterChange::Amend(Amend::Refund { units, charged_at }, _) => {
                 if let Some(id) = at {
                     rings.at(id).refund(sliding, units, charged_at, now);
                 }
                 (0, 0)
             }
-            CounterChange::Amend(Amend::Set(used)) => {
+            CounterChange::Amend(Amend::Set(used), _) => {
                 let used = used.min(units);
                 (room(used), total.saturating_sub(used))
             }
