@@ -7,7 +7,7 @@
 //! set; disks fail. In the second phase all faults end, and every node must decide again. Only a
 //! firewall that lets nobody connect to one of the nodes may stay.
 //! `invariants` has one file for each thing that must always hold. A run is void if a planned fault
-//! did not happen, or if an entry did not fit the small segments of the simulated log.
+//! did not happen, and never because of a violation. `situations` builds what seeds reach only by luck.
 //!
 //! A run *with shares* also has limits that are answered from memory, with `customers` of their own and
 //! some more faults. One in four of these runs has only mild faults, and must hold more.
@@ -42,6 +42,7 @@ mod plans;
 mod random;
 mod redis;
 mod runtime;
+mod situations;
 mod strangers;
 mod streams;
 mod tests;

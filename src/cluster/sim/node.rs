@@ -36,8 +36,10 @@ pub(super) struct Node {
     pub(super) wall_offset: Arc<AtomicI64>,
     pub(super) drift_ppm: i64,
     pub(super) boot: u64,
-    /// Whether it runs the version before this one.
+    /// Whether it runs the first version.
     pub(super) is_old: bool,
+    /// The highest protocol version that it knows, if it runs a version between that and this one.
+    pub(super) protocol: Option<u16>,
     pub(super) timing: Timing,
     pub(super) up: Option<RunningNode>,
     pub(super) paused_until: Option<u64>,
@@ -79,6 +81,7 @@ impl Node {
             drift_ppm,
             boot: 0,
             is_old: false,
+            protocol: None,
             timing: Timing::DEFAULT,
             up: None,
             paused_until: None,
@@ -132,9 +135,8 @@ impl Node {
         let host = Arc::new(SimHost::new(self.number, self.is_old, Arc::clone(oracle)));
         let local = LocalNode::new(id(self.number), CLUSTER, "sim");
         let mut local = local.map_err(|error| failed(&error))?;
-        if self.is_old {
-            local.version_max = 2;
-        }
+        local.version_max =
+            if self.is_old { 2 } else { self.protocol.unwrap_or(local.version_max) };
         let is_full = Arc::clone(&self.is_full);
         let parts = NodeParts {
             local,

@@ -101,7 +101,7 @@ impl Majority {
         }
     }
 
-    fn require_running(&self, what: &str) {
+    pub(super) fn require_running(&self, what: &str) {
         for node in 0..THIRD {
             if let Some(why) = self.up(node).running.ended().now_or_never() {
                 panic!("node {} ended after {what}: {why}", id(node));

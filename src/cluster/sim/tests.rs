@@ -1,4 +1,4 @@
-//! Runs many seeds, and seeds that once found bugs.
+//! Runs many seeds, and plans of faults that once found bugs.
 #![allow(clippy::print_stdout, reason = "what a campaign came to is for people to read")]
 
 use std::collections::BTreeMap;
@@ -206,14 +206,6 @@ fn shares_campaign() {
     run_campaign(Scenario::Shares);
 }
 
-/// A node has kept a snapshot but not installed it, and a new leader sends it an earlier one.
-#[test]
-fn an_earlier_snapshot_does_not_rename_a_later_one() {
-    let report = run_on_own_thread(1581, Scenario::Shares, false);
-    assert!(matches!(report.verdict, Verdict::Passed), "{}", summary(&report));
-    assert!(report.restores > 0);
-}
-
 #[test]
 fn the_same_seed_gives_the_same_run() {
     for (seed, scenario) in [(1, Scenario::Log), (2, Scenario::Log), (3, Scenario::Shares)] {
@@ -223,7 +215,7 @@ fn the_same_seed_gives_the_same_run() {
     }
 }
 
-/// Found by seed 4: when a snapshot could not be written, Raft stopped at that node. The node
+/// When a snapshot could not be written, Raft stopped at that node. The node
 /// stayed up and decided nothing.
 #[test]
 fn a_failed_snapshot_does_not_stop_the_node() {

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::oneshot;
 
 use crate::cluster::holder::LocalHolder;
@@ -101,7 +100,7 @@ pub(super) struct Report {
 pub(super) enum Verdict {
     /// All planned faults happened, and no invariant was violated.
     Passed,
-    /// Some planned faults did not happen, so the run proves nothing.
+    /// No invariant was violated, but some planned faults did not happen. So the run proves nothing.
     Void(String),
     /// An invariant was violated.
     Violated(String),
@@ -363,9 +362,10 @@ impl World {
             return Err(format!("{:?} were written off without a fault", ledger.losses()));
         }
         let is_running = |id| running().any(|up| up.running.holder.id() == Some(id));
-        let was_lost =
-            ledger.written_off() > 0 || !ledger.holders().iter().all(|it| is_running(it.id));
-        oracle.shares.check_total(state, now, was_lost)?;
+        let gone = ledger.holders().iter().filter(|holder| !is_running(holder.id)).count();
+        let lost = ledger.written_off() + gone as u64;
+        oracle.shares.check_flood(lost)?;
+        oracle.shares.check_total(state, now, lost > 0)?;
         if weather == Weather::Calm {
             oracle.shares.check_exact(state, now)?;
         }
@@ -486,13 +486,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
         (0..count).map(|number| Client::new(number, world.random.fork())).collect();
     let result = world.run(&mut clients);
     let missing = world.missing();
-    // A real node's segments have room for the largest entry. Those here are far smaller.
-    let is_oversized = world.nodes.iter().filter_map(|node| node.up.as_ref()).any(|up| {
-        let state = up.running.raft.metrics().borrow_watched().running_state.clone();
-        state.is_err_and(|why| why.to_string().contains("must have at most"))
-    });
     let verdict = match result {
-        Err(_) if is_oversized => Verdict::Void("an entry is larger than a segment".to_owned()),
         Err(why) => Verdict::Violated(why),
         Ok(()) if !missing.is_empty() => Verdict::Void(missing.join(", ")),
         Ok(()) => Verdict::Passed,

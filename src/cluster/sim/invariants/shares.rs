@@ -100,9 +100,14 @@ impl Shares {
             }
             between_resets.values().try_for_each(|some| check_counter(some))?;
         }
-        // Each lost holder may have admitted one key that the table never got.
+        Ok(())
+    }
+
+    /// Checks that keys were admitted from memory only while the table had room. Each of the `lost`
+    /// holders may have admitted one that the table never got.
+    pub(in super::super) fn check_flood(&self, lost: u64) -> Result<(), String> {
         let flood = self.of(Plan::Flooded).filter(|it| it.order.position.is_none()).count() as u64;
-        if flood > FLOODED_KEYS_MAX + 20 {
+        if flood > FLOODED_KEYS_MAX + lost {
             return Err(format!(
                 "{flood} keys were admitted from memory, but {FLOODED_KEYS_MAX} have room"
             ));
@@ -162,7 +167,8 @@ fn check_counter(all: &[&Admission]) -> Result<(), String> {
         let admitted = kept().map(|it| (it.called_at, it.replied_at, it.charge.cost)).collect();
         return over_admission::check_intervals(&all[0].charge.key, BUCKET, admitted);
     }
-    for last in kept() {
+    // An admission had to fit when it was made, even if its units came back later.
+    for last in all {
         let counts = |other: &&&Admission| match last.charge.quota {
             _ if other.order.rank() > last.order.rank() => false,
             Quota::Sliding(sliding) => other.called_at + sliding.window().get() >= last.replied_at,
@@ -176,16 +182,9 @@ fn check_counter(all: &[&Admission]) -> Result<(), String> {
                 day(other) == day(last)
             }
         };
-        let sum: u64 = kept().filter(counts).map(|it| it.charge.cost).sum();
-        // A known weakness: after the wall time has skipped forward, a refund may miss its window.
-        let offset = |of: &Admission| of.order.at.utc.as_nanos() - of.order.at.time.as_nanos();
-        let is_astray = |it: &&&Admission| {
-            it.is_refunded
-                && !matches!(last.charge.quota, Quota::Sliding(_))
-                && offset(it) + SECOND / 10 < offset(last)
-        };
-        let astray: u64 = all.iter().filter(is_astray).map(|it| it.charge.cost).sum();
-        if sum > last.charge.quota.limit() + astray {
+        let sum: u64 = kept().filter(counts).map(|other| other.charge.cost).sum();
+        let sum = sum + if last.is_refunded { last.charge.cost } else { 0 };
+        if sum > last.charge.quota.limit() {
             return Err(format!("{sum} units count together with {last:?}"));
         }
     }

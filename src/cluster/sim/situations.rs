@@ -1,0 +1,192 @@
+//! Situations that seeds reach only by luck, built step by step.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+
+use crate::cluster::host::Host;
+use crate::cluster::peer::SnapshotStore;
+use crate::cluster::snapshots::HomeSnapshots;
+use crate::cluster::state_machine::meta_of;
+use crate::cluster::types::SnapshotMeta;
+use crate::engine::charge::{Amend, Charge};
+use crate::engine::decision::Refusal;
+use crate::engine::group::{Command, Group, Outcome, Outcomes};
+use crate::engine::quota::{Align, Quota};
+use crate::engine::time::{Nanos, Now, SECOND, Timestamp};
+
+use super::limits::FIRST_POLICY;
+use super::plans::{FLOODED_KEYS_MAX, Plan};
+use super::strangers::Majority;
+
+const WINDOW_SECONDS: u64 = 100;
+
+/// Within this many ticks, a cluster with a leader answers, or writes a snapshot.
+const WORK_TICKS: u64 = 300;
+
+/// Within this many ticks after a start, a cluster has a leader and follows its clocks.
+const START_TICKS: u64 = 3000;
+
+const CHECK: Command = Command::Check { charges: 1, id: None };
+
+/// The same command for each of the charges.
+fn group(command: Command, charges: Vec<Charge>) -> Group {
+    Group { commands: vec![command; charges.len()], charges, ..Group::default() }
+}
+
+fn charge(plan: Plan, key: u64, cost: u64) -> Charge {
+    plan.charge((key, 0), cost, FIRST_POLICY, Now::default())
+}
+
+impl Majority {
+    /// Submits all groups at once, at the first node.
+    fn perform_all(&mut self, groups: &[Group]) -> Vec<Outcomes> {
+        let proposals = &self.up(0).running.proposals;
+        let answers: Vec<_> =
+            groups.iter().map(|group| proposals.perform(group, FIRST_POLICY, None)).collect();
+        self.run(WORK_TICKS);
+        answers.into_iter().map(|mut answer| answer.try_recv().unwrap().unwrap().outcomes).collect()
+    }
+
+    /// Performs a command on a fixed window. Returns its time, and the units used after it.
+    fn on_window(&mut self, command: Command, cost: u64) -> (Timestamp, u64) {
+        let quota = Quota::fixed(1000, Nanos::from_secs(WINDOW_SECONDS), Align::Clock).unwrap();
+        let charge = Charge { quota, ..charge(Plan::Fixed, 1, cost) };
+        let outcomes = self.perform_all(&[group(command, vec![charge])]).remove(0);
+        (outcomes.now.time, outcomes.readings(0)[0].fill.used().unwrap())
+    }
+
+    fn refund(&mut self, units: u64, charged_at: Timestamp) -> u64 {
+        let amend = Amend::Refund { units, charged_at };
+        self.on_window(Command::Amend { charges: 1, amend, id: None }, 0).1
+    }
+
+    fn take_snapshot(&mut self, node: usize) {
+        let running = Arc::clone(&self.up(node).running);
+        self.up(node).spawn(async move { running.snapshot().await.unwrap() });
+        self.run(WORK_TICKS);
+    }
+
+    /// Takes a snapshot, and returns its meta and its bytes.
+    fn snapshot_to_send(&mut self, node: usize) -> (SnapshotMeta, Vec<u8>) {
+        self.on_window(CHECK, 1);
+        self.take_snapshot(node);
+        let home = self.nodes[node].open_home().unwrap();
+        let number = home.last().unwrap();
+        (meta_of(&home, number).unwrap(), home.bytes(number).unwrap().to_vec())
+    }
+
+    /// All nodes take a snapshot and lose power. So many seconds later, the first `count` start again.
+    fn restart_after(&mut self, seconds: u64, count: usize) {
+        for node in 0..self.nodes.len() {
+            if self.nodes[node].up.is_some() {
+                self.take_snapshot(node);
+            }
+        }
+        for node in &mut self.nodes {
+            node.crash(&self.network);
+            node.wall_offset.fetch_add((seconds * SECOND) as i64, Ordering::Relaxed);
+        }
+        (0..count).for_each(|node| self.start_node(node));
+        self.run(START_TICKS);
+    }
+}
+
+/// All nodes were down while a window ended. The refund of a charge from before then emptied the new
+/// window, which admitted twice its limit.
+#[test]
+fn a_refund_stays_in_its_window_however_long_all_nodes_were_down() {
+    let mut cluster = Majority::start_with(1, &[false; 3]);
+    let (first_at, _) = cluster.on_window(CHECK, 1000);
+    cluster.restart_after(WINDOW_SECONDS / 10, 3);
+    assert_eq!(cluster.refund(100, first_at), 900);
+    // The rules for skips go on without the third node.
+    cluster.restart_after(WINDOW_SECONDS, 2);
+    let (second_at, used) = cluster.on_window(CHECK, 1000);
+    assert_eq!((used, cluster.refund(900, first_at)), (1000, 1000));
+    // Now only the snapshots know of that skip.
+    cluster.restart_after(0, 3);
+    assert_eq!(cluster.refund(900, first_at), 1000);
+    assert_eq!(cluster.refund(300, second_at), 700);
+    assert_eq!(cluster.oracle.lock().unwrap().violation, None);
+}
+
+/// A node of protocol version 7 keeps no skips, and could not read a snapshot that has any.
+#[test]
+fn skips_are_kept_only_while_all_members_know_their_rules() {
+    let mut cluster = Majority::start_with(1, &[false; 3]);
+    for (protocol, skips) in [(Some(7), 0), (None, 1)] {
+        cluster.nodes[2].protocol = protocol;
+        cluster.restart_after(if skips == 0 { WINDOW_SECONDS } else { 0 }, 3);
+        for node in 0..3 {
+            let state = cluster.up(node).host.state();
+            assert_eq!(state.skips().all().len().min(1), skips);
+            assert!(state.table().keeps_units());
+        }
+    }
+    assert_eq!(cluster.oracle.lock().unwrap().violation, None);
+}
+
+/// The leader put more into an entry than a segment of the log holds, and its Raft stopped. Refusals
+/// did not count, although a group of equal checks has far more bytes of them than of its own.
+#[test]
+fn no_entry_is_larger_than_a_segment() {
+    let mut cluster = Majority::start_with(1, &[false; 3]);
+    let long = group(CHECK, (0..200).map(|key| charge(Plan::GivenBack, key, 1)).collect());
+    for outcomes in cluster.perform_all(&vec![long; 20]) {
+        assert!(matches!(outcomes.list[199], Outcome::Decided(_)));
+    }
+    let flood = (0..FLOODED_KEYS_MAX).map(|key| charge(Plan::Flooded, key, 1));
+    cluster.perform_all(&[group(CHECK, flood.collect())]);
+    let refused = group(CHECK, vec![charge(Plan::Flooded, FLOODED_KEYS_MAX, 1); 1000]);
+    for outcomes in cluster.perform_all(&vec![refused; 8]) {
+        assert!(matches!(outcomes.list[999], Outcome::Refused(Refusal::TableFull { .. })));
+    }
+}
+
+/// A node had kept a snapshot but not installed it, and a new leader sent it an earlier one. The node
+/// installed the later file as the earlier snapshot, and applied the entries between them twice.
+#[test]
+fn an_earlier_snapshot_does_not_rename_a_later_one() {
+    let mut cluster = Majority::start_with(1, &[false; 3]);
+    let [earlier, later] = [(); 2].map(|()| cluster.snapshot_to_send(0));
+    assert!(earlier.0.last_log_id < later.0.last_log_id);
+    let home = Arc::new(Mutex::new(cluster.nodes[1].open_home().unwrap()));
+    let (host, log) = (Arc::clone(&cluster.up(1).host), Arc::clone(&cluster.up(1).running.log));
+    let store = HomeSnapshots { home, host, log };
+    let [first, second] = [&later, &earlier].map(|(meta, bytes)| {
+        let mut incoming = store.receive(meta, bytes.len() as u64).unwrap();
+        incoming.write(bytes).unwrap();
+        let to_install = incoming.finish().unwrap();
+        (to_install.meta, to_install.snapshot.number)
+    });
+    assert_eq!(first.0, later.0);
+    assert_eq!(second, first);
+}
+
+/// A leader purges no entries that it is sending, so a purge may stay scheduled. After the next
+/// snapshot, openraft's own rule then asked for a shorter one, and failed an assertion.
+#[test]
+fn a_snapshot_does_not_shorten_a_purge_that_waits() {
+    let mut cluster = Majority::start_with(1, &[false; 3]);
+    let leader = (0..3).find(|node| cluster.up(*node).running.raft.is_leader()).unwrap();
+    let (running, follower) = (Arc::clone(&cluster.up(leader).running), (leader + 1) % 3);
+    let add_entry = |cluster: &mut Majority| {
+        let check = group(CHECK, vec![charge(Plan::GivenBack, 1, 1)]);
+        drop(running.proposals.perform(&check, FIRST_POLICY, None));
+        cluster.run(20);
+    };
+    (0..100).for_each(|_| add_entry(&mut cluster));
+    cluster.network.cut(leader, follower);
+    for _ in 0..2 {
+        add_entry(&mut cluster);
+        let running = Arc::clone(&running);
+        cluster.up(leader).spawn(async move { running.compact().await.unwrap() });
+        cluster.run(20);
+    }
+    cluster.require_running("a snapshot while a purge waits");
+    let status = running.raft_status();
+    assert!(status.purged < status.snapshot, "the purge has not waited");
+    cluster.network.mend(leader, follower);
+    cluster.require_decisions();
+    assert_eq!(running.raft_status().purged, status.snapshot);
+}
