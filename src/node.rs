@@ -45,7 +45,7 @@ use crate::config::{self, Config};
 use crate::disk::{DataDirectory, Directory, DiskError, InstanceIdentity};
 use crate::engine::key::Seed;
 use crate::engine::state::State;
-use crate::engine::time::Nanos;
+use crate::engine::time::{Nanos, UtcTime};
 use crate::frontends::http::{Hosts, admin, api};
 use crate::frontends::{Listener, binary, envoy, redis};
 use crate::policy::{self, Policy, Source};
@@ -249,7 +249,9 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
         upgrade(data, config.policy.as_deref())?;
         cluster::expect_alone(data)?;
     }
-    let wall = clock::wall_now();
+    // Both times go on from this reading. Otherwise wall time would skip the time of the restore.
+    let started = clock::SystemClock::read_together();
+    let wall = UtcTime::from_nanos(started.wall);
     if wall.as_nanos() > clock::WALL_NANOS_MAX {
         tracing::error!(
             "the system's clock shows a date after 2099, and calendar windows end in 2106: set it \
@@ -268,7 +270,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     let state = State::new(config.keys_max, &seed);
     let restored = home.as_mut().map(|home| restore::restore(home, restore, &policy, &state, wall));
     let mut restored = restored.transpose()?.unwrap_or_default();
-    let clock = Clock::resume(restored.now());
+    let clock = Clock::resume(restored.now(), started);
     let loaded = LoadedPolicy::new(policy, origin, wall);
     let (id, connections_max) = (identity.id, setup.open_files.connections_max);
     let service = Service::with_state(state, connections_max, id, clock, loaded)

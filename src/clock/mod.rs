@@ -58,13 +58,12 @@ impl Clock {
 
     /// A clock whose cluster time is `time` now.
     pub fn start_at(time: Timestamp) -> Arc<Self> {
-        Self::resume(Now::new(time, UtcTime::default()))
+        Self::resume(Now::new(time, UtcTime::default()), SystemClock::read_together())
     }
 
-    /// A clock that goes on from `saved`, at the system's wall time. If that is earlier than the
-    /// saved one, windows stay ahead of it.
-    pub fn resume(saved: Now) -> Arc<Self> {
-        let ClockReading { raw, wall } = SystemClock::read_together();
+    /// A clock that goes on from `saved`, as of a reading of the system's clocks. If its wall time is
+    /// earlier than the saved one, windows stay ahead of it.
+    pub fn resume(saved: Now, ClockReading { raw, wall }: ClockReading) -> Arc<Self> {
         let base = Mutex::new(TimeBase::at(at_wall(saved, UtcTime::from_nanos(wall)), raw));
         let (changes, last_entry, last_jump, machine, pauses) = Default::default();
         Arc::new(Self { base, changes, last_entry, last_jump, machine, pauses })

@@ -38,7 +38,7 @@ impl SystemClock {
 
     /// Like [`Self::read`], but tries again if the process was paused between the two clocks. The
     /// wall clock would then seem to be ahead by that long.
-    pub(super) fn read_together() -> ClockReading {
+    pub fn read_together() -> ClockReading {
         read_together(nanos)
     }
 }
