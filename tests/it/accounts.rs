@@ -4,7 +4,8 @@ use serde_json::{Value, json};
 
 use crate::fleet::Fleet;
 use crate::http::{get, post};
-use crate::support::{BINARY, Daemon, Directory, command, run, skipped};
+use crate::releases::binary_of_format;
+use crate::support::{BINARY, Daemon, Directory, command, run};
 
 const POLICY: &str = r#"
 schema = 1
@@ -90,16 +91,10 @@ fn a_tier_is_set_while_a_node_is_down_and_reaches_a_node_that_joins() {
     assert_eq!(fleet.admin_command(3, &["identity", "import", &file]).code, 2);
 }
 
-/// The old build must be one without tiers of accounts.
+/// Data format 3 has no tiers of accounts.
 #[test]
 fn a_tier_is_only_for_one_key_until_the_last_node_is_upgraded() {
-    let Ok(old) = std::env::var("TOLLKEEPER_TEST_OLD") else {
-        return skipped("TOLLKEEPER_TEST_OLD does not name the binary of the version before");
-    };
-    let help = run(std::process::Command::new(&old).args(["identity", "list", "--help"]));
-    if help.stdout.contains("--accounts") {
-        return skipped("TOLLKEEPER_TEST_OLD names a binary that knows tiers of accounts");
-    }
+    let Some(old) = binary_of_format(3) else { return };
     let mut fleet = Fleet::plan("accounts-upgrade", POLICY, 3);
     fleet.binaries[2] = old;
     fleet.init(3);

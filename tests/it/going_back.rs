@@ -1,12 +1,13 @@
-//! Release 406ee3e opens whole a directory of this build, or refuses it by its version and changes
-//! nothing. `TOLLKEEPER_TEST_OLD` is the path of its binary.
+//! A release opens whole a directory of this build, or refuses it by its version and changes nothing.
+//! 406ee3e reads data format 3, and 4a8c29b format 4.
 
 use std::collections::BTreeMap;
 use std::fs;
 
 use crate::http::post;
 use crate::redis_upgrade::ask;
-use crate::support::{BINARY, Daemon, Directory, Starting, command_of, run, skipped};
+use crate::releases::binary_of_format;
+use crate::support::{BINARY, Daemon, Directory, Starting, command_of, run};
 
 const POLICY: &str = r#"
 schema = 1
@@ -17,7 +18,7 @@ subject.account = ["key"]
 limit.plan = { per = ["account"], calendar.tier = { free = "10/month", pro = "100/month" } }
 "#;
 
-/// What only this build has.
+/// What data format 3 lacks.
 const LONG_PERIODS: &str = r#"
 [api.yearly]
 limit.calls = { per = ["user"], calendar = "9/year" }
@@ -128,13 +129,8 @@ fn the_version_rises_only_with_what_406ee3e_cannot_read() {
 }
 
 #[test]
-fn the_last_release_takes_backups_and_opens_all_or_refuses_by_the_version() {
-    let Ok(old) = std::env::var("TOLLKEEPER_TEST_OLD") else {
-        return skipped("TOLLKEEPER_TEST_OLD does not name the binary of the version before");
-    };
-    if run(&mut command_of(&old, ["serve", "--help"])).stdout.contains("--resp-scripts") {
-        return skipped("TOLLKEEPER_TEST_OLD names a binary that knows data format 4");
-    }
+fn format_3_takes_backups_and_opens_all_or_refuses_by_the_version() {
+    let Some(old) = binary_of_format(3) else { return };
     for (case, format) in CASES {
         let Stored { directory, data, .. } = store("going-back-old", case, &old);
         let (policy, before) = (directory.write("old.toml", POLICY), files(&data));
@@ -146,6 +142,19 @@ fn the_last_release_takes_backups_and_opens_all_or_refuses_by_the_version() {
                 assert!(log.contains("has format version 4, but this program reads 3"), "{log}");
                 assert!(files(&data) == before, "{case}");
             }
+        }
+    }
+}
+
+#[test]
+fn format_4_takes_backups_restores_them_and_opens_all() {
+    let Some(old) = binary_of_format(4) else { return };
+    for (case, _) in CASES {
+        let Stored { directory, data, backup } = store("going-back-format-4", case, &old);
+        let restored = directory.0.join("restored").display().to_string();
+        run(&mut command_of(&old, ["restore", &backup, "--data", &restored])).ok();
+        for data in [data, restored.clone()] {
+            assert_whole(serve(&old, &data, &format!("{restored}/policy"), &[]).unwrap());
         }
     }
 }

@@ -1,5 +1,4 @@
-//! The keys of Redis clients during an upgrade from a build that runs no Lua. `TOLLKEEPER_TEST_OLD` is
-//! its path.
+//! The keys of Redis clients during an upgrade from a release. That of data format 3 runs no Lua.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -7,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::fleet::Fleet;
-use crate::support::{BINARY, Daemon, Directory, PATIENCE, Starting, command_of, run, skipped};
+use crate::releases::binary_of_format;
+use crate::support::{BINARY, Daemon, Directory, PATIENCE, Starting, command_of};
 use crate::traffic::POLICY;
 
 const FIXED: &str = "EVALSHA 628bd136a573a06b346879695681af12ccef300f 1";
@@ -29,9 +29,28 @@ const COST: i64 = 5000;
 const LONG: usize = 40_000;
 
 #[test]
-fn a_single_node_keeps_the_counts_of_an_older_build() {
-    let Some(old) = old_build() else { return };
-    let directory = Directory::new("redis-upgrade-single");
+fn a_single_node_keeps_the_counts_of_format_3() {
+    upgrade_single_node(3);
+}
+
+#[test]
+fn a_single_node_keeps_the_counts_of_format_4() {
+    upgrade_single_node(4);
+}
+
+#[test]
+fn a_cluster_of_format_3_keeps_its_counts_and_switches_with_its_last_node() {
+    upgrade_cluster(3);
+}
+
+#[test]
+fn a_cluster_of_format_4_keeps_its_counts_and_runs_lua_throughout() {
+    upgrade_cluster(4);
+}
+
+fn upgrade_single_node(format: u8) {
+    let Some(old) = binary_of_format(format) else { return };
+    let directory = Directory::new(&format!("redis-upgrade-single-{format}"));
     let data = directory.0.join("data").display().to_string();
     let mut count = 0;
     for binary in [&old, BINARY, BINARY] {
@@ -64,10 +83,9 @@ fn a_single_node_keeps_the_counts_of_an_older_build() {
 
 /// Two nodes are upgraded, one of them goes back, and then all are upgraded. Each leads once it has
 /// restarted, and the other two serve a client all the while.
-#[test]
-fn a_cluster_keeps_its_counts_and_switches_with_its_last_node() {
-    let Some(old) = old_build() else { return };
-    let mut fleet = Fleet::plan("redis-upgrade", POLICY, 3);
+fn upgrade_cluster(format: u8) {
+    let Some(old) = binary_of_format(format) else { return };
+    let mut fleet = Fleet::plan(&format!("redis-upgrade-{format}"), POLICY, 3);
     fleet.flags.extend(["--resp", "127.0.0.1:0"].map(str::to_owned));
     fleet.binaries.fill(old.clone());
     fleet.init(3);
@@ -90,8 +108,11 @@ fn a_cluster_keeps_its_counts_and_switches_with_its_last_node() {
             }
         });
         counts.add(address(&fleet, node));
+        if format == 4 {
+            assert_eq!(decided(&fleet, (node + 2) % 3, NEW_COMMANDS[2]), ":1");
+        }
         if node == 1 {
-            for command in NEW_COMMANDS {
+            for command in NEW_COMMANDS.iter().filter(|_| format == 3) {
                 let reply = decided(&fleet, 0, command);
                 assert!(reply.contains("upgrade all nodes"), "{command}: {reply}");
             }
@@ -107,17 +128,6 @@ fn a_cluster_keeps_its_counts_and_switches_with_its_last_node() {
     assert_keys_of_lua(address(&fleet, 1), "idle", 3);
     assert_eq!(request(address(&fleet, 0), "idle"), [Some(4); 4]);
     fleet.assert_tables_are_equal();
-}
-
-fn old_build() -> Option<String> {
-    let lacks_lua = |old: &String| {
-        !run(&mut command_of(old, ["serve", "--help"])).stdout.contains("--resp-scripts")
-    };
-    let old = std::env::var("TOLLKEEPER_TEST_OLD").ok().filter(lacks_lua);
-    if old.is_none() {
-        skipped("TOLLKEEPER_TEST_OLD does not name the binary of a version without Lua");
-    }
-    old
 }
 
 /// For each of one client's keys, the least and the most that it may have counted.
@@ -185,7 +195,7 @@ fn fill_long_window(address: SocketAddr) {
     let request = format!("{MOVING} long 0 {LONG} 3600 1\r\n");
     for _ in 0..LONG {
         (&stream).write_all(request.as_bytes()).unwrap();
-        assert_eq!(read(&mut lines), ":1");
+        assert_eq!(read(&mut lines).unwrap(), ":1");
     }
 }
 
@@ -229,19 +239,31 @@ fn decided(fleet: &Fleet, node: usize, command: &str) -> String {
 
 /// Sends a command, and returns the values of its reply with blanks between them.
 pub(crate) fn ask(address: SocketAddr, command: &str) -> String {
-    let words = command.split(' ').map(|word| format!("${}\r\n{word}\r\n", word.len()));
-    let bytes = format!("*{}\r\n{}", words.clone().count(), words.collect::<String>());
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    stream.write_all(bytes.as_bytes()).unwrap();
-    read(&mut BufReader::new(stream).lines().map(Result::unwrap))
+    ask_all(address, &[&command.split(' ').collect::<Vec<_>>()]).expect(command)
 }
 
-fn read(lines: &mut impl Iterator<Item = String>) -> String {
-    let line = lines.next().unwrap();
+/// Like [`ask`], for commands on one connection. Returns `None` if the connection fails.
+pub(crate) fn ask_all(address: SocketAddr, commands: &[&[&str]]) -> Option<String> {
+    let stream = TcpStream::connect(address).ok()?;
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
+    let mut replies = Vec::new();
+    for command in commands {
+        let words = command.iter().map(|word| format!("${}\r\n{word}\r\n", word.len()));
+        let bytes = format!("*{}\r\n{}", command.len(), words.collect::<String>());
+        (&stream).write_all(bytes.as_bytes()).ok()?;
+        replies.push(read(&mut lines)?);
+    }
+    Some(replies.join(" "))
+}
+
+fn read(lines: &mut impl Iterator<Item = String>) -> Option<String> {
+    let line = lines.next()?;
     match (&line[..1], line[1..].parse::<usize>()) {
-        ("*", Ok(count)) => (0..count).map(|_| read(lines)).collect::<Vec<_>>().join(" "),
-        ("$", Ok(_)) => lines.next().unwrap(),
-        _ => line,
+        ("*", Ok(count)) => {
+            Some((0..count).map(|_| read(lines)).collect::<Option<Vec<_>>>()?.join(" "))
+        }
+        ("$", Ok(_)) => lines.next(),
+        _ => Some(line),
     }
 }

@@ -1,45 +1,74 @@
 //! What a release has stored opens, whole. `tests/fixtures/releases` has data directories and
-//! backups of each release. `scenario` says what is in them, and `record` how they are made.
+//! backups of each release. `scenario` and `format_4` say what is in them, and `record` how they are made.
 
+mod format_4;
+mod history;
 mod record;
 mod scenario;
+mod steps;
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::Value;
 
 use crate::fleet::Fleet;
-use crate::support::{BINARY, Daemon, Directory, command, command_of, run, skipped, until};
+use crate::support::{
+    BINARY, Daemon, Directory, PATIENCE, Starting, command, command_of, run, skipped,
+};
+use crate::webhook;
 
-use scenario::{POLICY, ROUNDS, assert_counters, assert_round};
+use scenario::{ROUNDS, assert_counters, assert_round, policy};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/releases");
 const FIRST: &str = "4ba7ea8";
 const SECOND: &str = "406ee3e";
+const THIRD: &str = "4a8c29b";
 const RESP: [&str; 2] = ["--resp", "127.0.0.1:0"];
+
+/// Each release, and its data format.
+pub(crate) const RELEASES: [(&str, u8); 3] = [(FIRST, 2), (SECOND, 3), (THIRD, 4)];
+
+/// The binary of the release that has this data format. `TOLLKEEPER_TEST_FORMAT_3` is the path of that
+/// of format 3, and so on. Without the variable, this prints that the test is skipped.
+pub(crate) fn binary_of_format(format: u8) -> Option<String> {
+    let variable = format!("TOLLKEEPER_TEST_FORMAT_{format}");
+    let (release, _) = RELEASES.iter().find(|(_, own)| *own == format).unwrap();
+    let skip = |_: &_| skipped(&format!("{variable} does not name the binary of {release}"));
+    std::env::var(&variable).inspect_err(skip).ok()
+}
+
+fn format_of(release: &str) -> u8 {
+    RELEASES.iter().find(|(commit, _)| *commit == release).expect(release).1
+}
 
 /// A copy of what a release has stored.
 struct Stored {
     directory: Directory,
+    format: u8,
     /// The ids that the release gave out, by place and round.
     given: Value,
+    /// The program that opens a single node.
+    server: String,
 }
 
 impl Stored {
     fn of(release: &str, test: &str) -> Self {
-        Self::copy(&Path::new(FIXTURES).join(release), &format!("{test}-{release}"))
+        let name = format!("{test}-{release}");
+        Self::copy(&Path::new(FIXTURES).join(release), format_of(release), &name)
     }
 
-    fn copy(from: &Path, name: &str) -> Self {
+    fn copy(from: &Path, format: u8, name: &str) -> Self {
         let directory = Directory::new(name);
         copy(from, &directory.0);
-        directory.write("policy.toml", POLICY);
+        directory.write("policy.toml", &policy(format));
         let given = serde_json::from_slice(&fs::read(from.join("given.json")).unwrap()).unwrap();
-        Self { directory, given }
+        Self { directory, format, given, server: BINARY.to_owned() }
     }
 
     fn path(&self, name: &str) -> String {
@@ -47,33 +76,63 @@ impl Stored {
     }
 
     fn serve(&self, data: &str) -> Daemon {
-        let (data, policy) = (self.path(data), self.path("policy.toml"));
-        Daemon::start_with(&[&["--data", &data, "--policy", &policy], &RESP[..]].concat())
+        Starting::of(&mut self.serve_command(data)).ready()
+    }
+
+    fn serve_command(&self, data: &str) -> Command {
+        let mut serve = command_of(&self.server, ["serve", "--listen", "127.0.0.1:0"]);
+        serve.args(["--data", &self.path(data), "--policy", &self.path("policy.toml")]).args(RESP);
+        serve
+    }
+
+    /// Compares the values that were stored at a place, `single` or `cluster`, and changes none.
+    fn assert_values(&self, daemon: &Daemon, place: &str) {
+        ROUNDS.iter().for_each(|round| assert_round(daemon, round, &self.given[place][round]));
+        if self.format > 3 {
+            format_4::assert_values(daemon, &self.given[place]);
+        }
+    }
+
+    /// Compares what the permits and reservations of a place give back. That ends them.
+    fn assert_ends(&self, daemon: &Daemon, place: &str) {
+        if self.format > 3 {
+            format_4::assert_ends(daemon, &self.given[place]);
+        }
     }
 
     /// Starts the single node, and compares all of its values.
     fn assert_single_node(&self) -> Daemon {
         let daemon = self.serve("single");
-        ROUNDS.iter().for_each(|round| assert_round(&daemon, round, &self.given["single"][round]));
-        // Only the file of operator changes has this.
+        self.assert_values(&daemon, "single");
+        // Only the file of operator changes has these.
         assert_eq!(scenario::left(&daemon, &["PUT /files", "user=late"])["storage"], 58);
+        if self.format > 3 {
+            format_4::assert_late_values(&daemon);
+        }
         daemon
     }
 
     /// Starts the cluster, and compares all values at each node. One node has everything in its
     /// snapshot, one has everything in its log, and one has half in each.
     fn assert_cluster(&self) {
-        let (mut fleet, _lock) = fleet_of("stored-cluster");
+        let (mut fleet, _lock) = fleet_of("stored-cluster", self.format);
         for node in 0..3 {
             fs::rename(self.path(&format!("node-{}", node + 1)), fleet.data(node)).unwrap();
         }
+        if self.format > 3 {
+            let replayed = &self.given["cluster"]["replayed"];
+            let to = replayed["to"].to_string();
+            assert_eq!(inspect(&fleet.data(2), &["--to", &to])["state_hash"], replayed["hash"]);
+        }
         fleet.restart(&[0, 1, 2]);
         fleet.await_ready();
-        for node in 0..3 {
-            for round in ROUNDS {
-                assert_round(fleet.node(node), round, &self.given["cluster"][round]);
-            }
+        if self.format > 3 {
+            // This brings back the limit that the last policy lacks.
+            fleet.at_leader(&["policy", "apply", &self.path("policy.toml")]).ok();
+            (0..3).for_each(|node| fleet.await_caught_up(node, fleet.leader()));
         }
+        (0..3).for_each(|node| self.assert_values(fleet.node(node), "cluster"));
+        self.assert_ends(fleet.node(1), "cluster");
         let leader = fleet.leader();
         let to = fleet.status(leader).unwrap()["applied"].to_string();
         (0..3).for_each(|node| fleet.await_caught_up(node, leader));
@@ -116,24 +175,39 @@ fn files(top: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     files
 }
 
-/// Three nodes at the peer addresses that the fixtures have. The socket keeps other tests from them.
-fn fleet_of(name: &str) -> (Fleet, UdpSocket) {
+/// Three nodes and a spare one, at the peer addresses that the fixtures have. The socket keeps other tests
+/// from them.
+fn fleet_of(name: &str, format: u8) -> (Fleet, UdpSocket) {
     let address = |node: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, 19_440 + node));
     // Otherwise this could hold the addresses while it waits for a test that needs the whole machine.
     crate::machine::share();
-    let mut lock = None;
-    until("the addresses of the fixtures are free", || {
-        lock = UdpSocket::bind(address(0)).ok();
-        lock.is_some()
-    });
-    let mut fleet = Fleet::plan(name, POLICY, 3);
+    let began = Instant::now();
+    let lock = loop {
+        match UdpSocket::bind(address(0)) {
+            Ok(lock) => break lock,
+            // Another test may have them for as long as it takes to record a cluster.
+            Err(error) => assert!(began.elapsed() < 10 * PATIENCE, "{error}"),
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    };
+    let mut fleet = Fleet::plan(name, &policy(format), 4);
     // The log records this path, and a fixture must have none of the machine that made it.
     fleet.policy = "policy.toml".to_owned();
     fleet.flags = RESP.map(str::to_owned).to_vec();
     for (node, seat) in (1..).zip(&mut fleet.seats) {
         (seat.peers, seat.advertised) = (address(node), address(node));
     }
-    (fleet, lock.unwrap())
+    (fleet, lock)
+}
+
+/// Gives a server a webhook, and returns its receiver. The file `secret` goes to the directory.
+fn add_webhook(serve: &mut Command, directory: &Directory) -> TcpListener {
+    let receiver = TcpListener::bind("127.0.0.1:0").unwrap();
+    receiver.set_nonblocking(true).unwrap();
+    let url = format!("http://{}/hook", receiver.local_addr().unwrap());
+    let secret = directory.write("secret", &BASE64_STANDARD.encode(webhook::SECRET));
+    serve.args(["--webhook", &url, "--webhook-secret-file", &secret]);
+    receiver
 }
 
 fn inspect(data: &str, more: &[&str]) -> Value {
@@ -142,17 +216,19 @@ fn inspect(data: &str, more: &[&str]) -> Value {
 
 #[test]
 fn a_single_node_of_each_release_opens_whole() {
-    for release in [FIRST, SECOND] {
+    for (release, _) in RELEASES {
         let stored = Stored::of(release, "single");
         let log = stored.assert_single_node().log();
         assert_eq!(log.contains("upgraded the data directory from format 2"), release == FIRST);
-        assert!(!stored.assert_single_node().log().contains("upgraded"));
+        let daemon = stored.assert_single_node();
+        assert!(!daemon.log().contains("upgraded"));
+        stored.assert_ends(&daemon, "single");
     }
 }
 
 #[test]
 fn a_cluster_of_each_release_opens_whole() {
-    [FIRST, SECOND].iter().for_each(|release| Stored::of(release, "cluster").assert_cluster());
+    RELEASES.iter().for_each(|(release, _)| Stored::of(release, "cluster").assert_cluster());
 }
 
 #[test]
@@ -161,6 +237,8 @@ fn backups_and_snapshots_of_each_release_are_restored() {
         (FIRST, "node-2/000000000001.snap", "cluster"),
         (SECOND, "single.backup", "single"),
         (SECOND, "cluster.backup", "cluster"),
+        (THIRD, "single.backup", "single"),
+        (THIRD, "cluster.backup", "cluster"),
     ];
     for (release, file, place) in files {
         let stored = Stored::of(release, "restore");
@@ -168,7 +246,20 @@ fn backups_and_snapshots_of_each_release_are_restored() {
         assert_eq!(report.json()[0]["sessions"], 2);
         run(&mut command(["restore", &stored.path(file), "--data", &stored.path("new")])).ok();
         let daemon = stored.serve("new");
-        ROUNDS.iter().for_each(|round| assert_round(&daemon, round, &stored.given[place][round]));
+        stored.assert_values(&daemon, place);
+        stored.assert_ends(&daemon, place);
+    }
+}
+
+#[test]
+fn the_notices_that_a_release_could_not_deliver_are_delivered() {
+    let stored = Stored::of(THIRD, "notices");
+    let mut serve = stored.serve_command("single");
+    let receiver = add_webhook(&mut serve, &stored.directory);
+    let _daemon = Starting::of(&mut serve).ready();
+    for _ in ROUNDS {
+        let notice = webhook::receive(&receiver, 200);
+        assert_eq!([&notice["data"]["percent"], &notice["data"]["remaining"]], [80, 15]);
     }
 }
 

@@ -30,9 +30,8 @@ use std::fmt;
 use std::io::Write;
 use std::path::PathBuf;
 
+use crate::releases::RELEASES;
 use crate::support::{BINARY, Directory};
-
-const RELEASES: [&str; 2] = ["4ba7ea8", "406ee3e"];
 
 /// Names of a release that may be gone.
 struct Exception {
@@ -176,12 +175,12 @@ fn no_name_of_a_release_is_gone() {
     if let Ok(release) = std::env::var("SURFACE_RECORD") {
         return record(&release, &binary);
     }
-    let texts = RELEASES.map(|release| std::fs::read_to_string(list_of(release)).unwrap());
+    let texts = RELEASES.map(|(release, _)| std::fs::read_to_string(list_of(release)).unwrap());
     let directory = Directory::new("surface-names");
     let (mut found, refusals) = scenario::observe(&binary, &Surface::parse(&texts.concat()));
     declared::observe(&binary, &directory, &mut found);
     let mut report = String::new();
-    for (release, text) in RELEASES.iter().zip(&texts) {
+    for ((release, _), text) in RELEASES.iter().zip(&texts) {
         let gone = Surface::parse(text).filter(|heading, name| {
             !found.has(heading, name)
                 && !is_excepted(release, &found, heading, name)

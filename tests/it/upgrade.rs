@@ -1,23 +1,42 @@
-//! Two builds in one cluster. `TOLLKEEPER_TEST_OLD` is the path of the older one.
+//! A release and this build in one cluster.
+
+mod load;
+
+use serde_json::Value;
 
 use crate::fleet::Fleet;
 use crate::grpc::{Client, OK, OVER_LIMIT, descriptor};
-use crate::support::{BINARY, command, command_of, run, skipped};
+use crate::releases::binary_of_format;
+use crate::support::{BINARY, command, command_of, run};
 use crate::traffic::{POLICY, Traffic};
 use crate::years::{BUCKETS, call};
 
-/// Under load, two nodes are upgraded and go back, and then all three are upgraded. Both builds lead,
-/// and read each other's snapshots and logs. Buckets change their quota meanwhile: all nodes convert them
-/// by the old rule, until the last one is upgraded.
+use load::{Load, RedisPorts};
+
 #[test]
-fn a_cluster_is_upgraded_node_by_node_and_back() {
-    let Ok(old) = std::env::var("TOLLKEEPER_TEST_OLD") else {
-        return skipped("TOLLKEEPER_TEST_OLD does not name the binary of the version before");
-    };
-    let mut fleet = Fleet::plan("upgrade", &format!("{POLICY}{BUCKETS}"), 3);
+fn a_cluster_of_format_3_is_upgraded_node_by_node_and_back() {
+    upgrade_and_go_back(3);
+}
+
+#[test]
+fn a_cluster_of_format_4_is_upgraded_node_by_node_and_back() {
+    upgrade_and_go_back(4);
+}
+
+/// Under load, two nodes are upgraded and go back, and then all three are upgraded. Both builds lead,
+/// and read each other's snapshots and logs. Buckets change their quota meanwhile: with a node of format
+/// 3, all nodes convert them by the old rule.
+fn upgrade_and_go_back(format: u8) {
+    let Some(old) = binary_of_format(format) else { return };
+    let more = if format == 3 { "" } else { load::POLICY };
+    let mut fleet =
+        Fleet::plan(&format!("upgrade-{format}"), &format!("{POLICY}{BUCKETS}{more}"), 3);
+    let redis = RedisPorts::open(&mut fleet);
     fleet.binaries.fill(old.clone());
     fleet.init(3);
     let traffic = Traffic::start(&fleet);
+    let load = (format > 3).then(|| Load::start(&fleet, &redis));
+    let converted = if format == 3 { (false, 0) } else { (true, 4880) };
     let mut users = (0..).map(|number| format!("u{number}"));
     for (binary, nodes) in [(BINARY, 2), (&old, 2), (BINARY, 3)] {
         for node in 0..nodes {
@@ -30,8 +49,9 @@ fn a_cluster_is_upgraded_node_by_node_and_back() {
             let user = users.next().unwrap();
             assert_eq!(call(fleet.node(node), &user, "free", 20), (true, 0));
             if node < 2 {
-                assert_eq!(call(fleet.node(2), &user, "pro", 100), (false, 0));
+                assert_eq!(call(fleet.node(2), &user, "pro", 100), converted);
             }
+            load.iter().for_each(|load| load.await_more(&fleet));
             if (node, nodes) == (1, 3) {
                 fleet.assert_tables_are_equal();
             }
@@ -46,18 +66,61 @@ fn a_cluster_is_upgraded_node_by_node_and_back() {
     traffic.finish(&fleet);
 }
 
-/// The old build must be one that does not know version 4 of the policy language. Whoever leads, the
-/// cluster takes other policies meanwhile.
+/// Each build leads while the nodes compare their hashes. Before that all nodes are killed, so that shares
+/// are written off, and refunds come for charges from before a downtime.
+///
+/// A short window forgets a difference before the next hash. So at the end both builds replay the whole
+/// log, and each command must have the same outcome.
+#[test]
+fn a_cluster_that_mixes_format_4_with_this_build_has_equal_hashes_under_load() {
+    let Some(old) = binary_of_format(4) else { return };
+    let mut fleet = Fleet::plan("upgrade-mixed", &format!("{POLICY}{}", load::POLICY), 3);
+    let redis = RedisPorts::open(&mut fleet);
+    fleet.flags = ["--keep-log", "--election-timeout", "500ms"].map(str::to_owned).to_vec();
+    fleet.binaries[0].clone_from(&old);
+    fleet.init(3);
+    let load = Load::start(&fleet, &redis);
+    load.await_more(&fleet);
+    (0..3).for_each(|node| fleet.kill(node));
+    fleet.restart(&[0, 1, 2]);
+    fleet.await_ready();
+    for leader in [0, 1] {
+        let has_led_throughout = |_| {
+            fleet.make_leader(leader);
+            let term = fleet.status(leader).unwrap()["term"].as_u64().unwrap();
+            load.await_more(&fleet);
+            fleet.assert_tables_are_equal();
+            fleet.status(leader).unwrap()["term"] == term
+        };
+        assert!((0..5).any(has_led_throughout), "node {} does not stay the leader", leader + 1);
+    }
+    load.await_more(&fleet);
+    drop(load);
+    fleet.kill(1);
+
+    let [by_old, by_new] = [&old, BINARY].map(|binary| {
+        let inspect = ["log", "inspect", "--commands", "--data", &fleet.data(1)];
+        run(&mut command_of(binary, inspect)).ok().json()
+    });
+    assert_eq!(by_old.len(), by_new.len());
+    for (old, new) in by_old.iter().zip(&by_new) {
+        for field in ["index", "outcome", "hashes", "state_hash"] {
+            assert_eq!(old[field], new[field], "{old}\n{new}");
+        }
+    }
+    let totals: &Value = &by_new.last().unwrap()["commands"];
+    for kind in ["allowed", "denied", "amended", "released", "renewed", "redis", "reports"] {
+        assert!(totals[kind].as_u64() > Some(0), "{kind}: {totals}");
+    }
+}
+
+/// The release of format 3 does not know version 4 of the policy language. Whoever leads, the cluster
+/// takes other policies meanwhile.
 #[test]
 fn an_imported_policy_is_refused_until_the_last_node_is_upgraded() {
-    let Ok(old) = std::env::var("TOLLKEEPER_TEST_OLD") else {
-        return skipped("TOLLKEEPER_TEST_OLD does not name the binary of the version before");
-    };
+    let Some(old) = binary_of_format(3) else { return };
     let mut fleet = Fleet::plan("upgrade-language", POLICY, 3);
     let imported = import(&fleet);
-    if run(std::process::Command::new(&old).args(["policy", "check", &imported])).code == 0 {
-        return skipped("TOLLKEEPER_TEST_OLD names a binary that knows the newest policy language");
-    }
     fleet.flags.extend(["--rls", "127.0.0.1:0"].map(str::to_owned));
     fleet.binaries[2] = old;
     fleet.init(3);
@@ -81,16 +144,11 @@ fn an_imported_policy_is_refused_until_the_last_node_is_upgraded() {
     assert_imported_rule_counts(&fleet);
 }
 
-/// The old build must be one that does not know the right `scripts`. It refuses a principal with an
+/// The release of format 3 does not know the right `scripts`. It refuses a principal with an
 /// unknown bit, in its log and in a snapshot.
 #[test]
 fn all_rights_can_be_given_during_an_upgrade_and_scripts_alone_after_it() {
-    let Ok(old) = std::env::var("TOLLKEEPER_TEST_OLD") else {
-        return skipped("TOLLKEEPER_TEST_OLD does not name the binary of the version before");
-    };
-    if run(&mut command_of(&old, ["principal", "add", "--help"])).stdout.contains("scripts") {
-        return skipped("TOLLKEEPER_TEST_OLD names a binary that knows the right `scripts`");
-    }
+    let Some(old) = binary_of_format(3) else { return };
     let mut fleet = Fleet::plan("upgrade-rights", POLICY, 3);
     fleet.binaries[2].clone_from(&old);
     fleet.init(3);

@@ -16,10 +16,10 @@ log_attrs = ['team']
 limit.calls = { per = ['team', 'api_key'], fixed = '10/day', align = 'first', notify = [80, 100] }
 ";
 
-const SECRET: [u8; 32] = [7; 32];
+pub(crate) const SECRET: [u8; 32] = [7; 32];
 
 /// Waits for a notice, and answers with a status.
-fn receive(listener: &TcpListener, status: u16) -> Value {
+pub(crate) fn receive(listener: &TcpListener, status: u16) -> Value {
     let (stream, body) = read_notice(listener);
     answer(&stream, status);
     body

@@ -4,7 +4,8 @@ use tollkeeper::disk::{SnapshotHeader, VerifiedSnapshot};
 use tollkeeper::engine::time::{SECOND, Timestamp};
 
 use crate::fleet::Fleet;
-use crate::support::{BINARY, Daemon, Directory, Starting, command, command_of, run, skipped};
+use crate::releases::binary_of_format;
+use crate::support::{BINARY, Daemon, Directory, Starting, command, command_of, run};
 use crate::traffic::{self, Traffic};
 
 const YEAR: u64 = 365 * 86_400 * SECOND;
@@ -58,10 +59,11 @@ fn a_node_of_thirty_years_keeps_its_buckets_across_restarts_and_changes_of_quota
 }
 
 #[test]
-fn a_bucket_that_the_last_release_has_stored_keeps_its_units() {
-    let Ok(old) = std::env::var("TOLLKEEPER_TEST_OLD") else {
-        return skipped("TOLLKEEPER_TEST_OLD does not name the binary of the version before");
-    };
+fn a_bucket_that_a_release_has_stored_keeps_its_units() {
+    [3, 4].into_iter().filter_map(binary_of_format).for_each(|old| assert_keeps_its_units(&old));
+}
+
+fn assert_keeps_its_units(old: &str) {
     let directory = Directory::new("years-stored");
     let policy = directory.write("policy.toml", &format!("schema = 1\n{BUCKETS}"));
     let data = directory.0.join("data").display().to_string();
@@ -74,10 +76,10 @@ fn a_bucket_that_the_last_release_has_stored_keeps_its_units() {
         assert!(daemon.wait().0.success());
         answer
     };
-    assert_eq!(serve(&old, "free", 20), (true, 0));
+    assert_eq!(serve(old, "free", 20), (true, 0));
     assert_eq!(serve(BINARY, "pro", 980), (true, 4000));
     // A single node can still go back.
-    assert_eq!(serve(&old, "pro", 1000), (true, 3000));
+    assert_eq!(serve(old, "pro", 1000), (true, 3000));
 }
 
 /// One node misses the moment. It comes back with a snapshot from before it.

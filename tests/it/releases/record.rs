@@ -1,9 +1,8 @@
-//! Has a release store the scenario. `TOLLKEEPER_TEST_OLD` is the path of its binary. To make the
-//! fixtures of a release, which needs libfaketime:
+//! Has a release store the scenario. To make its fixtures, which needs libfaketime, add it to
+//! [`super::RELEASES`], name its binary by its data format, and run:
 //!
 //! ```sh
-//! TOLLKEEPER_TEST_OLD=BINARY TOLLKEEPER_TEST_RECORD=tests/fixtures/releases/COMMIT \
-//!     cargo test --test it releases::record
+//! TOLLKEEPER_TEST_FORMAT_4=BINARY TOLLKEEPER_TEST_RECORD=COMMIT cargo test --test it releases::record::what_a_release
 //! ```
 //!
 //! Fixtures are recorded with a clock that is decades ahead. No time passes for a server whose clock
@@ -14,40 +13,48 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::fleet::FAKETIME;
+use crate::fleet::{FAKETIME, Fleet};
 use crate::http;
-use crate::support::{Daemon, Directory, Starting, command_of, skipped};
+use crate::support::{BINARY, Daemon, Directory, Starting, command_of, run, until};
 
-use super::scenario::{POLICY, ROUNDS, Release};
-use super::{RESP, Stored, files, fleet_of};
+use super::format_4::{self, SHARE};
+use super::scenario::{ROUNDS, Release, policy};
+use super::steps::Steps;
+use super::{
+    FIXTURES, RESP, Stored, add_webhook, binary_of_format, files, fleet_of, format_of, history,
+};
 
-type Environment = Vec<(String, String)>;
+/// By how many seconds the clock is ahead while fixtures are recorded.
+const AHEAD: i64 = 20_000 * 86_400;
+
+/// The units that the counter `busy` has before its load begins.
+const BUSY: u64 = 1_000_000;
 
 #[test]
-fn what_an_older_binary_stores_today_opens_whole() {
-    let Ok(binary) = std::env::var("TOLLKEEPER_TEST_OLD") else {
-        return skipped("TOLLKEEPER_TEST_OLD does not name the binary of a release");
-    };
+fn what_a_release_stores_today_opens_whole() {
     let fixture = std::env::var("TOLLKEEPER_TEST_RECORD").ok();
-    let ahead =
-        [("LD_PRELOAD", FAKETIME), ("FAKETIME_DONT_FAKE_MONOTONIC", "1"), ("FAKETIME", "+20000d")];
-    let ahead = ahead.iter().filter(|_| fixture.is_some());
-    let clock: Environment = ahead.map(|&(name, is)| (name.into(), is.into())).collect();
-    crate::machine::avoid_midnight();
-    let (release, out) = (Release::of(&binary), Directory::new("recorded"));
-    let single = single_node(&release, &clock, &out);
-    let given = json!({ "single": single, "cluster": cluster(&release, &clock, &out) });
-    if release.is_first {
-        strict_cluster(&release, &clock, &out);
+    for format in fixture.as_deref().map_or(vec![3, 4], |release| vec![format_of(release)]) {
+        let Some(binary) = binary_of_format(format) else { continue };
+        let recording = Recording::new(Release { binary, format }, "recorded");
+        let recording = Recording { is_fixture: fixture.is_some(), ..recording };
+        recording
+            .finish(&json!({ "single": recording.single_node(), "cluster": recording.cluster() }));
+        if let Some(release) = &fixture {
+            keep(&recording.out.0, &Path::new(FIXTURES).join(release));
+        }
+        let stored = Stored::copy(&recording.out.0, format, "reopened");
+        stored.assert_ends(&stored.assert_single_node(), "single");
+        stored.assert_cluster();
     }
-    out.write("given.json", &format!("{given:#}\n"));
-    fs::remove_file(out.0.join("policy.toml")).unwrap();
-    if let Some(fixture) = fixture {
-        keep(&out.0, Path::new(&fixture));
-    }
-    let stored = Stored::copy(&out.0, "reopened");
-    stored.assert_single_node();
-    stored.assert_cluster();
+}
+
+#[test]
+fn a_single_node_goes_back_to_format_4_with_every_kind_of_state() {
+    let Some(old) = binary_of_format(4) else { return };
+    let recording = Recording::new(Release { binary: BINARY.to_owned(), format: 4 }, "going-back");
+    recording.finish(&json!({ "single": recording.single_node() }));
+    let stored = Stored { server: old, ..Stored::copy(&recording.out.0, 4, "gone-back") };
+    stored.assert_ends(&stored.assert_single_node(), "single");
 }
 
 fn keep(from: &Path, to: &Path) {
@@ -57,64 +64,166 @@ fn keep(from: &Path, to: &Path) {
     }
 }
 
-fn single_node(release: &Release, clock: &Environment, out: &Directory) -> Value {
-    out.write("policy.toml", POLICY);
-    let mut serve = command_of(&release.binary, ["serve", "--listen", "127.0.0.1:0"]);
-    // The paths are relative, because the data has that of the policy.
-    serve.args(["--data", "single", "--policy", "policy.toml"]).current_dir(&out.0);
-    let daemon = Starting::of(serve.args(RESP).envs(clock.clone())).ready();
-    let mut given = json!({});
-    for round in ROUNDS {
-        given[round] = release.store_round(&daemon, round);
-        release.operate(&daemon, &["snapshot", "now"]);
+struct Recording {
+    release: Release,
+    /// Whether the clock is ahead, and the release goes through a [`history`].
+    is_fixture: bool,
+    out: Directory,
+}
+
+impl Recording {
+    fn new(release: Release, name: &str) -> Self {
+        crate::machine::avoid_midnight();
+        Self { release, is_fixture: false, out: Directory::new(name) }
     }
-    back_up(release, &daemon, &out.0.join("single.backup"));
-    release.ask(&daemon, &["set", "shop", "PUT /files", "user=late", "--used", "42"]);
-    given
-}
 
-fn cluster(release: &Release, clock: &Environment, out: &Directory) -> Value {
-    let (mut fleet, _lock) = fleet_of("recording");
-    fleet.binaries.fill(release.binary.clone());
-    fleet.environment.fill(clock.clone());
-    fleet.flags.push("--keep-log".to_owned());
-    fleet.init(3);
-    let mut given = json!({});
-    for (node, round) in ROUNDS.into_iter().enumerate() {
-        // The log of the first release also has the policies that it refused.
-        let wrong = json!({ "origin": "wrong.toml", "files": [{ "name": "wrong.toml", "text": "schema = 0" }] });
-        assert_ne!(
-            http::post(fleet.seats[node].admin, "/v1/policy", &wrong.to_string()).status,
-            200
-        );
-        given[round] = release.store_round(fleet.node(node), round);
-        release.operate(fleet.node(node), &["cluster", "snapshot"]);
-        let snapshot = Path::new(&fleet.data(node)).join("000000000001.snap");
-        fleet.until("the snapshot is written", |_| snapshot.exists().then_some(()));
+    fn finish(&self, given: &Value) {
+        if self.release.format == 2 {
+            self.strict_cluster();
+        }
+        self.out.write("given.json", &format!("{given:#}\n"));
+        fs::remove_file(self.out.0.join("policy.toml")).unwrap();
     }
-    back_up(release, fleet.node(1), &out.0.join("cluster.backup"));
-    (0..3).for_each(|node| fleet.await_caught_up(node, 1));
-    (0..3).for_each(|node| fleet.kill(node));
-    (0..3).for_each(|node| {
-        keep(fleet.data(node).as_ref(), &out.0.join(format!("node-{}", node + 1)))
-    });
-    given
-}
 
-/// A cluster of one node, under a policy that later releases refuse.
-fn strict_cluster(release: &Release, clock: &Environment, out: &Directory) {
-    let (mut fleet, _lock) = fleet_of("recording");
-    fleet.directory.write("policy.toml", &POLICY.replace("GET /plan", "GET /plan/{id}"));
-    fleet.binaries.fill(release.binary.clone());
-    fleet.environment.fill(clock.clone());
-    fleet.init(1);
-    release.ask(fleet.node(0), &["check", "shop", "PUT /files", "user=u"]);
-    fleet.kill(0);
-    keep(fleet.data(0).as_ref(), &out.0.join("strict"));
-}
+    /// The policy without its last API.
+    fn last_policy(&self) -> String {
+        policy(self.release.format).split_once("[api.retired]").unwrap().0.to_owned()
+    }
 
-fn back_up(release: &Release, daemon: &Daemon, to: &Path) {
-    if !release.is_first {
-        release.operate(daemon, &["backup", to.to_str().unwrap()]);
+    fn single_node(&self) -> Value {
+        let Self { release, out, .. } = self;
+        out.write("policy.toml", &policy(release.format));
+        let mut serve = command_of(&release.binary, ["serve", "--listen", "127.0.0.1:0"]);
+        // The paths are relative, because the data has that of the policy.
+        serve.args(["--data", "single", "--policy", "policy.toml"]).args(RESP).current_dir(&out.0);
+        if self.is_fixture {
+            serve.envs([("LD_PRELOAD", FAKETIME), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]);
+            serve.env("FAKETIME", format!("{AHEAD:+}"));
+        }
+        // This receiver never answers.
+        let _receiver = (release.format > 3).then(|| add_webhook(&mut serve, out));
+        let daemon = Starting::of(&mut serve).ready();
+        let mut given = json!({});
+        for round in ROUNDS {
+            given[round] = release.store_round(&daemon, round);
+            release.operate(&daemon, &["snapshot", "now"]);
+        }
+        if release.format > 3 {
+            self.end_single_node(&daemon, &mut given);
+        } else {
+            self.back_up(&daemon, "single.backup");
+        }
+        release.ask(&daemon, &["set", "shop", "PUT /files", "user=late", "--used", "42"]);
+        given
+    }
+
+    fn end_single_node(&self, daemon: &Daemon, given: &mut Value) {
+        let Self { release, out, .. } = self;
+        out.write("policy.toml", &self.last_policy());
+        daemon.signal("HUP");
+        until("the API is gone", || daemon.ask(&["peek", "retired", "/", "user=u"]).code == 2);
+        self.charge_last(daemon, given);
+        given["lost_shares"] = json!(0);
+        match self.is_fixture {
+            true => {
+                history::back_up_under_load(&release.binary, daemon, &out.0.join("single.backup"))
+            }
+            false => self.back_up(daemon, "single.backup"),
+        }
+        Steps { client: &release.binary, daemon, round: "" }.run("store late", &json!({}));
+        until("the notices are saved", || {
+            let notices = fs::read_to_string(out.0.join("single/notices.jsonl"));
+            notices.is_ok_and(|notices| notices.lines().count() == ROUNDS.len())
+        });
+        fs::remove_file(out.0.join("secret")).unwrap();
+    }
+
+    /// After a write-off, these charges leave a bucket that has paid it, and closed counters.
+    fn charge_last(&self, daemon: &Daemon, given: &mut Value) {
+        self.release
+            .ask(daemon, &["check", "more", "/busy", "user=busy", "--cost", &BUSY.to_string()]);
+        given["busy"] = json!(BUSY);
+        // The limit has no room for this key.
+        daemon.ask(&["check", "more", "/few", "user=third"]);
+        format_4::charge_fast_limits(daemon, "last", SHARE + 1);
+        format_4::charge_fast_limits(daemon, "near", 252 * SHARE);
+    }
+
+    fn fleet(&self) -> (Fleet, std::net::UdpSocket) {
+        let (mut fleet, lock) = fleet_of("recording", self.release.format);
+        fleet.binaries.fill(self.release.binary.clone());
+        if self.is_fixture {
+            assert!(fleet.fake_clocks());
+            (0..fleet.seats.len()).for_each(|node| _ = fleet.set_clock(node, AHEAD));
+        }
+        (fleet, lock)
+    }
+
+    fn cluster(&self) -> Value {
+        let Self { release, out, .. } = self;
+        let (mut fleet, _lock) = self.fleet();
+        fleet.flags.push("--keep-log".to_owned());
+        if release.format > 3 {
+            // A holder that stalls would be written off.
+            fleet.flags.extend(["--election-timeout", "500ms"].map(str::to_owned));
+        }
+        fleet.init(3);
+        if release.format > 3 {
+            history::await_holders(&fleet);
+        }
+        let mut given = json!({});
+        for (node, round) in ROUNDS.into_iter().enumerate() {
+            // The log of the first release also has the policies that it refused.
+            let wrong = json!({ "origin": "wrong.toml", "files": [{ "name": "wrong.toml", "text": "schema = 0" }] });
+            let refused = http::post(fleet.seats[node].admin, "/v1/policy", &wrong.to_string());
+            assert_ne!(refused.status, 200);
+            given[round] = release.store_round(fleet.node(node), round);
+            if release.format > 3 && node == 1 {
+                self.end_cluster(&mut fleet, &mut given);
+            }
+            release.operate(fleet.node(node), &["cluster", "snapshot"]);
+            let snapshot = Path::new(&fleet.data(node)).join("000000000001.snap");
+            fleet.until("the snapshot is written", |_| snapshot.exists().then_some(()));
+        }
+        self.back_up(fleet.node(1), "cluster.backup");
+        (0..3).for_each(|node| fleet.await_caught_up(node, 1));
+        (0..3).for_each(|node| fleet.kill(node));
+        for node in 0..3 {
+            keep(fleet.data(node).as_ref(), &out.0.join(format!("node-{}", node + 1)));
+        }
+        if release.format > 3 {
+            let inspect = ["log", "inspect", "--json", "--data", &fleet.data(2)];
+            let report = run(&mut command_of(&release.binary, inspect)).ok().json().remove(0);
+            given["replayed"] =
+                json!({ "to": report["replayed_to"], "hash": report["state_hash"] });
+        }
+        given
+    }
+
+    fn end_cluster(&self, fleet: &mut Fleet, given: &mut Value) {
+        let file = json!({ "name": "policy.toml", "text": self.last_policy() });
+        let last = json!({ "origin": "policy.toml", "files": [file] });
+        assert_eq!(http::post(fleet.seats[1].admin, "/v1/policy", &last.to_string()).status, 200);
+        let write_offs = if self.is_fixture { history::live_through(fleet, AHEAD) } else { 0 };
+        history::await_holders(fleet);
+        // The three holders are written off at the next start.
+        given["lost_shares"] = json!(write_offs + 3);
+        self.charge_last(fleet.node(1), given);
+    }
+
+    /// A cluster of one node, under a policy that later releases refuse.
+    fn strict_cluster(&self) {
+        let (mut fleet, _lock) = self.fleet();
+        fleet.directory.write("policy.toml", &policy(2).replace("GET /plan", "GET /plan/{id}"));
+        fleet.init(1);
+        self.release.ask(fleet.node(0), &["check", "shop", "PUT /files", "user=u"]);
+        fleet.kill(0);
+        keep(fleet.data(0).as_ref(), &self.out.0.join("strict"));
+    }
+
+    fn back_up(&self, daemon: &Daemon, name: &str) {
+        if self.release.format > 2 {
+            self.release.operate(daemon, &["backup", self.out.0.join(name).to_str().unwrap()]);
+        }
     }
 }

@@ -13,7 +13,9 @@ use tollkeeper_protocol::request::RequestId;
 use crate::fleet::connect;
 use crate::support::{Daemon, PATIENCE, command_of, run};
 
-pub(super) const POLICY: &str = include_str!("../../fixtures/releases/policy.toml");
+use super::format_4;
+
+const POLICY: &str = include_str!("../../fixtures/releases/policy.toml");
 pub(super) const ROUNDS: [&str; 2] = ["ada", "bob"];
 
 const ORDER: [&str; 2] = ["POST /Orders/Ab7", "ip=2001:db8::7"];
@@ -21,16 +23,16 @@ const ORDER: [&str; 2] = ["POST /Orders/Ab7", "ip=2001:db8::7"];
 /// The binary of a release. It is its own client.
 pub(super) struct Release {
     pub(super) binary: String,
-    /// The first release has no reservations, principals, Redis keys or backups.
-    pub(super) is_first: bool,
+    /// Its data format. Format 2 has no reservations, principals, Redis keys or backups.
+    pub(super) format: u8,
+}
+
+/// The policy for the releases of a data format.
+pub(super) fn policy(format: u8) -> String {
+    [POLICY, if format < 4 { "" } else { format_4::POLICY }].concat()
 }
 
 impl Release {
-    pub(super) fn of(binary: &str) -> Self {
-        let is_first = run(&mut command_of(binary, ["reserve", "--help"])).code != 0;
-        Self { binary: binary.to_owned(), is_first }
-    }
-
     /// Runs a command that uses the binary protocol, and returns its last answer.
     pub(super) fn ask(&self, daemon: &Daemon, arguments: &[&str]) -> Value {
         let server = ["--json", "--server", &daemon.address.to_string()];
@@ -62,7 +64,7 @@ impl Release {
         let of_session = check_once(daemon, round, session, 1).permit.unwrap().id.to_string();
         assert!(check_once(daemon, round, session, 2).is_allowed());
 
-        let remove = if self.is_first { "clear" } else { "remove" };
+        let remove = if self.format == 2 { "clear" } else { "remove" };
         operate("override|set|shop.storage|user=big-ROUND|5000|--until|2100-01-01|--reason|a deal");
         operate("override|set|shop.storage|user=ROUND|off");
         operate(&format!("override|{remove}|shop.storage|user=ROUND"));
@@ -75,13 +77,16 @@ impl Release {
 
         redis(daemon, &format!("CL.THROTTLE {round} 99 1 86400 11"), 6);
         let mut given = json!({ "permit": held, "session": session, "of_session": of_session });
-        if !self.is_first {
+        if self.format > 2 {
             operate("principal|add|anonymous|--rights|all");
             operate("principal|add|gateway-ROUND|--rights|check|--api|shop");
             let reserved = ask("reserve|shop|PUT /files|user=open-ROUND|--cost|60|--lease|12h");
             given["reservation"] = reserved["reservation"]["id"].clone();
             redis(daemon, &format!("INCRBY hits-{round} 5"), 1);
             redis(daemon, &format!("EXPIRE hits-{round} 9000000"), 1);
+        }
+        if self.format > 3 {
+            given["more"] = format_4::store_round(&self.binary, daemon, round, session);
         }
         given
     }

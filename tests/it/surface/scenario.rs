@@ -42,8 +42,14 @@ pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
         .replace("90/day", "80/week")
         .replace("bulk =", "mass =");
     directory.write("next.toml", &next.replace("sliding =", "bucket ="));
+    directory.write("keys.csv", "api_key,account,tier\nk9,a9,pro\n");
+    directory.write("overrides.csv", "limit,account,quota\nshop.orders,a9,50/day\n");
+    directory.write("wrong.csv", "limit,account,api_key\n,,k\n");
+    let newer = file("policy.toml") + &file("format-4.toml");
+    let check = ["policy", "check", &directory.write("format-4.toml", &newer)];
     let mut user = User {
         binary,
+        has_format_4: run(&mut command_of(binary, check)).code == 0,
         directory: directory.0.clone(),
         place: "",
         ports: Vec::new(),
@@ -61,6 +67,8 @@ pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
 
 struct User<'a> {
     binary: &'a str,
+    /// Whether the program takes `format-4.toml`.
+    has_format_4: bool,
     directory: PathBuf,
     /// What headings say about the server.
     place: &'static str,
@@ -98,7 +106,8 @@ impl User<'_> {
         {
             serve += " --tls node";
         }
-        std::fs::write(self.directory.join("live.toml"), file("policy.toml")).unwrap();
+        let policy = if self.has_format_4 { "format-4.toml" } else { "policy.toml" };
+        std::fs::copy(self.directory.join(policy), self.directory.join("live.toml")).unwrap();
         let node = Starting::of(&mut self.command(&serve)).ready();
         self.ports =
             vec![("binary", node.address), ("admin", node.admin), ("http", node.serves("http"))];
@@ -188,9 +197,23 @@ impl User<'_> {
         self.steps(&section("changes"));
         self.steps(&section("cluster"));
         self.await_top(&["/history/0", "/nodes/0/checks", "/nodes/0/disk"]);
+        if self.has_format_4 {
+            self.answer_from_memory();
+        }
         fleet.stop(0);
         std::os::unix::fs::symlink(fleet.data(0), self.directory.join("stopped")).unwrap();
         self.steps("log inspect | --data stopped --commands\ncluster recover | --data stopped");
+    }
+
+    fn answer_from_memory(&mut self) {
+        self.step("policy apply | format-4.toml").unwrap();
+        let check = r#"admin POST /v1/check {"api":"fast","method":"GET","path":"/","attributes":{"user":"ann"}}"#;
+        for step in [check, "check | fast / user=ann"] {
+            self.await_answer(step, |answer| answer["from_memory"] == true);
+        }
+        self.steps(&section("memory"));
+        self.await_top(&["/history/0", "/nodes/0/checks", "/nodes/0/disk", "/memory/percent"]);
+        self.read_metrics();
     }
 
     /// With two voters an election can come at any time, so these steps go to either node.

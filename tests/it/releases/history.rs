@@ -1,0 +1,91 @@
+//! What a release of data format 4 goes through after the rounds, so that its data has what only time
+//! and trouble bring. This takes a minute, so only the recording of fixtures does it.
+
+use std::path::Path;
+
+use serde_json::Value;
+
+use crate::fleet::Fleet;
+use crate::support::{Daemon, command_of, eventually, run};
+
+use super::format_4::{request, with_client};
+
+const HOLDERS: &str = "tollkeeper_cluster_holders";
+const WRITE_OFFS: &str = "tollkeeper_cluster_write_offs_total";
+
+/// Waits until three nodes answer from memory.
+pub(super) fn await_holders(fleet: &Fleet) {
+    for node in 0..3 {
+        fleet.until("the node answers from memory", |fleet| {
+            let answer = fleet.node(node).ask(&["check", "fast", "/fixed", "user=probe", "--json"]);
+            (answer.stdout.contains("\"from_memory\":true")
+                && fleet.node(node).metric(HOLDERS) == 3)
+                .then_some(())
+        });
+    }
+}
+
+/// Gives the cluster a removed node, a repaired clock, a lead, a checksum, and holders that leave, are
+/// dismissed, fall silent and end. Returns the number of write-offs. The clocks are `ahead` by so many
+/// seconds.
+pub(super) fn live_through(fleet: &mut Fleet, ahead: i64) -> u64 {
+    fleet.join(3);
+    fleet.await_ready();
+    fleet.stop(3);
+    fleet.at_leader(&["cluster", "remove", "4"]).ok();
+
+    set_clocks_back(fleet, ahead - 100);
+    fleet.at_leader(&["cluster", "clock", "--repair"]).ok();
+    set_clocks_back(fleet, ahead - 200);
+
+    fleet.make_leader(2);
+    await_holders(fleet);
+    fleet.kill(0);
+    fleet.until("the silent node is written off", |fleet| {
+        (fleet.node(2).metric(WRITE_OFFS) == 1).then_some(())
+    });
+    fleet.stop(1);
+    fleet.restart(&[0, 1]);
+    fleet.await_ready();
+    await_holders(fleet);
+    fleet.kill(2);
+    fleet.restart(&[2]);
+    fleet.await_ready();
+    await_holders(fleet);
+    fleet.assert_tables_are_equal();
+    fleet.node(0).metric(WRITE_OFFS)
+}
+
+/// Sets the clocks, and waits until the calendar stands still.
+fn set_clocks_back(fleet: &Fleet, ahead: i64) {
+    let await_alarms = |holds: fn(&Value) -> bool| {
+        fleet.until("the nodes see the clocks", |fleet| {
+            let at =
+                |node| fleet.status(node).is_some_and(|status| holds(&status["alarms"]["clock"]));
+            (0..3).all(at).then_some(())
+        });
+    };
+    await_alarms(Value::is_null);
+    (0..3).for_each(|node| _ = fleet.set_clock(node, ahead));
+    await_alarms(|alarm| alarm.as_str().is_some_and(|text| text.contains("stand still")));
+}
+
+/// Takes backups under load, until one has a counter that changed while it was written.
+pub(super) fn back_up_under_load(binary: &str, daemon: &Daemon, to: &Path) {
+    with_client(daemon, async |client| {
+        let more = client.prepare("more", None).await.unwrap();
+        for _ in 0..64 {
+            let (client, more) = (client.clone(), more.clone());
+            let args = request("busy", "busy", 1);
+            tokio::spawn(async move { while client.check(&more, &args).await.is_ok() {} });
+        }
+        let (file, admin) = (to.to_str().unwrap(), daemon.admin.to_string());
+        eventually(|| {
+            let _ = std::fs::remove_file(to);
+            run(&mut command_of(binary, ["backup", file, "--admin", &admin])).ok();
+            let inspected = run(&mut command_of(binary, ["snapshot", "inspect", "--json", file]));
+            let counters = inspected.ok().json()[0]["counters"].take();
+            (counters["changed_meanwhile"] != 0).then_some(()).ok_or(counters)
+        });
+    });
+}

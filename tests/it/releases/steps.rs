@@ -1,0 +1,122 @@
+//! Runs the steps of `format_4.txt`. A line is a verb and its words, and perhaps `=>` and what must
+//! come of it. Apostrophes enclose a word with spaces.
+//!
+//! | verb | sends | after `=>` |
+//! | --- | --- | --- |
+//! | `ask` | a command that uses the binary protocol | `NAME=VALUE` or `NAME=LEAST..MOST`, for a field of the answer, what is left of a limit, or `LIMIT/FIELD` |
+//! | `operate` | a command that uses the admin port | texts that its JSON has, or with `!` lacks |
+//! | `post` | a path and a body to the admin port | |
+//! | `redis` | commands with `;` between them, on one connection | the values of all replies |
+//!
+//! `NAME=FIELD` before the verb keeps a field of the answer, and later lines have it as `$NAME`.
+//! `$round` is the name of the round.
+
+use serde_json::{Value, json};
+
+use crate::http;
+use crate::redis_upgrade::ask_all;
+use crate::support::{Daemon, command_of, run};
+
+/// Runs steps against one server.
+pub(super) struct Steps<'a> {
+    /// The program that sends the commands.
+    pub(super) client: &'a str,
+    pub(super) daemon: &'a Daemon,
+    pub(super) round: &'a str,
+}
+
+impl Steps<'_> {
+    /// Runs the steps below a heading. Returns `kept` with the fields that they have kept.
+    pub(super) fn run(&self, heading: &str, kept: &Value) -> Value {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/releases/format_4.txt");
+        let text = std::fs::read_to_string(path).unwrap();
+        let (_, rest) = text.split_once(&format!("\n[{heading}]\n")).unwrap();
+        let lines = rest.lines().take_while(|line| !line.starts_with('['));
+        let (mut kept, mut wrong) = (kept.clone(), Vec::new());
+        for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
+            let line = self.filled(line, &kept);
+            let (step, expected) = line.split_once(" => ").unwrap_or((&line, ""));
+            let mut step = words(step);
+            let keep = step[0].split_once('=').inspect(|_| _ = step.remove(0));
+            let answer = self.send(step[0], &step[1..]);
+            if !is_as_expected(step[0], &answer, expected) {
+                wrong.push(format!("{line}\n    {answer}"));
+            }
+            if let Some((name, field)) = keep {
+                kept[name] = answer.pointer(&format!("/{field}")).expect(&line).clone();
+            }
+        }
+        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+        kept
+    }
+
+    fn filled(&self, line: &str, kept: &Value) -> String {
+        let mut line = line.replace("$round", self.round);
+        for (name, value) in kept.as_object().unwrap() {
+            line = line.replace(&format!("${name}"), value.as_str().unwrap());
+        }
+        line
+    }
+
+    fn send(&self, verb: &str, words: &[&str]) -> Value {
+        let command = |flag: &str, address: String| {
+            let mut command = command_of(self.client, words);
+            let output = run(command.args(["--json", flag, &address]).env("USER", "ops"));
+            // A denial exits with 1.
+            assert!(output.code < 2, "{words:?}: {output:?}");
+            output.json().pop().unwrap()
+        };
+        match verb {
+            "ask" => command("--server", self.daemon.address.to_string()),
+            "operate" => command("--admin", self.daemon.admin.to_string()),
+            "post" => {
+                let response = http::post(self.daemon.admin, words[0], words[1]);
+                assert_eq!(response.status, 200, "{words:?}: {}", response.body);
+                response.json()
+            }
+            "redis" => {
+                let commands: Vec<&[&str]> = words.split(|word| *word == ";").collect();
+                json!({ "reply": ask_all(self.daemon.serves("resp"), &commands).unwrap() })
+            }
+            _ => panic!("`{verb}` is no verb"),
+        }
+    }
+}
+
+fn words(text: &str) -> Vec<&str> {
+    let mut words = Vec::new();
+    for (place, part) in text.split('\'').enumerate() {
+        match place % 2 {
+            0 => words.extend(part.split_whitespace()),
+            _ => words.push(part),
+        }
+    }
+    words
+}
+
+fn is_as_expected(verb: &str, answer: &Value, expected: &str) -> bool {
+    let has_text = |text: &str| answer.to_string().contains(text);
+    match verb {
+        _ if expected.is_empty() => answer["decision"] != "deny",
+        "redis" => answer["reply"] == expected,
+        "ask" => words(expected).iter().all(|pair| has_value(answer, pair)),
+        _ => words(expected).iter().all(|text| match text.strip_prefix('!') {
+            Some(text) => !has_text(text),
+            None => has_text(text),
+        }),
+    }
+}
+
+fn has_value(answer: &Value, pair: &str) -> bool {
+    let (name, expected) = pair.split_once('=').unwrap();
+    let (name, field) = name.split_once('/').unwrap_or((name, "remaining"));
+    let is_named = |limit: &&Value| match name.split_once('.') {
+        Some((name, window)) => limit["name"] == name && limit["window"] == window,
+        None => limit["name"] == name,
+    };
+    let limit = answer["limits"].as_array().into_iter().flatten().find(is_named);
+    let found = limit.map_or(&answer[name], |limit| &limit[field]);
+    let Some(number) = found.as_u64() else { return found == expected };
+    let (least, most) = expected.split_once("..").unwrap_or((expected, expected));
+    (least.parse().unwrap()..=most.parse().unwrap()).contains(&number)
+}

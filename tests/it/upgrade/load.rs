@@ -1,0 +1,263 @@
+//! Clients that send every kind of command to a cluster while a test changes it. The quotas are small
+//! and the windows short, so that counters fill, deny and refill, and refunds come late.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
+use tollkeeper_protocol::client::{CheckArgs, Cluster, Handle};
+use tollkeeper_protocol::reservation::Total;
+use tollkeeper_protocol::status::Code;
+
+use crate::fleet::{Fleet, code};
+use crate::machine::reserve;
+use crate::redis_upgrade::ask_all;
+use crate::support::patient;
+
+/// The APIs of the load. They need data format 4.
+pub(super) const POLICY: &str = r#"
+[api.kinds.limit]
+bucket   = { on = "/bucket", per = ["user"], bucket = "20/s burst 40" }
+delay    = { on = "/delay", per = ["user"], bucket = "2/s burst 5", delay = "5s" }
+debt     = { on = "/debt", per = ["user"], bucket = "2/s burst 10", charge = "debt" }
+sliding  = { on = ["/sliding", "/all"], per = ["user"], sliding = "30/2s" }
+block    = { on = "/block", per = ["user"], sliding = "10/2s", block = "1s" }
+always   = { on = "/always", per = ["user"], sliding = "5/min", charge = "always" }
+fixed    = { on = ["/fixed", "/all"], per = ["user"], fixed = "20/s, 50/3s" }
+first    = { on = "/first", per = ["user"], fixed = "30/2s", align = "first" }
+calendar = { on = ["/calendar", "/all"], per = ["user"], calendar = "100000/day, 1000000/year" }
+level    = { on = ["/level", "/all"], per = ["user"], level = "1000000" }
+cap      = { on = "/all", cap = 8 }
+jobs     = { on = ["/jobs", "/all"], per = ["user"], concurrent = 20, lease = "1s" }
+
+[api.fast]
+answer = "memory"
+[api.fast.limit]
+bucket   = { on = "/bucket", per = ["user"], bucket = "32/s burst 160" }
+sliding  = { on = "/sliding", per = ["user"], sliding = "160/5s" }
+fixed    = { on = "/fixed", per = ["user"], fixed = "160/5s" }
+calendar = { on = "/calendar", per = ["user"], calendar = "1000000/day" }
+"#;
+
+const PATHS: [&str; 10] = [
+    "bucket", "delay", "debt", "sliding", "always", "block", "fixed", "first", "calendar", "level",
+];
+const FAST_PATHS: [&str; 4] = ["bucket", "sliding", "fixed", "calendar"];
+const REFUNDED_PATHS: [&str; 5] = ["fixed", "bucket", "sliding", "first", "calendar"];
+
+/// Changes a key of each type. Some expire, and the hash and the sorted set become large.
+const SCRIPT: &str = "local count = redis.call('INCR', KEYS[1])
+    local now = redis.call('TIME')
+    redis.call('SET', KEYS[1] .. ':text' .. count % 7, now[2], 'PX', 500)
+    redis.call('HSET', KEYS[1] .. ':hash', count % 200, now[2])
+    redis.call('SADD', KEYS[1] .. ':set', count % 10)
+    redis.call('LPUSH', KEYS[1] .. ':list', now[2])
+    redis.call('LTRIM', KEYS[1] .. ':list', 0, 50)
+    redis.call('ZADD', KEYS[1] .. ':zset', count, now[2])
+    redis.call('ZREMRANGEBYSCORE', KEYS[1] .. ':zset', 0, count - 200)
+    return count";
+
+/// How many charges a client keeps for a late refund.
+const LATE_REFUNDS_MAX: usize = 25;
+
+/// What one client sends.
+#[derive(Clone, Copy, Debug)]
+enum Work {
+    Checks,
+    Refunds,
+    Permits,
+    Reservations,
+    Memory,
+    Scripts,
+}
+
+/// The clients go to the nodes in turns, so each node gets checks to answer from memory.
+const CLIENTS: [Work; 8] = [
+    Work::Memory,
+    Work::Memory,
+    Work::Memory,
+    Work::Checks,
+    Work::Refunds,
+    Work::Permits,
+    Work::Reservations,
+    Work::Scripts,
+];
+
+/// The addresses of the nodes' Redis ports, which stay when a node restarts.
+#[derive(Clone)]
+pub(super) struct RedisPorts(Vec<SocketAddr>);
+
+impl RedisPorts {
+    /// Gives each node a port. The nodes must not run yet.
+    pub(super) fn open(fleet: &mut Fleet) -> Self {
+        let addresses = reserve(fleet.seats.len());
+        for (variables, address) in fleet.environment.iter_mut().zip(&addresses) {
+            variables.push(("TOLLKEEPER_RESP".to_owned(), address.to_string()));
+        }
+        Self(addresses)
+    }
+}
+
+/// A running client.
+struct Running {
+    work: Work,
+    /// How often it has done its work in full.
+    done: Arc<AtomicU64>,
+    task: JoinHandle<()>,
+}
+
+/// The [`CLIENTS`]. They stop when this is dropped.
+pub(super) struct Load {
+    clients: Vec<Running>,
+    _runtime: Runtime,
+}
+
+impl Load {
+    pub(super) fn start(fleet: &Fleet, redis: &RedisPorts) -> Self {
+        let runtime = Runtime::new().unwrap();
+        let start = |place: usize| {
+            let work = CLIENTS[place];
+            let seats = fleet.seats.iter().cycle().skip(place).take(fleet.seats.len());
+            let addresses = seats.map(|seat| seat.clients.to_string());
+            let cluster = runtime.block_on(Cluster::connect(addresses, patient())).unwrap();
+            let [kinds, fast] =
+                ["kinds", "fast"].map(|api| runtime.block_on(cluster.prepare(api, None)).unwrap());
+            let (redis, late) = (redis.clone(), VecDeque::new());
+            let mut client = Client { cluster, kinds, fast, redis, turn: 0, late };
+            let done: Arc<AtomicU64> = Arc::default();
+            let count = Arc::clone(&done);
+            let task = runtime.spawn(async move {
+                loop {
+                    count.fetch_add(client.take_turn(work).await.into(), Ordering::Relaxed);
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+            });
+            Running { work, done, task }
+        };
+        let clients = (0..CLIENTS.len()).map(start).collect();
+        Self { clients, _runtime: runtime }
+    }
+
+    /// Waits until each client has done its work several more times.
+    pub(super) fn await_more(&self, fleet: &Fleet) {
+        let done = |client: &Running| client.done.load(Ordering::Relaxed);
+        let before: Vec<u64> = self.clients.iter().map(done).collect();
+        for (client, before) in self.clients.iter().zip(before) {
+            fleet.until(&format!("{:?} go on", client.work), |_| {
+                assert!(!client.task.is_finished(), "{:?} have failed", client.work);
+                (done(client) >= before + 10).then_some(())
+            });
+        }
+    }
+}
+
+struct Client {
+    cluster: Cluster,
+    kinds: Handle,
+    fast: Handle,
+    redis: RedisPorts,
+    turn: usize,
+    /// Refunds that are not sent yet, the oldest first.
+    late: VecDeque<CheckArgs>,
+}
+
+impl Client {
+    /// Returns whether the work was done in full. It is not if a limit denies, or a node is down.
+    async fn take_turn(&mut self, work: Work) -> bool {
+        self.turn += 1;
+        match work {
+            Work::Checks => self.check().await,
+            Work::Refunds => self.refund().await,
+            Work::Permits => self.hold_permit().await,
+            Work::Reservations => self.reserve().await,
+            Work::Memory => self.check_from_memory().await,
+            Work::Scripts => self.run_script().await,
+        }
+    }
+
+    fn request(&self, paths: &[&str], cost: u64) -> CheckArgs {
+        let path = format!("/{}", paths[self.turn % paths.len()]);
+        let user = (self.turn / paths.len() % 2).to_string();
+        let args = CheckArgs::new().value("method", "GET").value("path", path);
+        args.value("user", user).cost("requests", cost)
+    }
+
+    async fn check(&self) -> bool {
+        let args = self.request(&PATHS, 1 + self.turn as u64 % 5).can_wait();
+        let answer = self.cluster.check(&self.kinds, &args).await.unwrap();
+        if self.turn.is_multiple_of(31) {
+            self.cluster.set(&self.kinds, &args, None, 2).await.unwrap();
+        }
+        answer.is_allowed() && !answer.failed_open
+    }
+
+    /// Gives a part of a charge back at once, and another part when its window may have ended.
+    async fn refund(&mut self) -> bool {
+        let args = self.request(&REFUNDED_PATHS, 8);
+        let answer = self.cluster.check(&self.kinds, &args).await.unwrap();
+        if !answer.is_allowed() || answer.failed_open {
+            return false;
+        }
+        let args = args.charged_at(answer.provenance.cluster_nanos);
+        self.cluster.adjust(&self.kinds, &args, None, -2).await.unwrap();
+        self.late.push_back(args);
+        if self.late.len() > LATE_REFUNDS_MAX {
+            let args = self.late.pop_front().unwrap();
+            self.cluster.adjust(&self.kinds, &args, None, -4).await.unwrap();
+        }
+        true
+    }
+
+    /// Every third permit expires.
+    async fn hold_permit(&self) -> bool {
+        let answer = self.cluster.check(&self.kinds, &self.request(&["jobs"], 1)).await.unwrap();
+        let Some(permit) = answer.permit else { return false };
+        self.cluster.renew(permit.id, None).await.unwrap();
+        if !self.turn.is_multiple_of(3) {
+            self.cluster.release(permit.id).await.unwrap();
+        }
+        true
+    }
+
+    /// The reservations are settled, cancelled and left to expire in turns.
+    async fn reserve(&self) -> bool {
+        let args = self.request(&["all", "bucket"], 2).lease(Duration::from_millis(500));
+        let (_, reservation) = match self.cluster.reserve(&self.kinds, &args).await {
+            // The first answer was lost with its node, and the lease ended before the next try.
+            Err(error) if code(&error) == Some(Code::ReservationEnded) => return false,
+            outcome => outcome.unwrap(),
+        };
+        let Some(mut reservation) = reservation else { return false };
+        let total = Total { meter: "requests", amount: 4, at_least: 3 };
+        reservation.prolong(&[total], None).await.unwrap();
+        reservation.note("requests", self.turn as u64 % 7);
+        match self.turn % 3 {
+            0 => _ = reservation.settle().await.unwrap(),
+            1 => _ = reservation.cancel().await.unwrap(),
+            _ => _ = reservation.detach(),
+        }
+        true
+    }
+
+    /// A refund makes all holders report first.
+    async fn check_from_memory(&self) -> bool {
+        let args = self.request(&FAST_PATHS, 3);
+        let answer = self.cluster.check(&self.fast, &args).await.unwrap();
+        if answer.is_from_memory() && self.turn.is_multiple_of(17) {
+            let args = args.charged_at(answer.provenance.cluster_nanos);
+            self.cluster.adjust(&self.fast, &args, None, -1).await.unwrap();
+        }
+        answer.is_from_memory()
+    }
+
+    async fn run_script(&self) -> bool {
+        let address = self.redis.0[self.turn % self.redis.0.len()];
+        let ask = move || ask_all(address, &[&["EVAL", SCRIPT, "1", "{load}"]]);
+        let Some(reply) = tokio::task::spawn_blocking(ask).await.unwrap() else { return false };
+        reply.starts_with(':')
+    }
+}
