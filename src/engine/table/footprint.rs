@@ -15,7 +15,7 @@ use crate::time::Now;
 use super::before_images::IMAGE_BYTES;
 use super::rings::CountWidth;
 use super::shares::Shares;
-use super::slot::{Payload, SlotId, WordState};
+use super::slot::SlotId;
 use super::{Pinned, Table};
 
 /// A slot with its part of the vacant ones, and of the second array of a shard that grows.
@@ -200,25 +200,11 @@ impl Pinned<'_> {
     fn wider_ring(&self, charge: &Charge, units: u64, now: Now) -> Footprint {
         let widest = CountWidth::holding(charge.quota.limit().saturating_mul(2));
         let wider = || {
-            let width = self.payload_of(charge)?.ring_id()?.class;
+            let width = self.payload(charge.key, SlotId::of(charge))?.ring_id()?.class;
             let used = (width < widest).then(|| self.read(charge, now).ok()?.used())??;
             Some(CountWidth::holding(used.saturating_add(units))).filter(|needed| *needed > width)
         };
         let wider = (widest > CountWidth::Small).then(wider).flatten();
         wider.map_or_else(Footprint::default, Footprint::ring)
-    }
-
-    /// `None`: there is no counter, or another thread has locked it.
-    fn payload_of(&self, charge: &Charge) -> Option<Payload> {
-        let shard = self.table.shard(charge.key);
-        let mut search = shard.search(SlotId::of(charge), self.table.shape, &self.guard);
-        loop {
-            let slot = search.find()?;
-            match slot.word().state() {
-                WordState::Live(payload) | WordState::Moving(payload) => return Some(payload),
-                WordState::Moved => search.follow(slot),
-                _ => return None,
-            }
-        }
     }
 }

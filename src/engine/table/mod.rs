@@ -107,7 +107,7 @@ use rings::Rings;
 use segment::Segments;
 use shard::Shard;
 use shares::Shares;
-use slot::{SlotId, WordState};
+use slot::{Payload, SlotId, WordState};
 
 pub use footprint::Footprint;
 pub use load::InvalidCounter;
@@ -339,5 +339,18 @@ impl Pinned<'_> {
             }
         }
         false
+    }
+
+    /// What a slot holds. `None`: there is no such slot, or another thread has locked it.
+    fn payload(&self, key: Key, id: SlotId) -> Option<Payload> {
+        let mut search = self.table.shard(key).search(id, self.table.shape, &self.guard);
+        loop {
+            let slot = search.find()?;
+            match slot.word().state() {
+                WordState::Live(payload) | WordState::Moving(payload) => return Some(payload),
+                WordState::Moved => search.follow(slot),
+                _ => return None,
+            }
+        }
     }
 }

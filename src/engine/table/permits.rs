@@ -154,18 +154,9 @@ impl<'t> Pinned<'t> {
 
     /// The record that a share's slot refers to.
     pub(super) fn find_share(&self, key: Key) -> Option<Link> {
-        let shard = self.table.shard(key);
-        let mut search = shard.search(SlotId::share(key), self.table.shape, &self.guard);
-        loop {
-            let slot = search.find()?;
-            match slot.word().state() {
-                // A share's slot changes only once, when the share ends. So its value is right even
-                // while it moves.
-                WordState::Live(payload) | WordState::Moving(payload) => return payload.cell(),
-                WordState::Moved => search.follow(slot),
-                _ => return None,
-            }
-        }
+        // A share's slot changes only once, when the share ends. So its value is right even while it
+        // moves.
+        self.payload(key, SlotId::share(key))?.cell()
     }
 
     /// Begins a permit. Reserves room for all of its shares, or for none if they do not all fit.
