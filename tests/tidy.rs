@@ -146,7 +146,8 @@ const CRATES: &[(&str, &str)] = &[
          src/policy/runtime/carried src/node/webhook.rs",
     ),
     ("siphasher", "src/engine/sip.rs"),
-    ("thiserror", "src/node.rs src/cluster/entry.rs"),
+    // Errors have types everywhere.
+    ("thiserror", "src"),
     // All code that waits for a socket or for another thread.
     (
         "tokio",

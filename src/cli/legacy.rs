@@ -3,7 +3,6 @@
 //! help, man page, completion or hint.
 
 use std::ffi::{OsStr, OsString};
-use std::fmt;
 
 use serde_json::{Value, json};
 
@@ -20,26 +19,15 @@ pub(super) struct OldNames {
 }
 
 /// Caller: an old flag is used wrongly.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum OldFlagError {
     /// This flag has no value.
+    #[error("{0} needs a value")]
     NoValue(String),
     /// `--by` and `--who` name different people.
+    #[error("--by is another name of --who, but their values differ: give only one --who")]
     TwoAuthors,
 }
-
-impl fmt::Display for OldFlagError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NoValue(flag) => write!(f, "{flag} needs a value"),
-            Self::TwoAuthors => f.write_str(
-                "--by is another name of --who, but their values differ: give only one --who",
-            ),
-        }
-    }
-}
-
-impl std::error::Error for OldFlagError {}
 
 impl OldNames {
     /// Replaces the old names in the program's arguments.

@@ -1,6 +1,5 @@
 //! The settings as an operator has written them, in flags or in the config file.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -121,16 +120,9 @@ impl RawSettings {
 }
 
 /// Operator: a setting is not valid. The text says which, and what is allowed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", .0.trim_end())]
 pub struct ConfigError(String);
-
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0.trim_end())
-    }
-}
-
-impl std::error::Error for ConfigError {}
 
 /// Parses the time between snapshots, such as `500ms`, `60s` or `1h`.
 pub(super) fn snapshot_interval(text: &str) -> Result<Duration, ConfigError> {

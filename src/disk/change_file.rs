@@ -71,18 +71,13 @@ pub struct ChangeStamp {
 }
 
 /// A damaged place in the file.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("offset {offset}: {what}")]
 pub struct ChangeFileDamage {
     /// Offset in the file at which the damaged part begins.
     pub offset: u64,
     /// What was found, and what was expected.
     pub what: String,
-}
-
-impl core::fmt::Display for ChangeFileDamage {
-    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        write!(f, "offset {}: {}", self.offset, self.what)
-    }
 }
 
 /// A file of operator changes whose bytes are verified, except for an unfinished end.

@@ -4,18 +4,23 @@ use core::fmt;
 use std::io;
 
 use super::change_file::ChangeFileDamage;
-use super::instance::{self, format_id};
+use super::instance::{FILE_NAME, format_id};
 use super::layout::Damage;
 
 /// Why a data directory, or a file in it, cannot be used. Nothing was loaded.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum DiskError {
     /// Operator: another process uses the directory.
+    #[error("another process uses {path}; each instance needs its own directory")]
     Locked {
         /// The directory.
         path: String,
     },
     /// Operator: the directory has files, but no instance wrote them.
+    #[error(
+        "{path} is not a data directory, but is not empty: it has `{found}` and no file \
+         `{FILE_NAME}`; point --data at an empty directory, or restore that file from a copy"
+    )]
     Foreign {
         /// The directory.
         path: String,
@@ -23,6 +28,7 @@ pub enum DiskError {
         found: String,
     },
     /// Operator: the directory must be empty, because a new instance begins there.
+    #[error("{path} must be empty, but has `{found}`; point --data at an empty directory")]
     NotEmpty {
         /// The directory.
         path: String,
@@ -30,6 +36,10 @@ pub enum DiskError {
         found: String,
     },
     /// Operator: the file with the identity of the instance is damaged.
+    #[error(
+        "{path} is damaged: {what}; restore it from a copy. It has the seed of all keys, \
+         so no snapshot in the directory can be used without it"
+    )]
     Identity {
         /// The file.
         path: String,
@@ -37,6 +47,10 @@ pub enum DiskError {
         what: String,
     },
     /// Operator: the file belongs to another instance.
+    #[error(
+        "{path} belongs to instance {}, but the directory belongs to {}; move the file away",
+        format_id(*.found), format_id(*.expected)
+    )]
     OtherInstance {
         /// The file.
         path: String,
@@ -46,6 +60,7 @@ pub enum DiskError {
         expected: [u8; 16],
     },
     /// Operator: a snapshot is damaged.
+    #[error("{path} is damaged: {damage}; nothing was loaded. {}", remedy(.previous.as_deref()))]
     Damaged {
         /// The file.
         path: String,
@@ -55,6 +70,11 @@ pub enum DiskError {
         previous: Option<String>,
     },
     /// Operator: the file of operator changes is damaged.
+    #[error(
+        "{path} is damaged: {damage}; nothing was loaded. Restore it from a copy, or move \
+         it away to start without overrides, without identities, and without the counters \
+         that operators have set since the snapshot"
+    )]
     Changes {
         /// The file.
         path: String,
@@ -62,11 +82,13 @@ pub enum DiskError {
         damage: ChangeFileDamage,
     },
     /// Operator: there is no snapshot before the last one.
+    #[error("{path} has no snapshot before the last one; start without `--restore previous`")]
     NoPrevious {
         /// The directory.
         path: String,
     },
     /// Operator: the log is damaged in a part that was synced.
+    #[error("{path} is damaged at offset {offset}: {what}. {REJOIN}")]
     LogDamaged {
         /// The file.
         path: String,
@@ -76,6 +98,7 @@ pub enum DiskError {
         what: String,
     },
     /// Operator: a file of the log is missing.
+    #[error("{path} is missing: {what}. {REJOIN}")]
     LogGone {
         /// The file.
         path: String,
@@ -83,6 +106,10 @@ pub enum DiskError {
         what: String,
     },
     /// Operator: another version of the program wrote the file.
+    #[error(
+        "{path} has format version {found}, but this program reads {supported}; start the \
+         program that wrote it"
+    )]
     OtherVersion {
         /// The file.
         path: String,
@@ -92,6 +119,7 @@ pub enum DiskError {
         supported: u32,
     },
     /// Operator: the operating system reports an error.
+    #[error("cannot {doing} {path}: {source}")]
     Io {
         /// What the program tried to do, as in "cannot read".
         doing: &'static str,
@@ -117,70 +145,14 @@ impl DiskError {
     }
 }
 
-impl fmt::Display for DiskError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Locked { path } => {
-                write!(f, "another process uses {path}; each instance needs its own directory")
-            }
-            Self::Foreign { path, found } => write!(
-                f,
-                "{path} is not a data directory, but is not empty: it has `{found}` and no file \
-                 `{}`; point --data at an empty directory, or restore that file from a copy",
-                instance::FILE_NAME
-            ),
-            Self::NotEmpty { path, found } => write!(
-                f,
-                "{path} must be empty, but has `{found}`; point --data at an empty directory"
-            ),
-            Self::Identity { path, what } => write!(
-                f,
-                "{path} is damaged: {what}; restore it from a copy. It has the seed of all keys, \
-                 so no snapshot in the directory can be used without it"
-            ),
-            Self::OtherInstance { path, found, expected } => write!(
-                f,
-                "{path} belongs to instance {}, but the directory belongs to {}; move the file \
-                 away",
-                format_id(*found),
-                format_id(*expected)
-            ),
-            Self::Damaged { path, damage, previous } => {
-                write!(f, "{path} is damaged: {damage}; nothing was loaded. ")?;
-                match previous {
-                    Some(previous) => write!(
-                        f,
-                        "Start with `--restore previous` to use {previous}, which lacks all later \
-                         charges, or move the damaged file away"
-                    ),
-                    None => f.write_str(
-                        "There is no snapshot before it; move the file away to start with fresh \
-                         counters",
-                    ),
-                }
-            }
-            Self::Changes { path, damage } => write!(
-                f,
-                "{path} is damaged: {damage}; nothing was loaded. Restore it from a copy, or move \
-                 it away to start without overrides, without identities, and without the counters \
-                 that operators have set since the snapshot"
-            ),
-            Self::NoPrevious { path } => write!(
-                f,
-                "{path} has no snapshot before the last one; start without `--restore previous`"
-            ),
-            Self::LogDamaged { path, offset, what } => {
-                write!(f, "{path} is damaged at offset {offset}: {what}. {REJOIN}")
-            }
-            Self::LogGone { path, what } => write!(f, "{path} is missing: {what}. {REJOIN}"),
-            Self::OtherVersion { path, found, supported } => write!(
-                f,
-                "{path} has format version {found}, but this program reads {supported}; start the \
-                 program that wrote it"
-            ),
-            Self::Io { doing, path, source } => write!(f, "cannot {doing} {path}: {source}"),
-        }
+/// What to do about a damaged snapshot, given the one before it.
+fn remedy(previous: Option<&str>) -> String {
+    match previous {
+        Some(previous) => format!(
+            "Start with `--restore previous` to use {previous}, which lacks all later charges, or \
+             move the damaged file away"
+        ),
+        None => "There is no snapshot before it; move the file away to start with fresh counters"
+            .to_owned(),
     }
 }
-
-impl std::error::Error for DiskError {}

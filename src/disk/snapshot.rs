@@ -47,37 +47,20 @@ const PAUSE_MAX: Duration = Duration::from_millis(2);
 const THREADS_MAX: usize = 8;
 
 /// Why a snapshot was not written, and who must act. Earlier snapshots are unchanged.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// Operator: the operating system reports an error.
-    Io(io::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
     /// Operator: too many counters changed while the snapshot was written.
+    #[error("more than {changes_max} counters changed while the snapshot was written")]
     TooManyChanges {
         /// The most counters that may change.
         changes_max: u64,
     },
     /// Us: the file does not verify after it was written.
+    #[error("the snapshot is damaged right after it was written: {0}")]
     Unreadable(Damage),
-}
-
-impl std::fmt::Display for WriteError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Io(error) => error.fmt(f),
-            Self::TooManyChanges { changes_max } => {
-                write!(f, "more than {changes_max} counters changed while the snapshot was written")
-            }
-            Self::Unreadable(damage) => {
-                write!(f, "the snapshot is damaged right after it was written: {damage}")
-            }
-        }
-    }
-}
-
-impl From<io::Error> for WriteError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
 }
 
 impl From<TooManyChanges> for WriteError {

@@ -228,9 +228,10 @@ fn first_least_share(readings: &[Reading]) -> Option<usize> {
 }
 
 /// Why the engine did not decide. Nothing was charged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// Operator: the table or the limit has as many counters as it may have, and this key is new.
+    #[error("{}", lack_of_room(*.limit, *.keys_max))]
     TableFull {
         /// Whose cap was reached. `None`: the table's own.
         limit: Option<LimitId>,
@@ -238,80 +239,49 @@ pub enum Refusal {
         keys_max: u64,
     },
     /// Caller: a check has more charges than [`super::charge::CHARGES_MAX`].
+    #[error("a check may have at most {} charges, but has {found}", super::charge::CHARGES_MAX)]
     TooManyCharges {
         /// How many there were.
         found: usize,
     },
     /// Caller: two charges of a check are on one counter and have different quotas.
+    #[error("two charges on one counter have different quotas")]
     UnlikeQuotas,
     /// Caller: the number of permits can only be set to zero. Any other number would have to take
     /// or give somebody's permit.
+    #[error("permits can only be set to 0, which releases them, but not to {used}")]
     PermitsCannotBeSet {
         /// The number that was asked for.
         used: u64,
     },
     /// Us: the check waited too long after it was resolved, and the calendar windows that it knows
     /// have ended.
+    #[error("the check waited for longer than a calendar window lasts")]
     WindowPassed,
     /// Caller: time has just jumped by years, and the table has not caught up yet.
+    #[error("time has just jumped by years; ask again")]
     HorizonPassed,
     /// Operator: the instance has as many reservations as it may have.
+    #[error("too many reservations are not settled; settle them, or use shorter leases")]
     TooManyReservations,
     /// Caller: a request came again, and the reservation that it made has ended.
+    #[error("the reservation of this request id has ended; reserve with a new id")]
     ReservationEnded,
     /// Caller: the reservation does not have this meter.
+    #[error("the reservation has no such meter; name only those that were granted")]
     UnknownMeter,
     /// Caller: the lease of a reservation is too short or too long.
+    #[error("the lease must be between 1 ms and 12 hours, but is {found}")]
     BadLease {
         /// The lease.
         found: Nanos,
     },
 }
 
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::TableFull { keys_max: 0, .. } => {
-                write!(f, "the request needs memory, and the server has reached its --max-memory")
-            }
-            Self::TableFull { limit: None, keys_max } => {
-                write!(f, "the table has its maximum of {keys_max} counters, and this key is new")
-            }
-            Self::TableFull { limit: Some(_), keys_max } => {
-                write!(f, "the limit has its maximum of {keys_max} counters, and this key is new")
-            }
-            Self::TooManyCharges { found } => write!(
-                f,
-                "a check may have at most {} charges, but has {found}",
-                super::charge::CHARGES_MAX
-            ),
-            Self::UnlikeQuotas => write!(f, "two charges on one counter have different quotas"),
-            Self::PermitsCannotBeSet { used } => {
-                write!(f, "permits can only be set to 0, which releases them, but not to {used}")
-            }
-            Self::TooManyReservations => {
-                write!(
-                    f,
-                    "too many reservations are not settled; settle them, or use shorter leases"
-                )
-            }
-            Self::ReservationEnded => {
-                write!(f, "the reservation of this request id has ended; reserve with a new id")
-            }
-            Self::UnknownMeter => {
-                write!(f, "the reservation has no such meter; name only those that were granted")
-            }
-            Self::BadLease { found } => {
-                write!(f, "the lease must be between 1 ms and 12 hours, but is {found}")
-            }
-            Self::WindowPassed => {
-                write!(f, "the check waited for longer than a calendar window lasts")
-            }
-            Self::HorizonPassed => {
-                write!(f, "time has just jumped by years; ask again")
-            }
-        }
-    }
+fn lack_of_room(limit: Option<LimitId>, keys_max: u64) -> impl fmt::Display {
+    let full = if limit.is_some() { "limit" } else { "table" };
+    fmt::from_fn(move |f| match keys_max {
+        0 => write!(f, "the request needs memory, and the server has reached its --max-memory"),
+        _ => write!(f, "the {full} has its maximum of {keys_max} counters, and this key is new"),
+    })
 }
-
-impl core::error::Error for Refusal {}

@@ -8,7 +8,6 @@ mod order;
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use core::fmt;
 
 use super::key::{KeySpace, Seed};
 use super::permit::{Permit, PermitId};
@@ -56,29 +55,17 @@ pub struct RequestId {
 
 /// Why a request id cannot be used. The request was not done now. Whether it was done before is
 /// unknown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SessionError {
     /// Caller: the session does not exist, or was idle for too long.
+    #[error("the session does not exist, or was idle for too long")]
     Unknown,
     /// Caller: the number is too far below the highest one.
+    #[error("the sequence number is too old; the lowest that is remembered is {lowest}")]
     Stale {
         /// The lowest number that is still remembered.
         lowest: u64,
     },
-}
-
-impl fmt::Display for SessionError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unknown => write!(f, "the session does not exist, or was idle for too long"),
-            Self::Stale { lowest } => {
-                write!(
-                    f,
-                    "the sequence number is too old; the lowest that is remembered is {lowest}"
-                )
-            }
-        }
-    }
 }
 
 /// All sessions of an instance.

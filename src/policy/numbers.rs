@@ -3,7 +3,6 @@
 //! Counters, metrics and clients use these numbers. A name keeps its number for as long as the
 //! instance exists, so an edit of the policy does not mix up its counters.
 
-use core::fmt;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -27,23 +26,16 @@ pub struct Numbers {
 }
 
 /// Operator: too many names were used since the instance exists.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "policies since the start have used more than {max} names of {what}, and each name \
+     keeps its number; restart the server to load this policy"
+)]
 pub struct OutOfNumbers {
     /// What has no numbers left.
     pub what: &'static str,
     /// How many there are.
     pub max: usize,
-}
-
-impl fmt::Display for OutOfNumbers {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { what, max } = self;
-        write!(
-            f,
-            "policies since the start have used more than {max} names of {what}, and each name \
-             keeps its number; restart the server to load this policy"
-        )
-    }
 }
 
 impl Numbers {

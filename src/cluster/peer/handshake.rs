@@ -3,7 +3,6 @@
 //! match, the other node refuses. Why is in its log only, because whoever connected may be a
 //! stranger.
 
-use core::fmt;
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -152,7 +151,7 @@ pub(super) async fn connect(
         let answer = connection.expect_frame().await?;
         if answer.kind == FrameKind::Refusal {
             let refusal = wire::read_refusal(&answer.body)?;
-            return Err(io::Error::new(io::ErrorKind::ConnectionRefused, Refused(refusal)));
+            return Err(io::Error::new(io::ErrorKind::ConnectionRefused, refusal));
         }
         let welcome = wire::read_welcome(&answer.body)?;
         if welcome.from != node || welcome.cluster != cluster {
@@ -176,7 +175,7 @@ pub(super) async fn connect(
     };
     let dialed = within(environment.timing.greeting(), greet).await.map_err(explain);
     let trouble = dialed.as_ref().err().filter(|error| {
-        let is_refused = error.get_ref().is_some_and(|cause| cause.is::<Refused>());
+        let is_refused = error.get_ref().is_some_and(|cause| cause.is::<HandshakeRefusal>());
         is_refused || error.kind() == io::ErrorKind::InvalidData
     });
     peer.note_trouble(trouble.map(ToString::to_string));
@@ -230,7 +229,7 @@ pub(super) async fn accept(
                 let told = HandshakeRefusal { reason: refusal.reason.told(), detail };
                 connection.put(|out| wire::put_refusal(&told, out))?;
                 connection.flush().await?;
-                Err(io::Error::new(io::ErrorKind::PermissionDenied, Refused(refusal)))
+                Err(io::Error::new(io::ErrorKind::PermissionDenied, refusal))
             }
         }
     };
@@ -310,15 +309,3 @@ fn other_cluster(hello: &Hello, own: [u8; 16]) -> HandshakeRefusal {
 fn id_text(cluster: [u8; 16]) -> String {
     if cluster == NO_CLUSTER { "none".to_owned() } else { crate::disk::format_id(cluster) }
 }
-
-/// A refusal as the source of an [`io::Error`].
-#[derive(Debug)]
-pub(super) struct Refused(pub(super) HandshakeRefusal);
-
-impl fmt::Display for Refused {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl core::error::Error for Refused {}

@@ -2,7 +2,6 @@
 //! own. The transport does not look into the frames. If the connection breaks, the queued frames
 //! are lost. The sender is told, and sends them again.
 
-use core::fmt;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
@@ -25,31 +24,21 @@ pub const LINK_QUEUE_FRAMES_MAX: usize = 4_096;
 pub const LINK_QUEUE_BYTES_MAX: usize = 8 << 20;
 
 /// Why a frame was not queued.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LinkError {
     /// The queue is full.
+    #[error(
+        "the link's queue is full: it takes {LINK_QUEUE_FRAMES_MAX} frames or \
+         {LINK_QUEUE_BYTES_MAX} bytes"
+    )]
     Full,
     /// This connection does not exist, or not any more.
+    #[error("the link is down")]
     Down,
     /// The frame has more than 1 MiB.
+    #[error("the frame must have at most {LINK_BYTES_MAX} bytes")]
     TooLong,
 }
-
-impl fmt::Display for LinkError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Full => write!(
-                f,
-                "the link's queue is full: it takes {LINK_QUEUE_FRAMES_MAX} frames or \
-                 {LINK_QUEUE_BYTES_MAX} bytes"
-            ),
-            Self::Down => f.write_str("the link is down"),
-            Self::TooLong => write!(f, "the frame must have at most {LINK_BYTES_MAX} bytes"),
-        }
-    }
-}
-
-impl core::error::Error for LinkError {}
 
 /// The direction of a link. There are two links between two nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -20,11 +20,11 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::types::{NodeId, Snapshot, SnapshotFile, TypeConfig, Vote};
 use crate::cluster::versions::CALLBACK_PROTOCOL;
-use crate::cluster::wire::{self, FrameKind, Purpose, SnapshotBegin, UsedBy};
+use crate::cluster::wire::{self, FrameKind, HandshakeRefusal, Purpose, SnapshotBegin, UsedBy};
 
 use super::claims::LocalRaftState;
 use super::connection::{KeepAlive, PeerConnection};
-use super::handshake::{self, Refused};
+use super::handshake;
 use super::link::{LinkConnection, LinkDirection};
 use super::net::{BoxFuture, Handshake, Listen, within};
 use super::snapshots::{self, RECEIVING_MAX, RECEIVING_WAIT};
@@ -183,8 +183,8 @@ where
             Ok(greeted) => greeted,
             Err(error) => {
                 let refused = counts.refused.fetch_add(1, Relaxed) + 1;
-                match error.get_ref().and_then(|cause| cause.downcast_ref::<Refused>()) {
-                    Some(Refused(refusal)) if counts.faults.is_due() => {
+                match error.get_ref().and_then(|cause| cause.downcast_ref::<HandshakeRefusal>()) {
+                    Some(refusal) if counts.faults.is_due() => {
                         tracing::warn!(from, reason = ?refusal.reason, refused, "peer {refusal}");
                     }
                     None if matches!(

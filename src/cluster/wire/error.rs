@@ -5,13 +5,16 @@ use core::fmt;
 use super::VERSION;
 
 /// Why bytes are not valid.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// The frame has another version.
+    #[error("the frame's version must be {VERSION}, but is {0}")]
     Version(u8),
     /// The kind of the frame is unknown or not expected here.
+    #[error("a frame of kind {0} is not expected here")]
     Kind(u8),
     /// The body or value is too long for its kind.
+    #[error("{what} must have at most {max} bytes, but has {found}")]
     Length {
         /// What is too long.
         what: &'static str,
@@ -21,8 +24,10 @@ pub enum WireError {
         max: usize,
     },
     /// The checksum does not match.
+    #[error("the frame's checksum does not match its bytes")]
     Checksum,
     /// The frame is intact, but its content is invalid.
+    #[error("{what}: {why}")]
     Body {
         /// What is invalid.
         what: &'static str,
@@ -30,24 +35,6 @@ pub enum WireError {
         why: String,
     },
 }
-
-impl fmt::Display for WireError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Version(found) => {
-                write!(f, "the frame's version must be {VERSION}, but is {found}")
-            }
-            Self::Kind(found) => write!(f, "a frame of kind {found} is not expected here"),
-            Self::Length { what, found, max } => {
-                write!(f, "{what} must have at most {max} bytes, but has {found}")
-            }
-            Self::Checksum => f.write_str("the frame's checksum does not match its bytes"),
-            Self::Body { what, why } => write!(f, "{what}: {why}"),
-        }
-    }
-}
-
-impl core::error::Error for WireError {}
 
 impl From<WireError> for std::io::Error {
     fn from(error: WireError) -> Self {

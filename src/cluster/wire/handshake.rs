@@ -131,19 +131,14 @@ impl Reason {
 }
 
 /// A refusal: reason 1 byte, then text.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("refused: {detail}")]
 pub struct HandshakeRefusal {
     /// Why.
     pub reason: Reason,
     /// What was found and what was expected, for people. It stays in the log of the node that
     /// refuses.
     pub detail: String,
-}
-
-impl fmt::Display for HandshakeRefusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "refused: {}", self.detail)
-    }
 }
 
 pub(in crate::cluster) fn put_hello(hello: &Hello, out: &mut BytesMut) -> Result<(), WireError> {

@@ -1,7 +1,5 @@
 //! Quotas: the numbers of a limit. A quota with an impossible number cannot be built.
 
-use core::fmt;
-
 use crate::time::Nanos;
 
 use super::{
@@ -322,7 +320,8 @@ fn check_window(window: Nanos) -> Result<(), QuotaError> {
 }
 
 /// A number of a quota is out of range.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`{number}` must be between {min} and {max}, but is {found}")]
 pub struct QuotaError {
     /// Which number: `units`, `burst`, `window_ns`, `block_ns`, `lease_ns`, `ends_at` or
     /// `next_ends_at`.
@@ -334,15 +333,6 @@ pub struct QuotaError {
     /// The highest value allowed.
     pub max: u64,
 }
-
-impl fmt::Display for QuotaError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { number, found, min, max } = self;
-        write!(f, "`{number}` must be between {min} and {max}, but is {found}")
-    }
-}
-
-impl core::error::Error for QuotaError {}
 
 #[cfg(test)]
 mod tests {

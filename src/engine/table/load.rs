@@ -7,7 +7,6 @@
 use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
-use core::fmt;
 
 use crate::charge::LimitId;
 use crate::key::Key;
@@ -33,14 +32,9 @@ const LOADS_PER_PIN: u32 = 1024;
 const UNCOUNTED_MAX: u32 = (SEGMENT_SLOTS as u32).div_ceil(16);
 
 /// Why a counter cannot be loaded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct InvalidCounter(pub &'static str);
-
-impl fmt::Display for InvalidCounter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0)
-    }
-}
 
 /// Loads counters into a table. Several loaders may work at the same time, each with its own
 /// counters.

@@ -13,8 +13,6 @@ mod envoy;
 
 mod files;
 
-use core::fmt;
-
 use super::compiled::Source;
 
 pub use envoy::Overrun;
@@ -41,7 +39,8 @@ pub struct Imported {
 }
 
 /// A note about one line of the imported file.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{line}: {text}")]
 pub struct Note {
     /// Line, from 1. With several files, [`EnvoyFiles::describe`] finds the file and its line.
     pub line: usize,
@@ -62,11 +61,3 @@ impl Note {
         Self { line, text: text.into(), changes_rule: false }
     }
 }
-
-impl fmt::Display for Note {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.line, self.text)
-    }
-}
-
-impl core::error::Error for Note {}

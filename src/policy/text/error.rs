@@ -56,7 +56,8 @@ impl fmt::Display for LoadError {
 }
 
 /// All errors of a policy, in the order of the text. There is at least one.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{}", self.render_plain())]
 pub struct LoadErrors {
     sources: Vec<(String, String)>,
     errors: Vec<LoadError>,
@@ -111,14 +112,6 @@ impl LoadErrors {
         out
     }
 }
-
-impl fmt::Display for LoadErrors {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.render_plain())
-    }
-}
-
-impl core::error::Error for LoadErrors {}
 
 /// Why a part of the text cannot be used, and what to write instead.
 #[derive(Clone, Debug, PartialEq, Eq)]

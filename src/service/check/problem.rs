@@ -1,7 +1,5 @@
 //! Why a request got no decision: an error code of the protocol, and a text for people.
 
-use core::fmt;
-
 use crate::engine::decision::Refusal;
 use crate::engine::group::Undecided;
 use crate::engine::session::SessionError;
@@ -11,26 +9,35 @@ use crate::service::operator::change_queue::{NotSaved, QueueFull};
 /// Why a request got no decision. Nothing was charged, unless the cluster did not answer in time
 /// ([`Undecided::Unknown`]). The word before a colon says who must act: the caller, the operator,
 /// or us, the developers.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum Problem {
     /// Caller: the attributes or costs of the request do not fit the policy.
+    #[error("the request does not fit the policy")]
     Resolve(ResolveError),
     /// The engine refused to perform the request.
+    #[error(transparent)]
     Refused(Refusal),
     /// The cluster did not decide the request.
+    #[error("{}", .0.describe())]
     Undecided(Undecided),
     /// The cluster has no majority, and an operator wants such requests denied.
+    #[error("the cluster has no majority, and an operator has closed the API")]
     DeniedInEmergency,
     /// The node stops while it holds the answer. The request stays charged.
+    #[error("the node is stopping before the request's turn")]
     StoppedHolding,
     /// Us: the policy changed while the request waited, and the handle with this number now expects
     /// other values.
+    #[error("{}", Undecided::Stale.describe())]
     StaleHandle(u32),
     /// Caller: the session of the request id is unknown, or the id is too old.
+    #[error(transparent)]
     BadId(SessionError),
     /// Operator: counters are set faster than they can be written to disk.
+    #[error(transparent)]
     TooManyChanges(QueueFull),
     /// Operator: the counter was set, but could not be written to disk.
+    #[error(transparent)]
     NotSaved(NotSaved),
 }
 
@@ -84,23 +91,5 @@ impl Problem {
                     Refusal::BadLease { .. } | Refusal::ReservationEnded | Refusal::UnknownMeter
                 )
         )
-    }
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Resolve(_) => f.write_str("the request does not fit the policy"),
-            Self::Refused(refusal) => refusal.fmt(f),
-            Self::Undecided(undecided) => f.write_str(undecided.describe()),
-            Self::StaleHandle(_) => f.write_str(Undecided::Stale.describe()),
-            Self::DeniedInEmergency => {
-                f.write_str("the cluster has no majority, and an operator has closed the API")
-            }
-            Self::StoppedHolding => f.write_str("the node is stopping before the request's turn"),
-            Self::BadId(error) => error.fmt(f),
-            Self::TooManyChanges(full) => full.fmt(f),
-            Self::NotSaved(not_saved) => not_saved.fmt(f),
-        }
     }
 }

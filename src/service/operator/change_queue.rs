@@ -43,31 +43,21 @@ struct Queue {
 }
 
 /// Operator: the change is in force, but it is not on disk. A restart may forget it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the change is in force, but could not be written to the data directory: a restart may \
+     forget it; the server's log says why"
+)]
 pub struct NotSaved;
-
-impl core::fmt::Display for NotSaved {
-    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        f.write_str(
-            "the change is in force, but could not be written to the data directory: a restart may \
-             forget it; the server's log says why",
-        )
-    }
-}
 
 /// Operator: too many changes wait for the disk, or too many counters were set since the last
 /// snapshots.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "operator changes arrive faster than they can be written to disk; this one was not \
+     made: try again later"
+)]
 pub struct QueueFull;
-
-impl core::fmt::Display for QueueFull {
-    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        f.write_str(
-            "operator changes arrive faster than they can be written to disk; this one was not \
-             made: try again later",
-        )
-    }
-}
 
 /// Resolves once a change is on disk, or once writing it has failed.
 #[derive(Debug, Default)]
