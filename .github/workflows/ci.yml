@@ -13,7 +13,7 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
-        # The last release is built from its commit.
+        # The releases are built from their commits.
         with: {persist-credentials: false, fetch-depth: 0}
       - run: rustup toolchain install 1.95 --profile default && rustup default 1.95
       - name: Let the checks download tools and make namespaces

@@ -217,7 +217,7 @@ fn the_python_client_agrees_with_the_server() {
     let run = Command::new("python3")
         .args(["-B", "-m", "unittest"])
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/python"))
-        .env("TOLLKEEPER", env!("CARGO_BIN_EXE_tollkeeper"))
+        .env("TOLLKEEPER", crate::support::BINARY)
         .output();
     let Ok(run) = run else { return skipped("there is no python3") };
     assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));

@@ -14,7 +14,11 @@ use tollkeeper_protocol::client::Options;
 
 use crate::{http, machine};
 
-pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_tollkeeper");
+/// The program under test. `TOLLKEEPER_TEST_BINARY` names another build of it, such as `--release`.
+pub(crate) const BINARY: &str = match option_env!("TOLLKEEPER_TEST_BINARY") {
+    Some(path) => path,
+    None => env!("CARGO_BIN_EXE_tollkeeper"),
+};
 
 /// Longer than anything in these tests takes. A test that waits this long has failed.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);

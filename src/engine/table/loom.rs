@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! RUSTFLAGS="--cfg table_model --cfg crossbeam_loom" \
-//!     cargo test --release --lib table::loom -- --nocapture
+//!     cargo test --release -p tollkeeper-engine --lib table::loom -- --nocapture
 //! ```
 //!
 //! By default the large models are cut short. `TOLLKEEPER_TEST_DOSE=full` runs them to their end.
