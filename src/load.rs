@@ -34,7 +34,7 @@ use self::connection::LoadConnection;
 pub use self::connection::{KEY_DIGITS, KEYS_MAX, LoadAnswer, LoadProtocol};
 use self::pacer::{Pacer, PreciseTimer};
 use self::schedule::Schedule;
-use crate::tls::Stream;
+use crate::tls::{Encrypted, Plain, Stream};
 
 /// The highest rate: more checks a second than one thread can send.
 pub const RATE_MAX: u64 = 100_000_000;
@@ -174,9 +174,9 @@ pub fn run_with<P: LoadProtocol + 'static>(
 async fn connect(server: SocketAddr, config: Option<&Arc<ClientConfig>>) -> io::Result<Stream> {
     let stream = TcpStream::connect(server).await?;
     stream.set_nodelay(true)?;
-    let Some(config) = config else { return Ok(Stream::Plain(stream)) };
+    let Some(config) = config else { return Ok(Plain(stream)) };
     let stream = tls::connect(Arc::clone(config), &server.ip().to_string(), stream).await?;
-    Ok(Stream::Tls(Box::new(stream.into())))
+    Ok(Encrypted(Box::new(stream.into())))
 }
 
 /// What the connections of a load share.

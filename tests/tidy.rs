@@ -31,7 +31,7 @@ const ARROWS: &[(&str, &str)] = &[
     ("src/metrics/cells.rs", "metrics::cells"),
     ("src/service", "service redis policy engine clock metrics::cells"),
     // The decisions know nothing of it.
-    ("src/tls", "tls"),
+    ("src/tls", "tls engine::hex"),
     // In addition, no frontend may import another.
     ("src/frontends", "frontends service redis policy engine clock metrics::cells tls"),
     ("src/frontends/http", "frontends service policy engine clock metrics"),
@@ -111,6 +111,7 @@ const CRATES: &[(&str, &str)] = &[
     ("mio", "benches/peers/echo.rs"),
     ("mlua_sys", "src/redis/lua/machine.rs"),
     ("openraft", "src/cluster"),
+    ("percent_encoding", "src/frontends/http src/cli/pages.rs"),
     ("pin_project_lite", "protocol/src/client/tower/body.rs"),
     // Unit tests everywhere test properties.
     ("proptest", "src protocol"),
@@ -146,6 +147,7 @@ const CRATES: &[(&str, &str)] = &[
          src/policy/runtime/carried src/node/webhook.rs",
     ),
     ("siphasher", "src/engine/sip.rs"),
+    ("strsim", "src/policy/text/error.rs"),
     // Errors have types everywhere.
     ("thiserror", "src"),
     // All code that waits for a socket or for another thread.
@@ -155,6 +157,7 @@ const CRATES: &[(&str, &str)] = &[
          protocol/src/client",
     ),
     ("tokio_rustls", "src/tls protocol/src/client/tls.rs"),
+    ("tokio_util", "src/tls/stream.rs"),
     // All other files know these two as `crate::engine` and `crate::policy`.
     ("tollkeeper_engine", "src/lib.rs src/policy/lib.rs"),
     ("tollkeeper_policy", "src/lib.rs"),

@@ -103,7 +103,9 @@ impl AddPrincipalArgs {
             name: Some(self.name.clone()),
             rights: Some(self.rights.to_string()),
             apis: self.apis,
-            token_sha256: token.as_ref().map(|token| hexadecimal(&digest(token.as_bytes()))),
+            token_sha256: token
+                .as_ref()
+                .map(|token| crate::engine::hex::text(&digest(token.as_bytes()))),
         };
         let mut answer: Answer<Recorded<PrincipalReport>> = self.node.post("/v1/principals", &body);
         let token = token.filter(|_| is_new);
@@ -139,7 +141,7 @@ fn list(PrincipalList { principals }: PrincipalList) -> String {
 
 fn new_token() -> Result<String, String> {
     let random = node::random_bytes().map_err(|error| error.to_string())?;
-    Ok(format!("toll_{}", hexadecimal(&random)))
+    Ok(format!("toll_{}", crate::engine::hex::text(&random)))
 }
 
 fn read_secret(path: &Path) -> Result<String, String> {
@@ -149,8 +151,4 @@ fn read_secret(path: &Path) -> Result<String, String> {
     };
     let text = read.map_err(|error| format!("cannot read token {}: {error}", path.display()))?;
     parse_token(&text).map(str::to_owned)
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,4 +1,9 @@
-//! Reads the text form of ids and hashes: a fixed number of hexadecimal digits, and nothing else.
+//! The text form of ids and hashes: a fixed number of hexadecimal digits, and nothing else.
+
+/// Two digits for each byte, in lower case.
+pub fn text(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
 
 /// The `N` bytes that exactly `2 * N` digits stand for, in upper or lower case.
 pub fn parse<const N: usize>(text: &[u8]) -> Option<[u8; N]> {

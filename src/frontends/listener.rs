@@ -30,7 +30,7 @@ use crate::engine::time::UtcTime;
 use crate::metrics::cells::Protocol;
 use crate::policy::{Principals, Rights};
 use crate::service::{ConnectionGuard, Connections, UnservedCause};
-use crate::tls::{Stream, Tls, begins_with_tls, explain};
+use crate::tls::{Plain, Stream, StreamExt, Tls, begins_with_tls, explain};
 
 use super::access::{Access, Client};
 use super::connection_slots::ConnectionSlots;
@@ -88,7 +88,7 @@ impl AcceptedConnection {
     /// A connection without TLS, whose client may do everything.
     pub(super) fn trusted(stream: tokio::net::TcpStream, stopped: watch::Receiver<bool>) -> Self {
         let client = Client::trusted(crate::policy::Rights::ALL);
-        Self { stream: Stream::Plain(stream), client, stopped }
+        Self { stream: Plain(stream), client, stopped }
     }
 }
 
@@ -323,7 +323,7 @@ impl Entrance {
     async fn enter(&self, stream: tokio::net::TcpStream, peer: SocketAddr) -> Option<Entered> {
         let reporter = Reporter::new(self.protocol, Arc::clone(&self.connections), peer.ip());
         let stream = match &self.port_access.tls {
-            None => Stream::Plain(stream),
+            None => Plain(stream),
             // Boxed, because the handshake needs much more memory than what comes after it.
             Some(tls) => Box::pin(self.shake_hands(tls, stream, &reporter)).await?,
         };
@@ -393,7 +393,7 @@ impl Entrance {
             return accepted.map_err(report).ok();
         }
         // A client that has sent nothing yet may also be one that keeps a connection in reserve.
-        let stream = Stream::Plain(stream);
+        let stream = Plain(stream);
         let report = || reporter.report(UnservedCause::NeedsTls, &"a client does not speak TLS");
         match (self.refuse)(ConnectionRefusal::NeedsTls) {
             Some(message) if !self.port_access.is_open => refuse(stream, &message, report).await,

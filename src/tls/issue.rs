@@ -1,7 +1,6 @@
 //! Makes certificates, for `tollkeeper cert`. Everything is returned as PEM text, and nothing is
 //! written to disk here.
 
-use std::fmt::Write;
 use std::time::Duration;
 
 use rcgen::{
@@ -9,6 +8,8 @@ use rcgen::{
     KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 use tokio_rustls::rustls::pki_types::ServerName;
+
+use crate::engine::hex;
 
 /// A certificate is valid from this long ago, because clocks differ.
 const BACKDATED: Duration = Duration::from_secs(3600);
@@ -94,10 +95,8 @@ fn new_key() -> Result<KeyPair, Error> {
 /// Certificates contain the name of their CA, and servers show theirs to strangers. So the name
 /// comes from the CA's key, and says nothing about its owner.
 fn ca_params(key: &KeyPair, validity: Validity) -> Result<CertificateParams, Error> {
-    let mut name = "Tollkeeper CA ".to_owned();
-    for byte in &CertificateParams::default().key_identifier(key)[..4] {
-        let _ = write!(name, "{byte:02x}");
-    }
+    let id = CertificateParams::default().key_identifier(key);
+    let name = format!("Tollkeeper CA {}", hex::text(&id[..4]));
     let mut params = params(&name, Vec::new(), validity)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

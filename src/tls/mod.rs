@@ -8,7 +8,7 @@ mod stream;
 
 pub mod issue;
 
-use std::fmt::{Display, Write};
+use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -27,7 +27,9 @@ use tokio_rustls::rustls::{
     CertificateError, ClientConfig, Error, RootCertStore, ServerConfig, SupportedProtocolVersion,
 };
 
-pub use stream::Stream;
+use crate::engine::hex;
+
+pub use stream::{Encrypted, Plain, Stream, StreamExt};
 pub use tokio_rustls::rustls::pki_types::CertificateDer;
 pub use tollkeeper_protocol::client::tls::{
     CA, CERTIFICATE, Credentials, KEY, connect, explain, provider,
@@ -131,7 +133,7 @@ impl Tls {
         config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
         let accepted = TlsAcceptor::from(Arc::new(config)).accept(stream).await;
         let stream = accepted.map_err(|error| explain_offer(error, protocols))?;
-        Ok(Stream::Tls(Box::new(stream.into())))
+        Ok(Encrypted(Box::new(stream.into())))
     }
 
     /// Does the handshake with whoever connects to the port for peers, in TLS 1.3.
@@ -141,7 +143,7 @@ impl Tls {
     pub async fn accept_node(&self, stream: TcpStream) -> io::Result<Stream> {
         let config = Arc::clone(&self.current().peer_server);
         let stream = TlsAcceptor::from(config).accept(stream).await?;
-        Ok(Stream::Tls(Box::new(stream.into())))
+        Ok(Encrypted(Box::new(stream.into())))
     }
 
     /// Does the handshake with another node of the cluster. It must show the certificate of `node`.
@@ -154,7 +156,7 @@ impl Tls {
             return Err(io::Error::other("this server is not a node of a cluster with TLS"));
         };
         let stream = connect(client, &name, stream).await?;
-        Ok(Stream::Tls(Box::new(stream.into())))
+        Ok(Encrypted(Box::new(stream.into())))
     }
 
     /// Whether this is the certificate of `node`.
@@ -308,11 +310,7 @@ pub fn digest(bytes: &[u8]) -> [u8; 32] {
 /// server does not send.
 pub fn peer_name(ca: &[u8], cluster: &str, node: u64) -> String {
     let bytes = [ca, cluster.as_bytes(), &node.to_le_bytes()].concat();
-    let mut name = String::new();
-    for byte in &digest(&bytes)[..16] {
-        let _ = write!(name, "{byte:02x}");
-    }
-    name + ".tollkeeper.internal"
+    hex::text(&digest(&bytes)[..16]) + ".tollkeeper.internal"
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
@@ -14,7 +14,7 @@ use crate::cluster::wire::Purpose;
 
 use super::connection::PeerConnection;
 use super::net::within;
-use super::{PEERS_MAX, Peer};
+use super::{PEERS_MAX, Peer, lock};
 
 /// The most requests that wait for the link to one peer. There are five purposes.
 const WAITING_MAX: usize = 16;
@@ -107,8 +107,4 @@ impl Callbacks {
     pub(super) fn note_request(&self, peer: &Arc<Peer>, purpose: Purpose) {
         let _ = self.request_sender.try_send((Arc::clone(peer), purpose));
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -37,7 +37,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use bytes::Bytes;
 use tokio::task::AbortHandle;
@@ -158,7 +158,7 @@ impl Peer {
     /// Logs why a connection failed if an operator must act. Each reason is logged once, until a
     /// connection succeeds.
     fn note_trouble(&self, found: Option<String>) {
-        let mut trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut trouble = lock(&self.trouble);
         if let Some(why) = found.as_ref().filter(|_| *trouble != found) {
             tracing::warn!(peer = self.node, address = self.address(), "cannot connect: {why}");
         }
@@ -331,4 +331,8 @@ impl Peers {
             }
         }
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

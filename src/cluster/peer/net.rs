@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 
 use crate::cluster::types::NodeId;
-use crate::tls::{Tls, begins_with_tls};
+use crate::tls::{StreamExt, Tls, begins_with_tls};
 
 use super::addresses::AddressBook;
 

@@ -29,7 +29,7 @@ use tollkeeper_protocol::status::Code;
 use crate::engine::time::{Nanos, Timestamp};
 use crate::frontends::reporter::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
 use crate::service::{PendingSave, Round};
-use crate::tls::Stream;
+use crate::tls::{Stream, StreamExt};
 
 use super::session::{Progress, ReplyQueue, Session};
 use super::worker::WorkerState;
@@ -555,7 +555,7 @@ mod tests {
         let state = Rc::new(RefCell::new(state));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let stream = Stream::Plain(listener.accept().await.unwrap().0);
+        let stream = crate::tls::Plain(listener.accept().await.unwrap().0);
         let deadline = Deadline::new(state.borrow_mut().clock.now().time);
         let session = Session::new(Client::trusted(Rights::ALL));
         let mut connection = Connection::new(stream, session, Rc::clone(&deadline), state);

@@ -506,22 +506,5 @@ where
 
 /// Decodes `%XX`, and `+` as a space. A `%` without two hex digits after it stays as it is.
 fn percent_decoded(text: &str) -> Vec<u8> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16).map(|digit| digit as u8);
-    let mut rest = text.as_bytes();
-    let mut out = Vec::new();
-    while let [byte, after @ ..] = rest {
-        rest = after;
-        out.push(match (byte, after) {
-            (b'%', [high, low, after @ ..]) => match (digit(high), digit(low)) {
-                (Some(high), Some(low)) => {
-                    rest = after;
-                    high << 4 | low
-                }
-                _ => b'%',
-            },
-            (b'+', _) => b' ',
-            _ => *byte,
-        });
-    }
-    out
+    percent_encoding::percent_decode_str(&text.replace('+', " ")).collect()
 }

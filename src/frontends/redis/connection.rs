@@ -17,7 +17,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use crate::frontends::listener::{AcceptedConnection, ConnectionHandler};
 use crate::frontends::reporter::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
 use crate::service::{Batch, Service, SharedDecider};
-use crate::tls::Stream;
+use crate::tls::{Stream, StreamExt};
 
 use super::parse::RedisCommand;
 use super::queue::{KEPT_BYTES, ReplyQueue};

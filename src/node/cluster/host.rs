@@ -2,7 +2,7 @@
 //! stores and restores all of that in snapshots.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -22,7 +22,7 @@ use crate::policy::maxima::{HANDLE_NUMBERS_MAX, LIMITS_MAX};
 use crate::policy::{
     ChangeResult, NumberedName, Numbers, OperatorChange, OperatorRecords, Policy, Source,
 };
-use crate::service::{ChangeError, LoadedPolicy, PreparedPolicy, Service};
+use crate::service::{ChangeError, LoadedPolicy, PreparedPolicy, Service, lock};
 
 /// First byte of a change that replaces the policy. The files follow, see [`PolicySources`].
 pub(super) const POLICY_CHANGE: u8 = 1;
@@ -235,10 +235,6 @@ pub(super) fn decode_logged(mut bytes: &[u8]) -> Result<LoggedChange, String> {
         }
         Err(_) => Err("the change is empty".to_owned()),
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Makes the announcement of a policy, and the change that puts it in force. `language` is that of the

@@ -73,11 +73,8 @@ impl NodeFile {
         use std::fmt::Write as _;
         use std::io::Write as _;
         use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-        let mut text = format!("{}\n{}\n", self.node, self.name);
-        for byte in self.identity.encode() {
-            let _ = write!(text, "{byte:02x}");
-        }
-        text.push('\n');
+        let identity = crate::engine::hex::text(&self.identity.encode());
+        let mut text = format!("{}\n{}\n{identity}\n", self.node, self.name);
         for (node, member) in &self.members {
             let _ = writeln!(text, "{node} {}", member.peer);
         }

@@ -491,10 +491,7 @@ fn check_json(text: &Text, within: &[bool], errors: &mut Errors) {
             .map(str::len)
             .sum();
         let at = (line_start + error.column().saturating_sub(1)).min(text.value.len());
-        let mut end = (at + 1).min(text.value.len());
-        while !text.value.is_char_boundary(end) {
-            end += 1;
-        }
+        let end = text.value.ceil_char_boundary(at + 1);
         let message = error.to_string();
         let message = message.split(" at line").next().unwrap_or_default();
         errors.push(

@@ -90,7 +90,7 @@ impl LoadErrors {
             let mut group = if line.len() <= LINE_BYTES_MAX {
                 let shown = |end: usize| printable_lines(&line[..end]);
                 let source = shown(line.len());
-                let at = |end: usize| floor_boundary(&source, shown(end).len());
+                let at = |end: usize| source.floor_char_boundary(shown(end).len());
                 let caret = AnnotationKind::Primary.span(at(range.start)..at(range.end));
                 let snippet = Snippet::source(source).line_start(error.line).path(printable(name));
                 title.element(snippet.annotation(caret))
@@ -236,25 +236,17 @@ impl Errors {
 
 /// Line and column of a byte, both from 1. The column counts characters.
 pub(crate) fn line_and_column(text: &str, at: usize) -> (usize, usize) {
-    let before = &text[..floor_boundary(text, at)];
+    let before = &text[..text.floor_char_boundary(at)];
     let number = before.bytes().filter(|byte| *byte == b'\n').count() + 1;
     let (line, range) = line_and_range(text, Span::new(0, at..at));
     (number, line[..range.start].chars().count() + 1)
 }
 
-fn floor_boundary(text: &str, at: usize) -> usize {
-    let mut at = at.min(text.len());
-    while !text.is_char_boundary(at) {
-        at -= 1;
-    }
-    at
-}
-
 /// The line on which a span begins, and the part of the span on that line. Marks under several
 /// lines would hide the place. A BOM and the CR of a CRLF are no part of a line.
 fn line_and_range(text: &str, span: Span) -> (&str, core::ops::Range<usize>) {
-    let start = floor_boundary(text, span.start as usize);
-    let end = floor_boundary(text, span.end as usize).max(start);
+    let start = text.floor_char_boundary(span.start as usize);
+    let end = text.floor_char_boundary(span.end as usize).max(start);
     let line_start = text[..start].rfind('\n').map_or(0, |newline| newline + 1);
     let line_end = text[start..].find('\n').map_or(text.len(), |length| start + length);
     let line_start = if line_start == 0 && text.starts_with(BOM) { BOM.len() } else { line_start };
@@ -294,25 +286,9 @@ pub(crate) fn similar_or_all<'a>(
 
 /// How many edits lead from one word to the other: insert, remove, replace, or swap two neighbours.
 fn distance(a: &str, b: &str) -> usize {
-    let a: Vec<char> = a.chars().flat_map(char::to_lowercase).collect();
-    let b: Vec<char> = b.chars().flat_map(char::to_lowercase).collect();
-    if a.len().abs_diff(b.len()) > 3 {
-        return usize::MAX;
-    }
-    let mut before = vec![0; b.len() + 1];
-    let mut last: Vec<usize> = (0..=b.len()).collect();
-    for i in 1..=a.len() {
-        let mut row = vec![i; b.len() + 1];
-        for j in 1..=b.len() {
-            let replaced = last[j - 1] + usize::from(a[i - 1] != b[j - 1]);
-            row[j] = replaced.min(last[j] + 1).min(row[j - 1] + 1);
-            if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                row[j] = row[j].min(before[j - 2] + 1);
-            }
-        }
-        before = core::mem::replace(&mut last, row);
-    }
-    last[b.len()]
+    let [a, b] = [a, b].map(|word| word.chars().flat_map(char::to_lowercase).collect::<String>());
+    let is_far = a.chars().count().abs_diff(b.chars().count()) > 3;
+    if is_far { usize::MAX } else { strsim::osa_distance(&a, &b) }
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ mod clock_repair;
 
 pub(super) mod snapshots;
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use crate::policy::{Numbers, OutOfNumbers, RuleNumbers};
 
@@ -70,7 +70,7 @@ impl OperatorPart {
     }
 
     fn lock(&self) -> MutexGuard<'_, ChangeState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        super::lock(&self.state)
     }
 }
 

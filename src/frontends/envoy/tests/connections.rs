@@ -21,7 +21,7 @@ use super::{POLICY, RateLimitRequest, TestClient, UInt64Value, descriptor, metad
 use crate::engine::time::Nanos;
 use crate::frontends::listener::AcceptedConnection;
 use crate::policy::Rights;
-use crate::tls::Stream;
+use crate::tls::Plain;
 
 const SHOULD_RATE_LIMIT: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 const CHECK: &str = "/grpc.health.v1.Health/Check";
@@ -49,7 +49,7 @@ async fn open(
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     client.write_all(bytes).await.unwrap();
-    let stream = Stream::Plain(listener.accept().await.unwrap().0);
+    let stream = Plain(listener.accept().await.unwrap().0);
     let (stop, stopped) = watch::channel(false);
     let serve = connection::serve(service.decider.clone(), lifetime);
     let trusted = crate::frontends::Client::trusted(Rights::ALL);

@@ -72,11 +72,8 @@ pub(super) async fn page(visit: &Visit<'_>) -> Page {
 
 /// The address of a subject's page.
 fn link(api: &Handle, who: &str) -> String {
-    let escaped = who.bytes().map(|byte| match byte.is_ascii_alphanumeric() {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    });
-    format!("#subject?api={}&who={}", api.api(), escaped.collect::<String>())
+    let who = percent_encoding::utf8_percent_encode(who, percent_encoding::NON_ALPHANUMERIC);
+    format!("#subject?api={}&who={who}", api.api())
 }
 
 /// Leads to the other APIs and attributes under which the customer is denied.
