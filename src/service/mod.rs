@@ -34,7 +34,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use arc_swap::{ArcSwap, Guard};
 
 use crate::clock::{Clock, SystemClock};
-use crate::engine::key::Seed;
 use crate::engine::state::State;
 use crate::engine::time::{Nanos, Now};
 use crate::metrics::cells::Protocol;
@@ -108,25 +107,10 @@ pub struct Service {
 }
 
 impl Service {
-    /// A service with an empty table, under the policy of `loaded`.
-    ///
-    /// # Errors
-    /// If the policy has more limits, APIs or classes than there are numbers for.
-    pub fn new(
-        keys_max: u64,
-        connections_max: u64,
-        id: [u8; 16],
-        seed: &Seed,
-        clock: Arc<Clock>,
-        loaded: LoadedPolicy,
-    ) -> Result<Arc<Self>, OutOfNumbers> {
-        Self::with_state(State::new(keys_max, seed), connections_max, id, clock, loaded)
-    }
-
     /// A service with this state, under the policy of `loaded`.
     ///
     /// # Errors
-    /// As [`Service::new`].
+    /// If the policy has more limits, APIs or classes than there are numbers for.
     pub fn with_state(
         state: State,
         connections_max: u64,

@@ -13,7 +13,7 @@ use crate::engine::memory::Recall;
 use crate::engine::time::{Now, Timestamp, UtcTime};
 use crate::redis::evaluator::{Effort, Evaluator};
 
-use super::{Consensus, GroupReply, Peers, Service};
+use super::{Consensus, GroupReply, LoadedPolicy, Peers, Service};
 
 /// The log of a cluster with one node. A test can pause it.
 pub(crate) struct Log {
@@ -153,4 +153,24 @@ pub(crate) fn reload(service: &Service, text: &str) {
     let source = crate::policy::Source { name: "p", text };
     let policy = crate::policy::Policy::compile(&[source], &seed).unwrap();
     service.reload(policy, "a test".to_owned(), service.now().utc).unwrap();
+}
+
+impl Service {
+    /// A service with an empty table, under the policy of `loaded`.
+    pub(crate) fn new(
+        keys_max: u64,
+        connections_max: u64,
+        id: [u8; 16],
+        seed: &crate::engine::key::Seed,
+        clock: Arc<crate::clock::Clock>,
+        loaded: LoadedPolicy,
+    ) -> Result<Arc<Self>, crate::policy::OutOfNumbers> {
+        Self::with_state(
+            crate::engine::state::State::new(keys_max, seed),
+            connections_max,
+            id,
+            clock,
+            loaded,
+        )
+    }
 }

@@ -86,7 +86,8 @@ impl ServiceHost {
         let (policy, origin) = load_policy(None, &seed)?;
         let loaded = LoadedPolicy::new(policy, origin, clock::wall_now());
         let clock = Clock::start_at(Timestamp::from_nanos(1));
-        let service = Service::new(keys_max, connections_max, identity.id, &seed, clock, loaded)
+        let state = State::new(keys_max, &seed);
+        let service = Service::with_state(state, connections_max, identity.id, clock, loaded)
             .map_err(|error| StartError::Policy(error.to_string()))?;
         service.state().table().leave_caps_to_caller();
         Ok(Self { has_policy: false.into(), ..Self::alone(service, identity) })
