@@ -15,8 +15,12 @@ const POLICY: &str = "[api.a.limit]\nring = { per = ['k'], sliding = '3/day' }
 
 /// A node with a megabyte for its state.
 fn node() -> Node {
+    node_with(MB)
+}
+
+fn node_with(state: u64) -> Node {
     let node = Node::new(POLICY, 60_000, false);
-    let plan = Plan { state: MB, ..Plan::divide(64 * MB, 1, false) };
+    let plan = Plan { state, ..Plan::divide(64 * MB, 1, false) };
     node.service.set_budget(plan, "a test".to_owned(), false);
     node
 }
@@ -44,23 +48,23 @@ proptest! {
 /// Regression: with the default of `--max-keys`, new keys were taken until the process ended.
 #[test]
 fn a_flood_is_refused_at_the_budget_and_known_customers_are_counted() {
-    let node = node();
+    let node = node_with(STATE_BYTES_MIN);
     assert_eq!(node.check("a", &[("k", "ada")]), "allow");
     assert_eq!(node.service.memory_alarm(), None);
-    // Four fifths of the megabyte, at 184 bytes for a ring, and 64 for a slot. The only shard needs
-    // more while it grows.
+    // Four fifths of the two megabytes, at 184 bytes for a ring, and 64 for a slot. The only shard
+    // needs more while it grows.
     let taken = flood(&node, "a", "");
-    assert!((800_000 / 300..800_000 / 248).contains(&taken), "{taken}");
+    assert!((1_600_000 / 300..1_600_000 / 248).contains(&taken), "{taken}");
     let ada = [(); 3].map(|()| node.check("a", &[("k", "ada")]));
     assert_eq!(ada, ["allow", "allow", "deny"]);
     assert!(node.service.memory_alarm().unwrap().starts_with("memory is nearly full"));
     assert!(node.service.full_limits()[0].1.ends_with("raise `--max-memory`"));
     // Another API has its reserve: a quarter of 6 %, at 96 bytes for a counter.
-    assert_eq!(flood(&node, "b", ""), 15_000 / 96);
+    assert_eq!(flood(&node, "b", ""), 30_000 / 96);
     let admit = |bytes| node.service.admit_records(Growth { bytes, ..Growth::default() });
     assert!(admit(1000).is_ok());
     assert!(
-        matches!(admit(50_000), Err(ChangeError::TooMany(why)) if why.contains("--max-memory"))
+        matches!(admit(100_000), Err(ChangeError::TooMany(why)) if why.contains("--max-memory"))
     );
 }
 
