@@ -14,8 +14,7 @@
 //!
 //! ```text
 //! cargo test --lib cluster::sim                            # a few seeds
-//! TOLLKEEPER_SIM_SEEDS=1000 cargo test --lib sim::tests::campaign -- --ignored --nocapture
-//! TOLLKEEPER_SIM_SEEDS=1000 cargo test --lib sim::tests::shares_campaign -- --ignored --nocapture
+//! TOLLKEEPER_SIM_SEEDS=1000 .ci/long campaign shares       # many, in an optimized build
 //! TOLLKEEPER_SIM_SEED=7 cargo test --lib sim::tests::seeds -- --nocapture    # with its trace
 //! ```
 //!

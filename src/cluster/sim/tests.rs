@@ -195,13 +195,13 @@ fn shares_seeds() {
 }
 
 #[test]
-#[ignore = "a thousand seeds take twenty minutes"]
+#[ignore = "takes long; .ci/long runs it"]
 fn campaign() {
     run_campaign(Scenario::Log);
 }
 
 #[test]
-#[ignore = "a thousand seeds take twenty minutes"]
+#[ignore = "takes long; .ci/long runs it"]
 fn shares_campaign() {
     run_campaign(Scenario::Shares);
 }
