@@ -54,6 +54,7 @@ use std::sync::atomic::AtomicU64;
 use crate::engine::charge::Charge;
 use crate::engine::decision::Reading;
 use crate::engine::key::{KeySpace, Seed};
+use crate::engine::local::LocalFigures;
 use crate::engine::table::Stamp;
 use crate::engine::time::{Nanos, Now};
 
@@ -88,6 +89,11 @@ impl Service {
     /// Sets the longest that the HTTP port holds an answer. Only the first call counts.
     pub fn set_http_hold_max(&self, longest: Nanos) {
         let _ = self.check.http_hold_max.set(longest);
+    }
+
+    /// What this node has answered by itself.
+    pub fn local_figures(&self) -> LocalFigures {
+        LocalFigures::default()
     }
 
     /// Reads a counter in this node's table, and charges nothing. `None`: the engine refuses.
