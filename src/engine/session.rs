@@ -45,7 +45,7 @@ pub const NO_OWNER: u64 = u64::MAX;
 pub const NEVER: Timestamp = Timestamp::from_nanos(u64::MAX);
 
 /// Identifies a request, however often it is sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId {
     /// The session, as [`Sessions::open`] named it.
     pub session: u64,

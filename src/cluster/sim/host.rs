@@ -12,7 +12,7 @@ use bytes::Buf;
 use crate::cluster::entry::ProposalId;
 use crate::cluster::host::{Audit, Host, LoadedRecords, SavedRecords};
 use crate::disk::encode_change;
-use crate::engine::charge::Amend;
+use crate::engine::charge::{Amend, Charge};
 use crate::engine::group::{AppliedGroup, Command, Group, Outcome};
 use crate::engine::memory::Share;
 use crate::engine::state;
@@ -116,6 +116,10 @@ impl Host for SimHost {
 
     fn set_time(&self, now: Now) {
         self.real.set_time(now);
+    }
+
+    fn note_set(&self, charges: &[Charge]) {
+        self.real.note_set(charges);
     }
 
     fn rules_of(&self, mut change: &[u8]) -> u8 {

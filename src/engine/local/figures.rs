@@ -1,5 +1,8 @@
 //! What a node counts about its local answers.
 
+use crate::charge::Charge;
+use crate::decision::Refusal;
+
 /// Why units that a node admitted by itself were not charged in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Uncharged {
@@ -31,6 +34,11 @@ impl Uncharged {
         Self::Reset,
     ];
 
+    /// The reason why the log has refused a late charge.
+    pub(super) const fn of_refusal(refusal: Refusal) -> Self {
+        if matches!(refusal, Refusal::TableFull { .. }) { Self::NoRoom } else { Self::WindowEnded }
+    }
+
     /// The value of the label in metrics.
     pub const fn name(self) -> &'static str {
         match self {
@@ -58,8 +66,17 @@ pub struct LocalFigures {
     pub uncharged: [u64; Uncharged::ALL.len()],
     /// Units that still wait for the log.
     pub open: u64,
+    /// Units of requests that it denied, which the log has charged and may not have refunded.
+    pub unrefunded: u64,
     /// How many private counters it has.
     pub counters: u64,
     /// How many it has dropped for lack of room, while their units still counted.
     pub dropped: u64,
+}
+
+impl LocalFigures {
+    pub(super) fn count_uncharged(&mut self, reason: Uncharged, charges: &[Charge]) {
+        let count = &mut self.uncharged[reason as usize];
+        *count = charges.iter().fold(*count, |sum, charge| sum.saturating_add(charge.cost));
+    }
 }
