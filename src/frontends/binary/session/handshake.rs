@@ -138,7 +138,7 @@ fn greet<'c, F>(
     Ok(HelloAnswer {
         version: hello.version_max.min(VERSION_MAX),
         capabilities: convert::capabilities(access.rights()),
-        features: 0,
+        features: HelloAnswer::LOCAL_ANSWERS,
         instance: service.id(),
         node: service.peers().node(),
         principal: &access.name,
