@@ -133,6 +133,7 @@ impl Service {
             let pool = &pools[usize::from(protocol == Protocol::Admin)];
             self.connections(protocol).share(pool, protocol, has_tls);
         }
+        self.set_private_bytes(plan.private);
         if plan.is_cluster {
             self.state.budget().count_as_replica(plan.state);
         }

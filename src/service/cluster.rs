@@ -42,7 +42,7 @@ impl Service {
 
     /// Makes the service decide through a log, but change records by itself.
     #[cfg(any(test, fuzzing))]
-    pub(super) fn join_log(&self, log: Arc<dyn Consensus>) {
+    pub(crate) fn join_log(&self, log: Arc<dyn Consensus>) {
         assert!(self.cluster.log.set(log).is_ok());
     }
 

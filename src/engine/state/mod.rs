@@ -172,14 +172,14 @@ impl State {
         lock(&self.sessions).saved()
     }
 
-    /// Whether the request with this id was done.
+    /// Whether the request with this id was done. That counts as a use of its session.
     pub fn is_done(&self, id: RequestId, now: Timestamp) -> bool {
-        self.permit_if_done(id, now).is_some()
+        lock(&self.sessions).find(id, now).is_ok_and(|done| done.is_some())
     }
 
-    /// If the request with this id was done: the permit that it was given, if any.
-    pub fn permit_if_done(&self, id: RequestId, now: Timestamp) -> Option<Option<PermitId>> {
-        let done = lock(&self.sessions).find(id, now).ok()??;
+    /// If the request with this id was done: the permit that it was given, if any. It changes nothing.
+    pub fn permit_if_done(&self, id: RequestId) -> Option<Option<PermitId>> {
+        let done = lock(&self.sessions).peek(id)?;
         Some(done.permit.map(|given| given.id))
     }
 

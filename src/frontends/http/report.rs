@@ -311,6 +311,7 @@ mod tests {
                 policy_version: version_text(status.into()),
                 error: code.map(|code| ErrorReport { code, message: "why".to_owned() }),
                 from_memory,
+                local: status % 2 == 0,
                 permit_expires_after_ms,
                 delay_ms: permit_expires_after_ms.filter(|it| it % 2 == 0),
             };

@@ -163,7 +163,7 @@ impl Service {
         let is_well = log.outlook(None) == Outlook::Well && log.is_in_contact();
         let corrections = {
             let mut local = self.check.local.lock();
-            let done = |id| self.state.permit_if_done(id, now.time);
+            let done = |id| self.state.permit_if_done(id);
             local.resolve_doubts(done, is_well, self.own_time(now).time);
             local.take_corrections(
                 if is_well { GROUP_PARTS_MAX } else { 0 },

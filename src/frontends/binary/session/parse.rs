@@ -22,7 +22,7 @@ use super::queue::{QueuedReply, ReplyQueue, ReplySource};
 use super::{Context, Session, Stage, TOO_MANY_ERRORS};
 
 /// Requests without a deadline wait at least this long, however little time an earlier one had left.
-const RETRIES_AFTER_MIN: Nanos = Nanos::from_millis(100);
+const RETRIES_AFTER_MIN: Nanos = Nanos::from_millis(250);
 
 impl Session {
     /// Parses one frame into the queue. Returns whether it gets a reply.
