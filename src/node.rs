@@ -333,6 +333,9 @@ async fn serve(
         () = shutdown.next() => return Ok(()),
     };
     webhook::start(config, &service)?;
+    if let Some(within) = config.answer_within {
+        service.set_answer_within(Nanos::from_millis(within.as_millis() as u64));
+    }
     let (port_access, threads) = (setup.port_access("binary")?, config.workers);
     let binary = binary::open(config.listen, port_access, threads, config.drain_grace, &service)
         .map_err(listen("the binary protocol", config.listen))?;
@@ -544,6 +547,7 @@ async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
         let ahead_nanos = service.clock().slew();
         vitals.observe(&service, ahead_nanos);
         service.observe();
+        service.sweep_private();
         log::log_unserved(&service);
         log::log_unreported(&service);
         service.remove_expired_overrides().await;

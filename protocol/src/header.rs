@@ -170,9 +170,17 @@ impl Flags {
     /// Request: a value may have [`LONG_VALUE_BYTES_MAX`](crate::limits::LONG_VALUE_BYTES_MAX) bytes.
     /// Servers that do not know this flag refuse such a value.
     pub const LONG_VALUES: Self = Self(1 << 14);
+    /// Request: the client will not send this CHECK, PEEK, RESERVE or REPORT again. The node answers
+    /// before the deadline, by itself if the cluster's log is late. Servers that do not know this flag
+    /// ignore it.
+    pub const LAST_TRY: Self = Self(1 << 15);
+    /// HELLO: the client tries other nodes after an error, and marks its [last try](Self::LAST_TRY).
+    /// If the cluster's log does not decide another try, the node sends an error before the deadline.
+    /// Servers that do not know this flag ignore it.
+    pub const RETRIES: Self = Self(1 << 15);
     /// Answer: no limit applied to the request.
     pub const UNMATCHED: Self = Self(1 << 8);
-    /// Answer: the server could not decide, and `when_unavailable` allowed the request.
+    /// Answer: the server had no exact decision, and `when_unavailable` allowed the request.
     pub const FAILED_OPEN: Self = Self(1 << 9);
     /// Answer: the rendered body is left out because it is too long.
     pub const BODY_OMITTED: Self = Self(1 << 10);

@@ -69,6 +69,8 @@ fn prepared(layout: u64, names: &[&str], when_unavailable: WhenUnavailable, out:
 struct Peer {
     stream: TcpStream,
     assembler: Assembler,
+    /// The flags of the client's HELLO.
+    hello: Flags,
 }
 
 struct ReceivedRequest {
@@ -90,12 +92,14 @@ impl Peer {
     /// Accepts a connection and answers HELLO.
     async fn accept(listener: &TcpListener, in_flight: u64, instance: u8) -> Self {
         let (stream, _) = listener.accept().await.unwrap();
-        let mut peer = Self { stream, assembler: Assembler::new(FRAME_BYTES_MAX) };
+        let assembler = Assembler::new(FRAME_BYTES_MAX);
+        let mut peer = Self { stream, assembler, hello: Flags::default() };
         let hello = peer.next().await.unwrap();
+        peer.hello = hello.flags;
         let answer = Response::Hello(HelloAnswer {
             version: 1,
             capabilities: Capabilities::ALL,
-            features: 0,
+            features: HelloAnswer::LOCAL_ANSWERS,
             instance: [instance; 16],
             node: 0,
             principal: "default",
@@ -929,6 +933,125 @@ async fn a_check_is_decided_after_many_answers_from_memory() {
     };
     let (answer, ()) = tokio::join!(client, server);
     assert_eq!((answer.provenance.policy_version, answer.failed_open), (8, false));
+}
+
+/// A node that answers last tries locally, and all else with `code`. Without one it decides exactly.
+#[derive(Default)]
+struct Alone {
+    code: Option<Code>,
+    /// Whether each last try had a request id.
+    last_tries: Vec<bool>,
+    other_tries: usize,
+}
+
+impl Alone {
+    async fn start(code: Option<Code>) -> (String, Arc<Mutex<Self>>) {
+        let ((listener, addr), node) =
+            (listen().await, Arc::new(Mutex::new(Self { code, ..Self::default() })));
+        let shared = node.clone();
+        tokio::spawn(async move {
+            let mut peer = Peer::accept(&listener, 256, 1).await;
+            assert_eq!(peer.hello, Flags::RETRIES);
+            let mut body = Vec::new();
+            prepared(1, &[], WhenUnavailable::Allow, &mut body);
+            while let Some(asked) = peer.next().await {
+                let response = match asked.op {
+                    Op::PREPARE => Response::Prepare(PrepareAnswer::decode_body(&body).unwrap()),
+                    _ => shared.lock().unwrap().answer(&asked),
+                };
+                peer.answer(&asked, &response).await;
+            }
+        });
+        (addr, node)
+    }
+
+    fn answer(&mut self, asked: &ReceivedRequest) -> Response<'static> {
+        let is_last = asked.flags.contains(Flags::LAST_TRY);
+        self.last_tries.extend(is_last.then_some(asked.flags.contains(Flags::REQUEST_ID)));
+        self.other_tries += usize::from(!is_last && asked.op == Op::CHECK);
+        let (log_index, position) = match self.code {
+            Some(_) if is_last => (0, Provenance::LOCAL_POSITION),
+            Some(code) => return refusal(code),
+            None if asked.op == Op::SESSION => {
+                return Response::Session(SessionAnswer {
+                    session: 1,
+                    window: 4,
+                    idle_nanos: 1 << 50,
+                });
+            }
+            None => (5, 0),
+        };
+        let provenance = Provenance { log_index, position, ..ALLOW.provenance };
+        Response::Check(Terse { provenance, failed_open: log_index == 0, ..ALLOW }.into())
+    }
+}
+
+/// A client of two nodes that begin with `code`.
+async fn two_nodes(code: Option<Code>) -> (Cluster, Handle, [Arc<Mutex<Alone>>; 2]) {
+    let (first, second) = (Alone::start(code).await, Alone::start(code).await);
+    let options = Options { deadline: Duration::from_secs(4), ..patient() };
+    let cluster = Cluster::connect([first.0, second.0], options).await.unwrap();
+    let handle = cluster.prepare("media", None).await.unwrap();
+    (cluster, handle, [first.1, second.1])
+}
+
+#[tokio::test]
+async fn a_client_that_starts_in_an_outage_gets_local_answers_until_another_node_decides() {
+    let (cluster, handle, [first, second]) = two_nodes(Some(Code::NoQuorum)).await;
+    let args = CheckArgs::new();
+    for _ in 0..3 {
+        assert!(cluster.check(&handle, &args).await.unwrap().is_local());
+    }
+    assert!(cluster.peek(&handle, &args).await.unwrap().is_local());
+    assert_eq!(first.lock().unwrap().last_tries, [false; 4]);
+    assert_eq!(cluster.counters().failed_open, 4);
+
+    second.lock().unwrap().code = None;
+    while cluster.check(&handle, &args).await.unwrap().is_local() {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert_eq!((first.lock().unwrap().other_tries, second.lock().unwrap().other_tries), (0, 1));
+}
+
+#[tokio::test]
+async fn a_last_try_keeps_its_id_only_if_an_earlier_try_may_have_been_charged() {
+    let outage = async |code, has_id| {
+        let (cluster, handle, nodes) = two_nodes(None).await;
+        let is_local = async || cluster.check(&handle, &CheckArgs::new()).await.unwrap().is_local();
+        assert!(!is_local().await);
+        nodes.iter().for_each(|node| node.lock().unwrap().code = Some(code));
+        assert!(is_local().await && is_local().await);
+        assert!(nodes[1].lock().unwrap().other_tries > 0);
+        // An exact answer to a last try ends the outage.
+        nodes[0].lock().unwrap().code = None;
+        assert!(!is_local().await);
+        let last_tries = nodes[0].lock().unwrap().last_tries.clone();
+        assert!(!is_local().await);
+        assert_eq!(nodes[0].lock().unwrap().last_tries, last_tries);
+        assert_eq!(last_tries[..2], [has_id, false]);
+    };
+    tokio::join!(outage(Code::UnknownOutcome, true), outage(Code::NoQuorum, false));
+}
+
+#[tokio::test]
+async fn the_only_try_of_a_check_with_a_deadline_is_its_last() {
+    let (listener, addr) = listen().await;
+    let (client, mut peer) =
+        tokio::join!(Client::connect(addr, patient()), Peer::accept(&listener, 256, 1));
+    let client = client.unwrap();
+    let (handle, ()) =
+        tokio::join!(client.prepare("media", None), peer.prepare(1, &[], WhenUnavailable::Allow));
+    assert_eq!(peer.hello, Flags::default());
+    let (handle, timed) = (handle.unwrap(), CheckArgs::new().deadline(patient().deadline));
+    let once = timed.clone().once(RequestId { session: 5, sequence: 6 });
+    for (args, is_last) in [(CheckArgs::new(), false), (timed, true), (once, false)] {
+        let (answer, ()) = tokio::join!(client.check(&handle, &args), async {
+            let asked = peer.next().await.unwrap();
+            assert_eq!(asked.flags.contains(Flags::LAST_TRY), is_last);
+            peer.answer(&asked, &terse(7)).await;
+        });
+        assert!(!answer.unwrap().is_local());
+    }
 }
 
 const RESERVATION: ReservationId = ReservationId([9; 16]);

@@ -28,8 +28,8 @@ use tollkeeper_protocol::response::{
 };
 use tollkeeper_protocol::status::{SlotUse, WhenUnavailable};
 use tollkeeper_protocol::{
-    Assembler, Capabilities, Code, Decision, Envelope, Op, Permit, PermitId, Request, Response,
-    Retry,
+    Assembler, Capabilities, Code, Decision, Envelope, Flags, Op, Permit, PermitId, Request,
+    Response, Retry,
 };
 
 const SLOTS: [&str; 5] = ["method", "path", "ip", "key", "status"];
@@ -153,7 +153,7 @@ async fn serve(
                 Request::Hello(_) => asked.answer(&Response::Hello(HelloAnswer {
                     version: 1,
                     capabilities: Capabilities::ALL,
-                    features: 0,
+                    features: HelloAnswer::LOCAL_ANSWERS,
                     instance: [1; 16],
                     node: 1,
                     principal: "default",
@@ -188,11 +188,15 @@ async fn serve(
                             format!("peek{}", values(check.values))
                         }
                         Request::Check(check) => {
-                            format!("check {}{}", check.id.unwrap().sequence, values(check.values))
+                            let sequence = check.id.map_or(0, |id| id.sequence);
+                            format!("check {sequence}{}", values(check.values))
                         }
                         Request::Report(report) => format!("report{}", values(report.values)),
                         other => format!("{other:?}"),
                     };
+                    if frame.header.flags.contains(Flags::LAST_TRY) {
+                        asked.text.insert_str(0, "last ");
+                    }
                     let _ = to_test.send(asked);
                 }
             }
@@ -478,6 +482,36 @@ async fn a_node_that_fails_open_is_left_unless_the_log_has_decided_so() {
     second.expect("check 1 ").await.answer(&Response::Check(open));
     assert!(text(reply).await.starts_with("401"));
     assert!(first.lines()[0].contains("the server failed open"));
+}
+
+#[tokio::test]
+async fn a_local_answer_counts_as_usual_and_an_allow_is_logged() {
+    let mut mock = Mock::start(true).await;
+    let limiter = mock.builder().timeout(Duration::from_secs(4)).build().unwrap();
+    let local = |verdict| {
+        let Response::Check(mut answer) = decision(verdict, None) else { unreachable!() };
+        answer.terse.provenance.position = Provenance::LOCAL_POSITION;
+        answer.terse.failed_open = verdict == Decision::Allow;
+        Response::Check(answer)
+    };
+    // A node whose table is full may answer any try by itself.
+    let reply = get(&limiter, "/");
+    mock.expect("check 1 ").await.answer(&local(Decision::Allow));
+    let reported = Response::Set(SetAnswer { counters: 1, provenance: ORIGIN });
+    mock.expect("report").await.answer(&reported);
+    assert_eq!(text(reply).await, r#"401 {"x-left": "9"} ok"#);
+
+    let reply = get(&limiter, "/");
+    let mut asked = mock.expect("check 3 ").await;
+    while !asked.text.starts_with("last check") {
+        asked.fail(Code::NoQuorum);
+        asked = mock.expect("").await;
+    }
+    asked.answer(&local(Decision::Deny));
+    assert_eq!(text(reply).await, r#"429 {"x-left": "9", "content-type": "a/b"} no"#);
+    let line =
+        "tollkeeper: a node gave a local answer, so a request passed without an exact decision";
+    assert_eq!(mock.lines(), [line]);
 }
 
 #[tokio::test]

@@ -70,7 +70,13 @@ fn valid(name: &str) -> Vector {
 }
 
 /// A decoded request has no ignorable bits, so these vectors cannot be encoded again from it.
-const ONE_WAY: [&str; 3] = ["check_ignorable_flag", "check_can_wait", "check_may_forget_id"];
+const ONE_WAY: [&str; 5] = [
+    "check_ignorable_flag",
+    "check_can_wait",
+    "check_may_forget_id",
+    "check_last_try",
+    "hello_retries",
+];
 
 #[test]
 fn valid_vectors_decode_and_encode_to_the_same_bytes() {
@@ -151,6 +157,19 @@ fn assert_response(name: &str, request: Op, expected: Response<'_>) {
 }
 
 #[test]
+fn a_hint_changes_only_the_flags() {
+    for (plain, hint, hinted) in [
+        ("check", Flags::CAN_WAIT, "check_can_wait"),
+        ("check_once", Flags::LAST_TRY, "check_last_try"),
+        ("hello", Flags::RETRIES, "hello_retries"),
+    ] {
+        let mut bytes = valid(plain).bytes;
+        hint.set_in(&mut bytes);
+        assert_eq!(bytes, valid(hinted).bytes, "{hinted}");
+    }
+}
+
+#[test]
 fn requests_decode_to_the_expected_values() {
     let client = "myproxy/1.4";
     assert_request(
@@ -191,9 +210,6 @@ fn requests_decode_to_the_expected_values() {
         ..check
     };
     assert_request("check_full", Request::Check(full));
-    let mut can_wait = valid("check").bytes;
-    Flags::CAN_WAIT.set_in(&mut can_wait);
-    assert_eq!(can_wait, valid("check_can_wait").bytes);
     let id = |sequence| Some(RequestId { session: SESSION, sequence });
     let once = Check { id: id(12), deadline_nanos: Some(50_000_000), ..check };
     assert_request("check_once", Request::Check(once));
@@ -461,6 +477,12 @@ fn answers_decode_to_the_expected_values() {
     assert_eq!([provenance, marked].map(|of| of.is_from_memory()), [false, true]);
     let from_memory = Terse { provenance: marked, ..allow };
     assert_response("answer_from_memory", Op::CHECK, Response::Check(from_memory.into()));
+    let local = Provenance { position: Provenance::LOCAL_POSITION, ..provenance };
+    assert_eq!([provenance, marked, local].map(|each| each.is_local()), [false, false, true]);
+    let passed = Terse { provenance: local, failed_open: true, binding: Some(1), ..allow };
+    assert_response("answer_local_allow", Op::CHECK, Response::Check(passed.into()));
+    let denied = Terse { provenance: local, ..deny };
+    assert_response("answer_local_deny", Op::CHECK, Response::Check(denied.into()));
     let unmatched = Terse { unmatched: true, binding: None, ..allow };
     assert_response("answer_unmatched", Op::CHECK, Response::Check(unmatched.into()));
     let by_rule = Terse { retry: Retry::Never, binding: None, ..deny };

@@ -80,6 +80,10 @@ pub(super) struct Serve {
     /// than this, or they may let the request pass [default: none, so such requests are denied]
     #[arg(long, value_name = "DURATION", env = "TOLLKEEPER_HTTP_HOLD")]
     http_hold: Option<String>,
+    /// How long a check on --http or --resp waits for the cluster: 150ms. Then `when_unavailable` answers
+    /// it. Your gateways must wait longer than this [default: none, so up to 3 s]
+    #[arg(long, value_name = "DURATION", env = "TOLLKEEPER_ANSWER_WITHIN")]
+    answer_within: Option<String>,
     /// Host names by which clients may address --http and --admin: toll.example.com. Other names
     /// are refused, to keep web pages out. IP addresses, names without a dot, *.localhost,
     /// *.internal and *.cluster.local are always allowed. Health checks and /metrics take every
@@ -241,6 +245,7 @@ impl Serve {
             webhook_secret_file: self.webhook_secret_file.clone(),
             http: self.http,
             http_hold: self.http_hold.clone(),
+            answer_within: self.answer_within.clone(),
             http_trusted: self.http_trusted.clone(),
             http_headers: self.http_headers.clone(),
             allowed_hosts: self.allowed_hosts.clone(),

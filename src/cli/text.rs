@@ -10,7 +10,7 @@ pub(super) use crate::policy::printable;
 /// An answer in one line: `deny images_post · 0 of 120 left · retry in 1 s · full in 120 s`.
 pub(super) fn answer(report: &CheckReport) -> String {
     let mut line = report.decision.to_owned();
-    if let Some(error) = &report.error {
+    if let Some(error) = report.error.as_ref().filter(|_| !report.local) {
         // Writing to a `String` cannot fail.
         let _ = write!(line, " · no decision · {}: {}", error.code, printable(&error.message));
         return line;
@@ -41,6 +41,9 @@ pub(super) fn answer(report: &CheckReport) -> String {
     }
     if report.from_memory {
         line.push_str(" · from memory");
+    }
+    if report.local {
+        line.push_str(" · local answer");
     }
     line
 }
@@ -210,6 +213,7 @@ mod tests {
             policy_version: String::new(),
             error: None,
             from_memory: false,
+            local: false,
             permit_expires_after_ms: None,
             delay_ms: None,
         }

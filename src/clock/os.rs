@@ -9,6 +9,9 @@ const READING_NANOS_MAX: u64 = 10_000;
 /// The last try counts, however long it takes.
 const READING_TRIES_MAX: usize = 4;
 
+#[cfg(test)]
+thread_local!(static SIMULATED_RAW: core::cell::Cell<Option<u64>> = const { core::cell::Cell::new(None) });
+
 /// The operating system's clocks.
 pub struct SystemClock;
 
@@ -17,7 +20,17 @@ impl SystemClock {
     /// CLOCK_MONOTONIC by up to 8 %.
     #[inline]
     pub fn raw() -> u64 {
+        #[cfg(test)]
+        if let Some(raw) = SIMULATED_RAW.get() {
+            return raw;
+        }
         nanos(ClockId::MonotonicRaw)
+    }
+
+    /// Makes [`Self::raw`] stand still at this reading on this thread, for the simulation.
+    #[cfg(test)]
+    pub(crate) fn simulate_raw(raw: u64) {
+        SIMULATED_RAW.set(Some(raw));
     }
 
     /// CLOCK_BOOTTIME, in nanoseconds. It goes on while the machine is suspended.

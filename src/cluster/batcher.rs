@@ -566,7 +566,7 @@ fn least_rules<SM: RaftStateMachine<TypeConfig>>(
 }
 
 /// The [`least_rules`] as of the last applied entry.
-fn begun_rules(host: &dyn Host) -> u8 {
+pub(super) fn begun_rules(host: &dyn Host) -> u8 {
     match host.state().skips().all() {
         [_, ..] => SKIPS_RULES,
         [] if host.state().table().keeps_units() => UNITS_RULES,

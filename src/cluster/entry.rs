@@ -17,7 +17,7 @@ use crate::engine::reservation::Step;
 use crate::engine::session::RequestId;
 use crate::engine::store::Call;
 use crate::engine::store::effects::Record;
-use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
+use crate::engine::time::{Nanos, Now, Timestamp, UtcTime, WindowTime};
 use crate::engine::turn::Patience;
 
 use super::versions::{RULES_MAX, mark_of, rules_of_mark};
@@ -456,11 +456,14 @@ fn encode_command(
                 Amend::Set(units) => (3, units),
                 Amend::AddCost => (4, 0),
                 Amend::Refund { units, .. } => (5, units),
+                Amend::Late(at) => (6, at.aligned.as_nanos()),
             };
             out.put_u8(kind);
             out.put_u64_le(units);
-            if let Amend::Refund { charged_at, .. } = amend {
-                out.put_u64_le(charged_at.as_nanos());
+            match amend {
+                Amend::Refund { charged_at, .. } => out.put_u64_le(charged_at.as_nanos()),
+                Amend::Late(at) => out.put_u64_le(at.calendar.as_nanos()),
+                _ => {}
             }
         }
         Command::Release(permit) | Command::Untie { permit, .. } => out.put_slice(&permit.0),
@@ -602,6 +605,10 @@ fn decode_command(
                 5 => {
                     let charged_at = Timestamp::from_nanos(take(bytes, 8)?.get_u64_le());
                     Amend::Refund { units, charged_at }
+                }
+                6 => {
+                    let calendar = UtcTime::from_nanos(take(bytes, 8)?.get_u64_le());
+                    Amend::Late(WindowTime { aligned: UtcTime::from_nanos(units), calendar })
                 }
                 other => return Err(malformed("the kind of an amendment", other)),
             };

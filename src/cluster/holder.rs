@@ -148,6 +148,18 @@ impl LocalHolder {
         self.clocks.since_boot() < leased.ends_at
     }
 
+    /// The units that this node has admitted on a counter, and that its table does not contain yet.
+    pub fn unreported(&self, charge: &Charge) -> u64 {
+        let units = self.pending.get().map_or(0, |pending| pending.units(charge.key));
+        if units == 0 || Share::quota_min(&charge.quota).is_none() {
+            return 0;
+        }
+        let shares = self.lock().tenure.as_ref().map(|tenure| Arc::clone(&tenure.shares));
+        let share =
+            shares.iter().flat_map(|all| all.iter()).find(|share| share.limit == charge.limit);
+        share.map_or(0, |share| share.units.min(units))
+    }
+
     /// Whether this node answers from memory now.
     pub fn is_answering(&self) -> bool {
         self.grant.load().as_ref().is_some_and(|leased| self.holds(leased))

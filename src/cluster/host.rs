@@ -5,6 +5,7 @@ use bytes::Bytes;
 
 use crate::clock::{ClockReading, SystemClock};
 use crate::disk::{LimitName, Pieces, Storage};
+use crate::engine::charge::Charge;
 use crate::engine::group::{AppliedGroup, Group};
 use crate::engine::memory::Share;
 use crate::engine::state::State;
@@ -29,6 +30,9 @@ pub trait Host: Send + Sync + 'static {
 
     /// Sets the time of the cluster: that of the entry or snapshot that is applied.
     fn set_time(&self, now: Now);
+
+    /// Notes that the log has set these counters, which ends what this node has counted by itself.
+    fn note_set(&self, charges: &[Charge]);
 
     /// The slow part of a change, if it has one, such as compiling a policy. A running node does it
     /// on a thread for blocking work, and then calls [`Host::change`]. Without it, that takes longer.

@@ -24,8 +24,8 @@
 //!
 //! **No client waits forever.** If no leader takes the proposal within 0.3 s, there is no quorum,
 //! and nothing was charged. If a leader took it, but its entry does not arrive within 3 s, the
-//! outcome is unknown. In both cases `when_unavailable` answers: by default the request passes.
-//! These times grow with the election timeout (`timing`).
+//! outcome is unknown. In both cases `when_unavailable` answers: by default the node decides by itself.
+//! Once it has waited for 1 s, it does so at once (`progress`). These times grow with the election timeout (`timing`).
 //!
 //! An entry costs much more than a request in it. `pace` says when proposals wait to share one, and
 //! `peer::outbox` when a follower gets several at once. `beat` keeps an idle node from waking often.
@@ -79,6 +79,8 @@ mod beat;
 mod timing;
 
 mod pace;
+
+mod progress;
 
 mod proposals;
 

@@ -33,9 +33,11 @@ use openraft::{Config, Raft, SnapshotPolicy};
 use tokio::time::timeout;
 
 use crate::clock::ClockReport;
-use crate::engine::group::{Group, Undecided};
+use crate::engine::group::{Group, Outlook, Undecided};
 
-use super::batcher::{Batcher, Inbox, Links, find_member, has_quorum, lacks_change, lacks_rules};
+use super::batcher::{
+    Batcher, Inbox, Links, begun_rules, find_member, has_quorum, lacks_change, lacks_rules,
+};
 use super::counts::{NodeCounts, OwnSnapshot};
 use super::holder::LocalHolder;
 use super::host::{Clocks, Disk, Host};
@@ -47,6 +49,7 @@ use super::snapshots::HomeSnapshots;
 use super::state_machine::{SharedHome, StateMachine};
 use super::timing::Timing;
 use super::types::{Member, NodeId, TypeConfig, since_quorum_ack};
+use super::versions::SKIPS_RULES;
 
 use compaction::keep_budget;
 use heartbeats::keep_heartbeats;
@@ -322,6 +325,9 @@ impl<S: Disk> ClusterNode<S> {
         if !self.was_in_contact(self.timing.out_of_contact()) {
             return Err("the node has yet to catch up with the leader".to_owned());
         }
+        if self.proposals.outlook(None) != Outlook::Well {
+            return Err("its requests wait too long for the log: look at the disks".to_owned());
+        }
         Ok(())
     }
 
@@ -333,6 +339,11 @@ impl<S: Disk> ClusterNode<S> {
         let rules = self.host.rules_of(change);
         let lacking = lacks_change(&self.raft, &*self.links, change, rules);
         lacking.map_or(Ok(()), |_| self.all_know(rules))
+    }
+
+    /// Whether the log has said that all members know how to charge local answers afterwards.
+    pub fn takes_late_charges(&self) -> bool {
+        begun_rules(&*self.host) >= SKIPS_RULES
     }
 
     /// A member for whose rules `is_meant` holds. They are those that it knew when this node last

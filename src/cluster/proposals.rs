@@ -14,6 +14,10 @@
 //! | `Stopping` | the node stops, and no leader took the proposal | no |
 //! | `Unknown` | a leader took it, and this node cannot know what happened | perhaps |
 //!
+//! **Once a proposal has waited in vain**, or the node has started, it submits an empty group whenever
+//! nothing else waits. Until it has applied one of its own again, its [`Outlook`] counts from that wait. So
+//! no caller has to wait to find out whether the log is back.
+//!
 //! **If the leader dies**, a forwarded proposal may be in the log or lost. All entries of a term
 //! come before those of the next one. So when this node applies an entry of a newer term, every
 //! proposal that it forwarded in an older term and has not seen in the log is lost, and was not
@@ -29,13 +33,16 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::engine::charge::CHARGES_MAX;
 use crate::engine::decision::Refusal;
-use crate::engine::group::{AppliedGroup, COMMANDS_MAX, Command, Group, Undecided};
+use crate::engine::group::{
+    ANY_POLICY, AppliedGroup, COMMANDS_MAX, Command, Group, Outlook, Undecided,
+};
 use crate::engine::time::{Nanos, Now};
 use crate::policy::ChangeResult;
 
 use super::entry::{CHANGE_BYTES_MAX, GROUP_BYTES_MAX, ProposalId, encode_group};
 use super::host::Clocks;
 use super::pace::{GATHER_NANOS_MAX, Pace, were_all_in_entry};
+use super::progress::Progress;
 use super::timing::Timing;
 use super::types::{LeaderId, LogId};
 
@@ -157,6 +164,10 @@ struct ProposalsState {
     received: Option<(LogId, u64)>,
     /// When this node last found that no leader takes proposals.
     leaderless_at: Option<u64>,
+    /// Since when it has found that at every look.
+    leaderless_since: Option<u64>,
+    /// When the first proposal was submitted that has waited in vain since one was last applied.
+    failing_since: Option<u64>,
     is_stopping: bool,
 }
 
@@ -174,6 +185,7 @@ pub struct Proposals {
     clocks: Arc<dyn Clocks>,
     timing: Timing,
     state: Mutex<ProposalsState>,
+    progress: Progress,
     /// Wakes the batcher, when there may be something to forward or to propose.
     pub wake: Notify,
 }
@@ -194,11 +206,22 @@ impl Proposals {
             applied: AppliedState { log_id: None, now: Now::default(), raw: 0 },
             received: None,
             leaderless_at: None,
+            leaderless_since: None,
+            failing_since: None,
             is_stopping: false,
         };
         let (state, wake) = (Mutex::new(state), Notify::new());
         let pending_bytes_max = AtomicUsize::new(PENDING_BYTES_MAX);
-        Self { node, incarnation, pending_bytes_max, clocks, timing, state, wake }
+        Self {
+            node,
+            incarnation,
+            pending_bytes_max,
+            clocks,
+            timing,
+            state,
+            progress: Progress::default(),
+            wake,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, ProposalsState> {
@@ -218,6 +241,25 @@ impl Proposals {
     /// How far this node has applied the log.
     pub fn applied(&self) -> AppliedState {
         self.lock().applied
+    }
+
+    /// Whether a proposal that is submitted now is likely to be applied, and `within` this time.
+    #[inline]
+    pub fn outlook(&self, within: Option<Nanos>) -> Outlook {
+        self.progress.outlook(|| self.clocks.read().raw, within, self.timing)
+    }
+
+    /// Whether this node has applied a proposal of this run.
+    pub fn has_caught_up(&self) -> bool {
+        self.progress.has_caught_up()
+    }
+
+    /// Tells the threads of frontends how long this node has waited.
+    fn publish(&self, state: &ProposalsState) {
+        let oldest = state.pending.first_key_value().map(|(_, pending)| pending.submitted_at);
+        let waits = [oldest, state.failing_since, state.leaderless_since];
+        self.progress
+            .note_wait(waits.into_iter().flatten().min(), state.leaderless_since.is_none());
     }
 
     /// How many proposals wait for their outcome.
@@ -315,6 +357,9 @@ impl Proposals {
         state.unsent.push_back(sequence);
         state.held_bytes += bytes;
         let pending = state.pending.len();
+        if pending == 1 {
+            self.publish(&state);
+        }
         state.gathers.take_if(|(wanted, until)| pending >= *wanted || submitted_at >= *until);
         // An entry that is on its way wakes the batcher soon enough.
         let is_entry_open = state.received.map(|(log_id, _)| log_id) > state.applied.log_id;
@@ -423,6 +468,7 @@ impl Proposals {
         if !has_leader {
             state.leaderless_at = Some(now);
         }
+        state.leaderless_since = state.leaderless_since.or(Some(now)).filter(|_| !has_leader);
         let leaderless_max = self.timing.leaderless().as_nanos() as u64;
         let forwarded_max = self.timing.forwarded().as_nanos() as u64;
         let mut expired = Vec::new();
@@ -443,10 +489,18 @@ impl Proposals {
                 }
                 _ => continue,
             };
-            expired.push((sequence, why));
+            expired.push((sequence, why, pending.submitted_at));
         }
-        for (sequence, why) in expired {
+        for (sequence, why, submitted_at) in expired {
+            state.failing_since =
+                state.failing_since.or((why != Undecided::Late).then_some(submitted_at));
             state.refuse(sequence, why);
+        }
+        self.publish(&state);
+        let is_in_doubt = state.failing_since.is_some() || !self.has_caught_up();
+        if has_leader && is_in_doubt && state.pending.is_empty() {
+            drop(state);
+            self.perform_unheard(&Group::default(), ANY_POLICY);
         }
     }
 
@@ -510,6 +564,8 @@ impl Proposals {
     fn take(&self, id: &ProposalId) -> Option<Pending> {
         let mut state = self.is_own(id).then(|| self.lock())?;
         let pending = state.remove(id.sequence)?;
+        state.failing_since = None;
+        self.publish(&state);
         state.answered = (state.answered.0 + 1, pending.forwarded.map(|it| it.first_at));
         Some(pending)
     }
@@ -530,6 +586,7 @@ impl Proposals {
         state.applied.log_id = Some(log_id);
         let (answered, forwarded_at) = core::mem::take(&mut state.answered);
         if let Some(forwarded_at) = forwarded_at {
+            self.progress.note_caught_up();
             state.pace.note(raw.saturating_sub(forwarded_at));
         }
         let pending = state.pending.len();

@@ -12,7 +12,10 @@ use openraft::{EntryPayload, OptionalSend};
 
 use crate::clock::SystemClock;
 use crate::disk::{DataDirectory, PendingSnapshot, Totals, WriteError, pacer};
-use crate::engine::group::{ANY_POLICY, AppliedGroup, Details, Group, Outcomes, Undecided};
+use crate::engine::charge::Amend;
+use crate::engine::group::{
+    ANY_POLICY, AppliedGroup, Command, Details, Group, Outcomes, Undecided,
+};
 use crate::engine::table::{Stamp, Table};
 use crate::engine::time::{Now, SECOND, UtcTime};
 use crate::policy::ChangeResult;
@@ -235,6 +238,7 @@ impl<S: Disk> StateMachine<S> {
                         outcomes.as_mut(),
                         &mut self.details,
                     );
+                    note_sets(&*host, &self.group);
                     if let Some(outcomes) = outcomes {
                         let performed = AppliedGroup { outcomes, index: log_id.index, position };
                         if let Some(audit) = audit {
@@ -411,6 +415,16 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
             Ok(Some(Snapshot { meta, snapshot: SnapshotFile { number } }))
         };
         run_blocking(read).await?
+    }
+}
+
+/// Tells the host which counters a group has set.
+#[inline]
+fn note_sets(host: &dyn Host, group: &Group) {
+    let is_set = |command: &Command| matches!(command, Command::Amend { amend: Amend::Set(_), .. });
+    if group.commands.iter().any(is_set) {
+        let sets = group.iter().filter(|(command, _)| is_set(command));
+        sets.for_each(|(_, operands)| host.note_set(operands.charges));
     }
 }
 

@@ -74,6 +74,12 @@ impl Timing {
         (5 * self.election_max()).max(Duration::from_secs(3))
     }
 
+    /// A node that has waited this long for a leader, or for a proposal, lets no caller wait any more.
+    /// An election ends sooner.
+    pub fn stalled(self) -> Duration {
+        self.stall(Duration::from_secs(1))
+    }
+
     /// How long another node may take to become the leader after a transfer. The others elect one of
     /// themselves if it does not.
     pub const fn transfer(self) -> Duration {

@@ -73,7 +73,13 @@ const VERSIONS: &[Version] = &[
         },
         charge: |charge| matches!(charge.on, ChargeOn::Turn(_)) || is_long(&charge.quota),
     },
-    Version { rules: SKIPS_RULES, protocol: 8, ..FIRST },
+    Version {
+        rules: SKIPS_RULES,
+        protocol: 8,
+        language: Some((6, 0x08)),
+        command: |command| matches!(command, Command::Amend { amend: Amend::Late(_), .. }),
+        ..FIRST
+    },
 ];
 
 pub(super) const RULES_MAX: u8 = VERSIONS[VERSIONS.len() - 1].rules;
@@ -91,7 +97,7 @@ pub(super) const CLOCK_RULES: u8 = 3;
 pub(super) const UNITS_RULES: u8 = 6;
 
 /// From these rules on, a refund allows for the skips of wall time since its charge. Any entry may be a
-/// skip, so all have these rules too once every member knows them.
+/// skip, so all have these rules too once every member knows them. They also have late charges.
 pub(super) const SKIPS_RULES: u8 = 7;
 
 /// The rules that a batch of operator changes needs.

@@ -48,6 +48,8 @@ pub struct Config {
     pub http_trusted: Vec<String>,
     /// The longest that the HTTP port holds an answer. `None`: it holds none.
     pub http_hold: Option<Duration>,
+    /// How long checks on the HTTP and Redis ports wait for the cluster. `None`: for as long as it may answer.
+    pub answer_within: Option<Duration>,
     /// The headers in which proxies describe a request, each as `what=Header`.
     pub http_headers: Vec<String>,
     /// Names by which clients may address the HTTP and admin frontends, besides addresses and
@@ -272,12 +274,8 @@ impl Config {
             webhook: flags.webhook.or(file.webhook),
             webhook_secret_file: flags.webhook_secret_file.or(file.webhook_secret_file),
             http: flags.http.or(file.http),
-            http_hold: flags
-                .http_hold
-                .or(file.http_hold)
-                .as_deref()
-                .map(raw::http_hold)
-                .transpose()?,
+            http_hold: raw::wait("http-hold", flags.http_hold.or(file.http_hold))?,
+            answer_within: raw::wait("answer-within", flags.answer_within.or(file.answer_within))?,
             http_trusted: flags.http_trusted.or(file.http_trusted).unwrap_or_default(),
             http_headers: flags.http_headers.or(file.http_headers).unwrap_or_default(),
             allowed_hosts: flags.allowed_hosts.or(file.allowed_hosts).unwrap_or_default(),

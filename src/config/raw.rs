@@ -43,6 +43,8 @@ pub struct RawSettings {
     pub http_headers: Option<Vec<String>>,
     /// The longest that the HTTP port holds an answer.
     pub http_hold: Option<String>,
+    /// How long checks on the HTTP and Redis ports wait for the cluster.
+    pub answer_within: Option<String>,
     /// Names by which HTTP clients may address the server.
     pub allowed_hosts: Option<Vec<String>>,
     /// Address of Envoy's rate limit service.
@@ -130,10 +132,10 @@ pub(super) fn snapshot_interval(text: &str) -> Result<Duration, ConfigError> {
     duration("`snapshot-interval` must be a duration", &legacy::snapshot_interval(text), allowed)
 }
 
-/// Parses the longest time for which the HTTP port holds an answer.
-pub(super) fn http_hold(text: &str) -> Result<Duration, ConfigError> {
+/// Parses a setting that says how long an answer may wait.
+pub(super) fn wait(name: &str, text: Option<String>) -> Result<Option<Duration>, ConfigError> {
     let allowed = (Duration::from_millis(1), Duration::from_secs(600));
-    duration("`http-hold` must be a duration", text, allowed)
+    text.map(|text| duration(&format!("`{name}` must be a duration"), &text, allowed)).transpose()
 }
 
 /// The shortest and the longest interval at which a log may be synced.

@@ -1,6 +1,6 @@
 //! Changes of a counter after the fact.
 
-use super::time::Timestamp;
+use super::time::{Timestamp, WindowTime};
 
 /// An earlier charge, of which units may be refunded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +20,9 @@ pub enum Amend {
     Add(u64),
     /// The same, with as many units as each charge costs.
     AddCost,
+    /// Adds the whole cost of each charge, if its window by the calendar or the clock is still the one
+    /// of this time. Other counters stay as they are.
+    Late(WindowTime),
     /// Gives units back, until the counter is fresh. They may have stopped counting since their
     /// charge, so this can admit that many too much.
     GiveBack(u64),

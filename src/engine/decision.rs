@@ -36,6 +36,13 @@ pub struct Decision {
 }
 
 impl Decision {
+    /// The answer to a request that was allowed before, by readings that may contain its units.
+    pub fn allowed_again(now: Now, readings: &mut [Reading]) -> Self {
+        readings.iter_mut().for_each(|reading| reading.fits = true);
+        let delay = readings.iter().map(Reading::last_turn).max().unwrap_or_default();
+        Self { delay, ..Self::plain(Verdict::Allow, binding(Verdict::Allow, readings), now) }
+    }
+
     /// A decision without a permit and without a delay.
     #[inline(always)]
     pub const fn plain(verdict: Verdict, binding: Option<usize>, now: Now) -> Self {

@@ -174,6 +174,9 @@ pub enum Undecided {
     Stopping,
     /// Operator: a node of the cluster does not know such requests yet. Nothing was charged.
     OlderNode,
+    /// Operator: earlier requests have waited for the log for longer than this one can. Nothing was
+    /// charged.
+    Slow,
 }
 
 impl Undecided {
@@ -186,9 +189,21 @@ impl Undecided {
             Self::Overloaded => "too many requests are waiting at this node; nothing was charged",
             Self::Late => "the request's deadline passed before it was decided",
             Self::OlderNode => "a node runs a version that cannot do this; upgrade all nodes first",
+            Self::Slow => "the log does not answer this node in time; nothing was charged",
             Self::Stopping => "the node is stopping; nothing was charged",
         }
     }
+}
+
+/// What a node expects of the log, judging by the groups that wait for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outlook {
+    /// It will answer in time.
+    Well,
+    /// It will not answer before the caller gives up.
+    Late(Undecided),
+    /// It has not answered for so long that no caller should wait.
+    Stalled(Undecided),
 }
 
 /// The outcomes of a group, and where in the log it is.

@@ -46,6 +46,9 @@ pub mod group;
 #[cfg(not(table_model))]
 pub mod state;
 
+#[cfg(not(table_model))]
+pub mod local;
+
 pub mod hex;
 
 #[cfg(any(test, feature = "testing"))]

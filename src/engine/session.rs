@@ -45,7 +45,7 @@ pub const NO_OWNER: u64 = u64::MAX;
 pub const NEVER: Timestamp = Timestamp::from_nanos(u64::MAX);
 
 /// Identifies a request, however often it is sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId {
     /// The session, as [`Sessions::open`] named it.
     pub session: u64,
@@ -167,6 +167,10 @@ impl SessionRecord {
     /// The lowest number that is still remembered.
     fn lowest(&self) -> u64 {
         self.highest.saturating_add(1).saturating_sub(WINDOW).max(1)
+    }
+
+    fn done(&self, number: u64) -> Option<Done> {
+        self.is_done(number).then(|| Done { permit: self.permits.get(&number).copied() })
     }
 
     fn is_done(&self, number: u64) -> bool {
@@ -321,8 +325,14 @@ impl Sessions {
         if id.sequence < lowest {
             return Err(SessionError::Stale { lowest });
         }
-        let permit = session.permits.get(&id.sequence).copied();
-        Ok(session.is_done(id.sequence).then_some(Done { permit }))
+        Ok(session.done(id.sequence))
+    }
+
+    /// Like [`Sessions::find`], but it does not count as a use of the session. So a replica may ask it
+    /// outside the log.
+    pub fn peek(&self, id: RequestId) -> Option<Done> {
+        let session = self.sessions.get(&id.session)?;
+        session.done(Some(id.sequence).filter(|number| *number >= session.lowest())?)
     }
 
     /// Remembers that a request was done, and the permit that it was given. Call [`Sessions::find`]

@@ -141,6 +141,21 @@ impl Lead {
     pub const NONE: Self = Self { seconds: 0, calendar_at: 0 };
 }
 
+/// A moment, by the two times that say in which window it lies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WindowTime {
+    /// See [`Now::aligned`].
+    pub aligned: UtcTime,
+    /// See [`Now::calendar`].
+    pub calendar: UtcTime,
+}
+
+impl From<Now> for WindowTime {
+    fn from(now: Now) -> Self {
+        Self { aligned: now.aligned(), calendar: now.calendar() }
+    }
+}
+
 impl Now {
     /// A time at which all windows follow wall time.
     pub const fn new(time: Timestamp, utc: UtcTime) -> Self {

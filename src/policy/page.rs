@@ -345,8 +345,8 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         PageSetting::new("max_keys", keys_max.map_or(NONE.to_owned(), |max| max.to_string()), NONE),
         PageSetting::new(
             "when_unavailable",
-            when_unavailable.name(),
-            WhenUnavailable::Allow.name(),
+            when_unavailable.unwrap_or_default().name(),
+            WhenUnavailable::default().name(),
         ),
         PageSetting::new("missing", if *skip_missing { "skip" } else { "deny" }, "deny"),
         answers,

@@ -37,8 +37,11 @@ pub const STATE_BYTES_MIN: u64 = 2_000_000;
 pub struct Plan {
     /// The whole budget.
     pub total: u64,
-    /// The program, its threads, and in a cluster Raft, its queues and the cache of the log.
+    /// The program, its threads, private counters, and in a cluster Raft, its queues and the cache of
+    /// the log.
     pub fixed: u64,
+    /// The private counters of local answers.
+    pub private: u64,
     /// The recent entries of a cluster's log.
     pub log_cache: u64,
     /// The open connections of clients.
@@ -57,12 +60,13 @@ impl Plan {
         let part = |divisor: u64, mebibytes_max: u64| (total / divisor).min(mebibytes_max << 20);
         let (log_cache, raft) =
             if is_cluster { (part(32, 64), RAFT_BYTES + part(16, 256)) } else { (0, 0) };
-        let fixed = PROGRAM_BYTES + threads * THREAD_BYTES + log_cache + raft;
+        let private = part(128, 64);
+        let fixed = PROGRAM_BYTES + threads * THREAD_BYTES + private + log_cache + raft;
         let (connections, buffers) = (total / 8, part(24, 1024));
         let left = total.saturating_sub(fixed + connections + 2 * buffers);
         // A replica's state counts twice, and that covers its snapshots.
         let state = if is_cluster { left } else { left - left / (SNAPSHOT_DIVISOR + 1) };
-        Self { total, fixed, log_cache, connections, buffers, state, is_cluster }
+        Self { total, fixed, private, log_cache, connections, buffers, state, is_cluster }
     }
 
     /// The smallest plan that works, in whole megabytes.
@@ -129,6 +133,7 @@ impl Service {
             let pool = &pools[usize::from(protocol == Protocol::Admin)];
             self.connections(protocol).share(pool, protocol, has_tls);
         }
+        self.set_private_bytes(plan.private);
         if plan.is_cluster {
             self.state.budget().count_as_replica(plan.state);
         }

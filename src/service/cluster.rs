@@ -17,9 +17,9 @@ use tokio::sync::oneshot;
 
 use crate::engine::charge::Charge;
 use crate::engine::decision::{Decision, Reading};
-use crate::engine::group::{AppliedGroup, Group, Undecided};
+use crate::engine::group::{AppliedGroup, Group, Outlook, Undecided};
 use crate::engine::memory::Recall;
-use crate::engine::time::Now;
+use crate::engine::time::{Nanos, Now};
 use crate::metrics::cells::ClusterFigures;
 use crate::policy::{ChangeResult, OperatorChange};
 
@@ -42,7 +42,7 @@ impl Service {
 
     /// Makes the service decide through a log, but change records by itself.
     #[cfg(any(test, fuzzing))]
-    pub(super) fn join_log(&self, log: Arc<dyn Consensus>) {
+    pub(crate) fn join_log(&self, log: Arc<dyn Consensus>) {
         assert!(self.cluster.log.set(log).is_ok());
     }
 
@@ -188,6 +188,26 @@ pub trait Consensus: Peers {
 
     /// Counts checks that this node denied by its own table, without the log.
     fn count_shortcuts(&self, denials: u64);
+
+    /// Whether a request that is submitted now is likely to be decided, and `within` this time.
+    fn outlook(&self, _within: Option<Nanos>) -> Outlook {
+        Outlook::Well
+    }
+
+    /// Whether this node has applied an entry that was made after it started.
+    fn has_caught_up(&self) -> bool {
+        true
+    }
+
+    /// The units that this node has admitted from memory on a counter, and that its table lacks.
+    fn unreported(&self, _: &Charge) -> u64 {
+        0
+    }
+
+    /// Whether all members know the command that charges local answers afterwards.
+    fn takes_late_charges(&self) -> bool {
+        true
+    }
 }
 
 /// Commands for a cluster, given to any of its nodes.

@@ -54,7 +54,7 @@ pub use check::direct::{DirectCheck, DirectChecks, DirectOutcome, DirectRequest}
 pub use check::problem::Problem;
 pub use check::redis_requests::StoreRequest;
 pub use check::request::{
-    Intent, ItemOutcome, LogPosition, PartOutcome, Requests, ServiceView, StatedRate,
+    Attempt, Intent, ItemOutcome, LogPosition, PartOutcome, Requests, ServiceView, StatedRate,
 };
 pub use check::round::Round;
 pub use check::wrong_tokens::{ShownToken, client_number};

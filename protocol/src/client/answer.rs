@@ -25,7 +25,7 @@ pub struct Answer {
     pub retry: Retry,
     /// Whether the request was allowed because no limit applies.
     pub unmatched: bool,
-    /// Whether the request was allowed without a decision, by the server or by this client.
+    /// Whether the request was allowed without an exact decision, by the server or by this client.
     pub failed_open: bool,
     /// Where and when the server decided.
     pub provenance: Provenance,
@@ -94,6 +94,12 @@ impl Answer {
     /// numbers then miss what other nodes have admitted in the last moments.
     pub fn is_from_memory(&self) -> bool {
         self.provenance.is_from_memory()
+    }
+
+    /// Whether a node allowed or denied the request by itself, because no exact decision was
+    /// possible. Such an allow also has [`failed_open`](Self::failed_open), and no permit or receipt.
+    pub fn is_local(&self) -> bool {
+        self.provenance.is_local()
     }
 
     pub(super) fn from_wire(

@@ -6,6 +6,8 @@
 //!
 //! The exception is a limit with `answer = "memory"`. A node that answers from memory ignores the
 //! id. If that answer is lost, the next try is counted too.
+//!
+//! If no node can decide exactly, one of them decides by itself: see the module `outage`.
 
 mod ids;
 
@@ -23,12 +25,14 @@ use super::{
     Answer, CheckArgs, Client, ClientError, Counters, Handle, Options, Question, Receipt,
     Reservation, ServerInfo,
 };
+use crate::header::Flags;
 use crate::permit::PermitId;
 use crate::request::{Form, InlineLimit, Intent, RequestId};
 use crate::reservation::{ReservationId, Step};
 use crate::response::{ErrorAnswer, ReleaseAnswer, RenewAnswer, SetAnswer};
 use crate::status::Code;
 use ids::{IdGuard, Ids, NextId};
+use outage::Outage;
 
 /// The shortest wait for the answer to one try, if that much time is left.
 const TRY_MIN: Duration = Duration::from_millis(50);
@@ -53,7 +57,7 @@ macro_rules! once {
     ($cluster:ident, $until:expr, |$node:ident, $within:ident, $taken:ident| $call:expr) => {{
         let until = $until;
         loop {
-            let $taken = $cluster.take_id(until).await?;
+            let $taken = $cluster.take_id(until, None).await?;
             let mut tries = $cluster.tries(until);
             let outcome = at_any_node!(tries, |$node, $within| $call);
             if !tries.is_forgotten(&outcome, $taken.id()) {
@@ -63,6 +67,7 @@ macro_rules! once {
     }};
 }
 
+mod outage;
 #[cfg(feature = "tower")]
 mod steady;
 
@@ -79,6 +84,7 @@ struct Inner {
     ids: Ids,
     deadline: Duration,
     pause: Duration,
+    outage: std::sync::Mutex<Outage>,
     /// Only the tower layer's cluster has this.
     steady: Option<Steady>,
 }
@@ -105,7 +111,7 @@ impl Cluster {
     ) -> Result<Self, ClientError> {
         let begun: Vec<_> = addrs
             .into_iter()
-            .map(|addr| tokio::spawn(Client::begin(addr.into(), options.clone())))
+            .map(|addr| tokio::spawn(Client::begin(addr.into(), options.clone(), Flags::RETRIES)))
             .collect();
         let (mut nodes, mut preferred) = (Vec::with_capacity(begun.len()), None);
         let mut refused = ClientError::Closed;
@@ -129,7 +135,8 @@ impl Cluster {
     fn new(nodes: Vec<Client>, preferred: usize, steady: Option<Steady>) -> Self {
         let Options { deadline, backoff_min: pause, .. } = nodes[preferred].shared.options;
         let preferred = AtomicUsize::new(preferred);
-        Self(Arc::new(Inner { nodes, preferred, ids: Ids::default(), deadline, pause, steady }))
+        let (ids, outage) = (Ids::default(), Outage::new(nodes.len()).into());
+        Self(Arc::new(Inner { nodes, preferred, ids, deadline, pause, outage, steady }))
     }
 
     /// What the node that answered last sent in the handshake.
@@ -150,6 +157,10 @@ impl Cluster {
         &self.0.nodes[self.0.preferred.load(Ordering::Relaxed)]
     }
 
+    fn prefer(&self, node: usize) {
+        self.0.preferred.store(node, Ordering::Relaxed);
+    }
+
     /// Like [`Client::prepare`]. The handle is valid at all nodes.
     ///
     /// # Errors
@@ -163,13 +174,16 @@ impl Cluster {
     /// limits have `answer = "memory"`. If an [answer from memory](Answer::is_from_memory) is lost,
     /// the check may be counted twice. It is never allowed from memory without being counted.
     ///
+    /// If no node decides exactly in three quarters of the deadline, the client asks one for a
+    /// [local answer](Answer::is_local). Later checks get one at once, until the outage ends.
+    ///
     /// # Errors
     /// Those of [`Client::check`].
     pub async fn check(&self, handle: &Handle, args: &CheckArgs) -> Result<Answer, ClientError> {
         let charge = Question::Check(Intent::Charge);
         // A caller that sets an id wants the check to be charged once.
         let first = if args.id.is_some() { charge } else { Question::FirstTry };
-        let outcome = self.charge_or_fail(handle, args, first, charge).await;
+        let outcome = self.ask(handle, args, first).await;
         self.preferred().or_fallback(handle, outcome)
     }
 
@@ -185,8 +199,7 @@ impl Cluster {
     ) -> Result<(Answer, Option<Reservation>), ClientError> {
         let (cluster, handle, args) = (self.clone(), handle.clone(), args.clone());
         let task = tokio::spawn(async move {
-            let reserve = Question::Reserve;
-            let outcome = cluster.charge_or_fail(&handle, &args, reserve, reserve).await;
+            let outcome = cluster.ask(&handle, &args, Question::Reserve).await;
             let answer = cluster.preferred().or_fallback(&handle, outcome)?;
             Ok(Reservation::guard(answer, cluster))
         });
@@ -206,34 +219,34 @@ impl Cluster {
         at_any_node!(tries, |node, _within| node.follow_up(id, step))
     }
 
-    /// Asks `first` in the first try, if the server may forget its id, and `again` in all others.
-    async fn charge_or_fail(
+    /// Makes a check, a peek or a reservation. It never makes an answer itself.
+    pub(super) async fn ask(
         &self,
-        handle: &Handle,
-        args: &CheckArgs,
-        first: Question,
-        again: Question,
-    ) -> Result<Answer, ClientError> {
-        let mut first = Some(first);
-        once!(self, self.until(args.deadline), |node, within, taken| {
-            let question = first.take().filter(|_| taken.may_be_forgotten()).unwrap_or(again);
-            let args = args.clone().once(taken.id()).deadline(within);
-            async move { self.try_at(node, handle, &args, question).await }
-        })
-    }
-
-    /// Makes one try. A node without a quorum may fail open. For a steady cluster that is an error,
-    /// so that the next node counts the request.
-    async fn try_at(
-        &self,
-        node: &Client,
         handle: &Handle,
         args: &CheckArgs,
         question: Question,
     ) -> Result<Answer, ClientError> {
-        let answer = node.decide_or_fail(handle, args, question).await?;
-        let is_undecided = answer.failed_open && answer.provenance.log_index == 0;
-        if is_undecided && self.0.steady.is_some() && node.server().node != 0 {
+        let call = |node, args, question| self.try_at(node, handle, args, question);
+        self.exact_or_local(args, question, call).await
+    }
+
+    /// Makes one try. An older node without a quorum may fail open. For a steady cluster that is an
+    /// error, so that the next node counts the request.
+    async fn try_at(
+        &self,
+        node: &Client,
+        handle: &Handle,
+        args: CheckArgs,
+        question: Question,
+    ) -> Result<Answer, ClientError> {
+        let answer = node.decide_or_fail(handle, &args, question).await?;
+        let is_logged = answer.provenance.log_index != 0;
+        let is_last = args.hints.contains(Flags::LAST_TRY);
+        if is_last && is_logged {
+            self.end_outage();
+        }
+        let is_undecided = answer.failed_open && !is_logged && !answer.is_local();
+        if is_undecided && !is_last && self.0.steady.is_some() && node.server().node != 0 {
             let error = ErrorAnswer::new(Code::UnknownOutcome, "the node failed open");
             return Err(ClientError::refused(&error));
         }
@@ -245,11 +258,7 @@ impl Cluster {
     /// # Errors
     /// Those of [`Client::peek`].
     pub async fn peek(&self, handle: &Handle, args: &CheckArgs) -> Result<Answer, ClientError> {
-        let mut tries = self.tries(self.until(args.deadline));
-        let outcome = at_any_node!(tries, |node, within| {
-            let args = args.clone().deadline(within);
-            async move { self.try_at(node, handle, &args, Question::Check(Intent::Peek)).await }
-        });
+        let outcome = self.ask(handle, args, Question::Check(Intent::Peek)).await;
         self.preferred().or_fallback(handle, outcome)
     }
 
@@ -327,11 +336,24 @@ impl Cluster {
 
     fn tries(&self, until: Instant) -> Tries<'_> {
         let first = self.0.preferred.load(Ordering::Relaxed);
-        let (inner, pause) = (&*self.0, self.0.pause);
-        Tries { inner, until, first, failed_tries: 0, pause, charged: false, untrusted: None }
+        Tries {
+            cluster: self,
+            until,
+            last_within: None,
+            first,
+            failed_tries: 0,
+            pause: self.0.pause,
+            charged: false,
+            untrusted: None,
+        }
     }
 
-    async fn take_id(&self, until: Instant) -> Result<IdGuard<'_>, ClientError> {
+    /// Fails early if it is time for the request's last try, which needs no id.
+    async fn take_id(
+        &self,
+        until: Instant,
+        last_within: Option<Duration>,
+    ) -> Result<IdGuard<'_>, ClientError> {
         loop {
             let freed = self.0.ids.freed();
             match self.0.ids.find() {
@@ -347,7 +369,10 @@ impl Cluster {
                             return Ok(id);
                         }
                     }
-                    let mut tries = self.tries(until);
+                    let mut tries = Tries { last_within, ..self.tries(until) };
+                    if tries.last_node().is_some() {
+                        return Err(ClientError::Busy);
+                    }
                     let session = at_any_node!(tries, |node, _within| node.session())?;
                     self.0.ids.add(session);
                 }
@@ -358,8 +383,10 @@ impl Cluster {
 
 /// The tries of one request.
 struct Tries<'c> {
-    inner: &'c Inner,
+    cluster: &'c Cluster,
     until: Instant,
+    /// The time that is kept for a last try; `None` if the request cannot have one.
+    last_within: Option<Duration>,
     first: usize,
     failed_tries: usize,
     pause: Duration,
@@ -371,7 +398,7 @@ struct Tries<'c> {
 
 impl<'c> Tries<'c> {
     fn index(&self) -> usize {
-        (self.first + self.failed_tries) % self.inner.nodes.len()
+        (self.first + self.failed_tries) % self.cluster.0.nodes.len()
     }
 
     fn left(&self) -> Duration {
@@ -382,11 +409,15 @@ impl<'c> Tries<'c> {
     /// some is left for further tries.
     fn begin(&self) -> (&'c Client, Duration) {
         let left = self.left();
-        let within = self.inner.steady.as_ref().map_or(left / 2, |steady| steady.try_within);
-        (&self.inner.nodes[self.index()], within.max(TRY_MIN).min(left))
+        let within = self.cluster.0.steady.as_ref().map_or(left / 2, |steady| steady.try_within);
+        // A try that is cut short still gets the time that an answer needs.
+        let before_last = self.before_last().zip(self.last_within);
+        let most = before_last.map_or(left, |(before, last)| before.max(last / 4).min(left));
+        (&self.cluster.0.nodes[self.index()], within.max(TRY_MIN).min(most))
     }
 
-    /// Ends a try. Returns the outcome of the request, or `None` to try again.
+    /// Ends a try. Returns `None` to try again, or else the outcome. That is also the error before
+    /// a last try.
     async fn end<T>(
         &mut self,
         outcome: Result<Result<T, ClientError>, Elapsed>,
@@ -395,35 +426,37 @@ impl<'c> Tries<'c> {
         let error = match outcome.unwrap_or(Err(ClientError::TimedOut { after })) {
             Err(error) if may_try_again(&error) => error,
             outcome => {
-                self.inner.preferred.store(self.index(), Ordering::Relaxed);
+                self.cluster.prefer(self.index());
                 return Some(outcome);
             }
         };
         self.charged |= !error.charged_nothing();
-        if let Some(steady) = &self.inner.steady {
+        self.cluster.note_failure(self.index(), &error);
+        let before_last = self.before_last();
+        if let Some(steady) = &self.cluster.0.steady {
             self.failed_tries += 1;
             if error.is_untrusted() {
                 self.untrusted = Some(error.copy());
             }
-            if self.failed_tries.is_multiple_of(self.inner.nodes.len()) {
+            if self.failed_tries.is_multiple_of(self.cluster.0.nodes.len()) {
                 if let Some(untrusted) = self.untrusted.take() {
                     return Some(Err(untrusted));
                 }
-                sleep(self.pause.min(self.left())).await;
+                sleep(self.pause.min(before_last.unwrap_or(self.left()))).await;
                 self.pause = (self.pause * 2).min(steady.pause_max);
             }
-            return self.left().is_zero().then_some(Err(error));
+            return (self.left().is_zero() || self.last_node().is_some()).then_some(Err(error));
         }
-        if self.left() <= self.pause {
+        if self.left().is_zero() || before_last.is_none() && self.left() <= self.pause {
             return Some(Err(error));
         }
         self.failed_tries += 1;
-        if self.failed_tries.is_multiple_of(self.inner.nodes.len()) {
+        if self.failed_tries.is_multiple_of(self.cluster.0.nodes.len()) {
             // All nodes have failed, so wait before asking them again.
-            sleep(self.pause).await;
+            sleep(self.pause.min(before_last.unwrap_or(self.pause))).await;
             self.pause *= 2;
         }
-        None
+        self.last_node().map(|_| Err(error))
     }
 
     /// Whether to repeat the request with an id of another session: if the server has forgotten
@@ -431,7 +464,7 @@ impl<'c> Tries<'c> {
     fn is_forgotten<T>(&self, outcome: &Result<T, ClientError>, id: RequestId) -> bool {
         match outcome {
             Err(ClientError::Refused(error)) if error.code == Code::UnknownSession => {
-                self.inner.ids.forget(id.session);
+                self.cluster.0.ids.forget(id.session);
                 !self.charged && Instant::now() < self.until
             }
             _ => false,

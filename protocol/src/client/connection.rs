@@ -32,7 +32,7 @@ use crate::limits::{ANSWER_BYTES_MAX, IN_FLIGHT_MAX, VERSION_MAX, VERSION_MIN};
 use crate::permit::Permit;
 use crate::request::{Hello, Ping, Release, Reply, Request};
 use crate::reservation::{FollowUp, Receipt, Step};
-use crate::response::{Answer, Response};
+use crate::response::{Answer, HelloAnswer, Response};
 
 /// The driver takes no more requests from the queue while this many bytes wait for the socket.
 const WRITE_BYTES_MAX: usize = 128 * 1024;
@@ -63,6 +63,8 @@ pub(super) type Grants = mpsc::Sender<Bytes>;
 pub(super) struct Shared {
     pub(super) addr: String,
     pub(super) options: Options,
+    /// The flags of HELLO.
+    pub(super) hello: Flags,
     server: RwLock<Option<Arc<ServerInfo>>>,
     failed_open: AtomicU64,
     failed_closed: AtomicU64,
@@ -70,10 +72,11 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    pub(super) fn new(addr: String, options: Options) -> Self {
+    pub(super) fn new(addr: String, options: Options, hello: Flags) -> Self {
         Self {
             addr,
             options,
+            hello,
             server: RwLock::new(None),
             failed_open: AtomicU64::new(0),
             failed_closed: AtomicU64::new(0),
@@ -89,6 +92,11 @@ impl Shared {
     fn instance(&self) -> Option<[u8; 16]> {
         let server = self.server.read().unwrap_or_else(PoisonError::into_inner);
         server.as_ref().map(|server| server.instance)
+    }
+
+    pub(super) fn has_local_answers(&self) -> bool {
+        let server = self.server.read().unwrap_or_else(PoisonError::into_inner);
+        server.as_ref().is_some_and(|server| server.features & HelloAnswer::LOCAL_ANSWERS != 0)
     }
 
     // `Relaxed`, because each counter is read by itself.
@@ -108,7 +116,7 @@ impl Shared {
 
     pub(super) fn failed_open_by_server(&self) {
         self.failed_open.fetch_add(1, Ordering::Relaxed);
-        self.emit(&Event::FailedOpen { reason: "the server had no decision".into() });
+        self.emit(&Event::FailedOpen { reason: "the server had no exact decision".into() });
     }
 
     pub(super) fn count_fallback(&self, allow: bool, error: &ClientError) {
@@ -158,6 +166,7 @@ async fn shake_hands(shared: &Shared) -> Result<Connection, ClientError> {
     };
     let mut output = Vec::new();
     hello.encode(Envelope::Call(0), &mut output)?;
+    shared.hello.set_in(&mut output);
     let io = |error: Error| shared.unreachable(&error);
     let (mut reader, mut writer) = connect(shared).await.map_err(io)?;
     writer.write_all(&output).await.map_err(io)?;

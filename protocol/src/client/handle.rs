@@ -285,6 +285,7 @@ impl CheckArgs {
     }
 
     /// Sets a deadline for this check. The server gets it too, and does not decide later than that.
+    /// If the cluster's log is late, a node gives a [local answer](super::Answer::is_local) in time.
     pub fn deadline(mut self, after: Duration) -> Self {
         self.deadline = Some(after);
         self
@@ -309,6 +310,18 @@ impl CheckArgs {
     pub fn charged_at(mut self, cluster_nanos: u64) -> Self {
         self.charged_at = Some(cluster_nanos);
         self
+    }
+
+    /// The arguments of a last try, which has this id.
+    pub(super) fn last_try(self, id: Option<RequestId>) -> Self {
+        Self { hints: self.hints.union(Flags::LAST_TRY), id, ..self }
+    }
+
+    /// The hints on a connection whose HELLO had these flags. If neither the client nor the caller
+    /// can send a check again, its only try is its last.
+    pub(super) fn hints_for(&self, hello: Flags) -> Flags {
+        let is_only = !hello.contains(Flags::RETRIES) && self.id.is_none();
+        self.hints.union(Flags::LAST_TRY.only_if(is_only && self.deadline.is_some()))
     }
 
     /// The values in the order of the slots of `description`. Slot indexes in the arguments refer
@@ -445,7 +458,7 @@ impl BatchItem<'_> {
                 let values = args.values_for(description, description)?;
                 let costs = args.costs_for(description);
                 let check = args.request(description, *intent, &costs, &values);
-                batch.push_with_hints(&Request::Check(check), args.hints)?;
+                batch.push_with_hints(&Request::Check(check), args.hints_for(Flags::default()))?;
             }
             (Self::Inline { intent, form, limits }, _) => {
                 let (intent, form, limits) = (*intent, *form, List::from(*limits));

@@ -47,7 +47,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::codec::List;
 use crate::error::EncodeError;
 use crate::framing::next_frame;
-use crate::header::Envelope;
+use crate::header::{Envelope, Flags};
 use crate::limits::ANSWER_BYTES_MAX;
 use crate::permit::PermitId;
 use crate::request::{
@@ -78,13 +78,17 @@ impl Client {
     /// [`ClientError::Unreachable`] if nothing answers, [`ClientError::Refused`] if the server
     /// refuses this client.
     pub async fn connect(addr: impl Into<String>, options: Options) -> Result<Self, ClientError> {
-        let (client, outcome) = Self::begin(addr.into(), options).await;
+        let (client, outcome) = Self::begin(addr.into(), options, Flags::default()).await;
         outcome.map(|()| client)
     }
 
     /// Returns the client even if the first attempt to connect fails. It then keeps trying.
-    async fn begin(addr: String, options: Options) -> (Self, Result<(), ClientError>) {
-        let shared = Arc::new(Shared::new(addr, options));
+    async fn begin(
+        addr: String,
+        options: Options,
+        hello: Flags,
+    ) -> (Self, Result<(), ClientError>) {
+        let shared = Arc::new(Shared::new(addr, options, hello));
         let opened = connection::open(&shared).await;
         let (link, outcome) = match opened {
             Ok(link) => (Some(link), Ok(())),
@@ -276,7 +280,7 @@ impl Client {
                 reserve.encode(envelope, &mut frame)?;
             }
         }
-        args.hints.set_in(&mut frame);
+        args.hints_for(self.shared.hello).set_in(&mut frame);
         let frame = self.exchange(frame, args.deadline, args.grants.as_ref()).await?;
         answer(&frame, Some(description))
     }
@@ -439,7 +443,7 @@ impl Client {
                 Request::Report(Report { handle, layout, id, reply, costs, values })
             }
         };
-        self.call_set(&request).await
+        self.call_set(&request, args.hints).await
     }
 
     /// Sets how many units of an inline limit are used, to the limit's `cost`.
@@ -452,7 +456,7 @@ impl Client {
         id: Option<RequestId>,
     ) -> Result<SetAnswer, ClientError> {
         let reply = Reply::Wanted;
-        self.call_set(&Request::SetInline(SetInline { id, reply, limit })).await
+        self.call_set(&Request::SetInline(SetInline { id, reply, limit }), Flags::default()).await
     }
 
     /// Charges more units to an inline limit, or gives some back. The limit's `cost` must be 0.
@@ -468,12 +472,19 @@ impl Client {
         id: Option<RequestId>,
     ) -> Result<SetAnswer, ClientError> {
         let reply = Reply::Wanted;
-        self.call_set(&Request::AdjustInline(AdjustInline { units, charged_at, id, reply, limit }))
-            .await
+        let request = Request::AdjustInline(AdjustInline { units, charged_at, id, reply, limit });
+        self.call_set(&request, Flags::default()).await
     }
 
-    async fn call_set(&self, request: &Request<'_>) -> Result<SetAnswer, ClientError> {
-        let frame = self.call(request, None).await?;
+    async fn call_set(
+        &self,
+        request: &Request<'_>,
+        hints: Flags,
+    ) -> Result<SetAnswer, ClientError> {
+        let mut frame = Vec::new();
+        request.encode(Envelope::Call(0), &mut frame)?;
+        hints.set_in(&mut frame);
+        let frame = self.exchange(frame, None, None).await?;
         match response(&frame)? {
             Response::Set(answer) => Ok(answer),
             _ => Err(ClientError::WrongAnswer),
@@ -668,6 +679,13 @@ enum Question {
     /// The first try of a charge. The server may answer it from memory, and then forgets its id.
     FirstTry,
     Reserve,
+}
+
+impl Question {
+    /// What a later try asks.
+    fn again(self) -> Self {
+        if matches!(self, Self::FirstTry) { Self::Check(Intent::Charge) } else { self }
+    }
 }
 
 /// How a request changes the used units.

@@ -116,7 +116,7 @@ pub enum Event {
         /// Why.
         reason: String,
     },
-    /// A request was allowed without a decision.
+    /// A request was allowed without an exact decision.
     FailedOpen {
         /// Why.
         reason: String,
@@ -131,7 +131,7 @@ pub enum Event {
 /// The counters of a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Checks that were allowed without a decision, by this client or by the server.
+    /// Checks that were allowed without an exact decision, by this client or by the server.
     pub failed_open: u64,
     /// Checks that this client refused without a decision.
     pub failed_closed: u64,

@@ -28,8 +28,8 @@ pub struct Provenance {
     pub policy_version: u64,
     /// Index of the log entry that decided; 0 if none did, such as outside a cluster.
     pub log_index: u64,
-    /// Position of the request in that entry. Without an entry it is 0, or
-    /// [`MEMORY_POSITION`](Self::MEMORY_POSITION).
+    /// Position of the request in that entry. Without an entry it is 0,
+    /// [`MEMORY_POSITION`](Self::MEMORY_POSITION) or [`LOCAL_POSITION`](Self::LOCAL_POSITION).
     pub position: u32,
     /// Cluster time of the decision in nanoseconds.
     pub cluster_nanos: u64,
@@ -38,6 +38,14 @@ pub struct Provenance {
 impl Provenance {
     /// The position that marks an answer from memory. No log entry has so many requests.
     pub const MEMORY_POSITION: u32 = u32::MAX;
+
+    /// The position that marks a local answer.
+    pub const LOCAL_POSITION: u32 = u32::MAX - 1;
+
+    /// Whether a node allowed or denied the check by itself, because no exact decision was possible.
+    pub const fn is_local(&self) -> bool {
+        self.position == Self::LOCAL_POSITION
+    }
 
     /// Whether a node of a cluster allowed the check from its memory, before the log had it.
     pub const fn is_from_memory(&self) -> bool {

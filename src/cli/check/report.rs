@@ -66,6 +66,7 @@ pub(super) fn report(answer: &Answer, description: &Description) -> CheckReport 
             message: "the limits' `when_unavailable` let the request pass".into(),
         }),
         from_memory: answer.is_from_memory(),
+        local: answer.provenance.is_local(),
         permit_expires_after_ms: answer.permit.map(|permit| permit.expires_nanos / 1_000_000),
         delay_ms: Some(answer.delay().as_nanos().div_ceil(1_000_000) as u64).filter(|ms| *ms > 0),
     }
@@ -98,6 +99,7 @@ pub(super) fn undecided(error: &ServerError, description: &Description) -> Check
         policy_version: version_text(description.policy_version),
         error: Some(ErrorReport { code: error.code.name().into(), message }),
         from_memory: false,
+        local: false,
         permit_expires_after_ms: None,
         delay_ms: None,
     }

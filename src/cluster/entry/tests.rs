@@ -67,6 +67,10 @@ fn command() -> impl Strategy<Value = (Command, Vec<Charge>)> {
         any::<u64>().prop_map(Amend::GiveBack),
         any::<u64>().prop_map(Amend::Set),
         Just(Amend::AddCost),
+        any::<[u64; 2]>().prop_map(|times| {
+            let [aligned, calendar] = times.map(UtcTime::from_nanos);
+            Amend::Late(WindowTime { aligned, calendar })
+        }),
         any::<(u64, u64)>()
             .prop_map(|(units, at)| Amend::Refund { units, charged_at: Timestamp::from_nanos(at) }),
     ];

@@ -69,7 +69,7 @@ impl StatusLogger {
                 outage.is_told = true;
                 tracing::warn!(
                     why,
-                    "this node cannot decide requests: they get the answer of `when_unavailable`"
+                    "this node gets no exact decisions: requests get the answer of `when_unavailable`"
                 );
             }
             (Err(_), Some(_)) => {}

@@ -73,6 +73,11 @@ pub(super) struct Tally {
     /// How often a request has waited for holders.
     pub(super) waited: u64,
     pub(super) written_off: u64,
+    pub(super) local: u64,
+    /// Units of local answers that the log has charged.
+    pub(super) charged_late: u64,
+    /// Private counters that were dropped.
+    pub(super) dropped: u64,
 }
 
 impl Client {

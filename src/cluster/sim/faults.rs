@@ -61,6 +61,12 @@ pub(super) enum Fault {
     Deaf,
     /// A node gives up its shares, stops and starts again.
     Restart,
+    /// A node is cut off and connected again, several times.
+    Flap,
+    /// The log of a node is not written for a while.
+    DiskHangs,
+    /// A node loses power, and is cut off when it starts again.
+    StartsAlone,
 }
 
 /// How bad a run with shares gets.
@@ -117,6 +123,27 @@ impl Weather {
 /// The faults that only runs with shares have.
 pub(super) const OF_HOLDERS: [Fault; 5] =
     [Fault::CrashHolder, Fault::Deaf, Fault::Asleep, Fault::Alone, Fault::Restart];
+
+/// The faults that only runs with outages have.
+pub(super) const OF_OUTAGES: [Fault; 3] = [Fault::Flap, Fault::DiskHangs, Fault::StartsAlone];
+
+/// Draws the faults of a run with outages.
+pub(super) fn outage_plan(random: &mut Random, from: u64, to: u64) -> Vec<Planned> {
+    let mut plan = Weather::Storm.plan(random, from, to);
+    // Its callers are no customers, whose answers from memory this fault waits for.
+    plan.retain(|planned| planned.fault != Fault::CrashHolder);
+    // With all faults at once, few runs of a node would last until their answers are corrected.
+    let kept = random.between(100, 1000);
+    plan.retain(|_| random.in_thousand(kept));
+    let sure = random.pick(&OF_OUTAGES);
+    for fault in OF_OUTAGES {
+        let at = random.between(from, to / 2);
+        plan.extend(
+            (Some(fault) == sure || random.in_thousand(300)).then_some(Planned::new(at, fault)),
+        );
+    }
+    plan
+}
 
 pub(super) const ALL: [Fault; 22] = [
     Fault::Slow,

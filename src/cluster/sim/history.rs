@@ -9,6 +9,7 @@ use crate::disk::log::Vote;
 use crate::engine::time::Now;
 
 use super::invariants::cluster_time::ClusterTime;
+use super::invariants::local_answers::LocalAnswers;
 use super::invariants::performed_once::PerformedOnce;
 use super::invariants::permits::Permits;
 use super::invariants::policy::Policies;
@@ -91,6 +92,9 @@ pub(super) struct Oracle {
     pub(super) votes: Votes,
     /// Whether some limits are answered from memory.
     pub(super) has_shares: bool,
+    pub(super) local: LocalAnswers,
+    /// The memory for local answers, if the run has callers.
+    pub(super) private_bytes: Option<u64>,
     pub(super) shares: Shares,
     pub(super) restores: u64,
     /// The first violation of an invariant.
@@ -117,6 +121,8 @@ impl Oracle {
             performed_once: PerformedOnce::new(nodes),
             votes: Votes::new(nodes),
             has_shares: false,
+            local: LocalAnswers::default(),
+            private_bytes: None,
             shares: Shares::default(),
             restores: 0,
             violation: None,

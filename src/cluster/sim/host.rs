@@ -4,22 +4,24 @@
 //! The invariants need policies with rising numbers, which real versions are not. So a change in the
 //! log is just a number here. Each node makes a real policy and a real identity of it.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use bytes::Buf;
 
 use crate::cluster::entry::ProposalId;
 use crate::cluster::host::{Audit, Host, LoadedRecords, SavedRecords};
 use crate::disk::encode_change;
-use crate::engine::charge::Amend;
+use crate::engine::charge::{Amend, Charge};
 use crate::engine::group::{AppliedGroup, Command, Group, Outcome};
 use crate::engine::memory::Share;
 use crate::engine::state;
 use crate::engine::time::Now;
 use crate::node::cluster::host::{OPERATOR_CHANGE, PolicySources, ServiceHost};
 use crate::policy::{Account, ChangeResult, Identity, OperatorChange};
+use crate::service::Service;
 
+use super::callers;
 use super::history::{Hash, SharedOracle};
 use super::invariants::same_state::State;
 use super::invariants::shares::Order;
@@ -35,6 +37,8 @@ pub(super) const NEW_POLICIES: u64 = 1 << 32;
 pub(super) struct SimHost {
     node: usize,
     is_old: bool,
+    /// Whether the run has callers, and so real limits.
+    has_callers: bool,
     real: ServiceHost,
     /// A hash of the records, as a snapshot has them.
     records: AtomicU64,
@@ -45,18 +49,28 @@ pub(super) struct SimHost {
 
 impl SimHost {
     pub(super) fn new(node: usize, is_old: bool, oracle: SharedOracle) -> Self {
-        let real = ServiceHost::empty(IDENTITY, KEYS_MAX, 1).unwrap();
+        let private_bytes = oracle.lock().unwrap().private_bytes;
+        let has_callers = private_bytes.is_some();
+        let real =
+            ServiceHost::empty(IDENTITY, if has_callers { 100_000 } else { KEYS_MAX }, 1).unwrap();
         real.state().table().set_limit_cap(Plan::Flooded.id(), FLOODED_KEYS_MAX);
-        let host = Self { node, is_old, real, records: 0.into(), last: Mutex::new(None), oracle };
+        private_bytes.into_iter().for_each(|bytes| real.service.set_private_bytes(bytes));
+        let (records, last) = Default::default();
+        let host = Self { node, is_old, has_callers, real, records, last, oracle };
         host.put_in_force(limits::FIRST_POLICY, Now::default());
         host
+    }
+
+    pub(super) fn service(&self) -> &Arc<Service> {
+        &self.real.service
     }
 
     /// Puts a policy in force whose origin is this number, and adds an identity.
     fn put_in_force(&self, number: u64, now: Now) {
         let text = format!(
             "schema = 1\n[api.sim]\nsubject.account = ['key']\n\
-             limit.of_{number} = {{ per = ['account'], level = 1 }}\n"
+             limit.of_{number} = {{ per = ['account'], level = 1 }}\n{}",
+            if self.has_callers { callers::POLICY } else { "" }
         );
         let texts = vec![("sim.toml".to_owned(), text)];
         let policy = PolicySources { origin: number.to_string(), texts };
@@ -111,11 +125,15 @@ impl Host for SimHost {
 
     fn shares(&self) -> Vec<Share> {
         let has_shares = self.oracle.lock().unwrap().has_shares;
-        if has_shares { plans::shares(self.policy_version()) } else { Vec::new() }
+        if has_shares { plans::shares(self.policy_version()) } else { self.real.shares() }
     }
 
     fn set_time(&self, now: Now) {
         self.real.set_time(now);
+    }
+
+    fn note_set(&self, charges: &[Charge]) {
+        self.real.note_set(charges);
     }
 
     fn rules_of(&self, mut change: &[u8]) -> u8 {
@@ -141,6 +159,9 @@ impl Host for SimHost {
     }
 
     fn save_records(&self) -> SavedRecords {
+        if self.has_callers {
+            return self.real.save_records();
+        }
         SavedRecords {
             limits: limits::names().into_iter().chain(plans::names()).collect(),
             ..self.real.save_records()
@@ -176,6 +197,9 @@ impl Audit for SimHost {
     fn performed(&self, id: &ProposalId, group: &Group, performed: &AppliedGroup) {
         let mut oracle = self.oracle.lock().unwrap();
         let held = oracle.performed_once.performed(self.node, id, performed.index);
+        oracle.require(held);
+        let now = oracle.now;
+        let held = oracle.local.performed(self.node, group, performed, now);
         oracle.require(held);
         if let ([Command::Amend { amend: Amend::Set(_), .. }], [Outcome::Amended(_)]) =
             (&group.commands[..], &performed.outcomes.list[..])

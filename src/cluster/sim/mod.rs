@@ -12,9 +12,12 @@
 //! A run *with shares* also has limits that are answered from memory, with `customers` of their own and
 //! some more faults. One in four of these runs has only mild faults, and must hold more.
 //!
+//! A run *with outages* has `callers` of the product's service in place of the clients, and longer faults.
+//! They get local answers.
+//!
 //! ```text
 //! cargo test --lib cluster::sim                            # a few seeds
-//! TOLLKEEPER_SIM_SEEDS=1000 .ci/long campaign shares       # many, in an optimized build
+//! TOLLKEEPER_SIM_SEEDS=1000 .ci/long campaign shares outages  # many, in an optimized build
 //! TOLLKEEPER_SIM_SEED=7 cargo test --lib sim::tests::seeds -- --nocapture    # with its trace
 //! ```
 //!
@@ -26,6 +29,7 @@
 //!
 //! The simulation exists only in test builds, because it needs the faulty disk.
 
+mod callers;
 mod clients;
 
 mod clock;
@@ -35,6 +39,7 @@ mod history;
 mod host;
 mod invariants;
 mod limits;
+mod link;
 mod network;
 mod node;
 mod plans;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::clock::SystemClock;
 use crate::cluster::host::{Clocks, Host};
 use crate::cluster::log_budget::LogBudget;
 use crate::cluster::node::NodeParts;
@@ -15,12 +16,15 @@ use crate::disk::faulty::FaultyDisk;
 use crate::disk::log::{self, ReadOnlyLog, Settings, Writer};
 use crate::disk::{DataDirectory, DiskError};
 use crate::engine::time::Now;
+use crate::metrics::cells::Protocol;
+use crate::service::{Service, SharedDecider};
 
 use super::clock::{SimClocks, TrueTime};
 use super::history::SharedOracle;
 use super::host::SimHost;
 use super::invariants::same_state::State;
 use super::limits::{CLUSTER, IDENTITY};
+use super::link::Link;
 use super::network::{Network, address};
 use super::random::Random;
 
@@ -33,6 +37,8 @@ pub(super) struct Node {
     pub(super) log: FaultyDisk,
     /// Whether its disk reports that no room is left.
     pub(super) is_full: Arc<AtomicBool>,
+    /// Whether writes of its log do not return.
+    pub(super) hangs: Arc<AtomicBool>,
     pub(super) wall_offset: Arc<AtomicI64>,
     pub(super) drift_ppm: i64,
     pub(super) boot: u64,
@@ -57,6 +63,7 @@ pub(super) struct RunningNode {
     pub(super) has_failed: Arc<AtomicBool>,
     /// Whether it has given up its shares, and may lose power without loss.
     pub(super) has_left: Arc<AtomicBool>,
+    pub(super) decider: Arc<SharedDecider>,
     clocks: Arc<SimClocks>,
     runtime: tokio::runtime::Runtime,
 }
@@ -77,6 +84,7 @@ impl Node {
             home: FaultyDisk::default(),
             log: FaultyDisk::default(),
             is_full: Arc::default(),
+            hangs: Arc::default(),
             wall_offset: Arc::new(AtomicI64::new(0)),
             drift_ppm,
             boot: 0,
@@ -132,6 +140,7 @@ impl Node {
             first_time: oracle.lock().unwrap().time.first,
         };
         let clocks = Arc::new(clocks);
+        SystemClock::simulate_raw(clocks.read().raw);
         let host = Arc::new(SimHost::new(self.number, self.is_old, Arc::clone(oracle)));
         let local = LocalNode::new(id(self.number), CLUSTER, "sim");
         let mut local = local.map_err(|error| failed(&error))?;
@@ -163,11 +172,20 @@ impl Node {
             random: self.random.fork(),
             node: self.number,
             has_failed: Arc::clone(&has_failed),
+            hangs: Arc::clone(&self.hangs),
             oracle: Arc::clone(oracle),
         };
         runtime.spawn(writes.run());
         let running =
             runtime.block_on(ClusterNode::start(parts)).map_err(|error| failed(&error))?;
+        let (node, service) = (Arc::downgrade(&running), host.service());
+        service.join_log(Arc::new(Link {
+            node,
+            host: Arc::downgrade(&host),
+            oracle: Arc::clone(oracle),
+        }));
+        runtime.spawn(Service::keep_correcting(Arc::downgrade(service)));
+        let decider = SharedDecider::new(Protocol::Envoy, service);
         self.missed_ticks = 0;
         self.paused_until = None;
         self.up = Some(RunningNode {
@@ -175,6 +193,7 @@ impl Node {
             host,
             has_failed,
             has_left: Arc::default(),
+            decider,
             clocks,
             runtime,
         });
@@ -224,12 +243,18 @@ impl RunningNode {
     /// Runs the node for one tick. First lets the missed ticks pass at once, as for a process that
     /// stood still.
     pub(super) fn run(&self, missed: u64) {
+        self.lend_clock();
         if missed > 0 {
             self.runtime.block_on(async {
                 tokio::time::advance(Duration::from_millis(missed)).await;
             });
         }
         self.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
+    }
+
+    /// Makes the service, which reads the system's clock, read this node's.
+    pub(super) fn lend_clock(&self) {
+        SystemClock::simulate_raw(self.clocks.read().raw);
     }
 
     /// The time by this node's clock. `None` before the first entry.
@@ -248,6 +273,7 @@ struct LogWriter {
     random: Random,
     node: usize,
     has_failed: Arc<AtomicBool>,
+    hangs: Arc<AtomicBool>,
     oracle: SharedOracle,
 }
 
@@ -258,6 +284,9 @@ impl LogWriter {
             let (least, most) = if is_slow { (20, 80) } else { (1, 3) };
             let takes = self.random.between(least, most);
             tokio::time::sleep(Duration::from_millis(takes)).await;
+            if self.hangs.load(Ordering::Relaxed) {
+                continue;
+            }
             self.writer.write_batch();
             if self.has_failed.load(Ordering::Relaxed) {
                 // Nobody was told that the last records are on disk.

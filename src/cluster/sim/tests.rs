@@ -10,7 +10,7 @@ use crate::engine::dose::dose;
 use crate::engine::group::{Command, Group};
 
 use super::clock::TrueTime;
-use super::faults::{ALL, Fault, OF_HOLDERS, Planned};
+use super::faults::{ALL, Fault, OF_HOLDERS, OF_OUTAGES, Planned};
 use super::history::{Oracle, SharedOracle};
 use super::limits::FIRST_POLICY;
 use super::network::Network;
@@ -60,6 +60,9 @@ struct Campaign {
     from_memory: u64,
     waited: u64,
     written_off: u64,
+    local: u64,
+    charged_late: u64,
+    dropped: u64,
 }
 
 impl Campaign {
@@ -104,6 +107,9 @@ impl Campaign {
         self.from_memory += report.tally.from_memory;
         self.waited += report.tally.waited;
         self.written_off += report.tally.written_off;
+        self.local += report.tally.local;
+        self.charged_late += report.tally.charged_late;
+        self.dropped += report.tally.dropped;
         for (fault, times) in &report.fired {
             *self.fired.entry(*fault).or_default() += times;
         }
@@ -131,7 +137,11 @@ impl Campaign {
             );
         }
         if let Some(first) = broken.first() {
-            let test = if has_shares { "shares_seeds" } else { "seeds" };
+            let test = match scenario {
+                Scenario::Shares => "shares_seeds",
+                Scenario::Outages => "outages_seeds",
+                _ => "seeds",
+            };
             let seed = first.split(':').next().unwrap_or_default().trim_start_matches("seed ");
             panic!(
                 "{} of {count} broke, the first one found: {first}\n\
@@ -142,7 +152,24 @@ impl Campaign {
         let void: u64 = void.values().sum();
         assert_eq!(held + void, count);
         assert!(void * RUNS_PER_VOID <= count, "{void} of {count} runs are void");
-        if has_shares {
+        self.expect_variety(scenario);
+    }
+
+    /// Requires that the runs had all that the scenario is about.
+    fn expect_variety(&self, scenario: &Scenario) {
+        let Self { fired, restores, repeated, unknown, stale, .. } = self;
+        let Self {
+            allowed, from_memory, waited, written_off, local, charged_late, dropped, ..
+        } = self;
+        if matches!(scenario, Scenario::Outages) {
+            println!(
+                "{local} local answers, {charged_late} of their units charged, {dropped} counters dropped"
+            );
+            assert!(*local > allowed / 10 && *charged_late > 0 && *dropped > 0 && *from_memory > 0);
+            assert!(OF_OUTAGES.iter().all(|fault| fired.contains_key(fault)));
+            return;
+        }
+        if matches!(scenario, Scenario::Shares) {
             assert!(
                 *from_memory > allowed / 10 && *waited > 0 && *written_off > 0 && *restores > 0
             );
@@ -194,6 +221,18 @@ fn shares_seeds() {
     run_seeds(Scenario::Shares, dose(20, 300));
 }
 
+/// Local answers keep their bound, and the log gets each of their units at most once.
+#[test]
+fn outages_seeds() {
+    run_seeds(Scenario::Outages, dose(12, 300));
+}
+
+#[test]
+#[ignore = "takes long; .ci/long runs it"]
+fn outages_campaign() {
+    run_campaign(Scenario::Outages);
+}
+
 #[test]
 #[ignore = "takes long; .ci/long runs it"]
 fn campaign() {
@@ -208,7 +247,9 @@ fn shares_campaign() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    for (seed, scenario) in [(1, Scenario::Log), (2, Scenario::Log), (3, Scenario::Shares)] {
+    for (seed, scenario) in
+        [(1, Scenario::Log), (2, Scenario::Log), (3, Scenario::Shares), (4, Scenario::Outages)]
+    {
         let [one, other] = [(); 2].map(|()| run_on_own_thread(seed, scenario.clone(), false));
         assert_eq!((one.trace, one.events), (other.trace, other.events), "{}", summary(&one));
         assert!(one.events > 1000);

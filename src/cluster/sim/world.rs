@@ -2,6 +2,7 @@
 //! one millisecond at a time.
 
 mod firing;
+mod outages;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,6 +16,7 @@ use crate::engine::group::{AppliedGroup, Group, Undecided};
 use crate::engine::memory::Lease;
 use crate::engine::table::{Stamp, SweepCursor};
 
+use super::callers::Callers;
 use super::clients::{Client, Tally};
 use super::clock::{DRIFT_PPM_MAX, TICK_NANOS, TrueTime, first_time};
 use super::customers::Customers;
@@ -65,6 +67,8 @@ pub(super) struct World {
     /// Only a run with shares has these.
     weather: Option<Weather>,
     customers: Option<Customers>,
+    /// Only a run with outages has these.
+    callers: Option<Callers>,
     policy: u64,
     healed_at: Option<u64>,
     /// Which nodes have decided a request that came after the last fault.
@@ -134,6 +138,7 @@ impl World {
             crashes_next_holder: false,
             weather: None,
             customers: None,
+            callers: None,
             policy: FIRST_POLICY,
             healed_at: None,
             has_decided: vec![false; count],
@@ -260,6 +265,10 @@ impl World {
         if let Some(mut customers) = self.customers.take() {
             customers.step(self, asks);
             self.customers = Some(customers);
+        }
+        if let Some(mut callers) = self.callers.take() {
+            callers.step(self, asks);
+            self.callers = Some(callers);
         }
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         self.random.shuffle(&mut order);
@@ -428,13 +437,14 @@ impl World {
             && self.tick < until
             && (recovery::settles(&self.applied(), waiting(clients)).is_err()
                 || self.has_open_reservations()
+                || self.callers.as_ref().is_some_and(|callers| !callers.is_done())
                 || self.customers.as_ref().is_some_and(|it| !it.is_done()))
         {
             self.step(clients, false);
         }
         broken(self)?;
         recovery::settles(&self.applied(), waiting(clients))?;
-        self.check_all(clients)?;
+        if self.callers.is_some() { self.check_local() } else { self.check_all(clients) }?;
         self.weather.map_or(Ok(()), |weather| self.check_shares(weather))?;
         self.check_replay()
     }
@@ -470,17 +480,24 @@ pub(super) enum Scenario {
     Faults(Vec<Planned>),
     /// Also limits that are answered from memory.
     Shares,
+    /// Limits that answer locally, asked through the service.
+    Outages,
 }
 
 /// Runs a seed on this thread.
 pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
     super::runtime::begin(seed);
     let mut world = World::new(seed, is_verbose);
-    let count = if matches!(scenario, Scenario::Shares) { 1 } else { CLIENTS };
+    let count = match scenario {
+        Scenario::Shares => 1,
+        Scenario::Outages => 0,
+        _ => CLIENTS,
+    };
     match scenario {
         Scenario::Log => {}
         Scenario::Faults(plan) => world.plan = plan,
         Scenario::Shares => world.add_shares(Weather::of(seed)),
+        Scenario::Outages => world.add_callers(seed),
     }
     let mut clients: Vec<Client> =
         (0..count).map(|number| Client::new(number, world.random.fork())).collect();

@@ -33,7 +33,7 @@ pub use sliding::{Packed, Ring, SUB_WINDOWS};
 use quota::{Align, Quota};
 
 use super::amend::{Amend, PastCharge};
-use super::time::{Nanos, Now, SECOND};
+use super::time::{Nanos, Now, SECOND, Timestamp, UtcTime, WindowTime};
 
 /// Bits of a narrow value. The other three bits of the 64-bit word are the table's flags.
 pub const VALUE_BITS: u32 = 61;
@@ -360,7 +360,7 @@ impl Quota {
     }
 
     /// The fill after an amendment, which is never refused. Debt grows to at most one further
-    /// quota, and giving back stops when the counter is fresh. `cost` is for [`Amend::AddCost`].
+    /// quota, and giving back stops when the counter is fresh. `cost` is that of the charge.
     /// `skipped` is as in [`Quota::refunded`].
     pub(crate) fn amended(
         &self,
@@ -374,6 +374,12 @@ impl Quota {
         let deepest = full.saturating_mul(2);
         match (self, fill, amend) {
             (_, _, Amend::AddCost) => self.amended(fill, Amend::Add(cost), cost, skipped, now),
+            (_, _, Amend::Late(at)) => match self.window_at(at) {
+                window @ Some(_) if window == self.window_at(now.into()) => {
+                    self.overrun(fill, cost)
+                }
+                _ => fill,
+            },
             (_, _, Amend::Refund { units, charged_at: at }) => {
                 self.refunded(fill, units, PastCharge { units, at, window: None }, skipped, now)
             }
@@ -398,6 +404,22 @@ impl Quota {
         }
     }
 
+    /// When the window of a time opens. `None`: the windows follow neither the calendar nor the clock.
+    pub(crate) fn window_at(&self, at: WindowTime) -> Option<UtcTime> {
+        match self {
+            Self::Fixed(fixed) if fixed.align() == Align::Clock => {
+                let nanos = at.aligned.as_nanos();
+                Some(UtcTime::from_nanos(nanos - nanos % fixed.window().get()))
+            }
+            Self::Calendar(calendar) => {
+                let now = Now::new(Timestamp::default(), at.calendar);
+                // A charge knows two windows. What lies beyond them is in neither.
+                Some(if calendar.is_stale(now) { at.calendar } else { calendar.opening(now) })
+            }
+            _ => None,
+        }
+    }
+
     /// The fill after units were used that nobody had reserved. All of them are charged.
     pub(crate) fn overrun(&self, fill: Fill, units: u64) -> Fill {
         match (self, fill) {
@@ -408,9 +430,9 @@ impl Quota {
         }
     }
 
-    /// Like [`Quota::overrun`], also for a sliding window, in which the units are charged at `now`.
+    /// The fill after `units` more, whether they fit or not. A sliding window counts them from `now` on.
     #[inline]
-    pub(crate) fn with_units(&self, fill: Fill, units: u64, now: Now) -> Fill {
+    pub fn with_units(&self, fill: Fill, units: u64, now: Now) -> Fill {
         match (self, fill) {
             _ if units == 0 => fill,
             (Self::Sliding(sliding), Fill::Sliding { used, fits_after, next_after, .. }) => {

@@ -111,7 +111,7 @@ impl Ledger {
         for charge in charges {
             margins.pay(charge, pinned, now)?;
             if margins.of(charge).is_some_and(|margin| margin.units > 0)
-                && !matches!(amend, Amend::Add(_) | Amend::AddCost)
+                && !matches!(amend, Amend::Add(_) | Amend::AddCost | Amend::Late(_))
                 && let closing = self.close(charge.key, (margins, pinned), now)?
                 && let Some(recall) = self.recall(closing, |lease| lease.0, now)
             {

@@ -102,6 +102,13 @@ impl Pending {
         self.cell(key).load(Ordering::Relaxed) & UNITS > 0
     }
 
+    /// The pending units of a counter, or more if another counter has some in the same cell.
+    pub fn units(&self, key: Key) -> u64 {
+        let cell = self.cell(key).load(Ordering::Acquire);
+        let is_own = cell & MIXED != 0 || (cell ^ key.short()) & !(MIXED | UNITS) == 0;
+        if is_own { cell & UNITS } else { 0 }
+    }
+
     /// Empties all journals, and adds up the charges of each counter. Waits for checks under way.
     pub fn collect(&self) -> Admitted {
         let mut all = Admitted::default();

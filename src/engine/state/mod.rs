@@ -27,6 +27,7 @@ use super::decision::Refusal;
 use super::group::{Details, Group, Operands, Outcomes};
 use super::key::Seed;
 use super::memory::{Ledger, Waits};
+use super::permit::PermitId;
 use super::reservation::{Reservations, SavedReservations};
 use super::session::{RequestId, SavedSession, Sessions};
 use super::store::effects::Record;
@@ -171,9 +172,15 @@ impl State {
         lock(&self.sessions).saved()
     }
 
-    /// Whether the request with this id was done.
+    /// Whether the request with this id was done. That counts as a use of its session.
     pub fn is_done(&self, id: RequestId, now: Timestamp) -> bool {
         lock(&self.sessions).find(id, now).is_ok_and(|done| done.is_some())
+    }
+
+    /// If the request with this id was done: the permit that it was given, if any. It changes nothing.
+    pub fn permit_if_done(&self, id: RequestId) -> Option<Option<PermitId>> {
+        let done = lock(&self.sessions).peek(id)?;
+        Some(done.permit.map(|given| given.id))
     }
 
     /// Applies a command. `pinned` must be of [`State::table`].

@@ -228,7 +228,11 @@ impl Room<'_> {
     ) -> Result<Demand, Refusal> {
         let (mut demand, mut units) = (Demand::default(), None);
         match (command, step) {
-            (Command::Check { .. } | Command::Amend { amend: Amend::AddCost, .. }, _) => {}
+            (
+                Command::Check { .. }
+                | Command::Amend { amend: Amend::AddCost | Amend::Late(_), .. },
+                _,
+            ) => {}
             (Command::Amend { amend: Amend::Add(more) | Amend::Set(more), .. }, _) => {
                 units = Some(more);
             }

@@ -89,7 +89,8 @@ impl Pinned<'_> {
             return Err(Refusal::PermitsCannotBeSet { used });
         }
         let amended = |charge: &Charge| {
-            let cost = if amend == Amend::AddCost { charge.cost } else { 0 };
+            let cost =
+                if matches!(amend, Amend::AddCost | Amend::Late(_)) { charge.cost } else { 0 };
             Charge { cost, on: ChargeOn::default(), ..*charge }
         };
         let charges: Vec<Charge> = charges.iter().filter(can).map(amended).collect();

@@ -335,6 +335,7 @@ impl Pinned<'_> {
             CounterChange::Saturate(cost) => (cost.min(room(units)), 0),
             CounterChange::Amend(Amend::Add(units), _) => (units.min(room(deepest)), 0),
             CounterChange::Amend(Amend::AddCost, _) => (cost.min(room(deepest)), 0),
+            CounterChange::Amend(Amend::Late(_), _) => (0, 0),
             CounterChange::Amend(Amend::GiveBack(units), _) => (0, units),
             CounterChange::Overrun(units) => (units.min(room(USED_MAX)), 0),
             CounterChange::Refund(units, PastCharge { at: charged_at, .. })

@@ -147,7 +147,9 @@ pub(super) fn problem_code(problem: &Problem) -> Code {
         Problem::Undecided(Undecided::NoQuorum) | Problem::DeniedInEmergency => Code::NoQuorum,
         Problem::Undecided(Undecided::Unknown) => Code::UnknownOutcome,
         // Not STALE_HANDLE: the policy changed, but perhaps not the layout of this handle.
-        Problem::Undecided(Undecided::Stale | Undecided::Overloaded) => Code::Overloaded,
+        Problem::Undecided(Undecided::Stale | Undecided::Overloaded | Undecided::Slow) => {
+            Code::Overloaded
+        }
         Problem::Undecided(Undecided::Late) => Code::DeadlineExceeded,
         Problem::Undecided(Undecided::Stopping) | Problem::StoppedHolding => Code::ShuttingDown,
         Problem::StaleHandle(_) => Code::StaleHandle,
@@ -253,7 +255,7 @@ fn kind(kind: Kind) -> status::Kind {
 
 fn when_unavailable(unavailable: WhenUnavailable) -> status::WhenUnavailable {
     match unavailable {
-        WhenUnavailable::Allow => status::WhenUnavailable::Allow,
+        WhenUnavailable::Allow | WhenUnavailable::Local => status::WhenUnavailable::Allow,
         WhenUnavailable::Deny => status::WhenUnavailable::Deny,
     }
 }

@@ -36,7 +36,7 @@ use crate::engine::group::{COMMANDS_MAX, Command};
 use crate::engine::permit::PermitId;
 use crate::engine::session::RequestId;
 use crate::engine::table::{Pinned, Stamp};
-use crate::engine::time::{Now, Timestamp};
+use crate::engine::time::{Nanos, Now, Timestamp};
 use crate::frontends::Client;
 use crate::frontends::reporter::Loan;
 use crate::policy::Rendered;
@@ -72,6 +72,8 @@ pub struct Session {
     /// How long the client must wait for the answer to its token. Until then, nothing more is
     /// parsed.
     pause: Option<Duration>,
+    /// If the client has said that it retries: how long it waits for requests without a deadline.
+    retries_after: Option<Nanos>,
 }
 
 /// A permit that is tied to the connection.
@@ -199,7 +201,15 @@ impl Session {
     /// The session of a client that has sent nothing yet.
     pub fn new(client: Client) -> Self {
         let (stage, tied) = (Stage::AwaitingHello, Vec::new());
-        Self { client, stage, protocol_errors: 0, tied, pending_save: None, pause: None }
+        Self {
+            client,
+            stage,
+            protocol_errors: 0,
+            tied,
+            pending_save: None,
+            pause: None,
+            retries_after: None,
+        }
     }
 
     /// An empty buffer of the client's connection.

@@ -156,6 +156,9 @@ impl Caller<'_> {
         let descriptor = parse::first_descriptor(usage.descriptors, usage.amount, handle, &context)
             .map_err(|error| CallError::invalid(format!("descriptors[0]: {error}")))?;
         let index = add(&mut batch, handle, &descriptor.part(&descriptor.values()));
+        if let Some(late_at) = self.late_at.filter(|_| batch.has_fallback(index)) {
+            batch.answer_before(late_at);
+        }
         batch.decide().await;
         Ok((batch, index))
     }

@@ -62,7 +62,9 @@ pub(super) fn write(
     let (mut permit, mut texts, mut error) = (None, None, None);
     if let Some(index) = check {
         let (verdict, decision, problem) = match batch.outcome(index) {
-            ItemOutcome::Decided { decision, .. } => (decision.verdict, Some(decision), None),
+            ItemOutcome::Decided { decision, .. } => {
+                (decision.verdict, Some(decision), batch.local_allow(index))
+            }
             ItemOutcome::FailedOpen(Problem::Undecided(Undecided::Late))
             | ItemOutcome::Failed(Problem::Undecided(Undecided::Late)) => {
                 return Err(CallError::too_late());

@@ -84,6 +84,11 @@ async fn should_rate_limit(
     }
     let mut outcomes = plan::add(&mut batch, &call, &context, late_at);
     outcomes.resize(message.descriptors.len(), OutcomeIndex::LeftOut);
+    if let Some(late_at) =
+        late_at.filter(|_| (0..batch.len()).any(|index| batch.has_fallback(index)))
+    {
+        batch.answer_before(late_at);
+    }
     let left = || late_at.map_or(Nanos::ZERO, |at| at.since(decider.now()));
     batch.decide_and_hold(|| Some(patience(left()))).await;
     let (response, permit) = reply::write(&batch, call.handle, &outcomes, &mut call.flaw)?;

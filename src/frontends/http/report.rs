@@ -35,11 +35,14 @@ pub struct CheckReport {
     pub body: Option<String>,
     /// The policy's version, 16 hexadecimal digits.
     pub policy_version: String,
-    /// Why no limit decided.
+    /// Why there is no exact decision.
     pub error: Option<ErrorReport>,
     /// Whether a node of a cluster allowed it from memory. Absent if not.
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub from_memory: bool,
+    /// Whether the node decided by itself, because no exact decision was possible. Absent if not.
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub local: bool,
     /// How long the permit lasts unless it is renewed. Absent without a permit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub permit_expires_after_ms: Option<u64>,
@@ -144,6 +147,9 @@ impl CheckReport {
         if self.from_memory {
             write_fields!(out, self: from_memory);
         }
+        if self.local {
+            write_fields!(out, self: local);
+        }
         if self.permit_expires_after_ms.is_some() {
             write_fields!(out, self: permit_expires_after_ms);
         }
@@ -177,8 +183,9 @@ impl CheckReport {
             content_type: rendered.content_type().map(str::to_owned),
             body: rendered.body().map(str::to_owned),
             policy_version: version_text(batch.loaded().policy.version()),
-            error: None,
+            error: batch.local_allow(index).map(|problem| ErrorReport::new(problem, handle)),
             from_memory: batch.is_from_memory(index),
+            local: batch.local_problem(index).is_some(),
             permit_expires_after_ms: None,
             delay_ms: None,
         };
@@ -304,6 +311,7 @@ mod tests {
                 policy_version: version_text(status.into()),
                 error: code.map(|code| ErrorReport { code, message: "why".to_owned() }),
                 from_memory,
+                local: status % 2 == 0,
                 permit_expires_after_ms,
                 delay_ms: permit_expires_after_ms.filter(|it| it % 2 == 0),
             };

@@ -221,7 +221,7 @@ pub(super) fn write(
                 let limit = handle.limits().get(usize::from(*limits.get(at)?))?;
                 Some((limit, readings.get(at)?))
             });
-            (decision.verdict, binding, decision.permit, None)
+            (decision.verdict, binding, decision.permit, batch.local_allow(index))
         }
         ItemOutcome::FailedOpen(problem) => (Verdict::Allow, None, None, Some(problem)),
         ItemOutcome::Failed(problem) if problem.is_caller_error() => {

@@ -15,9 +15,9 @@ use crate::cluster::{
 use crate::disk::{Directory, encode_change};
 use crate::engine::charge::Charge;
 use crate::engine::decision::{Decision, Reading};
-use crate::engine::group::{Group, Undecided};
+use crate::engine::group::{Group, Outlook, Undecided};
 use crate::engine::memory::Recall;
-use crate::engine::time::Now;
+use crate::engine::time::{Nanos, Now};
 use crate::metrics::cells::{ClusterFigures, PeerFigures};
 use crate::policy::{ChangeResult, OperatorChange, format_time, version_text};
 use crate::service::observe::activity::{Answer, DiskReport, Question};
@@ -42,6 +42,7 @@ pub(super) fn connect(
     let snapshots = request_snapshot(Arc::clone(&node), home, runtime.clone());
     let host = Arc::clone(host);
     service.join(Arc::new(ClusterLink { node, service: Arc::clone(service), host, runtime }));
+    thread.runtime.spawn(Service::keep_correcting(Arc::downgrade(service)));
     service.save_snapshots_with(snapshots);
 }
 
@@ -80,6 +81,22 @@ impl Consensus for ClusterLink {
 
     fn count_shortcuts(&self, denials: u64) {
         self.node.counts.shortcut_denials.fetch_add(denials, Ordering::Relaxed);
+    }
+
+    fn outlook(&self, within: Option<Nanos>) -> Outlook {
+        self.node.proposals.outlook(within)
+    }
+
+    fn has_caught_up(&self) -> bool {
+        self.node.proposals.has_caught_up()
+    }
+
+    fn unreported(&self, charge: &Charge) -> u64 {
+        self.node.holder.unreported(charge)
+    }
+
+    fn takes_late_charges(&self) -> bool {
+        self.node.takes_late_charges()
     }
 }
 

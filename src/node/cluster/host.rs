@@ -11,7 +11,7 @@ use crate::cluster::entry::CHANGE_BYTES_MAX;
 use crate::cluster::versions::{kind_of_change, language_bit, rules_of_change};
 use crate::cluster::{Audit, Host, LoadedRecords, SavedRecords, wire};
 use crate::disk::{InstanceIdentity, LimitName, Pieces, decode_change, encode_records, put_framed};
-use crate::engine::charge::LimitId;
+use crate::engine::charge::{Charge, LimitId};
 use crate::engine::key::Seed;
 use crate::engine::memory::Share;
 use crate::engine::quota::Kind;
@@ -411,6 +411,10 @@ impl Host for ServiceHost {
 
     fn set_time(&self, now: Now) {
         self.service.clock().follow(now);
+    }
+
+    fn note_set(&self, charges: &[Charge]) {
+        self.service.reset_private(charges);
     }
 
     fn prepare(&self, change: &Bytes) -> Option<Box<dyn FnOnce() + Send>> {

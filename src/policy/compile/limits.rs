@@ -141,7 +141,7 @@ impl<'a> Compiler<'a> {
                 status: text.status,
                 warn: text.warn,
                 notify: text.notify.as_slice().into(),
-                when_unavailable: text.when_unavailable,
+                when_unavailable: text.when_unavailable.unwrap_or_default(),
                 answer,
                 share: share.flatten(),
                 meter: 0,

@@ -31,7 +31,7 @@ use crate::text::document::{ApiText, Document, LimitText, MatchText, TierText};
 use crate::text::error::{Errors, LoadErrors, Span};
 use crate::text::keys::too_many;
 use crate::text::limit::HIDDEN_BY_LIMITS;
-use crate::text::words::{Mode, RuleEffect};
+use crate::text::words::{Mode, RuleEffect, WhenUnavailable};
 use crate::{script, text};
 
 use budget::Budget;
@@ -84,6 +84,10 @@ impl Policy {
             }
             if apis.iter().any(|api| !api.attributes.is_empty()) {
                 policy.language = policy.language.max(5);
+            }
+            let mut limits = apis.iter().flat_map(|api| &api.limits);
+            if limits.any(|limit| limit.when_unavailable == Some(WhenUnavailable::Local)) {
+                policy.language = 6;
             }
             policy.index_handles();
             if errors.len() == 0 {

@@ -148,7 +148,8 @@ pub(crate) struct LimitText {
     /// At these percentages of the quota, a notice is sent. Ascending.
     pub(crate) notify: Vec<u8>,
     pub(crate) keys_max: Option<u64>,
-    pub(crate) when_unavailable: WhenUnavailable,
+    /// `None` if the limit does not say.
+    pub(crate) when_unavailable: Option<WhenUnavailable>,
     pub(crate) skip_missing: bool,
     /// `None` if the limit does not say.
     pub(crate) answer: Option<(AnswerFrom, Span)>,

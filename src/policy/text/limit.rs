@@ -123,7 +123,8 @@ pub(super) fn limit(
     let keys_max =
         keys.take("max_keys").and_then(|entry| integer(&entry.node, 1, UNITS_MAX, errors));
     let when_unavailable = keys.take("when_unavailable").and_then(|entry| {
-        let known = [("allow", WhenUnavailable::Allow), ("deny", WhenUnavailable::Deny)];
+        let known = [WhenUnavailable::Local, WhenUnavailable::Allow, WhenUnavailable::Deny];
+        let known = known.map(|word| (word.name(), word));
         choice(&entry.node, &known, errors)
     });
     let skip_missing = keys.take("missing").and_then(|entry| {
@@ -267,7 +268,7 @@ pub(super) fn limit(
         warn,
         notify,
         keys_max,
-        when_unavailable: when_unavailable.unwrap_or(WhenUnavailable::Allow),
+        when_unavailable,
         skip_missing: skip_missing.unwrap_or(false),
         answer,
     })

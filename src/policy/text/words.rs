@@ -83,10 +83,13 @@ impl BodyType {
 }
 
 /// What to answer during an outage, when a limit cannot be decided.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum WhenUnavailable {
     /// Allow the request.
     Allow,
+    /// The node decides by itself, by its table and what it has admitted since.
+    #[default]
+    Local,
     /// Deny the request. If limits differ, this wins.
     Deny,
 }
@@ -96,6 +99,7 @@ impl WhenUnavailable {
     pub const fn name(self) -> &'static str {
         match self {
             Self::Allow => "allow",
+            Self::Local => "local",
             Self::Deny => "deny",
         }
     }

@@ -42,6 +42,8 @@ proptest! {
         let snapshot = if is_cluster { 0 } else { plan.state / SNAPSHOT_DIVISOR };
         let parts = plan.fixed + plan.connections + 2 * plan.buffers + plan.state + snapshot;
         prop_assert!(parts <= plan.total + 1 && plan.state >= STATE_BYTES_MIN - 3, "{plan:?}");
+        prop_assert_eq!(plan.private, (plan.total / 128).min(64 << 20));
+        prop_assert!(plan.fixed >= PROGRAM_BYTES + plan.private + plan.log_cache, "{plan:?}");
     }
 }
 

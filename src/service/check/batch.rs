@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::clock::LocalClock;
 use crate::engine::table::Stamp;
-use crate::engine::time::{Now, Timestamp};
+use crate::engine::time::{Nanos, Now, Timestamp};
 use crate::metrics::cells::Protocol;
 use crate::policy::{Handle, Principals, Rendered};
 use crate::service::{LoadedPolicy, Service, ShownToken};
@@ -217,6 +217,13 @@ fn begin<F: FnMut() -> Now>(
             // If the request does not fit the policy, the item says so.
             let _ = decider.resolve(requests, index, view);
         }
+    }
+    if let Some(within) = decider.service.check.local.answer_within.get()
+        && matches!(decider.cells.protocol(), Protocol::Http | Protocol::Resp)
+        && (0..requests.len()).any(|index| requests.has_fallback(index))
+    {
+        // The answer comes after three quarters of the time.
+        requests.answer_before(round.began_at.after(Nanos::new(within.get() / 3 * 4)));
     }
     let waits = round.submit(&decider.service, requests, stamp);
     if !waits {

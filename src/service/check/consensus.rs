@@ -4,28 +4,37 @@
 //! The node that received the requests resolves them. Then every node performs the same commands on
 //! its own table. If the policy changes in between, the cluster refuses the group as stale. This
 //! node then resolves the requests again, from the values that they kept, and submits a new group.
+//!
+//! If a caller is about to give up, the node answers without the log, see `corrections.rs`.
 
 use core::pin::Pin;
-use core::task::{Context, Poll, ready};
+use core::task::{Context, Poll};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::runtime;
 use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until};
 
 use crate::engine::charge::LimitId;
-use crate::engine::decision::Refusal;
-use crate::engine::group::{Command, Details, Group, Operands, Outcome, Undecided};
+use crate::engine::decision::{Refusal, Verdict};
+use crate::engine::group::{Command, Details, Group, Operands, Outcome, Outlook, Undecided};
 use crate::engine::quota::Quota;
 use crate::engine::session::RequestId;
 use crate::engine::table::Stamp;
-use crate::engine::time::Now;
+use crate::engine::time::{Nanos, Now};
 use crate::service::{GroupReply, LoadedPolicy, Service};
 
-use super::request::{ItemStage, Requests, ServiceView};
+use super::local::Fallback;
+use super::problem::Problem;
+use super::request::{ItemStage, Operation, Requests, ServiceView};
 use super::way::{Chooser, Way};
 
 /// How many times the same requests are submitted if the policy keeps changing.
 const TRIES_MAX: u32 = 3;
+
+/// The longest timer. Every wait for the log ends earlier.
+const TIMER_MAX: Duration = Duration::from_secs(3600);
 
 impl Service {
     /// Performs commands without operands, whose outcomes nobody needs: at once, or through the
@@ -56,6 +65,8 @@ pub(super) struct PendingRequests {
     pub(super) requests: Requests,
     reply: GroupReply,
     tries: u32,
+    /// Whether the timer of the requests says when they are answered without the log.
+    is_timed: bool,
 }
 
 impl PendingRequests {
@@ -68,10 +79,64 @@ impl PendingRequests {
         requests: &mut Requests,
         stamp: &mut Stamp<F>,
     ) -> Option<Box<Self>> {
-        let reply = submit(service, loaded, requests, stamp)?;
+        let log = service.log()?;
+        // A quarter of the caller's time is left for a late timer, and for the way back.
+        let within =
+            requests.gives_up_at.map(|at| Nanos::new(at.since(stamp.now().time).get() / 4 * 3));
+        let outlook = log.outlook(within);
+        let reply = submit(service, loaded, requests, stamp, outlook)?;
+        if let Some(within) = within {
+            let wait = if outlook == Outlook::Well { within.get() } else { 0 };
+            let at = Instant::now() + Duration::from_nanos(wait).min(TIMER_MAX);
+            requests.timer.get_or_insert_with(|| Box::pin(sleep_until(at))).as_mut().reset(at);
+        }
         let (service, loaded) = (Arc::clone(service), Arc::clone(loaded));
         let requests = core::mem::take(requests);
-        Some(Box::new(Self { service, loaded, requests, reply, tries: 1 }))
+        Some(Box::new(Self {
+            service,
+            loaded,
+            requests,
+            reply,
+            tries: 1,
+            is_timed: within.is_some(),
+        }))
+    }
+
+    fn is_due(&mut self, context: &mut Context<'_>) -> bool {
+        let timer = self.requests.timer.as_mut().filter(|_| self.is_timed);
+        timer.is_some_and(|timer| timer.as_mut().poll(context).is_ready())
+    }
+
+    /// Answers the submitted items as if their outcome would never come, and leaves it to a task.
+    #[cold]
+    fn overtake_log(&mut self) {
+        let Self { service, loaded, requests, .. } = self;
+        let (table, problem) = (service.state.table(), Problem::Undecided(Undecided::Unknown));
+        let view = ServiceView { loaded, pinned: &table.pin() };
+        let mut overtaken = Vec::new();
+        for index in 0..requests.len() {
+            let ItemStage::Submitted(number) = requests.items[index].progress else { continue };
+            requests.items[index].progress = ItemStage::Rejected(problem);
+            // The next try finds what this one gets.
+            if requests.id(index).is_some() && !requests.is_last_attempt(index) {
+                continue;
+            }
+            let is_denied = requests.handle(loaded, index).is_some()
+                && matches!(requests.command(index), Command::Check { .. });
+            let (told, admission) = match service.fallback(requests, index, loaded, problem) {
+                Fallback::Local => match service.answer_locally(requests, index, view, problem) {
+                    Some(answer) => (Some(answer.verdict), Some(answer.admission)),
+                    None => (None, None),
+                },
+                Fallback::Pass => (Some(Verdict::Allow), None),
+                Fallback::Fail(_) => (is_denied.then_some(Verdict::Deny), None),
+            };
+            if !matches!(requests.items[index].operation, Operation::FollowUp) {
+                overtaken.push(service.overtaken(requests, index, number, told, admission));
+            }
+        }
+        let reply = core::mem::replace(&mut self.reply, oneshot::channel().1);
+        tokio::spawn(Arc::clone(service).await_overtaken(overtaken, reply));
     }
 }
 
@@ -82,7 +147,13 @@ impl Future for PendingRequests {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
         loop {
-            let performed = ready!(Pin::new(&mut this.reply).poll(context));
+            let Poll::Ready(performed) = Pin::new(&mut this.reply).poll(context) else {
+                if !this.is_due(context) {
+                    return Poll::Pending;
+                }
+                this.overtake_log();
+                break;
+            };
             // The sender is dropped without a reply when the node stops.
             let performed = performed.unwrap_or(Err(Undecided::Unknown));
             let is_stale = matches!(performed, Err(Undecided::Stale));
@@ -111,7 +182,8 @@ impl Future for PendingRequests {
                     break;
                 }
             }
-            match submit(&this.service, &this.loaded, &mut this.requests, &mut stamp) {
+            match submit(&this.service, &this.loaded, &mut this.requests, &mut stamp, Outlook::Well)
+            {
                 Some(reply) => this.reply = reply,
                 None => break,
             }
@@ -143,7 +215,7 @@ fn go_on_without_room(
         if let ItemStage::Performed(outcome) = requests.items[index].progress
             && outcome >= from
             && let Some(full) = lacks_room(&requests.outcomes.list[outcome])
-            && requests.go_on_without_room(index, full, view, now, &service.refused_keys)
+            && requests.go_on_without_room(index, full, view, now, service)
         {
             requests.has_more = true;
         }
@@ -206,12 +278,13 @@ fn submit<F: FnMut() -> Now>(
     loaded: &LoadedPolicy,
     requests: &mut Requests,
     stamp: &mut Stamp<F>,
+    outlook: Outlook,
 ) -> Option<GroupReply> {
     let consensus = service.log()?;
     let version = loaded.policy.version();
     let table = service.state.table();
     let pinned = table.pin();
-    let mut chooser = Chooser::new(consensus, &service.state, &pinned, version);
+    let mut chooser = Chooser::new(consensus, &service.state, &pinned, version, outlook);
     let mut group = core::mem::take(&mut requests.group);
     group.clear();
     let mut readings = core::mem::take(&mut requests.readings);
@@ -233,6 +306,7 @@ fn submit<F: FnMut() -> Now>(
                 requests.outcomes.push(Outcome::Decided(decision), &readings);
                 ItemStage::Performed(requests.outcomes.list.len() - 1)
             }
+            Ok(Way::WithoutLog(why)) => ItemStage::Rejected(Problem::Undecided(why)),
             Ok(Way::Log(command)) => {
                 requests.note_before(index, &pinned, stamp);
                 group_deadline =

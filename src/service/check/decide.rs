@@ -16,14 +16,15 @@ use crate::engine::time::{Now, Timestamp};
 use crate::metrics::cells::{self, Protocol, Worker};
 use crate::policy::{
     AttributeSlot, Handle, Lack, OperatorChange, Request, ResolveError, Scratch, SetCounter,
-    SetCounters, Subject, WhenUnavailable,
+    SetCounters, Subject,
 };
 use crate::service::observe::activity::Recorder;
 use crate::service::observe::denial_log::{Cause, DueDenial};
 use crate::service::{LoadedPolicy, Problem, Service, ShownToken};
 
 use super::gate::Gate;
-use super::request::{Intent, ItemStage, Operation, Requests, ServiceView};
+use super::local::Fallback;
+use super::request::{Intent, Item, ItemStage, Operation, Requests, ServiceView};
 use super::way::takes_own_table;
 
 /// Resolves and decides requests for one thread, with buffers and counts of its own.
@@ -132,20 +133,15 @@ impl Decider {
             Ok(outcome) => {
                 requests.items[index].progress = ItemStage::Counted(outcome);
                 requests.show_free(view.loaded, index, outcome);
+                if requests.has_private(index) {
+                    self.service.finish_without_room(requests, index);
+                }
                 self.count(requests, index, outcome, view.loaded);
             }
             Err(problem) => {
-                let (service, now) = (&self.service, stamp.now());
-                // In a cluster, `PendingRequests` has done this.
-                if let Problem::Refused(Refusal::TableFull { limit, .. }) = problem
-                    && !service.is_in_cluster()
-                    && requests.go_on_without_room(index, limit, view, now, &service.refused_keys)
-                {
-                    return self.decide(requests, index, view, stamp);
+                if self.without_decision(requests, index, view, problem, stamp.now()) {
+                    self.decide(requests, index, view, stamp);
                 }
-                let progress =
-                    self.without_decision(requests, index, view.loaded, problem, now.time);
-                requests.items[index].progress = progress;
             }
         }
     }
@@ -212,6 +208,7 @@ impl Decider {
             lock => lock.map_err(Problem::TooManyChanges)?,
         };
         let command @ (_, operands) = (requests.command(index), requests.operands(index));
+        self.service.reset_private(operands.charges);
         self.gate.admit(state, command, view.pinned, stamp.now())?;
         let outcome = state.apply(command, view.pinned, stamp, &mut self.details);
         if let (group::Outcome::Amended(_), Some(mut lock)) = (outcome, lock) {
@@ -227,72 +224,58 @@ impl Decider {
         Ok(outcome)
     }
 
-    /// Decides what becomes of an item for which no decision was possible: it passes if its limits
-    /// say so.
+    /// Decides what becomes of an item for which no exact decision was possible. Returns whether it must
+    /// be decided once more: it has a local answer now, or goes on without a limit that has no room.
     #[cold]
     fn without_decision(
         &self,
-        requests: &Requests,
+        requests: &mut Requests,
         index: usize,
-        loaded: &LoadedPolicy,
+        view: ServiceView<'_>,
         problem: Problem,
-        now: Timestamp,
-    ) -> ItemStage {
-        let may_be_done = matches!(problem, Problem::Undecided(Undecided::Unknown));
-        if may_be_done {
+        now: Now,
+    ) -> bool {
+        let (service, loaded) = (&*self.service, view.loaded);
+        // In a cluster, `PendingRequests` has done this.
+        if let Problem::Refused(Refusal::TableFull { limit, .. }) = problem
+            && !service.is_in_cluster()
+            && requests.go_on_without_room(index, limit, view, now, service)
+        {
+            return true;
+        }
+        let progress = match service.fallback(requests, index, loaded, problem) {
+            Fallback::Local => {
+                requests.items[index].progress = ItemStage::Rejected(problem);
+                if let Some(answer) = service.answer_locally(requests, index, view, problem) {
+                    service.settle(requests, index, problem, answer);
+                }
+                return true;
+            }
+            Fallback::Pass => ItemStage::FailedOpen(problem),
+            Fallback::Fail(problem) => ItemStage::Failed(problem),
+        };
+        requests.items[index].progress = progress;
+        if requests.has_private(index) {
+            service.finish_without_room(requests, index);
+        }
+        if matches!(problem, Problem::Undecided(Undecided::Unknown)) {
             self.log_change(requests, index, None, loaded);
         }
-        let Some(handle) = requests.handle(loaded, index) else {
-            return ItemStage::Failed(problem);
-        };
-        let (limits, charges) = match &requests.items[index].operation {
-            Operation::CheckOne { limit, .. } => (core::slice::from_ref(limit), true),
-            Operation::Check { resolved, intent, .. } => {
-                let limits = resolved.map_or(0..0, |resolved| resolved.limits());
-                (&requests.limits[limits], intent.charges())
+        let Some(handle) = requests.handle(loaded, index) else { return false };
+        let lacks = || self.count_lack(requests, index, handle, &problem, now.time, loaded);
+        match requests.items[index].operation {
+            Operation::Amend { amend: Amend::AddCost, .. } => _ = lacks(),
+            Operation::Check { .. } | Operation::CheckOne { .. } if requests.is_charged(index) => {
+                let outcome = match problem {
+                    _ if lacks() => cells::OutcomeLabel::Deny,
+                    _ if problem.is_caller_error() => cells::OutcomeLabel::Error,
+                    _ => cells::OutcomeLabel::Unavailable,
+                };
+                self.cells.check(handle.api_number(), outcome);
             }
-            Operation::Amend { amend: Amend::AddCost, .. } => {
-                self.count_lack(requests, index, handle, &problem, now, loaded);
-                return ItemStage::Failed(problem);
-            }
-            _ => return ItemStage::Failed(problem),
-        };
-        let emergency = match problem {
-            Problem::Undecided(Undecided::NoQuorum) => {
-                self.service.emergencies().answer(handle.api())
-            }
-            _ => None,
-        };
-        let is_closed = emergency == Some(WhenUnavailable::Deny);
-        let problem = if is_closed { Problem::DeniedInEmergency } else { problem };
-        let passes = match &problem {
-            _ if problem.is_caller_error() => false,
-            _ if emergency.is_some() => !is_closed,
-            // The client no longer waits, or must send another request.
-            Problem::Undecided(Undecided::Late)
-            | Problem::Resolve(_)
-            | Problem::BadId(_)
-            | Problem::StaleHandle(_) => false,
-            _ => {
-                let limits = limits.iter().filter_map(|at| handle.limits().get(usize::from(*at)));
-                let mut charges = requests.charges[requests.items[index].charges.clone()].iter();
-                limits.into_iter().all(|limit| {
-                    charges.next().is_some_and(|charge| limit.is_free(charge.effect, charge.cost))
-                        || limit.when_unavailable == WhenUnavailable::Allow
-                })
-            }
-        };
-        if charges {
-            let outcome = match problem {
-                _ if self.count_lack(requests, index, handle, &problem, now, loaded) => {
-                    cells::OutcomeLabel::Deny
-                }
-                _ if problem.is_caller_error() => cells::OutcomeLabel::Error,
-                _ => cells::OutcomeLabel::Unavailable,
-            };
-            self.cells.check(handle.api_number(), outcome);
+            _ => {}
         }
-        if passes { ItemStage::FailedOpen(problem) } else { ItemStage::Failed(problem) }
+        false
     }
 
     /// Counts and logs a check or a report that lacks an attribute of a limit. Returns whether that
@@ -333,7 +316,7 @@ impl Decider {
                 // Such handles log no attributes, so the request itself is not needed.
                 let with_request =
                     &|_, take: &mut dyn FnMut(&Request<'_>)| take(&Request::default());
-                self.cells.check(handle.api_number(), label(decision.verdict));
+                self.cells.check(handle.api_number(), label_of(item, decision.verdict));
                 if item.is_from_memory {
                     self.cells.memory_answers(handle.api_number()).add(1);
                 }
@@ -347,7 +330,7 @@ impl Decider {
                 let Some(handle) = requests.handle(loaded, index) else { return };
                 let label = match decision.verdict {
                     Verdict::Allow if resolved.unmatched => cells::OutcomeLabel::Unmatched,
-                    verdict => label(verdict),
+                    verdict => label_of(item, verdict),
                 };
                 self.cells.check(handle.api_number(), label);
                 if item.is_from_memory {
@@ -566,6 +549,15 @@ impl Decider {
                 denials.log_denial(handle, due, loaded, request);
             });
         }
+    }
+}
+
+/// How the metrics count an item that was decided. A local allow is no exact decision.
+#[inline]
+fn label_of(item: &Item, verdict: Verdict) -> cells::OutcomeLabel {
+    match verdict {
+        Verdict::Allow if item.local.is_some() => cells::OutcomeLabel::Unavailable,
+        _ => label(verdict),
     }
 }
 

@@ -10,7 +10,9 @@
 //! 3. **Decide**. `way.rs` chooses how each request is answered: by this node's table, from memory,
 //!    or through the cluster's log. Requests for the log are sent as one group (`consensus.rs`), and a
 //!    [`Round`](super::Round) waits until this node has performed it (`round.rs`). A
-//!    [`Decider`](super::Decider) performs the rest, and counts all outcomes (`decide.rs`).
+//!    [`Decider`](super::Decider) performs the rest, and counts all outcomes (`decide.rs`). If no
+//!    exact decision comes in time, the node decides by itself (`local.rs`), and tells the log
+//!    afterwards (`corrections.rs`).
 //! 4. **Answer** (`request/outcome.rs`). The frontend reads each
 //!    [`ItemOutcome`](super::ItemOutcome), or the [`Problem`](super::Problem) that prevented a
 //!    decision, and writes it in its protocol.
@@ -29,6 +31,10 @@ mod way;
 pub(super) mod decide;
 
 pub(super) mod direct;
+
+mod local;
+
+mod corrections;
 
 mod consensus;
 
@@ -59,12 +65,14 @@ use crate::engine::time::{Nanos, Now};
 
 use super::Service;
 
+use local::LocalPart;
 use wrong_tokens::WrongTokens;
 
 /// What the service keeps for checks, besides the state.
 pub(super) struct CheckPart {
     inline: InlineSpaces,
     wrong_tokens: WrongTokens,
+    local: LocalPart,
     /// How many answers wait for the turn of their request.
     held: AtomicU64,
     /// The longest that the HTTP port holds an answer.
@@ -74,7 +82,13 @@ pub(super) struct CheckPart {
 impl CheckPart {
     pub(super) fn new(seed: &Seed) -> Self {
         let (inline, wrong_tokens) = (InlineSpaces::derive(seed), WrongTokens::new());
-        Self { inline, wrong_tokens, held: AtomicU64::new(0), http_hold_max: OnceLock::new() }
+        Self {
+            inline,
+            wrong_tokens,
+            local: LocalPart::new(),
+            held: AtomicU64::new(0),
+            http_hold_max: OnceLock::new(),
+        }
     }
 }
 

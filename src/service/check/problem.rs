@@ -57,7 +57,9 @@ impl Problem {
             Self::Refused(Refusal::HorizonPassed | Refusal::WindowPassed) => "INTERNAL",
             Self::Undecided(Undecided::NoQuorum) | Self::DeniedInEmergency => "NO_QUORUM",
             Self::Undecided(Undecided::Unknown) => "UNKNOWN_OUTCOME",
-            Self::Undecided(Undecided::Stale | Undecided::Overloaded) => "OVERLOADED",
+            Self::Undecided(Undecided::Stale | Undecided::Overloaded | Undecided::Slow) => {
+                "OVERLOADED"
+            }
             Self::Undecided(Undecided::Late) => "DEADLINE_EXCEEDED",
             Self::Undecided(Undecided::Stopping) | Self::StoppedHolding => "SHUTTING_DOWN",
             Self::StaleHandle(_) => "STALE_HANDLE",

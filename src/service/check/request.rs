@@ -20,9 +20,12 @@ mod reservation;
 mod stated_rate;
 
 use core::ops::Range;
+use core::pin::Pin;
+
+use tokio::time::Sleep;
 
 use crate::engine::charge::{Amend, Charge};
-use crate::engine::decision::Reading;
+use crate::engine::decision::{Reading, Verdict};
 use crate::engine::group::{Command, Group, Operands, Outcomes};
 use crate::engine::key::Key;
 use crate::engine::kinds::CounterStorage;
@@ -34,9 +37,13 @@ use crate::engine::state::State;
 use crate::engine::time::{Nanos, Now, Timestamp};
 use crate::engine::turn::Patience;
 use crate::policy::maxima::SLOTS_MAX;
-use crate::policy::{Handle, Request, RequestPart, ResolveError, Resolved, SingleLimit};
+use crate::policy::{
+    Handle, Request, RequestPart, ResolveError, Resolved, SingleLimit, WhenUnavailable,
+};
 use crate::service::operator::change_queue::PendingSave;
 use crate::service::{Author, LoadedPolicy, Problem};
+
+use no_room::PrivateCharges;
 
 pub use outcome::{ItemOutcome, LogPosition, PartOutcome};
 pub use resolve::ServiceView;
@@ -66,6 +73,17 @@ impl Intent {
             Self::Charge | Self::Peek => None,
         }
     }
+}
+
+/// Whether a client sends a request again if it gets no exact decision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Attempt {
+    /// It has not said. If the request has an id, it may.
+    Unmarked,
+    /// It does, so it prefers an error to any other answer.
+    NotLast,
+    /// It does not.
+    Last,
 }
 
 /// Buffers that have grown beyond this are freed instead of reused.
@@ -120,6 +138,12 @@ pub struct Requests {
     pub(super) author: Option<Author>,
     /// For items that change counters, the index of the outcome with their readings before.
     before: Vec<(usize, usize)>,
+    /// When the first caller gives up that wants an answer before then, with or without the log.
+    pub(super) gives_up_at: Option<Timestamp>,
+    /// Ends the wait for the log. It is kept, because moving a timer costs less than making one.
+    pub(super) timer: Option<Pin<Box<Sleep>>>,
+    /// What private counters have admitted for limits that had no room.
+    private: Vec<PrivateCharges>,
 }
 
 /// Where a value lies in [`Requests::text`].
@@ -159,6 +183,9 @@ pub(super) struct Item {
     pub(super) may_forget_id: bool,
     /// Whether it was answered from memory.
     pub(super) is_from_memory: bool,
+    pub(super) attempt: Attempt,
+    /// Why this node has decided it by itself, if it has.
+    pub(super) local: Option<Problem>,
     /// How often it was performed again unchanged, see `no_room.rs`.
     repeats: u8,
     /// How often it has waited for holders.
@@ -196,6 +223,7 @@ pub(super) enum Operation {
 /// ```text
 /// node alone      New ─> Counted
 /// cluster         New ─> Submitted ─> Performed ─> Counted
+/// local answer    New or Submitted ─> Rejected ─> Performed ─> Counted
 /// no decision     New or Submitted ─> Rejected ─> Failed or FailedOpen
 /// ```
 #[derive(Clone, Copy, Debug)]
@@ -246,6 +274,8 @@ impl Requests {
         self.has_memory_answers = false;
         self.steps.clear();
         self.before.clear();
+        self.private.clear();
+        self.gives_up_at = None;
         (self.calendar_time, self.pending_save, self.author, self.recall) =
             (None, None, None, None);
     }
@@ -281,6 +311,74 @@ impl Requests {
         if let Some(item) = self.items.get_mut(index) {
             item.deadline = Some(deadline);
         }
+    }
+
+    /// Has all items answered well before this time, without the log if that is late.
+    pub fn answer_before(&mut self, deadline: Timestamp) {
+        self.gives_up_at = Some(self.gives_up_at.map_or(deadline, |known| known.min(deadline)));
+    }
+
+    /// Says whether the client sends an item again if it gets no exact decision.
+    pub fn set_attempt(&mut self, index: usize, attempt: Attempt) {
+        if let Some(item) = self.items.get_mut(index) {
+            item.attempt = attempt;
+        }
+    }
+
+    /// What [`Requests::set_attempt`] has said.
+    pub fn attempt(&self, index: usize) -> Attempt {
+        self.items.get(index).map_or(Attempt::Unmarked, |item| item.attempt)
+    }
+
+    /// Whether an item cannot come again, at this node or another.
+    pub(super) fn is_last_attempt(&self, index: usize) -> bool {
+        match self.items[index].attempt {
+            Attempt::Unmarked => self.id(index).is_none(),
+            attempt => attempt == Attempt::Last,
+        }
+    }
+
+    /// Whether `when_unavailable` concerns an item: it is a check or a report of a policy.
+    pub fn has_fallback(&self, index: usize) -> bool {
+        matches!(
+            self.items[index].operation,
+            Operation::Check { .. }
+                | Operation::CheckOne { .. }
+                | Operation::Amend { amend: Amend::AddCost, .. }
+        )
+    }
+
+    /// Whether an item is anything but a peek.
+    pub(super) fn is_charged(&self, index: usize) -> bool {
+        !matches!(self.items[index].operation, Operation::Check { intent: Intent::Peek, .. })
+    }
+
+    /// What the limit of one of an item's charges says for a request without an exact decision.
+    pub(super) fn when_unavailable(
+        &self,
+        loaded: &LoadedPolicy,
+        index: usize,
+        charge: &Charge,
+    ) -> WhenUnavailable {
+        match self.handle(loaded, index).and_then(|handle| handle.limit(charge.limit)) {
+            Some(limit) if !limit.is_free(charge.effect, charge.cost) => limit.when_unavailable,
+            _ => WhenUnavailable::Allow,
+        }
+    }
+
+    /// If this node has decided an item by itself: why there was no exact decision.
+    pub fn local_problem(&self, index: usize) -> Option<Problem> {
+        self.items
+            .get(index)?
+            .local
+            .filter(|_| matches!(self.items[index].progress, ItemStage::Counted(_)))
+    }
+
+    /// The same, if it has allowed the item. Frontends mark that as they mark an item that failed open.
+    pub fn local_allow(&self, index: usize) -> Option<Problem> {
+        let problem = self.local_problem(index)?;
+        let ItemOutcome::Decided { decision, .. } = self.outcome(index) else { return None };
+        (decision.verdict == Verdict::Allow).then_some(problem)
     }
 
     /// Lets limits with a `delay` make a check wait up to this long, in place of denying it. The item
@@ -465,6 +563,8 @@ impl Requests {
             is_tied: false,
             may_forget_id: false,
             is_from_memory: false,
+            attempt: Attempt::Unmarked,
+            local: None,
             repeats: 0,
             waits: 0,
             step: None,

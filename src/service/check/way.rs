@@ -5,23 +5,24 @@
 //! | `OwnTable` | the node is in no cluster, or the request changes no counter | nothing |
 //! | `Memory` | this node's shares cover a check without an id to remember, and only checks before it go to the log | nothing |
 //! | `TableDenial` | this node's table is up to date and denies the request, and nothing before it goes to the log | nothing |
+//! | `WithoutLog` | the log has stalled, or is later than the caller can wait, and the request can do without it | nothing |
 //! | `Log` | in all other cases | a majority, and this node's apply |
 //!
 //! A request that is too late or too large for the log takes no way, and is rejected.
 //!
-//! `decide.rs` carries out the first way, and `consensus.rs` the others. On a single node the first row
+//! `decide.rs` carries out the first way, `local.rs` the one without the log, and `consensus.rs` the others. On a single node the first row
 //! always fits, so no chooser is made there, and plain checks need not even be stored (`direct.rs`).
 
-use crate::engine::charge::{Amend, CHARGES_MAX, Charge};
+use crate::engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn};
 use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
-use crate::engine::group::{Command, Undecided};
+use crate::engine::group::{Command, Outlook, Undecided};
 use crate::engine::state::State;
 use crate::engine::table::{Pinned, Stamp};
 use crate::engine::time::Now;
 use crate::service::Consensus;
 
 use super::problem::Problem;
-use super::request::{Intent, Item, Operation, Requests};
+use super::request::{Attempt, Intent, Item, Operation, Requests};
 
 /// How a request is answered.
 #[derive(Debug)]
@@ -32,6 +33,8 @@ pub(super) enum Way {
     Memory(Decision),
     /// This node's table has denied it, so it needs no log entry.
     TableDenial(Decision),
+    /// It gets no exact decision, for this reason. So `when_unavailable` answers it.
+    WithoutLog(Undecided),
     /// Every node performs this command when it applies the log.
     Log(Command),
 }
@@ -49,6 +52,7 @@ pub(super) struct Chooser<'a> {
     has_only_checks: bool,
     /// Asked once, and only when needed, because it takes a lock.
     is_in_contact: Option<bool>,
+    outlook: Outlook,
 }
 
 impl<'a> Chooser<'a> {
@@ -58,9 +62,10 @@ impl<'a> Chooser<'a> {
         state: &'a State,
         pinned: &'a Pinned<'a>,
         policy: u64,
+        outlook: Outlook,
     ) -> Self {
         let (has_logged, has_only_checks, is_in_contact) = (false, true, None);
-        Self { log, state, pinned, policy, has_logged, has_only_checks, is_in_contact }
+        Self { log, state, pinned, policy, has_logged, has_only_checks, is_in_contact, outlook }
     }
 
     /// The way of an item. If that comes with a decision, `readings` has the decision's readings.
@@ -104,10 +109,33 @@ impl<'a> Chooser<'a> {
         {
             return Ok(Way::TableDenial(decision));
         }
+        if self.outlook != Outlook::Well
+            && let Some(why) = without_log(self.outlook, item, charges)
+        {
+            return Ok(Way::WithoutLog(why));
+        }
         self.has_logged = true;
         self.has_only_checks &= matches!(command, Command::Check { .. });
         Ok(Way::Log(command))
     }
+}
+
+/// Why an item stays out of a log that is not well. `None`: it is better decided late than never.
+#[cold]
+fn without_log(outlook: Outlook, item: &Item, charges: &[Charge]) -> Option<Undecided> {
+    let (Outlook::Late(why) | Outlook::Stalled(why)) = outlook else { return None };
+    // These are units that were used already. Only windows could be charged for them afterwards.
+    let is_spent = charges.iter().any(|charge| charge.on == ChargeOn::Debt && charge.cost > 0);
+    let is_stalled = matches!(outlook, Outlook::Stalled(_));
+    let stays_out = match item.operation {
+        Operation::Check { .. } | Operation::CheckOne { .. } => is_stalled || !is_spent,
+        Operation::Amend { amend: Amend::AddCost, .. } => is_stalled,
+        Operation::CheckInline(_) | Operation::OpenSession { .. } => {
+            item.attempt == Attempt::NotLast
+        }
+        _ => false,
+    };
+    stays_out.then_some(why)
 }
 
 /// Whether an item takes [`Way::OwnTable`] on a node with this log, or without one. All nodes of a

@@ -4,7 +4,6 @@
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use core::sync::atomic::Ordering;
 
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
@@ -12,9 +11,9 @@ use tokio::time::{Instant, timeout};
 use super::{Cluster, Steady};
 use crate::client::connection::{self, Command, Shared};
 use crate::client::{
-    Answer, CheckArgs, Client, ClientError, Handle, Options, QUEUE_MAX, Question, response,
+    CheckArgs, Client, ClientError, Handle, Options, QUEUE_MAX, Question, response,
 };
-use crate::header::Envelope;
+use crate::header::{Envelope, Flags};
 use crate::permit::PermitId;
 use crate::request::{Intent, Release, Reply};
 use crate::response::{Response, SetAnswer};
@@ -27,7 +26,7 @@ impl Cluster {
     /// result, because there may have been no handshake.
     pub(in crate::client) fn start(addrs: &[String], options: &Options) -> Self {
         let start = |addr: &String| {
-            let shared = Arc::new(Shared::new(addr.clone(), options.clone()));
+            let shared = Arc::new(Shared::new(addr.clone(), options.clone(), Flags::RETRIES));
             let (commands, queue) = mpsc::channel(QUEUE_MAX);
             tokio::spawn(connection::drive(shared.clone(), None, queue));
             Client { commands, shared }
@@ -40,38 +39,25 @@ impl Cluster {
         Self::new(addrs.iter().map(start).collect(), 0, Some(steady))
     }
 
-    /// Opens a session at one node. If that grants it, requests go there from now on.
+    /// Looks whether a node gives exact or local answers. If so, requests go there from now on.
     pub(in crate::client) async fn probe(&self, node: usize) -> Result<(), ClientError> {
-        self.0.nodes[node].session().await?;
-        self.0.preferred.store(node, Ordering::Relaxed);
+        match self.look_at(node).await {
+            Err(error) if self.note_failure(node, &error) => self.begin_outage(node),
+            outcome => outcome?,
+        }
         Ok(())
     }
 
-    /// Makes a check, a peek or a reservation. It never makes an answer itself.
-    pub(in crate::client) async fn ask(
-        &self,
-        handle: &Handle,
-        args: &CheckArgs,
-        question: Question,
-    ) -> Result<Answer, ClientError> {
-        match question {
-            Question::Check(Intent::Peek) => self.peek(handle, args).await,
-            Question::FirstTry => {
-                self.charge_or_fail(handle, args, question, Question::Check(Intent::Charge)).await
-            }
-            _ => self.charge_or_fail(handle, args, question, question).await,
-        }
-    }
-
     /// Like [`Client::report`]. It is performed once, however often it is sent.
-    pub(in crate::client) async fn report(
-        &self,
+    pub(in crate::client) async fn report<'c>(
+        &'c self,
         handle: &Handle,
         args: &CheckArgs,
     ) -> Result<SetAnswer, ClientError> {
-        once!(self, self.until(None), |node, _within, taken| {
-            node.report(handle, args, Some(taken.id()))
-        })
+        let call = |node: &'c Client, args: CheckArgs, _| async move {
+            node.report(handle, &args, args.id).await
+        };
+        self.exact_or_local(args, Question::Check(Intent::Charge), call).await
     }
 
     /// Queues a RELEASE before it returns, so that later checks find the permit free. The future

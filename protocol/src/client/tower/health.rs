@@ -1,4 +1,5 @@
-//! Knows whether Tollkeeper is down, and makes calls fail at once while it is.
+//! Knows whether Tollkeeper is down, and makes calls fail at once while it is. It is not down while a
+//! node gives local answers.
 
 use core::sync::atomic::{AtomicU64, Ordering};
 use core::time::Duration;
@@ -37,6 +38,7 @@ impl Health {
     /// time than the settings give, so its failure says nothing about Tollkeeper.
     pub(super) async fn call<T>(
         &self,
+        cluster: &Cluster,
         is_hasty: bool,
         call: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
@@ -52,7 +54,8 @@ impl Health {
             Err(error) if is_wrong_credential(error) => self.fail(error),
             // A cluster returns such an error only when the time is up.
             Err(error) if may_try_again(error) => {
-                if !is_hasty && self.answered.load(Ordering::Relaxed) == answered {
+                let is_silent = self.answered.load(Ordering::Relaxed) == answered;
+                if !is_hasty && is_silent && cluster.last_resort().is_none() {
                     self.fail(error);
                 }
             }

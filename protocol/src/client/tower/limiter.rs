@@ -128,7 +128,8 @@ impl Limiter {
             let (grants, granted) = mpsc::channel(1);
             (args.grants, args.ignores_unknown_slots) = (Some(grants), true);
             let is_hasty = args.deadline.is_some_and(|own| own < shared.settings.options.deadline);
-            let outcome = shared.health.call(is_hasty, shared.decide(args, question)).await;
+            let outcome =
+                shared.health.call(shared.cluster(), is_hasty, shared.decide(args, question)).await;
             let has_grant = |answer: &Answer| answer.permit.is_some() || answer.receipt.is_some();
             let is_over = granted.is_closed() && granted.is_empty();
             if !is_over && !outcome.as_ref().is_ok_and(has_grant) {
@@ -171,10 +172,18 @@ impl Shared {
         self.description().is_some_and(|known| known.counts_reports)
     }
 
+    /// Makes a call that has the whole timeout, unless Tollkeeper is down.
+    pub(super) async fn call<T>(
+        &self,
+        call: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<T, ClientError> {
+        self.health.call(self.cluster(), false, call).await
+    }
+
     pub(super) async fn report(&self, mut args: CheckArgs) {
         let Some(handle) = self.handle.get() else { return };
         args.ignores_unknown_slots = true;
-        if let Err(error) = self.health.call(false, self.cluster().report(handle, &args)).await {
+        if let Err(error) = self.call(self.cluster().report(handle, &args)).await {
             self.warn(Warning::Report, format!("could not send a report: {error}"));
         }
     }

@@ -56,7 +56,7 @@ async fn hold(shared: Arc<Shared>, permit: Permit, mut released: oneshot::Receiv
     };
     if let Ok(confirmation) = confirmation
         && !confirmation.await
-        && let Err(error) = shared.health.call(false, shared.cluster().release(permit.id)).await
+        && let Err(error) = shared.call(shared.cluster().release(permit.id)).await
     {
         let text = format!("could not release a permit, which ends with its lease: {error}");
         shared.warn(Warning::Permit, text);
@@ -70,7 +70,7 @@ async fn renew(shared: &Shared, permit: Permit) {
         sleep_until(sent_at + Duration::from_nanos(lease_nanos / 3).max(Duration::from_millis(1)))
             .await;
         sent_at = Instant::now();
-        let renewed = shared.health.call(false, shared.cluster().renew(permit.id, None)).await;
+        let renewed = shared.call(shared.cluster().renew(permit.id, None)).await;
         match renewed.map(|answer| answer.expires_nanos) {
             Ok(Some(nanos)) => lease_nanos = nanos,
             Ok(None) => {

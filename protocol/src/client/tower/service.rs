@@ -148,9 +148,12 @@ impl Limiter {
 
     fn decided(&self, answer: Answer, permit: Option<HeldPermit>) -> Verdict {
         if answer.failed_open {
-            let text = "the server failed open, so a request passed without a decision";
+            let text = match answer.is_local() {
+                true => "a node gave a local answer, so a request passed without an exact decision",
+                false => "the server failed open, so a request passed without a decision",
+            };
             self.shared.warn(Warning::FailedOpen, text.into());
-        } else {
+        } else if !answer.is_local() {
             self.shared.decided();
         }
         let (is_allowed, delay) = (answer.is_allowed(), answer.delay());

@@ -22,12 +22,16 @@ pub(super) enum FaultEnd {
     Cut(usize, usize),
     /// The connections break, so what a cut has held up is lost.
     Reset(usize, usize),
+    /// A node is cut off again, until this tick.
+    Flap(usize, u64),
+    Hang(usize),
 }
 
 impl World {
     pub(super) fn end_faults(&mut self) {
         let tick = self.tick;
-        for (_, end) in self.ends.extract_if(.., |(at, _)| *at <= tick) {
+        let ended: Vec<_> = self.ends.extract_if(.., |(at, _)| *at <= tick).collect();
+        for (_, end) in ended {
             match end {
                 FaultEnd::Network => {
                     self.network.set_latency(1, 2);
@@ -35,6 +39,8 @@ impl World {
                 }
                 FaultEnd::Cut(from, to) => self.network.mend(from, to),
                 FaultEnd::Reset(from, to) => self.network.reset(from, to),
+                FaultEnd::Flap(some, until) => self.split(|node| node == some, until),
+                FaultEnd::Hang(node) => self.nodes[node].hangs.store(false, Ordering::Relaxed),
             }
         }
     }
@@ -187,6 +193,9 @@ impl World {
                     has_left.store(true, Ordering::Relaxed);
                 });
             }
+            Fault::Flap | Fault::DiskHangs | Fault::StartsAlone => {
+                self.begin_outage(fault, some, &mut random)
+            }
             Fault::Away => {
                 // Meanwhile the others take snapshots and purge their logs.
                 self.crash(some, random.between(900, 1500));
@@ -194,6 +203,28 @@ impl World {
             }
         }
         true
+    }
+
+    fn begin_outage(&mut self, fault: Fault, some: usize, random: &mut Random) {
+        let until = self.tick + random.between(400, 2500);
+        match fault {
+            Fault::DiskHangs => {
+                self.nodes[some].hangs.store(true, Ordering::Relaxed);
+                self.ends.push((until, FaultEnd::Hang(some)));
+            }
+            Fault::StartsAlone => {
+                self.crash(some, random.between(20, 800));
+                self.split(|node| node == some, until + 800);
+            }
+            _ => {
+                let mut from = self.tick + 1;
+                for _ in 0..6 {
+                    let until = from + random.between(100, 700);
+                    self.ends.push((from, FaultEnd::Flap(some, until)));
+                    from = until + random.between(20, 300);
+                }
+            }
+        }
     }
 
     /// Lets all running nodes do something in a while.
@@ -242,6 +273,7 @@ impl World {
         for node in &mut self.nodes {
             node.paused_until = None;
             node.down_until = 0;
+            node.hangs.store(false, Ordering::Relaxed);
             node.log.set_fault(faulty::Fault::None);
             node.home.set_fault(faulty::Fault::None);
         }

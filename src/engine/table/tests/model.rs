@@ -380,6 +380,7 @@ impl ModelCounter {
             (Amend::Add(units), _) => self.with_more(spec, units, 2 * u128::from(limit), now),
             (Amend::AddCost, _) => unreachable!("the model is told how many units to add"),
             (Amend::Refund { .. }, _) => unreachable!("the laws of reservations test refunds"),
+            (Amend::Late(_), _) => unreachable!("the tests of local answers test late charges"),
             (Amend::GiveBack(units), _) => self.with_fewer(spec, units, now),
             (Amend::Set(units), QuotaSpec::Level { .. }) => Self { used: units, ..self },
             (Amend::Set(units), QuotaSpec::Bucket { .. }) => {

@@ -5,8 +5,9 @@ use tollkeeper_protocol::limits::{VERSION_MAX, VERSION_MIN};
 use tollkeeper_protocol::request::{Hello, Request};
 use tollkeeper_protocol::response::{Detail, ErrorAnswer, GoAway, HelloAnswer, Maxima};
 use tollkeeper_protocol::status::Code;
-use tollkeeper_protocol::{Envelope, Frame, Op};
+use tollkeeper_protocol::{Envelope, Flags, Frame, Op};
 
+use crate::engine::time::Nanos;
 use crate::frontends::Client;
 use crate::frontends::access::WRONG_TOKEN;
 use crate::metrics::cells::Protocol;
@@ -25,6 +26,9 @@ const NEEDS_CREDENTIAL: &str = "the client must show a certificate or a token";
 
 /// The server's name and version.
 const SERVER: &str = concat!("tollkeeper/", env!("CARGO_PKG_VERSION"));
+
+/// How long a client that retries is taken to wait, until one of its requests has a deadline.
+const RETRIES_AFTER: Nanos = Nanos::from_millis(500);
 
 /// Why the server refuses requests on shutdown.
 pub(super) const STOPPING: &str = "the server is stopping";
@@ -79,6 +83,8 @@ impl Session {
                 match greeted {
                     Ok(reply) => {
                         self.stage = Stage::Open;
+                        self.retries_after =
+                            message.flags.contains(Flags::RETRIES).then_some(RETRIES_AFTER);
                         // The names in this reply are ours and short, so it always fits.
                         let _ = queue.push_encoded(|out| reply.encode(Envelope::Call(call), out));
                         return true;
@@ -132,7 +138,7 @@ fn greet<'c, F>(
     Ok(HelloAnswer {
         version: hello.version_max.min(VERSION_MAX),
         capabilities: convert::capabilities(access.rights()),
-        features: 0,
+        features: HelloAnswer::LOCAL_ANSWERS,
         instance: service.id(),
         node: service.peers().node(),
         principal: &access.name,

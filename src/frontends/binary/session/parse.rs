@@ -14,12 +14,15 @@ use crate::engine::permit::PermitId;
 use crate::engine::time::{Nanos, Now};
 use crate::frontends::access::Access;
 use crate::policy::{self, Handle, RequestPart, Rights};
-use crate::service::{Intent, LoadedPolicy, UnservedCause};
+use crate::service::{Attempt, Intent, LoadedPolicy, Requests, UnservedCause};
 
 use super::super::convert;
 use super::error::{RequestError, cut, encode_error};
 use super::queue::{QueuedReply, ReplyQueue, ReplySource};
 use super::{Context, Session, Stage, TOO_MANY_ERRORS};
+
+/// Requests without a deadline wait at least this long, however little time an earlier one had left.
+const RETRIES_AFTER_MIN: Nanos = Nanos::from_millis(250);
 
 impl Session {
     /// Parses one frame into the queue. Returns whether it gets a reply.
@@ -237,10 +240,15 @@ impl Session {
         };
         // A request that does not fit the policy has its outcome now, and will get no permit.
         tied &= context.decider.resolve(requests, at, context.view).is_ok();
-        if let Some(nanos) = deadline_nanos {
-            let read_at = context.arrived_at.unwrap_or(context.stamp.now().time);
-            let arrived_at = context.decider.service.clock().arrival(read_at);
-            requests.set_deadline(at, arrived_at.after(Nanos::new(nanos)));
+        let is_last = message.flags.contains(Flags::LAST_TRY);
+        if deadline_nanos.is_some() || is_last || self.retries_after.is_some() {
+            let attempt = match self.retries_after {
+                _ if is_last => Attempt::Last,
+                Some(_) if message.wants_reply() => Attempt::NotLast,
+                _ => Attempt::Unmarked,
+            };
+            requests.set_attempt(at, attempt);
+            self.set_deadline(requests, at, deadline_nanos.map(Nanos::new), context);
         }
         if tied {
             if let Err(error) = self.reserve_tied(queue.tied, context) {
@@ -253,6 +261,31 @@ impl Session {
         let source = ReplySource::Request { at: at as u32, form, silent: !message.wants_reply() };
         queue.replies.push(QueuedReply { call, source, op: message.op });
         Ok(())
+    }
+
+    /// Notes how long the client waits for a request. While one read waits for the log, the connection
+    /// reads no other. So all requests of a client that retries get a time, or they would hold up its
+    /// last tries.
+    fn set_deadline<F: FnMut() -> Now>(
+        &mut self,
+        requests: &mut Requests,
+        at: usize,
+        within: Option<Nanos>,
+        context: &mut Context<'_, F>,
+    ) {
+        let read_at = context.arrived_at.unwrap_or(context.stamp.now().time);
+        let Some(within) = within else {
+            return self
+                .retries_after
+                .into_iter()
+                .for_each(|wait| requests.answer_before(read_at.after(wait)));
+        };
+        let deadline = context.decider.service.clock().arrival(read_at).after(within);
+        requests.set_deadline(at, deadline);
+        if self.retries_after.is_some() || requests.attempt(at) == Attempt::Last {
+            requests.answer_before(deadline);
+            self.retries_after = self.retries_after.map(|_| within.max(RETRIES_AFTER_MIN));
+        }
     }
 
     /// Checks that the connection has room for one more tied permit, beside the `queued` ones that

@@ -13,7 +13,7 @@ use tollkeeper_protocol::response::{
 use tollkeeper_protocol::status::{Code, Decision as WireDecision, Retry as WireRetry};
 use tollkeeper_protocol::{Envelope, Op, ReservationId};
 
-use crate::engine::decision::Decision;
+use crate::engine::decision::{Decision, Verdict};
 use crate::engine::reservation::Receipt;
 use crate::engine::session;
 use crate::engine::time::{Nanos, Now};
@@ -317,8 +317,11 @@ impl<F: FnMut() -> Now> Context<'_, F> {
     ) {
         let readings = requests.readings(at);
         let index_of = |reading: usize| requests.limit_index(at, reading);
+        let is_local = requests.local_problem(at).is_some();
+        let marked = |position| LogPosition { position, ..LogPosition::default() };
         let position = match requests.is_from_memory(at) {
-            true => LogPosition { position: Provenance::MEMORY_POSITION, ..LogPosition::default() },
+            true => marked(Provenance::MEMORY_POSITION),
+            false if is_local => marked(Provenance::LOCAL_POSITION),
             false => requests.log_position(at).unwrap_or_default(),
         };
         let provenance = self.provenance(Some(LogPosition { now: decision.now, ..position }));
@@ -326,7 +329,12 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         let unmatched = requests.resolved(at).is_some_and(|resolved| resolved.unmatched);
         let answer = Answer {
             permit: decision.permit.map(convert::permit),
-            ..Terse { unmatched, ..terse }.into()
+            ..Terse {
+                unmatched,
+                failed_open: is_local && decision.verdict == Verdict::Allow,
+                ..terse
+            }
+            .into()
         };
         if let Some(receipt) = receipt {
             let granted: Vec<u64> = receipt.granted.iter().map(|(_, units)| *units).collect();

@@ -52,7 +52,7 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     let index = batch.check(handle, &asked, Intent::Charge);
     batch.decide_and_hold(|| None).await;
     let (decision, problem) = match batch.outcome(index) {
-        ItemOutcome::Decided { decision, .. } => (Some(*decision), None),
+        ItemOutcome::Decided { decision, .. } => (Some(*decision), batch.local_allow(index)),
         ItemOutcome::Failed(problem @ Problem::Resolve(error)) => {
             if let Some(slot) = error.missing(handle).and_then(|name| handle.slot(name)) {
                 let text = || problem.describe(handle, |name| port.forwarded.how_to_send(name));

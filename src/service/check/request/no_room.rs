@@ -3,21 +3,32 @@
 //! The engine then refuses the whole item. But a caller who fills one limit must not switch off the
 //! others. So the item is performed again without that limit, unless the limit says
 //! `when_unavailable = "deny"`. In a cluster that takes a second entry of the log, which any version
-//! can apply.
+//! can apply. If the limit says `local`, a private counter decides for it first.
 
 use crate::engine::charge::{Amend, Charge, Effect, LimitId};
+use crate::engine::decision::{Reading, Verdict, binding};
 use crate::engine::kinds::CounterStorage;
+use crate::engine::local::{Admission, Counting, Local};
 use crate::engine::quota::Quota;
 use crate::engine::table::Stamp;
-use crate::engine::time::Now;
+use crate::engine::time::{Nanos, Now};
 use crate::policy::WhenUnavailable;
-use crate::service::room::RefusedKeys;
+use crate::service::Service;
 
 use super::{ItemStage, Operation, Requests, ServiceView};
 
 /// How often an item is performed again unchanged, because all counters that it needs seem to exist.
 /// Another request may have made them just now.
 const REPEATS_MAX: u8 = 2;
+
+/// Charges of an item that private counters have admitted, because the table has no room for them.
+pub(super) struct PrivateCharges {
+    item: usize,
+    /// The reading of each, with its place among the item's charges.
+    readings: Vec<(usize, Reading)>,
+    delay: Nanos,
+    admission: Admission,
+}
 
 impl Requests {
     /// Handles an item that was refused because the limit `full` has no room, or the whole table.
@@ -30,7 +41,7 @@ impl Requests {
         full: Option<LimitId>,
         view: ServiceView<'_>,
         now: Now,
-        refused: &RefusedKeys,
+        service: &Service,
     ) -> bool {
         let range = self.items[index].charges.clone();
         let mut lacking = self.lacking_room(index, full, view, now);
@@ -42,12 +53,15 @@ impl Requests {
             (item.repeats, item.progress) = (item.repeats + 1, ItemStage::New);
             return true;
         }
-        lacking.iter().for_each(|(at, _)| refused.note(self.charges[*at].limit, now.time));
+        lacking
+            .iter()
+            .for_each(|(at, _)| service.refused_keys.note(self.charges[*at].limit, now.time));
         let Some(handle) = self.handle(view.loaded, index) else { return false };
         let others = range.clone().filter(|at| lacking.iter().all(|(lacks, _)| lacks != at));
         let has_others = others.into_iter().any(|at| !is_unlimited(&self.charges[at]));
         match self.items[index].operation {
             Operation::Amend { amend: Amend::AddCost, .. } if has_others => {
+                self.admit_privately(index, &lacking, view, service);
                 // From the back, so that the places of the others stay valid.
                 while let Some((at, _)) = lacking.pop() {
                     let charges = &mut self.items[index].charges;
@@ -63,9 +77,12 @@ impl Requests {
                     is_enforced(*at)
                         && limit.is_none_or(|limit| limit.when_unavailable == WhenUnavailable::Deny)
                 };
-                // If nothing is left to decide, the answer says that the request failed open.
+                // If nothing is left to decide, the answer says that it is not exact.
                 let is_undecided = lacking.iter().all(|(at, fits)| *fits && is_enforced(*at));
-                if lacking.iter().any(denies) || (is_undecided && !has_others) {
+                if lacking.iter().any(denies)
+                    || (is_undecided && !has_others)
+                    || !self.admit_privately(index, &lacking, view, service)
+                {
                     return false;
                 }
                 for (at, fits) in lacking {
@@ -79,6 +96,74 @@ impl Requests {
         }
         self.items[index].progress = ItemStage::New;
         true
+    }
+
+    /// Counts those of the `lacking` charges privately whose limits say so. Returns whether they allow it.
+    fn admit_privately(
+        &mut self,
+        index: usize,
+        lacking: &[(usize, bool)],
+        view: ServiceView<'_>,
+        service: &Service,
+    ) -> bool {
+        let is_private = |at: &usize| {
+            let charge = &self.charges[*at];
+            Local::can_count(&charge.quota)
+                && self.when_unavailable(view.loaded, index, charge) == WhenUnavailable::Local
+        };
+        let places: Vec<usize> = lacking.iter().map(|(at, _)| *at).filter(is_private).collect();
+        let item = &self.items[index];
+        if places.is_empty() || item.step.is_some() || lacking.iter().any(|(_, fits)| !fits) {
+            return true;
+        }
+        let is_report = matches!(item.operation, Operation::Amend { .. });
+        let counting = if is_report { Counting::Report } else { Counting::Check };
+        let charges: Vec<Charge> = places.iter().map(|at| self.charges[*at]).collect();
+        let Some((decision, readings, admission)) =
+            service.admit_without_room(&charges, counting, view)
+        else {
+            return false;
+        };
+        let readings = places.iter().map(|at| at - item.charges.start).zip(readings).collect();
+        self.private.push(PrivateCharges {
+            item: index,
+            readings,
+            delay: decision.delay,
+            admission,
+        });
+        true
+    }
+
+    /// Whether private counters have admitted charges of an item.
+    #[inline]
+    pub(in crate::service) fn has_private(&self, index: usize) -> bool {
+        self.private.iter().any(|private| private.item == index)
+    }
+
+    /// Puts their readings into the item's outcome if it is allowed. Returns whether it is.
+    pub(in crate::service) fn show_private(&mut self, index: usize, outcome: usize) -> bool {
+        let Some((decision, readings)) = self.outcomes.decided_mut(outcome) else { return true };
+        if decision.verdict == Verdict::Deny {
+            return false;
+        }
+        for private in self.private.iter().filter(|private| private.item == index) {
+            for (place, reading) in &private.readings {
+                readings.get_mut(*place).into_iter().for_each(|shown| *shown = *reading);
+            }
+            decision.delay = decision.delay.max(private.delay);
+        }
+        decision.binding = binding(Verdict::Allow, readings);
+        true
+    }
+
+    /// Takes their admissions.
+    pub(in crate::service) fn take_private(
+        &mut self,
+        index: usize,
+    ) -> impl Iterator<Item = Admission> {
+        self.private
+            .extract_if(.., move |private| private.item == index)
+            .map(|private| private.admission)
     }
 
     /// The places of the charges that need room and have none. With each, whether its cost fits.

@@ -205,6 +205,7 @@ impl Requests {
         self.calendar_time = None;
         if !self.has_charged() {
             self.outcomes.clear();
+            self.private.clear();
             self.before.clear();
         }
         let layout =

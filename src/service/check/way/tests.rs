@@ -26,6 +26,7 @@ struct Node {
     state: State,
     is_in_contact: bool,
     has_units: bool,
+    outlook: Outlook,
     contacts_asked: AtomicU64,
 }
 
@@ -72,7 +73,8 @@ impl Node {
         for (number, step) in (1..).zip([join, hold, HolderStep::Report { seen: 0 }]) {
             apply(Command::Holder { charges: 0, holder: HolderId(1), number, step }, &[]);
         }
-        Self { state, is_in_contact: true, has_units: true, contacts_asked: AtomicU64::new(0) }
+        let (outlook, contacts_asked) = (Outlook::Well, AtomicU64::new(0));
+        Self { state, is_in_contact: true, has_units: true, outlook, contacts_asked }
     }
 
     /// The ways of the items that `add` adds to one group.
@@ -80,11 +82,12 @@ impl Node {
         let (mut requests, table) = (Requests::default(), self.state.table());
         add(&mut requests);
         let (pinned, stamp) = (table.pin(), &mut Stamp::at(moment()));
-        let mut chooser = Chooser::new(self, &self.state, &pinned, POLICY);
+        let mut chooser = Chooser::new(self, &self.state, &pinned, POLICY, self.outlook);
         let way = |index| match chooser.choose(&requests, index, stamp, &mut Vec::new()) {
             Ok(Way::OwnTable) => "own table",
             Ok(Way::Memory(_)) => "memory",
             Ok(Way::TableDenial(_)) => "denial",
+            Ok(Way::WithoutLog(_)) => "without log",
             Ok(Way::Log(_)) => "log",
             Err(problem) => problem.code(),
         };

@@ -1,0 +1,53 @@
+//! How long this node has waited for the log, in a form that every thread reads without a lock.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use crate::engine::group::{Outlook, Undecided};
+use crate::engine::time::Nanos;
+
+use super::timing::Timing;
+
+#[derive(Default)]
+pub(super) struct Progress {
+    /// The raw time at which the longest wait began, plus one. Zero: nothing waits.
+    waits_since: AtomicU64,
+    is_leaderless: AtomicBool,
+    has_caught_up: AtomicBool,
+}
+
+impl Progress {
+    pub(super) fn note_wait(&self, since: Option<u64>, has_leader: bool) {
+        self.is_leaderless.store(!has_leader, Ordering::Relaxed);
+        self.waits_since.store(since.map_or(0, |since| since + 1), Ordering::Relaxed);
+    }
+
+    pub(super) fn note_caught_up(&self) {
+        // Release: whoever sees this also sees the clock and the table of that entry.
+        self.has_caught_up.store(true, Ordering::Release);
+    }
+
+    pub(super) fn has_caught_up(&self) -> bool {
+        self.has_caught_up.load(Ordering::Acquire)
+    }
+
+    /// A new proposal is expected to take at least as long as the longest wait so far.
+    #[inline]
+    pub(super) fn outlook(
+        &self,
+        raw: impl FnOnce() -> u64,
+        within: Option<Nanos>,
+        timing: Timing,
+    ) -> Outlook {
+        let Some(since) = self.waits_since.load(Ordering::Relaxed).checked_sub(1) else {
+            return Outlook::Well;
+        };
+        let waited = raw().saturating_sub(since);
+        let is_leaderless = self.is_leaderless.load(Ordering::Relaxed);
+        let why = if is_leaderless { Undecided::NoQuorum } else { Undecided::Slow };
+        match within {
+            _ if u128::from(waited) >= timing.stalled().as_nanos() => Outlook::Stalled(why),
+            Some(within) if waited >= within.get() => Outlook::Late(why),
+            _ => Outlook::Well,
+        }
+    }
+}

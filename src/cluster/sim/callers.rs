@@ -1,0 +1,282 @@
+//! Simulated callers of the product's service, under a real policy whose limits answer locally. They
+//! send requests at their own pace, whether earlier ones were answered or not.
+
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
+
+use crate::engine::charge::{Amend, Charge};
+use crate::engine::decision::Verdict;
+use crate::engine::session::RequestId;
+use crate::engine::time::Nanos;
+use crate::policy::{Handle, Request, RequestPart, Scratch};
+use crate::service::{Attempt, Batch, Intent, ItemOutcome, Service, SharedDecider};
+
+use super::invariants::local_answers::{Answer, Call, Route, User, Via};
+use super::random::Random;
+use super::world::World;
+
+/// The limits of the callers. `once` has a counter for each request that the log may decide alone.
+pub(super) const POLICY: &str = "
+[api.shop.limit]
+once    = { on = ['/bucket', '/sliding', '/fixed', '/day', '/tiny'], per = ['request'], calendar = '9/day' }
+bucket  = { on = '/bucket', per = ['user'], bucket = '6/s burst 6' }
+sliding = { on = '/sliding', per = ['user'], sliding = '6/s' }
+fixed   = { on = '/fixed', per = ['user'], fixed = '6/s' }
+day     = { on = '/day', per = ['user'], calendar = '30/day' }
+job     = { on = '/day', per = ['user'], concurrent = 1000, lease = '10s' }
+tiny    = { on = '/tiny', per = ['user'], calendar = '3/day' }
+memory  = { on = '/memory', per = ['user'], sliding = '16/s', answer = 'memory' }
+";
+
+/// How often a client of a release sends one request id.
+const RELEASED_TRIES: u64 = 8;
+
+/// How often a client that retries asks for an exact answer before its last try.
+const EXACT_TRIES: u64 = 2;
+
+/// How a caller asks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Manner {
+    /// Once, without an id, and with a deadline of so many milliseconds.
+    Gateway(u64),
+    /// Once, without an id or a deadline.
+    Patient,
+    /// With an id, again and again until an answer is not marked as failed open.
+    Released,
+    /// With an id, first for an exact answer, then for any.
+    Retrying,
+    /// Resets the counter.
+    Operator,
+}
+
+/// A request that has no final answer yet.
+struct Open {
+    call: Call,
+    manner: Manner,
+    tries: u64,
+    /// The node of the present try, its boot, and the answer.
+    waiting: Option<(usize, u64, oneshot::Receiver<Answer>)>,
+}
+
+pub(super) struct Callers {
+    random: Random,
+    session: Option<u64>,
+    opening: Option<oneshot::Receiver<Option<u64>>>,
+    requests: u64,
+    /// The number of the last request id.
+    sequence: u64,
+    /// The node to which most requests go for a while, as a gateway's do.
+    favourite: usize,
+    open: Vec<Open>,
+}
+
+impl Callers {
+    pub(super) fn new(random: Random) -> Self {
+        let (session, opening, open) = (None, None, Vec::new());
+        Self { random, session, opening, requests: 0, sequence: 0, favourite: 0, open }
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// Takes answers, and sends tries. Only begins new requests if `asks` is set.
+    pub(super) fn step(&mut self, world: &mut World, asks: bool) {
+        if world.tick.is_multiple_of(300) && self.random.in_thousand(400) {
+            self.favourite = world.random_running_node(&mut self.random).unwrap_or_default();
+        }
+        if self.session.is_none() {
+            self.open_session(world);
+        } else if asks {
+            due(world.tick).into_iter().for_each(|(route, user)| self.begin(route, user));
+        }
+        let mut open = core::mem::take(&mut self.open);
+        open.retain_mut(|request| self.advance(world, request));
+        self.open = open;
+    }
+
+    /// A node that has power, does not stand still, and would have opened its ports.
+    fn pick_node(&mut self, world: &World, is_sticky: bool) -> Option<usize> {
+        let node = world.random_running_node(&mut self.random)?;
+        let node =
+            if is_sticky && world.is_running(self.favourite) { self.favourite } else { node };
+        world.up(node).now().map(|_| node)
+    }
+
+    fn open_session(&mut self, world: &World) {
+        match self.opening.as_mut().map(oneshot::Receiver::try_recv) {
+            Some(Err(TryRecvError::Empty)) => {}
+            Some(opened) => (self.session, self.opening) = (opened.ok().flatten(), None),
+            None => {
+                let Some(node) = self.pick_node(world, false) else { return };
+                let (mut batch, (sender, receiver)) =
+                    (Batch::new(&world.up(node).decider), oneshot::channel());
+                world.up(node).spawn(async move {
+                    let index = batch.open_session(1);
+                    batch.decide().await;
+                    let opened = if let ItemOutcome::Opened(name) = batch.outcome(index) {
+                        Some(name)
+                    } else {
+                        None
+                    };
+                    let _ = sender.send(opened);
+                });
+                self.opening = Some(receiver);
+            }
+        }
+    }
+
+    fn begin(&mut self, route: Route, user: User) {
+        let manners = [
+            Manner::Gateway(20),
+            Manner::Gateway(250),
+            Manner::Patient,
+            Manner::Released,
+            Manner::Retrying,
+        ];
+        let manner = match user {
+            User::Resetting => Manner::Operator,
+            User::Reset | User::Bursting(_) => manners[0],
+            _ => self.random.pick(&manners).unwrap(),
+        };
+        let has_id = matches!(manner, Manner::Released | Manner::Retrying);
+        (self.requests, self.sequence) = (self.requests + 1, self.sequence + u64::from(has_id));
+        let id = self
+            .session
+            .filter(|_| has_id)
+            .map(|session| RequestId { session, sequence: self.sequence });
+        self.open.push(Open {
+            call: Call::new(self.requests, route, user, id),
+            manner,
+            tries: 0,
+            waiting: None,
+        });
+    }
+
+    /// Returns whether the request is still open.
+    fn advance(&mut self, world: &mut World, request: &mut Open) -> bool {
+        if let Some((node, boot, receiver)) = &mut request.waiting {
+            let answer = match receiver.try_recv() {
+                Err(TryRecvError::Empty) if world.boot(*node) == *boot => return true,
+                answer => answer.unwrap_or(Answer { verdict: None, via: Via::Nothing }),
+            };
+            let is_final = match (request.manner, answer.via, answer.verdict) {
+                (Manner::Released, Via::Local | Via::Nothing, None | Some(Verdict::Allow)) => {
+                    request.tries == RELEASED_TRIES
+                }
+                (Manner::Retrying, _, None) => request.tries > EXACT_TRIES,
+                _ => true,
+            };
+            request.call.is_last = request.manner != Manner::Released;
+            world.answered(&request.call, (*node, *boot), answer, is_final);
+            request.waiting = None;
+            return !is_final;
+        }
+        let is_sticky =
+            matches!(request.call.user, User::Bursting(_)) || self.random.in_thousand(700);
+        let Some(node) = self.pick_node(world, is_sticky) else { return request.tries > 0 };
+        request.tries += 1;
+        let (attempt, millis) = match request.manner {
+            Manner::Gateway(millis) => (Attempt::Unmarked, Some(millis)),
+            Manner::Retrying if request.tries > EXACT_TRIES => (Attempt::Last, Some(60)),
+            Manner::Retrying => (Attempt::NotLast, Some(60)),
+            _ => (Attempt::Unmarked, None),
+        };
+        let (up, (sender, receiver)) = (world.enter(node), oneshot::channel());
+        request.call.note_try(
+            up.host.service(),
+            world.nanos(),
+            up.running.proposals.has_caught_up(),
+        );
+        world.oracle.lock().unwrap().local.called(&request.call);
+        let answer = ask(Arc::clone(&up.decider), request.call.clone(), attempt, millis);
+        up.spawn(async move { _ = sender.send(answer.await) });
+        request.waiting = Some((node, world.boot(node), receiver));
+        true
+    }
+}
+
+/// The requests that begin at a tick.
+fn due(tick: u64) -> Vec<(Route, User)> {
+    let mut due = Vec::new();
+    for (offset, route) in (0..).zip([Route::Bucket, Route::Sliding, Route::Fixed, Route::Day]) {
+        let time = tick + 13 * offset;
+        due.extend(time.is_multiple_of(55).then_some((route, User::Greedy)));
+        // A third of the quota. No run has time for more than ten requests of the day's.
+        let is_due = time.is_multiple_of(500) && (route != Route::Day || tick <= 5_000);
+        due.extend(is_due.then_some((route, User::Modest)));
+    }
+    due.extend(tick.is_multiple_of(70).then_some((Route::Tiny, User::Reset)));
+    due.extend(tick.is_multiple_of(900).then_some((Route::Tiny, User::Resetting)));
+    let is_bursting = tick % 600 < 120 && tick.is_multiple_of(6);
+    due.extend(is_bursting.then_some((Route::Memory, User::Bursting(tick / 600))));
+    due
+}
+
+/// Calls `take` with the request of a call.
+fn with_request<R>(handle: &Handle, call: &Call, take: impl FnOnce(Request<'_>) -> R) -> R {
+    let user = if call.user == User::Resetting { User::Reset } else { call.user };
+    let path = format!("/{:?}", call.route).to_lowercase();
+    let (user, number) = (format!("{user:?}"), call.number.to_string());
+    let mut values = vec![None; handle.slots().len()];
+    for (name, value) in [("method", "GET"), ("path", &path), ("user", &user), ("request", &number)]
+    {
+        handle.slot(name).into_iter().for_each(|slot| values[slot] = Some(value.as_bytes()));
+    }
+    take(Request { values: &values, costs: &[] })
+}
+
+/// The charges of a call: that of `once`, and that of its route.
+pub(super) fn charges_of(service: &Service, call: &Call) -> [Option<Charge>; 2] {
+    let (loaded, mut charges) = (service.loaded(), Vec::new());
+    let (handle, context) =
+        (loaded.policy.handle_of("shop", None).unwrap(), loaded.context(service.now()));
+    with_request(handle, call, |request| {
+        handle
+            .resolve(&request, &context, &mut Scratch::default(), &mut charges, &mut Vec::new())
+            .unwrap()
+    });
+    ["once".to_owned(), format!("{:?}", call.route).to_lowercase()].map(|name| {
+        charges.iter().copied().find(|charge| handle.limit(charge.limit).unwrap().name[..] == name)
+    })
+}
+
+/// Makes one try at a node.
+async fn ask(
+    decider: Arc<SharedDecider>,
+    call: Call,
+    attempt: Attempt,
+    millis: Option<u64>,
+) -> Answer {
+    let mut batch = Batch::new(&decider);
+    let loaded = Arc::clone(batch.loaded());
+    let handle = loaded.policy.handle_of("shop", None).unwrap();
+    let index = with_request(handle, &call, |request| match call.user {
+        User::Resetting => {
+            let limit = handle.limits_named("tiny").next();
+            batch.amend(handle, &RequestPart { request, limits: None }, limit, Amend::Set(0), None)
+        }
+        _ => batch.check(handle, &request, call.id.map_or(Intent::Charge, Intent::ChargeOnce)),
+    });
+    batch.set_attempt(index, attempt);
+    if let Some(millis) = millis {
+        let deadline = decider.now().after(Nanos::from_millis(millis));
+        batch.set_deadline(index, deadline);
+        batch.answer_before(deadline);
+    }
+    batch.decide().await;
+    let verdict = match batch.outcome(index) {
+        ItemOutcome::Decided { decision, .. } => Some(decision.verdict),
+        ItemOutcome::FailedOpen(_) => Some(Verdict::Allow),
+        _ => None,
+    };
+    let via = match batch.outcome(index) {
+        ItemOutcome::Decided { .. } if batch.local_problem(index).is_some() => Via::Local,
+        ItemOutcome::Decided { .. } if batch.is_from_memory(index) => Via::Memory,
+        ItemOutcome::Decided { .. } => Via::Log,
+        _ => Via::Nothing,
+    };
+    Answer { verdict, via }
+}

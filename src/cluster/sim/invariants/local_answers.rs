@@ -1,0 +1,378 @@
+//! Local answers keep their bound, deny nobody wrongly, and leave the table with each unit at most once.
+//!
+//! Every request but those that may be answered from memory also charges the limit `once` on a counter of its own. So the readings of the log say
+//! what has become of each.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::engine::charge::{Amend, Charge};
+use crate::engine::decision::Verdict;
+use crate::engine::group::{AppliedGroup, Command, Group, Outcome};
+use crate::engine::key::Key;
+use crate::engine::local::{LocalFigures, Uncharged};
+use crate::engine::permit::PermitId;
+use crate::engine::session::RequestId;
+use crate::engine::time::SECOND;
+use crate::service::Service;
+
+use super::super::callers::charges_of;
+use super::super::limits::Bound;
+use super::over_admission::check_intervals;
+
+/// A node and its boot.
+pub(in super::super) type Run = (usize, u64);
+
+/// The limit that a request is for, besides `once`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in super::super) enum Route {
+    Bucket,
+    Sliding,
+    Fixed,
+    Day,
+    Tiny,
+    Memory,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in super::super) enum User {
+    /// Asks for far more than the quota.
+    Greedy,
+    /// Asks for a third of it.
+    Modest,
+    /// Is reset now and then.
+    Reset,
+    /// Stands for the operator who does that.
+    Resetting,
+    /// Asks for more than the quota at once, and never again.
+    Bursting(u64),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in super::super) enum Via {
+    Log,
+    Memory,
+    Local,
+    /// No limit has decided.
+    Nothing,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(in super::super) struct Answer {
+    pub(in super::super) verdict: Option<Verdict>,
+    pub(in super::super) via: Via,
+}
+
+/// A request, as of its present try.
+#[derive(Clone, Debug)]
+pub(in super::super) struct Call {
+    pub(in super::super) number: u64,
+    pub(in super::super) route: Route,
+    pub(in super::super) user: User,
+    pub(in super::super) id: Option<RequestId>,
+    /// Whether the node knows that a local answer is final.
+    pub(in super::super) is_last: bool,
+    once: Key,
+    first_at: Option<u64>,
+    pub(in super::super) called_at: u64,
+    /// What the node's table showed as used, and whether the node had caught up.
+    seen: (u64, bool),
+    /// The day by the node's clock.
+    day: u64,
+}
+
+impl Call {
+    pub(in super::super) fn new(
+        number: u64,
+        route: Route,
+        user: User,
+        id: Option<RequestId>,
+    ) -> Self {
+        let (once, seen) = (Key::from_words([0, 0]), (0, false));
+        Self {
+            number,
+            route,
+            user,
+            id,
+            is_last: true,
+            once,
+            first_at: None,
+            called_at: 0,
+            seen,
+            day: 0,
+        }
+    }
+
+    pub(in super::super) fn note_try(&mut self, service: &Service, at: u64, has_caught_up: bool) {
+        let ([once, own], now) = (charges_of(service, self), service.now());
+        let used = service.read_counter(own.unwrap(), now).and_then(|reading| reading.fill.used());
+        (self.once, self.called_at, self.seen) =
+            (once.map_or(self.once, |once| once.key), at, (used.unwrap_or(0), has_caught_up));
+        self.day = now.calendar().as_nanos() / (86_400 * SECOND);
+        self.first_at.get_or_insert(at);
+    }
+}
+
+impl Route {
+    fn quota(self) -> u64 {
+        match self {
+            Self::Day => 30,
+            Self::Tiny => 3,
+            Self::Memory => 16,
+            _ => 6,
+        }
+    }
+
+    fn bound(self) -> Bound {
+        let (burst, window_nanos) = match self {
+            // A second may contain parts of two windows.
+            Self::Fixed => (2 * self.quota(), SECOND * 99 / 100),
+            Self::Day | Self::Tiny => (self.quota(), 86_400 * SECOND),
+            _ => (self.quota(), SECOND),
+        };
+        Bound { burst, units: self.quota(), window_nanos, is_per_window: self != Self::Bucket }
+    }
+}
+
+/// What the log has done on the counter of one request.
+#[derive(Default)]
+struct Logged {
+    /// The place in the log of the last command, and the units used after it.
+    used: ((u64, u64), u64),
+    /// When a node first applied a check that allowed it.
+    allowed_at: Option<u64>,
+    permit: Option<PermitId>,
+    /// Whether a node has not learnt the outcome of a check, and of an amendment.
+    unknown: [bool; 2],
+}
+
+struct Answered {
+    call: Call,
+    run: Run,
+    answer: Answer,
+    is_final: bool,
+    replied_at: u64,
+}
+
+#[derive(Default)]
+pub(in super::super) struct LocalAnswers {
+    logged: BTreeMap<Key, Logged>,
+    released: BTreeSet<[u8; 16]>,
+    answers: Vec<Answered>,
+    /// When each node has applied resets.
+    resets: BTreeMap<usize, Vec<u64>>,
+}
+
+impl LocalAnswers {
+    pub(in super::super) fn called(&mut self, call: &Call) {
+        self.logged.entry(call.once).or_default();
+    }
+
+    /// A node has not learnt the outcome of a group.
+    pub(in super::super) fn unknown(&mut self, group: &Group) {
+        for (command, operands) in group.iter() {
+            for charge in operands.charges {
+                let is_amendment = matches!(command, Command::Amend { .. });
+                self.logged
+                    .entry(charge.key)
+                    .and_modify(|logged| logged.unknown[usize::from(is_amendment)] = true);
+            }
+        }
+    }
+
+    /// A node has applied a group. No request may be charged twice.
+    pub(in super::super) fn performed(
+        &mut self,
+        node: usize,
+        group: &Group,
+        applied: &AppliedGroup,
+        now: u64,
+    ) -> Result<(), String> {
+        for (number, (command, operands)) in group.iter().enumerate() {
+            match command {
+                Command::Release(permit) => _ = self.released.insert(permit.0),
+                Command::Amend { amend: Amend::Set(_), .. } => {
+                    self.resets.entry(node).or_default().push(now)
+                }
+                _ => {}
+            }
+            for (Charge { key, .. }, reading) in
+                operands.charges.iter().zip(applied.outcomes.readings(number))
+            {
+                let Some(logged) = self.logged.get_mut(key) else { continue };
+                let (place, used) = (
+                    (applied.index, u64::from(applied.position) + number as u64),
+                    reading.fill.used().unwrap(),
+                );
+                logged.used = logged.used.max((place, used));
+                if let Outcome::Decided(decision) = applied.outcomes.list[number]
+                    && decision.verdict == Verdict::Allow
+                {
+                    logged.allowed_at.get_or_insert(now);
+                    logged.permit = decision.permit.map(|permit| permit.id);
+                }
+                if used > 1 {
+                    return Err(format!("a request is charged twice at {place:?}, by {command:?}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(in super::super) fn answered(
+        &mut self,
+        call: &Call,
+        run: Run,
+        answer: Answer,
+        is_final: bool,
+        now: u64,
+    ) -> Result<(), String> {
+        self.answers.push(Answered { call: call.clone(), run, answer, is_final, replied_at: now });
+        let wrong = match (answer.via, answer.verdict) {
+            (Via::Nothing, Some(_)) => Some("passes without a decision"),
+            (_, Some(Verdict::Deny)) if call.user == User::Modest => {
+                Some("keeps to a third, and is denied")
+            }
+            (Via::Local, Some(Verdict::Allow)) => self.wrong_allow(call, run, now),
+            (Via::Local, Some(Verdict::Deny)) => self.wrong_denial(call, run, now),
+            _ => None,
+        };
+        wrong.map_or(Ok(()), |wrong| Err(format!("{call:?} {wrong} at {run:?}: {answer:?}")))
+    }
+
+    /// The requests of one user and route that a run has allowed without the log, each once.
+    fn admitted<'a>(
+        &'a self,
+        call: &'a Call,
+        run: Run,
+        is_meant: impl Fn(&Answered) -> bool,
+    ) -> u64 {
+        let own = self.answers.iter().filter(|done| {
+            (done.run, done.call.route, done.call.user) == (run, call.route, call.user)
+        });
+        let own = own.filter(|done| {
+            done.answer.via != Via::Log && done.answer.verdict == Some(Verdict::Allow)
+        });
+        own.filter(|done| is_meant(done))
+            .map(|done| done.call.number)
+            .collect::<BTreeSet<_>>()
+            .len() as u64
+    }
+
+    fn wrong_allow(&self, call: &Call, run: Run, now: u64) -> Option<&'static str> {
+        let is_used_up =
+            call.route == Route::Day && call.seen.1 && call.seen.0 >= call.route.quota();
+        // A refund may have come since the table was read.
+        if call.id.is_none() && is_used_up && now <= call.called_at + SECOND / 1000 {
+            return Some("passes although the table shows it as used up");
+        }
+        let is_recent = |done: &Answered| done.call.called_at + SECOND * 99 / 100 > now;
+        (call.route == Route::Memory && self.admitted(call, run, is_recent) > call.route.quota())
+            .then_some("passes beside what was admitted from memory")
+    }
+
+    fn wrong_denial(&self, call: &Call, run: Run, now: u64) -> Option<&'static str> {
+        // The node may have changed while the request waited, and answers of this tick may be missing.
+        let is_at_once = now <= call.called_at + SECOND / 1000;
+        if call.route == Route::Day
+            && is_at_once
+            && !call.seen.1
+            && self.admitted(call, run, |_| true) == 0
+        {
+            return Some("is denied by a table that may be old");
+        }
+        let reset_at = *self.resets.get(&run.0)?.last().filter(|at| **at < call.called_at)?;
+        let since = self.admitted(call, run, |done| done.replied_at >= reset_at);
+        (call.route == Route::Tiny && is_at_once && call.seen.0 + since < call.route.quota())
+            .then_some("is denied for units from before a reset")
+    }
+
+    /// The log and each run of a node admit one limit each.
+    pub(in super::super) fn check_bound(&self) -> Result<(), String> {
+        let (mut shares, mut seen) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+        for Answered { call, run, answer, replied_at, .. } in &self.answers {
+            let allowed_at = self.logged[&call.once].allowed_at;
+            let by = Some(*run).filter(|_| answer.via == Via::Local && allowed_at.is_none());
+            // A late charge makes the log take a request id for done.
+            let is_repeat = answer.via == Via::Log && allowed_at.is_none() && call.id.is_some();
+            if answer.verdict == Some(Verdict::Allow)
+                && call.route != Route::Tiny
+                && !is_repeat
+                && seen.insert((call.number, by))
+            {
+                let (from, day) =
+                    (if by.is_some() { call.called_at } else { call.first_at.unwrap() }, call.day);
+                let admission = (from, allowed_at.unwrap_or(0).max(*replied_at), 1);
+                shares.entry((call.route, call.user, by, day)).or_default().push(admission);
+            }
+        }
+        shares
+            .into_iter()
+            .try_for_each(|(share, admitted)| check_intervals(&share, share.0.bound(), admitted))
+    }
+
+    /// What a run that has lasted to the end has answered by itself is in the table, or counted.
+    pub(in super::super) fn check_run(
+        &self,
+        run: Run,
+        figures: LocalFigures,
+    ) -> Result<(), String> {
+        let local =
+            || self.answers.iter().filter(|done| done.run == run && done.answer.via == Via::Local);
+        let is_one_day = self.answers.iter().all(|done| done.call.day == self.answers[0].call.day);
+        let has_dropped = figures.uncharged[Uncharged::Dropped as usize] > 0;
+        let mut missing = BTreeSet::new();
+        for Answered { call, answer, is_final, .. } in
+            local().filter(|done| done.call.route != Route::Memory)
+        {
+            let Logged {
+                used: (_, used), permit, unknown: [check_is_lost, amendment_is_lost], ..
+            } = self.logged[&call.once];
+            let is_known = call.is_last
+                && *is_final
+                && !amendment_is_lost
+                && (!check_is_lost || call.id.is_some());
+            let wrong = match answer.verdict {
+                Some(Verdict::Deny) if is_known && used > 0 && figures.unrefunded == 0 => {
+                    "stays charged"
+                }
+                Some(Verdict::Allow) if is_known && used == 0 && is_one_day && !has_dropped => {
+                    "is not charged"
+                }
+                _ if is_known
+                    && !has_dropped
+                    && permit.is_some_and(|permit| !self.released.contains(&permit.0)) =>
+                {
+                    "keeps its permit"
+                }
+                verdict => {
+                    missing.extend(
+                        (verdict == Some(Verdict::Allow) && used == 0 && is_one_day)
+                            .then_some(call.number),
+                    );
+                    continue;
+                }
+            };
+            return Err(format!("{call:?} {wrong} after {answer:?} at {run:?}, {figures:?}"));
+        }
+        let by_reason =
+            figures.uncharged.iter().sum::<u64>() - figures.uncharged[Uncharged::Kind as usize];
+        // A request with an id may have been done before, and counted nothing.
+        let (mut least, mut with_id) = (0, BTreeSet::new());
+        for Answered { call, .. } in
+            local().filter(|done| done.answer.verdict == Some(Verdict::Allow))
+        {
+            match call.id {
+                Some(id) => _ = with_id.insert(id),
+                None => least += if call.route == Route::Memory { 1 } else { 2 },
+            }
+        }
+        let admitted = least..=least + 2 * with_id.len() as u64;
+        let counted = figures.charged + figures.uncharged.iter().sum::<u64>();
+        if figures.open > 0 || by_reason < missing.len() as u64 || !admitted.contains(&counted) {
+            return Err(format!(
+                "{run:?} admitted {admitted:?} units, the table lacks {missing:?}, and it counts {figures:?}"
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,97 @@
+//! Joins the product's service to a simulated node, so that callers go the whole way of a request. It
+//! also tells the oracle which groups end without a known outcome.
+
+use std::sync::{Arc, Weak};
+
+use tokio::sync::oneshot;
+
+use crate::cluster::ClusterNode;
+use crate::cluster::host::Host;
+use crate::disk::faulty::FaultyDisk;
+use crate::engine::charge::Charge;
+use crate::engine::decision::{Decision, Reading};
+use crate::engine::group::{Group, Outlook, Undecided};
+use crate::engine::memory::Recall;
+use crate::engine::time::{Nanos, Now};
+use crate::service::{Consensus, GroupReply, Peers};
+
+use super::history::SharedOracle;
+use super::host::SimHost;
+
+pub(super) struct Link {
+    pub(super) node: Weak<ClusterNode<FaultyDisk>>,
+    pub(super) host: Weak<SimHost>,
+    pub(super) oracle: SharedOracle,
+}
+
+impl Link {
+    fn running(&self) -> Arc<ClusterNode<FaultyDisk>> {
+        self.node.upgrade().unwrap()
+    }
+
+    /// The number by which the simulation knows a version of the policy.
+    fn number(&self, version: u64) -> u64 {
+        let host = self.host.upgrade().unwrap();
+        if host.service().loaded().policy.version() == version { host.policy_version() } else { 0 }
+    }
+}
+
+impl Peers for Link {
+    fn is_in_contact(&self) -> bool {
+        self.running().is_in_contact()
+    }
+}
+
+impl Consensus for Link {
+    fn perform(
+        &self,
+        group: &Group,
+        policy: u64,
+        within: Option<u64>,
+        recall: Option<Recall>,
+    ) -> GroupReply {
+        let reply = self.running().holder.perform((group, self.number(policy)), within, recall);
+        let (group, oracle, (sender, receiver)) =
+            (group.clone(), self.oracle.clone(), oneshot::channel());
+        tokio::spawn(async move {
+            let performed = reply.await.unwrap_or(Err(Undecided::Unknown));
+            if matches!(performed, Err(Undecided::Unknown)) {
+                oracle.lock().unwrap().local.unknown(&group);
+            }
+            let _ = sender.send(performed);
+        });
+        receiver
+    }
+
+    fn allow(
+        &self,
+        charges: &[Charge],
+        policy: u64,
+        now: Now,
+        readings: &mut Vec<Reading>,
+    ) -> Option<Decision> {
+        self.running().holder.allow((charges, self.number(policy)), now, readings)
+    }
+
+    fn perform_without_reply(&self, group: &Group, policy: u64) {
+        self.running().proposals.perform_unheard(group, self.number(policy));
+    }
+
+    fn count_shortcuts(&self, _: u64) {}
+
+    fn outlook(&self, within: Option<Nanos>) -> Outlook {
+        self.running().proposals.outlook(within)
+    }
+
+    fn has_caught_up(&self) -> bool {
+        self.running().proposals.has_caught_up()
+    }
+
+    fn unreported(&self, charge: &Charge) -> u64 {
+        self.running().holder.unreported(charge)
+    }
+
+    fn takes_late_charges(&self) -> bool {
+        self.running().takes_late_charges()
+    }
+}

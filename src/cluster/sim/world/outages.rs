@@ -1,0 +1,67 @@
+//! The part of the world for runs with local answers.
+
+use crate::cluster::sim::callers::Callers;
+use crate::cluster::sim::faults::outage_plan;
+use crate::cluster::sim::invariants::local_answers::{Answer, Call, Run, Via};
+use crate::cluster::sim::node::RunningNode;
+use crate::engine::decision::Verdict;
+
+use super::{FAULTS_FROM, FAULTS_UNTIL, REPORTS_ARRIVE, World};
+
+impl World {
+    /// Lets callers ask the service. One run in three has so little memory that it must drop counters.
+    pub(super) fn add_callers(&mut self, seed: u64) {
+        self.oracle.lock().unwrap().private_bytes =
+            Some(if seed.is_multiple_of(3) { 48 << 10 } else { 8 << 20 });
+        self.plan = outage_plan(&mut self.random, FAULTS_FROM, FAULTS_UNTIL);
+        self.callers = Some(Callers::new(self.random.fork()));
+    }
+
+    pub(in crate::cluster::sim) fn is_running(&self, node: usize) -> bool {
+        self.nodes[node].up.is_some() && self.nodes[node].paused_until.is_none()
+    }
+
+    /// A node, whose clock the service reads from now on.
+    pub(in crate::cluster::sim) fn enter(&self, node: usize) -> &RunningNode {
+        self.up(node).lend_clock();
+        self.up(node)
+    }
+
+    /// A caller has got an answer to one try.
+    pub(in crate::cluster::sim) fn answered(
+        &mut self,
+        call: &Call,
+        run: Run,
+        answer: Answer,
+        is_final: bool,
+    ) {
+        let is_allowed = answer.verdict == Some(Verdict::Allow);
+        self.tally.allowed += u64::from(is_allowed);
+        self.tally.denied += u64::from(answer.verdict == Some(Verdict::Deny));
+        self.tally.from_memory += u64::from(answer.via == Via::Memory);
+        self.tally.local += u64::from(answer.via == Via::Local);
+        if answer.via == Via::Log && is_allowed {
+            self.decided(run.0, call.called_at);
+        }
+        let (now, mut oracle) = (self.nanos(), self.oracle.lock().unwrap());
+        let words = [9, call.number, run.0 as u64, answer.via as u64, is_allowed.into()];
+        oracle.note(|| format!("{call:?} hears from {run:?}: {answer:?}"), &words);
+        let held = oracle.local.answered(call, run, answer, is_final, now);
+        oracle.require(held);
+    }
+
+    /// Checks the local answers, once their corrections have had time to arrive.
+    pub(super) fn check_local(&mut self) -> Result<(), String> {
+        (0..2 * REPORTS_ARRIVE).for_each(|_| self.step(&mut [], false));
+        let oracle = self.oracle.lock().unwrap();
+        oracle.local.check_bound()?;
+        for node in &self.nodes {
+            let Some(up) = &node.up else { continue };
+            let figures = up.host.service().local_figures();
+            self.tally.charged_late += figures.charged;
+            self.tally.dropped += figures.dropped;
+            oracle.local.check_run((node.number, node.boot), figures)?;
+        }
+        Ok(())
+    }
+}

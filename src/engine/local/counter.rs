@@ -1,0 +1,198 @@
+//! One private counter, and how its units add to those of the table.
+
+use alloc::boxed::Box;
+
+use crate::charge::{Charge, PastCharge};
+use crate::kinds::{Cell, Fill, Packed, Sliding};
+use crate::quota::Quota;
+use crate::sync::AtomicU64;
+use crate::time::{Nanos, Now, UtcTime};
+
+use super::{LocalTime, Part};
+
+const RING_BITS: u32 = 64;
+const RING_WORDS: usize = Packed::words(RING_BITS);
+
+/// The units that this node has admitted by itself on one key.
+pub(super) struct Counter {
+    /// The quota of its last request.
+    quota: Quota,
+    /// Its numbers, unless it has a ring.
+    cell: Cell,
+    ring: Option<Box<[AtomicU64; RING_WORDS]>>,
+    /// When it was last charged.
+    charged: LocalTime,
+    /// The serial number of the admission that made it.
+    pub(super) serial: u64,
+    /// How many requests have asked it.
+    pub(super) uses: u32,
+}
+
+impl Counter {
+    /// A counter without units.
+    pub(super) fn new(quota: Quota, time: LocalTime, serial: u64) -> Self {
+        let (cell, ring) = match &quota {
+            Quota::Sliding(sliding) => {
+                let words = Box::new(core::array::from_fn(|_| AtomicU64::new(0)));
+                Packed::new(&words[..], RING_BITS).clear(sliding);
+                (Cell::default(), Some(words))
+            }
+            _ => (quota.wide(quota.fill_narrow(0, time.now), time.now), None),
+        };
+        Self { quota, cell, ring, charged: time, serial, uses: 1 }
+    }
+
+    /// About what it takes in a map whose nodes are half full.
+    pub(super) fn bytes(&self) -> u64 {
+        (2 * (size_of::<Self>() + 24) + self.ring.as_ref().map_or(0, |_| 8 * RING_WORDS)) as u64
+    }
+
+    fn ring(&self) -> Option<(Packed<'_>, &Sliding)> {
+        let Quota::Sliding(sliding) = &self.quota else { return None };
+        Some((Packed::new(&self.ring.as_ref()?[..], RING_BITS), sliding))
+    }
+
+    /// Whether nothing counts any more.
+    pub(super) fn is_fresh(&self, now: Now) -> bool {
+        match self.ring() {
+            Some((ring, _)) => ring.is_fresh(now),
+            // Only the next request brings the calendar by which to judge an early counter.
+            None if self.charged.is_early && self.age(now) < longest_window(&self.quota) => false,
+            None => self.quota.fill_wide(self.cell, now).is_fresh(),
+        }
+    }
+
+    fn age(&self, now: Now) -> Nanos {
+        now.time.since(self.charged.now.time)
+    }
+
+    /// Takes the quota of a request, and keeps the units.
+    pub(super) fn catch_up(&mut self, quota: Quota, LocalTime { now, is_early }: LocalTime) {
+        let old = core::mem::replace(&mut self.quota, quota);
+        let fill = match (&old, &quota) {
+            (Quota::Bucket(past), Quota::Bucket(bucket)) if past != bucket => {
+                let Fill::Bucket { backlog } = old.fill_wide(self.cell, now) else { return };
+                Fill::Bucket { backlog: bucket.keeping_units(past, backlog) }
+            }
+            // Wall time has jumped since the last charge, which was really made in the present window.
+            _ if self.charged.is_early
+                && quota.window_at(now.into()).is_some_and(|opening| {
+                    Some(opening) != old.window_at(self.charged.now.into())
+                        && self.age(now) < wall_time(&quota, now) - opening
+                }) =>
+            {
+                let used = old.fill_wide(self.cell, self.charged.now).used().unwrap_or(0);
+                self.charged = LocalTime { now, is_early };
+                quota.charged(quota.fill_narrow(0, now), used)
+            }
+            _ => return,
+        };
+        self.cell = quota.wide(fill, now);
+    }
+
+    /// How full the counter is together with that of the table.
+    pub(super) fn read(&self, Part { known, .. }: &Part, now: Now) -> Fill {
+        if let Some((ring, sliding)) = self.ring() {
+            return with_ring(known.fill, ring, sliding.units(), known.cost, now);
+        }
+        match (known.fill, self.quota.fill_wide(self.cell, now)) {
+            (Fill::Bucket { backlog: known }, Fill::Bucket { backlog }) => {
+                Fill::Bucket { backlog: backlog.saturating_add(known) }
+            }
+            (Fill::Window { used: 0, .. }, own) => own,
+            (
+                Fill::Window { used: known, ends_after: known_end, .. },
+                Fill::Window { used, opened, ends_after },
+            ) => {
+                let (used, ends_after) = (used.saturating_add(known), ends_after.max(known_end));
+                Fill::Window { used, opened, ends_after }
+            }
+            (known, _) => known,
+        }
+    }
+
+    /// Adds what lies between two fills, which both include the table's units.
+    pub(super) fn add(&mut self, [before, after]: [Fill; 2], time: LocalTime) {
+        let (now, [used_before, used]) = (time.now, [before, after].map(|fill| fill.used()));
+        let units = used.unwrap_or(0) - used_before.unwrap_or(0);
+        self.charged = time;
+        if let Some((ring, sliding)) = self.ring() {
+            ring.advance(sliding, now);
+            ring.charge(units);
+            let is_full = |used: Option<u64>| used >= Some(sliding.units());
+            if sliding.block() != Nanos::ZERO && is_full(used) && !is_full(used_before) {
+                // The table's units may end before the block does.
+                ring.charge(sliding.units().saturating_sub(ring.total()));
+                ring.block(sliding.block(), now);
+            }
+            return;
+        }
+        let fill = match (self.quota.fill_wide(self.cell, now), before, after) {
+            (
+                Fill::Bucket { backlog },
+                Fill::Bucket { backlog: from },
+                Fill::Bucket { backlog: to },
+            ) => Fill::Bucket { backlog: backlog.saturating_add(to - from) },
+            (own, ..) => self.quota.charged(own, units),
+        };
+        self.cell = self.quota.wide(fill, now);
+    }
+
+    /// Removes what still counts of a charge that was added at `at`.
+    pub(super) fn take_back(&mut self, charge: &Charge, at: Now, now: Now) {
+        if let Some((ring, sliding)) = self.ring() {
+            ring.advance(sliding, now);
+            return ring.refund(sliding, charge.cost, at.time, now);
+        }
+        let fill = self.quota.fill_wide(self.cell, now);
+        let window = match (charge.quota.window_at(at.into()), fill) {
+            (own, _) if own != self.quota.window_at(now.into()) => return,
+            (Some(_), Fill::Window { opened, .. }) => Some(opened),
+            _ => None,
+        };
+        let past = PastCharge { units: charge.cost, at: at.time, window };
+        let fill = self.quota.refunded(fill, charge.cost, past, Nanos::ZERO, now);
+        self.cell = self.quota.wide(fill, now);
+    }
+}
+
+/// How long a window of a fixed or calendar quota lasts at most.
+fn longest_window(quota: &Quota) -> Nanos {
+    match quota {
+        Quota::Fixed(fixed) => fixed.window(),
+        Quota::Calendar(calendar) => calendar.period().longest(),
+        _ => Nanos::ZERO,
+    }
+}
+
+/// The time that the windows of a quota follow.
+fn wall_time(quota: &Quota, now: Now) -> UtcTime {
+    if matches!(quota, Quota::Calendar(_)) { now.calendar() } else { now.aligned() }
+}
+
+/// The table's sliding window together with a private one. The table does not say when each of its units
+/// ends, so a wait may be longer than it has to be, but never shorter.
+fn with_ring(known: Fill, ring: Packed<'_>, units: u64, cost: u64, now: Now) -> Fill {
+    let own_within = |units| match ring.fill(units, cost, now) {
+        Fill::Sliding { used, fits_after, next_after, full_after } if used > 0 => {
+            Some((used, fits_after, next_after, full_after))
+        }
+        _ => None,
+    };
+    let (Fill::Sliding { used, fits_after, next_after, full_after }, Some(own)) =
+        (known, own_within(units))
+    else {
+        return known;
+    };
+    let (own_used, own_fits_after, own_next_after, own_full_after) = own;
+    let beside_table = match units.checked_sub(used).filter(|left| *left >= cost) {
+        Some(left) => own_within(left).map_or(Nanos::ZERO, |(_, fits_after, ..)| fits_after),
+        None => fits_after.max(own_full_after),
+    };
+    Fill::Sliding {
+        used: used.saturating_add(own_used),
+        fits_after: beside_table.min(full_after.max(own_fits_after)),
+        next_after: if used == 0 { own_next_after } else { next_after.min(own_next_after) },
+        full_after: full_after.max(own_full_after),
+    }
+}

@@ -1,0 +1,82 @@
+//! What a node counts about its local answers.
+
+use crate::charge::Charge;
+use crate::decision::Refusal;
+
+/// Why units that a node admitted by itself were not charged in the table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Uncharged {
+    /// Their limit has no window by the calendar or the clock. Such units only expire.
+    Kind,
+    /// The client may have sent the request to another node too.
+    Retried,
+    /// Nobody knows whether the log has charged them.
+    UnknownOutcome,
+    /// Their window ended first.
+    WindowEnded,
+    /// The table had no room for their counter.
+    NoRoom,
+    /// The node had no room to remember them.
+    Dropped,
+    /// An operator has set or reset their counter.
+    Reset,
+}
+
+impl Uncharged {
+    /// All reasons, in the order of their numbers.
+    pub const ALL: [Self; 7] = [
+        Self::Kind,
+        Self::Retried,
+        Self::UnknownOutcome,
+        Self::WindowEnded,
+        Self::NoRoom,
+        Self::Dropped,
+        Self::Reset,
+    ];
+
+    /// The reason why the log has refused a late charge.
+    pub(super) const fn of_refusal(refusal: Refusal) -> Self {
+        if matches!(refusal, Refusal::TableFull { .. }) { Self::NoRoom } else { Self::WindowEnded }
+    }
+
+    /// The value of the label in metrics.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Kind => "kind",
+            Self::Retried => "retried",
+            Self::UnknownOutcome => "unknown_outcome",
+            Self::WindowEnded => "window_ended",
+            Self::NoRoom => "no_room",
+            Self::Dropped => "dropped",
+            Self::Reset => "reset",
+        }
+    }
+}
+
+/// The local answers of one run of a node. Each admitted unit is charged, uncharged or open.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LocalFigures {
+    /// Checks that the node has allowed by itself.
+    pub allowed: u64,
+    /// Checks that it has denied by itself.
+    pub denied: u64,
+    /// Units that it admitted, and that the log has charged, with the request or afterwards.
+    pub charged: u64,
+    /// Units that will never be charged, in the order of [`Uncharged::ALL`].
+    pub uncharged: [u64; Uncharged::ALL.len()],
+    /// Units that still wait for the log.
+    pub open: u64,
+    /// Units of requests that it denied, which the log has charged and may not have refunded.
+    pub unrefunded: u64,
+    /// How many private counters it has.
+    pub counters: u64,
+    /// How many it has dropped for lack of room, while their units still counted.
+    pub dropped: u64,
+}
+
+impl LocalFigures {
+    pub(super) fn count_uncharged(&mut self, reason: Uncharged, charges: &[Charge]) {
+        let count = &mut self.uncharged[reason as usize];
+        *count = charges.iter().fold(*count, |sum, charge| sum.saturating_add(charge.cost));
+    }
+}

@@ -1,0 +1,306 @@
+//! Private counters against the table itself, and each thing that may become of their units.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::charge::{Effect, LimitId};
+use crate::decision::Retry;
+use crate::group::{Details, Group, Outcomes};
+use crate::key::{Key, KeySpace, Seed};
+use crate::kinds::{Boundaries, Period};
+use crate::quota::Align;
+use crate::state::State;
+use crate::table::Stamp;
+use crate::time::{SECOND, UtcTime};
+use crate::turn::Patience;
+
+const SEED: Seed = Seed::new([7; 16]);
+const DAY: u64 = 86_400;
+const MINUTE: Nanos = Nanos::from_secs(60);
+
+/// The wall time at which the tests begin, in seconds. It is a midnight.
+const START: u64 = 20_000 * DAY;
+
+fn at(seconds: u64) -> Now {
+    at_nanos(seconds * SECOND)
+}
+
+fn at_nanos(nanos: u64) -> Now {
+    Now::new(Timestamp::from_nanos(nanos + 1), UtcTime::from_nanos(START * SECOND + nanos))
+}
+
+fn key(number: u64) -> Key {
+    KeySpace::derive(&SEED, [&b"test"[..]]).key_of_one(&number.to_le_bytes())
+}
+
+fn charge(number: u64, quota: Quota, cost: u64) -> Charge {
+    Charge::new(key(number), quota, cost, LimitId(1))
+}
+
+/// So many units on the day that has this time.
+fn daily(units: u64, now: Now) -> Quota {
+    let opens_at = (now.utc.as_nanos() / SECOND / DAY * DAY) as u32;
+    let [ends_at, next_ends_at] = [1, 2].map(|days| opens_at + days * DAY as u32);
+    Quota::calendar(units, Period::Day, Boundaries { opens_at, ends_at, next_ends_at }).unwrap()
+}
+
+struct Node {
+    state: State,
+    local: Local,
+}
+
+impl Node {
+    fn new(bytes: u64) -> Self {
+        Self { state: State::new(1000, &SEED), local: Local::new(bytes) }
+    }
+
+    fn exact(&self, charges: &[Charge], now: Now) -> (Decision, Vec<Reading>) {
+        let mut readings = Vec::new();
+        let decision = self.state.table().pin().check(charges, &mut Stamp::at(now), &mut readings);
+        (decision.unwrap(), readings)
+    }
+
+    fn decide(
+        &mut self,
+        charges: &[Charge],
+        counting: Counting,
+        time: LocalTime,
+    ) -> (Decision, Vec<Reading>, Admission) {
+        let mut readings = Vec::new();
+        self.state.table().pin().peek(charges, &mut Stamp::at(time.now), &mut readings).unwrap();
+        let part = |(charge, known): (&Charge, &Reading)| Part {
+            charge: *charge,
+            known: *known,
+            is_waived: false,
+        };
+        let parts: Vec<Part> = charges.iter().zip(&readings).map(part).collect();
+        let (decision, admission) = self.local.decide(&parts, counting, time, &mut readings);
+        (decision, readings, admission)
+    }
+
+    /// How many of so many checks it allows by itself.
+    fn passes(&mut self, charge: Charge, count: usize, fate: Fate, now: Now) -> usize {
+        let mut passes = || {
+            let (decision, _, admission) =
+                self.decide(&[charge], Counting::Check, LocalTime { now, is_early: false });
+            self.local.settle(admission, fate, now);
+            decision.verdict == Verdict::Allow
+        };
+        (0..count).filter(|_| passes()).count()
+    }
+
+    /// Performs its corrections. It hears the outcomes unless there is an `error`.
+    fn correct(&mut self, now: Now, error: Option<Undecided>) {
+        let (corrections, mut group) = (self.local.take_corrections(1000, true), Group::default());
+        corrections.iter().for_each(|correction| correction.push_to(&mut group));
+        let mut outcomes = Outcomes::default();
+        if error.is_none_or(|error| error == Undecided::Unknown) {
+            self.state.apply_group(
+                &group,
+                now,
+                |_| None,
+                Some(&mut outcomes),
+                &mut Details::default(),
+            );
+        }
+        for (number, correction) in corrections.into_iter().enumerate() {
+            self.local.note_outcome(
+                correction,
+                error.map_or_else(|| Ok(outcomes.list[number]), Err),
+                now,
+            );
+        }
+    }
+
+    fn used(&self, charge: Charge, now: Now) -> u64 {
+        self.exact(&[Charge { cost: 0, ..charge }], now).1[0].fill.used().unwrap()
+    }
+
+    fn uncharged(&self, reason: Uncharged) -> u64 {
+        self.local.figures().uncharged[reason as usize]
+    }
+}
+
+fn limits() -> impl Strategy<Value = (Quota, ChargeOn, Effect)> {
+    let (units, window) = (|| 1..12_u64, || (1..90_u64).prop_map(Nanos::from_secs));
+    let aligns = prop::sample::select(&[Align::Clock, Align::First][..]);
+    let quota = prop_oneof![
+        (units(), window(), units())
+            .prop_map(|(units, window, burst)| Quota::bucket(units, window, burst)),
+        (units(), window()).prop_map(|(units, window)| Quota::sliding(units, window)),
+        (units(), window(), window())
+            .prop_map(|(units, window, block)| Quota::lockout(units, window, block)),
+        (units(), window(), aligns)
+            .prop_map(|(units, window, align)| Quota::fixed(units, window, align)),
+        units().prop_map(|units| Ok(daily(units, at(0)))),
+        units().prop_map(Quota::cap),
+    ];
+    let turn = ChargeOn::Turn(Patience::of(Nanos::from_secs(20)));
+    let ons = vec![
+        ChargeOn::Allow,
+        ChargeOn::Allow,
+        ChargeOn::Always,
+        ChargeOn::Report,
+        ChargeOn::Debt,
+        turn,
+    ];
+    let effects = prop::sample::select(&[Effect::Enforce, Effect::Enforce, Effect::Shadow][..]);
+    (quota, prop::sample::select(ons), effects).prop_map(|(quota, on, effect)| {
+        let quota = quota.unwrap();
+        let is_meant = matches!(quota, Quota::Bucket(_)) || !matches!(on, ChargeOn::Turn(_));
+        (quota, if is_meant { on } else { ChargeOn::Allow }, effect)
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(1_000))]
+
+    /// Beside an empty table, private counters decide as the table does, with the same numbers.
+    #[test]
+    fn private_counters_equal_the_table(
+        limits in prop::collection::vec(limits(), 1..4),
+        steps in prop::collection::vec((0..8 * SECOND, prop::collection::vec((0..3_usize, 0..4_u64), 1..4), 0..5_u8), 1..40),
+    ) {
+        let (mut alone, exact, mut nanos) = (Node::new(1 << 20), Node::new(0), 0);
+        for (gap, asked, kind) in steps {
+            nanos += gap;
+            let (now, is_report) = (at_nanos(nanos), kind == 0);
+            let charges = asked.iter().filter_map(|(index, cost)| {
+                let (quota, on, effect) = *limits.get(*index)?;
+                Some(Charge { on, effect, ..charge(*index as u64, quota, *cost) })
+            });
+            let charges: Vec<Charge> = charges.collect();
+            let counting = if is_report { Counting::Report } else { Counting::Check };
+            let (decision, readings, _) = alone.decide(&charges, counting, LocalTime { now, is_early: false });
+            if is_report {
+                exact.state.table().pin().amend(&charges, Amend::AddCost, &mut Stamp::at(now), &mut Vec::new()).unwrap();
+                continue;
+            }
+            let shown = |readings: &[Reading]| -> Vec<_> {
+                readings.iter().map(|reading| (reading.fits, reading.remaining(), reading.retry())).collect()
+            };
+            let expected = exact.exact(&charges, now);
+            prop_assert_eq!((decision, shown(&readings)), (expected.0, shown(&expected.1)));
+        }
+    }
+
+    /// A node admits exactly what its table has left, and a denied request passes once it has waited.
+    #[test]
+    fn a_node_goes_on_from_its_table((quota, ..) in limits(), used in 0..12_u64, gap in 0..30_u64) {
+        prop_assume!(Local::can_count(&quota));
+        let (mut node, charge, now) = (Node::new(1 << 20), charge(0, quota, 1), at(gap));
+        (0..used).for_each(|_| _ = node.exact(&[charge], at(0)));
+        let left = node.exact(&[Charge { cost: 0, ..charge }], now).1[0].remaining();
+        prop_assert_eq!(node.passes(charge, 30, Fate::Owed(None), now) as u64, left);
+        let (_, readings, _) = node.decide(&[charge], Counting::Check, LocalTime { now, is_early: false });
+        let Retry::After(wait) = readings[0].retry() else { panic!("{readings:?}") };
+        prop_assert_eq!(node.passes(charge, 1, Fate::Owed(None), now.after(wait)), 1);
+    }
+}
+
+#[test]
+fn windows_are_charged_afterwards_and_other_units_only_expire() {
+    let (mut node, fate) = (Node::new(1 << 20), Fate::Owed(None));
+    let (day, sliding) =
+        (charge(0, daily(5, at(0)), 1), charge(1, Quota::sliding(5, MINUTE).unwrap(), 1));
+    assert_eq!([day, sliding].map(|charge| node.passes(charge, 3, fate, at(0))), [3, 3]);
+    node.correct(at(1), Some(Undecided::NoQuorum));
+    assert_eq!((node.used(day, at(1)), node.local.figures().open), (0, 3));
+    node.correct(at(2), None);
+    assert_eq!([day, sliding].map(|charge| node.used(charge, at(2))), [3, 0]);
+    assert_eq!((node.local.figures().charged, node.uncharged(Uncharged::Kind)), (3, 3));
+    // Neither counts twice, and neither is forgotten.
+    assert_eq!([day, sliding].map(|charge| node.passes(charge, 9, fate, at(3))), [2, 2]);
+}
+
+#[test]
+fn a_late_charge_goes_to_its_own_window_or_to_none() {
+    let minutely = Quota::fixed(5, MINUTE, Align::Clock).unwrap();
+    for (quota, later) in [(minutely, 60), (daily(5, at(0)), DAY), (daily(5, at(0)), 3 * DAY)] {
+        let mut node = Node::new(1 << 20);
+        node.passes(charge(0, quota, 1), 4, Fate::Owed(None), at(59));
+        node.correct(at(later), None);
+        let quota = if later == 60 { quota } else { daily(5, at(later)) };
+        assert_eq!(node.used(charge(0, quota, 1), at(later)), 0);
+        assert_eq!((node.uncharged(Uncharged::WindowEnded), node.local.figures().open), (4, 0));
+    }
+}
+
+#[test]
+fn a_late_charge_with_an_unknown_outcome_is_not_sent_again() {
+    let (mut node, day) = (Node::new(1 << 20), charge(0, daily(9, at(0)), 1));
+    node.passes(day, 2, Fate::Owed(None), at(0));
+    node.correct(at(1), Some(Undecided::Unknown));
+    node.correct(at(2), None);
+    assert_eq!((node.used(day, at(2)), node.uncharged(Uncharged::UnknownOutcome)), (2, 2));
+}
+
+#[test]
+fn a_reset_ends_private_units_and_what_is_owed() {
+    let (mut node, day) = (Node::new(1 << 20), charge(0, daily(5, at(0)), 1));
+    assert_eq!(node.passes(day, 9, Fate::Owed(None), at(0)), 5);
+    node.local.reset(&[day]);
+    assert_eq!((node.uncharged(Uncharged::Reset), node.local.has_corrections()), (5, false));
+    assert_eq!(node.passes(day, 9, Fate::Owed(None), at(0)), 5);
+}
+
+#[test]
+fn a_flood_of_new_keys_leaves_a_heavy_key_limited() {
+    let (mut node, quota) = (Node::new(200_000), Quota::sliding(3, MINUTE).unwrap());
+    let (fate, mut heavy) = (Fate::Owed(None), 0);
+    for number in 1..20_000 {
+        assert_eq!(node.passes(charge(number, quota, 1), 1, fate, at(0)), 1);
+        heavy += node.passes(charge(0, quota, 1), usize::from(number % 10 == 0), fate, at(0));
+    }
+    let LocalFigures { counters, dropped, .. } = node.local.figures();
+    assert_eq!((heavy, counters + dropped), (3, 20_000));
+    assert!(counters < 200_000 / 1000, "{counters}");
+    node.local.sweep(at(62));
+    assert_eq!((node.local.figures().counters, node.local.figures().dropped), (0, dropped));
+}
+
+#[test]
+fn owed_units_beyond_their_memory_are_counted() {
+    let mut node = Node::new(20_000);
+    (0..1000).for_each(|number| {
+        _ = node.passes(charge(number, daily(5, at(0)), 1), 1, Fate::Owed(None), at(0))
+    });
+    let open = node.local.figures().open;
+    assert!(
+        (1..100).contains(&open) && open + node.uncharged(Uncharged::Dropped) == 1000,
+        "{open}"
+    );
+}
+
+/// The node starts with the time and the counters of three days ago, and then catches up.
+#[test]
+fn a_node_that_starts_alone_ignores_its_old_table_and_keeps_what_it_admits() {
+    let mut node = Node::new(1 << 20);
+    let old = charge(0, daily(5, at(0)), 1);
+    node.exact(&[Charge { cost: 5, ..old }], at(0));
+    let early = LocalTime { now: at(10), is_early: true };
+    let verdicts = [(); 3].map(|()| node.decide(&[old], Counting::Check, early).0.verdict);
+    assert_eq!(verdicts, [Verdict::Allow; 3]);
+    let today = Now { time: at(20).time, ..at(3 * DAY + 500) };
+    node.local.sweep(today);
+    assert_eq!(node.passes(charge(0, daily(5, today), 1), 9, Fate::Owed(None), today), 2);
+}
+
+#[test]
+fn reports_of_table_and_node_together_begin_a_block() {
+    let (mut node, quota) =
+        (Node::new(1 << 20), Quota::lockout(3, MINUTE, Nanos::from_secs(600)).unwrap());
+    node.exact(&[charge(0, quota, 2)], at(0));
+    let login = Charge { on: ChargeOn::Report, ..charge(0, quota, 1) };
+    node.decide(&[login], Counting::Report, LocalTime { now: at(30), is_early: false });
+    let passes = [31, 629, 631].map(|second| node.passes(login, 1, Fate::Owed(None), at(second)));
+    assert_eq!(passes, [0, 0, 1]);
+}
+
+#[test]
+fn a_new_rate_keeps_the_units_of_a_private_bucket() {
+    let bucket = |units| charge(0, Quota::bucket(units, Nanos::from_secs(DAY), units).unwrap(), 1);
+    let mut node = Node::new(1 << 20);
+    let passes = [20, 50, 10].map(|units| node.passes(bucket(units), 99, Fate::Owed(None), at(0)));
+    assert_eq!(passes, [20, 30, 0]);
+}

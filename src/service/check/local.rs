@@ -1,0 +1,271 @@
+//! What becomes of a request that gets no exact decision: `when_unavailable` passes it, fails it, or
+//! has this node decide. [`engine::local`](crate::engine::local) has the arithmetic and the bound, and
+//! `corrections.rs` makes the log agree afterwards.
+
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+
+use tokio::sync::Notify;
+
+use crate::engine::charge::{Amend, Charge};
+use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
+use crate::engine::group::{Outcome, Undecided};
+use crate::engine::local::{
+    Admission, Counting, Fate, Local, LocalFigures, LocalTime, Part, Uncharged,
+};
+use crate::engine::table::Stamp;
+use crate::engine::time::{Nanos, Now, Timestamp};
+use crate::policy::WhenUnavailable;
+use crate::service::{LoadedPolicy, Service, lock};
+
+use super::problem::Problem;
+use super::request::{Attempt, ItemStage, Operation, Requests, ServiceView};
+
+/// The memory for local answers on a node without a budget.
+const BYTES_MAX: u64 = 8 << 20;
+
+/// What the service keeps for local answers.
+pub(super) struct LocalPart {
+    local: Mutex<Local>,
+    /// Wakes the task that sends corrections.
+    pub(super) wake: Arc<Notify>,
+    /// How long checks on the HTTP and Redis ports wait for the log.
+    pub(super) answer_within: OnceLock<Nanos>,
+}
+
+impl LocalPart {
+    pub(super) fn new() -> Self {
+        let local = Mutex::new(Local::new(BYTES_MAX));
+        Self { local, wake: Arc::default(), answer_within: OnceLock::new() }
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Local> {
+        lock(&self.local)
+    }
+}
+
+/// What answers a request that got no exact decision.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Fallback {
+    /// It passes uncounted.
+    Pass,
+    /// This node decides it.
+    Local,
+    /// It is denied, or gets this error.
+    Fail(Problem),
+}
+
+/// A decision that this node has made by itself.
+pub(super) struct LocalAnswer {
+    pub(super) verdict: Verdict,
+    pub(super) admission: Admission,
+}
+
+impl Service {
+    /// Sets how long checks on the HTTP and Redis ports wait for the log. Only the first call counts.
+    pub fn set_answer_within(&self, longest: Nanos) {
+        let _ = self.check.local.answer_within.set(longest);
+    }
+
+    /// Gives local answers this much memory, before the ports open.
+    pub fn set_private_bytes(&self, bytes_max: u64) {
+        *self.check.local.lock() = Local::new(bytes_max);
+    }
+
+    /// What this node has answered by itself.
+    pub fn local_figures(&self) -> LocalFigures {
+        self.check.local.lock().figures()
+    }
+
+    /// Forgets the private units of counters that were set.
+    pub fn reset_private(&self, charges: &[Charge]) {
+        self.check.local.lock().reset(charges);
+    }
+
+    /// Frees private counters in which nothing counts any more. Call it about once a second.
+    pub fn sweep_private(&self) {
+        self.check.local.lock().sweep(self.own_time(self.now()));
+    }
+
+    /// A time of the cluster, with this node's own monotonic time in place of cluster time.
+    pub(super) fn own_time(&self, now: Now) -> Now {
+        Now { time: Timestamp::from_nanos(self.uptime().get()), ..now }
+    }
+
+    /// What answers an item that has this problem.
+    pub(super) fn fallback(
+        &self,
+        requests: &Requests,
+        index: usize,
+        loaded: &LoadedPolicy,
+        problem: Problem,
+    ) -> Fallback {
+        let item = &requests.items[index];
+        let is_report = matches!(item.operation, Operation::Amend { amend: Amend::AddCost, .. });
+        let Some(handle) = requests.handle(loaded, index).filter(|_| requests.has_fallback(index))
+        else {
+            return Fallback::Fail(problem);
+        };
+        match problem {
+            Problem::Undecided(Undecided::NoQuorum)
+                if !is_report && let Some(answer) = self.emergencies().answer(handle.api()) =>
+            {
+                let is_closed = answer == WhenUnavailable::Deny;
+                return if is_closed {
+                    Fallback::Fail(Problem::DeniedInEmergency)
+                } else {
+                    Fallback::Pass
+                };
+            }
+            // The client no longer waits, or must send another request.
+            Problem::Undecided(Undecided::Late)
+            | Problem::Resolve(_)
+            | Problem::BadId(_)
+            | Problem::StaleHandle(_) => return Fallback::Fail(problem),
+            Problem::Undecided(_) if item.attempt == Attempt::NotLast => {
+                return Fallback::Fail(problem);
+            }
+            _ if problem.is_caller_error() => return Fallback::Fail(problem),
+            _ => {}
+        }
+        let mut words = requests
+            .operands(index)
+            .charges
+            .iter()
+            .map(|charge| requests.when_unavailable(loaded, index, charge));
+        let may_decide = item.local.is_none();
+        if is_report {
+            let counts = may_decide && words.any(|word| word == WhenUnavailable::Local);
+            return if counts { Fallback::Local } else { Fallback::Fail(problem) };
+        }
+        match words.max() {
+            Some(WhenUnavailable::Deny) => Fallback::Fail(problem),
+            Some(WhenUnavailable::Local) if may_decide => Fallback::Local,
+            _ => Fallback::Pass,
+        }
+    }
+
+    /// Decides an item by this node's table and its private counters, and gives it that outcome. The
+    /// caller must settle the admission. `None`: the table cannot be read for it.
+    ///
+    /// An allowed reservation gets no outcome, because it has no receipt. Nor does a report that its
+    /// client will send again.
+    #[cold]
+    pub(super) fn answer_locally(
+        &self,
+        requests: &mut Requests,
+        index: usize,
+        view: ServiceView<'_>,
+        problem: Problem,
+    ) -> Option<LocalAnswer> {
+        requests.items[index].local = Some(problem);
+        let (item, id) = (&requests.items[index], requests.id(index));
+        let is_report = matches!(item.operation, Operation::Amend { .. });
+        let (is_reservation, is_final) = (item.step.is_some(), requests.is_last_attempt(index));
+        // The lock comes before the table is read. Units leave a private counter only once the table has them.
+        let mut local = self.check.local.lock();
+        let is_repeated =
+            id.is_some_and(|id| local.has_admitted(id) || self.state.permit_if_done(id).is_some());
+        let counting = match () {
+            () if is_repeated || is_reservation || !requests.is_charged(index) => Counting::Peek,
+            () if is_report => Counting::Report,
+            () => Counting::Check,
+        };
+        let charges = requests.operands(index).charges;
+        let (mut parts, time, now) = self.read_parts(charges, view)?;
+        for part in &mut parts {
+            let word = requests.when_unavailable(view.loaded, index, &part.charge);
+            part.is_waived = word != WhenUnavailable::Local;
+        }
+        let mut readings = Vec::new();
+        let (mut decision, admission) = local.decide(&parts, counting, time, &mut readings);
+        if is_repeated {
+            decision = Decision::allowed_again(now, &mut readings);
+        } else if let Some(id) =
+            id.filter(|_| decision.verdict == Verdict::Allow && !is_reservation)
+        {
+            local.note_admitted(id);
+        }
+        let verdict = decision.verdict;
+        if !is_report {
+            local.count_answer(verdict);
+        }
+        let outcome = match () {
+            () if is_report => is_final.then_some(Outcome::Amended(parts.len())),
+            () if is_reservation && verdict == Verdict::Allow => None,
+            () => Some(Outcome::Decided(Decision { now, ..decision })),
+        };
+        if let Some(outcome) = outcome {
+            requests.outcomes.push(outcome, &readings);
+            requests.items[index].progress = ItemStage::Performed(requests.outcomes.list.len() - 1);
+        }
+        Some(LocalAnswer { verdict, admission })
+    }
+
+    /// Reads this node's table, with what it has admitted from memory and not reported.
+    fn read_parts(
+        &self,
+        charges: &[Charge],
+        view: ServiceView<'_>,
+    ) -> Option<(Vec<Part>, LocalTime, Now)> {
+        // In this order: the clock has jumped before the node has caught up, and the table has units
+        // before they count as reported.
+        let is_early = self.log().is_some_and(|log| !log.has_caught_up());
+        let unreported = |charge| self.log().map_or(0, |log| log.unreported(charge));
+        let unreported: Vec<u64> = charges.iter().map(unreported).collect();
+        let (now, mut readings) = (self.now(), Vec::new());
+        self.state.peek(charges, view.pinned, &mut Stamp::at(now), &mut readings).ok()?;
+        let parts = charges.iter().zip(readings).zip(unreported).map(|((charge, known), units)| {
+            let fill = charge.quota.with_units(known.fill, units, now);
+            Part { charge: *charge, known: Reading { fill, ..known }, is_waived: false }
+        });
+        Some((parts.collect(), LocalTime { now: self.own_time(now), is_early }, now))
+    }
+
+    /// Decides the charges of an item for which the table has no room, while its other limits go on.
+    /// `None`: they deny it, and nothing was counted.
+    pub(super) fn admit_without_room(
+        &self,
+        charges: &[Charge],
+        counting: Counting,
+        view: ServiceView<'_>,
+    ) -> Option<(Decision, Vec<Reading>, Admission)> {
+        let (mut local, mut readings) = (self.check.local.lock(), Vec::new());
+        let (parts, time, _) = self.read_parts(charges, view)?;
+        let (peeked, _) = local.decide(&parts, Counting::Peek, time, &mut readings);
+        (peeked.verdict == Verdict::Allow || counting == Counting::Report).then(|| {
+            let (decision, admission) = local.decide(&parts, counting, time, &mut readings);
+            (decision, readings, admission)
+        })
+    }
+
+    /// Completes an item that went on without some limits, because those had no room.
+    #[cold]
+    pub(super) fn finish_without_room(&self, requests: &mut Requests, index: usize) {
+        let passes = match requests.items[index].progress {
+            ItemStage::Counted(outcome) => requests.show_private(index, outcome),
+            progress => matches!(progress, ItemStage::FailedOpen(_)),
+        };
+        let (mut local, now) = (self.check.local.lock(), self.own_time(self.now()));
+        let is_check = !matches!(requests.items[index].operation, Operation::Amend { .. });
+        let is_counted = requests.items[index].local.is_some();
+        for (number, admission) in requests.take_private(index).enumerate() {
+            let fate = if passes { Fate::Uncharged(Uncharged::NoRoom) } else { Fate::Withdrawn };
+            local.settle(admission, fate, now);
+            if passes && is_check && !is_counted && number == 0 {
+                local.count_answer(Verdict::Allow);
+            }
+        }
+    }
+}
+
+/// The fate of a local answer to an item that is not on its way through the log.
+pub(super) fn fate_of(requests: &Requests, index: usize, problem: Problem) -> Fate {
+    match (problem, requests.id(index)) {
+        (Problem::Refused(Refusal::TableFull { .. }), _) => Fate::Uncharged(Uncharged::NoRoom),
+        _ if !requests.is_last_attempt(index) => Fate::Uncharged(Uncharged::Retried),
+        (Problem::Undecided(Undecided::Unknown), None) => {
+            Fate::Uncharged(Uncharged::UnknownOutcome)
+        }
+        (_, id) => Fate::Owed(id),
+    }
+}
