@@ -549,7 +549,7 @@ async fn upkeep(service: Arc<Service>, vitals: Arc<admin::Vitals>) {
         service.observe();
         service.sweep_private();
         log::log_unserved(&service);
-        log::log_unreported(&service);
+        log::log_warnings_of_checks(&service);
         service.remove_expired_overrides().await;
         log::log_ended_emergencies(&service);
         allocator::give_back(false);

@@ -228,3 +228,70 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperCallersUnserved"}', value: 1}]
+  # An election costs a few local answers. Then a node stays alone, and only denies.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_local_answers_total{decision="allow"}', values: 0x3 40x26}
+      - {series: 'tollkeeper_local_answers_total{decision="deny"}', values: 0x10 5+5x19}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperAnswersLocally"}', value: 1}]
+  # Counters were dropped long ago. Then a flood drops more.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_private_counters_dropped_total', values: 7x10 8+1x19}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperPrivateCountersDropped"}', value: 1}]
+  # A disk is slow for a moment, and then for good.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_cluster_alarm{alarm="slow_commits"}', values: 0x3 1 0x5 1x19}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperCommitsSlow"}', value: 1}]
+  # For a few minutes nobody asks for a limited route. Then the gateway changes its paths.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_api_alarm{api="a",alarm="unmatched"}', values: 0x2 1x3 0x3 1x19}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperRequestsMatchNoLimit"}', value: 1}]
+  # An operator switches an API off for a few minutes. The next time, nobody switches it on.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_api_alarm{api="a",alarm="switched_off"}', values: 0x2 1x3 0x3 1x19}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperApiSwitchedOff"}', value: 1}]
+  # One node gets the checks and another the reports, until these stop.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_api_alarm{instance="a",api="a",alarm="no_reports"}', values: 1x30}
+      - {series: 'tollkeeper_reports_total{instance="b",api="a"}', values: 0+9x10 90x19}
+      - {series: 'tollkeeper_reports_total{instance="b",api="other"}', values: 0+9x30}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperReportsMissing"}', value: 1}]
+  # A few users of a busy site close their browsers. Then the gateway times out.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_unserved_total{protocol="http",cause="given_up"}', values: 0+5x10 650+600x19}
+      - {series: 'tollkeeper_requests_total{protocol="http"}', values: 0+60000x30}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperCallersGiveUp"}', value: 1}]

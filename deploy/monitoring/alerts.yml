@@ -21,22 +21,66 @@ groups:
         for: 10s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} has no leader, so it counts nothing."
+          summary: "{{ $labels.job }} has no leader, so it makes no exact decisions."
           runbook_url: docs/cluster.md#when-a-majority-is-lost
       - alert: TollkeeperCannotDecide
         expr: tollkeeper_cluster_in_contact == 0
         for: 10s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot decide. `tollkeeper cluster status` says why."
+          summary: "{{ $labels.instance }} cannot decide through the log. `tollkeeper cluster status` says why."
           runbook_url: docs/cluster.md#something-is-wrong
       - alert: TollkeeperChecksUndecided
         expr: sum by (job, api) (rate(tollkeeper_checks_total{decision="unavailable"}[2m])) > 0
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: Checks of {{ $labels.api }} get no decision. Look for a lost majority or a full table.
+          summary: Checks of {{ $labels.api }} get no exact decision. Look for a lost majority, a slow disk or a full table.
           runbook_url: docs/cluster.md#something-is-wrong
+      - alert: TollkeeperAnswersLocally
+        expr: sum without (decision) (rate(tollkeeper_local_answers_total[2m])) > 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} decides checks by itself, so limits may admit more than their quotas. `tollkeeper top` says why."
+          runbook_url: docs/metrics.md#local-answers
+      - alert: TollkeeperPrivateCountersDropped
+        expr: increase(tollkeeper_private_counters_dropped_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no room for all keys that it decides by itself, so some get their quota again."
+          runbook_url: docs/metrics.md#local-answers
+      - alert: TollkeeperCommitsSlow
+        expr: tollkeeper_cluster_alarm{alarm="slow_commits"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Requests at {{ $labels.instance }} wait so long for the log that gateways give up. Check the disks, the network and the load.
+          runbook_url: docs/cluster.md#alarms
+      - alert: TollkeeperRequestsMatchNoLimit
+        expr: max by (job, api) (tollkeeper_api_alarm{alarm="unmatched"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Requests to {{ $labels.api }} match no limit, so they all pass. Compare the gateway's paths with the policy's routes.
+          runbook_url: docs/metrics.md#limits-that-deny-nothing
+      - alert: TollkeeperApiSwitchedOff
+        expr: max by (job, api) (tollkeeper_api_alarm{alarm="switched_off"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Overrides have switched off all limits of {{ $labels.api }}. `tollkeeper override list` shows them.
+          runbook_url: docs/metrics.md#limits-that-deny-nothing
+      # A gateway may send its checks to one node and its reports to another.
+      - alert: TollkeeperReportsMissing
+        expr: >-
+          max by (job, api) (tollkeeper_api_alarm{alarm="no_reports"}) == 1
+          unless sum by (job, api) (rate(tollkeeper_reports_total[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A limit of {{ $labels.api }} counts only reports and gets none, so it denies nothing. Have the gateway send them.
+          runbook_url: docs/metrics.md#limits-that-deny-nothing
       - alert: TollkeeperSevereAlarm
         expr: tollkeeper_cluster_alarm{alarm=~"log_full|diverged"} == 1
         labels: {severity: critical}
@@ -44,7 +88,7 @@ groups:
           summary: "{{ $labels.instance }} has raised the alarm {{ $labels.alarm }}."
           runbook_url: docs/cluster.md#alarms
       - alert: TollkeeperAlarm
-        expr: tollkeeper_cluster_alarm{alarm!~"log_full|diverged"} == 1
+        expr: tollkeeper_cluster_alarm{alarm!~"log_full|diverged|slow_commits"} == 1
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -87,14 +131,14 @@ groups:
         expr: sum by (job, api, limit) (increase(tollkeeper_refused_keys_total[5m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: The limit {{ $labels.api }}.{{ $labels.limit }} has no room for new keys, and lets them pass uncounted or denies them.
+          summary: The limit {{ $labels.api }}.{{ $labels.limit }} has no room for new keys, so its `when_unavailable` answers for them.
           runbook_url: docs/node.md#counters
       - alert: TollkeeperMemoryFillsUp
         expr: max by (job) (tollkeeper_memory_state_bytes / tollkeeper_memory_state_bytes_max) > 0.875
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Memory is nearly full in {{ $labels.job }}, and new keys are refused once it is. Raise --max-memory.
+          summary: Memory is nearly full in {{ $labels.job }}, and new keys get no exact decision once it is. Raise --max-memory.
           runbook_url: docs/node.md#the-budget
       - alert: TollkeeperTableFillsUp
         expr: sum without (api, limit) (tollkeeper_keys) / tollkeeper_keys_max > 0.7
@@ -147,11 +191,21 @@ groups:
         annotations:
           summary: Many TLS handshakes fail at {{ $labels.instance }}. Its log says why.
           runbook_url: docs/node.md#certificates
+      - alert: TollkeeperCallersGiveUp
+        # A gateway also leaves when its own client does. So a few such callers are normal.
+        expr: >-
+          sum by (job, protocol) (rate(tollkeeper_unserved_total{protocol!="admin",cause="given_up"}[2m]))
+          > sum by (job, protocol) (rate(tollkeeper_requests_total[2m])) / 1000
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: Callers of {{ $labels.job }} leave before their answer over {{ $labels.protocol }}, so gateways may let requests pass. Look for slow commits, or raise their timeout.
+          runbook_url: docs/node.md#callers-that-get-no-decision
       - alert: TollkeeperCallersUnserved
         # Some Redis clients and monitors try a command and do without it. So unknown commands count
         # only above one a second, or above a twentieth of the port's requests.
         expr: >-
-          sum by (job, protocol, cause) (rate(tollkeeper_unserved_total{protocol!="admin",cause!="unknown_command"}[2m])) > 0
+          sum by (job, protocol, cause) (rate(tollkeeper_unserved_total{protocol!="admin",cause!~"unknown_command|given_up"}[2m])) > 0
           or sum by (job, protocol, cause) (rate(tollkeeper_unserved_total{cause="unknown_command"}[2m]))
           > on (job, protocol) group_left clamp_max(sum by (job, protocol) (rate(tollkeeper_requests_total[2m])) / 20, 1)
         for: 5m

@@ -13,6 +13,7 @@ use crate::engine::time::SECOND;
 
 use super::entry::{Action, EntryData};
 use super::pace::Pace;
+use super::slow_commits::SlowCommits;
 
 /// Longer durations count as this one, a minute.
 const DURATION_MAX_NANOS: u64 = 60_000_000_000;
@@ -39,6 +40,8 @@ pub struct NodeCounts {
     commits: Durations,
     /// How quick this node's entries have been.
     pace: Mutex<Pace>,
+    /// Whether they, or its proposals, have lately been slow.
+    slow_commits: Mutex<SlowCommits>,
     /// What the nodes reported about their wall clocks.
     majority_clock: Mutex<MajorityClock>,
     /// Whether an operator waits for this node to set the cluster's clock.
@@ -140,6 +143,10 @@ impl NodeCounts {
 
     pub(super) fn pace(&self) -> MutexGuard<'_, Pace> {
         self.pace.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn slow_commits(&self) -> MutexGuard<'_, SlowCommits> {
+        self.slow_commits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The time from proposing to applying, at some quantiles, and the number of entries.

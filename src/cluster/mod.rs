@@ -82,6 +82,8 @@ mod pace;
 
 mod progress;
 
+mod slow_commits;
+
 mod proposals;
 
 mod batcher;

@@ -15,20 +15,30 @@ const ENOUGH_BYTES: usize = 8 << 10;
 /// disks are slower than real ones, and it must see both cases.
 const QUICK_NANOS_MAX: u64 = if cfg!(test) { 8_000_000 } else { 2_000_000 };
 
-/// The shortest time that recent entries took, in nanoseconds. An average would not do: it grows with
-/// the load, so a busy cluster would look slow, and be given more entries.
+/// The times that recent entries took, in nanoseconds.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Pace(u64);
+pub(super) struct Pace {
+    /// An average would not do: it grows with the load, so a busy cluster would look slow, and be given
+    /// more entries.
+    shortest: u64,
+    longest: Option<u64>,
+}
 
 impl Pace {
     /// Notes the time of an entry. An earlier, shorter one is forgotten within some hundred entries.
     pub(super) fn note(&mut self, nanos: u64) {
-        self.0 = nanos.min(self.0 + QUICK_NANOS_MAX / 256);
+        self.shortest = nanos.min(self.shortest + QUICK_NANOS_MAX / 256);
+        self.longest = self.longest.max(Some(nanos));
+    }
+
+    /// The longest time since the last call. `None`: there was no entry.
+    pub(super) fn take_longest(&mut self) -> Option<u64> {
+        self.longest.take()
     }
 
     /// Whether proposals with so many bytes should wait for the entry that is on its way.
     pub(super) fn holds_back(self, bytes: usize) -> bool {
-        self.0 < QUICK_NANOS_MAX && bytes < ENOUGH_BYTES
+        self.shortest < QUICK_NANOS_MAX && bytes < ENOUGH_BYTES
     }
 }
 

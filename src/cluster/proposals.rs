@@ -267,6 +267,13 @@ impl Proposals {
         self.lock().pending.len()
     }
 
+    /// The longest wait of a proposal that was applied since the last call, or that still waits.
+    pub(super) fn take_longest_wait(&self) -> Option<u64> {
+        let (raw, mut state) = (self.clocks.read().raw, self.lock());
+        let oldest = state.pending.values().next().map(|pending| pending.submitted_at);
+        oldest.map(|at| raw.saturating_sub(at)).max(state.pace.take_longest())
+    }
+
     /// Submits a group of commands that was resolved by this version of the policy. If no leader
     /// has taken it `deadline_nanos` from now, the answer is `Late`.
     pub fn perform(

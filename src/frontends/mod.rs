@@ -44,6 +44,8 @@ mod listener;
 
 mod connection_slots;
 
+mod departure;
+
 mod descriptors;
 
 mod reporter;

@@ -65,7 +65,7 @@ pub enum OutcomeLabel {
     Deny,
     /// The check passed because no limit applied to it.
     Unmatched,
-    /// There was no decision, and `when_unavailable` let the check pass or denied it.
+    /// There was no exact decision, and `when_unavailable` answered. A local denial is a `Deny`.
     Unavailable,
     /// The check was answered with an error.
     Error,

@@ -39,6 +39,8 @@ pub struct Figures {
     pub missing: Vec<MissingFigures>,
     /// Each protocol.
     pub protocols: Vec<ProtocolFigures>,
+    /// What this node has answered by itself.
+    pub local: LocalAnswerFigures,
     /// The most counters that the table may hold.
     pub keys_max: u64,
     /// Memory of the table of counters.
@@ -86,6 +88,25 @@ pub struct Figures {
     pub process: Process,
 }
 
+/// Counts of local answers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LocalAnswerFigures {
+    /// Checks that were allowed, and those that were denied.
+    pub answers: [u64; 2],
+    /// Admitted units that the log has charged.
+    pub charged: u64,
+    /// Admitted units that it never will, by reason.
+    pub uncharged: Vec<(&'static str, u64)>,
+    /// Admitted units that wait for it.
+    pub open: u64,
+    /// Denied units that it has charged, and may not have refunded.
+    pub unrefunded: u64,
+    /// Private counters.
+    pub counters: u64,
+    /// Private counters that were dropped for lack of room.
+    pub dropped: u64,
+}
+
 /// Counts of snapshots.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct SnapshotFigures {
@@ -113,7 +134,7 @@ pub struct ApiFigures {
     pub allow: u64,
     /// Checks that were denied.
     pub deny: u64,
-    /// Checks without a decision, which `when_unavailable` let pass or denied.
+    /// Checks without an exact decision, except for local denials.
     pub unavailable: u64,
     /// Checks that were answered with an error.
     pub error: u64,
@@ -121,6 +142,10 @@ pub struct ApiFigures {
     pub unmatched: u64,
     /// Checks that were allowed from memory.
     pub from_memory: u64,
+    /// Reports, whether a limit has counted them or not.
+    pub reports: u64,
+    /// The name of each alarm, and whether it is raised.
+    pub alarms: Vec<(&'static str, bool)>,
 }
 
 /// Counts of one limit.
@@ -211,9 +236,9 @@ const fn gauge(name: &'static str, help: &'static str) -> Metric {
 
 const CHECKS: Metric = counter(
     "tollkeeper_checks_total",
-    "Checks by API and decision: allow, deny, unavailable (no decision was possible, \
-     when_unavailable answered), error (the costs or the number of limits are too large). \
-     unavailable and error should not grow.",
+    "Checks by API and decision: allow, deny, unavailable (no exact decision was possible, so \
+     when_unavailable answered; a local denial counts as deny), error (the costs or the number of \
+     limits are too large). unavailable and error should not grow.",
 );
 const UNMATCHED: Metric = counter(
     "tollkeeper_unmatched_total",
@@ -227,8 +252,47 @@ const FROM_MEMORY: Metric = counter(
 );
 const UNAVAILABLE: Metric = counter(
     "tollkeeper_unavailable_total",
-    "Checks without a decision, which when_unavailable let pass or denied. Should not grow: look \
-     for a full table, or a cluster without a leader.",
+    "Checks without an exact decision, which when_unavailable answered, except for local denials. \
+     Should not grow: look for a full table, a slow disk, or a cluster without a leader.",
+);
+const REPORTS: Metric = counter(
+    "tollkeeper_reports_total",
+    "Reports of answered requests, whether a limit has counted them or not.",
+);
+const API_ALARM: Metric = gauge(
+    "tollkeeper_api_alarm",
+    "1 while limits of an API deny nothing: its requests match none (unmatched), overrides have \
+     switched all off (switched_off), or one waits for reports that do not come (no_reports).",
+);
+const LOCAL_ANSWERS: Metric = counter(
+    "tollkeeper_local_answers_total",
+    "Checks that this node has decided by itself, because no exact decision was possible in time. \
+     While this grows, a limit may admit more than its quota.",
+);
+const LOCAL_CHARGED: Metric = counter(
+    "tollkeeper_local_units_charged_total",
+    "Units that local answers have admitted, and that the log has charged.",
+);
+const LOCAL_UNCHARGED: Metric = counter(
+    "tollkeeper_local_units_uncharged_total",
+    "Units that local answers have admitted, and that the log will never charge, by reason.",
+);
+const LOCAL_OPEN: Metric = gauge(
+    "tollkeeper_local_units_open",
+    "Units that local answers have admitted, and that still wait for the log.",
+);
+const LOCAL_UNREFUNDED: Metric = counter(
+    "tollkeeper_local_units_unrefunded_total",
+    "Units of requests that this node has denied, which the log has charged and may not have refunded.",
+);
+const PRIVATE_COUNTERS: Metric = gauge(
+    "tollkeeper_private_counters",
+    "Counters in which this node remembers what its local answers have admitted.",
+);
+const PRIVATE_DROPPED: Metric = counter(
+    "tollkeeper_private_counters_dropped_total",
+    "Private counters that were dropped for lack of room while their units still counted. Each \
+     such key may get its quota once more.",
 );
 const DECISIONS: Metric = counter(
     "tollkeeper_decisions_total",
@@ -252,17 +316,17 @@ const UNITS: Metric = counter(
 const KEYS: Metric = gauge(
     "tollkeeper_keys",
     "Counters in the table, for each limit. Unused ones are removed after a while. A limit at its \
-     maximum (80 % of tollkeeper_keys_max, unless the policy says otherwise) refuses new keys.",
+     maximum (80 % of tollkeeper_keys_max, unless the policy says otherwise) takes no new keys.",
 );
 const REFUSED_KEYS: Metric = counter(
     "tollkeeper_refused_keys_total",
-    "Requests for whose new key a limit had no room. The limit lets them pass uncounted or denies \
-     them, as its when_unavailable says.",
+    "Requests for whose new key a limit had no room. Its when_unavailable answers them: by default \
+     the node counts them in private counters.",
 );
 const KEYS_MAX: Metric = gauge(
     "tollkeeper_keys_max",
     "The most counters that the table may hold (--max-keys). Raise it before the sum of \
-     tollkeeper_keys comes close: a full table refuses new keys with TABLE_FULL.",
+     tollkeeper_keys comes close: in a full table, new keys get no exact decision.",
 );
 const REDIS_BYTES: Metric = gauge(
     "tollkeeper_redis_bytes",
@@ -555,6 +619,14 @@ pub fn render(figures: &Figures) -> String {
     page.each(&UNMATCHED, apis, |row| ([("api", row.api.as_str())], row.unmatched));
     page.each(&FROM_MEMORY, apis, |row| ([("api", row.api.as_str())], row.from_memory));
     page.each(&UNAVAILABLE, apis, |row| ([("api", row.api.as_str())], row.unavailable));
+    page.each(&REPORTS, apis, |row| ([("api", row.api.as_str())], row.reports));
+    page.begin(&API_ALARM);
+    for ApiFigures { api, alarms, .. } in apis {
+        for (alarm, is_raised) in alarms {
+            page.line(&API_ALARM, &[("api", api), ("alarm", alarm)], u64::from(*is_raised));
+        }
+    }
+    put_local(&mut page, &figures.local);
 
     page.begin(&DECISIONS);
     for LimitFigures { api, limit, allow, deny, shadow_deny, .. } in limits {
@@ -717,6 +789,19 @@ impl MetricsPage {
         let count = cumulative;
         write_metric_line::<&str, _>(text, metric.name, Some("count"), &labels, None, count, None);
     }
+}
+
+fn put_local(page: &mut MetricsPage, local: &LocalAnswerFigures) {
+    page.begin(&LOCAL_ANSWERS);
+    for (decision, count) in ["allow", "deny"].into_iter().zip(local.answers) {
+        page.line(&LOCAL_ANSWERS, &[("decision", decision)], count);
+    }
+    page.single(&LOCAL_CHARGED, local.charged);
+    page.each(&LOCAL_UNCHARGED, &local.uncharged, |row| ([("reason", row.0)], row.1));
+    page.single(&LOCAL_OPEN, local.open);
+    page.single(&LOCAL_UNREFUNDED, local.unrefunded);
+    page.single(&PRIVATE_COUNTERS, local.counters);
+    page.single(&PRIVATE_DROPPED, local.dropped);
 }
 
 fn put_cluster(page: &mut MetricsPage, cluster: &ClusterFigures) {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::metrics::cells::Protocol;
 use crate::policy::{Measure, Policy, diff, format_quota, printable_quoted, version_text};
+use crate::service::observe::activity::LOCAL_ANSWERS;
 use crate::service::{
     Author, Cause, Changed, Denial, DeniedBy, FULL_FOR, LogEvent, Service, UnservedLine,
 };
@@ -101,10 +102,14 @@ pub(super) fn log_unserved(service: &Service) {
     }
 }
 
-/// Writes the lines that are due about limits that get no reports. Call it once a second.
-pub(super) fn log_unreported(service: &Service) {
-    for warning in service.look_for_unreported() {
+/// Writes the lines that are due about APIs whose limits deny nothing, and about local answers. Call it
+/// once a second.
+pub(super) fn log_warnings_of_checks(service: &Service) {
+    for warning in service.look_for_api_alarms() {
         tracing::warn!("{warning}");
+    }
+    if let Some([allowed, denied]) = service.look_for_local_answers() {
+        tracing::warn!(allowed, denied, "{LOCAL_ANSWERS}");
     }
 }
 

@@ -69,7 +69,7 @@ pub use observe::denial_log::{
     AdviceTopic, Cause, Denial, DenialLog, DeniedBy, DueDenial, LogEvent,
 };
 pub use observe::notices::{Notice, Notices};
-pub use observe::unserved::{Unserved, UnservedCause, UnservedLine};
+pub use observe::unserved::{LEFT_EARLY, Unserved, UnservedCause, UnservedLine};
 pub use operator::admission::Growth;
 pub use operator::audit_text::perhaps;
 pub use operator::change_queue::{

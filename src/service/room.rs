@@ -98,8 +98,8 @@ impl Service {
             let setting = if is_own { "its `max_keys`" } else { &overall };
             let text = format!(
                 "the limit `{api}.{name}{dot}{window}` is full with {keys} counters, so its \
-                 `when_unavailable` lets new keys pass uncounted or denies them: find out who makes \
-                 up keys, or raise {setting}"
+                 `when_unavailable` answers for new keys: find out who makes up keys, \
+                 or raise {setting}"
             );
             (*id, text)
         };

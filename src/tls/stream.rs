@@ -29,6 +29,9 @@ pub trait StreamExt {
     /// stream is flushed.
     fn is_flushed(&self) -> bool;
 
+    /// The socket below.
+    fn socket(&self) -> &TcpStream;
+
     /// The address of this end.
     ///
     /// # Errors
@@ -63,12 +66,15 @@ impl StreamExt for Stream {
         }
     }
 
-    fn local_ip(&self) -> io::Result<IpAddr> {
-        let socket = match self {
+    fn socket(&self) -> &TcpStream {
+        match self {
             Plain(stream) => stream,
             Encrypted(stream) => stream.get_ref().0,
-        };
-        Ok(socket.local_addr()?.ip().to_canonical())
+        }
+    }
+
+    fn local_ip(&self) -> io::Result<IpAddr> {
+        Ok(self.socket().local_addr()?.ip().to_canonical())
     }
 
     fn certificate(&self) -> Option<&CertificateDer<'static>> {

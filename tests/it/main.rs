@@ -62,6 +62,7 @@ mod reports;
 mod reservations;
 mod runbook;
 mod scripts;
+mod signals;
 mod snapshot;
 mod strangers;
 mod surface;

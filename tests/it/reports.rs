@@ -129,8 +129,13 @@ fn a_limit_that_gets_checks_but_no_report_is_warned_of_until_one_comes() {
     }
     daemon.wait_for_log("the limit `deaf.login` counts only reports");
     assert!(matches!(&warned()[..], [only] if only.contains("`deaf.login`")), "{:?}", warned());
+    let alarm =
+        |api| daemon.metric(&format!(r#"tollkeeper_api_alarm{{api="{api}",alarm="no_reports"}}"#));
+    assert_eq!(["deaf", "told"].map(alarm), [1, 0]);
+    assert_eq!(daemon.metric(r#"tollkeeper_reports_total{api="told"}"#), 1);
     ask("/v1/report", "deaf");
     until("the warning ends", || warned().is_empty());
+    assert_eq!(alarm("deaf"), 0);
     assert_eq!(daemon.log().matches("counts only reports").count(), 1);
 }
 

@@ -2,9 +2,11 @@
 //! from here, and `docs/cluster.md` has a row for each.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use crate::clock::LEAD_NANOS_MIN;
 use crate::cluster::host::Disk;
+use crate::cluster::slow_commits::slow_wait;
 use crate::engine::time::SECOND;
 
 use super::ClusterNode;
@@ -12,7 +14,7 @@ use super::ClusterNode;
 impl<S: Disk> ClusterNode<S> {
     /// Returns the name of each alarm. A raised alarm also has a text that says what is wrong and
     /// what to do.
-    pub fn alarms(&self) -> [(&'static str, Option<String>); 5] {
+    pub fn alarms(&self) -> [(&'static str, Option<String>); 6] {
         let disk = self.disk_use();
         let disk_low = disk.free.filter(|_| disk.is_low).map(|free| {
             format!(
@@ -37,13 +39,30 @@ impl<S: Disk> ClusterNode<S> {
              from the majority"
                 .to_owned()
         });
+        let slow_commits = self.counts.slow_commits().is_raised().then(|| {
+            format!(
+                "requests keep waiting over {} ms for the log, so gateways give up or get local \
+                 answers: check the disks, the network and the load of the nodes",
+                slow_wait(self.timing).as_millis()
+            )
+        });
         [
             ("disk_low", disk_low),
             ("log_full", log_full),
             ("snapshot_failed", snapshot_failed),
             ("clock", self.clock_alarm()),
             ("diverged", diverged),
+            ("slow_commits", slow_commits),
         ]
+    }
+
+    /// Notes how long this node has waited for the log. Call it once a second.
+    pub(super) fn note_waits(&self) {
+        let commit = self.counts.pace().take_longest();
+        let longest = commit.max(self.proposals.take_longest_wait());
+        // Without a leader nothing is committed, and the node says that instead.
+        let longest = longest.filter(|_| self.leader().is_some());
+        self.counts.slow_commits().note_second(longest.map(Duration::from_nanos), self.timing);
     }
 
     fn clock_alarm(&self) -> Option<String> {

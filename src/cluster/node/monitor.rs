@@ -174,6 +174,7 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, beat: Beat) 
         let raw = running.clocks.read().raw;
         others.iter().for_each(|node| logger.note_answer(raw, *node, statuses.contains_key(node)));
         statuses.iter().for_each(|(node, peer)| compare_tables(&running.counts, &own, *node, peer));
+        running.note_waits();
         running.alarms().into_iter().for_each(|(alarm, text)| logger.note_alarm(raw, alarm, text));
         let better = running.must_lead().ok().and_then(|()| better_leader(&voters, statuses));
         unserved_rounds = if better.is_some() { unserved_rounds + 1 } else { 0 };

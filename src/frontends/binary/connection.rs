@@ -26,9 +26,11 @@ use tollkeeper_protocol::limits::{
 };
 use tollkeeper_protocol::status::Code;
 
+use crate::clock::SystemClock;
 use crate::engine::time::{Nanos, Timestamp};
+use crate::frontends::departure::report_if_left;
 use crate::frontends::reporter::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
-use crate::service::{PendingSave, Round};
+use crate::service::{PendingSave, Round, UnservedCause};
 use crate::tls::{Stream, StreamExt};
 
 use super::session::{Progress, ReplyQueue, Session};
@@ -44,6 +46,9 @@ const UNREAD_BYTES_KEPT: usize = 4096;
 
 /// The most reads of one connection that wait for the cluster.
 const WAITING_MAX: usize = 32;
+
+/// After a shorter wait for the cluster, nobody looks for deadlines that have passed.
+const LONG_WAIT: Nanos = Nanos::from_millis(5);
 
 /// What a connection waits for, and until when. The worker checks all deadlines of its thread now
 /// and then, so no read or write needs a timer of its own.
@@ -151,6 +156,8 @@ struct Connection {
     pause: Option<Pin<Box<Sleep>>>,
     /// Whether the connection closes once `unsent` is sent.
     closes: bool,
+    /// Whether it has sent replies, and not waited since. The thread's workspace still has their queue.
+    has_just_replied: bool,
     /// The memory that waits for the client, and that which waits for the server.
     loans: [Loan; 2],
 }
@@ -160,6 +167,9 @@ struct Waiting {
     queue: ReplyQueue,
     parsed: (Round, Progress),
     order: Order,
+    /// The raw time at which the wait began. Cluster time would hide the wait, because it goes back to
+    /// the stamp of the entry.
+    since: u64,
 }
 
 /// How a read keeps its place among the others.
@@ -182,11 +192,21 @@ pub(super) async fn run(
 ) {
     let mut connection = Connection::new(stream, session, deadline, state);
     // A socket error ends the connection like a close: no client is left to tell.
-    let _ = poll_fn(|context| connection.poll(context)).await;
+    let ended = poll_fn(|context| connection.poll(context)).await;
+    if connection.may_have_lost_decision() {
+        connection.end_session();
+        report_if_left(&mut connection.stream, ended, connection.session.reporter()).await;
+    }
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
+        self.end_session();
+    }
+}
+
+impl Connection {
+    fn end_session(&mut self) {
         // The state is free: only a connection that is being polled borrows it, and a thread polls
         // one at a time.
         if let Ok(mut state) = self.state.try_borrow_mut() {
@@ -194,9 +214,13 @@ impl Drop for Connection {
             self.session.end(&state.workspace.decider, &mut state.clock.stamp());
         }
     }
-}
 
-impl Connection {
+    /// Whether the connection has ended while checks waited, or right after their replies.
+    fn may_have_lost_decision(&self) -> bool {
+        self.waiting.iter().any(|waiting| waiting.parsed.0.awaits_decision())
+            || self.has_just_replied && self.state.borrow().workspace.queue.has_checks()
+    }
+
     fn new(
         stream: Stream,
         session: Session,
@@ -219,12 +243,14 @@ impl Connection {
             pending_save: None,
             pause: None,
             closes: false,
+            has_just_replied: false,
         }
     }
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = self.poll_steps(context);
         if polled.is_pending() {
+            self.has_just_replied = false;
             self.deadline.set_waker(context);
             self.count_memory()?;
         }
@@ -407,7 +433,8 @@ impl Connection {
                     self.finish_read(progress, arrived == state.input.len(), began_at);
                 }
                 self.waiting.reserve_exact(1);
-                self.waiting.push(Waiting { queue: workspace.take_queue(), parsed, order });
+                let (queue, since) = (workspace.take_queue(), SystemClock::raw());
+                self.waiting.push(Waiting { queue, parsed, order, since });
                 return Poll::Ready(self.send(&state.out));
             }
             self.session.write_replies(workspace, &parsed, &mut stamp, &mut state.out);
@@ -442,7 +469,8 @@ impl Connection {
     fn poll_waiting(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let state = Rc::clone(&self.state);
         let state = &mut *state.borrow_mut();
-        if let [Waiting { queue, parsed, order: order @ Order::Behind }] = &mut self.waiting[..] {
+        if let [Waiting { queue, parsed, order: order @ Order::Behind, .. }] = &mut self.waiting[..]
+        {
             *order = Order::Kept;
             parsed.0.submit(
                 &state.workspace.decider.service,
@@ -450,13 +478,13 @@ impl Connection {
                 &mut state.clock.stamp(),
             );
         }
-        let is_decided = |Waiting { queue, parsed, order }: &mut Waiting| {
+        let is_decided = |Waiting { queue, parsed, order, .. }: &mut Waiting| {
             *order != Order::Behind && parsed.0.poll_log(&mut queue.requests, context).is_ready()
         };
         let Some(decided) = self.waiting.iter_mut().position(is_decided) else {
             return Poll::Pending;
         };
-        let Waiting { queue, parsed, order } = self.waiting.remove(decided);
+        let Waiting { queue, parsed, order, since } = self.waiting.remove(decided);
         if self.waiting.is_empty() {
             self.waiting = Vec::new();
         }
@@ -467,7 +495,17 @@ impl Connection {
         if order != Order::Any {
             self.finish_read(&parsed.1, false, stamp.now().time);
         }
-        Poll::Ready(self.send(&state.out))
+        let sent = self.send(&state.out);
+        let waited = Nanos::new(SystemClock::raw().saturating_sub(since));
+        if waited >= LONG_WAIT {
+            for _ in 0..state.workspace.queue.overdue_checks(parsed.0.began_at.after(waited)) {
+                let detail = "the cluster has answered a check after its deadline";
+                self.session.reporter().report(UnservedCause::GivenUp, &detail);
+                // It must not count again if its client has left.
+                self.has_just_replied = false;
+            }
+        }
+        Poll::Ready(sent)
     }
 
     fn keep_unread(&mut self, rest: &[u8]) {
@@ -510,6 +548,7 @@ impl Connection {
             self.unsent.extend_from_slice(out);
             return Ok(());
         }
+        self.has_just_replied = true;
         let sent = match self.stream.try_write(out) {
             Ok(sent) => sent,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,

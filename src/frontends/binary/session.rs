@@ -38,7 +38,7 @@ use crate::engine::session::RequestId;
 use crate::engine::table::{Pinned, Stamp};
 use crate::engine::time::{Nanos, Now, Timestamp};
 use crate::frontends::Client;
-use crate::frontends::reporter::Loan;
+use crate::frontends::reporter::{Loan, Reporter};
 use crate::policy::Rendered;
 use crate::service::{Decider, LoadedPolicy, PendingSave, Round, ServiceView, UnservedCause};
 
@@ -215,6 +215,11 @@ impl Session {
     /// An empty buffer of the client's connection.
     pub(super) fn loan(&self) -> Loan {
         self.client.reporter.loan()
+    }
+
+    /// Reports that the client gets no decision.
+    pub(super) fn reporter(&self) -> &Reporter {
+        &self.client.reporter
     }
 
     /// Whether the client's HELLO was accepted.

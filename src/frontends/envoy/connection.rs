@@ -304,7 +304,7 @@ async fn call(
     if let Err(error) = &answer {
         state.report_error(head.uri.path(), error);
     }
-    let is_decided = answer.is_ok();
+    let is_prompt_decision = answer.as_ref().is_ok_and(|reply| !reply.was_held);
     let permit = answer.as_ref().ok().and_then(|reply| reply.permit);
     let is_awaited = match permit {
         Some(permit) => state.permits.borrow_mut().grant(stream, permit),
@@ -313,7 +313,7 @@ async fn call(
     if is_awaited && send(&mut responder, head.headers, answer).is_ok() {
         return;
     }
-    if is_decided {
+    if is_prompt_decision {
         state.report_given_up(head.uri.path());
     }
     if let Some(permit) = permit {
@@ -355,7 +355,7 @@ async fn answer(
         Err(Some(error)) if grpc::is_too_long(&error) => {
             let Some(body) = session::deny_too_long(path, &error) else { return Some(Err(error)) };
             state.report_error(path, &error);
-            Some(Ok(CallReply { body, permit: None }))
+            Some(Ok(body.into()))
         }
         Err(error) => error.map(Err),
     }

@@ -9,7 +9,7 @@ use crate::engine::permit::PermitId;
 use crate::engine::time::{Nanos, Timestamp};
 use crate::frontends::access::Access;
 use crate::policy::Rights;
-use crate::service::{Author, Batch, SharedDecider};
+use crate::service::{Author, Batch, ItemOutcome, SharedDecider};
 
 use super::grpc::{CallError, Code, decode, frame, unframe};
 use super::kuadrant::{self, Caller};
@@ -27,6 +27,14 @@ pub(super) struct CallReply {
     pub(super) body: Vec<u8>,
     /// The permit in the message. It must be released if the client does not get the reply.
     pub(super) permit: Option<PermitId>,
+    /// Whether it was held until its turn. A client that has left meanwhile has lost no decision.
+    pub(super) was_held: bool,
+}
+
+impl From<Vec<u8>> for CallReply {
+    fn from(body: Vec<u8>) -> Self {
+        Self { body, permit: None, was_held: false }
+    }
 }
 
 /// Answers a call from this address. A check is not performed once `late_at` has passed.
@@ -41,11 +49,11 @@ pub(super) async fn answer(
     if let Some(method) = path.strip_prefix(kuadrant::SERVICE) {
         let caller = Caller { decider, access, from, late_at };
         // Boxed, so that other calls do not reserve this space.
-        return Ok(CallReply { body: Box::pin(caller.answer(method, body)).await?, permit: None });
+        return Box::pin(caller.answer(method, body)).await.map(CallReply::from);
     }
     match path {
         SHOULD_RATE_LIMIT => should_rate_limit(decider, access, from, body, late_at).await,
-        health::CHECK => health::check(decider, body).map(|body| CallReply { body, permit: None }),
+        health::CHECK => health::check(decider, body).map(CallReply::from),
         _ => {
             let (check, watch) = (health::CHECK, health::WATCH);
             let message =
@@ -95,7 +103,12 @@ async fn should_rate_limit(
     if call.flaw.is_some() {
         decider.count_requests(0, 1);
     }
-    Ok(CallReply { body: frame(&response), permit })
+    let is_delayed = |index| match batch.outcome(index) {
+        ItemOutcome::Decided { decision, .. } => decision.delay != Nanos::ZERO,
+        _ => false,
+    };
+    let was_held = call.handle.delays() && (0..batch.len()).any(is_delayed);
+    Ok(CallReply { body: frame(&response), permit, was_held })
 }
 
 /// How long a reply may be held if its call has this much time left. The rest is for the decision and

@@ -24,7 +24,7 @@ use crate::frontends::connection_slots::{ConnectionSlot, ConnectionSlots};
 use crate::frontends::listener::{AcceptedConnection, ConnectionHandler, ConnectionRefusal};
 use crate::frontends::socket::Socket;
 use crate::frontends::wakes::when_woken;
-use crate::service::UnservedCause;
+use crate::service::{LEFT_EARLY, UnservedCause};
 
 use super::response::HttpResponse;
 use super::router::{Port, answer};
@@ -208,6 +208,11 @@ async fn connection(
                 if error.downcast_ref().is_some_and(hyper::Error::is_parse) {
                     let detail = format_args!("a request cannot be read as HTTP: {error}");
                     reporter.report(UnservedCause::BadRequest, &detail);
+                }
+                // A request that has begun is counted by its batch, which knows if it is decided.
+                let has_left = error.downcast_ref().is_some_and(hyper::Error::is_incomplete_message);
+                if has_left && !slot.is_working.get() {
+                    reporter.report_request(UnservedCause::GivenUp, &LEFT_EARLY);
                 }
                 port.note_dropped();
             }

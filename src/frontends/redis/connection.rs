@@ -8,12 +8,13 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
+use crate::frontends::departure::report_if_left;
 use crate::frontends::listener::{AcceptedConnection, ConnectionHandler};
 use crate::frontends::reporter::{Loan, NO_MEMORY, WAITING_BYTES_PER_BYTE};
 use crate::service::{Batch, Service, SharedDecider};
@@ -58,6 +59,8 @@ struct Connection {
     out: Vec<u8>,
     /// Whether the client's first bytes have arrived.
     is_greeted: bool,
+    /// Whether the last read asked for a decision, and the connection has not waited for input since.
+    has_just_decided: bool,
     /// The memory of its buffers.
     loan: Loan,
 }
@@ -76,7 +79,7 @@ pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> Conne
         let AcceptedConnection { stream, client, stopped } = accepted;
         let mut session = Session::new(IDS.fetch_add(1, Ordering::Relaxed), client);
         session.dialled = stream.local_ip().unwrap_or(session.dialled);
-        let connection = Connection {
+        let mut connection = Connection {
             loan: session.client.reporter.loan(),
             stream,
             session,
@@ -87,17 +90,23 @@ pub(super) fn serve(decider: Arc<SharedDecider>, service: Arc<Service>) -> Conne
             queue: ReplyQueue::default(),
             out: Vec::new(),
             is_greeted: false,
+            has_just_decided: false,
         };
         Box::pin(async move {
             let mut stopped = stopped;
             // A socket error ends the connection like a close: no client is left to tell.
-            let _ = connection.run(async move { drop(stopped.wait_for(|stop| *stop).await) }).await;
+            let stop = async move { drop(stopped.wait_for(|stop| *stop).await) };
+            let ended = connection.run(stop).await;
+            if connection.has_just_decided {
+                let Connection { stream, session, .. } = &mut connection;
+                report_if_left(stream, ended, &session.client.reporter).await;
+            }
         })
     })
 }
 
 impl Connection {
-    async fn run(mut self, stop: impl Future<Output = ()>) -> io::Result<()> {
+    async fn run(&mut self, stop: impl Future<Output = ()>) -> io::Result<()> {
         let (mut stop, mut is_stopping) = (pin!(stop), false);
         let mut ticks = interval(CHECK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -146,6 +155,7 @@ impl Connection {
                     false => progress.consumed * WAITING_BYTES_PER_BYTE,
                 };
                 self.loan.note(self.unread.len() + waiting);
+                self.has_just_decided = !progress.closes;
             }
             if !batch.is_empty() {
                 batch.decide().await;
@@ -231,7 +241,10 @@ impl Connection {
         } else {
             let room = self.loan.read_max(READ_BYTES.min(input.len() - kept));
             let mut buffer = ReadBuf::new(&mut input[kept..][..room]);
-            ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
+            if Pin::new(&mut self.stream).poll_read(context, &mut buffer)?.is_pending() {
+                self.has_just_decided = false;
+                return Poll::Pending;
+            }
             arrived += buffer.filled().len();
             if arrived == kept {
                 return Poll::Ready(Ok(None));

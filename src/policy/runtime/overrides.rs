@@ -78,7 +78,7 @@ impl Overrides {
     }
 
     /// The override that is in force for all keys at `now`.
-    pub(crate) fn find_for_all(&self, limit: LimitId, now: UtcTime) -> Option<&Override> {
+    pub fn find_for_all(&self, limit: LimitId, now: UtcTime) -> Option<&Override> {
         in_force(self.all.get(entry_key(limit, None)), now)
     }
 

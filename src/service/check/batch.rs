@@ -15,7 +15,7 @@ use crate::engine::table::Stamp;
 use crate::engine::time::{Nanos, Now, Timestamp};
 use crate::metrics::cells::Protocol;
 use crate::policy::{Handle, Principals, Rendered};
-use crate::service::{LoadedPolicy, Service, ShownToken};
+use crate::service::{LEFT_EARLY, LoadedPolicy, Service, ShownToken, UnservedCause};
 
 use super::decide::Decider;
 use super::request::{PartOutcome, Requests, ServiceView};
@@ -126,7 +126,12 @@ impl DerefMut for Batch {
 impl Drop for Batch {
     fn drop(&mut self) {
         let Some(mut requests) = self.requests.take() else { return };
-        let spare = &mut self.decider.lock().spare;
+        let Inner { decider, spare, .. } = &mut *self.decider.lock();
+        // The HTTP library drops a request whose client has left.
+        if self.round.awaits_decision() {
+            let port = decider.service.connections(decider.cells.protocol());
+            port.unserved.note(UnservedCause::GivenUp, None, &LEFT_EARLY);
+        }
         if requests.is_worth_keeping() && spare.len() < SPARE_MAX {
             requests.clear();
             spare.push(requests);

@@ -411,6 +411,17 @@ impl Requests {
         }
     }
 
+    /// Whether an item asks for a decision, unlike a report or a release.
+    pub fn is_check(&self, index: usize) -> bool {
+        use Operation::{Check, CheckInline, CheckOne};
+        matches!(self.items[index].operation, CheckOne { .. } | Check { .. } | CheckInline(_))
+    }
+
+    /// Whether the client of an item no longer waits for its outcome.
+    pub fn is_overdue(&self, index: usize, now: Timestamp) -> bool {
+        self.items[index].deadline.is_some_and(|deadline| deadline < now)
+    }
+
     /// Whether the permit of a check is tied to the client's connection.
     pub fn is_tied(&self, index: usize) -> bool {
         self.items.get(index).is_some_and(|item| item.is_tied)

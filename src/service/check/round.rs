@@ -62,6 +62,13 @@ impl Round {
         }
     }
 
+    /// Whether a check waits for the log.
+    #[inline]
+    pub fn awaits_decision(&self) -> bool {
+        let requests = self.pending.as_ref().map(|pending| &pending.requests);
+        requests.is_some_and(|requests| (0..requests.len()).any(|index| requests.is_check(index)))
+    }
+
     /// Waits for the log, and gives the requests back.
     pub fn poll_log(&mut self, requests: &mut Requests, context: &mut Context<'_>) -> Poll<()> {
         if let Some(pending) = &mut self.pending {

@@ -21,6 +21,9 @@ const DETAIL_CHARS_MAX: usize = 160;
 /// The most details of one cause that are reported by themselves at a time. Others share a line.
 const ITEMS_MAX: usize = 16;
 
+/// The detail for a caller that has closed its connection, or reset its stream, too early.
+pub const LEFT_EARLY: &str = "a client has left before its answer";
+
 /// Why a caller got no decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnservedCause {
@@ -137,6 +140,9 @@ impl UnservedCause {
                 "give the client a certificate or a token, and its principal the right"
             }
             (Self::BadRequest, _) => "correct what the client sends",
+            (Self::GivenUp, Protocol::Http | Protocol::Resp) => {
+                "if this is frequent, raise the gateway's `timeout`, or set `--answer-within` below it"
+            }
             (Self::GivenUp, _) => "if this is frequent, raise the gateway's `timeout`",
             (Self::UnknownCommand, _) => {
                 "a limiter that needs this command may let all requests pass, so check that it \

@@ -4,6 +4,7 @@
 use tollkeeper_protocol::Op;
 use tollkeeper_protocol::request::Form;
 
+use crate::engine::time::Timestamp;
 use crate::service::{DirectChecks, Requests};
 
 use super::error::RequestError;
@@ -72,6 +73,23 @@ impl ReplyQueue {
         let source = ReplySource::Error(self.errors.len() as u32);
         self.errors.push(error);
         self.replies.push(QueuedReply { call, source, op });
+    }
+
+    /// Whether the client waits for a decision, and not only for a pong or an acknowledgement.
+    pub fn has_checks(&self) -> bool {
+        self.replies.iter().any(|reply| match reply.source {
+            ReplySource::Direct(_) => true,
+            ReplySource::Request { at, .. } => self.requests.is_check(at as usize),
+            _ => false,
+        })
+    }
+
+    /// How many checks get their replies after their deadlines.
+    #[cold]
+    pub fn overdue_checks(&self, now: Timestamp) -> usize {
+        let is_overdue = |at| self.requests.is_check(at) && self.requests.is_overdue(at, now);
+        let is_lost = |reply: &&QueuedReply| matches!(reply.source, ReplySource::Request { at, .. } if is_overdue(at as usize));
+        self.replies.iter().filter(is_lost).count()
     }
 
     /// How many replies may be long. The session parses no more frames once there are too many.

@@ -4,15 +4,17 @@ use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::engine::charge::LimitId;
+use crate::engine::local::{LocalFigures, Uncharged};
 use crate::engine::reservation::RECORDS_MAX;
 use crate::engine::time::{SECOND, UtcTime};
 use crate::metrics::cells::{OutcomeLabel, Protocol};
 use crate::metrics::export::{
-    ApiFigures, Figures, INLINE, LimitFigures, MissingFigures, ProtocolFigures, RuleFigures,
-    SnapshotFigures,
+    ApiFigures, Figures, INLINE, LimitFigures, LocalAnswerFigures, MissingFigures, ProtocolFigures,
+    RuleFigures, SnapshotFigures,
 };
 use crate::metrics::process::Process;
 use crate::policy::{AttributeSlot, SlotUse, version_text};
+use crate::service::observe::activity::ApiAlarm;
 use crate::service::{LoadedPolicy, RedisLimiter, Service, UnservedCause};
 
 use super::vitals::Vitals;
@@ -56,10 +58,8 @@ pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
                 denials,
             })
             .collect(),
-        protocols: Protocol::ALL
-            .into_iter()
-            .map(|protocol| protocol_figures(service, protocol))
-            .collect(),
+        protocols: Protocol::ALL.map(|protocol| protocol_figures(service, protocol)).into(),
+        local: local_figures(&service.local_figures()),
         keys_max: usage.keys_max,
         table_bytes: usage.bytes,
         memory_bytes: [memory.budget, memory.used, memory.max, memory.idle],
@@ -119,6 +119,18 @@ pub(super) fn missing_attributes<'l>(
         .map(|(api, slot)| (api, slot, service.cells().sum(|worker| worker.rule(slot.number))))
 }
 
+fn local_figures(local: &LocalFigures) -> LocalAnswerFigures {
+    LocalAnswerFigures {
+        answers: [local.allowed, local.denied],
+        charged: local.charged,
+        uncharged: Uncharged::ALL.map(Uncharged::name).into_iter().zip(local.uncharged).collect(),
+        open: local.open,
+        unrefunded: local.unrefunded,
+        counters: local.counters,
+        dropped: local.dropped,
+    }
+}
+
 fn snapshot_figures(service: &Service) -> SnapshotFigures {
     let cells = &service.cells().snapshots;
     let load = |cell: &AtomicU64| cell.load(Ordering::Relaxed);
@@ -145,6 +157,10 @@ fn api_figures(service: &Service, number: usize, name: &str) -> ApiFigures {
         error: checks(OutcomeLabel::Error),
         unmatched,
         from_memory: service.cells().sum(|worker| worker.memory_answers(number)),
+        reports: service.cells().sum(|worker| worker.reports(number)),
+        alarms: ApiAlarm::ALL
+            .map(|alarm| (alarm.name(), service.has_api_alarm(alarm, number)))
+            .into(),
     }
 }
 

@@ -252,7 +252,7 @@ fn trouble(
         }
     };
     if rates.undecided > 0.0 {
-        say(format!("{} checks a second get no decision", rate(rates.undecided)));
+        say(format!("{} checks a second get no exact decision", rate(rates.undecided)));
     }
     for node in &reports.silent {
         say(format!("node {node} does not answer, so its checks are missing in these figures"));

@@ -6,7 +6,8 @@
 //! | `traffic` | How many checks are there, and for which limits? |
 //! | `offenders`, `summary` | Who is denied most, and who is nearest to a quota? |
 //! | `forecast` | When will a subject run out? |
-//! | `unreported` | Which limits wait for reports that do not come? |
+//! | `api_alarms` | Which APIs have limits that deny nothing? |
+//! | `local_answers` | Does this node answer by itself? |
 //! | `trouble` | What is wrong? |
 //!
 //! Each node counts the requests that it has answered, in memory only. When an operator looks, the
@@ -20,7 +21,9 @@ mod summary;
 
 mod forecast;
 
-mod unreported;
+mod api_alarms;
+
+mod local_answers;
 
 mod trouble;
 
@@ -39,7 +42,9 @@ use crate::engine::time::{SECOND, Timestamp};
 use crate::policy::{Policy, Subject};
 use crate::service::{RedisLimiter, RedisNode, Service, lock};
 
+pub use api_alarms::ApiAlarm;
 pub use forecast::Forecast;
+pub use local_answers::LOCAL_ANSWERS;
 pub use offenders::Lookback;
 pub(in crate::service) use offenders::Recorder;
 pub use summary::{Offender, Ranking, TopList};
@@ -56,7 +61,8 @@ pub(super) struct Activity {
     offenders: offenders::Offenders,
     traffic: Mutex<traffic::Traffic>,
     forecasts: Mutex<forecast::Forecasts>,
-    unreported: Mutex<unreported::Unreported>,
+    api_alarms: Mutex<api_alarms::ApiAlarms>,
+    local_answers: Mutex<local_answers::LocalAnswers>,
 }
 
 /// What one node asks another. Its layout is the wire format, so a change needs a new variant.
@@ -180,10 +186,22 @@ impl Service {
         self.observe.activity.offenders.collect(uptime.get() / SECOND);
     }
 
-    /// Looks for limits that wait for reports in vain, and returns the warnings that are due in the
-    /// log. The node calls it once a second.
-    pub fn look_for_unreported(&self) -> Vec<String> {
-        lock(&self.observe.activity.unreported).look(self, self.uptime().get() / SECOND)
+    /// Looks for APIs whose limits deny nothing, and returns the warnings that are due in the log. The
+    /// node calls it once a second.
+    pub fn look_for_api_alarms(&self) -> Vec<String> {
+        lock(&self.observe.activity.api_alarms).look(self, self.uptime().get() / SECOND)
+    }
+
+    /// Whether the API with this number had an alarm at the last look.
+    pub fn has_api_alarm(&self, alarm: ApiAlarm, api: usize) -> bool {
+        lock(&self.observe.activity.api_alarms).is_raised(alarm, api)
+    }
+
+    /// Looks for local answers. If a line is due in the log, returns the allows and the denials since
+    /// the last one. The node calls it once a second.
+    pub fn look_for_local_answers(&self) -> Option<[u64; 2]> {
+        let (figures, now) = (self.local_figures(), self.uptime().get() / SECOND);
+        lock(&self.observe.activity.local_answers).look(&figures, now)
     }
 
     /// This node's answer.

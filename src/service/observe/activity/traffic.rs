@@ -23,7 +23,7 @@ pub struct Rates {
     pub allowed: f32,
     /// A limit or a rule denied them.
     pub denied: f32,
-    /// They got an error, or the answer of `when_unavailable`.
+    /// They got an error, or the answer of `when_unavailable`. A local denial counts as denied.
     pub undecided: f32,
 }
 

@@ -1,10 +1,12 @@
 //! What is wrong with a node right now, in sentences that say what to do.
 
 use crate::engine::store::bytes_for_new_keys;
-use crate::engine::time::Nanos;
+use crate::engine::time::{Nanos, SECOND};
 use crate::metrics::cells::Protocol;
 use crate::policy::AttributeSlot;
-use crate::service::{Service, default_limit_keys_max};
+use crate::service::{Service, default_limit_keys_max, lock};
+
+use super::local_answers::LOCAL_ANSWERS;
 
 /// Something that happened longer ago is no longer trouble.
 const RECENT: Nanos = Nanos::from_secs(60);
@@ -17,6 +19,8 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
     let mut all = Vec::new();
     let (loaded, table) = (service.policy.load(), service.state.table());
     all.extend(service.peers().problem().map(|why| format!("cannot decide requests: {why}")));
+    let (activity, uptime) = (&service.observe.activity, service.uptime().get() / SECOND);
+    all.extend(lock(&activity.local_answers).are_recent(uptime).then(|| LOCAL_ANSWERS.to_owned()));
     all.extend(service.peers().alarms());
     all.extend(service.clock_alarm());
     all.extend(service.memory_alarm());
@@ -25,8 +29,8 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
     let usage = table.usage();
     if is_full(usage.keys, usage.keys_max) {
         all.push(format!(
-            "the table has {} of at most {} counters, and refuses new keys when it is full: raise \
-             `--max-keys`",
+            "the table has {} of at most {} counters, and has no room for new keys when it is full: \
+             raise `--max-keys`",
             usage.keys, usage.keys_max
         ));
     }
@@ -45,8 +49,8 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
         let max = limit.keys_max.unwrap_or(default_limit_keys_max(usage.keys_max));
         if is_full(keys, max) && full.iter().all(|(id, _)| *id != limit.id) {
             all.push(format!(
-                "the limit `{}.{}` has {keys} of at most {max} counters, and refuses new keys when it \
-                 is full: raise its `max_keys`",
+                "the limit `{}.{}` has {keys} of at most {max} counters, and has no room for new keys \
+                 when it is full: raise its `max_keys`",
                 limit.api, limit.name
             ));
         }
@@ -58,7 +62,7 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
     let notifies = loaded.policy.handles().iter().any(|handle| handle.notifies());
     let failure = service.notices().failure().filter(|_| notifies);
     all.extend(failure.map(|why| format!("notices are not delivered: {why}")));
-    all.extend(super::lock(&service.observe.activity.unreported).warnings());
+    all.extend(lock(&activity.api_alarms).sentences());
     all.into_iter()
         .map(|sentence| (sentence, 0))
         .chain(missing_attributes(service))

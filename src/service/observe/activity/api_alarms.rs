@@ -1,0 +1,225 @@
+//! Finds APIs whose limits deny nothing, because of the gateway or an override. Their checks all
+//! succeed, so nothing else would tell.
+
+use std::collections::BTreeMap;
+
+use crate::engine::charge::LimitId;
+use crate::engine::kinds::UNLIMITED;
+use crate::engine::time::UtcTime;
+use crate::metrics::cells::{Cells, OutcomeLabel};
+use crate::policy::{Handle, Limit, Mode, Override, Overrides};
+use crate::service::Service;
+
+/// An alarm needs this many checks in a row without what they lack: a limit, or a report.
+const CHECKS_MIN: u64 = 50;
+
+/// It also needs this many times as many as there used to be for each match or report. An API may
+/// limit only one rare route, and a gateway may report only failures.
+const USUAL_RUNS_MIN: u64 = 20;
+
+/// And this many seconds since the first of them, because a report follows the answer.
+const SECONDS_MIN: u64 = 10;
+
+/// The seconds if there have been matches or reports before.
+const SECONDS_MIN_AGAIN: u64 = 60;
+
+/// An alarm about checks ends if there are none for this many seconds.
+const IDLE_SECONDS_MAX: u64 = 600;
+
+/// While an alarm lasts, the log repeats it after this many seconds.
+const LOG_EVERY_SECONDS: u64 = 600;
+
+/// Why an API, or one of its limits, denies nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ApiAlarm {
+    /// Its requests match no limit.
+    Unmatched,
+    /// Overrides have switched off its limits for all keys.
+    SwitchedOff,
+    /// A limit counts only reports, and none come.
+    NoReports,
+}
+
+impl ApiAlarm {
+    /// All alarms.
+    pub const ALL: [Self; 3] = [Self::Unmatched, Self::SwitchedOff, Self::NoReports];
+
+    /// The value of the label in metrics.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Unmatched => "unmatched",
+            Self::SwitchedOff => "switched_off",
+            Self::NoReports => "no_reports",
+        }
+    }
+}
+
+/// An alarm, and the number of its API.
+type AlarmKey = (ApiAlarm, usize);
+
+/// The alarms of all APIs. Times are seconds of uptime.
+#[derive(Default)]
+pub(super) struct ApiAlarms {
+    /// Runs of checks without a match, by the number of the API.
+    unmatched: BTreeMap<usize, Run>,
+    unreported: BTreeMap<LimitId, Run>,
+    /// The sentences of the raised alarms, each with the time at which it was last logged.
+    raised: BTreeMap<AlarmKey, BTreeMap<String, u64>>,
+}
+
+/// The checks since the last sign that all is well: a match, or a report.
+#[derive(Default)]
+struct Run {
+    signs: u64,
+    /// The count of checks at the last sign, and at the last look.
+    checks_before: u64,
+    checks: u64,
+    /// The times of the run's first and last check.
+    first_at: Option<u64>,
+    last_at: u64,
+}
+
+impl ApiAlarms {
+    /// Reads the counts. Returns the sentences that are due in the log.
+    pub(super) fn look(&mut self, service: &Service, now: u64) -> Vec<String> {
+        let (before, mut due) = (core::mem::take(&mut self.raised), Vec::new());
+        let loaded = service.policy.load();
+        for api in loaded.policy.handles().iter().filter(|handle| handle.class().is_none()) {
+            let unmatched = self.unmatched(service.cells(), api, now);
+            let off = switched_off(api, loaded.overrides().compiled(), service.now().utc);
+            let unreported = self.unreported(service, api, now);
+            let found = [Vec::from_iter(unmatched), Vec::from_iter(off), unreported];
+            for (alarm, sentences) in ApiAlarm::ALL.into_iter().zip(found) {
+                let key = (alarm, api.api_number());
+                for sentence in sentences {
+                    let logged_at = before.get(&key).and_then(|logged| logged.get(&sentence));
+                    let logged_at = logged_at.filter(|at| now < *at + LOG_EVERY_SECONDS).copied();
+                    due.extend(logged_at.is_none().then(|| sentence.clone()));
+                    self.raised.entry(key).or_default().insert(sentence, logged_at.unwrap_or(now));
+                }
+            }
+        }
+        due
+    }
+
+    /// Whether an alarm was raised at the last look.
+    pub(super) fn is_raised(&self, alarm: ApiAlarm, api: usize) -> bool {
+        self.raised.contains_key(&(alarm, api))
+    }
+
+    /// The sentences of the alarms that were raised at the last look.
+    pub(super) fn sentences(&self) -> impl Iterator<Item = String> {
+        self.raised.values().flat_map(BTreeMap::keys).cloned()
+    }
+
+    fn unmatched(&mut self, cells: &Cells, api: &Handle, now: u64) -> Option<String> {
+        let checks = cells.checks(api.api_number(), OutcomeLabel::Unmatched);
+        if checks == 0 || api.limits().is_empty() {
+            return None;
+        }
+        // The API's own counts would not do: they include the probes that a rule lets pass.
+        let matches = api.limits().iter().map(|Limit { id: LimitId(id), .. }| {
+            cells.sum(|worker| &worker.limit(*id).allow)
+                + cells.sum(|worker| &worker.limit(*id).deny)
+                + cells.sum(|worker| &worker.limit(*id).shadow_deny)
+        });
+        let run = self.unmatched.entry(api.api_number()).or_default();
+        run.is_too_long(checks, matches.sum(), now).then(|| {
+            format!(
+                "requests to `{}` match no limit, so they all pass: give `tollkeeper explain` the \
+                 method and the path that the gateway sends",
+                api.api()
+            )
+        })
+    }
+
+    fn unreported(&mut self, service: &Service, api: &Handle, now: u64) -> Vec<String> {
+        let (cells, mut sentences) = (service.cells(), Vec::new());
+        for limit in api.limits().iter().filter(|limit| limit.counts_reports()) {
+            let checks = cells.sum(|worker| &worker.limit(limit.id.0).allow);
+            let reports = cells.sum(|worker| worker.reports(api.api_number()));
+            // A counter shows that the limit is charged, if only through another node.
+            let is_charged_elsewhere = reports == 0 && service.state.table().keys_of(limit.id) > 0;
+            let run = self.unreported.entry(limit.id).or_default();
+            if run.is_too_long(checks, reports, now) && !is_charged_elsewhere {
+                sentences.push(format!(
+                    "the limit `{}.{}` counts only reports, but at this node its API has had checks \
+                     and no report: unless other nodes get them, it denies nothing; have the gateway \
+                     report each answered request with its status (docs/policy.md#reports)",
+                    api.api(),
+                    limit.name
+                ));
+            }
+        }
+        // The windows of a limit have one sentence.
+        sentences.dedup();
+        sentences
+    }
+}
+
+impl Run {
+    /// Notes the counts since the start. Returns whether the run is reason for an alarm.
+    fn is_too_long(&mut self, checks: u64, signs: u64, now: u64) -> bool {
+        if signs != self.signs {
+            *self = Self { signs, checks_before: checks, checks, ..Self::default() };
+        } else if checks != self.checks {
+            (self.checks, self.first_at, self.last_at) = (checks, self.first_at.or(Some(now)), now);
+        }
+        let usual = self.checks_before / signs.max(1);
+        let checks_min = CHECKS_MIN.max(usual.saturating_mul(USUAL_RUNS_MIN));
+        let seconds_min = if signs == 0 { SECONDS_MIN } else { SECONDS_MIN_AGAIN };
+        checks.saturating_sub(self.checks_before) >= checks_min
+            && self.first_at.is_some_and(|at| now >= at + seconds_min)
+            && now < self.last_at + IDLE_SECONDS_MAX
+    }
+}
+
+/// The sentence for an API that has limits which can deny, but none with its overrides for all keys.
+fn switched_off(api: &Handle, overrides: &Overrides, now: UtcTime) -> Option<String> {
+    let can_deny = |limit: &Limit, changed: Option<&Override>| {
+        let Override { quota, mode, .. } = changed.copied().unwrap_or_default();
+        let is_unlimited = quota.or(limit.common_quota()).is_some_and(|is| is.limit() == UNLIMITED);
+        mode.unwrap_or(limit.mode) == Mode::Enforce && !is_unlimited
+    };
+    let is_off = api.limits().iter().any(|limit| can_deny(limit, None))
+        && !api.limits().iter().any(|limit| can_deny(limit, overrides.find_for_all(limit.id, now)));
+    is_off.then(|| {
+        format!(
+            "overrides have switched off all limits of `{}`, so they deny nothing: `tollkeeper \
+             override list` says who set them, and until when",
+            api.api()
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The first and the last second with an alarm, given the counts of checks and signs at each.
+    fn alarm(counts: fn(u64) -> [u64; 2]) -> Option<[u64; 2]> {
+        let mut run = Run::default();
+        let is_raised = |now: &u64| run.is_too_long(counts(*now)[0], counts(*now)[1], *now);
+        let raised: Vec<u64> = (0..2000).filter(is_raised).collect();
+        Some([*raised.first()?, *raised.last()?])
+    }
+
+    #[test]
+    fn an_alarm_needs_checks_and_time() {
+        assert_eq!(alarm(|now| [1000 * now, 0]), Some([11, 1999]));
+        assert_eq!(alarm(|now| [now / 2, 0]), Some([100, 1999]));
+        assert_eq!(alarm(|_| [49, 0]), None);
+    }
+
+    #[test]
+    fn an_alarm_ends_with_a_sign_or_with_the_checks() {
+        assert_eq!(alarm(|now| [100 * now, now.saturating_sub(30)]), Some([11, 30]));
+        assert_eq!(alarm(|_| [50, 0]), Some([10, 599]));
+    }
+
+    #[test]
+    fn signs_that_stop_raise_the_alarm_but_rare_ones_do_not() {
+        assert_eq!(alarm(|now| [100 * now, 100 * now.min(500)]), Some([561, 1999]));
+        assert_eq!(alarm(|now| [100 * now, (now + 195) / 200]), None);
+    }
+}

@@ -1,0 +1,61 @@
+//! Tells the log and the console that this node answers by itself.
+
+use crate::engine::local::LocalFigures;
+
+/// The log has one line in this many seconds.
+const LOG_EVERY_SECONDS: u64 = 10;
+
+/// The console tells of a local answer for this many seconds.
+const RECENT_SECONDS: u64 = 60;
+
+/// What the log and the console say.
+pub const LOCAL_ANSWERS: &str = "checks get local answers, so a limit may admit more than its quota: \
+                                 look for a lost majority, a slow disk or a full table";
+
+/// What was told of local answers. Counts are of allows and denials, and times are seconds of uptime.
+#[derive(Default)]
+pub(super) struct LocalAnswers {
+    seen: [u64; 2],
+    recent_until: u64,
+    logged: [u64; 2],
+    quiet_until: u64,
+}
+
+impl LocalAnswers {
+    /// Notes the counts. If a line is due in the log, returns those since the last one.
+    pub(super) fn look(&mut self, figures: &LocalFigures, now: u64) -> Option<[u64; 2]> {
+        let counts = [figures.allowed, figures.denied];
+        if core::mem::replace(&mut self.seen, counts) != counts {
+            self.recent_until = now + RECENT_SECONDS;
+        }
+        if counts == self.logged || now < self.quiet_until {
+            return None;
+        }
+        self.quiet_until = now + LOG_EVERY_SECONDS;
+        let before = core::mem::replace(&mut self.logged, counts);
+        Some([0, 1].map(|at| counts[at].saturating_sub(before[at])))
+    }
+
+    /// Whether the console tells of them.
+    pub(super) fn are_recent(&self, now: u64) -> bool {
+        now < self.recent_until
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_log_has_every_answer_in_few_lines_and_the_console_forgets() {
+        let (mut answers, mut lines) = (LocalAnswers::default(), Vec::new());
+        for now in 0..200_u64 {
+            let seconds = now.clamp(4, 19) - 4;
+            let figures =
+                LocalFigures { allowed: 100 * seconds, denied: seconds, ..Default::default() };
+            lines.extend(answers.look(&figures, now).map(|counts| (now, counts)));
+            assert_eq!(answers.are_recent(now), (5..79).contains(&now), "{now}");
+        }
+        assert_eq!(lines, [(5, [100, 1]), (15, [1000, 10]), (25, [400, 4])]);
+    }
+}
