@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::{interval, sleep};
 
-use crate::config::Config;
+use crate::config::{Config, KEYS_MAX};
 use crate::disk::{DataDirectory, Directory};
 use crate::service::Service;
 use crate::service::budget::{Plan, megabytes};
@@ -189,7 +189,8 @@ fn write_budgets(path: &Path, members: &BTreeMap<u64, u64>) -> io::Result<()> {
 
 /// Runs until the task is aborted. `budgets` is from [`budgets_file`].
 pub(super) async fn run(service: Arc<Service>, budgets: Option<PathBuf>) {
-    tokio::join!(watch_process(&service), log_alarm(&service), watch_members(&service, budgets));
+    let logs = async { tokio::join!(log_alarm(&service), log_short_reserves(&service)) };
+    tokio::join!(watch_process(&service), logs, watch_members(&service, budgets));
 }
 
 async fn watch_process(service: &Service) {
@@ -213,6 +214,25 @@ async fn log_alarm(service: &Service) {
         if let Some(alarm) = service.memory_alarm().filter(|_| quiet_for == 0) {
             quiet_for = ALARM_SECONDS;
             tracing::warn!("alarm: {alarm}");
+        }
+    }
+}
+
+/// Says once for each policy that the budget is too small for its reserves.
+async fn log_short_reserves(service: &Service) {
+    let (mut seconds, mut logged_for) = (interval(LOOK_EVERY), None);
+    loop {
+        seconds.tick().await;
+        let version = Some(service.loaded().policy.version());
+        let Some(text) = (version != logged_for).then(|| service.short_reserves()).flatten() else {
+            continue;
+        };
+        logged_for = version;
+        // Few budgets can hold as many counters as the default allows.
+        if service.state().table().usage().keys_max == KEYS_MAX {
+            tracing::info!("{text}");
+        } else {
+            tracing::warn!("{text}");
         }
     }
 }

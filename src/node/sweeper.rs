@@ -60,6 +60,7 @@ pub(super) async fn run(service: Arc<Service>) {
         unchanged = if is_same { unchanged.saturating_add(1) } else { 0 };
         let is_urgent = keys > 0 && !state.table().surely_has_room(ROOM_KEYS)
             || state.table().is_tight() && unchanged < IDLE_AFTER
+            || state.table().is_shrinking()
             || last_entry.is_none() && state.reservations().kept() > 0;
         let ticks = match is_urgent {
             false if unchanged >= IDLE_AFTER => &mut idle,

@@ -111,9 +111,9 @@ pub struct MemoryFigures {
     pub source: String,
     /// What the state counts.
     pub used: u64,
-    /// What it holds besides, and only counters of the same kind can use again.
+    /// What it holds besides, until the table has shrunk. Only counters of the same kind can use it.
     pub idle: u64,
-    /// From here on, new keys are refused.
+    /// From here on, only limits within their reserves get new keys.
     pub max: u64,
     /// The other member from which `max` comes.
     pub smallest_node: Option<u64>,
@@ -154,7 +154,7 @@ impl Service {
         known.uncounted = resident.saturating_sub(counted);
         self.settle_budget(&known);
         let room = self.state.room(&table);
-        room.used() >= room.percent(50)
+        room.used() >= room.unreserved(50)
     }
 
     /// Whether the process holds memory that nothing counts, so that the state gets less.
@@ -171,6 +171,9 @@ impl Service {
         for (node, answer) in answers {
             if let Some(Answer::Budget(budget)) = answer {
                 known.members.insert(node, budget);
+            } else if let Some(silent) = known.members.get_mut(&node) {
+                // Otherwise a flood would count for as long as that member is down.
+                silent.held = [0; _];
             }
         }
         self.settle_budget(&known);
@@ -228,7 +231,7 @@ impl Service {
             source: own.source.clone(),
             used: room.needed(),
             idle: room.used() - room.needed(),
-            max: room.percent(NEW_PERCENT),
+            max: room.unreserved(NEW_PERCENT),
             smallest_node: smallest
                 .filter(|(_, member)| member.planned < own.plan.state)
                 .map(|(node, _)| *node),
@@ -265,7 +268,7 @@ impl Service {
             .fold(own.saturating_sub(known.uncounted), u64::min);
         let held =
             members.map(|member| Footprint(member.held)).fold(Footprint::default(), Footprint::max);
-        self.state.budget().set(max, held);
+        self.state.set_memory_max(max, held);
     }
 }
 

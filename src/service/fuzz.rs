@@ -66,7 +66,7 @@ pub(crate) fn service(kind: Kind, keys_max: u64) -> Arc<Service> {
     });
     service.state.restore(State::new(keys_max, &SEED).empty());
     cap_inline(&service.state.table());
-    cap_limits(&service.state.table(), &service.policy.load().policy);
+    cap_limits(&service.state, &service.policy.load().policy);
     service.clock.follow(moment());
     service
 }

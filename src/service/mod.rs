@@ -123,7 +123,7 @@ impl Service {
         // The counters of a restored table refer to limits by number. So the first policy must keep
         // the numbers that it was compiled with.
         let operator = OperatorPart::begin(&mut loaded)?;
-        cap_limits(&table, &loaded.policy);
+        cap_limits(&state, &loaded.policy);
         Ok(Arc::new(Self {
             state,
             policy: ArcSwap::from_pointee(loaded),

@@ -9,9 +9,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::engine::charge::LimitId;
 use crate::engine::quota::Kind;
+use crate::engine::state::State;
+use crate::engine::state::reserves::Reserve;
 use crate::engine::table::{LIMITS_MAX, Table};
 use crate::engine::time::{Nanos, Timestamp};
-use crate::policy::{LimitInfo, Policy};
+use crate::policy::{Handle, LimitInfo, Policy};
 
 use super::Service;
 
@@ -35,7 +37,8 @@ pub(crate) fn cap_inline(table: &Table) {
 
 /// Sets the maximum and the reserve of each limit. Each API gets an equal part of all reserves, and
 /// divides it equally among its limits. All inline limits together count as one more API.
-pub(crate) fn cap_limits(table: &Table, policy: &Policy) {
+pub(crate) fn cap_limits(state: &State, policy: &Policy) {
+    let table = state.table();
     let keys_max = table.usage().keys_max;
     let share = default_limit_keys_max(keys_max);
     for limit in policy.limits() {
@@ -48,7 +51,16 @@ pub(crate) fn cap_limits(table: &Table, policy: &Policy) {
     let reserve = |limit: &LimitInfo| {
         (limit.id, (of_api / limits_of[&*limit.api]).min(limit.keys_max.unwrap_or(u64::MAX)))
     };
-    table.set_reserves(&counting().map(reserve).chain([(LimitId::INLINE, of_api)]).collect());
+    let keys = counting().map(reserve).chain([(LimitId::INLINE, of_api)]).collect();
+    table.set_reserves(&keys);
+    let limits = policy.handles().iter().flat_map(Handle::limits);
+    let limits: BTreeMap<_, _> = limits.map(|limit| (limit.id, limit)).collect();
+    let in_memory = |(id, keys)| match limits.get(&id) {
+        Some(limit) => Reserve::new(id, keys, limit.kind(), limit.units_max()),
+        // Inline limits can be of any kind. Few have larger counters than this.
+        None => Reserve::new(id, keys, Kind::Sliding, 1),
+    };
+    state.set_reserves(keys.into_iter().map(in_memory).collect());
 }
 
 /// For each limit, how many keys it has refused for want of room, and when it last did. All
@@ -82,6 +94,24 @@ impl Service {
         counts.map_or(0, |[count, _]| count.load(Ordering::Relaxed))
     }
 
+    /// What to tell operators if the budget of memory is too small for the reserves of all limits.
+    pub fn short_reserves(&self) -> Option<String> {
+        let (loaded, reserves) = (self.policy.load(), self.state.budget().reserves());
+        let keys = loaded.policy.limits().iter().map(|limit| (reserves.keys_of(limit.id), limit));
+        let short = keys.filter(|([kept, all], _)| kept < all);
+        let (whose, [kept, all]) = match short.min_by_key(|([kept, _], _)| *kept) {
+            Some((keys, limit)) => (format!("the limit `{}.{}` is", limit.api, limit.name), keys),
+            None => ("inline limits are".to_owned(), reserves.keys_of(LimitId::INLINE)),
+        };
+        (kept < all).then(|| {
+            format!(
+                "the memory is too small for the reserves of counters, so in a flood {whose} sure \
+                 of only {kept} counters instead of {all}: lower `--max-keys`, or raise {}",
+                self.memory_figures().setting()
+            )
+        })
+    }
+
     /// The alarm of each limit that is full: what happens, and what to do.
     pub fn full_limits(&self) -> Vec<(LimitId, String)> {
         let (loaded, table, now) = (self.policy.load(), self.state.table(), self.now().time);
@@ -96,8 +126,13 @@ impl Service {
             let dot = if window.is_empty() { "" } else { "." };
             let is_own = limit.keys_max.is_some_and(|max| keys >= max / 10 * 9);
             let setting = if is_own { "its `max_keys`" } else { &overall };
+            let [kept, all] = self.state.budget().reserves().keys_of(*id);
+            let reserve = match kept < all && keys < all {
+                true => format!(" (the memory is too small for its reserve of {all})"),
+                false => String::new(),
+            };
             let text = format!(
-                "the limit `{api}.{name}{dot}{window}` is full with {keys} counters, so its \
+                "the limit `{api}.{name}{dot}{window}` is full with {keys} counters{reserve}, so its \
                  `when_unavailable` answers for new keys: find out who makes up keys, \
                  or raise {setting}"
             );

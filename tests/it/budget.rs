@@ -28,7 +28,7 @@ fn memory(daemon: &Daemon) -> Value {
 /// Sends more keys than there is room for. A customer who came before is still counted.
 fn flood_and_count(daemon: &Daemon) {
     assert_eq!(check(daemon, "ada")["decision"], "allow");
-    let keys = memory(daemon)["state_bytes"]["max"].as_u64().unwrap() / 200;
+    let keys = memory(daemon)["state_bytes"]["max"].as_u64().unwrap() / 150;
     let flood =
         format!("bench --api a --class c --keys 100000000 --connections 2 --requests {keys}");
     daemon.ask(&flood.split(' ').chain(["--in-flight", "256"]).collect::<Vec<_>>());
@@ -48,8 +48,24 @@ fn a_single_node_refuses_new_keys_at_its_budget() {
     assert_eq!(daemon.metric("tollkeeper_memory_budget_bytes"), 32_000_000);
     flood_and_count(&daemon);
     daemon.wait_for_log("alarm: memory is nearly full");
+    daemon.wait_for_log("the memory is too small for the reserves of counters");
     let refused = run(&mut command(["serve", "--max-memory", "256"]));
     assert!(refused.stderr.contains("`max-memory` must be at least"), "{}", refused.stderr);
+}
+
+/// Regression: the rings and slots of a flood stayed with the node until it restarted.
+#[test]
+fn an_idle_node_gives_back_the_memory_of_a_flood() {
+    let directory = Directory::new("budget-shrinks");
+    let policy = directory.write("policy.toml", &POLICY.replace("3/day", "3/4s"));
+    let daemon = Daemon::start_with(&["--policy", &policy, "--max-memory", "64M"]);
+    let flood = "bench --api a --class c --keys 100000000 --in-flight 256 --requests 20000";
+    daemon.ask(&flood.split(' ').collect::<Vec<_>>());
+    until("the memory is back", || {
+        let memory = memory(&daemon);
+        memory["state_bytes"]["now"].as_u64().unwrap() < 10_000
+            && memory["idle_bytes"].as_u64().unwrap() < 200_000
+    });
 }
 
 #[test]

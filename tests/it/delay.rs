@@ -122,6 +122,41 @@ fn held_answers_are_bounded_and_denied_if_the_node_stops() {
     assert_eq!((answer.status, answer.header("x-toll-error")), (429, Some("SHUTTING_DOWN")));
 }
 
+/// Regression: one key took all places, and the `delay` of every other customer denied.
+#[test]
+fn one_key_leaves_places_for_other_keys_and_apis() {
+    let directory = Directory::new("delay-shared");
+    let limit = "l = { per = ['user'], bucket = '1/4min', delay = '10min' }";
+    let policy = format!("schema = 1\n[api.slow.limit]\n{limit}\n[api.other.limit]\n{limit}");
+    // Four places, of which each API is sure of one.
+    let flags = ["--http-hold", "10min", "--max-connections", "16"];
+    let daemon = serve_policy(&directory.write("policy.toml", &policy), &flags);
+    let request = |api: &str, user: &str| json!({"api": api, "method": "GET", "path": "/", "attributes": {"user": user}});
+    let decide = |api, user| {
+        let check = request(api, user).to_string();
+        http::post(daemon.serves("http"), "/v1/check", &check).json()["decision"].clone()
+    };
+    let hold = |api, user| {
+        assert_eq!(decide(api, user), "allow");
+        let (mut check, mut held) =
+            (request(api, user), TcpStream::connect(daemon.serves("http")).unwrap());
+        let head = "POST /v1/check HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json";
+        write!(held, "{head}\r\ncontent-length: {}\r\n\r\n{check}", check.to_string().len())
+            .unwrap();
+        check["can_wait"] = true.into();
+        until("an answer is held", || {
+            turns(&http::post(daemon.admin, "/v1/peek", &check.to_string()).json()) == Some(2)
+        });
+        held
+    };
+    let _first = [hold("slow", "ada"), hold("slow", "bob")];
+    // The API has a place left, but not for a key that has one.
+    assert_eq!(decide("slow", "ada"), "deny");
+    let _last = hold("slow", "eve");
+    assert_eq!([decide("slow", "joe"), decide("slow", "joe")], ["allow", "deny"]);
+    let _other = hold("other", "ada");
+}
+
 #[test]
 fn a_node_that_stops_releases_the_permit_of_a_held_answer() {
     let directory = Directory::new("delay-permit");

@@ -10,6 +10,7 @@
 mod holders;
 mod metered;
 mod once;
+pub mod reserves;
 pub mod room;
 mod skips;
 
@@ -43,6 +44,11 @@ pub use skips::{Skip, Skips};
 
 /// How many slots of the table one sweep looks at.
 const SWEEP_SLOTS: usize = 8192;
+
+/// The free memory that each pool of the table keeps for new counters: the maximum of the state divided
+/// by the first, and at most the second.
+const SPARE_DIVISOR: u64 = 256;
+const SPARE_BYTES_MAX: u64 = 1 << 20;
 
 /// How many pages of the store one sweep looks at.
 const SWEEP_PAGES: usize = 8;
@@ -375,6 +381,7 @@ impl State {
                 break;
             }
         }
+        table.shrink((self.budget.max() / SPARE_DIVISOR).min(SPARE_BYTES_MAX));
     }
 
     /// Frees some keys that Redis clients have cleared. Returns whether there is more to do.

@@ -10,6 +10,9 @@
 //! | [`KNOWN_PERCENT`] | what grows: permits, reservations, wider rings, values of Redis clients; records of operators |
 //! | all | a limit within its reserve, and a store that has next to nothing |
 //!
+//! What the limits have not taken of their [reserves](super::reserves) is kept back: the first two
+//! lines come so much earlier, as far as the last one has no room for it.
+//!
 //! The count includes the copy that a snapshot may cause. Outside the table that is as much again. The
 //! table of a replica also counts twice: it stays in use while the leader's snapshot is loaded.
 
@@ -29,6 +32,7 @@ use crate::sync::{AtomicU64, Ordering};
 use crate::table::{Footprint, Pinned, Stamp, Table};
 use crate::time::Now;
 
+use super::reserves::{Reserve, Reserves};
 use super::{State, lock};
 
 /// Below this part of the maximum, commands need not be admitted one by one.
@@ -47,8 +51,11 @@ const MODEST_PERCENT: u64 = 92;
 /// The most for identities and overrides. Their customers need counters too.
 const RECORDS_PERCENT: u64 = 50;
 
-/// The reserves of all limits together.
-const RESERVES_PERCENT: u64 = 6;
+/// The most for the reserves of all limits together.
+const RESERVES_PERCENT: u64 = NEW_PERCENT / 2;
+
+/// So much of them lies above all that anything else can take, and need not be kept back.
+const RESERVES_ON_TOP_PERCENT: u64 = 100 - MODEST_PERCENT - 2 * STORE_RESERVE_PERCENT;
 
 /// The reserve of reservations with sessions, and that of the keys of Redis clients.
 const STORE_RESERVE_PERCENT: u64 = 2;
@@ -64,6 +71,7 @@ pub struct Budget {
     replica_max: AtomicU64,
     held_elsewhere: [AtomicU64; 6],
     records: AtomicU64,
+    reserves: Reserves,
 }
 
 impl Budget {
@@ -74,6 +82,7 @@ impl Budget {
             replica_max: AtomicU64::new(0),
             held_elsewhere: Default::default(),
             records: AtomicU64::new(0),
+            reserves: Reserves::default(),
         }
     }
 
@@ -82,12 +91,13 @@ impl Budget {
         self.max.load(Ordering::Relaxed)
     }
 
-    /// Sets the maximum, and the most that the pools of any other replica hold.
-    pub fn set(&self, max: u64, held_elsewhere: Footprint) {
-        self.max.store(max, Ordering::Relaxed);
-        for (to, bytes) in self.held_elsewhere.iter().zip(held_elsewhere.0) {
-            to.store(bytes, Ordering::Relaxed);
-        }
+    /// The memory that each limit is sure of.
+    pub fn reserves(&self) -> &Reserves {
+        &self.reserves
+    }
+
+    fn table_copies(&self) -> u64 {
+        1 + u64::from(self.replica_max().is_some())
     }
 
     /// Makes the table count twice. `own_max` is the maximum that this replica alone could have.
@@ -140,6 +150,8 @@ pub struct Room<'s> {
     max: u64,
     table_copies: u64,
     needed: Demand,
+    /// The part of that in the pools which the table does not have yet.
+    added: Footprint,
     held: Footprint,
     /// How many counters each limit was given from its reserve.
     from_reserves: Vec<(LimitId, u64)>,
@@ -151,6 +163,28 @@ impl State {
         &self.budget
     }
 
+    /// Sets the maximum, and the most that the pools of any other replica hold. Call it about once a
+    /// second, because it also counts what the limits have left of their reserves.
+    pub fn set_memory_max(&self, max: u64, held_elsewhere: Footprint) {
+        self.budget.max.store(max, Ordering::Relaxed);
+        for (to, bytes) in self.budget.held_elsewhere.iter().zip(held_elsewhere.0) {
+            to.store(bytes, Ordering::Relaxed);
+        }
+        self.settle_reserves();
+    }
+
+    /// Keeps memory for these reserves, as far as the maximum allows.
+    pub fn set_reserves(&self, reserves: Vec<Reserve>) {
+        self.budget.reserves.replace(reserves);
+        self.settle_reserves();
+    }
+
+    fn settle_reserves(&self) {
+        let budget = &self.budget;
+        budget.reserves.divide(budget.max() / 100 * RESERVES_PERCENT / budget.table_copies());
+        budget.reserves.count_unused(&self.table());
+    }
+
     /// Looks how much memory is used, without a lock. Also sets [`Table::is_tight`].
     pub fn room(&self, table: &Table) -> Room<'_> {
         let Budget { held_elsewhere, records, .. } = &self.budget;
@@ -159,7 +193,8 @@ impl State {
         let room = Room {
             state: self,
             max: self.budget.max(),
-            table_copies: 1 + u64::from(self.budget.replica_max().is_some()),
+            table_copies: self.budget.table_copies(),
+            added: Footprint::default(),
             needed: Demand {
                 pooled: table.needed(),
                 heap: stores + records.load(Ordering::Relaxed),
@@ -188,21 +223,29 @@ impl Room<'_> {
         self.max / 100 * percent
     }
 
+    /// The same, less what is kept back for the reserves of limits.
+    pub fn unreserved(&self, percent: u64) -> u64 {
+        let unused = self.table_copies * self.state.budget.reserves.unused();
+        let kept_back = unused.saturating_sub(self.percent(RESERVES_ON_TOP_PERCENT));
+        self.percent(percent).saturating_sub(kept_back)
+    }
+
     /// Whether memory is not tight even with `more`.
     pub fn has_plenty(&self, more: Demand) -> bool {
-        self.used_with(more) <= self.percent(TIGHT_PERCENT)
+        self.used_with(more) <= self.unreserved(TIGHT_PERCENT)
     }
 
     /// Whether operators may add records of so many bytes.
     pub fn takes_records(&self, bytes: u64) -> bool {
         let records = self.state.budget.records.load(Ordering::Relaxed).saturating_add(bytes);
         records <= self.percent(RECORDS_PERCENT) / 2
-            && self.fits(Demand::of_heap(bytes), KNOWN_PERCENT)
+            && self.fits(Demand::of_heap(bytes), self.unreserved(KNOWN_PERCENT))
     }
 
     /// Counts memory that is about to be taken.
     pub fn add(&mut self, more: Demand) {
         self.needed += more;
+        self.added = self.added + more.pooled;
     }
 
     /// The maximum for [`Command::Call`]. With it, the store takes new keys as long as the table does,
@@ -211,7 +254,7 @@ impl Room<'_> {
         let own = self.state.store.bytes();
         let others = self.used().saturating_sub(2 * own);
         let reserve = self.percent(STORE_RESERVE_PERCENT);
-        let up_to = |percent| self.percent(percent).saturating_sub(others).max(reserve) / 2;
+        let up_to = |percent| self.unreserved(percent).saturating_sub(others).max(reserve) / 2;
         let for_new_keys = Store::size_within(up_to(NEW_PERCENT).max(own));
         (for_new_keys / 7 * 8).min(Store::size_within(up_to(KNOWN_PERCENT)))
     }
@@ -255,12 +298,10 @@ impl Room<'_> {
         for charge in charges {
             let (pooled, is_new) = pinned.demand(charge, units.unwrap_or(charge.cost), now);
             let own = Demand { pooled, heap: 0 };
-            let percent = if is_new { NEW_PERCENT } else { KNOWN_PERCENT };
-            let fits = self.fits(own, percent)
-                || !is_new
-                    && self.fits(own, MODEST_PERCENT)
-                    && pinned.holds_few_permits(charge, now)
-                || self.fits(own, 100) && self.take_from_reserve(charge.limit, pooled, pinned);
+            let fits = match is_new {
+                true => self.takes_counter(own, pinned.table()),
+                false => self.lets_grow(own, charge, pinned, now),
+            } || self.take_from_reserve(own, charge, pinned.table());
             if !fits && lacking.is_none_or(|(_, was_new)| !was_new) {
                 lacking = Some((Some(charge.limit), is_new));
             }
@@ -268,12 +309,12 @@ impl Room<'_> {
             is_known &= !is_new;
         }
         let stores = self.state.sessions.bytes() + self.state.reservations.bytes();
-        let percent = match is_known {
-            _ if 2 * stores < self.percent(STORE_RESERVE_PERCENT) => 100,
-            true => MODEST_PERCENT,
-            false => KNOWN_PERCENT,
+        let most = match is_known {
+            _ if 2 * stores < self.percent(STORE_RESERVE_PERCENT) => self.max,
+            true => self.unreserved(MODEST_PERCENT),
+            false => self.unreserved(KNOWN_PERCENT),
         };
-        let lacking = lacking.or((!self.fits(heap, percent)).then_some((None, false)));
+        let lacking = lacking.or((!self.fits(heap, most)).then_some((None, false)));
         match lacking {
             // A refusal may let the request pass. A denial takes no memory, so let it be denied. Only a
             // check with a new key is tried again without the full limit.
@@ -292,24 +333,44 @@ impl Room<'_> {
     }
 
     fn used_with(&self, more: Demand) -> u64 {
-        let pooled = self.needed.pooled + more.pooled;
-        let copies = (self.table_copies - 1) * pooled.total() + 2 * (self.needed.heap + more.heap);
+        self.bytes_of(self.needed.pooled + more.pooled, self.needed.heap + more.heap)
+    }
+
+    fn bytes_of(&self, pooled: Footprint, heap: u64) -> u64 {
+        let copies = (self.table_copies - 1) * pooled.total() + 2 * heap;
         pooled.max(self.held).total().saturating_add(copies)
     }
 
-    /// Whether `more` stays below a part of the maximum, or only takes free pieces.
-    fn fits(&self, more: Demand, percent: u64) -> bool {
+    /// Whether `more` stays within `most` bytes, or only takes free pieces.
+    fn fits(&self, more: Demand, most: u64) -> bool {
         let used = self.used_with(more);
-        used <= self.percent(percent) || used == self.used()
+        used <= most || used == self.used()
     }
 
-    /// Whether a limit stays within its reserve with one more counter of this size, and counts that.
-    fn take_from_reserve(&mut self, limit: LimitId, each: Footprint, pinned: &Pinned<'_>) -> bool {
-        let table = pinned.table();
-        let reserve = table.reserved_of(limit, self.percent(RESERVES_PERCENT));
-        let at = self.from_reserves.iter().position(|(of, _)| *of == limit);
+    /// Whether a new counter fits beside the reserves.
+    fn takes_counter(&self, counter: Demand, table: &Table) -> bool {
+        self.state.budget.reserves.count_unused(table);
+        self.fits(counter, self.unreserved(NEW_PERCENT))
+    }
+
+    /// Whether the charge's counter may take `more` beside the reserves.
+    fn lets_grow(&self, more: Demand, charge: &Charge, pinned: &Pinned<'_>, now: Now) -> bool {
+        self.fits(more, self.unreserved(KNOWN_PERCENT))
+            || self.fits(more, self.unreserved(MODEST_PERCENT))
+                && pinned.holds_few_permits(charge, now)
+    }
+
+    /// Whether the charge's limit stays within its reserve with one more counter, and counts that.
+    fn take_from_reserve(&mut self, more: Demand, charge: &Charge, table: &Table) -> bool {
+        let Charge { limit, quota, .. } = *charge;
+        let at = self.from_reserves.iter().position(|(other, _)| *other == limit);
         let keys = table.keys_of(limit) + at.map_or(0, |at| self.from_reserves[at].1) + 1;
-        let fits = keys * each.total() * self.table_copies <= reserve;
+        // Without the permits that are charged in advance. They multiply when a larger limit gives its
+        // first one, although the counters that exist cannot take them.
+        let pooled = table.needed_now() + self.added + more.pooled;
+        let fits = self.bytes_of(pooled, self.needed.heap) <= self.max
+            && keys * Footprint::key_bytes(quota.kind(), quota.limit())
+                <= self.state.budget.reserves.bytes_of(limit);
         match at {
             _ if !fits => {}
             Some(at) => self.from_reserves[at].1 += 1,

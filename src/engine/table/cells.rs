@@ -5,7 +5,7 @@
 use crate::kinds;
 use crate::sync::{AtomicU64, Ordering};
 
-use super::pool::{Piece, Pool};
+use super::pool::{Piece, Pool, Shrinkable};
 
 /// The cells of a table.
 pub(super) struct CellPool(Pool<Cell>);
@@ -42,6 +42,19 @@ impl CellPool {
     /// Puts a cell back. The caller has locked its slot, and the slot no longer refers to the cell.
     pub(super) fn put_back(&self, cell: u32) {
         self.0.put_back(cell);
+    }
+
+    /// This cell, or a copy that replaces it if the pool shrinks. The caller has locked its slot.
+    pub(super) fn move_down(&self, cell: u32) -> u32 {
+        let copy = |lower| {
+            self.write(lower, self.read(cell));
+            true
+        };
+        self.0.move_down(cell, copy).unwrap_or(cell)
+    }
+
+    pub(super) fn shrinkable(&self) -> &dyn Shrinkable {
+        &self.0
     }
 
     /// Where a cell is, for a prefetch.

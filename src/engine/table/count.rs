@@ -124,7 +124,7 @@ impl KeyCounts {
         self.of(limit).saturating_add(more) <= self.reserve_of(limit)
     }
 
-    pub(super) fn reserve_of(&self, limit: LimitId) -> u64 {
+    fn reserve_of(&self, limit: LimitId) -> u64 {
         self.reserves.get(usize::from(limit.0)).map_or(0, |it| it.load(Ordering::Relaxed))
     }
 

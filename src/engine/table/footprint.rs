@@ -1,14 +1,15 @@
 //! The bytes that counters take, and that a charge would add. `state::room` decides by them.
 //!
-//! A pool keeps the pieces that come back to it, and no other pool can use them. So each pool has two
-//! figures: what its counters may need, and what it holds. Replicas count the same need for the same
-//! counters. What they hold depends on their past.
+//! A pool keeps the pieces that come back to it until it shrinks, and no other pool can use them. So
+//! each pool has two figures: what its counters may need, and what it holds. Replicas count the same
+//! need for the same counters. What they hold depends on their past.
 
 use core::array::from_fn;
 use core::ops::Add;
 
-use crate::charge::{Charge, LimitId};
+use crate::charge::Charge;
 use crate::kinds::{Cell, CounterStorage};
+use crate::quota::Kind;
 use crate::sync::Ordering;
 use crate::time::Now;
 
@@ -49,6 +50,18 @@ impl Footprint {
         Self(from_fn(|pool| if pool == 3 + width as usize { width.bytes() } else { 0 }))
     }
 
+    /// The most bytes for each key that the table counts for a limit with a quota of `units`. A counter
+    /// with permits counts as two keys at least.
+    pub(crate) fn key_bytes(kind: Kind, units: u64) -> u64 {
+        match kind {
+            Kind::Sliding => SLOT_BYTES + CountWidth::holding(units.saturating_mul(2)).bytes(),
+            Kind::Concurrent => {
+                (Self::COUNTER + Self::shares(units.clamp(1, PERMITS_AHEAD_MAX))).total() / 2
+            }
+            _ => Self::COUNTER.total(),
+        }
+    }
+
     /// The bytes of all pools.
     pub fn total(self) -> u64 {
         self.0.into_iter().fold(0, u64::saturating_add)
@@ -72,12 +85,16 @@ impl Add for Footprint {
 impl Table {
     /// What the counters may need.
     pub fn needed(&self) -> Footprint {
+        self.needed_now() + Footprint::shares(self.permits_paid())
+    }
+
+    /// The same without the permits that are charged in advance.
+    pub(crate) fn needed_now(&self) -> Footprint {
         let (keys, shares, rings) = (self.counts.all(), self.shares.in_use(), self.rings.pools());
         let cells = keys.saturating_sub(shares + rings.iter().map(|(count, _)| count).sum::<u64>());
         let [small, medium, large] = from_fn(|width| rings[width].0 * WIDTHS[width].bytes());
         let shares = shares * Shares::RECORD_BYTES;
         Footprint([keys * SLOT_BYTES, cells * CELL_BYTES, shares, small, medium, large])
-            + Footprint::shares(self.permits_paid())
     }
 
     /// How many permits are charged in advance and not given yet.
@@ -141,12 +158,6 @@ impl Table {
     pub(crate) fn before_image_bytes(&self) -> u64 {
         let widest = self.rings.pools().iter().rposition(|(count, _)| *count > 0);
         IMAGE_BYTES + widest.map_or(Shares::RECORD_BYTES, |width| WIDTHS[width].bytes())
-    }
-
-    /// The part of `bytes` that corresponds to a limit's part of all reserves.
-    pub(crate) fn reserved_of(&self, limit: LimitId, bytes: u64) -> u64 {
-        let all = u128::from(self.counts.keys_max().div_ceil(5).max(1));
-        (u128::from(bytes) * u128::from(self.counts.reserve_of(limit)) / all) as u64
     }
 
     /// Whether memory was so short at the last look that each new counter must be admitted.

@@ -41,6 +41,7 @@
 //! | `permits` | permits: give, release, renew, let expire |
 //! | `settle` | refunds and overruns of reservations |
 //! | `count`, `sweep` | caps on the number of counters, and removal of fresh ones |
+//! | `shrink` | how the memory of removed counters goes back to the system |
 //! | `horizon` | how narrow buckets last longer than their bits can count |
 //! | `footprint` | the bytes that counters take, and that a charge would add |
 //! | `snapshot`, `before_images`, `load` | snapshots while checks go on, and loading them |
@@ -76,6 +77,7 @@ mod settle;
 mod several;
 mod shard;
 mod shares;
+mod shrink;
 mod slot;
 mod snapshot;
 mod stack_vec;
@@ -96,7 +98,7 @@ use super::decision::Refusal;
 use super::key::{Key, Seed};
 use super::permit::PermitSpaces;
 use super::sync::epoch::{self, Guard};
-use super::sync::{AtomicBool, AtomicU64, Ordering};
+use super::sync::{AtomicBool, AtomicU64, Mutex, Ordering};
 use super::time::Now;
 
 use before_images::SnapshotState;
@@ -145,6 +147,8 @@ pub struct Table {
     horizon: Horizon,
     keeps_units: AtomicBool,
     has_loaded_rates: AtomicBool,
+    /// While blocks are closed: whether all threads have left the table since. No check locks it.
+    closing: Mutex<Option<Arc<AtomicU64>>>,
 }
 
 /// How keys are spread over shards.
@@ -237,6 +241,7 @@ impl Table {
             horizon: Horizon::new(),
             keeps_units: AtomicBool::new(true),
             has_loaded_rates: AtomicBool::new(false),
+            closing: Mutex::new(None),
         }
     }
 

@@ -82,12 +82,17 @@ impl<'t> Pinned<'t> {
     /// what has expired.
     pub fn holds(&self, id: PermitId, now: Now) -> bool {
         self.keys_of_shares(id).any(|key| {
-            self.find_share(key).is_some_and(|link| {
-                // This reads without a lock. If the share is still there afterwards, the record was
-                // its own.
+            let mut found = self.find_share(key);
+            while let Some(link) = found {
+                // This reads without a lock. If the share still has the record afterwards, that was
+                // its own. A record only moves to lower numbers, so the loop ends.
                 let expires_at = self.table.shares.expires_at(link);
-                expires_at > now.time && self.find_share(key) == Some(link)
-            })
+                found = self.find_share(key);
+                if found == Some(link) {
+                    return expires_at > now.time;
+                }
+            }
+            false
         })
     }
 
@@ -154,8 +159,8 @@ impl<'t> Pinned<'t> {
 
     /// The record that a share's slot refers to.
     pub(super) fn find_share(&self, key: Key) -> Option<Link> {
-        // A share's slot changes only once, when the share ends. So its value is right even while it
-        // moves.
+        // Whoever changes a share's slot has finished its move first. So its value is right even while
+        // it moves.
         self.payload(key, SlotId::share(key))?.cell()
     }
 

@@ -5,20 +5,31 @@
 //! arrays have. (When each array was one allocation a quarter larger than the last, a third of the
 //! heap became unusable.) A pool allocates blocks of zeroed memory. The operating system provides a
 //! page when it is first touched, but limits such as `ulimit -d` count the whole block. So a block
-//! adds at most an eighth to a large pool. Blocks are freed when the pool is dropped.
+//! adds at most an eighth to a large pool.
+//!
+//! Checks put pieces on one free list, and take from it first. Each block has a list of its own too.
+//! When a pool shrinks (see `shrink`), free pieces go there, so that it can tell which blocks are
+//! empty, and fill the first ones before the others.
 
+use alloc::boxed::Box;
 use core::ptr;
 
-use crate::sync::{AtomicPtr, AtomicU32, AtomicU64, Ordering};
+use crate::sync::{AtomicPtr, AtomicU32, AtomicU64, Ordering, SpinWait};
 
 /// After `1 << STEP_BITS` blocks of one size, blocks are twice as large.
 const STEP_BITS: u32 = if cfg!(table_model) { 0 } else { 3 };
 const STEPS: u32 = 1 << STEP_BITS;
 
 /// How many sizes of blocks there are. They address more than any machine has.
-const SIZES: u32 = 21;
+const SIZES: u32 = if cfg!(table_model) { 8 } else { 21 };
 
 const BLOCKS: usize = (SIZES * STEPS) as usize;
+
+/// In [`Block::taken`]: the block is about to be unmapped.
+const CLOSED: u32 = u32::MAX;
+
+/// The most free pieces that return to their blocks in one step.
+const RETURNS_MAX: usize = 16_384;
 
 /// A type that a pool can hold. Threads share pieces by reference, so it must be [`Sync`]. The
 /// compiler would not notice: a pool is `Sync` whatever it holds, because it has only pointers.
@@ -44,9 +55,15 @@ pub(super) unsafe trait Piece: Sync {
 /// Pieces addressed by number. A piece belongs to the thread that took it until it is put back.
 pub(super) struct Pool<T: Piece> {
     blocks: [AtomicPtr<T>; BLOCKS],
-    /// How many pieces were ever taken. Each of them is in use or on the free list.
+    states: Box<[Block]>,
+    /// The blocks before this one are most likely full. Relaxed: it only shortens a search.
+    first_open: AtomicU32,
+    /// The pieces from this number on are in blocks that the pool gives up. Relaxed: no piece is
+    /// harmed if it moves without need, or stays.
+    kept: AtomicU32,
+    /// The sum of [`Block::used`].
     used: AtomicU32,
-    /// How many pieces are in use. The models do not count them: nothing in the table reads this.
+    /// How many pieces are in use. The models do not count them: nothing in a check reads this.
     in_use: AtomicU32,
     /// The free list. The low half is the number of the first free piece plus one. The high half
     /// counts the changes: otherwise a head that was taken and put back meanwhile would look
@@ -54,64 +71,171 @@ pub(super) struct Pool<T: Piece> {
     free: AtomicU64,
 }
 
+/// Which pieces of a block can be taken.
+struct Block {
+    /// Those that have returned, as in [`Pool::free`].
+    free: AtomicU64,
+    /// How many were touched since the block was mapped. All after them are new.
+    used: AtomicU32,
+    /// How many are neither on the block's list nor new, or [`CLOSED`]. A thread counts a piece before
+    /// it takes it and uncounts it after its return. So at zero, no thread has or gets a piece.
+    taken: AtomicU32,
+}
+
+/// What `shrink` needs of a pool, whatever it holds. One thread at a time may change a pool by these.
+pub(super) trait Shrinkable {
+    /// Chooses the blocks to give up, and if there are any, returns some free pieces to their blocks.
+    fn choose_blocks(&self, spare_bytes: u64);
+
+    /// Whether some of those blocks are still mapped.
+    fn is_shrinking(&self) -> bool;
+
+    /// Closes the empty ones among them, from the last one down. Returns whether there were any.
+    fn close_empty(&self) -> bool;
+
+    /// Gives the closed blocks back to the system. They are mapped again when they are needed.
+    ///
+    /// # Safety
+    /// Each thread that was in the table when a block was closed must have left the table since.
+    unsafe fn unmap_closed(&self);
+}
+
 impl<T: Piece> Pool<T> {
     const PIECES_MAX: u32 = STEPS * T::FIRST_BLOCK * ((1 << SIZES) - 1);
 
     pub(super) fn new() -> Self {
+        let zero = || AtomicU32::new(0);
+        let empty = |_| Block { free: AtomicU64::new(0), used: zero(), taken: zero() };
         Self {
             blocks: core::array::from_fn(|_| AtomicPtr::new(ptr::null_mut())),
-            used: AtomicU32::new(0),
-            in_use: AtomicU32::new(0),
+            states: (0..BLOCKS).map(empty).collect(),
+            first_open: zero(),
+            kept: AtomicU32::new(Self::PIECES_MAX),
+            used: zero(),
+            in_use: zero(),
             free: AtomicU64::new(0),
         }
     }
 
-    /// Takes a piece: a new one, all zero, or a used one after [`Piece::clear`].
+    /// Takes a piece: a new one, all zero, or a used one after [`Piece::clear`]. The caller must be in
+    /// the table, because this may read a piece that another thread has just taken.
     pub(super) fn take(&self) -> u32 {
-        if !cfg!(table_model) {
-            self.in_use.fetch_add(1, Ordering::Relaxed);
-        }
-        loop {
-            // Acquire pairs with the release in `put_back`: the head's link is seen.
-            let head = self.free.load(Ordering::Acquire);
-            let Some(piece) = (head as u32).checked_sub(1) else { break };
-            // Another thread may take this piece right now and write to this word. Then the list
-            // has changed, and the swap below fails.
-            let link = self.piece(piece).link().load(Ordering::Relaxed) & u64::from(u32::MAX);
-            if self.swap_free(head, next_change(head) | link) {
-                self.piece(piece).clear();
-                return piece;
-            }
-        }
-        // Relaxed: each thread gets a number of its own, and nothing else depends on it.
-        let used = self.used.fetch_add(1, Ordering::Relaxed);
-        assert!(used < Self::PIECES_MAX, "memory ends long before the numbers of its pieces do");
-        self.ensure_block(place::<T>(used).0);
-        used
+        self.count_in_use(1);
+        self.pop(&self.free).unwrap_or_else(|| self.take_from_block())
     }
 
     /// Puts a piece back. No thread uses it any more.
     pub(super) fn put_back(&self, piece: u32) {
+        self.count_in_use(-1);
+        self.push(&self.free, piece);
+    }
+
+    /// Takes a piece of the first block that has one. It reads no other block, so the caller need not
+    /// be in the table.
+    pub(super) fn take_low(&self) -> u32 {
+        self.count_in_use(1);
+        self.take_from_block()
+    }
+
+    /// Puts a piece back into its block, where [`Pool::take_low`] finds it.
+    pub(super) fn put_into_block(&self, piece: u32) {
+        self.count_in_use(-1);
+        self.return_to_block(piece);
+    }
+
+    /// Whether a piece is in a block that the pool gives up.
+    #[inline]
+    pub(super) fn should_move(&self, piece: u32) -> bool {
+        piece >= self.kept.load(Ordering::Relaxed)
+    }
+
+    /// If a piece should move, offers `replace` one with a lower number. If that returns `true`, the old
+    /// piece is put back, and this returns the new one.
+    #[inline]
+    pub(super) fn move_down(&self, piece: u32, replace: impl FnOnce(u32) -> bool) -> Option<u32> {
+        let lower = self.should_move(piece).then(|| self.take_low())?;
+        let has_moved = lower < piece && replace(lower);
+        self.put_into_block(if has_moved { piece } else { lower });
+        has_moved.then_some(lower)
+    }
+
+    #[inline(always)]
+    fn count_in_use(&self, more: i32) {
         if !cfg!(table_model) {
-            self.in_use.fetch_sub(1, Ordering::Relaxed);
+            self.in_use.fetch_add(more as u32, Ordering::Relaxed);
         }
+    }
+
+    #[inline(never)]
+    fn take_from_block(&self) -> u32 {
+        let count_up = |count: &AtomicU32, block: usize| {
+            let next = |count| (count < block_pieces::<T>(block) as u32).then(|| count + 1);
+            // Acquire pairs with the releases in `return_to_block` and `unmap_closed`: the block is
+            // seen as they have left it.
+            count.fetch_update(Ordering::Acquire, Ordering::Relaxed, next).ok()
+        };
+        let first = self.first_open.load(Ordering::Relaxed);
+        let block = (first as usize..BLOCKS)
+            .find(|block| count_up(&self.states[*block].taken, *block).is_some())
+            .expect("memory ends long before the numbers of its pieces do");
+        if block as u32 != first {
+            let relaxed = Ordering::Relaxed;
+            let _ = self.first_open.compare_exchange(first, block as u32, relaxed, relaxed);
+        }
+        // One piece of the block is this thread's now. Others may be faster at each of the two places.
+        let (state, mut backoff) = (&self.states[block], SpinWait::new());
         loop {
-            let head = self.free.load(Ordering::Relaxed);
+            if let Some(piece) = self.pop(&state.free) {
+                return piece;
+            }
+            if let Some(index) = count_up(&state.used, block) {
+                self.used.fetch_add(1, Ordering::Relaxed);
+                self.ensure_block(block);
+                return first_piece::<T>(block) + index;
+            }
+            backoff.wait();
+        }
+    }
+
+    fn return_to_block(&self, piece: u32) {
+        let block = place::<T>(piece).0;
+        self.push(&self.states[block].free, piece);
+        // Release pairs with the acquires in `take_from_block` and `close_empty`: all use of the piece
+        // comes before them.
+        self.states[block].taken.fetch_sub(1, Ordering::Release);
+        self.first_open.fetch_min(block as u32, Ordering::Relaxed);
+    }
+
+    #[inline(always)]
+    fn pop(&self, list: &AtomicU64) -> Option<u32> {
+        loop {
+            // Acquire pairs with the release in `push`: the head's link is seen.
+            let head = list.load(Ordering::Acquire);
+            let piece = (head as u32).checked_sub(1)?;
+            // Another thread may take this piece right now and write to this word. Then the list
+            // has changed, and the swap below fails.
+            let link = self.piece(piece).link().load(Ordering::Relaxed) & u64::from(u32::MAX);
+            if swap_head(list, head, next_change(head) | link) {
+                self.piece(piece).clear();
+                return Some(piece);
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn push(&self, list: &AtomicU64, piece: u32) {
+        loop {
+            let head = list.load(Ordering::Relaxed);
             // Relaxed: the release of the swap below publishes the link.
             self.piece(piece).link().store(head & u64::from(u32::MAX), Ordering::Relaxed);
-            if self.swap_free(head, next_change(head) | u64::from(piece + 1)) {
+            if swap_head(list, head, next_change(head) | u64::from(piece + 1)) {
                 return;
             }
         }
     }
 
-    fn swap_free(&self, from: u64, to: u64) -> bool {
-        // Release publishes the link of a piece that is put back, and all earlier use of that
-        // piece. Acquire lets the thread that takes the piece see both.
-        self.free.compare_exchange(from, to, Ordering::AcqRel, Ordering::Relaxed).is_ok()
-    }
-
-    /// The piece with this number, which `take` returned.
+    /// The piece with this number. The caller has the piece, or has been in the table since a moment
+    /// at which the piece was taken or on the pool's free list.
     #[inline(always)]
     pub(super) fn piece(&self, piece: u32) -> &T {
         let (block, index) = place::<T>(piece);
@@ -120,12 +244,13 @@ impl<T: Piece> Pool<T> {
         debug_assert!(!first.is_null());
         // Safety: `take` allocated the block before it returned the number. The block has
         // `block_pieces` pieces. They are zeroed, which is a valid value by the promise of `Piece`.
-        // The block never moves and lives as long as the pool. Other threads may have the same
-        // reference, because a `Piece` is `Sync`.
+        // The block never moves. It is unmapped only after all its pieces have returned to it, and
+        // all threads have left the table since. Other threads may have the same reference, because
+        // a `Piece` is `Sync`.
         unsafe { &*first.add(index) }
     }
 
-    /// Bytes of all pieces ever taken.
+    /// Bytes of all pieces that were touched and are still mapped.
     pub(super) fn bytes(&self) -> u64 {
         u64::from(self.used.load(Ordering::Relaxed)) * size_of::<T>() as u64
     }
@@ -153,6 +278,56 @@ impl<T: Piece> Pool<T> {
     }
 }
 
+impl<T: Piece> Shrinkable for Pool<T> {
+    fn choose_blocks(&self, spare_bytes: u64) {
+        let wanted = self.in_use() + self.in_use() / 8 + spare_bytes / size_of::<T>() as u64;
+        let last = place::<T>(wanted.clamp(1, Self::PIECES_MAX.into()) as u32 - 1).0;
+        let kept = first_piece::<T>(last + 1);
+        // Checks read this cache line.
+        if kept != self.kept.load(Ordering::Relaxed) {
+            self.kept.store(kept, Ordering::Relaxed);
+        }
+        if self.is_shrinking() {
+            let free = core::iter::from_fn(|| self.pop(&self.free));
+            free.take(RETURNS_MAX).for_each(|piece| self.return_to_block(piece));
+            // A search may have passed a block just before a piece returned to it.
+            self.first_open.store(0, Ordering::Relaxed);
+        }
+    }
+
+    fn is_shrinking(&self) -> bool {
+        self.used.load(Ordering::Relaxed) > self.kept.load(Ordering::Relaxed)
+    }
+
+    fn close_empty(&self) -> bool {
+        // Acquire pairs with the release in `return_to_block`.
+        let close = |state: &&Block| {
+            state.taken.compare_exchange(0, CLOSED, Ordering::Acquire, Ordering::Relaxed).is_ok()
+        };
+        let given_up = &self.states[place::<T>(self.kept.load(Ordering::Relaxed)).0..];
+        let mapped = given_up.iter().rev().filter(|state| state.used.load(Ordering::Relaxed) > 0);
+        mapped.take_while(close).count() > 0
+    }
+
+    unsafe fn unmap_closed(&self) {
+        for (block, state) in self.states.iter().enumerate() {
+            if state.taken.load(Ordering::Relaxed) != CLOSED {
+                continue;
+            }
+            let first = self.blocks[block].swap(ptr::null_mut(), Ordering::Relaxed);
+            // Safety: a closed block was used, so `ensure_block` has allocated it. When it was closed,
+            // all its pieces had returned, so no live slot and no list but its own had their numbers.
+            // No thread has got one since. Whoever knew one from before has left the table.
+            unsafe { memory::free(first, block_pieces::<T>(block)) };
+            state.free.store(0, Ordering::Relaxed);
+            self.used.fetch_sub(state.used.swap(0, Ordering::Relaxed), Ordering::Relaxed);
+            // Release pairs with the acquire in `take_from_block`: the block is seen as a new one.
+            state.taken.store(0, Ordering::Release);
+            self.first_open.fetch_min(block as u32, Ordering::Relaxed);
+        }
+    }
+}
+
 impl<T: Piece> Drop for Pool<T> {
     fn drop(&mut self) {
         for (block, first) in self.blocks.iter().enumerate() {
@@ -170,6 +345,11 @@ const fn block_pieces<T: Piece>(block: usize) -> usize {
     (T::FIRST_BLOCK as usize) << (block >> STEP_BITS)
 }
 
+/// The number of a block's first piece.
+const fn first_piece<T: Piece>(block: usize) -> u32 {
+    (STEPS + block as u32 % STEPS) * block_pieces::<T>(block) as u32 - STEPS * T::FIRST_BLOCK
+}
+
 /// The block of a piece and its index there.
 const fn place<T: Piece>(piece: u32) -> (usize, usize) {
     // Like a floating-point number: the exponent is the block's size, the next bits its step.
@@ -177,6 +357,12 @@ const fn place<T: Piece>(piece: u32) -> (usize, usize) {
     let bits = number.ilog2() - STEP_BITS;
     let block = (bits - T::FIRST_BLOCK.ilog2()) * STEPS + (number >> bits) - STEPS;
     (block as usize, (number & ((1 << bits) - 1)) as usize)
+}
+
+fn swap_head(list: &AtomicU64, from: u64, to: u64) -> bool {
+    // Release publishes the link of a piece that is put back, and all earlier use of that piece.
+    // Acquire lets the thread that takes the piece see both.
+    list.compare_exchange(from, to, Ordering::AcqRel, Ordering::Relaxed).is_ok()
 }
 
 /// The high half of the free list's next value.
@@ -291,6 +477,7 @@ mod tests {
         for block in 0..BLOCKS {
             let pieces = block_pieces::<Word>(block);
             assert_eq!(place::<Word>(first as u32), (block, 0));
+            assert_eq!(first_piece::<Word>(block), first as u32);
             assert_eq!(place::<Word>((first + pieces - 1) as u32), (block, pieces - 1));
             // Regression: each block doubled the pool, which ended a node under `ulimit -d`.
             assert!(pieces <= first / 8 + 32, "block {block}");

@@ -8,7 +8,7 @@
 use crate::kinds::{Packed, Ring, Sliding};
 use crate::sync::{AtomicU64, Ordering};
 
-use super::pool::{Piece, Pool};
+use super::pool::{Piece, Pool, Shrinkable};
 
 /// How many bits each count of a ring has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -149,10 +149,32 @@ impl Rings {
     /// A copy of a ring of `rings`. The caller has locked the slot of the original.
     pub(super) fn copy(&self, rings: &Self, id: RingId) -> RingId {
         let copy = self.take(id.class);
-        for (to, from) in self.words(copy).iter().zip(rings.words(id)) {
+        self.overwrite(copy, rings.words(id));
+        copy
+    }
+
+    /// This ring, or a copy that replaces it if its pool shrinks. The caller has locked its slot.
+    pub(super) fn move_down(&self, id: RingId) -> RingId {
+        let copy = |number| {
+            self.overwrite(RingId { number, ..id }, self.words(id));
+            true
+        };
+        let lower = match id.class {
+            CountWidth::Small => self.small.move_down(id.number, copy),
+            CountWidth::Medium => self.medium.move_down(id.number, copy),
+            CountWidth::Large => self.large.move_down(id.number, copy),
+        };
+        RingId { number: lower.unwrap_or(id.number), ..id }
+    }
+
+    pub(super) fn shrinkable(&self) -> [&dyn Shrinkable; 3] {
+        [&self.small, &self.medium, &self.large]
+    }
+
+    fn overwrite(&self, id: RingId, words: &[AtomicU64]) {
+        for (to, from) in self.words(id).iter().zip(words) {
             to.store(from.load(Ordering::Relaxed), Ordering::Relaxed);
         }
-        copy
     }
 
     fn take(&self, class: CountWidth) -> RingId {
@@ -173,7 +195,7 @@ impl Rings {
         }
     }
 
-    /// For each width, how many rings are in use, and the bytes of all that were ever taken.
+    /// For each width, how many rings are in use, and the bytes that the pool holds.
     pub(super) fn pools(&self) -> [(u64, u64); 3] {
         [
             (self.small.in_use(), self.small.bytes()),

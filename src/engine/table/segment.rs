@@ -61,7 +61,7 @@ impl Slots {
     /// At least `slots` vacant slots, rounded up to whole segments.
     pub(super) fn vacant(slots: u32, pool: &Arc<Segments>) -> Self {
         let segments = (slots as usize).div_ceil(SEGMENT_SLOTS).max(1);
-        let numbers: Box<[u32]> = (0..segments).map(|_| pool.take()).collect();
+        let numbers: Box<[u32]> = (0..segments).map(|_| pool.take_low()).collect();
         let segments = numbers.iter().map(|number| NonNull::from(pool.piece(*number))).collect();
         Self { segments, numbers, pool: Arc::clone(pool) }
     }
@@ -88,6 +88,11 @@ impl Slots {
         &rest[..rest.len().min(to.saturating_sub(from))]
     }
 
+    /// Whether a segment is in a block that the pool gives up.
+    pub(super) fn should_move(&self) -> bool {
+        self.numbers.iter().any(|number| self.pool.should_move(*number))
+    }
+
     /// The slots of a part of the array.
     pub(super) fn range(&self, range: core::ops::Range<usize>) -> impl Iterator<Item = &Slot> {
         range.map(|index| &self.rest_of_segment(index)[0])
@@ -97,7 +102,7 @@ impl Slots {
 impl Drop for Slots {
     fn drop(&mut self) {
         for number in &self.numbers {
-            self.pool.put_back(*number);
+            self.pool.put_into_block(*number);
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::permit::Serial;
 use crate::sync::{AtomicU64, Ordering};
 use crate::time::{Nanos, Timestamp};
 
-use super::pool::{Piece, Pool};
+use super::pool::{Piece, Pool, Shrinkable};
 use super::slot::SnapshotTag;
 
 /// The number of a record plus one. Zero: none.
@@ -124,6 +124,39 @@ impl Shares {
     /// Puts back a record that is in no heap and that no slot refers to any more.
     pub(super) fn put_back(&self, link: Link) {
         self.0.put_back(link - 1);
+    }
+
+    pub(super) fn shrinkable(&self) -> &dyn Shrinkable {
+        &self.0
+    }
+
+    /// Whether a record is in a block that the pool gives up.
+    pub(super) fn should_move(&self, link: Link) -> bool {
+        self.0.should_move(link - 1)
+    }
+
+    /// Copies a record that should move. If `publish` accepts the copy, that takes the record's place
+    /// in its heap, and this returns the heap's new top.
+    pub(super) fn move_down(
+        &self,
+        top: Link,
+        link: Link,
+        publish: impl FnOnce(Link) -> bool,
+    ) -> Option<Link> {
+        let copy = |piece| {
+            (0..WORDS).for_each(|word| self.store(piece + 1, word, self.load(link, word)));
+            publish(piece + 1)
+        };
+        let lower = self.0.move_down(link - 1, copy)? + 1;
+        let moved = |other| if other == link { lower } else { other };
+        for child in [self.left(lower), self.right(lower)].into_iter().filter(|child| *child != 0) {
+            self.set_parent(child, lower);
+        }
+        let parent = self.parent(lower);
+        if parent != 0 {
+            self.set_children(parent, moved(self.left(parent)), moved(self.right(parent)));
+        }
+        Some(moved(top))
     }
 
     /// The counter that a share belongs to. A thread that has not locked this counter may read the

@@ -395,7 +395,7 @@ fn free_tag(tags_in_use: u64) -> Option<SnapshotTag> {
 }
 
 /// Returns a flag that becomes 1 once every thread that is in the table now has left it.
-fn when_all_left() -> Arc<AtomicU64> {
+pub(super) fn when_all_left() -> Arc<AtomicU64> {
     let all_left = Arc::new(AtomicU64::new(0));
     let signal = Arc::clone(&all_left);
     let guard = epoch::pin();
@@ -406,7 +406,7 @@ fn when_all_left() -> Arc<AtomicU64> {
 }
 
 /// Reads that flag.
-fn have_all_left(all_left: &AtomicU64) -> bool {
+pub(super) fn have_all_left(all_left: &AtomicU64) -> bool {
     if all_left.load(Ordering::Acquire) == 0 {
         // The epochs only advance when threads enter and leave.
         epoch::pin().flush();

@@ -1,11 +1,13 @@
 //! Sweeping: removes counters that are fresh again, so that new keys have room. No decision depends
-//! on it, since a fresh counter and a missing one mean the same.
+//! on it, since a fresh counter and a missing one mean the same. It also moves what is in the way of
+//! `shrink`.
 
 use crate::kinds::{Bucket, Calendar, Fixed};
 use crate::quota::Kind;
 use crate::sync::Ordering;
 use crate::time::Now;
 
+use super::array::Array;
 use super::locked::LockedCounter;
 use super::prefetch::prefetch;
 use super::probe;
@@ -22,6 +24,8 @@ const STEP_SLOTS: usize = 64;
 pub struct SweepCursor {
     shard: usize,
     slot: usize,
+    /// Whether the shard is read a second time, to move its counters to a new array.
+    is_moving: bool,
 }
 
 impl Table {
@@ -48,19 +52,32 @@ impl Table {
                 step().for_each(|slot| self.prefetch_ring(slot));
             }
             step().for_each(|slot| self.sweep_slot(&pinned, shard, slot, now));
+            // Without checks, nobody else would finish the move.
+            if array.next(guard).is_some() {
+                step().for_each(|slot| shard.move_slot(array, slot, self.shape, guard));
+            }
         }
         cursor.slot = last;
         if last == len {
-            *cursor = SweepCursor { shard: (cursor.shard + 1) % self.shards.len(), slot: 0 };
-            let live = shard.live.load(Ordering::Relaxed);
-            // No array is smaller than a segment. To move it again and again would keep its first
-            // counters ahead of the sweep for ever.
-            let at_first = shard.slots_at_first.max(SEGMENT_SLOTS as u32 / 2);
-            if probe::is_sparse(live, array.len(), at_first) {
+            let is_moving = !cursor.is_moving && self.should_replace(shard, array);
+            if is_moving {
                 shard.begin_move(array, guard);
             }
+            let next = (cursor.shard + usize::from(!is_moving)) % self.shards.len();
+            *cursor = SweepCursor { shard: next, slot: 0, is_moving };
         }
         swept
+    }
+
+    /// Whether an array is much too large, or in the way of `shrink`.
+    fn should_replace(&self, shard: &Shard, array: &Array) -> bool {
+        let live = shard.live.load(Ordering::Relaxed);
+        // While memory is tight, three slots for each counter are too many already.
+        let live = if self.is_tight() { live - live / 5 * 2 } else { live };
+        // No array is smaller than a segment. To move it again and again would keep its first
+        // counters ahead of the sweep for ever.
+        let at_first = shard.slots_at_first.max(SEGMENT_SLOTS as u32 / 2);
+        probe::is_sparse(live, array.len(), at_first) || array.slots().should_move()
     }
 
     /// Begins to load the slot's ring, if it has one.
@@ -79,7 +96,9 @@ impl Table {
         let WordState::Live(payload) = word.state() else { return };
         let meta = slot.meta();
         // The sweep removes a permit's share when it sweeps the share's counter.
-        let Contents::Counter(kind) = meta.contents() else { return };
+        let Contents::Counter(kind) = meta.contents() else {
+            return payload.cell().into_iter().for_each(|link| pinned.move_share_down(slot, link));
+        };
         // A counter that is fresh now may not have been fresh when the active snapshot began.
         // Expired permits are saved before they are removed. Other counters stay until the snapshot
         // has read them.
@@ -102,6 +121,7 @@ impl Table {
         // `sweep_wide` saves permits for this snapshot before it removes them.
         locked.snapshot = pinned.active_snapshot();
         pinned.sweep_wide(&mut locked, kind, now);
+        pinned.move_wide_down(&mut locked, kind);
         pinned.unlock(&locked, slot.key());
     }
 

@@ -7,6 +7,8 @@ mod laws;
 mod model;
 #[cfg(test)]
 mod replicas;
+#[cfg(test)]
+mod shrinking;
 mod snapshots;
 
 use alloc::vec;

@@ -118,6 +118,11 @@ impl Limit {
         NoShare { why, help: format!("a share needs {what} of at least {units_min}") }
     }
 
+    /// The units of its largest quota that keeps a counter, or zero.
+    pub fn units_max(&self) -> u64 {
+        self.counted_quotas().map(Quota::limit).max().unwrap_or_default()
+    }
+
     /// Those of its quotas that keep a counter.
     fn counted_quotas(&self) -> impl Iterator<Item = &Quota> {
         self.quotas.all().iter().flatten().filter(|quota| keeps_counter(quota))

@@ -9,9 +9,9 @@ use super::*;
 
 const MB: u64 = 1_000_000;
 
-const POLICY: &str = "[api.a.limit]\nring = { per = ['k'], sliding = '3/day' }
-[api.b.limit]\nlevel = { per = ['k'], level = 3 }
-[api.c.limit]\npermits = { per = ['k'], concurrent = 1000000, lease = '1hour' }";
+const POLICY: &str = "[api.a.limit]\nring = { per = ['k'], sliding = '3/day', when_unavailable = 'deny' }
+[api.b.limit]\nlevel = { per = ['k'], level = 3, when_unavailable = 'deny' }
+[api.c.limit]\npermits = { per = ['k'], concurrent = 1000000, lease = '1hour', when_unavailable = 'deny' }";
 
 /// A node with a megabyte for its state.
 fn node() -> Node {
@@ -53,21 +53,38 @@ fn a_flood_is_refused_at_the_budget_and_known_customers_are_counted() {
     let node = node_with(STATE_BYTES_MIN);
     assert_eq!(node.check("a", &[("k", "ada")]), "allow");
     assert_eq!(node.service.memory_alarm(), None);
-    // Four fifths of the two megabytes, at 184 bytes for a ring, and 64 for a slot. The only shard
-    // needs more while it grows.
+    // The reserves may take 40 % of the two megabytes, and the others' parts leave 54 %. A ring has 184
+    // bytes, and a slot 64. The only shard needs more while it grows.
     let taken = flood(&node, "a", "");
-    assert!((1_600_000 / 300..1_600_000 / 248).contains(&taken), "{taken}");
+    assert!((1_080_000 / 300..1_080_000 / 248).contains(&taken), "{taken}");
     let ada = [(); 3].map(|()| node.check("a", &[("k", "ada")]));
     assert_eq!(ada, ["allow", "allow", "deny"]);
     assert!(node.service.memory_alarm().unwrap().starts_with("memory is nearly full"));
     assert!(node.service.full_limits()[0].1.ends_with("raise `--max-memory`"));
-    // Another API has its reserve: a quarter of 6 %, at 96 bytes for a counter.
-    assert_eq!(flood(&node, "b", ""), 30_000 / 96);
+    // Another API has a quarter of the reserves, at 96 bytes for a counter, and not the 3,000 counters
+    // that `--max-keys` gives it.
+    assert_eq!(flood(&node, "b", ""), 200_000 / 96);
+    let short = node.service.short_reserves().unwrap();
+    assert!(short.contains("`c.permits` is sure of only 95 counters instead of 3000"), "{short}");
+    assert!(node.service.full_limits()[1].1.contains("too small for its reserve of 3000"));
     let admit = |bytes| node.service.admit_records(Growth { bytes, ..Growth::default() });
     assert!(admit(1000).is_ok());
     assert!(
-        matches!(admit(100_000), Err(ChangeError::TooMany(why)) if why.contains("--max-memory"))
+        matches!(admit(150_000), Err(ChangeError::TooMany(why)) if why.contains("--max-memory"))
     );
+}
+
+/// Regression: memory was full before the table, and an API had a fifth of its reserve.
+#[test]
+fn an_api_has_its_whole_reserve_when_memory_is_full() {
+    let policy = "[api.a.limit]\nl = { per = ['k'], sliding = '3/day', when_unavailable = 'deny' }
+        [api.b.limit]\nl = { per = ['k'], sliding = '99999/day', when_unavailable = 'deny' }";
+    let node = Node::new(policy, 15_000, false);
+    let plan = Plan { state: 2_300_000, ..Plan::divide(64 * MB, 1, false) };
+    node.service.set_budget(plan, "a test".to_owned(), false);
+    assert_eq!(node.service.short_reserves(), None);
+    assert!(flood(&node, "a", "") < 6000);
+    assert_eq!(flood(&node, "b", ""), 1000);
 }
 
 /// Regression: an import took all room, and its customers then passed uncounted.
@@ -81,6 +98,7 @@ fn records_leave_room_for_counters() {
 #[test]
 fn permits_of_a_known_customer_get_memory_for_longer_but_not_for_ever() {
     let node = node();
+    node.service.state.set_reserves(Vec::new());
     assert_eq!(node.check("c", &[("k", "ada")]), "allow");
     flood(&node, "c", "");
     let permits = (0..20_000).take_while(|_| allows(&node, "c", "ada")).count();
@@ -92,6 +110,7 @@ fn permits_of_a_known_customer_get_memory_for_longer_but_not_for_ever() {
 #[test]
 fn the_smallest_member_and_memory_that_nothing_counts_lower_the_maximum() {
     let Node { service, .. } = node();
+    service.state.set_reserves(Vec::new());
     service.remember_budgets(&[(2, 3 * MB), (3, MB / 2)].into());
     let figures = service.memory_figures();
     assert_eq!((figures.max, figures.smallest_node), (400_000, Some(3)));

@@ -3,22 +3,23 @@
 //! A gateway that gives up on an answer may let the request pass. So a check is delayed only for as
 //! long as its gateway is known to wait, and otherwise it is denied.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::sleep;
 
+use crate::engine::charge::{Charge, Effect};
 use crate::engine::decision::Verdict;
 use crate::engine::time::Nanos;
 use crate::metrics::cells::Protocol;
-use crate::policy::Handle;
-use crate::service::Service;
+use crate::policy::{Handle, Scratch};
 use crate::service::observe::denial_log::AdviceTopic;
+use crate::service::{Service, lock};
 
-use super::CheckPart;
 use super::batch::Batch;
-use super::request::ItemOutcome;
+use super::places::Waiter;
+use super::request::{ItemOutcome, ServiceView};
 
 /// The most answers that a node holds. Envoy fails calls beyond 1,024 open ones.
 const HELD_MAX: u64 = 512;
@@ -29,12 +30,12 @@ const CONNECTIONS_PER_HELD: u64 = 4;
 /// How often a held answer looks whether the node is stopping.
 const LOOK_EVERY: Nanos = Nanos::from_millis(500);
 
-/// Counts one held answer, until it is sent or its caller has left.
-struct Held(Arc<Service>);
+/// The place of one held answer, until it is sent or its caller has left.
+struct Held(Arc<Service>, Waiter);
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.0.check.held.fetch_sub(1, Ordering::Relaxed);
+        lock(&self.0.check.held).give_back(&self.1);
     }
 }
 
@@ -50,14 +51,40 @@ impl Batch {
         Box::pin(self.hold(longest())).await;
     }
 
+    /// Takes a place for the answer, if its API and its keys may have another.
+    fn take_place(&mut self, service: &Arc<Service>) -> Option<Held> {
+        let (loaded, table) = (Arc::clone(self.loaded()), service.state.table());
+        let view = ServiceView { loaded: &loaded, pinned: &table.pin() };
+        let mut waiter = Waiter { api: 0, keys: BTreeSet::new() };
+        for index in 0..self.len() {
+            let Some(handle) = (**self).handle(&loaded, index).filter(|handle| handle.delays())
+            else {
+                continue;
+            };
+            // Only for its keys. The item is resolved again when its patience is known, and if it does
+            // not fit the policy, it says so then.
+            let _ = self.resolve(index, view, &mut Scratch::default(), || service.now());
+            let delays = |charge: &&Charge| {
+                charge.effect == Effect::Enforce
+                    && handle.limit(charge.limit).is_some_and(|limit| limit.delay.is_some())
+            };
+            let charges = &self.charges[self.items[index].charges.clone()];
+            waiter.keys.extend(charges.iter().filter(delays).map(|charge| charge.key));
+            waiter.api = handle.api_number();
+        }
+        let most = HELD_MAX.min(service.connections(Protocol::Http).max() / CONNECTIONS_PER_HELD);
+        let mut places = lock(&service.check.held);
+        places.follow(&loaded.policy);
+        places.take(&waiter, most).then(|| Held(Arc::clone(service), waiter))
+    }
+
     async fn hold(&mut self, longest: Option<Nanos>) {
         let service = self.service();
-        let CheckPart { http_hold_max, held, .. } = &service.check;
-        let longest = longest.or(http_hold_max.get().copied()).unwrap_or_default();
-        let most = HELD_MAX.min(service.connections(Protocol::Http).max() / CONNECTIONS_PER_HELD);
-        let (place, guard) = (held.fetch_add(1, Ordering::Relaxed), Held(Arc::clone(&service)));
-        let may_hold = place < most && longest != Nanos::ZERO && !service.is_draining();
-        for index in (0..self.len()).filter(|_| may_hold) {
+        let longest = longest.or(service.check.http_hold_max.get().copied()).unwrap_or_default();
+        let may_hold = longest != Nanos::ZERO && !service.is_draining();
+        let place = may_hold.then(|| self.take_place(&service)).flatten();
+        let is_full = may_hold && place.is_none();
+        for index in (0..self.len()).filter(|_| place.is_some()) {
             self.set_patience(index, longest);
         }
         self.decide().await;
@@ -70,15 +97,14 @@ impl Batch {
             let limit = decision.binding.and_then(|at| limits.get(at)).zip(self.handle(index));
             let limit = limit.and_then(|(at, handle)| handle.limits().get(usize::from(*at)));
             if let Some(limit) = limit.filter(|_| decision.verdict == Verdict::Deny)
-                && limit.delay.is_some_and(|delay| delay > longest || place >= most)
+                && limit.delay.is_some_and(|delay| delay > longest || is_full)
             {
                 service.denials().advise(AdviceTopic::Hold, decision.now.time, || {
-                    let why = match place < most {
-                        true => {
-                            "the gateway is not known to wait that long: raise --http-hold, or \
-                                 Envoy's timeout"
-                        }
-                        false => "the node holds as many answers as it may",
+                    let why = if is_full {
+                        "the node holds as many answers as it may for this key or its API"
+                    } else {
+                        "the gateway is not known to wait that long: raise --http-hold, or Envoy's \
+                         timeout"
                     };
                     format!(
                         "limit `{}` denies requests that its `delay` would let wait, because {why}",
@@ -103,6 +129,6 @@ impl Batch {
             let left = delay.get().saturating_sub(LOOK_EVERY.get());
             delay = turn.since(service.now().time).min(Nanos::new(left));
         }
-        drop(guard);
+        drop(place);
     }
 }

@@ -44,6 +44,8 @@ pub(super) mod batch;
 
 mod hold;
 
+mod places;
+
 pub(super) mod problem;
 
 mod gate;
@@ -54,8 +56,7 @@ pub(super) mod redis_requests;
 
 pub(super) mod wrong_tokens;
 
-use std::sync::OnceLock;
-use std::sync::atomic::AtomicU64;
+use std::sync::{Mutex, OnceLock};
 
 use crate::engine::charge::Charge;
 use crate::engine::decision::Reading;
@@ -66,6 +67,7 @@ use crate::engine::time::{Nanos, Now};
 use super::Service;
 
 use local::LocalPart;
+use places::Places;
 use wrong_tokens::WrongTokens;
 
 /// What the service keeps for checks, besides the state.
@@ -73,8 +75,8 @@ pub(super) struct CheckPart {
     inline: InlineSpaces,
     wrong_tokens: WrongTokens,
     local: LocalPart,
-    /// How many answers wait for the turn of their request.
-    held: AtomicU64,
+    /// The answers that wait for the turn of their request.
+    held: Mutex<Places>,
     /// The longest that the HTTP port holds an answer.
     http_hold_max: OnceLock<Nanos>,
 }
@@ -86,7 +88,7 @@ impl CheckPart {
             inline,
             wrong_tokens,
             local: LocalPart::new(),
-            held: AtomicU64::new(0),
+            held: Mutex::default(),
             http_hold_max: OnceLock::new(),
         }
     }

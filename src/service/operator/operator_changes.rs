@@ -175,7 +175,7 @@ impl Service {
         let expected: Vec<_> = policy.limits().iter().map(|limit| limit.id).collect();
         numbers.assign(&mut policy)?;
         state.rule_numbers.assign(&mut policy);
-        cap_limits(&self.state.table(), &policy);
+        cap_limits(&self.state, &policy);
         state.numbers = numbers;
         if !policy.limits().iter().map(|limit| limit.id).eq(expected) {
             overrides = OverrideBook::new(overrides.records(), &policy);

@@ -18,7 +18,7 @@ const HOUR: Nanos = Nanos::from_secs(3600);
 
 fn state() -> State {
     let state = State::new(60_000, &Seed::new([7; 16]));
-    state.budget().set(MAX, Footprint::default());
+    state.set_memory_max(MAX, Footprint::default());
     state
 }
 
@@ -110,25 +110,76 @@ proptest! {
     }
 }
 
+/// Regression: the rings of a flood stayed with their pool, and no other kind could use the memory.
 #[test]
-fn what_one_kind_has_freed_is_room_only_for_that_kind() {
+fn what_one_kind_has_freed_is_room_for_another() {
     let state = state();
     let rings = flood(|key| check(&state, sliding(key, 9, 1)).is_some());
     let mut cursor = SweepCursor::default();
-    (0..8).for_each(|_| state.sweep(&mut cursor, || now().after(HOUR).after(HOUR)));
+    let mut sweep = || state.sweep(&mut cursor, || now().after(HOUR).after(HOUR));
+    (0..8).for_each(|_| sweep());
+    state.table().await_freed_arrays();
+    sweep();
+    while state.table().is_shrinking() {
+        sweep();
+    }
     let room = state.room(&state.table());
-    assert!(rings > 1100 && room.needed() == 0 && room.used() >= rings as u64 * 184, "{rings}");
-    // Wider rings cannot use the free ones. With all memory they would be 833.
+    assert!(rings > 1100 && room.needed() == 0 && room.used() < MAX / 20, "{}", room.used());
+    // With all memory they would be 833.
     let wider = flood(|key| check(&state, sliding(key, 1 << 20, 1)).is_some());
-    assert!(wider < 260, "{wider}");
-    assert!(flood(|key| check(&state, sliding(key + 1000, 9, 1)).is_some()) > rings / 2);
+    assert!(wider > 700, "{wider}");
+}
+
+fn quotas() -> impl Strategy<Value = Quota> {
+    let all = [
+        Quota::level(9),
+        Quota::sliding(9, HOUR),
+        Quota::sliding(1 << 20, HOUR),
+        Quota::sliding(1 << 40, HOUR),
+        Quota::concurrent(1, HOUR),
+        Quota::concurrent(1000, HOUR),
+    ];
+    prop::sample::select(all.map(Result::unwrap).to_vec())
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    /// Regression: all reserves together had 6 % of the memory, whatever they needed.
+    #[test]
+    fn floods_of_any_kinds_leave_each_limit_its_reserve(
+        limits in prop::collection::vec((quotas(), 0..200_u64), 2..5),
+        is_replica: bool,
+    ) {
+        let (state, copies) = (state(), 1 + u64::from(is_replica));
+        if is_replica {
+            state.budget().count_as_replica(MAX);
+        }
+        let limits: Vec<_> = (1..).map(LimitId).zip(limits).collect();
+        let reserves = limits.iter().map(|(limit, (quota, keys))| {
+            Reserve::new(*limit, *keys, quota.kind(), quota.limit())
+        });
+        state.set_reserves(reserves.collect());
+        let bytes = |quota: &Quota| copies * Footprint::key_bytes(quota.kind(), quota.limit());
+        let all_bytes: u64 = limits.iter().map(|(_, (quota, keys))| keys * bytes(quota)).sum();
+        let all_keys: u64 = limits.iter().map(|(_, (_, keys))| keys).sum();
+        for (limit, (quota, keys)) in limits {
+            let charge = |key| Charge { limit, ..charge(u64::from(limit.0) << 32 | key, quota, 1) };
+            flood(|key| check(&state, charge(key)).is_some());
+            let [kept, _] = state.budget().reserves().keys_of(limit);
+            let fair = MAX / 5 * 2 * keys / all_keys.max(1) / bytes(&quota);
+            prop_assert!(kept == keys || all_bytes > MAX / 5 * 2 && kept + 1 >= fair, "{}", kept);
+            prop_assert!(state.table().keys_of(limit) >= kept, "{:?}", limit);
+            prop_assert!(copies * state.table().needed_now().total() <= MAX);
+        }
+    }
 }
 
 #[test]
 fn a_replica_counts_what_the_pools_of_another_hold() {
     let state = state();
     state.budget().count_as_replica(MAX);
-    state.budget().set(MAX, Footprint([0, 0, 0, 0, 0, MAX / 10 * 7]));
+    state.set_memory_max(MAX, Footprint([0, 0, 0, 0, 0, MAX / 10 * 7]));
     // A tenth is left, and each counter counts twice.
     let level = |key| charge(key, Quota::level(9).unwrap(), 1);
     let taken = flood(|key| check(&state, level(key)).is_some());
@@ -160,7 +211,7 @@ fn without_memory_a_customer_at_the_quota_is_denied_and_not_refused() {
     for charge in [permit, spent, unspent] {
         assert_eq!(check(&state, charge), Some(Verdict::Allow));
     }
-    state.budget().set(0, Footprint::default());
+    state.set_memory_max(0, Footprint::default());
     assert_eq!([check(&state, permit), reserve(&state, spent)], [Some(Verdict::Deny); 2]);
     assert_eq!([check(&state, unspent), reserve(&state, unspent)], [Some(Verdict::Allow), None]);
 }

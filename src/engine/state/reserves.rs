@@ -1,0 +1,105 @@
+//! The memory that each limit is sure of: enough for its reserve of counters, by their kind.
+//!
+//! All reserves together get at most a given number of bytes. If they need more, each gets at most
+//! the same number of bytes for each of its counters. So limits with small counters may keep all
+//! their reserve, and one with large counters cannot take theirs.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use crate::charge::LimitId;
+use crate::quota::Kind;
+use crate::sync::{ArcSwap, AtomicU64, Ordering};
+use crate::table::{Footprint, Table};
+
+/// Bits after the point in [`Reserves::key_bytes_max`]. A budget may have less than a byte for a key.
+const FRACTION_BITS: u32 = 32;
+
+/// The counters that no other limit may take from one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Reserve {
+    limit: LimitId,
+    keys: u64,
+    key_bytes: u64,
+}
+
+impl Reserve {
+    /// So many counters of a limit of this kind, whose largest quota has `units`.
+    pub fn new(limit: LimitId, keys: u64, kind: Kind, units: u64) -> Self {
+        Self { limit, keys, key_bytes: Footprint::key_bytes(kind, units) }
+    }
+
+    fn bytes(&self, key_bytes_max: u64) -> u64 {
+        let each = (self.key_bytes << FRACTION_BITS).min(key_bytes_max);
+        let bytes = (u128::from(self.keys) * u128::from(each)) >> FRACTION_BITS;
+        bytes.try_into().unwrap_or(u64::MAX)
+    }
+}
+
+/// The reserves of all limits. Bytes are those of one table. All operations are relaxed: each number
+/// is read by itself, and is soon computed again.
+#[derive(Default)]
+pub struct Reserves {
+    /// Those with the smallest counters come first.
+    all: ArcSwap<Vec<Reserve>>,
+    /// The most that a reserve gets for each of its counters.
+    key_bytes_max: AtomicU64,
+    unused: AtomicU64,
+}
+
+impl Reserves {
+    /// How many counters of its reserve a limit has memory for, and how many the reserve has.
+    pub fn keys_of(&self, limit: LimitId) -> [u64; 2] {
+        let keys = |reserve: Reserve| [self.bytes_of(limit) / reserve.key_bytes, reserve.keys];
+        self.find(limit).map_or([0; 2], keys)
+    }
+
+    pub(super) fn replace(&self, mut all: Vec<Reserve>) {
+        all.sort_by_key(|reserve| reserve.key_bytes);
+        self.all.store(Arc::new(all));
+    }
+
+    /// Divides so many bytes among the reserves.
+    pub(super) fn divide(&self, mut bytes: u64) {
+        let all = self.all.load();
+        let mut keys: u128 = all.iter().map(|reserve| u128::from(reserve.keys)).sum();
+        let key_bytes_max = all.iter().find_map(|reserve| {
+            if keys * u128::from(reserve.key_bytes) > u128::from(bytes) {
+                return Some(((u128::from(bytes) << FRACTION_BITS) / keys) as u64);
+            }
+            bytes -= reserve.keys * reserve.key_bytes;
+            keys -= u128::from(reserve.keys);
+            None
+        });
+        self.key_bytes_max.store(key_bytes_max.unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    /// The memory of a limit's reserve.
+    pub(super) fn bytes_of(&self, limit: LimitId) -> u64 {
+        let key_bytes_max = self.key_bytes_max.load(Ordering::Relaxed);
+        self.find(limit).map_or(0, |reserve| reserve.bytes(key_bytes_max))
+    }
+
+    /// What the limits have not taken of their reserves, as of the last [`Reserves::count_unused`].
+    pub(super) fn unused(&self) -> u64 {
+        self.unused.load(Ordering::Relaxed)
+    }
+
+    /// Counts that again. This reads the count of every limit.
+    pub(super) fn count_unused(&self, table: &Table) {
+        let key_bytes_max = self.key_bytes_max.load(Ordering::Relaxed);
+        let unused = |reserve: &Reserve| {
+            let taken = table.keys_of(reserve.limit) * reserve.key_bytes;
+            reserve.bytes(key_bytes_max).saturating_sub(taken)
+        };
+        let unused = self.all.load().iter().map(unused).fold(0, u64::saturating_add);
+        // Other threads read this cache line for each check while memory is tight.
+        if unused != self.unused() {
+            self.unused.store(unused, Ordering::Relaxed);
+        }
+    }
+
+    fn find(&self, limit: LimitId) -> Option<Reserve> {
+        self.all.load().iter().find(|reserve| reserve.limit == limit).copied()
+    }
+}

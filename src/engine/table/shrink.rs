@@ -1,0 +1,92 @@
+//! Shrinking: gives the memory of removed counters back to the system, while checks go on.
+//!
+//! A pool can only give back whole blocks, and the counters that outlive a flood lie in all of them.
+//! So a pool with many free pieces gives up its last blocks, in four steps:
+//!
+//! 1. [`Table::shrink`] chooses those blocks, and returns free pieces to their blocks. New counters
+//!    then get pieces of the first blocks.
+//! 2. The sweep moves what is still in the chosen blocks: a ring, a cell or a share under its
+//!    counter's lock, and slots with their whole array (see `grow`).
+//! 3. A block of which no piece is taken is *closed*: nobody can take one any more.
+//! 4. A thread may still read a piece whose number it found earlier. So the block is unmapped only
+//!    when all threads that were in the table have left it.
+//!
+//! No decision and no hash depends on where a counter lies, so each replica shrinks by itself.
+
+use crate::quota::Kind;
+use crate::sync::{PoisonError, epoch};
+
+use super::locked::LockedCounter;
+use super::pool::Shrinkable;
+use super::segment::SlotSegment;
+use super::shares::Link;
+use super::slot::{Payload, Slot, SlotId, Word};
+use super::snapshot::{have_all_left, when_all_left};
+use super::{Pinned, Table};
+
+impl Table {
+    /// Does a step towards giving free memory back to the system. Each pool keeps an eighth more than
+    /// it uses, and `spare_bytes`. Call it after each step of the sweep, from outside the table.
+    pub fn shrink(&self, spare_bytes: u64) {
+        // Arrays that have left their shards are freed only when threads enter and leave.
+        epoch::pin().flush();
+        let mut all_left = self.closing.lock().unwrap_or_else(PoisonError::into_inner);
+        if all_left.take_if(|flag| have_all_left(flag)).is_some() {
+            // Safety: the flag was made after the blocks were closed, and none was closed since. The
+            // mutex keeps other threads out of this function.
+            self.pools().iter().for_each(|pool| unsafe { pool.unmap_closed() });
+        }
+        let [slots, others @ ..] = self.pools();
+        // An array moves to a new one, which may be larger, before its own segments are free.
+        let arrays = 2 * self.shards[0].pool.in_use() / self.shards.len() as u64;
+        slots.choose_blocks(spare_bytes + arrays * size_of::<SlotSegment>() as u64);
+        others.iter().for_each(|pool| pool.choose_blocks(spare_bytes));
+        if all_left.is_none() && self.pools().map(Shrinkable::close_empty).contains(&true) {
+            *all_left = Some(when_all_left());
+        }
+    }
+
+    /// Whether more steps of the sweep and of [`Table::shrink`] will give memory back.
+    pub fn is_shrinking(&self) -> bool {
+        self.pools().into_iter().any(Shrinkable::is_shrinking)
+    }
+
+    fn pools(&self) -> [&dyn Shrinkable; 6] {
+        let [small, medium, large] = self.rings.shrinkable();
+        let slots = &*self.shards[0].pool;
+        [slots, self.cells.shrinkable(), self.shares.shrinkable(), small, medium, large]
+    }
+}
+
+impl Pinned<'_> {
+    /// Moves the ring or cell of a locked counter out of a block that its pool gives up.
+    pub(super) fn move_wide_down(&self, locked: &mut LockedCounter<'_>, kind: Kind) {
+        let (Some(cell), Some(ring)) = (locked.payload.cell(), locked.payload.ring_id()) else {
+            return;
+        };
+        locked.payload = match kind.has_ring() {
+            true => Payload::ring(self.table.rings.move_down(ring)),
+            false => Payload::wide(self.table.cells.move_down(cell)),
+        };
+    }
+
+    /// The same for the record of a share, which `slot` has just referred to. The caller has no lock.
+    pub(super) fn move_share_down(&self, slot: &Slot, link: Link) {
+        let shares = &self.table.shares;
+        if !shares.should_move(link) {
+            return;
+        }
+        let counter = shares.counter(link);
+        let id = SlotId::counter(counter, Kind::Concurrent);
+        let Some(mut locked) = self.lock_existing(id) else { return };
+        // A share's slot never returns to an earlier word. So if the swap succeeds, the record has
+        // been this share's all the time, and the lock is that of its counter.
+        let word = |link| Word::live(Payload::wide(link));
+        let mut heap = self.heap(&locked);
+        if let Some(top) = shares.move_down(heap.top, link, |to| slot.swap(word(link), word(to))) {
+            heap.top = top;
+            self.write_heap(&mut locked, heap);
+        }
+        self.unlock(&locked, counter);
+    }
+}

@@ -1,0 +1,131 @@
+//! The places for held answers, and how APIs and keys share them.
+//!
+//! Half of the places are reserves, an equal one for each API that has a `delay`. An API may take
+//! all but the unused reserves of the others. A key gets another place only while it has fewer than
+//! its API could still take. So one key gets at most half, the next one half of the rest, and so on.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::engine::key::Key;
+use crate::policy::{Handle, Policy};
+
+/// Whose answer is held.
+#[derive(Clone, Debug)]
+pub(super) struct Waiter {
+    /// The number of its API.
+    pub(super) api: usize,
+    /// Its counters of limits with a `delay`.
+    pub(super) keys: BTreeSet<Key>,
+}
+
+/// The places that are taken. An API or a key without a place has no entry.
+#[derive(Default)]
+pub(super) struct Places {
+    of_api: BTreeMap<usize, u64>,
+    of_key: BTreeMap<Key, u64>,
+    /// The version of the last policy, and how many of its APIs have a `delay`.
+    version: u64,
+    apis: u64,
+}
+
+impl Places {
+    /// Shares the places among the APIs of this policy from now on.
+    pub(super) fn follow(&mut self, policy: &Policy) {
+        if self.version != policy.version() {
+            let delaying = policy.handles().iter().filter(|handle| handle.delays());
+            let apis: BTreeSet<usize> = delaying.map(Handle::api_number).collect();
+            (self.version, self.apis) = (policy.version(), apis.len() as u64);
+        }
+    }
+
+    /// Takes one of `most` places. Returns whether the waiter may have it.
+    pub(super) fn take(&mut self, waiter: &Waiter, most: u64) -> bool {
+        let room = self.room_of(waiter.api, most);
+        let has_room = |key| self.of_key.get(key).is_none_or(|taken| *taken < room);
+        if room == 0 || !waiter.keys.iter().all(has_room) {
+            return false;
+        }
+        *self.of_api.entry(waiter.api).or_default() += 1;
+        waiter.keys.iter().for_each(|key| *self.of_key.entry(*key).or_default() += 1);
+        true
+    }
+
+    /// Gives back the place that [`Places::take`] gave to this waiter.
+    pub(super) fn give_back(&mut self, waiter: &Waiter) {
+        count_down(&mut self.of_api, &waiter.api);
+        waiter.keys.iter().for_each(|key| count_down(&mut self.of_key, key));
+    }
+
+    /// How many more places an API may take.
+    fn room_of(&self, api: usize, most: u64) -> u64 {
+        let reserve = most / 2 / self.apis.max(1);
+        let others = self.of_api.iter().filter(|(other, _)| **other != api);
+        let used: u64 = others.map(|(_, taken)| reserve.min(*taken)).sum();
+        let unused = (self.apis.saturating_sub(1) * reserve).saturating_sub(used);
+        let free = most.saturating_sub(self.of_api.values().sum::<u64>() + unused);
+        // With more APIs than reserved places, an API gets half at most, as a key does.
+        let own = self.of_api.get(&api).copied().unwrap_or_default();
+        if reserve == 0 && self.apis > 1 { free.saturating_sub(own) } else { free }
+    }
+}
+
+fn count_down<K: Ord>(counts: &mut BTreeMap<K, u64>, key: &K) {
+    match counts.get_mut(key) {
+        Some(count) if *count > 1 => *count -= 1,
+        _ => _ = counts.remove(key),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn waiter(api: usize, key: u64) -> Waiter {
+        Waiter { api, keys: [Key::from_words([api as u64, key])].into() }
+    }
+
+    #[test]
+    fn a_key_gets_half_of_what_the_others_have_left() {
+        let mut places = Places { apis: 2, ..Places::default() };
+        let mut flood = |api, key| (0..600).filter(|_| places.take(&waiter(api, key), 512)).count();
+        assert_eq!([flood(0, 1), flood(0, 2), flood(1, 1)], [192, 96, 112]);
+    }
+
+    #[test]
+    fn without_reserves_an_api_gets_half() {
+        let mut places = Places { apis: 300, ..Places::default() };
+        let mut flood = |api| (0..600).filter(|key| places.take(&waiter(api, *key), 512)).count();
+        assert_eq!([flood(0), flood(1)], [256, 128]);
+    }
+
+    proptest! {
+        /// The model is the list of all waiters.
+        #[test]
+        fn no_flood_takes_the_reserve_of_another_api(
+            apis in 1..5_usize,
+            most in 8..60_usize,
+            steps in prop::collection::vec((0..4_usize, 0..8_u64, 0..30_u64, 0..6_usize), 1..30),
+        ) {
+            let mut places = Places { apis: apis as u64, ..Places::default() };
+            let mut held: Vec<Waiter> = Vec::new();
+            for (api, keys, count, leaving) in steps {
+                for number in 0..count {
+                    let new = waiter(api % apis, number % (keys * keys + 1));
+                    let of_api = held.iter().filter(|other| other.api == new.api).count();
+                    let of_key = held.iter().filter(|other| other.keys == new.keys).count();
+                    if places.take(&new, most as u64) {
+                        prop_assert!(held.len() < most && 2 * of_key < most);
+                        held.push(new);
+                    } else {
+                        prop_assert!(of_api + of_key >= most / 2 / apis);
+                    }
+                }
+                held.drain(..leaving.min(held.len())).for_each(|gone| places.give_back(&gone));
+            }
+            held.iter().for_each(|gone| places.give_back(gone));
+            prop_assert!(places.of_api.is_empty() && places.of_key.is_empty());
+        }
+    }
+}
