@@ -1,5 +1,5 @@
 //! Loads each config of `examples/gateways` into the real gateway, and sends requests through it. Each
-//! gateway has two tests: [`one_node`] and [`three_nodes`].
+//! gateway has two tests: [`one_node`] and [`three_nodes`]. All of them share those of [`outages`].
 //!
 //! A gateway that is not on PATH is skipped, with a line `SKIPPED gateways::…`. With
 //! `TOLLKEEPER_GATEWAYS=all`, a missing gateway is a failure.
@@ -14,6 +14,7 @@ mod lua;
 mod nodes;
 mod odd;
 mod one_node;
+mod outages;
 mod three_nodes;
 mod upstream;
 

@@ -113,7 +113,8 @@ static_resources:
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit
               domain: media
-              # Longest wait for an answer. Envoy's default is 20 ms.
+              # Longest wait for an answer. Envoy's default is 20 ms. If the cluster has not decided after
+              # three quarters of it, the node decides by itself.
               timeout: 0.25s
               # If there is no answer: false allows the request, true answers with 500.
               failure_mode_deny: false
@@ -141,21 +142,30 @@ static_resources:
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
   clusters:
+  # Envoy asks the nodes that are ready. If none is, it asks one that is alive, which decides by itself.
   - name: tollkeeper
+    lb_policy: CLUSTER_PROVIDED
+    cluster_type:
+      name: envoy.clusters.aggregate
+      typed_config:
+        "@type": type.googleapis.com/envoy.extensions.clusters.aggregate.v3.ClusterConfig
+        clusters: [ready_nodes, live_nodes]
+  - name: ready_nodes
     connect_timeout: 1s
-    typed_extension_protocol_options:
+    typed_extension_protocol_options: &http2
       envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
         "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
         explicit_http_config: { http2_protocol_options: {} }
-    load_assignment:
-      cluster_name: tollkeeper
+    load_assignment: &nodes
+      cluster_name: nodes
+      # One healthy node is enough. By default, Envoy would send some calls to the next cluster.
+      policy: { overprovisioning_factor: 1000 }
       endpoints:
       - lb_endpoints:
         - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 8081 } } }
         - endpoint: { address: { socket_address: { address: 127.0.0.2, port_value: 8081 } } }
         - endpoint: { address: { socket_address: { address: 127.0.0.3, port_value: 8081 } } }
-    # The health check fails at a node that is dead, or cut off from the others. If it fails at all of
-    # them, Envoy asks them all the same.
+    # This check fails at a node that is dead or cut off from the others, or whose disk hangs or is full.
     health_checks:
     - grpc_health_check: {}
       interval: 0.25s
@@ -163,8 +173,7 @@ static_resources:
       timeout: 0.5s
       unhealthy_threshold: 1
       healthy_threshold: 1
-    common_lb_config: { healthy_panic_threshold: { value: 1 } }
-    transport_socket:
+    transport_socket: &tls
       name: envoy.transport_sockets.tls
       typed_config:
         "@type": type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext
@@ -177,6 +186,19 @@ static_resources:
           validation_context:
             trusted_ca: { filename: gateway/ca.crt }
             match_typed_subject_alt_names: [{ san_type: DNS, matcher: { exact: tollkeeper } }]
+  - name: live_nodes
+    connect_timeout: 1s
+    typed_extension_protocol_options: *http2
+    load_assignment: *nodes
+    # This check fails only at a node that does not answer. If it fails at all, Envoy asks them all.
+    health_checks:
+    - grpc_health_check: { service_name: liveness }
+      interval: 0.25s
+      no_traffic_interval: 0.25s
+      timeout: 0.5s
+      unhealthy_threshold: 1
+      healthy_threshold: 1
+    transport_socket: *tls
   - name: upstream
     connect_timeout: 1s
     load_assignment:

@@ -10,6 +10,10 @@ const FAIL_OPEN = true;
 // How often to send a check that gets no answer: once for each node. It may be counted twice.
 const TRIES_MAX = 3;
 
+// How often to look for a node that is ready. Other requests take turns in between, so three tries
+// may not reach all nodes.
+const READY_TRIES_MAX = 6;
+
 // Errors that a client might cause with an odd request. They never let it pass.
 const CLIENT_ERRORS = [400, 413, 414, 431];
 
@@ -24,13 +28,13 @@ function escaped(target) {
 }
 
 /**
- * Sends the request to /v1/check or /v1/report.
+ * Sends the request to /v1/check or /v1/report, at a node that is ready, or else at any node.
  * @param {NginxHTTPRequest} r
  * @param {'check' | 'report'} route
  * @param {string} [status]
  * @returns {Promise<NginxHTTPRequest>}
  */
-function send(r, route, status) {
+async function send(r, route, status) {
     const attributes = { request_id: r.variables.request_id, ip: r.remoteAddress, status: status };
     // Your authentication must identify the client. Here it sets a header.
     if (r.variables.http_x_team) {
@@ -46,7 +50,16 @@ function send(r, route, status) {
     r.variables.toll_authorization = TOKEN && 'Bearer ' + TOKEN;
     const path = escaped(r.rawVariables.request_uri);
     const request = { api: 'media', method: r.method, path: path, attributes: attributes };
-    return r.subrequest('/toll/' + route, { method: 'POST', body: JSON.stringify(request) });
+    const body = JSON.stringify(request);
+    const post = (args) => r.subrequest('/toll/' + route, { method: 'POST', args: args, body: body });
+    for (let tries = 0; tries < READY_TRIES_MAX; tries++) {
+        const reply = await post('if_ready');
+        // With 503, the node has charged nothing. A denial comes with 200.
+        if (reply.status !== 503) {
+            return reply;
+        }
+    }
+    return await post('');
 }
 
 /** @type {(r: NginxHTTPRequest) => Promise<object>} */

@@ -15,8 +15,11 @@ use super::WATCH_EVERY;
 use super::grpc::{CallError, Code, decode, frame, unframe};
 use super::proto::{Health, HealthCheckRequest, HealthCheckResponse};
 
-/// The only service with a name. The empty name stands for the whole node.
+/// Serves while the node is ready. So does the empty name, which stands for the whole node.
 const SERVICE: &str = "envoy.service.ratelimit.v3.RateLimitService";
+
+/// Serves whenever the node answers at all, like `/livez`.
+const LIVENESS: &str = "liveness";
 
 pub(super) const CHECK: &str = "/grpc.health.v1.Health/Check";
 pub(super) const WATCH: &str = "/grpc.health.v1.Health/Watch";
@@ -30,7 +33,8 @@ pub(super) fn parse(body: &[u8]) -> Result<String, CallError> {
 pub(super) fn check(decider: &Arc<SharedDecider>, body: &[u8]) -> Result<Vec<u8>, CallError> {
     match status(decider, &parse(body)?) {
         Health::ServiceUnknown => {
-            Err(CallError::new(Code::NotFound, format!("`service` must be empty or {SERVICE}")))
+            let message = format!("`service` must be empty, {SERVICE} or {LIVENESS}");
+            Err(CallError::new(Code::NotFound, message))
         }
         status => Ok(encode(status)),
     }
@@ -70,9 +74,10 @@ fn encode(status: Health) -> Vec<u8> {
 }
 
 fn status(decider: &Arc<SharedDecider>, service: &str) -> Health {
-    if !["", SERVICE].contains(&service) {
-        return Health::ServiceUnknown;
+    match service {
+        LIVENESS => Health::Serving,
+        "" | SERVICE if decider.with(|decider| decider.service.is_ready()) => Health::Serving,
+        "" | SERVICE => Health::NotServing,
+        _ => Health::ServiceUnknown,
     }
-    let serves = decider.with(|decider| decider.service.is_ready());
-    if serves { Health::Serving } else { Health::NotServing }
 }

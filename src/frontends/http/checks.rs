@@ -42,6 +42,7 @@ pub(super) async fn peek<P: Decides>(port: &P, request: HttpRequest) -> HttpResu
 }
 
 async fn decide(port: &impl Decides, request: &HttpRequest, intent: Intent) -> HttpResult {
+    check_ready(port, request)?;
     let (check, can_wait) = parse(&request.body)?;
     let mut batch = Batch::new(port.decider());
     let index = add(&mut batch, request, (&check, can_wait), intent)?;
@@ -57,6 +58,20 @@ async fn decide(port: &impl Decides, request: &HttpRequest, intent: Intent) -> H
         ask_for_report(&mut response, batch.handle(index));
     }
     Ok(response)
+}
+
+/// Whether the caller would rather ask another node than one that is not ready.
+pub(super) fn wants_ready(request: &HttpRequest) -> bool {
+    request.head.uri.query().is_some() && request.parameter("if_ready").is_some()
+}
+
+/// Declines a request that [`wants_ready`], if this node is not. It must come before any charge.
+pub(super) fn check_ready(port: &impl Decides, request: &HttpRequest) -> Result<(), HttpError> {
+    if !wants_ready(request) || port.decider().with(|decider| decider.service.is_ready()) {
+        return Ok(());
+    }
+    let message = "this node is not ready, and has charged nothing: ask another one";
+    Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NOT_READY", message))
 }
 
 /// Reads a check, and whether its caller can wait for its turn.
@@ -143,6 +158,7 @@ pub(super) async fn batch<P: Decides>(port: &P, request: HttpRequest) -> HttpRes
 
 /// Reports a request that was answered, so that limits can count it now.
 pub(super) async fn report<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
+    check_ready(port, &request)?;
     let (check, _) = parse(&request.body)?;
     let batch = Batch::new(port.decider());
     let loaded = Arc::clone(batch.loaded());

@@ -16,10 +16,10 @@ use crate::support::{Directory, command, run, until};
 
 const WINDOW: Duration = Duration::from_secs(10);
 
-const ENVOY_AI: Gateway = Gateway { folder: "envoy-ai", ..ENVOY };
+pub(super) const ENVOY_AI: Gateway = Gateway { folder: "envoy-ai", ..ENVOY };
 
 /// The rules of the example, imported. They give each tenant 1,000 tokens a minute.
-fn policy() -> String {
+pub(super) fn policy() -> String {
     let rules = format!("{ROOT}/examples/gateways/envoy-ai/ratelimit.yaml");
     let imported = run(&mut command(["policy", "import", "envoy", "--debt", &rules])).ok();
     assert_eq!(imported.stderr, "");

@@ -33,8 +33,15 @@ pub(super) fn daemon(policy: &str) -> Daemon {
     Daemon::start_with(&[ports, rest, FORWARD_AUTH].concat())
 }
 
-/// Starts a cluster. Its nodes have the same ports for clients. `policy` is a text.
+/// Starts a cluster. `policy` is a text.
 pub(super) fn cluster(name: &str, policy: &str) -> Fleet {
+    let mut fleet = plan(name, policy);
+    fleet.init(3);
+    fleet
+}
+
+/// Plans a cluster whose nodes have the same ports for clients.
+pub(super) fn plan(name: &str, policy: &str) -> Fleet {
     let mut fleet = Fleet::plan(&format!("nodes-{name}"), policy, 3);
     fleet.flags = FORWARD_AUTH.map(str::to_owned).to_vec();
     let ports = reserve(3);
@@ -47,6 +54,5 @@ pub(super) fn cluster(name: &str, policy: &str) -> Fleet {
             ("TOLLKEEPER_TLS".to_owned(), certificates(&format!("node-{}", node + 1))),
         ];
     }
-    fleet.init(3);
     fleet
 }

@@ -7,7 +7,7 @@ use hyper::StatusCode;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use crate::engine::decision::{Decision, Verdict};
-use crate::frontends::http::checks::{ask_for_report, charge_report};
+use crate::frontends::http::checks::{ask_for_report, charge_report, check_ready, wants_ready};
 use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult};
 use crate::frontends::http::router::HttpRequest;
@@ -33,6 +33,7 @@ struct ForwardedRequest<'p, 'r> {
 }
 
 pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResult {
+    check_ready(port, &request)?;
     let mut batch = Batch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
     let ForwardedRequest { handle, values, costs, error } =
@@ -70,17 +71,7 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
         return Err(HttpError::new(status, "INTERNAL", "the request was not decided"));
     }
     let mut response = HttpResponse::new(rendered.body().unwrap_or_default().to_owned().into());
-    let status = StatusCode::from_u16(rendered.status());
-    let mut status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    if let Some(Decision { verdict: Verdict::Deny, binding, .. }) = decision
-        && status == StatusCode::OK
-    {
-        // The policy may want its clients to see 200, but a proxy would let the request pass. A
-        // rule that denies has no binding limit.
-        let is_limit = binding.is_some();
-        status = if is_limit { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::FORBIDDEN };
-    }
-    *response.status_mut() = status;
+    *response.status_mut() = status_for_proxy(&request, &rendered, decision);
     let headers = response.headers_mut();
     // hyper keeps the answer's map for the next request, so one map serves the whole connection.
     *headers = request.head.headers;
@@ -99,6 +90,30 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     }
     ask_for_report(&mut response, Some(handle));
     Ok(response)
+}
+
+/// The policy's status, unless the proxy would mistake it for something else than a denial.
+fn status_for_proxy(
+    request: &HttpRequest,
+    rendered: &Rendered,
+    decision: Option<Decision>,
+) -> StatusCode {
+    let status = StatusCode::from_u16(rendered.status());
+    let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    match decision {
+        // The policy may want its clients to see 200, but a proxy would let the request pass. A
+        // rule that denies has no binding limit.
+        Some(Decision { verdict: Verdict::Deny, binding, .. }) if status == StatusCode::OK => {
+            if binding.is_some() {
+                StatusCode::TOO_MANY_REQUESTS
+            } else {
+                StatusCode::FORBIDDEN
+            }
+        }
+        // This proxy would take the node for sick, and ask the next one.
+        _ if status.is_server_error() && wants_ready(request) => StatusCode::TOO_MANY_REQUESTS,
+        _ => status,
+    }
 }
 
 fn append_headers(headers: &mut HeaderMap, handle: &Handle, rendered: &Rendered) {
@@ -135,6 +150,7 @@ fn advise(port: &ApiPort, topic: AdviceTopic, text: &dyn Fn() -> String) {
 
 /// Takes the report of a request that the upstream server has answered.
 pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
+    check_ready(port, &request)?;
     let batch = Batch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
     let (api, status) = match parameters(&request).split_once('/') {

@@ -1,0 +1,173 @@
+//! All gateways in front of one cluster, with a node that is cut off and then alone. A gateway must
+//! leave that node while another one is ready, and must take its answers when none is.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+
+use super::envoy_ai::{self, ENVOY_AI};
+use super::front::{ask, front, installed};
+use super::nodes::plan;
+use super::odd::Post;
+use super::upstream::upstream;
+use super::{CADDY, ENVOY, Gateway, HAPROXY, NGINX, NGINX_LUA, NGINX_NJS, TRAEFIK};
+use crate::fleet::Fleet;
+use crate::http::{self, Response};
+use crate::machine::turn;
+use crate::support::until;
+use crate::wires::{Wire, Wires};
+
+const GATEWAYS: [Gateway; 8] =
+    [ENVOY, ENVOY_AI, NGINX, NGINX_LUA, NGINX_NJS, HAPROXY, CADDY, TRAEFIK];
+
+const QUOTA: usize = 3;
+
+const MEDIA: &str = r#"
+[api.media]
+headers.always.X-RateLimit-Remaining = "{from.remaining}"
+[api.media.limit]
+calls  = { on = "POST /calls", per = ["team"], bucket = "1/day burst 3" }
+busy   = { on = "POST /busy", per = ["team"], bucket = "1/day burst 1", status = 503 }
+logins = { on = "POST /login", per = ["team"], charge = { status = "401" }, sliding = "3/10min", block = "30min" }
+"#;
+
+/// Where a gateway listens, and how many teams it has seen.
+struct Entrance<'g> {
+    gateway: &'g Gateway,
+    address: SocketAddr,
+    teams: Cell<usize>,
+}
+
+#[test]
+fn gateways_prefer_a_ready_node_and_take_any_before_none() {
+    let _turn = turn();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let runtime = runtime.unwrap();
+    let tokens = envoy_ai::policy().replace("1000/min\"", "300/day\", align = \"first\"");
+    let mut fleet = plan("outages", &(tokens + MEDIA));
+    // The wires must read who connects.
+    fleet.flags.push("--peer-tls=off".to_owned());
+    let wires = Wires::in_front_of(&mut fleet, &runtime);
+    fleet.init(3);
+    let (mut fronts, mut entrances) = (Vec::new(), Vec::new());
+    for gateway in &GATEWAYS {
+        let Some(program) = installed(gateway) else { continue };
+        let front = front(gateway, &program, fleet.node(0), upstream());
+        entrances.push(Entrance { gateway, address: front.address, teams: Cell::new(0) });
+        fronts.push(front);
+    }
+    if_ready_changes_only_a_status(&fleet);
+
+    // The Lua client begins with the first node.
+    wires.around(0, Wire::Cut);
+    fleet.until("it is not ready", |fleet| {
+        (http::get(fleet.seats[0].admin, "/readyz").status == 503).then_some(())
+    });
+    fleet.await_ready_of(&[1, 2]);
+    if_ready_is_declined(&fleet);
+    together(&mut entrances, Entrance::leaves_the_sick_node);
+
+    // Nodes that stand still take connections, so they are harder to pass over than dead ones.
+    fleet.node(1).pause();
+    fleet.node(2).pause();
+    together(&mut entrances, Entrance::passes_on_local_answers);
+}
+
+/// Runs a step for all gateways at once, because they mostly wait.
+fn together<'g>(entrances: &mut [Entrance<'g>], step: fn(&Entrance<'g>)) {
+    std::thread::scope(|scope| {
+        for entrance in entrances {
+            scope.spawn(move || step(entrance));
+        }
+    });
+}
+
+/// Asks the first node by forward-auth.
+fn authorize(fleet: &Fleet, query: &str, target: &str, team: &str) -> Response {
+    let (target, team) = (format!("x-forwarded-uri: {target}"), format!("x-team: {team}"));
+    let headers = ["x-forwarded-method: POST", &target, &team];
+    ask(fleet.node(0).serves("http"), &format!("/v1/authorize/media{query}"), &headers).unwrap()
+}
+
+/// A proxy must not take the 503 of a policy for that of a node that is not ready.
+fn if_ready_changes_only_a_status(fleet: &Fleet) {
+    let status = |query| authorize(fleet, query, "/busy", "direct").status;
+    until("the quota is used up", || status("?if_ready") == 429);
+    assert_eq!(status(""), 503);
+}
+
+fn if_ready_is_declined(fleet: &Fleet) {
+    let address = fleet.node(0).serves("http");
+    let body =
+        r#"{"api": "media", "method": "POST", "path": "/calls", "attributes": {"team": "d"}}"#;
+    let by_json = ["check", "peek", "report"]
+        .map(|route| http::post(address, &format!("/v1/{route}?if_ready"), body));
+    let by_headers = [
+        authorize(fleet, "?if_ready", "/calls", "d"),
+        http::get(address, "/v1/report/media/401?if_ready"),
+    ];
+    for response in by_json.iter().chain(&by_headers) {
+        assert_eq!((response.status, &*response.error().0), (503, "NOT_READY"), "{response:?}");
+    }
+    // Nothing was charged, and the query of the proxy's client does not count.
+    let local = authorize(fleet, "", "/calls?if_ready", "d");
+    let found = (local.status, local.header("x-ratelimit-remaining"), local.header("x-toll-error"));
+    assert_eq!(found, (200, Some("2"), Some("NO_QUORUM")), "{local:?}");
+}
+
+impl Entrance<'_> {
+    fn new_team(&self) -> String {
+        format!("{}-{}", self.gateway.folder, self.teams.replace(self.teams.get() + 1))
+    }
+
+    fn post(&self, path: &str, team: &str) -> Response {
+        ask(self.address, path, &["host: api.example", &format!("x-team: {team}")]).unwrap()
+    }
+
+    /// Whether a new team gets its quota, and is then denied so many times in a row.
+    fn limits_a_new_team(&self, denials: usize) -> bool {
+        let team = self.new_team();
+        let status = || Post::default().send(self.address, team.as_bytes());
+        let passed = (0..10 * QUOTA).take_while(|_| status() == Some(200)).count();
+        // Tokens are charged after the answer, so a few more requests may pass.
+        let is_late = self.gateway.folder == ENVOY_AI.folder && passed > QUOTA;
+        (passed == QUOTA || is_late) && (0..denials).all(|_| status() == Some(429))
+    }
+
+    /// The sick node would grant a quota of its own. A health check takes a moment to find it.
+    fn leaves_the_sick_node(&self) {
+        let folder = self.gateway.folder;
+        until(&format!("{folder} asks only ready nodes"), || self.limits_a_new_team(40));
+        if folder == ENVOY_AI.folder {
+            return;
+        }
+        let team = self.new_team();
+        let statuses = [(); 4].map(|()| self.post("/busy", &team).status);
+        let denied =
+            if self.gateway.has_whole_denial && folder != ENVOY.folder { 503 } else { 429 };
+        assert_eq!(statuses, [200, denied, denied, denied], "{folder}");
+    }
+
+    fn passes_on_local_answers(&self) {
+        let folder = self.gateway.folder;
+        until(&format!("{folder} asks the node that is left"), || self.limits_a_new_team(3));
+        if folder == ENVOY_AI.folder {
+            return;
+        }
+        let team = self.new_team();
+        for left in (0..QUOTA).rev() {
+            let allowed = self.post("/calls?if_ready", &team);
+            assert_eq!(allowed.status, 200, "{folder}: {allowed:?}");
+            if self.gateway.has_headers_when_allowed {
+                let found = allowed.header("x-ratelimit-remaining");
+                assert_eq!(found, Some(&*left.to_string()), "{folder}: {allowed:?}");
+            }
+        }
+        let denied = self.post("/calls", &team);
+        let found = (denied.status, denied.header("retry-after").is_some());
+        assert_eq!(found, (429, true), "{folder}: {denied:?}");
+        if self.gateway.reports {
+            until(&format!("{folder} reports"), || self.post("/login", &team).status == 429);
+        }
+    }
+}
