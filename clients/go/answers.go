@@ -8,6 +8,9 @@ import (
 	"time"
 )
 
+// localPosition marks a local answer.
+const localPosition = 0xFFFF_FFFE
+
 // reader reads fields. After the end of its bytes it gives zeros, and err reports the damage.
 type reader struct {
 	b       []byte
@@ -91,15 +94,18 @@ func (f frame) failure(op uint16) error {
 
 // greeting is the answer to HELLO.
 type greeting struct {
-	inCluster bool
-	inFlight  int
+	inCluster       bool
+	hasLocalAnswers bool
+	inFlight        int
 }
 
 func readGreeting(f frame) (greeting, error) {
 	r := reader{b: f.body}
 	r.require(r.uint(2) == 1)
-	r.take(30)
-	g := greeting{inCluster: r.uint(8) != 0, inFlight: inFlightMax}
+	r.take(6)
+	g := greeting{hasLocalAnswers: r.uint(8)&1 != 0, inFlight: inFlightMax}
+	r.take(16)
+	g.inCluster = r.uint(8) != 0
 	r.name()
 	r.name()
 	for range r.uint(2) {
@@ -165,7 +171,7 @@ func readDecision(f frame, h *handle) (Decision, error) {
 	if binding := r.uint(2); binding != 0xFFFF {
 		d.Binding = limitName(binding)
 	}
-	r.take(4)
+	d.Local = r.uint(4) == localPosition
 	d.policy, d.logIndex = r.uint(8), r.uint(8)
 	r.take(8)
 	if d.Allowed {

@@ -35,6 +35,8 @@ type call struct {
 	startedAt  time.Time
 	timer      *time.Timer // fires at endsAt
 	endsAt     time.Time
+	local      *localSpell // set if it is a last try
+	inDoubt    bool        // set if it may have been charged
 }
 
 // run calls try at one node after the other, until it succeeds or trying again makes no sense.
@@ -51,10 +53,11 @@ func (k *call) run(try func() error) error {
 		return errFull
 	}
 	answers, deadline := c.answers.Load(), time.Now().Add(c.config.Timeout)
+	lastWithin := time.Until(k.before(deadline)) / 4
 	var failure error
 	for tries := 1; ; tries++ {
-		part := c.config.Timeout / time.Duration(min(len(c.nodes), 3))
-		err := k.tryAt(int(c.current.Load()), min(part, time.Until(deadline)), try)
+		node, within := k.plan(deadline, lastWithin)
+		err := k.tryAt(node, within, try)
 		switch {
 		case err == nil:
 			c.answers.Add(1)
@@ -73,6 +76,9 @@ func (k *call) run(try func() error) error {
 		if !errors.Is(failure, ErrRefused) {
 			failure = fmt.Errorf("%w (at %s)", err, c.nodes[k.node].address)
 		}
+		if k.noteFailure(err) {
+			break
+		}
 		if tries%len(c.nodes) == 0 {
 			if errors.Is(failure, ErrRefused) {
 				break
@@ -86,7 +92,7 @@ func (k *call) run(try func() error) error {
 			break
 		}
 	}
-	if c.answers.Load() == answers {
+	if c.answers.Load() == answers && c.lastResort() < 0 {
 		c.goDown(failure)
 	}
 	return failure
@@ -95,7 +101,7 @@ func (k *call) run(try func() error) error {
 func (k *call) tryAt(node int, within time.Duration, try func() error) error {
 	c := k.client
 	k.node, k.connection = node, c.nodes[node].connection(c.life, &c.config)
-	k.startedAt = time.Now()
+	k.startedAt, k.inDoubt = time.Now(), false
 	k.endsAt, k.timer = k.startedAt.Add(within), time.NewTimer(within)
 	defer k.timer.Stop()
 	err := k.wait(k.connection.ready)
@@ -236,7 +242,7 @@ func (c *Client) leave(node int) {
 	c.current.CompareAndSwap(int32(node), int32((node+1)%len(c.nodes)))
 }
 
-// goDown makes calls fail at once, until a node grants a session.
+// goDown makes calls fail at once, until a node grants a session or can give local answers.
 func (c *Client) goDown(why error) {
 	if !c.down.CompareAndSwap(nil, &why) {
 		return
@@ -269,8 +275,11 @@ func (c *Client) probe(outage context.Context, node int, up chan<- int) {
 			}
 			return k.openSession()
 		})
+		if k.isResort(err) {
+			c.beginLocal(node)
+		}
 		// A node that refuses a request is up: the principal may have the right to peek only.
-		if err == nil || k.isFinal(err) {
+		if err == nil || k.isFinal(err) || k.isResort(err) {
 			up <- node
 			return
 		}

@@ -39,8 +39,10 @@ func flagsOf(options []Option) uint16 {
 // Decision says whether a request may pass, and what its caller should be told.
 type Decision struct {
 	Allowed bool
-	// FailedOpen is set if the request is allowed only because nobody could decide.
+	// FailedOpen is set if the request is allowed without an exact decision.
 	FailedOpen bool
+	// Local is set if a node allowed or denied the request by itself, because no exact decision was possible.
+	Local bool
 	// Binding is the name of the limit that decided, if one did.
 	Binding string
 	// RetryAfter is the wait until a denied request can pass. It is 0 if that is not known.
@@ -80,14 +82,15 @@ type Client struct {
 	log      warnings
 	sessions sessions
 
-	handle     atomic.Pointer[handle] // nil until a server has answered
-	refreshing atomic.Bool            // set while the handle is renewed in the background
-	current    atomic.Int32           // the node in use
-	calls      atomic.Int32           // how many calls wait
-	delayed    atomic.Int32           // how many requests are being checked or wait for their turn
-	errands    atomic.Int32           // how many releases and reports run in the background
-	answers    atomic.Uint64          // how many calls have got an answer
-	down       atomic.Pointer[error]  // why calls fail at once, if they do
+	handle     atomic.Pointer[handle]     // nil until a server has answered
+	refreshing atomic.Bool                // set while the handle is renewed in the background
+	current    atomic.Int32               // the node in use
+	calls      atomic.Int32               // how many calls wait
+	delayed    atomic.Int32               // how many requests are being checked or wait for their turn
+	errands    atomic.Int32               // how many releases and reports run in the background
+	answers    atomic.Uint64              // how many calls have got an answer
+	down       atomic.Pointer[error]      // why calls fail at once, if they do
+	local      atomic.Pointer[localSpell] // set while calls go to one node as last tries
 }
 
 // New returns a client, which connects in the background. Only wrong settings are an error.
@@ -166,10 +169,13 @@ func (c *Client) decide(ctx context.Context, q question) (Decision, error) {
 		if d, err = readDecision(answer, h); err != nil {
 			return err
 		}
-		if d.FailedOpen && d.logIndex == 0 && k.connection.inCluster {
+		if d.FailedOpen && d.logIndex == 0 && !d.Local && k.local == nil && k.connection.inCluster {
 			return errFailedOpen // Another node may have a quorum.
 		}
-		if !d.FailedOpen && d.policy != h.policy {
+		if d.logIndex != 0 {
+			c.endLocal(k.local)
+		}
+		if (!d.FailedOpen || d.Local) && d.policy != h.policy {
 			c.refresh()
 		}
 		return nil
@@ -177,9 +183,12 @@ func (c *Client) decide(ctx context.Context, q question) (Decision, error) {
 	if err != nil {
 		return c.fallback(err), err
 	}
-	if d.FailedOpen {
+	switch {
+	case d.FailedOpen && d.Local:
+		c.log.warn(passedLocally, errLocal)
+	case d.FailedOpen:
 		c.log.warn(failedOpen, errFailedOpen)
-	} else {
+	case !d.Local:
 		c.log.decided()
 	}
 	kept = d.held()
@@ -187,7 +196,8 @@ func (c *Client) decide(ctx context.Context, q question) (Decision, error) {
 	return d, nil
 }
 
-// ask sends a question until read accepts an answer. All tries have the same request id.
+// ask sends a question until read accepts an answer. All tries have the same request id, but a
+// last try has none unless an earlier one may have been charged.
 func (c *Client) ask(k *call, q *question, late func(frame, *handle), read func(frame, *handle) error) error {
 	h := c.handle.Load()
 	if h != nil && c.down.Load() != nil {
@@ -196,6 +206,7 @@ func (c *Client) ask(k *call, q *question, late func(frame, *handle), read func(
 		}
 	}
 	var id requestID
+	var mayBeCharged bool
 	defer func() { c.sessions.free(id) }()
 	once := func() (err error) {
 		if h == nil {
@@ -204,13 +215,18 @@ func (c *Client) ask(k *call, q *question, late func(frame, *handle), read func(
 				return err
 			}
 		}
-		if id.session == nil && q.op != opPeek {
+		q.flags &^= flagRequestID | flagLastTry
+		if k.local != nil {
+			q.flags, id.mayForget = q.flags|flagLastTry, false
+		} else if id.session == nil && q.op != opPeek {
 			if id, err = k.takeID(); err != nil {
 				return err
 			}
+		}
+		if id.session != nil && (k.local == nil || mayBeCharged) {
 			q.flags, q.session, q.sequence = q.flags|flagRequestID, id.session.number, id.sequence
 		}
-		q.deadline = time.Until(k.endsAt)
+		q.deadline = time.Until(k.before(k.endsAt))
 		request, err := q.frame(h)
 		if err != nil {
 			return err
@@ -225,10 +241,12 @@ func (c *Client) ask(k *call, q *question, late func(frame, *handle), read func(
 				late(answer, asked)
 			}
 		})
-		if err != nil {
-			return err
+		if err == nil {
+			err = read(answer, h)
 		}
-		return read(answer, h)
+		k.inDoubt = err != nil && mayHaveCharged(err)
+		mayBeCharged = mayBeCharged || k.inDoubt
+		return err
 	}
 	return k.run(func() (err error) {
 		// After a restart, both the handle and the session can be out of date.

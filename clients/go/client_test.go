@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"log/slog"
 	"strings"
 	"testing"
@@ -73,6 +74,60 @@ func TestAfterAFaultTheNextNodeGetsTheSameID(t *testing.T) {
 			equal(t, []uint16{first.flags & flagMayForgetID, second.flags & flagMayForgetID}, []uint16{flagMayForgetID, 0})
 			b.answer(second, "answer_full")
 			equal(t, must(result()).Status, 429)
+		})
+	}
+}
+
+// soon returns a context whose last quarter, which is for the last try, begins in three seconds.
+func soon(t *testing.T) context.Context {
+	ctx, cancel := context.WithTimeout(background, 4*time.Second)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+func TestAClientThatStartsInAnOutageGetsLocalAnswersUntilAnotherNodeDecides(t *testing.T) {
+	t.Parallel()
+	a, b := newMock(t), newMock(t)
+	a.isAlone.Store(true)
+	b.isAlone.Store(true)
+	c, log := newClient(t, a, b)
+	for _, ctx := range []context.Context{soon(t), background} {
+		result, sent := check(ctx, c), a.expect(opCheck)
+		equal(t, sent.flags&(flagLastTry|flagRequestID), flagLastTry)
+		a.answer(sent, "answer_local_allow")
+		d := must(result())
+		equal(t, []bool{d.Allowed, d.FailedOpen, d.Local}, []bool{true, true, true})
+	}
+	result := check(background, c)
+	a.answer(a.expect(opCheck), "answer_local_deny")
+	d := must(result())
+	equal(t, []bool{d.Allowed, d.FailedOpen, d.Local}, []bool{false, false, true})
+	go c.Report(background, team, nil)
+	equal(t, a.expect(opReport).flags, flagLastTry)
+	equal(t, []int{log.count("local answer"), log.count("\n")}, []int{1, 1})
+
+	b.isAlone.Store(false)
+	until(func() bool { return c.local.Load() == nil })
+	check(background, c)
+	equal(t, b.expect(opCheck).flags&(flagLastTry|flagRequestID), flagRequestID)
+}
+
+func TestALastTryKeepsAnIDThatMayBeChargedAndIsNeverSentAgain(t *testing.T) {
+	t.Parallel()
+	for code, flags := range map[uint16]uint16{codeUnknownOutcome: flagRequestID, codeNoQuorum: 0} {
+		t.Run(fmt.Sprint(code), func(t *testing.T) {
+			t.Parallel()
+			m := newMock(t)
+			c, _ := newClient(t, m)
+			result, sent := check(soon(t), c), m.expect(opCheck)
+			for ; sent.flags&flagLastTry == 0; sent = m.expect(opCheck) {
+				sent.socket.Write(errorFrame(t, code).appendTo(nil, sent.callID))
+			}
+			equal(t, sent.flags&flagRequestID, flags)
+			sent.socket.Close()
+			_, err := result()
+			is(t, err, ErrUnavailable)
+			equal(t, len(m.requests), 0)
 		})
 	}
 }

@@ -24,6 +24,7 @@ var (
 	errRetired    = fmt.Errorf("%w: the node stops or does not answer", ErrUnavailable)
 	errDamaged    = fmt.Errorf("%w: the answer is damaged", ErrUnavailable)
 	errFailedOpen = fmt.Errorf("%w: the server failed open", ErrUnavailable)
+	errLocal      = errors.New("no exact decision was possible")
 )
 
 // The error codes that the client acts on.
@@ -35,11 +36,16 @@ const (
 	codeBadAttribute   = 0x010C
 	codeBadLimit       = 0x010D
 	codeBadCost        = 0x010E
+	codeDeadline       = 0x010F
+	codeUnknownOutcome = 0x0110
 	codeUnknownSession = 0x0111
 	codeStaleSequence  = 0x0112
 	codeEnded          = 0x0113
 	codeForbidden      = 0x0202
 	codeTableFull      = 0x0203
+	codeOverloaded     = 0x0204
+	codeNoQuorum       = 0x0206
+	codeInternal       = 0x0301
 )
 
 // ServerError is an ERROR that a server sent. Get it with [errors.As].

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -16,6 +17,8 @@ type mock struct {
 	t        *testing.T
 	listener net.Listener
 	requests chan received
+	// While this is set, the node grants no session.
+	isAlone atomic.Bool
 }
 
 type received struct {
@@ -29,9 +32,9 @@ type received struct {
 func newMock(t *testing.T) *mock {
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
 	t.Cleanup(func() { listener.Close() })
-	m := &mock{t, listener, make(chan received, 2*callsMax)}
+	m := &mock{t: t, listener: listener, requests: make(chan received, 2*callsMax)}
 	hello, prepared := vector(t, "hello_answer"), vector(t, "prepare_answer")
-	hello.body[32], prepared.body[5] = 1, 1
+	hello.body[8], hello.body[32], prepared.body[5] = 1, 1, 1
 	prepared.body = bytes.Replace(prepared.body, []byte("\x0arequest_id"), []byte("\x06status"), 1)
 	own := map[uint16]frame{opHello: hello, opPrepare: prepared, opSession: vector(t, "session_answer")}
 	serve := func(socket net.Conn) {
@@ -41,7 +44,9 @@ func newMock(t *testing.T) *mock {
 			if err != nil {
 				return
 			}
-			if answer, ok := own[f.op]; ok {
+			if f.op == opSession && m.isAlone.Load() {
+				socket.Write(errorFrame(t, codeNoQuorum).appendTo(nil, callID))
+			} else if answer, ok := own[f.op]; ok {
 				socket.Write(answer.appendTo(nil, callID))
 			} else {
 				m.requests <- received{f, callID, socket}

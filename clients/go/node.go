@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -19,6 +20,8 @@ const (
 // node is one server, and the connection to it.
 type node struct {
 	address string
+	// refusedAt is when the node last said that it cannot decide, if it can take a last try.
+	refusedAt atomic.Pointer[time.Time]
 
 	mu      sync.Mutex
 	current *connection

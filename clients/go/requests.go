@@ -36,6 +36,8 @@ const (
 	flagMayForgetID = 0x1000
 	flagCanWait     = 0x2000
 	flagLongValues  = 0x4000
+	flagLastTry     = 0x8000
+	flagRetries     = 0x8000
 	flagUnmatched   = 0x0100
 	flagFailedOpen  = 0x0200
 	flagPermit      = 0x0800
@@ -78,7 +80,7 @@ func appendBytes(b []byte, value string) []byte {
 func helloFrame(client, token string) frame {
 	b := appendName([]byte("TOLL\x01\x00\x01\x00"), client)
 	scheme := byte(min(len(token), 1))
-	return frame{op: opHello, body: appendBytes(append(b, scheme), token)}
+	return frame{op: opHello, flags: flagRetries, body: appendBytes(append(b, scheme), token)}
 }
 
 func prepareFrame(name string) frame {

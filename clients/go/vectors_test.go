@@ -86,13 +86,14 @@ func TestRequestVectors(t *testing.T) {
 	const once = flagDeadline | flagRequestID
 	five, tokens := Estimate{Costs: Costs{"requests": 5}}, Costs{"tokens": 4000}
 	for name, f := range map[string]frame{
-		"hello":               helloFrame("myproxy/1.4", ""),
+		"hello_retries":       helloFrame("myproxy/1.4", ""),
 		"prepare_api":         prepareFrame("media"),
 		"prepare_class":       prepareFrame("media/images_post"),
 		"session":             {op: opSession},
 		"check":               ask(media, opCheck, 0, image, Estimate{}, 0),
 		"check_once":          ask(media, opCheck, once, image, Estimate{}, 12),
 		"check_may_forget_id": ask(media, opCheck, once|flagMayForgetID, image, Estimate{}, 12),
+		"check_last_try":      ask(media, opCheck, once|flagLastTry, image, Estimate{}, 12),
 		"check_sparse":        ask(media, opCheck, 0, Attributes{"path": ""}, Estimate{}, 0),
 		"check_full":          ask(media, opCheck, flagNumbers|flagRendered|flagDeadline, full, five, 0),
 		"peek":                ask(media, opPeek, flagNumbers, image, Estimate{}, 0),

@@ -14,16 +14,17 @@ const warnEvery = 10 * time.Second
 type kind string
 
 const (
-	passed       kind = "tollkeeper: no decision, so the request passed (allow)"
-	denied       kind = "tollkeeper: no decision, so the request was denied (deny)"
-	failedOpen   kind = "tollkeeper: the server failed open, so the request passed"
-	refused      kind = "tollkeeper: the setup is refused, so the request was denied"
-	badRequest   kind = "tollkeeper: an attribute or a cost cannot be used, so the request was denied"
-	notDescribed kind = "tollkeeper: the function for attributes or costs failed, so the request was denied"
-	notPrepared  kind = "tollkeeper: cannot read the policy"
-	notRenewed   kind = "tollkeeper: a permit could not be renewed"
-	notReleased  kind = "tollkeeper: a permit or a reservation could not be given back"
-	notReported  kind = "tollkeeper: a report could not be sent"
+	passed        kind = "tollkeeper: no decision, so the request passed (allow)"
+	denied        kind = "tollkeeper: no decision, so the request was denied (deny)"
+	failedOpen    kind = "tollkeeper: the server failed open, so the request passed"
+	passedLocally kind = "tollkeeper: a node gave a local answer, so the request passed"
+	refused       kind = "tollkeeper: the setup is refused, so the request was denied"
+	badRequest    kind = "tollkeeper: an attribute or a cost cannot be used, so the request was denied"
+	notDescribed  kind = "tollkeeper: the function for attributes or costs failed, so the request was denied"
+	notPrepared   kind = "tollkeeper: cannot read the policy"
+	notRenewed    kind = "tollkeeper: a permit could not be renewed"
+	notReleased   kind = "tollkeeper: a permit or a reservation could not be given back"
+	notReported   kind = "tollkeeper: a report could not be sent"
 )
 
 // warnings logs the first failure of each kind at once, and then counts them for a line in warnEvery.
@@ -74,7 +75,7 @@ func (w *warnings) tick(k kind, t *tally) {
 func (w *warnings) write(k kind, t *tally) {
 	w.log().Warn(string(k), "reason", t.reason.Error(), "count", t.count)
 	t.count = 0
-	if k == passed || k == denied || k == failedOpen || k == refused {
+	if k == passed || k == denied || k == failedOpen || k == passedLocally || k == refused {
 		w.undecided.Store(true)
 	}
 }

@@ -50,7 +50,7 @@ public final class Tollkeeper {
       HttpResponse<byte[]> response = post("/v1/check", request);
       JsonNode body = JSON.readTree(response.body());
       if (body.hasNonNull("error")) {
-        LOG.log(Level.WARNING, "tollkeeper made no decision: {0}", body.get("error"));
+        LOG.log(Level.WARNING, "tollkeeper made no exact decision: {0}", body.get("error"));
       }
       if (response.statusCode() != 200) {
         return ownAnswer(false, 500);

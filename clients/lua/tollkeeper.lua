@@ -5,6 +5,7 @@
 --   local answer = client:check("media", { method = "POST", path = "/v1/images", team = "t1" })
 --   -- answer.allowed, answer.status, answer.headers { {name, value}, ... }, answer.body, answer.content_type
 --   -- answer.from_memory: a node of a cluster allowed it before the log had it
+--   -- answer.is_local: a node decided by itself, because no exact decision was possible
 --
 --   -- answer.report: some limit counts how requests were answered. So when this one was answered:
 --   client:report("media", { method = "POST", path = "/v1/images", team = "t1", status = 401 })
@@ -23,7 +24,8 @@
 --
 -- With several nodes, the client stays with one until it fails, and then tries each other one once.
 -- A check that got no answer is sent again, so it may be counted twice. A report is sent again only
--- if it was surely not counted.
+-- if it was surely not counted. If no node decides exactly, the first one that says so is asked for a
+-- local answer. Later requests go straight there, and one check in each second tries another node first.
 --
 -- The protocol takes values of up to 1,024 bytes. A longer one, such as a token, is sent as its two ends
 -- with a checksum of the whole between them, so it has a counter of its own. That is not the counter
@@ -61,13 +63,16 @@ local byte, char, floor = string.byte, string.char, math.floor
 local unpack = table.unpack or unpack
 
 local HELLO, PREPARE, CHECK, REPORT, ERROR = 0x0001, 0x0004, 0x0010, 0x001A, 0xFFFF
-local ANSWER, RENDERED, LONG_VALUES = 0x8000, 0x0002, 0x4000
+local ANSWER, RENDERED, DEADLINE, LONG_VALUES = 0x8000, 0x0002, 0x0004, 0x4000
+local LAST_TRY, RETRIES = 0x8000, 0x8000
 local UNKNOWN_HANDLE, STALE_HANDLE, BAD_ATTRIBUTE, TABLE_FULL = 0x010A, 0x010B, 0x010C, 0x0203
 local TOO_LARGE, UNKNOWN_OUTCOME = 0x0105, 0x0110
--- OVERLOADED, SHUTTING_DOWN and NO_QUORUM: nothing was charged, and another node may decide.
-local TRY_ANOTHER = { [0x0204] = true, [0x0205] = true, [0x0206] = true }
+-- DEADLINE_EXCEEDED, OVERLOADED, SHUTTING_DOWN and NO_QUORUM: nothing was charged, and another node may decide.
+local TRY_ANOTHER = { [0x010F] = true, [0x0204] = true, [0x0205] = true, [0x0206] = true }
+-- OVERLOADED, NO_QUORUM and UNKNOWN_OUTCOME: the log does not decide for this node.
+local CANNOT_DECIDE = { [0x0204] = true, [0x0206] = true, [UNKNOWN_OUTCOME] = true }
 local UNMATCHED, FAILED_OPEN, PERMIT = 0x0100, 0x0200, 0x0800
-local MEMORY_POSITION = "\255\255\255\255"
+local MEMORY_POSITION, LOCAL_POSITION = "\255\255\255\255", "\254\255\255\255"
 local ANSWER_BYTES_MAX = 262144
 local VALUE_BYTES_MAX, PART_BYTES_MAX = 1024, 8192
 -- What is kept of each end of a longer value.
@@ -142,8 +147,11 @@ end
 local function read_answer(handle, flags, r)
   local answer = { allowed = r:number(1) == 1, headers = {} }
   r:raw(3)
-  answer.from_memory = r:raw(4) == MEMORY_POSITION
-  r:raw(32)
+  local position = r:raw(4)
+  answer.from_memory, answer.is_local = position == MEMORY_POSITION, position == LOCAL_POSITION
+  r:raw(8)
+  answer.is_counted = r:raw(8) ~= u64(0) or answer.from_memory
+  r:raw(16)
   answer.report = answer.allowed and handle.counts_reports
   answer.unmatched, answer.failed_open = has(flags, UNMATCHED), has(flags, FAILED_OPEN)
   if has(flags, RENDERED) then
@@ -234,7 +242,7 @@ function Client:connect(node)
   if is_new(socket) then
     local hello = "TOLL" .. u16(1) .. u16(1) .. name("tollkeeper-lua/1")
       .. u8(self.token == "" and 0 or 1) .. u16(#self.token) .. self.token
-    local op, body = self:call(socket, HELLO, 0, hello)
+    local op, body = self:call(socket, HELLO, RETRIES, hello)
     if op ~= HELLO + ANSWER then
       socket:close()
       return nil, body or "the server refused HELLO"
@@ -274,14 +282,15 @@ function Client:prepare(socket, api)
   return handle
 end
 
-local function costs_of(handle, cost)
+-- The costs with their count. The deadline, which may be empty, stands between these.
+local function costs_of(handle, cost, deadline)
   if type(cost) == "number" then cost = { requests = cost } end
-  if not cost then return u8(0) end
+  if not cost then return u8(0) .. deadline end
   local costs = {}
   for index, meter in ipairs(handle.meters) do
     costs[index] = u64(cost[meter] or (meter == "requests" and 1 or 0))
   end
-  return u8(#costs) .. table.concat(costs)
+  return u8(#costs) .. deadline .. table.concat(costs)
 end
 
 -- 26 digits that stand for a text: two polynomial hashes, exact in Lua 5.1's numbers. Whoever makes
@@ -349,7 +358,7 @@ local function short_path(target)
 end
 
 -- The body of a check or a report.
-local function body_of(handle, values, cost)
+local function body_of(handle, values, cost, deadline)
   local presence, given = 0, {}
   for index, slot in ipairs(handle.slots) do
     local value = values[slot]
@@ -359,13 +368,14 @@ local function body_of(handle, values, cost)
       given[#given + 1] = counted(shorten(tostring(value)))
     end
   end
-  return u32(handle.number) .. u32(presence) .. handle.layout .. costs_of(handle, cost)
+  return u32(handle.number) .. u32(presence) .. handle.layout .. costs_of(handle, cost, deadline)
     .. table.concat(given)
 end
 
 -- Sends a check or a report on a connection. Returns the answer (to a report just `true`), or nil and
--- the reason; then whether the connection can still be used, and whether to try another node.
-function Client:ask(socket, request, api, values, cost)
+-- the reason; then whether the connection can still be used, whether to try another node, and whether
+-- this one cannot decide exactly. Unless `is_early`, this is the request's last try.
+function Client:ask(socket, request, api, values, cost, is_early)
   -- The first release has no argument `request`.
   if type(request) == "string" then return self:ask(socket, CHECK, request, api, values) end
   for _ = 1, 2 do
@@ -374,10 +384,11 @@ function Client:ask(socket, request, api, values, cost)
       handle, why = self:prepare(socket, api)
       if not handle then return nil, why, false, true end
     end
-    local asked = body_of(handle, values, cost)
-    local wanted = (request == CHECK and RENDERED or 0) + (#asked > VALUE_BYTES_MAX and LONG_VALUES or 0)
+    local asked = body_of(handle, values, cost, request == CHECK and u64(floor(self.timeout * 1e6)) or "")
+    local wanted = (request == CHECK and RENDERED + DEADLINE or 0) + (is_early and 0 or LAST_TRY)
+      + (#asked > VALUE_BYTES_MAX and LONG_VALUES or 0)
     local op, body, flags = self:call(socket, request, wanted, asked)
-    if not op then return nil, body, false, request == CHECK end
+    if not op then return nil, body, false, request == CHECK and is_early end
     if op == request + ANSWER then
       return request == REPORT or read_answer(handle, flags, reader(body)), nil, true
     end
@@ -394,8 +405,8 @@ function Client:ask(socket, request, api, values, cost)
       local answer = { allowed = false, status = 400, headers = handle.static, failed = message }
       return answer, nil, not closes
     else
-      local again = TRY_ANOTHER[code] or (code == UNKNOWN_OUTCOME and request == CHECK)
-      return nil, message, not closes, again
+      local again = TRY_ANOTHER[code] or (code == UNKNOWN_OUTCOME and request == CHECK and is_early)
+      return nil, message, not closes, again, CANNOT_DECIDE[code]
     end
     if closes then return nil, message, false, true end
   end
@@ -404,15 +415,15 @@ end
 
 -- Calls `attempt` with one node after the other, from the current one on. It returns a result, or nil,
 -- the reason and whether to go on.
----@param attempt fun(node: table): any, string?, boolean?
+---@param attempt fun(node: table, index: integer): any, string?, boolean?
 ---@return any result, string? why
 function Client:at_any_node(attempt)
   local nodes, first, reasons = self.nodes or { self }, self.current, {}
   for step = 0, #nodes - 1 do
     local index = (first + step - 1) % #nodes + 1
-    local result, why, again = attempt(nodes[index])
-    -- A node that is cut off from the others fails open. That request may have been charged, so only
-    -- later ones go to the next node.
+    local result, why, again = attempt(nodes[index], index)
+    -- An older node that is cut off from the others fails open. That request may have been charged,
+    -- so only later ones go to the next node.
     local failed = not result or (type(result) == "table" and result.failed_open)
     if failed and self.current == index then self.current = index % #nodes + 1 end
     if result then return result end
@@ -434,20 +445,61 @@ function Client:warm(api)
   return handle ~= nil, why or handle
 end
 
+-- Makes one try at a node. Returns what `ask` does, except whether the connection can still be used.
+---@param node table
+---@return any answer, string? why, boolean? again, boolean? cannot_decide
+function Client:try(node, ...)
+  local socket, why = self:connect(node)
+  if not socket then return nil, why, true end
+  local fine, answer, why, good, again, cannot_decide = pcall(self.ask, self, socket, ...)
+  if fine and good and socket.setkeepalive then
+    socket:setkeepalive(self.idle, self.connections)
+  else
+    socket:close()
+  end
+  if not fine then return nil, answer end
+  return answer, why, again, cannot_decide
+end
+
+-- Sends a request to the node `self.alone`, which gives local answers until some node decides exactly.
+---@param request integer
+---@param api string
+---@param values table
+---@param cost number|table|nil
+---@return any answer, string? why, boolean? again
+function Client:send_local(request, api, values, cost)
+  local alone, answer, why, again, cannot_decide = self.alone
+  if request == CHECK and os.time() ~= self.looked_at then
+    self.looked_at = os.time()
+    repeat self.current = self.current % #self.nodes + 1 until self.current ~= alone
+    answer = self:try(self.nodes[self.current], request, api, values, cost, true)
+  end
+  if not answer then
+    answer, why, again, cannot_decide = self:try(self.nodes[alone], request, api, values, cost)
+    if type(answer) == "table" and answer.is_counted then self.current = alone end
+  end
+  if type(answer) == "table" and answer.is_counted or not (answer or cannot_decide) then self.alone = nil end
+  return answer, why, again and not cannot_decide
+end
+
 -- Connects and sends a check or a report. Returns the answer, or nil and the reason.
 function Client:send(request, api, values, cost)
-  return self:at_any_node(function(node)
-    local socket, why = self:connect(node)
-    if not socket then return nil, why, true end
-    local fine, answer, why, good, again = pcall(self.ask, self, socket, request, api, values, cost)
-    if fine and good and socket.setkeepalive then
-      socket:setkeepalive(self.idle, self.connections)
-    else
-      socket:close()
-    end
-    if not fine then return nil, answer end
+  if self.alone then
+    local answer, why, again = self:send_local(request, api, values, cost)
+    if not again then return answer, why end
+  end
+  local is_early, alone, may_repeat = self.nodes and #self.nodes > 1, nil, false
+  local answer, why = self:at_any_node(function(node, index)
+    local answer, why, again, cannot_decide = self:try(node, request, api, values, cost, is_early)
+    -- All clients with the same list choose the same node, and so meet in its private counters.
+    if cannot_decide and is_early then alone = math.min(index, alone or index) end
+    may_repeat = again
     return answer, why, again
   end)
+  if answer or not (alone and may_repeat) then return answer, why end
+  self.alone, self.looked_at = self.alone or alone, os.time()
+  answer, why = self:send_local(request, api, values, cost)
+  return answer, why
 end
 
 function Client:check(api, values, cost)

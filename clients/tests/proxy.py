@@ -8,7 +8,7 @@ from collections import Counter
 
 from stage import Port
 
-CHECK, BATCH, REPORT, RELEASE, RESERVE, SESSION = 0x10, 0x18, 0x1A, 0x20, 0x25, 0x28
+HELLO, CHECK, BATCH, REPORT, RELEASE, RESERVE, SESSION = 0x01, 0x10, 0x18, 0x1A, 0x20, 0x25, 0x28
 ANSWER, ERROR = 0x8000, 0xFFFF
 SHUTTING_DOWN, NO_QUORUM, UNKNOWN_OUTCOME = 0x0205, 0x0206, 0x0110
 DEADLINE, FAILED_OPEN = 0x0004, 0x0200
@@ -55,6 +55,35 @@ def frames(connection):
     with contextlib.suppress(OSError), connection.makefile("rb") as stream:
         while len(head := stream.read(4)) == 4:
             yield bytearray(head) + stream.read(int.from_bytes(head, "little") - 4)
+
+
+class Relay:
+    """Carries any bytes to a port. While `flowing` is cleared, they wait here."""
+
+    def __init__(self, port):
+        self.port, self.address, self.flowing = port, Port(), threading.Event()
+        self.flowing.set()
+        self.address.socket.listen(128)
+        threading.Thread(target=self.accept, daemon=True).start()
+
+    def __str__(self):
+        return str(self.address)
+
+    def accept(self):
+        while True:
+            near, far = self.address.socket.accept()[0], socket.socket()
+            far.connect_ex(("127.0.0.1", self.port.number))
+            for ends in ((near, far), (far, near)):
+                ends[0].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                threading.Thread(target=self.carry, args=ends, daemon=True).start()
+
+    def carry(self, source, sink):
+        with contextlib.suppress(OSError):
+            while data := source.recv(65536):
+                self.flowing.wait()
+                sink.sendall(data)
+        with contextlib.suppress(OSError):
+            sink.shutdown(socket.SHUT_RDWR)
 
 
 class Cut(Exception):

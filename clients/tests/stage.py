@@ -285,15 +285,17 @@ class Stage:
     def server(self, policy=POLICY, flags=()):
         return Server(self, policy, flags).start()
 
-    def cluster(self):
+    def cluster(self, relay=None):
+        """`relay` makes of a node's peer port the way by which the other nodes reach it."""
         nodes, members = [], []
         for number in (1, 2, 3):
             peer = Port()
             flags = ["--cluster", "shop", "--node-id", number, "--peer-listen", peer, "--data", "data"]
             nodes.append(Server(self, flags=[*flags, "--fsync", "os", "--log-max-bytes", "128MiB"]))
             nodes[-1].name, nodes[-1].peer = f"node {number}", peer
+            nodes[-1].way_in = relay(peer) if relay else peer
             nodes[-1].launch()
-            members += ["--member", f"{number}={peer}"]
+            members += ["--member", f"{number}={nodes[-1].way_in}"]
         until("the cluster is made", lambda: nodes[0].command("cluster", "init", *members), despite=AssertionError)
         assert all(node.printed(" ready ") for node in nodes), "a node did not start"
         return nodes

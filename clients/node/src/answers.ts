@@ -4,6 +4,7 @@ import { Flag, Reader } from "./wire";
 
 const LAYOUT_DETAIL = 4;
 const FROM_MEMORY = 0xffff_ffff;
+const LOCAL = 0xffff_fffe;
 const NO_BODY = 0xffff_ffff;
 const STATES = ["open", "denied", "closed", "expired", "unknown"] as const;
 
@@ -21,6 +22,7 @@ export const MAXIMA: Maxima = { frameBytes: 65_536, inFlight: 256, valueBytes: 1
 export interface Hello {
   instance: string;
   isInCluster: boolean;
+  hasLocalAnswers: boolean;
   maxima: Maxima;
 }
 
@@ -70,6 +72,7 @@ export interface Verdict {
   allowed: boolean;
   unmatched: boolean;
   failedOpen: boolean;
+  isLocal: boolean;
   /** The log of a cluster has counted it, or a node has in its memory. */
   isCounted: boolean;
   policyVersion: number;
@@ -98,7 +101,9 @@ export interface Failure {
 
 export function hello(body: Reader): Hello {
   if (body.u16() !== 1) throw new Error("the server chose another version than 1");
-  body.skip(14);
+  body.skip(6);
+  const hasLocalAnswers = (body.u32() & 1) === 1;
+  body.skip(4);
   const instance = body.bytes(16).toString("hex");
   const isInCluster = body.u64() !== 0;
   body.name();
@@ -110,7 +115,7 @@ export function hello(body: Reader): Hello {
     inFlight: smaller(5, MAXIMA.inFlight),
     valueBytes: smaller(14, MAXIMA.valueBytes),
   };
-  return { instance, isInCluster, maxima };
+  return { instance, isInCluster, hasLocalAnswers, maxima };
 }
 
 export function handle(body: Reader): Handle {
@@ -156,9 +161,9 @@ export function verdict(body: Reader, flags: number, handle: Handle): Verdict {
   if (decision !== 1 && decision !== 2) throw new Error(`${decision} is not a decision`);
   const retryKind = body.u8();
   const binding = handle.limits[body.u16()]?.name;
-  const isFromMemory = body.u32() === FROM_MEMORY;
+  const position = body.u32();
   const policyVersion = version(body);
-  const isCounted = body.u64() !== 0 || isFromMemory;
+  const isCounted = body.u64() !== 0 || position === FROM_MEMORY;
   body.skip(8);
   const retry = body.milliseconds();
   const delayMs = decision === 1 && retryKind === 1 ? retry : 0;
@@ -167,6 +172,7 @@ export function verdict(body: Reader, flags: number, handle: Handle): Verdict {
     allowed: decision === 1,
     unmatched: (flags & Flag.unmatched) !== 0,
     failedOpen: (flags & Flag.failedOpen) !== 0,
+    isLocal: position === LOCAL,
     isCounted,
     policyVersion,
     binding,

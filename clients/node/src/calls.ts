@@ -1,8 +1,9 @@
 // Takes each call to its answer or its deadline: it queues it, sends it, and sends it again at
 // another node. One timer serves all deadlines, and keeps the process alive while a call waits.
+// The last quarter of a call's time is for a last try, which a node may answer by itself.
 
 import * as answers from "./answers";
-import { Code, type ErrorKind, kindOf, messageOf, TollkeeperError } from "./errors";
+import { cannotDecide, Code, type ErrorKind, kindOf, messageOf, TollkeeperError } from "./errors";
 import { Log } from "./log";
 import { type Link, Nodes, type Session } from "./nodes";
 import * as requests from "./requests";
@@ -13,13 +14,17 @@ import { Flag, Op, type Reader, type Writer } from "./wire";
 
 const WAITING_MAX = 10_000;
 const TRIES_MAX = 1000;
+/** The part of its timeout in which a call tries for an exact answer. */
+const EXACT_PART = 3 / 4;
 const TICK_MS_MAX = 25;
 /** A timer that is later than this shows that the process stood still. */
 const STALL_MS = 100;
 const NO_SESSION = new Uint8Array(8);
 
 /** Errors that say nothing against the call: it may succeed at another node. */
-const OF_THE_NODE: readonly number[] = [
+const ELSEWHERE: readonly number[] = [
+  Code.staleHandle,
+  Code.unknownHandle,
   Code.unknownOutcome,
   Code.overloaded,
   Code.shuttingDown,
@@ -52,6 +57,8 @@ interface Call {
   startedAt: number;
   sentAt: number;
   tries: number;
+  /** How many of them may have been charged. */
+  doubts: number;
   hasDeadline: boolean;
   /** Where the latest try waits for its answer. */
   link: Link | undefined;
@@ -85,8 +92,13 @@ export class Calls {
         this.sendUnsent();
       },
       lost: () => {
-        this.unsent = new Set(this.waiting.values().sort((a, b) => a.startedAt - b.startedAt));
-        for (const call of this.unsent) call.link = undefined;
+        this.unsent = new Set();
+        for (const call of this.waiting.values().sort((a, b) => a.startedAt - b.startedAt)) {
+          // A last try is never sent again.
+          if (!call.link?.isLocal || !("lookup" in call.request)) this.sendLater(call);
+          else if (call.link.connection.isClosed)
+            this.fail(call, "unavailable", this.nodes.trouble);
+        }
         this.wake();
       },
       refused: (reason) => {
@@ -133,6 +145,7 @@ export class Calls {
         startedAt: performance.now(),
         sentAt: 0,
         tries: 0,
+        doubts: 0,
         hasDeadline: request.op !== Op.report,
         link: undefined,
         values: undefined,
@@ -158,6 +171,11 @@ export class Calls {
         else this.unsent.add(call);
       }
     });
+  }
+
+  private sendLater(call: Call): void {
+    call.link = undefined;
+    this.unsent.add(call);
   }
 
   private sendUnsent(): void {
@@ -208,17 +226,23 @@ export class Calls {
       handle.meters.map((meter, at) => amount(reserve.atLeast, meter) ?? values.costs[at] ?? 0);
 
     // A server with other counters knows nothing of the earlier tries, or of their session.
-    if (op !== Op.peek && call.session?.instance !== link.hello.instance) {
+    const isNew = call.session?.instance !== link.hello.instance;
+    if (link.isLocal) {
+      flags |= Flag.lastTry;
+      if (isNew || call.doubts === 0) call.session = undefined;
+    } else if (op !== Op.peek && isNew) {
       call.session = link.session;
       if (link.session) call.sequence = link.session.lastSequence += 1;
       if (op === Op.check) flags |= Flag.mayForgetId;
     }
+    call.doubts += 1;
     if (call.session) flags |= Flag.requestId;
     if (call.hasDeadline) flags |= Flag.deadline;
     if (values.isLong) flags |= Flag.longValues;
+    const leftMs = Math.max(0, call.startedAt + this.settings.timeoutMs - call.sentAt);
     const stamp = {
       flags,
-      deadlineMs: Math.max(0, call.startedAt + this.settings.timeoutMs - call.sentAt),
+      deadlineMs: link.isLocal ? leftMs : Math.min(leftMs, this.nodes.tryMs),
       session: call.session?.id ?? NO_SESSION,
       sequence: call.sequence,
     };
@@ -234,7 +258,9 @@ export class Calls {
           this.handleVerdict(call, link, answers.verdict(body, found, handle));
         }
         // Without a session this should have been forbidden, so the principal has got the right.
-        if (op !== Op.peek && !link.session) this.nodes.leave(link, "there is no session");
+        if (op !== Op.peek && !link.session && !link.isLocal) {
+          this.nodes.leave(link, "there is no session");
+        }
         this.sendUnsent();
       },
       failed: (failure) => {
@@ -248,24 +274,31 @@ export class Calls {
       this.giveBack(call, link, verdict);
       return;
     }
-    const isUndecided = verdict.failedOpen && !verdict.isCounted && link.hello.isInCluster;
+    const { failedOpen, isCounted, isLocal } = verdict;
+    const isFinal = isCounted || isLocal || link.isLocal;
+    const isUndecided = failedOpen && !isFinal && link.hello.isInCluster;
     // A later try may still be charged, so an earlier one ends the call only if it was charged.
     if (call.link && call.link !== link && (isUndecided || !verdict.allowed)) return;
     if (isUndecided) {
+      link.node.refusedAt = performance.now();
       this.nodes.leave(link, "the node has no quorum");
       return;
     }
+    if (link.isLocal && isCounted) this.nodes.regain(link);
     if (verdict.policyVersion !== this.nodes.handle?.policyVersion && link === this.nodes.link) {
       this.nodes.refresh(link);
     }
-    if (verdict.failedOpen) this.log.warn("open", "the server failed open, so a request passed");
-    else this.log.decided();
+    const cause = isLocal ? "a node gave a local answer" : "the server failed open";
+    if (failedOpen) this.log.warn("open", `${cause}, so a request passed`);
+    else if (!isLocal) this.log.decided();
     call.kept = (verdict.permit ?? verdict.reservation)?.id;
     this.succeed(call, verdict);
   }
 
   private handleFailure(call: Call, link: Link, failure: answers.Failure): void {
     const { code, message, handle } = failure;
+    if (code !== Code.unknownOutcome) call.doubts -= 1;
+    if (cannotDecide(code)) link.node.refusedAt = performance.now();
     if (call.link !== link || call.key === 0) {
       // The call has ended, or has gone on at another node.
     } else if (code === Code.staleHandle && handle) {
@@ -280,7 +313,8 @@ export class Calls {
       call.session = undefined;
       if (isOfLink) this.nodes.leave(link, message);
       else this.send(call, link, performance.now());
-    } else if ([Code.staleHandle, Code.unknownHandle, ...OF_THE_NODE].includes(code)) {
+    } else if (ELSEWHERE.includes(code) && !(link.isLocal && cannotDecide(code))) {
+      this.sendLater(call);
       this.nodes.leave(link, message);
     } else {
       this.answeredAt = performance.now();
@@ -360,7 +394,7 @@ export class Calls {
     this.expire(now);
     this.nodes.tick(now, this.isDown);
     if (this.waiting.size > 0) return;
-    if (this.nodes.link) this.sleep();
+    if (this.nodes.isExact) this.sleep();
     else this.timer?.unref();
   };
 
@@ -368,7 +402,7 @@ export class Calls {
     const { nodes } = this;
     const { timeoutMs } = this.settings;
     for (const call of this.waiting.values()) {
-      if (call.key === 0 || now - call.startedAt < nodes.tryMs) continue;
+      if (call.key === 0) continue;
       if (now - call.startedAt >= timeoutMs) {
         if (this.answeredAt < call.startedAt) {
           this.isDown = true;
@@ -376,7 +410,10 @@ export class Calls {
         }
         const cause = nodes.link ? "the server is slow" : nodes.trouble;
         this.fail(call, "unavailable", `no answer within ${timeoutMs} ms: ${cause}`);
-      } else if (now - call.sentAt >= nodes.tryMs) {
+        continue;
+      }
+      if (now - call.startedAt >= timeoutMs * EXACT_PART) nodes.takeLocal(now);
+      if (now - call.sentAt >= nodes.tryMs && !call.link?.isLocal) {
         nodes.leave(call.link, "no answer");
       }
     }

@@ -20,8 +20,10 @@ export interface CheckOptions {
 
 export interface Decision {
   allowed: boolean;
-  /** The server could not decide, and let the request pass because the policy says so. */
+  /** The server had no exact decision, and let the request pass because the policy says so. */
   failedOpen: boolean;
+  /** A node allowed or denied the request by itself, because no exact decision was possible. */
+  isLocal?: boolean;
   /** The limit that denied the request, or the one with the smallest share left. */
   binding: string | undefined;
   /** 0 if the request is allowed or the wait is not known, `Infinity` if waiting does not help. */
@@ -86,8 +88,8 @@ export class Client {
   private decision(verdict: Verdict): Decision {
     const { allowed, failedOpen, binding, retryAfterMs, delayMs, limits, response } = verdict;
     const permit = verdict.permit && new Permit(this.calls, verdict.permit);
-    const held = { permit, reservation: undefined };
-    return { allowed, failedOpen, binding, retryAfterMs, delayMs, limits, response, ...held };
+    const rest = { isLocal: verdict.isLocal, permit, reservation: undefined };
+    return { allowed, failedOpen, binding, retryAfterMs, delayMs, limits, response, ...rest };
   }
 }
 

@@ -48,6 +48,11 @@ export const Code = {
   notLeader: 0x0207,
 } as const;
 
+/** Whether a node says with this code that the log does not decide for it. */
+export function cannotDecide(code: number): boolean {
+  return code === Code.noQuorum || code === Code.overloaded || code === Code.unknownOutcome;
+}
+
 export function kindOf(code: number): ErrorKind {
   switch (code) {
     case Code.tooLarge:

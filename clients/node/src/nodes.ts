@@ -2,17 +2,21 @@
 //
 // A node is taken when it has granted a session, because in a cluster that needs a quorum. The
 // connection to a node that was left stays open, so that its late answers still arrive.
+//
+// If no node decides exactly, one that has said so is taken for local answers. The search goes on.
 
 import * as answers from "./answers";
 import { Connection } from "./connection";
-import { Code, kindOf, messageOf } from "./errors";
+import { cannotDecide, Code, kindOf, messageOf } from "./errors";
 import * as requests from "./requests";
 import type { Address, Settings } from "./settings";
-import { Op, type Reader, type Writer } from "./wire";
+import { Flag, Op, type Reader, type Writer } from "./wire";
 
 /** The shortest time between two tries of one node, and the same after it refused the setup. */
 const PAUSE_MS = 100;
 const REFUSED_PAUSE_MS = 500;
+/** The same while a node gives local answers. */
+const LOCAL_PAUSE_MS = 1000;
 /** How long a silent connection is kept at least. A server may take 2 s to answer a token. */
 const PATIENCE_MS = 3000;
 
@@ -24,9 +28,12 @@ export interface Session {
 
 /** A node that takes calls. There is a new one each time a node is taken. */
 export interface Link {
+  node: Node;
+  /** The node cannot decide exactly, so each call is a last try. */
+  isLocal: boolean;
   connection: Connection;
   hello: answers.Hello;
-  /** A principal that may only peek gets none. */
+  /** A local link has none, and a principal that may only peek gets none. */
   session: Session | undefined;
 }
 
@@ -35,6 +42,8 @@ interface Node {
   connection?: Connection | undefined;
   hello?: answers.Hello | undefined;
   triedAt: number;
+  /** When it last said that it cannot decide. */
+  refusedAt: number;
   isOpening: boolean;
   isStopping: boolean;
 }
@@ -60,7 +69,7 @@ export class Nodes {
   private connectingAt = -Infinity;
   private readonly patienceMs: number;
   private readonly nodes: Node[];
-  /** The node of `link`, or the one that was tried last. */
+  /** The node that was taken or tried last. */
   private current: Node | undefined;
   /** The nodes that have failed since one was last taken, and a wrong certificate among them. */
   private readonly failed = new Set<Node>();
@@ -72,20 +81,25 @@ export class Nodes {
     private readonly settings: Settings,
     private readonly events: Events,
   ) {
-    const fresh = { triedAt: -Infinity, isOpening: false, isStopping: false };
+    const fresh = { triedAt: -Infinity, refusedAt: -Infinity, isOpening: false, isStopping: false };
     this.nodes = settings.servers.map((address) => ({ address, ...fresh }));
     this.patienceMs = Math.max(settings.timeoutMs, PATIENCE_MS);
     this.tryMs = settings.timeoutMs / Math.min(this.nodes.length, 3);
   }
 
+  get isExact(): boolean {
+    return this.link?.isLocal === false;
+  }
+
   /** Tries the next node, unless the one before it has had less than `waitMs` to answer. */
   seek(waitMs = this.tryMs): void {
-    if (this.link || this.isClosed) return;
+    if (this.isExact || this.isClosed) return;
     const now = performance.now();
     if (this.current?.isOpening && now - this.current.triedAt < waitMs) return;
     // An idle client leaves gaps between connections that hang, in which the process can end.
     if (now - this.calledAt > this.patienceMs && now - this.connectingAt < PAUSE_MS) return;
-    const pauseMs = this.refusal === undefined ? PAUSE_MS : REFUSED_PAUSE_MS;
+    let pauseMs = this.refusal === undefined ? PAUSE_MS : REFUSED_PAUSE_MS;
+    if (this.link) pauseMs = LOCAL_PAUSE_MS;
     const next = this.current ? this.nodes.indexOf(this.current) + 1 : 0;
     const node = [...this.nodes.slice(next), ...this.nodes.slice(0, next)].find(
       ({ isOpening, isStopping, triedAt }) => !isOpening && !isStopping && now - triedAt >= pauseMs,
@@ -101,14 +115,37 @@ export class Nodes {
         node.connection?.close("no answer");
       }
     }
-    this.seek(isDown ? PAUSE_MS : this.tryMs);
+    if (isDown) this.takeLocal(now);
+    this.seek(isDown || this.link ? PAUSE_MS : this.tryMs);
+  }
+
+  /**
+   * Takes a node for local answers, if one has lately said that it cannot decide. It is the first
+   * such node, so that all clients with the same list meet in its private counters.
+   */
+  takeLocal(now: number): void {
+    if (this.link?.isLocal) return;
+    for (const node of this.nodes) {
+      const { connection, hello, refusedAt, isStopping } = node;
+      if (!connection || !hello?.hasLocalAnswers || isStopping) continue;
+      if (now - refusedAt > this.settings.timeoutMs) continue;
+      this.leave(this.link, "no answer");
+      this.take({ node, isLocal: true, connection, hello, session: undefined });
+      return;
+    }
+  }
+
+  /** Asks the node of a local link for a session now, because it has decided exactly. */
+  regain({ node }: Link): void {
+    if (!this.isExact && !node.isOpening) this.open(node, performance.now());
   }
 
   /** Stops sending calls to the node of `link`. */
   leave(link: Link | undefined, reason: string): void {
     if (!link || link !== this.link) return;
     this.link = undefined;
-    this.trouble = `${this.current?.address.text ?? ""}: ${reason}`;
+    if (link.isLocal) link.node.refusedAt = -Infinity;
+    this.trouble = `${link.node.address.text}: ${reason}`;
     this.events.lost();
     this.seek();
   }
@@ -170,19 +207,15 @@ export class Nodes {
     const answered = (body: Reader): void => {
       prepare((node.hello = answers.hello(body)));
     };
-    connection.send(Op.hello, 0, writeHello, { answered, failed });
+    connection.send(Op.hello, Flag.retries, writeHello, { answered, failed });
   }
 
   private openSession(node: Node, connection: Connection, hello: answers.Hello): void {
     const take = (session: Session | undefined): void => {
       node.isOpening = false;
-      if (this.link || node.isStopping) return;
+      if (this.isExact || node.isStopping) return;
       this.current = node;
-      this.link = { connection, hello, session };
-      this.maxima = hello.maxima;
-      this.refusal = this.distrust = undefined;
-      this.failed.clear();
-      this.events.found();
+      this.take({ node, isLocal: false, connection, hello, session });
     };
     connection.send(Op.session, 0, () => undefined, {
       answered: (body) => {
@@ -195,9 +228,17 @@ export class Nodes {
     });
   }
 
+  private take(link: Link): void {
+    this.link = link;
+    this.maxima = link.hello.maxima;
+    this.refusal = this.distrust = undefined;
+    this.failed.clear();
+    this.events.found();
+  }
+
   private connect(node: Node): Connection {
     const leave = (reason: string): void => {
-      if (node === this.current) this.leave(this.link, reason);
+      if (node === this.link?.node) this.leave(this.link, reason);
     };
     return new Connection(node.address, this.settings.tls?.(), {
       stopping: () => {
@@ -209,13 +250,14 @@ export class Nodes {
         node.connection = node.hello = undefined;
         node.isStopping = false;
         if (node.isOpening) this.fail(node, reason, code);
-        else leave(reason);
+        leave(reason);
       },
     });
   }
 
   private fail(node: Node, reason: string, code = 0): void {
     node.isOpening = false;
+    if (cannotDecide(code)) node.refusedAt = performance.now();
     if (this.link || this.isClosed) return;
     this.trouble = `${node.address.text}: ${reason}`;
     this.failed.add(node);

@@ -32,6 +32,8 @@ export const Flag = {
   mayForgetId: 0x1000,
   canWait: 0x2000,
   longValues: 0x4000,
+  lastTry: 0x8000,
+  retries: 0x8000,
   unmatched: 0x0100,
   failedOpen: 0x0200,
   permit: 0x0800,

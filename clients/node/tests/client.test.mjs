@@ -81,6 +81,68 @@ test("a late permit is given back, and calls fail at once until a session is gra
   assert.match(client.lines.at(-1), /decisions are back/);
 });
 
+/** A node with local answers. It answers last tries by itself, and others with `node.code`. */
+async function alone(t, code) {
+  const hello = vector("hello_answer").fill(1, 24, 25);
+  const node = { code, local: "answer_local_allow" };
+  const check = (request) => {
+    if (!node.code) return vector("answer_terse_allow").fill(5, 32, 33);
+    return request[7] & 0x80 ? vector(node.local) : error(node.code);
+  };
+  const session = () => (node.code ? error(node.code) : vector("session_answer"));
+  const report = (request) => (request[7] & 0x80 ? vector("report_answer") : error(node.code));
+  return Object.assign(node, await mock(t, { hello: () => hello, check, session, report }));
+}
+
+const flagsOf = (request) => request.readUInt16LE(6);
+
+test("a client that starts in an outage gets local answers until another node decides", async (t) => {
+  const time = clock(t);
+  const [first, second] = [await alone(t, 0x0206), await alone(t, 0x0206)];
+  const client = clientOf(t, [first, second]);
+  const decision = client.check();
+  await until(() => second.seen.session.length > 0);
+  time.advance(90_000);
+  const { allowed, failedOpen, isLocal } = await decision;
+  assert.deepEqual([allowed, failedOpen, isLocal], [true, true, true]);
+  first.local = "answer_local_deny";
+  const denied = await client.check();
+  assert.deepEqual([denied.allowed, denied.failedOpen, denied.isLocal], [false, false, true]);
+  await client.report();
+  const sent = [...first.seen.hello, ...first.seen.check, ...first.seen.report];
+  assert.deepEqual(sent.map(flagsOf), [0x8000, 0x8004, 0x8004, 0x8000]);
+  assert.match(client.lines.join(), /^[^,]*a node gave a local answer, so a request passed$/);
+
+  second.code = undefined;
+  await until(() => client.calls.nodes.isExact);
+  assert.equal((await client.check()).isLocal, false);
+  assert.deepEqual(second.seen.check.map(flagsOf), [0x100c]);
+  assert.match(client.lines.at(-1), /decisions are back/);
+});
+
+for (const [code, flags] of [
+  [0x0110, 0x800c],
+  [0x0206, 0x8004],
+]) {
+  test(`after error ${code} a last try has flags ${flags}, and is never sent again`, async (t) => {
+    const time = clock(t);
+    const node = await alone(t);
+    const client = clientOf(t, node);
+    await client.check();
+    node.code = code;
+    const decision = client.check();
+    await until(() => node.seen.session.length > 1);
+    time.advance(90_000);
+    assert.equal((await decision).isLocal, true);
+    assert.equal(flagsOf(node.seen.check[2]), flags);
+
+    const lost = client.check();
+    node.sockets[0].destroy();
+    await assert.rejects(lost, { kind: "unavailable" });
+    assert.equal(node.seen.check.length, 3);
+  });
+}
+
 test("a late answer does not release the permit that a later try has brought", async (t) => {
   const time = clock(t);
   const slow = await mock(t, { check: silent });

@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 from tollkeeper import Answer, AsyncClient, Code, Refused, Unavailable, requests
 from tollkeeper.connection import Connection
-from tollkeeper.requests import CHECK, HELLO, RELEASE, SESSION
+from tollkeeper.requests import CHECK, HELLO, LAST_TRY, RELEASE, REPORT, REQUEST_ID, SESSION
 
 from .mock import PATIENCE, Mock, answer_to, error, frame, until, with_permit
 from .test_vectors import IMAGE, PERMIT, RESERVATION, vector
@@ -33,6 +33,22 @@ ENDINGS = {
     "loop = asyncio.new_event_loop(); client = new(tollkeeper.AsyncClient)\n"
     "loop.run_until_complete(check(client)); loop.close()",
 }
+
+
+def flags(request):
+    return requests.HEADER.unpack_from(request)[2] & (LAST_TRY | REQUEST_ID)
+
+
+def make_alone(mock, code, local="answer_local_allow"):
+    """The node answers last tries by itself, and others with an error."""
+    mock.script[CHECK] = lambda request, _: vector(local) if flags(request) & LAST_TRY else error(code)
+    mock.script[SESSION] = lambda *_: error(code)
+
+
+async def with_local_answers(test):
+    mock, hello = await Mock().start(test), vector("hello_answer")
+    mock.script[HELLO] = lambda *_: hello[:24] + b"\1" + hello[25:]
+    return mock
 
 
 class Client(unittest.IsolatedAsyncioTestCase):
@@ -176,6 +192,44 @@ class Client(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(self.lines[-1], "tollkeeper: decisions are back, after 51 requests without one")
         self.assertLess(len(self.lines), 10)
         self.assertNotIn("\n", "".join(self.lines))
+
+    async def test_a_client_that_starts_in_an_outage_gets_local_answers_until_another_node_decides(self):
+        async def outage(fail_fast):
+            first, second = nodes = [await with_local_answers(self), await with_local_answers(self)]
+            for node in nodes:
+                make_alone(node, Code.NO_QUORUM)
+            client = AsyncClient(f"{first.address},{second.address}", timeout=4, log=self.log, fail_fast=fail_fast)
+            self.addAsyncCleanup(client.close)
+            answer = await client.check("media", IMAGE)
+            self.assertEqual((answer.allowed, answer.failed_open, answer.is_local), (True, True, True))
+            make_alone(first, Code.NO_QUORUM, "answer_local_deny")
+            answer = await client.check("media", IMAGE)
+            self.assertEqual((answer.allowed, answer.failed_open, answer.is_local), (False, False, True))
+            await client.report("media", IMAGE)
+            self.assertEqual([flags(sent) for sent in first.seen[CHECK] + first.seen[REPORT]], [LAST_TRY] * 3)
+            self.assertEqual(flags(first.seen[HELLO][0]), requests.RETRIES)
+            del second.script[CHECK], second.script[SESSION]
+            await until(lambda: not client._outage.node)
+            self.assertFalse((await client.check("media", IMAGE)).is_local)
+            self.assertEqual([flags(sent) for sent in second.seen[CHECK]], [REQUEST_ID])
+
+        await asyncio.gather(outage(fail_fast=True), outage(fail_fast=False))
+        self.assertEqual([sum(part in line for line in self.lines) for part in ("local answer", "back", "")], [2, 2, 4])
+
+    async def test_a_last_try_keeps_an_id_that_may_be_charged_and_is_never_sent_again(self):
+        async def outage(code, expected):
+            node = await with_local_answers(self)
+            client = AsyncClient(node.address, timeout=4, log=self.log)
+            self.addAsyncCleanup(client.close)
+            await client.check("media", IMAGE)
+            make_alone(node, code)
+            self.assertTrue((await client.check("media", IMAGE)).is_local)
+            node.script[CHECK] = lambda _, writer: writer.close()
+            with self.assertRaises(Unavailable):
+                await client.check("media", IMAGE)
+            self.assertEqual([flags(sent) for sent in node.seen[CHECK] if flags(sent) & LAST_TRY], [expected, LAST_TRY])
+
+        await asyncio.gather(outage(Code.UNKNOWN_OUTCOME, LAST_TRY | REQUEST_ID), outage(Code.NO_QUORUM, LAST_TRY))
 
     async def test_a_stalled_event_loop_is_not_an_outage(self):
         async def stays_up(overdue):

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 SECOND = 1_000_000_000
 NO_SUCH_TIME = 2**64 - 1
-NO_LIMIT, NO_BODY, MEMORY_POSITION = 0xFFFF, 0xFFFFFFFF, 0xFFFFFFFF
+NO_LIMIT, NO_BODY, MEMORY_POSITION, LOCAL_POSITION = 0xFFFF, 0xFFFFFFFF, 0xFFFFFFFF, 0xFFFFFFFE
 NUMBERS, RENDERED = 0x0001, 0x0002
 UNMATCHED, FAILED_OPEN, PERMIT, RESERVATION = 0x0100, 0x0200, 0x0800, 0x1000
 
@@ -237,6 +237,7 @@ class Answer:
     granted: dict[str, int] = field(default_factory=dict)
     from_memory: bool = False  # A node of a cluster allowed it before the log had it.
     delay: float = 0.0  # With `can_wait`: the wait until an allowed request may start.
+    is_local: bool = False  # A node decided by itself, because no exact decision was possible.
 
     def __bool__(self) -> bool:
         return self.allowed
@@ -258,6 +259,7 @@ class Answer:
             failed_open=bool(reader.flags & FAILED_OPEN),
             response=Response(200 if allowed else 429),
             from_memory=position == MEMORY_POSITION,
+            is_local=position == LOCAL_POSITION,
         )
         if allowed and retry == Retry.AFTER:
             answer.delay, answer.retry, answer.retry_after = answer.retry_after, Retry.NONE, 0.0

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from . import requests
 from .answers import (
     FAILED_OPEN,
+    LOCAL_POSITION,
     NUMBERS,
     RENDERED,
     Answer,
@@ -33,10 +34,12 @@ from .answers import (
 )
 from .connection import Connection, background, is_untrusted
 from .log import UNDECIDED, Log
+from .outage import Address, Outage
 from .requests import (
     CAN_WAIT,
     CHECK,
     CHECK_INLINE,
+    LAST_TRY,
     MAY_FORGET_ID,
     RESERVE,
     Amounts,
@@ -53,6 +56,8 @@ IN_FLIGHT_MAX = 256
 RETRY_PAUSE = 0.05
 STALL = 0.25
 PROBE_PAUSE = 0.1
+# While a node gives local answers, all nodes are probed within about this many seconds.
+LOCAL_PROBE_PERIOD = 1.0
 # After wrong tokens from an address, the server delays its answer to any token by less than this.
 TOKEN_DELAY = 2.5
 # An answer from memory is no use of the session. So after this many seconds, a check goes through the log.
@@ -65,9 +70,14 @@ IN_DOUBT = {Code.UNKNOWN_OUTCOME, Code.INTERNAL}
 NODE_FAILED = IN_DOUBT | {Code.SHUTTING_DOWN, Code.NO_QUORUM}
 # After these, a later try may do better.
 NODE_BUSY = {Code.DEADLINE_EXCEEDED, Code.OVERLOADED, Code.TABLE_FULL}
+# With these, a node says that the log does not decide for it.
+CANNOT_DECIDE = {Code.NO_QUORUM, Code.OVERLOADED, Code.UNKNOWN_OUTCOME}
 
 _TAKES_LEASE = (CHECK, CHECK_INLINE, RESERVE)
-_POLICY_VERSION, _LOG_INDEX = slice(24, 32), slice(32, 40)  # In the frame of a decision.
+_DECISIONS = (CHECK, requests.PEEK, RESERVE)
+# A node that is alone answers these.
+_TAKES_LAST_TRY = (*_DECISIONS, requests.REPORT, requests.PREPARE)
+_POSITION, _POLICY_VERSION, _LOG_INDEX = slice(20, 24), slice(24, 32), slice(32, 40)  # In the frame of a decision.
 
 T = TypeVar("T")
 
@@ -102,6 +112,8 @@ class _Tries:
     id: RequestId | None = None
     unanswered: dict[int, None] | None = None  # That of the session of `id`.
     may_be_performed: bool = False
+    is_last: bool = False  # The next try is a last try.
+    is_spent: bool = False  # A node has taken a last try.
     has_ended: bool = False
     result: object = None
     late: tuple[Answer, ...] = ()
@@ -143,6 +155,8 @@ class AsyncClient:
         self._timeout, self._try_timeout = timeout, timeout / min(len(addresses), 3)
         self._tls, self._token, self._fail_fast, self._log = tls, token, fail_fast, Log(log)
         self._handles: dict[str, Handle] = {}
+        self._outage = Outage(addresses, timeout)
+        self._probe_timer: asyncio.TimerHandle | None = None
         self._kept_alive_at = self._answered_at = 0.0
         self._connections: list[Connection] = []
         weakref.finalize(self, _close_all, self._connections).atexit = False
@@ -152,6 +166,7 @@ class AsyncClient:
         """Forgets all that belongs to another event loop, or to the parent of this process."""
         _close_all(self._connections)
         self._loop = loop
+        self._outage.node = self._outage.connection = self._probe_timer = None
         self._connection: Connection | None = None
         self._session: _Session | None = None
         self._down: Exception | None = None  # Why requests fail at once.
@@ -171,6 +186,7 @@ class AsyncClient:
         if self._loop is asyncio.get_running_loop():
             await asyncio.gather(*self._tasks, return_exceptions=True)
             self._down = None
+            self._outage.end()
             for chore in self._chores.values():
                 chore.cancel()
             for connection in self._connections:
@@ -265,9 +281,9 @@ class AsyncClient:
             advice = "may pass" if error.allowed else "must not pass"
             self._log.warn(UNDECIDED, str(error) if api is None else f"{error}; a request to `{api}` {advice}")
             raise
-        if isinstance(result, Answer) and result.failed_open:
-            self._log.failed_open(api or "inline limits")
-        else:
+        if isinstance(result, Answer):
+            self._log.answered(api or "inline limits", failed_open=result.failed_open, is_local=result.is_local)
+        elif not self._outage.node:
             self._log.decided()
         return result
 
@@ -312,15 +328,18 @@ class AsyncClient:
         while (now := time.monotonic()) < tries.ends_at:
             if self._down and not tries.is_patient:
                 raise self._why_down()
-            connection = self._connection
+            ends_at = self._plan(request, tries, now)
+            connection = self._outage.connection if tries.is_last else self._connection
+            needs_id = request.takes_id and not tries.id and not tries.is_last
             try:
                 if not connection or not connection.takes_requests:
                     connection = None
-                    await _finish(self._chore("connect", self._connect), tries.ends_at)
-                elif request.takes_id and not tries.id and (not self._session or self._session.is_full()):
-                    await _finish(self._chore("session", self._open_session), tries.ends_at)
+                    name, connect = ("local", self._connect_local) if tries.is_last else ("connect", self._connect)
+                    await _finish(self._chore(name, connect), ends_at)
+                elif needs_id and (not self._session or self._session.is_full()):
+                    await _finish(self._chore("session", self._open_session), ends_at)
                 else:
-                    return await self._try(connection, request, tries, api, now)
+                    return await self._try(connection, request, tries, api, now, ends_at)
                 continue
             except _FailedOpen as answer:
                 problem, failed_open = "the nodes have no quorum", [answer.args[0]]
@@ -328,6 +347,8 @@ class AsyncClient:
                 problem = str(error) or problem
                 if self._fail_fast and is_untrusted(error):
                     untrusted = Untrusted(error)
+                if connection and tries.is_last:
+                    self._outage.forget(connection.address)
                 # A single server that answers other requests is only slow, and there is no better one.
                 if connection and (self._nodes > 1 or connection.heard_at < now or isinstance(error, BadAnswer)):
                     connection.retire()
@@ -339,6 +360,8 @@ class AsyncClient:
                     if tries.may_be_performed:
                         break
                     _drop_id(tries)
+                elif tries.is_spent:
+                    self._answered_at = now
                 elif self._has_node_failed(refused):
                     if connection:
                         connection.retire()
@@ -350,6 +373,8 @@ class AsyncClient:
                     if refused.code == Code.UNAUTHENTICATED:
                         self._go_down(refused)
                     raise
+            if tries.is_spent and time.monotonic() < tries.ends_at:
+                break
             failures += 1
             if failures >= self._nodes:
                 # A wrong certificate of one node counts only if all other nodes fail too.
@@ -359,15 +384,39 @@ class AsyncClient:
                 await asyncio.sleep(min(RETRY_PAUSE, tries.ends_at - time.monotonic()))
         else:
             # If the event loop stood still beyond the deadline, the servers may have done nothing wrong.
-            if self._answered_at < tries.ends_at - self._timeout and now < tries.ends_at + STALL:
+            is_silent = self._answered_at < tries.ends_at - self._timeout and not self._outage.last_resort()
+            if is_silent and now < tries.ends_at + STALL:
                 self._go_down(ConnectionError(problem))
         if failed_open:
             return failed_open[0]
         raise Unavailable(f"no server decided the request: {problem}")
 
-    async def _try(self, connection: Connection, request: Request[T], tries: _Tries, api: str | None, now: float) -> T:
-        hints = 0
-        if not tries.id and request.takes_id and (session := self._session):
+    def _plan(self, request: Request[T], tries: _Tries, now: float) -> float:
+        """Chooses whether the next try is the last, which gets a quarter of the timeout. Returns when it must end."""
+        node = self._outage.last_resort()
+        tries.is_last = False
+        if not node or tries.is_patient:
+            return tries.ends_at
+        last_at = tries.ends_at - self._timeout / 4
+        if now >= last_at:
+            self._go_local(node)
+        if not self._outage.node:
+            # A try that is cut short still gets the time that an answer needs.
+            return max(last_at, now + self._timeout / 16)
+        tries.is_last = request.op in _TAKES_LAST_TRY
+        if self._fail_fast and not tries.is_last:
+            raise Unavailable("no server decided the request: the nodes have no quorum")
+        return tries.ends_at
+
+    async def _try(
+        self, connection: Connection, request: Request[T], tries: _Tries, api: str | None, now: float, ends_at: float
+    ) -> T:
+        hints, left = 0, min(ends_at - now, self._try_timeout)
+        if tries.is_last:
+            hints, left = LAST_TRY, ends_at - now
+            if not tries.may_be_performed:
+                _drop_id(tries)
+        elif not tries.id and request.takes_id and (session := self._session):
             session.sequence += 1
             session.unanswered[session.sequence] = None
             tries.id, tries.unanswered = (session.number, session.sequence), session.unanswered
@@ -375,21 +424,30 @@ class AsyncClient:
                 self._kept_alive_at = now
             elif request.op == CHECK:
                 hints = MAY_FORGET_ID
-        left, handle = min(tries.ends_at - now, self._try_timeout), self._handles.get(api or "")
+        handle = self._handles.get(api or "")
         late = functools.partial(self._handle_late, tries, handle) if request.op in _TAKES_LEASE else None
         sent = connection.send(request, tries.id, left, hints, now + left, late)
-        before, tries.may_be_performed = tries.may_be_performed, True
+        before, tries.may_be_performed, tries.is_spent = tries.may_be_performed, True, tries.is_last
         try:
             frame = await sent
             result = request.answer(frame)
         except Refused as refused:
             tries.may_be_performed = before or refused.code in IN_DOUBT or not isinstance(refused.code, Code)
+            tries.is_spent &= refused.code in CANNOT_DECIDE | IN_DOUBT
+            if refused.code in CANNOT_DECIDE:
+                self._outage.note_refusal(connection)
             raise
         except asyncio.CancelledError:
             if late and sent.done() and not sent.cancelled() and not sent.exception():
                 late(sent.result())
             raise
-        if late and self._fail_fast and self._nodes > 1 and _has_no_quorum(frame):
+        if tries.is_last:
+            if request.op in _DECISIONS and any(frame[_LOG_INDEX]) and connection is self._outage.connection:
+                # The node decides exactly again, so its connection becomes the usual one.
+                self._connection, self._outage.connection = connection, self._connection
+                self._outage.end()
+        elif late and self._fail_fast and self._nodes > 1 and _has_no_quorum(frame):
+            self._outage.note_refusal(connection)
             connection.retire()
             raise _FailedOpen(result)
         if request.op != requests.PREPARE:
@@ -401,7 +459,8 @@ class AsyncClient:
 
     def _has_node_failed(self, refused: Refused) -> bool:
         is_rare = refused.code in (Code.NOT_LEADER, Code.DISK_FULL) or not isinstance(refused.code, Code)
-        return refused.code in NODE_FAILED or (self._fail_fast and is_rare)
+        is_busy = refused.code == Code.OVERLOADED and self._nodes > 1
+        return refused.code in NODE_FAILED or is_busy or (self._fail_fast and is_rare)
 
     def _handle_late(self, tries: _Tries, handle: Handle | None, frame: bytes) -> None:
         _, op, flags, _ = requests.HEADER.unpack_from(frame)
@@ -448,12 +507,31 @@ class AsyncClient:
         self._chore(f"prepare {api}", lambda: self._prepare(api, _Tries(time.monotonic() + self._timeout, False)))
 
     async def _connect(self) -> None:
+        connection = await self._open(next(self._addresses))
+        if self._connection:
+            self._connection.retire()
+        self._connection = connection
+
+    async def _connect_local(self) -> None:
+        if node := self._outage.node:
+            connection = await self._open(node)
+            if self._outage.node == node:
+                self._outage.connection = connection
+            else:
+                connection.retire()
+
+    async def _open(self, address: Address) -> Connection:
         patience = self._try_timeout + (TOKEN_DELAY if self._token and self._down else 0)
-        opening = Connection.open(next(self._addresses), self._tls, self._token)
-        self._connection = await asyncio.wait_for(opening, patience)
-        self._connections[:] = [each for each in self._connections if not each.is_closed] + [self._connection]
+        opening = Connection.open(address, self._tls, self._token, requests.RETRIES)
+        try:
+            connection = await asyncio.wait_for(opening, patience)
+        except (OSError, Error, asyncio.TimeoutError):
+            self._outage.forget(address)
+            raise
+        self._connections[:] = [each for each in self._connections if not each.is_closed] + [connection]
         if len(self._connections) > CONNECTIONS_MAX:
-            self._connections.pop(0).close()
+            self._connections.pop(self._connections[0] is self._outage.connection).close()
+        return connection
 
     async def _open_session(self) -> None:
         assert self._connection
@@ -462,6 +540,8 @@ class AsyncClient:
             frame = await connection.send(request, ends_at=time.monotonic() + self._try_timeout)
             number, window = request.answer(frame)
         except (OSError, Refused) as error:
+            if isinstance(error, Refused) and error.code in CANNOT_DECIDE:
+                self._outage.note_refusal(connection)
             if not isinstance(error, Refused) or self._has_node_failed(error):
                 connection.retire()
             raise
@@ -473,6 +553,11 @@ class AsyncClient:
             self._log.outage_begins()
             self._probe_later()
 
+    def _go_local(self, node: Address) -> None:
+        if not self._outage.node:
+            self._outage.node = node
+            self._probe_later()
+
     def _why_down(self) -> Exception:
         if isinstance(self._down, Refused):
             return self._down.with_traceback(None)
@@ -481,11 +566,14 @@ class AsyncClient:
     def _probe_later(self) -> None:
         # The timer must not keep a client alive that the application has dropped.
         def probe() -> None:
-            if (client := weak()) and client._down and client._loop is loop:
+            if (client := weak()) and (client._down or client._outage.node) and client._loop is loop:
                 client._chore("probe", client._probe)
 
         weak, loop = weakref.ref(self), asyncio.get_running_loop()
-        loop.call_later(TOKEN_DELAY if isinstance(self._down, Refused) else PROBE_PAUSE, probe)
+        pause = PROBE_PAUSE if self._down else LOCAL_PROBE_PERIOD / self._nodes
+        if self._probe_timer:
+            self._probe_timer.cancel()
+        self._probe_timer = loop.call_later(TOKEN_DELAY if isinstance(self._down, Refused) else pause, probe)
 
     async def _probe(self) -> None:
         error = None
@@ -498,9 +586,12 @@ class AsyncClient:
         # A principal that may only peek gets no session, but the server is there.
         if not error or code == Code.FORBIDDEN:
             self._down, self._answered_at = None, time.monotonic()
+            self._outage.end()
             return
-        if code == Code.UNAUTHENTICATED:
+        if code == Code.UNAUTHENTICATED and self._down:
             self._down = error
+        elif code in CANNOT_DECIDE and self._down and (node := self._outage.last_resort()):
+            self._down, self._answered_at, self._outage.node = None, time.monotonic(), node
         self._probe_later()
 
 
@@ -569,7 +660,8 @@ async def _finish(chore: asyncio.Task[Exception | None], ends_at: float) -> None
 
 
 def _has_no_quorum(frame: bytes) -> bool:
-    return bool(requests.HEADER.unpack_from(frame)[2] & FAILED_OPEN) and not any(frame[_LOG_INDEX])
+    is_counted = any(frame[_LOG_INDEX]) or int.from_bytes(frame[_POSITION], "little") == LOCAL_POSITION
+    return bool(requests.HEADER.unpack_from(frame)[2] & FAILED_OPEN) and not is_counted
 
 
 def _drop_id(tries: _Tries) -> None:

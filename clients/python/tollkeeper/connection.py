@@ -13,9 +13,10 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeGuard, TypeVar, cast
 
 from .answers import BadAnswer, Reader, Refused
-from .requests import ANSWER, ERROR, GOAWAY, HEADER, Request, RequestId, hello
+from .requests import ANSWER, ERROR, GOAWAY, HEADER, HELLO, Request, RequestId, hello
 
 ANSWER_BYTES_MAX = 262_144
+LOCAL_ANSWERS = 0x01  # A bit of the server's features.
 # Requests without an answer, including those whose callers have given up.
 UNANSWERED_MAX = 1024
 # A retired connection waits this many seconds for late answers.
@@ -54,6 +55,7 @@ class Connection(asyncio.Protocol):
         self.takes_requests = True
         self.is_closed = False
         self.heard_at = 0.0
+        self.address, self.has_local_answers = ("", 0), False
         self._lost_by: Exception | None = None
         self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
         self._call_ids = itertools.count(1)
@@ -69,10 +71,12 @@ class Connection(asyncio.Protocol):
             self.connection_made(writer.transport)
 
     @staticmethod
-    async def open(address: tuple[str, int], tls: ssl.SSLContext | None, token: str | None) -> Connection:
+    async def open(address: tuple[str, int], tls: ssl.SSLContext | None, token: str | None, flags: int = 0) -> Connection:
         _, connection = await asyncio.get_running_loop().create_connection(Connection, *address, ssl=tls)
         try:
-            await connection.call(hello("tollkeeper-python", token))
+            head = hello("tollkeeper-python", token).head
+            features = await connection.call(Request(HELLO, lambda reader: reader.number("8xQ"), head, flags=flags))
+            connection.address, connection.has_local_answers = address, bool(features & LOCAL_ANSWERS)
         except BaseException as error:
             connection.close()
             # With TLS 1.3, a server refuses the client's certificate only after the handshake.

@@ -17,6 +17,7 @@ from typing import Any, Literal
 from . import requests
 from .answers import (
     FAILED_OPEN,
+    LOCAL_POSITION,
     NO_BODY,
     NUMBERS,
     PERMIT,
@@ -66,6 +67,7 @@ class Verdict:
     is_decided: bool = False  # By the server's limits.
     wants_report: bool = False
     due_at: float | None = None  # When a delayed request may start, by `time.monotonic`.
+    is_local: bool = False
 
     @staticmethod
     def refusal(status: int, headers: Fields, content_type: bytes, body: bytes) -> Verdict:
@@ -99,6 +101,7 @@ class Verdict:
         else:
             raise BadAnswer(f"a denial has status {status}")
         verdict.is_decided = not reader.flags & FAILED_OPEN
+        verdict.is_local = int.from_bytes(terse[4:8], "little") == LOCAL_POSITION
         if reader.flags & PERMIT:
             verdict.permit = Lease(reader.raw(16), reader.seconds())
         return verdict
@@ -196,10 +199,7 @@ class Gate:
                 return self._bad_request(error)
             self._log.warn("setup", f"the server refuses the setup of `{self.api}`, so a request got 500: {error}")
             return _plain(500, None, "Internal Server Error")
-        if verdict.is_decided:
-            self._log.decided()
-        else:
-            self._log.failed_open(self.api)
+        self._log.answered(self.api, failed_open=not verdict.is_decided, is_local=verdict.is_local)
         return verdict
 
     async def report(self, client: AsyncClient, attributes: Attributes, costs: Amounts, status: int) -> None:

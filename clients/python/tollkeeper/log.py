@@ -39,6 +39,14 @@ class Log:
     def failed_open(self, api: str) -> None:
         self.warn(FAILED_OPEN, f"the server could not decide for `{api}` and failed open, so the request passed")
 
+    def answered(self, api: str, *, failed_open: bool, is_local: bool) -> None:
+        if failed_open and is_local:
+            self.warn(FAILED_OPEN, f"a node gave a local answer for `{api}`, so the request passed")
+        elif failed_open:
+            self.failed_open(api)
+        elif not is_local:
+            self.decided()
+
     def outage_begins(self) -> None:
         """The next request without a decision is logged at once, even if the last outage was just now."""
         if not self._owes_last_line and UNDECIDED in self._kinds:

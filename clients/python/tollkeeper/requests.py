@@ -14,6 +14,7 @@ CHECK, CHECK_INLINE, PEEK, SET, ADJUST, REPORT = 0x10, 0x11, 0x12, 0x14, 0x16, 0
 RELEASE, RENEW, SETTLE, RESERVE, PROLONG, CANCEL, SESSION = 0x20, 0x21, 0x22, 0x25, 0x26, 0x27, 0x28
 ANSWER, ERROR = 0x8000, 0xFFFF
 DEADLINE, REQUEST_ID, CHARGED_AT, MAY_FORGET_ID, CAN_WAIT = 0x0004, 0x0008, 0x0100, 0x1000, 0x2000
+LAST_TRY = RETRIES = 0x8000
 
 HEADER = struct.Struct("<IHHQ")
 VALUE_BYTES_MAX = 1024
@@ -48,7 +49,7 @@ class Request(Generic[T]):
         self, call_id: int, once: RequestId | None = None, deadline: float | None = None, hints: int = 0
     ) -> bytes:
         flags, body = self.flags | hints, self.head
-        if deadline is not None and self.op in (CHECK, CHECK_INLINE, RESERVE):
+        if deadline is not None and self.op in (CHECK, CHECK_INLINE, PEEK, RESERVE):
             flags, body = flags | DEADLINE, body + _pack("Q", _nanos(deadline))
         if once:
             flags, body = flags | REQUEST_ID, body + _pack("QQ", *once)

@@ -6,12 +6,16 @@ import threading
 import time
 
 from caller import Caller, equal, together, until
-from proxy import CHECK, Proxy, failed_open, op
+from proxy import CHECK, Proxy, Relay, failed_open, op
 from stage import new_user, scenario
 
 CALLERS = 8
 # How many requests are answered before a node ends, and how many after it.
 REQUESTS = 100
+# The quota of the limit `yearly`.
+YEARLY = 20
+# A request waits for three quarters of this before it takes a local answer.
+TIMEOUT_MS = 4000
 
 
 def leads(node):
@@ -41,9 +45,9 @@ def give_role(app, nodes, leading):
     return until("the node in use has its role", has_role, despite=AssertionError)
 
 
-def used(node, user, api):
+def used(node, user, api, path="/many"):
     """Asks with a check that costs nothing, because a peek shows only what this node has applied."""
-    check = {"api": api, "method": "GET", "path": "/many", "attributes": user, "cost": 0}
+    check = {"api": api, "method": "GET", "path": path, "attributes": user, "cost": 0}
     (counter,) = until("a check is decided", lambda: node.post("/v1/check", check)["limits"])
     return counter["limit"] - counter["remaining"]
 
@@ -127,6 +131,62 @@ def without_a_majority_the_policy_decides_until_it_is_back(stage):
     for node in nodes:
         node.launch()
     app.until_decided()
+
+
+def gets_exactly_its_quota(app, user):
+    for remaining in reversed(range(YEARLY)):
+        app.ask("GET /yearly", user).passed(remaining)
+    for _ in range(3):
+        app.ask("GET /yearly", user).denied().has(429, {"X-Remaining": "0"})
+
+
+@scenario(client_only=True)
+def without_a_majority_one_node_keeps_the_limits(stage):
+    silent, dead, alone = nodes = stage.cluster()
+    app = stage.app(*nodes, timeout_ms=TIMEOUT_MS)
+    spent, modest, fresh, guesser = (new_user() for _ in range(4))
+    for _ in range(3):
+        until("a check is decided", lambda: app.ask("GET /three", spent).headers.get("x-remaining"))
+    alone.until_used(3, "three", spent)
+    silent.child.send_signal(signal.SIGSTOP)
+    dead.kill()
+    late = stage.app(*nodes, timeout_ms=TIMEOUT_MS)
+    # The first try of one of these may wait at the silent node, which reads it when it goes on.
+    together(2, lambda number: (app, late)[number].ask("GET /yearly", modest).has(200, {"X-Limit": "yearly"}))
+
+    began = time.monotonic()
+    app.ask("GET /three", spent).denied()
+    gets_exactly_its_quota(app, fresh)
+    late.ask("GET /yearly", fresh).denied()
+    for remaining in (5, 4, 3, 2, 1):
+        app.ask("POST /login", guesser, status=401).passed(remaining, 401)
+    app.ask("POST /login", guesser).denied()
+    took = time.monotonic() - began
+    assert took < 5 * TIMEOUT_MS / 1000, f"30 requests took {took:.1f} s"
+    app.until_warned("local answer")
+
+    silent.child.send_signal(signal.SIGCONT)
+    until("the local answers are charged", lambda: used(silent, fresh, "shop", "/yearly") == YEARLY)
+    until("the first ones are charged too", lambda: used(silent, modest, "shop", "/yearly") >= 2)
+
+    def is_exact():
+        user = new_user()
+        return app.ask("GET /many", user).from_app and used(silent, user, "shop") == 1
+
+    until("answers are exact again", is_exact)
+    app.until_warned("back")
+    equal(used(silent, modest, "shop", "/yearly"), 2)
+
+
+@scenario(client_only=True)
+def with_one_node_cut_off_answers_stay_exact(stage):
+    nodes = stage.cluster(Relay)
+    app, user = stage.app(*nodes), new_user()
+    cut = give_role(app, nodes, leading=False)
+    cut.way_in.flowing.clear()
+    gets_exactly_its_quota(app, user)
+    equal(used(next(node for node in nodes if node is not cut), user, "shop", "/yearly"), YEARLY)
+    equal(app.warnings("local answer|failed open|without"), [])
 
 
 @scenario(client_only=True)

@@ -9,7 +9,7 @@ import time
 from collections import Counter
 
 from caller import FOREVER, PATIENCE, equal, together, until
-from proxy import ANSWER, CHECK, NO_QUORUM, RELEASE, REPORT, SESSION, Proxy, error, ops
+from proxy import ANSWER, CHECK, HELLO, NO_QUORUM, RELEASE, REPORT, SESSION, Proxy, error, ops
 from stage import POLICY, WSGI, Port, Server, Skipped, new_user, scenario
 
 TIMEOUT_MS = 1500
@@ -86,6 +86,27 @@ def a_node_that_falls_silent_is_down_after_two_seconds_and_only_probed(stage):
     proxy.on_answer = lambda frame: frame
     app.until_decided()
     return f"the first request waited {waited:.2f} s"
+
+
+@scenario(client_only=True)
+def an_older_node_without_a_quorum_is_only_probed(stage):
+    """Its answers would take long, and count nothing."""
+    proxy = Proxy(stage.server())
+    proxy.on_answer = lambda frame: frame[:24] + bytes(8) + frame[32:] if ops(frame) == [ANSWER | HELLO] else frame
+    app = stage.app(proxy, timeout_ms=TIMEOUT_MS)
+    app.until_decided()
+    proxy.on_request = lambda frame: {CHECK, SESSION} & set(ops(frame)) and error(frame, NO_QUORUM)
+
+    def is_not_asked():
+        checks = proxy.sent[CHECK]
+        for _ in range(5):
+            app.ask("GET /many", new_user()).passed(None)
+        return proxy.sent[CHECK] == checks
+
+    until("the client sends no checks", is_not_asked)
+    keeps_its_speed(lambda: app.ask("GET /many", new_user()).passed(None))
+    proxy.on_request = lambda frame: None
+    app.until_decided()
 
 
 @scenario(client_only=True)

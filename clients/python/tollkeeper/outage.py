@@ -1,0 +1,36 @@
+"""Chooses the node that gives local answers while none can decide exactly. No I/O."""
+
+import math
+import time
+
+from .connection import Connection
+
+Address = tuple[str, int]
+
+
+class Outage:
+    """A node stays a candidate for `memory` seconds after it has said that it cannot decide."""
+
+    def __init__(self, addresses: list[Address], memory: float) -> None:
+        self.node: Address | None = None  # Requests go there at once, as last tries.
+        self.connection: Connection | None = None  # It carries only those.
+        self._refused_at, self._memory = dict.fromkeys(addresses, -math.inf), memory
+
+    def note_refusal(self, connection: Connection) -> None:
+        if connection.has_local_answers:
+            self._refused_at[connection.address] = time.monotonic()
+
+    def forget(self, address: Address) -> None:
+        self._refused_at[address] = -math.inf
+        if self.node == address:
+            self.end()
+
+    def last_resort(self) -> Address | None:
+        """It is the first candidate, so that all clients with the same list meet in its private counters."""
+        since = time.monotonic() - self._memory
+        return self.node or next((address for address, at in self._refused_at.items() if at > since), None)
+
+    def end(self) -> None:
+        if self.connection:
+            self.connection.retire()
+        self.node = self.connection = None
