@@ -37,8 +37,9 @@ const ARROWS: &[(&str, &str)] = &[
     ("src/frontends/http", "frontends service policy engine clock metrics"),
     ("src/disk", "disk policy engine clock metrics::cells"),
     ("src/cluster", "cluster disk redis policy engine clock metrics::cells tls"),
-    // The simulation runs the product's host.
-    ("src/cluster/sim/host.rs", "cluster disk policy engine node::cluster::host"),
+    // The simulation runs the product's host, and its service for local answers.
+    ("src/cluster/sim", "cluster disk service redis policy engine clock metrics::cells tls"),
+    ("src/cluster/sim/host.rs", "cluster disk service policy engine node::cluster::host"),
     ("src/node.rs", "node cluster disk frontends service policy engine clock metrics config tls"),
     (
         "src/node",

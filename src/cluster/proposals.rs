@@ -258,8 +258,9 @@ impl Proposals {
     fn publish(&self, state: &ProposalsState) {
         let oldest = state.pending.first_key_value().map(|(_, pending)| pending.submitted_at);
         let waits = [oldest, state.failing_since, state.leaderless_since];
-        self.progress
-            .note_wait(waits.into_iter().flatten().min(), state.leaderless_since.is_none());
+        let since = waits.into_iter().flatten().min();
+        // A wait in which there was no leader is blamed on that, until it ends.
+        self.progress.note_wait(since, state.leaderless_at < since);
     }
 
     /// How many proposals wait for their outcome.

@@ -38,6 +38,9 @@ use super::wire;
 /// How often a node that must set the clock looks whether its snapshot is finished.
 const COPY_RETRY: Duration = Duration::from_millis(100);
 
+/// After it has applied so many bytes of entries, the state machine lets heartbeats have the thread.
+const TURN_BYTES_MAX: usize = 64 << 10;
+
 /// A node's snapshots. They are shared by the tasks that write, send and receive them.
 pub type SharedHome<S> = Arc<Mutex<DataDirectory<S>>>;
 
@@ -359,12 +362,19 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
+        let mut turn_bytes = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
-            if let EntryPayload::Normal(EncodedEntry(bytes)) = &entry.payload
-                && !has_groups(bytes)
-                && let Ok(data) = EntryData::decode(bytes.clone())
-            {
-                self.prepare(entry.log_id.index, data).await?;
+            if turn_bytes > TURN_BYTES_MAX {
+                tokio::task::yield_now().await;
+                turn_bytes = 0;
+            }
+            if let EntryPayload::Normal(EncodedEntry(bytes)) = &entry.payload {
+                turn_bytes += bytes.len();
+                if !has_groups(bytes)
+                    && let Ok(data) = EntryData::decode(bytes.clone())
+                {
+                    self.prepare(entry.log_id.index, data).await?;
+                }
             }
             self.apply_entry(entry)?;
             if let Some(responder) = responder {

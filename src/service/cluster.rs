@@ -194,6 +194,11 @@ pub trait Consensus: Peers {
         Outlook::Well
     }
 
+    /// Whether this node's time follows the entries of other nodes, and so can jump.
+    fn has_jumping_time(&self) -> bool {
+        true
+    }
+
     /// Whether this node has applied an entry that was made after it started.
     fn has_caught_up(&self) -> bool {
         true

@@ -67,6 +67,7 @@ pub(crate) fn service(kind: Kind, keys_max: u64) -> Arc<Service> {
     service.state.restore(State::new(keys_max, &SEED).empty());
     cap_inline(&service.state.table());
     cap_limits(&service.state, &service.policy.load().policy);
+    service.set_private_bytes(1 << 20);
     service.clock.follow(moment());
     service
 }

@@ -114,6 +114,10 @@ impl Log {
 impl Peers for Log {}
 
 impl Consensus for Log {
+    fn has_jumping_time(&self) -> bool {
+        false
+    }
+
     fn allow(&self, _: &[Charge], _: u64, _: Now, _: &mut Vec<Reading>) -> Option<Decision> {
         None
     }

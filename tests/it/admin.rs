@@ -294,7 +294,7 @@ fn a_check_that_cannot_be_decided_is_answered_by_when_unavailable() {
     let directory = Directory::new("admin");
     let policy = "schema = 1\n\
         [api.a]\nclass.open = [\"GET /open\"]\nclass.shut = [\"GET /shut\"]\n[api.a.limit]\n\
-        open = { on = \"open\", per = [\"user\"], bucket = \"9/min\" }\n\
+        open = { on = \"open\", per = [\"user\"], bucket = \"9/min\", when_unavailable = \"allow\" }\n\
         shut = { on = \"shut\", per = [\"user\"], bucket = \"9/min\", when_unavailable = \"deny\" }\n";
     let policy = directory.write("a.toml", policy);
     let daemon = Daemon::start_with(&["--max-keys", "1", "--policy", &policy]);

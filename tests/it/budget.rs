@@ -46,9 +46,9 @@ fn a_single_node_refuses_new_keys_at_its_budget() {
     let daemon =
         Daemon::start_with(&["--policy", &policy, "--workers", "2", "--max-memory", "32M"]);
     assert_eq!(daemon.metric("tollkeeper_memory_budget_bytes"), 32_000_000);
+    daemon.wait_for_log("the memory is too small for the reserves of counters");
     flood_and_count(&daemon);
     daemon.wait_for_log("alarm: memory is nearly full");
-    daemon.wait_for_log("the memory is too small for the reserves of counters");
     let refused = run(&mut command(["serve", "--max-memory", "256"]));
     assert!(refused.stderr.contains("`max-memory` must be at least"), "{}", refused.stderr);
 }

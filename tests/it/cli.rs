@@ -190,7 +190,8 @@ fn a_full_table_still_serves_known_keys() {
     assert_eq!(check("team=a").code, 0);
     let full = check("team=b");
     assert_eq!(full.code, 2);
-    assert!(full.stdout.starts_with("allow · no decision · "), "{full:?}");
+    assert!(full.stdout.starts_with("allow images_post · 60 of 120 left"), "{full:?}");
+    assert!(full.stdout.ends_with(" · local answer\n"), "{full:?}");
     assert_eq!(check("team=a").code, 0);
 }
 

@@ -82,7 +82,7 @@ fn one_direction_is_enough_and_the_log_tells_the_story() {
 }
 
 /// What the log says when a problem begins, and when it ends.
-const OUTAGE: [&str; 2] = ["cannot decide requests", "decides requests again"];
+const OUTAGE: [&str; 2] = ["gets no exact decisions", "decides requests again"];
 const SILENCE: [&str; 2] = ["a node does not answer", "a node answers again"];
 
 /// The fields of each line of a log.

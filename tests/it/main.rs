@@ -49,6 +49,7 @@ mod memory;
 mod old_names;
 mod openapi;
 mod operate;
+mod outages;
 mod peer_tls;
 mod permits;
 mod policy;

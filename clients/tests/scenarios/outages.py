@@ -9,7 +9,18 @@ import time
 from collections import Counter
 
 from caller import FOREVER, PATIENCE, equal, together, until
-from proxy import ANSWER, CHECK, HELLO, NO_QUORUM, RELEASE, REPORT, SESSION, Proxy, error, ops
+from proxy import (
+    ANSWER,
+    CHECK,
+    HELLO,
+    NO_QUORUM,
+    RELEASE,
+    REPORT,
+    SESSION,
+    Proxy,
+    error,
+    ops,
+)
 from stage import POLICY, WSGI, Port, Server, Skipped, new_user, scenario
 
 TIMEOUT_MS = 1500

@@ -200,7 +200,7 @@ impl Audit for SimHost {
         oracle.require(held);
         let now = oracle.now;
         let held = oracle.local.performed(self.node, group, performed, now);
-        oracle.require(held);
+        oracle.require(held.map_err(|violation| violation.0));
         if let ([Command::Amend { amend: Amend::Set(_), .. }], [Outcome::Amended(_)]) =
             (&group.commands[..], &performed.outcomes.list[..])
         {

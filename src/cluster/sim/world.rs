@@ -444,7 +444,11 @@ impl World {
         }
         broken(self)?;
         recovery::settles(&self.applied(), waiting(clients))?;
-        if self.callers.is_some() { self.check_local() } else { self.check_all(clients) }?;
+        if self.callers.is_some() {
+            self.check_local().map_err(|violation| violation.0)
+        } else {
+            self.check_all(clients)
+        }?;
         self.weather.map_or(Ok(()), |weather| self.check_shares(weather))?;
         self.check_replay()
     }

@@ -26,7 +26,8 @@ const CELLS: usize = if cfg!(table_model) { 2 } else { 1 << 16 };
 /// With more threads than this, some share a journal.
 const JOURNALS: usize = if cfg!(table_model) { 2 } else { 64 };
 
-/// The most charges in a journal. A thread whose journal is full uses the log.
+/// The most charges in a journal and in the reports that are not applied yet. Beyond that a thread uses
+/// the log, so its callers wait. Otherwise they could make more work than the nodes can apply.
 const JOURNAL_CHARGES_MAX: usize = if cfg!(table_model) { 4 } else { 16_384 };
 
 /// The bits of a cell with its units. Those above tell whose they are.
@@ -41,6 +42,8 @@ pub struct Pending {
     journals: Box<[Padded]>,
     /// How many pending admissions found their counter fresh. Each may need room in the table.
     new_keys: AtomicU64,
+    /// How many charges were collected and are not freed yet. Relaxed: no bound depends on it.
+    reported: AtomicU64,
 }
 
 /// Keeps the locks of two threads out of one cache line.
@@ -75,6 +78,7 @@ impl Default for Pending {
             cells: (0..CELLS).map(|_| AtomicU64::new(0)).collect(),
             journals: (0..JOURNALS).map(|_| Padded::default()).collect(),
             new_keys: AtomicU64::new(0),
+            reported: AtomicU64::new(0),
         }
     }
 }
@@ -123,12 +127,14 @@ impl Pending {
             first.cost += if is_same { next.cost } else { 0 };
             is_same
         });
+        self.reported.fetch_add(all.charges.len() as u64, Ordering::Relaxed);
         all
     }
 
     /// Frees the units of admissions, once the table contains them or they are written off.
     pub fn free(&self, admitted: &Admitted) {
         self.subtract(&admitted.charges, admitted.new_keys);
+        self.reported.fetch_sub(admitted.charges.len() as u64, Ordering::Relaxed);
     }
 
     fn subtract(&self, charges: &[Charge], new_keys: u64) {
@@ -162,7 +168,8 @@ impl Journal<'_> {
     #[inline]
     pub(super) fn add(&mut self, charge: &Charge, share: u64) -> Option<u64> {
         let charges = &mut self.admitted.charges;
-        if charges.len() == JOURNAL_CHARGES_MAX || charge.cost > share {
+        let reported = self.pending.reported.load(Ordering::Relaxed) as usize;
+        if charges.len() + reported >= JOURNAL_CHARGES_MAX || charge.cost > share {
             return None;
         }
         let tag = charge.key.short() & !(MIXED | UNITS);
@@ -192,5 +199,32 @@ impl Journal<'_> {
     pub(super) fn add_key(&mut self, allowance: u64) -> Option<()> {
         self.admitted.new_keys += 1;
         (self.pending.new_keys.fetch_add(1, Ordering::Relaxed) < allowance).then_some(())
+    }
+}
+
+#[cfg(all(test, not(table_model)))]
+mod tests {
+    use super::*;
+    use crate::charge::LimitId;
+    use crate::quota::Quota;
+
+    /// Regression: a holder admitted more than the nodes could apply, and their heartbeats starved.
+    #[test]
+    fn nothing_is_admitted_while_too_many_reported_counters_are_not_applied() {
+        let (pending, mut keys) = (Pending::default(), 0..);
+        let mut admitted = |most| {
+            let charge = |key| {
+                Charge::new(Key::from_words([key, key]), Quota::level(9).unwrap(), 1, LimitId(1))
+            };
+            let fits = |key: &u64| pending.journal(0).add(&charge(*key), SHARE_MAX).is_some();
+            keys.by_ref().take(most).filter(fits).count()
+        };
+        assert_eq!(admitted(1000), 1000);
+        let first = pending.collect();
+        assert_eq!(admitted(JOURNAL_CHARGES_MAX), JOURNAL_CHARGES_MAX - 1000);
+        pending.collect();
+        assert_eq!(admitted(10), 0);
+        pending.free(&first);
+        assert_eq!(admitted(JOURNAL_CHARGES_MAX), 1000);
     }
 }

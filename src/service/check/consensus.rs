@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::runtime;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::sleep;
 
 use crate::engine::charge::LimitId;
 use crate::engine::decision::{Refusal, Verdict};
@@ -87,8 +87,11 @@ impl PendingRequests {
         let reply = submit(service, loaded, requests, stamp, outlook)?;
         if let Some(within) = within {
             let wait = if outlook == Outlook::Well { within.get() } else { 0 };
-            let at = Instant::now() + Duration::from_nanos(wait).min(TIMER_MAX);
-            requests.timer.get_or_insert_with(|| Box::pin(sleep_until(at))).as_mut().reset(at);
+            let fresh = sleep(Duration::from_nanos(wait).min(TIMER_MAX));
+            match &mut requests.timer {
+                Some(timer) => timer.as_mut().reset(fresh.deadline()),
+                timer => *timer = Some(Box::pin(fresh)),
+            }
         }
         let (service, loaded) = (Arc::clone(service), Arc::clone(loaded));
         let requests = core::mem::take(requests);
@@ -113,7 +116,7 @@ impl PendingRequests {
         let Self { service, loaded, requests, .. } = self;
         let (table, problem) = (service.state.table(), Problem::Undecided(Undecided::Unknown));
         let view = ServiceView { loaded, pinned: &table.pin() };
-        let mut overtaken = Vec::new();
+        let (mut overtaken, now) = (Vec::new(), service.now());
         for index in 0..requests.len() {
             let ItemStage::Submitted(number) = requests.items[index].progress else { continue };
             requests.items[index].progress = ItemStage::Rejected(problem);
@@ -124,10 +127,12 @@ impl PendingRequests {
             let is_denied = requests.handle(loaded, index).is_some()
                 && matches!(requests.command(index), Command::Check { .. });
             let (told, admission) = match service.fallback(requests, index, loaded, problem) {
-                Fallback::Local => match service.answer_locally(requests, index, view, problem) {
-                    Some(answer) => (Some(answer.verdict), Some(answer.admission)),
-                    None => (None, None),
-                },
+                Fallback::Local => {
+                    match service.answer_locally(requests, index, view, problem, now) {
+                        Some(answer) => (Some(answer.verdict), Some(answer.admission)),
+                        None => (None, None),
+                    }
+                }
                 Fallback::Pass => (Some(Verdict::Allow), None),
                 Fallback::Fail(_) => (is_denied.then_some(Verdict::Deny), None),
             };

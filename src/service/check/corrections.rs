@@ -22,6 +22,7 @@ use crate::engine::group::{Group, Outcome, Outcomes, Outlook, Undecided};
 use crate::engine::kinds::CounterStorage;
 use crate::engine::local::{Admission, Correction, Doubt, Fate, Local, Uncharged};
 use crate::engine::session::RequestId;
+use crate::engine::time::Now;
 use crate::service::{Consensus, GroupReply, Service};
 
 use super::local::{LocalAnswer, fate_of};
@@ -84,10 +85,11 @@ impl Service {
         index: usize,
         problem: Problem,
         answer: LocalAnswer,
+        now: Now,
     ) {
         let fate = fate_of(requests, index, problem);
         if !matches!(fate, Fate::Owed(Some(_))) {
-            self.check.local.lock().settle(answer.admission, fate, self.own_time(self.now()));
+            self.check.local.lock().settle(answer.admission, fate, self.own_time(now));
             return self.check.local.wake.notify_one();
         }
         let overtaken =

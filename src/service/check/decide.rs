@@ -134,7 +134,7 @@ impl Decider {
                 requests.items[index].progress = ItemStage::Counted(outcome);
                 requests.show_free(view.loaded, index, outcome);
                 if requests.has_private(index) {
-                    self.service.finish_without_room(requests, index);
+                    self.service.finish_without_room(requests, index, stamp.now());
                 }
                 self.count(requests, index, outcome, view.loaded);
             }
@@ -246,8 +246,8 @@ impl Decider {
         let progress = match service.fallback(requests, index, loaded, problem) {
             Fallback::Local => {
                 requests.items[index].progress = ItemStage::Rejected(problem);
-                if let Some(answer) = service.answer_locally(requests, index, view, problem) {
-                    service.settle(requests, index, problem, answer);
+                if let Some(answer) = service.answer_locally(requests, index, view, problem, now) {
+                    service.settle(requests, index, problem, answer, now);
                 }
                 return true;
             }
@@ -256,7 +256,7 @@ impl Decider {
         };
         requests.items[index].progress = progress;
         if requests.has_private(index) {
-            service.finish_without_room(requests, index);
+            service.finish_without_room(requests, index, now);
         }
         if matches!(problem, Problem::Undecided(Undecided::Unknown)) {
             self.log_change(requests, index, None, loaded);

@@ -2,6 +2,7 @@
 //! has this node decide. [`engine::local`](crate::engine::local) has the arithmetic and the bound, and
 //! `corrections.rs` makes the log agree afterwards.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use tokio::sync::Notify;
@@ -26,6 +27,8 @@ const BYTES_MAX: u64 = 8 << 20;
 /// What the service keeps for local answers.
 pub(super) struct LocalPart {
     local: Mutex<Local>,
+    /// The latest time that a single node has used for them. Relaxed: the lock orders its uses.
+    latest: AtomicU64,
     /// Wakes the task that sends corrections.
     pub(super) wake: Arc<Notify>,
     /// How long checks on the HTTP and Redis ports wait for the log.
@@ -35,7 +38,12 @@ pub(super) struct LocalPart {
 impl LocalPart {
     pub(super) fn new() -> Self {
         let local = Mutex::new(Local::new(BYTES_MAX));
-        Self { local, wake: Arc::default(), answer_within: OnceLock::new() }
+        Self {
+            local,
+            latest: AtomicU64::new(0),
+            wake: Arc::default(),
+            answer_within: OnceLock::new(),
+        }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Local> {
@@ -69,6 +77,7 @@ impl Service {
     /// Gives local answers this much memory, before the ports open.
     pub fn set_private_bytes(&self, bytes_max: u64) {
         *self.check.local.lock() = Local::new(bytes_max);
+        self.check.local.latest.store(0, Ordering::Relaxed);
     }
 
     /// What this node has answered by itself.
@@ -86,9 +95,18 @@ impl Service {
         self.check.local.lock().sweep(self.own_time(self.now()));
     }
 
-    /// A time of the cluster, with this node's own monotonic time in place of cluster time.
+    /// The time of private counters, which neither jumps nor goes back. Cluster time jumps when a member
+    /// catches up, so that takes its uptime. On a single node only the stamps of threads differ a little.
     pub(super) fn own_time(&self, now: Now) -> Now {
-        Now { time: Timestamp::from_nanos(self.uptime().get()), ..now }
+        let nanos = match now.time.as_nanos() {
+            _ if self.has_jumping_time() => self.uptime().get(),
+            nanos => self.check.local.latest.fetch_max(nanos, Ordering::Relaxed).max(nanos),
+        };
+        Now { time: Timestamp::from_nanos(nanos), ..now }
+    }
+
+    fn has_jumping_time(&self) -> bool {
+        self.log().is_some_and(|log| log.has_jumping_time())
     }
 
     /// What answers an item that has this problem.
@@ -106,7 +124,7 @@ impl Service {
             return Fallback::Fail(problem);
         };
         match problem {
-            Problem::Undecided(Undecided::NoQuorum)
+            Problem::Undecided(Undecided::NoQuorum | Undecided::Slow)
                 if !is_report && let Some(answer) = self.emergencies().answer(handle.api()) =>
             {
                 let is_closed = answer == WhenUnavailable::Deny;
@@ -156,6 +174,7 @@ impl Service {
         index: usize,
         view: ServiceView<'_>,
         problem: Problem,
+        now: Now,
     ) -> Option<LocalAnswer> {
         requests.items[index].local = Some(problem);
         let (item, id) = (&requests.items[index], requests.id(index));
@@ -171,7 +190,7 @@ impl Service {
             () => Counting::Check,
         };
         let charges = requests.operands(index).charges;
-        let (mut parts, time, now) = self.read_parts(charges, view)?;
+        let (mut parts, time, now) = self.read_parts(charges, view, now)?;
         for part in &mut parts {
             let word = requests.when_unavailable(view.loaded, index, &part.charge);
             part.is_waived = word != WhenUnavailable::Local;
@@ -206,13 +225,15 @@ impl Service {
         &self,
         charges: &[Charge],
         view: ServiceView<'_>,
+        now: Now,
     ) -> Option<(Vec<Part>, LocalTime, Now)> {
         // In this order: the clock has jumped before the node has caught up, and the table has units
         // before they count as reported.
         let is_early = self.log().is_some_and(|log| !log.has_caught_up());
         let unreported = |charge| self.log().map_or(0, |log| log.unreported(charge));
         let unreported: Vec<u64> = charges.iter().map(unreported).collect();
-        let (now, mut readings) = (self.now(), Vec::new());
+        let now = if self.has_jumping_time() { self.now() } else { now };
+        let mut readings = Vec::new();
         self.state.peek(charges, view.pinned, &mut Stamp::at(now), &mut readings).ok()?;
         let parts = charges.iter().zip(readings).zip(unreported).map(|((charge, known), units)| {
             let fill = charge.quota.with_units(known.fill, units, now);
@@ -228,9 +249,10 @@ impl Service {
         charges: &[Charge],
         counting: Counting,
         view: ServiceView<'_>,
+        now: Now,
     ) -> Option<(Decision, Vec<Reading>, Admission)> {
         let (mut local, mut readings) = (self.check.local.lock(), Vec::new());
-        let (parts, time, _) = self.read_parts(charges, view)?;
+        let (parts, time, _) = self.read_parts(charges, view, now)?;
         let (peeked, _) = local.decide(&parts, Counting::Peek, time, &mut readings);
         (peeked.verdict == Verdict::Allow || counting == Counting::Report).then(|| {
             let (decision, admission) = local.decide(&parts, counting, time, &mut readings);
@@ -240,12 +262,12 @@ impl Service {
 
     /// Completes an item that went on without some limits, because those had no room.
     #[cold]
-    pub(super) fn finish_without_room(&self, requests: &mut Requests, index: usize) {
+    pub(super) fn finish_without_room(&self, requests: &mut Requests, index: usize, now: Now) {
         let passes = match requests.items[index].progress {
             ItemStage::Counted(outcome) => requests.show_private(index, outcome),
             progress => matches!(progress, ItemStage::FailedOpen(_)),
         };
-        let (mut local, now) = (self.check.local.lock(), self.own_time(self.now()));
+        let (mut local, now) = (self.check.local.lock(), self.own_time(now));
         let is_check = !matches!(requests.items[index].operation, Operation::Amend { .. });
         let is_counted = requests.items[index].local.is_some();
         for (number, admission) in requests.take_private(index).enumerate() {

@@ -198,7 +198,7 @@ async fn a_new_policy_between_two_groups_charges_each_request_once() {
         // As for a first group, the request does not pass if its handle has another layout.
         ("another = { level = 9 }", false, "STALE_HANDLE", ["allow", "allow"]),
         // The first answer of the batch names its limits by their places in the old policy.
-        ("another = { level = 9 }", true, "open", ["allow", "allow"]),
+        ("another = { level = 9 }", true, "allow", ["allow", "allow"]),
     ] {
         let node = Node::new(policy, 1000, true);
         let (log, mut batch) = (node.log.as_ref().unwrap(), node.batch());
@@ -215,6 +215,8 @@ async fn a_new_policy_between_two_groups_charges_each_request_once() {
         };
         tokio::join!(biased; batch.decide(), change);
         assert_eq!(answer(&batch, usize::from(is_together)), second, "{more}");
+        let is_local = batch.local_allow(usize::from(is_together)).is_some();
+        assert_eq!(is_local, is_together && more.starts_with("another"), "{more}");
         let mut batch = node.batch();
         (0..2).for_each(|_| add(&mut batch, "a", &[("ip", "10.0.0.1")], 1));
         batch.decide().await;

@@ -23,7 +23,7 @@ const QUOTA: usize = 3;
 
 const MEDIA: &str = r#"
 [api.media]
-headers.always.X-RateLimit-Remaining = "{from.remaining}"
+headers.always.X-RateLimit-Remaining = "{binding.remaining}"
 [api.media.limit]
 calls  = { on = "POST /calls", per = ["team"], bucket = "1/day burst 3" }
 busy   = { on = "POST /busy", per = ["team"], bucket = "1/day burst 1", status = 503 }

@@ -19,6 +19,10 @@ use super::super::callers::charges_of;
 use super::super::limits::Bound;
 use super::over_admission::check_intervals;
 
+/// What has broken the invariant.
+#[derive(Debug)]
+pub(in super::super) struct Violation(pub(in super::super) String);
+
 /// A node and its boot.
 pub(in super::super) type Run = (usize, u64);
 
@@ -186,7 +190,7 @@ impl LocalAnswers {
         group: &Group,
         applied: &AppliedGroup,
         now: u64,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
         for (number, (command, operands)) in group.iter().enumerate() {
             match command {
                 Command::Release(permit) => _ = self.released.insert(permit.0),
@@ -211,7 +215,9 @@ impl LocalAnswers {
                     logged.permit = decision.permit.map(|permit| permit.id);
                 }
                 if used > 1 {
-                    return Err(format!("a request is charged twice at {place:?}, by {command:?}"));
+                    return Err(Violation(format!(
+                        "a request is charged twice at {place:?}, by {command:?}"
+                    )));
                 }
             }
         }
@@ -225,7 +231,7 @@ impl LocalAnswers {
         answer: Answer,
         is_final: bool,
         now: u64,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
         self.answers.push(Answered { call: call.clone(), run, answer, is_final, replied_at: now });
         let wrong = match (answer.via, answer.verdict) {
             (Via::Nothing, Some(_)) => Some("passes without a decision"),
@@ -236,7 +242,9 @@ impl LocalAnswers {
             (Via::Local, Some(Verdict::Deny)) => self.wrong_denial(call, run, now),
             _ => None,
         };
-        wrong.map_or(Ok(()), |wrong| Err(format!("{call:?} {wrong} at {run:?}: {answer:?}")))
+        wrong.map_or(Ok(()), |wrong| {
+            Err(Violation(format!("{call:?} {wrong} at {run:?}: {answer:?}")))
+        })
     }
 
     /// The requests of one user and route that a run has allowed without the log, each once.
@@ -287,7 +295,7 @@ impl LocalAnswers {
     }
 
     /// The log and each run of a node admit one limit each.
-    pub(in super::super) fn check_bound(&self) -> Result<(), String> {
+    pub(in super::super) fn check_bound(&self) -> Result<(), Violation> {
         let (mut shares, mut seen) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
         for Answered { call, run, answer, replied_at, .. } in &self.answers {
             let allowed_at = self.logged[&call.once].allowed_at;
@@ -308,6 +316,7 @@ impl LocalAnswers {
         shares
             .into_iter()
             .try_for_each(|(share, admitted)| check_intervals(&share, share.0.bound(), admitted))
+            .map_err(Violation)
     }
 
     /// What a run that has lasted to the end has answered by itself is in the table, or counted.
@@ -315,7 +324,7 @@ impl LocalAnswers {
         &self,
         run: Run,
         figures: LocalFigures,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
         let local =
             || self.answers.iter().filter(|done| done.run == run && done.answer.via == Via::Local);
         let is_one_day = self.answers.iter().all(|done| done.call.day == self.answers[0].call.day);
@@ -352,7 +361,9 @@ impl LocalAnswers {
                     continue;
                 }
             };
-            return Err(format!("{call:?} {wrong} after {answer:?} at {run:?}, {figures:?}"));
+            return Err(Violation(format!(
+                "{call:?} {wrong} after {answer:?} at {run:?}, {figures:?}"
+            )));
         }
         let by_reason =
             figures.uncharged.iter().sum::<u64>() - figures.uncharged[Uncharged::Kind as usize];
@@ -369,9 +380,9 @@ impl LocalAnswers {
         let admitted = least..=least + 2 * with_id.len() as u64;
         let counted = figures.charged + figures.uncharged.iter().sum::<u64>();
         if figures.open > 0 || by_reason < missing.len() as u64 || !admitted.contains(&counted) {
-            return Err(format!(
+            return Err(Violation(format!(
                 "{run:?} admitted {admitted:?} units, the table lacks {missing:?}, and it counts {figures:?}"
-            ));
+            )));
         }
         Ok(())
     }

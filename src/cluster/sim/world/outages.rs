@@ -2,7 +2,7 @@
 
 use crate::cluster::sim::callers::Callers;
 use crate::cluster::sim::faults::outage_plan;
-use crate::cluster::sim::invariants::local_answers::{Answer, Call, Run, Via};
+use crate::cluster::sim::invariants::local_answers::{Answer, Call, Run, Via, Violation};
 use crate::cluster::sim::node::RunningNode;
 use crate::engine::decision::Verdict;
 
@@ -47,11 +47,11 @@ impl World {
         let words = [9, call.number, run.0 as u64, answer.via as u64, is_allowed.into()];
         oracle.note(|| format!("{call:?} hears from {run:?}: {answer:?}"), &words);
         let held = oracle.local.answered(call, run, answer, is_final, now);
-        oracle.require(held);
+        oracle.require(held.map_err(|Violation(why)| why));
     }
 
     /// Checks the local answers, once their corrections have had time to arrive.
-    pub(super) fn check_local(&mut self) -> Result<(), String> {
+    pub(super) fn check_local(&mut self) -> Result<(), Violation> {
         (0..2 * REPORTS_ARRIVE).for_each(|_| self.step(&mut [], false));
         let oracle = self.oracle.lock().unwrap();
         oracle.local.check_bound()?;

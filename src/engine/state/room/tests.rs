@@ -124,7 +124,8 @@ fn what_one_kind_has_freed_is_room_for_another() {
         sweep();
     }
     let room = state.room(&state.table());
-    assert!(rings > 1100 && room.needed() == 0 && room.used() < MAX / 20, "{}", room.used());
+    // Each pool keeps its first block.
+    assert!(rings > 1100 && room.needed() == 0 && room.used() < MAX / 8, "{}", room.used());
     // With all memory they would be 833.
     let wider = flood(|key| check(&state, sliding(key, 1 << 20, 1)).is_some());
     assert!(wider > 700, "{wider}");

@@ -61,7 +61,7 @@ impl Requests {
         let has_others = others.into_iter().any(|at| !is_unlimited(&self.charges[at]));
         match self.items[index].operation {
             Operation::Amend { amend: Amend::AddCost, .. } if has_others => {
-                self.admit_privately(index, &lacking, view, service);
+                self.admit_privately(index, &lacking, view, now, service);
                 // From the back, so that the places of the others stay valid.
                 while let Some((at, _)) = lacking.pop() {
                     let charges = &mut self.items[index].charges;
@@ -81,7 +81,7 @@ impl Requests {
                 let is_undecided = lacking.iter().all(|(at, fits)| *fits && is_enforced(*at));
                 if lacking.iter().any(denies)
                     || (is_undecided && !has_others)
-                    || !self.admit_privately(index, &lacking, view, service)
+                    || !self.admit_privately(index, &lacking, view, now, service)
                 {
                     return false;
                 }
@@ -104,6 +104,7 @@ impl Requests {
         index: usize,
         lacking: &[(usize, bool)],
         view: ServiceView<'_>,
+        now: Now,
         service: &Service,
     ) -> bool {
         let is_private = |at: &usize| {
@@ -120,7 +121,7 @@ impl Requests {
         let counting = if is_report { Counting::Report } else { Counting::Check };
         let charges: Vec<Charge> = places.iter().map(|at| self.charges[*at]).collect();
         let Some((decision, readings, admission)) =
-            service.admit_without_room(&charges, counting, view)
+            service.admit_without_room(&charges, counting, view, now)
         else {
             return false;
         };

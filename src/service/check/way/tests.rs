@@ -196,3 +196,19 @@ fn a_late_or_large_check_is_rejected_and_holds_up_nothing() {
     });
     assert_eq!(ways, ["DEADLINE_EXCEEDED", "TOO_MANY_ITEMS", "denial"]);
 }
+
+#[test]
+fn a_log_that_is_not_well_gets_no_check_whose_client_tries_again() {
+    for outlook in [Outlook::Late(Undecided::Slow), Outlook::Stalled(Undecided::NoQuorum)] {
+        let ways = Node { outlook, ..Node::new() }.ways(|requests| {
+            for subject in ["spent", "fresh"] {
+                let index = check(requests, charge(EXACT, subject));
+                requests.set_attempt(index, Attempt::NotLast);
+            }
+            check(requests, charge(SHARED, "fresh"));
+            // Without a policy, nothing else could answer it.
+            check(requests, charge(EXACT, "fresh"))
+        });
+        assert_eq!(ways, ["denial", "without log", "memory", "log"]);
+    }
+}

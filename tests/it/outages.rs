@@ -1,0 +1,134 @@
+//! Local answers at every frontend that has a policy, with real processes. The simulation checks their
+//! bound under all faults.
+
+use serde_json::{Value, json};
+
+use crate::fleet::Fleet;
+use crate::grpc::{self, OK, descriptor};
+use crate::http;
+use crate::support::{Daemon, until};
+
+const POLICY: &str = r#"schema = 1
+[api.shop.limit]
+calls = { on = "/calls", per = ["user"], calendar = "3/year" }
+open = { on = "/open", per = ["user"], calendar = "3/year", when_unavailable = "allow" }
+closed = { on = "/closed", per = ["user"], calendar = "3/year", when_unavailable = "deny" }
+"#;
+
+/// Asks for a path as a user. Returns whether that is allowed, and whether it is marked as not exact.
+type Frontend = fn(&Daemon, &str, &str) -> (bool, bool);
+
+const FRONTENDS: [(&str, Frontend); 5] = [
+    ("json", by_json),
+    ("forward-auth", by_forward_auth),
+    ("redis", by_redis),
+    ("envoy", by_envoy),
+    ("binary", by_binary),
+];
+
+fn json_of(node: &Daemon, route: &str, path: &str, user: &str) -> Value {
+    let check = json!({"api": "shop", "method": "GET", "path": path, "attributes": {"user": user}});
+    http::post(node.serves("http"), route, &check.to_string()).json()
+}
+
+fn by_json(node: &Daemon, path: &str, user: &str) -> (bool, bool) {
+    let answer = json_of(node, "/v1/check", path, user);
+    (answer["decision"] == "allow", !answer["error"].is_null())
+}
+
+fn by_forward_auth(node: &Daemon, path: &str, user: &str) -> (bool, bool) {
+    let (path, user) = (format!("x-forwarded-uri: {path}"), format!("x-user: {user}"));
+    let headers = ["x-forwarded-method: GET", &path, &user];
+    let response = node.request("GET", "/v1/authorize/shop", &headers, "");
+    (response.status == 200, response.header("x-toll-error").is_some())
+}
+
+fn by_redis(node: &Daemon, path: &str, user: &str) -> (bool, bool) {
+    let command = format!("TOLL.CHECK shop GET {path} user {user}\r\nQUIT\r\n");
+    let reply = http::send(node.serves("resp"), command.as_bytes());
+    (reply.contains("decision\r\n$5\r\nallow"), !reply.contains("error\r\n$-1"))
+}
+
+fn by_envoy(node: &Daemon, path: &str, user: &str) -> (bool, bool) {
+    let mut client = grpc::Client::connect(node);
+    client.connection.timeout = Some("4S");
+    let entries = [("method", "GET"), ("path", path), ("user", user)];
+    let answer = client.ask("shop", &[descriptor(&entries)]);
+    (answer.code == OK, answer.metadata("error").is_some())
+}
+
+fn by_binary(node: &Daemon, path: &str, user: &str) -> (bool, bool) {
+    let (route, user) = (format!("GET {path}"), format!("user={user}"));
+    let answer = node.ask(&["check", "shop", &route, &user, "--json"]).json().remove(0);
+    (answer["decision"] == "allow", !answer["error"].is_null())
+}
+
+fn remaining(node: &Daemon, user: &str) -> Value {
+    json_of(node, "/v1/peek", "/calls", user)["limits"][0]["remaining"].clone()
+}
+
+/// Two nodes, so that neither decides exactly without the other.
+fn pair(name: &str, more: &[&str]) -> Fleet {
+    let mut fleet = Fleet::plan(name, POLICY, 2);
+    let ports = ["--http=127.0.0.1:0", "--resp=127.0.0.1:0", "--rls=127.0.0.1:0"];
+    let proxies = ["--http-trusted=127.0.0.1", "--http-headers=user=X-User"];
+    fleet.flags = [&ports, &proxies[..], more].concat().into_iter().map(str::to_owned).collect();
+    fleet.init(2);
+    fleet
+}
+
+fn await_no_debts(node: &Daemon) {
+    until("all units are charged", || node.metric("tollkeeper_local_units_open") == 0);
+}
+
+/// Regression: every request passed.
+#[test]
+fn a_node_that_is_alone_goes_on_from_its_counters_and_charges_afterwards() {
+    let mut fleet = pair("outages-alone", &["--election-timeout=1s"]);
+    for (user, ask) in FRONTENDS {
+        assert_eq!(ask(fleet.node(0), "/calls", user), (true, false), "{user}");
+    }
+    fleet.kill(1);
+    let node = fleet.node(0);
+    until("the node answers at once", || {
+        by_json(node, "/open", "probe");
+        node.metric("tollkeeper_cluster_in_contact") == 0
+            && node.metric("tollkeeper_cluster_waiting") == 0
+    });
+    for (user, ask) in FRONTENDS {
+        let answers = [(); 4].map(|()| ask(node, "/calls", user));
+        assert_eq!(answers, [(true, true), (true, true), (false, false), (false, false)], "{user}");
+        assert_eq!([(); 4].map(|()| ask(node, "/open", user)), [(true, true); 4], "{user}");
+        assert_eq!(ask(node, "/closed", user), (false, true), "{user}");
+    }
+    assert_eq!(json_of(node, "/v1/check", "/calls", "json")["local"], true);
+    assert_eq!(by_json(node, "/calls", "modest"), (true, true));
+
+    node.admin_command(&["cluster", "emergency", "shop", "allow", "--for", "10min"]).ok();
+    assert_eq!(by_json(node, "/calls", "json"), (true, true));
+    node.admin_command(&["cluster", "emergency", "shop", "off"]).ok();
+
+    fleet.restart(&[1]);
+    await_no_debts(fleet.node(0));
+    fleet.await_caught_up(1, 0);
+    assert_eq!(FRONTENDS.map(|(user, _)| remaining(fleet.node(1), user)), [0; 5]);
+    assert_eq!(remaining(fleet.node(1), "modest"), 2);
+}
+
+/// Regression: with a slow log all callers gave up. Here no wait for the log ends before the test's own.
+#[test]
+fn a_late_log_is_overtaken_and_each_request_is_charged_once() {
+    let fleet = pair("outages-late", &["--election-timeout=10s", "--answer-within=200ms"]);
+    let (leader, follower) = (fleet.node(fleet.leader()), fleet.node(1 - fleet.leader()));
+    until("the node has caught up", || by_json(leader, "/open", "probe") == (true, false));
+    follower.pause();
+    for (user, ask) in &FRONTENDS[..4] {
+        assert_eq!(ask(leader, "/calls", user), (true, true), "{user}");
+    }
+    follower.signal("CONT");
+    until("all are charged", || leader.metric("tollkeeper_local_units_charged_total") == 4);
+    await_no_debts(leader);
+    for (user, _) in &FRONTENDS[..4] {
+        assert_eq!(remaining(leader, user), 2, "{user}");
+    }
+}
