@@ -64,6 +64,8 @@ pub struct LoadPlan {
     pub is_zipf: bool,
     /// Whether to reserve and settle, instead of each check.
     pub reserves: bool,
+    /// How long a caller waits. Each check is then a last try, which the server answers in time.
+    pub deadline: Option<Duration>,
     /// Checks a second on all connections together, in an open loop. `None` is a closed loop.
     pub rate: Option<NonZeroU64>,
     /// When to stop.

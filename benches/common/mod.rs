@@ -178,6 +178,7 @@ pub(crate) fn checks(servers: &[SocketAddr], in_flight: usize, keys: u64) -> Loa
         keys,
         is_zipf: false,
         reserves: false,
+        deadline: None,
         rate: None,
         until,
         target,

@@ -70,6 +70,10 @@ pub(super) struct Bench {
     /// Reserve 2 requests and settle 1, instead of each check. Both together count as one answer
     #[arg(long)]
     reserve: bool,
+    /// How long a caller waits, such as 250ms. A node whose log is later gives a local answer, and an
+    /// allowed one counts as an error [default: as long as it takes]
+    #[arg(long, value_name = "DURATION", value_parser = super::permit::span)]
+    deadline: Option<Duration>,
     /// Stop after this many checks
     #[arg(long, value_name = "N", conflicts_with = "seconds")]
     requests: Option<u64>,
@@ -101,6 +105,7 @@ impl Bench {
             keys: self.keys,
             is_zipf: self.zipf,
             reserves: self.reserve,
+            deadline: self.deadline,
             rate: self.rate,
             until,
             target: Some(LoadTarget { api: self.api.clone(), class: self.class.clone() }),

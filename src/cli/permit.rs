@@ -57,7 +57,7 @@ struct PermitArgs {
     json: bool,
 }
 
-fn span(text: &str) -> Result<Duration, String> {
+pub(super) fn span(text: &str) -> Result<Duration, String> {
     policy::parse_duration(text).map(|span| Duration::from_nanos(span.get()))
 }
 

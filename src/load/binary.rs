@@ -36,7 +36,7 @@ impl BinaryChecks {
             handle,
             layout,
             id: None,
-            deadline_nanos: None,
+            deadline_nanos: load.deadline.map(|wait| wait.as_nanos() as u64),
             costs: [][..].into(),
             values: values[..].into(),
         };
@@ -49,6 +49,10 @@ impl BinaryChecks {
             false => Request::Check(check),
         };
         request.encode(Envelope::Call(0), &mut frame).map_err(io::Error::other)?;
+        if load.deadline.is_some() {
+            let flags = Flags(u16::from_le_bytes([frame[6], frame[7]])).union(Flags::LAST_TRY);
+            frame[6..8].copy_from_slice(&flags.0.to_le_bytes());
+        }
         Ok(Self { frame })
     }
 }

@@ -48,6 +48,7 @@ fn plan(rate: u64, until: Until) -> LoadPlan {
         keys: 1,
         is_zipf: false,
         reserves: false,
+        deadline: None,
         rate: NonZeroU64::new(rate),
         until,
         target: None,
