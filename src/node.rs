@@ -10,6 +10,7 @@
 //! a last snapshot. A second signal ends the process at once.
 
 mod allocator;
+mod applied_policy;
 mod certificates;
 mod change_writer;
 mod clock_steps;
@@ -56,6 +57,7 @@ pub use allocator::Allocator;
 pub use cluster::inspect::{Commands, EachLine, Inspected, Inspection, LimitTotals, Line, inspect};
 pub use cluster::recover::{NewInstance, Successor, recover, restore_backup};
 
+use applied_policy::AppliedPolicy;
 use certificates::Setup;
 use change_writer::ChangeWriter;
 use cluster::legacy::format_2::upgrade;
@@ -81,6 +83,9 @@ pub const EXIT_LOG_FAILED: u8 = 3;
 
 /// Exit code of a cluster's node whose Raft has ended with an error.
 pub const EXIT_RAFT_ENDED: u8 = 4;
+
+/// Exit code of a cluster's node that has started from an older copy of its data, or is a clone.
+pub const EXIT_REPLACE: u8 = 5;
 
 /// Why a node did not start.
 #[derive(Debug, thiserror::Error)]
@@ -265,7 +270,9 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     };
     let identity = home.as_ref().map_or(fresh, DataDirectory::identity);
     let seed = Seed::new(identity.seed);
-    let (policy, origin) = load_policy(config.policy.as_deref(), &seed)?;
+    let mut own = load_policy(config.policy.as_deref(), &seed)?;
+    let applied = Arc::new(AppliedPolicy::open(config.data.as_deref(), &mut own, &seed)?);
+    let (policy, origin) = own;
     home.as_ref().map(|home| setup.memory.expect_room(home)).transpose()?;
     let state = State::new(config.keys_max, &seed);
     let restored = home.as_mut().map(|home| restore::restore(home, restore, &policy, &state, wall));
@@ -288,13 +295,15 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
         ShutdownSignals::listen()?
     };
     let home = home.map(|home| (home, restored));
-    runtime.block_on(serve(&setup, Arc::clone(&service), home, None, shutdown, ready))
+    applied.connect(&service);
+    runtime.block_on(serve(&setup, service, home, Some(applied), None, shutdown, ready))
 }
 
 async fn serve(
     setup: &Setup<'_>,
     service: Arc<Service>,
     home: Option<(DataDirectory<Directory>, Restored)>,
+    applied: Option<Arc<AppliedPolicy>>,
     cluster: Option<cluster::Starting>,
     mut shutdown: ShutdownSignals,
     ready: fn(&str),
@@ -381,9 +390,9 @@ async fn serve(
     let denials = tokio::spawn(log::run(Arc::clone(&service)));
     let hang_up = signals_of(SignalKind::hangup())?;
     // In a cluster the policy comes through the log, so that all nodes have the same.
-    let reload = cluster.is_none().then(|| {
+    let reload = applied.map(|applied| {
         let (path, service) = (config.policy.clone(), Arc::clone(&service));
-        tokio::spawn(reload::run(path, *service.state().seed(), service, hang_up))
+        tokio::spawn(reload::run(path, applied, service, hang_up))
     });
     let tls = setup.tls.clone();
     let hang_up = signals_of(SignalKind::hangup())?;

@@ -112,7 +112,7 @@ const CRATES: &[(&str, &str)] = &[
     ("mio", "benches/peers/echo.rs"),
     ("mlua_sys", "src/redis/lua/machine.rs"),
     ("openraft", "src/cluster"),
-    ("percent_encoding", "src/frontends/http src/cli/pages.rs"),
+    ("percent_encoding", "src/frontends/http src/cli/pages.rs src/cli/redis/mod.rs"),
     ("pin_project_lite", "protocol/src/client/tower/body.rs"),
     // Unit tests everywhere test properties.
     ("proptest", "src protocol"),
@@ -128,7 +128,7 @@ const CRATES: &[(&str, &str)] = &[
     // The client only names the module of rustls that has the same name.
     // Redis clients name scripts by their SHA-1.
     ("ring", "src/node/webhook.rs src/redis/lua protocol/src/client/tls.rs"),
-    ("rustls_native_certs", "src/node/webhook.rs"),
+    ("rustls_native_certs", "src/node/webhook.rs src/tls"),
     ("saphyr_parser", "src/policy/import/yaml.rs"),
     // The config file, JSON, messages between peers, and reports for operators. Templates of bodies
     // must be JSON.

@@ -256,6 +256,15 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperCommitsSlow"}', value: 1}]
+  # A limit is at its bound for a moment. Then a node keeps crashing.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_cluster_alarm{alarm="write_offs"}', values: 0x3 1 0x5 1x19}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperWriteOffsAtBound"}', value: 1}]
   # For a few minutes nobody asks for a limited route. Then the gateway changes its paths.
   - interval: 1m
     input_series:

@@ -87,8 +87,15 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has raised the alarm {{ $labels.alarm }}."
           runbook_url: docs/cluster.md#alarms
+      - alert: TollkeeperWriteOffsAtBound
+        expr: max by (job) (tollkeeper_cluster_alarm{alarm="write_offs"}) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: After many crashes, a limit of {{ $labels.job }} uses the log and no longer memory. `tollkeeper cluster status` names it.
+          runbook_url: docs/memory.md#the-most-that-crashes-cost
       - alert: TollkeeperAlarm
-        expr: tollkeeper_cluster_alarm{alarm!~"log_full|diverged|slow_commits"} == 1
+        expr: tollkeeper_cluster_alarm{alarm!~"log_full|diverged|slow_commits|write_offs"} == 1
         for: 1m
         labels: {severity: warning}
         annotations:

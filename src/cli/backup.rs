@@ -11,12 +11,12 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::disk::{MappedFile, VerifiedSnapshot};
+use crate::disk::{Format, MappedFile, VerifiedSnapshot};
 use crate::node::{self, NewInstance, Successor};
 use crate::policy::format_time;
 
-use super::cluster::member;
 use super::http::AdminClient;
+use super::members::member;
 use super::{fail, print_lines, snapshot, succeed};
 
 /// Longest wait for a server that shows no sign of life. The backup itself may take longer.
@@ -109,7 +109,12 @@ impl Backup {
         let name = self.backup.display();
         Ok(match self.node.json {
             true => snapshot::report(&verified, &limits).to_string(),
-            false => format!("{name} · {} counters · {} bytes", totals.counters(), totals.bytes),
+            false => {
+                let format = Format::marked_in(verified.cluster());
+                let format =
+                    format.map_or(String::new(), |number| format!(" · data format {number}"));
+                format!("{name} · {} counters · {} bytes{format}", totals.counters(), totals.bytes)
+            }
         })
     }
 }

@@ -1,33 +1,25 @@
 //! `tollkeeper cluster`: creates a cluster, shows its nodes, adds and removes nodes, and changes
 //! the leader.
 
-use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use indicatif::{ProgressBar, ProgressStyle};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::frontends::http::admin::bodies::{
-    self, ClusterStatus, Compacted, EmergencySet, NewCluster, Node, Promotion, Removed,
-    SetEmergency, Transferred,
+    self, ClusterStatus, Compacted, EmergencySet, Forgiven, NewCluster, SetEmergency, Transferred,
 };
 use crate::node;
 use crate::policy::format_time;
 
 use super::backup::report;
 use super::http::AdminClient;
-use super::text::{dash, dash_if_empty, table};
+use super::members::{ASK_EVERY, AddNodeArgs, RemoveNodeArgs, ReplaceNodeArgs, TIME_MAX, member};
+use super::text::{count, dash, dash_if_empty, table};
 use super::{fail, succeed};
-
-/// Longest wait for a node that shows no sign of life. A change itself may take longer.
-const TIME_MAX: Duration = Duration::from_secs(30);
-
-/// How often `add` asks how far the new node is behind.
-const ASK_EVERY: Duration = Duration::from_millis(250);
 
 /// Longest wait for the first leader of a new cluster.
 const BEGIN_TIME_MAX: Duration = Duration::from_secs(30);
@@ -65,6 +57,15 @@ enum ClusterAction {
     Add(AddNodeArgs),
     /// Remove a node; run it against the leader. Never reuse the node's number
     Remove(RemoveNodeArgs),
+    /// Put a new node in the place of one that has lost its data; run it against the leader
+    ///
+    /// First start the new node with an empty --data and a --node-id that was never used. It may have
+    /// the old one's address. This command adds it, waits until it votes, and removes the old one. If it
+    /// ends early, run it again. Exits 0 once that is done, and 2 on an error or after --timeout.
+    #[command(after_help = "Examples:
+  tollkeeper cluster replace 3 4
+  tollkeeper cluster replace 3 4=10.0.0.4:7441")]
+    Replace(ReplaceNodeArgs),
     /// Make another node the leader; run it against the current one
     Transfer(Transfer),
     /// Have the node take a snapshot, and delete the log entries that it covers
@@ -85,6 +86,15 @@ enum ClusterAction {
   tollkeeper cluster emergency shop allow --for 30min
   tollkeeper cluster emergency shop off")]
     Emergency(Emergency),
+    /// Give all customers back what crashes of nodes have cost them on a limit
+    ///
+    /// When a node that answers from memory crashes, its share of each counter is written off: it counts
+    /// as spent. This command ends the write-offs that a limit has so far, in all its windows. A customer
+    /// whose requests were lost in those crashes can then exceed the limit by them. It also works for a
+    /// node without a cluster, which has write-offs if it was restored from a cluster's backup.
+    #[command(after_help = "Examples:
+  tollkeeper cluster forgive shop.month")]
+    Forgive(Forgive),
     /// Make a new cluster of the only node that is left
     ///
     /// For a cluster that has lost most of its nodes for good. Run this command on the machine of a
@@ -107,27 +117,6 @@ struct Init {
     /// A node's number, and the address at which the other nodes reach it; repeat it for each node
     #[arg(long = "member", value_name = "N=HOST:PORT", required = true, value_parser = member)]
     members: Vec<(u64, String)>,
-    #[command(flatten)]
-    ask: AdminClient,
-}
-
-#[derive(Args)]
-struct AddNodeArgs {
-    /// The node's number, and the address at which the other nodes reach it
-    #[arg(value_name = "N=HOST:PORT", value_parser = member)]
-    member: (u64, String),
-    /// Seconds to wait until the node has caught up
-    #[arg(long, value_name = "S", default_value_t = 600)]
-    timeout: u64,
-    #[command(flatten)]
-    ask: AdminClient,
-}
-
-#[derive(Args)]
-struct RemoveNodeArgs {
-    /// The node's number
-    #[arg(value_name = "N")]
-    node: u64,
     #[command(flatten)]
     ask: AdminClient,
 }
@@ -166,6 +155,26 @@ struct Emergency {
 }
 
 #[derive(Args)]
+struct Forgive {
+    /// The limit, with its API
+    #[arg(value_name = "API.LIMIT")]
+    limit: String,
+    #[command(flatten)]
+    ask: AdminClient,
+}
+
+impl Forgive {
+    fn run(self) -> ExitCode {
+        let body = bodies::Forgive { limit: self.limit };
+        let answer = self.ask.post_within("/v1/cluster/forgive", &body, TIME_MAX);
+        self.ask.show(answer, |Forgiven { limit, write_offs }| match write_offs {
+            0 => format!("{limit} has no write-offs"),
+            _ => format!("forgave {} of {limit}", count(write_offs as u64, "write-off")),
+        })
+    }
+}
+
+#[derive(Args)]
 struct Recover {
     /// The node's data directory
     #[arg(long, value_name = "DIR", env = "TOLLKEEPER_DATA")]
@@ -197,17 +206,6 @@ impl Recover {
     }
 }
 
-/// Parses a node's number and address.
-pub(super) fn member(text: &str) -> Result<(u64, String), String> {
-    let wrong = || format!("`{text}` is not a node; write N=HOST:PORT, such as 1=10.0.0.1:7441");
-    let (node, peer) = text.split_once('=').ok_or_else(wrong)?;
-    let node = node.parse().map_err(|_| wrong())?;
-    if peer.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
-        return Err(wrong());
-    }
-    Ok((node, peer.to_owned()))
-}
-
 impl ClusterCommand {
     pub(super) fn run(self) -> ExitCode {
         match self.action {
@@ -237,13 +235,10 @@ impl ClusterCommand {
                     format!("emergency answer of {api} at this node: {answer}")
                 })
             }
+            ClusterAction::Forgive(forgive) => forgive.run(),
             ClusterAction::Add(add) => add.run(),
-            ClusterAction::Remove(RemoveNodeArgs { node, ask }) => {
-                let answer = ask.post_within("/v1/cluster/remove", &Node { node }, TIME_MAX);
-                ask.show(answer, |_: Removed<u64>| {
-                    format!("removed node {node}; stop it, and never reuse its number")
-                })
-            }
+            ClusterAction::Remove(remove) => remove.run(),
+            ClusterAction::Replace(replace) => replace.run(),
             ClusterAction::Transfer(Transfer { node, ask }) => {
                 let body = bodies::Transfer { node };
                 let answer = ask.post_within("/v1/cluster/transfer", &body, TIME_MAX);
@@ -259,61 +254,6 @@ impl ClusterCommand {
             }
         }
     }
-}
-
-impl AddNodeArgs {
-    fn run(self) -> ExitCode {
-        let Self { member: (node, peer), timeout, ask } = self;
-        let body = bodies::Add { node, peer };
-        if let Err(error) = ask.post_within::<Value>("/v1/cluster/add", &body, TIME_MAX) {
-            return error.print(&ask);
-        }
-        let began = Instant::now();
-        let bar = (!ask.json && std::io::stderr().is_terminal()).then(|| spinner(node));
-        let outcome = loop {
-            let far = match ask.post_within("/v1/cluster/promote", &Node { node }, TIME_MAX) {
-                Ok((Promotion::Votes, json)) => break Ok(json),
-                Ok((Promotion::Learns { lag: Some(lag), lag_max }, _)) => {
-                    format!("{lag} entries behind; at most {lag_max} are allowed")
-                }
-                Ok(_) => "it does not answer".to_owned(),
-                Err(error) => {
-                    let _ = error.print(&ask);
-                    break Err("no answer".to_owned());
-                }
-            };
-            if let Some(bar) = &bar {
-                bar.set_message(far.clone());
-                bar.tick();
-            }
-            if began.elapsed() >= Duration::from_secs(timeout) {
-                break Err(far);
-            }
-            std::thread::sleep(ASK_EVERY);
-        };
-        if let Some(bar) = bar {
-            bar.finish_and_clear();
-        }
-        match outcome {
-            Ok(answer) if ask.json => succeed(&answer),
-            Ok(_) => succeed(&format!("node {node} has caught up and votes")),
-            Err(far) => fail(&format!(
-                "node {node} is still a learner without a vote ({far}). It continues to catch up. \
-                 Run the same command again to give it a vote, or `tollkeeper cluster remove \
-                 {node}` to undo this"
-            )),
-        }
-    }
-}
-
-/// Starts a spinner that shows how far a node is behind.
-fn spinner(node: u64) -> ProgressBar {
-    let bar = ProgressBar::new_spinner();
-    if let Ok(style) = ProgressStyle::with_template("{spinner} {prefix}: {msg} · {elapsed}") {
-        bar.set_style(style);
-    }
-    bar.set_prefix(format!("node {node} is catching up (continues after ^C)"));
-    bar
 }
 
 /// Waits until the node knows a leader. Until then, it would refuse the operator's next command.
@@ -355,7 +295,8 @@ pub(super) fn holders_text(holders: &[u64], write_offs: u64) -> String {
 fn as_text(status: &ClusterStatus, admin: SocketAddr) -> String {
     let ClusterStatus { node, state, term, applied, policy, .. } = status;
     if state == "waiting" {
-        return format!("node {node} at {admin} waits to join a cluster");
+        let problem = status.problem.as_ref().map_or(String::new(), |why| format!("\n{why}"));
+        return format!("node {node} at {admin} waits to join a cluster{problem}");
     }
     let leader = json!(status.leader);
     let mut out = format!(
@@ -382,7 +323,7 @@ fn as_text(status: &ClusterStatus, admin: SocketAddr) -> String {
         [Some(status.log_bytes), status.log_bytes_max, status.disk_free_bytes].map(size);
     out.push_str(&format!("log {log} · budget {budget} · free on disk {free}\n"));
     if let Some(problem) = &status.problem {
-        out.push_str(&format!("node {node} cannot decide requests: {problem}\n"));
+        out.push_str(&format!("node {node} gets no exact decisions: {problem}\n"));
     }
     out.extend(status.alarms.iter().map(|(name, text)| format!("alarm {name}: {text}\n")));
     out

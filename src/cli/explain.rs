@@ -233,9 +233,11 @@ fn row(limit: &LimitState, why: &mut String) -> [String; 7] {
         limit.limit.clone(),
         format!("{} {}", limit.kind, limit.quota.as_deref().unwrap_or_default()),
         dash_if_empty(&key),
-        match limit.reserved {
-            0 => dash(limit.used),
-            reserved => format!("{} ({reserved} reserved)", dash(limit.used)),
+        match (limit.reserved, limit.written_off, dash(limit.used)) {
+            (0, 0, used) => used,
+            (reserved, 0, used) => format!("{used} ({reserved} reserved)"),
+            (0, lost, used) => format!("{used} ({lost} written off)"),
+            (reserved, lost, used) => format!("{used} ({reserved} reserved, {lost} written off)"),
         },
         match limit.of {
             None if has_counter && limit.kind != "redis" => "unlimited".to_owned(),

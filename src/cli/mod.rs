@@ -10,6 +10,7 @@ mod text;
 
 mod connection;
 
+mod redis;
 mod request;
 
 mod check;
@@ -56,6 +57,7 @@ mod cert;
 mod log;
 
 mod manual;
+mod members;
 
 mod legacy;
 
@@ -124,6 +126,8 @@ enum CliCommand {
     Backup(backup::Backup),
     #[command(about = "Prepare a data directory from a backup, for a server or a new cluster")]
     Restore(backup::RestoreArgs),
+    #[command(about = "Copy the keys of limiters from a Redis server")]
+    Redis(redis::RedisCommand),
     #[command(about = "Create a cluster, show it, add and remove nodes")]
     Cluster(cluster::ClusterCommand),
     #[command(about = "Make certificates for TLS")]
@@ -174,6 +178,7 @@ pub(crate) fn run() -> ExitCode {
         CliCommand::Snapshot(snapshot) => snapshot.run(),
         CliCommand::Backup(backup) => backup.run(),
         CliCommand::Restore(restore) => restore.run(),
+        CliCommand::Redis(redis) => redis.run(),
         CliCommand::Cluster(cluster) => cluster.run(),
         CliCommand::Cert(cert) => cert.run(),
         CliCommand::Log(log) => log.run(),

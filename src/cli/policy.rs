@@ -1,5 +1,5 @@
 //! `tollkeeper policy`: checks, tests, shows, compares and imports policies without a server, and
-//! applies one to a cluster.
+//! applies one to a server, or shows the one that it has.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -68,12 +68,10 @@ enum PolicyAction {
     /// of replies, and what a denied caller gets. Settings that are as by default are left out.
     #[command(after_help = "Examples:
   tollkeeper policy show
-  tollkeeper policy show policies/")]
-    Show {
-        /// Policy file or directory [default: the built-in example]
-        #[arg(value_name = "FILE|DIR")]
-        path: Option<PathBuf>,
-    },
+  tollkeeper policy show policies/
+  tollkeeper policy show --running
+  tollkeeper policy show --admin 10.0.0.1:7442 --source > policy.toml")]
+    Show(Show),
     /// Show what changes for callers if a new policy replaces an old one
     ///
     /// Marks what is new (+), gone (-) or different (~). For limits it also says whether customers
@@ -98,17 +96,22 @@ enum PolicyAction {
         #[command(subcommand)]
         from: ImportFrom,
     },
-    /// Switch all nodes of a cluster to a policy at the same time
+    /// Switch a server, or all nodes of a cluster at the same time, to a policy
     ///
-    /// Checks the policy first. A server outside a cluster does not need this command: it reloads
-    /// its policy when the files change, or on SIGHUP. Exits 0 once the policy is in force, and 2
-    /// on an error.
+    /// Checks the policy first, and warns if it has no limits or if its tests fail. A policy for which
+    /// the smallest node has no memory is refused. A server outside a cluster keeps the applied policy
+    /// until its own files change; without --data, also no longer than it runs. Exits 0 once the policy
+    /// is in force, and 2 on an error.
     #[command(after_help = "Examples:
-  tollkeeper policy apply media.toml --admin 127.0.0.1:7442")]
+  tollkeeper policy apply media.toml --admin 127.0.0.1:7442
+  tollkeeper policy apply policies/ --strict")]
     Apply {
         /// Policy file or directory
         #[arg(value_name = "FILE|DIR")]
         path: PathBuf,
+        /// Refuse a policy that has no limits, or whose tests fail
+        #[arg(long)]
+        strict: bool,
         #[command(flatten)]
         node: AdminClient,
     },
@@ -129,6 +132,21 @@ enum ImportFrom {
 }
 
 #[derive(Args)]
+struct Show {
+    /// Policy file or directory [default: the built-in example]
+    #[arg(value_name = "FILE|DIR")]
+    path: Option<PathBuf>,
+    /// Show the policy that a server has in force; --admin says so too. Needs the right `admin`
+    #[arg(long, conflicts_with = "path")]
+    running: bool,
+    /// Print the text of its files
+    #[arg(long)]
+    source: bool,
+    #[command(flatten)]
+    node: AdminClient,
+}
+
+#[derive(Args)]
 struct Sources {
     /// Policies: each is a file, or a directory whose *.toml files together form one policy
     /// [default: the built-in example]
@@ -144,10 +162,10 @@ impl PolicyCommand {
         match self.action {
             PolicyAction::Check(sources) => sources.check(),
             PolicyAction::Test(sources) => sources.test(),
-            PolicyAction::Show { path } => show(path),
+            PolicyAction::Show(show) => show.run(),
             PolicyAction::Diff { old, new, json } => diff(&old, &new, json),
             PolicyAction::Import { from: ImportFrom::Envoy(files) } => import_envoy(&files),
-            PolicyAction::Apply { path, node } => apply(&path, &node),
+            PolicyAction::Apply { path, strict, node } => apply(&path, strict, &node),
         }
     }
 }
@@ -335,17 +353,45 @@ fn left_on_log(api: &Handle) -> String {
     format!("  {title}:\n{}", table(&rows, &[]))
 }
 
-fn show(path: Option<PathBuf>) -> ExitCode {
-    let policy = match path {
-        Some(path) => load(&path),
-        None => compile(&[policy::BUILT_IN]),
-    };
-    match policy {
-        Ok(policy) => {
-            print(&policy.show());
-            ExitCode::SUCCESS
-        }
-        Err(error) => error.print(),
+impl Show {
+    fn run(self) -> ExitCode {
+        let policy = match self.policy() {
+            Ok(policy) => policy,
+            Err(code) => return code,
+        };
+        let files = policy.sources().iter();
+        print(&match (self.node.json, self.source) {
+            (true, _) => {
+                let files: Vec<_> =
+                    files.map(|(name, text)| json!({ "name": name, "text": text })).collect();
+                format!(
+                    "{}\n",
+                    json!({ "version": version_text(policy.version()), "files": files })
+                )
+            }
+            (false, true) if files.len() == 1 => files.map(|(_, text)| &**text).collect(),
+            (false, true) => files.map(|(name, text)| format!("# {name}\n{text}\n")).collect(),
+            (false, false) => policy.show(),
+        });
+        ExitCode::SUCCESS
+    }
+
+    /// Loads the policy, or prints why it cannot.
+    fn policy(&self) -> Result<Policy, ExitCode> {
+        // Not its variable: whoever has set that may still mean the built-in example.
+        let names_server =
+            std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--admin"));
+        let policy = match &self.path {
+            Some(path) => load(path),
+            None if self.running || names_server => {
+                let answer = self.node.get::<PolicyFiles>("/v1/policy");
+                let files = answer.map_err(|error| error.print(&self.node))?.0.files;
+                let sources = files.iter().map(|PolicyFile { name, text }| Source { name, text });
+                compile(&sources.collect::<Vec<_>>())
+            }
+            None => compile(&[policy::BUILT_IN]),
+        };
+        policy.map_err(|error| error.print())
     }
 }
 
@@ -414,11 +460,29 @@ fn import_envoy(files: &ImportEnvoy) -> ExitCode {
     }
 }
 
-fn apply(path: &Path, node: &AdminClient) -> ExitCode {
-    let files = match load_with_files(path) {
-        Ok((_, files)) => files,
+/// Why an operator may not have meant to apply a policy.
+fn doubt(policy: &Policy) -> Option<String> {
+    let failed = policy.run_tests().tests.iter().filter(|test| !test.failures.is_empty()).count();
+    match (policy.limits().is_empty(), failed) {
+        (true, _) => Some("the policy has no limits, so it would count no request".to_owned()),
+        (false, 0) => None,
+        (false, _) => Some(format!(
+            "the policy fails {failed} of its tests; `tollkeeper policy test` shows which"
+        )),
+    }
+}
+
+fn apply(path: &Path, is_strict: bool, node: &AdminClient) -> ExitCode {
+    let (policy, files) = match load_with_files(path) {
+        Ok(loaded) => loaded,
         Err(error) => return error.print(),
     };
+    match doubt(&policy) {
+        Some(doubt) if is_strict => return fail(&format!("nothing was applied: {doubt}")),
+        Some(doubt) => _ = writeln!(io::stderr().lock(), "warning: {doubt}"),
+        None => {}
+    }
+    drop(policy);
     let files = files.into_iter().map(|(name, text)| PolicyFile { name, text }).collect();
     let body = PolicyFiles { origin: path.display().to_string(), files };
     node.show(node.post_within("/v1/policy", &body, APPLY_TIME_MAX), |PolicyApplied { version }| {

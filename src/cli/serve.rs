@@ -56,7 +56,7 @@ pub(super) struct Serve {
     #[arg(long, value_name = "HOST:PORT", env = "TOLLKEEPER_RESP_ADVERTISE")]
     resp_advertise: Option<String>,
     /// Maximum memory for the keys of limiters that were written for Redis. Near it, new keys are
-    /// refused [default: 256MB]
+    /// refused [default: 1GB]
     #[arg(long, value_name = "SIZE", env = "TOLLKEEPER_RESP_MAX_BYTES")]
     resp_max_bytes: Option<String>,
     /// The Lua scripts that Redis clients may load and run: all, none, or their SHA-1 hashes,

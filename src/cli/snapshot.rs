@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::disk::{
-    Damage, LimitName, MappedFile, SectionKind, VERSION, VerifiedSnapshot, format_id,
+    Damage, Format, LimitName, MappedFile, SectionKind, VERSION, VerifiedSnapshot, format_id,
 };
 use crate::frontends::http::admin::bodies::SnapshotReport;
 
@@ -119,6 +119,7 @@ pub(super) fn report(verified: &VerifiedSnapshot<MappedFile>, limits: &[LimitNam
     json!({
         "whole": true,
         "format": VERSION,
+        "data_format": Format::marked_in(verified.cluster()),
         "number": header.number,
         "instance": format_id(header.instance),
         "time_ns": header.time.as_nanos(),

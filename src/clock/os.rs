@@ -27,6 +27,12 @@ impl SystemClock {
         nanos(ClockId::MonotonicRaw)
     }
 
+    /// For how many nanoseconds this thread has run on a processor. Unlike [`Self::raw`], this takes a
+    /// system call.
+    pub fn worked() -> u64 {
+        nanos(ClockId::ThreadCPUTime)
+    }
+
     /// Makes [`Self::raw`] stand still at this reading on this thread, for the simulation.
     #[cfg(test)]
     pub(crate) fn simulate_raw(raw: u64) {

@@ -14,6 +14,7 @@ use crate::engine::time::SECOND;
 use super::entry::{Action, EntryData};
 use super::pace::Pace;
 use super::slow_commits::SlowCommits;
+use super::types::{Flaw, NodeId};
 
 /// Longer durations count as this one, a minute.
 const DURATION_MAX_NANOS: u64 = 60_000_000_000;
@@ -64,8 +65,25 @@ pub struct NodeCounts {
     pub clock_handovers: AtomicU64,
     /// The last snapshot that this node has written, or why it could not.
     pub(super) own_snapshot: watch::Sender<Option<Result<OwnSnapshot, String>>>,
+    /// A committed entry that this node has on disk.
+    pub(super) kept: AtomicU64,
+    /// The peer that knows that this node must not go on, and why.
+    pub(super) flaw: watch::Sender<Option<(NodeId, Flaw)>>,
+    /// The last file of this node that was found damaged.
+    pub(super) damage: watch::Sender<Option<DamagedFile>>,
     /// For log lines about proposals that cannot be performed.
     pub(super) malformed: OncePerSecond,
+}
+
+/// A file that was damaged after it had been written.
+#[derive(Clone, Debug)]
+pub(super) struct DamagedFile {
+    /// Its number if it is a snapshot. Otherwise it is part of the log.
+    pub(super) snapshot: Option<u64>,
+    /// Its path, and what is wrong.
+    pub(super) what: String,
+    /// When that was found, by the raw clock.
+    pub(super) found_at: u64,
 }
 
 /// A snapshot that this node has written.

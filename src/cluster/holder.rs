@@ -68,6 +68,8 @@ struct Inner {
     tenure: Option<Tenure>,
     /// The version of the policy in force, and the shares of its limits.
     policy: (u64, Arc<[Share]>),
+    /// Whether these are shares for a cluster with a bound.
+    is_bounded: bool,
     /// When the next report is due, if there may be units for it.
     report_at: Option<u64>,
     waiting: Vec<WaitingGroup>,
@@ -162,7 +164,10 @@ impl LocalHolder {
 
     /// Whether this node answers from memory now.
     pub fn is_answering(&self) -> bool {
-        self.grant.load().as_ref().is_some_and(|leased| self.holds(leased))
+        self.grant
+            .load()
+            .as_ref()
+            .is_some_and(|leased| self.holds(leased) && !leased.grant.shares.is_empty())
     }
 
     /// Like [`Proposals::perform`]. If the group has waited for a `recall`, it is submitted once that
@@ -243,9 +248,15 @@ impl LocalHolder {
     pub(super) fn note_applied(&self, applied: Now) {
         let (mut inner, log) = (self.lock(), self.log());
         let inner = &mut *inner;
-        let is_new_policy = inner.policy.0 != log.policy;
+        let is_bounded = self.host.state().margins().bound().is_some();
+        let is_new_bound = core::mem::replace(&mut inner.is_bounded, is_bounded) != is_bounded;
+        let is_new_policy = inner.policy.0 != log.policy || is_new_bound;
         if is_new_policy {
-            inner.policy = (log.policy, self.host.shares().into());
+            let shares = self.host.shares().into_iter();
+            let known =
+                |share: Share| Share { is_paid_late: share.is_paid_late && is_bounded, ..share };
+            inner.policy = (log.policy, shares.map(known).collect());
+            inner.tenure.iter_mut().for_each(|tenure| tenure.is_outdated |= is_new_bound);
         }
         let had_tenure = inner.tenure.is_some();
         if let Some(pending) = self.pending.get() {
@@ -264,14 +275,19 @@ impl LocalHolder {
     fn follow(&self, inner: &mut Inner, pending: &Pending, applied: Now, log: Log<'_>) {
         let Some(tenure) = &mut inner.tenure else { return };
         let ledger = self.host.state().ledger();
-        let number = ledger.holders().iter().find(|it| it.id == tenure.id).map(|it| it.number);
+        let holder = ledger.holders().iter().find(|holder| holder.id == tenure.id);
+        let number = holder.map(|holder| holder.number);
+        // Its first command is the joining, and then comes one for each share.
+        if let Some(holder) = holder.filter(|holder| holder.number > tenure.shares.len() as u64) {
+            tenure.granted.get_or_insert_with(|| holder.shares().collect());
+        }
         let (last_closing, is_dismissed) =
             (ledger.last_closing(), ledger.is_dismissed(applied.time));
         drop(ledger);
         tenure.note_applied(number.unwrap_or_default(), pending, log);
         let Some(reported_at) = tenure.reported_at() else { return };
-        if number.is_none() || inner.is_stopping || is_dismissed || tenure.shares != inner.policy.1
-        {
+        let is_outdated = tenure.is_outdated || tenure.shares != inner.policy.1;
+        if number.is_none() || inner.is_stopping || is_dismissed || is_outdated {
             // First, so that nothing is admitted after the journals were emptied.
             self.grant.store(None);
             match number {
@@ -282,7 +298,8 @@ impl LocalHolder {
         }
         let window_end =
             self.lease().window_end().max(Nanos::new(REPORT_NANOS + 2 * tenure.round_trip()));
-        let (margins, shares) = (self.host.state().margins(), Arc::clone(&tenure.shares));
+        let (margins, shares) =
+            (self.host.state().margins(), tenure.granted.clone().unwrap_or_default());
         let grant = Grant { applied, margins, shares, window_end };
         let ends_at = reported_at.saturating_add(self.lease().0.get());
         let leased = LeasedGrant { grant, policy: log.policy, ends_at };
@@ -290,10 +307,27 @@ impl LocalHolder {
         tenure.confirm(last_closing, pending, log);
     }
 
-    /// Whether the policy has limits with shares, and this node is no holder of them.
+    /// Whether the policy has limits with shares.
+    pub(super) fn has_shares_to_ask(&self) -> bool {
+        !self.lock().policy.1.is_empty()
+    }
+
+    /// Whether this node is no holder, and could get a share.
     pub(super) fn wants_to_join(&self) -> bool {
         let inner = self.lock();
-        inner.tenure.is_none() && !inner.is_stopping && !inner.policy.1.is_empty()
+        inner.tenure.is_none() && !inner.is_stopping && self.is_any_left(inner.policy.1.iter())
+    }
+
+    /// Ends the tenure if a share that it was refused can be had now. The next one asks for it.
+    pub(super) fn ask_again(&self) {
+        if let Some(tenure) = &mut self.lock().tenure {
+            tenure.is_outdated |= self.is_any_left(tenure.refused());
+        }
+    }
+
+    fn is_any_left<'s>(&self, mut shares: impl Iterator<Item = &'s Share>) -> bool {
+        let (ledger, bound) = (self.host.state().ledger(), self.host.state().margins().bound());
+        shares.any(|share| ledger.has_share_left(share.limit, bound))
     }
 
     /// The holder that this node is, or is about to be.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use crate::clock::{ClockReading, SystemClock};
 use crate::disk::{LimitName, Pieces, Storage};
-use crate::engine::charge::Charge;
+use crate::engine::charge::{Charge, LimitId};
 use crate::engine::group::{AppliedGroup, Group};
 use crate::engine::memory::Share;
 use crate::engine::state::State;
@@ -27,6 +27,11 @@ pub trait Host: Send + Sync + 'static {
     /// The shares of the limits that the policy in force answers from memory, in the order of their
     /// numbers.
     fn shares(&self) -> Vec<Share>;
+
+    /// The name of a limit of the policy in force, with its API: `shop.search`.
+    fn limit_name(&self, _: LimitId) -> Option<String> {
+        None
+    }
 
     /// Sets the time of the cluster: that of the entry or snapshot that is applied.
     fn set_time(&self, now: Now);

@@ -82,6 +82,9 @@ pub(super) trait LogRoom: Send + Sync {
 
     /// The most bytes of one entry. It must fit into a segment.
     fn entry_bytes_max(&self) -> usize;
+
+    /// The index of its last entry, or 0.
+    fn last_index(&self) -> u64;
 }
 
 /// A log with its budget.
@@ -129,6 +132,10 @@ impl<S: Disk> LogRoom for BudgetedLog<S> {
 
     fn entry_bytes_max(&self) -> usize {
         self.log.payload_max()
+    }
+
+    fn last_index(&self) -> u64 {
+        self.log.last().or(self.log.purged()).map_or(0, |last| last.index)
     }
 }
 

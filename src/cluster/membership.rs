@@ -79,6 +79,8 @@ impl<S: Disk> ClusterNode<S> {
         } else {
             ChangeMembers::RemoveVoters([node].into())
         };
+        self.must_lead()?;
+        self.take_shares_back(node).await;
         let changed = self.raft.change_membership(change, false).await;
         changed.map(drop).map_err(|error| self.refused(error))
     }

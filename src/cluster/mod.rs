@@ -141,4 +141,4 @@ pub use replay::{EntryCounts, ReplayInput, ReplayReport, Term, replay};
 pub use section::saved_lead;
 pub use state_machine::{SharedHome, StateMachine};
 pub use timing::Timing;
-pub use types::{Member, NodeId, SnapshotFile, SnapshotMeta};
+pub use types::{Flaw, Member, NodeId, SnapshotFile, SnapshotMeta};

@@ -5,6 +5,8 @@ mod alarms;
 
 mod clock;
 
+mod damage;
+
 mod compaction;
 
 mod handover;
@@ -45,13 +47,14 @@ use super::log_budget::{BudgetedLog, LogBudget, LogRoom};
 use super::log_store::LogStore;
 use super::peer::{LocalNode, Net, Peers};
 use super::proposals::Proposals;
-use super::snapshots::HomeSnapshots;
+use super::snapshots::{HomeSnapshots, first_snapshot};
 use super::state_machine::{SharedHome, StateMachine};
 use super::timing::Timing;
-use super::types::{Member, NodeId, TypeConfig, since_quorum_ack};
+use super::types::{Flaw, Member, NodeId, TypeConfig, since_quorum_ack};
 use super::versions::SKIPS_RULES;
 
 use compaction::keep_budget;
+use damage::keep_files_whole;
 use heartbeats::keep_heartbeats;
 use holding::keep_holding;
 use messages::{MessageHandler, PeerLinks};
@@ -132,7 +135,7 @@ impl<S: Disk> ClusterNode<S> {
     /// Raft does not accept what is on disk, or the address is not free.
     pub async fn start(parts: NodeParts<S>) -> io::Result<Arc<Self>> {
         let NodeParts {
-            local,
+            mut local,
             listen,
             home,
             log,
@@ -144,6 +147,7 @@ impl<S: Disk> ClusterNode<S> {
             timing,
         } = parts;
         let node = local.node;
+        local.incarnation = incarnation;
         let counts: Arc<NodeCounts> = Arc::default();
         let proposals = Arc::new(Proposals::new(node, incarnation, Arc::clone(&clocks), timing));
         let holder = LocalHolder::new(
@@ -161,7 +165,7 @@ impl<S: Disk> ClusterNode<S> {
             Arc::clone(&home),
             Arc::clone(&local.removed),
         )
-        .with_holder(Arc::clone(&holder));
+        .for_node(Arc::clone(&holder), first_snapshot(&home, &log, node)?);
         let config = Arc::new(config(timing).map_err(io::Error::other)?);
         let log = Arc::new(BudgetedLog::new(log, log_budget));
         let store = LogStore::new(Arc::clone(&log.log), Arc::clone(&proposals));
@@ -206,6 +210,7 @@ impl<S: Disk> ClusterNode<S> {
         let batcher = Batcher::new(raft, proposals, inbox, links, host, clocks, counts);
         tokio::spawn(batcher.run(log, beat));
         tokio::spawn(keep_heartbeats(Arc::downgrade(&running), beat));
+        tokio::spawn(keep_files_whole(Arc::downgrade(&running), Arc::clone(&home)));
         tokio::spawn(keep_budget(Arc::downgrade(&running), home, beat));
         tokio::spawn(keep_holding(Arc::downgrade(&running), incarnation));
         tokio::spawn(monitor(Arc::downgrade(&running), beat));
@@ -371,7 +376,11 @@ impl<S: Disk> ClusterNode<S> {
         let asked_at = self.clocks.read().raw;
         let answer = self.peers.ask(node, Bytes::from_static(ASK_FULL_STATUS)).await.ok()?;
         let raw = self.clocks.read().raw;
+        if answer.is_empty() {
+            self.peers.note_empty(node);
+        }
         let mut status = NodeStatus::decode(answer, raw)?;
+        self.peers.note_status(node, status.incarnation, status.kept);
         if status.clock.is_none() && status.applied > 0 {
             // An older version only says how far its clock is ahead of cluster time.
             let time = self.proposals.applied().now_at(raw).map(|now| now.time.as_nanos());
@@ -421,6 +430,19 @@ impl<S: Disk> ClusterNode<S> {
         while changes.changed().await.is_ok() {}
         let state = self.raft.metrics().borrow_watched().running_state.clone();
         state.map_or_else(|why| why.to_string(), |()| "its task ended".to_owned())
+    }
+
+    /// Waits until a peer knows that this node has lost entries, or is a clone. Returns that peer, and
+    /// which it is. The node must stop then.
+    pub async fn flawed(&self) -> (NodeId, Flaw) {
+        let mut flaws = self.counts.flaw.subscribe();
+        loop {
+            if let Some(found) = flaws.borrow_and_update().clone() {
+                return found;
+            }
+            // The sender lives as long as this node.
+            let _ = flaws.changed().await;
+        }
     }
 
     /// Stops Raft, and closes the log.

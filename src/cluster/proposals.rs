@@ -98,6 +98,11 @@ pub(super) enum ProposalPayload {
 }
 
 impl ProposalPayload {
+    /// Whether it is a request of Redis clients. A probe needs no policy either, but has no command.
+    fn is_for_store(&self) -> bool {
+        matches!(self, Self::Group { policy: ANY_POLICY, body } if !body.starts_with(&[0; 4]))
+    }
+
     fn bytes(&self) -> usize {
         match self {
             Self::Group { body, .. } => body.len(),
@@ -148,6 +153,8 @@ struct ProposalsState {
     /// By sequence number.
     pending: BTreeMap<u64, Pending>,
     pending_bytes: usize,
+    /// Those with a lower sequence number are all for the store.
+    watched_from: u64,
     /// Sequence numbers of the proposals to forward, in order. Some may have been answered since.
     unsent: VecDeque<u64>,
     /// Bytes of the proposals that were submitted since one was last forwarded.
@@ -191,6 +198,11 @@ pub struct Proposals {
 }
 
 impl Proposals {
+    /// The number that distinguishes this run of the node from others.
+    pub(super) fn incarnation(&self) -> u64 {
+        self.incarnation
+    }
+
     /// Starts without proposals. `incarnation` distinguishes this run of the node from earlier
     /// ones.
     pub fn new(node: u64, incarnation: u64, clocks: Arc<dyn Clocks>, timing: Timing) -> Self {
@@ -198,6 +210,7 @@ impl Proposals {
             next_sequence: 1,
             pending: BTreeMap::new(),
             pending_bytes: 0,
+            watched_from: 0,
             unsent: VecDeque::new(),
             held_bytes: 0,
             pace: Pace::default(),
@@ -255,8 +268,14 @@ impl Proposals {
     }
 
     /// Tells the threads of frontends how long this node has waited.
-    fn publish(&self, state: &ProposalsState) {
-        let oldest = state.pending.first_key_value().map(|(_, pending)| pending.submitted_at);
+    ///
+    /// Requests of Redis clients count only once they have failed. They may wait for a long script,
+    /// which says nothing about the log.
+    fn publish(&self, state: &mut ProposalsState) {
+        let mut unseen = state.pending.range(state.watched_from..);
+        let oldest = unseen.find(|(_, pending)| !pending.payload.is_for_store());
+        state.watched_from = oldest.map_or(state.next_sequence, |(sequence, _)| *sequence);
+        let oldest = oldest.map(|(_, pending)| pending.submitted_at);
         let waits = [oldest, state.failing_since, state.leaderless_since];
         let since = waits.into_iter().flatten().min();
         // A wait in which there was no leader is blamed on that, until it ends.
@@ -366,7 +385,7 @@ impl Proposals {
         state.held_bytes += bytes;
         let pending = state.pending.len();
         if pending == 1 {
-            self.publish(&state);
+            self.publish(&mut state);
         }
         state.gathers.take_if(|(wanted, until)| pending >= *wanted || submitted_at >= *until);
         // An entry that is on its way wakes the batcher soon enough.
@@ -504,7 +523,7 @@ impl Proposals {
                 state.failing_since.or((why != Undecided::Late).then_some(submitted_at));
             state.refuse(sequence, why);
         }
-        self.publish(&state);
+        self.publish(&mut state);
         let is_in_doubt = state.failing_since.is_some() || !self.has_caught_up();
         if has_leader && is_in_doubt && state.pending.is_empty() {
             drop(state);
@@ -573,7 +592,7 @@ impl Proposals {
         let mut state = self.is_own(id).then(|| self.lock())?;
         let pending = state.remove(id.sequence)?;
         state.failing_since = None;
-        self.publish(&state);
+        self.publish(&mut state);
         state.answered = (state.answered.0 + 1, pending.forwarded.map(|it| it.first_at));
         Some(pending)
     }

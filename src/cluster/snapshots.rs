@@ -5,20 +5,57 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::disk::File;
+use crate::disk::log::Log;
+use crate::disk::{File, how_to_replace};
 
 use super::capture::LoadedSnapshot;
 use super::host::{Disk, Host};
 use super::log_budget::BudgetedLog;
 use super::peer::{IncomingSnapshot, OutgoingSnapshot, SnapshotStore};
 use super::state_machine::{SharedHome, lock, meta_of};
-use super::types::{Snapshot, SnapshotFile, SnapshotMeta};
+use super::types::{NodeId, Snapshot, SnapshotFile, SnapshotMeta};
 
 /// The snapshots of a node.
 pub(super) struct HomeSnapshots<S: Disk> {
     pub(super) home: SharedHome<S>,
     pub(super) host: Arc<dyn Host>,
     pub(super) log: Arc<BudgetedLog<S>>,
+}
+
+/// Finds the snapshot from which a node starts. If the last one cannot be used, an earlier one does as well,
+/// provided that the log has all entries since. The later ones are then set aside.
+///
+/// # Errors
+/// The snapshots and the log together lack entries that the node has had.
+pub(super) fn first_snapshot<S: Disk>(
+    home: &SharedHome<S>,
+    log: &Log<S>,
+    node: NodeId,
+) -> io::Result<Option<Snapshot>> {
+    let (mut home, mut unusable, mut first) = (lock(home), Vec::new(), None);
+    for &number in home.numbers().iter().rev() {
+        match meta_of(&home, number) {
+            Ok(meta) => first = Some(Snapshot { meta, snapshot: SnapshotFile { number } }),
+            Err(error) => unusable.push((number, error)),
+        }
+        if first.is_some() {
+            break;
+        }
+    }
+    let covered = first.as_ref().and_then(|first| first.meta.last_log_id).map(|last| last.index);
+    let (purged, last) =
+        (log.purged().map(|purged| purged.index), log.last().map(|last| last.index));
+    if covered < purged || !unusable.is_empty() && last <= covered {
+        let what =
+            unusable.first().map_or("a snapshot is missing".to_owned(), |(_, why)| why.to_string());
+        let why = format!("{what}, and the log cannot make up for it; {}", how_to_replace(node));
+        return Err(io::Error::other(why));
+    }
+    for (number, error) in unusable {
+        tracing::error!(%error, "a snapshot is set aside, and the log replays it: check the disk");
+        home.set_aside(number).map_err(io::Error::other)?;
+    }
+    Ok(first)
 }
 
 struct Sent<B>(B);

@@ -1,6 +1,7 @@
 //! Raft's state machine. Applies the entries of the log to this node's state, and answers the
 //! callers whose proposals are in them. Also takes snapshots and restores them.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -16,13 +17,15 @@ use crate::engine::charge::Amend;
 use crate::engine::group::{
     ANY_POLICY, AppliedGroup, Command, Details, Group, Outcomes, Undecided,
 };
+use crate::engine::memory::Bound;
 use crate::engine::table::{Stamp, Table};
 use crate::engine::time::{Now, SECOND, UtcTime};
 use crate::policy::ChangeResult;
 
+use super::batcher::begun_rules;
 use super::blocking::{run_blocking, start_blocking};
 use super::capture::{LoadedSnapshot, SnapshotPoint, capture};
-use super::counts::{NodeCounts, OwnSnapshot};
+use super::counts::{DamagedFile, NodeCounts, OwnSnapshot};
 use super::entry::{Action, EntryData, Malformed, TOO_NEW, decode_group, has_groups};
 use super::holder::LocalHolder;
 use super::host::{Clocks, Disk, Host};
@@ -60,8 +63,12 @@ pub struct StateMachine<S: Disk> {
     removed: Arc<RemovedNodes>,
     /// `None` while a log is replayed.
     holder: Option<Arc<LocalHolder>>,
+    /// The snapshot from which the node starts.
+    first: Option<(SnapshotMeta, SnapshotFile)>,
     applied: Option<LogId>,
     membership: Membership,
+    /// The bound on shares that the state has.
+    bound: Option<Bound>,
     now: Now,
     /// The table for the next entry, which sets the clock.
     next_table: Option<Box<Table>>,
@@ -80,6 +87,7 @@ impl<S: Disk> StateMachine<S> {
         removed: Arc<RemovedNodes>,
     ) -> Self {
         host.state().table().set_keeps_units(false);
+        host.state().set_bound(None);
         Self {
             host,
             proposals,
@@ -88,8 +96,10 @@ impl<S: Disk> StateMachine<S> {
             home,
             removed,
             holder: None,
+            first: None,
             applied: None,
             membership: Membership::default(),
+            bound: None,
             now: Now::default(),
             next_table: None,
             group: Group::default(),
@@ -97,9 +107,14 @@ impl<S: Disk> StateMachine<S> {
         }
     }
 
-    /// Tells the node's holder of each entry that may concern it.
-    pub(super) fn with_holder(self, holder: Arc<LocalHolder>) -> Self {
-        Self { holder: Some(holder), ..self }
+    /// Makes it that of a running node, which starts from this snapshot. Its holder is told of each entry
+    /// that may concern it.
+    pub(super) fn for_node(self, holder: Arc<LocalHolder>, first: Option<Snapshot>) -> Self {
+        Self {
+            holder: Some(holder),
+            first: first.map(|first| (first.meta, first.snapshot)),
+            ..self
+        }
     }
 
     /// The last applied entry.
@@ -130,12 +145,22 @@ impl<S: Disk> StateMachine<S> {
             EntryPayload::Membership(membership) => {
                 self.note_removed(&membership);
                 self.membership = Membership::new(Some(log_id), membership);
+                self.set_bound(self.bound.is_some());
                 None
             }
         };
         self.applied = Some(log_id);
         self.proposals.note_applied(log_id, now);
         Ok(())
+    }
+
+    /// Gives the state a bound on shares for the present voters, or none.
+    fn set_bound(&mut self, is_bounded: bool) {
+        // While the voters change, there are two sets of them.
+        let voters =
+            self.membership.membership().get_joint_config().iter().map(BTreeSet::len).min();
+        self.bound = is_bounded.then(|| Bound { voters: voters.unwrap_or(1) });
+        self.host.state().set_bound(self.bound);
     }
 
     /// Remembers the nodes that are not members any more.
@@ -169,6 +194,7 @@ impl<S: Disk> StateMachine<S> {
         table.set_keeps_units(table.has_loaded_rates());
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
+        self.set_bound(begun_rules(&*self.host) >= SKIPS_RULES);
         self.removed.send_replace(removed);
         self.note_time();
         self.proposals.note_snapshot(self.applied, self.now);
@@ -180,6 +206,22 @@ impl<S: Disk> StateMachine<S> {
         self.host.set_time(self.now);
         self.host.state().note_time(self.now);
         self.host.audit().inspect(|audit| audit.reached(self.now));
+    }
+
+    /// Makes the state count by the rules of the next entry. Returns whether the bound has changed.
+    fn follow_rules(&mut self, rules: u8) -> bool {
+        let (state, is_newest) = (self.host.state(), rules >= SKIPS_RULES);
+        state.table().set_keeps_units(rules >= UNITS_RULES);
+        if is_newest {
+            state.begin_skips(self.now.time)
+        } else {
+            state.forget_skips()
+        }
+        let has_changed = is_newest != self.bound.is_some();
+        if has_changed {
+            self.set_bound(is_newest);
+        }
+        has_changed
     }
 
     /// Applies an entry that a leader made, and returns its time. Skips what is malformed. All nodes
@@ -201,13 +243,9 @@ impl<S: Disk> StateMachine<S> {
         let now = self.now;
         let host = Arc::clone(&self.host);
         let state = host.state();
-        state.table().set_keeps_units(data.rules >= UNITS_RULES);
-        if data.rules >= SKIPS_RULES {
-            state.begin_skips(now.time)
-        } else {
-            state.forget_skips()
-        }
-        let concerns_holder = state.has_margins() || !matches!(data.action, Action::Groups(_));
+        let concerns_holder = self.follow_rules(data.rules)
+            || state.has_margins()
+            || !matches!(data.action, Action::Groups(_));
         // The table for another clock has been copied already, so that entry must change no counter.
         if !matches!(data.action, Action::SetClock(_)) {
             state.expire(&mut Stamp::at(now));
@@ -417,14 +455,28 @@ impl<S: Disk> RaftStateMachine<TypeConfig> for StateMachine<S> {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
+        if self.applied.is_none() {
+            return Ok(self.first.clone().map(|(meta, snapshot)| Snapshot { meta, snapshot }));
+        }
         let home = Arc::clone(&self.home);
         let read = move || {
             let home = lock(&home);
-            let Some(number) = home.last() else { return Ok(None) };
-            let meta = meta_of(&home, number)?;
-            Ok(Some(Snapshot { meta, snapshot: SnapshotFile { number } }))
+            home.last().map(|number| (number, meta_of(&home, number)))
         };
-        run_blocking(read).await?
+        Ok(run_blocking(read).await?.map(|(number, meta)| match meta {
+            Ok(meta) => Snapshot { meta, snapshot: SnapshotFile { number } },
+            Err(error) => {
+                // Raft would stop with an error, although the state is in memory. No snapshot has the
+                // number 0, so it tries again, and by then `node/damage.rs` has written a new one.
+                let (what, found_at) = (error.to_string(), self.clocks.read().raw);
+                self.counts.damage.send_replace(Some(DamagedFile {
+                    snapshot: Some(number),
+                    what,
+                    found_at,
+                }));
+                Snapshot { meta: SnapshotMeta::default(), snapshot: SnapshotFile { number: 0 } }
+            }
+        }))
     }
 }
 
@@ -443,11 +495,11 @@ fn note_sets(host: &dyn Host, group: &Group) {
 /// # Errors
 /// The snapshot cannot be read.
 pub(super) fn meta_of<S: Disk>(home: &DataDirectory<S>, number: u64) -> io::Result<SnapshotMeta> {
-    let verified = home.read(number).map_err(io::Error::other)?;
+    let verified = home.read(number).map_err(|error| io::Error::other(error.without_remedy()))?;
     if verified.cluster().is_empty() {
         // Earlier versions let a cluster's node run alone.
         let path = home.path_of(number);
-        let why = format!("{path} was written while this node ran alone; move the file away");
+        let why = format!("{path} was written while this node ran alone");
         return Err(io::Error::other(why));
     }
     decode_cluster_section(verified.cluster()).map(|(meta, ..)| meta)

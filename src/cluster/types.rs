@@ -110,3 +110,14 @@ impl fmt::Display for Member {
         f.write_str(&self.peer)
     }
 }
+
+/// What is wrong with a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Flaw {
+    /// It waits to join, with an empty data directory.
+    Empty,
+    /// It has less of the log than it once had.
+    Older,
+    /// A second process has its number, and has connected from this address.
+    Cloned(String),
+}

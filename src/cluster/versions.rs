@@ -8,6 +8,7 @@
 use crate::disk::decode_change;
 use crate::engine::charge::{Amend, Charge, ChargeOn};
 use crate::engine::group::{Command, Group};
+use crate::engine::memory::HolderStep;
 use crate::engine::quota::Quota;
 use crate::policy::{OperatorChange, Rights};
 
@@ -75,9 +76,13 @@ const VERSIONS: &[Version] = &[
     },
     Version {
         rules: SKIPS_RULES,
-        protocol: 8,
+        protocol: INTRODUCTION_PROTOCOL,
         language: Some((6, 0x08)),
-        command: |command| matches!(command, Command::Amend { amend: Amend::Late(_), .. }),
+        command: |command| match command {
+            Command::Holder { step: HolderStep::Hold(share), .. } => share.is_paid_late,
+            Command::Holder { step, .. } => matches!(step, HolderStep::Forgive(_)),
+            _ => matches!(command, Command::Amend { amend: Amend::Late(_), .. }),
+        },
         ..FIRST
     },
 ];
@@ -89,6 +94,9 @@ pub(super) const PROTOCOL_MAX: u16 = VERSIONS[VERSIONS.len() - 1].protocol;
 /// From this protocol version on, nodes connect when they are asked.
 pub(super) const CALLBACK_PROTOCOL: u16 = 3;
 
+/// From this protocol version on, both ends of a connection say how much of the log they have.
+pub(super) const INTRODUCTION_PROTOCOL: u16 = 8;
+
 /// The rules that entries need which set the clock or its lead.
 pub(super) const CLOCK_RULES: u8 = 3;
 
@@ -97,7 +105,8 @@ pub(super) const CLOCK_RULES: u8 = 3;
 pub(super) const UNITS_RULES: u8 = 6;
 
 /// From these rules on, a refund allows for the skips of wall time since its charge. Any entry may be a
-/// skip, so all have these rules too once every member knows them. They also have late charges.
+/// skip, so all have these rules too once every member knows them. They also have late charges, and a
+/// bound on write-offs.
 pub(super) const SKIPS_RULES: u8 = 7;
 
 /// The rules that a batch of operator changes needs.

@@ -44,8 +44,9 @@ pub(super) use control::{
 pub use error::WireError;
 pub use handshake::{HandshakeRefusal, Reason};
 pub(super) use handshake::{
-    Hello, Purpose, UsedBy, Welcome, put_callback, put_hello, put_refusal, put_welcome,
-    read_callback, read_hello, read_refusal, read_welcome,
+    Hello, Introduction, Purpose, UsedBy, Welcome, put_callback, put_hello, put_introduction,
+    put_refusal, put_welcome, read_callback, read_hello, read_introduction, read_refusal,
+    read_welcome,
 };
 pub use membership::{
     Members, decode_membership, decode_snapshot_meta, decode_stored_membership, encode_membership,
@@ -116,6 +117,7 @@ kinds! {
     Refusal = 3, HELLO_BYTES_MAX;
     Ping = 4, 0;
     Pong = 5, 0;
+    Introduction = 6, 32;
     Append = 16, APPEND_BYTES_MAX;
     AppendAnswer = 17, ANSWER_BYTES_MAX;
     Vote = 32, ANSWER_BYTES_MAX;

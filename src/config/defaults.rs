@@ -56,4 +56,4 @@ pub const SNAPSHOT_INTERVAL_MAX: Duration = Duration::from_secs(86_400);
 pub const DRAIN_GRACE: Duration = Duration::from_secs(3);
 
 /// The most memory for the keys of Redis clients: enough for more than a million.
-pub const RESP_BYTES_MAX: u64 = 256_000_000;
+pub const RESP_BYTES_MAX: u64 = 1_000_000_000;

@@ -209,18 +209,50 @@ impl<S: Storage> DataDirectory<S> {
                 .ok_or_else(|| DiskError::NoPrevious { path: self.path.clone() })?,
         };
         let verified = self.read(self.numbers[index])?;
-        if which == Restore::Previous
-            && let Some(number) = self.numbers.pop()
-        {
-            // If the skipped snapshot kept its name, the next start would restore it. Or it would
-            // count as the previous one once there is a new snapshot.
-            let set_aside = format!("{number:012}{SET_ASIDE}");
-            let renamed = self.storage.rename(&snapshot_name(number), &set_aside);
-            renamed
-                .and_then(|()| self.storage.sync_names())
-                .map_err(DiskError::io("set aside", self.path_of(number)))?;
+        if let Some(skipped) = self.last().filter(|_| which == Restore::Previous) {
+            self.set_aside(skipped)?;
         }
         Ok(Some(verified))
+    }
+
+    /// Renames a snapshot, so that it is never used again. Otherwise the next start could restore it, or it
+    /// would count as the previous one once there is a new snapshot.
+    ///
+    /// # Errors
+    /// The operating system's.
+    pub fn set_aside(&mut self, number: u64) -> Result<(), DiskError> {
+        self.numbers.retain(|kept| *kept != number);
+        let renamed =
+            self.storage.rename(&snapshot_name(number), &format!("{number:012}{SET_ASIDE}"));
+        renamed
+            .and_then(|()| self.storage.sync_names())
+            .map_err(DiskError::io("set aside", self.path_of(number)))
+    }
+
+    /// Removes a snapshot that is not the last one.
+    pub fn remove(&mut self, number: u64) {
+        if self.last() != Some(number) {
+            self.numbers.retain(|kept| *kept != number);
+            // If this fails, there is one file too many, which does no harm.
+            let _ = self.storage.remove(&snapshot_name(number));
+        }
+    }
+
+    /// The work of verifying a kept snapshot again. Others can use the data directory meanwhile. Its
+    /// argument is called between steps of work.
+    pub fn verifier(
+        &self,
+        number: u64,
+    ) -> impl FnOnce(&mut dyn FnMut()) -> Result<(), DiskError> + use<S> {
+        let (storage, path) = (Arc::clone(&self.storage), self.path_of(number));
+        move |pace| match verify_file(&*storage, &snapshot_name(number), pace) {
+            Ok(()) => Ok(()),
+            Err(WriteError::Unreadable(damage)) => {
+                Err(DiskError::Damaged { path, damage, previous: None })
+            }
+            Err(WriteError::Io(source)) => Err(DiskError::Io { doing: "read", path, source }),
+            Err(other) => Err(DiskError::io("read", path)(io::Error::other(other.to_string()))),
+        }
     }
 
     /// The number of the last snapshot, if there is one.
@@ -413,7 +445,7 @@ impl<S: Storage> Draft<S> {
     ) -> Result<WrittenSnapshot, WriteError> {
         let (name, whose) = (self.name(), (self.instance.identity(), self.number));
         let written = write(&*self.storage, &name, whose, snapshot, pace).and_then(|written| {
-            self.verify(pace)?;
+            verify_file(&*self.storage, &name, pace)?;
             self.instance.raise_to(written.format)?;
             Ok(written)
         });
@@ -423,20 +455,23 @@ impl<S: Storage> Draft<S> {
         }
         written
     }
+}
 
-    fn verify(&self, pace: &mut dyn FnMut()) -> Result<(), WriteError> {
-        let map = || self.storage.read(&self.name());
-        let sections = read_outline(&map()?).map_err(WriteError::Unreadable)?.sections;
-        // The pages of a mapped file count as the node's memory, so map it anew for each part.
-        for part in sections.chunks(sections.len().div_ceil(16).max(16)) {
-            let bytes = map()?;
-            for section in part {
-                section.verify(&bytes).map_err(WriteError::Unreadable)?;
-                pace();
-            }
+fn verify_file<S: Storage>(
+    storage: &S,
+    name: &str,
+    pace: &mut dyn FnMut(),
+) -> Result<(), WriteError> {
+    let sections = read_outline(&storage.read(name)?).map_err(WriteError::Unreadable)?.sections;
+    // The pages of a mapped file count as the node's memory, so map it anew for each part.
+    for part in sections.chunks(sections.len().div_ceil(16).max(16)) {
+        let bytes = storage.read(name)?;
+        for section in part {
+            section.verify(&bytes).map_err(WriteError::Unreadable)?;
+            pace();
         }
-        Ok(())
     }
+    Ok(())
 }
 
 fn snapshot_name(number: u64) -> String {

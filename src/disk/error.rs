@@ -88,7 +88,7 @@ pub enum DiskError {
         path: String,
     },
     /// Operator: the log is damaged in a part that was synced.
-    #[error("{path} is damaged at offset {offset}: {what}. {REJOIN}")]
+    #[error("{path} is damaged at offset {offset}: {what}. {LOST}; {}", how_to_replace("OLD"))]
     LogDamaged {
         /// The file.
         path: String,
@@ -98,7 +98,7 @@ pub enum DiskError {
         what: String,
     },
     /// Operator: a file of the log is missing.
-    #[error("{path} is missing: {what}. {REJOIN}")]
+    #[error("{path} is missing: {what}. {LOST}; {}", how_to_replace("OLD"))]
     LogGone {
         /// The file.
         path: String,
@@ -131,11 +131,26 @@ pub enum DiskError {
 }
 
 /// What to do about a log that has lost acknowledged records.
-const REJOIN: &str = "The log has lost records that this node had acknowledged, so the node must \
-                      not use it any more: remove the node from the cluster, move its log away, \
-                      and add it again under a new number";
+const LOST: &str = "The log has lost records that this node had acknowledged, so the node must not \
+                    use it any more";
+
+/// What to do with a node of a cluster whose data cannot be trusted. `node` is its number.
+pub fn how_to_replace(node: impl fmt::Display) -> String {
+    format!(
+        "replace this node: start it with an empty --data and a --node-id NEW that was never used, and \
+         run `tollkeeper cluster replace {node} NEW` at the leader"
+    )
+}
 
 impl DiskError {
+    /// What is wrong with a snapshot, without the remedies, which are for a node that runs alone.
+    pub fn without_remedy(&self) -> String {
+        match self {
+            Self::Damaged { path, damage, .. } => format!("{path} is damaged: {damage}"),
+            other => other.to_string(),
+        }
+    }
+
     /// Makes [`DiskError::Io`] of an error of the operating system, for `map_err`.
     pub(super) fn io(
         doing: &'static str,

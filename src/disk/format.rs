@@ -4,7 +4,8 @@
 //! can read all of it, so that a node can go back. So nothing may count as format 4 that a cluster
 //! allows beside a node of that release. The same holds for format 5 and the release of format 4.
 //!
-//! A snapshot does not say its format, because the command `backup` of that release would refuse it.
+//! A snapshot says its format by a [mark](Format::mark) after its records. A version in its header would
+//! make the command `backup` of older releases refuse it, but they read the records only to restore them.
 
 use crate::engine::quota::{Kind, Quota, WINDOW_MAX};
 use crate::engine::table::{Counter, CounterState};
@@ -30,6 +31,27 @@ impl Format {
             Self::Three => 3,
             Self::Four => 4,
             Self::Five => 5,
+        }
+    }
+
+    /// The last record of a snapshot of this format, with its length. Releases that do not know the format
+    /// do not know its kind. For format 4 it is a batch of no changes, which that release skips. Later
+    /// ones have the kind 9 and their number.
+    pub const fn mark(self) -> &'static [u8] {
+        match self {
+            Self::Three => &[],
+            Self::Four => &[6, 0, 0, 0, 8, 0, 0, 0, 0, 0],
+            Self::Five => &[6, 0, 0, 0, 9, 0, 5, 0, 0, 0],
+        }
+    }
+
+    /// The number in the mark with which a snapshot's records end. `None`: it has format 3, or is from a
+    /// release that made no marks.
+    pub fn marked_in(records: &[u8]) -> Option<u32> {
+        match *records.last_chunk()? {
+            [6, 0, 0, 0, 8, 0, 0, 0, 0, 0] => Some(4),
+            [6, 0, 0, 0, 9, 0, a, b, c, d] => Some(u32::from_le_bytes([a, b, c, d])),
+            _ => None,
         }
     }
 

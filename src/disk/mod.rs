@@ -57,7 +57,7 @@ pub use change_file::{
     ADDED_BYTES_MAX, ChangeFile, ChangeFileDamage, ChangeRecord, ChangeStamp, VerifiedChanges,
 };
 pub use data_directory::{DataDirectory, Draft, Restore, SNAPSHOTS_KEPT, lock, lock_empty};
-pub use error::DiskError;
+pub use error::{DiskError, how_to_replace};
 pub use files::{Directory, DiskSpace, MappedFile, boot_id};
 pub use format::Format;
 pub use instance::{InstanceIdentity, format_id};

@@ -16,7 +16,8 @@ type Make = Box<dyn Fn(Sink<'_>) -> io::Result<()> + Send + Sync>;
 pub struct Pieces {
     make: Make,
     /// Finds the format that the bytes need. That takes time too, so it is left to the writer.
-    format: Box<dyn Fn() -> Format + Send + Sync>,
+    /// Only operators' records have this.
+    format: Option<Box<dyn Fn() -> Format + Send + Sync>>,
 }
 
 impl Default for Pieces {
@@ -28,17 +29,20 @@ impl Default for Pieces {
 impl Pieces {
     /// The pieces that `make` gives to its sink.
     pub fn new(make: impl Fn(Sink<'_>) -> io::Result<()> + Send + Sync + 'static) -> Self {
-        Self { make: Box::new(make), format: Box::new(Format::default) }
+        Self { make: Box::new(make), format: None }
     }
 
     /// These pieces, which need the format that `format` finds.
     pub(super) fn needing(self, format: impl Fn() -> Format + Send + Sync + 'static) -> Self {
-        Self { format: Box::new(format), ..self }
+        Self { format: Some(Box::new(format)), ..self }
     }
 
-    /// The format that the bytes need.
-    pub(super) fn format(&self) -> Format {
-        (self.format)()
+    /// The format of a snapshot with these bytes, whose other sections need `least`. Also the bytes,
+    /// followed by the [mark](Format::mark) of that format if they end with operators' records.
+    pub(super) fn marked(self, least: Format) -> (Self, Format) {
+        let Self { make, format: Some(format) } = self else { return (self, least) };
+        let format = format().max(least);
+        (Self::new(move |sink| make(sink).and_then(|()| sink(format.mark()))), format)
     }
 
     /// These pieces, after `first`.

@@ -170,12 +170,12 @@ pub(super) fn write<S: Storage>(
         need(Format::Four);
         put_u64s(out, &[link]);
     })?;
+    let (cluster, format) = cluster.marked(format.get());
     out.put_pieces(SectionKind::Cluster, &cluster, pace)?;
-    need(cluster.format());
     let (totals, end) = out.encoder.end();
     out.file.write_all(&end)?;
     out.file.sync_whole()?;
-    Ok(WrittenSnapshot { format: format.get(), totals, before_images })
+    Ok(WrittenSnapshot { format, totals, before_images })
 }
 
 /// Returns a function to call between steps of work. It pauses as long as the step took, so that

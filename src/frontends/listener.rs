@@ -12,6 +12,7 @@
 
 use std::future::Future;
 use std::io;
+use std::io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::num::NonZeroUsize;
 use std::pin::{Pin, pin};
@@ -386,9 +387,13 @@ impl Entrance {
             let accepted = timeout(HANDSHAKE_TIME_MAX, accept).await;
             let late = io::Error::new(io::ErrorKind::TimedOut, "the client did not finish it");
             let accepted = accepted.unwrap_or(Err(late)).map_err(explain);
-            let report = |why: io::Error| {
-                let detail = format_args!("TLS failed with a client: {why}");
-                reporter.report(UnservedCause::TlsHandshake, &detail);
+            let report = |why: io::Error| match why.kind() {
+                // It has merely left. One that refuses our certificate says so first.
+                UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe => {}
+                _ => {
+                    let detail = format_args!("TLS failed with a client: {why}");
+                    reporter.report(UnservedCause::TlsHandshake, &detail);
+                }
             };
             return accepted.map_err(report).ok();
         }

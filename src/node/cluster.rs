@@ -41,7 +41,8 @@ use crate::config::{
 };
 use crate::disk::log::{Durability, Log, SEGMENT_BYTES, Settings, Tail};
 use crate::disk::{
-    DataDirectory, Directory, DiskSpace, InstanceIdentity, boot_id, has_instance, lock_empty,
+    DataDirectory, Directory, DiskError, DiskSpace, InstanceIdentity, boot_id, has_instance,
+    how_to_replace, lock_empty,
 };
 use crate::engine::group::Undecided;
 use crate::engine::key::Seed;
@@ -139,7 +140,12 @@ pub(super) fn run(
             }
         }
     };
-    let home = DataDirectory::open(data, joined.identity)?;
+    let home = DataDirectory::open(data, joined.identity).map_err(|error| match error {
+        DiskError::Identity { .. } | DiskError::Foreign { .. } => {
+            StartError::Refused(format!("{error}. Or {}", how_to_replace(cluster.node_id)))
+        }
+        error => error.into(),
+    })?;
     setup.memory.expect_room(&home)?;
     let identity = home.identity();
     let connections_max = setup.open_files.connections_max;
@@ -180,7 +186,7 @@ pub(super) fn run(
     let (started, starting) = oneshot::channel();
     let replay = std::thread::Builder::new().name("replay".to_owned());
     replay.spawn(|| drop(started.send(start()))).map_err(system("thread for the replay"))?;
-    runtime.block_on(serve(setup, served, None, Some(starting), shutdown, ready))
+    runtime.block_on(serve(setup, served, None, None, Some(starting), shutdown, ready))
 }
 
 const _: () = assert!(ELECTION_TIMEOUT.as_nanos() == Timing::DEFAULT.election.as_nanos());
@@ -247,11 +253,10 @@ fn open_log(
         let source = io::Error::other(format!(
             "power was lost while --fsync was not `always`: node {node} had acknowledged votes and \
              charges before they were on disk, and the end of its log may be missing. So it must \
-             not take part under its number again. To replace it, run `tollkeeper cluster remove \
-             {node}` at the leader, start this node with an empty --data and a --node-id that was \
-             never used, and run `tollkeeper cluster add` at the leader. If most nodes report \
-             this, charges may be lost: start a new cluster. `tollkeeper log inspect` shows what a \
-             node still has"
+             not take part under its number again; {}. If most nodes report this, charges may be \
+             lost: run `tollkeeper cluster recover` at the one that has most. `tollkeeper log \
+             inspect` shows what a node still has",
+            how_to_replace(node)
         ));
         return Err(StartError::System { what: "the log", source });
     }
@@ -273,7 +278,7 @@ fn first_policy(path: Option<&Path>) -> Result<PolicySources, StartError> {
 /// Puts a policy in force on all nodes at one entry of the log.
 ///
 /// Compiling a large policy takes a second, and no check should wait for it. So this node compiles
-/// it first, and proposes nothing if it has errors. Then it announces the policy, and all nodes
+/// it first, and proposes nothing if it has errors, or does not fit the smallest member. Then it announces the policy, and all nodes
 /// compile it while they go on. This one does so again, and so knows how long the others take.
 async fn put_in_force(
     node: &Node,
@@ -285,12 +290,12 @@ async fn put_in_force(
         Err(too_long) => return Ok(Err(too_long)),
     };
     let stopped = |_| Undecided::Stopping;
-    let seed = Seed::new(host.identity().seed);
-    let compiled =
-        tokio::task::spawn_blocking(move || policy.compile(&seed).map(|it| it.language()));
+    let service = Arc::clone(&host.service);
+    let compile = move || service.compile_policy(&policy.texts).map(|policy| policy.language());
+    let compiled = tokio::task::spawn_blocking(compile);
     let language = match compiled.await.map_err(stopped)? {
         Ok(language) => language,
-        Err(why) => return Ok(Err(why)),
+        Err(errors) => return Ok(Err(errors.to_string())),
     };
     let [announcement, change] = for_language(language, &change);
     if let Err(why) = node.is_known_to_all(&announcement) {

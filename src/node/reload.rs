@@ -6,10 +6,10 @@ use std::sync::Arc;
 use tokio::signal::unix::Signal;
 
 use crate::clock;
-use crate::engine::key::Seed;
-use crate::policy::{Policy, Source};
+use crate::policy::Policy;
 use crate::service::Service;
 
+use super::applied_policy::AppliedPolicy;
 use super::watcher::Watcher;
 
 /// Names and contents of the files, or the reason why they cannot be read.
@@ -18,7 +18,7 @@ type Texts = Result<Vec<(String, String)>, String>;
 /// Reloads the policy until the task is aborted.
 pub(super) async fn run(
     path: Option<PathBuf>,
-    seed: Seed,
+    applied: Arc<AppliedPolicy>,
     service: Arc<Service>,
     mut hang_up: Signal,
 ) {
@@ -30,16 +30,16 @@ pub(super) async fn run(
     };
     let mut current = read(&path);
     // The files may have changed since the node has loaded them.
-    if version(&current) != Some(service.loaded().policy.version()) {
+    if version(&current) != Some(applied.own_version()) {
         current = Ok(Vec::new());
     }
     let path_read = path.clone();
     let mut files = Watcher::new(current, hang_up, move || read(&path_read));
     loop {
         let (path, texts) = (path.clone(), files.changed().await.clone());
-        let (seed, service) = (seed, Arc::clone(&service));
+        let (applied, service) = (Arc::clone(&applied), Arc::clone(&service));
         // Compiling takes long, and this thread also sweeps the table and answers metrics.
-        let work = move || reload(&path, texts, &seed, &service);
+        let work = move || reload(&path, texts, &applied, &service);
         let _ = tokio::task::spawn_blocking(work).await;
     }
 }
@@ -55,7 +55,7 @@ fn version(texts: &Texts) -> Option<u64> {
 }
 
 /// Compiles the policy and puts it in force, or logs what is wrong with it.
-fn reload(path: &Path, texts: Texts, seed: &Seed, service: &Service) {
+fn reload(path: &Path, texts: Texts, applied: &AppliedPolicy, service: &Service) {
     let now = clock::wall_now();
     let failed = |why: String| service.reloads().note_failure(why, now);
     let texts = match texts {
@@ -65,8 +65,7 @@ fn reload(path: &Path, texts: Texts, seed: &Seed, service: &Service) {
             return failed(error);
         }
     };
-    let sources: Vec<Source<'_>> = texts.iter().map(|(name, text)| Source { name, text }).collect();
-    let policy = match Policy::compile(&sources, seed) {
+    let policy = match service.compile_policy(&texts) {
         Ok(policy) => policy,
         Err(errors) => {
             for error in errors.iter() {
@@ -83,7 +82,7 @@ fn reload(path: &Path, texts: Texts, seed: &Seed, service: &Service) {
             });
         }
     };
-    if let Err(error) = service.reload(policy, path.display().to_string(), now) {
+    if let Err(error) = applied.reload(service, policy, path.display().to_string()) {
         tracing::error!("the policy in force stays: {error}");
         failed(error.to_string());
     }

@@ -106,7 +106,7 @@ impl SnapshotSaver {
             match received.recv_timeout(interval) {
                 Ok(SnapshotRequest::Now(reply)) => _ = reply.send(self.take()),
                 Err(RecvTimeoutError::Timeout) => {
-                    if activity(&self.service) != self.saved_activity {
+                    if activity(&self.service) != self.saved_activity || self.is_damaged() {
                         let _ = self.save(&mut pacer());
                     }
                 }
@@ -116,10 +116,22 @@ impl SnapshotSaver {
         // A connection that closes releases its tied permits without a request. So here probes
         // count too: one more snapshot at the end costs little.
         let was_probed = self.service.cells().sum(|worker| &worker.probes) > 0;
-        if was_probed || activity(&self.service) != self.saved_activity {
+        if was_probed || activity(&self.service) != self.saved_activity || self.is_damaged() {
             // The workers have stopped, so there is no need to rest.
             let _ = self.save(&mut std::thread::yield_now);
         }
+    }
+
+    /// Whether the last snapshot has been damaged since it was written. It is logged then.
+    fn is_damaged(&self) -> bool {
+        let verified =
+            self.home.last().map(|last| self.home.verifier(last)(&mut std::thread::yield_now));
+        let Some(Err(error)) = verified else { return false };
+        tracing::error!(
+            "{}. The node writes a new snapshot: check its disk",
+            error.without_remedy()
+        );
+        true
     }
 
     fn take(&mut self) -> Result<TakenSnapshot, String> {

@@ -4,7 +4,11 @@
 //! others change nothing, and are tried again on a thread of their own with [`Budget::full`].
 //!
 //! Steps end nearly all work that is too long. The clock ends the rest: one instruction of Lua can
-//! compare two long strings, or search a table whose keys collide.
+//! compare two long strings, or search a table whose keys collide. The full budget counts only the
+//! time in which the thread ran, so a busy machine ends no script.
+//!
+//! The full budget grows with each large key that is opened. A cleanup that exceeded it would be undone,
+//! and so never finish.
 
 use crate::clock::SystemClock;
 
@@ -37,8 +41,13 @@ const STEPS_PER_READING: u64 = 2_000;
 const FIRST_YIELD_NANOS: u64 = 500_000;
 const YIELD_NANOS: u64 = 30_000;
 
-/// No work takes longer between two readings. The thread has not run, and that is not the command's fault.
-const NANOS_PER_READING_MAX: u64 = 100_000_000;
+/// A key with more bytes is large.
+pub const LARGE_KEY_BYTES: usize = 256 << 10;
+
+/// What each item of a large key adds to the full budget: enough to read it into a table of Lua, to take
+/// it apart, and to remove it.
+const ITEM_STEPS: u64 = 200;
+const ITEM_BYTES: usize = 128;
 
 /// The part of a budget that was used up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +70,8 @@ pub struct Budget {
     nanos: u64,
     /// The raw time of the last reading.
     read_at: Option<u64>,
+    /// For how long the thread had worked when a full budget began. `None` for any other.
+    worked_from: Option<u64>,
     next_reading: u64,
     /// It yields once it has taken so many nanoseconds.
     next_yield: u64,
@@ -75,7 +86,8 @@ impl Budget {
 
     /// All that a command may use.
     pub fn full() -> Self {
-        Self { nanos_max: NANOS_MAX, next_yield: FIRST_YIELD_NANOS, ..Self::of_steps(STEPS_MAX) }
+        let (worked_from, next_yield) = (Some(SystemClock::worked()), FIRST_YIELD_NANOS);
+        Self { nanos_max: NANOS_MAX, worked_from, next_yield, ..Self::of_steps(STEPS_MAX) }
     }
 
     /// So many steps, with all the memory and any time.
@@ -87,6 +99,7 @@ impl Budget {
             nanos_max: u64::MAX,
             nanos: 0,
             read_at: None,
+            worked_from: None,
             next_reading: STEPS_PER_READING,
             next_yield: u64::MAX,
             exceeded: None,
@@ -113,7 +126,7 @@ impl Budget {
         self.next_reading = self.spent.saturating_add(STEPS_PER_READING);
         if self.nanos_max < u64::MAX {
             let now = SystemClock::raw();
-            self.handle_time(now);
+            self.handle_time(now, SystemClock::worked);
             if self.nanos >= self.next_yield {
                 std::thread::yield_now();
                 // On a busy machine, it gives away at most half of its time.
@@ -123,11 +136,39 @@ impl Budget {
         }
     }
 
-    fn handle_time(&mut self, now: u64) {
-        let passed = now.saturating_sub(self.read_at.replace(now).unwrap_or(now));
-        self.nanos += passed.min(NANOS_PER_READING_MAX);
+    /// `worked` is dear, so it is asked only once the time that has passed is too much.
+    fn handle_time(&mut self, now: u64, worked: impl FnOnce() -> u64) {
+        self.nanos += now.saturating_sub(self.read_at.replace(now).unwrap_or(now));
+        if let Some(from) = self.worked_from.filter(|_| self.nanos > self.nanos_max) {
+            self.nanos = worked().saturating_sub(from);
+            self.next_yield = self.nanos;
+        }
         if self.nanos > self.nanos_max {
             self.exceed(Exceeded::Time);
+        }
+    }
+
+    /// Adds to a full budget what it takes to work through a large key with so many `items` and `bytes`.
+    /// The node has `free` bytes of memory, which a reply and its copy in Lua must share.
+    pub fn add_key(&mut self, items: usize, bytes: usize, free: u64) {
+        if self.worked_from.is_some() {
+            // Equal items are stored once, with their count.
+            let items = items.min(bytes / 4);
+            let steps = items as u64 * ITEM_STEPS + bytes as u64 / 4;
+            self.steps_max = self.steps_max.saturating_add(steps);
+            self.extend(steps.saturating_mul(NANOS_MAX / STEPS_MAX));
+            let wanted = self.bytes_max.saturating_add(items * ITEM_BYTES + 2 * bytes);
+            self.bytes_max =
+                wanted.min((free / 2).try_into().unwrap_or(usize::MAX)).max(self.bytes_max);
+        }
+    }
+
+    /// What it allows of a part, for people.
+    pub fn describe(&self, part: Exceeded) -> String {
+        match part {
+            Exceeded::Steps => format!("{} steps", self.steps_max),
+            Exceeded::Time => format!("{} ms", self.nanos_max / 1_000_000),
+            Exceeded::Memory => format!("{} bytes", self.bytes_max),
         }
     }
 
@@ -166,14 +207,25 @@ impl Budget {
 mod tests {
     use super::*;
 
+    /// Regression: beside busy processes, a script failed after 4 ms of work.
     #[test]
-    fn time_ends_a_budget_but_one_long_pause_does_not() {
-        let mut budget = Budget { nanos_max: 300_000_000, ..Budget::full() };
-        for millis in [7_000, 7_050, 60_000, 60_100, 60_150] {
-            budget.handle_time(millis * 1_000_000);
+    fn only_the_time_in_which_the_thread_ran_ends_a_full_budget() {
+        let mut budget = Budget { nanos_max: 300_000_000, worked_from: Some(0), ..Budget::full() };
+        for second in 0..=100 {
+            budget.handle_time(second * 1_000_000_000, || second * 3_000_000);
             assert_eq!(budget.spend(1), Ok(()));
         }
-        budget.handle_time(60_151_000_000);
+        budget.handle_time(101_000_000_000, || 301_000_000);
         assert_eq!(budget.spend(1), Err(Exceeded::Time));
+    }
+
+    #[test]
+    fn a_large_key_adds_to_the_full_budget_but_no_more_memory_than_is_free() {
+        let (mut quick, mut full) = (Budget::quick(), Budget::full());
+        [&mut quick, &mut full]
+            .into_iter()
+            .for_each(|budget| budget.add_key(1 << 20, 1 << 26, 1 << 26));
+        assert_eq!((quick.left(), quick.bytes_max()), (QUICK_STEPS, QUICK_BYTES));
+        assert_eq!((full.left(), full.bytes_max()), (STEPS_MAX + (216 << 20), 1 << 25));
     }
 }

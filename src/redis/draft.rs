@@ -18,12 +18,12 @@ use crate::engine::store::{
 use crate::engine::time::Now;
 
 use super::ahead::Ahead;
-use super::budget::{BYTES_MAX, Budget, Exceeded};
+use super::budget::{BYTES_MAX, Budget, Exceeded, LARGE_KEY_BYTES};
 use super::legacy::format_3_keys;
 use super::stored;
 
 /// The most bytes of the items of one key.
-pub const VALUE_BYTES_MAX: usize = 16 << 20;
+pub const VALUE_BYTES_MAX: usize = 256 << 20;
 
 /// To copy so many bytes counts as one step.
 pub const BYTES_PER_STEP: usize = 32;
@@ -89,6 +89,8 @@ pub struct Draft<'a> {
     pub(super) clears: Vec<(u8, Vec<u8>)>,
     /// The memory that it has taken.
     taken: usize,
+    /// The bytes and the name of the largest key that it has opened, if any is large.
+    pub(super) largest: Option<(usize, Vec<u8>)>,
     /// Unix time less cluster time, in milliseconds.
     offset: i64,
     /// The time at which it began. Keys expire by this.
@@ -125,6 +127,7 @@ impl<'a> Draft<'a> {
             buffers,
             clears,
             taken: 0,
+            largest: None,
             offset,
             now,
             clock,
@@ -199,6 +202,9 @@ impl<'a> Draft<'a> {
             splices,
         });
         self.take(if name.len() > NAME_BYTES_MAX { usize::MAX } else { KEY_BYTES + name.len() });
+        if self.items(key).size() > LARGE_KEY_BYTES {
+            self.note_large(key, name);
+        }
         if let Some((old, entry)) = old {
             self.convert(key, &entry, format_3_keys::convert(&entry, &old, self.now));
         } else if before.is_none()
@@ -208,6 +214,14 @@ impl<'a> Draft<'a> {
             self.open_in(database, &holder);
         }
         key
+    }
+
+    #[cold]
+    fn note_large(&mut self, key: KeyId, name: &[u8]) {
+        let (items, bytes) = (self.items(key).len(), self.items(key).size());
+        let used = self.state.room(&self.state.table()).used();
+        self.budget.add_key(items, bytes, self.state.budget().max().saturating_sub(used));
+        self.largest = self.largest.take().max(Some((bytes, name.to_vec())));
     }
 
     /// Gives an old key its new form. It is written with the draft, even if that only reads it.

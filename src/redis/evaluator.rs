@@ -7,8 +7,8 @@ use crate::engine::store::{DATABASES, NAME_BYTES_MAX, NEVER, StoreError, bytes_f
 use crate::engine::time::{Now, Timestamp};
 
 use super::ahead::Ahead;
-use super::budget::{BYTES_MAX, Budget, Exceeded, NANOS_MAX, SCRIPT_BYTES_MAX, STEPS_MAX};
-use super::draft::{Buffers, Change, Draft};
+use super::budget::{BYTES_MAX, Budget, Exceeded};
+use super::draft::{Buffers, Change, Draft, VALUE_BYTES_MAX};
 use super::known;
 use super::request::Unit;
 use super::watches::Watches;
@@ -130,12 +130,13 @@ impl Evaluator {
             let from = answer.len();
             unit::run(&unit, &mut draft, &mut self.watches, answer);
             steps += draft.budget.spent();
+            let largest = draft.largest.take();
             let done = match draft.budget.exceeded() {
                 Some(_) if effort == Effort::Quick => {
                     answer.truncate(from);
                     return (from > begin).then_some(steps);
                 }
-                Some(part) => Err(Refusal::Exceeded(part)),
+                Some(part) => Err(Refusal::Exceeded(part, draft.budget.describe(part))),
                 None => {
                     let is_known = draft.finish(&mut self.changes);
                     let clears = draft.clears;
@@ -149,7 +150,8 @@ impl Evaluator {
             };
             if let Err(refusal) = done {
                 answer.truncate(from);
-                unit::fail(&unit, &refusal.message(), !matches!(refusal, Refusal::Full(_)), answer);
+                let is_too_much = !matches!(refusal, Refusal::Full(_));
+                unit::fail(&unit, &refusal.message(), is_too_much, largest, answer);
             }
             let effects = self.chain.as_ref().map_or(0, |chain| chain.effects.len());
             let is_long = answer.len() - begin + effects >= ANSWER_BYTES;
@@ -231,7 +233,8 @@ impl Evaluator {
 
 /// Why a unit has changed nothing.
 enum Refusal {
-    Exceeded(Exceeded),
+    /// With what the budget allowed of that part.
+    Exceeded(Exceeded, String),
     Output(usize),
     /// The store may have so many bytes.
     Full(u64),
@@ -241,14 +244,11 @@ impl Refusal {
     fn message(&self) -> String {
         let what = match *self {
             Self::Full(bytes_max) => return known::message(StoreError::Full { bytes_max }),
-            Self::Exceeded(Exceeded::Steps) => format!("it took more than {STEPS_MAX} steps"),
-            Self::Exceeded(Exceeded::Time) => {
-                format!("it took more than {} ms", NANOS_MAX / 1_000_000)
-            }
-            Self::Exceeded(Exceeded::Memory) => format!(
-                "it needed more than {SCRIPT_BYTES_MAX} bytes in Lua, or {BYTES_MAX} for keys, or a key \
-                 name of more than {NAME_BYTES_MAX}"
+            Self::Exceeded(Exceeded::Memory, ref most) => format!(
+                "it needed more than {most} in Lua, or {BYTES_MAX} for keys, or a key name of more than \
+                 {NAME_BYTES_MAX}, or a value of more than {VALUE_BYTES_MAX}"
             ),
+            Self::Exceeded(_, ref most) => format!("it took more than {most}"),
             Self::Output(bytes) => {
                 format!("its reply and what it wrote had more than {bytes} bytes")
             }

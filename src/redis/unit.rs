@@ -110,8 +110,14 @@ pub fn refuse(unit: &Unit<'_>, message: &str, may_be_done: bool, notes: &mut Vec
 }
 
 /// As [`refuse`], for a reason that operators should hear of. A unit that is too much work for its
-/// script counts as a refused script.
-pub(super) fn fail(unit: &Unit<'_>, message: &str, is_too_much: bool, notes: &mut Vec<u8>) {
+/// script counts as a refused script. `large` has the bytes and the name of a large key that it used.
+pub(super) fn fail(
+    unit: &Unit<'_>,
+    message: &str,
+    is_too_much: bool,
+    large: Option<(usize, Vec<u8>)>,
+    notes: &mut Vec<u8>,
+) {
     let hash = |words: &[&[u8]]| Some(shown(Evaluation::of(words)?.ok()?.hash));
     let name = || unit.commands().next().map(|words| shown(words[0]).to_ascii_uppercase());
     let (trouble, subject) = match unit.commands().find_map(|words| hash(&words)) {
@@ -119,6 +125,11 @@ pub(super) fn fail(unit: &Unit<'_>, message: &str, is_too_much: bool, notes: &mu
         Some(hash) => (Trouble::FailedCommand, format!("the script {hash}")),
         None => (Trouble::FailedCommand, format!("`{}`", name().unwrap_or_default())),
     };
-    Note::Trouble(trouble, format!("{subject} has failed: {message}").as_bytes()).encode(notes);
+    // The key first, because the text is cut where it is shown.
+    let on = |(bytes, name): (usize, Vec<u8>)| {
+        format!("the key `{}` has {} MiB, and ", shown(&name), bytes.div_ceil(1 << 20))
+    };
+    let text = format!("{}{subject} has failed: {message}", large.map(on).unwrap_or_default());
+    Note::Trouble(trouble, text.as_bytes()).encode(notes);
     refuse(unit, message, false, notes);
 }

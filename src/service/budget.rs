@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use crate::engine::state::room::{NEW_PERCENT, SNAPSHOT_DIVISOR, TIGHT_PERCENT};
 use crate::engine::table::Footprint;
 use crate::metrics::cells::Protocol;
+use crate::policy::{LoadErrors, Policy, Source};
 
 use super::observe::activity::{Answer, MemberBudget, Question};
 use super::{Service, lock};
@@ -22,6 +23,9 @@ use connections::ConnectionMemory;
 
 /// What the program takes with its policy, its metrics and an empty table.
 const PROGRAM_BYTES: u64 = 12_000_000;
+
+/// The part of that for a policy. One of this size is taken however full the state is.
+const POLICY_BYTES: u64 = 6_000_000;
 
 /// What a thread of a frontend takes with its stack and its buffers.
 const THREAD_BYTES: u64 = 300_000;
@@ -219,6 +223,18 @@ impl Service {
              and they may take only five eighths; remove some, or raise {}",
             figures.setting()
         ))
+    }
+
+    /// Compiles a new policy, unless a member has no memory for it beside the one in force. This blocks.
+    ///
+    /// # Errors
+    /// What is wrong with the policy, or that it is too large.
+    pub fn compile_policy(&self, texts: &[(String, String)]) -> Result<Policy, LoadErrors> {
+        let free =
+            self.state.budget().max().saturating_sub(self.state.room(&self.state.table()).used());
+        let sources: Vec<Source<'_>> =
+            texts.iter().map(|(name, text)| Source { name, text }).collect();
+        Policy::compile_within(&sources, self.state.seed(), free.saturating_add(POLICY_BYTES))
     }
 
     /// The budget and its use.

@@ -82,6 +82,7 @@ pub use operator::rows::{
 };
 pub use operator::snapshots::{RequestSnapshot, SnapshotReply, SnapshotReport, TakenSnapshot};
 pub use operator::submit::{RowMade, RowsError};
+pub use operator::write_offs::ForgiveError;
 pub use redis_state::{RedisNode, RedisState};
 pub use room::{FULL_FOR, LIMIT_KEYS_PERCENT, default_limit_keys_max};
 

@@ -4,6 +4,7 @@
 //! This folder does not decide what somebody may do. Frontends and `cluster` do, by the certificate
 //! that the other end has shown.
 
+pub mod blocking;
 mod stream;
 
 pub mod issue;
@@ -250,6 +251,9 @@ fn explain_offer(error: io::Error, protocols: &[&str]) -> io::Error {
 }
 
 /// Whether the other end begins with TLS. Waits for its first bytes, and takes none of them.
+///
+/// # Errors
+/// The connection has ended before that, which says nothing about what the other end speaks.
 pub async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
     loop {
         let mut first = [0; 3];
@@ -258,6 +262,7 @@ pub async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
         // frame, these bytes are above our maxima. `16 03 00` is SSL 3, but it also begins a HELLO
         // of 790 bytes in the binary protocol.
         match first[..arrived] {
+            [] => return Err(io::ErrorKind::UnexpectedEof.into()),
             [0x16, 0x03, 1..=4] => return Ok(true),
             [0x16] | [0x16, 0x03] => tokio::time::sleep(PEEK_PAUSE).await,
             _ => return Ok(false),

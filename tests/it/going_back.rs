@@ -132,7 +132,14 @@ fn the_version_rises_only_with_what_406ee3e_cannot_read() {
 fn format_3_takes_backups_and_opens_all_or_refuses_by_the_version() {
     let Some(old) = binary_of_format(3) else { return };
     for (case, format) in CASES {
-        let Stored { directory, data, .. } = store("going-back-old", case, &old);
+        let Stored { directory, data, backup } = store("going-back-old", case, &old);
+        let restored = directory.0.join("restored").display().to_string();
+        let restore = run(&mut command_of(&old, ["restore", &backup, "--data", &restored]));
+        // It once dropped the tiers of accounts without a word.
+        // A snapshot has no batches, so it can read what an import has brought.
+        let is_new = format == 4 && !case.starts_with("import");
+        assert!(!is_new || restore.code == 2, "{case}: {restore:?}");
+        assert!(is_new || has_long_periods(case) || restore.code == 0, "{case}: {restore:?}");
         let (policy, before) = (directory.write("old.toml", POLICY), files(&data));
         if format == 3 {
             assert_whole(serve(&old, &data, &policy, &[]).unwrap());

@@ -59,6 +59,7 @@ mod principals;
 mod quorum;
 mod redis_upgrade;
 mod releases;
+mod repair;
 mod reports;
 mod reservations;
 mod runbook;

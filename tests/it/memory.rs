@@ -3,6 +3,7 @@
 //! A holder that stalls makes the others deny its share, and rightly so. Most of these clusters
 //! therefore have an election timeout of a second, with which they wait some seconds for it.
 
+mod bound;
 mod changes;
 mod crashes;
 mod frontends;

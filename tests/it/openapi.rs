@@ -264,6 +264,7 @@ fn the_page_describes_the_routes_of_a_cluster() {
     for path in [
         "/v1/top",
         "/v1/cluster/emergency",
+        "/v1/cluster/forgive",
         "/v1/cluster/snapshot",
         "/v1/cluster/clock",
         "/v1/policy",

@@ -1,12 +1,14 @@
 """Runs unmodified limiters on redis-server, on one node and on three, and compares their decisions.
 
 Each file in callers/ is a table of small programs, and runs as three processes. In the cluster, each process
-calls another node. A setup is tried in three ways, none of which depends on the machine's speed:
+calls another node. A setup is tried in four ways, none of which depends on the machine's speed:
 
 - in turns: 9 requests under a limit of 5. Decisions and remaining counts must be Redis'.
 - at once: 75 requests under a limit of 40. As many must pass as on Redis. A limiter that is racy on Redis
   too must allow at least the limit, and deny afterwards.
 - across an expiry: requests until one is denied. When two windows have passed, the whole limit must pass.
+- across a move: 3 requests on Redis under a limit of 5, `redis import` while Redis is in use, and 4 more. Their
+  decisions and remaining counts must be those that Redis goes on to give.
 
 A setup is *silently wrong* if its decisions differ although the application saw no error. $ONLY picks the
 setups whose names have this text.
@@ -27,7 +29,7 @@ from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import Any
 
-from servers import HERE, HOME, Redis, Tollkeeper, cluster, spawn
+from servers import HERE, HOME, Redis, Tollkeeper, cluster, spawn, tollkeeper
 
 # Seconds. Nothing refills in a long window, and a run almost never meets the end of one.
 LONG, SHORT = 1_000_000, 2
@@ -97,13 +99,16 @@ class Trial:
         self.seen["denies before the expiry"] = self.is_ever_denied("short", 2, SHORT, 60)
 
     def in_one_window(self) -> None:
-        self.seen["in turns"] = json.dumps([self.ask([turn % 3], "turns", 5, LONG)[0] for turn in range(9)])
+        self.seen["in turns"] = self.in_turns("turns", 9)
         allowed = sum(answer is not False for answer in self.ask([0, 1, 2], "once", 40, LONG, 25))
         self.seen["allowed at once"] = min(allowed, 40) if RACY in self.name else allowed
         self.seen["denies afterwards"] = self.is_ever_denied("once", 40, LONG, 41)
 
     def after_expiry(self) -> None:
         self.seen["allows after the expiry"] = [self.ask([turn], "short", 2, SHORT)[0] is not False for turn in (1, 2)]
+
+    def in_turns(self, key: str, requests: int) -> str:
+        return json.dumps([self.ask([turn % 3], key, 5, LONG)[0] for turn in range(requests)])
 
     def verdict(self, expected: Seen) -> tuple[str, str]:
         if self.errors:
@@ -124,7 +129,22 @@ def run(command: list[object], environment: dict[str, str]) -> list[list[Trial]]
     time.sleep(max(0, expired_at - time.monotonic()))
     for trial in trials:
         trial.after_expiry()
+    for reference, *_ in table:
+        reference.in_turns("moved", 3)
     return table
+
+
+def move(rows: list[list[Trial]]) -> None:
+    """Imports the keys of Redis while its first setup goes on making new ones."""
+    targets = [f"127.0.0.1:{ports[-1]}" for ports in list(SERVERS.values())[1:]]
+    source = f"127.0.0.1:{SERVERS['Redis'][0]}"
+    imports = ThreadPool(1).map_async(lambda to: tollkeeper("redis", "import", source, "--to", to), targets)
+    requests = 0
+    while not imports.ready():
+        requests += len(rows[0][0].ask([0, 1, 2], f"busy{requests % 1000}", 40, LONG, 3))
+    print(f"during {requests} requests:", *map(str.strip, imports.get()), sep="\n  ")
+    for trial in (trial for row in rows for trial in row):
+        trial.seen["after a move"] = trial.in_turns("moved", 4)
 
 
 signal.signal(signal.SIGALRM, lambda *_: sys.exit("a caller hangs"))
@@ -137,7 +157,9 @@ SANE: Seen = {"denies before the expiry": True, "allowed at once": 40, "denies a
 verdicts: Counter[str] = Counter()
 # Its threads are daemons, so a caller that hangs cannot hold up the exit.
 tables = ThreadPool(4).starmap(run, list(commands()), 1)
-for reference, *ours in (row for table in tables for row in table):
+rows = [row for table in tables for row in table]
+move(rows)
+for reference, *ours in rows:
     if why := reference.verdict(SANE)[1]:
         verdicts["broken"] += 1
         print(f"{reference.name} fails on Redis: {why}")

@@ -13,6 +13,11 @@ use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
 /// The first leader of a cluster waits for clocks that agree as long as for this many questions.
 const FIRST_ASKS_MAX: u32 = 10;
 
+/// A leader that has restarted waits for the clocks as long as for this many questions. They tell it how
+/// much time to skip, and what it admitted before the skip would leave its windows too early. Its majority
+/// answers unless the machines stand still.
+const RESTARTED_ASKS_MAX: u32 = 150;
+
 /// Starts the clock of a node that has led since the raw time `since`. Returns `None` if it should
 /// wait for the clocks of other nodes.
 pub(super) fn start(
@@ -25,9 +30,8 @@ pub(super) fn start(
     let (majority, raw) = (counts.majority_clock(), reading.raw);
     let waited = Duration::from_nanos(raw.saturating_sub(since));
     if let Some(now) = applied.now_at(raw) {
-        let is_known = majority.has_caught_up() || majority.correction(now, raw).is_some();
-        // A leader that has just restarted waits for the clocks, but not as long as requests wait.
-        return (is_known || waited >= timing.ask())
+        let asks_max = if majority.has_caught_up() { 1 } else { RESTARTED_ASKS_MAX };
+        return (majority.correction(now, raw).is_some() || waited >= asks_max * timing.ask())
             .then(|| Stamper::begin(applied.now, applied.raw));
     }
     let at = |wall| Now::new(first_time, UtcTime::from_nanos(wall));
@@ -57,4 +61,27 @@ pub(super) fn correct(
     }
     stamper.slew(ClockReading { raw, wall: found.target });
     (found.lead_seconds != now.lead.seconds).then_some(Action::Lead(found.lead_seconds))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::ClockReport;
+
+    /// Regression: after a second without an answer, it went on from its last stamp and skipped later.
+    #[test]
+    fn a_restarted_leader_stamps_nothing_before_it_knows_how_much_time_it_has_missed() {
+        let (stopped_at, raw) = (1_000 * SECOND, 20 * SECOND);
+        let now = Now::new(Timestamp::from_nanos(1), UtcTime::from_nanos(stopped_at));
+        let applied = AppliedState { now, raw: SECOND, log_id: None };
+        let (counts, wall) = (NodeCounts::default(), stopped_at + 100 * SECOND);
+        let clocks = (ClockReading { raw, wall }, Timestamp::default());
+        let begin = || start(&applied, &counts, clocks, SECOND, Timing::DEFAULT);
+        assert!(begin().is_none());
+        let report = ClockReport { system: wall, counted: None, raw };
+        counts.majority_clock().note_reports(vec![report; 2], 3);
+        let mut stamper = begin().unwrap();
+        assert!(matches!(correct(&mut stamper, now, &counts, raw), Some(Action::Fence)));
+        assert_eq!(stamper.now(raw).utc.as_nanos(), wall);
+    }
 }

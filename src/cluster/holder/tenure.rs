@@ -33,7 +33,12 @@ pub(super) struct Log<'a> {
 
 pub(super) struct Tenure {
     pub(super) id: HolderId,
+    /// The shares that it has asked for.
     pub(super) shares: Arc<[Share]>,
+    /// Those that the log has granted, once that is known.
+    pub(super) granted: Option<Arc<[Share]>>,
+    /// Whether it should make way for a new tenure, which asks for its shares again.
+    pub(super) is_outdated: bool,
     /// The number of the last command.
     number: u64,
     /// The last closing that it has confirmed.
@@ -74,7 +79,9 @@ impl Tenure {
         let (number, seen, unapplied, applied, is_leaving) = Default::default();
         let steps: Vec<_> =
             [join].into_iter().chain(shares.iter().copied().map(HolderStep::Hold)).collect();
-        let mut tenure = Self { id, shares, number, seen, unapplied, applied, is_leaving };
+        let (granted, is_outdated) = (None, false);
+        let mut tenure =
+            Self { id, shares, granted, is_outdated, number, seen, unapplied, applied, is_leaving };
         tenure.send(&steps, Admitted::default(), HolderStep::Report { seen }, log);
         tenure
     }
@@ -153,6 +160,17 @@ impl Tenure {
         if self.applied.is_some() && !core::mem::replace(&mut self.is_leaving, true) {
             self.send(&[], pending.collect(), HolderStep::Leave, log);
         }
+    }
+
+    /// The shares that it has asked for in vain.
+    pub(super) fn refused(&self) -> impl Iterator<Item = &Share> {
+        let granted = self.granted.as_deref().filter(|granted| granted.len() < self.shares.len());
+        granted.into_iter().flat_map(|granted| {
+            let lacks = |asked: &&Share| {
+                granted.binary_search_by_key(&asked.limit, |share| share.limit).is_err()
+            };
+            self.shares.iter().filter(lacks)
+        })
     }
 
     pub(super) fn is_leaving(&self) -> bool {

@@ -7,6 +7,8 @@ use std::time::Duration;
 use crate::clock::LEAD_NANOS_MIN;
 use crate::cluster::host::Disk;
 use crate::cluster::slow_commits::slow_wait;
+use crate::cluster::types::{Flaw, NodeId};
+use crate::disk::how_to_replace;
 use crate::engine::time::SECOND;
 
 use super::ClusterNode;
@@ -14,7 +16,7 @@ use super::ClusterNode;
 impl<S: Disk> ClusterNode<S> {
     /// Returns the name of each alarm. A raised alarm also has a text that says what is wrong and
     /// what to do.
-    pub fn alarms(&self) -> [(&'static str, Option<String>); 6] {
+    pub fn alarms(&self) -> [(&'static str, Option<String>); 10] {
         let disk = self.disk_use();
         let disk_low = disk.free.filter(|_| disk.is_low).map(|free| {
             format!(
@@ -53,6 +55,10 @@ impl<S: Disk> ClusterNode<S> {
             ("clock", self.clock_alarm()),
             ("diverged", diverged),
             ("slow_commits", slow_commits),
+            ("write_offs", self.write_off_alarm()),
+            ("damaged_file", self.damage_alarm()),
+            ("replace_node", self.flaws().find_map(lost_data)),
+            ("cloned_node", self.flaws().find_map(cloned)),
         ]
     }
 
@@ -63,6 +69,13 @@ impl<S: Disk> ClusterNode<S> {
         // Without a leader nothing is committed, and the node says that instead.
         let longest = longest.filter(|_| self.leader().is_some());
         self.counts.slow_commits().note_second(longest.map(Duration::from_nanos), self.timing);
+    }
+
+    /// The members that have lost their data, or have a clone.
+    fn flaws(&self) -> impl Iterator<Item = FlawedNode> {
+        let members = self.raft_status().members;
+        let flawed = self.peers.flaws().into_iter().map(|(node, flaw)| FlawedNode { node, flaw });
+        flawed.filter(move |flawed| members.iter().any(|(member, ..)| *member == flawed.node))
     }
 
     fn clock_alarm(&self) -> Option<String> {
@@ -81,4 +94,26 @@ impl<S: Disk> ClusterNode<S> {
             )
         })
     }
+}
+
+struct FlawedNode {
+    node: NodeId,
+    flaw: Flaw,
+}
+
+fn lost_data(FlawedNode { node, flaw }: FlawedNode) -> Option<String> {
+    let what = match flaw {
+        Flaw::Empty => "has an empty data directory",
+        Flaw::Older => "has started from an older copy of its data",
+        Flaw::Cloned(_) => return None,
+    };
+    Some(format!("node {node} {what}, and takes no part any more; {}", how_to_replace(node)))
+}
+
+fn cloned(FlawedNode { node, flaw }: FlawedNode) -> Option<String> {
+    let Flaw::Cloned(address) = flaw else { return None };
+    Some(format!(
+        "a clone of node {node} has connected from {address}, and is refused: stop that process, and \
+         delete its data directory"
+    ))
 }

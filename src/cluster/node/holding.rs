@@ -4,18 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::time::{sleep, sleep_until};
+use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::cluster::batcher::Links;
 use crate::cluster::beat::{Beat, after};
+use crate::cluster::holder::LocalHolder;
 use crate::cluster::host::Disk;
-use crate::engine::memory::{HOLDERS_MAX, Holder, HolderId, HolderStep, Ledger};
+use crate::cluster::types::NodeId;
+use crate::engine::memory::{HOLDERS_MAX, Holder, HolderId, HolderStep, Ledger, Shortage};
 use crate::engine::time::{Nanos, Timestamp};
+use crate::policy::format_time;
 
 use super::ClusterNode;
 
-/// A node does not join while it has been written off [`LOSSES_MAX`] times within this time. So a node
-/// that crashes again and again does not use up its customers' quotas.
+/// In a cluster without a bound, a node does not join while it has been written off [`LOSSES_MAX`] times
+/// within this time. So a node that crashes again and again uses up its customers' quotas more slowly.
 const LOSSES_COUNT_FOR: Nanos = Nanos::from_secs(if cfg!(test) { 1 } else { 60 });
 const LOSSES_MAX: usize = 2;
 
@@ -45,13 +48,15 @@ pub(super) async fn keep_holding<S: Disk>(node: Weak<ClusterNode<S>>, incarnatio
             watch.looked_at = now;
             if node.readiness().is_ok() {
                 node.write_off_others(&mut watch, passed.min(2 * every));
+                holder.ask_again();
                 if wants_to_join && node.may_join() {
                     watch.joins += 1;
                     holder.join(HolderId(incarnation.wrapping_add(watch.joins)));
                 }
             }
         }
-        let is_watching = wants_to_join || !node.host.state().ledger().holders().is_empty();
+        let is_watching =
+            holder.has_shares_to_ask() || !node.host.state().ledger().holders().is_empty();
         let next = holder.tend().into_iter().chain(is_watching.then_some(every)).min();
         drop(node);
         select! {
@@ -62,6 +67,10 @@ pub(super) async fn keep_holding<S: Disk>(node: Weak<ClusterNode<S>>, incarnatio
 }
 
 impl<S: Disk> ClusterNode<S> {
+    fn has_bound(&self) -> bool {
+        self.host.state().margins().bound().is_some()
+    }
+
     fn may_join(&self) -> bool {
         let now = self.proposals.applied().now_at(self.clocks.read().raw).unwrap_or_default().time;
         let (ledger, node) = (self.host.state().ledger(), self.proposals.node());
@@ -69,7 +78,7 @@ impl<S: Disk> ClusterNode<S> {
             |(of, at): &&(u64, Timestamp)| *of == node && now.since(*at) < LOSSES_COUNT_FOR;
         ledger.holders().len() < HOLDERS_MAX
             && ledger.holders().iter().all(|holder| holder.node != node)
-            && ledger.losses().iter().filter(is_recent).count() < LOSSES_MAX
+            && (self.has_bound() || ledger.losses().iter().filter(is_recent).count() < LOSSES_MAX)
             && !ledger.is_dismissed(now)
     }
 
@@ -120,6 +129,54 @@ impl<S: Disk> ClusterNode<S> {
                 sleep(LEAVE_INTERVAL).await;
             }
         }
+    }
+
+    /// Makes a node give up its shares before it is removed. Afterwards it could not report any more. One
+    /// that does not do so in time is written off.
+    pub(in crate::cluster) async fn take_shares_back(&self, node: NodeId) {
+        let holders = || self.host.state().ledger().holders().to_vec();
+        let holds = || holders().iter().any(|holder| holder.node == node);
+        if holders().is_empty() || node != self.proposals.node() && !self.links.is_up(node) {
+            return;
+        }
+        let left = async {
+            while let Ok(Err(_)) = self.holder.submit(HolderId(0), HolderStep::Dismiss).await {
+                sleep(LEAVE_INTERVAL).await;
+            }
+            while holds() {
+                sleep(LEAVE_INTERVAL).await;
+            }
+        };
+        let dismissal = LocalHolder::lease_of(self.timing).dismissal();
+        if timeout(Duration::from_nanos(dismissal.get() / 4 * 3), left).await.is_err() {
+            tracing::warn!(
+                node,
+                "the node has not given up its shares, so they will be written off"
+            );
+        }
+    }
+
+    /// The alarm about limits whose write-offs keep nodes from answering from memory.
+    pub(super) fn write_off_alarm(&self) -> Option<String> {
+        let (state, now) = (self.host.state(), self.proposals.applied().now);
+        let bound = state.margins().bound()?;
+        let mut all: Vec<Shortage> = state.ledger().shortages(bound).collect();
+        let shares = if all.is_empty() { Vec::new() } else { self.host.shares() };
+        all.retain(|short| shares.iter().any(|share| share.limit == short.limit));
+        let worst = all.iter().max_by_key(|short| short.until)?;
+        let name = self.host.limit_name(worst.limit)?;
+        let others = match all.len() - 1 {
+            0 => String::new(),
+            1 => ", and so does 1 other limit".to_owned(),
+            more => format!(", and so do {more} other limits"),
+        };
+        Some(format!(
+            "after too many write-offs, `{name}` uses the log at {} of {} nodes until {}{others}: find \
+             out why nodes crash. `tollkeeper cluster forgive {name}` ends it sooner",
+            bound.voters - worst.shares,
+            bound.voters,
+            format_time(now.after(worst.until.since(now.time)).utc),
+        ))
     }
 }
 

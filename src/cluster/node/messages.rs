@@ -18,7 +18,7 @@ use crate::cluster::host::{Clocks, Host};
 use crate::cluster::log_budget::LogRoom;
 use crate::cluster::peer::{self, BoxFuture, LinkDirection, Peers};
 use crate::cluster::proposals::{PENDING_BYTES_MAX, Proposals};
-use crate::cluster::types::NodeId;
+use crate::cluster::types::{Flaw, NodeId};
 use crate::cluster::wire;
 
 use super::status::{ASK_STATUS, INVITATION, NodeStatus};
@@ -126,6 +126,14 @@ impl peer::PeerHandler for MessageHandler {
 
     fn has_room_for(&self, bytes: usize) -> bool {
         bytes <= queue_bytes_max(&*self.host) && self.log.has_room_for(bytes)
+    }
+
+    fn last_index(&self) -> u64 {
+        self.log.last_index().max(self.proposals.applied().log_id.map_or(0, |last| last.index))
+    }
+
+    fn on_flaw(&self, by: NodeId, flaw: Flaw) {
+        self.counts.flaw.send_replace(Some((by, flaw)));
     }
 
     fn on_heartbeat(&self, committed: u64) {

@@ -91,6 +91,10 @@ impl<S: Disk> ClusterNode<S> {
         self.counts.can_lead.store(has_links && self.log.has_room_for(0), Ordering::Relaxed);
         let cannot_forward = self.leader().is_some_and(|leader| !is_linked(&leader));
         self.counts.cannot_forward.store(cannot_forward, Ordering::Relaxed);
+        let flushed = self.raft.watch_log_progress().get().and_then(|point| point.last_log_id);
+        // Ids compare by their leaders first. Entries of an earlier leader may be on their way out.
+        let kept = self.proposals.applied().log_id.filter(|applied| Some(*applied) <= flushed);
+        self.counts.kept.fetch_max(kept.map_or(0, |kept| kept.index), Ordering::Relaxed);
         let raw = self.clocks.read().raw;
         if let Some(now) = self.proposals.applied().now_at(raw) {
             self.counts.majority_clock().note_own(now, raw);
@@ -156,9 +160,8 @@ pub(super) async fn monitor<S: Disk>(running: Weak<ClusterNode<S>>, beat: Beat) 
         running.note_own(&voters);
         let next_round = beat.next(STATUS_INTERVAL);
         if core::mem::replace(&mut round_at, next_round) == next_round {
-            // A node that has just started needs the clocks before it can lead.
-            let is_new = !running.counts.majority_clock().has_caught_up();
-            if is_new && running.must_lead().is_ok() && running.clock().is_none() {
+            // A node that has just started, or was cut off, needs the clocks before it can lead.
+            if running.must_lead().is_ok() && running.clock().is_none() {
                 running.ask_all(&others, &voters).await;
             }
             continue;

@@ -30,6 +30,10 @@ pub struct NodeStatus {
     pub can_lead: bool,
     /// Whether it hears from a leader, but cannot send it requests.
     pub cannot_forward: bool,
+    /// Its run. Older versions say 0 for this and the next.
+    pub incarnation: u64,
+    /// A committed entry that it has on disk.
+    pub kept: u64,
 }
 
 /// First byte of the question that asks a node for its status.
@@ -67,6 +71,8 @@ impl NodeStatus {
             clock: Some(ClockReport { system: reading.wall, counted, raw: reading.raw }),
             can_lead: counts.can_lead.load(Ordering::Relaxed),
             cannot_forward: counts.cannot_forward.load(Ordering::Relaxed),
+            incarnation: proposals.incarnation(),
+            kept: counts.kept.load(Ordering::Relaxed),
         }
     }
 
@@ -81,6 +87,8 @@ impl NodeStatus {
             out.put_u64_le(clock.system);
             out.put_u64_le(clock.counted.unwrap_or_default());
             out.put_u64_le(u64::from(self.can_lead) | u64::from(self.cannot_forward) << 1);
+            out.put_u64_le(self.incarnation);
+            out.put_u64_le(self.kept);
         }
         out.freeze()
     }
@@ -89,6 +97,7 @@ impl NodeStatus {
     pub(super) fn decode(mut bytes: Bytes, raw: u64) -> Option<Self> {
         let [ahead_nanos, applied, hashed_at, hash, keys, fast_clock, system, counted, flags] =
             [(); 9].map(|()| bytes.try_get_u64_le().ok());
+        let [incarnation, kept] = [(); 2].map(|()| bytes.try_get_u64_le().unwrap_or_default());
         let (counted, flags) = (counted.filter(|at| *at > 0), flags.unwrap_or_default());
         Some(Self {
             ahead_nanos: ahead_nanos?,
@@ -100,6 +109,8 @@ impl NodeStatus {
             clock: system.map(|system| ClockReport { system, counted, raw }),
             can_lead: flags & 1 != 0,
             cannot_forward: flags & 2 != 0,
+            incarnation,
+            kept,
         })
     }
 

@@ -44,6 +44,8 @@ pub(super) struct PeerConnection {
     has_read: bool,
     /// The highest version of the protocol that both nodes speak; 0 until the handshake is done.
     pub(super) version: u16,
+    /// The run of the other end, if it has said.
+    pub(super) incarnation: Option<u64>,
 }
 
 impl PeerConnection {
@@ -54,7 +56,16 @@ impl PeerConnection {
         counts: Arc<TransportCounts>,
     ) -> Self {
         let (input, output) = (BytesMut::new(), BytesMut::new());
-        Self { stream, input, output, expected, counts, has_read: false, version: 0 }
+        Self {
+            stream,
+            input,
+            output,
+            expected,
+            counts,
+            has_read: false,
+            version: 0,
+            incarnation: None,
+        }
     }
 
     /// Changes the kinds of frames that are accepted.

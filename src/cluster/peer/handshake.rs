@@ -9,14 +9,15 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use crate::cluster::blocking::run_blocking;
 use crate::cluster::types::{NodeId, RemovedNodes};
-use crate::cluster::versions::{PROTOCOL_MAX, PROTOCOL_MIN};
+use crate::cluster::versions::{INTRODUCTION_PROTOCOL, PROTOCOL_MAX, PROTOCOL_MIN};
 use crate::cluster::wire::{
-    self, FrameKind, HandshakeRefusal, Hello, Purpose, Reason, UsedBy, Welcome,
+    self, FrameKind, HandshakeRefusal, Hello, Introduction, Purpose, Reason, UsedBy, Welcome,
 };
 use crate::tls::explain;
 
 use super::connection::{PeerConnection, closed_by_peer};
 use super::net::within;
+use super::runs::Unfit;
 use super::{Environment, Identity, Peer};
 
 /// The cluster id of a node that belongs to no cluster yet. Such a node connects to nobody. It
@@ -32,6 +33,8 @@ pub struct LocalNode {
     pub name: String,
     /// The highest protocol version that it speaks. A simulation lowers it.
     pub(in crate::cluster) version_max: u16,
+    /// A random number that distinguishes this run of the node from others.
+    pub(in crate::cluster) incarnation: u64,
     cluster: RwLock<[u8; 16]>,
     /// The nodes whose connections it refuses.
     pub(in crate::cluster) removed: Arc<RemovedNodes>,
@@ -53,7 +56,7 @@ impl LocalNode {
         }
         let (cluster, joining) = (RwLock::new(cluster), Default::default());
         let (version_max, removed) = (PROTOCOL_MAX, Arc::default());
-        Ok(Self { node, name, version_max, cluster, removed, joining })
+        Ok(Self { node, name, version_max, incarnation: 0, cluster, removed, joining })
     }
 
     /// The cluster's id, or [`NO_CLUSTER`].
@@ -131,6 +134,7 @@ pub(super) async fn connect(
         ));
     }
     let greet = async {
+        let about = environment.runs.about(node);
         let stream = net.connect(node, &address).await?;
         let mut connection = PeerConnection::new(
             stream,
@@ -154,23 +158,12 @@ pub(super) async fn connect(
             return Err(io::Error::new(io::ErrorKind::ConnectionRefused, refusal));
         }
         let welcome = wire::read_welcome(&answer.body)?;
-        if welcome.from != node || welcome.cluster != cluster {
-            let text = format!(
-                "expected node {node} of cluster {} at {address}, but found node {} of cluster {}",
-                id_text(cluster),
-                welcome.from,
-                id_text(welcome.cluster)
-            );
-            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        connection.version = check_welcome(&welcome, &hello, &address)?;
+        if connection.version >= INTRODUCTION_PROTOCOL {
+            let theirs = hear_introduction(&mut connection).await?;
+            let own = introduce(&mut connection, environment, about).await?;
+            meet(environment, node, [own, theirs], None)?;
         }
-        if !(PROTOCOL_MIN..=local.version_max).contains(&welcome.version) {
-            let text = format!(
-                "node {node} chose protocol version {}, which this node did not offer",
-                welcome.version
-            );
-            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
-        }
-        connection.version = welcome.version;
         Ok(connection)
     };
     let dialed = within(environment.timing.greeting(), greet).await.map_err(explain);
@@ -184,14 +177,66 @@ pub(super) async fn connect(
     dialed
 }
 
+/// Returns the protocol version to speak, if the node at `address` is the one that was wanted.
+fn check_welcome(welcome: &Welcome, hello: &Hello, address: &str) -> io::Result<u16> {
+    let (node, version) = (hello.to, welcome.version);
+    let text = if welcome.from != node || welcome.cluster != hello.cluster {
+        format!(
+            "expected node {node} of cluster {} at {address}, but found node {} of cluster {}",
+            id_text(hello.cluster),
+            welcome.from,
+            id_text(welcome.cluster)
+        )
+    } else if !(hello.version_min..=hello.version_max).contains(&version) {
+        format!("node {node} chose protocol version {version}, which this node did not offer")
+    } else {
+        return Ok(version);
+    };
+    Err(io::Error::new(io::ErrorKind::InvalidData, text))
+}
+
+/// Sends this node's introduction, and returns it. `about` has the part about the other end.
+async fn introduce(
+    connection: &mut PeerConnection,
+    environment: &Environment,
+    about: Introduction,
+) -> io::Result<Introduction> {
+    let (incarnation, has) = (environment.local.incarnation, environment.handler.last_index());
+    let own = Introduction { incarnation, has, ..about };
+    connection.put(|out| wire::put_introduction(&own, out))?;
+    connection.flush().await.map(|()| own)
+}
+
+async fn hear_introduction(connection: &mut PeerConnection) -> io::Result<Introduction> {
+    connection.expect(&[FrameKind::Introduction]);
+    let theirs = wire::read_introduction(&connection.expect_frame().await?.body)?;
+    connection.incarnation = Some(theirs.incarnation);
+    Ok(theirs)
+}
+
+/// Fails unless both ends are what they were, see [`Runs::meet`](super::runs::Runs::meet).
+fn meet(
+    environment: &Environment,
+    node: NodeId,
+    both: [Introduction; 2],
+    caller: Option<&str>,
+) -> io::Result<()> {
+    let met = environment.runs.meet(node, &both[0], &both[1], caller);
+    if let Err(Unfit::Own(flaw)) = &met {
+        environment.handler.on_flaw(node, flaw.clone());
+    }
+    met.map_err(io::Error::other)
+}
+
 /// All that a refused node is told.
 const TOLD: &str = "the log of the node that refused says why";
 
-/// Does the handshake on a connection that a peer opened. Afterwards, the caller must say which
+/// Does the handshake on a connection that a peer opened from `address`. Afterwards, the caller must say which
 /// frames it expects.
 pub(super) async fn accept(
     connection: &mut PeerConnection,
     is_node: &Identity,
+    address: &str,
     environment: &Environment,
 ) -> io::Result<Hello> {
     let local = &environment.local;
@@ -216,9 +261,14 @@ pub(super) async fn accept(
             Ok(version) => {
                 let welcome = Welcome { version, cluster: hello.cluster, from: local.node };
                 connection.put(|out| wire::put_welcome(&welcome, out))?;
-                connection.flush().await?;
                 connection.version = version;
-                Ok(hello)
+                if version >= INTRODUCTION_PROTOCOL {
+                    let about = environment.runs.about(hello.from);
+                    let own = introduce(connection, environment, about).await?;
+                    let theirs = hear_introduction(connection).await?;
+                    meet(environment, hello.from, [own, theirs], Some(address))?;
+                }
+                connection.flush().await.map(|()| hello)
             }
             Err(refusal) => {
                 // Only a node that knows the cluster's name and id can have been removed.

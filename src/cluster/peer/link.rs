@@ -140,7 +140,8 @@ pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>) {
             Ok(mut connection) => {
                 connection.expect(&[FrameKind::Ping, FrameKind::Callback]);
                 let known = LinkConnection::new(&environment, peer.node, LinkDirection::Out);
-                let down = DownOnDrop(&peer.link);
+                let down = DownOnDrop(&environment, &peer);
+                environment.runs.note_link(peer.node, connection.incarnation);
                 peer.link.reset(Some(known.connection));
                 known.begins();
                 let carried = carry(&environment, &peer, &mut connection, &mut backoff);
@@ -158,11 +159,13 @@ pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>) {
 }
 
 /// Marks the link as down when dropped, also if its task is aborted.
-struct DownOnDrop<'a>(&'a LinkQueue);
+struct DownOnDrop<'a>(&'a Environment, &'a Peer);
 
 impl Drop for DownOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.reset(None);
+        let Self(environment, peer) = self;
+        peer.link.reset(None);
+        environment.runs.note_link(peer.node, None);
     }
 }
 

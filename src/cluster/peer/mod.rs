@@ -27,6 +27,7 @@ mod link;
 mod net;
 mod outbox;
 mod raft_network;
+mod runs;
 mod server;
 mod snapshots;
 
@@ -44,7 +45,7 @@ use tokio::task::AbortHandle;
 
 use super::beat::Beat;
 use super::timing::Timing;
-use super::types::{Member, NodeId};
+use super::types::{Flaw, Member, NodeId};
 use super::versions::rules_of_protocol;
 use super::wire::{ASK_BYTES_MAX, read_numbered};
 
@@ -61,6 +62,7 @@ pub use snapshots::{IncomingSnapshot, OutgoingSnapshot, SnapshotStore};
 use callbacks::Callbacks;
 use control::{CallSender, PeerCall};
 use link::LinkQueue;
+use runs::{HAS_NO_LOG, Runs};
 
 /// The most peers that a node knows.
 pub const PEERS_MAX: usize = 32;
@@ -101,6 +103,14 @@ pub trait PeerHandler: Send + Sync + 'static {
         true
     }
 
+    /// The index of the last entry that this node has, in its log or in its snapshot.
+    fn last_index(&self) -> u64 {
+        HAS_NO_LOG
+    }
+
+    /// The peer `by` knows that something is wrong with this node, which must not go on.
+    fn on_flaw(&self, _by: NodeId, _flaw: Flaw) {}
+
     /// Raft accepted a heartbeat of the leader, which has committed its log up to this index.
     fn on_heartbeat(&self, _committed: u64) {}
 
@@ -130,6 +140,7 @@ struct Environment {
     handler: Arc<dyn PeerHandler>,
     counts: Arc<TransportCounts>,
     callbacks: Callbacks,
+    runs: Runs,
     /// The number of the next connection.
     connections: AtomicU64,
     beat: Beat,
@@ -197,6 +208,7 @@ impl Peers {
             handler,
             counts,
             callbacks,
+            runs: Runs::default(),
             connections,
             beat,
             timing,
@@ -244,8 +256,24 @@ impl Peers {
         drop(known);
         if !all_are_members {
             let mut known = self.0.known.write().unwrap_or_else(PoisonError::into_inner);
-            known.retain(|node, _| is_member(*node));
+            let gone = known.extract_if(.., |node, _| !is_member(*node));
+            gone.for_each(|(node, _)| self.0.environment.runs.forget(node));
         }
+    }
+
+    /// Notes the status of a peer: its run, and a committed entry that it has on disk.
+    pub(super) fn note_status(&self, node: NodeId, incarnation: u64, kept: u64) {
+        self.0.environment.runs.note_status(node, incarnation, kept);
+    }
+
+    /// Notes that a member has answered as a node does that waits to join.
+    pub(super) fn note_empty(&self, node: NodeId) {
+        self.0.environment.runs.note_empty(node);
+    }
+
+    /// The peers that have lost their data, or have a clone.
+    pub(super) fn flaws(&self) -> Vec<(NodeId, Flaw)> {
+        self.0.environment.runs.flaws()
     }
 
     /// The highest rules for log entries that a node knows, or knew when this node last connected

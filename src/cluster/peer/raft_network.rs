@@ -35,6 +35,7 @@ use super::control::PeerCall;
 use super::handshake::dial;
 use super::net;
 use super::outbox::Outbox;
+use super::runs::Runs;
 use super::{Environment, Peer, Peers, snapshots};
 
 /// The most requests of one stream that wait for their answer.
@@ -220,6 +221,7 @@ impl NetStreamAppend<TypeConfig> for PeerNetwork {
                 own,
                 peer,
                 dialer,
+                runs: &self.environment.runs,
                 input: Some(Outbox::new(input, peer)),
                 partly_sent: None,
                 next: 0,
@@ -241,6 +243,7 @@ struct AppendStream<'s, S> {
     own: NodeId,
     peer: NodeId,
     dialer: &'s mut Dialer,
+    runs: &'s Runs,
     /// `None` once the input has ended.
     input: Option<Outbox<S>>,
     /// A request that did not fit into one frame: the entries that are yet to be sent.
@@ -259,6 +262,9 @@ struct InFlight {
     vote: Vote,
     prev: Option<LogId>,
     last: Option<LogId>,
+    committed: Option<LogId>,
+    /// Whether the peer had acknowledged `prev` when the request was sent.
+    was_acknowledged: bool,
     bytes: usize,
 }
 
@@ -378,7 +384,17 @@ where
             if self.in_flight.is_empty() {
                 self.deadline.as_mut().reset(after(self.time_max));
             }
-            self.in_flight.push_back(InFlight { vote: envelope.vote, prev, last, bytes });
+            let Envelope { vote, commit: committed } = envelope;
+            let was_acknowledged =
+                prev.is_some_and(|prev| self.runs.has_acknowledged(self.peer, vote, prev.index));
+            self.in_flight.push_back(InFlight {
+                vote,
+                prev,
+                last,
+                committed,
+                was_acknowledged,
+                bytes,
+            });
         }
     }
 
@@ -403,10 +419,17 @@ where
                 true
             }
         };
-        if let (Some(outbox), Some(last)) = (&mut self.input, append.last)
-            && append.last != append.prev
-        {
-            outbox.note_written(last);
+        if let Some(last) = append.last.filter(|_| append.last != append.prev) {
+            self.input.iter_mut().for_each(|outbox| outbox.note_written(last));
+            if fits && result.is_ok() {
+                let committed = append.committed.map_or(0, |committed| committed.index);
+                self.runs.note_acknowledged(self.peer, append.vote, last.index, committed);
+            }
+        }
+        // openraft would send such a follower nothing any more, and say nothing.
+        if append.was_acknowledged && matches!(result, Err(StreamAppendError::Conflict(_))) {
+            self.runs.note_lost(self.peer);
+            return Err(invalid_answer("the peer lacks an entry that it has acknowledged"));
         }
         if fits {
             Ok(result)

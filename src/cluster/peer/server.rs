@@ -172,7 +172,8 @@ where
             let (stream, is_node) = handshake.await?;
             let mut connection =
                 PeerConnection::new(stream, &[FrameKind::Hello], Arc::clone(counts));
-            let hello = handshake::accept(&mut connection, &is_node, &self.environment).await?;
+            let hello =
+                handshake::accept(&mut connection, &is_node, from, &self.environment).await?;
             Ok((connection, hello))
         };
         let greeted = select! {

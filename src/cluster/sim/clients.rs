@@ -73,6 +73,8 @@ pub(super) struct Tally {
     /// How often a request has waited for holders.
     pub(super) waited: u64,
     pub(super) written_off: u64,
+    /// Whether write-offs have left a voter without a share.
+    pub(super) had_shortage: bool,
     pub(super) local: u64,
     /// Units of local answers that the log has charged.
     pub(super) charged_late: u64,

@@ -10,14 +10,14 @@ use crate::cluster::host::Host;
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::decision::Verdict;
 use crate::engine::group::{AppliedGroup, Command, Group, Outcome, Undecided};
-use crate::engine::memory::Recall;
+use crate::engine::memory::{HolderId, HolderStep, Recall};
 use crate::engine::reservation::{Amount, Meter, Step, Terms, Unsettled};
 use crate::engine::table::Stamp;
 use crate::engine::time::{Nanos, Now};
 
 use super::clients::Answer;
 use super::invariants::shares::{Admission, Order};
-use super::plans::{OVERRIDE, Plan};
+use super::plans::{self, OVERRIDE, Plan};
 use super::random::Random;
 use super::world::World;
 
@@ -95,6 +95,14 @@ impl Customers {
         if self.all.len() < CUSTOMERS && self.random.in_thousand(10) {
             let customer = self.customer(world.tick);
             self.all.push(customer);
+        }
+        // All requests charge this limit, so its bound would send them all to the log for good.
+        if world.tick.is_multiple_of(200)
+            && let Some(node) = world.random_running_node(&mut self.random)
+            && world.up(node).host.state().ledger().write_offs(Plan::Total.id()) > 2
+        {
+            let forgive = HolderStep::Forgive(Plan::Total.id());
+            drop(world.up(node).running.holder.submit(HolderId(0), forgive));
         }
         for (plan, times) in [(Plan::Flooded, 30), (Plan::GivenBack, 2), (Plan::Refunded, 3)] {
             if self.random.in_thousand(times) {
@@ -252,9 +260,21 @@ impl Customers {
         let mut oracle = world.oracle.lock().unwrap();
         let words = [9, order.at.time.as_nanos(), charges[0].key.short(), charges[0].cost];
         oracle.note(|| format!("admitted {order:?}: {:?}", charges[0]), &words);
+        let shares = if order.position.is_none() { plans::shares(policy) } else { Vec::new() };
         for &charge in charges {
             let (replied_at, is_refunded) = (world.nanos(), refunded_from.is_some());
-            oracle.shares.admitted(Admission { charge, order, called_at, replied_at, is_refunded });
+            let share = shares
+                .iter()
+                .find(|share| share.limit == charge.limit)
+                .map_or(0, |share| share.units);
+            oracle.shares.admitted(Admission {
+                charge,
+                order,
+                called_at,
+                replied_at,
+                share,
+                is_refunded,
+            });
         }
         drop(oracle);
         if let (Some(now), Some(node)) =

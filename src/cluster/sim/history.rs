@@ -92,6 +92,9 @@ pub(super) struct Oracle {
     pub(super) votes: Votes,
     /// Whether some limits are answered from memory.
     pub(super) has_shares: bool,
+    pub(super) voters: u64,
+    /// Whether write-offs have ever left a voter without a share.
+    pub(super) had_shortage: bool,
     pub(super) local: LocalAnswers,
     /// The memory for local answers, if the run has callers.
     pub(super) private_bytes: Option<u64>,
@@ -121,6 +124,8 @@ impl Oracle {
             performed_once: PerformedOnce::new(nodes),
             votes: Votes::new(nodes),
             has_shares: false,
+            voters: nodes as u64,
+            had_shortage: false,
             local: LocalAnswers::default(),
             private_bytes: None,
             shares: Shares::default(),

@@ -14,7 +14,7 @@ use crate::cluster::host::{Audit, Host, LoadedRecords, SavedRecords};
 use crate::disk::encode_change;
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::group::{AppliedGroup, Command, Group, Outcome};
-use crate::engine::memory::Share;
+use crate::engine::memory::{Bound, Share};
 use crate::engine::state;
 use crate::engine::time::Now;
 use crate::node::cluster::host::{OPERATOR_CHANGE, PolicySources, ServiceHost};
@@ -24,7 +24,7 @@ use crate::service::Service;
 use super::callers;
 use super::history::{Hash, SharedOracle};
 use super::invariants::same_state::State;
-use super::invariants::shares::Order;
+use super::invariants::shares::{Order, check_losses};
 use super::limits::{self, IDENTITY};
 use super::plans::{self, FLOODED_KEYS_MAX, Plan};
 
@@ -191,7 +191,14 @@ impl Audit for SimHost {
         let state =
             State { table, sessions: self.hash_of_sessions(), policy: self.policy_version() };
         *self.last.lock().unwrap() = Some(state);
-        self.oracle.lock().unwrap().followed(self.node, now, state);
+        let mut oracle = self.oracle.lock().unwrap();
+        oracle.followed(self.node, now, state);
+        if oracle.has_shares && self.state().ledger().written_off() > 0 {
+            let held = check_losses(self.state(), state.policy, oracle.voters, now);
+            oracle.require(held.map_err(|violation| violation.0));
+            let bound = Bound { voters: oracle.voters as usize };
+            oracle.had_shortage |= self.state().ledger().shortages(bound).next().is_some();
+        }
     }
 
     fn performed(&self, id: &ProposalId, group: &Group, performed: &AppliedGroup) {

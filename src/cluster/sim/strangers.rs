@@ -139,6 +139,13 @@ impl Majority {
         };
         let mut out = BytesMut::new();
         wire::put_hello(&hello, &mut out).unwrap();
+        let incarnation =
+            self.nodes.iter().flat_map(|node| &node.up).map(|up| up.running.peers.local());
+        let incarnation =
+            incarnation.filter(|local| local.node == from).map(|local| local.incarnation);
+        let (incarnation, has) = (incarnation.last().unwrap_or_default(), u64::MAX);
+        let introduction = wire::Introduction { incarnation, has, ..Default::default() };
+        wire::put_introduction(&introduction, &mut out).unwrap();
         out.put_slice(frames);
         self.up(to).spawn(async move {
             let mut stream = net.connect(id(to), &address(to)).await.unwrap();

@@ -60,6 +60,7 @@ struct Campaign {
     from_memory: u64,
     waited: u64,
     written_off: u64,
+    shortages: u64,
     local: u64,
     charged_late: u64,
     dropped: u64,
@@ -107,6 +108,7 @@ impl Campaign {
         self.from_memory += report.tally.from_memory;
         self.waited += report.tally.waited;
         self.written_off += report.tally.written_off;
+        self.shortages += u64::from(report.tally.had_shortage);
         self.local += report.tally.local;
         self.charged_late += report.tally.charged_late;
         self.dropped += report.tally.dropped;
@@ -130,10 +132,10 @@ impl Campaign {
             recovered.get(recovered.len() / 2),
             recovered.last()
         );
-        let Self { allowed, from_memory, waited, written_off, .. } = self;
+        let Self { allowed, from_memory, waited, written_off, shortages, .. } = self;
         if has_shares {
             println!(
-                "{from_memory} of {allowed} allowed from memory, {waited} waits for holders, {written_off} write-offs"
+                "{from_memory} of {allowed} allowed from memory, {waited} waits for holders, {written_off} write-offs, {shortages} runs at their bound"
             );
         }
         if let Some(first) = broken.first() {

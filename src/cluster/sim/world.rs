@@ -366,7 +366,8 @@ impl World {
         let up = running().max_by_key(|up| up.running.proposals.applied().log_id).unwrap();
         let (state, now) = (up.host.state(), up.running.proposals.applied().now);
         let ledger = state.ledger().clone();
-        self.tally.written_off = ledger.written_off();
+        (self.tally.written_off, self.tally.had_shortage) =
+            (ledger.written_off(), oracle.had_shortage);
         if weather != Weather::Storm && ledger.written_off() > 0 {
             return Err(format!("{:?} were written off without a fault", ledger.losses()));
         }
@@ -379,7 +380,12 @@ impl World {
             oracle.shares.check_exact(state, now)?;
         }
         // Nothing is pending any more, so each holder has its whole share again.
-        for up in running().filter(|up| up.running.holder.is_answering()) {
+        let has_share = |id| {
+            let holder = ledger.holders().iter().filter(|holder| Some(holder.id) == id);
+            holder.flat_map(|holder| holder.shares()).any(|share| share.limit == Plan::Total.id())
+        };
+        let holders = running().filter(|up| up.running.holder.is_answering());
+        for up in holders.filter(|up| has_share(up.running.holder.id())) {
             let (policy, now) = (up.host.policy_version(), up.now().unwrap());
             let share = plans::shares(policy).into_iter().find(|it| it.limit == Plan::Total.id());
             let charge = Plan::Total.charge((0, 0), share.unwrap().units, policy, now);

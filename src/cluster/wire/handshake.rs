@@ -99,6 +99,19 @@ pub(in crate::cluster) struct Welcome {
     pub(in crate::cluster) from: NodeId,
 }
 
+/// What each end says after the welcome, the node that accepts first: four numbers of 8 bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::cluster) struct Introduction {
+    /// The run of the node that says it.
+    pub(in crate::cluster) incarnation: u64,
+    /// The index of its last entry. A node that waits to join says the highest number.
+    pub(in crate::cluster) has: u64,
+    /// An index that the other end has had on disk, and can never have lost.
+    pub(in crate::cluster) knows: u64,
+    /// A run that uses the number of the other end beside the true node; 0 if none is known.
+    pub(in crate::cluster) clone: u64,
+}
+
 /// Why a connection is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
@@ -233,6 +246,22 @@ pub(in crate::cluster) fn read_welcome(mut body: &[u8]) -> Result<Welcome, WireE
     let from = body.try_get_u64_le().map_err(short)?;
     ends("a welcome", body)?;
     Ok(Welcome { version, cluster, from })
+}
+
+pub(in crate::cluster) fn put_introduction(
+    introduction: &Introduction,
+    out: &mut BytesMut,
+) -> Result<(), WireError> {
+    let Introduction { incarnation, has, knows, clone } = *introduction;
+    put_frame(out, FrameKind::Introduction, |out| {
+        [incarnation, has, knows, clone].into_iter().for_each(|word| out.put_u64_le(word));
+        Ok(())
+    })
+}
+
+pub(in crate::cluster) fn read_introduction(mut body: &[u8]) -> Result<Introduction, WireError> {
+    let mut next = || body.try_get_u64_le().map_err(|_| wrong("an introduction", "it ends early"));
+    Ok(Introduction { incarnation: next()?, has: next()?, knows: next()?, clone: next()? })
 }
 
 pub(in crate::cluster) fn put_refusal(

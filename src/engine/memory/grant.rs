@@ -13,7 +13,7 @@ use crate::time::{Nanos, Now};
 use super::margins::Margins;
 use super::marks::Mark;
 use super::pending::Journal;
-use super::share::{Share, lasts};
+use super::share::Share;
 
 /// A holder may have this part of a limit's most counters pending as new ones.
 const NEW_KEYS_PARTS: u64 = 64;
@@ -84,9 +84,7 @@ impl Grant {
     ) -> Option<Fill> {
         let (margins, quota, applied) = (&*self.margins, &charge.quota, self.applied);
         let share = self.shares.binary_search_by_key(&charge.limit, |share| share.limit).ok()?;
-        // An override may be slower than all tiers, and would outlast a write-off.
-        let share =
-            Some(&self.shares[share]).filter(|it| lasts(quota).is_some_and(|of| of <= it.lasts))?;
+        let share = Some(&self.shares[share]).filter(|share| share.serves(quota))?;
         let pending = journal.add(charge, share.units)?;
         // The mark before the counter. It may end in between, after the log has used up the counter.
         if margins.marks.end((Mark::Closed, charge.key), pinned, applied).ok()?.is_some() {

@@ -81,11 +81,17 @@ impl Ledger {
             let takes =
                 (may_pass || takes_less) && reading.cost > 0 && charge.effect == Effect::Enforce;
             let leaves = |units: u64| reading.remaining() >= reading.cost.saturating_add(units);
+            let concerns = |share: &u64| *share <= margins.share_max(&charge.quota);
             let mut held = 0;
-            if takes && margin.units > 0 && !leaves(margin.units) {
+            if takes
+                && !leaves(margin.units)
+                && let units @ 1.. = margin.shares.iter().copied().filter(concerns).sum()
+                && !leaves(units)
+            {
                 let closing = self.close(charge.key, (margins, pinned), now)?;
                 let shares = self.unconfirmed(closing.number).map(|it| it.share(charge.limit));
-                held = Some(shares.sum()).filter(|held| !leaves(*held)).unwrap_or(0);
+                held =
+                    Some(shares.filter(concerns).sum()).filter(|held| !leaves(*held)).unwrap_or(0);
                 if held > 0
                     && let Some(recall) = self.recall(closing, Lease::patience, now)
                 {

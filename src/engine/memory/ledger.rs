@@ -17,7 +17,7 @@ use super::margins::{Margin, Margins};
 use super::marks::Mark;
 use super::share::Share;
 use super::step::{HolderId, HolderStep, Lease, Recall, StepOutcome};
-use super::write_off::WriteOff;
+use super::write_off::{Bound, WriteOff};
 
 /// The most holders. With more, a margin would be larger than the quota.
 pub const HOLDERS_MAX: usize = 15;
@@ -72,6 +72,17 @@ pub struct Holder {
     shares: BTreeMap<LimitId, Share>,
 }
 
+/// A limit whose write-offs leave no share for some of the voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shortage {
+    /// The limit.
+    pub limit: LimitId,
+    /// For how many nodes there is a share.
+    pub shares: usize,
+    /// When there is one for each voter again.
+    pub until: Timestamp,
+}
+
 /// When a counter was closed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Closing {
@@ -80,6 +91,11 @@ pub(super) struct Closing {
 }
 
 impl Holder {
+    /// The shares that it was granted, in the order of their limits.
+    pub fn shares(&self) -> impl Iterator<Item = Share> {
+        self.shares.values().copied()
+    }
+
     /// Its share of a limit, in units.
     pub(super) fn share(&self, limit: LimitId) -> u64 {
         self.shares.get(&limit).filter(|_| self.has_begun).map_or(0, |share| share.units)
@@ -141,17 +157,48 @@ impl Ledger {
         self.holders.iter().map(|holder| holder.lease).max().unwrap_or_default()
     }
 
+    /// The write-offs of a limit that are not forgiven, the oldest first.
+    fn write_offs_of(&self, limit: LimitId) -> &[WriteOff] {
+        let all = self.write_offs.get(&limit).map_or(&[][..], Vec::as_slice);
+        if all.iter().all(|write_off| write_off.units == 0) { &[] } else { all }
+    }
+
+    /// How many write-offs a limit has now.
+    pub fn write_offs(&self, limit: LimitId) -> usize {
+        self.write_offs_of(limit).len()
+    }
+
+    /// Whether one more node can get a share of a limit.
+    pub fn has_share_left(&self, limit: LimitId, bound: Option<Bound>) -> bool {
+        let held = self.holders.iter().filter(|holder| holder.shares.contains_key(&limit));
+        bound.is_none_or(|bound| held.count() + self.write_offs(limit) < bound.shares_max())
+    }
+
+    /// The limits whose write-offs leave no share for some of the voters.
+    pub fn shortages(&self, bound: Bound) -> impl Iterator<Item = Shortage> {
+        self.write_offs.keys().filter_map(move |&limit| {
+            let all = self.write_offs_of(limit);
+            let too_many = (all.len() + bound.voters).saturating_sub(bound.shares_max());
+            let until = all.iter().take(too_many).map(WriteOff::weighs_until).max()?;
+            Some(Shortage { limit, shares: bound.shares_max().saturating_sub(all.len()), until })
+        })
+    }
+
     /// The margins that follow from the ledger.
-    pub fn margins(&self) -> Margins {
+    pub fn margins(&self, bound: Option<Bound>) -> Margins {
         let mut limits: Vec<Margin> = Vec::new();
         let shares = self.holders.iter().filter(|it| it.has_begun).flat_map(|it| &it.shares);
         let last = shares.clone().map(|(limit, _)| limit).chain(self.write_offs.keys()).max();
         limits.resize(last.map_or(0, |last| usize::from(last.0) + 1), Margin::default());
-        shares.for_each(|(limit, share)| limits[usize::from(limit.0)].units += share.units);
-        for (limit, write_offs) in &self.write_offs {
-            limits[usize::from(limit.0)].write_offs.clone_from(write_offs);
+        for (limit, share) in shares {
+            let margin = &mut limits[usize::from(limit.0)];
+            margin.units += share.units;
+            margin.shares.push(share.units);
         }
-        Margins::new(limits, self.holders.len() as u64)
+        for limit in self.write_offs.keys() {
+            limits[usize::from(limit.0)].write_offs = self.write_offs_of(*limit).to_vec();
+        }
+        Margins::new(limits, self.holders.len() as u64, bound)
     }
 
     /// Performs a command of a holder.
@@ -177,27 +224,26 @@ impl Ledger {
             (HolderStep::Dismiss, _) => {
                 self.dismissed_until = now.time.after(self.lease().dismissal())
             }
+            (HolderStep::Forgive(limit), _) => self.forgive(limit),
             (HolderStep::Join { node, lease, may_sleep }, _)
-                if found.is_none() && self.has_place(node) =>
+                if found.is_none() && self.has_place(node, margins.bound, now.time) =>
             {
-                let (reported_at, seen, shares) = (now.time, self.last_closing, BTreeMap::new());
                 self.holders.push(Holder {
                     id,
                     node,
                     lease,
                     may_sleep,
                     number,
-                    reported_at,
+                    reported_at: now.time,
                     has_begun: false,
-                    seen,
-                    shares,
+                    seen: self.last_closing,
+                    shares: BTreeMap::new(),
                 });
             }
             (HolderStep::Hold(share), Some(at)) => {
-                let holder = &mut self.holders[at];
-                holder.number = number;
-                if !holder.has_begun {
-                    holder.shares.insert(share.limit, share);
+                self.holders[at].number = number;
+                if !self.holders[at].has_begun && self.has_share_left(share.limit, margins.bound) {
+                    self.holders[at].shares.insert(share.limit, share);
                 }
                 return StepOutcome::Done;
             }
@@ -225,8 +271,17 @@ impl Ledger {
         StepOutcome::Changed
     }
 
-    fn has_place(&self, node: u64) -> bool {
-        self.holders.len() < HOLDERS_MAX && self.holders.iter().all(|holder| holder.node != node)
+    fn has_place(&self, node: u64, bound: Option<Bound>, now: Timestamp) -> bool {
+        self.holders.len() < HOLDERS_MAX
+            && self.holders.iter().all(|holder| holder.node != node)
+            && !(bound.is_some() && self.is_dismissed(now))
+    }
+
+    fn forgive(&mut self, limit: LimitId) {
+        if let Some(all) = self.write_offs.get_mut(&limit) {
+            all.drain(..all.len().saturating_sub(1));
+            all.iter_mut().for_each(|last| last.units = 0);
+        }
     }
 
     fn write_off(&mut self, at: usize, now: Now) {

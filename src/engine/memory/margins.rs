@@ -11,13 +11,15 @@ use crate::table::{Pinned, Stamp};
 use crate::time::{Nanos, Now};
 
 use super::marks::{Mark, Marks};
-use super::write_off::WriteOff;
+use super::share::Share;
+use super::write_off::{Bound, WRITE_OFFS_MAX, WriteOff};
 
 /// The margins and write-offs of all limits. When they change, new ones replace these.
 pub struct Margins {
     /// By the number of the limit.
     limits: Vec<Margin>,
     pub(super) holders: u64,
+    pub(super) bound: Option<Bound>,
     pub(super) marks: Marks,
     is_current: AtomicBool,
 }
@@ -27,12 +29,14 @@ pub struct Margins {
 pub(super) struct Margin {
     /// The shares of all holders.
     pub(super) units: u64,
+    /// The same, one by one.
+    pub(super) shares: Vec<u64>,
     pub(super) write_offs: Vec<WriteOff>,
 }
 
 impl Margins {
-    pub(super) fn new(limits: Vec<Margin>, holders: u64) -> Self {
-        Self { limits, holders, marks: Marks::new(), is_current: AtomicBool::new(true) }
+    pub(super) fn new(limits: Vec<Margin>, holders: u64, bound: Option<Bound>) -> Self {
+        Self { limits, holders, bound, marks: Marks::new(), is_current: AtomicBool::new(true) }
     }
 
     /// Tells threads that still use these margins not to trust the table. Call it before the table
@@ -44,6 +48,11 @@ impl Margins {
 
     pub(super) fn is_current(&self) -> bool {
         self.is_current.load(Ordering::Relaxed)
+    }
+
+    /// The bound on shares, unless a member of the cluster is older.
+    pub fn bound(&self) -> Option<Bound> {
+        self.bound
     }
 
     /// The limits that have a margin or a write-off.
@@ -62,23 +71,31 @@ impl Margins {
         self.limits.get(usize::from(charge.limit.0)).filter(|it| counts_units && it.is_any())
     }
 
+    /// The largest share that concerns a quota.
+    pub(super) fn share_max(&self, quota: &Quota) -> u64 {
+        self.bound.map_or(u64::MAX, |_| Share::units_max(quota))
+    }
+
     /// The written-off units that a charge's counter does not contain. Ask before the counter is
     /// read: a bucket pays before it gets its mark.
+    ///
+    /// # Errors
+    /// See [`Refusal`].
     #[inline]
-    pub(super) fn owed(
-        &self,
-        charge: &Charge,
-        pinned: &Pinned<'_>,
-        now: Now,
-    ) -> Result<u64, Refusal> {
+    pub fn owed(&self, charge: &Charge, pinned: &Pinned<'_>, now: Now) -> Result<u64, Refusal> {
         let all = self.of(charge).map_or(&[][..], |margin| &margin.write_offs);
-        let counting = || all.iter().filter(|it| it.counts(&charge.quota, now));
-        if counting().next().is_none() {
+        if !all.iter().any(|write_off| write_off.counts(&charge.quota, now)) {
             return Ok(0);
         }
+        let (share_max, is_full) = (self.share_max(&charge.quota), all.len() == WRITE_OFFS_MAX);
+        let counting = all.iter().enumerate().filter(|(place, write_off)| {
+            // The first of a full list may be a sum, of shares like the next one.
+            let share = if *place == 0 && is_full { all[1].units } else { write_off.units };
+            share <= share_max && write_off.counts(&charge.quota, now)
+        });
         let paid = self.marks.end((Mark::Paid, charge.key), pinned, now)?;
-        let unpaid = counting().filter(|it| Some(it.end()) > paid);
-        Ok(unpaid.fold(0, |sum, it| sum.saturating_add(it.units)))
+        let unpaid = counting.filter(|(_, write_off)| Some(write_off.end()) > paid);
+        Ok(unpaid.fold(0, |sum, (_, write_off)| sum.saturating_add(write_off.units)))
     }
 
     /// Notes that a counter owes nothing any more. That fails only on a single node whose table is full.
@@ -104,7 +121,8 @@ impl Margins {
         if let Quota::Bucket(_) = charge.quota
             && let owed @ 1.. = self.owed(charge, pinned, now)?
         {
-            // An override may be far smaller than a share. A new quota leaves no more debt either.
+            // An override may be far smaller than a share, if there is no bound. A new quota leaves no more
+            // debt either.
             let (units, stamp) = (owed.min(charge.quota.limit()), &mut Stamp::at(now));
             pinned.overrun(charge, units, stamp)?;
             if !self.mark_paid(charge, pinned, now) {

@@ -22,6 +22,12 @@
 //! confirmed the closing. The decision left room for just that. A report is stamped after its
 //! admissions, so its units count for at least as long as they must.
 //!
+//! **What crashes can cost.** A share concerns only quotas of which it is at most a 16th, or a 256th
+//! ([`Share::units_max`]). Smaller ones use the log, leave no room for it, and pay no write-off. So the
+//! proof does not hold them to units that were admitted under a larger quota. A share is granted only
+//! within the [`Bound`]. Of the write-offs that one counter pays in one window, take the one whose share
+//! was granted last. All others were held then, or written off and not over. So the bound holds for them.
+//!
 //! The [`Ledger`] is the replicated part. Closings and paid write-offs are `marks` in the table, so
 //! that threads read them like counters. [`Pending`] belongs to one node.
 
@@ -40,8 +46,9 @@ mod tests;
 
 pub use grant::Grant;
 pub(super) use guard::{Passage, Waits};
-pub use ledger::{HOLDERS_MAX, Holder, Ledger};
+pub use ledger::{HOLDERS_MAX, Holder, Ledger, Shortage};
 pub use margins::Margins;
 pub use pending::{Admitted, Journal, Pending};
 pub use share::{SHARE_MAX, Share};
 pub use step::{HolderId, HolderStep, Lease, Recall, StepOutcome};
+pub use write_off::Bound;

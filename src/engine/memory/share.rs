@@ -28,23 +28,28 @@ pub struct Share {
     pub units: u64,
     /// For how long such units count at most.
     pub lasts: Nanos,
+    /// Whether the limit is a bucket, which pays a write-off up to `lasts` after it was made. It is not
+    /// set while a member is older.
+    pub is_paid_late: bool,
 }
 
 impl Share {
     /// The share of a limit whose tiers have these quotas: that of the smallest one that has any.
-    /// It is at most half of a tier that has none, because a write-off counts against every tier.
+    /// It is at most half of a tier that has none, because a write-off counts against every tier
+    /// while a member is older.
     pub fn of<'q>(limit: LimitId, quotas: impl IntoIterator<Item = &'q Quota>) -> Option<Self> {
         let quotas: Vec<&Quota> =
             quotas.into_iter().filter(|quota| lasts(quota).is_some()).collect();
         let most = quotas.iter().map(|quota| (quota.limit() / 2).clamp(1, SHARE_MAX)).min()?;
         let of_one = |quota: &Quota| {
             let units = (quota.limit() / Self::quota_min(quota)?).min(most);
-            Some(Self { limit, units, lasts: lasts(quota)? }).filter(|_| units > 0)
+            let is_paid_late = matches!(quota, Quota::Bucket(_));
+            Some(Self { limit, units, lasts: lasts(quota)?, is_paid_late }).filter(|_| units > 0)
         };
         let join = |one: Self, other: Self| Self {
-            limit,
             units: one.units.min(other.units),
             lasts: one.lasts.max(other.lasts),
+            ..one
         };
         quotas.into_iter().filter_map(of_one).reduce(join)
     }
@@ -52,13 +57,31 @@ impl Share {
     /// The fewest units that a quota of this kind and window needs to have a share. `None`: no number
     /// is enough.
     pub fn quota_min(quota: &Quota) -> Option<u64> {
-        let (length, _) = lengths(quota)?;
-        Some(if length > SHORT_MAX { PARTS_IF_LONG } else { PARTS })
+        lengths(quota).map(|(length, _)| parts(length))
+    }
+
+    /// The largest share that concerns a quota. A larger one admits nothing under that quota, so its
+    /// requests leave no room for it, and do not pay for its loss.
+    pub fn units_max(quota: &Quota) -> u64 {
+        Self::quota_min(quota).map_or(0, |parts| quota.limit() / parts)
+    }
+
+    /// Whether a holder may admit units of this quota. An override may be too small for that, or
+    /// slower than all tiers, so that it would outlast a write-off.
+    #[inline]
+    pub(super) fn serves(&self, quota: &Quota) -> bool {
+        lengths(quota).is_some_and(|(length, lasts)| {
+            lasts <= self.lasts && self.units * parts(length) <= quota.limit()
+        })
     }
 }
 
+fn parts(length: Nanos) -> u64 {
+    if length > SHORT_MAX { PARTS_IF_LONG } else { PARTS }
+}
+
 /// For how long a unit counts at most. `None`: the quota can have no share.
-pub(super) fn lasts(quota: &Quota) -> Option<Nanos> {
+fn lasts(quota: &Quota) -> Option<Nanos> {
     lengths(quota).map(|(_, lasts)| lasts)
 }
 

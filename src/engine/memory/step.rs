@@ -1,5 +1,6 @@
 //! What holders tell the log, and the times that they promise to keep.
 
+use crate::charge::LimitId;
 use crate::time::Nanos;
 
 use super::share::Share;
@@ -23,7 +24,8 @@ pub enum HolderStep {
         /// Whether silence is no reason to write it off while it is a member.
         may_sleep: bool,
     },
-    /// Takes a share of a limit. It counts from the first report on, and none can be taken later.
+    /// Takes a share of a limit. It counts from the first report on, and none can be taken later. It is
+    /// refused if the limit's [`Bound`](super::Bound) is reached.
     Hold(Share),
     /// Charges what the holder has admitted.
     Report {
@@ -38,8 +40,11 @@ pub enum HolderStep {
     Ended,
     /// Asks all holders to report, as a closing does. It names no holder.
     Recall,
-    /// Asks all holders to leave for a while, because the cluster is about to lose its majority.
+    /// Asks all holders to leave for a while, because the cluster is about to lose its majority or a
+    /// member.
     Dismiss,
+    /// Lets no counter pay for the write-offs that a limit has so far. It names no holder.
+    Forgive(LimitId),
 }
 
 impl HolderStep {
@@ -53,6 +58,7 @@ impl HolderStep {
             Self::Silent | Self::Ended => "write-off",
             Self::Recall => "recall",
             Self::Dismiss => "dismiss",
+            Self::Forgive(_) => "forgive",
         }
     }
 }

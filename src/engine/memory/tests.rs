@@ -16,6 +16,8 @@ use crate::time::{Nanos, Now};
 
 use super::*;
 
+mod bound;
+
 const LIMIT: LimitId = LimitId(1);
 const MINUTE: Nanos = Nanos::from_secs(60);
 
@@ -38,16 +40,20 @@ struct Cluster {
 impl Cluster {
     fn new(quota: Quota) -> Self {
         let state = State::new(1000, &Seed::new([7; 16]));
+        state.set_bound(Some(Bound { voters: 3 }));
         let mut cluster = Self { state, quota, details: Details::default() };
-        for node in 1..=3 {
-            let join =
-                HolderStep::Join { node, lease: Lease(Nanos::from_secs(1)), may_sleep: false };
-            let hold = HolderStep::Hold(Share::of(LIMIT, [&quota]).unwrap());
-            for (number, step) in (1..).zip([join, hold, HolderStep::Report { seen: 0 }]) {
-                assert!(cluster.step((node, number), step, &[], 0));
-            }
-        }
+        assert!((1..=3).all(|node| cluster.join(node, 0)));
         cluster
+    }
+
+    /// Makes a node a holder. Returns whether it was granted the share.
+    fn join(&mut self, node: u64, millis: u64) -> bool {
+        let join = HolderStep::Join { node, lease: Lease(Nanos::from_secs(1)), may_sleep: false };
+        let hold = HolderStep::Hold(Share::of(LIMIT, [&self.quota]).unwrap());
+        for (number, step) in (1..).zip([join, hold, HolderStep::Report { seen: 0 }]) {
+            assert!(self.step((node, number), step, &[], millis));
+        }
+        self.state.ledger().holders().last().unwrap().shares().count() == 1
     }
 
     fn charge(&self, key: u64, cost: u64) -> Charge {
@@ -207,8 +213,9 @@ fn a_bucket_pays_a_write_off_once() {
 }
 
 #[test]
-fn a_bucket_with_a_small_override_pays_its_burst_at_most() {
+fn without_a_bound_a_bucket_with_a_small_override_pays_its_burst_at_most() {
     let mut cluster = Cluster::new(Quota::bucket(100_000, MINUTE, 100_000).unwrap());
+    cluster.state.set_bound(None);
     cluster.lose_one(1000);
     cluster.quota = Quota::bucket(10, MINUTE, 10).unwrap();
     assert_eq!(

@@ -12,24 +12,48 @@ use crate::time::{Nanos, Now, Timestamp};
 
 use super::share::Share;
 
-/// The most write-offs of one limit. Beyond that, the oldest one is added to the next.
+/// The most write-offs of one limit. Beyond that, the oldest one is added to the next. Only a cluster
+/// without a [`Bound`] gets that far.
 pub(super) const WRITE_OFFS_MAX: usize = 32;
+
+/// How many shares of one limit may be held and written off together, in a cluster with so many voters.
+/// A cluster has no bound while one of its members is older. Its write-offs then count for all quotas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Bound {
+    /// The voters.
+    pub voters: usize,
+}
+
+impl Bound {
+    /// For a node that runs alone. It has no holders, but may have the write-offs of a cluster.
+    pub const WIDEST: Self = Self { voters: WRITE_OFFS_MAX / 2 };
+
+    /// Two for each voter.
+    pub fn shares_max(self) -> usize {
+        2 * self.voters.min(Self::WIDEST.voters)
+    }
+}
 
 /// The share of one limit that a lost holder may have spent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct WriteOff {
+    /// Zero once it is forgiven. It stays, so that the next one ends after all marks for this one.
     pub(super) units: u64,
     /// When they count as spent.
     pub(super) at: Now,
     /// For how long they count at most. Each write-off of a limit ends after the one before it.
     pub(super) lasts: Nanos,
+    /// See [`Share::is_paid_late`].
+    pub(super) is_paid_late: bool,
 }
 
 impl WriteOff {
     /// Adds a write-off to those of its limit.
-    pub(super) fn add(all: &mut Vec<Self>, Share { units, lasts, .. }: Share, at: Now) {
+    pub(super) fn add(all: &mut Vec<Self>, share: Share, at: Now) {
+        let Share { units, lasts, is_paid_late, .. } = share;
         let after_last = all.last().map_or(0, |last| last.end().since(at.time).get() + 1);
-        all.push(Self { units, at, lasts: lasts.max(Nanos::new(after_last)) });
+        all.retain(|write_off| write_off.units > 0);
+        all.push(Self { units, at, lasts: lasts.max(Nanos::new(after_last)), is_paid_late });
         if all.len() > WRITE_OFFS_MAX {
             let oldest = all.remove(0);
             all[0].units = all[0].units.saturating_add(oldest.units);
@@ -38,6 +62,12 @@ impl WriteOff {
 
     pub(super) fn end(&self) -> Timestamp {
         self.at.time.after(self.lasts)
+    }
+
+    /// Until when it keeps a node from getting a share. A bucket that pays at the last moment lacks the
+    /// units for as long again.
+    pub(super) fn weighs_until(&self) -> Timestamp {
+        self.end().after(if self.is_paid_late { self.lasts } else { Nanos::ZERO })
     }
 
     /// Whether a counter that has not paid must still count the units at `now`.
@@ -60,6 +90,6 @@ impl WriteOff {
         if self.at.calendar() > now.calendar() || self.at.aligned() > now.aligned() {
             self.at = Now { time: self.at.time, ..now };
         }
-        now.time >= self.end() && now.calendar() - self.at.calendar() >= self.lasts
+        now.time >= self.weighs_until() && now.calendar() - self.at.calendar() >= self.lasts
     }
 }

@@ -9,7 +9,7 @@ use crate::charge::{Amend, Charge, LimitId};
 use crate::command::{Command, Outcome};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::group::{Details, Operands};
-use crate::memory::{HolderId, HolderStep, Ledger, Margins, Passage, StepOutcome};
+use crate::memory::{Bound, HolderId, HolderStep, Ledger, Margins, Passage, StepOutcome};
 use crate::sync::{ArcSwap, AtomicBool, AtomicU64, Mutex, Ordering};
 use crate::table::{LIMITS_MAX, Pinned, Stamp};
 use crate::time::Now;
@@ -31,7 +31,7 @@ impl Holders {
     pub(super) fn new() -> Self {
         Self {
             ledger: Box::default(),
-            margins: ArcSwap::from_pointee(Ledger::default().margins()),
+            margins: ArcSwap::from_pointee(Ledger::default().margins(Some(Bound::WIDEST))),
             has_margins: AtomicBool::new(false),
             limits: (0..LIMITS_MAX / 64).map(|_| AtomicU64::new(0)).collect(),
         }
@@ -69,7 +69,11 @@ impl Holders {
     }
 
     fn renew(&self, ledger: &Ledger) {
-        let (margins, mut words) = (ledger.margins(), [0_u64; LIMITS_MAX / 64]);
+        self.renew_with(ledger, self.margins.load().bound());
+    }
+
+    fn renew_with(&self, ledger: &Ledger, bound: Option<Bound>) {
+        let (margins, mut words) = (ledger.margins(bound), [0_u64; LIMITS_MAX / 64]);
         margins.limits().for_each(|LimitId(at)| words[usize::from(at / 64)] |= 1 << (at % 64));
         self.margins.swap(Arc::new(margins)).retire();
         self.limits.iter().zip(words).for_each(|(to, word)| to.store(word, Ordering::Relaxed));
@@ -116,6 +120,11 @@ impl State {
     /// The margins that follow from the ledger.
     pub fn margins(&self) -> Arc<Margins> {
         self.holders.margins.load_full()
+    }
+
+    /// Sets the bound on shares. All nodes of a cluster must do that at the same entry.
+    pub fn set_bound(&self, bound: Option<Bound>) {
+        self.holders.renew_with(&self.ledger(), bound);
     }
 
     /// Whether there is any holder or write-off.

@@ -372,7 +372,8 @@ impl State {
         let (table, mut store) = (self.table(), lock(&self.store));
         let now = time();
         store.sweep(now.time, SWEEP_PAGES);
-        drop(store);
+        let retired = store.take_retired();
+        drop((store, retired));
         let mut slots = 0;
         // One step stays within a shard, so small shards take several.
         for _ in 0..64 {

@@ -78,6 +78,12 @@ const PAGE_BYTES: u64 = 512;
 /// About how many keys one step of a clear reads. A store with no more keys is cleared at once.
 const STEP_KEYS: usize = 1024;
 
+/// What a key with more bytes held is not freed by the one who changes it.
+const RETIRED_BYTES_MIN: u64 = 1 << 20;
+
+/// The most of those between two sweeps. Further ones mostly share their items with these.
+const RETIRED_MAX: usize = 16;
+
 /// All keys of Redis clients.
 #[derive(Clone)]
 pub struct Store {
@@ -97,6 +103,8 @@ pub struct Store {
     next_cleared: usize,
     /// No entry of any page expires before this millisecond.
     earliest: i64,
+    /// What large keys held before they were changed.
+    retired: Vec<StoreEntry>,
 }
 
 #[derive(Clone, Default)]
@@ -127,16 +135,20 @@ pub struct Size {
     pub bytes: u64,
     /// The keys of each project.
     pub keys: [u64; PROJECTS_MAX],
+    /// How many of all keys have no expiry.
+    pub lasting: u64,
 }
 
 impl Size {
     fn add(&mut self, entry: &StoreEntry) {
         self.bytes += entry.bytes();
+        self.lasting += u64::from(entry.expires_at == NEVER);
         self.keys[usize::from(entry.project())] += 1;
     }
 
     fn remove(&mut self, entry: &StoreEntry) {
         self.bytes -= entry.bytes();
+        self.lasting -= u64::from(entry.expires_at == NEVER);
         self.keys[usize::from(entry.project())] -= 1;
     }
 }
@@ -228,6 +240,19 @@ impl Store {
             next_swept,
             next_cleared,
             earliest,
+            retired: Vec::new(),
+        }
+    }
+
+    /// Takes what large keys held before they were changed. To free it may take many milliseconds, so the
+    /// caller does that without the store, on a thread for which no check waits.
+    pub fn take_retired(&mut self) -> Vec<StoreEntry> {
+        core::mem::take(&mut self.retired)
+    }
+
+    fn retire(retired: &mut Vec<StoreEntry>, old: &StoreEntry) {
+        if old.bytes() > RETIRED_BYTES_MIN && retired.len() < RETIRED_MAX {
+            retired.push(old.clone());
         }
     }
 
@@ -381,6 +406,7 @@ impl Store {
         let scripts = Size { bytes: self.size_of(DATABASES).bytes, ..Size::default() };
         self.sizes.databases[..DATABASES.into()].iter().fold(scripts, |sum, of| Size {
             bytes: sum.bytes + of.bytes,
+            lasting: sum.lasting + of.lasting,
             keys: core::array::from_fn(|at| sum.keys[at] + of.keys[at]),
         })
     }
@@ -510,6 +536,7 @@ impl Store {
         let at = place.search(entries, database, name).ok()?;
         let entry = Arc::make_mut(entries).remove(at);
         self.sizes.remove(&entry, &mut self.clears);
+        Self::retire(&mut self.retired, &entry);
         (!self.clears.cover(&entry)).then_some(entry)
     }
 
@@ -527,6 +554,7 @@ impl Store {
             Ok(at) => {
                 let old = core::mem::replace(&mut entries[at], entry);
                 self.sizes.remove(&old, &mut self.clears);
+                Self::retire(&mut self.retired, &old);
             }
             Err(at) => {
                 if entries.len() == entries.capacity() {

@@ -407,20 +407,26 @@ fn info(service: &Service) -> String {
         (service.connections(Protocol::Resp), service.state().table().usage());
     let mut keyspace = String::new();
     for database in 0..DATABASES {
-        let stored: u64 = service.state().store().size_of(database).keys.iter().sum();
-        let keys = stored + if database == 0 { usage.keys } else { 0 };
+        let size = service.state().store().size_of(database);
+        let keys = size.keys.iter().sum::<u64>() + if database == 0 { usage.keys } else { 0 };
         if keys > 0 || database == 0 {
-            let _ = write!(keyspace, "db{database}:keys={keys},expires={keys},avg_ttl=0\r\n");
+            let expires = keys - size.lasting;
+            let _ = write!(keyspace, "db{database}:keys={keys},expires={expires},avg_ttl=0\r\n");
         }
     }
     let (replicas, is_cluster) = (topology::replicas(service), u8::from(service.is_in_cluster()));
+    let used = service.state().store().size().bytes;
+    let commands = service.cells().sum_of(Protocol::Resp, |worker| &worker.requests);
+    let (most, received) = (service.redis_bytes_max(), super::connection::count());
     format!(
         "# Server\r\nredis_version:{REDIS_VERSION}\r\nserver_name:tollkeeper\r\n\
          tollkeeper_version:{}\r\nredis_mode:standalone\r\nprocess_id:{}\r\n\
          uptime_in_seconds:{uptime}\r\n\r\n\
          # Clients\r\nconnected_clients:{}\r\nmaxclients:{}\r\n\r\n\
-         # Memory\r\nmaxmemory_policy:noeviction\r\n\r\n\
+         # Memory\r\nused_memory:{used}\r\nmaxmemory:{most}\r\nmaxmemory_policy:noeviction\r\n\r\n\
          # Persistence\r\nloading:0\r\n\r\n\
+         # Stats\r\ntotal_connections_received:{received}\r\ntotal_commands_processed:{commands}\r\n\
+         evicted_keys:0\r\n\r\n\
          # Replication\r\nrole:master\r\n{replicas}master_repl_offset:0\r\n\r\n\
          # Cluster\r\ncluster_enabled:{is_cluster}\r\n\r\n\
          # Keyspace\r\n{keyspace}",

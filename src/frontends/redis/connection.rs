@@ -40,6 +40,11 @@ const TURN_BYTES: usize = 4096;
 /// The ids of connections, counted from 1 for the whole process.
 static IDS: AtomicU64 = AtomicU64::new(1);
 
+/// How many connections there have been.
+pub(super) fn count() -> u64 {
+    IDS.load(Ordering::Relaxed) - 1
+}
+
 /// Buffers that the connections of a thread share. One connection at a time uses them.
 struct ReadBuffers {
     input: Box<[u8]>,

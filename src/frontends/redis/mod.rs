@@ -58,7 +58,11 @@ pub(crate) use session::tests::redis as fuzz;
 pub const COMMAND_BYTES_MAX: usize = 256 * 1024;
 
 /// The most arguments of one command, including its name.
-pub const ARGUMENTS_MAX: usize = 1024;
+pub const ARGUMENTS_MAX: usize = 8192;
+
+/// The most words of an inline command, and of one part of a `DEL`, whose requests must fit one group of
+/// the log. A longer `DEL` is performed in parts, so it may have any length.
+pub const WORDS_MAX: usize = 1024;
 
 /// The most bytes of a key of `CL.THROTTLE`. The binary protocol has the same maximum.
 pub const KEY_BYTES_MAX: usize = 512;

@@ -3,10 +3,16 @@
 
 use core::ops::Range;
 
-use super::{ARGUMENTS_MAX, COMMAND_BYTES_MAX};
+use super::{ARGUMENTS_MAX, COMMAND_BYTES_MAX, WORDS_MAX};
 
 /// The most bytes of a line with a length, without its `\r\n`.
 const LENGTH_BYTES_MAX: usize = 20;
+
+/// One part of a long `DEL` takes no more keys once they have so many bytes.
+const PART_BYTES: usize = 64 << 10;
+
+/// The most bytes of `UNLINK` as a bulk string.
+const NAME_BYTES_MAX: usize = 12;
 
 /// The arguments of one command, as ranges of bytes. Its buffers are used again for the next
 /// command.
@@ -85,26 +91,35 @@ impl RedisCommand {
             return Err(ProtocolError::Count);
         }
         for _ in 0..count {
-            match input.get(at) {
-                None => return Ok(None),
-                Some(b'$') => {}
-                Some(other) => return Err(ProtocolError::Expected(*other)),
-            }
-            let Some((length, from)) = length_line(input, at + 1, ProtocolError::Length)? else {
-                return Ok(None);
-            };
-            let length = usize::try_from(length).ok().filter(|bytes| *bytes <= COMMAND_BYTES_MAX);
-            let Some(length) = length else { return Err(ProtocolError::Length) };
-            let end = from + length;
-            match input.get(end..end + 2) {
-                None => return Ok(None),
-                Some(b"\r\n") => {}
-                Some(_) => return Err(ProtocolError::NoEnd),
-            }
-            self.ranges.push(from..end);
-            at = end + 2;
+            let Some(range) = bulk_string(input, at)? else { return Ok(None) };
+            at = range.end + 2;
+            self.ranges.push(range);
         }
         Ok(Some(at))
+    }
+
+    /// Makes a `DEL` of the next keys of a long one, of which `left` are to come. Returns how many bytes
+    /// they have in `input`, or `None` if not one has arrived whole.
+    pub(super) fn parse_keys(
+        &mut self,
+        input: &[u8],
+        left: u64,
+    ) -> Result<Option<usize>, ProtocolError> {
+        self.is_inline = true;
+        b"DEL"[..].clone_into(&mut self.words);
+        self.ranges.clear();
+        self.ranges.push(0..self.words.len());
+        let mut at = 0;
+        while self.ranges.len() < WORDS_MAX && self.ranges.len() as u64 <= left && at < PART_BYTES {
+            let Some(key) = bulk_string(input, at)? else { break };
+            at = key.end + 2;
+            self.ranges.push(self.words.len()..self.words.len() + key.len());
+            self.words.extend_from_slice(&input[key]);
+        }
+        match at {
+            0 if input.len() >= COMMAND_BYTES_MAX => Err(ProtocolError::LongCommand),
+            at => Ok((at > 0).then_some(at)),
+        }
     }
 
     /// Parses one line of words. Quotes and escapes work as in Redis.
@@ -118,7 +133,7 @@ impl RedisCommand {
             if line.is_empty() {
                 return Ok(Some(end + 1));
             }
-            if self.ranges.len() == ARGUMENTS_MAX {
+            if self.ranges.len() == WORDS_MAX {
                 return Err(ProtocolError::Count);
             }
             let from = self.words.len();
@@ -186,6 +201,56 @@ impl RedisCommand {
     /// The arguments. `input` must be the bytes that were parsed.
     pub(super) fn arguments<'a>(&'a self, input: &'a [u8]) -> Arguments<'a> {
         Arguments { ranges: &self.ranges, bytes: if self.is_inline { &self.words } else { input } }
+    }
+}
+
+/// Where the bytes of the bulk string at `at` are. `None`: it has not arrived whole.
+#[inline]
+fn bulk_string(input: &[u8], at: usize) -> Result<Option<Range<usize>>, ProtocolError> {
+    match input.get(at) {
+        None => return Ok(None),
+        Some(b'$') => {}
+        Some(other) => return Err(ProtocolError::Expected(*other)),
+    }
+    let Some((length, from)) = length_line(input, at + 1, ProtocolError::Length)? else {
+        return Ok(None);
+    };
+    let length = usize::try_from(length).ok().filter(|bytes| *bytes <= COMMAND_BYTES_MAX);
+    let end = from + length.ok_or(ProtocolError::Length)?;
+    match input.get(end..end + 2) {
+        None => Ok(None),
+        Some(b"\r\n") => Ok(Some(from..end)),
+        Some(_) => Err(ProtocolError::NoEnd),
+    }
+}
+
+/// How a command begins that is too long to be performed whole.
+pub(super) enum LongCommand {
+    /// Its name has not arrived.
+    Unknown,
+    /// It deletes so many keys, which begin after so many bytes.
+    Deletion {
+        keys: u64,
+        bytes: usize,
+    },
+    Other,
+}
+
+impl LongCommand {
+    pub(super) fn at_start_of(input: &[u8]) -> Self {
+        let Ok(Some((count @ 2.., at))) = length_line(input, 1, ProtocolError::Count) else {
+            return Self::Other;
+        };
+        let deletes =
+            |name: &[u8]| name.eq_ignore_ascii_case(b"DEL") || name.eq_ignore_ascii_case(b"UNLINK");
+        match bulk_string(input, at) {
+            _ if input.first() != Some(&b'*') => Self::Other,
+            Ok(None) if input.len() < at + NAME_BYTES_MAX => Self::Unknown,
+            Ok(Some(name)) if deletes(&input[name.clone()]) => {
+                Self::Deletion { keys: count as u64 - 1, bytes: name.end + 2 }
+            }
+            _ => Self::Other,
+        }
     }
 }
 

@@ -31,6 +31,8 @@ pub(super) struct ReplyQueue {
     /// How many of the encoded and written replies are errors.
     errors: u64,
     checks: usize,
+    /// The reply to the parts of a long `DEL` so far: their sum, or the first error.
+    parts: Vec<u8>,
     /// Memory for the headers and the body of a check.
     rendered: Rendered,
     /// The token in the last command, if it had one. The replies may then have to wait.
@@ -50,6 +52,8 @@ pub(super) enum QueuedReply {
     /// The reply to `DEL`. Each of the `keys` has two requests: a check, and then a reset.
     /// The store's next reply says for each key whether it was there.
     Deleted { first: usize, keys: usize },
+    /// The reply before this is that to one part of a long `DEL`. The client gets one for all.
+    EndOfPart { is_last: bool },
     /// The store's next reply.
     Stored,
     /// A single number: the reply to `TOLL.REPORT`, `TOLL.RELEASE` or `TOLL.RENEW`.
@@ -129,6 +133,10 @@ impl ReplyQueue {
                 QueuedReply::Deleted { first, keys } => {
                     write_deleted(batch, (first, keys), stored.next()?, out)
                 }
+                QueuedReply::EndOfPart { is_last } => {
+                    add_part(&mut self.parts, is_last, out);
+                    Ok(())
+                }
                 QueuedReply::Stored => {
                     let bytes = stored.next()?;
                     self.errors += u64::from(bytes.starts_with(b"-"));
@@ -144,6 +152,27 @@ impl ReplyQueue {
             self.written.0 += 1;
         }
         Some(self.errors)
+    }
+}
+
+/// Moves the last reply in `out`, which is one line, into the reply to all `parts`. After the last part,
+/// that takes its place.
+fn add_part(parts: &mut Vec<u8>, is_last: bool, out: &mut Vec<u8>) {
+    let start =
+        out.trim_ascii_end().iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+    let number =
+        |line: &[u8]| str::from_utf8(line.strip_prefix(b":")?).ok()?.trim_end().parse::<i64>().ok();
+    let part = out.split_off(start);
+    match (number(parts), number(&part)) {
+        (Some(before), Some(more)) => {
+            parts.clear();
+            reply::integer(parts, before.saturating_add(more));
+        }
+        _ if parts.starts_with(b"-") => {}
+        _ => *parts = part,
+    }
+    if is_last {
+        out.append(parts);
     }
 }
 

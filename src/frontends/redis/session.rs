@@ -11,7 +11,7 @@ use crate::policy::Rights;
 use crate::service::{Batch, Intent, Service, UnservedCause};
 
 use super::check;
-use super::parse::{Arguments, RedisCommand};
+use super::parse::{Arguments, LongCommand, ProtocolError, RedisCommand};
 use super::queue::{QueuedReply, ReplyQueue};
 use super::reply::Version;
 pub(super) use super::reply::shown;
@@ -33,6 +33,8 @@ pub(super) struct Session {
     pub(super) next_database: Option<u8>,
     last_quota: LastQuota,
     pub(super) transaction: Transaction,
+    /// How many keys of a long `DEL` are yet to be parsed.
+    keys_left: u64,
 }
 
 /// How far a session got with the bytes that it was given.
@@ -66,6 +68,7 @@ impl Session {
             next_database: None,
             last_quota,
             transaction: Transaction::default(),
+            keys_left: 0,
         }
     }
 
@@ -94,10 +97,35 @@ impl Session {
                 let more = consumed < input.len();
                 return Progress { consumed, more, closes: false };
             }
-            match command.parse(&input[consumed..]) {
+            let (rest, is_part) = (&input[consumed..], self.keys_left > 0);
+            let parsed = if is_part {
+                command.parse_keys(rest, self.keys_left)
+            } else {
+                command.parse(rest)
+            };
+            let is_long = match parsed {
+                Ok(length) => length.is_some() && command.arguments(rest).len() > super::WORDS_MAX,
+                Err(error) => {
+                    !is_part && matches!(error, ProtocolError::Count | ProtocolError::LongCommand)
+                }
+            };
+            // A transaction is performed whole or not at all, so nothing in it is taken in parts.
+            if is_long && !self.transaction.is_open {
+                match LongCommand::at_start_of(rest) {
+                    LongCommand::Unknown => {
+                        return Progress { consumed, more: false, closes: false };
+                    }
+                    LongCommand::Deletion { keys, bytes } => {
+                        (self.keys_left, consumed) = (keys, consumed + bytes);
+                        continue;
+                    }
+                    LongCommand::Other => {}
+                }
+            }
+            match parsed {
                 Ok(None) => return Progress { consumed, more: false, closes: false },
                 Ok(Some(length)) => {
-                    let arguments = command.arguments(&input[consumed..]);
+                    let arguments = command.arguments(rest);
                     consumed += length;
                     if arguments.len() == 0 {
                         continue;
@@ -105,6 +133,10 @@ impl Session {
                     queue.commands += 1;
                     if self.run(service, arguments, batch, queue) == Then::Close {
                         return Progress { consumed, more: false, closes: true };
+                    }
+                    if is_part {
+                        self.keys_left -= arguments.len() as u64 - 1;
+                        queue.push(QueuedReply::EndOfPart { is_last: self.keys_left == 0 });
                     }
                 }
                 Err(error) => {

@@ -10,7 +10,9 @@ use crate::clock::{self, Clock};
 use crate::cluster::entry::CHANGE_BYTES_MAX;
 use crate::cluster::versions::{kind_of_change, language_bit, rules_of_change};
 use crate::cluster::{Audit, Host, LoadedRecords, SavedRecords, wire};
-use crate::disk::{InstanceIdentity, LimitName, Pieces, decode_change, encode_records, put_framed};
+use crate::disk::{
+    Format, InstanceIdentity, LimitName, Pieces, decode_change, encode_records, put_framed,
+};
 use crate::engine::charge::{Charge, LimitId};
 use crate::engine::key::Seed;
 use crate::engine::memory::Share;
@@ -201,6 +203,14 @@ impl Iterator for SavedChanges<'_> {
     type Item = Result<OperatorChange, &'static str>;
 
     fn next(&mut self) -> Option<Self::Item> {
+        if self.0.len() == Format::Five.mark().len()
+            && let Some(format) = Format::marked_in(self.0)
+        {
+            self.0 = &[];
+            let later =
+                "it has a later data format than this program reads: use the one that wrote it";
+            return (format > Format::Five.number()).then_some(Err(later));
+        }
         let length = self.0.try_get_u32_le().ok()? as usize;
         let change = self.0.split_off(..length).ok_or("a change in the snapshot is incomplete");
         Some(change.and_then(decode_change))
@@ -248,7 +258,7 @@ pub(super) fn for_language(language: u8, change: &Bytes) -> [Bytes; 2] {
 
 impl PolicySources {
     /// The version that the policy has if it compiles.
-    pub(super) fn version(&self) -> u64 {
+    pub(in crate::node) fn version(&self) -> u64 {
         Policy::version_of(self.texts.iter().map(|(_, text)| text.as_str()))
     }
 
@@ -256,7 +266,7 @@ impl PolicySources {
     ///
     /// # Errors
     /// What is wrong with it, for people.
-    pub(super) fn compile(&self, seed: &Seed) -> Result<Policy, String> {
+    pub(in crate::node) fn compile(&self, seed: &Seed) -> Result<Policy, String> {
         let texts: Vec<Source<'_>> =
             self.texts.iter().map(|(name, text)| Source { name, text }).collect();
         Policy::compile(&texts, seed).map_err(|errors| errors.to_string())
@@ -286,7 +296,7 @@ impl PolicySources {
         Ok(out.into())
     }
 
-    fn encode(&self, out: &mut Vec<u8>) {
+    pub(in crate::node) fn encode(&self, out: &mut Vec<u8>) {
         put_text(out, &self.origin);
         out.put_u32_le(self.texts.len() as u32);
         for (name, text) in &self.texts {
@@ -308,7 +318,7 @@ impl PolicySources {
         out
     }
 
-    fn decode(bytes: &mut &[u8]) -> Option<Self> {
+    pub(in crate::node) fn decode(bytes: &mut &[u8]) -> Option<Self> {
         let origin = text(bytes)?;
         let count = bytes.try_get_u32_le().ok()?;
         let mut texts = Vec::new();
@@ -407,6 +417,14 @@ impl Host for ServiceHost {
 
     fn shares(&self) -> Vec<Share> {
         if self.has_policy() { self.service.loaded().policy.shares() } else { Vec::new() }
+    }
+
+    fn limit_name(&self, limit: LimitId) -> Option<String> {
+        self.service
+            .loaded()
+            .policy
+            .limit(limit)
+            .map(|limit| format!("{}.{}", limit.api, limit.name))
     }
 
     fn set_time(&self, now: Now) {

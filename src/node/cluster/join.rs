@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use crate::cluster::ask_hosts;
 use crate::cluster::peer::{self, BoxFuture, LinkDirection, LocalNode, NO_CLUSTER, Net, Peers};
 use crate::cluster::{INVITATION, Member, NodeId, SnapshotFile, SnapshotMeta, StateMachine};
 use crate::config::ClusterConfig;
-use crate::disk::{Directory, InstanceIdentity};
+use crate::disk::{Directory, InstanceIdentity, how_to_replace};
 use crate::frontends::http::admin;
 use crate::node::certificates::Setup;
 use crate::node::log::log_change;
@@ -42,6 +43,26 @@ type NodeMachine = StateMachine<Directory>;
 struct JoinInbox {
     node: NodeId,
     joined: mpsc::UnboundedSender<InstanceIdentity>,
+    is_invited: AtomicBool,
+    /// Why the node cannot join, once it knows.
+    problem: Arc<OnceLock<String>>,
+}
+
+impl JoinInbox {
+    /// Notes that a peer takes this node for a member. Unless it has just joined, it has lost its data.
+    fn note_member(&self, peer: NodeId) {
+        let node = self.node;
+        if !self.is_invited.load(Ordering::Relaxed) && self.problem.get().is_none() {
+            let problem = self.problem.get_or_init(|| {
+                format!(
+                    "node {peer} knows node {node} as a member, but this data directory is empty, so \
+                     the node takes no part; {}",
+                    how_to_replace(node)
+                )
+            });
+            tracing::error!("{problem}");
+        }
+    }
 }
 
 impl peer::PeerHandler for JoinInbox {
@@ -56,11 +77,15 @@ impl peer::PeerHandler for JoinInbox {
     fn answer_question(&self, from: NodeId, question: Bytes) -> Bytes {
         let identity = match question.split_first() {
             Some((&INVITATION, identity)) => InstanceIdentity::decode(identity),
-            _ => return Bytes::new(),
+            _ => {
+                self.note_member(from);
+                return Bytes::new();
+            }
         };
         match identity {
             Ok(identity) => {
                 tracing::info!(peer = from, node = self.node, "joins a cluster");
+                self.is_invited.store(true, Ordering::Relaxed);
                 let _ = self.joined.send(identity);
                 Bytes::from_static(b"ok")
             }
@@ -96,7 +121,8 @@ pub(super) async fn join(
     let local = LocalNode::new(cluster.node_id, NO_CLUSTER, cluster.name.clone());
     let local = local.map_err(system("cluster"))?;
     let (joined, mut joins) = mpsc::unbounded_channel();
-    let inbox = Arc::new(JoinInbox { node: cluster.node_id, joined });
+    let (node, problem, is_invited) = (cluster.node_id, Arc::default(), false.into());
+    let inbox = Arc::new(JoinInbox { node, joined, is_invited, problem: Arc::clone(&problem) });
     let net: Arc<dyn Net> = Arc::new(setup.peer_network(cluster));
     let peers = Peers::new(Arc::clone(&net), local, Arc::new(NoSnapshots), inbox, timing(cluster));
     let listener = net.listen(&cluster.peer_listen.to_string()).await;
@@ -109,8 +135,7 @@ pub(super) async fn join(
     let (begin, mut begins) = mpsc::unbounded_channel::<()>();
     let initialize = initialize(peers.clone(), cluster.clone(), Arc::clone(&begun), begin);
     let (port_access, hosts) = (setup.port_access("admin")?, hosts(config)?);
-    let node = cluster.node_id;
-    let admin = admin::open_joining(config.admin, port_access, node, initialize, hosts)
+    let admin = admin::open_joining(config.admin, port_access, node, problem, initialize, hosts)
         .map_err(listen("admin", config.admin))?;
     let (stop, stopped) = oneshot::channel::<()>();
     let admin = tokio::spawn(admin.serve(async move {

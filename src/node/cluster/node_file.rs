@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::cluster::{Member, NodeId};
 use crate::config::ClusterConfig;
-use crate::disk::InstanceIdentity;
+use crate::disk::{InstanceIdentity, how_to_replace};
 use crate::node::StartError;
 
 /// The name of the file.
@@ -34,13 +34,14 @@ impl NodeFile {
         let mut lines = text.lines();
         let mut next = || lines.next().unwrap_or_default().to_owned();
         let (node, name, bytes) = (next(), next(), next());
-        let node = node.parse().map_err(|_| {
-            wrong(data, format!("the first line must be a node id, but is {node:?}"))
-        })?;
+        let damaged = |why| wrong(data, format!("{why}; {}", how_to_replace("OLD")));
+        let node = node
+            .parse()
+            .map_err(|_| damaged(format!("the first line must be a node id, but is {node:?}")))?;
         let bytes: Vec<u8> = (0..bytes.len() / 2)
             .filter_map(|at| u8::from_str_radix(bytes.get(2 * at..2 * at + 2)?, 16).ok())
             .collect();
-        let identity = InstanceIdentity::decode(&bytes).map_err(|why| wrong(data, why))?;
+        let identity = InstanceIdentity::decode(&bytes).map_err(damaged)?;
         let members = lines
             .filter_map(|line| {
                 let (node, peer) = line.split_once(' ')?;

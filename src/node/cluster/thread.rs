@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::cluster::{ClusterNode, Host, Member, NodeId, NodeParts};
-use crate::disk::Directory;
-use crate::node::{EXIT_RAFT_ENDED, StartError};
+use crate::cluster::{ClusterNode, Flaw, Host, Member, NodeId, NodeParts};
+use crate::disk::{Directory, how_to_replace};
+use crate::node::{EXIT_RAFT_ENDED, EXIT_REPLACE, StartError};
 
 use super::event_loop::EventLoop;
 use super::{Node, system};
@@ -77,7 +77,8 @@ impl ClusterThread {
                 let _ = started.send(Ok(Arc::clone(&node)));
                 tokio::select! {
                     _ = stopped.wait_for(|stop| *stop) => node.stop().await,
-                    why = node.ended() => exit_ended(&why),
+                    why = node.ended() => exit_ended(node.proposals.node(), &why),
+                    (by, flaw) = node.flawed() => exit_flawed(node.proposals.node(), by, &flaw),
                 }
             });
             if let Err(error) = ran {
@@ -147,13 +148,28 @@ impl Drop for ClusterThread {
 
 /// Ends the process: without Raft the node cannot decide anything. The exit code tells a
 /// supervisor.
-fn exit_ended(why: &str) -> ! {
+fn exit_ended(node: NodeId, why: &str) -> ! {
     tracing::error!(
         why,
         "Raft has ended with an error; this node stops, and the others go on: start it again. If \
-         that happens again, replace the node: run `tollkeeper cluster remove` at the leader, \
-         start it with an empty --data and a new --node-id, and run `tollkeeper cluster add` at \
-         the leader"
+         that happens again, {}",
+        how_to_replace(node)
     );
     std::process::exit(EXIT_RAFT_ENDED.into());
+}
+
+/// Ends the process, because the peer `by` knows that this is not the node that it was.
+fn exit_flawed(node: NodeId, by: NodeId, flaw: &Flaw) -> ! {
+    match flaw {
+        Flaw::Cloned(_) => tracing::error!(
+            "this process is a clone: node {by} reaches another one with the number {node}. It stops: \
+             delete its data directory"
+        ),
+        Flaw::Empty | Flaw::Older => tracing::error!(
+            "node {by} knows that node {node} had more of the log, so this data directory is an older \
+             copy, and the node stops. If node {node} runs elsewhere, delete this clone. Otherwise {}",
+            how_to_replace(node)
+        ),
+    }
+    std::process::exit(EXIT_REPLACE.into());
 }

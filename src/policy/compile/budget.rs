@@ -25,6 +25,9 @@ pub(super) const LIMIT_STEPS: usize = 100;
 /// Steps for one prepared charge of a handle.
 pub(super) const CHARGE_STEPS: usize = 15;
 
+/// The memory that a step takes at most, with what the allocator needs besides.
+const STEP_BYTES: u64 = 12;
+
 /// Counts the steps of compiling a policy. A step stands for about 10 bytes of memory, or a tenth
 /// of a microsecond in a build without optimization.
 #[derive(Default)]
@@ -36,12 +39,20 @@ pub(super) struct Budget {
     pub(super) reach_steps: u64,
     /// The place in the text that exceeded the maximum, and help on how to need fewer steps.
     excess: Option<(Span, String)>,
+    /// The memory that the policy may take, if that allows fewer steps than any policy may have.
+    bytes_max: Option<u64>,
 }
 
 impl Budget {
+    /// A budget for a policy that may take so much memory.
+    pub(super) fn within(bytes_max: u64) -> Self {
+        let bytes_max = Some(bytes_max).filter(|bytes| bytes / STEP_BYTES < STEPS_MAX);
+        Self { bytes_max, ..Self::default() }
+    }
+
     /// Whether the policy needs too many steps, so that the compiler must stop.
     pub(super) fn is_spent(&self) -> bool {
-        self.steps > STEPS_MAX
+        self.steps > self.bytes_max.map_or(STEPS_MAX, |bytes| bytes / STEP_BYTES)
     }
 
     /// Counts steps before they are taken. Returns `false` if they are too many. `help` says how to
@@ -64,10 +75,17 @@ impl Budget {
             );
             (span, help)
         });
-        let message = format!(
-            "compiling the policy takes at least {} steps, but at most {STEPS_MAX} are allowed",
-            self.steps
-        );
+        let message = match self.bytes_max.filter(|_| self.steps <= STEPS_MAX) {
+            Some(bytes) => format!(
+                "the policy needs more than the {} MB of memory that the smallest node has free: raise \
+                 --max-memory, or make the policy smaller",
+                bytes / 1_000_000
+            ),
+            None => format!(
+                "compiling the policy takes at least {} steps, but at most {STEPS_MAX} are allowed",
+                self.steps
+            ),
+        };
         errors.push_with_help(ErrorCode::Maximum, span, message, help);
     }
 }

@@ -44,6 +44,18 @@ impl Policy {
     /// # Errors
     /// All errors in the sources.
     pub fn compile(sources: &[Source<'_>], seed: &Seed) -> Result<Self, LoadErrors> {
+        Self::compile_within(sources, seed, u64::MAX)
+    }
+
+    /// Like [`Policy::compile`], but gives up before the policy takes more than about `bytes_max`.
+    ///
+    /// # Errors
+    /// Also if it would.
+    pub fn compile_within(
+        sources: &[Source<'_>],
+        seed: &Seed,
+        bytes_max: u64,
+    ) -> Result<Self, LoadErrors> {
         let mut errors = Errors::default();
         let mut policy = Self {
             version: Self::version_of(sources.iter().map(|source| source.text)),
@@ -68,7 +80,7 @@ impl Policy {
                 let message = format!("API `{}` is defined twice", pair[1].name.value);
                 errors.push(ErrorCode::Duplicate, pair[1].name.span, message);
             }
-            let mut budget = Budget::default();
+            let mut budget = Budget::within(bytes_max);
             for api in &apis {
                 Compiler::new(api, seed, &mut budget, &mut errors).compile(&mut policy);
                 if budget.is_spent() {

@@ -45,17 +45,19 @@ impl Limit {
             return Some(format!("limit `{name}` has no share: {why}"));
         };
         let units = measure.write(share.units);
-        if charge.quota.limit() < share.units.saturating_mul(nodes) {
+        let is_small = Share::units_max(&charge.quota) < share.units;
+        if is_small || charge.quota.limit() < share.units.saturating_mul(nodes) {
             let whose = match overridden.and_then(|of| of.quota) {
                 Some(_) => "the override's",
                 None if self.quotas.reads_tier() => "this tier's",
                 None => "this request's",
             };
             let quota = self.format_quota(&charge.quota);
-            return Some(format!(
-                "{whose} quota of `{name}`, {quota}, is too small for {nodes} nodes with a share of \
-                 {units} each"
-            ));
+            let what = match Share::quota_min(&charge.quota).filter(|_| is_small) {
+                Some(parts) => format!("a share of {units}, which needs {parts} times as much"),
+                None => format!("{nodes} nodes with a share of {units} each"),
+            };
+            return Some(format!("{whose} quota of `{name}`, {quota}, is too small for {what}"));
         }
         (charge.cost > share.units).then(|| {
             let cost = measure.write(charge.cost);

@@ -88,7 +88,7 @@ impl<'a> Format3Calls<'a> {
         let mut called = Call::all(&self.bytes).zip(called);
         for (unit, shapes) in self.units {
             let Some(shapes) = shapes else {
-                unit::fail(&unit, OLDER, false, notes);
+                unit::fail(&unit, OLDER, false, None, notes);
                 continue;
             };
             let is_count = matches!(shapes[..], [Shape::Count]) && !unit.is(flag::TRANSACTION);

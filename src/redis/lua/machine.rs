@@ -267,7 +267,12 @@ impl<'a> Lua<'a> {
         &self,
         work: impl FnOnce(&mut dyn World) -> T,
     ) -> Result<T, Failure> {
-        self.shared.with_world(work)
+        self.shared.with_world(|world| {
+            let result = work(world);
+            // It may have opened a large key.
+            self.shared.meter.raise(world.budget().bytes_max());
+            result
+        })
     }
 
     pub(super) fn settings(&self) -> Settings {

@@ -38,6 +38,13 @@ impl Meter {
         self.unpaid.set(0);
     }
 
+    /// Lets the script have `bytes_max`, if that is more than it began with.
+    pub(super) fn raise(&self, bytes_max: usize) {
+        let more = (bytes_max / 2).saturating_sub(self.bytes_per_reading.get());
+        self.limit.set(self.limit.get().saturating_add(2 * more));
+        self.bytes_per_reading.set(self.bytes_per_reading.get() + more);
+    }
+
     /// Whether there is room for so many more bytes. If not, the script must end.
     pub(super) fn admits(&self, bytes: usize) -> bool {
         let fits = self.used.get().saturating_add(bytes) <= self.limit.get();

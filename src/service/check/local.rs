@@ -233,6 +233,8 @@ impl Service {
         let unreported = |charge| self.log().map_or(0, |log| log.unreported(charge));
         let unreported: Vec<u64> = charges.iter().map(unreported).collect();
         let now = if self.has_jumping_time() { self.now() } else { now };
+        // No entry moves the table's horizon while the node is alone.
+        view.pinned.table().reach(now);
         let mut readings = Vec::new();
         self.state.peek(charges, view.pinned, &mut Stamp::at(now), &mut readings).ok()?;
         let parts = charges.iter().zip(readings).zip(unreported).map(|((charge, known), units)| {

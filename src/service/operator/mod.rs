@@ -9,8 +9,8 @@
 //! 3. Each node changes a copy of the policy in force, and swaps it in (`operator_changes.rs`).
 //! 4. On a single node, the changes wait in a queue until they are on disk (`change_queue.rs`).
 //!
-//! Operators also set emergency answers (`emergency.rs`), repair the clock (`clock_repair.rs`), and ask
-//! for snapshots (`snapshots.rs`).
+//! Operators also set emergency answers (`emergency.rs`), repair the clock (`clock_repair.rs`), forgive
+//! write-offs (`write_offs.rs`), and ask for snapshots (`snapshots.rs`).
 
 pub(super) mod rows;
 
@@ -30,13 +30,18 @@ pub(super) mod emergency;
 
 mod clock_repair;
 
+pub(super) mod write_offs;
+
 pub(super) mod snapshots;
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use crate::policy::{Numbers, OutOfNumbers, RuleNumbers};
 
-use super::{ChangeQueue, Emergencies, LoadedPolicy, Reloads, RequestSnapshot, Service};
+use super::{
+    ChangeQueue, ChangeReply, ClusterError, Emergencies, LoadedPolicy, Reloads, RequestSnapshot,
+    Service,
+};
 
 /// What the service keeps for operators, besides the policy in force.
 pub(super) struct OperatorPart {
@@ -47,6 +52,33 @@ pub(super) struct OperatorPart {
     emergencies: Emergencies,
     /// Set if the node has a data directory.
     snapshots: OnceLock<RequestSnapshot>,
+    /// Set on a node that runs alone.
+    apply_policy: OnceLock<ApplyPolicy>,
+}
+
+/// Puts a policy in force on a node that runs alone. It gets the policy's origin, and its files by name.
+pub type ApplyPolicy = Box<dyn Fn(String, Vec<(String, String)>) -> ChangeReply + Send + Sync>;
+
+impl Service {
+    /// Says how a node that runs alone applies a policy. Only the first call counts.
+    pub fn apply_policies_with(&self, apply: ApplyPolicy) {
+        let _ = self.operator.apply_policy.set(apply);
+    }
+
+    /// Puts a policy in force, at all nodes if there is a cluster.
+    ///
+    /// # Errors
+    /// The node is in no cluster, and has not said how it applies a policy.
+    pub fn apply_policy(
+        &self,
+        origin: String,
+        texts: Vec<(String, String)>,
+    ) -> Result<ChangeReply, ClusterError> {
+        match self.operator.apply_policy.get() {
+            Some(apply) => Ok(apply(origin, texts)),
+            None => Ok(self.cluster_control()?.apply_policy(origin, texts)),
+        }
+    }
 }
 
 struct ChangeState {
@@ -66,7 +98,14 @@ impl OperatorPart {
         }
         let state = Mutex::new(ChangeState { numbers, rule_numbers });
         let (reloads, change_queue, emergencies, snapshots) = Default::default();
-        Ok(Self { state, reloads, change_queue, emergencies, snapshots })
+        Ok(Self {
+            state,
+            reloads,
+            change_queue,
+            emergencies,
+            snapshots,
+            apply_policy: OnceLock::new(),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, ChangeState> {

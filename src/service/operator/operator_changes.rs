@@ -152,9 +152,16 @@ impl Service {
     /// # Errors
     /// If there are no numbers left for new names. The old policy then stays in force.
     pub fn reload(&self, policy: Policy, origin: String, now: UtcTime) -> Result<(), OutOfNumbers> {
+        self.replace(self.prepare_policy(policy)?, origin, now, self.numbers())
+    }
+
+    /// The slow part of [`Service::reload`], which changes nothing.
+    ///
+    /// # Errors
+    /// As [`Service::reload`].
+    pub fn prepare_policy(&self, policy: Policy) -> Result<PreparedPolicy, OutOfNumbers> {
         let overrides = self.policy.load().overrides().records().clone();
-        let prepared = PreparedPolicy::new(policy, self.numbers(), &overrides)?;
-        self.replace(prepared, origin, now, self.numbers())
+        PreparedPolicy::new(policy, self.numbers(), &overrides)
     }
 
     /// As [`Service::reload`], but names get their numbers from `numbers`, so that all nodes of a

@@ -134,7 +134,8 @@ fn a_backup_has_every_acknowledged_unit_and_counts_the_shares_as_spent() {
         fleet.join(1);
         fleet.await_ready();
         let callers = Callers::of(&fleet).await;
-        callers.await_memory().await;
+        // Two voters may have four shares, so three write-offs leave one.
+        assert!(fleet.await_alarm(1, "write_offs").contains("uses the log at 1 of"));
         assert_written_off(&callers, 3, &saved).await;
 
         let restored = support::run(command(restore).arg(&alone)).ok().json().remove(0);
@@ -149,6 +150,14 @@ fn a_backup_has_every_acknowledged_unit_and_counts_the_shares_as_spent() {
         let callers = Callers(vec![Caller::connect(daemon.address).await]);
         callers.assert_rest("ann", 0).await;
         callers.assert_rest("later", QUOTA - 3 * SHARE).await;
+
+        // So does their end.
+        for limit in KINDS {
+            daemon.admin_command(&["cluster", "forgive", &format!("shop.{limit}")]).ok();
+        }
+        drop(daemon);
+        let daemon = Daemon::start_with(&serve);
+        Callers(vec![Caller::connect(daemon.address).await]).assert_rest("last", QUOTA).await;
     });
 }
 
@@ -165,7 +174,7 @@ fn a_recovered_cluster_counts_the_shares_of_the_old_one_as_spent() {
         fleet.restart(&[0]);
         fleet.await_ready();
         let callers = Callers::of(&fleet).await;
-        callers.await_memory().await;
+        assert!(fleet.await_alarm(0, "write_offs").contains("uses the log at 1 of 1 nodes"));
         assert_written_off(&callers, 3, &reported(&counted, 3)).await;
     });
 }

@@ -68,19 +68,21 @@ where
     ) -> io::Result<BoxFuture<'_, Answer>> {
         let raft = self.raft()?;
         Ok(match frame.kind {
-            FrameKind::Vote => {
+            kind @ (FrameKind::Vote | FrameKind::PreVote) => {
                 let (number, request) = wire::read_vote(&frame.body)?;
                 local.check_vote(peer, &request.vote)?;
+                // A node without a vote and entries may have lost them. It helps only to begin a cluster.
+                let is_empty =
+                    local.vote.leader_id.term == 0 && self.environment.handler.last_index() == 0;
+                let refusal = VoteResponse::new(local.vote, None, false);
                 Box::pin(async move {
-                    let answer = raft.vote(request).await;
-                    answer.map_or_else(Answer::failed(number), |a| Answer::Vote(number, a))
-                })
-            }
-            FrameKind::PreVote => {
-                let (number, request) = wire::read_vote(&frame.body)?;
-                local.check_vote(peer, &request.vote)?;
-                Box::pin(async move {
-                    let answer = raft.pre_vote(request).await;
+                    let answer = match kind {
+                        _ if is_empty && request.last_log_id.is_some_and(|last| last.index > 0) => {
+                            Ok(refusal)
+                        }
+                        FrameKind::Vote => raft.vote(request).await,
+                        _ => raft.pre_vote(request).await,
+                    };
                     answer.map_or_else(Answer::failed(number), |a| Answer::Vote(number, a))
                 })
             }

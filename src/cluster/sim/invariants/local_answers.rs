@@ -12,7 +12,7 @@ use crate::engine::key::Key;
 use crate::engine::local::{LocalFigures, Uncharged};
 use crate::engine::permit::PermitId;
 use crate::engine::session::RequestId;
-use crate::engine::time::SECOND;
+use crate::engine::time::{SECOND, Timestamp};
 use crate::service::Service;
 
 use super::super::callers::charges_of;
@@ -144,6 +144,8 @@ struct Logged {
     used: ((u64, u64), u64),
     /// When a node first applied a check that allowed it.
     allowed_at: Option<u64>,
+    /// The cluster time of that check.
+    stamped_at: Timestamp,
     permit: Option<PermitId>,
     /// Whether a node has not learnt the outcome of a check, and of an amendment.
     unknown: [bool; 2],
@@ -164,6 +166,8 @@ pub(in super::super) struct LocalAnswers {
     answers: Vec<Answered>,
     /// When each node has applied resets.
     resets: BTreeMap<usize, Vec<u64>>,
+    /// The latest cluster time of an entry.
+    time: Timestamp,
 }
 
 impl LocalAnswers {
@@ -191,6 +195,7 @@ impl LocalAnswers {
         applied: &AppliedGroup,
         now: u64,
     ) -> Result<(), Violation> {
+        self.time = self.time.max(applied.outcomes.now.time);
         for (number, (command, operands)) in group.iter().enumerate() {
             match command {
                 Command::Release(permit) => _ = self.released.insert(permit.0),
@@ -212,6 +217,7 @@ impl LocalAnswers {
                     && decision.verdict == Verdict::Allow
                 {
                     logged.allowed_at.get_or_insert(now);
+                    logged.stamped_at = applied.outcomes.now.time;
                     logged.permit = decision.permit.map(|permit| permit.id);
                 }
                 if used > 1 {
@@ -235,6 +241,7 @@ impl LocalAnswers {
         self.answers.push(Answered { call: call.clone(), run, answer, is_final, replied_at: now });
         let wrong = match (answer.via, answer.verdict) {
             (Via::Nothing, Some(_)) => Some("passes without a decision"),
+            (Via::Log, Some(Verdict::Deny)) if self.has_had_quota(call) => None,
             (_, Some(Verdict::Deny)) if call.user == User::Modest => {
                 Some("keeps to a third, and is denied")
             }
@@ -245,6 +252,22 @@ impl LocalAnswers {
         wrong.map_or(Ok(()), |wrong| {
             Err(Violation(format!("{call:?} {wrong} at {run:?}: {answer:?}")))
         })
+    }
+
+    /// Whether a caller was told by the log, within one sliding window, that a whole quota is allowed. Then
+    /// it has not kept to a third: its retries have piled up, or cluster time stood still with all nodes down.
+    fn has_had_quota(&self, call: &Call) -> bool {
+        let is_recent = |logged: &Logged| {
+            logged.allowed_at.is_some()
+                && self.time.since(logged.stamped_at).get() <= SECOND * 65 / 64
+        };
+        let told = self.answers.iter().filter(|done| {
+            (done.call.route, done.call.user, done.answer.via)
+                == (Route::Sliding, call.user, Via::Log)
+                && done.answer.verdict == Some(Verdict::Allow)
+                && is_recent(&self.logged[&done.call.once])
+        });
+        call.route == Route::Sliding && told.count() as u64 >= call.route.quota()
     }
 
     /// The requests of one user and route that a run has allowed without the log, each once.

@@ -3,17 +3,20 @@
 //!
 //! Each admission has a place in the log: that of its entry, or just after the last entry that its node
 //! had applied. Together with all earlier ones that still count, it must fit the quota that it came
-//! with. So tiers, overrides and policies may change between any two requests.
+//! with. So tiers, overrides and policies may change between any two requests. Only a quota that is too
+//! small for a share is not held to what that share has admitted.
 
 use std::collections::BTreeMap;
 
-use crate::engine::charge::Charge;
+use crate::engine::charge::{Charge, LimitId};
 use crate::engine::key::Key;
+use crate::engine::memory::Holder;
 use crate::engine::quota::Quota;
 use crate::engine::state::State;
 use crate::engine::time::{Now, SECOND};
 
-use super::super::plans::{BUCKET, FLOODED_KEYS_MAX, Plan};
+use super::super::plans::{BUCKET, FLOODED_KEYS_MAX, OVERRIDE, Plan};
+use super::local_answers::Violation;
 use super::over_admission;
 
 /// A place in the log.
@@ -39,6 +42,8 @@ pub(in super::super) struct Admission {
     /// The true time of the call and of the reply.
     pub(in super::super) called_at: u64,
     pub(in super::super) replied_at: u64,
+    /// The share by which it was admitted; 0 if the log did it.
+    pub(in super::super) share: u64,
     /// Whether the client has asked for its units back.
     pub(in super::super) is_refunded: bool,
 }
@@ -156,6 +161,41 @@ impl Shares {
     }
 }
 
+/// A share concerns a quota of this limit that has so many times its units.
+fn parts(limit: LimitId) -> u64 {
+    if limit == Plan::Calendar.id() { 256 } else { 16 }
+}
+
+/// Checks what crashes have cost a key that has never asked, in a cluster of so many voters.
+pub(in super::super) fn check_losses(
+    state: &State,
+    policy: u64,
+    voters: u64,
+    now: Now,
+) -> Result<(), Violation> {
+    let (margins, table) = (state.margins(), state.table());
+    for plan in [Plan::Bucket, Plan::Sliding, Plan::Fixed, Plan::Calendar] {
+        let ledger = state.ledger();
+        let held = ledger
+            .holders()
+            .iter()
+            .flat_map(Holder::shares)
+            .filter(|share| share.limit == plan.id());
+        let shares = (held.count() + ledger.write_offs(plan.id())) as u64;
+        for tier in 0..=OVERRIDE {
+            let charge = plan.charge((u64::MAX, tier), 1, policy, now);
+            let lost = margins.owed(&charge, &table.pin(), now).unwrap();
+            if shares > 2 * voters || lost > 2 * voters * (charge.quota.limit() / parts(plan.id()))
+            {
+                return Err(Violation(format!(
+                    "{charge:?} lacks {lost} units, and {shares} shares are out"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
 fn used(state: &State, charge: &Charge, now: Now) -> u64 {
     state.table().pin().read(charge, now).unwrap().used().unwrap()
 }
@@ -171,6 +211,11 @@ fn check_counter(all: &[&Admission]) -> Result<(), String> {
     for last in all {
         let counts = |other: &&&Admission| match last.charge.quota {
             _ if other.order.rank() > last.order.rank() => false,
+            _ if other.share * parts(last.charge.limit) > last.charge.quota.limit()
+                && other.charge.quota.limit() > last.charge.quota.limit() =>
+            {
+                false
+            }
             Quota::Sliding(sliding) => other.called_at + sliding.window().get() >= last.replied_at,
             Quota::Fixed(fixed) => {
                 let window =

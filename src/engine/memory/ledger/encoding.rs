@@ -15,6 +15,9 @@ use super::{CLOSINGS_MAX, Closing, HOLDERS_MAX, Holder, LOSSES_MAX, Ledger, is_o
 /// No count or time in a ledger is larger, so that nothing overflows.
 const NUMBER_MAX: u64 = 1 << 62;
 
+/// The bit in the word of the units that stands for `is_paid_late`.
+const PAID_LATE: u64 = 1 << 63;
+
 type Next<'a> = &'a mut dyn FnMut() -> Option<u64>;
 
 fn number(next: Next<'_>) -> Option<u64> {
@@ -38,13 +41,22 @@ fn limit(word: u64) -> Option<LimitId> {
     word.try_into().ok().map(LimitId).filter(|limit| is_of_policy(*limit))
 }
 
+fn units_word(units: u64, is_paid_late: bool) -> u64 {
+    units | if is_paid_late { PAID_LATE } else { 0 }
+}
+
+fn units_of(word: u64) -> (u64, bool) {
+    (word & !PAID_LATE, word & PAID_LATE != 0)
+}
+
 impl Share {
     fn words(self) -> [u64; 3] {
-        [self.limit.0.into(), self.units, self.lasts.get()]
+        [self.limit.0.into(), units_word(self.units, self.is_paid_late), self.lasts.get()]
     }
 
     fn from_words([number, units, lasts]: [u64; 3]) -> Option<Self> {
-        let share = Self { limit: limit(number)?, units, lasts: Nanos::new(lasts) };
+        let (units, is_paid_late) = units_of(units);
+        let share = Self { limit: limit(number)?, units, lasts: Nanos::new(lasts), is_paid_late };
         ((1..=SHARE_MAX).contains(&units) && lasts <= NUMBER_MAX / 4).then_some(share)
     }
 }
@@ -61,6 +73,7 @@ impl HolderStep {
             Self::Ended => (6, [0; 3]),
             Self::Recall => (7, [0; 3]),
             Self::Dismiss => (8, [0; 3]),
+            Self::Forgive(limit) => (9, [limit.0.into(), 0, 0]),
         }
     }
 
@@ -77,6 +90,7 @@ impl HolderStep {
             (6, [0, 0, 0]) => Self::Ended,
             (7, [0, 0, 0]) => Self::Recall,
             (8, [0, 0, 0]) => Self::Dismiss,
+            (9, [number, 0, 0]) => Self::Forgive(limit(number)?),
             _ => return None,
         })
     }
@@ -106,9 +120,10 @@ impl Ledger {
         out.push(self.write_offs.len() as u64);
         for (limit, all) in &self.write_offs {
             out.extend([limit.0.into(), all.len() as u64]);
-            for WriteOff { units, at, lasts } in all {
+            for WriteOff { units, at, lasts, is_paid_late } in all {
+                let units = units_word(*units, *is_paid_late);
                 let lead = u64::from(at.lead.seconds) | u64::from(at.lead.calendar_at) << 32;
-                out.extend([*units, at.time.as_nanos(), at.utc.as_nanos(), lead, lasts.get()]);
+                out.extend([units, at.time.as_nanos(), at.utc.as_nanos(), lead, lasts.get()]);
             }
         }
         out.push(self.closings.len() as u64);
@@ -141,7 +156,8 @@ impl Ledger {
             let (units, time, utc, lead) = (next()?, time(next)?, next()?, next()?);
             let lead = Lead { seconds: lead as u32, calendar_at: (lead >> 32) as u32 };
             let at = Now { time, utc: UtcTime::from_nanos(utc), lead };
-            Some(WriteOff { units, at, lasts: Nanos::new(number(next)?) })
+            let (units, is_paid_late) = units_of(units);
+            Some(WriteOff { units, at, lasts: Nanos::new(number(next)?), is_paid_late })
         };
         Some(Self {
             last_closing: number(next)?,

@@ -7,7 +7,8 @@ use loom::thread;
 
 use crate::charge::{Charge, LimitId};
 use crate::memory::{
-    Admitted, Grant, HolderId, HolderStep, Lease, Ledger, Margins, Pending, Share, StepOutcome,
+    Admitted, Bound, Grant, HolderId, HolderStep, Lease, Ledger, Margins, Pending, Share,
+    StepOutcome,
 };
 use crate::table::Table;
 use crate::time::Nanos;
@@ -15,7 +16,8 @@ use crate::time::Nanos;
 use super::{bucket, charge, check_law, moment, passes, table};
 
 /// Each holder has one unit of the only counter.
-const SHARE: Share = Share { limit: LimitId(1), units: 1, lasts: Nanos::from_secs(16) };
+const SHARE: Share =
+    Share { limit: LimitId(1), units: 1, lasts: Nanos::from_secs(16), is_paid_late: true };
 
 fn units(cost: u64) -> Charge {
     Charge { cost, ..charge(1, bucket(16)) }
@@ -40,7 +42,7 @@ impl Replica {
     fn with_units_left(left: u64) -> Self {
         let (table, ledger) = (table(1024), Ledger::default());
         assert!(passes(&table, units(16 - left), 1));
-        Self { table, margins: Arc::new(ledger.margins()), ledger }
+        Self { table, margins: Arc::new(ledger.margins(Some(Bound::WIDEST))), ledger }
     }
 
     fn perform(&mut self, (holder, number): (u64, u64), step: HolderStep, charges: &[Charge]) {
@@ -49,7 +51,7 @@ impl Replica {
             self.ledger.perform(command, charges, (&self.margins, &pinned), moment(1))
         {
             self.margins.retire();
-            self.margins = Arc::new(self.ledger.margins());
+            self.margins = Arc::new(self.ledger.margins(Some(Bound::WIDEST)));
         }
     }
 

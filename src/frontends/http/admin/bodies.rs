@@ -235,6 +235,23 @@ pub struct EmergencySet {
     pub answer: String,
 }
 
+/// Forgives the write-offs of a limit.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Forgive {
+    /// The limit, with its API: `shop.search`.
+    pub limit: String,
+}
+
+/// The write-offs of a limit are forgiven.
+#[derive(Serialize, Deserialize)]
+pub struct Forgiven {
+    /// The limit.
+    pub limit: String,
+    /// How many it had.
+    pub write_offs: usize,
+}
+
 /// Puts a policy in force on all nodes.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

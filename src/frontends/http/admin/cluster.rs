@@ -14,11 +14,12 @@ use crate::frontends::http::legacy;
 use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::{ChangeResult, WhenUnavailable, format_duration, parse_duration, version_text};
-use crate::service::{ClusterError, Promotion};
+use crate::service::{ClusterError, ForgiveError, Promotion};
 
 use super::AdminPort;
 use super::bodies::{
-    Add, Compacted, EmergencySet, Node, PolicyFiles, Removed, SetEmergency, Transfer, Transferred,
+    Add, Compacted, EmergencySet, Forgive, Forgiven, Node, PolicyFile, PolicyFiles, Removed,
+    SetEmergency, Transfer, Transferred,
 };
 use super::changes::{perhaps, respond_made, wrong};
 
@@ -183,13 +184,34 @@ pub(super) async fn set_emergency(port: &AdminPort, request: HttpRequest) -> Htt
     Ok(respond_json(&EmergencySet { api, answer: after }))
 }
 
+/// Forgives all customers the write-offs of a limit.
+pub(super) async fn forgive(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let Forgive { limit } = parse(&request)?;
+    let write_offs = port.service.forgive(&limit).await.map_err(|error| match error {
+        ForgiveError::NoLimit { .. } => wrong(error.to_string()),
+        ForgiveError::Undecided(undecided) => undecided.into(),
+        ForgiveError::NotSaved(_) => refused(error.to_string()),
+    })?;
+    let what = format!("write-offs of {limit}");
+    request.log(&port.service, what, write_offs.to_string(), "forgiven".to_owned());
+    Ok(respond_json(&Forgiven { limit, write_offs }))
+}
+
+/// Sends the files of the policy in force.
+pub(super) async fn policy(port: &AdminPort, _: HttpRequest) -> HttpResult {
+    let loaded = port.service.loaded();
+    let files =
+        loaded.policy.sources().iter().cloned().map(|(name, text)| PolicyFile { name, text });
+    Ok(respond_json(&PolicyFiles { origin: loaded.origin.clone(), files: files.collect() }))
+}
+
 /// Puts a policy in force on all nodes.
 pub(super) async fn set_policy(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let PolicyFiles { origin, files } = parse(&request)?;
     let texts = files.into_iter().map(|file| (file.name, file.text)).collect();
     let before = version_text(port.service.loaded().policy.version());
     let log = |after| request.log(&port.service, "policy".to_owned(), before, after);
-    let made = port.service.cluster_control()?.apply_policy(origin.clone(), texts).await;
+    let made = port.service.apply_policy(origin.clone(), texts)?.await;
     match &made {
         Ok(Ok(ChangeResult::Policy(after))) => {
             log(format!("{} from {origin}", version_text(*after)));

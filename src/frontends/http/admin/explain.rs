@@ -120,6 +120,10 @@ pub struct LimitState {
     /// Units that open reservations were charged. While they count, they are part of `used`.
     #[serde(default)]
     pub reserved: u64,
+    /// Units that count as spent because a node has crashed. They are part of `used`, although the
+    /// customer may not have used them.
+    #[serde(default)]
+    pub written_off: u64,
     /// Units left before the request.
     pub remaining: Option<u64>,
     /// Whether there are enough units for the request. For a subject: whether one unit is left.
@@ -200,8 +204,8 @@ pub(super) fn explanation(
     let mut limits = Vec::new();
     for (index, explained) in explained.limits.into_iter().enumerate() {
         let limit = &handle.limits()[usize::from(explained.limit)];
-        let reading = charge_of(&explained).and_then(|_| readings.next());
-        let reserved = reserved(port, charge_of(&explained));
+        let charge = charge_of(&explained);
+        let (reading, reserved) = (charge.and_then(|_| readings.next()), reserved(port, charge));
         let counter = reading.map(|(_, reading)| reading);
         let state = LimitState::new(limit, explained.key, explained.overridden, counter);
         limits.push(LimitState {
@@ -221,6 +225,7 @@ pub(super) fn explanation(
                 || binding.is_some() && reading.map(|(place, _)| place) == binding,
             cost: counter.map(|reading| reading.cost),
             reserved,
+            written_off: charge.map_or(0, |charge| port.service.written_off(&charge, now)),
             ..state
         });
     }
@@ -320,7 +325,8 @@ pub(super) async fn usage_report(
             .zip(reading)
             .map(|(charge, reading)| port.service.forecast(charge.key, &reading, now.time));
         let state = LimitState::new(limit, found.key, found.overridden, reading.as_ref());
-        let state = LimitState { reserved: reserved(port, found.charge.clone().ok()), ..state };
+        let written_off = charge.map_or(0, |charge| port.service.written_off(&charge, now));
+        let state = LimitState { reserved: reserved(port, charge), written_off, ..state };
         let applies = found.charge.is_ok();
         let (why, needs) = match found.charge {
             Ok(_) => ("may apply".to_owned(), Vec::new()),
@@ -367,6 +373,7 @@ impl LimitState {
             key: key.into_iter().map(|(name, value)| (name, Value::String(value))).collect(),
             cost: None,
             reserved: 0,
+            written_off: 0,
             forecast: None,
             of: reading.and_then(|reading| finite(reading.limit())),
             used: reading.and_then(used),

@@ -2,7 +2,7 @@
 //! checks, the node's state, and the route that starts a cluster.
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hyper::{Method, StatusCode};
@@ -25,6 +25,8 @@ const TOKEN_PAUSE: Duration = Duration::from_secs(1);
 /// What the handlers share.
 pub(super) struct JoiningPort {
     pub(super) node: u64,
+    /// Why the node cannot join, once it knows.
+    pub(super) problem: Arc<OnceLock<String>>,
     pub(super) initialize: InitCluster,
     pub(super) principals: Arc<Principals>,
     pub(super) hosts: Hosts,
@@ -68,8 +70,8 @@ async fn not_joined(_: &JoiningPort, _: HttpRequest) -> HttpResult {
     Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NOT_JOINED", NOT_JOINED))
 }
 
-async fn not_ready(_: &JoiningPort, request: HttpRequest) -> HttpResult {
-    let checks = [("cluster", Err(NOT_JOINED.to_owned()))];
+async fn not_ready(port: &JoiningPort, request: HttpRequest) -> HttpResult {
+    let checks = [("cluster", Err(port.problem.get().map_or(NOT_JOINED, |why| why).to_owned()))];
     Ok(health::report("readyz", &checks, &request))
 }
 
@@ -77,10 +79,16 @@ async fn not_ready(_: &JoiningPort, request: HttpRequest) -> HttpResult {
 struct Waiting {
     node: u64,
     state: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    problem: Option<String>,
 }
 
 async fn status(port: &JoiningPort, _: HttpRequest) -> HttpResult {
-    Ok(respond_json(&Waiting { node: port.node, state: "waiting" }))
+    Ok(respond_json(&Waiting {
+        node: port.node,
+        state: "waiting",
+        problem: port.problem.get().cloned(),
+    }))
 }
 
 async fn init(port: &JoiningPort, request: HttpRequest) -> HttpResult {

@@ -40,8 +40,8 @@ pub(crate) mod fuzz;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hyper::body::Bytes;
@@ -163,6 +163,8 @@ impl Port for AdminPort {
         HttpRoute::change("/v1/cluster/snapshot", &cluster::snapshot),
         HttpRoute::change("/v1/cluster/clock", &cluster::repair_clock),
         HttpRoute::change("/v1/cluster/emergency", &cluster::set_emergency),
+        HttpRoute::change("/v1/cluster/forgive", &cluster::forgive),
+        HttpRoute::get("/v1/policy", &cluster::policy).needs(Rights::ADMIN),
         HttpRoute::change("/v1/policy", &cluster::set_policy)
             .with_body_bytes_max(POLICY_BODY_BYTES_MAX),
     ];
@@ -236,10 +238,12 @@ pub fn open_joining(
     address: SocketAddr,
     port_access: Arc<PortAccess>,
     node: u64,
+    problem: Arc<OnceLock<String>>,
     initialize: InitCluster,
     hosts: Hosts,
 ) -> io::Result<Listener> {
-    let port = joining::JoiningPort { node, initialize, principals: Arc::default(), hosts };
+    let port =
+        joining::JoiningPort { node, problem, initialize, principals: Arc::default(), hosts };
     let connections = Connections::new(CONNECTIONS_MAX.min(port_access.descriptors.max()));
     listen(address, port_access, port, connections)
 }

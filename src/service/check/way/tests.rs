@@ -69,7 +69,8 @@ impl Node {
             apply(Command::Check { charges: 1, id: None }, &[all]);
         }
         let join = HolderStep::Join { node: 1, lease: Lease(MINUTE), may_sleep: false };
-        let hold = HolderStep::Hold(Share { limit: SHARED, units: 1, lasts: MINUTE });
+        let hold =
+            HolderStep::Hold(Share { limit: SHARED, units: 1, lasts: MINUTE, is_paid_late: false });
         for (number, step) in (1..).zip([join, hold, HolderStep::Report { seen: 0 }]) {
             apply(Command::Holder { charges: 0, holder: HolderId(1), number, step }, &[]);
         }

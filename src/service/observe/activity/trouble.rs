@@ -18,7 +18,7 @@ const FULL_PERCENT: u64 = 90;
 pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
     let mut all = Vec::new();
     let (loaded, table) = (service.policy.load(), service.state.table());
-    all.extend(service.peers().problem().map(|why| format!("cannot decide requests: {why}")));
+    all.extend(service.peers().problem().map(|why| format!("gets no exact decisions: {why}")));
     let (activity, uptime) = (&service.observe.activity, service.uptime().get() / SECOND);
     all.extend(lock(&activity.local_answers).are_recent(uptime).then(|| LOCAL_ANSWERS.to_owned()));
     all.extend(service.peers().alarms());

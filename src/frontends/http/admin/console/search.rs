@@ -164,7 +164,9 @@ impl Search<'_> {
                 // If the engine refuses, there is no reading, and so no sign.
                 let reading = service.read_counter(Charge { cost: 1, ..charge }, now);
                 let Some(reading) = reading else { continue };
-                let is_used = reading.remaining() < reading.limit();
+                // Every name that one may type has the write-offs.
+                let unused = reading.remaining().saturating_add(service.written_off(&charge, now));
+                let is_used = unused < reading.limit();
                 // A quota of 0 denies every name that one may type.
                 signs.is_denied_now |= !reading.passes() && (is_used || found.overridden.is_some());
                 signs.percent_used =

@@ -324,6 +324,9 @@ fn figures(visit: &Visit<'_>, api: &Handle, counter: &LimitState, denials: u64) 
                 dt { "Used" }
                 dd { (grouped(used)) }
                 @if counter.reserved > 0 { dd .muted { (grouped(counter.reserved)) " reserved" } }
+                @if counter.written_off > 0 {
+                    dd .muted { (grouped(counter.written_off)) " written off after crashes" }
+                }
             }
             div { dt { "Left" } dd { (counter.remaining.map_or("unlimited".to_owned(), grouped)) } }
             div {

@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::engine::group;
-use crate::frontends::redis::ARGUMENTS_MAX;
+use crate::frontends::redis::WORDS_MAX;
 
 /// `EVALSHA` and the hash of the newest script that has this program.
 fn script(program: &str) -> String {
@@ -80,7 +80,7 @@ fn one_read_may_mix_counters_with_buckets_alone_and_in_a_cluster() {
 #[test]
 fn a_long_pipeline_of_del_is_split_into_groups_that_fit_the_log() {
     let mut client = TestClient::new(None);
-    let input = format!("DEL{}\r\n", " k".repeat(ARGUMENTS_MAX - 1)).repeat(5);
+    let input = format!("DEL{}\r\n", " k".repeat(WORDS_MAX - 1)).repeat(5);
     let mut batch = Batch::new(&client.decider);
     let TestClient { service, session, command, queue, .. } = &mut client;
     let progress = session.parse(service, input.as_bytes(), command, &mut batch, queue);
@@ -107,4 +107,28 @@ fn long_replies_and_long_scripts_keep_their_order_alone_and_in_a_cluster() {
         let lines = format!("SET big {}\n{}", "x".repeat(60_000), round.repeat(3));
         assert_eq!(TestClient::of(service, None).integers(&lines), [1, 2, 3, 4, 5, 6]);
     }
+}
+
+/// Regression: from 1,024 keys on, a protocol error closed the connection.
+#[test]
+fn a_del_of_any_length_gets_one_reply() {
+    for (count, width) in [(1024, 4), (1200, 4), (9000, 5), (700, 500)] {
+        let mut client = TestClient::new(None);
+        let names: Vec<String> = (0..count).map(|number| format!("{number:0width$}")).collect();
+        names.iter().step_by(100).for_each(|name| _ = client.ask(&format!("SET {name} 1")));
+        let keys: String = names.iter().map(|name| format!("${width}\r\n{name}\r\n")).collect();
+        let input = format!("PING\r\n*{}\r\n$6\r\nunlink\r\n{keys}DBSIZE\r\n", count + 1);
+        let replies: Vec<u8> =
+            input.as_bytes().chunks(20_011).flat_map(|some| client.send(some)).collect();
+        let expected = format!("+PONG\r\n:{}\r\n:0\r\n", names.len().div_ceil(100));
+        assert_eq!(String::from_utf8(replies).unwrap(), expected, "{count} keys");
+    }
+}
+
+#[test]
+fn info_counts_the_keys_that_expire() {
+    let mut client = TestClient::new(None);
+    let info =
+        client.ask("SET a 1\nSET b 1 EX 60\nSET c 1\nEXPIRE c 9\nSET d 1 EX 9\nPERSIST d\nINFO");
+    assert!(info.contains("db0:keys=4,expires=2,"), "{info}");
 }

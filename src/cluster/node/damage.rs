@@ -1,0 +1,110 @@
+//! Verifies the node's snapshots and its log now and then, before a restart or a follower needs them. The
+//! state is in memory, so a new snapshot takes the place of whatever is damaged.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::blocking::run_blocking;
+use crate::cluster::counts::DamagedFile;
+use crate::cluster::host::Disk;
+use crate::cluster::state_machine::{SharedHome, lock};
+use crate::disk::log::Log;
+use crate::disk::pacer;
+use crate::engine::time::SECOND;
+
+use super::ClusterNode;
+
+/// The shortest pause between two rounds.
+const PAUSE_MIN: Duration = Duration::from_secs(30);
+
+/// Otherwise the pause is so many times as long as the last round, so that large files cost no more.
+const PAUSE_FACTOR: u32 = 200;
+
+/// The pause after a mend. If the disk damages each new snapshot too, it is not kept busy.
+const MEND_PAUSE: Duration = Duration::from_secs(5);
+
+/// How much of the log is read in one step.
+const STEP_BYTES: usize = 256 << 10;
+
+/// For how long the alarm stays after the last damage was found, in nanoseconds.
+const ALARM_NANOS: u64 = 3600 * SECOND;
+
+/// Runs until the node is dropped.
+pub(super) async fn keep_files_whole<S: Disk>(node: Weak<ClusterNode<S>>, home: SharedHome<S>) {
+    let Some(mut found) = node.upgrade().map(|node| node.counts.damage.subscribe()) else { return };
+    let mut pause = PAUSE_MIN;
+    loop {
+        let is_due = timeout(pause, found.changed()).await.is_err();
+        let Some(node) = node.upgrade() else { return };
+        if is_due {
+            let found_at = node.clocks.read().raw;
+            let (home, log) = (Arc::clone(&home), Arc::clone(&node.log.log));
+            if let Ok(damage @ Some(_)) = run_blocking(move || find(&home, &log, found_at)).await {
+                node.counts.damage.send_replace(damage);
+            }
+            let took = Duration::from_nanos(node.clocks.read().raw.saturating_sub(found_at));
+            pause = PAUSE_MIN.max(took * PAUSE_FACTOR);
+            continue;
+        }
+        let Some(damage) = found.borrow_and_update().clone() else { continue };
+        node.mend(damage, &home).await;
+        // Those who found the same file meanwhile.
+        found.mark_unchanged();
+        drop(node);
+        sleep(MEND_PAUSE).await;
+    }
+}
+
+/// Returns the first damaged file. This blocks.
+fn find<S: Disk>(home: &SharedHome<S>, log: &Log<S>, found_at: u64) -> Option<DamagedFile> {
+    let (numbers, mut pace) = (lock(home).numbers().to_vec(), pacer());
+    for number in numbers.into_iter().rev() {
+        let verify = lock(home).verifier(number);
+        // A newer snapshot may have taken its place meanwhile.
+        if let Err(error) = verify(&mut pace)
+            && lock(home).numbers().contains(&number)
+        {
+            return Some(DamagedFile {
+                snapshot: Some(number),
+                what: error.without_remedy(),
+                found_at,
+            });
+        }
+    }
+    let (mut next, end) = (log.first()?, log.last()?.index + 1);
+    while !log.is_in_memory(next) {
+        match log.read(next..end, STEP_BYTES) {
+            Ok(entries) => next = entries.last()?.position.index + 1,
+            Err(_) if log.first() > Some(next) => break,
+            Err(error) => {
+                return Some(DamagedFile { snapshot: None, what: error.to_string(), found_at });
+            }
+        }
+        pace();
+    }
+    None
+}
+
+impl<S: Disk> ClusterNode<S> {
+    /// Writes a new snapshot, and removes the damaged one or the entries that it covers. A failure has an
+    /// alarm of its own, and the next round finds the damage again.
+    async fn mend(&self, damage: DamagedFile, home: &SharedHome<S>) {
+        let Some(number) = damage.snapshot else { return drop(self.compact().await) };
+        if self.snapshot_at(self.status().applied).await.is_ok() {
+            let home = Arc::clone(home);
+            let _ = run_blocking(move || lock(&home).remove(number)).await;
+        }
+    }
+
+    /// The alarm about a damaged file.
+    pub(super) fn damage_alarm(&self) -> Option<String> {
+        let DamagedFile { what, found_at, .. } = self.counts.damage.borrow().clone()?;
+        (self.clocks.read().raw.saturating_sub(found_at) < ALARM_NANOS).then(|| {
+            format!(
+                "{what}. The node writes a new snapshot in its place, and goes on: check its disk"
+            )
+        })
+    }
+}

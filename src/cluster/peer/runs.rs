@@ -1,0 +1,243 @@
+//! Notices when a peer is not the node that it was: it has lost part of its disk, or it is a clone.
+//!
+//! Raft trusts that a node keeps what it has acknowledged, and that a number names one process. So each
+//! node remembers, in memory, an index that each peer has had on disk, and the two ends of a connection
+//! compare before they use it. Only committed entries count, because a later leader may remove others.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use crate::cluster::types::{Flaw, NodeId, Vote};
+use crate::cluster::wire::Introduction;
+
+use super::{PEERS_MAX, lock};
+
+/// What a node that waits to join says of its log. It is not judged, because it has no vote.
+pub(super) const HAS_NO_LOG: u64 = u64::MAX;
+
+/// A member is empty once it has waited to join for so many questions. A new one does so for a moment.
+const EMPTY_ANSWERS_MIN: u32 = 3;
+
+/// So many answers of the true node prove that it lives beside a refused run. The first one may have
+/// been on its way already.
+const PROOFS_MIN: u32 = 2;
+
+/// A clone is named for so many answers of the true node after it was last seen. That is ten minutes.
+const NAMED_ANSWERS_MAX: u32 = 600;
+
+/// Which end of a connection must not go on.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Unfit {
+    #[error("the peer knows that this node is not what it was")]
+    Own(Flaw),
+    #[error("the peer has lost entries, or another process has its number")]
+    Peer,
+}
+
+/// What this node knows about the runs of its peers.
+#[derive(Default)]
+pub(super) struct Runs(Mutex<BTreeMap<NodeId, Known>>);
+
+#[derive(Default)]
+struct Known {
+    /// A committed entry that the peer has had on disk.
+    kept: u64,
+    /// The last entry that it has acknowledged to this node, and this node's vote then.
+    acknowledged: Option<(Vote, u64)>,
+    /// The run at the other end of this node's link.
+    linked: Option<u64>,
+    is_older: bool,
+    empty_answers: u32,
+    rival: Option<Rival>,
+}
+
+/// A run that has connected while the link led to another one. It is a clone, or the other one is dead.
+struct Rival {
+    incarnation: u64,
+    address: String,
+    is_older: bool,
+    /// How often another run has answered since. When it connects again, only enough for a proof remain.
+    proofs: u32,
+}
+
+impl Runs {
+    fn with<R: Default>(&self, node: NodeId, change: impl FnOnce(&mut Known) -> R) -> R {
+        let mut all = lock(&self.0);
+        if all.len() >= PEERS_MAX && !all.contains_key(&node) {
+            return R::default();
+        }
+        change(all.entry(node).or_default())
+    }
+
+    /// The part of an introduction that is about the peer. It must be made before the peer says what it
+    /// has, or it could know of entries that came later.
+    pub(super) fn about(&self, node: NodeId) -> Introduction {
+        let all = lock(&self.0);
+        let known = all.get(&node);
+        let clone = known.and_then(|known| known.rival.as_ref()).filter(|rival| rival.is_clone());
+        let (knows, clone) = (known.map(|known| known.kept), clone.map(|clone| clone.incarnation));
+        Introduction { knows: knows.unwrap_or(0), clone: clone.unwrap_or(0), ..Default::default() }
+    }
+
+    /// Compares the introductions of both ends. `caller` is the peer's address if it has connected. A
+    /// process that this node has reached at the member's address is never a rival.
+    pub(super) fn meet(
+        &self,
+        node: NodeId,
+        own: &Introduction,
+        theirs: &Introduction,
+        caller: Option<&str>,
+    ) -> Result<(), Unfit> {
+        if theirs.clone != 0 && theirs.clone == own.incarnation {
+            return Err(Unfit::Own(Flaw::Cloned(String::new())));
+        }
+        if theirs.knows > own.has {
+            return Err(Unfit::Own(Flaw::Older));
+        }
+        let (mut all, is_older) = (lock(&self.0), own.knows > theirs.has);
+        let Some(known) = all.get_mut(&node) else { return Ok(()) };
+        let is_rival = known.linked.is_some_and(|linked| linked != theirs.incarnation);
+        let Some(address) = caller.filter(|_| is_rival) else {
+            known.is_older = is_older;
+            known
+                .rival
+                .take_if(|rival| rival.incarnation == theirs.incarnation && !rival.is_clone());
+            return if is_older { Err(Unfit::Peer) } else { Ok(()) };
+        };
+        let same = known.rival.take().filter(|rival| rival.incarnation == theirs.incarnation);
+        known.rival = Some(Rival {
+            incarnation: theirs.incarnation,
+            address: address.to_owned(),
+            is_older,
+            proofs: same.map_or(0, |rival| rival.proofs.min(PROOFS_MIN)),
+        });
+        Err(Unfit::Peer)
+    }
+
+    /// Notes to which run the link leads. `None`: it is down, or the peer is too old to say.
+    pub(super) fn note_link(&self, node: NodeId, incarnation: Option<u64>) {
+        if incarnation.is_none() && !lock(&self.0).contains_key(&node) {
+            return;
+        }
+        self.with(node, |known| {
+            known.linked = incarnation;
+            let successor = known.rival.take_if(|rival| !rival.is_clone());
+            known.is_older |= successor.is_some_and(|successor| successor.is_older);
+        });
+    }
+
+    /// Notes the status of a peer: its run, and a committed entry that it has on disk.
+    pub(super) fn note_status(&self, node: NodeId, incarnation: u64, kept: u64) {
+        self.with(node, |known| {
+            (known.kept, known.empty_answers) = (known.kept.max(kept), 0);
+            let rival = known.rival.as_mut().filter(|rival| rival.incarnation != incarnation);
+            rival.into_iter().for_each(|rival| rival.proofs = rival.proofs.saturating_add(1));
+        });
+    }
+
+    /// Notes that a member has answered as a node does that waits to join.
+    pub(super) fn note_empty(&self, node: NodeId) {
+        self.with(node, |known| known.empty_answers = known.empty_answers.saturating_add(1));
+    }
+
+    /// Notes that a follower has the entries up to `index` on disk, of which some are `committed`.
+    pub(super) fn note_acknowledged(&self, node: NodeId, vote: Vote, index: u64, committed: u64) {
+        self.with(node, |known| {
+            known.kept = known.kept.max(index.min(committed));
+            known.acknowledged = Some((vote, index));
+        });
+    }
+
+    /// Whether a follower has acknowledged an entry to the leader with this vote.
+    pub(super) fn has_acknowledged(&self, node: NodeId, vote: Vote, index: u64) -> bool {
+        let acknowledged = lock(&self.0).get(&node).and_then(|known| known.acknowledged);
+        acknowledged.is_some_and(|(then, last)| then == vote && index <= last)
+    }
+
+    /// Notes that a follower lacks such an entry. No log of its number is long enough any more.
+    pub(super) fn note_lost(&self, node: NodeId) {
+        self.with(node, |known| (known.kept, known.is_older) = (HAS_NO_LOG - 1, true));
+    }
+
+    pub(super) fn forget(&self, node: NodeId) {
+        lock(&self.0).remove(&node);
+    }
+
+    /// The peers with which something is wrong.
+    pub(super) fn flaws(&self) -> Vec<(NodeId, Flaw)> {
+        let flaw = |known: &Known| match &known.rival {
+            _ if known.empty_answers >= EMPTY_ANSWERS_MIN => Some(Flaw::Empty),
+            _ if known.is_older => Some(Flaw::Older),
+            Some(rival) if rival.is_clone() && rival.proofs < NAMED_ANSWERS_MAX => {
+                Some(Flaw::Cloned(rival.address.clone()))
+            }
+            _ => None,
+        };
+        lock(&self.0).iter().filter_map(|(node, known)| Some((*node, flaw(known)?))).collect()
+    }
+}
+
+impl Rival {
+    fn is_clone(&self) -> bool {
+        self.proofs >= PROOFS_MIN
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Node 2 connects in the run `incarnation`. Returns what it is told, and whether it is let in.
+    fn call(runs: &Runs, incarnation: u64, has: u64) -> (Result<(), Unfit>, bool) {
+        let own = Introduction { incarnation: 1, has: 100, ..runs.about(2) };
+        let theirs = Introduction { incarnation, has, ..Introduction::default() };
+        let told = Runs::default().meet(1, &theirs, &own, None);
+        (told, runs.meet(2, &own, &theirs, Some("10.0.0.9:1")).is_ok())
+    }
+
+    fn linked() -> Runs {
+        let runs = Runs::default();
+        runs.note_link(2, Some(20));
+        runs.note_status(2, 20, 50);
+        runs
+    }
+
+    #[test]
+    fn a_restart_is_let_in_once_the_old_link_is_down_and_only_with_all_that_it_had() {
+        for (has, flaws) in [(50, vec![]), (49, vec![(2, Flaw::Older)])] {
+            let runs = linked();
+            assert!(!call(&runs, 21, has).1 && runs.flaws().is_empty());
+            runs.note_link(2, None);
+            assert_eq!(runs.flaws(), flaws);
+            let told = if has < 50 { Err(Unfit::Own(Flaw::Older)) } else { Ok(()) };
+            assert_eq!(call(&runs, 21, has), (told, has >= 50));
+            assert_eq!((call(&runs, 22, 50), runs.flaws()), ((Ok(()), true), vec![]));
+        }
+    }
+
+    #[test]
+    fn a_clone_is_named_once_the_true_node_has_answered_and_that_one_is_left_alone() {
+        for has in [49, 50] {
+            let runs = linked();
+            assert!(!call(&runs, 21, has).1);
+            (0..PROOFS_MIN).for_each(|_| runs.note_status(2, 20, 50));
+            assert_eq!(runs.flaws(), [(2, Flaw::Cloned("10.0.0.9:1".to_owned()))]);
+            assert!(matches!(call(&runs, 21, has), (Err(Unfit::Own(Flaw::Cloned(_))), false)));
+            assert_eq!(call(&runs, 20, 50), (Ok(()), true));
+            (0..NAMED_ANSWERS_MAX).for_each(|_| runs.note_status(2, 20, 50));
+            assert_eq!(runs.flaws(), []);
+        }
+    }
+
+    #[test]
+    fn entries_that_are_not_committed_count_only_for_the_leader_that_sent_them() {
+        let (runs, vote) = (Runs::default(), Vote::new_committed(3, 1));
+        runs.note_acknowledged(2, vote, 9, 7);
+        assert_eq!(runs.about(2).knows, 7);
+        let asked = [(vote, 9), (vote, 10), (Vote::new_committed(5, 1), 9)];
+        assert_eq!(
+            asked.map(|(vote, at)| runs.has_acknowledged(2, vote, at)),
+            [true, false, false]
+        );
+    }
+}

@@ -1,0 +1,172 @@
+//! `tollkeeper policy apply` on a node that runs alone. The applied policy takes the place of the node's
+//! own files until those change. With a data directory it also outlasts a restart.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use bytes::{Buf, BufMut};
+
+use crate::clock;
+use crate::engine::group::Undecided;
+use crate::engine::key::Seed;
+use crate::policy::{ChangeResult, LoadErrors, OutOfNumbers, Policy};
+use crate::service::{Service, lock};
+
+use super::StartError;
+use super::cluster::host::PolicySources;
+
+/// The name of its file in the data directory.
+const FILE_NAME: &str = "applied-policy";
+
+/// Says which policy is in force: that of the files, or an applied one.
+pub(super) struct AppliedPolicy {
+    file: Option<PathBuf>,
+    /// The version of the node's own files, and whether a policy was applied over them. It is locked while
+    /// the policy in force changes.
+    own: Mutex<(u64, bool)>,
+}
+
+/// What the file has: the version of the node's own files at that time, the version of the applied
+/// policy, which shows whether it is whole, and that policy.
+struct Saved {
+    over: u64,
+    policy: PolicySources,
+}
+
+impl Saved {
+    fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        [self.over, self.policy.version()].into_iter().for_each(|number| out.put_u64_le(number));
+        self.policy.encode(&mut out);
+        out
+    }
+
+    fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let (over, version) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
+        let policy =
+            PolicySources::decode(&mut bytes).filter(|policy| policy.version() == version)?;
+        Some(Self { over, policy })
+    }
+}
+
+/// Why a policy was not put in force.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NotApplied {
+    #[error("{0}")]
+    Invalid(LoadErrors),
+    #[error("{0}")]
+    Numbers(#[from] OutOfNumbers),
+    #[error("cannot change {FILE_NAME} in the data directory: {0}")]
+    Disk(#[from] io::Error),
+}
+
+impl AppliedPolicy {
+    /// Replaces the node's `own` policy and its origin by one that was applied over just that one.
+    pub(super) fn open(
+        data: Option<&Path>,
+        own: &mut (Policy, String),
+        seed: &Seed,
+    ) -> Result<Self, StartError> {
+        let (file, version) = (data.map(|data| data.join(FILE_NAME)), own.0.version());
+        let applied = Self { file, own: Mutex::new((version, false)) };
+        let Some(path) = applied.file.as_ref().filter(|path| path.exists()) else {
+            return Ok(applied);
+        };
+        let unusable = |why: String| {
+            let path = path.display();
+            StartError::Refused(format!("{path}: {why}; delete the file to start with --policy"))
+        };
+        let bytes = fs::read(path).map_err(|error| unusable(error.to_string()))?;
+        let Saved { over, policy } =
+            Saved::decode(&bytes).ok_or_else(|| unusable("it is damaged".into()))?;
+        if over != version {
+            tracing::info!("the policy's files have changed, and replace the applied policy");
+            applied.save(None).map_err(|error| unusable(error.to_string()))?;
+            return Ok(applied);
+        }
+        *own = (policy.compile(seed).map_err(unusable)?, policy.origin);
+        Ok(Self { own: Mutex::new((version, true)), ..applied })
+    }
+
+    /// The version of the node's own files, as it has last loaded them.
+    pub(super) fn own_version(&self) -> u64 {
+        lock(&self.own).0
+    }
+
+    /// Lets operators apply policies to the service.
+    pub(super) fn connect(self: &Arc<Self>, service: &Arc<Service>) {
+        let (applied, weak) = (Arc::clone(self), Arc::downgrade(service));
+        service.apply_policies_with(Box::new(move |origin, files| {
+            let (applied, service) = (Arc::clone(&applied), weak.upgrade());
+            let work =
+                tokio::task::spawn_blocking(move || Some(applied.apply(&*service?, origin, files)));
+            Box::pin(async {
+                let done = work.await.ok().flatten().ok_or(Undecided::Stopping)?;
+                Ok(done.map(ChangeResult::Policy).map_err(|error| error.to_string()))
+            })
+        }));
+    }
+
+    /// Puts a policy in force, and returns its version. This blocks.
+    fn apply(
+        &self,
+        service: &Service,
+        origin: String,
+        files: Vec<(String, String)>,
+    ) -> Result<u64, NotApplied> {
+        let mut own = lock(&self.own);
+        let policy = service.compile_policy(&files).map_err(NotApplied::Invalid)?;
+        let (version, origin) = (policy.version(), format!("{origin}, by `policy apply`"));
+        let prepared = service.prepare_policy(policy)?;
+        self.save(Some(Saved {
+            over: own.0,
+            policy: PolicySources { origin: origin.clone(), texts: files },
+        }))?;
+        own.1 = true;
+        service.replace(prepared, origin, clock::wall_now(), service.numbers())?;
+        Ok(version)
+    }
+
+    /// Puts the policy of the node's own files in force, unless one was applied over just that one.
+    pub(super) fn reload(
+        &self,
+        service: &Service,
+        policy: Policy,
+        origin: String,
+    ) -> Result<(), NotApplied> {
+        let (mut own, version) = (lock(&self.own), policy.version());
+        if *own == (version, true) {
+            tracing::info!("the policy's files have not changed, so the applied policy stays");
+            return Ok(());
+        }
+        service.reload(policy, origin, clock::wall_now())?;
+        let (_, was_applied) = core::mem::replace(&mut *own, (version, false));
+        // If this fails, the next start finds that the files have changed.
+        let _ = was_applied.then(|| self.save(None));
+        Ok(())
+    }
+
+    /// Writes the file, or removes it.
+    fn save(&self, saved: Option<Saved>) -> io::Result<()> {
+        let Some(path) = &self.file else { return Ok(()) };
+        match saved {
+            None => fs::remove_file(path)?,
+            Some(saved) => {
+                let (unfinished, mut options) = (path.with_extension("tmp"), OpenOptions::new());
+                let mut file = options
+                    .write(true)
+                    .create(true)
+                    .truncate(true)
+                    .mode(0o600)
+                    .open(&unfinished)?;
+                file.write_all(&saved.encode())?;
+                file.sync_all()?;
+                fs::rename(unfinished, path)?;
+            }
+        }
+        path.parent().map_or(Ok(()), |data| File::open(data)?.sync_all())
+    }
+}

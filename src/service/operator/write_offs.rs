@@ -1,0 +1,85 @@
+//! Write-offs as operators see them and forgive them. A single node has those of the cluster from whose
+//! backup it was restored.
+
+use crate::engine::charge::{Charge, LimitId};
+use crate::engine::group::{Command, Details, Group, Undecided};
+use crate::engine::memory::{HolderId, HolderStep};
+use crate::engine::time::Now;
+use crate::policy::did_you_mean;
+use crate::service::Service;
+
+/// Why write-offs were not forgiven.
+#[derive(Debug, thiserror::Error)]
+pub enum ForgiveError {
+    /// Caller: the policy has no such limit.
+    #[error("there is no limit `{name}`: {help}")]
+    NoLimit {
+        /// What was asked for.
+        name: String,
+        /// What to write instead.
+        help: String,
+    },
+    /// Operator: the cluster has not decided, or a member is older.
+    #[error("{}", .0.describe())]
+    Undecided(Undecided),
+    /// Operator: a single node could not save the result.
+    #[error("they are forgiven, but a restart would undo that: {0}; run `tollkeeper snapshot now`")]
+    NotSaved(String),
+}
+
+impl Service {
+    /// The units that a counter counts as spent because of write-offs. What a bucket has paid already
+    /// cannot be told from its other use.
+    pub fn written_off(&self, charge: &Charge, now: Now) -> u64 {
+        self.state.margins().owed(charge, &self.state.table().pin(), now).unwrap_or_default()
+    }
+
+    /// Forgives all customers the write-offs of a limit, which is named `API.LIMIT`. Returns how many
+    /// there were, in the window that had the most.
+    ///
+    /// # Errors
+    /// See [`ForgiveError`].
+    pub async fn forgive(&self, name: &str) -> Result<usize, ForgiveError> {
+        let (policy, windows) = self.windows_of(name)?;
+        let count = windows.iter().map(|limit| self.state.ledger().write_offs(*limit)).max();
+        let forgive = |limit: LimitId| {
+            let step = HolderStep::Forgive(limit);
+            Command::Holder { charges: 0, holder: HolderId(0), number: 0, step }
+        };
+        let group =
+            Group { commands: windows.into_iter().map(forgive).collect(), ..Group::default() };
+        match self.log() {
+            Some(_) if self.state.margins().bound().is_none() => {
+                return Err(ForgiveError::Undecided(Undecided::OlderNode));
+            }
+            Some(log) => {
+                let performed = log.perform(&group, policy, None, None).await;
+                performed.unwrap_or(Err(Undecided::Unknown)).map_err(ForgiveError::Undecided)?;
+            }
+            None => {
+                self.state.apply_group(&group, self.now(), |_| None, None, &mut Details::default());
+                if let Some(saved) = self.request_snapshot()
+                    && let Ok(Err(why)) = saved.await
+                {
+                    return Err(ForgiveError::NotSaved(why));
+                }
+            }
+        }
+        Ok(count.unwrap_or_default())
+    }
+
+    /// The version of the policy in force, and the numbers of all windows of one of its limits.
+    fn windows_of(&self, name: &str) -> Result<(u64, Vec<LimitId>), ForgiveError> {
+        let policy = &self.loaded().policy;
+        let names: Vec<String> =
+            policy.limits().iter().map(|limit| format!("{}.{}", limit.api, limit.name)).collect();
+        let named = policy.limits().iter().zip(&names).filter(|(_, known)| *known == name);
+        let windows: Vec<LimitId> = named.map(|(limit, _)| limit.id).collect();
+        if windows.is_empty() {
+            let guess = did_you_mean(name, names.iter().map(String::as_str));
+            let help = guess.unwrap_or_else(|| "write API.LIMIT, such as `shop.search`".to_owned());
+            return Err(ForgiveError::NoLimit { name: name.chars().take(128).collect(), help });
+        }
+        Ok((policy.version(), windows))
+    }
+}
