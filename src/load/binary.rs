@@ -49,10 +49,7 @@ impl BinaryChecks {
             false => Request::Check(check),
         };
         request.encode(Envelope::Call(0), &mut frame).map_err(io::Error::other)?;
-        if load.deadline.is_some() {
-            let flags = Flags(u16::from_le_bytes([frame[6], frame[7]])).union(Flags::LAST_TRY);
-            frame[6..8].copy_from_slice(&flags.0.to_le_bytes());
-        }
+        Flags::LAST_TRY.only_if(load.deadline.is_some()).set_in(&mut frame);
         Ok(Self { frame })
     }
 }
