@@ -97,11 +97,12 @@ impl Cluster {
         assert_eq!(answer.err(), None, "at node {node}");
     }
 
-    /// Stops the leader three times for 500 ms. Returns how often that caused an election.
+    /// Stops the leader three times for 700 ms, which outlasts four default election timeouts. Returns
+    /// how often that caused an election.
     fn elections_after_pauses(&mut self) -> usize {
         let causes_election = |_: &u32| {
             let (leader, term) = self.settle();
-            (0..500).for_each(|_| self.step(Some(leader)));
+            (0..700).for_each(|_| self.step(Some(leader)));
             (0..1000).for_each(|_| self.step(None));
             self.settle().1 > term
         };

@@ -534,7 +534,7 @@ fn lost_data_is_refused_and_an_unfinished_end_is_cut_off() {
             &format!("offset {}", at(5)),
             "record 5 was synced, but is lost",
             "record 7 at offset",
-            "remove the node from the cluster",
+            "tollkeeper cluster replace OLD NEW",
         ] {
             assert!(error.contains(part), "{error}");
         }

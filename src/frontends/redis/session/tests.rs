@@ -115,7 +115,10 @@ impl TestClient {
                     break errors;
                 }
             };
-            assert!(errors <= commands && (commands == 0) == (out.len() == before));
+            // The reply to a long `DEL` comes with its last part.
+            let is_silent = commands == 0 || self.session.keys_left > 0;
+            assert!(errors <= commands && (out.len() > before || is_silent));
+            assert!(commands > 0 || out.len() == before);
             self.queue.clear();
             self.closed = progress.closes;
             more = progress.more && !progress.closes;
@@ -569,7 +572,7 @@ fn the_replies_to_one_read_are_bounded() {
 #[test]
 fn invalid_lengths_are_refused_at_once() {
     for (bytes, expected) in [
-        ("*1025\r\n", "-ERR Protocol error: invalid multibulk length\r\n"),
+        ("*8193\r\n$3\r\nGET\r\n", "-ERR Protocol error: invalid multibulk length\r\n"),
         ("*9999999999999999999999\r\n", "-ERR Protocol error: too big mbulk count string\r\n"),
         ("*1\r\n$262145\r\n", "-ERR Protocol error: invalid bulk length\r\n"),
         ("*1\r\n$-1\r\n", "-ERR Protocol error: invalid bulk length\r\n"),

@@ -128,7 +128,7 @@ fn a_del_of_any_length_gets_one_reply() {
 #[test]
 fn info_counts_the_keys_that_expire() {
     let mut client = TestClient::new(None);
-    let info =
-        client.ask("SET a 1\nSET b 1 EX 60\nSET c 1\nEXPIRE c 9\nSET d 1 EX 9\nPERSIST d\nINFO");
+    client.ask("SET a 1\nSET b 1 EX 60\nSET c 1\nEXPIRE c 9\nSET d 1 EX 9\nPERSIST d");
+    let info = client.ask("INFO");
     assert!(info.contains("db0:keys=4,expires=2,"), "{info}");
 }
