@@ -360,7 +360,7 @@ fn explain_says_how_a_cluster_would_answer() {
     assert_eq!(
         last_line(&[]),
         "in a cluster: through the log, because the override's quota of `rate.minute`, 8/min, is \
-         too small for 3 nodes with a share of 3 each"
+         too small for a share of 3, which needs 16 times as much"
     );
     assert!(!explain("plain", &[]).stdout.contains("cluster"));
     let json = explain("plain", &["--json"]).json().remove(0);

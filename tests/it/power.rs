@@ -137,18 +137,16 @@ fn with_fsync_os_a_node_that_lost_power_needs_a_new_number() {
         let Err(log) = fleet.start(lost).or_ended() else {
             panic!("it started with its old number")
         };
-        for words in ["must not take part under its number", "cluster remove 3", "cluster add"] {
+        for words in ["must not take part under its number", "cluster replace 3 NEW"] {
             assert!(log.contains(words), "{words}: {log}");
         }
     }
     fleet.await_ready();
     charge(&fleet, 0);
     // Do what the message says.
-    let removed = fleet.at_leader(&["cluster", "remove", "3"]);
-    assert_eq!(removed.code, 0, "{removed:?}");
     let starting = fleet.start(3);
-    let added = fleet.at_leader(&["cluster", "add", &fleet.member(3)]);
-    assert_eq!(added.code, 0, "{added:?}");
+    let replaced = fleet.at_leader(&["cluster", "replace", "3", &fleet.member(3)]);
+    assert_eq!(replaced.code, 0, "{replaced:?}");
     fleet.nodes[3] = Some(starting.ready());
     fleet.await_ready();
     fleet.until("the new node has all charges", |fleet| (used(fleet, 3) == 4).then_some(()));

@@ -131,11 +131,13 @@ fn a_node_with_an_older_or_empty_disk_takes_no_part_and_all_say_so() {
     fs::remove_dir_all(&data).unwrap();
     let empty = fleet.start(2);
     fleet.until("the leader to say so", |fleet| {
-        fleet.await_alarm(0, "replace_node").contains("empty").then_some(())
+        fleet.await_alarm(0, "replace_node").contains("has an empty data").then_some(())
     });
-    let own =
-        run(&mut command(["cluster", "status", "--admin", &fleet.seats[2].admin.to_string()]));
-    assert!(own.stdout.contains("replace this node"), "{own:?}");
+    let admin = fleet.seats[2].admin.to_string();
+    fleet.until("the node to say so", |_| {
+        let own = run(&mut command(["cluster", "status", "--admin", &admin]));
+        own.stdout.contains("replace this node").then_some(())
+    });
     empty.terminate();
 
     // With its true data it is welcome again.

@@ -113,6 +113,7 @@ fn every_command_of_the_runbook_works() {
     });
     book.fleet.make_leader(0);
     book.run(book.fleet.leader(), "cluster remove 3").ok();
+    book.run(book.fleet.leader(), "cluster replace 3 4").ok();
     assert!(book.run(0, "cluster snapshot").ok().stdout.contains("now has"));
     assert!(book.run(0, "cluster clock").ok().stdout.contains("wall time"));
     book.fleet.until("the leader knows the clocks", |fleet| {

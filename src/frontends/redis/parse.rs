@@ -11,6 +11,9 @@ const LENGTH_BYTES_MAX: usize = 20;
 /// One part of a long `DEL` takes no more keys once they have so many bytes.
 const PART_BYTES: usize = 64 << 10;
 
+/// The most words of a long `DEL`.
+const DELETION_WORDS_MAX: i64 = 1 << 24;
+
 /// The most bytes of `UNLINK` as a bulk string.
 const NAME_BYTES_MAX: usize = 12;
 
@@ -238,7 +241,9 @@ pub(super) enum LongCommand {
 
 impl LongCommand {
     pub(super) fn at_start_of(input: &[u8]) -> Self {
-        let Ok(Some((count @ 2.., at))) = length_line(input, 1, ProtocolError::Count) else {
+        let Ok(Some((count @ 2..=DELETION_WORDS_MAX, at))) =
+            length_line(input, 1, ProtocolError::Count)
+        else {
             return Self::Other;
         };
         let deletes =
