@@ -43,7 +43,7 @@ KINDS = ("bucket", "sliding", "calendar")
 FAULTS = {"kill": "leader killed", "cut": "leader cut off", "hang": "follower's disk hangs", "stop": "two nodes stopped"}
 FAULT_SECONDS, AFTER_SECONDS, PATIENCE = 20, 60, 60
 QUOTA = 5
-# A modest customer sends one request a second. All gateways but nginx pass this header on from an answer.
+# A modest customer sends one request a second. The gateways pass this header on from an answer.
 POLICY = f"""schema = 1
 [api.media]
 headers.always.X-RateLimit-Limit = "answered"
@@ -271,8 +271,7 @@ class Customers:
         path = f"/modest/{kind}" if sort == "modest" else f"/{kind}"
         status, text = await fetch("127.0.0.1", self.port, path, f"{self.front}-{self.fault}-{sort}")
         if status == 200:
-            # Without an answer, nginx refuses.
-            return True, self.front == "nginx" or "x-ratelimit-limit: answered" in text
+            return True, "x-ratelimit-limit: answered" in text
         return False, status == 429 and "retry-after:" in text
 
     async def is_spent(self) -> bool:

@@ -198,6 +198,9 @@ func readDecision(f frame, h *handle) (Decision, error) {
 	if f.flags&flagReservation != 0 {
 		d.Reservation = &Reservation{ID: r.id(), Lease: r.duration(), Granted: r.granted(h.meters), meters: h.meters}
 	}
+	if f.flags&flagSubject != 0 {
+		d.Account, d.Tier = r.text(), r.text()
+	}
 	return d, r.err()
 }
 
@@ -227,11 +230,11 @@ func readSession(f frame) (*session, error) {
 	return s, r.err()
 }
 
-// readFirst returns the first field of the answer to a REPORT, RELEASE or RENEW.
+// readFirst returns the first field of the answer to a REPORT, SET, RELEASE or RENEW.
 func readFirst(f frame) (int64, error) {
 	r := reader{b: f.body}
 	first := r.amount()
-	if r.take(24); f.op != opReport|opAnswer {
+	if r.take(24); f.op != opReport|opAnswer && f.op != opSet|opAnswer {
 		r.take(8)
 	}
 	return first, r.err()

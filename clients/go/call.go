@@ -100,7 +100,7 @@ func (k *call) run(try func() error) error {
 
 func (k *call) tryAt(node int, within time.Duration, try func() error) error {
 	c := k.client
-	k.node, k.connection = node, c.nodes[node].connection(c.life, &c.config)
+	k.node, k.connection = node, c.nodes[node].connection(c.life, &c.config, c.secrets)
 	k.startedAt, k.inDoubt = time.Now(), false
 	k.endsAt, k.timer = k.startedAt.Add(within), time.NewTimer(within)
 	defer k.timer.Stop()

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"time"
 )
@@ -53,6 +54,8 @@ type Decision struct {
 	Never bool
 	// Limits has the limits that applied, by name. One with several windows is "NAME.WINDOW".
 	Limits map[string]Limit
+	// Account and Tier are those of the request's identity, if the policy has them.
+	Account, Tier string
 	// Status, Header and Body are the response to a denied request. Send Header with others too.
 	Status int
 	Header http.Header
@@ -81,6 +84,8 @@ type Client struct {
 	end      context.CancelCauseFunc
 	log      warnings
 	sessions sessions
+	secrets  *credentials
+	target   string // the servers and the API, without a class
 
 	handle     atomic.Pointer[handle]     // nil until a server has answered
 	refreshing atomic.Bool                // set while the handle is renewed in the background
@@ -98,7 +103,14 @@ func New(config Config) (*Client, error) {
 	if err := config.complete(); err != nil {
 		return nil, fmt.Errorf("tollkeeper: %w", err)
 	}
-	c := &Client{config: config, log: warnings{logger: config.Logger, api: config.API}}
+	secrets, err := newCredentials(&config)
+	if err != nil {
+		return nil, fmt.Errorf("tollkeeper: %w", err)
+	}
+	api, _, _ := strings.Cut(config.API, "/")
+	c := &Client{config: config, log: warnings{logger: config.Logger, api: config.API}, secrets: secrets}
+	c.target = strings.Join(config.Servers, ",") + " " + api
+	secrets.log = &c.log
 	c.life, c.end = context.WithCancelCause(context.Background())
 	for _, address := range config.Servers {
 		c.nodes = append(c.nodes, &node{address: address})
@@ -142,8 +154,17 @@ func (c *Client) Report(ctx context.Context, attributes Attributes, costs Costs)
 	return c.report(&call{client: c, ctx: ctx}, attributes, costs)
 }
 
+// Reset empties the counters that a request has, or only that of a limit: "NAME", or "NAME.WINDOW"
+// if it has several windows. It needs the right adjust.
+func (c *Client) Reset(ctx context.Context, attributes Attributes, limit string) error {
+	return c.amend(&call{client: c, ctx: ctx}, question{op: opSet, attributes: attributes, limit: limit})
+}
+
 func (c *Client) report(k *call, attributes Attributes, costs Costs) error {
-	q := question{op: opReport, attributes: attributes, Estimate: Estimate{Costs: costs}}
+	return c.amend(k, question{op: opReport, attributes: attributes, Estimate: Estimate{Costs: costs}})
+}
+
+func (c *Client) amend(k *call, q question) error {
 	return c.ask(k, &q, nil, func(answer frame, _ *handle) error {
 		_, err := readFirst(answer)
 		return err

@@ -173,7 +173,7 @@ func TestWhatComesTooLateIsGivenBack(t *testing.T) {
 func TestTheQueueIsBoundedAndEmptiesWhenCallsGiveUp(t *testing.T) {
 	m := newMock(t)
 	c, _ := newClient(t, m)
-	connection := c.nodes[0].connection(c.life, &c.config)
+	connection := c.nodes[0].connection(c.life, &c.config, c.secrets)
 	sizes := func() [2]int {
 		connection.mu.Lock()
 		defer connection.mu.Unlock()
@@ -235,7 +235,7 @@ func TestWarningsAreCountedAndStayOnOneLine(t *testing.T) {
 func TestAFullConnectionThatGoesSilentIsLeft(t *testing.T) {
 	m := newMock(t)
 	c, _ := newClient(t, m)
-	connection := c.nodes[0].connection(c.life, &c.config)
+	connection := c.nodes[0].connection(c.life, &c.config, c.secrets)
 	c.config.Timeout = 30 * time.Millisecond
 	// This try began before the node's last answer, as all do that waited in the queue.
 	k := call{client: c, connection: connection}

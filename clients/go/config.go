@@ -2,15 +2,11 @@ package tollkeeper
 
 import (
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
 	"net"
 	"net/http"
-	"os"
-	"path/filepath"
 	"strconv"
 	"strings"
 	"time"
@@ -26,15 +22,22 @@ type Config struct {
 	Servers []string
 	// Attributes tells the middleware about a request. What it returns wins over method, path and
 	// ip. An empty value is left out, because that is what [http.Header.Get] gives for a header
-	// that is missing. After an error the caller gets 500.
+	// that is missing. After an error the caller gets 500. The handler still gets what this function
+	// has read of the body.
 	Attributes func(*http.Request) (Attributes, error)
 	// Costs tells the middleware what a request costs. After an error the caller gets 500.
 	Costs func(*http.Request) (Costs, error)
+	// OnDenied gets each request that a limit or a rule has denied. If it writes nothing, the
+	// policy's response follows.
+	OnDenied func(http.ResponseWriter, *http.Request, Decision)
 	// Timeout is the longest wait of a call, with all its tries. The default is 2 seconds.
 	Timeout time.Duration
 	// Token is the token of a principal.
 	Token string
-	// Certs is a directory that `tollkeeper cert client` made. It turns TLS on.
+	// TokenFile is a file with the token, in place of Token. It is read for each connection.
+	TokenFile string
+	// Certs is a directory that `tollkeeper cert client` made. It turns TLS on, and is read for
+	// each connection.
 	Certs string
 	// TLS turns TLS on with your own settings, in place of Certs.
 	TLS *tls.Config
@@ -65,6 +68,8 @@ func (c *Config) complete() error {
 		return fmt.Errorf("the token may have %d bytes, but has %d", tokenBytesMax, len(c.Token))
 	case c.WhenUnavailable != "" && c.WhenUnavailable != Allow && c.WhenUnavailable != Deny:
 		return fmt.Errorf("WhenUnavailable must be %q or %q, but is %q", Allow, Deny, c.WhenUnavailable)
+	case c.Token != "" && c.TokenFile != "":
+		return errors.New("set Token or TokenFile, but not both")
 	case c.Certs != "" && c.TLS != nil:
 		return errors.New("set Certs or TLS, but not both")
 	}
@@ -80,39 +85,9 @@ func (c *Config) complete() error {
 	if c.Timeout == 0 {
 		c.Timeout = 2 * time.Second
 	}
-	if c.Certs != "" {
-		var err error
-		if c.TLS, err = readCerts(c.Certs); err != nil {
-			return fmt.Errorf("cannot use the certificates in %q: %w", c.Certs, err)
-		}
-	}
 	return nil
 }
 
 func isName(name string) bool {
 	return name != "" && len(name) <= nameBytesMax && utf8.ValidString(name)
-}
-
-// readCerts reads the CA, and the client's own certificate if the directory has one.
-func readCerts(directory string) (*tls.Config, error) {
-	ca, err := os.ReadFile(filepath.Join(directory, "ca.crt"))
-	if err != nil {
-		return nil, err
-	}
-	config := &tls.Config{RootCAs: x509.NewCertPool(), MinVersion: tls.VersionTLS12}
-	if !config.RootCAs.AppendCertsFromPEM(ca) {
-		return nil, errors.New("ca.crt has no certificate")
-	}
-	certificate, key := filepath.Join(directory, "tls.crt"), filepath.Join(directory, "tls.key")
-	if isMissing(certificate) && isMissing(key) {
-		return config, nil
-	}
-	own, err := tls.LoadX509KeyPair(certificate, key)
-	config.Certificates = []tls.Certificate{own}
-	return config, err
-}
-
-func isMissing(path string) bool {
-	_, err := os.Stat(path)
-	return errors.Is(err, fs.ErrNotExist)
 }

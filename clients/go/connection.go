@@ -48,11 +48,11 @@ type connection struct {
 }
 
 // connect starts to open a connection, which ends with life at the latest.
-func connect(life context.Context, address string, config *Config) *connection {
+func connect(life context.Context, address string, config *Config, secrets *credentials) *connection {
 	c := &connection{ready: make(chan struct{}), wake: make(chan struct{}, 1), inFlight: map[uint64]*exchange{}}
 	c.life, c.close = context.WithCancelCause(life)
 	go func() {
-		socket, err := c.open(address, config)
+		socket, err := c.open(address, config, secrets)
 		if err != nil {
 			c.end(err)
 			close(c.ready)
@@ -65,9 +65,10 @@ func connect(life context.Context, address string, config *Config) *connection {
 	return c
 }
 
-func (c *connection) open(address string, config *Config) (net.Conn, error) {
+func (c *connection) open(address string, config *Config, secrets *credentials) (net.Conn, error) {
 	deadline := time.Now().Add(max(config.Timeout, time.Second))
-	if config.Token != "" {
+	secure, token := secrets.renewed()
+	if token != "" {
 		deadline = deadline.Add(tokenDelayMax)
 	}
 	plain, err := (&net.Dialer{Deadline: deadline}).DialContext(c.life, "tcp", address)
@@ -76,15 +77,17 @@ func (c *connection) open(address string, config *Config) (net.Conn, error) {
 	}
 	context.AfterFunc(c.life, func() { _ = plain.Close() })
 	socket := plain
-	if config.TLS != nil {
-		settings := config.TLS.Clone()
+	if secure != nil {
+		settings := secure.Clone()
 		if settings.ServerName == "" {
 			settings.ServerName, _, _ = net.SplitHostPort(address)
 		}
 		socket = tls.Client(plain, settings)
 	}
 	_ = socket.SetDeadline(deadline) // If this fails, the write fails too.
-	if _, err := socket.Write(helloFrame("tollkeeper-go", config.Token).appendTo(nil, 1)); err != nil {
+	hello := helloFrame("tollkeeper-go", token)
+	hello.flags |= flagSubjects
+	if _, err := socket.Write(hello.appendTo(nil, 1)); err != nil {
 		return nil, err
 	}
 	answer, _, err := readFrame(socket)

@@ -23,36 +23,48 @@ var errLeaseEnded = errors.New("its lease has ended")
 func (c *Client) Middleware(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		attributes, costs, err := c.describe(r)
-		if err != nil {
+		if errors.Is(err, errTooLarge) {
+			http.Error(w, http.StatusText(http.StatusRequestEntityTooLarge), http.StatusRequestEntityTooLarge)
+			return
+		} else if err != nil {
 			c.log.warn(notDescribed, err)
 			http.Error(w, http.StatusText(http.StatusInternalServerError), http.StatusInternalServerError)
 			return
 		}
+		asked := &passage{client: c, attributes: maps.Clone(attributes), costs: costs, earlier: lastCheck(r.Context())}
+		if asked.isRepeated() {
+			next.ServeHTTP(w, r)
+			return
+		}
+		original := r
+		r = r.WithContext(context.WithValue(r.Context(), checkKey{}, asked))
+		defer func() { handBack(r, original) }()
 		// The check does not end with the request's context. Otherwise a caller could pass
 		// uncounted by closing its side of the connection. An error is logged, and d follows it.
-		q := question{op: opCheck, flags: uint16(c.takePlace()), attributes: attributes, request: r, Estimate: Estimate{Costs: costs}}
+		q := question{op: opCheck, flags: flagNumbers | uint16(c.takePlace()), attributes: attributes, request: r, Estimate: Estimate{Costs: costs}}
 		q.hidesLimit = c.mayHideLimit(attributes, r)
-		d, _ := c.decide(context.Background(), q)
+		d, err := c.decide(context.Background(), q)
+		if err == nil {
+			asked.decision = &d
+		}
+		c.lookForProxy(r, attributes["ip"])
 		if d.Delay == 0 {
 			c.freePlace()
 		}
 		if !d.Allowed {
-			maps.Copy(w.Header(), d.Header)
-			if d.Header["Content-Type"] == nil {
-				w.Header()["Content-Type"] = nil // This keeps net/http from guessing one.
-			}
-			w.WriteHeader(d.Status)
-			_, _ = w.Write(d.Body) // This fails only if the caller has left or wants no body.
+			c.deny(w, r, d, err == nil)
 			return
 		}
 		if d.Permit != nil {
 			defer c.hold(r.Context(), d)()
 		}
 		if d.Delay > 0 {
-			if r = c.awaitTurn(r, d.Delay); r == nil {
+			buffered := c.awaitTurn(r, d.Delay)
+			if buffered == nil {
 				http.Error(w, http.StatusText(http.StatusServiceUnavailable), http.StatusServiceUnavailable)
 				return
 			}
+			r = buffered
 		}
 		response := &response{ResponseWriter: w, request: r, header: d.Header}
 		if h := c.handle.Load(); h != nil && h.countsReports {
@@ -69,15 +81,37 @@ func (c *Client) Middleware(next http.Handler) http.Handler {
 	})
 }
 
+// deny answers a request that may not pass. The application gets to answer those that a server has decided.
+func (c *Client) deny(w http.ResponseWriter, r *http.Request, d Decision, isDecided bool) {
+	if c.config.OnDenied != nil && isDecided {
+		own := &response{ResponseWriter: w, request: r, header: d.Header.Clone()}
+		own.header.Del("Content-Type")
+		if c.config.OnDenied(own, r, d); own.begun {
+			return
+		}
+	}
+	maps.Copy(w.Header(), d.Header)
+	if d.Header["Content-Type"] == nil {
+		w.Header()["Content-Type"] = nil // This keeps net/http from guessing one.
+	}
+	w.WriteHeader(d.Status)
+	_, _ = w.Write(d.Body) // This fails only if the caller has left or wants no body.
+}
+
+func address(r *http.Request) string {
+	if host, _, err := net.SplitHostPort(r.RemoteAddr); err == nil {
+		return host
+	}
+	return r.RemoteAddr // Middleware for proxies often sets it without a port.
+}
+
 func (c *Client) describe(r *http.Request) (Attributes, Costs, error) {
 	attributes := Attributes{"method": strings.ToUpper(r.Method), "path": sendablePath(wholePath(r))}
-	if host, _, err := net.SplitHostPort(r.RemoteAddr); err == nil {
-		attributes["ip"] = host
-	} else if r.RemoteAddr != "" {
-		attributes["ip"] = r.RemoteAddr // Middleware for proxies often sets it without a port.
+	if ip := address(r); ip != "" {
+		attributes["ip"] = ip
 	}
 	if c.config.Attributes != nil {
-		own, err := c.config.Attributes(r)
+		own, err := withKeptBody(r, c.config.Attributes)
 		if err != nil {
 			return nil, nil, err
 		}
@@ -90,7 +124,7 @@ func (c *Client) describe(r *http.Request) (Attributes, Costs, error) {
 	if c.config.Costs == nil {
 		return attributes, nil, nil
 	}
-	costs, err := c.config.Costs(r)
+	costs, err := withKeptBody(r, c.config.Costs)
 	return attributes, maps.Clone(costs), err
 }
 

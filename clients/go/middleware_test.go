@@ -109,7 +109,7 @@ func TestAResponseDoesNotWaitForAServerThatHasGone(t *testing.T) {
 	})
 	w := httptest.NewRecorder()
 	client.Middleware(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		connection := client.nodes[0].connection(client.life, &client.config)
+		connection := client.nodes[0].connection(client.life, &client.config, client.secrets)
 		m.listener.Close()
 		must(sent()).socket.Close()
 		until(func() bool { _, _, err := connection.state(); return err != nil })

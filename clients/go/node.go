@@ -29,7 +29,7 @@ type node struct {
 }
 
 // connection returns the current connection, and starts a new one if that takes no more requests.
-func (n *node) connection(life context.Context, config *Config) *connection {
+func (n *node) connection(life context.Context, config *Config, secrets *credentials) *connection {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if old := n.current; old != nil {
@@ -38,7 +38,7 @@ func (n *node) connection(life context.Context, config *Config) *connection {
 		}
 		n.linger(old)
 	}
-	n.current = connect(life, n.address, config)
+	n.current = connect(life, n.address, config, secrets)
 	return n.current
 }
 

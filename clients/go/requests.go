@@ -17,6 +17,7 @@ const (
 	opPrepare = 0x0004
 	opCheck   = 0x0010
 	opPeek    = 0x0012
+	opSet     = 0x0014
 	opReport  = 0x001A
 	opRelease = 0x0020
 	opRenew   = 0x0021
@@ -38,6 +39,8 @@ const (
 	flagLongValues  = 0x4000
 	flagLastTry     = 0x8000
 	flagRetries     = 0x8000
+	flagSubjects    = 0x4000
+	flagSubject     = 0x4000
 	flagUnmatched   = 0x0100
 	flagFailedOpen  = 0x0200
 	flagPermit      = 0x0800
@@ -88,13 +91,14 @@ func prepareFrame(name string) frame {
 	return frame{op: opPrepare, body: appendName(appendName(nil, api), class)}
 }
 
-// question is a CHECK, PEEK, REPORT or RESERVE. Its flags say which of the last three fields count.
+// question is a CHECK, PEEK, REPORT, RESERVE or SET. Its flags say which of the last three fields count.
 type question struct {
 	op, flags uint16
 	Estimate
 	attributes        Attributes
 	request           *http.Request // if set, its parts are added to attributes
 	hidesLimit        bool          // if set, the path must not be sent
+	limit             string        // the only limit that a SET resets, if it is not empty
 	deadline          time.Duration
 	session, sequence uint64
 }
@@ -118,7 +122,12 @@ func (q *question) frame(h *handle) (frame, error) {
 		}
 	}
 	w.b = le.AppendUint64(le.AppendUint32(le.AppendUint32(w.b, h.number), presence), h.layout)
-	meters := h.meters[:w.count(h, q.Costs)]
+	var meters []string
+	if q.op == opSet {
+		w.reset(h, q.limit)
+	} else {
+		meters = h.meters[:w.count(h, q.Costs)]
+	}
 	if q.flags&flagDeadline != 0 {
 		w.b = le.AppendUint64(w.b, uint64(max(q.deadline, 0)))
 	}
@@ -177,6 +186,20 @@ func (w *writer) lease(lease time.Duration) {
 		w.err = fmt.Errorf("%w: a lease must be between 1ms and %v, but is %v", ErrBadRequest, leaseMax, lease)
 	}
 	w.b = le.AppendUint64(w.b, uint64(lease))
+}
+
+// reset appends the fields of a SET to 0. A limit with one window needs only its name.
+func (w *writer) reset(h *handle, limit string) {
+	index, found := 0xFFFF, 0
+	for i, name := range h.limits {
+		if name == limit || strings.HasPrefix(name, limit+".") {
+			index, found = i, found+1
+		}
+	}
+	if limit != "" && found != 1 {
+		w.err = fmt.Errorf("%w: the limit must be one of %s, but is %q", ErrBadRequest, strings.Join(h.limits, ", "), limit)
+	}
+	w.b = le.AppendUint16(le.AppendUint64(w.b, 0), uint16(index))
 }
 
 // count appends and returns the number of amounts: one for each meter, or none.

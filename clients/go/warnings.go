@@ -22,6 +22,7 @@ const (
 	badRequest    kind = "tollkeeper: an attribute or a cost cannot be used, so the request was denied"
 	notDescribed  kind = "tollkeeper: the function for attributes or costs failed, so the request was denied"
 	notPrepared   kind = "tollkeeper: cannot read the policy"
+	notRead       kind = "tollkeeper: cannot read the certificates or the token, so the old ones stay"
 	notRenewed    kind = "tollkeeper: a permit could not be renewed"
 	notReleased   kind = "tollkeeper: a permit or a reservation could not be given back"
 	notReported   kind = "tollkeeper: a report could not be sent"
@@ -33,6 +34,8 @@ type warnings struct {
 	api    string
 	// undecided is set from a line about a missing decision to the line that says they are back.
 	undecided atomic.Bool
+	// These mistakes of the setup are logged once, because they would recur with each request.
+	proxy, twice atomic.Bool
 
 	mu      sync.Mutex
 	tallies map[kind]*tally
@@ -59,6 +62,12 @@ func (w *warnings) warn(k kind, reason error) {
 		w.tallies = map[kind]*tally{}
 	}
 	w.tallies[k] = t
+}
+
+func (w *warnings) once(said *atomic.Bool, message string, details ...any) {
+	if !said.Swap(true) {
+		w.log().Warn("tollkeeper: "+message, details...)
+	}
 }
 
 func (w *warnings) tick(k kind, t *tally) {

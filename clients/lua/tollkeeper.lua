@@ -9,6 +9,8 @@
 --
 --   -- answer.report: some limit counts how requests were answered. So when this one was answered:
 --   client:report("media", { method = "POST", path = "/v1/images", team = "t1", status = 401 })
+--   -- answer.permit: a concurrency limit applies. So when the request has ended:
+--   client:release(answer.permit)
 --
 -- A third argument is the cost: a number for the meter `requests`, or one for each meter, as in
 -- { tokens = 120 }. A meter that the policy does not have is ignored.
@@ -20,7 +22,7 @@
 -- `client:warm(api)` when a worker or thread starts: it prepares the handle, and returns whether
 -- that succeeded.
 --
--- `report` returns whether it succeeded, and if not, why.
+-- `report` and `release` return whether they succeeded, and if not, why.
 --
 -- With several nodes, the client stays with one until it fails, and then tries each other one once.
 -- A check that got no answer is sent again, so it may be counted twice. A report is sent again only
@@ -44,12 +46,15 @@
 --                  verify, and need false here; examples/gateways/haproxy shows a better way
 --     certificate  none: the client's own, from ngx.ssl.parse_pem_cert
 --     key          none: its key, from ngx.ssl.parse_pem_priv_key
+--     directory    none: in place of these two, a folder with tls.crt and tls.key. It is read for each
+--                  connection, so nginx's workers must be allowed to. If they cannot, the last ones stay
 --   socket       none: a function that makes a socket
 --   timeout      50     ms to wait for a connection or an answer, at each node
 --   seconds      false  whether the socket takes timeouts in seconds, as HAProxy's does
 --   idle         60000  ms to keep an unused connection
 --   connections  64     unused connections to keep
 --   token        none   from `tollkeeper principal add`, if the server asks for one
+--   token_file   none   a file with that token, which is read like `directory`
 --   fail_open    true   see above
 --
 -- This client never calculates with the 64-bit numbers `layout` and `call id`. It keeps them as strings, so it works with
@@ -63,6 +68,7 @@ local byte, char, floor = string.byte, string.char, math.floor
 local unpack = table.unpack or unpack
 
 local HELLO, PREPARE, CHECK, REPORT, ERROR = 0x0001, 0x0004, 0x0010, 0x001A, 0xFFFF
+local RELEASE = 0x0020
 local ANSWER, RENDERED, DEADLINE, LONG_VALUES = 0x8000, 0x0002, 0x0004, 0x4000
 local LAST_TRY, RETRIES = 0x8000, 0x8000
 local UNKNOWN_HANDLE, STALE_HANDLE, BAD_ATTRIBUTE, TABLE_FULL = 0x010A, 0x010B, 0x010C, 0x0203
@@ -170,9 +176,55 @@ local function read_answer(handle, flags, r)
   return answer
 end
 
+---@param path string
+---@return string? text, string? why
+local function read_file(path)
+  local file, why = io.open(path, "rb")
+  if not file then return nil, why end
+  local text = file:read("*a")
+  file:close()
+  return text, path .. " cannot be read"
+end
+
+-- Reads the token again. Returns nothing, or why the old one stays.
+---@return string? why
+function Client:renew_token()
+  if not self.token_file then return end
+  local text, why = read_file(self.token_file)
+  local token = text and text:gsub("^\239\187\191", ""):match("%S+")
+  if not token then return text and self.token_file .. " has no token" or why end
+  self.token = token
+end
+
+-- The same for the certificate and its key.
+---@return string? why
+function Client:renew_certificate()
+  local tls = self.tls
+  if not (tls and tls.directory) then return end
+  local chain, no_chain = read_file(tls.directory .. "/tls.crt")
+  local key, no_key = read_file(tls.directory .. "/tls.key")
+  if not (chain and key) then return chain and no_key or no_chain end
+  if self.pems == chain .. key then return end
+  local ssl = require "ngx.ssl"
+  local certificate, private = ssl.parse_pem_cert(chain), ssl.parse_pem_priv_key(key)
+  if not (certificate and private) then return tls.directory .. " has no usable certificate and key" end
+  self.pems, tls.certificate, tls.key = chain .. key, certificate, private
+end
+
+-- Reads both again, and logs a failure at most once in ten seconds.
+function Client:renew()
+  local no_certificate, no_token = self:renew_certificate(), self:renew_token()
+  local why = no_certificate or no_token
+  if why and os.time() >= (self.warned_at or 0) + 10 then
+    self.warned_at = os.time()
+    local line = "tollkeeper: the old certificate or token stays in use: " .. why
+    if ngx then ngx.log(ngx.WARN, line) else io.stderr:write(line, "\n") end
+  end
+end
+
 function tollkeeper.new(options)
   assert(not options.nodes or #options.nodes > 0, "`nodes` must have at least one node")
-  return setmetatable({
+  local client = setmetatable({
     nodes = options.nodes,
     current = 1,
     tls = options.tls == true and {} or options.tls,
@@ -183,11 +235,14 @@ function tollkeeper.new(options)
     idle = options.idle or 60000,
     connections = options.connections or 64,
     token = options.token or "",
+    token_file = options.token_file,
     seconds = options.seconds,
     fail_open = options.fail_open ~= false,
     handles = {},
     calls = 0,
   }, Client)
+  local why = client:renew_certificate() or client:renew_token()
+  return assert(not why, why) and client
 end
 
 -- The answer if the server does not decide.
@@ -208,9 +263,10 @@ local function is_new(socket) return not socket.getreusedtimes or socket:getreus
 -- Connects a socket to a node, with TLS if there are options for it.
 ---@param socket table
 ---@param node { host: string, port: integer? }
----@param tls table?
+---@param client table
 ---@return any connected, string? why
-local function open(socket, node, tls)
+local function open(socket, node, client)
+  local tls = client.tls
   local address = { node.host, node.port or (not node.host:find("^unix[:@]") and 7440 or nil) }
   if not tls then return socket:connect(unpack(address)) end
   if not socket.sslhandshake then
@@ -222,6 +278,7 @@ local function open(socket, node, tls)
   end
   local done, why = socket:connect(unpack(address))
   if not done or not is_new(socket) then return done, why end
+  if tls.directory then client:renew() end
   if tls.certificate then
     if not socket.setclientcert then return nil, "this host's sockets cannot show a certificate" end
     done, why = socket:setclientcert(tls.certificate, tls.key)
@@ -234,12 +291,13 @@ function Client:connect(node)
   node = node or self.nodes and self.nodes[self.current] or self
   local socket = self.socket()
   socket:settimeout(self.seconds and self.timeout / 1000 or self.timeout)
-  local connected, why = open(socket, node, self.tls)
+  local connected, why = open(socket, node, self)
   if not connected then
     socket:close()
     return nil, why or "cannot connect"
   end
   if is_new(socket) then
+    if self.token_file then self:renew() end
     local hello = "TOLL" .. u16(1) .. u16(1) .. name("tollkeeper-lua/1")
       .. u8(self.token == "" and 0 or 1) .. u16(#self.token) .. self.token
     local op, body = self:call(socket, HELLO, RETRIES, hello)
@@ -509,6 +567,22 @@ end
 
 function Client:report(api, values, cost)
   return self:send(REPORT, api, values, cost)
+end
+
+---@param permit string
+---@return boolean? released, string? why
+function Client:release(permit)
+  return self:at_any_node(function(node)
+    local socket, why = self:connect(node)
+    if not socket then return nil, why, true end
+    local op, body = self:call(socket, RELEASE, 0, permit)
+    if op == RELEASE + ANSWER and socket.setkeepalive then
+      socket:setkeepalive(self.idle, self.connections)
+    else
+      socket:close()
+    end
+    return op == RELEASE + ANSWER or nil, op and body:sub(19, 274) or body, true
+  end)
 end
 
 return tollkeeper

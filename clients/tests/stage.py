@@ -46,9 +46,10 @@ class Scenario:
     function: object
     shared: bool
     client_only: bool
+    languages: tuple
 
 
-def scenario(shared=False, client_only=False):
+def scenario(shared=False, client_only=False, languages=tuple(FRAMEWORKS)):
     """Registers a function of a stage. What it returns is printed.
 
     The `shared` scenarios of a topic take turns on one stage. For those that are `client_only`, one
@@ -57,7 +58,7 @@ def scenario(shared=False, client_only=False):
 
     def register(function):
         topic = function.__module__.rpartition(".")[2]
-        SCENARIOS.append(Scenario(topic, f"{topic}.{function.__name__}", function, shared, client_only))
+        SCENARIOS.append(Scenario(topic, f"{topic}.{function.__name__}", function, shared, client_only, languages))
         return function
 
     return register

@@ -178,6 +178,9 @@ impl Flags {
     /// If the cluster's log does not decide another try, the node sends an error before the deadline.
     /// Servers that do not know this flag ignore it.
     pub const RETRIES: Self = Self(1 << 15);
+    /// HELLO: the client wants a [`Subject`](crate::response::Subject) in each answer that has
+    /// numbers. Servers that do not know this flag ignore it.
+    pub const SUBJECTS: Self = Self(1 << 14);
     /// Answer: no limit applied to the request.
     pub const UNMATCHED: Self = Self(1 << 8);
     /// Answer: the server had no exact decision, and `when_unavailable` allowed the request.
@@ -188,6 +191,8 @@ impl Flags {
     pub const PERMIT: Self = Self(1 << 11);
     /// Answer: the reservation block is there.
     pub const RESERVATION: Self = Self(1 << 12);
+    /// Answer: the subject block is there.
+    pub const SUBJECT: Self = Self(1 << 14);
 
     /// A server refuses a request with one of these bits if it does not know the bit.
     pub const MUST_UNDERSTAND: Self = Self(0x0FFF);

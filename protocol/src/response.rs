@@ -9,6 +9,7 @@ mod check;
 mod connection;
 mod error;
 mod prepare;
+mod subject;
 
 use alloc::vec::Vec;
 
@@ -24,6 +25,7 @@ pub use check::{Answer, LimitNumbers, NO_TIME, Numbers, Provenance, Rendered, Te
 pub use connection::{GoAway, HelloAnswer, Maxima, PingAnswer, SessionAnswer};
 pub use error::{Detail, ErrorAnswer};
 pub use prepare::{LimitInfo, PrepareAnswer, Slot, StaticHeader, encode_prepare_answer};
+pub use subject::Subject;
 
 old_names!(response);
 

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use tollkeeper_protocol::codec::{List, Sparse};
 use tollkeeper_protocol::limits::{
-    ANSWER_BYTES_MAX, COST_MAX, FRAME_BYTES_MAX, RESERVATION_NANOS_MAX,
+    ANSWER_BYTES_MAX, COST_MAX, FRAME_BYTES_MAX, RESERVATION_NANOS_MAX, VALUE_BYTES_MAX,
 };
 use tollkeeper_protocol::request::{
     Adjust, AdjustInline, Batch, BatchRequest, Check, CheckInline, InlineLimit, InlineQuota,
@@ -17,7 +17,8 @@ use tollkeeper_protocol::reservation::{
 };
 use tollkeeper_protocol::response::{
     Answer, BatchResponse, LimitInfo, LimitNumbers, Numbers, PrepareAnswer, Provenance,
-    ReleaseAnswer, Rendered, RenewAnswer, SessionAnswer, SetAnswer, Slot, StaticHeader, Terse,
+    ReleaseAnswer, Rendered, RenewAnswer, SessionAnswer, SetAnswer, Slot, StaticHeader, Subject,
+    Terse,
 };
 use tollkeeper_protocol::status::{Align, Kind, Mode, SlotUse, WhenUnavailable};
 use tollkeeper_protocol::{
@@ -321,6 +322,7 @@ proptest! {
         rendered in option::of((any::<u16>(), values(), "[ -~]{0,30}", option::of(bytes(300)))),
         permit in permit(),
         receipt in option::of((any::<([u8; 16], u64)>(), vec(0..=COST_MAX, 0..=16))),
+        (account, tier) in (bytes(1_100), bytes(3)),
     ) {
         let headers = rendered.as_ref().map(|(_, headers, _, _)| borrowed(headers));
         let answer = Answer {
@@ -342,6 +344,16 @@ proptest! {
             }),
         };
         assert_response_round_trips(Response::Check(answer), Op::CHECK);
+
+        let mut out = vec![0; 7];
+        Response::Check(answer).encode(Op::CHECK, Envelope::Call(42), &mut out).unwrap();
+        let subject = Subject { account: &account, tier: &tier };
+        subject.append(7, &mut out);
+        let (frame, consumed) = next_frame(&out[7..], 1 << 20).unwrap().unwrap();
+        prop_assert_eq!(7 + consumed, out.len());
+        prop_assert_eq!(Response::decode(&frame.message()), Ok(Response::Check(answer)));
+        let kept = if account.len() <= VALUE_BYTES_MAX { subject } else { Subject::default() };
+        prop_assert_eq!(Subject::decode(&frame.message()), Ok(kept));
     }
 
     /// Every item of a batch's answer has its decision and its permit, even if there is no room for

@@ -22,8 +22,9 @@ use super::{fail, succeed};
 /// The file with the CA's key.
 const CA_KEY: &str = "ca.key";
 
-/// Every server's certificate is also for these names, so that commands on its machine can use TLS.
-const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+/// Every server's certificate is also for these names. With the first three, commands on its machine can
+/// use TLS. The last is for gateways such as nginx, which expect one name of all nodes.
+const USUAL_NAMES: [&str; 4] = ["localhost", "127.0.0.1", "::1", "tollkeeper"];
 
 /// Makes certificates for TLS: a private CA, and certificates that it signs for servers and
 /// clients.
@@ -208,7 +209,9 @@ impl NodeArgs {
             let ServerHosts { node, hosts } = server;
             let authority = self.authority.read()?;
             let mut names = hosts.clone();
-            names.extend(LOCAL.map(str::to_owned).into_iter().filter(|name| !hosts.contains(name)));
+            names.extend(
+                USUAL_NAMES.map(str::to_owned).into_iter().filter(|name| !hosts.contains(name)),
+            );
             let directory = server.directory();
             // `serve` takes IP addresses, not names.
             let address = hosts.iter().find_map(|host| host.parse().ok());

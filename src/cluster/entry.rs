@@ -507,6 +507,7 @@ fn template_of(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
         ChargeOn::Report => 4,
         ChargeOn::Debt => 6,
         ChargeOn::Turn(_) => 8,
+        ChargeOn::Clear => 10,
     };
     let mut template = [0; TEMPLATE_BYTES];
     (template[0], template[1]) = (code, shadow | on);
@@ -533,6 +534,7 @@ fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> {
         4 => ChargeOn::Report,
         6 => ChargeOn::Debt,
         8 => ChargeOn::Turn(patience),
+        10 => ChargeOn::Clear,
         _ => return Err(malformed("the flags of a quota", flags)),
     };
     Ok(Charge { key: Key::from_words([0; 2]), quota, cost: 0, limit, effect, on })

@@ -83,6 +83,7 @@ const VERSIONS: &[Version] = &[
             Command::Holder { step, .. } => matches!(step, HolderStep::Forgive(_)),
             _ => matches!(command, Command::Amend { amend: Amend::Late(_), .. }),
         },
+        charge: |charge| charge.on == ChargeOn::Clear,
         ..FIRST
     },
 ];

@@ -18,7 +18,8 @@ pub struct PastCharge {
 pub enum Amend {
     /// Adds units. Debt grows to at most one further quota.
     Add(u64),
-    /// The same, with as many units as each charge costs.
+    /// The same, with as many units as each charge costs. It empties the counter of a charge with
+    /// [`ChargeOn::Clear`](super::charge::ChargeOn::Clear).
     AddCost,
     /// Adds the whole cost of each charge, if its window by the calendar or the clock is still the one
     /// of this time. Other counters stay as they are.

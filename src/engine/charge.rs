@@ -46,6 +46,8 @@ pub enum ChargeOn {
     Debt,
     /// Requests that are allowed, now or once they have waited for [their turn](super::turn).
     Turn(Patience),
+    /// None. It occurs only in a report, which then empties the counter.
+    Clear,
 }
 
 impl ChargeOn {

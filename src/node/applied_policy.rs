@@ -7,8 +7,6 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use bytes::{Buf, BufMut};
-
 use crate::clock;
 use crate::engine::group::Undecided;
 use crate::engine::key::Seed;
@@ -38,14 +36,15 @@ struct Saved {
 
 impl Saved {
     fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        [self.over, self.policy.version()].into_iter().for_each(|number| out.put_u64_le(number));
+        let mut out = [self.over, self.policy.version()].map(u64::to_le_bytes).concat();
         self.policy.encode(&mut out);
         out
     }
 
-    fn decode(mut bytes: &[u8]) -> Option<Self> {
-        let (over, version) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (over, bytes) = bytes.split_first_chunk()?;
+        let (version, mut bytes) = bytes.split_first_chunk()?;
+        let (over, version) = (u64::from_le_bytes(*over), u64::from_le_bytes(*version));
         let policy =
             PolicySources::decode(&mut bytes).filter(|policy| policy.version() == version)?;
         Some(Self { over, policy })

@@ -30,7 +30,7 @@ const fn promise(row: &'static str, policy: &'static str, steps: &'static str) -
     Promise { row, policy, steps, test: "start = '2024-05-03T00:00:00Z'" }
 }
 
-const PROMISES: [Promise; 57] = [
+const PROMISES: [Promise; 58] = [
     promise(
         "60 requests per minute",
         "[api.a.limit]\nl = { per = ['user'], {0} }",
@@ -272,6 +272,13 @@ const PROMISES: [Promise; 57] = [
          { send = 'GET /?api_key=b', expect = 'allow' },",
     ),
     promise(
+        "per API key in `Authorization: Bearer`",
+        "[api.a]\n{0}\nlimit.l = { bucket = '1/min', {1} }",
+        "{ send = 'GET / @authorization=\"Bearer a\"', expect = 'allow' },
+         { send = 'GET / @authorization=\"bearer  a\"', expect = 'deny l', status = 429 },
+         { send = 'GET / @authorization=\"Bearer b\"', expect = 'allow' },",
+    ),
+    promise(
         "per session cookie",
         "[api.a]\n{0}\nlimit.l = { bucket = '1/min', {1} }",
         "{ send = 'GET / @cookie=sid=a', expect = 'allow' },
@@ -351,7 +358,7 @@ const PROMISES: [Promise; 57] = [
          { at = '60s', send = 'POST /login ip=i', expect = 'allow' },",
     ),
     promise(
-        "only failed logins count",
+        "only failed requests count",
         "[api.a.limit]\nl = { on = 'POST /login', per = ['ip'], fixed = '2/min', {0} }",
         "{ send = 'POST /login ip=i', times = 9, expect = 'allow' },
          { report = 'POST /login ip=i status=200', times = 9 },
@@ -365,16 +372,17 @@ const PROMISES: [Promise; 57] = [
     ),
     promise(
         "blocked for 30 minutes after 5 failed logins within 10 minutes",
-        "[api.a.limit]\nl = { on = 'POST /login', per = ['ip'], {0}, {1} }",
-        "{ report = 'POST /login ip=i status=401', times = 4 },
-         { report = 'POST /login ip=j status=401', times = 4 },
-         { at = '570s', send = 'POST /login ip=i', expect = 'allow' },
-         { report = 'POST /login ip=i status=401' },
-         { send = 'POST /login ip=i', expect = 'deny l', headers = { Retry-After = '1800' } },
-         { at = '630s', report = 'POST /login ip=j status=401' },
-         { send = 'POST /login ip=j', expect = 'allow' },
-         { at = '2369999ms', send = 'POST /login ip=i', expect = 'deny l' },
-         { at = '2370s', send = 'POST /login ip=i', expect = 'allow', remaining = { l = 5 } },",
+        "[api.a.limit]\nl = { on = 'POST /login', per = ['user'], {0}, {1} }",
+        "{ send = 'POST /login user=i', times = 5, expect = 'allow' },
+         { report = 'POST /login user=i status=200' },
+         { send = 'POST /login user=i', times = 4, expect = 'allow' },
+         { send = 'POST /login user=j', times = 4, expect = 'allow' },
+         { at = '570s', send = 'POST /login user=i', expect = 'allow' },
+         { send = 'POST /login user=i', expect = 'deny l', headers = { Retry-After = '1800' } },
+         { report = 'POST /login user=i status=401', times = 5 },
+         { at = '630s', send = 'POST /login user=j', times = 2, expect = 'allow' },
+         { at = '2369999ms', send = 'POST /login user=i', expect = 'deny l' },
+         { at = '2370s', send = 'POST /login user=i', expect = 'allow', remaining = { l = 4 } },",
     ),
     promise(
         "a query costs the points that its answer states",

@@ -241,7 +241,7 @@ fn a_likely_mistake_causes_a_warning() {
         ("on = '/users/$id'", "`:id`"),
         ("on = { teir = 'free' }", "`tier`"),
         ("on = { status = '401' }", "`charge = "),
-        ("charge = { status = '4xx' }", "`*`"),
+        ("charge = { status = '5xx' }", "`*`"),
         ("charge = { status = '>=400' }", "`*`"),
         ("meter = 'request'", "`requests`"),
         ("[api.a.headers]\nalways.X-Left = '${l.remaining}'", "`{l.remaining}`"),
@@ -257,7 +257,8 @@ fn usual_settings_cause_no_warning() {
     for setting in [
         "on = '/odata/$batch'",
         "on = { auth = 'key', team = 't', state = 'new', status = 'trial' }",
-        "charge = { status = ['401', '5*'] }",
+        "charge = { status = ['302', '5*'] }",
+        "clear = { status = '2*' }",
         "meter = 'requests'",
         "meter = 'tokens'",
     ] {
@@ -289,5 +290,33 @@ fn delays_that_get_in_the_way_of_other_limits_cause_a_warning() {
         ));
         let found: Vec<&str> = policy.warnings().iter().map(|it| &*it.message).collect();
         assert_eq!(found, expected.as_slice(), "{other}");
+    }
+}
+
+/// Regression: 30 attempts that came together passed a lockout after 5, and nothing said so.
+#[test]
+fn a_lockout_that_attempts_can_outrun_causes_a_warning() {
+    let (reported, guard) = ("charge = { status = '401' }", "concurrent = 1, lease = '9s'");
+    for (lockout, other, warns) in [
+        (reported, "bucket = '9/s'".to_owned(), true),
+        ("charge = 'reported', block = '1min'", "bucket = '9/s'".to_owned(), true),
+        ("charge = 'reported'", "bucket = '9/s'".to_owned(), false),
+        ("block = '1min', clear = { status = '2*' }", "bucket = '9/s'".to_owned(), false),
+        (reported, format!("{guard}, on = '/login', per = ['u']"), false),
+        (reported, guard.to_owned(), false),
+        (reported, "concurrent = 2, lease = '9s'".to_owned(), true),
+        (reported, format!("{guard}, per = ['u', 'ip']"), true),
+        (reported, format!("{guard}, on = '/other'"), true),
+        (reported, format!("{guard}, except = {{ u = 'x' }}"), true),
+        (reported, format!("{guard}, mode = 'shadow'"), true),
+    ] {
+        let policy = compile_text(&format!(
+            "schema = 1\n[api.a.limit]\nb = {{ {other} }}\n\
+             a = {{ on = 'POST /login', per = ['u'], sliding = '5/min', {lockout} }}"
+        ));
+        let found: Vec<&str> = policy.warnings().iter().map(|warning| &*warning.message).collect();
+        let outrun =
+            "attempts that come together all pass `a`, because it counts only their reports";
+        assert_eq!(found, warns.then_some(outrun).as_slice(), "{lockout} {other}");
     }
 }

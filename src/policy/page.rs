@@ -270,6 +270,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         mode,
         charge,
         reports,
+        clears,
         unsettled,
         retry_after,
         delay,
@@ -299,7 +300,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         Align::First => "first",
     };
     let charge = match (charge, reports) {
-        (ChargeOn::Allow | ChargeOn::Turn(_), _) => "allowed".to_owned(),
+        (ChargeOn::Allow | ChargeOn::Turn(_) | ChargeOn::Clear, _) => "allowed".to_owned(),
         (ChargeOn::Always, _) => "always".to_owned(),
         (ChargeOn::Debt, _) => "debt".to_owned(),
         (ChargeOn::Report, None) => "reported".to_owned(),
@@ -338,6 +339,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         PageSetting::new("delay", duration(*delay), NONE),
         PageSetting::new("retry_after", duration(*retry_after), NONE),
         PageSetting::new("charge", charge, "allowed"),
+        PageSetting::list("clear", clears.as_deref().map_or(Vec::new(), matches), NONE),
         PageSetting::new("unsettled", if returns { "returned" } else { "kept" }, "kept"),
         PageSetting::new("status", status.to_string(), "429"),
         PageSetting::new("warn", warn.map_or(NONE.to_owned(), |warn| format!("{warn}%")), NONE),
@@ -488,7 +490,10 @@ impl Templates<'_> {
                     Figure::Field(field) | Figure::Integer(field) => {
                         format!("{limit}.{}", field.name())
                     }
-                    Figure::Item => return format!("\"{limit}\";r=REMAINING;t=SECONDS"),
+                    Figure::Item(keys) => {
+                        let [units, seconds] = [keys.units, keys.seconds].map(char::from);
+                        return format!("\"{limit}\";{units}=REMAINING;{seconds}=SECONDS");
+                    }
                 }
             }
             Placeholder::RetryAfter(Form::Seconds) => "retry_after".to_owned(),

@@ -11,6 +11,7 @@ mod envoy;
 mod envoy_ai;
 mod front;
 mod lua;
+mod nginx;
 mod nodes;
 mod odd;
 mod one_node;
@@ -32,8 +33,8 @@ struct Gateway {
     also: &'static [&'static str],
     /// Whether a client sees the headers of an allowed request.
     has_headers_when_allowed: bool,
-    /// Whether a denied client sees all headers and the body of the policy, not only `Retry-After`.
-    has_whole_denial: bool,
+    /// Whether a client sees a denial's status 503 as it is.
+    passes_on_503: bool,
     /// Whether it applies the policy's `when_unavailable` when the server is gone.
     applies_when_unavailable: bool,
     /// The statuses that a client may get when the server is gone and `when_unavailable` is "allow".
@@ -44,6 +45,8 @@ struct Gateway {
     sends_address: bool,
     /// Whether it reports how a request was answered.
     reports: bool,
+    /// Whether it releases the permits of requests with `X-Team`.
+    releases: bool,
 }
 
 /// What most gateways have in common.
@@ -55,18 +58,20 @@ const USUAL: Gateway = Gateway {
     environment: &[],
     also: &[],
     has_headers_when_allowed: true,
-    has_whole_denial: true,
+    passes_on_503: true,
     applies_when_unavailable: false,
     statuses_without_server: &[200],
     status_without_team: 400,
     sends_address: true,
     reports: true,
+    releases: true,
 };
 
 const ENVOY: Gateway = Gateway {
     folder: "envoy",
     program: "envoy",
     arguments: &["-c", "envoy.yaml", "--use-dynamic-base-id", "--log-level", "warning"],
+    passes_on_503: false,
     status_without_team: 429,
     sends_address: false,
     ..USUAL
@@ -83,10 +88,8 @@ const SOME_NGINX: Gateway = Gateway {
 
 const NGINX: Gateway = Gateway {
     folder: "nginx",
-    has_headers_when_allowed: false,
-    has_whole_denial: false,
-    statuses_without_server: &[429],
-    status_without_team: 429,
+    passes_on_503: false,
+    statuses_without_server: &[502],
     ..SOME_NGINX
 };
 
@@ -115,6 +118,7 @@ const CADDY: Gateway = Gateway {
     program: "caddy",
     arguments: &["run", "--config", "Caddyfile", "--adapter", "caddyfile"],
     environment: &[("TOLL_TLS", "on")],
+    releases: false,
     ..USUAL
 };
 
@@ -125,6 +129,7 @@ const TRAEFIK: Gateway = Gateway {
     has_headers_when_allowed: false,
     statuses_without_server: &[502, 503],
     reports: false,
+    releases: false,
     ..USUAL
 };
 

@@ -217,14 +217,17 @@ fn the_page_describes_the_admin_port_of_a_single_node() {
         ask(&page, daemon.admin, "POST", "/v1/top", "{}").json()["denied"] != json!([])
     });
     assert_ne!(daemon.ask(&["check", "media", "POST /v1/images"]).code, 0);
-    for (method, path, operation) in operations(&page, "--admin") {
+    let mut operations = operations(&page, "--admin");
+    // The other examples need the policy that this one replaces.
+    operations.sort_by_key(|(_, path, _)| *path == "/v1/policy");
+    for (method, path, operation) in operations {
         // A backup is not text, and has tests of its own.
         if path == "/v1/backup" {
             continue;
         }
         let found = ask(&page, daemon.admin, &method, path, &example(&page, operation));
         let needs_cluster = operation["tags"][0] == "cluster"
-            && !["/v1/cluster/clock", "/v1/cluster/forgive"].contains(&path);
+            && !["/v1/cluster/clock", "/v1/cluster/forgive", "/v1/policy"].contains(&path);
         let expected = if needs_cluster { 409 } else { 200 };
         assert_eq!(found.status, expected, "{method} {path}: {found:?}");
     }

@@ -173,3 +173,24 @@ fn failures_that_one_node_of_a_cluster_hears_of_block_the_login_at_all() {
         assert_eq!(login(fleet.node(node), "other").0, 0);
     }
 }
+
+#[test]
+fn attempts_that_come_together_are_locked_out_and_a_good_login_forgets_them_at_all_nodes() {
+    let policy = "schema = 1\n[api.shop.limit]\n\
+        login = { per = ['client'], sliding = '5/hour', block = '2hour', clear = { status = '2*' } }";
+    let fleet = Fleet::begin("reports-clear", policy, 3, 0);
+    // No attempt is reported before the last one is checked.
+    let passed = || (0..12).filter(|at| login(fleet.node(at % 3), "i").0 == 0).count();
+    let report = |status: &str| {
+        fleet.node(1).ask(&["report", "shop", "POST /login", "client=i", status]).ok();
+        for node in 0..3 {
+            // An answer from the log shows that the node has applied the report.
+            login(fleet.node(node), &format!("after-{status}"));
+        }
+    };
+    assert_eq!(passed(), 5);
+    report("status=401");
+    assert_eq!(passed(), 0);
+    report("status=204");
+    assert_eq!(passed(), 5);
+}

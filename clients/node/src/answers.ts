@@ -77,12 +77,16 @@ export interface Verdict {
   isCounted: boolean;
   policyVersion: number;
   binding: string | undefined;
+  /** Its place in the handle's limits. */
+  bindingIndex: number;
   retryAfterMs: number;
   delayMs: number;
   limits: Limit[];
   response: Rendered | undefined;
   permit: Lease | undefined;
   reservation: (Lease & { granted: number[] }) | undefined;
+  account: string | undefined;
+  tier: string | undefined;
 }
 
 export interface Changed {
@@ -160,7 +164,8 @@ export function verdict(body: Reader, flags: number, handle: Handle): Verdict {
   const decision = body.u8();
   if (decision !== 1 && decision !== 2) throw new Error(`${decision} is not a decision`);
   const retryKind = body.u8();
-  const binding = handle.limits[body.u16()]?.name;
+  const bindingIndex = body.u16();
+  const binding = handle.limits[bindingIndex]?.name;
   const position = body.u32();
   const policyVersion = version(body);
   const isCounted = body.u64() !== 0 || position === FROM_MEMORY;
@@ -176,6 +181,7 @@ export function verdict(body: Reader, flags: number, handle: Handle): Verdict {
     isCounted,
     policyVersion,
     binding,
+    bindingIndex,
     retryAfterMs: decision === 1 ? 0 : retryKind === 2 ? Infinity : Math.ceil(retry),
     delayMs,
     limits: flags & Flag.numbers ? numbers(body, handle) : [],
@@ -185,10 +191,12 @@ export function verdict(body: Reader, flags: number, handle: Handle): Verdict {
       flags & Flag.reservation
         ? { ...lease(body), granted: body.list(body.u8(), () => body.u64()) }
         : undefined,
+    account: (flags & Flag.subject && body.text()) || undefined,
+    tier: (flags & Flag.subject && body.text()) || undefined,
   };
 }
 
-/** The number of counters that a report has charged. */
+/** The number of counters that a report has charged, or that were reset. */
 export function reported(body: Reader): number {
   const counters = body.u32();
   body.skip(28);

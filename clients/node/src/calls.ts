@@ -32,13 +32,15 @@ const ELSEWHERE: readonly number[] = [
   Code.notLeader,
 ];
 
-/** A request by handle: CHECK, PEEK, RESERVE or REPORT. */
+/** A request by handle: CHECK, PEEK, RESERVE, REPORT or SET. */
 export interface Question {
   op: number;
   flags: number;
   lookup: Lookup;
   costs: Amounts | undefined;
   reserve?: { leaseMs: number; atLeast: Amounts | undefined };
+  /** For SET, the only limit to reset: `NAME`, or `NAME.WINDOW` if it has windows. */
+  limit?: string | undefined;
 }
 
 /** A request about a permit or a reservation. It is always safe to send it again. */
@@ -83,9 +85,13 @@ export class Calls {
   private hasSkippedTick = false;
   private onIdle: (() => void)[] = [];
 
-  constructor(private readonly settings: Settings) {
+  constructor(readonly settings: Settings) {
     this.log = new Log(settings.api, settings.log);
     this.nodes = new Nodes(settings, {
+      unreadable: (reason) => {
+        const text = "cannot read the certificates or the token, so the old ones stay";
+        this.log.warn("credentials", `${text}: ${reason}`);
+      },
       found: () => {
         if (this.isDown) this.answeredAt = performance.now();
         this.isDown = false;
@@ -122,6 +128,10 @@ export class Calls {
     return counters;
   }
 
+  reset(lookup: Lookup, limit: string | undefined): Promise<number> {
+    return this.start({ op: Op.set, flags: 0, lookup, costs: undefined, limit });
+  }
+
   change<T>(change: Change<T>): Promise<T> {
     return this.start(change);
   }
@@ -146,7 +156,7 @@ export class Calls {
         sentAt: 0,
         tries: 0,
         doubts: 0,
-        hasDeadline: request.op !== Op.report,
+        hasDeadline: isDecision(request),
         link: undefined,
         values: undefined,
         session: undefined,
@@ -216,11 +226,14 @@ export class Calls {
   }
 
   /** Sends one try of a request by handle. It throws if a value cannot be used. */
-  private ask(call: Call, link: Link, { op, flags, lookup, costs, reserve }: Question): void {
+  private ask(call: Call, link: Link, question: Question): void {
+    const { op, lookup, costs, reserve, limit } = question;
+    let { flags } = question;
     const { handle, maxima } = this.nodes;
     if (!handle) throw new Error("a node is only taken after it has prepared the API");
     if (call.values?.handle !== handle) call.values = bind(handle, maxima, lookup, costs);
     const { values } = call;
+    const limitIndex = limit === undefined ? undefined : indexOf(handle, limit);
     const minimums =
       reserve?.atLeast &&
       handle.meters.map((meter, at) => amount(reserve.atLeast, meter) ?? values.costs[at] ?? 0);
@@ -248,11 +261,12 @@ export class Calls {
     };
     const write = (out: Writer): void => {
       if (reserve) requests.reserve(out, reserve.leaseMs, minimums ?? []);
-      requests.check(out, values, stamp);
+      if (op === Op.set) requests.reset(out, values, stamp, limitIndex);
+      else requests.check(out, values, stamp);
     };
     link.connection.send(op, flags, write, {
       answered: (body, found) => {
-        if (op === Op.report) {
+        if (!isDecision(question)) {
           this.succeed(call, answers.reported(body));
         } else {
           this.handleVerdict(call, link, answers.verdict(body, found, handle));
@@ -349,12 +363,11 @@ export class Calls {
   }
 
   private fail(call: Call, kind: ErrorKind, reason: string): void {
-    const { request } = call;
-    const isDecision = "lookup" in request && request.op !== Op.report;
+    const decides = isDecision(call.request);
     const { allowsWhenUnavailable } = this.nodes.handle ?? this.settings;
-    const allowed = isDecision && kind === "unavailable" && allowsWhenUnavailable;
-    if (isDecision && kind === "setup") this.log.warn("setup", refusal(reason));
-    if (isDecision && kind === "unavailable") {
+    const allowed = decides && kind === "unavailable" && allowsWhenUnavailable;
+    if (decides && kind === "setup") this.log.warn("setup", refusal(reason));
+    if (decides && kind === "unavailable") {
       const outcome = allowed ? "passed" : "denied";
       const told = allowed ? "passed" : "was denied";
       this.log.warn(outcome, `a request ${told} without a decision: ${reason}`);
@@ -418,6 +431,19 @@ export class Calls {
       }
     }
   }
+}
+
+function isDecision({ op }: Call["request"]): boolean {
+  return op === Op.check || op === Op.peek || op === Op.reserve;
+}
+
+/** The place of a limit in a handle. A limit with one window needs only its name. */
+function indexOf({ limits }: answers.Handle, wanted: string): number {
+  const names = limits.map(({ name, window }) => (window ? `${name}.${window}` : name));
+  const windows = limits.flatMap(({ name }, at) => (name === wanted ? [at] : []));
+  const index = windows.length === 1 ? (windows[0] ?? -1) : names.indexOf(wanted);
+  if (index < 0) throw new Error(`the limit must be one of ${names.join(", ")}, but is ${wanted}`);
+  return index;
 }
 
 function hasRoom({ connection, hello }: Link): boolean {

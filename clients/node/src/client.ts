@@ -1,7 +1,8 @@
 // The client as applications see it.
 
-import type { Limit, Rendered, Verdict } from "./answers";
+import type { Verdict } from "./answers";
 import { Calls, type Question } from "./calls";
+import { type Decision, decision } from "./decision";
 import { Permit, Reservation, type ReserveOptions } from "./leases";
 import { type ClientOptions, settle } from "./settings";
 import { type Amounts, type Attributes, lease, type Lookup, own } from "./values";
@@ -10,34 +11,12 @@ import { Flag, Op } from "./wire";
 export interface CheckOptions {
   /** The cost on each meter. `requests` costs 1 and the others 0, unless they are named here. */
   costs?: Amounts | undefined;
-  /** Fills `limits` in the decision. */
+  /** Fills `limits`, `remaining`, `account` and `tier` in the decision. */
   numbers?: boolean | undefined;
   /** Fills `response` in the decision. */
   response?: boolean | undefined;
   /** Lets a bucket with `delay` allow a check later instead of denying it. See `delayMs`. */
   canWait?: boolean | undefined;
-}
-
-export interface Decision {
-  allowed: boolean;
-  /** The server had no exact decision, and let the request pass because the policy says so. */
-  failedOpen: boolean;
-  /** A node allowed or denied the request by itself, because no exact decision was possible. */
-  isLocal?: boolean;
-  /** The limit that denied the request, or the one with the smallest share left. */
-  binding: string | undefined;
-  /** 0 if the request is allowed or the wait is not known, `Infinity` if waiting does not help. */
-  retryAfterMs: number;
-  /** Wait this long before you start an allowed request. It is 0 without the option `canWait`. */
-  delayMs: number;
-  /** The limits that applied. It is empty without the option `numbers`. */
-  limits: Limit[];
-  /** The policy's status, headers and body, with the option `response`. */
-  response: Rendered | undefined;
-  /** A check gets one if a concurrency limit applies. Release it when the work is done. */
-  permit: Permit | undefined;
-  /** Each `reserve` that is allowed has one. */
-  reservation: Reservation | undefined;
 }
 
 /**
@@ -70,14 +49,22 @@ export class Client {
     const reserve = { leaseMs: lease(options.leaseMs), atLeast: options.atLeast };
     const asked = { ...question(Op.reserve, attributes, options), reserve };
     const verdict = await this.calls.decide(asked);
-    const decision = this.decision(verdict);
-    if (verdict.allowed) decision.reservation = new Reservation(this.calls, verdict, asked.costs);
-    return decision;
+    const decided = this.decision(verdict);
+    if (verdict.allowed) decided.reservation = new Reservation(this.calls, verdict, asked.costs);
+    return decided;
   }
 
   /** Says that a request was answered, with `status` for example. Gives the counters charged. */
   report(attributes?: Attributes, options: Pick<CheckOptions, "costs"> = {}): Promise<number> {
     return this.calls.report(lookupIn(attributes), { ...options.costs });
+  }
+
+  /**
+   * Empties the counters that a request has, or only that of `limit`: `NAME`, or `NAME.WINDOW` if it
+   * has several windows. It needs the right `adjust`, and gives the number of counters.
+   */
+  reset(attributes?: Attributes, options: { limit?: string | undefined } = {}): Promise<number> {
+    return this.calls.reset(lookupIn(attributes), options.limit);
   }
 
   /** Waits for the calls that are under way, and ends the connections. */
@@ -86,10 +73,10 @@ export class Client {
   }
 
   private decision(verdict: Verdict): Decision {
-    const { allowed, failedOpen, binding, retryAfterMs, delayMs, limits, response } = verdict;
-    const permit = verdict.permit && new Permit(this.calls, verdict.permit);
-    const rest = { isLocal: verdict.isLocal, permit, reservation: undefined };
-    return { allowed, failedOpen, binding, retryAfterMs, delayMs, limits, response, ...rest };
+    return {
+      ...decision(verdict),
+      permit: verdict.permit && new Permit(this.calls, verdict.permit),
+    };
   }
 }
 

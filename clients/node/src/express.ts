@@ -1,14 +1,22 @@
 // Middleware for Express 4 and 5.
 
-import type { Request, RequestHandler } from "express";
+import type { Request, RequestHandler, Response } from "express";
 
-import { Gate, type MiddlewareOptions } from "./gate";
+import type { Decision } from "./decision";
+import { besideOwnBody, demandFunction, Gate, type MiddlewareOptions } from "./gate";
 import { authorizationOf, queryOf } from "./parts";
 
-export type Options = MiddlewareOptions<Request>;
+export type Options = MiddlewareOptions<Request> & {
+  /**
+   * Gets each denial, and may be async. The policy's answer follows, unless it has sent the head of
+   * a response or returns `true`.
+   */
+  onDenied?: ((request: Request, response: Response, decision: Decision) => unknown) | undefined;
+};
 
 /** `app.use(tollkeeper({ api: "shop" }))` limits the routes that come after it. */
-export function tollkeeper(options: Options): RequestHandler {
+export function tollkeeper({ onDenied, ...options }: Options): RequestHandler {
+  demandFunction(onDenied);
   const gate = new Gate(options, {
     method: (request) => request.method,
     // Unlike `originalUrl`, this follows middleware that rewrites the URL.
@@ -22,14 +30,20 @@ export function tollkeeper(options: Options): RequestHandler {
   return function tollkeeper(request, response, next) {
     gate
       .admit(request, { request, response })
-      .then((outcome) => {
+      .then(async (outcome) => {
         if (outcome.allowed) {
           next();
-        } else if (!response.headersSent) {
-          response.statusCode = outcome.status;
-          for (const [name, value] of outcome.headers) response.setHeader(name, value);
-          response.end(outcome.body);
+          return;
         }
+        if (onDenied && outcome.decision && !response.headersSent) {
+          for (const [name, value] of besideOwnBody(outcome)) response.setHeader(name, value);
+          response.statusCode = outcome.status;
+          if ((await onDenied(request, response, outcome.decision)) === true) return;
+        }
+        if (response.headersSent) return;
+        response.statusCode = outcome.status;
+        for (const [name, value] of outcome.headers) response.setHeader(name, value);
+        response.end(outcome.body);
       })
       .catch((error: unknown) => {
         // Express would take `undefined`, "route" and "router" for leave to go on.

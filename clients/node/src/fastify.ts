@@ -2,8 +2,9 @@
 
 import type { FastifyPluginCallback, FastifyReply, FastifyRequest } from "fastify";
 
+import type { Decision } from "./decision";
 import { TollkeeperError } from "./errors";
-import { Gate, type MiddlewareOptions } from "./gate";
+import { besideOwnBody, demandFunction, Gate, type MiddlewareOptions } from "./gate";
 import { authorizationOf } from "./parts";
 import { demand } from "./settings";
 
@@ -25,6 +26,9 @@ interface Routing {
 export type Options = MiddlewareOptions<FastifyRequest> & {
   /** When to check. The default is `onRequest`. The later hooks can read the body. */
   hook?: (typeof HOOKS)[number] | undefined;
+  /** Gets each denial. To answer it yourself, return `reply.send(…)`. */
+  onDenied?:
+    ((request: FastifyRequest, reply: FastifyReply, decision: Decision) => unknown) | undefined;
 };
 
 /**
@@ -32,13 +36,14 @@ export type Options = MiddlewareOptions<FastifyRequest> & {
  * and of all plugins within that.
  */
 export const tollkeeper: FastifyPluginCallback<Options> = (app, options, registered) => {
-  const { hook = "onRequest", ...rest } = options;
+  const { hook = "onRequest", onDenied, ...rest } = options;
   const { useSemicolonDelimiter = true, routerOptions } = app.initialConfig as Routing;
   const hasSemicolon = useSemicolonDelimiter || routerOptions?.useSemicolonDelimiter === true;
   const target = hasSemicolon ? TARGET_WITH_SEMICOLON : TARGET;
   let gate: Gate<FastifyRequest>;
   try {
     demand(HOOKS.includes(hook), `hook must be one of ${HOOKS.join(", ")}`);
+    demandFunction(onDenied);
     gate = new Gate(rest, {
       method: (request) => request.method,
       path: ({ url }) =>
@@ -59,15 +64,17 @@ export const tollkeeper: FastifyPluginCallback<Options> = (app, options, registe
   const check = (request: FastifyRequest, reply: FastifyReply, next: (e?: Error) => void): void => {
     gate
       .admit(request, { request: request.raw, response: reply.raw })
-      .then((outcome) => {
+      .then(async (outcome) => {
         if (outcome.allowed) {
           next();
-        } else if (!reply.sent) {
-          reply
-            .code(outcome.status)
-            .headers(Object.fromEntries(outcome.headers))
-            .send(outcome.body);
+          return;
         }
+        if (onDenied && outcome.decision && !reply.sent) {
+          reply.code(outcome.status).headers(Object.fromEntries(besideOwnBody(outcome)));
+          if ((await onDenied(request, reply, outcome.decision)) === true) return;
+        }
+        if (reply.sent) return;
+        reply.code(outcome.status).headers(Object.fromEntries(outcome.headers)).send(outcome.body);
       })
       .catch((error: unknown) => {
         next(typeof error === "object" && error ? (error as Error) : new Error(String(error)));

@@ -2,15 +2,24 @@
 // and its report. The frameworks' files only read requests and send refusals.
 
 import { validateHeaderName, validateHeaderValue } from "node:http";
+import { isDeepStrictEqual } from "node:util";
 
 import type { Header, Rendered, Verdict } from "./answers";
 import type { Calls } from "./calls";
 import { Client } from "./client";
+import { type Asked, checks, type Decision, decision } from "./decision";
 import { Delays, TIMER_MS_MAX } from "./delays";
 import { messageOf, TollkeeperError } from "./errors";
 import { type Exchange, onEnd, onStatus } from "./exchange";
 import { Permit } from "./leases";
-import { dotsAsText, isPart, type Part, sendablePart, sendablePath } from "./parts";
+import {
+  dotsAsText,
+  isFromUntrustedProxy,
+  isPart,
+  type Part,
+  sendablePart,
+  sendablePath,
+} from "./parts";
 import { type ClientOptions, demand } from "./settings";
 import { type Amounts, type Attributes, type Lookup, own } from "./values";
 import { Flag, Op } from "./wire";
@@ -40,14 +49,16 @@ export interface Pass {
   report: ((status: number) => void) | undefined;
 }
 
-export type Refusal = Rendered & { allowed: false };
+/** It has a decision if a limit or a rule has denied the request. */
+export type Refusal = Rendered & { allowed: false; decision?: Decision };
 
-export class Gate<Request> {
+export class Gate<Request extends object> {
   private readonly calls: Calls;
   private readonly ownsClient: boolean;
   private readonly attributes: From<Request, Attributes> | undefined;
   private readonly costs: From<Request, Amounts> | undefined;
   private readonly delays = new Delays();
+  private readonly target: string;
   private delayed = 0;
 
   constructor(
@@ -64,6 +75,8 @@ export class Gate<Request> {
     this.calls = client.calls;
     this.attributes = attributes;
     this.costs = costs;
+    const { servers, api } = this.calls.settings;
+    this.target = `${servers.map(({ text }) => text).join()} ${api}`;
   }
 
   /** Decides a request. It rejects only if a function of the application fails. */
@@ -98,6 +111,12 @@ export class Gate<Request> {
       return (ip ??= this.defaults.ip(request) ?? address);
     };
 
+    const question = [this.calls.settings.className, lookup("method"), path, attributes, costs];
+    const asked: Asked = { target: this.target, question, verdict: undefined };
+    if (this.isRepeated(request, asked)) {
+      return { allowed: true, headers: [], release: undefined, report: undefined };
+    }
+
     const asText = dotsAsText(path);
     if (asText && !(await this.isUnmatched((name) => (name === "path" ? asText : lookup(name))))) {
       path = new TollkeeperError("invalid", "a segment . or .. of the path may hide a limit");
@@ -105,10 +124,11 @@ export class Gate<Request> {
 
     let verdict: Verdict | undefined;
     let release: (() => void) | undefined;
-    const flags = Flag.rendered | (this.delayed < DELAYED_MAX ? Flag.canWait : 0);
+    const flags = Flag.numbers | Flag.rendered | (this.delayed < DELAYED_MAX ? Flag.canWait : 0);
     this.delayed += 1;
     try {
-      verdict = await this.calls.decide({ op: Op.check, flags, lookup, costs });
+      verdict = asked.verdict = await this.calls.decide({ op: Op.check, flags, lookup, costs });
+      if (exchange && typeof ip === "string") this.lookForProxy(exchange, ip);
       release = verdict.permit && this.hold(new Permit(this.calls, verdict.permit));
       if (verdict.delayMs > 0 && !(await this.delays.wait(verdict.delayMs, exchange))) {
         release?.();
@@ -122,7 +142,7 @@ export class Gate<Request> {
     }
     if (verdict?.allowed === false) {
       const { handle, response = plain(handle.deniedStatus, handle.staticHeaders) } = verdict;
-      return this.sendable(response);
+      return { ...this.sendable(response), decision: decision(verdict) };
     }
     // A new policy may count reports, although the handle does not say so yet.
     const handle = verdict?.handle ?? this.calls.nodes.handle;
@@ -140,6 +160,25 @@ export class Gate<Request> {
   /** A client that the application gave is left open. */
   async close(): Promise<void> {
     if (this.ownsClient) await this.calls.close();
+  }
+
+  /** Notes a check of a request. Returns whether the request has passed the same check before. */
+  private isRepeated(request: Request, asked: Asked): boolean {
+    const earlier = checks.get(request) ?? [];
+    checks.set(request, [...earlier, asked]);
+    const alike = earlier.filter(({ target }) => target === asked.target);
+    if (alike.length === 0) return false;
+    const isSame = alike.some(({ question }) => isDeepStrictEqual(question, asked.question));
+    const then = isSame ? "counts once" : "counts twice in each limit that applies both times";
+    this.calls.log.once("twice", `a request meets the middleware twice, and ${then}`);
+    return isSame;
+  }
+
+  private lookForProxy({ request }: Exchange, ip: string): void {
+    const { log } = this.calls;
+    if (log.toldOnce.has("proxy") || !isFromUntrustedProxy(request, ip)) return;
+    const advice = "have the framework trust it, or return ip from attributes";
+    log.once("proxy", `all callers behind the proxy ${ip} share one counter: ${advice}`);
   }
 
   /** Whether the server says that the policy has no limit and no rule for a request. */
@@ -194,8 +233,6 @@ export class Gate<Request> {
   }
 
   private reporter(lookup: Lookup, costs: Amounts | undefined): (status: number) => void {
-    // The lookup keeps it from now on. Routers change it as they go.
-    lookup("method");
     return (status) => {
       const withStatus: Lookup = (name) => (name === "status" ? status : lookup(name));
       this.calls.report(withStatus, costs).catch((error: unknown) => {
@@ -232,6 +269,15 @@ export class Gate<Request> {
     });
     return { ...response, headers, allowed: false };
   }
+}
+
+/** The policy's headers of a denial, for a response whose body is the application's. */
+export function besideOwnBody({ headers }: Refusal): Header[] {
+  return headers.filter(([name]) => name.toLowerCase() !== "content-type");
+}
+
+export function demandFunction(onDenied: unknown): void {
+  demand(onDenied === undefined || typeof onDenied === "function", "onDenied must be a function");
 }
 
 function plain(status: number, headers: Header[], text?: string): Rendered {

@@ -5,12 +5,14 @@ import type { IncomingMessage, OutgoingHttpHeaders, ServerResponse } from "node:
 import type { Context, Env, MiddlewareHandler } from "hono";
 
 import type { Exchange } from "./exchange";
-import { Gate, type MiddlewareOptions } from "./gate";
+import { bodyOf, type OnDenied, ownDenial } from "./fetch";
+import { demandFunction, Gate, type MiddlewareOptions } from "./gate";
 import { queryOf } from "./parts";
 
-const WITHOUT_BODY = [204, 205, 304];
-
-export type Options<E extends Env = Env> = MiddlewareOptions<Context<E>>;
+export type Options<E extends Env = Env> = MiddlewareOptions<Context<E>> & {
+  /** Gets each denial. If it returns no response, the policy's follows. */
+  onDenied?: OnDenied<Context<E>> | undefined;
+};
 
 /** What `@hono/node-server` gives as `c.env`. An upgrade to a WebSocket has no `outgoing`. */
 interface Bindings {
@@ -20,8 +22,10 @@ interface Bindings {
 }
 
 /** `app.use(tollkeeper({ api: "shop" }))` limits the routes that come after it. */
-export function tollkeeper<E extends Env = Env>(options: Options<E>): MiddlewareHandler<E> {
-  const gate = new Gate(options, {
+export function tollkeeper<E extends Env = Env>(given: Options<E>): MiddlewareHandler<E> {
+  const { onDenied, ...options } = given;
+  demandFunction(onDenied);
+  const gate = new Gate<Context<E>>(options, {
     method: (c) => c.req.method,
     path: (c) => c.req.path,
     ip: (c) => bindingsOf(c.env).incoming?.socket.remoteAddress,
@@ -34,11 +38,11 @@ export function tollkeeper<E extends Env = Env>(options: Options<E>): Middleware
     const exchange = exchangeOf(c.env);
     const outcome = await gate.admit(c, exchange);
     if (!outcome.allowed) {
+      const own = await ownDenial(c, outcome, onDenied);
+      if (own) return own;
       const { status, headers } = outcome;
-      const body = WITHOUT_BODY.includes(status) ? undefined : outcome.body;
-      const bytes = body ? new Uint8Array(body) : null;
       if (exchange && outcome.contentType === "") omitContentType(exchange.response);
-      return c.newResponse(bytes, status as 429, Object.fromEntries(headers));
+      return c.newResponse(bodyOf(outcome), status as 429, Object.fromEntries(headers));
     }
     if (exchange) return next();
 

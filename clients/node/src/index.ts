@@ -1,7 +1,8 @@
-// The client. The middleware is in `tollkeeper/express`, `tollkeeper/fastify` and `tollkeeper/hono`.
+// The client. The middleware is in `tollkeeper/express`, `/fastify`, `/hono` and `/fetch`.
 
 export type { Header, Limit, Rendered, ReservationState } from "./answers";
-export { type CheckOptions, Client, type Decision } from "./client";
+export { type CheckOptions, Client } from "./client";
+export { type Decision, decisionOf } from "./decision";
 export { type ErrorKind, TollkeeperError } from "./errors";
 export type { MiddlewareOptions } from "./gate";
 export type { Permit, Reservation, ReserveOptions } from "./leases";

@@ -2,7 +2,16 @@
 
 const QUIET_MS = 10_000;
 
-type Kind = "passed" | "denied" | "open" | "setup" | "invalid" | "permit" | "report" | "header";
+type Kind =
+  | "passed"
+  | "denied"
+  | "open"
+  | "setup"
+  | "invalid"
+  | "permit"
+  | "report"
+  | "header"
+  | "credentials";
 
 /** The kinds that mean that requests get no decision. */
 const OUTAGES: readonly Kind[] = ["passed", "denied", "open", "setup"];
@@ -10,6 +19,8 @@ const OUTAGES: readonly Kind[] = ["passed", "denied", "open", "setup"];
 export class Log {
   /** For each kind that was written in the last 10 seconds, what has been held back since. */
   private readonly quiet = new Map<Kind, { count: number; message: string }>();
+  /** The mistakes of the setup that were written. They would recur with each request. */
+  readonly toldOnce = new Set<"proxy" | "twice">();
   private hasToldOutage = false;
   private hasDecisions = true;
 
@@ -36,6 +47,11 @@ export class Log {
         this.decided();
       }
     }, QUIET_MS).unref();
+  }
+
+  once(kind: "proxy" | "twice", message: string): void {
+    if (!this.toldOnce.has(kind)) this.write(message);
+    this.toldOnce.add(kind);
   }
 
   /** Notes that a request got a decision. */

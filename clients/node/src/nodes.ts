@@ -52,6 +52,7 @@ export interface Events {
   found(): void;
   lost(): void;
   refused(reason: string): void;
+  unreadable(reason: string): void;
 }
 
 export class Nodes {
@@ -202,12 +203,12 @@ export class Nodes {
       return;
     }
     const writeHello = (out: Writer): void => {
-      requests.hello(out, "tollkeeper-node", this.settings.token);
+      requests.hello(out, "tollkeeper-node", this.settings.credentials.token);
     };
     const answered = (body: Reader): void => {
       prepare((node.hello = answers.hello(body)));
     };
-    connection.send(Op.hello, Flag.retries, writeHello, { answered, failed });
+    connection.send(Op.hello, Flag.retries | Flag.subjects, writeHello, { answered, failed });
   }
 
   private openSession(node: Node, connection: Connection, hello: answers.Hello): void {
@@ -240,7 +241,10 @@ export class Nodes {
     const leave = (reason: string): void => {
       if (node === this.link?.node) this.leave(this.link, reason);
     };
-    return new Connection(node.address, this.settings.tls?.(), {
+    const { credentials } = this.settings;
+    const problem = credentials.renew();
+    if (problem !== undefined) this.events.unreadable(problem);
+    return new Connection(node.address, credentials.tls, {
       stopping: () => {
         node.isStopping = true;
         node.triedAt = performance.now();

@@ -44,3 +44,15 @@ export function authorizationOf(request: Partial<IncomingMessage>): string | und
   const all = request.headersDistinct?.authorization;
   return all && all.length > 1 ? all.join(",") : request.headers?.authorization;
 }
+
+/** Whether a proxy names callers, and the address that the framework gives is none of them. */
+export function isFromUntrustedProxy({ headers }: IncomingMessage, ip: string): boolean {
+  const named = [headers["x-forwarded-for"], headers.forwarded, headers["x-real-ip"]];
+  if (named.every((value) => value === undefined)) return false;
+  const words = named
+    .join()
+    .replaceAll("::ffff:", "")
+    .split(/[\s,;="[\]]+/);
+  const own = ip.replace("::ffff:", "");
+  return !words.some((word) => word === own || word.startsWith(`${own}:`));
+}

@@ -46,6 +46,13 @@ export function check(out: Writer, values: Values, stamp: Stamp): void {
   for (const value of values.attributes) out.bytes(value);
 }
 
+/** The body of a SET to 0, of the limit at this index or of all. */
+export function reset(out: Writer, values: Values, stamp: Stamp, limit = 0xffff): void {
+  out.u32(values.handle.id).u32(values.presence).raw(values.handle.layout).u64(0).u16(limit);
+  if (stamp.flags & Flag.requestId) out.raw(stamp.session).u64(stamp.sequence);
+  for (const value of values.attributes) out.bytes(value);
+}
+
 /** The beginning of RESERVE. */
 export function reserve(out: Writer, leaseMs: number, minimums: number[]): void {
   out.milliseconds(leaseMs).u8(minimums.length);

@@ -1,8 +1,8 @@
 // Checks the settings of a client and fills in the defaults. Wrong settings throw at the start.
 
-import { existsSync, readFileSync } from "node:fs";
-import { join } from "node:path";
-import { type ConnectionOptions, createSecureContext } from "node:tls";
+import type { ConnectionOptions } from "node:tls";
+
+import { Credentials, TOKEN_BYTES_MAX } from "./credentials";
 
 export interface ClientOptions {
   /** The name of an API in the policy, or `API/CLASS`. */
@@ -13,6 +13,8 @@ export interface ClientOptions {
   timeoutMs?: number | undefined;
   /** A principal's token. */
   token?: string | undefined;
+  /** A file with the token, in place of `token`. It is read for each connection. */
+  tokenFile?: string | undefined;
   /** The directory that `tollkeeper cert client` made, or options for `tls.connect`. */
   tls?: string | ConnectionOptions | undefined;
   /** What happens to requests until a server has told the policy. The default is `allow`. */
@@ -32,14 +34,21 @@ export interface Settings {
   className: string;
   servers: Address[];
   timeoutMs: number;
-  token: string | undefined;
-  /** It is called for each connection, so that renewed certificates are used. */
-  tls: (() => ConnectionOptions) | undefined;
+  credentials: Credentials;
   allowsWhenUnavailable: boolean;
   log: (line: string) => void;
 }
 
-const NAMES = ["api", "servers", "timeoutMs", "token", "tls", "whenUnavailable", "log"];
+const NAMES = [
+  "api",
+  "servers",
+  "timeoutMs",
+  "token",
+  "tokenFile",
+  "tls",
+  "whenUnavailable",
+  "log",
+];
 
 export function settle(options: ClientOptions): Settings {
   const { servers = "127.0.0.1:7440", timeoutMs = 2000, token, tls, log = console.warn } = options;
@@ -56,22 +65,25 @@ export function settle(options: ClientOptions): Settings {
   demand(list.length > 0, "servers must have an address");
   const isTime = Number.isFinite(timeoutMs) && timeoutMs >= 1 && timeoutMs <= 3_600_000;
   demand(isTime, "timeoutMs must be a number between 1 and 3,600,000");
-  demand(token === undefined || isText(token, 2048), "token must be text of 1 to 2,048 bytes");
+  demand(
+    token === undefined || isText(token, TOKEN_BYTES_MAX),
+    "token must be text of 1 to 2,048 bytes",
+  );
+  const { tokenFile } = options;
+  demand(tokenFile === undefined || isText(tokenFile, Infinity), "tokenFile must be a path");
+  demand(token === undefined || tokenFile === undefined, "give token or tokenFile, but not both");
   const unavailable: string = options.whenUnavailable ?? "allow";
   demand(["allow", "deny"].includes(unavailable), "whenUnavailable must be allow or deny");
   demand(typeof log === "function", "log must be a function");
   const isTls = ["undefined", "string", "object"].includes(typeof tls);
   demand(isTls, "tls must be a directory, or options for tls.connect");
 
-  const readTls = typeof tls === "string" ? () => certificates(tls) : tls && (() => tls);
-  if (readTls) createSecureContext(readTls());
   return {
     api,
     className,
     servers: list.map(address),
     timeoutMs,
-    token,
-    tls: readTls,
+    credentials: new Credentials(tls, token, tokenFile),
     allowsWhenUnavailable: unavailable === "allow",
     log,
   };
@@ -92,12 +104,4 @@ function address(given: string): Address {
   const isValid = host !== undefined && port >= 1 && port <= 65_535;
   demand(isValid, `a server must be HOST:PORT, but is ${JSON.stringify(given)}`);
   return { host, port, text };
-}
-
-function certificates(directory: string): ConnectionOptions {
-  const read = (name: string): Buffer => readFileSync(join(directory, name));
-  const hasOwn = ["tls.crt", "tls.key"].some((name) => existsSync(join(directory, name)));
-  const ca = read("ca.crt");
-  demand(ca.includes("BEGIN CERTIFICATE"), `${join(directory, "ca.crt")} has no certificate`);
-  return hasOwn ? { ca, cert: read("tls.crt"), key: read("tls.key") } : { ca };
 }

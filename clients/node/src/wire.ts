@@ -10,6 +10,7 @@ export const Op = {
   prepare: 0x0004,
   check: 0x0010,
   peek: 0x0012,
+  set: 0x0014,
   report: 0x001a,
   release: 0x0020,
   renew: 0x0021,
@@ -34,10 +35,12 @@ export const Flag = {
   longValues: 0x4000,
   lastTry: 0x8000,
   retries: 0x8000,
+  subjects: 0x4000,
   unmatched: 0x0100,
   failedOpen: 0x0200,
   permit: 0x0800,
   reservation: 0x1000,
+  subject: 0x4000,
 } as const;
 
 /** Reads the body of one frame. Every method throws if the frame ends too early. */

@@ -1,10 +1,11 @@
 // The application of the scenarios, in each framework: see clients/tests/README.md.
 
 import { Readable } from "node:stream";
-import { json } from "node:stream/consumers";
+import { json, text } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Client, TollkeeperError } from "tollkeeper";
+import { parse as parseCookies } from "cookie";
+import { Client, decisionOf, TollkeeperError } from "tollkeeper";
 
 const { env } = process;
 const client = new Client({
@@ -12,6 +13,7 @@ const client = new Client({
   api: env.APP_API,
   timeoutMs: env.APP_TIMEOUT_MS ? Number(env.APP_TIMEOUT_MS) : undefined,
   token: env.APP_TOKEN || undefined,
+  tokenFile: env.APP_TOKEN_FILE || undefined,
   tls: env.APP_CERTS || undefined,
   whenUnavailable: env.APP_WHEN_UNAVAILABLE || undefined,
 });
@@ -20,11 +22,29 @@ const client = new Client({
 const parse = (header) =>
   header === undefined ? undefined : JSON.parse(Buffer.from(header, "latin1").toString());
 
-const options = (headersOf) => ({
+const mounts = Array.from({ length: Number(env.APP_MOUNTS ?? 1) });
+
+const options = (headersOf, bodyOf, captcha) => ({
   client,
-  attributes: (request) => parse(headersOf(request)["x-attributes"]),
+  attributes: env.APP_BODY
+    ? async (request) => JSON.parse(await bodyOf(request))
+    : (request) => parse(headersOf(request)["x-attributes"]),
   costs: async (request) => parse(headersOf(request)["x-costs"]),
+  onDenied: (request, ...more) =>
+    headersOf(request)["x-captcha"] && captcha(`captcha ${more.at(-1).binding}`, more[0]),
 });
+
+/** The plugins of Express and Fastify for cookies use the package `cookie`. */
+function seen(request, headers, body, session = parseCookies(headers.cookie ?? "").sid) {
+  const decided = decisionOf(request);
+  const [scheme, token] = (headers.authorization ?? "").split(/\s+/);
+  return {
+    decision: decided ? [decided.account, decided.tier, decided.remaining] : null,
+    session: session ?? null,
+    key: (scheme.toLowerCase() === "bearer" && token) || null,
+    body,
+  };
+}
 
 async function answer(headers) {
   if (headers["x-hold-ms"]) await sleep(Number(headers["x-hold-ms"]));
@@ -47,8 +67,10 @@ async function call({
   can_wait: canWait,
   prolong,
   settle,
+  limit,
 }) {
   try {
+    if (op === "reset") return await client.reset(attributes, { limit }).then(() => ({}));
     const decision = await client[op](attributes, { costs, atLeast, canWait, numbers: true });
     const { allowed, binding = null, limits, reservation, permit } = decision;
     if (op !== "reserve") {
@@ -68,9 +90,19 @@ async function call({
 
 async function express(name) {
   const { tollkeeper } = await import("tollkeeper/express");
-  const app = (await import(name)).default();
+  const { default: express } = await import(name);
+  const app = express();
   app.post("/-/call", async (request, response) => response.json(await call(await json(request))));
-  app.use(tollkeeper(options((request) => request.headers)));
+  const own = options(
+    (request) => request.headers,
+    (request) => request.body,
+    (text, response) => response.status(418).send(text),
+  );
+  app.use(express.text());
+  mounts.forEach(() => app.use(tollkeeper(own)));
+  app.post("/show/:name/all", (request, response) =>
+    response.json(seen(request, request.headers, request.body)),
+  );
   app.use((request, response, next) => {
     answer(request.headers).then(({ status, stream }) => {
       response.status(status).set("X-App", "1").type("text");
@@ -86,6 +118,7 @@ async function fastify() {
   const app = (await import("fastify")).default();
   app.removeAllContentTypeParsers();
   app.addContentTypeParser("*", (request, body, done) => done(null));
+  app.addContentTypeParser("text/plain", (request, body) => text(body));
   app.post("/-/call", async (request) => call(await json(request.raw)));
   app.register(async (limited) => {
     const handler = async (request, reply) => {
@@ -93,10 +126,14 @@ async function fastify() {
       reply.code(status).header("X-App", "1").type("text/plain");
       return stream ?? "ok";
     };
-    limited.register(
-      tollkeeper,
-      options((request) => request.headers),
+    const own = options(
+      (request) => request.headers,
+      (request) => request.body,
+      (text, reply) => reply.code(418).send(text),
     );
+    const hook = env.APP_BODY && "preValidation";
+    mounts.forEach(() => limited.register(tollkeeper, { ...own, hook }));
+    limited.post("/show/:name/all", (request) => seen(request, request.headers, request.body));
     limited.register(async (inner) => inner.all("*", handler));
     limited.setNotFoundHandler(handler);
   });
@@ -108,7 +145,16 @@ async function hono() {
   const { tollkeeper } = await import("tollkeeper/hono");
   const app = new (await import("hono")).Hono();
   app.post("/-/call", async (c) => c.json(await call(await c.req.json())));
-  app.use(tollkeeper(options((c) => c.env.incoming.headers)));
+  const own = options(
+    (c) => c.env.incoming.headers,
+    (c) => c.req.text(),
+    (text) => new Response(text, { status: 418 }),
+  );
+  mounts.forEach(() => app.use(tollkeeper(own)));
+  const { getCookie } = await import("hono/cookie");
+  app.post("/show/:name/all", async (c) =>
+    c.json(seen(c, c.req.header(), await c.req.text(), getCookie(c, "sid") ?? null)),
+  );
   app.all("*", async (c) => {
     const { status, stream } = await answer(c.env.incoming.headers);
     const body = stream ? ReadableStream.from(stream) : "ok";

@@ -16,6 +16,7 @@ CLIENT = {
     "servers": os.environ.get("APP_SERVERS", "127.0.0.1:7440"),
     "timeout": int(os.environ.get("APP_TIMEOUT_MS") or 2000) / 1000,
     "token": os.environ.get("APP_TOKEN"),
+    "token_file": os.environ.get("APP_TOKEN_FILE"),
     "tls": tollkeeper.certificates(CERTS) if CERTS else None,
 }
 SETTINGS = {
@@ -25,6 +26,9 @@ SETTINGS = {
     "attributes": lambda request: json.loads(request.headers.get("X-Attributes", "{}")),
     "costs": lambda request: json.loads(request.headers.get("X-Costs", "{}")),
 }
+MOUNTS = int(os.environ.get("APP_MOUNTS", "1"))
+if "APP_BODY" in os.environ:
+    SETTINGS["attributes"] = lambda request: json.loads(request.body())
 
 
 @functools.cache
@@ -67,6 +71,22 @@ def orders(headers):
     return hold, dots, int(headers.get("X-Status", 200)), {"X-App": "1"}
 
 
+def seen(request, session, key, body):
+    answer = tollkeeper.answer_of(request)
+    decision = None if answer is None else [answer.account, answer.tier, answer.remaining]
+    return {"decision": decision, "session": session, "key": key, "body": body.decode()}
+
+
+def captcha(make):
+    return lambda request, answer: make(f"captcha {answer.binding_limit}") if "X-Captcha" in request.headers else None
+
+
+def limited_wsgi(app, make):
+    for _ in range(MOUNTS):
+        app = tollkeeper.WSGIMiddleware(app, on_denied=captcha(make), **SETTINGS)
+    return app
+
+
 def stream(dots):
     for _ in range(dots):
         yield b"."
@@ -77,6 +97,7 @@ def stream(dots):
 def fastapi_app():
     from fastapi import FastAPI, Request
     from fastapi.responses import JSONResponse, PlainTextResponse, StreamingResponse
+    from fastapi.security import HTTPBearer
 
     async def stream(dots):
         for _ in range(dots):
@@ -84,8 +105,19 @@ def fastapi_app():
             await asyncio.sleep(0.05)
         yield b"ok"
 
-    app = FastAPI(openapi_url=None)
-    app.add_middleware(tollkeeper.ASGIMiddleware, **SETTINGS)
+    async def from_body(request):
+        return json.loads(await request.body())
+
+    app = FastAPI(openapi_url=None, root_path=os.environ.get("APP_PREFIX", ""))
+    own = {"on_denied": captcha(lambda text: PlainTextResponse(text, 418))}
+    own |= {"attributes": from_body} if "APP_BODY" in os.environ else {}
+    for _ in range(MOUNTS):
+        app.add_middleware(tollkeeper.ASGIMiddleware, **SETTINGS | own)
+
+    @app.post("/show/{name}/all")
+    async def show(request: Request):
+        bearer = await HTTPBearer(auto_error=False)(request)
+        return seen(request, request.cookies.get("sid"), bearer and bearer.credentials, await request.body())
 
     @app.api_route("/{path:path}", methods=METHODS)
     async def answer(request: Request):
@@ -103,13 +135,20 @@ def fastapi_app():
 
 
 def flask_app():
-    from flask import Flask, request
+    from flask import Flask, Response, request
 
     app = Flask(__name__, static_folder=None)
-    app.wsgi_app = tollkeeper.WSGIMiddleware(app.wsgi_app, **SETTINGS)
+    app.wsgi_app = limited_wsgi(app.wsgi_app, lambda text: Response(text, 418))
+
+    @app.post("/show/<name>/all")
+    def show(name):
+        key = request.authorization.token if request.authorization and request.authorization.type == "bearer" else None
+        return seen(request, request.cookies.get("sid"), key, request.get_data())
 
     @app.before_request
     def answer():
+        if request.endpoint == "show":
+            return None
         hold, dots, status, headers = orders(request.headers)
         time.sleep(hold)
         return stream(dots) if dots else "ok", status, headers
@@ -120,8 +159,13 @@ def flask_app():
 def django_app():
     from django.conf import settings
     from django.core.wsgi import get_wsgi_application
-    from django.http import HttpResponse, StreamingHttpResponse
-    from django.urls import re_path
+    from django.http import HttpResponse, JsonResponse, StreamingHttpResponse
+    from django.urls import path, re_path
+
+    def show(request, name):
+        words = request.headers.get("Authorization", "").split()
+        key = words[1] if words[1:] and words[0].lower() == "bearer" else None
+        return JsonResponse(seen(request, request.COOKIES.get("sid"), key, request.body))
 
     def answer(request):
         hold, dots, status, headers = orders(request.headers)
@@ -130,10 +174,15 @@ def django_app():
         return kind(body, status=status, headers=headers)
 
     class Urls:
-        urlpatterns = (re_path("", answer),)
+        urlpatterns = (path("show/<name>/all", show), re_path("", answer))
 
-    settings.configure(ROOT_URLCONF=Urls, ALLOWED_HOSTS=["*"], MIDDLEWARE=["django.middleware.common.CommonMiddleware"])
-    return tollkeeper.WSGIMiddleware(get_wsgi_application(), **SETTINGS)
+    settings.configure(
+        ROOT_URLCONF=Urls,
+        ALLOWED_HOSTS=["*"],
+        MIDDLEWARE=["django.middleware.common.CommonMiddleware"],
+        FORCE_SCRIPT_NAME=os.environ.get("APP_PREFIX"),
+    )
+    return limited_wsgi(get_wsgi_application(), lambda text: HttpResponse(text, status=418))
 
 
 def serve_asgi(app, listener, announce):
@@ -144,7 +193,7 @@ def serve_asgi(app, listener, announce):
             await super().startup(sockets)
             announce()
 
-    Server(uvicorn.Config(app, log_level="warning", timeout_keep_alive=600)).run([listener])
+    Server(uvicorn.Config(app, log_level="warning", timeout_keep_alive=600, proxy_headers=False)).run([listener])
 
 
 def serve_wsgi(app, listener, announce):

@@ -2,6 +2,7 @@
 
 Use `Client` in threads, and `AsyncClient` in asyncio. Below them, `connection` is one socket.
 `asgi` and `wsgi` are the middleware, and `gate` is what both do with a request.
+`routes` limits single routes of FastAPI, Flask and Django.
 `requests` and `answers` are the protocol of `SPEC.md`, without I/O. `old_names` serves programs
 that were written against the first client.
 """
@@ -11,7 +12,8 @@ from .answers import Answer, BadAnswer, Code, Error, Refused, Retry, State
 from .asgi import ASGIMiddleware
 from .blocking import Reservation
 from .client import AsyncClient, AsyncReservation, Denied, Unavailable
-from .connection import certificates
+from .credentials import certificates
+from .gate import answer_of
 from .incoming import HTTPRequest
 from .old_names import *  # noqa: F403
 from .old_names import Client, Inline
@@ -37,6 +39,7 @@ __all__ = [
     "State",
     "Unavailable",
     "WSGIMiddleware",
+    "answer_of",
     "certificates",
 ]
 __all__ += old_names.__all__

@@ -12,7 +12,7 @@ SECOND = 1_000_000_000
 NO_SUCH_TIME = 2**64 - 1
 NO_LIMIT, NO_BODY, MEMORY_POSITION, LOCAL_POSITION = 0xFFFF, 0xFFFFFFFF, 0xFFFFFFFF, 0xFFFFFFFE
 NUMBERS, RENDERED = 0x0001, 0x0002
-UNMATCHED, FAILED_OPEN, PERMIT, RESERVATION = 0x0100, 0x0200, 0x0800, 0x1000
+UNMATCHED, FAILED_OPEN, PERMIT, RESERVATION, SUBJECT = 0x0100, 0x0200, 0x0800, 0x1000, 0x4000
 
 E = TypeVar("E", bound=IntEnum)
 
@@ -109,6 +109,9 @@ class Reader:
 
     def __init__(self, body: bytes, flags: int) -> None:
         self.flags, self._body, self._at = flags, body, 0
+
+    def from_start(self) -> Reader:
+        return Reader(self._body, self.flags)
 
     def raw(self, count: int) -> bytes:
         at = self._at
@@ -238,6 +241,14 @@ class Answer:
     from_memory: bool = False  # A node of a cluster allowed it before the log had it.
     delay: float = 0.0  # With `can_wait`: the wait until an allowed request may start.
     is_local: bool = False  # A node decided by itself, because no exact decision was possible.
+    account: str | None = None  # That of the request's identity, if the policy has accounts.
+    tier: str | None = None
+
+    @property
+    def remaining(self) -> int | None:
+        """The units that are left of the binding limit."""
+        numbers = self.limits.get(self.binding_limit or "")
+        return numbers.remaining if numbers else None
 
     def __bool__(self) -> bool:
         return self.allowed
@@ -276,6 +287,8 @@ class Answer:
         if reader.flags & RESERVATION and handle:
             answer.reservation = Lease(reader.raw(16), reader.seconds())
             answer.granted = reader.amounts(handle.meters)
+        if reader.flags & SUBJECT:
+            answer.account, answer.tier = reader.text() or None, reader.text() or None
         return answer
 
 

@@ -7,21 +7,24 @@ import inspect
 import logging
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, MutableMapping
+from collections.abc import Awaitable, Callable
 from typing import Any
 
+from . import body, paths
+from .answers import Answer
+from .body import BodyTooLarge, KeptMessages, size_of
 from .client import AsyncClient
-from .gate import DELAYED_MAX, Gate, HeldPermit, Servers, Tls, Verdict, WhenUnavailable, given_costs, merge
+from .credentials import File
+from .gate import DELAYED_MAX, Check, Fields, Gate, HeldPermit, Servers, Tls, Verdict, WhenUnavailable, too_large
 from .incoming import HTTPRequest
 from .requests import Amounts, Attributes
 
 # The middleware stops reading ahead when the application has this much of a body left to read.
 READ_AHEAD_BYTES_MAX = 262_144
-# What a message counts for besides its body, so that empty ones are bounded too.
-MESSAGE_BYTES = 256
+MESSAGE_BYTES = body.MESSAGE_BYTES
 
-Message = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[Message]]
+Message = body.Message
+Receive = body.Receive
 Send = Callable[[Message], Awaitable[None]]
 App = Callable[[Message, Receive, Send], Awaitable[None]]
 
@@ -46,13 +49,17 @@ class ASGIMiddleware:
         tls: Tls = None,
         when_unavailable: WhenUnavailable = "allow",
         log: logging.Logger | None = None,
+        token_file: File | None = None,
+        on_denied: Callable[[HTTPRequest, Answer], Any] | None = None,
     ) -> None:
-        self.app, self._attributes, self._costs = app, attributes, costs
+        self.app, self._attributes, self._costs, self._on_denied = app, attributes, costs, on_denied
+        root = getattr(app, "root_path", "")
+        self._own_root = root if isinstance(root, str) else ""
         self._clients: dict[asyncio.AbstractEventLoop, AsyncClient] = {}
         self._wrong_settings: Exception | None = None
         try:
-            functions = {"attributes": attributes, "costs": costs}
-            self._gate = Gate(api, servers, timeout, token, tls, when_unavailable, log, functions)
+            functions = {"attributes": attributes, "costs": costs, "on_denied": on_denied}
+            self._gate = Gate(api, servers, timeout, token, tls, when_unavailable, log, functions, token_file)
         except (ValueError, TypeError, OSError) as error:
             # Starlette builds its middleware in the lifespan call. A server would take an exception
             # there for a lack of lifespan support, and start all the same.
@@ -71,19 +78,48 @@ class ASGIMiddleware:
         if scope["type"] not in ("http", "websocket"):
             return await self.app(scope, receive, send)
 
-        caller = scope.get("client")
-        request = HTTPRequest(scope, scope.get("method", "GET"), _path(scope), caller[0] if caller else None)
-        attributes = request.attributes()
-        if self._attributes:
-            merge(attributes, await _result(self._attributes(request)))
-        costs = given_costs(await _result(self._costs(request))) if self._costs else {}
+        given = costs = None
+        request = self._request(scope, receive)
+        if self._attributes or self._costs:
+            kept = KeptMessages(receive)
+            request.receive = kept.receive
+            try:
+                given = await _result(self._attributes(request)) if self._attributes else None
+                kept.rewind()
+                costs = await _result(self._costs(request)) if self._costs else None
+            except BodyTooLarge:
+                return await _refuse(scope, receive, send, too_large())
+            kept.keeps = False
+            receive = kept.receive if kept.rewind() else receive
+        await self._serve(request, receive, send, self.app, given, costs)
+
+    def _request(self, scope: Message, receive: Receive) -> HTTPRequest:
+        caller, (path, readings) = scope.get("client"), paths.of_asgi(scope, self._own_root)
+        request = HTTPRequest(scope, scope.get("method", "GET"), path, caller[0] if caller else None, readings)
+        request.receive = receive
+        return request
+
+    async def _serve(
+        self,
+        request: HTTPRequest,
+        receive: Receive,
+        send: Send,
+        app: App,
+        given: Attributes | None,
+        costs: Amounts | None,
+    ) -> None:
+        """Checks a request, and calls `app` if it passes."""
+        scope, check = request.scope, self._gate.begin(request, given, costs)
+        if check.is_repeated:
+            check.close()
+            return await app(scope, receive, send)
         client = self._client()
         permit: HeldPermit | None = None
         inbox: _Inbox | None = None
         can_wait = self._gate.places.take(DELAYED_MAX)
         try:
             try:
-                verdict = await self._gate.check(client, scope, attributes, costs, can_wait=can_wait)
+                verdict = await self._gate.admit(client, check, can_wait=can_wait)
                 permit = HeldPermit(client, verdict.permit) if verdict.permit else None
                 if permit or verdict.due_at:
                     inbox = _Inbox(scope, receive, permit.release if permit else lambda: None)
@@ -94,37 +130,36 @@ class ASGIMiddleware:
                 if can_wait:
                     self._gate.places.free()
             if not verdict.passes:
-                return await _refuse(scope, receive, send, verdict)
+                own = None
+                if self._on_denied and (answer := verdict.answer) is not None:
+                    own = await _result(self._on_denied(request, answer))
+                if own is None or not callable(own):
+                    return await _refuse(scope, receive, send, verdict if own is None else verdict.replaced_by(own))
+                app = own
             if permit or verdict.wants_report:
-                return await self._follow(scope, receive, send, client, verdict, permit, attributes, costs)
+                return await self._follow(check, receive, send, app, permit)
+            headers = verdict.policy_headers()
 
             def send_with_headers(message: Message) -> Awaitable[None]:
-                return send(_with_headers(message, verdict))
+                return send(_with_headers(message, headers))
 
-            await self.app(scope, receive, send_with_headers)
+            await app(scope, receive, send_with_headers)
         finally:
+            check.close()
             if permit:
                 permit.release()
             if inbox:
                 inbox.close()
 
-    async def _follow(
-        self,
-        scope: Message,
-        receive: Receive,
-        send: Send,
-        client: AsyncClient,
-        verdict: Verdict,
-        permit: HeldPermit | None,
-        attributes: Attributes,
-        costs: Amounts,
-    ) -> None:
+    async def _follow(self, check: Check, receive: Receive, send: Send, app: App, permit: HeldPermit | None) -> None:
         """Calls the application for a request that holds a permit or needs a report."""
+        assert check.request and check.verdict
+        scope, verdict, client = check.request.scope, check.verdict, self._client()
 
         async def report(status: int) -> None:
             if verdict.wants_report:
                 verdict.wants_report = False
-                reporting = client._spawn(self._gate.report(client, attributes, costs, status))
+                reporting = client._spawn(self._gate.report(client, check.attributes, check.costs, status))
                 # The caller's next request may go to another process, so the report must have counted by then.
                 if verdict.is_decided:
                     await asyncio.shield(reporting)
@@ -133,12 +168,12 @@ class ASGIMiddleware:
             kind = message["type"]
             if kind in _HEADS or kind == "websocket.close":
                 await report(message.get("status", _HEADS.get(kind, 403)))
-            await send(_with_headers(message, verdict))
+            await send(_with_headers(message, verdict.headers))
             if permit and (kind == "websocket.close" or (kind in _BODIES and not message.get("more_body"))):
                 permit.release()
 
         try:
-            await self.app(scope, receive, send_and_follow)
+            await app(scope, receive, send_and_follow)
         except asyncio.CancelledError:
             verdict.is_decided = False
             await report(499)
@@ -196,7 +231,7 @@ class _Inbox:
             self._arrived.clear()
             await self._arrived.wait()
         message = self._messages.popleft()
-        self._bytes -= _size(message)
+        self._bytes -= size_of(message)
         if self._bytes < READ_AHEAD_BYTES_MAX:
             self._has_room.set()
         return message
@@ -218,7 +253,7 @@ class _Inbox:
                     self._last = message
                     return self._on_leave()
                 self._messages.append(message)
-                self._bytes += _size(message)
+                self._bytes += size_of(message)
                 self._arrived.set()
                 if self._bytes >= READ_AHEAD_BYTES_MAX:
                     self._has_room.clear()
@@ -228,30 +263,17 @@ class _Inbox:
             self._arrived.set()
 
 
-def _size(message: Message) -> int:
-    return MESSAGE_BYTES + len(message.get("body") or message.get("bytes") or message.get("text") or "")
-
-
-def _path(scope: Message) -> bytes:
-    # Starlette's routes also match with a line feed at the end, and with or without the root path.
-    path: str = scope["path"].removesuffix("\n")
-    root: str = scope.get("root_path", "").rstrip("/")
-    if root and not f"{path}/".startswith(f"{root}/"):
-        path = root + path
-    return path.encode(errors="replace")
-
-
 async def _result(value: Any) -> Any:
     return await value if type(value) is not dict and inspect.isawaitable(value) else value
 
 
-def _with_headers(message: Message, verdict: Verdict) -> Message:
+def _with_headers(message: Message, added: Fields) -> Message:
     """A header that the application has set itself stays as it is."""
-    if message["type"] not in _HEADS or not verdict.headers:
+    if message["type"] not in _HEADS or not added:
         return message
     headers = list(message.get("headers") or ())
     own = {name.lower() for name, _ in headers}
-    headers += [(lower, value) for name, value in verdict.headers if (lower := name.lower()) not in own]
+    headers += [(lower, value) for name, value in added if (lower := name.lower()) not in own]
     return {**message, "headers": headers}
 
 
@@ -263,5 +285,5 @@ async def _refuse(scope: Message, receive: Receive, send: Send, verdict: Verdict
             return
         if kind not in (scope.get("extensions") or {}):
             return await send({"type": "websocket.close", "code": 1008})
-    await send(_with_headers({"type": f"{kind}.start", "status": verdict.status}, verdict))
+    await send(_with_headers({"type": f"{kind}.start", "status": verdict.status}, verdict.headers))
     await send({"type": f"{kind}.body", "body": verdict.body})

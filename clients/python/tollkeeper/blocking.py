@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from .client import AsyncClient, AsyncReservation
+from .credentials import File
 from .greenlets import hide_loop
 from .requests import Amounts, Attributes
 
@@ -42,8 +43,11 @@ class Client:
         token: str | None = None,
         fail_fast: bool = False,
         log: logging.Logger | None = None,
+        token_file: File | None = None,
     ) -> None:
-        self._inner = AsyncClient(servers, timeout=timeout, tls=tls, token=token, fail_fast=fail_fast, log=log)
+        self._inner = AsyncClient(
+            servers, timeout=timeout, tls=tls, token=token, fail_fast=fail_fast, log=log, token_file=token_file
+        )
         self._thread = LoopThread(self._inner)
         # At exit the client stays open, because the application's own exit handlers may use it.
         weakref.finalize(self, self._thread.stop).atexit = False

@@ -33,6 +33,7 @@ from .answers import (
     Untrusted,
 )
 from .connection import Connection, background, is_untrusted
+from .credentials import Credentials, File
 from .log import UNDECIDED, Log
 from .outage import Address, Outage
 from .requests import (
@@ -148,12 +149,13 @@ class AsyncClient:
         token: str | None = None,
         fail_fast: bool = False,
         log: logging.Logger | None = None,
+        token_file: File | None = None,
     ) -> None:
         addresses = [_address(server.strip()) for server in servers.split(",")]
         self._addresses, self._nodes = itertools.cycle(addresses), len(addresses)
         # A node that does not answer must leave time for the next one.
         self._timeout, self._try_timeout = timeout, timeout / min(len(addresses), 3)
-        self._tls, self._token, self._fail_fast, self._log = tls, token, fail_fast, Log(log)
+        self._credentials, self._fail_fast, self._log = Credentials(tls, token, token_file), fail_fast, Log(log)
         self._handles: dict[str, Handle] = {}
         self._outage = Outage(addresses, timeout)
         self._probe_timer: asyncio.TimerHandle | None = None
@@ -521,8 +523,11 @@ class AsyncClient:
                 connection.retire()
 
     async def _open(self, address: Address) -> Connection:
-        patience = self._try_timeout + (TOKEN_DELAY if self._token and self._down else 0)
-        opening = Connection.open(address, self._tls, self._token, requests.RETRIES)
+        if problem := self._credentials.renew():
+            self._log.warn("credentials", f"cannot read the certificates or the token, so the old ones stay: {problem}")
+        tls, token = self._credentials.tls, self._credentials.token
+        patience = self._try_timeout + (TOKEN_DELAY if token and self._down else 0)
+        opening = Connection.open(address, tls, token, requests.RETRIES | requests.SUBJECTS)
         try:
             connection = await asyncio.wait_for(opening, patience)
         except (OSError, Error, asyncio.TimeoutError):
@@ -552,6 +557,14 @@ class AsyncClient:
             self._down = why
             self._log.outage_begins()
             self._probe_later()
+
+    async def _begin_down(self, why: Exception, patience: float) -> None:
+        """Takes over that Tollkeeper is down, unless one of the nodes answers a probe in time."""
+        self._go_down(why)
+        ends_at = time.monotonic() + patience
+        for _ in range(self._nodes):
+            if self._down and time.monotonic() < ends_at:
+                await _finish(self._chore("probe", self._probe), ends_at)
 
     def _go_local(self, node: Address) -> None:
         if not self._outage.node:

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeGuard, TypeVar, cast
 
+from . import credentials
 from .answers import BadAnswer, Reader, Refused
 from .requests import ANSWER, ERROR, GOAWAY, HEADER, HELLO, Request, RequestId, hello
 
@@ -27,12 +28,7 @@ CATCH_UP = 0.05
 T = TypeVar("T")
 Late = Callable[[bytes], None]
 
-
-def certificates(directory: str) -> ssl.SSLContext:
-    """The settings for TLS, from a directory that `tollkeeper cert client` made."""
-    context = ssl.create_default_context(cafile=f"{directory}/ca.crt")
-    context.load_cert_chain(f"{directory}/tls.crt", f"{directory}/tls.key")
-    return context
+certificates = credentials.certificates
 
 
 def is_untrusted(error: Exception | None) -> TypeGuard[ssl.SSLError]:
@@ -71,7 +67,9 @@ class Connection(asyncio.Protocol):
             self.connection_made(writer.transport)
 
     @staticmethod
-    async def open(address: tuple[str, int], tls: ssl.SSLContext | None, token: str | None, flags: int = 0) -> Connection:
+    async def open(
+        address: tuple[str, int], tls: ssl.SSLContext | None, token: str | None, flags: int = 0
+    ) -> Connection:
         _, connection = await asyncio.get_running_loop().create_connection(Connection, *address, ssl=tls)
         try:
             head = hello("tollkeeper-python", token).head

@@ -10,11 +10,11 @@ import re
 import ssl
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from . import requests
+from . import credentials, paths, requests
 from .answers import (
     FAILED_OPEN,
     LOCAL_POSITION,
@@ -33,12 +33,14 @@ from .answers import (
     Refused,
 )
 from .client import AsyncClient, Unavailable
-from .connection import certificates
-from .incoming import add_parts, dots_as_text
-from .log import UNDECIDED, Log
+from .credentials import Credentials, File, certificates
+from .incoming import HTTPRequest, add_parts, dots_as_text, is_from_untrusted_proxy, sendable_path
+from .log import PERIOD, UNDECIDED, Log
 from .requests import CAN_WAIT, Amounts, Attributes, Request
 
-NAME_BYTES_MAX, TOKEN_BYTES_MAX = 64, 2048
+NAME_BYTES_MAX, TOKEN_BYTES_MAX = 64, credentials.TOKEN_BYTES_MAX
+# While Tollkeeper is down, the client of a new event loop looks for it for this many seconds.
+GLANCE = 0.25
 RENEW_PAUSE_MIN, RENEW_PAUSE_MAX = 0.001, 3600.0
 # Seconds between two looks at a caller who can leave without an event.
 WATCH_PAUSE = 0.05
@@ -51,6 +53,8 @@ Tls = ssl.SSLContext | str | os.PathLike[str] | None
 WhenUnavailable = Literal["allow", "deny"]
 
 _CALLER_IS_WRONG = (Code.BAD_ATTRIBUTE, Code.BAD_COST, Code.TOO_LARGE)
+# The key in the scope or the environ under which the checks of a request are.
+_CHECKS = "tollkeeper.checks"
 _TERSE_BYTES, _NUMBERS_BYTES = 40, 48
 _CONTROL = re.compile(rb"[\0-\x08\n-\x1f\x7f]")
 
@@ -68,6 +72,24 @@ class Verdict:
     wants_report: bool = False
     due_at: float | None = None  # When a delayed request may start, by `time.monotonic`.
     is_local: bool = False
+    source: tuple[Reader, Handle] | None = None
+
+    @property
+    def answer(self) -> Answer | None:
+        """All that the server has said. Few applications ask, so it is read only now."""
+        return self.source and Answer.read(self.source[0].from_start(), self.source[1])
+
+    def policy_headers(self) -> Fields:
+        """The headers for a response whose body is the application's."""
+        described = () if self.passes else (b"content-type", b"content-length")
+        return [field for field in self.headers if field[0].lower() not in described] if described else self.headers
+
+    def replaced_by(self, response: Any) -> Verdict:
+        """The denial that a response of Django stands for. Those of other frameworks are applications."""
+        own = [*response.items(), *(("Set-Cookie", cookie.OutputString()) for cookie in response.cookies.values())]
+        fields = [(name.encode(), value.encode("latin-1")) for name, value in own if name.lower() != "content-length"]
+        fields += [field for field in self.policy_headers() if not response.has_header(field[0].decode())]
+        return Verdict.refusal(response.status_code, fields, b"", response.content)
 
     @staticmethod
     def refusal(status: int, headers: Fields, content_type: bytes, body: bytes) -> Verdict:
@@ -100,11 +122,39 @@ class Verdict:
             verdict = Verdict.refusal(status, headers, content_type, body)
         else:
             raise BadAnswer(f"a denial has status {status}")
+        verdict.source = reader, handle
         verdict.is_decided = not reader.flags & FAILED_OPEN
         verdict.is_local = int.from_bytes(terse[4:8], "little") == LOCAL_POSITION
         if reader.flags & PERMIT:
             verdict.permit = Lease(reader.raw(16), reader.seconds())
         return verdict
+
+
+@dataclass(slots=True)
+class Check:
+    """What one gate asks about one request. It is open until the application has answered."""
+
+    gate: Gate
+    request: HTTPRequest | None
+    attributes: dict[str, Any]
+    costs: Amounts
+    asked: dict[str, Any]  # The attributes before parts were added or a path was chosen.
+    is_repeated: bool = False  # The request has passed the same check before.
+    verdict: Verdict | None = None
+
+    def close(self) -> None:
+        """This also spares the garbage collector a cycle through the scope."""
+        self.request = None
+
+
+def answer_of(request: Any) -> Answer | None:
+    """The decision about a request of FastAPI, Flask or Django, an ASGI scope or a WSGI environ.
+
+    It is that of the last check, or `None` if no server has decided.
+    """
+    scope = getattr(request, "scope", None) or getattr(request, "environ", None) or getattr(request, "META", request)
+    verdicts = [check.verdict for check in scope.get(_CHECKS, ()) if check.verdict]
+    return verdicts[-1].answer if verdicts else None
 
 
 class Places:
@@ -137,6 +187,7 @@ class Gate:
         when_unavailable: WhenUnavailable,
         log: logging.Logger | None,
         functions: Mapping[str, object],
+        token_file: File | None = None,
     ) -> None:
         names = api.split("/") if isinstance(api, str) else []
         if not 1 <= len(names) <= 2 or not all(0 < len(name.encode()) <= NAME_BYTES_MAX for name in names):
@@ -154,8 +205,12 @@ class Gate:
                 raise TypeError(f"`{name}` must be a function of a request, but is {function!r}")
         self.api, self._allows_unknown = api, when_unavailable == "allow"
         self._servers = servers if isinstance(servers, str) else ",".join(servers)
-        self._tls = tls if tls is None or isinstance(tls, ssl.SSLContext) else certificates(os.fspath(tls))
-        self._timeout, self._token, self._log = timeout, token, Log(log)
+        context = tls if tls is None or isinstance(tls, ssl.SSLContext) else certificates(os.fspath(tls))
+        self._credentials = Credentials(context, token, token_file)
+        self._timeout, self._log = timeout, Log(log)
+        # Why the last request without a decision found Tollkeeper down, and since when probes were short.
+        self._down: Exception | None = None
+        self._glances_since = 0.0
         self._handles: dict[str, Handle] = {}
         self.places = Places()
         addresses = self.new_client()._addresses
@@ -165,9 +220,56 @@ class Gate:
                 raise ValueError(f"a server must be `host:port`, but is `{host}:{port}`")
 
     def new_client(self) -> AsyncClient:
-        client = AsyncClient(self._servers, timeout=self._timeout, tls=self._tls, token=self._token, fail_fast=True)
-        client._handles, client._log = self._handles, self._log
+        client = AsyncClient(self._servers, timeout=self._timeout, fail_fast=True)
+        client._handles, client._log, client._credentials = self._handles, self._log, self._credentials
         return client
+
+    def begin(self, request: HTTPRequest, given: Attributes | None, costs: Amounts | None) -> Check:
+        """Takes what the application's functions have returned, and looks for earlier checks of the request."""
+        attributes = request.attributes()
+        if given:
+            merge(attributes, given)
+            request._readings = None if given.get("path") is not None else request._readings
+        check = Check(self, request, attributes, given_costs(costs), attributes.copy())
+        scope: MutableMapping[str, Any] = request.scope
+        earlier = [each for each in scope.get(_CHECKS, ()) if each.gate is not self or each.request]
+        for each in earlier:
+            if (each.gate._servers, each.gate.api.partition("/")[0]) == (self._servers, self.api.partition("/")[0]):
+                is_same = (each.gate.api, each.asked, each.costs) == (self.api, check.asked, check.costs)
+                check.is_repeated |= is_same and each.request is not None
+                then = "counts once" if check.is_repeated else "counts twice in each limit that applies both times"
+                self._log.once("twice", f"a request to `{self.api}` meets the middleware twice, and {then}")
+        scope[_CHECKS] = (*earlier, check)
+        return check
+
+    async def admit(self, client: AsyncClient, check: Check, *, can_wait: bool) -> Verdict:
+        """Makes a check that has begun, and keeps its verdict for the application."""
+        assert check.request
+        if self._down and not client._down and not client._connection:
+            await self._pass_on_outage(client, self._down)
+        scope, readings = check.request.scope, check.request._readings
+        check.verdict = await self.check(
+            client, scope, check.attributes, check.costs, can_wait=can_wait, readings=readings
+        )
+        is_down = client._down and not isinstance(client._down, Refused)
+        self._down, self._glances_since = (client._down, self._glances_since) if is_down else (None, 0.0)
+        ip, handle = check.request.ip, self._handles.get(self.api)
+        is_read = ip and handle and "ip" in handle.attributes and check.attributes["ip"] == ip
+        if ip and is_read and "proxy" not in self._log.said_once and is_from_untrusted_proxy(scope, ip):
+            advice = "have the web server trust it, or return `ip` from `attributes`"
+            self._log.once("proxy", f"all callers behind the proxy {ip} share one counter of `{self.api}`: {advice}")
+        return check.verdict
+
+    async def _pass_on_outage(self, client: AsyncClient, why: Exception) -> None:
+        """A test client may have an event loop for each request, and none of them must wait for the timeout.
+
+        Now and then a probe gets the whole timeout, or a slow server would never be found again.
+        """
+        now = time.monotonic()
+        is_due = 0 < self._glances_since <= now - PERIOD
+        if is_due or not self._glances_since:
+            self._glances_since = now
+        await client._begin_down(why, self._timeout if is_due else min(GLANCE, self._timeout))
 
     async def check(
         self,
@@ -177,9 +279,12 @@ class Gate:
         costs: Amounts,
         *,
         can_wait: bool,
+        readings: paths.Readings = None,
     ) -> Verdict:
         """The parts of `scope` that the policy reads are added to `attributes`, so that a report has them too."""
-        flags = RENDERED | (CAN_WAIT if can_wait else 0)
+        flags = NUMBERS | RENDERED | (CAN_WAIT if can_wait else 0)
+        if readings:
+            await self._choose_path(client, scope, attributes, readings)
         as_text = dots_as_text(attributes.get("path"))
         hides_limit = as_text and not await self._is_unmatched(client, scope, attributes | {"path": as_text})
 
@@ -187,6 +292,8 @@ class Gate:
             add_parts(attributes, scope, handle.attributes)
             if hides_limit and "path" in handle.attributes:
                 raise ValueError("a segment `.` or `..` of the path may hide a limit")
+            if readings and "," in scope.get("HTTP_SCRIPT_NAME", ""):
+                raise ValueError("the request has several headers `SCRIPT_NAME`")
             head, tail = requests.check_body(handle, attributes, costs)
             return Request(requests.CHECK, lambda reader: Verdict.read(reader, handle), head, tail, flags)
 
@@ -209,17 +316,39 @@ class Gate:
         except (Error, ValueError, TypeError) as error:
             self._log.warn("report", f"could not send a report for `{self.api}`: {error}")
 
-    async def _is_unmatched(self, client: AsyncClient, scope: Mapping[str, Any], attributes: dict[str, Any]) -> bool:
-        """Whether the server says that the policy has no limit and no rule for a request."""
-
+    async def _peek(self, client: AsyncClient, scope: Mapping[str, Any], attributes: dict[str, Any]) -> Answer:
         def request(handle: Handle) -> Request[Answer]:
             add_parts(attributes, scope, handle.attributes)
-            return requests.peek(handle, attributes, {})
+            return requests.peek(handle, attributes, {}, NUMBERS)
 
+        return await client._perform(self.api, request)
+
+    async def _is_unmatched(self, client: AsyncClient, scope: Mapping[str, Any], attributes: dict[str, Any]) -> bool:
+        """Whether the server says that the policy has no limit and no rule for a request."""
         try:
-            return (await client._perform(self.api, request)).unmatched
+            return (await self._peek(client, scope, attributes)).unmatched
         except (Error, ValueError, TypeError):
             return False  # The check meets the same error, or is refused for its path.
+
+    async def _choose_path(
+        self, client: AsyncClient, scope: Mapping[str, Any], attributes: dict[str, Any], readings: tuple[bytes, bytes]
+    ) -> None:
+        """A request counts without its prefix, unless the policy is stricter with it."""
+
+        async def peek(path: bytes) -> Answer | None:
+            try:
+                return await self._peek(client, scope, attributes | {"path": dots_as_text(path) or path})
+            except Refused as refused:
+                if refused.code != Code.BAD_ATTRIBUTE:
+                    raise
+                return None
+
+        bare, prefixed = map(sendable_path, readings)
+        try:
+            without, with_prefix = await asyncio.gather(peek(bare), peek(prefixed))
+            attributes["path"] = prefixed if paths.is_stricter(with_prefix, without) else bare
+        except (Error, ValueError, TypeError) as error:
+            self._log.warn("prefix", f"could not ask about a path's prefix, so it counts as it was sent: {error}")
 
     def _without_decision(self, error: Unavailable, request: Callable[[Handle], object]) -> Verdict:
         if handle := self._handles.get(self.api):
@@ -277,6 +406,10 @@ class HeldPermit:
 def abandoned() -> Verdict:
     """For a caller who left while it waited. It may have closed only its sending side, and still read."""
     return _plain(503, None, "Service Unavailable")
+
+
+def too_large() -> Verdict:
+    return _plain(413, None, "Content Too Large")
 
 
 def merge(attributes: dict[str, Any], given: Attributes | None) -> None:

@@ -4,6 +4,8 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from typing import Any
 
+from .body import BODY_BYTES_MAX, Receive
+from .paths import Readings
 from .requests import PART_BYTES_MAX
 
 # The slots for the parts of a request from which a policy takes attributes.
@@ -15,6 +17,9 @@ _SPECIAL = re.compile(rb"[%?#;\\]")
 # A `;` that the server may cut at, because what stands before it stays a segment.
 _PARAMETERS = re.compile(rb"(/(?!\.{0,2}%3B)[^/]*?)%3B")
 _DOT_SEGMENT = re.compile(rb"/(\.|%2[eE]){1,2}(?=/|\Z)")
+_FORWARDED = (b"x-forwarded-for", b"forwarded", b"x-real-ip")
+_FORWARDED_KEYS = ("HTTP_X_FORWARDED_FOR", "HTTP_FORWARDED", "HTTP_X_REAL_IP")
+_BETWEEN_ADDRESSES = re.compile(r'[\s,;="\[\]]+')
 
 
 class Headers(Mapping[str, str]):
@@ -34,12 +39,19 @@ class Headers(Mapping[str, str]):
 
 
 class HTTPRequest:
-    """`scope` is the ASGI scope or the WSGI environ. `path` is whole and decoded, without the query."""
+    """`scope` is the ASGI scope or the WSGI environ. `path` is whole and decoded, without the query.
 
-    def __init__(self, scope: MutableMapping[str, Any], method: str, path: bytes, ip: str | None) -> None:
+    The application still gets what you read from `wsgi.input`, or under ASGI from `receive`.
+    """
+
+    def __init__(
+        self, scope: MutableMapping[str, Any], method: str, path: bytes, ip: str | None, readings: Readings = None
+    ) -> None:
         self.scope, self.method, self.ip = scope, method, ip
-        self._path = path
+        self.receive: Receive | None = None
+        self._path, self._readings = path, readings
         self._headers: Headers | None = None
+        self._body: bytes | None = None
 
     @property
     def path(self) -> str:
@@ -51,13 +63,48 @@ class HTTPRequest:
             self._headers = Headers(_fields(self.scope) if "REQUEST_METHOD" in self.scope else self.scope["headers"])
         return self._headers
 
+    def body(self) -> Any:
+        """The whole body as bytes. Under ASGI, await it."""
+        if self.receive:
+            return self._received(self.receive)
+        if self._body is None:
+            length = str(self.scope.get("CONTENT_LENGTH", ""))
+            unknown = BODY_BYTES_MAX + 1 if self.scope.get("wsgi.input_terminated") else 0
+            self._body = self.scope["wsgi.input"].read(int(length) if length.isdecimal() else unknown)
+        return self._body
+
     def attributes(self) -> dict[str, Any]:
         """The attributes that the middleware sends by itself."""
-        # The framework has decoded the path. What is text now, such as `?` or `%`, must be text to the server too.
-        path = self._path or b"/"
-        if _SPECIAL.search(path):
-            path = _PARAMETERS.sub(rb"\1;", _SPECIAL.sub(lambda found: b"%%%02X" % ord(found[0]), path))
-        return {"method": self.method, "path": path, "ip": self.ip or None}
+        return {"method": self.method, "path": sendable_path(self._path), "ip": self.ip or None}
+
+    async def _received(self, receive: Receive) -> bytes:
+        if self._body is None:
+            chunks, has_more = [], self.scope["type"] == "http"
+            while has_more:
+                message = await receive()
+                chunks.append(message.get("body", b""))
+                has_more = message.get("more_body", False)
+            self._body = b"".join(chunks)
+        return self._body
+
+
+def sendable_path(path: bytes) -> bytes:
+    """The framework has decoded the path. What is text now, such as `?` or `%`, must be text to the server too."""
+    if _SPECIAL.search(path):
+        return _PARAMETERS.sub(rb"\1;", _SPECIAL.sub(lambda found: b"%%%02X" % ord(found[0]), path))
+    return path or b"/"
+
+
+def is_from_untrusted_proxy(scope: Mapping[str, Any], ip: str) -> bool:
+    """Whether a proxy names callers, and the address that the web server gives is none of them."""
+    if "REQUEST_METHOD" in scope:
+        named = [scope[key] for key in _FORWARDED_KEYS if key in scope]
+    else:
+        named = [value.decode("latin-1") for name, value in scope["headers"] if name in _FORWARDED]
+    if not named:
+        return False
+    ip, words = ip.removeprefix("::ffff:"), _BETWEEN_ADDRESSES.split(",".join(named).replace("::ffff:", ""))
+    return not any(word == ip or word.startswith(f"{ip}:") for word in words)
 
 
 def add_parts(attributes: dict[str, Any], scope: Mapping[str, Any], slots: Iterable[str]) -> None:

@@ -24,6 +24,13 @@ class Log:
         self._logger = logger or logging.getLogger("tollkeeper")
         self._kinds: dict[str, _Kind] = {}
         self._owes_last_line = False
+        self.said_once: set[str] = set()
+
+    def once(self, name: str, text: str) -> None:
+        """Logs a mistake of the setup, which would recur with each request. Any thread may call it."""
+        if name not in self.said_once:
+            self.said_once.add(name)
+            self._logger.warning("tollkeeper: %s", _printable(text))
 
     def warn(self, name: str, text: str) -> None:
         """Logs the text now, or counts it for the next line of its kind. Call it on an event loop."""
@@ -63,9 +70,12 @@ class Log:
         kind = self._kinds[name]
         if not kind.unsaid or kind.said_at != last_said_at:
             return
-        # The server's messages can repeat what a caller has sent.
-        text = "".join(letter if letter.isprintable() else ascii(letter)[1:-1] for letter in kind.text)
         count = f" ({kind.unsaid} times since the last such line)" if kind.unsaid > 1 else ""
-        self._logger.warning("tollkeeper: %s%s", text, count)
+        self._logger.warning("tollkeeper: %s%s", _printable(kind.text), count)
         kind.said_at, kind.unsaid = time.monotonic(), 0
         self._owes_last_line |= name in (UNDECIDED, FAILED_OPEN)
+
+
+def _printable(text: str) -> str:
+    """The server's messages can repeat what a caller has sent."""
+    return "".join(letter if letter.isprintable() else ascii(letter)[1:-1] for letter in text)

@@ -39,6 +39,7 @@ from .answers import (
     Code,
 )
 from .connection import ANSWER_BYTES_MAX
+from .credentials import File
 from .requests import (
     ANSWER,
     CHECK,
@@ -455,7 +456,7 @@ class Client(blocking.Client):
     @overload
     def __init__(
         self, servers: str = ..., *, timeout: float = ..., tls: ssl.SSLContext | None = ..., token: str | None = ...,
-        fail_fast: bool = ..., log: logging.Logger | None = ...,
+        fail_fast: bool = ..., log: logging.Logger | None = ..., token_file: File | None = ...,
     ) -> None: ...  # fmt: skip
     @overload
     def __init__(self, host: str, port: int, client: str = ..., timeout: float | None = ...) -> None: ...

@@ -9,14 +9,19 @@ import os
 import select
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from http.client import responses
 from typing import Any
 
+from . import paths
+from .answers import Answer
 from .blocking import LoopThread
+from .body import BodyTooLarge, KeptInput
+from .credentials import File
 from .gate import (
     DELAYED_THREADS_MAX,
     WATCH_PAUSE,
+    Check,
     Fields,
     Gate,
     HeldPermit,
@@ -25,8 +30,7 @@ from .gate import (
     Verdict,
     WhenUnavailable,
     abandoned,
-    given_costs,
-    merge,
+    too_large,
 )
 from .greenlets import system_poll
 from .incoming import HTTPRequest, wsgi_bytes
@@ -55,33 +59,75 @@ class WSGIMiddleware:
         when_unavailable: WhenUnavailable = "allow",
         log: logging.Logger | None = None,
         max_delayed: int | None = None,
+        token_file: File | None = None,
+        on_denied: Callable[[HTTPRequest, Answer], Any] | None = None,
     ) -> None:
         if max_delayed is not None and (type(max_delayed) is not int or max_delayed < 0):
             raise ValueError(f"`max_delayed` must be a whole number from 0, but is {max_delayed!r}")
         self._max_delayed = max_delayed
-        functions = {"attributes": attributes, "costs": costs}
+        functions = {"attributes": attributes, "costs": costs, "on_denied": on_denied}
         for name, function in functions.items():
             if inspect.iscoroutinefunction(function):
                 raise TypeError(f"`{name}` cannot be async in a WSGI application")
-        self.app, self._attributes, self._costs = app, attributes, costs
-        self._gate = Gate(api, servers, timeout, token, tls, when_unavailable, log, functions)
+        self.app, self._attributes, self._costs, self._on_denied = app, attributes, costs, on_denied
+        self._gate = Gate(api, servers, timeout, token, tls, when_unavailable, log, functions, token_file)
         self._threads: dict[int, LoopThread] = {}
 
     def __call__(self, environ: Environ, start_response: StartResponse) -> Iterable[bytes]:
-        path = wsgi_bytes(environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", ""))
-        request = HTTPRequest(environ, environ["REQUEST_METHOD"].upper(), path, environ.get("REMOTE_ADDR"))
-        attributes = request.attributes()
-        if self._attributes:
-            merge(attributes, self._attributes(request))
-        costs = given_costs(self._costs(request)) if self._costs else {}
+        request, app = self._request(environ), self.app
+        try:
+            passage = self._admit(request, *self._describe(request))
+        except BodyTooLarge:
+            return _refuse(request, start_response, too_large())
+        verdict = passage.verdict
+        if not verdict.passes:
+            answer = verdict.answer if self._on_denied else None
+            own = self._on_denied(request, answer) if self._on_denied and answer is not None else None
+            if own is None or not callable(own):
+                return _refuse(request, start_response, verdict if own is None else verdict.replaced_by(own))
+            app = own
+        response = _Response(start_response, passage)
+        try:
+            response.body = app(environ, response.start)
+        except BaseException:
+            passage.end(500)
+            raise
+        passage.check.close()
+        # The server can send a file faster if it gets the application's own iterable.
+        return response if passage.release or verdict.wants_report else response.body
+
+    def _request(self, environ: Environ) -> HTTPRequest:
+        prefix, route = wsgi_bytes(environ.get("SCRIPT_NAME", "")), wsgi_bytes(environ.get("PATH_INFO", ""))
+        path, readings = paths.of_wsgi(environ, prefix, route)
+        return HTTPRequest(environ, environ["REQUEST_METHOD"].upper(), path, environ.get("REMOTE_ADDR"), readings)
+
+    def _describe(self, request: HTTPRequest) -> tuple[Attributes | None, Amounts | None]:
+        """Calls the application's functions. Each of them, and then the application, finds the body unread."""
+        if not self._attributes and not self._costs:
+            return None, None
+        body = request.scope["wsgi.input"] = KeptInput(request.scope.get("wsgi.input"))
+        try:
+            given = self._attributes(request) if self._attributes else None
+            body.rewind()
+            return given, self._costs(request) if self._costs else None
+        finally:
+            body.keeps = False
+            if not body.rewind() and request.scope["wsgi.input"] is body:
+                request.scope["wsgi.input"] = body.source
+
+    def _admit(self, request: HTTPRequest, given: Attributes | None, costs: Amounts | None) -> Passage:
+        """Checks a request, and waits for its turn."""
+        environ, check = request.scope, self._gate.begin(request, given, costs)
+        if check.is_repeated:
+            return Passage(check, Verdict(True, []))
         thread = self._thread()
 
-        async def check() -> tuple[Verdict, HeldPermit | None]:
-            verdict = await self._gate.check(thread.client, environ, attributes, costs, can_wait=can_wait)
+        async def decide() -> tuple[Verdict, HeldPermit | None]:
+            verdict = await self._gate.admit(thread.client, check, can_wait=can_wait)
             return verdict, HeldPermit(thread.client, verdict.permit, _watcher(environ)) if verdict.permit else None
 
         async def report(status: int) -> None:
-            reporting = thread.client._spawn(self._gate.report(thread.client, attributes, costs, status))
+            reporting = thread.client._spawn(self._gate.report(thread.client, check.attributes, check.costs, status))
             # The caller's next request may go to another process, so the report must have counted by then.
             if verdict.is_decided:
                 await reporting
@@ -91,30 +137,22 @@ class WSGIMiddleware:
         can_wait = self._gate.places.take(usual_max if self._max_delayed is None else self._max_delayed)
         permit, has_turn = None, False
         try:
-            verdict, permit = thread.run(check())
+            verdict, permit = thread.run(decide())
             has_turn = not verdict.due_at or _stays_until(verdict.due_at, _watcher(environ))
         finally:
             if can_wait:
                 self._gate.places.free()
             if permit and not has_turn:
                 thread.call_soon(permit.release)
-        if not has_turn:
-            verdict = abandoned()
-        if not verdict.passes:
-            start_response(f"{verdict.status} {responses.get(verdict.status, 'Denied')}", _text(verdict.headers))
-            return [b"" if request.method == "HEAD" else verdict.body]
-        response = _Response(start_response, verdict.headers)
+        passage = Passage(check, verdict if has_turn else abandoned())
+        if not passage.verdict.passes:
+            check.close()
+            return passage
         if permit:
-            response.release = functools.partial(thread.call_soon, permit.release)
+            passage.release = functools.partial(thread.call_soon, permit.release)
         if verdict.wants_report:
-            response.report = lambda status: thread.run(report(status))
-        try:
-            response.body = self.app(environ, response.start)
-        except BaseException:
-            response.end(500)
-            raise
-        # The server can send a file faster if it gets the application's own iterable.
-        return response if permit or verdict.wants_report else response.body
+            passage.send_report = lambda status: thread.run(report(status))
+        return passage
 
     def _thread(self) -> LoopThread:
         """Each process starts its own client at its first request, so a server may fork at any time."""
@@ -129,26 +167,50 @@ class WSGIMiddleware:
         return self._threads[pid]
 
 
+class Passage:
+    """A request after its check, and what is left to do for it. Each step is done once."""
+
+    def __init__(self, check: Check, verdict: Verdict) -> None:
+        self.check, self.verdict = check, verdict
+        self.release: Callable[[], object] | None = None
+        self.send_report: Callable[[int], object] | None = None
+
+    def headers_beside(self, own: Iterable[str]) -> list[tuple[str, str]]:
+        """The policy's headers. One that the application has set itself stays as it is."""
+        names = {name.lower() for name in own}
+        return [field for field in as_text(self.verdict.policy_headers()) if field[0].lower() not in names]
+
+    def report(self, status: int) -> None:
+        send_report, self.send_report = self.send_report, None
+        if send_report:
+            send_report(status)
+
+    def end(self, status: int) -> None:
+        """The report comes first, so that the next holder of the permit finds it counted."""
+        self.check.close()
+        try:
+            self.report(status)
+        finally:
+            release, self.release = self.release, None
+            if release:
+                release()
+
+
 class _Response:
     """The application's response on its way to the server."""
 
-    def __init__(self, start_response: StartResponse, headers: Fields) -> None:
+    def __init__(self, start_response: StartResponse, passage: Passage) -> None:
         self.body: Iterable[bytes] = ()
-        self.release: Callable[[], object] | None = None
-        self.report: Callable[[int], object] | None = None
-        self._start_response, self._headers = start_response, headers
+        self._start_response, self._passage = start_response, passage
         self._status, self._unsent = 500, -1
 
     def start(self, status: str, headers: list[tuple[str, str]], *exc_info: Any, **named: Any) -> Write:
-        """A header that the application has set itself stays as it is."""
-
         def write_after_report(data: bytes) -> object:
-            self._report(self._status)
+            self._passage.report(self._status)
             return write(data)
 
         own = {name.lower(): value for name, value in headers}
-        added = [field for field in _text(self._headers) if field[0].lower() not in own]
-        write = self._start_response(status, [*headers, *added], *exc_info, **named)
+        write = self._start_response(status, [*headers, *self._passage.headers_beside(own)], *exc_info, **named)
         length = str(own.get("content-length", ""))
         self._status, self._unsent = int(status[:3]), int(length) if length.isdecimal() else -1
         return write_after_report
@@ -157,40 +219,34 @@ class _Response:
         try:
             for chunk in self.body:
                 # The status is final now: the server sends the head with the first chunk.
-                self._report(self._status)
+                self._passage.report(self._status)
                 self._unsent -= len(chunk)
-                if self.release and chunk and self._unsent == 0:
+                if self._passage.release and chunk and self._unsent == 0:
                     # With the last byte the caller may send its next request, which needs the permit.
                     yield chunk[:-1]
-                    self.end(self._status)
+                    self._passage.end(self._status)
                     chunk = chunk[-1:]
                 yield chunk
         except Exception:
-            self.end(500)
+            self._passage.end(500)
             raise
-        self.end(self._status)
+        self._passage.end(self._status)
 
     def close(self) -> None:
         try:
             if close := getattr(self.body, "close", None):
                 close()
         finally:
-            self.end(self._status)
-
-    def end(self, status: int) -> None:
-        release, self.release = self.release, None
-        if release:
-            release()
-        self._report(status)
-
-    def _report(self, status: int) -> None:
-        report, self.report = self.report, None
-        if report:
-            report(status)
+            self._passage.end(self._status)
 
 
-def _text(fields: Fields) -> list[tuple[str, str]]:
+def as_text(fields: Fields) -> list[tuple[str, str]]:
     return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in fields]
+
+
+def _refuse(request: HTTPRequest, start_response: StartResponse, verdict: Verdict) -> list[bytes]:
+    start_response(f"{verdict.status} {responses.get(verdict.status, 'Denied')}", as_text(verdict.headers))
+    return [b"" if request.method == "HEAD" else verdict.body]
 
 
 def _stays_until(due_at: float, has_left: Callable[[], bool] | None) -> bool:
@@ -202,7 +258,7 @@ def _stays_until(due_at: float, has_left: Callable[[], bool] | None) -> bool:
     return False
 
 
-def _watcher(environ: Environ) -> Callable[[], bool] | None:
+def _watcher(environ: Mapping[str, Any]) -> Callable[[], bool] | None:
     """WSGI does not say when a caller leaves. Some servers show their socket, and Linux tells without a read."""
     socket = environ.get("gunicorn.socket") or environ.get("werkzeug.socket")
     hang_up = getattr(select, "POLLRDHUP", None)

@@ -58,3 +58,13 @@ def a_caller_who_leaves_is_reported(stage):
         caller.head().passed(4, 401)
     server.until_used(2, "login", user)
     app.ask("POST /login", user).passed(3)
+
+
+@scenario(shared=True)
+def attempts_that_come_together_are_locked_out_and_a_good_one_forgets_the_failures(stage):
+    _, app = stage.usual()
+    user = new_user()
+    for remaining, status in ((4, 401), (3, 401), (2, 200), (4, 401)):
+        app.ask("POST /lockout", user, status=status).passed(remaining, status)
+    statuses = together(30, lambda _: app.ask("POST /lockout", user, status=401, hold_ms=300).status)
+    equal(sorted(statuses), [401] * 4 + [429] * 26)

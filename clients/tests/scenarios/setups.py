@@ -2,7 +2,7 @@
 
 import shutil
 
-from caller import Caller, equal, together
+from caller import Caller, equal, together, until
 from stage import POLICY, App, Port, Server, new_user, scenario
 
 
@@ -68,12 +68,12 @@ def a_wrong_token_or_a_missing_right_gets_500(stage):
         app.kill()
 
 
-def tls_server(stage, host):
+def tls_server(stage, host, address=None):
     """A server at this address, with a certificate for 127.0.0.1."""
     for words in (["ca"], ["node", "127.0.0.1"], ["client", "gateway"]):
         stage.command("cert", *words)
     server = Server(stage, flags=["--tls", stage.directory / "node"])
-    server.address = Port(host)
+    server.address = address or Port(host)
     return server.start()
 
 
@@ -102,12 +102,56 @@ def a_certificate_names_the_client(stage):
 
 
 @scenario(client_only=True)
+def renewed_certificates_and_tokens_are_used_from_the_next_connection_on(stage):
+    server, token = tls_server(stage, "127.0.0.1"), stage.directory / "token"
+    token.write_text(add_principal(server, "old") + "\n")
+    app = stage.app(server, certs=stage.directory / "gateway", token_file=token)
+    app.ask("GET /three", new_user()).passed(2)
+    # In the middle of a renewal the files do not fit, and the old ones must stay in use.
+    (stage.directory / "gateway/tls.key").write_text("half a key")
+    server.kill()
+    server = Server(stage, flags=server.flags)
+    server.address = app.targets[0].address
+    token.write_text(add_principal(server.start(), "second"))
+    app.until_decided()
+    app.until_warned("old")
+    # Now the CA is new too, so nothing that the application has read before works.
+    server.kill()
+    for folder in ("ca", "node", "gateway"):
+        shutil.rmtree(stage.directory / folder)
+    server = tls_server(stage, "127.0.0.1", server.address)
+    token.write_text(add_principal(server, "third"))
+    until("the new token is in use", lambda: app.ask("GET /three", new_user()).headers.get("x-remaining") == "2")
+
+
+@scenario(client_only=True)
 def a_certificate_for_another_host_is_not_trusted(stage):
     server = tls_server(stage, "127.0.0.2")
     does_not_trust(server, stage.app(server, certs=stage.directory / "gateway"))
     # That is no reason to refuse requests while another node is trusted.
     trusted = Server(stage, flags=server.flags).start()
     stage.app(server, trusted, certs=stage.directory / "gateway").ask("GET /three", new_user()).passed(2)
+
+
+@scenario()
+def a_proxy_that_counts_as_the_caller_is_warned_of_once(stage):
+    _, app = stage.usual()
+    for headers in ({}, {"X-Forwarded-For": "192.0.2.1, 127.0.0.1"}):
+        app.ask("GET /address", new_user(), headers=headers).passed(99)
+    app.ask("GET /address", new_user() | {"ip": "192.0.2.1"}, headers={"X-Forwarded-For": "192.0.2.1"}).passed(99)
+    equal(app.warnings(), [])
+    for name in ("X-Forwarded-For", "X-Real-Ip", "X-Forwarded-For"):
+        app.ask("GET /address", new_user(), headers={name: "192.0.2.1"}).passed(99)
+    equal(len(app.until_warned("proxy")), 1)
+
+
+@scenario()
+def middleware_that_is_mounted_twice_counts_once_and_says_so(stage):
+    app, user = stage.app(stage.server(), mounts=2), new_user()
+    for remaining in (2, 1, 0):
+        app.ask("GET /three", user).passed(remaining)
+    app.ask("GET /three", user).denied()
+    equal(len(app.until_warned("twice")), 1)
 
 
 BEFORE = """schema = 1

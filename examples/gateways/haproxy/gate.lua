@@ -38,7 +38,7 @@ core.register_action("toll_check", { "http-req" }, function(txn, api)
   if answer.failed then core.Alert("tollkeeper: " .. answer.failed) end
   if answer.allowed then
     txn:set_var("txn.allowed", true)
-    txn:set_priv { api = api, headers = answer.headers, report = answer.report and values }
+    txn:set_priv { api = api, headers = answer.headers, report = answer.report and values, permit = answer.permit }
     return
   end
   local reply = txn:reply { status = answer.status, body = answer.body or "" }
@@ -51,12 +51,15 @@ core.register_action("toll_answered", { "http-res" }, function(txn)
   local passed = txn:get_priv()
   if not passed then return end
   for _, header in ipairs(passed.headers) do txn.http:res_set_header(header[1], header[2]) end
-  -- Some policies count how requests were answered, such as failed logins. The client does not wait
-  -- for the report.
-  if not passed.report then return end
-  passed.report.status = txn.f:status()
-  core.register_task(function()
-    local done, why = client:report(passed.api, passed.report)
+  -- Some policies count how requests were answered, such as failed logins, and some give permits. The
+  -- client waits for neither. HAProxy does not tell Lua when the body has ended.
+  if not (passed.report or passed.permit) then return end
+  if passed.report then passed.report.status = txn.f:status() end
+  local function expect(done, why)
     if not done then core.Alert("tollkeeper: " .. why) end
+  end
+  core.register_task(function()
+    if passed.report then expect(client:report(passed.api, passed.report)) end
+    if passed.permit then expect(client:release(passed.permit)) end
   end)
 end)

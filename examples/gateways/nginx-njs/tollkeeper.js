@@ -88,6 +88,7 @@ async function check(r) {
         r.variables.toll_limit = answer.headers['X-RateLimit-Limit'] || '';
         r.variables.toll_remaining = answer.headers['X-RateLimit-Remaining'] || '';
         r.variables.toll_reset = answer.headers['X-RateLimit-Reset'] || '';
+        r.variables.toll_permit = answer.permit || '';
         r.internalRedirect('@upstream');
         return;
     }
@@ -100,8 +101,8 @@ async function check(r) {
     r.return(answer.status, answer.body || '');
 }
 
-// Some policies count how requests were answered, such as failed logins. The client has its answer
-// by now.
+// Some policies count how requests were answered, such as failed logins, and some give permits.
+// The client has its answer by now.
 /** @type {(r: NginxHTTPRequest) => Promise<void>} */
 async function report(r) {
     const status = Number(r.variables.status);
@@ -110,6 +111,14 @@ async function report(r) {
         if (reply.status !== 200) {
             r.error('tollkeeper: no report: ' + reply.status + ' ' + reply.responseText);
         }
+    }
+    for (let tries = 0; r.variables.toll_permit && tries < TRIES_MAX; tries++) {
+        const body = JSON.stringify({ permit: r.variables.toll_permit });
+        const reply = await r.subrequest('/toll/release', { method: 'POST', body: body });
+        if (reply.status === 200) {
+            break;
+        }
+        r.error('tollkeeper: no release: ' + reply.status + ' ' + reply.responseText);
     }
     // The access log shows this status. The text is not sent, but without one an error's status would
     // close the connection.

@@ -21,9 +21,10 @@ use tokio::sync::Mutex;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::connection::Shared;
 use super::{
     Answer, CheckArgs, Client, ClientError, Counters, Handle, Options, Question, Receipt,
-    Reservation, ServerInfo,
+    Reservation, SecretFiles, ServerInfo,
 };
 use crate::header::Flags;
 use crate::permit::PermitId;
@@ -109,10 +110,22 @@ impl Cluster {
         addrs: impl IntoIterator<Item = impl Into<String>>,
         options: Options,
     ) -> Result<Self, ClientError> {
-        let begun: Vec<_> = addrs
-            .into_iter()
-            .map(|addr| tokio::spawn(Client::begin(addr.into(), options.clone(), Flags::RETRIES)))
-            .collect();
+        Self::connect_with(addrs, options, SecretFiles::default()).await
+    }
+
+    /// Like [`connect`](Self::connect), with a token or certificates that are read for each
+    /// connection.
+    ///
+    /// # Errors
+    /// Also [`ClientError::Unreachable`], if a file cannot be used now.
+    pub async fn connect_with(
+        addrs: impl IntoIterator<Item = impl Into<String>>,
+        options: Options,
+        files: SecretFiles,
+    ) -> Result<Self, ClientError> {
+        let node = |addr| Shared::new(addr, options.clone(), files.clone(), Flags::RETRIES);
+        let begun: Vec<_> =
+            addrs.into_iter().map(|addr| tokio::spawn(Client::begin(node(addr.into())))).collect();
         let (mut nodes, mut preferred) = (Vec::with_capacity(begun.len()), None);
         let mut refused = ClientError::Closed;
         for begun in begun {

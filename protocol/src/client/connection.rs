@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::copy_io;
 use super::error::{ClientError, ServerError};
 use super::options::{Counters, Event, Options, ServerInfo};
+use super::secrets::{SecretFiles, Secrets};
 use crate::framing::next_frame;
 use crate::header::{Envelope, Flags, Op};
 use crate::limits::{ANSWER_BYTES_MAX, IN_FLIGHT_MAX, VERSION_MAX, VERSION_MIN};
@@ -65,6 +66,7 @@ pub(super) struct Shared {
     pub(super) options: Options,
     /// The flags of HELLO.
     pub(super) hello: Flags,
+    secrets: Secrets,
     server: RwLock<Option<Arc<ServerInfo>>>,
     failed_open: AtomicU64,
     failed_closed: AtomicU64,
@@ -72,9 +74,10 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    pub(super) fn new(addr: String, options: Options, hello: Flags) -> Self {
+    pub(super) fn new(addr: String, options: Options, files: SecretFiles, hello: Flags) -> Self {
         Self {
             addr,
+            secrets: Secrets::new(files, options.clone()),
             options,
             hello,
             server: RwLock::new(None),
@@ -156,7 +159,8 @@ pub(super) async fn open(shared: &Shared) -> Result<Connection, ClientError> {
 }
 
 async fn shake_hands(shared: &Shared) -> Result<Connection, ClientError> {
-    let token = shared.options.token.as_deref();
+    let options = shared.secrets.renewed().map_err(|why| shared.unreachable(&why))?;
+    let token = options.token.as_deref();
     let hello = Hello {
         version_min: VERSION_MIN,
         version_max: VERSION_MAX,
@@ -168,7 +172,7 @@ async fn shake_hands(shared: &Shared) -> Result<Connection, ClientError> {
     hello.encode(Envelope::Call(0), &mut output)?;
     shared.hello.set_in(&mut output);
     let io = |error: Error| shared.unreachable(&error);
-    let (mut reader, mut writer) = connect(shared).await.map_err(io)?;
+    let (mut reader, mut writer) = connect(&shared.addr, &options).await.map_err(io)?;
     writer.write_all(&output).await.map_err(io)?;
     writer.flush().await.map_err(io)?;
     let mut input = BytesMut::with_capacity(READ_BYTES);
@@ -209,12 +213,13 @@ async fn shake_hands(shared: &Shared) -> Result<Connection, ClientError> {
 }
 
 /// Opens the socket, and does the handshake of TLS if the options ask for it.
-async fn connect(shared: &Shared) -> Result<(Reader, Writer), Error> {
-    let stream = TcpStream::connect(&shared.addr).await?;
+#[cfg_attr(not(feature = "tls"), expect(unused_variables))]
+async fn connect(addr: &str, options: &Options) -> Result<(Reader, Writer), Error> {
+    let stream = TcpStream::connect(addr).await?;
     stream.set_nodelay(true)?;
     #[cfg(feature = "tls")]
-    if let Some(config) = &shared.options.tls {
-        let host = shared.addr.rsplit_once(':').map_or(&*shared.addr, |(host, _)| host);
+    if let Some(config) = &options.tls {
+        let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
         let host = host.trim_matches(['[', ']']);
         let stream = super::tls::connect(config.clone(), host, stream).await?;
         let (reader, writer) = tokio::io::split(stream);

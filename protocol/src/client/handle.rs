@@ -215,6 +215,9 @@ pub struct CheckArgs {
     /// Fills the slots that have no value.
     #[cfg(feature = "tower")]
     pub(super) fallback: Option<Arc<dyn Fallback>>,
+    /// Gets the frame of each answer, for the subject in it.
+    #[cfg(feature = "tower")]
+    pub(super) last_answer: Option<Arc<std::sync::Mutex<bytes::Bytes>>>,
 }
 
 impl CheckArgs {

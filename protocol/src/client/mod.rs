@@ -17,6 +17,7 @@ mod error;
 mod handle;
 mod options;
 mod reservation;
+mod secrets;
 mod session;
 pub mod text_file;
 #[cfg(feature = "tls")]
@@ -30,6 +31,7 @@ pub use error::{ClientError, ServerError};
 pub use handle::{BatchItem, CheckArgs, Description, Handle, LimitDescription, SlotDescription};
 pub use options::{Counters, Event, OnEvent, OnUnavailable, Options, ServerInfo};
 pub use reservation::Reservation;
+pub use secrets::SecretFiles;
 pub use session::Session;
 
 old_names!(client);
@@ -78,17 +80,27 @@ impl Client {
     /// [`ClientError::Unreachable`] if nothing answers, [`ClientError::Refused`] if the server
     /// refuses this client.
     pub async fn connect(addr: impl Into<String>, options: Options) -> Result<Self, ClientError> {
-        let (client, outcome) = Self::begin(addr.into(), options, Flags::default()).await;
+        Self::connect_with(addr, options, SecretFiles::default()).await
+    }
+
+    /// Like [`connect`](Self::connect), with a token or certificates that are read for each
+    /// connection.
+    ///
+    /// # Errors
+    /// Also [`ClientError::Unreachable`], if a file cannot be used now.
+    pub async fn connect_with(
+        addr: impl Into<String>,
+        options: Options,
+        files: SecretFiles,
+    ) -> Result<Self, ClientError> {
+        let (client, outcome) =
+            Self::begin(Shared::new(addr.into(), options, files, Flags::default())).await;
         outcome.map(|()| client)
     }
 
     /// Returns the client even if the first attempt to connect fails. It then keeps trying.
-    async fn begin(
-        addr: String,
-        options: Options,
-        hello: Flags,
-    ) -> (Self, Result<(), ClientError>) {
-        let shared = Arc::new(Shared::new(addr, options, hello));
+    async fn begin(shared: Shared) -> (Self, Result<(), ClientError>) {
+        let shared = Arc::new(shared);
         let opened = connection::open(&shared).await;
         let (link, outcome) = match opened {
             Ok(link) => (Some(link), Ok(())),
@@ -282,6 +294,10 @@ impl Client {
         }
         args.hints_for(self.shared.hello).set_in(&mut frame);
         let frame = self.exchange(frame, args.deadline, args.grants.as_ref()).await?;
+        #[cfg(feature = "tower")]
+        if let Some(last) = &args.last_answer {
+            *last.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = frame.clone();
+        }
         answer(&frame, Some(description))
     }
 

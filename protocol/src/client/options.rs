@@ -116,6 +116,11 @@ pub enum Event {
         /// Why.
         reason: String,
     },
+    /// One of the [`SecretFiles`](super::SecretFiles) cannot be used, so its last contents stay in use.
+    SecretsNotRead {
+        /// Why.
+        reason: String,
+    },
     /// A request was allowed without an exact decision.
     FailedOpen {
         /// Why.

@@ -39,6 +39,7 @@ fn charge() -> impl Strategy<Value = Charge> {
         ChargeOn::Allow,
         ChargeOn::Always,
         ChargeOn::Report,
+        ChargeOn::Clear,
         ChargeOn::Debt,
         ChargeOn::Turn(crate::engine::turn::Patience::of(Nanos::from_secs(599))),
     ]);

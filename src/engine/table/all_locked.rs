@@ -91,7 +91,8 @@ impl Pinned<'_> {
         let amended = |charge: &Charge| {
             let cost =
                 if matches!(amend, Amend::AddCost | Amend::Late(_)) { charge.cost } else { 0 };
-            Charge { cost, on: ChargeOn::default(), ..*charge }
+            let clears = amend == Amend::AddCost && charge.on == ChargeOn::Clear;
+            Charge { cost, on: if clears { charge.on } else { ChargeOn::default() }, ..*charge }
         };
         let charges: Vec<Charge> = charges.iter().filter(can).map(amended).collect();
         self.help_moves(&charges);
@@ -99,12 +100,17 @@ impl Pinned<'_> {
         self.with_all_locked::<CHARGES_MAX, _, _>(
             &charges,
             stamp,
-            |_, _| true,
+            |charge, _| charge.on != ChargeOn::Clear,
             |counters| {
                 counters.catch_up();
-                let change = CounterChange::Amend(amend, skipped(counters.now));
+                let skipped = skipped(counters.now);
                 for index in 0..counters.len() {
-                    let fill = counters.change(index, change);
+                    let clears = counters.charge(index).on == ChargeOn::Clear;
+                    let amend = if clears { Amend::Set(0) } else { amend };
+                    let fill = match counters.counters[index] {
+                        Some(_) => counters.change(index, CounterChange::Amend(amend, skipped)),
+                        None => counters.fill(index),
+                    };
                     counters.set_readings(readings, index, fill, true);
                 }
                 Ok((counters.len(), counters.now))

@@ -74,6 +74,8 @@ pub struct Session {
     pause: Option<Duration>,
     /// If the client has said that it retries: how long it waits for requests without a deadline.
     retries_after: Option<Nanos>,
+    /// Whether answers with numbers get the subject block.
+    wants_subjects: bool,
 }
 
 /// A permit that is tied to the connection.
@@ -209,6 +211,7 @@ impl Session {
             pending_save: None,
             pause: None,
             retries_after: None,
+            wants_subjects: false,
         }
     }
 

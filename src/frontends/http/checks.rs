@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::engine::charge::Amend;
 use crate::engine::quota::UNITS_MAX;
 use crate::engine::turn::Patience;
-use crate::policy::{Handle, Limit, Request, RequestPart, Rights, version_text};
+use crate::policy::{Handle, Limit, RequestPart, Rights, version_text};
 use crate::service::{Batch, Intent, ItemOutcome, SharedDecider};
 
 use super::check_request::CheckRequest;
@@ -160,21 +160,12 @@ pub(super) async fn batch<P: Decides>(port: &P, request: HttpRequest) -> HttpRes
 pub(super) async fn report<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
     check_ready(port, &request)?;
     let (check, _) = parse(&request.body)?;
-    let batch = Batch::new(port.decider());
+    let mut batch = Batch::new(port.decider());
     let loaded = Arc::clone(batch.loaded());
     let prepared = check.prepare(&loaded.policy)?;
     request.may(Rights::CHECK, prepared.handle)?;
-    charge_report(batch, prepared.handle, prepared.request()).await
-}
-
-/// Charges the limits that count a report.
-pub(super) async fn charge_report(
-    mut batch: Batch,
-    handle: &Handle,
-    request: Request<'_>,
-) -> HttpResult {
-    let item = batch.report(handle, request, None);
-    amend(batch, handle, &[item]).await
+    let item = batch.report(prepared.handle, prepared.request(), None);
+    amend(batch, prepared.handle, &[item]).await
 }
 
 /// Decides amendments, and answers how many counters they changed.
@@ -184,6 +175,7 @@ pub(super) async fn amend(mut batch: Batch, handle: &Handle, items: &[usize]) ->
     for item in items {
         match batch.outcome(*item) {
             ItemOutcome::Amended(count, _) => counters += count,
+            ItemOutcome::Released(_) => {}
             ItemOutcome::Failed(problem) => return Err(HttpError::from_problem(problem, handle)),
             _ => return Err(HttpError::bad_request("INTERNAL", "the counters were not changed")),
         }

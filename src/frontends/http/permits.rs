@@ -56,7 +56,7 @@ pub(super) async fn renew<P: Decides>(port: &P, request: HttpRequest) -> HttpRes
     }
 }
 
-fn permit_id(value: &Value) -> Result<PermitId, HttpError> {
+pub(super) fn permit_id(value: &Value) -> Result<PermitId, HttpError> {
     let id = value.as_str().and_then(|text| hex::parse(text.as_bytes())).map(PermitId);
     id.ok_or_else(|| wrong_field("permit", value, "32 hexadecimal digits"))
 }

@@ -96,7 +96,7 @@ fn a_limit_without_a_share_is_an_error_or_stays_on_the_log() {
         let policy = policy(MEMORY, &format!("l = {{ {limit} }}"));
         let (_, left) = policy.api_limits().find(|(_, of)| of.full_name() == name).unwrap();
         assert_eq!((left.share, left.left_on_log().unwrap().why.as_str()), (None, why));
-        assert!(policy.warnings().is_empty());
+        assert_eq!(policy.warnings().len(), usize::from(limit.contains("401")), "{limit}");
     }
 }
 
@@ -246,9 +246,11 @@ fn explain_says_how_a_cluster_would_answer() {
     let memory = "from memory, while each counter is far from its limit and the check has no \
                   request id; a node's share is 4 of `rate.minute`";
     assert_eq!(answer("/", "pro", 4, 3), (Some(AnswerFrom::Memory), memory.to_owned()));
-    assert_eq!(answer("/", "free", 1, 2).0, Some(AnswerFrom::Memory));
-    let small = "this tier's quota of `rate.minute`, 10/min, is too small for 3 nodes with a share \
-                 of 4 each";
+    let crowded = "through the log, because this tier's quota of `rate.minute`, 64/min, is too small \
+                   for 17 nodes with a share of 4 each";
+    assert_eq!(answer("/", "pro", 1, 17), (Some(AnswerFrom::Log), crowded.to_owned()));
+    let small = "this tier's quota of `rate.minute`, 10/min, is too small for a share of 4, which \
+                 needs 16 times as much";
     for (path, tier, cost, why) in [
         ("/", "pro", 5, "the cost of 5 exceeds the share of `rate.minute`, which is 4"),
         ("/", "free", 1, small),

@@ -15,6 +15,10 @@ impl<'a> Compiler<'a> {
         self.text.attributes.iter().find(|known| known.name.value == name)
     }
 
+    pub(super) fn is_claim(&self, name: &str) -> bool {
+        self.declared(name).is_some_and(|known| matches!(known.origin, Some(Origin::Claim(_))))
+    }
+
     /// A value of a condition, or a key of a table, in the normal form of its attribute.
     pub(super) fn normal_text(&mut self, attribute: &str, text: &Text) -> String {
         let Some(declared) = self.declared(attribute) else { return text.value.clone() };

@@ -442,7 +442,7 @@ fn with_slots(limit: &Limit, slot_of: impl Fn(u16) -> Option<u16> + Copy) -> Lim
     moved.quotas.move_slots(slot_of);
     moved.costs.move_slots(slot_of);
     let matchers = moved.on.iter_mut().chain([&mut moved.except]).chain(&mut moved.reports);
-    matchers.for_each(|of| of.move_slots(slot_of));
+    matchers.chain(&mut moved.clears).for_each(|matcher| matcher.move_slots(slot_of));
     moved.tier_slot = slot_of(limit.tier_slot).unwrap_or_default();
     if let Some(calendar) = &mut moved.calendar {
         calendar.move_slots(slot_of);

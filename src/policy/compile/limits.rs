@@ -57,6 +57,7 @@ impl<'a> Compiler<'a> {
         let on = text.on.as_ref().map(|on| self.read_matches(on));
         let except = self.read_matches(&text.except);
         let reports = text.reports.as_ref().map(|reports| self.read_matches(reports));
+        let clears = text.clears.as_ref().map(|clears| self.read_matches(clears));
         self.check_reach(text, on.as_ref(), &except);
         let what = format!("limit `{name}`");
         let quotas = self.read_tree(&text.quotas, &what);
@@ -101,8 +102,10 @@ impl<'a> Compiler<'a> {
             windows.iter().filter_map(|window| period_of(window.kind)).collect();
         let anchor = self.anchor(text, &periods);
         let answer = text.answer.map(|(answer, _)| answer).or(self.text.answer).unwrap_or_default();
-        let may_share =
-            answer == AnswerFrom::Memory && text.charge == ChargeOn::Allow && text.delay.is_none();
+        let may_share = answer == AnswerFrom::Memory
+            && text.charge == ChargeOn::Allow
+            && text.delay.is_none()
+            && clears.is_none();
         let first = self.limits.len();
         for window in windows {
             if policy.limits.len() >= LIMITS_MAX {
@@ -156,6 +159,7 @@ impl<'a> Compiler<'a> {
                     _ => text.unsettled.unwrap_or(Unsettled::Kept),
                 },
                 reports: reports.clone(),
+                clears: clears.clone(),
                 retry_after: text.retry_after,
                 delay: text.delay,
                 per: per.clone(),

@@ -96,6 +96,7 @@ impl<'a> Compiler<'a> {
                     Clause::Limits(BitSet::new(limits))
                 }
                 name if self.is_address(name) => Clause::Address(self.attribute(name), patterns()),
+                name if self.is_claim(name) => Clause::Claim(self.attribute(name), patterns()),
                 name => Clause::Attribute(self.attribute(name), patterns()),
             });
         }

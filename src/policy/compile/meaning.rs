@@ -583,6 +583,12 @@ from = "calls.minute""#,
         RateLimit = '"calls.minute";r=6;t=40'"#,
     );
     policy(
+        r#""ietf-12"
+from = "calls.minute""#,
+        r#"RateLimit-Policy = '"calls.minute";q=10;w=60, "calls.hour";q=50;w=3600, "calls.day";q=100;w=86400, "slots";q=4;qu="concurrent-requests", "tokens";q=120;w=120'
+        RateLimit = '"calls.minute";a=6;w=40'"#,
+    );
+    policy(
         r#""ietf-07"
 from = "tokens""#,
         r#"RateLimit-Policy = '10;w=60, 50;w=3600, 100;w=86400, 120;w=120'

@@ -26,6 +26,7 @@ use crate::runtime::handle::{Rule, Tier};
 use crate::runtime::limit::Limit;
 use crate::runtime::matcher::Matcher;
 use crate::script::compile::Lines;
+use crate::text::attribute::Origin;
 use crate::text::code::ErrorCode;
 use crate::text::document::{ApiText, Document, LimitText, MatchText, TierText};
 use crate::text::error::{Errors, LoadErrors, Span};
@@ -97,8 +98,7 @@ impl Policy {
             if apis.iter().any(|api| !api.attributes.is_empty()) {
                 policy.language = policy.language.max(5);
             }
-            let mut limits = apis.iter().flat_map(|api| &api.limits);
-            if limits.any(|limit| limit.when_unavailable == Some(WhenUnavailable::Local)) {
+            if apis.iter().any(needs_language_6) {
                 policy.language = 6;
             }
             policy.index_handles();
@@ -133,6 +133,15 @@ fn needs_language_4(api: &ApiText) -> bool {
     api.envoy.span.is_some()
         || text::api::is_reserved(&api.name.value)
         || api.limits.iter().any(|limit| HIDDEN_BY_LIMITS.contains(&&*limit.name.value))
+}
+
+fn needs_language_6(api: &ApiText) -> bool {
+    let mut limits = api.limits.iter();
+    api.attributes.iter().any(|attribute| attribute.origin == Some(Origin::Bearer))
+        || api.headers.preset.is_some_and(|preset| preset.name == "ietf-12")
+        || limits.any(|limit| {
+            limit.when_unavailable == Some(WhenUnavailable::Local) || limit.clears.is_some()
+        })
 }
 
 fn has_allowed_length(sources: &[Source<'_>], errors: &mut Errors) -> bool {

@@ -284,7 +284,7 @@ fn preset_headers(
                 Piece::Integer(field) => Figure::Integer(field),
                 Piece::Reset(field) => Figure::Field(text.reset.unwrap_or(field)),
                 Piece::Name => Figure::Name,
-                Piece::Item => Figure::Item,
+                Piece::Item(keys) => Figure::Item(keys),
             };
             Err(Placeholder::Limit(shown, figure))
         });

@@ -121,7 +121,7 @@ impl Handle {
         (0..self.slots.len() as u16).filter_map(move |slot| {
             self.declared_in(slot.into())?;
             Some(match Unclear::of_marker(facts.request.value(slot)?)? {
-                Unclear::Ambiguous => (slot, ValueProblem::Ambiguous),
+                Unclear::Ambiguous | Unclear::Listed => (slot, ValueProblem::Ambiguous),
                 Unclear::Unreadable => (slot, ValueProblem::Invalid),
             })
         })
@@ -170,11 +170,11 @@ impl PartlyKnown<'_> {
         let reads_tier = limit.quotas.reads_tier() || limit.costs.reads_tier();
         slots.any(|slot| self.is_unclear(slot))
             || (reads_tier && self.is_tier_unclear())
-            || limit.reports.iter().any(|reports| self.is_tested_by(reports))
+            || limit.reports.iter().chain(&limit.clears).any(|reports| self.is_tested_by(reports))
     }
 
     fn is_tested_by(&self, matcher: &Matcher) -> bool {
-        matcher.attributes().any(|slot| self.is_unclear(slot))
+        matcher.attributes().any(|slot| self.is_unclear_to_conditions(slot))
             || (matcher.reads_tier() && self.is_tier_unclear())
     }
 }

@@ -250,6 +250,12 @@ impl Limit {
         context: &Context<'_>,
         cache: &mut RequestCache<'_>,
     ) -> Result<Option<Charge>, ChargeError> {
+        if self.clears.as_ref().is_some_and(|clears| clears.holds(facts)) {
+            // A free request has passed even if the counter was full, so it must not empty it.
+            let is_free = self.is_free_for(facts);
+            let charge = if is_free { None } else { self.charge(facts, context, cache)? };
+            return Ok(charge.map(|charge| Charge { cost: 0, on: ChargeOn::Clear, ..charge }));
+        }
         let counts = self.charge_on == ChargeOn::Report
             && self.reports.as_ref().is_none_or(|reports| reports.holds(facts))
             && !self.is_free_for(facts);

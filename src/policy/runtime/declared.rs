@@ -2,7 +2,7 @@
 
 use crate::text::attribute::{AttributeText, Origin};
 
-use super::carried::{Found, Seen, Unclear, case, host, pairs, token};
+use super::carried::{Found, LIST_SEPARATOR, Seen, Unclear, case, host, pairs, token};
 
 /// What a request has for one attribute.
 #[derive(Clone, Copy, Debug, Default)]
@@ -20,20 +20,31 @@ impl AttributeText {
     /// Returns whether the request has the attribute.
     pub(crate) fn write(&self, given: Given<'_>, buffer: &mut Vec<u8>, out: &mut Vec<u8>) -> bool {
         let (start, mut first_end, mut is_sure) = (out.len(), None, false);
+        let is_claim = matches!(self.origin, Some(Origin::Claim(_)));
+        let is_list = |value: &&[u8]| Unclear::of_marker(value) == Some(Unclear::Listed);
+        if let Some(list) = given.value.filter(|value| is_claim && is_list(value)) {
+            out.extend_from_slice(list);
+            return true;
+        }
         let result = self.find(given, buffer, &mut |value, seen| {
             self.normalize(value, out)?;
-            is_sure |= seen == Seen::ByAll;
-            let Some(end) = first_end else {
-                first_end = Some(out.len());
-                return Ok(());
-            };
-            let is_same = out[start..end] == out[end..];
-            out.truncate(end);
-            if is_same { Ok(()) } else { Err(Unclear::Ambiguous) }
+            is_sure |= seen != Seen::BySome;
+            let end = first_end.unwrap_or(start);
+            if is_list(&&out[end..]) {
+                return Err(Unclear::Ambiguous);
+            } else if first_end.is_some() && out[start..end] == out[end..] {
+                out.truncate(end);
+            } else if first_end.is_some() {
+                (seen == Seen::InList).then_some(()).ok_or(Unclear::Ambiguous)?;
+                extend_list(out, start, end)?;
+            }
+            first_end = Some(out.len());
+            Ok(())
         });
         let unclear = match result {
             Ok(()) if is_sure || first_end.is_none() => return is_sure,
             Ok(()) => Unclear::Ambiguous,
+            Err(Unclear::Listed) => Unclear::Ambiguous,
             Err(unclear) => unclear,
         };
         out.truncate(start);
@@ -76,6 +87,9 @@ impl AttributeText {
                 pairs::in_cookies(carrier, name.as_bytes(), buffer, found)
             }
             Some(Origin::Claim(name)) => token::claim(carrier, name.as_bytes(), buffer, found),
+            Some(Origin::Bearer) => {
+                token::whole(carrier)?.map_or(Ok(()), |token| found(token, Seen::ByAll))
+            }
             Some(Origin::Host) if carrier.is_empty() => Ok(()),
             // A proxy may append its host to the one that its client has sent.
             Some(Origin::Host) => {
@@ -85,6 +99,8 @@ impl AttributeText {
     }
 
     fn normalize(&self, value: &[u8], out: &mut Vec<u8>) -> Result<(), Unclear> {
+        let is_token = self.origin == Some(Origin::Bearer);
+        let value = if is_token { token::without_scheme(value)? } else { value };
         match self.origin {
             Some(Origin::Host) => return host::normalize(value, out),
             _ if self.ignores_case => case::fold(value, out),
@@ -92,4 +108,20 @@ impl AttributeText {
         }
         Ok(())
     }
+}
+
+/// Makes one list of the value or list at `start..end`, and the value after it.
+fn extend_list(out: &mut Vec<u8>, start: usize, end: usize) -> Result<(), Unclear> {
+    let marker = Unclear::Listed.marker();
+    let is_new = !out[start..end].starts_with(marker);
+    if out[if is_new { start } else { end }..].contains(&LIST_SEPARATOR) {
+        return Err(Unclear::Ambiguous);
+    }
+    out.insert(end, LIST_SEPARATOR);
+    if is_new {
+        out.extend_from_slice(marker);
+        out.push(LIST_SEPARATOR);
+        out[start..].rotate_right(marker.len() + 1);
+    }
+    Ok(())
 }

@@ -6,9 +6,10 @@ use crate::text::words::{Mode, RuleEffect};
 
 use super::address::{self, UNKNOWN_ADDRESS};
 use super::bytes::bytes_equal;
+use super::carried::Unclear;
 use super::charge::Context;
 use super::handle::{AccountSlots, Handle};
-use super::identities::Identities;
+use super::identities::{ACCOUNT, Identities};
 use super::key::write_endpoint;
 use super::request::{Facts, Request, ValueProblem};
 use super::resolve::{ResolveError, RouteBuffers};
@@ -79,6 +80,18 @@ impl Handle {
         let context = Context { identities: Some(identities), ..Context::default() };
         let found = || is_account.then(|| self.subject_facts(request, &context).account)?;
         request.values.get(slot).copied().flatten().or_else(found)
+    }
+
+    /// The account and the tier of a request, as far as the policy reads them.
+    pub fn account_and_tier<'f>(
+        &'f self,
+        request: &Request<'f>,
+        identities: &'f Identities,
+    ) -> [Option<&'f [u8]>; 2] {
+        let context = Context { identities: Some(identities), ..Context::default() };
+        let facts = self.subject_facts(request, &context);
+        let account = facts.account.or_else(|| request.value(self.slot(ACCOUNT)? as u16));
+        [account.filter(|name| Unclear::of_marker(name).is_none()), facts.tier_name]
     }
 
     #[inline]

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use crate::engine::charge::{ChargeOn, LimitId};
+use crate::engine::charge::LimitId;
 use crate::text::attribute::AttributeText;
 use crate::text::document::EnvoyText;
 use crate::text::document::REQUESTS;
@@ -333,9 +333,9 @@ impl Handle {
         self.tiers.iter().map(|tier| &*tier.name)
     }
 
-    /// Whether some limit is charged by reports, so that callers should send them.
+    /// Whether some limit is charged or cleared by reports, so that callers should send them.
     pub fn counts_reports(&self) -> bool {
-        self.limits.iter().any(|limit| limit.charge_on == ChargeOn::Report)
+        self.limits.iter().any(|limit| limit.counts_reports() || limit.clears.is_some())
     }
 
     /// What to answer during an outage.

@@ -65,6 +65,8 @@ pub struct Limit {
     pub(crate) charge_on: ChargeOn,
     /// For [`ChargeOn::Report`], the reports that count; `None` is all of them.
     pub(crate) reports: Option<Matcher>,
+    /// The reports that empty the counter.
+    pub(crate) clears: Option<Matcher>,
     /// What becomes of a reservation that expires.
     pub(crate) unsettled: Unsettled,
     /// How long a denied request is told to wait, for kinds where time alone frees nothing.
@@ -127,6 +129,11 @@ impl Limit {
     /// Whether only reports charge it.
     pub fn counts_reports(&self) -> bool {
         self.charge_on == ChargeOn::Report
+    }
+
+    /// Whether some reports empty its counters.
+    pub fn is_cleared_by_reports(&self) -> bool {
+        self.clears.is_some()
     }
 
     /// Its name, with that of the window if it has one: `plan.day`.
@@ -206,7 +213,7 @@ impl Limit {
 
     /// Everything that says which requests it is for, or which of them it counts.
     pub(crate) fn matchers(&self) -> impl Iterator<Item = &Matcher> + Clone {
-        self.on.iter().chain([&self.except]).chain(&self.reports)
+        self.on.iter().chain([&self.except]).chain(&self.reports).chain(&self.clears)
     }
 
     /// Whether its verdict counts.

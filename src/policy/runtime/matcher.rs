@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::address::{self, IpNetwork, TEXT_BYTES};
 use super::bytes::bytes_equal;
+use super::carried::each_value;
 use super::request::Facts;
 use super::router::{BitSet, RouteSetId};
 
@@ -37,6 +38,8 @@ pub(crate) enum Clause {
     Attribute(u16, Arc<[Pattern]>),
     /// The same for an address, which also matches by its usual spelling.
     Address(u16, Arc<[Pattern]>),
+    /// The same for a claim. If that is a list, one of its values must match.
+    Claim(u16, Arc<[Pattern]>),
     /// The request does not have the attribute in this slot.
     Lacks(u16),
     /// Neither the request nor its account names a tier.
@@ -151,6 +154,9 @@ impl Clause {
                 let usual = address::usual(value, &mut text);
                 patterns.iter().any(|of| of.holds(usual) || (usual != value && of.holds(value)))
             }),
+            Self::Claim(slot, patterns) => facts
+                .value(*slot)
+                .is_some_and(|claim| each_value(claim).any(|value| any(patterns, value))),
             Self::Lacks(slot) => facts.value(*slot).is_none(),
             Self::LacksTier => !facts.names_tier,
             Self::Limits(limits) => facts.limits.is_some_and(|all| all.any_is_for(limits, facts)),
@@ -189,9 +195,10 @@ impl Matcher {
     /// Attributes that it reads, by index or slot.
     pub(crate) fn attributes(&self) -> impl Iterator<Item = u16> {
         self.tests().filter_map(|test| match test {
-            Clause::Attribute(slot, _) | Clause::Address(slot, _) | Clause::Lacks(slot) => {
-                Some(*slot)
-            }
+            Clause::Attribute(slot, _)
+            | Clause::Address(slot, _)
+            | Clause::Claim(slot, _)
+            | Clause::Lacks(slot) => Some(*slot),
             _ => None,
         })
     }
@@ -223,8 +230,10 @@ impl Matcher {
     /// Moves each attribute to its slot of a handle.
     pub(crate) fn move_slots(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
         for test in self.conditions.iter_mut().flat_map(|condition| &mut condition.tests) {
-            if let Clause::Attribute(slot, _) | Clause::Address(slot, _) | Clause::Lacks(slot) =
-                test
+            if let Clause::Attribute(slot, _)
+            | Clause::Address(slot, _)
+            | Clause::Claim(slot, _)
+            | Clause::Lacks(slot) = test
             {
                 *slot = slot_of(*slot).unwrap_or(u16::MAX);
             }

@@ -6,6 +6,7 @@
 
 use crate::maxima::SLOTS_MAX;
 
+use super::carried::Unclear;
 use super::handle::Handle;
 use super::limit::Limit;
 use super::matcher::{Clause, Matcher};
@@ -60,10 +61,13 @@ impl PartlyKnown<'_> {
             (Clause::Limits(numbers), _) => return self.is_for_any(numbers),
             (Clause::Method(_), Unknown::Method(_)) | (Clause::Path(_), Unknown::Path(_)) => true,
             (Clause::Method(_) | Clause::Path(_), Unknown::Unnamed) => self.facts.path.is_empty(),
-            (Clause::Attribute(slot, _) | Clause::Address(slot, _), Unknown::Unnamed) => {
-                self.facts.value(*slot).is_none()
+            (
+                Clause::Attribute(slot, _) | Clause::Address(slot, _) | Clause::Claim(slot, _),
+                Unknown::Unnamed,
+            ) => self.facts.value(*slot).is_none(),
+            (Clause::Attribute(slot, _) | Clause::Claim(slot, _) | Clause::Lacks(slot), _) => {
+                self.is_unclear_to_conditions(*slot)
             }
-            (Clause::Attribute(slot, _) | Clause::Lacks(slot), _) => self.is_unclear(*slot),
             (Clause::Tier(_) | Clause::LacksTier, _) => self.is_tier_unclear(),
             (Clause::Method(_) | Clause::Path(_) | Clause::Address(..), _) => false,
         };
@@ -115,6 +119,12 @@ impl PartlyKnown<'_> {
                 && (slot == accounts.account || Some(slot) == self.handle.tier_slot)
         });
         has(slot) || (follows && self.facts.request.value(slot).is_none())
+    }
+
+    /// A list is no value for a key or a table, but a condition can look at each of its entries.
+    pub(super) fn is_unclear_to_conditions(&self, slot: u16) -> bool {
+        let why = || self.facts.request.value(slot).and_then(Unclear::of_marker);
+        self.is_unclear(slot) && why() != Some(Unclear::Listed)
     }
 
     pub(super) fn is_tier_unclear(&self) -> bool {

@@ -325,7 +325,7 @@ impl PlaceholderValues for ReplyValues<'_> {
                     Figure::Window => write_name(&limit.window, out),
                     Figure::Field(field) => field.write(reading, now, out),
                     Figure::Integer(field) => structured::write_units(field, reading, out),
-                    Figure::Item => structured::write_item(limit, reading, out),
+                    Figure::Item(keys) => structured::write_item(keys, limit, reading, out),
                 }
             }
             Placeholder::RetryAfter(form) => {

@@ -8,7 +8,7 @@ use crate::engine::kinds::{Fill, NextUnit, Period, UNLIMITED};
 use crate::engine::quota::Quota;
 use crate::maxima::HEADER_VALUE_BYTES_MAX;
 use crate::text::field::Field;
-use crate::text::presets::PolicyForm;
+use crate::text::presets::{ItemKeys, PolicyForm};
 
 use super::limit::Limit;
 
@@ -34,6 +34,7 @@ pub(crate) fn write_units(
 
 /// `"name";r=50;t=30`: the units that remain, and the seconds until there are more.
 pub(crate) fn write_item(
+    keys: ItemKeys,
     limit: &Limit,
     reading: &Reading,
     out: &mut impl Write,
@@ -42,9 +43,9 @@ pub(crate) fn write_item(
         return Ok(false);
     }
     write_name(limit, out)?;
-    write!(out, ";r={}", reading.remaining().min(INTEGER_MAX))?;
+    write!(out, ";{}={}", char::from(keys.units), reading.remaining().min(INTEGER_MAX))?;
     if let NextUnit::After(after) = reading.next_unit() {
-        write!(out, ";t={}", after.as_secs_ceil())?;
+        write!(out, ";{}={}", char::from(keys.seconds), after.as_secs_ceil())?;
     }
     Ok(true)
 }

@@ -50,7 +50,7 @@ pub(crate) enum Figure {
     /// The quota or what remains, as an integer of a structured field.
     Integer(Field),
     /// The whole limit as `"name";r=50;t=30`.
-    Item,
+    Item(crate::text::presets::ItemKeys),
 }
 
 impl Placeholder {

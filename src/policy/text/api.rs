@@ -130,6 +130,7 @@ pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
         }
     }
     super::warnings::check_delays(&api.limits, errors);
+    super::warnings::check_lockouts(&api.limits, errors);
     if let Some(entry) = keys.take("headers") {
         api.headers = reply::headers(&entry.node, errors);
     }

@@ -23,7 +23,8 @@ const VERIFIED: &str = "verified_by_gateway";
 const HINTS: Hints = Hints {
     words: &[
         ("param parameter arg", "write `query = \"api_key\"`"),
-        ("jwt token", "write `claim = \"sub\"`"),
+        ("jwt token", "write `claim = \"sub\"`, or `bearer = true` for the token itself"),
+        ("authorization auth scheme", "write `bearer = true`"),
         ("verified", "write `verified_by_gateway = true`"),
         ("lowercase lower trim fold case normalize", "write `ignore_case = true`"),
         ("header", "the server names headers: `--http-headers team=X-Team`"),
@@ -52,6 +53,8 @@ pub enum Origin {
     Host,
     /// In this claim of the bearer token.
     Claim(Box<str>),
+    /// It is the bearer token, such as an API key.
+    Bearer,
 }
 
 impl Origin {
@@ -62,7 +65,7 @@ impl Origin {
             Self::Query(_) => query,
             Self::Cookie(_) => cookie,
             Self::Host => host,
-            Self::Claim(_) => authorization,
+            Self::Claim(_) | Self::Bearer => authorization,
         }
     }
 }
@@ -74,6 +77,7 @@ impl fmt::Display for Origin {
             Self::Cookie(name) => write!(f, "the cookie `{name}`"),
             Self::Host => f.write_str("the host"),
             Self::Claim(name) => write!(f, "the claim `{name}` of the bearer token"),
+            Self::Bearer => f.write_str("the bearer token"),
         }
     }
 }
@@ -106,7 +110,7 @@ fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
         errors.push_with_help(ErrorCode::ReservedName, name.span, message, "choose another name");
     }
     let help = "write `{ query = \"api_key\" }`, `{ cookie = \"sid\" }`, `{ host = true }`, \
-                `{ claim = \"sub\" }` or `{ ignore_case = true }`";
+                `{ bearer = true }`, `{ claim = \"sub\" }` or `{ ignore_case = true }`";
     let table = table_or(&entry.node, help, errors)?;
     let mut keys = Keys::with_hints(table, HINTS);
     let mut origins = Vec::new();
@@ -114,6 +118,7 @@ fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
     origins.extend(source_name(&mut keys, "cookie", "=;,\" \t", errors).map(Origin::Cookie));
     origins.extend(source_name(&mut keys, "claim", "", errors).map(Origin::Claim));
     origins.extend(is_set(&mut keys, "host", errors).then_some(Origin::Host));
+    origins.extend(is_set(&mut keys, "bearer", errors).then_some(Origin::Bearer));
     let is_verified = is_set(&mut keys, VERIFIED, errors);
     let ignores_case = is_set(&mut keys, "ignore_case", errors);
     keys.finish(errors);

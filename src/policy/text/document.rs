@@ -138,6 +138,8 @@ pub(crate) struct LimitText {
     pub(crate) charge: ChargeOn,
     /// For [`ChargeOn::Report`], the reports that count. `None` is every report.
     pub(crate) reports: Option<Vec<MatchText>>,
+    /// The reports that empty the counter.
+    pub(crate) clears: Option<Vec<MatchText>>,
     /// `None` if the limit does not say.
     pub(crate) unsettled: Option<Unsettled>,
     pub(crate) retry_after: Option<Nanos>,

@@ -67,6 +67,7 @@ const HINTS: Hints = Hints {
             "wait max_wait max_delay queue nodelay",
             "a bucket can make requests wait: `delay = \"5s\"`",
         ),
+        ("reset reset_on clear_on forget", "write `clear = { status = \"2*\" }`"),
         ("ttl timeout expires", "write `lease = \"2min\"`"),
         ("status_code http_status code", "write `status = 429`"),
         ("message body error response", "write `[api.NAME.denied]`, and there `body = …`"),
@@ -111,6 +112,8 @@ pub(super) fn limit(
     let charge_entry = keys.take("charge");
     let (charge, reports) =
         charge_entry.map_or_else(Default::default, |e| charge(&e.node, form, errors));
+    let clear_entry = keys.take("clear");
+    let clears = clear_entry.map(|entry| matches(&entry.node, form, errors));
     let unsettled_entry = keys.take("unsettled");
     let unsettled = unsettled_entry.and_then(|entry| {
         choice(&entry.node, &[("kept", Unsettled::Kept), ("returned", Unsettled::Returned)], errors)
@@ -190,6 +193,11 @@ pub(super) fn limit(
     for entry in [warn_entry, notify_entry] {
         only_for(entry, kind != Kind::Cap, "a cap has no counter that could fill up");
     }
+    only_for(
+        clear_entry,
+        !matches!(kind, Kind::Concurrent | Kind::Cap),
+        "`clear` is not for `concurrent` and `cap`",
+    );
     let charges = !matches!(kind, Kind::Concurrent | Kind::Cap) || charge == ChargeOn::Allow;
     only_for(
         charge_entry,
@@ -261,6 +269,7 @@ pub(super) fn limit(
         mode: mode.unwrap_or(Mode::Enforce),
         charge,
         reports,
+        clears,
         unsettled,
         retry_after,
         delay,

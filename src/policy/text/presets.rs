@@ -43,9 +43,18 @@ pub(crate) enum Piece {
     /// The name of the limit.
     Name,
     /// The limit as a structured field: `"name";r=50;t=30`.
-    Item,
+    Item(ItemKeys),
     /// All limits that apply, with quota and window.
     Policies(PolicyForm),
+}
+
+/// The parameters of a [`Piece::Item`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ItemKeys {
+    /// For the units that remain.
+    pub(crate) units: u8,
+    /// For the seconds until there are more.
+    pub(crate) seconds: u8,
 }
 
 /// How [`Piece::Policies`] writes each limit.
@@ -60,8 +69,9 @@ pub(crate) enum PolicyForm {
 }
 
 /// Names of all presets.
-pub(crate) const NAMES: [&str; 11] = [
+pub(crate) const NAMES: [&str; 12] = [
     "x-ratelimit",
+    "ietf-12",
     "ietf-10",
     "ietf-07",
     "ietf-06",
@@ -99,7 +109,7 @@ const fn of_window(
     PresetHeader { name, source: PresetSource::Window(window), value }
 }
 
-const PRESETS: [Preset; 11] = [
+const PRESETS: [Preset; 12] = [
     Preset { name: "none", roles: &[], headers: &[] },
     Preset {
         name: "x-ratelimit",
@@ -111,11 +121,19 @@ const PRESETS: [Preset; 11] = [
         ],
     },
     Preset {
+        name: "ietf-12",
+        roles: &[],
+        headers: &[
+            header("RateLimit-Policy", &[Piece::Policies(PolicyForm::Named)]),
+            header("RateLimit", &[Piece::Item(ItemKeys { units: b'a', seconds: b'w' })]),
+        ],
+    },
+    Preset {
         name: "ietf-10",
         roles: &[],
         headers: &[
             header("RateLimit-Policy", &[Piece::Policies(PolicyForm::Named)]),
-            header("RateLimit", &[Piece::Item]),
+            header("RateLimit", &[Piece::Item(ItemKeys { units: b'r', seconds: b't' })]),
         ],
     },
     Preset {

@@ -2,12 +2,16 @@
 //!
 //! They are not errors, because a request can have them, and a stored policy must still load.
 
+use crate::engine::charge::ChargeOn;
 use crate::engine::quota::Kind;
+use crate::engine::time::Nanos;
 
 use super::code::ErrorCode;
 use super::document::{LimitText, MatchText};
 use super::error::{Errors, did_you_mean};
+use super::quota::QuotaText;
 use super::tree::Text;
+use super::words::Mode;
 
 /// Warns of a misspelled key of a condition, and of a range of statuses such as `4xx`.
 pub(super) fn check_condition(key: &Text, values: &[Text], errors: &mut Errors) {
@@ -132,6 +136,71 @@ pub(super) fn check_delays(limits: &[LimitText], errors: &mut Errors) {
                 "make its `lease` longer than the delay and the work",
             );
         }
+    }
+}
+
+/// Warns of a lockout that learns of failures only from reports. Attempts that come together all pass
+/// before the first report, unless another limit makes them take turns.
+pub(super) fn check_lockouts(limits: &[LimitText], errors: &mut Errors) {
+    for limit in limits.iter().filter(|limit| is_reported_lockout(limit)) {
+        if !limits.iter().any(|other| admits_one_at_a_time(other, limit)) {
+            let message = format!(
+                "attempts that come together all pass `{}`, because it counts only their reports",
+                limit.name.value
+            );
+            let help = "remove `charge`, so that each attempt counts at once, and let a good one \
+                        empty the counter: `clear = { status = \"2*\" }`";
+            errors.warn(ErrorCode::Misplaced, limit.name.span, message, help);
+        }
+    }
+}
+
+/// Whether reports charge a limit that has a block, or that counts statuses from 400 to 499.
+fn is_reported_lockout(limit: &LimitText) -> bool {
+    let is_failure = |(key, values): &(Text, Vec<Text>)| {
+        key.value == "status" && values.iter().any(|status| status.value.starts_with('4'))
+    };
+    let mut entries = limit.reports.iter().flatten();
+    limit.charge == ChargeOn::Report
+        && limit.mode != Mode::Off
+        && (limit.quota_context.block != Nanos::ZERO
+            || entries
+                .any(|entry| matches!(entry, MatchText::All(all) if all.iter().any(is_failure))))
+}
+
+/// Whether all requests to one counter of `lockout` need the only permit of `guard`.
+fn admits_one_at_a_time(guard: &LimitText, lockout: &LimitText) -> bool {
+    let is_one = |quota: &QuotaText| match quota {
+        QuotaText::Windows(windows) => windows.iter().all(|window| window.quota.limit() == 1),
+        _ => *quota == QuotaText::Blocked,
+    };
+    let is_within = |inner: &[MatchText], outer: &[MatchText]| {
+        inner.iter().all(|entry| outer.iter().any(|wider| covers(wider, entry)))
+    };
+    guard.kind == Kind::Concurrent
+        && guard.mode == Mode::Enforce
+        && guard.meter.is_none()
+        && guard.quotas.leaves().into_iter().all(is_one)
+        && guard.per.iter().all(|part| lockout.per.iter().any(|own| own.value == part.value))
+        && is_within(&guard.except, &lockout.except)
+        && guard.on.as_ref().is_none_or(|wider| {
+            lockout.on.as_ref().is_some_and(|narrower| is_within(narrower, wider))
+        })
+}
+
+/// Whether it is plain to see that `wider` matches all that `narrower` does.
+fn covers(wider: &MatchText, narrower: &MatchText) -> bool {
+    let words = |all: &[(Text, Vec<Text>)]| -> Vec<Vec<String>> {
+        let texts = all.iter().map(|(key, values)| core::iter::once(key).chain(values));
+        texts.map(|texts| texts.map(|text| text.value.clone()).collect()).collect()
+    };
+    match (wider, narrower) {
+        (MatchText::Route(wider), MatchText::Route(narrower)) => {
+            wider.route.covers(&narrower.route)
+        }
+        (MatchText::Class(wider), MatchText::Class(narrower)) => wider.value == narrower.value,
+        (MatchText::All(wider), MatchText::All(narrower)) => words(wider) == words(narrower),
+        _ => false,
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use tokio::sync::Notify;
 
-use crate::engine::charge::{Amend, Charge};
+use crate::engine::charge::{Amend, Charge, ChargeOn};
 use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
 use crate::engine::group::{Outcome, Undecided};
 use crate::engine::local::{
@@ -190,6 +190,8 @@ impl Service {
             () => Counting::Check,
         };
         let charges = requests.operands(index).charges;
+        let clears = |charge: &&Charge| charge.on == ChargeOn::Clear && !is_repeated;
+        charges.iter().filter(clears).for_each(|charge| local.reset(core::slice::from_ref(charge)));
         let (mut parts, time, now) = self.read_parts(charges, view, now)?;
         for part in &mut parts {
             let word = requests.when_unavailable(view.loaded, index, &part.charge);

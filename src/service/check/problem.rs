@@ -77,8 +77,20 @@ impl Problem {
         let text = error.describe(handle).to_string();
         // If the policy says where an attribute comes from, the text has that already.
         let has_origin = |name: &&str| handle.slot(name).and_then(|at| handle.origin(at)).is_some();
-        match error.missing(handle).filter(|name| !has_origin(name)) {
-            Some(attribute) => format!("{text}: {}", how_to_send(attribute)),
+        // The account comes from an identity. A client that could send it would choose its own.
+        let identity = handle.identities().next();
+        match error.missing(handle).filter(|name| !has_origin(name)).map(|name| (name, identity)) {
+            Some(("account", Some(identity))) => {
+                let unsent = Some(identity).filter(|name| !has_origin(name)).map(how_to_send);
+                let unsent =
+                    unsent.map(|how| format!("; if the request has no `{identity}`, {how}"));
+                format!(
+                    "{text}: record it with `tollkeeper identity put`, or answer unknown keys with \
+                     a rule (docs/policy.md#unknown-keys){}",
+                    unsent.unwrap_or_default()
+                )
+            }
+            Some((attribute, _)) => format!("{text}: {}", how_to_send(attribute)),
             None => text,
         }
     }

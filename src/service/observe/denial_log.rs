@@ -46,6 +46,10 @@ pub enum AdviceTopic {
     Header,
     /// A limit with a `delay` denies, because the answer cannot be held.
     Hold,
+    /// The proxy cannot pass on a header or the status of the policy.
+    Reply,
+    /// The proxy does not seem to release permits.
+    Permits,
     /// The attribute with this number in the metrics is missing.
     Attribute(u16),
 }
@@ -192,7 +196,7 @@ impl DenialLog {
             shadows: LastLogged::new(LIMITS_MAX),
             rules: LastLogged::new(RULES_MAX),
             wrong_tokens: LastLogged::new(1),
-            advice: LastLogged::new(3 + RULES_MAX),
+            advice: LastLogged::new(6 + RULES_MAX),
             attributes: AttributeDenials {
                 missing: LastLogged::new(RULES_MAX),
                 invalid: LastLogged::new(RULES_MAX),
@@ -280,7 +284,9 @@ impl DenialLog {
             AdviceTopic::BadAddress => 1,
             AdviceTopic::Header => 2,
             AdviceTopic::Hold => 3,
-            AdviceTopic::Attribute(number) => number.saturating_add(4),
+            AdviceTopic::Reply => 4,
+            AdviceTopic::Permits => 5,
+            AdviceTopic::Attribute(number) => number.saturating_add(6),
         };
         if self.advice.is_due_every(60 * SECOND, number, now) {
             self.push(LogEvent::Advice(text()));

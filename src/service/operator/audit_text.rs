@@ -89,15 +89,15 @@ fn none() -> String {
     "none".to_owned()
 }
 
-/// The key of an override. Values that identify accounts, cookies and parameters are hashed, because
-/// they may be secrets.
+/// The key of an override. Values that identify accounts, cookies, parameters and tokens are hashed,
+/// because they may be secrets.
 fn whom(policy: &Policy, api: &str, key: Option<&[(String, String)]>) -> String {
     let Some(key) = key else { return "*".to_owned() };
     let is_secret = |name: &str| {
         let handle = policy.handle_of(api, None);
         handle.is_some_and(|handle| {
             let origin = handle.slot(name).and_then(|slot| handle.origin(slot));
-            matches!(origin, Some(Origin::Cookie(_) | Origin::Query(_)))
+            matches!(origin, Some(Origin::Cookie(_) | Origin::Query(_) | Origin::Bearer))
                 || handle.identities().any(|known| known == name)
         })
     };

@@ -1,4 +1,4 @@
-//! Limits by a claim, a query parameter, a cookie and the host behind each gateway, and the tries to
+//! Limits by a token, a claim, a query parameter, a cookie and the host behind each gateway, and the tries to
 //! evade them. Every limit skips requests without its attribute, so a try that works gets 200.
 
 use base64::Engine;
@@ -18,11 +18,13 @@ team    = { claim = "sub", verified_by_gateway = true }
 key     = { query = "api_key" }
 session = { cookie = "sid" }
 site    = { host = true }
+token   = { bearer = true }
 [api.media.limit]
 claim  = { on = "/claim",  per = ["team"],    bucket = "1/day", missing = "skip" }
 query  = { on = "/query",  per = ["key"],     bucket = "1/day", missing = "skip" }
 cookie = { on = "/cookie", per = ["session"], bucket = "1/day", missing = "skip" }
 host   = { on = "/host",   per = ["site"],    bucket = "1/day", missing = "skip" }
+bearer = { on = "/bearer", per = ["token"],   bucket = "1/day", missing = "skip" }
 "#;
 
 fn token(payload: &str) -> String {
@@ -69,6 +71,12 @@ fn try_out(gateway: &Gateway) {
         passes("/claim", &["x-team: ann"]);
     }
 
+    passes("/bearer", &["authorization: Bearer sk-1"]);
+    passes("/bearer", &["authorization: Bearer sk-2"]);
+    is_limited("/bearer", &["authorization: bEARER   sk-1"]);
+    is_refused("/bearer", &["authorization: Bearer sk-1 x"]);
+    is_refused("/bearer", &["authorization: Bearer sk-3", "authorization: Bearer sk-1"]);
+
     passes("/query?api_key=k+1", &[]);
     passes("/query?api_key=k2", &[]);
     for query in ["x=1&api_key=k%201", "api%5Fkey=%6b+1", "api_key=k+1&api_key=k+1"] {
@@ -92,6 +100,7 @@ fn try_out(gateway: &Gateway) {
     passes("/cookie", &[&long]);
     is_limited("/cookie", &["cookie: sid=s3"]);
     expect(&[400, 429], "/cookie", &["cookie: sid=s1", "cookie: x1"]);
+    is_refused("/cookie", &["cookie: sid=s1\u{a0}"]);
     is_refused("/cookie", &["cookie: sid=a; sid=s1"]);
     is_refused("/cookie", &["cookie: sid=b", "cookie: sid=s1"]);
     is_refused("/cookie", &["cookie: sid=s1", "cookie: sid=c"]);

@@ -14,7 +14,7 @@ thread_local! {
     static CERTIFICATES: Certificates = {
         let test = std::thread::current().name().unwrap().replace(':', "-");
         let made = Certificates::new(&test);
-        let nodes = ["1=127.0.0.1,tollkeeper", "2=127.0.0.2,tollkeeper", "3=127.0.0.3,tollkeeper"];
+        let nodes = ["1=127.0.0.1", "2=127.0.0.2", "3=127.0.0.3"];
         made.make(&[&["node", "--cluster", "test"], &nodes[..]].concat());
         made.make(&["client", "gateway"]);
         made

@@ -11,7 +11,7 @@ use super::nodes::daemon;
 use super::upstream::upstream;
 use super::{Gateway, ROOT};
 use crate::machine::turn;
-use crate::support::Directory;
+use crate::support::{Directory, until};
 
 pub(super) fn try_out(gateway: &Gateway) {
     let Some(program) = installed(gateway) else { return };
@@ -25,6 +25,7 @@ pub(super) fn try_out(gateway: &Gateway) {
     let response = request(front.address, "t1").unwrap();
     assert!(gateway.statuses_without_server.contains(&response.status), "{response:?}");
     refuse_unknown_keys(gateway, &program);
+    release_permits_or_be_warned(gateway, &program);
     if gateway.applies_when_unavailable {
         deny_without_server(gateway, &program);
     }
@@ -54,9 +55,6 @@ fn burst(gateway: &Gateway, front: SocketAddr) {
     assert_eq!(denied.status, 429, "{denied:?}");
     assert_eq!(denied.header("retry-after"), Some("1"), "{denied:?}");
     assert_eq!(request(front, "t2").unwrap().status, 200);
-    if !gateway.has_whole_denial {
-        return;
-    }
     assert_eq!(denied.header("x-ratelimit-limit"), Some("120"), "{denied:?}");
     assert_eq!(denied.header("x-ratelimit-remaining"), Some("0"), "{denied:?}");
     assert_eq!(denied.header("cache-control"), Some("no-store"), "{denied:?}");
@@ -82,6 +80,22 @@ denied.body = '{"error": "unknown key"}'
     for response in [request(front.address, "t1").unwrap(), without_key.unwrap()] {
         let found = (response.status, response.header("www-authenticate"), &*response.body);
         assert_eq!(found, (401, Some("Bearer"), r#"{"error": "unknown key"}"#), "{response:?}");
+    }
+}
+
+/// Regression: behind nginx, `concurrent = 3` denied the fourth request in a row.
+fn release_permits_or_be_warned(gateway: &Gateway, program: &Path) {
+    let text = "schema = 1\n[api.media.limit]\n\
+                jobs = { per = ['team'], concurrent = 1, lease = '1hour' }";
+    let directory = Directory::new(&format!("permits-{}", gateway.folder));
+    let daemon = daemon(&directory.write("policy.toml", text));
+    let front = front(gateway, program, &daemon, upstream());
+    let passes = || request(front.address, "t1").unwrap().status == 200;
+    if gateway.releases {
+        (0..5).for_each(|_| until("the permit is free", passes));
+    } else {
+        assert_eq!([passes(), passes()], [true, false]);
+        until("the log warns", || daemon.log().contains("no proxy has released one at this node"));
     }
 }
 

@@ -143,8 +143,7 @@ impl Entrance<'_> {
         }
         let team = self.new_team();
         let statuses = [(); 4].map(|()| self.post("/busy", &team).status);
-        let denied =
-            if self.gateway.has_whole_denial && folder != ENVOY.folder { 503 } else { 429 };
+        let denied = if self.gateway.passes_on_503 { 503 } else { 429 };
         assert_eq!(statuses, [200, denied, denied, denied], "{folder}");
     }
 

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"log"
 	"maps"
 	"net"
@@ -24,9 +25,11 @@ func main() {
 		API:             os.Getenv("APP_API"),
 		Timeout:         millis(os.Getenv("APP_TIMEOUT_MS")),
 		Token:           os.Getenv("APP_TOKEN"),
+		TokenFile:       os.Getenv("APP_TOKEN_FILE"),
+		OnDenied:        captcha,
 		Certs:           os.Getenv("APP_CERTS"),
 		WhenUnavailable: tollkeeper.Fallback(os.Getenv("APP_WHEN_UNAVAILABLE")),
-		Attributes:      fromHeader[tollkeeper.Attributes]("X-Attributes"),
+		Attributes:      attributes,
 		Costs:           fromHeader[tollkeeper.Costs]("X-Costs"),
 	})
 	if err != nil {
@@ -37,7 +40,10 @@ func main() {
 		log.Fatal(err)
 	}
 	fmt.Println("listening", listener.Addr().(*net.TCPAddr).Port)
-	limited := client.Middleware(http.HandlerFunc(answer))
+	limited := client.Middleware(router())
+	if os.Getenv("APP_MOUNTS") == "2" {
+		limited = client.Middleware(limited)
+	}
 	log.Fatal(http.Serve(listener, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		defer func() {
 			if recover() != nil {
@@ -66,6 +72,50 @@ func fromHeader[T any](name string) func(*http.Request) (T, error) {
 	}
 }
 
+func attributes(r *http.Request) (value tollkeeper.Attributes, err error) {
+	if os.Getenv("APP_BODY") == "" {
+		return fromHeader[tollkeeper.Attributes]("X-Attributes")(r)
+	}
+	err = json.NewDecoder(r.Body).Decode(&value)
+	return value, err
+}
+
+func captcha(w http.ResponseWriter, r *http.Request, d tollkeeper.Decision) {
+	if r.Header.Get("X-Captcha") != "" {
+		w.WriteHeader(http.StatusTeapot)
+		fmt.Fprint(w, "captcha ", d.Binding)
+	}
+}
+
+// router leaves to ServeMux only what it would not redirect or refuse.
+func router() http.HandlerFunc {
+	const route = "POST /show/{name}/all"
+	mux := http.NewServeMux()
+	mux.HandleFunc(route, show)
+	return func(w http.ResponseWriter, r *http.Request) {
+		if _, pattern := mux.Handler(r); pattern == route {
+			mux.ServeHTTP(w, r)
+		} else {
+			answer(w, r)
+		}
+	}
+}
+
+func show(w http.ResponseWriter, r *http.Request) {
+	body, _ := io.ReadAll(r.Body)
+	seen := map[string]any{"decision": nil, "session": nil, "key": nil, "body": string(body)}
+	if d, ok := tollkeeper.DecisionFrom(r.Context()); ok {
+		seen["decision"] = []any{d.Account, d.Tier, d.Limits[d.Binding].Remaining}
+	}
+	if cookie, err := r.Cookie("sid"); err == nil {
+		seen["session"] = cookie.Value
+	}
+	if words := strings.Fields(r.Header.Get("Authorization")); len(words) > 1 && strings.EqualFold(words[0], "bearer") {
+		seen["key"] = words[1]
+	}
+	_ = json.NewEncoder(w).Encode(seen)
+}
+
 func answer(w http.ResponseWriter, r *http.Request) {
 	time.Sleep(millis(r.Header.Get("X-Hold-Ms")))
 	if r.Header.Get("X-Fail") != "" {
@@ -85,7 +135,7 @@ func answer(w http.ResponseWriter, r *http.Request) {
 
 type order struct {
 	CanWait                bool `json:"can_wait"`
-	Op                     string
+	Op, Limit              string
 	Attributes             tollkeeper.Attributes
 	Costs, Prolong, Settle tollkeeper.Costs
 	AtLeast                tollkeeper.Costs `json:"at_least"`
@@ -100,6 +150,8 @@ func serveCall(client *tollkeeper.Client, w http.ResponseWriter, r *http.Request
 	perform := check
 	if o.Op == "reserve" {
 		perform = reserve
+	} else if o.Op == "reset" {
+		perform = reset
 	}
 	result, err := perform(r.Context(), client, o)
 	if errors.Is(err, tollkeeper.ErrUnavailable) {
@@ -131,6 +183,10 @@ func check(ctx context.Context, client *tollkeeper.Client, o order) (map[string]
 		result["binding"] = d.Binding
 	}
 	return result, err
+}
+
+func reset(ctx context.Context, client *tollkeeper.Client, o order) (map[string]any, error) {
+	return map[string]any{}, client.Reset(ctx, o.Attributes, o.Limit)
 }
 
 func reserve(ctx context.Context, client *tollkeeper.Client, o order) (map[string]any, error) {

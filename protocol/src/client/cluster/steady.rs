@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 use super::{Cluster, Steady};
 use crate::client::connection::{self, Command, Shared};
 use crate::client::{
-    CheckArgs, Client, ClientError, Handle, Options, QUEUE_MAX, Question, response,
+    CheckArgs, Client, ClientError, Handle, Options, QUEUE_MAX, Question, SecretFiles, response,
 };
 use crate::header::{Envelope, Flags};
 use crate::permit::PermitId;
@@ -24,9 +24,14 @@ const SILENT_TRIES_MAX: usize = 3;
 impl Cluster {
     /// Connects in the background. `addrs` must not be empty. Never call [`Cluster::server`] on the
     /// result, because there may have been no handshake.
-    pub(in crate::client) fn start(addrs: &[String], options: &Options) -> Self {
+    pub(in crate::client) fn start(
+        addrs: &[String],
+        options: &Options,
+        files: &SecretFiles,
+    ) -> Self {
+        let hello = Flags::RETRIES.union(Flags::SUBJECTS);
         let start = |addr: &String| {
-            let shared = Arc::new(Shared::new(addr.clone(), options.clone(), Flags::RETRIES));
+            let shared = Arc::new(Shared::new(addr.clone(), options.clone(), files.clone(), hello));
             let (commands, queue) = mpsc::channel(QUEUE_MAX);
             tokio::spawn(connection::drive(shared.clone(), None, queue));
             Client { commands, shared }

@@ -10,12 +10,15 @@ use core::error::Error;
 use core::fmt;
 use core::time::Duration;
 use std::io::{self, Write};
+use std::path::PathBuf;
 
+use bytes::Bytes;
+use http::Response;
 use http::request::Parts;
 
-use super::Limiter;
 use super::health::PROBE_PAUSE;
-use crate::client::{OnUnavailable, Options};
+use super::{Decided, Limiter};
+use crate::client::{OnUnavailable, Options, SecretFiles};
 use crate::limits::{CREDENTIAL_BYTES_MAX, NAME_BYTES_MAX};
 use crate::status::WhenUnavailable;
 
@@ -26,6 +29,7 @@ pub(super) type BoxError = Box<dyn Error + Send + Sync>;
 /// Attributes or costs by name. If a name comes twice, the last one counts.
 pub(super) type Named<T> = Vec<(Cow<'static, str>, T)>;
 type Extract<T> = Box<dyn Fn(&Parts) -> Result<Named<T>, BoxError> + Send + Sync>;
+type OnDenied = Box<dyn Fn(&Parts, &Decided) -> Option<Response<Bytes>> + Send + Sync>;
 
 /// The settings of a [`Limiter`]. [`Limiter::builder`] makes them.
 #[must_use]
@@ -37,8 +41,10 @@ pub struct Builder {
     pub(super) attributes: Extract<Vec<u8>>,
     pub(super) costs: Extract<u64>,
     pub(super) log: Box<dyn Fn(&str) + Send + Sync>,
+    pub(super) on_denied: OnDenied,
+    token_file: Option<PathBuf>,
     #[cfg(feature = "tls")]
-    certs: Option<std::path::PathBuf>,
+    certs: Option<PathBuf>,
 }
 
 impl Builder {
@@ -57,6 +63,8 @@ impl Builder {
             costs: Box::new(|_| Ok(Vec::new())),
             // Unlike `eprintln!`, this does not panic if standard error is closed.
             log: Box::new(|line| _ = io::stderr().write_all(format!("{line}\n").as_bytes())),
+            on_denied: Box::new(|_, _| None),
+            token_file: None,
             #[cfg(feature = "tls")]
             certs: None,
         }
@@ -127,6 +135,16 @@ impl Builder {
         self
     }
 
+    /// Calls this function for each request that a limit or a rule has denied. If it returns a response,
+    /// the caller gets that, with the policy's headers.
+    pub fn on_denied(
+        mut self,
+        answer: impl Fn(&Parts, &Decided) -> Option<Response<Bytes>> + Send + Sync + 'static,
+    ) -> Self {
+        self.on_denied = Box::new(answer);
+        self
+    }
+
     /// Sets the longest wait for a decision, with all tries. The default is 2 seconds.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.deadline = timeout;
@@ -135,13 +153,20 @@ impl Builder {
 
     /// Sets the token of a principal.
     pub fn token(mut self, token: impl Into<String>) -> Self {
-        self.options.token = Some(token.into());
+        (self.options.token, self.token_file) = (Some(token.into()), None);
         self
     }
 
-    /// Speaks TLS with the certificates in a directory that `tollkeeper cert client` made.
+    /// Takes the token from a file, which is read for each connection.
+    pub fn token_file(mut self, file: impl Into<PathBuf>) -> Self {
+        self.token_file = Some(file.into());
+        self
+    }
+
+    /// Speaks TLS with the certificates in a directory that `tollkeeper cert client` made. It is read
+    /// for each connection.
     #[cfg(feature = "tls")]
-    pub fn certs(mut self, directory: impl Into<std::path::PathBuf>) -> Self {
+    pub fn certs(mut self, directory: impl Into<PathBuf>) -> Self {
         self.certs = Some(directory.into());
         self
     }
@@ -171,15 +196,14 @@ impl Builder {
     ///
     /// # Errors
     /// A setting is wrong, or the certificates cannot be used. A server that is down is no error.
-    pub fn build(self) -> io::Result<Limiter> {
+    pub fn build(mut self) -> io::Result<Limiter> {
         let wrong = |why| io::Error::new(io::ErrorKind::InvalidInput, format!("tollkeeper: {why}"));
         self.validate().map_err(wrong)?;
+        let files = self.token_file.iter().fold(SecretFiles::default(), SecretFiles::token);
         #[cfg(feature = "tls")]
-        if let Some(directory) = &self.certs {
-            let config = crate::client::tls::Credentials::read(directory)?.client_config()?;
-            return Ok(Limiter::new(self.tls(config.into())));
-        }
-        Ok(Limiter::new(self))
+        let files = self.certs.iter().fold(files, SecretFiles::certs);
+        files.read_into(&mut self.options)?;
+        Ok(Limiter::new(self, files))
     }
 
     pub(super) fn api_and_class(&self) -> (&str, Option<&str>) {

@@ -2,8 +2,9 @@
 
 use alloc::format;
 use alloc::string::String;
-use alloc::sync::Arc;
+use alloc::sync::{Arc, Weak};
 use core::fmt;
+use core::sync::atomic::{AtomicBool, Ordering};
 use core::time::Duration;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
@@ -17,7 +18,8 @@ use super::log::{Log, Warning};
 use super::report::ABANDONED_MAX;
 use super::{Builder, HeldPermit};
 use crate::client::{
-    Answer, CheckArgs, ClientError, Cluster, Description, Handle, Question, Reservation, answer,
+    Answer, CheckArgs, ClientError, Cluster, Description, Event, Handle, OnEvent, Question,
+    Reservation, SecretFiles, answer,
 };
 use crate::request::Intent;
 
@@ -40,7 +42,11 @@ pub struct Limiter {
 /// What a limiter shares with its tasks.
 pub(super) struct Shared {
     pub(super) settings: Builder,
+    files: SecretFiles,
     pub(super) health: Health,
+    /// Whether the log has each of these mistakes of the setup, which would recur with each request.
+    pub(super) has_told_proxy: AtomicBool,
+    pub(super) has_told_twice: AtomicBool,
     /// A place for each request that goes on without its caller.
     pub(super) abandoned: Semaphore,
     /// A place for each request that may be delayed.
@@ -58,9 +64,15 @@ impl Limiter {
         Builder::new(api.into())
     }
 
-    pub(super) fn new(settings: Builder) -> Self {
-        let shared = Arc::new(Shared {
-            settings,
+    pub(super) fn new(mut settings: Builder, files: SecretFiles) -> Self {
+        let shared = Arc::new_cyclic(|shared: &Weak<Shared>| Shared {
+            settings: {
+                settings.options.on_event = Some(log_events(shared.clone()));
+                settings
+            },
+            files,
+            has_told_proxy: AtomicBool::new(false),
+            has_told_twice: AtomicBool::new(false),
             health: Health::new(),
             abandoned: Semaphore::new(ABANDONED_MAX),
             delayed: Semaphore::new(DELAYED_MAX),
@@ -153,6 +165,15 @@ impl Limiter {
     }
 }
 
+fn log_events(shared: Weak<Shared>) -> Arc<OnEvent> {
+    Arc::new(move |event| {
+        if let (Event::SecretsNotRead { reason }, Some(shared)) = (event, shared.upgrade()) {
+            let text = "cannot read the certificates or the token, so the old ones stay";
+            shared.warn(Warning::Secrets, format!("{text}: {reason}"));
+        }
+    })
+}
+
 impl fmt::Debug for Limiter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Limiter").field(&self.shared.settings).finish()
@@ -161,7 +182,9 @@ impl fmt::Debug for Limiter {
 
 impl Shared {
     pub(super) fn cluster(&self) -> &Cluster {
-        self.cluster.get_or_init(|| Cluster::start(&self.settings.servers, &self.settings.options))
+        self.cluster.get_or_init(|| {
+            Cluster::start(&self.settings.servers, &self.settings.options, &self.files)
+        })
     }
 
     pub(super) fn description(&self) -> Option<Arc<Description>> {
@@ -191,6 +214,12 @@ impl Shared {
     pub(super) fn warn(&self, kind: Warning, text: String) {
         let line = self.log().warn(kind, text, Instant::now());
         self.write(line);
+    }
+
+    pub(super) fn warn_once(&self, has_told: &AtomicBool, text: &str) {
+        if !has_told.swap(true, Ordering::Relaxed) {
+            self.write([format!("tollkeeper: {text}")]);
+        }
     }
 
     /// Notes that a request has got a decision.

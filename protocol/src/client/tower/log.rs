@@ -19,6 +19,7 @@ pub(super) enum Warning {
     BadRequest,
     Function,
     Header,
+    Secrets,
     Permit,
     Report,
 }

@@ -19,6 +19,24 @@
 //! # Ok::<(), std::io::Error>(())
 //! ```
 //!
+//! A handler finds the decision about its request in the extension [`Decided`], and
+//! [`Builder::on_denied`] lets the application answer a denial. To limit one route after the login, put
+//! the layer on that route, inside the login's layer.
+//!
+//! # Attributes from the body
+//!
+//! The functions for attributes and costs get only the head. With axum, add `map_request(keep_body)` as a
+//! layer outside this one, and read `request.extensions.get::<Bytes>()`:
+//!
+//! ```text
+//! async fn keep_body(request: Request) -> Result<Request, StatusCode> {
+//!     let (mut head, body) = request.into_parts();
+//!     let body = to_bytes(body, 1 << 20).await.or(Err(StatusCode::PAYLOAD_TOO_LARGE))?;
+//!     head.extensions.insert(body.clone());
+//!     Ok(Request::from_parts(head, body.into()))
+//! }
+//! ```
+//!
 //! # The path and the caller's address
 //!
 //! | attribute | with the feature `axum` | otherwise, or if that is missing |
@@ -49,6 +67,8 @@
 
 mod body;
 mod builder;
+mod checks;
+mod decided;
 mod health;
 mod limiter;
 mod log;
@@ -60,6 +80,7 @@ mod service;
 
 pub use body::ResponseBody;
 pub use builder::Builder;
+pub use decided::Decided;
 pub use limiter::Limiter;
 pub use permit::HeldPermit;
 pub use service::Limited;

@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use core::net::SocketAddr;
+use core::net::{IpAddr, SocketAddr};
 
 use http::request::Parts;
 
@@ -20,15 +20,19 @@ pub(super) struct Facts {
     attributes: Named<Vec<u8>>,
     costs: Named<u64>,
     parts: Arc<RequestParts>,
+    /// The address of the connection, unless the application has named another `ip`.
+    pub(super) counted_peer: Option<IpAddr>,
 }
 
 impl Facts {
     pub(super) fn of(request: &Parts, settings: &Builder) -> Result<Self, BoxError> {
         let mut attributes = (settings.attributes)(request)?;
+        let peer = address(request).map(|address| address.ip().to_canonical());
+        let counted_peer = peer.filter(|_| attributes.iter().all(|(name, _)| name != "ip"));
         let own = [
             ("method", Some(request.method.as_str().to_ascii_uppercase())),
             ("path", Some(with_same_segments(path(request)))),
-            ("ip", address(request).map(|address| address.ip().to_canonical().to_string())),
+            ("ip", peer.map(|peer| peer.to_string())),
         ];
         for (name, value) in own {
             if !attributes.iter().any(|(given, _)| given == name) {
@@ -36,7 +40,15 @@ impl Facts {
             }
         }
         let costs = (settings.costs)(request)?;
-        Ok(Self { attributes, costs, parts: Arc::new(RequestParts::of(request)) })
+        Ok(Self { attributes, costs, parts: Arc::new(RequestParts::of(request)), counted_peer })
+    }
+
+    /// Whether both have the same attributes and costs, in any order.
+    pub(super) fn is_like(&self, other: &Self) -> bool {
+        fn same<T: PartialEq>(one: &[T], other: &[T]) -> bool {
+            one.len() == other.len() && one.iter().all(|entry| other.contains(entry))
+        }
+        same(&self.attributes, &other.attributes) && same(&self.costs, &other.costs)
     }
 
     /// Why these facts cannot be used. The server must not see values that are too long, because

@@ -3,6 +3,7 @@
 use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::{String, ToString};
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::pin::Pin;
 use core::task::{Context, Poll};
@@ -10,6 +11,7 @@ use core::time::Duration;
 
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
+use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -20,8 +22,9 @@ use super::health::CALLS_MAX;
 use super::log::Warning;
 use super::report::{Work, reported};
 use super::request::Facts;
-use super::{HeldPermit, Limiter, ResponseBody};
+use super::{Decided, HeldPermit, Limiter, ResponseBody};
 use crate::client::{Answer, CheckArgs, ClientError};
+use crate::request::Form;
 use crate::status::{Code, WhenUnavailable};
 
 /// A service whose requests a [`Limiter`] decides.
@@ -63,12 +66,19 @@ where
         let (mut hand_over, mut permit) = oneshot::channel();
         let shared = limiter.shared.clone();
         let work = async move {
-            let (head, body) = request.into_parts();
-            let facts = Facts::of(&head, &limiter.shared.settings);
+            let (mut head, body) = request.into_parts();
+            let facts = Facts::of(&head, &limiter.shared.settings).map(Arc::new);
             let place = limiter.shared.delayed.try_acquire();
             let verdict = match &facts {
-                Ok(facts) if place.is_ok() => limiter.judge(facts, facts.args().can_wait()).await,
-                Ok(facts) => limiter.judge(facts, facts.args()).await,
+                Ok(facts) if limiter.shared.is_repeated(&mut head, facts) => {
+                    drop(place);
+                    let response = inner.call(Request::from_parts(head, body)).await?;
+                    return Ok(response.map(ResponseBody::of_service));
+                }
+                Ok(facts) if place.is_ok() => {
+                    limiter.judge(&mut head, facts, facts.args().can_wait()).await
+                }
+                Ok(facts) => limiter.judge(&mut head, facts, facts.args()).await,
                 Err(error) => {
                     let text = format!("the function for attributes or costs failed: {error}");
                     limiter.shared.warn(Warning::Function, text);
@@ -111,7 +121,7 @@ enum Verdict {
 }
 
 impl Limiter {
-    async fn judge(&self, facts: &Facts, args: CheckArgs) -> Verdict {
+    async fn judge(&self, head: &mut Parts, facts: &Facts, args: CheckArgs) -> Verdict {
         let hides_limit = match facts.dots_as_text() {
             Some(path) => {
                 !self.peek(facts.args().value("path", path)).await.is_ok_and(|seen| seen.unmatched)
@@ -122,13 +132,21 @@ impl Limiter {
         if let Some(fault) = fault() {
             return self.bad_request(&fault);
         }
+        let (mut args, frame) = (args.form(Form::FULL), Arc::default());
+        args.last_answer = Some(Arc::clone(&frame));
         let outcome = self.check(args).await;
+        self.shared.look_for_proxy(head, facts);
         // The policy may have become known, or another one, during the check.
         if let Some(fault) = fault() {
             return self.bad_request(&fault);
         }
         let error = match outcome {
-            Ok((answer, permit)) => return self.decided(answer, permit),
+            Ok((mut answer, permit)) => {
+                let verdict = self.decided(&mut answer, permit);
+                let frame = frame.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
+                let decided = self.description().map(|known| Decided::new(answer, known, &frame));
+                return self.show(head, decided, verdict);
+            }
             Err(error) => error,
         };
         match (&error, error.code()) {
@@ -146,7 +164,26 @@ impl Limiter {
         }
     }
 
-    fn decided(&self, answer: Answer, permit: Option<HeldPermit>) -> Verdict {
+    /// Shows a decision to the application, which may answer a denial itself.
+    fn show(&self, head: &mut Parts, decided: Option<Decided>, verdict: Verdict) -> Verdict {
+        match (decided, verdict) {
+            (Some(decided), Verdict::Refuse(mut denial)) => {
+                let Some(mut own) = (self.shared.settings.on_denied)(head, &decided) else {
+                    return Verdict::Refuse(denial);
+                };
+                denial.headers_mut().remove(CONTENT_TYPE);
+                denial.headers_mut().extend(core::mem::take(own.headers_mut()));
+                *own.headers_mut() = core::mem::take(denial.headers_mut());
+                Verdict::Refuse(own)
+            }
+            (decided, verdict) => {
+                decided.into_iter().for_each(|decided| _ = head.extensions.insert(decided));
+                verdict
+            }
+        }
+    }
+
+    fn decided(&self, answer: &mut Answer, permit: Option<HeldPermit>) -> Verdict {
         if answer.failed_open {
             let text = match answer.is_local() {
                 true => "a node gave a local answer, so a request passed without an exact decision",
@@ -157,7 +194,7 @@ impl Limiter {
             self.shared.decided();
         }
         let (is_allowed, delay) = (answer.is_allowed(), answer.delay());
-        let Some(mut rendered) = answer.rendered else {
+        let Some(mut rendered) = answer.rendered.take() else {
             return match is_allowed {
                 true => Verdict::Pass(HeaderMap::new(), permit, delay),
                 false => plain(StatusCode::TOO_MANY_REQUESTS, self.static_headers()),

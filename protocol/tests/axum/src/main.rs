@@ -7,16 +7,21 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::{Body, Bytes};
-use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode};
+use axum::body::{Body, Bytes, to_bytes};
+use axum::extract::{Extension, Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Response, StatusCode};
+use axum::middleware::map_request;
 use axum::response::IntoResponse;
 use axum::routing::{any, post};
+use axum_extra::extract::CookieJar;
+use axum_extra::headers::HeaderMapExt;
+use axum_extra::headers::authorization::{Authorization, Bearer};
 use futures_util::stream;
 use serde_json::{Map, Value, json};
 use tokio::net::TcpListener;
 use tokio::time::sleep;
-use tollkeeper_protocol::client::tower::Limiter;
+use tollkeeper_protocol::client::tower::{Decided, Limiter};
 use tollkeeper_protocol::client::{CheckArgs, ClientError};
 use tollkeeper_protocol::reservation::Total;
 use tollkeeper_protocol::status::WhenUnavailable;
@@ -28,7 +33,14 @@ const DOT_MILLIS: u64 = 50;
 #[tokio::main(worker_threads = 2)]
 async fn main() -> Result<(), Box<dyn Error>> {
     let limiter = limiter()?;
-    let limited = Router::new().fallback(any(answer)).layer(limiter.clone());
+    let routes = Router::new().route("/show/{name}/all", post(show)).fallback(any(answer));
+    let mut limited = routes.layer(limiter.clone());
+    if var("APP_MOUNTS").is_ok_and(|mounts| mounts == "2") {
+        limited = limited.layer(limiter.clone());
+    }
+    if var("APP_BODY").is_ok() {
+        limited = limited.layer(map_request(keep_body));
+    }
     let app = Router::new()
         .route("/-/call", post(call))
         // The limiter must see the whole path, although a nested router strips its prefix.
@@ -44,13 +56,20 @@ async fn main() -> Result<(), Box<dyn Error>> {
 fn limiter() -> Result<Limiter, Box<dyn Error>> {
     let mut builder = Limiter::builder(var("APP_API")?)
         .servers(var("APP_SERVERS")?.split(','))
-        .try_attributes(|request| object(&request.headers, "x-attributes").map(|all| texts(&all)))
+        .try_attributes(|request| match request.extensions.get::<Bytes>() {
+            Some(body) => serde_json::from_slice(body).map(|all| texts(&all)),
+            None => object(&request.headers, "x-attributes").map(|all| texts(&all)),
+        })
+        .on_denied(captcha)
         .try_costs(|request| object(&request.headers, "x-costs").map(|all| amounts(&all)));
     if let Ok(millis) = var("APP_TIMEOUT_MS") {
         builder = builder.timeout(Duration::from_millis(millis.parse()?));
     }
     if let Ok(token) = var("APP_TOKEN") {
         builder = builder.token(token);
+    }
+    if let Ok(file) = var("APP_TOKEN_FILE") {
+        builder = builder.token_file(file);
     }
     if let Ok(directory) = var("APP_CERTS") {
         builder = builder.certs(directory);
@@ -61,6 +80,29 @@ fn limiter() -> Result<Limiter, Box<dyn Error>> {
         Ok(other) => return Err(format!("`{other}` is neither allow nor deny").into()),
     };
     Ok(builder.build()?)
+}
+
+/// The recipe in the documentation of the layer.
+async fn keep_body(request: Request) -> Result<Request, StatusCode> {
+    let (mut head, body) = request.into_parts();
+    let body = to_bytes(body, 1 << 20).await.or(Err(StatusCode::PAYLOAD_TOO_LARGE))?;
+    head.extensions.insert(body.clone());
+    Ok(Request::from_parts(head, body.into()))
+}
+
+fn captcha(request: &Parts, decided: &Decided) -> Option<Response<Bytes>> {
+    request.headers.get("x-captcha")?;
+    Response::builder().status(418).body(format!("captcha {}", decided.binding()?).into()).ok()
+}
+
+async fn show(decided: Option<Extension<Decided>>, headers: HeaderMap, body: String) -> String {
+    let decision =
+        decided.map(|decided| json!([decided.account, decided.tier, decided.remaining()]));
+    let (cookies, bearer) =
+        (CookieJar::from_headers(&headers), headers.typed_get::<Authorization<Bearer>>());
+    let session = cookies.get("sid").map(|cookie| cookie.value());
+    let key = bearer.as_ref().map(|bearer| bearer.token());
+    json!({"decision": decision, "session": session, "key": key, "body": body}).to_string()
 }
 
 fn object(headers: &HeaderMap, name: &str) -> serde_json::Result<Value> {

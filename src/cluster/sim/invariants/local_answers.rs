@@ -12,7 +12,7 @@ use crate::engine::key::Key;
 use crate::engine::local::{LocalFigures, Uncharged};
 use crate::engine::permit::PermitId;
 use crate::engine::session::RequestId;
-use crate::engine::time::{SECOND, Timestamp};
+use crate::engine::time::{Now, SECOND, Timestamp};
 use crate::service::Service;
 
 use super::super::callers::charges_of;
@@ -76,12 +76,16 @@ pub(in super::super) struct Call {
     /// Whether the node knows that a local answer is final.
     pub(in super::super) is_last: bool,
     once: Key,
+    /// The counter of its route.
+    own: Key,
     first_at: Option<u64>,
     pub(in super::super) called_at: u64,
     /// What the node's table showed as used, and whether the node had caught up.
     seen: (u64, bool),
     /// The day by the node's clock.
     day: u64,
+    /// See [`skipped`].
+    skipped: u64,
 }
 
 impl Call {
@@ -99,10 +103,12 @@ impl Call {
             id,
             is_last: true,
             once,
+            own: once,
             first_at: None,
             called_at: 0,
             seen,
             day: 0,
+            skipped: 0,
         }
     }
 
@@ -111,9 +117,17 @@ impl Call {
         let used = service.read_counter(own.unwrap(), now).and_then(|reading| reading.fill.used());
         (self.once, self.called_at, self.seen) =
             (once.map_or(self.once, |once| once.key), at, (used.unwrap_or(0), has_caught_up));
+        self.own = own.map_or(self.own, |own| own.key);
         self.day = now.calendar().as_nanos() / (86_400 * SECOND);
+        self.skipped = skipped(now, at);
         self.first_at.get_or_insert(at);
     }
+}
+
+/// How far wall time is ahead of a steady time, in tenths of a second. It changes when a downtime is
+/// skipped, which ends one window by the clock early and begins another in its middle.
+fn skipped(now: Now, steady_nanos: u64) -> u64 {
+    now.aligned().as_nanos().wrapping_sub(steady_nanos) / (SECOND / 10)
 }
 
 impl Route {
@@ -144,8 +158,8 @@ struct Logged {
     used: ((u64, u64), u64),
     /// When a node first applied a check that allowed it.
     allowed_at: Option<u64>,
-    /// The cluster time of that check.
-    stamped_at: Timestamp,
+    /// The time of that check.
+    stamp: Now,
     permit: Option<PermitId>,
     /// Whether a node has not learnt the outcome of a check, and of an amendment.
     unknown: [bool; 2],
@@ -166,6 +180,8 @@ pub(in super::super) struct LocalAnswers {
     answers: Vec<Answered>,
     /// When each node has applied resets.
     resets: BTreeMap<usize, Vec<u64>>,
+    /// When each node has last applied a command to a counter.
+    changed: BTreeMap<(usize, Key), u64>,
     /// The latest cluster time of an entry.
     time: Timestamp,
 }
@@ -207,6 +223,7 @@ impl LocalAnswers {
             for (Charge { key, .. }, reading) in
                 operands.charges.iter().zip(applied.outcomes.readings(number))
             {
+                self.changed.insert((node, *key), now);
                 let Some(logged) = self.logged.get_mut(key) else { continue };
                 let (place, used) = (
                     (applied.index, u64::from(applied.position) + number as u64),
@@ -217,7 +234,7 @@ impl LocalAnswers {
                     && decision.verdict == Verdict::Allow
                 {
                     logged.allowed_at.get_or_insert(now);
-                    logged.stamped_at = applied.outcomes.now.time;
+                    logged.stamp = applied.outcomes.now;
                     logged.permit = decision.permit.map(|permit| permit.id);
                 }
                 if used > 1 {
@@ -259,7 +276,7 @@ impl LocalAnswers {
     fn has_had_quota(&self, call: &Call) -> bool {
         let is_recent = |logged: &Logged| {
             logged.allowed_at.is_some()
-                && self.time.since(logged.stamped_at).get() <= SECOND * 65 / 64
+                && self.time.since(logged.stamp.time).get() <= SECOND * 65 / 64
         };
         let told = self.answers.iter().filter(|done| {
             (done.call.route, done.call.user, done.answer.via)
@@ -313,7 +330,9 @@ impl LocalAnswers {
         }
         let reset_at = *self.resets.get(&run.0)?.last().filter(|at| **at < call.called_at)?;
         let since = self.admitted(call, run, |done| done.replied_at >= reset_at);
-        (call.route == Route::Tiny && is_at_once && call.seen.0 + since < call.route.quota())
+        let is_as_seen = self.changed.get(&(run.0, call.own)).is_none_or(|at| *at < call.called_at);
+        let has_room = is_as_seen && call.seen.0 + since < call.route.quota();
+        (call.route == Route::Tiny && is_at_once && has_room)
             .then_some("is denied for units from before a reset")
     }
 
@@ -321,7 +340,7 @@ impl LocalAnswers {
     pub(in super::super) fn check_bound(&self) -> Result<(), Violation> {
         let (mut shares, mut seen) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
         for Answered { call, run, answer, replied_at, .. } in &self.answers {
-            let allowed_at = self.logged[&call.once].allowed_at;
+            let Logged { allowed_at, stamp, .. } = self.logged[&call.once];
             let by = Some(*run).filter(|_| answer.via == Via::Local && allowed_at.is_none());
             // A late charge makes the log take a request id for done.
             let is_repeat = answer.via == Via::Log && allowed_at.is_none() && call.id.is_some();
@@ -330,10 +349,13 @@ impl LocalAnswers {
                 && !is_repeat
                 && seen.insert((call.number, by))
             {
-                let (from, day) =
-                    (if by.is_some() { call.called_at } else { call.first_at.unwrap() }, call.day);
+                let (from, skipped) = match by {
+                    Some(_) => (call.called_at, call.skipped),
+                    None => (call.first_at.unwrap(), skipped(stamp, stamp.time.as_nanos())),
+                };
+                let era = if call.route == Route::Fixed { skipped } else { call.day };
                 let admission = (from, allowed_at.unwrap_or(0).max(*replied_at), 1);
-                shares.entry((call.route, call.user, by, day)).or_default().push(admission);
+                shares.entry((call.route, call.user, by, era)).or_default().push(admission);
             }
         }
         shares

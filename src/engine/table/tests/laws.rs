@@ -127,7 +127,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => (-1..=1_i8).prop_map(Step::UntilRetry),
         1 => (0..2 * SECOND).prop_map(Step::Back),
         2 => Just(Step::Sweep),
-        2 => (0..4_usize, 0..4_u8, 0..=12_u64).prop_map(|(place, amend, eighths)| {
+        2 => (0..4_usize, 0..5_u8, 0..=12_u64).prop_map(|(place, amend, eighths)| {
             Step::Amend(place, amend, eighths)
         }),
         1 => (0..4_usize, 1..=16_u64)
@@ -255,7 +255,11 @@ impl TableAndModel {
             2 => Amend::Set(units),
             _ => Amend::AddCost,
         };
-        let charges = [self.charge(place, if amend == Amend::AddCost { units } else { 0 }, now)];
+        let mut charges = [self.charge(place, if how == 3 { units } else { 0 }, now)];
+        let clears = how == 4;
+        if clears {
+            charges[0].on = ChargeOn::Clear;
+        }
         let amended =
             self.table.pin().amend(&charges, amend, &mut Stamp::new(|| now), &mut self.readings);
         let is_permits = matches!(spec, QuotaSpec::Concurrent { .. });
@@ -268,7 +272,11 @@ impl TableAndModel {
             (refused, _) => prop_assert!(false, "{:?}", refused),
         }
         if spec.has_counter() && (!is_permits || amend == Amend::Set(0)) {
-            let amend = if amend == Amend::AddCost { Amend::Add(units) } else { amend };
+            let amend = match amend {
+                Amend::AddCost if clears => Amend::Set(0),
+                Amend::AddCost => Amend::Add(units),
+                _ => amend,
+            };
             let model = self.models[place].at(spec, now).amended(spec, amend, now);
             self.models[place] = model.or_fresh(spec, now);
         }
@@ -365,7 +373,7 @@ impl TableAndModel {
                 }
                 (true, _) => Some(model.clone().charged(spec, cost, now)),
                 (false, ChargeOn::Always) => Some(model.clone().saturated(spec, cost, now)),
-                (false, ChargeOn::Allow | ChargeOn::Turn(_)) => None,
+                (false, ChargeOn::Allow | ChargeOn::Turn(_) | ChargeOn::Clear) => None,
             };
             if let Some(charged) = charged {
                 after.insert(place, charged);

@@ -85,6 +85,7 @@ impl Session {
                         self.stage = Stage::Open;
                         self.retries_after =
                             message.flags.contains(Flags::RETRIES).then_some(RETRIES_AFTER);
+                        self.wants_subjects = message.flags.contains(Flags::SUBJECTS);
                         // The names in this reply are ours and short, so it always fits.
                         let _ = queue.push_encoded(|out| reply.encode(Envelope::Call(call), out));
                         return true;

@@ -8,7 +8,7 @@ use tollkeeper_protocol::request::Form;
 use tollkeeper_protocol::reservation::{FollowUpAnswer, Receipt as WireReceipt};
 use tollkeeper_protocol::response::{
     Answer, BatchResponse, ErrorAnswer, Numbers, Provenance, ReleaseAnswer,
-    Rendered as WireRendered, RenewAnswer, SessionAnswer, SetAnswer, Terse,
+    Rendered as WireRendered, RenewAnswer, SessionAnswer, SetAnswer, Subject, Terse,
 };
 use tollkeeper_protocol::status::{Code, Decision as WireDecision, Retry as WireRetry};
 use tollkeeper_protocol::{Envelope, Op, ReservationId};
@@ -112,13 +112,16 @@ impl Session {
                     }
                 }
                 _ => {
-                    let is_last = is_last(&replies) && *closes;
+                    let (is_last, start) = (is_last(&replies) && *closes, out.len());
                     self.reply_to(requests, errors, context, reply, |body| match body {
                         ReplyBody::Error(error) if is_last => {
                             ReplyBody::Error(&error.closing()).encode(reply.op, reply.call, out);
                         }
                         _ => body.encode(reply.op, reply.call, out),
                     });
+                    if self.wants_subjects {
+                        context.append_subject(requests, reply, start, out);
+                    }
                 }
             }
         }
@@ -140,9 +143,13 @@ impl Session {
                 _ if items_left > 0 => items_left -= 1,
                 ReplySource::Batch { items, .. } => items_left = items,
                 ReplySource::Request { at, .. } if requests.is_from_memory(at as usize) => {
+                    let start = out.len();
                     self.reply_to(requests, errors, context, reply, |body| {
                         body.encode(reply.op, reply.call, out)
                     });
+                    if self.wants_subjects {
+                        context.append_subject(requests, reply, start, out);
+                    }
                     return false;
                 }
                 _ => {}
@@ -347,6 +354,25 @@ impl<F: FnMut() -> Now> Context<'_, F> {
             return take(ReplyBody::Check(&answer));
         }
         self.reply_in_full(requests, at, form, (answer, decision.now), take);
+    }
+
+    /// Adds account and tier to the reply at `start`, if that is a decision with numbers.
+    #[inline(never)]
+    fn append_subject(
+        &self,
+        requests: &Requests,
+        reply: &QueuedReply,
+        start: usize,
+        out: &mut Vec<u8>,
+    ) {
+        if let ReplySource::Request { at, form: Form { numbers: true, .. }, .. } = reply.source
+            && let ItemOutcome::Decided { .. } = requests.outcome(at as usize)
+        {
+            requests.with_account_and_tier(self.view.loaded, at as usize, |names| {
+                let [account, tier] = names.map(Option::unwrap_or_default);
+                Subject { account, tier }.append(start, out);
+            });
+        }
     }
 
     /// Replies to a check that got no decision, and that is allowed or denied all the same.

@@ -2,13 +2,16 @@
 //! the answer are those that the proxy's client is to get.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use hyper::StatusCode;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use crate::engine::decision::{Decision, Verdict};
-use crate::frontends::http::checks::{ask_for_report, charge_report, check_ready, wants_ready};
+use crate::engine::quota::Kind;
+use crate::frontends::http::checks::{amend, ask_for_report, check_ready, wants_ready};
 use crate::frontends::http::json::excerpt;
+use crate::frontends::http::permits::permit_id;
 use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::{Handle, Identities, Policy, Rendered, Request, Rights};
@@ -16,6 +19,7 @@ use crate::service::{AdviceTopic, Batch, Intent, ItemOutcome, Problem};
 
 use super::ApiPort;
 use super::forwarded::{Advise, Value};
+use super::nginx::Nginx;
 
 /// Header with the id of the permit that an allowed request holds.
 const PERMIT: HeaderName = HeaderName::from_static("x-toll-permit");
@@ -36,8 +40,10 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     check_ready(port, &request)?;
     let mut batch = Batch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
+    let for_nginx = parameters(&request).strip_suffix("/nginx");
     let ForwardedRequest { handle, values, costs, error } =
-        read(port, &request, &loaded.policy, parameters(&request), None)?;
+        read(port, &request, &loaded.policy, for_nginx.unwrap_or(parameters(&request)), None)?;
+    let nginx = for_nginx.map(|_| Nginx::read(&request)).transpose()?;
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
     let asked = Request { values: &values, costs: &costs };
     if let Some(error) = error {
@@ -71,7 +77,9 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
         return Err(HttpError::new(status, "INTERNAL", "the request was not decided"));
     }
     let mut response = HttpResponse::new(rendered.body().unwrap_or_default().to_owned().into());
-    *response.status_mut() = status_for_proxy(&request, &rendered, decision);
+    let status = StatusCode::from_u16(rendered.status());
+    let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    *response.status_mut() = status_for_proxy(&request, status, decision);
     let headers = response.headers_mut();
     // hyper keeps the answer's map for the next request, so one map serves the whole connection.
     *headers = request.head.headers;
@@ -80,6 +88,25 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     if let Some(content_type) = rendered.content_type() {
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     }
+    append_own_headers(headers, decision, problem);
+    ask_for_report(&mut response, Some(handle));
+    let advise: Advise<'_> = &|topic, text| advise(port, topic, text);
+    match nginx {
+        Some(nginx) if response.status() == StatusCode::OK => {
+            nginx.allow(handle, &rendered, &mut response, advise);
+        }
+        Some(_) => *response.status_mut() = Nginx::denial_status(status, advise),
+        None if response.status() == StatusCode::OK => {}
+        None => advise_on_permits(port, handle, &batch.outcome(index)),
+    }
+    Ok(response)
+}
+
+fn append_own_headers(
+    headers: &mut HeaderMap,
+    decision: Option<Decision>,
+    problem: Option<Problem>,
+) {
     if let Some(permit) = decision.and_then(|decision| decision.permit)
         && let Ok(permit) = HeaderValue::from_str(&permit.id.to_string())
     {
@@ -88,18 +115,34 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     if let Some(problem) = problem {
         headers.insert(ERROR, HeaderValue::from_static(problem.code()));
     }
-    ask_for_report(&mut response, Some(handle));
-    Ok(response)
+}
+
+/// Says so if a concurrency limit has denied a request, and no proxy has ever released a permit here.
+fn advise_on_permits(port: &ApiPort, handle: &Handle, outcome: &ItemOutcome<'_>) {
+    if let ItemOutcome::Decided { decision, limits, .. } = outcome
+        && let Some(index) = decision.binding.and_then(|charge| limits.get(charge))
+        && let Some(limit) = handle.limits().get(usize::from(*index))
+        && limit.kind() == Kind::Concurrent
+        && !port.has_releases.load(Ordering::Relaxed)
+    {
+        advise(port, AdviceTopic::Permits, &|| {
+            format!(
+                "the limit `{}.{}` has no permit left, and no proxy has released one at this node, \
+                 so they may be held until their leases end: examples/gateways/nginx, nginx-lua and \
+                 envoy release them",
+                handle.api(),
+                limit.name
+            )
+        });
+    }
 }
 
 /// The policy's status, unless the proxy would mistake it for something else than a denial.
 fn status_for_proxy(
     request: &HttpRequest,
-    rendered: &Rendered,
+    status: StatusCode,
     decision: Option<Decision>,
 ) -> StatusCode {
-    let status = StatusCode::from_u16(rendered.status());
-    let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     match decision {
         // The policy may want its clients to see 200, but a proxy would let the request pass. A
         // rule that denies has no binding limit.
@@ -148,10 +191,11 @@ fn advise(port: &ApiPort, topic: AdviceTopic, text: &dyn Fn() -> String) {
     port.decider.with(|decider| decider.service.denials().advise(topic, now, text));
 }
 
-/// Takes the report of a request that the upstream server has answered.
+/// Takes the report of a request that the upstream server has answered, and releases the permit that
+/// the parameter `permit` names.
 pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     check_ready(port, &request)?;
-    let batch = Batch::new(&port.decider);
+    let mut batch = Batch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
     let (api, status) = match parameters(&request).split_once('/') {
         None => (parameters(&request), None),
@@ -170,7 +214,14 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
         read(port, &request, &loaded.policy, api, status)?;
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
     error.map_or(Ok(()), Err)?;
-    charge_report(batch, handle, Request { values: &values, costs: &costs }).await
+    let mut items = vec![batch.report(handle, Request { values: &values, costs: &costs }, None)];
+    // It comes after the report, so that the next holder of the permit finds the report counted.
+    if let Some(permit) = request.parameter("permit").filter(|permit| !permit.is_empty()) {
+        request.may(Rights::PERMITS, handle)?;
+        port.has_releases.store(true, Ordering::Relaxed);
+        items.push(batch.release(permit_id(&String::from_utf8_lossy(&permit).into())?));
+    }
+    amend(batch, handle, &items).await
 }
 
 /// What follows `/v1/authorize/` or `/v1/report/` in the path.

@@ -31,7 +31,12 @@ pub(crate) fn http(input: &[u8]) {
     let named = if first & 8 == 0 { &named[..] } else { &[] };
     let forwarded = Forwarded::parse(&trusted, named).expect("the settings are right");
     let decider = SharedDecider::new(Protocol::Http, &service);
-    let port = ApiPort { decider, forwarded: Arc::new(forwarded), hosts: Hosts::default() };
+    let port = ApiPort {
+        decider,
+        forwarded: Arc::new(forwarded),
+        hosts: Hosts::default(),
+        has_releases: Arc::default(),
+    };
     let mut client = Client::trusted(Rights::ALL);
     client.address = ([10, 0, 0, 1], 9).into();
     let client = RefCell::new(client);

@@ -7,6 +7,8 @@ mod forwarded;
 
 mod networks;
 
+mod nginx;
+
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 
@@ -14,6 +16,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hyper::Method;
@@ -39,6 +42,8 @@ struct ApiPort {
     decider: Arc<SharedDecider>,
     forwarded: Arc<Forwarded>,
     hosts: Hosts,
+    /// Whether any thread has had a release. Relaxed: it only chooses a line of the log.
+    has_releases: Arc<AtomicBool>,
 }
 
 impl Port for ApiPort {
@@ -56,9 +61,11 @@ impl Port for ApiPort {
         HttpRoute::post("/v1/settle", &reservations::settle::<Self>).needs(Rights::CHECK),
         HttpRoute::post("/v1/cancel", &reservations::cancel::<Self>).needs(Rights::CHECK),
         HttpRoute::post("/v1/adjust", &checks::adjust::<Self>).needs(Rights::ADJUST),
-        HttpRoute::post("/v1/release", &permits::release::<Self>).needs(Rights::PERMITS),
+        HttpRoute::post("/v1/release", &release).needs(Rights::PERMITS),
         HttpRoute::post("/v1/renew", &permits::renew::<Self>).needs(Rights::PERMITS),
         HttpRoute::any_method("/v1/authorize/{api}", &forward_auth::authorize).needs(Rights::CHECK),
+        HttpRoute::any_method("/v1/authorize/{api}/nginx", &forward_auth::authorize)
+            .needs(Rights::CHECK),
         HttpRoute::probe("/livez", &health::live::<Self>),
         HttpRoute::probe("/readyz", &ready),
     ];
@@ -108,6 +115,11 @@ impl Decides for ApiPort {
     }
 }
 
+async fn release(port: &ApiPort, request: HttpRequest) -> HttpResult {
+    port.has_releases.store(true, Ordering::Relaxed);
+    permits::release(port, request).await
+}
+
 async fn ready(port: &ApiPort, request: HttpRequest) -> HttpResult {
     let service = port.decider.with(|decider| Arc::clone(&decider.service));
     Ok(health::readiness(&service, true, &request))
@@ -129,10 +141,16 @@ pub fn open(
 ) -> io::Result<Listener> {
     let (forwarded, service) = (Arc::new(forwarded), Arc::clone(service));
     let connections = Arc::clone(service.connections(Protocol::Http));
+    let has_releases = Arc::default();
     let serve_thread = move |_| {
         let decider = SharedDecider::new(Protocol::Http, &service);
         let (forwarded, hosts) = (Arc::clone(&forwarded), hosts.clone());
-        serve(Arc::new(ApiPort { decider, forwarded, hosts }))
+        serve(Arc::new(ApiPort {
+            decider,
+            forwarded,
+            hosts,
+            has_releases: Arc::clone(&has_releases),
+        }))
     };
     let frontend = Frontend {
         protocol: Protocol::Http,

@@ -35,6 +35,6 @@ pub(crate) fn fold(value: &[u8], out: &mut Vec<u8>) {
 
 /// What `trim` removes in some language: Java and PHP remove control characters, and JavaScript the
 /// byte order mark.
-fn is_space(char: char) -> bool {
+pub(super) fn is_space(char: char) -> bool {
     char <= ' ' || char.is_whitespace() || char == '\u{feff}'
 }

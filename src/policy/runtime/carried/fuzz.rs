@@ -12,7 +12,7 @@ type Parser = fn(&[u8], &[u8], &mut Vec<u8>, Found<'_>) -> Result<(), Unclear>;
 fn all(parser: Parser, text: &[u8], name: &str) -> Result<Vec<Vec<u8>>, Unclear> {
     let mut values = Vec::new();
     parser(text, name.as_bytes(), &mut Vec::new(), &mut |value, seen| {
-        values.extend((seen == Seen::ByAll).then(|| value.to_vec()));
+        values.extend((seen != Seen::BySome).then(|| value.to_vec()));
         Ok(())
     })?;
     Ok(values)
@@ -42,6 +42,7 @@ pub fn carried(input: &[u8]) {
     }
     let _ = all(pairs::in_target, input, "k");
 
+    bearer(input);
     let _ = all(token::claim, input, "a.b");
     let header = format!("Bearer e30.{}.c2ln", URL_SAFE_NO_PAD.encode(input));
     let Ok(payload) = serde_json::from_slice::<Value>(input) else {
@@ -53,5 +54,19 @@ pub fn carried(input: &[u8]) {
         {
             assert!(found.contains(&claim.as_bytes().to_vec()));
         }
+    }
+}
+
+/// A token is one word of its header, and nothing around a token makes another of it.
+fn bearer(input: &[u8]) {
+    if let Ok(Some(token)) = token::whole(input) {
+        assert!(!token.is_empty() && token.iter().all(u8::is_ascii_graphic));
+        assert_eq!(token::without_scheme(token), Ok(token));
+        assert_eq!(token::whole(&[b"bEARER \t", token].concat()), Ok(Some(token)));
+    }
+    for parts in
+        [[input, b",", b"Bearer k"], [b"Bearer k", b" ", input], [b"Bearer k", b",", input]]
+    {
+        assert!(matches!(token::whole(&parts.concat()), Ok(Some(b"k")) | Err(_)));
     }
 }

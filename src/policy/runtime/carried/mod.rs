@@ -20,7 +20,12 @@ pub(crate) enum Unclear {
     Ambiguous,
     /// It is not what it should be: not a host, or not a token.
     Unreadable,
+    /// It is a claim with a list of values. Only conditions can use those.
+    Listed,
 }
+
+/// Stands before each value of a list, after [`Unclear::marker`].
+pub(crate) const LIST_SEPARATOR: u8 = b'\t';
 
 impl Unclear {
     /// What stands in a request in place of the value. A client that sends this text is refused.
@@ -28,12 +33,43 @@ impl Unclear {
         match self {
             Self::Ambiguous => b"(ambiguous value)",
             Self::Unreadable => b"(unreadable value)",
+            Self::Listed => b"(several values)",
         }
     }
 
     pub(crate) fn of_marker(value: &[u8]) -> Option<Self> {
-        [Self::Ambiguous, Self::Unreadable].into_iter().find(|of| of.marker() == value)
+        let whole =
+            [Self::Ambiguous, Self::Unreadable].into_iter().find(|why| why.marker() == value);
+        whole.or_else(|| value.starts_with(Self::Listed.marker()).then_some(Self::Listed))
     }
+}
+
+/// The values of a list, or else the value itself.
+pub(crate) fn each_value(value: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let is_list = value.starts_with(Unclear::Listed.marker());
+    value.split(move |byte| is_list && *byte == LIST_SEPARATOR).skip(is_list.into())
+}
+
+/// The text without what some server strips from its ends. Python reads a header as Latin-1 or as UTF-8,
+/// and then strips all that Unicode calls a space.
+fn unpadded(mut text: &[u8]) -> &[u8] {
+    let is_space = |end: &[u8]| match end {
+        [byte] => case::is_space(char::from(*byte)),
+        _ => str::from_utf8(end).is_ok_and(|end| end.chars().all(case::is_space)),
+    };
+    let widths = |text: &[u8], end: Option<&u8>| match end {
+        Some(byte) if !byte.is_ascii_graphic() => (1..text.len().min(3) + 1).rev(),
+        _ => (0..0).rev(),
+    };
+    while let Some(width) = widths(text, text.first()).find(|width| is_space(&text[..*width])) {
+        text = &text[width..];
+    }
+    while let Some(width) =
+        widths(text, text.last()).find(|width| is_space(&text[text.len() - width..]))
+    {
+        text = &text[..text.len() - width];
+    }
+    text
 }
 
 /// How sure it is that the server behind the gateway sees a value.
@@ -43,6 +79,8 @@ pub(crate) enum Seen {
     ByAll,
     /// Some servers take its name for that one.
     BySome,
+    /// All see it, as an entry of the only list with that name so far.
+    InList,
 }
 
 /// Takes each value that a parser finds.

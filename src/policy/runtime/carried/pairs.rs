@@ -1,6 +1,6 @@
 //! Queries and cookies: lists of `name=value`.
 
-use super::{Found, Seen, Unclear};
+use super::{Found, Seen, Unclear, unpadded};
 
 /// What `+` stands for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,8 +69,14 @@ pub(crate) fn in_cookies(
         if hidden.any(|key| compare(key, name, Plus::Itself, buffer).is_some()) {
             return Err(Unclear::Ambiguous);
         }
-        let Some(seen) = compare(key.trim_ascii(), name, Plus::Itself, buffer) else { continue };
+        let key = key.trim_ascii();
+        let seen = compare(key, name, Plus::Itself, buffer).or_else(|| {
+            let bare = Some(unpadded(key)).filter(|bare| bare.len() < key.len())?;
+            compare(bare, name, Plus::Itself, buffer).and(Some(Seen::BySome))
+        });
+        let Some(seen) = seen else { continue };
         let value = match value.trim_ascii() {
+            value if unpadded(value).len() < value.len() => return Err(Unclear::Ambiguous),
             // Some servers read escapes within quotes.
             [b'"', inner @ .., b'"'] if !inner.iter().any(|byte| b"\"\\".contains(byte)) => inner,
             [b'"', ..] | [.., b'"'] => return Err(Unclear::Ambiguous),

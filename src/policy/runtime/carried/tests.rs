@@ -20,7 +20,7 @@ fn reads(declaration: &str, slot: &str, cases: &[(&str, &str)]) {
         "schema = 1\n[api.a]\nattribute.v = {{ {declaration} }}\n\
          limit.l = {{ per = ['v'], bucket = '1/s' }}"
     ));
-    assert_eq!(policy.language(), 5);
+    assert_eq!(policy.language(), if declaration.contains("bearer") { 6 } else { 5 });
     let handle = policy.handle_of("a", None).unwrap();
     for (given, expected) in cases {
         let mut values = vec![None; handle.slots().len()];
@@ -87,6 +87,79 @@ fn a_cookie_has_one_value_or_is_ambiguous() {
     reads("cookie = 'sid'", "@cookie", &cases);
 }
 
+/// Regression: Python strips these, so each padding was a new counter for one session.
+#[test]
+fn a_cookie_that_some_server_would_trim_is_ambiguous() {
+    let is_padding = |char: &char| case::is_space(*char) && !char.is_ascii_whitespace();
+    for space in ('\0'..='\u{feff}').filter(is_padding) {
+        let cookies = ["sid=s#", "sid=#s", "#sid=s", "sid#=s"]
+            .map(|text| text.replace('#', &space.to_string()));
+        let cases = cookies.each_ref().map(|cookie| (&**cookie, AMBIGUOUS));
+        reads("cookie = 'sid'", "@cookie", &cases);
+    }
+    reads("cookie = 'sid'", "@cookie", &[("sid=é; a=\u{a0}", "é")]);
+}
+
+#[test]
+fn a_bearer_token_has_one_spelling() {
+    let cases = [
+        ("Bearer sk-1", "sk-1"),
+        (" bEARER \t sk-1 ", "sk-1"),
+        ("Bearer sk-1,bearer sk-1", "sk-1"),
+        ("Bearer SK-1==", "SK-1=="),
+        ("Basic eA==", NONE),
+        ("sk-1", NONE),
+        ("Bearer", NONE),
+        ("", NONE),
+        ("Bearer sk-1, Bearer sk-2", AMBIGUOUS),
+        ("Basic eA==, Bearer sk-1", AMBIGUOUS),
+        ("Bearer sk-1 x", AMBIGUOUS),
+        ("Bearer sk-1,x", AMBIGUOUS),
+        ("Bearer Bearer sk-1", AMBIGUOUS),
+        ("Bearersk-1", AMBIGUOUS),
+        ("Bearer\u{a0}sk-1", AMBIGUOUS),
+        ("\u{a0}Bearer sk-1", AMBIGUOUS),
+        ("Bearer sk-1\u{85}", AMBIGUOUS),
+        ("Bearer \"sk-1\"", AMBIGUOUS),
+        (UNREADABLE, UNREADABLE),
+    ];
+    reads("bearer = true", "@authorization", &cases);
+    reads("bearer = true", "v", &[("sk-1", "sk-1"), ("bearer  sk-1", "sk-1")]);
+}
+
+#[test]
+fn a_condition_fits_a_list_of_roles_if_one_fits_and_a_key_cannot_be_a_list() {
+    let steps = [
+        (r#"["user","staff"]"#, "/", "expect = 'bypass'"),
+        (r#"["user","banned"]"#, "/", "expect = 'deny', status = 403"),
+        (r#"["user","BULK-1"]"#, "/", "expect = 'allow', remaining = { bulk = 0 }"),
+        (r#"["bulk-2","x","y"]"#, "/", "expect = 'deny bulk', status = 429"),
+        (r#"["user","other"]"#, "/", "expect = 'allow'"),
+        (r#"["user","other"]"#, "/key", "expect = 'deny key', status = 400"),
+        (r#"["user","user"]"#, "/key", "expect = 'allow'"),
+        (r#"["user","x\tstaff"]"#, "/", "expect = 'deny', status = 400"),
+        (r#""(several values)\tstaff""#, "/", "expect = 'deny', status = 400"),
+        (r#"["user"],"roles":["staff","x"]"#, "/", "expect = 'deny', status = 400"),
+    ]
+    .map(|(roles, path, expected)| {
+        let payload = URL_SAFE_NO_PAD.encode(format!(r#"{{"roles":{roles}}}"#));
+        format!(
+            "{{ send = 'GET {path} @authorization=\"Bearer e30.{payload}.c2ln\"', {expected} }},"
+        )
+    });
+    let policy = compile_text(&format!(
+        "schema = 1\n[api.a]\n\
+         attribute.role = {{ claim = 'roles', verified_by_gateway = true, ignore_case = true }}\n\
+         deny = [{{ when = {{ role = 'banned' }} }}]\nbypass = [{{ when = {{ role = 'staff' }} }}]\n\
+         limit.bulk = {{ on = {{ role = 'bulk-*' }}, bucket = '1/hour' }}\n\
+         limit.key = {{ on = '/key', per = ['role'], bucket = '1/hour' }}\n\
+         [[test]]\napi = 'a'\nsteps = [{}]",
+        steps.concat()
+    ));
+    let report = policy.run_tests();
+    assert_eq!((report.failed(), report.passed() > 0), (0, true), "{:?}", report.tests);
+}
+
 #[test]
 fn a_host_has_one_spelling() {
     let cases = [
@@ -121,7 +194,7 @@ fn a_claim_is_text_however_it_is_written() {
         (r#"{"org.id":null,"id":1,"org":"id","a":{"org.id":1}}"#, NONE),
         ("{}", NONE),
         (r#"{"org":{"id":1,"\u0069d":2}}"#, AMBIGUOUS),
-        (r#"{"org.id":[1,2]}"#, AMBIGUOUS),
+        (r#"{"org.id":[1,2]}"#, "(several values)\t1\t2"),
         (r#"{"org.id":{}}"#, UNREADABLE),
         (r#"{"org.id":1}x"#, UNREADABLE),
         ("[]", UNREADABLE),
@@ -267,6 +340,7 @@ fn wrong_declarations_do_not_load() {
         ("v = { query = 'a+b' }", "", "is encoded"),
         ("v = { cookie = 'a%5b' }", "", "is encoded"),
         ("v = { host = 'yes' }", "", "`true` or `false`"),
+        ("v = { bearer = true, cookie = 'a' }", "", "and from the bearer token"),
         ("v = {}", "", "is empty"),
         ("ip = { query = 'ip' }", "", "a meaning of its own"),
         ("v = { host = true }", "deny = [{ when = { v = 'a:80' } }]", "not a host"),

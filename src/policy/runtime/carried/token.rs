@@ -1,4 +1,5 @@
-//! Claims of a JWT (RFC 7519) in an `Authorization` header. Nothing is verified here.
+//! The bearer token of an `Authorization` header (RFC 6750), and its claims if it is a JWT (RFC 7519).
+//! Nothing is verified here.
 
 use alloc::borrow::Cow;
 
@@ -9,7 +10,7 @@ use serde::de::IgnoredAny;
 
 use crate::maxima::KEY_VALUE_BYTES_MAX;
 
-use super::{Found, Seen, Unclear};
+use super::{Found, Seen, Unclear, unpadded};
 
 /// The longest token.
 const TOKEN_BYTES_MAX: usize = KEY_VALUE_BYTES_MAX;
@@ -21,6 +22,30 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
         .with_decode_padding_mode(DecodePaddingMode::Indifferent)
         .with_decode_allow_trailing_bits(true),
 );
+
+/// The bearer token of `Authorization` headers, which may be joined with `,`.
+pub(crate) fn whole(headers: &[u8]) -> Result<Option<&[u8]>, Unclear> {
+    let each = || headers.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
+    let Some(header) = each().find(|header| may_be_bearer(header)) else { return Ok(None) };
+    // Servers cut a token at a space, or strip padding and quotes from it, each in its own way.
+    let is_plain =
+        |token: &&[u8]| token.iter().all(|byte| byte.is_ascii_graphic() && *byte != b'"');
+    match bearer(header).filter(is_plain) {
+        Some(token) if each().all(|other| bearer(other) == Some(token)) => Ok(Some(token)),
+        _ => Err(Unclear::Ambiguous),
+    }
+}
+
+/// A token that somebody names, without its scheme if it has one.
+pub(crate) fn without_scheme(value: &[u8]) -> Result<&[u8], Unclear> {
+    Ok(bearer(value.trim_ascii()).map_or(Ok(None), |_| whole(value))?.unwrap_or(value))
+}
+
+/// Whether some server finds a bearer token in a header.
+fn may_be_bearer(header: &[u8]) -> bool {
+    let parts = unpadded(header).split_at_checked("bearer".len());
+    parts.is_some_and(|(scheme, rest)| scheme.eq_ignore_ascii_case(b"bearer") && !rest.is_empty())
+}
 
 /// Finds the values of a claim in `Authorization` headers, which may be joined with `,`.
 pub(crate) fn claim(
@@ -38,7 +63,7 @@ pub(crate) fn claim(
         && BASE64.decode_vec(payload, buffer).is_ok()
         && serde_json::from_slice::<IgnoredAny>(buffer).is_ok();
     match buffer.trim_ascii() {
-        object @ [b'{', ..] if is_read => in_object(object, name, found),
+        object @ [b'{', ..] if is_read => in_object(object, name, &mut Seen::InList, found),
         _ => Err(Unclear::Unreadable),
     }
 }
@@ -65,13 +90,21 @@ fn bearer(header: &[u8]) -> Option<&[u8]> {
 }
 
 /// Finds a claim in an object, which is valid JSON. A dot in `name` is part of a member's name, or
-/// leads into a member. The recursion ends because `name` gets shorter.
-fn in_object(object: &[u8], name: &[u8], found: Found<'_>) -> Result<(), Unclear> {
+/// leads into a member. The recursion ends because `name` gets shorter. `entries` is how the entries
+/// of a list are seen: of two members with one name, servers read only one.
+fn in_object(
+    object: &[u8],
+    name: &[u8],
+    entries: &mut Seen,
+    found: Found<'_>,
+) -> Result<(), Unclear> {
     let mut rest = object;
     while let Some((key, value)) = next_value(&mut rest).zip(next_value(&mut rest)) {
         match name.strip_prefix(&*unquoted(key)?) {
-            Some([]) => scalar(value, found)?,
-            Some([b'.', inner @ ..]) if value.starts_with(b"{") => in_object(value, inner, found)?,
+            Some([]) => scalar(value, core::mem::replace(entries, Seen::ByAll), found)?,
+            Some([b'.', inner @ ..]) if value.starts_with(b"{") => {
+                in_object(value, inner, entries, found)?;
+            }
             _ => {}
         }
     }
@@ -92,12 +125,13 @@ fn next_value<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 /// Passes on a claim as text. Each entry of a list is a value.
-fn scalar(value: &[u8], found: Found<'_>) -> Result<(), Unclear> {
+fn scalar(value: &[u8], entries: Seen, found: Found<'_>) -> Result<(), Unclear> {
+    let seen = if value.starts_with(b"[") { entries } else { Seen::ByAll };
     let mut one = |value: &[u8]| match value {
         b"null" => Ok(()),
         [b'{' | b'[', ..] => Err(Unclear::Unreadable),
-        [b'"', ..] => found(&unquoted(value)?, Seen::ByAll),
-        _ => found(whole_number(value).as_ref().map_or(value, |it| it.as_bytes()), Seen::ByAll),
+        [b'"', ..] => found(&unquoted(value)?, seen),
+        _ => found(whole_number(value).as_ref().map_or(value, String::as_bytes), seen),
     };
     if !value.starts_with(b"[") {
         return one(value);

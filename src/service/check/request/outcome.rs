@@ -313,6 +313,19 @@ impl Requests {
         Some(())
     }
 
+    /// Calls `take` with the account and the tier of a check by handle.
+    pub fn with_account_and_tier(
+        &self,
+        loaded: &LoadedPolicy,
+        index: usize,
+        take: impl FnOnce([Option<&[u8]>; 2]),
+    ) {
+        let Some(handle) = self.handle(loaded, index) else { return };
+        self.with_request(index, None, |request| {
+            take(handle.account_and_tier(request, &loaded.identities));
+        });
+    }
+
     /// Calls `take` with the request that the reply to a check describes. If the check has several
     /// parts, that is the one with the binding charge ([`Decision::binding`]).
     pub(in crate::service) fn with_request<R: Default>(

@@ -39,7 +39,7 @@ pub enum ApiAlarm {
     Unmatched,
     /// Overrides have switched off its limits for all keys.
     SwitchedOff,
-    /// A limit counts only reports, and none come.
+    /// A limit waits for reports, and none come.
     NoReports,
 }
 
@@ -138,16 +138,26 @@ impl ApiAlarms {
 
     fn unreported(&mut self, service: &Service, api: &Handle, now: u64) -> Vec<String> {
         let (cells, mut sentences) = (service.cells(), Vec::new());
-        for limit in api.limits().iter().filter(|limit| limit.counts_reports()) {
+        for limit in api
+            .limits()
+            .iter()
+            .filter(|limit| limit.counts_reports() || limit.is_cleared_by_reports())
+        {
             let checks = cells.sum(|worker| &worker.limit(limit.id.0).allow);
             let reports = cells.sum(|worker| worker.reports(api.api_number()));
             // A counter shows that the limit is charged, if only through another node.
             let is_charged_elsewhere = reports == 0 && service.state.table().keys_of(limit.id) > 0;
             let run = self.unreported.entry(limit.id).or_default();
-            if run.is_too_long(checks, reports, now) && !is_charged_elsewhere {
+            let (needs, harm) = match limit.counts_reports() {
+                true => ("counts only", "denies nothing"),
+                false => ("is cleared by", "counts good attempts too"),
+            };
+            if run.is_too_long(checks, reports, now)
+                && !(is_charged_elsewhere && limit.counts_reports())
+            {
                 sentences.push(format!(
-                    "the limit `{}.{}` counts only reports, but at this node its API has had checks \
-                     and no report: unless other nodes get them, it denies nothing; have the gateway \
+                    "the limit `{}.{}` {needs} reports, but at this node its API has had checks \
+                     and no report: unless other nodes get them, it {harm}; have the gateway \
                      report each answered request with its status (docs/policy.md#reports)",
                     api.api(),
                     limit.name

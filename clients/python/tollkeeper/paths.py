@@ -1,0 +1,62 @@
+"""The path by which an application routes a request. No I/O.
+
+With some prefixes, the caller chooses whether the path has one. Such a request has two *readings*, which are
+the same for all its spellings: the route alone, and the route behind the prefix. The policy may name either.
+"""
+
+import os
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from .answers import Answer
+
+Readings = tuple[bytes, bytes] | None
+
+
+def of_asgi(scope: Mapping[str, Any], own_root: str) -> tuple[bytes, Readings]:
+    """`own_root` is the `root_path` that the application will put into the scope."""
+    # Starlette's routes also match with a line feed at the end, and with or without the root path.
+    sent: str = scope["path"].removesuffix("\n")
+    root: str = scope.get("root_path", "").rstrip("/")
+    path = sent if not root or _is_below(sent, root) else root + sent
+    prefix, readings = (own_root or forced_script_name()).rstrip("/"), None
+    if prefix and not _is_below(root, prefix):
+        route = sent.removeprefix(prefix) if _is_below(sent, prefix) else sent
+        readings = route.encode(errors="replace"), (prefix + route).encode(errors="replace")
+    return path.encode(errors="replace"), readings
+
+
+def of_wsgi(environ: Mapping[str, Any], prefix: bytes, route: bytes) -> tuple[bytes, Readings]:
+    """Gunicorn takes the prefix from a header `SCRIPT_NAME`, in place of the variable with that name."""
+    header = environ.get("HTTP_SCRIPT_NAME")
+    if header is None:
+        return prefix + route, None
+    usual = os.fsencode(os.environ.get("SCRIPT_NAME", ""))
+    below = prefix.removeprefix(header.encode("latin-1", errors="replace")) + route
+    own = usual + b"/" + below.removeprefix(b"/")
+    return prefix + route, None if own == prefix + route else (own, prefix + route)
+
+
+def forced_script_name() -> str:
+    """Django's `FORCE_SCRIPT_NAME`, if this process has Django."""
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    return (settings is not None and settings.configured and settings.FORCE_SCRIPT_NAME) or ""
+
+
+def is_stricter(one: Answer | None, other: Answer | None) -> bool:
+    """Compares peeks at two readings. `None` stands for a request that lacks an attribute."""
+    if other is None or _is_forbidden(other):
+        return False
+    if one is None or _is_forbidden(one):
+        return True
+    quotas, others = ({name: numbers.limit for name, numbers in each.limits.items()} for each in (one, other))
+    return quotas != others and all(name in quotas and quotas[name] <= quota for name, quota in others.items())
+
+
+def _is_forbidden(answer: Answer) -> bool:
+    return not answer.allowed and not answer.limits
+
+
+def _is_below(path: str, prefix: str) -> bool:
+    return f"{path}/".startswith(f"{prefix}/")

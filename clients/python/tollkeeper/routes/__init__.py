@@ -1,0 +1,1 @@
+"""Limits on single routes, which run after the login. Each module needs the framework of its name."""

@@ -1,0 +1,118 @@
+"""A limit on some views of Django, as a decorator. The package's README has an example."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from asgiref.sync import iscoroutinefunction, sync_to_async
+from django.core.exceptions import BadRequest, PermissionDenied, SuspiciousOperation
+from django.http import Http404, HttpRequest, HttpResponse
+
+from .. import paths
+from ..answers import Answer
+from ..incoming import HTTPRequest
+from ..requests import Amounts, Attributes
+from ..wsgi import Passage, WSGIMiddleware, as_text
+
+View = Callable[..., Any]
+
+_STATUSES = {Http404: 404, PermissionDenied: 403, BadRequest: 400, SuspiciousOperation: 400}
+
+
+def limit(
+    api: str,
+    *,
+    attributes: Callable[[HttpRequest], Attributes] | None = None,
+    costs: Callable[[HttpRequest], Amounts] | None = None,
+    on_denied: Callable[[HttpRequest, Answer], Any] | None = None,
+    **settings: Any,
+) -> Callable[[View], View]:
+    """Returns a decorator. Its functions get Django's request, and `on_denied` may return a response.
+
+    The other settings are those of `WSGIMiddleware`. Views that share the result share its connection.
+    """
+    middleware = WSGIMiddleware(lambda *_: (), api, **settings)
+
+    def describe(request: HttpRequest) -> tuple[HTTPRequest, Attributes | None, Amounts | None]:
+        return _described(request), attributes(request) if attributes else None, costs(request) if costs else None
+
+    def deny(request: HttpRequest, passage: Passage) -> Any:
+        verdict = passage.verdict
+        own = on_denied(request, answer) if on_denied and (answer := verdict.answer) is not None else None
+        if own is not None:
+            return _follow(passage, own)
+        denial = HttpResponse(verdict.body, status=verdict.status)
+        del denial["Content-Type"]
+        for name, value in as_text(verdict.headers):
+            denial[name] = value
+        return denial
+
+    def decorate(view: View) -> View:
+        def limited(request: HttpRequest, *arguments: Any, **named: Any) -> Any:
+            passage = middleware._admit(*describe(request))
+            if not passage.verdict.passes:
+                return deny(request, passage)
+            try:
+                return _follow(passage, view(request, *arguments, **named))
+            except BaseException as error:
+                passage.end(_status_of(error))
+                raise
+
+        async def limited_async(request: HttpRequest, *arguments: Any, **named: Any) -> Any:
+            admitted: list[Passage] = []
+
+            def admit() -> None:
+                admitted.append(middleware._admit(*describe(request)))
+
+            def end(status: int) -> None:
+                for passage in admitted:
+                    passage.end(status)
+
+            # Django has one thread for each request, so a step that follows a cancelled one waits for it.
+            try:
+                await sync_to_async(admit)()
+                if not admitted[0].verdict.passes:
+                    return await sync_to_async(deny)(request, admitted[0])
+                return await sync_to_async(_follow)(admitted[0], await view(request, *arguments, **named))
+            except BaseException as error:
+                await sync_to_async(end)(_status_of(error))
+                raise
+
+        return functools.wraps(view)(limited_async if iscoroutinefunction(view) else limited)
+
+    return decorate
+
+
+def _described(request: HttpRequest) -> HTTPRequest:
+    prefix, route = request.META.get("SCRIPT_NAME", "").encode(), request.path_info.encode()
+    if paths.forced_script_name():
+        path, readings = route, (route, prefix + route) if prefix else None
+    else:
+        path, readings = paths.of_wsgi(request.META, prefix, route)
+    scope = getattr(request, "scope", request.META)
+    return HTTPRequest(scope, request.method or "GET", path, request.META.get("REMOTE_ADDR"), readings)
+
+
+def _follow(passage: Passage, response: Any) -> Any:
+    for name, value in passage.headers_beside(response.headers):
+        response[name] = value
+    if not response.streaming:
+        passage.end(response.status_code)
+        return response
+    passage.report(response.status_code)
+    close = response.close
+
+    def end_and_close() -> None:
+        passage.end(response.status_code)
+        close()
+
+    response.close = end_and_close
+    return response
+
+
+def _status_of(error: BaseException) -> int:
+    """The errors of Django REST framework name their status."""
+    usual = next((status for kind, status in _STATUSES.items() if isinstance(error, kind)), 500)
+    return int(getattr(error, "status_code", usual))

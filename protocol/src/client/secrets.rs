@@ -1,0 +1,87 @@
+//! Certificates and tokens in files. They are read for each connection, so that renewed ones are used.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use std::io::{Error, Result};
+use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
+
+use super::{Event, Options, text_file};
+use crate::limits::CREDENTIAL_BYTES_MAX;
+
+/// Files that take the place of the token and the certificates in [`Options`].
+#[derive(Clone, Debug, Default)]
+pub struct SecretFiles {
+    token: Option<PathBuf>,
+    #[cfg(feature = "tls")]
+    certs: Option<PathBuf>,
+}
+
+impl SecretFiles {
+    /// Takes the token of a principal from this file.
+    #[must_use]
+    pub fn token(mut self, file: impl Into<PathBuf>) -> Self {
+        self.token = Some(absolute(file.into()));
+        self
+    }
+
+    /// Speaks TLS with the certificates in a directory that `tollkeeper cert client` made.
+    #[cfg(feature = "tls")]
+    #[must_use]
+    pub fn certs(mut self, directory: impl Into<PathBuf>) -> Self {
+        self.certs = Some(absolute(directory.into()));
+        self
+    }
+
+    /// Puts what the files have now into `options`. What cannot be read stays as it is there.
+    pub(super) fn read_into(&self, options: &mut Options) -> Result<()> {
+        let token = self.token.iter().try_for_each(|file| {
+            let wrong = |why: &str| Error::other(format!("cannot use {}: {why}", file.display()));
+            let text = text_file::read(file).map_err(|why| wrong(&why.to_string()))?;
+            if !(1..=CREDENTIAL_BYTES_MAX).contains(&text.trim().len()) {
+                return Err(wrong(&format!("a token has 1 to {CREDENTIAL_BYTES_MAX} bytes")));
+            }
+            options.token = Some(String::from(text.trim()));
+            Ok(())
+        });
+        #[cfg(feature = "tls")]
+        if let Some(directory) = &self.certs {
+            options.tls = Some(super::tls::Credentials::read(directory)?.client_config()?.into());
+        }
+        token
+    }
+}
+
+/// A path that stays valid if the program changes its directory.
+fn absolute(path: PathBuf) -> PathBuf {
+    std::path::absolute(&path).unwrap_or(path)
+}
+
+/// The options of a connection, with the last secrets that could be read.
+#[derive(Debug)]
+pub(super) struct Secrets {
+    files: SecretFiles,
+    /// The options, and whether the files have ever been read into them.
+    last: Mutex<(Options, bool)>,
+}
+
+impl Secrets {
+    pub(super) fn new(files: SecretFiles, mut options: Options) -> Self {
+        let are_read = files.read_into(&mut options).is_ok();
+        Self { files, last: Mutex::new((options, are_read)) }
+    }
+
+    /// Reads the files again. That can fail in the middle of a renewal, and is an error only if there are
+    /// no older secrets.
+    pub(super) fn renewed(&self) -> Result<Options> {
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let (options, are_read) = &mut *last;
+        match (self.files.read_into(options), &options.on_event) {
+            (Ok(()), _) => *are_read = true,
+            (Err(why), _) if !*are_read => return Err(why),
+            (Err(why), Some(tell)) => tell(&Event::SecretsNotRead { reason: why.to_string() }),
+            (Err(_), None) => {}
+        }
+        Ok(options.clone())
+    }
+}

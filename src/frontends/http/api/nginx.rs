@@ -1,0 +1,72 @@
+//! Forward-auth for nginx without modules. Its `auth_request` drops the status, headers and body of a
+//! denial, so nginx proxies the request to us instead. It passes a denial on as it is, and an allow sends
+//! it on to a named location.
+
+use hyper::StatusCode;
+use hyper::header::{HeaderName, HeaderValue};
+
+use crate::frontends::http::response::{HttpError, HttpResponse};
+use crate::frontends::http::router::HttpRequest;
+use crate::policy::{Handle, Rendered};
+use crate::service::AdviceTopic;
+
+use super::forwarded::Advise;
+
+const REDIRECT: HeaderName = HeaderName::from_static("x-accel-redirect");
+
+/// What nginx says about its config.
+pub(super) struct Nginx {
+    /// The named location for requests that pass.
+    location: HeaderValue,
+    /// The headers that this location adds to its response, with commas between.
+    headers: Vec<u8>,
+}
+
+impl Nginx {
+    pub(super) fn read(request: &HttpRequest) -> Result<Self, HttpError> {
+        let location = request.parameter("then").filter(|name| name.starts_with(b"@"));
+        let location = location.and_then(|name| HeaderValue::from_bytes(&name).ok());
+        let message = "the parameter `then` must be a named location, such as `@app`";
+        let location = location.ok_or_else(|| HttpError::bad_request("BAD_REQUEST", message))?;
+        Ok(Self { location, headers: request.parameter("headers").unwrap_or_default() })
+    }
+
+    /// Completes the answer to a request that passes.
+    pub(super) fn allow(
+        self,
+        handle: &Handle,
+        rendered: &Rendered,
+        response: &mut HttpResponse,
+        advise: Advise<'_>,
+    ) {
+        let is_added = |name: &str| {
+            let mut added = self.headers.split(|byte| *byte == b',');
+            added.any(|added| added.eq_ignore_ascii_case(name.as_bytes()))
+        };
+        if let Some((name, _)) = handle.headers(rendered).find(|(name, _)| !is_added(name)) {
+            advise(AdviceTopic::Reply, &|| {
+                format!(
+                    "nginx drops the header `{name}` of allowed requests: name it in nginx.conf \
+                     wherever `X-RateLimit-Limit` is, or use examples/gateways/nginx-lua, which \
+                     passes on all headers"
+                )
+            });
+        }
+        response.headers_mut().insert(REDIRECT, self.location);
+    }
+
+    /// The status of a denial. nginx takes three of them for a failure of the node.
+    pub(super) fn denial_status(status: StatusCode, advise: Advise<'_>) -> StatusCode {
+        if !(502..=504).contains(&status.as_u16()) {
+            return status;
+        }
+        advise(AdviceTopic::Reply, &|| {
+            format!(
+                "nginx would take a denial with the status {} for a failure, so it gets 429: \
+                 examples/gateways/nginx-lua passes on any status",
+                status.as_u16()
+            )
+        });
+        StatusCode::TOO_MANY_REQUESTS
+    }
+}
