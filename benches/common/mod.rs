@@ -4,12 +4,13 @@
 
 pub(crate) mod cluster;
 
-use std::io;
+use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use tollkeeper::load::{self, LoadPlan, LoadReport, LoadTarget, Until};
 
@@ -134,6 +135,31 @@ impl Drop for Server {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// The CPU time of all servers while `work` runs, kernel included.
+pub(crate) fn cpu_micros_of<T>(servers: &[Server], work: impl FnOnce() -> T) -> (T, f64) {
+    let before = thread_nanos(servers);
+    let result = work();
+    // A thread that ends takes its time with it, so each is compared with itself.
+    let after = thread_nanos(servers).into_iter();
+    let nanos = after.map(|(thread, nanos)| nanos - before.get(&thread).unwrap_or(&0));
+    (result, nanos.sum::<u64>() as f64 / 1e3)
+}
+
+/// How long each thread has run. `/proc/PID/stat` counts only in steps of 10 ms.
+fn thread_nanos(servers: &[Server]) -> BTreeMap<PathBuf, u64> {
+    let threads = servers.iter().flat_map(|server| {
+        fs::read_dir(format!("/proc/{}/task", server.id())).expect("a live process").flatten()
+    });
+    let nanos = threads.filter_map(|thread| {
+        let text = fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        Some((thread.path(), text.split(' ').next()?.parse().ok()?))
+    });
+    let nanos: BTreeMap<PathBuf, u64> = nanos.collect();
+    let has_run = nanos.values().any(|nanos| *nanos > 0);
+    assert!(has_run || servers.is_empty(), "this kernel has no schedstat");
+    nanos
 }
 
 /// Free addresses on loopback, in groups. If another process takes one first, the server exits.

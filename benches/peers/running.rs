@@ -1,9 +1,6 @@
 //! Starts the servers of a row, sends them loads, and reads their CPU time.
 
-use std::collections::BTreeMap;
-use std::fs;
 use std::net::{SocketAddr, TcpStream};
-use std::path::PathBuf;
 
 use tollkeeper::load::{self, LoadPlan, LoadReport, LoadTarget};
 
@@ -136,26 +133,7 @@ impl Running {
 
     /// The CPU time of all servers while `work` runs, kernel included.
     pub(crate) fn cpu_micros_of<T>(&self, work: impl FnOnce() -> T) -> (T, f64) {
-        let before = self.thread_nanos();
-        let result = work();
-        // A thread that ends takes its time with it, so each is compared with itself.
-        let after = self.thread_nanos().into_iter();
-        let nanos = after.map(|(thread, nanos)| nanos - before.get(&thread).unwrap_or(&0));
-        (result, nanos.sum::<u64>() as f64 / 1e3)
-    }
-
-    /// How long each thread has run. `/proc/PID/stat` counts only in steps of 10 ms.
-    fn thread_nanos(&self) -> BTreeMap<PathBuf, u64> {
-        let threads = self.servers.iter().flat_map(|server| {
-            fs::read_dir(format!("/proc/{}/task", server.id())).expect("a live process").flatten()
-        });
-        let nanos = threads.filter_map(|thread| {
-            let text = fs::read_to_string(thread.path().join("schedstat")).ok()?;
-            Some((thread.path(), text.split(' ').next()?.parse().ok()?))
-        });
-        let nanos: BTreeMap<PathBuf, u64> = nanos.collect();
-        assert!(nanos.values().any(|nanos| *nanos > 0), "this kernel has no schedstat");
-        nanos
+        common::cpu_micros_of(&self.servers, work)
     }
 }
 

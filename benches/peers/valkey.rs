@@ -9,7 +9,7 @@ use crate::resp::{self, Check, KEY};
 
 /// The Lua script for Redis. Its arguments are the bucket's capacity and its refill rate in tokens
 /// per second.
-const TOKEN_BUCKET: &str = "
+pub(crate) const TOKEN_BUCKET: &str = "
 local capacity, rate = tonumber(ARGV[1]), tonumber(ARGV[2])
 local time = redis.call('TIME')
 local now = time[1] + time[2] / 1000000

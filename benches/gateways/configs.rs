@@ -1,0 +1,174 @@
+//! Writes the config of a gateway, and starts it.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use crate::common::{Server, free_addresses};
+use crate::valkey::TOKEN_BUCKET;
+
+const NGINX: &str = include_str!("../../examples/gateways/nginx/nginx.conf");
+const NGINX_LUA: &str = include_str!("../../examples/gateways/nginx-lua/nginx.conf");
+const ENVOY: &str = include_str!("../../examples/gateways/envoy/envoy.yaml");
+const LUA_CLIENT: &str = include_str!("../../clients/lua/tollkeeper.lua");
+
+const PROXY_PASS: &str = "proxy_pass http://127.0.0.1:9000;";
+
+/// A limiter as people write it with lua-resty-redis.
+const ASK_VALKEY: &str = r#"access_by_lua_block {
+    local valkey = require("nginx.redis"):new()
+    valkey:set_timeout(1000)
+    assert(valkey:connect("127.0.0.1", VALKEY_PORT))
+    sha = sha or assert(valkey:script("LOAD", [[SCRIPT]]))
+    local allowed, left = unpack(assert(valkey:evalsha(sha, 1, ngx.var.http_x_team, 1000000, 10000)))
+    valkey:set_keepalive(60000, 64)
+    ngx.header["X-RateLimit-Limit"] = 1000000
+    ngx.header["X-RateLimit-Remaining"] = left
+    ngx.header["X-RateLimit-Reset"] = ngx.time() + math.ceil((1000000 - left) / 10000)
+    if allowed == 0 then return ngx.exit(429) end
+}"#;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Gateway {
+    Nginx,
+    NginxLua,
+    NginxRedis,
+    Envoy,
+}
+
+pub(crate) struct Ports {
+    pub(crate) front: SocketAddr,
+    upstream: SocketAddr,
+    /// Those of the three nodes. With Valkey, `binary` has its address.
+    pub(crate) binary: [SocketAddr; 3],
+    pub(crate) http: [SocketAddr; 3],
+    pub(crate) rls: [SocketAddr; 3],
+}
+
+impl Ports {
+    pub(crate) fn free() -> Self {
+        let [[front, upstream, _], binary, http, rls] = free_addresses();
+        Self { front, upstream, binary, http, rls }
+    }
+
+    /// Puts them in place of those of an example.
+    fn put_into(&self, example: &str) -> String {
+        let mut text = example.to_owned();
+        for node in 0..3 {
+            let host = format!("127.0.0.{}", node + 1);
+            let (binary, rls) = (self.binary[node].port(), self.rls[node].port());
+            text = text
+                .replace(&format!("{host}:7443"), &self.http[node].to_string())
+                .replace(
+                    &format!("{host}\", port = 7440"),
+                    &format!("127.0.0.1\", port = {binary}"),
+                )
+                .replace(
+                    &format!("{host}, port_value: 8081"),
+                    &format!("127.0.0.1, port_value: {rls}"),
+                );
+        }
+        text.replace("127.0.0.1:8080", &self.front.to_string())
+            .replace("port_value: 8080", &format!("port_value: {}", self.front.port()))
+            .replace("port_value: 9000", &format!("port_value: {}", self.upstream.port()))
+    }
+}
+
+impl Gateway {
+    pub(crate) fn start(self, is_limited: bool, folder: &Path, ports: &Ports) -> Server {
+        let plain = |directives: &str| {
+            let modules = NGINX_LUA.lines().filter(|line| line.starts_with("load_module"));
+            let server =
+                format!("listen 127.0.0.1:8080; location / {{ {directives} {PROXY_PASS} }}");
+            modules.collect::<String>() + &with_one_server(&server)
+        };
+        let config = match self {
+            Self::Envoy => return start_envoy(is_limited, folder, ports),
+            Self::Nginx if !is_limited => plain(""),
+            Self::Nginx => without(NGINX, &["proxy_ssl_"]).replace("https://", "http://"),
+            Self::NginxLua => without(NGINX_LUA, &["lua_ssl_", "tls = "]),
+            Self::NginxRedis => plain(
+                &ASK_VALKEY
+                    .replace("VALKEY_PORT", &ports.binary[0].port().to_string())
+                    .replace("SCRIPT", TOKEN_BUCKET),
+            ),
+        };
+        let kept = "proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection '';";
+        let upstream =
+            format!("\nhttp {{ upstream app {{ server {}; keepalive 64; }}", ports.upstream);
+        let config =
+            ports.put_into(&config).replace(PROXY_PASS, kept).replace("\nhttp {", &upstream);
+        start_nginx(&folder.join("front"), &config, ports.front)
+    }
+}
+
+pub(crate) fn start_upstream(folder: &Path, ports: &Ports) -> Server {
+    let config = with_one_server(&format!("listen {}; return 200 ok;", ports.upstream));
+    start_nginx(&folder.join("upstream"), &config, ports.upstream)
+}
+
+fn with_one_server(directives: &str) -> String {
+    format!("pid nginx.pid; events {{}}\nhttp {{ access_log off; server {{ {directives} }} }}")
+}
+
+/// The text without the lines that begin with one of these, and without those indented below them.
+fn without(text: &str, beginnings: &[&str]) -> String {
+    let mut removed_at = usize::MAX;
+    let kept = text.split_inclusive('\n').filter(|line| {
+        let indent = line.len() - line.trim_start().len();
+        if indent <= removed_at {
+            let is_removed =
+                beginnings.iter().any(|beginning| line[indent..].starts_with(beginning));
+            removed_at = if is_removed { indent } else { usize::MAX };
+        }
+        removed_at == usize::MAX
+    });
+    kept.collect()
+}
+
+fn start_nginx(folder: &Path, config: &str, address: SocketAddr) -> Server {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let mut folders = std::env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
+    let program = folders.find_map(|folder| folder.join("nginx").canonicalize().ok());
+    let program = program.expect("there is no nginx");
+    let usr = program.ancestors().nth(2).expect("nginx is in /usr/sbin").display();
+    let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
+    let temporary = temporary.map(|kind| format!("{kind}_temp_path {kind};")).concat();
+    let config = config
+        .replace("/usr/lib/nginx", &format!("{usr}/lib/nginx"))
+        .replace("\nhttp {", &format!("\nhttp {{ {temporary} keepalive_requests 1000000000;"));
+    write(folder, "tollkeeper.lua", LUA_CLIENT);
+    let file = write(folder, "nginx.conf", &config);
+    let libraries = format!("lib/{}-linux-gnu", std::env::consts::ARCH);
+    let command = [
+        format!("LD_LIBRARY_PATH={usr}/{libraries}:{usr}/../{libraries}"),
+        format!("LUA_PATH={usr}/share/lua/5.1/?.lua;;"),
+        program.display().to_string(),
+        format!("-p{}", folder.display()),
+    ];
+    let flags = ["-c", &file, "-e", "stderr", "-g", "daemon off; master_process off;"];
+    Server::start(
+        ["env"].into_iter().chain(command.iter().map(String::as_str)).chain(flags),
+        address,
+    )
+}
+
+fn start_envoy(is_limited: bool, folder: &Path, ports: &Ports) -> Server {
+    let limiting = [
+        "typed_per_filter_config:",
+        "- name: envoy.filters.http.ratelimit",
+        "- name: tollkeeper",
+        "- name: ready_nodes",
+        "- name: live_nodes",
+    ];
+    let config = without(ENVOY, if is_limited { &["transport_socket:"] } else { &limiting });
+    let file = write(folder, "envoy.yaml", &ports.put_into(&config));
+    let flags = ["--use-dynamic-base-id", "--log-level", "error", "--concurrency", "1"];
+    Server::start([&["envoy", "-c", &file][..], &flags].concat(), ports.front)
+}
+
+fn write(folder: &Path, name: &str, text: &str) -> String {
+    let path = folder.join(name);
+    fs::create_dir_all(folder).and_then(|()| fs::write(&path, text)).expect("a directory");
+    path.display().to_string()
+}

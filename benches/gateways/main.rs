@@ -1,0 +1,186 @@
+//! Measures what limiting adds to a request in real nginx and Envoy, at a fixed rate: the CPU time of
+//! gateway and limiter together, and the median and 99th percentile.
+//!
+//! The gateways run the configs of `examples/gateways` without TLS, and with kept connections to the
+//! upstream server. The peer in nginx is lua-resty-redis, with a script on Valkey and two replicas.
+//! Envoy cannot ask Valkey itself, so its baseline is a floor: what one node of Tollkeeper adds, which
+//! stands for the gRPC service, and what Valkey costs behind nginx.
+//!
+//! ```text
+//! cargo bench --bench gateways [-- --rate 2000] [--seconds 4] [--rounds 5] [--server BINARY] [--valkey PROGRAM]
+//! ```
+//! It needs `envoy`, `valkey-server` or `redis-server`, and Debian's `nginx`, `libnginx-mod-http-lua`
+//! and `lua-nginx-redis`. These three may be unpacked into any one folder.
+
+#![allow(clippy::print_stdout, reason = "a bench is read by people")]
+
+#[path = "../common/mod.rs"]
+mod common;
+mod configs;
+mod http;
+#[allow(dead_code, reason = "the other bench needs the rest")]
+#[path = "../peers/resp.rs"]
+mod resp;
+#[allow(dead_code, reason = "the other bench needs the rest")]
+#[path = "../peers/valkey.rs"]
+mod valkey;
+
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use tollkeeper::load::{self, LoadPlan, Until};
+
+use common::cluster::{Cluster, Directory};
+use common::{Arguments, Server, cpu_micros_of, spread};
+use configs::{Gateway, Ports};
+use valkey::Valkey;
+
+const KEYS: u64 = 100_000;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Limiter {
+    None,
+    Valkey,
+    OneNode,
+    /// Three nodes, with this word for `answer`.
+    Cluster(&'static str),
+}
+
+const ROWS: [(&str, Gateway, Limiter); 10] = [
+    ("nginx", Gateway::Nginx, Limiter::None),
+    ("nginx, lua-resty-redis", Gateway::NginxRedis, Limiter::Valkey),
+    ("nginx, Lua, from memory", Gateway::NginxLua, Limiter::Cluster("memory")),
+    ("nginx, Lua, log", Gateway::NginxLua, Limiter::Cluster("log")),
+    ("nginx, forward-auth, from memory", Gateway::Nginx, Limiter::Cluster("memory")),
+    ("nginx, forward-auth, log", Gateway::Nginx, Limiter::Cluster("log")),
+    ("Envoy", Gateway::Envoy, Limiter::None),
+    ("Envoy, one node", Gateway::Envoy, Limiter::OneNode),
+    ("Envoy, from memory", Gateway::Envoy, Limiter::Cluster("memory")),
+    ("Envoy, log", Gateway::Envoy, Limiter::Cluster("log")),
+];
+
+/// Places in [`ROWS`].
+const NGINX: usize = 0;
+const PEER: usize = 1;
+const ENVOY: usize = 6;
+const ENVOY_ONE_NODE: usize = 7;
+
+/// Microseconds for one request: CPU of the gateway, CPU of the limiter, median, 99th percentile.
+type Sample = [f64; 4];
+
+struct Bench<'a> {
+    binary: &'a str,
+    valkey: Valkey,
+    load: LoadPlan,
+}
+
+fn main() {
+    let Some(arguments) = Arguments::of_bench() else { return };
+    let valkey = Valkey::find(arguments.after("--valkey")).expect("there is no Valkey or Redis");
+    let (rate, seconds) = (arguments.number("--rate"), arguments.number("--seconds"));
+    let (rate, seconds) = (rate.unwrap_or(2000), seconds.unwrap_or(4));
+    let rounds = arguments.number("--rounds").unwrap_or(5).max(1);
+    println!("{rate} requests a second, {seconds} s, {rounds} rounds, {}\n", valkey.name);
+    let (rate, until) = (NonZeroU64::new(rate), Until::Elapsed(Duration::from_secs(seconds)));
+    let load = LoadPlan { is_zipf: true, rate, until, ..common::checks(&[], 1, KEYS) };
+    let bench = Bench { binary: arguments.binaries().pop().expect("a binary"), valkey, load };
+    let round = |_| ROWS.map(|(_, gateway, limiter)| bench.measure(gateway, limiter));
+    print(&(0..rounds).map(round).collect::<Vec<_>>());
+}
+
+impl Bench<'_> {
+    fn measure(&self, gateway: Gateway, limiter: Limiter) -> Sample {
+        let (directory, mut ports) = (Directory::new(), Ports::free());
+        let folder = directory.0.clone();
+        let (limiters, _directory) = self.start(limiter, directory, &mut ports);
+        let _upstream = configs::start_upstream(&folder, &ports);
+        let front = [gateway.start(limiter != Limiter::None, &folder, &ports)];
+        let send = |until, must_be_limited| {
+            let load = LoadPlan { servers: vec![ports.front], until, ..self.load.clone() };
+            let request = move || http::Request::new(must_be_limited);
+            common::send_by(move || {
+                load::run_with(&load, &Default::default(), async |_| Ok(request()))
+            })
+        };
+        // Meanwhile the gateway connects, and Envoy's health checks find the nodes.
+        send(Until::Elapsed(Duration::from_secs(1)), false);
+        let measured = || cpu_micros_of(&front, || send(self.load.until, limiter != Limiter::None));
+        let ((report, own), limiting) = cpu_micros_of(&limiters, measured);
+        assert!(!report.has_missed_rate, "choose a lower --rate than {:.0}", report.rate());
+        let [median, p99] = [0.5, 0.99].map(|share| report.latency_at(share) as f64 / 1e3);
+        [own / report.answers() as f64, limiting / report.answers() as f64, median, p99]
+    }
+
+    fn start(
+        &self,
+        limiter: Limiter,
+        directory: Directory,
+        ports: &mut Ports,
+    ) -> (Vec<Server>, Directory) {
+        let answer = if let Limiter::Cluster(answer) = limiter { answer } else { "log" };
+        let policy = directory.write_policy(&format!(
+            "schema = 1\n[api.media]\nanswer = '{answer}'\nheaders.preset = 'x-ratelimit'\n\
+             limit.l = {{ per = ['team'], bucket = '600000/min burst 1000000' }}"
+        ));
+        let flags = [0, 1, 2].map(|node| {
+            let (http, rls) = (ports.http[node], ports.rls[node]);
+            format!("--http={http} --rls={rls} --http-trusted=127.0.0.1 --http-headers=team=X-Team")
+        });
+        let flags = flags
+            .each_ref()
+            .map(|flags| flags.split(' ').chain(["--policy", &policy]).collect::<Vec<_>>());
+        let servers = match limiter {
+            Limiter::None => Vec::new(),
+            Limiter::Valkey => {
+                let servers = self.valkey.start(2, &[], &directory.0);
+                ports.binary = [servers[0].address; 3];
+                servers
+            }
+            Limiter::OneNode => {
+                ports.rls = [ports.rls[0]; 3];
+                let serve = [self.binary, "serve", "--listen=127.0.0.1:0", "--admin=127.0.0.1:0"];
+                vec![Server::start([&serve[..], &flags[0]].concat(), ports.rls[0])]
+            }
+            Limiter::Cluster(_) => {
+                let flags = flags.each_ref().map(Vec::as_slice);
+                let cluster =
+                    Cluster::start_in(directory, self.binary, flags, |peer: SocketAddr| peer);
+                ports.binary = cluster.addresses;
+                return (cluster.nodes.into(), cluster.directory);
+            }
+        };
+        (servers, directory)
+    }
+}
+
+/// Each difference and ratio is taken within a round, and then the median of the rounds.
+fn print(rounds: &[[Sample; ROWS.len()]]) {
+    let added = |round: &[Sample], row: usize| -> Sample {
+        let bare = round[if row < ENVOY { NGINX } else { ENVOY }];
+        [0, 1, 2, 3].map(|column| round[row][column] - bare[column])
+    };
+    let cpu = |round: &[Sample], row: usize| added(round, row)[..2].iter().sum::<f64>();
+    println!(
+        "| µs added to a request | CPU | of it in the gateway | against the peer | median | 99th percentile |\n\
+         | --- | ---: | ---: | ---: | ---: | ---: |"
+    );
+    for (row, (name, _, limiter)) in ROWS.iter().enumerate() {
+        let median =
+            |figure: &dyn Fn(&[Sample]) -> f64| spread(rounds.iter().map(|round| figure(round)))[1];
+        if *limiter == Limiter::None {
+            let [own, _, p50, p99] = [0, 1, 2, 3].map(|column| median(&|round| round[row][column]));
+            println!("| ({name} alone takes) | {own:.0} | {own:.0} | | {p50:.0} | {p99:.0} |");
+            continue;
+        }
+        let peer = |round: &[Sample]| match row < ENVOY {
+            true => cpu(round, PEER),
+            false => cpu(round, ENVOY_ONE_NODE) + round[PEER][1],
+        };
+        let [own, _, p50, p99] =
+            [0, 1, 2, 3].map(|column| median(&|round| added(round, row)[column]));
+        let (all, ratio) =
+            (median(&|round| cpu(round, row)), median(&|round| cpu(round, row) / peer(round)));
+        println!("| {name} | {all:.0} | {own:.0} | {ratio:.2} | {p50:.0} | {p99:.0} |");
+    }
+}
