@@ -13,6 +13,7 @@ NO_SUCH_TIME = 2**64 - 1
 NO_LIMIT, NO_BODY, MEMORY_POSITION, LOCAL_POSITION = 0xFFFF, 0xFFFFFFFF, 0xFFFFFFFF, 0xFFFFFFFE
 NUMBERS, RENDERED = 0x0001, 0x0002
 UNMATCHED, FAILED_OPEN, PERMIT, RESERVATION, SUBJECT = 0x0100, 0x0200, 0x0800, 0x1000, 0x4000
+_TOO_SHORT = "an answer ends within a field"
 
 E = TypeVar("E", bound=IntEnum)
 
@@ -116,17 +117,28 @@ class Reader:
     def raw(self, count: int) -> bytes:
         at = self._at
         if not 0 <= count <= len(self._body) - at:
-            raise BadAnswer("an answer ends within a field")
+            raise BadAnswer(_TOO_SHORT)
         self._at = at + count
         return self._body[at : at + count]
 
     def take(self, form: str) -> tuple[int, ...]:
-        layout = _layout(form)
-        return layout.unpack(self.raw(layout.size))
+        return self.unpack(_layout(form))
+
+    def unpack(self, layout: struct.Struct) -> tuple[int, ...]:
+        try:
+            numbers = layout.unpack_from(self._body, self._at)
+        except struct.error:
+            raise BadAnswer(_TOO_SHORT) from None
+        self._at += layout.size
+        return numbers
 
     def counted(self) -> bytes:
-        low, high = self.raw(2)
-        return self.raw(low | high << 8)
+        body, start = self._body, self._at + 2
+        length = len(body)
+        if start > length or (end := start + (body[start - 2] | body[start - 1] << 8)) > length:
+            raise BadAnswer(_TOO_SHORT)
+        self._at = end
+        return body[start:end]
 
     def number(self, form: str) -> int:
         return self.take(form)[0]
@@ -166,6 +178,10 @@ class Handle:
     denied_status: int = 429
     policy_version: int = 0
     static_headers: list[tuple[str, bytes]] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.header_bits = [(1 << place, name.encode()) for place, name in enumerate(self.headers)]
+        self.reads_parts = any(name.startswith("@") for name in self.attributes)
 
     @staticmethod
     def read(reader: Reader) -> Handle:

@@ -78,15 +78,18 @@ class ASGIMiddleware:
         if scope["type"] not in ("http", "websocket"):
             return await self.app(scope, receive, send)
 
-        given = costs = None
+        given: Any = None
+        costs = None
         request = self._request(scope, receive)
         if self._attributes or self._costs:
             kept = KeptMessages(receive)
             request.receive = kept.receive
             try:
-                given = await _result(self._attributes(request)) if self._attributes else None
-                kept.rewind()
-                costs = await _result(self._costs(request)) if self._costs else None
+                given = self._attributes(request) if self._attributes else None
+                given = given if type(given) is dict else await _result(given)
+                if self._costs:
+                    kept.rewind()
+                    costs = await _result(self._costs(request))
             except BodyTooLarge:
                 return await _refuse(scope, receive, send, too_large())
             kept.keeps = False
@@ -271,9 +274,12 @@ def _with_headers(message: Message, added: Fields) -> Message:
     """A header that the application has set itself stays as it is."""
     if message["type"] not in _HEADS or not added:
         return message
-    headers = list(message.get("headers") or ())
-    own = {name.lower() for name, _ in headers}
-    headers += [(lower, value) for name, value in added if (lower := name.lower()) not in own]
+    headers, own = [*(message.get("headers") or ())], []
+    for name, _ in headers:
+        own.append(name.lower())
+    for name, value in added:
+        if (name := name.lower()) not in own:
+            headers.append((name, value))
     return {**message, "headers": headers}
 
 

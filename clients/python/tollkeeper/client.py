@@ -298,22 +298,25 @@ class AsyncClient:
         if self._fail_fast and self._waiting >= WAITING_MAX:
             raise Unavailable(f"no server decided the request: {WAITING_MAX} others are waiting")
         tries = _Tries(time.monotonic() + self._timeout, patient)
+        in_flight, has_place = self._in_flight, False
         self._waiting += 1
         try:
             # This wait needs no timer. The requests that are in flight came earlier, so they end earlier.
-            async with self._in_flight:
-                while True:
-                    handle = None if api is None else self._handles.get(api)
-                    try:
-                        if handle or api is None:
-                            tries.result = result = await self._retry(request(handle), tries, api)
-                            return result
-                    except Refused as refused:
-                        if api is None or refused.code not in (Code.STALE_HANDLE, Code.UNKNOWN_HANDLE):
-                            raise
-                    if self._handles.get(api) is handle:
-                        await self._prepare(api, _Tries(tries.ends_at, patient))
+            has_place = await in_flight.acquire()
+            while True:
+                handle = None if api is None else self._handles.get(api)
+                try:
+                    if handle or api is None:
+                        tries.result = result = await self._retry(request(handle), tries, api)
+                        return result
+                except Refused as refused:
+                    if api is None or refused.code not in (Code.STALE_HANDLE, Code.UNKNOWN_HANDLE):
+                        raise
+                if self._handles.get(api) is handle:
+                    await self._prepare(api, _Tries(tries.ends_at, patient))
         finally:
+            if has_place:
+                in_flight.release()
             self._waiting -= 1
             tries.has_ended = True
             _drop_id(tries)

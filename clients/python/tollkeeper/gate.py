@@ -8,7 +8,7 @@ import math
 import os
 import re
 import ssl
-import threading
+import struct
 import time
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass
@@ -55,7 +55,8 @@ WhenUnavailable = Literal["allow", "deny"]
 _CALLER_IS_WRONG = (Code.BAD_ATTRIBUTE, Code.BAD_COST, Code.TOO_LARGE)
 # The key in the scope or the environ under which the checks of a request are.
 _CHECKS = "tollkeeper.checks"
-_TERSE_BYTES, _NUMBERS_BYTES = 40, 48
+_TERSE, _NUMBERS_HEAD, _RENDERED_HEAD = map(struct.Struct, ("<BB2xI24xQ", "<8xH", "<HQ"))
+_NUMBERS_BYTES = 48
 _CONTROL = re.compile(rb"[\0-\x08\n-\x1f\x7f]")
 
 
@@ -81,8 +82,9 @@ class Verdict:
 
     def policy_headers(self) -> Fields:
         """The headers for a response whose body is the application's."""
-        described = () if self.passes else (b"content-type", b"content-length")
-        return [field for field in self.headers if field[0].lower() not in described] if described else self.headers
+        if self.passes:
+            return self.headers
+        return [field for field in self.headers if field[0].lower() not in (b"content-type", b"content-length")]
 
     def replaced_by(self, response: Any) -> Verdict:
         """The denial that a response of Django stands for. Those of other frameworks are applications."""
@@ -101,30 +103,33 @@ class Verdict:
     @staticmethod
     def read(reader: Reader, handle: Handle) -> Verdict:
         """Reads only what the middleware needs of an answer, and leaves the policy's bytes as they are."""
-        terse = reader.raw(_TERSE_BYTES)
-        if terse[0] not in (1, 2) or terse[1] > 3:
-            raise BadAnswer(f"an answer has decision {terse[0]} and retry kind {terse[1]}")
+        decision, retry, position, delay = reader.unpack(_TERSE)
+        if decision not in (1, 2) or retry > 3:
+            raise BadAnswer(f"an answer has decision {decision} and retry kind {retry}")
         status, headers, content_type, body = handle.denied_status, [], b"", b""
         if reader.flags & NUMBERS:
-            reader.raw(reader.take("QH")[1] * _NUMBERS_BYTES)
+            reader.raw(reader.unpack(_NUMBERS_HEAD)[0] * _NUMBERS_BYTES)
         if reader.flags & RENDERED:
-            status, presence = reader.take("HQ")
-            for bit, name in enumerate(handle.headers):
-                if presence >> bit & 1:
-                    headers.append((name.encode(), _header_value(reader.counted())))
-            content_type, length = _header_value(reader.counted()), reader.number("I")
-            body = b"" if length == NO_BODY else reader.raw(length)
-        if terse[0] == 1:
-            verdict = Verdict(True, headers, wants_report=handle.counts_reports)
-            if terse[1] == 1:
-                verdict.due_at = time.monotonic() + int.from_bytes(terse[32:], "little") / SECOND
+            status, presence = reader.unpack(_RENDERED_HEAD)
+            for bit, name in handle.header_bits:
+                if presence & bit:
+                    value = reader.counted()
+                    headers.append((name, value if value.isdigit() else _header_value(value)))
+            if decision != 1 or reader.flags & PERMIT:
+                content_type, length = _header_value(reader.counted()), reader.number("I")
+                body = b"" if length == NO_BODY else reader.raw(length)
+        if decision == 1:
+            verdict = Verdict(True, headers)
+            verdict.wants_report = handle.counts_reports
+            if retry == 1:
+                verdict.due_at = time.monotonic() + delay / SECOND
         elif 200 <= status <= 599:
             verdict = Verdict.refusal(status, headers, content_type, body)
         else:
             raise BadAnswer(f"a denial has status {status}")
         verdict.source = reader, handle
         verdict.is_decided = not reader.flags & FAILED_OPEN
-        verdict.is_local = int.from_bytes(terse[4:8], "little") == LOCAL_POSITION
+        verdict.is_local = position == LOCAL_POSITION
         if reader.flags & PERMIT:
             verdict.permit = Lease(reader.raw(16), reader.seconds())
         return verdict
@@ -158,20 +163,20 @@ def answer_of(request: Any) -> Answer | None:
 
 
 class Places:
-    """Counts the requests that may be delayed. Threads share it."""
+    """Counts the requests that may be delayed. Threads share it, and each step on a list is atomic."""
 
     def __init__(self) -> None:
-        self._taken, self._lock = 0, threading.Lock()
+        self._taken: list[None] = []
 
     def take(self, maximum: int) -> bool:
-        with self._lock:
-            has_room = self._taken < maximum
-            self._taken += has_room
+        self._taken.append(None)
+        has_room = len(self._taken) <= maximum
+        if not has_room:
+            self._taken.pop()
         return has_room
 
     def free(self) -> None:
-        with self._lock:
-            self._taken -= 1
+        self._taken.pop()
 
 
 class Gate:
@@ -230,17 +235,21 @@ class Gate:
         if given:
             merge(attributes, given)
             request._readings = None if given.get("path") is not None else request._readings
-        check = Check(self, request, attributes, given_costs(costs), attributes.copy())
+        check = Check(self, request, attributes, given_costs(costs) if costs else {}, attributes.copy())
         scope: MutableMapping[str, Any] = request.scope
-        earlier = [each for each in scope.get(_CHECKS, ()) if each.gate is not self or each.request]
+        scope[_CHECKS] = (*self._compare(check, scope[_CHECKS]), check) if _CHECKS in scope else (check,)
+        return check
+
+    def _compare(self, check: Check, known: Sequence[Check]) -> list[Check]:
+        """Returns the earlier checks that still matter."""
+        earlier = [each for each in known if each.gate is not self or each.request]
         for each in earlier:
             if (each.gate._servers, each.gate.api.partition("/")[0]) == (self._servers, self.api.partition("/")[0]):
                 is_same = (each.gate.api, each.asked, each.costs) == (self.api, check.asked, check.costs)
                 check.is_repeated |= is_same and each.request is not None
                 then = "counts once" if check.is_repeated else "counts twice in each limit that applies both times"
                 self._log.once("twice", f"a request to `{self.api}` meets the middleware twice, and {then}")
-        scope[_CHECKS] = (*earlier, check)
-        return check
+        return earlier
 
     async def admit(self, client: AsyncClient, check: Check, *, can_wait: bool) -> Verdict:
         """Makes a check that has begun, and keeps its verdict for the application."""
@@ -289,7 +298,8 @@ class Gate:
         hides_limit = as_text and not await self._is_unmatched(client, scope, attributes | {"path": as_text})
 
         def request(handle: Handle) -> Request[Verdict]:
-            add_parts(attributes, scope, handle.attributes)
+            if handle.reads_parts:
+                add_parts(attributes, scope, handle.attributes)
             if hides_limit and "path" in handle.attributes:
                 raise ValueError("a segment `.` or `..` of the path may hide a limit")
             if readings and "," in scope.get("HTTP_SCRIPT_NAME", ""):
@@ -431,7 +441,7 @@ def _plain(status: int, handle: Handle | None, text: str) -> Verdict:
 
 def _header_value(value: bytes) -> bytes:
     """A value can repeat what the caller has sent. Web servers fail on control characters and outer spaces."""
-    return value if value.isdigit() else _CONTROL.sub(b" ", value).strip()
+    return _CONTROL.sub(b" ", value).strip()
 
 
 def given_costs(costs: Amounts | None) -> Amounts:

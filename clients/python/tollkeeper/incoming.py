@@ -26,16 +26,20 @@ class Headers(Mapping[str, str]):
     """Names ignore case. Of a repeated header it has the value that the framework shows."""
 
     def __init__(self, fields: Iterable[tuple[bytes, bytes]]) -> None:
-        self._values = {name.lower(): value for name, value in reversed(list(fields))}
+        self._fields = list(fields)
 
     def __getitem__(self, name: str) -> str:
-        return self._values[name.lower().encode()].decode(errors="surrogateescape")
+        wanted = name.lower().encode()
+        for known, value in self._fields:
+            if known.lower() == wanted:
+                return value.decode("utf-8", "surrogateescape")
+        raise KeyError(wanted)
 
     def __iter__(self) -> Iterator[str]:
-        return (name.decode("latin-1") for name in self._values)
+        return iter({name.lower().decode("latin-1"): None for name, _ in reversed(self._fields)})
 
     def __len__(self) -> int:
-        return len(self._values)
+        return len({name.lower() for name, _ in self._fields})
 
 
 class HTTPRequest:
@@ -119,10 +123,10 @@ def dots_as_text(path: object) -> bytes | None:
 
     If a path has such segments, this returns one that the server reads as that router does.
     """
-    if not isinstance(path, str | bytes):
+    if not isinstance(path, (str, bytes)):
         return None
-    as_text, found = _DOT_SEGMENT.subn(b"/...", path.encode(errors="replace") if isinstance(path, str) else path)
-    return as_text if found else None
+    path = path.encode(errors="replace") if isinstance(path, str) else path
+    return _DOT_SEGMENT.sub(b"/...", path) if _DOT_SEGMENT.search(path) else None
 
 
 def _part(scope: Mapping[str, Any], name: str) -> bytes:

@@ -15,10 +15,11 @@ class Outage:
         self.node: Address | None = None  # Requests go there at once, as last tries.
         self.connection: Connection | None = None  # It carries only those.
         self._refused_at, self._memory = dict.fromkeys(addresses, -math.inf), memory
+        self._has_had_refusal = False
 
     def note_refusal(self, connection: Connection) -> None:
         if connection.has_local_answers:
-            self._refused_at[connection.address] = time.monotonic()
+            self._refused_at[connection.address], self._has_had_refusal = time.monotonic(), True
 
     def forget(self, address: Address) -> None:
         self._refused_at[address] = -math.inf
@@ -27,8 +28,10 @@ class Outage:
 
     def last_resort(self) -> Address | None:
         """It is the first candidate, so that all clients with the same list meet in its private counters."""
+        if self.node or not self._has_had_refusal:
+            return self.node
         since = time.monotonic() - self._memory
-        return self.node or next((address for address, at in self._refused_at.items() if at > since), None)
+        return next((address for address, at in self._refused_at.items() if at > since), None)
 
     def end(self) -> None:
         if self.connection:

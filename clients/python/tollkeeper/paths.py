@@ -18,6 +18,8 @@ def of_asgi(scope: Mapping[str, Any], own_root: str) -> tuple[bytes, Readings]:
     """`own_root` is the `root_path` that the application will put into the scope."""
     # Starlette's routes also match with a line feed at the end, and with or without the root path.
     sent: str = scope["path"].removesuffix("\n")
+    if not (own_root or scope.get("root_path") or "django.conf" in sys.modules):
+        return sent.encode("utf-8", "replace"), None
     root: str = scope.get("root_path", "").rstrip("/")
     path = sent if not root or _is_below(sent, root) else root + sent
     prefix, readings = (own_root or forced_script_name()).rstrip("/"), None

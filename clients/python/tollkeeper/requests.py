@@ -18,6 +18,7 @@ LAST_TRY = RETRIES = 0x8000
 SUBJECTS = 0x4000
 
 HEADER = struct.Struct("<IHHQ")
+_LENGTH, _REQUEST_ID, _SUBJECT = map(struct.Struct, ("<H", "<QQ", "<IIQ"))
 VALUE_BYTES_MAX = 1024
 # The parts of an HTTP request, such as `@cookie`, may be longer. They need this flag then.
 PART_BYTES_MAX, LONG_VALUES = 8192, 0x4000
@@ -28,7 +29,8 @@ RequestId = tuple[int, int]  # A session, and a sequence in it.
 T = TypeVar("T", covariant=True)
 
 
-@dataclass(frozen=True)
+# It never changes. But a frozen class takes several times as long to make.
+@dataclass(unsafe_hash=True)
 class Request(Generic[T]):
     """A request, and how to read its answer. Optional fields go between `head` and `tail`."""
 
@@ -51,9 +53,9 @@ class Request(Generic[T]):
     ) -> bytes:
         flags, body = self.flags | hints, self.head
         if deadline is not None and self.op in (CHECK, CHECK_INLINE, PEEK, RESERVE):
-            flags, body = flags | DEADLINE, body + _pack("Q", _nanos(deadline))
+            flags, body = flags | DEADLINE, body + _pack("Q", math.ceil(deadline * SECOND))
         if once:
-            flags, body = flags | REQUEST_ID, body + _pack("QQ", *once)
+            flags, body = flags | REQUEST_ID, body + _REQUEST_ID.pack(*once)
         if len(self.tail) > VALUE_BYTES_MAX:
             flags |= LONG_VALUES
         body += self.tail
@@ -189,12 +191,13 @@ def _subject(handle: Handle, attributes: Attributes) -> tuple[bytes, bytes]:
     presence, values = 0, b""
     for bit, name in enumerate(handle.attributes):
         if (value := attributes.get(name)) is not None:
-            data = _value(value)
+            data = value if type(value) is bytes else value.encode() if type(value) is str else _value(value)
+            length = len(data)
             # The server would close the connection, which other requests share.
-            if len(data) > (most := PART_BYTES_MAX if name.startswith("@") else VALUE_BYTES_MAX):
-                raise ValueError(f"`{name}` may have {most} bytes, but has {len(data)}")
-            presence, values = presence | 1 << bit, values + _counted(data)
-    return _pack("IIQ", handle.number, presence, handle.layout), values
+            if length > VALUE_BYTES_MAX and length > (most := PART_BYTES_MAX if name[0] == "@" else VALUE_BYTES_MAX):
+                raise ValueError(f"`{name}` may have {most} bytes, but has {length}")
+            presence, values = presence | 1 << bit, values + _LENGTH.pack(length) + data
+    return _SUBJECT.pack(handle.number, presence, handle.layout), values
 
 
 def _value(value: str | bytes | int | float) -> bytes:
