@@ -78,8 +78,9 @@ local TRY_ANOTHER = { [0x010F] = true, [0x0204] = true, [0x0205] = true, [0x0206
 -- OVERLOADED, NO_QUORUM and UNKNOWN_OUTCOME: the log does not decide for this node.
 local CANNOT_DECIDE = { [0x0204] = true, [0x0206] = true, [UNKNOWN_OUTCOME] = true }
 local UNMATCHED, FAILED_OPEN, PERMIT = 0x0100, 0x0200, 0x0800
-local MEMORY_POSITION, LOCAL_POSITION = "\255\255\255\255", "\254\255\255\255"
+local MEMORY_POSITION, LOCAL_POSITION = 4294967295, 4294967294
 local ANSWER_BYTES_MAX = 262144
+local AT_SIGN = byte("@")
 local VALUE_BYTES_MAX, PART_BYTES_MAX = 1024, 8192
 -- What is kept of each end of a longer value.
 local END_BYTES = 496
@@ -90,10 +91,9 @@ local SEGMENT_BYTES_MAX = { VALUE_BYTES_MAX, 512, 128, 32 }
 
 local function u8(n) return char(n) end
 local function u16(n) return char(n % 256, floor(n / 256) % 256) end
-local function u32(n) return u16(n % 65536) .. u16(floor(n / 65536)) end
+local function u32(n) return char(n % 256, floor(n / 256) % 256, floor(n / 65536) % 256, floor(n / 16777216) % 256) end
 local function u64(n) return u32(n % 4294967296) .. u32(floor(n / 4294967296)) end
 local function name(text) return u8(#text) .. text end
-local function counted(text) return u16(#text) .. text end
 
 -- Reads fields one after the other. An answer that ends within a field is an error.
 local Reader = {}
@@ -101,17 +101,26 @@ Reader.__index = Reader
 
 local function reader(data) return setmetatable({ data = data, at = 1 }, Reader) end
 
-function Reader:raw(count)
+-- Goes past a field, and returns where that begins.
+---@param count integer
+---@return integer
+function Reader:skip(count)
   local from = self.at
   if from + count - 1 > #self.data then error("an answer ends within a field", 0) end
   self.at = from + count
+  return from
+end
+
+function Reader:raw(count)
+  local from = self:skip(count)
   return self.data:sub(from, from + count - 1)
 end
 
+-- A number of 1, 2 or 4 bytes.
 function Reader:number(bytes)
-  local data, number = self:raw(bytes), 0
-  for place = bytes, 1, -1 do number = number * 256 + byte(data, place) end
-  return number
+  local from = self:skip(bytes)
+  local a, b, c, d = byte(self.data, from, from + bytes - 1)
+  return a + (b or 0) * 256 + (c or 0) * 65536 + (d or 0) * 16777216
 end
 
 function Reader:name() return self:raw(self:number(1)) end
@@ -151,15 +160,19 @@ local function read_handle(r)
 end
 
 local function read_answer(handle, flags, r)
-  local answer = { allowed = r:number(1) == 1, headers = {} }
-  r:raw(3)
-  local position = r:raw(4)
-  answer.from_memory, answer.is_local = position == MEMORY_POSITION, position == LOCAL_POSITION
-  r:raw(8)
-  answer.is_counted = r:raw(8) ~= u64(0) or answer.from_memory
-  r:raw(16)
-  answer.report = answer.allowed and handle.counts_reports
-  answer.unmatched, answer.failed_open = has(flags, UNMATCHED), has(flags, FAILED_OPEN)
+  local allowed = r:number(1) == 1
+  r:skip(3)
+  local position = r:number(4)
+  r:skip(8)
+  local has_entry = r:number(4) + r:number(4) > 0
+  r:skip(16)
+  -- A table that grows is copied, so this has all usual fields from the start.
+  local answer = {
+    allowed = allowed, headers = {}, status = nil, content_type = nil,
+    from_memory = position == MEMORY_POSITION, is_local = position == LOCAL_POSITION,
+    is_counted = has_entry or position == MEMORY_POSITION, report = allowed and handle.counts_reports,
+    unmatched = has(flags, UNMATCHED), failed_open = has(flags, FAILED_OPEN),
+  }
   if has(flags, RENDERED) then
     answer.status = r:number(2)
     local present = r:raw(8)
@@ -267,6 +280,7 @@ local function is_new(socket) return not socket.getreusedtimes or socket:getreus
 ---@return any connected, string? why
 local function open(socket, node, client)
   local tls = client.tls
+  if node.port and not tls then return socket:connect(node.host, node.port) end
   local address = { node.host, node.port or (not node.host:find("^unix[:@]") and 7440 or nil) }
   if not tls then return socket:connect(unpack(address)) end
   if not socket.sslhandshake then
@@ -313,7 +327,7 @@ end
 function Client:call(socket, op, flags, body)
   self.calls = self.calls + 1
   local id = u64(self.calls)
-  local sent, why = socket:send(u32(16 + #body) .. u16(op) .. u16(flags) .. id .. body)
+  local sent, why = socket:send(u32(16 + #body) .. u32(op + flags * 65536) .. id .. body)
   if not sent then return nil, why or "cannot send" end
   while true do
     local head, why = socket:receive(16)
@@ -417,17 +431,16 @@ end
 
 -- The body of a check or a report.
 local function body_of(handle, values, cost, deadline)
-  local presence, given = 0, {}
+  local presence, given = 0, ""
   for index, slot in ipairs(handle.slots) do
     local value = values[slot]
     if value ~= nil then
-      local shorten = slot == "path" and short_path or slot:sub(1, 1) == "@" and whole_part or short_value
-      presence = presence + 2 ^ (index - 1)
-      given[#given + 1] = counted(shorten(tostring(value)))
+      local shorten = slot == "path" and short_path or byte(slot) == AT_SIGN and whole_part or short_value
+      value = shorten(tostring(value))
+      presence, given = presence + 2 ^ (index - 1), given .. u16(#value) .. value
     end
   end
-  return u32(handle.number) .. u32(presence) .. handle.layout .. costs_of(handle, cost, deadline)
-    .. table.concat(given)
+  return u32(handle.number) .. u32(presence) .. handle.layout .. costs_of(handle, cost, deadline) .. given
 end
 
 -- Sends a check or a report on a connection. Returns the answer (to a report just `true`), or nil and
