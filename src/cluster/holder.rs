@@ -9,7 +9,7 @@
 
 mod tenure;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -19,7 +19,9 @@ use tokio::sync::{Notify, oneshot};
 use crate::engine::charge::Charge;
 use crate::engine::decision::{Decision, Reading};
 use crate::engine::group::{AppliedGroup, Command, Group, Outcome, Undecided};
-use crate::engine::memory::{Grant, HolderId, HolderStep, Lease, Pending, Recall, Share};
+use crate::engine::memory::{
+    Grant, HolderId, HolderStep, Lease, Pending, REPORT_DELAY_MAX, Recall, Share,
+};
 use crate::engine::time::{Nanos, Now};
 
 use super::host::{Clocks, Host};
@@ -31,8 +33,14 @@ use tenure::{Log, Tenure};
 /// with the real one.
 const LEASE: Duration = Duration::from_millis(if cfg!(test) { 250 } else { 1000 });
 
-/// While there are units to report, a report is sent this often, in nanoseconds.
+/// While there are urgent units, a report is sent this often, in nanoseconds.
 const REPORT_NANOS: u64 = 10_000_000;
+
+/// The same for other units. A report costs a sync at each node, so it waits for more.
+const LAZY_REPORT_NANOS: u64 = REPORT_DELAY_MAX.get() - 2 * REPORT_NANOS;
+
+/// The period of reports while there is nothing to report.
+const NEVER: u64 = u64::MAX;
 
 type Answer = Result<AppliedGroup, Undecided>;
 
@@ -46,8 +54,8 @@ pub struct LocalHolder {
     pending: OnceLock<Pending>,
     /// `None` while no check may be answered from memory.
     grant: ArcSwapOption<LeasedGrant>,
-    /// Whether the task knows that there may be units to report.
-    has_news: AtomicBool,
+    /// The period of reports that the task knows to be needed.
+    report_nanos: AtomicU64,
     /// Wakes the task.
     pub(super) wake: Notify,
     inner: Mutex<Inner>,
@@ -102,8 +110,9 @@ impl LocalHolder {
         clocks: Arc<dyn Clocks>,
         timing: Timing,
     ) -> Self {
-        let (pending, grant, has_news, wake, inner, recalls) = Default::default();
-        Self { host, proposals, clocks, timing, pending, grant, has_news, wake, inner, recalls }
+        let (pending, grant, wake, inner, recalls) = Default::default();
+        let report_nanos = AtomicU64::new(NEVER);
+        Self { host, proposals, clocks, timing, pending, grant, report_nanos, wake, inner, recalls }
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -139,8 +148,11 @@ impl LocalHolder {
         let leased = leased.as_ref().filter(|it| it.policy == policy && self.holds(it))?;
         let table = self.host.state().table();
         let decision = leased.grant.admit(charges, (&mut journal, &table.pin()), now, readings)?;
-        // Relaxed: the journal's lock orders this with the report that clears the flag.
-        if !self.has_news.load(Ordering::Relaxed) && !self.has_news.swap(true, Ordering::Relaxed) {
+        let period = if journal.is_urgent() { REPORT_NANOS } else { LAZY_REPORT_NANOS };
+        // Relaxed: the journal's lock orders this with the report that resets the period.
+        if self.report_nanos.load(Ordering::Relaxed) > period
+            && self.report_nanos.fetch_min(period, Ordering::Relaxed) > period
+        {
             self.wake.notify_one();
         }
         Some(decision)
@@ -375,12 +387,16 @@ impl LocalHolder {
         let mut next = inner.waiting.iter().map(|it| it.until).min();
         if let (Some(tenure), Some(pending)) = (&mut inner.tenure, self.pending.get()) {
             if inner.report_at.take_if(|at| *at <= log.now).is_some() {
-                self.has_news.store(false, Ordering::Relaxed);
-                // More units are likely to follow. Their threads need not wake this one.
-                self.has_news.fetch_or(tenure.report_units(pending, log), Ordering::Relaxed);
+                self.report_nanos.store(NEVER, Ordering::Relaxed);
+                if tenure.report_units(pending, log) {
+                    // More units are likely to follow. Their threads need not wake this one.
+                    self.report_nanos.fetch_min(LAZY_REPORT_NANOS, Ordering::Relaxed);
+                }
             }
-            if self.has_news.load(Ordering::Relaxed) {
-                inner.report_at.get_or_insert(next_after(log.now, REPORT_NANOS));
+            let period = self.report_nanos.load(Ordering::Relaxed);
+            if period != NEVER {
+                let due_at = next_after(log.now, period);
+                inner.report_at = Some(inner.report_at.map_or(due_at, |at| at.min(due_at)));
             }
             let renews_at =
                 tenure.renew(|at| next_after(at, self.lease().renewal().get()), pending, log);

@@ -21,6 +21,12 @@ const NEW_KEYS_PARTS: u64 = 64;
 /// The most new counters that a holder may have pending.
 const NEW_KEYS_MAX: u64 = 65_536;
 
+/// The longest that a report waits if it is not [urgent](Journal::is_urgent).
+pub const REPORT_DELAY_MAX: Nanos = Nanos::from_millis(100);
+
+/// Units that count for less time would lose more than 1 % of their rate by that delay.
+const LASTS_MIN: Nanos = Nanos::new(100 * REPORT_DELAY_MAX.get());
+
 /// What a holder may do as of one entry of the log.
 pub struct Grant {
     /// The time of that entry. Counters and marks are judged at this time: later entries may have
@@ -93,19 +99,21 @@ impl Grant {
         let owed = margins.owed(charge, pinned, applied).ok()?;
         let fill = pinned.read(charge, applied).ok()?;
         let age = now.time.since(applied.time);
-        let has_margin = quota.fits(fill, margins.of(charge)?.units.saturating_add(owed));
-        let is_in_window = match (quota, fill) {
-            (Quota::Calendar(calendar), _) if calendar.opening(applied) > applied.calendar() => {
-                false
-            }
+        let margin = margins.of(charge)?.units;
+        let leaves = |units: u64| quota.fits(fill, units.saturating_add(owed));
+        let reportable_for = match (quota, fill) {
+            (Quota::Calendar(calendar), _) if calendar.opening(applied) > applied.calendar() => 0,
             (_, Fill::Window { ends_after, .. }) => {
-                ends_after.get() > age.get().saturating_add(self.window_end.get())
+                ends_after.get().saturating_sub(age.get().saturating_add(self.window_end.get()))
             }
-            _ => true,
+            _ => u64::MAX,
         };
-        if !has_margin || !is_in_window {
+        if !leaves(margin) || reportable_for == 0 {
             return None;
         }
+        journal.is_urgent |= share.lasts < LASTS_MIN
+            || reportable_for <= REPORT_DELAY_MAX.get()
+            || !leaves(margin.saturating_mul(2));
         if fill.is_fresh() && charge.cost > 0 {
             // Reports are never refused, so the table must have room for those of all holders.
             let allowance =

@@ -44,7 +44,7 @@ mod write_off;
 #[cfg(all(test, not(table_model)))]
 mod tests;
 
-pub use grant::Grant;
+pub use grant::{Grant, REPORT_DELAY_MAX};
 pub(super) use guard::{Passage, Waits};
 pub use ledger::{HOLDERS_MAX, Holder, Ledger, Shortage};
 pub use margins::Margins;

@@ -30,6 +30,10 @@ const JOURNALS: usize = if cfg!(table_model) { 2 } else { 64 };
 /// the log, so its callers wait. Otherwise they could make more work than the nodes can apply.
 const JOURNAL_CHARGES_MAX: usize = if cfg!(table_model) { 4 } else { 16_384 };
 
+/// A report is urgent once one of so many parts of a share, or of any other maximum, is taken. Otherwise
+/// a burst would find less room than with prompt reports.
+const URGENT_PARTS: u64 = 4;
+
 /// The bits of a cell with its units. Those above tell whose they are.
 const UNITS: u64 = 2 * SHARE_MAX - 1;
 
@@ -63,6 +67,7 @@ pub struct Admitted {
 pub struct Journal<'p> {
     pending: &'p Pending,
     admitted: MutexGuard<'p, Admitted>,
+    pub(super) is_urgent: bool,
 }
 
 impl Admitted {
@@ -98,7 +103,11 @@ impl Pending {
     /// Locks the journal of the thread with this number. Only a report ever waits for that lock.
     #[inline]
     pub fn journal(&self, thread: usize) -> Journal<'_> {
-        Journal { pending: self, admitted: self.journals[thread % JOURNALS].lock() }
+        Journal {
+            pending: self,
+            admitted: self.journals[thread % JOURNALS].lock(),
+            is_urgent: false,
+        }
     }
 
     /// Whether a counter may have pending units.
@@ -147,6 +156,12 @@ impl Pending {
 }
 
 impl Journal<'_> {
+    /// Whether what was admitted under this lock should be reported soon: a share is filling up, a counter
+    /// is near its limit, or a window is short or about to end. No bound depends on it.
+    pub fn is_urgent(&self) -> bool {
+        self.is_urgent
+    }
+
     /// Runs `admit`, and takes back what it has added unless it succeeds.
     #[inline]
     pub(super) fn all_or_none(
@@ -186,6 +201,8 @@ impl Journal<'_> {
             within,
         );
         let cell = with_cost(cell.ok()?);
+        self.is_urgent |= (cell & UNITS) * URGENT_PARTS > share
+            || charges.len() + reported > JOURNAL_CHARGES_MAX / URGENT_PARTS as usize;
         if charge.cost > 0 {
             // Only a thread's first admission allocates.
             charges.reserve_exact(JOURNAL_CHARGES_MAX - charges.len());
@@ -198,7 +215,9 @@ impl Journal<'_> {
     #[inline]
     pub(super) fn add_key(&mut self, allowance: u64) -> Option<()> {
         self.admitted.new_keys += 1;
-        (self.pending.new_keys.fetch_add(1, Ordering::Relaxed) < allowance).then_some(())
+        let before = self.pending.new_keys.fetch_add(1, Ordering::Relaxed);
+        self.is_urgent |= before >= allowance / URGENT_PARTS;
+        (before < allowance).then_some(())
     }
 }
 

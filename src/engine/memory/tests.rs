@@ -302,3 +302,34 @@ fn a_ledger_is_read_as_it_was_written() {
     }
     assert_eq!((Ledger::default().words(), Ledger::default().hash()), (None, 0));
 }
+
+#[test]
+fn a_report_is_urgent_for_a_filling_share_a_near_limit_and_a_short_or_ending_window() {
+    let fixed = |seconds| Quota::fixed(1600, Nanos::from_secs(seconds), Align::Clock).unwrap();
+    // The share is 100, and the margin 300.
+    for (seconds, used, cost, millis, is_urgent) in [
+        (60, 1, 25, 0, false),
+        (60, 1, 26, 0, true),
+        (60, 1000, 1, 0, false),
+        (60, 1001, 1, 0, true),
+        (10, 1, 1, 0, false),
+        (9, 1, 1, 0, true),
+        (60, 1, 1, 59_874, false),
+        (60, 1, 1, 59_875, true),
+    ] {
+        let mut cluster = Cluster::new(fixed(seconds));
+        assert_eq!(cluster.check(1, used, 0), Some(Verdict::Allow));
+        let (margins, window_end) = (cluster.state.margins(), Nanos::from_millis(25));
+        let shares = [Share::of(LIMIT, [&cluster.quota]).unwrap()].into();
+        let (grant, pending) =
+            (Grant { applied: at(0), margins, shares, window_end }, Pending::default());
+        let (mut journal, table) = (pending.journal(0), cluster.state.table());
+        let charges = [cluster.charge(1, cost)];
+        assert!(
+            grant
+                .admit(&charges, (&mut journal, &table.pin()), at(millis), &mut Vec::new())
+                .is_some()
+        );
+        assert_eq!(journal.is_urgent(), is_urgent, "{seconds} s, {used} + {cost} at {millis}");
+    }
+}
