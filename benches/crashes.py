@@ -22,8 +22,8 @@ POLICY = """schema = 1
 answer = "memory"
 tiers = ["free", "basic", "pro"]
 [api.shop.limit]
-month = { per = ["customer"], calendar.tier = { free = "100/month", basic = "25600/month", pro = "100000/month" } }
-minute = { per = ["customer"], sliding.tier = { free = "10/min", basic = "320/min", pro = "5000/min" } }
+month = { per = ["customer"], calendar.tier = { free = "250/month", basic = "25600/month", pro = "100000/month" } }
+minute = { per = ["customer"], sliding.tier = { free = "15/min", basic = "112/min", pro = "5000/min" } }
 """
 PERCENT_MAX = {"month": 2.4, "minute": 38.0}
 NODES, PAUSE, PATIENCE = (1, 2, 3), 5, 90

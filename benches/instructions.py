@@ -80,7 +80,8 @@ def count(server: str, client: str, folder: str, checks: int, case: Case) -> int
                 serve += ["--tls=node"] if case.tls else []
                 if case.nodes > 1:
                     serve += ["--cluster=bench", f"--node-id={node}", f"--data={run}/{node}"]
-                    serve += [f"--peer-listen={peer}"]
+                    # Under callgrind the log is so slow that nodes would give local answers.
+                    serve += [f"--peer-listen={peer}", "--election-timeout=2s"]
                 process = subprocess.Popen(
                     serve, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
                 )

@@ -7,7 +7,7 @@
 //! stands for the gRPC service, and what Valkey costs behind nginx.
 //!
 //! ```text
-//! cargo bench --bench gateways [-- --rate 2000] [--seconds 4] [--rounds 5] [--server BINARY] [--valkey PROGRAM]
+//! cargo bench --bench gateways [-- --rate 1000] [--seconds 3] [--rounds 3] [--server BINARY] [--valkey PROGRAM]
 //! ```
 //! It needs `envoy`, `valkey-server` or `redis-server`, and Debian's `nginx`, `libnginx-mod-http-lua`
 //! and `lua-nginx-redis`. These three may be unpacked into any one folder.
@@ -79,8 +79,8 @@ fn main() {
     let Some(arguments) = Arguments::of_bench() else { return };
     let valkey = Valkey::find(arguments.after("--valkey")).expect("there is no Valkey or Redis");
     let (rate, seconds) = (arguments.number("--rate"), arguments.number("--seconds"));
-    let (rate, seconds) = (rate.unwrap_or(2000), seconds.unwrap_or(4));
-    let rounds = arguments.number("--rounds").unwrap_or(5).max(1);
+    let (rate, seconds) = (rate.unwrap_or(1000), seconds.unwrap_or(3));
+    let rounds = arguments.number("--rounds").unwrap_or(3).max(1);
     println!("{rate} requests a second, {seconds} s, {rounds} rounds, {}\n", valkey.name);
     let (rate, until) = (NonZeroU64::new(rate), Until::Elapsed(Duration::from_secs(seconds)));
     let load = LoadPlan { is_zipf: true, rate, until, ..common::checks(&[], 1, KEYS) };
