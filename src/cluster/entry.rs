@@ -560,13 +560,14 @@ pub(super) fn has_other_window(group: &Bytes, now: Now) -> bool {
 ///
 /// # Errors
 /// See [`Malformed`].
-pub fn decode_group(mut bytes: Bytes, group: &mut Group) -> Result<(), Malformed> {
+pub fn decode_group(bytes: Bytes, group: &mut Group) -> Result<(), Malformed> {
+    let mut bytes = &bytes[..];
     group.clear();
-    let mut header = take(&mut bytes, 8)?;
+    let mut header = borrow(&mut bytes, 8)?;
     let (records, templates, newer) =
         (header.get_u32_le(), header.get_u16_le(), header.get_u16_le());
     let templates: Vec<Charge> = (0..templates)
-        .map(|_| decode_template(&take(&mut bytes, TEMPLATE_BYTES)?))
+        .map(|_| decode_template(borrow(&mut bytes, TEMPLATE_BYTES)?))
         .collect::<Result<_, _>>()?;
     for _ in 0..records {
         decode_command(&mut bytes, &templates, group)?;
@@ -577,17 +578,22 @@ pub fn decode_group(mut bytes: Bytes, group: &mut Group) -> Result<(), Malformed
     if bytes.is_empty() { Ok(()) } else { Err(Malformed::Long(bytes.len())) }
 }
 
+/// Like [`take`], without the two atomic operations that each part of a `Bytes` costs.
+fn borrow<'b>(bytes: &mut &'b [u8], count: usize) -> Result<&'b [u8], Malformed> {
+    bytes.split_off(..count).ok_or(Malformed::Short)
+}
+
 fn decode_command(
-    bytes: &mut Bytes,
+    bytes: &mut &[u8],
     templates: &[Charge],
     group: &mut Group,
 ) -> Result<(), Malformed> {
-    let mut front = take(bytes, 4)?;
+    let mut front = borrow(bytes, 4)?;
     let (op, charges, count) = (front.get_u8(), front.get_u8(), front.get_u16_le());
     let id = if op & WITH_ID == 0 {
         None
     } else {
-        let mut id = take(bytes, 16)?;
+        let mut id = borrow(bytes, 16)?;
         Some(RequestId { session: id.get_u64_le(), sequence: id.get_u64_le() })
     };
     if usize::from(charges) > CHARGES_MAX {
@@ -597,7 +603,7 @@ fn decode_command(
     let command = match op & !WITH_ID {
         OP_CHECK => Command::Check { charges, id },
         OP_AMEND => {
-            let mut amend = take(bytes, 9)?;
+            let mut amend = borrow(bytes, 9)?;
             let (kind, units) = (amend.get_u8(), amend.get_u64_le());
             let amend = match kind {
                 1 => Amend::Add(units),
@@ -605,11 +611,11 @@ fn decode_command(
                 3 => Amend::Set(units),
                 4 => Amend::AddCost,
                 5 => {
-                    let charged_at = Timestamp::from_nanos(take(bytes, 8)?.get_u64_le());
+                    let charged_at = Timestamp::from_nanos(borrow(bytes, 8)?.get_u64_le());
                     Amend::Refund { units, charged_at }
                 }
                 6 => {
-                    let calendar = UtcTime::from_nanos(take(bytes, 8)?.get_u64_le());
+                    let calendar = UtcTime::from_nanos(borrow(bytes, 8)?.get_u64_le());
                     Amend::Late(WindowTime { aligned: UtcTime::from_nanos(units), calendar })
                 }
                 other => return Err(malformed("the kind of an amendment", other)),
@@ -620,11 +626,11 @@ fn decode_command(
         OP_RELEASE => Command::after_close(permit(bytes)?, id),
         OP_RENEW => {
             let permit = permit(bytes)?;
-            let lease = take(bytes, 8)?.get_u64_le();
+            let lease = borrow(bytes, 8)?.get_u64_le();
             Command::Renew(permit, (lease != 0).then(|| Nanos::new(lease)))
         }
         OP_HOLDER if count == 1 && id.is_none() => {
-            let mut fields = take(bytes, 41)?;
+            let mut fields = borrow(bytes, 41)?;
             let code = fields.get_u8();
             let [holder, number, words @ ..] = [(); 5].map(|()| fields.get_u64_le());
             let step = HolderStep::from_words(code, words);
@@ -632,7 +638,7 @@ fn decode_command(
             Command::Holder { charges, holder: HolderId(holder), number, step }
         }
         op @ OP_CALL..=OP_EFFECTS if count == 1 => decode_for_store(op, bytes, &mut group.calls)?,
-        OP_OPEN => Command::Open { owner: take(bytes, 8)?.get_u64_le() },
+        OP_OPEN => Command::Open { owner: borrow(bytes, 8)?.get_u64_le() },
         other => return Err(malformed("the op of a command", other)),
     };
     if group.commands.len() + usize::from(count) > COMMANDS_MAX || count == 0 {
@@ -640,7 +646,7 @@ fn decode_command(
     }
     let begin = group.charges.len();
     for _ in 0..command.charges() {
-        let mut charge = take(bytes, CHARGE_BYTES)?;
+        let mut charge = borrow(bytes, CHARGE_BYTES)?;
         let key = Key::from_words([charge.get_u64_le(), charge.get_u64_le()]);
         let (cost, place) = (charge.get_u64_le(), charge.get_u16_le());
         if cost > UNITS_MAX {
@@ -664,10 +670,10 @@ fn decode_command(
     Ok(())
 }
 
-fn decode_for_store(op: u8, bytes: &mut Bytes, all: &mut Vec<u8>) -> Result<Command, Malformed> {
-    let bytes_max = if op == OP_EFFECTS { 0 } else { take(bytes, 8)?.get_u64_le() };
-    let length = take(bytes, 4)?.get_u32_le();
-    let mut calls = &take(bytes, length as usize)?[..];
+fn decode_for_store(op: u8, bytes: &mut &[u8], all: &mut Vec<u8>) -> Result<Command, Malformed> {
+    let bytes_max = if op == OP_EFFECTS { 0 } else { borrow(bytes, 8)?.get_u64_le() };
+    let length = borrow(bytes, 4)?.get_u32_le();
+    let mut calls = borrow(bytes, length as usize)?;
     all.extend_from_slice(calls);
     match op {
         OP_EVALUATE => Ok(Command::Evaluate { bytes: length, bytes_max }),
@@ -685,9 +691,9 @@ fn decode_for_store(op: u8, bytes: &mut Bytes, all: &mut Vec<u8>) -> Result<Comm
     }
 }
 
-fn permit(bytes: &mut Bytes) -> Result<PermitId, Malformed> {
+fn permit(bytes: &mut &[u8]) -> Result<PermitId, Malformed> {
     let mut id = [0; 16];
-    take(bytes, 16)?.copy_to_slice(&mut id);
+    borrow(bytes, 16)?.copy_to_slice(&mut id);
     Ok(PermitId(id))
 }
 
