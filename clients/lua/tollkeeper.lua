@@ -89,6 +89,11 @@ local SEGMENT_BYTES_MAX = { VALUE_BYTES_MAX, 512, 128, 32 }
 
 -- Little-endian numbers.
 
+-- A table that grows is copied, and LuaJIT can make one with room for all fields.
+local ANSWER_FIELDS = 12
+local has_new_table, new_table = pcall(require, "table.new")
+if not has_new_table then new_table = function() return {} end end
+
 local function u8(n) return char(n) end
 local function u16(n) return char(n % 256, floor(n / 256) % 256) end
 local function u32(n) return char(n % 256, floor(n / 256) % 256, floor(n / 65536) % 256, floor(n / 16777216) % 256) end
@@ -160,19 +165,16 @@ local function read_handle(r)
 end
 
 local function read_answer(handle, flags, r)
-  local allowed = r:number(1) == 1
+  local answer = new_table(0, ANSWER_FIELDS)
+  answer.allowed, answer.headers = r:number(1) == 1, {}
   r:skip(3)
   local position = r:number(4)
+  answer.from_memory, answer.is_local = position == MEMORY_POSITION, position == LOCAL_POSITION
   r:skip(8)
-  local has_entry = r:number(4) + r:number(4) > 0
+  answer.is_counted = r:number(4) + r:number(4) > 0 or answer.from_memory
   r:skip(16)
-  -- A table that grows is copied, so this has all usual fields from the start.
-  local answer = {
-    allowed = allowed, headers = {}, status = nil, content_type = nil,
-    from_memory = position == MEMORY_POSITION, is_local = position == LOCAL_POSITION,
-    is_counted = has_entry or position == MEMORY_POSITION, report = allowed and handle.counts_reports,
-    unmatched = has(flags, UNMATCHED), failed_open = has(flags, FAILED_OPEN),
-  }
+  answer.report = answer.allowed and handle.counts_reports
+  answer.unmatched, answer.failed_open = has(flags, UNMATCHED), has(flags, FAILED_OPEN)
   if has(flags, RENDERED) then
     answer.status = r:number(2)
     local present = r:raw(8)
