@@ -41,6 +41,12 @@ pub struct Grant {
 }
 
 impl Grant {
+    /// Begins to load the marks that [`Grant::admit`] will read for these charges.
+    #[inline]
+    pub fn prefetch(charges: &[Charge], pinned: &Pinned<'_>) {
+        charges.iter().for_each(|charge| pinned.prefetch(Mark::Closed.key_for(charge.key)));
+    }
+
     /// Allows a check at the node's time `now`, and records it in the journal. `readings` becomes one
     /// reading for each charge. `None`: the check must use the log, and nothing was recorded.
     ///

@@ -5,7 +5,7 @@ mod encoding;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use crate::charge::{Charge, LimitId};
+use crate::charge::{Charge, ChargeOn, LimitId};
 
 use crate::decision::Refusal;
 use crate::key::Key;
@@ -365,6 +365,15 @@ fn charge_all(charges: &[Charge], margins: &Margins, pinned: &Pinned<'_>, now: N
     charges.iter().all(|charge| {
         !matches!(charge.quota, Quota::Calendar(calendar) if !calendar.is_for(now))
             && margins.pay(charge, pinned, now).is_ok()
-            && pinned.overrun(charge, charge.cost, &mut Stamp::at(now)).is_ok()
+            && (is_charged_at_once(charge, pinned, now)
+                || pinned.overrun(charge, charge.cost, &mut Stamp::at(now)).is_ok())
     })
+}
+
+/// Charges units that fit an existing counter, which is the usual case and needs no lock.
+#[inline]
+fn is_charged_at_once(charge: &Charge, pinned: &Pinned<'_>, now: Now) -> bool {
+    let try_one =
+        || pinned.try_one_bucket(charge, now).or_else(|| pinned.try_one_other(charge, now));
+    charge.on == ChargeOn::Allow && try_one().is_some_and(|reading| reading.fits)
 }

@@ -21,6 +21,14 @@ pub(super) enum Mark {
     Paid = 0x9A1D_74E6_08CB_D215,
 }
 
+impl Mark {
+    /// The key of this mark on a counter.
+    #[inline]
+    pub(super) fn key_for(self, counter: Key) -> Key {
+        Key::from_words(counter.words().map(|word| word ^ self as u64))
+    }
+}
+
 /// Reads and sets marks.
 #[derive(Clone, Copy)]
 pub(super) struct Marks(Quota);
@@ -32,8 +40,7 @@ impl Marks {
     }
 
     fn charge(&self, mark: Mark, key: Key) -> Charge {
-        let key = Key::from_words(key.words().map(|word| word ^ mark as u64));
-        Charge::new(key, self.0, 0, LimitId::INLINE)
+        Charge::new(mark.key_for(key), self.0, 0, LimitId::INLINE)
     }
 
     /// When the mark of a counter ends. `None`: it has none at `now`.

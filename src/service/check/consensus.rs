@@ -19,6 +19,7 @@ use tokio::time::sleep;
 use crate::engine::charge::LimitId;
 use crate::engine::decision::{Refusal, Verdict};
 use crate::engine::group::{Command, Details, Group, Operands, Outcome, Outlook, Undecided};
+use crate::engine::memory::Grant;
 use crate::engine::quota::Quota;
 use crate::engine::session::RequestId;
 use crate::engine::table::Stamp;
@@ -295,6 +296,9 @@ fn submit<F: FnMut() -> Now>(
     let mut readings = core::mem::take(&mut requests.readings);
     let (mut denied, mut group_deadline) = (0, None);
     requests.has_more = false;
+    if service.state.has_margin(&requests.charges) {
+        Grant::prefetch(&requests.charges, &pinned);
+    }
     for index in 0..requests.len() {
         if !matches!(requests.items[index].progress, ItemStage::New) {
             continue;
