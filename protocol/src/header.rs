@@ -39,6 +39,8 @@ impl Op {
     pub const EXPLAIN: Self = Self(0x0019);
     /// Charges the limits that count a request only once it was answered.
     pub const REPORT: Self = Self(0x001A);
+    /// Asks for the limits of a caller, and charges nothing.
+    pub const USAGE: Self = Self(0x001B);
     /// Gives a permit back.
     pub const RELEASE: Self = Self(0x0020);
     /// Extends a permit.
@@ -118,6 +120,7 @@ impl Op {
             Self::BATCH => "BATCH",
             Self::EXPLAIN => "EXPLAIN",
             Self::REPORT => "REPORT",
+            Self::USAGE => "USAGE",
             Self::RELEASE => "RELEASE",
             Self::RENEW => "RENEW",
             Self::SETTLE => "SETTLE",

@@ -26,6 +26,8 @@ pub mod response;
 
 pub mod reservation;
 
+pub mod usage;
+
 pub mod error;
 
 pub mod codec;

@@ -395,7 +395,7 @@ impl Retry {
 pub struct Capabilities(pub u32);
 
 impl Capabilities {
-    /// CHECK by handle, REPORT, SESSION, and the requests of reservations.
+    /// CHECK by handle, REPORT, USAGE, SESSION, and the requests of reservations.
     pub const CHECK: Self = Self(1);
     /// PEEK by handle.
     pub const PEEK: Self = Self(1 << 1);

@@ -275,6 +275,15 @@ impl Cluster {
         self.preferred().or_fallback(handle, outcome)
     }
 
+    /// Like [`Client::usage`].
+    ///
+    /// # Errors
+    /// Those of [`Client::usage`].
+    pub async fn usage(&self, handle: &Handle, args: &CheckArgs) -> Result<String, ClientError> {
+        let mut tries = self.tries(self.until(args.deadline));
+        at_any_node!(tries, |node, _within| node.usage(handle, args))
+    }
+
     /// Like [`Client::check_inline`]. The check is charged once, however often it is sent.
     ///
     /// # Errors

@@ -24,6 +24,7 @@ pub mod text_file;
 pub mod tls;
 #[cfg(feature = "tower")]
 pub mod tower;
+mod usage;
 
 pub use answer::{Answer, Numbers, Receipt, Rendered};
 pub use cluster::Cluster;

@@ -91,7 +91,7 @@ impl<'a> Check<'a> {
     }
 
     #[inline(never)]
-    pub(super) fn decode_any(message: &Message<'a>, intent: Intent) -> Result<Self, DecodeError> {
+    pub(crate) fn decode_any(message: &Message<'a>, intent: Intent) -> Result<Self, DecodeError> {
         let mut reader = open(message)?;
         let flags = message.flags;
         let handle = reader.u32("handle")?;

@@ -115,6 +115,18 @@ impl Limiter {
         Ok(self.ask(args, Question::Check(Intent::Peek)).await?.0)
     }
 
+    /// Like [`Cluster::usage`].
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn usage(&self, mut args: CheckArgs) -> Result<String, ClientError> {
+        self.start();
+        args.ignores_unknown_slots = true;
+        let shared = &self.shared;
+        let ask = async { shared.cluster().usage(shared.prepared().await?, &args).await };
+        shared.health.call(shared.cluster(), true, ask).await
+    }
+
     /// Like [`Cluster::reserve`].
     ///
     /// # Errors
@@ -238,10 +250,7 @@ impl Shared {
 
     async fn decide(&self, args: CheckArgs, question: Question) -> Result<Answer, ClientError> {
         let until = Instant::now() + args.deadline.unwrap_or(self.settings.options.deadline);
-        let handle = match self.handle.get() {
-            Some(handle) => handle,
-            None => self.prepare().await?,
-        };
+        let handle = self.prepared().await?;
         let args = args.deadline(until.saturating_duration_since(Instant::now()));
         let answer = self.cluster().ask(handle, &args, question).await?;
         // A new policy may keep the layout, and still change `when_unavailable` or the reports.
@@ -249,6 +258,13 @@ impl Shared {
             self.outdated.notify_one();
         }
         Ok(answer)
+    }
+
+    async fn prepared(&self) -> Result<&Handle, ClientError> {
+        match self.handle.get() {
+            Some(handle) => Ok(handle),
+            None => self.prepare().await,
+        }
     }
 
     async fn prepare(&self) -> Result<&Handle, ClientError> {

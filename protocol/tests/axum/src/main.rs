@@ -165,6 +165,7 @@ async fn call(State(limiter): State<Limiter>, body: Bytes) -> impl IntoResponse 
     }
     let outcome = match call["op"].as_str() {
         Some("reserve") => reserve(&limiter, args, &call).await,
+        Some("usage") => limiter.usage(args).await.map(|text| serde_json::from_str(&text).unwrap()),
         op => decide(&limiter, args, op).await,
     };
     let answer = outcome.unwrap_or_else(|error| {

@@ -1,0 +1,50 @@
+//! Asks for a caller's own limits.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use super::{CheckArgs, Client, ClientError, Description, Handle, response};
+use crate::framing::next_frame;
+use crate::header::{Envelope, Op};
+use crate::limits::ANSWER_BYTES_MAX;
+use crate::status::Code;
+use crate::usage::{Usage, UsageAnswer};
+
+impl Client {
+    /// The limits of the caller with these values, on all routes, as a JSON document that the caller may
+    /// see. It charges nothing.
+    ///
+    /// # Errors
+    /// [`ClientError`]; `FORBIDDEN` without the capability check.
+    pub async fn usage(&self, handle: &Handle, args: &CheckArgs) -> Result<String, ClientError> {
+        let known = handle.description();
+        let outcome = self.usage_once(&known, &known, args).await;
+        let Err(ClientError::Refused(error)) = &outcome else { return outcome };
+        if !matches!(error.code, Code::StaleHandle | Code::UnknownHandle) {
+            return outcome;
+        }
+        let fresh = self.refresh(handle, &known, error).await?;
+        self.usage_once(&known, &fresh, args).await
+    }
+
+    async fn usage_once(
+        &self,
+        written_for: &Description,
+        description: &Description,
+        args: &CheckArgs,
+    ) -> Result<String, ClientError> {
+        let (values, mut frame) = (args.values_for(written_for, description)?, Vec::new());
+        let Description { handle, layout, .. } = *description;
+        let request = Usage { handle, layout, values: description.sparse(&values) };
+        request.encode(Envelope::Call(0), &mut frame)?;
+        let frame = self.exchange(frame, args.deadline, None).await?;
+        match next_frame(&frame, ANSWER_BYTES_MAX) {
+            Ok(Some((found, _))) if found.header.op == Op::USAGE.answer() => {
+                let answer =
+                    UsageAnswer::decode(&found.message()).map_err(ClientError::BadAnswer)?;
+                String::from_utf8(answer.json.to_vec()).map_err(|_| ClientError::WrongAnswer)
+            }
+            _ => response(&frame).and(Err(ClientError::WrongAnswer)),
+        }
+    }
+}
