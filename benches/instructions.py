@@ -3,7 +3,8 @@
 
 Prints the user instructions that a check costs each binary: of one limit, plain and over TLS; of
 a bucket and a window, of two windows, and of a sliding window; and of one limit in a cluster, for
-its three nodes together. It needs valgrind.
+its three nodes together. Then, on a node that keeps denials: of a denial, and of a calendar window
+without and with `keep`. It needs valgrind.
 Callgrind counts a short run and a long one, and the difference leaves out the start and the new
 counters. The first binary is the client of all.
 """
@@ -27,11 +28,15 @@ class.one = ["GET *"]
 class.two = ["POST *"]
 class.windows = ["PUT *"]
 class.sliding = ["DELETE *"]
+class.denied = ["PATCH /denied"]
+class.calendar = ["PATCH /calendar"]
 limit.read = { on = "one", per = ["team"], bucket = "1/s burst 100000" }
 limit.write = { on = "two", per = ["team"], bucket = "1/s burst 100000" }
 limit.daily = { on = "two", per = ["team"], fixed = "100000/day" }
 limit.windows = { on = "windows", per = ["team"], fixed = "100000/min, 1000000/day" }
 limit.sliding = { on = "sliding", per = ["team"], sliding = "100000/min" }
+limit.denied = { on = "denied", per = ["team"], bucket = "1/day" }
+limit.calendar = { on = "calendar", per = ["team"], calendar = "100000/day" }
 """
 
 
@@ -40,6 +45,8 @@ class Case(NamedTuple):
     limits: str = "one"
     tls: bool = False
     nodes: int = 1
+    has_data: bool = False
+    policy: str = POLICY
 
 
 CASES = [
@@ -48,7 +55,10 @@ CASES = [
     Case("two limits", "two"),
     Case("windows", "windows"),
     Case("sliding", "sliding"),
-    Case("cluster", nodes=3),
+    Case("cluster", nodes=3, has_data=True),
+    Case("denied", "denied", has_data=True),
+    Case("calendar", "calendar", has_data=True),
+    Case("kept", "calendar", has_data=True, policy=POLICY.replace("calendar = \"", 'keep = "35day", calendar = "')),
 ]
 
 
@@ -78,8 +88,9 @@ def count(server: str, client: str, folder: str, checks: int, case: Case) -> int
                 serve += [server, "serve", "--workers=1", "--listen=127.0.0.1:0"]
                 serve += [f"--admin={admin}", "--policy=policy.toml"]
                 serve += ["--tls=node"] if case.tls else []
+                serve += [f"--data={run}/{node}"] if case.has_data else []
                 if case.nodes > 1:
-                    serve += ["--cluster=bench", f"--node-id={node}", f"--data={run}/{node}"]
+                    serve += ["--cluster=bench", f"--node-id={node}"]
                     # Under callgrind the log is so slow that nodes would give local answers.
                     serve += [f"--peer-listen={peer}", "--election-timeout=2s"]
                 process = subprocess.Popen(
@@ -104,11 +115,11 @@ def count(server: str, client: str, folder: str, checks: int, case: Case) -> int
 def main() -> None:
     binaries = [str(Path(name).resolve()) for name in sys.argv[1:]] or sys.exit(__doc__)
     with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "policy.toml").write_text(POLICY)
         for arguments in ["ca", "node 127.0.0.1", "client client"]:
             cert = [binaries[0], "cert", *arguments.split()]
             subprocess.run(cert, cwd=folder, check=True, stdout=subprocess.DEVNULL)
         for case in CASES:
+            Path(folder, "policy.toml").write_text(case.policy)
             for binary in binaries:
                 short, long = (count(binary, binaries[0], folder, n, case) for n in (SHORT, LONG))
                 print(f"{case.name:10} {(long - short) / (LONG - SHORT):6.0f} {binary}", flush=True)

@@ -15,6 +15,7 @@ mod certificates;
 mod change_writer;
 mod clock_steps;
 pub(crate) mod cluster;
+mod history;
 mod log;
 mod memory;
 mod memory_limit;
@@ -61,6 +62,7 @@ use applied_policy::AppliedPolicy;
 use certificates::Setup;
 use change_writer::ChangeWriter;
 use cluster::legacy::format_2::upgrade;
+use history::History;
 use restore::Restored;
 use signals::{ShutdownSignals, signals_of};
 use snapshotter::Snapshotter;
@@ -264,10 +266,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
         );
     }
     let fresh = InstanceIdentity { id: random_bytes()?, seed: random_bytes()?, made_at: wall };
-    let mut home = match &config.data {
-        Some(path) => Some(DataDirectory::open(path, fresh)?),
-        None => None,
-    };
+    let mut home = config.data.as_ref().map(|path| DataDirectory::open(path, fresh)).transpose()?;
     let identity = home.as_ref().map_or(fresh, DataDirectory::identity);
     let seed = Seed::new(identity.seed);
     let mut own = load_policy(config.policy.as_deref(), &seed)?;
@@ -284,6 +283,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
         .map_err(|error| StartError::Policy(error.to_string()))?;
     setup.memory.enforce(config, &service);
     service.restore_operator_state(std::mem::take(&mut restored.records));
+    config.data.iter().for_each(|data| history::note_start(data, &service));
     clock_steps::warn_of_lead(&service);
     service.cells().snapshots.taken_at.store(restored.taken_at.as_nanos(), Ordering::Relaxed);
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -342,6 +342,7 @@ async fn serve(
         () = shutdown.next() => return Ok(()),
     };
     webhook::start(config, &service)?;
+    let history = History::start(config, &service);
     if let Some(within) = config.answer_within {
         service.set_answer_within(Nanos::from_millis(within.as_millis() as u64));
     }
@@ -427,13 +428,8 @@ async fn serve(
         // The admin frontend closes last. Until then `/readyz` reports that the node drains.
         let _ = stop_admin.send(true);
         let _ = admin.await;
-        if let Some((snapshotter, writer)) = savers {
-            let stop = || {
-                snapshotter.stop();
-                writer.stop();
-            };
-            let _ = tokio::task::spawn_blocking(stop).await;
-        }
+        let data = config.data.clone();
+        let _ = tokio::task::spawn_blocking(|| stop_savers(savers, history, data)).await;
     };
     tokio::select! {
         () = drained => {}
@@ -444,6 +440,20 @@ async fn serve(
     }
     log::log_changes(&service);
     Ok(())
+}
+
+/// Saves what is left, and ends the threads that write to the data directory.
+fn stop_savers(
+    savers: Option<(Snapshotter, ChangeWriter)>,
+    history: Option<History>,
+    data: Option<PathBuf>,
+) {
+    if let Some((snapshotter, writer)) = savers {
+        let is_saved = snapshotter.stop();
+        writer.stop();
+        data.filter(|_| is_saved).inspect(|data| history::note_clean_stop(data));
+    }
+    history.into_iter().for_each(History::stop);
 }
 
 /// Opens the frontend for Redis clients, if it has an address.

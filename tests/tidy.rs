@@ -53,11 +53,11 @@ const ARROWS: &[(&str, &str)] = &[
     // The codec does not know the client.
     (
         "protocol/src",
-        "codec error framing header limits permit request reservation response status",
+        "codec error framing header limits permit request reservation response status usage",
     ),
     (
         "protocol/src/client",
-        "client codec error framing header limits permit request reservation response status",
+        "client codec error framing header limits permit request reservation response status usage",
     ),
 ];
 
@@ -124,6 +124,7 @@ const CRATES: &[(&str, &str)] = &[
         "src/clock/os.rs src/disk/files.rs src/engine/table/pool.rs src/node src/load/pacer.rs \
          src/redis/slow.rs",
     ),
+    ("rusqlite", "src/node/history"),
     ("rcgen", "src/tls/issue.rs"),
     // The client only names the module of rustls that has the same name.
     // Redis clients name scripts by their SHA-1.
@@ -137,15 +138,15 @@ const CRATES: &[(&str, &str)] = &[
         "src/config src/frontends/http src/policy/compile/template.rs src/cluster \
          src/policy/runtime/carried \
          src/service/cluster.rs src/service/operator/snapshots.rs src/service/observe/activity \
-         src/service/observe/cluster_status.rs \
-         src/service/redis_state.rs src/policy/runtime/subject.rs src/cli/http.rs src/cli/http \
+         src/service/observe/cluster_status.rs src/service/observe/episodes/question.rs \
+         src/service/redis_state.rs src/frontends/own_limits.rs src/policy/runtime/subject.rs src/cli/http.rs src/cli/http \
          src/cli/bulk \
          src/cli/pages.rs",
     ),
     (
         "serde_json",
         "src/frontends/http src/cli src/policy/compile/template.rs src/policy/fuzz.rs \
-         src/policy/runtime/carried src/node/webhook.rs",
+         src/policy/runtime/carried src/node/webhook.rs src/frontends/own_limits.rs",
     ),
     ("siphasher", "src/engine/sip.rs"),
     ("strsim", "src/policy/text/error.rs"),

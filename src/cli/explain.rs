@@ -70,7 +70,7 @@ const DENIED: u8 = 1;
 /// Exit code if the server could not decide.
 const UNDECIDED: u8 = 2;
 
-fn object(attributes: &[Attribute]) -> Result<Map<String, Value>, String> {
+pub(super) fn object(attributes: &[Attribute]) -> Result<Map<String, Value>, String> {
     let mut all = Map::new();
     for Attribute { name, value } in attributes {
         if all.insert(name.clone(), json!(value)).is_some() {

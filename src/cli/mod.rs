@@ -42,6 +42,8 @@ mod identities;
 
 mod bulk;
 
+mod history;
+
 mod principals;
 
 mod snapshot;
@@ -110,6 +112,8 @@ enum CliCommand {
     Explain(explain::Explain),
     #[command(about = "Show how much of each limit one subject has used")]
     Usage(explain::UsageArgs),
+    #[command(about = "Show what customers have used in the past, and when they were denied")]
+    History(history::HistoryCommand),
     #[command(about = "Change or switch off a limit for some keys or for all", name = "override")]
     Override(overrides::OverrideCommand),
     #[command(about = "Record which account and tier an API key or session has")]
@@ -170,6 +174,7 @@ pub(crate) fn run() -> ExitCode {
         CliCommand::Policy(policy) => policy.run(),
         CliCommand::Explain(explain) => explain.run(),
         CliCommand::Usage(usage) => usage.run(),
+        CliCommand::History(history) => history.run(),
         CliCommand::Override(overrides) => overrides.run(&old_names),
         CliCommand::Identity(identity) => identity.run(),
         CliCommand::Principal(principal) => principal.run(),

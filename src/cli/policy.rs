@@ -243,7 +243,7 @@ impl Sources {
                         if self.paths.len() > 1 { format!("{name}: ") } else { String::new() };
                     let summary = policy.summary();
                     let apis = summary.lines().zip(apis(policy));
-                    let below = |api| attributes(api) + &left_on_log(api);
+                    let below = |api| attributes(api) + &left_on_log(api) + &kept(api);
                     apis.map(|(line, api)| format!("{name}{line}\n{}", below(api))).collect()
                 }
                 (Err(error), false) => {
@@ -351,6 +351,20 @@ fn left_on_log(api: &Handle) -> String {
     }
     let title = "these limits stay on the log, and so does every request that they apply to";
     format!("  {title}:\n{}", table(&rows, &[]))
+}
+
+/// What the totals of an API's limits cost, or nothing.
+fn kept(api: &Handle) -> String {
+    let line = |limit: &Limit| {
+        let (totals, bytes) = limit.kept_size()?;
+        // A snapshot may need a copy, so they count twice.
+        let counted = (2 * bytes).div_ceil(10);
+        Some(format!(
+            "  {} keeps up to {totals} totals in about {bytes} bytes for each customer: {counted} MB of --max-memory for 100,000\n",
+            limit.full_name()
+        ))
+    };
+    api.limits().iter().filter_map(line).collect()
 }
 
 impl Show {

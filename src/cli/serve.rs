@@ -66,7 +66,7 @@ pub(super) struct Serve {
     /// Listen here for checks over HTTP: JSON, and forward-auth for proxies [default: off]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_HTTP")]
     http: Option<SocketAddr>,
-    /// Proxies that may call /v1/authorize/API and /v1/report/API, as addresses or networks:
+    /// Proxies that may call /v1/authorize, /v1/report and /v1/rate-limit, as addresses or networks:
     /// 10.0.0.0/8,::1 [default: none]
     #[arg(long, value_name = "LIST", env = "TOLLKEEPER_HTTP_TRUSTED", value_delimiter = ',')]
     http_trusted: Option<Vec<String>>,
@@ -121,6 +121,12 @@ pub(super) struct Serve {
     /// restart loses all counters]
     #[arg(long, value_name = "DIR", env = "TOLLKEEPER_DATA")]
     data: Option<PathBuf>,
+    /// For how many days this node keeps who was denied, in --data. 0 keeps nothing [default: 14]
+    #[arg(long, value_name = "DAYS", env = "TOLLKEEPER_HISTORY_DAYS")]
+    history_days: Option<u64>,
+    /// Maximum size of those denials on disk [default: 256MB]
+    #[arg(long, value_name = "SIZE", env = "TOLLKEEPER_HISTORY_MAX_BYTES")]
+    history_max_bytes: Option<String>,
     /// Time between snapshots of a single node: 500ms, 60s, 5min. None is taken if there was no
     /// request; probes and scrapes of --admin do not count. A cluster node ignores this; see
     /// --log-max-bytes [default: 60s]
@@ -240,6 +246,8 @@ impl Serve {
             resp_password_file: self.resp_password_file.clone(),
             resp_advertise: self.resp_advertise.clone(),
             resp_max_bytes: self.resp_max_bytes.clone(),
+            history_days: self.history_days,
+            history_max_bytes: self.history_max_bytes.clone(),
             resp_scripts: self.resp_scripts.clone(),
             webhook: self.webhook.clone(),
             webhook_secret_file: self.webhook_secret_file.clone(),

@@ -18,6 +18,7 @@ use crate::engine::session::RequestId;
 use crate::engine::store::Call;
 use crate::engine::store::effects::Record;
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime, WindowTime};
+use crate::engine::totals::Note;
 use crate::engine::turn::Patience;
 
 use super::versions::{RULES_MAX, mark_of, rules_of_mark};
@@ -345,7 +346,8 @@ impl ProposedGroup {
         if body > if policy == ANY_POLICY { ENTRY_BYTES_MAX } else { GROUP_BYTES_MAX } {
             return Err(malformed("the bytes of a group", body as u64));
         }
-        if refused > COMMANDS_MAX {
+        // One more may refuse totals.
+        if refused > COMMANDS_MAX + 1 {
             return Err(malformed("the number of refused commands", refused as u64));
         }
         let mut records = take(bytes, refused * REFUSAL_BYTES)?;
@@ -366,6 +368,7 @@ pub(super) const OP_RENEW: u8 = 4;
 pub(super) const OP_OPEN: u8 = 5;
 const OP_RESERVATION: u8 = 6;
 const OP_HOLDER: u8 = 7;
+const OP_NOTES: u8 = 8;
 const OP_CALL: u8 = 16;
 const OP_EVALUATE: u8 = 17;
 const OP_EFFECTS: u8 = 18;
@@ -440,6 +443,7 @@ fn encode_command(
         Command::Evaluate { .. } => (OP_EVALUATE, None),
         Command::Effects { .. } => (OP_EFFECTS, None),
         Command::Holder { .. } => (OP_HOLDER, None),
+        Command::Notes { .. } => (OP_NOTES, None),
     };
     let flag = if id.is_some() { WITH_ID } else { 0 };
     out.put_slice(&[op | flag, charges.len() as u8]);
@@ -471,7 +475,7 @@ fn encode_command(
             out.put_slice(&id.0);
             out.put_u64_le(lease.map_or(0, Nanos::get));
         }
-        Command::Effects { bytes } => out.put_u32_le(bytes),
+        Command::Effects { bytes } | Command::Notes { bytes } => out.put_u32_le(bytes),
         Command::Call { bytes, bytes_max } | Command::Evaluate { bytes, bytes_max } => {
             out.put_u64_le(bytes_max);
             out.put_u32_le(bytes);
@@ -638,6 +642,7 @@ fn decode_command(
             Command::Holder { charges, holder: HolderId(holder), number, step }
         }
         op @ OP_CALL..=OP_EFFECTS if count == 1 => decode_for_store(op, bytes, &mut group.calls)?,
+        OP_NOTES if count == 1 => decode_notes(bytes, &mut group.calls)?,
         OP_OPEN => Command::Open { owner: borrow(bytes, 8)?.get_u64_le() },
         other => return Err(malformed("the op of a command", other)),
     };
@@ -689,6 +694,16 @@ fn decode_for_store(op: u8, bytes: &mut &[u8], all: &mut Vec<u8>) -> Result<Comm
             Ok(Command::Call { bytes: length, bytes_max })
         }
     }
+}
+
+fn decode_notes(bytes: &mut &[u8], all: &mut Vec<u8>) -> Result<Command, Malformed> {
+    let length = borrow(bytes, 4)?.get_u32_le();
+    let mut notes = borrow(bytes, length as usize)?;
+    all.extend_from_slice(notes);
+    while let Some(&kind) = notes.first() {
+        Note::decode(&mut notes).ok_or_else(|| malformed("a note about totals", kind))?;
+    }
+    Ok(Command::Notes { bytes: length })
 }
 
 fn permit(bytes: &mut &[u8]) -> Result<PermitId, Malformed> {

@@ -1,6 +1,8 @@
 //! What a cluster needs from the program around it: the state to which the log is applied, and the
 //! clocks. `node` implements the state; a simulation implements both.
 
+use core::pin::Pin;
+
 use bytes::Bytes;
 
 use crate::clock::{ClockReading, SystemClock};
@@ -80,6 +82,14 @@ pub trait Host: Send + Sync + 'static {
     /// Answers what the host of another node asks by [`ask_hosts`](super::ask_hosts). It changes nothing,
     /// and must be quick. `None`: the question is unknown.
     fn answer(&self, _question: &[u8]) -> Option<Bytes> {
+        None
+    }
+
+    /// Begins to answer such a question if that takes a while. `None`: [`Host::answer`] has the answer.
+    fn answer_later(
+        &self,
+        _question: &[u8],
+    ) -> Option<Pin<Box<dyn Future<Output = Bytes> + Send>>> {
         None
     }
 

@@ -81,7 +81,10 @@ const VERSIONS: &[Version] = &[
         command: |command| match command {
             Command::Holder { step: HolderStep::Hold(share), .. } => share.is_paid_late,
             Command::Holder { step, .. } => matches!(step, HolderStep::Forgive(_)),
-            _ => matches!(command, Command::Amend { amend: Amend::Late(_), .. }),
+            _ => matches!(
+                command,
+                Command::Amend { amend: Amend::Late(_), .. } | Command::Notes { .. }
+            ),
         },
         charge: |charge| charge.on == ChargeOn::Clear,
         ..FIRST

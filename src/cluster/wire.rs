@@ -80,6 +80,10 @@ pub const NAME_BYTES_MAX: usize = 64;
 pub const TEXT_BYTES_MAX: usize = 512;
 /// The longest question and reply of [`ask`](super::peer::Peers::ask).
 pub const ASK_BYTES_MAX: usize = 16 << 10;
+
+/// The most bytes of an answer to a question that is new in protocol 8. Older nodes take no more than
+/// [`ASK_BYTES_MAX`].
+pub const ASK_ANSWER_BYTES_MAX: usize = 256 << 10;
 /// The longest frame of a link.
 pub const LINK_BYTES_MAX: usize = 1 << 20;
 /// The most bytes of a snapshot in one frame.
@@ -126,7 +130,7 @@ kinds! {
     Transfer = 35, ANSWER_BYTES_MAX;
     TransferAnswer = 36, ANSWER_BYTES_MAX;
     Ask = 37, 8 + ASK_BYTES_MAX;
-    AskAnswer = 38, 8 + ASK_BYTES_MAX;
+    AskAnswer = 38, 8 + ASK_ANSWER_BYTES_MAX;
     Failure = 39, 8 + TEXT_BYTES_MAX;
     SnapshotBegin = 48, 64 + SNAPSHOT_META_BYTES_MAX;
     SnapshotReady = 49, 0;

@@ -57,3 +57,11 @@ pub const DRAIN_GRACE: Duration = Duration::from_secs(3);
 
 /// The most memory for the keys of Redis clients: enough for more than a million.
 pub const RESP_BYTES_MAX: u64 = 1_000_000_000;
+
+/// For how many days denials are kept, and the highest value of `history-days`.
+pub(super) const HISTORY_DAYS: u32 = 14;
+pub(super) const HISTORY_DAYS_MAX: u32 = 400;
+
+/// The most bytes of the store of denials, and the lowest value of `history-max-bytes`.
+pub(super) const HISTORY_BYTES_MAX: u64 = 256_000_000;
+pub(super) const HISTORY_BYTES_MAX_LOWEST: u64 = 8_000_000;

@@ -39,6 +39,10 @@ pub struct Config {
     pub resp_advertise: Option<(String, u16)>,
     /// The most memory for the keys of Redis clients.
     pub resp_bytes_max: u64,
+    /// For how many days denials are kept. 0: they are not.
+    pub history_days: u32,
+    /// The most bytes of those denials on disk.
+    pub history_bytes_max: u64,
     /// The Lua scripts that Redis clients may load and run.
     pub resp_scripts: AllowedScripts,
     /// Address of the HTTP frontend. `None`: it is not opened.
@@ -269,6 +273,10 @@ impl Config {
             resp_bytes_max: resp_bytes_max
                 .as_deref()
                 .map_or(Ok(RESP_BYTES_MAX), raw::resp_bytes_max)?,
+            history_days: raw::history_days(flags.history_days.or(file.history_days))?,
+            history_bytes_max: raw::history_bytes_max(
+                flags.history_max_bytes.or(file.history_max_bytes),
+            )?,
             resp_scripts: raw::resp_scripts(resp_scripts.as_deref().unwrap_or("all"))?,
             resp_password_file: flags.resp_password_file.or(file.resp_password_file),
             webhook: flags.webhook.or(file.webhook),

@@ -14,6 +14,9 @@ use super::defaults::{
     ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX, LOG_BYTES_MAX_LOWEST, SNAPSHOT_INTERVAL_MAX,
     SNAPSHOT_INTERVAL_MIN,
 };
+use super::defaults::{
+    HISTORY_BYTES_MAX, HISTORY_BYTES_MAX_LOWEST, HISTORY_DAYS, HISTORY_DAYS_MAX,
+};
 use super::legacy::{self, IGNORED_KEYS};
 use super::size;
 
@@ -33,6 +36,10 @@ pub struct RawSettings {
     pub resp_advertise: Option<String>,
     /// The most memory for the keys of Redis clients, such as `1GB`.
     pub resp_max_bytes: Option<String>,
+    /// For how many days denials are kept.
+    pub history_days: Option<u64>,
+    /// The most bytes of those denials, such as `256MB`.
+    pub history_max_bytes: Option<String>,
     /// The Lua scripts that Redis clients may run: `all`, `none`, or hashes with commas between.
     pub resp_scripts: Option<String>,
     /// Address of the HTTP frontend.
@@ -210,6 +217,19 @@ pub(super) fn resp_advertise(text: &str) -> Result<(String, u16), ConfigError> {
 pub(super) fn resp_bytes_max(text: &str) -> Result<u64, ConfigError> {
     parse_amount("resp_bytes", text).map_err(|_| {
         ConfigError(format!("`resp-max-bytes` must be a size such as 500MB, but is `{text}`"))
+    })
+}
+
+pub(super) fn history_days(days: Option<u64>) -> Result<u32, ConfigError> {
+    let days = days.unwrap_or(HISTORY_DAYS.into());
+    in_range("history-days", days, 0, HISTORY_DAYS_MAX.into()).map(|_| days as u32)
+}
+
+pub(super) fn history_bytes_max(text: Option<String>) -> Result<u64, ConfigError> {
+    let Some(text) = text else { return Ok(HISTORY_BYTES_MAX) };
+    let bytes = parse_amount("history_bytes", &text).ok();
+    bytes.filter(|bytes| *bytes >= HISTORY_BYTES_MAX_LOWEST).ok_or_else(|| {
+        ConfigError(format!("`history-max-bytes` must be a size of at least 8MB, but is `{text}`"))
     })
 }
 

@@ -107,6 +107,10 @@ pub enum SectionKind {
     Holders = 11,
     /// Skips of wall time.
     Skips = 12,
+    /// One record with the time of the totals, and the limits that have some.
+    KeptLimits = 13,
+    /// The totals of kept limits, with a record for each key.
+    Customers = 14,
     /// Keys of Redis clients.
     RedisKeys = 16,
     /// One record with the link of the last effects on those keys.
@@ -116,7 +120,7 @@ pub enum SectionKind {
 }
 
 impl SectionKind {
-    const ALL: [Self; 15] = [
+    const ALL: [Self; 17] = [
         Self::Limits,
         Self::Windows,
         Self::Narrow,
@@ -129,6 +133,8 @@ impl SectionKind {
         Self::Reservations,
         Self::Holders,
         Self::Skips,
+        Self::KeptLimits,
+        Self::Customers,
         Self::RedisKeys,
         Self::RedisLink,
         Self::End,
@@ -149,6 +155,8 @@ impl SectionKind {
             Self::Reservations => "reservations",
             Self::Holders => "holders of shares",
             Self::Skips => "skips of wall time",
+            Self::KeptLimits => "kept limits",
+            Self::Customers => "totals of customers",
             Self::RedisKeys => "keys of Redis clients",
             Self::RedisLink => "link of effects",
             Self::End => "end",
@@ -165,7 +173,7 @@ impl SectionKind {
             Self::Shares => Some(SHARE_BYTES),
             Self::Sessions => Some(SESSION_BYTES),
             Self::SessionPermits => Some(SESSION_PERMIT_BYTES),
-            Self::Holders | Self::RedisKeys => None,
+            Self::Holders | Self::RedisKeys | Self::KeptLimits | Self::Customers => None,
             Self::Skips => Some(2 * size_of::<u64>()),
             Self::RedisLink => Some(size_of::<u64>()),
             Self::End => Some(END_BYTES),

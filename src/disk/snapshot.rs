@@ -18,6 +18,7 @@ use crate::engine::store::StoreEntry;
 use crate::engine::store::effects::LINK_MAX;
 use crate::engine::table::{Counter, FoundIn, Loader, Table, TooManyChanges, WalkProgress};
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
+use crate::engine::totals::{Customer, SavedTotals};
 
 use super::encoding::{ByteReader, put_u64s};
 use super::format::Format;
@@ -161,6 +162,10 @@ pub(super) fn write<S: Storage>(
     }
     let before_images = snapshot.changes();
     drop(snapshot);
+    if !saved.totals.series.is_empty() {
+        need(Format::Five);
+        out.put_totals(saved.totals, pace)?;
+    }
     out.put_each(SectionKind::RedisKeys, saved.store.live(now.time), pace, |out, entry| {
         need(Format::four_if(!entry.is_old()));
         entry.encode(out);
@@ -242,6 +247,15 @@ impl<F: File> SectionWriter<F> {
         self.put_all(kind, items, pace, |out, item| {
             encode(out, item);
             1
+        })
+    }
+
+    fn put_totals(&mut self, totals: SavedTotals, pace: &mut dyn FnMut()) -> io::Result<()> {
+        self.put_each(SectionKind::KeptLimits, [&totals], pace, |out, totals| {
+            totals.encode_head(out)
+        })?;
+        self.put_each(SectionKind::Customers, totals.customers(), pace, |out, (key, customer)| {
+            customer.encode(key, out);
         })
     }
 
@@ -482,6 +496,13 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
             read.renumber(number_of);
             records += read.records();
             (records <= RECORDS_MAX).then(|| saved.reservations.push(Arc::new(read)))
+        })?;
+        self.read_each(SectionKind::KeptLimits, "the kept limits are malformed", |reader| {
+            SavedTotals::decode_head(&mut reader.0).map(|head| saved.totals = head)
+        })?;
+        self.read_each(SectionKind::Customers, "the totals of a key are malformed", |reader| {
+            Customer::decode(&mut reader.0)
+                .map(|(key, customer)| saved.totals.insert(key, customer))
         })?;
         self.read_each(SectionKind::RedisLink, "the link of effects is too high", |reader| {
             Some(reader.u64())

@@ -79,6 +79,11 @@ pub enum Command {
         /// What happens.
         step: HolderStep,
     },
+    /// Acts on the next bytes of the group, which are [notes](super::totals::Note) about totals.
+    Notes {
+        /// The length of the encoded notes.
+        bytes: u32,
+    },
     /// Opens a session.
     Open {
         /// Who asked for it, see [`Sessions::open`](super::session::Sessions::open).
@@ -115,6 +120,7 @@ impl Command {
             Self::Reservation { .. } => "reservation",
             Self::Renew(..) => "renew",
             Self::Open { .. } => "session",
+            Self::Notes { .. } => "totals",
             Self::Call { .. } | Self::Evaluate { .. } | Self::Effects { .. } => "redis",
             Self::Holder { step, .. } => step.name(),
         }
@@ -157,7 +163,7 @@ pub enum Outcome {
     /// Nothing was done, because holders must report first. Submit the command again then.
     Waiting(Recall),
     /// Whether the command of a holder took effect. It does not if it comes twice, or out of order.
-    /// Commands for the store that took no effect have this too.
+    /// Commands for the store that took no effect have this too, and so have notes.
     Held(bool),
 }
 

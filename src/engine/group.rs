@@ -14,11 +14,17 @@ use super::memory::Waits;
 use super::reservation::{Receipt, Step};
 use super::store::CallOutcome;
 use super::time::Now;
+use super::totals::TotalsRoom;
 
 pub use super::command::{Command, Outcome};
 
 /// The most commands in one group.
 pub const COMMANDS_MAX: usize = 4096;
+
+/// Places after all commands. A leader that refuses the first has no room for the totals of new customers,
+/// and one that refuses the second has none for any new total.
+pub const NO_ROOM_FOR_TOTALS: [(usize, TotalsRoom); 2] =
+    [(COMMANDS_MAX, TotalsRoom::Known), (COMMANDS_MAX + 1, TotalsRoom::None)];
 
 /// Stands for the version of the policy in a group that means the same under every policy.
 pub const ANY_POLICY: u64 = u64::MAX - 2;
@@ -32,7 +38,7 @@ pub struct Group {
     pub charges: Vec<Charge>,
     /// The step of each [`Command::Reservation`], in their order.
     pub steps: Vec<Step>,
-    /// The bytes of all commands for the store.
+    /// The bytes of all commands for the store, and of notes.
     pub calls: Vec<u8>,
 }
 
@@ -43,7 +49,7 @@ pub struct Operands<'a> {
     pub charges: &'a [Charge],
     /// The step, which every [`Command::Reservation`] must have.
     pub step: Option<&'a Step>,
-    /// The bytes of a command for the store.
+    /// The bytes of a command for the store, or of notes.
     pub calls: &'a [u8],
 }
 
@@ -58,6 +64,8 @@ pub struct Details {
     pub called: Vec<CallOutcome>,
     /// The answer in its record of effects.
     pub answer: Vec<u8>,
+    /// Which totals the next command may add. Whoever applies it sets this.
+    pub totals_room: TotalsRoom,
     /// The commands before it that wait for holders.
     pub(super) waits: Waits,
 }
@@ -242,6 +250,14 @@ impl Group {
         }
     }
 
+    /// Adds encoded notes as one command, unless there are none.
+    pub fn push_notes(&mut self, notes: &[u8]) {
+        if !notes.is_empty() {
+            let command = Command::Notes { bytes: notes.len() as u32 };
+            self.push(command, Operands { calls: notes, ..Operands::default() });
+        }
+    }
+
     /// The commands in order, each with its operands.
     #[inline]
     pub fn iter(&self) -> impl Iterator<Item = (Command, Operands<'_>)> {
@@ -254,7 +270,8 @@ impl Group {
                 Command::Reservation { .. } => operands.step = steps.next(),
                 Command::Call { bytes, .. }
                 | Command::Evaluate { bytes, .. }
-                | Command::Effects { bytes } => {
+                | Command::Effects { bytes }
+                | Command::Notes { bytes } => {
                     operands.calls = calls.split_off(..bytes as usize).unwrap_or_default();
                 }
                 _ => {}

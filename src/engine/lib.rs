@@ -41,6 +41,8 @@ pub mod command;
 
 pub mod reservation;
 
+pub mod totals;
+
 pub mod group;
 
 #[cfg(not(table_model))]

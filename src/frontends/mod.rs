@@ -48,6 +48,8 @@ mod departure;
 
 mod descriptors;
 
+mod own_limits;
+
 mod reporter;
 
 mod socket;

@@ -37,7 +37,7 @@ enum SnapshotRequest {
 /// The thread that writes snapshots.
 pub(super) struct Snapshotter {
     commands: Sender<SnapshotRequest>,
-    thread: JoinHandle<()>,
+    thread: JoinHandle<bool>,
 }
 
 impl Snapshotter {
@@ -71,14 +71,15 @@ impl Snapshotter {
     }
 
     /// Waits until the thread has written a last snapshot and ended. The caller must make sure that
-    /// no more requests are decided.
-    pub(super) fn stop(self) {
+    /// no more requests are decided. Returns whether the disk has the whole state.
+    pub(super) fn stop(self) -> bool {
         let _ = self.commands.send(SnapshotRequest::Last);
-        if self.thread.join().is_err() {
+        self.thread.join().unwrap_or_else(|_| {
             tracing::error!(
                 "the thread that writes snapshots has panicked: there is no last snapshot"
             );
-        }
+            false
+        })
     }
 }
 
@@ -98,7 +99,7 @@ fn activity(service: &Service) -> u64 {
 }
 
 impl SnapshotSaver {
-    fn run(mut self, interval: Duration, received: &Receiver<SnapshotRequest>) {
+    fn run(mut self, interval: Duration, received: &Receiver<SnapshotRequest>) -> bool {
         // Applies to this thread only. If the system refuses, the thread just runs at normal
         // priority.
         let _ = rustix::process::nice(NICE);
@@ -116,10 +117,13 @@ impl SnapshotSaver {
         // A connection that closes releases its tied permits without a request. So here probes
         // count too: one more snapshot at the end costs little.
         let was_probed = self.service.cells().sum(|worker| &worker.probes) > 0;
-        if was_probed || activity(&self.service) != self.saved_activity || self.is_damaged() {
-            // The workers have stopped, so there is no need to rest.
-            let _ = self.save(&mut std::thread::yield_now);
-        }
+        // Totals may have a new gap without any request.
+        let has_changed = was_probed
+            || self.service.state().totals().is_in_use()
+            || activity(&self.service) != self.saved_activity
+            || self.is_damaged();
+        // The workers have stopped, so there is no need to rest.
+        !has_changed || self.save(&mut std::thread::yield_now).is_ok()
     }
 
     /// Whether the last snapshot has been damaged since it was written. It is logged then.

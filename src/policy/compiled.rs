@@ -85,7 +85,7 @@ impl Policy {
     /// `notify`, and with routes of which only the paths say which comes first. Version 3 has
     /// `unsettled` and `charge = "debt"`. Version 4 has `envoy`, and takes some names and settings
     /// that are errors up to version 3. Version 5 has `answer`, `delay` and more. Version 6 has
-    /// `local`, `clear`, `bearer` and `ietf-12`.
+    /// `local`, `clear`, `keep`, `bearer` and `ietf-12`.
     pub fn language(&self) -> u8 {
         let limits = self.handles.iter().flat_map(|handle| handle.limits());
         let calendars = limits.filter_map(|limit| Some(limit.calendar.as_ref()?.language()));

@@ -98,6 +98,7 @@ pub use runtime::identities::{
     ACCOUNT, Account, AccountRef, Identities, Identity, IdentityHasher, Shelf, short_hash,
 };
 pub use runtime::limit::Limit;
+pub use runtime::name::{NAME_VALUE_BYTES_MAX, name_attributes, name_has};
 pub use runtime::overrides::{Override, Overrides};
 pub use runtime::render::Rendered;
 pub use runtime::request::{Request, ValueProblem};

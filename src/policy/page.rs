@@ -277,6 +277,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         status,
         warn,
         notify,
+        keep,
         keys_max,
         when_unavailable,
         skip_missing,
@@ -344,6 +345,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         PageSetting::new("status", status.to_string(), "429"),
         PageSetting::new("warn", warn.map_or(NONE.to_owned(), |warn| format!("{warn}%")), NONE),
         PageSetting::list("notify", notify.iter().map(|share| format!("{share}%")).collect(), NONE),
+        PageSetting::new("keep", duration(*keep), NONE),
         PageSetting::new("max_keys", keys_max.map_or(NONE.to_owned(), |max| max.to_string()), NONE),
         PageSetting::new(
             "when_unavailable",

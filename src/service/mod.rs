@@ -43,7 +43,7 @@ use check::CheckPart;
 use cluster::Membership;
 use observe::ObservePart;
 use operator::OperatorPart;
-use room::{RefusedKeys, cap_inline, cap_limits};
+use room::{RefusedKeys, cap_inline, cap_limits, keep_totals};
 
 pub use crate::redis::projects::RedisLimiter;
 pub use budget::connections::{ConnectionGuard, Connections};
@@ -125,6 +125,7 @@ impl Service {
         // the numbers that it was compiled with.
         let operator = OperatorPart::begin(&mut loaded)?;
         cap_limits(&state, &loaded.policy);
+        keep_totals(&state, &loaded.policy, loaded.loaded_at, |limit| table.keys_of(limit) > 0);
         Ok(Arc::new(Self {
             state,
             policy: ArcSwap::from_pointee(loaded),

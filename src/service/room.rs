@@ -12,7 +12,8 @@ use crate::engine::quota::Kind;
 use crate::engine::state::State;
 use crate::engine::state::reserves::Reserve;
 use crate::engine::table::{LIMITS_MAX, Table};
-use crate::engine::time::{Nanos, Timestamp};
+use crate::engine::time::{Nanos, SECOND, Timestamp, UtcTime};
+use crate::engine::totals::{KeptLimit, Series, seconds_of};
 use crate::policy::{Handle, LimitInfo, Policy};
 
 use super::Service;
@@ -61,6 +62,32 @@ pub(crate) fn cap_limits(state: &State, policy: &Policy) {
         None => Reserve::new(id, keys, Kind::Sliding, 1),
     };
     state.set_reserves(keys.into_iter().map(in_memory).collect());
+}
+
+/// Makes the state keep the totals that a policy asks for, from `now` on. `was_charged` says whether a
+/// limit may have been charged before.
+pub(crate) fn keep_totals(
+    state: &State,
+    policy: &Policy,
+    now: UtcTime,
+    was_charged: impl Fn(LimitId) -> bool,
+) {
+    let kept = policy.api_limits().filter_map(|(api, limit)| {
+        let series = Series {
+            api: api.api().to_owned(),
+            limit: limit.full_name(),
+            meter: api.meters().get(usize::from(limit.meter))?.to_string(),
+            keep: (limit.keep?.get() / SECOND) as u32,
+            ..Series::default()
+        };
+        Some(KeptLimit {
+            limit: limit.id,
+            id: limit.series(),
+            series,
+            was_charged: was_charged(limit.id),
+        })
+    });
+    state.totals().keep(kept.collect(), seconds_of(now));
 }
 
 /// For each limit, how many keys it has refused for want of room, and when it last did. All

@@ -4,6 +4,7 @@
 //! `docs/console.md`.
 
 mod figures;
+mod history;
 
 use std::path::Path;
 use std::time::Duration;

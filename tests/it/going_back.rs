@@ -112,6 +112,7 @@ fn store(name: &str, case: &str, client: &str) -> Stored {
 
 fn files(data: &str) -> BTreeMap<String, Vec<u8>> {
     let paths = fs::read_dir(data).unwrap().map(|entry| entry.unwrap().path());
+    let paths = paths.filter(|path| path.is_file());
     paths.map(|path| (path.display().to_string(), fs::read(path).unwrap())).collect()
 }
 
@@ -164,4 +165,20 @@ fn format_4_takes_backups_restores_them_and_opens_all() {
             assert_whole(serve(&old, &data, &format!("{restored}/policy"), &[]).unwrap());
         }
     }
+}
+
+#[test]
+fn format_4_refuses_totals_by_the_version_and_changes_nothing() {
+    let Some(old) = binary_of_format(4) else { return };
+    let Stored { directory, data, backup } = store("going-back-totals", CASES[0].0, BINARY);
+    let kept = directory.write("kept.toml", &POLICY.replace("per =", "keep = '9day', per ="));
+    let daemon = serve(BINARY, &data, &kept, &[]).unwrap();
+    daemon.ask(&["check", "shop", "GET /", "key=k2"]);
+    daemon.admin_command(&["backup", &backup]).ok();
+    stop(daemon);
+    let (policy, before) = (directory.write("old.toml", POLICY), files(&data));
+    let log = serve(&old, &data, &policy, &[]).err().unwrap();
+    assert!(log.contains("has format version 5") && files(&data) == before, "{log}");
+    let restored = directory.0.join("restored").display().to_string();
+    assert_eq!(run(&mut command_of(&old, ["restore", &backup, "--data", &restored])).code, 2);
 }

@@ -37,6 +37,7 @@ mod frontends;
 mod full_table;
 mod gateways;
 mod going_back;
+mod history;
 mod hostile;
 mod java;
 mod join;

@@ -73,8 +73,11 @@ fn ask(page: &Value, admin: SocketAddr, method: &str, path: &str, body: &str) ->
 fn serve_examples(directory: &Directory) -> Daemon {
     directory.write("media.toml", MEDIA);
     directory.write("studio.toml", include_str!("../../examples/policies/studio.toml"));
+    let kept = "plan = { per = ['account'], calendar = '9/month', keep = '400day' }";
+    directory.write("shop.toml", &format!("schema = 1\n[api.shop.limit]\n{kept}"));
     let policy = directory.0.display().to_string();
-    serve_policy(&policy, &["--data", &format!("{policy}/data"), "--http-trusted", "127.0.0.1"])
+    let proxy = ["--http-trusted", "127.0.0.1", "--http-headers", "account=X-Account"];
+    serve_policy(&policy, &[&["--data", &format!("{policy}/data")], &proxy[..]].concat())
 }
 
 /// Validates a value against a schema of `openapi.json`. Knows only the keywords that this file
@@ -217,6 +220,10 @@ fn the_page_describes_the_admin_port_of_a_single_node() {
         ask(&page, daemon.admin, "POST", "/v1/top", "{}").json()["denied"] != json!([])
     });
     assert_ne!(daemon.ask(&["check", "media", "POST /v1/images"]).code, 0);
+    daemon.ask(&["check", "shop", "GET /", "account=acme"]).ok();
+    let own = daemon.request("GET", "/v1/rate-limit/shop", &["x-account: acme"], "");
+    assert_eq!(own.json()["limits"][0]["used"], 1);
+    assert_described(&page, "GET", "/v1/rate-limit/{api}", &own);
     let mut operations = operations(&page, "--admin");
     // The other examples need the policy that this one replaces.
     operations.sort_by_key(|(_, path, _)| *path == "/v1/policy");

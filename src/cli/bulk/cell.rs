@@ -29,7 +29,7 @@ const DIGITS_MAX: usize = 11;
 pub(super) struct Ruined;
 
 /// Adds a text to a line of CSV.
-pub(super) fn write(text: &str, line: &mut String) {
+pub(in crate::cli) fn write(text: &str, line: &mut String) {
     let is_short_number = is_digits(text) && text.len() <= DIGITS_MAX && !text.starts_with('0');
     // Where semicolons separate cells, a formula may begin after one.
     let hides_formula = text

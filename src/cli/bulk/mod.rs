@@ -36,6 +36,7 @@ mod import;
 
 mod export;
 
+pub(super) use cell::write as write_cell;
 pub(super) use export::ExportArgs;
 pub(super) use identities::Identities;
 pub(super) use import::ImportArgs;

@@ -147,9 +147,8 @@ impl Screen {
     /// Figures come first, so that a narrow terminal cuts only long names.
     fn table(&self, tab: Tab) -> String {
         let TopReport { denied, nearest, limits, nodes, .. } = &self.report;
-        let offender = |score, of: &OffenderRow| {
-            [score, format!("{}.{}", of.api, of.limit), of.hash.clone(), of.name.clone()]
-        };
+        let offender =
+            |score, of: &OffenderRow| [score, of.limit_title(), of.hash.clone(), of.name.clone()];
         match tab {
             Tab::Denied if denied.is_empty() => "no key stands out".to_owned(),
             Tab::Nearest if nearest.is_empty() => {

@@ -18,7 +18,10 @@ use crate::cluster::host::Host;
 use crate::cluster::pace::{GATHER_NANOS_MAX, Gathering, Pace};
 use crate::cluster::types::{LeaderId, NodeId};
 use crate::engine::charge::Charge;
-use crate::engine::group::{ANY_POLICY, Command, Group, Operands};
+use crate::engine::decision::Refusal;
+use crate::engine::group::{
+    ANY_POLICY, COMMANDS_MAX, Command, Group, NO_ROOM_FOR_TOTALS, Operands,
+};
 use crate::engine::kinds::CounterStorage;
 use crate::engine::state::State;
 use crate::engine::state::room::{Demand, Room};
@@ -217,6 +220,9 @@ impl LeaderState {
                 }
                 needs = refuse_without_room(&table, &mut room, (&mut group, count), now);
             }
+            if host.state().totals().is_in_use() {
+                refuse_totals_without_room(&room, &mut group);
+            }
             // Only now, because its refusals may have far more bytes than the group itself.
             bytes += group.bytes();
             commands += count;
@@ -260,6 +266,15 @@ const HEADROOM: u64 = (UNAPPLIED_MAX * COMMANDS_PER_ENTRY) as u64;
 /// command, because equal ones are encoded once.
 const DEMAND_OF_BYTE: usize = 32;
 const DEMAND_OF_COMMAND: usize = 1024;
+
+/// Says in a group which totals there is no memory for. Its requests are decided all the same.
+fn refuse_totals_without_room(room: &Room<'_>, proposed: &mut ProposedGroup) {
+    proposed.refused.retain(|(place, _)| (*place as usize) < COMMANDS_MAX);
+    let left = room.for_totals();
+    let place = NO_ROOM_FOR_TOTALS.into_iter().find(|(_, meaning)| *meaning == left);
+    let refusal = Refusal::TableFull { limit: None, keys_max: 0 };
+    proposed.refused.extend(place.map(|(place, _)| (place as u32, refusal)));
+}
 
 /// Marks the commands of a group with `count` commands for which there may be no room, in the table or
 /// in memory. Returns the memory that the others may take.

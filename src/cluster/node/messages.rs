@@ -39,10 +39,12 @@ pub async fn ask_hosts<A: DeserializeOwned>(
     peers: &Peers,
     nodes: Vec<NodeId>,
     question: &impl Serialize,
+    within: Option<Duration>,
 ) -> Vec<(NodeId, Option<A>)> {
     let question = wire::encode_host_message(question).unwrap_or_default();
     let question = Bytes::from([&[ASK_HOST][..], &question].concat());
-    let answers = join_all(nodes.iter().map(|node| peers.ask(*node, question.clone()))).await;
+    let answers =
+        join_all(nodes.iter().map(|node| peers.ask_within(*node, question.clone(), within))).await;
     let answers = answers.into_iter().map(|answer| wire::decode_host_message(&answer.ok()?));
     nodes.into_iter().zip(answers).collect()
 }
@@ -118,6 +120,10 @@ impl peer::PeerHandler for MessageHandler {
             Some(&ASK_HOST) => self.host.answer(&question[1..]).unwrap_or_default(),
             _ => Bytes::new(),
         }
+    }
+
+    fn answer_later(&self, question: &[u8]) -> Option<BoxFuture<'static, Bytes>> {
+        self.host.answer_later(question.strip_prefix(&[ASK_HOST])?)
     }
 
     fn check_entry(&self, data: &[u8]) -> Result<(), String> {

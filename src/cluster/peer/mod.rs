@@ -39,6 +39,7 @@ use std::collections::btree_map::Entry;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::AbortHandle;
@@ -89,6 +90,11 @@ pub trait PeerHandler: Send + Sync + 'static {
 
     /// Answers a question. The reply has at most 16 KiB.
     fn answer_question(&self, from: NodeId, question: Bytes) -> Bytes;
+
+    /// Begins to answer a question that takes a while. `None`: it is not one of those.
+    fn answer_later(&self, _question: &[u8]) -> Option<BoxFuture<'static, Bytes>> {
+        None
+    }
 
     /// Checks that this node can apply the data of a log entry, before it takes the entry.
     ///
@@ -303,6 +309,19 @@ impl Peers {
     /// # Errors
     /// The node is unknown, cannot be reached, or does not reply in time.
     pub async fn ask(&self, node: NodeId, question: Bytes) -> io::Result<Bytes> {
+        self.ask_within(node, question, None).await
+    }
+
+    /// The same, with another time limit than the usual one.
+    ///
+    /// # Errors
+    /// As [`Peers::ask`].
+    pub async fn ask_within(
+        &self,
+        node: NodeId,
+        question: Bytes,
+        within: Option<Duration>,
+    ) -> io::Result<Bytes> {
         if question.len() > ASK_BYTES_MAX {
             let found = question.len();
             let text =
@@ -319,8 +338,10 @@ impl Peers {
                 format!("node {node} is not a known peer"),
             ));
         };
-        let answer =
-            peer.control.call(PeerCall::Ask(question), self.0.environment.timing.ask()).await?;
+        let answer = peer
+            .control
+            .call(PeerCall::Ask(question), within.unwrap_or(self.0.environment.timing.ask()))
+            .await?;
         Ok(read_numbered(answer.body)?.1)
     }
 

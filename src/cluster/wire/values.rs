@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::error::{WireError, wrong};
-use super::{ASK_BYTES_MAX, TEXT_BYTES_MAX};
+use super::{ASK_ANSWER_BYTES_MAX, TEXT_BYTES_MAX};
 
 /// Encodes `value` in at most `MAX` bytes.
 pub(super) fn encode<const MAX: usize>(
@@ -46,12 +46,12 @@ pub(super) fn decode<const MAX: usize, T: DeserializeOwned>(
 /// Encodes a question between hosts, or its answer. `None`: it is too long.
 pub fn encode_host_message(value: &impl Serialize) -> Option<Bytes> {
     let mut out = BytesMut::new();
-    encode::<ASK_BYTES_MAX>("a question", value, &mut out).ok().map(|()| out.freeze())
+    encode::<ASK_ANSWER_BYTES_MAX>("a question", value, &mut out).ok().map(|()| out.freeze())
 }
 
 /// The reverse of [`encode_host_message`].
 pub fn decode_host_message<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    decode::<ASK_BYTES_MAX, T>("a question", bytes).ok()
+    decode::<ASK_ANSWER_BYTES_MAX, T>("a question", bytes).ok()
 }
 
 /// bincode limits the length when it decodes, but not when it encodes. This writer does.

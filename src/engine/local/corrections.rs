@@ -10,10 +10,11 @@ use crate::permit::PermitId;
 use crate::reservation::{ReservationId, Step};
 use crate::session::RequestId;
 use crate::time::Timestamp;
+use crate::totals::Window;
 
 use super::Admission;
 use super::counters::CounterId;
-use super::figures::{LocalFigures, Uncharged};
+use super::figures::{Books, Uncharged};
 
 /// A command that makes the table agree with a local answer.
 #[derive(Clone, Debug)]
@@ -69,11 +70,16 @@ impl Correction {
     }
 
     /// Counts its units, because it will not be sent again.
-    pub(super) fn give_up(self, reason: Uncharged, figures: &mut LocalFigures) {
+    pub(super) fn give_up(self, reason: Uncharged, books: &mut Books) {
         match self {
-            Self::Charge(admission, _) => figures.count_uncharged(reason, &admission.charges),
+            Self::Charge(admission, _) => {
+                books.count_lost(reason, &admission.charges, admission.at)
+            }
             Self::Refund(charge, _) => {
-                figures.unrefunded = figures.unrefunded.saturating_add(charge.cost)
+                books.figures.unrefunded = books.figures.unrefunded.saturating_add(charge.cost);
+                if let Some(window) = Window::first(&charge) {
+                    books.note_gap(&[charge], window.ends_at.saturating_sub(1));
+                }
             }
             // They end with their leases.
             Self::Release(_) | Self::Cancel(_) => {}
@@ -118,9 +124,9 @@ impl Corrections {
         u64::try_from(self.units).unwrap_or(u64::MAX)
     }
 
-    pub(super) fn push(&mut self, correction: Correction, figures: &mut LocalFigures) {
+    pub(super) fn push(&mut self, correction: Correction, books: &mut Books) {
         let Correction::Charge(Admission { charges, at, serial }, None) = correction else {
-            let Some(correction) = self.enter(correction, figures) else { return };
+            let Some(correction) = self.enter(correction, books) else { return };
             let is_charge = matches!(correction, Correction::Charge(..));
             return if is_charge { &mut self.with_id } else { &mut self.others }
                 .push_back(correction);
@@ -129,18 +135,18 @@ impl Corrections {
             let (id, mut sum) =
                 (CounterId::of(&charge), Admission { charges: vec![charge], at, serial });
             if let Some(known) = self.remove(id).and_then(Correction::into_admission) {
-                sum = added(known, sum, figures);
+                sum = added(known, sum, books);
             }
-            if let Some(correction) = self.enter(Correction::Charge(sum, None), figures) {
+            if let Some(correction) = self.enter(Correction::Charge(sum, None), books) {
                 self.sums.insert(id, correction);
             }
         }
     }
 
     /// Counts a correction that is about to be stored. `None`: there is no room.
-    fn enter(&mut self, correction: Correction, figures: &mut LocalFigures) -> Option<Correction> {
+    fn enter(&mut self, correction: Correction, books: &mut Books) -> Option<Correction> {
         if self.bytes + correction.bytes() > self.bytes_max {
-            correction.give_up(Uncharged::Dropped, figures);
+            correction.give_up(Uncharged::Dropped, books);
             return None;
         }
         self.bytes += correction.bytes();
@@ -159,8 +165,8 @@ impl Corrections {
     }
 
     /// Forgets what is owed on a counter.
-    pub(super) fn forgive(&mut self, id: CounterId, figures: &mut LocalFigures) {
-        self.remove(id).into_iter().for_each(|sum| sum.give_up(Uncharged::Reset, figures));
+    pub(super) fn forgive(&mut self, id: CounterId, books: &mut Books) {
+        self.remove(id).into_iter().for_each(|sum| sum.give_up(Uncharged::Reset, books));
     }
 
     /// Takes corrections, until they have about `most` commands and charges.
@@ -180,7 +186,7 @@ impl Corrections {
 }
 
 /// The sum of two admissions on one counter. If their windows differ, the earlier one has ended.
-fn added(one: Admission, other: Admission, figures: &mut LocalFigures) -> Admission {
+fn added(one: Admission, other: Admission, books: &mut Books) -> Admission {
     let (earlier, mut later) =
         if one.at.time <= other.at.time { (one, other) } else { (other, one) };
     let window = |sum: &Admission| sum.charges[0].quota.window_at(sum.at.into());
@@ -188,7 +194,7 @@ fn added(one: Admission, other: Admission, figures: &mut LocalFigures) -> Admiss
         later.charges[0].cost = later.charges[0].cost.saturating_add(earlier.charges[0].cost);
         later.serial = later.serial.min(earlier.serial);
     } else {
-        figures.count_uncharged(Uncharged::WindowEnded, &earlier.charges);
+        books.count_lost(Uncharged::WindowEnded, &earlier.charges, earlier.at);
     }
     later
 }

@@ -27,22 +27,25 @@ mod figures;
 #[cfg(test)]
 mod tests;
 
-use alloc::collections::{BTreeSet, VecDeque};
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
-use crate::charge::{Amend, Charge, ChargeOn};
+use crate::charge::{Amend, Charge, ChargeOn, LimitId};
 use crate::command::Outcome;
 use crate::decision::{Decision, Reading, Verdict, binding};
 use crate::group::Undecided;
+use crate::key::Key;
 use crate::kinds::{CounterStorage, Fill};
 use crate::permit::PermitId;
 use crate::quota::Quota;
 use crate::session::RequestId;
 use crate::time::{Nanos, Now, Timestamp};
+use crate::totals::{NOTES_BYTES_MAX, Note, seconds_of};
 
 use corrections::Corrections;
 use counters::{CounterId, Counters};
 use doubts::Doubts;
+use figures::Books;
 
 pub use corrections::Correction;
 pub use doubts::Doubt;
@@ -50,6 +53,9 @@ pub use figures::{LocalFigures, Uncharged};
 
 /// About what one remembered request id takes.
 const ID_BYTES: u64 = 64;
+
+/// The most names that wait for the log.
+const NAMES_MAX: usize = 16_384;
 
 /// What one node has answered by itself.
 pub struct Local {
@@ -61,7 +67,9 @@ pub struct Local {
     ids_max: usize,
     /// How many admissions there were.
     serial: u64,
-    figures: LocalFigures,
+    books: Books,
+    /// The names of customers whose totals have none, with the parts that they show.
+    names: BTreeMap<Key, (u16, Vec<u8>)>,
 }
 
 /// One limit's part in a local answer.
@@ -131,7 +139,8 @@ impl Local {
             ids: Default::default(),
             ids_max: (bytes_max / 8 / ID_BYTES) as usize,
             serial: 0,
-            figures: LocalFigures::default(),
+            books: Books::default(),
+            names: BTreeMap::new(),
         }
     }
 
@@ -196,8 +205,8 @@ impl Local {
     /// Counts an answer to a check in the figures.
     pub fn count_answer(&mut self, verdict: Verdict) {
         match verdict {
-            Verdict::Allow => self.figures.allowed += 1,
-            Verdict::Deny => self.figures.denied += 1,
+            Verdict::Allow => self.books.figures.allowed += 1,
+            Verdict::Deny => self.books.figures.denied += 1,
         }
     }
 
@@ -226,16 +235,17 @@ impl Local {
                 Fate::Denied(_) if !charge.counts_denials() => owed.push(charge),
                 Fate::Owed(_) => owed.push(charge),
                 Fate::Charged | Fate::Denied(_) => {
-                    self.figures.charged = self.figures.charged.saturating_add(charge.cost);
+                    self.books.figures.charged =
+                        self.books.figures.charged.saturating_add(charge.cost);
                     self.counters.take_back(&charge, at, serial, now);
                 }
                 Fate::Withdrawn => self.counters.take_back(&charge, at, serial, now),
-                Fate::Uncharged(reason) => self.figures.count_uncharged(reason, &[charge]),
+                Fate::Uncharged(reason) => self.books.count_lost(reason, &[charge], at),
             }
         }
         let (windows, others): (Vec<_>, Vec<_>) =
             owed.into_iter().partition(|charge| charge.quota.window_at(at.into()).is_some());
-        self.figures.count_uncharged(Uncharged::Kind, &others);
+        self.books.figures.count_uncharged(Uncharged::Kind, &others);
         if !windows.is_empty() {
             let id = if let Fate::Owed(id) | Fate::Denied(id) = fate { id } else { None };
             self.correct(Correction::Charge(Admission { charges: windows, at, serial }, id));
@@ -244,7 +254,7 @@ impl Local {
 
     /// Queues a correction for the log.
     pub fn correct(&mut self, correction: Correction) {
-        self.corrections.push(correction, &mut self.figures);
+        self.corrections.push(correction, &mut self.books);
     }
 
     /// Takes corrections with about `most` commands and charges, to send them to the log. The caller
@@ -255,7 +265,8 @@ impl Local {
 
     /// Watches for an earlier try of a request.
     pub fn doubt(&mut self, doubt: Doubt) {
-        self.figures.unrefunded = self.figures.unrefunded.saturating_add(self.doubts.push(doubt));
+        self.books.figures.unrefunded =
+            self.books.figures.unrefunded.saturating_add(self.doubts.push(doubt));
     }
 
     /// Turns doubts into corrections if their requests are done, and ends those that never will be.
@@ -271,7 +282,44 @@ impl Local {
 
     /// Whether some corrections wait, or may come.
     pub fn has_corrections(&self) -> bool {
-        !self.corrections.is_empty() || !self.doubts.is_empty()
+        !self.corrections.is_empty()
+            || !self.doubts.is_empty()
+            || !self.books.gaps.is_empty()
+            || !self.names.is_empty()
+    }
+
+    /// Notes that a request with these charges has passed without being counted.
+    pub fn note_passed(&mut self, charges: &[Charge], now: Now) {
+        self.books.note_gap(charges, seconds_of(now.calendar()));
+    }
+
+    /// Queues a name or a gap for the log. If there are too many names, its customer's next request
+    /// brings it.
+    pub fn owe(&mut self, note: Note<'_>) {
+        match note {
+            Note::Name { key, shown, name } if self.names.len() < NAMES_MAX => {
+                self.names.insert(key, (shown, name.into()));
+            }
+            Note::Gap(limit, gap) => self.books.join_gap(limit, gap),
+            Note::Name { .. } | Note::Erase(_) => {}
+        }
+    }
+
+    /// Takes some encoded notes, to send them after the corrections that were taken last. The caller
+    /// returns them with [`Local::owe`] unless the log has performed them.
+    pub fn take_notes(&mut self, is_kept: impl Fn(LimitId) -> bool) -> Vec<u8> {
+        let mut notes = Vec::new();
+        for (limit, gap) in core::mem::take(&mut self.books.gaps) {
+            is_kept(limit).then(|| Note::Gap(limit, gap).encode(&mut notes));
+        }
+        // A name needs the total that its charge makes.
+        while self.corrections.is_empty()
+            && notes.len() < NOTES_BYTES_MAX
+            && let Some((key, (shown, name))) = self.names.pop_first()
+        {
+            Note::Name { key, shown, name: &name }.encode(&mut notes);
+        }
+        notes
     }
 
     /// Notes what came of a correction. `now` has the wall time of its log entry. It is sent again only
@@ -294,18 +342,18 @@ impl Local {
                     charge.quota.window_at(at.into()) != charge.quota.window_at(now.into())
                 };
                 let ended: Vec<Charge> = admission.charges.extract_if(.., has_ended).collect();
-                self.figures.count_uncharged(Uncharged::WindowEnded, &ended);
+                self.books.figures.count_uncharged(Uncharged::WindowEnded, &ended);
                 return self.settle(admission, Fate::Charged, now);
             }
         };
-        correction.give_up(reason, &mut self.figures);
+        correction.give_up(reason, &mut self.books);
     }
 
     /// Forgets the units of counters that an operator has set.
     pub fn reset(&mut self, charges: &[Charge]) {
         for id in charges.iter().map(CounterId::of) {
             self.counters.remove(id);
-            self.corrections.forgive(id, &mut self.figures);
+            self.corrections.forgive(id, &mut self.books);
         }
     }
 
@@ -317,7 +365,7 @@ impl Local {
     /// What it has counted.
     pub fn figures(&self) -> LocalFigures {
         let (counters, dropped) = self.counters.size();
-        LocalFigures { open: self.corrections.units(), counters, dropped, ..self.figures }
+        LocalFigures { open: self.corrections.units(), counters, dropped, ..self.books.figures }
     }
 }
 

@@ -36,6 +36,7 @@ use super::quota::{Quota, UNITS_MAX, WINDOW_MIN};
 use super::session::{RequestId, Sessions};
 use super::table::{Pinned, Stamp};
 use super::time::{Nanos, Now, Timestamp};
+use super::totals::units_of_check;
 
 use hold::Hold;
 pub use saved::SavedReservations;
@@ -66,6 +67,8 @@ pub struct Reservations {
     ids: KeySpace,
     /// Only those of the reservations that have ended.
     counts: ReservationCounts,
+    /// See [`Reservations::take_changes`].
+    changes: Vec<(Charge, i64)>,
 }
 
 /// One reservation, open or expired.
@@ -113,7 +116,13 @@ impl Reservations {
     pub fn restored(seed: &Seed, all: SavedReservations) -> Self {
         let by_time = all.unnoted().map(|found| (found.due_at, found.id)).collect();
         let ids = KeySpace::derive(seed, [&b"reservation"[..]]);
-        Self { all, by_time, ids, counts: ReservationCounts::default() }
+        Self { all, by_time, ids, counts: ReservationCounts::default(), changes: Vec::new() }
+    }
+
+    /// Takes what the last step, or the last call of [`Reservations::expire`], has charged or refunded on
+    /// calendar limits.
+    pub fn take_changes(&mut self) -> impl Iterator<Item = (Charge, i64)> {
+        self.changes.drain(..)
     }
 
     /// Performs a step. Only [`Step::Reserve`] has charges, readings, and perhaps a request id.
@@ -127,6 +136,7 @@ impl Reservations {
         readings: &mut Vec<Reading>,
     ) -> Answer {
         readings.clear();
+        self.changes.clear();
         let followed_up = |receipt| (Outcome::FollowedUp, Some(receipt));
         let answer = match step {
             Step::Reserve { lease: Some(lease), .. } | Step::Prolong { lease: Some(lease), .. }
@@ -223,6 +233,7 @@ impl Reservations {
             return Ok((denial.ok_or(Refusal::TooManyReservations)?, None));
         }
         let decision = charge(&mut holds, &charges, pinned, stamp, readings)?;
+        self.note_reserved(&charges, readings, decision.verdict);
         if decision.verdict == Verdict::Deny {
             return Ok((Outcome::Decided(decision), None));
         }
@@ -237,6 +248,20 @@ impl Reservations {
         let receipt = new.receipt(ReservationState::Open, stamp.now());
         self.insert(Arc::new(new));
         Ok((Outcome::Decided(Decision { permit: None, ..decision }), Some(receipt)))
+    }
+
+    fn note_reserved(&mut self, charges: &[Charge], readings: &[Reading], verdict: Verdict) {
+        for (charge, reading) in
+            charges.iter().zip(readings).filter(|(charge, _)| is_calendar(charge))
+        {
+            match units_of_check(charge, reading, verdict) {
+                // Even an estimate of nothing opens a total, because only this request brings its name.
+                0 if verdict == Verdict::Allow && reading.fits && charge.on != ChargeOn::Report => {
+                    self.changes.extend([(*charge, 1), (*charge, -1)]);
+                }
+                units => self.changes.push((*charge, units as i64)),
+            }
+        }
     }
 
     /// Reserves, unless this request did so before. A denial is not remembered.
@@ -284,9 +309,9 @@ impl Reservations {
         let found = Arc::make_mut(&mut taken);
         let state = match found.has_expired {
             true => Ok(ReservationState::Expired),
-            false => {
-                found.raise(totals, pinned, stamp).inspect(|_| found.renew(lease, pinned, stamp))
-            }
+            false => found
+                .noting(&mut self.changes, |found| found.raise(totals, pinned, stamp))
+                .inspect(|_| found.renew(lease, pinned, stamp)),
         };
         let receipt = state.map(|state| found.receipt(state, stamp.now()));
         self.insert(taken);
@@ -306,14 +331,16 @@ impl Reservations {
         let found = Arc::make_mut(&mut taken);
         match used {
             Some(used) => {
-                if let Err(refusal) = found.settle(used, pinned, stamp) {
+                let settle = |found: &mut Reservation| found.settle(used, pinned, stamp);
+                if let Err(refusal) = found.noting(&mut self.changes, settle) {
                     self.insert(taken);
                     return Err(refusal);
                 }
             }
             None => {
                 // A limit that counts denied requests counts cancelled ones too.
-                found.give_back(|hold| hold.charge.on != ChargeOn::Always, pinned, stamp);
+                let returns = |hold: &Hold| hold.charge.on != ChargeOn::Always;
+                found.noting(&mut self.changes, |found| found.give_back(returns, pinned, stamp));
                 found.amounts.iter_mut().for_each(|of| of.amount = 0);
             }
         }
@@ -335,6 +362,7 @@ impl Reservations {
     /// Ends reservations whose lease is over, and forgets those that ended long ago. It may leave
     /// some for the next call.
     pub fn expire<F: FnMut() -> Now>(&mut self, pinned: &Pinned<'_>, stamp: &mut Stamp<F>) {
+        self.changes.clear();
         for _ in 0..EXPIRIES_MAX {
             let first = self.by_time.first().filter(|(due_at, _)| *due_at <= stamp.now().time);
             let Some(mut due) = first.map(|(_, id)| *id).and_then(|id| self.remove(id)) else {
@@ -345,7 +373,7 @@ impl Reservations {
             }
             let expired = Arc::make_mut(&mut due);
             let returns = |hold: &Hold| hold.terms.unsettled == Unsettled::Returned;
-            expired.give_back(returns, pinned, stamp);
+            expired.noting(&mut self.changes, |expired| expired.give_back(returns, pinned, stamp));
             expired.release_permit(pinned, stamp);
             (expired.has_expired, expired.due_at) = (true, expired.due_at.after(LATE_MAX));
             self.counts.expired += 1;
@@ -438,6 +466,25 @@ impl Reservation {
     /// Gives its limits the numbers that they have in another policy.
     pub fn renumber(&mut self, number_of: impl Fn(LimitId) -> LimitId) {
         self.holds.iter_mut().for_each(|hold| hold.charge.limit = number_of(hold.charge.limit));
+    }
+
+    /// Runs `step`, and adds to `changes` by how much the cost of each calendar limit has changed.
+    fn noting<T>(
+        &mut self,
+        changes: &mut Vec<(Charge, i64)>,
+        step: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        let first = changes.len();
+        changes.extend(self.calendar_charges().map(|charge| (*charge, 0)));
+        let result = step(self);
+        for ((before, units), after) in changes[first..].iter_mut().zip(self.calendar_charges()) {
+            *units = after.cost as i64 - before.cost as i64;
+        }
+        result
+    }
+
+    fn calendar_charges(&self) -> impl Iterator<Item = &Charge> {
+        self.holds.iter().map(|hold| &hold.charge).filter(|charge| is_calendar(charge))
     }
 
     /// Returns its amounts, with those in `named` replaced.
@@ -534,6 +581,10 @@ impl Reservation {
             expires_after: if is_open { self.due_at.since(now.time) } else { Nanos::ZERO },
         }
     }
+}
+
+fn is_calendar(charge: &Charge) -> bool {
+    matches!(charge.quota, Quota::Calendar(_))
 }
 
 fn unknown(id: ReservationId) -> Receipt {

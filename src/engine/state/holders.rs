@@ -12,7 +12,8 @@ use crate::group::{Details, Operands};
 use crate::memory::{Bound, HolderId, HolderStep, Ledger, Margins, Passage, StepOutcome};
 use crate::sync::{ArcSwap, AtomicBool, AtomicU64, Mutex, Ordering};
 use crate::table::{LIMITS_MAX, Pinned, Stamp};
-use crate::time::Now;
+use crate::time::{Now, UtcTime};
+use crate::totals::{Gap, TotalsRoom, seconds_of};
 
 use super::{State, lock};
 
@@ -142,6 +143,44 @@ impl State {
     /// Writes off all holders, because another instance goes on with this state.
     pub fn write_off_holders(&self, now: Now) {
         self.holders.change(|ledger| ledger.write_off_all(now));
+    }
+
+    /// Runs `perform`, which is a command of a holder with these charges, and brings the totals up to date.
+    pub(super) fn counting_holder(
+        &self,
+        holder: HolderId,
+        charges: &[Charge],
+        now: Now,
+        room: TotalsRoom,
+        perform: impl FnOnce() -> Outcome,
+    ) -> Outcome {
+        if !self.totals.is_in_use() {
+            return perform();
+        }
+        let ledger = self.ledger();
+        let before = ledger.holders().iter().find(|known| known.id == holder).cloned();
+        let written_off = ledger.written_off();
+        drop(ledger);
+        let outcome = perform();
+        let is_written_off = self.ledger().written_off() > written_off;
+        match before {
+            Some(lost) if is_written_off => {
+                // It has admitted its unreported units within a lease of its last report.
+                let ago = now.time.since(lost.reported_at).get();
+                let reported = now.calendar().as_nanos().saturating_sub(ago);
+                let lease = lost.lease.0.get();
+                let ends =
+                    [reported.saturating_sub(lease), reported.saturating_add(lease.min(ago))];
+                let [from, to] = ends.map(|nanos| seconds_of(UtcTime::from_nanos(nanos)));
+                self.totals.note_gap(lost.shares().map(|share| share.limit), Gap { from, to }, now);
+            }
+            _ if outcome == Outcome::Held(true) => {
+                let reported = charges.iter().map(|charge| (*charge, charge.cost as i64));
+                self.totals.count_earlier(reported, now, room);
+            }
+            _ => {}
+        }
+        outcome
     }
 
     /// Like [`Pinned::peek`], but written-off units count as used.

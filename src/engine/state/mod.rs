@@ -13,6 +13,7 @@ mod once;
 pub mod reserves;
 pub mod room;
 mod skips;
+mod totals;
 
 #[cfg(test)]
 mod tests;
@@ -22,10 +23,10 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::{Deref, DerefMut};
 
-use super::charge::Amend;
+use super::charge::{Amend, Charge};
 use super::command::{Command, Outcome, allowed_before};
 use super::decision::Refusal;
-use super::group::{Details, Group, Operands, Outcomes};
+use super::group::{Details, Group, NO_ROOM_FOR_TOTALS, Operands, Outcomes};
 use super::key::Seed;
 use super::memory::{Ledger, Waits};
 use super::permit::PermitId;
@@ -36,11 +37,13 @@ use super::store::{Call, Store};
 use super::sync::{ArcSwap, Mutex, SwapGuard};
 use super::table::{Lookahead, Pinned, PreparedSnapshot, Snapshot, Stamp, SweepCursor, Table};
 use super::time::{Nanos, Now, Timestamp, UtcTime};
+use super::totals::{Gap, SavedTotals, TotalsRoom, seconds_of};
 use holders::Holders;
 use metered::{Lock, Metered};
 use room::Budget;
 
 pub use skips::{Skip, Skips};
+pub use totals::Totals;
 
 /// How many slots of the table one sweep looks at.
 const SWEEP_SLOTS: usize = 8192;
@@ -53,7 +56,7 @@ const SPARE_BYTES_MAX: u64 = 1 << 20;
 /// How many pages of the store one sweep looks at.
 const SWEEP_PAGES: usize = 8;
 
-/// The counters, holders, sessions, reservations and keys of Redis clients of one instance.
+/// The counters, holders, sessions, reservations, totals and keys of Redis clients of one instance.
 pub struct State {
     seed: Seed,
     /// It is replaced only by a restore, and when the clock is set.
@@ -65,6 +68,7 @@ pub struct State {
     reservations: Box<Metered<Reservations>>,
     store: Box<Metered<Store>>,
     skips: Box<Mutex<Skips>>,
+    totals: Totals,
 }
 
 /// What a snapshot has of the state, besides the counters.
@@ -83,6 +87,8 @@ pub struct Saved {
     pub ledger: Ledger,
     /// When wall time has skipped.
     pub skips: Skips,
+    /// What kept limits were charged.
+    pub totals: SavedTotals,
 }
 
 /// The state of one instant. The counters are read later, while decisions go on: the table keeps the
@@ -118,6 +124,7 @@ impl State {
             reservations: Box::new(Metered::new(Reservations::new(seed))),
             store: Box::new(Metered::new(Store::new(seed))),
             skips: Box::default(),
+            totals: Totals::new(),
         }
     }
 
@@ -145,6 +152,22 @@ impl State {
     /// Locks the keys of Redis clients, to change them without a log or to free expired ones.
     pub fn store_mut(&self) -> impl DerefMut<Target = Store> {
         lock(&self.store)
+    }
+
+    /// What kept limits were charged.
+    #[inline]
+    pub fn totals(&self) -> &Totals {
+        &self.totals
+    }
+
+    /// Notes that a command was refused. Its request may pass all the same, and no total has its units.
+    #[cold]
+    pub fn note_refusal(&self, charges: &[Charge], refusal: Refusal, now: Now) {
+        if let Refusal::TableFull { limit: full, .. } = refusal {
+            let limits = charges.iter().map(|charge| charge.limit);
+            let limits = limits.filter(|limit| full.is_none_or(|full| full == *limit));
+            self.totals.note_gap(limits, Gap::at(seconds_of(now.calendar())), now);
+        }
     }
 
     /// Locks the skips of wall time, to read them.
@@ -215,48 +238,40 @@ impl State {
         stamp: &mut Stamp<F>,
         details: &mut Details,
     ) -> Outcome {
-        let Details { readings, receipt, .. } = details;
+        let Details { readings, receipt, totals_room, .. } = details;
         readings.clear();
         *receipt = None;
         let with_sessions = |id| (id, lock(&self.sessions));
         match command {
-            Command::Check { id: None, .. } => pinned
-                .check(charges, stamp, readings)
-                .map_or_else(Outcome::Refused, Outcome::Decided),
+            Command::Check { id: None, .. } => {
+                let checked = pinned.check(charges, stamp, readings);
+                if self.totals.is_in_use()
+                    && let Ok(decision) = &checked
+                {
+                    self.totals.count_check(charges, readings, decision, *totals_room);
+                }
+                checked.map_or_else(Outcome::Refused, Outcome::Decided)
+            }
             Command::Check { id: Some(id), .. } => {
-                once::check(pinned, &mut lock(&self.sessions), charges, id, stamp, readings)
+                let mut sessions = lock(&self.sessions);
+                let counts = self.totals.is_in_use() && sessions.peek(id).is_none();
+                let outcome = once::check(pinned, &mut sessions, charges, id, stamp, readings);
+                if counts && let Outcome::Decided(decision) = &outcome {
+                    self.totals.count_check(charges, readings, decision, *totals_room);
+                }
+                outcome
             }
             Command::Amend { amend, id, .. } => {
-                let mut once = id.map(with_sessions);
-                match once.as_mut().map(|(id, sessions)| sessions.find(*id, stamp.now().time)) {
-                    None | Some(Ok(None)) => {}
-                    Some(Ok(_)) => {
-                        return Outcome::Repeated(allowed_before(stamp.now(), None, &[]));
-                    }
-                    Some(Err(error)) => return Outcome::BadId(error),
-                }
-                // No reservation may be refunded between the two steps of a set.
-                let set = matches!(amend, Amend::Set(_)).then(|| lock(&self.reservations));
-                let skipped = &|now| self.skipped_for(amend, now);
-                let counters =
-                    match pinned.amend_after_skips(charges, amend, skipped, stamp, readings) {
-                        Ok((counters, _)) => counters,
-                        Err(refusal) => return Outcome::Refused(refusal),
-                    };
-                if let Some(mut reservations) = set {
-                    reservations.note_set(charges);
-                }
-                if let Some((id, mut sessions)) = once {
-                    sessions.mark_done(id, None);
-                }
-                Outcome::Amended(counters)
+                self.amend(charges, amend, id, pinned, stamp, details)
             }
             Command::Reservation { id, .. } => {
                 let step = step.expect("a reservation comes with its step");
                 let mut once = id.map(with_sessions);
                 let once = once.as_mut().map(|(id, sessions)| (*id, &mut **sessions));
-                let answer =
-                    lock(&self.reservations).perform(step, charges, once, pinned, stamp, readings);
+                let mut reservations = lock(&self.reservations);
+                let charges = &self.totals.in_current_windows(charges, stamp.now());
+                let answer = reservations.perform(step, charges, once, pinned, stamp, readings);
+                self.totals.count_earlier(reservations.take_changes(), stamp.now(), *totals_room);
                 *receipt = answer.1;
                 answer.0
             }
@@ -271,12 +286,54 @@ impl State {
                 self.apply_to_store(command, calls, stamp.now(), details)
             }
             Command::Holder { holder, number, step, .. } => {
-                self.holders.perform((holder, number, step), charges, pinned, stamp.now())
+                let command = (holder, number, step);
+                self.counting_holder(holder, charges, stamp.now(), *totals_room, || {
+                    self.holders.perform(command, charges, pinned, stamp.now())
+                })
+            }
+            Command::Notes { .. } => {
+                self.totals.take_notes(calls, stamp.now());
+                Outcome::Held(true)
             }
             Command::Open { owner } => {
                 Outcome::Opened(lock(&self.sessions).open(owner, stamp.now().time))
             }
         }
+    }
+
+    fn amend<F: FnMut() -> Now>(
+        &self,
+        charges: &[Charge],
+        amend: Amend,
+        id: Option<RequestId>,
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+        Details { readings, totals_room, .. }: &mut Details,
+    ) -> Outcome {
+        let mut once = id.map(|id| (id, lock(&self.sessions)));
+        match once.as_mut().map(|(id, sessions)| sessions.find(*id, stamp.now().time)) {
+            None | Some(Ok(None)) => {}
+            Some(Ok(_)) => return Outcome::Repeated(allowed_before(stamp.now(), None, &[])),
+            Some(Err(error)) => return Outcome::BadId(error),
+        }
+        // No reservation may be refunded between the two steps of a set.
+        let set = matches!(amend, Amend::Set(_)).then(|| lock(&self.reservations));
+        let skipped = &|now| self.skipped_for(amend, now);
+        let (counters, now) =
+            match pinned.amend_after_skips(charges, amend, skipped, stamp, readings) {
+                Ok(amended) => amended,
+                Err(refusal) => return Outcome::Refused(refusal),
+            };
+        if self.totals.is_in_use() {
+            self.totals.count_amendment(charges, amend, skipped(now), now, *totals_room);
+        }
+        if let Some(mut reservations) = set {
+            reservations.note_set(charges);
+        }
+        if let Some((id, mut sessions)) = once {
+            sessions.mark_done(id, None);
+        }
+        Outcome::Amended(counters)
     }
 
     /// How far wall time has skipped since the charge of a refund.
@@ -335,6 +392,9 @@ impl State {
             outcomes.reserve(group);
         }
         details.waits = Waits::default();
+        let is_refused = |(place, _): &(usize, TotalsRoom)| refused(*place).is_some();
+        let lack = self.totals.is_in_use().then(|| NO_ROOM_FOR_TOTALS.into_iter().find(is_refused));
+        details.totals_room = lack.flatten().map_or(TotalsRoom::Any, |(_, room)| room);
         // A request that was done before needs no room now, unless it has lost its permit.
         let needs_room = |id| match lock(&self.sessions).find(id, now.time) {
             Ok(None) => true,
@@ -346,6 +406,7 @@ impl State {
             pinned.look_ahead(&group.charges, charges_end, &mut ahead, now);
             if let Some(refusal) = refused(place).filter(|_| command.0.id().is_none_or(needs_room))
             {
+                self.note_refusal(command.1.charges, refusal, now);
                 outcomes.iter_mut().for_each(|all| all.push(Outcome::Refused(refusal), &[]));
                 continue;
             }
@@ -354,13 +415,18 @@ impl State {
         }
     }
 
-    /// Ends write-offs and reservations that are due. It may leave some for the next call.
+    /// Ends write-offs, reservations and totals that are due. It may leave some for the next call.
     pub fn expire<F: FnMut() -> Now>(&self, stamp: &mut Stamp<F>) {
         self.table().reach(stamp.now());
         self.holders.expire(stamp.now());
         let mut reservations = lock(&self.reservations);
         if reservations.is_due(stamp.now().time) {
             reservations.expire(&self.table().pin(), stamp);
+            self.totals.count_earlier(reservations.take_changes(), stamp.now(), TotalsRoom::None);
+        }
+        drop(reservations);
+        if self.totals.is_in_use() {
+            self.totals.reach(stamp.now());
         }
     }
 
@@ -406,27 +472,52 @@ impl State {
         let counters = prepared.begin(changes_max);
         let (next_permit, store) = (counters.next_permit(), lock(&self.store).clone());
         let ((sessions_opened, sessions), reservations) = (sessions.saved(), reservations.saved());
-        let (ledger, skips) = (ledger.clone(), self.skips().clone());
-        let saved =
-            Saved { next_permit, sessions_opened, sessions, reservations, store, ledger, skips };
+        let (ledger, skips, totals) = (ledger.clone(), self.skips().clone(), self.totals.saved());
+        let saved = Saved {
+            next_permit,
+            sessions_opened,
+            sessions,
+            reservations,
+            store,
+            ledger,
+            skips,
+            totals,
+        };
         Some((Capture { counters, saved }, before))
     }
 
     /// Empty contents, into which a snapshot is loaded.
     pub fn empty(&self) -> Contents {
-        let (next_permit, sessions_opened, sessions, reservations, ledger, skips) =
+        let (next_permit, sessions_opened, sessions, reservations, ledger, skips, totals) =
             Default::default();
         let store = Store::new(&self.seed);
-        let saved =
-            Saved { next_permit, sessions_opened, sessions, reservations, store, ledger, skips };
+        let saved = Saved {
+            next_permit,
+            sessions_opened,
+            sessions,
+            reservations,
+            store,
+            ledger,
+            skips,
+            totals,
+        };
         Contents { table: Table::new(self.table().usage().keys_max, &self.seed), saved }
     }
 
     /// Replaces the whole state. The table's caps stay.
     pub fn restore(&self, Contents { table, saved }: Contents) {
-        let Saved { next_permit, sessions_opened, sessions, reservations, store, ledger, skips } =
-            saved;
+        let Saved {
+            next_permit,
+            sessions_opened,
+            sessions,
+            reservations,
+            store,
+            ledger,
+            skips,
+            totals,
+        } = saved;
         *lock(&self.skips) = skips;
+        self.totals.restore(totals);
         table.number_permits_from(next_permit);
         self.holders.change(|known| {
             self.replace_table(table);
@@ -470,7 +561,8 @@ impl State {
         let (counters, store) = (self.table().hash(now)?, lock(&self.store).clone());
         let holders = self.ledger().hash() ^ self.skips().hash();
         let others = holders ^ lock(&self.reservations).hash();
-        Some(move || counters.wrapping_add(store.hash(now.time)) ^ others)
+        let totals = self.totals.saved();
+        Some(move || counters.wrapping_add(store.hash(now.time)) ^ others ^ totals.hash())
     }
 
     /// How many counters, keys and reservations [`State::hash`] reads.

@@ -6,8 +6,8 @@
 //!
 //! | up to this part of the maximum | there is memory for |
 //! | --- | --- |
-//! | [`NEW_PERCENT`] | new counters, and new keys of Redis clients |
-//! | [`KNOWN_PERCENT`] | what grows: permits, reservations, wider rings, values of Redis clients; records of operators |
+//! | [`NEW_PERCENT`] | new counters, new keys of Redis clients, and the totals of new customers |
+//! | [`KNOWN_PERCENT`] | what grows: permits, reservations, wider rings, totals, values of Redis clients; records of operators |
 //! | all | a limit within its reserve, and a store that has next to nothing |
 //!
 //! What the limits have not taken of their [reserves](super::reserves) is kept back: the first two
@@ -31,6 +31,7 @@ use crate::store::Store;
 use crate::sync::{AtomicU64, Ordering};
 use crate::table::{Footprint, Pinned, Stamp, Table};
 use crate::time::Now;
+use crate::totals::TotalsRoom;
 
 use super::reserves::{Reserve, Reserves};
 use super::{State, lock};
@@ -50,6 +51,10 @@ const MODEST_PERCENT: u64 = 92;
 
 /// The most for identities and overrides. Their customers need counters too.
 const RECORDS_PERCENT: u64 = 50;
+
+/// While totals take less than this, new customers get some, and while they take less than the second,
+/// known customers get more. The rest stays for counters.
+const TOTALS_PERCENTS: [u64; 2] = [40, 50];
 
 /// The most for the reserves of all limits together.
 const RESERVES_PERCENT: u64 = NEW_PERCENT / 2;
@@ -197,7 +202,7 @@ impl State {
             added: Footprint::default(),
             needed: Demand {
                 pooled: table.needed(),
-                heap: stores + records.load(Ordering::Relaxed),
+                heap: stores + self.totals.bytes() + records.load(Ordering::Relaxed),
             },
             held: table.held().max(elsewhere),
             from_reserves: Vec::new(),
@@ -240,6 +245,17 @@ impl Room<'_> {
         let records = self.state.budget.records.load(Ordering::Relaxed).saturating_add(bytes);
         records <= self.percent(RECORDS_PERCENT) / 2
             && self.fits(Demand::of_heap(bytes), self.unreserved(KNOWN_PERCENT))
+    }
+
+    /// Which totals may be added.
+    pub fn for_totals(&self) -> TotalsRoom {
+        let (totals, used) = (2 * self.state.totals.bytes(), self.used());
+        let fits = |own, all| totals < self.percent(own) && used < self.unreserved(all);
+        match TOTALS_PERCENTS {
+            [new, _] if fits(new, NEW_PERCENT) => TotalsRoom::Any,
+            [_, known] if fits(known, KNOWN_PERCENT) => TotalsRoom::Known,
+            _ => TotalsRoom::None,
+        }
     }
 
     /// Counts memory that is about to be taken.

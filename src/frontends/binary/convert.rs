@@ -338,7 +338,7 @@ pub(super) fn request_id(id: tollkeeper_protocol::RequestId) -> RequestId {
 /// The rights that an operation needs. A client that was accepted needs none for the others.
 pub(super) fn rights(op: Op) -> Rights {
     match op {
-        Op::CHECK | Op::REPORT | Op::SESSION => Rights::CHECK,
+        Op::CHECK | Op::REPORT | Op::SESSION | Op::USAGE => Rights::CHECK,
         Op::RESERVE | Op::PROLONG | Op::SETTLE | Op::CANCEL => Rights::CHECK,
         Op::PEEK => Rights::PEEK,
         Op::CHECK_INLINE => Rights::CHECK.union(Rights::INLINE),

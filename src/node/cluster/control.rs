@@ -20,7 +20,7 @@ use crate::engine::memory::Recall;
 use crate::engine::time::{Nanos, Now};
 use crate::metrics::cells::{ClusterFigures, PeerFigures};
 use crate::policy::{ChangeResult, OperatorChange, format_time, version_text};
-use crate::service::observe::activity::{Answer, DiskReport, Question};
+use crate::service::observe::activity::{Answer, DiskReport, HISTORY_TIME_MAX, Question};
 use crate::service::{
     ChangeReply, ClusterControl, ClusterCounts, ClusterError, ClusterFuture, ClusterStatus,
     Consensus, GroupReply, MemberStatus, Peers, Promotion, RequestSnapshot, Service,
@@ -208,7 +208,8 @@ impl Peers for ClusterLink {
         self.on_cluster_thread(|node| async move {
             let view = node.raft_status();
             let others = view.members.iter().map(|(id, ..)| *id).filter(|id| *id != view.node);
-            Ok(ask_hosts(&node.peers, others.collect(), &question).await)
+            let within = matches!(question, Question::History(_)).then_some(HISTORY_TIME_MAX);
+            Ok(ask_hosts(&node.peers, others.collect(), &question, within).await)
         })
     }
 

@@ -1,6 +1,7 @@
 //! Applies the cluster's log to the service: replaces the policy, makes operator changes, and
 //! stores and restores all of that in snapshots.
 
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -24,6 +25,7 @@ use crate::policy::maxima::{HANDLE_NUMBERS_MAX, LIMITS_MAX};
 use crate::policy::{
     ChangeResult, NumberedName, Numbers, OperatorChange, OperatorRecords, Policy, Source,
 };
+use crate::service::observe::activity::{Answer, HISTORY_TIME_MAX, Question};
 use crate::service::{ChangeError, LoadedPolicy, PreparedPolicy, Service, lock};
 
 /// First byte of a change that replaces the policy. The files follow, see [`PolicySources`].
@@ -496,6 +498,16 @@ impl Host for ServiceHost {
 
     fn answer(&self, question: &[u8]) -> Option<Bytes> {
         wire::encode_host_message(&self.service.answer(wire::decode_host_message(question)?))
+    }
+
+    fn answer_later(&self, question: &[u8]) -> Option<Pin<Box<dyn Future<Output = Bytes> + Send>>> {
+        let Question::History(question) = wire::decode_host_message(question)? else { return None };
+        // A store that hangs must not take the places of votes for ever.
+        let answer = tokio::time::timeout(HISTORY_TIME_MAX, self.service.episodes().ask(*question));
+        Some(Box::pin(async {
+            let answer = answer.await.ok().map(Answer::History);
+            answer.and_then(|answer| wire::encode_host_message(&answer)).unwrap_or_default()
+        }))
     }
 
     fn audit(&self) -> Option<&dyn Audit> {

@@ -268,7 +268,7 @@ pub(super) async fn expect_memory(peers: &Peers, node: NodeId, used: u64) -> Res
     let asking = async {
         loop {
             if let [(_, Some(Answer::Budget(budget)))] =
-                ask_hosts(peers, vec![node], &Question::Budget).await[..]
+                ask_hosts(peers, vec![node], &Question::Budget, None).await[..]
             {
                 return budget.planned;
             }

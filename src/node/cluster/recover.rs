@@ -222,6 +222,7 @@ fn prepare(
         host.state().set_clock(table);
     }
     host.state().write_off_holders(now);
+    host.state().totals().note_loss(now);
     let mut point = SnapshotPoint::alone(now, *wall, 0);
     if let Successor::Cluster { node, peer, .. } = successor {
         point = point.beginning_cluster(*node, peer.clone()).map_err(system("members"))?;

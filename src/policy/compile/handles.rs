@@ -269,6 +269,7 @@ impl Compiler<'_> {
             .filter(|_| declared.is_empty())
             .and_then(|_| SingleLimit::of(&flat))
             .filter(|single| account.as_ref().is_none_or(|of| of.account != single.slot));
+        let keeps = flat.iter().any(|limit| limit.keep.is_some());
         let follows_calendar = flat.iter().any(|limit| limit.calendar.is_some());
         let has_endpoint_keys = flat.iter().any(|limit| limit.per.contains(&KeyPart::Endpoint));
         let has_shares = flat.iter().any(|limit| limit.share.is_some());
@@ -301,6 +302,7 @@ impl Compiler<'_> {
             has_endpoint_keys,
             logged,
             notifies,
+            keeps,
             has_shares,
             single_limit,
             reply: reply.clone(),

@@ -19,6 +19,7 @@ use crate::runtime::entries::{ENTRY, Entries};
 use crate::runtime::key::{KeyPart, NamedSets};
 use crate::runtime::limit::Limit;
 use crate::runtime::matcher::{Condition, Matcher};
+use crate::runtime::name::shown_parts;
 use crate::runtime::router::{BitSet, RouteSetId};
 use crate::runtime::values::Values;
 use crate::text::code::ErrorCode;
@@ -144,6 +145,8 @@ impl<'a> Compiler<'a> {
                 status: text.status,
                 warn: text.warn,
                 notify: text.notify.as_slice().into(),
+                keep: text.keep,
+                shown: shown_parts(&per, |position| self.text.logs(&text.per[position])),
                 when_unavailable: text.when_unavailable.unwrap_or_default(),
                 answer,
                 share: share.flatten(),

@@ -140,7 +140,9 @@ fn needs_language_6(api: &ApiText) -> bool {
     api.attributes.iter().any(|attribute| attribute.origin == Some(Origin::Bearer))
         || api.headers.preset.is_some_and(|preset| preset.name == "ietf-12")
         || limits.any(|limit| {
-            limit.when_unavailable == Some(WhenUnavailable::Local) || limit.clears.is_some()
+            limit.when_unavailable == Some(WhenUnavailable::Local)
+                || limit.clears.is_some()
+                || limit.keep.is_some()
         })
 }
 

@@ -279,6 +279,12 @@ impl Limit {
         self.overridden(facts, context).and_then(|found| found.mode).unwrap_or(self.mode)
     }
 
+    /// The same for a key.
+    pub fn mode_of_key(&self, key: Key, context: &Context<'_>) -> Mode {
+        let overridden = context.overrides.and_then(|all| all.find(self.id, key, context.now));
+        overridden.and_then(|found| found.mode).unwrap_or(self.mode)
+    }
+
     /// The same for a request with a problem. If the limit ignores such requests, it is `Off`.
     pub(crate) fn mode_despite(
         &self,

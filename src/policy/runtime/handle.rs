@@ -59,6 +59,8 @@ pub struct Handle {
     pub(crate) account: Option<AccountSlots>,
     pub(crate) follows_calendar: bool,
     pub(crate) notifies: bool,
+    /// Whether some limit has `keep`.
+    pub(crate) keeps: bool,
     pub(crate) delays: bool,
     pub(crate) has_shares: bool,
     /// Whether some key has an endpoint in it.
@@ -282,6 +284,12 @@ impl Handle {
     /// The limit with this number, if it may apply.
     pub fn limit(&self, id: LimitId) -> Option<&Limit> {
         self.limits.iter().find(|limit| limit.id == id)
+    }
+
+    /// Whether some limit has `keep`.
+    #[inline(always)]
+    pub fn keeps(&self) -> bool {
+        self.keeps
     }
 
     /// Whether some limit has `notify`.

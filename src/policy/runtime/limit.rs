@@ -42,6 +42,10 @@ pub struct Limit {
     pub(crate) warn: Option<u8>,
     /// At these percentages of the quota, a notice is sent. Ascending.
     pub notify: Box<[u8]>,
+    /// For how long its totals are kept after their windows have ended.
+    pub keep: Option<Nanos>,
+    /// The parts of its key that the history names, one bit each.
+    pub shown: u16,
     /// What to answer during an outage, when the limit cannot be decided.
     pub when_unavailable: WhenUnavailable,
     /// What the limit, or else its API, asks for. Only `share` says whether it gets answers from memory.
@@ -170,6 +174,11 @@ impl Limit {
     /// The entries of `per`, as the policy names them.
     pub fn per(&self) -> &[Box<str>] {
         &self.per_names
+    }
+
+    /// Whether its key has an attribute of the caller, so that callers do not share its counters.
+    pub fn counts_callers_apart(&self) -> bool {
+        self.per.iter().any(|part| part.slot().is_some() && !matches!(part, KeyPart::Tier { .. }))
     }
 
     /// The parts of its key that are entries of tables.

@@ -24,6 +24,8 @@ pub(crate) mod answer;
 pub(crate) mod charge;
 pub(crate) mod identities;
 pub(crate) mod limit;
+pub(crate) mod name;
+
 pub(crate) mod overrides;
 pub(crate) mod prepared;
 pub(crate) mod route_index;

@@ -25,7 +25,7 @@ pub(super) enum Unknown {
     /// The path, and so whether the request is in these route sets.
     Path(Vec<u64>),
     /// What an operator has not named: the route if the facts have no path, and the attributes
-    /// without a value. `NAME = false` holds for such an attribute.
+    /// without a value.
     Unnamed,
 }
 
@@ -62,7 +62,10 @@ impl PartlyKnown<'_> {
             (Clause::Method(_), Unknown::Method(_)) | (Clause::Path(_), Unknown::Path(_)) => true,
             (Clause::Method(_) | Clause::Path(_), Unknown::Unnamed) => self.facts.path.is_empty(),
             (
-                Clause::Attribute(slot, _) | Clause::Address(slot, _) | Clause::Claim(slot, _),
+                Clause::Attribute(slot, _)
+                | Clause::Address(slot, _)
+                | Clause::Claim(slot, _)
+                | Clause::Lacks(slot),
                 Unknown::Unnamed,
             ) => self.facts.value(*slot).is_none(),
             (Clause::Attribute(slot, _) | Clause::Claim(slot, _) | Clause::Lacks(slot), _) => {

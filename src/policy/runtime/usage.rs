@@ -410,7 +410,12 @@ impl Limit {
         let (all, none) = (vec![u64::MAX; words], vec![0; words]);
         let anywhere = Facts { matched: &all, ..*facts };
         let nowhere = Facts { matched: &none, ..*facts };
-        self.may_apply(handle, &anywhere) && !self.except.holds(&nowhere)
+        // The operator may not have named an attribute that the customer's requests have.
+        let absent = |slot| facts.value(slot).is_none();
+        let known = PartlyKnown { handle, facts: &nowhere, unknown: Unknown::Unnamed };
+        let is_excepted = self.except.holds(&nowhere)
+            && (!self.except.attributes().any(absent) || known.holds(&self.except) == Some(true));
+        self.may_apply(handle, &anywhere) && !is_excepted
     }
 
     /// An entry for a limit whose counter could not be found.

@@ -131,6 +131,7 @@ pub(super) fn api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
     }
     super::warnings::check_delays(&api.limits, errors);
     super::warnings::check_lockouts(&api.limits, errors);
+    super::warnings::check_kept_names(&api, errors);
     if let Some(entry) = keys.take("headers") {
         api.headers = reply::headers(&entry.node, errors);
     }

@@ -60,6 +60,12 @@ pub(crate) struct ApiText {
 }
 
 impl ApiText {
+    /// Whether `log_attrs` lists the attribute of an entry of `per`.
+    pub(crate) fn logs(&self, part: &Text) -> bool {
+        let attribute = part.value.split('/').next();
+        self.log_attributes.iter().any(|logged| Some(&*logged.value) == attribute)
+    }
+
     /// Whether the API or one of its limits has the key `answer`.
     pub(crate) fn names_answer(&self) -> bool {
         self.answer.is_some() || self.limits.iter().any(|limit| limit.answer.is_some())
@@ -149,6 +155,8 @@ pub(crate) struct LimitText {
     pub(crate) warn: Option<u8>,
     /// At these percentages of the quota, a notice is sent. Ascending.
     pub(crate) notify: Vec<u8>,
+    /// For how long its totals are kept.
+    pub(crate) keep: Option<Nanos>,
     pub(crate) keys_max: Option<u64>,
     /// `None` if the limit does not say.
     pub(crate) when_unavailable: Option<WhenUnavailable>,

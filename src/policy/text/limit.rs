@@ -68,12 +68,16 @@ const HINTS: Hints = Hints {
             "a bucket can make requests wait: `delay = \"5s\"`",
         ),
         ("reset reset_on clear_on forget", "write `clear = { status = \"2*\" }`"),
+        ("retain retention history", "a calendar limit can keep its totals: `keep = \"400day\"`"),
         ("ttl timeout expires", "write `lease = \"2min\"`"),
         ("status_code http_status code", "write `status = 429`"),
         ("message body error response", "write `[api.NAME.denied]`, and there `body = …`"),
     ],
     others: None,
 };
+
+/// The shortest and the longest `keep`. A total must be there when it becomes final.
+const KEEP_DAYS: [u64; 2] = [1, 3660];
 
 pub(super) fn limit(
     entry: &TomlEntry,
@@ -123,6 +127,8 @@ pub(super) fn limit(
     let warn = warn_entry.and_then(|entry| percent(&entry.node, errors));
     let notify_entry = keys.take("notify");
     let notify = notify_entry.map_or_else(Vec::new, |entry| notify(&entry.node, errors));
+    let keep_entry = keys.take("keep");
+    let keep = keep_entry.and_then(|entry| keep(&entry.node, errors));
     let keys_max =
         keys.take("max_keys").and_then(|entry| integer(&entry.node, 1, UNITS_MAX, errors));
     let when_unavailable = keys.take("when_unavailable").and_then(|entry| {
@@ -170,6 +176,7 @@ pub(super) fn limit(
         },
     );
     only_for(tz_entry, kind == Kind::Calendar, "`tz` is only for `calendar`");
+    only_for(keep_entry, kind == Kind::Calendar, "`keep` is only for `calendar`");
     only_for(anchor_entry, kind == Kind::Calendar, "`anchor` is only for `calendar`");
     only_for(
         block_entry,
@@ -276,6 +283,7 @@ pub(super) fn limit(
         status: status.unwrap_or(429),
         warn,
         notify,
+        keep,
         keys_max,
         when_unavailable,
         skip_missing: skip_missing.unwrap_or(false),
@@ -529,6 +537,18 @@ fn anchor(node: &TomlNode, errors: &mut Errors) -> Option<Text> {
         return Some(Text::made(number.to_string(), node.span));
     }
     text(node, errors).cloned()
+}
+
+/// Reads `keep`.
+fn keep(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
+    let [least, most] = KEEP_DAYS.map(|days| Nanos::from_secs(days * 86_400));
+    let keep = read_duration(node, errors)?;
+    if !(least..=most).contains(&keep) {
+        let message = format!("`keep` must be from {} to {} days", KEEP_DAYS[0], KEEP_DAYS[1]);
+        errors.push_with_help(ErrorCode::Range, node.span, message, "write it as in \"400day\"");
+        return None;
+    }
+    Some(keep)
 }
 
 /// Reads `notify`: one share of the quota or several, as `80` or `"80%"`.

@@ -7,7 +7,7 @@ use crate::engine::quota::Kind;
 use crate::engine::time::Nanos;
 
 use super::code::ErrorCode;
-use super::document::{LimitText, MatchText};
+use super::document::{ApiText, LimitText, MatchText};
 use super::error::{Errors, did_you_mean};
 use super::quota::QuotaText;
 use super::tree::Text;
@@ -151,6 +151,30 @@ pub(super) fn check_lockouts(limits: &[LimitText], errors: &mut Errors) {
             let help = "remove `charge`, so that each attempt counts at once, and let a good one \
                         empty the counter: `clear = { status = \"2*\" }`";
             errors.warn(ErrorCode::Misplaced, limit.name.span, message, help);
+        }
+    }
+}
+
+/// Warns of a kept limit whose totals would not say whose they are.
+pub(super) fn check_kept_names(api: &ApiText, errors: &mut Errors) {
+    for limit in api.limits.iter().filter(|limit| limit.keep.is_some()) {
+        let is_ours = |part: &Text| {
+            matches!(&*part.value, "tier" | "class" | "route" | "method")
+                || part.value.ends_with("/entry")
+        };
+        for part in limit.per.iter().filter(|part| !is_ours(part) && !api.logs(part)) {
+            let attribute = part.value.split('/').next().unwrap_or_default();
+            let message =
+                format!("the totals of `{}` will have no name for `{attribute}`", limit.name.value);
+            let help = match matches!(attribute, "path" | "endpoint") || attribute.starts_with(':')
+            {
+                true => "paths are never stored: count by `route` or `class`".to_owned(),
+                false => format!(
+                    "they can be found by its value, but an export shows only a hash; unless it is a \
+                     secret, add \"{attribute}\" to `log_attrs`"
+                ),
+            };
+            errors.warn(ErrorCode::Key, part.span, message, help);
         }
     }
 }

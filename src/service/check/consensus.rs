@@ -18,12 +18,15 @@ use tokio::time::sleep;
 
 use crate::engine::charge::LimitId;
 use crate::engine::decision::{Refusal, Verdict};
-use crate::engine::group::{Command, Details, Group, Operands, Outcome, Outlook, Undecided};
+use crate::engine::group::{
+    COMMANDS_MAX, Command, Details, Group, Operands, Outcome, Outlook, Undecided,
+};
 use crate::engine::memory::Grant;
 use crate::engine::quota::Quota;
 use crate::engine::session::RequestId;
 use crate::engine::table::Stamp;
 use crate::engine::time::{Nanos, Now};
+use crate::engine::totals::NOTES_BYTES_MAX;
 use crate::service::{GroupReply, LoadedPolicy, Service};
 
 use super::local::Fallback;
@@ -295,6 +298,7 @@ fn submit<F: FnMut() -> Now>(
     group.clear();
     let mut readings = core::mem::take(&mut requests.readings);
     let (mut denied, mut group_deadline) = (0, None);
+    let (mut names, totals) = (Vec::new(), service.state.totals());
     requests.has_more = false;
     if service.state.has_margin(&requests.charges) {
         Grant::prefetch(&requests.charges, &pinned);
@@ -302,6 +306,13 @@ fn submit<F: FnMut() -> Now>(
     for index in 0..requests.len() {
         if !matches!(requests.items[index].progress, ItemStage::New) {
             continue;
+        }
+        chooser.brings_name = requests.lacks_name(index, loaded, totals);
+        if (chooser.brings_name || !names.is_empty())
+            && (names.len() >= NOTES_BYTES_MAX || group.commands.len() + 2 > COMMANDS_MAX)
+        {
+            requests.has_more = true;
+            break;
         }
         let progress = match chooser.choose(requests, index, stamp, &mut readings) {
             Ok(Way::OwnTable) => continue,
@@ -321,12 +332,18 @@ fn submit<F: FnMut() -> Now>(
                 group_deadline =
                     requests.items[index].deadline.into_iter().chain(group_deadline).min();
                 group.push(command, requests.operands(index));
+                if chooser.brings_name {
+                    requests.name(index, loaded, totals, stamp.now(), &mut |note| {
+                        note.encode(&mut names)
+                    });
+                }
                 ItemStage::Submitted(group.commands.len() - 1)
             }
             Err(problem) => ItemStage::Rejected(problem),
         };
         requests.items[index].progress = progress;
     }
+    group.push_notes(&names);
     if denied > 0 {
         consensus.count_shortcuts(denied);
     }

@@ -23,6 +23,7 @@ use crate::engine::kinds::CounterStorage;
 use crate::engine::local::{Admission, Correction, Doubt, Fate, Local, Uncharged};
 use crate::engine::session::RequestId;
 use crate::engine::time::Now;
+use crate::engine::totals::Note;
 use crate::service::{Consensus, GroupReply, Service};
 
 use super::local::{LocalAnswer, fate_of};
@@ -163,19 +164,20 @@ impl Service {
     async fn correct(&self, log: &dyn Consensus) -> bool {
         let (mut group, now) = (Group::default(), self.now());
         let is_well = log.outlook(None) == Outlook::Well && log.is_in_contact();
-        let corrections = {
+        let (corrections, notes) = {
             let mut local = self.check.local.lock();
             let done = |id| self.state.permit_if_done(id);
             local.resolve_doubts(done, is_well, self.own_time(now).time);
-            local.take_corrections(
-                if is_well { GROUP_PARTS_MAX } else { 0 },
-                log.takes_late_charges(),
-            )
+            let most = if is_well { GROUP_PARTS_MAX } else { 0 };
+            let corrections = local.take_corrections(most, log.takes_late_charges());
+            let is_kept = |limit| self.state.totals().series_of(limit).is_some();
+            (corrections, if is_well { local.take_notes(is_kept) } else { Vec::new() })
         };
-        if corrections.is_empty() {
+        corrections.iter().for_each(|correction| correction.push_to(&mut group));
+        group.push_notes(&notes);
+        if group.commands.is_empty() {
             return false;
         }
-        corrections.iter().for_each(|correction| correction.push_to(&mut group));
         let reply = log.perform(&group, self.loaded().policy.version(), None, None);
         let performed = reply.await.unwrap_or(Err(Undecided::Unknown));
         let outcomes = performed.as_ref().map(|applied| &applied.outcomes).map_err(|why| *why);
@@ -185,6 +187,10 @@ impl Service {
             let outcome =
                 outcomes.and_then(|all| all.list.get(number).copied().ok_or(Undecided::Unknown));
             local.note_outcome(correction, outcome, now);
+        }
+        let mut unsent = if outcomes.is_ok() { &[][..] } else { &notes };
+        while let Some(note) = Note::decode(&mut unsent) {
+            local.owe(note);
         }
         outcomes.is_ok() && group.commands.len() + group.charges.len() >= GROUP_PARTS_MAX
     }

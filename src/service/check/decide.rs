@@ -11,15 +11,17 @@ use std::time::Duration;
 use crate::engine::charge::{Amend, Charge, Effect, LimitId};
 use crate::engine::decision::{Decision, Reading, Refusal, Verdict};
 use crate::engine::group::{self, Details, Undecided};
+use crate::engine::key::Key;
 use crate::engine::table::Stamp;
-use crate::engine::time::{Now, Timestamp};
+use crate::engine::time::Now;
 use crate::metrics::cells::{self, Protocol, Worker};
 use crate::policy::{
-    AttributeSlot, Handle, Lack, OperatorChange, Request, ResolveError, Scratch, SetCounter,
+    AttributeSlot, Handle, Lack, Limit, OperatorChange, Request, ResolveError, Scratch, SetCounter,
     SetCounters, Subject,
 };
 use crate::service::observe::activity::Recorder;
 use crate::service::observe::denial_log::{Cause, DueDenial};
+use crate::service::observe::episodes::EpisodeRecorder;
 use crate::service::{LoadedPolicy, Problem, Service, ShownToken};
 
 use super::gate::Gate;
@@ -34,6 +36,7 @@ pub struct Decider {
     /// This thread's counts.
     pub cells: Arc<Worker>,
     pub(super) offenders: Recorder,
+    pub(super) episodes: EpisodeRecorder,
     pub(super) scratch: Scratch,
     details: Details,
     pub(super) gate: Gate,
@@ -51,15 +54,26 @@ pub(super) struct Charged<'a> {
     pub(super) with_request: WithRequest<'a>,
 }
 
+/// A charge that does not fit.
+pub(super) struct Denied<'a> {
+    pub(super) handle: &'a Handle,
+    pub(super) limit: &'a Limit,
+    pub(super) key: Key,
+    pub(super) with_request: WithRequest<'a>,
+    /// Its position among the charges of its check.
+    pub(super) position: usize,
+}
+
 impl Decider {
     /// A decider for one thread of the frontend that speaks `protocol`.
     pub fn new(protocol: Protocol, service: Arc<Service>) -> Self {
         let cells = service.cells().worker(protocol);
-        let offenders = service.recorder();
+        let (offenders, episodes) = (service.recorder(), service.episodes().recorder());
         Self {
             service,
             cells,
             offenders,
+            episodes,
             scratch: Scratch::default(),
             details: Details::default(),
             gate: Gate::default(),
@@ -80,10 +94,11 @@ impl Decider {
         requests.resolve(index, view, &mut self.scratch, || service.now())
     }
 
-    /// Hands in the offenders that were counted. Call it when the requests of a read are decided.
+    /// Hands in the offenders and denials that were counted. Call it when the requests of a read are decided.
     #[inline]
     pub fn end_batch(&mut self) {
         self.offenders.end_batch();
+        self.episodes.end_batch();
     }
 
     /// How long a client must wait for the answer to its token. Also counts wrong tokens, and logs
@@ -137,6 +152,9 @@ impl Decider {
                     self.service.finish_without_room(requests, index, stamp.now());
                 }
                 self.count(requests, index, outcome, view.loaded);
+                if self.service.state.totals().is_in_use() {
+                    self.keep(requests, index, outcome, view.loaded);
+                }
             }
             Err(problem) => {
                 if self.without_decision(requests, index, view, problem, stamp.now()) {
@@ -181,6 +199,7 @@ impl Decider {
                 let command = (requests.command(index), requests.operands(index));
                 let state = &self.service.state;
                 self.gate.admit(state, command, view.pinned, stamp.now())?;
+                self.details.totals_room = self.gate.totals_room;
                 state.apply(command, view.pinned, stamp, &mut self.details)
             }
         };
@@ -228,7 +247,7 @@ impl Decider {
     /// be decided once more: it has a local answer now, or goes on without a limit that has no room.
     #[cold]
     fn without_decision(
-        &self,
+        &mut self,
         requests: &mut Requests,
         index: usize,
         view: ServiceView<'_>,
@@ -236,12 +255,14 @@ impl Decider {
         now: Now,
     ) -> bool {
         let (service, loaded) = (&*self.service, view.loaded);
-        // In a cluster, `PendingRequests` has done this.
-        if let Problem::Refused(Refusal::TableFull { limit, .. }) = problem
+        // In a cluster, applying the log and `PendingRequests` have done this.
+        if let Problem::Refused(refusal @ Refusal::TableFull { limit, .. }) = problem
             && !service.is_in_cluster()
-            && requests.go_on_without_room(index, limit, view, now, service)
         {
-            return true;
+            service.state.note_refusal(requests.operands(index).charges, refusal, now);
+            if requests.go_on_without_room(index, limit, view, now, service) {
+                return true;
+            }
         }
         let progress = match service.fallback(requests, index, loaded, problem) {
             Fallback::Local => {
@@ -251,7 +272,10 @@ impl Decider {
                 }
                 return true;
             }
-            Fallback::Pass => ItemStage::FailedOpen(problem),
+            Fallback::Pass => {
+                self.note_passed(requests, index, requests.operands(index).charges, now);
+                ItemStage::FailedOpen(problem)
+            }
             Fallback::Fail(problem) => ItemStage::Failed(problem),
         };
         requests.items[index].progress = progress;
@@ -262,7 +286,7 @@ impl Decider {
             self.log_change(requests, index, None, loaded);
         }
         let Some(handle) = requests.handle(loaded, index) else { return false };
-        let lacks = || self.count_lack(requests, index, handle, &problem, now.time, loaded);
+        let mut lacks = || self.count_lack(requests, index, handle, &problem, now, loaded);
         match requests.items[index].operation {
             Operation::Amend { amend: Amend::AddCost, .. } => _ = lacks(),
             Operation::Check { .. } | Operation::CheckOne { .. } if requests.is_charged(index) => {
@@ -281,19 +305,19 @@ impl Decider {
     /// Counts and logs a check or a report that lacks an attribute of a limit. Returns whether that
     /// is the problem.
     fn count_lack(
-        &self,
+        &mut self,
         requests: &Requests,
         index: usize,
         handle: &Handle,
         problem: &Problem,
-        now: Timestamp,
+        now: Now,
         loaded: &LoadedPolicy,
     ) -> bool {
         let Problem::Resolve(ResolveError::BadAttribute { limit, slot, found }) = *problem else {
             return false;
         };
         if let Some(AttributeSlot { number, .. }) = handle.slots().get(usize::from(slot)) {
-            self.service.denials().attributes.note(*number, found, now);
+            self.service.denials().attributes.note(*number, found, now.time);
             self.cells.rule(*number).add(1);
             let (cause, missing) = (Cause::Attribute(*number), Some(slot));
             let due = DueDenial { cause, index: limit, missing };
@@ -347,7 +371,7 @@ impl Decider {
                     self.cells.limit(limit.id.0).shadow_deny.add(1);
                     let (cause, missing) = (Cause::Shadow(limit.id), Some(slot));
                     let due = DueDenial { cause, index: Some(at), missing };
-                    self.log_lack(requests, index, handle, due, decision.now.time, loaded);
+                    self.log_lack(requests, index, handle, due, decision.now, loaded);
                 }
             }
             (Operation::Check { .. }, group::Outcome::Repeated(_)) => {
@@ -500,6 +524,12 @@ impl Decider {
                     Cause::Shadow(charge.limit)
                 }
             };
+            if let Some(limit) =
+                limits.get(position).and_then(|index| handle.limits().get(usize::from(*index)))
+            {
+                let denied = Denied { handle, limit, key: charge.key, with_request, position };
+                self.note_denied(cause, &denied, loaded, now);
+            }
             let denials = self.service.denials();
             if denials.is_due(cause, now.time) {
                 let due = DueDenial { cause, index: limits.get(position).copied(), missing: None };
@@ -513,16 +543,25 @@ impl Decider {
     /// Logs a request that lacks an attribute of a limit, at most once a second for each cause.
     #[cold]
     fn log_lack(
-        &self,
+        &mut self,
         requests: &Requests,
         index: usize,
         handle: &Handle,
         due: DueDenial,
-        now: Timestamp,
+        now: Now,
         loaded: &LoadedPolicy,
     ) {
+        if requests.is_check(index) {
+            self.note_keyless(
+                due.cause,
+                handle,
+                &|take| requests.with_lacking(index, take),
+                loaded,
+                now,
+            );
+        }
         let denials = self.service.denials();
-        if denials.is_due(due.cause, now) {
+        if denials.is_due(due.cause, now.time) {
             requests.with_lacking(index, |request| {
                 denials.log_denial(handle, due, loaded, request);
             });
@@ -532,7 +571,7 @@ impl Decider {
     /// Counts the rule that answered a check. A denial is logged, at most once a second.
     #[inline(never)]
     fn count_rule(
-        &self,
+        &mut self,
         requests: &Requests,
         index: usize,
         handle: &Handle,
@@ -542,8 +581,19 @@ impl Decider {
     ) {
         let Some(rule) = handle.rules().get(usize::from(rule_index)) else { return };
         self.cells.rule(rule.number).add(1);
-        let (denials, cause) = (self.service.denials(), Cause::Rule(rule.number));
-        if decision.verdict == Verdict::Deny && denials.is_due(cause, decision.now.time) {
+        if decision.verdict == Verdict::Allow {
+            return;
+        }
+        let cause = Cause::Rule(rule.number);
+        self.note_keyless(
+            cause,
+            handle,
+            &|take| requests.with_ruled(index, rule_index, take),
+            loaded,
+            decision.now,
+        );
+        let denials = self.service.denials();
+        if denials.is_due(cause, decision.now.time) {
             let due = DueDenial { cause, index: Some(rule_index), missing: None };
             requests.with_ruled(index, rule_index, |request| {
                 denials.log_denial(handle, due, loaded, request);

@@ -162,12 +162,18 @@ impl Decider {
             if let Some(reading) = &view.pinned.try_one_other(charge, now) {
                 let charged =
                     Charged { handle, charges, readings: from_ref(reading), with_request };
+                if handle.keeps() {
+                    self.keep_direct(&charged, limits, &decision_of(reading, now), view.loaded);
+                }
                 take(self.finish_direct(charged, limits, &decision_of(reading, now), view));
                 return Some(());
             }
         }
         let decision = view.pinned.check(charges, stamp, readings).ok()?;
         let charged = Charged { handle, charges, readings, with_request };
+        if handle.keeps() {
+            self.keep_direct(&charged, limits, &decision, view.loaded);
+        }
         take(self.finish_direct(charged, limits, &decision, view));
         Some(())
     }

@@ -6,6 +6,7 @@ use crate::engine::group::Operands;
 use crate::engine::state::State;
 use crate::engine::table::Pinned;
 use crate::engine::time::Now;
+use crate::engine::totals::TotalsRoom;
 
 use super::problem::Problem;
 
@@ -21,6 +22,8 @@ const CHARGE_BYTES: u64 = 4096;
 pub(super) struct Gate {
     /// How many charges may pass before the next look.
     charges_left: usize,
+    /// Which totals there was memory for at the last look.
+    pub(super) totals_room: TotalsRoom,
 }
 
 impl Gate {
@@ -39,8 +42,9 @@ impl Gate {
 
     #[cold]
     fn look(&mut self, state: &State, pinned: &Pinned<'_>) -> bool {
-        let hundredth = state.room(pinned.table()).percent(1);
-        self.charges_left = (hundredth / CHARGE_BYTES).min(CHARGES_PER_LOOK) as usize;
+        let room = state.room(pinned.table());
+        self.totals_room = room.for_totals();
+        self.charges_left = (room.percent(1) / CHARGE_BYTES).min(CHARGES_PER_LOOK) as usize;
         !pinned.table().is_tight()
     }
 
@@ -58,7 +62,9 @@ impl Gate {
         if self.is_open(state, command.1.charges.len(), pinned) {
             return Ok(());
         }
-        match state.room(pinned.table()).admit(command, pinned, now) {
+        let mut room = state.room(pinned.table());
+        self.totals_room = room.for_totals();
+        match room.admit(command, pinned, now) {
             Err(refusal) if !is_done() => Err(Problem::Refused(refusal)),
             _ => Ok(()),
         }

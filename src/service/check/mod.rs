@@ -50,6 +50,10 @@ pub(super) mod problem;
 
 mod gate;
 
+mod totals;
+
+mod episodes;
+
 mod redis;
 
 pub(super) mod redis_requests;

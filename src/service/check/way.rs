@@ -3,7 +3,7 @@
 //! | [`Way`] | taken when | the answer waits for |
 //! | --- | --- | --- |
 //! | `OwnTable` | the node is in no cluster, or the request changes no counter | nothing |
-//! | `Memory` | this node's shares cover a check without an id to remember, and only checks before it go to the log | nothing |
+//! | `Memory` | this node's shares cover a check without an id to remember or a name to bring, and only checks before it go to the log | nothing |
 //! | `TableDenial` | this node's table is up to date and denies the request, and nothing before it goes to the log | nothing |
 //! | `WithoutLog` | the log has stalled, or is later than the caller can wait, and the request can do without it | nothing |
 //! | `Log` | in all other cases | a majority, and this node's apply |
@@ -53,6 +53,8 @@ pub(super) struct Chooser<'a> {
     /// Asked once, and only when needed, because it takes a lock.
     is_in_contact: Option<bool>,
     outlook: Outlook,
+    /// Whether the next request must bring the log a name for its totals.
+    pub(super) brings_name: bool,
 }
 
 impl<'a> Chooser<'a> {
@@ -65,7 +67,17 @@ impl<'a> Chooser<'a> {
         outlook: Outlook,
     ) -> Self {
         let (has_logged, has_only_checks, is_in_contact) = (false, true, None);
-        Self { log, state, pinned, policy, has_logged, has_only_checks, is_in_contact, outlook }
+        Self {
+            log,
+            state,
+            pinned,
+            policy,
+            has_logged,
+            has_only_checks,
+            is_in_contact,
+            outlook,
+            brings_name: false,
+        }
     }
 
     /// The way of an item. If that comes with a decision, `readings` has the decision's readings.
@@ -93,6 +105,7 @@ impl<'a> Chooser<'a> {
             matches!(command, Command::Check { id, .. } if id.is_none() || item.may_forget_id);
         if self.state.has_margin(charges)
             && self.has_only_checks
+            && !self.brings_name
             && is_plain
             && let Some(decision) = self.log.allow(charges, self.policy, stamp.now(), readings)
         {

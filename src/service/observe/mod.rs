@@ -7,6 +7,7 @@
 //! | [`activity`] | how busy the limits are, who is denied most, and what is wrong |
 //! | `cluster_status.rs` | how the nodes of the cluster are doing |
 //! | `denial_log.rs` | which limit has denied whom |
+//! | [`episodes`] | who was denied when, for the history |
 //! | `unserved.rs` | which callers got no decision, and why |
 //! | `audit.rs` | who has changed what |
 //! | `notices.rs` | that a subject has used a share of its quota |
@@ -17,6 +18,10 @@ pub mod activity;
 pub(super) mod cluster_status;
 
 pub(super) mod denial_log;
+
+pub mod episodes;
+
+mod mailbox;
 
 pub(super) mod unserved;
 
@@ -36,6 +41,7 @@ use super::Service;
 use activity::Activity;
 use audit::AuditLog;
 use denial_log::DenialLog;
+use episodes::Episodes;
 use notices::Notices;
 
 /// What the service keeps to tell people.
@@ -43,6 +49,7 @@ pub(super) struct ObservePart {
     cells: Arc<Cells>,
     activity: Activity,
     denials: DenialLog,
+    episodes: Episodes,
     audit: AuditLog,
     notices: Notices,
 }
@@ -51,7 +58,14 @@ impl ObservePart {
     pub(super) fn new(seed: &Seed) -> Self {
         let (activity, audit, notices) =
             (Activity::default(), AuditLog::default(), Notices::new(seed));
-        Self { cells: Cells::new(), activity, denials: DenialLog::new(), audit, notices }
+        Self {
+            cells: Cells::new(),
+            activity,
+            denials: DenialLog::new(),
+            episodes: Episodes::new(seed),
+            audit,
+            notices,
+        }
     }
 }
 
@@ -65,6 +79,11 @@ impl Service {
     #[inline]
     pub fn denials(&self) -> &DenialLog {
         &self.observe.denials
+    }
+
+    /// Denials that wait for the history.
+    pub fn episodes(&self) -> &Episodes {
+        &self.observe.episodes
     }
 
     /// Changes that wait to be logged.

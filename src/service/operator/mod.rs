@@ -32,6 +32,8 @@ mod clock_repair;
 
 pub(super) mod write_offs;
 
+mod erasure;
+
 pub(super) mod snapshots;
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};

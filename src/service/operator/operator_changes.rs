@@ -5,6 +5,7 @@
 //! at a lock; checks never take it. The copy shares all records that the change leaves alone, and
 //! nothing walks all of them under that lock.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::policy::{
     ACCOUNT, Account, ChangeResult, Identities, Numbers, OperatorChange, OperatorRecords,
     OutOfNumbers, OverrideBook, OverrideRecords, Policy, Principal, Principals, override_id,
 };
-use crate::service::{LoadedPolicy, Service, cap_limits, lock};
+use crate::service::{LoadedPolicy, Service, cap_limits, keep_totals, lock};
 
 use super::change_queue::{ChangeBatch, PendingSave, QueueFull};
 use super::record_rules::{api_named, check_for_older_nodes, check_identity, check_override};
@@ -183,6 +184,11 @@ impl Service {
         numbers.assign(&mut policy)?;
         state.rule_numbers.assign(&mut policy);
         cap_limits(&self.state, &policy);
+        let old: BTreeSet<_> =
+            before.policy.limits().iter().map(|limit| (&limit.api, &limit.name)).collect();
+        keep_totals(&self.state, &policy, now, |id| {
+            policy.limit(id).is_some_and(|limit| old.contains(&(&limit.api, &limit.name)))
+        });
         state.numbers = numbers;
         if !policy.limits().iter().map(|limit| limit.id).eq(expected) {
             overrides = OverrideBook::new(overrides.records(), &policy);

@@ -44,8 +44,14 @@ where
                     match frame.kind {
                         FrameKind::Ask => {
                             let (number, question) = wire::read_numbered(frame.body)?;
-                            let reply = self.environment.handler.answer_question(peer, question);
-                            put_reply(connection, number, &reply)?;
+                            let handler = &self.environment.handler;
+                            if let Some(reply) = handler.answer_later(&question) {
+                                let answer = async move { Answer::Reply(number, reply.await) };
+                                answering.push(Box::pin(answer) as BoxFuture<'_, Answer>);
+                            } else {
+                                let reply = handler.answer_question(peer, question);
+                                put_reply(connection, number, &reply)?;
+                            }
                         }
                         FrameKind::Ping => {}
                         _ => {
@@ -111,6 +117,7 @@ fn put_reply(connection: &mut PeerConnection, number: u64, reply: &Bytes) -> io:
 enum Answer {
     Vote(u64, VoteResponse<TypeConfig>),
     Transfer(u64, TransferLeaderResponse<TypeConfig>),
+    Reply(u64, Bytes),
     Failure(u64, String),
 }
 
@@ -120,10 +127,17 @@ impl Answer {
     }
 
     fn put(&self, connection: &mut PeerConnection) -> io::Result<()> {
-        Ok(connection.put(|out| match self {
-            Self::Vote(number, answer) => wire::put_vote_answer(*number, answer, out),
-            Self::Transfer(number, answer) => wire::put_transfer_answer(*number, answer, out),
-            Self::Failure(number, why) => wire::put_failure(*number, why, out),
-        })?)
+        Ok(match self {
+            Self::Vote(number, answer) => {
+                connection.put(|out| wire::put_vote_answer(*number, answer, out))
+            }
+            Self::Transfer(number, answer) => {
+                connection.put(|out| wire::put_transfer_answer(*number, answer, out))
+            }
+            Self::Reply(number, reply) => return put_reply(connection, *number, reply),
+            Self::Failure(number, why) => {
+                connection.put(|out| wire::put_failure(*number, why, out))
+            }
+        }?)
     }
 }

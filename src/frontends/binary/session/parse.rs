@@ -7,12 +7,14 @@ use tollkeeper_protocol::request::{self, Form, Release, Renew, Request, decode_i
 use tollkeeper_protocol::reservation::Reserve;
 use tollkeeper_protocol::response::{ErrorAnswer, PingAnswer};
 use tollkeeper_protocol::status::Code;
+use tollkeeper_protocol::usage::{Usage, UsageAnswer};
 use tollkeeper_protocol::{Envelope, Flags, Frame, Message, Op, RequestId};
 
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::permit::PermitId;
 use crate::engine::time::{Nanos, Now};
 use crate::frontends::access::Access;
+use crate::frontends::own_limits::own_limits;
 use crate::policy::{self, Handle, RequestPart, Rights};
 use crate::service::{Attempt, Intent, LoadedPolicy, Requests, UnservedCause};
 
@@ -40,12 +42,41 @@ impl Session {
         let has_reply = message.wants_reply();
         let parsed = match Request::decode(&message) {
             Ok(request) => self.parse_request(queue, context, (call, &message), request),
+            Err(_) if message.op == Op::USAGE => self.answer_usage(queue, context, frame),
             Err(error) => Err(RequestError::Decode(error)),
         };
         if let Err(error) = parsed {
             self.reject(queue, (call, message.op), error, has_reply);
         }
         has_reply
+    }
+
+    /// Answers USAGE from this node's table.
+    #[cold]
+    fn answer_usage<F: FnMut() -> Now>(
+        &self,
+        queue: &mut ReplyQueue,
+        context: &Context<'_, F>,
+        frame: &Frame<'_>,
+    ) -> Result<(), RequestError> {
+        let asked = Usage::decode(&frame.message()).map_err(RequestError::Decode)?;
+        let (access, loaded) = (self.client.last_access(), context.view.loaded);
+        check_rights(access, Op::USAGE)?;
+        let handle = handle_of(loaded, asked.handle, asked.layout)?;
+        if !access.may_use(handle) {
+            return Err(RequestError::OtherApi);
+        }
+        let limits = with_values(handle, &asked.values, |values| {
+            own_limits(&context.decider.service, loaded, handle, values)
+        })?;
+        let envelope = Envelope::Call(frame.header.call);
+        queue.push_encoded(|out| {
+            if (UsageAnswer { json: &limits.to_json() }).encode(envelope, out).is_err() {
+                let message = "the caller has too many counters for a frame";
+                encode_error(&ErrorAnswer::new(Code::Internal, message), envelope, out);
+            }
+        });
+        Ok(())
     }
 
     /// Answers a frame with an error. After too many protocol errors it also closes the connection.

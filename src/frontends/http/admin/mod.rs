@@ -20,6 +20,8 @@ mod principals;
 
 mod explain;
 
+mod history;
+
 mod aside;
 
 mod status;
@@ -64,6 +66,7 @@ use super::router::{BODY_TIME_MAX, HttpRequest, HttpRoute, Port};
 pub use crate::service::observe::activity::{Forecast, Lookback, MemoryReport, Rates};
 pub use changes::{IdentityReport, OverrideReport};
 pub use explain::{ExplainReport, LimitState, UsageReport};
+pub use history::{DenialList, DenialRow, Erased, HistoryQuery, MissingNode, TotalList, TotalRow};
 pub use principals::PrincipalReport;
 pub use status::{
     CertificateStatus, CountAndRate, LimitStatus, MemoryStatus, MissingAttribute, PolicyStatus,
@@ -112,7 +115,7 @@ struct AdminPort {
     compiling: Aside,
     /// Writes the metrics, the status and the policy's page, which have all limits.
     reporting: Aside,
-    /// Reads all keys of Redis clients.
+    /// Reads all keys of Redis clients, or all totals.
     searching: Aside,
 }
 
@@ -130,6 +133,9 @@ impl Port for AdminPort {
         HttpRoute::post("/v1/usage", &explain::usage).needs(Rights::PEEK),
         HttpRoute::post("/v1/reset", &changes::reset).needs(Rights::ADJUST),
         HttpRoute::post("/v1/top", &top::top).needs(Rights::PEEK),
+        HttpRoute::post("/v1/history/totals", &history::totals).needs(Rights::PEEK),
+        HttpRoute::post("/v1/history/denials", &history::denials).needs(Rights::PEEK),
+        HttpRoute::change("/v1/history/erase", &history::erase).may_take_long(),
         HttpRoute::file("/", &console::frame),
         HttpRoute::file("/console.css", &console::style),
         HttpRoute::file("/console.js", &console::script),

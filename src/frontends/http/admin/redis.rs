@@ -47,7 +47,15 @@ pub(super) fn offender_row(
     [score, error]: [u64; 2],
 ) -> OffenderRow {
     let (api, limit) = (API.to_owned(), project.name().to_owned());
-    OffenderRow { api, limit, name: subject.name(), hash: subject.hash_text(), score, error }
+    OffenderRow {
+        api,
+        limit,
+        name: subject.name(),
+        hash: subject.hash_text(),
+        score,
+        error,
+        shadow: false,
+    }
 }
 
 /// The fullest keys that match all given attributes: `project`, `key` and the hash. With the right

@@ -11,12 +11,12 @@ use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::frontends::http::words::{bytes, grouped, rate};
 use crate::metrics::cells::Protocol;
-use crate::policy::{Handle, Limit, Rights, Subject, format_time};
+use crate::policy::{Handle, Limit, Mode, Rights, Subject, format_time};
 use crate::service::observe::activity::{
     DiskReport, HISTORY_SECONDS, Load, Lookback, MemoryReport, NodeReport, Offender, Ranking,
     Rates, Survey,
 };
-use crate::service::{MemberStatus, RedisLimiter, UnservedCause};
+use crate::service::{MemberStatus, RedisLimiter, Service, UnservedCause};
 
 use super::changes::wrong;
 use super::cluster::parse;
@@ -98,6 +98,9 @@ pub struct OffenderRow {
     pub score: u64,
     /// The number of denials is an estimate. It is never too low, and at most this much too high.
     pub error: u64,
+    /// Whether the limit is in shadow mode for this key, so that its requests have passed.
+    #[serde(default)]
+    pub shadow: bool,
 }
 
 /// A node of the cluster.
@@ -147,9 +150,9 @@ impl TopReport {
         };
         let projects: Vec<_> = RedisLimiter::all().filter(is_meant).collect();
         let only = match (&*query.limit, &limits[..]) {
-            ("", _) => None,
-            (_, [(_, limit)]) => Some(limit.id),
-            _ if let [project] = projects[..] => Some(project.limit()),
+            ("", _) => vec![None],
+            (_, [_, ..]) => limits.iter().map(|(_, limit)| Some(limit.id)).collect(),
+            _ if let [project] = projects[..] => vec![Some(project.limit())],
             (name, _) => {
                 let name = excerpt(name);
                 return Err(wrong(format!(
@@ -157,7 +160,7 @@ impl TopReport {
                 )));
             }
         };
-        let offenders = |ranking| service.offenders(query.span, ranking, only);
+        let offenders = |ranking| offenders_of(service, query.span, ranking, &only);
         let (memory, reports, denied, nearest) = tokio::join!(
             service.memory_report(&loaded.policy),
             service.reports(),
@@ -171,7 +174,7 @@ impl TopReport {
                     return Some(redis::offender_row(*project, &subject, figures));
                 }
                 let limit = limits.iter().find(|(_, limit)| limit.id == of.subject.limit())?;
-                Some(OffenderRow::new(*limit, &subject, figures))
+                Some(OffenderRow::new(*limit, &subject, figures, service))
             });
             rows.take(OFFENDERS_MAX).collect()
         };
@@ -195,7 +198,7 @@ impl TopReport {
             redis::limit_row(port, *of, loads.get(&of.limit()).copied().unwrap_or_default())
         };
         let mut listed: Vec<_> = projects.iter().map(of_project).collect();
-        listed.retain(|row| only.is_some() || row.keys > 0 || row.load != Load::default());
+        listed.retain(|row| only != [None] || row.keys > 0 || row.load != Load::default());
         let limits_total = listed.len() + limits.len();
         listed.extend(limits.iter().take(LIMITS_MAX).map(row));
         listed.sort_by_key(|row| row.load.urgency());
@@ -216,8 +219,31 @@ impl TopReport {
 
 impl TopQuery {
     fn takes(&self, name: &str) -> bool {
-        name.contains(self.filter.trim()) && (self.limit.is_empty() || self.limit == name)
+        // A limit without its window means all its windows.
+        let is_window = |rest: &str| rest.starts_with('.') && self.limit.contains('.');
+        let is_meant =
+            name.strip_prefix(&self.limit).is_some_and(|rest| rest.is_empty() || is_window(rest));
+        name.contains(self.filter.trim()) && (self.limit.is_empty() || is_meant)
     }
+}
+
+/// The offenders of these limits together. `None` stands for all limits.
+async fn offenders_of(
+    service: &Service,
+    span: Lookback,
+    ranking: Ranking,
+    limits: &[Option<LimitId>],
+) -> Survey<Vec<Offender>> {
+    let mut all = Survey { found: Vec::new(), silent: Vec::new() };
+    for limit in limits {
+        let Survey { found, silent } = service.offenders(span, ranking, *limit).await;
+        all.found.extend(found);
+        all.silent.extend(silent);
+    }
+    if limits.len() > 1 {
+        all.found.sort_by_key(|offender| core::cmp::Reverse(offender.score));
+    }
+    all
 }
 
 /// The rates, the history and the loads of all nodes together.
@@ -317,14 +343,23 @@ impl OffenderRow {
         (api, limit): (&Handle, &Limit),
         subject: &Subject,
         [score, error]: [u64; 2],
+        service: &Service,
     ) -> Self {
+        let loaded = service.loaded();
+        let shadow =
+            limit.mode_of_key(subject.key(limit), &loaded.context(service.now())) == Mode::Shadow;
         let known = subject.attributes(limit).map(|(name, value)| format!("{name}={value}"));
         let name = match limit.per() {
             [] => "all callers together".to_owned(),
             _ => known.collect::<Vec<_>>().join(" "),
         };
         let (api, limit) = (api.api().to_owned(), limit.full_name());
-        Self { api, limit, name, hash: subject.hash_text(), score, error }
+        Self { api, limit, name, hash: subject.hash_text(), score, error, shadow }
+    }
+
+    /// `API.LIMIT`, with a mark if the limit only would have denied.
+    pub fn limit_title(&self) -> String {
+        format!("{}.{}{}", self.api, self.limit, if self.shadow { " (shadow)" } else { "" })
     }
 
     /// Its name, or else its hash.

@@ -14,7 +14,7 @@ use crate::frontends::http::json::excerpt;
 use crate::frontends::http::permits::permit_id;
 use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult};
 use crate::frontends::http::router::HttpRequest;
-use crate::policy::{Handle, Identities, Policy, Rendered, Request, Rights};
+use crate::policy::{Handle, Identities, Policy, Rendered, Request, Rights, SlotUse};
 use crate::service::{AdviceTopic, Batch, Intent, ItemOutcome, Problem};
 
 use super::ApiPort;
@@ -28,12 +28,12 @@ const PERMIT: HeaderName = HeaderName::from_static("x-toll-permit");
 const ERROR: HeaderName = HeaderName::from_static("x-toll-error");
 
 /// A request as a proxy's headers describe it.
-struct ForwardedRequest<'p, 'r> {
-    handle: &'p Handle,
-    values: Vec<Value<'r>>,
+pub(super) struct ForwardedRequest<'p, 'r> {
+    pub(super) handle: &'p Handle,
+    pub(super) values: Vec<Value<'r>>,
     costs: Vec<u64>,
     /// Why a header cannot be used. Its value is left out.
-    error: Option<HttpError>,
+    pub(super) error: Option<HttpError>,
 }
 
 pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResult {
@@ -41,8 +41,9 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     let mut batch = Batch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
     let for_nginx = parameters(&request).strip_suffix("/nginx");
+    let api = for_nginx.unwrap_or(parameters(&request));
     let ForwardedRequest { handle, values, costs, error } =
-        read(port, &request, &loaded.policy, for_nginx.unwrap_or(parameters(&request)), None)?;
+        read(port, &request, &loaded.policy, api, None, true)?;
     let nginx = for_nginx.map(|_| Nginx::read(&request)).transpose()?;
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
     let asked = Request { values: &values, costs: &costs };
@@ -211,7 +212,7 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
         }
     };
     let ForwardedRequest { handle, values, costs, error } =
-        read(port, &request, &loaded.policy, api, status)?;
+        read(port, &request, &loaded.policy, api, status, true)?;
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
     error.map_or(Ok(()), Err)?;
     let mut items = vec![batch.report(handle, Request { values: &values, costs: &costs }, None)];
@@ -224,21 +225,24 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     amend(batch, handle, &items).await
 }
 
-/// What follows `/v1/authorize/` or `/v1/report/` in the path.
-fn parameters(request: &HttpRequest) -> &str {
+/// What follows `/v1/authorize/`, `/v1/report/` or `/v1/rate-limit/` in the path.
+pub(super) fn parameters(request: &HttpRequest) -> &str {
     let path = request.head.uri.path();
-    let rest = path.strip_prefix("/v1/authorize").or_else(|| path.strip_prefix("/v1/report"));
+    let rest = ["/v1/authorize", "/v1/report", "/v1/rate-limit"]
+        .into_iter()
+        .find_map(|route| path.strip_prefix(route));
     rest.unwrap_or_default().trim_matches('/')
 }
 
 /// Reads a request from the headers of a trusted proxy. `status` replaces the header with that
-/// attribute, which the proxy's client may have sent.
-fn read<'p, 'r>(
+/// attribute, which the proxy's client may have sent. Without `has_route`, method and path are left out.
+pub(super) fn read<'p, 'r>(
     port: &ApiPort,
     request: &'r HttpRequest,
     policy: &'p Policy,
     api: &str,
     status: Option<&'r str>,
+    has_route: bool,
 ) -> Result<ForwardedRequest<'p, 'r>, HttpError> {
     let HttpRequest { head, peer, .. } = request;
     if !port.forwarded.trusts(*peer) {
@@ -257,6 +261,7 @@ fn read<'p, 'r>(
     let found = port.forwarded.values(handle, &head.headers, *peer, advise);
     let values = found.enumerate().map(|(slot, value)| match (status, value) {
         (Some((own, status)), _) if own == slot => Some(status.into()),
+        _ if !has_route && handle.slots()[slot].slot_use == SlotUse::Route => None,
         (_, Ok(value)) => value,
         (_, Err(found)) => {
             error.get_or_insert(found);

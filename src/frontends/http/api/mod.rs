@@ -9,6 +9,8 @@ mod networks;
 
 mod nginx;
 
+mod rate_limit;
+
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 
@@ -66,6 +68,7 @@ impl Port for ApiPort {
         HttpRoute::any_method("/v1/authorize/{api}", &forward_auth::authorize).needs(Rights::CHECK),
         HttpRoute::any_method("/v1/authorize/{api}/nginx", &forward_auth::authorize)
             .needs(Rights::CHECK),
+        HttpRoute::any_method("/v1/rate-limit/{api}", &rate_limit::rate_limit).needs(Rights::CHECK),
         HttpRoute::probe("/livez", &health::live::<Self>),
         HttpRoute::probe("/readyz", &ready),
     ];

@@ -32,6 +32,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +41,7 @@ use crate::engine::decision::Reading;
 use crate::engine::key::Key;
 use crate::engine::time::{SECOND, Timestamp};
 use crate::policy::{Policy, Subject};
+use crate::service::observe::episodes::{HistoryAnswer, HistoryQuestion};
 use crate::service::{RedisLimiter, RedisNode, Service, lock};
 
 pub use api_alarms::ApiAlarm;
@@ -50,7 +52,10 @@ pub(in crate::service) use offenders::Recorder;
 pub use summary::{Offender, Ranking, TopList};
 pub use traffic::{HISTORY_SECONDS, MemoryUse, Rates};
 
-// An answer to another node may have 16 KiB. These maxima keep it below.
+/// How long a question waits for the store of denials of a node.
+pub const HISTORY_TIME_MAX: Duration = Duration::from_secs(4);
+
+// An answer to a node of an older release may have 16 KiB. These maxima keep it below.
 const LOADS_MAX: usize = 700;
 const SENTENCES_MAX: usize = 8;
 const SENTENCE_BYTES_MAX: usize = 400;
@@ -66,7 +71,7 @@ pub(super) struct Activity {
 }
 
 /// What one node asks another. Its layout is the wire format, so a change needs a new variant.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Question {
     /// How is it doing?
     Report,
@@ -82,6 +87,8 @@ pub enum Question {
     MemoryUse,
     /// How much memory does it have for the state?
     Budget,
+    /// What does its store of denials say? The answer takes a while.
+    History(Box<HistoryQuestion>),
 }
 
 /// The answer to a [`Question`].
@@ -97,6 +104,8 @@ pub enum Answer {
     MemoryUse(MemoryUse),
     /// How much memory it has for the state.
     Budget(MemberBudget),
+    /// What its store of denials says.
+    History(HistoryAnswer),
 }
 
 /// How much memory a node has for the state, in bytes that all nodes count alike.
@@ -221,7 +230,26 @@ impl Service {
                 Answer::Offenders(offenders.summary(span, Ranking::Denied).of_subject(hash))
             }
             Question::Subject(hash) => Answer::Offenders(offenders.find(hash)),
+            Question::History(_) => {
+                Answer::History(HistoryAnswer::Unavailable("it cannot answer at once".to_owned()))
+            }
         }
+    }
+
+    /// What the store of denials of each node says, by its number. `None`: it has not answered.
+    pub async fn ask_histories(
+        &self,
+        question: HistoryQuestion,
+    ) -> BTreeMap<u64, Option<HistoryAnswer>> {
+        let own = self.episodes().ask(question.clone());
+        let own = tokio::time::timeout(HISTORY_TIME_MAX, own);
+        let (own, others) =
+            tokio::join!(own, self.peers().ask_others(Question::History(question.into())));
+        let others = others.unwrap_or_default().into_iter().map(|(node, answer)| match answer {
+            Some(Answer::History(answer)) => (node, Some(answer)),
+            _ => (node, None),
+        });
+        others.chain([(self.peers().node(), own.ok())]).collect()
     }
 
     fn report(&self) -> NodeReport {
@@ -254,8 +282,10 @@ impl Service {
     /// The answers of all nodes, by their numbers. A node that runs alone has number 0.
     async fn ask_all(&self, question: Question) -> Survey<BTreeMap<u64, Answer>> {
         let own = self.peers().node();
-        let mut survey =
-            Survey { found: BTreeMap::from([(own, self.answer(question))]), silent: Vec::new() };
+        let mut survey = Survey {
+            found: BTreeMap::from([(own, self.answer(question.clone()))]),
+            silent: Vec::new(),
+        };
         for (node, answer) in self.peers().ask_others(question).await.unwrap_or_default() {
             match answer {
                 Some(answer) => _ = survey.found.insert(node, answer),

@@ -4,7 +4,7 @@
 //! the tallies, and adds them to the newest slice of each span of time.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +13,7 @@ use crate::engine::decision::Reading;
 use crate::engine::quota::Kind;
 use crate::engine::store::QuotaUsage;
 use crate::policy::Subject;
+use crate::service::observe::mailbox::{Counter, Mailboxes};
 
 use super::lock;
 use super::summary::{LISTED_MAX, Offender, Ranking, Summary, TopList};
@@ -24,9 +25,9 @@ const SLICES: u64 = 6;
 const RANKINGS: [Ranking; 2] = [Ranking::Denied, Ranking::Nearest];
 
 /// A summary for each of [`RANKINGS`].
-type Tally = Box<[Summary; 2]>;
+type Tally = [Summary; 2];
 
-fn new_tally() -> Tally {
+fn new_tally() -> Box<Tally> {
     Box::new(RANKINGS.map(Summary::with_room))
 }
 
@@ -57,20 +58,8 @@ impl Lookback {
     }
 }
 
-/// Where a thread leaves its tally between two batches. The lock is held only to move a pointer.
-struct Mailbox {
-    /// The tally for the next batch. `None` while the thread has it.
-    next: Option<Tally>,
-    /// The tally that the thread had when the node came to collect it.
-    late: Option<Tally>,
-}
-
 /// Counts the offenders of one thread.
-pub(in crate::service) struct Recorder {
-    mailbox: Arc<Mutex<Mailbox>>,
-    /// Taken for the first offender of a batch. Most batches have none.
-    tally: Option<Tally>,
-}
+pub(in crate::service) struct Recorder(Counter<Tally>);
 
 impl Recorder {
     /// Whether a counter may belong in a list. Most checks only pay for this.
@@ -87,10 +76,7 @@ impl Recorder {
         reading: &Reading,
         subject: &dyn Fn() -> Subject,
     ) {
-        if self.tally.is_none() {
-            self.begin_batch();
-        }
-        let Some([denied, nearest]) = self.tally.as_deref_mut() else { return };
+        let Some([denied, nearest]) = self.0.tally() else { return };
         match reading.fits {
             // A cap has no keys.
             _ if charge.quota.kind() == Kind::Cap => {}
@@ -103,10 +89,7 @@ impl Recorder {
 
     /// Notes a key of a Redis client.
     pub(in crate::service) fn note_redis_key(&mut self, subject: &Subject, usage: QuotaUsage) {
-        if self.tally.is_none() {
-            self.begin_batch();
-        }
-        let Some([denied, nearest]) = self.tally.as_deref_mut() else { return };
+        let Some([denied, nearest]) = self.0.tally() else { return };
         let percent = (usage.used.saturating_mul(100) / usage.quota.max(1)).min(100) as u8;
         match usage.is_denied {
             true => denied.count(subject.limit(), subject.hash(), &|| *subject),
@@ -114,26 +97,17 @@ impl Recorder {
         }
     }
 
-    #[cold]
-    fn begin_batch(&mut self) {
-        self.tally = lock(&self.mailbox).next.take();
-    }
-
     /// Lets the node collect what a batch has counted.
     #[inline]
     pub(in crate::service) fn end_batch(&mut self) {
-        if let Some(tally) = self.tally.take() {
-            let Mailbox { next, late } = &mut *lock(&self.mailbox);
-            // If `next` is full, `collect` has filled it, and has emptied `late` at the same time.
-            *(if next.is_none() { next } else { late }) = Some(tally);
-        }
+        self.0.end_batch();
     }
 }
 
 /// The offenders of all threads.
 #[derive(Default)]
 pub(in crate::service) struct Offenders {
-    mailboxes: Mutex<Vec<Arc<Mutex<Mailbox>>>>,
+    mailboxes: Mailboxes<Tally>,
     /// For each span its slices, the oldest first.
     spans: [Mutex<VecDeque<Slice>>; 3],
 }
@@ -146,24 +120,14 @@ struct Slice {
 impl Offenders {
     /// A recorder for one more thread.
     pub(in crate::service) fn recorder(&self) -> Recorder {
-        let mailbox = Arc::new(Mutex::new(Mailbox { next: Some(new_tally()), late: None }));
-        lock(&self.mailboxes).push(Arc::clone(&mailbox));
-        Recorder { mailbox, tally: None }
+        Recorder(self.mailboxes.open(Some(new_tally())))
     }
 
     /// Takes what the threads have counted up to this second of the node's uptime.
     pub(super) fn collect(&self, second: u64) {
         let mut new = RANKINGS.map(Summary::new);
-        for mailbox in lock(&self.mailboxes).iter() {
-            let is_unused = |tally: &Tally| tally.iter().all(Summary::is_empty);
-            let is_idle = lock(mailbox).next.as_ref().is_some_and(is_unused);
-            let fresh = (!is_idle).then(new_tally);
-            let taken = {
-                let Mailbox { next, late } = &mut *lock(mailbox);
-                [late.take(), fresh.and_then(|fresh| next.replace(fresh))]
-            };
-            taken.iter().flatten().for_each(|tally| add(&mut new, tally));
-        }
+        let is_unused = |tally: &Tally| tally.iter().all(Summary::is_empty);
+        self.mailboxes.collect(is_unused, new_tally, |tally| add(&mut new, tally));
         for (span, slices) in Lookback::ALL.into_iter().zip(&self.spans) {
             let (number, mut slices) = (second / span.slice_seconds(), lock(slices));
             slices.retain(|slice| slice.number + SLICES >= number);
@@ -219,7 +183,7 @@ impl Offenders {
         let of_span = |slices: &VecDeque<Slice>| -> usize {
             slices.iter().map(|slice| bytes(&slice.summaries)).sum()
         };
-        let tallies = 2 * lock(&self.mailboxes).len() * bytes(&new_tally());
+        let tallies = 2 * self.mailboxes.count() * bytes(&new_tally());
         self.spans.iter().map(|slices| of_span(&lock(slices))).sum::<usize>() + tallies
     }
 }

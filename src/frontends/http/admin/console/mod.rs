@@ -17,6 +17,8 @@ mod verdict;
 
 mod account;
 
+mod history;
+
 mod redis;
 
 mod policy;
@@ -60,6 +62,8 @@ const ICON: &str = "data:image/svg+xml,<svg xmlns='http://www.w3.org/2000/svg' v
 struct Query {
     page: String,
     span: Lookback,
+    /// How far the overview looks back.
+    period: String,
     limit: String,
     filter: String,
     api: String,
@@ -94,7 +98,7 @@ impl Visit<'_> {
 pub(super) async fn page(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let visit = Visit { port, request: &request, query: parse(&request)? };
     let page = match &*visit.query.page {
-        "overview" => overview::page(&visit, &visit.top().await?),
+        "overview" => overview::page(&visit, &visit.top().await?).await?,
         "limits" => limits::page(&visit, &visit.top().await?).await?,
         "subject" => subject::page(&visit).await?,
         "keys" => account::asked_keys(&visit).await?,

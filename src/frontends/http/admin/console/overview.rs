@@ -6,8 +6,9 @@ use crate::frontends::http::admin::TopReport;
 use crate::frontends::http::words::{grouped, rate};
 use crate::service::observe::activity::Rates;
 
-use super::Visit;
-use super::parts::{figure, memory, offenders, overrides, trouble};
+use super::history::{self, PERIODS};
+use super::parts::{figure, memory, offenders, overrides, round_up, trouble};
+use super::{Page, Visit};
 
 /// The most offenders in each list. The page of a limit shows more.
 const OFFENDERS_MAX: usize = 6;
@@ -15,10 +16,28 @@ const OFFENDERS_MAX: usize = 6;
 /// The chart spans a multiple of this many seconds. So it grows in steps after a node starts.
 const STEP_SECONDS: usize = 30;
 
-pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
-    html! {
-        h1 { "Overview" }
+pub(super) async fn page(visit: &Visit<'_>, top: &TopReport) -> Page {
+    let period = PERIODS.into_iter().find(|(name, ..)| *name == visit.query.period);
+    Ok(html! {
+        div .heading {
+            h1 { "Overview" }
+            div .choice role="group" aria-label="Period" {
+                button name="period" value="now" aria-pressed=(period.is_none()) { "Now" }
+                @for (name, words, ..) in PERIODS {
+                    button name="period" value=(name) aria-pressed=(name == visit.query.period) { (words) }
+                }
+            }
+        }
         (trouble(top))
+        @match period {
+            Some((_, _, count, step)) => (history::of_all(visit, count, step).await?),
+            None => (present(visit, top)),
+        }
+    })
+}
+
+fn present(visit: &Visit<'_>, top: &TopReport) -> Markup {
+    html! {
         section .card {
             dl .figures {
                 (figure("good", "Allowed", &rate(top.rates.allowed), "/s"))
@@ -57,10 +76,4 @@ fn chart(history: &[Rates]) -> Markup {
             div .x { span { (seconds) " s ago" } span { (seconds / 2) " s ago" } span { "now" } }
         }
     }
-}
-
-/// A round number for the top of the chart, so that its scale rarely changes.
-fn round_up(most: f32) -> u64 {
-    let mut round = (1..12).flat_map(|power| [1, 2, 4, 6].map(|digit| digit * 10_u64.pow(power)));
-    round.find(|round| *round as f32 >= most).unwrap_or(u64::MAX)
 }

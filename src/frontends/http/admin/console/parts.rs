@@ -113,7 +113,7 @@ pub(super) fn offender(row: &OffenderRow, score: &str, bar: &Markup) -> Markup {
             a href={ "#subject?api=" (row.api) "&who=" (HASH) "=" (row.hash) } title=(row.title()) {
                 span .name { (row.title()) }
                 span .number { (score) }
-                small { (row.api) "." (row.limit) }
+                small { (row.limit_title()) }
                 (bar)
             }
         }
@@ -138,7 +138,7 @@ pub(super) fn offenders(visit: &Visit<'_>, top: &TopReport, count: usize) -> Mar
                 h3 { "Denied most" }
                 ol .ranking {
                     @for row in top.denied.iter().take(count) {
-                        (offender(row, &row.denials(), &bar(row.score.saturating_mul(100) / most, "bad")))
+                        (offender(row, &row.denials(), &bar(row.score.saturating_mul(100) / most, if row.shadow { "plain" } else { "bad" })))
                     }
                 }
                 @if top.denied.is_empty() { p .empty { "No key stands out in the last " (span.name()) "." } }
@@ -212,4 +212,10 @@ pub(super) fn override_fields(
 ) -> Value {
     let [api, limit, who] = [api, limit, &visit.request.access.name].map(|it| Some(it.to_owned()));
     json!(NamedOverride { api, limit, key: Some(key.map_or("*".into(), Value::Object)), who })
+}
+
+/// A round number for the top of a chart, so that its scale rarely changes.
+pub(super) fn round_up(most: f32) -> u64 {
+    let mut round = (1..19).flat_map(|power| [1, 2, 4, 6].map(|digit| digit * 10_u64.pow(power)));
+    round.find(|round| *round as f32 >= most).unwrap_or(u64::MAX)
 }

@@ -20,7 +20,7 @@ use crate::service::{LoadedPolicy, Service};
 use super::parts::{gauge, key_text, mode, offender, override_fields, overrides, prose};
 use super::search::{Guess, Signs, has_accounts, main_attribute, readings, search, subject_fields};
 use super::verdict::{after, doubts, verdict};
-use super::{Page, Visit, account};
+use super::{Page, Visit, account, history};
 
 /// The most APIs that the help lists, and the most links in other lists.
 const APIS_MAX: usize = 12;
@@ -263,7 +263,7 @@ async fn found(
             ol .ranking {
                 @for of in wider.iter().take(APIS_MAX) {
                     @if let Some(limit) = api.limit(of.subject.limit()) {
-                        @let row = OffenderRow::new((api, limit), &visible(of.subject, visit.request), [of.score, of.error]);
+                        @let row = OffenderRow::new((api, limit), &visible(of.subject, visit.request), [of.score, of.error], &visit.port.service);
                         (offender(&row, &row.denials(), &Markup::default()))
                     }
                 }
@@ -277,6 +277,7 @@ async fn found(
                 }
             }
         }
+        (history::of_customer(visit, api, typed.clone()).await?)
         (overrides(visit, &likely_overrides(loaded, api, &usage.limits, &hashes), &is_meant))
         section #unchecked .card hidden[doubts.is_empty()] {
             h3 { "Not checked" }

@@ -1,0 +1,225 @@
+#!/usr/bin/env python3
+"""Usage: history.py BINARY [totals] [denials] [flood]
+
+totals   10,000 and 100,000 customers with 35 days and 13 months each, on a single node that is restarted
+         under libfaketime for each window. Then memory, an export, the console, and a probe at midnight.
+denials  1,000 customers are denied at three nodes, which are restarted. Then one node is killed.
+flood    Ten million made-up keys are denied, and one customer a hundred times among them.
+
+Each part checks what it finds, and ends the run if that is wrong.
+"""
+
+import json
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from scale import PROBE_PAUSE_SECONDS, Node, pipeline, read_until_pong, require, resp
+
+FAKETIME = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1"
+DAYS, MONTHS = 35, 13
+LAST_DAY = datetime(2027, 3, 31, 12, tzinfo=UTC)
+SECONDS_TO_MIDNIGHT = 20
+
+POLICY = """schema = 1
+[api.shop]
+log_attrs = ["account"]
+class.closed = ["GET /closed"]
+limit.days = { on = "/buy", per = ["account"], calendar = "unlimited/day", keep = "35day" }
+limit.plan = { on = "/buy", per = ["account"], calendar = "1000000/month", keep = "400day" }
+limit.closed = { on = "closed", per = ["account"], bucket = "0/day" }
+[api.probe]
+limit.all = { per = ["account"], calendar = "unlimited/day", keep = "35day" }
+"""
+
+
+class DatedNode(Node):
+    """A node whose clock begins at `date`, if that is set."""
+
+    date: datetime | None = None
+
+    def start(self) -> None:
+        environment = {"TOLLKEEPER_LOG": "error"}
+        if self.date:
+            ahead = f"{self.date.timestamp() - time.time():+.0f}"
+            environment |= {"LD_PRELOAD": FAKETIME, "FAKETIME": ahead, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+        self.process = subprocess.Popen(self.command, cwd=self.directory, env=environment, stdout=subprocess.DEVNULL)
+
+    def stop(self) -> None:
+        self.process.terminate()
+        require(self.process.wait() == 0, "a node has not stopped cleanly")
+
+    def restart(self, date: datetime | None) -> None:
+        self.stop()
+        self.date = date
+        self.start()
+        self.wait_for("/readyz")
+
+    def rows(self, command: str) -> list[Any]:
+        return [json.loads(line) for line in self.run(f"history {command} --json").splitlines()]
+
+    def deny(self, account: str) -> None:
+        require(b"deny" in self.redis(f"TOLL.CHECK shop GET /closed account {account}"), "a request has passed")
+
+    def resident_megabytes(self) -> float:
+        self.reset_peak()
+        return self.peak_megabytes()
+
+
+@contextmanager
+def servers(binary: str, count: int) -> Iterator[list[DatedNode]]:
+    with tempfile.TemporaryDirectory(dir=".") as name:
+        directory = Path(name).resolve()
+        (directory / "policy.toml").write_text(POLICY)
+        nodes = [DatedNode(binary, directory, number, in_cluster=count > 1) for number in range(1, count + 1)]
+        try:
+            for node in nodes:
+                node.wait_for("/livez")
+            if count > 1:
+                nodes[0].run("cluster init", *(f"--member={node.member}" for node in nodes))
+            for node in nodes:
+                node.wait_for("/readyz")
+            yield nodes
+        finally:
+            for node in nodes:
+                node.kill()
+
+
+def probed(node: Node, work: Callable[[], object]) -> str:
+    """How long the work takes, and the slowest answer of a probe meanwhile."""
+    with ThreadPoolExecutor(1) as pool, node.connect_resp() as connection:
+        began, slowest, running = time.monotonic(), 0.0, pool.submit(work)
+        while not running.done():
+            asked = time.monotonic()
+            connection.sendall(resp("TOLL.CHECK probe GET / account probe") + resp("PING"))
+            read_until_pong(connection)
+            slowest = max(slowest, time.monotonic() - asked)
+            time.sleep(PROBE_PAUSE_SECONDS)
+        running.result()
+        return f"{time.monotonic() - began:.2f} s, slowest probe {slowest * 1000:.1f} ms"
+
+
+def buy(node: Node, customers: int) -> None:
+    pipeline(node, (f"TOLL.CHECK shop GET /buy account customer-{each}" for each in range(customers)), b"\r\nallow\r\n")
+
+
+def export(node: Node) -> None:
+    with (node.directory / "totals.csv").open("w") as file:
+        subprocess.run([node.binary, "history", "totals", "shop", "--csv", f"--admin={node.admin}"], stdout=file, check=True)
+
+
+def totals_of(binary: str, customers: int) -> None:
+    days = [LAST_DAY - timedelta(days=ago) for ago in reversed(range(DAYS))]
+    months = [LAST_DAY - timedelta(days=30 * ago + 15) for ago in reversed(range(2, MONTHS))]
+    with servers(binary, 1) as [node]:
+        node.stop()
+        subprocess.run(["rm", "-r", node.directory / "1"], check=True)
+        node.date = months[0]
+        node.start()
+        node.wait_for("/readyz")
+        empty = node.resident_megabytes()
+        for date in months + days:
+            node.restart(date)
+            buy(node, customers)
+        print(f"{customers:,} customers: {node.resident_megabytes() - empty:.0f} MB more than an empty node")
+        print("  export:", probed(node, partial(export, node)))
+        with (node.directory / "totals.csv").open() as file:
+            found = Counter(line.split(",")[0] for line in file)
+        require((found["days.day"], found["plan.month"]) == (DAYS * customers, MONTHS * customers), found)
+        for name, page in ("a customer", {"page": "subject", "api": "shop", "who": "account=customer-7"}), (
+            "two weeks",
+            {"page": "overview", "period": "weeks"},
+        ):
+            print(f"  console, {name}:", probed(node, partial(node.get, "/v1/console", page)))
+        print("  all ask at noon:", probed(node, partial(buy, node, customers)))
+        node.restart(LAST_DAY + timedelta(hours=12, seconds=-SECONDS_TO_MIDNIGHT))
+        print("  midnight passes:", probed(node, partial(time.sleep, SECONDS_TO_MIDNIGHT + 2)))
+        print("  all ask after midnight:", probed(node, partial(buy, node, customers)))
+        last = node.rows("totals shop account=customer-7 --from 2027-04-01")
+        require([row["units"] for row in last] == [1, 1], last)
+
+
+def totals(binary: str) -> None:
+    for customers in 10_000, 100_000:
+        totals_of(binary, customers)
+
+
+def second_of(text: str) -> float:
+    return datetime.fromisoformat(text).timestamp()
+
+
+def denials(binary: str) -> None:
+    with servers(binary, 3) as nodes:
+        spans = {}
+        for customer in range(1000):
+            began = time.time()
+            for node in nodes:
+                node.deny(f"customer-{customer}")
+            spans[f"customer-{customer}"] = began, time.time()
+            time.sleep(0.01)
+        for node in nodes:
+            node.stop()
+        for node in nodes:
+            node.start()
+        for node in nodes:
+            node.wait_for("/readyz")
+        counts, error = Counter[str](), 0.0
+        for row in nodes[0].rows("denials shop"):
+            counts[row["key"]["account"]] += row["count"]
+            began, ended = spans[row["key"]["account"]]
+            error = max(error, began - second_of(row["first"]), second_of(row["last"]) - ended)
+        require(counts == Counter(dict.fromkeys(spans, len(nodes))), counts)
+        print(f"after a restart of all nodes: {len(counts):,} customers found, times off by at most {error:.2f} s")
+        for seconds in 9, 10, 11, 12:
+            ends_at, denied_at = time.time() + seconds, {}
+            while time.time() < ends_at:
+                account = f"{seconds}-{len(denied_at)}"
+                nodes[1].deny(account)
+                denied_at[account] = time.time()
+                time.sleep(0.05)
+            nodes[1].kill()
+            nodes[1].start()
+            nodes[1].wait_for("/readyz")
+            kept = {row["key"]["account"] for row in nodes[1].rows("denials shop")}
+            first_lost = min((at for account, at in denied_at.items() if account not in kept), default=ends_at)
+            print(f"a kill has lost the last {ends_at - first_lost:.1f} s")
+
+
+def flood(binary: str) -> None:
+    with servers(binary, 1) as [node], ThreadPoolExecutor(1) as pool:
+        before, denied, disk = node.resident_megabytes(), 0, 0
+        bench = "bench --api=shop --class=closed --keys=100000000 --requests=10600000 --rate=100000 --connections=4"
+        running = pool.submit(node.run, bench, "--in-flight=256")
+        while not running.done():
+            time.sleep(1)
+            if denied < 100:
+                node.deny("ada")
+                denied += 1
+            disk = max(disk, sum(file.stat().st_size for file in (node.directory / "1/history").glob("*.sqlite")))
+        running.result()
+        page = json.loads(node.get("/v1/history/denials", {"api": "shop", "limit": 1}))
+        found = sum(row["count"] for row in node.rows("denials shop account=ada"))
+        print(f"flood: at most {node.peak_megabytes() - before:.0f} MB more memory, and a file of {disk / 1e6:.0f} MB")
+        print(f"  {page['dropped']:,} denials dropped; {found} of a customer's {denied} found")
+        require(found > 0, "the customer is not found")
+
+
+def main() -> None:
+    parts = {part.__name__: part for part in (totals, denials, flood)}
+    if len(sys.argv) < 2 or not set(sys.argv[2:]) <= set(parts):
+        sys.exit(__doc__)
+    for name in sys.argv[2:] or parts:
+        parts[name](str(Path(sys.argv[1]).resolve()))
+
+
+if __name__ == "__main__":
+    main()

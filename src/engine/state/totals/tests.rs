@@ -1,0 +1,216 @@
+//! What the simulation's runs are too short or too roomy for.
+
+use proptest::prelude::*;
+
+use crate::group::{Command, Details, Group, NO_ROOM_FOR_TOTALS, Operands, Outcomes};
+use crate::key::Seed;
+use crate::reservation::{Amount, Meter, Step, Terms, Unsettled};
+use crate::state::State;
+use crate::table::Stamp;
+use crate::time::{Timestamp, UtcTime};
+use crate::totals::{FINAL_AFTER, Series, Total};
+
+use super::*;
+
+const DAY: u32 = 86_400;
+const NOON: u32 = 20_000 * DAY + DAY / 2;
+const LIMIT: LimitId = LimitId(1);
+const SERIES: SeriesId = SeriesId(77);
+
+/// A state that keeps the days of one limit for three days.
+struct Node {
+    state: State,
+    now: Now,
+    room: TotalsRoom,
+}
+
+fn key(customer: u64) -> Key {
+    Key::from_words([(customer + 1) << 56; 2])
+}
+
+impl Node {
+    fn at_noon() -> Self {
+        let utc = UtcTime::from_nanos(u64::from(NOON) * SECOND);
+        let (state, now) =
+            (State::new(99, &Seed::new([7; 16])), Now::new(Timestamp::from_nanos(1), utc));
+        let node = Self { state, now, room: TotalsRoom::Any };
+        node.keep(true);
+        node
+    }
+
+    fn keep(&self, is_kept: bool) {
+        let series = Series { keep: 3 * DAY, ..Series::default() };
+        let kept = KeptLimit { limit: LIMIT, id: SERIES, series, was_charged: false };
+        self.state.totals.keep(is_kept.then_some(kept).into_iter().collect(), self.second());
+    }
+
+    fn second(&self) -> u32 {
+        seconds_of(self.now.utc)
+    }
+
+    fn pass(&mut self, seconds: u32) {
+        self.now = self.now.after(Nanos::from_secs(seconds.into()));
+        self.state.expire(&mut Stamp::new(|| self.now));
+    }
+
+    fn charge(&self, customer: u64, cost: u64) -> Charge {
+        let opens_at = self.second() / DAY * DAY;
+        let day =
+            Boundaries { opens_at, ends_at: opens_at + DAY, next_ends_at: opens_at + 2 * DAY };
+        Charge::new(key(customer), Quota::calendar(1000, Period::Day, day).unwrap(), cost, LIMIT)
+    }
+
+    fn apply(&self, command: Command, charge: Charge, step: Option<&Step>) {
+        let mut group = Group::default();
+        group.push(command, Operands { charges: &[charge], step, ..Operands::default() });
+        let refusal = crate::decision::Refusal::TableFull { limit: None, keys_max: 0 };
+        let refused = |place| NO_ROOM_FOR_TOTALS.contains(&(place, self.room)).then_some(refusal);
+        let outcomes = Some(&mut Outcomes::default());
+        self.state.apply_group(&group, self.now, refused, outcomes, &mut Details::default());
+    }
+
+    fn check(&self, customer: u64, cost: u64) {
+        self.apply(Command::Check { charges: 1, id: None }, self.charge(customer, cost), None);
+    }
+
+    /// The units of each day, and whether they are complete.
+    fn days(&self, customer: u64) -> Vec<(i64, bool)> {
+        let saved = self.state.totals.saved();
+        let found = saved.customers().filter(|(known, _)| *known == key(customer));
+        let row = |total: &Total| (total.units, saved.series[&SERIES].is_complete(total.window));
+        found.flat_map(|(_, customer)| customer.totals.iter().map(row)).collect()
+    }
+}
+
+#[test]
+fn a_refund_of_a_final_total_corrects_the_next_one() {
+    let mut node = Node::at_noon();
+    node.check(0, 100);
+    let amend = Amend::Refund { units: 30, charged_at: node.now.time };
+    node.pass(DAY / 2 + FINAL_AFTER);
+    node.apply(Command::Amend { charges: 1, amend, id: None }, node.charge(0, 0), None);
+    assert_eq!(node.days(0), [(100, true)]);
+    node.pass(DAY);
+    node.check(0, 5);
+    assert_eq!(node.days(0), [(100, true), (-25, true)]);
+}
+
+#[test]
+fn a_reservation_that_expires_after_midnight_leaves_its_first_day() {
+    let mut node = Node::at_noon();
+    node.pass(DAY / 2 - 1);
+    for (unsettled, units) in [(Unsettled::Kept, 7), (Unsettled::Returned, 50)] {
+        let amounts = vec![Amount::exactly(Meter(1), units)];
+        let terms = vec![Terms { meter: 0, each: 1, unsettled }];
+        let step = Step::Reserve { amounts, terms, lease: Some(Nanos::from_secs(5)) };
+        node.apply(Command::Reservation { charges: 1, id: None }, node.charge(0, 1), Some(&step));
+    }
+    assert_eq!(node.days(0), [(57, true)]);
+    node.pass(10);
+    node.check(0, 1);
+    assert_eq!(node.days(0), [(7, true), (1, true)]);
+}
+
+/// Its units went to the total of the day before, although the quota of the new day had them.
+#[test]
+fn a_reservation_that_is_resolved_before_midnight_and_made_after_it_counts_in_the_new_day() {
+    let mut node = Node::at_noon();
+    node.check(0, 1);
+    let charge = node.charge(0, 1);
+    node.pass(DAY / 2);
+    let terms = vec![Terms { meter: 0, each: 1, unsettled: Unsettled::Kept }];
+    let step = Step::Reserve { amounts: vec![Amount::exactly(Meter(1), 7)], terms, lease: None };
+    node.apply(Command::Reservation { charges: 1, id: None }, charge, Some(&step));
+    assert_eq!(node.days(0), [(1, true), (7, true)]);
+}
+
+#[test]
+fn without_room_requests_are_decided_and_their_window_is_marked() {
+    let mut node = Node::at_noon();
+    node.check(0, 1);
+    node.pass(DAY);
+    node.room = TotalsRoom::Known;
+    node.check(0, 2);
+    assert_eq!(node.days(0), [(1, true), (2, true)]);
+    node.check(1, 9);
+    assert_eq!((node.days(0), node.days(1)), (vec![(1, true), (2, false)], vec![]));
+    let counter = node.state.table().pin().read(&node.charge(1, 0), node.now);
+    assert_eq!(counter.unwrap().used(), Some(9));
+    node.room = TotalsRoom::None;
+    node.check(0, 2);
+    node.pass(DAY);
+    node.check(0, 5);
+    node.room = TotalsRoom::Any;
+    node.check(0, 3);
+    assert_eq!(node.days(0), [(1, true), (4, false), (3, false)]);
+}
+
+#[test]
+fn totals_outlive_their_limit_and_then_give_their_memory_back() {
+    let mut node = Node::at_noon();
+    (0..20).for_each(|customer| node.check(customer, 1));
+    node.pass(DAY);
+    node.check(0, 2);
+    node.keep(false);
+    node.check(0, 2);
+    assert_eq!(node.days(0), [(1, true), (2, false)]);
+    node.pass(3 * DAY);
+    (0..PAGES).for_each(|_| node.pass(1));
+    assert_eq!((node.days(0), node.days(1)), (vec![(2, false)], vec![]));
+    node.pass(400 * DAY);
+    (0..PAGES).for_each(|_| node.pass(1));
+    assert_eq!((node.state.totals.bytes(), node.state.totals.saved().hash()), (0, 0));
+}
+
+proptest! {
+    #[test]
+    fn totals_are_read_as_they_were_written(
+        checks in prop::collection::vec((0..5_u64, 1..9_u64, 0..DAY), 1..30),
+        name in prop::collection::vec(any::<u8>(), 0..300),
+    ) {
+        let mut node = Node::at_noon();
+        for (customer, cost, pause) in checks {
+            node.check(customer, cost);
+            node.state.totals.take_note(Note::Name { key: key(customer), shown: 1, name: &name }, node.now);
+            node.pass(pause);
+            (cost == 1).then(|| node.state.totals.note_loss(node.now));
+        }
+        let (saved, mut bytes) = (node.state.totals.saved(), Vec::new());
+        saved.encode_head(&mut bytes);
+        saved.customers().for_each(|(key, customer)| customer.encode(key, &mut bytes));
+        let mut rest = &bytes[..];
+        let mut read = SavedTotals::decode_head(&mut rest).unwrap();
+        while let Some((key, customer)) = Customer::decode(&mut rest) {
+            read.insert(key, customer);
+        }
+        prop_assert!(rest.is_empty() && read.customers().eq(saved.customers()));
+        prop_assert_eq!(&read.series, &saved.series);
+        let restored = Totals::new();
+        restored.restore(read);
+        prop_assert_eq!(restored.bytes(), node.state.totals.bytes());
+    }
+
+    #[test]
+    fn a_window_is_complete_unless_a_gap_touches_it(
+        gaps in prop::collection::vec((0..9 * DAY, 0..DAY), 0..6),
+    ) {
+        let mut series = Series::default();
+        gaps.iter().for_each(|&(from, length)| series.insert_gap(Gap { from, to: from + length }));
+        for opens_at in (0..10 * DAY).step_by(900) {
+            let window = Window { opens_at, ends_at: opens_at + DAY };
+            let is_touched = gaps.iter().any(|(from, length)| *from < window.ends_at && from + length >= opens_at);
+            prop_assert_eq!(series.is_complete(window), !is_touched);
+        }
+    }
+
+    #[test]
+    fn no_bytes_make_a_reader_panic(bytes in prop::collection::vec(0..4_u8, 0..120)) {
+        let (mut notes, mut again) = (&bytes[..], Vec::new());
+        while let Some(note) = Note::decode(&mut notes) {
+            note.encode(&mut again);
+        }
+        prop_assert!(bytes.starts_with(&again));
+        Customer::decode(&mut &bytes[..]);
+        SavedTotals::decode_head(&mut &bytes[..]);
+    }
+}

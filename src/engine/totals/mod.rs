@@ -1,0 +1,149 @@
+//! Totals: what the log has charged each key of a kept limit in each calendar window.
+//! `docs/history.md` explains them to users.
+//!
+//! They are rows of their own, and are never derived from counters. So a reset does not change them,
+//! and they outlive the limit. This module has the data, and `state/totals.rs` says which commands
+//! change it.
+
+mod customer;
+mod encoding;
+mod series;
+mod window;
+
+use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::hash::{BuildHasherDefault, Hasher};
+use std::collections::HashMap;
+
+use crate::charge::{Charge, ChargeOn};
+use crate::decision::{Reading, Verdict};
+use crate::key::Key;
+use crate::sip::Sip;
+use crate::time::{SECOND, UtcTime};
+
+pub use customer::{Customer, Total};
+pub use encoding::Note;
+pub use series::{Gap, KeptLimit, Series, SeriesId};
+pub use window::Window;
+
+/// A total is final so many seconds after its window has ended. That is longer than any reservation
+/// can be settled.
+pub const FINAL_AFTER: u32 = 13 * 3600;
+
+/// The most bytes of a customer's name.
+pub const NAME_BYTES_MAX: usize = 6144;
+
+/// A group takes no more notes once they have so many bytes.
+pub const NOTES_BYTES_MAX: usize = 64 << 10;
+
+/// Customers are spread over so many pages. A snapshot shares each page until it changes.
+pub const PAGES: usize = 1024;
+
+/// Which totals there is memory for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum TotalsRoom {
+    /// Those of new customers too.
+    #[default]
+    Any,
+    /// Those of customers that have totals already.
+    Known,
+    /// Only those that exist.
+    None,
+}
+
+/// The customers whose keys begin alike.
+pub type Page = HashMap<Key, Customer, BuildHasherDefault<LastWord>>;
+
+/// Takes the last word of a key as its hash. Keys are secret hashes already.
+#[derive(Default)]
+pub struct LastWord(u64);
+
+impl Hasher for LastWord {
+    fn write(&mut self, _: &[u8]) {}
+
+    #[inline]
+    fn write_u64(&mut self, word: u64) {
+        self.0 = word;
+    }
+
+    #[inline]
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
+
+/// The page of a key. Pages are in the order of their keys.
+#[inline]
+pub fn page_of(key: Key) -> usize {
+    (key.words()[0] >> (u64::BITS - PAGES.ilog2())) as usize
+}
+
+/// A time in the unit of calendar windows.
+#[inline]
+pub fn seconds_of(time: UtcTime) -> u32 {
+    u32::try_from(time.as_nanos() / SECOND).unwrap_or(u32::MAX)
+}
+
+/// The units that a decided check adds to the total of one of its charges.
+#[inline]
+pub fn units_of_check(charge: &Charge, reading: &Reading, verdict: Verdict) -> u64 {
+    let is_charged = match charge.on {
+        ChargeOn::Allow | ChargeOn::Turn(_) => reading.fits && verdict == Verdict::Allow,
+        ChargeOn::Always => reading.fits,
+        ChargeOn::Debt => true,
+        ChargeOn::Report | ChargeOn::Clear => false,
+    };
+    if is_charged { charge.cost } else { 0 }
+}
+
+/// All totals at one instant.
+#[derive(Clone, Debug, Default)]
+pub struct SavedTotals {
+    /// The limits that have totals, or had some.
+    pub series: BTreeMap<SeriesId, Series>,
+    /// The page in which old totals are removed next.
+    pub next_page: u32,
+    /// The time of the last command, in seconds. It says which totals are final.
+    pub reached: u32,
+    /// The pages that have customers, by their numbers.
+    pub pages: BTreeMap<usize, Arc<Page>>,
+}
+
+impl SavedTotals {
+    /// Adds a customer of a snapshot.
+    pub fn insert(&mut self, key: Key, customer: Customer) {
+        Arc::make_mut(self.pages.entry(page_of(key)).or_default()).insert(key, customer);
+    }
+
+    /// All customers, in the order of their keys.
+    pub fn customers(&self) -> impl Iterator<Item = (Key, &Customer)> {
+        self.pages.values().flat_map(|page| sorted(page, |_, _| true))
+    }
+
+    /// A hash by which replicas compare their totals. Zero if there are none.
+    pub fn hash(&self) -> u64 {
+        let (sip, mut bytes) = (Sip::new([0; 16]), Vec::new());
+        let mut hash_of = |encode: &dyn Fn(&mut Vec<u8>)| {
+            bytes.clear();
+            encode(&mut bytes);
+            sip.hash(&bytes).0
+        };
+        let mut sum = 0_u64;
+        for (id, series) in &self.series {
+            sum = sum.wrapping_add(hash_of(&|out| series.encode(*id, out)));
+        }
+        for (key, customer) in self.pages.values().flat_map(|page| page.iter()) {
+            sum = sum.wrapping_add(hash_of(&|out| customer.encode(*key, out)));
+        }
+        sum
+    }
+}
+
+/// Those customers of a page that are wanted, in the order of their keys.
+pub fn sorted(page: &Page, is_wanted: impl Fn(Key, &Customer) -> bool) -> Vec<(Key, &Customer)> {
+    let all = page.iter().map(|(key, customer)| (*key, customer));
+    let mut wanted: Vec<_> = all.filter(|(key, customer)| is_wanted(*key, customer)).collect();
+    wanted.sort_unstable_by_key(|(key, _)| *key);
+    wanted
+}

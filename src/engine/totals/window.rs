@@ -1,0 +1,45 @@
+//! The calendar window of a total.
+
+use crate::charge::Charge;
+use crate::quota::Quota;
+
+use super::FINAL_AFTER;
+
+/// A calendar window, in seconds since the epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Window {
+    /// Its first second.
+    pub opens_at: u32,
+    /// The first second after it.
+    pub ends_at: u32,
+}
+
+impl Window {
+    /// The window in which a calendar charge was resolved.
+    #[inline]
+    pub fn first(charge: &Charge) -> Option<Self> {
+        Self::at(charge, 0)
+    }
+
+    /// The same, or the next one if `second` is after it.
+    #[inline]
+    pub fn at(charge: &Charge, second: u32) -> Option<Self> {
+        let Quota::Calendar(calendar) = &charge.quota else { return None };
+        let known = calendar.boundaries();
+        Some(match second < known.ends_at {
+            true => Self { opens_at: known.opens_at, ends_at: known.ends_at },
+            false => Self { opens_at: known.ends_at, ends_at: known.next_ends_at },
+        })
+    }
+
+    /// Whether its totals can no longer change.
+    #[inline]
+    pub fn is_final(self, now: u32) -> bool {
+        now.saturating_sub(self.ends_at) >= FINAL_AFTER
+    }
+
+    /// Whether a second lies in it.
+    pub fn has(self, second: u32) -> bool {
+        (self.opens_at..self.ends_at).contains(&second)
+    }
+}

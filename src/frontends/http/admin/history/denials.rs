@@ -1,0 +1,166 @@
+//! Lists the episodes of denials of all nodes, a page at a time.
+
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::frontends::http::admin::AdminPort;
+use crate::frontends::http::admin::cluster::parse;
+use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
+use crate::frontends::http::router::HttpRequest;
+use crate::policy::version_text;
+use crate::service::Service;
+use crate::service::observe::episodes::{
+    Denier, Episode, EpisodeId, EpisodePage, HistoryAnswer, HistoryQuestion, HourSum, Selection,
+};
+
+use super::{HistoryQuery, Scope, bad_cursor, time_text};
+
+/// An episode: denials of one subject by one cause, with at most a minute between them.
+#[derive(Serialize, Deserialize)]
+pub struct DenialRow {
+    /// The attributes of the subject that the client may see.
+    pub key: Map<String, Value>,
+    /// Stands for all attributes, as `@hash=…`.
+    pub hash: String,
+    /// What has denied.
+    pub by: Denier,
+    /// The name of that limit, rule or attribute.
+    pub name: String,
+    /// The first denial.
+    pub first: String,
+    /// The last denial.
+    pub last: String,
+    /// How many there were.
+    pub count: u64,
+    /// The policy that was in force.
+    pub policy_version: String,
+}
+
+/// A node whose denials are not in an answer.
+#[derive(Serialize, Deserialize, PartialEq)]
+pub struct MissingNode {
+    /// Its number. A single node has number 0.
+    pub node: u64,
+    /// Why.
+    pub why: String,
+}
+
+/// A page of episodes. It may be empty and still have a `next`.
+#[derive(Serialize, Deserialize)]
+pub struct DenialList {
+    /// By hour, and within an hour by subject.
+    pub denials: Vec<DenialRow>,
+    /// The attributes that `log_attrs` lists.
+    pub attributes: Vec<String>,
+    /// How many denials of the API in those hours are in no episode, for lack of room.
+    pub dropped: u64,
+    /// Before this time, some node has kept no denials.
+    pub since: String,
+    /// The nodes whose denials are missing.
+    pub missing: Vec<MissingNode>,
+    /// Where the next page begins.
+    pub next: Option<String>,
+}
+
+impl MissingNode {
+    pub(super) fn new(node: u64, answer: Option<HistoryAnswer>) -> Self {
+        let why = match answer {
+            Some(HistoryAnswer::Unavailable(why)) => why,
+            Some(HistoryAnswer::Off) => {
+                "it keeps no denials: that needs --data, and --history-days above 0".to_owned()
+            }
+            _ => "it does not answer, or runs an older version".to_owned(),
+        };
+        Self { node, why }
+    }
+}
+
+fn cursor_text(EpisodeId { hour, subject, denier, by, policy, first }: &EpisodeId) -> String {
+    format!("{hour}.{subject}.{}.{policy}.{first}.{by}", *denier as u8)
+}
+
+fn read_cursor(text: &str) -> Option<EpisodeId> {
+    let [hour, subject, denier, policy, first, by] =
+        text.splitn(6, '.').collect::<Vec<_>>().try_into().ok()?;
+    Some(EpisodeId {
+        hour: hour.parse().ok()?,
+        subject: subject.parse().ok()?,
+        denier: *Denier::ALL.get(denier.parse::<usize>().ok()?)?,
+        by: by.to_owned(),
+        policy: policy.parse().ok()?,
+        first: first.parse().ok()?,
+    })
+}
+
+pub(in crate::frontends::http::admin) async fn denials(
+    port: &AdminPort,
+    request: HttpRequest,
+) -> HttpResult {
+    let query: HistoryQuery = parse(&request)?;
+    let scope = Scope::new(port, &request, &query)?;
+    let start =
+        query.after.as_deref().map(|after| read_cursor(after).ok_or_else(|| bad_cursor(after)));
+    let (page, missing) =
+        find_episodes(&port.service, &scope, query.shadow, start.transpose()?).await?;
+    let row = |Episode { id, last, count, name }| DenialRow {
+        key: scope.key(&name),
+        hash: format!("{:016x}", id.subject),
+        by: id.denier,
+        name: id.by,
+        first: time_text(id.first),
+        last: time_text(last),
+        count,
+        policy_version: version_text(id.policy as u64),
+    };
+    Ok(respond_json(&DenialList {
+        denials: page.episodes.into_iter().map(row).collect(),
+        attributes: scope.attributes.clone(),
+        dropped: page.dropped,
+        since: time_text(page.since),
+        missing,
+        next: page.next.as_ref().map(cursor_text),
+    }))
+}
+
+/// A page of the episodes of all nodes that answer, and the other nodes.
+pub(in crate::frontends::http::admin) async fn find_episodes(
+    service: &Service,
+    scope: &Scope,
+    is_shadow: bool,
+    start: Option<EpisodeId>,
+) -> Result<(EpisodePage, Vec<MissingNode>), HttpError> {
+    let Scope { api, whom, from, to, rows: most, .. } = scope.clone();
+    let selection =
+        Selection { api, whom, is_shadow, from, to, start: start.unwrap_or_default(), most };
+    let (mut pages, mut missing) = (Vec::new(), Vec::new());
+    for (node, answer) in service.ask_histories(HistoryQuestion::Episodes(selection)).await {
+        match answer {
+            Some(HistoryAnswer::Episodes(page)) => pages.push(page),
+            other => missing.push(MissingNode::new(node, other)),
+        }
+    }
+    match missing.first() {
+        Some(MissingNode { why, .. }) if pages.is_empty() => {
+            let message = format!("this node cannot say who was denied, because {why}");
+            Err(HttpError::new(StatusCode::CONFLICT, "NO_HISTORY", message))
+        }
+        _ => Ok((EpisodePage::merged(pages, most as usize), missing)),
+    }
+}
+
+/// The sums of all nodes from an hour on, over `step` hours each, and the nodes that are missing.
+pub(in crate::frontends::http::admin) async fn find_sums(
+    service: &Service,
+    hour: u32,
+    step: u32,
+) -> (Vec<HourSum>, Vec<MissingNode>) {
+    let (mut sums, mut missing) = (Vec::new(), Vec::new());
+    for (node, answer) in service.ask_histories(HistoryQuestion::Sums(hour, step)).await {
+        match answer {
+            Some(HistoryAnswer::Sums(more)) => sums.extend(more),
+            other => missing.push(MissingNode::new(node, other)),
+        }
+    }
+    (sums, missing)
+}

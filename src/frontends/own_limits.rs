@@ -1,0 +1,75 @@
+//! A customer's own limits, which two frontends show: HTTP and the binary protocol.
+//!
+//! The answer has nothing that the caller should not see: no limit that is in shadow mode or off, none
+//! that all callers share, and no attribute, rule or override.
+
+use serde::Serialize;
+
+use crate::engine::charge::{Charge, Effect};
+use crate::engine::kinds::UNLIMITED;
+use crate::engine::time::SECOND;
+use crate::policy::{CounterUsage, Handle, Request, Scratch, SlotUse, window_secs};
+use crate::service::{LoadedPolicy, Service};
+
+/// One counter of the caller.
+#[derive(Serialize)]
+struct OwnLimit {
+    name: String,
+    /// The route, class or entry, if the limit has a counter for each.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scope: Option<String>,
+    meter: String,
+    /// `None`: unlimited.
+    limit: Option<u64>,
+    used: u64,
+    remaining: Option<u64>,
+    window_seconds: Option<u64>,
+    /// When all units are back, in seconds since the epoch.
+    reset: Option<u64>,
+}
+
+/// All counters of the caller.
+#[derive(Serialize)]
+pub(super) struct OwnLimits {
+    limits: Vec<OwnLimit>,
+}
+
+impl OwnLimits {
+    pub(super) fn to_json(&self) -> Vec<u8> {
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+}
+
+/// The limits of the caller with these values, on all routes.
+pub(super) fn own_limits(
+    service: &Service,
+    loaded: &LoadedPolicy,
+    handle: &Handle,
+    values: &[Option<&[u8]>],
+) -> OwnLimits {
+    let (now, slots) = (service.now(), handle.slots().iter().zip(values));
+    let values: Vec<_> =
+        slots.map(|(slot, value)| value.filter(|_| slot.slot_use != SlotUse::Route)).collect();
+    let asked = Request { values: &values, costs: &[] };
+    let own = |found: CounterUsage| {
+        let limit = &handle.limits()[usize::from(found.limit)];
+        let charge = found
+            .charge
+            .ok()
+            .filter(|charge| charge.effect == Effect::Enforce && limit.counts_callers_apart())?;
+        let reading = service.read_counter(Charge { cost: 0, ..charge }, now)?;
+        let quota = Some(reading.limit()).filter(|units| *units != UNLIMITED);
+        Some(OwnLimit {
+            name: limit.full_name(),
+            scope: found.place,
+            meter: handle.meters().get(usize::from(limit.meter))?.to_string(),
+            limit: quota,
+            used: reading.fill.used().or_else(|| quota?.checked_sub(reading.remaining()))?,
+            remaining: quota.map(|_| reading.remaining()),
+            window_seconds: window_secs(&reading.quota),
+            reset: reading.full_after().map(|span| now.utc.after(span).as_nanos().div_ceil(SECOND)),
+        })
+    };
+    let uses = handle.usage(&asked, &loaded.context(now), &mut Scratch::default()).uses;
+    OwnLimits { limits: uses.into_iter().filter_map(own).collect() }
+}

@@ -1,0 +1,198 @@
+//! The thread that keeps the history of denials: it collects them, writes them to the store
+//! (`history/store.rs`), and answers questions.
+//!
+//! Nothing that happens to the store stops the node. A damaged one is replaced by an empty one. If it
+//! cannot be written, the denials are counted as dropped, and it is opened again a little later.
+
+mod store;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::Receiver;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use crate::clock::SystemClock;
+use crate::config::Config;
+use crate::engine::time::SECOND;
+use crate::engine::totals::seconds_of;
+use crate::service::Service;
+use crate::service::observe::episodes::{
+    Asked, HistoryAnswer, HistoryQuestion, NamedCause, Pending, Sums,
+};
+
+use store::{Bounds, Store, StoreError};
+
+/// The folder in the data directory.
+const FOLDER: &str = "history";
+
+/// This file is there while a single node runs. If it is there at the start, the node has crashed.
+const RUNNING: &str = "running";
+
+/// How often the thread looks for tallies that are filling up.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// How often denials are written. A tally that is in use is collected a moment later, and may wait for
+/// one more write, so a crash loses less than twice this.
+const WRITE_EVERY_NANOS: u64 = 4 * SECOND;
+
+/// The most sums that wait for a store that cannot be written.
+const UNWRITTEN_MAX: usize = 4096;
+
+/// The running thread.
+pub(super) struct History {
+    stops: Arc<AtomicBool>,
+    thread: JoinHandle<()>,
+}
+
+/// What the thread works with.
+struct Keeper {
+    service: Arc<Service>,
+    path: PathBuf,
+    bounds: Bounds,
+    store: Option<Store>,
+    pending: Pending,
+    /// The sums of denials that could not be written.
+    unwritten: BTreeMap<(u32, NamedCause), Sums>,
+}
+
+fn make_folder(folder: &Path) -> std::io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)
+}
+
+/// Notes that a single node runs. If it has not stopped cleanly, its totals lack what it charged after
+/// its last snapshot.
+pub(super) fn note_start(data: &Path, service: &Service) {
+    let (folder, running) = (data.join(FOLDER), data.join(FOLDER).join(RUNNING));
+    if running.exists() {
+        service.state().totals().note_loss(service.now());
+    }
+    let made = make_folder(&folder).and_then(|()| fs::File::create(running));
+    if let Err(error) = made.and_then(|_| fs::File::open(&folder)?.sync_all()) {
+        tracing::warn!(%error, "cannot write to {}: a crash would not show in totals", folder.display());
+    }
+}
+
+/// Notes that a single node has written its last snapshot.
+pub(super) fn note_clean_stop(data: &Path) {
+    // If the file stays, some totals count as incomplete although they are not.
+    let _ = fs::remove_file(data.join(FOLDER).join(RUNNING));
+}
+
+impl History {
+    /// Starts the thread, if the node keeps denials.
+    pub(super) fn start(config: &Config, service: &Arc<Service>) -> Option<Self> {
+        let data = config.data.as_deref().filter(|_| config.history_days > 0)?;
+        let keeper = Keeper {
+            service: Arc::clone(service),
+            path: data.join(FOLDER).join("denials.sqlite"),
+            bounds: Bounds { days: config.history_days, bytes: config.history_bytes_max },
+            store: None,
+            pending: Pending::default(),
+            unwritten: BTreeMap::new(),
+        };
+        let (stops, questions) = (Arc::new(AtomicBool::new(false)), service.episodes().subscribe());
+        let stopped = Arc::clone(&stops);
+        let thread = std::thread::Builder::new().name("history".to_owned());
+        let thread = thread.spawn(move || keeper.run(&questions, &stopped));
+        let thread = thread.inspect_err(|error| tracing::error!(%error, "cannot keep denials"));
+        Some(Self { stops, thread: thread.ok()? })
+    }
+
+    /// Writes the last denials, and ends the thread.
+    pub(super) fn stop(self) {
+        self.stops.store(true, Ordering::Release);
+        let _ = self.thread.join();
+    }
+}
+
+impl Keeper {
+    fn run(mut self, questions: &Receiver<Asked>, stops: &AtomicBool) {
+        let mut write_at = 0;
+        while !stops.load(Ordering::Acquire) {
+            let asked = questions.recv_timeout(LOOK_EVERY).ok();
+            let is_due = asked.is_some() || SystemClock::raw() >= write_at;
+            self.service.collect_episodes(&mut self.pending, is_due);
+            if is_due || self.pending.is_urgent() {
+                self.write();
+            }
+            if is_due {
+                write_at = SystemClock::raw() + WRITE_EVERY_NANOS;
+            }
+            if let Some((question, reply)) = asked.filter(|(_, reply)| !reply.is_closed()) {
+                let _ = reply.send(self.answer(&question));
+            }
+        }
+        self.service.collect_episodes(&mut self.pending, true);
+        self.write();
+    }
+
+    fn write(&mut self) {
+        let (episodes, mut sums) = self.pending.take();
+        for (cause, lost) in core::mem::take(&mut self.unwritten) {
+            let known = sums.entry(cause).or_default();
+            (known.denials, known.dropped) =
+                (known.denials + lost.denials, known.dropped + lost.dropped);
+        }
+        let now = seconds_of(self.service.now().utc);
+        if self.with_store(|store| store.write(&episodes, &sums, now)).is_err() {
+            sums.values_mut().for_each(|sums| sums.dropped = sums.denials);
+            self.unwritten = sums.into_iter().rev().take(UNWRITTEN_MAX).collect();
+        }
+    }
+
+    fn answer(&mut self, question: &HistoryQuestion) -> HistoryAnswer {
+        let answer = self.with_store(|store| match question {
+            HistoryQuestion::Episodes(selection) => {
+                store.episodes(selection).map(HistoryAnswer::Episodes)
+            }
+            HistoryQuestion::Sums(hour, step) => store.sums(*hour, *step).map(HistoryAnswer::Sums),
+            HistoryQuestion::Erase(api, whom) => store.erase(api, whom).map(HistoryAnswer::Erased),
+        });
+        answer.unwrap_or_else(|error| HistoryAnswer::Unavailable(error.to_string()))
+    }
+
+    /// Runs `work` on the store, and on a new one if that is damaged.
+    fn with_store<T>(
+        &mut self,
+        work: impl Fn(&mut Store) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let mut done = self.with_open_store(&work);
+        if let Err(error) = &done
+            && error.is_damage()
+        {
+            tracing::error!(%error, "replacing {} by an empty store: its denials are lost", self.path.display());
+            let _ = fs::remove_file(self.path.with_extension("sqlite-journal"));
+            done = fs::remove_file(&self.path)
+                .map_err(StoreError::from)
+                .and_then(|()| self.with_open_store(&work));
+        }
+        let failure = done.as_ref().err().map(|error| format!("denials are not kept: {error}"));
+        if let (Some(failure), None) = (&failure, self.service.episodes().failure()) {
+            tracing::error!(file = %self.path.display(), "{failure}");
+        }
+        self.service.episodes().set_failure(failure);
+        done
+    }
+
+    /// After an error the store is closed.
+    fn with_open_store<T>(
+        &mut self,
+        work: &dyn Fn(&mut Store) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let mut store = match self.store.take().filter(|_| self.path.exists()) {
+            Some(store) => store,
+            None => {
+                self.path.parent().map(make_folder).transpose()?;
+                Store::open(&self.path, self.bounds, seconds_of(crate::clock::wall_now()))?
+            }
+        };
+        let done = work(&mut store)?;
+        self.store = Some(store);
+        Ok(done)
+    }
+}

@@ -1,0 +1,381 @@
+//! The episodes of one node, in SQLite.
+//!
+//! | table | a row for each |
+//! | --- | --- |
+//! | `episodes` | episode, in the order of API and hour, so that a write changes few pages |
+//! | `hours` | hour and cause, with the number of all denials and of those that were dropped |
+//! | `shares` | hour and API, with the bytes of its episodes |
+//!
+//! A flood must not push other denials out. So one API may fill only a share of the store in one hour,
+//! and frequent subjects as much again. When the store is full, it drops the rare subjects of the fullest
+//! hour first, and the oldest hour only once no rare ones are left.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use rusqlite::types::Type;
+use rusqlite::{Connection, ErrorCode, OptionalExtension, Row, params};
+
+use crate::service::observe::episodes::{
+    Denier, Episode, EpisodeId, EpisodePage, HOUR, HourSum, NamedCause, PAUSE_MAX, PendingEpisode,
+    Selection, Sums, Whom,
+};
+
+#[cfg(test)]
+mod tests;
+
+const TABLES: &str = "
+    PRAGMA auto_vacuum = FULL;
+    PRAGMA secure_delete = ON;
+    PRAGMA temp_store = MEMORY;
+    CREATE TABLE IF NOT EXISTS episodes (
+        api TEXT, hour INT, subject INT, denier INT, cause TEXT, policy INT, first INT,
+        last INT, count INT, is_frequent INT, name BLOB,
+        PRIMARY KEY (api, hour, subject, denier, cause, policy, first)
+    ) WITHOUT ROWID;
+    CREATE TABLE IF NOT EXISTS hours (
+        hour INT, api TEXT, denier INT, cause TEXT, denials INT, dropped INT,
+        PRIMARY KEY (hour, api, denier, cause)
+    ) WITHOUT ROWID;
+    CREATE TABLE IF NOT EXISTS shares (
+        hour INT, api TEXT, rare INT, frequent INT, PRIMARY KEY (hour, api)
+    ) WITHOUT ROWID;
+    CREATE TABLE IF NOT EXISTS store (id INT PRIMARY KEY, since INT);
+";
+
+/// The rare subjects of one API may fill one in so many parts of the store in an hour.
+const SHARES: u64 = 8;
+
+/// The file stays below this part of the maximum. The rest is for the journal of a write.
+const FILE_PERCENT: u64 = 65;
+
+/// About what an episode takes besides its texts.
+const EPISODE_BYTES: usize = 64;
+
+/// The most episodes that one page reads, and about the most bytes that it has.
+const READ_MAX: usize = 100_000;
+const PAGE_BYTES_MAX: usize = 192 << 10;
+
+/// The most sums in an answer. The largest ones are kept.
+const SUMS_MAX: u32 = 1000;
+
+/// Why the store has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StoreError {
+    /// Operator: the file is damaged, or the disk is full.
+    #[error(transparent)]
+    Database(#[from] rusqlite::Error),
+    /// Operator: the folder cannot be used.
+    #[error(transparent)]
+    Folder(#[from] std::io::Error),
+}
+
+impl StoreError {
+    /// Whether only a new file helps.
+    pub(super) fn is_damage(&self) -> bool {
+        use ErrorCode::{ConstraintViolation, DatabaseCorrupt, NotADatabase, Unknown};
+        let Self::Database(error) = self else { return false };
+        // Errors without a code are values of the wrong type, and `Unknown` is a wrong table.
+        let code = error.sqlite_error_code();
+        code.is_none_or(|code| {
+            matches!(code, DatabaseCorrupt | NotADatabase | ConstraintViolation | Unknown)
+        })
+    }
+}
+
+/// How much the store keeps.
+#[derive(Clone, Copy)]
+pub(super) struct Bounds {
+    pub(super) days: u32,
+    pub(super) bytes: u64,
+}
+
+pub(super) struct Store {
+    database: Connection,
+    bounds: Bounds,
+    /// The hour in which old episodes were last removed.
+    tidied_in: u32,
+}
+
+fn stored(count: u64) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
+}
+
+fn count_in(row: &Row<'_>, column: usize) -> rusqlite::Result<u64> {
+    row.get::<_, i64>(column).map(i64::unsigned_abs)
+}
+
+fn denier_in(row: &Row<'_>, column: usize) -> rusqlite::Result<Denier> {
+    let known = Denier::ALL.get(usize::from(row.get::<_, u8>(column)?)).copied();
+    known.ok_or_else(|| {
+        rusqlite::Error::InvalidColumnType(column, "denier".to_owned(), Type::Integer)
+    })
+}
+
+fn id_in(row: &Row<'_>) -> rusqlite::Result<EpisodeId> {
+    let (hour, subject, denier) = (row.get(0)?, row.get(1)?, denier_in(row, 2)?);
+    Ok(EpisodeId {
+        hour,
+        subject,
+        denier,
+        by: row.get(3)?,
+        policy: row.get(4)?,
+        first: row.get(5)?,
+    })
+}
+
+fn name_in<'r>(row: &'r Row<'_>, column: usize) -> rusqlite::Result<&'r [u8]> {
+    Ok(row.get_ref(column)?.as_blob()?)
+}
+
+impl Store {
+    /// Opens the store, or makes an empty one that begins at the second `now`.
+    pub(super) fn open(path: &Path, bounds: Bounds, now: u32) -> Result<Self, StoreError> {
+        let database = Connection::open(path)?;
+        database.execute_batch(TABLES)?;
+        database.execute("INSERT OR IGNORE INTO store VALUES (0, ?)", [now])?;
+        Ok(Self { database, bounds, tidied_in: 0 })
+    }
+
+    /// Adds episodes and sums, and removes what is too old at the second `now`, or too much.
+    pub(super) fn write(
+        &mut self,
+        episodes: &[PendingEpisode],
+        sums: &BTreeMap<(u32, NamedCause), Sums>,
+        now: u32,
+    ) -> Result<(), StoreError> {
+        if core::mem::replace(&mut self.tidied_in, now / HOUR) != now / HOUR {
+            self.forget_before((now / HOUR).saturating_sub(self.bounds.days * 24))?;
+        }
+        if sums.is_empty() {
+            return Ok(());
+        }
+        let transaction = self.database.unchecked_transaction()?;
+        let (mut sums, mut shares) = (sums.clone(), BTreeMap::new());
+        for pending @ PendingEpisode { api, episode: Episode { id, count, .. }, .. } in episodes {
+            let share = match shares.entry((id.hour, &**api)) {
+                std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
+                std::collections::btree_map::Entry::Vacant(new) => {
+                    new.insert(self.share(id.hour, api)?)
+                }
+            };
+            if !self.add(pending, share)? {
+                let cause =
+                    NamedCause { api: api.clone(), denier: id.denier, by: id.by.as_str().into() };
+                sums.entry((id.hour, cause)).or_default().dropped += count;
+            }
+        }
+        for ((hour, api), [rare, frequent]) in shares {
+            let values = params![hour, api, stored(rare), stored(frequent)];
+            transaction.execute("REPLACE INTO shares VALUES (?, ?, ?, ?)", values)?;
+        }
+        for ((hour, NamedCause { api, denier, by }), Sums { denials, dropped }) in sums {
+            let mut add = transaction.prepare_cached(
+                "INSERT INTO hours VALUES (?1, ?2, ?3, ?4, ?5, ?6)
+                 ON CONFLICT DO UPDATE SET denials = denials + ?5, dropped = dropped + ?6",
+            )?;
+            add.execute(params![
+                hour,
+                &*api,
+                denier as u8,
+                &*by,
+                stored(denials),
+                stored(dropped)
+            ])?;
+        }
+        transaction.commit()?;
+        while self.bytes()? > self.bounds.bytes / 100 * FILE_PERCENT && self.make_room()? {}
+        Ok(())
+    }
+
+    /// The bytes of an API's rare and frequent episodes in an hour.
+    fn share(&self, hour: u32, api: &str) -> rusqlite::Result<[u64; 2]> {
+        let select = "SELECT rare, frequent FROM shares WHERE hour = ? AND api = ?";
+        let found = self.database.query_row(select, params![hour, api], |row| {
+            Ok([count_in(row, 0)?, count_in(row, 1)?])
+        });
+        Ok(found.optional()?.unwrap_or_default())
+    }
+
+    /// Continues an episode, or adds it. Returns false if its share is used up.
+    fn add(&self, pending: &PendingEpisode, share: &mut [u64; 2]) -> rusqlite::Result<bool> {
+        let PendingEpisode { api, episode: Episode { id, last, count, name }, is_frequent } =
+            pending;
+        let used = &mut share[usize::from(*is_frequent)];
+        let has_room = *used < self.bounds.bytes / SHARES;
+        // In a flood, even looking for each one would take too long.
+        if !has_room && !is_frequent {
+            return Ok(false);
+        }
+        let (denier, count) = (id.denier as u8, stored(*count));
+        let values = params![
+            &**api,
+            id.hour,
+            id.subject,
+            denier,
+            id.by,
+            id.policy,
+            id.first,
+            last,
+            count,
+            is_frequent,
+            name
+        ];
+        let mut extend = self.database.prepare_cached(
+            "UPDATE episodes SET last = max(last, ?8), count = count + ?9, is_frequent = is_frequent OR ?10
+             WHERE (api, hour, subject, denier, cause, policy) = (?1, ?2, ?3, ?4, ?5, ?6)
+             AND first = (
+                 SELECT max(first) FROM episodes
+                 WHERE (api, hour, subject, denier, cause, policy) = (?1, ?2, ?3, ?4, ?5, ?6) AND first <= ?7
+             ) AND last + ?11 >= ?7",
+        )?;
+        let continued: Vec<_> = values[..10].iter().copied().chain([&PAUSE_MAX as _]).collect();
+        if extend.execute(&*continued)? > 0 {
+            return Ok(true);
+        }
+        if has_room {
+            let insert = "INSERT INTO episodes VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
+            self.database.prepare_cached(insert)?.execute(values)?;
+            *used += (EPISODE_BYTES + api.len() + id.by.len() + name.len()) as u64;
+        }
+        Ok(has_room)
+    }
+
+    fn bytes(&self) -> rusqlite::Result<u64> {
+        let select = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size";
+        self.database.query_row(select, [], |row| count_in(row, 0))
+    }
+
+    /// Drops some episodes. Returns false if there are none.
+    fn make_room(&self) -> rusqlite::Result<bool> {
+        let select = "SELECT hour, api FROM shares WHERE rare > 0 ORDER BY rare DESC, hour LIMIT 1";
+        let fullest = self
+            .database
+            .query_row(select, [], |row| Ok((row.get::<_, u32>(0)?, row.get::<_, String>(1)?)));
+        let Some((hour, api)) = fullest.optional()? else {
+            let oldest: Option<u32> =
+                self.database.query_row("SELECT min(hour) FROM hours", [], |row| row.get(0))?;
+            oldest.map(|oldest| self.forget_before(oldest.saturating_add(1))).transpose()?;
+            return Ok(oldest.is_some());
+        };
+        let transaction = self.database.unchecked_transaction()?;
+        for statement in [
+            "UPDATE hours SET dropped = dropped + (
+                 SELECT coalesce(sum(count), 0) FROM episodes WHERE NOT is_frequent
+                 AND (api, hour, denier, cause) = (hours.api, hours.hour, hours.denier, hours.cause)
+             ) WHERE hour = ?1 AND api = ?2",
+            "DELETE FROM episodes WHERE hour = ?1 AND api = ?2 AND NOT is_frequent",
+            "UPDATE shares SET rare = 0 WHERE hour = ?1 AND api = ?2",
+        ] {
+            transaction.execute(statement, params![hour, api])?;
+        }
+        transaction.commit().map(|()| true)
+    }
+
+    /// Removes all that is older than this hour, an hour at a time so that the journal stays small.
+    fn forget_before(&self, hour: u32) -> rusqlite::Result<()> {
+        let mut select = self.database.prepare("SELECT hour, api FROM shares WHERE hour < ?")?;
+        let old = select
+            .query_map([hour], |row| Ok((row.get::<_, u32>(0)?, row.get::<_, String>(1)?)))?;
+        for (hour, api) in old.collect::<Result<Vec<_>, _>>()? {
+            self.database
+                .execute("DELETE FROM episodes WHERE hour = ? AND api = ?", params![hour, api])?;
+        }
+        self.database.execute("DELETE FROM shares WHERE hour < ?", [hour])?;
+        self.database.execute("DELETE FROM hours WHERE hour < ?", [hour])?;
+        self.database
+            .execute("UPDATE store SET since = ?1 WHERE since < ?1", [hour.saturating_mul(HOUR)])
+            .map(drop)
+    }
+
+    /// A page of episodes.
+    pub(super) fn episodes(&self, selection: &Selection) -> Result<EpisodePage, StoreError> {
+        let Selection { api, whom, is_shadow, from, to, start, most } = selection;
+        // The last episode of an hour can reach a few seconds into the next.
+        let hours = [from.saturating_sub(PAUSE_MAX) / HOUR, to.saturating_sub(1) / HOUR];
+        let first = EpisodeId { hour: hours[0], subject: i64::MIN, ..EpisodeId::default() };
+        let start = start.max(&first);
+        let mut select = self.database.prepare_cached(
+            "SELECT hour, subject, denier, cause, policy, first, last, count, name FROM episodes
+             WHERE api = ? AND (hour, subject, denier, cause, policy, first) >= (?, ?, ?, ?, ?, ?)
+             ORDER BY hour, subject, denier, cause, policy, first",
+        )?;
+        let values = params![
+            api,
+            start.hour,
+            start.subject,
+            start.denier as u8,
+            start.by,
+            start.policy,
+            start.first
+        ];
+        let (mut rows, mut page, mut bytes, mut read) =
+            (select.query(values)?, EpisodePage::default(), 0, 0);
+        while let Some(row) = rows.next()? {
+            if row.get::<_, u32>(0)? > hours[1] {
+                break;
+            }
+            if read == READ_MAX || bytes > PAGE_BYTES_MAX || page.episodes.len() >= *most as usize {
+                page.next = Some(id_in(row)?);
+                break;
+            }
+            read += 1;
+            let (subject, name) = (row.get::<_, i64>(1)? as u64, name_in(row, 8)?);
+            if whom.as_ref().is_some_and(|whom| !whom.has(subject, name)) {
+                continue;
+            }
+            let (id, last) = (id_in(row)?, row.get(6)?);
+            if last >= *from && id.first < *to && (id.denier == Denier::Shadow || !is_shadow) {
+                bytes += EPISODE_BYTES + id.by.len() + name.len();
+                page.episodes.push(Episode {
+                    id,
+                    last,
+                    count: count_in(row, 7)?,
+                    name: name.to_vec(),
+                });
+            }
+        }
+        let sums = "SELECT coalesce(sum(dropped), 0), (SELECT since FROM store) FROM hours
+                    WHERE hour BETWEEN ? AND ? AND api = ? AND (denier = 1 OR NOT ?)";
+        (page.dropped, page.since) = self.database.query_row(
+            sums,
+            params![from / HOUR, hours[1], api, is_shadow],
+            |row| Ok((count_in(row, 0)?, row.get(1)?)),
+        )?;
+        Ok(page)
+    }
+
+    /// The sums from an hour on, over `step` hours each.
+    pub(super) fn sums(&self, from: u32, step: u32) -> Result<Vec<HourSum>, StoreError> {
+        let mut select = self.database.prepare_cached(
+            "SELECT hour - (hour - ?1) % ?2 AS span, api, denier, cause, sum(denials) AS total FROM hours
+             WHERE hour >= ?1 GROUP BY span, api, denier, cause ORDER BY total DESC LIMIT ?3",
+        )?;
+        let sums = select.query_map([from, step.max(1), SUMS_MAX], |row| {
+            let (hour, api, denier) = (row.get(0)?, row.get(1)?, denier_in(row, 2)?);
+            Ok(HourSum { hour, api, denier, by: row.get(3)?, denials: count_in(row, 4)? })
+        })?;
+        Ok(sums.collect::<Result<_, _>>()?)
+    }
+
+    /// Removes the episodes of a customer, and overwrites their bytes. Returns how many there were.
+    pub(super) fn erase(&self, api: &str, whom: &Whom) -> Result<u64, StoreError> {
+        let mut select =
+            self.database.prepare("SELECT hour, subject, name FROM episodes WHERE api = ?")?;
+        let (mut rows, mut theirs) = (select.query([api])?, Vec::new());
+        while let Some(row) = rows.next()? {
+            let subject: i64 = row.get(1)?;
+            if whom.has(subject as u64, name_in(row, 2)?) {
+                theirs.push((row.get::<_, u32>(0)?, subject));
+            }
+        }
+        drop(rows);
+        let (transaction, mut erased) = (self.database.unchecked_transaction()?, 0);
+        for (hour, subject) in theirs {
+            let delete = "DELETE FROM episodes WHERE api = ? AND hour = ? AND subject = ?";
+            erased += transaction.execute(delete, params![api, hour, subject])? as u64;
+        }
+        transaction.commit()?;
+        Ok(erased)
+    }
+}

@@ -1,0 +1,69 @@
+//! Counts denials for the history of who was denied when.
+
+use crate::engine::time::Now;
+use crate::engine::totals::seconds_of;
+use crate::policy::{Handle, Request};
+use crate::service::LoadedPolicy;
+use crate::service::observe::denial_log::Cause;
+use crate::service::observe::episodes::Hit;
+
+use super::decide::{Decider, Denied};
+
+/// Passes a request to a function.
+type WithOneRequest<'a> = &'a dyn Fn(&mut dyn FnMut(&Request<'_>));
+
+fn hit(cause: Cause, key: u64, loaded: &LoadedPolicy, now: Now) -> Hit {
+    Hit { cause, key, policy: loaded.policy.version(), second: seconds_of(now.utc) }
+}
+
+impl Decider {
+    /// Counts a denial by a limit.
+    #[inline(never)]
+    pub(super) fn note_denied(
+        &mut self,
+        cause: Cause,
+        denied: &Denied<'_>,
+        loaded: &LoadedPolicy,
+        now: Now,
+    ) {
+        let Denied { handle, limit, key, with_request, position } = *denied;
+        // A limit for all callers together has no key that says who was denied.
+        if limit.per().is_empty() {
+            return self.note_keyless(
+                cause,
+                handle,
+                &|take| with_request(position, take),
+                loaded,
+                now,
+            );
+        }
+        let scratch = &mut self.scratch;
+        self.episodes.note_key(hit(cause, key.short(), loaded, now), &mut |name| {
+            if limit.shown != 0 {
+                with_request(position, &mut |request| {
+                    handle.write_key_name(limit, request, &loaded.context(now), scratch, name);
+                });
+            }
+            Some(limit.subject_hash(key))
+        });
+    }
+
+    /// Counts a denial under all attributes of its request that may be logged.
+    #[inline(never)]
+    pub(super) fn note_keyless(
+        &mut self,
+        cause: Cause,
+        handle: &Handle,
+        with_request: WithOneRequest<'_>,
+        loaded: &LoadedPolicy,
+        now: Now,
+    ) {
+        self.episodes.note_name(hit(cause, 0, loaded, now), &mut |name| {
+            if handle.logged().next().is_some() {
+                with_request(&mut |request| {
+                    handle.write_request_name(request, &loaded.context(now), name)
+                });
+            }
+        });
+    }
+}

@@ -1,0 +1,296 @@
+//! Who was denied when, and by what. `docs/history.md` explains it to users.
+//!
+//! Most denials never reach the log, so each node keeps its own. Threads count them in tallies
+//! (`tally.rs`). A thread of `node` collects those into a [`Pending`], writes that to its store, and
+//! answers questions (`question.rs`). No check waits for it.
+
+mod question;
+mod tally;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use tokio::sync::oneshot;
+
+use crate::engine::key::{KeySpace, Seed};
+use crate::engine::totals::NAME_BYTES_MAX;
+use crate::policy::Policy;
+use crate::service::{Service, lock};
+
+use super::denial_log::Cause;
+use super::mailbox::{Counter, Mailboxes};
+
+pub use question::{
+    Denier, Episode, EpisodeId, EpisodePage, HOUR, HistoryAnswer, HistoryQuestion, HourSum,
+    PAUSE_MAX, Selection, Whom,
+};
+pub(in crate::service) use tally::Hit;
+use tally::{FREQUENT, Sketch, Tally};
+
+/// The most questions that wait for the store.
+const QUESTIONS_MAX: usize = 32;
+
+/// A question, and where its answer goes.
+pub type Asked = (HistoryQuestion, oneshot::Sender<HistoryAnswer>);
+
+/// What threads share with the store.
+pub struct Episodes {
+    mailboxes: Mailboxes<Tally>,
+    /// It is there once the store has started.
+    sketch: Arc<OnceLock<Sketch>>,
+    questions: OnceLock<SyncSender<Asked>>,
+    /// Hashes the names of subjects without a key.
+    names: KeySpace,
+    failure: Mutex<Option<String>>,
+}
+
+/// Counts the denials of one thread.
+pub(in crate::service) struct EpisodeRecorder {
+    counter: Counter<Tally>,
+    sketch: Arc<OnceLock<Sketch>>,
+    names: KeySpace,
+    name: Vec<u8>,
+}
+
+impl EpisodeRecorder {
+    /// Counts a denial of a key. For its first one, `describe` appends its name, and returns its hash.
+    #[inline]
+    pub(in crate::service) fn note_key(
+        &mut self,
+        hit: Hit,
+        describe: &mut dyn FnMut(&mut Vec<u8>) -> Option<u64>,
+    ) {
+        if let Some(sketch) = self.sketch.get()
+            && let Some(tally) = self.counter.tally()
+        {
+            tally.count(hit, sketch, describe);
+        }
+    }
+
+    /// Counts a denial of a request without a key of its own, whose name `write` appends.
+    pub(in crate::service) fn note_name(&mut self, hit: Hit, write: &mut dyn FnMut(&mut Vec<u8>)) {
+        let Some(sketch) = self.sketch.get() else { return };
+        let Some(tally) = self.counter.tally() else { return };
+        self.name.clear();
+        write(&mut self.name);
+        let key = if self.name.is_empty() { 0 } else { self.names.key_of_one(&self.name).short() };
+        tally.count(Hit { key, ..hit }, sketch, &mut |names| {
+            names.extend_from_slice(&self.name);
+            None
+        });
+    }
+
+    /// Lets the store collect what a batch has counted.
+    #[inline]
+    pub(in crate::service) fn end_batch(&mut self) {
+        self.counter.end_batch();
+    }
+}
+
+/// An episode that waits for the store.
+#[derive(Clone, Debug)]
+pub struct PendingEpisode {
+    /// Its API.
+    pub api: Arc<str>,
+    /// The episode.
+    pub episode: Episode,
+    /// Whether its subject is denied often. Such an episode is dropped last.
+    pub is_frequent: bool,
+}
+
+/// The sums of one API and one cause in one hour, since the last write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Sums {
+    /// All denials.
+    pub denials: u64,
+    /// Those of them that no episode has.
+    pub dropped: u64,
+}
+
+/// What has denied, in words.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NamedCause {
+    /// The API.
+    pub api: Arc<str>,
+    /// What it is.
+    pub denier: Denier,
+    /// Its name.
+    pub by: Arc<str>,
+}
+
+/// The denials that were collected, and are not written yet.
+#[derive(Default)]
+pub struct Pending {
+    episodes: HashMap<(Cause, u64, u64, u32), PendingEpisode>,
+    /// By their hours and causes.
+    sums: HashMap<(u32, Cause), Sums>,
+    bytes: usize,
+    /// The causes of all policies so far, and the version of the last one.
+    causes: HashMap<Cause, NamedCause>,
+    policy: u64,
+}
+
+impl Pending {
+    /// The most bytes of its episodes. Frequent ones may take as much again.
+    const BYTES_MAX: usize = 8 << 20;
+
+    /// What an episode takes besides its texts.
+    const EPISODE_BYTES: usize = 256;
+
+    /// Whether it should be written now.
+    pub fn is_urgent(&self) -> bool {
+        self.bytes > Self::BYTES_MAX / 4
+    }
+
+    /// Takes the episodes in the store's order, and the sums by their hours and causes.
+    pub fn take(&mut self) -> (Vec<PendingEpisode>, BTreeMap<(u32, NamedCause), Sums>) {
+        let mut episodes: Vec<_> = core::mem::take(&mut self.episodes).into_values().collect();
+        episodes.sort_unstable_by(|one, other| one.episode.id.cmp(&other.episode.id));
+        let mut named: BTreeMap<_, Sums> = BTreeMap::new();
+        for ((hour, cause), sums) in self.sums.drain() {
+            let Some(cause) = self.causes.get(&cause) else { continue };
+            let known = named.entry((hour, cause.clone())).or_default();
+            (known.denials, known.dropped) =
+                (known.denials + sums.denials, known.dropped + sums.dropped);
+        }
+        self.bytes = 0;
+        (episodes, named)
+    }
+
+    fn learn_causes(&mut self, policy: &Policy) {
+        if core::mem::replace(&mut self.policy, policy.version()) == policy.version() {
+            return;
+        }
+        for handle in policy.handles().iter().filter(|handle| handle.class().is_none()) {
+            let api: Arc<str> = handle.api().into();
+            let mut learn = |cause, denier, by: &str| {
+                self.causes
+                    .insert(cause, NamedCause { api: Arc::clone(&api), denier, by: by.into() });
+            };
+            for limit in handle.limits() {
+                learn(Cause::Limit(limit.id), Denier::Limit, &limit.full_name());
+                learn(Cause::Shadow(limit.id), Denier::Shadow, &limit.full_name());
+            }
+            for rule in handle.rules() {
+                learn(Cause::Rule(rule.number), Denier::Rule, &rule.title());
+            }
+            for slot in handle.slots() {
+                learn(Cause::Attribute(slot.number), Denier::Attribute, &slot.name);
+            }
+        }
+    }
+
+    fn add(&mut self, tally: &Tally) {
+        for (hit, count) in &tally.dropped {
+            let sums = self.sums.entry((hit.second / HOUR, hit.cause)).or_default();
+            (sums.denials, sums.dropped) = (sums.denials + count, sums.dropped + count);
+        }
+        for (entry, name) in tally.entries() {
+            let Hit { cause, key, policy, second } = entry.first;
+            let Some(NamedCause { api, denier, by }) = self.causes.get(&cause) else { continue };
+            let (hour, subject) = (second / HOUR, entry.subject.unwrap_or(key));
+            let sums = self.sums.entry((hour, cause)).or_default();
+            sums.denials += entry.count;
+            let is_frequent = entry.is_frequent || entry.count >= FREQUENT.into();
+            if let Some(known) = self.episodes.get_mut(&(cause, subject, policy, hour)) {
+                let Episode { id, last, count, .. } = &mut known.episode;
+                (id.first, *last, *count) =
+                    (id.first.min(second), entry.last.max(*last), *count + entry.count);
+                known.is_frequent |= is_frequent;
+            } else if self.bytes < Self::BYTES_MAX * (1 + usize::from(is_frequent)) {
+                self.bytes += Self::EPISODE_BYTES + name.len();
+                let (denier, by) = (*denier, by.to_string());
+                let id = EpisodeId {
+                    hour,
+                    subject: subject as i64,
+                    denier,
+                    by,
+                    policy: policy as i64,
+                    first: second,
+                };
+                let episode =
+                    Episode { id, last: entry.last, count: entry.count, name: name.to_vec() };
+                let pending = PendingEpisode { api: Arc::clone(api), episode, is_frequent };
+                self.episodes.insert((cause, subject, policy, hour), pending);
+            } else {
+                sums.dropped += entry.count;
+            }
+        }
+    }
+}
+
+impl Episodes {
+    pub(super) fn new(seed: &Seed) -> Self {
+        let (mailboxes, sketch, questions, failure) = Default::default();
+        let names = KeySpace::derive(seed, [&b"name"[..]]);
+        Self { mailboxes, sketch, questions, names, failure }
+    }
+
+    /// A recorder for one more thread.
+    pub(in crate::service) fn recorder(&self) -> EpisodeRecorder {
+        EpisodeRecorder {
+            counter: self.mailboxes.open(self.sketch.get().map(|_| Tally::new())),
+            sketch: Arc::clone(&self.sketch),
+            names: self.names,
+            name: Vec::with_capacity(NAME_BYTES_MAX),
+        }
+    }
+
+    /// Begins to count denials. Only the receiver of the first call gets questions.
+    pub fn subscribe(&self) -> Receiver<Asked> {
+        let (sender, receiver) = sync_channel(QUESTIONS_MAX);
+        self.questions.get_or_init(|| sender);
+        self.sketch.get_or_init(Sketch::new);
+        self.mailboxes.collect(|_| true, Tally::new, |_| {});
+        receiver
+    }
+
+    /// Why the store does not work. `None`: it does.
+    pub fn failure(&self) -> Option<String> {
+        lock(&self.failure).clone()
+    }
+
+    /// Sets [`Episodes::failure`].
+    pub fn set_failure(&self, why: Option<String>) {
+        *lock(&self.failure) = why;
+    }
+
+    /// Asks this node's store.
+    pub fn ask(
+        &self,
+        question: HistoryQuestion,
+    ) -> impl Future<Output = HistoryAnswer> + Send + use<> {
+        let (reply, answer) = oneshot::channel();
+        let questions = self.questions.get();
+        // If the queue is full, `reply` is dropped, and that answers.
+        let is_on =
+            questions.map(|questions| drop(questions.try_send((question, reply)))).is_some();
+        async move {
+            answer.await.unwrap_or_else(|_| match is_on {
+                true => HistoryAnswer::Unavailable(
+                    "its store of denials is busy, or has stopped".to_owned(),
+                ),
+                false => HistoryAnswer::Off,
+            })
+        }
+    }
+}
+
+impl Service {
+    /// Adds the tallies of threads to `pending`: all of them, or only those that are filling up.
+    pub fn collect_episodes(&self, pending: &mut Pending, takes_all: bool) {
+        let episodes = self.episodes();
+        let Some(sketch) = episodes.sketch.get() else { return };
+        pending.learn_causes(&self.loaded().policy);
+        let may_stay =
+            |tally: &Tally| if takes_all { tally.is_empty() } else { !tally.is_urgent() };
+        episodes.mailboxes.collect(may_stay, Tally::new, |tally| {
+            sketch.age(tally.sketched());
+            pending.add(tally);
+        });
+    }
+}

@@ -1,0 +1,208 @@
+//! What a node's store of denials is asked, and what it answers. Nodes send these to each other, so a
+//! change needs a new variant.
+
+use serde::{Deserialize, Serialize};
+
+use crate::policy::name_has;
+
+/// Denials belong to one episode unless there are more than so many seconds between them.
+pub const PAUSE_MAX: u32 = 60;
+
+/// The store is ordered by hours, and an episode ends with its hour.
+pub const HOUR: u32 = 3600;
+
+/// The customer that a question is about.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Whom {
+    /// The hashes of its keys.
+    pub hashes: Vec<u64>,
+    /// It is also meant by a name that has all attributes of one of these lists.
+    pub attributes: Vec<Vec<(String, String)>>,
+}
+
+impl Whom {
+    /// Whether a key with this hash and name is the customer's.
+    pub fn has(&self, hash: u64, name: &[u8]) -> bool {
+        self.hashes.contains(&hash) || self.attributes.iter().any(|wanted| name_has(name, wanted))
+    }
+}
+
+/// What has denied a request.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum Denier {
+    /// A limit.
+    #[default]
+    Limit = 0,
+    /// A limit in shadow mode. The request has passed it.
+    Shadow = 1,
+    /// A rule.
+    Rule = 2,
+    /// An attribute that was missing or not valid.
+    Attribute = 3,
+}
+
+impl Denier {
+    /// All of them, in the order of their numbers.
+    pub const ALL: [Self; 4] = [Self::Limit, Self::Shadow, Self::Rule, Self::Attribute];
+
+    /// The word for it.
+    pub const fn name(self) -> &'static str {
+        ["limit", "shadow", "rule", "attribute"][self as usize]
+    }
+}
+
+/// Identifies an episode of an API. Episodes are listed in this order.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct EpisodeId {
+    /// The hour in which it began, counted from the epoch.
+    pub hour: u32,
+    /// The hash by which people know its subject, as the store orders it.
+    pub subject: i64,
+    /// What has denied.
+    pub denier: Denier,
+    /// The name of that.
+    pub by: String,
+    /// The version of the policy, as the store orders it.
+    pub policy: i64,
+    /// The second of its first denial.
+    pub first: u32,
+}
+
+/// Denials of one subject by one cause, without a long pause between them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Episode {
+    /// Who, by what, and from when.
+    pub id: EpisodeId,
+    /// The second of its last denial.
+    pub last: u32,
+    /// How many denials there were.
+    pub count: u64,
+    /// The subject's name, see [`name_attributes`](crate::policy::name_attributes).
+    pub name: Vec<u8>,
+}
+
+impl Episode {
+    /// Takes in a later episode if that continues it.
+    pub fn absorbs(&mut self, later: &Self) -> bool {
+        let continues =
+            self.id.is_like(&later.id) && later.id.first <= self.last.saturating_add(PAUSE_MAX);
+        if continues {
+            (self.last, self.count) =
+                (self.last.max(later.last), self.count.saturating_add(later.count));
+        }
+        continues
+    }
+}
+
+impl EpisodeId {
+    /// Whether they differ at most in their first second.
+    pub fn is_like(&self, other: &Self) -> bool {
+        (self.hour, self.subject, self.denier, self.policy)
+            == (other.hour, other.subject, other.denier, other.policy)
+            && self.by == other.by
+    }
+}
+
+/// Which episodes to list.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Selection {
+    /// The API.
+    pub api: String,
+    /// Only those of this customer.
+    pub whom: Option<Whom>,
+    /// Only those of limits in shadow mode.
+    pub is_shadow: bool,
+    /// Those that end at this second or later.
+    pub from: u32,
+    /// Those that begin before this second.
+    pub to: u32,
+    /// Where the page begins.
+    pub start: EpisodeId,
+    /// The most episodes of the page.
+    pub most: u32,
+}
+
+/// A question for the store of each node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum HistoryQuestion {
+    /// A page of episodes.
+    Episodes(Selection),
+    /// The sums of all APIs from this hour on, over so many hours each.
+    Sums(u32, u32),
+    /// Removes the episodes of a customer of this API.
+    Erase(String, Whom),
+}
+
+/// The denials by one cause in some hours.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HourSum {
+    /// The first of those hours.
+    pub hour: u32,
+    /// The API.
+    pub api: String,
+    /// What has denied.
+    pub denier: Denier,
+    /// The name of that.
+    pub by: String,
+    /// How many denials there were, with those that no episode has.
+    pub denials: u64,
+}
+
+/// A page of one node's episodes, or of those of all nodes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct EpisodePage {
+    /// In the order of their ids.
+    pub episodes: Vec<Episode>,
+    /// Where the next page begins.
+    pub next: Option<EpisodeId>,
+    /// How many denials of the API in those hours are in no episode, for lack of room.
+    pub dropped: u64,
+    /// The second from which on the store has denials.
+    pub since: u32,
+}
+
+/// The answer to a [`HistoryQuestion`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum HistoryAnswer {
+    /// The episodes.
+    Episodes(EpisodePage),
+    /// The sums.
+    Sums(Vec<HourSum>),
+    /// So many episodes were removed.
+    Erased(u64),
+    /// The node is not meant to keep denials.
+    Off,
+    /// Its store does not work, for this reason.
+    Unavailable(String),
+}
+
+impl EpisodePage {
+    /// One page of all nodes' pages, with at most `most` episodes. Episodes of several nodes that continue
+    /// each other become one.
+    pub fn merged(pages: Vec<Self>, most: usize) -> Self {
+        let mut all = Self::default();
+        for page in pages {
+            all.episodes.extend(page.episodes);
+            all.next = all.next.into_iter().chain(page.next).min();
+            all.dropped = all.dropped.saturating_add(page.dropped);
+            all.since = all.since.max(page.since);
+        }
+        all.episodes.sort_unstable_by(|one, other| one.id.cmp(&other.id));
+        if let Some(next) = &mut all.next {
+            // So that the parts of an episode are on the same page, unless they are all that it has.
+            if all.episodes.first().is_some_and(|first| first.id < *next && !first.id.is_like(next))
+            {
+                next.first = 0;
+            }
+            all.episodes.retain(|episode| episode.id < *next);
+        }
+        all.episodes.dedup_by(|later, earlier| earlier.absorbs(later));
+        if let Some(left_out) = all.episodes.drain(most.min(all.episodes.len())..).next() {
+            all.next = Some(left_out.id);
+        }
+        all
+    }
+}

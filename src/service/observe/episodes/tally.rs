@@ -1,0 +1,202 @@
+//! The denials of one thread, until they are collected. Counting one allocates nothing.
+//!
+//! Callers can make up keys, so a tally can fill up. Its last places are kept for *frequent* keys: those
+//! that a sketch of all threads has seen often. So a flood does not hide a customer who is denied again
+//! and again.
+
+use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
+
+use crate::engine::totals::NAME_BYTES_MAX;
+use crate::service::observe::denial_log::Cause;
+
+/// The most entries of a tally, and the most bytes of their names.
+const ENTRIES_MAX: usize = 16_384;
+const NAMES_BYTES_MAX: usize = 1 << 20;
+
+/// Other keys than frequent ones may fill so many of eight parts.
+const RARE_EIGHTHS: usize = 7;
+
+/// A tally is collected early once it has filled one of so many parts.
+const URGENT_PARTS: usize = 8;
+
+/// A tally counts what it has dropped for at most so many causes. Others count for the last one.
+const CAUSES_MAX: usize = 16;
+
+/// A key is frequent once it was denied so often.
+pub(super) const FREQUENT: u8 = 20;
+
+/// The cells of the sketch. Each key has two.
+const CELLS: usize = 1 << 21;
+
+/// All cells are halved after so many denials. Keys that came once then leave 4 to 8 in each.
+const HALVED_AFTER: u32 = 2 * CELLS as u32;
+
+/// Counts about how often each key was denied. All accesses are relaxed, and a race may lose a count.
+pub(super) struct Sketch {
+    cells: Box<[AtomicU8]>,
+    added: AtomicU32,
+}
+
+impl Sketch {
+    pub(super) fn new() -> Self {
+        Self { cells: (0..CELLS).map(|_| AtomicU8::new(0)).collect(), added: AtomicU32::new(0) }
+    }
+
+    /// Counts a denial. Returns whether its key is frequent.
+    fn add(&self, id: u64) -> bool {
+        let raise = |bits: u64| {
+            let cell = &self.cells[bits as usize % CELLS];
+            let count = cell.load(Ordering::Relaxed).saturating_add(1);
+            cell.store(count, Ordering::Relaxed);
+            count
+        };
+        raise(id >> 16).min(raise(id >> 40)) >= FREQUENT
+    }
+
+    /// Lets the sketch forget, after so many more denials.
+    pub(super) fn age(&self, added: u32) {
+        if self.added.fetch_add(added, Ordering::Relaxed).saturating_add(added) >= HALVED_AFTER {
+            self.added.store(0, Ordering::Relaxed);
+            for cell in &self.cells {
+                cell.store(cell.load(Ordering::Relaxed) / 2, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+/// One denial.
+#[derive(Clone, Copy)]
+pub(in crate::service) struct Hit {
+    pub(in crate::service) cause: Cause,
+    /// A hash that tells its subject from others, and that callers cannot choose.
+    pub(in crate::service) key: u64,
+    /// The version of the policy.
+    pub(in crate::service) policy: u64,
+    /// When it happened, in seconds since the epoch.
+    pub(in crate::service) second: u32,
+}
+
+impl Hit {
+    /// Equal for the denials that one entry counts.
+    #[inline]
+    fn id(&self) -> u64 {
+        let cause = match self.cause {
+            Cause::Limit(limit) => u64::from(limit.0),
+            Cause::Shadow(limit) => 1 << 16 | u64::from(limit.0),
+            Cause::Rule(number) | Cause::Attribute(number) => 2 << 16 | u64::from(number),
+        };
+        self.key ^ self.policy ^ cause.wrapping_mul(0x9E37_79B9_7F4A_7C15)
+    }
+}
+
+/// The denials of one subject by one cause.
+pub(super) struct Entry {
+    id: u64,
+    pub(super) first: Hit,
+    pub(super) last: u32,
+    pub(super) count: u64,
+    /// The hash by which people know the subject. `None`: it has no key, and is known by its name.
+    pub(super) subject: Option<u64>,
+    pub(super) is_frequent: bool,
+    name_end: u32,
+}
+
+pub(super) struct Tally {
+    /// For each hash, the number of its entry from 1. It is at most half full.
+    index: Box<[u16]>,
+    entries: Vec<Entry>,
+    names: Vec<u8>,
+    /// How many denials have found no room, with the first of each cause.
+    pub(super) dropped: Vec<(Hit, u64)>,
+}
+
+impl Tally {
+    /// An empty tally. The system gives it memory only as it is used.
+    pub(super) fn new() -> Box<Self> {
+        Box::new(Self {
+            index: vec![0; 2 * ENTRIES_MAX].into(),
+            entries: Vec::with_capacity(ENTRIES_MAX),
+            names: Vec::with_capacity(NAMES_BYTES_MAX + NAME_BYTES_MAX),
+            dropped: Vec::with_capacity(CAUSES_MAX),
+        })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(super) fn is_urgent(&self) -> bool {
+        self.entries.len() > ENTRIES_MAX / URGENT_PARTS
+            || self.names.len() > NAMES_BYTES_MAX / URGENT_PARTS
+    }
+
+    /// Counts a denial. For a new entry, `describe` appends the name, and returns [`Entry::subject`].
+    #[inline]
+    pub(super) fn count(
+        &mut self,
+        hit: Hit,
+        sketch: &Sketch,
+        describe: &mut dyn FnMut(&mut Vec<u8>) -> Option<u64>,
+    ) {
+        let id = hit.id();
+        let mut place = id as usize % (2 * ENTRIES_MAX);
+        while let Some(entry) = self.entries.get_mut(usize::from(self.index[place]).wrapping_sub(1))
+        {
+            if entry.id == id {
+                (entry.last, entry.count) = (entry.last.max(hit.second), entry.count + 1);
+                return;
+            }
+            place = (place + 1) % (2 * ENTRIES_MAX);
+        }
+        self.add(hit, place, sketch, describe);
+    }
+
+    #[inline(never)]
+    fn add(
+        &mut self,
+        hit: Hit,
+        place: usize,
+        sketch: &Sketch,
+        describe: &mut dyn FnMut(&mut Vec<u8>) -> Option<u64>,
+    ) {
+        let (id, is_frequent) = (hit.id(), sketch.add(hit.id()));
+        let eighths = if is_frequent { 8 } else { RARE_EIGHTHS };
+        if self.entries.len() < ENTRIES_MAX / 8 * eighths
+            && self.names.len() < NAMES_BYTES_MAX / 8 * eighths
+        {
+            let subject = describe(&mut self.names);
+            let (last, name_end) = (hit.second, self.names.len() as u32);
+            self.entries.push(Entry {
+                id,
+                first: hit,
+                last,
+                count: 1,
+                subject,
+                is_frequent,
+                name_end,
+            });
+            self.index[place] = self.entries.len() as u16;
+            return;
+        }
+        let known = self.dropped.iter().position(|(first, _)| first.cause == hit.cause);
+        match known.or((self.dropped.len() == CAUSES_MAX).then_some(CAUSES_MAX - 1)) {
+            Some(known) => self.dropped[known].1 += 1,
+            None => self.dropped.push((hit, 1)),
+        }
+    }
+
+    /// The entries, each with its name.
+    pub(super) fn entries(&self) -> impl Iterator<Item = (&Entry, &[u8])> {
+        let mut start = 0;
+        self.entries.iter().map(move |entry| {
+            let end = entry.name_end as usize;
+            (entry, &self.names[core::mem::replace(&mut start, end)..end])
+        })
+    }
+
+    /// How many denials it has added to the sketch.
+    pub(super) fn sketched(&self) -> u32 {
+        let dropped: u64 = self.dropped.iter().map(|(_, count)| count).sum();
+        u32::try_from(dropped + self.entries.len() as u64).unwrap_or(HALVED_AFTER)
+    }
+}
