@@ -239,7 +239,7 @@ func (c *Client) ask(k *call, q *question, late func(frame, *handle), read func(
 		q.flags &^= flagRequestID | flagLastTry
 		if k.local != nil {
 			q.flags, id.mayForget = q.flags|flagLastTry, false
-		} else if id.session == nil && q.op != opPeek {
+		} else if id.session == nil && q.op != opPeek && q.op != opUsage {
 			if id, err = k.takeID(); err != nil {
 				return err
 			}

@@ -19,6 +19,7 @@ const (
 	opPeek    = 0x0012
 	opSet     = 0x0014
 	opReport  = 0x001A
+	opUsage   = 0x001B
 	opRelease = 0x0020
 	opRenew   = 0x0021
 	opSettle  = 0x0022
@@ -91,7 +92,7 @@ func prepareFrame(name string) frame {
 	return frame{op: opPrepare, body: appendName(appendName(nil, api), class)}
 }
 
-// question is a CHECK, PEEK, REPORT, RESERVE or SET. Its flags say which of the last three fields count.
+// question is a CHECK, PEEK, REPORT, RESERVE, SET or USAGE. Its flags say which of the last three fields count.
 type question struct {
 	op, flags uint16
 	Estimate

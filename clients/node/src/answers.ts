@@ -203,6 +203,29 @@ export function reported(body: Reader): number {
   return counters;
 }
 
+/** One counter of a caller. `limit` and `remaining` are null if it is unlimited. */
+export interface OwnLimit {
+  name: string;
+  /** The route, class or entry, if the limit has a counter for each. */
+  scope?: string;
+  meter: string;
+  limit: number | null;
+  used: number;
+  remaining: number | null;
+  window_seconds: number | null;
+  /** When all units are back, in seconds since the epoch. */
+  reset: number | null;
+}
+
+/** The limits that count one caller apart from others. The caller may see all of it. */
+export interface Usage {
+  limits: OwnLimit[];
+}
+
+export function usage(body: Reader): Usage {
+  return JSON.parse(body.bytes(body.u32()).toString()) as Usage;
+}
+
 /** The units that RELEASE gave back, or the nanoseconds that RENEW granted. 0 means not held. */
 export function held(body: Reader): number {
   const number = body.u64();

@@ -32,7 +32,7 @@ const ELSEWHERE: readonly number[] = [
   Code.notLeader,
 ];
 
-/** A request by handle: CHECK, PEEK, RESERVE, REPORT or SET. */
+/** A request by handle: CHECK, PEEK, RESERVE, REPORT, SET or USAGE. */
 export interface Question {
   op: number;
   flags: number;
@@ -130,6 +130,10 @@ export class Calls {
 
   reset(lookup: Lookup, limit: string | undefined): Promise<number> {
     return this.start({ op: Op.set, flags: 0, lookup, costs: undefined, limit });
+  }
+
+  usage(lookup: Lookup): Promise<answers.Usage> {
+    return this.start({ op: Op.usage, flags: 0, lookup, costs: undefined });
   }
 
   change<T>(change: Change<T>): Promise<T> {
@@ -240,10 +244,11 @@ export class Calls {
 
     // A server with other counters knows nothing of the earlier tries, or of their session.
     const isNew = call.session?.instance !== link.hello.instance;
+    const takesId = op !== Op.peek && op !== Op.usage;
     if (link.isLocal) {
       flags |= Flag.lastTry;
       if (isNew || call.doubts === 0) call.session = undefined;
-    } else if (op !== Op.peek && isNew) {
+    } else if (takesId && isNew) {
       call.session = link.session;
       if (link.session) call.sequence = link.session.lastSequence += 1;
       if (op === Op.check) flags |= Flag.mayForgetId;
@@ -267,12 +272,12 @@ export class Calls {
     link.connection.send(op, flags, write, {
       answered: (body, found) => {
         if (!isDecision(question)) {
-          this.succeed(call, answers.reported(body));
+          this.succeed(call, op === Op.usage ? answers.usage(body) : answers.reported(body));
         } else {
           this.handleVerdict(call, link, answers.verdict(body, found, handle));
         }
         // Without a session this should have been forbidden, so the principal has got the right.
-        if (op !== Op.peek && !link.session && !link.isLocal) {
+        if (takesId && !link.session && !link.isLocal) {
           this.nodes.leave(link, "there is no session");
         }
         this.sendUnsent();

@@ -1,6 +1,6 @@
 // The client as applications see it.
 
-import type { Verdict } from "./answers";
+import type { Usage, Verdict } from "./answers";
 import { Calls, type Question } from "./calls";
 import { type Decision, decision } from "./decision";
 import { Permit, Reservation, type ReserveOptions } from "./leases";
@@ -65,6 +65,11 @@ export class Client {
    */
   reset(attributes?: Attributes, options: { limit?: string | undefined } = {}): Promise<number> {
     return this.calls.reset(lookupIn(attributes), options.limit);
+  }
+
+  /** The limits of a caller on all routes. It charges nothing. */
+  usage(attributes?: Attributes): Promise<Usage> {
+    return this.calls.usage(lookupIn(attributes));
   }
 
   /** Waits for the calls that are under way, and ends the connections. */

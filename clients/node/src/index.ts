@@ -1,6 +1,6 @@
 // The client. The middleware is in `tollkeeper/express`, `/fastify`, `/hono` and `/fetch`.
 
-export type { Header, Limit, Rendered, ReservationState } from "./answers";
+export type { Header, Limit, OwnLimit, Rendered, ReservationState, Usage } from "./answers";
 export { type CheckOptions, Client } from "./client";
 export { type Decision, decisionOf } from "./decision";
 export { type ErrorKind, TollkeeperError } from "./errors";

@@ -37,7 +37,7 @@ export function prepare(out: Writer, api: string, className: string): void {
   out.name(api).name(className);
 }
 
-/** The body of CHECK, PEEK and REPORT, and the end of RESERVE. */
+/** The body of CHECK, PEEK, REPORT and USAGE, and the end of RESERVE. */
 export function check(out: Writer, values: Values, stamp: Stamp): void {
   out.u32(values.handle.id).u32(values.presence).raw(values.handle.layout).u8(values.costs.length);
   if (stamp.flags & Flag.deadline) out.milliseconds(stamp.deadlineMs);

@@ -12,6 +12,7 @@ export const Op = {
   peek: 0x0012,
   set: 0x0014,
   report: 0x001a,
+  usage: 0x001b,
   release: 0x0020,
   renew: 0x0021,
   settle: 0x0022,

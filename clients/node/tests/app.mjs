@@ -70,6 +70,7 @@ async function call({
   limit,
 }) {
   try {
+    if (op === "usage") return await client.usage(attributes);
     if (op === "reset") return await client.reset(attributes, { limit }).then(() => ({}));
     const decision = await client[op](attributes, { costs, atLeast, canWait, numbers: true });
     const { allowed, binding = null, limits, reservation, permit } = decision;

@@ -41,6 +41,8 @@ def call(body):
     asked = json.loads(body)
     subject = API, asked.get("attributes", {}), asked.get("costs", {})
     try:
+        if asked["op"] == "usage":
+            return client().usage(*subject[:2])
         if asked["op"] == "reserve":
             reservation = client().reserve(*subject, at_least=asked.get("at_least", {}))
             if "prolong" in asked:

@@ -60,6 +60,7 @@ class Client:
 
     check = _blocking(AsyncClient.check)
     peek = _blocking(AsyncClient.peek)
+    usage = _blocking(AsyncClient.usage)
     check_inline = _blocking(AsyncClient.check_inline)
     report = _blocking(AsyncClient.report)
     adjust = _blocking(AsyncClient.adjust)

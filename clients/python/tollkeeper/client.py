@@ -77,7 +77,7 @@ CANNOT_DECIDE = {Code.NO_QUORUM, Code.OVERLOADED, Code.UNKNOWN_OUTCOME}
 _TAKES_LEASE = (CHECK, CHECK_INLINE, RESERVE)
 _DECISIONS = (CHECK, requests.PEEK, RESERVE)
 # A node that is alone answers these.
-_TAKES_LAST_TRY = (*_DECISIONS, requests.REPORT, requests.PREPARE)
+_TAKES_LAST_TRY = (*_DECISIONS, requests.REPORT, requests.PREPARE, requests.USAGE)
 _POSITION, _POLICY_VERSION, _LOG_INDEX = slice(20, 24), slice(24, 32), slice(32, 40)  # In the frame of a decision.
 
 T = TypeVar("T")
@@ -208,6 +208,10 @@ class AsyncClient:
         """Returns the decision that a check would get, and charges nothing."""
         flags = DETAILS | (CAN_WAIT if can_wait else 0)
         return await self._ask(api, lambda handle: requests.peek(handle, attributes, costs, flags))
+
+    async def usage(self, api: str, attributes: Attributes) -> dict[str, Any]:
+        """Returns the limits of a caller on all routes, as JSON that the caller may see. It charges nothing."""
+        return await self._ask(api, lambda handle: requests.usage(handle, attributes))
 
     async def check_inline(self, *limits: Inline) -> Answer:
         """Checks limits that are not in the policy."""

@@ -1,16 +1,17 @@
 """The requests of `SPEC.md` as bytes. No I/O. Durations are in seconds."""
 
+import json
 import math
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from .answers import NO_LIMIT, SECOND, Answer, BadAnswer, Handle, Reader, Receipt, Refused
 
 HELLO, GOAWAY, PREPARE = 0x01, 0x03, 0x04
-CHECK, CHECK_INLINE, PEEK, SET, ADJUST, REPORT = 0x10, 0x11, 0x12, 0x14, 0x16, 0x1A
+CHECK, CHECK_INLINE, PEEK, SET, ADJUST, REPORT, USAGE = 0x10, 0x11, 0x12, 0x14, 0x16, 0x1A, 0x1B
 RELEASE, RENEW, SETTLE, RESERVE, PROLONG, CANCEL, SESSION = 0x20, 0x21, 0x22, 0x25, 0x26, 0x27, 0x28
 ANSWER, ERROR = 0x8000, 0xFFFF
 DEADLINE, REQUEST_ID, CHARGED_AT, MAY_FORGET_ID, CAN_WAIT = 0x0004, 0x0008, 0x0100, 0x1000, 0x2000
@@ -135,6 +136,16 @@ def check_inline(limits: Sequence[Inline], flags: int = 0) -> Request[Answer]:
 
 def report(handle: Handle, attributes: Attributes, costs: Amounts) -> Request[int]:
     return Request(REPORT, _counters, *check_body(handle, attributes, costs))
+
+
+def usage(handle: Handle, attributes: Attributes) -> Request[dict[str, Any]]:
+    def read(reader: Reader) -> dict[str, Any]:
+        try:
+            return dict(json.loads(reader.raw(reader.number("I"))))
+        except (TypeError, ValueError) as error:
+            raise BadAnswer(f"the answer to USAGE is no JSON object: {error}") from None
+
+    return Request(USAGE, read, *check_body(handle, attributes, {}))
 
 
 def set_used(handle: Handle, attributes: Attributes, used: int, limit: str | None) -> Request[int]:

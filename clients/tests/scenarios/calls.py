@@ -22,6 +22,16 @@ def a_check_charges_and_a_peek_does_not(stage):
 
 
 @scenario(shared=True, client_only=True)
+def usage_shows_a_caller_its_limits_on_all_routes(stage):
+    server, app = stage.usual()
+    user = new_user()
+    app.call("check", "/three", user)
+    limits = {limit["name"]: limit for limit in app.call("usage", "/hundred", user)["limits"]}
+    equal([limits["three"][field] for field in ("meter", "limit", "used", "remaining")], ["requests", 3, 1, 2])
+    equal((limits["hundred"]["used"], "seen" in limits, server.used("three", user)), (0, False, 1))
+
+
+@scenario(shared=True, client_only=True)
 def a_call_with_a_bad_value_is_refused(stage):
     _, app = stage.usual()
     for op in ("check", "peek", "reserve"):

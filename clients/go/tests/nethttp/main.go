@@ -152,6 +152,8 @@ func serveCall(client *tollkeeper.Client, w http.ResponseWriter, r *http.Request
 		perform = reserve
 	} else if o.Op == "reset" {
 		perform = reset
+	} else if o.Op == "usage" {
+		perform = usage
 	}
 	result, err := perform(r.Context(), client, o)
 	if errors.Is(err, tollkeeper.ErrUnavailable) {
@@ -187,6 +189,11 @@ func check(ctx context.Context, client *tollkeeper.Client, o order) (map[string]
 
 func reset(ctx context.Context, client *tollkeeper.Client, o order) (map[string]any, error) {
 	return map[string]any{}, client.Reset(ctx, o.Attributes, o.Limit)
+}
+
+func usage(ctx context.Context, client *tollkeeper.Client, o order) (map[string]any, error) {
+	own, err := client.Usage(ctx, o.Attributes)
+	return map[string]any{"limits": own.Limits}, err
 }
 
 func reserve(ctx context.Context, client *tollkeeper.Client, o order) (map[string]any, error) {
