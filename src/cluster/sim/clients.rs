@@ -80,6 +80,8 @@ pub(super) struct Tally {
     pub(super) charged_late: u64,
     /// Private counters that were dropped.
     pub(super) dropped: u64,
+    /// Totals that have become final.
+    pub(super) finals: u64,
 }
 
 impl Client {

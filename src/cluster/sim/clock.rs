@@ -12,7 +12,7 @@ use crate::engine::time::{SECOND, Timestamp};
 pub(super) const TICK_NANOS: u64 = 1_000_000;
 
 /// The wall time at which the simulation begins.
-const WALL_AT_FIRST: u64 = 1_800_000_000_000_000_000;
+pub(super) const WALL_AT_FIRST: u64 = 1_800_000_000_000_000_000;
 
 /// The largest error of a raw clock, in parts per million. The guarantees allow twice as much.
 pub(super) const DRIFT_PPM_MAX: u64 = 900;

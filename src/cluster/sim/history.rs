@@ -16,6 +16,7 @@ use super::invariants::policy::Policies;
 use super::invariants::redis_sum::Addition;
 use super::invariants::same_state::{SameState, State};
 use super::invariants::shares::Shares;
+use super::invariants::totals::Billed;
 use super::invariants::turns::Turns;
 use super::invariants::votes::Votes;
 use super::limits::Limit;
@@ -99,6 +100,9 @@ pub(super) struct Oracle {
     /// The memory for local answers, if the run has callers.
     pub(super) private_bytes: Option<u64>,
     pub(super) shares: Shares,
+    /// Whether some limits have `keep`.
+    pub(super) has_payers: bool,
+    pub(super) totals: Billed,
     pub(super) restores: u64,
     /// The first violation of an invariant.
     pub(super) violation: Option<String>,
@@ -129,6 +133,8 @@ impl Oracle {
             local: LocalAnswers::default(),
             private_bytes: None,
             shares: Shares::default(),
+            has_payers: false,
+            totals: Billed::default(),
             restores: 0,
             violation: None,
             is_verbose,

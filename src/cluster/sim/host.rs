@@ -26,6 +26,7 @@ use super::history::{Hash, SharedOracle};
 use super::invariants::same_state::State;
 use super::invariants::shares::{Order, check_losses};
 use super::limits::{self, IDENTITY};
+use super::payers;
 use super::plans::{self, FLOODED_KEYS_MAX, Plan};
 
 /// The most counters. So few that the leader has to look for room at every request.
@@ -39,6 +40,7 @@ pub(super) struct SimHost {
     is_old: bool,
     /// Whether the run has callers, and so real limits.
     has_callers: bool,
+    has_payers: bool,
     real: ServiceHost,
     /// A hash of the records, as a snapshot has them.
     records: AtomicU64,
@@ -50,13 +52,14 @@ pub(super) struct SimHost {
 impl SimHost {
     pub(super) fn new(node: usize, is_old: bool, oracle: SharedOracle) -> Self {
         let private_bytes = oracle.lock().unwrap().private_bytes;
-        let has_callers = private_bytes.is_some();
+        let (has_callers, has_payers) =
+            (private_bytes.is_some(), oracle.lock().unwrap().has_payers);
         let real =
             ServiceHost::empty(IDENTITY, if has_callers { 100_000 } else { KEYS_MAX }, 1).unwrap();
         real.state().table().set_limit_cap(Plan::Flooded.id(), FLOODED_KEYS_MAX);
         private_bytes.into_iter().for_each(|bytes| real.service.set_private_bytes(bytes));
         let (records, last) = Default::default();
-        let host = Self { node, is_old, has_callers, real, records, last, oracle };
+        let host = Self { node, is_old, has_callers, has_payers, real, records, last, oracle };
         host.put_in_force(limits::FIRST_POLICY, Now::default());
         host
     }
@@ -70,7 +73,11 @@ impl SimHost {
         let text = format!(
             "schema = 1\n[api.sim]\nsubject.account = ['key']\n\
              limit.of_{number} = {{ per = ['account'], level = 1 }}\n{}",
-            if self.has_callers { callers::POLICY } else { "" }
+            match self.has_callers {
+                true if self.has_payers => payers::policy(number),
+                true => callers::POLICY.to_owned(),
+                false => String::new(),
+            }
         );
         let texts = vec![("sim.toml".to_owned(), text)];
         let policy = PolicySources { origin: number.to_string(), texts };
@@ -193,6 +200,8 @@ impl Audit for SimHost {
         *self.last.lock().unwrap() = Some(state);
         let mut oracle = self.oracle.lock().unwrap();
         oracle.followed(self.node, now, state);
+        let held = oracle.totals.check_finals(self.state().totals());
+        oracle.require(held.map_err(|wrong| wrong.0));
         if oracle.has_shares && self.state().ledger().written_off() > 0 {
             let held = check_losses(self.state(), state.policy, oracle.voters, now);
             oracle.require(held.map_err(|violation| violation.0));
@@ -205,6 +214,12 @@ impl Audit for SimHost {
         let mut oracle = self.oracle.lock().unwrap();
         let held = oracle.performed_once.performed(self.node, id, performed.index);
         oracle.require(held);
+        if self.has_payers {
+            let loaded = self.real.service.loaded();
+            let till = loaded.policy.handle_of("till", None).unwrap();
+            let is_kept = |limit| till.limit(limit).is_some_and(|limit| limit.keep.is_some());
+            return oracle.totals.performed(group, performed, is_kept);
+        }
         let now = oracle.now;
         let held = oracle.local.performed(self.node, group, performed, now);
         oracle.require(held.map_err(|violation| violation.0));

@@ -15,9 +15,11 @@
 //! A run *with outages* has `callers` of the product's service in place of the clients, and longer faults.
 //! They get local answers.
 //!
+//! A run *with totals* has `payers` in their place, whose limits have `keep`.
+//!
 //! ```text
 //! cargo test --lib cluster::sim                            # a few seeds
-//! TOLLKEEPER_SIM_SEEDS=1000 .ci/long campaign shares outages  # many, in an optimized build
+//! TOLLKEEPER_SIM_SEEDS=1000 .ci/long campaign shares outages totals  # many, in an optimized build
 //! TOLLKEEPER_SIM_SEED=7 cargo test --lib sim::tests::seeds -- --nocapture    # with its trace
 //! ```
 //!
@@ -42,6 +44,7 @@ mod limits;
 mod link;
 mod network;
 mod node;
+mod payers;
 mod plans;
 mod random;
 mod redis;

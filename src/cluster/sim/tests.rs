@@ -64,6 +64,7 @@ struct Campaign {
     local: u64,
     charged_late: u64,
     dropped: u64,
+    finals: u64,
 }
 
 impl Campaign {
@@ -112,6 +113,7 @@ impl Campaign {
         self.local += report.tally.local;
         self.charged_late += report.tally.charged_late;
         self.dropped += report.tally.dropped;
+        self.finals += report.tally.finals;
         for (fault, times) in &report.fired {
             *self.fired.entry(*fault).or_default() += times;
         }
@@ -142,6 +144,7 @@ impl Campaign {
             let test = match scenario {
                 Scenario::Shares => "shares_seeds",
                 Scenario::Outages => "outages_seeds",
+                Scenario::Totals => "totals_seeds",
                 _ => "seeds",
             };
             let seed = first.split(':').next().unwrap_or_default().trim_start_matches("seed ");
@@ -163,6 +166,13 @@ impl Campaign {
         let Self {
             allowed, from_memory, waited, written_off, local, charged_late, dropped, ..
         } = self;
+        if matches!(scenario, Scenario::Totals) {
+            let finals = self.finals;
+            println!(
+                "{charged_late} charges for an earlier day, {finals} final totals, {written_off} write-offs"
+            );
+            return assert!(*charged_late > 0 && finals > 0 && *written_off > 0 && *unknown > 0);
+        }
         if matches!(scenario, Scenario::Outages) {
             println!(
                 "{local} local answers, {charged_late} of their units charged, {dropped} counters dropped"
@@ -227,6 +237,18 @@ fn shares_seeds() {
 #[test]
 fn outages_seeds() {
     run_seeds(Scenario::Outages, dose(12, 300));
+}
+
+/// Each total is what the log has charged, and a final one never changes.
+#[test]
+fn totals_seeds() {
+    run_seeds(Scenario::Totals, dose(6, 300));
+}
+
+#[test]
+#[ignore = "takes long; .ci/long runs it"]
+fn totals_campaign() {
+    run_campaign(Scenario::Totals);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The simulated world: nodes, network, clients and faults. It runs on one thread and advances by
 //! one millisecond at a time.
 
+mod billing;
 mod firing;
 mod outages;
 
@@ -28,6 +29,7 @@ use super::invariants::{
 use super::limits::{FIRST_POLICY, KEYS, Limit};
 use super::network::Network;
 use super::node::{Node, RunningNode, id, member};
+use super::payers::Payer;
 use super::plans::{self, Plan};
 use super::random::Random;
 use firing::FaultEnd;
@@ -69,6 +71,8 @@ pub(super) struct World {
     customers: Option<Customers>,
     /// Only a run with outages has these.
     callers: Option<Callers>,
+    /// Only a run with totals has these.
+    payers: Vec<Payer>,
     policy: u64,
     healed_at: Option<u64>,
     /// Which nodes have decided a request that came after the last fault.
@@ -139,6 +143,7 @@ impl World {
             weather: None,
             customers: None,
             callers: None,
+            payers: Vec::new(),
             policy: FIRST_POLICY,
             healed_at: None,
             has_decided: vec![false; count],
@@ -249,6 +254,21 @@ impl World {
         self.oracle.lock().unwrap().violation.is_some()
     }
 
+    /// Advances those who ask in some scenarios only.
+    fn step_askers(&mut self, asks: bool) {
+        if let Some(mut customers) = self.customers.take() {
+            customers.step(self, asks);
+            self.customers = Some(customers);
+        }
+        if let Some(mut callers) = self.callers.take() {
+            callers.step(self, asks);
+            self.callers = Some(callers);
+        }
+        let mut payers = core::mem::take(&mut self.payers);
+        payers.iter_mut().for_each(|payer| payer.step(self, asks));
+        self.payers = payers;
+    }
+
     /// Advances everything by one millisecond.
     fn step(&mut self, clients: &mut [Client], asks: bool) {
         self.tick += 1;
@@ -262,14 +282,7 @@ impl World {
         for client in clients {
             client.step(self, asks);
         }
-        if let Some(mut customers) = self.customers.take() {
-            customers.step(self, asks);
-            self.customers = Some(customers);
-        }
-        if let Some(mut callers) = self.callers.take() {
-            callers.step(self, asks);
-            self.callers = Some(callers);
-        }
+        self.step_askers(asks);
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         self.random.shuffle(&mut order);
         for number in order {
@@ -443,6 +456,7 @@ impl World {
             && self.tick < until
             && (recovery::settles(&self.applied(), waiting(clients)).is_err()
                 || self.has_open_reservations()
+                || !self.payers.iter().all(Payer::is_done)
                 || self.callers.as_ref().is_some_and(|callers| !callers.is_done())
                 || self.customers.as_ref().is_some_and(|it| !it.is_done()))
         {
@@ -452,6 +466,8 @@ impl World {
         recovery::settles(&self.applied(), waiting(clients))?;
         if self.callers.is_some() {
             self.check_local().map_err(|violation| violation.0)
+        } else if !self.payers.is_empty() {
+            self.check_totals().map_err(|wrong| wrong.0)
         } else {
             self.check_all(clients)
         }?;
@@ -492,6 +508,8 @@ pub(super) enum Scenario {
     Shares,
     /// Limits that answer locally, asked through the service.
     Outages,
+    /// Limits with `keep`.
+    Totals,
 }
 
 /// Runs a seed on this thread.
@@ -500,7 +518,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
     let mut world = World::new(seed, is_verbose);
     let count = match scenario {
         Scenario::Shares => 1,
-        Scenario::Outages => 0,
+        Scenario::Outages | Scenario::Totals => 0,
         _ => CLIENTS,
     };
     match scenario {
@@ -508,6 +526,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
         Scenario::Faults(plan) => world.plan = plan,
         Scenario::Shares => world.add_shares(Weather::of(seed)),
         Scenario::Outages => world.add_callers(seed),
+        Scenario::Totals => world.add_payers(seed),
     }
     let mut clients: Vec<Client> =
         (0..count).map(|number| Client::new(number, world.random.fork())).collect();

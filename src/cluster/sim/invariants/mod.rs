@@ -15,5 +15,6 @@ pub(super) mod request_ids;
 pub(super) mod reservations;
 pub(super) mod same_state;
 pub(super) mod shares;
+pub(super) mod totals;
 pub(super) mod turns;
 pub(super) mod votes;

@@ -1,0 +1,176 @@
+//! Each total equals what the log has charged, by a plain model that reads the log. A final total never
+//! changes, and neither does its mark of completeness.
+
+use std::collections::BTreeMap;
+
+use crate::engine::charge::{Amend, Charge, LimitId};
+use crate::engine::decision::Verdict;
+use crate::engine::group::{AppliedGroup, Command, Group, Outcome};
+use crate::engine::key::Key;
+use crate::engine::reservation::{ReservationId, Step};
+use crate::engine::state::Totals;
+use crate::engine::time::{Timestamp, UtcTime};
+use crate::engine::totals::{Window, page_of, seconds_of};
+
+const DAY: u32 = 86_400;
+
+/// The units of one key by day.
+pub(in super::super) type Days = BTreeMap<u32, i64>;
+
+/// Stands for a day: corrections of final totals, which wait for the next total.
+const CARRIED: u32 = u32::MAX;
+
+/// What is wrong with a total.
+#[derive(Debug)]
+pub(in super::super) struct WrongTotal(pub(in super::super) String);
+
+#[derive(Default)]
+pub(in super::super) struct Billed {
+    /// The place in the log of the last group that was read.
+    read: (u64, u32),
+    keys: BTreeMap<Key, Days>,
+    /// The day of each entry, for refunds.
+    days: BTreeMap<Timestamp, u32>,
+    /// The key, the first day and the estimate of each open reservation.
+    reserved: BTreeMap<ReservationId, (Key, u32, i64)>,
+    finals: BTreeMap<(Key, u32), (i64, bool)>,
+    /// How many units went to a day before the current one.
+    pub(in super::super) late: u64,
+    /// How many requests for `fast` were made, and how many of them are known to be allowed.
+    pub(in super::super) fast_asked: i64,
+    pub(in super::super) fast_allowed: i64,
+}
+
+fn day_of(time: UtcTime) -> u32 {
+    seconds_of(time) / DAY
+}
+
+/// The totals that a state has of a key.
+pub(in super::super) fn days_of(totals: &Totals, key: Key) -> Days {
+    let page = totals.page(page_of(key)).unwrap_or_default();
+    let Some(customer) = page.get(&key) else { return Days::new() };
+    let days = customer.totals.iter().map(|total| (total.window.opens_at / DAY, total.units));
+    days.chain([(CARRIED, customer.carried)]).filter(|(_, units)| *units != 0).collect()
+}
+
+impl Billed {
+    fn add(&mut self, key: Key, day: u32, units: i64, now: UtcTime) {
+        if units == 0 {
+            return;
+        }
+        let (days, today) = (self.keys.entry(key).or_default(), day_of(now));
+        self.late += u64::from(day < today);
+        if seconds_of(now) >= (day + 1) * DAY + 13 * 3600 {
+            *days.entry(if days.contains_key(&today) { today } else { CARRIED }).or_default() +=
+                units;
+        } else {
+            let carried = if days.contains_key(&day) { None } else { days.remove(&CARRIED) };
+            *days.entry(day).or_default() += units + carried.unwrap_or_default();
+        }
+    }
+
+    /// Reads a group, unless another node has performed it before.
+    pub(in super::super) fn performed(
+        &mut self,
+        group: &Group,
+        performed: &AppliedGroup,
+        is_kept: impl Fn(LimitId) -> bool,
+    ) {
+        let (place, outcomes) = ((performed.index, performed.position), &performed.outcomes);
+        if place <= self.read {
+            return;
+        }
+        let (now, today) = (outcomes.now.calendar(), day_of(outcomes.now.calendar()));
+        self.read = place;
+        self.days.insert(outcomes.now.time, today);
+        for (place, (command, operands)) in group.iter().enumerate() {
+            if let (Some(step), Some(receipt)) = (operands.step, outcomes.receipt(place)) {
+                let is_new = matches!(outcomes.list[place], Outcome::Decided(_));
+                self.follow(step, receipt.id, operands.charges.first().filter(|_| is_new), now);
+                continue;
+            }
+            for charge in operands.charges.iter().filter(|charge| is_kept(charge.limit)) {
+                let cost = charge.cost as i64;
+                let (day, units) = match (command, outcomes.list[place]) {
+                    (Command::Check { .. }, Outcome::Decided(decision)) => {
+                        (today, if decision.verdict == Verdict::Allow { cost } else { 0 })
+                    }
+                    (Command::Holder { .. }, Outcome::Held(true)) => {
+                        (Window::first(charge).unwrap().opens_at / DAY, cost)
+                    }
+                    (Command::Amend { amend, .. }, Outcome::Amended(_)) => match amend {
+                        Amend::Add(units) => (today, units as i64),
+                        Amend::Late(admitted) => (day_of(admitted.calendar), cost),
+                        Amend::Refund { units, charged_at } => {
+                            (self.days[&charged_at], -(units as i64))
+                        }
+                        _ => continue,
+                    },
+                    _ => continue,
+                };
+                self.add(charge.key, day, units, now);
+            }
+        }
+    }
+
+    /// Reads a step of a reservation. `charge` is there if the step has made the reservation.
+    fn follow(&mut self, step: &Step, id: ReservationId, charge: Option<&Charge>, now: UtcTime) {
+        let used = match (step, charge) {
+            (Step::Reserve { amounts, .. }, Some(charge)) => {
+                let (estimate, today) = (amounts[0].amount as i64, day_of(now));
+                self.reserved.insert(id, (charge.key, today, estimate));
+                // An estimate of nothing opens a total too.
+                self.add(charge.key, today, estimate + 1, now);
+                return self.add(charge.key, today, -1, now);
+            }
+            (Step::Settle { amounts, .. }, _) => amounts[0].amount as i64,
+            (Step::Cancel(_), _) => 0,
+            _ => return,
+        };
+        if let Some((key, day, estimate)) = self.reserved.remove(&id) {
+            self.add(key, day, used - estimate, now);
+        }
+    }
+
+    /// Requires that the final totals of a node are what they were when they were first seen.
+    pub(in super::super) fn check_finals(&mut self, totals: &Totals) -> Result<(), WrongTotal> {
+        let head = totals.head();
+        for key in self.keys.keys() {
+            let page = totals.page(page_of(*key)).unwrap_or_default();
+            let Some(customer) = page.get(key) else { continue };
+            for total in customer.totals.iter().filter(|total| total.window.is_final(head.reached))
+            {
+                let row = (total.units, head.series[&customer.series].is_complete(total.window));
+                let first = *self.finals.entry((*key, total.window.opens_at)).or_insert(row);
+                if first != row {
+                    return Err(WrongTotal(format!(
+                        "{total:?} was final as {first:?}, and is {row:?}"
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// How many totals have become final.
+    pub(in super::super) fn finals(&self) -> u64 {
+        self.finals.len() as u64
+    }
+
+    /// Compares a node that has applied the whole log with the model.
+    pub(in super::super) fn check(&self, totals: &Totals) -> Result<(), WrongTotal> {
+        for (key, days) in &self.keys {
+            let (mut charged, kept) = (days.clone(), days_of(totals, *key));
+            charged.retain(|_, units| *units != 0);
+            if kept != charged {
+                return Err(WrongTotal(format!(
+                    "the log has charged {charged:?}, but the totals are {kept:?}"
+                )));
+            }
+        }
+        match totals.saved().customers().find(|(key, _)| !self.keys.contains_key(key)) {
+            Some((_, customer)) => Err(WrongTotal(format!("the log has not charged {customer:?}"))),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! Simulated customers of limits with `keep`. Each sends a step on the limit `paid` again, to any node,
+//! until it is answered, so it knows what it owes. Besides, it asks the service for `fast`, which is
+//! answered from memory, and for `loose`, which is answered locally in an outage.
+
+use std::sync::Arc;
+
+use tokio::sync::oneshot::error::TryRecvError;
+
+use crate::engine::charge::{Amend, Charge};
+use crate::engine::decision::Verdict;
+use crate::engine::group::{Command, Group, Operands, Outcome, Outcomes};
+use crate::engine::reservation::{Amount, Meter, Step, Terms, Unsettled};
+use crate::engine::session::RequestId;
+use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
+use crate::policy::{Handle, Request, Scratch};
+use crate::service::{Batch, Intent, ItemOutcome, Service};
+
+use super::clients::{Answer, Tally};
+use super::random::Random;
+use super::world::World;
+
+/// The limits. The quota of `paid` changes with the policy, and every third policy does not keep `loose`.
+pub(super) fn policy(number: u64) -> String {
+    let (quota, keep) = (5040 - number % 2 * 5000, "keep = '3660day'");
+    let loose = if number.is_multiple_of(3) { "" } else { keep };
+    format!(
+        "[api.till]\nlog_attrs = ['user']\n\
+         [api.till.limit.paid]\non = '/paid'\nper = ['user']\ncalendar = '{quota}/day'\n{keep}\n\
+         [api.till.limit.fast]\non = '/fast'\nper = ['user']\ncalendar = '100000/day'\n{keep}\n\
+         answer = 'memory'\nwhen_unavailable = 'deny'\n\
+         [api.till.limit.loose]\non = '/loose'\nper = ['user']\ncalendar = '60/day'\n{loose}\n"
+    )
+}
+
+/// What a payer sends until it is answered.
+#[derive(Clone, Debug)]
+enum Deed {
+    Open,
+    Check(u64),
+    Amend(Amend, u64),
+    Reserve(u64),
+    /// Ends a reservation, which changes what is owed by so much.
+    Conclude(Step, i64),
+}
+
+pub(super) struct Payer {
+    pub(super) number: usize,
+    random: Random,
+    last_id: Option<RequestId>,
+    unanswered: Option<Deed>,
+    /// The node that was asked, its boot, when, and its answer.
+    pending: Option<(usize, u64, u64, Answer)>,
+    next_at: u64,
+    /// The time and the cost of a check that it has not refunded.
+    refundable: Option<(Timestamp, u64)>,
+    /// What it was told that it owes on `paid`.
+    pub(super) owed: i64,
+}
+
+fn with_request<R>(
+    till: &Handle,
+    path: &str,
+    user: usize,
+    take: impl FnOnce(&Request<'_>) -> R,
+) -> R {
+    let (user, mut values) = (user.to_string(), vec![None; till.slots().len()]);
+    for (name, value) in [("method", "GET"), ("path", path), ("user", &user)] {
+        till.slot(name).into_iter().for_each(|slot| values[slot] = Some(value.as_bytes()));
+    }
+    take(&Request { values: &values, costs: &[] })
+}
+
+/// The charge of a payer's request for a path at `now`.
+pub(super) fn charge_of(service: &Service, path: &str, user: usize, now: Now) -> Charge {
+    let (loaded, mut charges) = (service.loaded(), Vec::new());
+    let (till, context) = (loaded.policy.handle_of("till", None).unwrap(), loaded.context(now));
+    with_request(till, path, user, |request| {
+        till.resolve(request, &context, &mut Scratch::default(), &mut charges, &mut Vec::new())
+            .unwrap()
+    });
+    charges[0]
+}
+
+impl Payer {
+    pub(super) fn new(number: usize, random: Random) -> Self {
+        let (last_id, unanswered, pending, refundable) = Default::default();
+        Self { number, random, last_id, unanswered, pending, next_at: 100, refundable, owed: 0 }
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.unanswered.is_none()
+    }
+
+    /// Takes an answer, or sends a step. Only begins a new one if `asks` is set.
+    pub(super) fn step(&mut self, world: &mut World, asks: bool) {
+        if asks && self.random.in_thousand(40) {
+            self.ask_service(world);
+        }
+        if let Some((node, boot, called_at, answer)) = &mut self.pending {
+            match answer.try_recv() {
+                Err(TryRecvError::Empty) if world.boot(*node) == *boot => return,
+                Ok(Ok(performed)) => {
+                    world.decided(*node, *called_at);
+                    self.answered(&performed.outcomes, &mut world.tally);
+                }
+                _ => world.tally.unknown += 1,
+            }
+            (self.pending, self.next_at) = (None, world.tick + self.random.between(1, 40));
+        }
+        let node =
+            world.random_running_node(&mut self.random).filter(|_| world.tick >= self.next_at);
+        let Some((node, now)) = node.and_then(|node| Some((node, world.up(node).now()?))) else {
+            return;
+        };
+        if asks && self.is_done() {
+            self.unanswered = Some(self.choose(now));
+        }
+        if let Some(deed) = &self.unanswered {
+            let group = self.group(deed, world.up(node).host.service(), now);
+            let answer = world.ask(node, &group, world.policy_at(node));
+            self.pending = Some((node, world.boot(node), world.nanos(), answer));
+        }
+    }
+
+    fn ask_service(&mut self, world: &World) {
+        let node = world.random_running_node(&mut self.random);
+        let Some(node) = node.filter(|node| world.up(*node).now().is_some()) else { return };
+        let (up, oracle, user) = (world.enter(node), Arc::clone(&world.oracle), self.number);
+        let path = self.random.pick(&["/fast", "/fast", "/loose"]).unwrap();
+        let mut batch = Batch::new(&up.decider);
+        let loaded = Arc::clone(batch.loaded());
+        let till = loaded.policy.handle_of("till", None).unwrap();
+        let index =
+            with_request(till, path, user, |asked| batch.check(till, asked, Intent::Charge));
+        oracle.lock().unwrap().totals.fast_asked += i64::from(path == "/fast");
+        up.spawn(async move {
+            batch.decide().await;
+            let ItemOutcome::Decided { decision, .. } = batch.outcome(index) else { return };
+            let totals = &mut oracle.lock().unwrap().totals;
+            totals.fast_allowed += i64::from(path == "/fast" && decision.verdict == Verdict::Allow);
+        });
+    }
+
+    fn choose(&mut self, now: Now) -> Deed {
+        let Some(id) = &mut self.last_id else { return Deed::Open };
+        id.sequence += 1;
+        let units = self.random.between(1, 9);
+        match (self.random.below(10), self.refundable) {
+            (0, _) => Deed::Amend(Amend::Add(units), 0),
+            (1, _) => Deed::Amend(Amend::Set(units - 1), 0),
+            (2, Some((charged_at, units))) => {
+                self.refundable = None;
+                Deed::Amend(Amend::Refund { units, charged_at }, 0)
+            }
+            (3, _) => {
+                let utc = UtcTime::from_nanos(now.calendar().as_nanos() - 14 * 3600 * SECOND);
+                Deed::Amend(Amend::Late(Now::new(now.time, utc).into()), units)
+            }
+            (4..=6, _) => Deed::Reserve(units - 1),
+            _ => Deed::Check(units),
+        }
+    }
+
+    fn group(&self, deed: &Deed, service: &Service, now: Now) -> Group {
+        let (mut group, id) = (Group::default(), self.last_id);
+        let mut push = |command, cost, now| {
+            let charges = &[Charge { cost, ..charge_of(service, "/paid", self.number, now) }];
+            group.push(command, Operands { charges, ..Operands::default() });
+        };
+        match *deed {
+            Deed::Open => group.commands.push(Command::Open { owner: self.number as u64 }),
+            Deed::Check(cost) => push(Command::Check { charges: 1, id }, cost, now),
+            Deed::Amend(amend, cost) => {
+                let then =
+                    if let Amend::Late(at) = amend { Now::new(now.time, at.calendar) } else { now };
+                push(Command::Amend { charges: 1, amend, id }, cost, then);
+            }
+            Deed::Reserve(units) => {
+                group.charges.push(charge_of(service, "/paid", self.number, now));
+                group.commands.push(Command::Reservation { charges: 1, id });
+                let amounts = vec![Amount::exactly(Meter(1), units)];
+                let terms = vec![Terms { meter: 0, each: 1, unsettled: Unsettled::Kept }];
+                group.steps.push(Step::Reserve { amounts, terms, lease: None });
+            }
+            Deed::Conclude(ref step, _) => {
+                group.commands.push(Command::Reservation { charges: 0, id: None });
+                group.steps.push(step.clone());
+            }
+        }
+        group
+    }
+
+    fn answered(&mut self, outcomes: &Outcomes, tally: &mut Tally) {
+        if let Outcome::Decided(decision) = outcomes.list[0] {
+            tally.allowed += u64::from(decision.verdict == Verdict::Allow);
+            tally.denied += u64::from(decision.verdict == Verdict::Deny);
+        }
+        let Some(deed) = self.unanswered.take() else { return };
+        self.owed += match (&deed, outcomes.list[0], outcomes.receipt(0)) {
+            (_, Outcome::Opened(session), _) => {
+                self.last_id = Some(RequestId { session, sequence: 0 });
+                0
+            }
+            (_, Outcome::Refused(_), _) => return self.unanswered = Some(deed),
+            (_, Outcome::Decided(decision), _) if decision.verdict == Verdict::Deny => 0,
+            (Deed::Check(cost), outcome, _) => {
+                if let Outcome::Decided(decision) = outcome {
+                    self.refundable = Some((decision.now.time, *cost));
+                }
+                *cost as i64
+            }
+            (Deed::Amend(Amend::Add(units), _), ..) => *units as i64,
+            (Deed::Amend(Amend::Refund { units, .. }, _), ..) => -(*units as i64),
+            (Deed::Amend(_, cost), ..) => *cost as i64,
+            (Deed::Reserve(estimate), _, Some(receipt)) => {
+                let (id, used) = (receipt.id, self.random.below(12));
+                let settle = Step::Settle { id, amounts: vec![Amount::exactly(Meter(1), used)] };
+                let step = if used == 0 { Step::Cancel(id) } else { settle };
+                self.unanswered = Some(Deed::Conclude(step, used as i64 - *estimate as i64));
+                *estimate as i64
+            }
+            (Deed::Conclude(_, more), ..) => *more,
+            (deed, outcome, _) => panic!("{deed:?} was answered {outcome:?}"),
+        };
+    }
+}
