@@ -33,10 +33,12 @@ SECONDS_TO_MIDNIGHT = 20
 POLICY = """schema = 1
 [api.shop]
 log_attrs = ["account"]
+tiers = ["free", "pro"]
+tier_default = "free"
 class.closed = ["GET /closed"]
 limit.days = { on = "/buy", per = ["account"], calendar = "unlimited/day", keep = "35day" }
 limit.plan = { on = "/buy", per = ["account"], calendar = "1000000/month", keep = "400day" }
-limit.closed = { on = "closed", per = ["account"], bucket = "0/day" }
+limit.closed = { on = "closed", per = ["account"], bucket.tier = { free = "0/day", pro = "1/s" } }
 [api.probe]
 limit.all = { per = ["account"], calendar = "unlimited/day", keep = "35day" }
 """
@@ -146,6 +148,7 @@ def totals_of(binary: str, customers: int) -> None:
         print("  all ask after midnight:", probed(node, partial(buy, node, customers)))
         last = node.rows("totals shop account=customer-7 --from 2027-04-01")
         require([row["units"] for row in last] == [1, 1], last)
+        require(all(row["final"] and row["complete"] for row in node.rows("totals shop account=customer-7 --to 2027-03-01")), "an old total is open")
 
 
 def totals(binary: str) -> None:
@@ -196,6 +199,8 @@ def denials(binary: str) -> None:
 
 def flood(binary: str) -> None:
     with servers(binary, 1) as [node], ThreadPoolExecutor(1) as pool:
+        node.command.append("--max-memory=128MB")
+        node.restart(None)
         before, denied, disk = node.resident_megabytes(), 0, 0
         bench = "bench --api=shop --class=closed --keys=100000000 --requests=10600000 --rate=100000 --connections=4"
         running = pool.submit(node.run, bench, "--in-flight=256")

@@ -131,6 +131,14 @@ tests:
   - interval: 1m
     input_series:
       - *up
+      - {series: 'tollkeeper_history_failing{store="totals"}', values: 0x10 1x20}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperHistoryFails"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - *up
       - {series: 'tollkeeper_reservations_fill_ratio{instance="a"}', values: 0.65x10 0.75x20}
       - {series: 'tollkeeper_reservations_fill_ratio{instance="b"}', values: 0.65x10 0.75x20}
     promql_expr_test:

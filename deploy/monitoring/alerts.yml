@@ -140,6 +140,13 @@ groups:
         annotations:
           summary: The limit {{ $labels.api }}.{{ $labels.limit }} has no room for new keys, so its `when_unavailable` answers for them.
           runbook_url: docs/node.md#counters
+      - alert: TollkeeperHistoryFails
+        expr: max by (job, store) (tollkeeper_history_failing) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Some {{ $labels.store }} are not kept in {{ $labels.job }}. The console says why.
+          runbook_url: docs/history.md
       - alert: TollkeeperMemoryFillsUp
         expr: max by (job) (tollkeeper_memory_state_bytes / tollkeeper_memory_state_bytes_max) > 0.875
         for: 1m

@@ -47,6 +47,10 @@ pub struct Figures {
     pub table_bytes: u64,
     /// The budget of memory, what the state takes, its maximum, and what it holds unused.
     pub memory_bytes: [u64; 4],
+    /// The memory of totals.
+    pub totals_bytes: u64,
+    /// Whether totals, and whether denials, are not all kept.
+    pub history_failing: [bool; 2],
     /// Memory of the keys of Redis clients, and its maximum.
     pub redis_bytes: [u64; 2],
     /// Requests of limiters that were written for Redis: the limiter's name, the outcome, and how
@@ -359,6 +363,12 @@ const MEMORY_BYTES: [Metric; 4] = [
         "Memory that removed counters have left. Only counters of the same kind can use it again.",
     ),
 ];
+const TOTALS_BYTES: Metric =
+    gauge("tollkeeper_totals_bytes", "Memory that the totals of limits with `keep` use, in bytes.");
+const HISTORY_FAILING: Metric = gauge(
+    "tollkeeper_history_failing",
+    "1 while there is no memory for the totals of new customers, or while denials cannot be written.",
+);
 const TABLE_BYTES: Metric = gauge(
     "tollkeeper_table_bytes",
     "Memory that the table of counters uses, in bytes. It grows with tollkeeper_keys.",
@@ -648,6 +658,9 @@ pub fn render(figures: &Figures) -> String {
     for (metric, bytes) in MEMORY_BYTES.iter().zip(figures.memory_bytes) {
         page.single(metric, bytes);
     }
+    page.single(&TOTALS_BYTES, figures.totals_bytes);
+    let stores = [0, 1].map(|store| (["totals", "denials"][store], figures.history_failing[store]));
+    page.each(&HISTORY_FAILING, &stores, |(store, fails)| ([("store", *store)], u64::from(*fails)));
     page.single(&TABLE_BYTES, figures.table_bytes);
     page.single(&REDIS_BYTES, figures.redis_bytes[0]);
     page.single(&REDIS_BYTES_MAX, figures.redis_bytes[1]);

@@ -92,7 +92,7 @@ impl History {
             path: data.join(FOLDER).join("denials.sqlite"),
             bounds: Bounds { days: config.history_days, bytes: config.history_bytes_max },
             store: None,
-            pending: Pending::default(),
+            pending: Pending::new(service.memory_figures().budget),
             unwritten: BTreeMap::new(),
         };
         let (stops, questions) = (Arc::new(AtomicBool::new(false)), service.episodes().subscribe());

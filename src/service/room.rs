@@ -13,7 +13,7 @@ use crate::engine::state::State;
 use crate::engine::state::reserves::Reserve;
 use crate::engine::table::{LIMITS_MAX, Table};
 use crate::engine::time::{Nanos, SECOND, Timestamp, UtcTime};
-use crate::engine::totals::{KeptLimit, Series, seconds_of};
+use crate::engine::totals::{KeptLimit, Series, TotalsRoom, seconds_of};
 use crate::policy::{Handle, LimitInfo, Policy};
 
 use super::Service;
@@ -115,6 +115,12 @@ impl RefusedKeys {
 }
 
 impl Service {
+    /// Whether new customers of kept limits get no totals.
+    pub fn lacks_room_for_totals(&self) -> bool {
+        self.state.totals().is_in_use()
+            && self.state.room(&self.state.table()).for_totals() != TotalsRoom::Any
+    }
+
     /// How many keys a limit has refused since the start.
     pub fn refused_keys(&self, limit: LimitId) -> u64 {
         let counts = self.refused_keys.0.get(usize::from(limit.0));

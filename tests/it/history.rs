@@ -182,6 +182,7 @@ fn a_damaged_or_unwritable_store_stops_no_node() {
     let daemon = serve(&directory, &[]);
     assert_eq!(check(&daemon, "/once", "ada", 4), 1);
     assert_ne!(daemon.admin_command(&["history", "denials", "shop"]).code, 0);
+    assert_eq!(daemon.metric("tollkeeper_history_failing{store=\"denials\"}"), 1);
     std::fs::remove_dir(&store).unwrap();
     let answer = daemon.admin_command(&["history", "denials", "shop"]).ok();
     assert!(answer.stderr.contains("3 denials"), "{answer:?}");
@@ -292,4 +293,27 @@ fn denials_of_all_nodes_are_found_after_a_restart_and_a_missing_node_is_named() 
     fleet.kill(2);
     let partial = ask(&fleet);
     assert!(partial.code == 1 && partial.stderr.contains("node 3 are missing"), "{partial:?}");
+}
+
+#[test]
+fn totals_that_fill_their_memory_leave_room_for_counters_and_are_marked() {
+    avoid_midnight();
+    let directory = Directory::new("history-full");
+    let daemon = serve(&directory, &["--max-memory", "24MB"]);
+    let fails = || daemon.metric("tollkeeper_history_failing{store=\"totals\"}") == 1;
+    let (long, mut users) = ("x".repeat(250), 0..20_000);
+    while !fails() {
+        users
+            .by_ref()
+            .take(200)
+            .for_each(|user| _ = check(&daemon, "/buy", &format!("{user}{long}"), 1));
+        assert!(!users.is_empty());
+    }
+    let ada = eventually(|| {
+        let user = format!("late-{}", users.next().unwrap());
+        assert_eq!(check(&daemon, "/buy", &user, 7), 5);
+        let rows = list(&daemon, &["totals", "shop", &format!("user=0{long}")]);
+        if rows[0]["complete"] == false { Ok(rows) } else { Err(rows) }
+    });
+    assert_eq!(ada[0]["units"], 1);
 }

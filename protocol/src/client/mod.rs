@@ -676,13 +676,12 @@ impl Client {
                 Ok(outcome) => outcome?,
                 Err(_) => return Err(ClientError::TimedOut { after }),
             };
-            match response(&bytes)? {
-                Response::Error(error) if error.code == Code::ShuttingDown && may_repeat => {
+            match response(&bytes) {
+                Ok(Response::Error(error)) if error.code == Code::ShuttingDown && may_repeat => {
                     may_repeat = false;
                 }
-                Response::Error(error) => {
-                    return Err(ClientError::refused(&error));
-                }
+                Ok(Response::Error(error)) => return Err(ClientError::refused(&error)),
+                Err(error) if usage::answer_in(&bytes).is_none() => return Err(error),
                 _ => return Ok(bytes),
             }
         }

@@ -3,8 +3,8 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use super::{CheckArgs, Client, ClientError, Description, Handle, response};
-use crate::framing::next_frame;
+use super::{CheckArgs, Client, ClientError, Description, Handle};
+use crate::framing::{Message, next_frame};
 use crate::header::{Envelope, Op};
 use crate::limits::ANSWER_BYTES_MAX;
 use crate::status::Code;
@@ -38,13 +38,14 @@ impl Client {
         let request = Usage { handle, layout, values: description.sparse(&values) };
         request.encode(Envelope::Call(0), &mut frame)?;
         let frame = self.exchange(frame, args.deadline, None).await?;
-        match next_frame(&frame, ANSWER_BYTES_MAX) {
-            Ok(Some((found, _))) if found.header.op == Op::USAGE.answer() => {
-                let answer =
-                    UsageAnswer::decode(&found.message()).map_err(ClientError::BadAnswer)?;
-                String::from_utf8(answer.json.to_vec()).map_err(|_| ClientError::WrongAnswer)
-            }
-            _ => response(&frame).and(Err(ClientError::WrongAnswer)),
-        }
+        let answer = answer_in(&frame).ok_or(ClientError::WrongAnswer)?;
+        let answer = UsageAnswer::decode(&answer).map_err(ClientError::BadAnswer)?;
+        String::from_utf8(answer.json.to_vec()).map_err(|_| ClientError::WrongAnswer)
     }
+}
+
+/// The message of a frame, if it answers USAGE.
+pub(super) fn answer_in(frame: &[u8]) -> Option<Message<'_>> {
+    let (frame, _) = next_frame(frame, ANSWER_BYTES_MAX).ok()??;
+    Some(frame.message()).filter(|message| message.op == Op::USAGE.answer())
 }

@@ -282,10 +282,12 @@ impl Local {
 
     /// Whether some corrections wait, or may come.
     pub fn has_corrections(&self) -> bool {
-        !self.corrections.is_empty()
-            || !self.doubts.is_empty()
-            || !self.books.gaps.is_empty()
-            || !self.names.is_empty()
+        !self.corrections.is_empty() || !self.doubts.is_empty()
+    }
+
+    /// Whether some notes about totals wait.
+    pub fn has_notes(&self) -> bool {
+        !self.books.gaps.is_empty() || !self.names.is_empty()
     }
 
     /// Notes that a request with these charges has passed without being counted.

@@ -241,6 +241,7 @@ fn a_reset_ends_private_units_and_what_is_owed() {
     assert_eq!(node.passes(day, 9, Fate::Owed(None), at(0)), 5);
     node.local.reset(&[day]);
     assert_eq!((node.uncharged(Uncharged::Reset), node.local.has_corrections()), (5, false));
+    assert!(node.local.has_notes(), "no total will have these units");
     assert_eq!(node.passes(day, 9, Fate::Owed(None), at(0)), 5);
 }
 

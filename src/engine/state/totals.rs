@@ -138,6 +138,21 @@ impl Totals {
         self.is_in_use.store(!head.series.is_empty(), Ordering::Relaxed);
     }
 
+    /// Adds units to a customer's last total, if that is the one at the second `now` and the customer's
+    /// name has these parts. Otherwise it changes nothing, and returns false.
+    #[inline(never)]
+    pub fn count_again(&self, key: Key, units: u64, now: u32, shown: u16) -> bool {
+        let mut page = self.lock_page(page_of(key));
+        if let Some(customer) = page.as_mut().and_then(|page| Arc::get_mut(page)?.get_mut(&key))
+            && customer.shown == Some(shown)
+            && let Some(last) = customer.totals.last_mut().filter(|last| last.window.has(now))
+        {
+            last.units = last.units.saturating_add_unsigned(units);
+            return true;
+        }
+        false
+    }
+
     /// Adds the units of a check to the window at the second `now`. If that changes a total, it returns
     /// [`Customer::shown`].
     #[inline(always)]

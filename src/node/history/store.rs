@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use rusqlite::config::DbConfig;
 use rusqlite::types::Type;
 use rusqlite::{Connection, ErrorCode, OptionalExtension, Row, params};
 
@@ -132,6 +133,8 @@ impl Store {
     /// Opens the store, or makes an empty one that begins at the second `now`.
     pub(super) fn open(path: &Path, bounds: Bounds, now: u32) -> Result<Self, StoreError> {
         let database = Connection::open(path)?;
+        // Otherwise SQLite plans a statement again for each of its values, which costs ten times as much.
+        database.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
         database.execute_batch(TABLES)?;
         database.execute("INSERT OR IGNORE INTO store VALUES (0, ?)", [now])?;
         Ok(Self { database, bounds, tidied_in: 0 })

@@ -150,7 +150,8 @@ impl Service {
     pub async fn keep_correcting(service: Weak<Self>) {
         while let Some(service) = service.upgrade() {
             let Some(log) = service.log() else { return };
-            if !service.check.local.lock().has_corrections() {
+            let is_idle = |local: &Local| !local.has_corrections() && !local.has_notes();
+            if is_idle(&service.check.local.lock()) {
                 let wake = Arc::clone(&service.check.local.wake);
                 drop(service);
                 let _ = timeout(IDLE, wake.notified()).await;

@@ -524,8 +524,9 @@ impl Decider {
                     Cause::Shadow(charge.limit)
                 }
             };
-            if let Some(limit) =
-                limits.get(position).and_then(|index| handle.limits().get(usize::from(*index)))
+            if !self.note_denied_again(cause, charge.key, loaded, now)
+                && let Some(limit) =
+                    limits.get(position).and_then(|index| handle.limits().get(usize::from(*index)))
             {
                 let denied = Denied { handle, limit, key: charge.key, with_request, position };
                 self.note_denied(cause, &denied, loaded, now);

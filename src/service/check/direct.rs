@@ -163,7 +163,7 @@ impl Decider {
                 let charged =
                     Charged { handle, charges, readings: from_ref(reading), with_request };
                 if handle.keeps() {
-                    self.keep_direct(&charged, limits, &decision_of(reading, now), view.loaded);
+                    self.keep_direct(charged, limits, &decision_of(reading, now), view.loaded);
                 }
                 take(self.finish_direct(charged, limits, &decision_of(reading, now), view));
                 return Some(());
@@ -172,7 +172,7 @@ impl Decider {
         let decision = view.pinned.check(charges, stamp, readings).ok()?;
         let charged = Charged { handle, charges, readings, with_request };
         if handle.keeps() {
-            self.keep_direct(&charged, limits, &decision, view.loaded);
+            self.keep_direct(charged, limits, &decision, view.loaded);
         }
         take(self.finish_direct(charged, limits, &decision, view));
         Some(())

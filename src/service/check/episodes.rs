@@ -1,5 +1,6 @@
 //! Counts denials for the history of who was denied when.
 
+use crate::engine::key::Key;
 use crate::engine::time::Now;
 use crate::engine::totals::seconds_of;
 use crate::policy::{Handle, Request};
@@ -12,12 +13,25 @@ use super::decide::{Decider, Denied};
 /// Passes a request to a function.
 type WithOneRequest<'a> = &'a dyn Fn(&mut dyn FnMut(&Request<'_>));
 
+#[inline(always)]
 fn hit(cause: Cause, key: u64, loaded: &LoadedPolicy, now: Now) -> Hit {
     Hit { cause, key, policy: loaded.policy.version(), second: seconds_of(now.utc) }
 }
 
 impl Decider {
-    /// Counts a denial by a limit.
+    /// Counts a denial by a limit if that is cheap. Otherwise it returns false.
+    #[inline(always)]
+    pub(super) fn note_denied_again(
+        &mut self,
+        cause: Cause,
+        key: Key,
+        loaded: &LoadedPolicy,
+        now: Now,
+    ) -> bool {
+        self.episodes.note_again(hit(cause, key.short(), loaded, now))
+    }
+
+    /// Counts any denial by a limit.
     #[inline(never)]
     pub(super) fn note_denied(
         &mut self,

@@ -104,29 +104,46 @@ impl Requests {
 impl Decider {
     /// Counts a check that was decided straight on the table. `limits` has the index in the handle of each
     /// charge's limit.
-    #[inline(never)]
+    #[inline(always)]
     pub(super) fn keep_direct(
         &self,
-        charged: &Charged<'_>,
+        charged: Charged<'_>,
         limits: &[u16],
         decision: &Decision,
         loaded: &LoadedPolicy,
     ) {
+        let Charged { handle, charges, readings, with_request } = charged;
         let (totals, now) = (self.service.state.totals(), decision.now);
-        let (second, room) = (seconds_of(now.calendar()), self.gate.totals_room);
-        for (position, (charge, reading)) in
-            charged.charges.iter().zip(charged.readings).enumerate()
+        let second = seconds_of(now.calendar());
+        for (position, ((charge, reading), index)) in
+            charges.iter().zip(readings).zip(limits).enumerate()
         {
             let units = units_of_check(charge, reading, decision.verdict);
-            if let Some(shown) = totals.count_charge(charge, units, second, room)
-                && let Some(index) = limits.get(position)
-                && let Some(limit) = charged.handle.limits().get(usize::from(*index))
-                && shown != Some(limit.shown)
+            if let Some(limit) = handle.limits().get(usize::from(*index))
+                && limit.keep.is_some()
+                && !totals.count_again(charge.key, units, second, limit.shown)
             {
-                let Charged { handle, with_request, .. } = *charged;
                 let namer = Namer { handle, with_request, loaded, now };
-                namer.name(position, charge, limit, &mut |note| totals.take_note(note, now));
+                self.keep_first(&namer, position, *charge, limit, units);
             }
+        }
+    }
+
+    /// Counts a charge that may need a new total, or a name.
+    #[cold]
+    fn keep_first(
+        &self,
+        namer: &Namer<'_>,
+        position: usize,
+        charge: Charge,
+        limit: &Limit,
+        units: u64,
+    ) {
+        let (totals, now) = (self.service.state.totals(), namer.now);
+        let shown =
+            totals.count_charge(&charge, units, seconds_of(now.calendar()), self.gate.totals_room);
+        if shown.is_some_and(|shown| shown != Some(limit.shown)) {
+            namer.name(position, &charge, limit, &mut |note| totals.take_note(note, now));
         }
     }
 

@@ -50,7 +50,7 @@ fn operators_see_what_a_customer_has_used_and_when_they_were_denied() {
     browser.see(".figures", &denied.to_string());
     assert!(browser.see("#causes", "shop.lower.day").contains("shadow"));
     look(&browser, "weeks");
-    browser.press("body", "/");
+    browser.click("#search");
     browser.press("#search", "acme\n");
     browser.see("[id^='totals/days']", &format!("{},{:03} requests", used / 1000, used % 1000));
     browser.see("#episodes tbody", "days.day");

@@ -63,6 +63,8 @@ pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
         keys_max: usage.keys_max,
         table_bytes: usage.bytes,
         memory_bytes: [memory.budget, memory.used, memory.max, memory.idle],
+        totals_bytes: service.state().totals().bytes(),
+        history_failing: [service.lacks_room_for_totals(), service.episodes().failure().is_some()],
         redis_bytes: [stored.bytes, service.redis_bytes_max()],
         redis_requests: RedisLimiter::all().flat_map(of_project).collect(),
         certificates: vitals

@@ -2,7 +2,6 @@
 
 use crate::engine::store::bytes_for_new_keys;
 use crate::engine::time::{Nanos, SECOND};
-use crate::engine::totals::TotalsRoom;
 use crate::metrics::cells::Protocol;
 use crate::policy::AttributeSlot;
 use crate::service::{Service, default_limit_keys_max, lock};
@@ -26,9 +25,7 @@ pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
     all.extend(service.clock_alarm());
     all.extend(service.memory_alarm());
     all.extend(service.episodes().failure());
-    if service.state.totals().is_in_use()
-        && service.state.room(&table).for_totals() != TotalsRoom::Any
-    {
+    if service.lacks_room_for_totals() {
         all.push("there is no memory for the totals of new customers, so their windows are incomplete: raise `--max-memory`".to_owned());
     }
     let is_full =

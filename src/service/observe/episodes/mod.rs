@@ -29,7 +29,7 @@ pub use question::{
     PAUSE_MAX, Selection, Whom,
 };
 pub(in crate::service) use tally::Hit;
-use tally::{FREQUENT, Sketch, Tally};
+use tally::{Sketch, Tally};
 
 /// The most questions that wait for the store.
 const QUESTIONS_MAX: usize = 32;
@@ -57,8 +57,13 @@ pub(in crate::service) struct EpisodeRecorder {
 }
 
 impl EpisodeRecorder {
+    /// Counts a denial of a key that this thread has lately denied. Returns false for any other key.
+    #[inline(always)]
+    pub(in crate::service) fn note_again(&mut self, hit: Hit) -> bool {
+        self.counter.tally().is_none_or(|tally| tally.count_again(hit).is_ok())
+    }
+
     /// Counts a denial of a key. For its first one, `describe` appends its name, and returns its hash.
-    #[inline]
     pub(in crate::service) fn note_key(
         &mut self,
         hit: Hit,
@@ -129,21 +134,31 @@ pub struct Pending {
     /// By their hours and causes.
     sums: HashMap<(u32, Cause), Sums>,
     bytes: usize,
+    /// The most bytes of its episodes. Frequent ones may take as much again.
+    bytes_max: usize,
     /// The causes of all policies so far, and the version of the last one.
     causes: HashMap<Cause, NamedCause>,
     policy: u64,
 }
 
 impl Pending {
-    /// The most bytes of its episodes. Frequent ones may take as much again.
-    const BYTES_MAX: usize = 8 << 20;
+    /// Its episodes get one in so many parts of the node's memory, within these bounds.
+    const PARTS: u64 = 128;
+    const BYTES_MIN: u64 = 1 << 20;
+    const BYTES_MAX: u64 = 8 << 20;
 
     /// What an episode takes besides its texts.
     const EPISODE_BYTES: usize = 256;
 
+    /// Nothing yet, at a node with this budget of memory.
+    pub fn new(budget: u64) -> Self {
+        let bytes_max = (budget / Self::PARTS).clamp(Self::BYTES_MIN, Self::BYTES_MAX) as usize;
+        Self { bytes_max, ..Self::default() }
+    }
+
     /// Whether it should be written now.
     pub fn is_urgent(&self) -> bool {
-        self.bytes > Self::BYTES_MAX / 4
+        self.bytes > self.bytes_max / 4
     }
 
     /// Takes the episodes in the store's order, and the sums by their hours and causes.
@@ -184,7 +199,7 @@ impl Pending {
         }
     }
 
-    fn add(&mut self, tally: &Tally) {
+    fn add(&mut self, tally: &Tally, sketch: &Sketch) {
         for (hit, count) in &tally.dropped {
             let sums = self.sums.entry((hit.second / HOUR, hit.cause)).or_default();
             (sums.denials, sums.dropped) = (sums.denials + count, sums.dropped + count);
@@ -195,13 +210,13 @@ impl Pending {
             let (hour, subject) = (second / HOUR, entry.subject.unwrap_or(key));
             let sums = self.sums.entry((hour, cause)).or_default();
             sums.denials += entry.count;
-            let is_frequent = entry.is_frequent || entry.count >= FREQUENT.into();
+            let is_frequent = entry.finish(sketch);
             if let Some(known) = self.episodes.get_mut(&(cause, subject, policy, hour)) {
                 let Episode { id, last, count, .. } = &mut known.episode;
                 (id.first, *last, *count) =
                     (id.first.min(second), entry.last.max(*last), *count + entry.count);
                 known.is_frequent |= is_frequent;
-            } else if self.bytes < Self::BYTES_MAX * (1 + usize::from(is_frequent)) {
+            } else if self.bytes < self.bytes_max * (1 + usize::from(is_frequent)) {
                 self.bytes += Self::EPISODE_BYTES + name.len();
                 let (denier, by) = (*denier, by.to_string());
                 let id = EpisodeId {
@@ -290,7 +305,7 @@ impl Service {
             |tally: &Tally| if takes_all { tally.is_empty() } else { !tally.is_urgent() };
         episodes.mailboxes.collect(may_stay, Tally::new, |tally| {
             sketch.age(tally.sketched());
-            pending.add(tally);
+            pending.add(tally, sketch);
         });
     }
 }

@@ -13,6 +13,9 @@ use crate::service::observe::denial_log::Cause;
 const ENTRIES_MAX: usize = 16_384;
 const NAMES_BYTES_MAX: usize = 1 << 20;
 
+/// The places of a tally's index.
+const PLACES: usize = 2 * ENTRIES_MAX;
+
 /// Other keys than frequent ones may fill so many of eight parts.
 const RARE_EIGHTHS: usize = 7;
 
@@ -23,7 +26,7 @@ const URGENT_PARTS: usize = 8;
 const CAUSES_MAX: usize = 16;
 
 /// A key is frequent once it was denied so often.
-pub(super) const FREQUENT: u8 = 20;
+const FREQUENT: u8 = 20;
 
 /// The cells of the sketch. Each key has two.
 const CELLS: usize = 1 << 21;
@@ -42,11 +45,11 @@ impl Sketch {
         Self { cells: (0..CELLS).map(|_| AtomicU8::new(0)).collect(), added: AtomicU32::new(0) }
     }
 
-    /// Counts a denial. Returns whether its key is frequent.
-    fn add(&self, id: u64) -> bool {
+    /// Counts some denials. Returns whether their key is frequent.
+    fn add(&self, id: u64, denials: u8) -> bool {
         let raise = |bits: u64| {
             let cell = &self.cells[bits as usize % CELLS];
-            let count = cell.load(Ordering::Relaxed).saturating_add(1);
+            let count = cell.load(Ordering::Relaxed).saturating_add(denials);
             cell.store(count, Ordering::Relaxed);
             count
         };
@@ -97,13 +100,21 @@ pub(super) struct Entry {
     pub(super) count: u64,
     /// The hash by which people know the subject. `None`: it has no key, and is known by its name.
     pub(super) subject: Option<u64>,
-    pub(super) is_frequent: bool,
+    is_frequent: bool,
     name_end: u32,
+}
+
+impl Entry {
+    /// Tells the sketch of all denials after the first. Returns whether the key is frequent then.
+    pub(super) fn finish(&self, sketch: &Sketch) -> bool {
+        let later = u8::try_from(self.count - 1).unwrap_or(u8::MAX);
+        (later > 0 && sketch.add(self.id, later)) || self.is_frequent
+    }
 }
 
 pub(super) struct Tally {
     /// For each hash, the number of its entry from 1. It is at most half full.
-    index: Box<[u16]>,
+    index: [u16; PLACES],
     entries: Vec<Entry>,
     names: Vec<u8>,
     /// How many denials have found no room, with the first of each cause.
@@ -114,7 +125,7 @@ impl Tally {
     /// An empty tally. The system gives it memory only as it is used.
     pub(super) fn new() -> Box<Self> {
         Box::new(Self {
-            index: vec![0; 2 * ENTRIES_MAX].into(),
+            index: [0; PLACES],
             entries: Vec::with_capacity(ENTRIES_MAX),
             names: Vec::with_capacity(NAMES_BYTES_MAX + NAME_BYTES_MAX),
             dropped: Vec::with_capacity(CAUSES_MAX),
@@ -130,36 +141,31 @@ impl Tally {
             || self.names.len() > NAMES_BYTES_MAX / URGENT_PARTS
     }
 
+    /// Counts a denial if it has an entry already. Otherwise the error is a free place in the index.
+    #[inline(always)]
+    pub(super) fn count_again(&mut self, hit: Hit) -> Result<(), usize> {
+        let id = hit.id();
+        let mut place = id as usize % PLACES;
+        while let Some(entry) = self.entries.get_mut(usize::from(self.index[place]).wrapping_sub(1))
+        {
+            if entry.id == id {
+                (entry.last, entry.count) = (entry.last.max(hit.second), entry.count + 1);
+                return Ok(());
+            }
+            place = (place + 1) % PLACES;
+        }
+        Err(place)
+    }
+
     /// Counts a denial. For a new entry, `describe` appends the name, and returns [`Entry::subject`].
-    #[inline]
     pub(super) fn count(
         &mut self,
         hit: Hit,
         sketch: &Sketch,
         describe: &mut dyn FnMut(&mut Vec<u8>) -> Option<u64>,
     ) {
-        let id = hit.id();
-        let mut place = id as usize % (2 * ENTRIES_MAX);
-        while let Some(entry) = self.entries.get_mut(usize::from(self.index[place]).wrapping_sub(1))
-        {
-            if entry.id == id {
-                (entry.last, entry.count) = (entry.last.max(hit.second), entry.count + 1);
-                return;
-            }
-            place = (place + 1) % (2 * ENTRIES_MAX);
-        }
-        self.add(hit, place, sketch, describe);
-    }
-
-    #[inline(never)]
-    fn add(
-        &mut self,
-        hit: Hit,
-        place: usize,
-        sketch: &Sketch,
-        describe: &mut dyn FnMut(&mut Vec<u8>) -> Option<u64>,
-    ) {
-        let (id, is_frequent) = (hit.id(), sketch.add(hit.id()));
+        let Err(place) = self.count_again(hit) else { return };
+        let (id, is_frequent) = (hit.id(), sketch.add(hit.id(), 1));
         let eighths = if is_frequent { 8 } else { RARE_EIGHTHS };
         if self.entries.len() < ENTRIES_MAX / 8 * eighths
             && self.names.len() < NAMES_BYTES_MAX / 8 * eighths

@@ -21,9 +21,22 @@ fn a_flood_hides_no_customer_who_is_denied_often_and_every_denial_is_counted() {
         (number > 200_000 && number % 2000 == 0).then(|| deny(0));
     }
     let found = tally.entries().find(|(entry, _)| entry.subject == Some(0)).unwrap().0;
-    assert!(found.is_frequent && found.count > 100 - u64::from(FREQUENT), "{}", found.count);
+    assert!(found.finish(&sketch) && found.count > 80, "{}", found.count);
     let kept: u64 = tally.entries().map(|(entry, _)| entry.count).sum();
     assert_eq!(kept + tally.dropped[0].1, 400_100);
+}
+
+/// Only the first denial in each tally was counted, so ten bursts of ten made nobody frequent.
+#[test]
+fn a_customer_who_is_denied_in_bursts_is_frequent_after_twenty_denials() {
+    let sketch = Sketch::new();
+    let burst = |_| {
+        let (mut tally, cause) = (Tally::new(), Cause::Limit(LimitId(1)));
+        let hit = Hit { cause, key: 0x1234_5678_9ABC_DEF0, policy: 1, second: 9 };
+        (0..7).for_each(|_| tally.count(hit, &sketch, &mut |_| None));
+        tally.entries().all(|(entry, _)| entry.finish(&sketch))
+    };
+    assert_eq!([1, 2, 3, 4].map(burst), [false, false, true, true]);
 }
 
 proptest! {
