@@ -183,7 +183,7 @@ def denials(binary: str) -> None:
         require(counts == Counter(dict.fromkeys(spans, len(nodes))), counts)
         print(f"after a restart of all nodes: {len(counts):,} customers found, times off by at most {error:.2f} s")
         for seconds in 9, 10, 11, 12:
-            ends_at, denied_at = time.time() + seconds, {}
+            ends_at, denied_at = time.time() + seconds, dict[str, float]()
             while time.time() < ends_at:
                 account = f"{seconds}-{len(denied_at)}"
                 nodes[1].deny(account)

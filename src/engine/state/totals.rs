@@ -23,7 +23,7 @@ use crate::kinds::{Boundaries, Period};
 use crate::quota::Quota;
 use crate::sync::{AtomicBool, AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 use crate::table::LIMITS_MAX;
-use crate::time::{Nanos, Now, SECOND};
+use crate::time::{Nanos, Now, SECOND, Timestamp};
 use crate::totals::{
     Customer, Gap, KeptLimit, Note, PAGES, Page, SavedTotals, SeriesId, TotalsRoom, Window,
     page_of, seconds_of, units_of_check,
@@ -153,17 +153,17 @@ impl Totals {
         false
     }
 
-    /// Adds the units of a check to the window at the second `now`. If that changes a total, it returns
+    /// Adds the units of a check to the current window. If that changes a total, it returns
     /// [`Customer::shown`].
     #[inline(always)]
     pub fn count_charge(
         &self,
         charge: &Charge,
         units: u64,
-        now: u32,
+        now: Now,
         room: TotalsRoom,
     ) -> Option<Option<u16>> {
-        self.add(charge, Window::at(charge, now), signed(units), now, room)
+        self.add(charge, Window::at(charge, seconds_of(now.calendar())), signed(units), now, room)
     }
 
     #[inline(never)]
@@ -174,7 +174,7 @@ impl Totals {
         decision: &Decision,
         room: TotalsRoom,
     ) {
-        let now = seconds_of(decision.now.calendar());
+        let now = decision.now;
         for (charge, reading) in charges.iter().zip(readings) {
             self.count_charge(charge, units_of_check(charge, reading, decision.verdict), now, room);
         }
@@ -202,11 +202,11 @@ impl Totals {
                 Amend::Refund { units, charged_at } => {
                     let ago = at.time.since(charged_at).get().saturating_add(skipped.get());
                     let second = at.calendar().as_nanos().saturating_sub(ago) / SECOND;
-                    (self.window_with(charge.key, second as u32), -signed(units))
+                    (self.window_of(charge.key, charged_at, second as u32), -signed(units))
                 }
                 Amend::Set(_) => continue,
             };
-            self.add(charge, window, units, now, room);
+            self.add(charge, window, units, at, room);
         }
     }
 
@@ -238,19 +238,16 @@ impl Totals {
     pub(super) fn count_earlier(
         &self,
         changes: impl Iterator<Item = (Charge, i64)>,
-        at: Now,
+        now: Now,
         room: TotalsRoom,
     ) {
-        let now = seconds_of(at.calendar());
         for (charge, units) in changes {
             self.add(&charge, Window::first(&charge), units, now, room);
         }
     }
 
-    fn window_with(&self, key: Key, second: u32) -> Option<Window> {
-        let page = self.lock_page(page_of(key));
-        let mut windows = page.as_ref()?.get(&key)?.totals.iter().map(|total| total.window);
-        windows.rfind(|window| window.has(second))
+    fn window_of(&self, key: Key, charged_at: Timestamp, earliest: u32) -> Option<Window> {
+        self.lock_page(page_of(key)).as_ref()?.get(&key)?.window_of(charged_at, earliest)
     }
 
     #[inline(always)]
@@ -259,7 +256,7 @@ impl Totals {
         charge: &Charge,
         window: Option<Window>,
         units: i64,
-        now: u32,
+        now: Now,
         room: TotalsRoom,
     ) -> Option<Option<u16>> {
         let (series, window) = (self.series_of(charge.limit)?, window.filter(|_| units != 0)?);
@@ -269,7 +266,7 @@ impl Totals {
             && let Some(last) = customer.totals.last_mut()
             && last.window == window
             && units > 0
-            && !window.is_final(now)
+            && !window.is_final(seconds_of(now.calendar()))
         {
             last.units = last.units.saturating_add(units);
             return Some(customer.shown);
@@ -279,7 +276,7 @@ impl Totals {
     }
 
     #[inline(never)]
-    fn add_slowly(&self, change: Change, now: u32, room: TotalsRoom) -> Option<Option<u16>> {
+    fn add_slowly(&self, change: Change, at: Now, room: TotalsRoom) -> Option<Option<u16>> {
         let Change { key, series, window, units } = change;
         let (mut has_room, mut shown) = (units < 0, None);
         self.change(key, |customer| {
@@ -287,10 +284,11 @@ impl Totals {
                 customer.get_or_insert_with(|| Customer::new(series));
             }
             if let Some(customer) = customer {
-                (has_room, shown) = (customer.add(window, units, now, room), Some(customer.shown));
+                (has_room, shown) = (customer.add(window, units, at, room), Some(customer.shown));
             }
         });
         if !has_room && let Some(series) = lock(&self.head).series.get_mut(&series) {
+            let now = seconds_of(at.calendar());
             let second = now.clamp(window.opens_at, window.ends_at.max(window.opens_at + 1) - 1);
             series.note_gap(Gap::at(second), now);
         }

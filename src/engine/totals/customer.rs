@@ -3,9 +3,11 @@
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-use super::TotalsRoom;
+use crate::time::{Now, Timestamp};
+
 use super::series::SeriesId;
 use super::window::Window;
+use super::{TotalsRoom, seconds_of};
 
 /// A customer's list grows by so many totals at a time.
 const GROWTH: usize = 4;
@@ -30,19 +32,22 @@ pub struct Customer {
     pub name: Box<[u8]>,
     /// A correction of a final total, which waits for the customer's next window.
     pub carried: i64,
+    /// The cluster time at which its last total was added.
+    pub last_added_at: Timestamp,
     /// In the order of their windows.
     pub totals: Vec<Total>,
 }
 
 impl Customer {
     /// What a customer takes besides name and totals, with the free slots of its page.
-    pub const BYTES: u64 = 200;
+    pub const BYTES: u64 = 208;
 
     /// What a total takes.
     pub const TOTAL_BYTES: u64 = size_of::<Total>() as u64;
 
     pub(crate) fn new(series: SeriesId) -> Self {
-        Self { series, shown: None, name: Box::default(), carried: 0, totals: Vec::new() }
+        let (name, last_added_at, totals) = Default::default();
+        Self { series, shown: None, name, carried: 0, last_added_at, totals }
     }
 
     /// An upper bound of its memory. All machines count the same.
@@ -53,7 +58,8 @@ impl Customer {
 
     /// Adds units to a window, or takes them off. A total gives back no more than it has. If it is final,
     /// the current window is corrected in its place. Returns false if there is no room for a new total.
-    pub(crate) fn add(&mut self, window: Window, units: i64, now: u32, room: TotalsRoom) -> bool {
+    pub(crate) fn add(&mut self, window: Window, units: i64, at: Now, room: TotalsRoom) -> bool {
+        let now = seconds_of(at.calendar());
         let found = self.totals.binary_search_by_key(&window, |total| total.window);
         let units = units.max(found.map_or(0, |place| -self.totals[place].units.max(0)));
         let place = match found {
@@ -69,6 +75,7 @@ impl Customer {
             Err(place) => {
                 let length = self.totals.len();
                 self.totals.reserve_exact((length + 1).next_multiple_of(GROWTH) - length);
+                self.last_added_at = if place == length { at.time } else { self.last_added_at };
                 let units = core::mem::take(&mut self.carried);
                 self.totals.insert(place, Total { window, units });
                 place
@@ -76,6 +83,15 @@ impl Customer {
         };
         self.totals[place].units = self.totals[place].units.saturating_add(units);
         true
+    }
+
+    /// The window of a charge. `earliest` is its second, or an earlier one if wall time has skipped.
+    pub(crate) fn window_of(&self, charged_at: Timestamp, earliest: u32) -> Option<Window> {
+        let mut windows = self.totals.iter().map(|total| total.window);
+        match charged_at >= self.last_added_at {
+            true => windows.next_back(),
+            false => windows.rfind(|window| window.has(earliest)),
+        }
     }
 
     /// Removes the totals whose windows ended before this second.

@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 
 use crate::charge::LimitId;
 use crate::key::Key;
+use crate::time::Timestamp;
 
 use super::customer::{Customer, Total};
 use super::series::{GAPS_MAX, Gap, Series, SeriesId};
@@ -114,6 +115,7 @@ impl Customer {
         put_key(key, out);
         out.extend(self.series.0.to_le_bytes());
         out.extend(self.carried.to_le_bytes());
+        out.extend(self.last_added_at.as_nanos().to_le_bytes());
         put_bytes(&self.name, out);
         put_numbers(&[self.shown.map_or(NONE, u32::from), self.totals.len() as u32], out);
         for Total { window, units } in &self.totals {
@@ -125,7 +127,9 @@ impl Customer {
     /// Reads a customer.
     pub fn decode(bytes: &mut &[u8]) -> Option<(Key, Self)> {
         let (key, series) = (take_key(bytes)?, SeriesId(u64::from_le_bytes(take(bytes)?)));
-        let (carried, name) = (i64::from_le_bytes(take(bytes)?), take_bytes(bytes)?.into());
+        let carried = i64::from_le_bytes(take(bytes)?);
+        let last_added_at = Timestamp::from_nanos(u64::from_le_bytes(take(bytes)?));
+        let name = take_bytes(bytes)?.into();
         let shown = take_optional(bytes)?.map(u16::try_from).transpose().ok()?;
         let count = take_number(bytes)? as usize;
         let mut totals = Vec::with_capacity(count.min(bytes.len() / size_of::<Total>()));
@@ -134,7 +138,7 @@ impl Customer {
             totals.push(Total { window, units: i64::from_le_bytes(take(bytes)?) });
         }
         let is_sorted = totals.is_sorted_by(|earlier, later| earlier.window < later.window);
-        is_sorted.then_some((key, Self { series, shown, name, carried, totals }))
+        is_sorted.then_some((key, Self { series, shown, name, carried, last_added_at, totals }))
     }
 }
 

@@ -140,8 +140,7 @@ impl Decider {
         units: u64,
     ) {
         let (totals, now) = (self.service.state.totals(), namer.now);
-        let shown =
-            totals.count_charge(&charge, units, seconds_of(now.calendar()), self.gate.totals_room);
+        let shown = totals.count_charge(&charge, units, now, self.gate.totals_room);
         if shown.is_some_and(|shown| shown != Some(limit.shown)) {
             namer.name(position, &charge, limit, &mut |note| totals.take_note(note, now));
         }

@@ -45,6 +45,12 @@ fn day_of(time: UtcTime) -> u32 {
     seconds_of(time) / DAY
 }
 
+/// The day in which a charge was resolved. A node whose time is ahead may find a later day than the
+/// leader's stamp has, and then the quota of that day counts it.
+fn resolved_day(charge: &Charge) -> u32 {
+    Window::first(charge).unwrap().opens_at / DAY
+}
+
 /// The totals that a state has of a key.
 pub(in super::super) fn days_of(totals: &Totals, key: Key) -> Days {
     let page = totals.page(page_of(key)).unwrap_or_default();
@@ -90,14 +96,12 @@ impl Billed {
                 continue;
             }
             for charge in operands.charges.iter().filter(|charge| is_kept(charge.limit)) {
-                let cost = charge.cost as i64;
+                let (cost, today) = (charge.cost as i64, today.max(resolved_day(charge)));
                 let (day, units) = match (command, outcomes.list[place]) {
                     (Command::Check { .. }, Outcome::Decided(decision)) => {
                         (today, if decision.verdict == Verdict::Allow { cost } else { 0 })
                     }
-                    (Command::Holder { .. }, Outcome::Held(true)) => {
-                        (Window::first(charge).unwrap().opens_at / DAY, cost)
-                    }
+                    (Command::Holder { .. }, Outcome::Held(true)) => (resolved_day(charge), cost),
                     (Command::Amend { amend, .. }, Outcome::Amended(_)) => match amend {
                         Amend::Add(units) => (today, units as i64),
                         Amend::Late(admitted) => (day_of(admitted.calendar), cost),
@@ -117,7 +121,8 @@ impl Billed {
     fn follow(&mut self, step: &Step, id: ReservationId, charge: Option<&Charge>, now: UtcTime) {
         let used = match (step, charge) {
             (Step::Reserve { amounts, .. }, Some(charge)) => {
-                let (estimate, today) = (amounts[0].amount as i64, day_of(now));
+                let (estimate, today) =
+                    (amounts[0].amount as i64, day_of(now).max(resolved_day(charge)));
                 self.reserved.insert(id, (charge.key, today, estimate));
                 // An estimate of nothing opens a total too.
                 self.add(charge.key, today, estimate + 1, now);

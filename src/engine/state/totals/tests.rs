@@ -7,7 +7,7 @@ use crate::key::Seed;
 use crate::reservation::{Amount, Meter, Step, Terms, Unsettled};
 use crate::state::State;
 use crate::table::Stamp;
-use crate::time::{Timestamp, UtcTime};
+use crate::time::UtcTime;
 use crate::totals::{FINAL_AFTER, Series, Total};
 
 use super::*;
@@ -93,6 +93,22 @@ fn a_refund_of_a_final_total_corrects_the_next_one() {
     node.pass(DAY);
     node.check(0, 5);
     assert_eq!(node.days(0), [(100, true), (-25, true)]);
+}
+
+/// While nodes answer from memory, a charge just after a skip counts as one before it. Its refund went to
+/// the total of the day before.
+#[test]
+fn a_refund_of_a_charge_just_after_a_skip_goes_to_the_new_day() {
+    let mut node = Node::at_noon();
+    node.check(0, 100);
+    node.pass(1);
+    node.now.utc = node.now.utc.after(Nanos::from_secs(DAY.into()));
+    let (at, span) = (node.now.time.after(Nanos::from_secs(1)), Nanos::from_secs(DAY.into()));
+    lock(&node.state.skips).push(crate::state::Skip { at, span });
+    node.check(0, 9);
+    let amend = Amend::Refund { units: 5, charged_at: node.now.time };
+    node.apply(Command::Amend { charges: 1, amend, id: None }, node.charge(0, 0), None);
+    assert_eq!(node.days(0), [(100, true), (4, true)]);
 }
 
 #[test]

@@ -164,7 +164,7 @@ fn denials_chart(
     }
     let bar = |&[denied, shadow]: &[u64; 2]| Bar {
         title: format!("{denied} denied, {shadow} in shadow mode"),
-        parts: vec![("bad", denied), ("plain", shadow)],
+        parts: vec![("bad", denied), ("shadow", shadow)],
     };
     bars(
         "Denials",
@@ -277,7 +277,7 @@ pub(super) async fn of_all(visit: &Visit<'_>, count: u32, step: u32) -> Page {
         section .card {
             dl .figures {
                 (figure("bad", "Denied", &grouped(denied), "requests"))
-                (figure("plain", "Would be denied", &grouped(shadow), "in shadow mode"))
+                (figure("shadow", "Would be denied", &grouped(shadow), "in shadow mode"))
             }
             (denials_chart(first, count, step, sums.iter().map(|sum| (sum.hour, sum.denier, sum.denials))))
         }

@@ -138,7 +138,7 @@ pub(super) fn offenders(visit: &Visit<'_>, top: &TopReport, count: usize) -> Mar
                 h3 { "Denied most" }
                 ol .ranking {
                     @for row in top.denied.iter().take(count) {
-                        (offender(row, &row.denials(), &bar(row.score.saturating_mul(100) / most, if row.shadow { "plain" } else { "bad" })))
+                        (offender(row, &row.denials(), &bar(row.score.saturating_mul(100) / most, if row.shadow { "shadow" } else { "bad" })))
                     }
                 }
                 @if top.denied.is_empty() { p .empty { "No key stands out in the last " (span.name()) "." } }
