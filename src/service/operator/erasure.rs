@@ -20,7 +20,7 @@ impl Service {
     /// Erases the totals that a customer has in an API. Returns how many there were.
     ///
     /// # Errors
-    /// See [`EraseError`].
+    /// If the cluster has not decided, or a single node could not save the change.
     pub async fn erase_totals(&self, api: &str, whom: &Whom) -> Result<usize, EraseError> {
         let (totals, mut count) = (self.state.totals(), 0);
         let (head, mut batches) = (totals.head(), vec![Vec::new()]);
