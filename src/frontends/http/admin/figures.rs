@@ -67,11 +67,7 @@ pub(super) fn figures(service: &Service, vitals: &Vitals) -> Figures {
         history_failing: [service.lacks_room_for_totals(), service.episodes().failure().is_some()],
         redis_bytes: [stored.bytes, service.redis_bytes_max()],
         redis_requests: RedisLimiter::all().flat_map(of_project).collect(),
-        certificates: vitals
-            .certificates()
-            .into_iter()
-            .map(|(file, expires_at)| (file, expires_at.as_nanos() / SECOND))
-            .collect(),
+        certificates: certificate_figures(vitals),
         connections_dropped: service.cells().sum(|worker| &worker.connections_dropped),
         notices: service.notices().counts(),
         reservations_open: reservations.open,
@@ -199,4 +195,10 @@ fn protocol_figures(service: &Service, protocol: Protocol) -> ProtocolFigures {
         durations: cells.durations(protocol),
         duration_nanos: cells.sum_of(protocol, |worker| &worker.duration_sum),
     }
+}
+
+/// The file of each certificate, and the second at which it expires.
+fn certificate_figures(vitals: &Vitals) -> Vec<(&'static str, u64)> {
+    let certificates = vitals.certificates().into_iter();
+    certificates.map(|(file, expires_at)| (file, expires_at.as_nanos() / SECOND)).collect()
 }
