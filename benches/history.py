@@ -10,6 +10,8 @@ Each part checks what it finds, and ends the run if that is wrong.
 """
 
 import json
+import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -116,7 +118,15 @@ def buy(node: Node, customers: int) -> None:
 
 def export(node: Node) -> None:
     with (node.directory / "totals.csv").open("w") as file:
-        subprocess.run([node.binary, "history", "totals", "shop", "--csv", f"--admin={node.admin}"], stdout=file, check=True)
+        subprocess.run(
+            [node.binary, "history", "totals", "shop", "--csv", f"--admin={node.admin}"], stdout=file, check=True
+        )
+
+
+def cpu_seconds(node: Node) -> float:
+    """The CPU time of the node, and of all commands that have ended."""
+    times = os.times()
+    return node.cpu_seconds() + times.children_user + times.children_system
 
 
 def totals_of(binary: str, customers: int) -> None:
@@ -124,7 +134,7 @@ def totals_of(binary: str, customers: int) -> None:
     months = [LAST_DAY - timedelta(days=30 * ago + 15) for ago in reversed(range(2, MONTHS))]
     with servers(binary, 1) as [node]:
         node.stop()
-        subprocess.run(["rm", "-r", node.directory / "1"], check=True)
+        shutil.rmtree(node.directory / "1")
         node.date = months[0]
         node.start()
         node.wait_for("/readyz")
@@ -133,13 +143,17 @@ def totals_of(binary: str, customers: int) -> None:
             node.restart(date)
             buy(node, customers)
         print(f"{customers:,} customers: {node.resident_megabytes() - empty:.0f} MB more than an empty node")
-        print("  export:", probed(node, partial(export, node)))
+        cpu_before = cpu_seconds(node)
+        print("  export:", probed(node, partial(export, node)), f"({cpu_seconds(node) - cpu_before:.1f} s of CPU)")
         with (node.directory / "totals.csv").open() as file:
             found = Counter(line.split(",")[0] for line in file)
         require((found["days.day"], found["plan.month"]) == (DAYS * customers, MONTHS * customers), found)
-        for name, page in ("a customer", {"page": "subject", "api": "shop", "who": "account=customer-7"}), (
-            "two weeks",
-            {"page": "overview", "period": "weeks"},
+        for name, page in (
+            ("a customer", {"page": "subject", "api": "shop", "who": "account=customer-7"}),
+            (
+                "two weeks",
+                {"page": "overview", "period": "weeks"},
+            ),
         ):
             print(f"  console, {name}:", probed(node, partial(node.get, "/v1/console", page)))
         print("  all ask at noon:", probed(node, partial(buy, node, customers)))
@@ -148,7 +162,12 @@ def totals_of(binary: str, customers: int) -> None:
         print("  all ask after midnight:", probed(node, partial(buy, node, customers)))
         last = node.rows("totals shop account=customer-7 --from 2027-04-01")
         require([row["units"] for row in last] == [1, 1], last)
-        require(all(row["final"] and row["complete"] for row in node.rows("totals shop account=customer-7 --to 2027-03-01")), "an old total is open")
+        require(
+            all(
+                row["final"] and row["complete"] for row in node.rows("totals shop account=customer-7 --to 2027-03-01")
+            ),
+            "an old total is open",
+        )
 
 
 def totals(binary: str) -> None:

@@ -299,21 +299,15 @@ fn denials_of_all_nodes_are_found_after_a_restart_and_a_missing_node_is_named() 
 fn totals_that_fill_their_memory_leave_room_for_counters_and_are_marked() {
     avoid_midnight();
     let directory = Directory::new("history-full");
-    let daemon = serve(&directory, &["--max-memory", "24MB"]);
+    let daemon = serve(&directory, &["--max-memory", "44MB"]);
     let fails = || daemon.metric("tollkeeper_history_failing{store=\"totals\"}") == 1;
     let (long, mut users) = ("x".repeat(250), 0..20_000);
-    while !fails() {
-        users
-            .by_ref()
-            .take(200)
-            .for_each(|user| _ = check(&daemon, "/buy", &format!("{user}{long}"), 1));
+    let first = || list(&daemon, &["totals", "shop", &format!("user=0{long}")]).remove(0);
+    while !fails() || first()["complete"] == true {
+        for user in users.by_ref().take(200) {
+            assert_eq!(check(&daemon, "/buy", &format!("{user}{long}"), 1), 1);
+        }
         assert!(!users.is_empty());
     }
-    let ada = eventually(|| {
-        let user = format!("late-{}", users.next().unwrap());
-        assert_eq!(check(&daemon, "/buy", &user, 7), 5);
-        let rows = list(&daemon, &["totals", "shop", &format!("user=0{long}")]);
-        if rows[0]["complete"] == false { Ok(rows) } else { Err(rows) }
-    });
-    assert_eq!(ada[0]["units"], 1);
+    assert_eq!((check(&daemon, "/buy", "late", 7), &first()["units"]), (5, &json!(1)));
 }
