@@ -162,7 +162,7 @@ fn explained(report: &ExplainReport) -> String {
     rows.extend(report.limits.iter().map(|limit| {
         let mark = if limit.binds { ">" } else { "" };
         let mut why = limit.why.clone();
-        if limit.fits == Some(false) {
+        if limit.fits == Some(false) && !limit.standby {
             let retry = match (limit.retry.as_deref(), limit.retry_after_ns) {
                 (Some("after"), Some(nanos)) => format!("retry in {}", duration(nanos)),
                 (Some("on_others"), _) => "retry when others give back".to_owned(),
@@ -213,12 +213,16 @@ pub(super) fn used(report: &UsageReport) -> String {
     text
 }
 
-/// The columns for a limit that both commands show. Appends shadow mode and overrides to `why`.
+/// The columns for a limit that both commands show. Appends shadow mode, its part in a chain and overrides to `why`.
 fn row(limit: &LimitState, why: &mut String) -> [String; 7] {
     let mut notes: Vec<String> = Vec::new();
     if limit.mode == "shadow" {
         notes.push("shadow".to_owned());
     }
+    if limit.pays || limit.standby && limit.applies {
+        notes.push(if limit.pays { "pays" } else { "on standby" }.to_owned());
+    }
+    notes.extend(limit.otherwise.as_ref().map(|next| format!("otherwise {next}")));
     notes.extend(limit.overridden.as_ref().map(|of| format!("override: {of}")));
     if !notes.is_empty() {
         let gap = if why.is_empty() { "" } else { " · " };

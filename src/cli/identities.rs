@@ -4,9 +4,11 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+use serde_json::json;
 
+use crate::frontends::http::admin::batches::{BatchReport, IdentityRow};
 use crate::frontends::http::admin::bodies::{
-    AccountReport, IdentityList, NamedIdentity, Recorded, Removed,
+    AccountReport, IdentityList, NamedIdentity, OF_ACCOUNTS, Recorded, Removed,
 };
 use crate::policy::ACCOUNT;
 
@@ -17,7 +19,7 @@ use super::pages::{Paging, more};
 use super::request::Attribute;
 use super::text::{dash, table};
 
-/// Records which account an API key or session belongs to, and which tier an account has.
+/// Records which account an API key or session belongs to, and which tier and attributes an account has.
 #[derive(Args)]
 pub(super) struct IdentityCommand {
     #[command(subcommand)]
@@ -26,15 +28,17 @@ pub(super) struct IdentityCommand {
 
 #[derive(Subcommand)]
 enum IdentityAction {
-    /// Record the account of an API key or session, the tier of an account, or both
+    /// Record the account of an API key or session, and the tier and attributes of an account
     ///
-    /// A tier is for all keys of the account. The next check uses it. It survives a restart if the
+    /// A tier is for all keys of the account, and so are the attributes that the policy declares with
+    /// `account = true`. An empty value removes an attribute. The next check uses it. It survives a restart if the
     /// server has a data directory (`serve --data`); in a cluster, all nodes use it. Exits 0 once it
     /// is recorded, and 2 on an error.
     #[command(after_help = "Examples:
   tollkeeper identity put api_key=@key.txt account=a7 tier=pro
   tollkeeper identity put studio session=s1 account=a7
-  tollkeeper identity put account=a7 tier=free")]
+  tollkeeper identity put account=a7 tier=free
+  tollkeeper identity put account=a7 billing_day=15 zone=Europe/Berlin")]
     Put(IdentityArgs),
     /// Show the account and tier of an API key or session, or the tier of account=…; exits 1 if it
     /// is not recorded
@@ -45,12 +49,13 @@ enum IdentityAction {
     Remove(IdentityArgs),
     /// Record many identities, from CSV or JSON lines
     ///
-    /// The columns are an attribute such as api_key, account, and optionally tier and api. An export
+    /// The columns are an attribute such as api_key, account, and optionally tier, api and attributes of accounts. An export
     /// of the same cluster works too. The whole file is checked before anything changes, and it is
     /// safe to import it again. Exits 0, or 2 on an error.
     #[command(after_help = "Examples:
   printf 'api_key,account,tier\\nk1,a7,pro\\n' | tollkeeper identity import -
   tollkeeper identity import keys.csv --ignore name,email --dry-run
+  tollkeeper identity import billing.csv --column account=customer_id,tier=plan --ignore-others
   tollkeeper identity import keys.jsonl --replace")]
     Import(ImportArgs),
     /// Write all identities and tiers as CSV or JSON lines, with hashes in the place of keys
@@ -75,6 +80,9 @@ struct List {
     /// List the accounts that have a tier instead
     #[arg(long)]
     accounts: bool,
+    /// List the attributes of accounts instead
+    #[arg(long, conflicts_with = "accounts")]
+    attributes: bool,
     #[command(flatten)]
     paging: Paging,
     #[command(flatten)]
@@ -86,8 +94,9 @@ impl IdentityCommand {
         let done = match self.action {
             IdentityAction::Put(identity) => identity.put(),
             IdentityAction::Get(identity) => identity.get(),
-            IdentityAction::List(List { api, accounts, paging, node }) => {
-                let select = [("api", api.as_deref()), ("attribute", accounts.then_some(ACCOUNT))];
+            IdentityAction::List(List { api, accounts, attributes, paging, node }) => {
+                let attribute = accounts.then_some(ACCOUNT).or(attributes.then_some(OF_ACCOUNTS));
+                let select = [("api", api.as_deref()), ("attribute", attribute)];
                 Ok(node.show(paging.read(&node, &select), |all| list(&all)))
             }
             IdentityAction::Import(import) => Ok(import.run::<Identities>("")),
@@ -99,8 +108,9 @@ impl IdentityCommand {
 }
 
 impl IdentityArgs {
-    fn body(&self, with_tier: bool) -> Result<NamedIdentity, String> {
-        let mut body = NamedIdentity::default();
+    /// The request, and for `put` the pairs after its first one.
+    fn body(&self, with_tier: bool) -> Result<(NamedIdentity, Vec<Attribute>), String> {
+        let (mut body, mut more) = (NamedIdentity::default(), Vec::new());
         let mut words = self.words.as_slice();
         if let [api, rest @ ..] = words
             && !api.contains('=')
@@ -117,6 +127,7 @@ impl IdentityArgs {
                 _ if body.value.is_none() => {
                     (body.attribute, body.value) = (Some(name), Some(value))
                 }
+                _ if with_tier => more.push(Attribute { name, value }),
                 _ => return Err(format!("`{word}` is a second identity; give one at a time")),
             }
         }
@@ -127,11 +138,14 @@ impl IdentityArgs {
                  an account"
             ));
         }
-        Ok(body)
+        Ok((body, more))
     }
 
     fn put(self) -> Result<ExitCode, String> {
-        let body = self.body(true)?;
+        let (body, more) = self.body(true)?;
+        if !more.is_empty() || body.value.as_deref() == Some("") {
+            return Ok(self.put_all(body, more));
+        }
         let answer = self.node.post("/v1/identities", &body);
         Ok(self.node.show(answer, |Recorded::<AccountReport> { api, before, note }| {
             let was = before.map(|before| match body.value {
@@ -143,8 +157,26 @@ impl IdentityArgs {
         }))
     }
 
+    /// Records several things about one account, all or none.
+    fn put_all(&self, body: NamedIdentity, more: Vec<Attribute>) -> ExitCode {
+        let NamedIdentity { api, attribute, value, account, tier } = body;
+        let row = |attribute, value, tier| IdentityRow {
+            api: api.clone(),
+            attribute,
+            value,
+            account: account.clone(),
+            tier,
+            ..IdentityRow::default()
+        };
+        let mut rows = vec![row(attribute, value, None)];
+        rows.extend(more.into_iter().map(|pair| row(Some(pair.name), Some(pair.value), None)));
+        rows.extend(tier.map(|tier| row(None, None, Some(tier))));
+        let answer = self.node.post("/v1/identities/batch", &json!({ "rows": rows }));
+        self.node.show(answer, |_: BatchReport| "recorded".to_owned())
+    }
+
     fn remove(self) -> Result<ExitCode, String> {
-        let answer = self.node.post("/v1/identities/remove", &self.body(false)?);
+        let answer = self.node.post("/v1/identities/remove", &self.body(false)?.0);
         Ok(self.node.conclude(answer, |it: Removed<Option<AccountReport>>| match it.removed {
             Some(_) => ("removed".to_owned(), 0),
             None => ("it was not recorded".to_owned(), ABSENT),
@@ -152,7 +184,7 @@ impl IdentityArgs {
     }
 
     fn get(self) -> Result<ExitCode, String> {
-        let answer = self.node.post("/v1/identities/find", &self.body(false)?);
+        let answer = self.node.post("/v1/identities/find", &self.body(false)?.0);
         Ok(self.node.conclude(answer, |found: IdentityList| {
             (list(&found), if found.identities.is_empty() { ABSENT } else { 0 })
         }))
@@ -165,7 +197,10 @@ fn list(IdentityList { identities, all, next }: &IdentityList) -> String {
     }
     let mut rows = vec![["api", "identity", "account", "tier"].map(str::to_owned)];
     rows.extend(identities.iter().map(|of| {
-        let identity = format!("{} {}", of.attribute, of.hash);
+        let identity = match &of.value {
+            Some(value) => format!("{}={value}", of.attribute),
+            None => format!("{} {}", of.attribute, of.hash),
+        };
         [of.api.clone(), identity, of.account.clone(), dash(of.tier.as_ref())]
     }));
     table(&rows, &[]) + &more(identities.len(), *all, next.as_deref())

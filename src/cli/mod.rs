@@ -218,6 +218,11 @@ fn unreachable(server: &str, error: &std::io::Error) -> ExitCode {
     fail(&message)
 }
 
+/// Prints a warning on standard error.
+fn warn(message: &str) {
+    let _ = print_lines(&mut std::io::stderr().lock(), &format!("tollkeeper: {message}"));
+}
+
 /// Prints an error message.
 fn fail(message: &str) -> ExitCode {
     let _ = print_lines(&mut std::io::stderr().lock(), &format!("tollkeeper: {message}"));

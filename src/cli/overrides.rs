@@ -7,15 +7,17 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
 use crate::frontends::http::admin::OverrideReport;
-use crate::frontends::http::admin::bodies::{NamedOverride, OverrideList, Removed, SetOverride};
+use crate::frontends::http::admin::bodies::{
+    NamedOverride, OverrideList, OverrideSet, Removed, SetOverride,
+};
 
 use super::bulk::{ExportArgs, ImportArgs, Overrides};
-use super::fail;
 use super::http::{ABSENT, AdminClient, Answer};
 use super::legacy::OldNames;
 use super::pages::{Paging, more};
 use super::request::Attribute;
-use super::text::{dash_if_empty, table};
+use super::text::{dash_if_empty, printable, table};
+use super::{fail, warn};
 
 /// Changes or switches off a limit for some keys or for all, until a date if you set one.
 #[derive(Args)]
@@ -28,12 +30,13 @@ pub(super) struct OverrideCommand {
 enum OverrideAction {
     /// Give a key another quota, block it, or switch a limit off
     ///
-    /// The next check uses it. It replaces an earlier override of the same limit and key. It
+    /// The next check uses it. It replaces earlier overrides of the same limit and key, unless it is set
+    /// --on-top. An address in the key may be a network, such as ip=198.51.100.0/24. It
     /// survives a restart if the server has a data directory (`serve --data`); in a cluster, all
     /// nodes use it. Exits 0 once it is set, and 2 on an error.
     #[command(after_help = "Examples:
   tollkeeper override set media.images_post team=t9 \"600/min burst 1200\" --until 2027-01-01
-  tollkeeper override set media.read team=t9 shadow --for 1h --reason \"a loop on their side\"
+  tollkeeper override set media.read team=t9 shadow --for 1h --on-top --reason \"a loop on their side\"
   tollkeeper override set media.images_post team=t9 block --reason \"unpaid\"
   tollkeeper override set media.images_post '*' off --for 1h --reason \"incident 7\"
   tollkeeper override set 'media.*' '*' off --for 10min")]
@@ -48,7 +51,7 @@ enum OverrideAction {
     /// Set many overrides, from CSV or JSON lines
     ///
     /// The columns are limit (API.LIMIT), key (NAME=VALUE ... or *) or one for each attribute, quota,
-    /// and optionally mode, until, reason, who and api. The whole file is checked before anything
+    /// and optionally mode, until, reason, who, layer and api. The whole file is checked before anything
     /// changes, and it is safe to import it again. Exits 0, or 2 on an error.
     #[command(after_help = "Examples:
   printf 'limit,team,quota\\nmedia.images_post,t9,600/min\\n' | tollkeeper override import -
@@ -87,6 +90,9 @@ struct SetOverrideArgs {
     /// How long it lasts: 90s, 1h, 2 days
     #[arg(long = "for", value_name = "DURATION")]
     span: Option<String>,
+    /// Keep the overrides that the limit and the key have. They are back when this one ends
+    #[arg(long)]
+    on_top: bool,
     /// The reason, shown by `override list`
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
@@ -103,6 +109,12 @@ struct RemoveOverrideArgs {
     /// The key, as in `override set`
     #[arg(value_name = "NAME=VALUE|'*'", required = true)]
     words: Vec<String>,
+    /// Remove only the latest override that was set --on-top [default: all of the limit and the key]
+    #[arg(long)]
+    on_top: bool,
+    /// Remove only the override in this layer, as `override list` shows it; 0 is the one below the others
+    #[arg(long, value_name = "N", conflicts_with = "on_top")]
+    layer: Option<u8>,
     #[command(flatten)]
     by: By,
     #[command(flatten)]
@@ -184,8 +196,46 @@ impl SetOverrideArgs {
             span: self.span,
             who: Some(self.by.who),
             reason: Some(self.reason),
+            on_top: self.on_top,
         };
-        Ok(self.node.show(self.node.post("/v1/overrides", &body), |_: Value| "set".to_owned()))
+        let answer: Answer<OverrideSet> = self.node.post("/v1/overrides", &body);
+        if let Ok((OverrideSet { replaced, warning, .. }, _)) = &answer {
+            warning
+                .iter()
+                .cloned()
+                .chain(replaced.iter().map(way_back))
+                .for_each(|text| warn(&text));
+        }
+        Ok(self.node.show(answer, |_| "set".to_owned()))
+    }
+}
+
+/// Says which override was replaced, with the command that sets it again.
+fn way_back(replaced: &OverrideReport) -> String {
+    let OverrideReport { api, limit, key, quota, mode, until, reason, layer, .. } = replaced;
+    let pair =
+        |(name, value): (&String, &Value)| format!("{name}={}", value.as_str().unwrap_or_default());
+    let mut words = vec![format!("{api}.{limit}")];
+    words.extend(key.as_ref().map_or(vec!["*".to_owned()], |key| key.iter().map(pair).collect()));
+    let is: Vec<&str> = quota.iter().chain(mode).map(String::as_str).collect();
+    words.extend(is.first().map(|word| (*word).to_owned()));
+    words.extend(until.iter().map(|until| format!("--until={until}")));
+    words.extend((!reason.is_empty()).then(|| format!("--reason={reason}")));
+    words.extend(layer.map(|_| "--on-top".to_owned()));
+    let words: Vec<String> = words.iter().map(|word| shell_word(word)).collect();
+    format!(
+        "this has replaced the override `{}`, which does not come back by itself; --on-top would have kept it. \
+         To get it back:\n  tollkeeper override set {}",
+        printable(&is.join(" ")),
+        printable(&words.join(" "))
+    )
+}
+
+/// A word that a shell passes on as it is.
+fn shell_word(word: &str) -> String {
+    match word.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_./:=@,".contains(letter)) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', "'\\''")),
     }
 }
 
@@ -193,7 +243,14 @@ impl RemoveOverrideArgs {
     fn run(self, word: &str) -> Result<ExitCode, String> {
         let (api, limit) = split(&self.limit)?;
         let [api, limit, who] = [api, limit, &self.by.who].map(|text| Some(text.to_owned()));
-        let body = NamedOverride { api, limit, key: Some(key_of(&self.words)?), who };
+        let body = NamedOverride {
+            api,
+            limit,
+            key: Some(key_of(&self.words)?),
+            who,
+            on_top: self.on_top,
+            layer: self.layer,
+        };
         let answer: Answer<Removed<bool>> = self.node.post("/v1/overrides/remove", &body);
         let answer = answer.map(|(it, _)| (it.removed, json!({ word: it.removed }).to_string()));
         Ok(self.node.conclude(answer, |removed| match removed {
@@ -214,7 +271,9 @@ fn list(OverrideList { overrides, all, next }: OverrideList) -> String {
 
 fn override_row(of: &OverrideReport) -> [String; 7] {
     let key = of.key.as_ref().map_or("*".to_owned(), pairs);
-    let is: Vec<&str> = of.quota.iter().chain(&of.mode).map(String::as_str).collect();
+    let on_top = of.layer.map(|layer| format!("(on top, layer {layer})"));
+    let is: Vec<&str> =
+        of.quota.iter().chain(&of.mode).chain(&on_top).map(String::as_str).collect();
     let mut why = of.reason.clone();
     if let Some(problem) = &of.problem {
         why = format!("{why} (not in force: {problem})");

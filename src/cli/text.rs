@@ -195,6 +195,7 @@ mod tests {
             status: 429,
             binding: Some(Binding { name: name.clone(), window: window.clone() }),
             limits: vec![LimitReport {
+                standby: false,
                 name,
                 window,
                 kind: "bucket",
@@ -216,6 +217,7 @@ mod tests {
             local: false,
             permit_expires_after_ms: None,
             delay_ms: None,
+            paid_by: Vec::new(),
         }
     }
 

@@ -6,7 +6,8 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn, Effect, LimitId};
+use crate::engine::chain::LINKS_MAX;
+use crate::engine::charge::{Amend, CHARGES_MAX, Charge, ChargeOn, Effect, LimitId, Link};
 use crate::engine::decision::Refusal;
 use crate::engine::group::{ANY_POLICY, COMMANDS_MAX, Command, Group, Operands};
 use crate::engine::key::Key;
@@ -512,11 +513,15 @@ fn template_of(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
         ChargeOn::Debt => 6,
         ChargeOn::Turn(_) => 8,
         ChargeOn::Clear => 10,
+        ChargeOn::Link(_) => 12,
     };
     let mut template = [0; TEMPLATE_BYTES];
     (template[0], template[1]) = (code, shadow | on);
     template[2..4].copy_from_slice(&charge.limit.0.to_le_bytes());
-    template[4..8].copy_from_slice(&charge.on.patience().millis().to_le_bytes());
+    template[4..8].copy_from_slice(&match charge.on {
+        ChargeOn::Link(Link { chain, rank }) => [chain, rank, 0, 0],
+        on => on.patience().millis().to_le_bytes(),
+    });
     for (word, to) in words.iter().zip(template[8..].chunks_exact_mut(8)) {
         to.copy_from_slice(&word.to_le_bytes());
     }
@@ -527,7 +532,8 @@ fn template_of(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
 fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> {
     let (code, flags) = (template.get_u8(), template.get_u8());
     let limit = LimitId(template.get_u16_le());
-    let patience = Patience::of(Nanos::from_millis(template.get_u32_le().into()));
+    let detail = template.get_u32_le();
+    let [chain, rank, ..] = detail.to_le_bytes();
     let words = [template.get_u64_le(), template.get_u64_le(), template.get_u64_le()];
     let quota = Quota::from_words(code, words);
     let quota = quota.ok_or_else(|| malformed("the kind or a number of a quota", code))?;
@@ -537,8 +543,9 @@ fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> {
         2 => ChargeOn::Always,
         4 => ChargeOn::Report,
         6 => ChargeOn::Debt,
-        8 => ChargeOn::Turn(patience),
+        8 => ChargeOn::Turn(Patience::of(Nanos::from_millis(detail.into()))),
         10 => ChargeOn::Clear,
+        12 if rank < LINKS_MAX => ChargeOn::Link(Link { chain, rank }),
         _ => return Err(malformed("the flags of a quota", flags)),
     };
     Ok(Charge { key: Key::from_words([0; 2]), quota, cost: 0, limit, effect, on })

@@ -86,8 +86,8 @@ const VERSIONS: &[Version] = &[
                 Command::Amend { amend: Amend::Late(_), .. } | Command::Notes { .. }
             ),
         },
-        charge: |charge| charge.on == ChargeOn::Clear,
-        ..FIRST
+        charge: |charge| matches!(charge.on, ChargeOn::Clear | ChargeOn::Link(_)),
+        change: has_layer,
     },
 ];
 
@@ -126,6 +126,12 @@ fn gives_scripts(change: &[u8]) -> bool {
     change.starts_with(&[2, 6, 0])
         && matches!(decode_change(&change[1..]), Ok(OperatorChange::PutPrincipal(principal))
             if principal.rights.written().contains(Rights::SCRIPTS))
+}
+
+/// Whether an encoded change concerns an override that is on top of another.
+fn has_layer(change: &[u8]) -> bool {
+    let [2, 1 | 2 | 8, 0, ..] = change else { return false };
+    decode_change(&change[1..]).is_ok_and(|change| change.has_layer())
 }
 
 /// Whether a quota is for a calendar quarter or year.
@@ -253,8 +259,18 @@ mod tests {
             assert_eq!(rules(OperatorChange::SetCounters(set)), needed, "{name}");
             let [api, limit, who, reason] = ["a", "l", "me", "a year"].map(String::from);
             let (key, quota, mode, until) = (None, Some(format!("5/{name}")), None, None);
-            let record =
-                OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason };
+            let record = OverrideRecord {
+                api,
+                limit,
+                key,
+                quota,
+                mode,
+                until,
+                set_at,
+                who,
+                reason,
+                layer: 0,
+            };
             assert_eq!(rules(OperatorChange::SetOverride(record)), needed, "{name}");
         }
     }

@@ -9,7 +9,7 @@ use crate::engine::kinds::{Boundaries, Period};
 use crate::engine::quota::{Align, Kind, Quota, UNITS_MAX};
 use crate::engine::session::RequestId;
 use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
-use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, PRINCIPAL_APIS_MAX};
+use crate::policy::maxima::{KEY_ATTRIBUTES_MAX, LAYERS_MAX, PRINCIPAL_APIS_MAX};
 use crate::policy::{
     Account, AccountRef, Identity, Mode, OperatorChange, OperatorRecords, OverrideRecord,
     Principal, Rights, SetCounter, SetCounters,
@@ -104,11 +104,12 @@ pub(super) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
             put_override(out, record);
             kind::SET_OVERRIDE
         }
-        OperatorChange::RemoveOverride { api, limit, key, who } => {
+        OperatorChange::RemoveOverride { api, limit, key, who, layer } => {
             put_text(out, api.as_bytes());
             put_text(out, limit.as_bytes());
             put_key(out, key.as_deref());
             put_text(out, who.as_bytes());
+            put_layer(out, *layer);
             kind::REMOVE_OVERRIDE
         }
         OperatorChange::PutIdentity(Identity { api, attribute, value, account }) => {
@@ -194,6 +195,12 @@ fn put_override(out: &mut Vec<u8>, record: &OverrideRecord) {
     put_u64s(out, &[until.as_nanos(), record.set_at.as_nanos()]);
     put_text(out, record.who.as_bytes());
     put_text(out, record.reason.as_bytes());
+    put_layer(out, record.layer);
+}
+
+/// Layer 0 has no byte, so that releases without layers can read it.
+fn put_layer(out: &mut Vec<u8>, layer: u8) {
+    out.extend((layer > 0).then_some(layer));
 }
 
 fn put_counter(out: &mut Vec<u8>, counter: &SetCounter) {
@@ -242,6 +249,7 @@ pub(super) fn read_change(kind: u16, payload: &[u8]) -> Result<OperatorChange, &
             limit: fields.text()?,
             key: fields.key()?,
             who: fields.text()?,
+            layer: fields.layer()?,
         },
         kind::PUT_IDENTITY => OperatorChange::PutIdentity(Identity {
             api: fields.text()?.into(),
@@ -331,7 +339,26 @@ impl<'a> FieldReader<'a> {
         let until = Some(UtcTime::from_nanos(self.u64()?)).filter(|_| has_end);
         let set_at = UtcTime::from_nanos(self.u64()?);
         let (who, reason) = (self.text()?, self.text()?);
-        Ok(OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason })
+        Ok(OverrideRecord {
+            api,
+            limit,
+            key,
+            quota,
+            mode,
+            until,
+            set_at,
+            who,
+            reason,
+            layer: self.layer()?,
+        })
+    }
+
+    fn layer(&mut self) -> Result<u8, &'static str> {
+        match self.u8() {
+            Ok(layer @ 1..=LAYERS_MAX) => Ok(layer),
+            Ok(_) => Err("the layer of an override is unknown"),
+            Err(_) => Ok(0),
+        }
     }
 
     fn batch(&mut self) -> Result<Vec<OperatorChange>, &'static str> {

@@ -10,7 +10,9 @@
 use crate::engine::quota::{Kind, Quota, WINDOW_MAX};
 use crate::engine::table::{Counter, CounterState};
 use crate::policy::maxima::FORMAT_3_IDENTITIES_MAX;
-use crate::policy::{OperatorChange, OperatorRecords, OverrideRecord, Principal, Rights};
+use crate::policy::{
+    OperatorChange, OperatorRecords, OverrideRecord, Principal, Rights, account_attribute,
+};
 
 /// A data format. Each has all that the one before it has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,7 +22,8 @@ pub enum Format {
     Three,
     /// What that release would call damaged, or read only in part.
     Four,
-    /// Also the skips of wall time, which the release of format 4 would call damaged.
+    /// What the release of format 4 would call damaged, or misread: skips of wall time, totals, payers,
+    /// overrides on top and attributes of accounts.
     Five,
 }
 
@@ -62,6 +65,10 @@ impl Format {
 
     /// The format that a change needs.
     pub(super) fn of_change(change: &OperatorChange) -> Self {
+        let is_attribute = |part: &OperatorChange| matches!(part, OperatorChange::PutIdentity(put) if account_attribute(&put.attribute).is_some());
+        if change.has_layer() || change.parts().iter().any(is_attribute) {
+            return Self::Five;
+        }
         Self::four_if(match change {
             OperatorChange::Batch(_) => true,
             OperatorChange::PutIdentity(_) | OperatorChange::RemoveIdentity { .. } => {
@@ -80,6 +87,11 @@ impl Format {
     /// above its maximum, and would never find the tiers of accounts.
     pub(super) fn of_records(records: &OperatorRecords) -> Self {
         let OperatorRecords { overrides, identities, principals } = records;
+        if identities.shelves().iter().any(|shelf| account_attribute(&shelf.attribute).is_some())
+            || overrides.oldest_first().any(|stored| stored.record.layer > 0)
+        {
+            return Self::Five;
+        }
         Self::four_if(
             identities.accounts() > 0
                 || identities.count() > FORMAT_3_IDENTITIES_MAX

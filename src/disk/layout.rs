@@ -48,6 +48,7 @@ const WINDOW_BYTES: usize = 8;
 const DONE_WORDS: usize = (WINDOW / 64) as usize;
 const SESSION_BYTES: usize = 32 + DONE_WORDS * 8;
 const SESSION_PERMIT_BYTES: usize = 48;
+const SESSION_PAYERS_BYTES: usize = 8 + 2 * WINDOW as usize;
 
 /// The writer closes a section once its payload has this many bytes.
 pub(super) const SECTION_BYTES: usize = 256 << 10;
@@ -111,6 +112,8 @@ pub enum SectionKind {
     KeptLimits = 13,
     /// The totals of kept limits, with a record for each key.
     Customers = 14,
+    /// The links that paid for requests of sessions.
+    SessionPayers = 15,
     /// Keys of Redis clients.
     RedisKeys = 16,
     /// One record with the link of the last effects on those keys.
@@ -120,7 +123,7 @@ pub enum SectionKind {
 }
 
 impl SectionKind {
-    const ALL: [Self; 17] = [
+    const ALL: [Self; 18] = [
         Self::Limits,
         Self::Windows,
         Self::Narrow,
@@ -135,6 +138,7 @@ impl SectionKind {
         Self::Skips,
         Self::KeptLimits,
         Self::Customers,
+        Self::SessionPayers,
         Self::RedisKeys,
         Self::RedisLink,
         Self::End,
@@ -157,6 +161,7 @@ impl SectionKind {
             Self::Skips => "skips of wall time",
             Self::KeptLimits => "kept limits",
             Self::Customers => "totals of customers",
+            Self::SessionPayers => "payers of sessions",
             Self::RedisKeys => "keys of Redis clients",
             Self::RedisLink => "link of effects",
             Self::End => "end",
@@ -173,6 +178,7 @@ impl SectionKind {
             Self::Shares => Some(SHARE_BYTES),
             Self::Sessions => Some(SESSION_BYTES),
             Self::SessionPermits => Some(SESSION_PERMIT_BYTES),
+            Self::SessionPayers => Some(SESSION_PAYERS_BYTES),
             Self::Holders | Self::RedisKeys | Self::KeptLimits | Self::Customers => None,
             Self::Skips => Some(2 * size_of::<u64>()),
             Self::RedisLink => Some(size_of::<u64>()),

@@ -130,6 +130,12 @@ pub(super) fn write<S: Storage>(
     })?;
     out.put_each(SectionKind::Sessions, &saved.sessions, pace, put_session)?;
     out.put_all(SectionKind::SessionPermits, &saved.sessions, pace, put_session_permits)?;
+    let with_payers = saved.sessions.iter().filter(|session| !session.payers.is_empty());
+    out.put_each(SectionKind::SessionPayers, with_payers, pace, |out, session| {
+        need(Format::Five);
+        put_u64s(out, &[session.name]);
+        out.extend(session.payers.iter().flat_map(|payers| payers.0.to_le_bytes()));
+    })?;
     out.put_each(
         SectionKind::Reservations,
         saved.reservations.iter(),
@@ -399,11 +405,15 @@ impl<B: Deref<Target = [u8]> + Sync> VerifiedSnapshot<B> {
                 permits.entry(session).or_default().push((sequence, permit));
             }
         }
+        let sections = self.sections_of(SectionKind::SessionPayers);
+        let mut payers: BTreeMap<_, _> =
+            sections.flat_map(|section| section.session_payers(&self.bytes)).collect();
         let sections = self.sections_of(SectionKind::Sessions);
         let mut sessions: Vec<SavedSession> =
             sections.flat_map(|section| section.sessions(&self.bytes)).collect();
         for session in &mut sessions {
             session.permits = permits.remove(&session.name).unwrap_or_default();
+            session.payers = payers.remove(&session.name).unwrap_or_default();
         }
         sessions
     }

@@ -222,8 +222,11 @@ fn a_restart_restores_sessions() {
     let mut restored = Sessions::new(&Seed::new(SEED));
     let saved = verified.load(&state(), |_| None).unwrap().0.saved;
     restored.restore(saved.sessions_opened, saved.sessions);
-    let known =
-        [(70, Some(Done { permit: None })), (69, Some(Done { permit: Some(permit) })), (71, None)];
+    let known = [
+        (70, Some(Done::default())),
+        (69, Some(Done { permit: Some(permit), ..Done::default() })),
+        (71, None),
+    ];
     for (sequence, done) in known {
         assert_eq!(restored.find(id(sequence), time(4).time), Ok(done));
     }

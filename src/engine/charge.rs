@@ -19,6 +19,15 @@ impl LimitId {
     pub const INLINE: Self = Self(0);
 }
 
+/// A place in a [chain](super::chain). The charges of one link are the windows of one limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Link {
+    /// Tells the chains of one check apart, from 0.
+    pub chain: u8,
+    /// How many links come before it.
+    pub rank: u8,
+}
+
 /// What the verdict of a limit does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Effect {
@@ -28,6 +37,8 @@ pub enum Effect {
     /// It is reported and decides nothing. The limit is charged for requests that it would have
     /// allowed, so its counter shows how enforcing it would work out.
     Shadow,
+    /// Nothing, because another link of its [chain](super::chain) decides. Only readings have this.
+    Standby,
 }
 
 /// Which requests a limit is charged for.
@@ -48,6 +59,8 @@ pub enum ChargeOn {
     Turn(Patience),
     /// None. It occurs only in a report, which then empties the counter.
     Clear,
+    /// Requests that are allowed, if this is the first link of its chain with room for them.
+    Link(Link),
 }
 
 impl ChargeOn {
@@ -61,6 +74,12 @@ impl ChargeOn {
     #[inline]
     pub const fn goes_on_if_full(self) -> bool {
         matches!(self, Self::Always | Self::Turn(_))
+    }
+
+    /// Its place in a chain, if it has one.
+    #[inline]
+    pub const fn link(self) -> Option<Link> {
+        if let Self::Link(link) = self { Some(link) } else { None }
     }
 
     /// How long a request may wait.
@@ -103,6 +122,16 @@ impl Charge {
     pub(super) fn fits(&self, fill: Fill, cost: u64) -> bool {
         self.quota.fits(fill, cost)
             || matches!(self.on, ChargeOn::Turn(it) if it.wait(&self.quota, fill, cost).is_some())
+    }
+
+    /// The same charge outside its chain, once it is known who pays.
+    pub fn apart(self) -> Self {
+        if self.on.link().is_some() { Self { on: ChargeOn::Allow, ..self } } else { self }
+    }
+
+    /// Whether it takes units from a level that is a link.
+    pub fn is_credit(&self) -> bool {
+        self.on.link().is_some() && matches!(self.quota, Quota::Level(_)) && self.cost > 0
     }
 
     /// Whether a check changes the counter even if it is denied.

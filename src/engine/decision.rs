@@ -75,7 +75,7 @@ pub struct Reading {
     pub cost: u64,
     /// Whether this limit alone would have allowed the request.
     pub fits: bool,
-    /// Whether this limit decides, or is a shadow.
+    /// Whether this limit decides.
     pub effect: Effect,
     /// How long the request may wait for its turn at this limit.
     pub patience: Patience,
@@ -107,10 +107,22 @@ impl Reading {
         (limit.saturating_sub(remaining).saturating_mul(100) / limit.max(1)) as u8
     }
 
-    /// Whether this limit lets the request pass. A shadow limit always does.
+    /// Whether this limit lets the request pass. One that does not decide always does.
     #[inline]
     pub fn passes(&self) -> bool {
-        self.fits || self.effect == Effect::Shadow
+        self.fits || self.effect != Effect::Enforce
+    }
+
+    /// Whether another link of its chain decides.
+    #[inline]
+    pub fn is_on_standby(&self) -> bool {
+        self.effect == Effect::Standby
+    }
+
+    /// Whether the limit takes the cost if the request is allowed.
+    #[inline]
+    pub fn pays(&self) -> bool {
+        self.fits && !self.is_on_standby()
     }
 
     /// When the same request passes this limit.
@@ -171,7 +183,7 @@ impl Reading {
     /// waiting does not help come first, then those with the longer wait. Of the former, a limit
     /// without units comes first, since it denies every request, and then a cap, since it says what
     /// the client must change.
-    fn hardness(&self) -> (u8, Nanos) {
+    pub(super) fn hardness(&self) -> (u8, Nanos) {
         match self.retry() {
             Retry::Now => (0, Nanos::ZERO),
             Retry::After(span) | Retry::OnOthers(Some(span)) => (1, span),
@@ -186,12 +198,12 @@ impl Reading {
 }
 
 /// Which of `readings` is the binding one. If several are equal, it is the first, so callers list
-/// limits by name. A shadow limit is never binding.
+/// limits by name. Only an enforced limit is binding.
 #[inline(always)]
 pub fn binding(verdict: Verdict, readings: &[Reading]) -> Option<usize> {
     match (readings, verdict) {
         // With a single limit there is nothing to compare.
-        ([reading], _) => (reading.effect != Effect::Shadow).then_some(0),
+        ([reading], _) => (reading.effect == Effect::Enforce).then_some(0),
         (_, Verdict::Deny) => first_hardest(readings),
         (_, Verdict::Allow) => first_least_share(readings),
     }
@@ -201,7 +213,7 @@ pub fn binding(verdict: Verdict, readings: &[Reading]) -> Option<usize> {
 fn first_hardest(readings: &[Reading]) -> Option<usize> {
     let mut hardest: Option<(usize, (u8, Nanos))> = None;
     for (index, reading) in readings.iter().enumerate() {
-        if reading.effect == Effect::Shadow {
+        if reading.effect != Effect::Enforce {
             continue;
         }
         let hardness = reading.hardness();
@@ -217,7 +229,7 @@ fn first_hardest(readings: &[Reading]) -> Option<usize> {
 fn first_least_share(readings: &[Reading]) -> Option<usize> {
     let mut least: Option<(usize, u64, u64)> = None;
     for (index, reading) in readings.iter().enumerate() {
-        if reading.effect == Effect::Shadow {
+        if reading.effect != Effect::Enforce {
             continue;
         }
         let (remaining, limit) = reading.quota.share(&reading.fill);

@@ -29,6 +29,8 @@ pub mod permit;
 
 pub mod decision;
 
+pub mod chain;
+
 pub mod table;
 
 #[cfg_attr(table_model, allow(dead_code, unused_imports))]

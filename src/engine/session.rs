@@ -2,13 +2,16 @@
 //!
 //! A request id is a session and a sequence number in it. For each session this remembers the
 //! highest number seen, and which of the numbers just below it were done. Lower numbers are
-//! forgotten. If a check was given a permit, that is remembered too, and nothing else.
+//! forgotten. If a check was given a permit, that is remembered too, and so are the links that paid for it.
 
 mod order;
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
+use super::chain::Payers;
+use super::charge::Charge;
+use super::decision::Reading;
 use super::key::{KeySpace, Seed};
 use super::permit::{Permit, PermitId};
 use super::time::{Nanos, Timestamp};
@@ -81,10 +84,12 @@ pub struct Sessions {
 }
 
 /// What is remembered of a request that was done.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Done {
     /// The permit that it was given, if that is still remembered.
     pub permit: Option<GivenPermit>,
+    /// The links that paid, if it had chains.
+    pub payers: Payers,
 }
 
 /// A permit that a request was given.
@@ -121,6 +126,8 @@ pub struct SavedSession {
     pub done: [u64; (WINDOW / 64) as usize],
     /// The permits that were given, by request number.
     pub permits: Vec<(u64, GivenPermit)>,
+    /// The payers of each number, at the number modulo [`WINDOW`]. Empty while only first links have paid.
+    pub payers: Vec<Payers>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -131,6 +138,8 @@ struct SessionRecord {
     done: [u64; (WINDOW / 64) as usize],
     used_at: Timestamp,
     permits: BTreeMap<u64, GivenPermit>,
+    /// See [`SavedSession::payers`].
+    payers: Vec<Payers>,
     /// Where [`Order`] has it.
     place: EvictionRank,
 }
@@ -139,7 +148,7 @@ impl SessionRecord {
     fn bytes(&self) -> u64 {
         // The smallest tree has room for eleven permits.
         let permits = if self.permits.is_empty() { 0 } else { self.permits.len() as u64 + 5 };
-        SESSION_BYTES + permits * PERMIT_BYTES
+        SESSION_BYTES + permits * PERMIT_BYTES + size_of_val(&*self.payers) as u64
     }
 
     fn forget(&mut self, number: u64) {
@@ -170,7 +179,10 @@ impl SessionRecord {
     }
 
     fn done(&self, number: u64) -> Option<Done> {
-        self.is_done(number).then(|| Done { permit: self.permits.get(&number).copied() })
+        self.is_done(number).then(|| Done {
+            permit: self.permits.get(&number).copied(),
+            payers: self.payers.get((number % WINDOW) as usize).copied().unwrap_or_default(),
+        })
     }
 
     fn is_done(&self, number: u64) -> bool {
@@ -227,6 +239,7 @@ impl Sessions {
             used_at: session.used_at,
             done: session.done,
             permits: session.permits.iter().map(|(&number, &permit)| (number, permit)).collect(),
+            payers: session.payers.clone(),
         });
         (self.opened, saved.collect())
     }
@@ -239,13 +252,13 @@ impl Sessions {
     }
 
     fn insert(&mut self, saved: SavedSession) {
-        let SavedSession { name, owner, highest, used_at, done, permits } = saved;
+        let SavedSession { name, owner, highest, used_at, done, permits, payers } = saved;
         let permits = permits.into_iter().take(PERMITS_MAX).collect();
         let place = EvictionRank { remembers: highest > 0, used_at, name };
         // A snapshot that another node has sent may have a name twice.
         self.remove(name);
         self.order.insert(owner, place);
-        let session = SessionRecord { owner, highest, done, used_at, permits, place };
+        let session = SessionRecord { owner, highest, done, used_at, permits, payers, place };
         self.bytes += session.bytes();
         self.sessions.insert(name, session);
     }
@@ -266,8 +279,8 @@ impl Sessions {
         // A snapshot may say that there were as many as there are numbers.
         self.opened = self.opened.wrapping_add(1);
         let name = self.names.key_of_one(&self.opened.to_le_bytes()).low;
-        let (done, permits) = ([0; _], Vec::new());
-        self.insert(SavedSession { name, owner, highest: 0, used_at: now, done, permits });
+        let (done, permits, payers) = Default::default();
+        self.insert(SavedSession { name, owner, highest: 0, used_at: now, done, permits, payers });
         name
     }
 
@@ -344,6 +357,21 @@ impl Sessions {
             self.bytes += session.bytes();
         }
     }
+
+    /// Remembers which links have paid for a request that is done.
+    #[inline]
+    pub fn note_payers(&mut self, id: RequestId, charges: &[Charge], readings: &[Reading]) {
+        if charges.iter().any(|charge| charge.on.link().is_some())
+            && let Some(session) = self.sessions.get_mut(&id.session)
+            && let payers = Payers::of(charges, readings)
+            && (payers != Payers::default() || !session.payers.is_empty())
+        {
+            self.bytes -= session.bytes();
+            session.payers.resize(WINDOW as usize, Payers::default());
+            session.payers[(id.sequence % WINDOW) as usize] = payers;
+            self.bytes += session.bytes();
+        }
+    }
 }
 
 #[cfg(test)]
@@ -376,7 +404,7 @@ mod tests {
                     prop_assert_eq!(known, Err(SessionError::Stale { lowest }));
                     continue;
                 }
-                let done = (!done.insert(sequence)).then_some(Done { permit: None });
+                let done = (!done.insert(sequence)).then_some(Done::default());
                 prop_assert_eq!(known, Ok(done));
                 sessions.mark_done(id, None);
                 highest = highest.max(sequence);
@@ -399,9 +427,9 @@ mod tests {
             assert_eq!(sessions.find(id(sequence), at(1)), Ok(None));
             sessions.mark_done(id(sequence), Some(permit(sequence)));
         }
-        assert_eq!(sessions.find(id(1), at(1)), Ok(Some(Done { permit: None })));
+        assert_eq!(sessions.find(id(1), at(1)), Ok(Some(Done::default())));
         for sequence in 2..=given {
-            let done = Done { permit: Some(permit(sequence)) };
+            let done = Done { permit: Some(permit(sequence)), ..Done::default() };
             assert_eq!(sessions.find(id(sequence), at(1)), Ok(Some(done)));
         }
         sessions.mark_done(id(given + WINDOW), None);
@@ -527,6 +555,6 @@ mod tests {
         let used = RequestId { session: sessions.open(7, at(1)), sequence: 1 };
         sessions.mark_done(used, None);
         (0..2 * SESSIONS_MAX).for_each(|_| _ = sessions.open(7, at(2)));
-        assert_eq!(sessions.find(used, at(2)), Ok(Some(Done { permit: None })));
+        assert_eq!(sessions.find(used, at(2)), Ok(Some(Done::default())));
     }
 }

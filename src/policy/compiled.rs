@@ -12,7 +12,9 @@ use super::compile::overrides::is_called;
 use super::runtime::address::{self, IP, TEXT_BYTES};
 use super::runtime::bytes::lossy_text;
 use super::runtime::handle::Handle;
-use super::runtime::identities::{ACCOUNT, Account, Identity, IdentityHasher};
+use super::runtime::identities::{
+    ACCOUNT, Account, Identity, IdentityHasher, account_attribute, of_account,
+};
 use super::runtime::limit::Limit;
 use super::script::test::Test;
 use super::text::document::ApiText;
@@ -85,7 +87,7 @@ impl Policy {
     /// `notify`, and with routes of which only the paths say which comes first. Version 3 has
     /// `unsettled` and `charge = "debt"`. Version 4 has `envoy`, and takes some names and settings
     /// that are errors up to version 3. Version 5 has `answer`, `delay` and more. Version 6 has
-    /// `local`, `clear`, `keep`, `bearer` and `ietf-12`.
+    /// `local`, `clear`, `keep`, `bearer`, `ietf-12`, `otherwise` and attributes of accounts.
     pub fn language(&self) -> u8 {
         let limits = self.handles.iter().flat_map(|handle| handle.limits());
         let calendars = limits.filter_map(|limit| Some(limit.calendar.as_ref()?.language()));
@@ -112,12 +114,23 @@ impl Policy {
         Identity { api: api.into(), attribute: ACCOUNT.into(), value, account }
     }
 
+    /// The record that gives an attribute of an account a value.
+    pub fn attribute_record(&self, api: &str, account: &str, name: &str, value: &str) -> Identity {
+        let (attribute, account) = (of_account(name), self.normal_text(api, ACCOUNT, account));
+        let hash = self.identity_hasher(api, &attribute).hash(account.as_bytes());
+        let tier = Some(self.normal_text(api, name, value).into());
+        let account = Account { account: account.into(), tier };
+        Identity { api: api.into(), attribute: attribute.into(), value: hash.into(), account }
+    }
+
     /// A value of an attribute in the normal form that the API declares for it.
     pub fn normal_text(&self, api: &str, attribute: &str, value: &str) -> String {
         lossy_text(&self.normal_value(api, attribute, value.as_bytes()))
     }
 
     fn normal_value<'v>(&self, api: &str, attribute: &str, value: &'v [u8]) -> Cow<'v, [u8]> {
+        // An account's attributes are recorded by its name.
+        let attribute = if account_attribute(attribute).is_some() { ACCOUNT } else { attribute };
         self.handle_of(api, None).map_or(value.into(), |api| api.normal_value(attribute, value))
     }
 

@@ -30,7 +30,7 @@ const fn promise(row: &'static str, policy: &'static str, steps: &'static str) -
     Promise { row, policy, steps, test: "start = '2024-05-03T00:00:00Z'" }
 }
 
-const PROMISES: [Promise; 58] = [
+const PROMISES: [Promise; 59] = [
     promise(
         "60 requests per minute",
         "[api.a.limit]\nl = { per = ['user'], {0} }",
@@ -99,6 +99,13 @@ const PROMISES: [Promise; 58] = [
          { at = '1s', send = 'GET / user=u billing_day=15', times = 500, expect = 'allow' },
          { send = 'GET / user=u billing_day=15', expect = 'deny l' },",
     },
+    promise(
+        "beyond your plan, you pay for overage or use credits",
+        "[api.a.limit]\noverage = { level = 1 }\nplan = { fixed = '1/day', {0} }",
+        "{ send = 'GET /', expect = 'allow plan' },
+         { send = 'GET /', expect = 'allow overage' },
+         { send = 'GET /', expect = 'deny plan' },",
+    ),
     Promise {
         row: "900 a fiscal year, from 6 April",
         policy: "[api.a.limit]\nl = { per = ['user'], {0} }",

@@ -363,7 +363,7 @@ fn quota(text: &str) {
             let context = QuotaContext { kind, measure, align, lease, block };
             let windows = match context.read(text) {
                 Ok(QuotaText::Windows(windows)) => windows,
-                Ok(QuotaText::Unlimited | QuotaText::Blocked) => continue,
+                Ok(QuotaText::Unlimited | QuotaText::Blocked | QuotaText::Zero) => continue,
                 Err(error) => {
                     has_place(error.at);
                     continue;
@@ -375,7 +375,7 @@ fn quota(text: &str) {
                     Ok(QuotaText::Windows(read)) => {
                         assert_eq!(read[0].quota, window.quota, "{text:?} is written {again:?}");
                     }
-                    Ok(QuotaText::Unlimited | QuotaText::Blocked) => {}
+                    Ok(QuotaText::Unlimited | QuotaText::Blocked | QuotaText::Zero) => {}
                     Err(error) => panic!("{text:?} is written {again:?}: {error:?}"),
                 }
             }

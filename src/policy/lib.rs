@@ -67,6 +67,8 @@ pub mod fuzz;
 #[cfg(test)]
 mod mistakes;
 #[cfg(test)]
+mod plans;
+#[cfg(test)]
 mod testing;
 
 pub use allowed_scripts::AllowedScripts;
@@ -83,7 +85,7 @@ pub use operator_change::{
 };
 pub use override_book::OverrideBook;
 pub use override_records::{
-    OverrideId, OverrideRecord, OverrideRecords, StoredOverride, override_id,
+    OverrideId, OverrideRecord, OverrideRecords, StoredOverride, layer_id, override_id,
 };
 pub use path::is_same_path;
 pub use principals::{ANONYMOUS, Principal, Principals, Rights, TokenHash, parse_token};
@@ -95,15 +97,17 @@ pub use runtime::charge::Context;
 pub use runtime::explain::{AnswerExplanation, Applicability, Explanation, LimitExplanation};
 pub use runtime::handle::{AttributeSlot, Handle, Need, Rule, SlotUse};
 pub use runtime::identities::{
-    ACCOUNT, Account, AccountRef, Identities, Identity, IdentityHasher, Shelf, short_hash,
+    ACCOUNT, Account, AccountRef, Identities, Identity, IdentityHasher, Shelf, account_attribute,
+    is_about_accounts, is_null, is_placeholder, of_account, short_hash,
 };
-pub use runtime::limit::Limit;
+pub use runtime::limit::{Limit, UnfitValue};
 pub use runtime::name::{NAME_VALUE_BYTES_MAX, name_attributes, name_has};
 pub use runtime::overrides::{Override, Overrides};
 pub use runtime::render::Rendered;
 pub use runtime::request::{Request, ValueProblem};
 pub use runtime::reserve::follow_up_amounts;
 pub use runtime::resolve::{Lack, RequestPart, ResolveError, Resolved, Scratch};
+pub use runtime::roles::Role;
 pub use runtime::single_limit::SingleLimit;
 pub use runtime::structured::window_secs;
 pub use runtime::subject::{HASH, Subject, parse_hash};

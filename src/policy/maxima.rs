@@ -102,6 +102,12 @@ pub const BODY_BYTES_MAX: usize = 64 * 1024;
 /// Bytes of an attribute's value in the binary protocol and in a reply, and of an account's name.
 pub const VALUE_BYTES_MAX: usize = 1024;
 
+/// Bytes of the value of an account's attribute.
+pub const ACCOUNT_VALUE_BYTES_MAX: usize = 254;
+
+/// Overrides on top of the one for a limit and a key.
+pub const LAYERS_MAX: u8 = 8;
+
 /// Bytes of a value in a key. Only its hash is kept.
 pub const KEY_VALUE_BYTES_MAX: usize = 64 * 1024;
 

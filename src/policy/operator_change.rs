@@ -10,14 +10,14 @@ use crate::engine::time::Now;
 
 use super::compiled::Policy;
 use super::maxima::FORMAT_3_OVERRIDES_MAX;
-use super::override_records::{OverrideRecord, OverrideRecords, override_id};
+use super::override_records::{OverrideRecord, OverrideRecords, layer_id, override_id};
 use super::principals::{Principal, Principals};
-use super::runtime::identities::{ACCOUNT, Account, Identities, Identity};
+use super::runtime::identities::{Account, Identities, Identity, is_about_accounts};
 
 /// A change that an operator made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperatorChange {
-    /// An override was set. It replaces the one for the same limit and key.
+    /// An override was set. It replaces the one for the same limit and key in its layer.
     SetOverride(OverrideRecord),
     /// The override for this limit and key was removed.
     RemoveOverride {
@@ -29,6 +29,8 @@ pub enum OperatorChange {
         key: Option<Vec<(String, String)>>,
         /// Who removed it, as the operator says.
         who: String,
+        /// See [`OverrideRecord::layer`].
+        layer: u8,
     },
     /// The account of an identity was recorded.
     PutIdentity(Identity),
@@ -77,7 +79,7 @@ impl OperatorChange {
     pub fn weight(&self, counters: usize) -> usize {
         let own = match self {
             Self::SetOverride(record) => 512 + record.text_bytes(),
-            Self::RemoveOverride { api, limit, key, who } => {
+            Self::RemoveOverride { api, limit, key, who, .. } => {
                 let key = key.iter().flatten().map(|(name, value)| 8 + name.len() + value.len());
                 512 + api.len() + limit.len() + who.len() + key.sum::<usize>()
             }
@@ -90,14 +92,30 @@ impl OperatorChange {
         own + 160 * counters
     }
 
-    /// Whether it sets or removes the tier of an account.
+    /// Whether it sets or removes the tier or another attribute of an account.
     pub fn is_of_account(&self) -> bool {
         let (Self::PutIdentity(Identity { attribute, .. })
         | Self::RemoveIdentity { attribute, .. }) = self
         else {
             return false;
         };
-        **attribute == *ACCOUNT
+        is_about_accounts(attribute)
+    }
+
+    /// The changes of a batch, or else this one.
+    pub fn parts(&self) -> &[Self] {
+        if let Self::Batch(changes) = self { changes } else { core::slice::from_ref(self) }
+    }
+
+    /// Whether it sets or removes an override that is on top.
+    pub fn has_layer(&self) -> bool {
+        self.parts().iter().any(|part| {
+            matches!(
+                part,
+                Self::SetOverride(OverrideRecord { layer: 1.., .. })
+                    | Self::RemoveOverride { layer: 1.., .. }
+            )
+        })
     }
 }
 
@@ -118,8 +136,8 @@ impl OperatorRecords {
     pub fn replay(&mut self, change: OperatorChange) {
         match change {
             OperatorChange::SetOverride(record) => _ = self.overrides.put(&record),
-            OperatorChange::RemoveOverride { api, limit, key, .. } => {
-                self.overrides.remove(override_id(&api, &limit, key.as_deref()));
+            OperatorChange::RemoveOverride { api, limit, key, layer, .. } => {
+                self.overrides.remove(layer_id(override_id(&api, &limit, key.as_deref()), layer));
             }
             OperatorChange::PutIdentity(identity) => self.identities.put(&identity),
             OperatorChange::RemoveIdentity { api, attribute, value } => {

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 
 use super::compiled::Policy;
 use super::override_records::{
-    OverrideId, OverrideRecord, OverrideRecords, StoredOverride, order_key, override_id,
+    OverrideId, OverrideRecord, OverrideRecords, StoredOverride, layer_id, order_key, override_id,
 };
-use super::runtime::overrides::Overrides;
+use super::runtime::overrides::{Override, Overrides};
 use super::runtime::trie::Trie;
 
 /// Overrides, compiled for a policy. Each method must get that same policy.
@@ -62,7 +62,8 @@ impl OverrideBook {
         let targets = of.targets(policy);
         let targets = targets.inspect_err(|_| self.unfit.insert(order_key(order), &[of.id()]))?;
         for target in &targets {
-            self.compiled.set(target.limit, target.key, order, Some(target.value));
+            let value = Override { is_on_top: of.layer > 0, ..target.value };
+            self.compiled.set(target, order, Some(value));
         }
         Ok(targets.len())
     }
@@ -82,7 +83,7 @@ impl OverrideBook {
         }
         let targets = record.targets(policy).inspect_err(|_| self.unfit.remove(order_key(*order)));
         let targets = targets.unwrap_or_default();
-        targets.iter().for_each(|target| self.compiled.set(target.limit, target.key, *order, None));
+        targets.iter().for_each(|target| self.compiled.set(target, *order, None));
         targets.len()
     }
 
@@ -142,7 +143,8 @@ impl OverrideBook {
 fn usual_id(record: &OverrideRecord, policy: &Policy) -> Option<OverrideId> {
     let OverrideRecord { api, limit, key, .. } = record;
     let usual = policy.usual_key(api, limit, key.as_deref()?);
-    (key.as_ref() != Some(&usual)).then(|| override_id(api, limit, Some(&usual)))
+    (key.as_ref() != Some(&usual))
+        .then(|| layer_id(override_id(api, limit, Some(&usual)), record.layer))
 }
 
 #[cfg(test)]
@@ -176,6 +178,7 @@ mod tests {
                 set_at,
                 who,
                 reason,
+                layer: 0,
             });
         }
         let problems = |more: &str| -> Vec<String> {

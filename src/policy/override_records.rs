@@ -5,13 +5,16 @@
 use crate::engine::key::{KeySpace, Seed};
 use crate::engine::time::UtcTime;
 
-use super::compile::overrides::{OverrideText, Target};
+use super::compile::overrides::{OverrideText, is_called};
 use super::compiled::Policy;
+use super::maxima::LAYERS_MAX;
+use super::runtime::key::KeyPart;
+use super::runtime::overrides::Target;
 use super::runtime::trie::Trie;
 use super::text::words::Mode;
 
 /// An override as an operator set it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OverrideRecord {
     /// Name of the API.
     pub api: String,
@@ -31,6 +34,8 @@ pub struct OverrideRecord {
     pub who: String,
     /// Why it was set.
     pub reason: String,
+    /// 0, or a number up to [`LAYERS_MAX`] if it is on top. The overrides of a limit and a key differ in it.
+    pub layer: u8,
 }
 
 /// A hash of the limit and the key of an override. It is the same on every node, and at any time.
@@ -46,16 +51,47 @@ pub fn override_id(api: &str, limit: &str, key: Option<&[(String, String)]>) -> 
     u128::from(high) << 64 | u128::from(low)
 }
 
+/// The id of an override in a layer, from the id of the one in layer 0.
+pub fn layer_id(id: OverrideId, layer: u8) -> OverrideId {
+    id ^ u128::from(layer).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)
+}
+
 /// Ends each text of an encoded record. UTF-8 never has this byte.
 const END: u8 = 0xFF;
 
 /// Bytes of an encoded record before its texts.
-const HEAD_BYTES: usize = 28;
+const HEAD_BYTES: usize = 29;
 
 impl OverrideRecord {
     /// See [`OverrideId`].
     pub fn id(&self) -> OverrideId {
-        override_id(&self.api, &self.limit, self.key.as_deref())
+        layer_id(override_id(&self.api, &self.limit, self.key.as_deref()), self.layer)
+    }
+
+    /// Whether releases up to format 4 would refuse it, because it is for a network and its limit counts
+    /// only the first bits of addresses.
+    pub fn is_only_for_networks(&self, policy: &Policy) -> bool {
+        self.key.iter().flatten().any(|(_, value)| value.contains('/'))
+            && self
+                .targets(policy)
+                .is_ok_and(|all| all.iter().all(|target| target.network.is_some()))
+    }
+
+    /// What its author probably does not mean: a `*` in a value that requests bring.
+    pub fn warning(&self, policy: &Policy) -> Option<String> {
+        let mut starred = self.key.iter().flatten().filter(|(_, value)| value.contains('*'));
+        let (name, _) = starred.find(|(name, _)| {
+            let limits = policy.handle_of(&self.api, None).into_iter().flat_map(|api| api.limits());
+            let limits = limits.filter(|limit| limit.is_named(&self.limit));
+            let mut parts = limits.flat_map(|limit| limit.per.iter().zip(limit.per()));
+            parts.any(|(part, per)| {
+                is_called(per, name) && !matches!(part, KeyPart::Entry(_) | KeyPart::Set(_))
+            })
+        })?;
+        Some(format!(
+            "the `*` in `{name}` is no pattern: the override is only for exactly that value. Write a \
+             network as 198.51.100.0/24, and all keys as '*' alone"
+        ))
     }
 
     /// The number of counters that it changes under a policy. Each window counts, and so does an
@@ -125,6 +161,7 @@ impl StoredOverride {
         out.extend_from_slice(numbers.map(u64::to_ne_bytes).as_flattened());
         out.push(mode.map_or(u8::MAX, |mode| mode as u8));
         out.extend([key.is_some(), quota.is_some(), until.is_some()].map(u8::from));
+        out.push(record.layer);
         for text in record.texts() {
             out.extend_from_slice(text.as_bytes());
             out.push(END);
@@ -134,7 +171,8 @@ impl StoredOverride {
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (head, texts) = bytes.split_at_checked(HEAD_BYTES)?;
-        let (&[order, set_at, until], &[mode, has_key, has_quota, ends]) = head.as_chunks() else {
+        let (&[order, set_at, until], &[mode, has_key, has_quota, ends, layer]) = head.as_chunks()
+        else {
             return None;
         };
         let time = |bytes| UtcTime::from_nanos(u64::from_ne_bytes(bytes));
@@ -145,7 +183,8 @@ impl StoredOverride {
         let key = (has_key == 1).then(|| core::iter::from_fn(|| text().zip(text())).collect());
         let mode = Mode::ALL.into_iter().find(|known| *known as u8 == mode);
         let (until, set_at) = ((ends == 1).then(|| time(until)), time(set_at));
-        let record = OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason };
+        let record =
+            OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason, layer };
         Some(Self { order: u64::from_ne_bytes(order), record })
     }
 }
@@ -200,6 +239,11 @@ impl OverrideRecords {
     /// The override with this id. It may have ended.
     pub fn get(&self, id: OverrideId) -> Option<StoredOverride> {
         StoredOverride::decode(self.by_id.get(id)?)
+    }
+
+    /// The overrides in all layers of a limit and a key, by the id of layer 0. They may have ended.
+    pub fn layers(&self, id: OverrideId) -> impl Iterator<Item = StoredOverride> {
+        (0..=LAYERS_MAX).filter_map(move |layer| self.get(layer_id(id, layer)))
     }
 
     /// How many there are, with those that have ended and are not removed yet.

@@ -253,6 +253,17 @@ fn rule<'a>(RuleText { denies, when, unless, status, code }: &RuleText) -> PageE
     PageEntry::new(section, name, vec![when, unless, PageSetting::new("status", status, NONE)])
 }
 
+/// The limits that name this one in `otherwise`.
+fn heads(name: &Text, handle: &Handle) -> Vec<String> {
+    let names_it =
+        |limit: &&Limit| handle.fallback_of(limit).any(|(_, next)| *next.name == *name.value);
+    let links = handle.limits().iter().filter(|limit| limit.otherwise.is_some());
+    let mut names: Vec<String> =
+        links.filter(names_it).map(|limit| limit.name.to_string()).collect();
+    names.dedup();
+    names
+}
+
 pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a> {
     let LimitText {
         name,
@@ -282,11 +293,15 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         when_unavailable,
         skip_missing,
         answer,
+        otherwise,
     } = text;
     let QuotaContext { kind: _, measure, align, lease, block } = quota_context;
+    let windows: Vec<&Limit> =
+        handle.limits().iter().filter(|of| *of.name == *name.value).collect();
     let quota = |quota: &QuotaText| match quota {
         QuotaText::Unlimited => "unlimited".to_owned(),
-        QuotaText::Blocked => "block".to_owned(),
+        QuotaText::Zero if windows.iter().any(|window| window.is_link()) => "0".to_owned(),
+        QuotaText::Blocked | QuotaText::Zero => "block".to_owned(),
         QuotaText::Windows(windows) => {
             let windows = windows.iter().map(|window| format_quota(&window.quota, *measure));
             windows.collect::<Vec<_>>().join(", ")
@@ -301,7 +316,9 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         Align::First => "first",
     };
     let charge = match (charge, reports) {
-        (ChargeOn::Allow | ChargeOn::Turn(_) | ChargeOn::Clear, _) => "allowed".to_owned(),
+        (ChargeOn::Allow | ChargeOn::Turn(_) | ChargeOn::Clear | ChargeOn::Link(_), _) => {
+            "allowed".to_owned()
+        }
         (ChargeOn::Always, _) => "always".to_owned(),
         (ChargeOn::Debt, _) => "debt".to_owned(),
         (ChargeOn::Report, None) => "reported".to_owned(),
@@ -310,8 +327,6 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         }
     };
     let returns = *unsettled == Some(Unsettled::Returned) && *kind != Kind::Level;
-    let windows: Vec<&Limit> =
-        handle.limits().iter().filter(|of| *of.name == *name.value).collect();
     let from = |of: &Limit| of.share.map_or(AnswerFrom::Log, |_| AnswerFrom::Memory).name().into();
     let mut answers = by_window("answer", &windows, from, AnswerFrom::Log.name());
     // Under an API that answers from memory, the log is worth a word.
@@ -329,6 +344,8 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
             per => PageSetting::new("per", joined(per, ""), ""),
         },
         PageSetting::new("HEAD", if is_head_apart { "apart from GET" } else { "as GET" }, "as GET"),
+        PageSetting::new("otherwise", value_or_none(otherwise.as_ref()), NONE),
+        PageSetting::list("pays only for", heads(name, handle), NONE),
         PageSetting::list("on", on.as_deref().map_or(Vec::new(), matches), "every request"),
         PageSetting::list("except", matches(except), NONE),
         PageSetting { name: "cost", rows: costs, is_default: is_one },
@@ -526,6 +543,7 @@ impl Templates<'_> {
     fn shown(&self, shown: ShownLimit) -> String {
         let source = match shown {
             ShownLimit::Binding => return "binding".to_owned(),
+            ShownLimit::Payer => return "payer".to_owned(),
             ShownLimit::Limit(index) => {
                 let limit = self.handle.limits().get(usize::from(index));
                 return limit.map_or("?".to_owned(), Limit::full_name);

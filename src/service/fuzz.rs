@@ -98,6 +98,7 @@ fn override_limits(service: &Service) {
         ("all", None, None, Some(Mode::Enforce)),
     ] {
         let record = OverrideRecord {
+            layer: 0,
             api: "small".to_owned(),
             limit: limit.to_owned(),
             key,

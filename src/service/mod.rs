@@ -78,7 +78,8 @@ pub use operator::change_queue::{
 pub use operator::emergency::Emergencies;
 pub use operator::operator_changes::{ChangeError, OperatorState, PreparedPolicy, Reloads};
 pub use operator::rows::{
-    HashedIdentity, IdentityName, IdentityValue, ROWS_MAX, Row, RowEffect, RowReport, RowsReport,
+    HashedIdentity, IdentityName, IdentityValue, Layers, ROWS_MAX, Row, RowEffect, RowReport,
+    RowsReport,
 };
 pub use operator::snapshots::{RequestSnapshot, SnapshotReply, SnapshotReport, TakenSnapshot};
 pub use operator::submit::{RowMade, RowsError};

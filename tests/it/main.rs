@@ -53,6 +53,7 @@ mod operate;
 mod outages;
 mod peer_tls;
 mod permits;
+mod plans;
 mod policy;
 mod ports;
 mod power;

@@ -9,6 +9,7 @@
 
 use std::borrow::Cow;
 
+use crate::policy::is_placeholder;
 use crate::policy::printable;
 
 /// A cell that begins with one of these is a formula.
@@ -17,6 +18,13 @@ const FORMULA: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
 /// What spreadsheets save for a formula that failed.
 const FAILURES: [&str; 8] =
     ["#N/A", "#REF!", "#NAME?", "#VALUE!", "#DIV/0!", "#NUM!", "#NULL!", "#ERROR!"];
+
+/// Spreadsheets know the months of their own language, and the first letters of each: English, German,
+/// French and Spanish.
+const MONTHS: &str = "january february march april may june july august september october november december \
+    januar februar märz mrz mai juni juli oktober dezember \
+    janvier février mars avril juin juillet août septembre octobre novembre décembre \
+    enero febrero marzo abril mayo junio julio agosto septiembre octubre noviembre diciembre";
 
 /// What is left of a character that a program could not read.
 const LOST: char = char::REPLACEMENT_CHARACTER;
@@ -92,6 +100,22 @@ fn is_converted(text: &str) -> bool {
             && !text.starts_with(['e', 'E']))
         || ["true", "false"].iter().any(|word| word.eq_ignore_ascii_case(text))
         || FAILURES.contains(&text)
+        || is_placeholder(text)
+        || is_date_in_words(text)
+}
+
+/// `Oct 7`, `7-Oct-26`, `MARCH1` or `3 PM`.
+fn is_date_in_words(text: &str) -> bool {
+    let is_known = |word: &str| {
+        let word = word.to_lowercase();
+        ["am", "pm", "st", "nd", "rd", "th"].contains(&&*word)
+            || word.chars().count() >= 3 && MONTHS.split(' ').any(|month| month.starts_with(&word))
+    };
+    let mut words =
+        text.split(|letter: char| !letter.is_alphabetic()).filter(|word| !word.is_empty());
+    text.contains(|letter: char| letter.is_ascii_digit())
+        && text.chars().all(|letter| letter.is_alphanumeric() || " .,:/-".contains(letter))
+        && words.all(is_known)
 }
 
 /// `1.23E+15`, `42.0` or `1,234`.
@@ -131,6 +155,13 @@ mod tests {
             ("123456789012", "'123456789012"),
             ("1e5", "'1e5"),
             ("3/4", "'3/4"),
+            ("Oct 7", "'Oct 7"),
+            ("7-Okt-26", "'7-Okt-26"),
+            ("SEPT2", "'SEPT2"),
+            ("10:30 am", "'10:30 am"),
+            ("October", "October"),
+            ("octane 7", "octane 7"),
+            ("NULL", "'NULL"),
             ("=1+1", "'=1+1"),
             ("a;=1", r#""'""a\u003b=1""""#),
             ("a, b", "\"a, b\""),

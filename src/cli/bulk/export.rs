@@ -46,8 +46,8 @@ struct Line {
     /// Lines are sorted by this.
     place: u64,
     text: Box<str>,
-    /// Whether it has a cell for [`Kind::RARE`].
-    is_wide: bool,
+    /// How many cells it has for [`Kind::RARE`].
+    rare: u8,
 }
 
 impl ExportArgs {
@@ -89,13 +89,14 @@ impl ExportArgs {
         let scope = Scope::ask(&mut server, self.api.as_deref(), "")?;
         let mut lines = Vec::new();
         K::export(&mut server, &scope, &mut |place, values| {
-            let is_wide = values.get(K::EXPORTED.len()).is_some_and(|rare| !rare.is_null());
-            let values = &values[..K::EXPORTED.len() + usize::from(is_wide)];
+            let last = values[K::EXPORTED.len()..].iter().rposition(|value| !value.is_null());
+            let rare = last.map_or(0, |last| last as u8 + 1);
+            let values = &values[..K::EXPORTED.len() + usize::from(rare)];
             let text = match format {
                 Format::Csv => csv_line(values),
-                Format::Jsonl => json_line(K::EXPORTED.iter().copied().chain(K::RARE), values),
+                Format::Jsonl => json_line(K::EXPORTED.iter().chain(K::RARE).copied(), values),
             };
-            lines.push(Line { place, text: text.as_str().into(), is_wide });
+            lines.push(Line { place, text: text.as_str().into(), rare });
         })?;
         // Two exports of the same records are equal, so that they can be compared.
         lines.sort_unstable_by(|a, b| (a.place, &a.text).cmp(&(b.place, &b.text)));
@@ -120,16 +121,16 @@ fn json_line<'n>(names: impl Iterator<Item = &'n str>, values: &[Value]) -> Stri
 
 fn write<K: Kind>(lines: &[Line], format: Format, out: &mut dyn Write) -> io::Result<()> {
     let mut out = BufWriter::with_capacity(64 << 10, out);
-    let is_wide = format == Format::Csv && lines.iter().any(|line| line.is_wide);
+    let rare =
+        lines.iter().map(|line| line.rare).filter(|_| format == Format::Csv).max().unwrap_or(0);
     if format == Format::Csv {
         // Excel needs the mark to read UTF-8, but many scripts stumble over it.
         let mark = if lines.iter().all(|line| line.text.is_ascii()) { "" } else { "\u{feff}" };
-        let names: Vec<_> =
-            K::EXPORTED.iter().copied().chain(K::RARE.filter(|_| is_wide)).collect();
+        let names: Vec<_> = K::EXPORTED.iter().chain(&K::RARE[..rare.into()]).copied().collect();
         writeln!(out, "{mark}{}", names.join(","))?;
     }
     for line in lines {
-        writeln!(out, "{}{}", line.text, if is_wide && !line.is_wide { "," } else { "" })?;
+        writeln!(out, "{}{}", line.text, ",".repeat(rare.saturating_sub(line.rare).into()))?;
     }
     out.flush()
 }

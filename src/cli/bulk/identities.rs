@@ -1,4 +1,4 @@
-//! The columns of a file of identities. A row without an identity has the tier of an account.
+//! The columns of a file of identities. A row without an identity has the tier or other attributes of an account.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::frontends::http::admin::IdentityReport;
 use crate::frontends::http::admin::batches::IdentityRow;
-use crate::frontends::http::admin::bodies::IdentityList;
+use crate::frontends::http::admin::bodies::{IdentityList, OF_ACCOUNTS};
 use crate::policy::ACCOUNT;
 
 use super::kind::{Kind, Record, Scope, Surplus, digest, json};
@@ -21,32 +21,46 @@ impl Kind for Identities {
     const NOUN: &str = "identity";
     const COLUMNS: &[&str] = &["api", "attribute", "value", "hash", "account", "tier", "key_tier"];
     const EXPORTED: &[&str] = &["api", "attribute", "hash", "account", "tier"];
-    const RARE: Option<&str> = Some("key_tier");
+    const RARE: &[&str] = &["key_tier", "value"];
 
     fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, String> {
         let api = scope.api_of(row.take("api"))?;
         let [attribute, value, hash, account, tier, key_tier] =
             ["attribute", "value", "hash", "account", "tier", "key_tier"].map(|it| row.take(it));
+        let incomplete = |name: &str, what| match scope.skips_incomplete {
+            true => Ok(Vec::new()),
+            false => Err(format!("`{name}` is {what}")),
+        };
         if account.is_none() {
-            return Err("`account` is missing".to_owned());
+            return incomplete("account", "missing");
         }
+        let is_of_account = |name: &str| scope.account_attributes.contains(name);
+        let mut identities = row.cells.iter().filter(|(name, _)| !is_of_account(name));
+        let first_identity = identities.clone().next().map(|(name, _)| *name);
+        let has_identity = identities.any(|(_, value)| !value.is_empty());
         // The other columns have the names of attributes.
         let filled = row.cells.iter().filter(|(_, value)| !value.is_empty());
         let mut named: Vec<_> = filled
             .map(|(name, value)| (Some((*name).to_owned()), Some(value.clone()), None))
             .collect();
-        if attribute.is_some() || value.is_some() || hash.is_some() || row.cells.is_empty() {
-            named.push((attribute, value, hash));
-        }
-        if let ([], [(name, _), ..]) = (&*named, &*row.cells) {
-            return Err(format!("`{name}` is empty"));
+        match first_identity {
+            _ if attribute.is_some() || value.is_some() || hash.is_some() => {
+                named.push((attribute, value, hash))
+            }
+            Some(name) if !has_identity => return incomplete(name, "empty"),
+            _ if named.is_empty() && (tier.is_some() || key_tier.is_some()) => {
+                named.push((None, None, None))
+            }
+            _ => {}
         }
         let record = |(attribute, value, hash)| {
             let (api, account) = (api.clone(), account.clone());
             let (tier, key_tier) = (tier.clone(), key_tier.clone());
             let row =
                 IdentityRow { api, attribute, value, hash, account, tier, key_tier, remove: false };
-            let content = digest((&row.account, &row.key_tier));
+            let is_of_account = row.attribute.as_deref().is_some_and(is_of_account);
+            let content =
+                digest((&row.account, &row.key_tier, row.value.as_ref().filter(|_| is_of_account)));
             Record { json: json(&row), content, tier: row.tier.map(digest) }
         };
         Ok(named.into_iter().map(record).collect())
@@ -71,6 +85,14 @@ impl Kind for Identities {
             if !written.contains(&digest((&of.api, &of.account))) {
                 write(0, &[Some(of.api), None, None, Some(of.account), of.tier].map(Value::from));
             }
+        })?;
+        list(server, scope, Some(OF_ACCOUNTS), |record| {
+            let IdentityReport { api, attribute, account, value, .. } = record;
+            write(
+                0,
+                &[Some(api), Some(attribute), None, Some(account), None, None, value]
+                    .map(Value::from),
+            );
         })
     }
 
@@ -81,8 +103,10 @@ impl Kind for Identities {
         is_in_file: &dyn Fn(&str) -> bool,
     ) -> Result<Surplus, String> {
         let covers = |attribute: &str| columns.contains("attribute") || columns.contains(attribute);
-        let has_identities =
-            columns.iter().any(|name| *name == "attribute" || !Self::COLUMNS.contains(name));
+        let has_identities = columns.iter().any(|name| {
+            *name == "attribute"
+                || !Self::COLUMNS.contains(name) && !scope.account_attributes.contains(*name)
+        });
         let mut surplus = Surplus::default();
         // The accounts of identities that the file cannot have keep their tiers.
         let mut spared = HashSet::new();
@@ -100,6 +124,21 @@ impl Kind for Identities {
                 }
             })?;
         }
+        list(server, scope, Some(OF_ACCOUNTS), |record| {
+            let IdentityReport { api, attribute, account, id, .. } = record;
+            if covers(&attribute) && !spared.contains(&digest((&api, &account))) {
+                surplus.records.compared += 1;
+                if !is_in_file(&id) {
+                    let [api, attribute, hash] = [api, attribute, id].map(Some);
+                    surplus.records.rows.push(json(&IdentityRow {
+                        api,
+                        attribute,
+                        hash,
+                        ..removal()
+                    }));
+                }
+            }
+        })?;
         if columns.contains("tier") {
             list(server, scope, Some(ACCOUNT), |of| {
                 let mut attributes = scope.attributes.get(&of.api).into_iter().flatten();

@@ -12,15 +12,16 @@ use serde_json::json;
 
 use crate::cli::http::AdminClient;
 use crate::cli::text::count;
-use crate::cli::{fail, print_lines, succeed};
+use crate::cli::{fail, print_lines, succeed, warn};
 use crate::frontends::http::admin::batches::BatchGrowth;
 
 use super::STANDARD;
+use super::columns::{Columns, Renamed};
 use super::encoding::{Decoded, decode};
 use super::kind::{Kind, Removals, Scope, Surplus};
 use super::plan::Plan;
 use super::problems::Problems;
-use super::rows::{Columns, Rows};
+use super::rows::Rows;
 use super::server::{Batch, Server, progress};
 
 /// The most bytes of a file. It is kept in memory, so both readings see the same.
@@ -50,6 +51,15 @@ pub(in crate::cli) struct ImportArgs {
     /// Columns to skip, such as name,email
     #[arg(long, value_name = "COLUMN", value_delimiter = ',')]
     ignore: Vec<String>,
+    /// Skip all columns that the import does not know
+    #[arg(long)]
+    ignore_others: bool,
+    /// What the file calls a column, such as account=customer_id,tier=plan
+    #[arg(long, value_name = "COLUMN=NAME_IN_FILE", value_delimiter = ',')]
+    column: Vec<Renamed>,
+    /// Skip rows that lack an account or an identity, in place of refusing the file
+    #[arg(long)]
+    skip_incomplete: bool,
     #[command(flatten)]
     node: AdminClient,
 }
@@ -75,6 +85,7 @@ impl ImportArgs {
             let text = self.read().map_err(|why| format!("cannot read {}: {why}", self.name()))?;
             let mut server = Server::new(&self.node, K::PATH)?;
             let scope = Scope::ask(&mut server, self.api.as_deref(), who)?;
+            let scope = Scope { skips_incomplete: self.skip_incomplete, ..scope };
             Ok((text, server, scope))
         };
         let (text, mut server, scope) = match begin() {
@@ -84,8 +95,17 @@ impl ImportArgs {
         let names = scope.attribute_names().into_iter();
         let attributes =
             names.filter(|name| !K::COLUMNS.contains(&name.as_str())).cloned().collect();
-        let columns = Columns { fixed: K::COLUMNS, attributes, ignored: self.ignore.clone() };
+        let columns = Columns {
+            fixed: K::COLUMNS,
+            attributes,
+            ignored: self.ignore.clone(),
+            ignores_others: self.ignore_others,
+            renamed: self.column.clone(),
+        };
         let mut import = Import::default();
+        if let Err(error) = columns.check() {
+            return self.report(&import, Err(error.to_string()));
+        }
         let done = self.import::<K>(&text, &columns, &scope, &mut server, &mut import);
         self.report(&import, done)
     }
@@ -137,7 +157,9 @@ impl ImportArgs {
             // An export of nothing in JSON lines is empty. It stands for all records.
             let header = Rows::header_of(text, columns);
             plan.columns.extend(if header.is_empty() { K::EXPORTED } else { &header });
-            warn(&format!("{} has no rows", self.name()));
+            if plan.empty == 0 {
+                warn(&format!("{} has no rows", self.name()));
+            }
         }
         if self.replace {
             import.surplus = K::surplus(server, scope, &plan.columns, &|id| plan.has(id))?;
@@ -191,7 +213,12 @@ impl ImportArgs {
             ("tiers_removed", "left without a tier", surplus.tiers.rows.len()),
             ("repeated", "repeated in the file", plan.repeated),
             ("ended", "skipped because they have ended", plan.ended),
+            ("empty", "skipped because they have nothing to record", plan.empty),
         ];
+        plan.warnings
+            .lines(&self.name())
+            .iter()
+            .for_each(|line| warn(&crate::policy::printable(line)));
         if let Some(line) = plan.first_ended {
             let all = count(plan.ended as u64, "row");
             warn(&format!("{}:{line}: `until` has passed; skipping {all} like this", self.name()));
@@ -206,6 +233,7 @@ impl ImportArgs {
             report["applied_to_line"] = json!(applied_to_line);
             report["error"] = json!(done.as_ref().err());
             report["errors"] = plan.problems.json();
+            report["warnings"] = plan.warnings.json();
             succeed(&report.to_string());
         } else if *is_planned && (done.is_ok() || self.dry_run) {
             let shown = counts.iter().enumerate().filter(|(at, it)| *at < 4 || it.2 > 0);
@@ -310,8 +338,4 @@ fn net(growth: BatchGrowth, surplus: &Surplus) -> BatchGrowth {
         [of.identities, of.accounts, of.overrides].map(u64::from).iter().sum::<u64>()
     };
     BatchGrowth { bytes: growth.bytes / sum(growth).max(1) * sum(net), ..net }
-}
-
-fn warn(message: &str) {
-    let _ = print_lines(&mut io::stderr().lock(), &format!("tollkeeper: {message}"));
 }

@@ -22,8 +22,8 @@ pub(in crate::cli) trait Kind {
     const COLUMNS: &[&str];
     /// The columns of an export.
     const EXPORTED: &[&str];
-    /// The last column of an export, if any row needs it.
-    const RARE: Option<&str>;
+    /// The last columns of an export, as far as any row needs them.
+    const RARE: &[&str];
 
     /// The records in a row of a file.
     fn read(row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, String>;
@@ -60,6 +60,10 @@ pub(in crate::cli) struct Scope {
     pub(super) api: Option<String>,
     /// By API, the attributes that a row may name.
     pub(super) attributes: BTreeMap<String, BTreeSet<String>>,
+    /// Those of them that accounts have.
+    pub(super) account_attributes: BTreeSet<String>,
+    /// Whether a row without an account or an identity is no error.
+    pub(super) skips_incomplete: bool,
     /// Equal for servers that hash subjects alike.
     pub(super) origin: String,
     /// Who makes the changes.
@@ -91,14 +95,22 @@ impl Scope {
         api: Option<&str>,
         who: &str,
     ) -> Result<Self, String> {
-        let BatchReport { attributes, origin, .. } = server.check(&Batch::default())?;
+        let BatchReport { attributes, account_attributes, origin, .. } =
+            server.check(&Batch::default())?;
         if let Some(api) = api.filter(|api| !attributes.contains_key(*api)) {
             let apis: Vec<&str> = attributes.keys().map(String::as_str).collect();
             let help = did_you_mean(api, apis.iter().copied());
             let help = help.unwrap_or_else(|| format!("choose from {}", apis.join(", ")));
             return Err(format!("unknown API `{api}`; {help}"));
         }
-        Ok(Self { api: api.map(str::to_owned), attributes, origin, who: who.to_owned() })
+        Ok(Self {
+            api: api.map(str::to_owned),
+            attributes,
+            account_attributes,
+            skips_incomplete: false,
+            origin,
+            who: who.to_owned(),
+        })
     }
 
     /// The attributes of all APIs that the command is about.

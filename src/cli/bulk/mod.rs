@@ -5,7 +5,7 @@
 //!
 //! | files | what they do |
 //! | --- | --- |
-//! | `encoding`, `csv`, `cell`, `key`, `rows` | from bytes to rows with named cells |
+//! | `encoding`, `csv`, `cell`, `key`, `columns`, `rows` | from bytes to rows with named cells |
 //! | `identities`, `overrides` | what the columns mean, for import and export |
 //! | `server` | batches and pages |
 //! | `plan`, `import`, `export` | the commands |
@@ -19,6 +19,8 @@ mod cell;
 mod key;
 
 mod problems;
+
+mod columns;
 
 mod rows;
 

@@ -21,14 +21,17 @@ pub(in crate::cli) struct Overrides;
 impl Kind for Overrides {
     const PATH: &str = "/v1/overrides";
     const NOUN: &str = "override";
-    const COLUMNS: &[&str] = &["api", "limit", "key", "quota", "mode", "until", "who", "reason"];
-    const EXPORTED: &[&str] = Self::COLUMNS;
-    const RARE: Option<&str> = None;
+    const COLUMNS: &[&str] =
+        &["api", "limit", "key", "quota", "mode", "until", "who", "reason", "layer"];
+    const EXPORTED: &[&str] = Self::COLUMNS.split_at(8).0;
+    const RARE: &[&str] = &["layer"];
 
     fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, String> {
         let (api, limit) = limit(row.take("api"), row.take("limit"), scope)?;
         let [key, mut quota, mode, until, who, reason] =
             ["key", "quota", "mode", "until", "who", "reason"].map(|column| row.take(column));
+        let layer = row.take("layer").map(|layer| layer.parse()).transpose();
+        let layer = layer.map_err(|_| "`layer` must be empty, or a number as an export has it")?;
         // As in `override set`, a mode may stand in the place of the quota.
         let is_mode =
             |text: &mut String| Mode::ALL.iter().any(|it| it.name().eq_ignore_ascii_case(text));
@@ -50,7 +53,8 @@ impl Kind for Overrides {
         let content = digest((&quota, &mode, ends_at, &reason));
         let (api, limit, key) = (Some(api), Some(limit), Some(key));
         let who = who.or_else(|| Some(scope.who.clone()));
-        let row = OverrideRow { api, limit, key, quota, mode, until, who, reason, remove: false };
+        let row =
+            OverrideRow { api, limit, key, quota, mode, until, who, reason, layer, remove: false };
         Ok(vec![Record { json: json(&row), content, tier: None }])
     }
 
@@ -68,7 +72,7 @@ impl Kind for Overrides {
             let [quota, mode, until] = [of.quota, of.mode, of.until].map(Value::from);
             let [api, limit, who, reason] = [of.api, of.limit, of.who, of.reason].map(Value::from);
             // Of two overrides for one counter the later wins, so the file keeps their order.
-            write(of.order, &[api, limit, key, quota, mode, until, who, reason]);
+            write(of.order, &[api, limit, key, quota, mode, until, who, reason, of.layer.into()]);
         })
     }
 
@@ -84,7 +88,15 @@ impl Kind for Overrides {
             if !is_in_file(&of.id) {
                 let [api, limit, who] = [of.api, of.limit, scope.who.clone()].map(Some);
                 let key = Some(key_value(of.key));
-                let row = OverrideRow { api, limit, key, who, remove: true, ..Default::default() };
+                let row = OverrideRow {
+                    api,
+                    limit,
+                    key,
+                    who,
+                    layer: of.layer,
+                    remove: true,
+                    ..Default::default()
+                };
                 surplus.records.rows.push(json(&row));
             }
         })?;

@@ -6,15 +6,19 @@ use std::collections::{BTreeSet, HashMap};
 
 use crate::frontends::http::admin::batches::{BatchGrowth, Effect, RowOutcome};
 
+use super::columns::Columns;
 use super::kind::{Kind, Record, Scope, digest};
 use super::problems::{Problems, without_secrets};
-use super::rows::{Columns, Rows};
+use super::rows::Rows;
 use super::server::{Batch, ROW_BYTES_MAX, Server, progress};
 
 /// What a file would do to the server.
 #[derive(Default)]
 pub(super) struct Plan<'c> {
     pub(super) problems: Problems,
+    pub(super) warnings: Problems,
+    /// Rows that have nothing to record.
+    pub(super) empty: usize,
     pub(super) added: usize,
     pub(super) changed: usize,
     pub(super) unchanged: usize,
@@ -71,6 +75,7 @@ impl<'c> Plan<'c> {
             let line = row.line;
             plan.columns.extend(row.cells.iter().map(|(name, _)| name));
             let records = K::read(row, scope).map_err(|why| plan.problems.add(line, why));
+            plan.empty += usize::from(records.as_ref().is_ok_and(Vec::is_empty));
             for mut record in records.unwrap_or_default() {
                 if record.json.len() > ROW_BYTES_MAX {
                     plan.problems.add(line, format!("the row has more than {ROW_BYTES_MAX} bytes"));
@@ -100,7 +105,7 @@ impl<'c> Plan<'c> {
         let [identities, overrides] = [identities, overrides].map(|it| it.min(self.added as u32));
         BatchGrowth {
             identities,
-            accounts: accounts.min(self.tiers.0.len() as u32),
+            accounts: accounts.min((self.tiers.0.len() + self.added) as u32),
             overrides,
             bytes,
         }
@@ -121,6 +126,7 @@ impl<'c> Plan<'c> {
         for (((line, record), outcome), row) in waiting.drain(..).zip(report.rows).zip(batch.rows())
         {
             self.to_send.push(matches!(outcome.effect, Effect::Added | Effect::Changed));
+            outcome.warning.iter().for_each(|warning| self.warnings.add(line, warning));
             if let Some(error) = &outcome.error {
                 self.problems.add(line, without_secrets(error, row));
             } else if let Err(why) = self.count(line, &record, &outcome, K::NOUN) {

@@ -5,32 +5,15 @@ use std::fmt;
 use serde::de::{Deserializer, MapAccess, Visitor};
 use serde_json::Value;
 
-use crate::policy::did_you_mean;
+use crate::policy::{is_null, is_placeholder};
 
+use super::columns::{Column, Columns};
 use super::csv::{Record, Records};
-use super::problems::{Problems, repeatable};
+use super::problems::Problems;
 use super::{cell, key};
 
 /// Columns with prose or quantities. Any other cell is a name, a key or a time.
 const FREE_TEXT: [&str; 3] = ["quota", "who", "reason"];
-
-/// The columns that a file may have.
-pub(super) struct Columns {
-    /// Those of this kind of record.
-    pub(super) fixed: &'static [&'static str],
-    /// Attributes of the policy, whose names may head a column too.
-    pub(super) attributes: Vec<String>,
-    /// Those that the operator wants to be skipped.
-    pub(super) ignored: Vec<String>,
-}
-
-/// What a name in a header stands for.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Column<'c> {
-    Known(&'c str),
-    Ignored,
-    Unnamed,
-}
 
 /// One row of a file.
 pub(in crate::cli) struct Row<'c> {
@@ -90,6 +73,14 @@ impl<'t, 'c> Rows<'t, 'c> {
             let (line, cells) = match &mut self.source {
                 Source::Csv { records, header: Some(header) } => {
                     let record = records.next()?;
+                    if record
+                        .cells
+                        .as_ref()
+                        .is_ok_and(|cells| self.columns.is_header(cells, header))
+                    {
+                        *header = self.columns.header(record, problems)?;
+                        continue;
+                    }
                     (record.line, csv_cells(record, header))
                 }
                 Source::Csv { records, header } => {
@@ -123,62 +114,11 @@ impl<'t, 'c> Rows<'t, 'c> {
 }
 
 impl Columns {
-    fn names(&self) -> impl Iterator<Item = &str> {
-        self.fixed.iter().copied().chain(self.attributes.iter().map(String::as_str))
-    }
-
-    /// `API Key` is `api_key`.
-    fn find(&self, name: &str) -> Option<Column<'_>> {
-        fn letters(name: &str) -> impl Iterator<Item = char> {
-            let counts = |c: &char| !c.is_whitespace() && !matches!(c, '_' | '-');
-            name.chars().filter(counts).flat_map(char::to_lowercase)
-        }
-        let name = cell::trim(name);
-        let is_like = |known: &&str| letters(known).eq(letters(name));
-        if self.ignored.iter().any(|ignored| is_like(&ignored.as_str())) {
-            return Some(Column::Ignored);
-        }
-        let known =
-            self.names().find(|known| *known == name).or_else(|| self.names().find(is_like));
-        known.map(Column::Known).or(name.is_empty().then_some(Column::Unnamed))
-    }
-
-    /// The column of each name, or all that is wrong with the names.
-    fn resolve<'n>(
-        &self,
-        names: impl Iterator<Item = &'n str> + Clone,
-    ) -> Result<Vec<Column<'_>>, Vec<String>> {
-        let found: Vec<_> = names.clone().map(|name| self.find(name)).collect();
-        let all = || self.names().collect::<Vec<_>>().join(", ");
-        // It may be a row of data, with a secret.
-        if !found.iter().any(|column| matches!(column, Some(Column::Known(_)))) {
-            return Err(vec![format!("this line must name its columns; choose from {}", all())]);
-        }
-        let mut wrong = Vec::new();
-        for (at, (name, column)) in names.zip(&found).enumerate() {
-            match column {
-                Some(Column::Known(name)) if found[..at].contains(column) => {
-                    wrong.push(format!("column `{name}` appears twice"));
-                }
-                Some(_) => {}
-                None => {
-                    let name = cell::trim(name);
-                    let help = did_you_mean(name, self.names());
-                    let help = help.unwrap_or_else(|| format!("choose from {}.", all()));
-                    let name = repeatable(name);
-                    wrong.push(format!(
-                        "column {} has the unknown name `{name}`; {help} To skip it, use --ignore",
-                        at + 1
-                    ));
-                }
-            }
-        }
-        if wrong.is_empty() { Ok(found.into_iter().flatten().collect()) } else { Err(wrong) }
-    }
-
     fn header(&self, record: Record, problems: &mut Problems) -> Option<Vec<Column<'_>>> {
         let names = record.cells.map_err(|message| vec![message.to_owned()]);
         let header = names.and_then(|names| self.resolve(names.iter().map(String::as_str)));
+        let header = header
+            .and_then(|header| self.lacking(&header).map_or(Ok(header), |why| Err(vec![why])));
         header.map_err(|all| all.into_iter().for_each(|it| problems.add(record.line, it))).ok()
     }
 
@@ -222,6 +162,17 @@ fn csv_cells<'c>(record: Record, header: &[Column<'c>]) -> Result<Vec<(&'c str, 
     for at in 0..found.len().max(named) {
         let text = found.get(at).map_or("", String::as_str);
         match header.get(at).unwrap_or(&Column::Unnamed) {
+            Column::Known(name) if is_null(cell::trim(text)) => cells.push((*name, String::new())),
+            Column::Known(name)
+                if !FREE_TEXT.contains(name)
+                    && *name != "tier"
+                    && is_placeholder(cell::trim(text)) =>
+            {
+                return Err(format!(
+                    "`{name}` is `{}`, which programs write for no value. If the cell is right, begin it with an apostrophe",
+                    cell::trim(text)
+                ));
+            }
             Column::Known(name) if !FREE_TEXT.contains(name) && cell::check(text).is_err() => {
                 return Err(format!(
                     "a spreadsheet has ruined `{name}`: it is a number such as 1.23E+15, 42.0 or \

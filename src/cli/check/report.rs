@@ -35,6 +35,7 @@ pub(super) fn report(answer: &Answer, description: &Description) -> CheckReport 
             next_ns: known(numbers.next_nanos),
             full_ns: known(numbers.full_nanos),
             mode: limit.mode.name(),
+            standby: false,
         })
     };
     let lossy = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -69,6 +70,7 @@ pub(super) fn report(answer: &Answer, description: &Description) -> CheckReport 
         local: answer.provenance.is_local(),
         permit_expires_after_ms: answer.permit.map(|permit| permit.expires_nanos / 1_000_000),
         delay_ms: Some(answer.delay().as_nanos().div_ceil(1_000_000) as u64).filter(|ms| *ms > 0),
+        paid_by: Vec::new(),
     }
 }
 
@@ -102,6 +104,7 @@ pub(super) fn undecided(error: &ServerError, description: &Description) -> Check
         local: false,
         permit_expires_after_ms: None,
         delay_ms: None,
+        paid_by: Vec::new(),
     }
 }
 

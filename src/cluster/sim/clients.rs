@@ -82,6 +82,8 @@ pub(super) struct Tally {
     pub(super) dropped: u64,
     /// Totals that have become final.
     pub(super) finals: u64,
+    /// Requests that a later link of a chain has paid.
+    pub(super) fallbacks: u64,
 }
 
 impl Client {

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use crate::disk::log::Vote;
 use crate::engine::time::Now;
 
+use super::invariants::chains::Chains;
 use super::invariants::cluster_time::ClusterTime;
 use super::invariants::local_answers::LocalAnswers;
 use super::invariants::performed_once::PerformedOnce;
@@ -103,6 +104,7 @@ pub(super) struct Oracle {
     /// Whether some limits have `keep`.
     pub(super) has_payers: bool,
     pub(super) totals: Billed,
+    pub(super) chains: Chains,
     pub(super) restores: u64,
     /// The first violation of an invariant.
     pub(super) violation: Option<String>,
@@ -135,6 +137,7 @@ impl Oracle {
             shares: Shares::default(),
             has_payers: false,
             totals: Billed::default(),
+            chains: Chains::default(),
             restores: 0,
             violation: None,
             is_verbose,

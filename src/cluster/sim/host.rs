@@ -218,6 +218,8 @@ impl Audit for SimHost {
             let loaded = self.real.service.loaded();
             let till = loaded.policy.handle_of("till", None).unwrap();
             let is_kept = |limit| till.limit(limit).is_some_and(|limit| limit.keep.is_some());
+            let held = oracle.chains.performed(group, performed);
+            oracle.require(held.map_err(|wrong| wrong.0));
             return oracle.totals.performed(group, performed, is_kept);
         }
         let now = oracle.now;

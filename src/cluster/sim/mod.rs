@@ -15,7 +15,7 @@
 //! A run *with outages* has `callers` of the product's service in place of the clients, and longer faults.
 //! They get local answers.
 //!
-//! A run *with totals* has `payers` in their place, whose limits have `keep`.
+//! A run *with totals* has `payers` in their place, whose limits have `keep` or are links of a chain.
 //!
 //! ```text
 //! cargo test --lib cluster::sim                            # a few seeds

@@ -1,6 +1,6 @@
 //! Simulated customers of limits with `keep`. Each sends a step on the limit `paid` again, to any node,
 //! until it is answered, so it knows what it owes. Besides, it asks the service for `fast`, which is
-//! answered from memory, and for `loose`, which is answered locally in an outage.
+//! answered from memory, and for `loose`, which is answered locally in an outage. Some of its steps are for a chain.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use crate::engine::charge::{Amend, Charge};
 use crate::engine::decision::Verdict;
 use crate::engine::group::{Command, Group, Operands, Outcome, Outcomes};
-use crate::engine::reservation::{Amount, Meter, Step, Terms, Unsettled};
+use crate::engine::reservation::{Amount, Meter, ReservationId, Step, Terms, Unsettled};
 use crate::engine::session::RequestId;
 use crate::engine::time::{Now, SECOND, Timestamp, UtcTime};
 use crate::policy::{Handle, Request, Scratch};
@@ -28,7 +28,10 @@ pub(super) fn policy(number: u64) -> String {
          [api.till.limit.paid]\non = '/paid'\nper = ['user']\ncalendar = '{quota}/day'\n{keep}\n\
          [api.till.limit.fast]\non = '/fast'\nper = ['user']\ncalendar = '100000/day'\n{keep}\n\
          answer = 'memory'\nwhen_unavailable = 'deny'\n\
-         [api.till.limit.loose]\non = '/loose'\nper = ['user']\ncalendar = '60/day'\n{loose}\n"
+         [api.till.limit.loose]\non = '/loose'\nper = ['user']\ncalendar = '60/day'\n{loose}\n\
+         [api.till.limit.first]\non = '/chain'\nper = ['user']\ncalendar = '30/day'\n{keep}\notherwise = 'bought'\n\
+         [api.till.limit.bought]\nper = ['user']\nlevel = 40\notherwise = 'extra'\n\
+         [api.till.limit.extra]\ncalendar = '90/day'\n{keep}\n"
     )
 }
 
@@ -39,6 +42,8 @@ enum Deed {
     Check(u64),
     Amend(Amend, u64),
     Reserve(u64),
+    CheckChain(u64),
+    ReserveChain(u64),
     /// Ends a reservation, which changes what is owed by so much.
     Conclude(Step, i64),
 }
@@ -72,13 +77,27 @@ fn with_request<R>(
 
 /// The charge of a payer's request for a path at `now`.
 pub(super) fn charge_of(service: &Service, path: &str, user: usize, now: Now) -> Charge {
+    charges_of(service, path, user, now)[0]
+}
+
+fn charges_of(service: &Service, path: &str, user: usize, now: Now) -> Vec<Charge> {
     let (loaded, mut charges) = (service.loaded(), Vec::new());
     let (till, context) = (loaded.policy.handle_of("till", None).unwrap(), loaded.context(now));
     with_request(till, path, user, |request| {
         till.resolve(request, &context, &mut Scratch::default(), &mut charges, &mut Vec::new())
             .unwrap()
     });
-    charges[0]
+    charges
+}
+
+fn reserve(units: u64, charges: usize) -> Step {
+    let terms = vec![Terms { meter: 0, each: 1, unsettled: Unsettled::Kept }; charges];
+    Step::Reserve { amounts: vec![Amount::exactly(Meter(1), units)], terms, lease: None }
+}
+
+fn conclusion(id: ReservationId, used: u64) -> Step {
+    let settle = Step::Settle { id, amounts: vec![Amount::exactly(Meter(1), used)] };
+    if used == 0 { Step::Cancel(id) } else { settle }
 }
 
 impl Payer {
@@ -145,7 +164,7 @@ impl Payer {
         let Some(id) = &mut self.last_id else { return Deed::Open };
         id.sequence += 1;
         let units = self.random.between(1, 9);
-        match (self.random.below(10), self.refundable) {
+        match (self.random.below(14), self.refundable) {
             (0, _) => Deed::Amend(Amend::Add(units), 0),
             (1, _) => Deed::Amend(Amend::Set(units - 1), 0),
             (2, Some((charged_at, units))) => {
@@ -157,6 +176,8 @@ impl Payer {
                 Deed::Amend(Amend::Late(Now::new(now.time, utc).into()), units)
             }
             (4..=6, _) => Deed::Reserve(units - 1),
+            (10 | 11, _) => Deed::CheckChain(units),
+            (12 | 13, _) => Deed::ReserveChain(units),
             _ => Deed::Check(units),
         }
     }
@@ -178,9 +199,17 @@ impl Payer {
             Deed::Reserve(units) => {
                 group.charges.push(charge_of(service, "/paid", self.number, now));
                 group.commands.push(Command::Reservation { charges: 1, id });
-                let amounts = vec![Amount::exactly(Meter(1), units)];
-                let terms = vec![Terms { meter: 0, each: 1, unsettled: Unsettled::Kept }];
-                group.steps.push(Step::Reserve { amounts, terms, lease: None });
+                group.steps.push(reserve(units, 1));
+            }
+            Deed::CheckChain(cost) | Deed::ReserveChain(cost) => {
+                let links = charges_of(service, "/chain", self.number, now);
+                group.charges.extend(links.into_iter().map(|link| Charge { cost, ..link }));
+                if let Deed::CheckChain(_) = deed {
+                    group.commands.push(Command::Check { charges: 3, id });
+                } else {
+                    group.commands.push(Command::Reservation { charges: 3, id });
+                    group.steps.push(reserve(cost, 3));
+                }
             }
             Deed::Conclude(ref step, _) => {
                 group.commands.push(Command::Reservation { charges: 0, id: None });
@@ -213,11 +242,16 @@ impl Payer {
             (Deed::Amend(Amend::Refund { units, .. }, _), ..) => -(*units as i64),
             (Deed::Amend(_, cost), ..) => *cost as i64,
             (Deed::Reserve(estimate), _, Some(receipt)) => {
-                let (id, used) = (receipt.id, self.random.below(12));
-                let settle = Step::Settle { id, amounts: vec![Amount::exactly(Meter(1), used)] };
-                let step = if used == 0 { Step::Cancel(id) } else { settle };
+                let used = self.random.below(12);
+                let step = conclusion(receipt.id, used);
                 self.unanswered = Some(Deed::Conclude(step, used as i64 - *estimate as i64));
                 *estimate as i64
+            }
+            (Deed::CheckChain(_), ..) => 0,
+            (Deed::ReserveChain(estimate), _, Some(receipt)) => {
+                let step = conclusion(receipt.id, self.random.below(estimate + 1));
+                self.unanswered = Some(Deed::Conclude(step, 0));
+                0
             }
             (Deed::Conclude(_, more), ..) => *more,
             (deed, outcome, _) => panic!("{deed:?} was answered {outcome:?}"),

@@ -65,6 +65,7 @@ struct Campaign {
     charged_late: u64,
     dropped: u64,
     finals: u64,
+    fallbacks: u64,
 }
 
 impl Campaign {
@@ -114,6 +115,7 @@ impl Campaign {
         self.charged_late += report.tally.charged_late;
         self.dropped += report.tally.dropped;
         self.finals += report.tally.finals;
+        self.fallbacks += report.tally.fallbacks;
         for (fault, times) in &report.fired {
             *self.fired.entry(*fault).or_default() += times;
         }
@@ -167,7 +169,9 @@ impl Campaign {
             allowed, from_memory, waited, written_off, local, charged_late, dropped, ..
         } = self;
         if matches!(scenario, Scenario::Totals) {
-            let finals = self.finals;
+            let Self { finals, fallbacks, .. } = *self;
+            println!("{fallbacks} requests were paid by a later link");
+            assert!(fallbacks > 0);
             println!(
                 "{charged_late} charges for an earlier day, {finals} final totals, {written_off} write-offs"
             );
@@ -239,7 +243,7 @@ fn outages_seeds() {
     run_seeds(Scenario::Outages, dose(12, 300));
 }
 
-/// Each total is what the log has charged, and a final one never changes.
+/// Each total is what the log has charged, and a final one never changes. The right links pay.
 #[test]
 fn totals_seeds() {
     run_seeds(Scenario::Totals, dose(6, 300));

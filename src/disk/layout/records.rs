@@ -188,7 +188,15 @@ impl ByteReader<'_> {
         let (name, highest) = (self.u64(), self.u64());
         let used_at = Timestamp::from_nanos(self.u64());
         let done = core::array::from_fn(|_| self.u64());
-        SavedSession { name, owner: self.u64(), highest, used_at, done, permits: Vec::new() }
+        SavedSession {
+            name,
+            owner: self.u64(),
+            highest,
+            used_at,
+            done,
+            permits: Vec::new(),
+            payers: Vec::new(),
+        }
     }
 
     pub(super) fn session_permit(&mut self) -> (RequestId, GivenPermit) {

@@ -7,15 +7,16 @@ use core::ops::Range;
 use std::borrow::Cow;
 
 use crate::disk::encoding::{ByteReader, checksum_mismatch, put_u64s, u32_at};
+use crate::engine::chain::Payers;
 use crate::engine::kinds::{Ring, SUB_WINDOWS};
-use crate::engine::session::{GivenPermit, RequestId, SavedSession};
+use crate::engine::session::{GivenPermit, RequestId, SavedSession, WINDOW};
 use crate::engine::table::Counter;
 use crate::engine::time::Nanos;
 
 use super::legacy::format_2::{short_record_bytes, widen};
 use super::{
-    Damage, END_BYTES, HEADER_BYTES, SECTION_HEADER_BYTES, SESSION_BYTES, SESSION_PERMIT_BYTES,
-    SectionKind, SnapshotHeader, Totals, WINDOW_BYTES,
+    Damage, END_BYTES, HEADER_BYTES, SECTION_HEADER_BYTES, SESSION_BYTES, SESSION_PAYERS_BYTES,
+    SESSION_PERMIT_BYTES, SectionKind, SnapshotHeader, Totals, WINDOW_BYTES,
 };
 
 const SECTION_MAGIC: [u8; 4] = *b"SECT";
@@ -302,6 +303,15 @@ impl Section {
         let payload = self.payload_of(bytes);
         let records = payload.chunks_exact(SESSION_BYTES);
         records.map(|record| ByteReader(record).session()).collect()
+    }
+
+    /// The sessions in a section of payers, each with the payers of its requests.
+    pub fn session_payers(&self, bytes: &[u8]) -> Vec<(u64, Vec<Payers>)> {
+        let record = |record| {
+            let mut reader = ByteReader(record);
+            (reader.u64(), (0..WINDOW).map(|_| Payers(reader.u16())).collect())
+        };
+        self.payload_of(bytes).chunks_exact(SESSION_PAYERS_BYTES).map(record).collect()
     }
 
     /// The requests in a section of session permits, each with the permit that it was given.

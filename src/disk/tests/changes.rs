@@ -18,6 +18,7 @@ use crate::engine::kinds::{Boundaries, Period, UNLIMITED};
 use crate::engine::quota::{Align, Quota, UNITS_MAX, WINDOW_MAX, WINDOW_MIN};
 use crate::engine::session::RequestId;
 use crate::engine::time::{Nanos, Timestamp, UtcTime};
+use crate::policy::maxima::LAYERS_MAX;
 use crate::policy::{
     Account, Identity, Mode, OperatorChange, OverrideRecord, Principal, Rights, SetCounter,
     SetCounters,
@@ -101,18 +102,20 @@ fn change() -> impl Strategy<Value = OperatorChange> {
             proptest::option::of(any::<u64>()),
             any::<u64>(),
         ),
-        (text(), text()),
+        (text(), text(), 0..=LAYERS_MAX),
     )
-        .prop_map(|((api, limit, key, quota), (mode, until, set_at), (who, reason))| {
+        .prop_map(|((api, limit, key, quota), (mode, until, set_at), (who, reason, layer))| {
             let (until, set_at) = (until.map(UtcTime::from_nanos), UtcTime::from_nanos(set_at));
-            OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason }
+            OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason, layer }
         });
     let named = || (text(), text(), proptest::collection::vec(any::<u8>(), 0..9));
     prop_oneof![
         record.prop_map(OperatorChange::SetOverride),
-        (text(), text(), key(), text()).prop_map(|(api, limit, key, who)| {
-            OperatorChange::RemoveOverride { api, limit, key, who }
-        }),
+        (text(), text(), key(), text(), 0..=LAYERS_MAX).prop_map(
+            |(api, limit, key, who, layer)| {
+                OperatorChange::RemoveOverride { api, limit, key, who, layer }
+            }
+        ),
         (named(), text(), proptest::option::of(text())).prop_map(
             |((api, attribute, value), account, tier)| {
                 let account = Account { account: account.into(), tier: tier.map(Into::into) };
@@ -172,8 +175,10 @@ proptest! {
     fn a_decoded_change_equals_the_encoded_one(change in change()) {
         let mut bytes = Vec::new();
         let kind = put_change(&mut bytes, &change);
+        // Without its last byte, an override on top is one of layer 0.
+        let needed = bytes.len() - usize::from(change.has_layer() && change.parts().len() == 1);
         prop_assert_eq!(read_change(kind, &bytes), Ok(change));
-        for length in 0..bytes.len() {
+        for length in 0..needed {
             prop_assert!(read_change(kind, &bytes[..length]).is_err(), "{} bytes", length);
         }
     }
@@ -400,6 +405,7 @@ fn the_file_is_long_once_more_was_added_than_it_had_before() {
 fn fixture() -> Vec<u8> {
     let key = Some(vec![("team".to_owned(), "t1".to_owned())]);
     let record = OverrideRecord {
+        layer: 0,
         api: "media".to_owned(),
         limit: "images.minute".to_owned(),
         key: key.clone(),
@@ -436,6 +442,7 @@ fn fixture() -> Vec<u8> {
         OperatorChange::PutIdentity(Identity { api, attribute, value, account }),
         OperatorChange::SetCounters(set),
         OperatorChange::RemoveOverride {
+            layer: 0,
             api: "media".to_owned(),
             limit: "*".to_owned(),
             key: None,

@@ -5,8 +5,7 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
 use crate::charge::Charge;
-use crate::permit::PermitId;
-use crate::session::RequestId;
+use crate::session::{Done, RequestId};
 use crate::time::{Nanos, Timestamp};
 
 use super::corrections::Correction;
@@ -58,20 +57,19 @@ impl Doubts {
     /// Ends the doubts that are resolved, and returns what corrects them.
     pub(super) fn resolve(
         &mut self,
-        permit_if_done: impl Fn(RequestId) -> Option<Option<PermitId>>,
+        done: impl Fn(RequestId) -> Option<Done>,
         is_well: bool,
         now: Timestamp,
     ) -> Vec<Correction> {
         let mut corrections = Vec::new();
         self.0.retain_mut(|doubt| {
-            let Some(permit) = permit_if_done(doubt.id) else {
+            let Some(Done { permit, payers }) = done(doubt.id) else {
                 doubt.well_since = doubt.well_since.or(Some(now)).filter(|_| is_well);
                 return doubt.well_since.is_none_or(|since| now.since(since) < WATCHED_FOR);
             };
-            corrections.extend(permit.map(Correction::Release));
-            corrections.extend(
-                doubt.refunds.iter().map(|charge| Correction::Refund(*charge, doubt.since)),
-            );
+            corrections.extend(permit.map(|given| Correction::Release(given.id)));
+            let paid = doubt.refunds.iter().filter(|charge| payers.has(charge) == Some(true));
+            corrections.extend(paid.map(|charge| Correction::Refund(*charge, doubt.since)));
             false
         });
         corrections

@@ -30,15 +30,15 @@ mod tests;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
+use crate::chain;
 use crate::charge::{Amend, Charge, ChargeOn, LimitId};
 use crate::command::Outcome;
 use crate::decision::{Decision, Reading, Verdict, binding};
 use crate::group::Undecided;
 use crate::key::Key;
 use crate::kinds::{CounterStorage, Fill};
-use crate::permit::PermitId;
 use crate::quota::Quota;
-use crate::session::RequestId;
+use crate::session::{Done, RequestId};
 use crate::time::{Nanos, Now, Timestamp};
 use crate::totals::{NOTES_BYTES_MAX, Note, seconds_of};
 
@@ -174,6 +174,7 @@ impl Local {
             let fits = part.is_waived || counting == Counting::Report;
             readings.push(Reading { fill, fits: fits || charge.fits(fill, known.cost), ..*known });
         }
+        choose_links(parts, readings);
         let passes = readings.iter().all(Reading::passes);
         let turns = parts.iter().zip(&*readings).filter(|(part, _)| passes && !part.is_waived);
         let delay = turns.map(|(_, reading)| reading.turn()).max().unwrap_or_default();
@@ -186,14 +187,17 @@ impl Local {
                 readings[index].fill = readings[first].fill;
                 continue;
             }
-            let costs = parts.iter().filter(|other| is_same(other)).map(|other| other.charge.cost);
+            let paying = parts.iter().zip(&*readings).filter(|(_, read)| !read.is_on_standby());
+            let paying = paying.filter(|(other, _)| is_same(other));
+            let Some(fits) = paying.clone().map(|(_, read)| read.fits).min() else { continue };
+            let costs = paying.map(|(other, _)| other.charge.cost);
             let charge = Charge { cost: costs.fold(0, u64::saturating_add), ..part.charge };
             let before = as_numbers(readings[index].fill);
-            let turn = Some(delay).filter(|_| passes && readings[index].fits);
+            let turn = Some(delay).filter(|_| passes && fits);
             let (after, cost) = charged(&charge, before, counting, turn);
             if after != before {
                 readings[index].fill = self.counters.add(part, [before, after], time, self.serial);
-                admission.charges.extend((cost > 0).then_some(Charge { cost, ..charge }));
+                admission.charges.extend((cost > 0).then_some(Charge { cost, ..charge }.apart()));
             }
         }
         self.counters.make_room(time.now);
@@ -272,11 +276,11 @@ impl Local {
     /// Turns doubts into corrections if their requests are done, and ends those that never will be.
     pub fn resolve_doubts(
         &mut self,
-        permit_if_done: impl Fn(RequestId) -> Option<Option<PermitId>>,
+        done: impl Fn(RequestId) -> Option<Done>,
         is_well: bool,
         now: Timestamp,
     ) {
-        let corrections = self.doubts.resolve(permit_if_done, is_well, now);
+        let corrections = self.doubts.resolve(done, is_well, now);
         corrections.into_iter().for_each(|correction| self.correct(correction));
     }
 
@@ -368,6 +372,19 @@ impl Local {
     pub fn figures(&self) -> LocalFigures {
         let (counters, dropped) = self.counters.size();
         LocalFigures { open: self.corrections.units(), counters, dropped, ..self.books.figures }
+    }
+}
+
+/// Chooses the links of chains. A level cannot be counted alone, and bought units must not be spent twice.
+/// So a level that would pay denies the request.
+fn choose_links(parts: &[Part], readings: &mut [Reading]) {
+    if parts.iter().all(|part| part.charge.on.link().is_none()) {
+        return;
+    }
+    chain::choose(&parts.iter().map(|part| part.charge).collect::<Vec<_>>(), readings);
+    for (part, reading) in parts.iter().zip(readings) {
+        let spends = part.charge.is_credit() && !reading.is_on_standby();
+        reading.fits = part.is_waived || reading.fits && !spends;
     }
 }
 

@@ -84,7 +84,10 @@ impl Margins {
     #[inline]
     pub fn owed(&self, charge: &Charge, pinned: &Pinned<'_>, now: Now) -> Result<u64, Refusal> {
         let all = self.of(charge).map_or(&[][..], |margin| &margin.write_offs);
-        if !all.iter().any(|write_off| write_off.counts(&charge.quota, now)) {
+        // A link may have write-offs from an earlier policy. They must not become overage.
+        if charge.on.link().is_some()
+            || !all.iter().any(|write_off| write_off.counts(&charge.quota, now))
+        {
             return Ok(0);
         }
         let (share_max, is_full) = (self.share_max(&charge.quota), all.len() == WRITE_OFFS_MAX);

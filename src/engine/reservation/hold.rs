@@ -31,9 +31,10 @@ impl Hold {
     }
 
     /// Whether later steps need the hold. They do not for concurrency limits, unlimited quotas,
-    /// limits that are charged by report, and shadow limits that would have denied the reservation.
+    /// limits that are charged by report, shadow limits that would have denied the reservation, and
+    /// links that do not pay.
     pub(super) fn is_needed_later(&self, reading: &Reading) -> bool {
-        reading.fits
+        reading.pays()
             && self.charge.on != ChargeOn::Report
             && !matches!(self.charge.quota, Quota::Concurrent(_) | Quota::Unlimited(_))
     }
@@ -49,13 +50,16 @@ impl Hold {
         Charge { cost: self.units(amounts).saturating_sub(self.charge.cost), ..self.charge }
     }
 
-    /// Lowers the amount of the limit's meter to what is left, but not below what the client needs.
-    pub(super) fn fit(&self, amounts: &mut [Amount], reading: &Reading) {
+    /// The largest amount of its meter that the limit has left. `u64::MAX` if it takes any.
+    pub(super) fn amount_max(&self, reading: &Reading) -> u64 {
         let most =
             reading.remaining().saturating_add(self.charge.cost).checked_div(self.terms.each);
-        if let Some(wanted) = amounts.get_mut(usize::from(self.terms.meter))
-            && let Some(most) = most.filter(|_| reading.effect == Effect::Enforce)
-        {
+        most.filter(|_| self.charge.effect == Effect::Enforce).unwrap_or(u64::MAX)
+    }
+
+    /// Lowers the amount of the limit's meter to `most`, but not below what the client needs.
+    pub(super) fn fit(&self, amounts: &mut [Amount], most: u64) {
+        if let Some(wanted) = amounts.get_mut(usize::from(self.terms.meter)) {
             wanted.amount = wanted.amount.min(most.max(wanted.at_least));
         }
     }
@@ -63,7 +67,7 @@ impl Hold {
     /// Records a charge of an allowed check. A cap has no counter, so nothing is recorded for it,
     /// and each step compares the whole total with the cap.
     pub(super) fn note(&mut self, units: u64, reading: &Reading, at: Timestamp) {
-        if units == 0 || !reading.fits || reading.quota.storage() == CounterStorage::None {
+        if units == 0 || !reading.pays() || reading.quota.storage() == CounterStorage::None {
             return;
         }
         self.charge.cost += units;

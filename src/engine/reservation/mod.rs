@@ -27,7 +27,8 @@ use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::charge::{Charge, ChargeOn, LimitId};
+use super::chain::LINKS_MAX;
+use super::charge::{Charge, ChargeOn, LimitId, Link};
 use super::command::{Outcome, allowed_before};
 use super::decision::{Decision, Reading, Refusal, Verdict};
 use super::key::{Key, KeySpace, Seed};
@@ -241,6 +242,8 @@ impl Reservations {
         new.holds
             .retain(|hold| readings.next().is_some_and(|reading| hold.is_needed_later(reading)));
         new.holds.shrink_to_fit();
+        // All later steps stay with the link that has paid.
+        new.holds.iter_mut().for_each(|hold| hold.charge = hold.charge.apart());
         // A denial takes no serial number, because a node may deny without the log.
         new.id = self.next_id(request, pinned);
         new.permit = decision.permit.map(|permit| permit.id);
@@ -256,7 +259,10 @@ impl Reservations {
         {
             match units_of_check(charge, reading, verdict) {
                 // Even an estimate of nothing opens a total, because only this request brings its name.
-                0 if verdict == Verdict::Allow && reading.fits && charge.on != ChargeOn::Report => {
+                0 if verdict == Verdict::Allow
+                    && reading.pays()
+                    && charge.on != ChargeOn::Report =>
+                {
                     self.changes.extend([(*charge, 1), (*charge, -1)]);
                 }
                 units => self.changes.push((*charge, units as i64)),
@@ -275,7 +281,7 @@ impl Reservations {
     ) -> Result<Answer, Refusal> {
         match sessions.find(request, stamp.now().time) {
             Err(error) => Ok((Outcome::BadId(error), None)),
-            Ok(Some(_)) => {
+            Ok(Some(done)) => {
                 let id = self.next_id(Some(request), pinned);
                 let known = self.all.find(id).filter(|known| !known.has_expired);
                 let known = known.ok_or(Refusal::ReservationEnded)?;
@@ -283,14 +289,17 @@ impl Reservations {
                     new.holds.iter().map(|of| of.missing_charge(&known.amounts)).collect();
                 let now = pinned.peek(&charges, stamp, readings)?.now;
                 readings.iter_mut().for_each(|reading| reading.fits = true);
+                done.payers.show(&charges, readings);
                 let receipt = known.receipt(ReservationState::Open, now);
                 Ok((Outcome::Repeated(allowed_before(now, None, readings)), Some(receipt)))
             }
             Ok(_) => {
+                let charges: Vec<Charge> = new.holds.iter().map(|hold| hold.charge).collect();
                 let (outcome, receipt) =
                     self.reserve(new, Some(request), pinned, stamp, readings)?;
                 if receipt.is_some() {
                     sessions.mark_done(request, None);
+                    sessions.note_payers(request, &charges, readings);
                 }
                 Ok((outcome, receipt))
             }
@@ -604,7 +613,19 @@ fn fitted<F: FnMut() -> Now>(
         |amounts: &[Amount]| holds.iter().map(|of| of.missing_charge(amounts)).collect::<Vec<_>>();
     if amounts.iter().any(|wanted| wanted.at_least < wanted.amount) {
         pinned.peek(&charges(amounts), stamp, readings)?;
-        holds.iter().zip(readings).for_each(|(hold, reading)| hold.fit(amounts, reading));
+        let all = || holds.iter().zip(&*readings);
+        // A chain has as much as its fullest link, and a link as much as its emptiest window.
+        let of_link = |link| {
+            let windows = all().filter(|(hold, _)| hold.charge.on == ChargeOn::Link(link));
+            windows.map(|(hold, reading)| hold.amount_max(reading)).min()
+        };
+        for (hold, reading) in all() {
+            let links = hold.charge.on.link().into_iter();
+            let links =
+                links.flat_map(|link| (0..LINKS_MAX).map(move |rank| Link { rank, ..link }));
+            let most = links.filter_map(of_link).max();
+            hold.fit(amounts, most.unwrap_or_else(|| hold.amount_max(reading)));
+        }
     }
     Ok(charges(amounts))
 }

@@ -29,9 +29,8 @@ use super::decision::Refusal;
 use super::group::{Details, Group, NO_ROOM_FOR_TOTALS, Operands, Outcomes};
 use super::key::Seed;
 use super::memory::{Ledger, Waits};
-use super::permit::PermitId;
 use super::reservation::{Reservations, SavedReservations};
-use super::session::{RequestId, SavedSession, Sessions};
+use super::session::{Done, RequestId, SavedSession, Sessions};
 use super::store::effects::Record;
 use super::store::{Call, Store};
 use super::sync::{ArcSwap, Mutex, SwapGuard};
@@ -206,10 +205,9 @@ impl State {
         lock(&self.sessions).find(id, now).is_ok_and(|done| done.is_some())
     }
 
-    /// If the request with this id was done: the permit that it was given, if any. It changes nothing.
-    pub fn permit_if_done(&self, id: RequestId) -> Option<Option<PermitId>> {
-        let done = lock(&self.sessions).peek(id)?;
-        Some(done.permit.map(|given| given.id))
+    /// What is remembered of the request with this id, if it was done. It changes nothing.
+    pub fn done(&self, id: RequestId) -> Option<Done> {
+        lock(&self.sessions).peek(id)
     }
 
     /// Applies a command. `pinned` must be of [`State::table`].

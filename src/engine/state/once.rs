@@ -7,7 +7,7 @@ use crate::command::{Outcome, allowed_before};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::permit::{Permit, PermitId};
 use crate::quota::Quota;
-use crate::session::{GivenPermit, RequestId, Sessions};
+use crate::session::{Done, GivenPermit, RequestId, Sessions};
 use crate::table::{Pinned, Stamp};
 use crate::time::Now;
 
@@ -30,13 +30,14 @@ pub(super) fn check<F: FnMut() -> Now>(
     stamp: &mut Stamp<F>,
     readings: &mut Vec<Reading>,
 ) -> Outcome {
-    let given = match sessions.find(id, stamp.now().time) {
-        Ok(Some(done)) => done.permit,
+    let Done { permit: given, payers } = match sessions.find(id, stamp.now().time) {
+        Ok(Some(done)) => done,
         Ok(None) => {
             return match pinned.check(charges, stamp, readings) {
                 Ok(decision) => {
                     if decision.verdict == Verdict::Allow {
                         mark_allowed(sessions, id, &decision);
+                        sessions.note_payers(id, charges, readings);
                     }
                     Outcome::Decided(decision)
                 }
@@ -53,6 +54,7 @@ pub(super) fn check<F: FnMut() -> Now>(
     }
     // The request has passed all of its limits, however full they are now.
     readings.iter_mut().for_each(|reading| reading.fits = true);
+    payers.show(charges, readings);
     if let Some((given, permit)) = held {
         let holders = given.holders.saturating_add(1);
         let given = GivenPermit { holders, ..GivenPermit::new(permit, now.time) };

@@ -311,7 +311,7 @@ impl Room<'_> {
         let (heap, mut is_known) = (demand, true);
         // The limit that finds no memory, and whether its counter is new.
         let mut lacking: Option<(Option<LimitId>, bool)> = None;
-        for charge in charges {
+        for (_, charge) in pinned.needing_room(charges, now) {
             let (pooled, is_new) = pinned.demand(charge, units.unwrap_or(charge.cost), now);
             let own = Demand { pooled, heap: 0 };
             let fits = match is_new {

@@ -3,6 +3,7 @@
 
 use alloc::vec::Vec;
 
+use crate::chain;
 use crate::charge::{Amend, CHARGES_MAX, Charge, ChargeOn, LimitId};
 use crate::decision::{Reading, Refusal};
 use crate::kinds::{CounterStorage, Fill};
@@ -128,62 +129,23 @@ impl Pinned<'_> {
         stamp: &mut Stamp<F>,
         readings: &mut [Reading],
     ) -> Result<(Option<Permit>, Nanos), Refusal> {
-        let is_charged =
-            |charge: &Charge, cost| taken(charge, cost) > 0 || owed(charges, charge) > 0;
-        let mut delay = Nanos::ZERO;
-        let permit = self.with_all_locked::<N, _, _>(charges, stamp, is_charged, |counters| {
-            counters.catch_up();
-            let mut allow = readings.iter().all(Reading::passes);
-            let mut seen = [(Fill::Stateless, false); N];
-            let (mut limits, mut shares) = ([LimitId::INLINE; N], 0);
-            for (index, seen) in seen.iter_mut().enumerate().take(counters.len()) {
-                let (charge, cost) = (counters.charge(index), counters.costs[index]);
-                let fill = counters.fill(index);
-                let fits = charge.fits(fill, cost);
-                *seen = (fill, fits);
-                let read = Reading { cost, fits, ..reading(charge, fill) };
-                allow &= read.passes();
-                delay = delay.max(read.turn());
-                if counters.grants_permit(index, fits) {
-                    limits[shares] = charge.limit;
-                    shares += 1;
-                }
-            }
-            if !allow {
-                delay = Nanos::ZERO;
-            }
-            // Reserve room for the permit first. If the table is full, nothing has been charged
-            // yet.
-            let mut grant = match shares {
-                1.. if allow => Some(self.begin_grant(&limits[..shares])?),
-                _ => None,
+        let has_choice = chain::has_choice(charges);
+        // A link gets a counter only once it is known to pay, so the others need no room. Each round
+        // adds a charge to these, one bit each.
+        let mut payers = 0_u64;
+        let (permit, delay) = loop {
+            let is_charged = |charge: &Charge, cost| match charge.on {
+                ChargeOn::Link(_) if has_choice => (0..charges.len()).any(|index| {
+                    payers >> index & 1 == 1 && chain::have_one_counter(&charges[index], charge)
+                }),
+                _ => taken(charge, cost) > 0 || owed(charges, charge) > 0,
             };
-            for (index, &(fill, fits)) in seen.iter().enumerate().take(counters.len()) {
-                let (charge, cost) = (counters.charge(index), counters.costs[index]);
-                let fill = match (allow && fits, charge.on) {
-                    (_, ChargeOn::Debt) => match owed(charges, charge) {
-                        0 => fill,
-                        units => counters.change(index, CounterChange::Overrun(units)),
-                    },
-                    _ if taken(charge, cost) == 0 => fill,
-                    (true, ChargeOn::Turn(_)) => {
-                        counters.change(index, CounterChange::ChargeAfter(cost, delay))
-                    }
-                    (true, _) => match &mut grant {
-                        Some(grant) if counters.grants_permit(index, true) => {
-                            counters.grant(index, grant)
-                        }
-                        _ => counters.change(index, CounterChange::Charge(cost)),
-                    },
-                    (false, ChargeOn::Always) => {
-                        counters.change(index, CounterChange::Saturate(cost))
-                    }
-                    _ => fill,
-                };
-                counters.set_readings(readings, index, fill, fits);
+            let decide = |counters: &mut LockedCounters<N>| counters.check(readings, has_choice);
+            match self.with_all_locked::<N, _, _>(charges, stamp, is_charged, decide)? {
+                Checked::Decided(permit, delay) => break (permit, delay),
+                Checked::Absent(links) => payers |= links,
             }
-            Ok(grant.map(|grant| grant.permit(self)))
-        })?;
+        };
         if permit.is_some() {
             self.help_moves(charges);
         }
@@ -255,6 +217,14 @@ impl Pinned<'_> {
     }
 }
 
+/// What came of [`LockedCounters::check`].
+enum Checked {
+    /// The permit and the delay.
+    Decided(Option<Permit>, Nanos),
+    /// Nothing was charged, because these links would pay and have no counters, one bit each.
+    Absent(u64),
+}
+
 /// All counters of a check, locked. Each occurs once, in key order. A counter that does not exist
 /// is `None`, and is as good as fresh.
 struct LockedCounters<'a, 'g, const N: usize> {
@@ -282,6 +252,109 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
 
     fn at(&mut self, index: usize) -> &mut LockedCounter<'g> {
         self.counters[index].as_mut().expect("a counter that changes was inserted")
+    }
+
+    /// The work of [`Pinned::check_locked`].
+    #[inline(always)]
+    fn check(&mut self, readings: &mut [Reading], has_choice: bool) -> Result<Checked, Refusal> {
+        let (charges, counters) = (self.charges, self);
+        let is_link = |charge: &Charge| has_choice && charge.on.link().is_some();
+        counters.catch_up();
+        let absent = if has_choice { counters.choose_links(readings) } else { 0 };
+        let (mut allow, mut delay) = (readings.iter().all(Reading::passes), Nanos::ZERO);
+        let mut seen = [(Fill::Stateless, false); N];
+        let (mut limits, mut shares) = ([LimitId::INLINE; N], 0);
+        for (index, seen) in seen.iter_mut().enumerate().take(counters.len()) {
+            let (charge, cost) = (counters.charge(index), counters.costs[index]);
+            if is_link(charge) {
+                continue;
+            }
+            let fill = counters.fill(index);
+            let fits = charge.fits(fill, cost);
+            *seen = (fill, fits);
+            let read = Reading { cost, fits, ..reading(charge, fill) };
+            allow &= read.passes();
+            delay = delay.max(read.turn());
+            if counters.grants_permit(index, fits) {
+                limits[shares] = charge.limit;
+                shares += 1;
+            }
+        }
+        if !allow {
+            delay = Nanos::ZERO;
+        } else if absent != 0 {
+            return Ok(Checked::Absent(absent));
+        }
+        // Reserve room for the permit first. If the table is full, nothing has been charged yet.
+        let mut grant = match shares {
+            1.. if allow => Some(counters.pinned.begin_grant(&limits[..shares])?),
+            _ => None,
+        };
+        for (index, &(fill, fits)) in seen.iter().enumerate().take(counters.len()) {
+            let (charge, cost) = (counters.charge(index), counters.costs[index]);
+            if is_link(charge) {
+                if allow {
+                    counters.charge_link(index, readings);
+                }
+                continue;
+            }
+            let fill = match (allow && fits, charge.on) {
+                (_, ChargeOn::Debt) => match owed(charges, charge) {
+                    0 => fill,
+                    units => counters.change(index, CounterChange::Overrun(units)),
+                },
+                _ if taken(charge, cost) == 0 => fill,
+                (true, ChargeOn::Turn(_)) => {
+                    counters.change(index, CounterChange::ChargeAfter(cost, delay))
+                }
+                (true, _) => match &mut grant {
+                    Some(grant) if counters.grants_permit(index, true) => {
+                        counters.grant(index, grant)
+                    }
+                    _ => counters.change(index, CounterChange::Charge(cost)),
+                },
+                (false, ChargeOn::Always) => counters.change(index, CounterChange::Saturate(cost)),
+                _ => fill,
+            };
+            counters.set_readings(readings, index, fill, fits);
+        }
+        Ok(Checked::Decided(grant.map(|grant| grant.permit(counters.pinned)), delay))
+    }
+
+    /// Reads all links and chooses among them. Returns those that would pay and have no counter, one bit
+    /// for each charge.
+    #[inline(never)]
+    fn choose_links(&self, readings: &mut [Reading]) -> u64 {
+        let links = || (0..self.len()).filter(|index| self.charge(*index).on.link().is_some());
+        for index in links() {
+            let fill = self.fill(index);
+            let fits = self.charge(index).fits(fill, self.costs[index]);
+            self.set_readings(readings, index, fill, fits);
+        }
+        chain::choose(self.charges, readings);
+        let is_absent = |index: &usize| self.counters[*index].is_none();
+        let absent = links().filter(is_absent).filter(|index| self.paid(*index, readings) > 0);
+        absent.fold(0, |bits, index| bits | 1 << self.order[index])
+    }
+
+    /// What the links on a counter pay together.
+    fn paid(&self, index: usize, readings: &[Reading]) -> u64 {
+        let paying = self.charges.iter().zip(readings).filter(|(charge, reading)| {
+            reading.pays() && chain::have_one_counter(charge, self.charge(index))
+        });
+        paying.fold(0, |sum, (charge, _)| sum.saturating_add(charge.cost))
+    }
+
+    /// Charges the counter of a link with what it pays.
+    #[inline(never)]
+    fn charge_link(&mut self, index: usize, readings: &mut [Reading]) {
+        let units @ 1.. = self.paid(index, readings) else { return };
+        let fill = self.change(index, CounterChange::Charge(units));
+        for (charge, reading) in self.charges.iter().zip(readings) {
+            if chain::have_one_counter(charge, self.charge(index)) {
+                reading.fill = fill;
+            }
+        }
     }
 
     /// Brings all counters up to date. Every check does this, even if it is then denied.

@@ -13,12 +13,13 @@
 //! | lock all, wait for each | `check_locked` | everything else |
 //!
 //! A *swap* is one compare-and-swap on the slot's state word. "Everything else" is: permits, delays,
-//! lockouts, a new counter that is wide or beside others, a bucket whose quota has changed, a counter
+//! chains, lockouts, a new counter that is wide or beside others, a bucket whose quota has changed, a counter
 //! that a snapshot has yet to read, and a wide counter or one of several that another thread has
 //! locked.
 
 use alloc::vec::Vec;
 
+use crate::chain;
 use crate::charge::{CHARGES_MAX, Charge, ChargeOn, Effect};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::kinds::{CounterStorage, Fill, NarrowCharge};
@@ -257,7 +258,8 @@ impl Pinned<'_> {
     /// locked. `false` means "perhaps not".
     #[inline]
     fn surely_denies(&self, charge: &Charge, now: Now) -> bool {
-        if charge.effect == Effect::Shadow || charge.quota.storage() != CounterStorage::Numbers {
+        let decides_alone = charge.effect == Effect::Enforce && charge.on.link().is_none();
+        if !decides_alone || charge.quota.storage() != CounterStorage::Numbers {
             return false;
         }
         let shard = self.table.shard(charge.key);
@@ -297,6 +299,23 @@ impl Pinned<'_> {
         self.read_all(charges, stamp, readings, false)
     }
 
+    /// The charges of a check that may need room now, each with its place: all but the links that would
+    /// be on standby.
+    pub fn needing_room<'c>(
+        &self,
+        charges: &'c [Charge],
+        now: Now,
+    ) -> impl Iterator<Item = (usize, &'c Charge)> + use<'c> {
+        let mut readings = Vec::new();
+        if chain::has_choice(charges)
+            && self.peek(charges, &mut Stamp::at(now), &mut readings).is_err()
+        {
+            readings.clear();
+        }
+        let all = charges.iter().enumerate();
+        all.filter(move |(place, _)| !readings.get(*place).is_some_and(Reading::is_on_standby))
+    }
+
     /// Reads all limits as of the same time and decides, without charging.
     ///
     /// With `catches_up` this is a real check that is going to be denied. It may remove permits
@@ -313,6 +332,9 @@ impl Pinned<'_> {
         within_charges(charges)?;
         if !self.read_unlocked(charges, stamp.now(), readings)? {
             self.read_locked(charges, stamp, readings, catches_up)?;
+        }
+        if chain::has_choice(charges) {
+            chain::choose(charges, readings);
         }
         let decision = decision(readings, stamp.now());
         let turns =
@@ -526,7 +548,7 @@ pub(super) fn taken(charge: &Charge, cost: u64) -> u64 {
 }
 
 /// What all charges on this charge's counter need together. A charge without a counter is by
-/// itself.
+/// itself, and so is a link until [`chain::choose`] knows which others pay.
 pub(super) fn total_cost(charges: &[Charge], of: &Charge) -> Result<u64, Refusal> {
     if of.quota.storage() == CounterStorage::None {
         return Ok(needed(of, of.cost));
@@ -537,10 +559,14 @@ pub(super) fn total_cost(charges: &[Charge], of: &Charge) -> Result<u64, Refusal
     };
     let mut cost = 0_u64;
     for charge in charges.iter().filter(same) {
-        if charge.quota != of.quota || charge.effect != of.effect || charge.on != of.on {
+        let are_links = charge.on.link().and(of.on.link()).is_some();
+        if charge.quota != of.quota
+            || charge.effect != of.effect
+            || charge.on != of.on && !are_links
+        {
             return Err(Refusal::UnlikeQuotas);
         }
-        cost = cost.saturating_add(charge.cost);
+        cost = if are_links { of.cost } else { cost.saturating_add(charge.cost) };
     }
     Ok(needed(of, cost))
 }

@@ -68,7 +68,10 @@ impl Pinned<'_> {
         now: Now,
         readings: &mut Vec<Reading>,
     ) -> Option<Verdict> {
-        if charges.iter().any(|charge| charge.quota.storage() == CounterStorage::Permits) {
+        let needs_locks = |charge: &Charge| {
+            charge.quota.storage() == CounterStorage::Permits || charge.on.link().is_some()
+        };
+        if charges.iter().any(needs_locks) {
             return None;
         }
         let mut locked = StackVec::new();

@@ -15,7 +15,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::sync::atomic::{AtomicU64, Ordering};
 
-use crate::charge::{CHARGES_MAX, Charge, ChargeOn, LimitId};
+use crate::charge::{CHARGES_MAX, Charge, ChargeOn, LimitId, Link};
 use crate::decision::{Refusal, Verdict};
 use crate::quota::{Align, Quota};
 use crate::time::{Nanos, Now, SECOND};
@@ -289,4 +289,27 @@ fn a_wide_counter_of_a_later_time_makes_the_check_read_the_clock() {
             assert_eq!((decision.verdict, decision.now), (Verdict::Allow, moment(101 * SECOND)));
         }
     }
+}
+
+#[test]
+fn threads_get_exactly_plan_and_credits() {
+    let table = Table::new(99, &SEED);
+    let link = |rank: u8, units| Charge {
+        on: ChargeOn::Link(Link { chain: 0, rank }),
+        ..bucket_charge(rank.into(), Quota::level(units).unwrap())
+    };
+    let charges = [link(0, 700), link(1, 500)];
+    let payer = |_| {
+        let mut readings = Vec::new();
+        let decision = table.pin().check(&charges, &mut Stamp::at(moment(1)), &mut readings);
+        let is_allowed = decision.unwrap().verdict == Verdict::Allow;
+        readings.iter().position(|reading| is_allowed && reading.pays())
+    };
+    let ask = || (0..500).filter_map(payer).collect::<Vec<_>>();
+    let paid = std::thread::scope(|scope| {
+        [(); 4].map(|()| scope.spawn(ask)).map(|thread| thread.join().unwrap())
+    });
+    assert!(paid.iter().all(|ranks| ranks.is_sorted()));
+    let count = |rank| paid.iter().flatten().filter(|paid| **paid == rank).count();
+    assert_eq!([0, 1].map(count), [700, 500]);
 }

@@ -90,6 +90,7 @@ pub fn seconds_of(time: UtcTime) -> u32 {
 pub fn units_of_check(charge: &Charge, reading: &Reading, verdict: Verdict) -> u64 {
     let is_charged = match charge.on {
         ChargeOn::Allow | ChargeOn::Turn(_) => reading.fits && verdict == Verdict::Allow,
+        ChargeOn::Link(_) => reading.pays() && verdict == Verdict::Allow,
         ChargeOn::Always => reading.fits,
         ChargeOn::Debt => true,
         ChargeOn::Report | ChargeOn::Clear => false,

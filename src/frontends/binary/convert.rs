@@ -133,6 +133,7 @@ pub(super) fn problem_code(problem: &Problem) -> Code {
         Problem::Resolve(ResolveError::BadAttribute { .. }) => Code::BadAttribute,
         Problem::Resolve(ResolveError::CostTooLarge { .. }) => Code::BadCost,
         Problem::Resolve(ResolveError::TooManyLimits { .. }) => Code::TooManyItems,
+        Problem::Resolve(ResolveError::UnknownPayer { .. }) => Code::BadLimit,
         Problem::Refused(Refusal::TableFull { .. } | Refusal::TooManyReservations) => {
             Code::TableFull
         }

@@ -181,6 +181,11 @@ fn metadata(
     {
         texts.put("limit", &limit);
     }
+    if let ItemOutcome::Decided { decision, readings, limits } = batch.outcome(index)
+        && let payers @ [_, ..] = &handle.payers(limits, decision, readings).collect::<Vec<_>>()[..]
+    {
+        texts.put("paid_by", &payers.join(","));
+    }
     if let Some(permit) = decision.and_then(|decision| decision.permit) {
         texts.put("permit", &permit.id.to_string());
     }

@@ -49,6 +49,9 @@ pub struct CheckReport {
     /// How long a caller that can wait must do so before it starts the request. Absent if not at all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay_ms: Option<u64>,
+    /// The limit that has paid in each chain. Absent if there is none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub paid_by: Vec<String>,
 }
 
 /// A limit's name and window.
@@ -84,6 +87,9 @@ pub struct LimitReport {
     /// Whether the same request can pass: `now`, `after` a wait, `never`, or `on_others`, when
     /// other clients release what they hold.
     pub retry: &'static str,
+    /// Whether another link of its chain decides. Absent if not.
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub standby: bool,
 }
 
 /// The body of every answer that is an error.
@@ -138,6 +144,9 @@ impl CheckReport {
             out.push(b'{');
             write_fields!(out, of: name window kind limit remaining);
             write_fields!(out, of: retry_after_ns next_ns full_ns mode retry);
+            if of.standby {
+                write_fields!(out, of: standby);
+            }
             close(&mut out, b'}');
             out.push(b',');
         }
@@ -155,6 +164,9 @@ impl CheckReport {
         }
         if self.delay_ms.is_some() {
             write_fields!(out, self: delay_ms);
+        }
+        if !self.paid_by.is_empty() {
+            write_fields!(out, self: paid_by);
         }
         close(&mut out, b'}');
         String::from_utf8(out).unwrap_or_default()
@@ -188,6 +200,7 @@ impl CheckReport {
             local: batch.local_problem(index).is_some(),
             permit_expires_after_ms: None,
             delay_ms: None,
+            paid_by: Vec::new(),
         };
         match batch.outcome(index) {
             ItemOutcome::Decided { decision, readings, limits } => {
@@ -227,6 +240,7 @@ impl CheckReport {
             permit: decision.permit.map(|permit| permit.id.to_string()),
             permit_expires_after_ms: decision.permit.map(|it| it.expires_after.get() / 1_000_000),
             delay_ms: Some(decision.delay.get().div_ceil(1_000_000)).filter(|delay| *delay > 0),
+            paid_by: handle.payers(limits, decision, readings).map(str::to_owned).collect(),
             ..self
         }
     }
@@ -260,6 +274,7 @@ impl LimitReport {
             },
             full_ns: reading.full_after().map(Nanos::get),
             mode: limit.mode.name(),
+            standby: reading.is_on_standby(),
         }
     }
 }
@@ -279,11 +294,12 @@ mod tests {
     const TEXT: &str = "(?s).{0,4}";
 
     prop_compose! {
-        fn limit()(name in TEXT, window in option::of(TEXT), numbers: [Option<u64>; 5]) -> LimitReport {
+        fn limit()(name in TEXT, window in option::of(TEXT), numbers: [Option<u64>; 5], standby: bool) -> LimitReport {
             let [limit, remaining, retry_after_ns, next_ns, full_ns] = numbers;
             let (kind, mode, retry) = ("bucket", "enforce", "now");
             LimitReport {
                 name, window, kind, limit, remaining, retry_after_ns, next_ns, full_ns, mode, retry,
+                standby,
             }
         }
     }
@@ -301,6 +317,7 @@ mod tests {
             let [name, window, permit, content_type, body, code] = texts;
             let report = CheckReport {
                 decision: "deny",
+                paid_by: body.iter().cloned().collect(),
                 status,
                 binding: name.map(|name| Binding { name, window }),
                 limits,

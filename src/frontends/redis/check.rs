@@ -232,15 +232,15 @@ pub(super) fn write(
     };
     batch.render(index, rendered).ok_or_else(undecided)?;
     let receipt = batch.receipt(index);
-    let delay = match batch.outcome(index) {
-        ItemOutcome::Decided { decision, .. } => decision.delay.get().div_ceil(1_000_000),
-        _ => 0,
+    let (delay, payers) = match batch.outcome(index) {
+        ItemOutcome::Decided { decision, readings, limits } => (
+            decision.delay.get().div_ceil(1_000_000),
+            handle.payers(limits, decision, readings).collect(),
+        ),
+        _ => (0, Vec::new()),
     };
-    reply::map(
-        out,
-        version,
-        REPLY_NAMES.len() + usize::from(receipt.is_some()) + usize::from(delay > 0),
-    );
+    let optional = [delay > 0, !payers.is_empty(), receipt.is_some()];
+    reply::map(out, version, REPLY_NAMES.len() + optional.map(usize::from).iter().sum::<usize>());
     for name in REPLY_NAMES {
         reply::bulk(out, name.as_bytes());
         match name {
@@ -278,6 +278,10 @@ pub(super) fn write(
     if delay > 0 {
         reply::bulk(out, b"delay_ms");
         write_number(out, version, Some(delay));
+    }
+    if !payers.is_empty() {
+        reply::bulk(out, b"paid_by");
+        reply::bulk(out, payers.join(",").as_bytes());
     }
     if let Some(receipt) = receipt {
         reply::bulk(out, b"reservation");

@@ -3,6 +3,7 @@
 use crate::runtime::address::IpNetwork;
 use crate::runtime::bytes::lossy_text;
 use crate::runtime::handle::{AttributeSlot, Need, SlotUse};
+use crate::runtime::identities::{ACCOUNT, AccountAttribute, IdentityHasher, of_account};
 use crate::text::attribute::{AttributeText, Origin};
 use crate::text::code::ErrorCode;
 use crate::text::error::did_you_mean;
@@ -68,6 +69,51 @@ impl<'a> Compiler<'a> {
             let help = "the attribute `tier` ignores case, so write the tier in lower case";
             self.errors.push_with_help(ErrorCode::NoMatch, tier.name.span, message, help);
         }
+    }
+
+    /// Reports attributes of accounts that no operator could record, and defaults that cannot be used.
+    pub(super) fn check_account_attributes(&mut self) {
+        let text = self.text;
+        for AttributeText { name, default, .. } in
+            text.attributes.iter().filter(|known| known.is_of_account)
+        {
+            let is_identity = text.identities.iter().any(|known| known.value == name.value);
+            if text.identities.is_empty() || is_identity {
+                let message = format!(
+                    "`{}` is of the account, so other attributes must identify accounts",
+                    name.value
+                );
+                let help = "name them: `subject.account = [\"api_key\"]`";
+                self.errors.push_with_help(ErrorCode::Missing, name.span, message, help);
+            }
+            let index = self.attributes.iter().position(|known| *known == name.value);
+            let mut limits = self.limits.iter().map(|compiled| &compiled.limit);
+            if let (Some(default), Some(index)) = (default, index)
+                && let Some(error) =
+                    limits.find_map(|limit| limit.check_value(index as u16, &default.value).err())
+            {
+                self.errors.push(ErrorCode::Anchor, default.span, error.to_string());
+            }
+            self.attribute(ACCOUNT);
+        }
+    }
+
+    /// Whether the attribute with this index in the API is recorded for accounts.
+    pub(super) fn is_of_account(&self, index: u16) -> bool {
+        let name = self.attributes.get(usize::from(index));
+        name.and_then(|name| self.declared(name)).is_some_and(|known| known.is_of_account)
+    }
+
+    /// The attributes of accounts among the slots of a handle.
+    pub(super) fn account_attributes(&self, slots: &[AttributeSlot]) -> Box<[AccountAttribute]> {
+        let found = (0..).zip(slots).filter_map(|(slot, AttributeSlot { name, .. })| {
+            let declared = self.declared(name).filter(|known| known.is_of_account)?;
+            let hasher = IdentityHasher::new(self.seed, &self.text.name.value, &of_account(name));
+            let default =
+                declared.default.as_ref().map(|text| declared.normal(text.value.as_bytes()).into());
+            Some(AccountAttribute { slot, hasher, default })
+        });
+        found.collect()
     }
 
     /// Adds the slots for the parts of a request that have the attributes in `slots`. Returns the

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use crate::engine::chain::LINKS_MAX;
 use crate::engine::charge::CHARGES_MAX;
 use crate::engine::quota::Kind;
 use crate::fingerprint::Fingerprint;
@@ -107,7 +108,7 @@ impl Compiler<'_> {
             // A limit that others name names none itself, so this finds all that they can mean.
             let named = all.iter().filter(|of| may_apply(of, class, &[]));
             let named = BitSet::new(named.map(|of| of.limit.number));
-            all.iter().filter(|of| may_apply(of, class, named.bits())).collect()
+            without_unreached(all.iter().filter(|of| may_apply(of, class, named.bits())).collect())
         };
         let limits: Vec<Vec<&ApiLimit>> =
             core::iter::once(all.iter().collect()).chain(classes.iter().map(of_class)).collect();
@@ -241,6 +242,7 @@ impl Compiler<'_> {
             account,
             accounts: IdentityHasher::new(self.seed, &text.name.value, ACCOUNT),
             address: attribute(IP).filter(|_| self.is_address(IP)),
+            attributes: self.account_attributes(&slots),
             identities: text
                 .identities
                 .iter()
@@ -266,7 +268,7 @@ impl Compiler<'_> {
         // A check on a single limit keeps only one value, and logging would need the others.
         let single_limit = class
             .filter(|_| !needs_router && !has_rules && logged.is_empty() && !notifies)
-            .filter(|_| declared.is_empty())
+            .filter(|_| declared.is_empty() && !flat.iter().any(Limit::is_link))
             .and_then(|_| SingleLimit::of(&flat))
             .filter(|single| account.as_ref().is_none_or(|of| of.account != single.slot));
         let keeps = flat.iter().any(|limit| limit.keep.is_some());
@@ -285,6 +287,7 @@ impl Compiler<'_> {
             route_index: RouteIndex::new(&flat, known.bits()),
             prepared: PreparedCharges::new(&flat, self.tiers.len()),
             delays: flat.iter().any(|limit| limit.delay.is_some()),
+            has_chains: flat.iter().any(Limit::is_link),
             limits: flat.into(),
             when_unavailable: unavailable.unwrap_or(WhenUnavailable::Allow),
             denial_status: status.unwrap_or(429),
@@ -347,10 +350,10 @@ impl Compiler<'_> {
         let identities = &self.text.identities;
         let is_identity = |name: &str| identities.iter().any(|known| known.value == name);
         let account = self.attributes.iter().position(|name| name == ACCOUNT);
-        let needs_account = account.is_some_and(|account| {
-            let account = account as u16;
-            keys.contains(&account) || selects.contains(&account) || shown.contains(&account)
-        });
+        let read = || keys.iter().chain(&selects).chain(shown);
+        let reads_records = read().any(|index| self.is_of_account(*index));
+        let needs_account =
+            reads_records || read().any(|index| Some(usize::from(*index)) == account);
         let mut attribute_slots = vec![None; self.attributes.len()];
         for (index, name) in self.attributes.iter().enumerate() {
             let index = index as u16;
@@ -358,6 +361,7 @@ impl Compiler<'_> {
                 SlotUse::Key
             } else if selects.contains(&index)
                 || (name == TIER && reads_tier)
+                || (name == ACCOUNT && reads_records)
                 || (is_identity(name) && (needs_account || reads_tier))
             {
                 SlotUse::Select
@@ -374,8 +378,9 @@ impl Compiler<'_> {
                     || (name == TIER && needs_tier(&of.limit))
             };
             let is_needed = !(name == TIER && self.tier_default.is_some())
-                && limits.iter().filter(needs).any(|of| of.decides() && !of.limit.skip_missing);
-            let is_recorded = !identities.is_empty() && (name == ACCOUNT || name == TIER);
+                && limits.iter().filter(needs).any(|compiled| compiled.needs_its_attributes());
+            let is_recorded = !identities.is_empty() && (name == ACCOUNT || name == TIER)
+                || self.is_of_account(index);
             let need = match (is_needed, is_recorded) {
                 (false, _) => Need::Optional,
                 (true, true) => Need::Recorded,
@@ -401,6 +406,15 @@ fn may_apply(of: &ApiLimit, class: &Class, named: &[u64]) -> bool {
         .as_ref()
         .is_none_or(|on| meets(&on.sets) || on.conditions.iter().any(condition));
     on && !of.limit.except.sets.intersects(&class.containing)
+}
+
+/// Leaves out the fallbacks that no other of these limits leads to.
+fn without_unreached(mut limits: Vec<&ApiLimit>) -> Vec<&ApiLimit> {
+    for _ in 1..LINKS_MAX {
+        let named = BitSet::new(limits.iter().filter_map(|compiled| compiled.limit.otherwise));
+        limits.retain(|ApiLimit { limit, .. }| !limit.is_fallback || named.has(limit.number));
+    }
+    limits
 }
 
 /// Finds out what the class tells about the route, for all conditions, tables and keys.
@@ -443,6 +457,7 @@ fn with_slots(limit: &Limit, slot_of: impl Fn(u16) -> Option<u16> + Copy) -> Lim
     moved.per.iter_mut().for_each(|part| part.move_slot(slot_of));
     moved.quotas.move_slots(slot_of);
     moved.costs.move_slots(slot_of);
+    moved.blocks.iter_mut().for_each(|blocks| blocks.move_slots(slot_of));
     let matchers = moved.on.iter_mut().chain([&mut moved.except]).chain(&mut moved.reports);
     matchers.chain(&mut moved.clears).for_each(|matcher| matcher.move_slots(slot_of));
     moved.tier_slot = slot_of(limit.tier_slot).unwrap_or_default();

@@ -33,6 +33,7 @@ use crate::text::value_tree::{OTHERS, Selector, ValueTree};
 use crate::text::words::AnswerFrom;
 
 use super::budget::{ENTRY_STEPS, KEY_STEPS};
+use super::chains::Role;
 use super::handles::RouteNeeds;
 use super::values::ResolvedTree;
 use super::{ApiLimit, Compiler, TIER};
@@ -74,10 +75,9 @@ impl<'a> Compiler<'a> {
             .collect();
         let same_key = self.limits.iter().position(|known| known.limit.per == per);
         let key_group = same_key.unwrap_or(self.limits.len());
-        // A report is never refused, whatever it costs.
-        if !text.charge.is_afterwards() {
-            self.check_cost(text, &quotas, &costs);
-        }
+        let role = self.roles[number];
+        self.check_units(text, role, &quotas, &costs);
+        let blocks = role.otherwise.map(|_| quotas.values(&mut |leaf| *leaf == QuotaText::Blocked));
         let costs = costs.values(&mut |cost| *cost);
         let tier_slot = if text.quotas.branches().iter().any(|branch| branch.by == Selector::Tier)
             || text.costs.branches().iter().any(|branch| branch.by == Selector::Tier)
@@ -106,7 +106,8 @@ impl<'a> Compiler<'a> {
         let may_share = answer == AnswerFrom::Memory
             && text.charge == ChargeOn::Allow
             && text.delay.is_none()
-            && clears.is_none();
+            && clears.is_none()
+            && !role.is_link();
         let first = self.limits.len();
         for window in windows {
             if policy.limits.len() >= LIMITS_MAX {
@@ -176,6 +177,9 @@ impl<'a> Compiler<'a> {
                 space,
                 on: on.clone(),
                 except: except.clone(),
+                otherwise: role.otherwise,
+                is_fallback: role.is_fallback,
+                blocks: blocks.clone(),
             };
             let meter = text.meter.as_ref().map_or(REQUESTS, |meter| &meter.value).to_owned();
             let (index, needs) = (self.limits.len(), RouteNeeds::of_limit(&limit));
@@ -220,16 +224,27 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Reports a cost that never fits, since the limit would deny such requests for ever.
-    fn check_cost(
+    /// Reports a limit without units, and a cost that never fits, since the limit would deny such requests
+    /// for ever. In a chain another link may pay, and a report is never refused.
+    fn check_units(
         &mut self,
         text: &LimitText,
+        role: Role,
         quotas: &ResolvedTree<QuotaText>,
         costs: &ResolvedTree<u64>,
     ) {
+        let is_empty = |leaf: &QuotaText| matches!(leaf, QuotaText::Blocked | QuotaText::Zero);
+        if !role.is_link() && text.quotas.leaves().into_iter().all(is_empty) {
+            let help = "to forbid requests, write a rule: `deny = [{ when = … }]`";
+            let message = "a limit of 0 units for everybody";
+            self.errors.push_with_help(ErrorCode::Quota, text.quota_span, message, help);
+        }
+        if role.is_link() || text.charge.is_afterwards() {
+            return;
+        }
         let largest = costs.leaves().into_iter().copied().max().unwrap_or(1);
         let windows = quotas.leaves().into_iter().flat_map(|leaf| match leaf {
-            QuotaText::Unlimited | QuotaText::Blocked => &[][..],
+            QuotaText::Unlimited | QuotaText::Blocked | QuotaText::Zero => &[][..],
             QuotaText::Windows(windows) => windows,
         });
         let held = windows.map(|window| window.quota.limit()).min().unwrap_or(UNLIMITED);
@@ -598,7 +613,7 @@ fn limit_windows(
         .map(|(kind, name)| {
             let mut quota = |leaf: &QuotaText| match leaf {
                 QuotaText::Unlimited => Some(text.quota_context.unlimited(kind)),
-                QuotaText::Blocked => Some(Quota::Blocked(text.kind)),
+                QuotaText::Blocked | QuotaText::Zero => Some(Quota::Blocked(text.kind)),
                 QuotaText::Windows(windows) => {
                     windows.iter().find(|window| window.kind == kind).map(|window| window.quota)
                 }

@@ -5,6 +5,7 @@
 
 mod attributes;
 mod budget;
+mod chains;
 mod envoy;
 mod handles;
 mod limits;
@@ -26,7 +27,7 @@ use crate::runtime::handle::{Rule, Tier};
 use crate::runtime::limit::Limit;
 use crate::runtime::matcher::Matcher;
 use crate::script::compile::Lines;
-use crate::text::attribute::Origin;
+use crate::text::attribute::{AttributeText, Origin};
 use crate::text::code::ErrorCode;
 use crate::text::document::{ApiText, Document, LimitText, MatchText, TierText};
 use crate::text::error::{Errors, LoadErrors, Span};
@@ -36,6 +37,7 @@ use crate::text::words::{Mode, RuleEffect, WhenUnavailable};
 use crate::{script, text};
 
 use budget::Budget;
+use chains::Role;
 use handles::RouteNeeds;
 use routes::RouteSets;
 
@@ -137,12 +139,14 @@ fn needs_language_4(api: &ApiText) -> bool {
 
 fn needs_language_6(api: &ApiText) -> bool {
     let mut limits = api.limits.iter();
-    api.attributes.iter().any(|attribute| attribute.origin == Some(Origin::Bearer))
+    let is_new = |text: &AttributeText| text.origin == Some(Origin::Bearer) || text.is_of_account;
+    api.attributes.iter().any(is_new)
         || api.headers.preset.is_some_and(|preset| preset.name == "ietf-12")
         || limits.any(|limit| {
             limit.when_unavailable == Some(WhenUnavailable::Local)
                 || limit.clears.is_some()
                 || limit.keep.is_some()
+                || limit.otherwise.is_some()
         })
 }
 
@@ -179,6 +183,8 @@ struct Compiler<'a> {
     rule_matchers: Vec<(Option<Matcher>, Matcher)>,
     /// The limits of the text, sorted by name, and whether each names others.
     limit_texts: Vec<(&'a LimitText, bool)>,
+    /// The role of each of these in chains.
+    roles: Vec<Role>,
     limits: Vec<ApiLimit>,
     /// Names of all attributes that the API uses. Until handles are built, an attribute is an
     /// index into this list.
@@ -201,6 +207,11 @@ struct ApiLimit {
 impl ApiLimit {
     fn decides(&self) -> bool {
         self.limit.mode == Mode::Enforce
+    }
+
+    /// Whether it denies requests that lack one of its attributes.
+    fn needs_its_attributes(&self) -> bool {
+        self.decides() && !self.limit.skip_missing && !self.limit.is_fallback
     }
 }
 
@@ -227,6 +238,7 @@ impl<'a> Compiler<'a> {
             rules: Arc::new([]),
             rule_matchers: Vec::new(),
             limit_texts: Vec::new(),
+            roles: Vec::new(),
             limits: Vec::new(),
             attributes: Vec::new(),
             tests_absence: false,
@@ -243,13 +255,16 @@ impl<'a> Compiler<'a> {
         self.read_tiers();
         self.read_classes();
         self.sort_limits();
+        self.read_chains();
         self.read_rules();
         if !self.read_limits(policy) || self.routes.is_full() {
             return;
         }
+        self.check_shared_links();
         self.check_envoy();
         let reply = self.read_reply();
         self.check_attributes();
+        self.check_account_attributes();
         let notifies = self.text.limits.iter().any(|limit| !limit.notify.is_empty());
         if self.routes.are_ordered_by_path || notifies || reply.are_newer() {
             policy.language = policy.language.max(2);

@@ -1,18 +1,18 @@
 //! Compiles overrides: names of limits and keys become numbers and hashes of the policy in force.
 
+use core::cmp::Reverse;
+
 use crate::compiled::Policy;
-use crate::engine::charge::LimitId;
-use crate::engine::key::Key;
 use crate::engine::quota::Quota;
 use crate::engine::time::UtcTime;
 use crate::maxima::{KEY_ATTRIBUTES_MAX, OVERRIDE_COUNTERS_MAX};
 use crate::path::normalize;
-use crate::runtime::address::{self, KEY_BYTES, TEXT_BYTES};
+use crate::runtime::address::{self, IpNetwork, KEY_BYTES, TEXT_BYTES};
 use crate::runtime::bytes::lossy_text;
 use crate::runtime::handle::Handle;
-use crate::runtime::key::{self, KeyPart};
+use crate::runtime::key::{self, KeyPart, NetworkPart};
 use crate::runtime::limit::{Limit, without_window};
-use crate::runtime::overrides::Override;
+use crate::runtime::overrides::{Override, Target};
 use crate::runtime::subject::{HASH, parse_hash};
 use crate::text::amount::ValueTextError;
 use crate::text::error::did_you_mean;
@@ -38,14 +38,6 @@ pub struct OverrideText<'a> {
     pub until: Option<UtcTime>,
 }
 
-/// What an override does to one counter, or to all counters of a limit.
-pub(crate) struct Target {
-    pub(crate) limit: LimitId,
-    /// `None` is every key.
-    pub(crate) key: Option<Key>,
-    pub(crate) value: Override,
-}
-
 #[cfg(any(test, fuzzing))]
 impl crate::Overrides {
     /// Adds an override without a record. Returns the number of its targets.
@@ -55,7 +47,7 @@ impl crate::Overrides {
         text: &OverrideText<'_>,
     ) -> Result<usize, String> {
         let targets = text.targets(policy)?;
-        targets.iter().for_each(|target| self.set(target.limit, target.key, 0, Some(target.value)));
+        targets.iter().for_each(|target| self.set(target, 0, Some(target.value)));
         Ok(targets.len())
     }
 }
@@ -87,18 +79,30 @@ impl OverrideText<'_> {
         };
         let subjects = match self.key {
             None => vec![],
-            Some([(HASH, hash)]) => vec![first.values_hash([0, parse_hash(hash)?])],
-            Some(key) => values_of(handle, first, key)?.into_iter().map(hash).collect(),
+            Some([(HASH, hash)]) => vec![(first.values_hash([0, parse_hash(hash)?]), None)],
+            Some(key) => {
+                let all = keys_of(handle, first, key)?.into_iter();
+                all.map(|(values, network)| (hash(values), network)).collect()
+            }
         };
         let mut targets = Vec::new();
         for (limit, quota) in limits.iter().zip(quotas) {
             if quota.is_none() && self.mode.is_none() {
                 continue;
             }
-            let value = Override { quota, mode: self.mode, until: self.until };
-            let keys = subjects.iter().map(|subject| Some(limit.space.key(*subject)));
-            let keys = keys.chain(self.key.is_none().then_some(None));
-            targets.extend(keys.map(|key| Target { limit: limit.id, key, value }));
+            let blocks = quota.is_some() && self.quota.map(str::trim) == Some("block");
+            let value =
+                Override { quota, mode: self.mode, until: self.until, blocks, is_on_top: false };
+            let keys = subjects
+                .iter()
+                .map(|(subject, network)| (Some(limit.space.key(*subject)), *network));
+            let keys = keys.chain(self.key.is_none().then_some((None, None)));
+            targets.extend(keys.map(|(key, network)| Target {
+                limit: limit.id,
+                key,
+                network,
+                value,
+            }));
         }
         if targets.is_empty() {
             Err("the override changes nothing".to_owned())
@@ -144,7 +148,7 @@ fn quotas(limits: &[&Limit], text: Option<&str>) -> Result<Vec<Option<Quota>>, S
             let unlimited = |limit: &&Limit| Some(limit.quota_context.unlimited(limit.window_kind));
             return Ok(limits.iter().map(unlimited).collect());
         }
-        QuotaText::Blocked => {
+        QuotaText::Blocked | QuotaText::Zero => {
             return Ok(limits.iter().map(|limit| Some(Quota::Blocked(limit.kind()))).collect());
         }
         QuotaText::Windows(windows) => windows,
@@ -168,7 +172,55 @@ fn quotas(limits: &[&Limit], text: Option<&str>) -> Result<Vec<Option<Quota>>, S
     Ok(limits.iter().map(quota_of).collect())
 }
 
-/// The values of every key that the override is for.
+/// The values of one key, and which of them stands for a network.
+type KeyValues = (Vec<Vec<u8>>, Option<NetworkPart>);
+
+/// Every key that the override is for. A network stands for its addresses. It stands for its own text too,
+/// which a gateway may send as the value.
+fn keys_of(
+    handle: &Handle,
+    limit: &Limit,
+    key: &[(&str, &[u8])],
+) -> Result<Vec<KeyValues>, String> {
+    let as_written =
+        || Ok(values_of(handle, limit, key)?.into_iter().map(|values| (values, None)).collect());
+    let network_in = |place: usize| {
+        let (part, name, place) = (&limit.per[place], &limit.per_names[place], place as u8);
+        let given = key.iter().position(|(known, _)| is_called(name, known))?;
+        let network = IpNetwork::parse(core::str::from_utf8(key[given].1).ok()?)?;
+        let may_be_address = part.is_address() || matches!(part, KeyPart::Slot(_));
+        may_be_address.then_some((
+            NetworkPart { prefix: Reverse(network.prefix), place },
+            network.address,
+            given,
+        ))
+    };
+    let Some((network, first, given)) = (0..limit.per.len()).find_map(network_in) else {
+        return as_written();
+    };
+    let (place, mut all) = (usize::from(network.place), Vec::new());
+    match limit.per[place] {
+        KeyPart::Address { bits, .. }
+            if network.prefix.0 > if first.is_ipv4() { bits.v4 } else { bits.v6 } =>
+        {
+            let (name, per) = (&limit.name, &limit.per_names[place]);
+            return Err(format!(
+                "limit `{name}` is per {per}, so it cannot tell a narrower network apart"
+            ));
+        }
+        KeyPart::Address { .. } => {}
+        _ => all = as_written()?,
+    }
+    let (mut key, text) = (key.to_vec(), first.to_string());
+    key[given].1 = text.as_bytes();
+    for mut values in values_of(handle, limit, &key)? {
+        values[place] = address::key_form(first, network.bits(), &mut [0; KEY_BYTES]).to_vec();
+        all.push((values, Some(network)));
+    }
+    Ok(all)
+}
+
+/// The values of every key that has these attributes.
 fn values_of(
     handle: &Handle,
     limit: &Limit,

@@ -50,6 +50,7 @@ impl Compiler<'_> {
             incomplete: text.incomplete,
             texts: &[],
             has_tiers: !self.tiers.is_empty(),
+            has_chains: self.roles.iter().any(|role| role.is_link()),
         };
         let errors = &mut *self.errors;
         // A text cannot contain other texts, so their names are added later.

@@ -45,6 +45,8 @@ pub(crate) struct Names<'a> {
     pub(crate) texts: &'a [String],
     /// Whether the API has tiers.
     pub(crate) has_tiers: bool,
+    /// Whether some limit has `otherwise`.
+    pub(crate) has_chains: bool,
 }
 
 impl Names<'_> {
@@ -270,6 +272,10 @@ fn resolve(inner: &str, names: &mut Names<'_>) -> Result<Placeholder, Problem> {
         ["from", role, field] if !names.has_limit("from") => {
             Ok(Placeholder::Limit(shown_from(Some(role), names)?, figure(field)?))
         }
+        ["payer", ..] if !names.has_limit("payer") && names.has_chains => match parts[1..] {
+            [] => Ok(Placeholder::Limit(ShownLimit::Payer, Figure::Name)),
+            _ => Ok(Placeholder::Limit(ShownLimit::Payer, figure(&parts[1..].join("."))?)),
+        },
         ["attr", name] => attribute(name, names),
         ["tier", ..] if !names.has_tiers => {
             let help = "name them: `tiers = [\"free\", …]`".to_owned();
@@ -545,6 +551,7 @@ mod tests {
             incomplete: false,
             texts: &["type".to_owned()],
             has_tiers: false,
+            has_chains: false,
         };
         let template = Template::json(&text(value), &mut names, &mut errors);
         template.ok_or_else(|| problems(errors))
@@ -559,6 +566,7 @@ mod tests {
             incomplete: false,
             texts: &["type".to_owned()],
             has_tiers: false,
+            has_chains: false,
         };
         let template = Template::header(&text(value), &mut names, &mut errors);
         template.ok_or_else(|| problems(errors))

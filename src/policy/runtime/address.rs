@@ -115,8 +115,8 @@ fn masked(address: Ipv6Addr, prefix: u8) -> u128 {
 /// A network, such as `10.0.0.0/8` or `2001:db8::/32`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct IpNetwork {
-    address: IpAddr,
-    prefix: u8,
+    pub(crate) address: IpAddr,
+    pub(crate) prefix: u8,
 }
 
 impl IpNetwork {

@@ -82,6 +82,9 @@ impl Limit {
             (_, ChargeOn::Always) => ("it has `charge = \"always\"`", CHARGE),
             (_, ChargeOn::Debt) => ("it has `charge = \"debt\"`", CHARGE),
             (_, ChargeOn::Report) => ("it counts reports", CHARGE),
+            _ if self.is_link() => {
+                ("it is part of a chain", "units that a crash writes off must not become overage")
+            }
             _ if self.clears.is_some() => ("it has `clear`", "only the log can empty a counter"),
             _ if self.delay.is_some() => {
                 ("it has `delay`", "only the log can give requests their turns in order")

@@ -186,7 +186,7 @@ impl Limit {
         };
         let mut effect = self.effect();
         if let Some(overrides) = overrides
-            && let Some(found) = overrides.find(self.id, key, context.now)
+            && let Some(found) = self.find_override(overrides, key, facts, context.now)
         {
             quota = found.quota.unwrap_or(quota);
             match found.mode {
@@ -267,11 +267,10 @@ impl Limit {
     #[cold]
     pub(crate) fn overridden(&self, facts: &Facts<'_>, context: &Context<'_>) -> Option<Override> {
         let overrides = context.overrides?;
-        let found = match self.key(facts) {
-            Some(key) => overrides.find(self.id, key, context.now),
+        match self.key(facts) {
+            Some(key) => self.find_override(overrides, key, facts, context.now),
             None => overrides.find_for_all(self.id, context.now),
-        };
-        found.copied()
+        }
     }
 
     /// The limit's mode for a request: that of an override, or else the policy's.

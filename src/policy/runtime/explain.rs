@@ -9,6 +9,7 @@ use crate::text::words::{AnswerFrom, Mode};
 use super::address::TEXT_BYTES;
 use super::answer::keeps_counter;
 use super::bytes::lossy_text;
+use super::chains::OwnCharges;
 use super::charge::{ChargeError, Context, RequestCache};
 use super::handle::Handle;
 use super::limit::Limit;
@@ -68,6 +69,8 @@ pub enum Applicability {
     Skipped(String),
     /// The request lacks an attribute that the limit needs, so it is denied.
     Lacks(String),
+    /// It pays only in place of other limits, and the request's chains end before it.
+    Unreached,
     /// The cost is above the maximum.
     TooCostly,
 }
@@ -82,6 +85,7 @@ impl fmt::Display for Applicability {
             Self::NoValue => f.write_str("its tables have no value for the request"),
             Self::Skipped(what) => write!(f, "is skipped: {what}"),
             Self::Lacks(what) => write!(f, "denies: {what}"),
+            Self::Unreached => f.write_str("is a fallback that the request does not reach"),
             Self::TooCostly => f.write_str("the cost is more than can be charged"),
         }
     }
@@ -129,6 +133,9 @@ impl Handle {
                     Err(ChargeError::Value((slot, found))) => {
                         let what = self.describe_problem(slot, found);
                         match limit.mode_despite(found, &facts, context) {
+                            _ if limit.is_fallback && found == ValueProblem::Missing => {
+                                Applicability::Skipped(what)
+                            }
                             Mode::Enforce => Applicability::Lacks(what),
                             Mode::Shadow | Mode::Off => Applicability::Skipped(what),
                         }
@@ -142,12 +149,48 @@ impl Handle {
                 overridden: limit.overridden(&facts, context),
             });
         }
+        if self.has_chains {
+            self.explain_chains(&facts, context, &mut cache, &mut limits);
+        }
         Ok(Explanation {
             rule: self.rule_for(&facts)?,
             tier: facts.tier_name.map(lossy_text),
             account: facts.account.map(lossy_text),
             limits,
         })
+    }
+
+    /// Gives links their places in chains, and takes the charges from those that the request does not reach.
+    fn explain_chains(
+        &self,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+        cache: &mut RequestCache<'_>,
+        explained: &mut [LimitExplanation],
+    ) {
+        let own =
+            explained.iter().zip(&self.limits).filter_map(|(found, limit)| match found.part {
+                Applicability::Charged(charge) if !limit.is_fallback => Some((charge, found.limit)),
+                _ => None,
+            });
+        let (mut charges, mut limits): (Vec<Charge>, Vec<u16>) = own.unzip();
+        let own = OwnCharges { count: charges.len(), charges: &mut charges, limits: &mut limits };
+        let refusing = match self.append_links(facts, context, cache, own) {
+            Err(ResolveError::BadAttribute { limit, .. }) => limit,
+            Err(ResolveError::CostTooLarge { limit, .. }) => Some(limit),
+            _ => None,
+        };
+        for (found, limit) in explained.iter_mut().zip(&self.limits) {
+            found.part = match (limits.iter().position(|index| *index == found.limit), &found.part)
+            {
+                (Some(place), _) => Applicability::Charged(charges[place]),
+                (
+                    None,
+                    Applicability::Charged(_) | Applicability::Lacks(_) | Applicability::TooCostly,
+                ) if limit.is_fallback && refusing != Some(found.limit) => Applicability::Unreached,
+                _ => continue,
+            };
+        }
     }
 
     /// Explains how a cluster with this many nodes would answer a check without a request id.

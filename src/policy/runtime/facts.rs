@@ -11,7 +11,7 @@ use super::charge::Context;
 use super::handle::{AccountSlots, Handle};
 use super::identities::{ACCOUNT, Identities};
 use super::key::write_endpoint;
-use super::request::{Facts, Request, ValueProblem};
+use super::request::{Facts, Recorded, Request, ValueProblem};
 use super::resolve::{ResolveError, RouteBuffers};
 use super::router::Router;
 
@@ -69,7 +69,7 @@ impl Handle {
         facts
     }
 
-    /// The value of an attribute in a request. For `account` it is the account that was found.
+    /// The value of an attribute in a request. For `account` and its attributes it is what was found.
     pub fn attribute<'f>(
         &'f self,
         slot: usize,
@@ -78,7 +78,9 @@ impl Handle {
     ) -> Option<&'f [u8]> {
         let is_account = self.account.as_ref().is_some_and(|of| usize::from(of.account) == slot);
         let context = Context { identities: Some(identities), ..Context::default() };
-        let found = || is_account.then(|| self.subject_facts(request, &context).account)?;
+        let is_recorded = || is_account || self.is_of_account(slot as u16);
+        let found =
+            || is_recorded().then(|| self.subject_facts(request, &context).value(slot as u16))?;
         request.values.get(slot).copied().flatten().or_else(found)
     }
 
@@ -108,6 +110,7 @@ impl Handle {
             names_tier: false,
             account_slot: None,
             account: None,
+            recorded: None,
         }
     }
 
@@ -123,6 +126,10 @@ impl Handle {
         if let Some(slots) = &self.account {
             facts.account_slot = Some(slots.account);
             facts.account = request.value(slots.account);
+            if !slots.attributes.is_empty() {
+                let (attributes, identities) = (&*slots.attributes, context.identities);
+                facts.recorded = Some(Recorded { attributes, identities });
+            }
             let is_complete = facts.account.is_some() && tier.is_some();
             if let Some(identities) = context.identities.filter(|_| !is_complete) {
                 let found = slots.identities.iter().find_map(|(slot, _, hasher)| {

@@ -49,6 +49,7 @@ impl Handle {
         for (limit, index) in self.limits.iter().zip(0..) {
             let applies = match part.limits {
                 Some(named) => Some(named.contains(&index)),
+                None if limit.is_fallback => Some(false),
                 None => half.applies(limit),
             };
             let denies =

@@ -11,8 +11,8 @@ use crate::text::document::EnvoyText;
 use crate::text::document::REQUESTS;
 use crate::text::words::{RuleEffect, WhenUnavailable};
 
-use super::identities::IdentityHasher;
-use super::limit::Limit;
+use super::identities::{AccountAttribute, IdentityHasher};
+use super::limit::{Limit, UnfitValue};
 use super::matcher::Matcher;
 use super::prepared::PreparedCharges;
 use super::reply::ReplyTemplates;
@@ -63,6 +63,7 @@ pub struct Handle {
     pub(crate) keeps: bool,
     pub(crate) delays: bool,
     pub(crate) has_shares: bool,
+    pub(crate) has_chains: bool,
     /// Whether some key has an endpoint in it.
     pub(crate) has_endpoint_keys: bool,
     /// Slots of the attributes that may be logged when a request is denied.
@@ -97,6 +98,7 @@ pub(crate) struct AccountSlots {
     pub(crate) identities: Box<[(u16, Box<str>, IdentityHasher)]>,
     /// Slot of the attribute `ip`, if its values are addresses.
     pub(crate) address: Option<u16>,
+    pub(crate) attributes: Box<[AccountAttribute]>,
 }
 
 impl AccountSlots {
@@ -329,6 +331,26 @@ impl Handle {
     /// Names of the attributes that identify an account.
     pub fn identities(&self) -> impl Iterator<Item = &str> {
         self.account.iter().flat_map(|slots| slots.identities.iter()).map(|(_, name, _)| &**name)
+    }
+
+    /// Names of the attributes that operators record for accounts.
+    pub fn account_attributes(&self) -> impl Iterator<Item = &str> {
+        let attributes = self.account.iter().flat_map(|slots| slots.attributes.iter());
+        attributes.map(|attribute| &*self.slots[usize::from(attribute.slot)].name)
+    }
+
+    /// Whether the attribute in a slot is one of those.
+    pub(crate) fn is_of_account(&self, slot: u16) -> bool {
+        self.account.iter().flat_map(|slots| &slots.attributes).any(|known| known.slot == slot)
+    }
+
+    /// Checks a value that operators give to an attribute.
+    ///
+    /// # Errors
+    /// Some limit could not use it.
+    pub fn check_value(&self, attribute: &str, value: &str) -> Result<(), UnfitValue> {
+        let Some(slot) = self.slot(attribute) else { return Ok(()) };
+        self.limits.iter().try_for_each(|limit| limit.check_value(slot as u16, value))
     }
 
     /// Whether a request can name its account. If not, identities only tell the tier.

@@ -2,7 +2,9 @@
 //! account has.
 //!
 //! An account's tier is recorded as an identity of the attribute [`ACCOUNT`], whose value is the
-//! account's name. No policy can give that attribute to other identities.
+//! account's name. No policy can give that attribute to other identities. Each other attribute of an
+//! account is recorded in the same way under a name of its own, see [`of_account`]. So to set one never
+//! touches another.
 
 use std::sync::Arc;
 
@@ -16,6 +18,43 @@ use super::trie::Trie;
 
 /// The attribute that names the account, if the API maps identities to accounts.
 pub const ACCOUNT: &str = "account";
+
+/// Begins the names under which attributes of accounts are recorded. No attribute has a colon.
+const OF_ACCOUNT: &str = "account:";
+
+/// The name under which an attribute of accounts is recorded. The value stands in [`Account::tier`].
+pub fn of_account(attribute: &str) -> String {
+    format!("{OF_ACCOUNT}{attribute}")
+}
+
+/// The attribute of accounts that is recorded under this name, if it is one.
+pub fn account_attribute(recorded: &str) -> Option<&str> {
+    recorded.strip_prefix(OF_ACCOUNT)
+}
+
+/// Whether the records under this name are about accounts, and not about identities.
+pub fn is_about_accounts(recorded: &str) -> bool {
+    recorded == ACCOUNT || account_attribute(recorded).is_some()
+}
+
+/// Whether a text is what databases write for no value.
+pub fn is_null(text: &str) -> bool {
+    ["null", "\\N", "(null)", "<null>", "[null]"].iter().any(|word| word.eq_ignore_ascii_case(text))
+}
+
+/// Whether a text is what databases or programs write for no value. Unlike those of [`is_null`], some of
+/// them can be names too.
+pub fn is_placeholder(text: &str) -> bool {
+    is_null(text) || ["None", "nil", "undefined", "NaN", "N/A", "n/a"].contains(&text)
+}
+
+/// An attribute of accounts in a handle.
+#[derive(Clone)]
+pub(crate) struct AccountAttribute {
+    pub(crate) slot: u16,
+    pub(crate) hasher: IdentityHasher,
+    pub(crate) default: Option<Box<[u8]>>,
+}
 
 /// The account that an identity belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -154,9 +193,9 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Whether it records the tier of an account.
+    /// Whether it records the tier or another attribute of an account.
     pub fn is_account(&self) -> bool {
-        *self.attribute == *ACCOUNT
+        is_about_accounts(&self.attribute)
     }
 }
 
@@ -225,7 +264,7 @@ impl Identities {
             self.bytes += SHELF_BYTES;
             place
         });
-        let count = if attribute == ACCOUNT { &mut self.accounts } else { &mut self.count };
+        let count = if is_about_accounts(attribute) { &mut self.accounts } else { &mut self.count };
         let accounts = &mut self.shelves[place].accounts;
         let (had, had_bytes) = (accounts.len(), accounts.bytes());
         change(accounts);
@@ -288,7 +327,7 @@ impl Identities {
         self.count
     }
 
-    /// How many accounts have a tier.
+    /// How many tiers and other attributes all accounts have together.
     pub fn accounts(&self) -> usize {
         self.accounts
     }
@@ -303,6 +342,17 @@ impl Identities {
         Trie::<u8>::bytes_of(
             1 + account.tier.as_deref().map_or(0, str::len) + account.account.len(),
         )
+    }
+
+    /// The attributes that are recorded for the accounts of an API, each with its records.
+    pub fn account_shelves(&self, api: &str) -> impl Iterator<Item = (&str, &Shelf)> {
+        let shelves = self.shelves().into_iter().filter(move |shelf| *shelf.api == *api);
+        shelves.filter_map(|shelf| Some((account_attribute(&shelf.attribute)?, shelf)))
+    }
+
+    /// Whether anything is recorded under this name.
+    pub fn has_shelf(&self, api: &str, attribute: &str) -> bool {
+        self.place(shelf_number(api, attribute)).is_ok()
     }
 
     /// All identities and accounts, sorted by API and attribute.

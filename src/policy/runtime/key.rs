@@ -1,5 +1,6 @@
 //! The parts of a limit's key: attributes, and what is known of the request's route.
 
+use core::cmp::Reverse;
 use std::sync::Arc;
 
 use crate::engine::key::{LimitSpace, ValuesHash};
@@ -36,6 +37,24 @@ pub(crate) enum KeyPart {
     Set(NamedSets),
     /// One segment of the path. The first of these routes that the request matches says which.
     Segment(Arc<[(RouteSetId, u16)]>),
+}
+
+/// A part of a key that stands for all addresses of a network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct NetworkPart {
+    /// The bits of the network. Narrow ones are ordered first.
+    pub(crate) prefix: Reverse<u8>,
+    /// Its place in `per`.
+    pub(crate) place: u8,
+}
+
+impl NetworkPart {
+    /// It is ordered before all others.
+    pub(crate) const FIRST: Self = Self { prefix: Reverse(u8::MAX), place: 0 };
+
+    pub(crate) fn bits(self) -> KeyBits {
+        KeyBits { v4: self.prefix.0, v6: self.prefix.0 }
+    }
 }
 
 /// Stands for the route in the key of a request that matches none of a limit's routes.
@@ -214,18 +233,24 @@ pub(crate) fn hash_parts(
         let value = facts.value(slot).filter(|value| value.len() <= KEY_VALUE_BYTES_MAX)?;
         return Some(space.hash_one(value));
     }
-    hash_several(space, parts, facts)
+    hash_several(space, parts, facts, None)
 }
 
+/// The same for any parts. With `network`, one of them counts as the network that its address is in.
 #[inline(never)]
-fn hash_several(space: &LimitSpace, parts: &[KeyPart], facts: &Facts<'_>) -> Option<ValuesHash> {
+pub(super) fn hash_several(
+    space: &LimitSpace,
+    parts: &[KeyPart],
+    facts: &Facts<'_>,
+    network: Option<NetworkPart>,
+) -> Option<ValuesHash> {
     let mut values: [&[u8]; KEY_ATTRIBUTES_MAX] = [&[]; KEY_ATTRIBUTES_MAX];
     for (part, place) in parts.iter().zip(&mut values) {
         *place = part.value(facts).ok()?;
     }
     // Few keys have addresses, so only those pay for the buffers.
-    if parts.iter().any(KeyPart::is_address) {
-        return hash_with_addresses(space, parts, values);
+    if parts.iter().any(KeyPart::is_address) || network.is_some() {
+        return hash_with_addresses(space, parts, values, network);
     }
     Some(hash_values(space, values.get(..parts.len())?))
 }
@@ -235,13 +260,18 @@ fn hash_with_addresses(
     space: &LimitSpace,
     parts: &[KeyPart],
     found: [&[u8]; KEY_ATTRIBUTES_MAX],
+    network: Option<NetworkPart>,
 ) -> Option<ValuesHash> {
     let mut addresses = [[0; TEXT_BYTES]; KEY_ATTRIBUTES_MAX];
     let mut values: [&[u8]; KEY_ATTRIBUTES_MAX] = found;
-    for ((part, value), bytes) in parts.iter().zip(&mut values).zip(&mut addresses) {
-        if let KeyPart::Address { bits, .. } = part {
+    for (((part, value), bytes), place) in
+        parts.iter().zip(&mut values).zip(&mut addresses).zip(0..)
+    {
+        let own = if let KeyPart::Address { bits, .. } = part { Some(*bits) } else { None };
+        let of_network = network.filter(|network| network.place == place).map(NetworkPart::bits);
+        if let Some(bits) = of_network.or(own) {
             let bytes = bytes.first_chunk_mut::<KEY_BYTES>()?;
-            *value = address::key_form(address::parse(value)?, *bits, bytes);
+            *value = address::key_form(address::parse(value)?, bits, bytes);
         } else if let KeyPart::Ip(_) = part {
             *value = address::usual(value, bytes);
         }

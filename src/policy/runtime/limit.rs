@@ -3,6 +3,7 @@
 //! A limit with several windows, such as `fixed = "5/min, 50/day"`, becomes one [`Limit`] for each
 //! of them.
 
+use crate::datetime::{Anchor, Zone};
 use crate::engine::charge::{ChargeOn, Effect, LimitId};
 use crate::engine::key::{Key, LimitSpace};
 use crate::engine::memory::Share;
@@ -99,6 +100,21 @@ pub struct Limit {
     pub(crate) on: Option<Matcher>,
     /// Which of them it leaves out.
     pub(crate) except: Matcher,
+    /// The [number](Limit::number) of the limit that pays if this one lacks the units.
+    pub(crate) otherwise: Option<u16>,
+    /// Whether another limit names it in `otherwise`. It then applies only in that role.
+    pub is_fallback: bool,
+    /// With `otherwise`: for each request, whether its quota is the word `block`.
+    pub(crate) blocks: Option<Values<bool>>,
+}
+
+/// A value that a limit cannot use.
+#[derive(Debug, thiserror::Error)]
+#[error("limit `{limit}` needs {needed}, but the value is `{value}`")]
+pub struct UnfitValue {
+    value: String,
+    limit: Box<str>,
+    needed: &'static str,
 }
 
 impl Limits for Box<[Limit]> {
@@ -128,6 +144,28 @@ impl Limit {
     /// Whether a check is charged even if its cost does not fit.
     pub fn makes_debt(&self) -> bool {
         self.charge_on == ChargeOn::Debt
+    }
+
+    /// Whether it is part of a chain.
+    pub fn is_link(&self) -> bool {
+        self.otherwise.is_some() || self.is_fallback
+    }
+
+    /// Checks a value that operators give to the attribute in a slot.
+    pub(crate) fn check_value(&self, slot: u16, value: &str) -> Result<(), UnfitValue> {
+        let Some(CalendarWindow { zone, anchor, period, .. }) = &self.calendar else {
+            return Ok(());
+        };
+        let needed = match () {
+            () if zone.slot() == Some(slot) && Zone::named(value).is_none() => {
+                "a time zone, such as Europe/Berlin"
+            }
+            () if anchor.slot() == Some(slot) && Anchor::parse(*period, value).is_none() => {
+                "an anchor, such as 15 for a month that begins on the 15th"
+            }
+            () => return Ok(()),
+        };
+        Err(UnfitValue { value: value.to_owned(), limit: self.name.clone(), needed })
     }
 
     /// Whether only reports charge it.
@@ -212,7 +250,10 @@ impl Limit {
 
     /// Writes a quota of this limit for people: `60/min burst 120`, `25GB`.
     pub fn format_quota(&self, quota: &Quota) -> String {
-        format_quota(quota, self.quota_context.measure)
+        match quota {
+            Quota::Blocked(_) if self.is_link() => "0".to_owned(),
+            _ => format_quota(quota, self.quota_context.measure),
+        }
     }
 
     /// The key of the request's counter. `None` if a value is missing or wrong.

@@ -13,16 +13,17 @@ pub(crate) mod calendar;
 pub(crate) mod carried;
 pub(crate) mod declared;
 pub(crate) mod entries;
+pub(crate) mod identities;
 pub(crate) mod key;
 pub(crate) mod matcher;
 pub(crate) mod request;
 pub(crate) mod router;
+pub(crate) mod trie;
 pub(crate) mod values;
 
-// Limits, and what operators record beside the policy.
+// Limits, and their overrides.
 pub(crate) mod answer;
 pub(crate) mod charge;
-pub(crate) mod identities;
 pub(crate) mod limit;
 pub(crate) mod name;
 
@@ -30,7 +31,6 @@ pub(crate) mod overrides;
 pub(crate) mod prepared;
 pub(crate) mod route_index;
 pub(crate) mod single_limit;
-pub(crate) mod trie;
 
 // Answers.
 mod figures;
@@ -40,6 +40,7 @@ pub(crate) mod template;
 
 // Handles, and the questions that they answer.
 mod attributes;
+mod chains;
 mod delay;
 mod descriptors;
 pub(crate) mod explain;
@@ -52,5 +53,6 @@ mod partly_known;
 pub(crate) mod render;
 pub(crate) mod reserve;
 pub(crate) mod resolve;
+pub(crate) mod roles;
 pub(crate) mod subject;
 pub(crate) mod usage;

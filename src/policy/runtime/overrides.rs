@@ -3,6 +3,8 @@
 //! `compile/overrides.rs` makes them from what an operator sets. They are valid for one compiled
 //! policy.
 
+use std::collections::BTreeMap;
+
 use crate::datetime::format_time;
 use crate::engine::charge::LimitId;
 use crate::engine::key::Key;
@@ -10,7 +12,9 @@ use crate::engine::quota::Quota;
 use crate::engine::time::UtcTime;
 use crate::text::words::Mode;
 
+use super::key::{self, NetworkPart};
 use super::limit::Limit;
+use super::request::Facts;
 use super::trie::Trie;
 
 /// What replaces a limit for some of its keys.
@@ -22,6 +26,20 @@ pub struct Override {
     pub mode: Option<Mode>,
     /// When the override ends by itself.
     pub until: Option<UtcTime>,
+    /// Whether the quota is the word `block`, which unlike a quota of 0 ends a chain.
+    pub blocks: bool,
+    /// Whether it was set on top. Without a quota of its own, it then has that of the one below.
+    pub is_on_top: bool,
+}
+
+/// What an override does to one counter, to those of a network, or to all counters of a limit.
+pub(crate) struct Target {
+    pub(crate) limit: LimitId,
+    /// `None` is every key.
+    pub(crate) key: Option<Key>,
+    /// If this is set, the key has a network in place of an address.
+    pub(crate) network: Option<NetworkPart>,
+    pub(crate) value: Override,
 }
 
 impl Override {
@@ -31,7 +49,9 @@ impl Override {
 
     /// The override of a limit in words, for people: `600/min burst 1200 until …`.
     pub fn describe(&self, limit: &Limit) -> String {
-        let quota = self.quota.map(|quota| limit.format_quota(&quota));
+        let quota = self
+            .quota
+            .map(|quota| if self.blocks { "block".to_owned() } else { limit.format_quota(&quota) });
         let mut said: Vec<String> = quota.into_iter().collect();
         said.extend(self.mode.map(|mode| mode.name().to_owned()));
         if let Some(until) = self.until {
@@ -48,6 +68,8 @@ pub struct Overrides {
     counts: Vec<u32>,
     all: Trie<Ranked>,
     keyed: Trie<Ranked>,
+    /// For each limit, how many of those entries are for networks of each size, the narrowest first.
+    networks: BTreeMap<(LimitId, NetworkPart), u32>,
 }
 
 /// An override and its rank. Those of one counter are sorted, the highest rank first: it counts,
@@ -60,9 +82,51 @@ fn entry_key(limit: LimitId, key: Option<Key>) -> u128 {
     u128::from(key.map_or(0, Key::short)) << 64 | u128::from(limit.0) << 48
 }
 
+/// The bits of an entry's key that tell networks from each other, and from addresses.
+fn network_bits(network: Option<NetworkPart>) -> u128 {
+    network.map_or(0, |NetworkPart { prefix, place }| {
+        (u128::from(prefix.0) + 1) << 40 | u128::from(place) << 32
+    })
+}
+
 #[inline]
-fn in_force(ranked: Option<&[Ranked]>, now: UtcTime) -> Option<&Override> {
-    ranked?.iter().map(|(_, value)| value).find(|value| value.holds(now))
+fn in_force(ranked: Option<&[Ranked]>, now: UtcTime) -> Option<Override> {
+    let held = ranked?.iter().map(|(_, value)| *value).filter(|value| value.holds(now));
+    held.reduce(|top, below| match top.is_on_top && top.quota.is_none() {
+        true => Override { mode: top.mode, until: top.until, ..below },
+        false => top,
+    })
+}
+
+impl Limit {
+    /// The override that is in force for a request with this key. One for the key itself comes first, then
+    /// one for the narrowest network, then one for all keys.
+    #[inline]
+    pub(crate) fn find_override(
+        &self,
+        overrides: &Overrides,
+        key: Key,
+        facts: &Facts<'_>,
+        now: UtcTime,
+    ) -> Option<Override> {
+        if overrides.networks.is_empty() {
+            return overrides.find(self.id, key, now);
+        }
+        let of_limit =
+            overrides.networks.range((self.id, NetworkPart::FIRST)..).map(|(key, _)| key);
+        let mut networks = of_limit.take_while(|(limit, _)| *limit == self.id);
+        let of_network = |(_, network): &(LimitId, NetworkPart)| {
+            let key =
+                self.space.key(key::hash_several(&self.space, &self.per, facts, Some(*network))?);
+            in_force(
+                overrides.keyed.get(entry_key(self.id, Some(key)) | network_bits(Some(*network))),
+                now,
+            )
+        };
+        in_force(overrides.keyed.get(entry_key(self.id, Some(key))), now)
+            .or_else(|| networks.find_map(of_network))
+            .or_else(|| overrides.find_for_all(self.id, now))
+    }
 }
 
 impl Overrides {
@@ -70,15 +134,15 @@ impl Overrides {
     pub(crate) const COUNTER_BYTES: u64 = Trie::<Ranked>::bytes_of(1);
 
     /// The override that is in force for this key at `now`. One for the key itself wins over one
-    /// for all keys.
+    /// for all keys. A key alone does not tell its network: see [`Limit::find_override`].
     #[inline]
-    pub(crate) fn find(&self, limit: LimitId, key: Key, now: UtcTime) -> Option<&Override> {
+    pub(crate) fn find(&self, limit: LimitId, key: Key, now: UtcTime) -> Option<Override> {
         let of_key = in_force(self.keyed.get(entry_key(limit, Some(key))), now);
         of_key.or_else(|| self.find_for_all(limit, now))
     }
 
     /// The override that is in force for all keys at `now`.
-    pub fn find_for_all(&self, limit: LimitId, now: UtcTime) -> Option<&Override> {
+    pub fn find_for_all(&self, limit: LimitId, now: UtcTime) -> Option<Override> {
         in_force(self.all.get(entry_key(limit, None)), now)
     }
 
@@ -98,16 +162,11 @@ impl Overrides {
         self.all.bytes() + self.keyed.bytes()
     }
 
-    /// Sets or removes the override of this rank, for one key of a limit or for all.
-    pub(crate) fn set(
-        &mut self,
-        limit: LimitId,
-        key: Option<Key>,
-        rank: u64,
-        value: Option<Override>,
-    ) {
-        let entries = if key.is_some() { &mut self.keyed } else { &mut self.all };
-        let (key, limit) = (entry_key(limit, key), usize::from(limit.0));
+    /// Sets the override of this rank for a target, or removes it.
+    pub(crate) fn set(&mut self, target: &Target, rank: u64, value: Option<Override>) {
+        let entries = if target.key.is_some() { &mut self.keyed } else { &mut self.all };
+        let key = entry_key(target.limit, target.key) | network_bits(target.network);
+        let limit = usize::from(target.limit.0);
         let before = entries.get(key).unwrap_or_default();
         let mut ranked: Vec<Ranked> = before.iter().filter(|of| of.0 != rank).copied().collect();
         if let Some(value) = value {
@@ -116,6 +175,13 @@ impl Overrides {
         self.counts.resize(self.counts.len().max(limit + 1), 0);
         self.counts[limit] += u32::from(!ranked.is_empty());
         self.counts[limit] -= u32::from(!before.is_empty());
+        if let Some(network) = target.network {
+            let count = self.networks.entry((target.limit, network)).or_default();
+            *count = *count + u32::from(!ranked.is_empty()) - u32::from(!before.is_empty());
+            if *count == 0 {
+                self.networks.remove(&(target.limit, network));
+            }
+        }
         if ranked.is_empty() { entries.remove(key) } else { entries.insert(key, &ranked) }
     }
 }

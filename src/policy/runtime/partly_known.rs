@@ -67,7 +67,10 @@ impl PartlyKnown<'_> {
                 | Clause::Claim(slot, _)
                 | Clause::Lacks(slot),
                 Unknown::Unnamed,
-            ) => self.facts.value(*slot).is_none(),
+            ) => {
+                let is_recorded = self.facts.account.is_some() && self.handle.is_of_account(*slot);
+                self.facts.value(*slot).is_none() && !is_recorded
+            }
             (Clause::Attribute(slot, _) | Clause::Claim(slot, _) | Clause::Lacks(slot), _) => {
                 self.is_unclear_to_conditions(*slot)
             }
@@ -112,14 +115,16 @@ impl PartlyKnown<'_> {
     }
 
     /// Whether the value in a slot is one of [`Unknown::Values`]. An identity chooses the account,
-    /// and the account chooses the tier, unless the request names them.
+    /// and the account chooses the tier and its attributes, unless the request names them.
     pub(super) fn is_unclear(&self, slot: u16) -> bool {
         let Unknown::Values(slots) = self.unknown else { return false };
         let has = |slot: u16| slots.checked_shr(slot.into()).is_some_and(|bits| bits & 1 == 1);
         let follows = self.handle.account.as_ref().is_some_and(|accounts| {
             let has_identity = accounts.identities.iter().any(|(identity, ..)| has(*identity));
             (has_identity || has(accounts.account))
-                && (slot == accounts.account || Some(slot) == self.handle.tier_slot)
+                && (slot == accounts.account
+                    || Some(slot) == self.handle.tier_slot
+                    || self.handle.is_of_account(slot))
         });
         has(slot) || (follows && self.facts.request.value(slot).is_none())
     }

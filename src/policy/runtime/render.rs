@@ -234,7 +234,7 @@ impl<'a> ReplyValues<'a> {
     }
 
     /// Each limit that applies, with its reading.
-    fn applying(&self) -> impl Iterator<Item = (&'a Limit, &'a Reading)> {
+    fn applying(&self) -> impl Iterator<Item = (&'a Limit, &'a Reading)> + Clone {
         let limits = self.limits.iter();
         let limits = limits.filter_map(|index| self.handle.limits.get(usize::from(*index)));
         limits.zip(self.readings)
@@ -250,13 +250,22 @@ impl<'a> ReplyValues<'a> {
     fn shown(&self, which: ShownLimit) -> Option<(&'a Limit, &'a Reading)> {
         match which {
             ShownLimit::Binding => Some((self.binding_limit()?, self.binding_reading()?)),
+            ShownLimit::Payer if self.decision.verdict == Verdict::Deny => None,
+            ShownLimit::Payer => {
+                let links = || {
+                    self.applying()
+                        .filter(|(limit, reading)| limit.is_link() && !reading.is_on_standby())
+                };
+                binding_one(links()).or_else(|| links().next())
+            }
             ShownLimit::Limit(limit) => self.limit(limit),
             ShownLimit::From(source) => {
                 let source = self.handle.reply.sources.get(usize::from(source))?;
                 let mut limits = source.limits.iter().filter_map(|limit| self.shown(*limit));
                 match source.pick {
                     Pick::First => limits.next(),
-                    Pick::Binding => binding_one(limits),
+                    Pick::Binding => binding_one(limits.clone())
+                        .or_else(|| limits.find(|(_, reading)| reading.is_on_standby())),
                 }
             }
         }
@@ -265,7 +274,7 @@ impl<'a> ReplyValues<'a> {
     /// Whether a limit that applies has reached the share of its quota at which it warns.
     fn warns(&self) -> bool {
         self.applying().any(|(limit, reading)| {
-            let percent = limit.warn.filter(|_| reading.effect == Effect::Enforce);
+            let percent = limit.warn.filter(|_| reading.effect != Effect::Shadow);
             percent.is_some_and(|percent| {
                 let (left, all) = (u128::from(reading.remaining()), u128::from(reading.limit()));
                 left * 100 <= all * u128::from(100 - percent)

@@ -1,5 +1,6 @@
 //! One request, and what a handle finds out about it before it looks at limits.
 
+use super::identities::{AccountAttribute, Identities};
 use super::router::BitSet;
 
 /// One request, in the positions that a handle gives to attributes and meters.
@@ -64,6 +65,24 @@ pub(crate) struct Facts<'a> {
     pub(crate) account_slot: Option<u16>,
     /// The account that the request names, or else the one that its identity belongs to.
     pub(crate) account: Option<&'a [u8]>,
+    /// The attributes of accounts, if the handle reads some.
+    pub(crate) recorded: Option<Recorded<'a>>,
+}
+
+/// Where the attributes of accounts are found.
+#[derive(Clone, Copy)]
+pub(crate) struct Recorded<'a> {
+    pub(crate) attributes: &'a [AccountAttribute],
+    pub(crate) identities: Option<&'a Identities>,
+}
+
+impl<'a> Recorded<'a> {
+    #[inline(never)]
+    fn value(&self, slot: u16, account: Option<&[u8]>) -> Option<&'a [u8]> {
+        let attribute = self.attributes.iter().find(|attribute| attribute.slot == slot)?;
+        let own = || self.identities?.find(&attribute.hasher, account?)?.tier;
+        own().or(attribute.default.as_deref())
+    }
 }
 
 /// The limits of a handle, as a condition sees them. Limits contain conditions, so conditions do not
@@ -88,13 +107,18 @@ impl<'a> Facts<'a> {
             names_tier: tier.is_some(),
             account_slot: None,
             account: None,
+            recorded: None,
         }
     }
 
-    /// The value in a slot. For the slot of `account`, the account that was found.
+    /// The value in a slot. For the slot of `account`, the account that was found. What the request says
+    /// comes before what is recorded for its account.
     #[inline]
     pub(crate) fn value(&self, slot: u16) -> Option<&'a [u8]> {
-        if self.account_slot == Some(slot) { self.account } else { self.request.value(slot) }
+        if self.account_slot == Some(slot) {
+            return self.account;
+        }
+        self.request.value(slot).or_else(|| self.recorded.as_ref()?.value(slot, self.account))
     }
 
     /// Says what is wrong with a request that needs a known tier and has none.

@@ -11,19 +11,19 @@ use crate::engine::quota::UNITS_MAX;
 use crate::text::words::{Mode, RuleEffect};
 
 use super::calendar::CalendarCache;
+use super::chains::OwnCharges;
 use super::charge::{ChargeError, Context, RequestCache};
 use super::handle::Handle;
 use super::key::BadSlot;
 use super::limit::Limit;
 use super::request::{Facts, Request, ValueProblem};
 
-/// How a limit charges a request: [`Limit::checked_charge`], or [`Limit::reported_charge`] for a report.
-type ChargeOf = fn(
-    &Limit,
-    &Facts<'_>,
-    &Context<'_>,
-    &mut RequestCache<'_>,
-) -> Result<Option<Charge>, ChargeError>;
+/// What a request is resolved for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Check,
+    Report,
+}
 
 /// One request of a check that has several.
 #[derive(Clone, Copy, Debug)]
@@ -117,6 +117,11 @@ pub enum ResolveError {
         /// How many apply.
         found: usize,
     },
+    /// Caller: an adjustment names no limit, and several links of a chain may have paid.
+    UnknownPayer {
+        /// Index in [`Handle::limits`] of a later link.
+        limit: u16,
+    },
 }
 
 impl ResolveError {
@@ -165,12 +170,17 @@ impl fmt::Display for Described<'_> {
             ResolveError::TooManyLimits { found } => {
                 write!(f, "at most {CHARGES_MAX} limits may apply to a request, but {found} do")
             }
+            ResolveError::UnknownPayer { limit } => write!(
+                f,
+                "`{}` may have paid in place of another limit; name the limit to adjust",
+                limit_name(limit)
+            ),
         }
     }
 }
 
 impl Handle {
-    /// Resolves one request. Appends its charges to `charges`, ordered by limit name, and the index
+    /// Resolves one request. Appends its charges to `charges`, ordered by limit name and then its fallbacks, and the index
     /// of each charge's limit in [`Handle::limits`] to `limits`. If a rule answers the request, it
     /// appends nothing: see [`Resolved::rule`].
     ///
@@ -277,6 +287,10 @@ impl Handle {
             resolved.unmatched = false;
             limits.push(index as u16);
         }
+        if self.has_chains {
+            let own = OwnCharges { count: charges.len() - resolved.charges_at, charges, limits };
+            resolved.has_free |= self.append_links(&facts, context, &mut cache, own)?;
+        }
         Ok(())
     }
 
@@ -295,7 +309,7 @@ impl Handle {
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
     ) -> Result<Resolved, ResolveError> {
-        let named = (Some(named), Limit::checked_charge as ChargeOf);
+        let named = (Some(named), Purpose::Check);
         self.resolve_each(named, request, context, scratch, charges, limits)
     }
 
@@ -314,16 +328,12 @@ impl Handle {
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
     ) -> Result<Resolved, ResolveError> {
-        let charge_of: ChargeOf = match named {
-            Some(_) => Limit::named_reported_charge,
-            None => Limit::reported_charge,
-        };
-        self.resolve_each((named, charge_of), request, context, scratch, charges, limits)
+        self.resolve_each((named, Purpose::Report), request, context, scratch, charges, limits)
     }
 
     fn resolve_each(
         &self,
-        (named, charge_of): (Option<&[u16]>, ChargeOf),
+        (named, purpose): (Option<&[u16]>, Purpose),
         request: &Request<'_>,
         context: &Context<'_>,
         scratch: &mut Scratch,
@@ -344,9 +354,19 @@ impl Handle {
         let indexes = named.unwrap_or_default().iter().copied().chain(all);
         let rule = self.rule_for(&facts)?;
         let (mut cache, mut lacks, mut has_free) = (RequestCache::new(calendars), None, false);
+        let is_in_named_chain =
+            |limit: &Limit| limit.is_fallback && named.is_some_and(|all| self.reaches(all, limit));
         for index in indexes.filter(|_| rule.is_none()) {
             let Some(limit) = self.limits.get(usize::from(index)) else { continue };
-            let error = match charge_of(limit, &facts, context, &mut cache) {
+            let charge = match (purpose, named) {
+                (Purpose::Check, _) if is_in_named_chain(limit) => continue,
+                (Purpose::Check, _) => limit.checked_charge(&facts, context, &mut cache),
+                (Purpose::Report, Some(_)) => {
+                    limit.named_reported_charge(&facts, context, &mut cache)
+                }
+                (Purpose::Report, None) => limit.reported_charge(&facts, context, &mut cache),
+            };
+            let error = match charge {
                 Ok(Some(charge)) => {
                     has_free |= limit.is_free(charge.effect, charge.cost);
                     charges.push(charge);
@@ -369,8 +389,14 @@ impl Handle {
             limits.truncate(limits_at);
             return Err(error);
         }
-        let count = charges.len() - charges_at;
-        let tier = facts.tier;
+        if self.has_chains && purpose == Purpose::Check {
+            let own = OwnCharges { count: charges.len() - charges_at, charges, limits };
+            has_free |= self.append_links(&facts, context, &mut cache, own).inspect_err(|_| {
+                charges.truncate(charges_at);
+                limits.truncate(limits_at);
+            })?;
+        }
+        let (count, tier) = (charges.len() - charges_at, facts.tier);
         Ok(Resolved { charges_at, limits_at, count, unmatched: false, rule, tier, lacks, has_free })
     }
 

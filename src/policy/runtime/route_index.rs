@@ -37,7 +37,7 @@ impl RouteIndex {
         let nothing = vec![0; limits.len().div_ceil(64)].into_boxed_slice();
         let (mut anywhere, mut conditional) = (nothing.clone(), nothing);
         let mut of_sets: Vec<Vec<WordChange>> = Vec::new();
-        for (index, limit) in limits.iter().enumerate() {
+        for (index, limit) in limits.iter().enumerate().filter(|(_, limit)| !limit.is_fallback) {
             let (word, bit) = (index / 64, 1 << (index % 64));
             let on = limit.on.as_ref().filter(|on| on.conditions.is_empty());
             if on.is_none() {
@@ -72,7 +72,11 @@ impl RouteIndex {
             Self { anywhere, conditional, changes, begins, of_known: 0, has_all_for_known: false };
         let of_known = index.word(0, known);
         let always = (of_known & !index.conditional(0)).count_ones() as usize;
-        Self { of_known, has_all_for_known: always == limits.len(), ..index }
+        Self {
+            of_known,
+            has_all_for_known: always == limits.len() && !limits.iter().any(Limit::is_link),
+            ..index
+        }
     }
 
     /// The limits that may apply to a request in these route sets, in order. `true` beside a limit

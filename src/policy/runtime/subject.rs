@@ -127,9 +127,10 @@ impl Handle {
         let needs_more = !limit.quotas.depends_only_on_tier() || limit.calendar.is_some();
         if needs_more {
             // An override may end before anybody looks, so its quota is not kept.
-            let is_overridden = context.overrides.is_some_and(|all| {
-                all.find(limit.id, charge.key, context.now).is_some_and(|of| of.quota.is_some())
-            });
+            let overridden = context
+                .overrides
+                .and_then(|all| limit.find_override(all, charge.key, &facts, context.now));
+            let is_overridden = overridden.is_some_and(|found| found.quota.is_some());
             subject.quota = (!is_overridden).then(|| charge.quota.words());
         }
         let (values, mut at) = (subject.values.as_flattened_mut(), 0);
@@ -222,9 +223,17 @@ impl Handle {
                 Mode::Off => Err(UnknownCounter::because("off")),
                 _ => limit.charge_of(subject, &facts, context),
             };
-            let (key, overridden) = (subject.named_key(limit), overridden.copied());
+            let (key, is_blocked) =
+                (subject.named_key(limit), overridden.is_some_and(|found| found.blocks));
             usage.uses.retain(|found| found.limit != index);
-            usage.uses.push(CounterUsage { limit: index, place: None, key, charge, overridden });
+            usage.uses.push(CounterUsage {
+                limit: index,
+                place: None,
+                key,
+                charge,
+                overridden,
+                is_blocked,
+            });
         }
         usage.uses.sort_by_key(|found| found.limit);
         usage

@@ -33,6 +33,8 @@ pub(crate) enum Placeholder {
 pub(crate) enum ShownLimit {
     /// The one that denied, or the one with the smallest share left if the request is allowed.
     Binding,
+    /// The link of a chain that has paid.
+    Payer,
     /// The limit with this index in the API.
     Limit(u16),
     /// One of several, by the index in

@@ -34,6 +34,8 @@ pub struct CounterUsage {
     pub charge: Result<Charge, UnknownCounter>,
     /// The override for this key.
     pub overridden: Option<Override>,
+    /// Whether its quota is the word `block`, so that no fallback pays.
+    pub is_blocked: bool,
 }
 
 /// Why a counter could not be found.
@@ -193,7 +195,17 @@ impl Handle {
                 Some(_) => {}
                 None => {
                     let overridden = limit.overridden(facts, context);
-                    uses.push(CounterUsage { limit: index as u16, place, key, charge, overridden });
+                    let is_blocked = charge
+                        .as_ref()
+                        .is_ok_and(|charge| limit.is_blocked(charge, facts, context));
+                    uses.push(CounterUsage {
+                        limit: index as u16,
+                        place,
+                        key,
+                        charge,
+                        overridden,
+                        is_blocked,
+                    });
                 }
             }
         };
@@ -443,7 +455,14 @@ impl Limit {
             (name.to_string(), value.unwrap_or_else(|| "?".to_owned()))
         });
         let key = shown.collect();
-        CounterUsage { limit: index as u16, place, key, charge: Err(unknown), overridden: None }
+        CounterUsage {
+            is_blocked: false,
+            limit: index as u16,
+            place,
+            key,
+            charge: Err(unknown),
+            overridden: None,
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use crate::runtime::limit::without_window;
 use crate::runtime::request::Request;
 use crate::text::amount::{Measure, amount_alone};
 use crate::text::code::ErrorCode;
-use crate::text::document::{ActionText, REQUESTS, StepText, TestText};
+use crate::text::document::{ActionText, IdentityText, REQUESTS, StepText, TestText};
 use crate::text::error::{Errors, did_you_mean, similar_or_all};
 use crate::text::tree::{Text, TomlNode, TomlValue};
 
@@ -50,30 +50,7 @@ pub(crate) fn compile(
     let source = sources.get(text.span.source as usize)?;
     let mut identities = Identities::default();
     for identity in &text.identities {
-        let known = || handle.account.iter().flat_map(|slots| &slots.identities);
-        if !known().any(|(_, name, _)| **name == *identity.attribute.value) {
-            let message = format!("`{}` does not identify an account", identity.attribute.value);
-            let names: Vec<&str> = known().map(|(_, name, _)| &**name).collect();
-            let help = match names.as_slice() {
-                [] => "the API says which do: `subject.account = [\"api_key\", …]`".to_owned(),
-                names => format!("identities are {}", names.join(", ")),
-            };
-            errors.push_with_help(
-                ErrorCode::UnknownAttribute,
-                identity.attribute.span,
-                message,
-                help,
-            );
-        }
-        let (api, attribute) = (&text.api.value, &identity.attribute.value);
-        let account = policy.normal_text(api, ACCOUNT, &identity.account);
-        let account = Account { account: account.into(), tier: None };
-        let value = policy.identity_hash(api, attribute, identity.value.as_bytes());
-        let (own, attribute) = (api.as_str().into(), attribute.as_str().into());
-        identities.put(&Identity { api: own, attribute, value, account });
-        if let Some(tier) = &identity.tier {
-            identities.put(&policy.account_record(api, &identity.account, tier));
-        }
+        record(identity, handle, policy, &mut identities, errors);
     }
     let requests = text.steps.iter().filter_map(|step| match &step.action {
         ActionText::Send { send, .. }
@@ -109,6 +86,44 @@ pub(crate) fn compile(
         steps,
         language: if quotes == Quotes::Text { 1 } else { 5 },
     })
+}
+
+/// Records an identity of a test, with the tier and the attributes of its account.
+fn record(
+    IdentityText { values, account, tier }: &IdentityText,
+    handle: &Handle,
+    policy: &Policy,
+    identities: &mut Identities,
+    errors: &mut Errors,
+) {
+    let (api, mut has_identity) = (handle.api(), false);
+    for (attribute, value) in values {
+        let name = attribute.value.as_str();
+        if handle.account_attributes().any(|known| known == name) {
+            if let Err(error) = handle.check_value(name, value) {
+                errors.push(ErrorCode::Identity, attribute.span, error.to_string());
+            }
+            identities.put(&policy.attribute_record(api, account, name, value));
+            continue;
+        }
+        if core::mem::replace(&mut has_identity, true) {
+            errors.push(ErrorCode::Identity, attribute.span, "an identity has only one attribute");
+        } else if !handle.identities().any(|known| known == name) {
+            let message = format!("`{name}` does not identify an account");
+            let help = match handle.identities().collect::<Vec<_>>().as_slice() {
+                [] => "the API says which do: `subject.account = [\"api_key\", …]`".to_owned(),
+                names => format!("identities are {}", names.join(", ")),
+            };
+            errors.push_with_help(ErrorCode::UnknownAttribute, attribute.span, message, help);
+        }
+        let account =
+            Account { account: policy.normal_text(api, ACCOUNT, account).into(), tier: None };
+        let value = policy.identity_hash(api, name, value.as_bytes());
+        identities.put(&Identity { api: api.into(), attribute: name.into(), value, account });
+    }
+    if let Some(tier) = tier {
+        identities.put(&policy.account_record(api, account, tier));
+    }
 }
 
 fn compile_step(
@@ -361,6 +376,11 @@ fn compile_expect(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<E
     let mut words = text.value.split_whitespace();
     let expected = match (words.next(), words.next(), words.next()) {
         (Some("allow"), None, None) => Expected::Allow,
+        (Some("allow"), Some(name), None)
+            if handle.limits().iter().any(|limit| limit.is_link() && *limit.name == *name) =>
+        {
+            Expected::PaidBy(name.to_owned())
+        }
         (Some("deny"), None, None) => Expected::Deny(None),
         (Some("bypass"), None, None) => Expected::Bypass,
         (Some("deny"), Some(what), None) => {
@@ -375,7 +395,10 @@ fn compile_expect(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<E
                 ErrorCode::Test,
                 text.span,
                 message,
-                "write `allow`, `deny`, `deny LIMIT` or `bypass`; a status goes into `status = 429`",
+                match handle.has_chains() {
+                    true => "write `allow`, `allow LINK`, `deny`, `deny LIMIT` or `bypass`",
+                    false => "write `allow`, `deny`, `deny LIMIT` or `bypass`; a status goes into `status = 429`",
+                },
             );
             return None;
         }

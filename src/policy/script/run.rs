@@ -221,7 +221,13 @@ impl Run<'_> {
             let rule = self.handle.rules().get(usize::from(*rule));
             let bypassed = rule.is_some_and(|rule| rule.effect == RuleEffect::Bypass);
             let code = rule.map_or("", |rule| &*rule.code);
-            return FoundDecision { verdict, bypassed, limit: (code, ""), misfit: None };
+            return FoundDecision {
+                verdict,
+                bypassed,
+                limit: (code, ""),
+                misfit: None,
+                payers: Vec::new(),
+            };
         }
         let limit = match resolved {
             Err(ResolveError::BadAttribute { limit, .. }) => *limit,
@@ -233,6 +239,10 @@ impl Run<'_> {
             bypassed: false,
             limit: limit.map_or(("", ""), |limit| (&*limit.name, &*limit.window)),
             misfit: resolved.err().map(|error| error.describe(self.handle).to_string()),
+            payers: self
+                .handle
+                .payers(&self.buffers.limits, decision, &self.buffers.details.readings)
+                .collect(),
         }
     }
 }
@@ -368,6 +378,8 @@ struct FoundDecision<'a> {
     limit: (&'a str, &'a str),
     /// Why the request does not fit the policy, if it does not.
     misfit: Option<String>,
+    /// The links of chains that have paid.
+    payers: Vec<&'a str>,
 }
 
 impl core::fmt::Display for FoundDecision<'_> {
@@ -377,7 +389,8 @@ impl core::fmt::Display for FoundDecision<'_> {
         }
         match (self.verdict, self.limit) {
             (Verdict::Allow, _) if self.bypassed => f.write_str("bypass"),
-            (Verdict::Allow, _) => f.write_str("allow"),
+            (Verdict::Allow, _) if self.payers.is_empty() => f.write_str("allow"),
+            (Verdict::Allow, _) => write!(f, "allow {}", self.payers.join(", ")),
             (Verdict::Deny, ("", "")) => f.write_str("deny"),
             (Verdict::Deny, (name, "")) => write!(f, "deny {name}"),
             (Verdict::Deny, (name, window)) => write!(f, "deny {name}.{window}"),
@@ -389,6 +402,7 @@ impl Expected {
     fn is(&self, found: &FoundDecision<'_>) -> bool {
         match (self, found.verdict) {
             (Self::Bypass, Verdict::Allow) => found.bypassed,
+            (Self::PaidBy(name), Verdict::Allow) => found.payers.contains(&name.as_str()),
             (Self::Allow, Verdict::Allow) | (Self::Deny(None), Verdict::Deny) => true,
             (Self::Deny(Some(name)), Verdict::Deny) => {
                 name == found.limit.0 || name.split_once('.') == Some(found.limit)
@@ -403,6 +417,7 @@ impl TestStep {
         match &self.expect {
             None => "a decision".to_owned(),
             Some(Expected::Allow) => "allow".to_owned(),
+            Some(Expected::PaidBy(name)) => format!("allow {name}"),
             Some(Expected::Bypass) => "bypass".to_owned(),
             Some(Expected::Deny(None)) => "deny".to_owned(),
             Some(Expected::Deny(Some(name))) => format!("deny {name}"),

@@ -93,6 +93,8 @@ pub(super) enum StepAction {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Expected {
     Allow,
+    /// Allowed, and this link of a chain has paid.
+    PaidBy(String),
     /// Denied by anything, by a limit or rule, or by one window of a limit.
     Deny(Option<String>),
     /// Allowed by a rule.

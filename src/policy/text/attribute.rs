@@ -2,7 +2,7 @@
 
 use core::fmt;
 
-use crate::maxima::SLOTS_MAX;
+use crate::maxima::{ACCOUNT_VALUE_BYTES_MAX, SLOTS_MAX};
 
 use super::code::ErrorCode;
 use super::error::Errors;
@@ -17,6 +17,10 @@ const BUILT_IN: [&str; 7] = ["ip", "method", "path", "route", "class", "endpoint
 
 /// The names under which callers send the parts of a request that have attributes in them.
 pub const CARRIERS: [&str; 4] = ["@query", "@cookie", "@host", "@authorization"];
+
+/// What commands and files about accounts have beside their attributes.
+const RECORD_FIELDS: [&str; 7] =
+    ["account", "tier", "api", "attribute", "value", "hash", "key_tier"];
 
 const VERIFIED: &str = "verified_by_gateway";
 
@@ -40,6 +44,10 @@ pub(crate) struct AttributeText {
     pub(crate) origin: Option<Origin>,
     /// Whether case and outer spaces make no difference.
     pub(crate) ignores_case: bool,
+    /// Whether operators record it for each account.
+    pub(crate) is_of_account: bool,
+    /// Its value for accounts that have none.
+    pub(crate) default: Option<Text>,
 }
 
 /// Where in a request an attribute is.
@@ -88,6 +96,12 @@ impl fmt::Display for AttributeText {
         if let Some(origin) = &self.origin {
             write!(f, " from {origin}")?;
         }
+        if self.is_of_account {
+            f.write_str(" of the account")?;
+        }
+        if let Some(default) = &self.default {
+            write!(f, ", `{}` by default", default.value)?;
+        }
         f.write_str(if self.ignores_case { " in any case" } else { "" })
     }
 }
@@ -110,7 +124,8 @@ fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
         errors.push_with_help(ErrorCode::ReservedName, name.span, message, "choose another name");
     }
     let help = "write `{ query = \"api_key\" }`, `{ cookie = \"sid\" }`, `{ host = true }`, \
-                `{ bearer = true }`, `{ claim = \"sub\" }` or `{ ignore_case = true }`";
+                `{ bearer = true }`, `{ claim = \"sub\" }`, `{ account = true }` or \
+                `{ ignore_case = true }`";
     let table = table_or(&entry.node, help, errors)?;
     let mut keys = Keys::with_hints(table, HINTS);
     let mut origins = Vec::new();
@@ -121,7 +136,12 @@ fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
     origins.extend(is_set(&mut keys, "bearer", errors).then_some(Origin::Bearer));
     let is_verified = is_set(&mut keys, VERIFIED, errors);
     let ignores_case = is_set(&mut keys, "ignore_case", errors);
+    let is_of_account = is_set(&mut keys, "account", errors);
+    let default = keys.take("default").and_then(|entry| default(entry, is_of_account, errors));
     keys.finish(errors);
+    if is_of_account {
+        check_of_account(name, origins.first(), errors);
+    }
     match (origins.as_slice(), is_verified) {
         _ if errors.len() > before => {}
         ([first, second, ..], _) => {
@@ -155,7 +175,38 @@ fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
         }
         (_, false) => {}
     }
-    Some(AttributeText { name: name.clone(), origin: origins.pop(), ignores_case })
+    Some(AttributeText {
+        name: name.clone(),
+        origin: origins.pop(),
+        ignores_case,
+        is_of_account,
+        default,
+    })
+}
+
+fn default(entry: &TomlEntry, is_of_account: bool, errors: &mut Errors) -> Option<Text> {
+    if !is_of_account {
+        errors.push(ErrorCode::Misplaced, entry.key.span, "`default` is only for `account = true`");
+    }
+    let value = match entry.node.value {
+        TomlValue::Integer(Some(number)) => Text::made(number.to_string(), entry.node.span),
+        _ => text(&entry.node, errors)?.clone(),
+    };
+    too_many("bytes", value.value.len(), ACCOUNT_VALUE_BYTES_MAX, value.span, errors);
+    Some(value)
+}
+
+fn check_of_account(name: &Text, origin: Option<&Origin>, errors: &mut Errors) {
+    if let Some(origin) = origin {
+        let message = format!("`{}` comes from the account and from {origin}", name.value);
+        let help = "customers could choose their own value; give each an attribute of its own";
+        errors.push_with_help(ErrorCode::Misplaced, name.span, message, help);
+    }
+    if RECORD_FIELDS.contains(&&*name.value) {
+        let message =
+            format!("`{}` has a meaning of its own in the records of accounts", name.value);
+        errors.push_with_help(ErrorCode::ReservedName, name.span, message, "choose another name");
+    }
 }
 
 /// Reads the name of a parameter, a cookie or a claim. It must have none of `separators`.

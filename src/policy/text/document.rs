@@ -163,6 +163,8 @@ pub(crate) struct LimitText {
     pub(crate) skip_missing: bool,
     /// `None` if the limit does not say.
     pub(crate) answer: Option<(AnswerFrom, Span)>,
+    /// The limit that pays if this one lacks the units.
+    pub(crate) otherwise: Option<Text>,
 }
 
 /// `[api.NAME.headers]`.
@@ -211,8 +213,8 @@ pub(crate) struct TestText {
 /// An identity that is recorded for the time of a test.
 #[derive(Debug)]
 pub(crate) struct IdentityText {
-    pub(crate) attribute: Text,
-    pub(crate) value: String,
+    /// The identity itself, and attributes of its account.
+    pub(crate) values: Vec<(Text, String)>,
     pub(crate) account: String,
     pub(crate) tier: Option<String>,
 }

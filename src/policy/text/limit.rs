@@ -69,6 +69,7 @@ const HINTS: Hints = Hints {
         ),
         ("reset reset_on clear_on forget", "write `clear = { status = \"2*\" }`"),
         ("retain retention history", "a calendar limit can keep its totals: `keep = \"400day\"`"),
+        ("overage fallback else then", "another limit can pay: `otherwise = \"overage\"`"),
         ("ttl timeout expires", "write `lease = \"2min\"`"),
         ("status_code http_status code", "write `status = 429`"),
         ("message body error response", "write `[api.NAME.denied]`, and there `body = …`"),
@@ -142,6 +143,7 @@ pub(super) fn limit(
     });
     let answer =
         keys.take("answer").and_then(|entry| Some((answer(&entry.node, errors)?, entry.node.span)));
+    let otherwise = keys.take("otherwise").and_then(|entry| text(&entry.node, errors)).cloned();
     let kind = kind(name, &mut keys, errors);
     let align_entry = keys.take("align");
     let align = align_entry.and_then(|entry| {
@@ -253,7 +255,7 @@ pub(super) fn limit(
     check_unlimited(&quotas, &quota_context, quota_entry, errors);
     let windows = |leaf: &&QuotaText| match leaf {
         QuotaText::Windows(windows) => windows.len(),
-        QuotaText::Unlimited | QuotaText::Blocked => 1,
+        QuotaText::Unlimited | QuotaText::Blocked | QuotaText::Zero => 1,
     };
     if let Some(entry) = block_entry.filter(|_| quotas.leaves().iter().any(|of| windows(of) > 1)) {
         let message = "`block` beside several windows";
@@ -288,6 +290,7 @@ pub(super) fn limit(
         when_unavailable,
         skip_missing: skip_missing.unwrap_or(false),
         answer,
+        otherwise,
     })
 }
 
@@ -399,8 +402,7 @@ fn quota(node: &TomlNode, quota_context: &QuotaContext, errors: &mut Errors) -> 
     }
 }
 
-/// Reports a limit that denies everybody. Reports a limit with windows that is unlimited everywhere,
-/// too: nothing says which windows it has.
+/// Reports a limit with windows that is unlimited everywhere: nothing says which windows it has.
 fn check_unlimited(
     quotas: &ValueTree<QuotaText>,
     quota_context: &QuotaContext,
@@ -408,12 +410,9 @@ fn check_unlimited(
     errors: &mut Errors,
 ) {
     let windowed = matches!(quota_context.kind, Kind::Fixed | Kind::Calendar);
-    let all = |is: fn(&QuotaText) -> bool| quotas.leaves().into_iter().all(is);
-    if all(|leaf| matches!(leaf, QuotaText::Blocked)) {
-        let help = "to forbid requests, write a rule: `deny = [{ when = … }]`";
-        let message = "a limit of 0 units for everybody";
-        errors.push_with_help(ErrorCode::Quota, entry.node.span, message, help);
-    } else if windowed && all(|leaf| !matches!(leaf, QuotaText::Windows(_))) {
+    let leaves = quotas.leaves();
+    let has_windows = leaves.iter().any(|leaf| matches!(leaf, QuotaText::Windows(_)));
+    if windowed && !has_windows && leaves.contains(&&QuotaText::Unlimited) {
         let help = "name its windows, as in \"unlimited/day\"";
         errors.push_with_help(
             ErrorCode::Unlimited,

@@ -85,8 +85,10 @@ pub(crate) struct Window {
 pub(crate) enum QuotaText {
     /// Unlimited, in all windows that the limit has.
     Unlimited,
-    /// No units at all, in any window.
+    /// The word `block`: no units at all, in any window.
     Blocked,
+    /// The same as a number. In a chain, the next link pays.
+    Zero,
     /// Windows from the shortest. Kinds without windows have one without a name.
     Windows(Vec<Window>),
 }
@@ -141,7 +143,7 @@ impl QuotaContext {
     /// Makes a quota of an amount that is written as a number.
     pub(crate) fn of_number(&self, units: u64) -> Result<QuotaText, QuotaError> {
         let quota = match self.kind {
-            _ if units == 0 => return Ok(QuotaText::Blocked),
+            _ if units == 0 => return Ok(QuotaText::Zero),
             Kind::Level => Quota::level(units)?,
             Kind::Cap => Quota::cap(units)?,
             _ => Quota::concurrent(units, self.lease)?,
@@ -185,7 +187,7 @@ impl QuotaContext {
             return Err(error.with_help("write \"unlimited\""));
         }
         if (rate.units, burst) == (0, 0) {
-            return Ok(QuotaText::Blocked);
+            return Ok(QuotaText::Zero);
         }
         let quota = Quota::bucket(rate.units, rate.window(), burst)
             .map_err(|error| out_of_range(0..text.len(), error))?;
@@ -196,7 +198,7 @@ impl QuotaContext {
     fn rates(&self, text: &str) -> Result<QuotaText, ValueTextError> {
         let rates = list(text, |reader| Rate::read(reader, self.measure))?;
         if rates.iter().all(|(rate, _)| rate.units == 0) {
-            return Ok(QuotaText::Blocked);
+            return Ok(QuotaText::Zero);
         }
         let rates = in_order(rates, |rate| rate.window().get(), |rate| rate.units)?;
         let windows = rates.into_iter().map(|(rate, at)| {
@@ -216,7 +218,7 @@ impl QuotaContext {
     fn periods(&self, text: &str) -> Result<QuotaText, ValueTextError> {
         let rates = list(text, |reader| CalendarRate::read(reader, self.measure))?;
         if rates.iter().all(|(rate, _)| rate.units == 0) {
-            return Ok(QuotaText::Blocked);
+            return Ok(QuotaText::Zero);
         }
         let rates = in_order(rates, |rate| rate.period as u64, |rate| rate.units)?;
         let windows = rates.into_iter().map(|(rate, at)| {
@@ -413,7 +415,7 @@ mod tests {
     fn windows(kind: Kind, text: &str) -> Result<Vec<Window>, ValueTextError> {
         match context(kind, Measure::Count).read(text)? {
             QuotaText::Windows(windows) => Ok(windows),
-            QuotaText::Unlimited | QuotaText::Blocked => Ok(Vec::new()),
+            QuotaText::Unlimited | QuotaText::Blocked | QuotaText::Zero => Ok(Vec::new()),
         }
     }
 
@@ -483,7 +485,7 @@ mod tests {
                     Ok(QuotaText::Windows(windows)) => {
                         format_quota(&windows[0].quota, Measure::Count)
                     }
-                    Ok(QuotaText::Blocked) => "block".to_owned(),
+                    Ok(QuotaText::Blocked | QuotaText::Zero) => "block".to_owned(),
                     other => panic!("{text:?}: {other:?}"),
                 };
                 assert_eq!(found, canonical, "{text:?}");

@@ -87,21 +87,17 @@ fn identities(node: &TomlNode, errors: &mut Errors) -> Vec<IdentityText> {
     too_many("identities", nodes.len(), LIST_ENTRIES_MAX, node.span, errors);
     let read = |node: &TomlNode, errors: &mut Errors| {
         let table = table(node, errors)?;
-        let mut found = (None, None, None);
+        let mut found = (None, None, Vec::new());
         for entry in &table.entries {
             let value = text(&entry.node, errors)?.value.clone();
             match entry.key.value.as_str() {
                 "account" => found.0 = Some(value),
                 "tier" => found.1 = Some(value),
-                _ if found.2.is_none() => found.2 = Some((entry.key.clone(), value)),
-                _ => errors.push(
-                    ErrorCode::Identity,
-                    entry.key.span,
-                    "an identity has only one attribute",
-                ),
+                _ => found.2.push((entry.key.clone(), value)),
             }
         }
-        let (Some(account), tier, Some((attribute, value))) = found else {
+        let (account, tier, values) = found;
+        let Some(account) = account.filter(|_| !values.is_empty()) else {
             let help = "as in `{ api_key = \"k1\", account = \"a1\", tier = \"pro\" }`";
             errors.push_with_help(
                 ErrorCode::Identity,
@@ -111,7 +107,7 @@ fn identities(node: &TomlNode, errors: &mut Errors) -> Vec<IdentityText> {
             );
             return None;
         };
-        Some(IdentityText { attribute, value, account, tier })
+        Some(IdentityText { values, account, tier })
     };
     nodes.iter().take(LIST_ENTRIES_MAX).filter_map(|node| read(node, errors)).collect()
 }

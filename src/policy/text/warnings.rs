@@ -196,7 +196,7 @@ fn is_reported_lockout(limit: &LimitText) -> bool {
 fn admits_one_at_a_time(guard: &LimitText, lockout: &LimitText) -> bool {
     let is_one = |quota: &QuotaText| match quota {
         QuotaText::Windows(windows) => windows.iter().all(|window| window.quota.limit() == 1),
-        _ => *quota == QuotaText::Blocked,
+        _ => *quota != QuotaText::Unlimited,
     };
     let is_within = |inner: &[MatchText], outer: &[MatchText]| {
         inner.iter().all(|entry| outer.iter().any(|wider| covers(wider, entry)))

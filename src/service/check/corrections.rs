@@ -167,7 +167,7 @@ impl Service {
         let is_well = log.outlook(None) == Outlook::Well && log.is_in_contact();
         let (corrections, notes) = {
             let mut local = self.check.local.lock();
-            let done = |id| self.state.permit_if_done(id);
+            let done = |id| self.state.done(id);
             local.resolve_doubts(done, is_well, self.own_time(now).time);
             let most = if is_well { GROUP_PARTS_MAX } else { 0 };
             let corrections = local.take_corrections(most, log.takes_late_charges());
@@ -216,7 +216,7 @@ fn undo(local: &mut Local, request: &Overtaken, outcomes: &Outcomes) {
         local.correct(Correction::Release(permit.id));
     }
     for (charge, reading) in request.denied.iter().zip(outcomes.readings(request.number)) {
-        if is_refundable(charge) && reading.fits {
+        if is_refundable(charge) && reading.pays() {
             local.correct(Correction::Refund(*charge, outcomes.now.time));
         }
     }

@@ -455,7 +455,7 @@ impl Decider {
             });
             subject
         };
-        if Recorder::is_notable(reading) {
+        if Recorder::is_notable(reading) && !reading.is_on_standby() {
             self.offenders.note(charge, reading, &subject);
         }
         if handle.notifies()
@@ -503,6 +503,7 @@ impl Decider {
             }
             let cells = self.cells.limit(charge.limit.0);
             let cause = match (reading.fits, reading.effect) {
+                (_, Effect::Standby) => continue,
                 (true, _) if verdict == Verdict::Allow => {
                     cells.allow.add(1);
                     cells.units.add(charge.cost);

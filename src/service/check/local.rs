@@ -183,7 +183,7 @@ impl Service {
         // The lock comes before the table is read. Units leave a private counter only once the table has them.
         let mut local = self.check.local.lock();
         let is_repeated =
-            id.is_some_and(|id| local.has_admitted(id) || self.state.permit_if_done(id).is_some());
+            id.is_some_and(|id| local.has_admitted(id) || self.state.done(id).is_some());
         let counting = match () {
             () if is_repeated || is_reservation || !requests.is_charged(index) => Counting::Peek,
             () if is_report => Counting::Report,

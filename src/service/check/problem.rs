@@ -48,6 +48,7 @@ impl Problem {
             Self::Resolve(ResolveError::BadAttribute { .. }) => "BAD_ATTRIBUTE",
             Self::Resolve(ResolveError::CostTooLarge { .. }) => "BAD_COST",
             Self::Resolve(ResolveError::TooManyLimits { .. }) => "TOO_MANY_ITEMS",
+            Self::Resolve(ResolveError::UnknownPayer { .. }) => "BAD_LIMIT",
             Self::Refused(Refusal::TableFull { .. } | Refusal::TooManyReservations) => "TABLE_FULL",
             Self::Refused(Refusal::TooManyCharges { .. }) => "TOO_MANY_ITEMS",
             Self::Refused(Refusal::UnlikeQuotas | Refusal::BadLease { .. }) => "BAD_LIMIT",
@@ -100,10 +101,13 @@ impl Problem {
     pub fn is_caller_error(&self) -> bool {
         matches!(
             self,
-            Self::Resolve(ResolveError::CostTooLarge { .. } | ResolveError::TooManyLimits { .. })
-                | Self::Refused(
-                    Refusal::BadLease { .. } | Refusal::ReservationEnded | Refusal::UnknownMeter
-                )
+            Self::Resolve(
+                ResolveError::CostTooLarge { .. }
+                    | ResolveError::TooManyLimits { .. }
+                    | ResolveError::UnknownPayer { .. }
+            ) | Self::Refused(
+                Refusal::BadLease { .. } | Refusal::ReservationEnded | Refusal::UnknownMeter
+            )
         )
     }
 }

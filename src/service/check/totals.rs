@@ -10,7 +10,7 @@
 //! | locally | follows the late charge |
 
 use crate::engine::charge::Charge;
-use crate::engine::decision::{Decision, Verdict};
+use crate::engine::decision::{Decision, Reading, Verdict};
 use crate::engine::group::Outcome;
 use crate::engine::state::Totals;
 use crate::engine::time::Now;
@@ -65,7 +65,9 @@ impl Requests {
         let charges = self.operands(index).charges.iter().enumerate();
         charges.filter_map(move |(position, charge)| {
             let limit = handle.limit(charge.limit).filter(|limit| limit.keep.is_some())?;
-            let may_add = charge.cost > 0 || !costs_as_charged;
+            let is_on_standby =
+                self.readings(index).get(position).is_some_and(Reading::is_on_standby);
+            let may_add = (charge.cost > 0 || !costs_as_charged) && !is_on_standby;
             (may_add && !totals.is_named(charge.key, limit.shown))
                 .then_some((position, charge, limit))
         })

@@ -122,7 +122,9 @@ impl Notices {
         now: Now,
         subject: &dyn Fn() -> Subject,
     ) {
-        let notifies = !shares.is_empty() && reading.effect == Effect::Enforce;
+        // A link that is passed over is used up, although it denies nothing.
+        let is_passed_over = reading.is_on_standby() && !reading.fits;
+        let notifies = !shares.is_empty() && (reading.effect == Effect::Enforce || is_passed_over);
         let Some(queue) = self.queue.get().filter(|_| notifies) else { return };
         // Requests with large costs are denied before the last unit is used.
         let is_used_up = !reading.fits && reading.cost <= reading.limit();

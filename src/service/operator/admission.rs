@@ -15,7 +15,7 @@ use super::operator_changes::ChangeError;
 pub struct Growth {
     /// New identities.
     pub identities: u64,
-    /// Accounts that had no tier.
+    /// New tiers and other attributes of accounts.
     pub accounts: u64,
     /// New overrides.
     pub overrides: u64,
@@ -48,7 +48,12 @@ impl Service {
         let loaded = self.policy.load();
         for (what, count, more, max) in [
             ("identities", loaded.identities.count(), growth.identities, IDENTITIES_MAX),
-            ("accounts with a tier", loaded.identities.accounts(), growth.accounts, IDENTITIES_MAX),
+            (
+                "tiers and attributes of accounts",
+                loaded.identities.accounts(),
+                growth.accounts,
+                IDENTITIES_MAX,
+            ),
             ("overrides", loaded.overrides().records().count(), growth.overrides, OVERRIDES_MAX),
         ] {
             if more > max.saturating_sub(count) as u64 {

@@ -2,7 +2,7 @@
 
 use crate::policy::{
     ACCOUNT, Account, Identity, OperatorChange, Origin, OverrideRecord, Policy, Principal,
-    override_id, printable_quoted, short_hash,
+    account_attribute, layer_id, override_id, printable_quoted, short_hash,
 };
 use crate::service::Service;
 
@@ -19,6 +19,12 @@ pub(super) fn label(change: &OperatorChange) -> [&str; 5] {
         }
         OperatorChange::RemoveOverride { api, limit, .. } => {
             ["overrides of ", api, ".", limit, " removed"]
+        }
+        OperatorChange::PutIdentity(Identity { api, attribute, .. })
+        | OperatorChange::RemoveIdentity { api, attribute, .. }
+            if let Some(name) = account_attribute(attribute) =>
+        {
+            ["accounts of ", api, " with another ", name, ""]
         }
         OperatorChange::PutIdentity(put) if put.is_account() => {
             let tier = put.account.tier.as_deref().unwrap_or("none");
@@ -40,18 +46,23 @@ pub(super) fn label(change: &OperatorChange) -> [&str; 5] {
 /// Three texts: what is changed, its state before, and its state after.
 pub(super) fn describe(service: &Service, change: &OperatorChange) -> [String; 3] {
     let loaded = service.policy.load();
-    let override_of = |api: &str, limit: &str, key: Option<&[(String, String)]>| {
-        let before = loaded.overrides().records().get(override_id(api, limit, key));
+    let override_of = |api: &str, limit: &str, key: Option<&[(String, String)]>, layer| {
+        let before =
+            loaded.overrides().records().get(layer_id(override_id(api, limit, key), layer));
         let before = before.filter(|set| !set.record.has_ended(service.now().utc));
         let whom = whom(&loaded.policy, api, key);
         let before = before.map_or_else(none, |set| override_text(&set.record));
-        (format!("override of {api}.{limit} for {whom}"), before)
+        let on_top = if layer > 0 { " on top" } else { "" };
+        (format!("override{on_top} of {api}.{limit} for {whom}"), before)
     };
     let identity = |api: &str, attribute: &str, value: &[u8]| {
         let before = loaded.identities.get(api, attribute, value);
-        let before = before.map_or_else(none, |before| account_text(&before.into()));
+        let before = before.map_or_else(none, |before| account_text(attribute, &before.into()));
         match attribute {
             ACCOUNT => (format!("tier of an account of {api}"), before),
+            _ if let Some(name) = account_attribute(attribute) => {
+                (format!("{name} of an account of {api}"), before)
+            }
             _ => (format!("identity {api}.{attribute} {}", short_hash(value)), before),
         }
     };
@@ -61,14 +72,15 @@ pub(super) fn describe(service: &Service, change: &OperatorChange) -> [String; 3
     };
     let ((what, before), after) = match change {
         OperatorChange::SetOverride(record) => {
-            let OverrideRecord { api, limit, key, .. } = record;
-            (override_of(api, limit, key.as_deref()), override_text(record))
+            let OverrideRecord { api, limit, key, layer, .. } = record;
+            (override_of(api, limit, key.as_deref(), *layer), override_text(record))
         }
-        OperatorChange::RemoveOverride { api, limit, key, who } => {
-            (override_of(api, limit, key.as_deref()), format!("none, by {}", printable_quoted(who)))
-        }
+        OperatorChange::RemoveOverride { api, limit, key, who, layer } => (
+            override_of(api, limit, key.as_deref(), *layer),
+            format!("none, by {}", printable_quoted(who)),
+        ),
         OperatorChange::PutIdentity(Identity { api, attribute, value, account }) => {
-            (identity(api, attribute, value), account_text(account))
+            (identity(api, attribute, value), account_text(attribute, account))
         }
         OperatorChange::RemoveIdentity { api, attribute, value } => {
             (identity(api, attribute, value), none())
@@ -119,8 +131,9 @@ fn override_text(record: &OverrideRecord) -> String {
     format!("mode {mode}, quota {quota}, by {who}, reason {reason}")
 }
 
-fn account_text(account: &Account) -> String {
-    let tier = account.tier.as_ref().map(|tier| format!(", tier {tier}"));
+fn account_text(attribute: &str, account: &Account) -> String {
+    let name = account_attribute(attribute).unwrap_or("tier");
+    let tier = account.tier.as_ref().map(|value| format!(", {name} {value}"));
     format!("account {}{}", account.account, tier.unwrap_or_default())
 }
 

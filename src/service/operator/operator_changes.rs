@@ -14,7 +14,8 @@ use crate::engine::time::UtcTime;
 use crate::policy::maxima::PRINCIPALS_MAX;
 use crate::policy::{
     ACCOUNT, Account, ChangeResult, Identities, Numbers, OperatorChange, OperatorRecords,
-    OutOfNumbers, OverrideBook, OverrideRecords, Policy, Principal, Principals, override_id,
+    OutOfNumbers, OverrideBook, OverrideRecords, Policy, Principal, Principals, account_attribute,
+    layer_id, override_id,
 };
 use crate::service::{LoadedPolicy, Service, cap_limits, keep_totals, lock};
 
@@ -382,6 +383,9 @@ fn change_record(
     let copy = || loaded.overrides().clone();
     let recorded = |identities: &Identities, api: &str, attribute: &str, hash: &[u8]| {
         let found = identities.get(api, attribute, hash)?;
+        if account_attribute(attribute).is_some() {
+            return Some(found.into());
+        }
         Some(Account::from(identities.with_tier(&policy.identity_hasher(api, ACCOUNT), found)))
     };
     Ok(match change {
@@ -390,9 +394,9 @@ fn change_record(
             check_override(record)?;
             ChangeResult::OverrideSet(overrides.get_or_insert_with(copy).set(record, policy)?)
         }
-        OperatorChange::RemoveOverride { api, limit, key, .. } => {
+        OperatorChange::RemoveOverride { api, limit, key, layer, .. } => {
             key.iter_mut().for_each(|key| key.sort_unstable());
-            let id = override_id(api, limit, key.as_deref());
+            let id = layer_id(override_id(api, limit, key.as_deref()), *layer);
             let removed = overrides.get_or_insert_with(copy).remove(id, policy);
             ChangeResult::OverrideRemoved(removed.is_some())
         }

@@ -2,10 +2,13 @@
 //! these rules to the changes in its log, so they must not depend on the node.
 
 use crate::policy::maxima::{
-    FORMAT_3_IDENTITIES_MAX, FORMAT_3_OVERRIDES_MAX, KEY_ATTRIBUTES_MAX, OVERRIDE_BYTES_MAX,
-    REASON_BYTES_MAX, VALUE_BYTES_MAX,
+    ACCOUNT_VALUE_BYTES_MAX, FORMAT_3_IDENTITIES_MAX, FORMAT_3_OVERRIDES_MAX, KEY_ATTRIBUTES_MAX,
+    LAYERS_MAX, OVERRIDE_BYTES_MAX, REASON_BYTES_MAX, VALUE_BYTES_MAX,
 };
-use crate::policy::{Handle, Identity, OperatorChange, OverrideRecord, Policy, did_you_mean};
+use crate::policy::{
+    Handle, Identity, OperatorChange, OverrideRecord, Policy, UnfitValue, account_attribute,
+    did_you_mean,
+};
 use crate::service::LoadedPolicy;
 
 /// The handle of an API.
@@ -28,12 +31,19 @@ pub(super) fn check_identity(policy: &Policy, identity: &Identity) -> Result<(),
     }
     if !identity.is_account() && !handle.identities().any(|known| known == &**attribute) {
         let known = handle.identities().collect::<Vec<_>>().join(", ");
+        let of_accounts = match handle.account_attributes().collect::<Vec<_>>().join(", ") {
+            names if names.is_empty() => names,
+            names => format!(", and accounts have {names}"),
+        };
         return Err(format!(
             "attribute `{attribute}` does not identify an account in API `{api}`; those that do \
-             are {known}"
+             are {known}{of_accounts}"
         ));
     }
-    if let Some(tier) = account.tier.as_deref()
+    if let Some(name) = account_attribute(attribute) {
+        check_account_value(handle, name, account.tier.as_deref().unwrap_or_default())
+            .map_err(|error| error.to_string())?;
+    } else if let Some(tier) = account.tier.as_deref()
         && !handle.tiers().any(|known| known == tier)
     {
         let tiers = handle.tiers().collect::<Vec<_>>().join(", ");
@@ -46,34 +56,74 @@ pub(super) fn check_identity(policy: &Policy, identity: &Identity) -> Result<(),
     Ok(())
 }
 
+/// Why an attribute of an account cannot have a value.
+#[derive(Debug, thiserror::Error)]
+enum AccountValueError {
+    #[error(
+        "the policy declares no attribute `{0}` for accounts; write `attribute.{0} = {{ account = true }}`"
+    )]
+    Undeclared(String),
+    #[error("a value must have 1 to {ACCOUNT_VALUE_BYTES_MAX} bytes, but has {0}")]
+    Length(usize),
+    #[error(transparent)]
+    Unfit(UnfitValue),
+}
+
+fn check_account_value(handle: &Handle, name: &str, value: &str) -> Result<(), AccountValueError> {
+    if !handle.account_attributes().any(|known| known == name) {
+        return Err(AccountValueError::Undeclared(name.to_owned()));
+    }
+    if !(1..=ACCOUNT_VALUE_BYTES_MAX).contains(&value.len()) {
+        return Err(AccountValueError::Length(value.len()));
+    }
+    handle.check_value(name, value).map_err(AccountValueError::Unfit)
+}
+
+/// What is wrong with an override, whatever the policy is.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OverrideError {
+    #[error("`{field}` may have at most {REASON_BYTES_MAX} bytes, but has {bytes}")]
+    LongField { field: &'static str, bytes: usize },
+    #[error("`until` must be in the future")]
+    Ended,
+    #[error("an override may have at most {OVERRIDE_BYTES_MAX} bytes, but has {0}")]
+    Long(usize),
+    #[error("`layer` must be between 0 and {LAYERS_MAX}, but is {0}")]
+    Layer(u8),
+    #[error("a key may have at most {KEY_ATTRIBUTES_MAX} attributes, but has {0}")]
+    LongKey(usize),
+}
+
+impl From<OverrideError> for String {
+    fn from(error: OverrideError) -> Self {
+        error.to_string()
+    }
+}
+
 /// Checks those parts of an override that do not depend on the policy.
-pub(super) fn check_override(record: &OverrideRecord) -> Result<(), String> {
-    for (what, text) in [("reason", &record.reason), ("who", &record.who)] {
-        let bytes = text.len();
-        if bytes > REASON_BYTES_MAX {
-            return Err(format!(
-                "`{what}` may have at most {REASON_BYTES_MAX} bytes, but has {bytes}"
-            ));
+pub(super) fn check_override(record: &OverrideRecord) -> Result<(), OverrideError> {
+    for (field, text) in [("reason", &record.reason), ("who", &record.who)] {
+        if text.len() > REASON_BYTES_MAX {
+            return Err(OverrideError::LongField { field, bytes: text.len() });
         }
     }
     if record.has_ended(record.set_at) {
-        return Err("`until` must be in the future".to_owned());
+        return Err(OverrideError::Ended);
     }
     Ok(())
 }
 
 /// Checks that an override can be written to a file or a log, and read again.
-pub(super) fn check_size(record: &OverrideRecord) -> Result<(), String> {
+pub(super) fn check_size(record: &OverrideRecord) -> Result<(), OverrideError> {
     let (bytes, parts) = (record.text_bytes(), record.key.as_ref().map_or(0, Vec::len));
     if bytes > OVERRIDE_BYTES_MAX {
-        return Err(format!(
-            "an override may have at most {OVERRIDE_BYTES_MAX} bytes, but has {bytes}"
-        ));
+        return Err(OverrideError::Long(bytes));
+    }
+    if record.layer > LAYERS_MAX {
+        return Err(OverrideError::Layer(record.layer));
     }
     if parts > KEY_ATTRIBUTES_MAX {
-        return Err(format!(
-            "a key may have at most {KEY_ATTRIBUTES_MAX} attributes, but has {parts}"
-        ));
+        return Err(OverrideError::LongKey(parts));
     }
     Ok(())
 }

@@ -1,18 +1,19 @@
 //! Rows: what an operator asks for about one identity, account or override. A [`Plan`] checks rows,
 //! and finds the changes that they need. Pure: it changes nothing.
 
+mod overrides;
+
 use std::collections::{HashMap, HashSet};
 
-use crate::engine::time::SECOND;
 use crate::policy::maxima::KEY_VALUE_BYTES_MAX;
 use crate::policy::{
-    ACCOUNT, Account, Identities, Identity, OperatorChange, OverrideBook, OverrideId,
-    OverrideRecord, Policy, override_id,
+    ACCOUNT, Account, Identities, Identity, OperatorChange, OverrideId, OverrideRecord, Policy,
+    StoredOverride, is_about_accounts, is_placeholder, of_account,
 };
 use crate::service::LoadedPolicy;
 
 use super::admission::Growth;
-use super::record_rules::{check_identity, check_override, check_size};
+use super::record_rules::check_identity;
 
 /// The most rows in one call.
 pub const ROWS_MAX: usize = 10_000;
@@ -40,7 +41,8 @@ pub struct IdentityName {
 /// What an operator asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Row {
-    /// Records an identity.
+    /// Records an identity. If the name is that of an attribute of accounts, it gives the account that
+    /// value, or removes it if the value is empty.
     PutIdentity {
         /// The identity.
         name: IdentityName,
@@ -70,18 +72,20 @@ pub enum Row {
         account: String,
     },
     /// Sets an override. Its key need not be sorted.
-    SetOverride(OverrideRecord),
-    /// Removes an override.
-    RemoveOverride {
-        /// Name of the API.
-        api: String,
-        /// Name of the limit.
-        limit: String,
-        /// `None` is every key.
-        key: Option<Vec<(String, String)>>,
-        /// Who removes it.
-        who: String,
-    },
+    SetOverride(OverrideRecord, Layers),
+    /// Removes an override. The record has its limit, its key and its layer, and who removes it.
+    RemoveOverride(OverrideRecord, Layers),
+}
+
+/// Which overrides of a limit and a key a row means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Layers {
+    /// The one in the layer of its record. Others that are on top stay there.
+    Own,
+    /// All of them.
+    All,
+    /// A new one on top of the others. For a removal, the latest of those on top.
+    Top,
 }
 
 /// What a row does to the records.
@@ -121,6 +125,8 @@ pub struct RowReport {
     pub account_id: Option<String>,
     /// What it does to the records as they were before all rows.
     pub effect: RowEffect,
+    /// What the row probably does not mean as it is written.
+    pub warning: Option<String>,
 }
 
 /// What rows do.
@@ -187,8 +193,10 @@ impl IdentityName {
 fn only_api(policy: &Policy, attribute: &str) -> Result<String, String> {
     let apis = policy.handles().iter().filter(|handle| handle.class().is_none());
     let is_meant = |known: &str| known == attribute || attribute == ACCOUNT;
-    let found: Vec<&str> =
-        apis.filter(|api| api.identities().any(is_meant)).map(|api| api.api()).collect();
+    let found: Vec<&str> = apis
+        .filter(|api| api.identities().chain(api.account_attributes()).any(is_meant))
+        .map(|api| api.api())
+        .collect();
     match found.as_slice() {
         [api] => Ok((*api).to_owned()),
         [] => Err(format!("`{attribute}` identifies accounts in no API of the policy")),
@@ -221,12 +229,14 @@ pub(super) struct Plan<'a> {
     overrides: HashSet<OverrideId>,
     /// The subjects of the overrides that are set.
     subjects: HashSet<OverrideId>,
+    /// The overrides that the changes replace or remove, if the row is the only one.
+    pub(super) displaced: Vec<StoredOverride>,
 }
 
 impl<'a> Plan<'a> {
     pub(super) fn new(loaded: &'a LoadedPolicy, keep: Keep) -> Self {
-        let (changes, growth, identities, overrides, subjects) = Default::default();
-        Self { loaded, keep, changes, growth, identities, overrides, subjects }
+        let (changes, growth, identities, overrides, subjects, displaced) = Default::default();
+        Self { loaded, keep, changes, growth, identities, overrides, subjects, displaced }
     }
 
     /// Adds the changes of a row.
@@ -236,9 +246,19 @@ impl<'a> Plan<'a> {
     pub(super) fn add(&mut self, row: Row) -> Result<RowReport, String> {
         let policy = &*self.loaded.policy;
         match row {
-            Row::PutIdentity { name, .. } if name.attribute == ACCOUNT => Err(format!(
+            Row::PutIdentity { name, .. } if is_about_accounts(&name.attribute) => Err(format!(
                 "`{ACCOUNT}` is not an identity; to set a tier, give only the account and the tier"
             )),
+            Row::PutIdentity { name, account, tier, .. }
+                if let Some(api) = self.api_of_attribute(&name) =>
+            {
+                self.put_attribute(&api, name, &account, tier.as_deref())
+            }
+            Row::RemoveIdentity(name) if let Some(api) = self.api_of_attribute(&name) => {
+                let name =
+                    IdentityName { api: Some(api), attribute: of_account(&name.attribute), ..name };
+                Ok(self.remove_identity(name.hashed(policy)?))
+            }
             Row::PutIdentity { name, account, tier, key_tier } => {
                 let account = Account { account: account.into(), tier: key_tier.map(Into::into) };
                 self.put_identity(name.hashed(policy)?, account, tier.as_deref())
@@ -252,15 +272,43 @@ impl<'a> Plan<'a> {
             Row::RemoveAccount { api, account } => {
                 Ok(self.remove_identity(IdentityName::of_account(api, account).hashed(policy)?))
             }
-            Row::SetOverride(record) => self.set_override(record),
-            Row::RemoveOverride { api, limit, key, who } => {
-                let key = key.map(|key| policy.usual_key(&api, &limit, &key));
-                let (quota, mode, until, set_at, reason) = Default::default();
-                let named =
-                    OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason };
-                check_size(&named)?;
-                Ok(self.remove_override(named))
-            }
+            Row::SetOverride(record, layers) => self.set_override(record, layers),
+            Row::RemoveOverride(named, layers) => Ok(self.remove_override(named, layers)?),
+        }
+    }
+
+    /// The API, if a name is that of an attribute of its accounts. It may be one of an earlier policy.
+    fn api_of_attribute(
+        &self,
+        IdentityName { api, attribute, .. }: &IdentityName,
+    ) -> Option<String> {
+        let LoadedPolicy { policy, identities, .. } = self.loaded;
+        let api = api.clone().or_else(|| only_api(policy, attribute).ok())?;
+        let handle = policy.handle_of(&api, None);
+        let is_identity =
+            handle.is_some_and(|handle| handle.identities().any(|known| known == attribute));
+        let is_declared = handle
+            .is_some_and(|handle| handle.account_attributes().any(|known| known == attribute));
+        (is_declared || !is_identity && identities.has_shelf(&api, &of_account(attribute)))
+            .then_some(api)
+    }
+
+    /// Gives an attribute of an account the value in `name`, and the account a tier.
+    fn put_attribute(
+        &mut self,
+        api: &str,
+        name: IdentityName,
+        account: &str,
+        tier: Option<&str>,
+    ) -> Result<RowReport, String> {
+        let value = if let IdentityValue::Plain(value) = &name.value { Some(value) } else { None };
+        let value = value.ok_or("an attribute of an account needs a `value`, and no `hash`")?;
+        let Identity { api, attribute, value: usual, account } =
+            self.loaded.policy.attribute_record(api, account, &name.attribute, value);
+        let hashed = HashedIdentity { api, attribute, usual, as_sent: None };
+        match tier {
+            None if value.is_empty() => Ok(self.remove_identity(hashed)),
+            tier => self.put_identity(hashed, account, tier),
         }
     }
 
@@ -301,6 +349,12 @@ impl<'a> Plan<'a> {
         }
         let id_of = |record: &Identity| self.id_of(&record.api, &record.attribute, &record.value);
         let (id, account_id) = (id_of(&identity), of_account.as_ref().map(id_of));
+        let warning = is_placeholder(&identity.account.account).then(|| {
+            format!(
+                "the account is called `{}`, so all keys without an account may share it",
+                identity.account.account
+            )
+        });
         let respelled =
             as_sent.map(|hash| (identity.api.clone(), identity.attribute.clone(), hash));
         let own = self.put(identity);
@@ -308,7 +362,8 @@ impl<'a> Plan<'a> {
             respelled.is_some_and(|(api, attribute, hash)| self.remove(api, attribute, hash));
         let has_new_tier = of_account.is_some_and(|record| self.put(record) != RowEffect::Same);
         let is_changed = was_respelled || (own == RowEffect::Same && has_new_tier);
-        Ok(RowReport { id, account_id, effect: if is_changed { RowEffect::Changed } else { own } })
+        let effect = if is_changed { RowEffect::Changed } else { own };
+        Ok(RowReport { id, account_id, effect, warning })
     }
 
     fn put(&mut self, identity: Identity) -> RowEffect {
@@ -353,7 +408,7 @@ impl<'a> Plan<'a> {
         if self.keep == Keep::All && self.changes.len() == planned {
             self.push(OperatorChange::RemoveIdentity { api, attribute, value: usual }, 0);
         }
-        RowReport { id, account_id: None, effect }
+        RowReport { id, account_id: None, effect, warning: None }
     }
 
     /// Returns whether the identity is recorded.
@@ -365,71 +420,6 @@ impl<'a> Plan<'a> {
         }
         is_recorded
     }
-
-    fn set_override(&mut self, mut record: OverrideRecord) -> Result<RowReport, String> {
-        let (policy, book) = (&*self.loaded.policy, self.loaded.overrides());
-        record.key = record.key.map(|key| policy.usual_key(&record.api, &record.limit, &key));
-        check_override(&record)?;
-        check_size(&record)?;
-        let (id, counters) = (record.id(), record.counters(policy)?);
-        let before = book.records().get(id).map(|stored| stored.record);
-        let respelled: Vec<_> = book.respelled(id).map(|stored| stored.record).collect();
-        // The later of two overrides of one counter wins. So once one of a subject is set, those after
-        // it are set again.
-        let subject = override_id(&record.api, "", record.key.as_deref());
-        let keeps_place = !self.subjects.contains(&subject);
-        let effect = match &before {
-            _ if !respelled.is_empty() => RowEffect::Changed,
-            Some(before) if keeps_place && is_same(before, &record) => RowEffect::Same,
-            Some(before) if !before.has_ended(record.set_at) => RowEffect::Changed,
-            _ => RowEffect::New,
-        };
-        if effect != RowEffect::Same || self.keep == Keep::All || self.overrides.contains(&id) {
-            self.subjects.insert(subject);
-            let is_first = self.overrides.insert(id);
-            self.growth.overrides += u64::from(is_first && before.is_none());
-            let had = before.map_or(0, |before| {
-                OverrideBook::bytes_of(&before, before.counters(policy).unwrap_or_default())
-            });
-            self.growth.bytes += OverrideBook::bytes_of(&record, counters).saturating_sub(had);
-            let who = record.who.clone();
-            self.push(OperatorChange::SetOverride(record), counters);
-            respelled.into_iter().for_each(|record| self.push_removal(record, &who));
-        }
-        Ok(RowReport { id: format!("{id:032x}"), account_id: None, effect })
-    }
-
-    /// `named` has the limit, the key in its usual spelling, and who removes the override.
-    fn remove_override(&mut self, named: OverrideRecord) -> RowReport {
-        let book = self.loaded.overrides();
-        let (id, who) =
-            (override_id(&named.api, &named.limit, named.key.as_deref()), named.who.clone());
-        let own = book.records().get(id);
-        let is_planned = own.is_none() && self.overrides.contains(&id);
-        let mut all: Vec<_> = book.respelled(id).chain(own).map(|stored| stored.record).collect();
-        let effect = if all.is_empty() { RowEffect::Absent } else { RowEffect::Removed };
-        if is_planned || (all.is_empty() && self.keep == Keep::All) {
-            all.push(named);
-        }
-        all.into_iter().for_each(|record| self.push_removal(record, &who));
-        RowReport { id: format!("{id:032x}"), account_id: None, effect }
-    }
-
-    fn push_removal(&mut self, record: OverrideRecord, who: &str) {
-        let counters = record.counters(&self.loaded.policy).unwrap_or_default();
-        self.overrides.insert(record.id());
-        let OverrideRecord { api, limit, key, .. } = record;
-        self.push(
-            OperatorChange::RemoveOverride { api, limit, key, who: who.to_owned() },
-            counters,
-        );
-    }
-}
-
-/// Whether two overrides of one limit and key say the same. Lists show times to the second.
-fn is_same(a: &OverrideRecord, b: &OverrideRecord) -> bool {
-    let until = |record: &OverrideRecord| record.until.map(|until| until.as_nanos() / SECOND);
-    (&a.quota, a.mode, until(a), &a.reason) == (&b.quota, b.mode, until(b), &b.reason)
 }
 
 #[cfg(test)]

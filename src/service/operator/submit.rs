@@ -11,15 +11,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::engine::group::Undecided;
-use crate::policy::{ChangeResult, OperatorChange, batches};
-use crate::service::Service;
+use crate::policy::{ChangeResult, OperatorChange, StoredOverride, batches};
 use crate::service::observe::audit::{Author, Changed};
+use crate::service::{LoadedPolicy, Service};
 
 use super::audit_text::{describe, label, perhaps};
 use super::change_queue::{NotSaved, PendingSave};
 use super::operator_changes::{ChangeError, Made};
 use super::record_rules::check_for_older_nodes;
-use super::rows::{Keep, Plan, ROWS_MAX, Row, RowsReport};
+use super::rows::{Keep, Layers, Plan, ROWS_MAX, Row, RowsReport};
 
 /// More changes than this at once share one line of the audit log.
 const LINES_MAX: usize = 20;
@@ -55,6 +55,10 @@ pub struct RowMade {
     pub result: ChangeResult,
     /// Why a tier was recorded only with the identity, and not for its account.
     pub note: Option<String>,
+    /// See [`RowReport::warning`](super::rows::RowReport::warning).
+    pub warning: Option<String>,
+    /// The overrides that it has replaced or removed, as this node knew them.
+    pub displaced: Vec<StoredOverride>,
 }
 
 /// Changes, each with its weight.
@@ -87,6 +91,7 @@ impl Service {
         if !report.is_valid() {
             return Ok(report);
         }
+        self.check_for_members(&changes)?;
         self.admit_records(report.growth)?;
         let (mut lines, mut last) = (AuditLines::new(self, by, changes.len()), None);
         for batch in batches(changes) {
@@ -134,7 +139,12 @@ impl Service {
     /// # Errors
     /// See [`RowsError`].
     pub async fn apply_row(&self, by: Author, row: Row) -> Result<RowMade, RowsError> {
-        let (changes, note) = self.changes_of(row)?;
+        let row = self.for_members(row).await;
+        let loaded = self.policy.load_full();
+        let mut plan = Plan::new(&loaded, Keep::All);
+        let warning = plan.add(row).map_err(invalid)?.warning;
+        let displaced = core::mem::take(&mut plan.displaced);
+        let (changes, note) = self.changes_of(plan, &loaded)?;
         let mut results = Vec::new();
         for change in changes {
             match self.make_change(by.clone(), change).await? {
@@ -143,18 +153,54 @@ impl Service {
             }
         }
         let result = results.into_iter().reduce(with_respelled);
-        Ok(RowMade { result: result.unwrap_or(ChangeResult::Batch(Vec::new())), note })
+        Ok(RowMade {
+            result: result.unwrap_or(ChangeResult::Batch(Vec::new())),
+            note,
+            warning,
+            displaced,
+        })
+    }
+
+    /// Prepares a row that sets an override on top. This node must know which layers are taken. Beside
+    /// older members it is a plain one, if nothing is below it.
+    async fn for_members(&self, row: Row) -> Row {
+        let Row::SetOverride(record, Layers::Top) = row else { return row };
+        // If this fails, so does the change.
+        let _ = self.catch_up().await;
+        let loaded = self.policy.load();
+        let mut plan = Plan::new(&loaded, Keep::All);
+        let is_plain = !self.all_know_layers()
+            && plan.add(Row::SetOverride(record.clone(), Layers::All)).is_ok()
+            && plan.displaced.is_empty();
+        Row::SetOverride(record, if is_plain { Layers::All } else { Layers::Top })
+    }
+
+    /// Whether all members know overrides on top, and those for networks. They keep skips since then.
+    fn all_know_layers(&self) -> bool {
+        !self.is_in_cluster() || !self.state.skips().all().is_empty()
+    }
+
+    /// Refuses overrides that older members would not apply.
+    fn check_for_members(&self, changes: &Weighed) -> Result<(), RowsError> {
+        let policy = &self.policy.load().policy;
+        let is_new = |(change, _): &(OperatorChange, usize)| matches!(change, OperatorChange::SetOverride(record) if record.layer > 0 || record.is_only_for_networks(policy));
+        match !self.all_know_layers() && changes.iter().any(is_new) {
+            true => Err(RowsError::Undecided(Undecided::OlderNode)),
+            false => Ok(()),
+        }
     }
 
     /// The changes of a row in a form that all nodes know, and the [note](RowMade::note).
-    fn changes_of(&self, row: Row) -> Result<(Vec<OperatorChange>, Option<String>), RowsError> {
-        let loaded = self.policy.load_full();
-        let mut plan = Plan::new(&loaded, Keep::All);
-        plan.add(row).map_err(invalid)?;
+    fn changes_of(
+        &self,
+        plan: Plan<'_>,
+        loaded: &LoadedPolicy,
+    ) -> Result<(Vec<OperatorChange>, Option<String>), RowsError> {
+        self.check_for_members(&plan.changes)?;
         self.admit_records(plan.growth)?;
         let mut changes: Vec<_> = plan.changes.into_iter().map(|(change, _)| change).collect();
         let check = |changes: &[OperatorChange], others| {
-            changes.iter().try_for_each(|change| check_for_older_nodes(&loaded, change, others))
+            changes.iter().try_for_each(|change| check_for_older_nodes(loaded, change, others))
         };
         if check(&changes, OTHERS_MAX).is_ok() {
             return Ok((changes, None));
@@ -185,7 +231,7 @@ impl Service {
         by: Author,
         change: OperatorChange,
     ) -> Result<ChangeResult, RowsError> {
-        let count = parts(&change).len();
+        let count = change.parts().len();
         let (made, saved) = AuditLines::new(self, by, count).submit(change).await?;
         saved.await.map_err(RowsError::NotSaved)?;
         Ok(made)
@@ -240,13 +286,6 @@ fn with_respelled(result: ChangeResult, respelled: ChangeResult) -> ChangeResult
     }
 }
 
-fn parts(change: &OperatorChange) -> &[OperatorChange] {
-    match change {
-        OperatorChange::Batch(changes) => changes,
-        change => core::slice::from_ref(change),
-    }
-}
-
 /// Makes changes, and logs them. It finishes its lines when it is dropped, because the client may
 /// leave at any time.
 struct AuditLines<'a> {
@@ -280,7 +319,7 @@ impl<'a> AuditLines<'a> {
     }
 
     async fn submit(&mut self, change: OperatorChange) -> Result<Made, RowsError> {
-        let all = parts(&change);
+        let all = change.parts();
         match &mut self.summary {
             None => self.pending = all.iter().map(|part| describe(self.service, part)).collect(),
             Some(summary) => {

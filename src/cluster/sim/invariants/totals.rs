@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::engine::charge::{Amend, Charge, LimitId};
-use crate::engine::decision::Verdict;
+use crate::engine::decision::{Reading, Verdict};
 use crate::engine::group::{AppliedGroup, Command, Group, Outcome};
 use crate::engine::key::Key;
 use crate::engine::reservation::{ReservationId, Step};
@@ -90,12 +90,19 @@ impl Billed {
         self.read = place;
         self.days.insert(outcomes.now.time, today);
         for (place, (command, operands)) in group.iter().enumerate() {
+            // `chains.rs` checks that the right link pays.
+            let is_on_standby =
+                |at| outcomes.readings(place).get(at).is_some_and(Reading::is_on_standby);
+            let charges = operands.charges.iter().enumerate();
+            let mut kept = charges
+                .filter(|(at, charge)| is_kept(charge.limit) && !is_on_standby(*at))
+                .map(|(_, charge)| charge);
             if let (Some(step), Some(receipt)) = (operands.step, outcomes.receipt(place)) {
                 let is_new = matches!(outcomes.list[place], Outcome::Decided(_));
-                self.follow(step, receipt.id, operands.charges.first().filter(|_| is_new), now);
+                self.follow(step, receipt.id, kept.next().filter(|_| is_new), now);
                 continue;
             }
-            for charge in operands.charges.iter().filter(|charge| is_kept(charge.limit)) {
+            for charge in kept {
                 let (cost, today) = (charge.cost as i64, today.max(resolved_day(charge)));
                 let (day, units) = match (command, outcomes.list[place]) {
                     (Command::Check { .. }, Outcome::Decided(decision)) => {

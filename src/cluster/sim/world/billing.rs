@@ -39,6 +39,7 @@ impl World {
         let (state, now) = (up.host.state(), up.running.proposals.applied().now);
         oracle.totals.check(state.totals())?;
         (self.tally.charged_late, self.tally.finals) = (oracle.totals.late, oracle.totals.finals());
+        self.tally.fallbacks = oracle.chains.fallbacks;
         self.tally.written_off = state.ledger().written_off();
         let charge = |path, payer: &Payer| charge_of(up.host.service(), path, payer.number, now);
         let sum = |path, payer: &Payer| {

@@ -373,7 +373,10 @@ impl TableAndModel {
                 }
                 (true, _) => Some(model.clone().charged(spec, cost, now)),
                 (false, ChargeOn::Always) => Some(model.clone().saturated(spec, cost, now)),
-                (false, ChargeOn::Allow | ChargeOn::Turn(_) | ChargeOn::Clear) => None,
+                (
+                    false,
+                    ChargeOn::Link(_) | ChargeOn::Allow | ChargeOn::Turn(_) | ChargeOn::Clear,
+                ) => None,
             };
             if let Some(charged) = charged {
                 after.insert(place, charged);

@@ -408,7 +408,9 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         take: impl FnOnce(ReplyBody<'_>),
     ) {
         self.numbers.clear();
+        // A client would take a link on standby for one that was charged, or that denies.
         let readings = requests.readings(at).iter().enumerate();
+        let readings = readings.filter(|(_, reading)| !reading.is_on_standby());
         let indexed = readings
             .filter_map(|(index, reading)| Some((requests.limit_index(at, index)?, reading)));
         self.numbers.extend(indexed.map(|(index, reading)| convert::numbers(index, reading)));

@@ -14,12 +14,12 @@ use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::{Handle, OverrideRecord, format_time, short_hash};
 use crate::service::{
-    Growth, IdentityName, IdentityValue, LoadedPolicy, ROWS_MAX, Row, RowEffect, RowReport,
+    Growth, IdentityName, IdentityValue, Layers, LoadedPolicy, ROWS_MAX, Row, RowEffect, RowReport,
 };
 
 use super::AdminPort;
-use super::bodies::SetOverride;
-use super::changes::{key, override_record, wrong};
+use super::bodies::{NamedOverride, SetOverride};
+use super::changes::{override_record, removal, wrong};
 
 /// The most bytes of a batch.
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -88,6 +88,9 @@ pub struct OverrideRow {
     pub who: Option<String>,
     /// Why.
     pub reason: Option<String>,
+    /// As lists show it. Absent for an override that is not on top.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub layer: Option<u8>,
     /// Whether to remove the record.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub remove: bool,
@@ -104,6 +107,9 @@ pub struct BatchReport {
     pub no_room: Option<String>,
     /// By API, the attributes that a row may name.
     pub attributes: BTreeMap<String, BTreeSet<String>>,
+    /// Those of them that accounts have, and that identify none.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub account_attributes: BTreeSet<String>,
     /// Equal for servers that hash subjects alike.
     pub origin: String,
 }
@@ -122,6 +128,9 @@ pub struct RowOutcome {
     /// What is wrong with the row.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// What the row probably does not mean as it is written.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// What a row does to its record.
@@ -167,7 +176,9 @@ enum Read {
 type Convert<T> = fn(T, &LoadedPolicy, UtcTime) -> Result<Read, HttpError>;
 
 pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let attributes = |api: &Handle| api.identities().map(str::to_owned).collect();
+    let attributes = |api: &Handle| {
+        api.identities().chain(api.account_attributes()).map(str::to_owned).collect()
+    };
     run(port, request, identity_row, attributes).await
 }
 
@@ -223,6 +234,13 @@ async fn run<T: DeserializeOwned + 'static>(
         // No identity has an API without a name.
         origin: short_hash(&loaded.policy.identity_hash("", "", b"origin")),
         attributes: loaded.policy.apis().filter_map(of_api).collect(),
+        account_attributes: loaded
+            .policy
+            .handles()
+            .iter()
+            .flat_map(Handle::account_attributes)
+            .map(str::to_owned)
+            .collect(),
     };
     off_thread(move || respond_json(&report)).await
 }
@@ -284,18 +302,14 @@ fn identity_row(row: IdentityRow, _: &LoadedPolicy, _: UtcTime) -> Result<Read, 
 }
 
 fn override_row(row: OverrideRow, loaded: &LoadedPolicy, now: UtcTime) -> Result<Read, HttpError> {
-    let OverrideRow { api, limit, key: whom, quota, mode, until, who, reason, remove } = row;
+    let OverrideRow { api, limit, key, quota, mode, until, who, reason, layer, remove } = row;
+    let (layer, on_top) = (layer.unwrap_or_default(), false);
     if remove {
-        let (api, limit, key) = (needed("api", api)?, needed("limit", limit)?, key(whom)?);
-        return Ok(Read::ForService(Row::RemoveOverride {
-            api,
-            limit,
-            key,
-            who: who.unwrap_or_default(),
-        }));
+        let named = NamedOverride { api, limit, key, who, on_top, layer: Some(layer) };
+        return Ok(Read::ForService(removal(named, now)?));
     }
-    let set = SetOverride { api, limit, key: whom, quota, mode, until, span: None, who, reason };
-    let mut record = override_record(set, now)?;
+    let set = SetOverride { api, limit, key, quota, mode, until, span: None, who, reason, on_top };
+    let mut record = OverrideRecord { layer, ..override_record(set, now)? };
     record.key.iter_mut().for_each(|key| key.sort_unstable());
     Ok(if record.has_ended(now) {
         Read::Settled(RowOutcome::of(Effect::Ended))
@@ -303,7 +317,7 @@ fn override_row(row: OverrideRow, loaded: &LoadedPolicy, now: UtcTime) -> Result
         let id = Some(format!("{:032x}", record.id()));
         Read::Settled(RowOutcome { id, ..RowOutcome::of(Effect::Unchanged) })
     } else {
-        Read::ForService(Row::SetOverride(record))
+        Read::ForService(Row::SetOverride(record, Layers::Own))
     })
 }
 
@@ -330,13 +344,13 @@ fn short(mut message: String) -> String {
 
 impl RowOutcome {
     fn of(effect: Effect) -> Self {
-        Self { effect, id: None, account_id: None, error: None }
+        Self { effect, id: None, account_id: None, error: None, warning: None }
     }
 }
 
 impl From<Result<RowReport, String>> for RowOutcome {
     fn from(report: Result<RowReport, String>) -> Self {
-        let RowReport { id, account_id, effect } = match report {
+        let RowReport { id, account_id, effect, warning } = match report {
             Ok(report) => report,
             Err(error) => {
                 // A row has the `id` of an identity as its `hash`.
@@ -350,7 +364,7 @@ impl From<Result<RowReport, String>> for RowOutcome {
             RowEffect::Removed => Effect::Removed,
             RowEffect::Same | RowEffect::Absent => Effect::Unchanged,
         };
-        Self { effect, id: Some(id), account_id, error: None }
+        Self { effect, id: Some(id), account_id, error: None, warning }
     }
 }
 

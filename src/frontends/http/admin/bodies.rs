@@ -36,6 +36,25 @@ pub struct SetOverride {
     pub who: Option<String>,
     /// Why.
     pub reason: Option<String>,
+    /// Whether those that the limit and the key have stay, and are back when this one ends.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub on_top: bool,
+}
+
+/// As the attribute of a list of identities: all attributes of accounts but their tiers.
+pub const OF_ACCOUNTS: &str = "account.*";
+
+/// The answer to [`SetOverride`].
+#[derive(Serialize, Deserialize)]
+pub struct OverrideSet {
+    /// How many counters it is for.
+    pub counters: usize,
+    /// The overrides that it has replaced. Absent if there were none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaced: Vec<OverrideReport>,
+    /// What it probably does not mean as it is written.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// Removes an override. The console's form that sets one starts with these fields too.
@@ -49,6 +68,12 @@ pub struct NamedOverride {
     pub key: Option<Value>,
     /// Who changes it.
     pub who: Option<String>,
+    /// Whether only the latest of those on top is meant. Without it and `layer`, all are.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub on_top: bool,
+    /// Only the one in this layer is meant.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub layer: Option<u8>,
 }
 
 /// A page of overrides.

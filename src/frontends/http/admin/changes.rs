@@ -16,18 +16,19 @@ use crate::frontends::http::json::{Fields, excerpt, needed, wrong_field};
 use crate::frontends::http::legacy;
 use crate::frontends::http::response::{HttpError, HttpResponse, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
-use crate::policy::maxima::REASON_BYTES_MAX;
+use crate::policy::maxima::{LAYERS_MAX, REASON_BYTES_MAX};
 use crate::policy::{
     ACCOUNT, Account, AccountRef, ChangeResult, HASH, Mode, OperatorChange, OverrideRecord,
-    Principal, StoredOverride, format_time, parse_duration, parse_time, short_hash, version_text,
+    Principal, Shelf, StoredOverride, account_attribute, format_time, parse_duration, parse_time,
+    short_hash, version_text,
 };
 use crate::service::{
-    Batch, HashedIdentity, IdentityName, IdentityValue, LoadedPolicy, Row, RowMade,
+    Batch, HashedIdentity, IdentityName, IdentityValue, Layers, LoadedPolicy, Row, RowMade,
 };
 
 use super::bodies::{
-    AccountReport, IdentityList, NamedIdentity, NamedOverride, PolicyApplied, Recorded, Removed,
-    SetOverride,
+    AccountReport, IdentityList, NamedIdentity, NamedOverride, OverrideSet, PolicyApplied,
+    Recorded, Removed, SetOverride,
 };
 use super::explain::counters;
 use super::{AdminPort, PrincipalReport};
@@ -66,6 +67,9 @@ pub struct OverrideReport {
     /// Higher for one that was set later. Of two overrides that name one counter, the later counts.
     #[serde(default)]
     pub order: u64,
+    /// A number from 1 if it is on top of another for the same limit and key. Absent if not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub layer: Option<u8>,
 }
 
 impl OverrideReport {
@@ -76,6 +80,7 @@ impl OverrideReport {
         Self {
             id: format!("{:032x}", record.id()),
             order,
+            layer: Some(record.layer).filter(|layer| *layer > 0),
             api: record.api,
             limit: record.limit,
             key: record.key.map(|key| key.into_iter().map(value).collect()),
@@ -109,6 +114,9 @@ pub struct IdentityReport {
     /// The same as `tier`, if an earlier release has recorded that with this one identity, and its
     /// account has none.
     pub key_tier: Option<String>,
+    /// If the record is an attribute of the account, and no identity: its value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value: Option<String>,
 }
 
 impl IdentityReport {
@@ -123,9 +131,12 @@ impl IdentityReport {
             let of_account = loaded.identities.find(&accounts, recorded.account);
             let Account { account, tier } = of_account.unwrap_or(recorded).into();
             let tier = tier.map(String::from);
+            let name = account_attribute(attribute);
+            let tier = tier.filter(|_| name.is_none() || of_account.is_some());
             Self {
                 api: api.to_owned(),
-                attribute: attribute.to_owned(),
+                attribute: name.unwrap_or(attribute).to_owned(),
+                value: name.and(Account::from(recorded).tier).map(String::from),
                 hash: short_hash(hash),
                 account: account.into(),
                 key_tier: tier.clone().filter(|_| of_account.is_none()),
@@ -133,6 +144,15 @@ impl IdentityReport {
                 id: own.id(hash),
             }
         }
+    }
+
+    /// The attributes that are recorded for an account.
+    pub(super) fn of_account(loaded: &LoadedPolicy, api: &str, account: &str) -> Vec<Self> {
+        let of_shelf = |(_, Shelf { attribute, .. }): (&str, &Shelf)| {
+            let hash = loaded.policy.identity_hash(api, attribute, account.as_bytes());
+            Self::find(loaded, api, attribute, &hash)
+        };
+        loaded.identities.account_shelves(api).filter_map(of_shelf).collect()
     }
 
     /// The identity with this hash, if it is recorded.
@@ -148,10 +168,12 @@ impl IdentityReport {
 }
 
 pub(super) async fn set_override(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    const FIELDS: [&str; 9] =
-        ["api", "limit", "key", "quota", "mode", "until", "for", "who", "reason"];
-    let record = override_record(parse(&request, &FIELDS)?, port.service.now().utc)?;
-    apply_row(port, &request, Row::SetOverride(record)).await
+    const FIELDS: [&str; 10] =
+        ["api", "limit", "key", "quota", "mode", "until", "for", "who", "reason", "on_top"];
+    let set: SetOverride = parse(&request, &FIELDS)?;
+    let layers = if set.on_top { Layers::Top } else { Layers::All };
+    let record = override_record(set, port.service.now().utc)?;
+    apply_row(port, &request, Row::SetOverride(record, layers)).await
 }
 
 /// Reads an override that is set at this time.
@@ -178,6 +200,7 @@ pub(super) fn override_record(
         set_at,
         who: set.who.unwrap_or_default(),
         reason: set.reason.unwrap_or_default(),
+        layer: 0,
     })
 }
 
@@ -185,10 +208,24 @@ pub(super) fn override_record(
 pub(super) type OverrideKey = Option<Vec<(String, String)>>;
 
 pub(super) async fn remove_override(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let named: NamedOverride = parse(&request, &["api", "limit", "key", "who"])?;
+    let named = parse(&request, &["api", "limit", "key", "who", "on_top", "layer"])?;
+    apply_row(port, &request, removal(named, port.service.now().utc)?).await
+}
+
+/// The row that removes an override at this time.
+pub(super) fn removal(named: NamedOverride, set_at: UtcTime) -> Result<Row, HttpError> {
     let (api, limit) = (needed("api", named.api)?, needed("limit", named.limit)?);
     let (key, who) = (key(named.key)?, named.who.unwrap_or_default());
-    apply_row(port, &request, Row::RemoveOverride { api, limit, key, who }).await
+    let (layer, layers) = match (named.layer, named.on_top) {
+        (Some(_), true) => {
+            return Err(wrong("a removal may have `layer` or `on_top`, but has both"));
+        }
+        (Some(layer), false) => (layer, Layers::Own),
+        (None, on_top) => (0, if on_top { Layers::Top } else { Layers::All }),
+    };
+    let record =
+        OverrideRecord { api, limit, key, who, layer, set_at, ..OverrideRecord::default() };
+    Ok(Row::RemoveOverride(record, layers))
 }
 
 /// Resets one counter of a subject. The body is that of `/v1/usage`, with the `limit` and `place` of one
@@ -225,11 +262,18 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
 /// Finds an identity by its value, which is in the body and not in the path: others may log paths.
 pub(super) async fn find_identity(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let (name, loaded) = (identity_or_account(&request)?, port.service.loaded());
+    let named = match &name.value {
+        IdentityValue::Plain(account) if name.attribute == ACCOUNT => Some(account.clone()),
+        _ => None,
+    };
     let HashedIdentity { api, attribute, usual, as_sent } =
         name.hashed(&loaded.policy).map_err(wrong)?;
     let mut hashes = [usual].into_iter().chain(as_sent);
     let found = hashes.find_map(|hash| IdentityReport::find(&loaded, &api, &attribute, &hash));
-    Ok(respond_json(&IdentityList::of(found.into_iter().collect())))
+    let account = named.or_else(|| Some(found.as_ref()?.account.clone()));
+    let attributes =
+        account.iter().flat_map(|account| IdentityReport::of_account(&loaded, &api, account));
+    Ok(respond_json(&IdentityList::of(found.into_iter().chain(attributes).collect())))
 }
 
 pub(super) async fn put_identity(port: &AdminPort, request: HttpRequest) -> HttpResult {
@@ -274,8 +318,14 @@ fn identity(
 
 async fn apply_row(port: &AdminPort, request: &HttpRequest, row: Row) -> HttpResult {
     Ok(match port.service.apply_row(request.author(), row).await? {
-        RowMade { result: ChangeResult::IdentityPut { api, before }, note } => {
-            respond_json(&Recorded { api: Some(api), before: before.map(account_report), note })
+        RowMade { result: ChangeResult::IdentityPut { api, before }, note, warning, .. } => {
+            let (before, note) = (before.map(account_report), note.or(warning));
+            respond_json(&Recorded { api: Some(api), before, note })
+        }
+        RowMade { result: ChangeResult::OverrideSet(counters), warning, displaced, .. } => {
+            let loaded = port.service.loaded();
+            let replaced = displaced.into_iter().map(|stored| OverrideReport::new(&loaded, stored));
+            respond_json(&OverrideSet { counters, replaced: replaced.collect(), warning })
         }
         RowMade { result, .. } => respond(request, result),
     })
@@ -300,15 +350,12 @@ fn respond(request: &HttpRequest, made: ChangeResult) -> HttpResponse {
     old.map_or_else(|| respond_made(made), |answer| respond_json(&answer))
 }
 
-#[derive(Serialize)]
-struct OverrideSet {
-    counters: usize,
-}
-
 pub(super) fn respond_made(made: ChangeResult) -> HttpResponse {
     let principal = |of: Option<Principal>| of.as_ref().map(PrincipalReport::from);
     match made {
-        ChangeResult::OverrideSet(counters) => respond_json(&OverrideSet { counters }),
+        ChangeResult::OverrideSet(counters) => {
+            respond_json(&OverrideSet { counters, replaced: Vec::new(), warning: None })
+        }
         ChangeResult::OverrideRemoved(removed) => respond_json(&Removed { api: None, removed }),
         ChangeResult::IdentityPut { api, before } => respond_json(&Recorded {
             api: Some(api),
@@ -350,7 +397,13 @@ pub(super) fn parse<T: DeserializeOwned>(
         let are_names = found.as_array().is_some_and(|all| all.iter().all(Value::is_string));
         match &**name {
             "apis" if !are_names => return Err(wrong_field(name, found, "an array of names")),
-            "apis" | "key" => {}
+            "on_top" if !found.is_boolean() => {
+                return Err(wrong_field(name, found, "true or false"));
+            }
+            "layer" if found.as_u64().is_none_or(|layer| layer > LAYERS_MAX.into()) => {
+                return Err(wrong_field(name, found, &format!("a number from 0 to {LAYERS_MAX}")));
+            }
+            "apis" | "key" | "on_top" | "layer" => {}
             _ if !found.is_string() => return Err(wrong_field(name, found, "a string")),
             _ => {}
         }

@@ -17,8 +17,8 @@ use crate::frontends::http::report::retry_words;
 use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
 use crate::policy::{
-    Applicability, Handle, Limit, LimitExplanation, Override, Request, Rights, RuleEffect, Scratch,
-    Usage, version_text,
+    Applicability, Handle, Limit, LimitExplanation, Override, Request, Rights, Role, RuleEffect,
+    Scratch, Usage, version_text,
 };
 use crate::service::LoadedPolicy;
 use crate::service::observe::activity::{Forecast, Survey};
@@ -143,6 +143,15 @@ pub struct LimitState {
     pub share: Option<u64>,
     /// What an override changes.
     pub overridden: Option<String>,
+    /// The limit that pays if this one lacks the units.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub otherwise: Option<String>,
+    /// Whether it is the link of its chain that would pay. For a subject: for one more unit.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub pays: bool,
+    /// Whether another link of its chain decides, so that this one neither pays nor denies.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub standby: bool,
 }
 
 /// Explains what would become of a request now.
@@ -207,7 +216,7 @@ pub(super) fn explanation(
         let charge = charge_of(&explained);
         let (reading, reserved) = (charge.and_then(|_| readings.next()), reserved(port, charge));
         let counter = reading.map(|(_, reading)| reading);
-        let state = LimitState::new(limit, explained.key, explained.overridden, counter);
+        let state = LimitState::new(handle, limit, explained.key, explained.overridden, counter);
         limits.push(LimitState {
             why: match rule {
                 Some(_) => "not asked: a rule answers first".to_owned(),
@@ -224,6 +233,10 @@ pub(super) fn explanation(
             binds: lacking == Some(index)
                 || binding.is_some() && reading.map(|(place, _)| place) == binding,
             cost: counter.map(|reading| reading.cost),
+            pays: decision == Some(Verdict::Allow)
+                && rule.is_none()
+                && limit.is_link()
+                && counter.is_some_and(|reading| !reading.is_on_standby()),
             reserved,
             written_off: charge.map_or(0, |charge| port.service.written_off(&charge, now)),
             ..state
@@ -314,8 +327,8 @@ pub(super) async fn usage_report(
     let loaded = port.service.loaded_full();
     let (handle, usage, (denied_by, may_deny)) = counters(port, request, &loaded, subject).await?;
     let now = port.service.now();
-    let mut limits = Vec::new();
-    for found in usage.uses {
+    let (mut limits, mut readings) = (Vec::new(), Vec::new());
+    for found in usage.uses.iter().cloned() {
         let limit = &handle.limits()[usize::from(found.limit)];
         // With this cost, the reading also says when the next unit fits.
         let charge = found.charge.clone().ok().map(|charge| Charge { cost: 1, ..charge });
@@ -324,7 +337,7 @@ pub(super) async fn usage_report(
         let forecast = charge
             .zip(reading)
             .map(|(charge, reading)| port.service.forecast(charge.key, &reading, now.time));
-        let state = LimitState::new(limit, found.key, found.overridden, reading.as_ref());
+        let state = LimitState::new(handle, limit, found.key, found.overridden, reading.as_ref());
         let written_off = charge.map_or(0, |charge| port.service.written_off(&charge, now));
         let state = LimitState { reserved: reserved(port, charge), written_off, ..state };
         let applies = found.charge.is_ok();
@@ -333,6 +346,10 @@ pub(super) async fn usage_report(
             Err(unknown) => (unknown.why, unknown.needs),
         };
         limits.push(LimitState { applies, why, needs, place: found.place, forecast, ..state });
+        readings.push(reading);
+    }
+    for (state, role) in limits.iter_mut().zip(handle.roles(&usage.uses, &readings)) {
+        (state.pays, state.standby) = (role == Role::Pays, role == Role::Standby);
     }
     Ok(UsageReport {
         api: handle.api().to_owned(),
@@ -348,6 +365,7 @@ pub(super) async fn usage_report(
 impl LimitState {
     /// What explanations and usage have in common.
     fn new(
+        handle: &Handle,
         limit: &Limit,
         key: Vec<(String, String)>,
         overridden: Option<Override>,
@@ -384,6 +402,9 @@ impl LimitState {
             full_ns: reading.and_then(|reading| reading.full_after()).map(Nanos::get),
             share: limit.share.map(|share| share.units),
             overridden: overridden.map(|it| it.describe(limit)),
+            otherwise: handle.fallback_of(limit).next().map(|(_, next)| next.name.to_string()),
+            pays: false,
+            standby: reading.is_some_and(Reading::is_on_standby),
         }
     }
 }

@@ -11,11 +11,11 @@ use crate::engine::hex;
 use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
-use crate::policy::{ACCOUNT, Shelf};
+use crate::policy::{Shelf, account_attribute, is_about_accounts};
 use crate::service::LoadedPolicy;
 
 use super::AdminPort;
-use super::bodies::{IdentityList, OverrideList};
+use super::bodies::{IdentityList, OF_ACCOUNTS, OverrideList};
 use super::changes::{IdentityReport, OverrideReport, wrong};
 
 /// The most records of a page.
@@ -107,7 +107,8 @@ pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpRes
 }
 
 /// Lists identities. `?api=` and `?attribute=` select some of them, and `?attribute=account` lists
-/// the tiers of accounts instead. `?value=` is from the release of format 2.
+/// the tiers of accounts instead. `?attribute=account.*` lists their other attributes.
+/// `?value=` is from the release of format 2.
 pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let (mut room, ([from_api, from_attribute], from)) = (Room::of(&request)?, cursor(&request)?);
     let (api, attribute) = (text(&request, "api"), text(&request, "attribute"));
@@ -116,9 +117,13 @@ pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpRe
         let mut shelves = loaded.identities.shelves();
         shelves.retain(|shelf| {
             api.as_ref().is_none_or(|api| **api == *shelf.api)
-                && attribute
-                    .as_ref()
-                    .map_or(*shelf.attribute != *ACCOUNT, |it| **it == *shelf.attribute)
+                && match attribute.as_deref() {
+                    None => !is_about_accounts(&shelf.attribute),
+                    Some(OF_ACCOUNTS) => account_attribute(&shelf.attribute).is_some(),
+                    Some(name) => {
+                        name == account_attribute(&shelf.attribute).unwrap_or(&shelf.attribute)
+                    }
+                }
         });
         if let Some(value) = value {
             let find = |Shelf { api, attribute, .. }: &Shelf| {
@@ -137,7 +142,12 @@ pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpRe
             };
             let report = IdentityReport::maker(loaded, api, attribute);
             for (hash @ [_, id @ ..], account) in shelf.starting_at(from) {
-                if !room.take(api.len() + attribute.len() + account.account.len()) {
+                if !room.take(
+                    api.len()
+                        + attribute.len()
+                        + account.account.len()
+                        + account.tier.map_or(0, <[u8]>::len),
+                ) {
                     list.next = Some(format!("{api}.{attribute}.{:032x}", u128::from_be_bytes(id)));
                     return list;
                 }

@@ -57,8 +57,11 @@ impl Requests {
             .iter()
             .for_each(|(at, _)| service.refused_keys.note(self.charges[*at].limit, now.time));
         let Some(handle) = self.handle(view.loaded, index) else { return false };
-        let others = range.clone().filter(|at| lacking.iter().all(|(lacks, _)| lacks != at));
-        let has_others = others.into_iter().any(|at| !is_unlimited(&self.charges[at]));
+        let lacks = |place| lacking.iter().any(|(at, _)| *at == range.start + place);
+        let has_others = view
+            .pinned
+            .needing_room(&self.charges[range.clone()], now)
+            .any(|(place, charge)| !lacks(place) && !is_unlimited(charge));
         match self.items[index].operation {
             Operation::Amend { amend: Amend::AddCost, .. } if has_others => {
                 self.admit_privately(index, &lacking, view, now, service);
@@ -74,8 +77,9 @@ impl Requests {
                 let denies = |(at, _): &(usize, bool)| {
                     let limit = self.limit_index(index, at - range.start);
                     let limit = limit.and_then(|limit| handle.limits().get(usize::from(limit)));
-                    is_enforced(*at)
-                        && limit.is_none_or(|limit| limit.when_unavailable == WhenUnavailable::Deny)
+                    let word = limit.map_or(WhenUnavailable::Deny, |limit| limit.when_unavailable);
+                    let is_credit = word == WhenUnavailable::Local && self.charges[*at].is_credit();
+                    is_enforced(*at) && (word == WhenUnavailable::Deny || is_credit)
                 };
                 // If nothing is left to decide, the answer says that it is not exact.
                 let is_undecided = lacking.iter().all(|(at, fits)| *fits && is_enforced(*at));
@@ -176,8 +180,9 @@ impl Requests {
         now: Now,
     ) -> Vec<(usize, bool)> {
         let (mut absent, mut perhaps, mut readings) = (Vec::new(), Vec::new(), Vec::new());
-        for at in self.items[index].charges.clone() {
-            let charge = self.charges[at];
+        let range = self.items[index].charges.clone();
+        for (place, &charge) in view.pinned.needing_room(&self.charges[range.clone()], now) {
+            let at = range.start + place;
             let storage = charge.quota.storage();
             if storage == CounterStorage::None || full.is_some_and(|full| full != charge.limit) {
                 continue;

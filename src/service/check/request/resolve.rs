@@ -3,7 +3,8 @@
 
 use core::ops::Range;
 
-use crate::engine::charge::Charge;
+use crate::engine::chain;
+use crate::engine::charge::{Amend, Charge};
 use crate::engine::table::Pinned;
 use crate::engine::time::Now;
 use crate::engine::turn::Patience;
@@ -61,7 +62,13 @@ impl Requests {
             None => Now::default(),
         };
         let from = self.charges.len();
-        let resolved = self.resolve_parts(handle, parts, view.loaded, calendar_time, scratch);
+        if let Some(limit) = limit.filter(|_| handle.has_chains()) {
+            self.pick_fallback(handle, parts.start, limit);
+        }
+        let mut resolved = self.resolve_parts(handle, parts, view.loaded, calendar_time, scratch);
+        if handle.has_chains() {
+            resolved = resolved.and_then(|found| self.drop_fallbacks(index, found));
+        }
         let resolved = resolved.map_err(Problem::Resolve);
         let item = &mut self.items[index];
         item.charges = from..self.charges.len();
@@ -91,6 +98,39 @@ impl Requests {
         Ok(())
     }
 
+    /// Lets an amendment find a fallback by its name, wherever the request's chain ends.
+    fn pick_fallback(&mut self, handle: &Handle, part: usize, limit: u16) {
+        if handle.limits().get(usize::from(limit)).is_some_and(|limit| limit.is_fallback) {
+            self.parts[part].picked = Some(self.picked.len()..self.picked.len() + 1);
+            self.picked.push(limit);
+        }
+    }
+
+    /// An amendment changes a fallback only if it names it. An adjustment that names no limit could mean
+    /// any link, so it is refused.
+    fn drop_fallbacks(
+        &mut self,
+        index: usize,
+        found: Option<Resolved>,
+    ) -> Result<Option<Resolved>, ResolveError> {
+        let is_fallback = |charge: &Charge| charge.on.link().is_some_and(|link| link.rank > 0);
+        if let (&Operation::Amend { part, limit, amend, .. }, Some(found)) =
+            (&self.items[index].operation, found)
+            && let Some(first) = self.charges[found.charges()].iter().position(is_fallback)
+        {
+            self.charges.truncate(found.charges().start + first);
+            if limit.is_none()
+                && self.parts[part].picked.is_none()
+                && !matches!(amend, Amend::Set(_))
+            {
+                return Err(ResolveError::UnknownPayer {
+                    limit: self.limits[found.limits()][first],
+                });
+            }
+        }
+        Ok(found)
+    }
+
     fn prefetch(&self, index: usize, view: ServiceView<'_>) {
         for charge in &self.charges[self.items[index].charges.clone()] {
             view.pinned.prefetch(charge.key);
@@ -107,10 +147,14 @@ impl Requests {
         calendar_time: Now,
         scratch: &mut Scratch,
     ) -> Result<Option<Resolved>, ResolveError> {
+        let mut chains = 0;
         for index in parts.clone() {
             let resolved = self.resolve_part(handle, index, loaded, calendar_time, scratch);
             self.parts[index].resolved = Some(resolved);
             let charges = resolved?.charges();
+            if handle.has_chains() {
+                chains = chain::renumber(&mut self.charges[charges.clone()], chains);
+            }
             if let Some(rate) = self.parts[index].rate {
                 rate.apply(&mut self.charges[charges]);
             }

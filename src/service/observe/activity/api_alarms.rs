@@ -190,8 +190,8 @@ impl Run {
 
 /// The sentence for an API that has limits which can deny, but none with its overrides for all keys.
 fn switched_off(api: &Handle, overrides: &Overrides, now: UtcTime) -> Option<String> {
-    let can_deny = |limit: &Limit, changed: Option<&Override>| {
-        let Override { quota, mode, .. } = changed.copied().unwrap_or_default();
+    let can_deny = |limit: &Limit, changed: Option<Override>| {
+        let Override { quota, mode, .. } = changed.unwrap_or_default();
         let is_unlimited = quota.or(limit.common_quota()).is_some_and(|is| is.limit() == UNLIMITED);
         mode.unwrap_or(limit.mode) == Mode::Enforce && !is_unlimited
     };

@@ -55,11 +55,18 @@ fn record(limit: &str, account: &str, quota: &str) -> OverrideRecord {
     let (mode, until, who, reason) = Default::default();
     let (key, quota) = (Some(vec![("account".into(), account.into())]), Some(quota.into()));
     let (api, limit, set_at) = ("a".into(), limit.into(), moment().utc);
-    OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason }
+    OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason, layer: 0 }
+}
+
+fn set(record: OverrideRecord) -> Row {
+    Row::SetOverride(record, Layers::Own)
 }
 
 fn removal(OverrideRecord { api, limit, key, who, .. }: OverrideRecord) -> Row {
-    Row::RemoveOverride { api, limit, key, who }
+    Row::RemoveOverride(
+        OverrideRecord { api, limit, key, who, ..OverrideRecord::default() },
+        Layers::Own,
+    )
 }
 
 /// The effect of each row, or what is wrong with it.
@@ -115,7 +122,7 @@ async fn the_later_override_of_a_file_still_wins_after_the_earlier_one_was_edite
     let service = service(7);
     let rows = |both| {
         let records = [record("plan", "a1", both), record("plan.day", "a1", "7/day")];
-        records.map(Row::SetOverride).to_vec()
+        records.map(set).to_vec()
     };
     assert_eq!(apply(&service, rows("6/min, 60/day")).await, ["new", "new"]);
     assert_eq!(apply(&service, rows("6/min, 60/day")).await, ["same", "same"]);
@@ -197,11 +204,11 @@ async fn more_overrides_than_older_nodes_take_come_in_batches_and_end_in_steps()
     let until = Some(moment().utc.after(Nanos::from_secs(3600)));
     let ending =
         |number: usize| OverrideRecord { until, ..record("plan", &number.to_string(), "7/min") };
-    let rows = (0..FORMAT_3_OVERRIDES_MAX).map(|number| Row::SetOverride(ending(number)));
+    let rows = (0..FORMAT_3_OVERRIDES_MAX).map(|number| set(ending(number)));
     service.apply_rows(by(), rows.collect()).await.unwrap();
     let lasting = record("plan", "a1", "8/min");
     assert!(service.apply_change(OperatorChange::SetOverride(lasting.clone())).is_err());
-    service.apply_row(by(), Row::SetOverride(lasting)).await.unwrap();
+    service.apply_row(by(), set(lasting)).await.unwrap();
     assert_eq!(["77", "a1"].map(|account| quotas(&service, "a", "account", account)[0]), [7, 8]);
 
     let later = Nanos::from_secs(7200);
@@ -238,7 +245,7 @@ proptest! {
             let quota = [format!("{n}/min"), format!("{n}/day"), format!("{n}/min, {n}/day")];
             let name = ["plan.minute", "plan.day", "plan"][limit];
             let record = record(name, &account.to_string(), &quota[limit]);
-            let row = if units.is_some() { Row::SetOverride(record) } else { removal(record) };
+            let row = if units.is_some() { set(record) } else { removal(record) };
             runtime.block_on(service.apply_row(by(), row)).unwrap();
             list.retain(|(listed, whose, _)| (*listed, *whose) != (limit, account));
             list.extend(units.map(|units| (limit, account, units)));

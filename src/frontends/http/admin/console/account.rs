@@ -10,7 +10,7 @@ use crate::frontends::http::admin::changes::wrong;
 use crate::frontends::http::json::excerpt;
 use crate::frontends::http::response::HttpError;
 use crate::frontends::http::words::grouped;
-use crate::policy::{ACCOUNT, Account, Handle, Rights, Shelf};
+use crate::policy::{ACCOUNT, Account, Handle, Rights, Shelf, is_about_accounts};
 use crate::service::LoadedPolicy;
 
 use super::parts::prose;
@@ -31,7 +31,7 @@ pub(super) fn tier(loaded: &LoadedPolicy, api: &Handle, account: &str) -> Option
 
 fn shelves<'l>(loaded: &'l LoadedPolicy, api: &str) -> Vec<&'l Shelf> {
     let mut shelves = loaded.identities.shelves();
-    shelves.retain(|shelf| *shelf.api == *api && *shelf.attribute != *ACCOUNT);
+    shelves.retain(|shelf| *shelf.api == *api && !is_about_accounts(&shelf.attribute));
     shelves
 }
 
@@ -64,6 +64,9 @@ pub(super) async fn card(
                         Some(tier) if is_known => span .tag.good { "tier " (tier) },
                         Some(tier) => span .tag.bad { "tier " (tier) ", which the policy does not have" },
                         None => span .tag { "no tier recorded" },
+                    }
+                    @for IdentityReport { attribute, value, .. } in IdentityReport::of_account(loaded, api.api(), account) {
+                        " " span .tag { (attribute) " " (value.unwrap_or_default()) }
                     }
                 }
                 @if api.tiers().next().is_some() {

@@ -168,7 +168,7 @@ pub(super) fn overrides(
 ) -> Markup {
     let (loaded, now) = (visit.port.service.loaded(), visit.port.service.now().utc);
     let records = loaded.overrides().records();
-    let likely = likely.iter().filter_map(|id| records.get(*id));
+    let likely = likely.iter().flat_map(|id| records.layers(*id));
     let mut all: Vec<_> =
         records.newest_first().take(OVERRIDES_SEARCHED_MAX).chain(likely).collect();
     all.retain(|set| {
@@ -183,15 +183,16 @@ pub(super) fn overrides(
             @for set in all.iter().rev().take(OVERRIDES_MAX) {
                 @let OverrideReport { api, limit, key, quota, mode, who, reason, problem, .. } = OverrideReport::new(&loaded, set.clone());
                 @let whose = key.as_ref().map_or("everybody".to_owned(), key_text);
-                @let fields = override_fields(visit, &api, &limit, key);
+                @let fields = json!(NamedOverride { layer: Some(set.record.layer), ..named_override(visit, &api, &limit, key) });
                 // With an id, a refresh never turns the focused button into that of another
                 // override.
-                form .heading id={ (api) "." (limit) "/" (whose) } data-post="v1/overrides/remove"
+                form .heading id={ (api) "." (limit) "/" (whose) @if set.record.layer > 0 { "/" (set.record.layer) } } data-post="v1/overrides/remove"
                     data-with=(fields) data-done="The override is removed." {
                     div {
                         code { (api) "." (limit) } " for " code { (whose) } ": "
                         strong { @for what in quota.iter().chain(&mode) { (what) " " } }
                         @if let Some(until) = set.record.until { "until " (time(until)) }
+                        @if set.record.layer > 0 { " " span .tag { "on top" } }
                         p .muted { (reason) @if !who.is_empty() { " · set by " (who) } }
                         @if let Some(problem) = problem { p .text.bad { "It has no effect: " (prose(&problem)) } }
                     }
@@ -204,14 +205,15 @@ pub(super) fn overrides(
 }
 
 /// What a form sends to name an override. Without a key, it is for everybody.
-pub(super) fn override_fields(
+pub(super) fn named_override(
     visit: &Visit<'_>,
     api: &str,
     limit: &str,
     key: Option<Map<String, Value>>,
-) -> Value {
+) -> NamedOverride {
     let [api, limit, who] = [api, limit, &visit.request.access.name].map(|it| Some(it.to_owned()));
-    json!(NamedOverride { api, limit, key: Some(key.map_or("*".into(), Value::Object)), who })
+    let key = Some(key.map_or("*".into(), Value::Object));
+    NamedOverride { api, limit, key, who, on_top: false, layer: None }
 }
 
 /// A round number for the top of a chart, so that its scale rarely changes.

@@ -8,7 +8,9 @@ use crate::engine::charge::Charge;
 use crate::frontends::http::admin::top::visible;
 use crate::frontends::http::check_request::CheckRequest;
 use crate::frontends::http::json::Fields;
-use crate::policy::{ACCOUNT, HASH, Handle, Mode, Request, Scratch, SlotUse, parse_hash};
+use crate::policy::{
+    ACCOUNT, CounterUsage, HASH, Handle, Mode, Request, Role, Scratch, SlotUse, parse_hash,
+};
 use crate::service::LoadedPolicy;
 use crate::service::observe::activity::{Lookback, Offender, Ranking};
 
@@ -155,20 +157,26 @@ impl Search<'_> {
                 !typed.contains_key(ACCOUNT)
                     || super::account::tier(self.loaded, api, account).is_some()
             });
-            for found in own.uses {
+            // If the engine refuses, there is no reading, and so no sign.
+            let read = |found: &CounterUsage| {
+                service.read_counter(Charge { cost: 1, ..*found.charge.as_ref().ok()? }, now)
+            };
+            let readings: Vec<_> = own.uses.iter().map(read).collect();
+            let roles = api.roles(&own.uses, &readings);
+            for ((found, reading), role) in own.uses.into_iter().zip(readings).zip(roles) {
                 let limit = api.limits().get(usize::from(found.limit))?;
                 let Some(charge) = found.charge.ok().filter(|_| limit.is_per_customer()) else {
                     continue;
                 };
                 keys.insert(charge.key.short());
-                // If the engine refuses, there is no reading, and so no sign.
-                let reading = service.read_counter(Charge { cost: 1, ..charge }, now);
                 let Some(reading) = reading else { continue };
                 // Every name that one may type has the write-offs.
                 let unused = reading.remaining().saturating_add(service.written_off(&charge, now));
                 let is_used = unused < reading.limit();
                 // A quota of 0 denies every name that one may type.
-                signs.is_denied_now |= !reading.passes() && (is_used || found.overridden.is_some());
+                signs.is_denied_now |= !reading.passes()
+                    && role != Role::Standby
+                    && (is_used || found.overridden.is_some());
                 signs.percent_used =
                     signs.percent_used.max(is_used.then(|| reading.percent_used()));
             }

@@ -4,6 +4,7 @@
 use maud::{Markup, html};
 use serde_json::{Map, Value, json};
 
+use crate::frontends::http::admin::bodies::NamedOverride;
 use crate::frontends::http::admin::explain::usage_report;
 use crate::frontends::http::admin::top::visible;
 use crate::frontends::http::admin::{LimitState, OffenderRow, UsageReport, redis};
@@ -17,7 +18,7 @@ use crate::policy::{
 use crate::service::observe::activity::{Forecast, Lookback, Offender};
 use crate::service::{LoadedPolicy, Service};
 
-use super::parts::{gauge, key_text, mode, offender, override_fields, overrides, prose};
+use super::parts::{gauge, key_text, mode, named_override, offender, overrides, prose};
 use super::search::{Guess, Signs, has_accounts, main_attribute, readings, search, subject_fields};
 use super::verdict::{after, doubts, verdict};
 use super::{Page, Visit, account, history};
@@ -315,6 +316,8 @@ fn figures(visit: &Visit<'_>, api: &Handle, counter: &LimitState, denials: u64) 
                 @if let Some(place) = &counter.place { " " span .tag { (place) } }
                 @if counter.key.is_empty() { " " span .tag { "all callers together" } }
                 @if counter.overridden.is_some() { " " span .tag.warn { "override" } }
+                @if counter.pays { " " span .tag.good { "pays" } }
+                @if let Some(next) = &counter.otherwise { " " span .tag { "otherwise " (next) } }
                 (mode(&counter.mode))
             }
             span .muted { (counter.kind) " " (counter.quota.as_deref().unwrap_or_default()) }
@@ -358,7 +361,10 @@ fn forms(
     counter: &LimitState,
 ) -> Markup {
     let key = Some(counter.key.clone()).filter(|key| !key.is_empty());
-    let set = override_fields(visit, api.api(), &counter.limit, key);
+    let set = json!(NamedOverride {
+        on_top: true,
+        ..named_override(visit, api.api(), &counter.limit, key)
+    });
     let mut reset = json!(subject);
     (reset["limit"], reset["place"]) = (json!(counter.limit), json!(counter.place));
     let reason = html! { label { "Reason" input name="reason" required maxlength="200"; } };

@@ -51,7 +51,7 @@ pub(super) fn verdict(
     let denying = usage.limits.iter().filter(|of| of.kind != "cap" && of.mode == "enforce");
     // The limit that holds the subject back longest.
     let denying = denying
-        .filter(|of| of.fits == Some(false))
+        .filter(|of| of.fits == Some(false) && !of.standby)
         .max_by_key(|of| of.retry_after_ns.unwrap_or(u64::MAX));
     let has_doubts = doubts.iter().any(|doubt| doubt.can_deny);
     html! {
@@ -71,12 +71,25 @@ pub(super) fn verdict(
             }
         } @else if usage.limits.is_empty() {
             p #verdict .notice.good { strong { "No limit applies." } }
+        } @else if let Some((used_up, payer)) = paying_fallback(usage) {
+            p #verdict .notice.good { strong { "Requests pass." } " " (used_up.limit) " is used up, so " (payer.limit) " pays." }
         } @else {
             p #verdict .notice.good {
                 strong { "All limits have room" @if let Some(tier) = &usage.tier { " in the tier " (tier) } "." }
             }
         }
     }
+}
+
+/// A link that has no units left, and the one that pays in its place.
+fn paying_fallback(usage: &UsageReport) -> Option<(&LimitState, &LimitState)> {
+    usage.limits.iter().filter(|limit| limit.standby && limit.fits == Some(false)).find_map(
+        |limit| {
+            let is_next =
+                |next: &&LimitState| next.limit.split('.').next() == limit.otherwise.as_deref();
+            Some((limit, usage.limits.iter().filter(is_next).find(|next| next.pays)?))
+        },
+    )
 }
 
 /// Says when a limit that denies lets the next request pass.

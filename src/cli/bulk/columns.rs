@@ -1,0 +1,158 @@
+//! Finds out what the names in the header of a file stand for.
+
+use std::str::FromStr;
+
+use crate::policy::did_you_mean;
+
+use super::cell;
+use super::problems::repeatable;
+
+/// The columns that a file may have.
+pub(super) struct Columns {
+    /// Those of this kind of record.
+    pub(super) fixed: &'static [&'static str],
+    /// Attributes of the policy, whose names may head a column too.
+    pub(super) attributes: Vec<String>,
+    /// Those that the operator wants to be skipped.
+    pub(super) ignored: Vec<String>,
+    /// Whether unknown ones are skipped too.
+    pub(super) ignores_others: bool,
+    pub(super) renamed: Vec<Renamed>,
+}
+
+/// A column that has another name in the file.
+#[derive(Clone)]
+pub(super) struct Renamed {
+    column: String,
+    in_file: String,
+}
+
+/// What is wrong with a `--column`.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RenamedError {
+    #[error("write COLUMN=NAME_IN_FILE, such as account=customer_id")]
+    Form,
+    #[error("--column has the unknown column `{column}` before the `=`; choose from {known}")]
+    Unknown { column: String, known: String },
+}
+
+impl FromStr for Renamed {
+    type Err = RenamedError;
+
+    fn from_str(text: &str) -> Result<Self, RenamedError> {
+        let (column, in_file) = text.split_once('=').ok_or(RenamedError::Form)?;
+        Ok(Self { column: column.trim().to_owned(), in_file: in_file.to_owned() })
+    }
+}
+
+/// What a name in a header stands for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Column<'c> {
+    Known(&'c str),
+    Ignored,
+    Unnamed,
+}
+
+/// `API Key` is `api_key`.
+fn is_like(one: &str, other: &str) -> bool {
+    fn letters(name: &str) -> impl Iterator<Item = char> {
+        let counts = |letter: &char| !letter.is_whitespace() && !matches!(letter, '_' | '-');
+        name.chars().filter(counts).flat_map(char::to_lowercase)
+    }
+    letters(one).eq(letters(other))
+}
+
+impl Columns {
+    fn names(&self) -> impl Iterator<Item = &str> {
+        self.fixed.iter().copied().chain(self.attributes.iter().map(String::as_str))
+    }
+
+    fn all(&self) -> String {
+        self.names().collect::<Vec<_>>().join(", ")
+    }
+
+    /// Checks what the operator has renamed.
+    pub(super) fn check(&self) -> Result<(), RenamedError> {
+        let unknown =
+            self.renamed.iter().find(|renamed| self.names().all(|name| name != renamed.column));
+        unknown.map_or(Ok(()), |renamed| {
+            Err(RenamedError::Unknown { column: renamed.column.clone(), known: self.all() })
+        })
+    }
+
+    fn find(&self, name: &str) -> Option<Column<'_>> {
+        // The mark of UTF-8 at the start of a second file keeps its quotes from being read as such.
+        let name = cell::trim(name).trim_matches('"');
+        if let Some(renamed) = self.renamed.iter().find(|renamed| is_like(&renamed.in_file, name)) {
+            return Some(Column::Known(&renamed.column));
+        }
+        let known = self
+            .names()
+            .find(|known| *known == name)
+            .or_else(|| self.names().find(|known| is_like(known, name)));
+        let is_replaced = self.renamed.iter().any(|renamed| Some(&*renamed.column) == known);
+        if is_replaced || self.ignored.iter().any(|ignored| is_like(ignored, name)) {
+            return Some(Column::Ignored);
+        }
+        known.map(Column::Known).or(name.is_empty().then_some(Column::Unnamed))
+    }
+
+    /// Whether a row after `header` is the header of another file that was joined to it: it names all columns
+    /// of `header` again, or it has nothing but names of columns.
+    pub(super) fn is_header(&self, cells: &[String], header: &[Column<'_>]) -> bool {
+        let is_known = |column: &Column<'_>| matches!(column, Column::Known(_));
+        let has_name =
+            |column: &Column<'_>| cells.iter().any(|cell| self.find(cell) == Some(*column));
+        header.iter().filter(|column| is_known(column)).all(has_name)
+            || cells.iter().all(|cell| self.find(cell).is_some())
+                && cells.iter().filter_map(|cell| self.find(cell)).filter(is_known).count() > 1
+    }
+
+    /// The column of each name, or all that is wrong with the names.
+    pub(super) fn resolve<'n>(
+        &self,
+        names: impl Iterator<Item = &'n str> + Clone,
+    ) -> Result<Vec<Column<'_>>, Vec<String>> {
+        let find = |name| match self.find(name) {
+            None | Some(Column::Unnamed) if self.ignores_others => Some(Column::Ignored),
+            found => found,
+        };
+        let found: Vec<_> = names.clone().map(find).collect();
+        // It may be a row of data, with a secret.
+        if !found.iter().any(|column| matches!(column, Some(Column::Known(_)))) {
+            return Err(vec![format!(
+                "this line must name its columns; choose from {}",
+                self.all()
+            )]);
+        }
+        let mut wrong = Vec::new();
+        for (at, (name, column)) in names.zip(&found).enumerate() {
+            match column {
+                Some(Column::Known(name)) if found[..at].contains(column) => {
+                    wrong.push(format!("column `{name}` appears twice"));
+                }
+                Some(_) => {}
+                None => {
+                    let name = cell::trim(name);
+                    let help = did_you_mean(name, self.names());
+                    let help = help.unwrap_or_else(|| format!("choose from {}.", self.all()));
+                    let name = repeatable(name);
+                    wrong.push(format!(
+                        "column {} has the unknown name `{name}`; {help} To skip it, use --ignore",
+                        at + 1
+                    ));
+                }
+            }
+        }
+        if wrong.is_empty() { Ok(found.into_iter().flatten().collect()) } else { Err(wrong) }
+    }
+
+    /// What is wrong if a header lacks a name that the operator has given.
+    pub(super) fn lacking(&self, header: &[Column<'_>]) -> Option<String> {
+        let lacking = self
+            .renamed
+            .iter()
+            .find(|renamed| !header.contains(&Column::Known(&renamed.column)))?;
+        Some(format!("the header has no column `{}`, which --column names", lacking.in_file))
+    }
+}

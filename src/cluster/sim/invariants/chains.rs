@@ -1,0 +1,128 @@
+//! In each chain the first link with room pays, and no other, by a plain model that reads the log. Links are
+//! days of the calendar, or levels.
+
+use std::collections::BTreeMap;
+
+use crate::engine::charge::Charge;
+use crate::engine::decision::{Reading, Retry, Verdict};
+use crate::engine::group::{AppliedGroup, Group, Outcome};
+use crate::engine::key::Key;
+use crate::engine::reservation::{ReservationId, Step};
+use crate::engine::session::RequestId;
+use crate::engine::time::Now;
+use crate::engine::totals::{Window, seconds_of};
+
+const DAY: u32 = 86_400;
+
+/// What is wrong with a decision.
+#[derive(Debug)]
+pub(in super::super) struct WrongPayer(pub(in super::super) String);
+
+#[derive(Default)]
+pub(in super::super) struct Chains {
+    /// The place in the log of the last group that was read.
+    read: (u64, u32),
+    /// The day of each counter, and its units.
+    counters: BTreeMap<Key, (u32, u64)>,
+    /// Which link has paid for each request.
+    payers: BTreeMap<RequestId, usize>,
+    /// The charge of each open reservation, and its day.
+    reserved: BTreeMap<ReservationId, (Charge, u32)>,
+    /// How often a later link has paid.
+    pub(in super::super) fallbacks: u64,
+}
+
+impl Chains {
+    /// The day and the units of a counter, once it has caught up with the time. A level has only day 0.
+    fn counter(&mut self, charge: &Charge, now: Now) -> &mut (u32, u64) {
+        let opens_at =
+            Window::first(charge).map(|window| window.opens_at.max(seconds_of(now.calendar())));
+        let (day, counter) =
+            (opens_at.unwrap_or(0) / DAY, self.counters.entry(charge.key).or_default());
+        if counter.0 < day {
+            *counter = (day, 0);
+        }
+        counter
+    }
+
+    /// Reads a group. Of one that another node has performed before, it checks only who paid.
+    pub(in super::super) fn performed(
+        &mut self,
+        group: &Group,
+        performed: &AppliedGroup,
+    ) -> Result<(), WrongPayer> {
+        let (place, outcomes) = ((performed.index, performed.position), &performed.outcomes);
+        let (is_new, now) = (place > self.read, outcomes.now);
+        self.read = self.read.max(place);
+        for (place, (command, operands)) in group.iter().enumerate() {
+            let (charges, readings) = (operands.charges, outcomes.readings(place));
+            let is_chain = charges.first().is_some_and(|charge| charge.on.link().is_some());
+            let shown = readings.iter().position(|reading| !reading.is_on_standby());
+            match (outcomes.list[place], operands.step, command.id().filter(|_| is_chain)) {
+                (Outcome::Decided(decision), _, Some(id)) if is_new => {
+                    let payer = self.decide(charges, readings, now)?;
+                    if payer != shown.filter(|_| decision.verdict == Verdict::Allow) {
+                        return Err(WrongPayer(format!(
+                            "link {payer:?} had to pay, but {readings:?}"
+                        )));
+                    }
+                    self.payers.extend(payer.map(|payer| (id, payer)));
+                    if let (Some(payer), Some(receipt)) = (payer, outcomes.receipt(place)) {
+                        let day = self.counter(&charges[payer], now).0;
+                        self.reserved.insert(receipt.id, (charges[payer], day));
+                    }
+                }
+                (Outcome::Decided(decision) | Outcome::Repeated(decision), _, Some(id))
+                    if decision.verdict == Verdict::Allow
+                        && self.payers.get(&id) != shown.as_ref() =>
+                {
+                    return Err(WrongPayer(format!("{id:?} names link {shown:?} the second time")));
+                }
+                (Outcome::FollowedUp, Some(Step::Cancel(id)), _) if is_new => {
+                    self.settle(id, 0, now)
+                }
+                (Outcome::FollowedUp, Some(Step::Settle { id, amounts }), _) if is_new => {
+                    self.settle(id, amounts[0].amount, now);
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Charges the first link with room, returns it, and compares all counters with their readings.
+    fn decide(
+        &mut self,
+        charges: &[Charge],
+        readings: &[Reading],
+        now: Now,
+    ) -> Result<Option<usize>, WrongPayer> {
+        let payer = charges
+            .iter()
+            .position(|charge| self.counter(charge, now).1 + charge.cost <= charge.quota.limit());
+        if let Some(payer) = payer {
+            self.counter(&charges[payer], now).1 += charges[payer].cost;
+            self.fallbacks += u64::from(payer > 0);
+        }
+        for (charge, reading) in charges.iter().zip(readings) {
+            let (day, used) = *self.counter(charge, now);
+            let waits = payer.is_none() && !reading.is_on_standby();
+            let ends_the_day = matches!(reading.retry(), Retry::After(span) if now.calendar().after(span).as_nanos() / 1_000_000_000 / u64::from(DAY) == u64::from(day) + 1);
+            if reading.fill.used() != Some(used) || waits && !ends_the_day {
+                return Err(WrongPayer(format!(
+                    "day {day} has {used} units, but at {now:?} {reading:?}"
+                )));
+            }
+        }
+        Ok(payer)
+    }
+
+    fn settle(&mut self, id: &ReservationId, used: u64, now: Now) {
+        if let Some((charge, day)) = self.reserved.remove(id)
+            && let counter = self.counter(&charge, now)
+            && counter.0 == day
+        {
+            counter.1 -= charge.cost - used;
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Compiles `otherwise`, and refuses the chains that the engine could not keep exact.
+
+use crate::engine::chain::LINKS_MAX;
+use crate::engine::charge::ChargeOn;
+use crate::engine::quota::Kind;
+use crate::engine::time::Nanos;
+use crate::runtime::limit::Limit;
+use crate::runtime::matcher::{Clause, Matcher, Pattern};
+use crate::runtime::router::BitSet;
+use crate::text::code::ErrorCode;
+use crate::text::document::{LimitText, REQUESTS};
+use crate::text::error::similar_or_all;
+use crate::text::words::Mode;
+
+use super::Compiler;
+
+/// A limit's part in chains.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Role {
+    /// The number of the limit that it names in `otherwise`.
+    pub(super) otherwise: Option<u16>,
+    /// Whether another limit names it.
+    pub(super) is_fallback: bool,
+}
+
+impl Role {
+    pub(super) fn is_link(self) -> bool {
+        self.otherwise.is_some() || self.is_fallback
+    }
+}
+
+impl Compiler<'_> {
+    /// Finds the role of each limit.
+    pub(super) fn read_chains(&mut self) {
+        let texts: Vec<&LimitText> = self.limit_texts.iter().map(|(text, _)| *text).collect();
+        self.roles = vec![Role::default(); texts.len()];
+        for (number, text) in texts.iter().enumerate() {
+            let Some(name) = &text.otherwise else { continue };
+            match texts.binary_search_by(|other| other.name.value.cmp(&name.value)) {
+                Ok(next) => {
+                    self.roles[number].otherwise = Some(next as u16);
+                    self.roles[next].is_fallback = true;
+                    self.check_alike(text, texts[next]);
+                }
+                // The limit may be one that could not be read.
+                Err(_) if self.text.incomplete || self.errors.is_full() => {}
+                Err(_) => {
+                    let names = texts.iter().map(|other| other.name.value.as_str());
+                    let help = similar_or_all(&name.value, "limits are", names);
+                    let message = format!("unknown limit `{}`", name.value);
+                    self.errors.push_with_help(ErrorCode::UnknownLimit, name.span, message, help);
+                }
+            }
+        }
+        for (number, text) in texts.iter().enumerate() {
+            if self.roles[number].is_link() {
+                self.check_link(text);
+                self.check_length(number as u16, &texts);
+            }
+        }
+    }
+
+    /// The limits after this one in its chain. In a circle it ends once there are too many.
+    fn fallbacks(&self, number: u16) -> Vec<u16> {
+        let next = |number: &u16| self.roles.get(usize::from(*number))?.otherwise;
+        core::iter::successors(next(&number), next).take(LINKS_MAX.into()).collect()
+    }
+
+    fn check_length(&mut self, number: u16, texts: &[&LimitText]) {
+        let (later, text) = (self.fallbacks(number), texts[usize::from(number)]);
+        let Some(name) = text.otherwise.as_ref().filter(|_| later.len() >= LINKS_MAX.into()) else {
+            return;
+        };
+        let end = later.iter().position(|other| *other == number);
+        let links = [number].into_iter().chain(later).take(end.map_or(usize::MAX, |end| end + 2));
+        let names: Vec<&str> = links.map(|link| &*texts[usize::from(link)].name.value).collect();
+        let (code, what) = match end {
+            Some(_) => (ErrorCode::Misplaced, "`otherwise` leads in a circle".to_owned()),
+            None => (ErrorCode::Maximum, format!("a chain may have at most {LINKS_MAX} limits")),
+        };
+        self.errors.push(code, name.span, format!("{what}: {}", names.join(", then ")));
+    }
+
+    /// Reports settings that a link cannot have.
+    fn check_link(&mut self, text: &LimitText) {
+        let why = match () {
+            () if text.kind == Kind::Concurrent => "it is of the kind `concurrent`",
+            () if text.kind == Kind::Cap => "it is a `cap`",
+            () if text.delay.is_some() => "it has `delay`",
+            () if text.quota_context.block != Nanos::ZERO => "it has `block`",
+            () if text.charge != ChargeOn::Allow => "it does not have `charge = \"allowed\"`",
+            () if text.mode == Mode::Shadow => "it is in shadow mode",
+            () => return,
+        };
+        let message = format!("limit `{}` cannot be part of a chain: {why}", text.name.value);
+        let help = "give that to a limit of its own beside the chain; a request must pass both";
+        self.errors.push_with_help(ErrorCode::Misplaced, text.name.span, message, help);
+    }
+
+    /// Reports settings in which two links must agree.
+    fn check_alike(&mut self, text: &LimitText, next: &LimitText) {
+        let meter =
+            |text: &LimitText| text.meter.as_ref().map_or(REQUESTS, |name| &name.value).to_owned();
+        let fallback =
+            |text: &LimitText| text.when_unavailable.unwrap_or_default().name().to_owned();
+        let settings =
+            [("meter", [text, next].map(meter)), ("when_unavailable", [text, next].map(fallback))];
+        for (key, [own, other]) in settings.into_iter().filter(|(_, [own, other])| own != other) {
+            let (name, next) = (&text.name.value, &next.name.value);
+            let message = format!(
+                "limit `{name}` has `{key} = \"{own}\"`, but falls back on `{next}`, which has \"{other}\""
+            );
+            let span = text.otherwise.as_ref().map_or(text.name.span, |name| name.span);
+            let help = format!("give all limits of a chain the same `{key}`");
+            self.errors.push_with_help(ErrorCode::Misplaced, span, message, help);
+        }
+    }
+
+    /// Reports two chains that reach the same link, unless no request can be for both.
+    pub(super) fn check_shared_links(&mut self) {
+        let limits = self.limits.iter().map(|compiled| &compiled.limit);
+        let mut heads: Vec<Limit> = limits
+            .filter(|limit| limit.otherwise.is_some() && !limit.is_fallback)
+            .cloned()
+            .collect();
+        heads.dedup_by_key(|limit| limit.number);
+        let reached: Vec<Vec<u16>> = heads.iter().map(|head| self.fallbacks(head.number)).collect();
+        for (place, (head, links)) in heads.iter().zip(&reached).enumerate() {
+            for (other, others) in heads.iter().zip(&reached).take(place) {
+                let Some(shared) = links.iter().find(|link| others.contains(link)) else {
+                    continue;
+                };
+                if self.budget.is_spent() || self.errors.is_full() {
+                    return;
+                }
+                if self.are_apart(head, other) {
+                    continue;
+                }
+                let [text, shared] =
+                    [head.number, *shared].map(|number| self.limit_texts[usize::from(number)].0);
+                let message = format!(
+                    "limits `{}` and `{}` can be for one request, and both fall back on `{}`",
+                    other.name, head.name, shared.name.value
+                );
+                let help = "give them different routes, tiers or values in `on`, or make them \
+                            windows of one limit, as in `fixed = \"5/min, 50/day\"`";
+                self.errors.push_with_help(ErrorCode::Overlap, text.name.span, message, help);
+                break;
+            }
+        }
+    }
+
+    /// Whether it is certain that no request is for both limits.
+    fn are_apart(&mut self, one: &Limit, other: &Limit) -> bool {
+        let (ones, others) = (cases(one.on.as_ref()), cases(other.on.as_ref()));
+        self.budget.steps += (ones.len() * others.len()) as u64;
+        ones.iter().all(|own| {
+            others.iter().all(|case| {
+                own.iter().any(|clause| case.iter().any(|with| self.contradict(clause, with)))
+                    || self.leaves_out(&other.except, own, one.number)
+                    || self.leaves_out(&one.except, case, other.number)
+            })
+        })
+    }
+
+    /// Whether no request meets both clauses.
+    fn contradict(&mut self, one: &Clause, other: &Clause) -> bool {
+        let differ = |ones: &[Pattern], others: &[Pattern]| {
+            ones.iter().chain(others).all(|pattern| matches!(pattern, Pattern::Equal(_)))
+                && ones.iter().all(|pattern| !others.contains(pattern))
+        };
+        match (one, other) {
+            (Clause::Routes(ones), Clause::Routes(others)) => ones.ids().all(|set| {
+                !others.intersects(&self.routes.overlapping(set, &mut self.budget.steps))
+            }),
+            (Clause::Tier(ones), Clause::Tier(others)) => !ones.intersects(others.bits()),
+            (Clause::Method(ones), Clause::Method(others)) => differ(ones, others),
+            (Clause::Attribute(slot, ones), Clause::Attribute(other, others)) => {
+                slot == other && differ(ones, others)
+            }
+            (Clause::Lacks(slot), Clause::Attribute(other, _))
+            | (Clause::Attribute(other, _), Clause::Lacks(slot)) => slot == other,
+            _ => false,
+        }
+    }
+
+    /// Whether `except` has all requests of one case of the limit with this number.
+    fn leaves_out(&mut self, except: &Matcher, case: &[Clause], number: u16) -> bool {
+        let (routes, steps) = (&self.routes, &mut self.budget.steps);
+        let mut is_within = |sets: &BitSet| routes.are_within(sets, &except.sets, steps);
+        let follows = |clause: &Clause| {
+            case.contains(clause) || matches!(clause, Clause::Limits(limits) if limits.has(number))
+        };
+        case.iter().any(|clause| matches!(clause, Clause::Routes(sets) if is_within(sets)))
+            || except.conditions.iter().any(|condition| condition.tests.iter().all(follows))
+    }
+}
+
+/// The ways in which a request can fit `on`. Each has clauses that must all hold.
+fn cases(on: Option<&Matcher>) -> Vec<Vec<Clause>> {
+    let Some(on) = on else { return vec![Vec::new()] };
+    let by_route = (!on.sets.is_empty()).then(|| vec![Clause::Routes(on.sets.clone())]);
+    on.conditions.iter().map(|condition| condition.tests.to_vec()).chain(by_route).collect()
+}

@@ -1,0 +1,167 @@
+//! Follows `otherwise`: gives a request the charges of the limits that may pay in place of its own. The
+//! [engine](crate::engine::chain) chooses among them.
+//!
+//! A chain ends before a link that is for other requests, is off, has no value in its tables, or needs
+//! an attribute that the request lacks. Nobody gains by leaving such an attribute out. It ends after a
+//! link that is blocked, and after one for which the request is free.
+
+use core::ops::Range;
+
+use crate::engine::chain::LINKS_MAX;
+use crate::engine::charge::{Charge, ChargeOn, Link};
+use crate::engine::decision::{Decision, Reading, Verdict};
+use crate::engine::quota::Quota;
+
+use super::charge::{ChargeError, Context, RequestCache};
+use super::handle::Handle;
+use super::limit::Limit;
+use super::request::{Facts, ValueProblem};
+use super::resolve::ResolveError;
+
+/// The charges of one request, which are the last ones in their buffers.
+pub(super) struct OwnCharges<'a> {
+    pub(super) charges: &'a mut Vec<Charge>,
+    /// The index in the handle of each charge's limit.
+    pub(super) limits: &'a mut Vec<u16>,
+    pub(super) count: usize,
+}
+
+impl OwnCharges<'_> {
+    fn limit(&self, place: usize) -> usize {
+        self.limits[self.limits.len() - self.count + place].into()
+    }
+
+    fn charge(&mut self, place: usize) -> &mut Charge {
+        let first = self.charges.len() - self.count;
+        &mut self.charges[first + place]
+    }
+
+    fn truncate(&mut self, count: usize) {
+        self.charges.truncate(self.charges.len() - self.count + count);
+        self.limits.truncate(self.limits.len() - self.count + count);
+        self.count = count;
+    }
+}
+
+impl Handle {
+    /// Whether some limit has `otherwise`, or is named by one.
+    #[inline]
+    pub fn has_chains(&self) -> bool {
+        self.has_chains
+    }
+
+    /// The windows of the limit that a limit names in `otherwise`, each with its index.
+    pub fn fallback_of(&self, limit: &Limit) -> impl Iterator<Item = (u16, &Limit)> {
+        let next = limit.otherwise;
+        (0..).zip(&self.limits).filter(move |(_, other)| Some(other.number) == next)
+    }
+
+    /// Whether one of the limits with these indexes falls back on `link`, directly or not.
+    pub(super) fn reaches(&self, indexes: &[u16], link: &Limit) -> bool {
+        let names_it = |limit: &Limit| limit.otherwise == Some(link.number);
+        let mut limits = indexes.iter().filter_map(|index| self.limits.get(usize::from(*index)));
+        limits
+            .any(|limit| names_it(limit) || self.fallback_of(limit).any(|(_, next)| names_it(next)))
+    }
+
+    /// The link that has paid for each chain of a decision. `limits` has the limit of each reading.
+    pub fn payers<'a>(
+        &'a self,
+        limits: &'a [u16],
+        decision: &Decision,
+        readings: &'a [Reading],
+    ) -> impl Iterator<Item = &'a str> {
+        let count =
+            if self.has_chains && decision.verdict == Verdict::Allow { limits.len() } else { 0 };
+        let payer = move |place: usize| {
+            let limit = self.limits.get(usize::from(limits[place]))?;
+            (limit.is_link() && !readings.get(place)?.is_on_standby()).then_some(&*limit.name)
+        };
+        (0..count).filter_map(move |place| {
+            payer(place).filter(|name| (0..place).all(|earlier| payer(earlier) != Some(name)))
+        })
+    }
+
+    /// Makes the request's own limits the first links of their chains, and appends the others. Returns
+    /// whether the request is free for one of those.
+    #[inline(never)]
+    pub(super) fn append_links(
+        &self,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+        cache: &mut RequestCache<'_>,
+        mut own: OwnCharges<'_>,
+    ) -> Result<bool, ResolveError> {
+        let (heads, mut chain, mut from, mut has_free) = (own.count, 0_u8, 0, false);
+        while from < heads {
+            let head = &self.limits[own.limit(from)];
+            let is_other = |place: &usize| self.limits[own.limit(*place)].number != head.number;
+            let mut windows = from..(from..heads).find(is_other).unwrap_or(heads);
+            from = windows.end;
+            for rank in (0..LINKS_MAX).filter(|_| head.is_link()) {
+                let mut next = None;
+                let mut is_last = false;
+                for place in windows {
+                    let (limit, charge) = (&self.limits[own.limit(place)], own.charge(place));
+                    charge.on = ChargeOn::Link(Link { chain, rank });
+                    let is_free = limit.is_free(charge.effect, charge.cost);
+                    is_last |= is_free || limit.is_blocked(charge, facts, context);
+                    (next, has_free) = (Some(limit), has_free || is_free);
+                }
+                let Some(limit) = next.filter(|_| !is_last) else { break };
+                windows = self.append_fallback(limit, facts, context, cache, &mut own)?;
+            }
+            chain = chain.saturating_add(head.is_link().into());
+        }
+        Ok(has_free)
+    }
+
+    /// Appends the charges of the link after `limit`, and returns their places.
+    fn append_fallback(
+        &self,
+        limit: &Limit,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+        cache: &mut RequestCache<'_>,
+        own: &mut OwnCharges<'_>,
+    ) -> Result<Range<usize>, ResolveError> {
+        let from = own.count;
+        for (index, window) in self.fallback_of(limit).filter(|(_, next)| next.applies(facts)) {
+            match window.checked_charge(facts, context, cache) {
+                Ok(None) => {}
+                Ok(Some(charge)) => {
+                    own.charges.push(charge);
+                    own.limits.push(index);
+                    own.count += 1;
+                }
+                Err(ChargeError::Value((_, ValueProblem::Missing))) => {
+                    own.truncate(from);
+                    break;
+                }
+                Err(ChargeError::Value((slot, found))) => {
+                    return Err(ResolveError::BadAttribute { limit: Some(index), slot, found });
+                }
+                Err(ChargeError::Cost(found)) => {
+                    return Err(ResolveError::CostTooLarge { limit: index, found });
+                }
+            }
+        }
+        Ok(from..own.count)
+    }
+}
+
+impl Limit {
+    /// Whether a charge has its quota from the word `block`, which unlike a quota of 0 ends a chain.
+    pub(super) fn is_blocked(
+        &self,
+        charge: &Charge,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+    ) -> bool {
+        matches!(charge.quota, Quota::Blocked(_))
+            && match self.overridden(facts, context).filter(|found| found.quota.is_some()) {
+                Some(found) => found.blocks,
+                None => self.blocks.as_ref().is_some_and(|all| all.find(facts) == Ok(Some(&true))),
+            }
+    }
+}

@@ -1,0 +1,67 @@
+//! Says which link of each chain would pay for a customer's next unit, by the customer's counters.
+
+use crate::engine::chain;
+use crate::engine::charge::{Charge, ChargeOn, Link};
+use crate::engine::decision::Reading;
+
+use super::handle::Handle;
+use super::usage::CounterUsage;
+
+/// What a counter would do for the customer's next unit. Several chains may share a link, and it has the
+/// greatest of its roles then.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    /// It neither pays nor denies, because another link decides or no chain reaches it.
+    Standby,
+    /// It is in no chain, or it denies for its chain.
+    Decides,
+    /// It pays for its chain.
+    Pays,
+}
+
+impl Handle {
+    /// The role of each of a customer's counters. `readings` has their readings, where those are known.
+    pub fn roles(&self, uses: &[CounterUsage], readings: &[Option<Reading>]) -> Vec<Role> {
+        let limit_at = |place: usize| &self.limits[usize::from(uses[place].limit)];
+        let known =
+            |place: usize| Some((place, *uses[place].charge.as_ref().ok()?, readings[place]?));
+        let first_role =
+            |place| if limit_at(place).is_link() { Role::Standby } else { Role::Decides };
+        let mut roles: Vec<Role> = (0..uses.len()).map(first_role).collect();
+        for head in
+            (0..uses.len()).filter(|head| limit_at(*head).is_link() && !limit_at(*head).is_fallback)
+        {
+            let (mut number, mut links) = (Some(limit_at(head).number), Vec::new());
+            for rank in 0..chain::LINKS_MAX {
+                // A link with a counter for each route has its own for the route of the first one.
+                let is_meant = |place: &usize| {
+                    Some(limit_at(*place).number) == number
+                        && (uses[*place].place == uses[head].place
+                            || uses[*place].place.is_none()
+                            || uses[head].place.is_none())
+                };
+                let windows: Vec<_> = (0..uses.len()).filter(is_meant).filter_map(known).collect();
+                let goes_on = windows.iter().all(|(place, ..)| !uses[*place].is_blocked);
+                number = windows
+                    .first()
+                    .and_then(|(place, ..)| limit_at(*place).otherwise)
+                    .filter(|_| goes_on);
+                let on = ChargeOn::Link(Link { chain: 0, rank });
+                links.extend(windows.into_iter().map(|(place, charge, read)| {
+                    (place, (Charge { on, cost: 1, ..charge }, read))
+                }));
+            }
+            let (places, (charges, mut readings)): (Vec<usize>, (Vec<Charge>, Vec<Reading>)) =
+                links.into_iter().unzip();
+            chain::choose(&charges, &mut readings);
+            let role =
+                if readings.iter().all(Reading::passes) { Role::Pays } else { Role::Decides };
+            for (place, _) in
+                places.into_iter().zip(&readings).filter(|(_, read)| !read.is_on_standby())
+            {
+                roles[place] = roles[place].max(role);
+            }
+        }
+        roles
+    }
+}

@@ -1,0 +1,145 @@
+//! The changes that rows about overrides need.
+
+use crate::engine::time::SECOND;
+use crate::policy::maxima::LAYERS_MAX;
+use crate::policy::{OperatorChange, OverrideBook, OverrideRecord, StoredOverride, override_id};
+use crate::service::operator::record_rules::{OverrideError, check_override, check_size};
+
+use super::{Keep, Layers, Plan, RowEffect, RowReport};
+
+impl Plan<'_> {
+    /// The overrides of the limit and the key of a record that have not ended when it is made, the latest
+    /// last.
+    fn layers_of(&self, record: &OverrideRecord) -> Vec<StoredOverride> {
+        let (book, id) = (
+            self.loaded.overrides(),
+            override_id(&record.api, &record.limit, record.key.as_deref()),
+        );
+        let mut all: Vec<_> = book.records().layers(id).chain(book.respelled(id)).collect();
+        all.retain(|stored| !stored.record.has_ended(record.set_at));
+        all.sort_unstable_by_key(|stored| stored.order);
+        all
+    }
+
+    pub(super) fn set_override(
+        &mut self,
+        mut record: OverrideRecord,
+        layers: Layers,
+    ) -> Result<RowReport, String> {
+        let policy = &*self.loaded.policy;
+        record.key = record.key.map(|key| policy.usual_key(&record.api, &record.limit, &key));
+        let others = self.layers_of(&record);
+        if layers == Layers::Top {
+            let is_free = |layer: &u8| others.iter().all(|other| other.record.layer != *layer);
+            record.layer = (1..=LAYERS_MAX).find(is_free).ok_or_else(|| {
+                format!("{LAYERS_MAX} overrides are on top already; remove one with --on-top")
+            })?;
+        }
+        check_override(&record)?;
+        check_size(&record)?;
+        let counters = record.counters(policy)?;
+        let (id, warning, who) = (record.id(), record.warning(policy), record.who.clone());
+        let is_lowest = record.layer == 0;
+        if layers == Layers::All {
+            let differs = |other: &&StoredOverride| {
+                other.record.layer > 0 || !is_same(&other.record, &record)
+            };
+            self.displaced.extend(others.iter().filter(differs).cloned());
+        }
+        let effect = self.put_override(record, counters);
+        for StoredOverride { record, .. } in
+            others.into_iter().filter(|other| other.record.layer > 0)
+        {
+            match layers {
+                Layers::All => self.push_removal(record, &who),
+                // The later of two overrides counts, so those on top are set again.
+                Layers::Own
+                    if is_lowest
+                        && self.overrides.contains(&id)
+                        && !self.overrides.contains(&record.id()) =>
+                {
+                    if let Ok(counters) = record.counters(policy) {
+                        self.push(OperatorChange::SetOverride(record), counters);
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(RowReport { id: format!("{id:032x}"), account_id: None, effect, warning })
+    }
+
+    fn put_override(&mut self, record: OverrideRecord, counters: usize) -> RowEffect {
+        let (policy, book, id) = (&*self.loaded.policy, self.loaded.overrides(), record.id());
+        let before = book.records().get(id).map(|stored| stored.record);
+        let respelled: Vec<_> = book.respelled(id).map(|stored| stored.record).collect();
+        // The later of two overrides of one counter wins. So once one of a subject is set, those after
+        // it are set again.
+        let subject = override_id(&record.api, "", record.key.as_deref());
+        let keeps_place = !self.subjects.contains(&subject);
+        let effect = match &before {
+            _ if !respelled.is_empty() => RowEffect::Changed,
+            Some(before) if keeps_place && is_same(before, &record) => RowEffect::Same,
+            Some(before) if !before.has_ended(record.set_at) => RowEffect::Changed,
+            _ => RowEffect::New,
+        };
+        if effect != RowEffect::Same || self.keep == Keep::All || self.overrides.contains(&id) {
+            self.subjects.insert(subject);
+            let is_first = self.overrides.insert(id);
+            self.growth.overrides += u64::from(is_first && before.is_none());
+            let had = before.map_or(0, |before| {
+                OverrideBook::bytes_of(&before, before.counters(policy).unwrap_or_default())
+            });
+            self.growth.bytes += OverrideBook::bytes_of(&record, counters).saturating_sub(had);
+            let who = record.who.clone();
+            self.push(OperatorChange::SetOverride(record), counters);
+            respelled.into_iter().for_each(|record| self.push_removal(record, &who));
+        }
+        effect
+    }
+
+    pub(super) fn remove_override(
+        &mut self,
+        mut named: OverrideRecord,
+        layers: Layers,
+    ) -> Result<RowReport, OverrideError> {
+        let (policy, book) = (&*self.loaded.policy, self.loaded.overrides());
+        named.key = named.key.map(|key| policy.usual_key(&named.api, &named.limit, &key));
+        check_size(&named)?;
+        let mut on_top = self.layers_of(&named);
+        on_top.retain(|stored| stored.record.layer > 0);
+        match layers {
+            Layers::Own => on_top.clear(),
+            Layers::All => {}
+            // If there is none, this names a free layer, and nothing is removed.
+            Layers::Top => {
+                named.layer = on_top.drain(..).next_back().map_or(1, |stored| stored.record.layer)
+            }
+        }
+        let (id, who) = (named.id(), named.who.clone());
+        let own = book.records().get(id);
+        let is_planned = own.is_none() && self.overrides.contains(&id);
+        let all: Vec<_> = book.respelled(id).chain(own).chain(on_top).collect();
+        let effect = if all.is_empty() { RowEffect::Absent } else { RowEffect::Removed };
+        let is_asked = is_planned || (all.is_empty() && self.keep == Keep::All);
+        if self.keep == Keep::All {
+            self.displaced.extend(all.iter().cloned());
+        }
+        let records = all.into_iter().map(|stored| stored.record).chain(is_asked.then_some(named));
+        records.for_each(|record| self.push_removal(record, &who));
+        Ok(RowReport { id: format!("{id:032x}"), account_id: None, effect, warning: None })
+    }
+
+    fn push_removal(&mut self, record: OverrideRecord, who: &str) {
+        let counters = record.counters(&self.loaded.policy).unwrap_or_default();
+        self.overrides.insert(record.id());
+        let OverrideRecord { api, limit, key, layer, .. } = record;
+        let who = who.to_owned();
+        self.push(OperatorChange::RemoveOverride { api, limit, key, who, layer }, counters);
+    }
+}
+
+/// Whether two overrides of one limit and key say the same. Lists show times to the second.
+fn is_same(a: &OverrideRecord, b: &OverrideRecord) -> bool {
+    let until = |record: &OverrideRecord| record.until.map(|until| until.as_nanos() / SECOND);
+    (&a.quota, a.mode, until(a), &a.reason) == (&b.quota, b.mode, until(b), &b.reason)
+}
