@@ -32,6 +32,8 @@ macro_rules! targets {
 }
 
 targets! {
+    /// Access logs, for `replay`.
+    access_log => crate::access_log::fuzz::access_log;
     /// Requests of operators to the admin port.
     admin => crate::frontends::http::admin::fuzz::admin;
     /// Operator changes: files of them, and single ones.

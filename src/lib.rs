@@ -36,5 +36,7 @@ pub mod node;
 
 pub mod load;
 
+pub mod access_log;
+
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;

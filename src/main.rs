@@ -4,7 +4,7 @@ mod cli;
 
 use std::process::ExitCode;
 
-use tollkeeper::{clock, config, disk, engine, frontends, load, node, policy, tls};
+use tollkeeper::{access_log, clock, config, disk, engine, frontends, load, node, policy, tls};
 
 #[global_allocator]
 static ALLOCATOR: node::Allocator = node::Allocator;

@@ -56,7 +56,7 @@ use crate::service::{LoadedPolicy, Service};
 pub use crate::disk::Restore;
 pub use allocator::Allocator;
 pub use cluster::inspect::{Commands, EachLine, Inspected, Inspection, LimitTotals, Line, inspect};
-pub use cluster::recover::{NewInstance, Successor, recover, restore_backup};
+pub use cluster::recover::{NewInstance, Successor, records_of_backup, recover, restore_backup};
 
 use applied_policy::AppliedPolicy;
 use certificates::Setup;

@@ -14,7 +14,7 @@ use std::{fs, path::Path};
 /// counts. Unit tests must follow this too; `tests/` and `benches/` may import everything.
 const ARROWS: &[(&str, &str)] = &[
     ("src/lib.rs", ""),
-    ("src/main.rs", "cli node frontends load disk policy engine clock config tls"),
+    ("src/main.rs", "cli node frontends load access_log disk policy engine clock config tls"),
     ("src/engine", "engine"),
     ("src/policy", "policy engine"),
     // Text, compiler and runtime import each other one way only. Tests may do otherwise.
@@ -46,10 +46,11 @@ const ARROWS: &[(&str, &str)] = &[
         "node cluster disk frontends service policy engine clock metrics::cells config tls",
     ),
     // Has one line for each fuzz target. What a target checks is in the module that it tests.
-    ("src/fuzzing", "fuzzing engine policy redis disk cluster frontends"),
+    ("src/fuzzing", "fuzzing access_log engine policy redis disk cluster frontends"),
     // Commands print the HTTP frontend's answers, and inspect files without a server.
-    ("src/cli", "cli node frontends::http load disk policy engine clock config tls"),
+    ("src/cli", "cli node frontends::http load access_log disk policy engine clock config tls"),
     ("src/load", "load tls"),
+    ("src/access_log", "access_log policy engine"),
     // The codec does not know the client.
     (
         "protocol/src",
@@ -89,7 +90,10 @@ const CRATES: &[(&str, &str)] = &[
     // Checksums of files and of messages between peers.
     ("crc32c", "src/disk src/cluster"),
     ("crossbeam_epoch", "src/engine/sync.rs"),
-    ("csv_core", "src/cli/bulk/csv.rs"),
+    // An import has its whole file in memory, and a log comes line by line.
+    ("csv_core", "src/cli/bulk/csv.rs src/access_log/table.rs"),
+    ("encoding_rs_io", "src/access_log/lines.rs"),
+    ("flate2", "src/access_log"),
     ("futures_util", "src/cluster"),
     ("h2", "src/frontends/envoy"),
     // Latencies that people read.
@@ -101,11 +105,14 @@ const CRATES: &[(&str, &str)] = &[
     ("hyper", "src/frontends/http src/frontends/envoy"),
     ("hyper_util", "src/frontends/http"),
     ("indicatif", "src/cli"),
-    ("jiff", "src/policy/datetime.rs"),
+    // Calendars of policies, and times in logs.
+    ("jiff", "src/policy/datetime.rs src/access_log/time.rs"),
     ("libmimalloc_sys", "src/node/allocator.rs"),
     // `sync` replaces atomics in loom's models. The models also start loom's threads.
     ("loom", "src/engine/sync.rs src/engine/table/loom.rs src/engine/table/loom"),
-    ("maud", "src/frontends/http/admin/console"),
+    // The console, and the page of a replay.
+    ("maud", "src/frontends/http/admin/console src/cli/replay/page.rs"),
+    ("memchr", "src/access_log"),
     ("memmap2", "src/disk/files.rs"),
     ("metrics", "src/metrics/export.rs"),
     ("metrics_exporter_prometheus", "src/metrics/export.rs"),
@@ -140,16 +147,18 @@ const CRATES: &[(&str, &str)] = &[
          src/service/cluster.rs src/service/operator/snapshots.rs src/service/observe/activity \
          src/service/observe/cluster_status.rs src/service/observe/episodes/question.rs \
          src/service/redis_state.rs src/frontends/own_limits.rs src/policy/runtime/subject.rs src/cli/http.rs src/cli/http \
-         src/cli/bulk \
+         src/cli/bulk src/cli/replay src/access_log/json.rs \
          src/cli/pages.rs",
     ),
     (
         "serde_json",
         "src/frontends/http src/cli src/policy/compile/template.rs src/policy/fuzz.rs \
-         src/policy/runtime/carried src/node/webhook.rs src/frontends/own_limits.rs",
+         src/policy/runtime/carried src/node/webhook.rs src/frontends/own_limits.rs \
+         src/access_log/json.rs",
     ),
     ("siphasher", "src/engine/sip.rs"),
     ("strsim", "src/policy/text/error.rs"),
+    ("tempfile", "src/access_log/sorted.rs"),
     // Errors have types everywhere.
     ("thiserror", "src"),
     // All code that waits for a socket or for another thread.

@@ -44,6 +44,8 @@ mod bulk;
 
 mod history;
 
+mod replay;
+
 mod principals;
 
 mod snapshot;
@@ -108,6 +110,8 @@ enum CliCommand {
     Cancel(reservation::Cancel),
     #[command(about = "Check, test, compare, import and apply policies")]
     Policy(policy::PolicyCommand),
+    #[command(about = "Show whom a policy would have denied in access logs, and suggest limits")]
+    Replay(Box<replay::Replay>),
     #[command(about = "Show which limits apply to a request, and why")]
     Explain(explain::Explain),
     #[command(about = "Show how much of each limit one subject has used")]
@@ -172,6 +176,7 @@ pub(crate) fn run() -> ExitCode {
         CliCommand::Settle(settle) => settle.run(),
         CliCommand::Cancel(cancel) => cancel.run(),
         CliCommand::Policy(policy) => policy.run(),
+        CliCommand::Replay(replay) => replay.run(),
         CliCommand::Explain(explain) => explain.run(),
         CliCommand::Usage(usage) => usage.run(),
         CliCommand::History(history) => history.run(),

@@ -170,15 +170,21 @@ impl PolicyCommand {
     }
 }
 
+/// A seed only places keys in the table; it changes neither a policy nor its tests.
+const ANY_SEED: Seed = Seed::new([0; 16]);
+
 /// Why a policy could not be loaded.
-enum PolicyError {
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PolicyError {
+    #[error("{0}")]
     Unreadable(String),
+    #[error("the policy has errors")]
     Invalid(LoadErrors),
 }
 
 impl PolicyError {
     /// Prints the error to stderr, and returns the exit code.
-    fn print(&self) -> ExitCode {
+    pub(super) fn print(&self) -> ExitCode {
         match self {
             Self::Unreadable(message) => fail(message),
             Self::Invalid(errors) => {
@@ -449,16 +455,19 @@ fn change_as_json(change: &policy::Change) -> Value {
 }
 
 fn load(path: &Path) -> Result<Policy, PolicyError> {
-    load_with_files(path).map(|(policy, _)| policy)
+    load_with_files(path, &ANY_SEED).map(|(policy, _)| policy)
 }
 
 /// A policy, and the names and texts of its files.
-fn load_with_files(path: &Path) -> Result<(Policy, Vec<(String, String)>), PolicyError> {
+pub(super) fn load_with_files(
+    path: &Path,
+    seed: &Seed,
+) -> Result<(Policy, Vec<(String, String)>), PolicyError> {
     let files = node::read_policy(path).map_err(|error| {
         PolicyError::Unreadable(format!("cannot read policy {}: {error}", path.display()))
     })?;
     let sources: Vec<Source<'_>> = files.iter().map(|(name, text)| Source { name, text }).collect();
-    Ok((compile(&sources)?, files))
+    Ok((Policy::compile(&sources, seed).map_err(PolicyError::Invalid)?, files))
 }
 
 fn import_envoy(files: &ImportEnvoy) -> ExitCode {
@@ -487,7 +496,7 @@ fn doubt(policy: &Policy) -> Option<String> {
 }
 
 fn apply(path: &Path, is_strict: bool, node: &AdminClient) -> ExitCode {
-    let (policy, files) = match load_with_files(path) {
+    let (policy, files) = match load_with_files(path, &ANY_SEED) {
         Ok(loaded) => loaded,
         Err(error) => return error.print(),
     };
@@ -505,8 +514,7 @@ fn apply(path: &Path, is_strict: bool, node: &AdminClient) -> ExitCode {
 }
 
 fn compile(sources: &[Source<'_>]) -> Result<Policy, PolicyError> {
-    // The seed only places keys in the table; it changes neither the policy nor its tests.
-    Policy::compile(sources, &Seed::new([0; 16])).map_err(PolicyError::Invalid)
+    Policy::compile(sources, &ANY_SEED).map_err(PolicyError::Invalid)
 }
 
 fn describe(name: &str, policy: &Policy) -> Value {

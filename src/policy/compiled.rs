@@ -99,6 +99,11 @@ impl Policy {
         &self.sources
     }
 
+    /// The seed of its keys.
+    pub fn seed(&self) -> &Seed {
+        &self.seed
+    }
+
     /// What hashes the values of an attribute that identifies accounts.
     pub fn identity_hasher(&self, api: &str, attribute: &str) -> IdentityHasher {
         IdentityHasher::new(&self.seed, api, attribute)

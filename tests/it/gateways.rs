@@ -16,6 +16,7 @@ mod nodes;
 mod odd;
 mod one_node;
 mod outages;
+mod replayed;
 mod three_nodes;
 mod upstream;
 

@@ -62,6 +62,7 @@ mod quorum;
 mod redis_upgrade;
 mod releases;
 mod repair;
+mod replay;
 mod reports;
 mod reservations;
 mod runbook;

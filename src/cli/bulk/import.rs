@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
@@ -79,10 +79,32 @@ struct Import<'c> {
     applied_to_line: Option<u64>,
 }
 
+/// The text of a file, or of standard input. Messages call it `name`.
+pub(super) fn read_text(path: &Path, name: &str) -> io::Result<String> {
+    let source: Box<dyn Read> = if path.as_os_str() != STANDARD {
+        Box::new(File::open(path)?)
+    } else {
+        if io::stdin().is_terminal() {
+            warn("reading standard input; end it with Ctrl-D");
+        }
+        Box::new(io::stdin())
+    };
+    let mut bytes = Vec::new();
+    if source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other(format!("it has more than {FILE_BYTES_MAX} bytes")));
+    }
+    let Decoded { text, guessed_at } = decode(bytes).map_err(io::Error::other)?;
+    if let Some(line) = guessed_at {
+        warn(&format!("{name}:{line}: not UTF-8, so the file is read as Windows-1252"));
+    }
+    Ok(text)
+}
+
 impl ImportArgs {
     pub(in crate::cli) fn run<K: Kind>(self, who: &str) -> ExitCode {
         let begin = || {
-            let text = self.read().map_err(|why| format!("cannot read {}: {why}", self.name()))?;
+            let text = read_text(&self.path, &self.name())
+                .map_err(|why| format!("cannot read {}: {why}", self.name()))?;
             let mut server = Server::new(&self.node, K::PATH)?;
             let scope = Scope::ask(&mut server, self.api.as_deref(), who)?;
             let scope = Scope { skips_incomplete: self.skip_incomplete, ..scope };
@@ -115,29 +137,6 @@ impl ImportArgs {
             true => "standard input".to_owned(),
             false => self.path.display().to_string(),
         }
-    }
-
-    fn read(&self) -> io::Result<String> {
-        let source: Box<dyn Read> = if self.path.as_os_str() != STANDARD {
-            Box::new(File::open(&self.path)?)
-        } else {
-            if io::stdin().is_terminal() {
-                warn("reading standard input; end it with Ctrl-D");
-            }
-            Box::new(io::stdin())
-        };
-        let mut bytes = Vec::new();
-        if source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
-            return Err(io::Error::other(format!("it has more than {FILE_BYTES_MAX} bytes")));
-        }
-        let Decoded { text, guessed_at } = decode(bytes).map_err(io::Error::other)?;
-        if let Some(line) = guessed_at {
-            warn(&format!(
-                "{}:{line}: not UTF-8, so the file is read as Windows-1252",
-                self.name()
-            ));
-        }
-        Ok(text)
     }
 
     fn import<'c, K: Kind>(

@@ -9,6 +9,7 @@
 //! | `identities`, `overrides` | what the columns mean, for import and export |
 //! | `server` | batches and pages |
 //! | `plan`, `import`, `export` | the commands |
+//! | `offline` | the same files for `replay` |
 
 mod encoding;
 
@@ -38,11 +39,15 @@ mod import;
 
 mod export;
 
+mod offline;
+
 pub(super) use cell::write as write_cell;
 pub(super) use export::ExportArgs;
 pub(super) use identities::Identities;
 pub(super) use import::ImportArgs;
+pub(super) use offline::{RecordsError, read_identities, read_overrides};
 pub(super) use overrides::Overrides;
+pub(super) use server::progress;
 
 /// As a file: standard input or output.
-const STANDARD: &str = "-";
+pub(super) const STANDARD: &str = "-";

@@ -15,6 +15,8 @@ use super::problems::repeatable;
 use super::rows::Row;
 use super::server::{Batch, Server, progress};
 
+pub(super) const FOREIGN_HASH: &str = "`@hash` is from another cluster; name the subject instead";
+
 /// Overrides.
 pub(in crate::cli) struct Overrides;
 
@@ -45,7 +47,7 @@ impl Kind for Overrides {
             && let Some((hash, origin)) = text.split_once('-')
         {
             if origin != scope.origin {
-                return Err(format!("`{HASH}` is from another cluster; name the subject instead"));
+                return Err(FOREIGN_HASH.to_owned());
             }
             text.truncate(hash.len());
         }

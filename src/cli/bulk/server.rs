@@ -128,7 +128,7 @@ fn describe(node: &AdminClient, error: AdminError) -> String {
 }
 
 /// A bar that only a terminal shows, and that is cleared when it is dropped.
-pub(super) fn progress(doing: &'static str, length: usize) -> ProgressBar {
+pub(in crate::cli) fn progress(doing: &'static str, length: usize) -> ProgressBar {
     let style = ProgressStyle::with_template("{bar:40} {percent}% · {msg}");
     let style = style.unwrap_or(ProgressStyle::default_bar());
     let bar = ProgressBar::new(length as u64).with_style(style).with_message(doing);

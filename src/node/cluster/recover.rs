@@ -6,6 +6,7 @@
 //! the seed, because all keys derive from it. It gets a new id, by which nodes and clients of the
 //! old instance notice the change. It never reuses the number of a permit or session.
 
+use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,10 +17,11 @@ use crate::disk::{
     ChangeRecord, ChangeStamp, DataDirectory, InstanceIdentity, MappedFile, SnapshotHeader,
     UNFINISHED_FOLDER, VerifiedSnapshot, format_id, lock_empty, move_in, move_out,
 };
+use crate::engine::key::Seed;
 use crate::engine::time::{Lead, Now, UtcTime};
 use crate::node::restore::unused_number;
 use crate::node::{StartError, random_bytes};
-use crate::policy::format_time;
+use crate::policy::{Identities, OverrideRecords, format_time};
 
 use super::host::ServiceHost;
 use super::inspect::{StoppedNode, empty_host};
@@ -79,38 +81,71 @@ pub fn restore_backup(
     data: &Path,
     successor: &Successor,
 ) -> Result<NewInstance, StartError> {
-    let refused = |why: String| StartError::Refused(format!("{}: {why}", backup.display()));
-    let bytes = MappedFile::open(backup).map_err(|error| refused(error.to_string()))?;
-    let verified = VerifiedSnapshot::verify(bytes);
-    let verified = verified.map_err(|damage| refused(format!("damaged: {damage}")))?;
+    let verified = verify_backup(backup)?;
     let has_policy = !verified.cluster().is_empty();
     if !has_policy && *successor != Successor::Alone {
         let why = "this snapshot of data format 2 has no policy; restore it without `--cluster`, \
                    serve it with your policy, and restore a `tollkeeper backup` of that server";
-        return Err(refused(why.to_owned()));
+        return Err(refusal(backup, why));
     }
     let _lock = lock_empty(data)?;
     let new = if has_policy {
-        let header @ SnapshotHeader { instance: id, seed, wall, .. } = verified.outline().header;
-        let host = empty_host(InstanceIdentity { id, seed, made_at: wall })?;
-        let load = || {
-            if !verified.outline().is_format_2 {
-                return LoadedSnapshot::load(&verified, &host);
-            }
-            let (section, mut bytes) = (upgrade_section(verified.cluster(), seed)?, Vec::new());
-            verified.write_upgraded(&header, &section, &mut bytes)?;
-            let upgraded = VerifiedSnapshot::verify(bytes);
-            let upgraded = upgraded.map_err(|damage| io::Error::other(damage.to_string()))?;
-            LoadedSnapshot::load(&upgraded, &host)
-        };
-        let now = load().and_then(|loaded| loaded.restore(&host));
-        let now = now.map_err(|error| refused(error.to_string()))?;
-        prepare(data, successor, &LoadedState { host: Arc::new(host), now, wall })?
+        prepare(data, successor, &load_backup(backup, &verified)?)?
     } else {
         prepare_without_policy(data, &verified)?
     };
     move_in(data).map_err(system("data directory"))?;
     Ok(new)
+}
+
+/// The seed, the identities and the overrides in a backup.
+///
+/// # Errors
+/// It is damaged, or is a snapshot of data format 2, which has no such records.
+pub fn records_of_backup(backup: &Path) -> Result<(Seed, Identities, OverrideRecords), StartError> {
+    let verified = verify_backup(backup)?;
+    if verified.cluster().is_empty() {
+        return Err(refusal(
+            backup,
+            "this snapshot of data format 2 has no identities and overrides",
+        ));
+    }
+    let loaded = load_backup(backup, &verified)?.host.service.loaded_full();
+    Ok((*loaded.policy.seed(), loaded.identities.clone(), loaded.overrides().records().clone()))
+}
+
+fn refusal(backup: &Path, why: impl Display) -> StartError {
+    StartError::Refused(format!("{}: {why}", backup.display()))
+}
+
+fn verify_backup(backup: &Path) -> Result<VerifiedSnapshot<MappedFile>, StartError> {
+    let bytes = MappedFile::open(backup).map_err(|error| refusal(backup, error))?;
+    VerifiedSnapshot::verify(bytes).map_err(|damage| refusal(backup, format!("damaged: {damage}")))
+}
+
+/// Loads a backup that has a policy.
+fn load_backup(
+    backup: &Path,
+    verified: &VerifiedSnapshot<MappedFile>,
+) -> Result<LoadedState, StartError> {
+    let header @ SnapshotHeader { instance: id, seed, wall, .. } = verified.outline().header;
+    let host = empty_host(InstanceIdentity { id, seed, made_at: wall })?;
+    let load = || {
+        if !verified.outline().is_format_2 {
+            return LoadedSnapshot::load(verified, &host);
+        }
+        let (section, mut bytes) = (upgrade_section(verified.cluster(), seed)?, Vec::new());
+        verified.write_upgraded(&header, &section, &mut bytes)?;
+        let upgraded = VerifiedSnapshot::verify(bytes);
+        let upgraded = upgraded.map_err(|damage| io::Error::other(damage.to_string()))?;
+        LoadedSnapshot::load(&upgraded, &host)
+    };
+    let now = load().and_then(|loaded| loaded.restore(&host));
+    Ok(LoadedState {
+        now: now.map_err(|error| refusal(backup, error))?,
+        host: Arc::new(host),
+        wall,
+    })
 }
 
 /// Like [`prepare`], from a snapshot that a single node wrote in data format 2. That has counters,

@@ -301,13 +301,7 @@ fn values_of(
 fn endpoint_of(handle: &Handle, request: &[u8]) -> Vec<u8> {
     let space = request.iter().position(|byte| *byte == b' ').unwrap_or(0);
     let (method, path) = request.split_at(space);
-    let (mut normal, mut endpoint) = (Vec::new(), Vec::new());
-    key::write_endpoint(
-        handle.normal_method(method),
-        normalize(path.trim_ascii(), &mut normal),
-        &mut endpoint,
-    );
-    endpoint
+    handle.endpoint(method, path.trim_ascii())
 }
 
 /// Whether an entry of `per` has this name. For `ip/64` the name `ip` is enough.

@@ -102,6 +102,19 @@ pub(crate) fn key_form(address: IpAddr, bits: KeyBits, out: &mut [u8; KEY_BYTES]
     }
 }
 
+/// The network that a key has for an address, or the address if the key has all of it.
+pub(crate) fn network_text(address: IpAddr, bits: KeyBits) -> String {
+    match address {
+        IpAddr::V4(v4) if bits.v4 < 32 => {
+            format!("{}/{}", Ipv4Addr::from(masked_v4(v4, bits.v4)), bits.v4)
+        }
+        IpAddr::V6(v6) if bits.v6 < 128 => {
+            format!("{}/{}", Ipv6Addr::from(masked(v6, bits.v6)), bits.v6)
+        }
+        _ => address.to_string(),
+    }
+}
+
 fn masked_v4(address: Ipv4Addr, prefix: u8) -> u32 {
     let mask = u32::MAX.checked_shl(32 - u32::from(prefix.min(32))).unwrap_or(0);
     u32::from(address) & mask

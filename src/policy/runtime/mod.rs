@@ -11,6 +11,7 @@ pub(crate) mod address;
 pub(crate) mod bytes;
 pub(crate) mod calendar;
 pub(crate) mod carried;
+mod customer;
 pub(crate) mod declared;
 pub(crate) mod entries;
 pub(crate) mod identities;

@@ -24,6 +24,13 @@ pub(super) struct Front {
     folder: Directory,
 }
 
+impl Front {
+    /// A file that the gateway has written.
+    pub(super) fn file(&self, name: &str) -> String {
+        std::fs::read_to_string(self.folder.0.join(name)).unwrap_or_default()
+    }
+}
+
 impl Drop for Front {
     fn drop(&mut self) {
         let _ = self.process.kill();

@@ -12,7 +12,7 @@ use crate::engine::time::UtcTime;
 use crate::frontends::http::json::{count_marks, needed};
 use crate::frontends::http::response::{HttpError, HttpResult, respond_json};
 use crate::frontends::http::router::HttpRequest;
-use crate::policy::{Handle, OverrideRecord, format_time, short_hash};
+use crate::policy::{Handle, OverrideRecord, Policy, format_time, short_hash};
 use crate::service::{
     Growth, IdentityName, IdentityValue, Layers, LoadedPolicy, ROWS_MAX, Row, RowEffect, RowReport,
 };
@@ -176,20 +176,30 @@ enum Read {
 type Convert<T> = fn(T, &LoadedPolicy, UtcTime) -> Result<Read, HttpError>;
 
 pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let attributes = |api: &Handle| {
-        api.identities().chain(api.account_attributes()).map(str::to_owned).collect()
-    };
-    run(port, request, identity_row, attributes).await
+    run(port, request, identity_row, identity_attributes).await
 }
 
 pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let attributes = |api: &Handle| {
-        let names = api.limits().iter().flat_map(|limit| limit.per());
-        // For `ip/64` the name `ip` is enough.
-        let names = names.flat_map(|name| [&**name, name.split('/').next().unwrap_or(name)]);
-        names.map(str::to_owned).collect()
-    };
-    run(port, request, override_row, attributes).await
+    run(port, request, override_row, key_attributes).await
+}
+
+/// The attributes that a row of identities may name.
+pub fn identity_attributes(api: &Handle) -> BTreeSet<String> {
+    api.identities().chain(api.account_attributes()).map(str::to_owned).collect()
+}
+
+/// The attributes that the key of an override may name.
+pub fn key_attributes(api: &Handle) -> BTreeSet<String> {
+    let names = api.limits().iter().flat_map(|limit| limit.per());
+    // For `ip/64` the name `ip` is enough.
+    let names = names.flat_map(|name| [&**name, name.split('/').next().unwrap_or(name)]);
+    names.map(str::to_owned).collect()
+}
+
+/// A text that is equal for policies that hash subjects alike.
+pub fn origin(policy: &Policy) -> String {
+    // No identity has an API without a name.
+    short_hash(&policy.identity_hash("", "", b"origin"))
 }
 
 async fn run<T: DeserializeOwned + 'static>(
@@ -231,8 +241,7 @@ async fn run<T: DeserializeOwned + 'static>(
         rows,
         growth: report.growth.into(),
         no_room: no_room.map(|error| HttpError::from(error).report.message),
-        // No identity has an API without a name.
-        origin: short_hash(&loaded.policy.identity_hash("", "", b"origin")),
+        origin: origin(&loaded.policy),
         attributes: loaded.policy.apis().filter_map(of_api).collect(),
         account_attributes: loaded
             .policy
@@ -301,16 +310,33 @@ fn identity_row(row: IdentityRow, _: &LoadedPolicy, _: UtcTime) -> Result<Read, 
     }))
 }
 
+/// What is wrong with a row.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct RowError(String);
+
+impl OverrideRow {
+    /// The override that the row sets at this time.
+    ///
+    /// # Errors
+    /// A field is missing or wrong.
+    pub fn into_record(self, now: UtcTime) -> Result<OverrideRecord, RowError> {
+        let Self { api, limit, key, quota, mode, until, who, reason, layer, .. } = self;
+        let (span, on_top) = (None, false);
+        let set = SetOverride { api, limit, key, quota, mode, until, span, who, reason, on_top };
+        let mut record =
+            override_record(set, now).map_err(|error| RowError(error.report.message))?;
+        record.key.iter_mut().for_each(|key| key.sort_unstable());
+        Ok(OverrideRecord { layer: layer.unwrap_or_default(), ..record })
+    }
+}
+
 fn override_row(row: OverrideRow, loaded: &LoadedPolicy, now: UtcTime) -> Result<Read, HttpError> {
-    let OverrideRow { api, limit, key, quota, mode, until, who, reason, layer, remove } = row;
-    let (layer, on_top) = (layer.unwrap_or_default(), false);
-    if remove {
-        let named = NamedOverride { api, limit, key, who, on_top, layer: Some(layer) };
+    if let OverrideRow { api, limit, key, who, layer, remove: true, .. } = row {
+        let named = NamedOverride { api, limit, key, who, on_top: false, layer: layer.or(Some(0)) };
         return Ok(Read::ForService(removal(named, now)?));
     }
-    let set = SetOverride { api, limit, key, quota, mode, until, span: None, who, reason, on_top };
-    let mut record = OverrideRecord { layer, ..override_record(set, now)? };
-    record.key.iter_mut().for_each(|key| key.sort_unstable());
+    let record = row.into_record(now).map_err(|RowError(message)| wrong(message))?;
     Ok(if record.has_ended(now) {
         Read::Settled(RowOutcome::of(Effect::Ended))
     } else if is_left_over(&record, loaded) {

@@ -56,6 +56,7 @@ use crate::policy::{Principals, Rights};
 use crate::service::{Connections, InitCluster, Service, SharedDecider, ShownToken, TakenSnapshot};
 
 use aside::Aside;
+pub use console::{Bar, STYLE, bars, figure, prose};
 
 use super::checks::{self, Decides};
 use super::connection::{Maxima, refuse, serve};

@@ -17,7 +17,7 @@ use crate::frontends::http::words::grouped;
 use crate::policy::{Handle, parse_time};
 use crate::service::observe::episodes::{Denier, Episode, HOUR};
 
-use super::parts::{figure, key_text, prose, round_up, time};
+use super::parts::{Bar, bars, figure, key_text, prose, time};
 use super::{Page, Visit};
 
 /// The most windows in a chart of totals, and the most such charts.
@@ -33,35 +33,6 @@ const PAGES_MAX: usize = 12;
 /// How far a chart of denials looks back: its name in the query, its words, its bars and their hours.
 pub(super) const PERIODS: [(&str, &str, u32, u32); 2] =
     [("day", "Last day", 24, 1), ("weeks", "Two weeks", 56, 6)];
-
-/// One bar of a chart: its parts from the bottom up, each with a class of the style sheet.
-struct Bar {
-    title: String,
-    parts: Vec<(&'static str, u64)>,
-}
-
-fn bars(label: &str, bars: &[Bar], marks: [Markup; 2]) -> Markup {
-    let height = |bar: &Bar| bar.parts.iter().map(|(_, units)| *units as f32).sum();
-    let (top, width) = (round_up(bars.iter().map(height).fold(0.0, f32::max)), bars.len());
-    html! {
-        div .chart.bars {
-            div .y { @for mark in [top, top / 2, 0] { span { (grouped(mark)) } } }
-            svg viewBox={ "0 0 " (width) " 100" } preserveAspectRatio="none" role="img" aria-label=(label) {
-                path .grid d={ "M0 0H" (width) "M0 50H" (width) "M0 100H" (width) } {}
-                @for (x, bar) in bars.iter().enumerate() {
-                    // The highest part is drawn first, and lower ones over it.
-                    @for (count, (class, _)) in bar.parts.iter().enumerate().rev().filter(|(_, (_, units))| *units > 0) {
-                        @let units: f32 = bar.parts[..=count].iter().map(|(_, units)| *units as f32).sum();
-                        path .(class) d=(format!("M{x}.1 100v-{:.1}h.8V100Z", (units * 100.0 / top as f32).max(1.0))) {
-                            title { (bar.title) }
-                        }
-                    }
-                }
-            }
-            div .x { @for mark in marks { span { (mark) } } }
-        }
-    }
-}
 
 fn at(second: u32) -> Markup {
     time(UtcTime::from_nanos(u64::from(second) * SECOND))

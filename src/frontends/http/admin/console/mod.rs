@@ -43,7 +43,11 @@ use super::changes::wrong;
 use super::cluster::parse;
 use super::top::{TopQuery, TopReport};
 
+pub use parts::{Bar, bars, figure, prose};
 pub(super) use policy::compare;
+
+/// The style sheet.
+pub const STYLE: &str = include_str!("console.css");
 
 /// The Content-Security-Policy: nothing from other hosts, no inline scripts, and no embedding in a
 /// frame.
@@ -154,7 +158,7 @@ pub(super) async fn frame(_: &AdminPort, _: HttpRequest) -> HttpResult {
 }
 
 pub(super) async fn style(_: &AdminPort, _: HttpRequest) -> HttpResult {
-    Ok(respond(StatusCode::OK, "text/css; charset=utf-8", include_str!("console.css")))
+    Ok(respond(StatusCode::OK, "text/css; charset=utf-8", STYLE))
 }
 
 pub(super) async fn script(_: &AdminPort, _: HttpRequest) -> HttpResult {

@@ -19,7 +19,7 @@ const OVERRIDES_MAX: usize = 20;
 const OVERRIDES_SEARCHED_MAX: usize = 2000;
 
 /// One of our messages. Text in backticks is shown as code.
-pub(super) fn prose(text: &str) -> Markup {
+pub fn prose(text: &str) -> Markup {
     html! {
         @for (index, part) in text.split('`').enumerate() {
             @if index % 2 == 0 { (part) } @else { code { (part) } }
@@ -33,7 +33,7 @@ pub(super) fn time(at: UtcTime) -> Markup {
 }
 
 /// A large number with its name.
-pub(super) fn figure(class: &str, name: &str, value: &str, unit: &str) -> Markup {
+pub fn figure(class: &str, name: &str, value: &str, unit: &str) -> Markup {
     html! { div .(class) { dt { (name) } dd { (value) " " small { (unit) } } } }
 }
 
@@ -214,6 +214,38 @@ pub(super) fn named_override(
     let [api, limit, who] = [api, limit, &visit.request.access.name].map(|it| Some(it.to_owned()));
     let key = Some(key.map_or("*".into(), Value::Object));
     NamedOverride { api, limit, key, who, on_top: false, layer: None }
+}
+
+/// One bar of a chart: its parts from the bottom up, each with a class of the style sheet.
+pub struct Bar {
+    /// What it says when it is pointed at.
+    pub title: String,
+    /// The class and the height of each part.
+    pub parts: Vec<(&'static str, u64)>,
+}
+
+/// A chart of bars, with a mark under its first and its last.
+pub fn bars(label: &str, bars: &[Bar], marks: [Markup; 2]) -> Markup {
+    let height = |bar: &Bar| bar.parts.iter().map(|(_, units)| *units as f32).sum();
+    let (top, width) = (round_up(bars.iter().map(height).fold(0.0, f32::max)), bars.len());
+    html! {
+        div .chart.bars {
+            div .y { @for mark in [top, top / 2, 0] { span { (grouped(mark)) } } }
+            svg viewBox={ "0 0 " (width) " 100" } preserveAspectRatio="none" role="img" aria-label=(label) {
+                path .grid d={ "M0 0H" (width) "M0 50H" (width) "M0 100H" (width) } {}
+                @for (x, bar) in bars.iter().enumerate() {
+                    // The highest part is drawn first, and lower ones over it.
+                    @for (count, (class, _)) in bar.parts.iter().enumerate().rev().filter(|(_, (_, units))| *units > 0) {
+                        @let units: f32 = bar.parts[..=count].iter().map(|(_, units)| *units as f32).sum();
+                        path .(class) d=(format!("M{x}.1 100v-{:.1}h.8V100Z", (units * 100.0 / top as f32).max(1.0))) {
+                            title { (bar.title) }
+                        }
+                    }
+                }
+            }
+            div .x { @for mark in marks { span { (mark) } } }
+        }
+    }
 }
 
 /// A round number for the top of a chart, so that its scale rarely changes.

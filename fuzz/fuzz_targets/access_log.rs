@@ -1,0 +1,3 @@
+//! See `access_log` in `src/fuzzing.rs`.
+#![no_main]
+libfuzzer_sys::fuzz_target!(|input: &[u8]| tollkeeper::fuzzing::access_log(input));

@@ -1,0 +1,52 @@
+//! The fuzz target for access logs.
+
+use std::io::Read;
+
+use super::{Options, ReadError, Reader, Survey, Wanted};
+
+/// A request as a test sees it: its start, its duration and its values.
+pub(super) type Seen = (u64, Option<u64>, Vec<String>);
+
+pub(super) fn options() -> Options {
+    let wanted =
+        |name: &str| Wanted { name: name.to_owned(), field: None, is_amount: name == "tokens" };
+    Options {
+        wanted: ["method", "path", "status", "ip", "team", "tokens"].map(wanted).into(),
+        ..Options::default()
+    }
+}
+
+pub(super) fn read(
+    logs: Vec<impl Read>,
+    options: &Options,
+) -> Result<(Vec<Seen>, Survey), ReadError> {
+    let mut reader = Reader::new(options);
+    logs.into_iter().try_for_each(|log| reader.read(log))?;
+    let ((sorted, survey), mut all) = (reader.finish()?, Vec::new());
+    let mut entries = sorted.entries()?;
+    while let Some(entry) = entries.next_entry()? {
+        let values = entry
+            .values()
+            .map(|value| String::from_utf8_lossy(value.unwrap_or_default()).into_owned());
+        all.push((entry.start, entry.duration, values.collect()));
+    }
+    Ok((all, survey))
+}
+
+/// Any bytes are read without a panic. The requests are sorted, each has all values, and it does not matter in
+/// which pieces the bytes come. If the first line has a `$`, it is the format of the others.
+pub(crate) fn access_log(input: &[u8]) {
+    let first = input.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    let options = Options { pattern: String::from_utf8_lossy(first).parse().ok(), ..options() };
+    let (front, back) = input.split_at(input.len() / 3);
+    let Ok(found) = read(vec![input], &options) else { return };
+    let (requests, survey) = &found;
+    assert!(requests.is_sorted_by_key(|(start, ..)| *start));
+    assert!(requests.iter().all(|(.., values)| values.len() == options.wanted.len()));
+    assert_eq!(requests.len() as u64, survey.requests);
+    assert_eq!(
+        requests.first().zip(requests.last()).map(|(first, last)| (first.0, last.0)),
+        survey.span
+    );
+    assert_eq!(read(vec![front.chain(back)], &options).ok(), Some(found));
+}

@@ -1,0 +1,103 @@
+//! The fields of a line of JSON. A field inside another has both names, as in `request.method`.
+
+use std::fmt;
+
+use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+
+use super::LineError;
+
+/// Gives `take` the name and the text of each value. Of an array, it gets the first.
+pub(super) fn split(line: &[u8], take: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), LineError> {
+    let line = String::from_utf8_lossy(line);
+    let mut parser = serde_json::Deserializer::from_str(&line);
+    let mut field = Field { name: Vec::with_capacity(64), take };
+    parser.deserialize_map(&mut field).and_then(|()| parser.end()).map_err(|_| LineError::Json)
+}
+
+struct Field<'t> {
+    name: Vec<u8>,
+    take: &'t mut dyn FnMut(&[u8], &[u8]),
+}
+
+/// Appends a key to a name.
+struct Key<'n>(&'n mut Vec<u8>);
+
+impl<'de> DeserializeSeed<'de> for Key<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, parser: D) -> Result<(), D::Error> {
+        parser.deserialize_str(self)
+    }
+}
+
+impl Visitor<'_> for Key<'_> {
+    type Value = ();
+
+    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("a name")
+    }
+
+    fn visit_str<E>(self, key: &str) -> Result<(), E> {
+        self.0.extend((!self.0.is_empty()).then_some(b'.'));
+        self.0.extend_from_slice(key.as_bytes());
+        Ok(())
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for &mut Field<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, parser: D) -> Result<(), D::Error> {
+        parser.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for &mut Field<'_> {
+    type Value = ();
+
+    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("a value")
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<(), E> {
+        (self.take)(&self.name, text.as_bytes());
+        Ok(())
+    }
+
+    fn visit_bool<E: serde::de::Error>(self, value: bool) -> Result<(), E> {
+        self.visit_str(&value.to_string())
+    }
+
+    fn visit_u64<E: serde::de::Error>(self, number: u64) -> Result<(), E> {
+        self.visit_str(&number.to_string())
+    }
+
+    fn visit_i64<E: serde::de::Error>(self, number: i64) -> Result<(), E> {
+        self.visit_str(&number.to_string())
+    }
+
+    fn visit_f64<E: serde::de::Error>(self, number: f64) -> Result<(), E> {
+        // This form keeps `.0`, which says that a time is not in whole seconds.
+        self.visit_str(&format!("{number:?}"))
+    }
+
+    fn visit_unit<E>(self) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<(), A::Error> {
+        if values.next_element_seed(self)?.is_some() {
+            while values.next_element::<IgnoredAny>()?.is_some() {}
+        }
+        Ok(())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
+        let length = self.name.len();
+        while fields.next_key_seed(Key(&mut self.name))?.is_some() {
+            fields.next_value_seed(&mut *self)?;
+            self.name.truncate(length);
+        }
+        Ok(())
+    }
+}

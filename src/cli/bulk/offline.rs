@@ -1,0 +1,135 @@
+//! Reads a file of identities or overrides without a server, for `replay`.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+
+use serde::de::DeserializeOwned;
+
+use crate::engine::time::UtcTime;
+use crate::frontends::http::admin::batches::{self, IdentityRow, OverrideRow, RowError};
+use crate::policy::{self, Account, Handle, Identity, OverrideRecords, Policy};
+
+use super::columns::Columns;
+use super::import::read_text;
+use super::kind::{Kind, Scope};
+use super::overrides::FOREIGN_HASH;
+use super::problems::Problems;
+use super::rows::Rows;
+use super::{Identities, Overrides};
+
+/// Why a file of records cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::cli) enum RecordsError {
+    #[error("cannot read {0}: {1}")]
+    Unreadable(String, io::Error),
+    #[error("{}", .0.join("\n"))]
+    Rows(Vec<String>),
+}
+
+/// Gives `take` each record of a file. Returns how many it has left out because their hashes are of another
+/// cluster.
+fn read<K: Kind, R: DeserializeOwned>(
+    path: &Path,
+    scope: &Scope,
+    mut take: impl FnMut(R) -> Result<bool, RowError>,
+) -> Result<u64, RecordsError> {
+    let name = path.display().to_string();
+    let text =
+        read_text(path, &name).map_err(|error| RecordsError::Unreadable(name.clone(), error))?;
+    let attributes =
+        scope.attribute_names().into_iter().filter(|name| !K::COLUMNS.contains(&name.as_str()));
+    // A file of identities may be for another policy, with more attributes.
+    let columns = Columns {
+        fixed: K::COLUMNS,
+        attributes: attributes.cloned().collect(),
+        ignored: Vec::new(),
+        ignores_others: scope.skips_incomplete,
+        renamed: Vec::new(),
+    };
+    let (mut rows, mut problems, mut foreign) =
+        (Rows::new(&text, &columns), Problems::default(), 0);
+    while let Some(row) = rows.next(&mut problems) {
+        let line = row.line;
+        let records = K::read(row, scope).unwrap_or_else(|why| {
+            if why == FOREIGN_HASH {
+                foreign += 1
+            } else {
+                problems.add(line, why)
+            }
+            Vec::new()
+        });
+        for record in records.iter().filter_map(|record| serde_json::from_str(&record.json).ok()) {
+            match take(record) {
+                Ok(is_own) => foreign += u64::from(!is_own),
+                Err(error) => problems.add(line, error.to_string()),
+            }
+        }
+    }
+    if problems.count() > 0 { Err(RecordsError::Rows(problems.lines(&name))) } else { Ok(foreign) }
+}
+
+fn scope(policy: &Policy, attributes: fn(&Handle) -> BTreeSet<String>) -> Scope {
+    let apis = policy.handles().iter().filter(|handle| handle.class().is_none());
+    Scope {
+        api: None,
+        attributes: apis.clone().map(|api| (api.api().to_owned(), attributes(api))).collect(),
+        account_attributes: apis.flat_map(Handle::account_attributes).map(str::to_owned).collect(),
+        skips_incomplete: false,
+        origin: batches::origin(policy),
+        who: String::new(),
+    }
+}
+
+/// Adds the identities of one API. Returns how many have a hash of another cluster.
+pub(in crate::cli) fn read_identities(
+    path: &Path,
+    policy: &Policy,
+    api: &str,
+    all: &mut policy::Identities,
+) -> Result<u64, RecordsError> {
+    let scope = Scope { skips_incomplete: true, ..scope(policy, batches::identity_attributes) };
+    read::<Identities, _>(path, &scope, |row: IdentityRow| {
+        let (account, is_meant) =
+            (row.account.unwrap_or_default(), row.api.is_none_or(|named| named == api));
+        if !is_meant {
+            return Ok(true);
+        }
+        row.tier.inspect(|tier| all.put(&policy.account_record(api, &account, tier)));
+        let Some(attribute) = row.attribute else { return Ok(true) };
+        let value = match (row.value, row.hash) {
+            (Some(value), _) if scope.account_attributes.contains(&attribute) => {
+                all.put(&policy.attribute_record(api, &account, &attribute, &value));
+                return Ok(true);
+            }
+            (Some(value), _) => policy.identity_hash(api, &attribute, value.as_bytes()),
+            (None, hash) => {
+                match policy.identity_hasher(api, &attribute).hash_in(&hash.unwrap_or_default()) {
+                    Ok(hash) => hash,
+                    Err(_) => return Ok(false),
+                }
+            }
+        };
+        let account = Account {
+            account: policy.normal_text(api, policy::ACCOUNT, &account).into(),
+            tier: row.key_tier.map(Into::into),
+        };
+        all.put(&Identity { api: api.into(), attribute: attribute.into(), value, account });
+        Ok(true)
+    })
+}
+
+/// Adds overrides. Returns how many have a hash of another cluster.
+pub(in crate::cli) fn read_overrides(
+    path: &Path,
+    policy: &Policy,
+    all: &mut OverrideRecords,
+) -> Result<u64, RecordsError> {
+    read::<Overrides, _>(path, &scope(policy, batches::key_attributes), |row: OverrideRow| {
+        // An override that has ended by today may have been in force when the log was written.
+        let mut record = row.into_record(UtcTime::default())?;
+        record.key = record.key.map(|key| policy.usual_key(&record.api, &record.limit, &key));
+        all.put(&record);
+        Ok(true)
+    })
+}

@@ -1,0 +1,122 @@
+//! The engine's state during a replay, and the requests that are still running in it.
+
+use std::collections::BTreeMap;
+
+use crate::config::KEYS_MAX_HIGHEST;
+use crate::engine::charge::{Amend, Charge};
+use crate::engine::decision::{Decision, Reading, Verdict};
+use crate::engine::group::{Command, Details, Operands, Outcome};
+use crate::engine::key::Seed;
+use crate::engine::permit::PermitId;
+use crate::engine::state::State;
+use crate::engine::table::SweepCursor;
+use crate::engine::time::{Nanos, Now, Timestamp, UtcTime};
+
+use super::ReplayError;
+
+/// The most requests that run at once. Beyond that, the first to end does so at once.
+const RUNNING_MAX: usize = 1 << 20;
+
+/// After so many checks, some counters that are fresh again are freed.
+const SWEEP_CHECKS: u64 = 4096;
+
+/// A request, as the engine gets it.
+#[derive(Clone, Copy)]
+pub(super) struct Call<'c> {
+    pub(super) charges: &'c [Charge],
+    /// How long it runs if it is allowed.
+    pub(super) duration: u64,
+    /// What its report charges then.
+    pub(super) report: &'c [Charge],
+}
+
+/// All counters of one replay.
+pub(super) struct Counters {
+    state: State,
+    details: Details,
+    /// When the log begins, and how far it has come, in nanoseconds since 1970.
+    origin: u64,
+    time: u64,
+    checks: u64,
+    /// The permit and the report of each running request, by its end and its number.
+    running: BTreeMap<(u64, u64), (Option<PermitId>, Vec<Charge>)>,
+    cursor: SweepCursor,
+}
+
+impl Counters {
+    pub(super) fn new(origin: u64, seed: &Seed) -> Self {
+        let (details, running, cursor) = Default::default();
+        Self {
+            state: State::new(KEYS_MAX_HIGHEST, seed),
+            details,
+            origin,
+            time: origin,
+            checks: 0,
+            running,
+            cursor,
+        }
+    }
+
+    fn now(&self) -> Now {
+        Now::new(Timestamp::from_nanos(self.time - self.origin + 1), UtcTime::from_nanos(self.time))
+    }
+
+    /// Time never goes back.
+    fn move_to(&mut self, time: u64) {
+        self.time = self.time.max(time);
+        self.state.table().reach(self.now());
+    }
+
+    fn apply(&mut self, command: Command, charges: &[Charge]) -> Result<Outcome, ReplayError> {
+        let operands = Operands { charges, ..Operands::default() };
+        match self.state.apply_at((command, operands), self.now(), &mut self.details) {
+            Outcome::Refused(refusal) => Err(ReplayError::Refused(refusal)),
+            outcome => Ok(outcome),
+        }
+    }
+
+    /// Ends the requests that have ended by then, and decides a new one.
+    pub(super) fn check(&mut self, time: u64, call: &Call<'_>) -> Result<Decision, ReplayError> {
+        while let is_full = self.running.len() >= RUNNING_MAX
+            && let Some(first) =
+                self.running.first_entry().filter(|first| is_full || first.key().0 <= time)
+        {
+            let ((end, _), (permit, report)) = first.remove_entry();
+            self.move_to(end.min(time));
+            permit.map(|permit| self.apply(Command::Release(permit), &[])).transpose()?;
+            if let charges @ 1.. = report.len() as u16 {
+                self.apply(Command::Amend { charges, amend: Amend::AddCost, id: None }, &report)?;
+            }
+        }
+        self.move_to(time);
+        self.checks += 1;
+        if self.checks.is_multiple_of(SWEEP_CHECKS) {
+            let now = self.now();
+            self.state.sweep(&mut self.cursor, || now);
+        }
+        let check = Command::Check { charges: call.charges.len() as u16, id: None };
+        let decision = match self.apply(check, call.charges)? {
+            Outcome::Decided(decision) => decision,
+            _ => Decision::plain(Verdict::Deny, None, self.now()),
+        };
+        let permit = decision.permit.map(|permit| permit.id);
+        if decision.verdict == Verdict::Allow && (permit.is_some() || !call.report.is_empty()) {
+            let end = self.time + decision.delay.get() + call.duration;
+            self.running.insert((end, self.checks), (permit, call.report.to_vec()));
+        }
+        Ok(decision)
+    }
+
+    /// The readings of the last check.
+    pub(super) fn readings(&mut self) -> &mut [Reading] {
+        &mut self.details.readings
+    }
+
+    /// The units that a counter has in use after this time, if nothing is charged until then.
+    pub(super) fn used_after(&self, charge: &Charge, span: Nanos) -> Result<u64, ReplayError> {
+        let (table, later) = (self.state.table(), self.now().after(span));
+        table.reach(later);
+        let fill = table.pin().read(charge, later).map_err(ReplayError::Refused)?;
+        Ok(charge.quota.limit() - charge.quota.remaining(fill))
+    }
+}

@@ -1,0 +1,125 @@
+//! The result of a replay as one page of HTML. It looks like the console, and has no script and no link.
+
+use maud::{DOCTYPE, Markup, PreEscaped, html};
+
+use crate::cli::text::printable;
+use crate::engine::time::SECOND;
+use crate::frontends::http::admin::{Bar, STYLE, bars, figure, prose};
+use crate::frontends::http::words::{duration, grouped};
+
+use super::peaks::Suggestion;
+use super::report::{Report, Step};
+use super::text::{self, Table, many, share};
+
+/// The most distributions on a page.
+const DISTRIBUTIONS_MAX: usize = 24;
+
+pub(super) fn render(report: &Report, top: usize) -> String {
+    let denied_share = share(report.denied, report.requests);
+    let of_all = format!("of {}", grouped(report.customers as u64));
+    let page = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'";
+                title { "Replay of " (report.api) " · Tollkeeper" }
+                style { (PreEscaped(STYLE)) (PreEscaped(include_str!("page.css"))) }
+            }
+            body { main {
+                div .heading { h1 { "Replay of " (report.api) } span .muted { (report.from) " to " (report.to) } }
+                @if let Some(against) = &report.against { p .notice.good { (text::change(report, against)) } }
+                @for caveat in text::caveats(report) {
+                    @let (sentence, lines) = caveat.split_once('\n').unwrap_or((&caveat, ""));
+                    @if lines.is_empty() { p .notice.warn { (prose(sentence)) } }
+                }
+                section .card {
+                    dl .figures {
+                        (figure("good", "Allowed", &grouped(report.allowed), ""))
+                        (figure("bad", "Denied", &grouped(report.denied), &denied_share))
+                        (figure("plain", "Customers denied", &grouped(report.customers_denied as u64), &of_all))
+                    }
+                    (timeline(report))
+                }
+                (card("Limits", &text::limits(report)))
+                div .halves.peaks { @for suggestion in report.suggestions.iter().take(DISTRIBUTIONS_MAX) { (distribution(suggestion)) } }
+                (card("Customers who are hit", &text::customers(report, top)))
+                (card("Quotas that would have been enough", &text::suggestions(report)))
+                (card("Requests without a limit", &text::endpoints(report, top)))
+                @for caveat in text::caveats(report) {
+                    @if let Some((sentence, lines)) = caveat.split_once('\n') { section .card.stack { h2 { (sentence) } pre { (lines) } } }
+                }
+            } }
+        }
+    };
+    page.into_string()
+}
+
+fn timeline(report: &Report) -> Markup {
+    let bar = |Step { from, allowed, denied }: &Step| Bar {
+        title: format!("{from}: {} allowed, {} denied", grouped(*allowed), grouped(*denied)),
+        parts: vec![("good", *allowed), ("bad", *denied)],
+    };
+    let label = format!("Requests in each {}", duration(report.step_seconds * SECOND));
+    let all: Vec<Bar> = report.timeline.iter().map(bar).collect();
+    html! { (bars(&label, &all, [html! { (report.from) }, html! { (report.to) }])) p .muted.caption { (label) } }
+}
+
+/// How many customers have needed how much. The heights are logarithms, so that the few with most are seen.
+fn distribution(found: &Suggestion) -> Markup {
+    let height =
+        |customers: usize| (customers as f64).ln_1p() * 100.0 / (found.customers as f64).ln_1p();
+    let last = found.distribution.len() - 1;
+    html! {
+        section .card {
+            div .heading {
+                h2 { (found.limit) @if let Some(tier) = &found.tier { " " span .tag { (tier) } } }
+                span .muted { "Peaks of " (many(found.customers as u64, "customer")) }
+            }
+            ol .distribution {
+                @for (place, (end, customers)) in found.distribution.iter().enumerate() {
+                    @let is_limit = *end == found.units;
+                    li .(if *end > found.units { "bad" } else { "good" }) .limit[is_limit] {
+                        @if is_limit { em .left[place * 2 > last] { (found.quota) } }
+                        span { @if *customers > 0 { (grouped(*customers as u64)) } }
+                        div style=(format!("height: {:.0}px", height(*customers))) {}
+                        small { @if *customers > 0 || place < last { "≤" (short(*end)) } }
+                    }
+                }
+            }
+            p .muted.caption { "The most that each has needed, on logarithmic scales. " strong { (found.nobody.quota) } " denies nobody." }
+        }
+    }
+}
+
+/// A number that fits under a bar: `88`, `12k`, `1.5M`.
+fn short(number: u64) -> String {
+    let units = [(1e15, 'P'), (1e12, 'T'), (1e9, 'G'), (1e6, 'M'), (1e3, 'k')];
+    match units.into_iter().find(|(unit, _)| number as f64 >= *unit) {
+        Some((unit, letter)) if number as f64 >= 10.0 * unit => {
+            format!("{}{letter}", (number as f64 / unit).ceil())
+        }
+        Some((unit, letter)) => format!("{}{letter}", (number as f64 * 10.0 / unit).ceil() / 10.0),
+        None => number.to_string(),
+    }
+}
+
+fn card<const N: usize>(title: &str, table: &Table<N>) -> Markup {
+    let (headings, is_text) = (&table.rows[0], |column: usize| !table.numbers.contains(&column));
+    html! {
+        @if !table.is_empty() {
+            section .card.stack {
+                h2 { (title) }
+                table {
+                    thead { tr { @for (column, heading) in headings.iter().enumerate() { th .words[is_text(column)] { (heading) } } } }
+                    tbody { @for row in &table.rows[1..] { tr {
+                        td .wide.name { (printable(&row[0])) }
+                        @for column in 1..N { td .words[is_text(column)] data-label=(headings[column]) { (printable(&row[column])) } }
+                    } } }
+                }
+                @if table.more > 0 { p .muted { "… and " (grouped(table.more as u64)) " more" } }
+            }
+        }
+    }
+}

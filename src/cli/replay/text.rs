@@ -1,0 +1,230 @@
+//! The result of a replay as text. Its tables are those of the page, too.
+
+use crate::cli::text::{dash, printable, table};
+use crate::frontends::http::words::grouped;
+
+use super::gaps::{Gap, advice_lines};
+use super::peaks::Choice;
+use super::report::{Against, Report};
+
+/// The most characters of a customer's name in a table.
+const NAME_CHARS_MAX: usize = 80;
+
+/// A table with its headings in the first row.
+pub(super) struct Table<const N: usize> {
+    pub(super) rows: Vec<[String; N]>,
+    /// The columns with numbers.
+    pub(super) numbers: &'static [usize],
+    /// How many rows are left out.
+    pub(super) more: usize,
+}
+
+impl<const N: usize> Table<N> {
+    fn new(
+        headings: [&str; N],
+        numbers: &'static [usize],
+        all: impl ExactSizeIterator<Item = [String; N]>,
+        top: usize,
+    ) -> Self {
+        let more = all.len().saturating_sub(top);
+        Self {
+            rows: [headings.map(str::to_owned)].into_iter().chain(all.take(top)).collect(),
+            numbers,
+            more,
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.rows.len() == 1
+    }
+
+    fn text(&self) -> String {
+        let more = if self.more > 0 {
+            format!("… and {} more; --top shows them\n", self.more)
+        } else {
+            String::new()
+        };
+        if self.is_empty() {
+            String::new()
+        } else {
+            format!("\n{}{more}", table(&self.rows, self.numbers))
+        }
+    }
+}
+
+/// `1,204 requests`.
+pub(super) fn many(number: u64, thing: &str) -> String {
+    format!("{} {thing}{}", grouped(number), if number == 1 { "" } else { "s" })
+}
+
+/// `0.25 %`. Some is never shown as none.
+pub(super) fn share(part: u64, all: u64) -> String {
+    match part as f64 * 100.0 / all.max(1) as f64 {
+        0.0 => "0 %".to_owned(),
+        ..0.01 => "< 0.01 %".to_owned(),
+        percent => format!("{percent:.2} %"),
+    }
+}
+
+fn denials(denied: u64, before: Option<u64>, would_deny: u64) -> String {
+    let before = before.map_or(String::new(), |before| format!("{} → ", grouped(before)));
+    let shadow = if would_deny > 0 {
+        format!(" ({} in shadow)", grouped(would_deny))
+    } else {
+        String::new()
+    };
+    format!("{before}{}{shadow}", grouped(denied))
+}
+
+pub(super) fn limits(report: &Report) -> Table<5> {
+    let rows = report.limits.iter().map(|row| {
+        [
+            row.name.clone(),
+            dash(row.quota.as_ref()),
+            grouped(row.requests),
+            denials(row.denied, row.denied_before, row.would_deny),
+            format!(
+                "{} of {}",
+                grouped(row.customers_denied as u64),
+                grouped(row.customers as u64)
+            ),
+        ]
+    });
+    Table::new(
+        ["limit", "quota", "requests", "denied", "customers hit"],
+        &[2, 3, 4],
+        rows,
+        usize::MAX,
+    )
+}
+
+pub(super) fn customers(report: &Report, top: usize) -> Table<6> {
+    let rows = report.denied_customers.iter().map(|row| {
+        let mut name: String = row.customer.chars().take(NAME_CHARS_MAX).collect();
+        name.extend((name.len() < row.customer.len()).then_some('…'));
+        let denied = denials(row.denied, row.denied_before, row.would_deny);
+        [
+            name,
+            grouped(row.requests),
+            denied,
+            row.limits.join(", "),
+            row.first.clone(),
+            row.last.clone(),
+        ]
+    });
+    Table::new(["customer", "requests", "denied", "by", "first", "last"], &[1, 2], rows, top)
+}
+
+pub(super) fn endpoints(report: &Report, top: usize) -> Table<2> {
+    let rows =
+        report.uncovered_endpoints.iter().map(|row| [row.endpoint.clone(), grouped(row.requests)]);
+    Table::new(["no limit covers", "requests"], &[1], rows, top)
+}
+
+pub(super) fn suggestions(report: &Report) -> Table<7> {
+    let quota = |choice: &Choice| choice.quota.clone();
+    let rows = report.suggestions.iter().map(|row| {
+        let (tier, customers) = (dash(row.tier.as_ref()), grouped(row.customers as u64));
+        [
+            row.limit.clone(),
+            tier,
+            customers,
+            row.quota.clone(),
+            quota(&row.nobody),
+            quota(&row.one_in_1000),
+            quota(&row.one_in_100),
+        ]
+    });
+    let headings =
+        ["limit", "tier", "customers", "now", "denies nobody", "touches 0.1 %", "touches 1 %"];
+    Table::new(headings, &[2], rows, if report.shows_suggestions { usize::MAX } else { 0 })
+}
+
+/// What the change of the policy does, in a sentence.
+pub(super) fn change(report: &Report, against: &Against) -> String {
+    match against {
+        Against { newly_denied: 0, newly_allowed: 0, .. } => {
+            "Both policies decide every request alike.".to_owned()
+        }
+        Against { denied, newly_denied, newly_allowed, .. } => format!(
+            "The old policy denies {}. The new one denies {} that had passed ({}), and allows {} that had not.",
+            grouped(*denied),
+            many(*newly_denied, "request"),
+            share(*newly_denied, report.requests),
+            grouped(*newly_allowed)
+        ),
+    }
+}
+
+/// All that makes the result less than exact. The first line of each is a sentence, and any others are data.
+pub(super) fn caveats(report: &Report) -> Vec<String> {
+    let gap = |Gap { lacks, limits, effect }: &Gap| match &limits[..] {
+        [] => format!("The logs lack `{lacks}`. {effect}"),
+        _ => format!(
+            "The logs lack `{lacks}`, so this says nothing about `{}`. {effect}",
+            limits.join("`, `")
+        ),
+    };
+    let mut all: Vec<String> = report.gaps.iter().map(gap).collect();
+    all.extend(report.denied_range.map(|[fewest, most]| {
+        format!("The logs have only whole seconds, so the true number of denials may be anywhere from {} to {}.", grouped(fewest), grouped(most))
+    }));
+    if !report.advice.is_empty() {
+        all.push(format!("To log what is missing:{}", advice_lines(&report.advice)));
+    }
+    all.extend(report.notes.iter().map(|note| printable(note).into_owned()));
+    if report.unreadable > 0 {
+        let lines: Vec<String> = report
+            .unreadable_lines
+            .iter()
+            .map(|line| printable(&line.to_string()).into_owned())
+            .collect();
+        all.push(format!(
+            "{} cannot be read, and {} left out:{}",
+            many(report.unreadable, "line"),
+            if report.unreadable == 1 { "is" } else { "are" },
+            advice_lines(&lines)
+        ));
+    }
+    all
+}
+
+pub(super) fn all(report: &Report, top: usize) -> String {
+    let Report { requests, allowed, denied, delayed, uncovered, api, from, to, .. } = report;
+    let mut text = format!(
+        "{} · {} allowed · {} denied ({}) · {} of {} denied\n{api} · {from} to {to}",
+        many(*requests, "request"),
+        grouped(*allowed),
+        grouped(*denied),
+        share(*denied, *requests),
+        grouped(report.customers_denied as u64),
+        many(report.customers as u64, "customer"),
+    );
+    for (count, what) in [(delayed, "delayed"), (uncovered, "covered by no limit")] {
+        text.extend((*count > 0).then(|| format!(" · {} {what}", grouped(*count))));
+    }
+    text.extend(report.against.as_ref().map(|against| format!("\n{}", change(report, against))));
+    text.push('\n');
+    text.extend([
+        limits(report).text(),
+        customers(report, top).text(),
+        endpoints(report, top).text(),
+        suggestions(report).text(),
+    ]);
+    text + &caveats(report).iter().map(|caveat| format!("\n{caveat}")).collect::<String>()
+}
+
+/// Why the replay fails, if at most this percentage may be denied.
+pub(super) fn failure(report: &Report, most: f64) -> Option<String> {
+    let denied = report.against.as_ref().map_or(report.denied, |against| against.newly_denied);
+    let unknown = report.gaps.iter().flat_map(|gap| &gap.limits).next();
+    if denied as f64 * 100.0 > most * report.requests as f64 {
+        return Some(format!(
+            "{} of the requests are denied, and --max-denied allows {most} %",
+            share(denied, report.requests)
+        ));
+    }
+    unknown.map(|limit| {
+        format!("--max-denied cannot be checked, because the logs say nothing about `{limit}`")
+    })
+}

@@ -1,0 +1,190 @@
+//! Sends bursts through each gateway, and replays its log. The log has the format that `replay` recommends for
+//! a default line of that gateway.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime};
+
+use super::front::{ask, front_with, installed};
+use super::nodes::daemon;
+use super::upstream::upstream;
+use super::{CADDY, ENVOY, Gateway, HAPROXY, NGINX, TRAEFIK};
+use crate::machine::turn;
+use crate::support::{Directory, command, eventually, run};
+
+const POLICY: &str = r#"schema = 1
+[api.media.limit]
+window = { on = "/window/*", per = ["team"], fixed = "5/s" }
+bucket = { on = "/bucket/*", per = ["team"], bucket = "137/min burst 6" }
+"#;
+
+const ENVOY_FORMAT: &str = r#"[%START_TIME%] "%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINAL-PATH?:PATH)% %PROTOCOL%" %RESPONSE_CODE% %RESPONSE_FLAGS% %BYTES_RECEIVED% %BYTES_SENT% %DURATION% %RESP(X-ENVOY-UPSTREAM-SERVICE-TIME)% "%REQ(X-FORWARDED-FOR)%" "%REQ(USER-AGENT)%" "%REQ(X-REQUEST-ID)%" "%REQ(:AUTHORITY)%" "%UPSTREAM_HOST%""#;
+
+fn millis() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
+}
+
+/// A burst at the start of each of some seconds. Returns the path of each request, whether it was denied, and
+/// whether its burst was over long before its second was.
+fn bursts(address: SocketAddr, team: u64) -> Vec<(String, bool, bool)> {
+    let (mut all, mut clear_seconds) = (Vec::new(), 0);
+    for _ in 0..30 {
+        std::thread::sleep(Duration::from_millis(1020 - millis() % 1000));
+        let second = millis() / 1000;
+        let paths = (0..8 + (second + team) % 4 * 3).map(|number| {
+            format!("/{}/{team}/{second}/{number}.", ["window", "bucket"][number as usize % 2])
+        });
+        let send = |path: String| {
+            let status = ask(address, &path, &[&format!("x-team: t{team}")]).unwrap().status;
+            assert!([200, 429].contains(&status), "{path}: {status}");
+            (path, status == 429)
+        };
+        let sent: Vec<_> = paths.map(send).collect();
+        let is_clear = millis() < second * 1000 + 600;
+        all.extend(sent.into_iter().map(|(path, is_denied)| (path, is_denied, is_clear)));
+        clear_seconds += u32::from(is_clear);
+        if clear_seconds == 4 {
+            break;
+        }
+        // A late burst may reach into the next window, so that one stays empty.
+        std::thread::sleep(Duration::from_secs(u64::from(!is_clear)));
+    }
+    all
+}
+
+/// `change` gets the advice without the gateway's name, and returns a change of the example's config.
+fn try_out(
+    gateway: &Gateway,
+    default_line: &str,
+    file: &str,
+    change: fn(&[&str]) -> (&'static str, String),
+) {
+    let Some(program) = installed(gateway) else { return };
+    let _turn = turn();
+    let directory = Directory::new(&format!("replayed-{}", gateway.folder));
+    let (policy, decisions) =
+        (directory.write("policy.toml", POLICY), directory.write("decisions", ""));
+    let replay = |log: &str| {
+        let log = directory.write("log", log);
+        run(&mut command([
+            "replay",
+            "--json",
+            "--policy",
+            &policy,
+            "--decisions",
+            &decisions,
+            &log,
+        ]))
+        .ok()
+        .json()
+        .remove(0)
+    };
+    let advice = replay(default_line)["advice"].take();
+    let advice = advice
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|line| line.as_str().unwrap().split_once(": ").unwrap().1);
+    let (old, new) = change(&advice.collect::<Vec<_>>());
+    let daemon = daemon(&policy);
+    let front = front_with(gateway, &program, &daemon, upstream(), &[(old, &new)]);
+    let address = front.address;
+    let teams = [0, 1, 2].map(|team| std::thread::spawn(move || bursts(address, team)));
+    let live: Vec<_> = teams.into_iter().flat_map(|team| team.join().unwrap()).collect();
+    let log = eventually(|| {
+        Some(front.file(file))
+            .filter(|log| live.iter().all(|(path, ..)| log.contains(path)))
+            .ok_or("lines are missing")
+    });
+    let report = replay(&log);
+    assert!(report["gaps"][0].is_null() && report["denied_range"].is_null(), "{report}");
+    let (lines, decisions): (Vec<_>, _) =
+        (log.lines().collect(), std::fs::read_to_string(&decisions).unwrap());
+    let line_of = |row: &str| lines[row.split(',').nth(1).unwrap().parse::<usize>().unwrap() - 1];
+    // How many more the replay denies: in each clear window, and in each bucket.
+    let (mut surplus, mut unlike) = (BTreeMap::<&str, i32>::new(), 0);
+    for (path, is_denied, is_clear) in &live {
+        let rows: Vec<_> =
+            decisions.lines().skip(1).filter(|row| line_of(row).contains(path)).collect();
+        assert_eq!(rows.len(), 1, "{path} in {log}");
+        let difference = i32::from(rows[0].contains(",deny,")) - i32::from(*is_denied);
+        unlike += difference.abs();
+        let counter =
+            if path.starts_with("/bucket") { &path[..9] } else { path.rsplit_once('/').unwrap().0 };
+        *surplus.entry(counter).or_default() +=
+            difference * i32::from(*is_clear || path.starts_with("/bucket"));
+    }
+    let denied = live.iter().filter(|(_, is_denied, _)| *is_denied).count();
+    println!(
+        "{}: {} requests, {denied} denied, {unlike} decided otherwise by the replay",
+        gateway.folder,
+        live.len()
+    );
+    // A bucket may have gained a unit or two between the gateway's time and the server's.
+    let is_close = |(counter, surplus): (&&str, &i32)| {
+        surplus.abs() <= if counter.starts_with("/bucket") { 2 } else { 0 }
+    };
+    assert!(denied > 20 && surplus.iter().all(is_close), "{surplus:?}");
+}
+
+#[test]
+fn a_replay_decides_as_nginx_did() {
+    let line = r#"::1 - - [27/Dec/2026:08:59:00 +0000] "GET / HTTP/1.1" 200 5 "-" "curl""#;
+    try_out(&NGINX, line, "access.log", |advice| {
+        ("access_log off;", format!("{} access_log access.log replay;", advice[0]))
+    });
+}
+
+#[test]
+fn a_replay_decides_as_envoy_did() {
+    let line = r#"[2026-12-27T08:58:57.020Z] "GET / HTTP/1.1" 200 - 0 5 3 2 "-" "curl" "id" "shop" "10.0.0.1:80""#;
+    let arguments = &[
+        "-c",
+        "envoy.yaml",
+        "--use-dynamic-base-id",
+        "--log-level",
+        "warning",
+        "--file-flush-interval-msec",
+        "100",
+    ];
+    try_out(&Gateway { arguments, ..ENVOY }, line, "access.log", |advice| {
+        let log = serde_json::json!([{ "name": "file", "typed_config": {
+            "@type": "type.googleapis.com/envoy.extensions.access_loggers.file.v3.FileAccessLog",
+            "path": "access.log",
+            "log_format": { "text_format_source": { "inline_string": format!("{ENVOY_FORMAT} {}\n", advice[0]) } },
+        } }]);
+        ("stat_prefix: front", format!("stat_prefix: front\n          access_log: {log}"))
+    });
+}
+
+#[test]
+fn a_replay_decides_as_caddy_did() {
+    let line = r#"{"ts":1798358400.5,"request":{"method":"GET","uri":"/"},"resp_headers":{}}"#;
+    try_out(&CADDY, line, "access.log", |advice| {
+        ("\troute {", format!("\tlog {{\noutput file access.log\n}}\n{}\n\troute {{", advice[0]))
+    });
+}
+
+#[test]
+fn a_replay_decides_as_traefik_did() {
+    let line = r#"::1 - - [27/Dec/2026:08:59:00 +0000] "GET / HTTP/1.1" 200 5 "-" "-" 1 "all@file" "http://10.0.0.1" 3ms"#;
+    try_out(&TRAEFIK, line, "access.log", |advice| {
+        let key = |flag: &str| flag.replace("--accesslog.", "").replace('=', " = \"") + "\"\n";
+        let keys: String = advice[0].split(' ').map(key).collect();
+        (
+            "[providers.file]",
+            format!("[accessLog]\nfilePath = \"access.log\"\n{keys}[providers.file]"),
+        )
+    });
+}
+
+#[test]
+fn a_replay_decides_as_haproxy_did() {
+    let line = r#"::1:5000 [27/Dec/2026:08:58:57.033] gate app/app 0/0/0/1/1 200 5 - - ---- 1/1/0/0/0 0/0 "GET / HTTP/1.1""#;
+    try_out(&Gateway { environment: &[("TZ", "UTC")], ..HAPROXY }, line, "log", |advice| {
+        (
+            "frontend gate",
+            format!("frontend gate\nlog stdout format raw local0\n{}", advice.join("\n")),
+        )
+    });
+}

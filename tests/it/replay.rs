@@ -1,0 +1,312 @@
+//! `tollkeeper replay`. The tests with real gateways are in `gateways/replayed.rs`.
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
+use crate::frontends::serve_policy;
+use crate::support::{Directory, Output, command, run};
+
+/// 2026-12-27T08:00:00Z.
+const EIGHT: u64 = 1_798_358_400;
+
+fn replay(directory: &Directory, words: &str) -> Output {
+    run(command(["replay"]).args(words.split(' ')).current_dir(&directory.0))
+}
+
+/// A directory with the policy `p`, which has these lines of an API, and the log `log`.
+fn given(name: &str, api: &str, log: &str) -> Directory {
+    let directory = Directory::new(&format!("replay-{name}"));
+    directory.write("p", &format!("schema = 1\n[api.shop]\n{api}"));
+    directory.write("log", log);
+    directory
+}
+
+fn report(directory: &Directory, more: &str) -> Value {
+    replay(directory, format!("--policy p log --json {more}").trim_end()).ok().json().remove(0)
+}
+
+/// Lines of nginx, each from an address and at a second after eight.
+fn nginx(requests: &[(&str, u64, &str)]) -> String {
+    let line = |(ip, second, path): &(&str, u64, &str)| {
+        format!(
+            "{ip} - - [27/Dec/2026:08:00:{second:02} +0000] \"GET {path} HTTP/1.1\" 200 5 \"-\" \"curl\"\n"
+        )
+    };
+    requests.iter().map(line).collect()
+}
+
+#[test]
+fn it_says_who_is_denied_by_what_and_what_no_limit_covers() {
+    let api = "deny = [{ when = '/admin', code = 'staff' }]\n[api.shop.limit]\n\
+               day = { on = '/a', per = ['ip/24/64'], fixed = '2/day' }\nsoon = { on = '/a', fixed = '1/day', mode = 'shadow' }";
+    let log = nginx(&[
+        ("10.0.0.1", 9, "/a"),
+        ("10.0.0.2", 3, "/a"),
+        ("10.0.0.3", 1, "/a"),
+        ("::1", 2, "/users/7?x"),
+        ("::1", 4, "/admin"),
+    ]);
+    let directory = given("who", api, &(log + "noise \x1b[2J\n"));
+    let output = replay(&directory, "--policy p log --json --decisions d").ok();
+    assert!(
+        output.stdout.starts_with(r#"{"requests":5,"allowed":3,"denied":2,"denied_range":null"#),
+        "{}",
+        output.stdout
+    );
+    let found = output.json().remove(0);
+    let first = &found["denied_customers"][0];
+    assert_eq!(
+        [
+            &first["customer"],
+            &first["limits"],
+            &first["denied"],
+            &first["would_deny"],
+            &first["last"]
+        ],
+        [
+            &json!("ip=10.0.0.0/24"),
+            &json!(["day.day", "soon.day"]),
+            &json!(1),
+            &json!(2),
+            &json!("2026-12-27T08:00:09Z")
+        ]
+    );
+    assert_eq!(found["denied_customers"][1]["limits"], json!(["rule staff"]));
+    assert_eq!(
+        found["uncovered_endpoints"],
+        json!([{ "endpoint": "GET /users/:id", "requests": 1 }])
+    );
+    let decisions = std::fs::read_to_string(directory.0.join("d")).unwrap();
+    assert!(decisions.ends_with("log,1,2026-12-27T08:00:09Z,deny,day.day\n"), "{decisions}");
+    let text = replay(&directory, "--policy p log").ok().stdout;
+    assert!(
+        text.contains("log:6: it has no known format: noise") && !text.contains('\x1b'),
+        "{text}"
+    );
+    assert_eq!(
+        ["40%", "39.9%", "0.5"].map(|most| replay(
+            &directory,
+            &format!("--policy p log --max-denied {most}")
+        )
+        .code),
+        [0, 1, 2]
+    );
+}
+
+#[test]
+fn against_shows_only_what_changes() {
+    let policy = |units| {
+        format!(
+            "[api.shop.limit]\na = {{ on = '/a', per = ['ip'], fixed = '{units}/day' }}\nb = {{ on = '/b', per = ['ip'], fixed = '1/day' }}"
+        )
+    };
+    let log = nginx(&[("10.0.0.1", 1, "/a"), ("10.0.0.2", 1, "/b")].repeat(3));
+    let directory = given("against", &policy(1), &log);
+    directory.write("old", &format!("schema = 1\n{}", policy(3)));
+    let found = report(&directory, "--against old --max-denied 34%");
+    assert_eq!(
+        found["against"],
+        json!({ "allowed": 4, "denied": 2, "newly_denied": 2, "newly_allowed": 0 })
+    );
+    let [limits, customers] =
+        ["limits", "denied_customers"].map(|rows| found[rows].as_array().unwrap());
+    assert_eq!(
+        (limits.len(), customers.len(), &customers[0]["customer"]),
+        (1, 1, &json!("ip=10.0.0.1"))
+    );
+    let text = replay(&directory, "--policy old --against p log").ok().stdout;
+    assert!(text.contains("2 → 0") && !text.contains("10.0.0.2"), "{text}");
+}
+
+#[test]
+fn statuses_feed_reports_and_durations_hold_permits() {
+    let api = "[api.shop.limit]\nfails = { on = '/login', per = ['user'], fixed = '1/day', charge = { status = '401' } }\n\
+               slots = { on = '/slow', concurrent = 1, lease = '1min' }\n\
+               tokens = { on = '/ai', meter = 'tokens', fixed = '10/day' }";
+    let log = "end,duration,path,status,user,in,out\n\
+               102.0,2,/login,401,a\n101.5,0.5,/login,200,a\n103.0,0,/login,200,a\n\
+               209.0,9,/slow\n205.0,0,/slow\n209.5,0,/slow\n\
+               300.0,0,/ai,200,,4,5\n301.0,0,/ai,200,,1,1\n302.0,0,/ai,200,,1\n";
+    let directory = given("ends", api, log);
+    report(&directory, "--field tokens=in+out --decisions d");
+    let decisions = std::fs::read_to_string(directory.0.join("d")).unwrap();
+    let denied = decisions
+        .lines()
+        .filter(|line| line.contains("deny"))
+        .map(|line| line.split(',').nth(1).unwrap());
+    assert_eq!(denied.collect::<Vec<_>>(), ["4", "6", "9"]);
+}
+
+#[test]
+fn it_says_what_the_log_cannot() {
+    let api = "[api.shop.limit]\nteam = { per = ['team'], bucket = '1/day' }\nslots = { concurrent = 1, lease = '1s' }\n\
+               ip = { per = ['ip'], bucket = '4/s burst 1' }";
+    let directory =
+        given("gaps", api, &nginx(&[("::1", 0, "/"), ("::1", 0, "/"), ("::1", 1, "/")]));
+    let found = report(&directory, "");
+    assert_eq!([&found["denied"], &found["denied_range"]], [&json!(1), &json!([0, 2])]);
+    let gaps = found["gaps"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|gap| format!("{} {}", gap["lacks"], gap["limits"]));
+    assert_eq!(gaps.collect::<Vec<_>>(), [r#""team" ["team"]"#, r#""duration" ["slots"]"#]);
+    assert!(
+        found["advice"][0]
+            .as_str()
+            .unwrap()
+            .ends_with(r#"end=$msec duration=$request_time team="$http_x_team"';"#)
+    );
+    assert_eq!(replay(&directory, "--policy p log --max-denied 100%").code, 1);
+
+    directory.write("empty", "");
+    for (words, says) in [
+        ("--policy p empty", "no request"),
+        ("--policy p log ./log", "named twice"),
+        ("--policy p log nothing", "cannot read nothing"),
+        ("--policy p log --html log", "not overwritten"),
+        ("--policy p log --field teem=x", "`teem`"),
+        ("--policy p log --api shoe", "the APIs shop"),
+        ("--suggest --per team log", "$http_x_team"),
+    ] {
+        let output = replay(&directory, words);
+        assert!(output.code == 2 && output.stderr.contains(says), "{words}: {}", output.stderr);
+    }
+}
+
+#[test]
+fn identities_and_overrides_come_from_files_or_a_backup() {
+    let api = "tiers = ['free', 'pro']\ntier_default = 'free'\nsubject.account = ['api_key']\n\
+               limit.plan = { per = ['account'], fixed.tier = { free = '1/day', pro = '3/day' } }";
+    let log =
+        "time,api_key\n".to_owned() + &format!("{EIGHT},k1\n{EIGHT},k2\n{EIGHT},k3\n").repeat(5);
+    let directory = given("records", api, &log);
+    let keys = directory.write("keys", "api_key,account,tier\nk1,a,pro\nk2,a,\nk3,b,\n");
+    let path = |name| directory.0.join(name).display().to_string();
+    let daemon = serve_policy(&path("p"), &["--data", &path("data")]);
+    for words in [
+        &["identity", "import", &keys][..],
+        &["override", "set", "shop.plan", "account=b", "4/day"],
+        &["identity", "export", &path("hashes")],
+        &["override", "export", &path("overrides")],
+        &["backup", &path("backup")],
+    ] {
+        daemon.admin_command(words).ok();
+    }
+    for (words, allowed) in [
+        ("--identities keys", 4),
+        ("--identities keys --overrides overrides", 7),
+        ("--backup backup", 7),
+        ("--backup backup --identities hashes", 7),
+    ] {
+        let found = report(&directory, words);
+        assert_eq!([&found["allowed"], &found["gaps"]], [&json!(allowed), &json!([])], "{words}");
+    }
+    let found = report(&directory, "--identities hashes");
+    assert!(
+        found["gaps"][1]["lacks"] == "account"
+            && found["notes"][0].as_str().unwrap().contains("3 hashed keys"),
+        "{found}"
+    );
+    let rows = report(&directory, "--backup backup --suggest")["suggestions"].take();
+    assert_eq!(
+        [&rows[0]["tier"], &rows[0]["nobody"]["quota"], &rows[1]],
+        [&json!("pro"), &json!("10/day"), &Value::Null]
+    );
+}
+
+#[test]
+fn the_page_stands_alone_and_text_stays_text() {
+    let secret = "sk-0123456789abcdefghij";
+    let log =
+        format!("time,team,api_key\n{}", format!("{EIGHT},<script>\u{202e},{secret}\n").repeat(3));
+    let directory = given("page", "limit.a = { per = ['team', 'api_key'], fixed = '1/day' }", &log);
+    let text = replay(&directory, "--policy p log --html page").ok().stdout;
+    let page = std::fs::read_to_string(directory.0.join("page")).unwrap();
+    assert!(
+        page.contains("team=&lt;script&gt;")
+            && page.contains("sk-012…ghij")
+            && page.contains("class=\"good limit\"")
+    );
+    for unwanted in ["<script", "\u{202e}", secret, "href=", "src=", "url("] {
+        assert!(
+            !page.contains(unwanted) && (unwanted == "<script" || !text.contains(unwanted)),
+            "{unwanted}"
+        );
+    }
+}
+
+#[test]
+fn a_first_policy_loads_and_denies_nobody() {
+    let bursts: Vec<_> =
+        (0..600).map(|number| ("10.0.0.1", number / 30, "/")).chain([("::1", 0, "/")]).collect();
+    let directory = given("first", "", &nginx(&bursts));
+    let policy = replay(&directory, "--suggest --per ip log").ok().stdout;
+    assert!(policy.contains("\"5/s burst 505\""), "{policy}");
+    directory.write("p", &policy);
+    assert_eq!(report(&directory, "")["denied"], 0);
+}
+
+/// Limits with `N` in place of their quota.
+const KINDS: [&str; 11] = [
+    "bucket = '3/s burst N'",
+    "bucket = '7/min burst N', meter = 'tokens'",
+    "bucket = '2/s burst N', delay = '1500ms'",
+    "sliding = 'N/3s', meter = 'tokens'",
+    "fixed = 'N/2s'",
+    "fixed = 'N/2s', align = 'first', charge = 'always'",
+    "calendar = 'N/day', anchor = '08:01'",
+    "concurrent = N, lease = '2s'",
+    "level = N, meter = 'tokens'",
+    "fixed = 'N/5s', charge = { status = '401' }",
+    "fixed = 'N/5s', meter = 'tokens', charge = 'debt'",
+];
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 12, failure_persistence: None, ..ProptestConfig::default() })]
+
+    /// Each kind has a path of its own, so that one replay judges them all.
+    #[test]
+    fn each_suggestion_denies_nobody_and_one_less_denies_somebody(
+        requests in prop::collection::vec((50_000..70_000_u64, 0..3000_u64, 0..3_u8, 0..9_u8, prop::sample::select(&[200, 401][..])), 30..90),
+    ) {
+        let mut log = "start,duration_ms,user,tokens,status,path\n".to_owned();
+        for (kind, (start, millis, user, tokens, status)) in (0..KINDS.len()).flat_map(|kind| requests.iter().map(move |request| (kind, request))) {
+            log += &format!("{},{millis},u{user},{tokens},{status},/k{kind:02}\n", EIGHT * 1000 + start);
+        }
+        let policy = |units: &dyn Fn(usize) -> u64| {
+            let limit = |(kind, text): (usize, &&str)| format!("limit.k{kind:02} = {{ on = '/k{kind:02}', per = ['user'], {} }}\n", text.replace('N', &units(kind).to_string()));
+            "schema = 1\n[api.shop]\n".to_owned() + &KINDS.iter().enumerate().map(limit).collect::<String>()
+        };
+        let directory = given("suggest", "", &log);
+        let replayed = |units: &dyn Fn(usize) -> u64| {
+            directory.write("p", &policy(units));
+            report(&directory, "--suggest")
+        };
+        let rows = replayed(&|_| 2)["suggestions"].take();
+        let least = |kind: usize| rows[kind]["nobody"]["units"].as_u64().unwrap();
+        prop_assert_eq!(&replayed(&least)["denied"], 0);
+        let limits = replayed(&|kind| (least(kind) - 1).max(1))["limits"].take();
+        let spared: BTreeMap<_, _> = (0..KINDS.len()).filter(|kind| least(*kind) > 1 && limits[kind]["denied"] == 0).map(|kind| (KINDS[kind], least(kind))).collect();
+        prop_assert_eq!(spared, BTreeMap::new());
+    }
+}
+
+#[test]
+fn suggestions_touch_at_most_their_share_of_the_customers() {
+    // The last thirty of 2,000 customers have 2 to 31 requests.
+    let lines = |user: usize| format!("{EIGHT},u{user}\n").repeat(user.saturating_sub(1968).max(1));
+    let log = "time,user\n".to_owned() + &(0..2000).map(lines).collect::<String>();
+    let found = report(
+        &given("shares", "limit.a = { per = ['user'], fixed = '5/day' }", &log),
+        "--suggest",
+    );
+    let choices =
+        ["nobody", "one_in_1000", "one_in_100"].map(|name| &found["suggestions"][0][name]);
+    assert_eq!(
+        choices.map(|choice| format!("{} {}", choice["units"], choice["customers"])),
+        ["31 0", "29 2", "11 20"]
+    );
+}
