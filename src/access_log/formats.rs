@@ -31,7 +31,7 @@ pub enum Gateway {
 }
 
 /// Of two formats that fit one line, the first is right.
-const TEXT_FORMATS: [(Gateway, &str); 9] = [
+const TEXT_FORMATS: [(Gateway, &str); 10] = [
     (
         Gateway::Traefik,
         r#"$remote_addr $_ $remote_user [$start] "$request" $status $bytes "$http_referer" "$http_user_agent" $_ $router $server ${duration_ms}ms"#,
@@ -40,6 +40,11 @@ const TEXT_FORMATS: [(Gateway, &str); 9] = [
     (
         Gateway::NginxOrApache,
         r#"$remote_addr - $remote_user [$time_local] "$request" $status $body_bytes_sent "$http_referer" "$http_user_agent" $request_length $request_time [$proxy_upstream_name]"#,
+    ),
+    // The format `main` in the config that nginx comes with.
+    (
+        Gateway::NginxOrApache,
+        r#"$remote_addr - $remote_user [$time_local] "$request" $status $body_bytes_sent "$http_referer" "$http_user_agent" "$http_x_forwarded_for""#,
     ),
     // Apache's `vhost_combined`.
     (
@@ -121,11 +126,11 @@ struct Names {
 
 impl Names {
     fn put(&mut self, fields: &mut Fields, name: &[u8], value: &[u8]) {
-        if let Some(meaning) = self.known.get(name) {
-            return fields.put(meaning, value);
-        }
         if name.len() > NAME_BYTES_MAX {
             return;
+        }
+        if let Some(meaning) = self.known.get(name) {
+            return fields.put(meaning, value);
         }
         if self.known.len() == NAMES_MAX {
             self.known.clear();
@@ -149,12 +154,14 @@ pub(super) struct Format {
     table: Option<(Table, Vec<Meaning>)>,
 }
 
-/// A line without what syslog puts before it: `Dec 27 08:58:57 lb1 haproxy[7]: `.
-fn without_syslog(line: &[u8]) -> &[u8] {
+/// A line without what syslog or Kubernetes put before it: `Dec 27 08:58:57 lb1 haproxy[7]: `, or
+/// `2026-12-27T08:58:57Z stdout F `.
+fn without_prefix(line: &[u8]) -> &[u8] {
     for (at, bytes) in line.windows(3).enumerate() {
         match *bytes {
             [b'"' | b'{' | b',' | b';' | b'\t', ..] | [b' ', b'[', _] => break,
             [before, b':', b' '] if before != b':' => return &line[at + 3..],
+            [b' ', b'F', b' '] if line[..at].ends_with(b" stdout") => return &line[at + 3..],
             _ => {}
         }
     }
@@ -198,9 +205,9 @@ impl Format {
         if self.is_given {
             return self
                 .read_text(text, fields, times)
-                .or_else(|_| self.read_text(without_syslog(text), fields, times));
+                .or_else(|_| self.read_text(without_prefix(text), fields, times));
         }
-        let found = match (&self.table, without_syslog(text)) {
+        let found = match (&self.table, without_prefix(text)) {
             (Some(_), _) => self.read_row(line, fields, times),
             (None, text @ [b'{', ..]) => return self.read_json(text, fields, times),
             (None, text) => self.read_text(text, fields, times),

@@ -163,6 +163,8 @@ pub struct Survey {
     pub coarse: u64,
     /// Whether some time was taken for UTC, because it names no zone.
     pub lacks_zone: bool,
+    /// Whether the month was taken to be first in dates that do not show it.
+    pub has_guessed_order: bool,
     /// When the first and the last request began, in nanoseconds since 1970.
     pub span: Option<(u64, u64)>,
 }
@@ -225,6 +227,7 @@ impl<'o> Reader<'o> {
                 .note_unreadable(Unreadable::new(source, line, LineError::Quote, b""), count);
         }
         self.survey.lacks_zone |= times.lacks_zone();
+        self.survey.has_guessed_order |= times.has_guessed_order();
         Ok(())
     }
 

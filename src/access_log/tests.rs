@@ -1,3 +1,5 @@
+//! Requests are written in each format, saved in each way, and must be read again.
+
 use std::io::{self, Read, Write};
 
 use flate2::Compression;
@@ -69,7 +71,7 @@ const FORMATS: [(Gateway, &str, &str); 14] = [
     (
         Gateway::Envoy,
         "",
-        r#"{"start_time":"2026-12-27TCLOCKZ","method":"POST","x-envoy-origin-path":"PATH","downstream_remote_address":"IP","response_code":401,"duration":MILLIS,"team":"TEAM","tokens":null}"#,
+        r#"2026-12-27T09:00:00.4+01:00 stdout F {"start_time":"2026-12-27TCLOCKZ","method":"POST","x-envoy-origin-path":"PATH","downstream_remote_address":"IP","response_code":401,"duration":MILLIS,"team":"TEAM","tokens":null}"#,
     ),
     (
         Gateway::Other,
@@ -202,6 +204,8 @@ fn times_may_be_spelled_in_many_ways() {
 
 #[test]
 fn a_date_that_shows_the_day_to_be_first_is_not_mixed_with_others() {
+    let is_guess = |date| of_text(&format!("time\n{date} 08:00"), &options()).1.has_guessed_order;
+    assert_eq!(["12/11/2026", "11/13/2026", "13/11/2026"].map(is_guess), [true, false, false]);
     let text = "time\n12/11/2026 23:59\n13/11/2026 00:00\n";
     let error = read(vec![text.as_bytes()], &options()).unwrap_err();
     assert!(matches!(error, ReadError::Line(3, LineError::DayFirst)), "{error}");

@@ -12,8 +12,8 @@ use super::{LineError, Options};
 const MONTHS: [&str; 12] =
     ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 
-/// The year 2200. No log is later, and so sums of times cannot overflow.
-const NANOS_MAX: u64 = 7_258_118_400 * SECOND;
+/// The year 2100. No log is later, and so sums of times cannot overflow.
+const NANOS_MAX: u64 = 4_102_444_800 * SECOND;
 
 /// The longest duration of a request: a year.
 const DURATION_MAX: u64 = 366 * 86_400 * SECOND;
@@ -50,6 +50,8 @@ pub(super) struct TimeReader {
     lacks_zone: bool,
     /// The order in dates such as `01/02/2027`, once one was read.
     is_day_first: Option<bool>,
+    /// Whether some date has shown that the month is first.
+    has_late_day: bool,
     /// The last time, which the next line often has too.
     last: Option<Moment>,
     last_text: Vec<u8>,
@@ -150,6 +152,7 @@ impl TimeReader {
             zone: options.zone.clone().map(|zone| zone.0),
             lacks_zone: false,
             is_day_first: options.is_day_first.then_some(true),
+            has_late_day: false,
             last: None,
             last_text: Vec::new(),
         }
@@ -158,6 +161,11 @@ impl TimeReader {
     /// Whether some time was taken for UTC.
     pub(super) fn lacks_zone(&self) -> bool {
         self.lacks_zone
+    }
+
+    /// Whether all dates could also have the day first.
+    pub(super) fn has_guessed_order(&self) -> bool {
+        self.is_day_first == Some(false) && !self.has_late_day
     }
 
     pub(super) fn read(&mut self, text: &[u8]) -> Result<Moment, LineError> {
@@ -205,6 +213,7 @@ impl TimeReader {
             (None, Some(false)) if first > 12 => return Err(LineError::DayFirst),
             (None, _) => *self.is_day_first.get_or_insert(first > 12),
         };
+        self.has_late_day |= second > 12;
         let year = if third < 100 { third + 2000 } else { third };
         Ok(if is_day_first { [year, second, first] } else { [year, first, second] })
     }

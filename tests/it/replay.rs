@@ -161,6 +161,17 @@ fn it_says_what_the_log_cannot() {
     );
     assert_eq!(replay(&directory, "--policy p log --max-denied 100%").code, 1);
 
+    directory.write("q", "schema = 1\n[api.shop.limit]\na = { on = { kind = 'x' }, level = 1 }\nb = { level = 1, charge = { status = '401' } }");
+    directory.write("times", "time,path\n1,/");
+    let text = replay(&directory, "--policy q times").ok().stdout;
+    assert!(text.contains("read as seconds since 1970"), "{text}");
+    for (lacks, limit) in [("kind", "a"), ("status", "b")] {
+        assert!(
+            text.contains(&format!("`{lacks}`, so this says nothing about the limit `{limit}`.")),
+            "{text}"
+        );
+    }
+
     directory.write("empty", "");
     for (words, says) in [
         ("--policy p empty", "no request"),

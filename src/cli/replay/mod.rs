@@ -6,7 +6,7 @@
 //! | `counters` | the engine, with the requests that are still running |
 //! | `run`, `tally` | decides by one policy, and counts who is denied |
 //! | `peaks`, `first_policy` | find the quotas that customers need |
-//! | `gaps` | what the log cannot say |
+//! | `gaps`, `advice` | what the log cannot say, and how to log it |
 //! | `report`, `text`, `page` | the result, and how it is shown |
 
 mod inputs;
@@ -20,6 +20,8 @@ mod peaks;
 mod run;
 
 mod gaps;
+
+mod advice;
 
 mod first_policy;
 

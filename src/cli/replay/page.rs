@@ -23,7 +23,7 @@ pub(super) fn render(report: &Report, top: usize) -> String {
             head {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
-                meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'";
+                meta http-equiv="Content-Security-Policy" content="script-src 'none'";
                 title { "Replay of " (report.api) " · Tollkeeper" }
                 style { (PreEscaped(STYLE)) (PreEscaped(include_str!("page.css"))) }
             }

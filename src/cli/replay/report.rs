@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use crate::engine::time::{SECOND, UtcTime};
 use crate::policy::{Handle, Origin, format_time, name_attributes};
 
+use super::advice;
 use super::gaps::{self, Gap, UnreadableLine};
 use super::inputs::Log;
 use super::peaks::Suggestion;
@@ -314,7 +315,11 @@ impl Report {
             suggestions: run.suggestions(),
             shows_suggestions,
             policy: None,
-            advice: if needs_advice { gaps::advice(&survey.gateways, &fields) } else { Vec::new() },
+            advice: if needs_advice {
+                advice::lines(&survey.gateways, &fields)
+            } else {
+                Vec::new()
+            },
             gaps,
             notes: gaps::notes(runs, log),
             unreadable_lines: gaps::unreadable(log),

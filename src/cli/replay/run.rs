@@ -1,6 +1,6 @@
 //! Decides the requests of a log by one policy, as a single server would.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::Path;
@@ -86,7 +86,7 @@ struct Guesser<'s> {
     /// Reads ahead, to count the requests with one time.
     ahead: Entries<'s>,
     /// The start of the request that it has read but not counted.
-    next: VecDeque<u64>,
+    next: Option<u64>,
     start: u64,
     count: u64,
     place: u64,
@@ -96,10 +96,10 @@ impl Guesser<'_> {
     fn starts(&mut self, entry: &Entry<'_>) -> Result<[u64; 3], ReplayError> {
         if self.place == self.count {
             (self.start, self.count, self.place) =
-                (entry.start, self.next.drain(..).len() as u64, 0);
+                (entry.start, self.next.take().is_some().into(), 0);
             while let Some(later) = self.ahead.next_entry()? {
                 if later.start != self.start {
-                    self.next.push_back(later.start);
+                    self.next = Some(later.start);
                     break;
                 }
                 self.count += 1;
@@ -129,13 +129,8 @@ pub(super) fn replay(
         .map_err(failed)?;
     let (mut entries, bar) =
         (log.sorted.entries()?, progress("deciding", log.survey.requests as usize));
-    let mut guesser = Guesser {
-        ahead: log.sorted.entries()?,
-        next: VecDeque::new(),
-        start: 0,
-        count: 0,
-        place: 0,
-    };
+    let mut guesser =
+        Guesser { ahead: log.sorted.entries()?, next: None, start: 0, count: 0, place: 0 };
     let (mut change, mut count) = (Change::default(), 0_u64);
     while let Some(entry) = entries.next_entry()? {
         let mut values = Vec::with_capacity(log.wanted.len());
@@ -276,14 +271,19 @@ impl<'p> Run<'p> {
     /// Returns what denies the request.
     fn decide(&mut self, logged: &Logged<'_>) -> Result<Option<Cause>, ReplayError> {
         let values: Vec<_> = self.slots.iter().map(|place| logged.values[*place]).collect();
-        let amount = |(parts, meter): (&Vec<usize>, &Box<str>)| {
+        let amount = |(parts, meter): (&Vec<usize>, &str)| {
             let parts =
                 parts.iter().filter_map(|place| str::from_utf8(logged.values[*place]?).ok());
             let sum =
                 parts.map(|digits| digits.parse().unwrap_or(u64::MAX)).reduce(u64::saturating_add);
-            sum.unwrap_or(u64::from(&**meter == REQUESTS))
+            sum.unwrap_or(u64::from(meter == REQUESTS))
         };
-        let costs: Vec<u64> = self.meters.iter().zip(self.handle.meters()).map(amount).collect();
+        let costs: Vec<u64> = self
+            .meters
+            .iter()
+            .zip(self.handle.meters().iter().map(AsRef::as_ref))
+            .map(amount)
+            .collect();
         let denial = self.handle.with_attributes(
             &Request { values: &values, costs: &costs },
             |answered| {

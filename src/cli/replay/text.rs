@@ -3,7 +3,8 @@
 use crate::cli::text::{dash, printable, table};
 use crate::frontends::http::words::grouped;
 
-use super::gaps::{Gap, advice_lines};
+use super::advice::indented;
+use super::gaps::Gap;
 use super::peaks::Choice;
 use super::report::{Against, Report};
 
@@ -161,8 +162,8 @@ pub(super) fn caveats(report: &Report) -> Vec<String> {
     let gap = |Gap { lacks, limits, effect }: &Gap| match &limits[..] {
         [] => format!("The logs lack `{lacks}`. {effect}"),
         _ => format!(
-            "The logs lack `{lacks}`, so this says nothing about `{}`. {effect}",
-            limits.join("`, `")
+            "The logs lack `{lacks}`, so this says nothing about the limit `{}`. {effect}",
+            limits.join("` or `")
         ),
     };
     let mut all: Vec<String> = report.gaps.iter().map(gap).collect();
@@ -170,7 +171,7 @@ pub(super) fn caveats(report: &Report) -> Vec<String> {
         format!("The logs have only whole seconds, so the true number of denials may be anywhere from {} to {}.", grouped(fewest), grouped(most))
     }));
     if !report.advice.is_empty() {
-        all.push(format!("To log what is missing:{}", advice_lines(&report.advice)));
+        all.push(format!("To log what is missing:{}", indented(&report.advice)));
     }
     all.extend(report.notes.iter().map(|note| printable(note).into_owned()));
     if report.unreadable > 0 {
@@ -183,7 +184,7 @@ pub(super) fn caveats(report: &Report) -> Vec<String> {
             "{} cannot be read, and {} left out:{}",
             many(report.unreadable, "line"),
             if report.unreadable == 1 { "is" } else { "are" },
-            advice_lines(&lines)
+            indented(&lines)
         ));
     }
     all

@@ -56,6 +56,12 @@ impl Handle {
         }
     }
 
+    /// Whether a condition of a limit looks at an attribute.
+    pub fn is_condition(&self, limit: &Limit, attribute: &str) -> bool {
+        let mut slots = limit.matchers().flat_map(|matcher| matcher.attributes());
+        slots.any(|slot| Some(slot.into()) == self.slot(attribute))
+    }
+
     /// The tier of a request.
     pub fn tier_name(&self, resolved: &Resolved) -> Option<&str> {
         self.tiers().nth(resolved.tier?.into())

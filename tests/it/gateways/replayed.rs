@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use super::front::{ask, front_with, installed};
 use super::nodes::daemon;
@@ -18,15 +18,18 @@ window = { on = "/window/*", per = ["team"], fixed = "5/s" }
 bucket = { on = "/bucket/*", per = ["team"], bucket = "137/min burst 6" }
 "#;
 
+/// A burst that is over so early in its second is in one window by every clock.
+const CLEAR_MILLIS: u64 = 600;
+
 const ENVOY_FORMAT: &str = r#"[%START_TIME%] "%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINAL-PATH?:PATH)% %PROTOCOL%" %RESPONSE_CODE% %RESPONSE_FLAGS% %BYTES_RECEIVED% %BYTES_SENT% %DURATION% %RESP(X-ENVOY-UPSTREAM-SERVICE-TIME)% "%REQ(X-FORWARDED-FOR)%" "%REQ(USER-AGENT)%" "%REQ(X-REQUEST-ID)%" "%REQ(:AUTHORITY)%" "%UPSTREAM_HOST%""#;
 
 fn millis() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
+    tollkeeper::clock::wall_now().as_nanos() / 1_000_000
 }
 
 /// A burst at the start of each of some seconds. Returns the path of each request, whether it was denied, and
-/// whether its burst was over long before its second was.
-fn bursts(address: SocketAddr, team: u64) -> Vec<(String, bool, bool)> {
+/// how many milliseconds of its second had passed when its burst was over.
+fn bursts(address: SocketAddr, team: u64) -> Vec<(String, bool, u64)> {
     let (mut all, mut clear_seconds) = (Vec::new(), 0);
     for _ in 0..30 {
         std::thread::sleep(Duration::from_millis(1020 - millis() % 1000));
@@ -40,8 +43,9 @@ fn bursts(address: SocketAddr, team: u64) -> Vec<(String, bool, bool)> {
             (path, status == 429)
         };
         let sent: Vec<_> = paths.map(send).collect();
-        let is_clear = millis() < second * 1000 + 600;
-        all.extend(sent.into_iter().map(|(path, is_denied)| (path, is_denied, is_clear)));
+        let over_after = millis() - second * 1000;
+        let is_clear = over_after < CLEAR_MILLIS;
+        all.extend(sent.into_iter().map(|(path, is_denied)| (path, is_denied, over_after)));
         clear_seconds += u32::from(is_clear);
         if clear_seconds == 4 {
             break;
@@ -66,18 +70,8 @@ fn try_out(
         (directory.write("policy.toml", POLICY), directory.write("decisions", ""));
     let replay = |log: &str| {
         let log = directory.write("log", log);
-        run(&mut command([
-            "replay",
-            "--json",
-            "--policy",
-            &policy,
-            "--decisions",
-            &decisions,
-            &log,
-        ]))
-        .ok()
-        .json()
-        .remove(0)
+        let flags = ["--policy", &policy, "--decisions", &decisions];
+        run(command(["replay", "--json", &log]).args(flags)).ok().json().remove(0)
     };
     let advice = replay(default_line)["advice"].take();
     let advice = advice
@@ -98,12 +92,15 @@ fn try_out(
     });
     let report = replay(&log);
     assert!(report["gaps"][0].is_null() && report["denied_range"].is_null(), "{report}");
-    let (lines, decisions): (Vec<_>, _) =
-        (log.lines().collect(), std::fs::read_to_string(&decisions).unwrap());
+    compare(gateway, &live, &log, &std::fs::read_to_string(&decisions).unwrap());
+}
+
+fn compare(gateway: &Gateway, live: &[(String, bool, u64)], log: &str, decisions: &str) {
+    let lines: Vec<_> = log.lines().collect();
     let line_of = |row: &str| lines[row.split(',').nth(1).unwrap().parse::<usize>().unwrap() - 1];
     // How many more the replay denies: in each clear window, and in each bucket.
     let (mut surplus, mut unlike) = (BTreeMap::<&str, i32>::new(), 0);
-    for (path, is_denied, is_clear) in &live {
+    for (path, is_denied, over_after) in live {
         let rows: Vec<_> =
             decisions.lines().skip(1).filter(|row| line_of(row).contains(path)).collect();
         assert_eq!(rows.len(), 1, "{path} in {log}");
@@ -112,7 +109,7 @@ fn try_out(
         let counter =
             if path.starts_with("/bucket") { &path[..9] } else { path.rsplit_once('/').unwrap().0 };
         *surplus.entry(counter).or_default() +=
-            difference * i32::from(*is_clear || path.starts_with("/bucket"));
+            difference * i32::from(*over_after < CLEAR_MILLIS || path.starts_with("/bucket"));
     }
     let denied = live.iter().filter(|(_, is_denied, _)| *is_denied).count();
     println!(
@@ -120,9 +117,12 @@ fn try_out(
         gateway.folder,
         live.len()
     );
-    // A bucket may have gained a unit or two between the gateway's time and the server's.
+    // A bucket gains units between the gateway's time and the server's.
+    let gained =
+        1 + live.iter().map(|(.., over_after)| (over_after * 137).div_ceil(60_000)).max().unwrap()
+            as i32;
     let is_close = |(counter, surplus): (&&str, &i32)| {
-        surplus.abs() <= if counter.starts_with("/bucket") { 2 } else { 0 }
+        surplus.abs() <= if counter.starts_with("/bucket") { gained } else { 0 }
     };
     assert!(denied > 20 && surplus.iter().all(is_close), "{surplus:?}");
 }
