@@ -91,7 +91,7 @@ impl Correction {
         (2 * size_of::<Self>() + size_of_val(self.charges())) as u64
     }
 
-    fn owed_units(&self) -> u128 {
+    pub(super) fn owed_units(&self) -> u128 {
         let Self::Charge(admission, _) = self else { return 0 };
         admission.charges.iter().map(|charge| u128::from(charge.cost)).sum()
     }
@@ -119,9 +119,9 @@ impl Corrections {
         self.bytes == 0
     }
 
-    /// The units that wait to be charged.
-    pub(super) fn units(&self) -> u64 {
-        u64::try_from(self.units).unwrap_or(u64::MAX)
+    /// The units that wait to be sent.
+    pub(super) fn units(&self) -> u128 {
+        self.units
     }
 
     pub(super) fn push(&mut self, correction: Correction, books: &mut Books) {

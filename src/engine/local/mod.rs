@@ -61,6 +61,8 @@ const NAMES_MAX: usize = 16_384;
 pub struct Local {
     counters: Counters,
     corrections: Corrections,
+    /// The units of the corrections that are on their way through the log.
+    units_sent: u128,
     doubts: Doubts,
     /// The ids of admitted requests, as a set and with the oldest first.
     ids: (BTreeSet<RequestId>, VecDeque<RequestId>),
@@ -135,6 +137,7 @@ impl Local {
         Self {
             counters: Counters::new(bytes_max / 2),
             corrections: Corrections::new(bytes_max / 8 * 3),
+            units_sent: 0,
             doubts: Doubts::default(),
             ids: Default::default(),
             ids_max: (bytes_max / 8 / ID_BYTES) as usize,
@@ -264,7 +267,9 @@ impl Local {
     /// Takes corrections with about `most` commands and charges, to send them to the log. The caller
     /// returns each with [`Local::note_outcome`]. Charges stay unless `may_charge`.
     pub fn take_corrections(&mut self, most: usize, may_charge: bool) -> Vec<Correction> {
-        self.corrections.take(most, may_charge)
+        let taken = self.corrections.take(most, may_charge);
+        self.units_sent += taken.iter().map(Correction::owed_units).sum::<u128>();
+        taken
     }
 
     /// Watches for an earlier try of a request.
@@ -336,6 +341,7 @@ impl Local {
         outcome: Result<Outcome, Undecided>,
         now: Now,
     ) {
+        self.units_sent = self.units_sent.saturating_sub(correction.owed_units());
         let reason = match outcome {
             Err(Undecided::Unknown) if !correction.may_repeat() => Uncharged::UnknownOutcome,
             Err(_) | Ok(Outcome::Waiting(_)) => return self.correct(correction),
@@ -371,7 +377,8 @@ impl Local {
     /// What it has counted.
     pub fn figures(&self) -> LocalFigures {
         let (counters, dropped) = self.counters.size();
-        LocalFigures { open: self.corrections.units(), counters, dropped, ..self.books.figures }
+        let open = u64::try_from(self.corrections.units() + self.units_sent).unwrap_or(u64::MAX);
+        LocalFigures { open, counters, dropped, ..self.books.figures }
     }
 }
 

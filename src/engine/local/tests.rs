@@ -213,6 +213,19 @@ fn windows_are_charged_afterwards_and_other_units_only_expire() {
     assert_eq!([day, sliding].map(|charge| node.passes(charge, 9, fate, at(3))), [2, 2]);
 }
 
+/// While a correction was on its way, its units were neither open, nor charged, nor uncharged.
+#[test]
+fn units_stay_open_until_the_log_has_answered() {
+    let (mut node, day) = (Node::new(1 << 20), charge(0, daily(5, at(0)), 1));
+    node.passes(day, 3, Fate::Owed(None), at(0));
+    for (outcome, open) in [(Undecided::NoQuorum, 3), (Undecided::Unknown, 0)] {
+        let [correction] = node.local.take_corrections(1000, true).try_into().unwrap();
+        assert_eq!(node.local.figures().open, 3);
+        node.local.note_outcome(correction, Err(outcome), at(1));
+        assert_eq!(node.local.figures().open, open);
+    }
+}
+
 #[test]
 fn a_late_charge_goes_to_its_own_window_or_to_none() {
     let minutely = Quota::fixed(5, MINUTE, Align::Clock).unwrap();
