@@ -53,6 +53,7 @@ use crate::frontends::{Listener, binary, envoy, redis};
 use crate::policy::{self, Policy, Source};
 use crate::service::{LoadedPolicy, Service};
 
+pub use crate::cluster::seat_of;
 pub use crate::disk::Restore;
 pub use allocator::Allocator;
 pub use cluster::inspect::{Commands, EachLine, Inspected, Inspection, LimitTotals, Line, inspect};
@@ -238,7 +239,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
         &config.webhook_secret_file,
     ];
     secrets.into_iter().flatten().for_each(|path| warn_if_exposed(path));
-    let config = &memory::with_fitting_workers(config);
+    let config = &with_possible_addresses(memory::with_fitting_workers(config));
     let setup = Setup::load(config)?;
     if let Some(cluster) = &config.cluster {
         if restore == Restore::Previous {
@@ -249,6 +250,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
                     .to_owned(),
             ));
         }
+        config.data.as_deref().map(cluster::removal::delete_if_removed).transpose()?;
         config.data.as_deref().map(|data| upgrade(data, None)).transpose()?;
         return cluster::run(&setup, cluster, ready);
     }
@@ -297,6 +299,12 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     let home = home.map(|home| (home, restored));
     applied.connect(&service);
     runtime.block_on(serve(&setup, service, home, Some(applied), None, shutdown, ready))
+}
+
+/// `[::]` stands for all addresses of both families, also on a kernel without IPv6.
+fn with_possible_addresses(config: Config) -> Config {
+    let has_ipv6 = std::net::UdpSocket::bind("[::]:0").is_ok();
+    if has_ipv6 { config } else { config.without_ipv6() }
 }
 
 async fn serve(
@@ -390,24 +398,19 @@ async fn serve(
     let memory = tokio::spawn(memory::run(Arc::clone(&service), memory::budgets_file(config)));
     let denials = tokio::spawn(log::run(Arc::clone(&service)));
     let hang_up = signals_of(SignalKind::hangup())?;
-    // In a cluster the policy comes through the log, so that all nodes have the same.
-    let reload = applied.map(|applied| {
-        let (path, service) = (config.policy.clone(), Arc::clone(&service));
-        tokio::spawn(reload::run(path, applied, service, hang_up))
-    });
+    let reload =
+        tokio::spawn(reload::run(config.policy.clone(), applied, Arc::clone(&service), hang_up));
     let tls = setup.tls.clone();
     let hang_up = signals_of(SignalKind::hangup())?;
     let certificates = tls.map(|tls| tokio::spawn(certificates::watch(tls, hang_up)));
-    let loaded = service.loaded();
     ready(&format!(
         "tollkeeper {} ready · binary {binary_address} · admin \
          {scheme}://{admin_address}{other_addresses} · policy: {} · at most {} keys and {}",
         env!("CARGO_PKG_VERSION"),
-        loaded.origin,
+        service.policy_origin(),
         config.keys_max,
         setup.memory.describe(),
     ));
-    drop(loaded);
 
     shutdown.next().await;
     tracing::info!("draining; a second signal exits at once");
@@ -435,7 +438,7 @@ async fn serve(
         () = drained => {}
         () = shutdown.next() => exit_at_once(),
     }
-    for task in [upkeep, sweeper, memory, denials].into_iter().chain(reload).chain(certificates) {
+    for task in [upkeep, sweeper, memory, denials, reload].into_iter().chain(certificates) {
         task.abort();
     }
     log::log_changes(&service);

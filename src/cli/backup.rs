@@ -2,7 +2,8 @@
 //! prepares a data directory from it.
 
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, IsTerminal, Write};
+use std::num::NonZeroUsize;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 
+use crate::clock::wall_now;
 use crate::disk::{Format, MappedFile, VerifiedSnapshot};
 use crate::node::{self, NewInstance, Successor};
 use crate::policy::format_time;
@@ -21,6 +23,9 @@ use super::{fail, print_lines, snapshot, succeed};
 
 /// Longest wait for a server that shows no sign of life. The backup itself may take longer.
 const TIME_MAX: Duration = Duration::from_secs(30);
+
+/// In a directory, the name of a backup has this form, with the time in UTC for the zeros.
+const DATED_NAME: &str = "0000-00-00T000000Z.backup";
 
 /// Saves everything that a running server or cluster knows in one file: the policy, overrides,
 /// identities, principals, counters, permits, reservations, sessions and the keys of Redis clients.
@@ -34,11 +39,17 @@ const TIME_MAX: Duration = Duration::from_secs(30);
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper backup shop.backup
+  tollkeeper backup /backups --keep 14
+  kubectl exec tollkeeper-0 -- tollkeeper backup - > shop.backup
   tollkeeper backup shop.backup --admin 10.0.0.1:7442 --tls client --json")]
 pub(super) struct Backup {
-    /// The file to write
+    /// The file to write. In a directory, the file is named by the time. `-` is standard output, where
+    /// the backup is not verified
     #[arg(value_name = "FILE")]
     backup: PathBuf,
+    /// In a directory: afterwards, delete all but the newest N backups [default: delete none]
+    #[arg(long, value_name = "N")]
+    keep: Option<NonZeroUsize>,
     #[command(flatten)]
     node: AdminClient,
 }
@@ -56,7 +67,7 @@ pub(super) struct Backup {
   tollkeeper restore shop.backup --data data
   tollkeeper restore shop.backup --data data --cluster shop --member 1=10.0.0.1:7441")]
 pub(super) struct RestoreArgs {
-    /// The backup, or any snapshot in a data directory
+    /// The backup, a directory whose newest backup is taken, or any snapshot in a data directory
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// The data directory, which must be empty or missing
@@ -74,14 +85,58 @@ pub(super) struct RestoreArgs {
 }
 
 impl Backup {
-    pub(super) fn run(self) -> ExitCode {
+    pub(super) fn run(mut self) -> ExitCode {
+        let is_output = self.backup.as_os_str() == "-";
+        let directory = (!is_output && self.backup.is_dir()).then(|| self.backup.clone());
+        if self.keep.is_some() && directory.is_none() {
+            return fail(&format!(
+                "--keep needs a directory, but {} is none",
+                self.backup.display()
+            ));
+        }
+        if is_output {
+            return self.print();
+        }
+        if directory.is_some() {
+            let time: String = format_time(wall_now()).replace(':', "").chars().take(17).collect();
+            self.backup.push(format!("{time}Z.backup"));
+        }
         let mut unfinished = self.backup.clone().into_os_string();
         unfinished.push(".tmp");
         let unfinished = PathBuf::from(unfinished);
-        self.save(&unfinished).map(|text| succeed(&text)).unwrap_or_else(|code| {
-            let _ = fs::remove_file(&unfinished);
-            code
-        })
+        let text = match self.save(&unfinished) {
+            Ok(text) => text,
+            Err(code) => {
+                let _ = fs::remove_file(&unfinished);
+                return code;
+            }
+        };
+        let deleted = directory.zip(self.keep).map(|(within, keep)| self.delete_old(&within, keep));
+        match deleted {
+            Some(Err(error)) => {
+                fail(&format!("saved {text}, but cannot delete older ones: {error}"))
+            }
+            _ => succeed(&text),
+        }
+    }
+
+    /// Writes the backup to standard output. To verify it, this process would have to hold all of it.
+    fn print(&self) -> ExitCode {
+        if self.node.json || io::stdout().is_terminal() {
+            return fail(
+                "a backup is binary: send it to a file or a pipe, without --json, and without \
+                 `kubectl exec -t`",
+            );
+        }
+        let sent = self.node.download("/v1/backup", io::stdout().lock(), Write::flush, TIME_MAX);
+        sent.map_or_else(|error| error.print(&self.node), |()| ExitCode::SUCCESS)
+    }
+
+    /// Deletes old backups, and what older runs have left unfinished. The new one stays, whatever the clock says.
+    fn delete_old(&self, directory: &Path, keep: NonZeroUsize) -> io::Result<()> {
+        let others = dated(directory, "")?.into_iter().filter(|path| *path != self.backup);
+        let unfinished = dated(directory, ".tmp")?.into_iter().filter(|path| *path < self.backup);
+        others.rev().skip(keep.get() - 1).chain(unfinished).try_for_each(fs::remove_file)
     }
 
     /// Writes the file, and says what is in it. If that fails, prints why.
@@ -91,7 +146,7 @@ impl Backup {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
         let file = options.open(unfinished).map_err(failed)?;
-        let downloaded = self.node.download("/v1/backup", &file, TIME_MAX);
+        let downloaded = self.node.download("/v1/backup", &file, |file| file.sync_data(), TIME_MAX);
         downloaded.map_err(|error| error.print(&self.node))?;
         self.finish(&file, unfinished).map_err(failed)
     }
@@ -119,6 +174,29 @@ impl Backup {
     }
 }
 
+/// The files whose names are a [`DATED_NAME`] and this ending, the oldest first.
+fn dated(directory: &Path, ending: &str) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let name = entry?.file_name();
+        let form = name.to_string_lossy().replace(|digit: char| digit.is_ascii_digit(), "0");
+        if form.strip_suffix(ending) == Some(DATED_NAME) {
+            paths.push(directory.join(name));
+        }
+    }
+    paths.sort_unstable();
+    Ok(paths)
+}
+
+/// The newest backup in a directory. Any other path is returned as it is.
+pub(super) fn newest_in(path: &Path) -> io::Result<PathBuf> {
+    if !path.is_dir() {
+        return Ok(path.into());
+    }
+    let none = || io::Error::other("the directory has no backup that is named by its time");
+    dated(path, "")?.pop().ok_or_else(none)
+}
+
 const LACKS_POLICY: &str = "tollkeeper: a single node's snapshot of data format 2 has no policy, \
     overrides or identities. Serve it with your --policy. To keep overrides and identities too, \
     serve the old data directory instead: the server upgrades it";
@@ -129,6 +207,10 @@ impl RestoreArgs {
         let successor = match (cluster, member) {
             (Some(name), Some((node, peer))) => Successor::Cluster { name, node, peer },
             _ => Successor::Alone,
+        };
+        let file = match newest_in(&file) {
+            Ok(newest) => newest,
+            Err(error) => return fail(&format!("{}: {error}", file.display())),
         };
         let new = match node::restore_backup(&file, &data, &successor) {
             Ok(new) => new,

@@ -1,7 +1,6 @@
 //! `tollkeeper cluster`: creates a cluster, shows its nodes, adds and removes nodes, and changes
 //! the leader.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -179,7 +178,7 @@ struct Recover {
     /// The node's data directory
     #[arg(long, value_name = "DIR", env = "TOLLKEEPER_DATA")]
     data: PathBuf,
-    /// Numbers of all other nodes, to confirm that they are stopped for good
+    /// Numbers or seats of all other nodes, to confirm that they are stopped for good
     #[arg(long, value_name = "N,N", value_delimiter = ',')]
     lost: Vec<u64>,
     /// Leave out this log entry and all later ones. Use it if an entry makes every node fail
@@ -220,7 +219,7 @@ impl ClusterCommand {
                 })
             }
             ClusterAction::Status(ask) => {
-                ask.show(ask.get("/v1/cluster"), |status| as_text(&status, ask.admin))
+                ask.show(ask.get("/v1/cluster"), |status| as_text(&status, &ask.admin))
             }
             ClusterAction::Clock(Clock { repair: false, ask }) => {
                 ask.show(ask.get("/v1/cluster"), clock_text)
@@ -292,7 +291,7 @@ pub(super) fn holders_text(holders: &[u64], write_offs: u64) -> String {
 }
 
 /// The cluster as a table, with one line for each node.
-fn as_text(status: &ClusterStatus, admin: SocketAddr) -> String {
+fn as_text(status: &ClusterStatus, admin: &str) -> String {
     let ClusterStatus { node, state, term, applied, policy, .. } = status;
     if state == "waiting" {
         let problem = status.problem.as_ref().map_or(String::new(), |why| format!("\n{why}"));
@@ -338,7 +337,7 @@ mod tests {
         let nodes = ["a:7441", "tollkeeper-1.tollkeeper.default.svc.cluster.local:7441"]
             .map(|peer| json!({ "peer": peer, "applied": 1_234_567 }));
         let status = serde_json::from_value(json!({ "nodes": nodes })).unwrap();
-        let text = as_text(&status, ([127, 0, 0, 1], 7442).into());
+        let text = as_text(&status, "127.0.0.1:7442");
         let lines: Vec<&str> = text.lines().collect();
         let column = lines[1].find("applied").unwrap();
         assert!(lines[2..4].iter().all(|line| line.find("1234567") == Some(column)), "{text}");
@@ -350,7 +349,7 @@ mod tests {
             let nodes = [1, 2, 3]
                 .map(|node| json!({ "node": node, "holds_shares": holders.contains(&node) }));
             let status = json!({ "nodes": nodes, "holders": holders, "write_offs": write_offs });
-            as_text(&serde_json::from_value(status).unwrap(), ([127, 0, 0, 1], 7442).into())
+            as_text(&serde_json::from_value(status).unwrap(), "127.0.0.1:7442")
         };
         let plain = text(&[], 0);
         assert!(!plain.contains("shares") && !plain.contains("holders"), "{plain}");

@@ -19,6 +19,7 @@ use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
 use crate::config::ADMIN;
 use crate::frontends::http::report::ErrorAnswer;
+use crate::tls::issue::is_host;
 use crate::tls::{Credentials, KEY, explain, provider};
 
 use super::connection::{TlsArgs, TokenArgs};
@@ -43,16 +44,30 @@ pub(super) type Answer<T> = Result<(T, String), AdminError>;
 /// The server to ask, and the form of the output.
 #[derive(Args)]
 pub(super) struct AdminClient {
-    /// Admin address of the server
-    #[arg(long, value_name = "ADDR", default_value_t = ADMIN, env = "TOLLKEEPER_ADMIN")]
-    pub(super) admin: SocketAddr,
+    /// Admin address of the server, with its IP address or host name
+    #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_ADMIN")]
+    #[arg(default_value_t = ADMIN.to_string(), value_parser = address)]
+    pub(super) admin: String,
     #[command(flatten)]
     pub(super) tls: TlsArgs,
     #[command(flatten)]
-    token: TokenArgs,
+    pub(super) token: TokenArgs,
     /// Print one JSON object instead of text
     #[arg(long)]
     pub(super) json: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("write HOST:PORT, such as 127.0.0.1:7442, [::1]:7442 or limits.internal:7442")]
+struct NoAddress;
+
+fn address(text: &str) -> Result<String, NoAddress> {
+    if let Ok(address) = text.parse::<SocketAddr>() {
+        return Ok(address.to_string());
+    }
+    let (host, port) = text.split_once(':').ok_or(NoAddress)?;
+    let port = port.parse::<u16>().ok().filter(|_| is_host(host)).ok_or(NoAddress)?;
+    Ok(format!("{host}:{port}"))
 }
 
 /// Why a request to the admin address failed.
@@ -68,7 +83,7 @@ impl AdminError {
     /// Prints the error and returns the exit code.
     pub(super) fn print(&self, node: &AdminClient) -> ExitCode {
         match self {
-            Self::Unreachable(error) => super::unreachable(&node.admin.to_string(), error),
+            Self::Unreachable(error) => super::unreachable(&node.admin, error),
             Self::Refused(what) => fail(&format!("{}: {what}", node.admin)),
         }
     }
@@ -97,15 +112,22 @@ impl AdminClient {
 
     /// Sends a GET request.
     pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> Answer<T> {
-        let request = self.agent(TIME_MAX)?.get(self.url(path));
-        parse(read(self.authorize(request)?.call(), TIME_MAX)?)
+        parse(self.get_text(path)?)
     }
 
-    /// Sends a GET request and writes the body of the answer to a file, however long it is.
-    pub(super) fn download(
+    /// Like [`get`](Self::get), for an answer that is not JSON.
+    pub(super) fn get_text(&self, path: &str) -> Result<String, AdminError> {
+        let request = self.agent(TIME_MAX)?.get(self.url(path));
+        read(self.authorize(request)?.call(), TIME_MAX)
+    }
+
+    /// Sends a GET request and writes the body of the answer to `out`, however long it is. Calls `sync`
+    /// after each part.
+    pub(super) fn download<W: io::Write>(
         &self,
         path: &str,
-        mut out: &std::fs::File,
+        mut out: W,
+        sync: impl Fn(&mut W) -> io::Result<()>,
         time_max: Duration,
     ) -> Result<(), AdminError> {
         let request = self.agent(time_max)?.get(self.url(path));
@@ -117,7 +139,7 @@ impl AdminClient {
         let mut body = answer.body_mut().as_reader();
         let mut copy = || {
             while io::copy(&mut io::Read::take(&mut body, SYNC_BYTES), &mut out)? > 0 {
-                out.sync_data()?;
+                sync(&mut out)?;
             }
             io::Result::Ok(())
         };
@@ -240,7 +262,19 @@ mod tests {
 
     fn client_of(listener: &TcpListener) -> AdminClient {
         let (tls, token) = Default::default();
-        AdminClient { admin: listener.local_addr().unwrap(), tls, token, json: false }
+        AdminClient { admin: listener.local_addr().unwrap().to_string(), tls, token, json: false }
+    }
+
+    #[test]
+    fn an_address_has_a_host_and_a_port_and_nothing_else() {
+        for right in ["127.0.0.1:1", "[::1]:7442", "localhost:7442", "a-0.b.svc:7442"] {
+            assert_eq!(address(right).unwrap(), right);
+        }
+        for wrong in
+            ["a", "a:", ":1", "::1:7442", "a:65536", "http://a:1", "u@a:1", "a/b:1", "a b:1"]
+        {
+            assert!(address(wrong).is_err(), "{wrong}");
+        }
     }
 
     /// `snapshot now` failed after 20 s, although the server was at work. This server answers only

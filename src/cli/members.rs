@@ -83,8 +83,8 @@ impl AddNodeArgs {
     pub(super) fn run(self) -> ExitCode {
         let Self { member: (node, peer), timeout, ask } = self;
         match add(&ask, node, peer, timeout) {
-            Ok(answer) if ask.json => succeed(&answer),
-            Ok(_) => succeed(&format!("node {node} has caught up and votes")),
+            Ok((_, answer)) if ask.json => succeed(&answer),
+            Ok((node, _)) => succeed(&format!("node {node} has caught up and votes")),
             Err(code) => code,
         }
     }
@@ -138,15 +138,20 @@ impl ReplaceNodeArgs {
     }
 }
 
-/// Adds a node, and waits until it votes. Returns the last answer as JSON, or prints why not.
-fn add(ask: &AdminClient, node: u64, peer: String, timeout: u64) -> Result<String, ExitCode> {
+/// Adds a node, and waits until it votes. Returns its number and the last answer as JSON, or prints why not.
+fn add(
+    ask: &AdminClient,
+    node: u64,
+    peer: String,
+    timeout: u64,
+) -> Result<(u64, String), ExitCode> {
     let added = ask.post_within::<Value>("/v1/cluster/add", &bodies::Add { node, peer }, TIME_MAX);
-    added.map_err(|error| error.print(ask))?;
+    let node = added.map_err(|error| error.print(ask))?.0["node"].as_u64().unwrap_or(node);
     let began = Instant::now();
     let bar = (!ask.json && std::io::stderr().is_terminal()).then(|| spinner(node));
     let outcome = loop {
         let far = match ask.post_within("/v1/cluster/promote", &Node { node }, TIME_MAX) {
-            Ok((Promotion::Votes, json)) => break Ok(json),
+            Ok((Promotion::Votes, json)) => break Ok((node, json)),
             Ok((Promotion::Learns { lag: Some(lag), lag_max }, _)) => {
                 format!("{lag} entries behind; at most {lag_max} are allowed")
             }

@@ -58,6 +58,8 @@ mod cluster;
 
 mod cert;
 
+mod chart;
+
 mod log;
 
 mod manual;
@@ -138,6 +140,8 @@ enum CliCommand {
     Redis(redis::RedisCommand),
     #[command(about = "Create a cluster, show it, add and remove nodes")]
     Cluster(cluster::ClusterCommand),
+    #[command(about = "Do a step of the Helm chart's jobs", hide = true)]
+    Chart(chart::ChartCommand),
     #[command(about = "Make certificates for TLS")]
     Cert(cert::CertCommand),
     #[command(about = "Inspect the log of a stopped cluster node")]
@@ -190,6 +194,7 @@ pub(crate) fn run() -> ExitCode {
         CliCommand::Restore(restore) => restore.run(),
         CliCommand::Redis(redis) => redis.run(),
         CliCommand::Cluster(cluster) => cluster.run(),
+        CliCommand::Chart(chart) => chart.run(),
         CliCommand::Cert(cert) => cert.run(),
         CliCommand::Log(log) => log.run(),
         CliCommand::Bench(bench) => bench.run(),

@@ -171,7 +171,7 @@ impl PolicyCommand {
 }
 
 /// A seed only places keys in the table; it changes neither a policy nor its tests.
-const ANY_SEED: Seed = Seed::new([0; 16]);
+pub(super) const ANY_SEED: Seed = Seed::new([0; 16]);
 
 /// Why a policy could not be loaded.
 #[derive(Debug, thiserror::Error)]

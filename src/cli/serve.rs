@@ -199,6 +199,11 @@ pub(super) struct Serve {
     /// stands still [default: after-silence]
     #[arg(long, value_name = "WHEN", env = "TOLLKEEPER_WRITE_OFF", help_heading = "Cluster")]
     write_off: Option<String>,
+    /// Let a node that starts with an empty --data come back by itself, with the same --node-id, while
+    /// the others have a majority. A node that is removed deletes its data, and waits to be added
+    /// again. Set it at all nodes
+    #[arg(long, env = "TOLLKEEPER_SELF_REPLACE", help_heading = "Cluster")]
+    self_replace: bool,
 }
 
 /// The snapshot to start from.
@@ -277,6 +282,7 @@ impl Serve {
             keep_log: self.keep_log.then_some(true),
             election_timeout: self.election_timeout.clone(),
             write_off: self.write_off.clone(),
+            self_replace: self.self_replace.then_some(true),
         };
         config::Config::resolve(flags, file).map_err(|error| error.to_string())
     }

@@ -6,7 +6,7 @@ use openraft::{ChangeMembers, RaftMetrics};
 
 use super::host::Disk;
 use super::node::{APPEND_ENTRIES_MAX, ClusterNode};
-use super::types::{Member, NodeId, TypeConfig};
+use super::types::{Member, NodeId, TypeConfig, seat_of};
 
 /// A learner gets a vote once it lacks at most this many entries, which fit one AppendEntries
 /// request. With a vote it counts for the majority, and the others would have to wait for what it
@@ -37,11 +37,12 @@ impl<S: Disk> ClusterNode<S> {
     }
 
     /// Gives a learner a vote, if by its own status it lacks at most [`CAUGHT_UP_ENTRIES`] entries.
-    /// Else returns how many it lacks.
+    /// Else returns how many it lacks. A voter on the same seat is removed in the same change.
     ///
     /// # Errors
     /// Why not. If this node does not lead, the text names the leader.
     pub async fn promote(&self, node: NodeId) -> Result<CatchUp, String> {
+        let _only = self.changing.lock().await;
         self.must_lead()?;
         if self.is_voter(node) {
             return Ok(CatchUp::Votes);
@@ -58,9 +59,14 @@ impl<S: Disk> ClusterNode<S> {
         if !has_begun || lag.is_none_or(|lag| lag > CAUGHT_UP_ENTRIES) {
             return Ok(CatchUp::Learns { lag });
         }
-        let change = ChangeMembers::AddVoterIds([node].into());
+        let old = self.raft.voter_ids().find(|voter| seat_of(*voter) == seat_of(node));
+        let change = ChangeMembers::Batch(vec![
+            ChangeMembers::AddVoterIds([node].into()),
+            ChangeMembers::RemoveVoters(old.into_iter().collect()),
+        ]);
         let changed = self.raft.change_membership(change, false).await;
         changed.map_err(|error| self.refused(error))?;
+        tracing::info!(node, in_place_of = old, "a node has caught up, and votes");
         Ok(CatchUp::Votes)
     }
 

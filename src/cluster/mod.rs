@@ -115,6 +115,10 @@ mod node;
 
 mod membership;
 
+mod seats;
+
+mod waiting;
+
 mod replay;
 
 mod counts;
@@ -138,7 +142,9 @@ pub use membership::{CAUGHT_UP_ENTRIES, CatchUp};
 pub use node::{ClusterNode, INVITATION, NodeParts, NodeStatus, RaftStatus, ask_hosts};
 pub use proposals::{AppliedState, Proposals};
 pub use replay::{EntryCounts, ReplayInput, ReplayReport, Term, replay};
+pub use seats::{SeatError, keep_seats};
 pub use section::saved_lead;
 pub use state_machine::{SharedHome, StateMachine};
 pub use timing::Timing;
-pub use types::{Flaw, Member, NodeId, SnapshotFile, SnapshotMeta};
+pub use types::{Flaw, Member, NodeId, SnapshotFile, SnapshotMeta, seat_of};
+pub use waiting::{ACCEPTED, Invitation, Newcomer, Waiting};

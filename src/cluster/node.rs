@@ -50,7 +50,7 @@ use super::proposals::Proposals;
 use super::snapshots::{HomeSnapshots, first_snapshot};
 use super::state_machine::{SharedHome, StateMachine};
 use super::timing::Timing;
-use super::types::{Flaw, Member, NodeId, TypeConfig, since_quorum_ack};
+use super::types::{Flaw, Member, NodeId, TypeConfig, seat_of, since_quorum_ack};
 use super::versions::SKIPS_RULES;
 
 use compaction::keep_budget;
@@ -126,6 +126,8 @@ pub struct ClusterNode<S: Disk> {
     links: Arc<PeerLinks>,
     /// Nodes that are being added. They get a link although they are not members yet.
     joining: Mutex<BTreeSet<NodeId>>,
+    /// Locked while a node gets a number or a vote, because operators and `seats` both give them.
+    pub(super) changing: tokio::sync::Mutex<()>,
 }
 
 impl<S: Disk> ClusterNode<S> {
@@ -204,6 +206,7 @@ impl<S: Disk> ClusterNode<S> {
             inbox: Arc::clone(&inbox),
             links: Arc::clone(&links),
             joining: Mutex::default(),
+            changing: tokio::sync::Mutex::default(),
         });
         let (served, beat) = (raft.clone(), peers.beat());
         tokio::spawn(async move { peers.serve(listener, served).await });
@@ -333,6 +336,11 @@ impl<S: Disk> ClusterNode<S> {
         if self.proposals.outlook(None) != Outlook::Well {
             return Err("its requests wait too long for the log: look at the disks".to_owned());
         }
+        // Whoever restarts nodes one by one must not count on it yet.
+        let own = self.proposals.node();
+        if own != seat_of(own) && !self.is_voter(own) {
+            return Err("the node has a new number, and no vote yet".to_owned());
+        }
         Ok(())
     }
 
@@ -443,6 +451,13 @@ impl<S: Disk> ClusterNode<S> {
             // The sender lives as long as this node.
             let _ = flaws.changed().await;
         }
+    }
+
+    /// Waits until a peer refuses this node because it was removed. Returns that peer.
+    pub async fn removed(&self) -> NodeId {
+        let mut told_by = self.peers.local().removal_told_by.subscribe();
+        // The sender lives as long as this node.
+        told_by.wait_for(Option::is_some).await.ok().and_then(|peer| *peer).unwrap_or_default()
     }
 
     /// Stops Raft, and closes the log.

@@ -12,6 +12,15 @@ use serde::{Deserialize, Serialize};
 /// removed.
 pub type NodeId = u64;
 
+/// All seats are below this. A node that replaces itself adds it to its number, so the nodes on seat 3
+/// are 3, 10000000003, 20000000003 and so on.
+pub const SEATS: NodeId = 10_000_000_000;
+
+/// The seat of a node: its `--node-id`, and what its certificate names.
+pub const fn seat_of(node: NodeId) -> NodeId {
+    node % SEATS
+}
+
 openraft::declare_raft_types!(
     /// Our types, for openraft.
     pub TypeConfig:

@@ -114,6 +114,8 @@ pub struct ClusterConfig {
     pub election_timeout: Duration,
     /// When the share of a silent node counts as spent.
     pub write_off: WriteOff,
+    /// Whether a node that has lost its data comes back by itself.
+    pub self_replaces: bool,
 }
 
 /// When the share that a silent node may have admitted from memory counts as spent.
@@ -229,6 +231,7 @@ impl ClusterConfig {
             log_bytes_max,
             election_timeout,
             write_off,
+            self_replaces: flags.self_replace.or(file.self_replace).unwrap_or_default(),
         }))
     }
 }
@@ -354,6 +357,19 @@ mod tests {
         assert!(trusted.is_open("http"));
         let error = config("insecure = [\"peers\"]").unwrap_err();
         assert!(error.contains("binary, admin") && error.contains("`peers`"), "{error}");
+    }
+
+    #[test]
+    fn without_ipv6_all_addresses_are_those_of_ipv4() {
+        let config = |any: &str| {
+            let text = format!(
+                "cluster = 'shop'\nnode_id = 2\ndata = 'd'\ntls = 'd'\nadmin = '[::1]:1'\n\
+                 listen = '{any}:2'\nrls = '{any}:3'\npeer_listen = '{any}:4'"
+            );
+            Config::resolve(RawSettings::default(), RawSettings::parse("f", &text).unwrap())
+                .unwrap()
+        };
+        assert_eq!(config("[::]").without_ipv6(), config("0.0.0.0"));
     }
 
     #[test]

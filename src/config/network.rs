@@ -2,7 +2,7 @@
 //! needs nothing. On any other address, clients need TLS and must show who they are, unless the
 //! operator names the port as `insecure`.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use super::{ClusterConfig, Config, ConfigError, raw};
 
@@ -28,6 +28,19 @@ impl Config {
         ports.filter_map(|((name, setting), address)| {
             address.map(|address| ClientPort { name, setting, address })
         })
+    }
+
+    /// The same with `0.0.0.0` in place of each `[::]`.
+    #[must_use]
+    pub fn without_ipv6(mut self) -> Self {
+        let peers = self.cluster.as_mut().map(|cluster| &mut cluster.peer_listen);
+        let others = [self.resp.as_mut(), self.http.as_mut(), self.rls.as_mut(), peers];
+        let all =
+            [&mut self.listen, &mut self.admin].into_iter().chain(others.into_iter().flatten());
+        for address in all.filter(|address| address.ip().is_unspecified()) {
+            address.set_ip(Ipv4Addr::UNSPECIFIED.into());
+        }
+        self
     }
 
     /// Whether clients of a port need neither TLS nor a certificate.

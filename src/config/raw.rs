@@ -99,6 +99,8 @@ pub struct RawSettings {
     pub election_timeout: Option<String>,
     /// When the share of a silent node counts as spent: `after-silence` or `on-restart`.
     pub write_off: Option<String>,
+    /// Whether a node that has lost its data comes back by itself.
+    pub self_replace: Option<bool>,
 }
 
 impl RawSettings {

@@ -278,7 +278,9 @@ impl Listener {
                 if waits {
                     self.entrance.connections.has_room().await;
                 }
-                let (stream, peer) = listener.accept().await?;
+                let (stream, mut peer) = listener.accept().await?;
+                // On `[::]`, clients of IPv4 would have addresses such as `::ffff:10.0.0.1`.
+                peer.set_ip(peer.ip().to_canonical());
                 Ok::<_, io::Error>((stream, peer, descriptor.map_err(io::Error::other)?))
             };
             let accepted = tokio::select! {

@@ -25,6 +25,8 @@ pub(super) mod recover;
 
 mod control;
 
+pub(super) mod removal;
+
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -36,6 +38,7 @@ use tokio::sync::oneshot;
 use crate::clock::SystemClock;
 use crate::cluster::peer::{LocalNode, Tcp};
 use crate::cluster::{ClusterNode, Host, LogBudget, NodeParts, SharedHome, SystemClocks, Timing};
+use crate::cluster::{keep_seats, seat_of};
 use crate::config::{
     ClusterConfig, ELECTION_TIMEOUT, Fsync, LOG_BYTES_MAX, LOG_BYTES_MAX_LOWEST, PeerTls, WriteOff,
 };
@@ -73,9 +76,10 @@ pub(super) type Node = ClusterNode<Directory>;
 /// would have none of the cluster's counters.
 pub(super) fn expect_alone(data: &Path) -> Result<(), StartError> {
     let Some(NodeFile { node, name, .. }) = NodeFile::read(data)? else { return Ok(()) };
+    let seat = seat_of(node);
     Err(StartError::Refused(format!(
         "{} belongs to node {node} of cluster `{name}`: start it with `--cluster {name} --node-id \
-         {node}`. To continue without the cluster, run `tollkeeper backup FILE` while the cluster \
+         {seat}`. To continue without the cluster, run `tollkeeper backup FILE` while the cluster \
          runs, and then `tollkeeper restore FILE --data DIR` with an empty directory",
         data.display()
     )))
@@ -131,7 +135,7 @@ pub(super) fn run(
             expect_unused(data, cluster)?;
             // A cluster that began with a wrong policy would never be ready.
             load_policy(config.policy.as_deref(), &Seed::new([0; 16]))?;
-            match runtime.block_on(join(setup, cluster, &mut shutdown))? {
+            match runtime.block_on(join(setup, cluster, data, &mut shutdown))? {
                 Some(joined) => {
                     joined.write(data).map_err(system("data directory"))?;
                     joined
@@ -142,7 +146,7 @@ pub(super) fn run(
     };
     let home = DataDirectory::open(data, joined.identity).map_err(|error| match error {
         DiskError::Identity { .. } | DiskError::Foreign { .. } => {
-            StartError::Refused(format!("{error}. Or {}", how_to_replace(cluster.node_id)))
+            StartError::Refused(format!("{error}. Or {}", how_to_replace(joined.node)))
         }
         error => error.into(),
     })?;
@@ -160,16 +164,17 @@ pub(super) fn run(
     let (data, cluster, served) = (data.clone(), cluster.clone(), Arc::clone(&service));
     let start = move || {
         let bytes_max = log_bytes_max(&data, &cluster);
-        let home = SharedHome::new(Mutex::new(home));
+        let (home, volume) = (SharedHome::new(Mutex::new(home)), data.clone());
+        let cluster = ClusterConfig { node_id: joined.node, ..cluster };
         let parts = NodeParts {
-            local: LocalNode::new(cluster.node_id, identity.id, cluster.name.clone())
+            local: LocalNode::new(joined.node, identity.id, cluster.name.clone())
                 .map_err(system("cluster"))?,
             listen: cluster.peer_listen.to_string(),
             home: Arc::clone(&home),
             log: Arc::new(open_log(&data.join(LOG), identity, &cluster, (bytes_max, log_cache))?),
             log_budget: LogBudget {
                 bytes_max: (!cluster.keeps_log).then_some(bytes_max),
-                free_bytes: Box::new(move || DiskSpace::of(&data).map(|disk| disk.free)),
+                free_bytes: Box::new(move || DiskSpace::of(&volume).map(|disk| disk.free)),
             },
             host: Arc::clone(&host) as Arc<dyn Host>,
             clocks: Arc::new(SystemClocks),
@@ -178,7 +183,11 @@ pub(super) fn run(
             timing: timing(&cluster),
         };
         let thread = ClusterThread::start(parts, joined.members)?;
-        control::connect(&service, &thread, &host, home);
+        control::connect(&service, &thread, &host, home, cluster.self_replaces);
+        if cluster.self_replaces {
+            thread.runtime.spawn(keep_seats(Arc::downgrade(&thread.node), identity));
+            thread.runtime.spawn(removal::start_again_when_removed(Arc::clone(&thread.node), data));
+        }
         thread.runtime.spawn(propose_first_policy(Arc::clone(&thread.node), host, policy));
         Ok(thread)
     };

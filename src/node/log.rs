@@ -161,7 +161,7 @@ fn log_policy(service: &Service, old: &Policy, new: &Policy) {
         let line: String = change.to_string().chars().take(CHANGE_CHARS_MAX).collect();
         tracing::info!("{line}");
     }
-    let from = service.loaded().origin.clone();
+    let from = service.policy_origin();
     let [before, version] = [old, new].map(|policy| version_text(policy.version()));
     let (limits, changes) = (new.limits().len(), changes.len());
     tracing::info!(from, before, version, limits, changes, "policy reloaded");

@@ -1,4 +1,5 @@
-//! Reloads the policy: on SIGHUP, and when the contents of its files have changed.
+//! Reloads the policy: on SIGHUP, and when the contents of its files have changed. A node of a cluster
+//! gets its policy from the log, and only warns then.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,13 +16,17 @@ use super::watcher::Watcher;
 /// Names and contents of the files, or the reason why they cannot be read.
 type Texts = Result<Vec<(String, String)>, String>;
 
-/// Reloads the policy until the task is aborted.
+/// Reloads the policy until the task is aborted. A node of a cluster has no `applied`.
 pub(super) async fn run(
     path: Option<PathBuf>,
-    applied: Arc<AppliedPolicy>,
+    applied: Option<Arc<AppliedPolicy>>,
     service: Arc<Service>,
     mut hang_up: Signal,
 ) {
+    let Some(applied) = applied else {
+        let Some(path) = path else { return };
+        return warn_of_ignored_files(path, &service, hang_up).await;
+    };
     let Some(path) = path else {
         while hang_up.recv().await.is_some() {
             tracing::info!("SIGHUP: nothing to reload, the policy is the built-in example");
@@ -41,6 +46,20 @@ pub(super) async fn run(
         // Compiling takes long, and this thread also sweeps the table and answers metrics.
         let work = move || reload(&path, texts, &applied, &service);
         let _ = tokio::task::spawn_blocking(work).await;
+    }
+}
+
+/// Says that the files are not in force: at the start, and whenever they change.
+async fn warn_of_ignored_files(path: PathBuf, service: &Service, hang_up: Signal) {
+    let name = path.display().to_string();
+    let mut files = Watcher::new(Ok(Vec::new()), hang_up, move || read(&path));
+    loop {
+        if version(files.changed().await) != Some(service.loaded().policy.version()) {
+            tracing::warn!(
+                "{name} is not the policy in force, and is ignored: a cluster has its policy in its \
+                 log. `tollkeeper policy apply {name}` puts the file in force"
+            );
+        }
     }
 }
 

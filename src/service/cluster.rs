@@ -58,6 +58,16 @@ impl Service {
         self.log().is_some()
     }
 
+    /// Where the policy in force comes from, for people. In a cluster, a file of that name may have
+    /// changed since, or be on another machine.
+    pub fn policy_origin(&self) -> String {
+        let origin = &self.loaded().origin;
+        if self.is_in_cluster() {
+            return format!("the cluster's log, which once got it from {origin}");
+        }
+        origin.clone()
+    }
+
     /// What this node knows about itself and the others. A single node answers too.
     pub fn peers(&self) -> &dyn Peers {
         self.log().map_or(&Alone, |log| log)
@@ -225,8 +235,8 @@ pub trait ClusterControl: Peers {
     fn apply_policy(&self, origin: String, texts: Vec<(String, String)>) -> ChangeReply;
 
     /// Adds a node as a learner. `peer` is its address for other nodes. Does nothing if it is one
-    /// already.
-    fn add(&self, node: u64, peer: String) -> ClusterFuture<()>;
+    /// already. Returns its number, which is a new one if its seat was used before.
+    fn add(&self, node: u64, peer: String) -> ClusterFuture<u64>;
 
     /// Makes a learner a voter if it has caught up with the log. Returns how far it is.
     fn promote(&self, node: u64) -> ClusterFuture<Promotion>;

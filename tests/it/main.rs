@@ -67,6 +67,7 @@ mod reports;
 mod reservations;
 mod runbook;
 mod scripts;
+mod seats;
 mod signals;
 mod snapshot;
 mod strangers;

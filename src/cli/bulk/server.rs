@@ -114,7 +114,7 @@ impl<'n> Server<'n> {
 }
 
 fn describe(node: &AdminClient, error: AdminError) -> String {
-    let admin = node.admin;
+    let admin = &node.admin;
     match error {
         AdminError::Unreachable(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
             format!("cannot reach {admin}; is `tollkeeper serve` running?")

@@ -59,6 +59,8 @@ impl<S: Disk> ClusterNode<S> {
                 let _ = self.peers.add_peer(*node, member);
             }
         }
+        *self.peers.local().members.lock().unwrap_or_else(PoisonError::into_inner) =
+            membership.nodes().map(|(node, _)| *node).collect();
         // A node that does not find itself among the members keeps its links: it may have been
         // added and not have heard of it yet.
         if membership.get_node(&metrics.id).is_some() {

@@ -3,12 +3,16 @@
 //! match, the other node refuses. Why is in its log only, because whoever connected may be a
 //! stranger.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+
+use tokio::sync::watch;
 
 use crate::cluster::blocking::run_blocking;
-use crate::cluster::types::{NodeId, RemovedNodes};
+use crate::cluster::types::{NodeId, RemovedNodes, seat_of};
 use crate::cluster::versions::{INTRODUCTION_PROTOCOL, PROTOCOL_MAX, PROTOCOL_MIN};
 use crate::cluster::wire::{
     self, FrameKind, HandshakeRefusal, Hello, Introduction, Purpose, Reason, UsedBy, Welcome,
@@ -18,7 +22,7 @@ use crate::tls::explain;
 use super::connection::{PeerConnection, closed_by_peer};
 use super::net::within;
 use super::runs::Unfit;
-use super::{Environment, Identity, Peer};
+use super::{Environment, Identity, Peer, lock};
 
 /// The cluster id of a node that belongs to no cluster yet. Such a node connects to nobody. It
 /// joins the cluster of the first node that connects to it.
@@ -38,6 +42,14 @@ pub struct LocalNode {
     cluster: RwLock<[u8; 16]>,
     /// The nodes whose connections it refuses.
     pub(in crate::cluster) removed: Arc<RemovedNodes>,
+    /// A peer that has refused this node because it was removed.
+    pub(in crate::cluster) removal_told_by: watch::Sender<Option<NodeId>>,
+    /// Whether it lets a seat be used again. If not, the certificate of a removed node holds only for
+    /// numbers among the `members`.
+    pub(in crate::cluster) reuses_seats: AtomicBool,
+    pub(in crate::cluster) members: Mutex<BTreeSet<NodeId>>,
+    /// Whether it has no data yet. Then it answers for every number on its seat.
+    pub(in crate::cluster) is_waiting: bool,
     /// Locked while this node joins a cluster, so that it joins only one.
     joining: tokio::sync::Mutex<()>,
 }
@@ -54,9 +66,19 @@ impl LocalNode {
             let text = format!("the cluster's name must have at most {max} bytes, but has {found}");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
-        let (cluster, joining) = (RwLock::new(cluster), Default::default());
-        let (version_max, removed) = (PROTOCOL_MAX, Arc::default());
-        Ok(Self { node, name, version_max, incarnation: 0, cluster, removed, joining })
+        Ok(Self {
+            node,
+            name,
+            version_max: PROTOCOL_MAX,
+            incarnation: 0,
+            cluster: RwLock::new(cluster),
+            removed: Arc::default(),
+            removal_told_by: watch::Sender::default(),
+            reuses_seats: AtomicBool::new(false),
+            members: Mutex::default(),
+            is_waiting: false,
+            joining: tokio::sync::Mutex::default(),
+        })
     }
 
     /// The cluster's id, or [`NO_CLUSTER`].
@@ -155,6 +177,9 @@ pub(super) async fn connect(
         let answer = connection.expect_frame().await?;
         if answer.kind == FrameKind::Refusal {
             let refusal = wire::read_refusal(&answer.body)?;
+            if refusal.reason == Reason::Removed {
+                local.removal_told_by.send_replace(Some(node));
+            }
             return Err(io::Error::new(io::ErrorKind::ConnectionRefused, refusal));
         }
         let welcome = wire::read_welcome(&answer.body)?;
@@ -259,7 +284,7 @@ pub(super) async fn accept(
         }
         match checked {
             Ok(version) => {
-                let welcome = Welcome { version, cluster: hello.cluster, from: local.node };
+                let welcome = Welcome { version, cluster: hello.cluster, from: hello.to };
                 connection.put(|out| wire::put_welcome(&welcome, out))?;
                 connection.version = version;
                 if version >= INTRODUCTION_PROTOCOL {
@@ -318,7 +343,7 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
     if cluster == NO_CLUSTER || (own != NO_CLUSTER && own != cluster) {
         return Err(other_cluster(hello, own));
     }
-    if to != local.node {
+    if local.node != if local.is_waiting { seat_of(to) } else { to } {
         let detail = format!("node {from} wants node {to}, but has reached node {}", local.node);
         return refuse(Reason::WrongNode, detail);
     }
@@ -332,6 +357,17 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
              --node-id that was never used"
         );
         return refuse(Reason::Removed, detail);
+    }
+    if local.removed.borrow().contains(&seat_of(from))
+        && !local.reuses_seats.load(Relaxed)
+        && !lock(&local.members).contains(&from)
+    {
+        // Not `Removed`, at which a node may delete its data: this node may just be behind.
+        let detail = format!(
+            "node {from} is on the seat of a removed node, and node {} runs without --self-replace",
+            local.node
+        );
+        return refuse(Reason::WrongNode, detail);
     }
     // Only now, so that no stranger is told the reason.
     let own_max = local.version_max;

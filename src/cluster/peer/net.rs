@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 
-use crate::cluster::types::NodeId;
+use crate::cluster::types::{NodeId, seat_of};
 use crate::tls::{StreamExt, Tls, begins_with_tls};
 
 use super::addresses::AddressBook;
@@ -78,7 +78,7 @@ impl Net for Tcp {
         Box::pin(async move {
             let stream = self.addresses.connect(address, open).await?;
             let Some(tls) = &self.tls else { return Ok(Box::new(stream) as Stream) };
-            match tls.connect_to_node(node, stream).await {
+            match tls.connect_to_node(seat_of(node), stream).await {
                 Ok(stream) => Ok(Box::new(stream) as Stream),
                 // A node without TLS takes the handshake for an invalid frame, and hangs up.
                 Err(error) if self.allows_plain && error.kind() != io::ErrorKind::InvalidData => {
@@ -130,7 +130,9 @@ impl Tcp {
         let stream = tls.accept_node(stream).await?;
         let certificate = stream.certificate().cloned();
         let is_node = move |node| {
-            certificate.as_ref().is_some_and(|certificate| tls.is_of_node(certificate, node))
+            certificate
+                .as_ref()
+                .is_some_and(|certificate| tls.is_of_node(certificate, seat_of(node)))
         };
         Ok((Box::new(stream), Box::new(is_node)))
     }

@@ -17,9 +17,11 @@
 //!
 //! A run *with totals* has `payers` in their place, whose limits have `keep` or are links of a chain.
 //!
+//! `seats` has runs of its own, in which a node loses its disk and replaces itself.
+//!
 //! ```text
 //! cargo test --lib cluster::sim                            # a few seeds
-//! TOLLKEEPER_SIM_SEEDS=1000 .ci/long campaign shares outages totals  # many, in an optimized build
+//! TOLLKEEPER_SIM_SEEDS=1000 .ci/long campaign shares outages totals seats  # many, in an optimized build
 //! TOLLKEEPER_SIM_SEED=7 cargo test --lib sim::tests::seeds -- --nocapture    # with its trace
 //! ```
 //!
@@ -49,6 +51,7 @@ mod plans;
 mod random;
 mod redis;
 mod runtime;
+mod seats;
 mod situations;
 mod strangers;
 mod streams;

@@ -33,6 +33,8 @@ const SEGMENT_BYTES: u64 = 64 << 10;
 
 pub(super) struct Node {
     pub(super) number: usize,
+    /// Its id in the cluster. It changes if the node replaces itself.
+    pub(super) id: u64,
     pub(super) home: FaultyDisk,
     pub(super) log: FaultyDisk,
     /// Whether its disk reports that no room is left.
@@ -81,6 +83,7 @@ impl Node {
     pub(super) fn new(number: usize, mut random: Random, drift_ppm: i64) -> Self {
         Self {
             number,
+            id: id(number),
             home: FaultyDisk::default(),
             log: FaultyDisk::default(),
             is_full: Arc::default(),
@@ -142,7 +145,7 @@ impl Node {
         let clocks = Arc::new(clocks);
         SystemClock::simulate_raw(clocks.read().raw);
         let host = Arc::new(SimHost::new(self.number, self.is_old, Arc::clone(oracle)));
-        let local = LocalNode::new(id(self.number), CLUSTER, "sim");
+        let local = LocalNode::new(self.id, CLUSTER, "sim");
         let mut local = local.map_err(|error| failed(&error))?;
         local.version_max =
             if self.is_old { 2 } else { self.protocol.unwrap_or(local.version_max) };
@@ -217,7 +220,7 @@ impl Node {
         drop(known);
         let host = Arc::new(SimHost::new(self.number, self.is_old, Arc::clone(oracle)));
         let plan = ReplayInput {
-            node: id(self.number),
+            node: self.id,
             home: Arc::new(Mutex::new(home)),
             log,
             host: Arc::clone(&host) as Arc<dyn Host>,

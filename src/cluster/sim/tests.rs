@@ -274,6 +274,13 @@ fn shares_campaign() {
 }
 
 #[test]
+#[ignore = "takes long; .ci/long runs it"]
+fn seats_campaign() {
+    let from = number("TOLLKEEPER_SIM_FROM").unwrap_or(1);
+    super::seats::run_seeds(from..from + number("TOLLKEEPER_SIM_SEEDS").unwrap_or(CAMPAIGN_SEEDS));
+}
+
+#[test]
 fn the_same_seed_gives_the_same_run() {
     for (seed, scenario) in
         [(1, Scenario::Log), (2, Scenario::Log), (3, Scenario::Shares), (4, Scenario::Outages)]

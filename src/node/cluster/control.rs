@@ -11,6 +11,7 @@ use crate::clock::SystemClock;
 use crate::cluster::versions::BATCH_RULES;
 use crate::cluster::{
     CAUGHT_UP_ENTRIES, CatchUp, Member, NodeId, NodeStatus, OwnSnapshot, SharedHome, ask_hosts,
+    seat_of,
 };
 use crate::disk::{Directory, encode_change};
 use crate::engine::charge::Charge;
@@ -37,11 +38,13 @@ pub(super) fn connect(
     thread: &ClusterThread,
     host: &Arc<ServiceHost>,
     home: SharedHome<Directory>,
+    self_replaces: bool,
 ) {
     let (node, runtime) = (Arc::clone(&thread.node), thread.runtime.clone());
     let snapshots = request_snapshot(Arc::clone(&node), home, runtime.clone());
     let host = Arc::clone(host);
-    service.join(Arc::new(ClusterLink { node, service: Arc::clone(service), host, runtime }));
+    let link = ClusterLink { node, service: Arc::clone(service), host, runtime, self_replaces };
+    service.join(Arc::new(link));
     thread.runtime.spawn(Service::keep_correcting(Arc::downgrade(service)));
     service.save_snapshots_with(snapshots);
 }
@@ -52,6 +55,7 @@ struct ClusterLink {
     service: Arc<Service>,
     host: Arc<ServiceHost>,
     runtime: tokio::runtime::Handle,
+    self_replaces: bool,
 }
 
 impl Consensus for ClusterLink {
@@ -235,7 +239,8 @@ impl ClusterControl for ClusterLink {
         Box::pin(async { work.await.unwrap_or(Err(Undecided::Unknown)) })
     }
 
-    fn add(&self, node: u64, peer: String) -> ClusterFuture<()> {
+    fn add(&self, node: u64, peer: String) -> ClusterFuture<u64> {
+        let self_replaces = self.self_replaces;
         let (identity, used) = (self.host.identity(), self.host.service.memory_figures().used);
         self.on_cluster_thread(|running| async move {
             if running.is_voter(node) {
@@ -243,6 +248,17 @@ impl ClusterControl for ClusterLink {
                     "node {node} is a member already, and node ids cannot be used again; choose \
                      another"
                 ));
+            }
+            let mut members = running.raft_status().members.into_iter();
+            match members.find(|(other, ..)| *other != node && seat_of(*other) == node) {
+                Some((learner, address, false)) if address == peer => return Ok(learner),
+                Some((other, ..)) => return Err(format!("node {other} is on seat {node} already")),
+                None => {}
+            }
+            if running.was_removed(node) && self_replaces && node == seat_of(node) {
+                let member = Member { peer, clients: String::new() };
+                let filled = running.fill_seat(node, member, identity).await;
+                return filled.map_err(|error| error.to_string());
             }
             if running.was_removed(node) {
                 return Err(format!(
@@ -268,7 +284,7 @@ impl ClusterControl for ClusterLink {
                     running.while_joining(node, joins).await?;
                 }
             }
-            Ok(())
+            Ok(node)
         })
     }
 

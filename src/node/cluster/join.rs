@@ -1,21 +1,21 @@
 //! How a node joins a cluster. It waits for an operator to start a new cluster at this node
-//! (`cluster init`), or for a node of an existing cluster to invite it (`cluster add`).
+//! (`cluster init`) or to restore one to its directory, or for a node of an existing cluster to invite it.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::clock;
-use crate::cluster::ask_hosts;
-use crate::cluster::peer::{self, BoxFuture, LinkDirection, LocalNode, NO_CLUSTER, Net, Peers};
-use crate::cluster::{INVITATION, Member, NodeId, SnapshotFile, SnapshotMeta, StateMachine};
+use crate::cluster::peer::{Net, Peers};
+use crate::cluster::{ACCEPTED, INVITATION, Invitation, Member, Newcomer, NodeId};
+use crate::cluster::{StateMachine, Waiting, ask_hosts, seat_of};
 use crate::config::ClusterConfig;
-use crate::disk::{Directory, InstanceIdentity, how_to_replace};
+use crate::disk::{Directory, InstanceIdentity, has_instance, lock};
 use crate::frontends::http::admin;
 use crate::node::certificates::Setup;
 use crate::node::log::log_change;
@@ -26,7 +26,7 @@ use crate::service::observe::activity::{Answer, Question};
 use crate::service::{Changed, InitCluster, NewCluster};
 
 use super::node_file::NodeFile;
-use super::{system, timing};
+use super::{expect_unused, first_half, system, timing};
 
 /// How long an invited node may take to answer.
 const JOIN_TIME_MAX: Duration = Duration::from_secs(10);
@@ -39,92 +39,28 @@ const LAST_ANSWER_TIME: Duration = Duration::from_millis(100);
 
 type NodeMachine = StateMachine<Directory>;
 
-/// Answers other nodes while this one has not joined.
-struct JoinInbox {
-    node: NodeId,
-    joined: mpsc::UnboundedSender<InstanceIdentity>,
-    is_invited: AtomicBool,
-    /// Why the node cannot join, once it knows.
-    problem: Arc<OnceLock<String>>,
-}
-
-impl JoinInbox {
-    /// Notes that a peer takes this node for a member. Unless it has just joined, it has lost its data.
-    fn note_member(&self, peer: NodeId) {
-        let node = self.node;
-        if !self.is_invited.load(Ordering::Relaxed) && self.problem.get().is_none() {
-            let problem = self.problem.get_or_init(|| {
-                format!(
-                    "node {peer} knows node {node} as a member, but this data directory is empty, so \
-                     the node takes no part; {}",
-                    how_to_replace(node)
-                )
-            });
-            tracing::error!("{problem}");
-        }
+/// Waits until `tollkeeper restore` has filled the directory.
+async fn restored(data: &Path) {
+    while !has_instance(data) || lock(data).is_err() {
+        tokio::time::sleep(JOIN_RETRY).await;
     }
 }
 
-impl peer::PeerHandler for JoinInbox {
-    fn on_frame(&self, _: NodeId, _: u64, _: Bytes) -> Option<BoxFuture<'static, ()>> {
-        None
-    }
-
-    fn on_link_up(&self, _: NodeId, _: LinkDirection, _: u64) {}
-
-    fn on_link_down(&self, _: NodeId, _: LinkDirection, _: u64) {}
-
-    fn answer_question(&self, from: NodeId, question: Bytes) -> Bytes {
-        let identity = match question.split_first() {
-            Some((&INVITATION, identity)) => InstanceIdentity::decode(identity),
-            _ => {
-                self.note_member(from);
-                return Bytes::new();
-            }
-        };
-        match identity {
-            Ok(identity) => {
-                tracing::info!(peer = from, node = self.node, "joins a cluster");
-                self.is_invited.store(true, Ordering::Relaxed);
-                let _ = self.joined.send(identity);
-                Bytes::from_static(b"ok")
-            }
-            Err(_) => Bytes::new(),
-        }
-    }
-
-    fn on_join(&self, _cluster: [u8; 16], _from: NodeId) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-struct NoSnapshots;
-
-impl peer::SnapshotStore for NoSnapshots {
-    fn read(&self, _: SnapshotFile) -> io::Result<Box<dyn peer::OutgoingSnapshot>> {
-        Err(io::Error::other("the node has not joined, and has no snapshots"))
-    }
-
-    fn receive(&self, _: &SnapshotMeta, _: u64) -> io::Result<Box<dyn peer::IncomingSnapshot>> {
-        Err(io::Error::other("the node has not joined"))
-    }
-}
-
-/// Waits until the node knows its cluster, because an operator has started one here or another node
-/// has invited it. Returns `None` if a signal came first.
+/// Waits until the node knows its cluster. Returns `None` if a signal came first.
 pub(super) async fn join(
     setup: &Setup<'_>,
     cluster: &ClusterConfig,
+    data: &Path,
     shutdown: &mut ShutdownSignals,
 ) -> Result<Option<NodeFile>, StartError> {
     let config = setup.config;
-    let local = LocalNode::new(cluster.node_id, NO_CLUSTER, cluster.name.clone());
-    let local = local.map_err(system("cluster"))?;
-    let (joined, mut joins) = mpsc::unbounded_channel();
-    let (node, problem, is_invited) = (cluster.node_id, Arc::default(), false.into());
-    let inbox = Arc::new(JoinInbox { node, joined, is_invited, problem: Arc::clone(&problem) });
+    let (node, name) = (cluster.node_id, cluster.name.clone());
+    let first_ticket = u64::from_le_bytes(first_half(random_bytes()?));
+    let first_ticket = cluster.self_replaces.then_some(first_ticket);
     let net: Arc<dyn Net> = Arc::new(setup.peer_network(cluster));
-    let peers = Peers::new(Arc::clone(&net), local, Arc::new(NoSnapshots), inbox, timing(cluster));
+    let waiting =
+        Newcomer { seat: node, name, first_ticket }.wait(Arc::clone(&net), timing(cluster));
+    let Waiting { peers, problem, invited } = waiting.map_err(system("cluster"))?;
     let listener = net.listen(&cluster.peer_listen.to_string()).await;
     let address = cluster.peer_listen;
     let listen = |frontend, address| move |source| StartError::Listen { frontend, address, source };
@@ -149,9 +85,13 @@ pub(super) async fn join(
         "waiting to join a cluster: run `tollkeeper cluster init` at one node to start one"
     );
     let outcome = tokio::select! {
-        Some(identity) = joins.recv() => Some(NodeFile {
+        () = restored(data) => match NodeFile::read_for(data, cluster)? {
+            None => expect_unused(data, cluster).map(|()| None)?,
+            joined => joined,
+        },
+        Ok(Invitation { node, identity }) = invited => Some(NodeFile {
             identity,
-            node: cluster.node_id,
+            node,
             name: cluster.name.clone(),
             members: BTreeMap::new(),
         }),
@@ -229,6 +169,9 @@ pub(super) async fn invite(
     member: &Member,
     identity: InstanceIdentity,
 ) -> Result<(), String> {
+    if node != seat_of(node) {
+        return Err(format!("name the node by its --node-id, which is {}", seat_of(node)));
+    }
     let mut question = vec![INVITATION];
     question.extend_from_slice(&identity.encode());
     let question = Bytes::from(question);
@@ -245,7 +188,7 @@ pub(super) async fn invite(
     let asking = async {
         loop {
             match peers.ask(node, question.clone()).await {
-                Ok(answer) if &answer[..] == b"ok" => return,
+                Ok(answer) if answer == ACCEPTED => return,
                 Ok(_) => "it already belongs to a cluster".clone_into(&mut why),
                 // Questions also time out between two attempts to connect. That must not hide why
                 // these fail.

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use crate::cluster::{Member, NodeId};
+use crate::cluster::{Member, NodeId, seat_of};
 use crate::config::ClusterConfig;
 use crate::disk::{InstanceIdentity, how_to_replace};
 use crate::node::StartError;
 
 /// The name of the file.
-const NODE: &str = "node";
+pub(super) const NODE: &str = "node";
 
 /// The contents of the file.
 pub(super) struct NodeFile {
@@ -58,7 +58,7 @@ impl NodeFile {
         cluster: &ClusterConfig,
     ) -> Result<Option<Self>, StartError> {
         let Some(joined) = Self::read(data)? else { return Ok(None) };
-        if joined.node != cluster.node_id || joined.name != cluster.name {
+        if seat_of(joined.node) != cluster.node_id || joined.name != cluster.name {
             let (node, name) = (joined.node, joined.name);
             let why = format!(
                 "the directory belongs to node {node} of cluster {name:?}, but this is node {} of \

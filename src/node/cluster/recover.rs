@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::clock;
-use crate::cluster::{Host, LoadedSnapshot, ReplayInput, SnapshotPoint, capture, replay};
+use crate::cluster::{Host, LoadedSnapshot, ReplayInput, SnapshotPoint, capture, replay, seat_of};
 use crate::disk::{
     ChangeRecord, ChangeStamp, DataDirectory, InstanceIdentity, MappedFile, SnapshotHeader,
     UNFINISHED_FOLDER, VerifiedSnapshot, format_id, lock_empty, move_in, move_out,
@@ -211,7 +211,8 @@ pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInst
         let why = format!("node {node} is not a member of its cluster; recover another node");
         return Err(StartError::Refused(why));
     };
-    if !others.iter().all(|(member, ..)| lost.contains(member)) {
+    if !others.iter().all(|(member, ..)| lost.contains(member) || lost.contains(&seat_of(*member)))
+    {
         let names = others.iter().map(|(member, peer, _)| format!("node {member} at {peer}"));
         let numbers = others.iter().map(|(member, ..)| member.to_string());
         return Err(StartError::Refused(format!(

@@ -12,6 +12,7 @@ use tokio::net::TcpStream;
 use super::node::{CLUSTER, Node, until};
 use crate::cluster::peer::NO_CLUSTER;
 use crate::cluster::peer::handshake::check_hello;
+use crate::cluster::types::SEATS;
 use crate::cluster::versions::PROTOCOL_MAX;
 use crate::cluster::wire::{self, FrameKind, Hello, Purpose, Reason, UsedBy};
 
@@ -124,6 +125,20 @@ async fn a_removed_node_is_disconnected_and_refused() {
     let (_, frame) = connect(&node, &hello()).await;
     assert_eq!(wire::read_refusal(&frame.body).unwrap().reason, Reason::Removed);
     assert_eq!(connect(&node, &Hello { from: 3, ..hello() }).await.1.kind, FrameKind::Welcome);
+    node.stop().await;
+}
+
+/// Its certificate names its seat, and so holds for higher numbers too.
+#[tokio::test]
+async fn a_removed_node_cannot_come_back_under_another_number_unless_seats_are_reused() {
+    let node = Node::start(1, CLUSTER, "test").await;
+    let local = node.peers.local();
+    local.removed.send_modify(|removed| _ = removed.insert(2));
+    let refusal = |from| check_hello(&Hello { from, ..hello() }, local).err().map(|why| why.reason);
+    local.members.lock().unwrap().insert(SEATS + 2);
+    assert_eq!([SEATS + 2, 2 * SEATS + 2].map(refusal), [None, Some(Reason::WrongNode)]);
+    local.reuses_seats.store(true, Relaxed);
+    assert_eq!([2, 2 * SEATS + 2].map(refusal), [Some(Reason::Removed), None]);
     node.stop().await;
 }
 

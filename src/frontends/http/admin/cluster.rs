@@ -115,7 +115,7 @@ pub(super) async fn add(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let Add { node, peer } = parse(&request)?;
     let after = format!("learner at {peer}");
     let cluster = port.service.cluster_control()?;
-    while_ready(|| cluster.problem(), cluster.add(node, peer)).await?;
+    let node = while_ready(|| cluster.problem(), cluster.add(node, peer)).await?;
     log_member(port, &request, node, "none", after);
     Ok(respond_json(&Added { node, role: "learner" }))
 }

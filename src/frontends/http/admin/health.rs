@@ -36,7 +36,7 @@ pub(in crate::frontends::http) fn readiness(
     is_serving: bool,
     request: &HttpRequest,
 ) -> HttpResponse {
-    let policy = Ok(service.loaded().origin.clone());
+    let policy = Ok(service.policy_origin());
     let serving = match service.is_draining() {
         false if !is_serving => Err("the ports for clients are not open yet".to_owned()),
         false => Ok("the binary protocol is answered".to_owned()),

@@ -193,7 +193,7 @@ impl Status {
             uptime_seconds: service.uptime().get() as f64 / 1e9,
             draining: service.is_draining(),
             policy: PolicyStatus {
-                origin: loaded.origin.clone(),
+                origin: service.policy_origin(),
                 version: version_text(loaded.policy.version()),
                 age_seconds: (now.utc - loaded.loaded_at).get() as f64 / 1e9,
                 reloads: reloads.succeeded(),

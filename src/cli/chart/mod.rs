@@ -1,0 +1,83 @@
+//! `tollkeeper chart`: what the jobs of the Helm chart do. The image has no shell, so their steps are
+//! here. They read the chart's ConfigMap from a directory, and ask the pods at their admin ports.
+
+mod members;
+mod pods;
+mod prepare;
+
+use std::io;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+
+use crate::node::StartError;
+
+use super::{fail, succeed, warn};
+
+/// How long to wait between two tries.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Does the steps of the Helm chart's jobs. Each can be repeated. Exits 0, or 2 on an error.
+#[derive(Args)]
+pub(super) struct ChartCommand {
+    #[command(subcommand)]
+    step: Step,
+}
+
+#[derive(Subcommand)]
+enum Step {
+    /// Before an install, upgrade or rollback: refuse what would cost the majority, close the seats
+    /// of pods that go, and apply a policy that has changed
+    Prepare(prepare::Prepare),
+    /// Make each pod a member. Only at the install, create the cluster first
+    Members(members::Members),
+    /// Restore a backup for a single node, unless it has data
+    Restore(members::RestoreAlone),
+}
+
+/// Why a step has not succeeded.
+#[derive(Debug, thiserror::Error)]
+enum ChartError {
+    #[error("cannot read {}: {source}", path.display())]
+    Unreadable { path: PathBuf, source: io::Error },
+    #[error("cannot restore the backup: {0}")]
+    Restore(#[from] StartError),
+    /// It may go away, so the step is tried again.
+    #[error("{0}")]
+    NotYet(String),
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl ChartCommand {
+    pub(super) fn run(self) -> ExitCode {
+        let done = match self.step {
+            Step::Prepare(prepare) => prepare.run(),
+            Step::Members(members) => members.run(),
+            Step::Restore(restore) => restore.run(),
+        };
+        done.map_or_else(|error| fail(&error.to_string()), |()| succeed("done"))
+    }
+}
+
+/// Repeats a step until it succeeds, fails for good, or the time is over. Says what it waits for.
+fn within<T>(
+    time: Duration,
+    mut step: impl FnMut() -> Result<T, ChartError>,
+) -> Result<T, ChartError> {
+    let (began, mut told) = (Instant::now(), String::new());
+    loop {
+        match step() {
+            Err(ChartError::NotYet(why)) if began.elapsed() < time => {
+                if why != told {
+                    warn(&format!("waiting: {why}"));
+                }
+                told = why;
+            }
+            result => return result,
+        }
+        std::thread::sleep(PAUSE);
+    }
+}

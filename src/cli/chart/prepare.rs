@@ -1,0 +1,177 @@
+//! `tollkeeper chart prepare`: the hook that runs before Helm changes anything. It compares the ConfigMap
+//! that is installed with the next one, so it works alike for upgrades and rollbacks.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+
+use crate::cli::policy::{ANY_SEED, load_with_files};
+use crate::cli::succeed;
+use crate::node::seat_of;
+
+use super::pods::{Pod, Release, Revision};
+use super::{ChartError, within};
+
+/// The key of the policy.
+const POLICY: &str = "policy.toml";
+
+/// The key of a hash of the pods' template. Pods restart when it changes.
+const TEMPLATE: &str = "template";
+
+/// How long pods have to become ready, as after an election.
+const READY_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// How long the cluster has for a change.
+const CHANGE_TIME_MAX: Duration = Duration::from_secs(40);
+
+#[derive(Args)]
+pub(super) struct Prepare {
+    #[command(flatten)]
+    release: Release,
+    /// Directory with the ConfigMap that is installed. It is empty before the install
+    #[arg(long, value_name = "DIR")]
+    installed: PathBuf,
+    /// Directory with the ConfigMap that takes its place
+    #[arg(long, value_name = "DIR")]
+    next: PathBuf,
+}
+
+impl Prepare {
+    pub(super) fn run(self) -> Result<(), ChartError> {
+        let (old, new) = (self.release.read(&self.installed)?, self.release.read(&self.next)?);
+        let policy = new.file(POLICY)?.filter(|text| !text.is_empty());
+        let installed_policy = old.file(POLICY)?;
+        let policy = policy.filter(|text| Some(text) != installed_policy.as_ref());
+        if policy.is_some() {
+            check_policy(&new)?;
+        }
+        if old.pods.is_empty() {
+            return Ok(());
+        }
+        let is_alone = old.pods.len() == 1;
+        if is_alone != (new.pods.len() == 1) {
+            let why = "a single node cannot become a cluster, nor the reverse: restore a backup";
+            return Err(ChartError::Refused(why.to_owned()));
+        }
+        let restarts = old.file(TEMPLATE)? != new.file(TEMPLATE)?;
+        let is_closed = |seat: &u64| new.pods.iter().all(|pod| pod.seat != Some(*seat));
+        let closed: Vec<u64> =
+            old.pods.iter().filter_map(|pod| pod.seat).filter(is_closed).collect();
+        if !is_alone && (restarts || !closed.is_empty()) {
+            within(READY_TIME_MAX, || check_majority(&old, &new, restarts))?;
+        }
+        // A single node that restarts reads its file.
+        if let Some(text) = policy.filter(|_| !(is_alone && restarts)) {
+            within(CHANGE_TIME_MAX, || apply(&old, &text))?;
+        }
+        for seat in &closed {
+            within(CHANGE_TIME_MAX, || close(&old, *seat, &closed))?;
+        }
+        Ok(())
+    }
+}
+
+fn check_policy(new: &Revision) -> Result<(), ChartError> {
+    let refused = |why: &str| ChartError::Refused(format!("the value `policy` {why}"));
+    let (policy, _) = load_with_files(&new.directory.join(POLICY), &ANY_SEED).map_err(|error| {
+        let _ = error.print();
+        refused("is not valid")
+    })?;
+    if policy.run_tests().tests.iter().any(|test| !test.failures.is_empty()) {
+        return Err(refused("fails its tests; `tollkeeper policy test` shows which"));
+    }
+    Ok(())
+}
+
+fn check_majority(old: &Revision, new: &Revision, restarts: bool) -> Result<(), ChartError> {
+    let stays = |index: usize| old.pods.get(index).filter(|pod| pod.seat == new.pods[index].seat);
+    let ready: Vec<bool> =
+        (0..new.pods.len()).map(|index| stays(index).is_some_and(Pod::is_ready)).collect();
+    let staying = (0..ready.len()).filter_map(stays).count();
+    if keeps_majority(&ready, staying, restarts) {
+        return Ok(());
+    }
+    let others = new.pods.iter().zip(ready).filter(|(_, is_ready)| !is_ready);
+    let others: Vec<&str> = others.map(|(pod, _)| &*pod.name).collect();
+    Err(ChartError::NotYet(format!(
+        "this change would cost the majority, because these pods are not ready members: {}. Mend them \
+         first. To change the pods all the same, run Helm with --no-hooks",
+        others.join(", ")
+    )))
+}
+
+/// Whether the `staying` members have a majority, also while the `ready` pods restart. A StatefulSet
+/// begins with the last pod, and goes on only once that is ready. So pods after the one that restarts
+/// count as ready, whatever they are now.
+fn keeps_majority(ready: &[bool], staying: usize, restarts: bool) -> bool {
+    let count = |pods: &[bool]| pods.iter().filter(|is_ready| **is_ready).count();
+    let others = |pod: usize| count(&ready[..pod]) + ready.len() - pod - 1;
+    let mut restarted = (0..ready.len()).filter(|pod| restarts && ready[*pod]);
+    count(ready) > staying / 2 && restarted.all(|pod| others(pod) > ready.len() / 2)
+}
+
+fn apply(old: &Revision, text: &str) -> Result<(), ChartError> {
+    let nobody = || ChartError::NotYet("no pod is ready to take the policy".to_owned());
+    let pod = old.pods.iter().find(|pod| pod.is_ready()).ok_or_else(nobody)?;
+    let body = json!({ "origin": "Helm's values", "files": [{ "name": POLICY, "text": text }] });
+    pod.post("/v1/policy", &body)?;
+    succeed("the policy is in force");
+    Ok(())
+}
+
+/// Removes the nodes on one of the `closed` seats.
+fn close(old: &Revision, seat: u64, closed: &[u64]) -> Result<(), ChartError> {
+    let (leader, status) = old.leader()?;
+    let is_closed = |node: u64| closed.contains(&seat_of(node));
+    if is_closed(status.node) {
+        let mut others = status.nodes.iter().filter(|member| !is_closed(member.node));
+        let heir = others.find(|member| member.reachable && member.role == "voter");
+        leader.post("/v1/cluster/transfer", &json!({ "node": heir.map(|member| member.node) }))?;
+        return Err(ChartError::NotYet(format!("{} hands over the leadership", leader.name)));
+    }
+    // Those that are down go first. Otherwise they could be half of the voters that remain.
+    let mut leaving: Vec<_> = status.nodes.iter().filter(|member| is_closed(member.node)).collect();
+    leaving.retain(|member| !member.reachable || seat_of(member.node) == seat);
+    leaving.sort_by_key(|member| member.reachable);
+    for member in leaving {
+        leader.post("/v1/cluster/remove", &json!({ "node": member.node }))?;
+        succeed(&format!("removed node {}", member.node));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Plays the rollout, and returns whether a majority was ready before it, and each time that it took a
+    /// ready pod away.
+    fn plays_safely(mut ready: Vec<bool>) -> bool {
+        let has_majority =
+            |ready: &[bool]| 2 * ready.iter().filter(|is| **is).count() > ready.len();
+        has_majority(&ready)
+            && (0..ready.len()).rev().all(|pod| {
+                let was_ready = core::mem::take(&mut ready[pod]);
+                let is_safe = !was_ready || has_majority(&ready);
+                ready[pod] = true;
+                is_safe
+            })
+    }
+
+    #[test]
+    fn a_rollout_is_refused_exactly_if_it_would_cost_the_majority() {
+        for count in 2..=7 {
+            for bits in 0..1_u32 << count {
+                let ready: Vec<bool> = (0..count).map(|pod| bits >> pod & 1 == 1).collect();
+                assert_eq!(keeps_majority(&ready, count, true), plays_safely(ready.clone()));
+                let has_majority = 2 * bits.count_ones() as usize > count;
+                assert_eq!(keeps_majority(&ready, count, false), has_majority, "{ready:?}");
+            }
+        }
+        // After a bad upgrade, the last pod is down. That must not stop the rollback.
+        assert!(keeps_majority(&[true, true, false], 3, true));
+        assert!(!keeps_majority(&[false, true, true], 3, true));
+    }
+}

@@ -1,0 +1,191 @@
+//! Self-replacement: the leader brings back a node that has lost its data, under a new number.
+//!
+//! Raft trusts that a number keeps its votes and entries. So an empty node gets the next number of its
+//! [seat](seat_of), in four steps:
+//!
+//! 1. The leader takes a *ticket* from the empty node, which voids all earlier tickets.
+//! 2. It commits the new number as a learner, in place of any other learner on that seat.
+//! 3. It sends the node the number with the ticket.
+//! 4. Once the node has caught up, one change gives it the vote of the seat's old number.
+//!
+//! Step 2 fails if the members have changed since before step 1. So no number is committed twice, only
+//! one process can take it, and a learner that is dropped can no longer be taken. After a crash at any
+//! step, a leader begins again with another number, or goes on with step 4.
+
+use std::sync::Weak;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{ChangeMembers, Precondition};
+use tokio::time::sleep_until;
+
+use crate::disk::InstanceIdentity;
+
+use super::host::Disk;
+use super::node::ClusterNode;
+use super::types::{Flaw, LogId, Member, Membership, NodeId, SEATS, seat_of};
+use super::versions::SKIPS_RULES;
+use super::waiting::{ACCEPTED, ask_ticket, succession};
+
+/// How often the leader looks at the seats.
+const ROUND: Duration = Duration::from_secs(1);
+
+/// Why a seat has no new node yet.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SeatError {
+    /// This node does not lead, or another change of the members has not ended.
+    #[error("only a leader whose last change of the members is committed can give out a number")]
+    Unsettled,
+    /// A member would refuse the certificate of the seat for another number.
+    #[error("node {0} may run an older version, which knows no seats; upgrade it first")]
+    OlderMember(NodeId),
+    /// The node gave no ticket.
+    #[error("no empty node with --self-replace answers at {0}")]
+    NoTicket(String),
+    /// The node did not confirm its number. It may have taken it.
+    #[error("the node at {0} has not confirmed its number")]
+    Unconfirmed(String),
+    /// Raft refused the change.
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl<S: Disk> ClusterNode<S> {
+    /// Makes the empty node on a seat a learner, and returns its new number.
+    ///
+    /// # Errors
+    /// See [`SeatError`]. It is safe to try again.
+    pub async fn fill_seat(
+        &self,
+        seat: NodeId,
+        member: Member,
+        identity: InstanceIdentity,
+    ) -> Result<NodeId, SeatError> {
+        let _only = self.changing.lock().await;
+        let members = self.settled_members().ok_or(SeatError::Unsettled)?;
+        let is_older = |rules: Option<u8>| {
+            rules.map_or_else(|| !self.takes_late_charges(), |rules| rules < SKIPS_RULES)
+        };
+        if let Some(node) = self.member_with_rules(is_older) {
+            return Err(SeatError::OlderMember(node));
+        }
+        let (node, address) = (self.next_number(&members, seat), member.peer.clone());
+        let steps = async {
+            let no_ticket = || SeatError::NoTicket(address.clone());
+            self.peers.add_peer(node, &member).map_err(|_| no_ticket())?;
+            let ticket = ask_ticket(&self.peers, node).await.ok_or_else(no_ticket)?;
+            let dropped = members.membership().learner_ids().filter(|old| seat_of(*old) == seat);
+            let change = ChangeMembers::Batch(vec![
+                ChangeMembers::RemoveNodes(dropped.collect()),
+                ChangeMembers::AddNodes([(node, member)].into()),
+            ]);
+            self.change_from(&members, change).await?;
+            tracing::info!(seat, node, "gives an empty node a new number");
+            match self.peers.ask(node, succession(ticket, node, identity)).await {
+                Ok(answer) if answer == ACCEPTED => Ok(node),
+                _ => Err(SeatError::Unconfirmed(address)),
+            }
+        };
+        self.while_joining(node, steps).await
+    }
+
+    /// The members, if this node leads and has applied their entry. Then it also knows all that were removed.
+    fn settled_members(&self) -> Option<Membership> {
+        self.must_lead().ok()?;
+        let members = Membership::clone(&self.raft.metrics().borrow_watched().membership_config);
+        (self.proposals.applied().log_id >= *members.log_id()).then_some(members)
+    }
+
+    fn next_number(&self, members: &Membership, seat: NodeId) -> NodeId {
+        let removed = self.peers.local().removed.borrow();
+        let used = members.nodes().map(|(node, _)| *node).chain(removed.iter().copied());
+        used.filter(|node| seat_of(*node) == seat).fold(seat, NodeId::max).saturating_add(SEATS)
+    }
+
+    /// Changes the members, unless they are no longer those of `from`.
+    async fn change_from(
+        &self,
+        from: &Membership,
+        change: ChangeMembers<NodeId, Member>,
+    ) -> Result<(), SeatError> {
+        let unchanged =
+            Precondition::LastMembershipLogId { last_membership_log_id: *from.log_id() };
+        let changed = self.raft.change_membership_if(change, false, [unchanged]).await;
+        changed.map(drop).map_err(|error| SeatError::Refused(error.to_string()))
+    }
+
+    /// Does the next step for a member that has the highest number on its seat, if one is due.
+    async fn tend_seat(
+        &self,
+        members: &Membership,
+        node: NodeId,
+        identity: InstanceIdentity,
+    ) -> Result<(), SeatError> {
+        let Some(member) = members.get_node(&node) else { return Ok(()) };
+        let seat = seat_of(node);
+        if self.peers.flaws().contains(&(node, Flaw::Empty)) {
+            return self.fill_seat(seat, member.clone(), identity).await.map(drop);
+        }
+        if node == seat || self.is_voter(node) {
+            return Ok(());
+        }
+        if self.peer_statuses().contains_key(&node) {
+            return self.promote(node).await.map(drop).map_err(SeatError::Refused);
+        }
+        // The old data may be back, as after a volume that was not mounted. Only a new answer shows that.
+        match members.voter_ids().find(|voter| seat_of(*voter) == seat) {
+            Some(old) if self.ask_status(old).await.is_some() => {
+                self.change_from(members, ChangeMembers::RemoveNodes([node].into())).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// One round of a leader. `before` is the entry of the members in the last round.
+    async fn tend_seats(
+        &self,
+        members: &Membership,
+        before: Option<LogId>,
+        identity: InstanceIdentity,
+    ) -> Result<(), SeatError> {
+        if members.get_joint_config().len() > 1 {
+            // A change of the voters has two entries. A leader may die between them.
+            let second_entry = ChangeMembers::AddVoterIds([].into());
+            let is_left_over = before == *members.log_id();
+            return if is_left_over {
+                self.change_from(members, second_entry).await
+            } else {
+                Ok(())
+            };
+        }
+        let numbers = || members.nodes().map(|(node, _)| *node);
+        let is_newest = |node: &NodeId| {
+            !numbers().any(|other| other > *node && seat_of(other) == seat_of(*node))
+        };
+        let mut result = Ok(());
+        for node in numbers().filter(is_newest).collect::<Vec<_>>() {
+            result = result.and(self.tend_seat(members, node, identity).await);
+        }
+        result
+    }
+}
+
+/// Replaces empty nodes whenever this node leads, until it is dropped.
+pub async fn keep_seats<S: Disk>(running: Weak<ClusterNode<S>>, identity: InstanceIdentity) {
+    let Some(peers) = running.upgrade().map(|node| node.peers.clone()) else { return };
+    peers.local().reuses_seats.store(true, Ordering::Relaxed);
+    let beat = peers.beat();
+    drop(peers);
+    let (mut before, mut told) = (None, None);
+    loop {
+        sleep_until(beat.next(ROUND)).await;
+        let Some(running) = running.upgrade() else { return };
+        let Some(members) = running.settled_members() else { continue };
+        let error = running.tend_seats(&members, before, identity).await.err();
+        if let Some(why) = error.as_ref().filter(|_| error != told) {
+            tracing::warn!("an empty node is not replaced yet: {why}");
+        }
+        (before, told) = (*members.log_id(), error);
+    }
+}

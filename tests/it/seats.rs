@@ -1,0 +1,126 @@
+//! `--self-replace`: a node that has lost its data comes back by itself, on its seat.
+
+use serde_json::Value;
+
+use crate::fleet::Fleet;
+use crate::support::{command, run};
+
+const POLICY: &str = "schema = 1\napi.shop.limit.buy = { per = ['user'], level = 100 }\n";
+
+/// The second and third number on a seat are this much higher.
+const SEATS: u64 = 10_000_000_000;
+
+/// Three nodes with certificates.
+fn three(name: &str) -> Fleet {
+    let mut fleet = Fleet::plan(name, POLICY, 3);
+    let certificates = fleet.directory.0.join("tls");
+    std::fs::create_dir(&certificates).unwrap();
+    for words in ["cert ca", "cert node --cluster test 1=a 2=b 3=c"] {
+        run(command(words.split(' ')).current_dir(&certificates)).ok();
+    }
+    for node in 0..3 {
+        fleet.environment[node].push(("TOLLKEEPER_TLS".into(), format!("tls/node-{}", node + 1)));
+    }
+    fleet.flags = vec!["--self-replace".to_owned()];
+    fleet
+}
+
+fn await_voters(fleet: &Fleet, at: usize, numbers: &[u64]) {
+    fleet.until("these nodes vote, and no others are members", |fleet| {
+        let nodes = fleet.status(at)?["nodes"].as_array()?.clone();
+        let voter = |member: &Value| member["node"].as_u64().filter(|_| member["role"] == "voter");
+        let voters: Vec<u64> = nodes.iter().map(voter).collect::<Option<_>>()?;
+        (voters == numbers).then_some(())
+    });
+}
+
+/// The units that a node says are left, once it has an exact answer.
+fn left(fleet: &Fleet, node: usize, verb: &str) -> u64 {
+    fleet.until("an exact answer", |fleet| {
+        let answer = fleet.node(node).ask(&[verb, "shop", "GET /", "user=u", "--json"]);
+        let answer = answer.json().pop().filter(|answer| answer["error"].is_null())?;
+        answer["limits"][0]["remaining"].as_u64()
+    })
+}
+
+#[test]
+fn an_empty_node_comes_back_with_its_certificate_again_and_again() {
+    let mut fleet = three("seats-lost");
+    fleet.init(3);
+    let before = left(&fleet, 0, "check");
+    for number in [SEATS + 3, 2 * SEATS + 3] {
+        fleet.kill(2);
+        std::fs::remove_dir_all(fleet.data(2)).unwrap();
+        fleet.restart(&[2]);
+        await_voters(&fleet, 2, &[1, 2, number]);
+    }
+    // It keeps its number, and its vote makes the majority.
+    fleet.stop(2);
+    fleet.restart(&[2]);
+    fleet.await_ready();
+    fleet.kill(0);
+    assert!(left(&fleet, 2, "check") < before);
+    assert_eq!(fleet.status(2).unwrap()["node"], 2 * SEATS + 3);
+    let again = fleet.at_leader(&["cluster", "add", &fleet.member(2)]);
+    assert!(again.stderr.contains("node 20000000003 is on seat 3 already"), "{again:?}");
+}
+
+#[test]
+fn a_removed_node_waits_until_its_seat_is_opened_again() {
+    let mut fleet = three("seats-closed");
+    fleet.init(3);
+    fleet.make_leader(0);
+    fleet.admin_command(2, &["cluster", "snapshot"]).ok();
+    fleet.at_leader(&["cluster", "remove", "3"]).ok();
+    fleet.until("the node waits", |fleet| (fleet.status(2)?["state"] == "waiting").then_some(()));
+    await_voters(&fleet, 0, &[1, 2]);
+    let added = fleet.at_leader(&["cluster", "add", &fleet.member(2)]);
+    assert_eq!(added.stdout, "node 10000000003 has caught up and votes\n", "{added:?}");
+    await_voters(&fleet, 2, &[1, 2, SEATS + 3]);
+}
+
+/// A node logged that it had loaded its changed file, but had replayed the old one from its log.
+#[test]
+fn a_node_of_a_cluster_says_that_it_ignores_its_policy_file() {
+    let mut fleet = Fleet::begin("seats-policy", POLICY, 1, 0);
+    fleet.stop(0);
+    fleet.directory.write("policy.toml", &POLICY.replace("100", "5"));
+    fleet.restart(&[0]);
+    assert!(fleet.node(0).ready.contains("policy: the cluster's log, which once got it from"));
+    fleet.node(0).wait_for_log("policy.toml is not the policy in force, and is ignored");
+    assert_eq!(left(&fleet, 0, "peek"), 100);
+}
+
+#[test]
+fn backups_go_to_a_pipe_or_a_directory_and_a_waiting_node_starts_from_one() {
+    let mut fleet = Fleet::begin("seats-backup", POLICY, 1, 0);
+    let before = left(&fleet, 0, "check");
+    let by_name = format!("localhost:{}", fleet.seats[0].admin.port());
+    let piped = command(["backup", "-", "--admin", &by_name]).output().unwrap();
+    let file = fleet.directory.0.join("piped");
+    std::fs::write(&file, piped.stdout).unwrap();
+    run(command(["snapshot", "inspect"]).arg(&file)).ok();
+
+    let folder = fleet.directory.0.join("backups");
+    std::fs::create_dir(&folder).unwrap();
+    let [cut, oldest, old] = [("1", ".tmp"), ("2", ""), ("3", "")]
+        .map(|(day, ending)| format!("2020-01-0{day}T000000Z.backup{ending}"));
+    for name in [&cut, &oldest, &old, "mine.backup"] {
+        std::fs::write(folder.join(name), "").unwrap();
+    }
+    let folder_name = folder.to_str().unwrap();
+    fleet.admin_command(0, &["backup", folder_name, "--keep", "2"]).ok();
+    let are_there = [&cut, &oldest, &old, "mine.backup"].map(|name| folder.join(name).exists());
+    assert_eq!(are_there, [false, false, true, true]);
+
+    fleet.kill(0);
+    std::fs::remove_dir_all(fleet.data(0)).unwrap();
+    let starting = fleet.start(0);
+    fleet.until("the node waits", |fleet| (fleet.status(0)?["state"] == "waiting").then_some(()));
+    let (data, member) = (fleet.data(0), fleet.member(0));
+    let to = ["--data", &data, "--cluster", "test", "--member", &member];
+    run(command(["restore", folder_name]).args(to)).ok();
+    fleet.nodes[0] = Some(starting.ready());
+    fleet.await_ready();
+    assert_eq!(left(&fleet, 0, "peek"), before);
+}
