@@ -26,3 +26,140 @@
 {{- end -}}
 {{ join "," $hosts }}
 {{- end }}
+
+{{- /* Names of services and pods, as JSON. The last two are for gateways, and for any seat of the cluster. */ -}}
+{{- define "tollkeeper.certificateNames" -}}
+{{- $pods := printf "*.%s-nodes.%s.svc" (include "tollkeeper.name" .) .Release.Namespace -}}
+{{- $names := splitList "," (include "tollkeeper.hosts" .) -}}
+{{- concat $names (list $pods (printf "%s.%s" $pods .Values.clusterDomain) "localhost" "tollkeeper" "*.tollkeeper.internal") | uniq | toJson -}}
+{{- end }}
+
+{{- /*
+The values that the chart of 4a8c29b lacked, as YAML. `--reuse-values` takes the defaults of the installed
+chart, so these may be missing.
+*/ -}}
+{{- define "tollkeeper.values" -}}
+{{- $name := include "tollkeeper.name" . -}}
+{{- $given := .Values.AsMap -}}
+{{- $source := dig "tls" "source" "" $given -}}
+{{- if and (not $source) (dig "tls" "secret" "" $given) -}}
+{{- $source = "secret" -}}
+{{- else if not $source -}}
+{{- $source = empty (lookup "v1" "Secret" .Release.Namespace (printf "%s-0" $name)) | ternary "chart" "pods" -}}
+{{- end -}}
+{{- if not (has $source (list "chart" "cert-manager" "secret" "pods")) -}}
+{{- fail (printf "`tls.source` must be chart, cert-manager, secret or pods, but is `%s`" $source) -}}
+{{- end -}}
+source: {{ $source }}
+{{- if eq $source "secret" }}
+secret: {{ dig "tls" "secret" "" $given | required "`tls.source` is `secret`, so set `tls.secret` to its name" | quote }}
+{{- else }}
+secret: {{ $name }}-tls
+{{- end }}
+issuer: {{ dig "tls" "issuer" dict $given | toJson }}
+clients: {{ dig "tls" "clients" (list "gateway") $given | toJson }}
+days: {{ dig "tls" "days" 3650 $given | int }}
+renewal: {{ dig "tls" "renewal" "" $given | quote }}
+createCluster: {{ dig "createCluster" true $given }}
+selfReplace: {{ dig "selfReplace" true $given }}
+backup: {{ mergeOverwrite (dict "claim" "" "schedule" "17 * * * *" "keep" 48) (dig "backup" dict $given) | toJson }}
+restore: {{ mergeOverwrite (dict "claim" "" "file" "") (dig "restore" dict $given) | toJson }}
+{{- end }}
+
+{{- /* The data of the ConfigMap. `tollkeeper chart` reads it too. */ -}}
+{{- define "tollkeeper.config" -}}
+{{- $name := include "tollkeeper.name" . -}}
+policy.toml: {{ quote .Values.policy }}
+template: {{ include "tollkeeper.pod" . | fromYaml | toJson | sha256sum | quote }}
+{{- range $pod, $node := .Values.nodes }}
+{{ $name }}-{{ $pod }}.toml: {{ if gt (len $.Values.nodes) 1 }}node_id = {{ int64 $node }}{{ else }}""{{ end }}
+{{- end }}
+{{- end }}
+
+{{- /* What all pods have in their spec. */ -}}
+{{- define "tollkeeper.podBasics" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+securityContext:
+  runAsNonRoot: true
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- end }}
+
+{{- /* What all containers have. */ -}}
+{{- define "tollkeeper.containerBasics" -}}
+image: {{ required "set `image` to an image that you have built from the Containerfile" .Values.image | quote }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{- /*
+The pod of a job. It takes `root`, the chart's context, and `args`. `volumes` is a dictionary of volume
+sources, each of which is mounted at /NAME. With `besideFirstPod`, it runs on that pod's machine.
+*/ -}}
+{{- define "tollkeeper.jobPod" -}}
+{{- $name := include "tollkeeper.name" .root -}}
+{{- $values := include "tollkeeper.values" .root | fromYaml -}}
+{{- $token := .root.Values.adminTokenSecret -}}
+{{- $secret := eq $values.source "pods" | ternary (printf "%s-0" $name) $values.secret -}}
+{{- /* Before the install there are no secrets yet. */ -}}
+{{- $volumes := merge (dict "tls" (dict "secret" (dict "secretName" $secret "defaultMode" 288 "optional" .isHook))) .volumes -}}
+{{- if $token }}{{ $_ := set $volumes "token" (dict "secret" (dict "secretName" $token "defaultMode" 288 "optional" .isHook)) }}{{ end -}}
+metadata:
+  # Not the labels of the nodes, or services would send requests here.
+  labels: {app.kubernetes.io/name: tollkeeper-job, app.kubernetes.io/instance: {{ quote .root.Release.Name }}}
+spec:
+  restartPolicy: Never
+  terminationGracePeriodSeconds: 1
+  {{- include "tollkeeper.podBasics" .root | nindent 2 }}
+  {{- if .besideFirstPod }}
+  affinity:
+    podAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+        - topologyKey: kubernetes.io/hostname
+          labelSelector:
+            matchLabels: {statefulset.kubernetes.io/pod-name: {{ $name }}-0}
+  {{- end }}
+  containers:
+    - name: tollkeeper
+      {{- include "tollkeeper.containerBasics" .root | nindent 6 }}
+      args: {{ toJson .args }}
+      env:
+        - {name: TOLLKEEPER_TLS, value: /tls}
+        {{- if $token }}
+        - {name: TOLLKEEPER_TOKEN_FILE, value: /token/token}
+        {{- end }}
+      resources:
+        requests: {cpu: 10m, memory: 64Mi}
+        limits: {{ dig "resources" "limits" dict .root.Values.AsMap | toJson }}
+      volumeMounts:
+        {{- range $volume, $_ := $volumes }}
+        - {name: {{ $volume }}, mountPath: /{{ $volume }}}
+        {{- end }}
+  volumes:
+    {{- range $volume, $source := $volumes }}
+    - {{ merge (dict "name" $volume) $source | toJson }}
+    {{- end }}
+{{- end }}
+
+{{- /* The arguments by which `tollkeeper chart` finds the pods, with spaces between them. */ -}}
+{{- define "tollkeeper.releaseArgs" -}}
+{{- $name := include "tollkeeper.name" . -}}
+--name={{ $name }} --service={{ $name }}-nodes.{{ .Release.Namespace }}.svc --cluster-domain={{ .Values.clusterDomain }} --installed=/installed
+{{- end }}
+
+{{- /* The commands that make the secret of one pod. It takes a list of the chart's context and the pod's index. */ -}}
+{{- define "tollkeeper.podSecret" -}}
+{{- $root := first . -}}
+{{- $name := include "tollkeeper.name" $root -}}
+{{- $pod := printf "%s-%d" $name (last .) -}}
+{{- $node := index $root.Values.nodes (last .) | int64 -}}
+{{- $host := printf "%s.%s-nodes.%s.svc" $pod $name $root.Release.Namespace -}}
+{{ "  " }}tollkeeper cert node --cluster {{ $name }} {{ $node }}={{ $host }},{{ $host }}.{{ $root.Values.clusterDomain }},{{ $pod }}.{{ $name }}-nodes,{{ include "tollkeeper.hosts" $root }},127.0.0.1
+  kubectl -n {{ $root.Release.Namespace }} create secret generic {{ $pod }} --from-file node-{{ $node }}
+{{- end }}

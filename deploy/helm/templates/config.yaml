@@ -1,13 +1,11 @@
-{{- $name := include "tollkeeper.name" . -}}
-{{- $labels := include "tollkeeper.labels" . -}}
+{{- $nodes := toStrings .Values.nodes -}}
+{{- if or (empty $nodes) (ne (len $nodes) (len (uniq $nodes))) (not (regexMatch "^( [1-9][0-9]*)+$" (printf " %s" (join " " $nodes)))) -}}
+{{- fail (printf "`nodes` must be a list of different numbers from 1, such as {1,2,3}, but is %v" .Values.nodes) -}}
+{{- end -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ $name }}
-  labels: {{ $labels }}
+  name: {{ include "tollkeeper.name" . }}
+  labels: {{ include "tollkeeper.labels" . }}
 data:
-  policy.toml: {{ quote .Values.policy }}
-  # A pod that loses its disk needs a new node number, so the number cannot be the pod's index.
-  {{- range $pod, $node := .Values.nodes }}
-  {{ $name }}-{{ $pod }}.toml: {{ if gt (len $.Values.nodes) 1 }}node_id = {{ $node }}{{ else }}""{{ end }}
-  {{- end }}
+  {{- include "tollkeeper.config" . | nindent 2 }}

@@ -9,6 +9,7 @@ spec:
   selector: {{ $labels }}
   ports:
     {{- include "tollkeeper.ports" . | nindent 4 }}
+    - {name: admin, port: 7442, appProtocol: https}
 ---
 apiVersion: v1
 kind: Service
@@ -17,7 +18,7 @@ metadata:
   labels: {{ $labels }}
 spec:
   clusterIP: None
-  # Nodes must find each other before they can be ready.
+  # Nodes must find each other before they can be ready. And gateways get local answers without a majority.
   publishNotReadyAddresses: true
   selector: {{ $labels }}
   ports:

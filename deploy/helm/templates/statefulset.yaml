@@ -1,3 +1,123 @@
+{{- define "tollkeeper.pod" -}}
+{{- $name := include "tollkeeper.name" . -}}
+{{- $labels := include "tollkeeper.labels" . -}}
+{{- $values := include "tollkeeper.values" . | fromYaml -}}
+{{- $isCluster := gt (len .Values.nodes) 1 -}}
+{{- $restores := and (not $isCluster) $values.restore.claim -}}
+metadata:
+  labels: {{ $labels }}
+  # A node reads its number at the start, so it must restart if that changes.
+  {{- $moved := list }}
+  {{- range $pod, $node := .Values.nodes }}
+  {{- if ne (int $node) (add1 $pod | int) }}{{ $moved = append $moved (printf "%d=%d" $pod (int $node)) }}{{ end }}
+  {{- end }}
+  annotations: {tollkeeper/seats: {{ join "," $moved | quote }}}
+spec:
+  {{- include "tollkeeper.podBasics" . | nindent 2 }}
+  {{- if not .Values.shareMachines }}
+  affinity:
+    podAntiAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+        - topologyKey: kubernetes.io/hostname
+          labelSelector:
+            matchLabels: {{ $labels }}
+  {{- end }}
+  # Not required, because a pod must follow its volume, and machines may have no zone.
+  topologySpreadConstraints:
+    - topologyKey: topology.kubernetes.io/zone
+      maxSkew: 1
+      whenUnsatisfiable: ScheduleAnyway
+      labelSelector:
+        matchLabels: {{ $labels }}
+  {{- if $restores }}
+  initContainers:
+    - name: restore
+      {{- include "tollkeeper.containerBasics" . | nindent 6 }}
+      args: [chart, restore, --data=/var/lib/tollkeeper/data, {{ printf "--backup=/backup/%s" $values.restore.file | quote }}]
+      resources: {{ toJson .Values.resources }}
+      volumeMounts:
+        - {name: data, mountPath: /var/lib/tollkeeper}
+        - {name: backup, mountPath: /backup}
+  {{- end }}
+  containers:
+    - name: tollkeeper
+      {{- include "tollkeeper.containerBasics" . | nindent 6 }}
+      env:
+        - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+        # Commands in `kubectl exec` use this too.
+        - {name: TOLLKEEPER_TLS, value: /tls{{ if eq $values.source "pods" }}/$(POD){{ end }}}
+      args:
+        - serve
+        - --config=/etc/tollkeeper/$(POD).toml
+        # A new node needs an empty directory, but a volume may have lost+found.
+        - --data=/var/lib/tollkeeper/data
+        - --listen=[::]:7440
+        - --admin=[::]:7442
+        - --allowed-hosts={{ include "tollkeeper.hosts" . }},$(POD).{{ $name }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+        - --max-keys={{ int64 .Values.maxKeys }}
+        {{- if $isCluster }}
+        - --cluster={{ $name }}
+        - --peer-listen=[::]:7441
+        {{- if $values.selfReplace }}
+        - --self-replace
+        {{- end }}
+        {{- end }}
+        {{- if .Values.policy }}
+        - --policy=/etc/tollkeeper/policy.toml
+        {{- end }}
+        {{- range $frontend, $port := .Values.frontends }}
+        - --{{ $frontend }}=[::]:{{ $port }}
+        {{- end }}
+        {{- range .Values.extraArgs }}
+        - {{ quote . }}
+        {{- end }}
+      ports:
+        - {name: admin, containerPort: 7442}
+      # A large snapshot takes a while to load.
+      startupProbe:
+        httpGet: {scheme: HTTPS, port: 7442, path: /livez}
+        periodSeconds: 2
+        failureThreshold: 300
+      livenessProbe:
+        httpGet: {scheme: HTTPS, port: 7442, path: /livez}
+        timeoutSeconds: 5
+      readinessProbe:
+        httpGet: {scheme: HTTPS, port: 7442, path: /readyz}
+        periodSeconds: 2
+      # New connections still arrive until the service has dropped the pod.
+      lifecycle:
+        preStop: {sleep: {seconds: 3}}
+      resources: {{ toJson .Values.resources }}
+      volumeMounts:
+        - {name: config, mountPath: /etc/tollkeeper}
+        - {name: tls, mountPath: /tls}
+        - {name: data, mountPath: /var/lib/tollkeeper}
+  volumes:
+    - name: config
+      configMap: {name: {{ $name }}}
+    # Pods share one template, so each can read the keys of all. Nodes trust each other anyway.
+    - name: tls
+      {{- if eq $values.source "pods" }}
+      projected:
+        defaultMode: 0440
+        sources:
+          {{- range $pod, $_ := .Values.nodes }}
+          - secret:
+              name: {{ $name }}-{{ $pod }}
+              items:
+                {{- range list "ca.crt" "tls.crt" "tls.key" }}
+                - {key: {{ . }}, path: {{ $name }}-{{ $pod }}/{{ . }}}
+                {{- end }}
+          {{- end }}
+      {{- else }}
+      secret: {secretName: {{ quote $values.secret }}, defaultMode: 0440}
+      {{- end }}
+    {{- if $restores }}
+    - name: backup
+      persistentVolumeClaim: {claimName: {{ quote $values.restore.claim }}, readOnly: true}
+    {{- end }}
+{{- end -}}
+
 {{- $name := include "tollkeeper.name" . -}}
 {{- $labels := include "tollkeeper.labels" . -}}
 apiVersion: apps/v1
@@ -13,93 +133,7 @@ spec:
   selector:
     matchLabels: {{ $labels }}
   template:
-    metadata:
-      labels: {{ $labels }}
-    spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      securityContext:
-        runAsNonRoot: true
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {{ $labels }}
-      containers:
-        - name: tollkeeper
-          image: {{ required "set `image` to an image that you have built from the Containerfile" .Values.image | quote }}
-          env:
-            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            # Commands in `kubectl exec` use this too.
-            - {name: TOLLKEEPER_TLS, value: /tls/$(POD)}
-          args:
-            - serve
-            - --config=/etc/tollkeeper/$(POD).toml
-            # A new node needs an empty directory, but a volume may have lost+found.
-            - --data=/var/lib/tollkeeper/data
-            - --listen=0.0.0.0:7440
-            - --admin=0.0.0.0:7442
-            - --allowed-hosts={{ include "tollkeeper.hosts" . }}
-            - --max-keys={{ int64 .Values.maxKeys }}
-            {{- if gt (len .Values.nodes) 1 }}
-            - --cluster={{ $name }}
-            - --peer-listen=0.0.0.0:7441
-            {{- end }}
-            {{- if .Values.policy }}
-            - --policy=/etc/tollkeeper/policy.toml
-            {{- end }}
-            {{- range $frontend, $port := .Values.frontends }}
-            - --{{ $frontend }}=0.0.0.0:{{ $port }}
-            {{- end }}
-            {{- range .Values.extraArgs }}
-            - {{ quote . }}
-            {{- end }}
-          ports:
-            - {name: admin, containerPort: 7442}
-          # A large snapshot takes a while to load.
-          startupProbe:
-            httpGet: {scheme: HTTPS, port: 7442, path: /livez}
-            periodSeconds: 2
-            failureThreshold: 300
-          livenessProbe:
-            httpGet: {scheme: HTTPS, port: 7442, path: /livez}
-            timeoutSeconds: 5
-          readinessProbe:
-            httpGet: {scheme: HTTPS, port: 7442, path: /readyz}
-            periodSeconds: 2
-          # New connections still arrive until the service has dropped the pod.
-          lifecycle:
-            preStop: {sleep: {seconds: 3}}
-          resources: {{ toJson .Values.resources }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-          volumeMounts:
-            - {name: config, mountPath: /etc/tollkeeper}
-            - {name: tls, mountPath: /tls}
-            - {name: data, mountPath: /var/lib/tollkeeper}
-      volumes:
-        - name: config
-          configMap: {name: {{ $name }}}
-        # Pods share one template, so each can read the keys of all. Nodes trust each other anyway.
-        - name: tls
-          projected:
-            defaultMode: 0440
-            sources:
-              {{- range $pod, $_ := .Values.nodes }}
-              - secret:
-                  name: {{ $name }}-{{ $pod }}
-                  items:
-                    {{- range list "ca.crt" "tls.crt" "tls.key" }}
-                    - {key: {{ . }}, path: {{ $name }}-{{ $pod }}/{{ . }}}
-                    {{- end }}
-              {{- end }}
+    {{- include "tollkeeper.pod" . | nindent 4 }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
