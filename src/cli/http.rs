@@ -44,7 +44,7 @@ pub(super) type Answer<T> = Result<(T, String), AdminError>;
 /// The server to ask, and the form of the output.
 #[derive(Args)]
 pub(super) struct AdminClient {
-    /// Admin address of the server, with its IP address or host name
+    /// Admin address of the server
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_ADMIN")]
     #[arg(default_value_t = ADMIN.to_string(), value_parser = address)]
     pub(super) admin: String,

@@ -71,10 +71,12 @@ impl<S: Disk> ClusterNode<S> {
             return Err(SeatError::OlderMember(node));
         }
         let (node, address) = (self.next_number(&members, seat), member.peer.clone());
+        // The first question also waits for its connection.
+        let within = 2 * self.timing.greeting();
         let steps = async {
             let no_ticket = || SeatError::NoTicket(address.clone());
             self.peers.add_peer(node, &member).map_err(|_| no_ticket())?;
-            let ticket = ask_ticket(&self.peers, node).await.ok_or_else(no_ticket)?;
+            let ticket = ask_ticket(&self.peers, node, within).await.ok_or_else(no_ticket)?;
             let dropped = members.membership().learner_ids().filter(|old| seat_of(*old) == seat);
             let change = ChangeMembers::Batch(vec![
                 ChangeMembers::RemoveNodes(dropped.collect()),
@@ -82,7 +84,11 @@ impl<S: Disk> ClusterNode<S> {
             ]);
             self.change_from(&members, change).await?;
             tracing::info!(seat, node, "gives an empty node a new number");
-            match self.peers.ask(node, succession(ticket, node, identity)).await {
+            match self
+                .peers
+                .ask_within(node, succession(ticket, node, identity), Some(within))
+                .await
+            {
                 Ok(answer) if answer == ACCEPTED => Ok(node),
                 _ => Err(SeatError::Unconfirmed(address)),
             }

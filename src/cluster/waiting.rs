@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use tokio::sync::oneshot;
@@ -70,8 +71,9 @@ impl Newcomer {
 }
 
 /// Takes a ticket from the waiting node that answers as `node`.
-pub(super) async fn ask_ticket(peers: &Peers, node: NodeId) -> Option<u64> {
-    peers.ask(node, Bytes::from_static(&[ASK_TICKET])).await.ok()?.try_get_u64_le().ok()
+pub(super) async fn ask_ticket(peers: &Peers, node: NodeId, within: Duration) -> Option<u64> {
+    let answer = peers.ask_within(node, Bytes::from_static(&[ASK_TICKET]), Some(within)).await;
+    answer.ok()?.try_get_u64_le().ok()
 }
 
 /// The question that gives a number to the node whose last ticket this is.

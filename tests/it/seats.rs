@@ -7,7 +7,7 @@ use crate::support::{command, run};
 
 const POLICY: &str = "schema = 1\napi.shop.limit.buy = { per = ['user'], level = 100 }\n";
 
-/// The second and third number on a seat are this much higher.
+/// Each number on a seat is this much higher than the one before.
 const SEATS: u64 = 10_000_000_000;
 
 /// Three nodes with certificates.
@@ -25,13 +25,17 @@ fn three(name: &str) -> Fleet {
     fleet
 }
 
-fn await_voters(fleet: &Fleet, at: usize, numbers: &[u64]) {
-    fleet.until("these nodes vote, and no others are members", |fleet| {
-        let nodes = fleet.status(at)?["nodes"].as_array()?.clone();
+/// Waits until the members are the voters 1, 2 and a number on seat 3 above `old`. Returns that number.
+/// A slow machine may skip some.
+fn await_successor(fleet: &Fleet, old: u64) -> u64 {
+    fleet.until("a new node votes on seat 3", |fleet| {
+        let nodes = fleet.status(2)?["nodes"].as_array()?.clone();
         let voter = |member: &Value| member["node"].as_u64().filter(|_| member["role"] == "voter");
-        let voters: Vec<u64> = nodes.iter().map(voter).collect::<Option<_>>()?;
-        (voters == numbers).then_some(())
-    });
+        match nodes.iter().map(voter).collect::<Option<Vec<u64>>>()?[..] {
+            [1, 2, new] if new > old && new % SEATS == 3 => Some(new),
+            _ => None,
+        }
+    })
 }
 
 /// The units that a node says are left, once it has an exact answer.
@@ -48,11 +52,12 @@ fn an_empty_node_comes_back_with_its_certificate_again_and_again() {
     let mut fleet = three("seats-lost");
     fleet.init(3);
     let before = left(&fleet, 0, "check");
-    for number in [SEATS + 3, 2 * SEATS + 3] {
+    let mut number = 3;
+    for _ in 0..2 {
         fleet.kill(2);
         std::fs::remove_dir_all(fleet.data(2)).unwrap();
         fleet.restart(&[2]);
-        await_voters(&fleet, 2, &[1, 2, number]);
+        number = await_successor(&fleet, number);
     }
     // It keeps its number, and its vote makes the majority.
     fleet.stop(2);
@@ -60,9 +65,9 @@ fn an_empty_node_comes_back_with_its_certificate_again_and_again() {
     fleet.await_ready();
     fleet.kill(0);
     assert!(left(&fleet, 2, "check") < before);
-    assert_eq!(fleet.status(2).unwrap()["node"], 2 * SEATS + 3);
+    assert_eq!(fleet.status(2).unwrap()["node"], number);
     let again = fleet.at_leader(&["cluster", "add", &fleet.member(2)]);
-    assert!(again.stderr.contains("node 20000000003 is on seat 3 already"), "{again:?}");
+    assert!(again.stderr.contains(&format!("node {number} is on seat 3 already")), "{again:?}");
 }
 
 #[test]
@@ -73,10 +78,13 @@ fn a_removed_node_waits_until_its_seat_is_opened_again() {
     fleet.admin_command(2, &["cluster", "snapshot"]).ok();
     fleet.at_leader(&["cluster", "remove", "3"]).ok();
     fleet.until("the node waits", |fleet| (fleet.status(2)?["state"] == "waiting").then_some(()));
-    await_voters(&fleet, 0, &[1, 2]);
-    let added = fleet.at_leader(&["cluster", "add", &fleet.member(2)]);
-    assert_eq!(added.stdout, "node 10000000003 has caught up and votes\n", "{added:?}");
-    await_voters(&fleet, 2, &[1, 2, SEATS + 3]);
+    fleet.until("the seat is opened", |fleet| {
+        // It is refused during an election. If it ends early, the leader goes on by itself.
+        let added = fleet.at_leader(&["cluster", "add", &fleet.member(2)]);
+        let is_done = added.stdout.ends_with("0000000003 has caught up and votes\n");
+        (is_done || added.stderr.contains("is on seat 3 already")).then_some(())
+    });
+    await_successor(&fleet, 3);
 }
 
 /// A node logged that it had loaded its changed file, but had replayed the old one from its log.

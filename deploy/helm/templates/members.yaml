@@ -25,7 +25,11 @@ metadata:
   name: {{ trunc 46 $name }}-members-{{ print .Release.Revision .Values.nodes $pod | sha256sum | trunc 8 }}
   labels: {{ include "tollkeeper.labels" . }}
 spec:
-  backoffLimit: 2
+  backoffLimit: 8
+  {{- if hasKey $volumes "volume" }}
+  # Even a pod that has ended keeps a claim from being deleted.
+  ttlSecondsAfterFinished: 10
+  {{- end }}
   # So that no permission to create a cluster outlasts the install for long.
   activeDeadlineSeconds: 3600
   template:

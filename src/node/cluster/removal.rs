@@ -58,6 +58,8 @@ pub(in crate::node) fn delete_if_removed(data: &Path) -> Result<(), StartError> 
 }
 
 fn delete(data: &Path) -> io::Result<()> {
+    // If the file `node` came back after a loss of power, the node would go on without its log.
+    fs::File::open(data)?.sync_all()?;
     for entry in fs::read_dir(data)? {
         let (name, path) = entry.map(|entry| (entry.file_name(), entry.path()))?;
         let name = name.to_string_lossy();
